@@ -255,6 +255,7 @@ fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
             gateway: Ipv4Addr::new(10, 32, 0, 1).into(),
             more_subnets: Vec::new(),
             publish_ipv6: false,
+            floating: Default::default(),
             mtu: None,
             internal: false,
             ingress: false,

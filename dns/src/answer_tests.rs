@@ -21,6 +21,7 @@ pub(crate) fn network(n: u128, name: &str, subnet: &str) -> NetworkRecord {
         gateway: "10.0.0.1".parse().unwrap(),
         more_subnets: Vec::new(),
         publish_ipv6: false,
+        floating: Default::default(),
         mtu: None,
         internal: false,
         ingress: false,

@@ -32,6 +32,7 @@ pub fn snapshot() -> Snapshot {
         gateway: [10, 0, n as u8, 254].into(),
         more_subnets: Vec::new(),
         publish_ipv6: false,
+        floating: Default::default(),
         mtu: None,
         internal: false,
         ingress: false,

@@ -94,6 +94,7 @@ fn main() -> ExitCode {
                 cases::datagrams::GROUP,
                 cases::ports::GROUP,
                 cases::bindings::GROUP,
+                cases::floating::GROUP,
                 cases::affinity::GROUP,
                 cases::no_ipvs::GROUP,
                 cases::encryption::GROUP,
@@ -125,6 +126,7 @@ fn main() -> ExitCode {
                 cases::gateway::TUNNEL,
                 cases::trace::GROUP,
                 cases::heal::TUNNEL,
+                cases::floating::GROUP,
                 cases::policy::ports::GROUP,
                 cases::policy::TUNNEL,
             ],
@@ -391,7 +393,7 @@ fn main() -> ExitCode {
             name: "ebpf",
             topology: Topology { managers: 1, workers: 2, ..FIVE },
             alone: true,
-            groups: &[cases::balance::GROUP],
+            groups: &[cases::balance::GROUP, cases::floating::faults::GROUP],
             ..DEFAULT
         },
         Plan {

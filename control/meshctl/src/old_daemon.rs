@@ -1,5 +1,7 @@
 //! Refuses settings that a daemon of an earlier release would accept and then ignore.
 
+use std::cmp::Reverse;
+
 use anyhow::{Result, ensure};
 use mesh_api::{NetworkCreate, Status};
 use mesh_types::{
@@ -7,6 +9,7 @@ use mesh_types::{
     balance::{AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, PREFER_LABEL},
     binding::BINDINGS_LABEL,
     container::API_LABEL,
+    floating::ADDRESS_LABEL,
     host_access::{DEVICES_LABEL, PRIVILEGED_LABEL},
     policy::{ALLOW_FROM, ALLOW_TO, POLICY},
 };
@@ -14,7 +17,7 @@ use mesh_types::{
 use crate::client::Client;
 
 const FOR_POLICY: &str = "for network policy (label mesh.policy)";
-/// The service labels that a daemon of an earlier release stores but ignores. The text beside each
+/// The service labels that releases before 0.3 store but ignore. The text beside each
 /// label completes the error message "this daemon is too old …".
 const LABELS: [(&str, &str); 12] = [
     (API_LABEL, "for the read-only socket (label mesh.api)"),
@@ -30,32 +33,56 @@ const LABELS: [(&str, &str); 12] = [
     (PRIVILEGED_LABEL, "for --privileged (label mesh.privileged)"),
     (DEVICES_LABEL, "for --device (label mesh.devices)"),
 ];
+/// Like [`LABELS`], for the labels that release 0.3 ignores too.
+const LABELS_OF_LEVEL_4: [(&str, &str); 2] = [
+    (ADDRESS_LABEL, "for floating addresses (label mesh.address)"),
+    ("mesh.vip", "for a fixed VIP (label mesh.vip)"),
+];
 
-/// Finds the first service label that a daemon of an earlier release would ignore. Returns the text
-/// that [`check`] puts in its error message.
-pub(crate) fn label<'a>(keys: impl IntoIterator<Item = &'a String>) -> Option<&'static str> {
-    let find = |key: &String| LABELS.into_iter().find(|(label, _)| *label == key.as_str());
-    keys.into_iter().find_map(find).map(|(_, setting)| setting)
+/// A setting that not every release supports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Setting {
+    /// The feature level of the first release that supports it.
+    level: u8,
+    /// Completes the error message "this daemon is too old …".
+    pub(crate) purpose: &'static str,
 }
 
-/// A daemon of an earlier release ignores the network label `mesh.policy`. If any network has it,
-/// returns the text that [`check`] puts in its error message.
-pub(crate) fn networks<'a>(
-    all: impl IntoIterator<Item = &'a NetworkCreate>,
-) -> Option<&'static str> {
-    all.into_iter().any(|network| network.labels.contains_key(POLICY)).then_some(FOR_POLICY)
+/// A setting that needs release 0.3.
+pub(crate) fn level_3(purpose: &'static str) -> Setting {
+    Setting { level: 3, purpose }
 }
 
-/// A daemon of an earlier release ignores `--publish-ipv6`. If the flag is given, returns the text
-/// that [`check`] puts in its error message.
-pub(crate) fn publish_ipv6(flag: Option<bool>) -> Option<&'static str> {
-    flag.and(Some("for --publish-ipv6"))
+/// A setting that needs release 0.4.
+pub(crate) fn level_4(purpose: &'static str) -> Setting {
+    Setting { level: 4, purpose }
+}
+
+/// Finds the service label that needs the newest daemon.
+pub(crate) fn label<'a>(keys: impl IntoIterator<Item = &'a String>) -> Option<Setting> {
+    let find = |key: &String| {
+        let among = |labels: &[(&str, &'static str)]| {
+            labels.iter().find(|(label, _)| *label == key.as_str()).map(|(_, purpose)| *purpose)
+        };
+        among(&LABELS_OF_LEVEL_4).map(level_4).or_else(|| among(&LABELS).map(level_3))
+    };
+    keys.into_iter().filter_map(find).min_by_key(|setting| Reverse(setting.level))
+}
+
+/// A daemon of an earlier release ignores the network label `mesh.policy`.
+pub(crate) fn networks<'a>(all: impl IntoIterator<Item = &'a NetworkCreate>) -> Option<Setting> {
+    all.into_iter().any(|network| network.labels.contains_key(POLICY)).then(|| level_3(FOR_POLICY))
+}
+
+/// A daemon of an earlier release ignores `--publish-ipv6`.
+pub(crate) fn publish_ipv6(flag: Option<bool>) -> Option<Setting> {
+    flag.and(Some(level_3("for --publish-ipv6")))
 }
 
 /// Fails if `setting` is `Some` and the daemon's release is too old to support it.
-pub(crate) async fn check(client: &Client, setting: Option<&str>) -> Result<()> {
-    let Some(setting) = setting else { return Ok(()) };
+pub(crate) async fn check(client: &Client, setting: Option<Setting>) -> Result<()> {
+    let Some(Setting { level, purpose }) = setting else { return Ok(()) };
     let status: Status = client.get("/mesh/status").await?;
-    ensure!(!status.is_before_level_3(), "this daemon is too old {setting}: upgrade meshd");
+    ensure!(status.daemon_level >= level, "this daemon is too old {purpose}: upgrade meshd");
     Ok(())
 }

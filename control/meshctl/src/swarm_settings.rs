@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use mesh_api::{EncryptionConfig, ExternalCa, Node, Status, Swarm, TlsInfo};
+use mesh_types::floating::POOL_LABEL;
 use serde_json::{Value, json};
 
 use crate::{
@@ -45,6 +46,10 @@ pub(crate) struct UpdateArgs {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     publish_ipv6: Option<bool>,
+    /// The floating addresses that services may have: addresses, ranges such as
+    /// 192.0.2.100-192.0.2.120, and prefixes. Replaces the pool; '' empties it (may be repeated)
+    #[arg(long, value_name = "ADDRESSES")]
+    address_pool: Vec<String>,
     /// A server that signs the nodes' certificates: protocol=cfssl,url=URL (may be repeated)
     #[arg(long, value_parser = external_ca, value_name = "SPEC")]
     external_ca: Vec<ExternalCa>,
@@ -94,10 +99,13 @@ pub(crate) async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
     let mut spec = swarm["Spec"].take();
     let locked = spec["EncryptionConfig"]["AutoLockManagers"] == true;
     old_daemon::check(client, old_daemon::publish_ipv6(args.publish_ipv6)).await?;
+    let pool = args.address_pool.first().map(|_| old_daemon::level_4("for --address-pool"));
+    old_daemon::check(client, pool).await?;
     if !edit(&mut spec, &args) {
         bail!(crate::Usage(
             "nothing to change: use --task-history-limit, --reschedule-after, --cert-expiry, \
-             --autolock, --publish-ipv6, --external-ca, --key-rotation or --data-path-cipher"
+             --autolock, --publish-ipv6, --address-pool, --external-ca, --key-rotation or \
+             --data-path-cipher"
                 .into()
         ));
     }
@@ -137,6 +145,14 @@ fn edit(spec: &mut Value, args: &UpdateArgs) -> bool {
         spec["PublishIPv6"] = json!(on);
         changed = true;
     }
+    match args.address_pool.join(",") {
+        _ if args.address_pool.is_empty() => {}
+        pool if pool.is_empty() => {
+            spec["Labels"].as_object_mut().and_then(|labels| labels.remove(POOL_LABEL));
+        }
+        pool => spec["Labels"][POOL_LABEL] = json!(pool),
+    }
+    changed |= !args.address_pool.is_empty();
     for (part, key, value) in changes {
         if let Some(value) = value {
             spec[part][key] = value;
@@ -345,6 +361,7 @@ mod tests {
             cert_expiry: None,
             autolock: None,
             publish_ipv6: None,
+            address_pool: Vec::new(),
             external_ca: Vec::new(),
             encryption: EncryptionArgs::default(),
             inert: InertArgs::default(),

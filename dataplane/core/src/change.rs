@@ -99,7 +99,11 @@ impl Change {
                 groups.insert((new_records.ingress()?.id, known.service));
             }
         }
-        if groups.len() > GROUPS_THRESHOLD.max(full.services.len() / 3) {
+        // The entries of a shared port depend on all its services.
+        let is_changed = |service: &Service| groups.contains(&(service.network, service.id));
+        if full.services.iter().filter(|it| it.shares_a_port()).any(is_changed)
+            || groups.len() > GROUPS_THRESHOLD.max(full.services.len() / 3)
+        {
             return None;
         }
 

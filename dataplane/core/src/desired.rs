@@ -22,6 +22,7 @@ use mesh_types::{
 
 use crate::{
     family::Family,
+    floating::Site,
     index::EndpointIndex,
     nft,
     object::{
@@ -70,6 +71,9 @@ pub struct Underlay {
     /// whether published ports answer at those addresses of the range that the kernel treats as
     /// local. If ranges overlap, the longest prefix wins.
     pub ranges: BTreeMap<IpNetwork, bool>,
+    /// The floating addresses that this node can hold now. `addresses` lists them whether the node
+    /// holds them or not, so that no map needs to change when one moves.
+    pub floating: BTreeMap<IpAddr, Site>,
     /// Whether published ports stay closed on the uplink. Earlier releases did not serve them on an
     /// L3 uplink, such as a VPN's. So an upgraded node keeps them closed there until the
     /// `publish_on` setting opens them.
@@ -574,11 +578,16 @@ impl<'a> Builder<'a> {
 
     /// Adds the `BINDINGS` entries of the published ports that answer only at certain addresses.
     fn bindings(&mut self, services: &[Service]) {
+        // A shared port stays open for the other services, so it is closed address by address.
+        let idle = services.iter().filter(|it| it.idle).flat_map(|it| it.keys.keys());
+        let idle: BTreeSet<&SlotKey> = idle.collect();
         for key in services.iter().flat_map(|service| service.keys.keys()) {
             let SlotKey::Published(protocol, port) = *key else { continue };
             let (_, reach) = self.input.ports.opening((protocol, port));
             for (address, link) in reach.addresses {
-                self.put(Key::Binding(protocol, port, address), Value::Binding(link));
+                if !idle.contains(&SlotKey::Shared(protocol, port, address)) {
+                    self.put(Key::Binding(protocol, port, address), Value::Binding(link));
+                }
             }
         }
     }

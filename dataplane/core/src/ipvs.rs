@@ -160,7 +160,7 @@ pub fn table(desired: &Desired) -> Result<Table, TooLarge> {
                 !target.exposure.bound4
                     || desired.objects.contains_key(&Key::Binding(protocol, port, *address))
             };
-            let is_served = target.answers != Answers::Nowhere && !target.for_containers;
+            let is_served = target.answers != Answers::Nowhere && !target.has_rivals();
             if service.suits_ipvs(protocol) && is_served {
                 let answering_at: Vec<IpAddr> = addresses.iter().copied().filter(answers).collect();
                 let target = if target.port == 0 { port } else { target.port };

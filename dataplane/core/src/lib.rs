@@ -11,6 +11,7 @@
 //! - [`ipvs`]: the IPVS table for the same services, and the steps that lead to it.
 //! - [`reach`]: the addresses at which a published port answers on this node.
 //! - [`ports`]: published ports that a host program already had.
+//! - [`floating`]: which node holds each floating address.
 //! - [`policy`]: the rule sets of network policy, and the order in which they are written.
 //! - [`probe`]: probes that a peer's BPF programs answer even if its daemon is down.
 //! - [`traffic`]: the history of the connections that the programs count.
@@ -22,6 +23,7 @@ mod change;
 mod deprecated;
 pub mod desired;
 mod family;
+pub mod floating;
 mod host_ports;
 mod index;
 pub mod ipvs;
@@ -35,6 +37,7 @@ pub mod ports;
 pub mod probe;
 pub mod reach;
 pub mod service;
+mod shared_ports;
 mod table_alloc;
 mod table_budget;
 pub mod tables;

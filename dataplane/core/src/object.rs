@@ -488,6 +488,8 @@ pub enum Value {
         idle: bool,
         /// Whether IPVS chooses the backend for external clients.
         ipvs: bool,
+        /// Whether several services share the port. See [`Target::shared`](crate::Target::shared).
+        shared: bool,
     },
     /// The value of a [`Key::Binding`]: the kernel index of the interface on which a published port
     /// accepts clients, or [`ANY_LINK`](crate::reach::ANY_LINK).

@@ -32,7 +32,9 @@ use mesh_types::{
 use serde::{Deserialize, Serialize};
 
 use self::claims::{Claims, ports_differ};
-use crate::{desired::Underlay, family::Family, host_ports, reach::Reach};
+use crate::{
+    desired::Underlay, family::Family, host_ports, reach::Reach, shared_ports::shared_ports,
+};
 
 /// A protocol and a port number.
 pub type PortKey = (Protocol, u16);
@@ -153,6 +155,9 @@ impl Ports {
             let from = records.services.range((ingress.id, ServiceId::from_bits(0))..);
             for (_, service) in from.take_while(|((network, _), _)| *network == ingress.id) {
                 claims.add_service(service);
+            }
+            for (port, addresses) in shared_ports(records) {
+                claims.share(port, addresses);
             }
         }
         for ((protocol, published), (endpoint, target)) in

@@ -23,6 +23,7 @@ use crate::{
     object::{Key, Value},
     ports::{Answers, PortKey},
     reach::Exposure,
+    shared_ports::shared_ports,
 };
 
 /// A destination at which clients reach a service.
@@ -32,8 +33,8 @@ pub enum SlotKey {
     Vip(u32, IpAddr),
     /// A published port.
     Published(Protocol, u16),
-    /// A published port at one host address. It is used if a container shares the port number with
-    /// other containers or a service, and takes precedence over [`Self::Published`].
+    /// A published port at one host address. It is used if several containers or services have
+    /// the port number, and takes precedence over [`Self::Published`].
     Shared(Protocol, u16, IpAddr),
 }
 
@@ -62,6 +63,15 @@ pub struct Target {
     /// that connect to this node then reach the container, even if a cluster service publishes the
     /// same number.
     pub for_containers: bool,
+    /// Whether several services publish this port number, each at addresses of its own.
+    pub shared: bool,
+}
+
+impl Target {
+    /// Whether the port's number leads to different backends at different addresses.
+    pub(crate) fn has_rivals(&self) -> bool {
+        self.for_containers || self.shared
+    }
 }
 
 /// A service to balance, on one network.
@@ -114,6 +124,16 @@ impl Service {
         self.keys.keys().next().copied()
     }
 
+    /// Whether the service's keys are ports, and not VIPs.
+    pub(crate) fn is_published(&self) -> bool {
+        matches!(self.first_key(), Some(SlotKey::Published(..) | SlotKey::Shared(..)))
+    }
+
+    /// Whether another service publishes one of the service's ports.
+    pub(crate) fn shares_a_port(&self) -> bool {
+        self.keys.last_key_value().is_some_and(|(_, target)| target.shared)
+    }
+
     /// The service's id, folded to 64 bits.
     pub(crate) fn seed(&self) -> u64 {
         (self.id.bits() >> 64) as u64 ^ self.id.bits() as u64
@@ -160,13 +180,15 @@ pub(crate) fn services(input: &Input, objects: &BTreeMap<Key, Value>) -> (Vec<Se
     for endpoint in input.records.endpoints.values() {
         endpoints.entry((endpoint.network, endpoint.service)).or_default().push(endpoint);
     }
-    let builder =
-        ServiceBuilder { input, objects, containers: host_ports::of_containers(input.records) };
+    let (containers, shared) =
+        (host_ports::of_containers(input.records), shared_ports(input.records));
+    let builder = ServiceBuilder { input, objects, containers, shared };
     let mut taken = BTreeSet::new();
     let (mut services, mut contested) = (Vec::new(), false);
     for (key, record) in &input.records.services {
         let Some(network) = input.records.networks.get(&record.network) else { continue };
         let mut keys = builder.keys(record, network);
+        keys.retain(|key, target| !(target.shared && taken.contains(key)));
         contested |=
             keys.keys().any(|key| taken.contains(key) || objects.contains_key(&key.entry()));
         keys.retain(|key, _| taken.insert(*key));
@@ -188,6 +210,7 @@ struct ServiceBuilder<'a> {
     input: &'a Input<'a>,
     objects: &'a BTreeMap<Key, Value>,
     containers: BTreeMap<PortKey, Vec<Owner<'a>>>,
+    shared: BTreeMap<PortKey, BTreeSet<IpAddr>>,
 }
 
 impl ServiceBuilder<'_> {
@@ -196,19 +219,22 @@ impl ServiceBuilder<'_> {
             let vip = |vip| (SlotKey::Vip(network.vni.get(), vip), Target::default());
             return record.vips().map(vip).collect();
         }
-        let port = |port: &PortSpec| {
-            (
-                SlotKey::Published(port.protocol, port.published),
-                self.target(port.key(), port.target),
-            )
-        };
-        record.ports.iter().map(port).collect()
+        let mut keys = BTreeMap::new();
+        for port @ &PortSpec { protocol, published, target } in &record.ports {
+            let shared =
+                self.shared.get(&port.key()).and_then(|_| record.bindings.shareable(*port));
+            let target = Target { shared: shared.is_some(), ..self.target(port.key(), target) };
+            keys.insert(SlotKey::Published(protocol, published), target);
+            let addresses = shared.into_iter().flatten();
+            keys.extend(addresses.map(|it| (SlotKey::Shared(protocol, published, it), target)));
+        }
+        keys
     }
 
     fn target(&self, published: PortKey, port: u16) -> Target {
         let (answers, reach) = self.input.ports.opening(published);
         let for_containers = self.containers.contains_key(&published);
-        Target { port, answers, exposure: reach.exposure, for_containers }
+        Target { port, answers, exposure: reach.exposure, for_containers, shared: false }
     }
 
     fn service(
@@ -276,8 +302,9 @@ impl ServiceBuilder<'_> {
                     Some(SlotKey::Published(protocol, number)).filter(|it| taken.insert(*it));
                 keys.extend(port_key.map(|key| (key, target)));
                 if port_key.is_none() || owners.len() > 1 {
-                    let shared = |address| (SlotKey::Shared(protocol, number, address), target);
-                    keys.extend(owner.addresses().into_iter().map(shared));
+                    let shared = |address| SlotKey::Shared(protocol, number, address);
+                    let shared = owner.addresses().into_iter().map(shared);
+                    keys.extend(shared.filter(|it| !taken.contains(it)).map(|it| (it, target)));
                 }
             }
         }

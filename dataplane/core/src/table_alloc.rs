@@ -156,11 +156,18 @@ fn write(
                 objects.insert(Key::MapAddress(vni, address), used);
             }
             SlotKey::Published(protocol, _) | SlotKey::Shared(protocol, ..) => {
-                let Target { port: target, answers, exposure, for_containers } = *target;
-                let idle = service.idle && !for_containers;
-                let ipvs = ipvs && service.suits_ipvs(protocol) && !for_containers;
-                let value =
-                    Value::Published { service: index, target, answers, exposure, idle, ipvs };
+                let idle = service.idle && !target.has_rivals();
+                let ipvs = ipvs && service.suits_ipvs(protocol) && !target.has_rivals();
+                let Target { port: target, answers, exposure, shared, .. } = *target;
+                let value = Value::Published {
+                    service: index,
+                    target,
+                    answers,
+                    exposure,
+                    idle,
+                    ipvs,
+                    shared,
+                };
                 objects.insert(key.entry(), value);
             }
         }
@@ -292,7 +299,7 @@ impl Allocator {
             _ => true,
         };
         let indexes = service.keys.iter().filter_map(|(key, target)| {
-            self.index_of.get(key).copied().filter(|index| !target.for_containers || is_own(*index))
+            self.index_of.get(key).copied().filter(|index| !target.has_rivals() || is_own(*index))
         });
         let index = { indexes }.find(|index| !self.claimed.contains(index))?;
         self.claimed.insert(index);

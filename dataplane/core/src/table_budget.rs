@@ -9,7 +9,7 @@
 use mesh_types::balance::Algorithm;
 
 use crate::{
-    service::{Service, SlotKey},
+    service::Service,
     tables::{Form, SHORT_ROUND_TURNS, hashed_len},
 };
 
@@ -129,7 +129,7 @@ fn grant(mut requests: Vec<Request>, mut budget: usize) -> Vec<usize> {
 fn needs_same_form_everywhere(service: &Service) -> bool {
     matches!(service.algorithm, Algorithm::Maglev | Algorithm::SourceHash)
         && !service.host_mode
-        && matches!(service.first_key(), Some(SlotKey::Published(..)))
+        && service.is_published()
 }
 
 /// Whether all connections of one client are meant to reach the same backend.
@@ -148,6 +148,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::service::SlotKey;
     use crate::{
         service::{Backend, BackendState, Target},
         tables::CAPACITY,

@@ -7,6 +7,7 @@
 //! priority and handle, and is replaced in one request.
 
 mod esp_maps;
+mod flow_table;
 mod migration;
 mod object;
 mod pins;
@@ -28,7 +29,7 @@ use mesh_dataplane::{
 use mesh_ebpf_abi::{Counter, Flow, FlowKey, Load, map, policy, prog, traffic};
 
 pub use self::sizes::MapSizes;
-pub use self::{esp_maps::BpfPath, resolved::ResolvedNames};
+pub use self::{esp_maps::BpfPath, flow_table::FlowTable, resolved::ResolvedNames};
 use self::{
     esp_maps::EspMaps,
     migration::Migration,

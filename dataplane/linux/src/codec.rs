@@ -276,7 +276,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
             pad: 0,
             identity: entry.identity.bits(),
         }),
-        Value::Published { service, target, answers, exposure, idle, ipvs } => {
+        Value::Published { service, target, answers, exposure, idle, ipvs, shared } => {
             bytes(&abi::Published {
                 service: *service,
                 target_be: target.to_be(),
@@ -284,6 +284,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
                     | flag(*answers == Answers::Outside, abi::PUBLISHED_OUTSIDE)
                     | flag(*idle, abi::PUBLISHED_IDLE)
                     | flag(*ipvs, abi::PUBLISHED_IPVS)
+                    | flag(*shared, abi::PUBLISHED_SHARED)
                     | flag(exposure.ipv6, abi::PUBLISHED_IPV6)
                     | flag(exposure.bound4, abi::PUBLISHED_BOUND4)
                     | flag(exposure.bound6, abi::PUBLISHED_BOUND6),
@@ -498,6 +499,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 target: u16::from_be(value.target_be),
                 idle: value.flags & abi::PUBLISHED_IDLE != 0,
                 ipvs: value.flags & abi::PUBLISHED_IPVS != 0,
+                shared: value.flags & abi::PUBLISHED_SHARED != 0,
                 exposure: Exposure {
                     ipv6: value.flags & abi::PUBLISHED_IPV6 != 0,
                     bound4: value.flags & abi::PUBLISHED_BOUND4 != 0,
@@ -648,8 +650,15 @@ mod tests {
     fn a_bound_port_round_trips() {
         let exposure = Exposure { ipv6: true, bound4: false, bound6: true };
         let answers = Answers::Outside;
-        let port =
-            Value::Published { service: 1, target: 9, answers, exposure, idle: false, ipvs: false };
+        let port = Value::Published {
+            service: 1,
+            target: 9,
+            answers,
+            exposure,
+            idle: false,
+            ipvs: false,
+            shared: false,
+        };
         assert_eq!(encode_value(&port, &links()).unwrap()[6..], (2_u16 | 16 | 64).to_ne_bytes());
         let binding = Key::Binding(Protocol::Sctp, 9, "::1".parse().unwrap());
         for entry in [(Key::Published(Protocol::Sctp, 9), port), (binding, Value::Binding(3))] {

@@ -257,8 +257,15 @@ impl Engine {
         let mut socket = Socket::route().map_err(io("cannot open rtnetlink"))?;
         let host = Tables::read(&mut socket);
         let host = host.map_err(|error| OpenError::Uplink(error.to_string()))?;
-        underlay::read(&mut socket, &host, &config.publish_on, uplink, config.vtep, no_peers)
-            .map_err(OpenError::Uplink)?;
+        underlay::read(
+            &mut socket,
+            &host,
+            (&config.publish_on, &[]),
+            uplink,
+            config.vtep,
+            no_peers,
+        )
+        .map_err(OpenError::Uplink)?;
         Self::open_anywhere(config)
     }
 
@@ -453,8 +460,10 @@ impl Engine {
         let EngineConfig { publish_on, uplink, vtep, .. } = &self.config;
         self.peer_routes.update((&mut self.socket, &host), *vtep, vteps);
         let (uplink, peers) = (uplink.as_deref(), &self.peer_routes);
+        let floating = self.records.ingress().into_iter().flat_map(|it| it.floating.keys());
+        let floating: Vec<IpAddr> = floating.copied().collect();
         let mut underlay =
-            underlay::read(&mut self.socket, &host, publish_on, uplink, *vtep, peers)?;
+            underlay::read(&mut self.socket, &host, (publish_on, &floating), uplink, *vtep, peers)?;
         let subnets = self.records.local_networks().flat_map(|network| network.subnets());
         underlay.gateways =
             subnets.map(|it| (it.gateway, publish_on.names_gateway(it.gateway))).collect();
@@ -512,8 +521,14 @@ impl Engine {
         let Ok(host) = self.host() else { return false };
         let EngineConfig { uplink, vtep, .. } = &self.config;
         let (uplink, no_peers) = (uplink.as_deref(), &PeerRoutes::default());
-        let all =
-            underlay::read(&mut self.socket, &host, &PublishOn::Assigned, uplink, *vtep, no_peers);
+        let all = underlay::read(
+            &mut self.socket,
+            &host,
+            (&PublishOn::Assigned, &[]),
+            uplink,
+            *vtep,
+            no_peers,
+        );
         all.is_ok_and(|underlay| !underlay.entrances.is_empty())
     }
 

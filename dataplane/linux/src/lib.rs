@@ -9,7 +9,7 @@
 //! program, and bpf(2) by way of `aya` (`bpf`, `bpf_sys`). Only our own objects are changed:
 //!
 //! - the interfaces `mesh-vxlan`, `mesh-esp` and `mv<10 hex digits>`, if they carry our alias;
-//! - the routes of protocol 109;
+//! - the routes and addresses of protocol 109;
 //! - the nft tables `ip mesh` and `ip6 mesh`;
 //! - the pins in our directory, and the ports that we reserved, which a pinned map lists;
 //! - with the IPVS balancer, its namespace and the interface `mesh-lb`.
@@ -23,6 +23,7 @@ mod deprecated;
 mod engine;
 mod error;
 mod firewall;
+pub mod floating;
 mod forwarding6;
 mod ipvs;
 pub mod measure;

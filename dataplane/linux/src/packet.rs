@@ -51,7 +51,7 @@ impl PacketSocket {
     /// Fails if permission is denied.
     pub fn capture_matching(at: usize, bytes: [u8; 4]) -> io::Result<Self> {
         let socket = Self::open(0, libc::ETH_P_ALL as u16)?;
-        crate::probing::attach_match_filter(&socket, at, bytes)?;
+        crate::probing::attach_match_filter(&socket, at, &bytes)?;
         socket.ignore_outgoing()?;
         Ok(socket)
     }

@@ -18,19 +18,21 @@ pub fn never_fragment(socket: &UdpSocket) -> io::Result<()> {
     }
 }
 
-/// Attaches a filter that accepts only frames with `bytes` at offset `at`, and truncates them to
-/// 256 bytes. `at` includes the 14 bytes of an Ethernet header, even if the frame has none.
+/// Attaches a filter that accepts only frames with two or four `bytes` at offset `at`, and
+/// truncates them to 256 bytes. `at` includes the 14 bytes of an Ethernet header, even if the frame has none.
 pub(crate) fn attach_match_filter(
     socket: &impl AsRawFd,
     at: usize,
-    bytes: [u8; 4],
+    bytes: &[u8],
 ) -> io::Result<()> {
     let at = at.checked_sub(libc::ETH_HLEN as usize).and_then(|at| u32::try_from(at).ok());
     let at = at.ok_or(io::ErrorKind::InvalidInput)?.wrapping_add_signed(libc::SKF_NET_OFF);
     let step = |code: u32, jf, k| libc::sock_filter { code: code as u16, jt: 0, jf, k };
+    let width = if bytes.len() == 2 { libc::BPF_H } else { libc::BPF_W };
+    let value = bytes.iter().fold(0, |value, byte| value << 8 | u32::from(*byte));
     let mut steps = [
-        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, at),
-        step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, u32::from_be_bytes(bytes)),
+        step(libc::BPF_LD | width | libc::BPF_ABS, 0, at),
+        step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, value),
         step(libc::BPF_RET | libc::BPF_K, 0, 256),
         step(libc::BPF_RET | libc::BPF_K, 0, 0),
     ];

@@ -6,6 +6,8 @@ use std::{
 };
 
 use ipnetwork::{IpNetwork, Ipv4Network};
+use mesh_dataplane::floating::Site;
+use mesh_types::subnets::is_host;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -92,6 +94,7 @@ pub(crate) struct Places {
     /// The indexes of the links, other than the uplink, on which IPv6 clients reach published
     /// ports.
     pub(crate) entrances6: BTreeSet<u32>,
+    pub(crate) floating: BTreeMap<IpAddr, Site>,
     pub(crate) uplink_closed: bool,
     /// Host addresses at which published ports stay closed, although the operator may expect them
     /// to answer. An example is an address that exists only as a `local` route. The `publish_on`
@@ -100,7 +103,12 @@ pub(crate) struct Places {
 }
 
 impl Places {
-    pub(crate) fn find(host: &Tables, publish: &PublishOn, uplink: &Link) -> Self {
+    /// `floating` lists the cluster's floating addresses.
+    pub(crate) fn find(
+        host: &Tables,
+        (publish, floating): (&PublishOn, &[IpAddr]),
+        uplink: &Link,
+    ) -> Self {
         let links = host.links.iter().filter(|link| !is_ours(link));
         let links: BTreeMap<u32, &Link> = links.map(|link| (link.index, link)).collect();
         let uplink_closed = publish.is_inherited() && uplink.mac.is_none();
@@ -133,6 +141,14 @@ impl Places {
                 entrances.insert(link.index);
             }
         }
+        for &address in floating {
+            let is_open = |link: &Link| match publish {
+                PublishOn::Uplink => link.index == uplink.index,
+                _ => publish.names_link(link) || named.iter().any(|it| it.contains(address)),
+            };
+            let open = assigned.iter().filter(|(link, _)| link.is_ethernet() && is_open(link));
+            places.add_floating(address, open.copied());
+        }
         places.local_routes(host, &links, publish, &named);
         if !publish.is_inherited() {
             places.stacked_links(&links, publish);
@@ -149,6 +165,27 @@ impl Places {
             entrances.retain(|index| links.get(index).is_some_and(is_entrance));
         }
         places
+    }
+
+    /// Prepares for a floating address, if one of the `assigned` addresses is in its subnet. The
+    /// BPF programs ask the host's routes whether the node holds it.
+    fn add_floating<'a>(
+        &mut self,
+        address: IpAddr,
+        assigned: impl Iterator<Item = (&'a Link, IpNetwork)>,
+    ) {
+        // If the operator has given the host this address, it is not ours to move.
+        if self.addresses.contains_key(&address) {
+            return;
+        }
+        let on_link = assigned.filter(|(_, own)| is_host(address, *own));
+        let best = on_link.min_by_key(|(link, _)| (!link.is_running(), link.index));
+        let Some((link, own)) = best else { return };
+        self.addresses.insert(address, true);
+        if let Some(mac) = link.mac.filter(|_| link.is_running()) {
+            let site = Site { link: link.index, name: link.name.clone(), mac, source: own.ip() };
+            self.floating.insert(address, site);
+        }
     }
 
     /// Lets published ports answer at addresses that the host owns through a `local` route, without
@@ -283,7 +320,7 @@ mod tests {
             (only("::/0"), true, true),
             (only("0.0.0.0/0"), false, false),
         ] {
-            let places = Places::find(&host, &publish, &host.links[0]);
+            let places = Places::find(&host, (&publish, &[]), &host.links[0]);
             let answers = all.map(|(_, address)| places.addresses.get(&address.ip()).copied());
             assert_eq!(answers, [Some(first), Some(false), None, Some(last)], "{publish:?}");
             assert_eq!(places.entrances6.contains(&3), last, "{publish:?}");

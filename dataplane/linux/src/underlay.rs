@@ -27,7 +27,7 @@ use crate::{
 pub(crate) fn read(
     socket: &mut Socket,
     host: &Tables,
-    publish: &PublishOn,
+    (publish, floating): (&PublishOn, &[IpAddr]),
     name: Option<&str>,
     vtep: IpAddr,
     peers: &PeerRoutes,
@@ -47,7 +47,7 @@ pub(crate) fn read(
             None => format!("no link has the address {vtep}: check --data-path-addr"),
         });
     };
-    let mut places = Places::find(host, publish, uplink);
+    let mut places = Places::find(host, (publish, floating), uplink);
     let (mut next_hops, mut detours) = (BTreeMap::new(), BTreeMap::new());
     for (peer, route) in peers.known.iter().map(|(peer, route)| (*peer, route)) {
         next_hops.insert(peer, route.gateway.unwrap_or(peer));
@@ -89,6 +89,7 @@ pub(crate) fn read(
         gateways: BTreeMap::new(),
         links: places.links,
         ranges: places.ranges,
+        floating: places.floating,
         uplink_closed: places.uplink_closed,
         entrances: places.entrances,
         bare: links.iter().filter(|link| link.mac.is_none()).map(|link| link.index).collect(),
@@ -177,7 +178,7 @@ pub fn uplink_mtu(name: Option<&str>, vtep: IpAddr) -> Result<Mtu, String> {
     let read_error = |error: &dyn std::fmt::Display| format!("cannot read the underlay: {error}");
     let mut socket = Socket::route().map_err(|error| read_error(&error))?;
     let host = Tables::read(&mut socket).map_err(|error| read_error(&error))?;
-    Ok(read(&mut socket, &host, &PublishOn::All, name, vtep, &PeerRoutes::default())?.mtu)
+    Ok(read(&mut socket, &host, (&PublishOn::All, &[]), name, vtep, &PeerRoutes::default())?.mtu)
 }
 
 pub(crate) fn is_link_local(ip: IpAddr) -> bool {

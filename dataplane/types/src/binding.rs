@@ -4,6 +4,7 @@
 //! before it sends a spec.
 
 use std::{
+    collections::BTreeSet,
     fmt,
     net::{IpAddr, Ipv4Addr},
     ops::RangeInclusive,
@@ -230,6 +231,26 @@ impl Bindings {
         matching
             .filter(move |binding| binding.names_ports() == has_specific)
             .map(|binding| &binding.place)
+    }
+
+    /// The addresses at which a port answers, if another service may have the port at the others.
+    ///
+    /// The backend's node tells the services apart by a packet's destination. So this is `None` for
+    /// a port at a link or at all addresses, and for one at a loopback address, which the client's
+    /// node replaces with its own.
+    #[must_use]
+    pub fn shareable(&self, port: PortSpec) -> Option<BTreeSet<IpAddr>> {
+        let address = |place: &Place| match *place {
+            Place::Address(it) if !it.is_unspecified() && !it.is_loopback() => Some(it),
+            _ => None,
+        };
+        self.of(port).map(address).collect::<Option<BTreeSet<_>>>().filter(|all| !all.is_empty())
+    }
+
+    /// Whether a port's [shareable](Self::shareable) addresses leave `address` to another service.
+    #[must_use]
+    pub fn is_elsewhere(&self, port: PortSpec, address: IpAddr) -> bool {
+        self.shareable(port).is_some_and(|own| !own.contains(&address))
     }
 }
 

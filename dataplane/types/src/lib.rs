@@ -20,6 +20,7 @@ pub mod doctor;
 pub mod duration;
 pub mod encryption;
 pub mod fixtures;
+pub mod floating;
 pub mod generic;
 pub mod host_access;
 pub mod ids;

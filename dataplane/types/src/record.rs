@@ -118,6 +118,9 @@ pub struct NodeRecord {
     /// it has left.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
+    /// Whether the operator has drained the node. It then hands its floating addresses over.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub drained: bool,
     /// The node's private addresses, if it is behind NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nat: Option<Nat>,
@@ -161,6 +164,9 @@ pub struct NetworkRecord {
     /// this set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub publish_ipv6: bool,
+    /// The cluster's floating addresses, each with its service. Only the ingress network has any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub floating: BTreeMap<IpAddr, ServiceId>,
     /// The MTU that the user set, if any.
     pub mtu: Option<Mtu>,
     /// Whether the network has no external connectivity.

@@ -186,6 +186,7 @@ fn snapshot(names: &[String]) -> Snapshot {
             gateway: "10.0.0.1".parse().unwrap(),
             more_subnets: Vec::new(),
             publish_ipv6: false,
+            floating: Default::default(),
             mtu: None,
             internal: false,
             ingress: false,

@@ -170,6 +170,7 @@ pub(crate) fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
             gateway: "10.0.0.1".parse().unwrap(),
             more_subnets: Vec::new(),
             publish_ipv6: false,
+            floating: Default::default(),
             mtu: None,
             internal: false,
             ingress: false,

@@ -178,6 +178,8 @@ counters! {
     /// The underlay marked a tunnel packet as congested, and the inner packet cannot carry the
     /// mark.
     DropCongested = 68, "congested";
+    /// The host has a blackhole route to the client, or to a routed task's peer.
+    DropBlackhole = 69, "blackhole";
 }
 
 impl Counter {

@@ -63,6 +63,8 @@ pub const PUBLISHED_BOUND4: u16 = 32;
 /// IPv6 addresses that [`map::BINDINGS`] lists for it. Otherwise a host process owns the port on
 /// IPv6.
 pub const PUBLISHED_BOUND6: u16 = 64;
+/// Several services publish the port. [`map::SHARED_PORTS`] names the service at each address.
+pub const PUBLISHED_SHARED: u16 = 128;
 
 /// Key of [`map::BINDINGS`]: a published port at one address, which may be a loopback address.
 #[repr(C)]

@@ -19,6 +19,8 @@ use crate::{
 const FOUND: i32 = 0;
 /// A route forwards the packet, and its neighbour is still to be resolved.
 const NO_NEIGHBOUR: i32 = 7;
+/// The route is of the type `blackhole`.
+pub const BLACKHOLE: i32 = 1;
 /// The route is of the type `unreachable`.
 pub const UNREACHABLE: i32 = 2;
 /// No route forwards the packet: it is for this host, is broadcast or multicast, or has no route at

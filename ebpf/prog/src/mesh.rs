@@ -11,7 +11,7 @@ use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     Config, Counter, EP_CLOSED, EP_ENCRYPTED, EP_INGRESS, EP_WITHDRAWN, Endpoint, FLOW_MESH,
     FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_SCOPED, FlowKey, FlowValue, PUBLISHED_BOUND6,
-    PUBLISHED_IPV6, Published, PublishedKey,
+    PUBLISHED_IPV6, PUBLISHED_SHARED, Published, PublishedKey,
 };
 use mesh_ebpf_core::{
     flow,
@@ -216,6 +216,18 @@ impl PortRequest {
             endpoint,
             state: zero(),
         }
+    }
+
+    /// Like [`Self::arrival`], for a packet that another node received at the address `called`.
+    #[inline(always)]
+    fn forwarded<A: Family>(&self, port: &Published, called: A, node: u64, id: u64) -> Arrival {
+        let mut arrival = self.arrival(port, node, id);
+        if port.flags & PUBLISHED_SHARED != 0
+            && let Some(owner) = published::owner(self.port.protocol, self.port.port_be, called)
+        {
+            arrival.published = owner;
+        }
+        arrival
     }
 }
 
@@ -430,6 +442,7 @@ pub fn forwarded<A: Family, const VIA: u8>(
         }
         return errors::to_backend(ctx, config, ip, node);
     }
+    let called = ip.tuple.dst;
     let (request, key) = PortRequest::of(config, ip, node);
     let mut target = Target::none();
     if let Some(entry) = flows::find(key, request.now) {
@@ -448,7 +461,7 @@ pub fn forwarded<A: Family, const VIA: u8>(
     }
     if target.endpoint == 0 {
         let published = get!(PUBLISHED, &request.port).ok_or(Counter::DropMesh)?;
-        admit::<A>(ctx, key, &mut request.arrival(published, node, id), &mut target);
+        admit::<A>(ctx, key, &mut request.forwarded(published, called, node, id), &mut target);
         if target.endpoint == 0 {
             return Err(target.error);
         }
@@ -494,17 +507,21 @@ fn relay<A: Family>(
     if !ip.has_ports() {
         return None;
     }
+    let called = ip.tuple.dst;
     let (request, key) = PortRequest::of(config, ip, ingress.id());
     let mut target = follow::<true>(&request, key, ingress.id(), gone);
     if target.endpoint == 0 {
         // An IPv6 packet can also get here because it was sent straight to the address of a task
         // that has since been removed. The ingress node then did not treat it as traffic to a
         // published port, and did not check on which addresses that port is published. So accept
-        // only a port that is published on all IPv6 addresses.
+        // only a port that is published on all IPv6 addresses, or on this one.
         let published = get!(PUBLISHED, &request.port).filter(|it| {
-            !A::IS_V6 || it.flags & (PUBLISHED_IPV6 | PUBLISHED_BOUND6) == PUBLISHED_IPV6
+            !A::IS_V6
+                || it.flags & (PUBLISHED_IPV6 | PUBLISHED_BOUND6) == PUBLISHED_IPV6
+                || published::is_bound_to(request.port, called, 0)
         })?;
-        admit::<A>(ctx, key, &mut request.arrival(published, ingress.id(), 0), &mut target);
+        let mut arrival = request.forwarded(published, called, ingress.id(), 0);
+        admit::<A>(ctx, key, &mut arrival, &mut target);
     }
     let endpoint = get!(ENDPOINTS, &target.endpoint)?;
     count(Counter::MeshRebalanced);

@@ -17,6 +17,8 @@ use crate::{
 
 /// The result of [`redirect`] if the packet is on its way.
 const REDIRECTED: u32 = 0;
+/// The result of [`redirect`] if the host has a blackhole route to the destination.
+const BANNED: u32 = 1;
 /// Marks a result of [`redirect`] as an MTU.
 const LOW_MTU: u32 = 1 << 31;
 /// The result of [`redirect`] if a task sends from its externally routed IPv6 address, but the host
@@ -45,6 +47,9 @@ pub fn to_client<A: Family>(
     if outcome == REDIRECTED {
         host::mark(ctx);
         return Ok(REDIRECT);
+    }
+    if outcome == BANNED {
+        return Err(Counter::DropBlackhole);
     }
     if A::IS_V6 && outcome == UNROUTABLE {
         // There is no IPv6 route. Refuse at once, so that the task can fall back to IPv4.
@@ -80,6 +85,10 @@ fn redirect<A: Family>(skb: *mut __sk_buff, config: &Config, ip: &Ip<A>, len: u3
     let mut route = fib::lookup(skb, config.uplink_ifindex, ip.tuple.src, ip.tuple.dst, len as u16);
     if route.result == fib::TOO_BIG && len != 0 {
         return LOW_MTU | u32::from(route.mtu);
+    }
+    // `bpf_redirect_neigh` would ignore the route, and look for an IPv4 client on the uplink.
+    if route.result == fib::BLACKHOLE {
+        return BANNED;
     }
     if matches!(route.result, fib::NOT_FORWARDED | fib::UNREACHABLE)
         && routed::owner(config, ip.tuple.src).is_some()

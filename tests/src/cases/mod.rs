@@ -28,6 +28,7 @@ pub mod encryption;
 pub mod events;
 pub mod external_ca;
 pub mod faults;
+pub mod floating;
 pub mod flows;
 pub mod full_load;
 pub mod gateway;

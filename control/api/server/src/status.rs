@@ -1,4 +1,4 @@
-//! `/mesh/status` and `/mesh/node/stats`: a node's state and its counters.
+//! `/mesh/status`, `/mesh/addresses` and `/mesh/node/stats`: the state of a node and its cluster.
 
 use axum::{Json, extract::State};
 use mesh_api as api;
@@ -85,6 +85,20 @@ pub(super) async fn status(State(node_api): State<Shared>) -> Result<Json<api::S
         Ok(full) => Ok(Json(full)),
         Err(err) => Ok(Json(api::Status { error: err.message, ..status })),
     }
+}
+
+/// `GET /mesh/addresses`: the floating addresses, and the nodes that hold them.
+pub(super) async fn addresses(
+    State(node_api): State<Shared>,
+) -> Result<Json<Vec<api::FloatingAddress>>, ApiError> {
+    read(&node_api, |store| {
+        let all = store.floating_addresses().map(|(address, service)| api::FloatingAddress {
+            address: address.to_string(),
+            service: service.spec.name.clone(),
+            nodes: store.address_holders(address).map(|node| node.name().to_owned()).collect(),
+        });
+        Json(all.collect())
+    })
 }
 
 /// `GET /mesh/node/stats[?node=…]`. Every node serves its own counters; a manager serves those of

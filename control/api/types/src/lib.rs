@@ -25,6 +25,7 @@ mod doctor;
 mod error;
 mod events;
 mod exec;
+mod floating;
 mod flows;
 mod image;
 mod job;
@@ -70,6 +71,7 @@ pub use doctor::{Finding, Verdict};
 pub use error::{ErrorBody, ErrorCause};
 pub use events::{Actor, Event};
 pub use exec::{ExecRequest, Frame, FrameError, FrameKind};
+pub use floating::FloatingAddress;
 pub use flows::{
     Flow, FlowConnection, FlowEvent, FlowNode, FlowPeer, FlowPeerKind, FlowViolation, Flows,
     NoFlows,

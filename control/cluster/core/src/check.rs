@@ -30,7 +30,7 @@ pub(crate) use self::ports::sctp_error;
 use crate::{
     command::{Command, Rejection},
     model::{REBALANCE_LABEL, Service},
-    store::{Store, asks_for_bindings, asks_for_vips},
+    store::{Store, asks_for_addresses, asks_for_bindings, asks_for_vips},
 };
 
 /// The kernel's maximum length of a host name (sethostname(2)).
@@ -69,6 +69,7 @@ impl Command {
             Self::UpdateCluster { spec, .. } if !store.level.has_ipv6() => {
                 store.check_publish_ipv6(spec)
             }
+            Self::UpdateCluster { spec, .. } => store.check_address_pool(spec),
             Self::Attach { spec, .. }
                 if !store.level.has_bindings() && spec.bindings().needs_support() =>
             {
@@ -116,6 +117,9 @@ fn check_service(
         let message = "the label mesh.vip needs release 0.4 on all managers: upgrade those for \
                        which `meshctl node ls` shows an earlier version";
         return Err(Rejection::Precondition(message.to_owned()));
+    }
+    if asks_for_addresses(spec, old) && !store.level.has_floating_addresses() {
+        return store.check_nodes_float();
     }
     if !asks_for_bindings(spec, old) {
         return Ok(());

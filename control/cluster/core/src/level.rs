@@ -52,8 +52,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     command::{Command, Rejection, TaskChange, UserChange},
     model::{
-        AttachmentSpec, ClusterSpec, InertSettings, Node, NodeDescription, NodeSpec, NodeState,
-        NodeStatus, Role,
+        AttachmentSpec, ClusterSpec, GrantKind, InertSettings, Node, NodeDescription, NodeSpec,
+        NodeState, NodeStatus, Role,
     },
     store::{Store, auto_rebalances},
 };
@@ -110,6 +110,11 @@ impl Level {
 
     /// Whether the label `mesh.vip` takes effect.
     pub(crate) fn fixes_vips(self) -> bool {
+        self >= Self(4)
+    }
+
+    /// Whether services may have floating addresses, and share a port at different addresses.
+    pub(crate) fn has_floating_addresses(self) -> bool {
         self >= Self(4)
     }
 
@@ -312,6 +317,12 @@ impl Command {
             Self::Attach { spec, .. } => attachment(spec),
             Self::ChangeUser { change: UserChange::Confine(_), .. } => {
                 Some(Requirement(Level(4), "confining a deployer"))
+            }
+            Self::ChangeUser {
+                change: UserChange::Create { rights, .. } | UserChange::SetRights { rights, .. },
+                ..
+            } if rights.grants.iter().any(|it| it.kind == GrantKind::Address) => {
+                Some(Requirement(Level(4), "a grant for an address"))
             }
             Self::ChangeUser { .. } => Some(Requirement(Level(3), "a user")),
             Self::Detach { .. } => Some(Requirement(Level(2), "an attachment")),
@@ -535,7 +546,12 @@ impl NodeDescription {
             conflict,
             copied,
             allowed_access,
+            held_addresses,
+            foreign_addresses,
         } = self;
+        if !to.has_floating_addresses() {
+            (*held_addresses, *foreign_addresses) = Default::default();
+        }
         if to < Level(2) {
             (*level, *runtimes, *engine_labels) = Default::default();
             (*held_ports, *generic, *unsealed, *advice) = Default::default();

@@ -367,6 +367,9 @@ pub struct Network {
     /// traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub denies: bool,
+    /// The service that has leased each floating address. Only the ingress network has any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub floating: BTreeMap<IpAddr, ServiceId>,
 }
 
 impl Network {
@@ -406,6 +409,10 @@ pub struct Service {
     pub vips: Vec<(NetworkId, IpAddr)>,
     /// The published ports, including the port numbers that the cluster chose.
     pub ports: Vec<PortSpec>,
+    /// The floating addresses at which `ports` answer. A label `mesh.address` that was set under a
+    /// release without them leases none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub floating: BTreeSet<IpAddr>,
     /// Marks a service that is being removed. This version never sets it: a removed service leaves
     /// the store at once.
     pub removing: bool,

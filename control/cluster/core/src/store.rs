@@ -15,6 +15,7 @@ mod cluster;
 mod deployers;
 mod every_node;
 mod families;
+mod floating;
 mod growth;
 mod host_ports;
 mod ingress;
@@ -32,6 +33,7 @@ mod recovery;
 mod retired_roots;
 mod secrets;
 mod services;
+mod shared_ports;
 mod table;
 mod tasks;
 mod users;
@@ -57,6 +59,7 @@ use crate::{
 pub(crate) use self::{
     bindings::asks_for_bindings,
     families::Family,
+    floating::asks_for_addresses,
     host_ports::{Claim, Claims},
     policy::asks_for_policy,
     rebalances::auto_rebalances,

@@ -28,7 +28,7 @@ pub(crate) use self::hostnames::hostname;
 use crate::{
     access,
     level::Level,
-    model::{Attachment, Network, Node, Role, Service, Stop, Task},
+    model::{Attachment, Availability, Network, Node, Role, Service, Stop, Task},
     policy::PolicyIndex,
     store::{ObjectId, Store},
 };
@@ -323,6 +323,7 @@ fn node_record(node: &Node) -> Record {
         manager: node.spec.role == Role::Manager,
         esp_port: node.description.esp_port.unwrap_or(NodeRecord::ESP_PORT),
         lost: node.status.lost,
+        drained: node.spec.availability == Availability::Drain,
         nat: node.description.nat,
         ipv6: node.description.ipv6,
         labels,
@@ -338,6 +339,7 @@ fn network_record(store: &Store, network: &Network) -> Record {
         gateway: network.gateway,
         more_subnets: network.more_subnets.clone(),
         publish_ipv6: network.spec.ingress && store.publishes_ipv6(),
+        floating: network.floating.clone(),
         mtu: network.spec.mtu,
         internal: network.spec.internal,
         ingress: network.spec.ingress,

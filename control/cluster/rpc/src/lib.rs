@@ -97,6 +97,8 @@ pub enum Route {
     Managers,
     /// A node behind NAT tries a peer's private address.
     Neighbour,
+    /// A node that has claimed floating addresses takes over their open connections.
+    TakeOver,
     /// A manager relays an RPC connection to a node that accepts no inbound connections.
     Tunnel(TunnelCall),
 }
@@ -135,6 +137,7 @@ impl Route {
             Self::Recovery => "/recovery".into(),
             Self::Managers => "/managers".into(),
             Self::Neighbour => "/neighbour".into(),
+            Self::TakeOver => "/take-over".into(),
             Self::Tunnel(TunnelCall::Listen) => "/tunnel/listen".into(),
             Self::Tunnel(TunnelCall::Open) => "/tunnel/open".into(),
             Self::Tunnel(TunnelCall::Accept) => "/tunnel/accept".into(),
@@ -171,6 +174,7 @@ impl Route {
             "/recovery" => Self::Recovery,
             "/managers" => Self::Managers,
             "/neighbour" => Self::Neighbour,
+            "/take-over" => Self::TakeOver,
             "/tunnel/listen" => Self::Tunnel(TunnelCall::Listen),
             "/tunnel/open" => Self::Tunnel(TunnelCall::Open),
             "/tunnel/accept" => Self::Tunnel(TunnelCall::Accept),
@@ -191,7 +195,7 @@ impl Route {
             Self::Keys | Self::Link | Self::Payloads | Self::Loads | Self::Volume => 4 << 10,
             Self::Attachments | Self::Doctor => MIB,
             Self::Traffic | Self::Connections => 4 << 10,
-            Self::Trace | Self::Audit => 16 << 10,
+            Self::Trace | Self::Audit | Self::TakeOver => 16 << 10,
             Self::TaskApi => 128 << 10,
             Self::Neighbour | Self::Managers => 1 << 10,
             // The body of an RPC tunnel is streamed and never buffered whole, so the size limit is

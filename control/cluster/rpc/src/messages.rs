@@ -21,6 +21,7 @@ use mesh_control::{
 pub use mesh_esp::keys::{Answer as KeysAnswer, Request as KeysRequest};
 use mesh_types::{
     Encryption, NodeId, NodeNumber, Revision, SecretId, ServiceId, TaskId,
+    floating::Connection,
     nat::Nat,
     record::{Delta, Scope},
     secret::Sensitive,
@@ -452,6 +453,20 @@ pub struct RenewResponse {
     /// now so that it never writes its new keys to disk unencrypted.
     #[serde(default)]
     pub unlock_key: Option<UnlockKey>,
+}
+
+/// The request of [`Route::TakeOver`](super::Route::TakeOver).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakeOverRequest {
+    /// The floating addresses that the caller now holds.
+    pub addresses: BTreeSet<IpAddr>,
+}
+
+/// The response of [`Route::TakeOver`](super::Route::TakeOver).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakeOverResponse {
+    /// The connections to those addresses whose backends are on the called node.
+    pub connections: Vec<Connection>,
 }
 
 /// The request of [`Route::Neighbour`](super::Route::Neighbour).

@@ -221,6 +221,7 @@ mod tests {
                 manager: false,
                 esp_port: NodeRecord::ESP_PORT,
                 lost: false,
+                drained: false,
                 nat: Some(Nat { address, vtep: address, outbound_only: true }),
                 ipv6: true,
                 labels: Default::default(),

@@ -72,9 +72,12 @@ impl Route {
             | Self::TaskApi
             | Self::Tunnel(_)
             | Self::Attachments => (Caller::Node, Standing::Stored),
-            Self::AntiEntropy | Self::Keys | Self::Link | Self::Managers | Self::Neighbour => {
-                (Caller::Node, Standing::RecordedNode)
-            }
+            Self::AntiEntropy
+            | Self::Keys
+            | Self::Link
+            | Self::Managers
+            | Self::Neighbour
+            | Self::TakeOver => (Caller::Node, Standing::RecordedNode),
             Self::Doctor
             | Self::Exec
             | Self::Trace

@@ -285,6 +285,7 @@ async fn a_worker_cannot_call_manager_routes() {
                 | Route::Attachments
                 | Route::Managers
                 | Route::Neighbour
+                | Route::TakeOver
                 | Route::Tunnel(_)
         );
         assert_eq!(is_denied(&answer), !open, "{route}: {answer:?}");

@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     access::AccessChangeArgs,
+    addresses::AddressArgs,
     autoscale::AutoscaleArgs,
     balance::BalanceChangeArgs,
     health::HealthArgs,
@@ -81,6 +82,8 @@ pub(super) struct ChangeArgs {
     #[command(flatten)]
     rules: RuleArgs,
     #[command(flatten)]
+    addresses: AddressArgs,
+    #[command(flatten)]
     restart: RestartArgs,
 }
 
@@ -89,10 +92,11 @@ pub(super) type Networks = BTreeMap<String, String>;
 
 impl ChangeArgs {
     /// Returns the first setting among the flags that a daemon of an earlier release would ignore.
-    pub(super) fn new_setting(&self) -> Result<Option<&'static str>> {
+    pub(super) fn new_setting(&self) -> Result<Option<old_daemon::Setting>> {
         let mut keys: Vec<String> = self.balance.labels()?.into_keys().collect();
         keys.extend(self.rules.labels()?.into_keys());
         keys.extend(self.autoscale.label().map(|(key, _)| key));
+        keys.extend(self.addresses.label().map(|(key, _)| key));
         keys.extend(key_values(&self.label_add).map(|(key, _)| key));
         keys.extend(self.ports.adds_places().then(|| BINDINGS_LABEL.to_owned()));
         let mut access_labels = mesh_api::Map::new();
@@ -121,8 +125,8 @@ impl ChangeArgs {
         labels(spec, &[], &self.label_add, &self.label_rm)?;
         self.balance.apply(spec)?;
         self.access.apply(spec)?;
-        let single = [self.restart.drain_label(), self.autoscale.label()].into_iter().flatten();
-        for (label, value) in self.rules.labels()?.into_iter().chain(single) {
+        let single = [self.restart.drain_label(), self.autoscale.label(), self.addresses.label()];
+        for (label, value) in self.rules.labels()?.into_iter().chain(single.into_iter().flatten()) {
             object(spec, &["Labels"])?.insert(label, json!(value));
         }
         let container = &["TaskTemplate", "ContainerSpec"];
@@ -371,11 +375,12 @@ mod old_daemon_tests {
             ("--lb-affinity-timeout 1h", "--lb-affinity-timeout"),
             ("--autoscale max=3,cpu=70%", "--autoscale"),
             ("--lb-prefer node", "--lb-prefer"),
+            ("--lb-prefer node --address 192.0.2.100", "floating addresses"),
             ("--label-add mesh.lb-prefer=node", "--lb-prefer"),
             ("--label-add a=b --label-add mesh.publish-on=lo", "one address or link"),
             ("--publish-add 127.0.0.1:8080:80", "one address or link"),
         ] {
-            assert!(named(flags).is_some_and(|setting| setting.contains(text)), "{flags}");
+            assert!(named(flags).is_some_and(|setting| setting.purpose.contains(text)), "{flags}");
         }
         let known = "--lb rr --lb-affinity none --lb-prefer none --label-add a=mesh.publish-on";
         assert_eq!(named(known), None);

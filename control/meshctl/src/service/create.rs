@@ -12,6 +12,7 @@ use mesh_api::{
 
 use super::{
     access::AccessArgs,
+    addresses::AddressArgs,
     autoscale::AutoscaleArgs,
     balance::BalanceArgs,
     bindings,
@@ -123,6 +124,8 @@ pub(crate) struct CreateArgs {
     balance: BalanceArgs,
     #[command(flatten)]
     rules: RuleArgs,
+    #[command(flatten)]
+    addresses: AddressArgs,
     /// A DNS server for names outside the cluster, instead of the node's (may be repeated)
     #[arg(long, value_name = "IP")]
     dns: Vec<IpAddr>,
@@ -258,6 +261,7 @@ fn spec(
     args.access.label(&mut service_labels)?;
     service_labels.extend(args.rules.labels()?);
     service_labels.extend(args.autoscale.label());
+    service_labels.extend(args.addresses.label());
     service_labels.extend(args.restart.drain_label());
     let ports = bindings::gather(args.publish.concat(), &mut service_labels).map_err(Usage)?;
     Ok(ServiceSpec {

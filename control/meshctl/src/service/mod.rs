@@ -1,6 +1,7 @@
 //! `meshctl service`.
 
 pub(crate) mod access;
+mod addresses;
 mod autoscale;
 mod balance;
 mod bindings;

@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const UNAVAILABLE_MAX: u32 = 20;
 
 pub(super) async fn run(client: &Client, args: RebalanceArgs) -> Result<()> {
-    old_daemon::check(client, Some("for `service rebalance`")).await?;
+    old_daemon::check(client, Some(old_daemon::level_3("for `service rebalance`"))).await?;
     let service = args.service.map(|name| format!("/service/{}", escape(&name)));
     let path = format!("/mesh{}/rebalance?dry-run={}", service.unwrap_or_default(), args.dry_run);
     let mut plans: Vec<Rebalance> = client.post(&path, None::<&()>).await?;

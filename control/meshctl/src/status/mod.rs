@@ -5,10 +5,13 @@ mod report;
 
 use anyhow::Result;
 use clap::Args;
-use mesh_api::{Info, Network, Node, Service, Status, StatusManager, Task, Warning};
+use mesh_api::{
+    FloatingAddress, Info, Network, Node, Service, Status, StatusManager, Task, Warning,
+};
+use mesh_types::floating::ADDRESS_LABEL;
 
 use crate::{
-    client::{Client, Refused},
+    client::{Client, Refused, is_missing},
     network,
     output::{ObjectFormat, object, on_stdout, verbatim},
 };
@@ -28,6 +31,12 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
     if !overview.nodes.is_empty() {
         overview.networks = network::overlays(client).await?;
         overview.tasks = client.get("/tasks").await?;
+    }
+    if overview.services.iter().any(|it| it.spec["Labels"][ADDRESS_LABEL].is_string()) {
+        overview.addresses = match client.get("/mesh/addresses").await {
+            Err(error) if is_missing(&error) => Vec::new(),
+            addresses => addresses?,
+        };
     }
     // Fetch the warnings last. The requests above make a manager's store catch up with the leader,
     // so the warnings are then based on current data.
@@ -58,6 +67,7 @@ pub(crate) struct Overview {
     pub(crate) nodes: Vec<Node>,
     pub(crate) services: Vec<Service>,
     networks: Vec<Network>,
+    addresses: Vec<FloatingAddress>,
     tasks: Vec<Task>,
     /// `None` if the daemon is too old to report warnings.
     pub(crate) warnings: Option<Vec<Warning>>,

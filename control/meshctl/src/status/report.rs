@@ -1,6 +1,6 @@
 //! Turns the daemon's data into a report for the operator. This module does no IO.
 
-use mesh_api::{JobStatus, NatInfo, Node, Service, Task};
+use mesh_api::{FloatingAddress, JobStatus, NatInfo, Node, Service, Task};
 use serde::Serialize;
 
 use super::Overview;
@@ -42,6 +42,8 @@ pub(super) struct Report {
     nodes: Vec<NodeLine>,
     services: Vec<ServiceLine>,
     networks: Vec<NetworkLine>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    addresses: Vec<FloatingAddress>,
     /// The names of the nodes that accept no incoming connections. On a worker, the list can
     /// contain only that worker.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -203,6 +205,7 @@ pub(super) fn report(overview: &Overview) -> Report {
     report.nodes = nodes(overview);
     report.services = services(overview);
     report.networks = networks(overview);
+    report.addresses.clone_from(&overview.addresses);
     let publish_ipv6 = swarm.cluster.as_ref().and_then(|cluster| cluster.spec.publish_ipv6);
     let publishes = overview.services.iter().any(|service| !service.endpoint.ports.is_empty());
     report.hints.extend((publish_ipv6 == Some(false) && publishes).then_some(IPV4_ONLY));
@@ -434,6 +437,7 @@ impl Report {
             out.extend(self.service_lines(all, colours));
             out.push(format!("Networks  {}", self.networks.len()));
             out.extend(self.network_lines(all));
+            out.extend(self.address_lines(all));
         }
         out.extend(self.nat_line(all));
         out.extend(self.hints.iter().map(|hint| format!("Hint      {hint}")));
@@ -490,6 +494,20 @@ impl Report {
             ]
         });
         indented(rows.collect(), &["", "", "Replicas", "", ""], colours)
+    }
+
+    fn address_lines(&self, all: bool) -> Vec<String> {
+        if self.addresses.is_empty() {
+            return Vec::new();
+        }
+        let show_all = all || self.addresses.len() <= ROWS_MAX;
+        let rows = self.addresses.iter().filter(|it| show_all || it.nodes.len() != 1).map(|it| {
+            let nodes = if it.nodes.is_empty() { "no node".into() } else { it.nodes.join(", ") };
+            vec![it.address.clone(), it.service.clone(), format!("on {nodes}")]
+        });
+        let held = self.addresses.iter().filter(|it| !it.nodes.is_empty()).count();
+        let heading = format!("Addresses {held} of {} held", self.addresses.len());
+        [vec![heading], indented(rows.collect(), &[], false)].concat()
     }
 
     fn network_lines(&self, all: bool) -> Vec<String> {

@@ -65,7 +65,7 @@ pub(super) async fn run(client: &Client, args: TokenArgs) -> Result<()> {
     if let Some(role) = role.filter(|_| args.ttl.is_none() && args.uses.is_none()) {
         return show_permanent(client, role, &args).await;
     }
-    old_daemon::check(client, Some("for join tokens that expire")).await?;
+    old_daemon::check(client, Some(old_daemon::level_3("for join tokens that expire"))).await?;
     match (role, &args.revoke) {
         (Some(role), _) => create(client, role, &args).await,
         (None, Some(id)) if id.starts_with("SWMTKN-") => {

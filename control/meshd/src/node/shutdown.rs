@@ -51,7 +51,7 @@ impl Node {
         let member = member.filter(|member| !is_only_node(member));
         if let Some(member) = &member {
             member.description.send_modify(NodeDescription::shut_down);
-            member.agent.wait_for_replacements().await;
+            tokio::join!(member.floating.hand_over(), member.agent.wait_for_replacements());
         }
         if let Some(standalone) = self.machine.standalone.get() {
             standalone.shut_down();

@@ -18,7 +18,7 @@ use mesh_types::{
 };
 
 pub use self::install::{Installer, Outcome, PolicyMaps};
-use crate::{Desired, Key, LinkRef, SlotKey, Value};
+use crate::{Desired, Key, LinkRef, Value};
 
 /// The network policy rules that a node must enforce, by workload. A container that is not a task,
 /// but is a backend of a service, may inherit that service's rules.
@@ -36,8 +36,7 @@ pub fn wanted<'a>(desired: &Desired, records: &'a RecordSet) -> Wanted<'a> {
         Value::Port(port) => Some(port.identity),
         _ => None,
     });
-    let published =
-        desired.services.iter().filter(|it| matches!(it.first_key(), Some(SlotKey::Published(..))));
+    let published = desired.services.iter().filter(|it| it.is_published());
     let all = local.chain(published.map(|service| service.identity));
     let endpoints = desired.index.local.iter().filter_map(|key| records.endpoints.get(key));
     let inherited = inherited(records, endpoints);

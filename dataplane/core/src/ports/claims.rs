@@ -1,6 +1,9 @@
 //! Collects the ports that services and containers want to publish on one node.
 
-use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    net::IpAddr,
+};
 
 use mesh_types::{
     binding::{Bindings, Place},
@@ -55,6 +58,14 @@ impl<'a> Claims<'a> {
         let reach = Reach::of(&places, self.underlay, ipv6);
         let claim = Claim { service: NO_SERVICE, places, reach, unchecked: BTreeSet::new() };
         self.first.insert(port, claim);
+    }
+
+    /// Makes a port that services share answer at the addresses of all of them.
+    pub(super) fn share(&mut self, port: PortKey, addresses: BTreeSet<IpAddr>) {
+        if let Some(claim) = self.first.get_mut(&port).filter(|it| it.service != NO_SERVICE) {
+            claim.places = addresses.into_iter().map(Place::Address).collect();
+            claim.reach = Reach::of(&claim.places, self.underlay, self.publish_ipv6);
+        }
     }
 
     fn add(&mut self, service: ServiceId, bindings: &Bindings, port: PortSpec) {

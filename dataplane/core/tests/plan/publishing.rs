@@ -111,3 +111,53 @@ fn affinity_is_per_network_and_stays_with_the_programs() {
     let published = &model.0.objects[&Key::Published(Protocol::Tcp, 8001)];
     assert!(matches!(published, Value::Published { ipvs: false, .. }));
 }
+
+/// Services come and go on one port, each at its own address. After every operation, an open
+/// address must lead to the backends of its own service.
+#[test]
+fn a_shared_port_never_leads_to_another_service() {
+    let world = World {
+        nodes: [1, 2].into(),
+        services: [1, 2, 3].into(),
+        endpoints: [(2, (2, 1, 2)), (4, (2, 2, 2)), (6, (2, 3, 2))].into(),
+        mtu: 1500,
+        ..World::default()
+    };
+    let address = |service: u64| format!("192.0.2.{}", 100 + service);
+    let desired_of = |present: u64| {
+        let (mut records, mut underlay) = (world.records(), world.underlay());
+        records.services.retain(|(on, id), _| *on == INGRESS && present >> id.bits() & 1 == 1);
+        for record in records.services.values_mut() {
+            let number = record.id.bits() as u64;
+            record.bindings = address(number).parse().unwrap();
+            record.ports[0] = PortSpec { published: 443, target: number as u16, ..record.ports[0] };
+            underlay.addresses.insert(address(number).parse().unwrap(), true);
+        }
+        world.with_input(&underlay, &records, &[], desired)
+    };
+    let served = |model: &Model| {
+        let open = (1..=3).filter_map(|service| {
+            let (objects, at) = (&model.0.objects, address(service).parse().unwrap());
+            objects.get(&Key::Binding(Protocol::Tcp, 443, at))?;
+            let own = objects.get(&Key::SharedPort(Protocol::Tcp, 443, at));
+            let entry = own.or(objects.get(&Key::Published(Protocol::Tcp, 443)))?;
+            let Value::Published { service: index, target, .. } = *entry else { return None };
+            assert_eq!((model.table_of(index)?, u64::from(target)), (&[2 * service][..], service));
+            Some(1 << service)
+        });
+        open.sum::<u64>()
+    };
+    for (before, after) in (0..8).flat_map(|a| (0..8).map(move |b| (a << 1, b << 1))) {
+        let (mut model, want) = (Model::default(), desired_of(after));
+        model.bring_to(&desired_of(before));
+        for op in &plan(&want, &model.0.clone()).ops {
+            model.apply(op);
+            assert_eq!(
+                served(&model) & before & after,
+                before & after,
+                "{before} to {after}: {op}"
+            );
+        }
+        assert_eq!(served(&model), after);
+    }
+}

@@ -3,13 +3,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
+    net::IpAddr,
     sync::Arc,
 };
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
     Answers, Change, Desired, Family, Key, MapId, PortKey, PublishedPort, Reach, SlotKey, Underlay,
-    Value,
+    Value, floating::Site,
 };
 use mesh_types::{net::Protocol, record::NO_SERVICE};
 
@@ -60,6 +61,13 @@ impl Engine {
         }
     }
 
+    /// The floating addresses for which the last reconciliation has prepared this node. `None`
+    /// before the first.
+    #[must_use]
+    pub fn floating_sites(&self) -> Option<&BTreeMap<IpAddr, Site>> {
+        self.wanted.as_ref().map(|(inputs, _)| &inputs.underlay.floating)
+    }
+
     /// Keeps containers from sending to the VXLAN port of a cluster that this machine belongs to,
     /// although it runs [without a cluster](super::EngineConfig::without_cluster) for now.
     pub fn await_cluster(&mut self, vxlan_port: u16) {
@@ -74,7 +82,8 @@ impl Engine {
             return BTreeSet::new();
         };
         let uplink = host.links.iter().find(|link| link.index == underlay.ifindex);
-        let places = uplink.map(|uplink| Places::find(&host, &self.config.publish_on, uplink));
+        let places =
+            uplink.map(|uplink| Places::find(&host, (&self.config.publish_on, &[]), uplink));
         places.unwrap_or_default().withheld
     }
 

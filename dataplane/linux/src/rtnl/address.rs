@@ -1,19 +1,27 @@
 //! Reads, adds and deletes the IP addresses of links.
 
+use std::net::IpAddr;
+
 use ipnetwork::IpNetwork;
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE, Parseable};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Parseable};
 use netlink_packet_route::{
     RouteNetlinkMessage,
     address::{
         AddressAttribute, AddressFlags, AddressHeader, AddressHeaderFlags, AddressMessage,
-        AddressScope,
+        AddressScope, CacheInfo,
     },
 };
 
-use super::message::{attributes_after, dump, family_of, request};
+use super::{
+    ROUTE_PROTOCOL,
+    message::{attributes_after, dump, family_of, request},
+};
 use crate::netlink::{NetlinkError, Socket};
 
-/// All addresses, with the index of their link.
+/// The attribute that says who added an address. Floating addresses have [`ROUTE_PROTOCOL`] there.
+const IFA_PROTO: u16 = 11;
+
+/// All addresses except the floating ones, with the index of their link.
 pub(crate) fn addresses(socket: &mut Socket) -> Result<Vec<(u32, IpNetwork)>, NetlinkError> {
     let all = addresses_with_state(socket)?.into_iter();
     Ok(all.map(|(index, address, _)| (index, address)).collect())
@@ -24,11 +32,23 @@ pub(crate) fn addresses(socket: &mut Socket) -> Result<Vec<(u32, IpNetwork)>, Ne
 pub(crate) fn addresses_with_state(
     socket: &mut Socket,
 ) -> Result<Vec<(u32, IpNetwork, bool)>, NetlinkError> {
-    dump(socket, &RouteNetlinkMessage::GetAddress(AddressMessage::default()), parse_address)
+    let message = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+    dump(socket, &message, |body| parse_address(body, false))
 }
 
-fn parse_address(body: &[u8]) -> Option<(u32, IpNetwork, bool)> {
+/// The floating addresses that this node has added, with the index of their link.
+pub(crate) fn floating_addresses(socket: &mut Socket) -> Result<Vec<(u32, IpAddr)>, NetlinkError> {
+    let message = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+    dump(socket, &message, |body| parse_address(body, true).map(|(link, it, _)| (link, it.ip())))
+}
+
+/// Returns `None` unless the address is, or is not, a floating one, as `floating` says.
+fn parse_address(body: &[u8], floating: bool) -> Option<(u32, IpNetwork, bool)> {
     let header = AddressHeader::parse(body).ok()?;
+    let mut all = attributes_after(&header, body);
+    if all.any(|it| it.kind() == IFA_PROTO && it.value() == [ROUTE_PROTOCOL]) != floating {
+        return None;
+    }
     let (mut local, mut address) = (None, None);
     let needed = attributes_after(&header, body)
         .filter(|attribute| matches!(attribute.kind(), libc::IFA_LOCAL | libc::IFA_ADDRESS));
@@ -63,6 +83,26 @@ pub(crate) fn add_address(
         message.attributes.push(AddressAttribute::Broadcast(subnet.broadcast()));
     }
     socket.change(request(&RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE))
+}
+
+/// Adds a floating address, which the host never chooses as the source of its own connections: it
+/// has no subnet, and on IPv6 it is deprecated.
+pub(crate) fn add_floating_address(
+    socket: &mut Socket,
+    index: u32,
+    address: IpAddr,
+) -> Result<(), NetlinkError> {
+    let mut message = address_message(index, address.into());
+    message.attributes.push(AddressAttribute::Address(address));
+    message.attributes.push(AddressAttribute::Protocol(ROUTE_PROTOCOL.into()));
+    if address.is_ipv6() {
+        let mut lifetimes = CacheInfo::default();
+        lifetimes.ifa_valid = u32::MAX;
+        let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
+        message.attributes.push(AddressAttribute::Flags(flags));
+        message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
+    }
+    socket.change(request(&RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_EXCL))
 }
 
 pub(crate) fn delete_address(

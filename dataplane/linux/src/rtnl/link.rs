@@ -52,6 +52,17 @@ impl Link {
             && self.master.is_none()
     }
 
+    /// Whether the link has a carrier.
+    pub(crate) fn is_running(&self) -> bool {
+        self.flags.contains(LinkFlags::Running | LinkFlags::LowerUp)
+    }
+
+    /// Whether hosts on the link find each other by ARP and neighbour discovery.
+    pub(crate) fn is_ethernet(&self) -> bool {
+        let flags = self.flags & (LinkFlags::Broadcast | LinkFlags::Noarp);
+        self.mac.is_some() && flags == LinkFlags::Broadcast
+    }
+
     pub(crate) fn is_loopback(&self) -> bool {
         self.flags.contains(LinkFlags::Loopback)
     }

@@ -19,7 +19,10 @@ mod tc;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use address::{add_address, addresses, addresses_with_state, delete_address};
+pub(crate) use address::{
+    add_address, add_floating_address, addresses, addresses_with_state, delete_address,
+    floating_addresses,
+};
 pub(crate) use link::{Link, link_named, links};
 pub(crate) use link_change::{
     LinkChange, VethEnd, add_altname, add_veth, add_veth_here, add_vxlan, delete_link, deletion,

@@ -137,6 +137,10 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
             "it has used up its hop limit",
             "look for a loop in the routes of the routed network's subnet",
         ),
+        Counter::DropBlackhole => (
+            "the host has a blackhole route to the destination",
+            "see `ip route show type blackhole` there: fail2ban may have banned the client",
+        ),
         Counter::DropHelper => {
             ("a BPF helper call failed", "check that node's free memory and `dmesg`")
         }

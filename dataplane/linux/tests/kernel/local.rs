@@ -55,6 +55,7 @@ fn network(number: u8) -> NetworkRecord {
         gateway: v4(number, 1),
         more_subnets: vec![Subnet { range, gateway: v6(number, 1).into() }],
         publish_ipv6: false,
+        floating: Default::default(),
         mtu: None,
         internal: number == INTERNAL,
         ingress: false,

@@ -40,6 +40,7 @@ const FEATURES: &[Feature] = &[
     },
     Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
     Feature { name: "network bench", check: a_benchmark_names_the_old_worker, ports: &[] },
+    Feature { name: "floating addresses", check: addresses_wait_for_the_old_worker, ports: &[] },
 ];
 
 /// Flags of `service create`, with sample values, that need upgraded managers. While any manager
@@ -111,4 +112,10 @@ fn the_doctor_includes_the_old_worker(c: &Cluster) -> Result<()> {
 
 fn a_benchmark_names_the_old_worker(c: &Cluster) -> Result<()> {
     c.meshctl("m1", &format!("network bench m1 {WORKER}"))?.refused(&[WORKER, "too old"])
+}
+
+fn addresses_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
+    c.meshctl("m1", "swarm update --address-pool 192.0.2.100")?.ok()?;
+    c.meshctl("m1", "service create --detach --address 192.0.2.100 --publish 8102:80 busybox")?
+        .refused(&["a floating address", WORKER])
 }

@@ -176,7 +176,9 @@ impl<'a> Query<'a> {
     fn legs(&self, node: NodeId, address: IpAddr) -> Vec<Connection<'_>> {
         let (client, server) = (self.client.remote(address), self.server.remote(address));
         let direct = Connection::new(client, server, self.port);
-        let entry = if server.is_own_node { Some(node) } else { self.called_node() };
+        // Every node on a floating address's link serves its own tasks at that address.
+        let is_floating = server.address.is_some_and(|it| self.all.floating.contains(&it));
+        let entry = if server.is_own_node || is_floating { Some(node) } else { self.called_node() };
         let Some((entry, called)) = entry.zip(server.address) else { return vec![direct] };
         let local = match self.client {
             End::Address(source_ip) => {
@@ -184,7 +186,8 @@ impl<'a> Query<'a> {
             }
             _ => (entry == node).then_some(client),
         };
-        let published = self.port.and_then(|it| Some((it, self.all.publisher(entry, it)?)));
+        let published =
+            self.port.and_then(|it| Some((it, self.all.publisher((entry, called), it)?)));
         match (local, published) {
             (None, None) => vec![direct],
             (Some(client), None) => vec![Connection::new(client, own_node(called), self.port)],

@@ -13,6 +13,7 @@ use mesh_control::{
 };
 use mesh_types::{
     EndpointId, NetworkId, NodeId, Protocol,
+    binding::Bindings,
     policy::{Direction, Mode, POLICY, PolicyRecord, ResolvedRule, RulePeer},
     record::NO_SERVICE,
     spec::PortSpec,
@@ -32,6 +33,8 @@ pub struct Workloads {
     by_name: BTreeMap<(Kind, String), Identity>,
     /// Each node's name and addresses, the advertised address first.
     pub(super) nodes: BTreeMap<NodeId, (String, [IpAddr; 2])>,
+    /// The floating addresses.
+    pub(crate) floating: BTreeSet<IpAddr>,
     /// The names of the networks, in lower case.
     pub(super) networks: BTreeSet<String>,
 }
@@ -55,6 +58,8 @@ pub struct Workload {
     /// The workload's published ports. A port with `mode=host` is paired with the one node on which
     /// it answers.
     pub(crate) ports: BTreeSet<(PortSpec, Option<NodeId>)>,
+    /// The places to which a service restricts its ports.
+    pub(crate) bindings: Bindings,
     /// The workload's policy rules. The default value allows all inbound and outbound connections.
     pub(crate) policy: PolicyRecord,
     /// The names of the workload's networks that have the label `mesh.policy=deny`.
@@ -72,6 +77,7 @@ impl Workloads {
         let nodes = store.nodes.values().filter(|node| !node.status.has_left());
         all.nodes.extend(nodes.map(|it| (it.id, (it.name().into(), [it.address.ip(), it.vtep]))));
         all.networks.extend(store.networks.values().map(|it| it.spec.name.to_ascii_lowercase()));
+        all.floating.extend(store.floating_addresses().map(|(address, _)| address));
         all.add_services(store);
         all.add_attachments(store);
         let may_deny = store.networks.values().any(|it| it.spec.labels.contains_key(POLICY));
@@ -106,6 +112,7 @@ impl Workloads {
                 networks: spec.networks.iter().map(|joined| joined.network).collect(),
                 addresses: service.vips.iter().map(|(_, vip)| *vip).collect(),
                 ports: service.ports.iter().map(|port| (*port, None)).collect(),
+                bindings: service.bindings(),
                 ..Workload::default()
             };
             for task in store.tasks.of(service.id).filter(|task| !task.status.state.is_final()) {
@@ -182,14 +189,22 @@ impl Workloads {
         self.iter().find(|it| it.addresses.contains(&address))
     }
 
-    /// The workload that answers at a published port of a node, with its target port.
-    pub(crate) fn publisher(&self, node: NodeId, port: Port) -> Option<(&Workload, Port)> {
-        self.iter().find_map(|workload| {
+    /// The workload that answers at a published port of a node, with its target port. Of services
+    /// that share the port, it is the one that names the `called` address.
+    pub(crate) fn publisher(
+        &self,
+        (node, called): (NodeId, IpAddr),
+        port: Port,
+    ) -> Option<(&Workload, Port)> {
+        let publishers = self.iter().filter_map(|workload| {
             let (spec, _) = workload.ports.iter().find(|(spec, only)| {
                 (spec.protocol, spec.published) == port && only.is_none_or(|only| only == node)
             })?;
-            Some((workload, (spec.protocol, spec.target)))
-        })
+            Some((workload, *spec))
+        });
+        let (workload, spec) = publishers
+            .min_by_key(|(workload, spec)| workload.bindings.is_elsewhere(*spec, called))?;
+        Some((workload, (spec.protocol, spec.target)))
     }
 
     /// Returns the selector that a policy rule of `owner` would use to name `peer`. Returns `None`

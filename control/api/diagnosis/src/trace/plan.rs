@@ -190,7 +190,7 @@ impl Plan {
     ) -> Result<(), QueryError> {
         self.addresses.extend(address);
         self.nodes.extend(host.map(|host| host.id));
-        let published = self.target_published_port(directory, host, port);
+        let published = self.target_published_port(directory, host, &target.name, port);
         let exposure = published.as_ref().map(|(_, exposure)| exposure);
         if let Origin::Outside(entry) = &mut self.origin {
             *entry = host.map(|host| host.id);
@@ -233,11 +233,17 @@ impl Plan {
         &mut self,
         directory: &Directory,
         host: Option<&Host>,
+        name: &str,
         port: Option<(Protocol, u16)>,
     ) -> Option<(String, Exposure)> {
         let find_port =
             |ports: &[PortSpec]| ports.iter().copied().find(|it| Some(it.key()) == port);
-        let service = directory.services.iter().find_map(|it| Some((it, find_port(&it.ports)?)));
+        let services = directory.services.iter().filter_map(|it| Some((it, find_port(&it.ports)?)));
+        // Of services that share the port, take the one with the traced address or name.
+        let service = services.min_by_key(|(service, port)| match self.addresses.first() {
+            Some(called) => service.bindings.is_elsewhere(*port, *called),
+            None => !service.name.eq_ignore_ascii_case(name),
+        });
         let (name, bindings, spec) = if let Some((service, spec)) = service {
             self.nodes.extend(directory.parties_of(service.id).map(|party| party.node));
             (service.name.as_str(), &service.bindings, spec)

@@ -112,12 +112,14 @@ impl Evidence<'_> {
         if to.is_loopback() {
             to = own.iter().copied().find(|it| it.is_ipv4() == to.is_ipv4()).unwrap_or(to);
         }
-        if *place == Place::Task && !own.contains(&to) {
+        if *place == Place::Task && !own.contains(&to) && !workloads.floating.contains(&to) {
             return Some(Connection::new(client, Remote::of_address(to), port));
         }
-        Some(match port.and_then(|port| Some((port, workloads.publisher(event.node, port)?))) {
-            Some((port, backend)) => Connection::to_own_port(client, (to, port), backend),
-            None => Connection::new(client, own_node(to), port),
-        })
+        Some(
+            match port.and_then(|port| Some((port, workloads.publisher((event.node, to), port)?))) {
+                Some((port, backend)) => Connection::to_own_port(client, (to, port), backend),
+                None => Connection::new(client, own_node(to), port),
+            },
+        )
     }
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use mesh_types::{
     ServiceId,
     container::{API_LABEL, Container, Mount, MountSource, Privileges},
+    floating::{ADDRESS_LABEL, parse_addresses},
     host_access::{DEVICES_LABEL, HostAccess, PRIVILEGED_LABEL},
     image_id::ImageId,
     ipv6::Ipv6Spec,
@@ -31,8 +32,8 @@ use crate::{
 
 /// The `mesh.*` labels that a deployer may set without a grant for the label.
 ///
-/// The labels for the runtime, devices and privileged mode are safe to list, because the spec
-/// fields that they set need grants of their own.
+/// The labels for the runtime, addresses, devices and privileged mode are safe to list, because
+/// what they ask for needs grants of its own.
 const FREE_LABELS: &[&str] = &[
     "mesh.allow-from",
     "mesh.allow-to",
@@ -49,6 +50,7 @@ const FREE_LABELS: &[&str] = &[
     "mesh.rebalance",
     "mesh.schedule",
     "mesh.runtime",
+    ADDRESS_LABEL,
     DEVICES_LABEL,
     PRIVILEGED_LABEL,
 ];
@@ -127,6 +129,11 @@ impl<'a> Review<'a> {
         review.host_access(&HostAccess::from_labels(labels).unwrap_or_default());
         review.task(task);
         review.ports(ports);
+        // The store leases nothing for a label that does not parse.
+        let addresses = labels.get(ADDRESS_LABEL).and_then(|it| parse_addresses(it).ok());
+        for address in addresses.unwrap_or_default() {
+            review.need(GrantKind::Address, &address.to_string());
+        }
         networks.iter().try_for_each(|it| review.attachment(it))?;
         review.finish()
     }

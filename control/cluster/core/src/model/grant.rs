@@ -1,6 +1,6 @@
 //! Grants: permissions beyond the deployer role, which an admin gives to individual users.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, net::IpAddr, str::FromStr};
 
 use mesh_types::{container::API_LABEL, template::quoted};
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,8 @@ pub struct Grant {
 /// feature level (`Store::level`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum GrantKind {
+    /// A floating address.
+    Address,
     /// A bind mount of exactly this path.
     Bind,
     /// A read-only bind mount of exactly this path.
@@ -70,7 +72,8 @@ pub enum GrantKind {
 }
 
 impl GrantKind {
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
+        Self::Address,
         Self::Bind,
         Self::BindReadOnly,
         Self::Capability,
@@ -98,6 +101,7 @@ impl GrantKind {
     #[must_use]
     pub fn syntax(self) -> (&'static str, Option<&'static str>) {
         match self {
+            Self::Address => ("address", Some("ADDRESS")),
             Self::Bind => ("bind", Some("PATH")),
             Self::BindReadOnly => ("bind-ro", Some("PATH")),
             Self::Capability => ("cap", Some("NAME")),
@@ -126,6 +130,7 @@ impl GrantKind {
     pub fn of(self, value: &str) -> Grant {
         let value = match self {
             Self::Capability => value.to_ascii_uppercase().trim_start_matches("CAP_").to_owned(),
+            Self::Address => value.parse().map_or(value.to_owned(), |it: IpAddr| it.to_string()),
             _ => value.to_owned(),
         };
         Grant { kind: self, value }
@@ -170,6 +175,7 @@ impl FromStr for Grant {
             _ if value.len() > VALUE_MAX || value.contains(ANY) => false,
             _ if value.contains(char::is_control) => false,
             GrantKind::Bind | GrantKind::BindReadOnly => value.starts_with('/'),
+            GrantKind::Address => value.parse::<IpAddr>().is_ok(),
             GrantKind::Port => value.parse::<u16>().is_ok(),
             _ => !value.is_empty(),
         };

@@ -7,8 +7,8 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    NodeId, NodeNumber, generic::Generic, host_access::AllowedAccess, nat::Nat,
-    resources::ResourceSet, spec::Labels,
+    Mac, NodeId, NodeNumber, floating::ADDRESSES_MAX, generic::Generic, host_access::AllowedAccess,
+    nat::Nat, resources::ResourceSet, spec::Labels,
 };
 use serde::{Deserialize, Serialize};
 
@@ -231,6 +231,13 @@ pub struct NodeDescription {
     /// The privileges and devices that the node's configuration grants to tasks.
     #[serde(default, skip_serializing_if = "AllowedAccess::is_default")]
     pub allowed_access: AllowedAccess,
+    /// The floating addresses that the node holds.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub held_addresses: BTreeSet<IpAddr>,
+    /// The floating addresses for which a host answers that is not known to be a node, each with
+    /// that host's MAC.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub foreign_addresses: BTreeMap<IpAddr, Mac>,
 }
 
 impl NodeDescription {
@@ -323,6 +330,9 @@ impl NodeDescription {
                  bytes each",
                 Self::HELD_MAX
             ));
+        }
+        if self.held_addresses.len() + self.foreign_addresses.len() > ADDRESSES_MAX {
+            return Err(format!("the node reports more than {ADDRESSES_MAX} floating addresses"));
         }
         if self.unsealed.iter().any(|reason| reason.chars().count() > Self::REASON_MAX) {
             let max = Self::REASON_MAX;

@@ -1,7 +1,10 @@
 //! Decides on which host addresses published ports answer. Services and attachments can restrict a
 //! port to an address or interface (a binding), and the cluster's `publish_ipv6` enables IPv6.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr},
+};
 
 use mesh_types::{
     ServiceId, TaskId,
@@ -27,8 +30,17 @@ pub(crate) fn asks_for_bindings(spec: &ServiceSpec, old: Option<&Service>) -> bo
         && old.is_none_or(|old| old.binds || old.spec.labels.get(BINDINGS_LABEL) != label)
 }
 
-fn bindings(spec: &ServiceSpec, binds: bool) -> Bindings {
-    Bindings::from_labels(&spec.labels).ok().filter(|_| binds).unwrap_or_default()
+/// Where a service's ports answer: at the places of its label `mesh.publish-on`, if that `binds`,
+/// and at its floating addresses.
+pub(super) fn bindings(spec: &ServiceSpec, binds: bool, floating: &BTreeSet<IpAddr>) -> Bindings {
+    let named = binds.then(|| Bindings::from_labels(&spec.labels).ok());
+    let mut bindings = named.flatten().unwrap_or_default();
+    bindings.0.extend(floating.iter().copied().map(of_all_ports));
+    bindings
+}
+
+fn of_all_ports(address: IpAddr) -> Binding {
+    Binding { place: Place::Address(address), published: None, target: None, protocol: None }
 }
 
 fn added(mut bindings: Bindings, before: &Bindings) -> Bindings {
@@ -41,11 +53,11 @@ fn is_on_ipv6(binding: &Binding) -> bool {
 }
 
 impl Service {
-    /// The host addresses and interfaces to which the label `mesh.publish-on` restricts the
-    /// service's ports. Empty if the label is not in effect.
+    /// The host addresses and interfaces to which the labels `mesh.publish-on` and `mesh.address`
+    /// restrict the service's ports. Empty if neither is in effect.
     #[must_use]
     pub fn bindings(&self) -> Bindings {
-        bindings(&self.spec, self.binds)
+        bindings(&self.spec, self.binds, &self.floating)
     }
 
     /// Whether a sysctl disables IPv6 on the interface that serves the tasks' published ports.
@@ -63,8 +75,7 @@ impl Service {
     pub fn answers_at(&self) -> Bindings {
         let mut bindings = self.bindings();
         if self.disables_ipv6() && bindings.0.iter().all(Binding::names_ports) {
-            let place = Place::Address(Ipv4Addr::UNSPECIFIED.into());
-            bindings.0.push(Binding { place, published: None, target: None, protocol: None });
+            bindings.0.push(of_all_ports(Ipv4Addr::UNSPECIFIED.into()));
         }
         bindings
     }
@@ -96,7 +107,7 @@ impl Store {
         old: Option<&Service>,
     ) -> Result<(), Rejection> {
         let before = old.map(Service::bindings).unwrap_or_default();
-        let added = added(bindings(spec, binds), &before);
+        let added = added(bindings(spec, binds, &BTreeSet::new()), &before);
         if added.is_empty() {
             return Ok(());
         }

@@ -118,6 +118,9 @@ impl Store {
         }
         check_encryption(spec)?;
         self.check_publish_ipv6(spec)?;
+        if self.level.has_floating_addresses() {
+            self.check_address_pool(spec)?;
+        }
         // Nodes learn `publish_ipv6` from the ingress network's record, so mark that network as
         // changed.
         let ipv6_changed = cluster.spec.publish_ipv6 != spec.publish_ipv6;

@@ -30,7 +30,7 @@ struct Feature {
 /// The features that every node must support. A message about an outdated node names only the first
 /// feature that is in use. Network policy comes first, because an unenforced policy has no other
 /// visible symptom.
-const FEATURES: [Feature; 5] = [
+const FEATURES: [Feature; 6] = [
     Feature { is_supported: Level::has_policy, name: "network policy", users: Store::policy_users },
     Feature { is_supported: Level::has_nat, name: "nodes behind NAT", users: behind_nat },
     Feature { is_supported: Level::grows_networks, name: "networks that have grown", users: grown },
@@ -39,6 +39,11 @@ const FEATURES: [Feature; 5] = [
         is_supported: Level::has_bindings,
         name: "ports on chosen addresses",
         users: with_bindings,
+    },
+    Feature {
+        is_supported: Level::has_floating_addresses,
+        name: "floating addresses or shared ports",
+        users: with_own_addresses,
     },
 ];
 
@@ -72,6 +77,12 @@ fn with_bindings(store: &Store) -> BTreeSet<&str> {
     (bound.map(|service| service.spec.name.as_str()))
         .chain(attached.map(|attachment| attachment.spec.name.as_str()))
         .collect()
+}
+
+fn with_own_addresses(store: &Store) -> BTreeSet<&str> {
+    let all = store.services.values();
+    let users = all.filter(|it| !it.floating.is_empty() || store.shares_a_port(it));
+    users.map(|service| service.spec.name.as_str()).collect()
 }
 
 pub(super) fn publishes_sctp(spec: &ServiceSpec) -> bool {

@@ -95,6 +95,7 @@ impl Store {
             cursor6: None,
             rotated: None,
             denies,
+            floating: Default::default(),
         };
         self.networks.insert(id, network);
         if let Some(cluster) = &mut self.cluster {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mesh_types::{
     Protocol, ServiceId,
+    binding::Bindings,
     record::NodeRecord,
     spec::{PortSpec, ServiceSpec},
 };
@@ -22,7 +23,7 @@ impl Store {
     pub(super) fn choose_ports(
         &self,
         id: ServiceId,
-        spec: &ServiceSpec,
+        (spec, bindings): (&ServiceSpec, &Bindings),
         old: &[PortSpec],
     ) -> Result<Vec<PortSpec>, Rejection> {
         self.check_host_ports(id, spec)?;
@@ -30,6 +31,7 @@ impl Store {
             return Ok(Vec::new());
         }
         let before: BTreeSet<_> = old.iter().map(PortSpec::key).collect();
+        let shared = self.shared_ports(id, &spec.ports, bindings)?;
         let mut ports = spec.ports.clone();
         let mut own = BTreeSet::new();
         let other_owner = |key: PortKey| {
@@ -49,9 +51,12 @@ impl Store {
                     port.published, port.protocol
                 )));
             }
-            self.check_not_on_mesh(id, key)?;
+            let is_shared = shared.contains(&key);
+            if !is_shared {
+                self.check_not_on_mesh(id, key)?;
+            }
             self.check_not_attached(key)?;
-            if let Some(owner) = other_owner(key).filter(|_| !is_unchanged) {
+            if let Some(owner) = other_owner(key).filter(|_| !is_unchanged && !is_shared) {
                 return Err(Rejection::Invalid(format!(
                     "port '{}' is already in use by service '{}' ({}) as a host-published port",
                     port.published, owner.spec.name, owner.id

@@ -9,7 +9,9 @@ use mesh_types::{
     task::TaskState,
 };
 
-use super::{ApplyContext, Store, asks_for_vips, every_node::publishes_sctp, names};
+use super::{
+    ApplyContext, Store, asks_for_vips, bindings::bindings, every_node::publishes_sctp, names,
+};
 use crate::{
     access::only_scales,
     command::{Outcome, Rejection},
@@ -50,10 +52,13 @@ impl Store {
         let in_effect = self.in_effect(spec, None);
         self.check_spec(spec)?;
         self.check_nodes(spec, in_effect, None)?;
-        let ports = self.choose_ports(id, spec, &[])?;
+        let floating = self.choose_floating(spec, None)?;
+        let bindings = bindings(spec, in_effect.bindings, &floating);
+        let ports = self.choose_ports(id, (spec, &bindings), &[])?;
         let fixed = self.fixed_vips(spec, None).all()?.vips;
         let vips = self.choose_vips(spec, &fixed)?;
         self.move_vips(at, id, &[], &vips, &fixed);
+        self.lease_floating(at, id, &floating);
         let mut service = Service {
             id,
             meta: at.new_meta(),
@@ -62,6 +67,7 @@ impl Store {
             previous_spec: None,
             vips,
             ports,
+            floating,
             removing: false,
             update: None,
             update_failures: Vec::new(),
@@ -133,7 +139,9 @@ impl Store {
         let old = self.services.get(&id).ok_or_else(|| not_found(id))?;
         self.check_spec(spec)?;
         self.check_nodes(spec, in_effect, Some(old))?;
-        let ports = self.choose_ports(id, spec, &old.ports)?;
+        let floating = self.choose_floating(spec, Some(old))?;
+        let bindings = bindings(spec, in_effect.bindings, &floating);
+        let ports = self.choose_ports(id, (spec, &bindings), &old.ports)?;
         let vips = self.choose_vips(spec, &[fixed, &old.vips].concat())?;
         // Tasks must be replaced if their task spec or their interfaces change. The interfaces
         // depend on the networks, and on whether the service publishes any port.
@@ -146,6 +154,7 @@ impl Store {
         let unselected = self.unselected(spec, Some(old));
         let confinements = self.confinements(spec, Some(old));
         self.move_vips(at, id, &held, &vips, fixed);
+        self.lease_floating(at, id, &floating);
         self.copy_bindings_to_tasks(at, id, &spec.task.host_ports);
         if let Some(mut service) = self.services.remove(&id) {
             let previous = std::mem::replace(&mut service.spec, spec.clone());
@@ -158,7 +167,7 @@ impl Store {
             (service.private_aliases, service.unselected) = (private_aliases, unselected);
             service.confinements = confinements;
             service.vips = vips;
-            service.ports = ports;
+            (service.ports, service.floating) = (ports, floating);
             service.job = run;
             if outdated || new_run {
                 service.spec_version = at.revision;
@@ -299,6 +308,7 @@ impl Store {
         self.copy_bindings_to_tasks(at, id, &[]);
         let service = self.services.remove(&id).ok_or_else(|| not_found(id))?;
         self.move_vips(at, id, &service.vips, &[], &[]);
+        self.lease_floating(at, id, &BTreeSet::new());
         let tasks: Vec<TaskId> = self.tasks.of(id).map(|task| task.id).collect();
         for task in tasks {
             self.desire(at, task, TaskState::Remove);

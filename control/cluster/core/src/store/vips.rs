@@ -17,6 +17,8 @@ use crate::{
 
 /// The label that chooses a service's VIPs: addresses of its networks, with commas between them.
 const VIP_LABEL: &str = "mesh.vip";
+/// The most entries of that label: one of each IP version for each network that a service may join.
+const ENTRIES_MAX: usize = 256;
 
 /// Whether a spec adds the label [`VIP_LABEL`] to a service, or changes its value.
 pub(crate) fn asks_for_vips(spec: &ServiceSpec, old: Option<&Service>) -> bool {
@@ -51,7 +53,12 @@ impl Store {
         let held = old.map_or(&[][..], |old| &old.vips);
         let kept = if asks_for_vips(spec, old) { &[][..] } else { held };
         let mut fixed = FixedVips::default();
-        for entry in label.into_iter().flat_map(|label| label.split(',')) {
+        let entries = label.into_iter().flat_map(|label| label.split(','));
+        if entries.clone().nth(ENTRIES_MAX).is_some() {
+            fixed.unmet.push(invalid(&format!("it has more than {ENTRIES_MAX} entries")));
+            return fixed;
+        }
+        for entry in entries {
             let vip = self.locate_vip(spec, entry.trim()).and_then(|(network, address)| {
                 let (vip, family) = ((network.id, address), Family::of(address));
                 let is_rival = |it: &&(_, _)| it.0 == network.id && Family::of(it.1) == family;

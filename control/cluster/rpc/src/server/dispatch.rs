@@ -149,6 +149,9 @@ async fn member_call(
             let request = decode(&read(body, route).await?)?;
             respond(&handler.loads(from, request).await?)
         }
+        Route::TakeOver => {
+            respond(&handler.take_over(from, decode(&read(body, route).await?)?).await?)
+        }
         Route::Volume => {
             let request = decode(&read(body, route).await?)?;
             respond(&handler.volume(request).await?)

@@ -24,8 +24,8 @@ use crate::{
         LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest,
         NeighbourResponse, NodeUpdate, PathsRequest, PathsResponse, RecoveryRequest,
         RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
-        SecretRequest, SecretResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
-        VolumeRequest, VolumeResponse,
+        SecretRequest, SecretResponse, SessionRequest, StatsResponse, TakeOverRequest,
+        TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
     },
     task_api::{TaskApiOutput, TaskApiRequest},
 };
@@ -142,6 +142,16 @@ pub trait RpcHandler: Send + Sync + 'static {
         &self,
         _: ConnectionsRequest,
     ) -> Result<BoxStream<'static, ConnectionBatch>, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
+    /// Sends the replies of open connections to floating addresses through the caller from now on,
+    /// and lists those connections.
+    async fn take_over(
+        &self,
+        _: Subject,
+        _: TakeOverRequest,
+    ) -> Result<TakeOverResponse, RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
     }
 

@@ -147,6 +147,8 @@ pub(crate) const RECORDS: &str = "records.msgpack";
 pub(crate) const NEIGHBOURS: &str = "neighbours.json";
 /// The file with the names of the workloads that appear in the flow history.
 pub(crate) const FLOW_NAMES: &str = "flow-names.json";
+/// The floating addresses that the node's hooks know it to hold.
+pub(crate) const FLOATING: &str = "floating.json";
 
 /// Reads the settings.
 pub(crate) fn settings(dir: &Path) -> Result<Settings> {
@@ -278,7 +280,7 @@ fn snapshot(records: &RecordSet) -> io::Result<Vec<u8>> {
 
 /// Deletes the settings and the records.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
-    for file in [SETTINGS, STAGED, RECORDS, NEIGHBOURS, FLOW_NAMES] {
+    for file in [SETTINGS, STAGED, RECORDS, NEIGHBOURS, FLOW_NAMES, FLOATING] {
         match fs::remove_file(dir.join(file)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -318,6 +320,7 @@ mod tests {
                 gateway: "10.9.0.1".parse().unwrap(),
                 more_subnets: Vec::new(),
                 publish_ipv6: false,
+                floating: Default::default(),
                 mtu: None,
                 internal: false,
                 ingress: false,

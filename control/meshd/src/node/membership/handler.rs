@@ -50,7 +50,10 @@ use crate::{
             signer::sign,
             task_requests::{self, ApiSlot},
         },
-        network::{dataplane, encryption::Encryptor, neighbours::Finder, path_mtu::MtuDiscovery},
+        network::{
+            dataplane, encryption::Encryptor, floating::TakeOver, neighbours::Finder,
+            path_mtu::MtuDiscovery,
+        },
         workloads::{
             attachments, containers, exec, logs,
             secrets::{self, SecretLookup},
@@ -66,8 +69,8 @@ use crate::{
             LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest,
             NeighbourResponse, NodeUpdate, PathsRequest, PathsResponse, RecoveryRequest,
             RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
-            SecretRequest, SecretResponse, SessionRequest, StatsResponse, UsageRequest,
-            UsageResponse, VolumeRequest, VolumeResponse,
+            SecretRequest, SecretResponse, SessionRequest, StatsResponse, TakeOverRequest,
+            TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
         },
         task_api::{TaskApiOutput, TaskApiRequest},
     },
@@ -91,6 +94,7 @@ pub(super) struct Parts {
     pub(super) resolver: Arc<Resolver>,
     pub(super) doctor: doctor::Sources,
     pub(super) flows: traffic::Sources,
+    pub(super) take_over: Arc<TakeOver>,
     pub(super) manager_tracker: Arc<ManagerTracker>,
     /// This node's identity, which it presents to external CAs.
     pub(super) identity: watch::Receiver<Arc<Identity>>,
@@ -563,6 +567,15 @@ impl RpcHandler for Handler {
     async fn loads(&self, _: Subject, request: LoadsRequest) -> Result<LoadsResponse, RpcError> {
         let dataplane = &self.parts()?.dataplane;
         dataplane.loads(request.service).await.map_err(unavailable)
+    }
+
+    async fn take_over(
+        &self,
+        from: Subject,
+        request: TakeOverRequest,
+    ) -> Result<TakeOverResponse, RpcError> {
+        let connections = self.parts()?.take_over.hand_over(from.node, request.addresses).await;
+        Ok(TakeOverResponse { connections: connections.map_err(unavailable)? })
     }
 
     async fn audit(&self, request: AuditRequest) -> Result<AuditPage, RpcError> {

@@ -47,6 +47,7 @@ use crate::{
             data_paths::Answers,
             dataplane,
             encryption::{self, Encryptor},
+            floating::{self, TakeOver},
             host_networks,
             neighbours::{self, Finder},
             path_mtu::MtuDiscovery,
@@ -56,6 +57,7 @@ use crate::{
         workloads::{
             attachments::{Attached, managers::Managers},
             engine::Engine,
+            hooks::addresses::AddressHooks,
             secrets::ManagerSecrets,
         },
     },
@@ -95,6 +97,9 @@ pub(crate) struct Member {
     tasks: Tasks,
     pub(crate) probes: probe::Handle,
     pub(crate) encryptor: Arc<Encryptor>,
+    pub(crate) floating: floating::Handle,
+    /// The failure of a hook for floating addresses.
+    address_hooks: watch::Receiver<Option<String>>,
     /// Measures the path MTU to peers.
     pub(crate) mtu_discovery: MtuDiscovery,
     /// Used when a manager recovers the cluster. It lets that manager query this node's last known
@@ -251,6 +256,25 @@ impl Member {
             description: description.clone(),
             events: Arc::clone(&machine.events),
         };
+        let take_over = Arc::new(TakeOver {
+            own: identity.borrow().number,
+            records: watched.clone(),
+            client: client.clone(),
+            pin_dir: options.pin_dir.clone(),
+        });
+        let (floating, elections) = floating::start(floating::Inputs {
+            cluster: identity.borrow().cluster,
+            records: watched.clone(),
+            settings: settings_watched.clone(),
+            sites: dataplane.sites.clone(),
+            paths: paths.clone(),
+            description: description.clone(),
+            take_over: Arc::clone(&take_over),
+        });
+        tasks.spawn(elections);
+        let hooks = AddressHooks::new(options);
+        let address_hooks = hooks.failure.subscribe();
+        tasks.spawn(hooks.run(floating.status.clone()));
         let local = engine.local_subnets.subscribe();
         let routes = merged(dataplane.host_routes(), local, &mut tasks, host_networks::with_local);
         tasks.spawn(host_networks::report_routes(routes, description.clone()));
@@ -294,6 +318,7 @@ impl Member {
                 ),
             },
             flows,
+            take_over,
             manager_tracker: Arc::clone(&manager_tracker),
             identity: identity.subscribe(),
         };
@@ -336,6 +361,8 @@ impl Member {
             tasks,
             probes,
             encryptor,
+            floating,
+            address_hooks,
             mtu_discovery,
             manager_tracker,
             warnings: sinks.own.subscribe(),
@@ -439,6 +466,8 @@ async fn poll_warnings(member: Weak<Member>, sinks: WarningSinks) {
             resolver: &member.resolver,
             probes: &member.probes,
             encryptor: &member.encryptor,
+            floating: &member.floating,
+            address_hooks: &member.address_hooks,
             manager: &|| member.manager(),
             alive: &|| member.alive(),
         };

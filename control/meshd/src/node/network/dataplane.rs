@@ -18,6 +18,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use mesh_control::model::GatewayRange;
+use mesh_dataplane::floating::Site;
 use mesh_linux::{Engine, EngineConfig, HostRoutes, Lease, PublishOn, Report};
 use mesh_types::{
     NodeNumber, Revision, ServiceId, TaskId, load::LoadsResponse, net::Mtu, task::InterfaceSpec,
@@ -153,6 +154,8 @@ pub(crate) struct Handle {
     /// and `mesh_in`. It is updated only while an unencrypted overlay exists.
     pub(crate) traffic: watch::Receiver<u64>,
     held_ports: watch::Receiver<BTreeMap<String, String>>,
+    /// The floating addresses that this node can hold. `None` until it has the cluster's records.
+    pub(crate) sites: watch::Receiver<Option<BTreeMap<IpAddr, Site>>>,
     advice: watch::Receiver<Vec<String>>,
     ipvs: watch::Receiver<Option<String>>,
     failure: watch::Receiver<Option<String>>,

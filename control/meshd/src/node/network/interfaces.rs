@@ -125,6 +125,7 @@ pub(crate) mod tests {
             gateway: first.gateway,
             more_subnets: subnets.collect(),
             publish_ipv6: false,
+            floating: Default::default(),
             mtu: None,
             internal: false,
             ingress: false,

@@ -4,6 +4,7 @@
 //! - [`records`] localizes the cluster's records, with the [`neighbours`] found behind NAT.
 //! - [`dataplane`] drives the kernel.
 //! - [`encryption`] encrypts overlay packets, with the keys that [`keys`] exchanges.
+//! - [`floating`] holds floating addresses, and takes over those of failed nodes.
 //! - [`path_mtu`] discovers path MTUs, and finds which node's link causes a low one.
 //! - [`distance`] lets the timers between nodes follow their round-trip times.
 
@@ -12,6 +13,7 @@ pub(super) mod data_paths;
 pub(super) mod dataplane;
 pub(super) mod distance;
 pub(super) mod encryption;
+pub(super) mod floating;
 pub(super) mod host_networks;
 pub(super) mod interfaces;
 mod keys;

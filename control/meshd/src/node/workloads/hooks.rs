@@ -4,6 +4,7 @@
 //! Once hooks have been called for a task, its attachment is recorded on disk until it is detached.
 //! So a restarted daemon does not repeat the attach hooks, and can still call the detach hooks.
 
+pub(crate) mod addresses;
 mod call;
 mod protocol;
 

@@ -131,6 +131,7 @@ impl Network {
             gateway: first.gateway,
             more_subnets: more.to_vec(),
             publish_ipv6: false,
+            floating: Default::default(),
             mtu: self.spec.common.mtu,
             internal: self.spec.common.internal,
             ingress: false,

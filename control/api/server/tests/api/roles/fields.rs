@@ -83,8 +83,16 @@ async fn every_guarded_field_needs_its_grant() {
     let viewer = Client::user(&server, UserRole::Viewer.into()).await;
     let admin = Client::user(&server, UserRole::Admin.into()).await;
     let deployer = Client::deployer(&server, "shop", &[]).await;
+    let swarm = server.get("/swarm").await.1;
+    let pool = with_field(swarm["Spec"].clone(), "/Labels/mesh.address-pool", json!("192.0.2.100"));
+    let route = format!("POST /swarm/update?version={}", swarm["Version"]["Index"]);
+    admin.expect(200, &route, &pool).await;
+    let ports = json!([{"TargetPort": 80, "PublishedPort": 443}]);
+    let published = with_field(service("shop", "web"), "/EndpointSpec/Ports", ports);
+    let address_cases = vec![("address=192.0.2.100", "/Labels/mesh.address", json!("192.0.2.100"))];
     let mut untried = GrantKind::ALL.to_vec();
     for (kind, plain, cases) in [
+        ("services", published, address_cases),
         ("services", service("shop", "web"), service_cases(&secret, &config)),
         ("networks", network("shop", "net"), network_cases),
         ("secrets", json!({"Name": "shop_key", "Labels": {STACK: "shop"}}), secret_cases),

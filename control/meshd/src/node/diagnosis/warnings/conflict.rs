@@ -60,6 +60,7 @@ mod tests {
             manager: false,
             esp_port: NodeRecord::ESP_PORT,
             lost,
+            drained: false,
             nat: None,
             ipv6: true,
             labels: Default::default(),

@@ -117,6 +117,7 @@ impl Checks {
             found.extend(machine.poll(sources, &records, poll).await);
             found.extend(tasks.poll(sources, &records, poll).await);
             found.extend(shims.poll(sources));
+            found.extend(floating_failures(sources));
             found.extend(cpu_limits.poll(sources, poll).await);
             if let Some((finding, address)) = conflict::poll(sources, &records) {
                 // This machine has the same address as another node. That explains why peers do not
@@ -136,6 +137,15 @@ impl Checks {
         sinks.description.send_if_modified(|it| report(&mut it.warnings, &warnings, poll));
         update(&sinks.own, warnings);
     }
+}
+
+fn floating_failures(sources: &Sources<'_>) -> impl Iterator<Item = Finding> + use<> {
+    let own = sources.floating.status.borrow().failure.clone();
+    let own = own.map(|why| ("kernel", format!("cannot hold floating addresses: {why}")));
+    let hook = sources.address_hooks.borrow().clone();
+    let hook = hook.map(|why| ("hook", format!("{why}; it is called again until it succeeds")));
+    let all = own.into_iter().chain(hook);
+    all.map(|(detail, text)| Finding::new(Kind::FloatingAddress, 1, detail, &text))
 }
 
 /// Updates `reported`, and returns whether to send it to the managers.

@@ -13,7 +13,7 @@ use crate::{
     node::{
         base::{contact::Contact, persist::Settings},
         manager::{Manager, redirect::ManagerTracker},
-        network::{dataplane, encryption::Encryptor, probe},
+        network::{dataplane, encryption::Encryptor, floating, probe},
     },
     options::Options,
     rpc::RpcClient,
@@ -34,6 +34,9 @@ pub(crate) struct Sources<'a> {
     pub(crate) resolver: &'a Resolver,
     pub(crate) probes: &'a probe::Handle,
     pub(crate) encryptor: &'a Encryptor,
+    pub(crate) floating: &'a floating::Handle,
+    /// The failure of a hook for floating addresses.
+    pub(crate) address_hooks: &'a watch::Receiver<Option<String>>,
     /// Returns this node's `Manager`, or `None` if the node is not a manager.
     pub(crate) manager: &'a (dyn Fn() -> Option<Arc<Manager>> + Sync),
     /// Returns the nodes that answer gossip now, this one included.

@@ -110,6 +110,7 @@ impl Fixture {
                     manager: node.spec.role == Role::Manager,
                     esp_port: NodeRecord::ESP_PORT,
                     lost: false,
+                    drained: false,
                     nat: None,
                     ipv6: true,
                     labels: Default::default(),
@@ -244,6 +245,7 @@ async fn access_follows_the_certificate_and_the_store() {
             Route::Attachments,
             Route::Managers,
             Route::Neighbour,
+            Route::TakeOver,
         ];
         if open.contains(&route) || matches!(route, Route::Tunnel(_)) {
             Answer::Allowed

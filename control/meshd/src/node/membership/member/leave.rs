@@ -16,7 +16,7 @@ use crate::{
     node::{
         base::persist,
         membership::{machine::Machine, manager_parts::remove_store},
-        network::{dataplane::Facts, encryption},
+        network::{dataplane::Facts, encryption, floating},
         workloads::{attachments, hooks},
     },
     options::Options,
@@ -47,6 +47,7 @@ impl Member {
                 first_error.get_or_insert(error.context(step.to_owned()));
             }
         };
+        self.floating.hand_over().await;
         self.attached.leave().await;
         // Find the longest time that any task may take to stop. The waits below allow for it,
         // because tasks need their network until they have stopped.
@@ -69,6 +70,7 @@ impl Member {
             gossip.leave().await;
         }
         let facts = Facts::new(self.identity().number, &self.settings.borrow());
+        note("removing the floating addresses", floating::remove_all());
         note("taking down the data plane", self.engine.leave(facts).await);
         note("stopping the encryption backend", self.encryptor.shutdown().await);
         let parts = self.parts().take();
@@ -137,6 +139,7 @@ pub(in crate::node) async fn sweep(machine: &Machine) -> Result<()> {
     let node = identity.map_or(NodeNumber::MIN, |identity| identity.number);
     engine.sweep(settings.map_or_else(Facts::unknown, |it| Facts::new(node, &it))).await?;
     encryption::sweep(options).await?;
+    floating::remove_all()?;
     forget(options)
 }
 

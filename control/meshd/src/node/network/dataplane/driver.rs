@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -10,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use mesh_control::warnings::held_ports::CONTAINER;
-use mesh_dataplane::{Answers, PublishedPort};
+use mesh_dataplane::{Answers, PublishedPort, floating::Site};
 use mesh_executor::persist::{write_atomic, write_unsynced};
 use mesh_linux::{Balancer, Engine, HostRoutes, Lease, PublishOn, Report, monotonic_ns};
 use mesh_metrics::list;
@@ -123,6 +124,7 @@ pub(crate) async fn start(
     let (limit, clear_path_mtu) = watch::channel(BTreeMap::new());
     let (traffic, traffic_watched) = watch::channel(0);
     let (held_ports, held_watched) = watch::channel(BTreeMap::new());
+    let (sites, sites_watched) = watch::channel(None);
     let (advice, advice_watched) = watch::channel(Vec::new());
     let (ipvs, ipvs_watched) = watch::channel(None);
     let ipvs_netns = options.ipvs_netns.clone();
@@ -151,6 +153,7 @@ pub(crate) async fn start(
                 ports,
                 ports_file,
                 held_ports,
+                sites,
                 records,
                 engine_version: Version::default(),
                 name_gate: NameGate::new(resolver),
@@ -200,6 +203,7 @@ pub(crate) async fn start(
         clear_path_mtu: limit,
         traffic: traffic_watched,
         held_ports: held_watched,
+        sites: sites_watched,
         advice: advice_watched,
         ipvs: ipvs_watched,
         failure: failure_watched,
@@ -232,6 +236,7 @@ struct Driver {
     ports: PersistedPorts,
     ports_file: PathBuf,
     held_ports: watch::Sender<BTreeMap<String, String>>,
+    sites: watch::Sender<Option<BTreeMap<IpAddr, Site>>>,
     records: AllRecords,
     /// The version of the records that was last passed to `engine`.
     engine_version: Version,
@@ -652,6 +657,7 @@ impl Driver {
         // list would lack the services' published ports. The check of the host's firewall would
         // also lack the tasks' outbound addresses.
         if is_complete {
+            update(&self.sites, self.engine.floating_sites().cloned());
             // This disk write comes after the revision was reported as applied, so it does not
             // delay anyone who waits for that revision.
             self.persist_ports();

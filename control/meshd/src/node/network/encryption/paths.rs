@@ -232,6 +232,7 @@ mod tests {
             manager: true,
             esp_port: 4501,
             lost: false,
+            drained: false,
             nat: None,
             ipv6: true,
             labels: Default::default(),

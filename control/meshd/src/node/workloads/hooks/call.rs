@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use serde::Deserialize;
+use tokio::process::Command;
 
 use super::protocol::Request;
 use crate::node::base::program::{self, Capture, OUTPUT_MAX, RunError};
@@ -52,7 +53,19 @@ pub(super) async fn run(
 ) -> Result<(), HookFailure> {
     let mut command = program::command(hook);
     command.arg(request.stage.name()).envs(request.variables.clone());
-    let (input, mut output) = (request.json.as_bytes(), Vec::new());
+    let Request { stage, ifname, .. } = request;
+    let call = format!("hook {} at {} of {ifname}", hook.display(), stage.name());
+    run_command(command, request.json.as_bytes(), &call, limit).await
+}
+
+/// Runs a hook's command. `call` begins the message of a failure.
+pub(super) async fn run_command(
+    command: Command,
+    input: &[u8],
+    call: &str,
+    limit: Duration,
+) -> Result<(), HookFailure> {
+    let mut output = Vec::new();
     let ended = program::run(command, input, limit, Capture::Everything, &mut output).await;
     let problem = match &ended {
         Ok(status) if status.success() => return Ok(()),
@@ -64,8 +77,7 @@ pub(super) async fn run(
         Err(RunError::OutputLimit) => format!("was killed for printing {} MiB", OUTPUT_MAX >> 20),
         Err(RunError::Read(error)) => format!("has unreadable output: {error}"),
     };
-    let Request { stage, ifname, .. } = request;
-    let mut why = format!("hook {} at {} of {ifname} {problem}", hook.display(), stage.name());
+    let mut why = format!("{call} {problem}");
     let excerpt = quote(&output);
     if !excerpt.is_empty() {
         why = format!("{why}: {excerpt}");

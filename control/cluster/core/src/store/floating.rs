@@ -1,0 +1,152 @@
+//! Leases floating addresses to services, from the pool that an admin has set.
+//!
+//! The store does not decide which node holds an address. The nodes on its link do that among
+//! themselves, so that it moves without a quorum: see `mesh_dataplane::floating`.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use mesh_types::{
+    ServiceId,
+    floating::{ADDRESS_LABEL, ADDRESSES_MAX, AddressPool, POOL_LABEL, parse_addresses},
+    spec::ServiceSpec,
+};
+
+use super::{ApplyContext, Store};
+use crate::{
+    check::disabled_ipv6::sysctl_for_ports,
+    command::Rejection,
+    level::Level,
+    model::{ClusterSpec, Node, Service},
+};
+
+/// Whether a spec adds the label `mesh.address` to a service, or changes its value.
+pub(crate) fn asks_for_addresses(spec: &ServiceSpec, old: Option<&Service>) -> bool {
+    let label = spec.labels.get(ADDRESS_LABEL);
+    label.is_some() && label != old.and_then(|old| old.spec.labels.get(ADDRESS_LABEL))
+}
+
+fn pool(spec: &ClusterSpec) -> Result<AddressPool, String> {
+    spec.labels.get(POOL_LABEL).map_or(Ok(AddressPool::default()), |label| label.parse())
+}
+
+impl Store {
+    /// The leased floating addresses, each with its service.
+    pub fn floating_addresses(&self) -> impl Iterator<Item = (IpAddr, &Service)> {
+        let leases = self.ingress().into_iter().flat_map(|network| &network.floating);
+        leases.filter_map(|(address, id)| Some((*address, self.services.get(id)?)))
+    }
+
+    /// The nodes that report holding a floating address, and that are not known to have failed.
+    pub fn address_holders(&self, address: IpAddr) -> impl Iterator<Item = &Node> {
+        let serving = self.nodes.values().filter(|node| node.serves());
+        serving.filter(move |node| node.description.held_addresses.contains(&address))
+    }
+
+    /// Refuses floating addresses while a node's release lacks them.
+    pub(crate) fn check_nodes_float(&self) -> Result<(), Rejection> {
+        let feature = format!("a floating address (label {ADDRESS_LABEL})");
+        self.check_every_node(Level::has_floating_addresses, &feature)
+    }
+
+    /// The floating addresses that a service has with `spec`.
+    pub(super) fn choose_floating(
+        &self,
+        spec: &ServiceSpec,
+        old: Option<&Service>,
+    ) -> Result<BTreeSet<IpAddr>, Rejection> {
+        let invalid = |why: &str| {
+            Rejection::Invalid(format!("service {}, label {ADDRESS_LABEL}: {why}", spec.name))
+        };
+        let held = old.map(|old| old.floating.clone()).unwrap_or_default();
+        let label = spec.labels.get(ADDRESS_LABEL).filter(|_| self.level.has_floating_addresses());
+        let addresses = match label {
+            None => BTreeSet::new(),
+            Some(_) if !asks_for_addresses(spec, old) => held.clone(),
+            Some(label) => parse_addresses(label).map_err(|why| invalid(&why))?,
+        };
+        if addresses.is_empty() {
+            return Ok(addresses);
+        }
+        if spec.ports.is_empty() || !spec.task.host_ports.is_empty() {
+            return Err(invalid(
+                "a floating address leads to ports of the routing mesh: publish a port, and none \
+                 with mode=host, or remove the label",
+            ));
+        }
+        if addresses.iter().any(IpAddr::is_ipv6) && sysctl_for_ports(spec).is_some() {
+            return Err(invalid("a sysctl disables the tasks' IPv6: remove it, or the address"));
+        }
+        if self.floating_addresses().count() + addresses.len() > ADDRESSES_MAX + held.len() {
+            return Err(Rejection::Exhausted(format!(
+                "a cluster has at most {ADDRESSES_MAX} floating addresses: remove unused ones"
+            )));
+        }
+        for address in addresses.difference(&held) {
+            self.check_nodes_float()?;
+            self.obstacle(*address).map_or(Ok(()), |why| Err(invalid(&why)))?;
+        }
+        Ok(addresses)
+    }
+
+    /// Why an address cannot be leased, and what to do.
+    fn obstacle(&self, address: IpAddr) -> Option<String> {
+        let cluster = &self.cluster.as_ref()?.spec;
+        if !pool(cluster).is_ok_and(|pool| pool.contains(address)) {
+            let pool = cluster.labels.get(POOL_LABEL).map_or("empty", String::as_str);
+            return Some(format!(
+                "{address} is not in the cluster's address pool ({pool:.200}): an admin sets that \
+                 with `meshctl swarm update --address-pool`"
+            ));
+        }
+        if address.is_ipv6() && !self.publishes_ipv6() {
+            let remedy = "run `meshctl swarm update --publish-ipv6` first";
+            return Some(format!("published ports do not answer on IPv6: {remedy}"));
+        }
+        let service = self.floating_addresses().find(|(leased, _)| *leased == address);
+        let service = service.map(|(_, service)| format!("service {}", service.spec.name));
+        let node = self.nodes.values().find(|it| [it.address.ip(), it.vtep].contains(&address));
+        let mut networks = self.networks.values();
+        let network = networks.find(|it| it.subnets().any(|subnet| subnet.range.contains(address)));
+        let owner = service
+            .or_else(|| node.map(|node| format!("node {}", node.name())))
+            .or_else(|| network.map(|network| format!("network {}", network.spec.name)))?;
+        Some(format!("{address} belongs to {owner}: choose another address"))
+    }
+
+    /// Makes `addresses` the leases of a service.
+    pub(super) fn lease_floating(
+        &mut self,
+        at: ApplyContext,
+        id: ServiceId,
+        addresses: &BTreeSet<IpAddr>,
+    ) {
+        let Some(ingress) = self.ingress() else { return };
+        let held = ingress.floating.iter().filter(|(_, owner)| **owner == id);
+        let changed = held.map(|(address, _)| address).ne(addresses).then_some(ingress.id);
+        let Some(ingress) = changed.and_then(|id| self.networks.get_mut(&id)) else { return };
+        ingress.floating.retain(|_, owner| *owner != id);
+        ingress.floating.extend(addresses.iter().map(|address| (*address, id)));
+        at.touch(&mut ingress.meta);
+    }
+
+    /// Refuses a changed pool that is invalid, or that lacks a leased address.
+    pub(crate) fn check_address_pool(&self, spec: &ClusterSpec) -> Result<(), Rejection> {
+        let before = self.cluster.as_ref().and_then(|it| it.spec.labels.get(POOL_LABEL));
+        if before == spec.labels.get(POOL_LABEL) {
+            return Ok(());
+        }
+        let invalid = |why| Rejection::Invalid(format!("invalid address pool: {why}"));
+        let pool = pool(spec).map_err(invalid)?;
+        match self.floating_addresses().find(|(address, _)| !pool.contains(*address)) {
+            None => Ok(()),
+            Some((address, service)) => Err(invalid(format!(
+                "it lacks {address}, which service {} has: keep it, or change that service first",
+                service.spec.name
+            ))),
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "floating_tests.rs"]
+mod tests;

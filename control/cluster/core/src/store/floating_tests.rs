@@ -1,0 +1,127 @@
+//! Tests the leases of floating addresses, and ports that services share.
+
+use mesh_types::{Mac, binding::BINDINGS_LABEL};
+
+use super::*;
+use crate::{
+    command::Command,
+    fixtures::{Bench, Follower, port, service, service_id},
+};
+
+/// Checks and applies a command as a manager does. Returns the refusal, or an empty string.
+fn propose(bench: &mut Bench, command: Command) -> String {
+    let outcome = command.check(&bench.store).and_then(|()| bench.apply(command));
+    outcome.err().map(|refusal| refusal.to_string()).unwrap_or_default()
+}
+
+fn set_pool(bench: &mut Bench, pool: &str) -> String {
+    let mut cluster = bench.store.cluster.clone().unwrap();
+    cluster.spec.labels.insert(POOL_LABEL.into(), pool.into());
+    let (version, spec) = (cluster.meta.version, Box::new(cluster.spec));
+    propose(bench, Command::UpdateCluster { version, spec })
+}
+
+/// Creates or updates the service `number`, which publishes port 443.
+fn deploy(bench: &mut Bench, number: u128, labels: &[(&str, &str)]) -> String {
+    let (id, mut spec) = (service_id(number), Box::new(service(&format!("s{number}"), 1, &[])));
+    spec.labels = labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
+    spec.ports = vec![port(443)];
+    let command = match bench.store.services.contains_key(&id) {
+        true => Command::UpdateService { id, version: bench.version(id), spec },
+        false => Command::CreateService { id, spec },
+    };
+    propose(bench, command)
+}
+
+fn float(bench: &mut Bench, number: u128, address: &str) -> String {
+    deploy(bench, number, &[(ADDRESS_LABEL, address)])
+}
+
+fn with_pool() -> Bench {
+    let mut bench = Bench::with_current_nodes(2);
+    assert_eq!(set_pool(&mut bench, "192.0.2.0/24,10.0.0.0/24,2001:db8::/64"), "");
+    bench
+}
+
+#[test]
+fn an_address_is_leased_once_and_only_from_the_pool() {
+    let (mut bench, mut follower) = (with_pool(), Follower::default());
+    assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+    for (address, words) in [
+        ("192.0.2.100", "belongs to service s1"),
+        ("192.0.2.2", "belongs to node n2"),
+        ("10.0.0.9", "belongs to network ingress"),
+        ("198.51.100.1", "swarm update --address-pool"),
+        ("2001:db8::1", "--publish-ipv6"),
+        ("auto", "not an address"),
+    ] {
+        let refusal = float(&mut bench, 2, address);
+        assert!(refusal.contains(words), "{address}: {refusal}");
+    }
+    assert!(set_pool(&mut bench, "192.0.2.101").contains("which service s1 has"));
+    let mut sent = |bench: &Bench| {
+        let records = follower.follow(&bench.store);
+        let leased = records.ingress().unwrap().floating.keys().map(ToString::to_string);
+        Vec::from_iter(leased.chain(records.services.values().map(|it| it.bindings.to_string())))
+    };
+    assert_eq!(sent(&bench), ["192.0.2.100"; 2]);
+    assert_eq!(float(&mut bench, 1, "192.0.2.101"), "");
+    assert_eq!(sent(&bench), ["192.0.2.101"; 2]);
+    let (id, version) = (service_id(1), bench.version(service_id(1)));
+    bench.apply(Command::RollBackService { id, version }).unwrap();
+    assert_eq!(sent(&bench), ["192.0.2.100"; 2]);
+    bench.apply(Command::RemoveService { id }).unwrap();
+    assert_eq!(sent(&bench), [""; 0]);
+}
+
+#[test]
+fn a_port_is_shared_only_at_disjoint_addresses() {
+    let mut bench = with_pool();
+    assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+    assert_eq!(float(&mut bench, 2, "192.0.2.101"), "");
+    assert_eq!(deploy(&mut bench, 3, &[(BINDINGS_LABEL, "192.0.2.1")]), "");
+    for (places, words) in [
+        ("192.0.2.9,192.0.2.101", "at 192.0.2.101"),
+        ("eth0", "to share it"),
+        ("127.0.0.1", "to share it"),
+        ("0.0.0.0", "to share it"),
+    ] {
+        let refusal = deploy(&mut bench, 4, &[(BINDINGS_LABEL, places)]);
+        assert!(refusal.contains(words), "{places}: {refusal}");
+    }
+    assert!(deploy(&mut bench, 1, &[]).contains("to share it"));
+    let feature = bench.store.unsupported_feature_in_use(Level::from(3)).unwrap();
+    assert!(["s1", "s2", "s3"].iter().all(|name| feature.contains(name)), "{feature}");
+}
+
+#[test]
+fn an_old_label_has_no_effect_and_an_old_node_is_named() {
+    let mut bench = Bench::with_nodes(2);
+    bench.apply(Command::RaiseLevel(Level::from(3))).unwrap();
+    (1..=2).for_each(|node| bench.node_level(node, Level::from(3)));
+    let mut spec = ServiceSpec { ports: vec![port(443)], ..service("s1", 1, &[]) };
+    spec.labels.insert(ADDRESS_LABEL.into(), "192.0.2.100".into());
+    bench.create_service(1, spec);
+    assert!(float(&mut bench, 1, "192.0.2.101").contains("upgrade meshd"));
+    bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+    bench.node_level(1, Level::OWN);
+    assert_eq!(set_pool(&mut bench, "192.0.2.0/24"), "");
+    assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+    assert_eq!(bench.store.floating_addresses().count(), 0);
+    assert!(bench.warnings().contains("is ignored"));
+    assert!(float(&mut bench, 1, "192.0.2.101").contains("upgrade meshd on n2"));
+}
+
+#[test]
+fn an_address_without_a_holder_is_explained() {
+    let (mut bench, address) = (with_pool(), IpAddr::from([192, 0, 2, 100]));
+    assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+    bench.run();
+    assert!(!bench.warnings().contains("192.0.2.100"));
+    bench.now_ms += 10_000;
+    assert!(bench.warnings().contains("no node holds its address 192.0.2.100"));
+    bench.describe(1, |it| it.foreign_addresses = [(address, Mac([2, 0, 0, 0, 0, 9]))].into());
+    assert!(bench.warnings().contains("02:00:00:00:00:09"));
+    bench.describe(2, |it| it.held_addresses = [address].into());
+    assert!(!bench.warnings().contains("192.0.2.100"));
+}

@@ -1,0 +1,50 @@
+//! Warns of floating addresses that are not held by exactly one node.
+
+use std::net::IpAddr;
+
+use mesh_types::floating::ADDRESS_LABEL;
+
+use super::listed;
+use crate::{
+    model::{Node, Service},
+    store::Store,
+};
+
+/// How long after a change of the service the nodes may take to claim its addresses and report.
+const CLAIM_MS: u64 = 10_000;
+const MANUAL: &str = "See /usr/share/doc/mesh/docs/addresses.md#when-it-does-not-answer";
+
+/// One sentence for each problem with the service's floating addresses.
+pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
+    if service.floating.is_empty() && service.spec.labels.contains_key(ADDRESS_LABEL) {
+        return vec![format!(
+            "its label {ADDRESS_LABEL} was set under an earlier release and is ignored; remove \
+             the label, and set it again if it should apply"
+        )];
+    }
+    let is_due = now_ms.abs_diff(service.meta.updated_ms) >= CLAIM_MS;
+    service.floating.iter().filter_map(|address| problem(store, *address, is_due)).collect()
+}
+
+fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<String> {
+    let holders: Vec<&str> = store.address_holders(address).map(Node::name).collect();
+    let mut reporting = store.nodes.values().filter(|node| !node.is_down());
+    let foreign = reporting.find_map(|node| node.description.foreign_addresses.get(&address));
+    let problem = match (&holders[..], foreign) {
+        ([], Some(mac)) => format!(
+            "another host has its address {address} (MAC {mac}), so no node claims it; remove it \
+             there, or choose another"
+        ),
+        ([], None) if is_due => format!(
+            "no node holds its address {address}; a node needs an Ethernet link with an address \
+             in that subnet, which its publish_on does not exclude"
+        ),
+        ([] | [_], _) => return None,
+        (several, _) => format!(
+            "{} each hold its address {address}; if that lasts, their link does not carry \
+             broadcasts between them",
+            listed(several)
+        ),
+    };
+    Some(format!("{problem}. {MANUAL}"))
+}

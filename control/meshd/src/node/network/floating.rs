@@ -1,0 +1,297 @@
+//! Drives [`mesh_dataplane::floating`]: takes part in the elections for floating addresses, and
+//! gives the kernel the addresses that this node wins.
+
+mod links;
+mod take_over;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use mesh_control::model::NodeDescription;
+use mesh_dataplane::floating::{Election, Message, Role, Site, frames};
+use mesh_linux::floating as kernel;
+use mesh_types::{ClusterId, NodeNumber, error_chain, record::RecordSet};
+use tokio::{
+    sync::watch,
+    task::{JoinSet, spawn_blocking},
+    time::{sleep, timeout},
+};
+
+use self::links::Links;
+pub(crate) use self::take_over::TakeOver;
+use super::data_paths::DataPaths;
+use crate::{
+    gossip::update,
+    node::base::{clock, persist::Settings},
+};
+
+/// How often the kernel's addresses are compared with the election's, if there are any.
+const OBSERVE: Duration = Duration::from_secs(1);
+/// How long a node that shuts down or leaves waits for others to take its addresses.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The floating addresses of this node.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Status {
+    /// The addresses that the node holds. `None` until that is known.
+    pub(crate) held: Option<BTreeMap<IpAddr, Claim>>,
+    /// Whether the kernel has any address, also one that another node has just taken over.
+    has_assigned: bool,
+    /// Why the node cannot take part in an election, or hold an address.
+    pub(crate) failure: Option<String>,
+}
+
+/// This node's hold on an address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Claim {
+    /// The link's name.
+    pub(crate) link: String,
+    /// See [`Election::held`].
+    pub(crate) at: Option<Duration>,
+}
+
+/// What the elections depend on.
+pub(crate) struct Inputs {
+    pub(crate) cluster: ClusterId,
+    pub(crate) records: watch::Receiver<Arc<RecordSet>>,
+    pub(crate) settings: watch::Receiver<Arc<Settings>>,
+    pub(crate) sites: watch::Receiver<Option<BTreeMap<IpAddr, Site>>>,
+    pub(crate) paths: watch::Receiver<DataPaths>,
+    /// Has the ports that host programs hold, and gets the addresses that this node holds.
+    pub(crate) description: watch::Sender<NodeDescription>,
+    pub(crate) take_over: Arc<TakeOver>,
+}
+
+/// A handle to the running elections.
+pub(crate) struct Handle {
+    pub(crate) status: watch::Receiver<Status>,
+    leaving: watch::Sender<bool>,
+}
+
+impl Handle {
+    /// Offers this node's addresses to the others, and waits a little for them to go. An address
+    /// that no other node takes stays here.
+    pub(crate) async fn hand_over(&self) {
+        self.leaving.send_replace(true);
+        let mut status = self.status.clone();
+        let _ = timeout(HAND_OVER_TIMEOUT, status.wait_for(|status| !status.has_assigned)).await;
+    }
+}
+
+/// Returns a handle, and the task that runs the elections. The addresses outlast the task.
+pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
+    let node = inputs.take_over.own;
+    let (status, leaving) = (watch::Sender::default(), watch::Sender::new(false));
+    let driver = Driver {
+        node,
+        inputs,
+        election: Election::new(node),
+        links: Links::new(),
+        announcements: JoinSet::new(),
+        assigned: BTreeSet::new(),
+        observe_at: Duration::ZERO,
+        missed: BTreeSet::new(),
+        leaving: leaving.subscribe(),
+        status,
+    };
+    (Handle { status: driver.status.subscribe(), leaving }, driver.run())
+}
+
+/// Removes all floating addresses from the kernel.
+pub(crate) fn remove_all() -> Result<()> {
+    kernel::assigned()?.into_iter().try_for_each(kernel::remove).context("removing an address")
+}
+
+struct Driver {
+    node: NodeNumber,
+    inputs: Inputs,
+    election: Election,
+    links: Links,
+    /// Each task takes over the connections to some addresses, and then returns those addresses.
+    announcements: JoinSet<BTreeSet<IpAddr>>,
+    /// The addresses that the kernel has, each with its link.
+    assigned: BTreeSet<(u32, IpAddr)>,
+    observe_at: Duration,
+    /// The peers whose data paths were silent at the last step.
+    missed: BTreeSet<NodeNumber>,
+    leaving: watch::Receiver<bool>,
+    status: watch::Sender<Status>,
+}
+
+impl Driver {
+    async fn run(mut self) {
+        if self.inputs.sites.wait_for(Option::is_some).await.is_err() {
+            return;
+        }
+        loop {
+            let stepped = self.step().await;
+            self.publish(stepped.err().map(|error| error_chain(&error)));
+            // A node without floating addresses sleeps until its data plane reports one.
+            let is_idle = self.election.wake().is_none() && self.status.borrow().failure.is_none();
+            let wake = self.election.wake().map_or(self.observe_at, |it| it.min(self.observe_at));
+            loop {
+                let pause = self.until(wake);
+                // A flood of frames must not keep the timer from running.
+                if pause.is_zero() && self.links.is_flooded() {
+                    break;
+                }
+                tokio::select! {
+                    // Read the answers that have arrived before counting them as missing.
+                    biased;
+                    (link, frame) = self.links.receive() => {
+                        let Some(heard) = frames::decode(self.inputs.cluster, &frame) else {
+                            continue;
+                        };
+                        self.election.hear(clock::monotonic(), link, heard);
+                    }
+                    Some(Ok(addresses)) = self.announcements.join_next() => {
+                        let held = self.election.held().map(|(address, ..)| address);
+                        for address in held.filter(|it| addresses.contains(it)) {
+                            self.send(address, Message::Announce { failed: None });
+                        }
+                    }
+                    changed = self.inputs.sites.changed() => {
+                        if changed.is_err() {
+                            return;
+                        }
+                        self.observe_at = Duration::ZERO;
+                        break;
+                    }
+                    Ok(()) = self.leaving.changed() => break,
+                    Ok(()) = self.inputs.paths.changed(), if !is_idle => break,
+                    () = sleep(pause), if !is_idle => break,
+                }
+            }
+        }
+    }
+
+    /// The time until `wake`, or until the election is due if a frame has made that earlier.
+    fn until(&self, wake: Duration) -> Duration {
+        self.election.wake().map_or(wake, |it| it.min(wake)).saturating_sub(clock::monotonic())
+    }
+
+    async fn step(&mut self) -> Result<()> {
+        let observed = match clock::monotonic() >= self.observe_at {
+            true => self.observe().await,
+            false => Ok(()),
+        };
+        let now = clock::monotonic();
+        self.judge_fitness(now);
+        let messages = self.election.tick(now);
+        let applied = self.apply().await;
+        let (mut announced, mut suspects) = (BTreeSet::new(), BTreeSet::new());
+        let held: BTreeSet<IpAddr> = self.election.held().map(|(address, ..)| address).collect();
+        for (address, message) in messages {
+            match message {
+                // The kernel has refused the address.
+                Message::Bid(bid) if bid.role == Role::Holder && !held.contains(&address) => {}
+                Message::Announce { failed } => {
+                    announced.extend(held.get(&address));
+                    suspects.extend(failed);
+                }
+                message => self.send(address, message),
+            }
+        }
+        if !announced.is_empty() {
+            let take_over = Arc::clone(&self.inputs.take_over);
+            self.announcements.spawn(take_over.fetch(announced, self.missed.clone(), suspects));
+        }
+        observed.and(applied)
+    }
+
+    /// Reads the kernel's addresses, and follows the addresses that this node can hold.
+    async fn observe(&mut self) -> Result<()> {
+        self.observe_at = clock::monotonic() + OBSERVE;
+        let assigned = spawn_blocking(kernel::assigned).await?.context("reading the addresses")?;
+        let now = clock::monotonic();
+        // Another node may have claimed an address that a network manager has flushed.
+        for (_, address) in self.assigned.difference(&assigned) {
+            self.election.resign(now, *address);
+        }
+        self.assigned = assigned;
+        let mut sites = self.inputs.sites.borrow_and_update().clone().unwrap_or_default();
+        if self.inputs.settings.borrow().removed {
+            sites.clear();
+        }
+        let opened = self.links.open(&mut sites);
+        self.election.set_sites(now, &sites, |it, link| self.assigned.contains(&(link, it)));
+        opened
+    }
+
+    /// Tells the election which addresses this node would serve badly.
+    fn judge_fitness(&mut self, now: Duration) {
+        let (records, paths) = (self.inputs.records.borrow(), self.inputs.paths.borrow());
+        if !paths.missed.is_subset(&self.missed) {
+            self.election.suspect(now);
+        }
+        self.missed.clone_from(&paths.missed);
+        let is_cut_off = !paths.missed.is_empty() && paths.reached.is_subset(&paths.missed);
+        let is_drained = records.nodes.get(&self.node).is_some_and(|own| own.drained);
+        let is_unfit = is_cut_off || is_drained || *self.leaving.borrow();
+        let held_ports = &self.inputs.description.borrow().held_ports;
+        let lacks_port = |address| {
+            let ingress = records.ingress()?;
+            let service = records.services.get(&(ingress.id, *ingress.floating.get(&address)?))?;
+            let mut ports =
+                service.ports.iter().map(|it| format!("{}/{}", it.published, it.protocol));
+            ports.find(|port| held_ports.contains_key(port))
+        };
+        self.election.set_fitness(now, records.nodes.len(), |address| {
+            is_unfit || (!held_ports.is_empty() && lacks_port(address).is_some())
+        });
+    }
+
+    /// Gives the kernel exactly the addresses that the election has assigned to this node.
+    async fn apply(&mut self) -> Result<()> {
+        let wanted = self.election.assigned().map(|(it, site)| ((site.link, it), site.clone()));
+        let wanted: BTreeMap<(u32, IpAddr), Site> = wanted.collect();
+        let mut result = Ok(());
+        for old in Vec::from_iter(self.assigned.extract_if(.., |it| !wanted.contains_key(it))) {
+            // After a failure, the next observation finds the address again.
+            let removed = spawn_blocking(move || kernel::remove(old)).await?;
+            result = result.and(removed.with_context(|| format!("removing {}", old.1)));
+            tracing::info!(address = %old.1, "released a floating address");
+        }
+        for (new @ (_, address), site) in wanted {
+            if self.assigned.contains(&new) {
+                continue;
+            }
+            let added = spawn_blocking(move || kernel::assign(address, &site)).await?;
+            if matches!(added, Ok(true)) {
+                tracing::info!(%address, "claimed a floating address");
+                self.assigned.insert(new);
+            } else {
+                self.election.resign(clock::monotonic(), address);
+            }
+            result = result.and(added.map(drop).with_context(|| format!("adding {address}")));
+        }
+        result
+    }
+
+    fn send(&self, address: IpAddr, message: Message) {
+        if let Some(site) = self.election.site(address) {
+            self.links
+                .send(site.link, &frames::encode(self.inputs.cluster, site, address, message));
+        }
+    }
+
+    fn publish(&self, failure: Option<String>) {
+        let claim = |site: &Site, at| Claim { link: site.name.clone(), at };
+        let held = self.election.held().map(|(address, site, at)| (address, claim(site, at)));
+        let held: BTreeMap<IpAddr, Claim> = held.collect();
+        let foreign = self.election.foreign(clock::monotonic()).collect();
+        let report = (held.keys().copied().collect(), foreign);
+        self.inputs.description.send_if_modified(|it| {
+            let is_changed = (&it.held_addresses, &it.foreign_addresses) != (&report.0, &report.1);
+            (it.held_addresses, it.foreign_addresses) = report;
+            is_changed
+        });
+        let has_assigned = !self.assigned.is_empty();
+        update(&self.status, Status { held: Some(held), has_assigned, failure });
+    }
+}

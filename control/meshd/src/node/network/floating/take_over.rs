@@ -1,0 +1,116 @@
+//! Moves the open connections of floating addresses to their new holder: see [`FlowTable`].
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use futures::future::join_all;
+use mesh_linux::floating::FlowTable;
+use mesh_types::{
+    NodeId, NodeNumber, error_chain,
+    floating::Connection,
+    record::{NodeRecord, RecordSet},
+};
+use tokio::{sync::watch, task::spawn_blocking, time::timeout};
+
+use crate::{
+    gossip::GOSSIP_PORT,
+    rpc::{
+        Route, RpcClient,
+        messages::{TakeOverRequest, TakeOverResponse},
+    },
+    tls::Expect,
+};
+
+/// How long a slow node may delay an announcement. Its answer is still used when it arrives.
+const PATIENCE: Duration = Duration::from_millis(300);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Both sides of [`Route::TakeOver`].
+pub(crate) struct TakeOver {
+    pub(crate) own: NodeNumber,
+    pub(crate) records: watch::Receiver<Arc<RecordSet>>,
+    pub(crate) client: RpcClient,
+    pub(crate) pin_dir: PathBuf,
+}
+
+impl TakeOver {
+    /// Takes over the connections to `addresses` from their backends' nodes, except the `silent`
+    /// ones. Returns the addresses when it is time to announce them, and does not wait for the
+    /// `suspects` to answer.
+    pub(super) async fn fetch(
+        self: Arc<Self>,
+        addresses: BTreeSet<IpAddr>,
+        silent: BTreeSet<NodeNumber>,
+        suspects: BTreeSet<NodeNumber>,
+    ) -> BTreeSet<IpAddr> {
+        let nodes = backends_nodes(&self.records.borrow(), &addresses);
+        let mut calls = Vec::new();
+        for node in nodes.into_iter().filter(|node| !silent.contains(&node.number)) {
+            let is_awaited = !suspects.contains(&node.number);
+            let (this, addresses) = (Arc::clone(&self), addresses.clone());
+            let call = tokio::spawn(async move {
+                if let Err(error) = this.fetch_from(&node, addresses).await {
+                    let error = error_chain(&error);
+                    tracing::info!(node = %node.id, error, "cannot take over open connections");
+                }
+            });
+            calls.extend(is_awaited.then_some(call));
+        }
+        let _ = timeout(PATIENCE, join_all(calls)).await;
+        addresses
+    }
+
+    async fn fetch_from(&self, node: &NodeRecord, addresses: BTreeSet<IpAddr>) -> Result<()> {
+        if node.number == self.own {
+            return self.hand_over(node.id, addresses).await.map(drop);
+        }
+        let (at, peer) = (SocketAddr::new(node.address, GOSSIP_PORT), Expect::Node(node.id));
+        let request = TakeOverRequest { addresses };
+        let TakeOverResponse { mut connections } =
+            self.client.call(at, peer, Route::TakeOver, &request, CALL_TIMEOUT).await?;
+        {
+            // A node may only draw connections to its own backends of the address's service.
+            let records = self.records.borrow();
+            let ingress = records.ingress().context("there is no ingress network")?;
+            connections.retain(|Connection(_, (called, _), _, backend)| {
+                records.endpoints.get(&(ingress.id, *backend)).is_some_and(|it| {
+                    it.node == node.number && ingress.floating.get(called) == Some(&it.service)
+                })
+            });
+        }
+        let (pin_dir, own) = (self.pin_dir.clone(), self.own);
+        Ok(spawn_blocking(move || FlowTable::open(&pin_dir)?.adopt(own, &connections)).await??)
+    }
+
+    /// Hands the connections to floating addresses over to the node `holder`.
+    pub(crate) async fn hand_over(
+        &self,
+        holder: NodeId,
+        mut addresses: BTreeSet<IpAddr>,
+    ) -> Result<Vec<Connection>> {
+        let holder = {
+            let records = self.records.borrow();
+            addresses.retain(|it| records.ingress().is_some_and(|on| on.floating.contains_key(it)));
+            records.nodes.values().find(|node| node.id == holder).context("unknown node")?.number
+        };
+        let pin_dir = self.pin_dir.clone();
+        Ok(spawn_blocking(move || FlowTable::open(&pin_dir)?.hand_over(&addresses, holder))
+            .await??)
+    }
+}
+
+/// The nodes with backends of the services that have these addresses.
+fn backends_nodes(records: &RecordSet, addresses: &BTreeSet<IpAddr>) -> Vec<NodeRecord> {
+    let Some(ingress) = records.ingress() else { return Vec::new() };
+    let services: BTreeSet<_> =
+        addresses.iter().filter_map(|it| ingress.floating.get(it)).collect();
+    let backends = services.into_iter().flat_map(|service| records.backends(ingress.id, *service));
+    let nodes: BTreeSet<NodeNumber> = backends.map(|backend| backend.node).collect();
+    nodes.iter().filter_map(|number| records.nodes.get(number)).cloned().collect()
+}

@@ -1,0 +1,110 @@
+//! Calls the operator's hooks when this node gains or loses a floating address.
+//!
+//! The hooks follow the election and never delay it. What they have been told is persisted, so a
+//! restart repeats only a call that has not succeeded.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::PathBuf,
+    time::Duration,
+};
+
+use mesh_executor::persist::write_atomic;
+use mesh_types::error_chain;
+use tokio::{sync::watch, time::timeout};
+
+use super::call;
+use crate::{
+    gossip::update,
+    node::{
+        base::{damaged::read_json, persist::FLOATING, program},
+        network::floating::{Claim, Status},
+    },
+    options::Options,
+};
+
+/// The subdirectory of `hooks_dir` that has these hooks.
+const DIR: &str = "address.d";
+const RETRY: Duration = Duration::from_secs(5);
+
+pub(crate) struct AddressHooks {
+    dir: PathBuf,
+    limit: Duration,
+    file: PathBuf,
+    /// The first failure of the last attempt.
+    pub(crate) failure: watch::Sender<Option<String>>,
+}
+
+impl AddressHooks {
+    pub(crate) fn new(options: &Options) -> Self {
+        Self {
+            dir: options.hooks_dir.join(DIR),
+            limit: Duration::from_secs(options.hook_timeout.into()),
+            file: options.state_dir.join(FLOATING),
+            failure: watch::Sender::default(),
+        }
+    }
+
+    pub(crate) async fn run(self, mut status: watch::Receiver<Status>) {
+        // If the file is lost, the hooks merely hear of the node's addresses again.
+        let links: BTreeMap<IpAddr, String> = read_json(&self.file).unwrap_or_default();
+        let claim = |(address, link)| (address, Claim { link, at: None });
+        let mut told: BTreeMap<IpAddr, Claim> = links.into_iter().map(claim).collect();
+        loop {
+            let held = status.borrow_and_update().held.clone();
+            // Held addresses go first, because their clients are waiting.
+            let addresses = held.iter().flat_map(|held| held.keys().chain(told.keys()));
+            let (mut seen, mut failure) = (BTreeSet::new(), None);
+            for address in Vec::from_iter(addresses.copied().filter(|it| seen.insert(*it))) {
+                // An earlier call may have taken long, and a stale one would send clients astray.
+                let claim = status.borrow().held.as_ref().and_then(|it| it.get(&address).cloned());
+                failure = failure.or(self.tell(&mut told, address, claim).await.err());
+            }
+            let retry = if failure.is_some() { RETRY } else { Duration::MAX };
+            update(&self.failure, failure);
+            if let Ok(Err(_)) = timeout(retry, status.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Calls the hooks if `claim` is not what they were `told` about the address.
+    async fn tell(
+        &self,
+        told: &mut BTreeMap<IpAddr, Claim>,
+        address: IpAddr,
+        claim: Option<Claim>,
+    ) -> Result<(), String> {
+        if claim.as_ref() == told.get(&address) {
+            return Ok(());
+        }
+        let before = told.remove(&address);
+        let mut result = Ok(());
+        if let Some(claim) = claim {
+            result = self.call("acquire", address, &claim.link).await;
+            told.extend(result.is_ok().then_some((address, claim)));
+        } else if let Some(before) = &before
+            && let Err(reason) = self.call("release", address, &before.link).await
+        {
+            // This is not retried, because it could undo what the new holder's hook has done.
+            tracing::warn!(reason, "a hook failed");
+        }
+        if before.is_some() || result.is_ok() {
+            let links = BTreeMap::from_iter(told.iter().map(|(it, claim)| (it, &claim.link)));
+            // `write_atomic` reports a failure itself, which costs at most a repeated call.
+            let _ = write_atomic(&self.file, &serde_json::to_vec(&links).unwrap_or_default());
+        }
+        result
+    }
+
+    async fn call(&self, event: &str, address: IpAddr, link: &str) -> Result<(), String> {
+        for hook in call::list(&self.dir).map_err(|error| error_chain(&error))? {
+            let mut command = program::command(&hook);
+            command.args([event, &address.to_string(), link]);
+            let call = format!("hook {} at {event} of {address}", hook.display());
+            call::run_command(command, &[], &call, self.limit).await.map_err(|it| it.why)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,137 @@
+//! Moves open connections to the new holder of a floating address.
+//!
+//! The old holder may be dead, but the backend's node tracks each connection too. It tells the new
+//! holder which backend has the connection, and sends the replies there from then on. A hash would
+//! not do: the table changes as the dead node's backends leave it, and a client that waits for a
+//! reply sends nothing from which the backend's node could learn the new way.
+
+use std::{collections::BTreeSet, io, net::IpAddr, path::Path};
+
+use mesh_ebpf_abi::{
+    FLOW_MESH, FLOW_STATE_ALONE, FLOW_STATE_REPLIED, Flow, FlowKey, FlowValue, map,
+};
+use mesh_ebpf_core::flow;
+use mesh_types::{
+    EndpointId, NodeNumber,
+    floating::Connection,
+    record::{from_wide, wide},
+};
+
+use super::pins;
+use crate::{
+    bpf_sys::{Cursor, RawMap},
+    codec::{self, flow_bytes, flow_value_bytes},
+    monotonic_ns,
+};
+
+/// The most connections that a node lists at once. Their message must stay below 64 MiB.
+const CONNECTIONS_MAX: usize = 500_000;
+
+/// The table of established flows. It is opened by its pin, so that no reconciliation delays it.
+#[derive(Debug)]
+pub struct FlowTable(RawMap);
+
+impl FlowTable {
+    /// Opens the pinned table.
+    ///
+    /// # Errors
+    /// The pin cannot be opened, or its map has another layout.
+    pub fn open(pin_dir: &Path) -> io::Result<Self> {
+        let map = RawMap::open(&pins::path(pin_dir, map::FLOWS))?;
+        if map.sizes() != (size_of::<FlowKey>(), size_of::<Flow>()) {
+            return Err(io::Error::other("the flow table has an unexpected layout"));
+        }
+        Ok(Self(map))
+    }
+
+    /// Lists the connections from outside clients to `addresses` whose backends are on this node,
+    /// and sends their replies through `holder` from now on.
+    ///
+    /// # Errors
+    /// The kernel rejects a call.
+    pub fn hand_over(
+        &self,
+        addresses: &BTreeSet<IpAddr>,
+        holder: NodeNumber,
+    ) -> io::Result<Vec<Connection>> {
+        let (mut connections, mut cursor) = (Vec::new(), Some(Cursor::default()));
+        while let Some(at) = cursor {
+            let (entries, next) = self.0.batch(&at)?;
+            for (key, value) in entries {
+                let Some((key, Flow { base: value, .. })) =
+                    codec::flow_key(&key).zip(codec::flow(&value))
+                else {
+                    continue;
+                };
+                // A client on a node has the called address as its source, and stays with its node.
+                let is_outside = key.kind == FLOW_MESH && key.src != key.dst;
+                let is_wanted = is_outside && addresses.contains(&from_wide(key.dst));
+                let Some(reply) = flow::partner(&key, &value).filter(|_| is_wanted) else {
+                    continue;
+                };
+                // The programs compare only the forward entry with a packet's node, so write it last.
+                if value.node != holder.get() {
+                    [reply, key].iter().try_for_each(|key| self.reroute(key, holder))?;
+                }
+                connections.extend(connection(&key, &value));
+            }
+            cursor = next;
+        }
+        connections.truncate(CONNECTIONS_MAX);
+        Ok(connections)
+    }
+
+    fn reroute(&self, key: &FlowKey, node: NodeNumber) -> io::Result<()> {
+        let key = flow_bytes(key);
+        let Some(mut flow) = self.0.get(&key)?.and_then(|it| codec::flow(&it)) else {
+            return Ok(());
+        };
+        flow.base.node = node.get();
+        self.0.replace(&key, &flow_value_bytes(&flow))
+    }
+
+    /// Sends the packets of connections to their backends on other nodes. A connection that this
+    /// node tracks already is left as it is.
+    ///
+    /// # Errors
+    /// The kernel rejects a call, as when the table is full.
+    pub fn adopt(&self, own: NodeNumber, connections: &[Connection]) -> io::Result<()> {
+        let last_ns = monotonic_ns();
+        for &Connection((client, sport), (called, dport), protocol, backend) in connections {
+            let key = FlowKey {
+                src: wide(client),
+                dst: wide(called),
+                vni: 0,
+                sport_be: sport.to_be(),
+                dport_be: dport.to_be(),
+                protocol: protocol.number(),
+                kind: FLOW_MESH,
+                pad: 0,
+            };
+            // Only the backend's node translates, so the entry needs no address or port.
+            let base = FlowValue {
+                addr: [0; 16],
+                endpoint: backend.get(),
+                node: own.get(),
+                last_ns,
+                port_be: 0,
+                client_port_be: key.sport_be,
+                state: FLOW_STATE_ALONE | FLOW_STATE_REPLIED,
+                pad: 0,
+            };
+            let flow = Flow { base, started_ns: 0, packets: 0, bytes: 0 };
+            self.0.insert(&flow_bytes(&key), &flow_value_bytes(&flow))?;
+        }
+        Ok(())
+    }
+}
+
+fn connection(key: &FlowKey, value: &FlowValue) -> Option<Connection> {
+    let end = |address, port_be| (from_wide(address), u16::from_be(port_be));
+    Some(Connection(
+        end(key.src, key.sport_be),
+        end(key.dst, key.dport_be),
+        codec::protocol_of(key.protocol)?,
+        EndpointId::new(value.endpoint).ok()?,
+    ))
+}
