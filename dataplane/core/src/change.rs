@@ -52,8 +52,14 @@ pub struct Change {
 impl Change {
     /// The BPF maps from which an incremental update reads only the [affected
     /// entries](Self::entries), instead of all.
-    pub const MAPS: [MapId; 5] =
-        [MapId::Addresses, MapId::Endpoints, MapId::Services, MapId::Published, MapId::Bindings];
+    pub const MAPS: [MapId; 6] = [
+        MapId::Addresses,
+        MapId::Endpoints,
+        MapId::Services,
+        MapId::Published,
+        MapId::Bindings,
+        MapId::SharedPorts,
+    ];
 
     /// Finds what differs between two inputs. Returns `None` if the caller must recompute the full
     /// state, for example because the difference is not limited to certain services.
@@ -200,10 +206,8 @@ impl Change {
         mut read: impl FnMut(&Key) -> Result<Option<Value>, E>,
     ) -> Result<BTreeMap<Key, Value>, E> {
         let is_entry = |key: &Key| {
-            matches!(
-                key,
-                Key::MapAddress(..) | Key::Endpoint(_) | Key::Published(..) | Key::Binding(..)
-            )
+            matches!(key, Key::MapAddress(..) | Key::Endpoint(_))
+                || matches!(key, Key::Published(..) | Key::Binding(..) | Key::SharedPort(..))
         };
         let mut pending: BTreeSet<Key> =
             keys(&self.before).chain(keys(&self.after)).filter(is_entry).collect();

@@ -390,7 +390,8 @@ impl<'a> Builder<'a> {
                 own: own_address(underlay).or_else(|| stand_in_address(underlay, self.input.node)),
                 uplink_closed: underlay.uplink_closed,
                 behind_nat: self.peers.is_behind_nat() || options.awaited_vxlan_port.is_some(),
-                shared_addresses: self.peers.share_addresses(),
+                shared_addresses: self.peers.share_addresses()
+                    || self.input.records.ingress().is_some_and(|it| !it.floating.is_empty()),
                 routed: self.has_routed && underlay.ipv6.is_some(),
             })),
         );

@@ -155,6 +155,7 @@ struct Entry {
     site: Site,
     since: Duration,
     reluctant: bool,
+    has_heard: bool,
     due: Duration,
     state: State,
 }
@@ -214,6 +215,7 @@ impl Election {
                 site: site.clone(),
                 since: now,
                 reluctant: false,
+                has_heard: false,
                 due: now + stagger(address, site.mac),
                 state: match is_assigned(address, site.link) {
                     true => State::Holding(Holding::adopted(now)),
@@ -240,7 +242,7 @@ impl Election {
         self.entries.iter_mut().for_each(|(address, entry)| entry.join(now, *address));
     }
 
-    /// Gives up an address that the kernel has refused or lost, and leaves it to others for a while.
+    /// Gives up an address that the kernel has refused or lost, and leaves it to others for now.
     pub fn resign(&mut self, now: Duration, address: IpAddr) {
         if let Some(entry) = self.entries.get_mut(&address) {
             entry.due = now + CHECK;
@@ -258,6 +260,13 @@ impl Election {
     #[must_use]
     pub fn site(&self, address: IpAddr) -> Option<&Site> {
         self.entries.get(&address).map(|entry| &entry.site)
+    }
+
+    /// Whether any frame about an address has arrived since its link came up. If none has, the link
+    /// may not forward yet, and the address may have a holder that this node cannot hear.
+    #[must_use]
+    pub fn has_heard(&self, address: IpAddr) -> bool {
+        self.entries.get(&address).is_some_and(|entry| entry.has_heard)
     }
 
     /// The addresses that this node holds, each with the time at which it last claimed it or won
@@ -325,6 +334,7 @@ impl Election {
         let (own, ask_interval) =
             ((self.cost(address), rank(address, site.mac)), self.ask_interval);
         let Some(entry) = self.entries.get_mut(&address) else { return };
+        entry.has_heard = true;
         let is_better = |bid: Bid| (bid.cost, rank(address, from)) < own;
         match (&mut entry.state, heard) {
             (State::Standby(standby), Heard::Answer) => {

@@ -225,7 +225,13 @@ impl ServiceBuilder<'_> {
                 self.shared.get(&port.key()).and_then(|_| record.bindings.shareable(*port));
             let target = Target { shared: shared.is_some(), ..self.target(port.key(), target) };
             keys.insert(SlotKey::Published(protocol, published), target);
-            let addresses = shared.into_iter().flatten();
+            // A container that has the port on this node does not get the floating addresses.
+            let floating = network.floating.iter().filter(|(address, owner)| {
+                target.for_containers
+                    && **owner == record.id
+                    && !record.bindings.is_elsewhere(*port, **address)
+            });
+            let addresses = shared.into_iter().flatten().chain(floating.map(|(it, _)| *it));
             keys.extend(addresses.map(|it| (SlotKey::Shared(protocol, published, it), target)));
         }
         keys

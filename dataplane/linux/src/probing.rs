@@ -19,7 +19,8 @@ pub fn never_fragment(socket: &UdpSocket) -> io::Result<()> {
 }
 
 /// Attaches a filter that accepts only frames with two or four `bytes` at offset `at`, and
-/// truncates them to 256 bytes. `at` includes the 14 bytes of an Ethernet header, even if the frame has none.
+/// truncates them to 256 bytes. `at` includes the 14 bytes of an Ethernet header, even if the frame
+/// has none.
 pub(crate) fn attach_match_filter(
     socket: &impl AsRawFd,
     at: usize,

@@ -69,7 +69,8 @@ pub const CONFIG_ENCRYPTED_DEVICE: u32 = 4;
 pub const CONFIG_UPLINK_CLOSED: u32 = 8;
 /// This node is behind NAT.
 pub const CONFIG_BEHIND_NAT: u32 = 16;
-/// Set if nodes behind different NATs have the same private IPv4 address. See [`Node::shared_be`].
+/// Set if nodes behind different NATs have the same private IPv4 address (see [`Node::shared_be`]),
+/// or if the cluster has floating addresses.
 pub const CONFIG_SHARED_ADDRESSES: u32 = 32;
 /// Set if any task's IPv6 address is routed to and from outside the cluster without NAT. See
 /// [`PORT_ROUTED`].

@@ -14,6 +14,7 @@ use mesh_ebpf_abi::{
     PUBLISHED_IPV6, PUBLISHED_SHARED, Published, PublishedKey,
 };
 use mesh_ebpf_core::{
+    family::{Address, V6},
     flow,
     hash::Tuple,
     mac::{self, Mac},
@@ -218,12 +219,12 @@ impl PortRequest {
         }
     }
 
-    /// Like [`Self::arrival`], for a packet that another node received at the address `called`.
+    /// Like [`Self::arrival`], for a packet that another node received.
     #[inline(always)]
-    fn forwarded<A: Family>(&self, port: &Published, called: A, node: u64, id: u64) -> Arrival {
+    fn forwarded(&self, port: &Published, key: &FlowKey, node: u64, id: u64) -> Arrival {
         let mut arrival = self.arrival(port, node, id);
         if port.flags & PUBLISHED_SHARED != 0
-            && let Some(owner) = published::owner(self.port.protocol, self.port.port_be, called)
+            && let Some(owner) = published::owner(key.protocol, key.dport_be, V6::narrow(key.dst))
         {
             arrival.published = owner;
         }
@@ -442,7 +443,6 @@ pub fn forwarded<A: Family, const VIA: u8>(
         }
         return errors::to_backend(ctx, config, ip, node);
     }
-    let called = ip.tuple.dst;
     let (request, key) = PortRequest::of(config, ip, node);
     let mut target = Target::none();
     if let Some(entry) = flows::find(key, request.now) {
@@ -461,7 +461,8 @@ pub fn forwarded<A: Family, const VIA: u8>(
     }
     if target.endpoint == 0 {
         let published = get!(PUBLISHED, &request.port).ok_or(Counter::DropMesh)?;
-        admit::<A>(ctx, key, &mut request.forwarded(published, called, node, id), &mut target);
+        let mut arrival = request.forwarded(published, key, node, id);
+        admit::<A>(ctx, key, &mut arrival, &mut target);
         if target.endpoint == 0 {
             return Err(target.error);
         }
@@ -507,7 +508,6 @@ fn relay<A: Family>(
     if !ip.has_ports() {
         return None;
     }
-    let called = ip.tuple.dst;
     let (request, key) = PortRequest::of(config, ip, ingress.id());
     let mut target = follow::<true>(&request, key, ingress.id(), gone);
     if target.endpoint == 0 {
@@ -518,9 +518,9 @@ fn relay<A: Family>(
         let published = get!(PUBLISHED, &request.port).filter(|it| {
             !A::IS_V6
                 || it.flags & (PUBLISHED_IPV6 | PUBLISHED_BOUND6) == PUBLISHED_IPV6
-                || published::is_bound_to(request.port, called, 0)
+                || published::is_bound_to(request.port, A::narrow(key.dst), 0)
         })?;
-        let mut arrival = request.forwarded(published, called, ingress.id(), 0);
+        let mut arrival = request.forwarded(published, key, ingress.id(), 0);
         admit::<A>(ctx, key, &mut arrival, &mut target);
     }
     let endpoint = get!(ENDPOINTS, &target.endpoint)?;

@@ -2,7 +2,10 @@
 
 pub mod faults;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    thread,
+};
 
 use anyhow::{Context, Result, ensure};
 
@@ -12,7 +15,8 @@ use crate::{
     dialer::Dialer,
 };
 
-group!("floating": two_services_share_a_port, a_foreign_host_keeps_its_address);
+group!("floating": two_services_share_a_port, callers_on_two_nodes_are_kept_apart,
+    a_foreign_host_keeps_its_address);
 
 const FIRST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
 const FIRST6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 0x100);
@@ -58,6 +62,26 @@ fn wait_service(dialer: &Dialer, service: &str) -> Result<()> {
         ensure!(connection.task.starts_with(service), "{connection:?} answered {dialer}");
     }
     Ok(())
+}
+
+/// Each task's node gives it the floating address as its source, so only the port can differ.
+fn callers_on_two_nodes_are_kept_apart(c: &Cluster) -> Result<()> {
+    set_pool(c)?;
+    c.service(&format!("--name shop -p 443:7 --address {FIRST}"), WHOAMI)?;
+    c.service("--name caller --replicas 2 --replicas-max-per-node 1", "sleep infinity")?;
+    wait_service(&Dialer::outside(c, FIRST, 443), "shop")?;
+    let mut ports = 40_000..;
+    eventually("the backend to see two ports", SOON, || {
+        let port = ports.next().context("no port is left")?;
+        let call = format!("curl -s -m 2 --local-port {port} telnet://{FIRST}:443 | grep shop");
+        let seen = thread::scope(|scope| {
+            let first = scope.spawn(|| c.task_sh("caller.1", &call));
+            let second = c.task_sh("caller.2", &call)?;
+            anyhow::Ok([first.join().ok().context("the first call panicked")??, second])
+        })?;
+        ensure!(seen[0] != seen[1], "{seen:?}");
+        Ok(())
+    })
 }
 
 fn two_services_share_a_port(c: &Cluster) -> Result<()> {

@@ -413,6 +413,9 @@ pub struct Service {
     /// release without them leases none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub floating: BTreeSet<IpAddr>,
+    /// The floating addresses that the service had with `previous_spec`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub previous_floating: BTreeSet<IpAddr>,
     /// Marks a service that is being removed. This version never sets it: a removed service leaves
     /// the store at once.
     pub removing: bool,

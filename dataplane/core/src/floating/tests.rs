@@ -144,7 +144,10 @@ fn nodes() -> impl Strategy<Value = BTreeSet<u8>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(10) })]
+    #![proptest_config(ProptestConfig {
+        rng_seed: RngSeed::Fixed(1),
+        ..ProptestConfig::with_cases(10)
+    })]
 
     #[test]
     fn addresses_spread_and_survive_a_crash(nodes in nodes(), count in 1_u8..9, ms in 0_u64..2000) {

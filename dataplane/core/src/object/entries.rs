@@ -203,7 +203,7 @@ pub struct Config {
     /// Whether this node is behind NAT.
     pub behind_nat: bool,
     /// Whether two nodes behind different NATs have the same private address
-    /// ([`NodeEntry::shared`]).
+    /// ([`NodeEntry::shared`]), or the cluster has floating addresses.
     pub shared_addresses: bool,
     /// Whether any task has an IPv6 address that is routed from outside the cluster.
     pub routed: bool,

@@ -83,9 +83,10 @@ impl Node {
         let Observed { objects: all, maglev } = &self.model.0;
         let mut objects = change.entries(|key| Ok::<_, Infallible>(all.get(key).cloned())).unwrap();
         let read = objects.len();
-        let is_listed = |key: &Key| {
-            !matches!(key, Key::MapAddress(..) | Key::Endpoint(_) | Key::Service(_))
-                && !matches!(key, Key::Published(..) | Key::Binding(..))
+        let is_listed = |key: &Key| match key {
+            Key::SharedPort(..) => !Change::MAPS.contains(&MapId::SharedPorts),
+            Key::MapAddress(..) | Key::Endpoint(_) | Key::Service(_) => false,
+            key => !matches!(key, Key::Published(..) | Key::Binding(..)),
         };
         objects.extend(all.clone().into_iter().filter(|(key, _)| is_listed(key)));
         let observed = Observed { objects, maglev: Vec::new() };
@@ -210,4 +211,25 @@ fn a_change_touches_its_own_entries_and_the_tables_that_it_displaces() {
     assert_eq!(follow(&world), (8, 1), "a silent peer concerns only its own endpoint");
     world.nodes.insert(4);
     assert_eq!(follow(&world), (2, 2), "a new node concerns no service");
+}
+
+#[test]
+fn a_shared_port_outlasts_changes_of_other_services() {
+    let endpoints = [(2, (2, 1, 2)), (4, (2, 2, 2)), (6, (2, 3, 2))].into();
+    let (services, attached) = ([1, 2, 3].into(), BTreeMap::new());
+    let mut world = World { nodes: [1, 2].into(), endpoints, services, attached, ..small() };
+    let sharing = |world: &World, count: u128| {
+        let mut state = state(world, &BTreeMap::new());
+        for record in state.1.services.values_mut().filter(|it| it.id.bits() <= count) {
+            record.bindings = format!("192.0.2.{}", 100 + record.id.bits()).parse().unwrap();
+            record.ports.iter_mut().for_each(|port| port.published = 443);
+        }
+        state
+    };
+    let mut node = Node::new(sharing(&world, 1), 8800);
+    node.follow(sharing(&world, 2), false);
+    assert_eq!(node.remaining_ops(), []);
+    world.endpoints.insert(8, (2, 3, 2));
+    assert!(node.follow(sharing(&world, 2), false).is_some());
+    assert_eq!(node.remaining_ops(), []);
 }

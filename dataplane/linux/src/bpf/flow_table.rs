@@ -69,7 +69,7 @@ impl FlowTable {
                 let Some(reply) = flow::partner(&key, &value).filter(|_| is_wanted) else {
                     continue;
                 };
-                // The programs compare only the forward entry with a packet's node, so write it last.
+                // The programs check only the forward entry's node, so write that entry last.
                 if value.node != holder.get() {
                     [reply, key].iter().try_for_each(|key| self.reroute(key, holder))?;
                 }

@@ -46,6 +46,7 @@ const VIEWER: &[&str] = &[
     "GET /metrics",
     "GET /mesh/status",
     "GET /mesh/warnings",
+    "GET /mesh/addresses",
     "GET /mesh/service/{id}/why",
     "GET /mesh/rebalance",
     "GET /mesh/node/stats",

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use mesh_types::{
     ServiceId,
+    binding::Bindings,
     container::{API_LABEL, Container, Mount, MountSource, Privileges},
     floating::{ADDRESS_LABEL, parse_addresses},
     host_access::{DEVICES_LABEL, HostAccess, PRIVILEGED_LABEL},
@@ -131,7 +132,8 @@ impl<'a> Review<'a> {
         review.ports(ports);
         // The store leases nothing for a label that does not parse.
         let addresses = labels.get(ADDRESS_LABEL).and_then(|it| parse_addresses(it).ok());
-        for address in addresses.unwrap_or_default() {
+        let bound = Bindings::from_labels(labels).unwrap_or_default();
+        for address in addresses.into_iter().flatten().chain(store.in_address_pool(&bound)) {
             review.need(GrantKind::Address, &address.to_string());
         }
         networks.iter().try_for_each(|it| review.attachment(it))?;

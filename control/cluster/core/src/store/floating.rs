@@ -7,6 +7,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use mesh_types::{
     ServiceId,
+    binding::{Bindings, Place},
     floating::{ADDRESS_LABEL, ADDRESSES_MAX, AddressPool, POOL_LABEL, parse_addresses},
     spec::ServiceSpec,
 };
@@ -23,6 +24,10 @@ use crate::{
 pub(crate) fn asks_for_addresses(spec: &ServiceSpec, old: Option<&Service>) -> bool {
     let label = spec.labels.get(ADDRESS_LABEL);
     label.is_some() && label != old.and_then(|old| old.spec.labels.get(ADDRESS_LABEL))
+}
+
+fn invalid(spec: &ServiceSpec, why: &str) -> Rejection {
+    Rejection::Invalid(format!("service {}, label {ADDRESS_LABEL}: {why}", spec.name))
 }
 
 fn pool(spec: &ClusterSpec) -> Result<AddressPool, String> {
@@ -42,6 +47,17 @@ impl Store {
         serving.filter(move |node| node.description.held_addresses.contains(&address))
     }
 
+    /// The addresses of the pool that `bindings` name.
+    pub(crate) fn in_address_pool(&self, bindings: &Bindings) -> Vec<IpAddr> {
+        let cluster = self.cluster.as_ref().filter(|_| self.level.has_floating_addresses());
+        let pool = cluster.and_then(|it| pool(&it.spec).ok()).unwrap_or_default();
+        let addresses = bindings.0.iter().filter_map(|binding| match binding.place {
+            Place::Address(address) if pool.contains(address) => Some(address),
+            _ => None,
+        });
+        addresses.collect()
+    }
+
     /// Refuses floating addresses while a node's release lacks them.
     pub(crate) fn check_nodes_float(&self) -> Result<(), Rejection> {
         let feature = format!("a floating address (label {ADDRESS_LABEL})");
@@ -54,16 +70,40 @@ impl Store {
         spec: &ServiceSpec,
         old: Option<&Service>,
     ) -> Result<BTreeSet<IpAddr>, Rejection> {
-        let invalid = |why: &str| {
-            Rejection::Invalid(format!("service {}, label {ADDRESS_LABEL}: {why}", spec.name))
-        };
         let held = old.map(|old| old.floating.clone()).unwrap_or_default();
         let label = spec.labels.get(ADDRESS_LABEL).filter(|_| self.level.has_floating_addresses());
         let addresses = match label {
             None => BTreeSet::new(),
             Some(_) if !asks_for_addresses(spec, old) => held.clone(),
-            Some(label) => parse_addresses(label).map_err(|why| invalid(&why))?,
+            Some(label) => parse_addresses(label).map_err(|why| invalid(spec, &why))?,
         };
+        self.leasable(spec, addresses, &held)
+    }
+
+    /// The floating addresses that a service has after a rollback to `previous`, and a warning. An
+    /// address that can no longer be had must not keep a bad release in place.
+    pub(super) fn restored_floating(
+        &self,
+        previous: &ServiceSpec,
+        service: &Service,
+    ) -> (BTreeSet<IpAddr>, Option<Rejection>) {
+        let held = &service.floating;
+        match self.leasable(previous, service.previous_floating.clone(), held) {
+            Ok(addresses) => (addresses, None),
+            Err(why) => {
+                (self.leasable(previous, held.clone(), held).unwrap_or_default(), Some(why))
+            }
+        }
+    }
+
+    /// Returns `addresses` if a service that has `held` may lease them.
+    fn leasable(
+        &self,
+        spec: &ServiceSpec,
+        addresses: BTreeSet<IpAddr>,
+        held: &BTreeSet<IpAddr>,
+    ) -> Result<BTreeSet<IpAddr>, Rejection> {
+        let invalid = |why: &str| invalid(spec, why);
         if addresses.is_empty() {
             return Ok(addresses);
         }
@@ -81,7 +121,7 @@ impl Store {
                 "a cluster has at most {ADDRESSES_MAX} floating addresses: remove unused ones"
             )));
         }
-        for address in addresses.difference(&held) {
+        for address in addresses.difference(held) {
             self.check_nodes_float()?;
             self.obstacle(*address).map_or(Ok(()), |why| Err(invalid(&why)))?;
         }

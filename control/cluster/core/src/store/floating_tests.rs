@@ -75,6 +75,17 @@ fn an_address_is_leased_once_and_only_from_the_pool() {
 }
 
 #[test]
+fn a_rollback_keeps_the_address_if_the_former_one_is_taken() {
+    let (mut bench, id) = (with_pool(), service_id(1));
+    for (service, address) in [(1, "192.0.2.100"), (1, "192.0.2.101"), (2, "192.0.2.100")] {
+        assert_eq!(float(&mut bench, service, address), "");
+    }
+    let outcome = bench.apply(Command::RollBackService { id, version: bench.version(id) });
+    assert!(format!("{:?}", outcome.unwrap()).contains("belongs to service s2"));
+    assert_eq!(bench.store.services[&id].floating, [IpAddr::from([192, 0, 2, 101])].into());
+}
+
+#[test]
 fn a_port_is_shared_only_at_disjoint_addresses() {
     let mut bench = with_pool();
     assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
@@ -110,6 +121,10 @@ fn an_old_label_has_no_effect_and_an_old_node_is_named() {
     assert_eq!(bench.store.floating_addresses().count(), 0);
     assert!(bench.warnings().contains("is ignored"));
     assert!(float(&mut bench, 1, "192.0.2.101").contains("upgrade meshd on n2"));
+    assert_eq!(deploy(&mut bench, 1, &[]), "");
+    let id = service_id(1);
+    bench.apply(Command::RollBackService { id, version: bench.version(id) }).unwrap();
+    assert_eq!(bench.store.floating_addresses().count(), 0);
 }
 
 #[test]

@@ -68,6 +68,7 @@ impl Store {
             vips,
             ports,
             floating,
+            previous_floating: BTreeSet::new(),
             removing: false,
             update: None,
             update_failures: Vec::new(),
@@ -113,7 +114,8 @@ impl Store {
             && !only_scales(&old.spec, spec);
         let fixed = self.fixed_vips(spec, Some(old));
         let fixed = if asks_for_vips(spec, Some(old)) { fixed.all()? } else { fixed };
-        self.replace_spec(at, id, spec, in_effect, &fixed.vips)?;
+        let floating = self.choose_floating(spec, Some(old))?;
+        self.replace_spec(at, id, spec, in_effect, (&fixed.vips, floating))?;
         let released = self.services.get_mut(&id).filter(|_| ends_confinement).map(|service| {
             service.confinements.clear();
             format!(
@@ -134,12 +136,11 @@ impl Store {
         id: ServiceId,
         spec: &ServiceSpec,
         in_effect: InEffect,
-        fixed: &[(NetworkId, IpAddr)],
+        (fixed, floating): (&[(NetworkId, IpAddr)], BTreeSet<IpAddr>),
     ) -> Result<(), Rejection> {
         let old = self.services.get(&id).ok_or_else(|| not_found(id))?;
         self.check_spec(spec)?;
         self.check_nodes(spec, in_effect, Some(old))?;
-        let floating = self.choose_floating(spec, Some(old))?;
         let bindings = bindings(spec, in_effect.bindings, &floating);
         let ports = self.choose_ports(id, (spec, &bindings), &old.ports)?;
         let vips = self.choose_vips(spec, &[fixed, &old.vips].concat())?;
@@ -167,7 +168,8 @@ impl Store {
             (service.private_aliases, service.unselected) = (private_aliases, unselected);
             service.confinements = confinements;
             service.vips = vips;
-            (service.ports, service.floating) = (ports, floating);
+            service.ports = ports;
+            service.previous_floating = std::mem::replace(&mut service.floating, floating);
             service.job = run;
             if outdated || new_run {
                 service.spec_version = at.revision;
@@ -243,6 +245,7 @@ impl Store {
             Ok(_) => {
                 service.previous_spec = None;
                 (service.previous_binds, service.previous_has_policy) = (false, false);
+                service.previous_floating.clear();
                 service.opened_by_rollback = opened;
             }
             Err(refusal) => {
@@ -289,13 +292,14 @@ impl Store {
             InEffect { bindings: service.previous_binds, policy: service.previous_has_policy };
         // A fixed VIP that can no longer be had must not keep a bad release in place.
         let fixed = self.fixed_vips(&previous, Some(service));
-        self.replace_spec(at, id, &previous, in_effect, &fixed.vips)?;
+        let (floating, unmet) = self.restored_floating(&previous, service);
+        self.replace_spec(at, id, &previous, in_effect, (&fixed.vips, floating))?;
         if let Some(service) = self.services.get_mut(&id) {
             service.begin(at, UpdateState::RollbackStarted, message.to_owned());
             // The restored spec may be the deployer's.
             service.abandoned = service.abandoned.map(|_| at.revision);
         }
-        Ok(fixed.unmet.iter().map(Rejection::to_string).collect())
+        Ok(fixed.unmet.iter().chain(&unmet).map(Rejection::to_string).collect())
     }
 
     /// As in Swarm, the service, its VIPs and its ports are removed at once. Its tasks stay, with

@@ -27,8 +27,9 @@ impl Store {
         for port in ports.iter().filter(|_| self.level.has_floating_addresses()) {
             let own = bindings.shareable(*port);
             for other in self.services.with_port(port.key()).filter(|other| other.id != id) {
-                // A host port is never shared. The caller refuses it.
-                let Some(theirs) = other.ports.iter().find(|it| it.key() == port.key()) else {
+                // A host port is never shared. Nor is one whose number the cluster chose, because
+                // its service would then get another. The caller refuses both.
+                let Some(theirs) = other.spec.ports.iter().find(|it| it.key() == port.key()) else {
                     continue;
                 };
                 let remedy = match (&own, other.bindings().shareable(*theirs)) {

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use mesh_types::floating::ADDRESS_LABEL;
+use mesh_types::floating::{ADDRESS_LABEL, parse_addresses};
 
 use super::listed;
 use crate::{
@@ -16,10 +16,12 @@ const MANUAL: &str = "See /usr/share/doc/mesh/docs/addresses.md#when-it-does-not
 
 /// One sentence for each problem with the service's floating addresses.
 pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
-    if service.floating.is_empty() && service.spec.labels.contains_key(ADDRESS_LABEL) {
+    let label = service.spec.labels.get(ADDRESS_LABEL);
+    if label.is_some_and(|it| parse_addresses(it).as_ref() != Ok(&service.floating)) {
         return vec![format!(
-            "its label {ADDRESS_LABEL} was set under an earlier release and is ignored; remove \
-             the label, and set it again if it should apply"
+            "its label {ADDRESS_LABEL} is ignored, because it was set under an earlier release or a \
+             rollback could not have the address; remove the label, and set it again if it should \
+             apply"
         )];
     }
     let is_due = now_ms.abs_diff(service.meta.updated_ms) >= CLAIM_MS;

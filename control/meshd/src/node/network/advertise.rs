@@ -229,12 +229,14 @@ pub(crate) fn ensure_compatible(
     )))
 }
 
-/// Lists this host's addresses with their interface names, except loopback and link-local
-/// addresses.
+/// Lists this host's addresses with their interface names, except loopback, link-local and
+/// floating addresses.
 pub(crate) fn host_addresses() -> Result<BTreeSet<(String, IpAddr)>, MembershipError> {
     let all = interface_addresses().map_err(failed)?;
     let all = all.filter_map(|entry| Some((entry.interface_name, ip_of(entry.address?)?)));
-    Ok(all.filter(|(_, ip)| !ip.is_loopback() && is_unicast(*ip)).collect())
+    let floating = mesh_linux::floating::assigned().map_err(failed)?;
+    let is_floating = |ip: &IpAddr| floating.iter().any(|(_, address)| address == ip);
+    Ok(all.filter(|(_, ip)| !ip.is_loopback() && is_unicast(*ip) && !is_floating(ip)).collect())
 }
 
 fn resolve_among(

@@ -181,7 +181,7 @@ impl Driver {
             false => Ok(()),
         };
         let now = clock::monotonic();
-        self.judge_fitness(now);
+        self.evaluate_fitness(now);
         let messages = self.election.tick(now);
         let applied = self.apply().await;
         let (mut announced, mut suspects) = (BTreeSet::new(), BTreeSet::new());
@@ -190,8 +190,10 @@ impl Driver {
             match message {
                 // The kernel has refused the address.
                 Message::Bid(bid) if bid.role == Role::Holder && !held.contains(&address) => {}
-                Message::Announce { failed } => {
-                    announced.extend(held.get(&address));
+                Message::Announce { .. } if !held.contains(&address) => {}
+                // A node whose link may be deaf must not take connections from a live holder.
+                Message::Announce { failed } if self.election.has_heard(address) => {
+                    announced.insert(address);
                     suspects.extend(failed);
                 }
                 message => self.send(address, message),
@@ -224,7 +226,7 @@ impl Driver {
     }
 
     /// Tells the election which addresses this node would serve badly.
-    fn judge_fitness(&mut self, now: Duration) {
+    fn evaluate_fitness(&mut self, now: Duration) {
         let (records, paths) = (self.inputs.records.borrow(), self.inputs.paths.borrow());
         if !paths.missed.is_subset(&self.missed) {
             self.election.suspect(now);

@@ -1,7 +1,7 @@
 //! The packet sockets on the links that have floating addresses.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     future::poll_fn,
     net::IpAddr,
     task::Poll,
@@ -39,9 +39,8 @@ impl Links {
         let wanted: BTreeSet<_> = sites.iter().flat_map(|(it, site)| needs(it, site)).collect();
         self.sockets.retain(|key, _| wanted.contains(key));
         let opened = wanted.into_iter().try_for_each(|key @ (link, ethertype)| {
-            if !self.sockets.contains_key(&key) {
-                let socket = mesh_linux::floating::socket(link, ethertype)?;
-                self.sockets.insert(key, socket.registered()?);
+            if let Entry::Vacant(entry) = self.sockets.entry(key) {
+                entry.insert(mesh_linux::floating::socket(link, ethertype)?.registered()?);
             }
             std::io::Result::Ok(())
         });

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// How long a slow node may delay an announcement. Its answer is still used when it arrives.
-const PATIENCE: Duration = Duration::from_millis(300);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(300);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Both sides of [`Route::TakeOver`].
@@ -62,7 +62,7 @@ impl TakeOver {
             });
             calls.extend(is_awaited.then_some(call));
         }
-        let _ = timeout(PATIENCE, join_all(calls)).await;
+        let _ = timeout(ANNOUNCE_TIMEOUT, join_all(calls)).await;
         addresses
     }
 

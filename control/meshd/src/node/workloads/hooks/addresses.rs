@@ -1,6 +1,6 @@
 //! Calls the operator's hooks when this node gains or loses a floating address.
 //!
-//! The hooks follow the election and never delay it. What they have been told is persisted, so a
+//! The hooks follow the election and never delay it. What was reported to them is persisted, so a
 //! restart repeats only a call that has not succeeded.
 
 use std::{
@@ -50,16 +50,16 @@ impl AddressHooks {
         // If the file is lost, the hooks merely hear of the node's addresses again.
         let links: BTreeMap<IpAddr, String> = read_json(&self.file).unwrap_or_default();
         let claim = |(address, link)| (address, Claim { link, at: None });
-        let mut told: BTreeMap<IpAddr, Claim> = links.into_iter().map(claim).collect();
+        let mut reported: BTreeMap<IpAddr, Claim> = links.into_iter().map(claim).collect();
         loop {
             let held = status.borrow_and_update().held.clone();
             // Held addresses go first, because their clients are waiting.
-            let addresses = held.iter().flat_map(|held| held.keys().chain(told.keys()));
+            let addresses = held.iter().flat_map(|held| held.keys().chain(reported.keys()));
             let (mut seen, mut failure) = (BTreeSet::new(), None);
             for address in Vec::from_iter(addresses.copied().filter(|it| seen.insert(*it))) {
                 // An earlier call may have taken long, and a stale one would send clients astray.
                 let claim = status.borrow().held.as_ref().and_then(|it| it.get(&address).cloned());
-                failure = failure.or(self.tell(&mut told, address, claim).await.err());
+                failure = failure.or(self.report(&mut reported, address, claim).await.err());
             }
             let retry = if failure.is_some() { RETRY } else { Duration::MAX };
             update(&self.failure, failure);
@@ -69,21 +69,21 @@ impl AddressHooks {
         }
     }
 
-    /// Calls the hooks if `claim` is not what they were `told` about the address.
-    async fn tell(
+    /// Calls the hooks if `claim` is not what was `reported` for the address.
+    async fn report(
         &self,
-        told: &mut BTreeMap<IpAddr, Claim>,
+        reported: &mut BTreeMap<IpAddr, Claim>,
         address: IpAddr,
         claim: Option<Claim>,
     ) -> Result<(), String> {
-        if claim.as_ref() == told.get(&address) {
+        if claim.as_ref() == reported.get(&address) {
             return Ok(());
         }
-        let before = told.remove(&address);
+        let before = reported.remove(&address);
         let mut result = Ok(());
         if let Some(claim) = claim {
             result = self.call("acquire", address, &claim.link).await;
-            told.extend(result.is_ok().then_some((address, claim)));
+            reported.extend(result.is_ok().then_some((address, claim)));
         } else if let Some(before) = &before
             && let Err(reason) = self.call("release", address, &before.link).await
         {
@@ -91,7 +91,7 @@ impl AddressHooks {
             tracing::warn!(reason, "a hook failed");
         }
         if before.is_some() || result.is_ok() {
-            let links = BTreeMap::from_iter(told.iter().map(|(it, claim)| (it, &claim.link)));
+            let links = BTreeMap::from_iter(reported.iter().map(|(it, claim)| (it, &claim.link)));
             // `write_atomic` reports a failure itself, which costs at most a repeated call.
             let _ = write_atomic(&self.file, &serde_json::to_vec(&links).unwrap_or_default());
         }
