@@ -19,7 +19,7 @@ case "${1-}" in
     find etc usr -type d | while read -r directory; do
         [ -d "/$directory" ] || { install -d "/$directory"; echo "/$directory"; }
     done >> $directories
-    find usr -type f | while read -r file; do
+    find usr etc/fail2ban -type f | while read -r file; do
         # Replace files atomically, because the running daemon executes its own binary for each task.
         install -m "$(stat -c %a "$file")" "$file" "/$file.new"
         mv "/$file.new" "/$file"

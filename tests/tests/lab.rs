@@ -216,6 +216,7 @@ fn main() -> ExitCode {
                 cases::standalone::options::GROUP,
                 cases::standalone::files::GROUP,
                 cases::standalone::networks::GROUP,
+                cases::standalone::firewalls::GROUP,
                 cases::standalone::clients::GROUP,
                 cases::standalone::cluster::GROUP,
                 cases::standalone::faults::GROUP,

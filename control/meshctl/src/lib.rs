@@ -19,6 +19,7 @@ mod doctor;
 mod encoding;
 mod env_file;
 mod events;
+mod firewall;
 mod flags;
 mod flows;
 #[cfg(feature = "fuzz")]
@@ -117,6 +118,9 @@ enum Command {
     /// Let other container runtimes on this machine use the networks
     #[command(subcommand)]
     Cni(cni::Command),
+    /// Let this machine's firewall pass what containers send
+    #[command(subcommand)]
+    Firewall(firewall::Command),
     /// Manage the images of this node
     #[command(subcommand)]
     Image(image::Command),
@@ -308,6 +312,7 @@ fn run(cli: Cli, argv: &[String], version: &str) -> Result<ExitCode> {
             Command::User(command) => user::run(&client, command).await,
             Command::Network(command) => network::run(&client, command).await,
             Command::Cni(command) => cni::run(&client, command).await,
+            Command::Firewall(command) => firewall::run(&client, command),
             Command::Image(command) => image::run(&client, command).await,
             Command::Login(args) => login::login(&client, args).await,
             Command::Logout(args) => login::logout(&args),

@@ -17,7 +17,16 @@ use ipnetwork::IpNetwork;
 use mesh_dataplane::{Family, nft::table_of};
 
 pub use self::watch::FirewallWatch;
-use crate::error::Missing;
+use crate::{error::Missing, nft::Nft};
+
+/// How `nft` and `iptables-save` print a rule that matches packets from all tasks' links.
+const FROM_TASKS: [&str; 2] = ["iifname \"mv*\"", "-i mv+"];
+
+/// A number that changes whenever the nftables rules of this thread's namespace do.
+#[must_use]
+pub fn rules_generation() -> Option<u32> {
+    Nft::open(table_of(Family::V4)).ok()?.generation()
+}
 
 /// Lists the firewall rules in this thread's namespace that block tasks' outbound traffic, each
 /// with a remedy. `ranges` holds the tasks' source addresses.
@@ -90,39 +99,29 @@ fn tables(listing: &str) -> impl Iterator<Item = (&str, &str)> {
 fn check_table(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
     let chains = Chains::read(table);
     // firewalld decides by zones, which this parser cannot follow. Assume that it drops every range
-    // that its table does not mention.
+    // that its table does not mention, unless it mentions the tasks' links.
     let firewalld = name == "inet firewalld";
     let is_dropped = |range: &&str| {
-        if firewalld { !table.contains(range) } else { chains.drops_forwarded(range) }
+        if firewalld { !names_tasks(table, range) } else { chains.drops_forwarded(range) }
     };
-    let dropped: Vec<&str> = ranges.iter().map(String::as_str).filter(is_dropped).collect();
-    let family = family_of(dropped.first()?);
+    let family = family_of(ranges.iter().map(String::as_str).find(is_dropped)?);
     let iptables = iptables_of(family);
-    let each = |remedy: &dyn Fn(&str) -> String| {
-        let remedies: Vec<String> = dropped.iter().map(|range| remedy(range)).collect();
-        remedies.join("; ")
-    };
-    let is_ufw = table.contains("ufw-") || table.contains("ufw6-");
-    let remedy = if firewalld {
-        let add =
-            |range: &str| format!("firewall-cmd --permanent --zone=trusted --add-source={range}");
-        format!("{}; firewall-cmd --reload", each(&add))
-    } else if is_ufw && !chains.rules.contains_key("DOCKER-USER") {
-        each(&|range| format!("ufw route allow from {range}"))
+    // A ufw that was disabled leaves some chains behind, but not this one.
+    let is_ufw = ["ufw-user-forward", "ufw6-user-forward"].iter().any(|it| table.contains(it));
+    let remedy = if firewalld || is_ufw {
+        "meshctl firewall allow".to_owned()
     } else if let Some(chain) =
         ["DOCKER-USER", "FORWARD"].iter().find(|chain| chains.rules.contains_key(*chain))
     {
-        each(&|range| {
-            format!(
-                "{iptables} -I {chain} -s {range} -j ACCEPT; {iptables} -I {chain} -d {range} \
-                 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"
-            )
-        })
-    } else {
-        let ranges = dropped.join(" and ");
         format!(
-            "make its forward chain accept packets from {ranges}, and the replies to them, before \
-             it drops the rest"
+            "{iptables} -I {chain} -i mv+ -j ACCEPT; {iptables} -I {chain} -o mv+ -m conntrack \
+             --ctstate RELATED,ESTABLISHED -j ACCEPT"
+        )
+    } else {
+        format!(
+            "make its forward chain accept packets with `{}`, and the replies to them, before it \
+             drops the rest",
+            FROM_TASKS[0]
         )
     };
     let over = if family == Family::V4 { "" } else { " over IPv6" };
@@ -131,6 +130,11 @@ fn check_table(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
          (table {name})"
     );
     Some(Missing { what, remedy })
+}
+
+/// Whether rules name the tasks, by their links or by their address range `range`.
+fn names_tasks(rules: &str, range: &str) -> bool {
+    rules.contains(range) || FROM_TASKS.iter().any(|links| rules.contains(links))
 }
 
 /// The chains of a table, parsed from the output of `nft` or `iptables-save`.
@@ -225,13 +229,13 @@ impl<'a> Chains<'a> {
         None
     }
 
-    /// Whether a rule, or a chain that it jumps to, names the tasks' address range `range` and
-    /// accepts some packets for it. If so, the firewall's owner has made an exception for the
+    /// Whether a rule, or a chain that it jumps to, [names the tasks](names_tasks) and
+    /// accepts some of their packets. If so, the firewall's owner has made an exception for the
     /// tasks.
     fn admits(&self, rule: &'a str, range: &str, seen: &mut BTreeSet<&'a str>) -> bool {
         // If this rule matches on the range and jumps to another chain, that chain's rules need not
         // mention the range again. An empty `range` records that it has been matched.
-        let range = if rule.contains(range) { "" } else { range };
+        let range = if names_tasks(rule, range) { "" } else { range };
         rule.split([' ', ',']).any(|word| match self.rules.get(word) {
             Some(rules) => {
                 seen.insert(word) && rules.iter().any(|rule| self.admits(rule, range, seen))
@@ -246,6 +250,7 @@ impl<'a> Chains<'a> {
             match word {
                 "-m" if words.next() != Some("comment") => return Verdict::Open,
                 "saddr" | "-s" if words.next().is_some_and(|source| covers(source, range)) => {}
+                "iifname" | "-i" if matches!(words.next(), Some("mv*" | "mv+")) => {}
                 "ip" | "ip6" | "counter" | "log" | "-m" | "-j" | "jump" | "xt" | "target" => {}
                 "prefix" | "level" | "flags" | "group" | "--comment" => {
                     words.next();
@@ -303,9 +308,9 @@ mod tests {
     fn each_firewall_has_its_remedy() {
         assert!(remedies(&filter("accept", "")).is_empty());
         for (more, remedy) in [
-            ("", "iptables -I FORWARD -s 172.30.0.0/20"),
-            ("\tchain DOCKER-USER {\n\t}\n", "iptables -I DOCKER-USER -s 172.30.0.0/20"),
-            ("\tchain ufw-user-forward {\n\t}\n", "ufw route allow from 172.30.0.0/20"),
+            ("", "iptables -I FORWARD -i mv+"),
+            ("\tchain DOCKER-USER {\n\t}\n", "iptables -I DOCKER-USER -i mv+"),
+            ("\tchain ufw-user-forward {\n\t}\n", "meshctl firewall allow"),
         ] {
             let advice = remedies(&filter("drop", more));
             assert!(advice.len() == 1 && advice[0].starts_with(remedy), "{advice:?}");
@@ -315,14 +320,14 @@ mod tests {
             for jump in ["jump x", "oifname \"eth0\" jump x"] {
                 let table = table.replace("drop;\n", &format!("drop;\n\t\t{jump}\n"));
                 assert!(remedies(&table).is_empty(), "{jump}");
+                let by_link = table.replace(&format!("ip saddr {RANGE}"), FROM_TASKS[0]);
+                assert!(remedies(&by_link).is_empty(), "{jump}");
             }
         }
         let jump = format!("drop;\n\t\tip saddr {RANGE} oifname \"eth0\" jump x counter");
         assert!(remedies(&filter(&jump, "\tchain x {\n\t\taccept\n\t}\n")).is_empty());
         let firewalld = "table inet firewalld {\n\tchain filter_FORWARD {\n\t}\n}\n";
-        assert!(
-            remedies(firewalld)[0].contains("--add-source=172.30.0.0/20; firewall-cmd --reload")
-        );
+        assert_eq!(remedies(firewalld), ["meshctl firewall allow"]);
         let old = "*filter\n:FORWARD DROP [0:0]\n:DOCKER-USER - [0:0]\nCOMMIT\n";
         assert!(check_table("old", old, &[RANGE.to_owned()]).is_some());
     }
@@ -336,11 +341,11 @@ mod tests {
         };
         let found = check("ip saddr 0.0.0.0/0 accept").unwrap();
         assert!(found.what.starts_with("tasks do not reach the world over IPv6"), "{found:?}");
-        assert!(found.remedy.starts_with("ip6tables -I FORWARD -s fd7c:"), "{found:?}");
+        assert!(found.remedy.starts_with("ip6tables -I FORWARD -i mv+"), "{found:?}");
         assert_eq!(check("ip6 saddr fc00::/7 accept"), None);
         let ufw = filter("drop", "\tchain ufw6-user-forward {\n\t}\n");
         let found = check_table("ip6 filter", &ufw, &ranges).unwrap();
-        assert_eq!(found.remedy, "ufw route allow from fd7c:91e3:5b26::/64");
+        assert_eq!(found.remedy, "meshctl firewall allow");
     }
 
     /// A chain can drop all remaining packets by its policy or by a final catch-all rule. Both must
@@ -357,9 +362,7 @@ mod tests {
                  \tchain forward {{\n\t\ttype filter hook forward priority filter; \
                  policy {policy};\n{rules}\t}}\n}}\n"
             );
-            remedies(&table)
-                .iter()
-                .any(|advice| advice.contains("accept packets from 172.30.0.0/20"))
+            remedies(&table).iter().any(|advice| advice.contains("accept packets with `iifname"))
         };
         let some = "ct state established,related accept";
         assert!(!listed("accept", &[]) && listed("drop", &[some]));
@@ -394,6 +397,7 @@ mod tests {
             check_table("old", &table, &[RANGE.to_owned()]).is_some()
         };
         assert!(!saved("-A FORWARD -i eth1 -j DROP\n-A FORWARD -j LOG\n"));
+        assert!(!saved("-A FORWARD -i mv+ -j ACCEPT\n-A FORWARD -j DROP\n"));
         assert!(saved("-A FORWARD -j REJECT --reject-with icmp-host-prohibited\n"));
         assert!(saved("-A FORWARD -j MORE\n-A MORE -m comment --comment \"all else\" -j DROP\n"));
     }

@@ -53,7 +53,7 @@ pub use engine::{
     AttachError, BackendLoad, Balancer, Engine, EngineConfig, Lease, Report, TAP_NAME, monotonic_ns,
 };
 pub use error::{Failure, Missing, OpError, OpenError};
-pub use firewall::{FirewallWatch, obstacles};
+pub use firewall::{FirewallWatch, obstacles, rules_generation};
 pub use forwarding6::has_ipv6;
 pub use netlink::NetlinkError;
 pub use packet::PacketSocket;

@@ -65,7 +65,7 @@ fn backport(package: &str) -> Result<()> {
 }
 
 /// The codename of this Debian release.
-fn release() -> Result<String> {
+pub(crate) fn release() -> Result<String> {
     let about = fs::read_to_string("/etc/os-release").context("read /etc/os-release")?;
     let name = about.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="));
     name.map(str::to_owned).context("/etc/os-release has no VERSION_CODENAME")

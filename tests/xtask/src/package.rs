@@ -17,10 +17,10 @@ use crate::{
 };
 
 const DIR: &str = "target/dist";
-const CONFIGURATION: &str = "etc/mesh/meshd.toml";
 /// The packaged files, each as its source and its installed path.
 const FILES: &[(&str, &str)] = &[
-    ("dist/meshd.toml", CONFIGURATION),
+    ("dist/meshd.toml", "etc/mesh/meshd.toml"),
+    ("dist/fail2ban/mesh-blackhole.conf", "etc/fail2ban/action.d/mesh-blackhole.conf"),
     ("dist/meshd.service", "usr/lib/systemd/system/meshd.service"),
     ("dist/mesh-docker-socket.service", "usr/lib/systemd/system/mesh-docker-socket.service"),
     ("dist/mesh-shutdown.service", "usr/lib/systemd/system/mesh-shutdown.service"),
@@ -104,7 +104,9 @@ fn debian(dir: &Path, version: &str, architecture: Architecture) -> Result<PathB
     // cross-build, because Debian's cross-compiling glibc has the same version.
     let libc = output("getconf", &["GNU_LIBC_VERSION"])?;
     let root = dir.join("deb");
-    fs::write(place(&root, "DEBIAN/conffiles")?, format!("/{CONFIGURATION}\n"))?;
+    let editable = FILES.iter().filter(|(_, to)| to.starts_with("etc/"));
+    let editable: String = editable.map(|(_, to)| format!("/{to}\n")).collect();
+    fs::write(place(&root, "DEBIAN/conffiles")?, editable)?;
     lay_out(&root, "DEBIAN", architecture)?;
     // Use apparent sizes, because block counts depend on the builder's file system.
     let used = output("du", &["-sk", "--apparent-size", &root.to_string_lossy()])?;

@@ -40,6 +40,7 @@ is_complete() {
     inside getent group mesh
     inside systemctl is-enabled meshd
     cmp dist/mesh-shutdown.service "$root/usr/lib/systemd/system/mesh-shutdown.service"
+    cmp dist/fail2ban/mesh-blackhole.conf "$root/etc/fail2ban/action.d/mesh-blackhole.conf"
     cmp dist/mesh.link "$root/usr/lib/systemd/network/10-mesh.link"
     cmp dist/mesh.network "$root/usr/lib/systemd/network/10-mesh.network"
     cmp dist/mesh.networkmanager.conf "$root/usr/lib/NetworkManager/conf.d/10-mesh.conf"

@@ -77,6 +77,17 @@ const CNI: &[Tool] = &[
 const CNI_DAEMONS: &[&str] =
     &["podman.socket", "podman.service", "podman-restart.service", "podman-auto-update.timer"];
 
+/// What ufw, firewalld and fail2ban need. Those are only unpacked, into [`FIREWALLS`], because
+/// installing them would turn a firewall on.
+const FIREWALL_LIBRARIES: &[Tool] = &[
+    tool("iptables", &["iptables"]),
+    tool("dbus-daemon", &["dbus-daemon"]),
+    tool("/usr/lib/python3/dist-packages/dbus/__init__.py", &["python3-dbus"]),
+    tool("/usr/lib/python3/dist-packages/gi/__init__.py", &["python3-gi"]),
+    tool("/usr/lib/python3/dist-packages/nftables/__init__.py", &["python3-nftables"]),
+];
+const FIREWALLS: &str = "target/peers/firewalls";
+
 /// The tool that creates the empty Debian system in which packages are tested.
 pub(crate) const PACKAGES: &[Tool] = &[tool("mmdebstrap", &["mmdebstrap"])];
 
@@ -133,6 +144,9 @@ const POLICY: &str = "/usr/sbin/policy-rc.d";
 pub(crate) fn install_all() -> Result<()> {
     install(ALL)?;
     unpack(COMPOSE_SUITE, COMPOSE, &["docker-compose"], "docker-compose")?;
+    install(FIREWALL_LIBRARIES)?;
+    let firewalls = ["ufw", "fail2ban", "python3-firewall", "firewalld"];
+    unpack(&apt::release()?, FIREWALLS, &firewalls, "firewall-cmd")?;
     install_peers("cni")?;
     install_peers("containers")
 }

@@ -742,7 +742,7 @@ fn a_firewall_in_the_way_is_named() {
             nft 'add chain ip theirs f { type filter hook forward priority 0; policy drop; }'");
         let found = obstacles(&engine.gateway_ranges());
         assert!(found.len() == 1 && found[0].what.contains("(table ip theirs)"), "{found:?}");
-        assert!(found[0].remedy.contains("172.30.0.0/20"), "{found:?}");
+        assert!(found[0].remedy.contains("mv*"), "{found:?}");
         for range in ["172.30.0.0/20", "10.255.0.0/24"] {
             sh(&format!("nft add rule ip theirs f ip saddr {range} accept"));
         }

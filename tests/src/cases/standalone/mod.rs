@@ -7,6 +7,7 @@ pub mod clients;
 pub mod cluster;
 pub mod faults;
 pub mod files;
+pub mod firewalls;
 pub mod lifecycle;
 pub mod networks;
 pub mod options;
@@ -78,8 +79,12 @@ impl Node<'_> {
     /// Runs a script up to its first failure. The script may use `$SERVER`, and `$MANAGER` for
     /// the API of `m1`.
     fn sh(&self, script: &str) -> Result<CommandResult> {
+        self.sh_within(SCRIPT_SECONDS_MAX, script)
+    }
+
+    fn sh_within(&self, seconds: &str, script: &str) -> Result<CommandResult> {
         let mut shell = self.c.host_command("timeout".into(), NODE);
-        shell.args(["-s", "KILL", SCRIPT_SECONDS_MAX, "bash", "-euo", "pipefail", "-c", script]);
+        shell.args(["-s", "KILL", seconds, "bash", "-euo", "pipefail", "-c", script]);
         shell.current_dir(self.scratch()).env("SERVER", SERVER);
         shell.env("MANAGER", format!("unix://{}", self.c.lab.places().socket("m1").display()));
         run(shell, b"")

@@ -45,10 +45,11 @@ pub(crate) async fn create(
         let (other, mode) = entry.split_once(':').unwrap_or((entry, "rw"));
         context.inherit(find_referenced(&node_api, other).await?.mounts, mode)?;
     }
-    let (spec, warnings) = run::container(input, &image, context)?;
+    let (spec, mut warnings) = run::container(input, &image, context)?;
     let lifecycle = node_api.containers().and_then(|containers| containers.lifecycle());
     let reason = "this node cannot run containers: see the startup messages in meshd's log";
     let lifecycle = lifecycle.ok_or_else(|| ApiError::unavailable(reason))?;
+    warnings.extend(lifecycle.obstacles(&spec).await);
     let task = lifecycle.create(name, spec).await?;
     Ok((StatusCode::CREATED, Json(api::ContainerCreated { id: task.container_id(), warnings })))
 }

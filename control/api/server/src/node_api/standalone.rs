@@ -18,6 +18,11 @@ pub trait Lifecycle: Send + Sync {
     /// Creates a container without starting it. The node validates the name, or chooses one.
     async fn create(&self, name: Option<String>, spec: Spec) -> Result<TaskId, ApiError>;
 
+    /// What will keep a container with these settings from working, each with its remedy.
+    async fn obstacles(&self, _: &Spec) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Starts a container, and waits until its program runs. Returns `false` if it was already
     /// running.
     async fn start(&self, task: TaskId) -> Result<bool, ApiError>;

@@ -168,6 +168,17 @@ impl Networks {
         self.networks.remove(&id).ok_or_else(missing)
     }
 
+    /// The subnets of a container's local networks from which it can reach the outside.
+    #[must_use]
+    pub fn open_subnets(&self, wanted: &NetworkRequest) -> Vec<IpNetwork> {
+        let no_overlays = RecordSet::default();
+        let ids =
+            wanted.joins.iter().filter_map(|join| self.find(&join.network, &no_overlays).ok());
+        let joined = ids.filter_map(|(id, _)| self.networks.get(&id));
+        let open = joined.filter(|network| !network.spec.common.internal);
+        open.flat_map(|network| &network.subnets).map(|subnet| subnet.range).collect()
+    }
+
     /// The records of the local networks and their endpoints. The endpoints' node number is a
     /// placeholder, which the daemon replaces with this node's number.
     #[must_use]

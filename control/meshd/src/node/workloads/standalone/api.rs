@@ -35,6 +35,11 @@ impl Lifecycle for Standalone {
         self.detached(|me| async move { me.create_container(name.as_deref(), spec).await }).await
     }
 
+    async fn obstacles(&self, spec: &Spec) -> Vec<String> {
+        let subnets = self.networks.state().open_subnets(&spec.networking);
+        self.firewall.warnings(subnets).await
+    }
+
     async fn start(&self, task: TaskId) -> Result<bool, ApiError> {
         let slot = self.slot(task)?;
         self.detached(|me| async move { me.start_container(&slot).await }).await

@@ -10,6 +10,7 @@
 mod api;
 mod disk;
 mod error;
+mod firewall;
 mod lifecycle;
 mod networks;
 mod overlays;
@@ -40,6 +41,7 @@ use mesh_types::{TaskId, task::TaskSet};
 use self::{
     disk::Disk,
     error::ContainerError,
+    firewall::Firewall,
     networks::Networks,
     slot::{Edit, Slot},
 };
@@ -55,6 +57,7 @@ pub(crate) struct Standalone {
     networks: Arc<Networks>,
     events: Arc<LocalEvents>,
     disk: Disk,
+    firewall: Firewall,
     index: Mutex<Index>,
     shutting_down: AtomicBool,
     /// A handle for spawning each container's supervisor, which outlives the request that creates
@@ -93,6 +96,7 @@ impl Standalone {
             networks,
             events,
             disk,
+            firewall: Firewall::default(),
             index: Mutex::default(),
             shutting_down: AtomicBool::new(false),
             me: Weak::clone(me),
