@@ -89,6 +89,12 @@ pub(crate) fn is_missing(err: &anyhow::Error) -> bool {
     err.downcast_ref::<Refused>().is_some_and(|refused| refused.status == StatusCode::NOT_FOUND)
 }
 
+/// Whether the daemon refused a request for its content, so that it certainly had no effect.
+pub(crate) fn is_final(err: &anyhow::Error) -> bool {
+    let status = err.downcast_ref::<Refused>().map(|refused| refused.status);
+    status.is_some_and(|it| it.is_client_error() || it == StatusCode::NOT_IMPLEMENTED)
+}
+
 impl From<Host> for Client {
     fn from(host: Host) -> Self {
         Self { host: Arc::new(host), pool: Arc::default(), registry_auth: None }

@@ -7,7 +7,8 @@ use serde_json::Value;
 use super::group;
 use crate::cluster::{Cluster, SOON, WHOAMI, eventually, row_of};
 
-group!("lb": flags_change_the_balancing_and_no_task, a_label_chooses_the_vip);
+group!("lb": flags_change_the_balancing_and_no_task, a_label_chooses_the_vip,
+    a_stack_names_its_vips);
 
 fn flags_change_the_balancing_and_no_task(c: &Cluster) -> Result<()> {
     let ctl = |line: &str| c.meshctl("m1", line);
@@ -55,6 +56,26 @@ fn flags_change_the_balancing_and_no_task(c: &Cluster) -> Result<()> {
         "{output}"
     );
     ensure!(ids()? == before, "tasks were replaced");
+    Ok(())
+}
+
+/// `api` is created first, and would get the address that `db` names. The gateway's address cannot
+/// be had, which must not fail the deployment.
+fn a_stack_names_its_vips(c: &Cluster) -> Result<()> {
+    let file = c.lab.places().state.join("vips.yml");
+    let stack = "services:
+  api: {image: none, networks: {app: {ipv4_address: 10.9.0.1}}, deploy: {replicas: 0}}
+  db: {image: none, networks: {app: {ipv4_address: 10.9.0.2}}, deploy: {replicas: 0}}
+networks: {app: {ipam: {config: [{subnet: 10.9.0.0/24}]}}}";
+    std::fs::write(&file, stack)?;
+    let deploy = format!("stack deploy --resolve-image never -c {} shop", file.display());
+    for (unchanged, why) in [(0, "taken by the gateway"), (2, "keeps its VIP")] {
+        let deployed = c.meshctl("m1", &deploy)?;
+        ensure!(deployed.stderr.contains(why), "{}", deployed.stderr);
+        ensure!(deployed.ok()?.matches("is up to date").count() == unchanged);
+    }
+    let db = c.meshctl("m1", "service inspect shop_db")?.ok()?;
+    ensure!(db.contains("10.9.0.2/24"), "{db}");
     Ok(())
 }
 

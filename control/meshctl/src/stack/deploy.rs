@@ -1,9 +1,9 @@
 //! `meshctl stack deploy`: brings the cluster in line with the Compose files. Objects that are up
 //! to date are left alone, so repeating a failed deployment resumes it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use mesh_api::{
     ConfigReference, Network, NetworkCreated, Secret, SecretCreated, SecretReference, SecretSpec,
@@ -16,7 +16,7 @@ use super::{
     FileArgs, access,
     compare::{differences, fixed_setting},
     depends_on::{Step, order, wait_for},
-    empty_name, name,
+    empty_name, fixed_vips, name,
     prune::prune,
     resolve_image::{ImageArgs, pin},
     services_of,
@@ -24,7 +24,7 @@ use super::{
     with_stack_filter,
 };
 use crate::{
-    client::{Client, escape, is_missing},
+    client::{Client, escape, is_final, is_missing},
     flags::duration,
     login, network, old_daemon,
     output::{print_line, warning},
@@ -66,7 +66,12 @@ pub(crate) struct DeployArgs {
 pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
     let mut file = args.files.load()?;
     access::retain_allowed(client, &mut file).await?;
-    let (desired, steps) = (stack(&args.stack, &file)?, order(&file)?);
+    let (mut desired, steps) = (stack(&args.stack, &file)?, order(&file)?);
+    let existing = services_of(client, &args.stack).await?;
+    desired.fixed_vips.retain_usable(client, &mut desired.services, &existing).await;
+    for network in &mut desired.networks {
+        desired.fixed_vips.reserve(network, &desired.services);
+    }
     let switches = empty_name::switches(client, &args.stack, &file, &desired.services).await?;
     if !switches.is_empty() {
         bail!("stack {} was not deployed: {}", args.stack, switches.join("; "));
@@ -78,7 +83,7 @@ pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
         external(client, network).await?;
     }
     let mut applied = Vec::new();
-    let names = match apply_all(client, &args, desired, &steps, &mut applied).await {
+    let names = match apply_all(client, &args, (desired, existing), &steps, &mut applied).await {
         Ok(names) => names,
         Err(err) if applied.is_empty() => return Err(err),
         // Put the list of applied changes after the error, so that the message begins the same
@@ -137,7 +142,7 @@ async fn external_secrets_and_configs(client: &Client, desired: &Stack) -> Resul
 async fn apply_all(
     client: &Client,
     args: &DeployArgs,
-    desired: Stack,
+    (desired, mut existing): (Stack, Vec<Service>),
     steps: &[Step],
     applied: &mut Vec<String>,
 ) -> Result<Vec<(String, Goal)>> {
@@ -151,7 +156,6 @@ async fn apply_all(
             ids.insert((kind.as_str(), definition.name.clone()), id);
         }
     }
-    let mut existing = services_of(client, &args.stack).await?;
     if args.prune {
         existing = prune(client, &args.stack, existing, &desired.services, applied).await?;
     }
@@ -186,11 +190,18 @@ async fn apply_all(
         }
         fill_in_ids(client, &mut spec, &mut ids).await?;
         let previous = existing.iter().find(|service| service.spec["Name"] == *spec.name);
-        let (id, changed) = match previous {
+        let mut send = async |spec| match previous {
             Some(previous) => {
-                update(client, args, spec, previous, &networks, applied, &mut warnings).await?
+                update(client, args, spec, previous, &networks, applied, &mut warnings).await
             }
-            None => (create(client, args, spec, applied, &mut warnings).await?, true),
+            None => Ok((create(client, args, spec, applied, &mut warnings).await?, true)),
+        };
+        let plain = desired.fixed_vips.fallback(&spec);
+        let (id, changed) = match (send(spec).await, plain) {
+            (Err(refusal), Some(plain)) if refusal.is::<Refusal>() => {
+                send(plain).await.inspect(|_| fixed_vips::warn(&name, &refusal.to_string()))?
+            }
+            (sent, _) => sent?,
         };
         // `goal` is the outcome that counts as success when waiting for the service. An unchanged
         // service may still show a rollback from before this deployment. Expect that rollback, or
@@ -212,11 +223,24 @@ async fn is_converged(client: &Client, id: &str) -> Result<bool> {
     Ok(fetch_view(client, &service, false).await?.converged())
 }
 
+/// A request that the daemon has refused, and would refuse again.
+#[derive(Debug)]
+struct Refusal(String);
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 /// Prefixes an error with the kind and name of its object.
 fn with_object_name<T>(noun: &str, name: &str, result: Result<T>) -> Result<T> {
     match result {
         Ok(value) => Ok(value),
-        Err(err) => bail!("{noun} {name}: {}", error_chain(&err)),
+        Err(err) => {
+            let message = format!("{noun} {name}: {}", error_chain(&err));
+            Err(if is_final(&err) { anyhow!(Refusal(message)) } else { anyhow!(message) })
+        }
     }
 }
 

@@ -38,8 +38,9 @@ pub(crate) struct DiffArgs {
 pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     let mut file = args.files.load()?;
     access::retain_allowed(client, &mut file).await?;
-    let desired = stack(&args.stack, &file)?;
+    let mut desired = stack(&args.stack, &file)?;
     let services = services_of(client, &args.stack).await?;
+    desired.fixed_vips.retain_usable(client, &mut desired.services, &services).await;
     if !services.is_empty() && matches!(client.host().transport, Transport::Tls { .. }) {
         check_not_redacted(&client.get("/mesh/self").await?, &args.stack)?;
     }

@@ -9,6 +9,7 @@ mod deploy;
 mod diff;
 mod empty_name;
 mod extends;
+mod fixed_vips;
 mod interpolate;
 mod load;
 mod merge;

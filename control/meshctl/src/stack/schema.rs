@@ -272,8 +272,8 @@ pub(super) const DEPENDENCY: Fields = &[
 pub(super) const NETWORK_OPTIONS: Fields = &[
     ("aliases", Texts),
     ("driver_opts", Refused("it is not implemented yet by mesh")),
-    ("ipv4_address", Ignored("addresses are leased")),
-    ("ipv6_address", Ignored("addresses are leased")),
+    ("ipv4_address", Text),
+    ("ipv6_address", Text),
     ("priority", Ignored("")),
 ];
 

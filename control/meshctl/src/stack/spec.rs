@@ -13,6 +13,7 @@ use mesh_api::{
 
 use super::{
     IMAGE, NAMESPACE,
+    fixed_vips::FixedVips,
     load::{DEFAULT_NETWORK, read},
     yaml::{Node, Value},
 };
@@ -32,6 +33,7 @@ pub(super) struct Stack {
     /// The services' specs. They refer to secrets, configs and networks by name, and have no ids
     /// for them yet.
     pub(super) services: Vec<ServiceSpec>,
+    pub(super) fixed_vips: FixedVips,
 }
 
 /// Converts a loaded file to the API objects of the stack `name`.
@@ -40,7 +42,9 @@ pub(super) fn stack(name: &str, file: &Node) -> Result<Stack> {
     let converter = Converter { stack: name, file };
     let mut result = Stack::default();
     for (service, node) in all("services") {
-        result.services.push(converter.service(service, node)?);
+        let mut spec = converter.service(service, node)?;
+        result.fixed_vips.label(&mut spec, networks_of(node).filter_map(|(_, options)| options));
+        result.services.push(spec);
     }
     let mut joined: Vec<&str> = Vec::new();
     for (_, service) in all("services") {

@@ -96,8 +96,8 @@ impl Network {
             let counts = ranges.iter().map(|range| self.leased_in(family, *range).count());
             counts.sum::<usize>().saturating_sub(gateways)
         } else {
-            let reserved = self.spec.aux_addresses.values();
-            self.holders() + reserved.filter(|address| Family::of(**address) == family).count()
+            self.holders()
+                + self.auxiliary().filter(|address| Family::of(**address) == family).count()
         };
         (size.saturating_sub(gateways as u128), held as u128)
     }
@@ -105,8 +105,14 @@ impl Network {
     /// The number of interfaces and services with addresses on this network. Each has one address
     /// of each of the network's families.
     fn holders(&self) -> usize {
-        let reserved = self.subnets().count() + self.spec.aux_addresses.len();
+        let reserved = self.subnets().count() + self.auxiliary().count();
         self.leases.len().saturating_sub(reserved) / self.families().count()
+    }
+
+    /// The auxiliary addresses that no service has as its VIP.
+    fn auxiliary(&self) -> impl Iterator<Item = &IpAddr> {
+        let is_vip = |address| matches!(self.leases.get(address), Some(Holder::Vip(_)));
+        self.spec.aux_addresses.values().filter(move |address| !is_vip(*address))
     }
 
     fn leased_in(&self, family: Family, (first, last): (u128, u128)) -> impl Iterator<Item = u128> {

@@ -70,7 +70,8 @@ impl Store {
                         network.spec.name
                     )));
                 }
-                if !held.contains(&vip) {
+                let is_reserved = network.leases.get(&address) == Some(&Holder::Auxiliary);
+                if !held.contains(&vip) && !is_reserved {
                     self.choose_address(network, family, Some(address))?;
                 }
                 Ok(vip)
@@ -157,9 +158,11 @@ impl Store {
         fixed: &[(NetworkId, IpAddr)],
     ) {
         for (network, vip) in old.iter().filter(|held| !new.contains(held)) {
-            if let Some(network) = self.networks.get_mut(network) {
-                network.leases.remove(vip);
-            }
+            let Some(network) = self.networks.get_mut(network) else { continue };
+            match network.spec.aux_addresses.values().any(|aux| aux == vip) {
+                true => network.leases.insert(*vip, Holder::Auxiliary),
+                false => network.leases.remove(vip),
+            };
         }
         for held @ (network, vip) in new.iter().filter(|held| !old.contains(held)) {
             let Some(network) = self.networks.get_mut(network) else { continue };
@@ -192,6 +195,19 @@ mod tests {
         let mut spec = service(name, 2, &[network_id(1)]);
         spec.labels.insert(VIP_LABEL.to_owned(), label.to_owned());
         spec
+    }
+
+    #[test]
+    fn an_auxiliary_address_is_kept_for_a_fixed_vip() {
+        let (mut bench, address) = (Bench::with_current_nodes(1), IpAddr::from([10, 9, 0, 2]));
+        let mut spec = network("app", Some("10.9.0.0/24"));
+        spec.aux_addresses.insert("db".to_owned(), address);
+        bench.create_network(1, spec);
+        let holder = |bench: &Bench| bench.store.networks[&network_id(1)].leases[&address];
+        bench.create_service(1, with_vip("db", "10.9.0.2"));
+        assert_eq!(holder(&bench), Holder::Vip(service_id(1)));
+        bench.apply(Command::RemoveService { id: service_id(1) }).unwrap();
+        assert_eq!(holder(&bench), Holder::Auxiliary);
     }
 
     fn cluster() -> Bench {
