@@ -168,6 +168,8 @@ impl SyntheticNode {
                 gateway: GATEWAY.into(),
                 default_route: false,
                 owns_route: false,
+                loose_rp_filter: false,
+                accepts_dnat: false,
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
                 ipv6_disabled: false,

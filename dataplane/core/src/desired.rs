@@ -355,7 +355,7 @@ impl<'a> Builder<'a> {
             None => (LinkRef::Index(0), Vec::new()),
         };
         let encrypted_link = self.encrypted_link();
-        let exceptions = nft::Exceptions::new(records);
+        let exceptions = nft::Exceptions::new(records, self.input.attachments);
         let table = exceptions.table(&ranges, &underlay.unforwarded);
         self.put(Key::Nft(Family::V4), Value::Nft(table));
         let mut entrances = underlay.entrances.clone();

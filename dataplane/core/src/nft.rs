@@ -9,19 +9,25 @@
 //! - Packets from a `gw0` to the ingress network's additional subnets are dropped. The BPF programs
 //!   drop such packets for the first subnet only.
 //! - From outside the cluster, only replies are forwarded to a `gw0`. The BPF programs deliver the
-//!   traffic of published ports, and no other traffic should come in.
+//!   traffic of published ports, and no other traffic should come in. The exception is traffic that
+//!   a DNAT rule of the host's owner sends to a container on a local network.
 //! - On links where we enabled forwarding and the host did not, only those replies are forwarded,
 //!   so the host does not become a router between its links.
 //!
 //! An interface on a local network counts as a `gw0`. The rules match it by its link's name and not
 //! by its subnet, so that starting an ordinary container does not run `nft`.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnetwork::IpNetwork;
 use mesh_types::{ipv6::GATEWAY_RANGE, record::RecordSet};
 
-use crate::{desired::HostIpv6, family::Family, object::Forwarding6};
+use crate::{
+    desired::{Attachment, HostIpv6},
+    family::Family,
+    host_name,
+    object::Forwarding6,
+};
 
 /// The IPv4 table's family and name.
 pub const TABLE: (&str, &str) = table_of(Family::V4);
@@ -61,16 +67,19 @@ pub fn table6(host: &HostIpv6) -> String {
     Exceptions::default().table6(host)
 }
 
-/// The subnets of the local networks that need nft rules of their own, because they are internal or
-/// are not masqueraded.
+/// The local networks and containers that need nft rules of their own.
 #[derive(Default)]
 pub(crate) struct Exceptions {
     internal: Vec<IpNetwork>,
     unmasqueraded: Vec<IpNetwork>,
+    /// The subnets whose packets leave with a chosen address.
+    sources: Vec<(IpNetwork, IpAddr)>,
+    /// The links of containers that accept no DNAT.
+    without_dnat: BTreeSet<String>,
 }
 
 impl Exceptions {
-    pub(crate) fn new(records: &RecordSet) -> Self {
+    pub(crate) fn new(records: &RecordSet, attachments: &[Attachment]) -> Self {
         let mut all = Self::default();
         for network in records.local_networks() {
             let ranges = network.subnets().map(|subnet| subnet.range);
@@ -78,12 +87,20 @@ impl Exceptions {
                 all.internal.extend(ranges);
             } else if network.local.is_some_and(|options| !options.masquerade) {
                 all.unmasqueraded.extend(ranges);
+            } else if let Some(options) = network.local {
+                all.sources.extend(ranges.filter_map(|range| match range {
+                    IpNetwork::V4(_) => Some((range, options.source?.into())),
+                    IpNetwork::V6(_) => Some((range, options.source6?.into())),
+                }));
             }
         }
+        let interfaces = attachments.iter().flat_map(|it| &it.interfaces);
+        let closed = interfaces.filter(|it| it.is_local() && !it.accepts_dnat);
+        all.without_dnat = closed.map(|it| host_name(it.endpoint)).collect();
         all
     }
 
-    /// Like [`table`], plus the rules for internal and unmasqueraded local networks.
+    /// Like [`table`], plus the rules for the exceptions.
     pub(crate) fn table(
         &self,
         gateway_ranges: &[IpNetwork],
@@ -102,7 +119,7 @@ impl Exceptions {
         )
     }
 
-    /// Like [`table6`], plus the rules for internal and unmasqueraded local networks.
+    /// Like [`table6`], plus the rules for the exceptions.
     ///
     /// One sysctl enables IPv6 forwarding on all interfaces, including those that appear later. So
     /// the rule that drops transit traffic lists the exempt interfaces, and matches all others.
@@ -189,14 +206,27 @@ fn body(
     let gateways = rule(gateway_ranges, format!("{outbound} masquerade"));
     let unmasqueraded = rule(&exceptions.unmasqueraded, " accept".to_owned());
     let internal = rule(&exceptions.internal, format!(" iifname {LOCAL_LINKS} drop"));
+    let snat = |(range, source): &(IpNetwork, IpAddr)| {
+        rule(&[*range], format!(" iifname {LOCAL_LINKS}{outbound} snat to {source}"))
+    };
+    let sources: String = exceptions.sources.iter().map(snat).collect();
+    let mut dnat = format!("ct status dnat oifname {LOCAL_LINKS}");
+    if !exceptions.without_dnat.is_empty() {
+        dnat += &format!(" oifname != {}", set_of(&exceptions.without_dnat));
+    }
+    match format_ranges(family, &exceptions.internal).as_str() {
+        "" => {}
+        ranges => dnat += &format!(" {ip} daddr != {{ {ranges} }}"),
+    }
     format!(
         "\tchain postrouting {{
 \t\ttype nat hook postrouting priority {NAT_PRIORITY}; policy accept;
-{gateways}{unmasqueraded}\t\tiifname {LOCAL_LINKS}{outbound} masquerade
+{gateways}{unmasqueraded}{sources}\t\tiifname {LOCAL_LINKS}{outbound} masquerade
 \t}}
 \tchain forward {{
 \t\ttype filter hook forward priority filter; policy accept;
 {internal}{routed}\t\tiifname \"mv*\" oifname \"mv*\" drop
+\t\t{dnat} accept
 \t\toifname \"mv*\" ct state != {{ established, related }} drop
 {more_rules}\t}}
 "
@@ -221,6 +251,7 @@ mod tests {
 \tchain forward {
 \t\ttype filter hook forward priority filter; policy accept;
 \t\tiifname \"mv*\" oifname \"mv*\" drop
+\t\tct status dnat oifname \"mv8*\" accept
 \t\toifname \"mv*\" ct state != { established, related } drop
 \t\tiifname \"eth0\" oifname \"eth0\" accept
 \t\tiifname \"eth1\" oifname \"eth1\" accept
@@ -231,9 +262,21 @@ mod tests {
         assert!(!table(&ranges, &BTreeSet::new()).contains("eth"));
         assert!(!table(&[], &links).contains("saddr"));
         for id in [0, u64::MAX].map(mesh_types::EndpointId::local) {
-            assert!(crate::host_name(id).starts_with("mv8"));
+            assert!(host_name(id).starts_with("mv8"));
         }
         assert_eq!(TABLE, ("ip", "mesh"));
+    }
+
+    #[test]
+    fn dnat_leads_to_no_old_container_and_no_internal_network() {
+        let exceptions = Exceptions {
+            internal: vec!["172.18.0.0/16".parse().unwrap()],
+            without_dnat: ["mv8000000007".to_owned()].into(),
+            ..Exceptions::default()
+        };
+        let rule = "ct status dnat oifname \"mv8*\" oifname != { \"mv8000000007\" } \
+                    ip daddr != { 172.18.0.0/16 } accept";
+        assert!(exceptions.table(&[], &BTreeSet::new()).contains(rule));
     }
 
     #[test]

@@ -184,6 +184,12 @@ impl Container {
         writable.find(|mount| !matches!(mount.source, MountSource::Tmpfs { .. }))
     }
 
+    /// Whether the container's sysctls ask for loose reverse-path filtering, as VPN clients do.
+    #[must_use]
+    pub fn has_loose_rp_filter(&self) -> bool {
+        self.sysctls.get("net.ipv4.conf.all.rp_filter").is_some_and(|it| it.trim() == "2")
+    }
+
     /// If one of the container's sysctls disables IPv6 on the interface `link`, returns that
     /// sysctl's name.
     #[must_use]

@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     sync::Arc,
 };
 
@@ -194,11 +194,17 @@ pub struct LocalOptions {
     pub icc: bool,
     /// Whether packets that leave the host get the host's address as their source.
     pub masquerade: bool,
+    /// The IPv4 address that they get, if not the one that the host's routes choose.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<Ipv4Addr>,
+    /// The same for IPv6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source6: Option<Ipv6Addr>,
 }
 
 impl Default for LocalOptions {
     fn default() -> Self {
-        Self { icc: true, masquerade: true }
+        Self { icc: true, masquerade: true, source: None, source6: None }
     }
 }
 

@@ -336,6 +336,12 @@ pub struct InterfaceSpec {
     /// false, meshd restores the route.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub owns_route: bool,
+    /// Whether the task's sysctls ask for loose reverse-path filtering.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub loose_rp_filter: bool,
+    /// See [`Standalone::accepts_dnat`](crate::standalone::Standalone::accepts_dnat).
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub accepts_dnat: bool,
     /// The interface's MTU.
     pub mtu: Mtu,
     /// A MAC that the user or a container runtime asked for. It is visible only inside the

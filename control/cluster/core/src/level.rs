@@ -445,9 +445,10 @@ fn task(spec: &TaskSpec) -> Option<Requirement> {
     let api = settings.reads_api.then_some(Requirement(Level(3), "the label mesh.api"));
     let plain = (!settings.plain_volumes.is_empty())
         .then_some(Requirement(Level(3), "a deployer's volume"));
+    let loose = settings.has_loose_rp_filter().then_some(Requirement(Level(4), "rp_filter=2"));
     let needs =
         [container, by_id, node_names, generic, templates, constraint, host_ports, host_network];
-    needs.into_iter().flatten().max().max(sctp).max(access).max(api).max(plain)
+    needs.into_iter().flatten().max().max(sctp).max(access).max(api).max(plain).max(loose)
 }
 
 fn constraint(constraint: &Constraint) -> Option<Requirement> {

@@ -82,9 +82,11 @@ impl<'a> Builder<'a> {
     pub(super) fn namespace(&mut self, attachment: &'a Attachment) {
         let netns = attachment.netns;
         self.put(Key::Loopback(netns), Value::Present);
-        // Clear `rp_filter` for `all` too, because the kernel uses the larger of that value and the
+        // Set `rp_filter` for `all` too, because the kernel uses the larger of that value and the
         // interface's own.
-        self.sysctl(Ns::Task(netns), None, "net/ipv4/conf/all/rp_filter".to_owned(), "0");
+        let mode =
+            if attachment.interfaces.iter().any(|it| it.loose_rp_filter) { "2" } else { "0" };
+        self.sysctl(Ns::Task(netns), None, "net/ipv4/conf/all/rp_filter".to_owned(), mode);
         // The index of `lo` is 1 in every namespace (net/core/dev.c, `dev_new_index`).
         self.hook(Hook::TaskLo(netns), LinkRef::Index(LOOPBACK_IFINDEX));
         for spec in &attachment.interfaces {

@@ -169,6 +169,8 @@ impl World {
                 gateway: if ingress { "10.255.255.254" } else { "10.0.255.254" }.parse().unwrap(),
                 default_route: ingress,
                 owns_route: false,
+                loose_rp_filter: false,
+                accepts_dnat: false,
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
                 ipv6_disabled: false,

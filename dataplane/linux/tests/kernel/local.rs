@@ -64,6 +64,7 @@ fn network(number: u8) -> NetworkRecord {
         local: Some(LocalOptions {
             icc: number != WITHOUT_ICC,
             masquerade: number != UNMASQUERADED,
+            ..LocalOptions::default()
         }),
     }
 }
@@ -120,6 +121,7 @@ impl<'a> Machine<'a> {
                 gateway: network.gateway,
                 default_route: index == 0 && !network.internal,
                 owns_route: true,
+                accepts_dnat: true,
                 ..self.net.eth0(1)
             });
             self.records.insert(Record::Endpoint(EndpointRecord {

@@ -13,7 +13,8 @@ cases!("networks": a_firewall_that_drops_is_reported,
     networks_are_isolated, connect_and_disconnect_while_running, ports_answer_where_they_are_bound,
     a_taken_port_is_refused, host_none_and_container_modes, bad_networks_are_refused,
     containers_share_a_port_by_address, a_link_is_a_name_for_one_container,
-    the_owners_snat_rule_keeps_its_effect);
+    the_owners_snat_rule_keeps_its_effect, the_owners_dnat_rule_reaches_a_container,
+    a_network_leaves_with_its_own_address, a_vpn_client_gets_its_device_and_sysctl);
 
 /// Installs a firewall that drops forwarded packets, like the one that Docker Engine leaves behind.
 /// `info` and `status` must warn about it.
@@ -80,6 +81,47 @@ fn the_owners_snat_rule_keeps_its_effect(n: &Node<'_>) -> Result<()> {
         .and_then(|_| n.serve("two", "--network closed"))
         .and_then(|()| seen());
     on_node("nft delete table ip own; ip address del 192.0.2.77/32 dev eth0").and(checked)
+}
+
+fn the_owners_dnat_rule_reaches_a_container(n: &Node<'_>) -> Result<()> {
+    n.ok("docker network create --subnet 172.29.0.0/24 --ipv6 --subnet fd00:29::/64 own")?;
+    n.ok("docker network create --internal closed")?;
+    n.serve("one", "--network own --ip 172.29.0.9 --ip6 fd00:29::9")?;
+    n.serve("two", "--network closed")?;
+    let table = "table inet own { chain in { type nat hook prerouting priority dstnat; \
+                 tcp dport 8080 dnat ip to 172.29.0.9:80; \
+                 tcp dport 8080 dnat ip6 to [fd00:29::9]:80; }; }";
+    n.c.on(NODE, &["nft", table])?.ok()?;
+    let hosts = [n.port(8080)?, format!("[{}]:8080", n.c.lab.node(NODE)?.address6)];
+    let checked = all(hosts.map(|host| n.answers("client", &host, "one")));
+    n.c.on(NODE, &["nft", "delete table inet own"])?.ok().and(checked)
+}
+
+fn a_network_leaves_with_its_own_address(n: &Node<'_>) -> Result<()> {
+    let sources = ["192.0.2.77", "2001:db8:1::77"];
+    let change = |verb: &str| {
+        let commands = sources.map(|it| format!("ip address {verb} {it} dev eth0 nodad"));
+        n.c.on(NODE, &["sh", "-c", &commands.join(" && ")])?.ok()
+    };
+    let [v4, v6] = sources;
+    let option = "--opt com.docker.network.host";
+    n.ok(&format!("docker network create --ipv6 {option}_ipv4={v4} {option}_ipv6={v6} own"))?;
+    n.serve("one", "--network own")?;
+    change("add")?;
+    let checked = all([("198.51.100.7", v4), ("[2001:db8:2::7]", v6)].map(|(server, source)| {
+        let fetch = format!("docker exec one busybox timeout 2 wget -qO- 'http://{server}/'");
+        n.soon_prints(&format!("{fetch} | grep -cF {source}"), "1")
+    }));
+    change("delete").and(checked)
+}
+
+fn a_vpn_client_gets_its_device_and_sysctl(n: &Node<'_>) -> Result<()> {
+    let open = "busybox sh -c 'mknod /dev/tun c 10 200 && true </dev/tun'";
+    n.refuses(&format!("docker run --rm {open}"), &["not permitted"])?;
+    n.ok(&format!("docker run --rm --cap-add NET_ADMIN {open}"))?;
+    n.serve("one", "--sysctl net.ipv4.conf.all.rp_filter=2 -p 8080:80")?;
+    n.answers("client", &n.port(8080)?, "one")?;
+    n.prints("docker exec one cat /proc/sys/net/ipv4/conf/all/rp_filter", "2")
 }
 
 fn names_aliases_and_fixed_addresses(n: &Node<'_>) -> Result<()> {

@@ -1,6 +1,8 @@
 //! Converts the networks that a node can show without asking a manager: its local networks and, on
 //! a worker, the overlays that it is attached to.
 
+use std::{net::IpAddr, str::FromStr};
+
 use axum::http::StatusCode;
 use mesh_api as api;
 use mesh_local::networks::{BRIDGE, Spec, display_id};
@@ -23,6 +25,8 @@ use crate::{
 const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";
 const MASQUERADE_OPTION: &str = "com.docker.network.bridge.enable_ip_masquerade";
 const HOST_IP_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
+const SOURCE_OPTION: &str = "com.docker.network.host_ipv4";
+const SOURCE6_OPTION: &str = "com.docker.network.host_ipv6";
 const DEFAULT_OPTION: &str = "com.docker.network.bridge.default_bridge";
 const IPV4_MODE_OPTION: &str = "com.docker.network.bridge.gateway_mode_ipv4";
 const STACK_LABEL: &str = "com.docker.stack.namespace";
@@ -56,6 +60,12 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<Spec, ApiError> {
             ICC_OPTION => local.icc = parse_bool()?,
             MASQUERADE_OPTION => local.masquerade = parse_bool()?,
             HOST_IP_OPTION => host_ip = Some(value.parse().map_err(|_| invalid("use an address"))?),
+            SOURCE_OPTION => {
+                local.source = Some(source(value).ok_or_else(|| invalid("use an IPv4 address"))?);
+            }
+            SOURCE6_OPTION => {
+                local.source6 = Some(source(value).ok_or_else(|| invalid("use an IPv6 address"))?);
+            }
             MTU_OPTION | ipam::IPV4_OPTION | ipam::IPV6_OPTION => {}
             IPV4_MODE_OPTION | ipam::GATEWAY_MODE_OPTION if value == "nat" => {}
             DEFAULT_OPTION if !parse_bool()? => {}
@@ -65,7 +75,21 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<Spec, ApiError> {
             }
         }
     }
+    if (local.source.is_some() || local.source6.is_some())
+        && (request.internal || !local.masquerade)
+    {
+        return Err(ApiError::bad_request(format!(
+            "{SOURCE_OPTION} and {SOURCE6_OPTION} choose the address of the masquerade, which this \
+             network lacks: remove them, or --internal and {MASQUERADE_OPTION}"
+        )));
+    }
     Ok(Spec { common: network::common_spec(request)?, local, host_ip })
+}
+
+/// Parses an address from which packets can leave the host.
+fn source<A: FromStr + Copy + Into<IpAddr>>(text: &str) -> Option<A> {
+    let is_source = |it: IpAddr| !(it.is_unspecified() || it.is_loopback() || it.is_multicast());
+    text.parse().ok().filter(|address: &A| is_source((*address).into()))
 }
 
 /// A local network with its containers.
@@ -163,6 +187,8 @@ mod tests {
             (json!({"Options": {IPV4_MODE_OPTION: "routed"}}), 501, "=routed"),
             (json!({"Options": {"encrypted": ""}}), 501, "--opt encrypted"),
             (json!({"Options": {ICC_OPTION: "maybe"}}), 400, "true or false"),
+            (json!({"Options": {SOURCE_OPTION: "2001:db8::1"}}), 400, "an IPv4 address"),
+            (json!({"Options": {SOURCE_OPTION: "192.0.2.7"}, "Internal": true}), 400, "masquerade"),
             (json!({"Scope": "swarm"}), 501, "--driver overlay"),
             (json!({"Labels": {STACK_LABEL: "shop"}}), 501, "--driver overlay"),
             (json!({"Name": "default"}), 403, "predefined"),

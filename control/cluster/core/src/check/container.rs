@@ -204,7 +204,9 @@ fn sysctl_error(name: &str, value: &str) -> Option<String> {
     let setting = parts.next()?;
     let is_managed = |own: &&(&str, &str, &str)| (own.0, own.1) == (family, setting);
     let (_, _, required) = OWN_SYSCTLS.iter().find(is_managed)?;
-    (!["lo", "default"].contains(&interface) && value.trim() != *required).then(|| {
+    // Loose mode only asks for some route to the source, so the data plane works with it.
+    let is_loose = (interface, setting, value.trim()) == ("all", "rp_filter", "2");
+    (!["lo", "default"].contains(&interface) && value.trim() != *required && !is_loose).then(|| {
         format!(
             "sysctl {name} cannot be {}: the cluster's network needs {required} on the interfaces \
              of tasks, and would restore that value",
@@ -234,6 +236,7 @@ mod tests {
             ("net.core.somaxconn", "1024"),
             ("net.ipv4.ip_local_port_range", "1024 65000"),
             ("net.ipv4.conf.all.arp_ignore", "1"),
+            ("net.ipv4.conf.all.rp_filter", "2"),
             ("net.ipv6.conf.all.disable_ipv6", "1"),
             ("net.ipv6.conf.lo.disable_ipv6", "0"),
             ("kernel.shmmax", "1"),

@@ -83,6 +83,8 @@ pub(crate) fn specs(
             gateway: gateway(lease, records).with_context(unknown)?,
             default_route: default_route_lease == Some(lease),
             owns_route: task.standalone.is_some(),
+            loose_rp_filter: task.spec.container.has_loose_rp_filter(),
+            accepts_dnat: task.standalone.as_ref().is_some_and(|it| it.accepts_dnat),
             mtu: match (lease.kind, network.and_then(|n| n.mtu)) {
                 (InterfaceKind::Local { .. }, mtu) => mtu.unwrap_or(Mtu::ETHERNET),
                 (_, mtu) => mtu.map_or(inside, |mtu| mtu.min(inside)),

@@ -74,6 +74,7 @@ impl Runtimes {
             ref domain,
             run: _,
             links: _,
+            accepts_dnat: _,
         } = *requested;
         let pidns = pid_of.map(|owner| self.pidns(owner)).transpose()?;
         let domain = domain.clone();

@@ -10,6 +10,10 @@ use mesh_types::{
 use super::conflicting;
 use crate::error::ApiError;
 
+/// Allows `/dev/net/tun`, which VPN images make with `mknod`. Docker allows it in every container,
+/// but it is of no use without `NET_ADMIN`.
+const TUN_RULE: &str = "c 10:200 rwm";
+
 /// Converts `--security-opt` to the form that services use.
 pub(super) fn privileges(options: &[String]) -> Result<api::Privileges, ApiError> {
     let seccomp = |mode: &str, profile: &str| {
@@ -65,7 +69,12 @@ pub(super) fn host_access(host: &api::HostSettings) -> Result<HostAccess, ApiErr
         // later validation still sees that there were too many.
         devices.truncate(DEVICES_MAX + 1);
     }
-    let rules: Result<_, String> = host.device_cgroup_rules.iter().map(|it| it.parse()).collect();
+    let administers = |name: &String| {
+        ["NET_ADMIN", "CAP_NET_ADMIN", "ALL"].iter().any(|it| name.eq_ignore_ascii_case(it))
+    };
+    let tun = host.cap_add.iter().any(administers).then_some(TUN_RULE);
+    let rules = host.device_cgroup_rules.iter().map(String::as_str).chain(tun);
+    let rules: Result<_, String> = rules.map(str::parse).collect();
     if host.masked_paths != host.readonly_paths {
         return Err(ApiError::not_implemented("only one of MaskedPaths and ReadonlyPaths"));
     }

@@ -67,6 +67,8 @@ impl Fixture {
                 gateway: "10.0.1.1".parse().unwrap(),
                 default_route: *ifname == "gw0",
                 owns_route: false,
+                loose_rp_filter: false,
+                accepts_dnat: false,
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
                 ipv6_disabled: false,
