@@ -43,7 +43,7 @@ pub(crate) enum Part {
 }
 
 /// A slice begins only if this much of the run's time is left.
-const SLICE_TIME: Duration = Duration::from_secs(20 * 60);
+const SLICE_TIME: Duration = Duration::from_secs(26 * 60);
 
 /// How much of a part a run covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -245,7 +245,7 @@ impl Scope {
     pub(super) fn timeout(&self) -> Duration {
         let is_long = |part: &Part| !Part::STANDARD.contains(part) && self.slice.is_none();
         let is_long = self.builds_releases || self.parts.iter().any(is_long);
-        Duration::from_secs(60 * if is_long { 320 } else { 80 })
+        Duration::from_secs(60 * if is_long { 320 } else { 86 })
     }
 }
 
