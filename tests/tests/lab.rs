@@ -216,7 +216,6 @@ fn main() -> ExitCode {
                 cases::standalone::options::GROUP,
                 cases::standalone::files::GROUP,
                 cases::standalone::networks::GROUP,
-                cases::standalone::firewalls::GROUP,
                 cases::standalone::clients::GROUP,
                 cases::standalone::cluster::GROUP,
                 cases::standalone::faults::GROUP,
@@ -228,7 +227,7 @@ fn main() -> ExitCode {
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             cluster: false,
             registry: true,
-            groups: &[cases::standalone::clients::long::GROUP],
+            groups: &[cases::standalone::clients::long::GROUP, cases::standalone::firewalls::GROUP],
             ..DEFAULT
         },
         Plan {
