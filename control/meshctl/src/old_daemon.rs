@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow};
 use mesh_api::{NetworkCreate, Status};
 use mesh_types::{
     autoscale::AUTOSCALE_LABEL,
@@ -12,6 +12,7 @@ use mesh_types::{
     floating::ADDRESS_LABEL,
     host_access::{DEVICES_LABEL, PRIVILEGED_LABEL},
     policy::{ALLOW_FROM, ALLOW_TO, POLICY},
+    spec::VIP_LABEL,
 };
 
 use crate::client::Client;
@@ -36,7 +37,7 @@ const LABELS: [(&str, &str); 12] = [
 /// Like [`LABELS`], for the labels that release 0.3 ignores too.
 const LABELS_OF_LEVEL_4: [(&str, &str); 2] = [
     (ADDRESS_LABEL, "for floating addresses (label mesh.address)"),
-    ("mesh.vip", "for a fixed VIP (label mesh.vip)"),
+    (VIP_LABEL, "for a fixed VIP (label mesh.vip)"),
 ];
 
 /// A setting that not every release supports.
@@ -81,8 +82,13 @@ pub(crate) fn publish_ipv6(flag: Option<bool>) -> Option<Setting> {
 
 /// Fails if `setting` is `Some` and the daemon's release is too old to support it.
 pub(crate) async fn check(client: &Client, setting: Option<Setting>) -> Result<()> {
-    let Some(Setting { level, purpose }) = setting else { return Ok(()) };
+    refusal(client, setting).await?.map_or(Ok(()), |why| Err(anyhow!(why)))
+}
+
+/// Says why the daemon cannot have `setting`, if its release is too old.
+pub(crate) async fn refusal(client: &Client, setting: Option<Setting>) -> Result<Option<String>> {
+    let Some(Setting { level, purpose }) = setting else { return Ok(None) };
     let status: Status = client.get("/mesh/status").await?;
-    ensure!(status.daemon_level >= level, "this daemon is too old {purpose}: upgrade meshd");
-    Ok(())
+    let is_old = status.daemon_level < level;
+    Ok(is_old.then(|| format!("this daemon is too old {purpose}: upgrade meshd")))
 }

@@ -18,6 +18,9 @@ use crate::{
 /// User labels. They are sorted, so that equal sets serialize to equal bytes.
 pub type Labels = BTreeMap<String, String>;
 
+/// The label that chooses a service's VIPs: addresses of its networks, with commas between them.
+pub const VIP_LABEL: &str = "mesh.vip";
+
 /// The user's settings for a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {

@@ -19,8 +19,10 @@ use mesh_types::{
         AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Balancing, PREFER_LABEL,
         WEIGHT_LABEL,
     },
+    floating::ADDRESS_LABEL,
     resources::Limits,
     signal::parse_signal,
+    spec::VIP_LABEL,
     spec::{EndpointMode, Labels, Runtime, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy},
     stop::{DRAIN_LABEL, parse_drain_timeout},
     template::{self, quoted},
@@ -30,7 +32,7 @@ pub(crate) use self::ports::sctp_error;
 use crate::{
     command::{Command, Rejection},
     model::{REBALANCE_LABEL, Service},
-    store::{Store, asks_for_addresses, asks_for_bindings, asks_for_vips},
+    store::{Store, asks_for_bindings, sets_label},
 };
 
 /// The kernel's maximum length of a host name (sethostname(2)).
@@ -113,12 +115,12 @@ fn check_service(
     let before = old.and_then(|old| disabled_ipv6::networks_error(store, &old.spec));
     refuse(disabled_ipv6::networks_error(store, spec).filter(|it| before.as_ref() != Some(it)))?;
     policy::check_service(store, spec, old)?;
-    if asks_for_vips(spec, old) && !store.level.fixes_vips() {
+    if sets_label(VIP_LABEL, spec, old) && !store.level.fixes_vips() {
         let message = "the label mesh.vip needs release 0.4 on all managers: upgrade those for \
                        which `meshctl node ls` shows an earlier version";
         return Err(Rejection::Precondition(message.to_owned()));
     }
-    if asks_for_addresses(spec, old) && !store.level.has_floating_addresses() {
+    if sets_label(ADDRESS_LABEL, spec, old) && !store.level.has_floating_addresses() {
         return store.check_nodes_float();
     }
     if !asks_for_bindings(spec, old) {

@@ -59,13 +59,12 @@ use crate::{
 pub(crate) use self::{
     bindings::asks_for_bindings,
     families::Family,
-    floating::asks_for_addresses,
     host_ports::{Claim, Claims},
     policy::asks_for_policy,
     rebalances::auto_rebalances,
     services::MAX_REPLICAS,
+    services::sets_label,
     tasks::first_task,
-    vips::asks_for_vips,
 };
 
 pub use bench_networks::bench_network;

@@ -68,7 +68,7 @@ pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
     access::retain_allowed(client, &mut file).await?;
     let (mut desired, steps) = (stack(&args.stack, &file)?, order(&file)?);
     let existing = services_of(client, &args.stack).await?;
-    desired.fixed_vips.retain_usable(client, &mut desired.services, &existing).await;
+    desired.fixed_vips.retain_usable(client, &mut desired.services, &existing).await?;
     for network in &mut desired.networks {
         desired.fixed_vips.reserve(network, &desired.services);
     }

@@ -40,7 +40,7 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     access::retain_allowed(client, &mut file).await?;
     let mut desired = stack(&args.stack, &file)?;
     let services = services_of(client, &args.stack).await?;
-    desired.fixed_vips.retain_usable(client, &mut desired.services, &services).await;
+    desired.fixed_vips.retain_usable(client, &mut desired.services, &services).await?;
     if !services.is_empty() && matches!(client.host().transport, Transport::Tls { .. }) {
         check_not_redacted(&client.get("/mesh/self").await?, &args.stack)?;
     }

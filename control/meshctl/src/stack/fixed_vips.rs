@@ -5,16 +5,15 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use anyhow::Result;
 use mesh_api::{NetworkCreate, ServiceSpec};
 use mesh_types::{
-    error_chain,
+    spec::VIP_LABEL,
     subnets::{bits, hosts, is_host},
 };
 
 use super::yaml::Node;
 use crate::{client::Client, old_daemon, output::warning};
-
-const VIP_LABEL: &str = "mesh.vip";
 
 /// The names of the services whose label `mesh.vip` was made from those keys.
 #[derive(Debug, Default)]
@@ -46,13 +45,13 @@ impl FixedVips {
         client: &Client,
         specs: &mut [ServiceSpec],
         existing: &[mesh_api::Service],
-    ) {
+    ) -> Result<()> {
         let setting = self.0.first().map(|_| old_daemon::level_4("for fixed VIPs"));
-        let too_old = old_daemon::check(client, setting).await.err();
+        let too_old = old_daemon::refusal(client, setting).await?;
         for spec in specs.iter_mut().filter(|spec| self.0.contains(&spec.name)) {
             let deployed = existing.iter().find(|it| it.spec["Name"] == *spec.name);
             let why = if let Some(refusal) = &too_old {
-                error_chain(refusal)
+                refusal.clone()
             } else if spec.endpoint_spec.as_ref().is_some_and(|it| it.mode == "dnsrr") {
                 "with endpoint mode dnsrr it has no VIP".to_owned()
             } else if deployed.is_some_and(|it| it.spec["Labels"][VIP_LABEL].is_null()) {
@@ -63,6 +62,7 @@ impl FixedVips {
             warn(&spec.name, &why);
             spec.labels.remove(VIP_LABEL);
         }
+        Ok(())
     }
 
     fn addresses<'a>(&self, spec: &'a ServiceSpec) -> Option<&'a String> {

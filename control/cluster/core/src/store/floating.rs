@@ -12,19 +12,13 @@ use mesh_types::{
     spec::ServiceSpec,
 };
 
-use super::{ApplyContext, Store};
+use super::{ApplyContext, Store, sets_label};
 use crate::{
     check::disabled_ipv6::sysctl_for_ports,
     command::Rejection,
     level::Level,
     model::{ClusterSpec, Node, Service},
 };
-
-/// Whether a spec adds the label `mesh.address` to a service, or changes its value.
-pub(crate) fn asks_for_addresses(spec: &ServiceSpec, old: Option<&Service>) -> bool {
-    let label = spec.labels.get(ADDRESS_LABEL);
-    label.is_some() && label != old.and_then(|old| old.spec.labels.get(ADDRESS_LABEL))
-}
 
 fn invalid(spec: &ServiceSpec, why: &str) -> Rejection {
     Rejection::Invalid(format!("service {}, label {ADDRESS_LABEL}: {why}", spec.name))
@@ -74,7 +68,7 @@ impl Store {
         let label = spec.labels.get(ADDRESS_LABEL).filter(|_| self.level.has_floating_addresses());
         let addresses = match label {
             None => BTreeSet::new(),
-            Some(_) if !asks_for_addresses(spec, old) => held.clone(),
+            Some(_) if !sets_label(ADDRESS_LABEL, spec, old) => held.clone(),
             Some(label) => parse_addresses(label).map_err(|why| invalid(spec, &why))?,
         };
         self.leasable(spec, addresses, &held)

@@ -5,19 +5,23 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use mesh_types::{
     NetworkId, Revision, ServiceId, TaskId,
-    spec::{EndpointMode, ServiceMode, ServiceSpec},
+    spec::{EndpointMode, ServiceMode, ServiceSpec, VIP_LABEL},
     task::TaskState,
 };
 
-use super::{
-    ApplyContext, Store, asks_for_vips, bindings::bindings, every_node::publishes_sctp, names,
-};
+use super::{ApplyContext, Store, bindings::bindings, every_node::publishes_sctp, names};
 use crate::{
     access::only_scales,
     command::{Outcome, Rejection},
     model::{JobRun, Service, UpdateState, UpdateStatus},
     policy::{enforced_on, opened_since},
 };
+
+/// Whether a spec adds the label `key` to a service, or changes its value.
+pub(crate) fn sets_label(key: &str, spec: &ServiceSpec, old: Option<&Service>) -> bool {
+    let label = spec.labels.get(key);
+    label.is_some() && label != old.and_then(|old| old.spec.labels.get(key))
+}
 
 /// Which labels of a spec take effect. Labels for port bindings or network policy are ignored if
 /// they were set under a release without the feature: see [`Service::binds`] and
@@ -113,7 +117,7 @@ impl Store {
             && self.deployers(spec).next().is_none()
             && !only_scales(&old.spec, spec);
         let fixed = self.fixed_vips(spec, Some(old));
-        let fixed = if asks_for_vips(spec, Some(old)) { fixed.all()? } else { fixed };
+        let fixed = if sets_label(VIP_LABEL, spec, Some(old)) { fixed.all()? } else { fixed };
         let floating = self.choose_floating(spec, Some(old))?;
         self.replace_spec(at, id, spec, in_effect, (&fixed.vips, floating))?;
         let released = self.services.get_mut(&id).filter(|_| ends_confinement).map(|service| {

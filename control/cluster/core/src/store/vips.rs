@@ -4,27 +4,20 @@ use std::net::IpAddr;
 
 use mesh_types::{
     NetworkId, ServiceId,
-    spec::{EndpointMode, ServiceSpec},
+    spec::{EndpointMode, ServiceSpec, VIP_LABEL},
     template::quoted,
 };
 
-use super::{ApplyContext, Family, Store, subnets};
+use super::{ApplyContext, Family, Store, sets_label, subnets};
 use crate::{
     command::Rejection,
     level::Level,
     model::{Holder, Network, Service},
 };
 
-/// The label that chooses a service's VIPs: addresses of its networks, with commas between them.
-const VIP_LABEL: &str = "mesh.vip";
-/// The most entries of that label: one of each IP version for each network that a service may join.
+/// The most entries of [`VIP_LABEL`]: one of each IP version for each network that a service may
+/// join.
 const ENTRIES_MAX: usize = 256;
-
-/// Whether a spec adds the label [`VIP_LABEL`] to a service, or changes its value.
-pub(crate) fn asks_for_vips(spec: &ServiceSpec, old: Option<&Service>) -> bool {
-    let label = spec.labels.get(VIP_LABEL);
-    label.is_some() && label != old.and_then(|old| old.spec.labels.get(VIP_LABEL))
-}
 
 fn invalid(reason: &str) -> Rejection {
     Rejection::Invalid(format!("label {VIP_LABEL}: {reason}"))
@@ -51,7 +44,7 @@ impl Store {
     pub(super) fn fixed_vips(&self, spec: &ServiceSpec, old: Option<&Service>) -> FixedVips {
         let label = spec.labels.get(VIP_LABEL).filter(|_| self.level.fixes_vips());
         let held = old.map_or(&[][..], |old| &old.vips);
-        let kept = if asks_for_vips(spec, old) { &[][..] } else { held };
+        let kept = if sets_label(VIP_LABEL, spec, old) { &[][..] } else { held };
         let mut fixed = FixedVips::default();
         let entries = label.into_iter().flat_map(|label| label.split(','));
         if entries.clone().nth(ENTRIES_MAX).is_some() {
