@@ -256,6 +256,7 @@ fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
             more_subnets: Vec::new(),
             publish_ipv6: false,
             floating: Default::default(),
+            dns_names: Default::default(),
             mtu: None,
             internal: false,
             ingress: false,

@@ -12,6 +12,8 @@
 //!
 //! [`index`] defines which names are internal and so never leave the node. [`learn`] gives the
 //! kernel the addresses of the names in outbound rules.
+//!
+//! [`zone`] is a separate server, for clients outside the cluster.
 
 pub mod answer;
 pub mod ask;
@@ -34,3 +36,4 @@ mod reverse;
 pub mod server;
 pub mod snapshot;
 mod wire;
+pub mod zone;

@@ -9,7 +9,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
     log, memory,
-    node::{Node, RemoteApi, TaskApi},
+    node::{Node, RemoteApi, TaskApi, ZoneServer},
     options::Options,
     service, shutdown,
 };
@@ -66,7 +66,9 @@ async fn serve(options: Options, version: &str) -> Result<()> {
         Some(address) => Some(RemoteApi::bind(address).await?),
         None => None,
     };
+    let zone = ZoneServer::bind(&options)?;
     let node = Node::start(options, version).await?;
+    zone.map_or(Ok(()), |server| server.start(Arc::downgrade(&node)))?;
     let remote = remote.map(|listener| tokio::spawn(listener.serve(Arc::clone(&node))));
     if let Some(listener) = metrics {
         tokio::spawn(metrics::serve(listener, Arc::clone(&node) as _));

@@ -21,6 +21,7 @@ use mesh_types::{
     host_access::AllowedAccess,
     record::NodeRecord,
     spec::Labels,
+    zone::{self, NodeAddresses},
 };
 use tracing_subscriber::EnvFilter;
 
@@ -289,6 +290,24 @@ pub struct Options {
         value_name = "N"
     )]
     pub dns_rate_limit: u32,
+    /// The DNS zone in which this node answers outside clients for the services with the label
+    /// `mesh.dns-name`: apps.example.com.
+    #[arg(long, env = "MESH_DNS_ZONE", value_parser = zone::host_name, value_name = "NAME")]
+    pub dns_zone: Option<String>,
+    /// The addresses at which this node serves that zone. The default port is 53.
+    #[arg(long, env = "MESH_DNS_ZONE_ADDR", value_parser = dns_sockets, value_name = "IP[:PORT],...")]
+    pub dns_zone_addr: Option<Sockets>,
+    /// The names of that zone's NS records. The default is `ns` in the zone, which has the addresses
+    /// of all nodes that serve it.
+    #[arg(
+        long,
+        env = "MESH_DNS_ZONE_SERVERS",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = host_names,
+        value_name = "NAME,..."
+    )]
+    pub dns_zone_servers: List,
     /// Mirrors that are tried before docker.io, in this order.
     #[arg(
         long,
@@ -523,6 +542,29 @@ fn hosts(text: &str) -> Result<List, String> {
     }
 }
 
+fn host_names(text: &str) -> Result<List, String> {
+    let Ok(List(names)) = list(text);
+    names.iter().map(|name| zone::host_name(name)).collect::<Result<_, _>>().map(List)
+}
+
+/// Addresses to listen on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sockets(pub Vec<SocketAddr>);
+
+fn dns_sockets(text: &str) -> Result<Sockets, String> {
+    let socket =
+        |text: &str| match text.parse().map(|ip| SocketAddr::new(ip, 53)).or(fixed_port(text)) {
+            Ok(socket) if !socket.ip().is_unspecified() => Ok(socket),
+            Ok(_) => Err(format!("`{text}`: name the addresses, so that replies come from them")),
+            Err(_) => Err(format!("`{text}`: give an address, such as 192.0.2.1 or [::1]:5353")),
+        };
+    let sockets: Vec<_> = text.split(',').map(str::trim).map(socket).collect::<Result<_, _>>()?;
+    if sockets.len() > NodeAddresses::MAX {
+        return Err(format!("give at most {} addresses", NodeAddresses::MAX));
+    }
+    Ok(Sockets(sockets))
+}
+
 fn directories(text: &str) -> Result<List, String> {
     let Ok(dirs) = list(text);
     dirs.0.iter().try_for_each(|dir| absolute(dir).map(drop))?;
@@ -683,6 +725,12 @@ impl Options {
             let why = format!("{data} and the advertised {advertised} are IPv4 and IPv6");
             conflicts.push(("data_path_addr", why));
         }
+        let has_zone_settings = self.dns_zone_addr.is_some() || !self.dns_zone_servers.0.is_empty();
+        if self.dns_zone.is_some() && self.dns_zone_addr.is_none() {
+            conflicts.push(("dns_zone", "it needs an address: set `dns_zone_addr` too".to_owned()));
+        } else if self.dns_zone.is_none() && has_zone_settings {
+            conflicts.push(("dns_zone", "the zone's other settings need its name".to_owned()));
+        }
         if let Err(why) = self.cluster().check_pools() {
             conflicts.push(("default_addr_pool", why));
         }
@@ -711,6 +759,11 @@ impl Options {
             conflicts.push(("socket_group", why));
         }
         conflicts
+    }
+
+    /// The addresses at which this node serves the zone.
+    pub(crate) fn zone_sockets(&self) -> &[SocketAddr] {
+        self.dns_zone_addr.as_ref().map_or(&[], |it| &it.0)
     }
 
     /// Returns the proxies for registries.

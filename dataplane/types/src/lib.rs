@@ -53,6 +53,7 @@ pub mod traffic;
 pub mod traffic_report;
 pub mod usage;
 pub mod volume;
+pub mod zone;
 
 pub use cause::{Cause, Failure, error_chain, with_sources};
 pub use deprecated::*;

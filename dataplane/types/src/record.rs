@@ -24,6 +24,7 @@ use crate::{
     policy::PolicyRecord,
     spec::{EndpointMode, Labels, PortSpec},
     traffic::Identity,
+    zone::{Names, ZoneNode},
 };
 
 /// An address with the prefix length of its subnet (`10.0.0.5/24`).
@@ -121,6 +122,9 @@ pub struct NodeRecord {
     /// Whether the operator has drained the node. It then hands its floating addresses over.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drained: bool,
+    /// How outside clients reach the node. It is set only while a service has a name in the zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_zone: Option<Box<ZoneNode>>,
     /// The node's private addresses, if it is behind NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nat: Option<Nat>,
@@ -167,6 +171,9 @@ pub struct NetworkRecord {
     /// The cluster's floating addresses, each with its service. Only the ingress network has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub floating: BTreeMap<IpAddr, ServiceId>,
+    /// The names in the zone. Only the ingress network has any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub dns_names: Names,
     /// The MTU that the user set, if any.
     pub mtu: Option<Mtu>,
     /// Whether the network has no external connectivity.

@@ -187,6 +187,7 @@ fn snapshot(names: &[String]) -> Snapshot {
             more_subnets: Vec::new(),
             publish_ipv6: false,
             floating: Default::default(),
+            dns_names: Default::default(),
             mtu: None,
             internal: false,
             ingress: false,

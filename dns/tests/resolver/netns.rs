@@ -171,6 +171,7 @@ pub(crate) fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
             more_subnets: Vec::new(),
             publish_ipv6: false,
             floating: Default::default(),
+            dns_names: Default::default(),
             mtu: None,
             internal: false,
             ingress: false,

@@ -19,13 +19,14 @@ use mesh_types::{
         AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Balancing, PREFER_LABEL,
         WEIGHT_LABEL,
     },
-    floating::ADDRESS_LABEL,
+    floating::{ADDRESS_LABEL, parse_addresses},
     resources::Limits,
     signal::parse_signal,
     spec::VIP_LABEL,
     spec::{EndpointMode, Labels, Runtime, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy},
     stop::{DRAIN_LABEL, parse_drain_timeout},
     template::{self, quoted},
+    zone::{NAME_LABEL, PUBLIC_ADDRESS_LABEL},
 };
 
 pub(crate) use self::ports::sctp_error;
@@ -72,6 +73,13 @@ impl Command {
                 store.check_publish_ipv6(spec)
             }
             Self::UpdateCluster { spec, .. } => store.check_address_pool(spec),
+            Self::UpdateNode { id, spec, .. } => {
+                let old =
+                    store.nodes.get(id).and_then(|it| it.spec.labels.get(PUBLIC_ADDRESS_LABEL));
+                let new = spec.labels.get(PUBLIC_ADDRESS_LABEL).filter(|new| Some(*new) != old);
+                let error = new.and_then(|label| parse_addresses(label).err());
+                refuse(error.map(|why| format!("label {PUBLIC_ADDRESS_LABEL}: {why}")))
+            }
             Self::Attach { spec, .. }
                 if !store.level.has_bindings() && spec.bindings().needs_support() =>
             {
@@ -122,6 +130,9 @@ fn check_service(
     }
     if sets_label(ADDRESS_LABEL, spec, old) && !store.level.has_floating_addresses() {
         return store.check_nodes_float();
+    }
+    if sets_label(NAME_LABEL, spec, old) && !store.level.has_zone() {
+        return store.check_nodes_have_zone();
     }
     if !asks_for_bindings(spec, old) {
         return Ok(());

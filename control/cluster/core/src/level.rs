@@ -118,6 +118,11 @@ impl Level {
         self >= Self(4)
     }
 
+    /// Whether services may have names in the zone.
+    pub(crate) fn has_zone(self) -> bool {
+        self >= Self(4)
+    }
+
     /// Whether the label `mesh.autoscale` takes effect.
     pub(crate) fn has_autoscaling(self) -> bool {
         self >= Self(3)
@@ -227,6 +232,8 @@ pub fn next(store: &Store, members: &BTreeMap<NodeNumber, Level>) -> Option<Leve
     common.filter(|common| *common > store.level && members.keys().eq(&managers))
 }
 
+const LEVEL_4_GRANTS: [GrantKind; 2] = [GrantKind::Address, GrantKind::DnsName];
+
 /// A feature that older releases lack. The fields are the feature level that introduced it, and its
 /// name in error messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -321,8 +328,8 @@ impl Command {
             Self::ChangeUser {
                 change: UserChange::Create { rights, .. } | UserChange::SetRights { rights, .. },
                 ..
-            } if rights.grants.iter().any(|it| it.kind == GrantKind::Address) => {
-                Some(Requirement(Level(4), "a grant for an address"))
+            } if rights.grants.iter().any(|it| LEVEL_4_GRANTS.contains(&it.kind)) => {
+                Some(Requirement(Level(4), "a grant for an address or a DNS name"))
             }
             Self::ChangeUser { .. } => Some(Requirement(Level(3), "a user")),
             Self::Detach { .. } => Some(Requirement(Level(2), "an attachment")),
@@ -549,7 +556,11 @@ impl NodeDescription {
             allowed_access,
             held_addresses,
             foreign_addresses,
+            zone,
         } = self;
+        if !to.has_zone() {
+            *zone = Default::default();
+        }
         if !to.has_floating_addresses() {
             (*held_addresses, *foreign_addresses) = Default::default();
         }

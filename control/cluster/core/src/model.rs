@@ -370,6 +370,9 @@ pub struct Network {
     /// The service that has leased each floating address. Only the ingress network has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub floating: BTreeMap<IpAddr, ServiceId>,
+    /// The service that has leased each name in the zone. Only the ingress network has any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub dns_names: mesh_types::zone::Names,
 }
 
 impl Network {

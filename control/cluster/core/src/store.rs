@@ -13,6 +13,7 @@ mod bindings;
 mod changes;
 mod cluster;
 mod deployers;
+mod dns_names;
 mod every_node;
 mod families;
 mod floating;

@@ -13,6 +13,7 @@ use mesh_types::{
     NetworkId, NodeId, NodeNumber, Protocol, Revision, ServiceId, TaskId,
     balance::Balancing,
     binding::Bindings,
+    floating::parse_addresses,
     record::{
         Delta, EndpointRecord, EndpointState, NO_SERVICE, NetworkRecord, NodeRecord, Record,
         RecordKey, Scope, ServiceRecord,
@@ -21,6 +22,7 @@ use mesh_types::{
     stop,
     task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState},
     traffic::Identity,
+    zone::{PUBLIC_ADDRESS_LABEL, ZoneNode},
 };
 
 use self::hostnames::HostnameInputs;
@@ -324,10 +326,26 @@ fn node_record(node: &Node) -> Record {
         esp_port: node.description.esp_port.unwrap_or(NodeRecord::ESP_PORT),
         lost: node.status.lost,
         drained: node.spec.availability == Availability::Drain,
+        in_zone: in_zone(node, &labels),
         nat: node.description.nat,
         ipv6: node.description.ipv6,
         labels,
     })
+}
+
+/// How outside clients reach a node, if they can and should.
+fn in_zone(node: &Node, labels: &Labels) -> Option<Box<ZoneNode>> {
+    let description = &node.description;
+    if description.zone.is_empty() || description.is_shutting_down() {
+        return None;
+    }
+    let public = match labels.get(PUBLIC_ADDRESS_LABEL).and_then(|it| parse_addresses(it).ok()) {
+        Some(labelled) => labelled,
+        None if node.is_outbound_only() => return None,
+        None => description.nat.iter().map(|_| node.address.ip()).collect(),
+    };
+    let held_ports = description.held_ports.keys().cloned().collect();
+    Some(Box::new(ZoneNode { own: description.zone.clone(), public, held_ports }))
 }
 
 fn network_record(store: &Store, network: &Network) -> Record {
@@ -340,6 +358,7 @@ fn network_record(store: &Store, network: &Network) -> Record {
         more_subnets: network.more_subnets.clone(),
         publish_ipv6: network.spec.ingress && store.publishes_ipv6(),
         floating: network.floating.clone(),
+        dns_names: network.dns_names.clone(),
         mtu: network.spec.mtu,
         internal: network.spec.internal,
         ingress: network.spec.ingress,

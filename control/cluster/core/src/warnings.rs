@@ -8,6 +8,7 @@ mod abandoned;
 mod board;
 pub mod conflicts;
 pub mod discovery;
+mod dns_names;
 mod floating;
 mod full_subnets;
 pub mod held_ports;
@@ -85,6 +86,7 @@ kinds! {
     PortClosed "port_closed" "Nothing in a task listens on a published port.";
     PortHeld "port_held" "A host program already uses a published port.";
     FloatingAddress "floating_address" "No node holds a floating address, or its hook fails.";
+    DnsName "dns_name" "No node answers for a service's name in the zone.";
     BindingsIgnored "bindings_ignored" "A `mesh.publish-on` label from an old release is ignored.";
     PolicyIgnored "policy_ignored" "A label that looks like network policy has no effect.";
     PolicyPeer "policy_peer" "A rule names a service that does not exist.";

@@ -14,7 +14,7 @@
 //! - [`state`] has the [`Node`]. [`resume`] handles a restart, and [`shutdown`] drains the node
 //!   when the machine shuts down. [`unlock`] and [`force_new`] bring a manager back.
 //! - [`api`] serves the API, [`remote_api`] to users on other machines, and [`task_api`] to tasks.
-//!   [`scrape`] collects the metrics.
+//!   [`scrape`] collects the metrics, and [`zone`] answers DNS queries from outside the cluster.
 //! - [`simulated`] runs the path from a delta to the maps without a cluster, for benchmarks.
 
 mod api;
@@ -33,5 +33,6 @@ mod state;
 mod task_api;
 mod unlock;
 mod workloads;
+mod zone;
 
-pub use self::{remote_api::RemoteApi, state::Node, task_api::TaskApi};
+pub use self::{remote_api::RemoteApi, state::Node, task_api::TaskApi, zone::ZoneServer};

@@ -56,6 +56,7 @@ fn network(number: u8) -> NetworkRecord {
         more_subnets: vec![Subnet { range, gateway: v6(number, 1).into() }],
         publish_ipv6: false,
         floating: Default::default(),
+        dns_names: Default::default(),
         mtu: None,
         internal: number == INTERNAL,
         ingress: false,

@@ -19,6 +19,7 @@ use mesh_types::{
     secret::SecretKind,
     spec::{Labels, NetworkAttachment, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
     template::quoted,
+    zone::{NAME_LABEL, parse_names},
 };
 
 use super::{
@@ -33,8 +34,8 @@ use crate::{
 
 /// The `mesh.*` labels that a deployer may set without a grant for the label.
 ///
-/// The labels for the runtime, addresses, devices and privileged mode are safe to list, because
-/// what they ask for needs grants of its own.
+/// The labels for the runtime, addresses, names, devices and privileged mode are safe to list,
+/// because what they ask for needs grants of its own.
 const FREE_LABELS: &[&str] = &[
     "mesh.allow-from",
     "mesh.allow-to",
@@ -53,6 +54,7 @@ const FREE_LABELS: &[&str] = &[
     "mesh.runtime",
     ADDRESS_LABEL,
     DEVICES_LABEL,
+    NAME_LABEL,
     PRIVILEGED_LABEL,
 ];
 /// The capabilities that a deployer may add without a grant, since every container has them by
@@ -135,6 +137,9 @@ impl<'a> Review<'a> {
         let bound = Bindings::from_labels(labels).unwrap_or_default();
         for address in addresses.into_iter().flatten().chain(store.in_address_pool(&bound)) {
             review.need(GrantKind::Address, &address.to_string());
+        }
+        for name in labels.get(NAME_LABEL).and_then(|it| parse_names(it).ok()).unwrap_or_default() {
+            review.need(GrantKind::DnsName, &name);
         }
         networks.iter().try_for_each(|it| review.attachment(it))?;
         review.finish()

@@ -2,7 +2,7 @@
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
-use mesh_types::{container::API_LABEL, template::quoted};
+use mesh_types::{container::API_LABEL, template::quoted, zone::service_name};
 use serde::{Deserialize, Serialize};
 
 use crate::command::Rejection;
@@ -37,6 +37,8 @@ pub enum GrantKind {
     Config,
     /// A device of the node, by its path or its CDI name.
     Device,
+    /// A name in the zone.
+    DnsName,
     /// The node's network namespace.
     HostNetwork,
     /// Running a program directly on the node instead of in a container.
@@ -72,13 +74,14 @@ pub enum GrantKind {
 }
 
 impl GrantKind {
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::Address,
         Self::Bind,
         Self::BindReadOnly,
         Self::Capability,
         Self::Config,
         Self::Device,
+        Self::DnsName,
         Self::HostNetwork,
         Self::HostPrograms,
         Self::Image,
@@ -107,6 +110,7 @@ impl GrantKind {
             Self::Capability => ("cap", Some("NAME")),
             Self::Config => ("config", Some("NAME")),
             Self::Device => ("device", Some("PATH")),
+            Self::DnsName => ("dns-name", Some("NAME")),
             Self::HostNetwork => ("host-network", None),
             Self::HostPrograms => ("host-programs", None),
             Self::Image => ("image", Some("NAME")),
@@ -131,6 +135,7 @@ impl GrantKind {
         let value = match self {
             Self::Capability => value.to_ascii_uppercase().trim_start_matches("CAP_").to_owned(),
             Self::Address => value.parse().map_or(value.to_owned(), |it: IpAddr| it.to_string()),
+            Self::DnsName => service_name(value).unwrap_or_else(|_| value.to_owned()),
             _ => value.to_owned(),
         };
         Grant { kind: self, value }
@@ -172,6 +177,7 @@ impl FromStr for Grant {
         };
         let is_valid = match kind {
             _ if value == ANY => true,
+            GrantKind::DnsName => service_name(value).is_ok(),
             _ if value.len() > VALUE_MAX || value.contains(ANY) => false,
             _ if value.contains(char::is_control) => false,
             GrantKind::Bind | GrantKind::BindReadOnly => value.starts_with('/'),

@@ -8,7 +8,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use mesh_types::{
     Mac, NodeId, NodeNumber, floating::ADDRESSES_MAX, generic::Generic, host_access::AllowedAccess,
-    nat::Nat, resources::ResourceSet, spec::Labels,
+    nat::Nat, resources::ResourceSet, spec::Labels, zone::NodeAddresses,
 };
 use serde::{Deserialize, Serialize};
 
@@ -238,6 +238,9 @@ pub struct NodeDescription {
     /// that host's MAC.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub foreign_addresses: BTreeMap<IpAddr, Mac>,
+    /// The node's addresses for the zone.
+    #[serde(default, skip_serializing_if = "NodeAddresses::is_empty")]
+    pub zone: NodeAddresses,
 }
 
 impl NodeDescription {
@@ -333,6 +336,12 @@ impl NodeDescription {
         }
         if self.held_addresses.len() + self.foreign_addresses.len() > ADDRESSES_MAX {
             return Err(format!("the node reports more than {ADDRESSES_MAX} floating addresses"));
+        }
+        let NodeAddresses { answering, serving } = &self.zone;
+        if answering.len().max(serving.len()) > NodeAddresses::MAX
+            || answering.iter().any(|(_, link)| link.len() > TEXT_MAX)
+        {
+            return Err("the node's list of addresses for the zone is too long".to_owned());
         }
         if self.unsealed.iter().any(|reason| reason.chars().count() > Self::REASON_MAX) {
             let max = Self::REASON_MAX;

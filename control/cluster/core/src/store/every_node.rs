@@ -30,7 +30,7 @@ struct Feature {
 /// The features that every node must support. A message about an outdated node names only the first
 /// feature that is in use. Network policy comes first, because an unenforced policy has no other
 /// visible symptom.
-const FEATURES: [Feature; 6] = [
+const FEATURES: [Feature; 7] = [
     Feature { is_supported: Level::has_policy, name: "network policy", users: Store::policy_users },
     Feature { is_supported: Level::has_nat, name: "nodes behind NAT", users: behind_nat },
     Feature { is_supported: Level::grows_networks, name: "networks that have grown", users: grown },
@@ -45,6 +45,7 @@ const FEATURES: [Feature; 6] = [
         name: "floating addresses or shared ports",
         users: with_own_addresses,
     },
+    Feature { is_supported: Level::has_zone, name: "names in a zone", users: dns_names },
 ];
 
 fn behind_nat(store: &Store) -> BTreeSet<&str> {
@@ -83,6 +84,10 @@ fn with_own_addresses(store: &Store) -> BTreeSet<&str> {
     let all = store.services.values();
     let users = all.filter(|it| !it.floating.is_empty() || store.shares_a_port(it));
     users.map(|service| service.spec.name.as_str()).collect()
+}
+
+fn dns_names(store: &Store) -> BTreeSet<&str> {
+    store.dns_names().map(|(name, _)| name.as_str()).collect()
 }
 
 pub(super) fn publishes_sctp(spec: &ServiceSpec) -> bool {

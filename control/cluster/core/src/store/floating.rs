@@ -183,4 +183,4 @@ impl Store {
 
 #[cfg(test)]
 #[path = "floating_tests.rs"]
-mod tests;
+pub(super) mod tests;

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Checks and applies a command as a manager does. Returns the refusal, or an empty string.
-fn propose(bench: &mut Bench, command: Command) -> String {
+pub(in crate::store) fn propose(bench: &mut Bench, command: Command) -> String {
     let outcome = command.check(&bench.store).and_then(|()| bench.apply(command));
     outcome.err().map(|refusal| refusal.to_string()).unwrap_or_default()
 }
@@ -22,7 +22,7 @@ fn set_pool(bench: &mut Bench, pool: &str) -> String {
 }
 
 /// Creates or updates the service `number`, which publishes port 443.
-fn deploy(bench: &mut Bench, number: u128, labels: &[(&str, &str)]) -> String {
+pub(in crate::store) fn deploy(bench: &mut Bench, number: u128, labels: &[(&str, &str)]) -> String {
     let (id, mut spec) = (service_id(number), Box::new(service(&format!("s{number}"), 1, &[])));
     spec.labels = labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
     spec.ports = vec![port(443)];

@@ -96,6 +96,7 @@ impl Store {
             rotated: None,
             denies,
             floating: Default::default(),
+            dns_names: Default::default(),
         };
         self.networks.insert(id, network);
         if let Some(cluster) = &mut self.cluster {

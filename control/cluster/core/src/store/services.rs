@@ -9,7 +9,9 @@ use mesh_types::{
     task::TaskState,
 };
 
-use super::{ApplyContext, Store, bindings::bindings, every_node::publishes_sctp, names};
+use super::{
+    ApplyContext, Store, bindings::bindings, every_node::publishes_sctp, names, vips::FixedVips,
+};
 use crate::{
     access::only_scales,
     command::{Outcome, Rejection},
@@ -30,6 +32,13 @@ pub(crate) fn sets_label(key: &str, spec: &ServiceSpec, old: Option<&Service>) -
 struct InEffect {
     bindings: bool,
     policy: bool,
+}
+
+/// What the labels of a spec lease for its service.
+struct Leases {
+    vips: Vec<(NetworkId, IpAddr)>,
+    floating: BTreeSet<IpAddr>,
+    dns_names: BTreeSet<String>,
 }
 
 impl Store {
@@ -57,12 +66,14 @@ impl Store {
         self.check_spec(spec)?;
         self.check_nodes(spec, in_effect, None)?;
         let floating = self.choose_floating(spec, None)?;
+        let dns_names = self.choose_dns_names(spec, None)?;
         let bindings = bindings(spec, in_effect.bindings, &floating);
         let ports = self.choose_ports(id, (spec, &bindings), &[])?;
         let fixed = self.fixed_vips(spec, None).all()?.vips;
         let vips = self.choose_vips(spec, &fixed)?;
         self.move_vips(at, id, &[], &vips, &fixed);
         self.lease_floating(at, id, &floating);
+        self.lease_dns_names(at, id, dns_names);
         let mut service = Service {
             id,
             meta: at.new_meta(),
@@ -118,8 +129,12 @@ impl Store {
             && !only_scales(&old.spec, spec);
         let fixed = self.fixed_vips(spec, Some(old));
         let fixed = if sets_label(VIP_LABEL, spec, Some(old)) { fixed.all()? } else { fixed };
-        let floating = self.choose_floating(spec, Some(old))?;
-        self.replace_spec(at, id, spec, in_effect, (&fixed.vips, floating))?;
+        let leases = Leases {
+            vips: fixed.vips,
+            floating: self.choose_floating(spec, Some(old))?,
+            dns_names: self.choose_dns_names(spec, Some(old))?,
+        };
+        self.replace_spec(at, id, spec, in_effect, leases)?;
         let released = self.services.get_mut(&id).filter(|_| ends_confinement).map(|service| {
             service.confinements.clear();
             format!(
@@ -140,14 +155,14 @@ impl Store {
         id: ServiceId,
         spec: &ServiceSpec,
         in_effect: InEffect,
-        (fixed, floating): (&[(NetworkId, IpAddr)], BTreeSet<IpAddr>),
+        Leases { vips: fixed, floating, dns_names }: Leases,
     ) -> Result<(), Rejection> {
         let old = self.services.get(&id).ok_or_else(|| not_found(id))?;
         self.check_spec(spec)?;
         self.check_nodes(spec, in_effect, Some(old))?;
         let bindings = bindings(spec, in_effect.bindings, &floating);
         let ports = self.choose_ports(id, (spec, &bindings), &old.ports)?;
-        let vips = self.choose_vips(spec, &[fixed, &old.vips].concat())?;
+        let vips = self.choose_vips(spec, &[&fixed[..], &old.vips].concat())?;
         // Tasks must be replaced if their task spec or their interfaces change. The interfaces
         // depend on the networks, and on whether the service publishes any port.
         let outdated = old.spec.task != spec.task
@@ -158,8 +173,9 @@ impl Store {
         let (held, private_aliases) = (old.vips.clone(), self.private_aliases(spec, Some(old)));
         let unselected = self.unselected(spec, Some(old));
         let confinements = self.confinements(spec, Some(old));
-        self.move_vips(at, id, &held, &vips, fixed);
+        self.move_vips(at, id, &held, &vips, &fixed);
         self.lease_floating(at, id, &floating);
+        self.lease_dns_names(at, id, dns_names);
         self.copy_bindings_to_tasks(at, id, &spec.task.host_ports);
         if let Some(mut service) = self.services.remove(&id) {
             let previous = std::mem::replace(&mut service.spec, spec.clone());
@@ -294,16 +310,21 @@ impl Store {
         })?;
         let in_effect =
             InEffect { bindings: service.previous_binds, policy: service.previous_has_policy };
-        // A fixed VIP that can no longer be had must not keep a bad release in place.
-        let fixed = self.fixed_vips(&previous, Some(service));
-        let (floating, unmet) = self.restored_floating(&previous, service);
-        self.replace_spec(at, id, &previous, in_effect, (&fixed.vips, floating))?;
+        // A lease that can no longer be had must not keep a bad release in place.
+        let FixedVips { vips, mut unmet } = self.fixed_vips(&previous, Some(service));
+        let (floating, lost) = self.restored_floating(&previous, service);
+        unmet.extend(lost);
+        let dns_names = self.choose_dns_names(&previous, Some(service)).unwrap_or_else(|why| {
+            unmet.push(why);
+            self.dns_names_of(id)
+        });
+        self.replace_spec(at, id, &previous, in_effect, Leases { vips, floating, dns_names })?;
         if let Some(service) = self.services.get_mut(&id) {
             service.begin(at, UpdateState::RollbackStarted, message.to_owned());
             // The restored spec may be the deployer's.
             service.abandoned = service.abandoned.map(|_| at.revision);
         }
-        Ok(fixed.unmet.iter().chain(&unmet).map(Rejection::to_string).collect())
+        Ok(unmet.iter().map(Rejection::to_string).collect())
     }
 
     /// As in Swarm, the service, its VIPs and its ports are removed at once. Its tasks stay, with
@@ -317,6 +338,7 @@ impl Store {
         let service = self.services.remove(&id).ok_or_else(|| not_found(id))?;
         self.move_vips(at, id, &service.vips, &[], &[]);
         self.lease_floating(at, id, &BTreeSet::new());
+        self.lease_dns_names(at, id, BTreeSet::new());
         let tasks: Vec<TaskId> = self.tasks.of(id).map(|task| task.id).collect();
         for task in tasks {
             self.desire(at, task, TaskState::Remove);

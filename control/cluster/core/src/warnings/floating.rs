@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// How long after a change of the service the nodes may take to claim its addresses and report.
-const CLAIM_MS: u64 = 10_000;
+pub(super) const CLAIM_MS: u64 = 10_000;
 const MANUAL: &str = "See /usr/share/doc/mesh/docs/addresses.md#when-it-does-not-answer";
 
 /// One sentence for each problem with the service's floating addresses.

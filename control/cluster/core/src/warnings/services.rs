@@ -68,6 +68,8 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     );
     let floating = super::floating::of(store, service, now_ms).into_iter();
     found.extend(floating.map(|text| (Kind::FloatingAddress, text.into())));
+    let unanswered = super::dns_names::of(store, service, now_ms);
+    found.extend(unanswered.map(|text| (Kind::DnsName, text.into())));
     found.extend(autoscaling(store, service).map(|text| (Kind::Autoscale, text.into())));
     // Warn of a failed rebalance only if the service has not been updated since, because an update
     // reschedules all tasks anyway. Besides, only another rebalance would clear the warning, and

@@ -321,6 +321,7 @@ mod tests {
                 more_subnets: Vec::new(),
                 publish_ipv6: false,
                 floating: Default::default(),
+                dns_names: Default::default(),
                 mtu: None,
                 internal: false,
                 ingress: false,

@@ -44,9 +44,10 @@ use crate::{
         },
         manager::{Manager, redirect::ManagerTracker},
         network::{
-            data_paths::Answers,
+            data_paths::{Answers, DataPaths},
             dataplane,
             encryption::{self, Encryptor},
+            entrances,
             floating::{self, TakeOver},
             host_networks,
             neighbours::{self, Finder},
@@ -96,6 +97,7 @@ pub(crate) struct Member {
     pub(crate) options: Options,
     tasks: Tasks,
     pub(crate) probes: probe::Handle,
+    pub(crate) paths: watch::Receiver<DataPaths>,
     pub(crate) encryptor: Arc<Encryptor>,
     pub(crate) floating: floating::Handle,
     /// The failure of a hook for floating addresses.
@@ -278,6 +280,8 @@ impl Member {
         let local = engine.local_subnets.subscribe();
         let routes = merged(dataplane.host_routes(), local, &mut tasks, host_networks::with_local);
         tasks.spawn(host_networks::report_routes(routes, description.clone()));
+        let serving = options.zone_sockets().iter().map(SocketAddr::ip).collect();
+        tasks.spawn(entrances::report(dataplane.entrances.clone(), serving, description.clone()));
         tasks.spawn(describe(
             keys,
             dataplane.clone(),
@@ -341,7 +345,7 @@ impl Member {
             agent: agent.clone(),
             description: described,
             applied,
-            paths,
+            paths: paths.clone(),
         };
         tasks.spawn(session.run());
         tasks.spawn(Arc::clone(&manager_tracker).search(client.clone()));
@@ -360,6 +364,7 @@ impl Member {
             options: options.clone(),
             tasks,
             probes,
+            paths,
             encryptor,
             floating,
             address_hooks,

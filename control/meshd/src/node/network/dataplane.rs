@@ -32,6 +32,7 @@ pub(crate) use self::driver::{Loaded, load, start};
 use self::state_file::{LEASES, PORTS, read_persisted};
 use super::{
     encryption::ForEngine,
+    entrances::Entrances,
     records::{AllRecords, Generation},
 };
 use crate::{
@@ -156,6 +157,7 @@ pub(crate) struct Handle {
     held_ports: watch::Receiver<BTreeMap<String, String>>,
     /// The floating addresses that this node can hold. `None` until it has the cluster's records.
     pub(crate) sites: watch::Receiver<Option<BTreeMap<IpAddr, Site>>>,
+    pub(crate) entrances: watch::Receiver<Entrances>,
     advice: watch::Receiver<Vec<String>>,
     ipvs: watch::Receiver<Option<String>>,
     failure: watch::Receiver<Option<String>>,

@@ -128,6 +128,7 @@ pub(crate) mod tests {
             more_subnets: subnets.collect(),
             publish_ipv6: false,
             floating: Default::default(),
+            dns_names: Default::default(),
             mtu: None,
             internal: false,
             ingress: false,

@@ -13,6 +13,7 @@ pub(super) mod data_paths;
 pub(super) mod dataplane;
 pub(super) mod distance;
 pub(super) mod encryption;
+pub(super) mod entrances;
 pub(super) mod floating;
 pub(super) mod host_networks;
 pub(super) mod interfaces;

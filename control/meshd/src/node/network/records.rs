@@ -297,6 +297,7 @@ mod tests {
             esp_port: NodeRecord::ESP_PORT,
             lost: false,
             drained: false,
+            in_zone: None,
             nat: Some(Nat { address, vtep: address, outbound_only: true }),
             ipv6: true,
             labels: Default::default(),

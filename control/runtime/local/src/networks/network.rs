@@ -132,6 +132,7 @@ impl Network {
             more_subnets: more.to_vec(),
             publish_ipv6: false,
             floating: Default::default(),
+            dns_names: Default::default(),
             mtu: self.spec.common.mtu,
             internal: self.spec.common.internal,
             ingress: false,

@@ -89,9 +89,11 @@ async fn every_guarded_field_needs_its_grant() {
     admin.expect(200, &route, &pool).await;
     let ports = json!([{"TargetPort": 80, "PublishedPort": 443}]);
     let published = with_field(service("shop", "web"), "/EndpointSpec/Ports", ports);
-    let address_cases = ["/Labels/mesh.address", "/Labels/mesh.publish-on"]
-        .map(|path| ("address=192.0.2.100", path, json!("192.0.2.100")))
-        .into();
+    let address_cases = vec![
+        ("address=192.0.2.100", "/Labels/mesh.address", json!("192.0.2.100")),
+        ("address=192.0.2.100", "/Labels/mesh.publish-on", json!("192.0.2.100")),
+        ("dns-name=*.shop", "/Labels/mesh.dns-name", json!("*.Shop")),
+    ];
     let mut untried = GrantKind::ALL.to_vec();
     for (kind, plain, cases) in [
         ("services", published, address_cases),

@@ -61,6 +61,7 @@ mod tests {
             esp_port: NodeRecord::ESP_PORT,
             lost,
             drained: false,
+            in_zone: None,
             nat: None,
             ipv6: true,
             labels: Default::default(),

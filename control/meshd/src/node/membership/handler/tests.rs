@@ -111,6 +111,7 @@ impl Fixture {
                     esp_port: NodeRecord::ESP_PORT,
                     lost: false,
                     drained: false,
+                    in_zone: None,
                     nat: None,
                     ipv6: true,
                     labels: Default::default(),

@@ -34,6 +34,7 @@ use crate::{
     gossip::update,
     node::network::{
         encryption::ForEngine,
+        entrances::{self, Entrances},
         loads,
         records::{AllRecords, Generation, Version},
     },
@@ -125,6 +126,7 @@ pub(crate) async fn start(
     let (traffic, traffic_watched) = watch::channel(0);
     let (held_ports, held_watched) = watch::channel(BTreeMap::new());
     let (sites, sites_watched) = watch::channel(None);
+    let (entrances, entrances_watched) = watch::channel(None);
     let (advice, advice_watched) = watch::channel(Vec::new());
     let (ipvs, ipvs_watched) = watch::channel(None);
     let ipvs_netns = options.ipvs_netns.clone();
@@ -154,6 +156,7 @@ pub(crate) async fn start(
                 ports_file,
                 held_ports,
                 sites,
+                entrances,
                 records,
                 engine_version: Version::default(),
                 name_gate: NameGate::new(resolver),
@@ -204,6 +207,7 @@ pub(crate) async fn start(
         traffic: traffic_watched,
         held_ports: held_watched,
         sites: sites_watched,
+        entrances: entrances_watched,
         advice: advice_watched,
         ipvs: ipvs_watched,
         failure: failure_watched,
@@ -237,6 +241,7 @@ struct Driver {
     ports_file: PathBuf,
     held_ports: watch::Sender<BTreeMap<String, String>>,
     sites: watch::Sender<Option<BTreeMap<IpAddr, Site>>>,
+    entrances: watch::Sender<Entrances>,
     records: AllRecords,
     /// The version of the records that was last passed to `engine`.
     engine_version: Version,
@@ -597,6 +602,8 @@ impl Driver {
             Ok(underlay) => {
                 self.mtu
                     .send_if_modified(|mtu| std::mem::replace(mtu, underlay.mtu) != underlay.mtu);
+                let entrances = entrances::find(&underlay, &self.records.cluster().borrow());
+                update(&self.entrances, entrances);
             }
             Err(why) => self.log_failure(format!("the underlay: {why}")),
         }

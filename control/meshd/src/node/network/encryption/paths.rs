@@ -233,6 +233,7 @@ mod tests {
             esp_port: 4501,
             lost: false,
             drained: false,
+            in_zone: None,
             nat: None,
             ipv6: true,
             labels: Default::default(),

@@ -1,0 +1,176 @@
+//! Derives the zone's names and their addresses from the cluster's records.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use hickory_proto::rr::Name;
+use mesh_types::{
+    NodeNumber, ServiceId,
+    binding::{Bindings, Place},
+    record::{EndpointState, NetworkRecord, NodeRecord, RecordSet},
+    spec::PortSpec,
+    zone::{APEX, SERVERS, ZoneNode},
+};
+
+use super::{Zone, absolute};
+
+/// The most nodes in one answer, which then fits in 512 bytes.
+const NODES_MAX: usize = 8;
+
+/// The zone at one moment.
+#[derive(Debug)]
+pub struct Contents {
+    /// In DNS order, so the names below a name follow it directly.
+    names: BTreeMap<Name, Vec<IpAddr>>,
+    pub(super) serial: u32,
+}
+
+impl Contents {
+    /// `silent` are the nodes whose data paths do not answer this node. `rotation` chooses among
+    /// the nodes if there are more than an answer has.
+    #[must_use]
+    pub fn new(
+        zone: &Zone,
+        records: &RecordSet,
+        silent: &BTreeSet<NodeNumber>,
+        rotation: usize,
+    ) -> Option<Self> {
+        let ingress = records.ingress()?;
+        let healthy = records.nodes.values().filter(|it| !it.lost && !silent.contains(&it.number));
+        let mut nodes: Vec<_> =
+            healthy.filter_map(|node| Some((node, node.in_zone.as_deref()?))).collect();
+        let first = rotation.checked_rem(nodes.len()).unwrap_or(0);
+        nodes.rotate_left(first);
+        let others = nodes.iter().flat_map(|(_, it)| seen_from_outside(it, &it.own.serving));
+        let mut servers = BTreeSet::from_iter(others.take(NODES_MAX));
+        if servers.is_empty() {
+            servers.extend(&zone.own);
+        }
+        let cluster = Cluster::new(records, ingress, nodes);
+        let mut names = BTreeMap::from([(zone.origin.clone(), Vec::new())]);
+        for (name, service) in &ingress.dns_names {
+            // `shop` and its full name are two leases. The short one sorts first, and wins.
+            if let Some(name) = qualified(name, &zone.origin)
+                && names.get(&name).is_none_or(Vec::is_empty)
+            {
+                names.insert(name, cluster.addresses(*service));
+            }
+        }
+        names.insert(zone.origin.prepend_label(SERVERS).ok()?, Vec::from_iter(servers));
+        Some(Self { names, serial: records.revision.get() as u32 })
+    }
+
+    /// The addresses of a name in the zone, or `None` if it does not exist. Wildcards match as in
+    /// RFC 4592.
+    pub(super) fn find(&self, name: &Name) -> Option<&[IpAddr]> {
+        if let Some(addresses) = self.exact(name) {
+            return Some(addresses);
+        }
+        let mut ancestors = (0..name.iter().count()).rev().map(|labels| name.trim_to(labels));
+        let closest = ancestors.find(|ancestor| self.exact(ancestor).is_some())?;
+        self.exact(&closest.prepend_label("*").ok()?)
+    }
+
+    /// A name exists also if only names below it do. Resolvers would otherwise not ask for those.
+    fn exact(&self, name: &Name) -> Option<&[IpAddr]> {
+        let (next, addresses) = self.names.range(name..).next()?;
+        if next == name { Some(addresses) } else { name.zone_of(next).then_some(&[]) }
+    }
+}
+
+/// The full name of a lease, which may be written with or without the zone's name.
+fn qualified(name: &str, origin: &Name) -> Option<Name> {
+    if name == APEX {
+        return Some(origin.clone());
+    }
+    let name = absolute(name).ok()?;
+    if origin.zone_of(&name) { Some(name) } else { name.append_domain(origin).ok() }
+}
+
+/// Replaces a node's addresses with its public ones, if it has any.
+fn seen_from_outside(node: &ZoneNode, own: &[IpAddr]) -> Vec<IpAddr> {
+    if node.public.is_empty() {
+        return own.to_vec();
+    }
+    let has_family = |public: &&IpAddr| own.iter().any(|own| own.is_ipv4() == public.is_ipv4());
+    node.public.iter().filter(has_family).copied().collect()
+}
+
+/// A service's published ports on one node.
+type Ports<'a> = (&'a [PortSpec], &'a Bindings);
+
+struct Cluster<'a> {
+    records: &'a RecordSet,
+    ingress: &'a NetworkRecord,
+    /// The healthy nodes.
+    nodes: Vec<(&'a NodeRecord, &'a ZoneNode)>,
+    /// The `mode=host` ports of ready tasks.
+    host_ports: BTreeMap<(ServiceId, NodeNumber), Ports<'a>>,
+}
+
+impl<'a> Cluster<'a> {
+    fn new(
+        records: &'a RecordSet,
+        ingress: &'a NetworkRecord,
+        nodes: Vec<(&'a NodeRecord, &'a ZoneNode)>,
+    ) -> Self {
+        let ready = records.endpoints.values().filter(|it| {
+            !it.host_ports.is_empty()
+                && it.network == ingress.id
+                && it.state == EndpointState::Ready
+        });
+        let host_ports =
+            ready.map(|it| ((it.service, it.node), (&it.host_ports[..], &it.bindings)));
+        Self { records, ingress, nodes, host_ports: host_ports.collect() }
+    }
+
+    fn addresses(&self, service: ServiceId) -> Vec<IpAddr> {
+        let floating = self.ingress.floating.iter().filter(|(_, owner)| **owner == service);
+        let floating: Vec<IpAddr> = floating.map(|(address, _)| *address).collect();
+        if !floating.is_empty() {
+            return floating;
+        }
+        // A drained node still answers, but it may be about to go.
+        let active = self.of_nodes(service, false);
+        if active.is_empty() { self.of_nodes(service, true) } else { active }
+    }
+
+    fn of_nodes(&self, service: ServiceId, drained: bool) -> Vec<IpAddr> {
+        let everywhere = self.records.services.get(&(self.ingress.id, service));
+        let nodes = self.nodes.iter().filter(|(node, _)| node.drained == drained);
+        let answering = nodes.filter_map(|(node, in_zone)| {
+            // If the service has host ports too, only its tasks' nodes have all its ports.
+            let all = (service, NodeNumber::MIN)..=(service, NodeNumber::MAX);
+            let ports = match self.host_ports.range(all).next() {
+                Some(_) => *self.host_ports.get(&(service, node.number))?,
+                None => everywhere.map(|it| (&it.ports[..], &it.bindings))?,
+            };
+            let has_ipv6 = self.ingress.publish_ipv6 && node.ipv6;
+            Some(entrances(in_zone, ports, has_ipv6)).filter(|it| !it.is_empty())
+        });
+        let addresses: BTreeSet<IpAddr> = answering.take(NODES_MAX).flatten().collect();
+        addresses.into_iter().collect()
+    }
+}
+
+/// A node's best address of each family at which one of the ports answers.
+fn entrances(node: &ZoneNode, (ports, bindings): Ports, has_ipv6: bool) -> Vec<IpAddr> {
+    let is_held =
+        |it: &PortSpec| node.held_ports.contains(&format!("{}/{}", it.published, it.protocol));
+    if !node.held_ports.is_empty() && ports.iter().any(is_held) {
+        return Vec::new();
+    }
+    let answers = |(address, link): &&(IpAddr, String)| {
+        let allows = |place: &Place| match place {
+            Place::Address(all) if all.is_unspecified() => all.is_ipv4() == address.is_ipv4(),
+            Place::Address(one) => one == address,
+            Place::Link(name) => name == link,
+        };
+        ports.iter().any(|it| bindings.of(*it).next().is_none() || bindings.of(*it).any(allows))
+    };
+    let all = node.own.answering.iter().filter(answers).map(|(address, _)| *address);
+    let best = [all.clone().find(IpAddr::is_ipv4), all.clone().find(|it| has_ipv6 && it.is_ipv6())];
+    seen_from_outside(node, &Vec::from_iter(best.into_iter().flatten()))
+}

@@ -1,0 +1,161 @@
+//! Tests the zone's answers, and its rate limit.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use hickory_proto::{
+    op::{Message, Query},
+    rr::RecordType::{self, A, AAAA, AXFR, NS, SOA},
+};
+use hickory_server::{net::xfer::Protocol, server::Request};
+use mesh_types::{
+    NetworkId, NodeId, NodeNumber, ServiceId,
+    record::{NodeRecord, Record, RecordSet},
+    zone::ZoneNode,
+};
+use proptest::prelude::*;
+use serde_json::{from_value, json};
+
+use super::{Zone, absolute, contents::Contents, reply::reply, server::RateLimit};
+
+const SHOP: ServiceId = ServiceId::from_bits(1);
+
+fn number(n: u64) -> NodeNumber {
+    NodeNumber::new(n).unwrap()
+}
+
+/// Three nodes with two links each, and a service that publishes port 443.
+fn records(names: &[&str]) -> RecordSet {
+    let (mut records, ingress) = (RecordSet::default(), NetworkId::from_bits(1));
+    let names: serde_json::Map<_, _> = names.iter().map(|it| ((*it).into(), json!(SHOP))).collect();
+    let network = json!({
+        "id": ingress, "name": "ingress", "vni": 4096, "subnet": "10.0.0.0/24", "mtu": null,
+        "gateway": "10.0.0.1", "internal": false, "ingress": true, "publish_ipv6": true,
+        "dns_names": names,
+    });
+    records.insert(Record::Network(from_value(network).unwrap()));
+    let service = json!({
+        "network": ingress, "id": SHOP, "name": "shop", "aliases": [], "vip": null,
+        "mode": mesh_types::spec::EndpointMode::Vip,
+        "ports": [{"protocol": mesh_types::Protocol::Tcp, "target": 80, "published": 443}],
+    });
+    records.insert(Record::Service(from_value(service).unwrap()));
+    for n in 1..=3 {
+        let [lan, lan6, back] =
+            ["192.0.2.", "2001:db8::", "172.16.0."].map(|it| format!("{it}{n}"));
+        let own = json!({"answering": [[lan, "eth0"], [lan6, "eth0"], [back, "eth1"]]});
+        let node = json!({
+            "id": NodeId::from_bits(n.into()), "number": number(n), "name": "n", "vtep": lan,
+            "address": lan, "manager": false, "ipv6": true, "in_zone": {"own": own},
+        });
+        records.insert(Record::Node(from_value(node).unwrap()));
+    }
+    records
+}
+
+fn node(records: &mut RecordSet, n: u64) -> &mut NodeRecord {
+    records.nodes.get_mut(&number(n)).unwrap()
+}
+
+fn in_zone(records: &mut RecordSet, n: u64) -> &mut ZoneNode {
+    node(records, n).in_zone.as_mut().unwrap()
+}
+
+fn answer(records: &RecordSet, silent: &BTreeSet<NodeNumber>, query: Vec<u8>) -> Option<Message> {
+    let zone = Zone::new("apps.test", &[], vec![[192, 0, 2, 53].into()]).unwrap();
+    let request = Request::from_bytes(query, ([192, 0, 2, 9], 9).into(), Protocol::Udp).ok()?;
+    let reply = reply(&zone, Contents::new(&zone, records, silent, 0).as_ref(), &request)?;
+    Some(Message::from_vec(&reply).unwrap())
+}
+
+fn query(name: &str, kind: RecordType) -> Vec<u8> {
+    let mut message = Message::query();
+    message.add_query(Query::query(absolute(name).unwrap(), kind));
+    message.to_vec().unwrap()
+}
+
+/// The reply's sorted records, or else its response code.
+fn ask_without(records: &RecordSet, silent: &[u64], name: &str, kind: RecordType) -> String {
+    let silent = silent.iter().copied().map(number).collect();
+    let reply = answer(records, &silent, query(name, kind)).unwrap();
+    assert!(!reply.metadata.recursion_available);
+    let is_negative = reply.metadata.authoritative && reply.answers.is_empty();
+    assert_eq!(reply.authorities.len(), usize::from(is_negative), "a negative answer has the SOA");
+    let data = BTreeSet::from_iter(reply.answers.iter().map(|it| it.data.to_string()));
+    match data.is_empty() {
+        true => format!("{:?}", reply.metadata.response_code),
+        false => Vec::from_iter(data).join(" "),
+    }
+}
+
+fn ask(records: &RecordSet, name: &str, kind: RecordType) -> String {
+    ask_without(records, &[], name, kind)
+}
+
+#[test]
+fn only_the_zone_is_answered() {
+    let records = records(&["shop", "a.b.apps.test", "*.wild", "x.y.wild"]);
+    let all = "192.0.2.1 192.0.2.2 192.0.2.3";
+    for (name, kind, expected) in [
+        ("Shop.APPS.test", A, all),
+        ("shop.apps.test", AAAA, "2001:db8::1 2001:db8::2 2001:db8::3"),
+        ("shop.apps.test", NS, "NoError"),
+        ("a.b.apps.test", A, all),
+        ("b.apps.test", A, "NoError"),
+        ("one.two.wild.apps.test", A, all),
+        ("one.wild.apps.test", NS, "NoError"),
+        ("z.y.wild.apps.test", A, "NXDomain"),
+        ("blog.apps.test", A, "NXDomain"),
+        ("apps.test", A, "NoError"),
+        ("apps.test", NS, "ns.apps.test."),
+        ("ns.apps.test", A, "192.0.2.53"),
+        ("apps.test", AXFR, "Refused"),
+        ("example.com", A, "Refused"),
+    ] {
+        assert_eq!(ask(&records, name, kind), expected, "{name} {kind}");
+    }
+    assert!(ask(&records, "apps.test", SOA).starts_with("ns.apps.test. hostmaster.apps.test. "));
+    assert_eq!(ask(&RecordSet::default(), "shop.apps.test", A), "ServFail");
+}
+
+#[test]
+fn a_name_leads_to_the_healthy_nodes_at_which_the_port_answers() {
+    let mut records = records(&["@"]);
+    assert_eq!(ask_without(&records, &[2], "apps.test", A), "192.0.2.1 192.0.2.3");
+    node(&mut records, 1).drained = true;
+    in_zone(&mut records, 2).held_ports.insert("443/tcp".into());
+    assert_eq!(ask(&records, "apps.test", A), "192.0.2.3");
+    assert_eq!(ask_without(&records, &[3], "apps.test", A), "192.0.2.1");
+    records.services.values_mut().for_each(|it| it.bindings = "eth1".parse().unwrap());
+    assert_eq!([A, AAAA].map(|it| ask(&records, "apps.test", it)), ["172.16.0.3", "NoError"]);
+    in_zone(&mut records, 3).public.insert([203, 0, 113, 3].into());
+    assert_eq!(ask(&records, "apps.test", A), "203.0.113.3");
+    records
+        .networks
+        .values_mut()
+        .for_each(|it| it.floating = [([192, 0, 2, 100].into(), SHOP)].into());
+    assert_eq!(ask(&records, "apps.test", A), "192.0.2.100");
+}
+
+#[test]
+fn a_flood_from_one_network_is_limited() {
+    let start = Instant::now();
+    let mut limit = RateLimit::new(start);
+    let mut flood =
+        |at| (0..4000).filter(|n| limit.allows([192, 0, 2, *n as u8].into(), at)).count();
+    assert_eq!((flood(start), flood(start + Duration::from_millis(100))), (500, 50));
+}
+
+proptest! {
+    #[test]
+    fn a_damaged_query_gets_a_valid_reply_or_none(changes: [(usize, u8); 3]) {
+        let mut query = query("a.wild.apps.test", A);
+        let length = query.len();
+        changes.into_iter().for_each(|(at, byte)| query[at % length] = byte);
+        let is_reply = query[2] & 0x80 != 0;
+        let reply = answer(&records(&["*.wild"]), &BTreeSet::new(), query);
+        prop_assert!(!(is_reply && reply.is_some()));
+    }
+}
