@@ -257,6 +257,8 @@ fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
             publish_ipv6: false,
             floating: Default::default(),
             dns_names: Default::default(),
+            routes: Default::default(),
+            multicast: None,
             mtu: None,
             internal: false,
             ingress: false,

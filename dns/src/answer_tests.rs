@@ -23,6 +23,8 @@ pub(crate) fn network(n: u128, name: &str, subnet: &str) -> NetworkRecord {
         publish_ipv6: false,
         floating: Default::default(),
         dns_names: Default::default(),
+        routes: Default::default(),
+        multicast: None,
         mtu: None,
         internal: false,
         ingress: false,

@@ -34,6 +34,8 @@ pub fn snapshot() -> Snapshot {
         publish_ipv6: false,
         floating: Default::default(),
         dns_names: Default::default(),
+        routes: Default::default(),
+        multicast: None,
         mtu: None,
         internal: false,
         ingress: false,

@@ -77,7 +77,12 @@ fn main() -> ExitCode {
         Plan {
             name: "direct",
             wire: true,
-            meshd_args: &["--metrics-addr", "0.0.0.0:9323", "--flow-metrics-pairs", "100"],
+            meshd_args: &[
+                "--metrics-addr=0.0.0.0:9323",
+                "--flow-metrics-pairs=100",
+                "--dns-zone=apps.test",
+                "--dns-zone-addr=192.0.2.53",
+            ],
             ipv6: true,
             groups: &[
                 cases::cluster::GROUP,
@@ -95,6 +100,7 @@ fn main() -> ExitCode {
                 cases::ports::GROUP,
                 cases::bindings::GROUP,
                 cases::floating::GROUP,
+                cases::layer2::GROUP,
                 cases::affinity::GROUP,
                 cases::no_ipvs::GROUP,
                 cases::encryption::GROUP,
@@ -102,6 +108,7 @@ fn main() -> ExitCode {
                 cases::path_mtu::GROUP,
                 cases::doctor::GROUP,
                 cases::dns::GROUP,
+                cases::zone::GROUP,
                 cases::gateway::GROUP,
                 cases::flows::GROUP,
                 cases::trace::GROUP,
@@ -127,6 +134,7 @@ fn main() -> ExitCode {
                 cases::trace::GROUP,
                 cases::heal::TUNNEL,
                 cases::floating::GROUP,
+                cases::layer2::GROUP,
                 cases::policy::ports::GROUP,
                 cases::policy::TUNNEL,
             ],
@@ -182,6 +190,7 @@ fn main() -> ExitCode {
                 cases::datagrams::GROUP,
                 cases::path_mtu::GROUP,
                 cases::security::GROUP,
+                cases::layer2::GROUP,
                 cases::gateway::TUNNEL,
                 cases::offload::GROUP,
                 cases::bench::GROUP,
@@ -216,6 +225,7 @@ fn main() -> ExitCode {
                 cases::standalone::options::GROUP,
                 cases::standalone::files::GROUP,
                 cases::standalone::networks::GROUP,
+                cases::standalone::layer2::GROUP,
                 cases::standalone::clients::GROUP,
                 cases::standalone::cluster::GROUP,
                 cases::standalone::faults::GROUP,
@@ -227,7 +237,11 @@ fn main() -> ExitCode {
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             cluster: false,
             registry: true,
-            groups: &[cases::standalone::clients::long::GROUP, cases::standalone::firewalls::GROUP],
+            groups: &[
+                cases::standalone::clients::long::GROUP,
+                cases::standalone::firewalls::GROUP,
+                cases::standalone::layer2::programs::GROUP,
+            ],
             ..DEFAULT
         },
         Plan {

@@ -12,6 +12,7 @@ use mesh_types::{
     floating::ADDRESS_LABEL,
     host_access::{DEVICES_LABEL, PRIVILEGED_LABEL},
     policy::{ALLOW_FROM, ALLOW_TO, POLICY},
+    routes::ROUTES_LABEL,
     spec::VIP_LABEL,
     zone::NAME_LABEL,
 };
@@ -36,7 +37,8 @@ const LABELS: [(&str, &str); 12] = [
     (DEVICES_LABEL, "for --device (label mesh.devices)"),
 ];
 /// Like [`LABELS`], for the labels that release 0.3 ignores too.
-const LABELS_OF_LEVEL_4: [(&str, &str); 3] = [
+const LABELS_OF_LEVEL_4: [(&str, &str); 4] = [
+    (ROUTES_LABEL, "for routes (label mesh.routes)"),
     (NAME_LABEL, "for names in a zone (label mesh.dns-name)"),
     (ADDRESS_LABEL, "for floating addresses (label mesh.address)"),
     (VIP_LABEL, "for a fixed VIP (label mesh.vip)"),

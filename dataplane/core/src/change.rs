@@ -99,6 +99,10 @@ impl Change {
                     .map(group),
             );
         }
+        // `ROUTES` cannot be read entry by entry, so each change has all that decides its entries.
+        for network in new_records.networks.values() {
+            groups.extend(network.routes.values().map(|service| (network.id, *service)));
+        }
         let ports = [old.ports.known(), new.ports.known()];
         for port in differing(ports[0], ports[1]) {
             for known in ports.iter().filter_map(|known| known.get(&port)) {
@@ -266,6 +270,7 @@ fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
         clear_path_mtu: _,
         attachments: _,
         ports: _,
+        layer2: _,
         withdrawn: _,
         withdrawn_sealed: _,
     } = *old;

@@ -2,6 +2,8 @@
 
 mod identity;
 mod local;
+mod multicast;
+mod routes;
 mod task;
 
 use std::{
@@ -24,6 +26,7 @@ use crate::{
     family::Family,
     floating::Site,
     index::EndpointIndex,
+    layer2::Layer2,
     nft,
     object::{
         AddressUse, Config, ENCRYPTED_VXLAN_PORT, EndpointEntry, Forwarding6, Hook, Key, LinkRef,
@@ -235,6 +238,8 @@ pub struct Input<'a> {
     /// The kernel index of the veth that leads to the IPVS namespace. It is set only if IPVS
     /// balances published ports and is ready.
     pub ipvs: Option<u32>,
+    /// What multicast and routing containers need.
+    pub layer2: &'a Layer2,
 }
 
 impl Input<'_> {
@@ -281,7 +286,7 @@ pub fn desired(input: &Input) -> Desired {
     for attachment in input.attachments {
         builder.namespace(attachment);
     }
-    builder.rings();
+    builder.lists();
     builder.cluster();
     for endpoint in input.records.endpoints.values() {
         builder.endpoint(endpoint);
@@ -289,6 +294,7 @@ pub fn desired(input: &Input) -> Desired {
     for attachment in input.attachments {
         builder.identify(attachment);
     }
+    builder.gateways();
     builder.node();
     let (services, contested) = service::services(input, &builder.objects);
     builder.bindings(&services);

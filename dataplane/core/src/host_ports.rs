@@ -15,7 +15,7 @@ use std::{
 
 use mesh_types::{
     binding::Place,
-    ids::{EndpointId, NetworkId, NodeNumber},
+    ids::NodeNumber,
     record::{EndpointRecord, RecordSet},
     spec::PortSpec,
 };
@@ -31,7 +31,7 @@ pub(crate) fn of_node(
     serves: impl Fn(&EndpointRecord) -> bool,
 ) -> BTreeMap<PortKey, (&EndpointRecord, u16)> {
     let mut ports: BTreeMap<_, (&EndpointRecord, _)> = BTreeMap::new();
-    let all = records.ingress().into_iter().flat_map(|it| endpoints(records, it.id));
+    let all = records.ingress().into_iter().flat_map(|it| records.endpoints_on(it.id));
     // Endpoints are sorted by id, which is their order of creation. So a newer endpoint replaces an
     // older one in `ports`.
     for endpoint in all.filter(|it| it.node == node) {
@@ -43,11 +43,6 @@ pub(crate) fn of_node(
         }
     }
     ports
-}
-
-fn endpoints(records: &RecordSet, network: NetworkId) -> impl Iterator<Item = &EndpointRecord> {
-    let keys = (network, EndpointId::MIN)..=(network, EndpointId::MAX);
-    records.endpoints.range(keys).map(|(_, endpoint)| endpoint)
 }
 
 /// A container on a local network, with one of its ports.
@@ -73,7 +68,7 @@ impl Owner<'_> {
 /// Maps each host port to the containers on local networks that publish it. No list is empty.
 pub(crate) fn of_containers(records: &RecordSet) -> BTreeMap<PortKey, Vec<Owner<'_>>> {
     let mut ports: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for endpoint in records.local_networks().flat_map(|it| endpoints(records, it.id)) {
+    for endpoint in records.local_networks().flat_map(|it| records.endpoints_on(it.id)) {
         for &port in &endpoint.host_ports {
             ports.entry(port.key()).or_default().push(Owner { endpoint, port });
         }

@@ -27,6 +27,7 @@ pub mod floating;
 mod host_ports;
 mod index;
 pub mod ipvs;
+pub mod layer2;
 pub mod maglev;
 pub mod nft;
 pub mod object;

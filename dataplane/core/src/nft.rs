@@ -20,7 +20,11 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnetwork::IpNetwork;
-use mesh_types::{ipv6::GATEWAY_RANGE, record::RecordSet};
+use mesh_types::{
+    ipv6::GATEWAY_RANGE,
+    record::RecordSet,
+    task::{InterfaceSpec, LinkUse},
+};
 
 use crate::{
     desired::{Attachment, HostIpv6},
@@ -76,6 +80,8 @@ pub(crate) struct Exceptions {
     sources: Vec<(IpNetwork, IpAddr)>,
     /// The links of containers that accept no DNAT.
     without_dnat: BTreeSet<String>,
+    /// The links of containers on internal networks that may send from any address.
+    internal_routers: BTreeSet<String>,
 }
 
 impl Exceptions {
@@ -95,7 +101,13 @@ impl Exceptions {
             }
         }
         let interfaces = attachments.iter().flat_map(|it| &it.interfaces);
-        let closed = interfaces.filter(|it| it.is_local() && !it.accepts_dnat);
+        let is_internal =
+            |it: &&InterfaceSpec| all.internal.iter().any(|range| range.contains(it.address.ip()));
+        let routers =
+            interfaces.clone().filter(|it| it.is_local() && it.link_use == LinkUse::Routing);
+        all.internal_routers =
+            routers.filter(is_internal).map(|it| host_name(it.endpoint)).collect();
+        let closed = interfaces.filter(|it| it.is_local() && it.link_use == LinkUse::Plain);
         all.without_dnat = closed.map(|it| host_name(it.endpoint)).collect();
         all
     }
@@ -205,7 +217,10 @@ fn body(
     };
     let gateways = rule(gateway_ranges, format!("{outbound} masquerade"));
     let unmasqueraded = rule(&exceptions.unmasqueraded, " accept".to_owned());
-    let internal = rule(&exceptions.internal, format!(" iifname {LOCAL_LINKS} drop"));
+    let mut internal = rule(&exceptions.internal, format!(" iifname {LOCAL_LINKS} drop"));
+    if !exceptions.internal_routers.is_empty() {
+        internal += &format!("\t\tiifname {} drop\n", set_of(&exceptions.internal_routers));
+    }
     let snat = |(range, source): &(IpNetwork, IpAddr)| {
         rule(&[*range], format!(" iifname {LOCAL_LINKS}{outbound} snat to {source}"))
     };

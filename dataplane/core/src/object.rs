@@ -22,8 +22,8 @@ use mesh_types::{
 use serde::{Deserialize, Serialize};
 
 pub use self::entries::{
-    AddressUse, Choice, Config, Egress6, EndpointEntry, NO_ADDRESS, NodeEntry, PortEntry,
-    ServiceEntry,
+    AddressUse, Choice, Config, Egress6, EndpointEntry, GatewayEntry, NO_ADDRESS, NodeEntry,
+    PortEntry, ServiceEntry,
 };
 use crate::{family::Family, nft, ports::Answers, reach::Exposure, tables::Slot};
 
@@ -197,6 +197,7 @@ pub enum MapId {
     LocalAddrs,
     LocalRanges,
     FixedMacs,
+    Routes,
     Config,
     Ipvs,
     PolicyNetns,
@@ -204,7 +205,7 @@ pub enum MapId {
 
 impl MapId {
     /// All BPF maps that the daemon fills.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Addresses,
         Self::Endpoints,
         Self::Ports,
@@ -217,6 +218,7 @@ impl MapId {
         Self::LocalAddrs,
         Self::LocalRanges,
         Self::FixedMacs,
+        Self::Routes,
         Self::Config,
         Self::Ipvs,
         Self::PolicyNetns,
@@ -238,6 +240,7 @@ impl MapId {
             Self::LocalAddrs => "LOCAL_ADDRS",
             Self::LocalRanges => "LOCAL_RANGES",
             Self::FixedMacs => "FIXED_MACS",
+            Self::Routes => "ROUTES",
             Self::Config => "CONFIG",
             Self::Ipvs => "IPVS",
             Self::PolicyNetns => "POLICY_NETNS",
@@ -406,6 +409,8 @@ pub enum Key {
     /// An entry of `ADDRESSES`, by VNI and address. VNI 0 holds the node-local `gw0` range, and the
     /// IPv6 addresses that are routed from outside the cluster.
     MapAddress(u32, IpAddr),
+    /// An entry of the `ROUTES` map: the gateway for a range, on the overlay with this VNI.
+    Gateway(u32, IpNetwork),
     /// An entry of the `PUBLISHED` map: the service behind a published port.
     Published(Protocol, u16),
     /// An entry of the `BINDINGS` map: one of the addresses to which a published port is
@@ -471,6 +476,8 @@ pub enum Value {
     Service(ServiceEntry),
     /// [`Key::MapAddress`].
     MapAddress(AddressUse),
+    /// [`Key::Gateway`].
+    Gateway(GatewayEntry),
     /// [`Key::Published`] and [`Key::SharedPort`].
     Published {
         /// Index in `SERVICES`.
@@ -633,7 +640,7 @@ impl Key {
             Self::Port(_) => 14,
             Self::Table(_) => 15,
             Self::Service(_) => 16,
-            Self::MapAddress(..) | Self::SharedPort(..) => 17,
+            Self::MapAddress(..) | Self::SharedPort(..) | Self::Gateway(..) => 17,
             Self::Published(..) => 18,
             // A new binding makes a published port answer at another address, so the port's entry
             // must already point at the right service.
@@ -710,6 +717,7 @@ impl fmt::Display for Key {
             Self::Table(offset) => write!(f, "MAGLEV[{offset}..]"),
             Self::Service(index) => write!(f, "SERVICES[{index}]"),
             Self::MapAddress(vni, address) => write!(f, "ADDRESSES[{vni}, {address}]"),
+            Self::Gateway(vni, range) => write!(f, "ROUTES[{vni}, {range}]"),
             Self::Published(protocol, port) => write!(f, "PUBLISHED[{port}/{protocol}]"),
             Self::Binding(protocol, port, address) => {
                 write!(f, "BINDINGS[{address}, {port}/{protocol}]")

@@ -198,6 +198,8 @@ mod tests {
             publish_ipv6: false,
             floating: Default::default(),
             dns_names: Default::default(),
+            routes: Default::default(),
+            multicast: None,
             mtu: None,
             internal: false,
             ingress,

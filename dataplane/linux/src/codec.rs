@@ -12,7 +12,8 @@ use std::{collections::BTreeMap, net::Ipv6Addr};
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
     AddressUse, Addresses, Answers, Choice, Config, Egress6, EndpointEntry, Exposure, Key, LinkRef,
-    MapId, NodeEntry, PortEntry, ServiceEntry, Slot, Tunnel, Value, object::ENCRYPTED_VXLAN_PORT,
+    MapId, NodeEntry, PortEntry, ServiceEntry, Slot, Tunnel, Value,
+    object::{ENCRYPTED_VXLAN_PORT, GatewayEntry},
 };
 use mesh_ebpf_abi as abi;
 use mesh_types::{
@@ -99,6 +100,8 @@ plain!(
     abi::Service,
     abi::Load,
     abi::RangeKey,
+    abi::RouteKey,
+    abi::Route,
     abi::PublishedKey,
     abi::Published,
     abi::BindingKey,
@@ -143,6 +146,7 @@ pub(crate) fn sizes(map: MapId) -> (usize, usize) {
         MapId::LocalAddrs => (16, 4),
         MapId::LocalRanges => (size_of::<abi::RangeKey>(), 4),
         MapId::FixedMacs => (8, 6),
+        MapId::Routes => (size_of::<abi::RouteKey>(), size_of::<abi::Route>()),
         MapId::Config => (4, size_of::<abi::Config>()),
         MapId::Ipvs | MapId::PolicyNetns => (4, 4),
     }
@@ -171,9 +175,10 @@ pub(crate) fn encode_key(key: &Key, links: &LinkTable) -> Option<(MapId, Vec<u8>
             (MapId::SharedPorts, bytes(&key))
         }
         Key::LocalAddr(address) => (MapId::LocalAddrs, bytes(&wide(*address))),
-        Key::LocalRange(range) => {
-            let bits = u32::from(range.prefix()) + if range.is_ipv4() { MAPPED_BITS } else { 0 };
-            (MapId::LocalRanges, bytes(&abi::RangeKey { bits, addr: wide(range.ip()) }))
+        Key::LocalRange(range) => (MapId::LocalRanges, bytes(&range_key(*range))),
+        Key::Gateway(vni, range) => {
+            let abi::RangeKey { bits, addr } = range_key(*range);
+            (MapId::Routes, bytes(&abi::RouteKey { bits: u32::BITS + bits, vni: *vni, addr }))
         }
         Key::FixedMac(endpoint) => (MapId::FixedMacs, bytes(&endpoint.get())),
         Key::Config => (MapId::Config, bytes(&0u32)),
@@ -181,6 +186,17 @@ pub(crate) fn encode_key(key: &Key, links: &LinkTable) -> Option<(MapId, Vec<u8>
         Key::Unknown(map, key) => (*map, key.clone()),
         _ => return None,
     })
+}
+
+fn range_key(range: IpNetwork) -> abi::RangeKey {
+    let bits = u32::from(range.prefix()) + if range.is_ipv4() { MAPPED_BITS } else { 0 };
+    abi::RangeKey { bits, addr: wide(range.ip()) }
+}
+
+fn range_in(key: abi::RangeKey) -> Option<IpNetwork> {
+    let address = from_wide(key.addr);
+    let prefix = key.bits.checked_sub(if address.is_ipv4() { MAPPED_BITS } else { 0 })?;
+    IpNetwork::new(address, prefix.try_into().ok()?).ok()
 }
 
 fn port_key(protocol: Protocol, port: u16) -> abi::PublishedKey {
@@ -245,10 +261,17 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
                 | flag(port.ingress, abi::PORT_INGRESS)
                 | flag(port.filtered, abi::PORT_FILTERED)
                 | flag(port.egress6 == Egress6::Masqueraded, abi::PORT_MASQUERADED6)
-                | flag(port.egress6 == Egress6::Routed, abi::PORT_ROUTED),
-            pad: 0,
+                | flag(port.egress6 == Egress6::Routed, abi::PORT_ROUTED)
+                | flag(port.open, abi::PORT_OPEN)
+                | flag(port.router, abi::PORT_ROUTER)
+                | flag(port.routes, abi::PORT_ROUTES),
+            multicast_ns: port.multicast_ns,
             addr6: addr6(port.addresses),
             identity: port.identity.bits(),
+        }),
+        Value::Gateway(entry) => bytes(&abi::Route {
+            endpoint: entry.endpoint.map_or(0, EndpointId::get),
+            identity: entry.identity.bits(),
         }),
         Value::NetnsBehind(link) => links.netns_of.get(link)?.0.to_ne_bytes().to_vec(),
         Value::Node(node) => bytes(&abi::Node {
@@ -401,11 +424,10 @@ fn decode_key(map: MapId, key: &[u8], links: &LinkTable) -> Option<Key> {
             )
         }
         MapId::LocalAddrs => Key::LocalAddr(from_wide(parse(key)?)),
-        MapId::LocalRanges => {
-            let key: abi::RangeKey = parse(key)?;
-            let address = from_wide(key.addr);
-            let prefix = key.bits.checked_sub(if address.is_ipv4() { MAPPED_BITS } else { 0 })?;
-            Key::LocalRange(IpNetwork::new(address, prefix.try_into().ok()?).ok()?)
+        MapId::LocalRanges => Key::LocalRange(range_in(parse(key)?)?),
+        MapId::Routes => {
+            let abi::RouteKey { bits, vni, addr } = parse(key)?;
+            Key::Gateway(vni, range_in(abi::RangeKey { bits: bits.checked_sub(u32::BITS)?, addr })?)
         }
         MapId::FixedMacs => Key::FixedMac(EndpointId::new(parse(key)?).ok()?),
         MapId::Config => Key::Config,
@@ -457,6 +479,10 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 local: value.flags & abi::PORT_LOCAL != 0,
                 ingress: value.flags & abi::PORT_INGRESS != 0,
                 filtered: value.flags & abi::PORT_FILTERED != 0,
+                open: value.flags & abi::PORT_OPEN != 0,
+                router: value.flags & abi::PORT_ROUTER != 0,
+                routes: value.flags & abi::PORT_ROUTES != 0,
+                multicast_ns: value.multicast_ns,
                 egress6: match value.flags & (abi::PORT_MASQUERADED6 | abi::PORT_ROUTED) {
                     abi::PORT_MASQUERADED6 => Egress6::Masqueraded,
                     abi::PORT_ROUTED => Egress6::Routed,
@@ -464,6 +490,11 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 },
                 identity: Identity::from_bits(value.identity),
             })
+        }
+        MapId::Routes => {
+            let abi::Route { endpoint, identity } = parse(value)?;
+            let endpoint = EndpointId::new(endpoint).ok();
+            Value::Gateway(GatewayEntry { endpoint, identity: Identity::from_bits(identity) })
         }
         MapId::Nodes => {
             let value: abi::Node = parse(value)?;

@@ -7,6 +7,7 @@ mod balancer;
 mod bpf_path;
 mod bypassed;
 mod flows;
+mod layer2;
 mod loads;
 mod nat6;
 mod policy;
@@ -28,6 +29,7 @@ use mesh_dataplane::{
     Attachment, Desired, EncryptedLink, EncryptedLinkKind, Family, Hook, Input, Key, NetnsId,
     Options, Ports, Underlay,
     desired::{NO_TUNNEL, desired, gateway_ranges},
+    layer2::Layer2,
     object::ENCRYPTED_LINK_NAME,
     policy::Installer,
 };
@@ -35,6 +37,7 @@ use mesh_ebpf_abi::Counter;
 use mesh_types::{
     ids::NodeNumber,
     ipv6::GATEWAY_RANGE,
+    multicast::Groups,
     net::Mtu,
     record::{RecordKey, RecordSet},
 };
@@ -161,6 +164,8 @@ pub struct Engine {
     tables: mesh_dataplane::Tables,
     policy: Installer,
     clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
+    /// The multicast groups that other nodes have reported.
+    groups: BTreeMap<NodeNumber, Groups>,
     leases: Vec<Lease>,
     /// The task namespaces that are being detached, and still have to be cleaned up.
     leaving: Vec<Lease>,
@@ -220,6 +225,7 @@ struct Inputs {
     ports: Arc<Ports>,
     ipvs_link: Option<u32>,
     options: Options,
+    layer2: Layer2,
 }
 
 impl Inputs {
@@ -237,6 +243,7 @@ impl Inputs {
             ports: &self.ports,
             options: &self.options,
             ipvs: self.ipvs_link,
+            layer2: &self.layer2,
         }
     }
 }
@@ -315,6 +322,7 @@ impl Engine {
             tables,
             policy: Installer::default(),
             clear_path_mtu: BTreeMap::new(),
+            groups: BTreeMap::new(),
             leases: Vec::new(),
             leaving: Vec::new(),
             last: None,
@@ -580,6 +588,7 @@ impl Engine {
             clear_path_mtu: self.clear_path_mtu.clone(),
             ports: Arc::clone(&self.ports),
             ipvs_link: self.ipvs_link,
+            layer2: self.layer2(),
             options: Options {
                 vxlan_port: self.config.vxlan_port,
                 awaited_vxlan_port: self.awaited_vxlan_port,

@@ -290,8 +290,7 @@ impl Round {
             task.index_of.iter().map(|(endpoint, index)| (*index, *endpoint)).collect();
         let mut broken = BTreeSet::new();
         for &(index, address) in addresses {
-            // Addresses that the task added itself are left alone. The BPF programs drop packets
-            // from them as spoofed.
+            // Addresses that the task added itself are left alone.
             let Some(&endpoint) = endpoint_at.get(&index) else { continue };
             let key = Key::Address(endpoint, address);
             if desired.objects.contains_key(&key) || self.was_assigned(endpoint, address) {
@@ -312,9 +311,7 @@ impl Round {
             } else {
                 continue;
             };
-            // Our default routes have a gateway, and our other routes are on-link.
-            let is_well_formed =
-                route.has_default_priority() && route.to.is_none() == route.gateway.is_some();
+            let is_well_formed = route.has_default_priority();
             match route.oif.and_then(|oif| Some((oif, *endpoint_at.get(&oif)?))) {
                 // One of this interface's addresses has lost the routes that the kernel created
                 // with it. The repair removes and re-adds the address, which deletes this route

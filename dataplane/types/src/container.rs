@@ -184,6 +184,15 @@ impl Container {
         writable.find(|mount| !matches!(mount.source, MountSource::Tmpfs { .. }))
     }
 
+    /// Whether the container has `NET_ADMIN`.
+    #[must_use]
+    pub fn administers_network(&self) -> bool {
+        let (one, all) = ("CAP_NET_ADMIN", "ALL");
+        self.host_access.privileged
+            || self.cap_add.contains(one)
+            || (self.cap_add.contains(all) && !self.cap_drop.contains(one))
+    }
+
     /// Whether the container's sysctls ask for loose reverse-path filtering, as VPN clients do.
     #[must_use]
     pub fn has_loose_rp_filter(&self) -> bool {

@@ -9,6 +9,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    num::NonZeroU32,
     sync::Arc,
 };
 
@@ -174,6 +175,12 @@ pub struct NetworkRecord {
     /// The names in the zone. Only the ingress network has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub dns_names: Names,
+    /// The ranges that the network's tasks reach through a service's tasks, each with that service.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub routes: BTreeMap<IpNetwork, ServiceId>,
+    /// On an overlay that carries multicast, how many such packets a task may send in a second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub multicast: Option<NonZeroU32>,
     /// The MTU that the user set, if any.
     pub mtu: Option<Mtu>,
     /// Whether the network has no external connectivity.
@@ -539,10 +546,13 @@ impl RecordSet {
         network: NetworkId,
         service: ServiceId,
     ) -> impl Iterator<Item = &EndpointRecord> {
-        self.endpoints
-            .range((network, EndpointId::MIN)..=(network, EndpointId::MAX))
-            .map(|(_, endpoint)| endpoint)
-            .filter(move |endpoint| endpoint.service == service)
+        self.endpoints_on(network).filter(move |endpoint| endpoint.service == service)
+    }
+
+    /// The endpoints of one network, the oldest first.
+    pub fn endpoints_on(&self, network: NetworkId) -> impl Iterator<Item = &EndpointRecord> {
+        let keys = (network, EndpointId::MIN)..=(network, EndpointId::MAX);
+        self.endpoints.range(keys).map(|(_, endpoint)| endpoint)
     }
 }
 

@@ -33,10 +33,10 @@ pub struct Standalone {
     pub pid_of: Option<TaskId>,
     /// The domain of the container's host name.
     pub domain: Option<String>,
-    /// Whether a DNAT rule of the host's owner may lead to the container. It may not if an older
-    /// release created the container, so that an upgrade alone opens nothing.
+    /// Whether the container gets more than [`LinkUse::Plain`](crate::task::LinkUse::Plain). It
+    /// does not if an older release created it, so that an upgrade alone opens nothing.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
-    pub accepts_dnat: bool,
+    pub open_links: bool,
 }
 
 /// A name by which one container finds another (`--link`).

@@ -310,6 +310,19 @@ pub struct TaskAssignment {
     pub standalone: Option<Box<Standalone>>,
 }
 
+/// What a container may do with its interface on a local network. Each includes those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LinkUse {
+    /// It sends from its own addresses, and its broadcasts and multicasts must be UDP.
+    #[default]
+    Plain,
+    /// They may have any protocol, and a DNAT rule of the host's owner may lead to the container.
+    Open,
+    /// It may add addresses, and forward packets for others.
+    Routing,
+}
+
 /// Everything that the data plane needs to attach one interface to a network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InterfaceSpec {
@@ -339,9 +352,9 @@ pub struct InterfaceSpec {
     /// Whether the task's sysctls ask for loose reverse-path filtering.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub loose_rp_filter: bool,
-    /// See [`Standalone::accepts_dnat`](crate::standalone::Standalone::accepts_dnat).
-    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
-    pub accepts_dnat: bool,
+    /// What a container may do with the interface, if that is on a local network.
+    #[serde(default)]
+    pub link_use: LinkUse,
     /// The interface's MTU.
     pub mtu: Mtu,
     /// A MAC that the user or a container runtime asked for. It is visible only inside the

@@ -116,11 +116,9 @@ impl<'a> Cluster<'a> {
         ingress: &'a NetworkRecord,
         nodes: Vec<(&'a NodeRecord, &'a ZoneNode)>,
     ) -> Self {
-        let ready = records.endpoints.values().filter(|it| {
-            !it.host_ports.is_empty()
-                && it.network == ingress.id
-                && it.state == EndpointState::Ready
-        });
+        let ready = records
+            .endpoints_on(ingress.id)
+            .filter(|it| !it.host_ports.is_empty() && it.state == EndpointState::Ready);
         let host_ports =
             ready.map(|it| ((it.service, it.node), (&it.host_ports[..], &it.bindings)));
         Self { records, ingress, nodes, host_ports: host_ports.collect() }

@@ -188,6 +188,8 @@ fn snapshot(names: &[String]) -> Snapshot {
             publish_ipv6: false,
             floating: Default::default(),
             dns_names: Default::default(),
+            routes: Default::default(),
+            multicast: None,
             mtu: None,
             internal: false,
             ingress: false,

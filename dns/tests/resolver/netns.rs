@@ -172,6 +172,8 @@ pub(crate) fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
             publish_ipv6: false,
             floating: Default::default(),
             dns_names: Default::default(),
+            routes: Default::default(),
+            multicast: None,
             mtu: None,
             internal: false,
             ingress: false,

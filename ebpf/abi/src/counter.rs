@@ -180,6 +180,10 @@ counters! {
     DropCongested = 68, "congested";
     /// The host has a blackhole route to the client, or to a routed task's peer.
     DropBlackhole = 69, "blackhole";
+    /// A task has sent more multicast than its network allows.
+    DropMulticastRate = 70, "multicast_rate";
+    /// The service that is the gateway for the packet's destination has no task.
+    DropNoGateway = 71, "no_gateway";
 }
 
 impl Counter {

@@ -100,8 +100,8 @@ pub struct Port {
     pub mtu: u32,
     /// A combination of the `PORT_*` flags.
     pub flags: u32,
-    /// Must be zero.
-    pub pad: u32,
+    /// The interval at which the task may send multicast, in nanoseconds, or 0 for no limit.
+    pub multicast_ns: u32,
     /// The only IPv6 source address that the task may use on this veth, or zero if it has none.
     pub addr6: Addr,
     /// The endpoint's [identity](Endpoint::identity).
@@ -127,6 +127,34 @@ pub const PORT_FILTERED: u32 = 16;
 /// interface ([`PORT_GATEWAY`]). Any other frame goes to the endpoint that has the frame's
 /// destination IP address.
 pub const PORT_LOCAL: u32 = 32;
+/// The task may send broadcast and multicast of every protocol.
+pub const PORT_OPEN: u32 = 64;
+/// The container may use further addresses on its local network, as a router does.
+pub const PORT_ROUTER: u32 = 128;
+/// The veth's overlay has entries in [`map::ROUTES`].
+pub const PORT_ROUTES: u32 = 256;
+
+/// Key of [`map::ROUTES`]: `struct bpf_lpm_trie_key`.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RouteKey {
+    /// The 32 bits of the VNI, plus the [prefix length](crate::RangeKey::bits).
+    pub bits: u32,
+    /// The overlay.
+    pub vni: u32,
+    /// The range's first address.
+    pub addr: Addr,
+}
+
+/// Value of [`map::ROUTES`].
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Route {
+    /// The endpoint that gets the range's packets, or 0 if the service has none.
+    pub endpoint: u64,
+    /// The [identity](Endpoint::identity) of the endpoints that may use the range's addresses.
+    pub identity: u64,
+}
 
 /// Value of [`map::NODES`], keyed by node number (u64).
 #[repr(C)]
@@ -146,15 +174,24 @@ pub struct Node {
     pub shared_be: u32,
 }
 
-/// Marks the keys in [`map::ADDRESSES`] that describe a local network's *ring*. In these keys, this
-/// bit is added to the network's VNI.
+/// The linked lists of endpoints that get copies of a network's broadcasts and multicasts.
 ///
-/// The ring is a circular list of the network's endpoints, along which broadcasts are copied. Each
-/// endpoint's address maps to the next endpoint. The broadcast addresses have entries of the kind
-/// [`ADDR_GATEWAY`].
-pub const RING_VNI: u32 = 1 << 26;
-/// The maximum number of endpoints in a local network's broadcast list (see [`RING_VNI`]).
-pub const RING_MAX: usize = 128;
+/// They are in [`map::ADDRESSES`], under the network's VNI plus [`list::VNI`]. The upper half of a
+/// key's address names the list, and its lower half is an endpoint's id. The value is the next
+/// endpoint, and the id 0 leads to the first. A list that is named by a group's MAC has one endpoint
+/// of each other node with a listener.
+///
+/// The network's broadcast addresses are under the same VNI, with the kind [`ADDR_GATEWAY`].
+pub mod list {
+    /// The bit that is added to the VNI.
+    pub const VNI: u32 = 1 << 26;
+    /// The network's endpoints on this node.
+    pub const LOCAL: u64 = 1;
+    /// Stands in for the list of a group that has none: the nodes whose groups are unknown.
+    pub const OTHER_GROUPS: u64 = 2;
+    /// The most endpoints in a list.
+    pub const MAX: usize = 256;
+}
 
 /// The capacity of [`map::ENDPOINTS`] and [`map::ADDRESSES`].
 pub const ENDPOINTS_CAPACITY: u32 = 1 << 18;
@@ -165,4 +202,6 @@ const _: () = {
     assert!(size_of::<Endpoint>() == 96);
     assert!(size_of::<Port>() == 64);
     assert!(size_of::<Node>() == 40);
+    assert!(size_of::<RouteKey>() == 24);
+    assert!(size_of::<Route>() == 16);
 };

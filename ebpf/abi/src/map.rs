@@ -7,6 +7,7 @@
 #[must_use]
 pub fn version(name: &str) -> u32 {
     match name {
+        ROUTES => 4,
         ADDRESSES | ENDPOINTS | PORTS | SERVICES | MAGLEV | LOADS | EXPIRED => 3,
         FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS | SHARED_PORTS => 3,
         super::esp::PEERS | super::esp::INBOUND => 3,
@@ -52,6 +53,8 @@ pub const LOCAL_RANGES: &str = "LOCAL_RANGES";
 /// hash: endpoint id `u64` -> MAC (6 bytes). It lists the interfaces whose MAC the user chose. All
 /// other MACs are derived from the endpoint id.
 pub const FIXED_MACS: &str = "FIXED_MACS";
+/// LPM trie: `RouteKey` -> `Route`; the ranges for which a service is an overlay's gateway.
+pub const ROUTES: &str = "ROUTES";
 /// array of one `Config`.
 pub const CONFIG: &str = "CONFIG";
 /// per-CPU array: `Counter` -> `u64`.

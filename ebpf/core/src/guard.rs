@@ -266,7 +266,8 @@ mod tests {
         ) {
             let addr = wide(address);
             let port = Port {
-                addr, endpoint: id, vni: 1, mtu: 1450, flags: 0, pad: 0, addr6: [0; 16], identity: 0
+                addr, endpoint: id, vni: 1, mtu: 1450, flags: 0, multicast_ns: 0, addr6: [0; 16],
+                identity: 0,
             };
             let other_mac = Mac(other_id & 0xffff_ffff_ffff);
             prop_assert_eq!(source_mac(&port, Mac::new(mac::ENDPOINT, id)), Ok(()));

@@ -1,6 +1,8 @@
 //! The MACs of the overlay: the first byte gives the kind of frame, and the other 40 bits name an
 //! endpoint or a node. The module `mac` of `mesh-types` has the same encoding for user space.
 
+use crate::family::Address;
+
 /// The 48 bits of an address, most significant byte first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mac(pub u64);
@@ -35,6 +37,10 @@ pub const REMAINDER: u8 = 0x16;
 /// frame's source is the task's MAC. A BPF program sends this frame to its own node, never on the
 /// wire.
 pub const DETOUR: u8 = 0x1a;
+/// The first MAC byte of a multicast's copy for another node. The rest names an endpoint there. A
+/// BPF program sends this frame to its own node, never on the wire. The byte has the group bit, so
+/// that unicast frames need no further test.
+pub const COPY: u8 = 0x1f;
 
 impl Mac {
     /// The gateway's MAC, which is the same on every node and network.
@@ -80,6 +86,19 @@ impl Mac {
         self.0 & ID_MASK
     }
 
+    /// The MAC of a multicast address (RFC 1112 section 6.4, RFC 2464 section 7). Any other IPv4
+    /// address is taken for a broadcast.
+    #[inline(always)]
+    #[must_use]
+    pub fn of_group<A: Address>(group: A) -> Self {
+        let low = (u128::from_le_bytes(group.wide()) >> 96) as u32;
+        match u64::from(low.swap_bytes()) {
+            low if A::IS_V6 => Self(0x3333_0000_0000 | low),
+            low if low >> 28 == 0xe => Self(0x0100_5e00_0000 | low & 0x7f_ffff),
+            _ => Self(0xffff_ffff_ffff),
+        }
+    }
+
     /// Broadcast or multicast (IEEE 802-2014, 8.2).
     #[inline(always)]
     #[must_use]
@@ -93,7 +112,16 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::wire::EthHeader;
+    use crate::{family::V6, wire::EthHeader};
+
+    #[test]
+    fn a_group_has_its_standard_mac() {
+        let v4 = |octets| Mac::of_group(u32::from_ne_bytes(octets)).0;
+        assert_eq!(v4([239, 255, 255, 250]), 0x0100_5e7f_fffa);
+        assert_eq!([v4([255; 4]), v4([10, 0, 1, 255])], [0xffff_ffff_ffff; 2]);
+        let mdns = V6::narrow((0xff02_u128 << 112 | 0xfb).to_be_bytes());
+        assert_eq!(Mac::of_group(mdns).0, 0x3333_0000_00fb);
+    }
 
     #[test]
     fn wire_format_is_fixed() {

@@ -1,62 +1,260 @@
-//! Broadcast and multicast on local networks: every other endpoint of the network gets a copy. The
-//! endpoints form a circular list in `ADDRESSES`, called the ring.
+//! Broadcast and multicast: each endpoint in the network's [lists](list) gets a copy.
 //!
-//! Only UDP is copied, so a container cannot pose as a router by sending ICMPv6 router
-//! advertisements. Copies are not checked against network policy. So that they cannot bypass it, a
-//! container with policy rules may neither send nor receive them.
+//! A copy for another node passes `from_task` again, and is tunnelled like a unicast frame to one
+//! endpoint there. That node then makes the copies for its own endpoints.
 
-use aya_ebpf::{bindings::TC_ACT_SHOT, helpers::generated as bpf, programs::TcContext};
-use mesh_ebpf_abi::{
-    ADDR_ENDPOINT, AddrKey, Counter, EP_FILTERED, PORT_FILTERED, Port, RING_MAX, RING_VNI,
+use aya_ebpf::{
+    bindings::{__sk_buff, TC_ACT_SHOT},
+    helpers::generated as bpf,
+    macros::map,
+    maps::Array,
+    programs::TcContext,
 };
-use mesh_ebpf_core::{guard, wire::PROTOCOL_UDP};
+use mesh_ebpf_abi::{
+    ADDR_GATEWAY, AddrKey, Counter, EP_FILTERED, Endpoint, PORT_FILTERED, PORT_LOCAL, PORT_OPEN,
+    PORT_ROUTER, Port, list,
+};
+use mesh_ebpf_core::{
+    family::{Address, V6},
+    guard,
+    mac::{self, Mac},
+    wire::{PROTOCOL_UDP, is_extension},
+};
 
 use crate::{
+    encode, flows,
     global::global,
-    ip::{Family, Ip},
+    interface::{self, peer},
+    ip::{Family, Ip, Work},
     maps::{ADDRESSES, ENDPOINTS, count, get},
-    packet::{Verdict, ifindex, skb},
+    packet::{FLOOD, INGRESS, Verdict, ifindex, settle, skb, write, zero},
+    routes,
 };
 
-/// Handles a packet to a broadcast or multicast MAC.
+/// The mark of a copy, whose original has passed the sender's checks. A task cannot forge it,
+/// because the kernel clears the mark of a packet that leaves its network namespace.
+const COPY_MARK: u32 = 0x6d63_7079;
+
+/// A task may send as much at once as in this time.
+const BURST_NS: u64 = 1_000_000_000;
+const SENDERS: u32 = 4096;
+/// By the ifindex of a task's veth: when its rate limit has the whole burst again.
+#[map]
+static MULTICAST_DUE: Array<u64> = Array::with_max_entries(SENDERS, 0);
+
+/// Who gets copies.
+pub mod audience {
+    /// The local endpoints whose rules allow the packet.
+    pub const ALLOWED: u32 = 0;
+    /// Those, and the other nodes that have a listener.
+    pub const NODES: u32 = 1;
+    /// The local endpoints without rules.
+    pub const UNFILTERED: u32 = 2;
+    /// All local endpoints. This and the next are for ARP and neighbour discovery.
+    pub const NEIGHBOURS: u32 = 3;
+    /// The containers that route.
+    pub const ROUTERS: u32 = 4;
+}
+
+/// The progress of copying one packet.
+#[repr(C)]
+pub struct Flood {
+    /// The sender's endpoint id and identity.
+    sender: u64,
+    identity: u64,
+    /// The list that is being walked, and the endpoint that was visited last.
+    list: u64,
+    last: u64,
+    vni: u32,
+    /// A constant of [`audience`].
+    audience: u32,
+    copies: u32,
+    unused: u32,
+}
+
+impl Flood {
+    /// Asks the program's next step to copy the packet.
+    #[inline(always)]
+    pub fn begin(&mut self, vni: u32, sender: u64, identity: u64, audience: u32) -> Verdict {
+        (self.vni, self.sender, self.identity, self.audience) = (vni, sender, identity, audience);
+        Ok(FLOOD)
+    }
+
+    #[inline(always)]
+    fn following(&self) -> Option<u64> {
+        let addr = V6 { prefix_be: self.list.to_be(), interface_be: self.last.to_be() }.wide();
+        get!(ADDRESSES, &AddrKey { vni: self.vni | list::VNI, addr }).map(|next| next.endpoint)
+    }
+}
+
 #[inline(always)]
-pub fn run<A: Family>(ctx: &TcContext, port: &Port, ip: &mut Ip<A>) -> Verdict {
-    let is_sent = ip.tuple.protocol == PROTOCOL_UDP
-        && port.flags & PORT_FILTERED == 0
-        && guard::source_addr_any(port, ip.tuple.src).is_ok()
-        && copy::<A>(ctx, ip, port.vni) != 0;
-    if is_sent { Ok(TC_ACT_SHOT as i32) } else { Err(Counter::DropMulticast) }
+pub fn is_copy(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the program's run.
+    unsafe { (*skb(ctx)).mark == COPY_MARK }
+}
+
+/// Whether an address is a multicast address, or one of the network's broadcast addresses.
+#[inline(always)]
+pub fn is_group<A: Address>(vni: u32, address: A) -> bool {
+    let key = AddrKey { vni: vni | list::VNI, addr: address.wide() };
+    address.is_group()
+        || !A::IS_V6 && get!(ADDRESSES, &key).is_some_and(|it| it.kind == ADDR_GATEWAY)
+}
+
+/// Whether the source may be that of an endpoint's multicast. Programs send from their link-local
+/// address to the groups of the link, such as that of mDNS.
+#[inline(always)]
+pub fn is_sender<A: Address>(own: A, source: A) -> bool {
+    own != A::NONE && (source == own || A::IS_V6 && V6::narrow(source.wide()).is_link_local())
+}
+
+/// Handles a task's packet to a broadcast or multicast MAC.
+#[inline(always)]
+pub fn from_task<A: Family>(ctx: &TcContext, port: &Port, work: &mut Work<A>, dst: Mac) -> Verdict {
+    if dst.kind() == mac::COPY && is_copy(ctx) {
+        return Ok(to_node(skb(ctx), port, work, dst.id()));
+    }
+    let Work { ip, flood, .. } = work;
+    if port.flags & PORT_OPEN == 0 {
+        let is_sent = ip.tuple.protocol == PROTOCOL_UDP
+            && port.flags & PORT_FILTERED == 0
+            && guard::source_addr_any(port, ip.tuple.src).is_ok()
+            && is_group(port.vni, ip.tuple.dst);
+        return match is_sent {
+            true => flood.begin(port.vni, port.endpoint, port.identity, audience::UNFILTERED),
+            false => Err(Counter::DropMulticast),
+        };
+    }
+    // A task must not pose as a router, and an extension header could hide such a message.
+    let protocol = ip.tuple.protocol;
+    let is_control = protocol == A::ICMP && ip.icmp[0] != A::ECHO || is_extension(protocol);
+    // With any other destination, a sender could use a broadcast MAC to reach a peer at the address
+    // that the peer has on another network.
+    if A::IS_V6 && is_control || !is_group(port.vni, ip.tuple.dst) {
+        return Err(Counter::DropMulticast);
+    }
+    if !is_sender(A::of_port(port), ip.tuple.src) {
+        return Err(Counter::DropSourceAddr);
+    }
+    interface::sent(ctx, ip, port, peer::ROUTED, 0)?;
+    if !is_within_rate(ctx, port) {
+        return Err(Counter::DropMulticastRate);
+    }
+    let audience = if port.flags & PORT_LOCAL == 0 { audience::NODES } else { audience::ALLOWED };
+    flood.begin(port.vni, port.endpoint, port.identity, audience)
+}
+
+#[inline(always)]
+fn is_within_rate(ctx: &TcContext, port: &Port) -> bool {
+    let Some(due) = MULTICAST_DUE.get_ptr_mut(ifindex(ctx) % SENDERS) else { return false };
+    // SAFETY: the context is valid for the program's run. The entry lives as long as the map, and
+    // any value is valid. A race between CPUs lets one more packet pass.
+    let (packets, due) = unsafe { ((*skb(ctx)).gso_segs.max(1), &mut *due) };
+    let now = flows::now();
+    let start = now.max(*due);
+    let is_within = start - now < BURST_NS || port.multicast_ns == 0;
+    if is_within {
+        *due = start + u64::from(packets) * u64::from(port.multicast_ns);
+    }
+    is_within
+}
+
+/// Tunnels a copy to the node of the endpoint `id`. Multicast gets no ICMP error, so a copy that is
+/// too large for the path is fragmented. Returns an encoded verdict.
+#[inline(never)]
+fn to_node<A: Family>(skb: *mut __sk_buff, port: &Port, work: &mut Work<A>, id: u64) -> i32 {
+    encode(try_to_node(&TcContext::new(skb), port, work, id))
+}
+
+#[inline(always)]
+fn try_to_node<A: Family>(
+    ctx: &TcContext,
+    port: &Port,
+    Work { ip, way, .. }: &mut Work<A>,
+    id: u64,
+) -> Verdict {
+    ctx.set_mark(0);
+    let endpoint = get!(ENDPOINTS, &id).ok_or(Counter::DropNoEndpoint)?;
+    let (dst, src) = (Mac::new(mac::ENDPOINT, id), Mac::new(mac::ENDPOINT, port.endpoint));
+    // The kernel does not redirect a frame with a group MAC to a neighbour.
+    write(ctx, 0, dst.words())?;
+    count(Counter::ToTunnel);
+    way.lead(port.vni, dst, src, endpoint, ip, guard::path_mtu(port.mtu, endpoint.mtu))
+}
+
+/// The step that makes the copies.
+#[inline(always)]
+pub fn run<A: Family>(ctx: &TcContext, Work { ip, flood, .. }: &mut Work<A>) -> Verdict {
+    let is_resolution = flood.audience >= audience::NEIGHBOURS;
+    if !is_resolution {
+        write(ctx, 0, Mac::of_group(ip.tuple.dst).words())?;
+    }
+    ctx.set_mark(COPY_MARK);
+    (flood.list, flood.last, flood.copies) = (list::LOCAL, zero(), 0);
+    for _ in 0..2 * list::MAX + 1 {
+        if visit_next(ctx, ip, flood) == 0 {
+            break;
+        }
+    }
+    settle(flood);
+    if flood.audience >= audience::NEIGHBOURS && flood.copies == 0 {
+        return Err(if A::IS_V6 { Counter::DropNeighbour } else { Counter::DropArp });
+    }
+    // A local network has no list if its containers may not reach each other.
+    if flood.list == list::LOCAL && flood.last == 0 {
+        return Err(Counter::DropMulticast);
+    }
+    count(Counter::ToLocal);
+    Ok(TC_ACT_SHOT as i32)
 }
 
 global! {
-    /// Sends a copy of a broadcast or multicast packet to the network's other endpoints. They form
-    /// a circular list in `ADDRESSES`, which is walked from the sender onwards. Returns 1 if the
-    /// walk gets back to the sender, and 0 on failure.
-    fn copy(ctx, ip: &mut Ip<A>; vni: u32) = try_copy as flood4, flood6
+    /// Gives the next endpoint its copy, and returns 0 after the last. As a global function, the
+    /// body of the loop is verified only once.
+    fn visit_next(ctx, ip: &mut Ip<A>, flood: &mut Flood) = try_visit_next as flood4, flood6
 }
 
 #[inline(always)]
-fn try_copy<A: Family>(ctx: &TcContext, ip: &Ip<A>, vni: u32) -> u32 {
-    let mut key = AddrKey { vni: vni | RING_VNI, addr: ip.tuple.dst.wide() };
-    // Require a multicast or broadcast destination address. Otherwise a sender could use a
-    // broadcast MAC to reach a peer at the address that the peer has on another network.
-    if !ip.tuple.dst.is_group() && get!(ADDRESSES, &key).is_none_or(|it| it.kind == ADDR_ENDPOINT) {
-        return 0;
-    }
-    key.addr = ip.tuple.src.wide();
-    for _ in 0..RING_MAX {
-        let Some(next) = get!(ADDRESSES, &key) else { return 0 };
-        let Some(peer) = get!(ENDPOINTS, &next.endpoint) else { return 0 };
-        if peer.ifindex == ifindex(ctx) {
-            count(Counter::ToLocal);
-            return 1;
+fn try_visit_next<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, flood: &mut Flood) -> u32 {
+    let Some(id) = flood.following() else {
+        if flood.audience != audience::NODES || flood.list != list::LOCAL {
+            return 0;
         }
-        key.addr = A::of_endpoint(peer).wide();
-        if peer.vni == vni && peer.flags & EP_FILTERED == 0 {
-            // SAFETY: the helper takes only the context and integers. It queues the copy in the
-            // CPU's backlog.
-            unsafe { bpf::bpf_clone_redirect(skb(ctx), peer.ifindex, 0) };
+        (flood.list, flood.last) = (Mac::of_group(ip.tuple.dst).0, zero());
+        if flood.following().is_none() {
+            flood.list = list::OTHER_GROUPS;
         }
+        return 1;
+    };
+    flood.last = id;
+    let Some(to) = get!(ENDPOINTS, &id).filter(|it| id != flood.sender && it.vni == flood.vni)
+    else {
+        return 1;
+    };
+    let (link, flags) = if flood.list != list::LOCAL {
+        if write(ctx, 0, Mac::new(mac::COPY, id).words()).is_err() {
+            return 0;
+        }
+        (ifindex(ctx), INGRESS)
+    } else if may_receive(ctx, ip, flood, to) {
+        (to.ifindex, 0)
+    } else {
+        return 1;
+    };
+    // SAFETY: the helper takes only the context and integers. It queues the copy in the CPU's
+    // backlog.
+    unsafe { bpf::bpf_clone_redirect(skb(ctx), link, flags) };
+    flood.copies += 1;
+    1
+}
+
+#[inline(always)]
+fn may_receive<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, flood: &Flood, to: &Endpoint) -> bool {
+    match flood.audience {
+        audience::ROUTERS => routes::has_flag(to, PORT_ROUTER),
+        audience::NEIGHBOURS => true,
+        _ if to.flags & EP_FILTERED == 0 => true,
+        audience::UNFILTERED => false,
+        _ => interface::received(ctx, ip, to, peer::TASK, flood.identity).is_ok(),
     }
-    0
 }

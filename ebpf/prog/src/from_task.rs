@@ -2,7 +2,8 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    Config, Counter, EP_ENCRYPTED, Endpoint, PORT_FILTERED, PORT_GATEWAY, PORT_LOCAL, Port,
+    Config, Counter, EP_ENCRYPTED, Endpoint, PORT_FILTERED, PORT_GATEWAY, PORT_LOCAL, PORT_OPEN,
+    PORT_ROUTES, Port,
 };
 use mesh_ebpf_core::{
     guard,
@@ -21,11 +22,11 @@ use crate::{
     neighbours,
     packet::{L3, Verdict, carries, header, ifindex, pull, read, to_peer, vlan},
     refuse::oversize,
-    source_ports, translate, vip,
+    routes, source_ports, translate, vip,
 };
 
 #[inline(always)]
-pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work<A>) -> Verdict {
+pub fn run<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
     let port = get!(PORTS, &ifindex(ctx)).ok_or(Counter::DropNoEndpoint)?;
     // Drop tagged frames. The tag would survive encapsulation, and let the task choose a VLAN on
     // the underlay.
@@ -44,13 +45,13 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
         return Err(reason);
     }
     if !A::IS_V6 && eth.ethertype_be == ETHERTYPE_ARP.to_be() {
-        return neighbours::answer_arp(ctx, port);
+        return neighbours::answer_arp(ctx, port, &mut work.flood);
     }
-    if A::IS_V6 && neighbours::is_discovery(ctx) {
-        return Ok(neighbours::answer_discovery(ctx, port));
+    if A::IS_V6 && neighbours::is_discovery(ctx, port) {
+        return Ok(neighbours::answer_discovery(ctx, port, &mut work.flood));
     }
     let mut dst = Mac::from_words(eth.dst);
-    if dst.is_group() && port.flags & PORT_LOCAL == 0 {
+    if dst.is_group() && port.flags & (PORT_LOCAL | PORT_OPEN) == 0 {
         return Err(Counter::DropMulticast);
     }
     if dst.kind() == mac::DETOUR && port.flags & PORT_LOCAL != 0 {
@@ -66,11 +67,16 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
     if A::IS_V6 && A::of_port(port) == A::NONE {
         return Err(Counter::DropIpv6);
     }
-    ip.parse(ctx, L3)?;
+    work.ip.parse(ctx, L3)?;
     if dst.is_group() {
-        return flood::run(ctx, port, ip);
+        return flood::from_task(ctx, port, work, dst);
     }
-    guard::source_addr_any(port, ip.tuple.src)?;
+    let Work { ip, way, datagram, .. } = work;
+    if let Err(reason) = guard::source_addr_any(port, ip.tuple.src)
+        && routes::may_send(ctx, ip) == 0
+    {
+        return Err(reason);
+    }
     forwarders::note(ctx, port, ip);
     if ip.is_fragment() {
         let origin = Origin { node: 0, mac: Mac::new(mac::ENDPOINT, port.endpoint).0 };
@@ -85,9 +91,17 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
     }
     let config = config()?;
     if port.flags & PORT_LOCAL != 0 && dst != Mac::GATEWAY {
-        dst = Mac(neighbours::readdress(ctx, port, ip));
+        dst = Mac(neighbours::readdress(ctx, port, ip, dst));
     } else if port.flags & PORT_GATEWAY != 0 {
         return gateway::from_gateway(ctx, config, port, ip, way);
+    } else if port.flags & PORT_ROUTES != 0
+        && dst == Mac::GATEWAY
+        && routes::follow(ctx, ip, port.vni) != 0
+    {
+        dst = routes::destination(ctx).ok_or(Counter::DropHelper)?;
+        if dst == Mac::GATEWAY {
+            return Err(Counter::DropNoGateway);
+        }
     } else if dst == Mac::GATEWAY || source_ports::is_moved(ctx, ip, port.vni)? {
         return vip::from_client(ctx, config, port, ip, way);
     }
@@ -108,8 +122,13 @@ fn unicast<A: Family>(
     dst: Mac,
 ) -> Verdict {
     let endpoint = get!(ENDPOINTS, &dst.id()).ok_or(Counter::DropNoEndpoint)?;
-    guard::destination_any(endpoint, port.vni, ip.tuple.dst)?;
-    interface::sent(ctx, ip, port, peer::TASK, endpoint.identity)?;
+    if guard::destination_any(endpoint, port.vni, ip.tuple.dst).is_ok() {
+        interface::sent(ctx, ip, port, peer::TASK, endpoint.identity)?;
+    } else if routes::may_receive(ctx, ip) != 0 {
+        interface::sent(ctx, ip, port, peer::ROUTED, 0)?;
+    } else {
+        return Err(Counter::DropNoEndpoint);
+    }
     if endpoint.ifindex != 0 {
         return to_local(ctx, config, port, ip, endpoint);
     }
@@ -133,6 +152,6 @@ pub fn to_local<A: Family>(
 ) -> Verdict {
     count(Counter::ToLocal);
     vip::to_client(ctx, endpoint.ifindex, port.vni, ip)?;
-    interface::received(ctx, ip, endpoint, peer::TASK, port.identity)?;
+    interface::received(ctx, ip, endpoint, ip.sender(), port.identity)?;
     to_peer(ctx, config, endpoint.ifindex)
 }

@@ -41,7 +41,10 @@ pub fn from_gateway<A: Family>(
     ip: &mut Ip<A>,
     way: &mut Way,
 ) -> Verdict {
-    if ip.has_ports() {
+    if ip.origin != 0 {
+        // Flows are found by their addresses, so a container that routes could take over those of
+        // others. The packets that it forwards go only to the host's stack.
+    } else if ip.has_ports() {
         if port.flags & PORT_INGRESS != 0 {
             let now = flows::now();
             let flags = ip.tcp_flags;
@@ -229,7 +232,7 @@ pub fn from_here<A: Family>(
     endpoint: u64,
     node: A,
 ) -> Verdict {
-    let (now, flags, hash) = (flows::now(), ip.tcp_flags, ip.tuple.hash());
+    let (now, flags) = (flows::now(), ip.tcp_flags);
     let key = ip.key(FLOW_SELF, 0);
     let mut client_port_be = 0;
     if let Some(entry) = flows::find(key, now) {
@@ -241,7 +244,8 @@ pub fn from_here<A: Family>(
         // Otherwise it would clear that field and the leading zeros of the IPv4-mapped `node` with
         // a call to `memset`, which is a loop.
         let mut caller = Caller { endpoint: endpoint | zero(), node: V6::narrow(node.wide()) };
-        client_port_be = call_self::<A>(ctx, key, &mut caller, hash) as u16;
+        let hash = ip.tuple.hash();
+        client_port_be = call_self::<A>(ctx, ip.key(FLOW_SELF, 0), &mut caller, hash) as u16;
     }
     if client_port_be == 0 {
         return Err(Counter::DropFlowTable);

@@ -55,7 +55,8 @@ pub mod peer {
     pub const TASK: u32 = COUNTS_IN;
     /// A client of a published port.
     pub const CLIENT: u32 = EXTERNAL | COUNTS_IN | IS_CLIENT;
-    /// A peer that talks to the task's externally routed IPv6 address, without NAT.
+    /// An outside address that needs no NAT: a peer of the task's routed IPv6 address, one behind
+    /// a [gateway task](crate::routes), or a multicast group.
     pub const ROUTED: u32 = EXTERNAL | COUNTS_BOTH;
     /// The host, or an address that the task reaches through the host's masquerading.
     pub const HOST: u32 = EXTERNAL | COUNTS_BOTH | IS_UNSEEN;

@@ -14,7 +14,9 @@ use mesh_ebpf_core::{
 
 use crate::{
     encap::Way,
+    flood::Flood,
     fragments::Datagram,
+    interface::peer,
     packet::{read, settle, zero},
     policy::Check,
     quote::Change,
@@ -33,6 +35,8 @@ pub struct Work<A> {
     pub way: Way,
     /// The fragment tracking state. Valid only if the packet is a fragment.
     pub datagram: Datagram,
+    /// Who gets copies. Valid once the verdict is [`FLOOD`](crate::packet::FLOOD).
+    pub flood: Flood,
     /// The packet's headers, once they are parsed. This field comes last because its size depends
     /// on the address family.
     pub ip: Ip<A>,
@@ -66,6 +70,8 @@ pub struct Ip<A> {
     pub shape: u16,
     /// Bytes of IP and transport headers.
     pub headers: u16,
+    /// [`peer::ROUTED`] if the sending endpoint has [forwarded](crate::routes) the packet, or else 0.
+    pub origin: u32,
     /// The connection's addresses and ports as the task sees them at its
     /// [`interface`](crate::interface). The source is always the task's end, whichever way the
     /// packet travels.
@@ -158,6 +164,12 @@ impl<A: Family> Ip<A> {
         self.is(shape::TRANSPORT) && has_ports(self.tuple.protocol)
     }
 
+    /// The kind of [`peer`] from which an endpoint gets this packet of another endpoint.
+    #[inline(always)]
+    pub fn sender(&self) -> u32 {
+        peer::TASK | self.origin & peer::ROUTED
+    }
+
     /// Whether the packet is an unfragmented ICMP error.
     #[inline(always)]
     pub fn is_error(&self) -> bool {
@@ -171,7 +183,7 @@ impl<A: Family> Ip<A> {
         let none = zero();
         self.tuple = Tuple { src, dst, sport_be: none as u16, dport_be: none as u16, protocol };
         (self.tos, self.tcp_flags, self.icmp) = (tos, none as u8, [none as u8; 2]);
-        (self.shape, self.headers) = (shape, headers);
+        (self.shape, self.headers, self.origin) = (shape, headers, none as u32);
     }
 
     /// Reads the transport header at `offset`.

@@ -47,6 +47,7 @@ mod refuse;
 mod route;
 mod route_cache;
 mod routed;
+mod routes;
 mod scope;
 mod scratch;
 mod source_ports;
@@ -75,8 +76,8 @@ use crate::{
     link::{CLIENT, UNDERLAY},
     maps::{PACKETS, config, count},
     packet::{
-        DECRYPT, FOLLOW, L3, L3_DEVICE, REMAINDER, REPLAY, ROUTE, SPLIT, TUNNEL, Verdict, carries,
-        is_ipv6,
+        DECRYPT, FLOOD, FOLLOW, L3, L3_DEVICE, REMAINDER, REPLAY, ROUTE, SPLIT, TUNNEL, Verdict,
+        carries, is_ipv6,
     },
     trace::traced,
     tunnel::Frame,
@@ -94,9 +95,9 @@ macro_rules! step {
 }
 
 /// Expands to the body of a tc program that calls `$decide` for the packet's address family and
-/// carries out its verdict. Evaluates to the tc action.
+/// carries out its verdict. Evaluates to the tc action. `$floods` is as in [`proceed`].
 macro_rules! decided_by {
-    ($ctx:expr, $decide:expr) => {{
+    ($ctx:expr, $decide:expr, $floods:expr) => {{
         step!(decide = $decide);
         let code = with_work(
             &$ctx,
@@ -104,10 +105,10 @@ macro_rules! decided_by {
             |skb, work| {
                 if is_ipv6(&$ctx) {
                     let code = decide(skb, work);
-                    proceed(skb, work, code)
+                    proceed(skb, work, code, $floods)
                 } else {
                     let code = decide(skb, work.of::<u32>());
-                    proceed(skb, work.of::<u32>(), code)
+                    proceed(skb, work.of::<u32>(), code, $floods)
                 }
             },
         );
@@ -127,7 +128,7 @@ macro_rules! from_link {
         #[inline(always)]
         fn decide<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, tunnelled: bool) -> i32 {
             let code = if tunnelled { underlay(skb, work) } else { client(skb, work) };
-            proceed(skb, work, code)
+            proceed(skb, work, code, $at != L3_DEVICE)
         }
         let code = with_work(
             &$ctx,
@@ -158,6 +159,7 @@ macro_rules! from_link {
 
 step!(underlay = tunnel::from_underlay);
 step!(deny = policy::deny::run);
+step!(copy = flood::run);
 
 /// Runs `steps`, a program's logic, with scratch memory for the packet. Then sends the packet into
 /// the tunnel if the verdict asks for that. Tunnelling happens here, after `steps` has returned, so
@@ -180,8 +182,13 @@ fn with_work(ctx: &TcContext, steps: impl FnOnce(*mut __sk_buff, &mut Work<V6>) 
 
 /// Does the follow-up work that the verdict `code` asks for: fragment handling, routing, or
 /// handling a network policy denial. Unlike tunnelling, this work depends on the address family.
+///
+/// Only a program that `floods` gets the code for copying, which would cost the others' verifier.
 #[inline(always)]
-fn proceed<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, mut code: i32) -> i32 {
+fn proceed<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, mut code: i32, floods: bool) -> i32 {
+    if floods && code == FLOOD {
+        return copy(skb, work);
+    }
     if code == REPLAY {
         code = fragments::replay(skb, work);
     }
@@ -233,7 +240,7 @@ fn act(code: i32) -> i32 {
 /// Ingress of a task veth's host side.
 #[classifier]
 pub fn from_task(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_TASK, decided_by!(ctx, from_task::run))
+    traced!(ctx, AT_FROM_TASK, decided_by!(ctx, from_task::run, true))
 }
 
 /// Egress of the host side of a task's gateway interface (`gw0`), if the task has policy rules.
@@ -242,7 +249,7 @@ pub fn to_task(ctx: TcContext) -> i32 {
     if to_task::is_from_program(&ctx) {
         return packet::PASS;
     }
-    traced!(ctx, AT_TO_TASK, decided_by!(ctx, to_task::run))
+    traced!(ctx, AT_TO_TASK, decided_by!(ctx, to_task::run, false))
 }
 
 /// Ingress of the underlay link.
@@ -254,13 +261,13 @@ pub fn from_uplink(ctx: TcContext) -> i32 {
 /// Ingress of the VXLAN device.
 #[classifier]
 pub fn from_vxlan(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_VXLAN, decided_by!(ctx, tunnel::from_vxlan))
+    traced!(ctx, AT_FROM_VXLAN, decided_by!(ctx, tunnel::from_vxlan, true))
 }
 
 /// Ingress of the encrypted link.
 #[classifier]
 pub fn from_sealed(ctx: TcContext) -> i32 {
-    let action = traced!(ctx, AT_FROM_SEALED, decided_by!(ctx, tunnel::from_sealed));
+    let action = traced!(ctx, AT_FROM_SEALED, decided_by!(ctx, tunnel::from_sealed, true));
     shortcut::confine(&ctx, action)
 }
 
@@ -303,7 +310,7 @@ pub fn to_bare(ctx: TcContext) -> i32 {
 /// Ingress of the link to IPVS.
 #[classifier]
 pub fn from_ipvs(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_IPVS, decided_by!(ctx, ipvs::from_ipvs))
+    traced!(ctx, AT_FROM_IPVS, decided_by!(ctx, ipvs::from_ipvs, false))
 }
 
 /// Egress of a task's `lo`.
@@ -321,7 +328,7 @@ pub fn to_fixed_mac(ctx: TcContext) -> i32 {
 /// Egress of the host's own `lo`.
 #[classifier]
 pub fn host_lo(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_HOST_LO, decided_by!(ctx, host_lo::run))
+    traced!(ctx, AT_HOST_LO, decided_by!(ctx, host_lo::run, false))
 }
 
 /// Runs when an IPv4 socket is bound.

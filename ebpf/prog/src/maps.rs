@@ -14,7 +14,7 @@ use aya_ebpf::{
 use mesh_ebpf_abi::{
     AFFINITY_CAPACITY, Addr, AddrKey, AddrValue, Affinity, AffinityKey, BindingKey,
     COUNTERS_CAPACITY, Config, Counter, ENDPOINTS_CAPACITY, Endpoint, Load, Node, Port, Published,
-    PublishedKey, SHARED_PORTS_CAPACITY, Service, TURNS_CAPACITY, VIP_CLIENTS_CAPACITY,
+    PublishedKey, Route, SHARED_PORTS_CAPACITY, Service, TURNS_CAPACITY, VIP_CLIENTS_CAPACITY,
 };
 use mesh_ebpf_core::family::V6;
 
@@ -61,6 +61,8 @@ pub static MAGLEV: Array<u64> = Array::with_max_entries(MAGLEV_SLOTS, BPF_F_MMAP
 pub static LOCAL_ADDRS: HashMap<Addr, u32> = HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);
 #[map]
 pub static LOCAL_RANGES: LpmTrie<Addr, u32> = LpmTrie::with_max_entries(RECORDS, 0);
+#[map]
+pub static ROUTES: LpmTrie<AddrKey, Route> = LpmTrie::with_max_entries(RECORDS, 0);
 #[map]
 pub static FIXED_MACS: HashMap<u64, [u16; 3]> =
     HashMap::with_max_entries(ATTACHED, BPF_F_NO_PREALLOC);

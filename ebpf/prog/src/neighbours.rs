@@ -1,7 +1,10 @@
 //! Answers tasks' ARP requests and IPv6 neighbour solicitations, by rewriting each into its reply.
+//!
+//! Only a container that routes knows the addresses that it has added. So on a local network it gets
+//! the requests for addresses that are not leased, and its neighbours get its answers.
 
 use aya_ebpf::{bindings::TC_ACT_SHOT, programs::TcContext};
-use mesh_ebpf_abi::{ADDR_ENDPOINT, AddrKey, Counter, PORT_GATEWAY, PORT_LOCAL, Port};
+use mesh_ebpf_abi::{ADDR_ENDPOINT, AddrKey, Counter, PORT_GATEWAY, PORT_LOCAL, PORT_ROUTER, Port};
 use mesh_ebpf_core::{
     arp,
     family::{Address, V6},
@@ -12,11 +15,12 @@ use mesh_ebpf_core::{
 
 use crate::{
     encode,
+    flood::{Flood, audience},
     ip::{Family, Ip},
     ipv6::{Header, ip_header},
-    maps::{ADDRESSES, count, get},
+    maps::{ADDRESSES, ENDPOINTS, count, get},
     packet::{L3, L4_V6, Verdict, header, ifindex, read, resize, to_link, write},
-    translate,
+    routes, translate,
 };
 
 /// Resolves an address to the MAC that a task must send to.
@@ -35,19 +39,40 @@ fn resolve<A: Address>(port: &Port, wanted: A) -> Option<Mac> {
 }
 
 /// Rewrites a frame's destination MAC to match the current owner of its destination IP address.
-/// Returns the new MAC, or 0 on failure.
+/// Returns the new MAC, or 0 on failure. A frame to a router keeps `dst` if its address has no owner.
 ///
 /// Local networks need this because they reuse a freed address at once, so the sender may have
 /// cached the former owner's MAC.
 #[inline(never)]
-pub fn readdress<A: Family>(ctx: &TcContext, port: &Port, ip: &Ip<A>) -> u64 {
-    let Some(mac) = resolve(port, ip.tuple.dst) else { return 0 };
-    write(ctx, 0, mac.words()).map_or(0, |()| mac.0)
+pub fn readdress<A: Family>(ctx: &TcContext, port: &Port, ip: &Ip<A>, dst: Mac) -> u64 {
+    match resolve(port, ip.tuple.dst) {
+        Some(mac) => write(ctx, 0, mac.words()).map_or(0, |()| mac.0),
+        None if get!(ENDPOINTS, &dst.id()).is_some_and(routes::is_router) => dst.0,
+        None => 0,
+    }
 }
 
-/// Answers an ARP request in place. ARP is never forwarded.
+/// Checks that a task may claim an address in ARP or neighbour discovery.
 #[inline(always)]
-pub fn answer_arp(ctx: &TcContext, port: &Port) -> Verdict {
+fn check_claim<A: Address>(port: &Port, address: A) -> Result<(), Counter> {
+    let is_added = port.flags & PORT_ROUTER != 0 && !routes::is_leased(port.vni, address);
+    if is_added { Ok(()) } else { guard::source_addr_any(port, address) }
+}
+
+/// Passes on a message that the programs cannot answer, or else drops it.
+#[inline(always)]
+fn relay(port: &Port, flood: &mut Flood, is_request: bool, otherwise: Counter) -> Verdict {
+    let audience = match port.flags & (PORT_LOCAL | PORT_ROUTER) {
+        PORT_LOCAL if is_request => audience::ROUTERS,
+        PORT_LOCAL | 0 => return Err(otherwise),
+        _ => audience::NEIGHBOURS,
+    };
+    flood.begin(port.vni, port.endpoint, port.identity, audience)
+}
+
+/// Answers an ARP request in place, if its address is leased.
+#[inline(always)]
+pub fn answer_arp(ctx: &TcContext, port: &Port, flood: &mut Flood) -> Verdict {
     let request: ArpPacket = read(ctx, L3).ok_or(Counter::DropMalformed)?;
     if !arp::is_valid(&request) {
         return Err(Counter::DropMalformed);
@@ -56,10 +81,13 @@ pub fn answer_arp(ctx: &TcContext, port: &Port) -> Verdict {
     // spoofing.
     let sender = arp::addr(request.sender_addr);
     if sender != 0 {
-        guard::source_addr_any(port, sender)?;
+        check_claim(port, sender)?;
     }
-    let wanted = arp::wanted(&request, u32::of_port(port)).ok_or(Counter::DropArp)?;
-    let (eth, reply) = arp::reply(&request, resolve(port, wanted).ok_or(Counter::DropArp)?);
+    let wanted = arp::wanted(&request, u32::of_port(port));
+    let Some(mac) = wanted.and_then(|wanted| resolve(port, wanted)) else {
+        return relay(port, flood, wanted.is_some(), Counter::DropArp);
+    };
+    let (eth, reply) = arp::reply(&request, mac);
     write(ctx, 0, eth)?;
     write(ctx, L3, reply)?;
     count(Counter::ArpAnswered);
@@ -71,13 +99,15 @@ pub fn answer_arp(ctx: &TcContext, port: &Port) -> Verdict {
 const ROUTER_SOLICITATION: u8 = 133;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
-/// Whether an IPv6 packet belongs to neighbour discovery. All neighbour solicitations do. So do the
-/// multicasts that a task's kernel sends by itself from `::` or a link-local address.
+/// Whether an IPv6 packet belongs to neighbour discovery. All neighbour solicitations do, and a
+/// router's advertisements of its addresses. So do the multicasts that a task's kernel sends by
+/// itself from `::` or a link-local address.
 #[inline(always)]
-pub fn is_discovery(ctx: &TcContext) -> bool {
+pub fn is_discovery(ctx: &TcContext, port: &Port) -> bool {
     let Some(ip) = ip_header(ctx, L3) else { return false };
     match (ip.next_header, read::<u8>(ctx, L4_V6)) {
         (PROTOCOL_ICMPV6, Some(icmp6::SOLICITATION)) => true,
+        (PROTOCOL_ICMPV6, Some(NEIGHBOUR_ADVERTISEMENT)) if port.flags & PORT_ROUTER != 0 => true,
         (PROTOCOL_ICMPV6, Some(ROUTER_SOLICITATION | NEIGHBOUR_ADVERTISEMENT))
         | (PROTOCOL_HOP_BY_HOP, _) => {
             ip.dst.is_group() && (ip.src == V6::NONE || ip.src.is_link_local())
@@ -89,8 +119,8 @@ pub fn is_discovery(ctx: &TcContext) -> bool {
 /// Answers or drops a task's IPv6 neighbour discovery packet (see [`is_discovery`]). Returns the
 /// verdict, packed into an `i32` by `encode`.
 #[inline(never)]
-pub fn answer_discovery(ctx: &TcContext, port: &Port) -> i32 {
-    encode(try_answer(ctx, port))
+pub fn answer_discovery(ctx: &TcContext, port: &Port, flood: &mut Flood) -> i32 {
+    encode(try_answer(ctx, port, flood))
 }
 
 /// The fixed part of a neighbour solicitation or advertisement, without options.
@@ -102,15 +132,13 @@ struct Message {
 }
 
 #[inline(always)]
-fn try_answer(ctx: &TcContext, port: &Port) -> Verdict {
+fn try_answer(ctx: &TcContext, port: &Port, flood: &mut Flood) -> Verdict {
     let ip = ip_header(ctx, L3).ok_or(Counter::DropMalformed)?;
-    let asker = ip.src;
+    let (asker, kind) = (ip.src, read(ctx, L4_V6).filter(|_| ip.next_header == PROTOCOL_ICMPV6));
+    let is_answer = kind == Some(NEIGHBOUR_ADVERTISEMENT) && port.flags & PORT_ROUTER != 0;
     // A solicitation from `::` is duplicate address detection. mesh never assigns an address twice,
     // so it needs no answer.
-    if ip.next_header != PROTOCOL_ICMPV6
-        || read(ctx, L4_V6) != Some(icmp6::SOLICITATION)
-        || asker == V6::NONE
-    {
+    if !is_answer && (kind != Some(icmp6::SOLICITATION) || asker == V6::NONE) {
         count(Counter::NeighbourIgnored);
         return Ok(TC_ACT_SHOT as i32);
     }
@@ -120,14 +148,17 @@ fn try_answer(ctx: &TcContext, port: &Port) -> Verdict {
         return Err(Counter::DropIpv6);
     }
     // When a task's kernel re-checks a cached neighbour, it sends the solicitation from its
-    // link-local address. So link-local sources are exempt from the spoofing check.
-    if !asker.is_link_local() {
-        guard::source_addr_any(port, asker)?;
+    // link-local address. So link-local addresses are exempt from the spoofing check.
+    let claimed = if is_answer { target } else { asker };
+    if !claimed.is_link_local() {
+        check_claim(port, claimed)?;
     }
-    if target == own || target.is_reserved() {
+    if !is_answer && (target == own || target.is_reserved()) {
         return Err(Counter::DropNeighbour);
     }
-    let mac = resolve(port, target).ok_or(Counter::DropNeighbour)?;
+    let Some(mac) = resolve(port, target).filter(|_| !is_answer) else {
+        return relay(port, flood, true, Counter::DropNeighbour);
+    };
     resize(ctx, L4_V6 as u32 + u32::from(icmp6::ADVERTISEMENT_LEN))?;
     let (icmp, option) = icmp6::advertisement(target, asker, mac);
     write(ctx, L3 + size_of::<Message>(), option)?;

@@ -58,6 +58,8 @@ pub const ENCRYPT: i32 = 0x107;
 /// A verdict for a decrypted frame that is redirected to the TAP's ingress, but may
 /// [jump](crate::esp::shortcut) to `from_sealed` instead.
 pub const DECRYPTED: i32 = 0x108;
+/// A verdict that asks the program's next step to [copy](crate::flood) the packet.
+pub const FLOOD: i32 = 0x109;
 
 /// The offset of the IP header on a link without Ethernet headers.
 pub const L3_DEVICE: usize = 0;

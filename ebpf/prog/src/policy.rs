@@ -78,7 +78,8 @@ global! {
 fn try_filter<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, place: u64, own: u64, other: u64) -> u32 {
     let check = &mut ip.check;
     (check.link, check.bits) = ((place >> 32) as u32, place as u32);
-    (check.own, check.other) = (own, other);
+    // A packet that a task has forwarded must not match the rules for that task.
+    (check.own, check.other) = (own, if place as u32 & EXTERNAL == 0 { other } else { 0 });
     if deny::is_own_reset(ctx, ip) {
         return 1;
     }

@@ -6,7 +6,7 @@ use mesh_ebpf_abi::Counter;
 use mesh_ebpf_core::wire::EthHeader;
 
 use crate::{
-    host,
+    flood, host,
     interface::{self, peer},
     ip::{Family, Work, shape},
     maps::{PORTS, get},
@@ -21,10 +21,12 @@ fn arrived_by(ctx: &TcContext) -> u32 {
 }
 
 /// Whether one of mesh's BPF programs sent the packet, so that it needs no policy check. It is then
-/// an answer that `from_task` generated, or a packet that `host_lo` has already checked.
+/// an answer that `from_task` generated, or a packet that `host_lo` or `flood` has already checked.
 #[inline(always)]
 pub fn is_from_program(ctx: &TcContext) -> bool {
-    arrived_by(ctx) == ifindex(ctx) || arrived_by(ctx) == 0 && host::is_marked(ctx)
+    arrived_by(ctx) == ifindex(ctx)
+        || arrived_by(ctx) == 0 && host::is_marked(ctx)
+        || flood::is_copy(ctx)
 }
 
 #[inline(always)]

@@ -13,16 +13,18 @@ use mesh_ebpf_core::{
 use crate::{
     device::{self, Source},
     encap::{ENCAP, ENCAP_V6, strip, to_node},
+    flood::{Flood, audience},
     fragments::{self, Origin, role},
-    interface::{self, peer},
+    interface,
     ip::{Family, Ip, Work},
     maps::{ENDPOINTS, VTEPS, config, count, get},
     mesh,
     packet::{
-        L3, PASS, REMAINDER, REPLAY, Verdict, carries, pull, read, segment, to_peer, untag, vlan,
-        zero,
+        FLOOD, L3, PASS, REMAINDER, REPLAY, Verdict, carries, pull, read, segment, to_peer, untag,
+        vlan, zero,
     },
     policy::deny::needs_device,
+    routes::{self, admitted},
     translate, vip,
 };
 
@@ -131,7 +133,7 @@ pub fn sender<const VIA: u8>(frame: &Frame) -> Result<u64, Counter> {
 fn receive<A: Family, const VIA: u8>(
     ctx: &TcContext,
     config: &Config,
-    Work { frame, way, datagram, ip }: &mut Work<A>,
+    Work { frame, way, datagram, flood, ip }: &mut Work<A>,
 ) -> Verdict {
     if !carries::<A>(&frame.eth) {
         return Err(unknown::<VIA>(frame, Counter::DropEtherType));
@@ -158,13 +160,18 @@ fn receive<A: Family, const VIA: u8>(
         // unencrypted frames, so that a forged unencrypted fragment cannot join a datagram that
         // arrived encrypted.
         let node = frame.node | u64::from(frame.vtep) | u64::from(VIA == DEVICE) << 63;
-        let origin = Origin { node, mac: Mac::from_words(frame.eth.src).0 };
-        if let Some(verdict) = fragments::arrive(ctx, L3, ip, datagram, origin, role::LATER) {
+        let src = Mac::from_words(frame.eth.src);
+        let origin = Origin { node, mac: src.0 };
+        // Each fragment of a multicast is copied on its own.
+        if (dst.kind() != mac::ENDPOINT
+            || routes::admit(ctx, ip, src.id(), dst.id()) != admitted::MULTICAST)
+            && let Some(verdict) = fragments::arrive(ctx, L3, ip, datagram, origin, role::LATER)
+        {
             return verdict;
         }
     }
     match dst.kind() {
-        mac::ENDPOINT => unicast::<A, VIA>(ctx, config, frame, ip, dst),
+        mac::ENDPOINT => to_endpoint::<A, VIA>(ctx, config, frame, ip, flood, dst),
         mac::MESH_FORWARD => mesh::forwarded::<A, VIA>(ctx, config, frame, ip, way, dst),
         mac::MESH_RETURN => mesh::returned::<A, VIA>(ctx, config, frame, ip, dst),
         // A `MESH_RELAYED` MAC never appears on the wire: this node writes it after decrypting a
@@ -182,31 +189,50 @@ fn parse_at<A: Family>(ctx: &TcContext, offset: usize, ip: &mut Ip<A>) -> Result
     ip.parse(ctx, offset)
 }
 
-/// Delivers a packet from a remote endpoint to a local endpoint.
+/// Delivers a packet from a remote endpoint to a local endpoint, or a multicast to all of them.
 #[inline(always)]
-fn unicast<A: Family, const VIA: u8>(
+fn to_endpoint<A: Family, const VIA: u8>(
     ctx: &TcContext,
     config: &Config,
     frame: &Frame,
     ip: &mut Ip<A>,
+    flood: &mut Flood,
     dst: Mac,
 ) -> Verdict {
     let (source, endpoint) =
-        allowed::<A, VIA>(frame, ip, dst).map_err(|reason| unknown::<VIA>(frame, reason))?;
+        allowed::<A, VIA>(frame, dst).map_err(|reason| unknown::<VIA>(frame, reason))?;
+    if ip.tuple.src != A::of_endpoint(source)
+        || guard::destination_any(endpoint, endpoint.vni, ip.tuple.dst).is_err()
+    {
+        let sender = Mac::from_words(frame.eth.src).id();
+        match routes::admit(ctx, ip, sender, dst.id()) {
+            admitted::UNICAST => {}
+            admitted::MULTICAST => {
+                flood.begin(endpoint.vni, sender, source.identity, audience::ALLOWED)?;
+                if VIA == DIRECT && !strip::<A>(ctx, frame)? {
+                    return Ok(PASS);
+                }
+                count(Counter::FromTunnel);
+                return Ok(FLOOD);
+            }
+            admitted::WRONG_DESTINATION => return Err(Counter::DropNoEndpoint),
+            _ => return Err(Counter::DropTunnelOwner),
+        }
+    }
     if VIA == DIRECT && (needs_device(endpoint, ip) || !strip::<A>(ctx, frame)?) {
         return Ok(PASS);
     }
     count(Counter::FromTunnel);
     vip::to_client(ctx, endpoint.ifindex, endpoint.vni, ip)?;
-    interface::received(ctx, ip, endpoint, peer::TASK, source.identity)?;
+    interface::received(ctx, ip, endpoint, ip.sender(), source.identity)?;
     to_peer(ctx, config, endpoint.ifindex)
 }
 
 /// Checks that the source endpoint may send to the local destination endpoint, and returns both.
+/// The caller must check the packet's addresses.
 #[inline(always)]
 fn allowed<A: Family, const VIA: u8>(
     frame: &Frame,
-    ip: &Ip<A>,
     dst: Mac,
 ) -> Result<(&'static Endpoint, &'static Endpoint), Counter> {
     let endpoint = get!(ENDPOINTS, &dst.id()).ok_or(Counter::DropNoEndpoint)?;
@@ -222,14 +248,14 @@ fn allowed<A: Family, const VIA: u8>(
         return Err(Counter::DropTunnelOwner);
     }
     let source = get!(ENDPOINTS, &src.id()).ok_or(Counter::DropTunnelOwner)?;
+    let own = A::of_endpoint(source);
     if VIA == ENCRYPTED {
-        guard::check_encrypted_source_any(source, endpoint.vni, ip.tuple.src, frame.node)?;
+        guard::check_encrypted_source_any(source, endpoint.vni, own, frame.node)?;
     } else if frame.node != 0 {
-        guard::owner_by_node_any(source, endpoint.vni, ip.tuple.src, frame.node)?;
+        guard::owner_by_node_any(source, endpoint.vni, own, frame.node)?;
     } else {
-        guard::owner_any(source, endpoint.vni, ip.tuple.src, frame.vtep)?;
+        guard::owner_any(source, endpoint.vni, own, frame.vtep)?;
     }
-    guard::destination_any(endpoint, endpoint.vni, ip.tuple.dst)?;
     if endpoint.ifindex == 0 {
         return Err(Counter::DropNoEndpoint);
     }

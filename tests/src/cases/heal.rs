@@ -289,6 +289,7 @@ const WAVES: &[Wave] = &[
         "rm $ANY/maps/POLICY_RESOLVED",
         "rm $ANY/maps/POLICY_STREAMS",
         "rm $ANY/maps/POLICY_DGRAMS",
+        "rm $ANY/maps/ROUTES",
     ]),
     in_place(&["rm $PINS/maps/VTEPS"]),
     in_place(&["rm -r $ANY/links", "rm -r $ANY/maps"]),
@@ -515,6 +516,8 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
             // this map. The kernel refuses the made-up key, whose prefix length exceeds the address
             // length.
             "LOCAL_RANGES" => 2,
+            // This map is empty here, and `invent` fails on it as on `LOCAL_RANGES`.
+            "ROUTES" => 0,
             _ => 3,
         };
         ensure!(FLOW_STATE.contains(&map) || contents >= least, "too few faults cover {map}");

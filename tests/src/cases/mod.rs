@@ -49,6 +49,7 @@ pub mod join;
 pub mod jumbo;
 pub mod keys;
 pub mod lab;
+pub mod layer2;
 pub mod lb;
 pub mod logging;
 pub mod logs;
@@ -94,6 +95,7 @@ pub mod updates;
 pub mod upgrade;
 pub mod vip;
 pub mod wireguard;
+pub mod zone;
 
 /// Declares a group of cases from a module's functions. Each case is named after its function.
 ///

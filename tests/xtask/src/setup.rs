@@ -87,6 +87,23 @@ const FIREWALL_LIBRARIES: &[Tool] = &[
     tool("/usr/lib/python3/dist-packages/nftables/__init__.py", &["python3-nftables"]),
 ];
 const FIREWALLS: &str = "target/peers/firewalls";
+/// keepalived and Avahi are only unpacked too, with the libraries that a small Debian lacks.
+const MULTICAST: &str = "target/peers/multicast";
+const MULTICAST_PACKAGES: &[&str] = &[
+    "libavahi-common3",
+    "libavahi-core7",
+    "libdaemon0",
+    "libdbus-1-3",
+    "libexpat1",
+    "avahi-daemon",
+    "libnl-3-200",
+    "libnl-genl-3-200",
+    "libpci3",
+    "libsensors5",
+    "libsnmp40",
+    "libwrap0",
+    "keepalived",
+];
 
 /// The tool that creates the empty Debian system in which packages are tested.
 pub(crate) const PACKAGES: &[Tool] = &[tool("mmdebstrap", &["mmdebstrap"])];
@@ -147,6 +164,7 @@ pub(crate) fn install_all() -> Result<()> {
     install(FIREWALL_LIBRARIES)?;
     let firewalls = ["ufw", "fail2ban", "python3-firewall", "firewalld"];
     unpack(&apt::release()?, FIREWALLS, &firewalls, "firewall-cmd")?;
+    unpack(&apt::release()?, MULTICAST, MULTICAST_PACKAGES, "genhash")?;
     install_peers("cni")?;
     install_peers("containers")
 }

@@ -21,6 +21,7 @@ use mesh_types::{
     },
     floating::{ADDRESS_LABEL, parse_addresses},
     resources::Limits,
+    routes::ROUTES_LABEL,
     signal::parse_signal,
     spec::VIP_LABEL,
     spec::{EndpointMode, Labels, Runtime, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy},
@@ -33,7 +34,7 @@ pub(crate) use self::ports::sctp_error;
 use crate::{
     command::{Command, Rejection},
     model::{REBALANCE_LABEL, Service},
-    store::{Store, asks_for_bindings, sets_label},
+    store::{Store, asks_for_bindings, has_multicast, sets_label},
 };
 
 /// The kernel's maximum length of a host name (sethostname(2)).
@@ -63,6 +64,9 @@ impl Command {
             Self::CreatePayload { kind, spec, .. } => refuse(spec.validation_error(*kind)),
             Self::CreateNetwork { spec, .. } => {
                 refuse(networks::spec_error(spec))?;
+                if has_multicast(spec) {
+                    store.check_nodes_multicast()?;
+                }
                 policy::check_network(store, spec)
             }
             // Refuse to publish ports on IPv6 while some manager's release lacks IPv6. The general
@@ -133,6 +137,9 @@ fn check_service(
     }
     if sets_label(NAME_LABEL, spec, old) && !store.level.has_zone() {
         return store.check_nodes_have_zone();
+    }
+    if sets_label(ROUTES_LABEL, spec, old) && !store.level.has_layer2() {
+        return store.check_nodes_route();
     }
     if !asks_for_bindings(spec, old) {
         return Ok(());

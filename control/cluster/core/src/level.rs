@@ -123,6 +123,11 @@ impl Level {
         self >= Self(4)
     }
 
+    /// Whether overlays may have routes, and carry multicast.
+    pub(crate) fn has_layer2(self) -> bool {
+        self >= Self(4)
+    }
+
     /// Whether the label `mesh.autoscale` takes effect.
     pub(crate) fn has_autoscaling(self) -> bool {
         self >= Self(3)
@@ -232,7 +237,7 @@ pub fn next(store: &Store, members: &BTreeMap<NodeNumber, Level>) -> Option<Leve
     common.filter(|common| *common > store.level && members.keys().eq(&managers))
 }
 
-const LEVEL_4_GRANTS: [GrantKind; 2] = [GrantKind::Address, GrantKind::DnsName];
+const LEVEL_4_GRANTS: [GrantKind; 3] = [GrantKind::Address, GrantKind::DnsName, GrantKind::Route];
 
 /// A feature that older releases lack. The fields are the feature level that introduced it, and its
 /// name in error messages.
@@ -329,7 +334,7 @@ impl Command {
                 change: UserChange::Create { rights, .. } | UserChange::SetRights { rights, .. },
                 ..
             } if rights.grants.iter().any(|it| LEVEL_4_GRANTS.contains(&it.kind)) => {
-                Some(Requirement(Level(4), "a grant for an address or a DNS name"))
+                Some(Requirement(Level(4), "a grant for an address, a DNS name or a route"))
             }
             Self::ChangeUser { .. } => Some(Requirement(Level(3), "a user")),
             Self::Detach { .. } => Some(Requirement(Level(2), "an attachment")),

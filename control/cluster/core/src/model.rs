@@ -373,6 +373,9 @@ pub struct Network {
     /// The service that has leased each name in the zone. Only the ingress network has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub dns_names: mesh_types::zone::Names,
+    /// The service that is the gateway for each range.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub routes: BTreeMap<IpNetwork, ServiceId>,
 }
 
 impl Network {

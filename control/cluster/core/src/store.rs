@@ -32,6 +32,7 @@ mod ports;
 mod rebalances;
 mod recovery;
 mod retired_roots;
+mod routes;
 mod secrets;
 mod services;
 mod shared_ports;
@@ -61,6 +62,7 @@ pub(crate) use self::{
     bindings::asks_for_bindings,
     families::Family,
     host_ports::{Claim, Claims},
+    networks::has_multicast,
     policy::asks_for_policy,
     rebalances::auto_rebalances,
     services::MAX_REPLICAS,

@@ -14,6 +14,7 @@ use mesh_types::{
     balance::Balancing,
     binding::Bindings,
     floating::parse_addresses,
+    multicast,
     record::{
         Delta, EndpointRecord, EndpointState, NO_SERVICE, NetworkRecord, NodeRecord, Record,
         RecordKey, Scope, ServiceRecord,
@@ -359,6 +360,8 @@ fn network_record(store: &Store, network: &Network) -> Record {
         publish_ipv6: network.spec.ingress && store.publishes_ipv6(),
         floating: network.floating.clone(),
         dns_names: network.dns_names.clone(),
+        routes: network.routes.clone(),
+        multicast: multicast::rate(&network.spec.options).ok().flatten(),
         mtu: network.spec.mtu,
         internal: network.spec.internal,
         ingress: network.spec.ingress,

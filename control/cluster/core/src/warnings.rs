@@ -87,6 +87,7 @@ kinds! {
     PortHeld "port_held" "A host program already uses a published port.";
     FloatingAddress "floating_address" "No node holds a floating address, or its hook fails.";
     DnsName "dns_name" "No node answers for a service's name in the zone.";
+    RoutesIgnored "routes_ignored" "A `mesh.routes` label has no effect.";
     BindingsIgnored "bindings_ignored" "A `mesh.publish-on` label from an old release is ignored.";
     PolicyIgnored "policy_ignored" "A label that looks like network policy has no effect.";
     PolicyPeer "policy_peer" "A rule names a service that does not exist.";
@@ -367,6 +368,14 @@ fn rotation(store: &Store, nodes: &[&Node]) -> Option<Warning> {
 /// Formats node names for a message: `node w1`, or `nodes w1, w2`.
 fn named_nodes(names: &[&str]) -> String {
     format!("{} {}", if names.len() == 1 { "node" } else { "nodes" }, listed(names))
+}
+
+/// The warning for a service's label that has leased nothing.
+fn ignored_label(key: &str) -> String {
+    format!(
+        "its label {key} is ignored, since it was set under an earlier release or could not be \
+         restored; remove the label, and set it again if it should apply"
+    )
 }
 
 /// Lists the first few names, and how many more there are.

@@ -99,6 +99,8 @@ pub enum Route {
     Neighbour,
     /// A node that has claimed floating addresses takes over their open connections.
     TakeOver,
+    /// A node reports the multicast groups for which it has listeners.
+    Groups,
     /// A manager relays an RPC connection to a node that accepts no inbound connections.
     Tunnel(TunnelCall),
 }
@@ -138,6 +140,7 @@ impl Route {
             Self::Managers => "/managers".into(),
             Self::Neighbour => "/neighbour".into(),
             Self::TakeOver => "/take-over".into(),
+            Self::Groups => "/groups".into(),
             Self::Tunnel(TunnelCall::Listen) => "/tunnel/listen".into(),
             Self::Tunnel(TunnelCall::Open) => "/tunnel/open".into(),
             Self::Tunnel(TunnelCall::Accept) => "/tunnel/accept".into(),
@@ -175,6 +178,7 @@ impl Route {
             "/managers" => Self::Managers,
             "/neighbour" => Self::Neighbour,
             "/take-over" => Self::TakeOver,
+            "/groups" => Self::Groups,
             "/tunnel/listen" => Self::Tunnel(TunnelCall::Listen),
             "/tunnel/open" => Self::Tunnel(TunnelCall::Open),
             "/tunnel/accept" => Self::Tunnel(TunnelCall::Accept),
@@ -196,7 +200,7 @@ impl Route {
             Self::Attachments | Self::Doctor => MIB,
             Self::Traffic | Self::Connections => 4 << 10,
             Self::Trace | Self::Audit | Self::TakeOver => 16 << 10,
-            Self::TaskApi => 128 << 10,
+            Self::TaskApi | Self::Groups => 128 << 10,
             Self::Neighbour | Self::Managers => 1 << 10,
             // The body of an RPC tunnel is streamed and never buffered whole, so the size limit is
             // not used.

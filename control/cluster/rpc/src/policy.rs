@@ -77,6 +77,7 @@ impl Route {
             | Self::Link
             | Self::Managers
             | Self::Neighbour
+            | Self::Groups
             | Self::TakeOver => (Caller::Node, Standing::RecordedNode),
             Self::Doctor
             | Self::Exec

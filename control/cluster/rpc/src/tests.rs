@@ -286,6 +286,7 @@ async fn a_worker_cannot_call_manager_routes() {
                 | Route::Managers
                 | Route::Neighbour
                 | Route::TakeOver
+                | Route::Groups
                 | Route::Tunnel(_)
         );
         assert_eq!(is_denied(&answer), !open, "{route}: {answer:?}");

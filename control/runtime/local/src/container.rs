@@ -54,8 +54,8 @@ pub struct Spec {
     pub pid_of: Option<TaskId>,
     /// The domain of the container's host name.
     pub domain: Option<String>,
-    /// See [`Standalone::accepts_dnat`].
-    pub accepts_dnat: bool,
+    /// See [`Standalone::open_links`].
+    pub open_links: bool,
     /// The restart policy.
     pub restart: RestartPolicy,
     /// The container and its anonymous volumes are removed when it ends.
@@ -252,7 +252,7 @@ impl Container {
                 network_of,
                 pid_of,
                 domain: self.spec.domain.clone(),
-                accepts_dnat: self.spec.accepts_dnat,
+                open_links: self.spec.open_links,
             })),
         }
     }

@@ -1,15 +1,14 @@
-//! The routes, gateway addresses and broadcast flooding of interfaces on local networks.
+//! The routes and gateway addresses of interfaces on local networks.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::net::IpAddr;
 
-use mesh_ebpf_abi::{RING_MAX, RING_VNI};
-use mesh_types::task::InterfaceSpec;
+use mesh_types::task::{InterfaceSpec, LinkUse};
 
-use super::{Attachment, Builder, task::Interface};
+use super::{Attachment, Builder, Input, task::Interface};
 use crate::{
     family::Family,
     host_ports,
-    object::{AddressUse, Key, TaskRoute, Value},
+    object::{Key, TaskRoute, Value},
 };
 
 impl Builder<'_> {
@@ -60,28 +59,17 @@ impl Builder<'_> {
         candidates.min_by_key(|spec| !spec.default_route)
     }
 
-    /// Links the interfaces of each local subnet into a ring, along which the BPF programs flood
-    /// broadcast and multicast packets.
-    pub(super) fn rings(&mut self) {
-        let mut rings: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
-        let interfaces = self.input.attachments.iter().flat_map(|it| &it.interfaces);
-        for spec in interfaces.filter(|spec| spec.is_local()) {
-            let network = self.network(spec).filter(|it| it.local.is_some_and(|local| local.icc));
-            let Some(vni) = network.map(|it| it.vni.get() | RING_VNI) else { continue };
-            for own in spec.addresses().filter(|it| it.is_ipv4() || !spec.ipv6_disabled) {
-                rings.entry((vni, own.broadcast())).or_default().insert(own.ip(), spec.endpoint);
-            }
-        }
-        for ((vni, broadcast), members) in rings {
-            let members = members.iter().take(RING_MAX);
-            for ((own, _), (_, next)) in members.clone().zip(members.cycle().skip(1)) {
-                self.put(
-                    Key::MapAddress(vni, *own),
-                    Value::MapAddress(AddressUse::Endpoint(*next)),
-                );
-            }
-            if broadcast.is_ipv4() {
-                self.put(Key::MapAddress(vni, broadcast), Value::MapAddress(AddressUse::Gateway));
+    /// Lets the host reach the addresses that a routing container has added.
+    pub(super) fn added_addresses(&mut self, interface: &Interface) {
+        let Interface { spec, network, .. } = *interface;
+        let Some(network) = network.filter(|_| spec.link_use == LinkUse::Routing) else { return };
+        let Input { layer2, attachments, .. } = *self.input;
+        for (&address, _) in layer2.added.iter().filter(|(_, id)| **id == spec.endpoint) {
+            let leased =
+                attachments.iter().flat_map(|it| &it.interfaces).flat_map(InterfaceSpec::addresses);
+            let mut taken = leased.map(|it| it.ip()).chain(network.subnets().map(|it| it.gateway));
+            if interface.reaches_host(Family::of(address)) && taken.all(|it| it != address) {
+                self.host_route(spec.endpoint, address);
             }
         }
     }

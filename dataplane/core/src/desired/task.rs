@@ -3,7 +3,13 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnetwork::IpNetwork;
-use mesh_types::{ipv6, mac::Mac, net::Mtu, record::NetworkRecord, task::InterfaceSpec};
+use mesh_types::{
+    EndpointId, ipv6,
+    mac::Mac,
+    net::Mtu,
+    record::NetworkRecord,
+    task::{InterfaceSpec, LinkUse},
+};
 
 use super::{Attachment, Builder, Input, LOOPBACK_IFINDEX, canonical};
 use crate::{
@@ -242,21 +248,28 @@ impl<'a> Builder<'a> {
         let Interface { attachment, spec, .. } = *interface;
         for address in &interface.addresses {
             self.put(Key::Address(spec.endpoint, *address), Value::Present);
-            let (id, own) = (spec.endpoint, address.ip());
+            let own = address.ip();
             if spec.is_local() {
                 self.local_routes(interface, own);
             } else if spec.default_route {
                 self.gateway_routes(interface, own);
             }
             if interface.reaches_host(Family::of(own)) {
-                self.put(Key::HostRoute(own), Value::HostRoute(LinkRef::Veth(id)));
-                self.put(Key::Neighbour(id, own), Value::Neighbour(id.into()));
+                self.host_route(spec.endpoint, own);
             }
         }
+        self.added_addresses(interface);
+        self.overlay_routes(interface);
         for subnet in self.other_subnets(spec) {
             let route = TaskRoute { endpoint: spec.endpoint, gateway: None, mtu: 0, advmss: 0 };
             self.put(Key::Route(attachment.netns, RouteTable::Main, subnet), Value::Route(route));
         }
+    }
+
+    /// Lets the host's stack send to an address of a task's interface.
+    pub(super) fn host_route(&mut self, id: EndpointId, address: IpAddr) {
+        self.put(Key::HostRoute(address), Value::HostRoute(LinkRef::Veth(id)));
+        self.put(Key::Neighbour(id, address), Value::Neighbour(id.into()));
     }
 
     /// A network can have several subnets per address family. Returns those that do not contain the
@@ -303,8 +316,8 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Adds routing rules so that packets from the address `own` to the subnets of `interfaces`
-    /// take `route`.
+    /// Adds routing rules so that packets from the address `own` to the subnets and routes of
+    /// `interfaces` take `route`.
     ///
     /// An external client of a published port may have an address in one of those subnets, and the
     /// main table would send its replies out of the wrong interface. Other destinations are left to
@@ -323,6 +336,7 @@ impl<'a> Builder<'a> {
         let mut subnets = BTreeSet::new();
         for spec in interfaces {
             subnets.extend(spec.addresses().map(canonical).chain(self.other_subnets(spec)));
+            subnets.extend(self.network(spec).into_iter().flat_map(|it| it.routes.keys()));
         }
         for to in subnets.into_iter().filter(|to| to.is_ipv4() == own.is_ipv4()) {
             self.put(
@@ -338,6 +352,10 @@ impl<'a> Builder<'a> {
         let Interface { attachment, spec, network, ingress, egress6, tunnel_mtu, .. } = *interface;
         let (id, vni) = (spec.endpoint, spec.vni.map_or(0, |vni| vni.get()));
         let addresses: Addresses = interface.addresses.iter().map(IpNetwork::ip).collect();
+        // Without its record, the network may be internal, and the nft table lacks its rules.
+        let is_local = network.is_some_and(NetworkRecord::is_local);
+        let link_use = if is_local { spec.link_use } else { LinkUse::Plain };
+        let multicast = network.and_then(|network| network.multicast);
         self.has_masquerade6 |= egress6 == Egress6::Masqueraded;
         self.put(
             Key::Port(LinkRef::Veth(id)),
@@ -352,6 +370,10 @@ impl<'a> Builder<'a> {
                 egress6,
                 identity: spec.identity,
                 filtered: false,
+                open: link_use >= LinkUse::Open || multicast.is_some(),
+                router: link_use == LinkUse::Routing,
+                routes: network.is_some_and(|network| !network.routes.is_empty()),
+                multicast_ns: multicast.map_or(0, |rate| 1_000_000_000 / rate),
             }),
         );
         // A network whose record has not arrived yet may be encrypted, so it must not use the

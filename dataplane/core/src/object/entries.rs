@@ -90,6 +90,23 @@ pub struct PortEntry {
     pub identity: Identity,
     /// Whether the endpoint's service or container has network policy rules.
     pub filtered: bool,
+    /// Whether the task may send broadcast and multicast of every protocol.
+    pub open: bool,
+    /// Whether the container may use further addresses on its local network.
+    pub router: bool,
+    /// Whether the interface's overlay has routes.
+    pub routes: bool,
+    /// The interval at which the task may send multicast, in nanoseconds, or 0 for no limit.
+    pub multicast_ns: u32,
+}
+
+/// A value of `ROUTES`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GatewayEntry {
+    /// The endpoint that gets the range's packets.
+    pub endpoint: Option<EndpointId>,
+    /// The service whose endpoints may use the range's addresses.
+    pub identity: Identity,
 }
 
 /// How an interface's IPv6 packets leave the cluster. It does not apply to replies to the clients

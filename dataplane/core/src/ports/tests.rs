@@ -59,6 +59,8 @@ fn records(services: &[(u128, &[PortKey])]) -> RecordSet {
         publish_ipv6: false,
         floating: Default::default(),
         dns_names: Default::default(),
+        routes: Default::default(),
+        multicast: None,
         mtu: None,
         internal: false,
         ingress: true,

@@ -79,6 +79,7 @@ impl Engine {
             || self.is_migrating()
             || self.audit.found_damage
             || self.policy.has_unused()
+            || self.wanted.as_ref().is_some_and(|(it, _)| it.layer2.added != self.added_addresses())
     }
 
     pub(super) fn record_count(&self) -> usize {

@@ -58,9 +58,18 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
              ICMP",
             "send smaller packets; `meshctl doctor` shows the MTU of each path",
         ),
-        Counter::DropMulticast => {
-            ("it is a broadcast or multicast", "send to each task: `tasks.SERVICE` names them")
-        }
+        Counter::DropMulticast => (
+            "it is a broadcast or multicast that this network does not carry",
+            "use an overlay with `--opt multicast`, or send to each task: `tasks.SERVICE` names them",
+        ),
+        Counter::DropMulticastRate => (
+            "its task sends more multicast than the network allows",
+            "send less, or use a network with a higher `--opt multicast-rate`",
+        ),
+        Counter::DropNoGateway => (
+            "the service whose label mesh.routes has its destination has no running task",
+            "check that service's tasks: `meshctl service ps SERVICE`",
+        ),
         Counter::DropIpv6 => (
             "it is IPv6, and the sending or receiving task has no IPv6 address or no IPv6 \
              route out",

@@ -57,6 +57,8 @@ fn network(number: u8) -> NetworkRecord {
         publish_ipv6: false,
         floating: Default::default(),
         dns_names: Default::default(),
+        routes: Default::default(),
+        multicast: None,
         mtu: None,
         internal: number == INTERNAL,
         ingress: false,
@@ -122,7 +124,7 @@ impl<'a> Machine<'a> {
                 gateway: network.gateway,
                 default_route: index == 0 && !network.internal,
                 owns_route: true,
-                accepts_dnat: true,
+                link_use: mesh_types::task::LinkUse::Open,
                 ..self.net.eth0(1)
             });
             self.records.insert(Record::Endpoint(EndpointRecord {

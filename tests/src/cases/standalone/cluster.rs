@@ -18,7 +18,7 @@ cases!("cluster": containers_survive_join_and_leave, a_container_runs_on_an_over
     a_cluster_of_one_follows_its_address);
 
 /// Makes the node a worker of a new cluster with the attachable overlay `app`.
-fn form(n: &Node<'_>) -> Result<()> {
+pub(super) fn form(n: &Node<'_>) -> Result<()> {
     join::init(n.c, "m1")?;
     join::join(n.c, NODE, &join::token(n.c, "m1", "worker")?)?.ok()?;
     n.c.wait_node("m1", NODE, "Ready")?;

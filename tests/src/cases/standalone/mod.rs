@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod faults;
 pub mod files;
 pub mod firewalls;
+pub mod layer2;
 pub mod lifecycle;
 pub mod networks;
 pub mod options;

@@ -41,6 +41,11 @@ const FEATURES: &[Feature] = &[
     Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
     Feature { name: "network bench", check: a_benchmark_names_the_old_worker, ports: &[] },
     Feature { name: "floating addresses", check: addresses_wait_for_the_old_worker, ports: &[] },
+    Feature {
+        name: "names, routes, multicast",
+        check: layer2_waits_for_the_old_worker,
+        ports: &[],
+    },
 ];
 
 /// Flags of `service create`, with sample values, that need upgraded managers. While any manager
@@ -118,4 +123,14 @@ fn addresses_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "swarm update --address-pool 192.0.2.100")?.ok()?;
     c.meshctl("m1", "service create --detach --address 192.0.2.100 --publish 8102:80 busybox")?
         .refused(&["a floating address", WORKER])
+}
+
+fn layer2_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
+    for (label, value) in [("mesh.dns-name", "www"), ("mesh.routes", "192.168.50.0/24")] {
+        let options = format!("--network app --publish 8103:80 --label {label}={value}");
+        c.meshctl("m1", &format!("service create --detach {options} busybox"))?
+            .refused(&[label, WORKER])?;
+    }
+    c.meshctl("m1", "network create --driver overlay --opt multicast lan")?
+        .refused(&["multicast", WORKER])
 }

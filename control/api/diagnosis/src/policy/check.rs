@@ -247,7 +247,7 @@ impl<'a> Query<'a> {
                  {name}:{}",
                 single_port(target)
             )),
-            None => matches!(self.client, End::Address(_)).then(|| {
+            None => matches!(self.client, End::Address(it) if self.all.gateway(server.identity, it).is_none()).then(|| {
                 format!("{name} does not publish {range}, so only a routed network leads there")
             }),
         }

@@ -58,10 +58,17 @@ impl<'a> Connection<'a> {
     }
 
     /// The policy verdicts of the client and then the server. An end that is neither a service nor
-    /// an attached container has no verdict.
+    /// an attached container has no verdict, unless it is behind a gateway, whose rules then apply.
     pub(crate) fn ends(&self, all: &Workloads) -> Vec<PolicyEnd> {
-        let directions = [Direction::Outbound, Direction::Inbound];
-        directions.into_iter().filter_map(|direction| self.end(all, direction)).collect()
+        let or_gateway = |end: Remote<'a>, other: Remote<'a>| {
+            let outside = end.address.filter(|_| end.workload.is_none());
+            let gateway = other.workload.zip(outside).and_then(|(it, at)| all.gateway(it, at));
+            gateway.map_or(end, |it| Remote::of_workload(it.identity))
+        };
+        let sending = Self { client: or_gateway(self.client, self.server), ..*self };
+        let receiving = Self { server: or_gateway(self.server, self.client), ..*self };
+        let ends = [sending.end(all, Direction::Outbound), receiving.end(all, Direction::Inbound)];
+        ends.into_iter().flatten().collect()
     }
 
     /// The verdict that denies the connection, if any. If both ends deny it, this is the client's

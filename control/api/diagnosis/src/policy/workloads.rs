@@ -11,12 +11,14 @@ use mesh_control::{
     policy::{closing_networks, records},
     store::Store,
 };
+use ipnetwork::IpNetwork;
 use mesh_types::{
     EndpointId, NetworkId, NodeId, Protocol,
     binding::Bindings,
     policy::{Direction, Mode, POLICY, PolicyRecord, ResolvedRule, RulePeer},
     record::NO_SERVICE,
     spec::PortSpec,
+    multicast,
     task::{EndpointLease, InterfaceKind},
     traffic::Identity,
 };
@@ -35,6 +37,8 @@ pub struct Workloads {
     pub(super) nodes: BTreeMap<NodeId, (String, [IpAddr; 2])>,
     /// The floating addresses.
     pub(crate) floating: BTreeSet<IpAddr>,
+    /// The overlays that carry multicast.
+    pub(crate) multicast: BTreeSet<NetworkId>,
     /// The names of the networks, in lower case.
     pub(super) networks: BTreeSet<String>,
 }
@@ -55,6 +59,8 @@ pub struct Workload {
     pub(crate) endpoints: Vec<EndpointId>,
     /// The workload's VIPs, and its tasks' addresses on overlay networks.
     pub(crate) addresses: Vec<IpAddr>,
+    /// The ranges for which the workload is its overlays' gateway.
+    pub(crate) routes: Vec<IpNetwork>,
     /// The workload's published ports. A port with `mode=host` is paired with the one node on which
     /// it answers.
     pub(crate) ports: BTreeSet<(PortSpec, Option<NodeId>)>,
@@ -78,8 +84,14 @@ impl Workloads {
         all.nodes.extend(nodes.map(|it| (it.id, (it.name().into(), [it.address.ip(), it.vtep]))));
         all.networks.extend(store.networks.values().map(|it| it.spec.name.to_ascii_lowercase()));
         all.floating.extend(store.floating_addresses().map(|(address, _)| address));
+        let multicast = store.networks.values().filter(|it| multicast::is_on(&it.spec.options));
+        all.multicast.extend(multicast.map(|it| it.id));
         all.add_services(store);
         all.add_attachments(store);
+        for (range, service) in store.routes() {
+            let gateway = all.by_identity.get_mut(&Identity::of_service(service.id));
+            gateway.into_iter().for_each(|it| it.routes.push(range));
+        }
         let may_deny = store.networks.values().any(|it| it.spec.labels.contains_key(POLICY));
         // `closing_networks` scans all workloads, so cache its result for workloads with the same
         // networks.
@@ -187,6 +199,13 @@ impl Workloads {
 
     pub(crate) fn at_address(&self, address: IpAddr) -> Option<&Workload> {
         self.iter().find(|it| it.addresses.contains(&address))
+    }
+
+    /// The service through which `workload` reaches an address on one of its overlays.
+    pub(crate) fn gateway(&self, workload: Identity, address: IpAddr) -> Option<&Workload> {
+        let gateway = self.iter().find(|it| it.routes.iter().any(|it| it.contains(address)))?;
+        let is_shared = !self.get(workload)?.networks.is_disjoint(&gateway.networks);
+        (is_shared && gateway.identity != workload).then_some(gateway)
     }
 
     /// The workload that answers at a published port of a node, with its target port. Of services

@@ -490,6 +490,9 @@ fn at_address<'a>(
                     backends.chain(owners).collect(),
                 ));
             }
+            if let Some((network, receivers)) = beyond_subnets(directory, task, address) {
+                return Ok(Destination::Overlay(network, vec![address], receivers));
+            }
         }
         Source::Node(_) | Source::Outside(_) => {}
     }
@@ -502,6 +505,29 @@ fn at_address<'a>(
         (host @ Some(_), _) | (host, Source::Outside(_)) => Destination::Node(host, Some(address)),
         (None, _) => Destination::Outside(address),
     })
+}
+
+/// The overlay that carries a task's packet to an address outside its subnets, and the tasks that
+/// may receive it: those of a route's gateway, or all in the case of multicast.
+fn beyond_subnets<'a>(
+    directory: &'a Directory,
+    task: &Party,
+    address: IpAddr,
+) -> Option<(NetworkId, Vec<&'a Party>)> {
+    let family = Some(Family::of(address));
+    let workloads = &directory.workloads;
+    let own = task.interfaces.first()?.endpoint;
+    let own = workloads.iter().find(|it| it.endpoints.contains(&own))?;
+    let gateway = workloads.gateway(own.identity, address);
+    let network = task.networks(family).find(|network| match gateway {
+        Some(gateway) => gateway.networks.contains(network),
+        None => address.is_multicast() && workloads.multicast.contains(network),
+    })?;
+    let receives = |party: &&Party| {
+        let mut joined = party.interfaces.iter().filter(|it| it.network == Some(network));
+        joined.any(|it| gateway.is_none_or(|gateway| gateway.endpoints.contains(&it.endpoint)))
+    };
+    Some((network, directory.parties.iter().filter(receives).collect()))
 }
 
 /// Resolves a service to a published port, which is how nodes and outside clients reach it.

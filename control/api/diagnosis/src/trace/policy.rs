@@ -93,7 +93,7 @@ impl Evidence<'_> {
         let remote = |workload: &Workload| Remote::of_workload(workload.identity);
         let (mut to, port) = (before.dst.ip(), protocol.zip(Some(before.dst.port())));
         if self.plan.overlay {
-            let server = remote(workloads.at_address(to)?);
+            let server = workloads.at_address(to).map_or(Remote::of_address(to), remote);
             return Some(Connection::new(remote(self.sender()?), server, port));
         }
         let client = match place {

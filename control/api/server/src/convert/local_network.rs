@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use mesh_api as api;
 use mesh_local::networks::{BRIDGE, Spec, display_id};
 use mesh_types::{
-    Mac,
+    Mac, multicast,
     record::{EndpointRecord, LocalOptions, NO_SERVICE, Subnet},
     spec::Labels,
 };
@@ -130,6 +130,7 @@ pub(crate) fn local(LocalNetwork { network, containers }: &LocalNetwork) -> api:
 pub(crate) fn overlay(Overlay { network, endpoints }: &Overlay) -> api::Network {
     let mut options = Labels::from([(VNI_OPTION.to_owned(), network.vni.to_string())]);
     options.extend(network.encrypted.then(|| (ENCRYPTED_OPTION.to_owned(), String::new())));
+    options.extend(network.multicast.map(|_| (multicast::OPTION.to_owned(), String::new())));
     options.extend(network.mtu.map(|mtu| (MTU_OPTION.to_owned(), mtu.get().to_string())));
     let container = |endpoint: &EndpointRecord| {
         let in_subnet = |Subnet { range, .. }: Subnet| {

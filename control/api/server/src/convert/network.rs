@@ -11,7 +11,7 @@ use mesh_control::{
     store::Store,
 };
 use mesh_types::{
-    Mtu, NodeId, ServiceId,
+    Mtu, NodeId, ServiceId, multicast,
     spec::{Labels, NetworkSpec},
     task::EndpointLease,
 };
@@ -209,6 +209,9 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<NetworkSpec, ApiError>
             "an ingress network can be neither --internal nor --attachable",
         ));
     }
+    if multicast::rate(&spec.options).map_err(ApiError::bad_request)?.is_some() && spec.ingress {
+        return Err(ApiError::bad_request("an ingress network cannot have --opt multicast"));
+    }
     if spec.ingress && spec.ipv6.is_some() {
         return Err(ApiError::bad_request(
             "an ingress network has only IPv4: leave IPv6 out, and use `meshctl swarm update \
@@ -295,8 +298,10 @@ fn mtu(options: &Labels) -> Result<Option<Mtu>, ApiError> {
 /// Reads an overlay's encryption from its driver options. Unknown options are refused, because an
 /// option that is silently ignored misleads the user.
 fn is_encrypted(options: &Labels) -> Result<bool, ApiError> {
-    let is_known =
-        |key| [MTU_OPTION, ENCRYPTED_OPTION].contains(&key) || ipam::OPTIONS.contains(&key);
+    let is_known = |key| {
+        [MTU_OPTION, ENCRYPTED_OPTION, multicast::OPTION, multicast::RATE_OPTION].contains(&key)
+            || ipam::OPTIONS.contains(&key)
+    };
     if let Some(other) = options.keys().map(String::as_str).find(|key| !is_known(*key)) {
         return Err(ApiError::not_implemented(format!("the driver option --opt {other}")));
     }

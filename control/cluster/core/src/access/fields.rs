@@ -16,6 +16,7 @@ use mesh_types::{
     ipv6::Ipv6Spec,
     policy::RulePeer,
     resources::{ResourceSet, Resources},
+    routes::{ROUTES_LABEL, parse_routes},
     secret::SecretKind,
     spec::{Labels, NetworkAttachment, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
     template::quoted,
@@ -34,8 +35,8 @@ use crate::{
 
 /// The `mesh.*` labels that a deployer may set without a grant for the label.
 ///
-/// The labels for the runtime, addresses, names, devices and privileged mode are safe to list,
-/// because what they ask for needs grants of its own.
+/// The labels for the runtime, addresses, names, routes, devices and privileged mode are safe to
+/// list, because what they ask for needs grants of its own.
 const FREE_LABELS: &[&str] = &[
     "mesh.allow-from",
     "mesh.allow-to",
@@ -56,6 +57,7 @@ const FREE_LABELS: &[&str] = &[
     DEVICES_LABEL,
     NAME_LABEL,
     PRIVILEGED_LABEL,
+    ROUTES_LABEL,
 ];
 /// The capabilities that a deployer may add without a grant, since every container has them by
 /// default. A spec needs to add them if it first drops all capabilities.
@@ -140,6 +142,10 @@ impl<'a> Review<'a> {
         }
         for name in labels.get(NAME_LABEL).and_then(|it| parse_names(it).ok()).unwrap_or_default() {
             review.need(GrantKind::DnsName, &name);
+        }
+        let routes = labels.get(ROUTES_LABEL).and_then(|it| parse_routes(it).ok());
+        for range in routes.into_iter().flatten() {
+            review.need(GrantKind::Route, &range.to_string());
         }
         networks.iter().try_for_each(|it| review.attachment(it))?;
         review.finish()

@@ -2,7 +2,7 @@
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
-use mesh_types::{container::API_LABEL, template::quoted, zone::service_name};
+use mesh_types::{container::API_LABEL, routes::parse_range, template::quoted, zone::service_name};
 use serde::{Deserialize, Serialize};
 
 use crate::command::Rejection;
@@ -63,6 +63,8 @@ pub enum GrantKind {
     Privileged,
     /// A generic resource, such as a GPU.
     Resource,
+    /// A range for which the deployer's service is the gateway.
+    Route,
     /// A secret outside the deployer's stacks.
     Secret,
     /// A program on the leader that supplies secrets.
@@ -74,7 +76,7 @@ pub enum GrantKind {
 }
 
 impl GrantKind {
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::Address,
         Self::Bind,
         Self::BindReadOnly,
@@ -93,6 +95,7 @@ impl GrantKind {
         Self::Port,
         Self::Privileged,
         Self::Resource,
+        Self::Route,
         Self::Secret,
         Self::SecretDriver,
         Self::Volume,
@@ -122,6 +125,7 @@ impl GrantKind {
             Self::Port => ("port", Some("NUMBER")),
             Self::Privileged => ("privileged", None),
             Self::Resource => ("resource", Some("KIND")),
+            Self::Route => ("route", Some("RANGE")),
             Self::Secret => ("secret", Some("NAME")),
             Self::SecretDriver => ("secret-driver", Some("NAME")),
             Self::Volume => ("volume", Some("NAME")),
@@ -136,6 +140,7 @@ impl GrantKind {
             Self::Capability => value.to_ascii_uppercase().trim_start_matches("CAP_").to_owned(),
             Self::Address => value.parse().map_or(value.to_owned(), |it: IpAddr| it.to_string()),
             Self::DnsName => service_name(value).unwrap_or_else(|_| value.to_owned()),
+            Self::Route => parse_range(value).map_or(value.to_owned(), |it| it.to_string()),
             _ => value.to_owned(),
         };
         Grant { kind: self, value }
@@ -183,6 +188,7 @@ impl FromStr for Grant {
             GrantKind::Bind | GrantKind::BindReadOnly => value.starts_with('/'),
             GrantKind::Address => value.parse::<IpAddr>().is_ok(),
             GrantKind::Port => value.parse::<u16>().is_ok(),
+            GrantKind::Route => parse_range(value).is_ok(),
             _ => !value.is_empty(),
         };
         match kind.syntax().1 {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use mesh_types::{NodeId, spec::ServiceSpec};
 
-use super::Store;
+use super::{Store, has_multicast};
 use crate::{
     command::Rejection,
     level::{Level, uses_sctp},
@@ -30,7 +30,7 @@ struct Feature {
 /// The features that every node must support. A message about an outdated node names only the first
 /// feature that is in use. Network policy comes first, because an unenforced policy has no other
 /// visible symptom.
-const FEATURES: [Feature; 7] = [
+const FEATURES: [Feature; 8] = [
     Feature { is_supported: Level::has_policy, name: "network policy", users: Store::policy_users },
     Feature { is_supported: Level::has_nat, name: "nodes behind NAT", users: behind_nat },
     Feature { is_supported: Level::grows_networks, name: "networks that have grown", users: grown },
@@ -46,6 +46,7 @@ const FEATURES: [Feature; 7] = [
         users: with_own_addresses,
     },
     Feature { is_supported: Level::has_zone, name: "names in a zone", users: dns_names },
+    Feature { is_supported: Level::has_layer2, name: "routes or multicast", users: with_layer2 },
 ];
 
 fn behind_nat(store: &Store) -> BTreeSet<&str> {
@@ -88,6 +89,12 @@ fn with_own_addresses(store: &Store) -> BTreeSet<&str> {
 
 fn dns_names(store: &Store) -> BTreeSet<&str> {
     store.dns_names().map(|(name, _)| name.as_str()).collect()
+}
+
+fn with_layer2(store: &Store) -> BTreeSet<&str> {
+    let users =
+        store.networks.values().filter(|it| !it.routes.is_empty() || has_multicast(&it.spec));
+    users.map(|network| network.spec.name.as_str()).collect()
 }
 
 pub(super) fn publishes_sctp(spec: &ServiceSpec) -> bool {

@@ -7,7 +7,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    ClusterId, NetworkId, Vni, ipv6,
+    ClusterId, NetworkId, Vni, ipv6, multicast,
     record::Subnet,
     spec::{NetworkAttachment, NetworkSpec},
 };
@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     command::{Outcome, Rejection},
+    level::Level,
     model::{Network, NodeDescription, Task},
 };
 
@@ -47,7 +48,16 @@ impl SubnetRequest {
     }
 }
 
+pub(crate) fn has_multicast(spec: &NetworkSpec) -> bool {
+    multicast::is_on(&spec.options)
+}
+
 impl Store {
+    /// Refuses multicast while a node's release would drop it.
+    pub(crate) fn check_nodes_multicast(&self) -> Result<(), Rejection> {
+        self.check_every_node(Level::has_layer2, "--opt multicast")
+    }
+
     pub(super) fn create_network(
         &mut self,
         at: ApplyContext,
@@ -74,6 +84,9 @@ impl Store {
         if denies {
             self.check_nodes_enforce()?;
         }
+        if has_multicast(spec) {
+            self.check_nodes_multicast()?;
+        }
         let (first, second) = SubnetRequest::from_spec(spec);
         let Subnet { range: subnet, gateway } = self.choose_subnet(first)?;
         let more_subnets = Vec::from_iter(second.map(|it| self.choose_subnet(it)).transpose()?);
@@ -97,6 +110,7 @@ impl Store {
             denies,
             floating: Default::default(),
             dns_names: Default::default(),
+            routes: Default::default(),
         };
         self.networks.insert(id, network);
         if let Some(cluster) = &mut self.cluster {
@@ -199,7 +213,7 @@ impl Store {
     /// The address ranges that nodes may use for their tasks' gateway interfaces (`gw0`). The fixed
     /// range of earlier releases is always included, because a worker of such a release can join at
     /// any time.
-    fn gateway_ranges(&self) -> impl Iterator<Item = IpNetwork> {
+    pub(super) fn gateway_ranges(&self) -> impl Iterator<Item = IpNetwork> {
         let chosen = self.cluster.as_ref().and_then(|cluster| cluster.spec.gateway_range);
         let fixed = [NODE_LOCAL_RANGE, IpNetwork::V6(ipv6::GATEWAY_RANGE)];
         chosen.map(IpNetwork::from).into_iter().chain(fixed)
@@ -233,6 +247,12 @@ impl Store {
                     taken.range, other.spec.name
                 ));
             }
+        }
+        if let Some((range, service)) = self.routes().find(|it| subnets::overlap(subnet, it.0)) {
+            return invalid(format!(
+                "{OVERLAP}: subnet {subnet} overlaps {range}, a route of service {}",
+                service.spec.name
+            ));
         }
         if let Some(range) = self.gateway_ranges().find(|it| subnets::overlap(subnet, *it)) {
             return invalid(format!(
@@ -274,10 +294,11 @@ impl Store {
         Ok(Subnet { range, gateway })
     }
 
-    /// The subnets of all networks, and the address ranges of tasks' gateway interfaces (`gw0`).
+    /// The subnets and routes of all networks, and the ranges of tasks' gateway interfaces (`gw0`).
     pub(super) fn taken_subnets(&self) -> impl Iterator<Item = IpNetwork> {
         let subnets = self.networks.values().flat_map(Network::subnets);
-        subnets.map(|subnet| subnet.range).chain(self.gateway_ranges())
+        let routes = self.routes().map(|(range, _)| range);
+        subnets.map(|subnet| subnet.range).chain(self.gateway_ranges()).chain(routes)
     }
 
     /// The nodes' routes, addresses and DNS servers that overlap these pools.

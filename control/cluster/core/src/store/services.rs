@@ -10,7 +10,8 @@ use mesh_types::{
 };
 
 use super::{
-    ApplyContext, Store, bindings::bindings, every_node::publishes_sctp, names, vips::FixedVips,
+    ApplyContext, Store, bindings::bindings, every_node::publishes_sctp, names, routes::Routes,
+    vips::FixedVips,
 };
 use crate::{
     access::only_scales,
@@ -39,6 +40,7 @@ struct Leases {
     vips: Vec<(NetworkId, IpAddr)>,
     floating: BTreeSet<IpAddr>,
     dns_names: BTreeSet<String>,
+    routes: Routes,
 }
 
 impl Store {
@@ -67,6 +69,7 @@ impl Store {
         self.check_nodes(spec, in_effect, None)?;
         let floating = self.choose_floating(spec, None)?;
         let dns_names = self.choose_dns_names(spec, None)?;
+        let routes = self.choose_routes(spec, None)?;
         let bindings = bindings(spec, in_effect.bindings, &floating);
         let ports = self.choose_ports(id, (spec, &bindings), &[])?;
         let fixed = self.fixed_vips(spec, None).all()?.vips;
@@ -74,6 +77,7 @@ impl Store {
         self.move_vips(at, id, &[], &vips, &fixed);
         self.lease_floating(at, id, &floating);
         self.lease_dns_names(at, id, dns_names);
+        self.lease_routes(at, id, &Routes::new(), &routes);
         let mut service = Service {
             id,
             meta: at.new_meta(),
@@ -133,6 +137,7 @@ impl Store {
             vips: fixed.vips,
             floating: self.choose_floating(spec, Some(old))?,
             dns_names: self.choose_dns_names(spec, Some(old))?,
+            routes: self.choose_routes(spec, Some(old))?,
         };
         self.replace_spec(at, id, spec, in_effect, leases)?;
         let released = self.services.get_mut(&id).filter(|_| ends_confinement).map(|service| {
@@ -155,7 +160,7 @@ impl Store {
         id: ServiceId,
         spec: &ServiceSpec,
         in_effect: InEffect,
-        Leases { vips: fixed, floating, dns_names }: Leases,
+        Leases { vips: fixed, floating, dns_names, routes }: Leases,
     ) -> Result<(), Rejection> {
         let old = self.services.get(&id).ok_or_else(|| not_found(id))?;
         self.check_spec(spec)?;
@@ -173,6 +178,7 @@ impl Store {
         let (held, private_aliases) = (old.vips.clone(), self.private_aliases(spec, Some(old)));
         let unselected = self.unselected(spec, Some(old));
         let confinements = self.confinements(spec, Some(old));
+        self.lease_routes(at, id, &self.routes_of(old), &routes);
         self.move_vips(at, id, &held, &vips, &fixed);
         self.lease_floating(at, id, &floating);
         self.lease_dns_names(at, id, dns_names);
@@ -318,7 +324,13 @@ impl Store {
             unmet.push(why);
             self.dns_names_of(id)
         });
-        self.replace_spec(at, id, &previous, in_effect, Leases { vips, floating, dns_names })?;
+        let routes = self.choose_routes(&previous, Some(service)).unwrap_or_else(|why| {
+            unmet.push(why);
+            let stays = |(on, _): &(_, _)| previous.networks.iter().any(|it| it.network == *on);
+            self.routes_of(service).into_iter().filter(stays).collect()
+        });
+        let leases = Leases { vips, floating, dns_names, routes };
+        self.replace_spec(at, id, &previous, in_effect, leases)?;
         if let Some(service) = self.services.get_mut(&id) {
             service.begin(at, UpdateState::RollbackStarted, message.to_owned());
             // The restored spec may be the deployer's.
@@ -339,6 +351,7 @@ impl Store {
         self.move_vips(at, id, &service.vips, &[], &[]);
         self.lease_floating(at, id, &BTreeSet::new());
         self.lease_dns_names(at, id, BTreeSet::new());
+        self.lease_routes(at, id, &self.routes_of(&service), &Routes::new());
         let tasks: Vec<TaskId> = self.tasks.of(id).map(|task| task.id).collect();
         for task in tasks {
             self.desire(at, task, TaskState::Remove);

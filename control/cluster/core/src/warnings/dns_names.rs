@@ -2,16 +2,13 @@
 
 use mesh_types::zone::NAME_LABEL;
 
-use super::floating::CLAIM_MS;
+use super::{floating::CLAIM_MS, ignored_label};
 use crate::{model::Service, store::Store};
 
 pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Option<String> {
     service.spec.labels.get(NAME_LABEL)?;
     if store.dns_names_of(service.id).is_empty() {
-        return Some(format!(
-            "its label {NAME_LABEL} is ignored, since it was set under an earlier release or its \
-             name was taken; remove the label, and set it again if it should apply"
-        ));
+        return Some(ignored_label(NAME_LABEL));
     }
     let is_served =
         store.nodes.values().any(|it| !it.is_down() && !it.description.zone.serving.is_empty());

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use mesh_types::floating::{ADDRESS_LABEL, parse_addresses};
 
-use super::listed;
+use super::{ignored_label, listed};
 use crate::{
     model::{Node, Service},
     store::Store,
@@ -18,11 +18,7 @@ const MANUAL: &str = "See /usr/share/doc/mesh/docs/addresses.md#when-it-does-not
 pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
     let label = service.spec.labels.get(ADDRESS_LABEL);
     if label.is_some_and(|it| parse_addresses(it).as_ref() != Ok(&service.floating)) {
-        return vec![format!(
-            "its label {ADDRESS_LABEL} is ignored, because it was set under an earlier release or a \
-             rollback could not have the address; remove the label, and set it again if it should \
-             apply"
-        )];
+        return vec![ignored_label(ADDRESS_LABEL)];
     }
     let is_due = now_ms.abs_diff(service.meta.updated_ms) >= CLAIM_MS;
     service.floating.iter().filter_map(|address| problem(store, *address, is_due)).collect()

@@ -149,6 +149,7 @@ async fn member_call(
             let request = decode(&read(body, route).await?)?;
             respond(&handler.loads(from, request).await?)
         }
+        Route::Groups => respond(&handler.groups(from, decode(&read(body, route).await?)?).await?),
         Route::TakeOver => {
             respond(&handler.take_over(from, decode(&read(body, route).await?)?).await?)
         }

@@ -155,6 +155,11 @@ pub trait RpcHandler: Send + Sync + 'static {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
     }
 
+    /// From now on, sends the caller only the multicast of these groups.
+    async fn groups(&self, _: Subject, _: mesh_types::multicast::Groups) -> Result<(), RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
     /// Whether the requested volume exists on this node.
     async fn volume(&self, _: VolumeRequest) -> Result<VolumeResponse, RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no volumes"))

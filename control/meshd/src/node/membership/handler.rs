@@ -21,6 +21,7 @@ use mesh_raft::RpcKind;
 use mesh_types::{
     NodeId, NodeNumber, Revision, TaskId,
     audit::{AuditPage, AuditRequest},
+    multicast::Groups,
     record::{NodeRecord, RecordSet},
     task::TaskStatus,
     trace::{TraceRequest, TraceResponse},
@@ -51,7 +52,7 @@ use crate::{
             task_requests::{self, ApiSlot},
         },
         network::{
-            dataplane, encryption::Encryptor, floating::TakeOver, neighbours::Finder,
+            dataplane, encryption::Encryptor, floating::TakeOver, multicast, neighbours::Finder,
             path_mtu::MtuDiscovery,
         },
         workloads::{
@@ -576,6 +577,12 @@ impl RpcHandler for Handler {
     ) -> Result<TakeOverResponse, RpcError> {
         let connections = self.parts()?.take_over.hand_over(from.node, request.addresses).await;
         Ok(TakeOverResponse { connections: connections.map_err(unavailable)? })
+    }
+
+    async fn groups(&self, from: Subject, groups: Groups) -> Result<(), RpcError> {
+        let parts = self.parts()?;
+        multicast::note(&parts.dataplane, &self.records.borrow(), from.node, groups)
+            .map_err(unavailable)
     }
 
     async fn audit(&self, request: AuditRequest) -> Result<AuditPage, RpcError> {

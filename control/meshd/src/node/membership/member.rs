@@ -49,7 +49,7 @@ use crate::{
             encryption::{self, Encryptor},
             entrances,
             floating::{self, TakeOver},
-            host_networks,
+            host_networks, multicast,
             neighbours::{self, Finder},
             path_mtu::MtuDiscovery,
             probe,
@@ -274,6 +274,8 @@ impl Member {
             take_over: Arc::clone(&take_over),
         });
         tasks.spawn(elections);
+        let own = identity.borrow().number;
+        tasks.spawn(multicast::report(own, watched.clone(), dataplane.clone(), client.clone()));
         let hooks = AddressHooks::new(options);
         let address_hooks = hooks.failure.subscribe();
         tasks.spawn(hooks.run(floating.status.clone()));

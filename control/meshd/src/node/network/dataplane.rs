@@ -21,7 +21,8 @@ use mesh_control::model::GatewayRange;
 use mesh_dataplane::floating::Site;
 use mesh_linux::{Engine, EngineConfig, HostRoutes, Lease, PublishOn, Report};
 use mesh_types::{
-    NodeNumber, Revision, ServiceId, TaskId, load::LoadsResponse, net::Mtu, task::InterfaceSpec,
+    NodeNumber, Revision, ServiceId, TaskId, load::LoadsResponse, multicast::Groups, net::Mtu,
+    task::InterfaceSpec,
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -158,6 +159,8 @@ pub(crate) struct Handle {
     /// The floating addresses that this node can hold. `None` until it has the cluster's records.
     pub(crate) sites: watch::Receiver<Option<BTreeMap<IpAddr, Site>>>,
     pub(crate) entrances: watch::Receiver<Entrances>,
+    /// Sends the multicast groups of other nodes to the data plane.
+    pub(crate) groups: watch::Sender<BTreeMap<NodeNumber, Groups>>,
     advice: watch::Receiver<Vec<String>>,
     ipvs: watch::Receiver<Option<String>>,
     failure: watch::Receiver<Option<String>>,

@@ -7,7 +7,7 @@ use mesh_control::model::GatewayRange;
 use mesh_types::{
     net::Mtu,
     record::{NetworkRecord, RecordSet},
-    task::{EndpointLease, InterfaceKind, InterfaceSpec, TaskAssignment},
+    task::{EndpointLease, InterfaceKind, InterfaceSpec, LinkUse, TaskAssignment},
     traffic::Identity,
 };
 
@@ -61,6 +61,14 @@ pub(super) fn default_route_lease<'a>(
     gateway.or_else(|| task.leases.iter().find(is_open))
 }
 
+fn link_use(task: &TaskAssignment) -> LinkUse {
+    match task.standalone.as_ref().is_some_and(|it| it.open_links) {
+        false => LinkUse::Plain,
+        true if task.spec.container.administers_network() => LinkUse::Routing,
+        true => LinkUse::Open,
+    }
+}
+
 /// Returns one spec for each of the task's leases, in the same order.
 pub(crate) fn specs(
     task: &TaskAssignment,
@@ -84,7 +92,7 @@ pub(crate) fn specs(
             default_route: default_route_lease == Some(lease),
             owns_route: task.standalone.is_some(),
             loose_rp_filter: task.spec.container.has_loose_rp_filter(),
-            accepts_dnat: task.standalone.as_ref().is_some_and(|it| it.accepts_dnat),
+            link_use: link_use(task),
             mtu: match (lease.kind, network.and_then(|n| n.mtu)) {
                 (InterfaceKind::Local { .. }, mtu) => mtu.unwrap_or(Mtu::ETHERNET),
                 (_, mtu) => mtu.map_or(inside, |mtu| mtu.min(inside)),
@@ -129,6 +137,8 @@ pub(crate) mod tests {
             publish_ipv6: false,
             floating: Default::default(),
             dns_names: Default::default(),
+            routes: Default::default(),
+            multicast: None,
             mtu: None,
             internal: false,
             ingress: false,

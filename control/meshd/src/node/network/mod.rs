@@ -21,6 +21,7 @@ mod keys;
 pub(super) mod limits;
 mod loads;
 pub(super) mod map_sizes;
+pub(super) mod multicast;
 pub(super) mod neighbours;
 pub(super) mod path_mtu;
 pub(super) mod probe;

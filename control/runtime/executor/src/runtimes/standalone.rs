@@ -74,7 +74,7 @@ impl Runtimes {
             ref domain,
             run: _,
             links: _,
-            accepts_dnat: _,
+            open_links: _,
         } = *requested;
         let pidns = pid_of.map(|owner| self.pidns(owner)).transpose()?;
         let domain = domain.clone();

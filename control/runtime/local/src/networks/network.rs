@@ -133,6 +133,8 @@ impl Network {
             publish_ipv6: false,
             floating: Default::default(),
             dns_names: Default::default(),
+            routes: Default::default(),
+            multicast: None,
             mtu: self.spec.common.mtu,
             internal: self.spec.common.internal,
             ingress: false,

@@ -98,7 +98,7 @@ pub(crate) fn container(
         network_of,
         pid_of,
         domain: domain(&input)?,
-        accepts_dnat: true,
+        open_links: true,
         auto_remove: input.host_config.auto_remove,
         // As in Docker, a container with a terminal keeps its stdin open when a client detaches.
         stdin_once: input.stdin_once && !input.tty,

@@ -89,10 +89,14 @@ async fn every_guarded_field_needs_its_grant() {
     admin.expect(200, &route, &pool).await;
     let ports = json!([{"TargetPort": 80, "PublishedPort": 443}]);
     let published = with_field(service("shop", "web"), "/EndpointSpec/Ports", ports);
+    create(&server, "networks", network("shop", "site")).await;
+    let published =
+        with_field(published, "/TaskTemplate/Networks", json!([{"Target": "shop_site"}]));
     let address_cases = vec![
         ("address=192.0.2.100", "/Labels/mesh.address", json!("192.0.2.100")),
         ("address=192.0.2.100", "/Labels/mesh.publish-on", json!("192.0.2.100")),
         ("dns-name=*.shop", "/Labels/mesh.dns-name", json!("*.Shop")),
+        ("route=192.168.50.0/24", "/Labels/mesh.routes", json!("192.168.50.0/24")),
     ];
     let mut untried = GrantKind::ALL.to_vec();
     for (kind, plain, cases) in [

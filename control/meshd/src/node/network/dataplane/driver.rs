@@ -15,7 +15,7 @@ use mesh_dataplane::{Answers, PublishedPort, floating::Site};
 use mesh_executor::persist::{write_atomic, write_unsynced};
 use mesh_linux::{Balancer, Engine, HostRoutes, Lease, PublishOn, Report, monotonic_ns};
 use mesh_metrics::list;
-use mesh_types::{NodeNumber, Revision, TaskId, net::Mtu, task::InterfaceSpec};
+use mesh_types::{NodeNumber, Revision, TaskId, multicast::Groups, net::Mtu, task::InterfaceSpec};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::spawn_blocking,
@@ -127,6 +127,7 @@ pub(crate) async fn start(
     let (held_ports, held_watched) = watch::channel(BTreeMap::new());
     let (sites, sites_watched) = watch::channel(None);
     let (entrances, entrances_watched) = watch::channel(None);
+    let (groups_sent, groups) = watch::channel(BTreeMap::new());
     let (advice, advice_watched) = watch::channel(Vec::new());
     let (ipvs, ipvs_watched) = watch::channel(None);
     let ipvs_netns = options.ipvs_netns.clone();
@@ -157,6 +158,7 @@ pub(crate) async fn start(
                 held_ports,
                 sites,
                 entrances,
+                groups,
                 records,
                 engine_version: Version::default(),
                 name_gate: NameGate::new(resolver),
@@ -208,6 +210,7 @@ pub(crate) async fn start(
         held_ports: held_watched,
         sites: sites_watched,
         entrances: entrances_watched,
+        groups: groups_sent,
         advice: advice_watched,
         ipvs: ipvs_watched,
         failure: failure_watched,
@@ -242,6 +245,7 @@ struct Driver {
     held_ports: watch::Sender<BTreeMap<String, String>>,
     sites: watch::Sender<Option<BTreeMap<IpAddr, Site>>>,
     entrances: watch::Sender<Entrances>,
+    groups: watch::Receiver<BTreeMap<NodeNumber, Groups>>,
     records: AllRecords,
     /// The version of the records that was last passed to `engine`.
     engine_version: Version,
@@ -350,6 +354,7 @@ impl Driver {
                 Ok(()) = self.withdrawn.changed() => self.round(Cause::Change).await,
                 () = self.encryptor.changed() => self.round(Cause::Change).await,
                 Ok(()) = self.clear_path_mtu.changed() => self.round(Cause::Change).await,
+                Ok(()) = self.groups.changed() => self.round(Cause::Change).await,
                 found = self.adviser.found() => self.adviser.advise(&mut self.engine, found),
                 _ = tick.tick() => {
                     busy = false;
@@ -699,6 +704,7 @@ impl Driver {
         self.engine.set_withdrawn_encrypted(self.encryptor.withdrawn.borrow().clone());
         self.engine.set_path_mtu(self.encryptor.path_mtu.borrow().clone());
         self.engine.set_clear_path_mtu(self.clear_path_mtu.borrow().clone());
+        self.engine.set_groups(self.groups.borrow().clone());
     }
 
     /// Logs the repairs and failures of a reconciliation round, and returns whether it converged.

@@ -68,7 +68,7 @@ impl Fixture {
                 default_route: *ifname == "gw0",
                 owns_route: false,
                 loose_rp_filter: false,
-                accepts_dnat: false,
+                link_use: Default::default(),
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
                 ipv6_disabled: false,

@@ -1,0 +1,92 @@
+//! Reads what tasks have done in their namespaces: the multicast groups that they have joined, and
+//! the addresses that they have added.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    net::IpAddr,
+};
+
+use mesh_dataplane::layer2::{self, Layer2};
+use mesh_types::{
+    EndpointId, Mac, NetworkId, NodeNumber,
+    multicast::{GROUPS_MAX, Groups},
+    subnets::is_host,
+    task::LinkUse,
+};
+
+use super::{Engine, attach::open_netns, blocking};
+
+/// The most added addresses of one interface to which the host gets routes.
+const ADDED_MAX: usize = 256;
+
+impl Engine {
+    /// Sets the groups that other nodes have listeners for, from the next reconciliation on.
+    pub fn set_groups(&mut self, groups: BTreeMap<NodeNumber, Groups>) {
+        self.groups = groups;
+    }
+
+    /// Reads the groups that this node's tasks have joined on overlays with multicast. A network is
+    /// left out if its groups cannot be read or are too many, so that it gets all of them.
+    #[must_use]
+    pub fn joined_groups(&self) -> Groups {
+        let networks = self.records.networks.values().filter(|it| it.multicast.is_some());
+        let networks: BTreeMap<_, _> = networks.map(|it| (it.vni, it.id)).collect();
+        let read = || {
+            let mut all: BTreeMap<NetworkId, Option<BTreeSet<Mac>>> = BTreeMap::new();
+            for lease in &self.leases {
+                for spec in &lease.interfaces {
+                    let Some(id) = spec.vni.and_then(|vni| networks.get(&vni)) else { continue };
+                    let Some(netns) = open_netns(lease) else { continue };
+                    let table = || fs::read_to_string("/proc/thread-self/net/dev_mcast");
+                    let groups = all.entry(*id).or_insert(Some(BTreeSet::new()));
+                    match (netns.visit(&self.node_netns, table), groups.as_mut()) {
+                        (Ok(table), Some(groups)) => groups.extend(groups_of(&table, &spec.ifname)),
+                        _ => *groups = None,
+                    }
+                }
+            }
+            all
+        };
+        let mut room = GROUPS_MAX;
+        let all = blocking(read).unwrap_or_default().into_iter().filter_map(|(id, groups)| {
+            room = room.checked_sub(groups.as_ref()?.len().max(1))?;
+            Some((id, groups?))
+        });
+        all.collect()
+    }
+
+    pub(super) fn layer2(&self) -> Layer2 {
+        let receivers = layer2::receivers(&self.records, self.config.node, &self.groups);
+        Layer2 { added: self.added_addresses(), receivers }
+    }
+
+    /// The addresses in routing containers' subnets, as the last reconciliation saw them.
+    pub(super) fn added_addresses(&self) -> BTreeMap<IpAddr, EndpointId> {
+        let mut added = BTreeMap::new();
+        for lease in &self.leases {
+            for spec in lease.interfaces.iter().filter(|it| it.link_use == LinkUse::Routing) {
+                let Some(cached) = self.task_cache.get(lease.netns) else { continue };
+                let link = cached.tables.links.iter().find(|link| link.name == spec.ifname);
+                let all = cached.tables.addresses.iter();
+                let own = all.filter(|(index, _)| link.is_some_and(|link| link.index == *index));
+                let in_subnet = own.map(|(_, address)| address.ip()).filter(|address| {
+                    spec.addresses().any(|own| own.ip() != *address && is_host(*address, own))
+                });
+                added.extend(in_subnet.take(ADDED_MAX).map(|address| (address, spec.endpoint)));
+            }
+        }
+        added
+    }
+}
+
+/// Parses one link's rows of `/proc/net/dev_mcast`: index, name, two counts, and the MAC in hex.
+fn groups_of(table: &str, link: &str) -> impl Iterator<Item = Mac> {
+    table.lines().filter_map(move |row| {
+        let mut fields = row.split_whitespace();
+        fields.nth(1).filter(|name| *name == link)?;
+        let [_, _, mac @ ..] = u64::from_str_radix(fields.nth(2)?, 16).ok()?.to_be_bytes();
+        // Each IPv6 address has a group for neighbour discovery, which the programs answer.
+        (mac[..3] != [0x33, 0x33, 0xff]).then_some(Mac(mac))
+    })
+}

@@ -1,0 +1,118 @@
+//! Containers that route or add addresses on a local network, and its multicast.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+
+use super::{NODE, Node, all, cases};
+
+cases!("layer2": a_container_adds_addresses, a_container_routes_between_networks);
+
+const LAN: &str = "docker network create --subnet 172.29.0.0/24 --ipv6 --subnet fd00:29::/64";
+
+fn a_container_adds_addresses(n: &Node<'_>) -> Result<()> {
+    n.ok(&format!("{LAN} own"))?;
+    n.serve("admin", "--network own --cap-add NET_ADMIN")?;
+    n.serve("plain", "--network own")?;
+    n.serve("caller", "--network own")?;
+    // The second container lacks the capability, so the host adds its address.
+    let add =
+        "for it in 172.29.0.$0/24 'fd00:29::'$0'/64 nodad'; do ip addr add $it dev eth0; done";
+    for (name, host) in [("admin", 77), ("plain", 78)] {
+        let pid = n.inspect(name, "State.Pid")?;
+        n.c.on(NODE, &["nsenter", "-nt", &pid, "sh", "-ec", add, &host.to_string()])?.ok()?;
+    }
+    all([
+        n.reaches("caller", "172.29.0.77", "admin"),
+        n.reaches("caller", "[fd00:29::77]", "admin"),
+        n.answers(NODE, "172.29.0.77", "admin"),
+        n.cannot_reach("caller", "172.29.0.78"),
+    ])
+}
+
+fn a_container_routes_between_networks(n: &Node<'_>) -> Result<()> {
+    n.ok(&format!("{LAN} --internal left"))?;
+    n.ok("docker network create --subnet 172.30.0.0/24 --ipv6 --subnet fd00:30::/64 right")?;
+    let on = |network, subnet, host| {
+        format!(
+            "--cap-add NET_ADMIN --network {network} --ip 172.{subnet}.0.{host} \
+             --ip6 fd00:{subnet}::{host}"
+        )
+    };
+    let forward = "--sysctl net.ipv4.ip_forward=1 --sysctl net.ipv6.conf.all.forwarding=1";
+    n.serve("router", &format!("{} {forward}", on("left", 29, 9)))?;
+    n.ok("docker network connect --ip 172.30.0.9 --ip6 fd00:30::9 right router")?;
+    for (name, own, other) in [("left", 29, 30), ("right", 30, 29)] {
+        n.serve(name, &on(name, own, 5))?;
+        n.ok(&format!(
+            "docker exec {name} ip route add 172.{other}.0.0/24 via 172.{own}.0.9
+            docker exec {name} ip -6 route add fd00:{other}::/64 via fd00:{own}::9"
+        ))?;
+    }
+    all([
+        n.reaches("left", "172.30.0.5", "right"),
+        n.reaches("right", "[fd00:29::5]", "left"),
+        n.cannot_reach("left", &n.c.lab.member("client")?.address.to_string()),
+    ])
+}
+
+/// Debian's keepalived and Avahi, which run in containers with the host's `/usr`.
+pub mod programs {
+    use super::*;
+
+    cases!("programs": keepalived_has_one_master, avahi_resolves_a_name_across_nodes);
+
+    const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/peers/multicast/package");
+
+    /// The options of `docker run` with which `busybox` finds the programs in `/opt`.
+    fn mounts() -> Result<String> {
+        ensure!(Path::new(PACKAGE).exists(), "the programs are not here: run `cargo xtask setup`");
+        Ok(format!(
+            "-v /usr/lib:/usr/lib:ro -v /usr/lib:/lib:ro -v /usr/lib64:/lib64:ro \
+             -v {PACKAGE}:/opt:ro -e LD_LIBRARY_PATH=/opt/usr/lib/$(uname -m)-linux-gnu"
+        ))
+    }
+
+    fn keepalived_has_one_master(n: &Node<'_>) -> Result<()> {
+        n.ok(&format!("{LAN} own"))?;
+        n.serve("caller", "--network own")?;
+        for (name, priority) in [("first", 200), ("second", 100)] {
+            n.serve(name, &format!("--network own --cap-add NET_ADMIN {}", mounts()?))?;
+            let instance = |id, address| {
+                format!(
+                    "vrrp_instance i{id} {{\n interface eth0\n virtual_router_id {id}\n version 3\n\
+                     advert_int 0.2\n priority {priority}\n virtual_ipaddress {{\n {address}\n }}\n\
+                     }}\n"
+                )
+            };
+            n.ok(&format!(
+                "echo '{}{}' | docker exec -i {name} sh -c 'cat >/vrrp.conf'
+                docker exec -d {name} /opt/usr/sbin/keepalived -nP -f /vrrp.conf -p /a -r /b",
+                instance(1, "172.29.0.100/24"),
+                instance(2, "fd00:29::100/64")
+            ))?;
+        }
+        let master =
+            |name| all(["172.29.0.100", "[fd00:29::100]"].map(|it| n.reaches("caller", it, name)));
+        master("first")?;
+        n.soon_prints("docker exec second ip -o address | grep -c '100/' || true", "0")?;
+        n.ok("docker kill first")?;
+        master("second")
+    }
+
+    fn avahi_resolves_a_name_across_nodes(n: &Node<'_>) -> Result<()> {
+        crate::cases::standalone::cluster::form(n)?;
+        n.c.network("--attachable --opt multicast mdns")?;
+        let avahi = "mkdir -p /run; printf '[server]\\nenable-dbus=no\\n' >/avahi.conf; \
+                     echo avahi:x:70:70::/:/bin/sh >>/etc/passwd; echo avahi:x:70: >>/etc/group; \
+                     exec /opt/usr/sbin/avahi-daemon -f /avahi.conf --no-drop-root --no-chroot";
+        let run =
+            format!("run -d -h printer --network mdns {} busybox sh -c \"{avahi}\"", mounts()?);
+        n.ok(&format!("docker {run}; docker -H $MANAGER {run}"))?;
+        // The second daemon hears that its name is taken, and chooses another.
+        let logs =
+            "{ docker logs $(docker ps -q); docker -H $MANAGER logs $(docker -H $MANAGER ps -q); }";
+        n.soon_prints(&format!("{logs} 2>&1 | grep -c 'Host name is printer-2.local'"), "1")?;
+        n.ok("docker -H $MANAGER rm -f $(docker -H $MANAGER ps -q)").map(drop)
+    }
+}
