@@ -1,6 +1,7 @@
 //! Computes the kernel state that this node should have from records, attachments and the underlay.
 
 mod identity;
+mod lan;
 mod local;
 mod multicast;
 mod routes;

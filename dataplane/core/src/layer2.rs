@@ -1,5 +1,5 @@
-//! The inputs that only networks with multicast or with routing containers need. On other nodes
-//! they are empty.
+//! The inputs that only networks with multicast, a parent or routing containers need. On other
+//! nodes they are empty.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,6 +22,8 @@ const BROADCAST: Mac = Mac([0xff; 6]);
 pub struct Layer2 {
     /// The addresses that routing containers have added in their subnets, each with its interface.
     pub added: BTreeMap<IpAddr, EndpointId>,
+    /// The parents of `macvlan` and `ipvlan` interfaces that exist or can be created.
+    pub parents: BTreeSet<String>,
     /// For each [list](mesh_ebpf_abi::list) of other nodes, one endpoint of each of those nodes.
     pub receivers: BTreeMap<(Vni, u64), BTreeSet<EndpointId>>,
 }

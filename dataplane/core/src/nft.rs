@@ -91,16 +91,17 @@ impl Exceptions {
             let ranges = network.subnets().map(|subnet| subnet.range);
             if network.internal {
                 all.internal.extend(ranges);
-            } else if network.local.is_some_and(|options| !options.masquerade) {
+            } else if network.local.as_ref().is_some_and(|options| !options.masquerade) {
                 all.unmasqueraded.extend(ranges);
-            } else if let Some(options) = network.local {
+            } else if let Some(options) = &network.local {
                 all.sources.extend(ranges.filter_map(|range| match range {
                     IpNetwork::V4(_) => Some((range, options.source?.into())),
                     IpNetwork::V6(_) => Some((range, options.source6?.into())),
                 }));
             }
         }
-        let interfaces = attachments.iter().flat_map(|it| &it.interfaces);
+        let interfaces =
+            attachments.iter().flat_map(|it| &it.interfaces).filter(|it| it.parent.is_none());
         let is_internal =
             |it: &&InterfaceSpec| all.internal.iter().any(|range| range.contains(it.address.ip()));
         let routers =

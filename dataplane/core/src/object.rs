@@ -16,6 +16,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use mesh_types::{
     ids::{EndpointId, NodeNumber},
+    lan::Parent,
     mac::Mac,
     net::{Mtu, Protocol},
 };
@@ -361,6 +362,10 @@ pub enum Key {
     Vxlan(Tunnel),
     /// A veth pair.
     Veth(EndpointId),
+    /// A container's `macvlan` or `ipvlan` interface.
+    LanLink(EndpointId),
+    /// A VLAN link with this name, which is the parent of such an interface.
+    Vlan(String),
     /// A task's `lo`, which must be up.
     Loopback(NetnsId),
     /// An address of a task's interface.
@@ -446,6 +451,8 @@ pub enum Value {
     Vxlan(Vxlan),
     /// [`Key::Veth`].
     Veth(Veth),
+    /// [`Key::LanLink`].
+    LanLink(LanLink),
     /// [`Key::Route`].
     Route(TaskRoute),
     /// [`Key::HostRoute`].
@@ -567,6 +574,21 @@ pub struct Veth {
     pub gso_segments: u32,
 }
 
+/// A `macvlan` or `ipvlan` link in a task's namespace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LanLink {
+    /// The task's namespace.
+    pub netns: NetnsId,
+    /// The link's name.
+    pub ifname: String,
+    /// The node's link that it shares.
+    pub parent: Parent,
+    /// Its MAC, if it does not have the parent's.
+    pub mac: Option<Mac>,
+    /// Its MTU, if it does not have the parent's.
+    pub mtu: Option<Mtu>,
+}
+
 /// Linux's default `gso_max_size` (`GSO_LEGACY_MAX_SIZE`, include/linux/netdevice.h).
 pub const GSO_MAX: u32 = 65_536;
 /// Linux's default `gso_max_segs` (`GSO_MAX_SEGS`).
@@ -587,14 +609,14 @@ impl Key {
         Self::Binding(protocol, port, first.into())..=Self::Binding(protocol, port, last.into())
     }
 
-    /// The veth that this object is tied to. The object is removed together with that veth.
+    /// The task's interface that this object is tied to, and is removed with.
     #[must_use]
     pub fn veth(&self) -> Option<EndpointId> {
         match self {
             Self::Sysctl { veth, .. } => *veth,
             Self::Address(endpoint, _) | Self::Neighbour(endpoint, _) => Some(*endpoint),
             Self::Hook(Hook::FromTask(endpoint)) | Self::Veth(endpoint) => Some(*endpoint),
-            Self::HostAddress(endpoint, _) => Some(*endpoint),
+            Self::HostAddress(endpoint, _) | Self::LanLink(endpoint) => Some(*endpoint),
             Self::Port(LinkRef::Veth(endpoint)) => Some(*endpoint),
             Self::PolicyNetns(LinkRef::Veth(endpoint)) => Some(*endpoint),
             Self::Hook(Hook::ToTask(endpoint)) => Some(*endpoint),
@@ -621,7 +643,8 @@ impl Key {
             // forwarding.
             Self::Nft(_) => 0,
             Self::Sysctl { veth: None, .. } | Self::Forwarding6(_) | Self::Vxlan(_) => 1,
-            Self::Veth(_) => 2,
+            Self::Vlan(_) => 1,
+            Self::Veth(_) | Self::LanLink(_) => 2,
             Self::Loopback(_) | Self::AltName(..) => 3,
             Self::Sysctl { .. } => 4,
             Self::Address(..) | Self::HostAddress(..) => 5,
@@ -677,6 +700,8 @@ impl fmt::Display for Key {
             Self::Sysctl { ns: Ns::Task(ns), path, .. } => write!(f, "sysctl {path} in {ns}"),
             Self::Vxlan(tunnel) => write!(f, "link {}", tunnel.name()),
             Self::Veth(endpoint) => write!(f, "link {}", host_name(*endpoint)),
+            Self::LanLink(endpoint) => write!(f, "LAN link of endpoint {endpoint}"),
+            Self::Vlan(name) => write!(f, "VLAN link {name}"),
             Self::Loopback(ns) => write!(f, "link lo in {ns}"),
             Self::Address(endpoint, address) => {
                 write!(f, "address {address} of endpoint {endpoint}")

@@ -53,7 +53,11 @@ impl Apply<'_> {
             if !is_veth_hook
                 && !matches!(
                     key,
-                    Key::Veth(_) | Key::Loopback(_) | Key::AltName(..) | Key::Sysctl { .. }
+                    Key::Veth(_)
+                        | Key::LanLink(_)
+                        | Key::Loopback(_)
+                        | Key::AltName(..)
+                        | Key::Sysctl { .. }
                 )
             {
                 self.bring_up(&mut created, &mut broken, failures);
@@ -78,7 +82,7 @@ impl Apply<'_> {
                 }
                 Err(OpError::NoLink) if !broken.is_empty() => {}
                 Err(error) => {
-                    if let Key::Veth(endpoint) = key {
+                    if let Key::Veth(endpoint) | Key::LanLink(endpoint) = key {
                         broken.insert(*endpoint);
                     }
                     // If a BPF program cannot be attached to a new veth, keep the veth down, so
@@ -133,6 +137,8 @@ impl Apply<'_> {
             (Key::Sysctl { ns, path, .. }, Value::Sysctl(text)) => self.sysctl(*ns, path, text),
             (Key::Vxlan(tunnel), Value::Vxlan(vxlan)) => self.vxlan(*tunnel, vxlan, old),
             (Key::Veth(endpoint), Value::Veth(veth)) => self.veth(*endpoint, veth, old),
+            (Key::LanLink(endpoint), Value::LanLink(link)) => self.add_lan_link(*endpoint, link),
+            (Key::Vlan(name), _) => self.add_vlan(name),
             (Key::Loopback(netns), _) => {
                 let change = LinkChange { up: Some(true), ..LinkChange::default() };
                 let socket = self.task_socket(*netns)?;
@@ -209,6 +215,7 @@ impl Apply<'_> {
     fn delete(&mut self, key: &Key, old: &Value) -> Result<(), OpError> {
         match key {
             Key::Sysctl { .. } | Key::Loopback(_) | Key::AltName(..) | Key::Table(_) => Ok(()),
+            Key::Vlan(name) => self.delete_vlan(name),
             Key::Vxlan(tunnel) => {
                 let link = LinkRef::Vxlan(*tunnel);
                 let index = self.index(link)?;

@@ -26,6 +26,7 @@ mod firewall;
 pub mod floating;
 mod forwarding6;
 mod ipvs;
+mod lan;
 pub mod measure;
 mod netlink;
 pub mod netns;

@@ -215,7 +215,7 @@ pub(crate) fn is_ours(link: &Link) -> bool {
 }
 
 impl Round {
-    fn put(&mut self, key: Key, value: Value) {
+    pub(crate) fn put(&mut self, key: Key, value: Value) {
         self.observed.objects.insert(key, value);
     }
 
@@ -237,6 +237,8 @@ impl Round {
             } else if is_stray(link) {
                 let stray = Stray::Link { index: link.index, name: link.name.clone() };
                 self.put(Key::Stray(Ns::Node, stray), Value::Present);
+            } else {
+                self.vlan(link, desired);
             }
         }
         veths
@@ -258,6 +260,7 @@ impl Round {
                 }
                 continue;
             }
+            task.index_of.extend(self.lan_link(id, link, desired).map(|it| (it, link.index)));
             // Each end of a pair reports the other's index.
             let other = link.peer.filter(|_| link.kind == "veth");
             let other = other.and_then(|peer| host_ends.get(&peer));

@@ -26,6 +26,7 @@ pub mod host_access;
 pub mod ids;
 pub mod image_id;
 pub mod ipv6;
+pub mod lan;
 pub mod load;
 pub mod logging;
 pub mod mac;

@@ -20,6 +20,7 @@ use crate::{
     balance::Balancing,
     binding::Bindings,
     ids::{EndpointId, NetworkId, NodeId, NodeNumber, Revision, ServiceId, TaskId, Vni},
+    lan::Parent,
     nat::Nat,
     net::Mtu,
     policy::PolicyRecord,
@@ -202,7 +203,7 @@ pub struct NetworkRecord {
 }
 
 /// The settings of a local network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalOptions {
     /// Whether the network's containers can reach each other.
     pub icc: bool,
@@ -214,11 +215,14 @@ pub struct LocalOptions {
     /// The same for IPv6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source6: Option<Ipv6Addr>,
+    /// Set for a `macvlan` or `ipvlan` network, to which the other settings do not apply.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<Parent>,
 }
 
 impl Default for LocalOptions {
     fn default() -> Self {
-        Self { icc: true, masquerade: true, source: None, source6: None }
+        Self { icc: true, masquerade: true, source: None, source6: None, parent: None }
     }
 }
 
@@ -227,6 +231,12 @@ impl NetworkRecord {
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.local.is_some()
+    }
+
+    /// The parent of a `macvlan` or `ipvlan` network.
+    #[must_use]
+    pub fn parent(&self) -> Option<&Parent> {
+        self.local.as_ref()?.parent.as_ref()
     }
 
     /// All subnets of the network, beginning with [`Self::subnet`].
@@ -535,9 +545,9 @@ impl RecordSet {
         self.networks.values().find(|network| network.ingress)
     }
 
-    /// The networks that belong to this node alone.
+    /// The networks that belong to this node alone, and have the node as their gateway.
     pub fn local_networks(&self) -> impl Iterator<Item = &NetworkRecord> {
-        self.networks.values().filter(|network| network.is_local())
+        self.networks.values().filter(|network| network.is_local() && network.parent().is_none())
     }
 
     /// The endpoints of one service on one network.

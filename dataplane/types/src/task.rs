@@ -10,6 +10,7 @@ use crate::{
     cause::{Cause, Failure},
     generic::Generic,
     ids::{EndpointId, NetworkId, NodeId, ServiceId, TaskId, Vni},
+    lan::Parent,
     mac::Mac,
     net::{Mtu, Protocol},
     plain_text::plain_line,
@@ -355,6 +356,9 @@ pub struct InterfaceSpec {
     /// What a container may do with the interface, if that is on a local network.
     #[serde(default)]
     pub link_use: LinkUse,
+    /// Set if the interface is no veth, but a `macvlan` or `ipvlan` link.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<Parent>,
     /// The interface's MTU.
     pub mtu: Mtu,
     /// A MAC that the user or a container runtime asked for. It is visible only inside the
@@ -396,7 +400,7 @@ impl InterfaceSpec {
     /// interface.
     #[must_use]
     pub fn leads_to_host(&self) -> bool {
-        self.default_route || self.is_local()
+        (self.default_route || self.is_local()) && self.parent.is_none()
     }
 
     /// Returns the kernel `altname` that the interface should have. A gateway interface that is not

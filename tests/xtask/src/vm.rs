@@ -81,6 +81,7 @@ pub(crate) const THOROUGH: &[&str] = &[
     "ipvs::it_balances_heals_and_is_removed",
     "dual::",
     "model::",
+    "local::containers_share_a_parent",
     "verifier::the_cipher",
 ];
 /// The most kernel tests in one boot. Without KVM a test takes 40 s on average, so this keeps a

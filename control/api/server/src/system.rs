@@ -154,7 +154,8 @@ pub(super) async fn info(State(node_api): State<Shared>, access: Access) -> Json
         "Images": node_api.images().list().len(), "Driver": DRIVER,
         "DriverStatus": [],
         "Plugins": {
-            "Volume": ["local"], "Network": ["bridge", "host", "null", "overlay"],
+            "Volume": ["local"],
+            "Network": ["bridge", "host", "ipvlan", "macvlan", "null", "overlay"],
             "Authorization": null, "Log": DRIVERS,
         },
         "OSVersion": engine.os_version, "ExperimentalBuild": false,

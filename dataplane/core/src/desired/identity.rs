@@ -24,7 +24,7 @@ impl Builder<'_> {
             attachment.interfaces.iter().filter_map(|it| self.local_records.get(&it.endpoint));
         let records = self.input.records;
         let inherited = policy::inherited(records, own.copied());
-        for spec in &attachment.interfaces {
+        for spec in attachment.interfaces.iter().filter(|it| it.parent.is_none()) {
             let (id, link) = (spec.endpoint, LinkRef::Veth(spec.endpoint));
             let identity = self.identity(attachment, spec);
             let filtered =

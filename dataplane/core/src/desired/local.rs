@@ -31,7 +31,9 @@ impl Builder<'_> {
         }
         if self.default_interface(attachment, family).is_some_and(|default| default.endpoint == id)
         {
-            let route = TaskRoute { endpoint: id, gateway: Some(gateway), mtu: 0, advmss: 0 };
+            let has_gateway = spec.parent.as_ref().is_none_or(|it| it.mode.has_gateway());
+            let gateway = has_gateway.then_some(gateway);
+            let route = TaskRoute { endpoint: id, gateway, mtu: 0, advmss: 0 };
             self.default_route(interface, family, route);
             let others = attachment.interfaces.iter().filter(|other| other.endpoint != id);
             self.reply_rules(netns, own, route, others);

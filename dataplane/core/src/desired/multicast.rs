@@ -12,7 +12,8 @@ use super::Builder;
 use crate::object::{AddressUse, Key, Value};
 
 fn has_copies(network: &NetworkRecord) -> bool {
-    network.multicast.is_some() || network.local.as_ref().is_some_and(|options| options.icc)
+    network.multicast.is_some()
+        || network.local.as_ref().is_some_and(|it| it.icc && it.parent.is_none())
 }
 
 impl Builder<'_> {

@@ -40,7 +40,7 @@ pub(super) struct Interface<'a> {
 }
 
 impl Interface<'_> {
-    fn has_ipv6(&self) -> bool {
+    pub(super) fn has_ipv6(&self) -> bool {
         self.addresses.iter().any(IpNetwork::is_ipv6)
     }
 
@@ -52,7 +52,9 @@ impl Interface<'_> {
     /// Whether the network's other endpoints may send to the interface.
     fn has_peers(&self) -> bool {
         if self.spec.is_local() {
-            self.network.and_then(|network| network.local).is_some_and(|options| options.icc)
+            self.network
+                .and_then(|network| network.local.as_ref())
+                .is_some_and(|options| options.icc)
         } else {
             self.spec.vni.is_some()
         }
@@ -98,6 +100,10 @@ impl<'a> Builder<'a> {
         for spec in &attachment.interfaces {
             if self.local.insert(spec.endpoint) {
                 let interface = self.interface(attachment, spec);
+                if let Some(parent) = &spec.parent {
+                    self.lan_link(&interface, parent);
+                    continue;
+                }
                 self.veth(&interface);
                 self.settings(&interface);
                 self.addressing(&interface);
@@ -244,7 +250,7 @@ impl<'a> Builder<'a> {
     }
 
     /// Adds the interface's addresses, and the routes that use the interface.
-    fn addressing(&mut self, interface: &Interface) {
+    pub(super) fn addressing(&mut self, interface: &Interface) {
         let Interface { attachment, spec, .. } = *interface;
         for address in &interface.addresses {
             self.put(Key::Address(spec.endpoint, *address), Value::Present);

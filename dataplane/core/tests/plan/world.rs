@@ -175,6 +175,7 @@ impl World {
                 owns_route: false,
                 loose_rp_filter: false,
                 link_use: Default::default(),
+                parent: None,
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
                 ipv6_disabled: false,

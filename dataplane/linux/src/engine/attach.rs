@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use mesh_dataplane::{Hook, Key, NetnsId, Ns, Op};
+use mesh_dataplane::{Hook, Key, NetnsId, Ns, Op, Stray};
 use mesh_types::{ids::EndpointId, task::InterfaceSpec, traffic::Identity};
 use serde::{Deserialize, Serialize};
 
@@ -78,6 +78,9 @@ impl Report {
         let endpoints = lease.interfaces.iter().map(|i| i.endpoint).collect();
         let concerns_lease = |failure: &&Failure| match &failure.key {
             None => self.applied.is_empty(),
+            Some(Key::Vlan(name)) => {
+                lease.interfaces.iter().flat_map(|it| &it.parent).any(|it| it.link == *name)
+            }
             Some(key) => concerns(key, lease.netns, &endpoints),
         };
         let reasons: Vec<String> = self
@@ -188,6 +191,16 @@ impl Engine {
         });
         let lease = Lease { path: path.to_owned(), netns, interfaces: interfaces.to_vec(), closed };
         self.check(&lease)?;
+        for interface in interfaces {
+            let mut attached = self.leases.iter().flat_map(|it| &it.interfaces);
+            // A running container outlasts its parent, also across a restart of the daemon.
+            if let Some(parent) = &interface.parent
+                && attached.all(|it| it.endpoint != interface.endpoint)
+            {
+                self.host = None;
+                self.check_parent(parent).map_err(AttachError::Invalid)?;
+            }
+        }
         // Drop any cached state for this id: it may describe a deleted namespace that had the same
         // inode number.
         self.task_cache.forget(netns);
@@ -293,6 +306,7 @@ fn concerns(key: &Key, netns: NetnsId, endpoints: &BTreeSet<EndpointId>) -> bool
 fn task_of(key: &Key) -> Option<NetnsId> {
     match key {
         Key::Sysctl { ns: Ns::Task(netns), .. }
+        | Key::Stray(Ns::Task(netns), Stray::Link { .. })
         | Key::Loopback(netns)
         | Key::Route(netns, ..)
         | Key::ReplyRule(netns, ..)

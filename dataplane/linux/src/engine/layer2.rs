@@ -10,6 +10,7 @@ use std::{
 use mesh_dataplane::layer2::{self, Layer2};
 use mesh_types::{
     EndpointId, Mac, NetworkId, NodeNumber,
+    lan::Parent,
     multicast::{GROUPS_MAX, Groups},
     subnets::is_host,
     task::LinkUse,
@@ -56,16 +57,27 @@ impl Engine {
         all.collect()
     }
 
-    pub(super) fn layer2(&self) -> Layer2 {
+    /// Checks that an interface's parent exists or can be created.
+    pub(super) fn check_parent(&mut self, parent: &Parent) -> Result<(), String> {
+        let host = self.host().map_err(|error| format!("cannot read the node's links: {error}"))?;
+        parent.check(|name| host.links.iter().any(|link| link.name == name))
+    }
+
+    pub(super) fn layer2(&mut self) -> Layer2 {
+        let all = self.leases.iter().flat_map(|lease| &lease.interfaces);
+        let mut parents = Vec::from_iter(all.filter_map(|spec| spec.parent.clone()));
+        parents.retain(|parent| self.check_parent(parent).is_ok());
+        let parents = parents.into_iter().map(|parent| parent.link).collect();
         let receivers = layer2::receivers(&self.records, self.config.node, &self.groups);
-        Layer2 { added: self.added_addresses(), receivers }
+        Layer2 { added: self.added_addresses(), parents, receivers }
     }
 
     /// The addresses in routing containers' subnets, as the last reconciliation saw them.
     pub(super) fn added_addresses(&self) -> BTreeMap<IpAddr, EndpointId> {
         let mut added = BTreeMap::new();
         for lease in &self.leases {
-            for spec in lease.interfaces.iter().filter(|it| it.link_use == LinkUse::Routing) {
+            let veths = lease.interfaces.iter().filter(|it| it.parent.is_none());
+            for spec in veths.filter(|it| it.link_use == LinkUse::Routing) {
                 let Some(cached) = self.task_cache.get(lease.netns) else { continue };
                 let link = cached.tables.links.iter().find(|link| link.name == spec.ifname);
                 let all = cached.tables.addresses.iter();

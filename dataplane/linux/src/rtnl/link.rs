@@ -52,6 +52,10 @@ impl Link {
             && self.master.is_none()
     }
 
+    pub(crate) fn is_up(&self) -> bool {
+        self.flags.contains(LinkFlags::Up)
+    }
+
     /// Whether the link has a carrier.
     pub(crate) fn is_running(&self) -> bool {
         self.flags.contains(LinkFlags::Running | LinkFlags::LowerUp)

@@ -2,13 +2,14 @@
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use mesh_types::mac::Mac;
+use mesh_dataplane::object::LanLink;
+use mesh_types::{lan::Mode, mac::Mac};
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
     link::{
-        InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkHeader, LinkInfo,
-        LinkMessage, Prop,
+        InfoData, InfoIpVlan, InfoKind, InfoMacVlan, InfoVeth, InfoVlan, InfoVxlan, IpVlanMode,
+        LinkAttribute, LinkFlags, LinkHeader, LinkInfo, LinkMessage, MacVlanMode, Prop,
     },
 };
 
@@ -77,6 +78,42 @@ pub(crate) fn add_vxlan(
         InfoVxlan::UDPZeroCsumRX(true),
     ];
     create(socket, message, InfoKind::Vxlan, InfoData::Vxlan(options))
+}
+
+/// Creates a VLAN link on the link `trunk`. It stays down.
+pub(crate) fn add_vlan(
+    socket: &mut Socket,
+    name: &str,
+    trunk: u32,
+    id: u16,
+) -> Result<(), NetlinkError> {
+    let mut message = named(name);
+    message.attributes.push(LinkAttribute::Link(trunk));
+    create(socket, message, InfoKind::Vlan, InfoData::Vlan(vec![InfoVlan::Id(id)]))
+}
+
+/// Creates a `macvlan` or `ipvlan` link in `netns`, on the link `parent` of the socket's namespace.
+pub(crate) fn add_lan_link(
+    socket: &mut Socket,
+    link: &LanLink,
+    parent: u32,
+    netns: BorrowedFd,
+) -> Result<(), NetlinkError> {
+    let mut message = brought_up(named(&link.ifname));
+    let attributes = &mut message.attributes;
+    attributes.extend([LinkAttribute::Link(parent), LinkAttribute::NetNsFd(netns.as_raw_fd())]);
+    attributes.extend(link.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
+    let macvlan = |mode| (InfoKind::MacVlan, InfoData::MacVlan(vec![InfoMacVlan::Mode(mode)]));
+    let ipvlan = |mode| (InfoKind::IpVlan, InfoData::IpVlan(vec![InfoIpVlan::Mode(mode)]));
+    let (kind, data) = match link.parent.mode {
+        Mode::Bridge => macvlan(MacVlanMode::Bridge),
+        Mode::Private => macvlan(MacVlanMode::Private),
+        Mode::Vepa => macvlan(MacVlanMode::Vepa),
+        Mode::L2 => ipvlan(IpVlanMode::L2),
+        Mode::L3 => ipvlan(IpVlanMode::L3),
+        Mode::L3s => ipvlan(IpVlanMode::L3S),
+    };
+    create(socket, message, kind, data)
 }
 
 fn create(

@@ -12,6 +12,7 @@ use ipnetwork::Ipv6Network;
 use mesh_linux::{Engine, EngineConfig, Lease};
 use mesh_types::{
     EndpointId, NetworkId, Protocol, TaskId, Vni,
+    lan::{Mode, Parent},
     record::{
         EndpointRecord, EndpointState, LocalOptions, NO_SERVICE, NetworkRecord, Record, RecordSet,
         Subnet,
@@ -79,6 +80,8 @@ struct Machine<'a> {
     records: RecordSet,
     /// The name of the machine's own namespace.
     host: String,
+    /// The parent of the networks that containers join from now on.
+    parent: Option<Parent>,
 }
 
 /// A container. It has the same name as its namespace.
@@ -90,7 +93,7 @@ struct Container {
 impl<'a> Machine<'a> {
     fn new(net: &'a mut Node) -> Self {
         let engine = Engine::open(net.config().without_cluster()).unwrap();
-        Self { host: net.prefix.clone(), net, engine, records: RecordSet::default() }
+        Self { host: net.prefix.clone(), net, engine, records: RecordSet::default(), parent: None }
     }
 
     /// Creates the external host `world` at the far end of the uplink, and returns its namespace.
@@ -114,7 +117,8 @@ impl<'a> Machine<'a> {
         let mut specs = Vec::new();
         for (index, &number) in networks.iter().enumerate() {
             let id = endpoint(EndpointId::FIRST_LOCAL.get() + self.records.endpoints.len() as u64);
-            let network = network(number);
+            let mut network = network(number);
+            network.local.as_mut().unwrap().parent = self.parent.clone();
             specs.push(InterfaceSpec {
                 endpoint: id,
                 ifname: format!("eth{index}"),
@@ -125,6 +129,7 @@ impl<'a> Machine<'a> {
                 default_route: index == 0 && !network.internal,
                 owns_route: true,
                 link_use: mesh_types::task::LinkUse::Open,
+                parent: self.parent.clone(),
                 ..self.net.eth0(1)
             });
             self.records.insert(Record::Endpoint(EndpointRecord {
@@ -239,6 +244,48 @@ fn a_container_reaches_its_peers_the_host_and_the_world() {
         assert_eq!(count("ip -o addr show dev mv8000000000", "global"), 2);
         for at in FAMILIES {
             assert_eq!(request_udp(&a.name, at(FRONT, 3), 80).server, "heir");
+        }
+        machine.end().await;
+    });
+}
+
+#[test]
+fn containers_share_a_parent() {
+    Node::new("local-parent").inside(async |net| {
+        let mut machine = Machine::new(net);
+        let world = machine.world();
+        let _server = Server::start_dual("world", &world, 80);
+        // Some hosts' kernels lack VLANs and ipvlan. Those of the virtual machines have both.
+        let probe = "ip link add probe link up0 type ipvlan && ip link del probe && echo yes; true";
+        let has_all = std::env::var_os("MESH_TEST_VM").is_some() || sh(probe).contains("yes");
+        let (link, far) = if has_all { ("up0.10", "tagged") } else { ("up0", "wire0") };
+        let (gateway, gateway6) = (v4(FRONT, 1), v6(FRONT, 1));
+        sh(&format!(
+            "ip netns exec {world} sh -ec '
+             [ {far} = wire0 ] || ip link add {far} link wire0 up type vlan id 10
+             ip addr add {gateway}/24 dev {far}; ip addr add {gateway6}/64 dev {far} nodad'"
+        ));
+        let modes = [Mode::Bridge, Mode::L2, Mode::L3];
+        for (host, mode) in (2..).step_by(2).zip(modes).take(if has_all { 3 } else { 1 }) {
+            machine.parent = Some(Parent { link: link.to_owned(), mode });
+            let a = machine.run(&format!("a{host}"), &[FRONT], host).await;
+            let b = machine.run(&format!("b{host}"), &[FRONT], host + 1).await;
+            machine.settle().await;
+            ip(&format!("-n {} link set eth0 down", a.name));
+            machine.engine.round().await;
+            machine.settle().await;
+            let _peer = Server::start_dual("b", &b.name, 80);
+            for at in FAMILIES {
+                // In the mode `l3`, the world would need a route to the containers.
+                let outside = mode.has_gateway().then(|| at(WIRE, 2));
+                for to in outside.into_iter().chain([at(FRONT, host + 1)]) {
+                    let connection = Connection::open(&a.name, to, 80).unwrap();
+                    assert_eq!(connection.answer.client.ip(), at(FRONT, host), "{mode:?}");
+                }
+            }
+            machine.engine.detach_all(&[a.lease, b.lease]).await;
+            assert_eq!(count(&format!("ip -n {} -o link", a.name), "eth0"), 0);
+            assert_eq!(count("ip -o link", "up0.10"), 0);
         }
         machine.end().await;
     });

@@ -1,4 +1,4 @@
-//! Containers that route or add addresses on a local network, and its multicast.
+//! Containers that route or add addresses on a local network, multicast, and `macvlan`.
 
 use std::path::Path;
 
@@ -6,7 +6,8 @@ use anyhow::{Result, ensure};
 
 use super::{NODE, Node, all, cases};
 
-cases!("layer2": a_container_adds_addresses, a_container_routes_between_networks);
+cases!("layer2": a_container_adds_addresses, a_container_routes_between_networks,
+    a_macvlan_container_is_a_host_of_the_lan);
 
 const LAN: &str = "docker network create --subnet 172.29.0.0/24 --ipv6 --subnet fd00:29::/64";
 
@@ -20,7 +21,7 @@ fn a_container_adds_addresses(n: &Node<'_>) -> Result<()> {
         "for it in 172.29.0.$0/24 'fd00:29::'$0'/64 nodad'; do ip addr add $it dev eth0; done";
     for (name, host) in [("admin", 77), ("plain", 78)] {
         let pid = n.inspect(name, "State.Pid")?;
-        n.c.on(NODE, &["nsenter", "-nt", &pid, "sh", "-ec", add, &host.to_string()])?.ok()?;
+        n.c.on(NODE, &["nsenter", "-n", "-t", &pid, "sh", "-ec", add, &host.to_string()])?.ok()?;
     }
     all([
         n.reaches("caller", "172.29.0.77", "admin"),
@@ -54,6 +55,33 @@ fn a_container_routes_between_networks(n: &Node<'_>) -> Result<()> {
         n.reaches("right", "[fd00:29::5]", "left"),
         n.cannot_reach("left", &n.c.lab.member("client")?.address.to_string()),
     ])
+}
+
+fn a_macvlan_container_is_a_host_of_the_lan(n: &Node<'_>) -> Result<()> {
+    let create = "docker network create -d macvlan --subnet 192.0.2.0/24 --ip-range 192.0.2.128/28 \
+                  --ipv6 --subnet 2001:db8:1::/64 --ip-range 2001:db8:1::1:0/112";
+    n.refuses(&format!("{create} -o parent=eth9 lan"), &["eth9", "no link"])?;
+    n.ok(&format!("{create} -o parent=eth0 lan"))?;
+    n.serve("one", "--network lan --ip 192.0.2.140 --ip6 2001:db8:1::140")?;
+    n.serve("two", "-p 8080:80")?;
+    n.ok("docker network connect lan two")?;
+    let outside =
+        || all(["192.0.2.140", "[2001:db8:1::140]"].map(|host| n.answers("client", host, "one")));
+    all([
+        outside(),
+        n.reaches("two", "one", "one"),
+        n.answers("client", &n.address("two", "lan")?, "two"),
+        n.answers("client", &n.port(8080)?, "two"),
+        n.prints("docker exec one wget -qO- http://www.example.test/ | grep -c 192.0.2.140:", "1"),
+        n.prints("docker network inspect -f '{{.Driver}}' lan", "macvlan"),
+        n.refuses("docker run --rm --network lan -p 80:80 busybox true", &["its own address"]),
+    ])?;
+    n.ok("docker network disconnect lan two; docker restart one")?;
+    n.prints("docker exec two ls /sys/class/net | grep eth", "eth0")?;
+    outside()?;
+    let pid = n.inspect("one", "State.Pid")?;
+    n.c.on(NODE, &["nsenter", "-n", "-t", &pid, "ip", "link", "set", "eth0", "down"])?.ok()?;
+    outside()
 }
 
 /// Debian's keepalived and Avahi, which run in containers with the host's `/usr`.

@@ -219,7 +219,7 @@ fn bad_networks_are_refused(n: &Node<'_>) -> Result<()> {
     all([
         n.refuses("docker network create own", &["own", "already exists"]),
         n.refuses("docker network create --subnet 172.29.0.0/16 wide", &["overlap"]),
-        n.refuses("docker network create -d macvlan other", &["macvlan"]),
+        n.refuses("docker network create -d macvlan other", &["--opt parent"]),
         n.refuses("docker network rm own", &["active endpoints"]),
         n.refuses("docker run --rm --network own --ip 172.30.0.9 busybox true", &["172.30.0.9"]),
     ])

@@ -30,6 +30,8 @@ const MODULES: &[&str] = &[
     "nft_compat",
     "tun",
     "macvlan",
+    "ipvlan",
+    "8021q",
     "af_packet",
     "sctp",
     "udp_tunnel",

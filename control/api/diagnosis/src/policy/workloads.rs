@@ -6,19 +6,19 @@ use std::{
     net::IpAddr,
 };
 
+use ipnetwork::IpNetwork;
 use mesh_api::{FlowPeerKind as Kind, PolicyRule, WorkloadPolicy};
 use mesh_control::{
     policy::{closing_networks, records},
     store::Store,
 };
-use ipnetwork::IpNetwork;
 use mesh_types::{
     EndpointId, NetworkId, NodeId, Protocol,
     binding::Bindings,
+    multicast,
     policy::{Direction, Mode, POLICY, PolicyRecord, ResolvedRule, RulePeer},
     record::NO_SERVICE,
     spec::PortSpec,
-    multicast,
     task::{EndpointLease, InterfaceKind},
     traffic::Identity,
 };

@@ -7,7 +7,9 @@ use axum::http::StatusCode;
 use mesh_api as api;
 use mesh_local::networks::{BRIDGE, Spec, display_id};
 use mesh_types::{
-    Mac, multicast,
+    Mac,
+    lan::{Mode, Parent},
+    multicast,
     record::{EndpointRecord, LocalOptions, NO_SERVICE, Subnet},
     spec::Labels,
 };
@@ -19,7 +21,7 @@ use super::{
 };
 use crate::{
     error::ApiError,
-    node_api::networks::{LocalNetwork, Overlay, driver},
+    node_api::networks::{LocalNetwork, Overlay},
 };
 
 const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";
@@ -33,18 +35,24 @@ const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// Whether a request is for a local network. As in Docker, `bridge` is the default driver.
 pub(crate) fn is_requested(request: &api::NetworkCreate) -> bool {
-    ["", "bridge"].contains(&request.driver.as_str())
+    ["", "bridge", "macvlan", "ipvlan"].contains(&request.driver.as_str())
 }
 
-/// `POST /networks/create` for the driver `bridge`.
+/// `POST /networks/create` for the drivers of local networks.
 pub(crate) fn spec(request: api::NetworkCreate) -> Result<Spec, ApiError> {
+    let driver = if request.driver.is_empty() { "bridge" } else { &request.driver };
     let is_for_services = request.ingress || request.labels.contains_key(STACK_LABEL);
     if is_for_services || !["", "local"].contains(&request.scope.as_str()) {
         return Err(ApiError::new(
             StatusCode::NOT_IMPLEMENTED,
-            "network driver bridge is not implemented by mesh for stacks, --ingress or --scope \
-             swarm: create an overlay network with --driver overlay",
+            format!(
+                "network driver {driver} is not implemented by mesh for stacks, --ingress or \
+                 --scope swarm: create an overlay network with --driver overlay"
+            ),
         ));
+    }
+    if driver != "bridge" {
+        return lan_spec(request);
     }
     let (mut local, mut host_ip) = (LocalOptions::default(), None);
     for (key, value) in &request.options {
@@ -86,6 +94,41 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<Spec, ApiError> {
     Ok(Spec { common: network::common_spec(request)?, local, host_ip })
 }
 
+/// The same for `macvlan` and `ipvlan`.
+fn lan_spec(request: api::NetworkCreate) -> Result<Spec, ApiError> {
+    let (driver, options) = (request.driver.clone(), &request.options);
+    let mode_option = format!("{driver}_mode");
+    let known = ["parent", &mode_option, MTU_OPTION, ipam::IPV4_OPTION, ipam::IPV6_OPTION];
+    let is_default = |key: &str, value: &str| (key, value) == ("ipvlan_flag", "bridge");
+    let mut unknown = options.iter().filter(|(key, _)| !known.contains(&key.as_str()));
+    if let Some((key, value)) = unknown.find(|(key, value)| !is_default(key, value)) {
+        let feature = format!("the option --opt {key}={value} of the driver {driver}");
+        return Err(ApiError::not_implemented(feature));
+    }
+    let modes = Mode::ALL.into_iter().filter(|(_, mode)| mode.driver() == driver);
+    let wanted = options.get(&mode_option);
+    let Some((_, mode)) = modes.clone().find(|(name, _)| wanted.is_none_or(|it| it == name)) else {
+        let names = Vec::from_iter(modes.map(|(name, _)| name)).join(", ");
+        return Err(ApiError::bad_request(format!("option {mode_option}: use one of {names}")));
+    };
+    let is_link = |name: &&String| (1..16).contains(&name.len()) && !name.contains(['/', ':']);
+    let Some(link) = options.get("parent").filter(is_link).cloned() else {
+        return Err(ApiError::bad_request(format!(
+            "a {driver} network needs a link of the node, whose name has at most 15 characters: \
+             give --opt parent=eth0, or eth0.10 for a VLAN"
+        )));
+    };
+    let common = network::common_spec(request)?;
+    let lacks_ipv4 = common.subnet.is_none() && common.ipv6.is_none_or(|ipv6| !ipv6.only);
+    if lacks_ipv4 || common.ipv6.is_some_and(|ipv6| ipv6.subnet.is_none()) {
+        return Err(ApiError::bad_request(format!(
+            "a {driver} network has the addresses of its LAN: give a --subnet for each IP version"
+        )));
+    }
+    let local = LocalOptions { parent: Some(Parent { link, mode }), ..LocalOptions::default() };
+    Ok(Spec { common, local, host_ip: None })
+}
+
 /// Parses an address from which packets can leave the host.
 fn source<A: FromStr + Copy + Into<IpAddr>>(text: &str) -> Option<A> {
     let is_source = |it: IpAddr| !(it.is_unspecified() || it.is_loopback() || it.is_multicast());
@@ -112,7 +155,7 @@ pub(crate) fn local(LocalNetwork { network, containers }: &LocalNetwork) -> api:
         id: display_id(network.id),
         created: time(network.created_ms),
         scope: "local".into(),
-        driver: driver(network.id).into(),
+        driver: network.driver().into(),
         enable_ipv4: spec.ipv6.is_none_or(|ipv6| !ipv6.only),
         enable_ipv6: spec.ipv6.is_some(),
         ipam: ipam::to_api(spec, network.subnets.iter().copied()),
@@ -190,6 +233,9 @@ mod tests {
             (json!({"Options": {ICC_OPTION: "maybe"}}), 400, "true or false"),
             (json!({"Options": {SOURCE_OPTION: "2001:db8::1"}}), 400, "an IPv4 address"),
             (json!({"Options": {SOURCE_OPTION: "192.0.2.7"}, "Internal": true}), 400, "masquerade"),
+            (json!({"Driver": "macvlan", "Options": {"parent": "eth0"}}), 400, "--subnet"),
+            (json!({"Driver": "ipvlan", "Options": {"ipvlan_mode": "vepa"}}), 400, "l2, l3, l3s"),
+            (json!({"Driver": "macvlan", "Options": {ICC_OPTION: "0"}}), 501, "enable_icc"),
             (json!({"Scope": "swarm"}), 501, "--driver overlay"),
             (json!({"Labels": {STACK_LABEL: "shop"}}), 501, "--driver overlay"),
             (json!({"Name": "default"}), 403, "predefined"),

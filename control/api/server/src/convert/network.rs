@@ -267,7 +267,7 @@ pub(super) fn common_spec(request: api::NetworkCreate) -> Result<NetworkSpec, Ap
 fn check_driver(request: &api::NetworkCreate) -> Result<(), ApiError> {
     match request.driver.as_str() {
         "overlay" => {}
-        driver @ ("host" | "null" | "macvlan" | "ipvlan") => {
+        driver @ ("host" | "null") => {
             return Err(ApiError::new(
                 StatusCode::NOT_IMPLEMENTED,
                 format!(
@@ -327,7 +327,7 @@ mod tests {
             ("--opt x", |n| drop(n.options.insert("x".into(), String::new()))),
             ("--config-only", |n| n.config_only = true),
             ("--ipam-driver", |n| n.ipam.driver = "dhcp".into()),
-            ("network driver macvlan", |n| n.driver = "macvlan".into()),
+            ("network driver host", |n| n.driver = "host".into()),
         ];
         for (expected, change) in refusals {
             let mut request = overlay();

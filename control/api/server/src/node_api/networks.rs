@@ -108,17 +108,6 @@ impl Overlay {
     }
 }
 
-/// Docker's name for the driver of a network.
-#[must_use]
-pub fn driver(id: NetworkId) -> &'static str {
-    match id {
-        local::HOST => "host",
-        local::NONE => "null",
-        _ if local::is_local(id) => "bridge",
-        _ => "overlay",
-    }
-}
-
 impl From<NetworkError> for ApiError {
     fn from(error: NetworkError) -> Self {
         let status = match error {

@@ -129,7 +129,7 @@ async fn network_verbs() {
     assert!(info.contains("overlay-encryption") && info.contains("MTU 1408"), "{info}");
     let stderr = docker.fails("network create -d overlay --opt encrypted=maybe e").await;
     assert!(stderr.contains("use true or false"), "{stderr}");
-    assert!(docker.fails("network create -d macvlan x").await.contains("macvlan"));
+    assert!(docker.fails("network create -d null x").await.contains("driver null"));
     assert_eq!(docker.ok("network rm app").await, "app");
 }
 

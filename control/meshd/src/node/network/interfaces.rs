@@ -93,6 +93,7 @@ pub(crate) fn specs(
             owns_route: task.standalone.is_some(),
             loose_rp_filter: task.spec.container.has_loose_rp_filter(),
             link_use: link_use(task),
+            parent: network.and_then(NetworkRecord::parent).cloned(),
             mtu: match (lease.kind, network.and_then(|n| n.mtu)) {
                 (InterfaceKind::Local { .. }, mtu) => mtu.unwrap_or(Mtu::ETHERNET),
                 (_, mtu) => mtu.map_or(inside, |mtu| mtu.min(inside)),

@@ -146,7 +146,10 @@ async fn records_for(running: &Running, task: &TaskAssignment) -> Result<Arc<Rec
 /// internal.
 fn local_gateway(task: &TaskAssignment, records: &RecordSet) -> Option<IpAddr> {
     task.leases.iter().filter(|lease| lease.endpoint.is_local()).find_map(|lease| {
-        let network = records.networks.get(&lease.kind.network()?).filter(|it| !it.internal)?;
+        let network = records
+            .networks
+            .get(&lease.kind.network()?)
+            .filter(|it| !it.internal && it.parent().is_none())?;
         interfaces::gateway_in(network, lease.address.ip())
     })
 }

@@ -8,7 +8,7 @@ use std::{cmp::Reverse, collections::BTreeSet, net::IpAddr};
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    EndpointId, NetworkId, TaskId,
+    EndpointId, Mac, NetworkId, TaskId,
     record::{NetworkRecord, RecordSet, Subnet},
     subnets,
     task::{EndpointLease, InterfaceKind},
@@ -146,6 +146,17 @@ impl Networks {
             }
             networks.push((join.priority, record));
         }
+        if !request.ports.is_empty() {
+            // Replies from published ports need a default route through the host.
+            let lan = networks.extract_if(.., |(_, it)| it.parent().is_some()).last();
+            if let (Some((_, lan)), None) = (lan, egress(&networks)) {
+                return Err(NetworkError::Invalid(format!(
+                    "ports cannot be published on network {}, where all of a container's ports \
+                     answer at its own address: remove them, or add a bridge network",
+                    lan.name
+                )));
+            }
+        }
         let (mut ports, egress) = (Vec::new(), egress(&networks));
         if let Some(NetworkRecord { id, .. }) = egress {
             // Put the network that should carry the default route first, because the data plane
@@ -199,7 +210,22 @@ impl Networks {
         };
         let kind = InterfaceKind::Local { network: id, index };
         let name = join.ifname.clone().filter(|name| *name != kind.ifname());
-        Ok(EndpointLease { endpoint, kind, address, address6, name, fixed_mac: join.mac })
+        let fixed_mac = match network.spec.local.parent.as_ref().map(|it| it.mode.has_own_mac()) {
+            // The LAN's hosts then find a restarted container at the MAC that they remember.
+            Some(true) => {
+                let [.., a, b, c, d] = subnets::bits(address.ip()).to_be_bytes();
+                join.mac.or(Some(Mac([0x02, 0x42, a, b, c, d])))
+            }
+            Some(false) if join.mac.is_some() => {
+                return Err(NetworkError::Invalid(format!(
+                    "containers on the ipvlan network {} have its parent's MAC: remove the MAC \
+                     address",
+                    network.name()
+                )));
+            }
+            _ => join.mac,
+        };
+        Ok(EndpointLease { endpoint, kind, address, address6, name, fixed_mac })
     }
 
     fn fresh_endpoint(&mut self) -> EndpointId {

@@ -44,6 +44,8 @@ pub trait Surroundings {
     fn node(&self) -> Option<NodeId>;
     /// The host's own routes and addresses. This is called only when a subnet is chosen.
     fn routes(&self) -> Vec<IpNetwork>;
+    /// Whether the host has a link with this name.
+    fn has_link(&self, name: &str) -> bool;
     /// Whether a program of the host has bound this port at this address.
     fn is_bound(&self, protocol: Protocol, address: SocketAddr) -> bool;
 }
@@ -87,6 +89,13 @@ impl Networks {
     /// All local networks.
     pub fn all(&self) -> impl Iterator<Item = &Network> {
         self.networks.values()
+    }
+
+    /// The name of the driver of a local network or an overlay.
+    #[must_use]
+    pub fn driver(&self, id: NetworkId) -> &'static str {
+        let unknown = if is_local(id) { "bridge" } else { "overlay" };
+        self.networks.get(&id).map_or(unknown, Network::driver)
     }
 
     /// The leases and ports of each running container.
@@ -137,7 +146,13 @@ impl Networks {
             ))
         })?;
         let id = network::local_id(random);
-        let subnets = self.used_ranges(id, node_state).subnets_for(id, &spec.common)?;
+        let mut used = self.used_ranges(id, node_state);
+        if let Some(parent) = &spec.local.parent {
+            parent.check(|name| node_state.has_link(name)).map_err(NetworkError::Invalid)?;
+            // The subnet is that of a LAN, which the host may be on too.
+            used.routes.clear();
+        }
+        let subnets = used.subnets_for(id, &spec.common)?;
         Ok(Network { id, number, created_ms: now_ms, spec, subnets })
     }
 
@@ -175,7 +190,7 @@ impl Networks {
         let ids =
             wanted.joins.iter().filter_map(|join| self.find(&join.network, &no_overlays).ok());
         let joined = ids.filter_map(|(id, _)| self.networks.get(&id));
-        let open = joined.filter(|network| !network.spec.common.internal);
+        let open = joined.filter(|it| !it.spec.common.internal && it.spec.local.parent.is_none());
         open.flat_map(|network| &network.subnets).map(|subnet| subnet.range).collect()
     }
 

@@ -107,6 +107,16 @@ impl Network {
         &self.spec.common.name
     }
 
+    /// Docker's name for the network's driver.
+    #[must_use]
+    pub fn driver(&self) -> &'static str {
+        match self.id {
+            HOST => "host",
+            NONE => "null",
+            _ => self.spec.local.parent.as_ref().map_or("bridge", |parent| parent.mode.driver()),
+        }
+    }
+
     /// Whether this is `bridge`, `host` or `none`, which every node has.
     #[must_use]
     pub fn is_predefined(&self) -> bool {
@@ -140,7 +150,7 @@ impl Network {
             ingress: false,
             encrypted: false,
             rotated: None,
-            local: Some(self.spec.local),
+            local: Some(self.spec.local.clone()),
         })
     }
 }

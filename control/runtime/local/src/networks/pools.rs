@@ -74,7 +74,7 @@ fn parse_pool(text: &str) -> Result<(IpNetwork, u8), String> {
 pub(super) struct UsedRanges {
     /// The subnets of other networks, each with its owner.
     subnets: Vec<(IpNetwork, String)>,
-    routes: Vec<IpNetwork>,
+    pub(super) routes: Vec<IpNetwork>,
     pools: Pools,
 }
 

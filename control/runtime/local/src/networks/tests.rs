@@ -13,6 +13,10 @@ struct NodeState {
 }
 
 impl Surroundings for NodeState {
+    fn has_link(&self, name: &str) -> bool {
+        name == "eth0"
+    }
+
     fn cluster(&self) -> &RecordSet {
         &self.cluster
     }

@@ -126,7 +126,9 @@ impl Attachment {
         let interfaces = task.leases.iter().zip(specs).map(|(lease, spec)| {
             let kind = match lease.kind {
                 InterfaceKind::Overlay { .. } => "overlay",
-                InterfaceKind::Local { .. } => "bridge",
+                InterfaceKind::Local { .. } => {
+                    spec.parent.as_ref().map_or("bridge", |it| it.mode.driver())
+                }
                 InterfaceKind::IngressGateway { .. } => "ingress",
                 InterfaceKind::LocalGateway => "gateway",
             };

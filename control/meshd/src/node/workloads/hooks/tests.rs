@@ -69,6 +69,7 @@ impl Fixture {
                 owns_route: false,
                 loose_rp_filter: false,
                 link_use: Default::default(),
+                parent: None,
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
                 ipv6_disabled: false,

@@ -174,7 +174,8 @@ impl Networks {
         for (action, has, lacks) in [("disconnect", before, after), ("connect", after, before)] {
             for join in &has.joins {
                 if let Some(id) = join.id.filter(|id| !lacks.is_on(*id)) {
-                    self.record_event(action, id, &join.network, Some(task));
+                    let driver = self.state().driver(id);
+                    self.record_event(action, (id, driver), &join.network, Some(task));
                 }
             }
         }
@@ -188,8 +189,14 @@ impl Networks {
         }
     }
 
-    fn record_event(&self, action: &str, id: NetworkId, name: &str, container: Option<TaskId>) {
-        let common = [("name", name.to_owned()), ("type", server::driver(id).to_owned())];
+    fn record_event(
+        &self,
+        action: &str,
+        (id, driver): (NetworkId, &str),
+        name: &str,
+        container: Option<TaskId>,
+    ) {
+        let common = [("name", name.to_owned()), ("type", driver.to_owned())];
         let all = common.into_iter().chain(container.map(|it| ("container", it.container_id())));
         let attributes = all.map(|(key, value)| (key.to_owned(), value)).collect();
         self.events.record("network", action, local::display_id(id), attributes);
@@ -219,7 +226,8 @@ impl Networks {
         let (id, name) = (network.id, network.name().to_owned());
         self.files.create(&network).map_err(|error| self.write_error(&name, &error))?;
         self.state().insert(network);
-        self.record_event("create", id, &name, None);
+        let driver = self.state().driver(id);
+        self.record_event("create", (id, driver), &name, None);
         Ok(id)
     }
 
@@ -230,7 +238,7 @@ impl Networks {
             self.state().insert(network);
             return Err(error);
         }
-        self.record_event("destroy", id, network.name(), None);
+        self.record_event("destroy", (id, network.driver()), network.name(), None);
         self.files.sync().map_err(|error| self.write_error(network.name(), &error))
     }
 
@@ -264,6 +272,10 @@ impl<'a> Host<'a> {
 }
 
 impl Surroundings for Host<'_> {
+    fn has_link(&self, name: &str) -> bool {
+        nix::net::if_::if_nametoindex(name).is_ok()
+    }
+
     fn cluster(&self) -> &RecordSet {
         &self.cluster
     }
