@@ -42,8 +42,8 @@ const HOSTNAME_MAX: usize = 64;
 /// The kernel's maximum length of one argument or variable (execve(2)), less the trailing NUL.
 const STRING_MAX: usize = 128 * 1024 - 1;
 /// The maximum number of published ports of one service. Each adds about 120 bytes to the service's
-/// raft log entry, which is limited to 2 MiB.
-const PORTS_MAX: usize = 16_000;
+/// raft log entry, which is limited to 2 MiB. The usual range of RTP has 16,385 ports.
+const PORTS_MAX: usize = 16_500;
 /// The kernel rejects a process limit above `PID_MAX_LIMIT`.
 const PIDS_MAX: u64 = 4 * 1024 * 1024;
 /// The highest CPU limit, in CPUs. The kernel's quota is a 44-bit number of microseconds per 100 ms
@@ -351,9 +351,9 @@ mod tests {
             let create = Command::CreateService { id: service_id(1), spec: Box::new(spec) };
             create.check(&Store::default())
         };
-        assert_eq!(publish(16_000), Ok(()));
+        assert_eq!(publish(16_500), Ok(()));
         let refused = publish(20_000).unwrap_err().to_string();
-        assert!(refused.contains("too many") && refused.contains("at most 16000"), "{refused}");
+        assert!(refused.contains("too many") && refused.contains("at most 16500"), "{refused}");
     }
 
     #[test]

@@ -14,7 +14,7 @@ use mesh_api as api;
 use mesh_local::Status;
 use mesh_types::{
     container::{HOST_GATEWAY, LogDriver, Privileges},
-    spec::{Labels, Runtime, TaskSpec},
+    spec::{Labels, PortSpec, Runtime, TaskSpec},
     task::TaskAssignment,
 };
 
@@ -166,31 +166,35 @@ fn open_ports(container: &Container) -> BTreeSet<(u16, String)> {
     if container.stored.is_none() || container.runs() { ports(container) } else { BTreeSet::new() }
 }
 
-/// The node's addresses and ports that are mapped to a port of the container.
-fn host_ports(container: &Container, (target, kind): &(u16, String)) -> Vec<SocketAddr> {
-    const ANY: &[IpAddr] = &[IpAddr::V4(Ipv4Addr::UNSPECIFIED)];
+/// The [open ports](open_ports), each with the node's addresses and ports that are mapped to it.
+fn mapped_ports(container: &Container) -> BTreeMap<(u16, String), Vec<SocketAddr>> {
+    const ANY: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+    let mut all = BTreeMap::from_iter(open_ports(container).into_iter().map(|it| (it, Vec::new())));
+    let mut add = |port: &PortSpec, address: IpAddr| {
+        if let Some(mapped) = all.get_mut(&(port.target, port.protocol.to_string())) {
+            mapped.push(SocketAddr::new(address, port.published));
+        }
+    };
     if let Some(stored) = &container.stored {
-        return stored::host_ports(stored, *target, kind);
+        stored.leased.ports.iter().for_each(|it| add(&it.port, it.host_ip.unwrap_or(ANY)));
+    } else if container.runs() {
+        for port in &container.assignment.spec.host_ports {
+            let addresses = container.host_addresses.get(port).map_or(&[ANY][..], Vec::as_slice);
+            addresses.iter().for_each(|address| add(port, *address));
+        }
     }
-    let ports = container.assignment.spec.host_ports.iter().filter(|_| container.runs());
-    let ports = ports.filter(|port| port.target == *target && port.protocol.to_string() == *kind);
-    let mapped = ports.flat_map(|port| {
-        let addresses = container.host_addresses.get(port).map_or(ANY, Vec::as_slice);
-        addresses.iter().map(move |address| SocketAddr::new(*address, port.published))
-    });
-    mapped.collect()
+    all
 }
 
 /// Returns a port's entries for `docker ps`, one for each host address and port that maps to it. An
 /// unpublished port gets a single entry.
-fn listed_port(container: &Container, port: &(u16, String)) -> Vec<api::ContainerPort> {
+fn listed_port((port, public): ((u16, String), Vec<SocketAddr>)) -> Vec<api::ContainerPort> {
     let listed = |public: Option<SocketAddr>| api::ContainerPort {
         ip: public.map(|socket| socket.ip().to_string()),
         private_port: port.0,
         public_port: public.map(|socket| socket.port()),
         protocol: port.1.clone(),
     };
-    let public = host_ports(container, port);
     let private = public.is_empty().then_some(None);
     public.into_iter().map(Some).chain(private).map(listed).collect()
 }
@@ -200,11 +204,11 @@ fn bindings(container: &Container) -> BTreeMap<String, Option<Vec<api::Map>>> {
         [("HostIp".into(), socket.ip().to_string()), ("HostPort".into(), socket.port().to_string())]
             .into()
     };
-    let to_entry = |port: (u16, String)| {
-        let bound: Vec<api::Map> = host_ports(container, &port).into_iter().map(binding).collect();
+    let to_entry = |(port, public): ((u16, String), Vec<SocketAddr>)| {
+        let bound: Vec<api::Map> = public.into_iter().map(binding).collect();
         (format!("{}/{}", port.0, port.1), (!bound.is_empty()).then_some(bound))
     };
-    open_ports(container).into_iter().map(to_entry).collect()
+    mapped_ports(container).into_iter().map(to_entry).collect()
 }
 
 fn network_mode(spec: &TaskSpec) -> String {
@@ -250,7 +254,7 @@ pub(super) fn summary(container: &Container, now_ms: u64) -> api::ContainerSumma
         image_id: image_id(container),
         command: command(container),
         created: i64::try_from(container.created_ms / 1000).unwrap_or(i64::MAX),
-        ports: open_ports(container).iter().flat_map(|port| listed_port(container, port)).collect(),
+        ports: mapped_ports(container).into_iter().flat_map(listed_port).collect(),
         size_rw: None,
         size_root_fs: None,
         labels: labels(task),

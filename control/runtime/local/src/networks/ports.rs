@@ -16,7 +16,7 @@ use super::{Network, NetworkError, Networks, PortRequest, Published, Surrounding
 /// cluster chooses for its services, and above Linux's ephemeral ports.
 const DYNAMIC: RangeInclusive<u16> = 61_000..=u16::MAX;
 /// The maximum number of published ports of a container.
-const PORTS_MAX: usize = 1024;
+const PORTS_MAX: usize = 20_000;
 
 /// The owner of a host port.
 #[derive(Clone, Copy)]

@@ -1,6 +1,7 @@
 //! The networks and ports that a container requests, and the leases that it holds while it runs.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     ops::RangeInclusive,
 };
@@ -232,12 +233,17 @@ impl Leased {
         let mut ports: Vec<PortSpec> = self.ports.iter().map(|entry| entry.port).collect();
         ports.sort_unstable();
         ports.dedup();
-        let bindings = self.ports.iter().filter_map(|&Published { port, host_ip }| {
-            let place = Place::Address(host_ip?);
-            let is_everywhere = self.ports.contains(&Published { port, host_ip: None });
-            let (published, protocol) = (Some(port.published..=port.published), port.protocol);
-            let binding = Binding { place, published, target: None, protocol: Some(protocol) };
-            (!is_everywhere).then_some(binding)
+        let unbound = self.ports.iter().filter(|entry| entry.host_ip.is_none());
+        let everywhere = BTreeSet::from_iter(unbound.map(|entry| entry.port));
+        let bound = self.ports.iter().filter(|entry| !everywhere.contains(&entry.port));
+        let bound = bound.filter_map(|it| Some((it.host_ip?, it.port.protocol, it.port.published)));
+        // Each port is compared with every binding, so a range of ports must be one binding.
+        let bound = Vec::from_iter(BTreeSet::from_iter(bound));
+        let ranges = bound.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1) && b.2 - a.2 == 1);
+        let bindings = ranges.filter_map(|range| {
+            let (&(address, protocol, first), &(.., last)) = (range.first()?, range.last()?);
+            let (place, published) = (Place::Address(address), Some(first..=last));
+            Some(Binding { place, published, target: None, protocol: Some(protocol) })
         });
         (ports, Bindings(bindings.collect()))
     }

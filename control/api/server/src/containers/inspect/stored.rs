@@ -1,9 +1,6 @@
 //! Converts a standalone container's record in the local store to Docker's format.
 
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-};
+use std::{collections::BTreeMap, net::IpAddr};
 
 use mesh_api as api;
 use mesh_local::{
@@ -42,15 +39,6 @@ pub(super) fn networks(
         (join.network.clone(), settings)
     };
     stored.spec.networking.joins.iter().map(to_entry).collect()
-}
-
-/// Returns the host addresses and ports on which the container's port `target` is published.
-pub(super) fn host_ports(stored: &Container, target: u16, protocol: &str) -> Vec<SocketAddr> {
-    let any = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-    (stored.leased.ports.iter())
-        .filter(|it| it.port.target == target && it.port.protocol.to_string() == protocol)
-        .map(|it| SocketAddr::new(it.host_ip.unwrap_or(any), it.port.published))
-        .collect()
 }
 
 /// Copies the settings of the create request into the `docker inspect` output, exactly as the
