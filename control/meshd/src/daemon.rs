@@ -8,7 +8,7 @@ use mesh_server::{Limits, metrics};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
-    log, memory,
+    installation, log, memory,
     node::{Node, RemoteApi, TaskApi, ZoneServer},
     options::Options,
     service, shutdown,
@@ -53,7 +53,8 @@ pub fn run(options: Options, version: &str) -> Result<()> {
         .block_on(serve(options, version))
 }
 
-async fn serve(options: Options, version: &str) -> Result<()> {
+async fn serve(mut options: Options, version: &str) -> Result<()> {
+    let marker = installation::resolve(&mut options);
     let group = service::socket_group(options.socket_group.as_deref())?;
     let listener = service::listen(&options.socket, group)?;
     let socket = options.socket.clone();
@@ -68,6 +69,7 @@ async fn serve(options: Options, version: &str) -> Result<()> {
     };
     let zone = ZoneServer::bind(&options)?;
     let node = Node::start(options, version).await?;
+    marker.persist()?;
     zone.map_or(Ok(()), |server| server.start(Arc::downgrade(&node)))?;
     let remote = remote.map(|listener| tokio::spawn(listener.serve(Arc::clone(&node))));
     if let Some(listener) = metrics {

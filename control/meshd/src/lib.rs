@@ -11,6 +11,7 @@ pub mod config;
 pub mod daemon;
 pub mod dns_process;
 pub mod gossip;
+pub mod installation;
 pub mod log;
 pub mod memory;
 pub mod node;

@@ -168,6 +168,10 @@ pub struct Options {
     /// network `bridge` takes the first free subnet. Defaults to Docker's pools.
     #[arg(long, env = "MESH_LOCAL_ADDR_POOLS", value_name = "RANGE[:BITS],...")]
     pub local_addr_pools: Option<mesh_local::networks::Pools>,
+    /// Whether a container's published ports answer on IPv6 if its network has only IPv4. `auto` is
+    /// `on`, unless a release before 0.4 has used the state directory.
+    #[arg(long, env = "MESH_CONTAINER_PORTS_IPV6", default_value = "auto", value_name = "WHEN")]
+    pub container_ports_ipv6: crate::installation::Switch,
     /// Where BPF objects are pinned.
     #[arg(
         long,
@@ -297,8 +301,8 @@ pub struct Options {
     /// The addresses at which this node serves that zone. The default port is 53.
     #[arg(long, env = "MESH_DNS_ZONE_ADDR", value_parser = dns_sockets, value_name = "IP[:PORT],...")]
     pub dns_zone_addr: Option<Sockets>,
-    /// The names of that zone's NS records. The default is `ns` in the zone, which has the addresses
-    /// of all nodes that serve it.
+    /// The names of that zone's NS records. The default is `ns` in the zone, which has the
+    /// addresses of all nodes that serve it.
     #[arg(
         long,
         env = "MESH_DNS_ZONE_SERVERS",

@@ -88,8 +88,10 @@ pub fn held_by_containers(records: &RecordSet) -> BTreeMap<PortKey, String> {
     wanted.filter_map(holder).collect()
 }
 
-/// Whether an endpoint is on a local network and has an IPv6 address. Its ports then answer on
-/// IPv6, even if the cluster's ports do not.
-pub(crate) fn is_local_with_ipv6(endpoint: &EndpointRecord) -> bool {
-    endpoint.id.is_local() && endpoint.addresses().any(|address| address.is_ipv6())
+/// Whether an endpoint is on a local network, and its ports answer on IPv6. That does not depend on
+/// the cluster's ports.
+pub(crate) fn is_local_with_ipv6(records: &RecordSet, endpoint: &EndpointRecord) -> bool {
+    endpoint.id.is_local()
+        && (endpoint.addresses().any(|address| address.is_ipv6())
+            || records.networks.get(&endpoint.network).is_some_and(|it| it.publish_ipv6))
 }

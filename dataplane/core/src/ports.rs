@@ -148,7 +148,7 @@ impl Ports {
         let ingress = records.ingress();
         let mut claims = Claims::new(ingress, underlay);
         for (port, owners) in host_ports::of_containers(records) {
-            claims.add_containers(port, &owners);
+            claims.add_containers(records, port, &owners);
         }
         self.held_by_containers = host_ports::held_by_containers(records);
         if let Some(ingress) = ingress {

@@ -166,8 +166,8 @@ pub struct NetworkRecord {
     /// added as the network grew.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_subnets: Vec<Subnet>,
-    /// Whether published ports answer on the nodes' IPv6 addresses. Only the ingress network has
-    /// this set.
+    /// Whether published ports answer on the nodes' IPv6 addresses. Only the ingress network and
+    /// local networks have this set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub publish_ipv6: bool,
     /// The cluster's floating addresses, each with its service. Only the ingress network has any.

@@ -2,13 +2,18 @@
 
 use std::net::IpAddr;
 
-use mesh_types::task::{InterfaceSpec, LinkUse};
+use mesh_types::{
+    ipv6,
+    net::Mtu,
+    record::EndpointRecord,
+    task::{InterfaceSpec, LinkUse},
+};
 
 use super::{Attachment, Builder, Input, task::Interface};
 use crate::{
     family::Family,
-    host_ports,
-    object::{Key, TaskRoute, Value},
+    host_ports::{self, Owner},
+    object::{AddressUse, Key, TaskRoute, Value},
 };
 
 impl Builder<'_> {
@@ -17,6 +22,15 @@ impl Builder<'_> {
     pub(super) fn local_routes(&mut self, interface: &Interface, own: IpAddr) {
         let Interface { attachment, spec, network, .. } = *interface;
         let (netns, id, family) = (attachment.netns, spec.endpoint, Family::of(own));
+        if own == ipv6::gateway_address(id) {
+            let route =
+                TaskRoute { endpoint: id, gateway: Some(ipv6::GATEWAY.into()), mtu: 0, advmss: 0 };
+            let vni = spec.vni.map_or(0, |vni| vni.get());
+            let gateway = Key::MapAddress(vni, ipv6::GATEWAY.into());
+            self.put(gateway, Value::MapAddress(AddressUse::Gateway));
+            self.reply_rules(netns, own, route, attachment.interfaces.iter());
+            return self.default_route(interface, family, route);
+        }
         let gateway = if own == spec.address.ip() {
             Some(spec.gateway)
         } else {
@@ -76,10 +90,29 @@ impl Builder<'_> {
         }
     }
 
-    /// Whether any container on a local network has both an IPv6 address and a published port,
-    /// which then accepts IPv6 clients.
+    /// Whether any container on a local network has a published port that accepts IPv6 clients.
     pub(super) fn has_local_ports6(&self) -> bool {
-        let mut records = self.local_records.values();
-        records.any(|it| !it.host_ports.is_empty() && host_ports::is_local_with_ipv6(it))
+        self.local_records.values().any(|record| self.has_ports6(record))
+    }
+
+    fn has_ports6(&self, record: &EndpointRecord) -> bool {
+        !record.host_ports.is_empty() && host_ports::is_local_with_ipv6(self.input.records, record)
+    }
+
+    /// Whether an interface needs an IPv6 address, like that of a `gw0`, only for the clients of
+    /// its published ports. The container's IPv6 default route must be free for the replies.
+    pub(super) fn needs_port_address(&self, attachment: &Attachment, spec: &InterfaceSpec) -> bool {
+        let has_ipv6 = |it: &InterfaceSpec| it.addresses().any(|address| address.is_ipv6());
+        let endpoints = &self.input.records.endpoints;
+        let record = self.network(spec).and_then(|it| endpoints.get(&(it.id, spec.endpoint)));
+        let invites_ipv6 = |endpoint: &EndpointRecord| {
+            let mut owners = endpoint.host_ports.iter().map(|&port| Owner { endpoint, port });
+            owners.any(|owner| owner.addresses().iter().any(IpAddr::is_ipv6))
+        };
+        record.is_some_and(|record| self.has_ports6(record) && invites_ipv6(record))
+            && self.input.underlay.ipv6.is_some()
+            && !spec.ipv6_disabled
+            && spec.mtu >= Mtu::MIN
+            && !attachment.interfaces.iter().any(|it| has_ipv6(it) && self.has_egress(it))
     }
 }

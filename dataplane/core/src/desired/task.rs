@@ -128,6 +128,9 @@ impl<'a> Builder<'a> {
             if has_nat && network.is_some() && addresses.iter().any(IpNetwork::is_ipv6) {
                 egress6 = Egress6::Masqueraded;
             }
+            if self.needs_port_address(attachment, spec) {
+                addresses.push(IpNetwork::V6(ipv6::gateway_address(spec.endpoint).into()));
+            }
         } else if spec.default_route && spec.address6.is_some() {
             egress6 = Egress6::Routed;
         } else if spec.default_route && !spec.ipv6_disabled && underlay.ipv6.is_some() {

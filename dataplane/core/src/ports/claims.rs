@@ -52,9 +52,9 @@ impl<'a> Claims<'a> {
     ///
     /// Call this before adding the ports of services and tasks, because it overwrites an existing
     /// claim to the port.
-    pub(super) fn add_containers(&mut self, port: PortKey, owners: &[Owner]) {
+    pub(super) fn add_containers(&mut self, records: &RecordSet, port: PortKey, owners: &[Owner]) {
         let places = owners.iter().flat_map(Owner::addresses).map(Place::Address).collect();
-        let ipv6 = owners.iter().any(|owner| is_local_with_ipv6(owner.endpoint));
+        let ipv6 = owners.iter().any(|owner| is_local_with_ipv6(records, owner.endpoint));
         let reach = Reach::of(&places, self.underlay, ipv6);
         let claim = Claim { service: NO_SERVICE, places, reach, unchecked: BTreeSet::new() };
         self.first.insert(port, claim);

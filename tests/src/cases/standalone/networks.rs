@@ -14,7 +14,8 @@ cases!("networks": a_firewall_that_drops_is_reported,
     a_taken_port_is_refused, host_none_and_container_modes, bad_networks_are_refused,
     containers_share_a_port_by_address, a_link_is_a_name_for_one_container,
     the_owners_snat_rule_keeps_its_effect, the_owners_dnat_rule_reaches_a_container,
-    a_network_leaves_with_its_own_address, a_vpn_client_gets_its_device_and_sysctl);
+    a_network_leaves_with_its_own_address, a_vpn_client_gets_its_device_and_sysctl,
+    a_port_answers_on_ipv6_without_such_a_network);
 
 /// Installs a firewall that drops forwarded packets, like the one that Docker Engine leaves behind.
 /// `info` and `status` must warn about it.
@@ -189,6 +190,17 @@ fn ports_answer_where_they_are_bound(n: &Node<'_>) -> Result<()> {
         "a port on 127.0.0.1 answers the client"
     );
     Ok(())
+}
+
+fn a_port_answers_on_ipv6_without_such_a_network(n: &Node<'_>) -> Result<()> {
+    n.serve("one", "-p 8080:80 -p 0.0.0.0:8081:80")?;
+    let at = |port| n.c.lab.node(NODE).map(|node| format!("[{}]:{port}", node.address6));
+    n.answers("client", &at(8080)?, "one")?;
+    n.answers(NODE, "[::1]:8080", "one")?;
+    ensure!(n.fetch_name("client", &at(8081)?).is_err(), "a port on 0.0.0.0 answers on IPv6");
+    // The container still leaves by IPv4, and its neighbours learn no IPv6 address.
+    n.prints("docker exec one wget -qO- http://www.example.test/ | grep -c '\"192.0.2'", "1")?;
+    n.prints("docker inspect -f '{{.NetworkSettings.GlobalIPv6Address}}' one", "")
 }
 
 fn a_taken_port_is_refused(n: &Node<'_>) -> Result<()> {

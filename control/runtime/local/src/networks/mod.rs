@@ -53,6 +53,8 @@ pub trait Surroundings {
 /// The local networks and their leases.
 #[derive(Debug)]
 pub struct Networks {
+    /// Whether ports answer on IPv6 even if their container's network has only IPv4.
+    pub publish_ipv6: bool,
     pools: Pools,
     networks: BTreeMap<NetworkId, Network>,
     held: BTreeMap<TaskId, Leased>,
@@ -75,6 +77,7 @@ impl Networks {
     ) -> Self {
         let networks = stored.into_iter().chain(Network::predefined());
         let mut store = Self {
+            publish_ipv6: false,
             pools,
             networks: networks.map(|network| (network.id, network)).collect(),
             held: held.into_iter().filter(|(_, leased)| !leased.joins.is_empty()).collect(),
@@ -202,6 +205,7 @@ impl Networks {
         records
             .networks
             .extend(self.all().filter_map(|network| Some((network.id, network.record()?))));
+        records.networks.values_mut().for_each(|it| it.publish_ipv6 = self.publish_ipv6);
         for (task, leased) in &self.held {
             // Published ports belong to the interface with the default route: `gw0` if the
             // container has one, or else the interface of its first lease.

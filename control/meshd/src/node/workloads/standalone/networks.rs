@@ -16,12 +16,13 @@ use ipnetwork::IpNetwork;
 use mesh_local::networks::{
     self as local, Holder, Join, Leased, NetworkError, NetworkRequest, Spec, Surroundings,
 };
-use mesh_server::{events::LocalEvents, networks as server};
+use mesh_server::events::LocalEvents;
 use mesh_types::{NetworkId, NodeId, Protocol, TaskId, record::RecordSet};
 
 use self::files::Files;
 use super::overlays;
 use crate::{
+    installation::Switch,
     node::{
         base::clock::wall_ms,
         network::host_networks,
@@ -63,8 +64,9 @@ impl Networks {
         let files = Files(state_dir.join(DIR));
         let stored = files.load();
         let pools = options.local_addr_pools.clone().unwrap_or_default();
-        let state =
+        let mut state =
             local::Networks::restore(pools, stored, held, rand::random(), &Host::observe(&engine));
+        state.publish_ipv6 = options.container_ports_ipv6 == Switch::On;
         engine.set_local_records(state.records());
         let (state, writing, kept) = (Mutex::new(state), Mutex::default(), Mutex::default());
         Arc::new(Self { state, writing, files, kept, state_dir, engine, events })
