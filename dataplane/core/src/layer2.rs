@@ -10,7 +10,7 @@ use mesh_ebpf_abi::list;
 use mesh_types::{
     EndpointId, Mac, NodeNumber, Vni,
     multicast::Groups,
-    record::{EndpointState, NetworkRecord, RecordSet},
+    record::{EndpointRecord, EndpointState, NetworkRecord, RecordSet},
 };
 
 /// The most entries in the lists of one network's groups. Beyond that, every node gets every group.
@@ -47,7 +47,8 @@ pub fn multicast_peers(
     })
 }
 
-/// Computes [`Layer2::receivers`] from the groups that other nodes have reported.
+/// Computes [`Layer2::receivers`] from the groups that other nodes have reported. Among them is the
+/// unicast MAC of an endpoint that has an interface.
 #[must_use]
 pub fn receivers(
     records: &RecordSet,
@@ -63,8 +64,15 @@ pub fn receivers(
                 unknown.insert(*id);
                 continue;
             };
+            // Without a quorum the records keep a crashed task, whose node would drop the copies.
+            let is_attached =
+                |it: &&EndpointRecord| it.node == *peer && groups.contains(&it.id.into());
+            let id = match groups.contains(&Mac::from(*id)) {
+                true => *id,
+                false => records.endpoints_on(network.id).find(is_attached).map_or(*id, |it| it.id),
+            };
             for group in groups.iter().filter(|it| it.0[0] & 1 != 0).chain([&BROADCAST]) {
-                lists.entry(*group).or_default().insert(*id);
+                lists.entry(*group).or_default().insert(id);
             }
         }
         if lists.values().map(|it| it.len() + unknown.len()).sum::<usize>() > ENTRIES_MAX {

@@ -17,14 +17,13 @@
 //! An interface on a local network counts as a `gw0`. The rules match it by its link's name and not
 //! by its subnet, so that starting an ordinary container does not run `nft`.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ipnetwork::IpNetwork;
-use mesh_types::{
-    ipv6::GATEWAY_RANGE,
-    record::RecordSet,
-    task::{InterfaceSpec, LinkUse},
-};
+use mesh_types::{ipv6::GATEWAY_RANGE, record::RecordSet, task::LinkUse};
 
 use crate::{
     desired::{Attachment, HostIpv6},
@@ -80,14 +79,16 @@ pub(crate) struct Exceptions {
     sources: Vec<(IpNetwork, IpAddr)>,
     /// The links of containers that accept no DNAT.
     without_dnat: BTreeSet<String>,
-    /// The links of containers on internal networks that may send from any address.
-    internal_routers: BTreeSet<String>,
+    subnets: Vec<IpNetwork>,
+    /// By the subnets of a network, the links of its containers that may send from other addresses.
+    routers: BTreeMap<Vec<IpNetwork>, BTreeSet<String>>,
 }
 
 impl Exceptions {
     pub(crate) fn new(records: &RecordSet, attachments: &[Attachment]) -> Self {
         let mut all = Self::default();
         for network in records.local_networks() {
+            all.subnets.extend(network.subnets().map(|subnet| subnet.range));
             let ranges = network.subnets().map(|subnet| subnet.range);
             if network.internal {
                 all.internal.extend(ranges);
@@ -102,15 +103,43 @@ impl Exceptions {
         }
         let interfaces =
             attachments.iter().flat_map(|it| &it.interfaces).filter(|it| it.parent.is_none());
-        let is_internal =
-            |it: &&InterfaceSpec| all.internal.iter().any(|range| range.contains(it.address.ip()));
-        let routers =
-            interfaces.clone().filter(|it| it.is_local() && it.link_use == LinkUse::Routing);
-        all.internal_routers =
-            routers.filter(is_internal).map(|it| host_name(it.endpoint)).collect();
+        for spec in interfaces.clone().filter(|it| it.link_use == LinkUse::Routing) {
+            if let Some(network) = records.local_networks().find(|it| Some(it.vni) == spec.vni) {
+                let subnets = network.subnets().map(|subnet| subnet.range).collect();
+                all.routers.entry(subnets).or_default().insert(host_name(spec.endpoint));
+            }
+        }
         let closed = interfaces.filter(|it| it.is_local() && it.link_use == LinkUse::Plain);
         all.without_dnat = closed.map(|it| host_name(it.endpoint)).collect();
         all
+    }
+
+    /// The chain that keeps a routing container from posing as a workload of another network, and
+    /// from leaving an internal one by the host's replies. It runs before connection tracking,
+    /// where a forged packet would open a way to its supposed sender.
+    fn router_chain(&self, family: Family, gateway_ranges: &[IpNetwork]) -> String {
+        let (ip, _) = table_of(family);
+        let mut rules = String::new();
+        for (subnets, links) in &self.routers {
+            let own = format_ranges(family, subnets);
+            if own.is_empty() {
+                continue;
+            }
+            let foreign = format!("\t\tiifname {} {ip} saddr != {{ {own} }}", set_of(links));
+            if subnets.iter().any(|subnet| self.internal.contains(subnet)) {
+                rules += &format!("{foreign} drop\n");
+                continue;
+            }
+            let taken = [&self.subnets[..], gateway_ranges].map(|it| format_ranges(family, it));
+            for ranges in taken.iter().filter(|ranges| !ranges.is_empty()) {
+                rules += &format!("{foreign} {ip} saddr {{ {ranges} }} drop\n");
+            }
+        }
+        if rules.is_empty() {
+            return rules;
+        }
+        let hook = "type filter hook prerouting priority raw; policy accept;";
+        format!("\tchain routers {{\n\t\t{hook}\n{rules}\t}}\n")
     }
 
     /// Like [`table`], plus the rules for the exceptions.
@@ -219,9 +248,11 @@ fn body(
     let gateways = rule(gateway_ranges, format!("{outbound} masquerade"));
     let unmasqueraded = rule(&exceptions.unmasqueraded, " accept".to_owned());
     let mut internal = rule(&exceptions.internal, format!(" iifname {LOCAL_LINKS} drop"));
-    if !exceptions.internal_routers.is_empty() {
-        internal += &format!("\t\tiifname {} drop\n", set_of(&exceptions.internal_routers));
+    // A router could forge the replies that another network's container expects.
+    for links in exceptions.routers.values() {
+        internal += &format!("\t\tiifname {} oifname {LOCAL_LINKS} drop\n", set_of(links));
     }
+    let routers = exceptions.router_chain(family, gateway_ranges);
     let snat = |(range, source): &(IpNetwork, IpAddr)| {
         rule(&[*range], format!(" iifname {LOCAL_LINKS}{outbound} snat to {source}"))
     };
@@ -245,7 +276,7 @@ fn body(
 \t\t{dnat} accept
 \t\toifname \"mv*\" ct state != {{ established, related }} drop
 {more_rules}\t}}
-"
+{routers}"
     )
 }
 

@@ -49,15 +49,14 @@ impl Contents {
             servers.extend(&zone.own);
         }
         let cluster = Cluster::new(records, ingress, nodes);
-        let mut names = BTreeMap::from([(zone.origin.clone(), Vec::new())]);
+        let mut names = BTreeMap::new();
         for (name, service) in &ingress.dns_names {
             // `shop` and its full name are two leases. The short one sorts first, and wins.
-            if let Some(name) = qualified(name, &zone.origin)
-                && names.get(&name).is_none_or(Vec::is_empty)
-            {
-                names.insert(name, cluster.addresses(*service));
+            if let Some(name) = qualified(name, &zone.origin) {
+                names.entry(name).or_insert_with(|| cluster.addresses(*service));
             }
         }
+        names.entry(zone.origin.clone()).or_default();
         names.insert(zone.origin.prepend_label(SERVERS).ok()?, Vec::from_iter(servers));
         Some(Self { names, serial: records.revision.get() as u32 })
     }

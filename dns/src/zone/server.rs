@@ -48,6 +48,8 @@ const QUERIES_MAX: usize = 100;
 const QUERY_BYTES_MAX: usize = 1500;
 /// The pause after a failure of a socket, such as a lack of descriptors.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
+/// The most datagrams that one socket takes in a row.
+const BATCH: u8 = 8;
 
 /// The UDP and the TCP socket at one address.
 #[derive(Debug)]
@@ -148,7 +150,11 @@ impl Server<'_> {
 
     async fn serve_udp(&self, socket: UdpSocket) {
         let mut buffer = [0; QUERY_BYTES_MAX];
-        loop {
+        for count in (0..BATCH).cycle() {
+            // All loops share one task, so a flood would otherwise starve the other sockets.
+            if count == 0 {
+                tokio::task::yield_now().await;
+            }
             let Ok((length, client)) = socket.recv_from(&mut buffer).await else {
                 sleep(FAILURE_PAUSE).await;
                 continue;

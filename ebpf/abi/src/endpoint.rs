@@ -178,8 +178,8 @@ pub struct Node {
 ///
 /// They are in [`map::ADDRESSES`], under the network's VNI plus [`list::VNI`]. The upper half of a
 /// key's address names the list, and its lower half is an endpoint's id. The value is the next
-/// endpoint, and the id 0 leads to the first. A list that is named by a group's MAC has one endpoint
-/// of each other node with a listener.
+/// endpoint, and the id 0 leads to the first. A list that is named by a group's MAC has one
+/// endpoint of each other node with a listener.
 ///
 /// The network's broadcast addresses are under the same VNI, with the kind [`ADDR_GATEWAY`].
 pub mod list {

@@ -136,7 +136,9 @@ pub fn from_task<A: Family>(ctx: &TcContext, port: &Port, work: &mut Work<A>, ds
     if !is_sender(A::of_port(port), ip.tuple.src) {
         return Err(Counter::DropSourceAddr);
     }
-    interface::sent(ctx, ip, port, peer::ROUTED, 0)?;
+    // A group counts as the sender's own workload. As an address it would match rules that are
+    // meant for the outside, such as one for 0.0.0.0/0.
+    interface::sent(ctx, ip, port, peer::TASK, port.identity)?;
     if !is_within_rate(ctx, port) {
         return Err(Counter::DropMulticastRate);
     }

@@ -55,8 +55,8 @@ pub mod peer {
     pub const TASK: u32 = COUNTS_IN;
     /// A client of a published port.
     pub const CLIENT: u32 = EXTERNAL | COUNTS_IN | IS_CLIENT;
-    /// An outside address that needs no NAT: a peer of the task's routed IPv6 address, one behind
-    /// a [gateway task](crate::routes), or a multicast group.
+    /// An outside address that needs no NAT: a peer of the task's routed IPv6 address, or one
+    /// behind a [gateway task](crate::routes).
     pub const ROUTED: u32 = EXTERNAL | COUNTS_BOTH;
     /// The host, or an address that the task reaches through the host's masquerading.
     pub const HOST: u32 = EXTERNAL | COUNTS_BOTH | IS_UNSEEN;

@@ -70,7 +70,7 @@ pub struct Ip<A> {
     pub shape: u16,
     /// Bytes of IP and transport headers.
     pub headers: u16,
-    /// [`peer::ROUTED`] if the sending endpoint has [forwarded](crate::routes) the packet, or else 0.
+    /// [`peer::ROUTED`] if the sender has [forwarded](crate::routes) the packet, or else 0.
     pub origin: u32,
     /// The connection's addresses and ports as the task sees them at its
     /// [`interface`](crate::interface). The source is always the task's end, whichever way the

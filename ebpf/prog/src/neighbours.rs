@@ -1,7 +1,7 @@
 //! Answers tasks' ARP requests and IPv6 neighbour solicitations, by rewriting each into its reply.
 //!
-//! Only a container that routes knows the addresses that it has added. So on a local network it gets
-//! the requests for addresses that are not leased, and its neighbours get its answers.
+//! Only a container that routes knows the addresses that it has added. So on a local network it
+//! gets the requests for addresses that are not leased, and its neighbours get its answers.
 
 use aya_ebpf::{bindings::TC_ACT_SHOT, programs::TcContext};
 use mesh_ebpf_abi::{ADDR_ENDPOINT, AddrKey, Counter, PORT_GATEWAY, PORT_LOCAL, PORT_ROUTER, Port};
@@ -39,7 +39,7 @@ fn resolve<A: Address>(port: &Port, wanted: A) -> Option<Mac> {
 }
 
 /// Rewrites a frame's destination MAC to match the current owner of its destination IP address.
-/// Returns the new MAC, or 0 on failure. A frame to a router keeps `dst` if its address has no owner.
+/// Returns the new MAC, or 0 on failure. A frame to a router keeps `dst` if there is no owner.
 ///
 /// Local networks need this because they reuse a freed address at once, so the sender may have
 /// cached the former owner's MAC.

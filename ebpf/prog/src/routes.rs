@@ -6,7 +6,9 @@
 //! see such an address as an outside one, never as a workload.
 
 use aya_ebpf::{maps::lpm_trie, programs::TcContext};
-use mesh_ebpf_abi::{AddrKey, Endpoint, PORT_OPEN, PORT_ROUTER, Port, Route, RouteKey};
+use mesh_ebpf_abi::{
+    AddrKey, Endpoint, PORT_FILTERED, PORT_OPEN, PORT_ROUTER, Port, Route, RouteKey,
+};
 use mesh_ebpf_core::{
     family::{Address, V6},
     guard,
@@ -81,10 +83,12 @@ global! {
 
 #[inline(always)]
 fn try_may_receive<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> u32 {
-    let Some(&Port { vni, .. }) = get!(PORTS, &ifindex(ctx)) else { return 0 };
+    let Some(&Port { vni, flags, .. }) = get!(PORTS, &ifindex(ctx)) else { return 0 };
     let to = destination(ctx).and_then(|mac| get!(ENDPOINTS, &mac.id()));
     let Some(to) = to.filter(|it| it.vni == vni) else { return 0 };
-    u32::from(is_behind(vni, to.identity, ip.tuple.dst) || is_router(to))
+    // A router may have any address, so a rule for an address must not lead to it.
+    let may_use_router = flags & PORT_FILTERED == 0;
+    u32::from(is_behind(vni, to.identity, ip.tuple.dst) || may_use_router && is_router(to))
 }
 
 /// Whether a container may get its neighbours' packets for other addresses. It may not if it is

@@ -27,6 +27,7 @@ const ABOVE_GROUPS: &[&str] = &[
     "state",
     "task_api",
     "unlock",
+    "zone",
 ];
 /// The most files that may import one another in a circle.
 const CIRCLE_MAX: usize = 5;

@@ -361,11 +361,11 @@ pub use crate::node_api::networks::{LocalNetwork, Networks, Overlay};
 #[doc(hidden)]
 #[deprecated(note = "use `Networks::driver` of `mesh-local`, which knows macvlan and ipvlan")]
 #[must_use]
-pub fn driver(id: mesh_types::NetworkId) -> &'static str {
+pub fn driver(id: NetworkId) -> &'static str {
     match id {
         mesh_local::networks::HOST => "host",
         mesh_local::networks::NONE => "null",
-        _ if mesh_local::networks::is_local(id) => "bridge",
+        _ if is_local(id) => "bridge",
         _ => "overlay",
     }
 }

@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, net::Ipv4Addr};
 use ipnetwork::{IpNetwork, Ipv4Network};
 use mesh_types::{
     record::{EndpointRecord, EndpointState},
-    subnets::overlap,
+    subnets::within,
     traffic::Identity,
 };
 
-use super::{Builder, task::Interface};
+use super::{Builder, canonical, task::Interface};
 use crate::object::{GatewayEntry, Key, RouteTable, TaskRoute, Value};
 
 /// A program that names no interface would otherwise send to these ranges by its default route.
@@ -28,10 +28,14 @@ impl Builder<'_> {
             let subnet = network.subnets().find(|subnet| subnet.range.contains(own.ip()))?;
             // The managers do not know the subnets of local networks.
             let mut on_link = attachment.interfaces.iter().flat_map(|it| it.addresses());
-            on_link.all(|it| !overlap(it, *range)).then_some((*range, Some(subnet.gateway)))
+            on_link
+                .all(|it| !within(*range, canonical(it)))
+                .then_some((*range, Some(subnet.gateway)))
         });
-        let groups =
-            GROUPS.into_iter().filter(|_| network.multicast.is_some() && spec.address.is_ipv4());
+        // A container is put on a LAN to discover the devices there.
+        let is_on_lan = attachment.interfaces.iter().any(|it| it.parent.is_some());
+        let has_groups = network.multicast.is_some() && spec.address.is_ipv4() && !is_on_lan;
+        let groups = GROUPS.into_iter().filter(|_| has_groups);
         let groups = groups.filter_map(|(first, bits)| Ipv4Network::new(first, bits).ok());
         for (range, gateway) in via_gateway.chain(groups.map(|it| (IpNetwork::V4(it), None))) {
             let route = TaskRoute { endpoint: spec.endpoint, gateway, mtu: 0, advmss: 0 };

@@ -11,11 +11,11 @@ use crate::{migration::small_loader, stack::OBJECT};
 /// The budgets of the large programs are 5 to 15 % above the counts on Linux 6.1, which needs
 /// the most.
 const BUDGETS: &[(&str, u32)] = &[
-    (prog::FROM_TASK, 255_000),
-    (prog::FROM_UPLINK, 160_000),
+    (prog::FROM_TASK, 230_000),
+    (prog::FROM_UPLINK, 170_000),
     (prog::FROM_BARE, 140_000),
-    (prog::FROM_VXLAN, 140_000),
-    (prog::FROM_SEALED, 140_000),
+    (prog::FROM_VXLAN, 150_000),
+    (prog::FROM_SEALED, 160_000),
     (prog::FROM_IPVS, 80_000),
     (prog::HOST_LO, 135_000),
     (prog::TO_TASK, 24_000),

@@ -50,7 +50,15 @@ fn a_container_routes_between_networks(n: &Node<'_>) -> Result<()> {
             docker exec {name} ip -6 route add fd00:{other}::/64 via fd00:{own}::9"
         ))?;
     }
+    // The host answers no ping that the router sends in the name of another network's container.
+    n.serve("victim", "")?;
+    let (victim, node) = (n.address("victim", "bridge")?, n.c.lab.node(NODE)?.address);
+    let forge = format!(
+        "docker exec router sh -c 'ip addr add {victim} dev lo; ping -c 1 -W 1 -I {victim} {node}'"
+    );
+    let replies = "docker exec victim cat /proc/net/snmp | grep '^Icmp: [0-9]' | cut -d ' ' -f 2";
     all([
+        n.prints(&format!("{forge} | grep -c '1 packets transmitted' || true; {replies}"), "1 0"),
         n.reaches("left", "172.30.0.5", "right"),
         n.reaches("right", "[fd00:29::5]", "left"),
         n.cannot_reach("left", &n.c.lab.member("client")?.address.to_string()),
@@ -70,9 +78,9 @@ fn a_macvlan_container_is_a_host_of_the_lan(n: &Node<'_>) -> Result<()> {
     all([
         outside(),
         n.reaches("two", "one", "one"),
-        n.answers("client", &n.address("two", "lan")?, "two"),
+        n.answers("router", &n.address("two", "lan")?, "two"),
         n.answers("client", &n.port(8080)?, "two"),
-        n.prints("docker exec one wget -qO- http://www.example.test/ | grep -c 192.0.2.140:", "1"),
+        n.prints("docker exec one wget -qO- http://198.51.100.7/ | grep -c 192.0.2.140:", "1"),
         n.prints("docker network inspect -f '{{.Driver}}' lan", "macvlan"),
         n.refuses("docker run --rm --network lan -p 80:80 busybox true", &["its own address"]),
     ])?;
@@ -84,11 +92,12 @@ fn a_macvlan_container_is_a_host_of_the_lan(n: &Node<'_>) -> Result<()> {
     outside()
 }
 
-/// Debian's keepalived and Avahi, which run in containers with the host's `/usr`.
+/// The slow cases. Debian's keepalived and Avahi run in containers, with the host's libraries.
 pub mod programs {
     use super::*;
 
-    cases!("programs": keepalived_has_one_master, avahi_resolves_a_name_across_nodes);
+    cases!("programs": keepalived_has_one_master, avahi_resolves_a_name_across_nodes,
+        the_ports_of_rtp_fit);
 
     const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/peers/multicast/package");
 
@@ -142,5 +151,12 @@ pub mod programs {
             "{ docker logs $(docker ps -q); docker -H $MANAGER logs $(docker -H $MANAGER ps -q); }";
         n.soon_prints(&format!("{logs} 2>&1 | grep -c 'Host name is printer-2.local'"), "1")?;
         n.ok("docker -H $MANAGER rm -f $(docker -H $MANAGER ps -q)").map(drop)
+    }
+
+    fn the_ports_of_rtp_fit(n: &Node<'_>) -> Result<()> {
+        let range = format!("{}:16384-32768:16384-32768", n.c.lab.node(NODE)?.address);
+        n.ok(&format!("docker run -d --name one -h one -p {range} ${{SERVER/80/32768}}"))?;
+        n.answers("client", &n.port(32768)?, "one")?;
+        n.prints("docker port one | wc -l", "16385")
     }
 }

@@ -241,13 +241,14 @@ impl<'a> Query<'a> {
             return None;
         }
         let (name, range) = (&server.name, single_port(port));
+        let has_gateway = |address| self.all.gateway(server.identity, address).is_some();
         match target_of(server, port) {
             Some(target) => Some(format!(
                 "{range} is a published port of {name}, but rules name the target port: check \
                  {name}:{}",
                 single_port(target)
             )),
-            None => matches!(self.client, End::Address(it) if self.all.gateway(server.identity, it).is_none()).then(|| {
+            None => matches!(self.client, End::Address(it) if !has_gateway(it)).then(|| {
                 format!("{name} does not publish {range}, so only a routed network leads there")
             }),
         }

@@ -65,7 +65,11 @@ impl<'a> Connection<'a> {
             let gateway = other.workload.zip(outside).and_then(|(it, at)| all.gateway(it, at));
             gateway.map_or(end, |it| Remote::of_workload(it.identity))
         };
-        let sending = Self { client: or_gateway(self.client, self.server), ..*self };
+        let mut sending = Self { client: or_gateway(self.client, self.server), ..*self };
+        if self.server.address.is_some_and(|address| address.is_multicast()) {
+            // To its sender's rules, a group is the sender's own workload.
+            sending.server = self.client;
+        }
         let receiving = Self { server: or_gateway(self.server, self.client), ..*self };
         let ends = [sending.end(all, Direction::Outbound), receiving.end(all, Direction::Inbound)];
         ends.into_iter().flatten().collect()

@@ -67,10 +67,11 @@ impl Store {
         for &range in &ranges {
             let networks = spec.networks.iter().filter_map(|it| self.networks.get(&it.network));
             let mut fitting = networks
+                .filter(|it| !it.spec.internal)
                 .filter(|it| it.subnets().any(|subnet| subnet.range.is_ipv4() == range.is_ipv4()))
                 .peekable();
             if fitting.peek().is_none() {
-                let why = "the service is on no overlay with that IP version: add one";
+                let why = "the service is on no overlay with that IP version, except internal ones: add one";
                 return Err(invalid(format!("{range}: {why}")));
             }
             routes.extend(fitting.map(|network| (network.id, range)));
@@ -139,10 +140,7 @@ mod tests {
 
     fn create_network(bench: &mut Bench, number: u128, subnet: &str) -> String {
         let spec = network(&format!("net{number}"), Some(subnet));
-        propose(
-            bench,
-            Command::CreateNetwork { id: NetworkId::from_bits(number), spec: spec.into() },
-        )
+        propose(bench, Command::CreateNetwork { id: NetworkId::from_bits(number), spec })
     }
 
     fn route(bench: &mut Bench, number: u128, network: u128, ranges: &str) -> String {

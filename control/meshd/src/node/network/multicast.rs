@@ -71,7 +71,7 @@ impl Sent {
     }
 }
 
-/// Reports this node's groups to its peers. Without such a peer, it waits for the records to change.
+/// Reports this node's groups to its peers. Without a peer, it waits for the records to change.
 pub(crate) async fn report(
     own: NodeNumber,
     mut records: watch::Receiver<Arc<RecordSet>>,

@@ -247,6 +247,7 @@ async fn access_follows_the_certificate_and_the_store() {
             Route::Managers,
             Route::Neighbour,
             Route::TakeOver,
+            Route::Groups,
         ];
         if open.contains(&route) || matches!(route, Route::Tunnel(_)) {
             Answer::Allowed
