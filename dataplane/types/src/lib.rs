@@ -39,6 +39,7 @@ pub mod path;
 pub mod placement;
 pub mod plain_text;
 pub mod policy;
+pub mod port_ranges;
 pub mod record;
 pub mod resources;
 pub mod routes;

@@ -117,6 +117,12 @@ pub enum Compression {
 }
 
 impl LogDriver {
+    /// Whether the rotated log file is compressed.
+    #[must_use]
+    pub fn compresses(&self) -> bool {
+        Options(&self.options).flag("compress") == Ok(true)
+    }
+
     /// Validates the driver's name and all its options.
     ///
     /// # Errors
@@ -155,11 +161,7 @@ impl LogDriver {
                         server; use max-buffer-size to set how much output is buffered"
                 .to_owned());
         }
-        if options.flag("compress")? {
-            return Err(
-                "log option compress=true: output is not compressed; remove the option".into()
-            );
-        }
+        options.flag("compress")?;
         let retained_bytes = match self.name.as_str() {
             "none" => None,
             // Docker's default for this driver is 5 files of 20 MB.
@@ -443,7 +445,7 @@ mod tests {
             ("json-file", Some(("max-size", "big")), "max-size=big"),
             ("json-file", Some(("max-size", "1k")), "4k or more"),
             ("json-file", Some(("max-file", "0")), "max-file=0"),
-            ("json-file", Some(("compress", "true")), "not compressed"),
+            ("json-file", Some(("compress", "gzip")), "compress"),
             ("json-file", Some(("mode", "blocking")), "non-blocking"),
             ("syslog", Some(("syslog-address", "tcp+tls://a:1")), "syslog-address"),
             ("syslog", Some(("syslog-address", "tcp://a:b")), "syslog-address"),

@@ -357,7 +357,7 @@ pub struct EndpointRecord {
     pub state: EndpointState,
     /// The host ports (`mode=host`) that lead to the endpoint on its own node. They are set only on
     /// the ingress network and on local networks.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "crate::port_ranges")]
     pub host_ports: Vec<PortSpec>,
     /// Restricts `host_ports` to certain addresses or interfaces of the node.
     #[serde(default, skip_serializing_if = "Bindings::is_empty")]

@@ -224,7 +224,7 @@ pub struct TaskSpec {
     pub container: Container,
     /// Ports that are published only on the task's own node (`mode=host`). If the cluster chooses a
     /// port number, it is filled in before the spec is sent to the node.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "crate::port_ranges")]
     pub host_ports: Vec<PortSpec>,
     /// Whether the task runs in its node's network namespace (`--network host`).
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]

@@ -20,6 +20,7 @@ use mesh_types::{
         WEIGHT_LABEL,
     },
     floating::{ADDRESS_LABEL, parse_addresses},
+    port_ranges::PORTS_MAX,
     resources::Limits,
     routes::ROUTES_LABEL,
     signal::parse_signal,
@@ -41,9 +42,6 @@ use crate::{
 const HOSTNAME_MAX: usize = 64;
 /// The kernel's maximum length of one argument or variable (execve(2)), less the trailing NUL.
 const STRING_MAX: usize = 128 * 1024 - 1;
-/// The maximum number of published ports of one service. Each adds about 120 bytes to the service's
-/// raft log entry, which is limited to 2 MiB. The usual range of RTP has 16,385 ports.
-const PORTS_MAX: usize = 16_500;
 /// The kernel rejects a process limit above `PID_MAX_LIMIT`.
 const PIDS_MAX: u64 = 4 * 1024 * 1024;
 /// The highest CPU limit, in CPUs. The kernel's quota is a 44-bit number of microseconds per 100 ms

@@ -118,6 +118,11 @@ impl Level {
         self >= Self(4)
     }
 
+    /// Whether an attachment may have thousands of ports, which its record lists as ranges.
+    pub(crate) fn has_port_ranges(self) -> bool {
+        self >= Self(4)
+    }
+
     /// Whether services may have names in the zone.
     pub(crate) fn has_zone(self) -> bool {
         self >= Self(4)
@@ -441,6 +446,8 @@ fn task(spec: &TaskSpec) -> Option<Requirement> {
     let templates = settings.templates.then_some(Requirement(Level(2), "a template (`{{…}}`)"));
     let constraint = constraints.iter().filter_map(constraint).max();
     let sctp = sctp(host_ports);
+    let ranges = (host_ports.len() > 1024)
+        .then_some(Requirement(Level(4), "more than 1,024 ports with mode=host"));
     let host_ports =
         (!host_ports.is_empty()).then_some(Requirement(Level(2), "--publish mode=host"));
     let host_network = host_network.then_some(Requirement(Level(2), "--network host"));
@@ -458,9 +465,11 @@ fn task(spec: &TaskSpec) -> Option<Requirement> {
     let plain = (!settings.plain_volumes.is_empty())
         .then_some(Requirement(Level(3), "a deployer's volume"));
     let loose = settings.has_loose_rp_filter().then_some(Requirement(Level(4), "rp_filter=2"));
+    let compress = settings.log.as_ref().filter(|log| log.compresses());
+    let compress = compress.map(|_| Requirement(Level(4), "the log option compress=true"));
     let needs =
         [container, by_id, node_names, generic, templates, constraint, host_ports, host_network];
-    needs.into_iter().flatten().max().max(sctp).max(access).max(api).max(plain).max(loose)
+    needs.into_iter().chain([sctp, access, api, plain, loose, compress, ranges]).flatten().max()
 }
 
 fn constraint(constraint: &Constraint) -> Option<Requirement> {

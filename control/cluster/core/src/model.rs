@@ -634,7 +634,7 @@ pub struct Task {
     #[serde(default)]
     pub iteration: Option<u64>,
     /// The ports that the task holds on its node, from its assignment until it has ended.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "mesh_types::port_ranges")]
     pub host_ports: Vec<PortSpec>,
     /// A copy of the host addresses and interfaces that `host_ports` are bound to.
     ///

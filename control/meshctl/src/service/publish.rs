@@ -47,11 +47,11 @@ impl Published {
     }
 }
 
-/// Parses `[[PLACE:]PUBLISHED:]TARGET[/PROTOCOL]`, where ports may be ranges, or
-/// `published=…,target=…,protocol=…,mode=…,host_ip=…`. `PLACE` is an address or an interface. If it
-/// is given, `PUBLISHED` may be empty.
+/// Parses `[[PLACE:]PUBLISHED:]TARGET[/PROTOCOL]` or
+/// `published=…,target=…,protocol=…,mode=…,host_ip=…`. Ports may be ranges. `PLACE` is an address
+/// or an interface. If it is given, `PUBLISHED` may be empty.
 pub(crate) fn parse(text: &str) -> Result<Vec<Published>, String> {
-    if text.contains('=') { long(text).map(|port| vec![port]) } else { short(text) }
+    if text.contains('=') { long(text) } else { short(text) }
 }
 
 /// Parses an address or an interface name. An empty text is refused: it may come from an unset
@@ -67,17 +67,17 @@ pub(crate) fn place(text: &str) -> Result<Place, String> {
     }
 }
 
-fn long(text: &str) -> Result<Published, String> {
+fn long(text: &str) -> Result<Vec<Published>, String> {
     let mut port =
         Port { protocol: "tcp".into(), publish_mode: "ingress".into(), ..Port::default() };
-    let mut bound_to = None;
+    let (mut bound_to, mut published, mut target) = (None, None, None);
     for field in text.split(',') {
         let (key, value) = field
             .split_once('=')
             .ok_or_else(|| format!("invalid field `{field}`: expected key=value"))?;
         match key.trim() {
-            "published" | "publish" => port.published_port = number(value)?.into(),
-            "target" => port.target_port = number(value)?.into(),
+            "published" | "publish" => published = Some(range(value)?),
+            "target" => target = Some(range(value)?),
             "protocol" => port.protocol = protocol(value)?,
             "host_ip" => bound_to = Some(place(value)?),
             "mode" if ["ingress", "host"].contains(&value) => port.publish_mode = value.into(),
@@ -89,10 +89,8 @@ fn long(text: &str) -> Result<Published, String> {
             }
         }
     }
-    if port.target_port == 0 {
-        return Err("the target port is missing: add target=PORT".into());
-    }
-    Ok(Published { port, place: bound_to })
+    let target = target.ok_or("the target port is missing: add target=PORT")?;
+    expand(&Published { port, place: bound_to }, published, target)
 }
 
 fn short(text: &str) -> Result<Vec<Published>, String> {
@@ -111,19 +109,26 @@ fn short(text: &str) -> Result<Vec<Published>, String> {
     let (target, published) = (parts.next().unwrap_or_default(), parts.next());
     let bound_to = parts.next().map(place).transpose()?;
     let published = published.filter(|published| bound_to.is_none() || !published.is_empty());
-    let (published, target) = (published.map(range).transpose()?, range(target)?);
+    let port = Port { protocol, publish_mode: "ingress".into(), ..Port::default() };
+    expand(&Published { port, place: bound_to }, published.map(range).transpose()?, range(target)?)
+}
+
+/// A copy of `each` for every port of the ranges.
+fn expand(
+    each: &Published,
+    published: Option<(u16, u16)>,
+    target: (u16, u16),
+) -> Result<Vec<Published>, String> {
     if published.is_some_and(|published| published.1 - published.0 != target.1 - target.0) {
         return Err("the two ranges of ports have different lengths".into());
     }
     let port_at = |offset: u16| {
         let port = Port {
-            protocol: protocol.clone(),
             target_port: u32::from(target.0 + offset),
             published_port: published.map_or(0, |published| u32::from(published.0 + offset)),
-            publish_mode: "ingress".into(),
-            ..Port::default()
+            ..each.port.clone()
         };
-        Published { port, place: bound_to.clone() }
+        Published { port, place: each.place.clone() }
     };
     Ok((0..=target.1 - target.0).map(port_at).collect())
 }
@@ -182,6 +187,7 @@ mod tests {
     #[test]
     fn both_forms_are_read() {
         assert_eq!(pairs("8080:80"), [(8080, 80)]);
+        assert_eq!(pairs("mode=host,published=8-9,target=80-81"), [(8, 80), (9, 81)]);
         assert_eq!(pairs("80"), [(0, 80)]);
         assert_eq!(pairs("8080-8081:80-81/udp"), [(8080, 80), (8081, 81)]);
         assert_eq!(pairs("published=8080,target=80,protocol=udp,mode=ingress"), [(8080, 80)]);

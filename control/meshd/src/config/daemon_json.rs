@@ -233,7 +233,7 @@ mod tests {
     fn supported_keys_are_translated_and_the_rest_are_listed() {
         let json = r#"{
             "log-driver": "json-file",
-            "log-opts": {"max-size": "10m", "max-file": "3", "compress": "true", "labels": "a,b"},
+            "log-opts": {"max-size": "10m", "max-file": "3", "mode": "blocking", "labels": "a,b"},
             "registry-mirrors": ["https://mirror.example:5000", "http://10.0.0.1"],
             "insecure-registries": ["10.0.0.0/8"],
             "labels": ["zone=a", "disk=ssd"],
@@ -278,7 +278,7 @@ log_opts = "labels=a,b,max-file=3,max-size=10m"
         assert!(parse(&imported.text, "meshd.toml").is_ok());
         let left_out = imported.left_out.join("\n");
         for message in [
-            "`log-opts`: `compress`: log option compress=true",
+            "`log-opts`: `mode`: log option mode must be non-blocking",
             "`live-restore`: not needed",
             "`init`: use `service create --init`",
             "`no-new-privileges`: use `meshctl service create --security-opt",

@@ -14,6 +14,7 @@ pub mod apparmor;
 pub mod cgroup;
 mod client;
 pub mod contract;
+mod log_gzip;
 mod log_links;
 mod log_position;
 mod log_server;

@@ -23,6 +23,12 @@ pub(crate) fn add(dir: &Path, log: &Path) -> io::Result<()> {
     Ok(linkat(CWD, log, &dir_fd, current, AtFlags::empty())?)
 }
 
+/// Removes the link to the rotated file, which would keep its space in use after a compression.
+pub(crate) fn remove_old(dir: &Path) -> io::Result<()> {
+    let (dir_fd, [_, old]) = open(dir)?;
+    Ok(unlinkat(&dir_fd, old, AtFlags::empty())?)
+}
+
 /// Removes the links with their directory, if there are any.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
     let (dir_fd, names) = match open(dir) {

@@ -4,14 +4,17 @@
 use std::{
     collections::VecDeque,
     fs::File,
-    io::{self, Read},
+    io::{self, Read, Seek as _},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
 use serde::Deserialize;
 
-use crate::log_position;
+use crate::{
+    log_gzip::{self, Decoder},
+    log_position,
+};
 
 /// The longest entry that a shim writes, with room for JSON escapes. A longer line cannot be a
 /// valid entry.
@@ -74,6 +77,8 @@ pub struct LogReader {
 #[derive(Debug)]
 struct Source {
     file: File,
+    /// Set once the reading of a compressed file has begun.
+    decoder: Option<Decoder>,
     /// Part of the file has been read.
     started: bool,
     /// Other files may have been rotated away between the previous file and this one.
@@ -82,7 +87,31 @@ struct Source {
 
 impl Source {
     fn new(file: File, may_follow_gap: bool) -> Self {
-        Self { file, started: false, may_follow_gap }
+        Self { file, decoder: None, started: false, may_follow_gap }
+    }
+
+    /// Reads the next bytes. There are none at the end of the file.
+    fn chunk(&mut self) -> io::Result<Vec<u8>> {
+        const BYTES: u16 = 32 * 1024;
+        if !self.started && self.decoder.is_none() {
+            self.decoder = Decoder::of(&self.file)?;
+        }
+        let mut chunk = Vec::with_capacity(BYTES.into());
+        match &mut self.decoder {
+            Some(decoder) => decoder.take(BYTES.into()).read_to_end(&mut chunk)?,
+            None => (&self.file).take(BYTES.into()).read_to_end(&mut chunk)?,
+        };
+        Ok(chunk)
+    }
+
+    /// Counts the lines of a file that is still unread, and leaves it so.
+    fn count_lines(&mut self) -> io::Result<u64> {
+        let mut count = 0;
+        while let chunk @ [_, ..] = &self.chunk()?[..] {
+            count += chunk.iter().filter(|byte| **byte == b'\n').count() as u64;
+        }
+        self.decoder = None;
+        self.file.rewind().map(|()| count)
     }
 }
 
@@ -125,8 +154,10 @@ fn identity(file: &File) -> io::Result<(u64, u64)> {
     file.metadata().map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
+/// Whether `other` is `file`, or its compressed form.
 fn is_same_file(file: &File, other: &File) -> io::Result<bool> {
-    Ok(identity(file)? == identity(other)?)
+    let (device, inode) = identity(file)?;
+    Ok(identity(other)? == (device, inode) || log_gzip::original_inode(other) == Some(inode))
 }
 
 /// Opens the old and the current log file as a consistent pair. If the shim rotates between the two
@@ -174,7 +205,8 @@ impl LogReader {
             skip: 0,
         };
         if let Some(tail) = filter.tail {
-            reader.skip = reader.entries()?.saturating_sub(tail);
+            let lines: io::Result<u64> = reader.files.iter_mut().map(Source::count_lines).sum();
+            reader.skip = lines?.saturating_sub(tail);
         }
         Ok(reader)
     }
@@ -190,25 +222,6 @@ impl LogReader {
         }
     }
 
-    /// Counts the entries in the open log files. It uses positional reads, which leave the file
-    /// offsets unchanged.
-    fn entries(&self) -> io::Result<u64> {
-        let mut count: u64 = 0;
-        for Source { file, .. } in &self.files {
-            let mut offset = 0;
-            let mut buffer = vec![0; 64 * 1024];
-            loop {
-                let read = std::os::unix::fs::FileExt::read_at(file, &mut buffer, offset)?;
-                if read == 0 {
-                    break;
-                }
-                offset += read as u64;
-                count += buffer[..read].iter().filter(|byte| **byte == b'\n').count() as u64;
-            }
-        }
-        Ok(count)
-    }
-
     /// Reads the available entries, up to about `bytes_max` bytes. The result is empty if there are
     /// no new entries. A notice replaces lines that were rotated away before they were read.
     ///
@@ -221,9 +234,8 @@ impl LogReader {
                 break;
             }
             let Some(source) = self.files.front_mut() else { break };
-            let mut chunk = Vec::with_capacity(32 * 1024);
-            let read = (&source.file).take(32 * 1024).read_to_end(&mut chunk)?;
-            if read == 0 {
+            let chunk = source.chunk()?;
+            if chunk.is_empty() {
                 if self.files.len() > 1 {
                     // Move on to the next file. Discard a partial last line, since a rotated file
                     // will never complete it.

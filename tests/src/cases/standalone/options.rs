@@ -7,7 +7,8 @@ use anyhow::Result;
 use super::{Node, all, cases};
 
 cases!("options": options_reach_the_program, privileges_are_granted_only_on_request,
-    bad_options_leave_no_container, an_unhealthy_container_keeps_running);
+    bad_options_leave_no_container, an_unhealthy_container_keeps_running,
+    compressed_output_is_read_whole);
 
 fn sees(n: &Node<'_>, options: &str, script: &str, expected: &str) -> Result<()> {
     let run = format!("docker run --rm --network none {options} busybox sh -c '{script}'");
@@ -60,4 +61,12 @@ fn an_unhealthy_container_keeps_running(n: &Node<'_>) -> Result<()> {
     n.soon_prints(health, "running unhealthy")?;
     n.ok("docker exec box touch /well")?;
     n.soon_prints(health, "running healthy")
+}
+
+fn compressed_output_is_read_whole(n: &Node<'_>) -> Result<()> {
+    let options = "--log-opt compress=true --log-opt max-size=100k --log-opt max-file=2";
+    n.ok(&format!("docker run --name one --network none {options} busybox busybox seq 2000"))?;
+    n.ok("docker logs one | cmp - <(seq 2000)")?;
+    let tasks = n.c.lab.places().state_dir(NODE).join("tasks");
+    n.prints(&format!("cat {}/*/*.1 | zcat | grep -c '\"1.n\"'", tasks.display()), "1")
 }

@@ -1,17 +1,13 @@
 //! Validation of host ports, and of services in the host's network.
 
-use mesh_types::spec::ServiceSpec;
-
-/// The maximum number of host-mode ports of a service. It is low because the list is copied twice
-/// for every task: into the store, and into the endpoint record that nodes receive.
-const HOST_PORTS_MAX: usize = 1024;
+use mesh_types::{port_ranges::PORTS_MAX, spec::ServiceSpec};
 
 /// All validation errors, one sentence each.
 pub(super) fn errors(spec: &ServiceSpec) -> Vec<String> {
     let (task, mut errors) = (&spec.task, Vec::new());
-    if task.host_ports.len() > HOST_PORTS_MAX {
+    if task.host_ports.len() > PORTS_MAX {
         errors.push(format!(
-            "too many ports with mode=host: publish at most {HOST_PORTS_MAX}, or use --network host"
+            "too many ports with mode=host: publish at most {PORTS_MAX}, or use --network host"
         ));
     }
     if task.host_ports.iter().any(|port| port.target == 0) {
@@ -61,7 +57,7 @@ mod tests {
         assert_eq!(errors_with(|s| s.task.host_ports.push(port(80))), "");
         assert!(errors_with(|s| s.task.host_ports.push(port(81))).contains("cannot be forwarded"));
         assert!(errors_with(|s| s.ports.push(port(80))).contains("cannot be forwarded"));
-        assert!(errors_with(|s| s.task.host_ports = vec![port(80); 1025]).contains("at most 1024"));
+        assert!(errors_with(|s| s.task.host_ports = vec![port(80); 16_501]).contains("most 16500"));
         let joined = errors_with(|s| s.networks = service("x", 1, &[network_id(1)]).networks);
         assert!(joined.contains("other networks"));
         let with_sysctl =

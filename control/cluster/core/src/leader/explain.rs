@@ -161,12 +161,15 @@ fn ports_in_use(
     if is_available == Some(true) {
         return Vec::new();
     }
+    let holders: BTreeMap<_, _> = (node_tasks.iter().rev())
+        .flat_map(|task| task.host_ports.iter().map(|held| (held.key(), &task.service_name)))
+        .collect();
     let held = spec.host_ports.iter().filter_map(|port| {
-        let holds = |task: &&&Task| task.host_ports.iter().any(|held| held.key() == port.key());
-        let holder = &node_tasks.iter().find(holds)?.service_name;
+        let holder = holders.get(&port.key())?;
         Some(format!("a task of {holder} has host port {}/{}", port.published, port.protocol))
     });
-    let held: Vec<String> = held.collect();
+    // A few ports of a range tell the reader enough.
+    let held: Vec<String> = held.take(8).collect();
     if held.is_empty() && is_available == Some(false) {
         return vec![match waiting.and_then(|task| host_ports::kept_for(store, task, node.id)) {
             Some(other) => format!("a host port is kept for the next task of {}", other.spec.name),

@@ -3,6 +3,8 @@
 //! A port is free between the end of a task and the assignment of its successor. Without a rule, a
 //! task that has waited for the port would take it then, and with it the other service's clients.
 
+use std::collections::BTreeSet;
+
 use mesh_types::{
     NodeId,
     spec::{PortSpec, ServiceMode},
@@ -36,8 +38,9 @@ pub(super) fn kept_for<'a>(store: &'a Store, task: &Task, node: NodeId) -> Optio
     let own = store.services.get(&task.service)?;
     let named = task.spec.host_ports.iter().filter(|port| port.published != 0);
     let mut rivals = named.flat_map(|port| store.services.with_port(port.key()));
+    let mut seen = BTreeSet::from([own.id]);
     rivals.find(|rival| {
-        rival.id != own.id
+        seen.insert(rival.id)
             && waits(store, rival, node)
             && priority(store, rival, own, node) > priority(store, own, rival, node)
     })
@@ -52,7 +55,7 @@ fn priority(
     node: NodeId,
 ) -> (Option<u64>, bool) {
     let is_wanted = |by: &Service, port: &PortSpec| {
-        by.spec.task.host_ports.iter().any(|it| it.published != 0 && it.key() == port.key())
+        port.published != 0 && store.services.with_port(port.key()).any(|it| it.id == by.id)
     };
     let had_port = |task: &&Task| {
         let mut ports = task.spec.host_ports.iter();

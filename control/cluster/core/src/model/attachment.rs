@@ -75,7 +75,8 @@ impl Attachment {
     pub const INTERFACES_MAX: usize = 16;
     /// The maximum number of aliases on one network.
     pub const ALIASES_MAX: usize = 32;
-    /// The maximum number of ports that one interface requests.
+    /// The maximum number of ports that one interface requests, while its node or a manager has a
+    /// release before 0.4.
     pub const PORTS_MAX: usize = 256;
 
     /// Each interface with its lease.

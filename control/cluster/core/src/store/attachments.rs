@@ -10,6 +10,7 @@ use std::{
 use mesh_types::{
     EndpointId, NetworkId, NodeId, ServiceId, TaskId,
     mac::Mac,
+    port_ranges,
     task::{EndpointLease, InterfaceKind},
 };
 
@@ -37,7 +38,9 @@ impl Store {
         id: TaskId,
         spec: &AttachmentSpec,
     ) -> Result<Outcome, Rejection> {
-        check(spec)?;
+        let level = self.nodes.get(&node).map(|node| node.description.level.min(self.level));
+        let has_ranges = level.is_some_and(|level| level.has_port_ranges());
+        check(spec, if has_ranges { port_ranges::PORTS_MAX } else { Attachment::PORTS_MAX })?;
         if !self.nodes.contains_key(&node) {
             return Err(Rejection::NotFound(format!("node {node} not found")));
         }
@@ -294,12 +297,11 @@ impl Store {
         if uses_sctp(&ports) && !uses_sctp(&held) {
             self.check_sctp()?;
         }
-        let tasks = self.host_ports.get(&node).into_iter().flatten();
-        let tasks: Vec<_> = tasks.filter_map(|task| self.tasks.get(task)).collect();
         let mut own = BTreeSet::new();
         for port in &ports {
             let key @ (protocol, number) = port.key();
-            let task = || tasks.iter().find(|task| task.host_ports.iter().any(|p| p.key() == key));
+            let tasks = self.tasks.with_port(key).filter(|task| task.node == Some(node));
+            let task = || tasks.min_by_key(|task| task.id);
             let other = self.attachments.with_port(key).find(|o| o.node == node && o.id != id);
             let user = (!own.insert(key)).then(|| "another of its own mappings".to_owned());
             let user = user.or_else(|| {
@@ -398,7 +400,7 @@ fn requested_addresses(network: &Network, interface: &Interface) -> Result<Vec<I
 }
 
 /// Validates the parts of an attachment's spec that can be checked without the store.
-fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
+fn check(spec: &AttachmentSpec, ports_max: usize) -> Result<(), Rejection> {
     let check_limit = |count: usize, max: usize, subject: &str| match count <= max {
         true => Ok(()),
         false => Err(Rejection::Invalid(format!("{count} {subject} are too many: at most {max}"))),
@@ -412,7 +414,7 @@ fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
     for Interface { ifname, network, aliases, ports, bindings, mac, .. } in &spec.interfaces {
         mac.map(Mac::for_interface).transpose().map_err(Rejection::Invalid)?;
         check_limit(aliases.len(), Attachment::ALIASES_MAX, "aliases")?;
-        check_limit(ports.len(), Attachment::PORTS_MAX, "ports")?;
+        check_limit(ports.len(), ports_max, "ports")?;
         check_limit(bindings.0.len(), Attachment::PORTS_MAX, "addresses of ports")?;
         check_limit(ifname.len(), 15, "characters of an interface's name")?;
         for name in aliases.iter().chain([&spec.name]) {

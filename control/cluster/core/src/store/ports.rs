@@ -122,7 +122,12 @@ impl Store {
     /// The service that publishes a port on all nodes.
     pub(super) fn mesh_owner(&self, key: PortKey, except: Option<ServiceId>) -> Option<&Service> {
         let mut owners = self.services.with_port(key).filter(|owner| Some(owner.id) != except);
-        owners.find(|owner| owner.spec.task.host_ports.iter().all(|port| port.key() != key))
+        // The port is in one of the owner's two lists, and the longer may have thousands.
+        let has = |ports: &[PortSpec]| ports.iter().any(|port| port.key() == key);
+        owners.find(|Service { ports, spec, .. }| match ports.len() < spec.task.host_ports.len() {
+            true => has(ports),
+            false => !has(&spec.task.host_ports),
+        })
     }
 }
 

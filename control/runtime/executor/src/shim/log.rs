@@ -12,7 +12,7 @@ use mesh_types::{container::LogDriver, spec::Labels};
 use serde::Serialize;
 
 use super::log_forwarder::{LogForwarder, PART_BYTES_MAX};
-use crate::{contract::ShimSpec, log_links, log_position};
+use crate::{contract::ShimSpec, log_gzip::Compression, log_links, log_position};
 
 /// Cuts a stream of bytes into log entries. An entry is a line with its newline, or one part of a
 /// line that exceeds `PART_BYTES_MAX`.
@@ -91,6 +91,9 @@ pub(super) struct LogFile {
     /// The directory that gets hard links to the log files. It has Docker's layout, which log
     /// collectors expect.
     links: Option<PathBuf>,
+    /// Whether a rotated file is compressed.
+    compresses: bool,
+    compression: Option<Compression>,
 }
 
 impl LogFile {
@@ -118,6 +121,8 @@ impl LogFile {
             forwarder,
             disabled,
             links: None,
+            compresses: false,
+            compression: None,
         })
     }
 
@@ -128,6 +133,7 @@ impl LogFile {
         self.link();
         let Some(log) = &spec.log else { return };
         self.forwarder = forwarder;
+        self.compresses = log.driver.compresses();
         let attributes = &log.writer.attributes;
         let has_attributes = log.driver.name == "json-file" && !attributes.is_empty();
         self.attributes = has_attributes.then(|| attributes.clone());
@@ -176,13 +182,34 @@ impl LogFile {
         }
     }
 
+    /// Compresses a part of the rotated file, if that is due. Returns whether more remains. After a
+    /// failure, such as a full disk, the file stays plain.
+    pub(super) fn compress_some(&mut self) -> bool {
+        let Some(compression) = &mut self.compression else { return false };
+        match compression.step() {
+            Ok(false) => return true,
+            Ok(true) => drop(self.links.as_deref().map(log_links::remove_old)),
+            Err(error) => self.report_compression(&error),
+        }
+        self.compression = None;
+        false
+    }
+
+    fn report_compression(&self, error: &io::Error) {
+        let _ = writeln!(io::stderr(), "task shim: compress {}: {error}", self.old.display());
+    }
+
     fn rotate(&mut self) {
+        self.compression = None;
         if fs::rename(&self.current, &self.old).is_err() {
             // If the rename fails, delete both files to stay within the size limit. Delete the
             // older file first, or a reader that follows the log would mistake it for the file that
             // was just rotated.
             let _ = fs::remove_file(&self.old);
             let _ = fs::remove_file(&self.current);
+        } else if self.compresses {
+            let begun = Compression::begin(&self.old);
+            self.compression = begun.inspect_err(|error| self.report_compression(error)).ok();
         }
         self.bytes = 0;
         self.create();
@@ -298,6 +325,36 @@ mod tests {
             assert_eq!(next, written);
         }
         assert!(gaps >= 2, "{gaps}");
+    }
+
+    #[test]
+    fn a_compressed_file_is_smaller_and_each_line_is_read_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let (current, old) = (dir.path().join("log.json"), dir.path().join("log.json.1"));
+        let mut log = LogFile::open(current.clone(), old.clone(), 3 << 20).unwrap();
+        (log.compresses, log.links) = (true, Some(dir.path().join("ab")));
+        let open = |tail| {
+            let filter = LogFilter { tail, ..LogFilter::ALL };
+            LogReader::open([old.clone(), current.clone()], filter).unwrap()
+        };
+        let numbers = |mut reader: LogReader| -> Vec<u32> {
+            let entries = reader.read(usize::MAX).unwrap().into_iter();
+            entries.map(|it| str::from_utf8(&it.text).unwrap().trim().parse().unwrap()).collect()
+        };
+        let follower = open(None);
+        (0..400).for_each(|number| log.write("stdout", format!("{number:10000}\n").as_bytes()));
+        assert!(log.compress_some(), "one step compressed the whole file");
+        let meanwhile = open(None);
+        while log.compress_some() {}
+        let bytes = fs::read(&old).unwrap();
+        assert!(bytes.len() < 100_000 && !dir.path().join("ab/ab-json.log.1").exists());
+        for reader in [follower, meanwhile, open(None)] {
+            assert_eq!(numbers(reader), Vec::from_iter(0..400));
+        }
+        assert_eq!(numbers(open(Some(390))), Vec::from_iter(10..400));
+        // A file that a power cut has truncated does not hide the lines after it.
+        fs::write(&old, &bytes[..bytes.len() / 2]).unwrap();
+        assert_eq!(numbers(open(Some(2))), [398, 399]);
     }
 
     #[test]

@@ -305,6 +305,7 @@ impl Shim {
 
     /// One iteration of the loop: polls, then serves the ready descriptors.
     fn poll_once(&mut self) {
+        let next_step = self.log.compress_some().then(Instant::now);
         let mut fds = vec![
             PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
@@ -318,8 +319,8 @@ impl Shim {
         fds.extend(blocked.into_iter().map(|pipe| PollFd::new(pipe, PollFlags::POLLOUT)));
         let starts = self.conns.iter().filter_map(|conn| conn.start.as_ref());
         fds.extend(starts.map(|start| PollFd::new(start.as_fd(), PollFlags::POLLIN)));
-        let next =
-            self.kill_at.into_iter().chain(clients().filter_map(AttachedClient::deadline)).min();
+        let deadlines = clients().filter_map(AttachedClient::deadline);
+        let next = deadlines.chain(self.kill_at).chain(next_step).min();
         let timeout = next.map_or(PollTimeout::NONE, timeout_until);
         if poll(&mut fds, timeout).is_err() {
             return;
@@ -654,6 +655,7 @@ impl Shim {
             let Output { stream, splitter, .. } = &mut output;
             splitter.finish(|entry| self.log.write(stream, entry));
         }
+        while self.log.compress_some() {}
     }
 }
 
