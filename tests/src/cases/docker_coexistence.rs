@@ -20,7 +20,8 @@ use crate::cluster::{Cluster, CommandResult, SOON, eventually, field, host_of, r
 group!("docker_coexistence": docker_engine_and_mesh_coexist);
 
 /// The directory into which `cargo xtask` unpacks Docker Engine.
-const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/peers/docker/package");
+pub(super) const PACKAGE: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../target/peers/docker/package");
 /// The node that runs both Docker Engine and mesh.
 const NODE: &str = "m1";
 

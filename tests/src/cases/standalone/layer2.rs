@@ -92,12 +92,16 @@ fn a_macvlan_container_is_a_host_of_the_lan(n: &Node<'_>) -> Result<()> {
     outside()
 }
 
-/// The slow cases. Debian's keepalived and Avahi run in containers, with the host's libraries.
+/// The slow cases. Debian's programs run in containers, with the host's libraries.
 pub mod programs {
     use super::*;
+    use crate::{
+        cluster::{SOON, eventually},
+        dialer::Dialer,
+    };
 
     cases!("programs": keepalived_has_one_master, avahi_resolves_a_name_across_nodes,
-        the_ports_of_rtp_fit);
+        the_ports_of_rtp_fit, dockerd_runs_in_a_privileged_container);
 
     const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/peers/multicast/package");
 
@@ -157,6 +161,39 @@ pub mod programs {
         let range = format!("{}:16384-32768:16384-32768", n.c.lab.node(NODE)?.address);
         n.ok(&format!("docker run -d --name one -h one -p {range} ${{SERVER/80/32768}}"))?;
         n.answers("client", &n.port(32768)?, "one")?;
-        n.prints("docker port one | wc -l", "16385")
+        n.prints("docker port one | wc -l", "16385")?;
+        n.ok("docker rm -f one")?;
+
+        crate::cases::standalone::cluster::form(n)?;
+        n.c.network("--attachable voice")?;
+        n.ok(&format!(
+            "docker run -d --name two -h two --network voice -p {range} ${{SERVER/80/32768}}"
+        ))?;
+        n.answers("client", &n.port(32768)?, "two")?;
+        n.ok("docker rm -f two")?;
+        for mode in ["host", "ingress"] {
+            let ports = "published=16384-32768,target=16384-32768,protocol=udp";
+            let options = format!("--name rtp --mode global --publish mode={mode},{ports}");
+            n.c.service(&options, "meshctl whoami --udp 32768")?;
+            let last = Dialer::outside(n.c, n.c.lab.node(NODE)?.address, 32768);
+            eventually(&format!("an answer with mode={mode}"), SOON, || last.request_udp())?;
+            n.c.meshctl("m1", "service rm rtp")?.ok()?;
+        }
+        Ok(())
+    }
+
+    fn dockerd_runs_in_a_privileged_container(n: &Node<'_>) -> Result<()> {
+        let engine = crate::cases::docker_coexistence::PACKAGE;
+        n.ok(&format!(
+            "docker run -d --name engine --privileged --network none {} -v {engine}/usr:/engine:ro \
+             -v $(command -v runc):/bin/runc:ro -v $PWD:/out --tmpfs /var/lib/docker:exec \
+             -e PATH=/engine/sbin:/engine/bin:/bin busybox \
+             dockerd -H unix:///out/socket --bridge none --iptables=false --ip6tables=false",
+            mounts()?
+        ))?;
+        let inner = "docker -H unix://socket";
+        let load = format!("docker logs engine; docker save busybox | {inner} load");
+        eventually("the inner engine", SOON, || n.ok(&load))?;
+        n.prints(&format!("{inner} run --rm --network none -m 64m busybox echo inside"), "inside")
     }
 }

@@ -37,6 +37,9 @@ const READ_BY_RUNTIMES: [&str; 3] = ["+cpu", "+cpuset", "+pids"];
 /// The controllers that language runtimes read on cgroup v1, in addition to those that enforce
 /// limits.
 const READ_BY_RUNTIMES_V1: [&str; 2] = ["cpuacct", "cpuset"];
+/// The further controllers that a container engine needs on cgroup v1. `freezer` is not among them,
+/// because SIGKILL does not end a process that it has frozen.
+const USED_BY_ENGINES_V1: [&str; 2] = ["blkio", "devices"];
 
 /// A cgroup controller that enforces a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,6 +81,8 @@ pub struct Hierarchies {
     v1: BTreeMap<Controller, PathBuf>,
     /// The mount points of the controllers in [`READ_BY_RUNTIMES_V1`].
     v1_others: BTreeMap<&'static str, PathBuf>,
+    /// The mount points of the controllers in [`USED_BY_ENGINES_V1`].
+    v1_for_engines: BTreeSet<PathBuf>,
 }
 
 /// A cgroup file and the value to write to it.
@@ -171,6 +176,9 @@ impl Hierarchies {
                         hierarchies
                             .v1_others
                             .extend(others.map(|name| (name, mount_point.clone())));
+                        if USED_BY_ENGINES_V1.into_iter().any(has) {
+                            hierarchies.v1_for_engines.insert(mount_point);
+                        }
                     }
                 }
                 _ => {}
@@ -206,7 +214,14 @@ impl Hierarchies {
     #[must_use]
     pub fn twins(&self, cgroup: &Path) -> Vec<PathBuf> {
         let Ok(relative) = cgroup.strip_prefix(&self.unified) else { return Vec::new() };
-        self.v1_roots().into_iter().map(|root| root.join(relative)).collect()
+        let roots = self.v1_roots().into_iter().chain(&self.v1_for_engines);
+        roots.map(|root| root.join(relative)).collect()
+    }
+
+    /// Creates the further v1 cgroups with which a privileged container can run `dockerd`.
+    pub(crate) fn add_engine_controllers(&self, cgroup: &Path) -> Vec<PathBuf> {
+        let relative = cgroup.strip_prefix(&self.unified).ok().filter(|_| self.version() == 1);
+        self.v1_for_engines.iter().filter_map(|root| create_twin(root, relative?).ok()).collect()
     }
 
     fn v1_roots(&self) -> BTreeSet<&PathBuf> {

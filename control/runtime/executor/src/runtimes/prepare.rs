@@ -263,6 +263,9 @@ impl Runtimes {
             // A host program has every capability, so it may always use real-time scheduling.
             let real_time = spec.container.as_ref().is_none_or(crate::oci::allows_real_time);
             spec.twins.extend(hierarchies.add_controllers(&spec.cgroup, real_time));
+            if spec.container.as_ref().is_some_and(|it| it.host_access.privileged) {
+                spec.twins.extend(hierarchies.add_engine_controllers(&spec.cgroup));
+            }
             spec.twins.sort();
             spec.twins.dedup();
         }
