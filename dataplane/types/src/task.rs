@@ -167,8 +167,8 @@ pub struct EndpointLease {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address6: Option<Ipv6Network>,
     /// The interface's name, if it differs from the default. That happens in two cases. A container
-    /// runtime may choose the name. And if a task has no network, its gateway interface is called
-    /// `eth0` instead of `gw0`.
+    /// runtime may choose the name. And a task's gateway interface may be called `ethN` instead of
+    /// `gw0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// The MAC that the user or a container runtime asked for: see [`InterfaceSpec::fixed_mac`].
@@ -196,7 +196,7 @@ impl EndpointLease {
 }
 
 /// The name of a task's gateway interface, which has its default route. If that interface is called
-/// `eth0` instead, it gets this name as a kernel altname.
+/// `ethN` instead, it gets this name as a kernel altname.
 pub const GATEWAY_IFNAME: &str = "gw0";
 
 /// What an interface of a task is for.

@@ -204,6 +204,11 @@ impl Level {
         self >= Self(3)
     }
 
+    /// Whether a task with networks may name its default-route interface `ethN` too.
+    pub(crate) fn numbers_gateways(self) -> bool {
+        self >= Self(4)
+    }
+
     /// Whether a joining node adopts the cluster's address range for its tasks' gateway interfaces
     /// (`gw0`).
     pub(crate) fn takes_gateway_range(self) -> bool {

@@ -174,6 +174,30 @@ fn only_new_services_without_networks_get_eth0_and_only_on_new_nodes() {
 }
 
 #[test]
+fn a_new_service_with_net_admin_has_only_eth_interfaces_unless_it_names_gw0() {
+    let mut bench = Bench::with_nodes(1);
+    bench.apply(Command::RaiseLevel(Level(3))).unwrap();
+    report_description(&mut bench, 1, level_2_description());
+    let app = bench.create_network(1, network("app", None));
+    let vpn = |name, env: &str| {
+        let mut spec = service(name, 1, &[app]);
+        spec.task.container.cap_add.insert("CAP_NET_ADMIN".into());
+        spec.task.env.push(env.into());
+        spec
+    };
+    let old = bench.create_service(1, vpn("old", "A=b"));
+    bench.apply(Command::RaiseLevel(Level(4))).unwrap();
+    let ids = [
+        old,
+        bench.create_service(2, vpn("new", "A=b")),
+        bench.create_service(3, vpn("adapted", "DEVICE=gw0")),
+        bench.create_service(4, service("plain", 1, &[app])),
+    ];
+    bench.run();
+    assert_eq!(ids.map(|id| bench.live(id)[0].leases[1].ifname()), ["gw0", "eth1", "gw0", "gw0"]);
+}
+
+#[test]
 fn a_manager_that_is_too_old_is_refused_with_a_remedy() {
     let mut bench = Bench::with_nodes(2);
     bench.apply(Command::RaiseLevel(Level(2))).unwrap();

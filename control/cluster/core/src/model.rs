@@ -436,6 +436,9 @@ pub struct Service {
     /// an earlier release always keeps `gw0`, because its programs may refer to that name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gateway_as_eth0: bool,
+    /// The same for tasks with networks and `NET_ADMIN`. Their name for it is the next `ethN`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub gateway_as_ethn: bool,
     /// Whether the label `mesh.publish-on` of `spec` is in effect. It is ignored if it was set
     /// under a release that did not know it. Any word parses as an interface name, so an upgrade
     /// could otherwise bind the service's ports to an interface that does not exist.

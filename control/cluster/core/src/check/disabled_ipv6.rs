@@ -34,9 +34,10 @@ pub(super) fn networks_error(store: &Store, spec: &ServiceSpec) -> Option<String
 /// published ports.
 pub(crate) fn sysctl_for_ports(spec: &ServiceSpec) -> Option<String> {
     let container = &spec.task.container;
-    // In a task without networks, the default-route interface may be named `eth0` instead of `gw0`.
-    let on_eth0 = || container.ipv6_disabled_by("eth0").filter(|_| spec.networks.is_empty());
-    container.ipv6_disabled_by(GATEWAY_IFNAME).or_else(on_eth0)
+    // The default-route interface may be named `ethN` instead of `gw0`.
+    let may_be_renamed = spec.networks.is_empty() || container.administers_network();
+    let renamed = container.ipv6_disabled_by(&format!("eth{}", spec.networks.len()));
+    container.ipv6_disabled_by(GATEWAY_IFNAME).or(renamed.filter(|_| may_be_renamed))
 }
 
 /// Returns an error message if a service disables IPv6 in its tasks, but binds a published port to

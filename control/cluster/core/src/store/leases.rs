@@ -188,8 +188,8 @@ impl Store {
         }
     }
 
-    /// Names the gateway interface `eth0` if the task joins no network. It is then the task's only
-    /// interface, and images expect that name.
+    /// Gives the gateway interface the next name `ethN` where images expect that: if it is the
+    /// task's only interface, or if the task may set firewall rules, which often match `eth+`.
     pub(super) fn name_gateway(&mut self, id: TaskId, node: NodeId) {
         let Some(task) = self.tasks.get(&id) else { return };
         // Do not rename the interface if one of the task's sysctls refers to `gw0`. After the
@@ -197,13 +197,23 @@ impl Store {
         // sysctl could not be set.
         let mut sysctls = task.spec.container.sysctls.keys();
         let has_sysctl = sysctls.any(|key| key.split(['.', '/']).any(|it| it == GATEWAY_IFNAME));
-        let renamed = task.networks.is_empty()
+        // Firewall rules do not match an alternative name either.
+        let mut words = task.spec.command.iter().chain(&task.spec.args).chain(&task.spec.env);
+        let is_expected = self.services.get(&task.service).is_some_and(|service| {
+            service.gateway_as_eth0 && task.networks.is_empty()
+                || service.gateway_as_ethn
+                    && task.spec.container.administers_network()
+                    && !words.any(|word| word.contains(GATEWAY_IFNAME))
+        });
+        let renamed = is_expected
             && !has_sysctl
-            && self.services.get(&task.service).is_some_and(|service| service.gateway_as_eth0)
             && self.nodes.get(&node).is_some_and(|node| node.description.level.renames_gateways());
-        if renamed && let Some(gateway) = self.tasks.get_mut(&id).and_then(|t| t.leases.first_mut())
+        // The gateway's lease, if there is one, follows those of the networks.
+        let index = task.networks.len();
+        if renamed
+            && let Some(gateway) = self.tasks.get_mut(&id).and_then(|t| t.leases.get_mut(index))
         {
-            gateway.name = Some("eth0".to_owned());
+            gateway.name = Some(format!("eth{index}"));
         }
     }
 

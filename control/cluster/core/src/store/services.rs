@@ -93,6 +93,7 @@ impl Store {
             update_failures: Vec::new(),
             job: JobRun::first(spec, at.now_ms),
             gateway_as_eth0: self.level.renames_gateways(),
+            gateway_as_ethn: self.level.numbers_gateways(),
             binds: in_effect.bindings,
             previous_binds: false,
             has_policy: in_effect.policy,
