@@ -15,7 +15,7 @@ cases!("networks": a_firewall_that_drops_is_reported,
     containers_share_a_port_by_address, a_link_is_a_name_for_one_container,
     the_owners_snat_rule_keeps_its_effect, the_owners_dnat_rule_reaches_a_container,
     a_network_leaves_with_its_own_address, a_vpn_client_gets_its_device_and_sysctl,
-    a_port_answers_on_ipv6_without_such_a_network);
+    a_port_answers_on_ipv6_without_such_a_network, a_bridges_name_gives_a_warning);
 
 /// Installs a firewall that drops forwarded packets, like the one that Docker Engine leaves behind.
 /// `info` and `status` must warn about it.
@@ -201,6 +201,14 @@ fn a_port_answers_on_ipv6_without_such_a_network(n: &Node<'_>) -> Result<()> {
     // The container still leaves by IPv4, and its neighbours learn no IPv6 address.
     n.prints("docker exec one wget -qO- http://www.example.test/ | grep -c '\"192.0.2'", "1")?;
     n.prints("docker inspect -f '{{.NetworkSettings.GlobalIPv6Address}}' one", "")
+}
+
+fn a_bridges_name_gives_a_warning(n: &Node<'_>) -> Result<()> {
+    let create = "docker network create --subnet 172.29.0.0/24 -o com.docker.network.bridge.name";
+    n.refuses(&format!("{create}=eth0 own"), &["macvlan", "parent=eth0"])?;
+    n.ok(&format!("{create}=br-own own"))?;
+    let run = "docker run --rm --network own busybox true 2>&1";
+    n.prints(&format!("{run} | grep -c 'no link br-own.*-s 172.29.0.0/24'"), "1")
 }
 
 fn a_taken_port_is_refused(n: &Node<'_>) -> Result<()> {

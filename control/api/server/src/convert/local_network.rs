@@ -5,7 +5,7 @@ use std::{net::IpAddr, str::FromStr};
 
 use axum::http::StatusCode;
 use mesh_api as api;
-use mesh_local::networks::{BRIDGE, Spec, display_id};
+use mesh_local::networks::{BRIDGE, BRIDGE_NAME_OPTION, Spec, display_id};
 use mesh_types::{
     Mac,
     lan::{Mode, Parent},
@@ -74,7 +74,10 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<Spec, ApiError> {
             SOURCE6_OPTION => {
                 local.source6 = Some(source(value).ok_or_else(|| invalid("use an IPv6 address"))?);
             }
-            MTU_OPTION | ipam::IPV4_OPTION | ipam::IPV6_OPTION => {}
+            BRIDGE_NAME_OPTION if !value.is_empty() && !is_link_name(value) => {
+                return Err(invalid("use at most 15 characters, without spaces, `/` or `:`"));
+            }
+            BRIDGE_NAME_OPTION | MTU_OPTION | ipam::IPV4_OPTION | ipam::IPV6_OPTION => {}
             IPV4_MODE_OPTION | ipam::GATEWAY_MODE_OPTION if value == "nat" => {}
             DEFAULT_OPTION if !parse_bool()? => {}
             _ => {
@@ -111,8 +114,7 @@ fn lan_spec(request: api::NetworkCreate) -> Result<Spec, ApiError> {
         let names = Vec::from_iter(modes.map(|(name, _)| name)).join(", ");
         return Err(ApiError::bad_request(format!("option {mode_option}: use one of {names}")));
     };
-    let is_link = |name: &&String| (1..16).contains(&name.len()) && !name.contains(['/', ':']);
-    let Some(link) = options.get("parent").filter(is_link).cloned() else {
+    let Some(link) = options.get("parent").filter(|name| is_link_name(name)).cloned() else {
         return Err(ApiError::bad_request(format!(
             "a {driver} network needs a link of the node, whose name has at most 15 characters: \
              give --opt parent=eth0, or eth0.10 for a VLAN"
@@ -127,6 +129,11 @@ fn lan_spec(request: api::NetworkCreate) -> Result<Spec, ApiError> {
     }
     let local = LocalOptions { parent: Some(Parent { link, mode }), ..LocalOptions::default() };
     Ok(Spec { common, local, host_ip: None })
+}
+
+fn is_link_name(name: &str) -> bool {
+    let is_valid = |it: char| !(it.is_whitespace() || it.is_control() || "/:".contains(it));
+    (1..16).contains(&name.len()) && name.chars().all(is_valid)
 }
 
 /// Parses an address from which packets can leave the host.
@@ -227,7 +234,7 @@ mod tests {
         let parsed = convert(json!({"Options": options})).unwrap();
         assert!(!parsed.local.icc && parsed.host_ip.is_some() && parsed.common.mtu.is_some());
         for (request, status, expected) in [
-            (json!({"Options": {"com.docker.network.bridge.name": "br0"}}), 501, "bridge.name"),
+            (json!({"Options": {BRIDGE_NAME_OPTION: "br/0"}}), 400, "bridge.name"),
             (json!({"Options": {IPV4_MODE_OPTION: "routed"}}), 501, "=routed"),
             (json!({"Options": {"encrypted": ""}}), 501, "--opt encrypted"),
             (json!({"Options": {ICC_OPTION: "maybe"}}), 400, "true or false"),

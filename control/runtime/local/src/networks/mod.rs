@@ -27,7 +27,7 @@ use mesh_types::{
 pub use self::{
     error::NetworkError,
     leases::Plan,
-    network::{BRIDGE, HOST, NONE, Network, Spec, display_id, is_local},
+    network::{BRIDGE, BRIDGE_NAME_OPTION, HOST, NONE, Network, Spec, display_id, is_local},
     pools::Pools,
     request::{Holder, Join, Leased, NetworkRequest, PortRequest, Published},
 };
@@ -148,6 +148,12 @@ impl Networks {
                  with `network prune`"
             ))
         })?;
+        if let Some(link) = spec.bridge_name().filter(|link| node_state.has_link(link)) {
+            return Err(NetworkError::Invalid(format!(
+                "option {BRIDGE_NAME_OPTION}: the host has a link {link}, which containers would \
+                 not join: use `--driver macvlan --opt parent={link}` for that, or another name"
+            )));
+        }
         let id = network::local_id(random);
         let mut used = self.used_ranges(id, node_state);
         if let Some(parent) = &spec.local.parent {
@@ -189,12 +195,22 @@ impl Networks {
     /// The subnets of a container's local networks from which it can reach the outside.
     #[must_use]
     pub fn open_subnets(&self, wanted: &NetworkRequest) -> Vec<IpNetwork> {
-        let no_overlays = RecordSet::default();
-        let ids =
-            wanted.joins.iter().filter_map(|join| self.find(&join.network, &no_overlays).ok());
-        let joined = ids.filter_map(|(id, _)| self.networks.get(&id));
-        let open = joined.filter(|it| !it.spec.common.internal && it.spec.local.parent.is_none());
+        let is_open = |it: &&Network| !it.spec.common.internal && it.spec.local.parent.is_none();
+        let open = self.joined(wanted).filter(is_open);
         open.flat_map(|network| &network.subnets).map(|subnet| subnet.range).collect()
+    }
+
+    /// A warning for each of a container's networks that has the option [`BRIDGE_NAME_OPTION`].
+    #[must_use]
+    pub fn bridge_name_warnings(&self, wanted: &NetworkRequest) -> Vec<String> {
+        self.joined(wanted).filter_map(Network::bridge_name_warning).collect()
+    }
+
+    fn joined(&self, wanted: &NetworkRequest) -> impl Iterator<Item = &Network> {
+        wanted.joins.iter().filter_map(|join| {
+            let (id, _) = self.find(&join.network, &RecordSet::default()).ok()?;
+            self.networks.get(&id)
+        })
     }
 
     /// The records of the local networks and their endpoints. The endpoints' node number is a

@@ -19,6 +19,9 @@ pub const HOST: NetworkId = local_id(0x4057_a9c1_e836 << 80);
 /// The `none` network: its containers have only a loopback interface.
 pub const NONE: NetworkId = local_id(0x909e_35fb_d148 << 80);
 
+/// The driver option that names Docker's bridge device. mesh has no such device.
+pub const BRIDGE_NAME_OPTION: &str = "com.docker.network.bridge.name";
+
 /// The low 48 bits of every local network's id. So an id alone shows whether it names a local
 /// network or an overlay, even after the network is gone.
 const MARK: u128 = 0x10ca_17e3_9d5b;
@@ -53,6 +56,10 @@ pub struct Spec {
 }
 
 impl Spec {
+    pub(super) fn bridge_name(&self) -> Option<&String> {
+        self.common.options.get(BRIDGE_NAME_OPTION).filter(|name| !name.is_empty())
+    }
+
     /// The default settings.
     #[must_use]
     pub fn named(name: &str) -> Self {
@@ -105,6 +112,16 @@ impl Network {
     #[must_use]
     pub fn name(&self) -> &str {
         &self.spec.common.name
+    }
+
+    /// Tells the user who named this network's bridge what to use in place of that name.
+    pub(super) fn bridge_name_warning(&self) -> Option<String> {
+        let (name, link, subnet) = (self.name(), self.spec.bridge_name()?, self.subnets.first()?);
+        Some(format!(
+            "network {name} needs no bridge, so the host has no link {link}, and firewall rules \
+             for that name match nothing: write `-i mv+ -s {0}` and `-o mv+ -d {0}` instead",
+            subnet.range
+        ))
     }
 
     /// Docker's name for the network's driver.

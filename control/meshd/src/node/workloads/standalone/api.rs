@@ -37,7 +37,8 @@ impl Lifecycle for Standalone {
 
     async fn obstacles(&self, spec: &Spec) -> Vec<String> {
         let subnets = self.networks.state().open_subnets(&spec.networking);
-        self.firewall.warnings(subnets).await
+        let named = self.networks.state().bridge_name_warnings(&spec.networking);
+        [self.firewall.warnings(subnets).await, named].concat()
     }
 
     async fn start(&self, task: TaskId) -> Result<bool, ApiError> {
