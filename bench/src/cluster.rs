@@ -207,10 +207,10 @@ impl Cluster {
             .with_context(|| format!("{service} has no VIP on the network"))
     }
 
-    /// Starts a second client task on the manager.
-    pub(crate) fn second_client(&self) -> Result<Netns> {
-        self.create_service("second", "m1", "")?;
-        Ok(self.task("second", Family::Ipv4)?.0)
+    /// Starts one more idle task on a node.
+    pub(crate) fn add_task(&self, name: &str, node: &str) -> Result<Netns> {
+        self.create_service(name, node, "")?;
+        Ok(self.task(name, Family::Ipv4)?.0)
     }
 
     /// Returns the client's and the server's namespaces, and the IPv4 address that the client

@@ -10,7 +10,9 @@ mod dns_servers;
 mod docs;
 mod encrypted;
 mod failed;
+mod floating;
 mod lb;
+mod multicast;
 mod overlay;
 mod parent;
 mod peers;
@@ -82,7 +84,15 @@ fn main() -> Result<()> {
         Command::Record(options) => containers::record(&options),
         Command::Control(options) => control::run(&options),
         Command::ControlPart(part) => control::part(part),
-        Command::Trust(options) => mesh_trust::run(&options, &table::machine()),
+        Command::Trust(options) => {
+            let events = || mesh_trust::run(&options, &table::machine());
+            let floating = || floating::run(options.rounds, &options.out);
+            match options.only.as_deref() {
+                Some("floating") => floating(),
+                Some(_) => events(),
+                None => events().and_then(|()| floating()),
+            }
+        }
         Command::Peers => {
             let peers = peers::Peers::build(1500)?;
             for path in [peers.raw(), peers.docker(), peers.routed_from_outside()] {

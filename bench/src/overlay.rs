@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::{
     cluster::{Cluster, Setup, Via},
+    multicast,
     peers::{Path, Peers},
     policy::{self, Sampling},
     selection,
@@ -27,7 +28,7 @@ pub(crate) struct Overlay {
     #[arg(long, default_value_t = 2.0)]
     secs: f64,
     /// Run only the measurements whose name contains this text. `policy` selects the cost of
-    /// network policy.
+    /// network policy, and `multicast` that of multicast.
     #[arg(long)]
     only: Option<String>,
     /// Run meshd with --vxlan-via-device, to measure the fallback that sends packets through the
@@ -38,8 +39,8 @@ pub(crate) struct Overlay {
     #[arg(long, value_name = "DIR", value_parser = selection::programs)]
     baseline: Option<PathBuf>,
     /// The directory for the result files (Markdown and JSON). The default is bench/results.
-    /// Without --out, a run with --only just prints its table. The exception is `--only policy`
-    /// with at least 7 rounds, which saves separate files.
+    /// Without --out, a run with --only just prints its table. The exceptions are `policy` and
+    /// `multicast` with at least 7 rounds, which save separate files.
     #[arg(long)]
     out: Option<PathBuf>,
 }
@@ -149,8 +150,11 @@ const MEASURES: &[Measure] = &[
 pub(crate) fn run(options: &Overlay) -> Result<()> {
     match options.only.as_deref() {
         Some("policy") => with_rules(options),
+        Some("multicast") => with_multicast(options),
         Some(_) => beside_peers(options),
-        None => beside_peers(options).and_then(|()| with_rules(options)),
+        None => {
+            [beside_peers, with_rules, with_multicast].iter().try_for_each(|part| part(options))
+        }
     }
 }
 
@@ -171,8 +175,21 @@ fn report(options: &Overlay, stem: &str, heading: &str, whole: bool, rows: Vec<R
 fn with_rules(options: &Overlay) -> Result<()> {
     let sampling = Sampling { rounds: options.rounds, secs: options.secs };
     let rows = sampling.overlay("bench", setup(options))?;
-    let whole = options.only.is_none() || options.rounds >= usize::from(selection::ROUNDS_MIN);
-    report(options, policy::OVERLAY_STEM, &sampling.heading(), whole, rows)
+    report(options, policy::OVERLAY_STEM, &sampling.heading(), saves_part(options), rows)
+}
+
+fn with_multicast(options: &Overlay) -> Result<()> {
+    let (rounds, secs) = (options.rounds, options.secs);
+    let row = multicast::row(Sampling { rounds, secs }, setup(options))?;
+    let heading = format!(
+        "# Multicast on a clear overlay\n\nMedians (least–greatest) of {rounds} interleaved rounds \
+         of {secs} s. One thread sends and receives. Each copy counts.\n"
+    );
+    report(options, multicast::STEM, &heading, saves_part(options), vec![row])
+}
+
+fn saves_part(options: &Overlay) -> bool {
+    options.only.is_none() || options.rounds >= usize::from(selection::ROUNDS_MIN)
 }
 
 fn beside_peers(options: &Overlay) -> Result<()> {

@@ -110,6 +110,32 @@ impl Peers {
         Ok(Netns::named(&ns(name)))
     }
 
+    /// Adds a task to the bridge of Docker's path on node 1 or 2. It has no netfilter rules.
+    pub(crate) fn add_docker_task(&mut self, node: u32, index: u32) -> Result<Netns> {
+        let (task, sandbox) = (format!("dt{node}{index}"), format!("dx{node}"));
+        self.add_namespace(&task)?;
+        ip(&sandbox, &format!("link add t{index} type veth peer name eth0 netns {}", ns(&task)))?;
+        ip(&sandbox, &format!("link set t{index} master br0 up"))?;
+        ip(&task, &format!("addr add 10.91.0.{node}{index}/24 dev eth0"))?;
+        ip(&task, "link set eth0 up")?;
+        ip(&task, "route add default dev eth0")?;
+        Ok(Netns::named(&ns(&task)))
+    }
+
+    /// Makes Docker's path flood multicast to the other node, which Docker itself does not do. The
+    /// bridges then work as one would set them up by hand, without netfilter.
+    pub(crate) fn flood_docker(&self) -> Result<()> {
+        for (node, peer) in [(1, "192.0.2.22"), (2, "192.0.2.21")] {
+            let sandbox = Netns::named(&ns(&format!("dx{node}")));
+            sandbox.sh(&format!("bridge fdb append 00:00:00:00:00:00 dev vx0 dst {peer}"))?;
+            sandbox.switch_without_netfilter()?;
+            ["d", "dx", "dt"]
+                .iter()
+                .try_for_each(|it| nft(&format!("{it}{node}"), "flush ruleset"))?;
+        }
+        Ok(())
+    }
+
     /// Plain routing between two hosts.
     pub(crate) fn raw(&self) -> Path {
         Path {

@@ -107,7 +107,7 @@ impl Netns {
 
 /// A running server, which is killed when dropped.
 #[derive(Debug)]
-pub(crate) struct Server(Child);
+pub(crate) struct Server(pub(crate) Child);
 
 impl Drop for Server {
     fn drop(&mut self) {

@@ -15,7 +15,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use crate::{containers::standalone, lb::BACKENDS_STEM, policy, selection::RESULTS};
+use crate::{
+    containers::standalone, floating, lb::BACKENDS_STEM, multicast, policy, selection::RESULTS,
+};
 
 /// The pages that contain generated result tables.
 const PAGES: [&str; 2] = ["README.md", "docs/performance.md"];
@@ -68,6 +70,8 @@ fn block(results: &Path, name: &str) -> Result<String> {
         BACKENDS_STEM => part("lb --only backends,change"),
         standalone::STEM => part("containers --only standalone"),
         "scale-nodes" => part("scale --nodes SIZES"),
+        floating::STEM => part("trust --only floating"),
+        multicast::STEM => part("overlay --only multicast"),
         policy::LB_STEM => part("lb --only policy"),
         policy::OVERLAY_STEM => part("overlay --only policy"),
         _ => tables::side_by_side(name, &results::load(results, name)?),

@@ -52,8 +52,8 @@ impl Better {
         Ok(match unit {
             "Gbit/s" | "k/s" | "k queries/s" | "kpps received" | "per second" => Self::More,
             "s" | "ms" | "µs" | "µs p50" | "s/GB" | "MiB" | "%" | "% of a core" => Self::Less,
-            // These count an idle process's wake-ups and traffic, and needless moves of tasks.
-            "per s" | "kB/s" | "tasks" => Self::Less,
+            // These count an idle process's wake-ups and traffic, needless moves, and failures.
+            "per s" | "kB/s" | "tasks" | "connections" => Self::Less,
             _ => bail!("is more or less of the unit {unit:?} better? Add it to `Better::of`"),
         })
     }

@@ -246,7 +246,8 @@ fn between_tasks(subject: Subject, options: &Lb) -> Result<Row> {
     crowd(&crowded, &among_many, options.services.into())?;
     // Connections to the server's own address need a separate client task. Once a task has called a
     // VIP, every packet that it receives costs an extra lookup, which would distort the comparison.
-    let own = Path { client: cluster.second_client()?, ..cluster.path(OWN, Via::Address)? };
+    let own =
+        Path { client: cluster.add_task("second", "m1")?, ..cluster.path(OWN, Via::Address)? };
     let own6 =
         Path { client: own.client.clone(), ..cluster.path_over(Family::Ipv6, OWN6, Via::Address)? };
     let mut paths = vec![own, own6, cluster.path(VIP, Via::Vip)?];

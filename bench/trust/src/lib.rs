@@ -25,13 +25,13 @@ const LAB: &str = "trust";
 pub struct Options {
     /// How many times each event happens.
     #[arg(long, default_value_t = 10)]
-    rounds: usize,
-    /// Only events whose name contains this.
+    pub rounds: usize,
+    /// Only events whose name contains this. `floating` selects the comparison with keepalived.
     #[arg(long)]
-    only: Option<String>,
+    pub only: Option<String>,
     /// The directory for the result files (Markdown and JSON).
     #[arg(long, default_value = "bench/results")]
-    out: PathBuf,
+    pub out: PathBuf,
 }
 
 /// A scenario that is run and measured, such as a killed leader or a rolling update.

@@ -164,7 +164,7 @@ pub(crate) fn install_all() -> Result<()> {
     install(FIREWALL_LIBRARIES)?;
     let firewalls = ["ufw", "fail2ban", "python3-firewall", "firewalld"];
     unpack(&apt::release()?, FIREWALLS, &firewalls, "firewall-cmd")?;
-    unpack(&apt::release()?, MULTICAST, MULTICAST_PACKAGES, "genhash")?;
+    install_peers("trust")?;
     install_peers("cni")?;
     install_peers("containers")
 }
@@ -179,6 +179,7 @@ pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
         "lb" => (LB_PEERS, &["haproxy"]),
         "encrypted" => (ENCRYPTED_PEERS, &["nginx", "redis-server"]),
         "containers" => (CONTAINER_PEERS, &[]),
+        "trust" => return unpack(&apt::release()?, MULTICAST, MULTICAST_PACKAGES, "genhash"),
         _ => return Ok(()),
     };
     if benchmark == "encrypted" {
