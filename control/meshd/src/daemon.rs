@@ -54,7 +54,7 @@ pub fn run(options: Options, version: &str) -> Result<()> {
 }
 
 async fn serve(mut options: Options, version: &str) -> Result<()> {
-    let marker = installation::resolve(&mut options);
+    installation::resolve(&mut options)?;
     let group = service::socket_group(options.socket_group.as_deref())?;
     let listener = service::listen(&options.socket, group)?;
     let socket = options.socket.clone();
@@ -69,7 +69,6 @@ async fn serve(mut options: Options, version: &str) -> Result<()> {
     };
     let zone = ZoneServer::bind(&options)?;
     let node = Node::start(options, version).await?;
-    marker.persist()?;
     zone.map_or(Ok(()), |server| server.start(Arc::downgrade(&node)))?;
     let remote = remote.map(|listener| tokio::spawn(listener.serve(Arc::clone(&node))));
     if let Some(listener) = metrics {

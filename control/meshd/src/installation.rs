@@ -1,6 +1,6 @@
 //! Tells a new installation from an upgraded one, on which an upgrade alone must expose nothing.
 
-use std::{fs, io, path::PathBuf};
+use std::{fs, io};
 
 use anyhow::{Context, Result};
 use mesh_executor::persist::write_atomic;
@@ -21,11 +21,8 @@ pub enum Switch {
     Off,
 }
 
-/// The marker that a new installation still lacks.
-pub(crate) struct Marker(Option<PathBuf>);
-
 /// Replaces [`Switch::Auto`] in the options. Call it before anything writes to the state directory.
-pub(crate) fn resolve(options: &mut Options) -> Marker {
+pub(crate) fn resolve(options: &mut Options) -> Result<()> {
     let is_empty = match fs::read_dir(&options.state_dir) {
         Ok(mut entries) => entries.all(|it| it.is_ok_and(|it| it.file_name() == "lost+found")),
         Err(error) => error.kind() == io::ErrorKind::NotFound,
@@ -35,13 +32,10 @@ pub(crate) fn resolve(options: &mut Options) -> Marker {
         let is_new = is_empty || marker.exists();
         options.container_ports_ipv6 = if is_new { Switch::On } else { Switch::Off };
     }
-    Marker(is_empty.then_some(marker))
-}
-
-impl Marker {
-    /// Writes the marker. The state directory must exist.
-    pub(crate) fn persist(self) -> Result<()> {
-        let Some(path) = self.0 else { return Ok(()) };
-        write_atomic(&path, b"").with_context(|| format!("writing {}", path.display()))
+    if is_empty {
+        let written =
+            fs::create_dir_all(&options.state_dir).and_then(|()| write_atomic(&marker, b""));
+        written.with_context(|| format!("writing {}", marker.display()))?;
     }
+    Ok(())
 }

@@ -64,6 +64,15 @@ pub fn parse_names(text: &str) -> Result<BTreeSet<String>, String> {
     text.split(',').map(str::trim).map(service_name).collect()
 }
 
+/// An entry of [`NAME_LABEL`] without the zone's name, which it may end with.
+#[must_use]
+pub fn relative<'a>(name: &'a str, origin: &str) -> &'a str {
+    match name.strip_suffix(origin) {
+        Some("") => APEX,
+        rest => rest.and_then(|rest| rest.strip_suffix('.')).unwrap_or(name),
+    }
+}
+
 /// What a node reports for the zone, while any service has a name there.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -73,6 +82,9 @@ pub struct NodeAddresses {
     pub answering: Vec<(IpAddr, String)>,
     /// The addresses at which the node serves the zone.
     pub serving: Vec<IpAddr>,
+    /// The name of that zone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin: Option<String>,
 }
 
 impl NodeAddresses {

@@ -148,9 +148,9 @@ fn try_answer(ctx: &TcContext, port: &Port, flood: &mut Flood) -> Verdict {
         return Err(Counter::DropIpv6);
     }
     // When a task's kernel re-checks a cached neighbour, it sends the solicitation from its
-    // link-local address. So link-local addresses are exempt from the spoofing check.
+    // link-local address. So those are exempt from the spoofing check, except the gateway's.
     let claimed = if is_answer { target } else { asker };
-    if !claimed.is_link_local() {
+    if !claimed.is_link_local() || routes::is_leased(port.vni, claimed) {
         check_claim(port, claimed)?;
     }
     if !is_answer && (target == own || target.is_reserved()) {

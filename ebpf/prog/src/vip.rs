@@ -91,6 +91,10 @@ pub fn from_client<A: Family>(
     }
     let endpoint = get!(ENDPOINTS, &chosen.endpoint).ok_or(Counter::DropNoBackend)?;
     let (id, hairpin) = (chosen.endpoint, chosen.endpoint == port.endpoint);
+    // The gateway's rules would take a packet that it has forwarded to itself for its own.
+    if hairpin && ip.sender() != peer::TASK {
+        return Err(Counter::DropSourceAddr);
+    }
     (ip.target.endpoint, ip.target.addr) = (id, A::of_endpoint(endpoint));
     ip.target.state = FLOW_STATE_COUNTED | u16::from(hairpin) * FLOW_STATE_HAIRPIN;
     if source_ports::open(ctx, ip) == 0 {

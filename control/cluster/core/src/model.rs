@@ -422,6 +422,12 @@ pub struct Service {
     /// The floating addresses that the service had with `previous_spec`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub previous_floating: BTreeSet<IpAddr>,
+    /// Whether the label `mesh.dns-name` of `previous_spec` was in effect.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub previous_has_dns_names: bool,
+    /// The same for `mesh.routes`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub previous_has_routes: bool,
     /// Marks a service that is being removed. This version never sets it: a removed service leaves
     /// the store at once.
     pub removing: bool,

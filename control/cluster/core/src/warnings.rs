@@ -19,6 +19,7 @@ pub mod overlaps;
 pub mod policy;
 pub mod private_only;
 mod remedy;
+mod routes;
 mod services;
 pub mod throttling;
 
@@ -87,7 +88,7 @@ kinds! {
     PortHeld "port_held" "A host program already uses a published port.";
     FloatingAddress "floating_address" "No node holds a floating address, or its hook fails.";
     DnsName "dns_name" "No node answers for a service's name in the zone.";
-    RoutesIgnored "routes_ignored" "A `mesh.routes` label has no effect.";
+    Routes "routes" "A `mesh.routes` label has no effect, or hides an address of the cluster.";
     BindingsIgnored "bindings_ignored" "A `mesh.publish-on` label from an old release is ignored.";
     PolicyIgnored "policy_ignored" "A label that looks like network policy has no effect.";
     PolicyPeer "policy_peer" "A rule names a service that does not exist.";

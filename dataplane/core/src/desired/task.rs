@@ -380,7 +380,7 @@ impl<'a> Builder<'a> {
                 identity: spec.identity,
                 filtered: false,
                 open: link_use >= LinkUse::Open || multicast.is_some(),
-                router: link_use == LinkUse::Routing,
+                router: link_use == LinkUse::Routing && interface.has_peers(),
                 routes: network.is_some_and(|network| !network.routes.is_empty()),
                 multicast_ns: multicast.map_or(0, |rate| 1_000_000_000 / rate),
             }),

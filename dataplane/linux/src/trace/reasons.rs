@@ -91,7 +91,8 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
         ),
         Counter::DropSourceMac | Counter::DropSourceAddr => (
             "its source is not that of the task's interface",
-            "send from the interface's own address and MAC: tasks cannot route for others",
+            "send from the interface's own address and MAC. A task that forwards must masquerade, \
+             or have the source in its label mesh.routes",
         ),
         Counter::DropGatewayPeer => {
             ("it goes from one task's gw0 to another's", "put both services on a network")

@@ -197,6 +197,8 @@ fn a_port_answers_on_ipv6_without_such_a_network(n: &Node<'_>) -> Result<()> {
     let at = |port| n.c.lab.node(NODE).map(|node| format!("[{}]:{port}", node.address6));
     n.answers("client", &at(8080)?, "one")?;
     n.answers(NODE, "[::1]:8080", "one")?;
+    n.serve("two", "-p [::]:8082:80")?;
+    n.answers("client", &at(8082)?, "two")?;
     ensure!(n.fetch_name("client", &at(8081)?).is_err(), "a port on 0.0.0.0 answers on IPv6");
     // The container still leaves by IPv4, and its neighbours learn no IPv6 address.
     n.prints("docker exec one wget -qO- http://www.example.test/ | grep -c '\"192.0.2'", "1")?;

@@ -7,19 +7,14 @@ use anyhow::{Result, ensure};
 use super::daemons;
 use crate::{
     cluster::{Cluster, SOON, WHOAMI, eventually},
-    released::{self, Release},
+    released::Release,
 };
 
 const ADDRESS: &str = "198.18.0.1";
 
 pub(super) fn an_upgrade_opens_no_address(c: &Cluster) -> Result<()> {
-    released::program(Release::V0_2, "meshd")?;
-    let nodes = c.lab.nodes();
-    nodes.iter().try_for_each(|node| daemons::wipe(c, &node.name))?;
-    nodes.iter().try_for_each(|node| c.lab.start(&node.name))?;
-    daemons::install(c, "m1", Release::V0_2)?;
+    daemons::start_alone(c, Release::V0_2)?;
     let own = c.lab.member("m1")?.address.to_string();
-    c.meshctl("m1", &format!("swarm init --advertise-addr {own}"))?.ok()?;
     c.on("m1", &["ip", "route", "add", "local", ADDRESS, "dev", "eth0"])?.ok()?;
     c.on("router", &["ip", "route", "add", ADDRESS, "via", &own])?.ok()?;
     let result = upgrade_and_open(c, &own);

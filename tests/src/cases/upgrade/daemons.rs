@@ -34,6 +34,17 @@ pub(super) fn form_cluster(c: &Cluster, release: Release) -> Result<()> {
     c.lab.form_cluster(&|_| {})
 }
 
+/// Wipes all nodes, and makes m1 the only node of a cluster of `release`.
+pub(super) fn start_alone(c: &Cluster, release: Release) -> Result<()> {
+    released::program(release, "meshd")?;
+    let nodes = c.lab.nodes();
+    nodes.iter().try_for_each(|node| wipe(c, &node.name))?;
+    nodes.iter().try_for_each(|node| c.lab.start(&node.name))?;
+    install(c, "m1", release)?;
+    let own = c.lab.member("m1")?.address;
+    c.meshctl("m1", &format!("swarm init --advertise-addr {own}"))?.ok().map(drop)
+}
+
 /// Destroys a machine and its disk.
 pub(super) fn wipe(c: &Cluster, node: &str) -> Result<()> {
     c.lab.crash(node)?;

@@ -9,6 +9,7 @@ mod addresses;
 mod backup;
 mod beside_0_2;
 mod cli;
+mod closed;
 mod connections;
 mod daemons;
 mod features;
@@ -24,12 +25,14 @@ mod workload_0_3;
 
 use anyhow::Result;
 
+use self::closed::old_containers_and_labels_stay_closed;
 use super::group;
 use crate::{cluster::Cluster, released::Release};
 
 group!("upgrade": node_by_node_under_load, a_backup_of_the_last_release_is_restored,
     new_features_beside_an_old_worker;
-    long: all_at_once, node_by_node_from_0_2, all_at_once_from_0_2, a_backup_of_0_2_is_restored);
+    long: all_at_once, node_by_node_from_0_2, all_at_once_from_0_2, a_backup_of_0_2_is_restored,
+    old_containers_and_labels_stay_closed);
 
 /// Slow cases in which nodes of 0.1 or 0.2 stay beside upgraded ones. They have a plan of their
 /// own, which keeps each plan short.

@@ -2,7 +2,10 @@
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
-use mesh_types::{container::API_LABEL, routes::parse_range, template::quoted, zone::service_name};
+use mesh_types::{
+    container::API_LABEL, routes::parse_range, subnets::within, template::quoted,
+    zone::service_name,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::command::Rejection;
@@ -157,7 +160,11 @@ impl Grant {
         // `mesh.api`, which gives tasks access to the API.
         let must_be_named = needed.kind == GrantKind::Label && needed.value == API_LABEL;
         let has_value = self.value == needed.value || (self.value == ANY && !must_be_named);
-        (self.kind == needed.kind || is_wider) && has_value
+        let has_range = || match [needed, self].map(|it| parse_range(&it.value)) {
+            [Ok(inner), Ok(outer)] => self.kind == GrantKind::Route && within(inner, outer),
+            _ => false,
+        };
+        (self.kind == needed.kind || is_wider) && (has_value || has_range())
     }
 }
 
@@ -209,6 +216,8 @@ mod tests {
     fn a_grant_covers_only_what_it_names() {
         let grant = |text: &str| text.parse::<Grant>().unwrap();
         for (granted, needed, covers) in [
+            ("route=192.168.0.0/16", "route=192.168.50.0/24", true),
+            ("route=192.168.50.0/24", "route=192.168.0.0/16", false),
             ("bind=/srv", "bind-ro=/srv", true),
             ("bind-ro=/srv", "bind=/srv", false),
             ("bind=/srv", "bind=/srv/a", false),

@@ -7,8 +7,14 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    Mac, NodeId, NodeNumber, floating::ADDRESSES_MAX, generic::Generic, host_access::AllowedAccess,
-    nat::Nat, resources::ResourceSet, spec::Labels, zone::NodeAddresses,
+    Mac, NodeId, NodeNumber,
+    floating::ADDRESSES_MAX,
+    generic::Generic,
+    host_access::AllowedAccess,
+    nat::Nat,
+    resources::ResourceSet,
+    spec::Labels,
+    zone::{NodeAddresses, host_name},
 };
 use serde::{Deserialize, Serialize};
 
@@ -337,9 +343,10 @@ impl NodeDescription {
         if self.held_addresses.len() + self.foreign_addresses.len() > ADDRESSES_MAX {
             return Err(format!("the node reports more than {ADDRESSES_MAX} floating addresses"));
         }
-        let NodeAddresses { answering, serving } = &self.zone;
+        let NodeAddresses { answering, serving, origin } = &self.zone;
         if answering.len().max(serving.len()) > NodeAddresses::MAX
             || answering.iter().any(|(_, link)| link.len() > TEXT_MAX)
+            || origin.as_ref().is_some_and(|origin| host_name(origin).is_err())
         {
             return Err("the node's list of addresses for the zone is too long".to_owned());
         }

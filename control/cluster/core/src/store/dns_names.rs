@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mesh_types::{
     ServiceId,
     spec::ServiceSpec,
-    zone::{NAME_LABEL, NAMES_MAX, SERVERS, parse_names},
+    zone::{NAME_LABEL, NAMES_MAX, SERVERS, parse_names, relative},
 };
 
 use super::{ApplyContext, Store, sets_label};
@@ -53,15 +53,34 @@ impl Store {
                 "a cluster has at most {NAMES_MAX} names in its zone: use a wildcard such as *.shop"
             )));
         }
-        for name in names.difference(&held) {
-            self.check_nodes_have_zone()?;
-            let owner = self.ingress().and_then(|it| self.services.get(it.dns_names.get(name)?));
-            let owner = owner.map(|service| format!("service {}", service.spec.name));
-            if let Some(owner) = owner.or((name == SERVERS).then(|| "the zone's servers".into())) {
-                return Err(invalid(format!("{name} belongs to {owner}: choose another name")));
-            }
+        let added: Vec<&String> = names.difference(&held).collect();
+        if added.is_empty() {
+            return Ok(names);
         }
-        Ok(names)
+        self.check_nodes_have_zone()?;
+        let conflict = self.dns_name_conflict(&added, old.map(|old| old.id));
+        conflict.map(invalid).map_or(Ok(names), Err)
+    }
+
+    /// Describes the first of `names` that has another owner than `own`. A name is the same with
+    /// and without the zone's name, which the managers learn from the nodes.
+    pub(crate) fn dns_name_conflict(
+        &self,
+        names: &[&String],
+        own: Option<ServiceId>,
+    ) -> Option<String> {
+        let origins = self.nodes.values().filter_map(|it| it.description.zone.origin.as_deref());
+        BTreeSet::from_iter(origins.chain([""])).into_iter().find_map(|origin| {
+            let wanted: BTreeSet<_> = names.iter().map(|name| relative(name, origin)).collect();
+            let others = self.dns_names().filter(|(_, id)| Some(*id) != own);
+            let others = others.map(|(name, id)| (relative(name, origin), Some(id)));
+            let (name, id) = others.chain([(SERVERS, None)]).find(|it| wanted.contains(it.0))?;
+            let owner = match id.and_then(|id| self.services.get(&id)) {
+                Some(service) => format!("service {}", service.spec.name),
+                None => "the zone's servers".to_owned(),
+            };
+            Some(format!("{name} belongs to {owner}: choose another name"))
+        })
     }
 
     /// Makes `names` the leases of a service.
@@ -101,6 +120,9 @@ mod tests {
         assert_eq!(sent(&bench), ["*.shop", "shop"]);
         assert!(name(&mut bench, 2, "shop").contains("belongs to service s1"));
         assert!(name(&mut bench, 2, "ns").contains("the zone's servers"));
+        bench.describe(1, |it| it.zone.origin = Some("apps.test".into()));
+        assert!(name(&mut bench, 2, "shop.apps.test").contains("belongs to service s1"));
+        assert!(name(&mut bench, 2, "ns.apps.test").contains("the zone's servers"));
         assert_eq!(name(&mut bench, 1, "store"), "");
         assert_eq!(sent(&bench), ["store"]);
         let (id, version) = (service_id(1), bench.version(service_id(1)));

@@ -91,7 +91,7 @@ impl Store {
     }
 
     /// Names what a route of the service with `spec` would hide.
-    fn overlapped_by(&self, range: IpNetwork, spec: &ServiceSpec) -> Option<String> {
+    pub(crate) fn overlapped_by(&self, range: IpNetwork, spec: &ServiceSpec) -> Option<String> {
         let subnets = self.networks.values().flat_map(|network| {
             network.subnets().map(|it| (it.range, "the subnet", "of network ", &*network.spec.name))
         });
@@ -103,7 +103,9 @@ impl Store {
         let routes = self.routes().filter(|(_, service)| service.spec.name != spec.name);
         let routes =
             routes.map(|(it, service)| (it, "the route", "of service ", &*service.spec.name));
-        let mut all = subnets.chain(gateways).chain(nodes).chain(routes);
+        let floating = self.ingress().into_iter().flat_map(|it| it.floating.keys());
+        let floating = floating.map(|it| ((*it).into(), "the floating address", "", ""));
+        let mut all = subnets.chain(gateways).chain(nodes).chain(floating).chain(routes);
         let (taken, kind, of, owner) = all.find(|(taken, ..)| overlap(*taken, range))?;
         Some(format!("{kind} {taken} {of}{owner}").trim_end().to_owned())
     }

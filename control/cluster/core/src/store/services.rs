@@ -5,8 +5,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use mesh_types::{
     NetworkId, Revision, ServiceId, TaskId,
+    routes::ROUTES_LABEL,
     spec::{EndpointMode, ServiceMode, ServiceSpec, VIP_LABEL},
     task::TaskState,
+    zone::NAME_LABEL,
 };
 
 use super::{
@@ -88,6 +90,8 @@ impl Store {
             ports,
             floating,
             previous_floating: BTreeSet::new(),
+            previous_has_dns_names: false,
+            previous_has_routes: false,
             removing: false,
             update: None,
             update_failures: Vec::new(),
@@ -179,7 +183,8 @@ impl Store {
         let (held, private_aliases) = (old.vips.clone(), self.private_aliases(spec, Some(old)));
         let unselected = self.unselected(spec, Some(old));
         let confinements = self.confinements(spec, Some(old));
-        self.lease_routes(at, id, &self.routes_of(old), &routes);
+        let (old_routes, old_names) = (self.routes_of(old), self.dns_names_of(id));
+        self.lease_routes(at, id, &old_routes, &routes);
         self.move_vips(at, id, &held, &vips, &fixed);
         self.lease_floating(at, id, &floating);
         self.lease_dns_names(at, id, dns_names);
@@ -197,6 +202,8 @@ impl Store {
             service.vips = vips;
             service.ports = ports;
             service.previous_floating = std::mem::replace(&mut service.floating, floating);
+            service.previous_has_dns_names = !old_names.is_empty();
+            service.previous_has_routes = !old_routes.is_empty();
             service.job = run;
             if outdated || new_run {
                 service.spec_version = at.revision;
@@ -321,11 +328,18 @@ impl Store {
         let FixedVips { vips, mut unmet } = self.fixed_vips(&previous, Some(service));
         let (floating, lost) = self.restored_floating(&previous, service);
         unmet.extend(lost);
-        let dns_names = self.choose_dns_names(&previous, Some(service)).unwrap_or_else(|why| {
+        // A label that was ignored, because an older release had stored it, stays ignored.
+        let mut active = previous.clone();
+        active.labels.retain(|key, _| match key.as_str() {
+            NAME_LABEL => service.previous_has_dns_names,
+            ROUTES_LABEL => service.previous_has_routes,
+            _ => true,
+        });
+        let dns_names = self.choose_dns_names(&active, Some(service)).unwrap_or_else(|why| {
             unmet.push(why);
             self.dns_names_of(id)
         });
-        let routes = self.choose_routes(&previous, Some(service)).unwrap_or_else(|why| {
+        let routes = self.choose_routes(&active, Some(service)).unwrap_or_else(|why| {
             unmet.push(why);
             let stays = |(on, _): &(_, _)| previous.networks.iter().any(|it| it.network == *on);
             self.routes_of(service).into_iter().filter(stays).collect()

@@ -7,8 +7,16 @@ use crate::{model::Service, store::Store};
 
 pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Option<String> {
     service.spec.labels.get(NAME_LABEL)?;
-    if store.dns_names_of(service.id).is_empty() {
+    let names = store.dns_names_of(service.id);
+    if names.is_empty() {
         return Some(ignored_label(NAME_LABEL));
+    }
+    // Both spellings of a name can be leased until a node reports the zone. The short one wins.
+    let long: Vec<&String> = names.iter().filter(|name| name.contains('.')).collect();
+    if !long.is_empty()
+        && let Some(conflict) = store.dns_name_conflict(&long, Some(service.id))
+    {
+        return Some(format!("its name {conflict}"));
     }
     let is_served =
         store.nodes.values().any(|it| !it.is_down() && !it.description.zone.serving.is_empty());

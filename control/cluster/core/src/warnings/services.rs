@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::{
     Cause, ServiceId, autoscale::AUTOSCALE_LABEL, binding::BINDINGS_LABEL, container::Health,
-    routes::ROUTES_LABEL, spec::ServiceMode, task::TaskState, template,
+    spec::ServiceMode, task::TaskState, template,
 };
 
 use super::{
@@ -70,9 +70,7 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     found.extend(floating.map(|text| (Kind::FloatingAddress, text.into())));
     let unanswered = super::dns_names::of(store, service, now_ms);
     found.extend(unanswered.map(|text| (Kind::DnsName, text.into())));
-    if service.spec.labels.contains_key(ROUTES_LABEL) && store.routes_of(service).is_empty() {
-        found.push((Kind::RoutesIgnored, super::ignored_label(ROUTES_LABEL).into()));
-    }
+    found.extend(super::routes::of(store, service).map(|text| (Kind::Routes, text.into())));
     found.extend(autoscaling(store, service).map(|text| (Kind::Autoscale, text.into())));
     // Warn of a failed rebalance only if the service has not been updated since, because an update
     // reschedules all tasks anyway. Besides, only another rebalance would clear the warning, and

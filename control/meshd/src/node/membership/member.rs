@@ -18,7 +18,7 @@ use mesh_control::{
 use mesh_gossip::{Expected, GossipKey, Keyring, Member as Peer, Timings};
 use mesh_paths::probe::Limits;
 use mesh_raft::Raft;
-use mesh_types::{NodeNumber, net::Mtu, record::RecordSet};
+use mesh_types::{NodeNumber, net::Mtu, record::RecordSet, zone::NodeAddresses};
 use tokio::{sync::watch, task::AbortHandle};
 
 use self::stages::{Control, Network};
@@ -283,7 +283,8 @@ impl Member {
         let routes = merged(dataplane.host_routes(), local, &mut tasks, host_networks::with_local);
         tasks.spawn(host_networks::report_routes(routes, description.clone()));
         let serving = options.zone_sockets().iter().map(SocketAddr::ip).collect();
-        tasks.spawn(entrances::report(dataplane.entrances.clone(), serving, description.clone()));
+        let zone = NodeAddresses { serving, origin: options.dns_zone.clone(), answering: vec![] };
+        tasks.spawn(entrances::report(dataplane.entrances.clone(), zone, description.clone()));
         tasks.spawn(describe(
             keys,
             dataplane.clone(),

@@ -47,16 +47,16 @@ fn is_private(address: IpAddr) -> bool {
     }
 }
 
-/// Keeps the node's description up to date. `serving` are the addresses of the zone's sockets.
+/// Keeps the node's description up to date. `fixed` has the parts that the settings decide.
 pub(crate) async fn report(
     mut entrances: watch::Receiver<Entrances>,
-    serving: Vec<IpAddr>,
+    fixed: NodeAddresses,
     description: watch::Sender<NodeDescription>,
 ) {
     entrances.mark_changed();
     while entrances.changed().await.is_ok() {
         let answering = entrances.borrow_and_update().clone();
-        let new = answering.map(|answering| NodeAddresses { answering, serving: serving.clone() });
+        let new = answering.map(|answering| NodeAddresses { answering, ..fixed.clone() });
         let new = new.unwrap_or_default();
         description.send_if_modified(|it| std::mem::replace(&mut it.zone, new.clone()) != new);
     }

@@ -93,6 +93,7 @@ impl Networks {
         for network in local.chain(node_state.cluster().networks.values().cloned()) {
             let owner = format!("network {}", network.name);
             subnets.extend(network.subnets().map(|subnet| (subnet.range, owner.clone())));
+            subnets.extend(network.routes.keys().map(|it| (*it, format!("a route of {owner}"))));
         }
         let mut routes = node_state.routes();
         routes.retain(|route| route.prefix() >= WIDEST_ROUTE);

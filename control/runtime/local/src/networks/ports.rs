@@ -3,7 +3,7 @@
 //! addresses.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     ops::RangeInclusive,
 };
@@ -139,7 +139,7 @@ impl Networks {
             targets.insert((protocol, published), target);
             chosen.push(Published { port: PortSpec { protocol, target, published }, host_ip });
         }
-        local.map_or(Ok(()), |network| check_families(network, &chosen))?;
+        local.map_or(Ok(()), |network| check_families(network, &chosen, self.publish_ipv6))?;
         self.last_port = last;
         Ok(chosen)
     }
@@ -187,13 +187,15 @@ fn default_host_ip(network: &Network) -> Option<IpAddr> {
 /// Checks that each of the container's ports is published in at least one address family that the
 /// network has. A port may additionally be published in a family that the network lacks, because
 /// many Compose files list each port for both IPv4 and IPv6.
-fn check_families(network: &Network, ports: &[Published]) -> Result<(), NetworkError> {
-    let (working, others): (Vec<&Published>, _) = ports
-        .iter()
-        .partition(|published| published.host_ip.is_none_or(|ip| has_family_of(network, ip)));
-    let Some(unusable) = others.iter().find(|unusable| {
-        working.iter().all(|published| published.port.target != unusable.port.target)
-    }) else {
+fn check_families(
+    network: &Network,
+    ports: &[Published],
+    publish_ipv6: bool,
+) -> Result<(), NetworkError> {
+    let answers = |ip: IpAddr| has_family_of(network, ip) || publish_ipv6 && ip.is_ipv6();
+    let working = ports.iter().filter(|it| it.host_ip.is_none_or(answers));
+    let working: BTreeSet<u16> = working.map(|it| it.port.target).collect();
+    let Some(unusable) = ports.iter().find(|it| !working.contains(&it.port.target)) else {
         return Ok(());
     };
     Err(NetworkError::Invalid(format!(
