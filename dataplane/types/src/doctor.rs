@@ -117,6 +117,10 @@ pub struct DoctorResponse {
     /// over several readings. Nodes of release 2 report none.
     #[serde(default)]
     pub queues: Vec<(TaskId, AcceptQueue)>,
+    /// For the same tasks, whether their kernel forwards IPv4, and IPv6. Nodes of 0.3 and earlier
+    /// report none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub forwarding: Vec<(TaskId, [bool; 2])>,
     /// The answer to [`DoctorRequest::measure`]. Nodes of 0.3 and earlier give none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub measured: Option<MeasureResponse>,

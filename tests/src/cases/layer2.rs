@@ -10,7 +10,11 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use mesh_lab::Lab;
 
-use super::{group, restart::netns};
+use super::{
+    doctor::{check_rows, doctor},
+    group,
+    restart::netns,
+};
 use crate::{
     cluster::{Cluster, SOON, Task, any_socket, eventually, run},
     dialer::{DATAGRAM_TIMEOUT, Dialer},
@@ -91,7 +95,11 @@ fn a_service_is_the_gateway_to_a_site(c: &Cluster) -> Result<()> {
         format!("--name vpn --network app --replicas-max-per-node 1 --label mesh.routes={ROUTES}");
     c.service(&vpn, "sleep infinity")?;
     let active = c.wait_running("vpn", 1)?.remove(0);
+    let route_row = |row| check_rows(&doctor(c, "m1", "service vpn")?.0, &[row]);
+    sh(&netns(c, &active)?, "sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=0")?;
+    route_row(("route failed", "net.ipv6.conf.all.forwarding=1"))?;
     let site = Site::behind(c, &active)?;
+    route_row(("route ok", "vpn.1"))?;
     let (callers, vips) = (c.running("web")?, c.vips("web", "app")?);
     let reach_the_site = || {
         callers.iter().try_for_each(|caller| {
@@ -117,6 +125,13 @@ fn a_service_is_the_gateway_to_a_site(c: &Cluster) -> Result<()> {
         ensure!(c.counter(&active.node, "source_address")? > before, "{source} passed");
         sh(&gateway, &format!("ip address flush to {source} dev lo"))?;
     }
+
+    let (own_vip, before) = (c.vips("vpn", "app")?[0], c.counter(&active.node, "source_address")?);
+    dialer(&site.netns(), own_vip).udp()?.send(b"x")?;
+    eventually("the site not to pass as the gateway at its own VIP", SOON, || {
+        ensure!(c.counter(&active.node, "source_address")? > before, "nothing was dropped");
+        Ok(())
+    })?;
 
     let guarded = |name: &str, peer: &str| {
         let options = format!("--name {name} --network app --allow-from {peer}");

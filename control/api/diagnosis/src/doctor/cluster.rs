@@ -24,7 +24,7 @@ use super::{
 use crate::{addresses::Addresses, policy::workloads::Workloads};
 
 /// Plans the checks of all nodes and their ports. Also returns the nodes that are left out.
-pub fn plan(store: &Store, addresses: &Addresses) -> (Plan, BTreeSet<NodeId>) {
+pub fn plan(store: &Store, addresses: &Addresses, now_ms: u64) -> (Plan, BTreeSet<NodeId>) {
     let (mut plan, mut excluded) = (Plan::default(), BTreeSet::new());
     // Skip nodes with conflicting addresses: all their checks would fail with misleading
     // errors.
@@ -57,7 +57,7 @@ pub fn plan(store: &Store, addresses: &Addresses) -> (Plan, BTreeSet<NodeId>) {
     policy::skip_denied(store, &Workloads::from_store(store), &mut plan);
     let aliases = aliases::check(store, |_| true).into_iter();
     plan.findings.extend(aliases.filter(|it| it.result == Verdict::Warning));
-    plan.findings.extend(measured::findings(store, None));
+    plan.findings.extend(measured::findings(store, None, now_ms));
     (plan, excluded)
 }
 

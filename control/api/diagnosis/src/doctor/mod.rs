@@ -6,6 +6,7 @@ pub mod aliases;
 pub mod causes;
 pub mod cluster;
 pub mod finding;
+mod layer2;
 pub mod listen;
 mod machine;
 pub mod measured;

@@ -16,6 +16,7 @@ use mesh_types::{
 use super::{
     causes::{Callee, Causes},
     finding::finding,
+    layer2::Layer2,
     listen::{Expected, Ports, ipv4_only_ports, reachable},
     plan::{Plan, Purpose, Step, Tolerance},
     results::PlanResults,
@@ -41,6 +42,7 @@ pub struct Inspection {
 pub struct TaskStates {
     running: BTreeSet<TaskId>,
     has_ready_task: bool,
+    layer2: Layer2,
 }
 
 /// The results of an [`Inspection`].
@@ -61,6 +63,7 @@ pub fn prepare(store: &Store, service: &Service) -> (Plan, TaskStates) {
     let states = TaskStates {
         running: running().map(|task| task.id).collect(),
         has_ready_task: running().any(is_ready),
+        layer2: Layer2::of(store, service),
     };
     (plan(store, service), states)
 }
@@ -120,6 +123,10 @@ impl Inspection {
                 rows.retain(|row| row.result != Verdict::Ok);
                 rows.push(row);
             }
+            let mut forwarding = answers.values().flat_map(|node| &node.answer.forwarding);
+            let forwards = forwarding.find(|(owner, _)| *owner == task);
+            rows.extend(forwards.and_then(|(_, it)| self.states.layer2.route(to, *it)));
+            rows.extend(self.states.layer2.multicast(to, &open));
             all.findings.extend(rows);
             all.open.extend(open);
             all.ipv4_only.extend(ipv4_only);

@@ -30,6 +30,7 @@ use super::{
     node_api::SwarmState,
     request::Params,
     shared::{Shared, read_stale},
+    time::now_ms,
 };
 
 /// `GET /mesh/doctor`.
@@ -49,7 +50,7 @@ pub(super) async fn diagnose(
 async fn whole_cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
     let nodes = read_stale(node_api, |store| ports::nodes_to_ask(store, store.services.values()));
     let addresses = calls::addresses(node_api, nodes.unwrap_or_default()).await;
-    let planned = read_stale(node_api, |store| cluster::plan(store, &addresses));
+    let planned = read_stale(node_api, |store| cluster::plan(store, &addresses, now_ms()));
     let local = node_api.local();
     let (plan, excluded) = match (planned, local.swarm) {
         (Ok(planned), _) => planned,
@@ -144,6 +145,8 @@ async fn check_service(
             .findings;
     }
     findings.extend(results.findings(causes));
-    findings.extend(read_stale(node_api, |store| measured::findings(store, Some(service.id)))?);
+    findings.extend(read_stale(node_api, |store| {
+        measured::findings(store, Some(service.id), now_ms())
+    })?);
     Ok(findings)
 }

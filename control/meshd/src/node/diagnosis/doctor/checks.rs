@@ -78,6 +78,13 @@ pub(super) async fn occupied_queues(netns: PathBuf) -> Vec<AcceptQueue> {
     medians.collect()
 }
 
+/// Whether a task's kernel forwards IPv4, and IPv6.
+pub(super) async fn forwarding(netns: PathBuf) -> Option<[bool; 2]> {
+    let is_on = |path| std::fs::read(format!("/proc/sys/net/{path}")).is_ok_and(|it| it != b"0\n");
+    let read = move || Ok(["ipv4/ip_forward", "ipv6/conf/all/forwarding"].map(is_on));
+    in_namespace(Some(netns), read).await.ok()
+}
+
 /// Runs `work` in a namespace. A socket stays in the namespace in which it was created.
 async fn in_namespace<T: Send + 'static>(
     netns: Option<PathBuf>,

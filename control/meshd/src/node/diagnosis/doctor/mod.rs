@@ -70,10 +70,14 @@ pub(crate) async fn answer(
     let tasks = sources.agent.snapshot();
     let directory = sources.client.directory();
     let listing = request.tries.iter().take(TRIES_MAX).filter(|it| it.what == CheckKind::Listeners);
-    let queues = listing.filter_map(|it| {
-        let task = it.from?;
-        let queues = checks::occupied_queues(tasks.tasks.get(&task)?.netns.clone()?);
-        Some(async move { queues.await.into_iter().map(|it| (task, it)).collect::<Vec<_>>() })
+    let listed: Vec<_> =
+        listing.filter_map(|it| it.from.zip(tasks.tasks.get(&it.from?)?.netns.clone())).collect();
+    let mut forwarding = Vec::new();
+    for (task, netns) in &listed {
+        forwarding.extend(checks::forwarding(netns.clone()).await.map(|it| (*task, it)));
+    }
+    let queues = listed.into_iter().map(|(task, netns)| async move {
+        checks::occupied_queues(netns).await.into_iter().map(|it| (task, it)).collect::<Vec<_>>()
     });
     let queues: Vec<_> = queues.collect();
     let queues = stream::iter(queues).buffered(CONCURRENT_MAX).concat();
@@ -133,6 +137,7 @@ pub(crate) async fn answer(
         publishes_elsewhere,
         addresses,
         queues,
+        forwarding,
         measured: None,
     })
 }
