@@ -43,6 +43,7 @@ impl Compression {
             return Ok(false);
         }
         self.encoder.try_finish()?;
+        self.encoder.get_ref().sync_data()?;
         fs::rename(self.path.with_extension("part"), &self.path).map(|()| true)
     }
 }
@@ -62,7 +63,7 @@ pub(crate) fn original_inode(file: &File) -> Option<u64> {
     str::from_utf8(GzDecoder::new(start).header()?.comment()?).ok()?.parse().ok()
 }
 
-/// The lines of a compressed file. They end early where a power cut has damaged the file.
+/// The lines of a compressed file. They end early where the file is damaged.
 #[derive(Debug)]
 pub(crate) struct Decoder(Box<GzDecoder<File>>);
 

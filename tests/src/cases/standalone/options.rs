@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::Result;
 
-use super::{Node, all, cases};
+use super::{NODE, Node, all, cases};
 
 cases!("options": options_reach_the_program, privileges_are_granted_only_on_request,
     bad_options_leave_no_container, an_unhealthy_container_keeps_running,

@@ -1,4 +1,4 @@
-//! Tests that an upgrade from 0.3 gives old containers and labels none of the new ways to be reached.
+//! Tests that an upgrade from 0.3 opens no new way to old containers and labels.
 
 use std::fs;
 

@@ -19,8 +19,7 @@ pub(super) fn networks_error(store: &Store, spec: &ServiceSpec) -> Option<String
     spec.networks.iter().enumerate().find_map(|(index, attachment)| {
         let network = store.networks.get(&attachment.network).map(|network| &network.spec);
         let network = network.filter(|network| network.ipv6.is_some())?;
-        let on_gateway =
-            || container.ipv6_disabled_by(GATEWAY_IFNAME).filter(|_| !network.internal);
+        let on_gateway = || sysctl_for_ports(spec).filter(|_| !network.internal);
         let name = container.ipv6_disabled_by(&format!("eth{index}")).or_else(on_gateway)?;
         Some(format!(
             "sysctl {name} cannot disable IPv6, because network {} gives tasks an IPv6 address: \

@@ -352,7 +352,7 @@ mod tests {
             assert_eq!(numbers(reader), Vec::from_iter(0..400));
         }
         assert_eq!(numbers(open(Some(390))), Vec::from_iter(10..400));
-        // A file that a power cut has truncated does not hide the lines after it.
+        // A truncated file does not hide the lines after it.
         fs::write(&old, &bytes[..bytes.len() / 2]).unwrap();
         assert_eq!(numbers(open(Some(2))), [398, 399]);
     }
