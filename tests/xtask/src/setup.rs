@@ -198,18 +198,21 @@ pub(crate) fn install_wireguard() -> Result<()> {
 }
 
 /// Fetches Traefik and Prometheus, which the long lab tests run in tasks.
-///
-/// They come from conda-forge, because Debian 12 has no Traefik. Without micromamba this does
-/// nothing, and only the two cases that need the programs fail, saying what is missing.
 pub(crate) fn install_discovery() -> Result<()> {
-    let prefix = env::current_dir()?.join("target/peers/discovery");
-    let has = |program| prefix.join("bin").join(program).exists();
-    if (has("traefik") && has("prometheus")) || !on_path("micromamba") {
+    from_conda_forge("target/peers/discovery", &["traefik=3.7", "prometheus"], "prometheus")
+}
+
+/// Fetches packages that Debian 12 lacks into `directory`, unless `program` is there.
+///
+/// Without micromamba this does nothing, and the cases that need them say what is missing.
+pub(crate) fn from_conda_forge(directory: &str, packages: &[&str], program: &str) -> Result<()> {
+    let prefix = env::current_dir()?.join(directory);
+    if prefix.join("bin").join(program).exists() || !on_path("micromamba") {
         return Ok(());
     }
-    println!("set-up: fetching traefik, prometheus");
-    let create = ["create", "-qy", "-c", "conda-forge", "traefik=3.7", "prometheus", "-p"];
-    visible(Command::new("micromamba").args(create).arg(&prefix))
+    println!("set-up: fetching {}", packages.join(", "));
+    let create = ["create", "-qy", "-c", "conda-forge", "-p"];
+    visible(Command::new("micromamba").args(create).arg(&prefix).args(packages))
 }
 
 fn unpack_tunnels() -> Result<()> {

@@ -31,7 +31,7 @@ use super::{
     error::ApiError,
     find,
     frame::frame,
-    request::Params,
+    request::{Params, is_from_meshctl},
     shared::{Shared, read},
     time::unix_ns,
 };
@@ -149,8 +149,7 @@ pub(super) async fn task(
 /// spec has `TTY` set. But every release of `meshctl` always expects frames, which it uses to
 /// separate the lines of different tasks.
 fn is_raw(tty: bool, headers: &HeaderMap) -> bool {
-    let agent = headers.get(header::USER_AGENT);
-    tty && !agent.is_some_and(|agent| agent.as_bytes().starts_with(b"meshctl/"))
+    tty && !is_from_meshctl(headers)
 }
 
 fn parse_options(params: &Params) -> Result<LogOptions, ApiError> {

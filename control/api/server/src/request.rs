@@ -265,6 +265,11 @@ impl Filters {
     }
 }
 
+/// Whether a request is from any release of `meshctl`.
+pub(crate) fn is_from_meshctl(headers: &HeaderMap) -> bool {
+    headers.get("user-agent").is_some_and(|agent| agent.as_bytes().starts_with(b"meshctl/"))
+}
+
 /// A connection's slot in the connection limit. Each request carries a clone as an extension, so
 /// that an upgraded connection can keep the slot after the response.
 #[derive(Debug, Clone)]

@@ -27,7 +27,7 @@ use super::{
     convert::{self, bindings, spec::service_spec},
     error::ApiError,
     find, held_ports, json_case, random_names,
-    request::{Body, Filters, Params, credentials, typed},
+    request::{Body, Filters, Params, credentials, is_from_meshctl, typed},
     shared::{Shared, read},
 };
 
@@ -36,6 +36,7 @@ pub(super) async fn list(
     State(node_api): State<Shared>,
     access: Access,
     params: Params,
+    headers: HeaderMap,
 ) -> Result<Json<Vec<api::Service>>, ApiError> {
     let filters = params.filters(&["id", "name", "label", "mode", "runtime"])?;
     filters.only("mode", &["replicated", "global", "replicated-job", "global-job"])?;
@@ -46,9 +47,18 @@ pub(super) async fn list(
             .values()
             .filter(|service| matches(&filters, service))
             .map(|service| redact::service(&access, store, service, defaults, status))
+            .map(|service| for_client(service, &headers))
             .collect()
     })?;
     Ok(Json(services))
+}
+
+/// `meshctl` of 0.3 would take an added condition for a change of its stack, and run jobs again.
+fn for_client(mut service: api::Service, headers: &HeaderMap) -> api::Service {
+    if !is_from_meshctl(headers) {
+        convert::service::fill_in_condition(&mut service.spec);
+    }
+    service
 }
 
 fn matches(filters: &Filters, service: &Service) -> bool {
@@ -66,11 +76,12 @@ pub(super) async fn inspect(
     access: Access,
     Path(id): Path<String>,
     params: Params,
+    headers: HeaderMap,
 ) -> Result<Json<api::Service>, ApiError> {
     let defaults = params.flag("insertDefaults");
     read(&node_api, |store| {
         let service = find::service(store, &id)?;
-        Ok(Json(redact::service(&access, store, service, defaults, false)))
+        Ok(Json(for_client(redact::service(&access, store, service, defaults, false), &headers)))
     })?
 }
 
@@ -151,8 +162,9 @@ fn preserve_task_spec(spec: &mut ServiceSpec, before: &ServiceSpec) {
         spec.task.image.clone_from(&before.task.image);
     }
     let template = |spec| {
-        let spec = typed::<api::ServiceSpec>(convert::service::raw_spec(spec)).ok()?;
-        Some(spec.task_template)
+        let mut raw = convert::service::raw_spec(spec);
+        convert::service::fill_in_condition(&mut raw);
+        Some(typed::<api::ServiceSpec>(raw).ok()?.task_template)
     };
     if template(before).is_some_and(|old| template(spec) == Some(old)) {
         let input = std::mem::replace(&mut spec.task, before.task.clone());

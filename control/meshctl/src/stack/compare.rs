@@ -128,6 +128,9 @@ fn normalized(spec: &ServiceSpec, networks: &[Network]) -> Result<Value> {
     }
     drop_if_default(&mut task.resources);
     drop_if_default(&mut task.placement);
+    if let Some(policy) = task.restart_policy.as_mut().filter(|it| it.condition == "any") {
+        policy.condition.clear();
+    }
     drop_if_default(&mut task.restart_policy);
     drop_if_default(&mut task.log_driver);
     if let Some(container) = &mut task.container_spec {

@@ -14,13 +14,13 @@ cases!("clients": compose_runs_a_project);
 pub mod long {
     use super::{
         ansible_changes_only_what_differs, bollard_parses_every_answer, cases,
-        docker_py_manages_containers, testcontainers_serves_tests,
+        docker_py_manages_containers, opentofu_plans_nothing_twice, testcontainers_serves_tests,
         the_newest_compose_runs_a_project,
     };
 
     cases!("clients": the_newest_compose_runs_a_project, docker_py_manages_containers,
         testcontainers_serves_tests, ansible_changes_only_what_differs,
-        bollard_parses_every_answer);
+        bollard_parses_every_answer, opentofu_plans_nothing_twice);
 }
 
 const INPUTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
@@ -74,6 +74,22 @@ fn compose_session(n: &Node<'_>, peer: &str) -> Result<()> {
         ensure!(printed == expected, "{script}: printed {printed:?}, not {expected:?}");
     }
     Ok(())
+}
+
+fn opentofu_plans_nothing_twice(n: &Node<'_>) -> Result<()> {
+    let prefix = installed("tofu")?;
+    let address = n.c.lab.node(NODE)?.address;
+    n.ok(&format!("docker swarm init --advertise-addr {address}; cp {INPUTS}/main.tf ."))?;
+    let tofu = |line: &str| {
+        client(n, &["sh", "-c", &format!("cd; timeout 120 {prefix}/bin/tofu {line} -no-color >&2")])
+    };
+    tofu("fmt -check -diff")?;
+    tofu(&format!("init -plugin-dir {prefix}/plugins"))?;
+    for release in [1, 2] {
+        tofu(&format!("apply -auto-approve -var release={release}"))?;
+        tofu(&format!("plan -detailed-exitcode -var release={release}"))?;
+    }
+    tofu("destroy -auto-approve -var release=2").map(drop)
 }
 
 fn docker_py_manages_containers(n: &Node<'_>) -> Result<()> {

@@ -14,6 +14,7 @@ use xtask::cargo;
 use crate::{
     apt,
     dependencies::BOLLARD,
+    setup::from_conda_forge,
     shell::{output, visible},
 };
 
@@ -28,6 +29,8 @@ static IN_USE: Mutex<()> = Mutex::new(());
 pub(super) fn set_up() -> Result<()> {
     let _alone = IN_USE.lock();
     install_python_clients()?;
+    let tofu = ["opentofu=1.11", "terraform-provider-docker=4.2"];
+    from_conda_forge("target/clients/tofu", &tofu, "tofu")?;
     visible(&mut bollard(&["build", "--locked", "--quiet"])?)
 }
 

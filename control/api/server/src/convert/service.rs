@@ -118,6 +118,13 @@ fn normalize(raw: &mut Value, spec: &ServiceSpec) {
     }
 }
 
+/// Gives a restart policy its default condition, as Docker does. OpenTofu crashes without one.
+pub(crate) fn fill_in_condition(spec: &mut Value) {
+    if let Some(policy) = spec.pointer_mut("/TaskTemplate/RestartPolicy") {
+        fill_in(policy, "Condition", &json!("any"));
+    }
+}
+
 /// Sets a field that is missing or an empty string.
 fn fill_in(object: &mut Value, key: &str, value: &Value) {
     let lacks =
