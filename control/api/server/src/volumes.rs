@@ -86,7 +86,10 @@ pub(super) async fn list(
     };
     let all = with_disk(&node_api, |volumes| Ok(volumes.list())).await?;
     let volumes = all.into_iter().filter(wanted).map(to_api).collect();
-    Ok(Json(api::VolumeList { volumes, warnings: None }))
+    // Docker refuses such a filter, but release 0.3 accepted it.
+    let invalid = filters.only("dangling", &["true", "false", "1", "0"]).err();
+    let warnings = invalid.map(|it| vec![format!("{}, which counts as false", it.message)]);
+    Ok(Json(api::VolumeList { volumes, warnings }))
 }
 
 /// `GET /volumes/{name}`.

@@ -64,6 +64,7 @@ impl Node {
         let volumes = tokio::task::spawn_blocking(open).await?.context("opening the volumes")?;
         let events = Arc::<LocalEvents>::default();
         events.subscribe_to(&images.store);
+        volumes.listen(Arc::clone(&events) as _);
         let machine = Machine {
             audit: Trail::new(&options.state_dir.join("audit"), options.audit_to_log),
             options,

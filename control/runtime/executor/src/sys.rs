@@ -264,6 +264,13 @@ pub(crate) fn exec(argv: &[String], env: &[String]) -> Failure {
     }
     if denied {
         format!("exec: \"{name}\": permission denied").into()
+    } else if let Some(found) = candidates.iter().find(|it| Path::new(it).is_file()) {
+        let text = format!(
+            "exec {found}: no such file or directory: the file exists, but its interpreter does \
+             not. Check a script's #! line and its line endings, or use an image with the C \
+             library that the program was built for"
+        );
+        Failure::new(Cause::FileNotFound, text)
     } else if name.contains('/') {
         let text = format!("exec: \"{name}\": stat {name}: no such file or directory");
         Failure::new(Cause::FileNotFound, text)

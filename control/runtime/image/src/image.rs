@@ -105,7 +105,12 @@ impl Config {
             healthcheck: Option<Healthcheck>,
         }
 
-        let oci: ImageConfiguration = serde_json::from_str(&json)?;
+        // Some tools leave out the operating system, and Docker then assumes its own.
+        let mut fields: serde_json::Map<_, _> = serde_json::from_str(&json)?;
+        if fields.get("os").is_none_or(|os| os == "") {
+            fields.insert("os".to_owned(), "linux".into());
+        }
+        let oci: ImageConfiguration = serde_json::from_value(fields.into())?;
         let extended: Extended = serde_json::from_str(&json)?;
         let diff_ids = oci.rootfs().diff_ids();
         if diff_ids.len() > LAYERS_MAX {
@@ -125,6 +130,13 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_image_without_an_os_is_for_linux_and_keeps_its_text() {
+        let json = r#"{"architecture":"amd64","rootfs":{"type":"layers","diff_ids":[]}}"#;
+        let config = Config::parse(json.to_owned()).unwrap();
+        assert_eq!((&*config.platform.os, &*config.json), ("linux", json));
+    }
 
     #[test]
     fn dockers_health_check_is_read() {

@@ -24,7 +24,7 @@ use thiserror::Error;
 pub use self::{
     device::is_mounted,
     remove::remove_tree,
-    store::{ANONYMOUS, NewVolume, Volume, Volumes},
+    store::{ANONYMOUS, Listener, NewVolume, Volume, Volumes},
 };
 
 /// Why a volume operation failed.

@@ -8,11 +8,12 @@ mod lock;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt::Debug,
     fs::{self, File},
     io,
     os::unix::fs::{DirBuilderExt, MetadataExt},
     path::{Path, PathBuf},
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError},
     thread,
     time::Instant,
 };
@@ -47,6 +48,13 @@ struct Inner {
     entries: Mutex<BTreeMap<String, Entry>>,
     /// Notified when a volume's [`lock`] is released.
     unlocked: Condvar,
+    listener: OnceLock<Arc<dyn Listener>>,
+}
+
+/// Learns of each volume that is created or removed. It must not call the store.
+pub trait Listener: Debug + Send + Sync {
+    /// `action` is Docker's name of the event.
+    fn changed(&self, volume: &str, action: &str);
 }
 
 #[derive(Debug, Clone, Default)]
@@ -191,7 +199,13 @@ impl Volumes {
             }
         }
         let (directory, entries) = (directory.to_owned(), Mutex::new(entries));
-        Ok(Self(Arc::new(Inner { directory, entries, unlocked: Condvar::new() })))
+        let (unlocked, listener) = Default::default();
+        Ok(Self(Arc::new(Inner { directory, entries, unlocked, listener })))
+    }
+
+    /// Sets the store's listener, unless it has one.
+    pub fn listen(&self, listener: Arc<dyn Listener>) {
+        self.0.listener.get_or_init(|| listener);
     }
 
     /// Lists all volumes, sorted by name.
@@ -419,6 +433,7 @@ impl Inner {
             write_record(&staging, &record)?;
             fs::rename(&staging, &dir).map_err(io_context("create", &dir))?;
             sync(&self.directory).map_err(io_context("create", &dir))?;
+            self.notify(&name, "create");
         } else if is_new_user {
             write_record(&dir, &record)?;
         }
@@ -448,7 +463,14 @@ impl Inner {
         fs::rename(&dir, &staging).map_err(io_context("remove", &dir))?;
         sync(&self.directory).map_err(io_context("remove", &dir))?;
         entries.remove(name);
+        self.notify(name, "destroy");
         Ok(staging)
+    }
+
+    fn notify(&self, volume: &str, action: &str) {
+        if let Some(listener) = self.listener.get() {
+            listener.changed(volume, action);
+        }
     }
 
     /// Returns a unique path in the staging directory.

@@ -3,13 +3,14 @@
 
 use anyhow::{Result, ensure};
 
-use super::{Node, all, cases};
+use super::{NODE, Node, all, cases};
 
 cases!("lifecycle": run_passes_streams_and_status, a_program_that_cannot_run_has_dockers_status,
     a_second_start_keeps_files_and_output, stop_restart_and_kill, pause_and_unpause,
     a_name_has_one_container, failures_are_restarted_up_to_the_limit, update_changes_a_live_limit,
     rm_and_prune_spare_what_runs, anonymous_volumes_go_only_on_request, a_container_holds_its_image,
-    every_step_is_an_event, unsupported_routes_answer_501);
+    every_step_is_an_event, volumes_and_terminals_have_events, an_exec_says_why_it_cannot_run,
+    unsupported_routes_answer_501);
 
 const STATE: &str = "docker inspect -f '{{.State.Status}} {{.State.ExitCode}}' box";
 
@@ -132,4 +133,28 @@ fn unsupported_routes_answer_501(n: &Node<'_>) -> Result<()> {
         ensure!(answer.status == 501, "{path}: {} {}", answer.status, answer.message());
         Ok(())
     }))
+}
+
+fn volumes_and_terminals_have_events(n: &Node<'_>) -> Result<()> {
+    let id = n.ok("docker run -dt --name box --network none -v observed:/a busybox sleep 1d")?;
+    n.c.lab.call(NODE, "POST", "/containers/box/resize?h=11&w=77", None)?;
+    n.ok("docker rm -f box; docker volume rm observed")?;
+    let events = "docker events --since 1 --until $(date +%s.%N) --format";
+    let width = format!("'{{{{.Actor.Attributes.width}}}}' -f event=resize -f container={id}");
+    all([
+        n.prints(&format!("{events} '{{{{.Action}}}}' -f volume=observed"), "create destroy"),
+        n.prints(&format!("{events} {width}"), "77"),
+    ])
+}
+
+fn an_exec_says_why_it_cannot_run(n: &Node<'_>) -> Result<()> {
+    n.ok("printf '#!/bin/sh\\r\\n' >script; chmod +x script")?;
+    let run = "docker run -d --name box --link nosuch:db -v $PWD:/in -w /in/./ busybox sleep 1d";
+    n.prints(&format!("{run} 2>&1 | grep -c 'no container.*nosuch'"), "1")?;
+    all([
+        n.prints("docker inspect -f '{{.Config.WorkingDir}}' box", "/in"),
+        n.prints("docker exec box nosuch >/dev/null || echo $?", "127"),
+        n.prints("docker exec box /etc/hosts >/dev/null || echo $?", "126"),
+        n.prints("docker exec box /in/script >out 2>&1 || grep -c interpreter out", "1"),
+    ])
 }

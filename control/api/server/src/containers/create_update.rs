@@ -46,6 +46,14 @@ pub(crate) async fn create(
         context.inherit(find_referenced(&node_api, other).await?.mounts, mode)?;
     }
     let (spec, mut warnings) = run::container(input, &image, context)?;
+    // Docker refuses such a link on this network, but release 0.3 accepted it.
+    let on_bridge = spec.networking.joins.iter().find(|join| join.network == "bridge");
+    for link in on_bridge.map_or(&[][..], |join| &join.links) {
+        if find(&node_api, &link.container).await.is_err() {
+            let name = quoted(&link.container);
+            warnings.push(format!("--link: there is no container {name}: check the name"));
+        }
+    }
     let lifecycle = node_api.containers().and_then(|containers| containers.lifecycle());
     let reason = "this node cannot run containers: see the startup messages in meshd's log";
     let lifecycle = lifecycle.ok_or_else(|| ApiError::unavailable(reason))?;

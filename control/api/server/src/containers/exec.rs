@@ -240,7 +240,7 @@ pub(crate) async fn start(
         // stream.
         let session = match exec.run(&*containers).await {
             Ok(session) => session,
-            Err(error) => failed_session(error.message),
+            Err(error) => failed_session(&error),
         };
         exec.record_event(&node_api, format!("exec_start: {}", exec.command()));
         relay(stream, session, options, |last| exec.record_exit(last)).await;
@@ -248,11 +248,19 @@ pub(crate) async fn start(
     }))
 }
 
+/// Converts an error of [`Containers::exec`], whose status is 400 only if a file is missing.
+fn not_started(error: &ApiError) -> ExecOutput {
+    match error.status {
+        StatusCode::BAD_REQUEST => ExecOutput::NotFound(error.message.clone()),
+        _ => ExecOutput::Failed(error.message.clone()),
+    }
+}
+
 /// A session that only reports why its command could not start.
-fn failed_session(reason: String) -> ExecSession {
+fn failed_session(error: &ApiError) -> ExecSession {
     let ((input, _), (outputs, output)) = (mpsc::channel(1), mpsc::channel(1));
     // This cannot fail, because the new channel has room for one item.
-    let _ = outputs.try_send(ExecOutput::Failed(reason));
+    let _ = outputs.try_send(not_started(error));
     ExecSession { input, output }
 }
 
@@ -295,7 +303,7 @@ impl Exec {
                 Ok(session)
             }
             Err(error) => {
-                self.record_exit(&ExecOutput::Failed(error.message.clone()));
+                self.record_exit(&not_started(&error));
                 Err(error)
             }
         }

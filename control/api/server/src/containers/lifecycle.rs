@@ -266,7 +266,10 @@ pub(crate) async fn resize(
     if !container.runs() {
         return Err(ApiError::conflict(format!("container {id} is not running")));
     }
-    containers.resize(container.task(), size).await
+    containers.resize(container.task(), size).await?;
+    let size = [("height", size.rows.to_string()), ("width", size.columns.to_string())];
+    record_event(&node_api, &container.assignment, "resize", size);
+    Ok(())
 }
 
 /// `DELETE /containers/{id}`: removes an exited container's files, including its logs.

@@ -31,6 +31,13 @@ impl Default for LocalEvents {
     }
 }
 
+impl mesh_volume::Listener for LocalEvents {
+    fn changed(&self, volume: &str, action: &str) {
+        let attributes = [("driver".to_owned(), "local".to_owned())].into();
+        self.record("volume", action, volume.to_owned(), attributes);
+    }
+}
+
 impl LocalEvents {
     fn history(&self) -> MutexGuard<'_, VecDeque<Arc<api::Event>>> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)

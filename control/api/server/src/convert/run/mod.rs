@@ -87,6 +87,7 @@ pub(crate) fn container(
     let mounts = storage::mounts(&input, inherited)?;
     defaults::apply_image(&mut input, image);
     defaults::apply_engine(&mut input.host_config);
+    input.working_dir = cleaned(input.working_dir);
     let mut warnings = Vec::new();
     let networking = networking::take(&mut input, network_of, &mut warnings)?;
     normalize_pid_mode(&mut input.host_config.pid_mode, pid_of)?;
@@ -219,7 +220,7 @@ fn task(
         runtime: Runtime::Oci,
         command,
         env: input.env.clone(),
-        dir: text(&input.working_dir).map(cleaned),
+        dir: text(&input.working_dir),
         hostname: text(&input.hostname),
         labels: input.labels.clone(),
         stop_signal: text(&input.stop_signal),

@@ -101,6 +101,8 @@ fn invalid_and_unsupported_settings_are_refused_by_name() {
     for (host, status, expected) in [
         (json!({"blkioweight": 10}), 501, "--blkio-weight"),
         (json!({"IpcMode": "container:x"}), 501, "--ipc"),
+        (json!({"IpcMode": "guest"}), 400, "invalid --ipc"),
+        (json!({"CgroupnsMode": "guest"}), 400, "use private or host"),
         (json!({"PidMode": "guest"}), 400, "--pid"),
         (json!({"SecurityOpt": ["label=level:s0"]}), 501, "label=level"),
         (json!({"SecurityOpt": ["nosuch"]}), 400, "nosuch"),

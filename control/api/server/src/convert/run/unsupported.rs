@@ -48,6 +48,12 @@ pub(super) fn refuse(body: &Value) -> Result<(), ApiError> {
         };
         let feature = match value.as_str() {
             Some(text) if supported.contains(&text) => continue,
+            Some(text) if !is_valid_in_docker(flag, text) => {
+                let (text, supported) = (quoted(text), supported.join(" or "));
+                return Err(ApiError::bad_request(format!(
+                    "invalid {flag} {text}: use {supported}"
+                )));
+            }
             Some(text) => format!("{flag} {}", quoted(text)),
             None => (*flag).to_owned(),
         };
@@ -55,4 +61,13 @@ pub(super) fn refuse(body: &Value) -> Result<(), ApiError> {
         return Err(ApiError::not_implemented(format!("{feature} ({field})")));
     }
     Ok(())
+}
+
+/// Whether Docker on Linux knows a value that mesh does not support.
+fn is_valid_in_docker(flag: &str, value: &str) -> bool {
+    match flag {
+        "--ipc" => value == "none" || value.starts_with("container:"),
+        "--cgroupns" | "--isolation" | "--userns" | "--uts" => false,
+        _ => true,
+    }
 }

@@ -12,7 +12,7 @@ use mesh_server::{
     node_api::{ExecRequest, ExecSession, TerminalSize},
 };
 use mesh_types::{
-    TaskId,
+    Cause, TaskId,
     output::{LogsOutput, LogsRequest},
     usage::Usage,
 };
@@ -63,7 +63,10 @@ impl Containers for NodeContainers {
     async fn exec(&self, task: TaskId, request: ExecRequest) -> Result<ExecSession, ApiError> {
         let session = self.executor().exec(task, exec::spec(request)).await;
         let mut session = session.map_err(conflict)?;
-        session.control.started().await.map_err(conflict)?;
+        session.control.started().await.map_err(|error| match error.cause() {
+            Cause::FileNotFound => ApiError::bad_request(error.to_string()),
+            _ => conflict(error),
+        })?;
         Ok(exec::spawn_relay(session))
     }
 
