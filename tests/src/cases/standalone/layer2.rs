@@ -101,7 +101,8 @@ pub mod programs {
     };
 
     cases!("programs": keepalived_has_one_master, avahi_resolves_a_name_across_nodes,
-        the_ports_of_rtp_fit, dockerd_runs_in_a_privileged_container);
+        the_ports_of_rtp_fit, dockerd_runs_in_a_privileged_container,
+        a_macvlan_container_keeps_its_address);
 
     const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/peers/multicast/package");
 
@@ -180,6 +181,28 @@ pub mod programs {
             n.c.meshctl("m1", "service rm rtp")?.ok()?;
         }
         Ok(())
+    }
+
+    fn a_macvlan_container_keeps_its_address(n: &Node<'_>) -> Result<()> {
+        crate::cases::standalone::cluster::form(n)?;
+        n.ok("docker network create -d macvlan --subnet 192.0.2.0/24 -o parent=eth0 lan")?;
+        n.serve("one", "--network lan --ip 192.0.2.140")?;
+        n.c.meshctl("m1", "swarm update --address-pool 192.0.2.140/31")?.ok()?;
+        n.c.service(
+            "--name web -p 443:7 --address 192.0.2.140,192.0.2.141",
+            "meshctl whoami --tcp 7",
+        )?;
+        eventually("the other address", SOON, || {
+            Dialer::outside(n.c, [192, 0, 2, 141], 443).connect()
+        })?;
+        eventually("a warning", SOON, || {
+            let status = n.c.meshctl("m1", "status")?.stdout;
+            ensure!(status.contains("02:42:c0:00:02:8c"), "{status}");
+            Ok(())
+        })?;
+        let held = n.c.on(NODE, &["ip", "address", "show", "to", "192.0.2.140"])?.ok()?;
+        ensure!(held.is_empty(), "the node has taken its container's address");
+        n.refuses("docker run --rm --network lan --ip 192.0.2.141 busybox true", &["192.0.2.141"])
     }
 
     fn dockerd_runs_in_a_privileged_container(n: &Node<'_>) -> Result<()> {

@@ -141,7 +141,7 @@ impl Networks {
             if record.is_local() {
                 leases.push(match held.on(id) {
                     Some(lease) => lease.clone(),
-                    None => self.choose_lease(id, index, join)?,
+                    None => self.choose_lease(id, index, join, cluster)?,
                 });
             }
             networks.push((join.priority, record));
@@ -191,6 +191,7 @@ impl Networks {
         id: NetworkId,
         index: u8,
         join: &Join,
+        cluster: &RecordSet,
     ) -> Result<EndpointLease, NetworkError> {
         let endpoint = self.fresh_endpoint();
         let network =
@@ -200,6 +201,7 @@ impl Networks {
             (leases.flat_map(EndpointLease::addresses).map(|address| address.ip()))
                 .chain(network.subnets.iter().map(|subnet| subnet.gateway))
                 .chain(network.spec.common.aux_addresses.values().copied())
+                .chain(cluster.ingress().into_iter().flat_map(|it| it.floating.keys().copied()))
                 .collect();
         let mut addresses =
             network.subnets.iter().map(|subnet| address(network, subnet, join, &taken));

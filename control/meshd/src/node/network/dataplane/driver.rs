@@ -669,7 +669,13 @@ impl Driver {
         // list would lack the services' published ports. The check of the host's firewall would
         // also lack the tasks' outbound addresses.
         if is_complete {
-            update(&self.sites, self.engine.floating_sites().cloned());
+            // This node's own `macvlan` containers do not hear it ask whether an address is free.
+            let mut sites = self.engine.floating_sites().cloned();
+            let interfaces = self.leases.values().flat_map(|lease| &lease.interfaces);
+            for own in interfaces.filter(|it| it.parent.is_some()).flat_map(|it| it.addresses()) {
+                sites.as_mut().map(|sites| sites.remove(&own.ip()));
+            }
+            update(&self.sites, sites);
             // This disk write comes after the revision was reported as applied, so it does not
             // delay anyone who waits for that revision.
             self.persist_ports();
