@@ -1,5 +1,5 @@
-//! Serializes a long list of host ports with one entry for each range, for `#[serde(with)]`. Each
-//! task has copies of its list in the store, and in a record that many nodes receive.
+//! Long lists of ports. With `#[serde(with)]`, such a list has one entry for each range, because
+//! each task has copies of its host ports in the store and in a record that many nodes receive.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
@@ -13,6 +13,17 @@ pub const PORTS_MAX: usize = 16_500;
 const PLAIN_MAX: usize = 4096;
 /// Every port of every protocol.
 const DECODED_MAX: usize = 3 << 16;
+
+/// Those of a task's target ports on which it should always listen. A program with a large range of
+/// UDP ports, as for RTP, opens each only while it needs it.
+pub fn always_open<'a>(
+    ports: impl Iterator<Item = &'a (Protocol, u16)> + Clone,
+) -> impl Iterator<Item = &'a (Protocol, u16)> {
+    const RANGE_MIN: usize = 32;
+    let is_udp = |port: &&(Protocol, u16)| port.0 == Protocol::Udp;
+    let has_range = ports.clone().filter(is_udp).count() >= RANGE_MIN;
+    ports.filter(move |port| !(has_range && is_udp(port)))
+}
 
 #[derive(Serialize, Deserialize)]
 struct Range {
@@ -67,6 +78,17 @@ mod tests {
 
     fn udp(port: u16) -> PortSpec {
         PortSpec { protocol: Protocol::Udp, target: port, published: port }
+    }
+
+    #[test]
+    fn a_range_of_udp_ports_need_not_be_open() {
+        let open = |protocol, last| {
+            always_open(Vec::from_iter((1..=last).map(|it| (protocol, it))).iter()).count()
+        };
+        assert_eq!(
+            [open(Protocol::Udp, 31), open(Protocol::Udp, 32), open(Protocol::Tcp, 32)],
+            [31, 0, 32]
+        );
     }
 
     #[test]

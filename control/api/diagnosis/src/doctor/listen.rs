@@ -7,7 +7,7 @@ use std::{
 
 use mesh_api::{Finding, Verdict};
 use mesh_control::{model::Service, store::Store};
-use mesh_types::{Protocol, doctor::AcceptQueue};
+use mesh_types::{Protocol, doctor::AcceptQueue, port_ranges::always_open};
 
 use super::finding::{finding, note};
 use crate::{
@@ -72,7 +72,7 @@ impl Expected {
         let networks = joined.map(|network| Ipv6::from_families(|family| family.is_on(network)));
         let declared = match port {
             Some(port) => Ports::from([(Protocol::Tcp, port)]),
-            None => targets.keys().copied().collect(),
+            None => always_open(targets.keys()).copied().collect(),
         };
         Self { declared, networks: networks.max().unwrap_or(Ipv6::Unused), targets }
     }

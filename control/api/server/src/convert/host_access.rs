@@ -5,9 +5,12 @@ use mesh_api as api;
 use mesh_control::store::Store;
 use mesh_types::{
     container::API_LABEL,
+    floating::ADDRESS_LABEL,
     host_access::{DEVICES_LABEL, HostAccess, PRIVILEGED_LABEL},
-    spec::TaskSpec,
+    routes::ROUTES_LABEL,
+    spec::{TaskSpec, VIP_LABEL},
     template::quoted,
+    zone::NAME_LABEL,
 };
 
 use crate::error::ApiError;
@@ -53,10 +56,10 @@ pub(super) fn reads_api(store: &Store, spec: &api::ServiceSpec) -> Result<bool, 
     }
 }
 
-/// Warns if privileged mode, devices or the API socket are requested by container labels. They work
-/// only as service labels.
+/// Warns of container labels that work only as service labels.
 pub(super) fn misplaced(task: &TaskSpec) -> impl Iterator<Item = String> {
     let labels = [PRIVILEGED_LABEL, DEVICES_LABEL, API_LABEL].into_iter();
+    let labels = labels.chain([ADDRESS_LABEL, NAME_LABEL, ROUTES_LABEL, VIP_LABEL]);
     labels.filter(|label| task.labels.contains_key(*label)).map(|label| {
         format!("the container label {label} has no effect: set it with --label or deploy.labels")
     })

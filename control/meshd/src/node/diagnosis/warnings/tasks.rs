@@ -9,6 +9,7 @@ use mesh_linux::netns::Netns;
 use mesh_types::{
     Protocol, ServiceId, TaskId,
     binding::{Bindings, Place},
+    port_ranges::always_open,
     record::RecordSet,
     spec::PortSpec,
     task::{InterfaceKind, TaskAssignment, TaskState},
@@ -149,7 +150,7 @@ async fn visit(sources: &Sources<'_>, records: &RecordSet, task: &TaskView) -> V
     if let Some(netns) = task.netns.clone().filter(|_| !it.ports.is_empty())
         && let Ok(Some(sockets)) = tokio::task::spawn_blocking(move || sockets(&netns)).await
     {
-        let closed = it.ports.iter().filter(|port| !sockets.listening.contains(port));
+        let closed = always_open(it.ports.iter()).filter(|port| !sockets.listening.contains(port));
         let mut closed = closed.map(|(protocol, port)| format!("{port}/{protocol}"));
         let ports = closed.by_ref().take(8).collect::<Vec<_>>().join(", ");
         let more = if closed.next().is_some() { " and more" } else { "" };
