@@ -89,6 +89,10 @@ impl Change {
             groups.extend(services.map(|(key, _)| *key).take_while(|key| key.0 == network));
             let members = new_records.endpoints.range((network, EndpointId::MIN)..);
             endpoints.extend(members.map(|(key, _)| *key).take_while(|key| key.0 == network));
+            // Whether a service has routes decides which tasks get the flows of its ports.
+            let versions = [old_records, new_records].map(|it| it.networks.get(&network));
+            let gateways = versions.into_iter().flatten().flat_map(|it| it.routes.values());
+            groups.extend(gateways.filter_map(|id| Some((new_records.ingress()?.id, *id))));
         }
         groups.extend(groups_with_changed_reachability(old, new));
         for key in endpoints.iter().copied().chain(changed_interfaces(old, new)) {

@@ -182,7 +182,8 @@ pub(crate) fn services(input: &Input, objects: &BTreeMap<Key, Value>) -> (Vec<Se
     }
     let (containers, shared) =
         (host_ports::of_containers(input.records), shared_ports(input.records));
-    let builder = ServiceBuilder { input, objects, containers, shared };
+    let gateways = input.records.networks.values().flat_map(|it| it.routes.values()).collect();
+    let builder = ServiceBuilder { input, objects, containers, shared, gateways };
     let mut taken = BTreeSet::new();
     let (mut services, mut contested) = (Vec::new(), false);
     for (key, record) in &input.records.services {
@@ -211,6 +212,8 @@ struct ServiceBuilder<'a> {
     objects: &'a BTreeMap<Key, Value>,
     containers: BTreeMap<PortKey, Vec<Owner<'a>>>,
     shared: BTreeMap<PortKey, BTreeSet<IpAddr>>,
+    /// The services that have routes.
+    gateways: BTreeSet<&'a ServiceId>,
 }
 
 impl ServiceBuilder<'_> {
@@ -259,9 +262,16 @@ impl ServiceBuilder<'_> {
             |it: &EndpointRecord| if none_reachable { self.serves(it) } else { reachable(it) };
         let is_near = |it: &EndpointRecord| self.is_near(&record.balancing.prefer, it.node);
         let has_near = endpoints.iter().any(|endpoint| is_near(endpoint) && is_ready(endpoint));
+        // A tunnel that a peer opens must end at the task that has the routes, which is the oldest.
+        let is_gateway = network.ingress && self.gateways.contains(&record.id);
+        let only = is_gateway.then(|| endpoints.iter().find(|it| is_ready(it))).flatten();
+        let is_chosen = |it: &EndpointRecord| match only {
+            Some(only) => only.id == it.id,
+            None => is_ready(it) && (!has_near || is_near(it)),
+        };
         let backend = |it: &&EndpointRecord| {
             let weight = record.balancing.weights.of(&it.task_name, self.node_name(it.node));
-            self.backend(it, weight, is_ready(it) && (!has_near || is_near(it)))
+            self.backend(it, weight, is_chosen(it))
         };
         Service {
             id: record.id,
@@ -272,7 +282,7 @@ impl ServiceBuilder<'_> {
             vni: network.vni.get(),
             algorithm: record.balancing.algorithm,
             affinity: record.balancing.affinity,
-            has_preference: !record.balancing.prefer.is_none(),
+            has_preference: is_gateway || !record.balancing.prefer.is_none(),
             backends: endpoints.iter().filter_map(backend).collect(),
             ready: endpoints.iter().filter(|it| it.state == EndpointState::Ready).count(),
             weighted: record.balancing.weights != Weights::default(),
