@@ -255,8 +255,7 @@ fn may_receive<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, flood: &Flood, to: &E
     match flood.audience {
         audience::ROUTERS => routes::has_flag(to, PORT_ROUTER),
         audience::NEIGHBOURS => true,
-        _ if to.flags & EP_FILTERED == 0 => true,
-        audience::UNFILTERED => false,
+        audience::UNFILTERED => to.flags & EP_FILTERED == 0,
         _ => interface::received(ctx, ip, to, peer::TASK, flood.identity).is_ok(),
     }
 }

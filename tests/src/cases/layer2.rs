@@ -14,6 +14,7 @@ use super::{
     doctor::{check_rows, doctor},
     group,
     restart::netns,
+    trace::Watch,
 };
 use crate::{
     cluster::{Cluster, SOON, Task, any_socket, eventually, run},
@@ -93,7 +94,7 @@ fn a_service_is_the_gateway_to_a_site(c: &Cluster) -> Result<()> {
     c.web("--mode global")?;
     let vpn =
         format!("--name vpn --network app --replicas-max-per-node 1 --label mesh.routes={ROUTES}");
-    c.service(&vpn, "sleep infinity")?;
+    c.service(&format!("{vpn} --publish 8007:7"), "meshctl whoami --tcp 7")?;
     let active = c.wait_running("vpn", 1)?.remove(0);
     let route_row = |row| check_rows(&doctor(c, "m1", "service vpn")?.0, &[row]);
     sh(&netns(c, &active)?, "sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=0")?;
@@ -145,10 +146,16 @@ fn a_service_is_the_gateway_to_a_site(c: &Cluster) -> Result<()> {
     let checked = c.meshctl("m1", "policy check 192.168.50.2 keys:7")?;
     ensure!(checked.status == 1 && checked.stdout.contains("vpn"), "{}", checked.stdout);
     let trace = c.meshctl("m1", &format!("trace {} {}:7", far.id, SITE[0]))?.ok()?;
-    ensure!(trace.contains("vpn.1"), "{trace}");
+    ensure!(trace.contains("vpn.1") && trace.contains("50.2 accepted"), "{trace}");
+    let watch = Watch::start(c, "m1", &format!("{} files:7", SITE[0]))?;
+    wait_open(&dialer(&site.netns(), for_site))?;
+    let trace = watch.end()?;
+    ensure!(trace["Result"] == "answered", "{trace}");
 
     let standby = c.scale("vpn", 2)?.into_iter().find(|task| task.id != active.id);
     let _second_site = Site::behind(c, &standby.context("there is no second task")?)?;
+    let answers = Dialer::outside(c, c.lab.node(&far.node)?.address, 8007).answers(12)?;
+    ensure!(answers.iter().all(|task| task == "vpn.1"), "the standby answers: {answers:?}");
     drop(site);
     c.meshctl("m1", &format!("node update --availability drain {}", active.node))?.ok()?;
     let failed_over = netns(c, far)
@@ -217,6 +224,14 @@ fn multicast_reaches_the_listeners(c: &Cluster) -> Result<()> {
             })?;
         }
     }
+    let trace = c.meshctl("m1", &format!("trace {} {}:{PORT}/udp", sender.id, GROUPS[0]))?.stdout;
+    ensure!(trace.contains("copied it"), "{trace}");
+    eventually("the group's flow", SOON, || {
+        let flows = c.meshctl("m1", "flows")?.ok()?;
+        let is_copy = |row: &str| row.contains("near") && row.contains(&format!("{PORT}/udp"));
+        ensure!(flows.lines().any(is_copy), "{flows}");
+        Ok(())
+    })?;
     let (socket, to) = join(c, sender, GROUPS[0])?;
     let before = c.counter(&sender.node, "multicast_rate")?;
     eventually("the rate limit", SOON, || {

@@ -39,7 +39,7 @@ impl Watch {
         Ok(watch)
     }
 
-    fn end(mut self) -> Result<Value> {
+    pub(super) fn end(mut self) -> Result<Value> {
         let output = self.0.take().context("the trace has ended")?.wait_with_output()?;
         serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))
     }

@@ -21,13 +21,7 @@ use mesh_api::{Trace, TraceProgress, TraceResult, Unwatched};
 use mesh_diagnosis::{
     QueryError,
     exposure::Family,
-    trace::{
-        directory::Directory,
-        plan::{Origin, Plan},
-        probe::probe,
-        reports::Reports,
-        target::Target,
-    },
+    trace::{directory::Directory, plan::Plan, probe::probe, reports::Reports, target::Target},
 };
 use mesh_types::{
     NodeId,
@@ -65,7 +59,7 @@ pub(super) async fn run(
 ) -> Result<Response, ApiError> {
     let mut directory = read_directory(&node_api)?;
     let plan = build_plan(&node_api, &mut directory, &params).await?;
-    let watch = params.flag("watch") || matches!(plan.origin, Origin::Outside(_));
+    let watch = params.flag("watch") || plan.must_watch();
     let time_limit = number(&params, "timeout")?.map(Duration::from_millis);
     let time_limit = time_limit.unwrap_or(if watch { WATCH_TIMEOUT } else { ANSWER_TIMEOUT });
     if time_limit.is_zero() || time_limit > TIMEOUT_MAX {

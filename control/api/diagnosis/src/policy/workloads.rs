@@ -201,9 +201,14 @@ impl Workloads {
         self.iter().find(|it| it.addresses.contains(&address))
     }
 
+    /// The service that has a route to an address.
+    pub(crate) fn gateway_to(&self, address: IpAddr) -> Option<&Workload> {
+        self.iter().find(|it| it.routes.iter().any(|it| it.contains(address)))
+    }
+
     /// The service through which `workload` reaches an address on one of its overlays.
     pub(crate) fn gateway(&self, workload: Identity, address: IpAddr) -> Option<&Workload> {
-        let gateway = self.iter().find(|it| it.routes.iter().any(|it| it.contains(address)))?;
+        let gateway = self.gateway_to(address)?;
         let is_shared = !self.get(workload)?.networks.is_disjoint(&gateway.networks);
         (is_shared && gateway.identity != workload).then_some(gateway)
     }

@@ -231,7 +231,7 @@ impl Evidence<'_> {
         }
         parts.extend(reason.iter().map(|reason| format!("dropped ({})", reason.name)));
         parts.extend(match fate {
-            Fate::Dropped => None,
+            Fate::Dropped => event.is_copied().then(|| "copied to the listeners".to_owned()),
             Fate::Reflected => Some(format!("answered in place: {}", describe_icmp(after))),
             Fate::Tunnel if *place == Place::SealedOut => Some(encrypted_by(event).to_owned()),
             Fate::Tunnel => {
@@ -347,6 +347,13 @@ impl Evidence<'_> {
             let summary = format!("{node} dropped {subject} as `{}`: {}", reason.name, reason.what);
             return verdict(TraceResult::Dropped, summary, &reason.remedy);
         }
+        if last.is_copied() {
+            let summary =
+                format!("{node} copied it to its own tasks, and to the nodes with a listener");
+            let advice =
+                "the copies are not followed: trace to one task to check its path and rules";
+            return verdict(TraceResult::Delivered, summary, advice);
+        }
         if fate == Fate::Reflected && after.kind.is_too_big() {
             let (size, mtu) = (last.sighting.before.length, after.sequence);
             let summary =
@@ -412,8 +419,9 @@ impl Evidence<'_> {
             Family::V4 => ("", "0.0.0.0, not at 127.0.0.1"),
             Family::V6 => (" with IPv6", "[::]: a socket at 0.0.0.0 accepts only IPv4"),
         };
+        let is_forwarded = self.directory.workloads.gateway_to(request.dst.ip()).is_some();
         let (responder, advice) = match last_request.fate() {
-            Fate::Task(id) => (
+            Fate::Task(id) if !is_forwarded => (
                 format!("{} on {node}", self.directory.task_name(id)),
                 format!(
                     "check the port number; if {port} is right, have the task's program listen on \

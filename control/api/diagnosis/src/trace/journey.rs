@@ -76,6 +76,11 @@ impl NodeEvent {
         }
     }
 
+    /// Whether the packet was replaced by a copy for each receiver of its multicast group.
+    pub(super) fn is_copied(&self) -> bool {
+        self.fate() == Fate::Dropped && self.sighting.reason.is_none() && self.counted("to_local")
+    }
+
     /// Whether the packet went to the device that carries encrypted networks.
     pub fn is_encrypted(&self) -> bool {
         self.counted("to_sealed") || self.sighting.place == Place::SealedOut

@@ -54,6 +54,8 @@ pub struct Plan {
     /// A description of the destination.
     pub to: String,
     pub origin: Origin,
+    /// Whether the task of `origin` only forwards the packet for `client`.
+    pub(super) is_forwarded: bool,
     /// The source address, if it is known and no NAT changes it.
     pub(super) client: Option<IpAddr>,
     pub family: Family,
@@ -105,6 +107,39 @@ impl Plan {
     /// `Invalid` if no packet can go between them.
     pub fn new(directory: &Directory, from: &str, target: &Target) -> Result<Self, QueryError> {
         let source = source(directory, from)?;
+        match Self::through_gateway(directory, source, target) {
+            Some(plan) => Ok(plan),
+            None => Self::starting_at(directory, source, target),
+        }
+    }
+
+    /// Plans the trace of a host behind a gateway, whose packets enter an overlay at that task.
+    fn through_gateway(directory: &Directory, source: Source<'_>, target: &Target) -> Option<Self> {
+        let Source::Outside(Some(client)) = source else { return None };
+        let endpoints = &directory.workloads.gateway_to(client)?.endpoints;
+        let tasks =
+            directory.parties.iter().filter_map(|it| Some((it.interfaces.first()?.endpoint, it)));
+        let (_, oldest) = tasks.filter(|(id, _)| endpoints.contains(id)).min_by_key(|it| it.0)?;
+        let plan = Self::starting_at(directory, Source::Task(oldest), target).ok()?;
+        let from = format!("{client} behind {}", plan.from);
+        (plan.overlay && plan.family == Family::of(client)).then_some(Self {
+            from,
+            client: Some(client),
+            is_forwarded: true,
+            ..plan
+        })
+    }
+
+    /// Whether the sender is outside the cluster, so that the trace must wait for its packet.
+    pub fn must_watch(&self) -> bool {
+        self.is_forwarded || matches!(self.origin, Origin::Outside(_))
+    }
+
+    fn starting_at(
+        directory: &Directory,
+        source: Source<'_>,
+        target: &Target,
+    ) -> Result<Self, QueryError> {
         let mut port = target.port;
         let destination = destination(directory, source, target, &mut port)?;
         let (from, origin, client) = match source {
@@ -124,6 +159,7 @@ impl Plan {
             to: String::new(),
             nodes: origin.node().into_iter().collect(),
             origin,
+            is_forwarded: false,
             client,
             family: target.family.unwrap_or(Family::V4),
             transport: port.map_or(Transport::Echo, |(protocol, _)| protocol.into()),

@@ -94,7 +94,11 @@ impl Evidence<'_> {
         let (mut to, port) = (before.dst.ip(), protocol.zip(Some(before.dst.port())));
         if self.plan.overlay {
             let server = workloads.at_address(to).map_or(Remote::of_address(to), remote);
-            return Some(Connection::new(remote(self.sender()?), server, port));
+            let client = match self.plan.client.filter(|_| self.plan.is_forwarded) {
+                Some(address) => Remote::of_address(address),
+                None => remote(self.sender()?),
+            };
+            return Some(Connection::new(client, server, port));
         }
         let client = match place {
             Place::Task => remote(self.sender()?),
