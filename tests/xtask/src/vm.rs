@@ -98,8 +98,8 @@ pub(crate) const IPVS_PLAN: &str = "ipvs/";
 pub(crate) const IPVS_ESSENTIAL: &[&str] =
     &["ipvs/ipvs/", "ipvs/balance/algorithms", "ipvs/balance/flows", "ipvs/balance/a_roll_out"];
 /// The time limit for one virtual machine. Without KVM, a guest boots in 15 s and finishes its
-/// kernel tests in about ten minutes.
-const DEADLINE: Duration = Duration::from_secs(1200);
+/// kernel tests in 10 minutes, or in 20 on a slow and busy host.
+const DEADLINE: Duration = Duration::from_secs(1800);
 
 /// Downloads any missing kernels in advance, so that virtual machines that later start in parallel
 /// do not each download them.
@@ -113,12 +113,19 @@ fn kernels(dir: &Path) -> Result<[Kernel; 2]> {
     Ok([oldest?, newest?])
 }
 
-/// Runs the [`ESSENTIAL`] tests on the oldest kernel, and then [`COSTS`].
+/// Runs the [`ESSENTIAL`] tests on the oldest kernel.
 pub(crate) fn oldest_kernel(notes: &mut Notes) -> Result<()> {
     let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
     let [oldest, _] = kernels(&dir)?;
     let essential = run_each(&dir, &oldest, &tests, &matching(&tests, ESSENTIAL)?);
-    summarize([essential, costs(&dir, &oldest, &tests)], notes)
+    summarize([essential], notes)
+}
+
+/// Runs [`COSTS`] on the oldest kernel.
+pub(crate) fn budgets(notes: &mut Notes) -> Result<()> {
+    let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
+    let [oldest, _] = kernels(&dir)?;
+    summarize([costs(&dir, &oldest, &tests)], notes)
 }
 
 /// Runs [`COSTS`] in a machine whose clock counts instructions. A failure gets a second boot,

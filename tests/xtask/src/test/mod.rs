@@ -149,6 +149,7 @@ impl Run<'_> {
                         Ok(())
                     });
                 }
+                self.vms(Part::OldestKernel, "packet budgets", vm::budgets);
                 self.vms(Part::Systemd, "systemd", vm::with_systemd);
             },
         );
