@@ -269,6 +269,7 @@ fn own_records() -> Result<Vec<Record>> {
             address: vtep(number),
             manager: false,
             esp_port: NodeRecord::ESP_PORT,
+            gossip_port: Default::default(),
             lost: false,
             drained: false,
             in_zone: None,

@@ -276,8 +276,9 @@ async fn join(client: &Client, args: JoinArgs) -> Result<()> {
                 "It is outbound-only, since the manager cannot connect to it at {public}: it runs \
                  no tasks of clear networks, and cannot be promoted."
             ),
-            "If that is not intended, let TCP port 7946 and the nodes' UDP ports pass to it, then \
-             leave and join again. See /usr/share/doc/mesh/docs/install.md#ports",
+            "If that is not intended, let TCP port 7946 (or your `gossip_port`) and the nodes' UDP \
+             ports pass to it, then leave and join again. \
+             See /usr/share/doc/mesh/docs/install.md#ports",
         ]),
         Some(nat) => print_line(format!(
             "It is behind 1:1 NAT: other nodes reach {} at {public}.",

@@ -28,7 +28,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// The gossip port, which is the same on every node.
+/// The default gossip port.
 pub const GOSSIP_PORT: u16 = mesh_types::record::NodeRecord::GOSSIP_PORT;
 
 /// How many events are buffered for a slow subscriber. Beyond that it loses the oldest events, but
@@ -63,7 +63,7 @@ pub struct GossipConfig {
     pub id: NodeId,
     /// This node's cluster.
     pub cluster: ClusterId,
-    /// The address that other nodes reach this one at, with [`GOSSIP_PORT`].
+    /// The address that other nodes reach this one at, with the gossip port.
     pub address: SocketAddr,
     /// The cluster's gossip key or keys.
     pub keys: Keyring,

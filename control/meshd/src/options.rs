@@ -224,6 +224,16 @@ pub struct Options {
         value_name = "PORT"
     )]
     pub esp_port: u16,
+    /// The TCP and UDP port for gossip and calls between nodes. All nodes of a cluster need the
+    /// same, and a node keeps the one with which it joined.
+    #[arg(
+        long,
+        env = "MESH_GOSSIP_PORT",
+        default_value_t = NodeRecord::GOSSIP_PORT,
+        value_parser = clap::value_parser!(u16).range(1..),
+        value_name = "PORT"
+    )]
+    pub gossip_port: u16,
     /// The most that this node relays for one node behind NAT, in Mbit/s; 0: no limit.
     #[arg(long, env = "MESH_RELAY_RATE_LIMIT", default_value_t = 0, value_name = "MBITS")]
     pub relay_rate_limit: u32,

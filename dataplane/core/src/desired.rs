@@ -376,6 +376,7 @@ impl<'a> Builder<'a> {
                 entrances.extend(&host.entrances);
             }
         }
+        let gossip_port = records.nodes.get(&self.input.node).map(|own| own.gossip_port);
         self.put(
             Key::Config,
             Value::Config(Box::new(Config {
@@ -389,6 +390,7 @@ impl<'a> Builder<'a> {
                 uplink_mtu: underlay.mtu.get(),
                 vxlan_port: options.awaited_vxlan_port.unwrap_or(options.vxlan_port),
                 esp_port: options.esp_port,
+                gossip_port: gossip_port.filter(|port| !port.is_default()).map_or(0, |port| port.0),
                 uplink_mac: underlay.mac,
                 via_device: options.via_device,
                 copy_dscp: options.copy_dscp,

@@ -80,7 +80,7 @@ impl View {
         let wanted =
             shared.iter().filter(|(number, _)| **number != own).filter_map(|(number, n)| {
                 let node = records.nodes.get(number)?;
-                let rpc = SocketAddr::new(node.address, NodeRecord::GOSSIP_PORT);
+                let rpc = node.gossip_address();
                 let esp = SocketAddr::new(node.vtep, node.esp_port);
                 Some((*number, Wanted { id: node.id, rpc, esp, rotated: rotated(n) }))
             });
@@ -218,6 +218,7 @@ mod tests {
             address: IpAddr::from([198, 51, 100, n]),
             manager: false,
             esp_port: 4500 + u16::from(n),
+            gossip_port: Default::default(),
             lost: false,
             drained: false,
             in_zone: None,

@@ -356,7 +356,7 @@ fn encode_config(config: &Config, links: &LinkTable) -> Option<abi::Config> {
         sealed_ingress_vni: vni(true),
         sealed_mtu: encrypted.map_or(0, |(.., mtu)| mtu),
         esp_port_be: config.esp_port.to_be(),
-        pad: 0,
+        gossip_port_be: config.gossip_port.to_be(),
         own: config.own.map_or(0, |own| u32::from(own).to_be()),
     })
 }
@@ -570,6 +570,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 uplink_mtu: value.uplink_mtu,
                 vxlan_port: u16::from_be(value.vxlan_port_be),
                 esp_port: u16::from_be(value.esp_port_be),
+                gossip_port: u16::from_be(value.gossip_port_be),
                 uplink_mac: Mac(value.uplink_mac),
                 via_device: value.flags & abi::CONFIG_VIA_DEVICE != 0,
                 copy_dscp: value.flags & abi::CONFIG_COPY_DSCP != 0,
@@ -725,6 +726,7 @@ mod tests {
             uplink_mtu: 1500,
             vxlan_port: 4789,
             esp_port: 4500,
+            gossip_port: 7947,
             uplink_mac: Mac([2, 3, 4, 5, 6, 7]),
             via_device: true,
             copy_dscp: true,

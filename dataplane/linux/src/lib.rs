@@ -62,7 +62,7 @@ pub use preflight::{Features, ensure_bpffs, preflight};
 pub use probing::never_fragment;
 pub use publish::PublishOn;
 pub use reserved_ports::leave_free_ports;
-pub use sockets::{accept_queues, listeners};
+pub use sockets::{accept_queues, listeners, port_holder};
 pub use trace::{Sender, Tap, Traced};
 pub use traffic::{Subscription, Traffic, mark_as_probe};
 pub use underlay::{HostRoutes, read_host_routes, uplink_mtu};

@@ -154,6 +154,20 @@ pub fn listeners() -> io::Result<Vec<(Protocol, SocketAddr)>> {
     Ok(all.map(|((protocol, port), at, _)| (protocol, SocketAddr::new(at, port))).collect())
 }
 
+/// Names another program that listens on a port at the address `at`, or without one at any.
+#[must_use]
+pub fn port_holder(port: PortKey, at: Option<IpAddr>) -> Option<String> {
+    let overlaps = |ip: IpAddr| ip.is_unspecified() || at.is_none_or(|at| at == ip.to_canonical());
+    let find = || listening_sockets().ok()?.into_iter().find(|it| it.0 == port && overlaps(it.1));
+    let (.., inode) = find()?;
+    let mut own = procfs::process::Process::myself().ok()?.fd().ok()?.flatten();
+    if own.any(|fd| matches!(fd.target, FDTarget::Socket(own) if own == inode)) {
+        return None;
+    }
+    // A socket without a process may also have been closed meanwhile.
+    names(&[inode].into()).remove(&inode).or_else(|| find().map(|_| KERNEL.to_owned()))
+}
+
 /// The port, address and inode of a socket.
 type Listener = (PortKey, IpAddr, u64);
 

@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     num::NonZeroU32,
     sync::Arc,
 };
@@ -117,6 +117,9 @@ pub struct NodeRecord {
     /// The UDP port on which the tunnel endpoint receives packets of encrypted networks.
     #[serde(default = "esp_port")]
     pub esp_port: u16,
+    /// The port on which the node receives gossip (UDP) and RPCs (TCP).
+    #[serde(default, skip_serializing_if = "GossipPort::is_default")]
+    pub gossip_port: GossipPort,
     /// Whether the managers consider the node lost: it was unreachable for `reschedule-after`, or
     /// it has left.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -141,8 +144,33 @@ pub struct NodeRecord {
 impl NodeRecord {
     /// The default port for ESP in UDP (RFC 3948 section 2.1).
     pub const ESP_PORT: u16 = 4500;
-    /// The port on which every node receives gossip (UDP) and RPCs from other nodes (TCP).
+    /// The default [`GossipPort`], which is also Swarm's.
     pub const GOSSIP_PORT: u16 = 7946;
+
+    /// Where the node receives gossip and RPCs.
+    #[must_use]
+    pub fn gossip_address(&self) -> SocketAddr {
+        SocketAddr::new(self.address, self.gossip_port.0)
+    }
+}
+
+/// The port on which the nodes of a cluster receive gossip (UDP) and each other's RPCs (TCP).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct GossipPort(pub u16);
+
+impl Default for GossipPort {
+    fn default() -> Self {
+        Self(NodeRecord::GOSSIP_PORT)
+    }
+}
+
+impl GossipPort {
+    /// Whether this is the only port that releases before 0.4 know.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 const fn esp_port() -> u16 {

@@ -39,8 +39,8 @@ pub struct Config {
     pub sealed_mtu: u32,
     /// ESP's UDP port, in network order.
     pub esp_port_be: u16,
-    /// Must be zero.
-    pub pad: u16,
+    /// The gossip port in network order, or 0 if it is among [`crate::NODE_PORTS`].
+    pub gossip_port_be: u16,
     /// A local IPv4 address, in network order, that replaces 127.0.0.1 when the host connects to a
     /// published port on loopback. If it is 0, published ports do not answer on loopback.
     pub own: u32,

@@ -43,8 +43,8 @@ pub const SCHEMA: u32 = 2;
 pub const VXLAN_PORT: u16 = 4789;
 /// VXLAN's UDP port inside ESP. Unencrypted packets to this port are dropped on underlay links.
 pub const ENCRYPTED_VXLAN_PORT: u16 = 4790;
-/// The managers' port and the gossip port. A task may not send to these ports at any node's
-/// address.
+/// The default ports of the managers and of gossip. A task may not send to these ports at any
+/// node's address.
 pub const NODE_PORTS: [u16; 2] = [2377, 7946];
 /// The port on which the resolver listens at 127.0.0.11 in every task. A BPF program on the task's
 /// `lo` rewrites port 53 to this port, so the task can still bind 0.0.0.0:53 itself.

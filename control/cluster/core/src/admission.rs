@@ -76,9 +76,15 @@ impl Claim {
     /// The TCP ports at which other nodes must reach a node of this role.
     #[must_use]
     pub fn ports(&self) -> Vec<u16> {
+        self.ports_with(NodeRecord::GOSSIP_PORT)
+    }
+
+    /// As [`Self::ports`], in a cluster with this gossip port.
+    #[must_use]
+    pub fn ports_with(&self, gossip: u16) -> Vec<u16> {
         match self.role {
-            Role::Worker => vec![NodeRecord::GOSSIP_PORT],
-            Role::Manager => vec![NodeRecord::GOSSIP_PORT, self.port],
+            Role::Worker => vec![gossip],
+            Role::Manager => vec![gossip, self.port],
         }
     }
 

@@ -558,6 +558,8 @@ impl NodeDescription {
             gateway_range,
             keys: _,
             esp_port: _,
+            // Only a cluster that began at level 4 or later admits nodes with another port.
+            gossip_port: _,
             level,
             runtimes,
             engine_labels,

@@ -324,6 +324,7 @@ fn node_record(node: &Node) -> Record {
         vtep: node.vtep,
         address: node.address.ip(),
         manager: node.spec.role == Role::Manager,
+        gossip_port: node.description.gossip_port,
         esp_port: node.description.esp_port.unwrap_or(NodeRecord::ESP_PORT),
         lost: node.status.lost,
         drained: node.spec.availability == Availability::Drain,

@@ -129,6 +129,9 @@ pub struct JoinResponse {
     pub provisional: bool,
     /// VXLAN's UDP port.
     pub data_path_port: u16,
+    /// The cluster's gossip port.
+    #[serde(default)]
+    pub gossip_port: mesh_types::record::GossipPort,
     /// The address range that the node must use for its tasks' gateway interfaces (`gw0`).
     #[serde(default)]
     pub gateway_range: GatewayRange,

@@ -38,6 +38,8 @@ pub struct Trial {
     pub id: NodeId,
     /// The address to try.
     pub private: IpAddr,
+    /// The peer's gossip port.
+    pub port: u16,
     /// Whether the peer is currently believed to be reachable at its private address.
     pub neighbour: bool,
 }
@@ -105,7 +107,7 @@ impl Neighbours {
             let known = known.filter(|peer| (peer.trial.id, peer.trial.private) == (id, private));
             let mut peer = known.unwrap_or_else(|| {
                 let neighbour = persisted.get(&number) == Some(&private);
-                let trial = Trial { number, id, private, neighbour };
+                let trial = Trial { number, id, private, port: node.gossip_port.0, neighbour };
                 Peer { trial, public, lost, failures: 0, due: Some(now) }
             });
             if moved || (peer.public, peer.lost) != (public, lost) {
@@ -220,6 +222,7 @@ mod tests {
                 address: public,
                 manager: false,
                 esp_port: NodeRecord::ESP_PORT,
+                gossip_port: Default::default(),
                 lost: false,
                 drained: false,
                 in_zone: None,

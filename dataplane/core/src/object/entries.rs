@@ -197,6 +197,8 @@ pub struct Config {
     pub vxlan_port: u16,
     /// ESP's UDP port.
     pub esp_port: u16,
+    /// The gossip port, or 0 for the default.
+    pub gossip_port: u16,
     /// The uplink's MAC.
     pub uplink_mac: Mac,
     /// Whether the kernel's VXLAN device encapsulates packets, instead of the BPF programs.

@@ -50,6 +50,7 @@ impl World {
                 address,
                 manager: false,
                 esp_port: NodeRecord::ESP_PORT,
+                gossip_port: Default::default(),
                 lost: false,
                 drained: false,
                 in_zone: None,

@@ -775,6 +775,7 @@ fn records(modes: &[Mode]) -> RecordSet {
             address: vtep(number).into(),
             manager: false,
             esp_port: NodeRecord::ESP_PORT,
+            gossip_port: Default::default(),
             lost: false,
             drained: false,
             in_zone: None,

@@ -189,6 +189,7 @@ impl Node {
                 address,
                 manager: false,
                 esp_port: NodeRecord::ESP_PORT,
+                gossip_port: Default::default(),
                 lost: false,
                 drained: false,
                 in_zone: None,

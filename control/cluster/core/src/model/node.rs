@@ -12,6 +12,7 @@ use mesh_types::{
     generic::Generic,
     host_access::AllowedAccess,
     nat::Nat,
+    record::GossipPort,
     resources::ResourceSet,
     spec::Labels,
     zone::{NodeAddresses, host_name},
@@ -44,6 +45,12 @@ pub struct Node {
 }
 
 impl Node {
+    /// Where the node receives gossip and RPCs.
+    #[must_use]
+    pub fn gossip_address(&self) -> SocketAddr {
+        SocketAddr::new(self.address.ip(), self.description.gossip_port.0)
+    }
+
     /// The node's raft voter number.
     ///
     /// Each promotion to manager assigns a new number. A promoted node replays the raft log from
@@ -187,6 +194,9 @@ pub struct NodeDescription {
     /// The UDP port on which the node receives packets of encrypted networks.
     #[serde(default)]
     pub esp_port: Option<u16>,
+    /// The cluster's first node chooses this port, and only nodes with the same one are admitted.
+    #[serde(default, skip_serializing_if = "GossipPort::is_default")]
+    pub gossip_port: GossipPort,
     /// The highest feature level that the node's meshd supports.
     #[serde(default)]
     pub level: Level,
@@ -280,8 +290,9 @@ impl NodeDescription {
     /// Keeps two facts from the `stored` description: whether the node is behind NAT, and whether
     /// it is outbound-only. Both were verified when the node joined. A node may change its private
     /// addresses, but it must not later claim to accept connections at a public address that it
-    /// shares with other machines.
+    /// shares with other machines. The gossip port stays too.
     pub fn preserve_reachability(&mut self, stored: &Self) {
+        self.gossip_port = stored.gossip_port;
         let private =
             |old: Nat| Nat { outbound_only: old.outbound_only, ..self.nat.unwrap_or(old) };
         self.nat = stored.nat.map(private);

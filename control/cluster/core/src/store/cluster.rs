@@ -8,7 +8,7 @@ use mesh_types::{EndpointId, NodeNumber, Revision, Vni, spec::NetworkSpec};
 use super::{
     ApplyContext, Store,
     nodes::node_of,
-    ports::{ESP_INNER_PORT, MEMBERSHIP_PORT, esp_port},
+    ports::{ESP_INNER_PORT, esp_port},
 };
 use crate::{
     command::{InitCluster, NewNode, Outcome, Rejection},
@@ -182,7 +182,7 @@ fn check_encryption(spec: &ClusterSpec) -> Result<(), Rejection> {
 /// error message.
 fn port_user(port: u16, node: &NewNode) -> Option<&'static str> {
     match port {
-        MEMBERSHIP_PORT => Some("membership"),
+        _ if port == node.description.gossip_port.0 => Some("membership"),
         ESP_INNER_PORT => Some("the tunnels inside encrypted packets"),
         _ if port == esp_port(&node.description) => Some("encrypted networks (--esp-port)"),
         _ => None,

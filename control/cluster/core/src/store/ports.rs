@@ -147,8 +147,14 @@ fn leased_by_target(old: &[PortSpec], requested: &[PortSpec]) -> BTreeMap<PortKe
     leased
 }
 
-/// The gossip port.
-pub(super) const MEMBERSHIP_PORT: u16 = 7946;
+impl Store {
+    /// The gossip port, which all nodes have in common.
+    #[must_use]
+    pub fn gossip_port(&self) -> u16 {
+        self.nodes.values().next().map(|node| node.description.gossip_port).unwrap_or_default().0
+    }
+}
+
 /// VXLAN's UDP port inside ESP, used by encrypted networks. It cannot be published, because nodes
 /// drop unencrypted packets to this port.
 pub(super) const ESP_INNER_PORT: u16 = 4790;
@@ -172,7 +178,7 @@ pub(super) fn reserved(store: &Store, key: (Protocol, u16)) -> Option<&'static s
         (Protocol::Tcp, port) if store.level > Level::FIRST && is_manager_port(store, port) => {
             Some("its managers")
         }
-        (Protocol::Tcp | Protocol::Udp, MEMBERSHIP_PORT) => Some("membership"),
+        (Protocol::Tcp | Protocol::Udp, port) if port == store.gossip_port() => Some("membership"),
         (Protocol::Udp, port) if port == data => Some("its tunnels"),
         (Protocol::Udp, port) if port == ESP_INNER_PORT || is_esp_port(store, port) => {
             Some("encrypted networks")

@@ -18,6 +18,7 @@ use mesh_executor::{journal::Journal, persist::write_atomic};
 use mesh_types::{
     Encryption, NodeNumber, Revision,
     nat::Nat,
+    record::GossipPort,
     record::{Delta, Record, RecordSet},
 };
 use serde::{
@@ -54,6 +55,9 @@ pub(crate) struct Settings {
     pub(crate) overruled: BTreeSet<IpAddr>,
     /// VXLAN's UDP port in this cluster.
     pub(crate) data_path_port: u16,
+    /// The gossip port in this cluster.
+    #[serde(default, skip_serializing_if = "GossipPort::is_default")]
+    pub(crate) gossip_port: GossipPort,
     /// The address range of the tasks' `gw0` interfaces on this node. It is fixed when the node
     /// joins, since running tasks keep their addresses across restarts of meshd.
     #[serde(default)]

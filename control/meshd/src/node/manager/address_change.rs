@@ -19,7 +19,6 @@ use mesh_types::NodeId;
 
 use super::Manager;
 use crate::{
-    gossip::GOSSIP_PORT,
     identity::Identity,
     rpc::{
         CallError, Route, RpcClient,
@@ -112,7 +111,8 @@ pub(crate) async fn follow(
 async fn try_candidate(manager: Arc<Manager>, own: Arc<Identity>, id: NodeId, places: [Place; 2]) {
     let Ok(tls) = ClientTls::member(&own) else { return };
     let client = RpcClient::new(tls);
-    let [old, new] = places.map(|place| answers(&client, id, place.address.ip()));
+    let port = manager.raft.read(Store::gossip_port);
+    let [old, new] = places.map(|place| answers(&client, id, (place.address.ip(), port).into()));
     if tokio::join!(old, new) == (false, true)
         && let Err(error) = store(&manager, id, places[1]).await
     {
@@ -120,8 +120,8 @@ async fn try_candidate(manager: Arc<Manager>, own: Arc<Identity>, id: NodeId, pl
     }
 }
 
-async fn answers(client: &RpcClient, id: NodeId, ip: IpAddr) -> bool {
-    let (address, request) = (SocketAddr::new(ip, GOSSIP_PORT), LinkRequest::default());
+async fn answers(client: &RpcClient, id: NodeId, address: SocketAddr) -> bool {
+    let request = LinkRequest::default();
     let answer: Result<LinkResponse, _> =
         client.call(address, Expect::Node(id), Route::Link, &request, CALL_TIMEOUT).await;
     // A refusal also counts. A node that is still starting refuses the call, but the TLS handshake

@@ -241,6 +241,7 @@ impl Admission {
             nat,
             provisional,
             data_path_port: cluster.spec.data_path_port,
+            gossip_port: request.description.gossip_port,
             gateway_range: cluster.spec.gateway_range.unwrap_or_default(),
             encryption: cluster.spec.encryption,
             unlock_key: cluster.unlock_key.filter(|_| role == Role::Manager),
@@ -266,6 +267,14 @@ async fn place(
     // Refuse a loopback address, at which no other node could reach the new one. A join through a
     // forwarded port appears to come from such an address.
     ensure_reachable(address).map_err(|error| invalid(error.to_string()))?;
+    let gossip = manager.raft.read(Store::gossip_port);
+    if request.description.gossip_port.0 != gossip {
+        return Err(invalid(format!(
+            "this cluster's gossip port is {gossip}, and this node's is {}: set `gossip_port = \
+             {gossip}` in meshd.toml, which needs meshd 0.4 or later, and restart meshd",
+            request.description.gossip_port.0
+        )));
+    }
     let Some(applicant) = request.call_back else { return Ok(claim.unverified()) };
     if address != seen && !is_unicast(address) {
         return Err(invalid(format!(
@@ -277,7 +286,7 @@ async fn place(
     let call = |port| async move {
         (port, join_check::call(SocketAddr::new(address, port), &from.public_key, name_of).await)
     };
-    let mut answers = join_all(claim.ports().into_iter().map(call)).await;
+    let mut answers = join_all(claim.ports_with(gossip).into_iter().map(call)).await;
     let failed = answers.iter().position(|(_, answer)| !matches!(answer, Answer::Joiner(_)));
     claim.place(applicant, answers.swap_remove(failed.unwrap_or(0))).map_err(invalid)
 }

@@ -14,7 +14,6 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::Manager;
 use crate::{
-    gossip::GOSSIP_PORT,
     rpc::{
         CallError, Route, RpcClient,
         messages::{
@@ -123,7 +122,7 @@ impl Peer {
             Some(Self {
                 name: found.name().to_owned(),
                 client: client.clone(),
-                address: SocketAddr::new(found.address.ip(), GOSSIP_PORT),
+                address: found.gossip_address(),
                 expect: Expect::Node(node),
                 may_be_old,
                 is_old: may_be_old && store.level > Level::FIRST,

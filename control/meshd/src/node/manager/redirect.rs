@@ -25,7 +25,6 @@ use tokio::sync::watch;
 
 use super::Manager;
 use crate::{
-    gossip::GOSSIP_PORT,
     node::{
         base::{clock, persist::Settings},
         manager,
@@ -103,7 +102,7 @@ impl ManagerTracker {
             let records = Arc::clone(&self.records.borrow());
             let peers = records.nodes.values().filter(|it| !is_outbound_only(it.nat));
             let Some(peer) = peers.choose(&mut rand::rng()) else { continue };
-            let address = SocketAddr::new(peer.address, GOSSIP_PORT);
+            let address = peer.gossip_address();
             if let Ok(hint) = ask(&client, address, Expect::Node(peer.id)).await {
                 // After a failure, the next round tries again.
                 let _ = self.follow(&client, hint.managers.iter().map(|it| it.address)).await;
@@ -171,7 +170,7 @@ async fn ask(
 
 /// Returns a node's id, and the address at which it answers calls.
 pub(crate) fn target(node: &Node) -> (NodeId, SocketAddr) {
-    (node.id, SocketAddr::new(node.address.ip(), GOSSIP_PORT))
+    (node.id, node.gossip_address())
 }
 
 /// Builds the directory that tells node `own` how to reach the other nodes. It is built from the

@@ -27,7 +27,6 @@ use super::{
     member::{Member, leave},
 };
 use crate::{
-    gossip::GOSSIP_PORT,
     identity::{self, Identity},
     node::{
         base::{
@@ -46,6 +45,7 @@ use crate::{
                 unspecified_like,
             },
             host_networks,
+            ports::{self, Port},
         },
     },
     options::{BackendChoice, Options},
@@ -75,6 +75,8 @@ pub(crate) async fn init(
     ensure_compatible("data path", vtep, ip)?;
     let nat = assumed_nat((ip, vtep), listen)?;
     preflight(options)?;
+    let own = [Port::Manager(request.addresses.port), Port::Gossip(options.gossip_port)];
+    ensure_free(listen, &[&own[..], &[Port::DataPath(request.spec.data_path_port)]].concat())?;
     let engine = machine.start_engine().await.map_err(failed)?;
 
     let address = SocketAddr::new(ip, request.addresses.port);
@@ -115,6 +117,7 @@ pub(crate) async fn init(
         links: BTreeMap::new(),
         overruled: overruled(options, ip, vtep),
         data_path_port: request.spec.data_path_port,
+        gossip_port: description.gossip_port,
         gateway_range,
         encryption: request.spec.encryption,
         publishes_everywhere: true,
@@ -214,6 +217,7 @@ pub(crate) async fn join(
         NodeAddresses::new(options, &request.addresses)?;
     [advertise, vtep].into_iter().flatten().try_for_each(ensure_reachable)?;
     preflight(options)?;
+    ensure_free(listen, &[Port::Gossip(options.gossip_port)])?;
     machine.start_engine().await.map_err(failed)?;
     leave::forget(options).map_err(failed)?;
 
@@ -258,6 +262,7 @@ pub(crate) async fn join(
         links: BTreeMap::new(),
         overruled: overruled(options, answer.address.ip(), vtep),
         data_path_port: answer.data_path_port,
+        gossip_port: answer.gossip_port,
         gateway_range: answer.gateway_range,
         encryption: answer.encryption,
         publishes_everywhere: true,
@@ -303,6 +308,11 @@ async fn start_joined(
             "{local} is not an address of this host, and the manager is too old for a node behind \
              NAT: upgrade meshd on all nodes, or give another --advertise-addr. {SEE}"
         )));
+    }
+    // A manager of an earlier release admits a node without reading its gossip port.
+    if settings.gossip_port.0 != options.gossip_port {
+        let text = "this cluster's gossip port is 7946: remove `gossip_port`, and restart meshd";
+        return Err(MembershipError::Invalid(text.to_owned()));
     }
     let advertised: Vec<_> = settings.managers.iter().map(|it| it.address).collect();
     // Create the raft store before saving this node's identity. Otherwise a crash in between would
@@ -415,7 +425,13 @@ impl Joiner<'_> {
                     // manager is starting or has no quorum, and has not checked the token, so try
                     // the next manager.
                     Err(CallError::Refused(error)) if error.kind != RpcErrorKind::Unavailable => {
-                        return Err(MembershipError::Failed(error.message));
+                        // A worker does not need this port, and the token hides the role.
+                        let taken =
+                            ports::taken(self.listen, &[Port::Manager(call.address.port())]);
+                        let taken = taken.filter(|_| error.kind == RpcErrorKind::Invalid);
+                        let hint =
+                            taken.map(|it| format!(". For a manager: {it}")).unwrap_or_default();
+                        return Err(MembershipError::Failed(error.message + &hint));
                     }
                     Err(error) => last = Some((address, error)),
                 }
@@ -460,8 +476,9 @@ impl Joiner<'_> {
         // managers' port if `manager` is an address of this machine, or the join request would
         // connect to our own listener.
         let managers = (source != manager.ip()).then_some(call.address.port());
-        let listeners = Listeners::bind((listen, GOSSIP_PORT).into(), managers, self.key_pem).await;
-        let listeners = listeners.map_err(failed)?;
+        let listeners =
+            Listeners::bind((listen, self.options.gossip_port).into(), managers, self.key_pem);
+        let listeners = listeners.await.map_err(failed)?;
         let kernel_backend = self.options.encryption_backend == BackendChoice::Kernel;
         let call_back = Some(Applicant { source, kernel_backend });
         let call = messages::JoinRequest { call_back, ..call.clone() };
@@ -501,6 +518,10 @@ pub(super) fn preflight(options: &Options) -> Result<(), MembershipError> {
     } else {
         Err(MembershipError::Failed(missing_features_message(&missing)))
     }
+}
+
+fn ensure_free(listen: Option<IpAddr>, needed: &[Port]) -> Result<(), MembershipError> {
+    ports::taken(listen, needed).map_or(Ok(()), |taken| Err(MembershipError::Failed(taken)))
 }
 
 fn missing_features_message(missing: &[mesh_linux::Missing]) -> String {

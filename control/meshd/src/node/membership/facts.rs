@@ -5,7 +5,7 @@ use std::fs;
 use mesh_control::{level::Level, model::NodeDescription};
 use mesh_executor::{apparmor, cgroup::Hierarchies};
 use mesh_server::node_api::EngineFacts;
-use mesh_types::spec::Runtime;
+use mesh_types::{record::GossipPort, spec::Runtime};
 
 use crate::{node::network::host_networks, options::Options};
 
@@ -59,6 +59,7 @@ pub(crate) fn describe(facts: &EngineFacts, options: &Options) -> NodeDescriptio
         memory_bytes: facts.memory_bytes,
         dns_servers: host_networks::dns_servers(),
         esp_port: Some(options.esp_port),
+        gossip_port: GossipPort(options.gossip_port),
         level: Level::OWN,
         ipv6: mesh_linux::has_ipv6(),
         runtimes: [Runtime::Process, Runtime::Oci].map(|runtime| runtime.name().to_owned()).into(),

@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     dns_process::Resolver,
-    gossip::{Compare, GOSSIP_PORT, GossipConfig, GossipHandle, update},
+    gossip::{Compare, GossipConfig, GossipHandle, update},
     identity::Identity,
     node::{
         base::persist::{self, Settings},
@@ -245,6 +245,7 @@ impl Member {
         let base = NodeDescription {
             keys: keys.held(),
             nat: settings.nat,
+            gossip_port: settings.gossip_port,
             gateway_range,
             ..host_networks::with_routes(
                 facts::describe(&machine.facts, options),
@@ -510,12 +511,12 @@ fn start_gossip(
         number: identity.number,
         id: identity.node,
         cluster: identity.cluster,
-        address: SocketAddr::new(settings.address.ip(), GOSSIP_PORT),
+        address: SocketAddr::new(settings.address.ip(), settings.gossip_port.0),
         keys: keyring(&settings.gossip),
         timings: Timings::LAN,
     };
     GossipHandle::start_on(settings.local_address(), config, AntiEntropyClient(client))
-        .context("starting gossip on UDP port 7946")
+        .with_context(|| format!("starting gossip on UDP port {}", settings.gossip_port.0))
 }
 
 /// Builds the gossip keyring: every key decrypts, and only the primary key encrypts.
@@ -547,18 +548,17 @@ fn encryption_facts(
     encryption::Facts {
         node: facts.node,
         esp: SocketAddr::new(facts.vtep, options.esp_port),
-        data_path_port: settings.data_path_port,
+        other_ports: [settings.data_path_port, settings.gossip_port.0],
         outbound_only: settings.nat.is_some_and(|nat| nat.outbound_only),
     }
 }
 
 /// Lists the nodes in the cluster's records, which are the only members that gossip may accept.
 fn expected(records: &RecordSet) -> BTreeMap<NodeNumber, Expected> {
-    let gossip = |ip| SocketAddr::new(ip, GOSSIP_PORT);
     records
         .nodes
         .values()
-        .map(|n| (n.number, Expected { id: n.id, address: gossip(n.address) }))
+        .map(|n| (n.number, Expected { id: n.id, address: n.gossip_address() }))
         .collect()
 }
 

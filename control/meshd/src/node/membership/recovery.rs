@@ -199,6 +199,7 @@ impl<'a> Plan<'a> {
             links: BTreeMap::new(),
             overruled: BTreeSet::new(),
             data_path_port: cluster.spec.data_path_port,
+            gossip_port: node.description.gossip_port,
             gateway_range: node.description.gateway_range,
             encryption: cluster.spec.encryption,
             publishes_everywhere: self.publishes_everywhere,

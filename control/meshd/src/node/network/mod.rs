@@ -24,5 +24,6 @@ pub(super) mod map_sizes;
 pub(super) mod multicast;
 pub(super) mod neighbours;
 pub(super) mod path_mtu;
+pub(super) mod ports;
 pub(super) mod probe;
 pub(crate) mod records;

@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
@@ -25,7 +24,6 @@ use tokio::{
 
 use super::dataplane;
 use crate::{
-    gossip::GOSSIP_PORT,
     rpc::{Route, RpcClient},
     tls::Expect,
 };
@@ -103,7 +101,7 @@ pub(crate) async fn report(
 }
 
 async fn send(client: &RpcClient, peer: &NodeRecord, groups: &Groups) -> (NodeNumber, Sent) {
-    let (at, node) = (SocketAddr::new(peer.address, GOSSIP_PORT), Expect::Node(peer.id));
+    let (at, node) = (peer.gossip_address(), Expect::Node(peer.id));
     let called = client.call(at, node, Route::Groups, groups, CALL_TIMEOUT).await;
     (peer.number, Sent { groups: called.ok().map(|()| groups.clone()), at: Instant::now() })
 }

@@ -25,7 +25,6 @@ use super::{
     records::{NatView, Records},
 };
 use crate::{
-    gossip::GOSSIP_PORT,
     node::base::persist::{NEIGHBOURS, Settings},
     rpc::{
         CallError, RpcClient,
@@ -108,7 +107,7 @@ impl Finder {
 
     async fn call(&self, trial: Trial, reverse: bool) -> Result<Verdict, CallError> {
         let (at, request) =
-            (SocketAddr::new(trial.private, GOSSIP_PORT), NeighbourRequest { reverse });
+            (SocketAddr::new(trial.private, trial.port), NeighbourRequest { reverse });
         let answer = self.client.try_private(at, trial.id, request, CALL_TIMEOUT).await?;
         Ok(if answer.near { Verdict::Near } else { Verdict::Far })
     }
@@ -117,7 +116,7 @@ impl Finder {
         let mut result = self.call(trial, false).await;
         if trial.neighbour
             && matches!(result, Err(CallError::Unreachable { .. }))
-            && self.client.answers_publicly(trial.id, GOSSIP_PORT).await
+            && self.client.answers_publicly(trial.id, trial.port).await
         {
             // The private address failed, but the public one answers. The peer may just have
             // finished a restart between the two calls, so try the private address once more.

@@ -30,7 +30,7 @@ pub(crate) use self::{
     versions::History,
 };
 use crate::{
-    gossip::{GOSSIP_PORT, update},
+    gossip::update,
     node::base::persist::Settings,
     rpc::{
         RpcClient,
@@ -67,8 +67,8 @@ impl NatView {
     /// private addresses.
     pub(crate) fn topology(&self) -> Topology {
         let outbound_only = self.nodes.values().filter(|node| node.is_outbound_only());
-        let gossip =
-            |(number, ip): (NodeNumber, IpAddr)| (number, SocketAddr::new(ip, GOSSIP_PORT));
+        let port = self.nodes.values().next().map(|node| node.gossip_port).unwrap_or_default();
+        let gossip = |(number, ip): (NodeNumber, IpAddr)| (number, SocketAddr::new(ip, port.0));
         Topology {
             outbound_only: outbound_only.map(|node| node.number).collect(),
             neighbours: self.neighbours().map(gossip).collect(),
@@ -295,6 +295,7 @@ mod tests {
             address: public,
             manager: false,
             esp_port: NodeRecord::ESP_PORT,
+            gossip_port: Default::default(),
             lost: false,
             drained: false,
             in_zone: None,

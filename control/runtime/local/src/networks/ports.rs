@@ -8,7 +8,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use mesh_types::{NetworkId, Protocol, TaskId, binding::Place, record::NodeRecord, spec::PortSpec};
+use mesh_types::{NetworkId, Protocol, TaskId, binding::Place, spec::PortSpec};
 
 use super::{Network, NetworkError, Networks, PortRequest, Published, Surroundings};
 
@@ -154,7 +154,7 @@ impl Networks {
             owners.add(service.ports.iter().map(|port| port.key()), owner);
         }
         if let Some(node) = cluster.nodes.values().find(|node| Some(node.id) == node_state.node()) {
-            let (tcp, udp, gossip) = (Protocol::Tcp, Protocol::Udp, NodeRecord::GOSSIP_PORT);
+            let (tcp, udp, gossip) = (Protocol::Tcp, Protocol::Udp, node.gossip_port.0);
             let own = [(tcp, gossip), (udp, gossip), (udp, node.esp_port)];
             owners.add(own, everywhere("meshd on", &node.name));
             let local = cluster.endpoints.values().filter(|endpoint| endpoint.node == node.number);

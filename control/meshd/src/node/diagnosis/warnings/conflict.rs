@@ -59,6 +59,7 @@ mod tests {
             address,
             manager: false,
             esp_port: NodeRecord::ESP_PORT,
+            gossip_port: Default::default(),
             lost,
             drained: false,
             in_zone: None,

@@ -109,6 +109,7 @@ impl Fixture {
                     address: node.vtep,
                     manager: node.spec.role == Role::Manager,
                     esp_port: NodeRecord::ESP_PORT,
+                    gossip_port: Default::default(),
                     lost: false,
                     drained: false,
                     in_zone: None,

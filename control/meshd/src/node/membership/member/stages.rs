@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Result;
+use futures::TryFutureExt as _;
 use mesh_control::model::Role;
 use mesh_paths::distance::Distances;
 use mesh_raft::Raft;
@@ -12,7 +13,7 @@ use tokio::sync::watch;
 
 use super::{Tasks, answers, delayed, encryption_facts, limits, merged, start_gossip};
 use crate::{
-    gossip::{GOSSIP_PORT, GossipHandle},
+    gossip::GossipHandle,
     identity::Identity,
     node::{
         base::persist::Settings,
@@ -27,6 +28,7 @@ use crate::{
             encryption::{Encryptor, bpf},
             neighbours::Finder,
             path_mtu::{self, MtuDiscovery},
+            ports::{self, Port},
             probe,
             records::{AllRecords, Records},
         },
@@ -62,13 +64,23 @@ impl Control {
         let handler = Arc::new(Handler::new(records, options.secret_drivers_dir.clone()));
         let tls = ServerTls::new(identity)?;
         let advertised = settings.address;
-        let listen = |port| {
-            RpcServer::bind(settings.listening(port), tls.clone(), Arc::clone(&handler) as _)
+        let listen = |port: Port| {
+            let address = settings.listening(port.number());
+            RpcServer::bind(address, tls.clone(), Arc::clone(&handler) as _).map_err(move |error| {
+                match ports::taken(settings.listen, &[port]) {
+                    Some(taken) => anyhow::anyhow!("{error}. {taken}"),
+                    None => error.into(),
+                }
+            })
         };
-        let server = listen(GOSSIP_PORT).await?;
+        let gossip_port = settings.gossip_port.0;
+        if options.gossip_port != gossip_port {
+            tracing::warn!("gossip_port has no effect: this node's cluster has port {gossip_port}");
+        }
+        let server = listen(Port::Gossip(gossip_port)).await?;
         let managers_server = match identity.role {
             Role::Manager if identity.is_locked() => None,
-            Role::Manager => Some(listen(advertised.port()).await?),
+            Role::Manager => Some(listen(Port::Manager(advertised.port())).await?),
             Role::Worker => {
                 // A crash during a demotion may have left a store behind.
                 remove_store(options)?;

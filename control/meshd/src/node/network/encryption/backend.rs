@@ -14,12 +14,15 @@ use mesh_dataplane::{EncryptedLink, EncryptedLinkKind, object::ENCRYPTED_LINK_NA
 use mesh_esp::{Queue, SaId, Tables, keys, wire};
 use mesh_linux::{Installed, KernelConfig, KernelEncryptor, PeerUsage};
 use mesh_metrics::list;
-use mesh_types::{NodeNumber, error_chain, net::Mtu, path::SourcePort, record::NodeRecord};
+use mesh_types::{NodeNumber, error_chain, net::Mtu, path::SourcePort};
 use mesh_vtep::Vtep;
 use tokio::task::spawn_blocking;
 
 use super::{bpf, paths::Usage};
-use crate::options::{BackendChoice, Options};
+use crate::{
+    node::network::ports::{self, Port},
+    options::{BackendChoice, Options},
+};
 
 /// The TAP's name.
 const LINK: &str = mesh_linux::TAP_NAME;
@@ -31,8 +34,8 @@ pub(crate) struct Facts {
     pub(crate) node: NodeNumber,
     /// The node's tunnel endpoint, with its ESP port.
     pub(crate) esp: SocketAddr,
-    /// The UDP port of clear networks.
-    pub(crate) data_path_port: u16,
+    /// The UDP ports of clear networks and of gossip.
+    pub(crate) other_ports: [u16; 2],
     /// Whether the node is outbound-only (accepts no connections). Such a node cannot use the
     /// kernel backend (XFRM).
     pub(crate) outbound_only: bool,
@@ -349,15 +352,17 @@ fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<K
         local: facts.esp,
         mtu,
         queues: available_parallelism().map_or(1, usize::from).min(Queue::MAX),
-        reserved_ports: vec![facts.data_path_port, NodeRecord::GOSSIP_PORT, wire::INNER_PORT],
+        reserved_ports: [&facts.other_ports[..], &[wire::INNER_PORT]].concat(),
         exe: exe()?,
         dir: dir(options),
     };
     let opened = Vtep::open(config).with_context(|| {
         format!(
             "cannot start the packet process (it needs /dev/net/tun, `modprobe tun`, and exclusive \
-             use of UDP {})",
-            facts.esp
+             use of UDP {}){}",
+            facts.esp,
+            ports::taken(Some(facts.esp.ip()), &[Port::Esp(facts.esp.port())])
+                .map_or_else(String::new, |taken| format!(". {taken}"))
         )
     });
     let vtep = opened?;

@@ -231,6 +231,7 @@ mod tests {
             address: ip,
             manager: true,
             esp_port: 4501,
+            gossip_port: Default::default(),
             lost: false,
             drained: false,
             in_zone: None,

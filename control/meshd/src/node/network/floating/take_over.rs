@@ -1,12 +1,6 @@
 //! Moves the open connections of floating addresses to their new holder: see [`FlowTable`].
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, SocketAddr},
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use futures::future::join_all;
@@ -19,7 +13,6 @@ use mesh_types::{
 use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 
 use crate::{
-    gossip::GOSSIP_PORT,
     rpc::{
         Route, RpcClient,
         messages::{TakeOverRequest, TakeOverResponse},
@@ -70,7 +63,7 @@ impl TakeOver {
         if node.number == self.own {
             return self.hand_over(node.id, addresses).await.map(drop);
         }
-        let (at, peer) = (SocketAddr::new(node.address, GOSSIP_PORT), Expect::Node(node.id));
+        let (at, peer) = (node.gossip_address(), Expect::Node(node.id));
         let request = TakeOverRequest { addresses };
         let TakeOverResponse { mut connections } =
             self.client.call(at, peer, Route::TakeOver, &request, CALL_TIMEOUT).await?;

@@ -26,7 +26,7 @@ use tokio::{
 pub(crate) use self::{blame::Measured, prober::Inputs};
 use super::advertise::ip_of;
 use crate::{
-    gossip::{GOSSIP_PORT, update},
+    gossip::update,
     rpc::{
         Route, RpcClient,
         messages::{LinkRequest, LinkResponse},
@@ -132,7 +132,7 @@ async fn explain(
         let calls = now.to_ask(compare).into_iter().filter_map(|peer| records.nodes.get(&peer));
         let calls = calls.map(|node| {
             let (client, request) = (&client, LinkRequest { narrow: now.has_low_mtu(node.number) });
-            let address = SocketAddr::new(node.address, GOSSIP_PORT);
+            let address = node.gossip_address();
             async move {
                 let peer = Expect::Node(node.id);
                 let answer = client.call(address, peer, Route::Link, &request, CALL_TIMEOUT).await;
