@@ -72,6 +72,9 @@ pub struct Container {
     /// viewer role ([`API_LABEL`]).
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub reads_api: bool,
+    /// Whether the image comes from other nodes instead of a registry. Its digest is then its id.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub shared_image: bool,
     /// Further cgroup settings. Only standalone containers have them.
     #[serde(skip_serializing_if = "Tuning::is_default")]
     pub tuning: Tuning,

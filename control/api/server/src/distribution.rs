@@ -1,19 +1,27 @@
-//! `/distribution`: resolves an image's name in its registry.
+//! `/distribution`: resolves an image's name among the shared images, or in its registry.
 
 use axum::{
     Json,
     extract::{Path, State},
     http::{HeaderMap, StatusCode},
 };
+use mesh_control::model::GrantKind;
 use mesh_image::{Reference, RegistryError};
 use mesh_types::image_id::ImageId;
 use serde_json::{Value, json};
 
-use super::{error::ApiError, request::credentials, shared::Shared};
+use super::{
+    access::Access,
+    error::ApiError,
+    request::credentials,
+    shared::{Shared, manager, read},
+    shared_images,
+};
 
 /// `GET /distribution/{image}/json`.
 pub(super) async fn inspect(
     State(node_api): State<Shared>,
+    access: Access,
     Path(path): Path<String>,
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
@@ -31,6 +39,20 @@ pub(super) async fn inspect(
     let reference = name.parse::<Reference>();
     let reference =
         reference.map_err(|error| ApiError::bad_request(format!("image `{name}`: {error}")))?;
+    let grant = GrantKind::Image.of(&reference.familiar_name());
+    let is_allowed = access.is_admin() || access.user().is_some_and(|it| it.rights.allow(&grant));
+    if is_allowed
+        && manager(&node_api).is_some()
+        && let Ok(Some(shared)) =
+            read(&node_api, |it| shared_images::lookup(it, &reference).cloned())
+    {
+        let (media_type, image) = ("application/vnd.oci.image.config.v1+json", shared.image);
+        return Ok(Json(json!({
+            "Descriptor": {"mediaType": media_type, "digest": image.id, "size": 0},
+            "Platforms": [{"architecture": image.platform.architecture, "os": image.platform.os}],
+            "Shared": true,
+        })));
+    }
     let credentials = credentials(&headers)?;
     let resolved = node_api.registry().resolve(&reference, &credentials).await?;
     let platforms: Vec<Value> = resolved

@@ -21,8 +21,8 @@ use super::{
     request::BodyLimit,
     secrets, services,
     shared::{Shared, read},
-    status, swarm, system, task_exec, task_stats, tasks, trace, unsupported, usage, users, volumes,
-    warnings,
+    shared_images, status, swarm, system, task_exec, task_stats, tasks, trace, unsupported, usage,
+    users, volumes, warnings,
 };
 
 struct Row {
@@ -181,6 +181,9 @@ fn table() -> Vec<Row> {
         row(GET, "/mesh/join-tokens", Admin, (Manager, 0), join_tokens::list),
         row(POST, "/mesh/join-tokens", Admin, (Manager, JSON), join_tokens::create),
         row(DELETE, "/mesh/join-tokens/{id}", Admin, (Manager, 0), join_tokens::revoke),
+        row(GET, "/mesh/images/shared", Admin, (Manager, 0), shared_images::list),
+        row(POST, "/mesh/images/share", Admin, (Manager, 0), shared_images::share),
+        row(POST, "/mesh/images/unshare", Admin, (Manager, 0), shared_images::unshare),
         row(GET, "/mesh/node/stats", Viewer, (Nothing, 0), status::stats),
         row(GET, "/mesh/service/{id}/lb", Viewer, (Manager, 0), super::balancing::show),
         row(GET, "/mesh/flows", Viewer, (Manager, 0), super::flows::list),

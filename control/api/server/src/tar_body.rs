@@ -21,6 +21,17 @@ const CHUNK: usize = 256 << 10;
 pub(crate) fn download(
     write: impl FnOnce(BufWriter<ChunkWriter>) -> io::Result<()> + Send + 'static,
 ) -> Response {
+    let chunks = ReceiverStream::new(produce(write));
+    ([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(chunks)).into_response()
+}
+
+/// The pieces of an archive. An error ends them.
+pub type Chunks = mpsc::Receiver<io::Result<Bytes>>;
+
+/// Runs `write` on a blocking thread.
+pub fn produce(
+    write: impl FnOnce(BufWriter<ChunkWriter>) -> io::Result<()> + Send + 'static,
+) -> Chunks {
     let (sender, receiver) = mpsc::channel(BUFFERED_MAX);
     tokio::task::spawn_blocking(move || {
         if let Err(error) = write(BufWriter::with_capacity(CHUNK, ChunkWriter(sender.clone()))) {
@@ -32,8 +43,7 @@ pub(crate) fn download(
             let _ = sender.blocking_send(Err(error));
         }
     });
-    let headers = [(header::CONTENT_TYPE, "application/x-tar")];
-    (headers, Body::from_stream(ReceiverStream::new(receiver))).into_response()
+    receiver
 }
 
 /// Gives the request's body to `read`, which must read it on a blocking thread.
@@ -43,11 +53,12 @@ pub(crate) async fn upload<F: Future>(
 ) -> F::Output {
     let (sender, chunks) = mpsc::channel(BUFFERED_MAX);
     let feed = feed(request.into_body().into_data_stream(), sender);
-    tokio::join!(feed, read(Upload { chunks, chunk: Bytes::new() })).1
+    tokio::join!(feed, read(chunks.into())).1
 }
 
 /// A writer that sends each chunk to a channel.
-pub(crate) struct ChunkWriter(mpsc::Sender<io::Result<Bytes>>);
+#[derive(Debug)]
+pub struct ChunkWriter(mpsc::Sender<io::Result<Bytes>>);
 
 impl Write for ChunkWriter {
     fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
@@ -73,10 +84,17 @@ async fn feed(mut body: BodyDataStream, sender: mpsc::Sender<io::Result<Bytes>>)
     }
 }
 
-/// A blocking reader of a request's body.
-pub(crate) struct Upload {
-    chunks: mpsc::Receiver<io::Result<Bytes>>,
+/// A blocking reader of [`Chunks`].
+#[derive(Debug)]
+pub struct Upload {
+    chunks: Chunks,
     chunk: Bytes,
+}
+
+impl From<Chunks> for Upload {
+    fn from(chunks: Chunks) -> Self {
+        Self { chunks, chunk: Bytes::new() }
+    }
 }
 
 impl Read for Upload {

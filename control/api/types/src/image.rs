@@ -104,3 +104,16 @@ pub struct ImagesPruned {
     pub images_deleted: Option<Vec<ImageDeleted>>,
     pub space_reclaimed: u64,
 }
+
+/// An image that nodes get from one another: `GET /mesh/images/shared`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SharedImage {
+    /// `REPOSITORY:TAG`.
+    pub name: String,
+    /// The image's id, which is the digest that tasks are pinned to.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The name of the node from which the image was shared.
+    pub node: String,
+}

@@ -78,6 +78,7 @@ pub use flows::{
 };
 pub use image::{
     GraphDriver, ImageDeleted, ImageHistory, ImageInspect, ImageSummary, ImagesPruned, RootFs,
+    SharedImage,
 };
 pub use job::{JobStatus, ReplicatedJob};
 pub use join_token::{JoinTokenCreate, TemporaryToken};

@@ -206,6 +206,10 @@ pub enum Command {
     },
     /// Creates, changes or removes a user of the remote API.
     ChangeUser { id: UserId, change: UserChange },
+    /// Gives an image to the cluster. Its name stands for it from now on.
+    ShareImage(Box<crate::model::SharedImage>),
+    /// Withdraws all shared images of a name, unless a service uses one.
+    UnshareImage { name: String },
 }
 
 /// See [`Command::ChangeUser`].

@@ -254,6 +254,8 @@ const LEVEL_4_GRANTS: [GrantKind; 3] = [GrantKind::Address, GrantKind::DnsName, 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Requirement(Level, &'static str);
 
+const SHARED_IMAGE: Requirement = Requirement(Level(4), "a shared image");
+
 impl Command {
     /// Adapts the command so that managers of feature level `level` can read it. Newer fields are
     /// removed from nodes' reports. The nodes report them again once the cluster's level has risen.
@@ -333,6 +335,7 @@ impl Command {
             }
             Self::ExpireJoinTokens => Some(Requirement(Level(4), "marking expired join tokens")),
             Self::RenumberVoter { .. } => Some(Requirement(Level(4), "replacing a manager's vote")),
+            Self::ShareImage(_) | Self::UnshareImage { .. } => Some(SHARED_IMAGE),
             Self::SetUnlockKey(_) => Some(Requirement(Level(2), "--autolock")),
             Self::MoveNode { .. } => Some(Requirement(Level(2), "another address of a node")),
             Self::CreatePayload { kind, .. } => Some(Requirement(Level(2), kind.name())),
@@ -474,7 +477,12 @@ fn task(spec: &TaskSpec) -> Option<Requirement> {
     let compress = compress.map(|_| Requirement(Level(4), "the log option compress=true"));
     let needs =
         [container, by_id, node_names, generic, templates, constraint, host_ports, host_network];
-    needs.into_iter().chain([sctp, access, api, plain, loose, compress, ranges]).flatten().max()
+    let shared = settings.shared_image.then_some(SHARED_IMAGE);
+    needs
+        .into_iter()
+        .chain([sctp, access, api, plain, loose, compress, ranges, shared])
+        .flatten()
+        .max()
 }
 
 fn constraint(constraint: &Constraint) -> Option<Requirement> {

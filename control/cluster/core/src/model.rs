@@ -31,6 +31,7 @@ mod rebalance;
 mod removed_service;
 mod retired_root;
 mod secret;
+mod shared_image;
 mod temporary_token;
 mod update;
 mod user;
@@ -49,6 +50,7 @@ pub use rebalance::{Move, Moves, REBALANCE_LABEL, Rebalance};
 pub use removed_service::RemovedService;
 pub use retired_root::RetiredRoot;
 pub use secret::{Secret, SecretSpec};
+pub use shared_image::{ImageFacts, SharedImage};
 pub use temporary_token::{Lapsed, TemporaryToken};
 pub use user::{Rights, User, UserCertificate, UserRole};
 

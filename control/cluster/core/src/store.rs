@@ -35,6 +35,7 @@ mod retired_roots;
 mod routes;
 mod secrets;
 mod services;
+mod shared_images;
 mod shared_ports;
 mod table;
 mod tasks;
@@ -54,7 +55,7 @@ use crate::{
     level::Level,
     model::{
         Attachment, Cluster, Meta, Network, Node, Rebalance, RemovedService, RetiredRoot, Secret,
-        Service, Task, TemporaryToken, User,
+        Service, SharedImage, Task, TemporaryToken, User,
     },
 };
 
@@ -123,6 +124,9 @@ pub struct Store {
     /// The temporary join tokens, including some that have expired or are used up.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub join_tokens: BTreeMap<TokenId, TemporaryToken>,
+    /// The shared images, newest first. A name stands for the first that has it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shared_images: Vec<SharedImage>,
     /// See [`Store::changes`].
     #[serde(skip)]
     changes: changes::Changes,
@@ -246,6 +250,8 @@ impl Store {
                 self.follow_user(before.as_ref());
                 Ok(outcome)
             }
+            Command::ShareImage(image) => self.share_image(image),
+            Command::UnshareImage { name } => self.unshare_image(name),
             Command::Attach { node, id, spec } => self.attach(at, *node, *id, spec),
             Command::Detach { node, id } => {
                 self.detach(*node, *id);

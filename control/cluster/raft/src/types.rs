@@ -46,6 +46,8 @@ impl fmt::Display for Write {
             Command::Init(_) => "init",
             Command::AddNode(_) | Command::RedeemJoinToken { .. } => "add-node",
             Command::CreateJoinToken { .. } => "create-join-token",
+            Command::ShareImage(_) => "share-image",
+            Command::UnshareImage { .. } => "unshare-image",
             Command::RevokeJoinToken { .. } => "revoke-join-token",
             Command::ExpireJoinTokens => "expire-join-tokens",
             Command::RenumberVoter { .. } => "renumber-voter",

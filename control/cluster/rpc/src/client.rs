@@ -37,6 +37,7 @@ use super::{
     directory::{Directory, Path},
     distance::Distances,
     frames::{self, FRAME_LIMIT, FrameReader, FrameWriter},
+    images::{ImagePart, ImageRequest},
     messages::{
         ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LogsOutput, LogsRequest,
         NeighbourRequest, NeighbourResponse, NodeUpdate, SessionRequest,
@@ -366,6 +367,22 @@ impl RpcClient {
         client.shared.directory.send_replace(self.directory());
         let (key, timeout) = ((address, Expect::Manager), self.timeout(address, timeout));
         client.stream(key, Route::TaskApi, request, timeout, FRAME_LIMIT).await
+    }
+
+    /// Fetches a shared image over a connection of its own, so that it delays no other call. The
+    /// timeout applies only to opening the stream.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn image(
+        &self,
+        address: SocketAddr,
+        node: NodeId,
+        request: &ImageRequest,
+        timeout: Duration,
+    ) -> Result<FrameReader<ImagePart>, CallError> {
+        let (key, timeout) = ((address, Expect::Node(node)), self.timeout(address, timeout));
+        self.unconnected().stream(key, Route::Image, request, timeout, FRAME_LIMIT).await
     }
 
     /// Sends one request whose response is a stream of messages of at most `limit` bytes each.

@@ -16,6 +16,7 @@ pub mod fixtures;
 pub mod frames;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
+pub mod images;
 pub mod messages;
 pub mod neighbours;
 pub mod policy;
@@ -101,6 +102,12 @@ pub enum Route {
     TakeOver,
     /// A node reports the multicast groups for which it has listeners.
     Groups,
+    /// A manager asks which image has a name on a node.
+    ImageFacts,
+    /// A node asks a manager whether a task may receive a shared image, and from whom.
+    ImagePermit,
+    /// A node fetches a shared image from another.
+    Image,
     /// A manager relays an RPC connection to a node that accepts no inbound connections.
     Tunnel(TunnelCall),
 }
@@ -141,6 +148,9 @@ impl Route {
             Self::Neighbour => "/neighbour".into(),
             Self::TakeOver => "/take-over".into(),
             Self::Groups => "/groups".into(),
+            Self::ImageFacts => "/image/facts".into(),
+            Self::ImagePermit => "/image/permit".into(),
+            Self::Image => "/image".into(),
             Self::Tunnel(TunnelCall::Listen) => "/tunnel/listen".into(),
             Self::Tunnel(TunnelCall::Open) => "/tunnel/open".into(),
             Self::Tunnel(TunnelCall::Accept) => "/tunnel/accept".into(),
@@ -179,6 +189,9 @@ impl Route {
             "/neighbour" => Self::Neighbour,
             "/take-over" => Self::TakeOver,
             "/groups" => Self::Groups,
+            "/image/facts" => Self::ImageFacts,
+            "/image/permit" => Self::ImagePermit,
+            "/image" => Self::Image,
             "/tunnel/listen" => Self::Tunnel(TunnelCall::Listen),
             "/tunnel/open" => Self::Tunnel(TunnelCall::Open),
             "/tunnel/accept" => Self::Tunnel(TunnelCall::Accept),
@@ -198,9 +211,9 @@ impl Route {
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,
             Self::Keys | Self::Link | Self::Payloads | Self::Loads | Self::Volume => 4 << 10,
             Self::Attachments | Self::Doctor => MIB,
-            Self::Traffic | Self::Connections => 4 << 10,
+            Self::Traffic | Self::Connections | Self::ImageFacts | Self::ImagePermit => 4 << 10,
             Self::Trace | Self::Audit | Self::TakeOver => 16 << 10,
-            Self::TaskApi | Self::Groups => 128 << 10,
+            Self::TaskApi | Self::Groups | Self::Image => 128 << 10,
             Self::Neighbour | Self::Managers => 1 << 10,
             // The body of an RPC tunnel is streamed and never buffered whole, so the size limit is
             // not used.

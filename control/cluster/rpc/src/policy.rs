@@ -70,6 +70,7 @@ impl Route {
             | Self::Leave
             | Self::Payloads
             | Self::TaskApi
+            | Self::ImagePermit
             | Self::Tunnel(_)
             | Self::Attachments => (Caller::Node, Standing::Stored),
             Self::AntiEntropy
@@ -78,6 +79,7 @@ impl Route {
             | Self::Managers
             | Self::Neighbour
             | Self::Groups
+            | Self::Image
             | Self::TakeOver => (Caller::Node, Standing::RecordedNode),
             Self::Doctor
             | Self::Exec
@@ -91,6 +93,7 @@ impl Route {
             | Self::Traffic
             | Self::Connections
             | Self::Volume
+            | Self::ImageFacts
             | Self::Recovery => (Caller::Manager, Standing::RecordedManager),
         };
         Policy { caller, standing }

@@ -287,6 +287,8 @@ async fn a_worker_cannot_call_manager_routes() {
                 | Route::Neighbour
                 | Route::TakeOver
                 | Route::Groups
+                | Route::ImagePermit
+                | Route::Image
                 | Route::Tunnel(_)
         );
         assert_eq!(is_denied(&answer), !open, "{route}: {answer:?}");

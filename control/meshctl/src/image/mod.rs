@@ -1,6 +1,7 @@
 //! `meshctl image`: manages the images of the node that the client is connected to.
 
-mod transfer;
+mod share;
+pub(crate) mod transfer;
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
@@ -86,6 +87,8 @@ pub(crate) enum Command {
     Save(transfer::SaveArgs),
     /// Load images from an archive
     Load(transfer::LoadArgs),
+    #[command(flatten)]
+    Sharing(share::Command),
 }
 
 #[derive(Debug, Args)]
@@ -137,6 +140,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Push(args) => transfer::push(client, args).await,
         Command::Save(args) => transfer::save(client, args).await,
         Command::Load(args) => transfer::load(client, args).await,
+        Command::Sharing(command) => share::run(client, command).await,
         Command::Inspect { images, format } => {
             let path = |name: &str| format!("/images/{name}/json");
             let (found, failed) = inspect_all(client, &images, path).await;
@@ -172,7 +176,7 @@ fn removal_line(removed: &ImageDeleted) -> Option<String> {
 }
 
 /// Splits an image reference into its name and its tag or digest. The default tag is `latest`.
-fn split(name: &str) -> (&str, &str) {
+pub(crate) fn split(name: &str) -> (&str, &str) {
     if let Some((name, digest)) = name.split_once('@') {
         return (name, digest);
     }

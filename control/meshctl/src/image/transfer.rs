@@ -20,7 +20,7 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{error_of, split};
+use super::{error_of, share, split};
 use crate::{
     Usage,
     client::{Body, Client, escape},
@@ -69,12 +69,15 @@ pub(crate) struct LoadArgs {
     /// Read from this file instead of standard input; the archive may be compressed
     #[arg(short, long, value_name = "FILE")]
     input: Option<PathBuf>,
+    /// Give the images to the cluster, as `image share` does
+    #[arg(long)]
+    share: bool,
     /// Print only errors
     #[arg(short, long)]
     quiet: bool,
 }
 
-fn empty_body() -> Body {
+pub(crate) fn empty_body() -> Body {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
 
@@ -148,13 +151,22 @@ pub(super) async fn load(client: &Client, args: LoadArgs) -> Result<()> {
         }
         None => Box::new(tokio::io::stdin()),
     };
-    let path = format!("/images/load?quiet={}", args.quiet);
-    let response = client.transfer(Method::POST, &path, body(archive)).await?;
-    follow(response, args.quiet).await
+    if args.share {
+        share::require_manager(client).await?;
+    }
+    let loaded = load_body(client, body(archive), args.quiet).await?;
+    if args.share { share::share(client, "", &loaded, args.quiet).await } else { Ok(()) }
+}
+
+/// Loads an archive. Returns the names of its images, and the ids of those that have none.
+pub(crate) async fn load_body(client: &Client, archive: Body, quiet: bool) -> Result<Vec<String>> {
+    let path = format!("/images/load?quiet={quiet}");
+    let messages = follow(client.transfer(Method::POST, &path, archive).await?, quiet).await?;
+    Ok(messages.iter().filter_map(|it| it.split_whitespace().last()).map(str::to_owned).collect())
 }
 
 /// Streams a reader as a request body.
-fn body(mut source: Box<dyn AsyncRead + Send + Unpin>) -> Body {
+pub(crate) fn body(mut source: Box<dyn AsyncRead + Send + Unpin>) -> Body {
     let (sender, chunks) = mpsc::channel(4);
     tokio::spawn(async move {
         loop {
@@ -173,8 +185,10 @@ fn body(mut source: Box<dyn AsyncRead + Send + Unpin>) -> Body {
     StreamBody::new(ReceiverStream::new(chunks)).boxed_unsync()
 }
 
-/// Shows the daemon's progress messages: as bars on a terminal, and as lines otherwise.
-async fn follow(mut response: Incoming, quiet: bool) -> Result<()> {
+/// Shows the daemon's progress messages: as bars on a terminal, and as lines otherwise. Returns
+/// the messages that name results.
+pub(crate) async fn follow(mut response: Incoming, quiet: bool) -> Result<Vec<String>> {
+    let mut results = Vec::new();
     let mut display = ProgressDisplay::new(quiet);
     let mut rest = Vec::new();
     while let Some(part) = response.frame().await {
@@ -188,12 +202,13 @@ async fn follow(mut response: Incoming, quiet: bool) -> Result<()> {
                 bail!("{error}");
             }
             display.show(&line)?;
+            results.extend(line["stream"].as_str().map(str::to_owned));
         }
         if rest.len() > LINE_BYTES_MAX {
             bail!("a line from the daemon is too long: is meshd a different version?");
         }
     }
-    Ok(())
+    Ok(results)
 }
 
 struct ProgressDisplay {

@@ -26,7 +26,8 @@ pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platf
             if !image.contains('@') && ImageId::parse(image).is_none() {
                 warning(format!(
                     "cannot resolve image {image} to a digest ({}): each node asks the registry \
-                     itself, and nodes may run different images",
+                     itself, and nodes may run different images. If it is only on one node, first \
+                     run `meshctl image share {image}`",
                     mesh_types::error_chain(&error)
                 ));
             }

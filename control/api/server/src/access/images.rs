@@ -55,6 +55,11 @@ pub(super) async fn check(
     if !needs_proof || access.user().is_some_and(|user| user.rights.allow(&grant)) {
         return Ok(());
     }
+    if spec.task.container.shared_image {
+        return Err(
+            access.refusal(format!("{image} is shared: ask an admin for the grant {grant}"))
+        );
+    }
     let login = spec.task.container.registry_auth.as_ref();
     let login = login.and_then(|login| Credentials::from_header(login.0.as_bytes()).ok());
     let login = login.unwrap_or(Credentials::Anonymous);

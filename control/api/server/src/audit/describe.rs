@@ -136,6 +136,8 @@ fn parameters(action: &str) -> &'static [&'static str] {
         "container kill" => &["signal"],
         "container copy-from" | "container copy-to" => &["path"],
         "image pull" => &["fromImage", "tag"],
+        "image share" => &["name", "node", "image"],
+        "image unshare" => &["name"],
         "image push" => &["tag"],
         "image tag" => &["repo", "tag"],
         _ => &[],

@@ -1,5 +1,6 @@
 //! The requests that the API sends to one node of the cluster, through [`super::NodeApi::ask`].
 
+use mesh_control::model::ImageFacts;
 use mesh_types::{
     Revision, ServiceId,
     audit::{AuditPage, AuditRequest},
@@ -32,6 +33,8 @@ pub enum Question<'a> {
     Usage(UsageRequest, Answer<'a, UsageResponse>),
     /// Whether the node has a volume of this name.
     Volume(&'a str, Answer<'a, bool>),
+    /// The node's image with this name or id, if it has one.
+    Image(&'a str, Answer<'a, Option<ImageFacts>>),
     /// How many flows the node's load balancer has sent to each backend of a service.
     Loads(ServiceId, Answer<'a, LoadsResponse>),
     /// The node's traffic totals, by client and server.

@@ -421,6 +421,8 @@ impl<'a> Review<'a> {
             privileges,
             host_access,
             reads_api,
+            // The API checks all access to images.
+            shared_image: _,
             tuning,
             shm_bytes: _,
             log,

@@ -76,6 +76,7 @@ pub(super) fn errors(container: &Container, runtime: Runtime, limits: &Limits) -
         privileges,
         host_access,
         reads_api,
+        shared_image: _,
         tuning,
         shm_bytes: _,
         log: _,

@@ -9,6 +9,9 @@ use crate::{
     store::Store,
 };
 
+const SHARE: &str = "If the image is only on one node, run `meshctl image share --node NODE \
+                     IMAGE`, and then update the service with --image IMAGE";
+
 /// A description of a problem, with its remedy.
 #[derive(Debug)]
 pub(super) struct Diagnosis {
@@ -88,11 +91,14 @@ fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
         }),
         Cause::NoNode => "bring back or add a node that can run it".to_owned(),
         Cause::ImageNotFound => {
-            format!("check the image's name and tag: `meshctl service update --image IMAGE {name}`")
+            format!(
+                "check the image's name and tag: `meshctl service update --image IMAGE {name}`. \
+                 {SHARE}"
+            )
         }
         Cause::ImageDenied => format!(
             "check the image's name, or log in and run `meshctl service update \
-             --with-registry-auth {name}`"
+             --with-registry-auth {name}`. {SHARE}"
         ),
         Cause::Mount => format!(
             "provide the mount's source on every node that may run it, or change the mount: \

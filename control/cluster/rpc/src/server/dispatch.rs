@@ -153,6 +153,14 @@ async fn member_call(
         Route::TakeOver => {
             respond(&handler.take_over(from, decode(&read(body, route).await?)?).await?)
         }
+        Route::ImageFacts => respond(&handler.image_facts(decode(&read(body, route).await?)?)?),
+        Route::ImagePermit => {
+            respond(&handler.image_permit(decode(&read(body, route).await?)?).await?)
+        }
+        Route::Image => {
+            let request = decode(&read(body, route).await?)?;
+            Ok(streamed(handler.image(from, request).await?, from.node, route))
+        }
         Route::Volume => {
             let request = decode(&read(body, route).await?)?;
             respond(&handler.volume(request).await?)

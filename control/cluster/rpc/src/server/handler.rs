@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use mesh_control::model::ImageFacts;
 use mesh_pki::{PublicKey, Subject};
 use mesh_raft::RpcKind;
 use mesh_types::{
@@ -18,6 +19,7 @@ use super::Refusals;
 use crate::{
     RpcError, RpcErrorKind, Standing,
     frames::{FrameReader, FrameWriter},
+    images::{FactsRequest, ImagePart, ImageRequest, Permit, PermitRequest},
     messages::{
         AttachmentsRequest, AttachmentsResponse, DoctorRequest, DoctorResponse, ExecInput,
         ExecOutput, ExecRequest, JoinRequest, JoinResponse, KeysAnswer, KeysRequest, LinkRequest,
@@ -158,6 +160,25 @@ pub trait RpcHandler: Send + Sync + 'static {
     /// From now on, sends the caller only the multicast of these groups.
     async fn groups(&self, _: Subject, _: mesh_types::multicast::Groups) -> Result<(), RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
+    /// Describes an image of this node, if it has it.
+    fn image_facts(&self, _: FactsRequest) -> Result<Option<ImageFacts>, RpcError> {
+        Ok(None)
+    }
+
+    /// Decides whether a node may receive the image of a task.
+    async fn image_permit(&self, _: PermitRequest) -> Result<Option<Permit>, RpcError> {
+        Ok(None)
+    }
+
+    /// Sends the shared image of one of the caller's tasks.
+    async fn image(
+        &self,
+        _: Subject,
+        _: ImageRequest,
+    ) -> Result<BoxStream<'static, ImagePart>, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no images"))
     }
 
     /// Whether the requested volume exists on this node.

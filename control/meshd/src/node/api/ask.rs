@@ -16,6 +16,7 @@ use crate::{
     },
     rpc::{
         CallError,
+        images::FactsRequest,
         messages::{LoadsRequest, StatsResponse, VolumeRequest},
     },
 };
@@ -81,6 +82,10 @@ async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(
         Question::Volume(name, answer) => {
             let request = VolumeRequest { name: name.to_owned() };
             *answer = Some(peer.ask(&request).await.map_err(failed)?.exists);
+        }
+        Question::Image(image, answer) => {
+            let request = FactsRequest { image: image.to_owned() };
+            *answer = unless_old(peer.ask(&request).await).map_err(peer_error)?;
         }
         Question::Loads(..) if peer.is_old => {}
         Question::Loads(service, answer) => {

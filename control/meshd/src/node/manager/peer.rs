@@ -16,6 +16,7 @@ use super::Manager;
 use crate::{
     rpc::{
         CallError, Route, RpcClient,
+        images::FactsRequest,
         messages::{
             DoctorRequest, DoctorResponse, LoadsRequest, LoadsResponse, PathsRequest,
             PathsResponse, StatsResponse, UsageRequest, UsageResponse, VolumeRequest,
@@ -60,6 +61,11 @@ impl Request for UsageRequest {
 impl Request for VolumeRequest {
     const ROUTE: Route = Route::Volume;
     type Answer = VolumeResponse;
+}
+
+impl Request for FactsRequest {
+    const ROUTE: Route = Route::ImageFacts;
+    type Answer = Option<mesh_control::model::ImageFacts>;
 }
 
 impl Request for LoadsRequest {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream::BoxStream};
 use mesh_agent::AgentHandle;
 use mesh_control::{
-    model::{Node, Role},
+    model::{ImageFacts, Node, Role},
     store::Store,
 };
 use mesh_esp::keys;
@@ -58,12 +58,14 @@ use crate::{
         workloads::{
             attachments, containers, exec, logs,
             secrets::{self, SecretLookup},
+            shared_images::{self, Sharing},
         },
     },
     pki::{self, Subject},
     rpc::{
         Joiner, Refusals, RpcError, RpcErrorKind, RpcHandler, Standing,
         frames::{FrameReader, FrameWriter},
+        images::{FactsRequest, ImagePart, ImageRequest, Permit, PermitRequest},
         messages::{
             AttachmentsRequest, AttachmentsResponse, CounterValue, DoctorRequest, DoctorResponse,
             ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LinkRequest,
@@ -89,6 +91,7 @@ const STARTING: &str = "the node is still starting";
 pub(super) struct Parts {
     pub(super) agent: AgentHandle,
     pub(super) volumes: Volumes,
+    pub(super) sharing: Arc<Sharing>,
     pub(super) audit: mesh_server::audit::Trail,
     pub(super) dataplane: dataplane::Handle,
     pub(super) mtu_discovery: MtuDiscovery,
@@ -607,6 +610,24 @@ impl RpcHandler for Handler {
         let volumes = self.parts()?.volumes.clone();
         let exists = tokio::task::spawn_blocking(move || volumes.get(&request.name).is_ok());
         Ok(VolumeResponse { exists: exists.await.map_err(unavailable)? })
+    }
+
+    fn image_facts(&self, request: FactsRequest) -> Result<Option<ImageFacts>, RpcError> {
+        Ok(self.parts()?.sharing.facts(&request.image))
+    }
+
+    async fn image_permit(&self, request: PermitRequest) -> Result<Option<Permit>, RpcError> {
+        let manager = self.manager()?;
+        catch_up(&manager).await?;
+        Ok(manager.raft.read(|store| shared_images::permit(store, request)))
+    }
+
+    async fn image(
+        &self,
+        from: Subject,
+        request: ImageRequest,
+    ) -> Result<BoxStream<'static, ImagePart>, RpcError> {
+        self.parts()?.sharing.send(from.node, request).await
     }
 
     async fn doctor(&self, _: Subject, request: DoctorRequest) -> Result<DoctorResponse, RpcError> {

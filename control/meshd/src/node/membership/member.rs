@@ -60,6 +60,7 @@ use crate::{
             engine::Engine,
             hooks::addresses::AddressHooks,
             secrets::ManagerSecrets,
+            shared_images::Sharing,
         },
     },
     options::Options,
@@ -206,6 +207,11 @@ impl Member {
             settings: settings_watched.clone(),
             preferred: tokio::sync::Mutex::default(),
         };
+        let images = (machine.images.store.clone(), machine.images.registry.clone());
+        let sharing =
+            Sharing::new(identity.node, control.client.clone(), settings_watched.clone(), images);
+        let sharing = Arc::new(sharing);
+        machine.images.sharing.send_replace(Arc::downgrade(&sharing));
         let managers =
             Managers::new(identity.node, control.client.clone(), settings_watched.clone());
         let (applied, paths) = network.reports(&mut tasks);
@@ -305,6 +311,7 @@ impl Member {
         let started = Parts {
             agent: agent.clone(),
             volumes: machine.volumes.clone(),
+            sharing,
             audit: machine.audit.clone(),
             dataplane: dataplane.clone(),
             mtu_discovery: mtu_discovery.clone(),

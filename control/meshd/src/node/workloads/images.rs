@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     path::Path,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
 
@@ -18,8 +18,8 @@ use mesh_image::{
     Reference, Registry, RegistryConfig, RegistryError, Retention, Store,
 };
 use mesh_types::{
-    Cause, Failure, TaskId, container::Health, image_id::ImageId, resources::Bytes, spec::TaskSpec,
-    task::TaskAssignment,
+    Cause, Failure, TaskId, container::Health, error_chain, image_id::ImageId, resources::Bytes,
+    spec::TaskSpec, task::TaskAssignment,
 };
 use serde_json::Value;
 use tokio::{
@@ -27,6 +27,7 @@ use tokio::{
     time::{interval, sleep},
 };
 
+use super::shared_images::Sharing;
 use crate::options::Options;
 
 /// How long to wait for a registry to say whether it has a newer version of an image that this node
@@ -42,9 +43,11 @@ const PULLS_MAX: usize = 3;
 #[derive(Debug)]
 pub(crate) struct NodeImages {
     pub(crate) store: Store,
-    pub(crate) registry: Registry,
+    pub(crate) registry: Arc<Registry>,
     /// For each task, the guards that keep its image from being removed.
     held: Mutex<BTreeMap<TaskId, Vec<Hold>>>,
+    /// Fetches shared images, while the node is a member.
+    pub(crate) sharing: watch::Sender<Weak<Sharing>>,
 }
 
 impl NodeImages {
@@ -73,7 +76,12 @@ impl NodeImages {
         };
         let (store, held) = tokio::task::spawn_blocking(open).await??;
         tokio::spawn(collect(store.clone()));
-        Ok(Self { store, registry, held: Mutex::new(held) })
+        Ok(Self {
+            store,
+            registry: registry.into(),
+            held: Mutex::new(held),
+            sharing: watch::Sender::default(),
+        })
     }
 
     /// Returns the image that a task uses. A removed task no longer has one, so the image name in
@@ -89,12 +97,28 @@ impl NodeImages {
 
     /// Finds the local image that the task's image name or id refers to now.
     fn resolve(&self, task: &TaskSpec) -> Option<mesh_image::Image> {
-        let by_name = self.store.get(&task.image.parse().ok()?);
+        let name: Reference = task.image.parse().ok()?;
+        if task.container.shared_image {
+            return self.store.find(&name.digest()?.hex());
+        }
+        let by_name = self.store.get(&name);
         by_name.or_else(|| self.store.find(ImageId::parse(&task.image)?.digits()))
     }
 
     fn held(&self) -> MutexGuard<'_, BTreeMap<TaskId, Vec<Hold>>> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn fetch_shared(
+        &self,
+        task: &TaskAssignment,
+        progress: &watch::Sender<String>,
+    ) -> Result<mesh_image::Image> {
+        if let Some(image) = self.resolve(&task.spec) {
+            return Ok(image);
+        }
+        let sharing = self.sharing.borrow().upgrade().context("this node is in no cluster")?;
+        sharing.fetch(task.id, &task.spec.image.parse()?, progress).await
     }
 
     /// Pulls a task's image, or falls back to the local one.
@@ -167,7 +191,9 @@ fn pull_failure(error: &PullError) -> Failure {
         PullError::Registry(RegistryError::Denied { .. }) => Cause::ImageDenied,
         _ => Cause::Other,
     };
-    Failure::new(cause, mesh_types::with_sources(error))
+    let is_offline = matches!(error, PullError::Registry(RegistryError::Unreachable { .. }));
+    let hint = if is_offline { " (`meshctl image share` needs no registry)" } else { "" };
+    Failure::new(cause, mesh_types::with_sources(error) + hint)
 }
 
 /// Protects the images of all tasks under the directory `tasks` from removal, until the returned
@@ -223,7 +249,13 @@ impl Images for NodeImages {
             return Ok(());
         }
         for _ in 0..PULLS_MAX {
-            let image = self.pull(&task.spec, progress).await?;
+            let image = if task.spec.container.shared_image {
+                let fetched = self.fetch_shared(task, progress).await;
+                fetched
+                    .map_err(|it| format!("cannot get the shared image: {}", error_chain(&it)))?
+            } else {
+                self.pull(&task.spec, progress).await?
+            };
             // This fails if the image has been removed since the pull. The loop then pulls it
             // again.
             if let Ok(hold) = self.store.hold(image.id, &holder) {
@@ -372,7 +404,12 @@ mod tests {
         let held = Mutex::new([(task.id, vec![store.hold(id, "a task").unwrap()])].into());
         store.remove("web:1", true).await.unwrap();
         let registry = Registry::new(&RegistryConfig::default()).unwrap();
-        let images = NodeImages { store, registry, held };
+        let images = NodeImages {
+            store,
+            registry: registry.into(),
+            held,
+            sharing: watch::Sender::default(),
+        };
         assert_eq!(images.health(&task).check.test, ["CMD", "true"]);
     }
 

@@ -16,4 +16,5 @@ pub(super) mod logs;
 mod plumbing;
 mod search_list;
 pub(super) mod secrets;
+pub(super) mod shared_images;
 pub(super) mod standalone;

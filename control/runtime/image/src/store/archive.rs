@@ -5,7 +5,7 @@
 //! releases, whose layers are uncompressed.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::{self, Read, Write},
     path::{Path, PathBuf},
@@ -119,26 +119,68 @@ impl Store {
         &self,
         archive: impl Read + Send + 'static,
     ) -> Result<Vec<(Image, Vec<Reference>)>, LoadError> {
-        let inner = self.0.clone();
-        let read = tokio::task::spawn_blocking(move || {
-            let spool = Spool::read(&inner, archive)?;
-            let found = spool.images()?;
-            Ok::<_, LoadError>((spool, found))
-        });
-        let (spool, found) = read.await.map_err(invalid_archive)??;
+        let (spool, found) = self.spool(archive).await?;
         let mut loaded = Vec::new();
         for found in found {
-            let (image, names) = self.import_image(&spool, found).await?;
+            let (image, names) = self.import_image(&spool, found, None).await?;
             self.0.emit(Action::Load, image.id, None);
             loaded.push((image, names));
         }
         Ok(loaded)
     }
 
-    async fn import_image(
+    /// Loads from another node's archive only the image whose id is the digest in `name`. The names
+    /// in the archive are ignored, and the image is removed again when it is long unused.
+    ///
+    /// # Errors
+    /// A [`LoadError`] that can be shown to the user.
+    pub async fn receive(
+        &self,
+        name: &Reference,
+        archive: impl Read + Send + 'static,
+    ) -> Result<Image, LoadError> {
+        let (spool, found) = self.spool(archive).await?;
+        let mut found = found.into_iter().map(|it| (Digest::of(it.config.json.as_bytes()), it));
+        let wanted = found.find(|(id, _)| name.digest() == Some(*id));
+        let (id, wanted) = wanted.ok_or_else(|| invalid_archive(format!("it lacks {name}")))?;
+        let wanted = ArchivedImage { names: Vec::new(), ..wanted };
+        let (image, _) = self.import_image(&spool, wanted, Some(name.at(id))).await?;
+        self.0.emit(Action::Pull, id, Some(name));
+        Ok(image)
+    }
+
+    /// The compressed layers of the images in the repository of `name`. An archive for this store
+    /// may leave them out.
+    pub async fn layers_like(&self, name: &Reference) -> BTreeSet<Digest> {
+        let is_alike = |other: &Reference| other.familiar_name() == name.familiar_name();
+        let mut images = self.list();
+        images.retain(|it| it.repo_tags.iter().chain(&it.repo_digests).any(is_alike));
+        let found = self.blocking(move |inner| {
+            let layers = images.iter().flat_map(|it| inner.content(it.id)).flat_map(|it| it.layers);
+            Ok(layers.filter(|layer| inner.has_blob(layer)).map(|layer| layer.digest).collect())
+        });
+        found.await.unwrap_or_default()
+    }
+
+    async fn spool(
+        &self,
+        archive: impl Read + Send + 'static,
+    ) -> Result<(Spool, Vec<ArchivedImage>), LoadError> {
+        let inner = self.0.clone();
+        let read = tokio::task::spawn_blocking(move || {
+            let spool = Spool::read(&inner, archive)?;
+            let found = spool.images()?;
+            Ok((spool, found))
+        });
+        read.await.map_err(invalid_archive)?
+    }
+
+    /// `repo_digest` is given if a task wants the image, and not a user.
+    pub(super) async fn import_image(
         &self,
         spool: &Spool,
         found: ArchivedImage,
+        repo_digest: Option<Reference>,
     ) -> Result<(Image, Vec<Reference>), LoadError> {
         let claim = Claim::new(self.0.clone());
         let (id, manifest) =
@@ -162,9 +204,9 @@ impl Store {
             manifest,
             config: found.config,
             blobs: blobs.into_iter().collect(),
-            repo_digest: None,
+            is_pinned: repo_digest.is_none(),
+            repo_digest,
             tags: found.names,
-            is_pinned: true,
         };
         let image = self.blocking(move |inner| inner.add(new)).await?;
         claim.commit();
@@ -220,9 +262,16 @@ impl Saved {
     /// # Errors
     /// Any error from reading the blobs or writing to `to`.
     pub fn write(&self, to: impl Write) -> io::Result<()> {
+        self.write_without(BTreeSet::new(), to)
+    }
+
+    /// As [`Self::write`], but leaves out the blobs that count as `written` already.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub fn write_without(&self, mut written: BTreeSet<Digest>, to: impl Write) -> io::Result<()> {
         let mut archive = Builder::new(to);
         let (mut index, mut docker) = (Vec::new(), Vec::new());
-        let mut written = std::collections::BTreeSet::new();
         for (_, content, tags) in &self.images {
             let manifest = Blob {
                 digest: content.digest,

@@ -180,9 +180,10 @@ impl Inner {
             _ => Vec::new(),
         };
         let (mut downloadable, mut local_only) = (Vec::new(), BTreeSet::new());
-        for record in snapshot.state.images.values() {
+        for (id, record) in &snapshot.state.images {
             let layers = layers(record.manifest).into_iter().map(|layer| layer.digest);
-            if record.repo_digests.is_empty() {
+            // A name whose digest is the image's id came from another node, not from a registry.
+            if record.repo_digests.iter().all(|name| name.digest() == Some(*id)) {
                 local_only.extend(layers);
             } else {
                 downloadable.extend(layers.map(|layer| (record.used, layer)));

@@ -87,7 +87,7 @@ impl Inner {
         }
     }
 
-    fn has_blob(&self, blob: &Blob) -> bool {
+    pub(super) fn has_blob(&self, blob: &Blob) -> bool {
         fs::metadata(self.files.blob(blob.digest)).is_ok_and(|metadata| metadata.len() == blob.size)
     }
 }

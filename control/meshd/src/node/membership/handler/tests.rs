@@ -249,6 +249,8 @@ async fn access_follows_the_certificate_and_the_store() {
             Route::Neighbour,
             Route::TakeOver,
             Route::Groups,
+            Route::ImagePermit,
+            Route::Image,
         ];
         if open.contains(&route) || matches!(route, Route::Tunnel(_)) {
             Answer::Allowed
@@ -265,6 +267,7 @@ async fn access_follows_the_certificate_and_the_store() {
         | Route::Leave
         | Route::Payloads
         | Route::TaskApi
+        | Route::ImagePermit
         | Route::Tunnel(_)
         | Route::Attachments => Answer::Removed,
         _ => Answer::Denied,

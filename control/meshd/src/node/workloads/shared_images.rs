@@ -1,0 +1,200 @@
+//! Sends and receives shared images.
+//!
+//! The sender asks a manager whether the caller's task has that image. The receiver verifies the
+//! image by its id. Each node that has run the image is a source too, so it spreads as a tree.
+
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use mesh_control::{model::ImageFacts, store::Store};
+use mesh_image::{Credentials, Image, Reference, Registry, Source};
+use mesh_server::{
+    AUDIT,
+    tar_body::{self, Upload},
+};
+use mesh_types::{NodeId, TaskId, error_chain, resources::Bytes, spec::Platform};
+use rand::seq::{IteratorRandom as _, SliceRandom as _};
+use tokio::{
+    sync::{Mutex, Semaphore, mpsc, watch},
+    time::{sleep, timeout},
+};
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::{
+    node::base::{
+        calls::{candidates, denied, unavailable},
+        persist::Settings,
+    },
+    rpc::{
+        Route, RpcClient, RpcError,
+        images::{ImagePart, ImageRequest, Permit, PermitRequest},
+    },
+    tls::Expect,
+};
+
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the other end of a transfer may be silent.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const BUSY_PAUSE: Duration = Duration::from_secs(1);
+/// To how many nodes one node sends at a time.
+const SENDING_MAX: usize = 4;
+const SOURCES_MAX: usize = 8;
+/// How many of its layers a receiver names. They must fit into one request.
+const KNOWN_LAYERS_MAX: usize = 1024;
+
+/// A manager's answer to a [`PermitRequest`].
+pub(crate) fn permit(store: &Store, request: PermitRequest) -> Option<Permit> {
+    let (shared, holders) = store.image_for(request.node, request.task)?;
+    let (origin, others): (Vec<_>, Vec<_>) = holders.into_iter().partition(|it| *it == shared.node);
+    let mut others = others.into_iter().sample(&mut rand::rng(), SOURCES_MAX);
+    others.shuffle(&mut rand::rng());
+    let nodes = others.iter().chain(&origin).filter_map(|id| store.nodes.get(id));
+    let sources = nodes.map(|it| (it.id, it.name().to_owned(), it.gossip_address())).collect();
+    Some(Permit { id: shared.image.id.clone(), sources })
+}
+
+/// A member's end of all transfers.
+#[derive(Debug)]
+pub(crate) struct Sharing {
+    node: NodeId,
+    client: RpcClient,
+    settings: watch::Receiver<Arc<Settings>>,
+    images: mesh_image::Store,
+    registry: Arc<Registry>,
+    sending: Arc<Semaphore>,
+    /// Keeps several tasks of this node from fetching one image side by side.
+    receiving: Mutex<()>,
+}
+
+impl Sharing {
+    pub(crate) fn new(
+        node: NodeId,
+        client: RpcClient,
+        settings: watch::Receiver<Arc<Settings>>,
+        (images, registry): (mesh_image::Store, Arc<Registry>),
+    ) -> Self {
+        let (sending, receiving) = (Arc::new(Semaphore::new(SENDING_MAX)), Mutex::default());
+        Self { node, client, settings, images, registry, sending, receiving }
+    }
+
+    pub(crate) fn facts(&self, name: &str) -> Option<ImageFacts> {
+        let image = self.images.find(name)?;
+        let mesh_image::Platform { os, architecture, .. } = image.config.platform.clone();
+        Some(ImageFacts { id: image.id.to_string(), platform: Platform { architecture, os } })
+    }
+
+    async fn permit(&self, node: NodeId, task: TaskId) -> Result<Permit, RpcError> {
+        let (request, mut why) = (PermitRequest { node, task }, String::new());
+        let managers = candidates(&self.settings.borrow().managers, self.node);
+        for manager in managers {
+            let route = Route::ImagePermit;
+            match self.client.call(manager, Expect::Manager, route, &request, MANAGER_TIMEOUT).await
+            {
+                Ok(Some(permit)) => return Ok(permit),
+                Ok(None) => {
+                    return Err(denied("no shared image belongs to that task on that node"));
+                }
+                Err(error) => why = error.to_string(),
+            }
+        }
+        Err(unavailable(format!("no manager answers: {why}")))
+    }
+
+    pub(crate) async fn send(
+        &self,
+        node: NodeId,
+        ImageRequest { task, without }: ImageRequest,
+    ) -> Result<BoxStream<'static, ImagePart>, RpcError> {
+        let Ok(turn) = Arc::clone(&self.sending).try_acquire_owned() else {
+            return Ok(stream::iter([ImagePart::Busy]).boxed());
+        };
+        let image = self.permit(node, task).await?.id;
+        let source = Source {
+            registry: &self.registry,
+            credentials: &Credentials::Anonymous,
+            known_to: None,
+        };
+        let saved = self.images.save(std::slice::from_ref(&image), source).await;
+        let saved = saved.map_err(unavailable)?;
+        tracing::info!(target: AUDIT, %task, %node, image, "sending a shared image");
+        let without = without.iter().filter_map(|digest| digest.parse().ok()).collect();
+        let mut chunks = tar_body::produce(move |archive| saved.write_without(without, archive));
+        let (parts, received) = mpsc::channel(1);
+        tokio::spawn(async move {
+            // A truncated archive lacks its index, so the receiver notices a failure here.
+            while let Some(Ok(chunk)) = chunks.recv().await
+                && parts.send_timeout(ImagePart::Data(chunk), STALL_TIMEOUT).await.is_ok()
+            {
+            }
+            drop(turn);
+        });
+        Ok(ReceiverStream::new(received).boxed())
+    }
+
+    /// Fetches the image of one of this node's tasks.
+    pub(crate) async fn fetch(
+        &self,
+        task: TaskId,
+        name: &Reference,
+        progress: &watch::Sender<String>,
+    ) -> Result<Image> {
+        progress.send_replace(format!("waiting to receive {}", name.familiar_name()));
+        loop {
+            let alone = self.receiving.lock().await;
+            if let Some(image) = self.images.get(name) {
+                return Ok(image);
+            }
+            let known = self.images.layers_like(name).await.into_iter().take(KNOWN_LAYERS_MAX);
+            let request = ImageRequest { task, without: known.map(|it| it.to_string()).collect() };
+            let (mut failure, mut is_any_busy) =
+                (anyhow!("no other node that has it is up"), false);
+            for (node, node_name, address) in self.permit(self.node, task).await?.sources {
+                let text = format!("receiving {} from {node_name}", name.familiar_name());
+                let report = |bytes| drop(progress.send_replace(format!("{text}: {bytes}")));
+                match self.receive((node, address), &request, name, report).await {
+                    Ok(Some(image)) => return Ok(image),
+                    Ok(None) => is_any_busy = true,
+                    Err(error) => failure = error.context(format!("node {node_name}")),
+                }
+            }
+            if !is_any_busy {
+                bail!("{}: share it again from a node that has it", error_chain(&failure));
+            }
+            drop(alone);
+            sleep(BUSY_PAUSE).await;
+        }
+    }
+
+    /// Returns `None` if the source is busy.
+    async fn receive(
+        &self,
+        (node, address): (NodeId, SocketAddr),
+        request: &ImageRequest,
+        name: &Reference,
+        report: impl Fn(Bytes),
+    ) -> Result<Option<Image>> {
+        let mut parts = self.client.image(address, node, request, STALL_TIMEOUT).await?;
+        let (sender, chunks) = mpsc::channel::<io::Result<_>>(4);
+        let is_sent = async move {
+            let mut total = 0;
+            while let Some(part) =
+                timeout(STALL_TIMEOUT, parts.next()).await.context("it is silent")??
+            {
+                let ImagePart::Data(chunk) = part else { return Ok(false) };
+                total += chunk.len() as u64;
+                report(Bytes(total));
+                if sender.send(Ok(chunk)).await.is_err() {
+                    break;
+                }
+            }
+            anyhow::Ok(true)
+        };
+        let (is_sent, image) =
+            tokio::join!(is_sent, self.images.receive(name, Upload::from(chunks)));
+        Ok(if is_sent? { Some(image?) } else { None })
+    }
+}
