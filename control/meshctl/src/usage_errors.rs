@@ -311,10 +311,7 @@ mod tests {
             assert_eq!(refused, ["build", "import"].contains(short), "{explained}");
         }
         let explained = explained("meshctl image import x").unwrap();
-        assert!(
-            explained.starts_with("`docker image import` is not implemented yet"),
-            "{explained}"
-        );
+        assert!(explained.starts_with("`docker image import` is served by mesh"), "{explained}");
     }
 
     #[test]

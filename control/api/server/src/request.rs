@@ -81,6 +81,11 @@ impl<S: Send + Sync> FromRequest<S> for Body {
 }
 
 impl Body {
+    /// Whether the client left out a body that is optional.
+    pub(super) fn is_absent(&self) -> bool {
+        matches!(self.0.trim_ascii(), b"" | b"null")
+    }
+
     #[cfg(feature = "fuzz")]
     pub(super) fn from_bytes(bytes: &[u8]) -> Self {
         Self(Bytes::copy_from_slice(bytes))
@@ -116,7 +121,7 @@ pub(super) fn typed<T: DeserializeOwned>(mut value: Value) -> Result<T, ApiError
 
 /// A request's query parameters.
 #[derive(Debug)]
-pub(super) struct Params(BTreeMap<String, String>);
+pub(super) struct Params(Vec<(String, String)>);
 
 impl<S: Send + Sync> FromRequestParts<S> for Params {
     type Rejection = ApiError;
@@ -131,7 +136,12 @@ impl<S: Send + Sync> FromRequestParts<S> for Params {
 impl Params {
     /// A parameter's text; empty if it is absent.
     pub(super) fn text(&self, name: &str) -> &str {
-        self.0.get(name).map_or("", String::as_str)
+        self.0.iter().rfind(|(key, _)| key == name).map_or("", |(_, value)| value)
+    }
+
+    /// The values of a parameter that may be repeated, without the empty ones.
+    pub(super) fn all(&self, name: &'static str) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(move |(key, value)| key == name && !value.is_empty()).map(|it| &*it.1)
     }
 
     /// Parses a port's number, if the parameter is present.

@@ -22,9 +22,8 @@ fn reason(path: &str) -> (&'static str, &'static str) {
     }
     match path.rsplit('/').next().unwrap_or_default() {
         "ws" => ("attaching over WebSocket", "use `docker attach`, which needs no WebSocket"),
-        "commit" => ("docker commit", "build an image, and push it to a registry"),
         "search" => ("docker search", "search on the registry's website"),
-        _ => ("docker build", "build images elsewhere, and push or load them"),
+        _ => ("BuildKit in the daemon", "set DOCKER_BUILDKIT=0"),
     }
 }
 

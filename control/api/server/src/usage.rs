@@ -1,5 +1,4 @@
 //! `GET /system/df`: this node's disk usage. The daemon's own state is in an extra field, `Daemon`.
-//! The build cache is always empty, since mesh builds no images.
 
 use std::{fs, io, path::Path};
 
@@ -7,7 +6,14 @@ use axum::{Json, extract::State};
 use serde_json::{Value, json};
 
 pub use super::disk::bytes;
-use super::{containers, disk::entries, error::ApiError, images, shared::Shared, volumes};
+use super::{
+    containers,
+    disk::entries,
+    error::ApiError,
+    images::{self, build::DIRECTORY},
+    shared::Shared,
+    volumes,
+};
 
 /// `GET /system/df`.
 pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, ApiError> {
@@ -20,7 +26,7 @@ pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, 
             // Skip the directories that the response counts separately. Walking the images would
             // also be slow, and their sizes are already known.
             let others = entries(state_dir)?.into_iter().filter(|entry| {
-                !["containers", "images", "raft", "tasks", "volumes"]
+                ![DIRECTORY, "containers", "images", "raft", "tasks", "volumes"]
                     .iter()
                     .any(|known| entry.file_name() == *known)
             });
@@ -31,27 +37,28 @@ pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, 
                 if path.is_dir() { bytes(&path) } else { Ok(file(&path)) }
             });
             let rest = rest.sum::<io::Result<u64>>()?;
-            Ok::<_, io::Error>((raft, rest, volumes::usage(&volumes)))
+            Ok::<_, io::Error>((
+                raft,
+                rest,
+                bytes(&state_dir.join(DIRECTORY))?,
+                volumes::usage(&volumes),
+            ))
         }
     });
     let to_error = |error: io::Error| {
         ApiError::internal(format!("cannot measure the disk usage of {state_dir}: {error}"))
     };
-    let (raft, rest, volumes) =
+    let (raft, rest, built, volumes) =
         measured.await.map_err(io::Error::other).and_then(|measured| measured).map_err(to_error)?;
     let (images, layers) = images::summaries(&node_api);
+    let cache = json!({"ID": "buildah", "Type": "regular", "Size": built});
+    let cache = Vec::from_iter((built > 0).then_some(cache));
     Ok(Json(json!({
-        "LayersSize": layers, "BuilderSize": 0, "Images": images, "BuildCache": [],
+        "LayersSize": layers, "BuilderSize": built, "Images": images, "BuildCache": cache,
         "Containers": containers::usage(&node_api).await?,
         "Volumes": volumes,
         "Daemon": [{"Name": "raft", "Size": raft}, {"Name": "state", "Size": rest}],
     })))
-}
-
-/// `POST /build/prune`. There is no build cache to prune, but `docker system prune` calls this
-/// route.
-pub(super) async fn prune_builds() -> Json<Value> {
-    Json(json!({"CachesDeleted": null, "SpaceReclaimed": 0}))
 }
 
 #[cfg(test)]

@@ -53,6 +53,8 @@ pub(super) fn kind(rule: &Rule) -> &'static str {
 pub(super) fn action(rule: &Rule, needle: &str) -> String {
     let verb = match (rule.method, rule.path) {
         ("POST", "/auth") => return "registry login".to_owned(),
+        ("POST", "/build") => return "image build".to_owned(),
+        ("POST", "/commit") => return "container commit".to_owned(),
         ("POST", "/mesh/rebalance") => return "service rebalance".to_owned(),
         ("POST", "/mesh/users/{id}/confinement") => "confine",
         ("POST", "/images/create") => "pull",
@@ -136,6 +138,8 @@ fn parameters(action: &str) -> &'static [&'static str] {
         "container kill" => &["signal"],
         "container copy-from" | "container copy-to" => &["path"],
         "image pull" => &["fromImage", "tag"],
+        "image build" => &["t"],
+        "container commit" => &["container", "repo", "tag"],
         "image share" => &["name", "node", "image"],
         "image unshare" => &["name"],
         "image push" => &["tag"],

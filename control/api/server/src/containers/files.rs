@@ -9,7 +9,10 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use mesh_image::files::{self, Change, Extract, Found};
+use mesh_image::{
+    Image,
+    files::{self, Change, Extract, Found},
+};
 use mesh_types::{spec::Runtime, task::TaskAssignment};
 use serde_json::{Value, json};
 
@@ -109,27 +112,43 @@ pub(crate) async fn changes(
     Path(id): Path<String>,
 ) -> Result<Json<Vec<Value>>, ApiError> {
     let (_, found) = find(&node_api, &id).await?;
-    require_own_files(&found)?;
-    let Some(image) = found.image else {
-        return Err(ApiError::conflict(format!(
-            "the image of container {id} was removed by force: pull it again to compare them"
-        )));
-    };
-    let upper = found.dir.join("upper");
-    let compare = move || {
-        files::changes(&upper, &image.layers).map_err(|error| {
-            ApiError::internal(format!("cannot compare container {id} with its image: {error}"))
-        })
-    };
-    Ok(Json(changes_to_api(blocking(compare).await?)))
+    Ok(Json(changes_to_api(changed(&found).await?)))
 }
 
-fn changes_to_api(mut changes: BTreeMap<PathBuf, Change>) -> Vec<Value> {
+/// The image with which a container's files can be compared.
+pub(super) fn image_of(container: &Container) -> Result<&Image, ApiError> {
+    require_own_files(container)?;
+    container.image.as_ref().ok_or_else(|| {
+        let name = &container.assignment.name;
+        ApiError::conflict(format!(
+            "the image of container {name} was removed by force: pull it again to compare them"
+        ))
+    })
+}
+
+pub(super) async fn changed(container: &Container) -> Result<Changes, ApiError> {
+    let (upper, layers) = (container.dir.join("upper"), image_of(container)?.layers.clone());
+    let name = container.assignment.name.clone();
+    let compare = move || {
+        files::changes(&upper, &layers).map_err(|error| {
+            ApiError::internal(format!("cannot compare container {name} with its image: {error}"))
+        })
+    };
+    blocking(compare).await.map(without_generated)
+}
+
+type Changes = BTreeMap<PathBuf, Change>;
+
+fn without_generated(mut changes: Changes) -> Changes {
     for created in CREATED_AT_START.iter().map(std::path::Path::new) {
         if !changes.keys().any(|path| path.parent() == Some(created)) {
             changes.remove(created);
         }
     }
+    changes
+}
+
+fn changes_to_api(changes: Changes) -> Vec<Value> {
     let to_json = |(path, change): (PathBuf, Change)| {
         let kind = match change {
             Change::Modified => 0,
@@ -249,7 +268,7 @@ mod tests {
     #[test]
     fn files_created_at_start_are_not_changes() {
         let count_changes = |paths: &[&str]| {
-            changes_to_api(paths.iter().map(|path| (path.into(), Change::Added)).collect()).len()
+            without_generated(paths.iter().map(|path| (path.into(), Change::Added)).collect()).len()
         };
         assert_eq!(count_changes(&["/.dockerenv", "/etc", "/etc/hosts"]), 0);
         assert_eq!(count_changes(&["/etc", "/etc/hosts", "/etc/motd"]), 2);

@@ -5,6 +5,7 @@
 //! [`list`] filters.
 
 mod attach;
+mod commit;
 mod create_update;
 mod detach;
 mod events;
@@ -30,6 +31,7 @@ pub use self::events::attributes;
 use self::lookup::find;
 pub(super) use self::{
     attach::attach,
+    commit::commit,
     create_update::{create, rename, set_paused, update},
     exec::{
         Execs, create as create_exec, inspect as inspect_exec, resize as resize_exec,

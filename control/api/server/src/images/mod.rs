@@ -1,6 +1,12 @@
 //! `/images`: this node's images and the operations on them. Long-running operations are in
 //! [`stream`].
 
+mod bases;
+pub(crate) mod build;
+mod buildah;
+mod changes;
+pub(crate) mod derive;
+mod names;
 mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -264,22 +270,10 @@ pub(super) async fn change(
 
 async fn tag(node_api: &Shared, name: &str, params: &Params) -> Result<StatusCode, ApiError> {
     let image = find(node_api, name)?;
-    let target = match (params.text("repo"), params.text("tag")) {
-        (repository, "") => repository.to_owned(),
-        (repository, tag) => format!("{repository}:{tag}"),
-    };
-    let target = reference(&target)?;
-    if target.digest().is_some() {
-        return Err(ApiError::bad_request("refusing to create a tag with a digest reference"));
-    }
+    let target = names::tag(params.text("repo"), params.text("tag"))?;
     node_api.images().tag(image.id, &target).await?;
     node_api.images().pin(image.id).await?;
     Ok(StatusCode::CREATED)
-}
-
-fn reference(text: &str) -> Result<Reference, ApiError> {
-    let invalid = |error| ApiError::bad_request(format!("invalid reference format: {error}"));
-    text.parse().map_err(invalid)
 }
 
 /// `DELETE /images/{name}`.

@@ -6,13 +6,11 @@ use std::{io, time::Duration};
 use axum::{
     body::Body,
     extract::{Request, State},
-    http::{HeaderMap, StatusCode, header},
+    http::{HeaderMap, header},
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use mesh_image::{
-    ContentError, Credentials, LayerState, LoadError, Platform, Progress, PullError, Source,
-};
+use mesh_image::{ContentError, Credentials, LayerState, LoadError, Progress, PullError, Source};
 use serde_json::{Value, json};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -20,7 +18,7 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::reference;
+use super::names::{platform, reference};
 use crate::{
     error::ApiError,
     request::{Params, credentials},
@@ -57,15 +55,15 @@ impl From<ContentError> for ApiError {
     }
 }
 
-fn line(value: &Value) -> Result<Bytes, io::Error> {
+pub(super) fn line(value: &Value) -> Result<Bytes, io::Error> {
     Ok(format!("{value}\r\n").into())
 }
 
-fn error_json(error: &ApiError) -> Value {
+pub(super) fn error_json(error: &ApiError) -> Value {
     json!({"errorDetail": {"message": error.message}, "error": error.message})
 }
 
-fn lines(receiver: mpsc::Receiver<Result<Bytes, io::Error>>) -> Response {
+pub(super) fn lines(receiver: mpsc::Receiver<Result<Bytes, io::Error>>) -> Response {
     let headers = [(header::CONTENT_TYPE, "application/json")];
     (headers, Body::from_stream(ReceiverStream::new(receiver))).into_response()
 }
@@ -174,16 +172,17 @@ fn refuse_platform(params: &Params) -> Result<(), ApiError> {
     }
 }
 
-/// `POST /images/create`: pulls an image.
+/// `POST /images/create`: pulls or imports an image.
 pub(in super::super) async fn create(
     State(node_api): State<Shared>,
     headers: HeaderMap,
     params: Params,
+    request: Request,
 ) -> Result<Response, ApiError> {
     if !params.text("fromSrc").is_empty() {
-        let message =
-            "docker import is not implemented by mesh: use `docker load` with an image archive";
-        return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, message));
+        let image = super::derive::import(&node_api, &params, request).await?;
+        let answer = format!("{}\r\n", json!({"status": image.id.to_string()}));
+        return Ok(([(header::CONTENT_TYPE, "application/json")], answer).into_response());
     }
     let image = params.text("fromImage").trim_end_matches(':');
     let name = match params.text("tag") {
@@ -196,10 +195,7 @@ pub(in super::super) async fn create(
     if !last.contains([':', '@']) {
         return Err(ApiError::not_implemented("pull --all-tags (no tag)"));
     }
-    let platform = match params.text("platform") {
-        "" => Platform::of_this_machine(),
-        text => text.parse().map_err(|error| ApiError::bad_request(format!("{error}")))?,
-    };
+    let platform = platform(&params)?;
     // As in Docker, ignore a malformed credentials header, so that a public image can still be
     // pulled.
     let credentials = credentials(&headers).unwrap_or_default();
@@ -273,11 +269,8 @@ pub(in super::super) async fn get(
     State(node_api): State<Shared>,
     headers: HeaderMap,
     params: Params,
-    request: Request,
 ) -> Result<Response, ApiError> {
-    let names = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(request.uri());
-    let names = names.map_err(|error| ApiError::bad_request(error.body_text()))?.0.into_iter();
-    let names: Vec<_> = names.filter(|(key, _)| key == "names").map(|(_, name)| name).collect();
+    let names = Vec::from_iter(params.all("names").map(str::to_owned));
     if names.is_empty() {
         return Err(ApiError::bad_request("no image specified: use names=NAME"));
     }

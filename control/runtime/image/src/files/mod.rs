@@ -10,6 +10,7 @@ mod pack;
 mod tests;
 
 use std::{
+    collections::BTreeMap,
     ffi::{OsStr, OsString},
     fs::{self, File, Metadata},
     io::{self, Read, Write},
@@ -88,6 +89,18 @@ impl Root<'_> {
     /// If a file cannot be read or `archive` cannot be written. The archive then lacks its end.
     pub fn export(self, archive: impl Write) -> io::Result<()> {
         pack::content(&self.open(Path::new("/"), OFlags::DIRECTORY)?, archive)
+    }
+
+    /// Writes these changes of the container's files as a layer of an image.
+    ///
+    /// # Errors
+    /// As [`Self::export`].
+    pub fn export_changes(
+        self,
+        changes: &BTreeMap<PathBuf, Change>,
+        archive: impl Write,
+    ) -> io::Result<()> {
+        pack::layer(changes, |path| self.open(path, OFlags::NOFOLLOW), archive)
     }
 
     /// Extracts an archive, plain or compressed by gzip or zstd, into an existing directory.

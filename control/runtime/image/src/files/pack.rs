@@ -5,16 +5,17 @@
 //! failed archive for a whole one.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     fs::{File, Metadata},
     io::{self, Read as _, Write},
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
+    path::{Path, PathBuf},
 };
 
 use rustix::fs::{FileType, getxattr, major, minor};
 use tar::{EntryType, Header};
 
-use super::{child, names, path_of, read_link, with_name};
+use super::{Change, child, names, path_of, read_link, with_name};
 
 const BLOCK: u64 = 512;
 /// The only extended attribute that Docker's archives carry.
@@ -31,6 +32,36 @@ pub(super) fn named(handle: &File, name: &[u8], archive: impl Write) -> io::Resu
 pub(super) fn content(directory: &File, archive: impl Write) -> io::Result<()> {
     let mut packer = Packer { archive, linked: HashMap::new() };
     packer.add_children(directory, b"", 0)?;
+    packer.finish()
+}
+
+/// Packs the changed files, and a whiteout for each deleted one.
+pub(super) fn layer(
+    changes: &BTreeMap<PathBuf, Change>,
+    open: impl Fn(&Path) -> io::Result<File>,
+    archive: impl Write,
+) -> io::Result<()> {
+    let mut packer = Packer { archive, linked: HashMap::new() };
+    let relative =
+        |path: &Path| path.strip_prefix("/").unwrap_or(path).as_os_str().as_bytes().to_owned();
+    // An added directory is packed whole: if it was renamed, overlayfs may not list its content.
+    let is_in_added =
+        |path: &Path| path.ancestors().skip(1).any(|it| changes.get(it) == Some(&Change::Added));
+    for (path, change) in changes.iter().filter(|(path, _)| !is_in_added(path)) {
+        match (change, open(path)) {
+            (Change::Deleted, _) => {
+                let mut whiteout = std::ffi::OsString::from(".wh.");
+                whiteout.push(path.file_name().unwrap_or_default());
+                packer.write_empty(&relative(&path.with_file_name(whiteout)))?;
+            }
+            (_, Err(error)) if error.kind() == io::ErrorKind::NotFound => {}
+            (_, Err(error)) => return Err(with_name(&relative(path), &error)),
+            (Change::Added, Ok(handle)) => packer.add(&handle, relative(path), 0)?,
+            (Change::Modified, Ok(handle)) => {
+                packer.write_entry(&handle, &handle.metadata()?, &relative(path))?;
+            }
+        }
+    }
     packer.finish()
 }
 
@@ -91,12 +122,7 @@ impl<W: Write> Packer<W> {
         {
             records.extend(record(&format!("SCHILY.xattr.{CAPABILITY}"), &value[..length]));
         }
-        if !records.is_empty() {
-            let length = records.len() as u64;
-            self.write_header(header.clone(), EntryType::XHeader, length)?;
-            self.archive.write_all(&records)?;
-            self.write_zeros(length.wrapping_neg() % BLOCK)?;
-        }
+        self.write_records(&header, &records)?;
         self.write_header(header, kind, size)?;
         if size == 0 {
             return Ok(());
@@ -105,6 +131,26 @@ impl<W: Write> Packer<W> {
         // Pad to a whole block. If the file shrank while it was read, also pad it to the size in
         // its header, as tar(1) does.
         self.write_zeros(size - copied + size.wrapping_neg() % BLOCK)
+    }
+
+    fn write_empty(&mut self, name: &[u8]) -> io::Result<()> {
+        let mut header = Header::new_ustar();
+        header.set_mode(0o600);
+        header.set_uid(0);
+        header.set_gid(0);
+        let records = set_text(&mut header.as_old_mut().name, "path", name);
+        self.write_records(&header, &records)?;
+        self.write_header(header, EntryType::Regular, 0)
+    }
+
+    fn write_records(&mut self, header: &Header, records: &[u8]) -> io::Result<()> {
+        if records.is_empty() {
+            return Ok(());
+        }
+        let length = records.len() as u64;
+        self.write_header(header.clone(), EntryType::XHeader, length)?;
+        self.archive.write_all(records)?;
+        self.write_zeros(length.wrapping_neg() % BLOCK)
     }
 
     fn earlier_name(&mut self, metadata: &Metadata, name: &[u8]) -> Option<Vec<u8>> {

@@ -44,7 +44,7 @@ const JSON_BYTES_MAX: u64 = 8 << 20;
 const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
-const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
+pub(super) const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 
 /// Why an archive cannot be loaded.
 #[derive(Debug, Error)]
@@ -65,7 +65,7 @@ pub enum LoadError {
     Store(#[from] StoreError),
 }
 
-fn invalid_archive(reason: impl ToString) -> LoadError {
+pub(super) fn invalid_archive(reason: impl ToString) -> LoadError {
     LoadError::Archive(reason.to_string())
 }
 
@@ -73,7 +73,7 @@ fn invalid_archive(reason: impl ToString) -> LoadError {
 #[derive(Debug)]
 pub struct Saved {
     store: Arc<Inner>,
-    images: Vec<(Hold, Content, Vec<Reference>)>,
+    pub(super) images: Vec<(Hold, Content, Vec<Reference>)>,
     /// Keeps the compressed layers from being collected, even when disk space is low.
     _claim: Arc<Claim>,
 }
@@ -333,7 +333,7 @@ fn append(
 }
 
 /// An image that was found in an archive.
-struct ArchivedImage {
+pub(super) struct ArchivedImage {
     manifest: Vec<u8>,
     config: Config,
     /// Each layer's blob, and its file name in the archive.
@@ -341,8 +341,24 @@ struct ArchivedImage {
     names: Vec<Reference>,
 }
 
+impl ArchivedImage {
+    /// Describes an image that has no manifest yet.
+    pub(super) fn assemble(
+        config: Vec<u8>,
+        layers: Vec<(Blob, String)>,
+        names: Vec<Reference>,
+    ) -> Result<Self, LoadError> {
+        let entries = layers.iter().map(|(it, _)| descriptor(&it.media_type, it.digest, it.size));
+        let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST_TYPE,
+            "config": descriptor(CONFIG_TYPE, Digest::of(&config), config.len() as u64),
+            "layers": Vec::from_iter(entries)});
+        let config = parse(config, layers.len())?;
+        Ok(Self { manifest: manifest.to_string().into(), config, layers, names })
+    }
+}
+
 /// The files of an archive, extracted to a temporary directory that is removed on drop.
-struct Spool {
+pub(super) struct Spool {
     directory: PathBuf,
     files: BTreeMap<String, PathBuf>,
 }
@@ -355,10 +371,27 @@ impl Drop for Spool {
 }
 
 impl Spool {
-    fn read(store: &Inner, archive: impl Read) -> Result<Self, LoadError> {
+    fn new(store: &Inner) -> Result<Self, LoadError> {
         let directory = store.files.new_blob();
         fs::create_dir(&directory).map_err(io_context("create", &directory))?;
-        let mut spool = Self { directory, files: BTreeMap::new() };
+        Ok(Self { directory, files: BTreeMap::new() })
+    }
+
+    /// Stores a single layer, without its compression.
+    pub(super) fn of_layer(
+        store: &Inner,
+        layer: impl Read,
+    ) -> Result<(Self, (Blob, String)), LoadError> {
+        let (mut spool, name) = (Self::new(store)?, "layer");
+        let path = spool.directory.join(name);
+        spool.write(store, &mut decompress(layer).map_err(invalid_archive)?, &path)?;
+        spool.files.insert(name.to_owned(), path);
+        let layer = spool.plain_layer(name)?;
+        Ok((spool, layer))
+    }
+
+    fn read(store: &Inner, archive: impl Read) -> Result<Self, LoadError> {
+        let mut spool = Self::new(store)?;
         let mut archive = Archive::new(decompress(archive).map_err(invalid_archive)?);
         let mut links = Vec::new();
         for (number, entry) in archive.entries().map_err(invalid_archive)?.enumerate() {
@@ -490,23 +523,17 @@ impl Spool {
     /// it.
     fn read_legacy_image(&self, image: &DockerImage) -> Result<ArchivedImage, LoadError> {
         let json = self.json(&image.config)?;
-        let config = descriptor(CONFIG_TYPE, Digest::of(&json), json.len() as u64);
-        let (mut layers, mut entries) = (Vec::new(), Vec::new());
-        for name in &image.layers {
-            let name = normalise(Path::new(name));
-            let path = self
-                .files
-                .get(&name)
-                .ok_or_else(|| invalid_archive(format!("{name} is missing")))?;
-            let digest = Digest::of_file(path).map_err(io_context("read", path))?;
-            let size = fs::metadata(path).map_err(io_context("read", path))?.len();
-            entries.push(descriptor(LAYER_TYPE, digest, size));
-            layers.push((Blob { digest, size, media_type: LAYER_TYPE.to_owned() }, name));
-        }
-        let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config,
-            "layers": entries});
-        let (config, names) = (parse(json, layers.len())?, image.names().collect());
-        Ok(ArchivedImage { manifest: manifest.to_string().into(), config, layers, names })
+        let layers = image.layers.iter().map(|name| self.plain_layer(name));
+        ArchivedImage::assemble(json, layers.collect::<Result<_, _>>()?, image.names().collect())
+    }
+
+    fn plain_layer(&self, name: &str) -> Result<(Blob, String), LoadError> {
+        let name = normalise(Path::new(name));
+        let path =
+            self.files.get(&name).ok_or_else(|| invalid_archive(format!("{name} is missing")))?;
+        let digest = Digest::of_file(path).map_err(io_context("read", path))?;
+        let size = fs::metadata(path).map_err(io_context("read", path))?.len();
+        Ok((Blob { digest, size, media_type: LAYER_TYPE.to_owned() }, name))
     }
 }
 

@@ -9,6 +9,7 @@ mod add;
 mod archive;
 mod collect;
 mod content;
+mod derive;
 mod events;
 mod files;
 mod holds;

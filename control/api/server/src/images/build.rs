@@ -1,0 +1,311 @@
+//! `POST /build`, Docker's classic route. buildah builds, and never talks to a registry: it gets
+//! its base images from the node, so the node's mirrors, proxies and local images apply.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io,
+    os::fd::AsFd as _,
+};
+
+use axum::{
+    Json,
+    extract::{Request, State},
+    http::{HeaderMap, StatusCode},
+    response::Response,
+};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use bytes::Bytes;
+use mesh_api as api;
+use mesh_image::{
+    Credentials, Image, Platform, Reference,
+    files::{self, Extract, Root},
+};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
+    net::unix::pipe,
+    sync::{mpsc, watch},
+    task::spawn_blocking,
+};
+
+pub(crate) use super::buildah::DIRECTORY;
+use super::{
+    bases::{Base, bases},
+    buildah::{self, CACHE, Workspace, failed},
+    derive, names,
+    stream::{error_json, line, lines},
+};
+use crate::{disk, error::ApiError, request::Params, shared::Shared, tar_body};
+
+const DOCKERFILE_MAX: u64 = 4 << 20;
+/// Longer lines of the build's output are sent in pieces.
+const LINE_MAX: u64 = 16 << 10;
+
+/// The parameters that are flags of buildah too.
+const FLAGS: [(&str, &str); 12] = [
+    ("cgroupparent", "cgroup-parent"),
+    ("cpuperiod", "cpu-period"),
+    ("cpuquota", "cpu-quota"),
+    ("cpusetcpus", "cpuset-cpus"),
+    ("cpusetmems", "cpuset-mems"),
+    ("cpushares", "cpu-shares"),
+    ("extrahosts", "add-host"),
+    ("memory", "memory"),
+    ("memswap", "memory-swap"),
+    ("platform", "platform"),
+    ("shmsize", "shm-size"),
+    ("target", "target"),
+];
+/// The parameters that are refused, with their names for users and the values that are accepted.
+const REFUSED: [(&str, &str, &[&str]); 6] = [
+    ("isolation", "--isolation", &["default"]),
+    ("networkmode", "a --network other than host and none", &["default", "bridge", "host", "none"]),
+    ("outputs", "--output", &["null", "[]"]),
+    ("remote", "a build context at a URL", &[]),
+    ("securityopt", "--security-opt", &[]),
+    ("version", "BuildKit in the daemon", &["1"]),
+];
+
+/// A parameter whose value is JSON.
+fn decoded<T: DeserializeOwned + Default>(
+    params: &Params,
+    name: &'static str,
+) -> Result<T, ApiError> {
+    let value = serde_json::from_str::<Option<T>>(params.all(name).last().unwrap_or("null"));
+    let invalid = |error| ApiError::bad_request(format!("invalid {name}: {error}"));
+    Ok(value.map_err(invalid)?.unwrap_or_default())
+}
+
+fn flags(params: &Params, args: &BTreeMap<String, String>) -> Result<Vec<String>, ApiError> {
+    for (name, feature, accepted) in REFUSED {
+        if params.all(name).any(|value| !accepted.contains(&value)) {
+            return Err(ApiError::not_implemented(format!("{feature} ({name})")));
+        }
+    }
+    let network = if params.text("networkmode") == "none" { "none" } else { "host" };
+    let mut all = vec![format!("--network={network}")];
+    all.push(if params.flag("squash") { "--squash" } else { "--layers" }.to_owned());
+    all.extend(params.flag("nocache").then(|| "--no-cache".to_owned()));
+    for (name, flag) in FLAGS {
+        all.extend(params.all(name).filter(|it| *it != "0").map(|it| format!("--{flag}={it}")));
+    }
+    all.extend(args.iter().map(|(key, value)| format!("--build-arg={key}={value}")));
+    let labels: api::Map = decoded(params, "labels")?;
+    all.extend(labels.iter().map(|(key, value)| format!("--label={key}={value}")));
+    let ulimits: Vec<api::Ulimit> = decoded(params, "ulimits")?;
+    all.extend(ulimits.iter().map(|it| format!("--ulimit={}={}:{}", it.name, it.soft, it.hard)));
+    Ok(all)
+}
+
+/// The client's login for a registry. The header has those of all registries.
+fn login(headers: &HeaderMap, registry: &str) -> Option<Credentials> {
+    let header = headers.get("x-registry-config")?.to_str().ok()?.trim_end_matches('=');
+    let json = BASE64_URL_SAFE_NO_PAD.decode(header).ok()?;
+    let all: BTreeMap<String, Value> = serde_json::from_slice(&json).ok()?;
+    let is_for = |url: &str| match url.rsplit("://").next().and_then(|it| it.split('/').next()) {
+        Some("index.docker.io") => registry == mesh_image::DOCKER_IO,
+        host => host == Some(registry),
+    };
+    Credentials::from_json(all.into_iter().find(|(url, _)| is_for(url))?.1).ok()
+}
+
+struct Build {
+    node_api: Shared,
+    params: Params,
+    headers: HeaderMap,
+    workspace: Workspace,
+    output: mpsc::Sender<io::Result<Bytes>>,
+}
+
+/// `POST /build`. The build is cancelled if the client disconnects.
+pub(crate) async fn build(
+    State(node_api): State<Shared>,
+    params: Params,
+    headers: HeaderMap,
+    request: Request,
+) -> Result<Response, ApiError> {
+    if !buildah::is_installed() {
+        let text = "docker build needs buildah on this node: run `apt install buildah crun` or \
+                    `dnf install buildah`. See /usr/share/doc/mesh/docs/images.md#building";
+        return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, text));
+    }
+    let tags = params.all("t").map(|tag| names::tag(tag, "")).collect::<Result<Vec<_>, _>>()?;
+    let args: BTreeMap<String, Option<String>> = decoded(&params, "buildargs")?;
+    let mut args = args.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+    let mut flags = flags(&params, &args)?;
+    for (kind, it) in
+        [("BUILD", Platform::of_this_machine()), ("TARGET", names::platform(&params)?)]
+    {
+        for (name, value) in
+            [("PLATFORM", it.to_string()), ("OS", it.os), ("ARCH", it.architecture)]
+        {
+            args.entry(format!("{kind}{name}")).or_insert(value);
+        }
+    }
+    let name = params.all("dockerfile").last().unwrap_or("Dockerfile").to_owned();
+    let path = format!("context{}", files::clean(&name).display());
+    flags.push(format!("--file={path}"));
+    let (state_dir, id) = (node_api.local().engine.state_dir, node_api.fresh_id());
+    let unpack = move |archive| {
+        let workspace = Workspace::create(&state_dir, id).map_err(failed)?;
+        let context = File::open(workspace.dir.join("context")).map_err(failed)?;
+        let unpacked = Root(context.as_fd()).extract("/", archive, Extract::default());
+        unpacked.map_err(|it| ApiError::bad_request(format!("cannot unpack the context: {it}")))?;
+        let path = workspace.dir.join(path);
+        if !path.metadata().is_ok_and(|it| it.is_file() && it.len() <= DOCKERFILE_MAX) {
+            let text = format!("Cannot locate specified Dockerfile: {name}, of at most 4 MiB");
+            return Err(ApiError::bad_request(text));
+        }
+        Ok((workspace, fs::read(path).map_err(failed)?))
+    };
+    let unpacked = tar_body::upload(request, |archive| spawn_blocking(move || unpack(archive)));
+    let (workspace, dockerfile) = unpacked.await.map_err(failed)??;
+    let bases = Vec::from_iter(bases(&String::from_utf8_lossy(&dockerfile), &args));
+    let (output, receiver) = mpsc::channel(8);
+    let build = Build { node_api, params, headers, workspace, output };
+    tokio::spawn(async move {
+        tokio::select! {
+            () = build.output.closed() => {}
+            built = build.run(&bases, flags, &tags) => if let Err(error) = built {
+                build.send(error_json(&error)).await;
+            }
+        }
+    });
+    Ok(lines(receiver))
+}
+
+impl Build {
+    async fn send(&self, message: Value) {
+        let _ = self.output.send(line(&message)).await;
+    }
+
+    async fn say(&self, text: impl AsRef<str>) {
+        if !self.params.flag("q") {
+            self.send(json!({"stream": text.as_ref()})).await;
+        }
+    }
+
+    async fn run(
+        &self,
+        bases: &[Base],
+        mut flags: Vec<String>,
+        tags: &[Reference],
+    ) -> Result<(), ApiError> {
+        if !decoded::<Vec<String>>(&self.params, "cachefrom")?.is_empty() {
+            self.say("[Warning] --cache-from has no effect: only this node's cache is used\n")
+                .await;
+        }
+        if CACHE.try_lock().is_err() {
+            self.say("Waiting for another build on this node\n").await;
+        }
+        let _cache = CACHE.lock().await;
+        // A cancelled build leaves its working containers.
+        self.workspace.output(&["rm", "--all"]).await?;
+        // The target may not need a base that is missing, so the build is tried all the same.
+        let mut missing = String::new();
+        for base in bases {
+            match self.provide(base).await {
+                // Some releases of buildah look a name up before they expand it, and others after.
+                Ok(id) => flags.extend(
+                    [&base.written, &base.name]
+                        .map(|name| format!("--build-context={name}=container-image://{id}")),
+                ),
+                Err(error) => missing += &format!("{}: {}; ", base.name, error.message),
+            }
+        }
+        self.run_steps(&flags)
+            .await
+            .map_err(|error| ApiError::internal(format!("{missing}{error}")))?;
+        let id = fs::read_to_string(self.workspace.dir.join("id")).map_err(failed)?;
+        self.workspace.output(&["push", "--quiet", id.trim(), "docker-archive:built.tar"]).await?;
+        let archive = File::open(self.workspace.dir.join("built.tar")).map_err(failed)?;
+        for (Image { id, .. }, _) in self.node_api.images().load(archive).await? {
+            self.send(json!({"aux": {"ID": id}})).await;
+            self.say(format!("Successfully built {}\n", id.short())).await;
+            for tag in tags {
+                self.node_api.images().tag(id, tag).await?;
+                self.say(format!("Successfully tagged {tag}\n")).await;
+            }
+            if self.params.flag("q") {
+                self.send(json!({"stream": format!("{id}\n")})).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts a base image into buildah's cache, and returns its id there.
+    async fn provide(&self, base: &Base) -> Result<String, ApiError> {
+        let (images, registry) = (self.node_api.images(), self.node_api.registry());
+        let platform = base.platform.parse().or_else(|_| names::platform(&self.params))?;
+        let local =
+            images.find(&base.name).filter(|it| platform.fit(&it.config.platform).is_some());
+        let image = match local {
+            Some(image) if !self.params.flag("pull") => image,
+            _ => {
+                let name = names::reference(&base.name)?;
+                self.say(format!("Pulling {name}\n")).await;
+                let login = login(&self.headers, name.registry()).unwrap_or_default();
+                images.pull(registry, &name, &login, &platform, &watch::Sender::default()).await?
+            }
+        };
+        if self.workspace.output(&["inspect", "--type=image", &image.id.hex()]).await.is_ok() {
+            return Ok(image.id.hex());
+        }
+        let (saved, path) =
+            (derive::saved(&self.node_api, &image).await?, self.workspace.dir.join("base.tar"));
+        let written = spawn_blocking(move || saved.write(File::create(path)?)).await;
+        written.map_err(failed)?.map_err(failed)?;
+        self.workspace.output(&["pull", "--quiet", "docker-archive:base.tar"]).await
+    }
+
+    /// Runs the Dockerfile, and passes its output on.
+    async fn run_steps(&self, flags: &[String]) -> io::Result<()> {
+        let (reader, writer) = io::pipe()?;
+        let mut command = self.workspace.command(&["build", "--format=docker", "--pull=never"]);
+        command.args([
+            "--force-rm",
+            "--identity-label=false",
+            "--http-proxy=false",
+            "--iidfile=id",
+        ]);
+        // Steps run on the host's network, whose packets they must not see or forge.
+        command.arg("--cap-drop=NET_RAW").args(flags).arg("context");
+        let mut child = command.stdout(writer.try_clone()?).stderr(writer).spawn()?;
+        drop(command);
+        let mut reader = BufReader::new(pipe::Receiver::from_owned_fd(reader.into())?);
+        let (mut bytes, mut last) = (Vec::new(), String::new());
+        while (&mut reader).take(LINE_MAX).read_until(b'\n', &mut bytes).await? > 0 {
+            last = String::from_utf8_lossy(&std::mem::take(&mut bytes)).into_owned();
+            self.say(&last).await;
+        }
+        match child.wait().await? {
+            status if status.success() => Ok(()),
+            status => {
+                let (last, code) = (last.trim(), status.code().unwrap_or(-1));
+                Err(io::Error::other(format!("{last} (buildah returned a non-zero code: {code})")))
+            }
+        }
+    }
+}
+
+/// `POST /build/prune`. The cache is one piece, so a request that would keep a part keeps it all.
+pub(crate) async fn prune(
+    State(node_api): State<Shared>,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
+    let keeps = ["filters", "keep-storage", "reserved-space", "max-used-space", "min-free-space"];
+    let keeps = keeps.iter().any(|name| !matches!(params.text(name), "" | "0" | "{}"));
+    let cache = buildah::cache(&node_api.local().engine.state_dir);
+    let remove = move || match CACHE.try_lock() {
+        Ok(_unused) if !keeps && cache.exists() => {
+            let bytes = disk::bytes(&cache)?;
+            fs::remove_dir_all(cache).map(|()| bytes)
+        }
+        _ => Ok(0),
+    };
+    let bytes = spawn_blocking(remove).await.map_err(io::Error::other).flatten();
+    let bytes = bytes.map_err(|it| ApiError::internal(format!("cannot remove the cache: {it}")))?;
+    Ok(Json(json!({"CachesDeleted": null, "SpaceReclaimed": bytes})))
+}

@@ -1,0 +1,149 @@
+//! `--change`: applies instructions of a Dockerfile to the settings of a new image.
+
+use std::path::Path;
+
+use mesh_types::template::quoted;
+use serde_json::{Value, json};
+
+use crate::error::ApiError;
+
+/// Applies one instruction to `settings`, the object `config` of an image's configuration.
+pub(super) fn apply(settings: &mut Value, line: &str) -> Result<(), ApiError> {
+    let invalid =
+        |why: &str| ApiError::bad_request(format!("invalid --change {}: {why}", quoted(line)));
+    let parts = line.trim().split_once(char::is_whitespace);
+    let (verb, rest) = parts.ok_or_else(|| invalid("write an instruction and its arguments"))?;
+    let (verb, rest) = (verb.to_ascii_uppercase(), rest.trim());
+    let mut env: Vec<String> = serde_json::from_value(settings["Env"].clone()).unwrap_or_default();
+    let list = serde_json::from_str::<Vec<String>>(rest).ok();
+    let command = list.as_ref().map_or_else(|| json!(["/bin/sh", "-c", rest]), |list| json!(list));
+    let value = |name: &str| {
+        env.iter().find_map(|it| Some(it.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
+    };
+    let words = words(rest, &value);
+    let pairs = || match &words[..] {
+        [key, value @ ..] if !key.contains('=') && !value.is_empty() => {
+            Ok(vec![(&**key, value.join(" "))])
+        }
+        all => {
+            let pairs = all.iter().map(|it| it.split_once('=').map(|(k, v)| (k, v.to_owned())));
+            pairs.collect::<Option<Vec<_>>>().ok_or_else(|| invalid("write KEY=VALUE"))
+        }
+    };
+    match &*verb {
+        "CMD" => settings["Cmd"] = command,
+        "ENTRYPOINT" => settings["Entrypoint"] = command,
+        "USER" => settings["User"] = words.join(" ").into(),
+        "STOPSIGNAL" => settings["StopSignal"] = words.join(" ").into(),
+        "WORKDIR" => {
+            let before = Path::new(settings["WorkingDir"].as_str().unwrap_or_default());
+            settings["WorkingDir"] = json!(mesh_image::files::clean(before.join(words.join(" "))));
+        }
+        "ENV" => {
+            for (key, value) in pairs()? {
+                env.retain(|entry| entry.split('=').next() != Some(key));
+                env.push(format!("{key}={value}"));
+            }
+            settings["Env"] = env.into();
+        }
+        "LABEL" => pairs()?
+            .into_iter()
+            .for_each(|(key, it)| insert(&mut settings["Labels"], key, it.into())),
+        "VOLUME" => list
+            .unwrap_or(words)
+            .iter()
+            .for_each(|it| insert(&mut settings["Volumes"], it, json!({}))),
+        "EXPOSE" => {
+            for word in &words {
+                let (port, protocol) = word.split_once('/').unwrap_or((word, "tcp"));
+                let port: u16 = port.parse().map_err(|_| invalid("write PORT[/PROTOCOL]"))?;
+                insert(&mut settings["ExposedPorts"], &format!("{port}/{protocol}"), json!({}));
+            }
+        }
+        "HEALTHCHECK" | "ONBUILD" => {
+            return Err(ApiError::not_implemented(format!("--change {verb}")));
+        }
+        _ => {
+            return Err(invalid(&format!("{} is not a valid change command", verb.to_lowercase())));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn insert(object: &mut Value, key: &str, value: Value) {
+    if !object.is_object() {
+        *object = json!({});
+    }
+    object[key] = value;
+}
+
+/// Splits an instruction's arguments. Removes quotes and escapes, and expands `$NAME`, `${NAME}`,
+/// `${NAME:-WORD}` and `${NAME:+WORD}`.
+pub(super) fn words(text: &str, value: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
+    let (mut all, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut chars = text.chars().peekable();
+    while let Some(next) = chars.next() {
+        if next.is_whitespace() && quote.is_none() {
+            all.extend(word.take());
+            continue;
+        }
+        let word = word.get_or_insert_default();
+        match (next, quote) {
+            _ if quote == Some(next) => quote = None,
+            ('"' | '\'', None) => quote = Some(next),
+            (_, Some('\'')) => word.push(next),
+            ('\\', _) => word.extend(chars.next()),
+            ('$', _) if chars.next_if_eq(&'{').is_some() => {
+                let inside: String = chars.by_ref().take_while(|it| *it != '}').collect();
+                let (name, modifier) = inside.split_once(':').unwrap_or((&inside, ""));
+                let found = value(name).unwrap_or_default();
+                word.push_str(match (modifier.split_at_checked(1), found.is_empty()) {
+                    (Some(("-", other)), true) | (Some(("+", other)), false) => other,
+                    _ => &found,
+                });
+            }
+            ('$', _) => {
+                let name =
+                    std::iter::from_fn(|| chars.next_if(|it| it.is_alphanumeric() || *it == '_'));
+                let name: String = name.collect();
+                word.extend(if name.is_empty() { Some("$".to_owned()) } else { value(&name) });
+            }
+            _ => word.push(next),
+        }
+    }
+    all.extend(word);
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn instructions_mean_what_they_do_in_a_dockerfile() {
+        let mut settings = json!({"Env": ["PATH=/bin"], "WorkingDir": "/srv", "Labels": null});
+        let lines = r#"env PATH=/opt:$PATH A="b c" D='$PATH'
+            LABEL old style value
+            WORKDIR ../app
+            CMD echo $A
+            ENTRYPOINT ["/init"]
+            EXPOSE 80 ${NO:-53}/udp"#;
+        lines.lines().for_each(|line| apply(&mut settings, line).unwrap());
+        let expected = json!({"Env": ["PATH=/opt:/bin", "A=b c", "D=$PATH"], "WorkingDir": "/app",
+            "Labels": {"old": "style value"}, "Cmd": ["/bin/sh", "-c", "echo $A"],
+            "Entrypoint": ["/init"], "ExposedPorts": {"80/tcp": {}, "53/udp": {}}});
+        assert_eq!(settings, expected);
+        for line in ["RUN ls", "ENV A", "EXPOSE web", "CMD"] {
+            assert_eq!(apply(&mut settings, line).unwrap_err().status, 400, "{line}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn single_quotes_keep_any_text(text in "[^']{0,20}", rest in "[${}:+ \"ä\\\\-]{0,9}") {
+            prop_assert_eq!(&words(&format!("'{text}' {rest}"), &|_| None)[0], &text);
+        }
+    }
+}
