@@ -94,6 +94,19 @@ pub struct Tuning {
     pub cpuset_mems: String,
     /// The memory that the kernel tries not to reclaim from the container, in bytes.
     pub memory_reservation_bytes: u64,
+    /// Limits on block devices: what is limited, the device's path, and the most in a second.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<(DiskRate, String, u64)>,
+}
+
+/// What a limit on a block device counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the flags of Docker's command line")]
+pub enum DiskRate {
+    ReadBps,
+    WriteBps,
+    ReadIops,
+    WriteIops,
 }
 
 impl Tuning {

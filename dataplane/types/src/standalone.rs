@@ -37,6 +37,33 @@ pub struct Standalone {
     /// does not if an older release created it, so that an upgrade alone opens nothing.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub open_links: bool,
+    /// Further settings of the container's runtime.
+    #[serde(skip_serializing_if = "RuntimeOptions::is_default")]
+    pub runtime: RuntimeOptions,
+}
+
+/// The settings of `docker run` that only the container's runtime reads.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RuntimeOptions {
+    /// The container whose IPC namespace and `/dev/shm` this one joins (`--ipc container:X`).
+    pub ipc_of: Option<TaskId>,
+    /// The container has no `/dev/shm` (`--ipc none`).
+    pub no_shm: bool,
+    /// The paths that are hidden, in place of the default ones.
+    pub masked_paths: Option<Vec<String>>,
+    /// The paths that are read-only, in place of the default ones.
+    pub readonly_paths: Option<Vec<String>>,
+    /// What OCI hooks get to read (`--annotation`).
+    pub annotations: crate::spec::Labels,
+}
+
+impl RuntimeOptions {
+    /// Whether nothing is set.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// A name by which one container finds another (`--link`).

@@ -39,6 +39,7 @@ pub mod metrics;
 pub mod networks;
 pub mod node_api;
 mod nodes;
+mod older_api;
 mod paths;
 mod policy;
 mod quorum;

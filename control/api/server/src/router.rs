@@ -16,7 +16,7 @@ use tower::ServiceExt as _;
 use super::{
     containers,
     error::ApiError,
-    routes,
+    older_api, routes,
     shared::Shared,
     unread_body,
     version::{RequestedVersion, refuse_version},
@@ -49,6 +49,10 @@ async fn finish(
         .extensions()
         .get::<RequestedVersion>()
         .and_then(|version| refuse_version(&version.0));
+    let minor = request
+        .extensions()
+        .get::<RequestedVersion>()
+        .and_then(|it| it.0.split('.').nth(1)?.parse().ok());
     let start = Instant::now();
     let method = method_name(request.method());
     // Label the metrics with the route's pattern. With the actual path, clients could create any
@@ -68,6 +72,9 @@ async fn finish(
         unread.discard().await;
     }
     let route = route.as_ref().map_or("none", MatchedPath::as_str);
+    if let Some(minor) = minor.filter(|_| method != "HEAD") {
+        response = older_api::adapt(route, minor, response).await;
+    }
     list::API_REQUESTS.count(&[method, route, response.status().as_str()]);
     list::API_SECONDS.observe_since(&[method], start);
     let headers = response.headers_mut();

@@ -96,6 +96,13 @@ pub(super) async fn version(State(node_api): State<Shared>) -> Json<VersionInfo>
     Json(VersionInfo { components: vec![engine], ..info })
 }
 
+/// The id of a daemon outside a cluster. machine-id(5) allows only a hash of the machine's id.
+fn engine_id(EngineFacts { hostname, state_dir, .. }: &EngineFacts) -> String {
+    let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
+    mesh_image::Digest::of(format!("{machine} {hostname} {state_dir}").as_bytes()).hex()[..32]
+        .into()
+}
+
 fn build_time(seconds: &str) -> Option<String> {
     let at = Timestamp::from_second(seconds.parse().ok()?).ok()?;
     Some(at.to_string())
@@ -123,10 +130,11 @@ pub(super) async fn info(State(node_api): State<Shared>, access: Access) -> Json
     let registries = registries(&engine);
     let (containers, running, paused) = lookup::count(&node_api).await;
     let encryption = paths::local_summary(&node_api, |_| true).await;
+    let id = if swarm.node_id.is_empty() { engine_id(&engine) } else { swarm.node_id.clone() };
     let mut security = engine.security;
     security.extend(encryption.iter().map(paths::security_option));
     let info = Info {
-        id: swarm.node_id.clone(),
+        id,
         name: engine.hostname,
         server_version: engine.version,
         containers,

@@ -99,6 +99,7 @@ struct Process {
     conn: Conn,
     /// The exit status, if the process exited while `started` was waiting.
     exit_code: Option<i32>,
+    pid: Option<u32>,
 }
 
 impl Process {
@@ -109,6 +110,10 @@ impl Process {
 
 #[async_trait]
 impl ExecControl for Process {
+    fn pid(&self) -> Option<u32> {
+        self.pid
+    }
+
     async fn signal(&mut self, signal: i32) -> Result<(), ExecutorError> {
         self.conn.send(&Request::Signal { signal }).await.map_err(|_| self.lost())
     }
@@ -123,6 +128,10 @@ impl ExecControl for Process {
             )));
         };
         match response {
+            Ok(Some(Response::Status(contract::ShimStatus::Running { exec, .. }))) => {
+                self.pid = exec;
+                Ok(())
+            }
             Ok(Some(Response::Status(_))) => Ok(()),
             Ok(Some(Response::Exited { code })) => {
                 self.exit_code = Some(code);
@@ -148,7 +157,7 @@ impl ExecControl for Process {
 /// Wraps a connection on which an exec or attach was requested. The returned handle can signal the
 /// process and wait for its exit.
 pub(crate) fn control(task: TaskId, conn: Conn) -> Box<dyn ExecControl> {
-    Box::new(Process { task, conn, exit_code: None })
+    Box::new(Process { task, conn, exit_code: None, pid: None })
 }
 
 /// Runs an additional process in a task.

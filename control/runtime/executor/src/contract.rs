@@ -284,6 +284,10 @@ pub struct StandaloneSpec {
     pub netns: Option<PathBuf>,
     /// The PID namespace to join instead of a new one.
     pub pidns: Option<PathBuf>,
+    /// The IPC namespace to join instead of a new one, as `/proc/PID/ns/ipc`.
+    pub ipcns: Option<PathBuf>,
+    /// Further settings for `config.json`.
+    pub runtime: mesh_types::standalone::RuntimeOptions,
     /// The domain name of the container's UTS namespace.
     pub domain: Option<String>,
 }
@@ -580,6 +584,9 @@ pub enum ShimStatus {
     Running {
         /// The process id of the task's init on the host.
         pid: u32,
+        /// The process id of the command that this connection started.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        exec: Option<u32>,
     },
     /// The task has ended.
     Exited {
@@ -602,7 +609,7 @@ mod tests {
             line(&Request::Stop { signal: 15, grace_ms: 10_000 }),
             r#"{"cmd":"stop","signal":15,"grace_ms":10000}"#
         );
-        let running = Response::Status(ShimStatus::Running { pid: 7 });
+        let running = Response::Status(ShimStatus::Running { pid: 7, exec: None });
         assert_eq!(
             serde_json::to_string(&running).unwrap(),
             r#"{"status":{"state":"running","pid":7}}"#

@@ -376,6 +376,11 @@ impl ExecTerminal {
 /// Controls a process that [`Executor::exec`] started. Dropping the control kills the process.
 #[async_trait]
 pub trait ExecControl: fmt::Debug + Send {
+    /// The process's id on the host, after [`Self::started`]. Shims of 0.3 do not tell it.
+    fn pid(&self) -> Option<u32> {
+        None
+    }
+
     /// Sends a signal to the process.
     ///
     /// # Errors

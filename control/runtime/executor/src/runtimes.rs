@@ -253,7 +253,7 @@ impl Runtimes {
             Ok(Response::Status(ShimStatus::Created)) => {
                 Ok(FoundState::Created { netns: netns(&self.dir(task))? })
             }
-            Ok(Response::Status(ShimStatus::Running { pid })) => {
+            Ok(Response::Status(ShimStatus::Running { pid, .. })) => {
                 Ok(FoundState::Running { netns: netns(&self.dir(task))?, pid })
             }
             Ok(Response::Status(ShimStatus::Exited { exit })) => Ok(FoundState::Exited(exit)),
@@ -447,7 +447,7 @@ impl Executor for Runtimes {
     async fn start(&self, task: TaskId) -> Result<u32, ExecutorError> {
         self.pending_clients.connect(task, &self.dir(task)).await;
         match self.call(task, &Request::Start, START_TIMEOUT).await? {
-            Response::Status(ShimStatus::Running { pid }) => Ok(pid),
+            Response::Status(ShimStatus::Running { pid, .. }) => Ok(pid),
             Response::Error { message, .. } => Err(ExecutorError::Start(message)),
             Response::Status(ShimStatus::Exited { exit }) => Err(ExecutorError::Start(
                 exit.error.unwrap_or_else(|| format!("the task has already ended ({})", exit.code)),

@@ -7,7 +7,7 @@ use mesh_types::{
     generic::Generic,
     record::NO_SERVICE,
     spec::{Labels, TaskSpec},
-    standalone::Standalone,
+    standalone::{RuntimeOptions, Standalone},
     task::{TaskAssignment, TaskState},
 };
 use serde::{Deserialize, Serialize};
@@ -56,6 +56,9 @@ pub struct Spec {
     pub domain: Option<String>,
     /// See [`Standalone::open_links`].
     pub open_links: bool,
+    /// See [`Standalone::runtime`].
+    #[serde(skip_serializing_if = "RuntimeOptions::is_default")]
+    pub runtime: RuntimeOptions,
     /// The restart policy.
     pub restart: RestartPolicy,
     /// The container and its anonymous volumes are removed when it ends.
@@ -253,6 +256,7 @@ impl Container {
                 pid_of,
                 domain: self.spec.domain.clone(),
                 open_links: self.spec.open_links,
+                runtime: self.spec.runtime.clone(),
             })),
         }
     }

@@ -51,10 +51,13 @@ struct Inner {
     listener: OnceLock<Arc<dyn Listener>>,
 }
 
-/// Learns of each volume that is created or removed. It must not call the store.
+/// Learns of each volume that is created, used or removed. It must not call the store.
 pub trait Listener: Debug + Send + Sync {
     /// `action` is Docker's name of the event.
     fn changed(&self, volume: &str, action: &str);
+
+    /// As [`Self::changed`], when the task or container `user` begins or ceases to use a volume.
+    fn used(&self, volume: &str, action: &str, user: &str);
 }
 
 #[derive(Debug, Clone, Default)]
@@ -252,6 +255,7 @@ impl Volumes {
             };
             mounted.map_err(|reason| VolumeError::Mount { name: volume.name.clone(), reason })?;
         }
+        self.0.notify_use(&volume.name, "mount", user);
         Ok(volume)
     }
 
@@ -306,7 +310,9 @@ impl Volumes {
         let mut ended = Vec::new();
         for (name, entry) in self.0.entries().iter_mut() {
             if entry.record.users.contains(user) {
-                entry.ended.insert(user.to_owned());
+                if entry.ended.insert(user.to_owned()) {
+                    self.0.notify_use(name, "unmount", user);
+                }
                 ended.push(name.clone());
             }
         }
@@ -384,6 +390,9 @@ impl Inner {
             record.users.retain(|user| exists(user));
             if record.users.len() < entry.record.users.len() {
                 write_record(&self.directory.join(name), &record)?;
+                let gone = entry.record.users.difference(&record.users);
+                let gone = gone.filter(|user| !entry.ended.contains(*user));
+                gone.for_each(|user| self.notify_use(name, "unmount", user));
                 entry.ended.retain(|user| record.users.contains(user));
                 entry.record = record;
             }
@@ -465,6 +474,10 @@ impl Inner {
         entries.remove(name);
         self.notify(name, "destroy");
         Ok(staging)
+    }
+
+    fn notify_use(&self, volume: &str, action: &str, user: &str) {
+        self.listener.get().inspect(|listener| listener.used(volume, action, user));
     }
 
     fn notify(&self, volume: &str, action: &str) {

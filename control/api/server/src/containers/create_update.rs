@@ -31,10 +31,24 @@ pub(crate) async fn create(
     params: Params,
     body: Body,
 ) -> Result<(StatusCode, Json<api::ContainerCreated>), ApiError> {
-    let input = run::parse(body.value()?)?;
+    let (body, mut context) = (body.value()?, Context::default());
+    context.more = run::MoreSettings::parse(&body)?;
+    let input = run::parse(body)?;
     let name = Some(params.text("name")).filter(|name| !name.is_empty()).map(str::to_owned);
     let image = image(&node_api, &input.image, params.text("platform"))?;
-    let mut context = Context::default();
+    if let Some(name) = input.host_config.ipc_mode.strip_prefix("container:") {
+        let other = find_referenced(&node_api, name).await?;
+        if other
+            .stored
+            .as_ref()
+            .is_none_or(|it| it.spec.request["HostConfig"]["IpcMode"] != "shareable")
+        {
+            return Err(ApiError::bad_request(format!(
+                "container {name}: non-shareable IPC: create that container with --ipc shareable"
+            )));
+        }
+        context.ipc_of = Some(other.task());
+    }
     if let Some(other) = input.host_config.network_mode.strip_prefix("container:") {
         context.network_of = Some(find_referenced(&node_api, other).await?.task());
     }
@@ -123,6 +137,11 @@ pub(crate) async fn rename(
 ) -> Result<StatusCode, ApiError> {
     let hint = "their containers have the names of the tasks";
     let (lifecycle, task) = find_standalone(&node_api, &id, "rename", hint).await?;
+    if find(&node_api, &id).await?.1.assignment.name == params.text("name").trim_start_matches('/')
+    {
+        let text = "Renaming a container with the same name as its current name: give another";
+        return Err(ApiError::bad_request(text));
+    }
     lifecycle.rename(task, params.text("name").to_owned()).await?;
     Ok(StatusCode::NO_CONTENT)
 }

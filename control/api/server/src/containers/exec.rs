@@ -56,6 +56,7 @@ struct Exec {
 #[derive(Default)]
 struct ExecState {
     phase: Phase,
+    pid: Option<u32>,
     size: TerminalSize,
     /// The process's input, while it runs.
     input: Option<mpsc::Sender<ExecInput>>,
@@ -292,10 +293,10 @@ impl Exec {
             user: non_empty(&config.user),
             tty: config.tty.then_some(size),
         };
-        match containers.exec(self.task.id, request).await {
-            Ok(session) => {
+        match containers.exec_with_pid(self.task.id, request).await {
+            Ok((pid, session)) => {
                 let mut state = lock(&self.state);
-                state.input = Some(session.input.clone());
+                (state.pid, state.input) = (pid, Some(session.input.clone()));
                 // The terminal may have been resized while the command started.
                 if config.tty && state.size != size {
                     let _ = session.input.try_send(ExecInput::Resize(state.size));
@@ -344,7 +345,7 @@ pub(crate) async fn inspect(
         can_remove: false,
         container_id: exec.task.id.container_id(),
         detach_keys: config.detach_keys.clone(),
-        pid: 0,
+        pid: lock(&exec.state).pid.unwrap_or_default(),
     }))
 }
 

@@ -211,6 +211,14 @@ fn bindings(container: &Container) -> BTreeMap<String, Option<Vec<api::Map>>> {
     mapped_ports(container).into_iter().map(to_entry).collect()
 }
 
+/// As in Docker, `--tmpfs` is shown only in `HostConfig`.
+fn mounts(container: &Container) -> Vec<api::MountPoint> {
+    let tmpfs = container.stored.as_ref().map(|it| &it.spec.request["HostConfig"]["Tmpfs"]);
+    let is_shown =
+        |it: &&api::MountPoint| tmpfs.is_none_or(|all| all.get(&it.destination).is_none());
+    container.mounts.iter().filter(is_shown).cloned().collect()
+}
+
 fn network_mode(spec: &TaskSpec) -> String {
     if spec.host_network { api::HOST_NETWORK } else { "default" }.to_owned()
 }
@@ -262,7 +270,7 @@ pub(super) fn summary(container: &Container, now_ms: u64) -> api::ContainerSumma
         status: status(container, now_ms),
         host_config: [("NetworkMode".to_owned(), mode)].into(),
         network_settings: api::SummaryNetworks { networks: networks(container) },
-        mounts: container.mounts.clone(),
+        mounts: mounts(container),
     }
 }
 
@@ -310,7 +318,7 @@ pub(super) fn inspected(container: &Container) -> api::Container {
         driver: DRIVER.into(),
         platform: "linux".into(),
         host_config: host_config(&task.spec, container.log.as_ref()),
-        mounts: container.mounts.clone(),
+        mounts: mounts(container),
         config: config(container, &ports),
         network_settings: api::NetworkSettings {
             sandbox_id: task.id.container_id(),

@@ -15,8 +15,11 @@ use mesh_types::output::{LogLine, LogsOutput, LogsRequest};
 use tokio::{sync::mpsc, time::sleep};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{lookup::find, stream::media};
-use crate::{error::ApiError, frame::frame, request::Params, shared::Shared, time::unix_ns};
+use super::{inspect, lookup::find, stream::media};
+use crate::{
+    error::ApiError, frame::frame, node_api::containers::Container, request::Params,
+    shared::Shared, time::unix_ns,
+};
 
 /// The longest expected delay between a container writing a log line and its arrival here. The
 /// stream stays open this long past `until`, so that it includes lines written just before.
@@ -26,6 +29,8 @@ const LINE_DELAY: Duration = Duration::from_millis(500);
 struct LineFormat {
     until_ns: i64,
     timestamps: bool,
+    /// The text before each line.
+    details: String,
     /// Whether lines are sent as raw terminal output instead of in frames.
     raw: bool,
 }
@@ -62,12 +67,35 @@ pub(crate) async fn logs(
         resumed: false,
     };
     let raw = found.assignment.spec.container.tty;
-    let format = LineFormat { until_ns, timestamps: params.flag("timestamps"), raw };
+    let details = if params.flag("details") { details(&found) + " " } else { String::new() };
+    let format = LineFormat { until_ns, timestamps: params.flag("timestamps"), details, raw };
     let output = containers.logs(request);
     let (sender, receiver) = mpsc::channel(8);
     tokio::spawn(forward_lines(output, format, sender));
     let body = Body::from_stream(ReceiverStream::new(receiver).map(Ok::<_, Infallible>));
     Ok(([(header::CONTENT_TYPE, media(!raw))], body).into_response())
+}
+
+/// The labels and variables that the log options select, in Docker's format.
+fn details(container: &Container) -> String {
+    let selects = |option, key: &str| {
+        let list = container.log.as_ref().and_then(|log| log.options.get(option));
+        list.is_some_and(|list| list.split(',').any(|name| name.trim() == key))
+    };
+    let image = container.image.as_ref().map(|it| crate::image_fields::labels(&it.config));
+    let mut all = image.unwrap_or_default();
+    all.extend(inspect::labels(&container.assignment));
+    all.retain(|key, _| selects("labels", key));
+    let env = container.program.env.iter().filter_map(|entry| entry.split_once('='));
+    all.extend(env.filter(|(key, _)| selects("env", key)).map(|(k, v)| (k.into(), v.into())));
+    let escape = |text: &String| {
+        String::from_iter(text.bytes().map(|byte| match byte {
+            b' ' => "+".to_owned(),
+            _ if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => char::from(byte).into(),
+            _ => format!("%{byte:02X}"),
+        }))
+    };
+    Vec::from_iter(all.iter().map(|(key, value)| escape(key) + "=" + &escape(value))).join(",")
 }
 
 /// Forwards lines until the output ends, `until` is passed, or the client disconnects.
@@ -119,6 +147,7 @@ impl LineFormat {
                 let at = Timestamp::from_nanosecond(line.at_ns.into()).unwrap_or_default();
                 text.extend_from_slice(format!("{at:.9} ").as_bytes());
             }
+            text.extend_from_slice(self.details.as_bytes());
             text.extend_from_slice(&line.text);
             self.add(&mut out, if line.stderr { 2 } else { 1 }, &text);
         }
@@ -177,7 +206,7 @@ mod tests {
         let (quiet, output) = mpsc::channel(1);
         let (sender, _client) = mpsc::channel(1);
         quiet.send(LogsOutput::Now).await.unwrap();
-        let format = LineFormat { until_ns, timestamps: false, raw: true };
+        let format = LineFormat { details: String::new(), until_ns, timestamps: false, raw: true };
         let forwarder = forward_lines(output, format, sender);
         tokio::time::timeout(Duration::from_secs(20), forwarder).await.unwrap();
         assert!(Timestamp::now() >= until, "it ended early");
@@ -185,10 +214,16 @@ mod tests {
 
     #[tokio::test]
     async fn lines_are_formatted_and_stop_at_until() {
-        let plain = LineFormat { until_ns: 2_500_000_000, timestamps: false, raw: false };
+        let plain = LineFormat {
+            details: String::new(),
+            until_ns: 2_500_000_000,
+            timestamps: false,
+            raw: false,
+        };
         let expected = b"\x01\0\0\0\0\0\0\x021\n\x02\0\0\0\0\0\0\x022\n";
         assert_eq!(forwarded(plain, &[1, 2, 3]).await, expected);
-        let raw = LineFormat { until_ns: i64::MAX, timestamps: true, raw: true };
+        let raw =
+            LineFormat { details: String::new(), until_ns: i64::MAX, timestamps: true, raw: true };
         assert_eq!(forwarded(raw, &[1]).await, b"1970-01-01T00:00:01.000000000Z 1\n");
     }
 }

@@ -68,6 +68,15 @@ pub trait Containers: Send + Sync {
     /// 409 if the container is not running, or the command cannot run.
     async fn exec(&self, task: TaskId, request: ExecRequest) -> Result<ExecSession, ApiError>;
 
+    /// As [`Self::exec`], with the command's process id on the host if it is known.
+    async fn exec_with_pid(
+        &self,
+        task: TaskId,
+        request: ExecRequest,
+    ) -> Result<(Option<u32>, ExecSession), ApiError> {
+        Ok((None, self.exec(task, request).await?))
+    }
+
     /// Attaches to the output of a container's main process. It also attaches to stdin, if the
     /// container keeps stdin open. Dropping the session does not stop the process.
     ///

@@ -36,6 +36,12 @@ impl mesh_volume::Listener for LocalEvents {
         let attributes = [("driver".to_owned(), "local".to_owned())].into();
         self.record("volume", action, volume.to_owned(), attributes);
     }
+
+    fn used(&self, volume: &str, action: &str, user: &str) {
+        let id = user.parse().map_or_else(|_| user.to_owned(), mesh_types::TaskId::container_id);
+        let attributes = [("driver".into(), "local".into()), ("container".into(), id)];
+        self.record("volume", action, volume.to_owned(), attributes.into());
+    }
 }
 
 impl LocalEvents {

@@ -46,6 +46,7 @@ const USED_BY_ENGINES_V1: [&str; 2] = ["blkio", "devices"];
 pub(super) enum Controller {
     Cpu,
     Cpuset,
+    Io,
     Memory,
     Pids,
 }
@@ -58,6 +59,7 @@ impl Controller {
         match self {
             Self::Cpu => "cpu",
             Self::Cpuset => "cpuset",
+            Self::Io => "io",
             Self::Memory => "memory",
             Self::Pids => "pids",
         }
@@ -82,7 +84,7 @@ pub struct Hierarchies {
     /// The mount points of the controllers in [`READ_BY_RUNTIMES_V1`].
     v1_others: BTreeMap<&'static str, PathBuf>,
     /// The mount points of the controllers in [`USED_BY_ENGINES_V1`].
-    v1_for_engines: BTreeSet<PathBuf>,
+    v1_for_engines: BTreeMap<&'static str, PathBuf>,
 }
 
 /// A cgroup file and the value to write to it.
@@ -134,9 +136,10 @@ impl Hierarchies {
         let mut hierarchies = Self::parse(&mounts, parent);
         let names = fs::read_to_string(hierarchies.unified.join("cgroup.controllers"))?;
         hierarchies.controllers = Controller::from_names(names.split_whitespace());
-        if names.split_whitespace().any(|word| word == Controller::Cpuset.name()) {
-            hierarchies.controllers.insert(Controller::Cpuset);
-        }
+        let is_listed = |it: &Controller| names.split_whitespace().any(|word| word == it.name());
+        hierarchies
+            .controllers
+            .extend([Controller::Cpuset, Controller::Io].into_iter().filter(is_listed));
         Ok(hierarchies)
     }
 
@@ -176,8 +179,8 @@ impl Hierarchies {
                         hierarchies
                             .v1_others
                             .extend(others.map(|name| (name, mount_point.clone())));
-                        if USED_BY_ENGINES_V1.into_iter().any(has) {
-                            hierarchies.v1_for_engines.insert(mount_point);
+                        if let Some(name) = USED_BY_ENGINES_V1.into_iter().find(|name| has(name)) {
+                            hierarchies.v1_for_engines.insert(name, mount_point);
                         }
                     }
                 }
@@ -214,14 +217,14 @@ impl Hierarchies {
     #[must_use]
     pub fn twins(&self, cgroup: &Path) -> Vec<PathBuf> {
         let Ok(relative) = cgroup.strip_prefix(&self.unified) else { return Vec::new() };
-        let roots = self.v1_roots().into_iter().chain(&self.v1_for_engines);
+        let roots = self.v1_roots().into_iter().chain(self.v1_for_engines.values());
         roots.map(|root| root.join(relative)).collect()
     }
 
     /// Creates the further v1 cgroups with which a privileged container can run `dockerd`.
     pub(crate) fn add_engine_controllers(&self, cgroup: &Path) -> Vec<PathBuf> {
         let relative = cgroup.strip_prefix(&self.unified).ok().filter(|_| self.version() == 1);
-        self.v1_for_engines.iter().filter_map(|root| create_twin(root, relative?).ok()).collect()
+        self.v1_for_engines.values().filter_map(|root| create_twin(root, relative?).ok()).collect()
     }
 
     fn v1_roots(&self) -> BTreeSet<&PathBuf> {
@@ -268,7 +271,10 @@ impl Hierarchies {
 
     fn twin(&self, controller: Controller, cgroup: &Path) -> Option<PathBuf> {
         let relative = cgroup.strip_prefix(&self.unified).ok()?;
-        let root = self.v1.get(&controller).or_else(|| self.v1_others.get(controller.name()))?;
+        let root = match controller {
+            Controller::Io => self.v1_for_engines.get("blkio")?,
+            _ => self.v1.get(&controller).or_else(|| self.v1_others.get(controller.name()))?,
+        };
         Some(root.join(relative))
     }
 
@@ -292,7 +298,8 @@ impl Hierarchies {
         let mut plan = Plan { controls: self.controls(cgroup), cpusets, ..Plan::default() };
         let mut to_enable = String::new();
         let mut leaf_files = Vec::new();
-        for (controller, limit, v2, v1) in [tuning::files(tuning), files(limits, swap)].concat() {
+        let all = [tuning::files(tuning), tuning::disk_files(tuning)?, files(limits, swap)];
+        for (controller, limit, v2, v1) in all.concat() {
             if self.controllers.contains(&controller) {
                 if controller == Controller::Memory && swap.swappiness.is_some() {
                     return Err("this node cannot set a task's swappiness: version 2 of cgroups \
@@ -422,7 +429,10 @@ impl Plan {
         for Setting { file, value, optional } in &self.settings {
             match set(file, value) {
                 Err(error) if *optional && error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Err(error)
+                    if error.kind() == io::ErrorKind::NotFound
+                        && file.file_prefix().is_some_and(|it| it == "memory") =>
+                {
                     let missing = format!(
                         "this node's kernel has no {}: swap accounting is off or unavailable \
                          (boot it with swapaccount=1)",

@@ -1,6 +1,9 @@
-//! Translates a container's CPU shares, quota, cpuset and memory reservation into cgroup files.
+//! Translates a container's shares, quota, cpuset, reservation and disk limits into cgroup files.
 
-use mesh_types::resources::Tuning;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+
+use mesh_types::resources::{DiskRate, Tuning};
+use rustix::fs::{major, minor};
 
 use super::limits::{Controller, Limit, PERIOD_US};
 
@@ -40,6 +43,24 @@ pub(super) fn files(tuning: &Tuning) -> Vec<Limit> {
         all.push((Controller::Memory, "--memory-reservation", v2.into(), v1));
     }
     all
+}
+
+/// The cgroup files for limits on block devices, whose numbers may change at each boot.
+pub(super) fn disk_files(tuning: &Tuning) -> Result<Vec<Limit>, String> {
+    let limit = |(kind, path, rate): &(DiskRate, String, u64)| {
+        let device = std::fs::metadata(path).ok().filter(|it| it.file_type().is_block_device());
+        let device = device.ok_or_else(|| format!("cannot limit {path}: it is no block device"))?;
+        let number = format!("{}:{}", major(device.rdev()), minor(device.rdev()));
+        let (key, file) = match kind {
+            DiskRate::ReadBps => ("rbps", "blkio.throttle.read_bps_device"),
+            DiskRate::WriteBps => ("wbps", "blkio.throttle.write_bps_device"),
+            DiskRate::ReadIops => ("riops", "blkio.throttle.read_iops_device"),
+            DiskRate::WriteIops => ("wiops", "blkio.throttle.write_iops_device"),
+        };
+        let v2 = vec![("io.max", format!("{number} {key}={rate}"), false)];
+        Ok((Controller::Io, "disk bandwidth", v2, vec![(file, format!("{number} {rate}"), false)]))
+    };
+    tuning.disks.iter().map(limit).collect()
 }
 
 /// Converts cgroup v1 CPU shares to a v2 weight.

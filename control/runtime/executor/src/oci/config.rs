@@ -69,22 +69,30 @@ pub(super) fn config(
         ),
         plain("sysfs", "/sys", if host.privileged { &[] } else { &["ro"] }),
         plain("mqueue", "/dev/mqueue", &[]),
-        shm,
     ];
+    let run = spec.standalone.as_ref();
+    let options = run.map(|run| run.runtime.clone()).unwrap_or_default();
+    mounts.extend((!options.no_shm).then_some(shm));
     for name in OWN_FILES {
         let source = dir.etc().join(name);
         let target = format!("/etc/{name}");
         mounts.push(mount("bind", &source.to_string_lossy(), &target, &["rbind", "rprivate"]));
     }
     mounts.extend(device_mounts(&container.grants));
-    let masked: Vec<String> =
-        MASKED.iter().map(|path| (*path).to_owned()).chain(thermal_throttles()).collect();
-    let run = spec.standalone.as_ref();
+    let owned = |paths: &'static [&str]| paths.iter().map(|path| (*path).to_owned());
+    // A request that replaces one list counts as unmasked, but keeps the other list.
+    let replaces = options.masked_paths.is_some() || options.readonly_paths.is_some();
+    let has_defaults = !host.unmasked || replaces && !host.privileged;
+    let masked = options
+        .masked_paths
+        .or_else(|| has_defaults.then(|| owned(MASKED).chain(thermal_throttles()).collect()));
+    let read_only =
+        options.readonly_paths.or_else(|| has_defaults.then(|| owned(READ_ONLY).collect()));
     let pidns = run.and_then(|run| run.pidns.as_ref());
     let kinds = [
         ("mount", false, None),
         ("uts", host.uts, None),
-        ("ipc", host.ipc, None),
+        ("ipc", host.ipc, run.and_then(|run| run.ipcns.as_ref())),
         ("pid", host.pid, pidns),
     ];
     let unshared = kinds.iter().filter(|(_, shared, _)| !shared);
@@ -94,6 +102,7 @@ pub(super) fn config(
         "ociVersion": "1.0.2",
         "hostname": (!host.uts).then_some(&spec.hostname),
         "domainname": run.and_then(|run| run.domain.as_ref()),
+        "annotations": options.annotations,
         "hooks": hooks(&container.grants),
         "root": { "path": root, "readonly": container.read_only },
         "process": {
@@ -106,8 +115,8 @@ pub(super) fn config(
             "cgroupsPath": staging,
             "namespaces": namespaces,
             "devices": devices(&container.grants),
-            "maskedPaths": (!host.unmasked).then_some(masked),
-            "readonlyPaths": (!host.unmasked).then_some(READ_ONLY),
+            "maskedPaths": masked,
+            "readonlyPaths": read_only,
         },
     })
 }

@@ -101,6 +101,9 @@ pub(crate) fn create(
     // Open the mount sources while still in the host's mount namespace, since mounts with
     // propagation must stay connected to the host's mounts.
     let mut mounts = Mounts::open(&container.mounts, dir)?;
+    if let Some(ipcns) = spec.standalone.as_ref().and_then(|run| run.ipcns.as_ref()) {
+        mounts.share_shm(&ipcns.with_file_name("mnt"))?;
+    }
     unshare_mounts().map_err(|error| format!("cannot create a mount namespace: {error}"))?;
     secrets.attach(dir)?;
     mounts.add_secrets(secrets)?;

@@ -22,6 +22,7 @@ use libcontainer::syscall::{
 use mesh_volume::is_mounted;
 use nix::{
     mount::{MsFlags, mount},
+    sched::{CloneFlags, setns, unshare},
     unistd::{chdir, getcwd},
 };
 use rustix::fs::{Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstat, fstatfs, openat2};
@@ -111,6 +112,27 @@ impl Mounts {
             let source = Source::Tree { tree, is_dir: false, need: Need::Required };
             self.0.push(PendingMount { target: target.clone(), source });
         }
+        Ok(())
+    }
+
+    /// Adds the `/dev/shm` of the container that has this mount namespace. The kernel clones a
+    /// mount only from inside its namespace, so a thread goes there.
+    ///
+    /// # Errors
+    /// A message for the user.
+    pub(super) fn share_shm(&mut self, namespace: &Path) -> Result<(), String> {
+        let target = PathBuf::from("/dev/shm");
+        let clone = || -> io::Result<_> {
+            unshare(CloneFlags::CLONE_FS)?;
+            setns(File::open(namespace)?, CloneFlags::CLONE_NEWNS)?;
+            let attributes = attributes(0, libc::MS_PRIVATE);
+            clone_tree(&open(&target)?, false, &attributes, false).map_err(io::Error::other)
+        };
+        let tree = std::thread::scope(|scope| scope.spawn(clone).join());
+        let tree = tree.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let tree = tree.map_err(|error| format!("cannot share the other /dev/shm: {error}"))?;
+        let source = Source::Tree { tree, is_dir: true, need: Need::Required };
+        self.0.insert(0, PendingMount { target, source });
         Ok(())
     }
 

@@ -72,14 +72,24 @@ impl Runtimes {
             network_of,
             pid_of,
             ref domain,
+            ref runtime,
             run: _,
             links: _,
             open_links: _,
         } = *requested;
-        let pidns = pid_of.map(|owner| self.pidns(owner)).transpose()?;
-        let domain = domain.clone();
-        let run =
-            StandaloneSpec { stdin_once, auto_remove, console_size, netns: None, pidns, domain };
+        let pidns = pid_of.map(|owner| self.namespace(owner, "pid")).transpose()?;
+        let ipcns = runtime.ipc_of.map(|owner| self.namespace(owner, "ipc")).transpose()?;
+        let (domain, runtime) = (domain.clone(), runtime.clone());
+        let run = StandaloneSpec {
+            stdin_once,
+            auto_remove,
+            console_size,
+            netns: None,
+            pidns,
+            ipcns,
+            runtime,
+            domain,
+        };
         let run = spec.standalone.insert(run);
         let Some(owner) = network_of else { return Ok(None) };
         if !self.is_running(owner) {
@@ -109,18 +119,19 @@ impl Runtimes {
         Ok(Some(dir))
     }
 
-    fn pidns(&self, owner: TaskId) -> Result<PathBuf, ExecutorError> {
+    fn namespace(&self, owner: TaskId, kind: &str) -> Result<PathBuf, ExecutorError> {
         if !self.is_running(owner) {
             return Err(ExecutorError::Prepare(format!(
-                "cannot join the PID namespace of container {}, which is not running: start it \
+                "cannot join the {} namespace of container {}, which is not running: start it \
                  first",
+                kind.to_uppercase(),
                 owner.hostname()
             )));
         }
         let file = self.dir(owner).pid();
         let pid =
             fs::read_to_string(&file).map_err(|error| ExecutorError::io("read", &file, error))?;
-        Ok(format!("/proc/{pid}/ns/pid").into())
+        Ok(format!("/proc/{pid}/ns/{kind}").into())
     }
 
     fn is_running(&self, task: TaskId) -> bool {

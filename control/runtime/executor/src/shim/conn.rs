@@ -140,8 +140,22 @@ impl Conn {
             self.exec = None;
             self.respond(&Response::error(failure));
         } else if std::mem::take(&mut self.awaits_start) {
-            self.respond(status);
+            self.respond(&self.with_command(status.clone()));
         }
+    }
+
+    /// Adds the process id of this connection's command to a status. If the command has ended
+    /// already, that of its supervisor stands in.
+    pub(super) fn with_command(&self, mut status: Response) -> Response {
+        if let Response::Status(crate::contract::ShimStatus::Running { exec, .. }) = &mut status
+            && let Some(helper) = self.exec
+        {
+            let children =
+                std::fs::read_to_string(format!("/proc/{helper}/task/{helper}/children"));
+            let command = children.ok().and_then(|all| all.split(' ').next()?.parse().ok());
+            *exec = command.or(Some(helper.as_raw().cast_unsigned()));
+        }
+        status
     }
 
     /// Sends a response as one line. The response is dropped if the peer is gone or does not read

@@ -397,7 +397,7 @@ impl Shim {
                 conn.awaits_start = true;
                 return;
             }
-            Request::Status => Ok(self.status()),
+            Request::Status => Ok(conn.with_command(self.status())),
             Request::Wait => {
                 conn.awaits_exit = true;
                 return;
@@ -467,7 +467,9 @@ impl Shim {
     fn status(&self) -> Response {
         Response::Status(match &self.phase {
             Phase::Created | Phase::Quit => ShimStatus::Created,
-            Phase::Running(pid) => ShimStatus::Running { pid: pid.as_raw().cast_unsigned() },
+            Phase::Running(pid) => {
+                ShimStatus::Running { pid: pid.as_raw().cast_unsigned(), exec: None }
+            }
             Phase::Ended(exit) => ShimStatus::Exited { exit: exit.clone() },
         })
     }

@@ -75,9 +75,6 @@ pub(super) fn host_access(host: &api::HostSettings) -> Result<HostAccess, ApiErr
     let tun = host.cap_add.iter().any(administers).then_some(TUN_RULE);
     let rules = host.device_cgroup_rules.iter().map(String::as_str).chain(tun);
     let rules: Result<_, String> = rules.map(str::parse).collect();
-    if host.masked_paths != host.readonly_paths {
-        return Err(ApiError::not_implemented("only one of MaskedPaths and ReadonlyPaths"));
-    }
     Ok(HostAccess {
         privileged: host.privileged,
         devices,
@@ -87,8 +84,8 @@ pub(super) fn host_access(host: &api::HostSettings) -> Result<HostAccess, ApiErr
         uts: host.uts_mode == "host",
         cgroup: host.cgroupns_mode == "host",
         // The Docker CLI sends `--security-opt systempaths=unconfined` as empty `MaskedPaths` and
-        // `ReadonlyPaths` lists.
-        unmasked: host.masked_paths.as_ref().is_some_and(Vec::is_empty),
+        // `ReadonlyPaths` lists. Any other list may leave out a default path too.
+        unmasked: host.masked_paths.is_some() || host.readonly_paths.is_some(),
     })
 }
 

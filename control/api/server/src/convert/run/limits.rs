@@ -35,6 +35,7 @@ pub(super) fn set(task: &mut TaskSpec, host: &api::HostSettings) -> Result<(), A
         cpuset_cpus: host.cpuset_cpus.clone(),
         cpuset_mems: host.cpuset_mems.clone(),
         memory_reservation_bytes: host.memory_reservation,
+        disks: std::mem::take(&mut task.container.tuning.disks),
     };
     Ok(())
 }

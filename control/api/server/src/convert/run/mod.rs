@@ -10,6 +10,7 @@ mod defaults;
 pub(crate) mod fixtures;
 mod limits;
 mod networking;
+mod runtime;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -29,7 +30,7 @@ use mesh_types::{
 };
 use serde_json::{Value, json};
 
-pub(crate) use self::access::device_to_api;
+pub(crate) use self::{access::device_to_api, runtime::MoreSettings};
 use super::{dns, health, log_driver, spec::is_empty};
 use crate::{error::ApiError, request::typed};
 
@@ -52,13 +53,16 @@ const UPDATABLE: [&str; 12] = [
     "RestartPolicy",
 ];
 
-/// The namespaces and mounts that a new container shares with existing containers.
+/// What a new container shares with existing containers, and its further settings.
 #[derive(Debug, Default)]
 pub(crate) struct Context {
     /// `--network container:X`.
     pub(crate) network_of: Option<TaskId>,
     /// `--pid container:X`.
     pub(crate) pid_of: Option<TaskId>,
+    /// `--ipc container:X`.
+    pub(crate) ipc_of: Option<TaskId>,
+    pub(crate) more: MoreSettings,
     /// `--volumes-from`.
     inherited: Vec<api::Mount>,
 }
@@ -81,7 +85,7 @@ pub(crate) fn container(
     image: &Image,
     context: Context,
 ) -> Result<(Spec, Vec<String>), ApiError> {
-    let Context { network_of, pid_of, inherited } = context;
+    let Context { network_of, pid_of, ipc_of, more, inherited } = context;
     // Collect the mounts before `apply_image` merges the image's volumes into the request. Those
     // volumes must stay out of the list, because the executor mounts them itself.
     let mounts = storage::mounts(&input, inherited)?;
@@ -107,14 +111,19 @@ pub(crate) fn container(
         console_size: (input.tty && rows > 0 && columns > 0).then_some((columns, rows)),
         ..Spec::default()
     };
+    runtime::set(&mut spec, &input.host_config, ipc_of, more)?;
     set_updatable(&mut spec, &input.host_config)?;
     Ok((spec, warnings))
 }
 
 /// Applies the body of `POST /containers/{id}/update`, in which a zero value means no change.
 pub(crate) fn update(spec: &mut Spec, body: Value) -> Result<(), ApiError> {
-    unsupported::refuse(&json!({"HostConfig": body}))?;
-    let input = json!(typed::<api::HostSettings>(body)?);
+    let whole = json!({"HostConfig": body});
+    unsupported::refuse(&whole)?;
+    let mut input = typed::<api::HostSettings>(body)?;
+    input.pids_limit = input.pids_limit.map(|limit| limit.max(0));
+    let mut input = json!(input);
+    MoreSettings::parse(&whole)?.add_to(&mut input);
     let unset = json!(api::HostSettings::default());
     let mut host = spec.request["HostConfig"].clone();
     let fields = input.as_object().into_iter().flatten();

@@ -100,7 +100,8 @@ fn an_update_changes_only_what_it_names() {
 fn invalid_and_unsupported_settings_are_refused_by_name() {
     for (host, status, expected) in [
         (json!({"blkioweight": 10}), 501, "--blkio-weight"),
-        (json!({"IpcMode": "container:x"}), 501, "--ipc"),
+        (json!({"CgroupParent": "/mine"}), 501, "--cgroup-parent"),
+        (json!({"MaskedPaths": ["proc"]}), 400, "not absolute"),
         (json!({"IpcMode": "guest"}), 400, "invalid --ipc"),
         (json!({"CgroupnsMode": "guest"}), 400, "use private or host"),
         (json!({"PidMode": "guest"}), 400, "--pid"),

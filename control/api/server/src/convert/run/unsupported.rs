@@ -8,15 +8,11 @@ use crate::{convert::spec::is_empty, error::ApiError, json_case};
 /// The unsupported fields. Each entry has the JSON pointer, the CLI flag that sets the field, and
 /// the non-zero values that are accepted anyway.
 const FIELDS: &[(&str, &str, &[&str])] = &[
-    ("/HostConfig/Annotations", "--annotation", &[]),
-    ("/HostConfig/BlkioDeviceReadBps", "--device-read-bps", &[]),
-    ("/HostConfig/BlkioDeviceReadIOps", "--device-read-iops", &[]),
-    ("/HostConfig/BlkioDeviceWriteBps", "--device-write-bps", &[]),
-    ("/HostConfig/BlkioDeviceWriteIOps", "--device-write-iops", &[]),
     ("/HostConfig/BlkioWeight", "--blkio-weight", &[]),
     ("/HostConfig/BlkioWeightDevice", "--blkio-weight-device", &[]),
     ("/HostConfig/Cgroup", "the cgroup", &[]),
-    ("/HostConfig/CgroupParent", "--cgroup-parent", &[]),
+    // buildx sends this by itself. Its container stays below the daemon's cgroup parent.
+    ("/HostConfig/CgroupParent", "--cgroup-parent", &["/docker/buildx"]),
     ("/HostConfig/CgroupnsMode", "--cgroupns", &["private", "host"]),
     ("/HostConfig/CpuCount", "--cpu-count", &[]),
     ("/HostConfig/CpuPercent", "--cpu-percent", &[]),
@@ -24,13 +20,10 @@ const FIELDS: &[(&str, &str, &[&str])] = &[
     ("/HostConfig/CpuRealtimeRuntime", "--cpu-rt-runtime", &[]),
     ("/HostConfig/IOMaximumBandwidth", "--io-maxbandwidth", &[]),
     ("/HostConfig/IOMaximumIOps", "--io-maxiops", &[]),
-    ("/HostConfig/IpcMode", "--ipc", &["private", "shareable", "host"]),
     ("/HostConfig/Isolation", "--isolation", &["default"]),
     ("/HostConfig/KernelMemory", "--kernel-memory", &[]),
     ("/HostConfig/KernelMemoryTCP", "a limit of TCP buffers", &[]),
-    ("/HostConfig/MaskedPaths", "a list of masked paths", &[]),
     ("/HostConfig/OomKillDisable", "--oom-kill-disable", &[]),
-    ("/HostConfig/ReadonlyPaths", "a list of read-only paths", &[]),
     // `runc` is accepted, because scripts pass it to mean Docker's default runtime.
     ("/HostConfig/Runtime", "--runtime", &["oci", "runc"]),
     ("/HostConfig/StorageOpt", "--storage-opt", &[]),
@@ -48,7 +41,8 @@ pub(super) fn refuse(body: &Value) -> Result<(), ApiError> {
         };
         let feature = match value.as_str() {
             Some(text) if supported.contains(&text) => continue,
-            Some(text) if !is_valid_in_docker(flag, text) => {
+            // Docker on Linux knows no other values of these.
+            Some(text) if ["--cgroupns", "--isolation", "--userns", "--uts"].contains(flag) => {
                 let (text, supported) = (quoted(text), supported.join(" or "));
                 return Err(ApiError::bad_request(format!(
                     "invalid {flag} {text}: use {supported}"
@@ -61,13 +55,4 @@ pub(super) fn refuse(body: &Value) -> Result<(), ApiError> {
         return Err(ApiError::not_implemented(format!("{feature} ({field})")));
     }
     Ok(())
-}
-
-/// Whether Docker on Linux knows a value that mesh does not support.
-fn is_valid_in_docker(flag: &str, value: &str) -> bool {
-    match flag {
-        "--ipc" => value == "none" || value.starts_with("container:"),
-        "--cgroupns" | "--isolation" | "--userns" | "--uts" => false,
-        _ => true,
-    }
 }

@@ -61,13 +61,21 @@ impl Containers for NodeContainers {
     }
 
     async fn exec(&self, task: TaskId, request: ExecRequest) -> Result<ExecSession, ApiError> {
+        Ok(self.exec_with_pid(task, request).await?.1)
+    }
+
+    async fn exec_with_pid(
+        &self,
+        task: TaskId,
+        request: ExecRequest,
+    ) -> Result<(Option<u32>, ExecSession), ApiError> {
         let session = self.executor().exec(task, exec::spec(request)).await;
         let mut session = session.map_err(conflict)?;
         session.control.started().await.map_err(|error| match error.cause() {
             Cause::FileNotFound => ApiError::bad_request(error.to_string()),
             _ => conflict(error),
         })?;
-        Ok(exec::spawn_relay(session))
+        Ok((session.control.pid(), exec::spawn_relay(session)))
     }
 
     async fn attach(&self, task: TaskId) -> Result<ExecSession, ApiError> {
