@@ -31,6 +31,8 @@ pub(crate) struct Client {
     pool: Arc<Mutex<Vec<Pooled>>>,
     /// Registry credentials, encoded for the `X-Registry-Auth` header.
     registry_auth: Option<String>,
+    /// Whether requests name our version of the API, which an older Docker would refuse.
+    is_versioned: bool,
 }
 
 /// A connection, and when its last response began.
@@ -97,7 +99,7 @@ pub(crate) fn is_final(err: &anyhow::Error) -> bool {
 
 impl From<Host> for Client {
     fn from(host: Host) -> Self {
-        Self { host: Arc::new(host), pool: Arc::default(), registry_auth: None }
+        Self { host: Arc::new(host), pool: Arc::default(), registry_auth: None, is_versioned: true }
     }
 }
 
@@ -105,6 +107,11 @@ impl Client {
     /// Creates a client for `host`, or else for the daemon that the environment names.
     pub(crate) fn new(host: Option<&str>) -> Result<Self> {
         Host::choose(host, None).map(Self::from)
+    }
+
+    /// Creates a client for a Docker Engine of any version.
+    pub(crate) fn of_docker(host: &str) -> Result<Self> {
+        Ok(Self { is_versioned: false, ..Self::new(Some(host))? })
     }
 
     /// The daemon's address.
@@ -128,6 +135,14 @@ impl Client {
     /// Sends a `GET` request and deserializes the response.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         self.call(Method::GET, path, NO_BODY).await
+    }
+
+    /// As [`Self::get`], but an object that does not exist is no error.
+    pub(crate) async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
+        match self.get(path).await {
+            Err(error) if is_missing(&error) => Ok(None),
+            found => found.map(Some),
+        }
     }
 
     /// Sends a `POST` request and deserializes the response.
@@ -221,7 +236,8 @@ impl Client {
         })
     }
 
-    async fn send(
+    /// Sends a request, and returns the bytes of its response.
+    pub(crate) async fn send(
         &self,
         method: Method,
         path: &str,
@@ -311,7 +327,7 @@ impl Client {
         let (major, minor) = API_VERSION;
         let request = Request::builder()
             .method(method)
-            .uri(format!("/v{major}.{minor}{path}"))
+            .uri(if self.is_versioned { format!("/v{major}.{minor}{path}") } else { path.into() })
             .header(header::HOST, "mesh")
             .header(header::USER_AGENT, concat!("meshctl/", env!("CARGO_PKG_VERSION")));
         match &self.registry_auth {

@@ -26,6 +26,7 @@ mod flows;
 pub mod fuzz;
 mod host;
 mod image;
+mod import;
 mod inspect;
 mod json_lines;
 #[expect(clippy::print_stdout, clippy::print_stderr, reason = "labs print only their own text")]
@@ -124,6 +125,9 @@ enum Command {
     /// Manage the images of this node
     #[command(subcommand)]
     Image(image::Command),
+    /// Move a Docker Swarm's services and data into this cluster
+    #[command(subcommand)]
+    Import(import::Command),
     /// Log in to a registry
     Login(login::LoginArgs),
     /// Log out of a registry
@@ -314,6 +318,7 @@ fn run(cli: Cli, argv: &[String], version: &str) -> Result<ExitCode> {
             Command::Cni(command) => cni::run(&client, command).await,
             Command::Firewall(command) => firewall::run(&client, command),
             Command::Image(command) => image::run(&client, command).await,
+            Command::Import(command) => import::run(&client, command).await,
             Command::Login(args) => login::login(&client, args).await,
             Command::Logout(args) => login::logout(&args),
             Command::System(command) => disk::run(&client, command).await,

@@ -18,6 +18,7 @@ mod deprecated;
 mod disk;
 mod distribution;
 mod doctor;
+mod dry_run;
 mod error;
 pub mod events;
 mod fan_out;

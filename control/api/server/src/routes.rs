@@ -15,7 +15,7 @@ use mesh_control::model::UserRole;
 pub use super::rule::{Needs, Rule};
 use super::{
     access::Access,
-    attachments, audit, autolock, backup, bench, containers, distribution, doctor,
+    attachments, audit, autolock, backup, bench, containers, distribution, doctor, dry_run,
     error::ApiError,
     events, images, join_tokens, key_rotation, logs, metrics, networks, nodes, paths, rebalance,
     request::BodyLimit,
@@ -184,6 +184,8 @@ fn table() -> Vec<Row> {
         row(GET, "/mesh/images/shared", Admin, (Manager, 0), shared_images::list),
         row(POST, "/mesh/images/share", Admin, (Manager, 0), shared_images::share),
         row(POST, "/mesh/images/unshare", Admin, (Manager, 0), shared_images::unshare),
+        row(POST, "/mesh/networks/check", Admin, (Manager, JSON), dry_run::network),
+        row(POST, "/mesh/services/check", Admin, (Manager, JSON), dry_run::service),
         row(GET, "/mesh/node/stats", Viewer, (Nothing, 0), status::stats),
         row(GET, "/mesh/service/{id}/lb", Viewer, (Manager, 0), super::balancing::show),
         row(GET, "/mesh/flows", Viewer, (Manager, 0), super::flows::list),

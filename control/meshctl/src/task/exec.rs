@@ -96,7 +96,7 @@ pub(super) async fn run(client: &Client, args: ExecArgs) -> Result<ExitCode> {
     // Keep `send` alive until the command ends. Dropping the last sender would end the task that
     // writes to the connection, and the remote process lives only while the connection is open in
     // both directions.
-    let status = read_frames(&args.task, reader).await;
+    let status = read_frames(&args.task, reader, tokio::io::stdout()).await;
     drop(send);
     status.map(ExitCode::from).with_context(|| format!("task {}", args.task))
 }
@@ -125,8 +125,12 @@ async fn read_stdin(send: mpsc::Sender<Frame>) {
 
 /// Copies the command's output until it ends, and returns its exit status. If the command could not
 /// be run, prints the reason.
-async fn read_frames(task: &str, mut reader: impl AsyncRead + Unpin) -> Result<u8> {
-    let (mut stdout, mut stderr) = (tokio::io::stdout(), tokio::io::stderr());
+pub(crate) async fn read_frames(
+    task: &str,
+    mut reader: impl AsyncRead + Unpin,
+    mut stdout: impl AsyncWrite + Unpin,
+) -> Result<u8> {
+    let mut stderr = tokio::io::stderr();
     loop {
         let mut header = [0; Frame::HEADER_LEN];
         reader
@@ -172,6 +176,6 @@ mod tests {
     async fn a_command_that_cannot_be_run_has_a_status_too() {
         let why = Frame { kind: FrameKind::Failed, payload: b"no such file".to_vec() };
         let sent = [why.encode(), Frame::number(FrameKind::Exit, 127).encode()].concat();
-        assert_eq!(read_frames("web.1", &sent[..]).await.unwrap(), 127);
+        assert_eq!(read_frames("web.1", &sent[..], Vec::new()).await.unwrap(), 127);
     }
 }

@@ -1,6 +1,6 @@
 //! `meshctl task`: commands for single tasks on any node of the cluster.
 
-mod exec;
+pub(crate) mod exec;
 mod stats;
 mod terminal;
 

@@ -25,6 +25,8 @@ const UNRECORDED_POSTS: &[&str] = &[
     "/containers/{id}/resize",
     "/exec/{id}/resize",
     "/mesh/attachments/check",
+    "/mesh/networks/check",
+    "/mesh/services/check",
 ];
 
 type Details = BTreeMap<String, String>;

@@ -76,7 +76,7 @@ impl Runtimes {
             Runtime::Oci => self.images.health(task),
         };
         let health = HealthCheck::of(task.spec.container.health.as_ref(), &image_health);
-        let Program { argv, env, dir: program_dir, mut container } =
+        let Program { argv, mut env, dir: program_dir, mut container } =
             program.map_err(ExecutorError::Prepare)?;
         let log = self.log_settings(task, context, &argv, &env, image.as_ref());
         let log = log.map_err(ExecutorError::Prepare)?;
@@ -87,6 +87,9 @@ impl Runtimes {
             }
         }
         let docker = self.config.docker_paths.as_ref();
+        if let Some(paths) = docker.filter(|_| container.is_none()) {
+            env.push(format!("MESH_NODE_SOCKET={}", paths.socket.display()));
+        }
         // As in Docker, only json-file logs are linked into the directory that log collectors read.
         // Other drivers send the lines themselves, so a collector would duplicate them.
         let json =

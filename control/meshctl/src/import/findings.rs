@@ -1,0 +1,175 @@
+//! Compares the Swarm's nodes, secrets, configs and services with what mesh has. Nothing here does
+//! IO.
+
+use serde_json::Value;
+
+use self::Verdict::{Differs, Missing, Moves};
+use super::{
+    groups::Object,
+    inventory::{Inventory, is_active, is_ready, list, name_of, text},
+    spec::{self, Service},
+};
+
+/// What a row of the plan means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Verdict {
+    Moves,
+    Differs,
+    /// The object, and each group that uses it, waits until the user has acted.
+    Missing,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Finding {
+    pub(super) verdict: Verdict,
+    pub(super) object: Object,
+    pub(super) text: String,
+}
+
+impl Verdict {
+    pub(super) fn on(self, kind: &'static str, name: &str, text: impl Into<String>) -> Finding {
+        Finding { verdict: self, object: (kind, name.to_owned()), text: text.into() }
+    }
+}
+
+/// Whether a step can run on a machine, and reach Docker there.
+pub(super) fn is_usable(name: &str, swarm: &Inventory, mesh: &Inventory) -> bool {
+    swarm.nodes.get(name).is_some_and(is_ready) && mesh.nodes.get(name).is_some_and(is_active)
+}
+
+/// The labels of a node in the Swarm that its node in mesh lacks.
+pub(super) fn new_labels<'a>(there: &'a Value, here: &Value) -> Vec<(&'a String, &'a Value)> {
+    let labels = there["Spec"]["Labels"].as_object().into_iter().flatten();
+    labels.filter(|(key, _)| here["Spec"]["Labels"].get(key).is_none()).collect()
+}
+
+pub(super) fn of_node(name: &str, swarm: &Inventory, mesh: &Inventory) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if !is_usable(name, swarm, mesh) {
+        let text =
+            "its volumes stay behind: it must be ready in both, and active here, by this name";
+        found.push(Differs.on("node", name, text));
+    }
+    let Some((there, here)) = swarm.nodes.get(name).zip(mesh.nodes.get(name)) else { return found };
+    for (key, value) in there["Spec"]["Labels"].as_object().into_iter().flatten() {
+        match here["Spec"]["Labels"].get(key) {
+            None => found.push(Moves.on("node", name, format!("label {key}={}", text(value)))),
+            Some(own) if own == value => {}
+            Some(own) => found.push(Differs.on("node", name, format!("label {key} stays {own}"))),
+        }
+    }
+    for field in ["Role", "Availability"] {
+        let [there, here] = [there, here].map(|node| text(&node["Spec"][field]));
+        if there != here {
+            let text =
+                format!("{there} there, and {here} here: `meshctl node update` changes that");
+            found.push(Differs.on("node", name, text));
+        }
+    }
+    found
+}
+
+pub(super) fn of_secret(
+    name: &str,
+    secret: &Value,
+    swarm: &Inventory,
+    mesh: &Inventory,
+) -> Finding {
+    let own = name_of(&swarm.nodes, text(&swarm.info["Swarm"]["NodeID"]));
+    let obstacle = match mesh.secrets.get(name) {
+        Some(_) => return Moves.on("secret", name, "exists here, and is not read"),
+        None if secret["Spec"].get("Templating").is_some() => "it is a template",
+        None if secret["Spec"].get("Driver").is_some() => "a driver has it",
+        None if !own.and_then(|it| swarm.nodes.get(it)).is_some_and(is_active) => {
+            "this manager of the Swarm is not active"
+        }
+        None => return Moves.on("secret", name, "is read after you confirm"),
+    };
+    let text = format!("not read, since {obstacle}: create it with `meshctl secret create`");
+    Missing.on("secret", name, text)
+}
+
+pub(super) fn of_config(name: &str, config: &Value, mesh: &Inventory) -> Finding {
+    match mesh.configs.get(name) {
+        Some(here) if here["Spec"]["Data"] != config["Spec"]["Data"] => {
+            Missing.on("config", name, "exists here with other content: remove that one")
+        }
+        Some(_) => Moves.on("config", name, "exists here"),
+        None => Moves.on("config", name, ""),
+    }
+}
+
+/// What matters about a service that does not run here yet.
+pub(super) fn of_service(service: &Service, swarm: &Inventory, mesh: &Inventory) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let mut add =
+        |verdict: Verdict, text: String| found.push(verdict.on("service", &service.name, text));
+    let nodes = Vec::from_iter(service.nodes.iter().map(String::as_str)).join(", ");
+    for node in service.nodes.iter().filter(|it| service.has_data() && !is_usable(it, swarm, mesh))
+    {
+        add(
+            Missing,
+            format!("its data is on {node}: make that node ready in both, and active here"),
+        );
+    }
+    if service.needs_pin() && !nodes.is_empty() {
+        add(
+            Differs,
+            format!("a constraint keeps it with its data on {nodes}: put it in your file"),
+        );
+    }
+    for source in service.volumes() {
+        if source.contains("ID}}") || source.contains(".Task.Name") {
+            add(Missing, format!("volume {source} has another name here: use no id in it"));
+        } else if source.contains(".Task.Slot") && service.needs_pin() && service.nodes.len() > 1 {
+            add(
+                Missing,
+                format!("slots may swap nodes, and miss {source}: make a service of each"),
+            );
+        }
+    }
+    for constraint in spec::constraints(&service.spec) {
+        let Some((key, "==", value)) = spec::split(constraint) else { continue };
+        let meets = |(name, here): (&String, &Value)| {
+            let there = swarm.nodes.get(name).unwrap_or(here);
+            let actual = match (key, key.split_once(".labels.")) {
+                ("node.id", _) => &there["ID"],
+                ("node.hostname", _) => &here["Description"]["Hostname"],
+                ("node.role", _) => &here["Spec"]["Role"],
+                (_, Some(("engine", label))) => &here["Description"]["Engine"]["Labels"][label],
+                (_, Some((_, label))) => {
+                    here["Spec"]["Labels"].get(label).unwrap_or(&there["Spec"]["Labels"][label])
+                }
+                _ => return true,
+            };
+            is_active(here) && text(actual).eq_ignore_ascii_case(value)
+        };
+        let mut homes = mesh.nodes.iter().filter(|(name, _)| service.nodes.contains(*name));
+        let is_met =
+            if service.has_data() { homes.all(meets) } else { mesh.nodes.iter().any(meets) };
+        if !is_met && !nodes.is_empty() {
+            add(
+                Missing,
+                format!("{constraint} holds on {nodes} there, but not here: make it hold"),
+            );
+        }
+    }
+    let has_generic = |of: &Value| !list(&of["GenericResources"]).is_empty();
+    if has_generic(&service.spec["TaskTemplate"]["Resources"]["Reservations"])
+        && !mesh.nodes.values().any(|node| has_generic(&node["Description"]["Resources"]))
+    {
+        add(Missing, "no node here has generic resources: set `generic_resources`".to_owned());
+    }
+    for source in list(&service.container()["Mounts"]).iter().map(|it| text(&it["Source"])) {
+        if source.ends_with("/docker.sock") {
+            add(Differs, format!("{source} is mesh's API, which shows only what has moved"));
+        }
+    }
+    let driver = text(&swarm.info["LoggingDriver"]);
+    if service.spec["TaskTemplate"].get("LogDriver").is_none()
+        && mesh.info["LoggingDriver"] != driver
+    {
+        add(Differs, format!("the default log driver here is not {driver}: set `log_driver`"));
+    }
+    found
+}

@@ -1,0 +1,139 @@
+//! A cluster's objects, as Docker's API shows them. They stay JSON, so that fields which mesh does
+//! not know are written back to the Swarm as they were.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use crate::client::{Client, escape, filter_query};
+
+/// The label of what an import needs only while it runs.
+pub(super) const TEMPORARY: &str = "mesh.import-helper";
+
+/// Objects by name.
+pub(super) type Named = BTreeMap<String, Value>;
+
+pub(super) struct Inventory {
+    pub(super) client: Client,
+    pub(super) info: Value,
+    pub(super) nodes: Named,
+    pub(super) networks: Named,
+    pub(super) secrets: Named,
+    pub(super) configs: Named,
+    pub(super) services: Named,
+    pub(super) tasks: Vec<Value>,
+}
+
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub(super) fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Networks have `Id`, and all other objects `ID`.
+pub(super) fn id(object: &Value) -> &str {
+    text(object.get("ID").unwrap_or(&object["Id"]))
+}
+
+pub(super) fn name_of<'a>(objects: &'a Named, wanted: &str) -> Option<&'a str> {
+    objects.iter().find(|(_, object)| id(object) == wanted).map(|(name, _)| name.as_str())
+}
+
+/// Connects to Docker on this machine, and returns its node's id too. `flag` names another socket.
+pub(super) async fn connect(url: &str, flag: &str) -> Result<(Client, String)> {
+    let docker = Client::of_docker(url)?;
+    docker.socket()?;
+    let version: Value = docker.get("/version").await.map_err(|error| {
+        anyhow!(
+            "cannot reach Docker at {url} ({}): name its socket with {flag}",
+            error.root_cause()
+        )
+    })?;
+    ensure!(
+        version["Platform"]["Name"] != "mesh",
+        "{url} is meshd: name Docker's socket with {flag}"
+    );
+    let info: Value = docker.get("/info").await?;
+    Ok((docker, text(&info["Swarm"]["NodeID"]).to_owned()))
+}
+
+pub(super) async fn filtered(client: &Client, path: &str, filter: String) -> Result<Vec<Value>> {
+    client.get(&format!("{path}?{}", filter_query(&[filter])?)).await
+}
+
+/// Repeats `attempt` until it succeeds. After `seconds` its error is returned.
+pub(super) async fn retry<T>(seconds: u32, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + Duration::from_secs(seconds.into());
+    loop {
+        match attempt().await {
+            Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(200)).await,
+            result => return result.with_context(|| format!("after {seconds} s")),
+        }
+    }
+}
+
+pub(super) fn is_ready(node: &Value) -> bool {
+    node["Status"]["State"] == "ready"
+}
+
+pub(super) fn is_active(node: &Value) -> bool {
+    is_ready(node) && node["Spec"]["Availability"] == "active"
+}
+
+impl Inventory {
+    pub(super) async fn read(client: &Client) -> Result<Self> {
+        let named = async |path, name| {
+            let mut all: Vec<Value> = client.get(path).await?;
+            all.retain(|it| it.get("Spec").unwrap_or(it)["Labels"].get(TEMPORARY).is_none());
+            all.retain(|it| it["Scope"] != "local" && it["Ingress"] != true);
+            // A machine that has joined twice is listed twice, and the later entry stays.
+            all.sort_by_key(is_ready);
+            let name = |object: &Value| object.pointer(name).map_or("", text).to_owned();
+            anyhow::Ok(Named::from_iter(all.into_iter().map(|object| (name(&object), object))))
+        };
+        let mut this = Self {
+            client: client.clone(),
+            info: client.get("/info").await?,
+            nodes: named("/nodes", "/Description/Hostname").await?,
+            networks: named("/networks", "/Name").await?,
+            secrets: named("/secrets", "/Spec/Name").await?,
+            configs: named("/configs", "/Spec/Name").await?,
+            services: named("/services", "/Spec/Name").await?,
+            tasks: client.get("/tasks").await?,
+        };
+        // Services may be on `host` and `bridge` under ids that the list lacks, as it lacks ingress.
+        let specs = this.services.values().map(|service| &service["Spec"]);
+        let joined = specs.flat_map(|it| [&it["Networks"], &it["TaskTemplate"]["Networks"]]);
+        for target in BTreeSet::from_iter(joined.flat_map(list).map(|it| text(&it["Target"]))) {
+            if name_of(&this.networks, target).is_none() {
+                let mut network: Value =
+                    client.get(&format!("/networks/{}", escape(target))).await?;
+                network["Id"] = target.into();
+                this.networks.insert(text(&network["Name"]).to_owned(), network);
+            }
+        }
+        Ok(this)
+    }
+
+    /// The nodes on which a service runs, or else the one on which it last ran.
+    pub(super) fn nodes_of(&self, service: &Value) -> BTreeSet<String> {
+        let tasks = self.tasks.iter().filter(|task| task["ServiceID"] == id(service));
+        let ran =
+            tasks.filter(|it| !text(&it["Status"]["ContainerStatus"]["ContainerID"]).is_empty());
+        let mut now = Vec::from_iter(ran.clone().filter(|task| task["DesiredState"] == "running"));
+        if now.is_empty() {
+            now.extend(ran.max_by_key(|task| text(&task["CreatedAt"])));
+        }
+        now.iter()
+            .filter_map(|it| name_of(&self.nodes, text(&it["NodeID"])))
+            .map(str::to_owned)
+            .collect()
+    }
+}

@@ -1,0 +1,244 @@
+//! What the import reads from a service's spec, and how it changes one. Nothing here does IO.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::inventory::{Inventory, Named, id, list, name_of, text};
+
+/// The label of a service that the import has stopped. In the Swarm its value is a [`Before`].
+const STOPPED: &str = "mesh.import";
+/// A global service cannot be scaled, so it gets a constraint that no node meets.
+const NOWHERE: &str = "node.labels.mesh.import==stopped";
+
+/// What stopping a service takes from it.
+#[derive(Debug, Serialize, Deserialize)]
+struct Before {
+    mode: Value,
+    endpoint: Value,
+    nodes: BTreeSet<String>,
+    since: Timestamp,
+}
+
+/// One of the Swarm's services, as it was before the import stopped it.
+#[derive(Debug, Default)]
+pub(super) struct Service {
+    pub(super) name: String,
+    pub(super) id: String,
+    pub(super) spec: Value,
+    /// The nodes on which it ran.
+    pub(super) nodes: BTreeSet<String>,
+    /// The names of its networks.
+    pub(super) networks: Vec<String>,
+    pub(super) stopped_since: Option<Timestamp>,
+}
+
+pub(super) fn is_stopped(spec: &Value) -> bool {
+    spec["Labels"].get(STOPPED).is_some()
+}
+
+pub(super) fn constraints(spec: &Value) -> impl Iterator<Item = &str> {
+    list(&spec["TaskTemplate"]["Placement"]["Constraints"]).iter().map(text)
+}
+
+/// Splits a constraint into its key, its operator and its value.
+pub(super) fn split(constraint: &str) -> Option<(&str, &str, &str)> {
+    let operator = ["==", "!="].into_iter().find(|operator| constraint.contains(operator))?;
+    constraint.split_once(operator).map(|(key, value)| (key.trim(), operator, value.trim()))
+}
+
+fn constrain(spec: &mut Value, constraint: &str) {
+    let all = Vec::from_iter(constraints(spec).filter(|it| *it != constraint).chain([constraint]));
+    spec["TaskTemplate"]["Placement"]["Constraints"] = json!(all);
+}
+
+fn list_mut<'a>(spec: &'a mut Value, path: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    spec.pointer_mut(path).and_then(Value::as_array_mut).into_iter().flatten()
+}
+
+/// Takes a service's tasks and ports away.
+pub(super) fn stop(spec: &mut Value) {
+    if spec["Mode"].get("Global").is_some() {
+        constrain(spec, NOWHERE);
+    } else {
+        spec["Mode"] = json!({"Replicated": {"Replicas": 0}});
+    }
+    spec["EndpointSpec"]["Ports"] = json!([]);
+    spec["Labels"][STOPPED] = "stopped".into();
+}
+
+/// Keeps a service on `nodes`. Constraints know no "or", so for several they exclude the others.
+pub(super) fn pin(spec: &mut Value, nodes: &BTreeSet<String>, all: &Named) {
+    match Vec::from_iter(nodes)[..] {
+        [] => {}
+        [only] => constrain(spec, &format!("node.hostname=={only}")),
+        _ => {
+            let others = all.keys().filter(|node| !nodes.contains(*node));
+            others.for_each(|other| constrain(spec, &format!("node.hostname!={other}")));
+        }
+    }
+}
+
+/// Whether a volume may be the one that a mount's source names, which can have templates.
+pub(super) fn names_volume(source: &str, volume: &str) -> bool {
+    let Some((start, rest)) = source.split_once("{{") else { return source == volume };
+    let (template, end) = rest.split_once("}}").unwrap_or_default();
+    let Some(volume) = volume.strip_prefix(start) else { return false };
+    let fits = |next: &u8| next.is_ascii_digit() || !template.contains(".Task.Slot");
+    let longest = volume.bytes().take_while(fits).count();
+    (1..=longest).any(|at| volume.get(at..).is_some_and(|rest| names_volume(end, rest)))
+}
+
+impl Service {
+    pub(super) fn new(object: &Value, swarm: &Inventory) -> Result<Self> {
+        let (mut spec, name) = (object["Spec"].clone(), text(&object["Spec"]["Name"]).to_owned());
+        let label = spec["Labels"].as_object_mut().and_then(|labels| labels.remove(STOPPED));
+        let before = label.map(|label| serde_json::from_str::<Before>(text(&label))).transpose();
+        let before =
+            before.with_context(|| format!("service {name}: remove the label {STOPPED}"))?;
+        let (nodes, stopped_since) = match before {
+            Some(Before { mode, endpoint, nodes, since }) => {
+                let own = Vec::from_iter(constraints(&spec).filter(|it| *it != NOWHERE));
+                spec["TaskTemplate"]["Placement"]["Constraints"] = json!(own);
+                (spec["Mode"], spec["EndpointSpec"]) = (mode, endpoint);
+                (nodes, Some(since))
+            }
+            None => {
+                // These have the numbers that the Swarm chose, which clients know by now.
+                if let Some(ports) = object["Endpoint"].get("Ports") {
+                    spec["EndpointSpec"]["Ports"] = ports.clone();
+                }
+                (swarm.nodes_of(object), None)
+            }
+        };
+        let old_place = spec.as_object_mut().and_then(|spec| spec.remove("Networks"));
+        if let Some(networks) =
+            old_place.filter(|_| list(&spec["TaskTemplate"]["Networks"]).is_empty())
+        {
+            spec["TaskTemplate"]["Networks"] = networks;
+        }
+        let targets = list(&spec["TaskTemplate"]["Networks"]).iter().map(|it| text(&it["Target"]));
+        let networks =
+            targets.map(|it| name_of(&swarm.networks, it).unwrap_or(it).into()).collect();
+        Ok(Self { name, id: id(object).to_owned(), spec, nodes, networks, stopped_since })
+    }
+
+    /// The spec that stops the service in the Swarm, and from which [`Self::new`] restores it.
+    pub(super) fn stopped(&self, since: Timestamp) -> Value {
+        let mut spec = self.spec.clone();
+        let (mode, endpoint) = (spec["Mode"].clone(), spec["EndpointSpec"].clone());
+        let before = Before { mode, endpoint, nodes: self.nodes.clone(), since };
+        stop(&mut spec);
+        spec["Labels"][STOPPED] = json!(before).to_string().into();
+        spec
+    }
+
+    /// The spec with mesh's networks, secrets, configs and nodes in place of the Swarm's.
+    pub(super) fn translated(&self, swarm: &Inventory, mesh: &Inventory) -> Value {
+        let mut spec = self.spec.clone();
+        for (network, name) in list_mut(&mut spec, "/TaskTemplate/Networks").zip(&self.networks) {
+            network["Target"] = name.clone().into();
+        }
+        for (kind, here) in [("Secret", &mesh.secrets), ("Config", &mesh.configs)] {
+            for used in list_mut(&mut spec, &format!("/TaskTemplate/ContainerSpec/{kind}s")) {
+                used[format!("{kind}ID")] =
+                    here.get(text(&used[format!("{kind}Name")])).map(id).into();
+            }
+        }
+        for constraint in list_mut(&mut spec, "/TaskTemplate/Placement/Constraints") {
+            if let Some(("node.id", operator, node)) = split(text(constraint))
+                && let Some(name) = name_of(&swarm.nodes, node)
+            {
+                *constraint = format!("node.hostname{operator}{name}").into();
+            }
+        }
+        spec
+    }
+
+    pub(super) fn container(&self) -> &Value {
+        &self.spec["TaskTemplate"]["ContainerSpec"]
+    }
+
+    pub(super) fn image(&self) -> &str {
+        text(&self.container()["Image"])
+    }
+
+    /// The name under which its image is shared if no registry has it.
+    pub(super) fn shared_name(&self) -> String {
+        match self.image().split_once('@') {
+            _ if self.image().starts_with("sha256:") => format!("imported:{}", self.name),
+            Some((name, _)) if crate::image::split(name).0 == name => format!("{name}:imported"),
+            Some((name, _)) => name.to_owned(),
+            None => self.image().to_owned(),
+        }
+    }
+
+    pub(super) fn stack(&self) -> Option<&str> {
+        self.spec["Labels"]["com.docker.stack.namespace"].as_str()
+    }
+
+    pub(super) fn is_job(&self) -> bool {
+        ["ReplicatedJob", "GlobalJob"].iter().any(|job| self.spec["Mode"].get(job).is_some())
+    }
+
+    /// `None` for a global service.
+    pub(super) fn replicas(&self) -> Option<u64> {
+        self.spec["Mode"]["Replicated"]["Replicas"].as_u64()
+    }
+
+    /// The sources of its named volumes.
+    pub(super) fn volumes(&self) -> impl Iterator<Item = String> {
+        let volumes = list(&self.container()["Mounts"]).iter().filter(|it| it["Type"] == "volume");
+        let sources = volumes.map(|mount| text(&mount["Source"])).filter(|it| !it.is_empty());
+        sources.map(|source| source.replace(' ', "").replace("{{.Service.Name}}", &self.name))
+    }
+
+    /// Whether its tasks have data on their nodes.
+    pub(super) fn has_data(&self) -> bool {
+        list(&self.container()["Mounts"]).iter().any(|mount| {
+            let (source, options) =
+                (text(&mount["Source"]), &mount["VolumeOptions"]["DriverConfig"]["Options"]);
+            match text(&mount["Type"]) {
+                "volume" => {
+                    !source.is_empty()
+                        && !["nfs", "nfs4", "cifs", "tmpfs"].contains(&text(&options["type"]))
+                }
+                "bind" => mount["ReadOnly"] != true && !source.ends_with(".sock"),
+                _ => false,
+            }
+        })
+    }
+
+    /// Whether only a constraint of the import keeps its tasks with their data.
+    pub(super) fn needs_pin(&self) -> bool {
+        let names_a_node = |it| matches!(split(it), Some(("node.id" | "node.hostname", "==", _)));
+        self.has_data() && self.replicas().is_some() && !constraints(&self.spec).any(names_a_node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slot_stands_only_for_digits() {
+        let names = ["db-1", "db-12", "db-", "db-logs", "db-1-old"];
+        assert_eq!(
+            names.map(|it| names_volume("db-{{.Task.Slot}}", it)),
+            [true, true, false, false, false]
+        );
+        assert!(names_volume("{{.Node.Hostname}}-db", "w1-db") && !names_volume("db", "db-1"));
+    }
+
+    #[test]
+    fn a_pin_to_several_nodes_excludes_the_others_once() {
+        let all = Named::from(["a", "b", "c"].map(|name| (name.to_owned(), Value::Null)));
+        let mut spec =
+            json!({"TaskTemplate": {"Placement": {"Constraints": ["node.role==worker"]}}});
+        (0..2).for_each(|_| pin(&mut spec, &["a", "c"].map(str::to_owned).into(), &all));
+        assert!(constraints(&spec).eq(["node.role==worker", "node.hostname!=b"]));
+    }
+}

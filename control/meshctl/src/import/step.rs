@@ -1,0 +1,286 @@
+//! The part of a cut-over that runs on each node, between the two daemons of that machine.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, io,
+    path::Path,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use http::Method;
+use http_body_util::BodyExt as _;
+use mesh_types::error_chain;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{
+    inventory::{self, id, list, text},
+    spec::names_volume,
+    volume::{self, Pair},
+};
+use crate::{
+    client::{Client, NO_BODY, escape},
+    image::{size, split, transfer},
+    output::{note, verbatim},
+};
+
+/// The variable that has the [`Step`]. It may hold logins, which arguments would show to all users.
+pub(super) const VARIABLE: &str = "MESH_IMPORT_STEP";
+const SERVICE_ID: &str = "com.docker.swarm.service.id";
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Step {
+    pub(super) node: String,
+    pub(super) docker: String,
+    pub(super) swarm_node: String,
+    /// The sources of the services' named volumes.
+    pub(super) volumes: Vec<String>,
+    pub(super) action: Action,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) enum Action {
+    /// Does all that can be done, and finds all that can be found, while the services run.
+    Prepare {
+        services: BTreeSet<String>,
+        images: Vec<Image>,
+        leaves_anonymous: bool,
+    },
+    Copy,
+    /// Fails if going back would lose data.
+    Compare,
+    CopyBack,
+    Discard,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Image {
+    pub(super) reference: String,
+    /// The name to give to a copy of Docker's image. Without one, the image is pulled.
+    pub(super) copy_as: Option<String>,
+    pub(super) login: Option<String>,
+    /// The nodes that need it. If there are none, any node that has it copies it.
+    pub(super) nodes: BTreeSet<String>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Report {
+    /// The ids of the copied images, by their references.
+    pub(super) images: BTreeMap<String, String>,
+    /// Docker's volumes that have data on this node.
+    pub(super) volumes: Vec<String>,
+}
+
+pub(super) async fn run() -> Result<()> {
+    let step = env::var(VARIABLE).context("only `meshctl import swarm` runs this command")?;
+    let result = Node::run(serde_json::from_str(&step)?).await;
+    verbatim(json!(result.map_err(|error| error_chain(&error))).to_string())
+}
+
+struct Node {
+    step: Step,
+    docker: Client,
+    mesh: Client,
+}
+
+fn directory(volume: &Value) -> &Path {
+    Path::new(text(&volume["Mountpoint"]))
+}
+
+/// Whether a volume mounts another file system, which both daemons then see.
+fn is_mounted(volume: &Value) -> bool {
+    volume["Options"].get("device").is_some()
+}
+
+/// Fails if a container may write to a volume, unless it belongs to one of `services`.
+async fn ensure_idle(daemon: &Client, volume: &str, services: &BTreeSet<String>) -> Result<()> {
+    for container in daemon.get::<Vec<Value>>("/containers/json").await? {
+        let writes =
+            list(&container["Mounts"]).iter().any(|it| it["Name"] == volume && it["RW"] == true);
+        if writes && !services.contains(text(&container["Labels"][SERVICE_ID])) {
+            let name = text(&container["Names"][0]).trim_start_matches('/');
+            bail!("container {name} at {} writes to it: stop that container", daemon.host());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the volume with the name of `original`, and first creates it if `daemon` has none.
+async fn counterpart(daemon: &Client, original: &Value) -> Result<Value> {
+    let options = Some(&original["Options"]).filter(|_| is_mounted(original));
+    let request = json!({"Name": original["Name"], "Driver": original["Driver"],
+        "Labels": original["Labels"], "DriverOpts": options});
+    let volume: Value = daemon.post("/volumes/create", Some(&request)).await?;
+    let is_alike = volume["Options"]["device"] == original["Options"]["device"];
+    ensure!(is_alike, "it has other options at {}: remove it there", daemon.host());
+    Ok(volume)
+}
+
+impl Node {
+    async fn run(step: Step) -> Result<Report> {
+        let flag = format!("--from-node {}=URL", step.node);
+        let (docker, swarm_node) = inventory::connect(&step.docker, &flag).await?;
+        ensure!(
+            swarm_node == step.swarm_node,
+            "{} is another node's Docker: use {flag}",
+            step.docker
+        );
+        let socket = env::var("MESH_NODE_SOCKET").context("meshd is older than 0.4: upgrade it")?;
+        let node = Self { step, docker, mesh: Client::new(Some(&format!("unix://{socket}")))? };
+        let (mut report, mut needed, mut errors) = (Report::default(), 0, Vec::new());
+        let is_forward = matches!(node.step.action, Action::Prepare { .. } | Action::Copy);
+        let all: Value = if is_forward { &node.docker } else { &node.mesh }.get("/volumes").await?;
+        for volume in list(&all["Volumes"]).iter().filter(|it| node.is_named(text(&it["Name"]))) {
+            let (name, before) = (text(&volume["Name"]), needed);
+            let done = match is_forward {
+                true => node.forward(volume, &mut needed).await,
+                false => node.back(volume).await,
+            };
+            errors.extend(done.err().map(|it| format!("volume {name}: {}", error_chain(&it))));
+            report.volumes.extend((needed > before).then(|| name.to_owned()));
+        }
+        ensure!(errors.is_empty(), errors.join("; "));
+        if let Action::Prepare { services, images, leaves_anonymous } = &node.step.action {
+            node.guard_anonymous_volumes(services, *leaves_anonymous).await?;
+            for image in images {
+                let copied = node
+                    .fetch(image)
+                    .await
+                    .with_context(|| format!("image {}", image.reference))?;
+                report.images.extend(copied.map(|id| (image.reference.clone(), id)));
+            }
+        }
+        Ok(report)
+    }
+
+    fn is_named(&self, volume: &str) -> bool {
+        self.step.volumes.iter().any(|source| names_volume(source, volume))
+    }
+
+    fn say(&self, text: String) {
+        note(format!("{}: {text}", self.step.node));
+    }
+
+    /// `needed` adds up the sizes of this node's volumes.
+    async fn forward(&self, there: &Value, needed: &mut u64) -> Result<()> {
+        let (name, here) = (text(&there["Name"]), counterpart(&self.mesh, there).await?);
+        if is_mounted(there) {
+            return Ok(());
+        }
+        let pair = Pair::lock(directory(there), directory(&here))?;
+        let bytes = volume::bytes(directory(there))?;
+        *needed += bytes;
+        if let Action::Prepare { services, .. } = &self.step.action {
+            ensure_idle(&self.docker, name, services).await?;
+            return pair.check_forward(*needed);
+        }
+        ensure_idle(&self.docker, name, &BTreeSet::new()).await?;
+        let is_free = ensure_idle(&self.mesh, name, &BTreeSet::new()).await;
+        self.say(format!("copying volume {name} ({})", size(bytes)));
+        pair.forward(is_free)?;
+        self.say(format!("verified volume {name}"));
+        Ok(())
+    }
+
+    async fn back(&self, here: &Value) -> Result<()> {
+        if is_mounted(here) {
+            return Ok(());
+        }
+        let (name, there) = (text(&here["Name"]), counterpart(&self.docker, here).await?);
+        let pair = Pair::lock(directory(&there), directory(here))?;
+        match self.step.action {
+            Action::Discard => return pair.discard(),
+            Action::CopyBack => ensure_idle(&self.mesh, name, &BTreeSet::new()).await?,
+            _ => return pair.check_back(),
+        }
+        self.say(format!("copying volume {name} back"));
+        if let Some(old) = pair.back(ensure_idle(&self.docker, name, &BTreeSet::new()).await)? {
+            self.say(format!(
+                "verified volume {name}; Docker's old files are in {}",
+                old.display()
+            ));
+        }
+        Ok(())
+    }
+
+    /// Swarm deletes a task's anonymous volumes with the task, unless another container has them.
+    async fn guard_anonymous_volumes(
+        &self,
+        services: &BTreeSet<String>,
+        leaves: bool,
+    ) -> Result<()> {
+        for container in self.docker.get::<Vec<Value>>("/containers/json").await? {
+            let is_ours = services.contains(text(&container["Labels"][SERVICE_ID]));
+            let task = text(&container["Names"][0]).trim_start_matches('/');
+            for mount in
+                list(&container["Mounts"]).iter().filter(|it| is_ours && it["Type"] == "volume")
+            {
+                let (name, target) = (text(&mount["Name"]), text(&mount["Destination"]));
+                let volume: Value = self.docker.get(&format!("/volumes/{}", escape(name))).await?;
+                if self.is_named(name) || volume::is_empty(directory(&volume))? {
+                    continue;
+                }
+                ensure!(
+                    leaves,
+                    "{task} has data at {target} in an anonymous volume, and a new task starts \
+                     without it: copy it to a named volume, or use --leave-anonymous-volumes"
+                );
+                let keeper = format!("mesh-import-keeps-{name}");
+                if self.docker.find::<Value>(&format!("/containers/{keeper}/json")).await?.is_none()
+                {
+                    let request = json!({"Image": container["ImageID"], "Entrypoint": ["true"],
+                        "HostConfig": {"Binds": [format!("{name}:{target}")]}});
+                    self.docker
+                        .post_unit(&format!("/containers/create?name={keeper}"), Some(&request))
+                        .await?;
+                }
+                self.say(format!("{target} of {task} stays in Docker's volume {name}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the image's id if it is a copy of Docker's.
+    async fn fetch(
+        &self,
+        Image { reference, copy_as, login, nodes }: &Image,
+    ) -> Result<Option<String>> {
+        let Self { docker, mesh, step } = self;
+        let Some(name) = copy_as else {
+            if nodes.contains(&step.node) {
+                self.say(format!("pulling image {reference}"));
+                let ((name, tag), mesh) =
+                    (split(reference), mesh.with_credentials(login.clone().unwrap_or_default()));
+                let path = format!("/images/create?fromImage={}&tag={}", escape(name), escape(tag));
+                transfer::follow(
+                    mesh.transfer(Method::POST, &path, transfer::empty_body()).await?,
+                    true,
+                )
+                .await?;
+            }
+            return Ok(None);
+        };
+        let original = docker.find::<Value>(&format!("/images/{reference}/json")).await?;
+        let Some(original) = original.filter(|_| nodes.is_empty() || nodes.contains(&step.node))
+        else {
+            return Ok(None);
+        };
+        let mut copy = id(&original).to_owned();
+        if mesh.find::<Value>(&format!("/images/{copy}/json")).await?.is_none() {
+            self.say(format!("copying image {name}"));
+            let archive = docker.stream(&format!("/images/{copy}/get")).await?;
+            let loaded =
+                transfer::load_body(mesh, archive.map_err(io::Error::other).boxed_unsync(), true);
+            copy = loaded.await?.pop().context("Docker's archive is empty")?;
+        }
+        // mesh has verified each layer against these digests.
+        let copy: Value = mesh.get(&format!("/images/{copy}/json")).await?;
+        ensure!(
+            copy["RootFS"]["Layers"] == original["RootFS"]["Layers"],
+            "its copy has other layers"
+        );
+        mesh.post_unit(&format!("/images/{}/tag?repo={}", id(&copy), escape(name)), NO_BODY)
+            .await?;
+        Ok(Some(id(&copy).to_owned()))
+    }
+}
