@@ -12,7 +12,7 @@ use mesh_types::{Failure, TaskId};
 pub(crate) enum ContainerError {
     #[error("No such container: {}", .0.container_id())]
     NotFound(TaskId),
-    #[error("container {name} {refusal}")]
+    #[error("{}", refusal_text(.name, *.refusal))]
     Refused { name: String, refusal: Refusal },
     #[error(transparent)]
     Name(#[from] NameError),
@@ -34,4 +34,15 @@ pub(crate) enum ContainerError {
     SlowRemoval,
     #[error("cannot start a container while the machine is shutting down")]
     ShuttingDown,
+}
+
+/// Ansible and other clients search for Docker's phrases to decide whether to wait or to force.
+fn refusal_text(name: &str, refusal: Refusal) -> String {
+    match refusal {
+        Refusal::Removing => {
+            format!("removal of container {name} is already in progress: it is marked for removal")
+        }
+        Refusal::Running => format!("cannot remove container \"{name}\": container {refusal}"),
+        _ => format!("container {name} {refusal}"),
+    }
 }
