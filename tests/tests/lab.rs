@@ -224,6 +224,7 @@ fn main() -> ExitCode {
                 cases::standalone::lifecycle::GROUP,
                 cases::standalone::options::GROUP,
                 cases::standalone::files::GROUP,
+                cases::standalone::build::GROUP,
                 cases::standalone::networks::GROUP,
                 cases::standalone::layer2::GROUP,
                 cases::standalone::clients::GROUP,
@@ -242,6 +243,14 @@ fn main() -> ExitCode {
                 cases::standalone::firewalls::GROUP,
                 cases::standalone::layer2::programs::GROUP,
             ],
+            ..DEFAULT
+        },
+        Plan {
+            name: "long-import",
+            topology: Topology { managers: 1, workers: 1, ..FIVE },
+            cluster: false,
+            registry: true,
+            groups: &[cases::import::GROUP],
             ..DEFAULT
         },
         Plan {

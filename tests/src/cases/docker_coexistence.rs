@@ -25,8 +25,8 @@ pub(super) const PACKAGE: &str =
 /// The node that runs both Docker Engine and mesh.
 const NODE: &str = "m1";
 
-/// Docker Engine on [`NODE`]. Dropping it removes its container and stops the daemon.
-struct Engine {
+/// Docker Engine on a node. Dropping it removes its container and stops the daemon.
+pub(super) struct Engine {
     daemon: Child,
     directory: PathBuf,
 }
@@ -43,15 +43,15 @@ impl Drop for Engine {
 }
 
 impl Engine {
-    fn start(c: &Cluster) -> Result<Self> {
+    pub(super) fn start(c: &Cluster, node: &str) -> Result<Self> {
         ensure!(
             Path::new(PACKAGE).exists(),
             "Docker's engine is not here: run `cargo xtask setup`"
         );
         let places = c.lab.places();
-        let directory = places.state.join("docker");
+        let directory = places.state.join(format!("d-{node}"));
         fs::create_dir_all(&directory)?;
-        let cgroup = places.cgroup_of(NODE).join("docker");
+        let cgroup = places.cgroup_of(node).join("docker");
         let script = format!(
             "PATH={PACKAGE}/usr/sbin:{PACKAGE}/usr/bin:$PATH exec dockerd --host unix://{0}/socket \
              --data-root {0}/data --exec-root {0}/exec --pidfile {0}/pid --cgroup-parent /{1} \
@@ -59,7 +59,7 @@ impl Engine {
             directory.display(),
             cgroup.strip_prefix(cgroup_root()?)?.display()
         );
-        let daemon = c.lab.exec(NODE, &["sh", "-c", &script]).spawn().context("start dockerd")?;
+        let daemon = c.lab.exec(node, &["sh", "-c", &script]).spawn().context("start dockerd")?;
         let engine = Self { daemon, directory };
         eventually("Docker's engine to answer", SOON, || engine.run_cli("version")?.ok())
             .with_context(|| {
@@ -68,22 +68,30 @@ impl Engine {
         Ok(engine)
     }
 
-    fn run_cli(&self, line: &str) -> Result<CommandResult> {
+    pub(super) fn url(&self) -> String {
+        format!("unix://{}/socket", self.directory.display())
+    }
+
+    pub(super) fn run_cli(&self, line: &str) -> Result<CommandResult> {
         let mut docker = std::process::Command::new("docker");
-        docker.env("DOCKER_HOST", format!("unix://{}/socket", self.directory.display()));
+        docker.env("DOCKER_HOST", self.url());
         docker.args(line.split_whitespace());
         run(docker, b"")
     }
 
-    /// Starts a container with a published port on a user-defined bridge network.
-    fn serve(&self) -> Result<()> {
-        let archive = self.directory.join("busybox.tar");
-        let from = format!("oci:{IMAGES}/busybox:latest");
-        let to = format!("docker-archive:{}:busybox:latest", archive.display());
+    pub(super) fn load(&self, image: &str) -> Result<()> {
+        let archive = self.directory.join(format!("{image}.tar"));
+        let from = format!("oci:{IMAGES}/{image}:latest");
+        let to = format!("docker-archive:{}:{image}:latest", archive.display());
         let mut copy = std::process::Command::new("skopeo");
         copy.args(["--insecure-policy", "copy", "--quiet", &from, &to]);
         run(copy, b"")?.ok()?;
-        self.run_cli(&format!("load --quiet --input {}", archive.display()))?.ok()?;
+        self.run_cli(&format!("load --quiet --input {}", archive.display()))?.ok().map(drop)
+    }
+
+    /// Starts a container with a published port on a user-defined bridge network.
+    fn serve(&self) -> Result<()> {
+        self.load("busybox")?;
         self.run_cli("network create own")?.ok()?;
         let web = "run --detach --name web --hostname dockers --network own --publish 8081:80 \
                    busybox busybox httpd -f -p 80 -h /etc";
@@ -119,7 +127,7 @@ fn is_seen_as_the_node(c: &Cluster, answer: &serde_json::Value) -> Result<()> {
 /// and `doctor` all warn of this, and the command that they suggest fixes it.
 fn docker_engine_and_mesh_coexist(c: &Cluster) -> Result<()> {
     join::leave_all(c)?;
-    let engine = Engine::start(c)?;
+    let engine = Engine::start(c, NODE)?;
     engine.serve()?;
     engine.works(c)?;
 

@@ -18,7 +18,7 @@ use crate::cluster::{Cluster, CommandResult, SOON, Task, eventually, run};
 group!("images": the_stock_cli_handles_images, unused_images_are_collected,
     a_private_registry_requires_a_login, a_registrys_certificate_is_verified,
     a_node_recovers_from_a_crash_during_a_pull, an_image_removed_while_its_task_starts_comes_back,
-    a_task_waits_for_a_node_of_its_platform);
+    a_task_waits_for_a_node_of_its_platform, a_shared_image_needs_no_registry);
 
 fn ids(c: &Cluster, node: &str, name: &str) -> Result<String> {
     c.docker(node, &format!("image ls --quiet {name}"))?.ok()
@@ -401,4 +401,43 @@ fn a_task_waits_for_a_node_of_its_platform(c: &Cluster) -> Result<()> {
         c.wait_running(&name, 1)?;
     }
     Ok(())
+}
+
+fn a_shared_image_needs_no_registry(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    c.docker("w1", "create --name mould --network none --stop-signal KILL busybox sleep 1d")?
+        .ok()?;
+    let release = |number: u8| {
+        c.client("docker", "w1", &["commit", "-c", &format!("ENV N={number}"), "mould", "own"])?
+            .ok()?;
+        c.meshctl("m1", "image share --node w1 own")?.ok()
+    };
+    let all_run = |number: &str| {
+        eventually("that release on all nodes", SOON, || {
+            for task in c.wait_running("own", 3)? {
+                ensure!(c.task_sh(&task.id, "echo $N")? == number, "not on {}", task.node);
+            }
+            Ok(())
+        })
+    };
+    c.meshctl("m1", "image share own")?.refused(&["No such image", "--node"])?;
+    release(1)?;
+    ensure!(ids(c, "w2", "own")?.is_empty(), "the image travels without a task");
+    let at_once = "--update-parallelism 0 --rollback-parallelism 0";
+    c.docker("m1", &format!("service create -d --name own --mode global {at_once} own"))?.ok()?;
+    all_run("1")?;
+    let first = ids(c, "w2", "own")?;
+    release(2)?;
+    c.meshctl("m1", "service update -d --image own own")?.ok()?;
+    all_run("2")?;
+    // With the first release gone from the node that shared it, only m1 can serve the rollback.
+    for node in ["w1", "w2"] {
+        eventually("its removal", SOON, || c.docker(node, &format!("rmi -f {first}"))?.ok())?;
+    }
+    c.meshctl("m1", "service rollback -d own")?.ok()?;
+    all_run("1")?;
+    c.meshctl("m1", "image unshare own")?.refused(&["in use"])?;
+    c.meshctl("m1", "service rm own")?.ok()?;
+    c.meshctl("m1", "image unshare own")?.ok()?;
+    c.docker("w1", "rm mould")?.ok().map(drop)
 }

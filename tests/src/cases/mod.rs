@@ -40,6 +40,7 @@ pub mod health;
 pub mod hooks;
 pub mod host;
 pub mod images;
+pub mod import;
 pub mod invalid_frames;
 pub mod ipv6;
 pub mod ipv6_underlay;

@@ -62,6 +62,7 @@ pub(crate) const ALL: &[Tool] = &[
 pub(crate) const IMAGES: &[Tool] = &[
     tool("umoci", &["umoci"]),
     tool("skopeo", &["skopeo"]),
+    tool("buildah", &["buildah", "runc"]),
     tool("docker-registry", &["docker-registry"]),
     tool("busybox", &["busybox-static"]),
 ];

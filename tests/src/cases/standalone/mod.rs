@@ -3,6 +3,7 @@
 //! No case depends on another. Each begins outside a cluster, on a node that has the image
 //! `busybox` and no container. After a case that failed, the nodes are installed anew.
 
+pub mod build;
 pub mod clients;
 pub mod cluster;
 pub mod faults;

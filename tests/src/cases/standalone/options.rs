@@ -8,7 +8,7 @@ use super::{NODE, Node, all, cases};
 
 cases!("options": options_reach_the_program, privileges_are_granted_only_on_request,
     bad_options_leave_no_container, an_unhealthy_container_keeps_running,
-    compressed_output_is_read_whole);
+    compressed_output_is_read_whole, rarer_settings_take_effect);
 
 fn sees(n: &Node<'_>, options: &str, script: &str, expected: &str) -> Result<()> {
     let run = format!("docker run --rm --network none {options} busybox sh -c '{script}'");
@@ -69,4 +69,46 @@ fn compressed_output_is_read_whole(n: &Node<'_>) -> Result<()> {
     n.ok("docker logs one | cmp - <(seq 2000)")?;
     let tasks = n.c.lab.places().state_dir(NODE).join("tasks");
     n.prints(&format!("cat {}/*/*.1 | zcat | grep -c '\"1.n\"'", tasks.display()), "1")
+}
+
+fn rarer_settings_take_effect(n: &Node<'_>) -> Result<()> {
+    n.ok("docker run -d --name box --network none --ipc shareable -v rare:/v --tmpfs /t $SERVER
+          docker exec box sh -c 'echo shared >/dev/shm/word'
+          docker run --name said --network none -l 'k=a b' --log-opt labels=k busybox echo hi")?;
+    let ipc = "busybox readlink /proc/self/ns/ipc";
+    let shared = format!("shared {}", n.ok(&format!("docker exec box {ipc}"))?);
+    let api = "curl -s --unix-socket ${DOCKER_HOST#unix://} -H content-type:application/json";
+    let masked = r#"{"Image": "busybox", "Cmd": ["sh", "-c",
+        "wc -c </etc/passwd; grep -c '/proc/sys proc ro' /proc/mounts"],
+        "HostConfig": {"NetworkMode": "none", "MaskedPaths": ["/etc/passwd"]}}"#;
+    fs::write(n.scratch().join("masked"), masked)?;
+    let exec = format!(
+        "docker exec -d box sleep 77; id=$(docker inspect -f '{{{{index .ExecIDs 0}}}}' box)
+         ps -o args= $({api} x/exec/$id/json | grep -oP 'Pid\":\\K\\d+')"
+    );
+    let limit = "disk=$(ls /sys/block | tail -n 1)
+        docker run -d --name slow --network none --device-write-bps /dev/$disk:1mb $SERVER >&2
+        own=/proc/$(docker inspect -f {{.State.Pid}} slow)/cgroup; cd /sys/fs/cgroup
+        { cat .$(sed -n s/^0:://p $own)/io.max ||
+          cat blkio$(sed -n s/.*:blkio://p $own)/*.write_bps_device; } | grep -c 1048576";
+    let events = "docker events --since 1m --until 0s -f volume=rare --format {{.Action}} | uniq";
+    all([
+        sees(n, "--ipc container:box", &format!("cat /dev/shm/word; {ipc}"), &shared),
+        n.refuses("docker run --rm --ipc container:said busybox", &["non-shareable"]),
+        sees(n, "--ipc none --annotation a=b", "grep /dev/shm /proc/mounts || echo none", "none"),
+        n.prints(
+            &format!("{api} -d @masked x/containers/create?name=hid >&2; docker start -a hid"),
+            "0 1",
+        ),
+        n.prints(&exec, "sleep 77"),
+        n.prints(limit, "1"),
+        n.prints("docker logs --details said", "k=a+b hi"),
+        n.prints("docker inspect -f '{{len .Mounts}}' box; docker info -f '{{len .ID}}'", "1 32"),
+        n.prints(
+            &format!("{api} x/v1.{{43,44}}/images/busybox/json | grep -o VirtualSize"),
+            "VirtualSize",
+        ),
+        n.ok("docker rm -f box")
+            .and(n.soon_prints(&format!("{events} | tail -n 2"), "mount unmount")),
+    ])
 }

@@ -38,6 +38,7 @@ const FEATURES: &[Feature] = &[
         check: a_container_runs_on_the_old_worker,
         ports: &[Port::Everywhere(8100), Port::Only(WORKER, 8101)],
     },
+    Feature { name: "shared images", check: sharing_names_the_old_worker, ports: &[] },
     Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
     Feature { name: "network bench", check: a_benchmark_names_the_old_worker, ports: &[] },
     Feature { name: "floating addresses", check: addresses_wait_for_the_old_worker, ports: &[] },
@@ -105,6 +106,11 @@ fn a_container_runs_on_the_old_worker(c: &Cluster) -> Result<()> {
     let volumes = cli.ok(WORKER, "volume ls -q")?;
     ensure!(volumes == "plain", "the worker has the volumes {volumes:?}");
     Ok(())
+}
+
+fn sharing_names_the_old_worker(c: &Cluster) -> Result<()> {
+    let line = format!("image share --node {WORKER} busybox");
+    Cli::current(c).run("m1", &line, &[], "")?.refused(&["upgrade meshd", WORKER])
 }
 
 fn the_doctor_includes_the_old_worker(c: &Cluster) -> Result<()> {

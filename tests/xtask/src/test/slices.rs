@@ -37,7 +37,7 @@ const fn labs(plans: &'static [&'static str]) -> Slice {
 /// The slices in their order. Each long plan is in one, and each part of `--all` has one.
 pub(super) const SLICES: &[Slice] = &[
     kernels(0),
-    labs(&["long-manual/", "long-guides/"]),
+    labs(&["long-manual/", "long-guides/", "long-import/"]),
     slice(Part::Fuzz, &[]),
     kernels(1),
     slice(Part::Nics, &[]),

@@ -1,0 +1,162 @@
+//! `meshctl import swarm`, from a real Docker Swarm of two nodes with PostgreSQL.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{BufRead as _, BufReader},
+    process::Stdio,
+};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::{containers::push, docker_coexistence::Engine, group, join};
+use crate::cluster::{Cluster, CommandResult, SOON, binaries, eventually, run};
+
+group!("import": every_row_arrives_although_each_step_is_killed);
+
+const STACKS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/stacks");
+const ADD: &str = "insert into rows select generate_series(1, 1000)";
+
+struct Swarm<'a> {
+    c: &'a Cluster,
+    m1: Engine,
+    w1: Engine,
+}
+
+impl<'a> Swarm<'a> {
+    fn start(c: &'a Cluster) -> Result<Self> {
+        let (m1, w1) = (Engine::start(c, "m1")?, Engine::start(c, "w1")?);
+        push(c, "busybox")?;
+        m1.load("busybox").and(w1.load("busybox")).and(w1.load("postgres"))?;
+        m1.run_cli("swarm init --advertise-addr 192.0.2.11")?.ok()?;
+        let token = m1.run_cli("swarm join-token -q worker")?.ok()?;
+        w1.run_cli(&format!("swarm join --token {token} 192.0.2.11"))?.ok()?;
+        let create = "service create -d --no-resolve-image --stop-signal KILL";
+        let fill = "--mount dst=/etc --constraint node.role==manager own:1 sleep 1d";
+        for line in [
+            "node update --label-add disk=fast w1".to_owned(),
+            "tag busybox own:1".to_owned(),
+            format!("stack deploy -d --resolve-image never -c {STACKS}/ledger.yml ledger"),
+            format!("{create} --name loose {fill}"),
+            format!("secret create --template-driver golang form {STACKS}/password.txt"),
+            format!("{create} --name odd --replicas 0 --secret form --log-driver splunk busybox"),
+        ] {
+            m1.run_cli(&line)?.ok()?;
+        }
+        Ok(Self { c, m1, w1 })
+    }
+
+    fn line(&self, flags: &str) -> String {
+        format!("import swarm --from {} --from-node w1={} {flags}", self.m1.url(), self.w1.url())
+    }
+
+    fn import(&self, flags: &str) -> Result<CommandResult> {
+        self.c.meshctl("m1", &self.line(flags))
+    }
+
+    /// Kills the import whenever it reports something new, and runs it again, until it ends.
+    fn import_with_kills(&self, flags: &str) -> Result<()> {
+        let mut seen = BTreeSet::new();
+        loop {
+            let mut command = self.c.host_command(binaries()?.join("meshctl"), "m1");
+            command.args(self.line(flags).split_whitespace()).stdout(Stdio::null());
+            let mut child = command.stderr(Stdio::piped()).spawn()?;
+            let mut lines = BufReader::new(child.stderr.take().context("no pipe")?).lines();
+            let is_new =
+                lines.any(|it| it.is_ok_and(|it| seen.insert(it.replace(char::is_numeric, ""))));
+            if is_new {
+                child.kill()?;
+            }
+            let status = child.wait()?;
+            ensure!(!seen.iter().any(|line| line.starts_with("error")), "{flags}: {seen:#?}");
+            if !is_new {
+                ensure!(status.success() && seen.len() > 4, "{flags}: {status} after {seen:#?}");
+                return Ok(());
+            }
+        }
+    }
+
+    /// Runs a statement in the Swarm's database.
+    fn there(&self, sql: &str) -> Result<String> {
+        eventually("the Swarm's database", 2 * SOON, || {
+            let container = self.w1.run_cli("ps -q --filter name=ledger_db")?.ok()?;
+            let mut docker = std::process::Command::new("docker");
+            docker.args(["-H", &self.w1.url(), "exec", &container]);
+            docker.args(["psql", "-h", "/tmp", "-U", "postgres", "-qtAc", sql]);
+            run(docker, b"")?.ok()
+        })
+    }
+
+    /// Runs a statement in mesh's database, through its VIP and with the imported password.
+    fn here(&self, sql: &str) -> Result<String> {
+        let psql = "PGPASSWORD=$(busybox cat /run/secrets/password) psql -h db -U postgres -qtAc";
+        eventually("mesh's database", SOON, || {
+            self.c.task_sh("ledger_db.1", &format!("{psql} '{sql}'"))
+        })
+    }
+
+    fn start_mesh_beside(&self) -> Result<()> {
+        let (c, init) = (self.c, "swarm init --advertise-addr 192.0.2.11");
+        let taken =
+            ["2377/tcp by dockerd", "7946/tcp by dockerd", "gossip_port", "--data-path-port"];
+        c.meshctl("m1", init)?.refused(&taken)?;
+        c.lab.restart_daemon_with("m1", &["--gossip-port", "7947"])?;
+        c.meshctl("m1", &format!("{init} --listen-addr 0.0.0.0:2378 --data-path-port 4791"))?
+            .ok()?;
+        let token = c.meshctl("m1", "swarm join-token -q worker")?.ok()?;
+        let join = format!("swarm join --token {token} 192.0.2.11:2378");
+        c.lab.restart_daemon_with("w1", &["--gossip-port", "7948"])?;
+        c.meshctl("w1", &join)?.refused(&["gossip_port = 7947"])?;
+        c.lab.restart_daemon_with("w1", &["--gossip-port", "7947"])?;
+        c.meshctl("w1", &join)?.ok()?;
+        c.wait_node("m1", "w1", "Ready")
+    }
+}
+
+fn every_row_arrives_although_each_step_is_killed(c: &Cluster) -> Result<()> {
+    join::leave_all(c)?;
+    ["m1", "w1"].iter().try_for_each(|node| c.lab.restart_daemon_with(node, &[]))?;
+    let (swarm, count) = (Swarm::start(c)?, "select count(*) from rows");
+    swarm.there(&format!("create table rows (n int); {ADD}"))?;
+    swarm.start_mesh_beside()?;
+
+    let plan = swarm.import("--dry-run")?;
+    let missing = Vec::from_iter(plan.stdout.lines().filter(|row| row.starts_with("missing")));
+    ensure!(
+        matches!(missing[..], [a, b] if a.contains("template") && b.contains("splunk")),
+        "{plan:?}"
+    );
+    swarm.m1.run_cli("service rm odd")?.ok()?;
+    swarm.m1.run_cli("secret rm form")?.ok()?;
+    swarm.import("")?.refused(&["--yes"])?;
+    swarm.import_with_kills("--yes")?;
+    let names = swarm.m1.run_cli("service ls --format {{.Name}}")?.ok()?;
+    ensure!(names == "ledger_db\nledger_web\nloose", "the Swarm has {names}");
+    ensure!(c.tasks("ledger_db")?.is_empty() && c.running("ledger_web")?.is_empty());
+
+    swarm.import_with_kills("--cut-over ledger")?;
+    ensure!(swarm.here(&format!("{ADD}; {count}"))? == "2000");
+    let page = fs::read_to_string(format!("{STACKS}/shop.conf"))?;
+    for url in ["http://192.0.2.11:8180/", "http://192.0.2.21:8180/"] {
+        let served =
+            eventually("the port", SOON, || c.on("client", &["curl", "-sSm1", url])?.ok())?;
+        ensure!(served == page.trim(), "{url} serves {served}");
+    }
+    let dropped = c.counter("w1", "node_port")?;
+    c.task_sh("ledger_db.1", "busybox nc -w 1 192.0.2.11 7947 </dev/null || true")?;
+    ensure!(c.counter("w1", "node_port")? > dropped, "a task reaches the gossip port");
+
+    swarm.import("--undo ledger")?.refused(&["ledger_rows", "--copy-back", "stopped nothing"])?;
+    swarm.import_with_kills("--undo ledger --copy-back")?;
+    ensure!(swarm.there(&format!("{ADD}; {count}"))? == "3000");
+    let again = swarm.import("--cut-over ledger")?;
+    ensure!(again.stderr.contains("It was down for") && swarm.here(count)? == "3000", "{again:?}");
+
+    swarm.import("--cut-over loose")?.refused(&["/etc", "--leave-anonymous-volumes"])?;
+    let volumes = swarm.m1.run_cli("volume ls -q")?.ok()?;
+    swarm.import("--cut-over loose --leave-anonymous-volumes")?.ok()?;
+    c.wait_running("loose", 1)?;
+    swarm.import("--undo loose")?.ok()?;
+    ensure!(swarm.m1.run_cli("volume ls -q")?.ok()?.contains(&volumes), "a volume was deleted");
+    join::leave_all(c)
+}
