@@ -11,7 +11,7 @@ use crate::Map;
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct ImageSummary {
     pub id: String,
-    /// Always empty, because mesh builds no images.
+    /// Always empty, because mesh keeps no intermediate images.
     pub parent_id: String,
     pub repo_tags: Vec<String>,
     pub repo_digests: Vec<String>,

@@ -366,7 +366,6 @@ async fn the_stock_cli_inspects_containers() {
         (format!("pause {id}"), "docker pause is not implemented by mesh"),
         (format!("update --memory 64m {id}"), "docker update is not implemented by mesh"),
         ("search nginx".to_owned(), "docker search is not implemented by mesh"),
-        (format!("commit {id}"), "docker commit is not implemented by mesh"),
     ] {
         let (code, out, err) = cli.run(&line).await;
         assert!(code != 0 && err.contains(named), "docker {line}: {code} {out}{err}");

@@ -152,7 +152,7 @@ async fn bad_image_requests_get_specific_errors() {
         ("POST", "/images/nosuch/push?tag=1", 404, "An image does not exist locally"),
         ("POST", "/images/create?fromImage=Web&tag=1", 400, "invalid reference format"),
         ("POST", "/images/create?fromImage=web", 501, "--all-tags"),
-        ("POST", "/images/create?fromSrc=-", 501, "mesh: use `docker load`"),
+        ("POST", "/images/create?fromSrc=http://a.test/b", 501, "docker import -"),
     ] {
         let (actual, answer) = server.json(method, path, None).await;
         assert_eq!(actual, status, "{method} {path}: {answer}");

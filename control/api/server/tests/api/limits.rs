@@ -85,12 +85,13 @@ async fn every_route_enforces_its_rule() {
         "/containers/{id}/pause",
         "/containers/{id}/unpause",
         "/containers/{id}/checkpoints",
-        "/commit",
         "/exec/{id}/resize",
         "/volumes/prune",
         "/plugins/{*name}",
         "/mesh/service/{id}/rebalance",
         "/mesh/rebalance",
+        "/mesh/images/share",
+        "/mesh/images/unshare",
         "/mesh/gossip-key/rotate",
         "/mesh/networks/bench",
         "/mesh/network-keys/rotate",
@@ -110,8 +111,7 @@ async fn every_route_enforces_its_rule() {
 async fn unsupported_docker_features_are_refused_by_name() {
     let server = Server::manager("refused").await;
     for (method, path, command) in [
-        ("POST", "/build", "docker build"),
-        ("POST", "/session", "docker build"),
+        ("POST", "/session", "BuildKit in the daemon"),
         ("GET", "/images/search?term=x", "docker search"),
         ("GET", "/plugins/privileges?remote=a/b", "docker plugin"),
         ("POST", "/plugins/a/b:1/enable", "docker plugin"),
@@ -139,7 +139,7 @@ async fn unsupported_docker_features_are_refused_by_name() {
 async fn a_refused_requests_body_is_drained() {
     let server = Server::start("large");
     for (method, path, status) in [
-        ("POST", "/build", 501),
+        ("POST", "/build?version=2", 501),
         ("PUT", "/containers/x/archive", 404),
         ("POST", "/services/create", 503),
         ("POST", "/swarm/init", 413),
