@@ -415,7 +415,11 @@ fn a_shared_image_needs_no_registry(c: &Cluster) -> Result<()> {
     let all_run = |number: &str| {
         eventually("that release on all nodes", SOON, || {
             for task in c.wait_running("own", 3)? {
-                ensure!(c.task_sh(&task.id, "echo $N")? == number, "not on {}", task.node);
+                ensure!(
+                    c.in_task(&task.id, &["sh", "-c", "echo $N"])?.ok()? == number,
+                    "not on {}",
+                    task.node
+                );
             }
             Ok(())
         })

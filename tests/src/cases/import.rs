@@ -58,7 +58,7 @@ impl<'a> Swarm<'a> {
     fn import_with_kills(&self, flags: &str) -> Result<()> {
         let mut seen = BTreeSet::new();
         loop {
-            let mut command = self.c.host_command(binaries()?.join("meshctl"), "m1");
+            let mut command = self.c.host_command(binaries()?, "m1");
             command.args(self.line(flags).split_whitespace()).stdout(Stdio::null());
             let mut child = command.stderr(Stdio::piped()).spawn()?;
             let mut lines = BufReader::new(child.stderr.take().context("no pipe")?).lines();
@@ -91,7 +91,7 @@ impl<'a> Swarm<'a> {
     fn here(&self, sql: &str) -> Result<String> {
         let psql = "PGPASSWORD=$(busybox cat /run/secrets/password) psql -h db -U postgres -qtAc";
         eventually("mesh's database", SOON, || {
-            self.c.task_sh("ledger_db.1", &format!("{psql} '{sql}'"))
+            self.c.in_task("ledger_db.1", &["sh", "-c", &format!("{psql} '{sql}'")])?.ok()
         })
     }
 
@@ -126,6 +126,7 @@ fn every_row_arrives_although_each_step_is_killed(c: &Cluster) -> Result<()> {
         matches!(missing[..], [a, b] if a.contains("template") && b.contains("splunk")),
         "{plan:?}"
     );
+    ensure!(plan.stdout.contains("--leave-anonymous-volumes"), "{plan:?}");
     swarm.m1.run_cli("service rm odd")?.ok()?;
     swarm.m1.run_cli("secret rm form")?.ok()?;
     swarm.import("")?.refused(&["--yes"])?;
@@ -143,7 +144,7 @@ fn every_row_arrives_although_each_step_is_killed(c: &Cluster) -> Result<()> {
         ensure!(served == page.trim(), "{url} serves {served}");
     }
     let dropped = c.counter("w1", "node_port")?;
-    c.task_sh("ledger_db.1", "busybox nc -w 1 192.0.2.11 7947 </dev/null || true")?;
+    c.in_task("ledger_db.1", &["busybox", "nc", "-w1", "192.0.2.11", "7947"])?;
     ensure!(c.counter("w1", "node_port")? > dropped, "a task reaches the gossip port");
 
     swarm.import("--undo ledger")?.refused(&["ledger_rows", "--copy-back", "stopped nothing"])?;

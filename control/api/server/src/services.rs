@@ -172,6 +172,7 @@ fn preserve_task_spec(spec: &mut ServiceSpec, before: &ServiceSpec) {
         // below derive from other parts of the service spec, such as its ports and labels, so take
         // their new values.
         (spec.task.host_ports, spec.task.host_network) = (input.host_ports, input.host_network);
+        spec.task.container.shared_image = input.container.shared_image;
         spec.task.container.reads_api = input.container.reads_api;
         if HostAccess::from_labels(&spec.labels) != HostAccess::from_labels(&before.labels) {
             spec.task.container.host_access = input.container.host_access;

@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use jiff::Timestamp;
 use mesh_api::SharedImage;
 use serde_json::Value;
 
 use super::{
     findings::is_usable,
-    inventory::{Inventory, filtered, id, is_ready, list, retry, text},
+    inventory::{Inventory, filtered, has_ended, id, is_ready, list, retry, text},
     nodes::Nodes,
     plan::Plan,
     spec::{self, Service, names_volume},
@@ -20,8 +20,6 @@ use crate::{
     client::{Client, NO_BODY, escape},
     output::{note, warning},
 };
-
-const ENDED: [&str; 6] = ["complete", "shutdown", "failed", "rejected", "remove", "orphaned"];
 
 type Reports = BTreeMap<String, Report>;
 
@@ -34,21 +32,18 @@ pub(super) async fn forward(plan: &Plan<'_>, mesh: &Inventory) -> Result<()> {
         note("Preparing the nodes");
         let reports = nodes.run(&volumes, &preparation(plan, &waiting)?).await;
         let reports = reports.context("this run has stopped nothing")?;
-        for service in waiting.iter().filter(|service| service.replicas() != Some(0)) {
-            let (name, image) = (&service.name, service.image());
-            let is_there = plan.pulled.contains(image) || holder(&reports, service).is_some();
-            ensure!(is_there, "no registry or node gives {image} for {name}: pull it with docker");
-        }
+        let services =
+            confirm(plan, mesh, &reports).await.context("this run has stopped nothing")?;
         let since =
             plan.services().filter_map(|it| it.stopped_since).min().unwrap_or_else(Timestamp::now);
         let moved = async {
-            for service in plan.services() {
+            for service in &services {
                 note(format!("Stopping {} in the Swarm", service.name));
                 update(&plan.swarm.client, service, |spec| *spec = service.stopped(since)).await?;
             }
             wait_until_ended(plan, &plan.swarm).await?;
             nodes.run(&volumes, &Action::Copy).await?;
-            for service in &waiting {
+            for service in services.iter().filter(|service| !plan.runs_here(service)) {
                 note(format!("Starting {}", service.name));
                 start(plan, mesh, service, &reports).await?;
             }
@@ -57,14 +52,7 @@ pub(super) async fn forward(plan: &Plan<'_>, mesh: &Inventory) -> Result<()> {
         moved
             .await
             .with_context(|| format!("{group} may be down: run this again, or --undo {group}"))?;
-        // A rollback must not lead to the stopped spec, so the present one takes its place.
-        let (down, mut is_news) = (seconds_since(since), false);
-        for service in plan.services() {
-            if spec::is_stopped(&mesh.client.get::<Value>(&path(service)).await?["PreviousSpec"]) {
-                update(&mesh.client, service, |_| ()).await?;
-                is_news = true;
-            }
-        }
+        let (down, is_news) = (seconds_since(since), forget_stop(plan, &mesh.client).await?);
         let down = if is_news { format!(" It was down for {down:.1} s.") } else { String::new() };
         note(format!("{group} runs here.{down}"));
         Ok(())
@@ -72,40 +60,61 @@ pub(super) async fn forward(plan: &Plan<'_>, mesh: &Inventory) -> Result<()> {
     .await
 }
 
+/// The last checks before the stop, which may be minutes after the plan. Returns the services, each
+/// with the nodes that have its data.
+async fn confirm(plan: &Plan<'_>, mesh: &Inventory, reports: &Reports) -> Result<Vec<Service>> {
+    let (swarm, mut all) = (Inventory::read(&plan.swarm.client).await?, Vec::new());
+    for planned in plan.services() {
+        let name = &planned.name;
+        let mut now = Service::new(swarm.services.get(name).unwrap_or(&Value::Null), &swarm)?;
+        let is_same = now.spec == planned.spec && (now.nodes == planned.nodes || !now.has_data());
+        ensure!(is_same, "{name} has changed in the Swarm meanwhile: run this again");
+        if now.nodes.is_empty() && now.needs_pin() {
+            let is_own = |volume| planned.volumes().any(|source| names_volume(&source, volume));
+            for (node, report) in reports {
+                let has_data =
+                    report.volumes.iter().any(|(it, (_, bytes))| *bytes > 0 && is_own(it));
+                now.nodes.extend(has_data.then(|| node.clone()));
+            }
+            let remedy =
+                "choose one with `docker service update --constraint-add node.hostname==…`";
+            ensure!(now.nodes.len() < 2, "{name} has no task, and data on several nodes: {remedy}");
+        }
+        share(mesh, &now, reports).await?;
+        all.push(now);
+    }
+    Ok(all)
+}
+
+/// A rollback must not lead to the stopped spec, so the present one takes its place. Returns
+/// whether that was still due.
+async fn forget_stop(plan: &Plan<'_>, side: &Client) -> Result<bool> {
+    let mut was_due = false;
+    for service in plan.services() {
+        if spec::is_stopped(&side.get::<Value>(&path(service)).await?["PreviousSpec"]) {
+            update(side, service, |_| ()).await?;
+            was_due = true;
+        }
+    }
+    Ok(was_due)
+}
+
 pub(super) async fn undo(plan: &Plan<'_>) -> Result<()> {
     let Plan { options, swarm, mesh, .. } = plan;
     let group = options.undo.as_deref().unwrap_or_default();
     let stopped = Vec::from_iter(plan.services().filter(|it| it.stopped_since.is_some()));
-    let volumes = Vec::from_iter(stopped.iter().flat_map(|service| service.volumes()));
+    let mut volumes = Vec::new();
     for service in plan.services() {
-        let (name, here) = (&service.name, mesh.services.get(&service.name));
-        let is_in_both = plan.runs_here(service) && service.stopped_since.is_none();
-        ensure!(!is_in_both, "{name} runs both there and here: remove one of the two");
-        let now = here
-            .filter(|_| plan.runs_here(service))
-            .map(|it| mesh.nodes_of(it))
-            .unwrap_or_default();
-        for node in service.nodes.iter().filter(|_| service.has_data() && !options.discard) {
-            let remedy = "make that node ready in both and active here, or use --discard";
-            ensure!(is_usable(node, swarm, mesh), "{name} has data on {node}: {remedy}");
+        check_way_back(plan, service)?;
+        if service.stopped_since.is_some() || options.discard {
+            let spec = mesh.services.get(&service.name).map(|it| it["Spec"].clone());
+            let here = Service { spec: spec.unwrap_or_default(), ..service.clone() };
+            volumes.extend(service.volumes().chain(here.volumes()));
         }
-        let has_left = service.has_data()
-            && service.replicas().is_some()
-            && !service.nodes.is_empty()
-            && !now.is_subset(&service.nodes);
-        ensure!(
-            !has_left || options.discard,
-            "{name} has moved to another node since: move it back, or use --discard"
-        );
     }
-    let action = match options {
-        it if it.copy_back => Action::CopyBack,
-        it if it.discard => Action::Discard,
-        _ => Action::Compare,
-    };
+    // Without volumes, a comparison still proves that each node reaches its Docker.
+    let compared = if options.copy_back || options.discard { &[] } else { &volumes[..] };
     Nodes::with(plan, async |nodes| {
-        // Without volumes, this still proves that each node reaches its Docker.
-        let compared = if matches!(action, Action::Compare) { &volumes[..] } else { &[] };
         nodes.run(compared, &Action::Compare).await.context("this run has stopped nothing")?;
         let since = Timestamp::now();
         let moved = async {
@@ -114,7 +123,10 @@ pub(super) async fn undo(plan: &Plan<'_>) -> Result<()> {
                 update(&mesh.client, service, spec::stop).await?;
             }
             wait_until_ended(plan, mesh).await?;
-            nodes.run(&volumes, &action).await?;
+            match options.copy_back {
+                true => nodes.run(&volumes, &Action::CopyBack).await?,
+                false => nodes.run(compared, &Action::Compare).await?,
+            };
             for service in &stopped {
                 note(format!("Starting {} in the Swarm", service.name));
                 let mut started = service.spec.clone();
@@ -128,10 +140,35 @@ pub(super) async fn undo(plan: &Plan<'_>) -> Result<()> {
         moved.await.with_context(|| {
             format!("{group} may be down: run this again, or --cut-over {group}")
         })?;
+        forget_stop(plan, &swarm.client).await?;
+        // Until the Swarm runs, the user may still change course, and needs the data here.
+        if options.discard {
+            nodes.run(&volumes, &Action::Discard).await?;
+        }
         note(format!("{group} runs in the Swarm. Going back took {:.1} s.", seconds_since(since)));
         Ok(())
     })
     .await
+}
+
+fn check_way_back(plan: &Plan<'_>, service: &Service) -> Result<()> {
+    let (Plan { swarm, mesh, .. }, name) = (plan, &service.name);
+    let here = mesh.services.get(name).filter(|_| plan.runs_here(service));
+    let is_in_both = here.is_some() && service.stopped_since.is_none();
+    ensure!(!is_in_both, "{name} runs both there and here: remove one of the two");
+    if let Some(node) = mesh.silent_node_of(name).filter(|_| service.writes()) {
+        bail!("{name} may still write on {node}: bring that node back, or remove it");
+    }
+    if !service.has_data() || plan.options.discard {
+        return Ok(());
+    }
+    if let Some(node) = service.nodes.iter().find(|node| !is_usable(node, swarm, mesh)) {
+        bail!("{name} has data on {node}: make it ready in both and active here, or use --discard");
+    }
+    let has_stayed = here.is_none_or(|here| mesh.nodes_of(here).is_subset(&service.nodes));
+    let may_move = service.replicas().is_none() || service.nodes.is_empty();
+    ensure!(has_stayed || may_move, "{name} has left its node since: move it back, or --discard");
+    Ok(())
 }
 
 fn seconds_since(then: Timestamp) -> f64 {
@@ -143,7 +180,8 @@ fn preparation(plan: &Plan<'_>, waiting: &[&Service]) -> Result<Action> {
     for service in waiting {
         let image = images.entry(service.image()).or_insert(Image {
             reference: service.image().to_owned(),
-            copy_as: (!plan.pulled.contains(service.image())).then(|| service.shared_name()),
+            pulls: plan.pulled.contains(service.image()),
+            name: service.shared_name(),
             login: plan.login(service.image())?,
             nodes: BTreeSet::new(),
         });
@@ -157,11 +195,17 @@ fn preparation(plan: &Plan<'_>, waiting: &[&Service]) -> Result<Action> {
     })
 }
 
-/// The node whose copy of a service's image is shared, and the copy's id. Under one name each node
-/// may have another image, so a node on which the service ran comes first.
-fn holder<'a>(reports: &'a Reports, service: &Service) -> Option<(&'a String, &'a String)> {
+/// Shares the copy of a service's image, if there is one, and returns its pinned name. Under one
+/// name each node may have another image, so a node on which the service ran comes first.
+async fn share(mesh: &Inventory, service: &Service, reports: &Reports) -> Result<Option<String>> {
     let all = reports.iter().filter_map(|(node, it)| Some((node, it.images.get(service.image())?)));
-    all.min_by_key(|(node, _)| !service.nodes.contains(*node))
+    let Some((node, image)) = all.min_by_key(|(node, _)| !service.nodes.contains(*node)) else {
+        return Ok(None);
+    };
+    let (name, node) = (escape(&service.shared_name()), mesh.nodes.get(node).map_or("", id));
+    let path = format!("/mesh/images/share?name={name}&node={node}&image={}", escape(image));
+    let SharedImage { name, id, .. } = mesh.client.post(&path, NO_BODY).await?;
+    Ok(Some(format!("{name}@{id}")))
 }
 
 async fn start(
@@ -171,19 +215,12 @@ async fn start(
     reports: &Reports,
 ) -> Result<()> {
     let mut started = service.translated(&plan.swarm, mesh);
-    if let Some((node, image)) = holder(reports, service) {
-        let (name, node) = (escape(&service.shared_name()), mesh.nodes.get(node).map_or("", id));
-        let path = format!("/mesh/images/share?name={name}&node={node}&image={}", escape(image));
-        let SharedImage { name, id, .. } = mesh.client.post(&path, NO_BODY).await?;
-        started["TaskTemplate"]["ContainerSpec"]["Image"] = format!("{name}@{id}").into();
+    // The name may stand for another service's image by now, so it is shared again.
+    if let Some(image) = share(mesh, service, reports).await? {
+        started["TaskTemplate"]["ContainerSpec"]["Image"] = image.into();
     }
     if service.needs_pin() {
-        let is_own =
-            |volume: &String| service.volumes().any(|source| names_volume(&source, volume));
-        let holders = reports.iter().filter(|(_, report)| report.volumes.iter().any(is_own));
-        let holders = holders.map(|(node, _)| node.clone()).collect();
-        let nodes = if service.nodes.is_empty() { &holders } else { &service.nodes };
-        spec::pin(&mut started, nodes, &mesh.nodes);
+        spec::pin(&mut started, &service.nodes, &mesh.nodes);
     }
     update(&plan.client_for(service.image())?, service, |spec| spec.clone_from(&started)).await
 }
@@ -220,10 +257,7 @@ async fn wait_until_ended(plan: &Plan<'_>, side: &Inventory) -> Result<()> {
                 let state = text(&task["Status"]["State"]);
                 let never_starts =
                     task["DesiredState"] != "running" && ["new", "pending"].contains(&state);
-                ensure!(
-                    never_starts || ENDED.contains(&state),
-                    "a task of {name} is still {state}"
-                );
+                ensure!(never_starts || has_ended(&task), "a task of {name} is still {state}");
             }
         }
         Ok(())
@@ -233,7 +267,7 @@ async fn wait_until_ended(plan: &Plan<'_>, side: &Inventory) -> Result<()> {
 
 async fn wait_until_running(plan: &Plan<'_>, side: &Inventory) -> Result<()> {
     retry(plan.options.timeout, async || {
-        for service in plan.services().filter(|service| !service.nodes.is_empty()) {
+        for service in plan.services().filter(|service| service.running > 0) {
             let (name, now) = (&service.name, side.client.get::<Value>(&path(service)).await?);
             let all = tasks(side, &now).await?;
             let failed = all.iter().filter(|task| !text(&task["Status"]["Err"]).is_empty());
@@ -249,6 +283,7 @@ async fn wait_until_running(plan: &Plan<'_>, side: &Inventory) -> Result<()> {
             let placed = all.iter().filter(|task| task["DesiredState"] == "running").count().max(1);
             let wanted =
                 now["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(placed as u64);
+            let wanted = wanted.min(service.running as u64);
             ensure!(running as u64 >= wanted, "{running} of {wanted} tasks of {name} run: {why}");
         }
         Ok(())

@@ -112,6 +112,9 @@ pub(super) fn of_service(service: &Service, swarm: &Inventory, mesh: &Inventory)
             format!("its data is on {node}: make that node ready in both, and active here"),
         );
     }
+    if let Some(node) = swarm.silent_node_of(&service.name).filter(|_| service.writes()) {
+        add(Missing, format!("it may still write on {node}: bring that node back, or remove it"));
+    }
     if service.needs_pin() && !nodes.is_empty() {
         add(
             Differs,

@@ -87,7 +87,23 @@ pub(super) fn is_active(node: &Value) -> bool {
     is_ready(node) && node["Spec"]["Availability"] == "active"
 }
 
+pub(super) fn has_ended(task: &Value) -> bool {
+    let ended = ["complete", "shutdown", "failed", "rejected", "remove", "orphaned"];
+    ended.contains(&text(&task["Status"]["State"]))
+}
+
 impl Inventory {
+    pub(super) fn tasks_of(&self, service: &Value) -> impl Iterator<Item = &Value> + Clone {
+        self.tasks.iter().filter(|task| task["ServiceID"] == id(service))
+    }
+
+    /// A node that does not answer, and may still run a task of the service with this name.
+    pub(super) fn silent_node_of(&self, service: &str) -> Option<&str> {
+        let live = self.tasks_of(self.services.get(service)?).filter(|task| !has_ended(task));
+        let mut nodes = live.filter_map(|task| name_of(&self.nodes, text(&task["NodeID"])));
+        nodes.find(|node| !self.nodes.get(*node).is_some_and(is_ready))
+    }
+
     pub(super) async fn read(client: &Client) -> Result<Self> {
         let named = async |path, name| {
             let mut all: Vec<Value> = client.get(path).await?;
@@ -96,7 +112,12 @@ impl Inventory {
             // A machine that has joined twice is listed twice, and the later entry stays.
             all.sort_by_key(is_ready);
             let name = |object: &Value| object.pointer(name).map_or("", text).to_owned();
-            anyhow::Ok(Named::from_iter(all.into_iter().map(|object| (name(&object), object))))
+            let mut named = Named::new();
+            for (name, object) in all.into_iter().map(|object| (name(&object), object)) {
+                let is_twice = named.insert(name.clone(), object).as_ref().is_some_and(is_ready);
+                ensure!(!is_twice, "two nodes are named {name}: give each its own host name");
+            }
+            Ok(named)
         };
         let mut this = Self {
             client: client.clone(),
@@ -108,7 +129,7 @@ impl Inventory {
             services: named("/services", "/Spec/Name").await?,
             tasks: client.get("/tasks").await?,
         };
-        // Services may be on `host` and `bridge` under ids that the list lacks, as it lacks ingress.
+        // Services may be on `host` and `bridge` under ids that the list lacks.
         let specs = this.services.values().map(|service| &service["Spec"]);
         let joined = specs.flat_map(|it| [&it["Networks"], &it["TaskTemplate"]["Networks"]]);
         for target in BTreeSet::from_iter(joined.flat_map(list).map(|it| text(&it["Target"]))) {
@@ -124,7 +145,7 @@ impl Inventory {
 
     /// The nodes on which a service runs, or else the one on which it last ran.
     pub(super) fn nodes_of(&self, service: &Value) -> BTreeSet<String> {
-        let tasks = self.tasks.iter().filter(|task| task["ServiceID"] == id(service));
+        let tasks = self.tasks_of(service);
         let ran =
             tasks.filter(|it| !text(&it["Status"]["ContainerStatus"]["ContainerID"]).is_empty());
         let mut now = Vec::from_iter(ran.clone().filter(|task| task["DesiredState"] == "running"));

@@ -15,6 +15,7 @@ mod plan;
 mod secrets;
 mod spec;
 mod step;
+mod survey;
 mod volume;
 
 use std::os::{
@@ -52,18 +53,17 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 async fn import(client: &Client, options: &Options) -> Result<()> {
     // The kernel frees an abstract socket's name however the process ends.
     let lock = || UnixListener::bind_addr(&SocketAddr::from_abstract_name("mesh-import")?);
-    let lock = (!options.dry_run).then(lock).transpose();
-    let _lock = lock.context("another import runs on this machine: wait until it ends")?;
+    let _lock = lock().context("another import runs on this machine: wait until it ends")?;
     let (docker, _) = inventory::connect(&options.from, "--from").await?;
-    if !options.dry_run {
-        secrets::remove_reader(&docker).await?;
-        nodes::remove_helper(client).await?;
-    }
+    secrets::remove_reader(&docker).await?;
+    nodes::remove_helper(client).await?;
     let swarm = Inventory::read(&docker).await.context("cannot read the Swarm")?;
-    let plan = Plan::make(options, swarm, Inventory::read(client).await?).await?;
+    let mut plan = Plan::make(options, swarm, Inventory::read(client).await?).await?;
     if options.undo.is_some() {
         return cut_over::undo(&plan).await;
     }
+    let surveyed = survey::findings(&plan).await;
+    plan.findings.extend(surveyed);
     plan.print()?;
     let missing = plan.findings.iter().filter(|it| it.verdict == Verdict::Missing).count();
     if !options.dry_run && (missing == 0 || options.cut_over.is_none()) {

@@ -34,12 +34,13 @@ pub(super) async fn remove_helper(mesh: &Client) -> Result<()> {
 
 impl<'a> Nodes<'a> {
     /// Starts the helper, does `work`, and removes the helper.
-    pub(super) async fn with(
+    pub(super) async fn with<T>(
         plan: &'a Plan<'a>,
-        work: impl AsyncFnOnce(&Self) -> Result<()>,
-    ) -> Result<()> {
+        work: impl AsyncFnOnce(&Self) -> Result<T>,
+    ) -> Result<T> {
         let done = async { work(&Self::start(plan).await?).await };
-        done.await.and(remove_helper(&plan.mesh.client).await)
+        let (done, removed) = (done.await, remove_helper(&plan.mesh.client).await);
+        done.and_then(|result| removed.map(|()| result))
     }
 
     async fn start(plan: &'a Plan<'a>) -> Result<Self> {

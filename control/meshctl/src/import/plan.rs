@@ -52,7 +52,7 @@ impl<'a> Plan<'a> {
     ) -> Result<Self> {
         let services = swarm.services.values().map(|service| Service::new(service, &swarm));
         let (jobs, services): (Vec<_>, _) =
-            services.collect::<Result<Vec<_>>>()?.into_iter().partition(Service::is_job);
+            services.collect::<Result<Vec<_>>>()?.into_iter().partition(|it| it.is_job);
         let mut groups = groups(services);
         if let Some(name) = options.cut_over.as_ref().or(options.undo.as_ref()) {
             let find = |kind| groups.iter().position(|group| group.has(kind, name));
@@ -137,7 +137,7 @@ impl<'a> Plan<'a> {
         for (name, config) in self.chosen("config", &swarm.configs) {
             found.push(findings::of_config(name, config, mesh));
         }
-        let why = "stays behind, since a job runs when it is created: deploy it when it is due";
+        let why = "stays behind, since it would run again here: deploy it when it is due";
         found.extend(jobs.iter().map(|job| Differs.on("job", &job.name, why)));
         let advice = list(&mesh.info["Warnings"]).iter().map(text);
         found.extend(advice.map(|advice| Differs.on("node", text(&mesh.info["Name"]), advice)));
@@ -153,11 +153,6 @@ impl<'a> Plan<'a> {
                 continue;
             }
             found.extend(findings::of_service(service, swarm, mesh));
-            let nodes = Vec::from_iter(service.nodes.iter().map(String::as_str)).join(", ");
-            let user = format!("of {} on {nodes}", service.name);
-            found.extend(
-                service.volumes().map(|it| Moves.on("volume", &it, user.trim_end_matches(" on "))),
-            );
             // What the service refers to does not exist yet, and has rows of its own.
             let mut alone = service.translated(swarm, mesh);
             let task = &mut alone["TaskTemplate"];

@@ -20,24 +20,32 @@ struct Before {
     mode: Value,
     endpoint: Value,
     nodes: BTreeSet<String>,
+    running: usize,
     since: Timestamp,
 }
 
 /// One of the Swarm's services, as it was before the import stopped it.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Service {
     pub(super) name: String,
     pub(super) id: String,
     pub(super) spec: Value,
     /// The nodes on which it ran.
     pub(super) nodes: BTreeSet<String>,
+    /// How many of its tasks ran.
+    pub(super) running: usize,
+    /// Whether it runs to an end, and would do its work again if it were started.
+    pub(super) is_job: bool,
     /// The names of its networks.
     pub(super) networks: Vec<String>,
     pub(super) stopped_since: Option<Timestamp>,
 }
 
+/// The label alone does not tell, since it stays when a user scales the service.
 pub(super) fn is_stopped(spec: &Value) -> bool {
     spec["Labels"].get(STOPPED).is_some()
+        && (spec["Mode"]["Replicated"]["Replicas"] == 0
+            || constraints(spec).any(|it| it == NOWHERE))
 }
 
 pub(super) fn constraints(spec: &Value) -> impl Iterator<Item = &str> {
@@ -99,19 +107,36 @@ impl Service {
         let before = label.map(|label| serde_json::from_str::<Before>(text(&label))).transpose();
         let before =
             before.with_context(|| format!("service {name}: remove the label {STOPPED}"))?;
-        let (nodes, stopped_since) = match before {
-            Some(Before { mode, endpoint, nodes, since }) => {
+        let tasks = swarm.tasks_of(object);
+        let runs = |task: &&Value| {
+            task["DesiredState"] == "running" && task["Status"]["State"] == "running"
+        };
+        let now = (swarm.nodes_of(object), tasks.clone().filter(runs).count(), None);
+        let restarts = text(&spec["TaskTemplate"]["RestartPolicy"]["Condition"]);
+        let last = tasks
+            .max_by_key(|task| text(&task["CreatedAt"]))
+            .map_or("", |it| text(&it["Status"]["State"]));
+        let is_done =
+            matches!((restarts, last), ("none" | "on-failure", "complete") | ("none", "failed"));
+        let is_job = is_done && now.1 == 0 && before.is_none()
+            || ["ReplicatedJob", "GlobalJob"].iter().any(|job| spec["Mode"].get(job).is_some());
+        let (nodes, running, stopped_since) = match before {
+            Some(Before { endpoint, .. }) if !is_stopped(&object["Spec"]) => {
+                spec["EndpointSpec"] = endpoint;
+                now
+            }
+            Some(Before { mode, endpoint, nodes, running, since }) => {
                 let own = Vec::from_iter(constraints(&spec).filter(|it| *it != NOWHERE));
                 spec["TaskTemplate"]["Placement"]["Constraints"] = json!(own);
                 (spec["Mode"], spec["EndpointSpec"]) = (mode, endpoint);
-                (nodes, Some(since))
+                (nodes, running, Some(since))
             }
             None => {
                 // These have the numbers that the Swarm chose, which clients know by now.
                 if let Some(ports) = object["Endpoint"].get("Ports") {
                     spec["EndpointSpec"]["Ports"] = ports.clone();
                 }
-                (swarm.nodes_of(object), None)
+                now
             }
         };
         let old_place = spec.as_object_mut().and_then(|spec| spec.remove("Networks"));
@@ -123,14 +148,24 @@ impl Service {
         let targets = list(&spec["TaskTemplate"]["Networks"]).iter().map(|it| text(&it["Target"]));
         let networks =
             targets.map(|it| name_of(&swarm.networks, it).unwrap_or(it).into()).collect();
-        Ok(Self { name, id: id(object).to_owned(), spec, nodes, networks, stopped_since })
+        Ok(Self {
+            name,
+            id: id(object).to_owned(),
+            spec,
+            nodes,
+            running,
+            is_job,
+            networks,
+            stopped_since,
+        })
     }
 
     /// The spec that stops the service in the Swarm, and from which [`Self::new`] restores it.
     pub(super) fn stopped(&self, since: Timestamp) -> Value {
         let mut spec = self.spec.clone();
         let (mode, endpoint) = (spec["Mode"].clone(), spec["EndpointSpec"].clone());
-        let before = Before { mode, endpoint, nodes: self.nodes.clone(), since };
+        let before =
+            Before { mode, endpoint, nodes: self.nodes.clone(), running: self.running, since };
         stop(&mut spec);
         spec["Labels"][STOPPED] = json!(before).to_string().into();
         spec
@@ -180,10 +215,6 @@ impl Service {
         self.spec["Labels"]["com.docker.stack.namespace"].as_str()
     }
 
-    pub(super) fn is_job(&self) -> bool {
-        ["ReplicatedJob", "GlobalJob"].iter().any(|job| self.spec["Mode"].get(job).is_some())
-    }
-
     /// `None` for a global service.
     pub(super) fn replicas(&self) -> Option<u64> {
         self.spec["Mode"]["Replicated"]["Replicas"].as_u64()
@@ -210,6 +241,11 @@ impl Service {
                 _ => false,
             }
         })
+    }
+
+    /// Whether two of its tasks could damage data, on a node or on a file server.
+    pub(super) fn writes(&self) -> bool {
+        self.has_data() || self.volumes().next().is_some()
     }
 
     /// Whether only a constraint of the import keeps its tasks with their data.

@@ -26,6 +26,8 @@ use crate::{
 
 /// The variable that has the [`Step`]. It may hold logins, which arguments would show to all users.
 pub(super) const VARIABLE: &str = "MESH_IMPORT_STEP";
+/// The length of the names that Docker makes up for volumes.
+const ANONYMOUS_LENGTH: usize = 64;
 const SERVICE_ID: &str = "com.docker.swarm.service.id";
 
 #[derive(Serialize, Deserialize)]
@@ -40,6 +42,10 @@ pub(super) struct Step {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Action {
+    /// Reports what the plan needs to know, and changes nothing.
+    Survey {
+        images: BTreeSet<String>,
+    },
     /// Does all that can be done, and finds all that can be found, while the services run.
     Prepare {
         services: BTreeSet<String>,
@@ -56,8 +62,10 @@ pub(super) enum Action {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Image {
     pub(super) reference: String,
-    /// The name to give to a copy of Docker's image. Without one, the image is pulled.
-    pub(super) copy_as: Option<String>,
+    /// Whether a registry has it.
+    pub(super) pulls: bool,
+    /// The name to give to a copy of Docker's image.
+    pub(super) name: String,
     pub(super) login: Option<String>,
     /// The nodes that need it. If there are none, any node that has it copies it.
     pub(super) nodes: BTreeSet<String>,
@@ -65,10 +73,13 @@ pub(super) struct Image {
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Report {
-    /// The ids of the copied images, by their references.
+    /// The ids of the images that were found or copied, by their references.
     pub(super) images: BTreeMap<String, String>,
-    /// Docker's volumes that have data on this node.
-    pub(super) volumes: Vec<String>,
+    /// Docker's volumes, each with its driver and its size.
+    pub(super) volumes: BTreeMap<String, (String, u64)>,
+    /// The services that have data in an anonymous volume, each with its path.
+    pub(super) anonymous: Vec<(String, String)>,
+    pub(super) free_bytes: u64,
 }
 
 pub(super) async fn run() -> Result<()> {
@@ -128,7 +139,10 @@ impl Node {
         let socket = env::var("MESH_NODE_SOCKET").context("meshd is older than 0.4: upgrade it")?;
         let node = Self { step, docker, mesh: Client::new(Some(&format!("unix://{socket}")))? };
         let (mut report, mut needed, mut errors) = (Report::default(), 0, Vec::new());
-        let is_forward = matches!(node.step.action, Action::Prepare { .. } | Action::Copy);
+        let is_forward = matches!(
+            node.step.action,
+            Action::Survey { .. } | Action::Prepare { .. } | Action::Copy
+        );
         let all: Value = if is_forward { &node.docker } else { &node.mesh }.get("/volumes").await?;
         for volume in list(&all["Volumes"]).iter().filter(|it| node.is_named(text(&it["Name"]))) {
             let (name, before) = (text(&volume["Name"]), needed);
@@ -137,11 +151,10 @@ impl Node {
                 false => node.back(volume).await,
             };
             errors.extend(done.err().map(|it| format!("volume {name}: {}", error_chain(&it))));
-            report.volumes.extend((needed > before).then(|| name.to_owned()));
+            report.volumes.insert(name.into(), (text(&volume["Driver"]).into(), needed - before));
         }
         ensure!(errors.is_empty(), errors.join("; "));
         if let Action::Prepare { services, images, leaves_anonymous } = &node.step.action {
-            node.guard_anonymous_volumes(services, *leaves_anonymous).await?;
             for image in images {
                 let copied = node
                     .fetch(image)
@@ -149,6 +162,23 @@ impl Node {
                     .with_context(|| format!("image {}", image.reference))?;
                 report.images.extend(copied.map(|id| (image.reference.clone(), id)));
             }
+            node.keep_anonymous_volumes(services, *leaves_anonymous).await?;
+        }
+        if let Action::Survey { images } = &node.step.action {
+            for image in images {
+                let found = node.docker.find::<Value>(&format!("/images/{image}/json")).await?;
+                report.images.extend(found.map(|found| (image.clone(), id(&found).to_owned())));
+            }
+            for (container, mount) in node.anonymous_volumes().await? {
+                let found = (
+                    text(&container["Labels"][SERVICE_ID]).into(),
+                    text(&mount["Destination"]).into(),
+                );
+                report.anonymous.extend((container["State"] == "running").then_some(found));
+            }
+            let info: Value = node.mesh.get("/info").await?;
+            report.free_bytes =
+                volume::free_bytes(&Path::new(text(&info["DockerRootDir"])).join("volumes"))?;
         }
         Ok(report)
     }
@@ -163,13 +193,17 @@ impl Node {
 
     /// `needed` adds up the sizes of this node's volumes.
     async fn forward(&self, there: &Value, needed: &mut u64) -> Result<()> {
+        let is_plain = there["Driver"] == "local" && !is_mounted(there);
+        let bytes = if is_plain { volume::bytes(directory(there))? } else { 0 };
+        *needed += bytes;
+        if matches!(self.step.action, Action::Survey { .. }) {
+            return Ok(());
+        }
         let (name, here) = (text(&there["Name"]), counterpart(&self.mesh, there).await?);
-        if is_mounted(there) {
+        if !is_plain {
             return Ok(());
         }
         let pair = Pair::lock(directory(there), directory(&here))?;
-        let bytes = volume::bytes(directory(there))?;
-        *needed += bytes;
         if let Action::Prepare { services, .. } = &self.step.action {
             ensure_idle(&self.docker, name, services).await?;
             return pair.check_forward(*needed);
@@ -203,68 +237,78 @@ impl Node {
         Ok(())
     }
 
+    /// The tasks' anonymous volumes that have data, each as a container and its mount.
+    async fn anonymous_volumes(&self) -> Result<Vec<(Value, Value)>> {
+        let mut found = Vec::new();
+        for container in self.docker.get::<Vec<Value>>("/containers/json?all=1").await? {
+            let is_task = container["Labels"].get(SERVICE_ID).is_some();
+            for mount in
+                list(&container["Mounts"]).iter().filter(|it| is_task && it["Driver"] == "local")
+            {
+                let name = text(&mount["Name"]);
+                if !self.is_named(name)
+                    && name.len() == ANONYMOUS_LENGTH
+                    && let Some(volume) = self.docker.find(&format!("/volumes/{name}")).await?
+                    && !volume::is_empty(directory(&volume))?
+                {
+                    found.push((container.clone(), mount.clone()));
+                }
+            }
+        }
+        Ok(found)
+    }
+
     /// Swarm deletes a task's anonymous volumes with the task, unless another container has them.
-    async fn guard_anonymous_volumes(
+    async fn keep_anonymous_volumes(
         &self,
         services: &BTreeSet<String>,
         leaves: bool,
     ) -> Result<()> {
-        for container in self.docker.get::<Vec<Value>>("/containers/json").await? {
-            let is_ours = services.contains(text(&container["Labels"][SERVICE_ID]));
+        let mut all = self.anonymous_volumes().await?;
+        all.retain(|(container, _)| services.contains(text(&container["Labels"][SERVICE_ID])));
+        for (container, mount) in all {
             let task = text(&container["Names"][0]).trim_start_matches('/');
-            for mount in
-                list(&container["Mounts"]).iter().filter(|it| is_ours && it["Type"] == "volume")
-            {
-                let (name, target) = (text(&mount["Name"]), text(&mount["Destination"]));
-                let volume: Value = self.docker.get(&format!("/volumes/{}", escape(name))).await?;
-                if self.is_named(name) || volume::is_empty(directory(&volume))? {
-                    continue;
-                }
-                ensure!(
-                    leaves,
-                    "{task} has data at {target} in an anonymous volume, and a new task starts \
-                     without it: copy it to a named volume, or use --leave-anonymous-volumes"
-                );
-                let keeper = format!("mesh-import-keeps-{name}");
-                if self.docker.find::<Value>(&format!("/containers/{keeper}/json")).await?.is_none()
-                {
-                    let request = json!({"Image": container["ImageID"], "Entrypoint": ["true"],
-                        "HostConfig": {"Binds": [format!("{name}:{target}")]}});
-                    self.docker
-                        .post_unit(&format!("/containers/create?name={keeper}"), Some(&request))
-                        .await?;
-                }
-                self.say(format!("{target} of {task} stays in Docker's volume {name}"));
+            let (name, target) = (text(&mount["Name"]), text(&mount["Destination"]));
+            ensure!(
+                leaves || container["State"] != "running",
+                "{task} has data at {target} in an anonymous volume, and a new task starts without \
+                 it: copy it to a named volume, or use --leave-anonymous-volumes"
+            );
+            let keeper = format!("mesh-import-keeps-{name}");
+            if self.docker.find::<Value>(&format!("/containers/{keeper}/json")).await?.is_none() {
+                let request = json!({"Image": container["ImageID"], "Entrypoint": ["true"],
+                    "HostConfig": {"Binds": [format!("{name}:{target}")]}});
+                let path = format!("/containers/create?name={keeper}");
+                self.docker.post_unit(&path, Some(&request)).await?;
             }
+            self.say(format!("{target} of {task} stays in Docker's volume {name}"));
         }
         Ok(())
     }
 
     /// Returns the image's id if it is a copy of Docker's.
-    async fn fetch(
-        &self,
-        Image { reference, copy_as, login, nodes }: &Image,
-    ) -> Result<Option<String>> {
-        let Self { docker, mesh, step } = self;
-        let Some(name) = copy_as else {
-            if nodes.contains(&step.node) {
-                self.say(format!("pulling image {reference}"));
-                let ((name, tag), mesh) =
-                    (split(reference), mesh.with_credentials(login.clone().unwrap_or_default()));
-                let path = format!("/images/create?fromImage={}&tag={}", escape(name), escape(tag));
-                transfer::follow(
-                    mesh.transfer(Method::POST, &path, transfer::empty_body()).await?,
-                    true,
-                )
-                .await?;
+    async fn fetch(&self, image: &Image) -> Result<Option<String>> {
+        let (Self { docker, mesh, step }, Image { reference, name, nodes, .. }) = (self, image);
+        let inspect = format!("/images/{reference}/json");
+        let is_due = nodes.is_empty() || nodes.contains(&step.node);
+        let Some(original) = docker.find::<Value>(&inspect).await?.filter(|_| is_due) else {
+            return Ok(None);
+        };
+        if image.pulls {
+            self.say(format!("pulling image {name}"));
+            let (repository, tag) = split(reference);
+            let path =
+                format!("/images/create?fromImage={}&tag={}", escape(repository), escape(tag));
+            let mesh = mesh.with_credentials(image.login.clone().unwrap_or_default());
+            let progress = mesh.transfer(Method::POST, &path, transfer::empty_body()).await?;
+            transfer::follow(progress, true).await?;
+            if mesh.get::<Value>(&inspect).await?["RootFS"]["Layers"]
+                == original["RootFS"]["Layers"]
+            {
+                return Ok(None);
             }
-            return Ok(None);
-        };
-        let original = docker.find::<Value>(&format!("/images/{reference}/json")).await?;
-        let Some(original) = original.filter(|_| nodes.is_empty() || nodes.contains(&step.node))
-        else {
-            return Ok(None);
-        };
+            self.say(format!("the registry has another {name} by now, so Docker's is shared"));
+        }
         let mut copy = id(&original).to_owned();
         if mesh.find::<Value>(&format!("/images/{copy}/json")).await?.is_none() {
             self.say(format!("copying image {name}"));

@@ -37,7 +37,10 @@ impl<'a> Pair<'a> {
         lock.lock()?;
         // This is a partial copy or replaced content, from a run that was killed.
         remove(&mesh.with_file_name(STAGING))?;
-        Ok(Self { docker, mesh, common: fs::read(mesh.with_file_name(COMMON)).ok(), _lock: lock })
+        // Docker's volume may have been pruned since, and then has nothing in common with mesh's.
+        let is_pruned = is_empty(docker)?;
+        let common = fs::read(mesh.with_file_name(COMMON)).ok().filter(|_| !is_pruned);
+        Ok(Self { docker, mesh, common, _lock: lock })
     }
 
     fn is_unchanged(&self, side: &Path) -> Result<bool> {
@@ -54,7 +57,8 @@ impl<'a> Pair<'a> {
     /// Returns the digest of `from` if `to` needs a copy. Fails if that would overwrite data.
     fn due(&self, from: &Path, to: &Path) -> Result<Option<Vec<u8>>> {
         let wanted = digest(from)?;
-        if self.common.as_ref() == Some(&wanted) {
+        let has_nothing = self.common.is_none() && is_empty(from)? && !is_empty(to)?;
+        if has_nothing || self.common.as_ref() == Some(&wanted) {
             return Ok(None);
         }
         if self.is_unchanged(to)? {
@@ -66,7 +70,7 @@ impl<'a> Pair<'a> {
 
     /// Finds, before anything is stopped, why [`Self::forward`] would fail.
     pub(super) fn check_forward(&self, needed: u64) -> Result<()> {
-        let free = statvfs(self.mesh).map(|it| it.f_bavail * it.f_frsize)?;
+        let free = free_bytes(self.mesh)?;
         let is_plain = free > needed && self.is_unchanged(self.mesh)?;
         ensure!(
             is_plain || self.due(self.docker, self.mesh)?.is_none() || free > needed,
@@ -91,8 +95,7 @@ impl<'a> Pair<'a> {
     pub(super) fn check_back(&self) -> Result<()> {
         ensure!(
             self.is_unchanged(self.mesh)? || matches!(self.due(self.mesh, self.docker), Ok(None)),
-            "it was written to here, and the Swarm would lack that: add --copy-back to copy it, \
-             or --discard"
+            "it has data here that the Swarm lacks: add --copy-back to copy it, or --discard"
         );
         Ok(())
     }
@@ -136,6 +139,10 @@ fn swap(new: &Path, target: &Path) -> Result<()> {
     let swapped = renameat_with(CWD, new, CWD, target, RenameFlags::EXCHANGE);
     swapped.with_context(|| format!("cannot replace {}", target.display()))?;
     Ok(File::open(target.join(".."))?.sync_all()?)
+}
+
+pub(super) fn free_bytes(dir: &Path) -> Result<u64> {
+    Ok(statvfs(dir).map(|it| it.f_bavail * it.f_frsize)?)
 }
 
 fn remove(dir: &Path) -> Result<()> {
@@ -244,6 +251,12 @@ mod tests {
         pair().discard().unwrap();
         assert!(pair().check_forward(u64::MAX).is_err());
         pair().forward(Ok(())).unwrap();
+        assert_eq!([read(&docker), read(&mesh)], ["3", "3"]);
+
+        fs::remove_dir_all(&docker).and_then(|()| fs::create_dir(&docker)).unwrap();
+        pair().forward(Ok(())).unwrap();
+        assert!(pair().check_back().is_err(), "Docker's volume was pruned");
+        pair().back(Ok(())).unwrap();
         assert_eq!([read(&docker), read(&mesh)], ["3", "3"]);
     }
 }

@@ -142,7 +142,10 @@ fn volumes_and_terminals_have_events(n: &Node<'_>) -> Result<()> {
     let events = "docker events --since 1 --until $(date +%s.%N) --format";
     let width = format!("'{{{{.Actor.Attributes.width}}}}' -f event=resize -f container={id}");
     all([
-        n.prints(&format!("{events} '{{{{.Action}}}}' -f volume=observed"), "create destroy"),
+        n.prints(
+            &format!("{events} '{{{{.Action}}}}' -f volume=observed"),
+            "create mount unmount mount unmount destroy",
+        ),
         n.prints(&format!("{events} {width}"), "77"),
     ])
 }

@@ -139,7 +139,7 @@ fn parameters(action: &str) -> &'static [&'static str] {
         "container create" | "container rename" => &["name"],
         "container kill" => &["signal"],
         "container copy-from" | "container copy-to" => &["path"],
-        "image pull" => &["fromImage", "tag"],
+        "image pull" => &["fromImage", "repo", "tag"],
         "image build" => &["t"],
         "container commit" => &["container", "repo", "tag"],
         "image share" => &["name", "node", "image"],

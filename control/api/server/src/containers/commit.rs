@@ -33,7 +33,10 @@ async fn make_image(node_api: Shared, params: Params, requested: Value) -> Resul
     match &found.stored {
         Some(stored) => inspect::stored::add_request(&mut view, &stored.spec.request),
         // The environment and the labels of a task describe its place in the cluster.
-        None => view = Value::Null,
+        None => {
+            let config = view["Config"].as_object_mut();
+            config.into_iter().for_each(|it| it.retain(|key, _| key != "Env" && key != "Labels"));
+        }
     }
     let below = serde_json::from_str(&image.config.json).unwrap_or_default();
     let comment = params.text("comment");
@@ -56,8 +59,12 @@ async fn make_image(node_api: Shared, params: Params, requested: Value) -> Resul
         added.await.map_err(ApiError::from)
     };
     let added = added.await;
-    if let Some(lifecycle) = paused {
-        lifecycle.set_paused(task, false).await?;
+    // The container may have been killed or removed meanwhile.
+    if let Some(lifecycle) = paused
+        && let Err(error) = lifecycle.set_paused(task, false).await
+        && error.status.is_server_error()
+    {
+        return Err(error);
     }
     let image = added?;
     let details = [("comment", comment.to_owned()), ("imageID", image.id.to_string())];

@@ -58,6 +58,10 @@ pub(crate) fn service_spec(store: &Store, mut input: Value) -> Result<ServiceSpe
     task.container.host_access = host_access::from_labels(store, &spec)?;
     task.container.reads_api = host_access::reads_api(store, &spec)?;
     shared_images::pin(store, &mut task);
+    let image = input.pointer_mut("/TaskTemplate/ContainerSpec/Image");
+    if let Some(image) = image.filter(|_| task.container.shared_image) {
+        *image = task.image.clone().into();
+    }
     let mode = mode::mode(&spec)?;
     let mut targets = if spec.task_template.networks.is_empty() {
         spec.networks

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::changes::words;
 
+/// No name of an image is longer, and arguments that repeat one another must not grow for ever.
+const VALUE_MAX: usize = 512;
+
 /// An image that an instruction names.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Base {
@@ -19,7 +22,7 @@ pub(super) fn bases(dockerfile: &str, args: &BTreeMap<String, String>) -> BTreeS
     let lines = dockerfile.trim_start_matches('\u{feff}').lines().map(str::trim_end);
     let lines = lines.filter(|line| !line.is_empty() && !line.trim_start().starts_with('#'));
     let joined = Vec::from_iter(lines).join("\n").replace("\\\n", "");
-    let (mut args, mut found) = (args.clone(), BTreeSet::new());
+    let (given, mut args, mut found, mut is_global) = (args, args.clone(), BTreeSet::new(), true);
     let mut stages = BTreeSet::from(["scratch".to_owned(), String::new()]);
     for line in joined.lines() {
         let Some((verb, rest)) = line.trim().split_once(char::is_whitespace) else { continue };
@@ -39,12 +42,18 @@ pub(super) fn bases(dockerfile: &str, args: &BTreeMap<String, String>) -> BTreeS
             }
             ("ARG", _) => {
                 for (name, default) in expanded(rest).iter().filter_map(|it| it.split_once('=')) {
-                    args.entry(name.to_owned()).or_insert_with(|| default.to_owned());
+                    if default.len() <= VALUE_MAX
+                        && !given.contains_key(name)
+                        && (is_global || !args.contains_key(name))
+                    {
+                        args.insert(name.to_owned(), default.to_owned());
+                    }
                 }
                 continue;
             }
             _ => continue,
         };
+        is_global = false;
         for written in named {
             let name = expanded(written).concat();
             if !stages.contains(&name.to_lowercase()) && name.parse::<u8>().is_err() {

@@ -6,6 +6,7 @@ use std::{
     fs::{self, File},
     io,
     os::fd::AsFd as _,
+    time::{Duration, SystemTime},
 };
 
 use axum::{
@@ -26,7 +27,7 @@ use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
     net::unix::pipe,
-    sync::{mpsc, watch},
+    sync::{Notify, mpsc, watch},
     task::spawn_blocking,
 };
 
@@ -37,8 +38,10 @@ use super::{
     derive, names,
     stream::{error_json, line, lines},
 };
-use crate::{disk, error::ApiError, request::Params, shared::Shared, tar_body};
+use crate::{disk, error::ApiError, request::Params, shared::Shared, tar_body, time::until_ms};
 
+/// A client that does not read for this long loses its build, for which others may be waiting.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 const DOCKERFILE_MAX: u64 = 4 << 20;
 /// Longer lines of the build's output are sent in pieces.
 const LINE_MAX: u64 = 16 << 10;
@@ -61,7 +64,7 @@ const FLAGS: [(&str, &str); 12] = [
 /// The parameters that are refused, with their names for users and the values that are accepted.
 const REFUSED: [(&str, &str, &[&str]); 6] = [
     ("isolation", "--isolation", &["default"]),
-    ("networkmode", "a --network other than host and none", &["default", "bridge", "host", "none"]),
+    ("networkmode", "a --network other than host and none", &["default", "host", "none"]),
     ("outputs", "--output", &["null", "[]"]),
     ("remote", "a build context at a URL", &[]),
     ("securityopt", "--security-opt", &[]),
@@ -117,6 +120,7 @@ struct Build {
     headers: HeaderMap,
     workspace: Workspace,
     output: mpsc::Sender<io::Result<Bytes>>,
+    stalled: Notify,
 }
 
 /// `POST /build`. The build is cancelled if the client disconnects.
@@ -154,7 +158,11 @@ pub(crate) async fn build(
         let unpacked = Root(context.as_fd()).extract("/", archive, Extract::default());
         unpacked.map_err(|it| ApiError::bad_request(format!("cannot unpack the context: {it}")))?;
         let path = workspace.dir.join(path);
-        if !path.metadata().is_ok_and(|it| it.is_file() && it.len() <= DOCKERFILE_MAX) {
+        // A symbolic link must not lead to a file of the host.
+        let root = workspace.dir.join("context").canonicalize().map_err(failed)?;
+        let is_inside = path.canonicalize().is_ok_and(|path| path.starts_with(root));
+        if !is_inside || !path.metadata().is_ok_and(|it| it.is_file() && it.len() <= DOCKERFILE_MAX)
+        {
             let text = format!("Cannot locate specified Dockerfile: {name}, of at most 4 MiB");
             return Err(ApiError::bad_request(text));
         }
@@ -164,13 +172,15 @@ pub(crate) async fn build(
     let (workspace, dockerfile) = unpacked.await.map_err(failed)??;
     let bases = Vec::from_iter(bases(&String::from_utf8_lossy(&dockerfile), &args));
     let (output, receiver) = mpsc::channel(8);
-    let build = Build { node_api, params, headers, workspace, output };
+    let build = Build { node_api, params, headers, workspace, output, stalled: Notify::new() };
     tokio::spawn(async move {
-        tokio::select! {
-            () = build.output.closed() => {}
-            built = build.run(&bases, flags, &tags) => if let Err(error) = built {
-                build.send(error_json(&error)).await;
-            }
+        let built = tokio::select! {
+            () = build.output.closed() => return,
+            () = build.stalled.notified() => Err(failed("the client has stopped reading")),
+            built = build.run(&bases, flags, &tags) => built,
+        };
+        if let Err(error) = built {
+            let _ = build.output.send(line(&error_json(&error))).await;
         }
     });
     Ok(lines(receiver))
@@ -178,7 +188,9 @@ pub(crate) async fn build(
 
 impl Build {
     async fn send(&self, message: Value) {
-        let _ = self.output.send(line(&message)).await;
+        if self.output.send_timeout(line(&message), STALL_TIMEOUT).await.is_err() {
+            self.stalled.notify_one();
+        }
     }
 
     async fn say(&self, text: impl AsRef<str>) {
@@ -197,24 +209,36 @@ impl Build {
             self.say("[Warning] --cache-from has no effect: only this node's cache is used\n")
                 .await;
         }
+        if matches!(self.params.text("networkmode"), "" | "default") {
+            self.say("RUN uses the host's network, unless you give --network none\n").await;
+        }
         if CACHE.try_lock().is_err() {
             self.say("Waiting for another build on this node\n").await;
         }
         let _cache = CACHE.lock().await;
         // A cancelled build leaves its working containers.
         self.workspace.output(&["rm", "--all"]).await?;
+        File::open(&self.workspace.cache)
+            .and_then(|it| it.set_modified(SystemTime::now()))
+            .map_err(failed)?;
         // The target may not need a base that is missing, so the build is tried all the same.
-        let mut missing = String::new();
+        let (mut missing, mut ids) = (String::new(), BTreeMap::new());
         for base in bases {
             match self.provide(base).await {
                 // Some releases of buildah look a name up before they expand it, and others after.
-                Ok(id) => flags.extend(
-                    [&base.written, &base.name]
-                        .map(|name| format!("--build-context={name}=container-image://{id}")),
-                ),
+                Ok(id) => {
+                    for name in [&base.written, &base.name] {
+                        if *ids.entry(name).or_insert_with(|| id.clone()) != id {
+                            return Err(failed(format!("{name} is used for two platforms")));
+                        }
+                    }
+                }
                 Err(error) => missing += &format!("{}: {}; ", base.name, error.message),
             }
         }
+        flags.extend(
+            ids.iter().map(|(it, id)| format!("--build-context={it}=container-image://{id}")),
+        );
         self.run_steps(&flags)
             .await
             .map_err(|error| ApiError::internal(format!("{missing}{error}")))?;
@@ -290,20 +314,25 @@ impl Build {
     }
 }
 
-/// `POST /build/prune`. The cache is one piece, so a request that would keep a part keeps it all.
+/// `POST /build/prune`. The cache is one entry, which only the filter `until` can match.
 pub(crate) async fn prune(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
-    let keeps = ["filters", "keep-storage", "reserved-space", "max-used-space", "min-free-space"];
-    let keeps = keeps.iter().any(|name| !matches!(params.text(name), "" | "0" | "{}"));
+    let sizes = ["keep-storage", "reserved-space", "max-used-space"].map(|it| params.text(it));
+    let kept: u64 = sizes.iter().filter_map(|size| size.parse().ok()).max().unwrap_or(0);
+    let until = params.filters(&["until"]).and_then(|it| until_ms(&it)).unwrap_or(Some(0));
+    let until = until.and_then(|ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms)));
     let cache = buildah::cache(&node_api.local().engine.state_dir);
-    let remove = move || match CACHE.try_lock() {
-        Ok(_unused) if !keeps && cache.exists() => {
-            let bytes = disk::bytes(&cache)?;
-            fs::remove_dir_all(cache).map(|()| bytes)
+    let remove = move || {
+        let (Ok(_unused), Ok(metadata)) = (CACHE.try_lock(), cache.metadata()) else {
+            return Ok(0);
+        };
+        let (bytes, used) = (disk::bytes(&cache)?, metadata.modified()?);
+        if bytes < kept || until.is_some_and(|until| used >= until) {
+            return Ok(0);
         }
-        _ => Ok(0),
+        fs::remove_dir_all(cache).map(|()| bytes)
     };
     let bytes = spawn_blocking(remove).await.map_err(io::Error::other).flatten();
     let bytes = bytes.map_err(|it| ApiError::internal(format!("cannot remove the cache: {it}")))?;

@@ -28,7 +28,8 @@ pub(super) fn cache(state_dir: &str) -> PathBuf {
 
 /// The files of one build. They are removed on drop.
 pub(super) struct Workspace {
-    cache: PathBuf,
+    /// Its time of modification is that of the last build.
+    pub(super) cache: PathBuf,
     pub(super) dir: PathBuf,
 }
 

@@ -7,6 +7,9 @@ use serde_json::{Value, json};
 
 use crate::error::ApiError;
 
+/// How deeply variables may be nested in one another.
+const NESTING_MAX: i32 = 8;
+
 /// Applies one instruction to `settings`, the object `config` of an image's configuration.
 pub(super) fn apply(settings: &mut Value, line: &str) -> Result<(), ApiError> {
     let invalid =
@@ -94,12 +97,19 @@ pub(super) fn words(text: &str, value: &dyn Fn(&str) -> Option<String>) -> Vec<S
             (_, Some('\'')) => word.push(next),
             ('\\', _) => word.extend(chars.next()),
             ('$', _) if chars.next_if_eq(&'{').is_some() => {
-                let inside: String = chars.by_ref().take_while(|it| *it != '}').collect();
-                let (name, modifier) = inside.split_once(':').unwrap_or((&inside, ""));
-                let found = value(name).unwrap_or_default();
-                word.push_str(match (modifier.split_at_checked(1), found.is_empty()) {
-                    (Some(("-", other)), true) | (Some(("+", other)), false) => other,
-                    _ => &found,
+                let mut depth = 1;
+                let inside = String::from_iter(chars.by_ref().take_while(|next| {
+                    depth += i32::from(*next == '{') - i32::from(*next == '}');
+                    (1..=NESTING_MAX).contains(&depth)
+                }));
+                let (name, modifier) =
+                    inside.split_at(inside.find([':', '-', '+']).unwrap_or(inside.len()));
+                let found = value(name).filter(|it| !it.is_empty() || !modifier.starts_with(':'));
+                word.extend(match (modifier.trim_start_matches(':').split_at_checked(1), found) {
+                    (Some(("-", other)), None) | (Some(("+", other)), Some(_)) => {
+                        Some(words(other, value).join(" "))
+                    }
+                    (_, found) => found,
                 });
             }
             ('$', _) => {
@@ -129,7 +139,7 @@ mod tests {
             WORKDIR ../app
             CMD echo $A
             ENTRYPOINT ["/init"]
-            EXPOSE 80 ${NO:-53}/udp"#;
+            EXPOSE 80 ${NO:-${NOR-53}}/udp"#;
         lines.lines().for_each(|line| apply(&mut settings, line).unwrap());
         let expected = json!({"Env": ["PATH=/opt:/bin", "A=b c", "D=$PATH"], "WorkingDir": "/app",
             "Labels": {"old": "style value"}, "Cmd": ["/bin/sh", "-c", "echo $A"],

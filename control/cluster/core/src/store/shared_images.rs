@@ -32,12 +32,12 @@ impl Store {
     }
 
     pub(super) fn unshare_image(&mut self, name: &str) -> Result<Outcome, Rejection> {
-        let named = Vec::from_iter(self.shared_images.iter().filter(|it| it.name == name));
-        let uses = |it: &&Service| named.iter().any(|image| image.is_used_by(&it.spec.task));
-        let users = Vec::from_iter(self.services.values().filter(uses).map(|it| &*it.spec.name));
+        let named = self.shared_images.iter().filter(|it| it.name == name);
+        let users = named.flat_map(|image| self.services_with_image(image));
+        let users = Vec::from_iter(BTreeSet::from_iter(users.map(|it| &*it.spec.name)));
         if !users.is_empty() {
             return Err(Rejection::Precondition(format!(
-                "shared image {name} is in use: first update or remove {}",
+                "shared image {name} is in use, if only for a rollback: first update or remove {}",
                 listed(&users)
             )));
         }
@@ -51,7 +51,9 @@ impl Store {
     ) -> impl Iterator<Item = &'a Service> {
         self.services.values().filter(|service| {
             let mut specs = service.previous_spec.as_deref().into_iter().chain([&service.spec]);
+            let mut live = self.tasks.of(service.id).filter(|task| !task.status.state.is_final());
             specs.any(|spec| image.is_used_by(&spec.task))
+                || live.any(|task| image.is_used_by(&task.spec))
         })
     }
 

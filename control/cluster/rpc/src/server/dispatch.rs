@@ -153,7 +153,9 @@ async fn member_call(
         Route::TakeOver => {
             respond(&handler.take_over(from, decode(&read(body, route).await?)?).await?)
         }
-        Route::ImageFacts => respond(&handler.image_facts(decode(&read(body, route).await?)?)?),
+        Route::ImageFacts => {
+            respond(&handler.image_facts(decode(&read(body, route).await?)?).await?)
+        }
         Route::ImagePermit => {
             respond(&handler.image_permit(decode(&read(body, route).await?)?).await?)
         }

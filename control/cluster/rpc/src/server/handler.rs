@@ -163,7 +163,7 @@ pub trait RpcHandler: Send + Sync + 'static {
     }
 
     /// Describes an image of this node, if it has it.
-    fn image_facts(&self, _: FactsRequest) -> Result<Option<ImageFacts>, RpcError> {
+    async fn image_facts(&self, _: FactsRequest) -> Result<Option<ImageFacts>, RpcError> {
         Ok(None)
     }
 

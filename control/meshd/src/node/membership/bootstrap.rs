@@ -314,6 +314,11 @@ async fn start_joined(
         let text = "this cluster's gossip port is 7946: remove `gossip_port`, and restart meshd";
         return Err(MembershipError::Invalid(text.to_owned()));
     }
+    if let Some(taken) = ports::taken(None, &[Port::DataPath(settings.data_path_port)]) {
+        return Err(MembershipError::Failed(format!(
+            "free the cluster's data path port, which only `swarm init` can choose. {taken}"
+        )));
+    }
     let advertised: Vec<_> = settings.managers.iter().map(|it| it.address).collect();
     // Create the raft store before saving this node's identity. Otherwise a crash in between would
     // leave a manager with an identity but no store, and such a manager refuses to start.

@@ -612,8 +612,8 @@ impl RpcHandler for Handler {
         Ok(VolumeResponse { exists: exists.await.map_err(unavailable)? })
     }
 
-    fn image_facts(&self, request: FactsRequest) -> Result<Option<ImageFacts>, RpcError> {
-        Ok(self.parts()?.sharing.facts(&request.image))
+    async fn image_facts(&self, request: FactsRequest) -> Result<Option<ImageFacts>, RpcError> {
+        self.parts()?.sharing.facts(&request.image).await
     }
 
     async fn image_permit(&self, request: PermitRequest) -> Result<Option<Permit>, RpcError> {

@@ -3,15 +3,21 @@
 //! The sender asks a manager whether the caller's task has that image. The receiver verifies the
 //! image by its id. Each node that has run the image is a source too, so it spreads as a tree.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::SocketAddr,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
 use mesh_control::{model::ImageFacts, store::Store};
-use mesh_image::{Credentials, Image, Reference, Registry, Source};
+use mesh_image::{Credentials, Digest, Image, Reference, Registry, Source};
 use mesh_server::{
     AUDIT,
     tar_body::{self, Upload},
@@ -19,8 +25,8 @@ use mesh_server::{
 use mesh_types::{NodeId, TaskId, error_chain, resources::Bytes, spec::Platform};
 use rand::seq::{IteratorRandom as _, SliceRandom as _};
 use tokio::{
-    sync::{Mutex, Semaphore, mpsc, watch},
-    time::{sleep, timeout},
+    sync::{Mutex, mpsc, watch},
+    time::{Instant, sleep, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -40,8 +46,10 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the other end of a transfer may be silent.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const BUSY_PAUSE: Duration = Duration::from_secs(1);
-/// To how many nodes one node sends at a time.
-const SENDING_MAX: usize = 4;
+/// How many images a node sends at a time, and how many it receives.
+const TRANSFERS_MAX: usize = 4;
+/// A source that sends fewer bytes a second is given up.
+const RATE_MIN: u64 = 16 << 10;
 const SOURCES_MAX: usize = 8;
 /// How many of its layers a receiver names. They must fit into one request.
 const KNOWN_LAYERS_MAX: usize = 1024;
@@ -65,9 +73,24 @@ pub(crate) struct Sharing {
     settings: watch::Receiver<Arc<Settings>>,
     images: mesh_image::Store,
     registry: Arc<Registry>,
-    sending: Arc<Semaphore>,
+    sending: Turns<NodeId>,
     /// Keeps several tasks of this node from fetching one image side by side.
-    receiving: Mutex<()>,
+    receiving: Turns<Option<Digest>>,
+}
+
+/// Lets one transfer run for each key. A turn lasts until its `Arc` is dropped.
+#[derive(Debug)]
+struct Turns<K>(Mutex<BTreeMap<K, Weak<()>>>);
+
+impl<K: Ord> Turns<K> {
+    async fn take(&self, key: K) -> Option<Arc<()>> {
+        let (mut all, turn) = (self.0.lock().await, Arc::new(()));
+        all.retain(|_, turn| turn.strong_count() > 0);
+        (all.len() < TRANSFERS_MAX && !all.contains_key(&key)).then(|| {
+            all.insert(key, Arc::downgrade(&turn));
+            turn
+        })
+    }
 }
 
 impl Sharing {
@@ -77,14 +100,16 @@ impl Sharing {
         settings: watch::Receiver<Arc<Settings>>,
         (images, registry): (mesh_image::Store, Arc<Registry>),
     ) -> Self {
-        let (sending, receiving) = (Arc::new(Semaphore::new(SENDING_MAX)), Mutex::default());
+        let (sending, receiving) = (Turns(Mutex::default()), Turns(Mutex::default()));
         Self { node, client, settings, images, registry, sending, receiving }
     }
 
-    pub(crate) fn facts(&self, name: &str) -> Option<ImageFacts> {
-        let image = self.images.find(name)?;
+    /// Describes an image that is about to be shared, and keeps it from being collected.
+    pub(crate) async fn facts(&self, name: &str) -> Result<Option<ImageFacts>, RpcError> {
+        let Some(image) = self.images.find(name) else { return Ok(None) };
+        self.images.pin(image.id).await.map_err(unavailable)?;
         let mesh_image::Platform { os, architecture, .. } = image.config.platform.clone();
-        Some(ImageFacts { id: image.id.to_string(), platform: Platform { architecture, os } })
+        Ok(Some(ImageFacts { id: image.id.to_string(), platform: Platform { architecture, os } }))
     }
 
     async fn permit(&self, node: NodeId, task: TaskId) -> Result<Permit, RpcError> {
@@ -109,10 +134,10 @@ impl Sharing {
         node: NodeId,
         ImageRequest { task, without }: ImageRequest,
     ) -> Result<BoxStream<'static, ImagePart>, RpcError> {
-        let Ok(turn) = Arc::clone(&self.sending).try_acquire_owned() else {
+        let image = self.permit(node, task).await?.id;
+        let Some(turn) = self.sending.take(node).await else {
             return Ok(stream::iter([ImagePart::Busy]).boxed());
         };
-        let image = self.permit(node, task).await?.id;
         let source = Source {
             registry: &self.registry,
             credentials: &Credentials::Anonymous,
@@ -144,7 +169,10 @@ impl Sharing {
     ) -> Result<Image> {
         progress.send_replace(format!("waiting to receive {}", name.familiar_name()));
         loop {
-            let alone = self.receiving.lock().await;
+            let Some(alone) = self.receiving.take(name.digest()).await else {
+                sleep(BUSY_PAUSE / 10).await;
+                continue;
+            };
             if let Some(image) = self.images.get(name) {
                 return Ok(image);
             }
@@ -180,12 +208,16 @@ impl Sharing {
         let mut parts = self.client.image(address, node, request, STALL_TIMEOUT).await?;
         let (sender, chunks) = mpsc::channel::<io::Result<_>>(4);
         let is_sent = async move {
-            let mut total = 0;
+            let (mut total, began) = (0, Instant::now());
             while let Some(part) =
                 timeout(STALL_TIMEOUT, parts.next()).await.context("it is silent")??
             {
                 let ImagePart::Data(chunk) = part else { return Ok(false) };
                 total += chunk.len() as u64;
+                ensure!(
+                    began.elapsed() < STALL_TIMEOUT + Duration::from_secs(total / RATE_MIN),
+                    "it is too slow"
+                );
                 report(Bytes(total));
                 if sender.send(Ok(chunk)).await.is_err() {
                     break;

@@ -144,6 +144,10 @@ impl Store {
         let wanted = found.find(|(id, _)| name.digest() == Some(*id));
         let (id, wanted) = wanted.ok_or_else(|| invalid_archive(format!("it lacks {name}")))?;
         let wanted = ArchivedImage { names: Vec::new(), ..wanted };
+        let inner = self.0.clone();
+        let checked = move || spool.check_known_layers(&inner, &wanted).map(|()| (spool, wanted));
+        let (spool, wanted) =
+            tokio::task::spawn_blocking(checked).await.map_err(invalid_archive)??;
         let (image, _) = self.import_image(&spool, wanted, Some(name.at(id))).await?;
         self.0.emit(Action::Pull, id, Some(name));
         Ok(image)
@@ -446,6 +450,36 @@ impl Spool {
         }
     }
 
+    /// Verifies the blobs of layers that are unpacked already, which a load takes on trust. Another
+    /// node could name a private blob there, and would get it with the image later.
+    fn check_known_layers(&self, store: &Inner, image: &ArchivedImage) -> Result<(), LoadError> {
+        let mut known = BTreeSet::new();
+        for (id, record) in &store.snapshot().state.images {
+            let blobs = store.content(*id).into_iter().flat_map(|it| it.layers).map(|it| it.digest);
+            known.extend(blobs.zip(record.diff_ids.iter().copied()));
+        }
+        for (at, ((blob, file), diff_id)) in
+            image.layers.iter().zip(&image.config.diff_ids).enumerate()
+        {
+            let is_unpacked =
+                store.has_tree(*diff_id) || image.config.diff_ids[..at].contains(diff_id);
+            let is_own = |path: &PathBuf| -> io::Result<bool> {
+                let content = Digest::of_reader(decompress(File::open(path)?)?)?;
+                Ok((Digest::of_file(path)?, content) == (blob.digest, *diff_id))
+            };
+            // Nothing is taken from the store's blobs without the file or an earlier proof.
+            let is_proven = known.contains(&(blob.digest, *diff_id))
+                || self.files.get(file).is_some_and(|path| {
+                    !is_unpacked && !store.files.blob(blob.digest).exists()
+                        || is_own(path).unwrap_or(false)
+                });
+            if !is_proven {
+                return Err(LoadError::Layer { layer: blob.digest, source: LayerError::DiffId });
+            }
+        }
+        Ok(())
+    }
+
     /// Reads a JSON file of the archive, up to the size limit.
     fn json(&self, name: &str) -> Result<Vec<u8>, LoadError> {
         let missing = || invalid_archive(format!("{name} is missing"));
@@ -586,7 +620,11 @@ fn normalise(path: &Path) -> String {
 impl Digest {
     /// The digest of a file's content.
     fn of_file(path: &Path) -> io::Result<Self> {
-        let (mut file, mut hasher) = (File::open(path)?, Hasher::default());
+        Self::of_reader(File::open(path)?)
+    }
+
+    fn of_reader(mut file: impl Read) -> io::Result<Self> {
+        let mut hasher = Hasher::default();
         let mut chunk = vec![0; 1 << 20];
         loop {
             match file.read(&mut chunk)? {
