@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_told_from_stages() {
+    fn stages_are_not_images() {
         let dockerfile = r#"ARG GO=1.2 BASE="alpine"
             from --platform=$BUILDPLATFORM golang:${GO} as Build
             # FROM comment

@@ -79,3 +79,47 @@ impl Store {
         Some((image, holders.chain([image.node]).filter(is_usable).collect()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::spec::Platform;
+
+    use super::*;
+    use crate::{
+        command::Command,
+        fixtures::{Bench, node_id, service},
+        model::ImageFacts,
+    };
+
+    #[test]
+    fn only_the_node_of_a_live_task_may_receive_its_image() {
+        let mut bench = Bench::with_current_nodes(2);
+        let share = |bench: &mut Bench, id: &str| {
+            let platform = Platform { architecture: "amd64".into(), os: "linux".into() };
+            let image = ImageFacts { id: id.to_owned(), platform };
+            let shared = SharedImage { name: "own:1".into(), image, node: node_id(1) };
+            bench.apply(Command::ShareImage(Box::new(shared))).unwrap();
+        };
+        share(&mut bench, "sha256:a");
+        let [plain, pinned] = [(1, "plain"), (2, "pinned")].map(|(number, name)| {
+            let mut spec = service(name, 2, &[]);
+            spec.task.image = "own:1@sha256:a".into();
+            spec.task.container.shared_image = name == "pinned";
+            bench.create_service(number, spec)
+        });
+        bench.settle();
+        share(&mut bench, "sha256:b");
+        share(&mut bench, "sha256:c");
+        let ids = bench.store.shared_images.iter().map(|it| &it.image.id);
+        assert!(ids.eq(["sha256:c", "sha256:a"]), "only an old version in use stays");
+        let [plain, pinned] = [plain, pinned].map(|service| {
+            bench.live(service).iter().find(|task| task.node == Some(node_id(2))).unwrap().id
+        });
+        let (shared, sources) = bench.store.image_for(node_id(2), pinned).unwrap();
+        assert_eq!((&*shared.image.id, sources), ("sha256:a", [node_id(1)].into()));
+        assert_eq!(bench.store.image_for(node_id(1), pinned), None);
+        assert_eq!(bench.store.image_for(node_id(2), plain), None);
+        bench.report(pinned, TaskState::Failed);
+        assert_eq!(bench.store.image_for(node_id(2), pinned), None);
+    }
+}

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{
     Action, LoadError, Saved, Store,
-    archive::{ArchivedImage, LAYER_TYPE, Spool, invalid_archive},
+    spool::{ArchivedImage, LAYER_TYPE, Spool, invalid_archive},
 };
 use crate::{Image, Reference, registry::Blob};
 

@@ -16,6 +16,7 @@ mod holds;
 mod layer;
 mod pull;
 mod push;
+mod spool;
 mod state;
 
 use std::{
@@ -31,7 +32,7 @@ use std::{
 use thiserror::Error;
 
 pub use self::{
-    archive::{LoadError, Saved},
+    archive::Saved,
     collect::{Collected, Retention},
     content::{ContentError, Source},
     events::{Action, Event},
@@ -39,6 +40,7 @@ pub use self::{
     layer::LayerError,
     pull::PullError,
     push::Pushed,
+    spool::LoadError,
     state::{RemoveError, Removed},
 };
 use self::{

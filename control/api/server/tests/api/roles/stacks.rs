@@ -120,3 +120,29 @@ async fn only_its_own_grant_gives_the_socket() {
     deployer.roll_back(403, "shop_a").await;
     Client::deployer(&server, "shop", &["label=mesh.api"]).await.roll_back(200, "shop_a").await;
 }
+
+#[tokio::test]
+async fn a_shared_image_needs_a_grant() {
+    use mesh_control::{
+        command::Command,
+        model::{ImageFacts, SharedImage},
+    };
+    use mesh_server::node_api::NodeApi as _;
+
+    let server = cluster("roles-shared").await;
+    let spec = with_field(service("shop", "a"), "Image", json!("own"));
+    let id = mesh_image::Digest::of(b"shared").to_string();
+    let platform = mesh_types::spec::Platform { architecture: "amd64".into(), os: "linux".into() };
+    let (image, node) = (ImageFacts { id: id.clone(), platform }, mesh_types::NodeId::from_bits(1));
+    let shared = SharedImage { name: "own:latest".to_owned(), image, node };
+    server.fake.propose(Command::ShareImage(Box::new(shared))).await.unwrap();
+    let refusal = Client::deployer(&server, "shop", &[]).await.expect(403, CREATE, &spec).await;
+    assert!(
+        message(&refusal).contains("is shared: ask an admin for the grant image=own"),
+        "{refusal}"
+    );
+    Client::deployer(&server, "shop", &["image=own"]).await.expect(201, CREATE, &spec).await;
+    assert!(
+        server.get("/services/shop_a").await.1.to_string().contains(&format!("own:latest@{id}"))
+    );
+}
