@@ -32,7 +32,7 @@ impl<'a> Swarm<'a> {
         let token = m1.run_cli("swarm join-token -q worker")?.ok()?;
         w1.run_cli(&format!("swarm join --token {token} 192.0.2.11"))?.ok()?;
         let create = "service create -d --no-resolve-image --stop-signal KILL";
-        let fill = "--mount dst=/etc --constraint node.role==manager own:1 sleep 1d";
+        let fill = "--mount dst=/empty --constraint node.role==manager own:1 sleep 1d";
         for line in [
             "node update --label-add disk=fast w1".to_owned(),
             "tag busybox own:1".to_owned(),
@@ -153,7 +153,15 @@ fn every_row_arrives_although_each_step_is_killed(c: &Cluster) -> Result<()> {
     let again = swarm.import("--cut-over ledger")?;
     ensure!(again.stderr.contains("It was down for") && swarm.here(count)? == "3000", "{again:?}");
 
-    swarm.import("--cut-over loose")?.refused(&["/etc", "--leave-anonymous-volumes"])?;
+    let deployed = c.docker("m1", &format!("stack deploy -d -c {STACKS}/ledger.yml ledger"))?;
+    let shown = c.meshctl("m1", "service inspect --pretty ledger_db")?.ok()?;
+    ensure!(deployed.status == 0 && shown.contains("node.hostname==w1"), "{deployed:?}: {shown}");
+
+    swarm.here(ADD)?;
+    swarm.import("--undo ledger --discard")?.ok()?;
+    ensure!(swarm.there(count)? == "3000");
+
+    swarm.import("--cut-over loose")?.refused(&["/empty", "--leave-anonymous-volumes"])?;
     let volumes = swarm.m1.run_cli("volume ls -q")?.ok()?;
     swarm.import("--cut-over loose --leave-anonymous-volumes")?.ok()?;
     c.wait_running("loose", 1)?;

@@ -42,6 +42,7 @@ pub mod node_api;
 mod nodes;
 mod older_api;
 mod paths;
+mod pinned;
 mod policy;
 mod quorum;
 mod random_names;

@@ -26,7 +26,7 @@ use super::{
     balancing::advice,
     convert::{self, bindings, spec::service_spec},
     error::ApiError,
-    find, held_ports, json_case, random_names,
+    find, held_ports, json_case, pinned, random_names,
     request::{Body, Filters, Params, credentials, is_from_meshctl, typed},
     shared::{Shared, read},
 };
@@ -240,13 +240,15 @@ pub(super) async fn update(
     };
     // With `rollback` the body is ignored.
     let input = if rollback { None } else { Some(body.value()?) };
+    let mut still_pinned = None;
     let (id, before, restricted, enforced, joined, command) = read(&node_api, |store| {
         let service = find::service(store, &id)?;
         access.check_service(service)?;
         let id = service.id;
         let command = match input {
             None => Command::RollBackService { id, version },
-            Some(input) => {
+            Some(mut input) => {
+                still_pinned = pinned::carry_over(&mut input, &service.spec);
                 let mut spec = service_spec(store, input)?;
                 refuse_name_or_mode_change(&spec, &service.spec)?;
                 let before = match &service.previous_spec {
@@ -278,7 +280,7 @@ pub(super) async fn update(
         Some((current.ports != before, bindings::widened(&restricted, current), opened))
     });
     let (has_other_ports, widened, opened) = updated.ok().flatten().unwrap_or_default();
-    let mut extra = Vec::from_iter(widened.into_iter().chain(opened));
+    let mut extra = Vec::from_iter(widened.into_iter().chain(opened).chain(still_pinned));
     if has_other_ports {
         extra.extend(held_ports::query_warnings(&node_api, id).await);
     }

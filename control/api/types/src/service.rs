@@ -9,6 +9,9 @@ use crate::{
     Privileges, ReplicatedJob, SecretReference, Ulimit, Version, is_default,
 };
 
+/// The label of an imported service whose constraints on `node.hostname` keep it with its data.
+pub const PINNED_LABEL: &str = "mesh.import-pinned";
+
 /// A service.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

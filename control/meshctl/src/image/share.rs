@@ -1,5 +1,7 @@
 //! The commands for images that nodes get from one another instead of from a registry.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, ensure};
 use clap::Subcommand;
 use mesh_api::{Info, SharedImage};
@@ -9,7 +11,8 @@ use crate::{
     output::{Format, Table, fields, for_each, print_line},
 };
 
-const COLUMNS: &[(&str, &str)] = &[("NAME", "Name"), ("NODE", "Node"), ("IMAGE ID", "ID")];
+const COLUMNS: &[(&str, &str)] =
+    &[("NAME", "Name"), ("CURRENT", "Current"), ("NODE", "Node"), ("IMAGE ID", "ID")];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -54,9 +57,10 @@ pub(super) async fn run(client: &Client, command: Command) -> Result<()> {
             .await
         }
         Command::Shared { format } => {
-            let mut table = Table::new(COLUMNS);
+            let (mut table, mut seen) = (Table::new(COLUMNS), BTreeSet::new());
             for it in client.get::<Vec<SharedImage>>("/mesh/images/shared").await? {
-                table.row(vec![it.name, it.node, it.id]);
+                let is_current = seen.insert(it.name.clone());
+                table.row(vec![it.name, is_current.to_string(), it.node, it.id]);
             }
             table.print(&format)
         }

@@ -27,7 +27,7 @@ type Reports = BTreeMap<String, Report>;
 pub(super) async fn forward(plan: &Plan<'_>, mesh: &Inventory) -> Result<()> {
     let group = plan.options.cut_over.as_deref().unwrap_or_default();
     let waiting = Vec::from_iter(plan.services().filter(|service| !plan.runs_here(service)));
-    let volumes = Vec::from_iter(waiting.iter().flat_map(|service| service.volumes()));
+    let volumes = plan.volumes();
     Nodes::with(plan, async |nodes| {
         note("Preparing the nodes");
         let reports = nodes.run(&volumes, &preparation(plan, &waiting)?).await;
@@ -167,7 +167,8 @@ fn check_way_back(plan: &Plan<'_>, service: &Service) -> Result<()> {
     }
     let has_stayed = here.is_none_or(|here| mesh.nodes_of(here).is_subset(&service.nodes));
     let may_move = service.replicas().is_none() || service.nodes.is_empty();
-    ensure!(has_stayed || may_move, "{name} has left its node since: move it back, or --discard");
+    let homes = Vec::from_iter(service.nodes.iter().cloned()).join(", ");
+    ensure!(has_stayed || may_move, "{name} has left {homes}: constrain it there, or --discard");
     Ok(())
 }
 
@@ -221,6 +222,10 @@ async fn start(
     }
     if service.needs_pin() {
         spec::pin(&mut started, &service.nodes, &mesh.nodes);
+    }
+    // A constraint that the service has already may be that of an undo, which no file has either.
+    if service.has_data() && service.replicas().is_some() {
+        started["Labels"][mesh_api::PINNED_LABEL] = "true".into();
     }
     update(&plan.client_for(service.image())?, service, |spec| spec.clone_from(&started)).await
 }

@@ -116,19 +116,19 @@ pub(super) fn of_service(service: &Service, swarm: &Inventory, mesh: &Inventory)
         add(Missing, format!("it may still write on {node}: bring that node back, or remove it"));
     }
     if service.needs_pin() && !nodes.is_empty() {
+        add(Differs, format!("gets a constraint on node.hostname, for its data on {nodes}"));
+    }
+    if (service.running as u64) < service.replicas().unwrap_or(1) {
         add(
             Differs,
-            format!("a constraint keeps it with its data on {nodes}: put it in your file"),
+            format!("only {} tasks run there, and no more are awaited here", service.running),
         );
     }
     for source in service.volumes() {
         if source.contains("ID}}") || source.contains(".Task.Name") {
             add(Missing, format!("volume {source} has another name here: use no id in it"));
         } else if source.contains(".Task.Slot") && service.needs_pin() && service.nodes.len() > 1 {
-            add(
-                Missing,
-                format!("slots may swap nodes, and miss {source}: make a service of each"),
-            );
+            add(Missing, format!("slots may swap nodes, and miss {source}: keep it on one node"));
         }
     }
     for constraint in spec::constraints(&service.spec) {

@@ -75,6 +75,6 @@ async fn import(client: &Client, options: &Options) -> Result<()> {
             note(format!("Ready for: meshctl import swarm --cut-over {}", group.name));
         }
     }
-    ensure!(missing == 0, "the plan has {missing} rows `missing`: follow them, and run this again");
+    ensure!(missing == 0, "follow the plan's rows `missing`, and run this again");
     Ok(())
 }

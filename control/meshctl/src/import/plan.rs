@@ -37,6 +37,8 @@ pub(super) struct Plan<'a> {
     pub(super) mesh: Inventory,
     /// All groups, or the one that a flag names.
     pub(super) groups: Vec<Group>,
+    /// The jobs of those groups, which stay behind while their volumes move.
+    jobs: Vec<Service>,
     pub(super) findings: BTreeSet<Finding>,
     /// The requests for the networks that mesh lacks.
     pub(super) networks: Vec<Value>,
@@ -51,7 +53,7 @@ impl<'a> Plan<'a> {
         mesh: Inventory,
     ) -> Result<Self> {
         let services = swarm.services.values().map(|service| Service::new(service, &swarm));
-        let (jobs, services): (Vec<_>, _) =
+        let (mut jobs, services): (Vec<_>, _) =
             services.collect::<Result<Vec<_>>>()?.into_iter().partition(|it| it.is_job);
         let mut groups = groups(services);
         if let Some(name) = options.cut_over.as_ref().or(options.undo.as_ref()) {
@@ -61,11 +63,12 @@ impl<'a> Plan<'a> {
                 anyhow!("the Swarm has no group {name}: choose among {all}")
             })?;
             groups = vec![groups.swap_remove(found)];
+            jobs.retain(|job| job.stack().is_some_and(|stack| groups[0].has("stack", stack)));
         }
         let (findings, networks, pulled) = Default::default();
-        let mut plan = Self { options, swarm, mesh, groups, findings, networks, pulled };
+        let mut plan = Self { options, swarm, mesh, groups, jobs, findings, networks, pulled };
         if options.undo.is_none() {
-            plan.compare(&jobs).await?;
+            plan.compare().await?;
             plan.check_networks().await?;
             plan.check_images().await?;
         }
@@ -88,6 +91,15 @@ impl<'a> Plan<'a> {
 
     pub(super) fn runs_here(&self, service: &Service) -> bool {
         self.mesh.services.get(&service.name).is_some_and(|it| !spec::is_stopped(&it["Spec"]))
+    }
+
+    /// The sources of the volumes that have yet to move.
+    pub(super) fn volumes(&self) -> Vec<String> {
+        let waiting = Vec::from_iter(self.services().filter(|service| !self.runs_here(service)));
+        let is_due = |job: &&Service| {
+            job.stack().is_some() && waiting.iter().any(|it| it.stack() == job.stack())
+        };
+        self.jobs.iter().filter(is_due).chain(waiting.clone()).flat_map(Service::volumes).collect()
     }
 
     pub(super) fn has_moved(&self, group: &Group) -> bool {
@@ -127,7 +139,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    async fn compare(&mut self, jobs: &[Service]) -> Result<()> {
+    async fn compare(&mut self) -> Result<()> {
         let (swarm, mesh) = (&self.swarm, &self.mesh);
         let mut found =
             Vec::from_iter(swarm.nodes.keys().flat_map(|it| findings::of_node(it, swarm, mesh)));
@@ -138,7 +150,7 @@ impl<'a> Plan<'a> {
             found.push(findings::of_config(name, config, mesh));
         }
         let why = "stays behind, since it would run again here: deploy it when it is due";
-        found.extend(jobs.iter().map(|job| Differs.on("job", &job.name, why)));
+        found.extend(self.jobs.iter().map(|job| Differs.on("job", &job.name, why)));
         let advice = list(&mesh.info["Warnings"]).iter().map(text);
         found.extend(advice.map(|advice| Differs.on("node", text(&mesh.info["Name"]), advice)));
         for service in self.services() {
@@ -195,7 +207,11 @@ impl<'a> Plan<'a> {
                 self.findings.insert(Differs.on("network", name, "is encrypted here"));
             }
             if free["Attachable"] == true {
-                self.findings.insert(Differs.on("network", name, "containers on it stay behind"));
+                self.findings.insert(Differs.on(
+                    "network",
+                    name,
+                    "any containers on it stay behind",
+                ));
             }
             // A subnet is kept where it can be, since allow lists may name it. Such networks come
             // first, so that no other takes their subnet.
@@ -232,8 +248,10 @@ impl<'a> Plan<'a> {
             let is_denied = |it: &Refused| it.status == StatusCode::UNAUTHORIZED;
             self.findings.insert(match answer {
                 Ok(Ok(found)) if found["Shared"] != true => {
+                    let name = image.split('@').next().unwrap_or_default();
+                    let finding = Moves.on("image", name, "from its registry");
                     self.pulled.insert(image);
-                    Moves.on("image", &name, "from its registry")
+                    finding
                 }
                 Ok(Err(error)) if error.downcast_ref().is_some_and(is_denied) => {
                     let text = "is copied and shared; if it needs a login, which is not read, run \

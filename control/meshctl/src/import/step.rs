@@ -77,7 +77,7 @@ pub(super) struct Report {
     pub(super) images: BTreeMap<String, String>,
     /// Docker's volumes, each with its driver and its size.
     pub(super) volumes: BTreeMap<String, (String, u64)>,
-    /// The services that have data in an anonymous volume, each with its path.
+    /// The services that have an anonymous volume, each with its path.
     pub(super) anonymous: Vec<(String, String)>,
     pub(super) free_bytes: u64,
 }
@@ -233,11 +233,14 @@ impl Node {
                 "verified volume {name}; Docker's old files are in {}",
                 old.display()
             ));
+        } else {
+            self.say(format!("volume {name} has nothing new"));
         }
         Ok(())
     }
 
-    /// The tasks' anonymous volumes that have data, each as a container and its mount.
+    /// The tasks' anonymous volumes, each as a container and its mount. Empty ones count too,
+    /// since a program such as Redis writes only when it stops.
     async fn anonymous_volumes(&self) -> Result<Vec<(Value, Value)>> {
         let mut found = Vec::new();
         for container in self.docker.get::<Vec<Value>>("/containers/json?all=1").await? {
@@ -246,11 +249,7 @@ impl Node {
                 list(&container["Mounts"]).iter().filter(|it| is_task && it["Driver"] == "local")
             {
                 let name = text(&mount["Name"]);
-                if !self.is_named(name)
-                    && name.len() == ANONYMOUS_LENGTH
-                    && let Some(volume) = self.docker.find(&format!("/volumes/{name}")).await?
-                    && !volume::is_empty(directory(&volume))?
-                {
+                if !self.is_named(name) && name.len() == ANONYMOUS_LENGTH {
                     found.push((container.clone(), mount.clone()));
                 }
             }
@@ -271,7 +270,7 @@ impl Node {
             let (name, target) = (text(&mount["Name"]), text(&mount["Destination"]));
             ensure!(
                 leaves || container["State"] != "running",
-                "{task} has data at {target} in an anonymous volume, and a new task starts without \
+                "{task} has an anonymous volume at {target}, and a new task starts without \
                  it: copy it to a named volume, or use --leave-anonymous-volumes"
             );
             let keeper = format!("mesh-import-keeps-{name}");

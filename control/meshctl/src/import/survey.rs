@@ -1,5 +1,7 @@
 //! The part of the plan that only the nodes know: their volumes, images and free space.
 
+use std::collections::BTreeSet;
+
 use mesh_types::error_chain;
 
 use super::{
@@ -16,7 +18,7 @@ use crate::image::size;
 
 pub(super) async fn findings(plan: &Plan<'_>) -> Vec<Finding> {
     let waiting = Vec::from_iter(plan.services().filter(|service| !plan.runs_here(service)));
-    let volumes = Vec::from_iter(waiting.iter().flat_map(|service| service.volumes()));
+    let volumes = plan.volumes();
     let action = Action::Survey { images: waiting.iter().map(|it| it.image().into()).collect() };
     let reports = match Nodes::with(plan, async |nodes| nodes.run(&volumes, &action).await).await {
         Ok(reports) => reports,
@@ -37,13 +39,16 @@ pub(super) async fn findings(plan: &Plan<'_>) -> Vec<Finding> {
         for (name, (driver, bytes)) in &report.volumes {
             let source = volumes.iter().find(|it| names_volume(it, name)).unwrap_or(name);
             found.push(match &**driver {
+                "local" if *bytes == 0 => {
+                    Moves.on("volume", name, format!("nothing to copy on {node}"))
+                }
                 "local" => Moves.on("volume", name, format!("{} on {node}", size(*bytes))),
                 _ => Missing.on("volume", source, format!("mesh lacks its driver {driver}")),
             });
         }
         for (id, path) in &report.anonymous {
             let text =
-                format!("the data at {path} stays behind, and needs --leave-anonymous-volumes");
+                format!("the anonymous volume at {path} stays behind: --leave-anonymous-volumes");
             found.extend(
                 waiting
                     .iter()
@@ -53,6 +58,12 @@ pub(super) async fn findings(plan: &Plan<'_>) -> Vec<Finding> {
         }
     }
     for service in waiting.iter().filter(|it| it.running > 0 && !plan.pulled.contains(it.image())) {
+        let ids =
+            service.nodes.iter().filter_map(|it| reports.get(it)?.images.get(service.image()));
+        if BTreeSet::from_iter(ids).len() > 1 {
+            let text = "nodes have different images under this name, and all will run the first's";
+            found.push(Differs.on("image", &service.shared_name(), text));
+        }
         if !reports.values().any(|report| report.images.contains_key(service.image())) {
             let text = "no registry or node gives it: pull or load it with docker";
             found.push(Missing.on("image", &service.shared_name(), text));

@@ -152,7 +152,7 @@ fn remove(dir: &Path) -> Result<()> {
     }
 }
 
-pub(super) fn is_empty(dir: &Path) -> Result<bool> {
+fn is_empty(dir: &Path) -> Result<bool> {
     Ok(fs::read_dir(dir)
         .with_context(|| format!("cannot read {}", dir.display()))?
         .next()
