@@ -176,7 +176,6 @@ const IMAGE_VERBS: &[(&str, &str)] = &[
     ("build", "image build"),
     ("history", "image history"),
     ("images", "image ls"),
-    ("import", "image import"),
     ("load", "image load"),
     ("pull", "image pull"),
     ("push", "image push"),
@@ -303,12 +302,10 @@ mod tests {
         assert_eq!(explained("meshctl network ps"), None);
         for (short, long) in IMAGE_VERBS {
             let explained = explained(&format!("meshctl {short} x")).unwrap();
-            let refused = explained.contains("is not implemented yet by mesh: ");
-            assert!(
-                refused || explained == format!("`docker {short}` is `meshctl {long}`"),
-                "{explained}"
-            );
-            assert_eq!(refused, ["build", "import"].contains(short), "{explained}");
+            match *short {
+                "build" => assert!(explained.contains("stock CLI"), "{explained}"),
+                _ => assert_eq!(explained, format!("`docker {short}` is `meshctl {long}`")),
+            }
         }
         let explained = explained("meshctl image import x").unwrap();
         assert!(explained.starts_with("`docker image import` is served by mesh"), "{explained}");

@@ -102,20 +102,24 @@ async fn forget_stop(plan: &Plan<'_>, side: &Client) -> Result<bool> {
 pub(super) async fn undo(plan: &Plan<'_>) -> Result<()> {
     let Plan { options, swarm, mesh, .. } = plan;
     let group = options.undo.as_deref().unwrap_or_default();
-    let stopped = Vec::from_iter(plan.services().filter(|it| it.stopped_since.is_some()));
-    let mut volumes = Vec::new();
+    let stopped = Vec::from_iter(plan.services().filter(|it| it.is_labelled));
+    let mut volumes = Vec::from_iter(plan.job_volumes.iter().map(|it| it.0.clone()));
     for service in plan.services() {
         check_way_back(plan, service)?;
-        if service.stopped_since.is_some() || options.discard {
+        if service.is_labelled || options.discard {
             let spec = mesh.services.get(&service.name).map(|it| it["Spec"].clone());
             let here = Service { spec: spec.unwrap_or_default(), ..service.clone() };
             volumes.extend(service.volumes().chain(here.volumes()));
         }
     }
     // Without volumes, a comparison still proves that each node reaches its Docker.
-    let compared = if options.copy_back || options.discard { &[] } else { &volumes[..] };
+    let compared = if options.discard { &[] } else { &volumes[..] };
+    let (before, after) = match options.copy_back {
+        true => (Action::CheckCopyBack, Action::CopyBack),
+        false => (Action::Compare, Action::Compare),
+    };
     Nodes::with(plan, async |nodes| {
-        nodes.run(compared, &Action::Compare).await.context("this run has stopped nothing")?;
+        nodes.run(compared, &before).await.context("this run has stopped nothing")?;
         let since = Timestamp::now();
         let moved = async {
             for service in stopped.iter().filter(|service| plan.runs_here(service)) {
@@ -123,10 +127,7 @@ pub(super) async fn undo(plan: &Plan<'_>) -> Result<()> {
                 update(&mesh.client, service, spec::stop).await?;
             }
             wait_until_ended(plan, mesh).await?;
-            match options.copy_back {
-                true => nodes.run(&volumes, &Action::CopyBack).await?,
-                false => nodes.run(compared, &Action::Compare).await?,
-            };
+            nodes.run(compared, &after).await?;
             for service in &stopped {
                 note(format!("Starting {} in the Swarm", service.name));
                 let mut started = service.spec.clone();
@@ -142,9 +143,7 @@ pub(super) async fn undo(plan: &Plan<'_>) -> Result<()> {
         })?;
         forget_stop(plan, &swarm.client).await?;
         // Until the Swarm runs, the user may still change course, and needs the data here.
-        if options.discard {
-            nodes.run(&volumes, &Action::Discard).await?;
-        }
+        nodes.run(&volumes, &Action::HandBack).await?;
         note(format!("{group} runs in the Swarm. Going back took {:.1} s.", seconds_since(since)));
         Ok(())
     })

@@ -105,11 +105,14 @@ pub(super) fn of_service(service: &Service, swarm: &Inventory, mesh: &Inventory)
     let mut add =
         |verdict: Verdict, text: String| found.push(verdict.on("service", &service.name, text));
     let nodes = Vec::from_iter(service.nodes.iter().map(String::as_str)).join(", ");
-    for node in service.nodes.iter().filter(|it| service.has_data() && !is_usable(it, swarm, mesh))
-    {
+    // Only a node itself knows its anonymous volumes, which Swarm deletes with the tasks.
+    let matters = |node: &&String| {
+        service.has_data() || service.running > 0 && swarm.nodes.get(*node).is_some_and(is_ready)
+    };
+    for node in service.nodes.iter().filter(matters).filter(|it| !is_usable(it, swarm, mesh)) {
         add(
             Missing,
-            format!("its data is on {node}: make that node ready in both, and active here"),
+            format!("it may have data on {node}: make that node ready in both, and active here"),
         );
     }
     if let Some(node) = swarm.silent_node_of(&service.name).filter(|_| service.writes()) {
@@ -133,6 +136,12 @@ pub(super) fn of_service(service: &Service, swarm: &Inventory, mesh: &Inventory)
     }
     for constraint in spec::constraints(&service.spec) {
         let Some((key, "==", value)) = spec::split(constraint) else { continue };
+        if key == "node.id" {
+            add(
+                Differs,
+                format!("{constraint} becomes one on node.hostname: change your file too"),
+            );
+        }
         let meets = |(name, here): (&String, &Value)| {
             let there = swarm.nodes.get(name).unwrap_or(here);
             let actual = match (key, key.split_once(".labels.")) {

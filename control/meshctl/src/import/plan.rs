@@ -37,8 +37,10 @@ pub(super) struct Plan<'a> {
     pub(super) mesh: Inventory,
     /// All groups, or the one that a flag names.
     pub(super) groups: Vec<Group>,
-    /// The jobs of those groups, which stay behind while their volumes move.
+    /// The jobs of those groups, which stay behind.
     jobs: Vec<Service>,
+    /// The volumes that only those jobs use, each with its stack.
+    pub(super) job_volumes: Vec<(String, String)>,
     pub(super) findings: BTreeSet<Finding>,
     /// The requests for the networks that mesh lacks.
     pub(super) networks: Vec<Value>,
@@ -53,8 +55,9 @@ impl<'a> Plan<'a> {
         mesh: Inventory,
     ) -> Result<Self> {
         let services = swarm.services.values().map(|service| Service::new(service, &swarm));
-        let (mut jobs, services): (Vec<_>, _) =
+        let (mut jobs, services): (Vec<_>, Vec<_>) =
             services.collect::<Result<Vec<_>>>()?.into_iter().partition(|it| it.is_job);
+        let taken = BTreeSet::from_iter(services.iter().flat_map(Service::volumes));
         let mut groups = groups(services);
         if let Some(name) = options.cut_over.as_ref().or(options.undo.as_ref()) {
             let find = |kind| groups.iter().position(|group| group.has(kind, name));
@@ -65,8 +68,14 @@ impl<'a> Plan<'a> {
             groups = vec![groups.swap_remove(found)];
             jobs.retain(|job| job.stack().is_some_and(|stack| groups[0].has("stack", stack)));
         }
+        let of_job = |job: &Service| {
+            Vec::from_iter(job.volumes().filter_map(|it| Some((it, job.stack()?.to_owned()))))
+        };
+        let job_volumes =
+            jobs.iter().flat_map(of_job).filter(|it| !taken.contains(&it.0)).collect();
         let (findings, networks, pulled) = Default::default();
-        let mut plan = Self { options, swarm, mesh, groups, jobs, findings, networks, pulled };
+        let mut plan =
+            Self { options, swarm, mesh, groups, jobs, job_volumes, findings, networks, pulled };
         if options.undo.is_none() {
             plan.compare().await?;
             plan.check_networks().await?;
@@ -96,10 +105,11 @@ impl<'a> Plan<'a> {
     /// The sources of the volumes that have yet to move.
     pub(super) fn volumes(&self) -> Vec<String> {
         let waiting = Vec::from_iter(self.services().filter(|service| !self.runs_here(service)));
-        let is_due = |job: &&Service| {
-            job.stack().is_some() && waiting.iter().any(|it| it.stack() == job.stack())
-        };
-        self.jobs.iter().filter(is_due).chain(waiting.clone()).flat_map(Service::volumes).collect()
+        let of_jobs = self
+            .job_volumes
+            .iter()
+            .filter(|(_, stack)| waiting.iter().any(|it| it.stack() == Some(stack)));
+        of_jobs.map(|it| it.0.clone()).chain(waiting.iter().flat_map(|it| it.volumes())).collect()
     }
 
     pub(super) fn has_moved(&self, group: &Group) -> bool {

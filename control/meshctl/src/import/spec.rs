@@ -38,6 +38,8 @@ pub(super) struct Service {
     pub(super) is_job: bool,
     /// The names of its networks.
     pub(super) networks: Vec<String>,
+    /// Whether the import took its ports, even if a user has started it since.
+    pub(super) is_labelled: bool,
     pub(super) stopped_since: Option<Timestamp>,
 }
 
@@ -107,7 +109,7 @@ impl Service {
         let before = label.map(|label| serde_json::from_str::<Before>(text(&label))).transpose();
         let before =
             before.with_context(|| format!("service {name}: remove the label {STOPPED}"))?;
-        let tasks = swarm.tasks_of(object);
+        let (tasks, is_labelled) = (swarm.tasks_of(object), before.is_some());
         let runs = |task: &&Value| {
             task["DesiredState"] == "running" && task["Status"]["State"] == "running"
         };
@@ -118,7 +120,7 @@ impl Service {
             .map_or("", |it| text(&it["Status"]["State"]));
         let is_done =
             matches!((restarts, last), ("none" | "on-failure", "complete") | ("none", "failed"));
-        let is_job = is_done && now.1 == 0 && before.is_none()
+        let is_job = is_done && now.1 == 0 && !is_labelled
             || ["ReplicatedJob", "GlobalJob"].iter().any(|job| spec["Mode"].get(job).is_some());
         let (nodes, running, stopped_since) = match before {
             Some(Before { endpoint, .. }) if !is_stopped(&object["Spec"]) => {
@@ -156,6 +158,7 @@ impl Service {
             running,
             is_job,
             networks,
+            is_labelled,
             stopped_since,
         })
     }

@@ -55,8 +55,10 @@ pub(super) enum Action {
     Copy,
     /// Fails if going back would lose data.
     Compare,
+    /// Fails if [`Self::CopyBack`] would.
+    CheckCopyBack,
     CopyBack,
-    Discard,
+    HandBack,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -145,13 +147,16 @@ impl Node {
         );
         let all: Value = if is_forward { &node.docker } else { &node.mesh }.get("/volumes").await?;
         for volume in list(&all["Volumes"]).iter().filter(|it| node.is_named(text(&it["Name"]))) {
-            let (name, before) = (text(&volume["Name"]), needed);
-            let done = match is_forward {
-                true => node.forward(volume, &mut needed).await,
-                false => node.back(volume).await,
+            let (name, driver) = (text(&volume["Name"]), text(&volume["Driver"]));
+            let is_plain = driver == "local" && !is_mounted(volume);
+            let bytes = if is_plain { volume::bytes(directory(volume))? } else { 0 };
+            let done = match node.step.action {
+                Action::Survey { .. } => Ok(()),
+                _ if is_forward => node.forward(volume, bytes, &mut needed).await,
+                _ => node.back(volume, &mut needed).await,
             };
             errors.extend(done.err().map(|it| format!("volume {name}: {}", error_chain(&it))));
-            report.volumes.insert(name.into(), (text(&volume["Driver"]).into(), needed - before));
+            report.volumes.insert(name.to_owned(), (driver.to_owned(), bytes));
         }
         ensure!(errors.is_empty(), errors.join("; "));
         if let Action::Prepare { services, images, leaves_anonymous } = &node.step.action {
@@ -191,22 +196,16 @@ impl Node {
         note(format!("{}: {text}", self.step.node));
     }
 
-    /// `needed` adds up the sizes of this node's volumes.
-    async fn forward(&self, there: &Value, needed: &mut u64) -> Result<()> {
-        let is_plain = there["Driver"] == "local" && !is_mounted(there);
-        let bytes = if is_plain { volume::bytes(directory(there))? } else { 0 };
-        *needed += bytes;
-        if matches!(self.step.action, Action::Survey { .. }) {
-            return Ok(());
-        }
+    /// `needed` adds up the sizes of this node's copies.
+    async fn forward(&self, there: &Value, bytes: u64, needed: &mut u64) -> Result<()> {
         let (name, here) = (text(&there["Name"]), counterpart(&self.mesh, there).await?);
-        if !is_plain {
+        if is_mounted(there) {
             return Ok(());
         }
         let pair = Pair::lock(directory(there), directory(&here))?;
         if let Action::Prepare { services, .. } = &self.step.action {
             ensure_idle(&self.docker, name, services).await?;
-            return pair.check_forward(*needed);
+            return pair.check_copy(directory(there), directory(&here), needed);
         }
         ensure_idle(&self.docker, name, &BTreeSet::new()).await?;
         let is_free = ensure_idle(&self.mesh, name, &BTreeSet::new()).await;
@@ -216,14 +215,17 @@ impl Node {
         Ok(())
     }
 
-    async fn back(&self, here: &Value) -> Result<()> {
+    async fn back(&self, here: &Value, needed: &mut u64) -> Result<()> {
         if is_mounted(here) {
             return Ok(());
         }
         let (name, there) = (text(&here["Name"]), counterpart(&self.docker, here).await?);
         let pair = Pair::lock(directory(&there), directory(here))?;
         match self.step.action {
-            Action::Discard => return pair.discard(),
+            Action::HandBack => return pair.hand_back(),
+            Action::CheckCopyBack => {
+                return pair.check_copy(directory(here), directory(&there), needed);
+            }
             Action::CopyBack => ensure_idle(&self.mesh, name, &BTreeSet::new()).await?,
             _ => return pair.check_back(),
         }

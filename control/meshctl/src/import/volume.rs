@@ -19,6 +19,8 @@ use rustix::fs::{CWD, RenameFlags, lgetxattr, llistxattr, renameat_with, statvfs
 use crate::image::size;
 
 const COMMON: &str = "imported.sha256";
+/// This directory exists while the Swarm has the volume again, and may empty it on purpose.
+const HANDED_BACK: &str = "handed-back";
 const STAGING: &str = "importing";
 const CONFLICT: &str = "Docker and mesh each have data in it that the other lacks: save what you \
                         need, and remove one of the two volumes";
@@ -38,7 +40,7 @@ impl<'a> Pair<'a> {
         // This is a partial copy or replaced content, from a run that was killed.
         remove(&mesh.with_file_name(STAGING))?;
         // Docker's volume may have been pruned since, and then has nothing in common with mesh's.
-        let is_pruned = is_empty(docker)?;
+        let is_pruned = is_empty(docker)? && !mesh.with_file_name(HANDED_BACK).exists();
         let common = fs::read(mesh.with_file_name(COMMON)).ok().filter(|_| !is_pruned);
         Ok(Self { docker, mesh, common, _lock: lock })
     }
@@ -68,28 +70,27 @@ impl<'a> Pair<'a> {
         self.agree_on(&wanted).map(|()| None)
     }
 
-    /// Finds, before anything is stopped, why [`Self::forward`] would fail.
-    pub(super) fn check_forward(&self, needed: u64) -> Result<()> {
-        let free = free_bytes(self.mesh)?;
-        let is_plain = free > needed && self.is_unchanged(self.mesh)?;
-        ensure!(
-            is_plain || self.due(self.docker, self.mesh)?.is_none() || free > needed,
-            "the copies need {}, and {} has {} free: make room",
-            size(needed),
-            self.mesh.display(),
-            size(free)
-        );
+    /// Finds, before anything is stopped, why a copy would fail. `needed` adds up the sizes.
+    pub(super) fn check_copy(&self, from: &Path, to: &Path, needed: &mut u64) -> Result<()> {
+        let (free, all) = (free_bytes(to)?, *needed + bytes(from)?);
+        if is_empty(to)? && self.common.is_none() || self.due(from, to)?.is_some() {
+            let (wanted, at, left) = (size(all), to.display(), size(free));
+            ensure!(free > all, "the copies need {wanted}, and {at} has {left} free: make room");
+            *needed = all;
+        }
         Ok(())
     }
 
     /// `is_free` says whether the target may be replaced now.
     pub(super) fn forward(&self, is_free: Result<()>) -> Result<()> {
-        let Some(wanted) = self.due(self.docker, self.mesh)? else { return Ok(()) };
-        is_free?;
-        let copy = copy_beside(self.docker, self.mesh, &wanted)?;
-        swap(&copy, self.mesh)?;
-        self.agree_on(&wanted)?;
-        remove(&copy)
+        if let Some(wanted) = self.due(self.docker, self.mesh)? {
+            is_free?;
+            let copy = copy_beside(self.docker, self.mesh, &wanted)?;
+            swap(&copy, self.mesh)?;
+            self.agree_on(&wanted)?;
+            remove(&copy)?;
+        }
+        remove(&self.mesh.with_file_name(HANDED_BACK))
     }
 
     pub(super) fn check_back(&self) -> Result<()> {
@@ -113,9 +114,10 @@ impl<'a> Pair<'a> {
         self.agree_on(&wanted).map(|()| Some(kept))
     }
 
-    /// Lets the next copy overwrite what mesh has now.
-    pub(super) fn discard(&self) -> Result<()> {
-        self.agree_on(&digest(self.mesh)?)
+    /// Ends an undo, and lets the next copy overwrite what mesh has now.
+    pub(super) fn hand_back(&self) -> Result<()> {
+        self.agree_on(&digest(self.mesh)?)?;
+        Ok(fs::create_dir_all(self.mesh.with_file_name(HANDED_BACK))?)
     }
 }
 
@@ -245,11 +247,11 @@ mod tests {
 
         write(&docker, "3");
         write(&mesh, "4");
-        assert!(pair().check_forward(0).is_err());
+        assert!(pair().check_copy(&docker, &mesh, &mut 0).is_err());
         assert!(pair().forward(Ok(())).is_err());
         assert!(pair().back(Ok(())).is_err());
-        pair().discard().unwrap();
-        assert!(pair().check_forward(u64::MAX).is_err());
+        pair().hand_back().unwrap();
+        assert!(pair().check_copy(&docker, &mesh, &mut (1 << 62)).is_err());
         pair().forward(Ok(())).unwrap();
         assert_eq!([read(&docker), read(&mesh)], ["3", "3"]);
 
@@ -258,5 +260,10 @@ mod tests {
         assert!(pair().check_back().is_err(), "Docker's volume was pruned");
         pair().back(Ok(())).unwrap();
         assert_eq!([read(&docker), read(&mesh)], ["3", "3"]);
+
+        pair().hand_back().unwrap();
+        fs::remove_dir_all(&docker).and_then(|()| fs::create_dir(&docker)).unwrap();
+        pair().forward(Ok(())).unwrap();
+        assert!(is_empty(&mesh).unwrap(), "this time the Swarm's service has emptied it");
     }
 }
