@@ -20,9 +20,11 @@ pub fn always_open<'a>(
     ports: impl Iterator<Item = &'a (Protocol, u16)> + Clone,
 ) -> impl Iterator<Item = &'a (Protocol, u16)> {
     const RANGE_MIN: usize = 32;
-    let is_udp = |port: &&(Protocol, u16)| port.0 == Protocol::Udp;
-    let has_range = ports.clone().filter(is_udp).count() >= RANGE_MIN;
-    ports.filter(move |port| !(has_range && is_udp(port)))
+    let mut udp = Vec::from_iter(ports.clone().filter(|it| it.0 == Protocol::Udp).map(|it| it.1));
+    udp.sort_unstable();
+    let runs = udp.chunk_by(|port, next| next - port <= 1);
+    let ranged = Vec::from_iter(runs.filter(|run| run.len() >= RANGE_MIN).flatten().copied());
+    ports.filter(move |it| it.0 != Protocol::Udp || ranged.binary_search(&it.1).is_err())
 }
 
 #[derive(Serialize, Deserialize)]
@@ -89,6 +91,8 @@ mod tests {
             [open(Protocol::Udp, 31), open(Protocol::Udp, 32), open(Protocol::Tcp, 32)],
             [31, 0, 32]
         );
+        let with_sip = Vec::from_iter((100..200).chain([5060]).map(|it| (Protocol::Udp, it)));
+        assert!(always_open(with_sip.iter()).eq(&[(Protocol::Udp, 5060)]));
     }
 
     #[test]
