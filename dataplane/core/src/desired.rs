@@ -407,7 +407,10 @@ impl<'a> Builder<'a> {
         for setting in LOOPBACK_SETTINGS {
             self.sysctl(Ns::Node, None, format!("net/ipv4/conf/lo/{setting}"), LOOPBACK_ON);
         }
-        self.hook(Hook::HostLo, LinkRef::Index(LOOPBACK_IFINDEX));
+        // Tasks count as well as ports, so that the hook does not come and go with each port.
+        if !self.input.attachments.is_empty() || !self.input.ports.known().is_empty() {
+            self.hook(Hook::HostLo, LinkRef::Index(LOOPBACK_IFINDEX));
+        }
         for (address, answers) in underlay.gateways.iter().chain(&underlay.addresses) {
             self.put(Key::LocalAddr(*address), Value::LocalAddr { answers: *answers });
         }

@@ -16,7 +16,7 @@ mod resolved;
 mod sizes;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
@@ -33,7 +33,7 @@ pub use self::{esp_maps::BpfPath, flow_table::FlowTable, resolved::ResolvedNames
 use self::{
     esp_maps::EspMaps,
     migration::Migration,
-    object::{LoadError, ProgramIds, Variant, load_program, with_fallback},
+    object::{LoadError, ProgramIds, Variant, load_all, load_each, with_fallback},
     pins::Pins,
     policy_maps::PinnedPolicy,
 };
@@ -223,7 +223,7 @@ impl Bpf {
         let migration = migration.map_err(io("open the earlier flow tables in", pin_dir))?;
         // Load the programs only after checking the maps' layouts. The verifier would also reject a
         // mismatch, but with a less helpful message.
-        let (ids, guard_error) = variant.load_programs(&mut ebpf)?;
+        let (ids, guard_error) = variant.load_programs(&mut ebpf, [])?;
         Ok(Self {
             ebpf,
             ids,
@@ -293,7 +293,10 @@ impl Bpf {
         if !self.pins.restore().map_err(failed("cannot pin the maps"))?.is_empty() {
             return Ok(None);
         }
-        let (ids, guard_error) = variant.load_programs(&mut ebpf)?;
+        let (ids, guard_error) = variant.load_programs(
+            &mut ebpf,
+            self.ids.keys().copied().filter(|name| *name != prog::TO_TAP),
+        )?;
         Ok(Some(Replacement { ebpf, ids, guard_error, path }))
     }
 
@@ -350,10 +353,9 @@ impl Bpf {
             with_fallback(path, |path| {
                 let mut variant = variant.clone();
                 variant.cipher = path == BpfPath::On;
-                let (mut ebpf, mut ids) = (variant.open()?, BTreeMap::new());
-                for name in names.iter().filter(|name| variant.cipher || **name != prog::TO_TAP) {
-                    ids.insert(*name, load_program(&mut ebpf, name)?);
-                }
+                let mut ebpf = variant.open()?;
+                let names = names.iter().filter(|name| variant.cipher || **name != prog::TO_TAP);
+                let ids = load_all(&mut ebpf, &names.copied().collect())?;
                 Ok(Traced { ebpf, ids, source: variant.migration })
             })
         }
@@ -400,27 +402,36 @@ impl Bpf {
         traced.map_or((&self.ebpf, &self.ids), |traced| (&traced.ebpf, &traced.ids))
     }
 
-    /// Loads the hook's program, unless it is already loaded. If the kernel rejects the program
-    /// because of its cipher code, all programs are replaced by copies that do not encrypt.
-    pub(crate) fn load_for(&mut self, hook: Hook) -> Result<(), OpenError> {
-        let name = program_of(hook);
-        if self.ids.contains_key(name) {
-            return Ok(());
+    /// Loads the programs of these hooks that are not loaded yet. Returns each hook whose program
+    /// the kernel rejected, and why.
+    pub(crate) fn load_for(&mut self, hooks: impl Iterator<Item = Hook>) -> Vec<(Hook, String)> {
+        let hooks = Vec::from_iter(hooks.filter(|hook| !self.ids.contains_key(program_of(*hook))));
+        if hooks.is_empty() {
+            return Vec::new();
         }
-        let id = match load_program(&mut self.ebpf, name) {
-            Ok(id) => id,
-            Err(refusal) if self.path == BpfPath::On && name == prog::FROM_BARE => {
-                let copy =
-                    self.load_copy(self.migration_source(), BpfPath::Refused(refusal.summary));
-                let mut copy = copy.map_err(|failure| failure.error)?.ok_or(refusal.error)?;
-                let id = load_program(&mut copy.ebpf, name).map_err(|failure| failure.error)?;
-                self.replace_programs(copy)?;
-                id
+        let names = BTreeSet::from_iter(hooks.iter().copied().map(program_of));
+        let mut refusals = BTreeMap::new();
+        for (name, id) in load_each(&mut self.ebpf, &names) {
+            match id {
+                Ok(id) => drop(self.ids.insert(name, id)),
+                Err(refusal) => drop(refusals.insert(name, refusal)),
             }
-            Err(failure) => return Err(failure.error),
-        };
-        self.ids.insert(name, id);
-        Ok(())
+        }
+        // The kernel may have rejected the cipher's code. All programs are then replaced by copies
+        // that do not encrypt.
+        if let Some(refusal) = refusals.get(prog::FROM_BARE).filter(|_| self.path == BpfPath::On)
+            && let path = BpfPath::Refused(refusal.summary.clone())
+            && let Ok(Some(mut copy)) = self.load_copy(self.migration_source(), path)
+            && let Ok(ids) = load_all(&mut copy.ebpf, &[prog::FROM_BARE].into())
+        {
+            copy.ids.extend(ids);
+            match self.replace_programs(copy) {
+                Ok(()) => refusals.remove(prog::FROM_BARE),
+                Err(error) => refusals.insert(prog::FROM_BARE, error.into()),
+            };
+        }
+        let refusal = |hook| Some((hook, refusals.get(program_of(hook))?.error.to_string()));
+        hooks.into_iter().filter_map(refusal).collect()
     }
 
     pub(crate) fn map(&self, id: MapId) -> &CachedMap {

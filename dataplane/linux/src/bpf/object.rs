@@ -2,8 +2,10 @@
 //! the programs with encryption enabled, they are loaded again without it.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
+    thread,
 };
 
 use aya::{
@@ -23,16 +25,9 @@ use crate::{bpf_sys, error::OpenError, trace};
 /// The BPF programs, prebuilt by `cargo xtask ebpf`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
 
-/// The BPF programs that every node needs. The others are loaded only when an interface first needs
-/// them, because they account for a third of the verifier's time.
-const PROGRAMS: [&str; 6] = [
-    prog::FROM_UPLINK,
-    prog::FROM_TASK,
-    prog::TO_UPLINK,
-    prog::FROM_VXLAN,
-    prog::TASK_LO,
-    prog::HOST_LO,
-];
+/// The BPF programs that every node needs. The others are loaded when a task, a published port or an
+/// interface first needs them, because the verifier takes some 0.3 s for each large one.
+const PROGRAMS: [&str; 3] = [prog::FROM_UPLINK, prog::TO_UPLINK, prog::FROM_VXLAN];
 
 /// The maximum number of characters of the verifier's log that a [`BpfPath::Refused`] quotes.
 const QUOTE_MAX: usize = 160;
@@ -154,19 +149,19 @@ impl Variant {
         loader.load(OBJECT).map_err(|error| OpenError::Load(with_sources(&error)))
     }
 
-    /// Loads [`PROGRAMS`] and the `bind` hooks in [`GUARDS`]. Also returns why the kernel rejected
-    /// a `bind` hook, if it did.
+    /// Loads [`PROGRAMS`], `more` and the `bind` hooks in [`GUARDS`]. Also returns why the kernel
+    /// rejected a `bind` hook, if it did.
     pub(super) fn load_programs(
         &self,
         ebpf: &mut Ebpf,
+        more: impl IntoIterator<Item = &'static str>,
     ) -> Result<(ProgramIds, Option<String>), LoadError> {
-        let (mut ids, mut guard_error) = (BTreeMap::new(), None);
+        let mut guard_error = None;
         // Load `to_tap` now, although there is no TAP yet. Before the TAP exists, the node
         // announces to its peers that it can encrypt in BPF. So the node must already know that the
         // verifier accepts this program.
-        for name in self.cipher.then_some(prog::TO_TAP).into_iter().chain(PROGRAMS) {
-            ids.insert(name, load_program(ebpf, name)?);
-        }
+        let names = self.cipher.then_some(prog::TO_TAP).into_iter().chain(PROGRAMS);
+        let mut ids = load_all(ebpf, &names.chain(more).collect())?;
         for (name, _) in GUARDS {
             match load_guard(ebpf, name) {
                 Ok(id) => {
@@ -181,19 +176,42 @@ impl Variant {
     }
 }
 
-/// Loads a tc program, and returns its id.
-pub(super) fn load_program(ebpf: &mut Ebpf, name: &str) -> Result<u32, LoadError> {
-    let mut load = || -> Result<u32, ProgramError> {
-        let missing = || ProgramError::InvalidName { name: name.to_owned() };
-        let program = ebpf.program_mut(name).ok_or_else(missing)?;
-        let program: &mut SchedClassifier = program.try_into()?;
-        program.load()?;
-        Ok(program.info()?.id())
+/// Loads those of these programs that are tc programs, and returns the id or the error of each. The
+/// verifier runs on the calling thread, so each program gets a thread.
+pub(super) fn load_each(
+    ebpf: &mut Ebpf,
+    names: &BTreeSet<&'static str>,
+) -> BTreeMap<&'static str, Result<u32, LoadError>> {
+    let programs = ebpf.programs_mut().filter_map(|(name, program)| {
+        Some((*names.get(name)?, <&mut SchedClassifier>::try_from(program).ok()?))
+    });
+    let (queue, loaded) = (Mutex::new(Vec::from_iter(programs)), Mutex::new(BTreeMap::new()));
+    let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).pop();
+    let work = || {
+        while let Some((name, program)) = next() {
+            let id = program.load().and_then(|()| Ok(program.info()?.id()));
+            let id = id.map_err(|error| LoadError::of_program(name, &error));
+            loaded.lock().unwrap_or_else(PoisonError::into_inner).insert(name, id);
+        }
     };
-    let id = load().map_err(|error| LoadError::of_program(name, &error))?;
-    // A failure is harmless: packets then reach the program through the TAP.
-    let _ = add_shortcut(ebpf, name);
-    Ok(id)
+    thread::scope(|scope| {
+        // If a thread cannot be started, the others do its work.
+        (1..names.len()).for_each(|_| drop(thread::Builder::new().spawn_scoped(scope, work)));
+        work();
+    });
+    for name in names {
+        // A failure is harmless: packets then reach the program through the TAP.
+        let _ = add_shortcut(ebpf, name);
+    }
+    loaded.into_inner().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Like [`load_each`], but fails if any program does.
+pub(super) fn load_all(
+    ebpf: &mut Ebpf,
+    names: &BTreeSet<&'static str>,
+) -> Result<ProgramIds, LoadError> {
+    load_each(ebpf, names).into_iter().map(|(name, id)| Ok((name, id?))).collect()
 }
 
 /// Lets the other programs jump to this one, if it is one of the TAP's two.

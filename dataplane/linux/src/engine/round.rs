@@ -238,15 +238,15 @@ impl Engine {
                 report.failures.push(Failure { key: None, message });
             }
         }
-        for key in desired.objects.keys() {
-            if let Key::Hook(hook) = key
-                && let Err(error) = self.bpf.load_for(*hook)
-            {
-                // Only tasks with policy rules need the program `to_task`. If it fails to load,
-                // report that for this hook alone, not as a failure of the whole reconciliation.
-                let key = matches!(hook, Hook::ToTask(_)).then(|| key.clone());
-                report.failures.push(Failure { key, message: error.to_string() });
-            }
+        let hooks = desired.objects.keys().filter_map(|key| match key {
+            Key::Hook(hook) => Some(*hook),
+            _ => None,
+        });
+        for (hook, message) in self.bpf.load_for(hooks) {
+            // Only tasks with policy rules need the program `to_task`. If it fails to load, report
+            // that for this hook alone, not as a failure of the whole reconciliation.
+            let key = matches!(hook, Hook::ToTask(_)).then_some(Key::Hook(hook));
+            report.failures.push(Failure { key, message });
         }
         // Prevent the host's processes from binding published ports. If ports are published on the
         // uplink only, allow it, because a process can still serve the same port on other
