@@ -129,6 +129,8 @@ pub const FLOW_STATE_COUNTED: u16 = 128;
 /// happen if nodes behind different NATs have the same private address. To tell the flows apart,
 /// the `vni` field of this flow's [`FLOW_MESH`] key identifies the node that the client called.
 pub const FLOW_STATE_SCOPED: u16 = 256;
+/// This node counts the connection in [`map::OUTCOMES`], and has counted no failure of it yet.
+pub const FLOW_STATE_WATCHED: u16 = 512;
 
 const _: () = {
     assert!(size_of::<FlowKey>() == 44);

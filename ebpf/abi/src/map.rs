@@ -7,7 +7,7 @@
 #[must_use]
 pub fn version(name: &str) -> u32 {
     match name {
-        ROUTES => 4,
+        ROUTES | OUTCOMES => 4,
         ADDRESSES | ENDPOINTS | PORTS | SERVICES | MAGLEV | LOADS | EXPIRED => 3,
         FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS | SHARED_PORTS => 3,
         super::esp::PEERS | super::esp::INBOUND => 3,
@@ -80,3 +80,6 @@ pub const EXPIRED: &str = "EXPIRED";
 /// hash of one entry at most: 0 `u32` -> ifindex `u32`. Packets that IPVS should balance are
 /// redirected to this interface, which leads to IPVS's network namespace.
 pub const IPVS: &str = "IPVS";
+/// hash: endpoint id `u64` -> `Outcomes`. The BPF programs write it for watched services, and user
+/// space removes the entries of other backends.
+pub const OUTCOMES: &str = "OUTCOMES";

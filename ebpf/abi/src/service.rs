@@ -33,6 +33,8 @@ pub const SERVICE_IDLE: u32 = 1;
 /// The service has no backend for new flows, but it has draining backends, which may still have
 /// open connections.
 pub const SERVICE_DRAINING: u32 = 2;
+/// The [`Outcomes`] of the service's TCP connections are counted.
+pub const SERVICE_WATCHED: u32 = 4;
 /// The mask of the bits that select the balancing algorithm. With none set, the flow's hash picks
 /// the slot in the service's backend table.
 pub const SERVICE_ALGORITHM: u32 = 3 << 8;
@@ -96,6 +98,24 @@ impl Load {
     }
 }
 
+/// Value of [`map::OUTCOMES`]: what became of the TCP connections that this node sent to a backend.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Outcomes {
+    /// The connections that clients began.
+    pub connections: u64,
+    /// Those that the backend answered with a SYN-ACK.
+    pub accepted: u64,
+    /// Those that it answered with a reset.
+    pub refused: u64,
+    /// The accepted connections that it reset without having closed them.
+    pub reset: u64,
+    /// The time from SYN to SYN-ACK, summed over the accepted connections.
+    pub handshakes_ns: u64,
+}
+
+/// The capacity of [`map::OUTCOMES`].
+pub const OUTCOMES_CAPACITY: u32 = 1 << 14;
 /// The capacity of [`map::AFFINITY`].
 pub const AFFINITY_CAPACITY: u32 = 1 << 15;
 /// The capacity of [`map::VIP_CLIENTS`].

@@ -37,6 +37,7 @@ pub mod hash;
 pub mod icmp;
 pub mod icmp6;
 pub mod mac;
+pub mod outcome;
 pub mod path;
 pub mod policy;
 pub mod probe;

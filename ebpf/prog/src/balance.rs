@@ -20,8 +20,7 @@ static SILENT: Array<u64> = Array::with_max_entries(SILENT_CAPACITY, 0);
 
 /// Picks a service's backend for the new flow with this hash and key.
 #[inline(always)]
-pub fn pick<A: Address>(index: u32, hash: u32, key: &FlowKey) -> Option<u64> {
-    let service = get!(SERVICES, &index)?;
+pub fn pick<A: Address>(service: &Service, index: u32, hash: u32, key: &FlowKey) -> Option<u64> {
     let len = service.maglev_len;
     if len == 0 {
         return None;

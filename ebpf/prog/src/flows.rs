@@ -2,8 +2,9 @@
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use mesh_ebpf_abi::{
-    Counter, FLOW_MESH, FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY,
-    FLOW_STATE_REPLIED, FLOW_STATE_RESET, Flow, FlowKey, FlowValue, Load,
+    Counter, FLOW_MESH, FLOW_SELF, FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_FIN,
+    FLOW_STATE_FIN_REPLY, FLOW_STATE_REPLIED, FLOW_STATE_RESET, FLOW_STATE_WATCHED, Flow, FlowKey,
+    FlowValue, Load, Outcomes,
 };
 use mesh_ebpf_core::{
     balance::is_counted,
@@ -19,6 +20,8 @@ use crate::{
         NO_EXIST, SCRATCH, count,
         flow_tables::{established, lru, whole},
     },
+    outcomes,
+    packet::opaque,
     scratch,
 };
 
@@ -175,6 +178,10 @@ extern "C" fn flow_transition(
 ) -> u32 {
     // SAFETY: the key is only read. The value is a map entry of integers, which RCU keeps alive.
     let (Some(key), Some(at)) = (unsafe { (argument(key), argument(at)) }) else { return 1 };
+    if at.state & FLOW_STATE_WATCHED != 0 && event & REPLY != 0 {
+        // Linux 6.1 requires a result of a global function, which the compiler drops if unused.
+        opaque(outcomes::count_outcome(at, event, started_ns) as usize);
+    }
     let entry = &Entry { at, established: event & ESTABLISHED != 0 };
     let (flags, reply) = (event & !(REPLY | ESTABLISHED), event & REPLY);
     let value = entry.value();
@@ -366,9 +373,12 @@ pub fn create<const KIND: u8>(
     fill: impl FnOnce(&mut FlowValue),
 ) -> Result<u16, Counter> {
     let mut claim = scratch::claim(&SCRATCH).ok_or(Counter::DropFlowTable)?;
-    let Scratch { own, partner, value, no_load, .. } = &mut *claim;
+    let Scratch { own, partner, value, no_load, no_outcomes, .. } = &mut *claim;
     fill(&mut own.base);
     (own.started_ns, value.started_ns) = (own.base.last_ns, own.base.last_ns);
+    if KIND != FLOW_SELF && own.base.state & FLOW_STATE_WATCHED != 0 {
+        outcomes::began(own, value, no_outcomes);
+    }
     // Use a null pointer instead of an `Option`. LLVM would spill the uninitialised payload of a
     // `None` to the stack, which the verifier rejects.
     let before = lru::get(key).unwrap_or(core::ptr::null_mut());
@@ -489,4 +499,6 @@ pub struct Scratch {
     own: Flow,
     /// The initial value of a new `LOADS` entry. It is never written, so it stays zero.
     no_load: Load,
+    /// The same for `OUTCOMES`.
+    no_outcomes: Outcomes,
 }

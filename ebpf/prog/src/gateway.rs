@@ -132,7 +132,7 @@ fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
         PROTOCOL_TCP | PROTOCOL_UDP if hidden => true,
         PROTOCOL_UDP if port == config.vxlan_port_be || port == config.esp_port_be => true,
         PROTOCOL_UDP if port == ENCRYPTED_VXLAN_PORT.to_be() => true,
-        PROTOCOL_TCP | PROTOCOL_UDP if port == config.gossip_port_be => true,
+        PROTOCOL_TCP | PROTOCOL_UDP if port == config.gossip_port_be => port != 0,
         PROTOCOL_TCP | PROTOCOL_UDP => NODE_PORTS.iter().any(|of| of.to_be() == port),
         protocol => A::IS_V6 && is_extension(protocol),
     };

@@ -38,6 +38,7 @@ mod local;
 mod maps;
 mod mesh;
 mod neighbours;
+mod outcomes;
 mod packet;
 mod policy;
 mod probe;

@@ -10,8 +10,9 @@
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     Config, Counter, EP_CLOSED, EP_ENCRYPTED, EP_INGRESS, EP_WITHDRAWN, Endpoint, FLOW_MESH,
-    FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_SCOPED, FlowKey, FlowValue, PUBLISHED_BOUND6,
-    PUBLISHED_IPV6, PUBLISHED_SHARED, Published, PublishedKey,
+    FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_SCOPED, FLOW_STATE_WATCHED, FlowKey,
+    FlowValue, PUBLISHED_BOUND6, PUBLISHED_IPV6, PUBLISHED_SHARED, Published, PublishedKey,
+    SERVICE_WATCHED,
 };
 use mesh_ebpf_core::{
     family::{Address, V6},
@@ -32,7 +33,7 @@ use crate::{
     interface::{self, peer},
     ip::{Family, Ip, shape},
     ipvs, local,
-    maps::{ENDPOINTS, NODES, PUBLISHED, count, get},
+    maps::{ENDPOINTS, NODES, PUBLISHED, SERVICES, count, get},
     packet::{L3, PASS, ROUTE, Verdict, to_peer, zero},
     policy::deny::{needs_device, reply_needs_device},
     published, quote,
@@ -67,7 +68,9 @@ struct Arrival {
     /// The backend that the ingress node or IPVS chose, or 0 to choose one here.
     endpoint: u64,
     /// The flow's initial state.
-    state: u64,
+    state: u32,
+    /// The flags of the first packet, if this node sees the replies. Otherwise 0.
+    tcp_flags: u32,
 }
 
 /// The packet came from an Ethernet link, so it may also be a reply to one of the host's own
@@ -130,7 +133,7 @@ pub fn ingress<A: Family, const FROM: u8>(
         let serves = |it: &Endpoint| it.flags & (EP_WITHDRAWN | EP_CLOSED) == 0;
         let holds = FROM == FROM_IPVS && get!(ENDPOINTS, &chosen).is_some_and(serves);
         let mut arrival = request.arrival(published, config.node, if holds { chosen } else { 0 });
-        arrival.state = FLOW_STATE_COUNTED.into();
+        (arrival.state, arrival.tcp_flags) = (FLOW_STATE_COUNTED.into(), ip.tcp_flags.into());
         let called = if FROM == FROM_HERE { ip.called } else { ip.tuple.dst };
         if FROM != FROM_IPVS
             && let Some(owner) = published::owner(ip.tuple.protocol, ip.tuple.dport_be, called)
@@ -215,7 +218,8 @@ impl PortRequest {
             now: self.now,
             node,
             endpoint,
-            state: zero(),
+            state: zero() as u32,
+            tcp_flags: 0,
         }
     }
 
@@ -305,7 +309,7 @@ global! {
 fn try_admit<A: Family>(
     _: &TcContext,
     key: &FlowKey,
-    arrival: &Arrival,
+    arrival: &mut Arrival,
     target: &mut Target,
 ) -> u32 {
     let key = &global::copy(key);
@@ -313,7 +317,12 @@ fn try_admit<A: Family>(
     let id = if arrival.endpoint != 0 {
         arrival.endpoint
     } else {
-        match pick::<A>(arrival.published.service, arrival.hash as u32, key) {
+        let index = arrival.published.service;
+        let Some(service) = get!(SERVICES, &index) else { return 0 };
+        if service.flags & SERVICE_WATCHED != 0 && !flow::may_answer(arrival.tcp_flags as u8) {
+            arrival.state |= u32::from(FLOW_STATE_WATCHED);
+        }
+        match pick::<A>(service, index, arrival.hash as u32, key) {
             Some(id) => id,
             None => return 0,
         }

@@ -4,8 +4,8 @@
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     ADDR_GATEWAY, ADDR_VIP, AddrKey, Config, Counter, EP_ENCRYPTED, EP_WITHDRAWN, Endpoint,
-    FLOW_STATE_COUNTED, FLOW_STATE_HAIRPIN, FLOW_VIP, FLOW_VIP_REPLY, FlowKey, Port, SERVICE_IDLE,
-    VIP_CLIENTS_CAPACITY,
+    FLOW_STATE_COUNTED, FLOW_STATE_HAIRPIN, FLOW_STATE_WATCHED, FLOW_VIP, FLOW_VIP_REPLY, FlowKey,
+    Port, SERVICE_IDLE, SERVICE_WATCHED, VIP_CLIENTS_CAPACITY,
 };
 use mesh_ebpf_core::{
     flow, guard, icmp,
@@ -75,7 +75,7 @@ pub fn from_client<A: Family>(
     }
     let error = Counter::DropNoBackend;
     let mut chosen =
-        Choice { endpoint: zero(), empty: false, idle: false, unused: [true; 2], error };
+        Choice { endpoint: zero(), empty: false, idle: false, state: FLOW_STATE_COUNTED, error };
     balance::<A>(ctx, key, &mut chosen, basis);
     if chosen.endpoint == 0 {
         interface::refused_at_vip(ctx, ip, port);
@@ -96,7 +96,8 @@ pub fn from_client<A: Family>(
         return Err(Counter::DropSourceAddr);
     }
     (ip.target.endpoint, ip.target.addr) = (id, A::of_endpoint(endpoint));
-    ip.target.state = FLOW_STATE_COUNTED | u16::from(hairpin) * FLOW_STATE_HAIRPIN;
+    let state = if flow::may_answer(ip.tcp_flags) { FLOW_STATE_COUNTED } else { chosen.state };
+    ip.target.state = state | u16::from(hairpin) * FLOW_STATE_HAIRPIN;
     if source_ports::open(ctx, ip) == 0 {
         return Err(Counter::DropFlowTable);
     }
@@ -139,8 +140,8 @@ struct Choice {
     empty: bool,
     /// The service is scaled to zero, so no backend is expected.
     idle: bool,
-    /// Explicit padding: Linux 6.1 rejects uninitialised bytes in a global function's argument.
-    unused: [bool; 2],
+    /// The flow's first state.
+    state: u16,
     error: Counter,
 }
 
@@ -161,13 +162,15 @@ fn try_balance<A: Family>(_: &TcContext, key: &FlowKey, choice: &mut Choice, bas
         choice.error = Counter::DropNoEndpoint;
         return 0;
     };
+    let Some(service) = get!(SERVICES, &found.service) else { return 0 };
+    choice.state |= u16::from(service.flags & SERVICE_WATCHED != 0) * FLOW_STATE_WATCHED;
     let id = match (basis >> 32) as u32 {
-        0 => pick::<A>(found.service, basis as u32, key),
+        0 => pick::<A>(service, found.service, basis as u32, key),
         slot => backend_in(slot - 1),
     };
     let Some(id) = id else {
         choice.empty = is_empty(found.service);
-        choice.idle = get!(SERVICES, &found.service).is_some_and(|s| s.flags & SERVICE_IDLE != 0);
+        choice.idle = service.flags & SERVICE_IDLE != 0;
         return 0;
     };
     choice.endpoint = id;
