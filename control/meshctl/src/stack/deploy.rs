@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use mesh_api::{
-    ConfigReference, Network, NetworkCreated, Secret, SecretCreated, SecretReference, SecretSpec,
-    Service, ServiceCreated, ServiceSpec,
+    ConfigReference, Network, NetworkCreated, Secret, SecretReference, Service, ServiceCreated,
+    ServiceSpec,
 };
 use mesh_types::error_chain;
 use serde_json::Value;
@@ -21,6 +21,7 @@ use super::{
     resolve_image::{ImageArgs, pin},
     services_of,
     spec::{Stack, stack},
+    versions::Versions,
     with_stack_filter,
 };
 use crate::{
@@ -43,6 +44,10 @@ pub(crate) struct DeployArgs {
     /// Remove the stack's services that the files no longer define
     #[arg(long)]
     prune: bool,
+    /// Store each changed secret or config as a new version, and remove the versions that no
+    /// rollback needs
+    #[arg(long)]
+    rotate: bool,
     #[command(flatten)]
     images: ImageArgs,
     /// Send your registry credentials (see `meshctl login`) to the nodes, so they can pull the
@@ -142,18 +147,23 @@ async fn external_secrets_and_configs(client: &Client, desired: &Stack) -> Resul
 async fn apply_all(
     client: &Client,
     args: &DeployArgs,
-    (desired, mut existing): (Stack, Vec<Service>),
+    (mut desired, mut existing): (Stack, Vec<Service>),
     steps: &[Step],
     applied: &mut Vec<String>,
 ) -> Result<Vec<(String, Goal)>> {
     let mut ids = external_secrets_and_configs(client, &desired).await?;
     // Apply secrets and configs before pruning services. A secret or config is immutable, so new
-    // content aborts the deployment. That must happen before any service is removed.
+    // content may abort the deployment. That must happen before any service is removed.
+    let mut in_use = Vec::new();
     for (kind, definitions) in [(Kind::Secret, &desired.secrets), (Kind::Config, &desired.configs)]
     {
         for definition in definitions {
-            let id = create_or_update(client, kind, definition, applied).await?;
-            ids.insert((kind.as_str(), definition.name.clone()), id);
+            let versions = Versions::of(client, kind, definition).await?;
+            let found = versions.apply(client, (args.rotate, &existing), applied).await;
+            let (name, id) = with_object_name(kind.as_str(), &definition.name, found)?;
+            versions.select(&name, &mut desired.services);
+            ids.insert((kind.as_str(), name.clone()), id);
+            in_use.push((versions, name));
         }
     }
     if args.prune {
@@ -214,6 +224,12 @@ async fn apply_all(
             to_wait_for.push((name, goal));
         }
     }
+    if args.rotate {
+        let services: Vec<Service> = client.get("/services").await?;
+        for (versions, current) in in_use {
+            versions.remove_unused(client, &current, &services).await?;
+        }
+    }
     Ok(to_wait_for)
 }
 
@@ -241,54 +257,6 @@ fn with_object_name<T>(noun: &str, name: &str, result: Result<T>) -> Result<T> {
             let message = format!("{noun} {name}: {}", error_chain(&err));
             Err(if is_final(&err) { anyhow!(Refusal(message)) } else { anyhow!(message) })
         }
-    }
-}
-
-/// Creates a secret or config, or updates the existing one. Returns its id.
-async fn create_or_update(
-    client: &Client,
-    kind: Kind,
-    desired: &SecretSpec,
-    applied: &mut Vec<String>,
-) -> Result<String> {
-    let (noun, name) = (kind.as_str(), &desired.name);
-    let path = format!("{}/{}", kind.path(), escape(name));
-    match client.get::<Secret>(&path).await {
-        Ok(existing) => {
-            // Only a config can be compared here. The API never returns a secret's content, so a
-            // secret is always sent as an update, and the daemon compares it.
-            if existing.spec.data.is_some() && existing.spec == *desired {
-                return Ok(existing.id);
-            }
-            let update = format!(
-                "{}/{}/update?version={}",
-                kind.path(),
-                existing.id,
-                existing.version.index
-            );
-            match client.post_unit(&update, Some(desired)).await {
-                Err(err)
-                    if crate::client::cause_of(&err) == Some(mesh_api::ErrorCause::Immutable) =>
-                {
-                    bail!(
-                        "{noun} {name}: its file has changed (or its driver or template_driver), \
-                         but an existing {noun} cannot be changed: give it another name with \
-                         `name:`"
-                    )
-                }
-                result => with_object_name(noun, name, result)?,
-            }
-            Ok(existing.id)
-        }
-        Err(err) if is_missing(&err) => {
-            print_line(format!("Creating {noun} {name}"))?;
-            let path = format!("{}/create", kind.path());
-            let created = client.post::<SecretCreated>(&path, Some(desired)).await;
-            let created = with_object_name(noun, name, created)?;
-            applied.push(format!("{noun} {name}"));
-            Ok(created.id)
-        }
-        Err(err) => Err(err),
     }
 }
 

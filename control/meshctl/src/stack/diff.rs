@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use mesh_api::{Network, Secret, SecretSpec, ServiceSpec, User};
+use mesh_api::{Network, SecretSpec, ServiceSpec, User};
 use serde_json::Value;
 
 use super::{
@@ -13,10 +13,11 @@ use super::{
     resolve_image::{ImageArgs, pin},
     services_of,
     spec::stack,
+    versions::Versions,
     with_stack_filter,
 };
 use crate::{
-    client::{Client, escape, is_missing},
+    client::Client,
     host::Transport,
     network,
     output::{note, print_line, warning},
@@ -60,15 +61,15 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     {
         for definition in definitions {
             let (noun, name) = (kind.as_str(), &definition.name);
-            match client.get::<Secret>(&format!("{}/{}", kind.path(), escape(name))).await {
-                Err(err) if is_missing(&err) => lines.push(format!("+ {noun} {name}")),
-                Err(err) => return Err(err),
-                Ok(existing) => {
-                    lines.extend(secret_or_config_change(noun, &existing.spec, definition));
-                    if existing.spec.data.is_none() && definition.data.is_some() {
-                        hidden.push(name);
-                    }
-                }
+            let versions = Versions::of(client, kind, definition).await?;
+            let Some((stored, wanted)) = versions.likely(&services) else {
+                lines.push(format!("+ {noun} {name}"));
+                continue;
+            };
+            versions.select(&stored.name, &mut desired.services);
+            lines.extend(secret_or_config_change(noun, stored, &wanted));
+            if stored.data.is_none() && definition.data.is_some() {
+                hidden.push(name);
             }
         }
     }
@@ -99,7 +100,7 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     for name in &hidden {
         warning(format!(
             "the content of secret {name} cannot be compared; if its file has changed, \
-             a deployment is refused"
+             a deployment is refused without --rotate"
         ));
     }
     if lines.is_empty() {
@@ -131,7 +132,9 @@ fn secret_or_config_change(noun: &str, old: &SecretSpec, new: &SecretSpec) -> Op
         ("template_driver", old.templating != new.templating),
     ];
     if let Some((key, _)) = immutable.iter().find(|(_, changed)| *changed) {
-        return Some(format!("! {noun} {name}: its {key} has changed: give it another name"));
+        return Some(format!(
+            "! {noun} {name}: its {key} has changed: give it another name, or use --rotate"
+        ));
     }
     (old.labels != new.labels).then(|| format!("~ {noun} {name}: labels"))
 }

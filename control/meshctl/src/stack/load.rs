@@ -87,7 +87,7 @@ impl Loader<'_> {
                     "{name}: the variable {variable} is not set, so it is treated as empty"
                 );
                 let dot_env = self.dir.join(".env").exists();
-                let hint = "; stacks do not read .env: load it with `set -a; . ./.env; set +a`";
+                let hint = "; stacks do not read .env: name it with --env-file";
                 self.warnings.push(note + if dot_env { hint } else { "" });
             }
         }

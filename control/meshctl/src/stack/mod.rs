@@ -7,6 +7,7 @@ mod compare;
 mod depends_on;
 mod deploy;
 mod diff;
+mod dot_env;
 mod empty_name;
 mod extends;
 mod fixed_vips;
@@ -24,6 +25,7 @@ mod short_syntax;
 mod spec;
 #[cfg(test)]
 mod tests;
+mod versions;
 mod yaml;
 mod yaml_compat;
 
@@ -109,6 +111,10 @@ pub(crate) struct FileArgs {
     /// ones)
     #[arg(short, long, required = true, value_delimiter = ',', value_name = "FILE")]
     compose_file: Vec<String>,
+    /// A file of NAME=VALUE lines that fill the variables; your environment overrides it (may be
+    /// repeated)
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<String>,
 }
 
 impl FileArgs {
@@ -120,9 +126,13 @@ impl FileArgs {
     fn read(&self, skip_interpolation: bool) -> Result<Node> {
         let file = |name: &String| Ok((name.clone(), load::read(name)?));
         let files = self.compose_file.iter().map(file).collect::<Result<Vec<_>>>()?;
+        let mut defaults = BTreeMap::new();
+        for name in &self.env_file {
+            dot_env::read(name, &load::read(name)?, &mut defaults)?;
+        }
         let mut loader = Loader {
             dir: load::directory(&self.compose_file)?,
-            environment: &|name| std::env::var(name).ok(),
+            environment: &|name| std::env::var(name).ok().or_else(|| defaults.get(name).cloned()),
             skip_interpolation,
             warnings: Vec::new(),
         };
