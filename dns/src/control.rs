@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, io, net::SocketAddr};
 
-use mesh_types::{Revision, TaskId};
+use mesh_types::{Revision, TaskId, usage::MissedName};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -57,6 +57,8 @@ pub struct Status {
     pub counts: Counts,
     /// For each task that exceeded its rate limit, the number of queries that were dropped.
     pub limited: BTreeMap<TaskId, u64>,
+    /// The names that tasks have lately not found.
+    pub missed: Vec<MissedName>,
     /// The upstream servers that are currently failing.
     pub failing: Vec<FailingServer>,
     /// Whether the resolver supports [`Request::Sockets`].

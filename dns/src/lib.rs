@@ -29,6 +29,7 @@ mod health;
 pub mod index;
 pub mod learn;
 mod memory;
+mod missed;
 mod names;
 pub mod netns;
 mod query_loop;

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_types::TaskId;
+use mesh_types::{TaskId, usage::MissedName};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     io::Interest,
@@ -30,6 +30,7 @@ use crate::{
     health::{self, Health},
     index::Index,
     learn::Learner,
+    missed::Missed,
     netns::{RESOLVER_ADDRESS, TaskSockets},
     server::RETRY,
     wire::HEADER_LEN,
@@ -77,6 +78,7 @@ struct Buffers {
     /// Shared buffers in which a previous resolver process left unanswered queries, and the task
     /// that sent them. These buffers replace `batch` once the queries are answered or discarded.
     unanswered_batch: Option<(TaskId, Batch)>,
+    missed: Missed,
 }
 
 #[derive(Default)]
@@ -153,6 +155,7 @@ impl Shared {
                 batch: Batch::private()?,
                 rng: SmallRng::seed_from_u64(rand::rng().random()),
                 unanswered_batch: None,
+                missed: Missed::default(),
             }),
             forwards: Arc::new(Semaphore::new(MAX_FORWARDS)),
             cache: Mutex::default(),
@@ -192,6 +195,10 @@ impl Shared {
     /// Returns the counters, and the number of rate-limited queries of each task.
     pub(crate) fn counts(&self) -> (Counts, BTreeMap<TaskId, u64>) {
         (*lock(&self.counts), lock(&self.limited).clone())
+    }
+
+    pub(crate) fn missed(&self) -> Vec<MissedName> {
+        self.buffers().missed.list()
     }
 
     /// Calls the [`Learner`], which writes the addresses of names in network policy rules to a BPF
@@ -427,7 +434,7 @@ impl Buffers {
     ) -> BatchCounts {
         let index = &serving.index;
         let client = index.client(task);
-        let Self { batch, rng, .. } = self;
+        let Self { batch, rng, missed, .. } = self;
         let mut handled = BatchCounts::default();
         batch.each(|query, source, reply| {
             let rotation = rotation(rng);
@@ -438,6 +445,7 @@ impl Buffers {
             }
             if let Some(length) = fast::answer(index, client, query, rotation, reply) {
                 handled.fast += 1;
+                missed.note(task, reply);
                 return Outcome::Reply(length);
             }
             // Pass on only the header of an oversized query, which results in FORMERR.
@@ -445,6 +453,7 @@ impl Buffers {
             match answer(index, task, query, Transport::Udp, rotation) {
                 Decision::Reply(bytes) => match reply.get_mut(..bytes.len()) {
                     Some(buffer) => {
+                        missed.note(task, &bytes);
                         buffer.copy_from_slice(&bytes);
                         Outcome::Reply(bytes.len())
                     }
@@ -489,6 +498,8 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
                 let _permit = permit;
                 let reply = shared.resolve_external(task, &query, Transport::Udp, &decision).await;
                 if let Some(reply) = reply {
+                    shared.buffers().missed.note(task, &reply);
+                    shared.status_changed.notify_one();
                     let _ = open.udp.send_to(&reply, from).await;
                 }
             });
@@ -566,6 +577,7 @@ async fn serve_stream(shared: Arc<Shared>, task: TaskId, mut stream: TcpStream) 
                 reply
             }
         };
+        shared.buffers().missed.note(task, &reply);
         if !matches!(timeout(IDLE_TIMEOUT, write_message(&mut stream, &reply)).await, Ok(Ok(()))) {
             return;
         }

@@ -518,6 +518,7 @@ impl Resolver {
             })
             .collect();
         let (counts, limited) = self.shared.counts();
+        let missed = self.shared.missed();
         let failing = query_loop::lock(&self.shared.health).failing();
         let learning_failure = self.shared.learn(|learner| learner.failure()).flatten();
         self.reported.send_if_modified(|reported| {
@@ -525,10 +526,12 @@ impl Resolver {
             let changed = status.revision != revision
                 || status.tasks != tasks
                 || status.failing != failing
+                || status.missed != missed
                 || status.learning_failure != learning_failure
                 || (status.counts, &status.limited) != (counts, &limited);
             status.counts = counts;
             status.failing = failing;
+            status.missed = missed;
             status.learning_failure = learning_failure;
             status.limited = limited;
             status.revision = revision;

@@ -166,6 +166,7 @@ fn main() -> ExitCode {
             groups: &[
                 // These groups can share a lab, because each of their cases leaves the cluster as
                 // it found it.
+                cases::releases::GROUP,
                 cases::team::rebalance::GROUP,
                 cases::team::autoscale::GROUP,
                 cases::team::remote::GROUP,
@@ -341,6 +342,13 @@ fn main() -> ExitCode {
             name: "long-slow",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             groups: &[cases::degradation::GROUP],
+            ..DEFAULT
+        },
+        Plan {
+            name: "long-releases",
+            topology: Topology { managers: 3, workers: 0, ..FIVE },
+            alone: true,
+            groups: &[cases::releases::LONG],
             ..DEFAULT
         },
         Plan {

@@ -145,6 +145,17 @@ impl Client {
         }
     }
 
+    /// Like [`Self::get`], but returns the default value if the daemon is too old for the route.
+    pub(crate) async fn get_if_known<T: DeserializeOwned + Default>(
+        &self,
+        path: &str,
+    ) -> Result<T> {
+        match self.get(path).await {
+            Err(err) if cause_of(&err) == Some(ErrorCause::UnknownRoute) => Ok(T::default()),
+            result => result,
+        }
+    }
+
     /// Sends a `POST` request and deserializes the response.
     pub(crate) async fn post<T: DeserializeOwned>(
         &self,

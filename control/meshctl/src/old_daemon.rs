@@ -6,8 +6,9 @@ use anyhow::{Result, anyhow};
 use mesh_api::{NetworkCreate, Status};
 use mesh_types::{
     autoscale::AUTOSCALE_LABEL,
-    balance::{AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, PREFER_LABEL},
+    balance::{AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, EJECT_LABEL, PREFER_LABEL},
     binding::BINDINGS_LABEL,
+    canary::CANARY_LABEL,
     container::API_LABEL,
     floating::ADDRESS_LABEL,
     host_access::{DEVICES_LABEL, PRIVILEGED_LABEL},
@@ -37,7 +38,9 @@ const LABELS: [(&str, &str); 12] = [
     (DEVICES_LABEL, "for --device (label mesh.devices)"),
 ];
 /// Like [`LABELS`], for the labels that release 0.3 ignores too.
-const LABELS_OF_LEVEL_4: [(&str, &str); 4] = [
+const LABELS_OF_LEVEL_4: [(&str, &str); 6] = [
+    (CANARY_LABEL, "for canaries (label mesh.canary)"),
+    (EJECT_LABEL, "for --lb-eject (label mesh.lb-eject)"),
     (ROUTES_LABEL, "for routes (label mesh.routes)"),
     (NAME_LABEL, "for names in a zone (label mesh.dns-name)"),
     (ADDRESS_LABEL, "for floating addresses (label mesh.address)"),

@@ -24,6 +24,7 @@ use mesh_types::{
 };
 
 use crate::{
+    eject::BackendKey,
     family::Family,
     floating::Site,
     index::EndpointIndex,
@@ -223,6 +224,8 @@ pub struct Input<'a> {
     /// Nodes that are unreachable through the encrypted tunnel. For endpoints on encrypted networks
     /// this set applies instead of `withdrawn`.
     pub withdrawn_sealed: &'a BTreeSet<NodeNumber>,
+    /// The backends that this node has [ejected](crate::eject).
+    pub ejected: &'a BTreeSet<BackendKey>,
     /// The network device that carries encrypted networks. Without it, their packets cannot leave
     /// this node.
     pub sealed: Option<&'a EncryptedLink>,
@@ -521,9 +524,10 @@ impl<'a> Builder<'a> {
     fn endpoint(&mut self, record: &'a EndpointRecord) {
         let Some(network) = self.input.records.networks.get(&record.network) else { return };
         let draining = record.state == EndpointState::Draining;
+        let ejected = self.input.ejected.contains(&(record.network, record.id));
         if self.local.contains(&record.id) {
             if let Some(Value::Endpoint(entry)) = self.objects.get_mut(&Key::Endpoint(record.id)) {
-                entry.draining = draining;
+                (entry.draining, entry.withdrawn) = (draining, ejected);
             }
             if record.node == self.input.node {
                 self.local_records.insert(record.id, record);
@@ -564,7 +568,7 @@ impl<'a> Builder<'a> {
                 link: None,
                 ingress: network.ingress,
                 draining,
-                withdrawn,
+                withdrawn: withdrawn || ejected,
                 closed: false,
                 mtu: self.peers.path_mtu(node, network.encrypted),
                 identity: Identity::of_endpoint(record),

@@ -19,9 +19,11 @@
 //! Nothing here touches a kernel, reads a clock or draws randomness; `mesh-linux` observes and
 //! applies. Everything is ordered (`BTreeMap`), so equal inputs give equal bytes.
 
+mod canary;
 mod change;
 mod deprecated;
 pub mod desired;
+pub mod eject;
 mod family;
 pub mod floating;
 mod host_ports;

@@ -6,6 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    time::Duration,
 };
 
 use mesh_types::{
@@ -18,6 +19,7 @@ use mesh_types::{
 };
 
 use crate::{
+    canary,
     desired::Input,
     host_ports::{self, Owner},
     object::{Key, Value},
@@ -104,6 +106,10 @@ pub struct Service {
     pub ready: usize,
     /// Whether the service's record sets weights.
     pub weighted: bool,
+    /// The share of the service's canary, in percent.
+    pub canary: Option<u8>,
+    /// How long a failing backend is [ejected](crate::eject) for, if at all.
+    pub eject: Option<Duration>,
     /// Whether the service is scaled to zero and has no tasks left. Connections to it are then
     /// refused at once. A service that merely lacks backends does not refuse them, because a
     /// backend may be ready when the client retransmits.
@@ -113,6 +119,12 @@ pub struct Service {
 }
 
 impl Service {
+    /// Whether the outcomes of the service's connections are counted.
+    #[must_use]
+    pub fn is_watched(&self) -> bool {
+        self.eject.is_some() || self.canary.is_some()
+    }
+
     /// The backends that get new flows.
     pub fn active(&self) -> impl Iterator<Item = &Backend> {
         self.backends.iter().filter(|backend| backend.state == BackendState::Active)
@@ -144,7 +156,11 @@ impl Service {
         // If the service prefers near backends, the distant ones get weight 0. That rules out
         // IPVS's source-hash scheduler (`sh`), which would still assign hash buckets to them.
         let wastes_buckets = self.has_preference && self.algorithm == Algorithm::SourceHash;
-        !self.host_mode && !wastes_buckets && self.affinity.is_none() && protocol != Protocol::Sctp
+        !self.host_mode
+            && !self.is_watched()
+            && !wastes_buckets
+            && self.affinity.is_none()
+            && protocol != Protocol::Sctp
     }
 }
 
@@ -167,7 +183,7 @@ pub enum BackendState {
     /// The backend gets new flows.
     Active,
     /// The backend only keeps its existing flows: its task is stopping or unhealthy, its node is
-    /// considered unreachable, or the service prefers nearer backends.
+    /// considered unreachable, it is ejected, or the service prefers other backends.
     Draining,
 }
 
@@ -258,20 +274,39 @@ impl ServiceBuilder<'_> {
         // If no endpoint seems reachable, use them anyway. The probes may be wrong, and nothing is
         // gained by refusing all clients.
         let none_reachable = !endpoints.iter().any(|endpoint| reachable(endpoint));
-        let is_ready =
+        let is_up =
             |it: &EndpointRecord| if none_reachable { self.serves(it) } else { reachable(it) };
+        // Backends may have gone since the others were ejected, so count the half again.
+        let up = || endpoints.iter().filter(|it| is_up(it)).map(|it| (it.network, it.id));
+        let room = record.balancing.eject.map_or(0, |_| up().count() / 2);
+        let out = BTreeSet::from_iter(up().filter(|it| self.input.ejected.contains(it)).take(room));
+        let is_ready = |it: &EndpointRecord| is_up(it) && !out.contains(&(it.network, it.id));
         let is_near = |it: &EndpointRecord| self.is_near(&record.balancing.prefer, it.node);
-        let has_near = endpoints.iter().any(|endpoint| is_near(endpoint) && is_ready(endpoint));
         // A tunnel that a peer opens must end at the task that has the routes, which is the oldest.
         let is_gateway = network.ingress && self.gateways.contains(&record.id);
         let only = is_gateway.then(|| endpoints.iter().find(|it| is_ready(it))).flatten();
-        let is_chosen = |it: &EndpointRecord| match only {
-            Some(only) => only.id == it.id,
-            None => is_ready(it) && (!has_near || is_near(it)),
+        let backends_of = |version: &[&EndpointRecord]| {
+            let has_near = version.iter().any(|endpoint| is_near(endpoint) && is_ready(endpoint));
+            let is_chosen = |it: &EndpointRecord| match only {
+                Some(only) => only.id == it.id,
+                None => is_ready(it) && (!has_near || is_near(it)),
+            };
+            Vec::from_iter(version.iter().filter_map(|it| {
+                let weight = record.balancing.weights.of(&it.task_name, self.node_name(it.node));
+                self.backend(it, weight, is_chosen(it))
+            }))
         };
-        let backend = |it: &&EndpointRecord| {
-            let weight = record.balancing.weights.of(&it.task_name, self.node_name(it.node));
-            self.backend(it, weight, is_chosen(it))
+        let (algorithm, backends) = match &record.balancing.canary {
+            None => (record.balancing.algorithm, backends_of(endpoints)),
+            Some(split) => {
+                let (new, old): (Vec<_>, Vec<_>) =
+                    endpoints.iter().copied().partition(|it| split.tasks.contains(&it.task));
+                let (mut all, mut new) = (backends_of(&old), backends_of(&new));
+                canary::weigh(&mut all, &mut new, split.percent);
+                all.extend(new);
+                all.sort_by_key(|backend| backend.endpoint);
+                (canary::algorithm(record.balancing.algorithm), all)
+            }
         };
         Service {
             id: record.id,
@@ -280,12 +315,15 @@ impl ServiceBuilder<'_> {
             keys,
             network: network.id,
             vni: network.vni.get(),
-            algorithm: record.balancing.algorithm,
+            algorithm,
             affinity: record.balancing.affinity,
             has_preference: is_gateway || !record.balancing.prefer.is_none(),
-            backends: endpoints.iter().filter_map(backend).collect(),
+            backends,
             ready: endpoints.iter().filter(|it| it.state == EndpointState::Ready).count(),
-            weighted: record.balancing.weights != Weights::default(),
+            weighted: record.balancing.weights != Weights::default()
+                || record.balancing.canary.is_some(),
+            canary: record.balancing.canary.as_ref().map(|split| split.percent),
+            eject: record.balancing.eject,
             idle: record.idle && endpoints.is_empty(),
             host_mode: false,
         }
@@ -343,6 +381,8 @@ impl ServiceBuilder<'_> {
             backends: Vec::from_iter(self.backend(endpoint, Weight::ONE, self.serves(endpoint))),
             ready: 1,
             weighted: false,
+            canary: None,
+            eject: None,
             idle: false,
             host_mode: true,
         };

@@ -193,6 +193,7 @@ fn write(
         vip,
         vni,
         idle,
+        watched: service.is_watched(),
         draining,
         choice,
         affinity_id,

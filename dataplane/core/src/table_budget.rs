@@ -175,6 +175,8 @@ mod tests {
             backends: (0..count).map(backend).collect(),
             ready: count.into(),
             weighted: !number.is_multiple_of(2),
+            canary: None,
+            eject: None,
             idle: false,
             host_mode: false,
             identity: Default::default(),

@@ -26,7 +26,7 @@ use aya::Ebpf;
 use mesh_dataplane::{
     Hook, LinkRef, MapId, Tunnel, desired::LOOPBACK_IFINDEX, object::endpoint_of,
 };
-use mesh_ebpf_abi::{Counter, Flow, FlowKey, Load, map, policy, prog, traffic};
+use mesh_ebpf_abi::{Counter, Flow, FlowKey, Load, Outcomes, map, policy, prog, traffic};
 
 pub use self::sizes::MapSizes;
 pub use self::{esp_maps::BpfPath, flow_table::FlowTable, resolved::ResolvedNames};
@@ -66,6 +66,7 @@ pub(crate) struct Bpf {
     pub(crate) flow_capacity: u32,
     pub(crate) loads: RawMap,
     pub(crate) expired: RawMap,
+    pub(crate) outcomes: RawMap,
     pub(crate) traffic: Traffic,
     pub(crate) policy: PinnedPolicy,
     sizes: MapSizes,
@@ -99,7 +100,7 @@ impl std::fmt::Debug for Bpf {
 
 /// The maps that are pinned in addition to those of [`MapId`], [`traffic::MAPS`] and
 /// [`policy::MAPS`].
-const OWN_MAPS: [&str; 9] = [
+const OWN_MAPS: [&str; 10] = [
     map::MAGLEV,
     map::COUNTERS,
     map::FLOWS,
@@ -108,6 +109,7 @@ const OWN_MAPS: [&str; 9] = [
     map::TURNS,
     map::LOADS,
     map::EXPIRED,
+    map::OUTCOMES,
     map::AFFINITY,
 ];
 
@@ -198,6 +200,7 @@ impl Bpf {
         let mut counters = vec![open(map::COUNTERS, (4, 8))?.0];
         let (loads, _) = open(map::LOADS, (8, size_of::<Load>()))?;
         let (expired, _) = open(map::EXPIRED, (8, 8))?;
+        let (outcomes, _) = open(map::OUTCOMES, (8, size_of::<Outcomes>()))?;
         let maglev = open_shared_array(&path_of(map::MAGLEV))?;
         let traffic = open_traffic(pin_dir)?;
         let policy = PinnedPolicy::open(pin_dir)?;
@@ -236,6 +239,7 @@ impl Bpf {
             flow_capacity,
             loads,
             expired,
+            outcomes,
             traffic,
             policy,
             sizes,
@@ -634,18 +638,15 @@ impl Bpf {
         pins::earlier(&self.pins.directory, map::LOADS).next().map(|(_, loads)| loads)
     }
 
-    /// Sums each counter over all CPUs, and over the versions of the map.
-    pub(crate) fn counters(&self) -> Vec<(Counter, u64)> {
-        let sum = |counter: Counter| {
-            let key = (counter as u32).to_ne_bytes();
-            let values = self.counters.iter().filter_map(|map| map.get(&key).ok().flatten());
-            let words: Vec<u8> = values.flatten().collect();
-            words
-                .chunks_exact(8)
-                .filter_map(|word| word.try_into().ok().map(u64::from_ne_bytes))
-                .fold(0, u64::wrapping_add)
-        };
-        Counter::ALL.iter().map(|counter| (*counter, sum(*counter))).collect()
+    /// Sums a counter over all CPUs, and over the versions of the map.
+    pub(crate) fn counter(&self, counter: Counter) -> u64 {
+        let key = (counter as u32).to_ne_bytes();
+        let values = self.counters.iter().filter_map(|map| map.get(&key).ok().flatten());
+        let words: Vec<u8> = values.flatten().collect();
+        words
+            .chunks_exact(8)
+            .filter_map(|word| word.try_into().ok().map(u64::from_ne_bytes))
+            .fold(0, u64::wrapping_add)
     }
 }
 

@@ -99,6 +99,7 @@ plain!(
     abi::Node,
     abi::Service,
     abi::Load,
+    abi::Outcomes,
     abi::RangeKey,
     abi::RouteKey,
     abi::Route,
@@ -287,6 +288,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
             vip: entry.vip.map_or([0; 16], wide),
             vni: entry.vni,
             flags: flag(entry.idle, abi::SERVICE_IDLE)
+                | flag(entry.watched, abi::SERVICE_WATCHED)
                 | flag(entry.draining, abi::SERVICE_DRAINING)
                 | match entry.choice {
                     Choice::ByFlow => 0,
@@ -511,6 +513,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 vip: (value.vip != [0; 16]).then(|| from_wide(value.vip)),
                 vni: value.vni,
                 idle: value.flags & abi::SERVICE_IDLE != 0,
+                watched: value.flags & abi::SERVICE_WATCHED != 0,
                 draining: value.flags & abi::SERVICE_DRAINING != 0,
                 choice: match value.flags & abi::SERVICE_ALGORITHM {
                     abi::SERVICE_BY_SOURCE => Choice::BySource,
@@ -610,6 +613,11 @@ pub(crate) fn flow_value_bytes(flow: &abi::Flow) -> Vec<u8> {
 /// Decodes a backend's load.
 pub(crate) fn load(value: &[u8]) -> Option<abi::Load> {
     parse(value)
+}
+
+/// Decodes an entry of `OUTCOMES`.
+pub(crate) fn outcomes(key: &[u8], value: &[u8]) -> Option<(u64, abi::Outcomes)> {
+    parse(key).zip(parse(value))
 }
 
 /// Encodes a flow's key.

@@ -10,6 +10,7 @@ mod flows;
 mod layer2;
 mod loads;
 mod nat6;
+mod outcomes;
 mod policy;
 mod ports;
 mod round;
@@ -29,6 +30,7 @@ use mesh_dataplane::{
     Attachment, Desired, EncryptedLink, EncryptedLinkKind, Family, Hook, Input, Key, NetnsId,
     Options, Ports, Underlay,
     desired::{NO_TUNNEL, desired, gateway_ranges},
+    eject::{BackendKey, Ejector},
     layer2::Layer2,
     object::ENCRYPTED_LINK_NAME,
     policy::Installer,
@@ -151,6 +153,7 @@ pub struct Engine {
     changed: Option<BTreeSet<RecordKey>>,
     withdrawn: BTreeSet<NodeNumber>,
     withdrawn_encrypted: BTreeSet<NodeNumber>,
+    ejector: Ejector,
     encrypted_link: Option<EncryptedLink>,
     /// Whether the ESP keys in the BPF maps have been erased. It is reset whenever the packet
     /// process's TAP is in use, because that process may write new keys.
@@ -219,6 +222,7 @@ struct Inputs {
     attachments: Vec<Attachment>,
     withdrawn: BTreeSet<NodeNumber>,
     withdrawn_encrypted: BTreeSet<NodeNumber>,
+    ejected: BTreeSet<BackendKey>,
     encrypted_link: Option<EncryptedLink>,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
     clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
@@ -236,6 +240,7 @@ impl Inputs {
             underlay: &self.underlay,
             attachments: &self.attachments,
             withdrawn: &self.withdrawn,
+            ejected: &self.ejected,
             withdrawn_sealed: &self.withdrawn_encrypted,
             sealed: self.encrypted_link.as_ref(),
             path_mtu: &self.path_mtu,
@@ -313,6 +318,7 @@ impl Engine {
             records: Arc::default(),
             changed: None,
             withdrawn: BTreeSet::new(),
+            ejector: Ejector::default(),
             withdrawn_encrypted: BTreeSet::new(),
             encrypted_link: None,
             keys_erased: false,
@@ -582,6 +588,7 @@ impl Engine {
             underlay,
             attachments,
             withdrawn: self.withdrawn.clone(),
+            ejected: self.ejector.ejected(),
             withdrawn_encrypted: self.withdrawn_encrypted.clone(),
             encrypted_link: self.encrypted_link.clone(),
             path_mtu: self.path_mtu.clone(),
@@ -630,7 +637,16 @@ impl Engine {
     /// All counters, summed over CPUs.
     #[must_use]
     pub fn counters(&self) -> Vec<(Counter, u64)> {
-        self.bpf.counters()
+        Counter::ALL.iter().map(|counter| (*counter, self.bpf.counter(*counter))).collect()
+    }
+
+    /// Rough counts of the tasks' packets: of those sent to other nodes, and of all.
+    #[must_use]
+    pub fn packets(&self) -> (u64, u64) {
+        let sum =
+            |counters: &[Counter]| counters.iter().map(|it| self.bpf.counter(*it)).sum::<u64>();
+        let sent = sum(&[Counter::ToTunnel, Counter::MeshIn]);
+        (sent, sent + sum(&[Counter::ToLocal, Counter::FromTunnel, Counter::ToHost]))
     }
 
     /// Runs a hook's program on a frame as if it had arrived on a link, and returns the action

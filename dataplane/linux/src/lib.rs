@@ -19,6 +19,7 @@ mod bpf;
 mod bpf_sys;
 mod cached_map;
 mod codec;
+pub mod counters;
 mod deprecated;
 mod engine;
 mod error;

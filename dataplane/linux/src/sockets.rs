@@ -134,6 +134,13 @@ pub fn accept_queues() -> io::Result<BTreeMap<u32, AcceptQueue>> {
     Ok(queues)
 }
 
+/// The local ports of all TCP sockets, or of all UDP sockets, in the calling thread's namespace.
+pub(crate) fn local_ports(protocol: Protocol) -> BTreeSet<u16> {
+    let families = [libc::AF_INET, libc::AF_INET6].into_iter();
+    let sockets = families.flat_map(|it| dump_sockets(it, protocol, u32::MAX).unwrap_or_default());
+    sockets.filter_map(|Reply { body }| u16_at(&body, 4).map(u16::from_be)).collect()
+}
+
 /// Lists the inodes of the listening sockets that have `IPV6_V6ONLY`, which `/proc` does not show.
 fn ipv6_only_sockets(protocol: Protocol) -> Result<BTreeSet<u64>, NetlinkError> {
     const INET_DIAG_SKV6ONLY: u16 = 11;

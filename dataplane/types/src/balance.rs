@@ -19,6 +19,8 @@ pub const AFFINITY_LABEL: &str = "mesh.lb-affinity";
 pub const AFFINITY_TIMEOUT_LABEL: &str = "mesh.lb-affinity-timeout";
 /// The service label that holds the [`Preference`].
 pub const PREFER_LABEL: &str = "mesh.lb-prefer";
+/// The service label that turns the ejection of failing backends on.
+pub const EJECT_LABEL: &str = "mesh.lb-eject";
 
 /// Why the value of a balancing label is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -50,6 +52,9 @@ pub enum BalanceError {
     /// The preference is unknown.
     #[error("{0:?} is not a backend preference: use node, label:KEY or none")]
     Preference(String),
+    /// The time of an ejection is invalid.
+    #[error("{0:?} is not a setting for ejection: use true, false or a duration from 1s to 1h")]
+    Eject(String),
 }
 
 /// How the backend of a new flow is chosen.
@@ -314,6 +319,12 @@ pub struct Balancing {
     /// Which backends are tried first.
     #[serde(default, skip_serializing_if = "Preference::is_none")]
     pub prefer: Preference,
+    /// If set, a failing backend gets no new connections for this long.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub eject: Option<Duration>,
+    /// Set while a canary runs. It comes from the service's state, not from its labels.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canary: Option<Box<crate::canary::Split>>,
 }
 
 impl Balancing {
@@ -327,6 +338,8 @@ impl Balancing {
             weights: label(labels, WEIGHT_LABEL)?,
             affinity: Affinity::from_labels(labels)?,
             prefer: label(labels, PREFER_LABEL)?,
+            eject: eject(labels)?,
+            canary: None,
         })
     }
 
@@ -339,13 +352,33 @@ impl Balancing {
             weights: label(labels, WEIGHT_LABEL).unwrap_or_default(),
             affinity: Affinity::from_labels(labels).unwrap_or_default(),
             prefer: label(labels, PREFER_LABEL).unwrap_or_default(),
+            eject: eject(labels).unwrap_or_default(),
+            canary: None,
         }
+    }
+
+    /// Whether nodes count the [outcomes](crate::load::Outcomes) of the service's connections.
+    #[must_use]
+    pub fn is_watched(&self) -> bool {
+        self.eject.is_some() || self.canary.is_some()
     }
 
     /// Whether all settings have their default values.
     #[must_use]
     pub fn is_default(&self) -> bool {
         *self == Self::default()
+    }
+}
+
+fn eject(labels: &Labels) -> Result<Option<Duration>, BalanceError> {
+    match labels.get(EJECT_LABEL).map(String::as_str) {
+        None | Some("false") => Ok(None),
+        Some("true" | "") => Ok(Some(Duration::from_secs(30))),
+        Some(text) => {
+            let time = duration::parse_nanos(text).ok().map(Duration::from_nanos);
+            let time = time.filter(|time| (1..=3600).contains(&time.as_secs()));
+            time.map(Some).ok_or_else(|| BalanceError::Eject(text.to_owned()))
+        }
     }
 }
 
@@ -413,6 +446,8 @@ mod tests {
             (AFFINITY_TIMEOUT_LABEL, "169h"),
             (PREFER_LABEL, "label:"),
             (PREFER_LABEL, "zone"),
+            (EJECT_LABEL, "yes"),
+            (EJECT_LABEL, "2h"),
         ] {
             assert!(parse(&[invalid]).is_err(), "{invalid:?}");
         }

@@ -402,6 +402,12 @@ pub struct EndpointRecord {
 }
 
 impl EndpointRecord {
+    /// The name of the task without its id, such as `web.2`, or the name of the attachment.
+    #[must_use]
+    pub fn short_name(&self) -> &str {
+        self.task_name.strip_suffix(&format!(".{}", self.task)).unwrap_or(&self.task_name)
+    }
+
     /// The endpoint's leased addresses: one, or one of each family.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         std::iter::once(self.address).chain(self.address6.map(IpAddr::V6))

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::TaskId;
+use crate::{TaskId, counters::Sample};
 
 /// A sample of a task's resource usage and its node's capacity. Times are in nanoseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -42,6 +42,19 @@ pub struct Usage {
     pub network: BTreeMap<String, Traffic>,
 }
 
+/// A name for which a task got NXDOMAIN.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissedName {
+    /// The task that asked.
+    pub task: TaskId,
+    /// The name, in lower case.
+    pub name: String,
+    /// How many queries got that answer.
+    pub count: u64,
+    /// When the last did, in seconds since the Unix epoch.
+    pub last_secs: u64,
+}
+
 /// The traffic counters of a task's interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Traffic {
@@ -56,6 +69,29 @@ pub struct Traffic {
 pub struct UsageRequest {
     /// The tasks to report on.
     pub tasks: Vec<TaskId>,
+    /// Whether to report [`UsageResponse::counters`] too.
+    #[serde(default)]
+    pub counters: bool,
+}
+
+impl UsageRequest {
+    /// Asks for the usage alone.
+    #[must_use]
+    pub fn of(tasks: Vec<TaskId>) -> Self {
+        Self { tasks, counters: false }
+    }
+}
+
+/// What a node's kernel and resolver have counted.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeCounters {
+    /// The counters of the machine and its uplink.
+    pub node: Sample,
+    /// The counters of the requested tasks.
+    pub tasks: BTreeMap<TaskId, Sample>,
+    /// The names that those tasks have lately not found.
+    pub missed: Vec<MissedName>,
 }
 
 /// The response to a [`UsageRequest`]. Tasks that are not running on the node are left out.
@@ -63,6 +99,9 @@ pub struct UsageRequest {
 pub struct UsageResponse {
     /// The usage of each task.
     pub tasks: BTreeMap<TaskId, Usage>,
+    /// Present on request. Nodes of 0.3 and earlier report none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counters: Option<NodeCounters>,
 }
 
 impl Usage {

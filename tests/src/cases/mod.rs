@@ -77,6 +77,7 @@ pub mod ports;
 pub mod raft;
 pub mod random_faults;
 pub mod readdress;
+pub mod releases;
 pub mod resources;
 pub mod restart;
 pub mod roles;

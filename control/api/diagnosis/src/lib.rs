@@ -5,10 +5,12 @@
 
 pub mod addresses;
 pub mod bench;
+pub mod counters;
 pub mod doctor;
 pub mod exposure;
 pub mod frames;
 mod listed;
+mod missed_names;
 pub mod policy;
 mod query_error;
 pub mod trace;

@@ -84,6 +84,15 @@ metrics! {
         "Entries of established flows at the last full scan of the flow table; a flow has one or \
          two";
     LB_FLOWS_MAX = Gauge "mesh_lb_flows_max" [] "Capacity of the flow table, in entries";
+    BACKEND_CONNECTIONS = Counter "mesh_backend_connections_total" ["backend", "network"]
+        "With `mesh.lb-eject` or a canary: TCP connections that this node sent to the backend";
+    BACKEND_OUTCOMES = Counter "mesh_backend_outcomes_total" ["backend", "network", "outcome"]
+        "Those connections that were accepted, refused or unanswered, and accepted ones that were \
+         reset";
+    BACKEND_HANDSHAKES = Counter "mesh_backend_handshake_seconds_total" ["backend", "network"]
+        "Time from SYN to SYN-ACK, summed over the accepted connections";
+    BACKEND_EJECTED = Gauge "mesh_backend_ejected" ["backend", "network"]
+        "1 while this node has ejected the backend";
 
     FLOW_CONNECTIONS = Counter "mesh_flow_connections_total" ["source", "destination"]
         "With `flow_metrics_pairs`: connections that this node counted, by pair of services";

@@ -117,7 +117,7 @@ impl Access {
     }
 
     /// Whether the caller may see a service and its tasks unredacted.
-    fn sees_all_of(&self, store: &Store, id: ServiceId) -> bool {
+    pub(crate) fn sees_all_of(&self, store: &Store, id: ServiceId) -> bool {
         let is_own =
             |user| store.services.get(&id).is_some_and(|it| stacks::is_own(user, &it.spec.labels));
         self.is_admin() || self.user().is_some_and(is_own)

@@ -14,6 +14,7 @@ mod balancing;
 mod bench;
 pub mod containers;
 mod convert;
+mod counters;
 mod deprecated;
 mod disk;
 mod distribution;

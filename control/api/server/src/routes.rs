@@ -15,7 +15,9 @@ use mesh_control::model::UserRole;
 pub use super::rule::{Needs, Rule};
 use super::{
     access::Access,
-    attachments, audit, autolock, backup, bench, containers, distribution, doctor, dry_run,
+    attachments, audit, autolock, backup,
+    balancing::outcomes,
+    bench, containers, counters, distribution, doctor, dry_run,
     error::ApiError,
     events, images, join_tokens, key_rotation, logs, metrics, networks, nodes, paths, rebalance,
     request::BodyLimit,
@@ -188,6 +190,9 @@ fn table() -> Vec<Row> {
         row(POST, "/mesh/services/check", Admin, (Manager, JSON), dry_run::service),
         row(GET, "/mesh/node/stats", Viewer, (Nothing, 0), status::stats),
         row(GET, "/mesh/service/{id}/lb", Viewer, (Manager, 0), super::balancing::show),
+        row(GET, "/mesh/service/{id}/outcomes", Viewer, (Manager, 0), outcomes::show),
+        row(POST, "/mesh/service/{id}/promote", Deployer, (Manager, 0), services::promote),
+        row(GET, "/mesh/counters", Viewer, (Manager, 0), counters::list),
         row(GET, "/mesh/flows", Viewer, (Manager, 0), super::flows::list),
         row(GET, "/mesh/flows/follow", Viewer, (Manager, 0), super::flows::follow::stream),
         row(GET, "/mesh/policy", Viewer, (Manager, 0), super::policy::list),

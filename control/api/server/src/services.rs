@@ -9,7 +9,7 @@ use mesh_api as api;
 use mesh_control::{
     access::volumes,
     command::{Command, Outcome},
-    model::Service,
+    model::{CanaryDecision, Promotion, Service},
     policy::enforced_directions,
     warnings::{discovery, overlaps, policy},
 };
@@ -284,9 +284,28 @@ pub(super) async fn update(
     if has_other_ports {
         extra.extend(held_ports::query_warnings(&node_api, id).await);
     }
+    // Docker's CLI would wait for the promotion without a word.
+    let has_canary = read(&node_api, |store| store.services.get(&id)?.canary).ok().flatten();
+    extra.extend(has_canary.filter(|_| !is_from_meshctl(&headers)).map(|_| {
+        "the update runs as a canary (label mesh.canary): see `meshctl service canary`".to_owned()
+    }));
     let current = standing_warnings(&node_api, id, &joined);
     extra.extend(current.into_iter().filter(|warning| !known.contains(warning)));
     Ok(Json(serde_json::json!({ "Warnings": warnings(outcome, extra) })))
+}
+
+/// `POST /mesh/service/{id}/promote[?at-once=true]`.
+pub(super) async fn promote(
+    State(node_api): State<Shared>,
+    access: Access,
+    Path(id): Path<String>,
+    params: Params,
+) -> Result<(), ApiError> {
+    let (id, version) =
+        read(&node_api, |store| find::service(store, &id).map(|it| (it.id, it.meta.version)))??;
+    let promotion = if params.flag("at-once") { Promotion::AtOnce } else { Promotion::Rolling };
+    let decision = CanaryDecision::Promote(promotion);
+    access.propose(&node_api, Command::DecideCanary { id, version, decision }).await.map(drop)
 }
 
 /// `DELETE /services/{id}`.

@@ -58,7 +58,7 @@ pub(super) async fn list(
     }
     let sample = || async {
         let answers = by_node.iter().map(|(node, tasks)| async {
-            let request = UsageRequest { tasks: tasks.clone() };
+            let request = UsageRequest::of(tasks.clone());
             (*node, node_api.task_usage(*node, request).await)
         });
         join_all(answers).await.into_iter().collect::<BTreeMap<_, _>>()

@@ -20,6 +20,7 @@ mod bench;
 mod container;
 mod container_create;
 mod container_spec;
+mod counters;
 mod deprecated;
 mod doctor;
 mod error;
@@ -33,6 +34,7 @@ mod join_token;
 mod limits;
 mod network;
 mod node;
+mod outcomes;
 mod paths;
 mod policy;
 mod rebalance;
@@ -66,6 +68,7 @@ pub use container_spec::{
     AppArmorOptions, BindOptions, DriverConfig, Healthcheck, Mount, Privileges, SeccompOptions,
     TmpfsOptions, Ulimit, VolumeOptions,
 };
+pub use counters::{CounterReading, Counters, MissedName, NodeCounters, TaskCounters};
 pub use deprecated::*;
 pub use doctor::{Finding, Verdict};
 pub use error::{ErrorBody, ErrorCause};
@@ -95,6 +98,7 @@ pub use node::{
     BalancerInfo, EngineDescription, ManagerStatus, NatInfo, Node, NodeDescription, NodeSpec,
     NodeStatus, Platform, Resources, TlsInfo,
 };
+pub use outcomes::{BackendOutcomes, CanaryStatus, Outcomes, ServiceOutcomes, VersionStatus};
 pub use paths::{EncryptionInfo, NetworkPath, NetworkPaths, NetworkPathsAndPorts, NodePaths};
 pub use policy::{
     PolicyCheck, PolicyEnd, PolicyResult, PolicyRule, PolicySuggestion, SuggestedPolicy,

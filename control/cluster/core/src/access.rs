@@ -25,7 +25,7 @@ use thiserror::Error;
 use self::{fields::Review, stacks::STACK_LABEL};
 use crate::{
     command::Command,
-    model::{Grant, GrantKind, Secret, Service, Task, User},
+    model::{CanaryDecision, Grant, GrantKind, Secret, Service, Task, User},
     store::Store,
 };
 
@@ -98,9 +98,9 @@ pub fn check(store: &Store, user: &User, command: &Command) -> Result<Option<Cla
             }
             Ok(claim)
         }
-        Command::RemoveService { id } | Command::Rebalance { service: id, .. } => {
-            own_service(store, user, *id).map(|_| None)
-        }
+        Command::RemoveService { id }
+        | Command::DecideCanary { id, decision: CanaryDecision::Promote(_), .. }
+        | Command::Rebalance { service: id, .. } => own_service(store, user, *id).map(|_| None),
         Command::CreateNetwork { spec, .. } => Review::network(store, user, spec),
         Command::RemoveNetwork { id } => {
             let spec = &store.networks.get(id).ok_or(Denial::Stale)?.spec;

@@ -56,7 +56,7 @@ fn autoscaled(store: &Store) -> impl Iterator<Item = (&Service, Autoscale)> {
     store.services.values().filter_map(|service| Some((service, service.autoscale()?)))
 }
 
-/// The measurements to request from each node. The map is empty if no service is autoscaled.
+/// The measurements to request from each node. They serve autoscaling and the trials of canaries.
 #[must_use]
 pub fn probes(store: &Store) -> BTreeMap<NodeId, Probe> {
     let mut probes = BTreeMap::<NodeId, Probe>::new();
@@ -70,6 +70,15 @@ pub fn probes(store: &Store) -> BTreeMap<NodeId, Probe> {
             for node in meter::balancers(store) {
                 probes.entry(node).or_default().services.push(service.id);
             }
+        }
+    }
+    for service in store
+        .services
+        .values()
+        .filter(|it| it.canary_settings().is_some_and(|it| it.trial.is_some()))
+    {
+        for node in meter::balancers(store) {
+            probes.entry(node).or_default().services.push(service.id);
         }
     }
     // Skip nodes whose daemon is unresponsive, because waiting for them would delay every

@@ -5,6 +5,7 @@
 //! values that it already has, so that its other settings can still be updated.
 
 pub(crate) mod autoscale;
+pub(crate) mod canary;
 mod container;
 pub(crate) mod disabled_ipv6;
 mod host;
@@ -16,9 +17,10 @@ mod secrets;
 
 use mesh_types::{
     balance::{
-        AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Balancing, PREFER_LABEL,
-        WEIGHT_LABEL,
+        AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Balancing, EJECT_LABEL,
+        PREFER_LABEL, WEIGHT_LABEL,
     },
+    canary::CANARY_LABEL,
     floating::{ADDRESS_LABEL, parse_addresses},
     port_ranges::PORTS_MAX,
     resources::Limits,
@@ -34,6 +36,7 @@ use mesh_types::{
 pub(crate) use self::ports::sctp_error;
 use crate::{
     command::{Command, Rejection},
+    level::Level,
     model::{REBALANCE_LABEL, Service},
     store::{Store, asks_for_bindings, has_multicast, sets_label},
 };
@@ -139,6 +142,9 @@ fn check_service(
     if sets_label(ROUTES_LABEL, spec, old) && !store.level.has_layer2() {
         return store.check_nodes_route();
     }
+    for label in [CANARY_LABEL, EJECT_LABEL].into_iter().filter(|it| sets_label(it, spec, old)) {
+        store.check_every_node(Level::counts_outcomes, &format!("the label {label}"))?;
+    }
     if !asks_for_bindings(spec, old) {
         return Ok(());
     }
@@ -223,6 +229,7 @@ fn errors(spec: &ServiceSpec) -> Vec<String> {
     errors.extend(balancing_errors(&spec.labels));
     errors.extend(drain_error(&spec.labels));
     errors.extend(autoscale::settings(spec).err());
+    errors.extend(canary::settings(spec).err());
     errors.extend(rebalance_error(spec));
     errors.extend(limits_error(&resources.limits));
     errors.extend(container::errors(settings, *runtime, &resources.limits));
@@ -233,8 +240,14 @@ fn errors(spec: &ServiceSpec) -> Vec<String> {
 /// Validates each load balancing label separately, so that all errors are listed. An update
 /// tolerates errors that the service already had, and such an error must not hide a new one.
 fn balancing_errors(labels: &Labels) -> impl Iterator<Item = String> {
-    let names =
-        [ALGORITHM_LABEL, WEIGHT_LABEL, AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, PREFER_LABEL];
+    let names = [
+        ALGORITHM_LABEL,
+        WEIGHT_LABEL,
+        AFFINITY_LABEL,
+        AFFINITY_TIMEOUT_LABEL,
+        PREFER_LABEL,
+        EJECT_LABEL,
+    ];
     names.into_iter().filter_map(|name| {
         let single_label = Labels::from([(name.to_owned(), labels.get(name)?.clone())]);
         Balancing::from_labels(&single_label)

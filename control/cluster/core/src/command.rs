@@ -18,9 +18,9 @@ use thiserror::Error;
 use crate::{
     level::Level,
     model::{
-        AttachmentSpec, CaRotation, ClusterSpec, Moves, NodeDescription, NodeSpec, NodeStatus,
-        Rights, Role, RootId, ScalingStep, SecretSpec, TemporaryToken, UnlockKey, UpdateState,
-        UserCertificate,
+        AttachmentSpec, CaRotation, CanaryDecision, ClusterSpec, Moves, NodeDescription, NodeSpec,
+        NodeStatus, Rights, Role, RootId, ScalingStep, SecretSpec, TemporaryToken, UnlockKey,
+        UpdateState, UserCertificate,
     },
 };
 
@@ -210,6 +210,8 @@ pub enum Command {
     ShareImage(Box<crate::model::SharedImage>),
     /// Withdraws all shared images of a name, unless a service uses one.
     UnshareImage { name: String },
+    /// Ends a service's canary. `version` is the service's version when the decision was made.
+    DecideCanary { id: ServiceId, version: Revision, decision: CanaryDecision },
 }
 
 /// See [`Command::ChangeUser`].
@@ -347,6 +349,10 @@ pub enum TaskChange {
         /// may run at the same time. The new task must still wait for any other earlier task of its
         /// slot or node to end.
         replaces: Option<TaskId>,
+        /// The [`crate::model::Service::spec_version`] that the task is for. It is set where a
+        /// canary may give the service two, and the task is not created from any other.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        spec_version: Option<Revision>,
     },
     /// Tries again to lease the addresses of a task that is still `New`.
     Allocate { id: TaskId },
@@ -395,6 +401,8 @@ pub enum TaskChange {
         /// Why the move has failed, if it has.
         error: Option<String>,
     },
+    /// Ends a promoted canary, now that all its tasks serve, unless the service has changed.
+    EndCanary { service: ServiceId, version: Revision },
     /// Deletes an ended task.
     Delete { id: TaskId },
     /// Advances a service's update, unless the spec has changed since the leader proposed this
@@ -464,7 +472,9 @@ pub fn touched(changes: &[TaskChange]) -> BTreeSet<TaskId> {
             | TaskChange::Overdue { id }
             | TaskChange::EndMove { task: id, .. }
             | TaskChange::Delete { id } => Some(*id),
-            TaskChange::Update { .. } | TaskChange::RunJob { .. } => None,
+            TaskChange::Update { .. }
+            | TaskChange::RunJob { .. }
+            | TaskChange::EndCanary { .. } => None,
         })
         .collect()
 }

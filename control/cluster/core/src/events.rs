@@ -310,6 +310,7 @@ impl EventSource for Service {
         if let Some(update) = &self.update {
             fields.insert("updatestate", update.state.name().to_owned());
         }
+        fields.extend(self.canary_settings().map(|it| ("canary", format!("{}%", it.percent))));
         fields
     }
 

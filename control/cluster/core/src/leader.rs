@@ -16,6 +16,7 @@
 //! [`placement`], [`succession`], [`capacity`], [`work_queue`], [`memory`], [`round`], [`restart`],
 //! [`host_ports`], then all the others.
 
+mod canary;
 mod capacity;
 mod explain;
 mod global;
@@ -36,7 +37,7 @@ mod succession;
 mod update;
 mod work_queue;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
 
@@ -95,7 +96,16 @@ pub fn decide(
                 job::retire(&mut round, service, places)
             }
             ServiceMode::Replicated { replicas } => {
-                replicated::plan(&mut round, service, places, replicas);
+                match service.stable() {
+                    Some(stable) => canary::plan(&mut round, [&stable, service], places, replicas),
+                    None => replicated::plan(
+                        &mut round,
+                        service,
+                        places,
+                        replicas,
+                        &mut BTreeSet::new(),
+                    ),
+                }
                 rebalance::advance(&mut round, service, places);
             }
             ServiceMode::Global => global::plan(&mut round, service, places),

@@ -133,6 +133,11 @@ impl Level {
         self >= Self(4)
     }
 
+    /// Whether services may have canaries, and eject failing backends.
+    pub(crate) fn counts_outcomes(self) -> bool {
+        self >= Self(4)
+    }
+
     /// Whether the label `mesh.autoscale` takes effect.
     pub(crate) fn has_autoscaling(self) -> bool {
         self >= Self(3)
@@ -327,6 +332,7 @@ impl Command {
             Self::UpdateNode { spec, .. } => node(spec),
             Self::UpdateCluster { spec, .. } => cluster(spec),
             Self::Autoscale { .. } => Some(Requirement(Level(3), "autoscaling")),
+            Self::DecideCanary { .. } => Some(Requirement(Level(4), "a canary")),
             Self::Rebalance { .. } => Some(Requirement(Level(3), "rebalancing")),
             Self::CreateJoinToken { .. }
             | Self::RedeemJoinToken { .. }

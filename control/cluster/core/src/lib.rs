@@ -24,6 +24,7 @@
 pub mod access;
 pub mod admission;
 pub mod autoscale;
+pub mod canary;
 pub mod check;
 pub mod clones;
 pub mod command;

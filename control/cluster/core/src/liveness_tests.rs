@@ -276,6 +276,7 @@ fn use_network(store: &mut Store, spec: NetworkSpec) {
         desired: TaskState::Running,
         start_at_ms: None,
         replaces: None,
+        spec_version: None,
     };
     apply(store, Command::ChangeTasks(vec![create, TaskChange::Allocate { id: task }]));
 }

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 mod attachment;
 mod autoscaling;
+mod canary;
 mod confinement;
 mod constraints;
 mod gateway_range;
@@ -38,6 +39,7 @@ mod user;
 
 pub use attachment::{Attachment, AttachmentSpec, Interface};
 pub use autoscaling::{Autoscaling, Scaled, ScalingStep};
+pub use canary::{Canary, CanaryDecision, Promotion};
 pub use confinement::{Amount, Confinement, Confinements};
 pub use gateway_range::GatewayRange;
 pub use grant::{Grant, GrantKind};
@@ -489,6 +491,12 @@ pub struct Service {
     /// does more than scale or restart the service.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub confinements: Confinements,
+    /// Set while `spec` runs as a canary beside `previous_spec`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canary: Option<Canary>,
+    /// Why the last update was rolled back, if it failed as a canary. Its tasks are gone by then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_canary: Option<String>,
 }
 
 impl Service {

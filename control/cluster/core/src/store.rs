@@ -10,6 +10,7 @@ mod autoscaling;
 mod aux_addresses;
 mod bench_networks;
 mod bindings;
+mod canaries;
 mod changes;
 mod cluster;
 mod deployers;
@@ -207,6 +208,9 @@ impl Store {
                 self.update_service(at, *id, *version, spec)
             }
             Command::RollBackService { id, version } => self.roll_back_service(at, *id, *version),
+            Command::DecideCanary { id, version, decision } => {
+                self.decide_canary(at, *id, *version, decision)
+            }
             Command::RemoveService { id } => self.remove_service(at, *id),
             Command::Autoscale { service, version, step } => {
                 self.autoscale(at, *service, *version, step);

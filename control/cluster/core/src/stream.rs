@@ -13,6 +13,7 @@ use mesh_types::{
     NetworkId, NodeId, NodeNumber, Protocol, Revision, ServiceId, TaskId,
     balance::Balancing,
     binding::Bindings,
+    canary::Split,
     floating::parse_addresses,
     multicast,
     record::{
@@ -76,6 +77,8 @@ pub struct RecordLog {
     sources: BTreeMap<ObjectId, Vec<RecordKey>>,
     hostname_inputs: HostnameInputs,
     policies: PolicyIndex,
+    /// The services with a canary. Their records list tasks, so each update derives them again.
+    canaries: Vec<ServiceId>,
     limit: usize,
 }
 
@@ -94,6 +97,7 @@ impl Default for RecordLog {
             sources: BTreeMap::new(),
             hostname_inputs: HostnameInputs::default(),
             policies: PolicyIndex::default(),
+            canaries: Vec::new(),
             limit: TOMBSTONES_MAX,
         }
     }
@@ -132,6 +136,7 @@ impl RecordLog {
         let renamed = self.hostname_inputs.affected_tasks(store, &changes);
         let rebound = with_host_ports(store, &changes);
         changes.extend(renamed.into_iter().chain(rebound).map(ObjectId::Task));
+        changes.extend(std::mem::take(&mut self.canaries).into_iter().map(ObjectId::Service));
         if matches!(changes.first(), Some(ObjectId::Node(_))) {
             self.derive_nodes(store, &changes);
         }
@@ -148,7 +153,9 @@ impl RecordLog {
                     store.networks.get(&id).map(|n| vec![network_record(store, n)])
                 }
                 ObjectId::Service(id) => {
-                    store.services.get(&id).map(|service| service_records(store, service))
+                    let service = store.services.get(&id);
+                    self.canaries.extend(service.and_then(|it| it.canary).map(|_| id));
+                    service.map(|service| service_records(store, service))
                 }
                 ObjectId::Task(id) => store.tasks.get(&id).map(|t| endpoint_records(store, t)),
                 ObjectId::Attachment(id) => {
@@ -313,6 +320,14 @@ fn with_host_ports(store: &Store, changes: &BTreeSet<ObjectId>) -> Vec<TaskId> {
     tasks.filter(|task| !task.host_ports.is_empty()).map(|task| task.id).collect()
 }
 
+/// The tasks and the share of a service's canary.
+fn split(store: &Store, service: &Service) -> Option<Box<Split>> {
+    let percent = service.canary_settings()?.percent;
+    let live = store.tasks.of(service.id).filter(|task| assigned_node(task).is_some());
+    let tasks = live.filter(|task| service.is_canary(task)).map(|task| task.id).collect();
+    Some(Box::new(Split { percent, tasks }))
+}
+
 fn node_record(node: &Node) -> Record {
     // Labels in the node's spec override the labels that its daemon reports (`engine_labels`).
     let mut labels = node.description.engine_labels.clone();
@@ -392,7 +407,10 @@ fn service_records(store: &Store, service: &Service) -> Vec<Record> {
             ports: ports.to_vec(),
             bindings: if ports.is_empty() { Bindings::default() } else { service.answers_at() },
             idle: service.spec.mode == ServiceMode::Replicated { replicas: 0 },
-            balancing: Balancing::in_effect(&service.spec.labels),
+            balancing: Balancing {
+                canary: split(store, service),
+                ..Balancing::in_effect(&service.spec.labels)
+            },
             stack: service.spec.stack().map(str::to_owned),
             private_aliases: service.private_aliases.clone().filter(|_| !aliases.is_empty()),
         })

@@ -94,6 +94,8 @@ kinds! {
     PolicyPeer "policy_peer" "A rule names a service that does not exist.";
     PidsLimit "pids_limit" "A task has reached its process limit.";
     CpuLimit "cpu_limit" "A task keeps being throttled at its CPU limit.";
+    Symptom "symptom" "A counter of a task or of a node's uplink keeps showing a problem.";
+    Ejected "ejected" "A node sends no new connections to a backend that fails them.";
     TasksMissing "tasks_missing" "A problem keeps some of a service's tasks from running.";
     TasksFailing "tasks_failing" "Tasks run, but have failed lately or report an error.";
     TasksWaiting "tasks_waiting" "Tasks wait for a node whose daemon is silent.";

@@ -58,6 +58,7 @@ impl fmt::Display for Write {
             Command::CreateNetwork { .. } => "create-network",
             Command::RemoveNetwork { .. } => "remove-network",
             Command::Autoscale { .. } => "autoscale",
+            Command::DecideCanary { .. } => "decide-canary",
             Command::Rebalance { .. } => "rebalance",
             Command::RotateKeys { .. } => "rotate-keys",
             Command::CreateService { .. } => "create-service",

@@ -18,9 +18,9 @@ type Column = (&'static str, &'static str);
 /// A table with named columns.
 #[derive(Debug)]
 pub(crate) struct Table {
-    columns: &'static [Column],
+    columns: Vec<Column>,
     /// Extra fields that appear only in JSON and templates.
-    extra: &'static [Column],
+    extra: Vec<Column>,
     rows: Vec<Row>,
 }
 
@@ -31,13 +31,13 @@ struct Row {
 }
 
 impl Table {
-    pub(crate) fn new(columns: &'static [Column]) -> Self {
-        Self { columns, extra: &[], rows: Vec::new() }
+    pub(crate) fn new(columns: &[Column]) -> Self {
+        Self::with_extra(columns, &[])
     }
 
     /// Creates a table with extra fields that appear only in JSON and templates.
-    pub(crate) fn with_extra(columns: &'static [Column], extra: &'static [Column]) -> Self {
-        Self { columns, extra, rows: Vec::new() }
+    pub(crate) fn with_extra(columns: &[Column], extra: &[Column]) -> Self {
+        Self { columns: columns.to_vec(), extra: extra.to_vec(), rows: Vec::new() }
     }
 
     pub(crate) fn row(&mut self, cells: Vec<String>) {
@@ -105,7 +105,7 @@ impl Table {
     }
 
     fn all_columns(&self) -> impl Iterator<Item = &Column> {
-        self.columns.iter().chain(self.extra)
+        self.columns.iter().chain(&self.extra)
     }
 
     fn object(&self, row: &Row, for_templates: bool) -> Map<String, Value> {

@@ -1,4 +1,4 @@
-//! `--lb` and `--lb-…`: flags for the labels that configure a service's load balancing.
+//! `--lb`, `--lb-…` and `--canary`: flags for the labels that divide a service's connections.
 
 use std::time::Duration;
 
@@ -6,9 +6,10 @@ use anyhow::Result;
 use clap::Args;
 use mesh_api::Map;
 use mesh_types::balance::{
-    AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Algorithm, Balancing, PREFER_LABEL,
-    Preference, WEIGHT_LABEL, Weights,
+    AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Algorithm, Balancing, EJECT_LABEL,
+    PREFER_LABEL, Preference, WEIGHT_LABEL, Weights,
 };
+use mesh_types::canary::{CANARY_LABEL, TRIAL_LABEL};
 use serde_json::{Value, json};
 
 use super::spec::object;
@@ -38,6 +39,20 @@ pub(super) struct BalanceArgs {
     /// mesh.lb-prefer
     #[arg(long, value_name = "WHICH")]
     lb_prefer: Option<Preference>,
+    /// Give no new connections to a task that fails most of them while others do not: for 30s, for
+    /// another time (--lb-eject=2m), or never (--lb-eject=false). Sets the label mesh.lb-eject
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "DURATION")]
+    lb_eject: Option<String>,
+    /// From now on, run each new version beside the old one, with this share of new connections,
+    /// until `service promote` or `service rollback`: 0% to 100%, or off. Sets the label
+    /// mesh.canary
+    #[arg(long, value_name = "SHARE")]
+    canary: Option<String>,
+    /// Promote a canary that has done well for this long, and roll back one that fails: a duration,
+    /// or off. Sets the label mesh.canary-for
+    #[arg(long, value_name = "DURATION")]
+    canary_for: Option<String>,
 }
 
 #[derive(Debug, Default, Args)]
@@ -85,6 +100,17 @@ impl BalanceArgs {
         }
         if let Some(timeout) = &self.lb_affinity_timeout {
             labels.insert(AFFINITY_TIMEOUT_LABEL.into(), timeout.clone());
+        }
+        let trial = self.canary_for.as_deref().or(self.canary.as_deref().filter(|it| *it == "off"));
+        for (label, flag) in [
+            (EJECT_LABEL, self.lb_eject.as_deref()),
+            (CANARY_LABEL, self.canary.as_deref()),
+            (TRIAL_LABEL, trial),
+        ] {
+            match flag {
+                Some("off" | "false") => drop(labels.remove(label)),
+                flag => labels.extend(flag.map(|value| (label.into(), value.into()))),
+            }
         }
         match &self.lb_prefer {
             Some(Preference::None) => drop(labels.remove(PREFER_LABEL)),
@@ -155,7 +181,7 @@ pub(super) fn describe(service: &mut Value) {
     if !keys.iter().any(|key| labels.contains_key(*key)) {
         return;
     }
-    let Balancing { algorithm, weights, affinity, prefer } = Balancing::in_effect(&labels);
+    let Balancing { algorithm, weights, affinity, prefer, .. } = Balancing::in_effect(&labels);
     let weights = (weights != Weights::default()).then(|| weights.to_string());
     let mut description = json!({"Algorithm": algorithm.to_string(), "Weights": weights});
     if let Some(affinity) = affinity {

@@ -7,8 +7,9 @@ use std::{
 
 use anyhow::Result;
 use clap::Args;
-use mesh_api::ServiceBalancing;
-use serde_json::json;
+use mesh_api::{Outcomes, ServiceBalancing, ServiceOutcomes};
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::balance::format_affinity;
 use crate::{
@@ -18,7 +19,7 @@ use crate::{
 };
 
 #[derive(Debug, Args)]
-#[command(after_help = fields(&[], &[COLUMNS, EXTRA_FIELDS]))]
+#[command(after_help = fields(&[], &[COLUMNS, OUTCOME_COLUMNS, EXTRA_FIELDS]))]
 pub(crate) struct LbArgs {
     /// Output format: `table`, `json` (one object), a Go template per backend, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
@@ -39,31 +40,81 @@ const COLUMNS: &[(&str, &str)] = &[
 ];
 const EXTRA_FIELDS: &[(&str, &str)] = &[("ID", "ID"), ("KIND", "Kind"), ("ALGORITHM", "Algorithm")];
 
+/// The further columns of a service that has a canary, or ejects failing backends.
+pub(super) const OUTCOME_COLUMNS: &[(&str, &str)] = &[
+    ("CONNECTIONS", "Connections"),
+    ("REFUSED", "Refused"),
+    ("RESET", "Reset"),
+    ("UNANSWERED", "Unanswered"),
+    ("HANDSHAKE", "Handshake"),
+];
+
+pub(super) fn outcome_cells(it: &Outcomes) -> [Value; 5] {
+    let handshake =
+        if it.handshake == 0 { "-".to_owned() } else { crate::paths::micros(it.handshake / 1000) };
+    [
+        json!(it.connections),
+        json!(it.refused),
+        json!(it.reset),
+        json!(it.unanswered),
+        json!(handshake),
+    ]
+}
+
+#[derive(Serialize)]
+struct WithOutcomes<'a> {
+    #[serde(flatten)]
+    balancing: &'a ServiceBalancing,
+    #[serde(rename = "Outcomes", skip_serializing_if = "<[_]>::is_empty")]
+    outcomes: &'a [mesh_api::BackendOutcomes],
+}
+
 pub(super) async fn run(client: &Client, args: LbArgs) -> Result<()> {
     let path = format!("/mesh/service/{}/lb", escape(&args.service));
     let balancing: ServiceBalancing = client.get(&path).await?;
+    let path = format!("/mesh/service/{}/outcomes", balancing.service_id);
+    let outcomes = &client.get_if_known::<ServiceOutcomes>(&path).await?.backends;
     match args.format {
-        Format::Json => return object(&balancing, &ObjectFormat::Json),
+        Format::Json => {
+            return object(&WithOutcomes { balancing: &balancing, outcomes }, &ObjectFormat::Json);
+        }
         Format::Table => print_lines(heading(&balancing))?,
         Format::Rows(_) | Format::TableOf(_) => {}
     }
-    let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
+    let all = [COLUMNS, OUTCOME_COLUMNS, EXTRA_FIELDS].concat();
+    let (shown, extra) =
+        all.split_at(COLUMNS.len() + if outcomes.is_empty() { 0 } else { OUTCOME_COLUMNS.len() });
+    let (mut table, mut ejected) = (Table::with_extra(shown, extra), Vec::new());
     for backend in &balancing.backends {
-        table.values(vec![
+        let own = outcomes.iter().find(|it| it.id == backend.id).cloned().unwrap_or_default();
+        let state = match &*backend.state {
+            "active" if !own.ejected_by.is_empty() => {
+                ejected.push(format!(
+                    "{} is ejected by {}",
+                    backend.name,
+                    own.ejected_by.join(", ")
+                ));
+                "ejected"
+            }
+            "active" if own.canary => "canary",
+            state => state,
+        };
+        let mut cells = vec![
             json!(backend.name),
             json!(backend.node),
             json!(backend.addresses.join(", ")),
-            json!(backend.state),
+            json!(state),
             json!(backend.weight),
             json!(backend.flows),
             json!(backend.rate),
             json!(backend.total),
-            json!(backend.id),
-            json!(backend.kind),
-            json!(balancing.algorithm),
-        ]);
+        ];
+        cells.extend(outcome_cells(&own.outcomes));
+        cells.extend([json!(backend.id), json!(backend.kind), json!(balancing.algorithm)]);
+        table.values(cells);
     }
     table.print(&args.format)?;
+    ejected.iter().for_each(warning);
     warnings(&balancing).iter().for_each(warning);
     Ok(())
 }

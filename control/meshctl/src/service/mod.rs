@@ -5,6 +5,7 @@ mod addresses;
 mod autoscale;
 mod balance;
 mod bindings;
+mod canary;
 mod change;
 mod container;
 mod create;
@@ -99,7 +100,11 @@ pub(crate) enum Command {
     },
     /// Update a service, and replace its tasks if the change requires it
     Update(Box<update::UpdateArgs>),
-    /// Return a service to its previous spec
+    /// Compare a service's canary with its stable version
+    Canary(canary::CanaryArgs),
+    /// Roll out a service's canary
+    Promote(canary::PromoteArgs),
+    /// Return a service to its previous spec, or end its canary
     Rollback(update::RollbackArgs),
     /// Redistribute running tasks over the nodes, for example after a node comes back
     ///
@@ -137,6 +142,8 @@ pub(crate) async fn run(client: &Client, command: Command, argv: &[String]) -> R
         }
         Command::Scale { wait, services } => scale(client, wait, &services).await,
         Command::Update(args) => update::run(client, *args).await,
+        Command::Canary(args) => canary::show(client, args).await,
+        Command::Promote(args) => canary::promote(client, args).await,
         Command::Rollback(args) => update::roll_back(client, args).await,
         Command::Rebalance(args) => rebalance::run(client, args).await,
         Command::Rm { services } => {

@@ -10,8 +10,8 @@ use std::{
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use mesh_api::{Node, Service, Task, UpdateStatus};
-use mesh_types::error_chain;
+use mesh_api::{Node, Service, ServiceOutcomes, Task, UpdateStatus};
+use mesh_types::{canary::CANARY_LABEL, error_chain};
 use serde_json::Value;
 use tokio::{task::JoinSet, time::Instant};
 
@@ -73,6 +73,8 @@ pub(crate) struct View {
     /// The number of tasks of earlier specs that still run during an update. The other fields count
     /// only tasks of the newest spec.
     old: usize,
+    /// The share of the canary, if the update goes no further than that until it is promoted.
+    canary: Option<u8>,
 }
 
 impl View {
@@ -181,7 +183,8 @@ pub(crate) async fn wait_for_state(
             view.places.values().filter(|(state, _)| target_states.contains(&&state[..])).count();
         let unplaced = view.desired == 0 && is_global(&service);
         // Keep waiting while an update is in progress, because it may still be rolled back.
-        if reached.min(view.started) >= view.desired && !unplaced && update != Update::InProgress {
+        let rests = update != Update::InProgress || view.canary.is_some();
+        if reached.min(view.started) >= view.desired && !unplaced && rests {
             return Ok(());
         }
         reporter.view(&view)?;
@@ -235,14 +238,19 @@ async fn converge(client: &Client, id: &str, goal: Goal, mut reporter: Reporter)
             );
         }
         let converged = view.running == view.desired && (view.desired > 0 || !is_global(&service));
-        if converged && update != Update::InProgress {
+        if converged && (update != Update::InProgress || view.canary.is_some()) {
             // The leader completes an update only after it has watched the new tasks for failures,
             // so there is no need to watch them again.
             let done = update == Update::Complete && stable_since.is_none();
             let monitor = if done { Duration::ZERO } else { monitor(&service) };
             let since = *stable_since.get_or_insert_with(Instant::now);
             if since.elapsed() >= monitor {
-                return reporter.converged(id);
+                let Some(percent) = view.canary else { return reporter.converged(id) };
+                let name = service.spec["Name"].as_str().unwrap_or(id);
+                return reporter.line(format!(
+                    "the canary gets {percent}% of new connections: see `meshctl service canary \
+                     {name}`"
+                ));
             }
             if !monitor.is_zero() {
                 reporter.verify(monitor)?;
@@ -306,6 +314,7 @@ pub(crate) async fn fetch_view(client: &Client, service: &Service, with_old: boo
             started: running,
             failed: None,
             old: 0,
+            canary: None,
         });
     }
     let filters = [format!("service={}", service.id), "_up-to-date=true".to_owned()];
@@ -313,6 +322,14 @@ pub(crate) async fn fetch_view(client: &Client, service: &Service, with_old: boo
     let nodes: Vec<Node> = client.get("/nodes").await?;
     let replicas = service.spec.pointer("/Mode/Replicated/Replicas").and_then(Value::as_u64);
     let mut snapshot = view(tasks, &nodes, replicas);
+    if service.spec["Labels"].get(CANARY_LABEL).is_some() {
+        let path = format!("/mesh/service/{}/outcomes?tasks-only=true", service.id);
+        let canary = client.get_if_known::<ServiceOutcomes>(&path).await?.canary;
+        if let Some(status) = canary.filter(|status| !status.promoted) {
+            (snapshot.desired, snapshot.canary) =
+                (status.canary.desired.try_into()?, Some(status.percent));
+        }
+    }
     let status = service.update_status.as_ref();
     if with_old && status.is_some_and(|update| !update.state.ends_with("completed")) {
         let filters = [
@@ -402,7 +419,7 @@ fn view(tasks: Vec<Task>, nodes: &[Node], replicas: Option<u64>) -> View {
             (place, (status.state, detail))
         })
         .collect();
-    View { desired, running, places, started, failed, old: 0 }
+    View { desired, running, places, started, failed, old: 0, canary: None }
 }
 
 /// Displays progress.

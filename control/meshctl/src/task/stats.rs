@@ -2,17 +2,17 @@
 
 use anyhow::{Result, bail};
 use clap::Args;
-use mesh_api::TaskStats;
+use mesh_api::{Counters, TaskStats};
 use serde_json::json;
 
 use crate::{
     client::{Client, escape},
-    output::{Format, Table, fields, memory_size, print_error},
+    output::{Format, Table, fields, memory_size, print_error, warning},
     paths::size,
 };
 
 #[derive(Debug, Args)]
-#[command(after_help = fields(&[], &[COLUMNS]))]
+#[command(after_help = fields(&[], &[COLUMNS, COUNTER_COLUMNS]))]
 pub(crate) struct StatsArgs {
     /// Output format: `table`, `json` (one object per line), a Go template, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
@@ -20,6 +20,9 @@ pub(crate) struct StatsArgs {
     /// Accepted for compatibility with `docker stats`; the command always prints one sample
     #[arg(long = "no-stream")]
     _no_stream: bool,
+    /// List what the kernel counts for the tasks and their nodes: resets, drops, pressure and more
+    #[arg(long)]
+    counters: bool,
     /// Task ids, names, or `SERVICE.SLOT` [default: all running tasks]
     tasks: Vec<String>,
 }
@@ -36,10 +39,37 @@ const COLUMNS: &[(&str, &str)] = &[
     ("THROTTLED TIME", "ThrottledTime"),
 ];
 
+const COUNTER_COLUMNS: &[(&str, &str)] = &[
+    ("TASK", "Name"),
+    ("NODE", "Node"),
+    ("COUNTER", "Counter"),
+    ("VALUE", "Value"),
+    ("SYMPTOM", "Symptom"),
+];
+
+fn list_counters(counters: &Counters, format: &Format) -> Result<()> {
+    let mut table = Table::new(COUNTER_COLUMNS);
+    let tasks = counters.tasks.iter().map(|it| (&*it.name, &it.node, &it.counters));
+    for (task, node, readings) in
+        tasks.chain(counters.nodes.iter().map(|it| ("-", &it.name, &it.counters)))
+    {
+        for it in readings {
+            table.row([task, node, &it.name, &it.text, &it.symptom].map(str::to_owned).into());
+        }
+    }
+    counters.uncounted.iter().for_each(|node| warning(&node.reason));
+    table.print(format)
+}
+
 pub(super) async fn run(client: &Client, args: StatsArgs) -> Result<()> {
     let names: Vec<String> = args.tasks.iter().map(|name| escape(name)).collect();
     let path = format!("/mesh/task/stats?task={}", names.join(","));
-    let stats: Vec<TaskStats> = client.get(&path).await?;
+    let counters = format!("/mesh/counters?task={}", names.join(","));
+    if args.counters {
+        return list_counters(&client.get(&counters).await?, &args.format);
+    }
+    let (stats, counters): (Vec<TaskStats>, Counters) =
+        tokio::try_join!(client.get(&path), client.get_if_known(&counters))?;
     let (known, unknown): (Vec<_>, Vec<_>) = stats.into_iter().partition(|s| s.error.is_empty());
     let mut table = Table::new(COLUMNS);
     for task in known {
@@ -57,6 +87,12 @@ pub(super) async fn run(client: &Client, args: StatsArgs) -> Result<()> {
         ]);
     }
     table.print(&args.format)?;
+    for task in &counters.tasks {
+        let first = task.counters.iter().find(|it| !it.symptom.is_empty());
+        first
+            .iter()
+            .for_each(|it| warning(format!("{} on {} {}", task.name, task.node, it.symptom)));
+    }
     let mut failed = unknown.iter().map(|task| format!("{}: {}", task.name, task.error));
     let Some(last) = failed.next_back() else { return Ok(()) };
     for text in failed {

@@ -51,6 +51,10 @@ const COLLECTED: &[&Metric] = &[
     &list::LB_TABLE_FULL,
     &list::LB_FLOWS,
     &list::LB_FLOWS_MAX,
+    &list::BACKEND_CONNECTIONS,
+    &list::BACKEND_OUTCOMES,
+    &list::BACKEND_HANDSHAKES,
+    &list::BACKEND_EJECTED,
     &list::FLOW_CONNECTIONS,
     &list::FLOW_REFUSED,
     &list::FLOW_DENIED,
@@ -150,6 +154,7 @@ async fn collect_member(member: &Member) {
         list::CERTIFICATE_EXPIRY.set(&[], end.as_secs());
     }
     member.collect_metrics();
+    member.dataplane.collect_metrics().await;
     member.handler.traffic.collect_metrics().await;
     // A node that is starting has no counters yet.
     for CounterValue { name, value, is_drop } in member.handler.counters().await.unwrap_or_default()

@@ -18,15 +18,23 @@ use crate::{
     contract::{ShimSpec, TaskDir},
 };
 
+/// The directory of a task's v2 cgroup.
+///
+/// # Errors
+/// File system errors, and `NotFound` when the task is not on this node.
+pub fn cgroup(dir: &TaskDir) -> io::Result<PathBuf> {
+    let spec: ShimSpec = TaskDir::read_json(&dir.spec())?.ok_or(io::ErrorKind::NotFound)?;
+    Ok(Cgroup::new(&spec.cgroup).task())
+}
+
 /// The processes of a task, except the executor's own helpers.
 ///
 /// # Errors
 /// File system errors, and `NotFound` when the task is not on this node.
 pub fn processes(dir: &TaskDir) -> io::Result<BTreeSet<u32>> {
-    let spec: ShimSpec = TaskDir::read_json(&dir.spec())?.ok_or(io::ErrorKind::NotFound)?;
     let program = |pid: &str| fs::metadata(format!("/proc/{pid}/exe")).map(|p| (p.dev(), p.ino()));
     let shim = program(fs::read_to_string(dir.shim_pid())?.trim())?;
-    let procs = fs::read_to_string(Cgroup::new(&spec.cgroup).task().join("cgroup.procs"))?;
+    let procs = fs::read_to_string(cgroup(dir)?.join("cgroup.procs"))?;
     // A process that has exited meanwhile is skipped.
     let others = procs.lines().filter(|pid| program(pid).is_ok_and(|program| program != shim));
     Ok(others.filter_map(|pid| pid.parse().ok()).collect())

@@ -137,6 +137,8 @@ fn desired_state(
         idle: false,
         ready: 0,
         weighted: false,
+        canary: None,
+        eject: None,
         host_mode: false,
         identity: Default::default(),
     };

@@ -50,8 +50,8 @@ pub struct EndpointEntry {
     pub ingress: bool,
     /// Whether the endpoint is draining, and so gets no new flows.
     pub draining: bool,
-    /// Whether the endpoint's node is unreachable. If so, the BPF programs choose a new backend for
-    /// each flow to this endpoint that has not seen a reply yet.
+    /// Whether the endpoint's node is unreachable, or it is ejected. If so, the BPF programs choose
+    /// a new backend for each flow to this endpoint that has not seen a reply yet.
     pub withdrawn: bool,
     /// Whether the endpoint is on this node and about to stop. New flows then go to other backends,
     /// even if another node chose this endpoint.
@@ -136,6 +136,8 @@ pub struct ServiceEntry {
     /// Whether the service is scaled to zero, so that connections are refused at once. See
     /// [`Service::idle`](crate::Service::idle).
     pub idle: bool,
+    /// Whether the outcomes of connections are counted.
+    pub watched: bool,
     /// Whether the service has no active backend, but draining backends may still hold connections.
     pub draining: bool,
     /// How the BPF programs pick a backend for a new flow.

@@ -124,3 +124,12 @@ fn a_host_port_leads_to_the_newest_local_task_that_serves() {
         assert_eq!(active(&services[0]), Vec::from_iter(backend.map(endpoint)));
     }
 }
+
+#[test]
+fn an_ejected_backend_returns_when_its_sibling_is_lost() {
+    let mut world = World { ejected: [1].into(), ..small() };
+    world.balancing.eject = Some(std::time::Duration::MAX);
+    assert_eq!(active(&world.desired().services[0]), [endpoint(3)]);
+    world.withdrawn = BTreeSet::from([2]);
+    assert_eq!(active(&world.desired().services[0]), [endpoint(1)]);
+}

@@ -147,7 +147,7 @@ fn edit(records: &mut RecordSet, number: u64) {
 fn incremental_plans_match_full_plans_and_are_safe_at_every_step() {
     use proptest::{strategy::ValueTree, test_runner::TestRunner};
     let mut runner = TestRunner::deterministic();
-    let steps = prop::collection::vec((0u8..16, 1u64..16, 1u64..4, 1u64..4, 0u8..4), 10);
+    let steps = prop::collection::vec((0u8..19, 1u64..16, 1u64..4, 1u64..4, 0u8..4), 10);
     let (runs, mut incremental) = ((worlds(), steps), 0);
     for _ in 0..40 {
         let (mut world, steps) = runs.new_tree(&mut runner).unwrap().current();
@@ -166,6 +166,10 @@ fn incremental_plans_match_full_plans_and_are_safe_at_every_step() {
                 8 => _ = toggle(&mut world.withdrawn_encrypted, at),
                 9 | 10 => _ = toggle(&mut world.with_rules, service),
                 12 => _ = toggle(&mut world.nodes, 2 + at % 2),
+                16.. => {
+                    world.balancing.eject = Some(std::time::Duration::MAX);
+                    toggle(&mut world.ejected, id);
+                }
                 13..=15 => _ = toggle(&mut edits, u64::from(variant) + 4 * (id % 2)),
                 _ => variants
                     .extend(world.endpoints.keys().skip(id as usize / 2).map(|it| (*it, variant))),

@@ -16,6 +16,8 @@ pub(crate) struct World {
     pub(crate) attached: BTreeMap<u64, BTreeSet<u64>>,
     pub(crate) mtu: u32,
     pub(crate) withdrawn: BTreeSet<u64>,
+    /// The endpoints that the node has ejected.
+    pub(crate) ejected: BTreeSet<u64>,
     /// Namespaces whose tasks are about to end.
     pub(crate) closed: BTreeSet<u64>,
     /// Whether the overlay and the ingress network are encrypted.
@@ -224,7 +226,9 @@ impl World {
         let mut ports = Ports::default();
         ports.follow(number(1), records, underlay);
         ports.settle(self.programs.clone(), &BTreeSet::new());
+        let ejected = records.endpoints.keys().filter(|(_, id)| self.ejected.contains(&id.get()));
         work(&Input {
+            ejected: &ejected.copied().collect(),
             node: number(1),
             records,
             layer2: &Default::default(),
@@ -323,6 +327,7 @@ pub(crate) fn worlds() -> impl Strategy<Value = World> {
                     withdrawn_encrypted,
                     path_mtu,
                     detours: BTreeMap::new(),
+                    ejected: BTreeSet::new(),
                     programs: Programs::new(),
                     balancing: Balancing {
                         algorithm,

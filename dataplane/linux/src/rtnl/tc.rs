@@ -10,7 +10,7 @@ use netlink_packet_route::{
     RouteNetlinkMessage,
     tc::{
         TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcHeader, TcMessage,
-        TcOption,
+        TcOption, TcStats,
     },
 };
 
@@ -49,6 +49,19 @@ pub(crate) fn ingress_only(socket: &mut Socket) -> Result<BTreeSet<u32>, Netlink
         header_of_kind(body, "ingress").map(|header| header.index.cast_unsigned())
     })?;
     Ok(links.into_iter().collect())
+}
+
+/// The counters of a link's root queueing discipline, which include those of its children.
+pub(crate) fn root_qdisc(socket: &mut Socket, index: u32) -> Result<Option<TcStats>, NetlinkError> {
+    let message = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let mut found = dump(socket, &message, |body| {
+        let is_root =
+            |it: &TcHeader| (it.index.cast_unsigned(), it.parent) == (index, TcHandle::ROOT);
+        let header = TcHeader::parse(body).ok().filter(is_root)?;
+        let stats = attributes_after(&header, body).find(|it| it.kind() == libc::TCA_STATS)?;
+        TcStats::parse(stats.value()).ok()
+    })?;
+    Ok(found.pop())
 }
 
 /// Adds our filter, or replaces its program in one step.

@@ -54,7 +54,7 @@ pub(super) const SLICES: &[Slice] = &[
     labs(&["long-few/", "long-ebpf/", "long-order/"]),
     slice(Part::Deny, &[]),
     kernels(4),
-    labs(&["long-homes/", "long-distance/", "long-slow/"]),
+    labs(&["long-homes/", "long-distance/", "long-slow/", "long-releases/"]),
     kernels(5),
     labs(&["long-room/", "long-faults/"]),
     slice(Part::Semver, &[]),

@@ -4,9 +4,10 @@ use mesh_api::{Finding, Verdict};
 
 /// The order of the checks in the response. Basic checks come first, because their failures often
 /// explain later ones.
-const ORDER: [&str; 21] = [
+const ORDER: [&str; 23] = [
     "node", "manager", "clock", "path", "loss", "mtu", "tcp", "dns", "way out", "host", "alias",
-    "task", "cpu", "listen", "route", "name", "policy", "call", "address", "port", "zone",
+    "task", "cpu", "counter", "listen", "backend", "route", "name", "policy", "call", "address",
+    "port", "zone",
 ];
 
 pub(super) fn finding(

@@ -9,7 +9,8 @@ use mesh_types::ServiceId;
 
 use super::finding::finding;
 
-const CHECKS: [(Kind, &str); 5] = [
+const CHECKS: [(Kind, &str); 6] = [
+    (Kind::Ejected, "backend"),
     (Kind::PathLoss, "loss"),
     (Kind::CpuLimit, "cpu"),
     (Kind::Routes, "route"),

@@ -19,5 +19,6 @@ pub mod results;
 mod routed;
 pub mod service;
 pub mod state;
+pub mod symptoms;
 pub mod tasks;
 pub mod tcp;

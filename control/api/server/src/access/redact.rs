@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::Access;
 use crate::{convert, request::typed};
 
-const HIDDEN: &str = "only an admin or a deployer of its stack sees the details";
+pub(crate) const HIDDEN: &str = "only an admin or a deployer of its stack sees the details";
 
 /// The fields of `GET /info` that non-admins may see. Proxies and registry mirrors are omitted:
 /// their URLs can hold credentials.
@@ -67,6 +67,7 @@ const INFO_FIELDS: &[&str] = &[
 /// The event attributes that non-admins may see, listed without the suffixes `.old` and `.new`.
 const EVENT_ATTRIBUTES: &[&str] = &[
     "availability",
+    "canary",
     "desired",
     "exitCode",
     "image",

@@ -131,6 +131,7 @@ pub(super) fn add_details(record: &mut AuditRecord, rule: &Rule, uri: &Uri, body
 fn parameters(action: &str) -> &'static [&'static str] {
     match action {
         "service update" => &["rollback"],
+        "service promote" => &["at-once"],
         "service rebalance" => &["dry-run"],
         "network bench" => &["from", "to", "duration", "port"],
         "swarm update" => &["rotateWorkerToken", "rotateManagerToken", "rotateManagerUnlockKey"],

@@ -13,7 +13,7 @@ use mesh_control::{
 use mesh_types::{
     NodeId,
     balance::{
-        AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Algorithm, Balancing,
+        AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Algorithm, Balancing, EJECT_LABEL,
         PREFER_LABEL, Preference, WEIGHT_LABEL, Weights,
     },
     spec::{EndpointMode, ServiceMode},
@@ -40,6 +40,9 @@ pub(crate) fn warnings(store: &Store, service: &Service) -> Vec<String> {
     let no_effect = |reason: &str| {
         let (first, second) = match has_algorithm {
             true => (ALGORITHM_LABEL, WEIGHT_LABEL),
+            false if balancing.eject.is_some() => {
+                return vec![format!("{EJECT_LABEL} has no effect on {name}: {reason}")];
+            }
             false => (AFFINITY_LABEL, PREFER_LABEL),
         };
         vec![format!("{first} and {second} have no effect on {name}: {reason}")]
@@ -86,6 +89,9 @@ pub(crate) fn warnings(store: &Store, service: &Service) -> Vec<String> {
     if balancing.affinity.is_some() || !balancing.prefer.is_none() {
         let how = format!("{name} without affinity or preference");
         warnings.extend(older_nodes(store, Level::from(2), &how));
+    }
+    if balancing.eject.is_some() {
+        warnings.extend(older_nodes(store, Level::from(3), &format!("{name} without ejection")));
     }
     warnings
 }

@@ -4,6 +4,7 @@
 //! queried twice, to compute the rate.
 
 pub(crate) mod advice;
+pub(crate) mod outcomes;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -115,7 +116,6 @@ fn stored_backends(store: &Store, service: &Service, balancing: &Balancing) -> V
         let first = endpoints.first()?;
         let node = nodes.get(&first.node)?;
         let is_task = store.tasks.contains_key(&id);
-        let name = first.task_name.strip_suffix(&format!(".{id}")).unwrap_or(&first.task_name);
         let listed =
             endpoints.iter().filter(|it| endpoints.len() == 1 || Some(it.network) != ingress);
         // List only the first address of an ingress endpoint. If it has a second, that is the
@@ -135,7 +135,7 @@ fn stored_backends(store: &Store, service: &Service, balancing: &Balancing) -> V
         };
         let view = api::Backend {
             id: id.to_string(),
-            name: name.to_owned(),
+            name: first.short_name().to_owned(),
             kind: if is_task { "task" } else { "attachment" }.into(),
             node: node.name().to_owned(),
             addresses: addresses.map(|address| address.to_string()).collect(),

@@ -21,10 +21,12 @@ use mesh_diagnosis::{
         measured, ports,
         results::PlanResults,
         service::{self, SERVICES_MAX, TargetPorts},
+        symptoms,
     },
 };
 
 use super::{
+    counters::Selection,
     error::ApiError,
     find,
     node_api::SwarmState,
@@ -61,10 +63,16 @@ async fn whole_cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
     };
     let managers = node_api.managers();
     let endpoints = managers.iter().map(|manager| (manager.node, manager.address)).collect();
+    let measurement =
+        read_stale(node_api, Selection::all).unwrap_or_default().begin(node_api).await;
     let results = calls::run(node_api, plan, Some(endpoints)).await;
+    let mut counters = measurement.finish(node_api, |_, _| true).await.unwrap_or_default();
+    // Every cluster asks for outside names that do not exist.
+    counters.missed_names.retain(|name| !name.nearest.is_empty());
     let mut causes = Causes::default();
     let mut findings =
         faults_behind_ports(node_api, &results, &addresses, &mut causes).await.unwrap_or_default();
+    findings.extend(symptoms::findings(&counters));
     findings.extend(tcp::check(node_api, &results).await);
     let facts = read_stale(node_api, |store| StoreFacts::new(store, &results)).unwrap_or_default();
     let managers: Vec<_> =
@@ -136,7 +144,13 @@ async fn check_service(
     let mut findings = report.findings;
     let plan =
         read_stale(node_api, |store| service::calls(store, service, caller, &targets, &addresses))?;
+    let selection = read_stale(node_api, |store| {
+        let both = caller.into_iter().chain([service]);
+        Selection::of(store, both.flat_map(|it| store.tasks.of(it.id)))
+    })?;
+    let measurement = selection.begin(node_api).await;
     let results = calls::run(node_api, plan, None).await;
+    let counters = measurement.finish(node_api, |_, _| true).await?;
     if service::needs_second_inspection(&results, &causes) {
         causes = Causes::default();
         findings = calls::inspect(node_api, service)
@@ -144,6 +158,7 @@ async fn check_service(
             .evaluate(service, &expected, &mut causes)
             .findings;
     }
+    findings.extend(symptoms::findings(&counters));
     findings.extend(results.findings(causes));
     findings.extend(read_stale(node_api, |store| {
         measured::findings(store, Some(service.id), now_ms())

@@ -136,6 +136,8 @@ async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
         [(0, 100), (secs, 110)].map(|(secs, total)| {
             let unreached = BTreeSet::from_iter(unreached.iter().copied());
             Some(LoadsResponse {
+                outcomes: [].into(),
+                ejected: [].into(),
                 at_ns: secs * 1_000_000_000,
                 unreached: first.iter().map(|it| (it.network, unreached.clone())).collect(),
                 flows: first.iter().map(|it| (it.id, Flows { open: 3, total })).collect(),

@@ -198,6 +198,7 @@ impl State {
                     desired: TaskState::Running,
                     start_at_ms: None,
                     replaces: None,
+                    spec_version: None,
                 });
             }
         }
@@ -632,6 +633,7 @@ impl NodeApi for Fake {
     ) -> Result<UsageResponse, ApiError> {
         let usage = Usage { tasks: 3, cpus: 2, memory: 1 << 20, ..Usage::default() };
         Ok(UsageResponse {
+            counters: None,
             tasks: request.tasks.into_iter().map(|id| (id, usage.clone())).collect(),
         })
     }

@@ -26,7 +26,16 @@ async fn a_task_reports_that_it_waits_for_its_predecessor() {
     for command in [
         Command::ChangeTasks(vec![
             TaskChange::Desire { id: old, state: TaskState::Shutdown },
-            TaskChange::Create { id, service, slot, node: None, desired, start_at_ms, replaces },
+            TaskChange::Create {
+                id,
+                service,
+                slot,
+                node: None,
+                desired,
+                start_at_ms,
+                replaces,
+                spec_version: None,
+            },
             TaskChange::Allocate { id },
             TaskChange::Assign { id, node },
         ]),

@@ -5,6 +5,7 @@
 
 use mesh_types::{
     autoscale::AUTOSCALE_LABEL,
+    canary::CANARY_LABEL,
     policy::{Direction, Mode, POLICY, RulePeer, parse_rules},
     spec::{ServiceMode, ServiceSpec},
     template::quoted,
@@ -28,6 +29,7 @@ pub(super) fn check(
     let mut confined = others.chain([user]).filter(|it| !it.confinement.is_default());
     let refusal = confined.find_map(|user| {
         lacks_limit(&user.confinement, spec, before)
+            .or_else(|| stable_lacks_limit(store, &user.confinement, spec))
             .or_else(|| exceeds_quota(store, user, spec, before))
             .or_else(|| widens_policy(store, &user.confinement, spec, before))
     });
@@ -91,6 +93,19 @@ fn lacks_limit(
     let (.., flag, key) = all.into_iter().find(|(quota, limit, ..)| *quota != 0 && *limit == 0)?;
     let why = format!("it needs {flag}, or deploy.resources.limits.{key} in a stack file");
     (!before.is_some_and(is_no_more)).then_some(why)
+}
+
+/// Beside a canary, the stable spec runs at the new spec's scale.
+fn stable_lacks_limit(
+    store: &Store,
+    confinement: &Confinement,
+    spec: &ServiceSpec,
+) -> Option<String> {
+    let service =
+        store.services.named(&spec.name).filter(|_| spec.labels.contains_key(CANARY_LABEL))?;
+    let stable = service.canary.and(service.previous_spec.as_deref()).unwrap_or(&service.spec);
+    let why = lacks_limit(confinement, stable, None).filter(|_| !only_scales(stable, spec))?;
+    Some(format!("{why}, before it can have a canary"))
 }
 
 fn exceeds_quota(

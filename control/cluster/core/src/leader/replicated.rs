@@ -1,6 +1,6 @@
 //! Replicated services: a number of slots, each with one task.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{NodeId, task::TaskState};
 
@@ -14,7 +14,14 @@ use super::{
 };
 use crate::model::{Place, Service, Task};
 
-pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>, replicas: u64) {
+/// A new slot is none of those in `taken`, and is added to them.
+pub(super) fn plan(
+    round: &mut Round<'_>,
+    service: &Service,
+    places: &Places<'_>,
+    replicas: u64,
+    taken: &mut BTreeSet<u64>,
+) {
     let mut slots: BTreeMap<u64, &Task> = BTreeMap::new();
     for (place, tasks) in places {
         if let (Place::Slot(slot), Some(task)) = (place, update::serving(tasks)) {
@@ -71,7 +78,8 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
         }
     }
     let missing = replicas.saturating_sub(slots.len());
-    let free: Vec<u64> = (1..).filter(|slot| !slots.contains_key(slot)).take(missing).collect();
+    let is_free = |slot: &u64| !slots.contains_key(slot) && taken.insert(*slot);
+    let free: Vec<u64> = (1..).filter(is_free).take(missing).collect();
     // A task that writes to a persistent mount counts as a replica until it has ended, even if
     // scaling down has removed its slot. Otherwise scaling up again would start a second writer in
     // another slot while the first is still stopping.

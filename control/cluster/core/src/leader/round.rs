@@ -187,8 +187,18 @@ impl<'a> Round<'a> {
             let at = ApplyContext { revision: self.store.revision, now_ms: self.now_ms };
             self.created.push(first_task(at, id, service, (slot, node)));
         }
-        let service = service.id;
-        self.push(TaskChange::Create { id, service, slot, node, desired, start_at_ms, replaces });
+        let canary = self.store.services.get(&service.id).and_then(|it| it.canary);
+        let (service, spec_version) = (service.id, canary.map(|_| service.spec_version));
+        self.push(TaskChange::Create {
+            id,
+            service,
+            slot,
+            node,
+            desired,
+            start_at_ms,
+            replaces,
+            spec_version,
+        });
     }
 
     /// Whether a node was removed, or its daemon is disconnected and so cannot receive commands.

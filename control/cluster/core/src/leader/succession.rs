@@ -123,6 +123,7 @@ pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
     }
     service.active_rollout().is_some_and(|(_, policy)| policy.order == UpdateOrder::StopFirst)
         && service.outdates(task)
+        && (service.canary.is_none() || service.is_canary(task))
 }
 
 /// The unreachable node that keeps a task from starting. The task's predecessor runs there, and

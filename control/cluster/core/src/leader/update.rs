@@ -119,6 +119,9 @@ pub(super) fn plan(
         }
     }
     if [&states.outdated, &states.moving, &states.deferred].iter().all(|it| it.is_empty()) {
+        if service.canary.is_some() {
+            return;
+        }
         if round.now_ms < stable_ms {
             round.wake(stable_ms);
             return;

@@ -30,7 +30,7 @@ struct Feature {
 /// The features that every node must support. A message about an outdated node names only the first
 /// feature that is in use. Network policy comes first, because an unenforced policy has no other
 /// visible symptom.
-const FEATURES: [Feature; 8] = [
+const FEATURES: [Feature; 9] = [
     Feature { is_supported: Level::has_policy, name: "network policy", users: Store::policy_users },
     Feature { is_supported: Level::has_nat, name: "nodes behind NAT", users: behind_nat },
     Feature { is_supported: Level::grows_networks, name: "networks that have grown", users: grown },
@@ -47,7 +47,13 @@ const FEATURES: [Feature; 8] = [
     },
     Feature { is_supported: Level::has_zone, name: "names in a zone", users: dns_names },
     Feature { is_supported: Level::has_layer2, name: "routes or multicast", users: with_layer2 },
+    Feature { is_supported: Level::counts_outcomes, name: "canaries", users: with_canary },
 ];
+
+fn with_canary(store: &Store) -> BTreeSet<&str> {
+    let users = store.services.values().filter(|service| service.canary.is_some());
+    users.map(|service| service.spec.name.as_str()).collect()
+}
 
 fn behind_nat(store: &Store) -> BTreeSet<&str> {
     let is_behind = |node: &&Node| node.description.nat.is_some() && !node.status.has_left();

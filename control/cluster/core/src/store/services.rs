@@ -18,7 +18,7 @@ use super::{
 use crate::{
     access::only_scales,
     command::{Outcome, Rejection},
-    model::{JobRun, Service, UpdateState, UpdateStatus},
+    model::{Canary, JobRun, Service, UpdateState, UpdateStatus},
     policy::{enforced_on, opened_since},
 };
 
@@ -108,6 +108,8 @@ impl Store {
             abandoned: None,
             unselected: self.unselected(spec, None),
             confinements: self.confinements(spec, None),
+            canary: None,
+            failed_canary: None,
         };
         service.adopt_autoscaling(self.level, spec.mode);
         self.services.insert(id, service);
@@ -144,7 +146,8 @@ impl Store {
             dns_names: self.choose_dns_names(spec, Some(old))?,
             routes: self.choose_routes(spec, Some(old))?,
         };
-        self.replace_spec(at, id, spec, in_effect, leases)?;
+        let canary = self.next_canary(at, old, spec)?;
+        self.replace_spec(at, id, spec, in_effect, leases, canary)?;
         let released = self.services.get_mut(&id).filter(|_| ends_confinement).map(|service| {
             service.confinements.clear();
             format!(
@@ -166,6 +169,7 @@ impl Store {
         spec: &ServiceSpec,
         in_effect: InEffect,
         Leases { vips: fixed, floating, dns_names, routes }: Leases,
+        canary: Option<Canary>,
     ) -> Result<(), Rejection> {
         let old = self.services.get(&id).ok_or_else(|| not_found(id))?;
         self.check_spec(spec)?;
@@ -192,18 +196,27 @@ impl Store {
         if let Some(mut service) = self.services.remove(&id) {
             let previous = std::mem::replace(&mut service.spec, spec.clone());
             service.adopt_autoscaling(self.level, previous.mode);
-            service.previous_spec = Some(Box::new(previous));
-            service.previous_binds = std::mem::replace(&mut service.binds, in_effect.bindings);
-            service.previous_has_policy =
-                std::mem::replace(&mut service.has_policy, in_effect.policy);
+            // While a canary runs, a rollback returns to the stable spec, at the current scale.
+            if let Some(stable) =
+                service.previous_spec.as_mut().filter(|_| service.canary.is_some())
+            {
+                stable.mode = service.spec.mode;
+            } else {
+                service.previous_spec = Some(Box::new(previous));
+                (service.previous_binds, service.previous_has_policy) =
+                    (service.binds, service.has_policy);
+                service.previous_floating = std::mem::take(&mut service.floating);
+                service.previous_has_dns_names = !old_names.is_empty();
+                service.previous_has_routes = !old_routes.is_empty();
+            }
+            (service.binds, service.has_policy) = (in_effect.bindings, in_effect.policy);
+            (service.canary, service.failed_canary) = (canary.or(service.canary), None);
             service.opened_by_rollback.clear();
             (service.private_aliases, service.unselected) = (private_aliases, unselected);
             service.confinements = confinements;
             service.vips = vips;
             service.ports = ports;
-            service.previous_floating = std::mem::replace(&mut service.floating, floating);
-            service.previous_has_dns_names = !old_names.is_empty();
-            service.previous_has_routes = !old_routes.is_empty();
+            service.floating = floating;
             service.job = run;
             if outdated || new_run {
                 service.spec_version = at.revision;
@@ -223,8 +236,14 @@ impl Store {
                 (None, Some(_)) => service.update = None,
                 (None, None) => {}
             }
+            if canary.is_some() {
+                service.note_canary();
+            }
             at.touch(&mut service.meta);
             self.services.insert(id, service);
+        }
+        if canary.is_none() {
+            self.end_canary(at, id);
         }
         Ok(())
     }
@@ -269,6 +288,7 @@ impl Store {
             service.conclude(at, state, message.to_owned());
             return;
         }
+        let failed_canary = service.canary.map(|_| message.to_owned());
         let networks = service.spec.networks.clone();
         let enforced = enforced_on(self, id, &networks);
         let done = self.roll_back(at, id, message);
@@ -277,7 +297,7 @@ impl Store {
         match done {
             // The spec that failed must not become the target of a later rollback.
             Ok(_) => {
-                service.previous_spec = None;
+                (service.previous_spec, service.failed_canary) = (None, failed_canary);
                 (service.previous_binds, service.previous_has_policy) = (false, false);
                 service.previous_floating.clear();
                 service.opened_by_rollback = opened;
@@ -345,7 +365,7 @@ impl Store {
             self.routes_of(service).into_iter().filter(stays).collect()
         });
         let leases = Leases { vips, floating, dns_names, routes };
-        self.replace_spec(at, id, &previous, in_effect, leases)?;
+        self.replace_spec(at, id, &previous, in_effect, leases, None)?;
         if let Some(service) = self.services.get_mut(&id) {
             service.begin(at, UpdateState::RollbackStarted, message.to_owned());
             // The restored spec may be the deployer's.
@@ -448,7 +468,7 @@ impl Store {
 }
 
 impl Service {
-    fn begin(&mut self, at: ApplyContext, state: UpdateState, message: String) {
+    pub(super) fn begin(&mut self, at: ApplyContext, state: UpdateState, message: String) {
         // A job has runs instead of rolling updates.
         if self.job.is_some() {
             return;
@@ -472,6 +492,6 @@ impl Service {
 /// The most replicas of one service. Each replica is a task in the store, and more would swamp it.
 pub(crate) const MAX_REPLICAS: u64 = 10_000;
 
-fn not_found(id: ServiceId) -> Rejection {
+pub(super) fn not_found(id: ServiceId) -> Rejection {
     Rejection::NotFound(format!("service {id} not found"))
 }

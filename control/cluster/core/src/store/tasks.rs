@@ -28,11 +28,21 @@ impl Store {
 
     fn change_task(&mut self, at: ApplyContext, change: &TaskChange, holders: &mut Holders) {
         match change {
-            TaskChange::Create { id, service, slot, node, desired, start_at_ms, replaces } => {
+            TaskChange::Create {
+                id,
+                service,
+                slot,
+                node,
+                desired,
+                start_at_ms,
+                replaces,
+                spec_version,
+            } => {
                 let request = TaskRequest {
                     desired: *desired,
                     start_at_ms: *start_at_ms,
                     replaces: *replaces,
+                    spec_version: *spec_version,
                 };
                 self.create_task(at, *id, *service, (*slot, *node), request);
             }
@@ -48,6 +58,9 @@ impl Store {
             }
             TaskChange::EndMove { service, task, error } => {
                 self.end_move(*service, *task, error.as_deref());
+            }
+            TaskChange::EndCanary { service, version } => {
+                self.finish_promotion(at, *service, *version)
             }
             TaskChange::Delete { id } => self.delete_task(*id),
             TaskChange::Update { service, spec_version, state, message } => {
@@ -65,6 +78,13 @@ impl Store {
         request: TaskRequest,
     ) {
         let Some(service) = self.services.get(&service) else { return };
+        // A task without a version was planned before the canary began, for a stable slot.
+        let stable =
+            service.stable().filter(|_| request.spec_version != Some(service.spec_version));
+        let service = stable.as_ref().unwrap_or(service);
+        if request.spec_version.is_some_and(|version| version != service.spec_version) {
+            return;
+        }
         let unknown = node.is_some_and(|node| !self.nodes.contains_key(&node));
         let past: Vec<&Task> = self.tasks.at(service.id, Place::new(slot, node)).collect();
         let taken = past.iter().any(|task| {
@@ -395,6 +415,7 @@ struct TaskRequest {
     desired: TaskState,
     start_at_ms: Option<u64>,
     replaces: Option<TaskId>,
+    spec_version: Option<Revision>,
 }
 
 /// The restart count for the task that replaces `before`, and when counting began. The count resets

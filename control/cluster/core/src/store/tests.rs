@@ -554,6 +554,7 @@ fn a_decision_made_twice_does_no_harm() {
         desired: TaskState::Running,
         start_at_ms: None,
         replaces: None,
+        spec_version: None,
     };
     bench.apply(Command::ChangeTasks(vec![create(1), create(2)])).unwrap();
     bench.apply(Command::ChangeTasks(vec![create(3)])).unwrap();

@@ -56,6 +56,9 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         "job"
     } else {
         found.extend(update(service).map(|text| (Kind::Update, text.into())));
+        found.extend(
+            crate::canary::overdue(service, now_ms).map(|text| (Kind::Update, text.into())),
+        );
         let missing = missing(store, service, &places, now_ms).into_iter();
         let missing = missing.chain(not_replaced(store, &places));
         found.extend(missing.map(|text| (Kind::TasksMissing, text)));
@@ -172,7 +175,10 @@ fn update(service: &Service) -> Option<String> {
         }
         _ => return None,
     };
-    Some(format!("{summary}: {}; {remedy}", update.message))
+    Some(format!(
+        "{summary}: {}; {remedy}",
+        service.failed_canary.as_ref().unwrap_or(&update.message)
+    ))
 }
 
 pub(super) fn node_of<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {

@@ -4,6 +4,7 @@
 //! - [`traffic`] records the connections between workloads.
 //! - [`warnings`] detects problems on this node.
 
+pub(super) mod counters;
 pub(super) mod doctor;
 pub(super) mod trace;
 pub(super) mod traffic;

@@ -1,4 +1,4 @@
-//! Measures the load of autoscaled services while this node leads, and proposes the decisions.
+//! Measures autoscaled services and canaries while this node leads, and proposes the decisions.
 
 use std::time::Duration;
 
@@ -39,8 +39,10 @@ pub(crate) async fn run(manager: &Manager, client: &RpcClient) {
         let answers =
             join_all(requests.map(|(node, probe)| read(manager, client, node, probe))).await;
         let (readings, now) = (answers.into_iter().collect(), clock::monotonic());
-        let commands =
-            manager.raft.read(|store| autoscaler.decide(store, readings, now, clock::wall_ms()));
+        let commands = manager.raft.read(|store| {
+            let trials = mesh_control::canary::decide(store, &readings, clock::wall_ms());
+            [trials, autoscaler.decide(store, readings, now, clock::wall_ms())].concat()
+        });
         join_all(commands.into_iter().map(|it| manager.propose_logged(leading.term, it))).await;
     }
 }
@@ -64,7 +66,7 @@ async fn read(
 
 async fn ask(peer: &Peer, Probe { tasks, services }: Probe, reading: &mut Reading) {
     if !tasks.is_empty() {
-        reading.tasks = peer.ask(&UsageRequest { tasks }).await.unwrap_or_default().tasks;
+        reading.tasks = peer.ask(&UsageRequest::of(tasks)).await.unwrap_or_default().tasks;
     }
     let loads = |service| async move {
         peer.ask(&LoadsRequest { service }).await.ok().map(|loads| (service, loads))

@@ -26,6 +26,7 @@ use mesh_types::{
     task::TaskStatus,
     trace::{TraceRequest, TraceResponse},
     traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
+    usage::NodeCounters,
 };
 use mesh_volume::Volumes;
 use tokio::{sync::watch, time::timeout};
@@ -41,7 +42,7 @@ use crate::{
             clock,
             contact::Contact,
         },
-        diagnosis::{doctor, trace::Tracer, traffic},
+        diagnosis::{counters, doctor, trace::Tracer, traffic},
         manager::{
             Manager, address_change,
             admit::Admission,
@@ -655,8 +656,14 @@ impl RpcHandler for Handler {
     }
 
     async fn usage(&self, _: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError> {
-        let agent = &self.parts()?.agent;
-        Ok(containers::usage_of(agent, request).await)
+        let parts = self.parts()?;
+        let mut usage = containers::usage_of(&parts.agent, request.clone()).await;
+        if request.counters {
+            let missed = counters::missed_names(&parts.resolver, &request.tasks);
+            let sampled = counters::sample(&parts.agent, &parts.dataplane, request.tasks).await;
+            usage.counters = Some(NodeCounters { missed, ..sampled });
+        }
+        Ok(usage)
     }
 
     async fn payloads(

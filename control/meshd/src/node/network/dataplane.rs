@@ -18,10 +18,13 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use mesh_control::model::GatewayRange;
-use mesh_dataplane::floating::Site;
+use mesh_dataplane::{eject::BackendKey, floating::Site};
 use mesh_linux::{Engine, EngineConfig, HostRoutes, Lease, PublishOn, Report};
 use mesh_types::{
-    NodeNumber, Revision, ServiceId, TaskId, load::LoadsResponse, multicast::Groups, net::Mtu,
+    NodeNumber, Revision, ServiceId, TaskId,
+    load::{Fault, LoadsResponse},
+    multicast::Groups,
+    net::Mtu,
     task::InterfaceSpec,
 };
 use tokio::{
@@ -117,6 +120,17 @@ impl Inputs {
     }
 }
 
+/// What the data plane has lately seen.
+#[derive(Debug, Default)]
+pub(crate) struct Activity {
+    /// The uplink's name and index.
+    pub(crate) uplink: (String, u32),
+    /// A number that changes whenever tasks send or receive packets.
+    pub(crate) packets: u64,
+    /// The backends that this node has ejected.
+    pub(crate) ejected: Vec<(BackendKey, Fault)>,
+}
+
 /// A request to plug a task in.
 struct Attach {
     task: TaskId,
@@ -135,7 +149,18 @@ enum Request {
     Converge { done: oneshot::Sender<Result<()>> },
     Stop { done: oneshot::Sender<()> },
     Teardown { done: oneshot::Sender<Result<()>> },
+    Metrics { done: oneshot::Sender<()> },
     With(Box<dyn FnOnce(&mut Engine) + Send>),
+}
+
+impl Request {
+    /// Whether the request changes nothing, and so must not cause a reconciliation round.
+    fn is_read_only(&self) -> bool {
+        matches!(
+            self,
+            Self::Counters { .. } | Self::Held { .. } | Self::Loads { .. } | Self::Metrics { .. }
+        )
+    }
 }
 
 /// The handle through which the rest of the daemon sends requests to the data plane's driver and
@@ -155,6 +180,7 @@ pub(crate) struct Handle {
     /// A rough count of the packets sent to other nodes: the sum of the BPF counters `to_tunnel`
     /// and `mesh_in`. It is updated only while an unencrypted overlay exists.
     pub(crate) traffic: watch::Receiver<u64>,
+    pub(crate) activity: watch::Receiver<Activity>,
     held_ports: watch::Receiver<BTreeMap<String, String>>,
     /// The floating addresses that this node can hold. `None` until it has the cluster's records.
     pub(crate) sites: watch::Receiver<Option<BTreeMap<IpAddr, Site>>>,
@@ -280,6 +306,11 @@ impl Handle {
     /// Counts the flows that this node has sent to each backend of a service.
     pub(crate) async fn loads(&self, service: ServiceId) -> Result<LoadsResponse> {
         self.ask(|done| Request::Loads { service, done }).await
+    }
+
+    /// Sets the metrics of the watched backends, unless the driver has stopped.
+    pub(crate) async fn collect_metrics(&self) {
+        let _ = self.ask(|done| Request::Metrics { done }).await;
     }
 
     /// Runs a short closure on the data plane's [`Engine`]. The closure may ask for other BPF

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use mesh_linux::{Engine, monotonic_ns};
+use mesh_metrics::list;
 use mesh_types::{
     NodeNumber, ServiceId,
     load::{Flows, LoadsResponse},
@@ -18,11 +19,44 @@ pub(super) fn count(
     [clear, encrypted]: [&BTreeSet<NodeNumber>; 2],
     service: ServiceId,
 ) -> LoadsResponse {
-    let loads = engine.loads(service).into_iter();
-    let used = loads.filter(|load| load.total > 0 || load.flows > 0);
+    let loads = engine.loads(service);
+    let watched = loads.iter().filter_map(|load| {
+        Some((load.endpoint, engine.ejector().backends().get(&(load.network, load.endpoint))?))
+    });
+    let outcomes = watched.clone().map(|(id, it)| (id, it.outcomes)).collect();
+    let ejected = watched.filter_map(|(id, it)| Some((id, it.ejected?.0))).collect();
+    let used = loads.iter().filter(|load| load.total > 0 || load.flows > 0);
     let flows = used.map(|load| (load.endpoint, Flows { open: load.flows, total: load.total }));
     let balances = |network: &&NetworkRecord| records.services.contains_key(&(network.id, service));
     let unreached = (records.networks.values().filter(balances))
         .map(|network| (network.id, if network.encrypted { encrypted } else { clear }.clone()));
-    LoadsResponse { at_ns: monotonic_ns(), unreached: unreached.collect(), flows: flows.collect() }
+    LoadsResponse {
+        at_ns: monotonic_ns(),
+        unreached: unreached.collect(),
+        flows: flows.collect(),
+        outcomes,
+        ejected,
+    }
+}
+
+/// Sets the metrics of the watched backends.
+pub(super) fn collect_metrics(engine: &Engine, records: &RecordSet) {
+    /// Each backend has seven series.
+    const BACKENDS_MAX: usize = 1000;
+    for (key, watched) in engine.ejector().backends().iter().take(BACKENDS_MAX) {
+        let found = records.endpoints.get(key).zip(records.networks.get(&key.0));
+        let Some((endpoint, network)) = found else { continue };
+        let (backend, network, counts) = (&*endpoint.task_name, &*network.name, watched.outcomes);
+        for (outcome, count) in [
+            ("accepted", counts.accepted),
+            ("refused", counts.refused),
+            ("reset", counts.reset),
+            ("unanswered", counts.unanswered),
+        ] {
+            list::BACKEND_OUTCOMES.set(&[backend, network, outcome], count);
+        }
+        list::BACKEND_CONNECTIONS.set(&[backend, network], counts.connections);
+        list::BACKEND_HANDSHAKES.set_float(&[backend, network], counts.handshakes_ns as f64 / 1e9);
+        list::BACKEND_EJECTED.set(&[backend, network], watched.ejected.is_some().into());
+    }
 }

@@ -21,7 +21,7 @@ pub(crate) async fn usage_of(agent: &AgentHandle, request: UsageRequest) -> Usag
             .tasks
             .into_iter()
             .filter_map(|task| Some((task, usage::usage(&executor.files(task)?).ok()?)));
-        UsageResponse { tasks: usages.collect() }
+        UsageResponse { tasks: usages.collect(), counters: None }
     };
     tokio::task::spawn_blocking(read_files).await.unwrap_or_default()
 }

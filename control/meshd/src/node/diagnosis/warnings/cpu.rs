@@ -43,7 +43,7 @@ impl CpuLimits {
         if limited.is_empty() {
             return;
         }
-        let request = UsageRequest { tasks: limited.keys().copied().collect() };
+        let request = UsageRequest::of(limited.keys().copied().collect());
         let used = usage_of(sources.agent, request).await;
         for (id, (task, nano_cpus)) in limited {
             let Some(usage) = used.tasks.get(&id) else { continue };

@@ -14,6 +14,7 @@ mod paths;
 mod replication;
 mod shims;
 mod sources;
+mod symptoms;
 mod tasks;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -98,12 +99,13 @@ pub(crate) struct Checks {
     tasks: tasks::Tasks,
     shims: shims::Shims,
     cpu_limits: cpu::CpuLimits,
+    symptoms: symptoms::Symptoms,
 }
 
 impl Checks {
     /// Polls for problems once. `poll` counts the polls, from 1.
     pub(crate) async fn poll(&mut self, sources: &Sources<'_>, sinks: &WarningSinks, poll: u64) {
-        let Self { active, managers, machine, tasks, shims, cpu_limits } = self;
+        let Self { active, managers, machine, tasks, shims, cpu_limits, symptoms } = self;
         let records = Arc::clone(&sources.records.borrow());
         let is_removed = sources.settings.borrow().removed;
         let (mut found, mut shared) = (Vec::new(), None);
@@ -119,6 +121,8 @@ impl Checks {
             found.extend(shims.poll(sources));
             found.extend(floating_failures(sources));
             found.extend(cpu_limits.poll(sources, poll).await);
+            found.extend(symptoms.poll(sources, poll).await);
+            found.extend(symptoms::ejected(sources, &records));
             if let Some((finding, address)) = conflict::poll(sources, &records) {
                 // This machine has the same address as another node. That explains why peers do not
                 // answer, so report only the conflict and drop the warnings about individual peers.

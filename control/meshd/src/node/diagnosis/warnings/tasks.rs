@@ -173,7 +173,7 @@ async fn visit(sources: &Sources<'_>, records: &RecordSet, task: &TaskView) -> V
     }
     let max = it.spec.resources.limits.pids;
     if max > 0 {
-        let used = usage_of(sources.agent, UsageRequest { tasks: vec![it.id] }).await;
+        let used = usage_of(sources.agent, UsageRequest::of(vec![it.id])).await;
         if used.tasks.get(&it.id).is_some_and(|usage| usage.tasks >= max) {
             let text = format!(
                 "a task has reached its limit of {max} processes and threads; raise \

@@ -471,6 +471,7 @@ async fn only_nodes_that_understand_incremental_updates_get_them() {
             desired,
             start_at_ms: None,
             replaces: None,
+            spec_version: None,
         };
         fixture.propose(Command::ChangeTasks(vec![create, TaskChange::Assign { id, node }])).await;
         let mut updates = Vec::new();
@@ -520,6 +521,7 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
         desired: TaskState::Running,
         start_at_ms: None,
         replaces: None,
+        spec_version: None,
     };
     fixture
         .propose(Command::ChangeTasks(vec![create, TaskChange::Assign { id: task, node }]))
@@ -581,6 +583,7 @@ async fn a_node_reads_the_api_only_while_it_has_a_task_with_the_socket() {
             desired: TaskState::Running,
             start_at_ms: None,
             replaces: None,
+            spec_version: None,
         };
         let assigned = TaskChange::Assign { id, node: NodeId::from_bits(2) };
         fixture.propose(Command::ChangeTasks(vec![create, assigned])).await;

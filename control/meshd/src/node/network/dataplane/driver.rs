@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use mesh_control::warnings::held_ports::CONTAINER;
-use mesh_dataplane::{Answers, PublishedPort, floating::Site};
+use mesh_dataplane::{Answers, PublishedPort, eject, floating::Site};
 use mesh_executor::persist::{write_atomic, write_unsynced};
 use mesh_linux::{Balancer, Engine, HostRoutes, Lease, PublishOn, Report, monotonic_ns};
 use mesh_metrics::list;
@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::{
-    Attach, Facts, Handle, Inputs, Request,
+    Activity, Attach, Facts, Handle, Inputs, Request,
     advice::Adviser,
     engine_config, finish_teardown,
     name_gate::{NameGate, ResolverStatus},
@@ -124,6 +124,7 @@ pub(crate) async fn start(
     let (flows, flows_watched) = watch::channel((0, 0));
     let (limit, clear_path_mtu) = watch::channel(BTreeMap::new());
     let (traffic, traffic_watched) = watch::channel(0);
+    let (activity, activity_watched) = watch::channel(Activity::default());
     let (held_ports, held_watched) = watch::channel(BTreeMap::new());
     let (sites, sites_watched) = watch::channel(None);
     let (entrances, entrances_watched) = watch::channel(None);
@@ -171,6 +172,8 @@ pub(crate) async fn start(
                 flows,
                 clear_path_mtu,
                 traffic,
+                activity,
+                watches_outcomes: false,
                 logged_failures: BTreeMap::new(),
                 adviser: Adviser::new(publish_on.clone(), advice),
                 publish_on,
@@ -207,6 +210,7 @@ pub(crate) async fn start(
         flows: flows_watched,
         clear_path_mtu: limit,
         traffic: traffic_watched,
+        activity: activity_watched,
         held_ports: held_watched,
         sites: sites_watched,
         entrances: entrances_watched,
@@ -261,6 +265,9 @@ struct Driver {
     flows: watch::Sender<(u64, u64)>,
     clear_path_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
     traffic: watch::Sender<u64>,
+    activity: watch::Sender<Activity>,
+    /// See [`Engine::watches_outcomes`]. It is asked once a tick.
+    watches_outcomes: bool,
     /// Recent failures and when each was logged, so that each is logged about once a minute.
     logged_failures: BTreeMap<String, Instant>,
     publish_on: PublishOn,
@@ -287,6 +294,8 @@ impl Driver {
     async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut outcomes = tokio::time::interval(eject::POLL_INTERVAL);
+        outcomes.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // A request that was received while collecting a batch but did not belong in it. It is
         // served next.
         let mut next = None;
@@ -332,11 +341,7 @@ impl Driver {
                         self.detach(batch).await;
                     }
                     Some(request) => {
-                        // A read-only request changes nothing, so it must not cause a
-                        // reconciliation round.
-                        if matches!(request, Request::Counters { .. } | Request::Held { .. }) {
-                            busy = was_busy;
-                        }
+                        busy = was_busy || !request.is_read_only();
                         self.serve(request).await;
                     }
                 },
@@ -356,6 +361,9 @@ impl Driver {
                 Ok(()) = self.clear_path_mtu.changed() => self.round(Cause::Change).await,
                 Ok(()) = self.groups.changed() => self.round(Cause::Change).await,
                 found = self.adviser.found() => self.adviser.advise(&mut self.engine, found),
+                _ = outcomes.tick(), if self.watches_outcomes => {
+                    busy = self.follow_outcomes().await || was_busy;
+                }
                 _ = tick.tick() => {
                     busy = false;
                     self.check_maps();
@@ -404,6 +412,10 @@ impl Driver {
                     is_drop: false,
                 };
                 let _ = done.send(counters.chain([healed]).collect());
+            }
+            Request::Metrics { done } => {
+                loads::collect_metrics(&self.engine, &self.records.current());
+                let _ = done.send(());
             }
             Request::Loads { service, done } => {
                 let records = self.records.current();
@@ -609,6 +621,7 @@ impl Driver {
                     .send_if_modified(|mtu| std::mem::replace(mtu, underlay.mtu) != underlay.mtu);
                 let entrances = entrances::find(&underlay, &self.records.cluster().borrow());
                 update(&self.entrances, entrances);
+                self.activity.send_modify(|it| it.uplink = (underlay.name, underlay.ifindex));
             }
             Err(why) => self.log_failure(format!("the underlay: {why}")),
         }
@@ -741,11 +754,26 @@ impl Driver {
     fn collect(&mut self) {
         self.engine.collect_flows(monotonic_ns());
         self.flows.send_replace(self.engine.flows());
+        self.watches_outcomes = self.engine.watches_outcomes();
+        let (tunnelled, all) = self.engine.packets();
+        self.activity.send_modify(|it| it.packets = all);
         if self.records.cluster().borrow().networks.values().any(|network| !network.encrypted) {
-            let counters = self.engine.counters().into_iter();
-            let sent = counters.filter(|(it, _)| matches!(it.name(), "to_tunnel" | "mesh_in"));
-            update(&self.traffic, sent.map(|(_, packets)| packets).sum());
+            update(&self.traffic, tunnelled);
         }
+    }
+
+    /// Ejects failing backends, and lets others return. Returns whether any did either.
+    async fn follow_outcomes(&mut self) -> bool {
+        match self.engine.poll_outcomes() {
+            Ok(false) => return false,
+            Ok(true) => {}
+            Err(error) => self.log_failure(format!("the outcomes of connections: {error}")),
+        }
+        self.round(Cause::Change).await;
+        let backends = self.engine.ejector().backends().iter();
+        let ejected = backends.filter_map(|(key, it)| Some((*key, it.ejected?.0))).collect();
+        self.activity.send_modify(|it| it.ejected = ejected);
+        true
     }
 
     async fn teardown(self) -> Result<()> {

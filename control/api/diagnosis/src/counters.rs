@@ -1,0 +1,88 @@
+//! Turns two samples of the nodes' [counters](mesh_types::counters) into rates and symptoms.
+
+use std::collections::BTreeMap;
+
+use mesh_api as api;
+use mesh_control::store::Store;
+use mesh_types::{
+    ServiceId,
+    counters::{Counter, Reading},
+    usage::UsageResponse,
+};
+
+use crate::missed_names;
+
+/// Evaluates each node's name with its earlier and its later sample. Missed names are listed only
+/// for the services that `shows_names` accepts.
+pub fn report(
+    store: &Store,
+    samples: &[(String, [UsageResponse; 2])],
+    shows_names: impl Fn(ServiceId) -> bool,
+    now_ms: u64,
+) -> api::Counters {
+    let (mut all, mut tasks, mut missed) = (api::Counters::default(), Vec::new(), Vec::new());
+    for (node, [before, after]) in samples {
+        let Some((earlier, later)) = before.counters.as_ref().zip(after.counters.as_ref()) else {
+            continue;
+        };
+        let readings = later.node.since(&earlier.node);
+        let sent = readings.iter().find(|it| it.row.counter == Counter::SentBytes);
+        let rate = sent.map(|it| format!(", at {:.1} Mbit/s", it.value() * 8e-6));
+        let is_queue = |it| matches!(it, Counter::Shaped | Counter::Backlog | Counter::UplinkDrops);
+        let counters = describe(&readings, |counter| rate.clone().filter(|_| is_queue(counter)));
+        all.nodes.push(api::NodeCounters { name: node.clone(), counters });
+        tasks.extend(later.tasks.iter().filter_map(|(id, sample)| {
+            let (task, usage) = (store.tasks.get(id)?, after.tasks.get(id)?);
+            let slot = task.slot.map(|slot| format!(".{slot}")).unwrap_or_default();
+            let view = api::TaskCounters {
+                id: id.to_string(),
+                name: format!("{}{slot}", task.service_name),
+                service: task.service_name.clone(),
+                node: node.clone(),
+                cpu_percent: usage.cpu_percent(before.tasks.get(id)?),
+                memory: usage.memory.saturating_sub(usage.inactive_file),
+                counters: Vec::new(),
+            };
+            Some((task, view, sample.since(earlier.tasks.get(id)?)))
+        }));
+        missed.extend(&later.missed);
+    }
+    let mut well = BTreeMap::<(ServiceId, Counter), usize>::new();
+    for (task, _, readings) in &tasks {
+        for reading in readings.iter().filter(|it| !it.is_symptom()) {
+            *well.entry((task.service, reading.row.counter)).or_default() += 1;
+        }
+    }
+    tasks.sort_by_key(|&(task, ..)| (&task.service_name, task.slot));
+    for (task, view, readings) in tasks {
+        let siblings = |counter| {
+            Some(format!(", unlike {} of its siblings", well.get(&(task.service, counter))?))
+        };
+        all.tasks.push(api::TaskCounters { counters: describe(&readings, siblings), ..view });
+    }
+    missed.retain(|it| store.tasks.get(&it.task).is_some_and(|task| shows_names(task.service)));
+    all.missed_names = missed_names::summarize(store, missed.into_iter(), now_ms);
+    all
+}
+
+/// `context` may add a clause to a counter's symptom.
+fn describe(
+    readings: &[Reading],
+    context: impl Fn(Counter) -> Option<String>,
+) -> Vec<api::CounterReading> {
+    let describe = |reading: &Reading| {
+        let row = reading.row;
+        let symptom = reading.is_symptom().then(|| {
+            let context = context(row.counter).unwrap_or_default();
+            format!("{} ({reading}){context}; {}", row.meaning, row.remedy)
+        });
+        api::CounterReading {
+            name: row.name.to_owned(),
+            value: reading.value(),
+            percent: reading.percent(),
+            text: reading.to_string(),
+            symptom: symptom.unwrap_or_default(),
+        }
+    };
+    readings.iter().map(describe).collect()
+}

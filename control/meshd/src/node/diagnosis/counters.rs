@@ -1,0 +1,39 @@
+//! Samples the [counters](mesh_types::counters) of this node and its tasks.
+
+use std::sync::Arc;
+
+use mesh_agent::AgentHandle;
+use mesh_executor::usage;
+use mesh_linux::counters::{of_node, of_task};
+use mesh_types::{
+    TaskId,
+    usage::{MissedName, NodeCounters},
+};
+
+use crate::{dns_process::Resolver, node::network::dataplane};
+
+/// Samples the node and these tasks, without their missed names. Omits tasks that do not run.
+pub(crate) async fn sample(
+    agent: &AgentHandle,
+    dataplane: &dataplane::Handle,
+    tasks: Vec<TaskId>,
+) -> NodeCounters {
+    let (executor, view) = (Arc::clone(agent.executor()), agent.snapshot());
+    let (uplink, ifindex) = dataplane.activity.borrow().uplink.clone();
+    let read = move || {
+        let tasks = tasks.into_iter().filter_map(|id| {
+            let (task, files) = (view.tasks.get(&id)?, executor.files(id)?);
+            let netns = task.netns.as_deref().filter(|_| !task.assignment.spec.host_network);
+            let pids = usage::processes(&files).ok()?.into_iter();
+            Some((id, of_task(&usage::cgroup(&files).ok()?, pids, netns)))
+        });
+        NodeCounters { node: of_node(&uplink, ifindex), tasks: tasks.collect(), missed: Vec::new() }
+    };
+    tokio::task::spawn_blocking(read).await.unwrap_or_default()
+}
+
+pub(crate) fn missed_names(resolver: &Resolver, tasks: &[TaskId]) -> Vec<MissedName> {
+    let status = resolver.status();
+    let status = status.borrow();
+    status.iter().flat_map(|it| &it.missed).filter(|it| tasks.contains(&it.task)).cloned().collect()
+}

@@ -1,0 +1,177 @@
+//! Samples the kernel's [counters](mesh_types::counters) of a task or a node. A counter that cannot
+//! be read is left out.
+
+use std::{collections::BTreeMap, fs, path::Path};
+
+use mesh_types::{
+    Protocol,
+    counters::{Counter, Sample},
+};
+use procfs::{
+    Current as _, CurrentSI as _, FromRead as _, KernelStats, Meminfo,
+    net::{InterfaceDeviceStatus, RouteEntries},
+    process::{LimitValue, Process},
+};
+
+use crate::{monotonic_ns, netlink::Socket, netns::Netns, rtnl, sockets::local_ports};
+
+/// How many of a task's processes are examined.
+const PROCESSES_MAX: usize = 64;
+const NET: &str = "/proc/thread-self/net";
+
+fn read(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+/// Samples a task. `netns` is `None` if it has the host's network.
+#[must_use]
+pub fn of_task(cgroup: &Path, pids: impl Iterator<Item = u32>, netns: Option<&Path>) -> Sample {
+    let mut sample = Sample::at(monotonic_ns() / 1000);
+    pressure(&mut sample, |resource| read(cgroup.join(format!("{resource}.pressure"))));
+    let processes = pids.take(PROCESSES_MAX).filter_map(|pid| Process::new(pid.cast_signed()).ok());
+    let processes = Vec::from_iter(processes);
+    let is_frozen = read(cgroup.join("cgroup.events")).contains("frozen 1");
+    let is_stopped = |it: &&Process| is_frozen || it.stat().is_ok_and(|it| it.state == 'T');
+    let stopped = processes.iter().filter(is_stopped).count();
+    sample.set(Counter::Stopped, stopped as u64, processes.len() as u64);
+    let descriptors = processes.iter().filter_map(|process| {
+        let LimitValue::Value(limit) = process.limits().ok()?.max_open_files.soft_limit else {
+            return None;
+        };
+        Some((process.fd_count().ok()? as u64, limit))
+    });
+    if let Some((open, limit)) = descriptors.max_by_key(|(open, max)| (open << 20) / max.max(&1)) {
+        sample.set(Counter::Descriptors, open, limit);
+    }
+    if let Some(netns) = netns.and_then(|path| Netns::open(path).ok()) {
+        let _ = netns.run(|| {
+            protocols(&mut sample, &Mib::read());
+            Ok(ports(&mut sample))
+        });
+    }
+    sample
+}
+
+/// Samples the machine, and its uplink in the calling thread's namespace.
+#[must_use]
+pub fn of_node(uplink: &str, ifindex: u32) -> Sample {
+    let mut sample = Sample::at(monotonic_ns() / 1000);
+    pressure(&mut sample, |resource| read(format!("/proc/pressure/{resource}")));
+    if let Ok(KernelStats { total: cpu, .. }) = KernelStats::current() {
+        let interrupts = cpu.irq.unwrap_or(0) + cpu.softirq.unwrap_or(0);
+        let busy = cpu.user + cpu.nice + cpu.system + interrupts + cpu.steal.unwrap_or(0);
+        sample.set(Counter::Cpu, busy, busy + cpu.idle + cpu.iowait.unwrap_or(0));
+    }
+    if let Ok(Meminfo { mem_total, mem_available: Some(free), .. }) = Meminfo::current() {
+        sample.set(Counter::Memory, mem_total.saturating_sub(free), mem_total);
+    }
+    let routes = RouteEntries::from_file(format!("{NET}/route"));
+    if routes.is_ok_and(|routes| !routes.0.iter().any(|route| route.mask.is_unspecified())) {
+        sample.set(Counter::NoRoute, Mib::read().sum("IpExtInNoRoutes"), 0);
+    }
+    let links = InterfaceDeviceStatus::from_file(format!("{NET}/dev"));
+    let Some(link) = links.ok().and_then(|mut links| links.0.remove(uplink)) else { return sample };
+    sample.set(Counter::SentBytes, link.sent_bytes, 0);
+    // Received drops are left out, because they include every frame of an unknown protocol.
+    let mut drops = link.recv_errs + link.recv_fifo + link.sent_errs + link.sent_drop;
+    if let Some(qdisc) =
+        Socket::route().ok().and_then(|mut it| rtnl::root_qdisc(&mut it, ifindex).ok()?)
+    {
+        drops += u64::from(qdisc.drops);
+        sample.set(Counter::Backlog, qdisc.backlog.into(), 0);
+        sample.set(Counter::Shaped, qdisc.overlimits.into(), link.sent_packets);
+    }
+    sample.set(Counter::UplinkDrops, drops, drops + link.sent_packets + link.recv_packets);
+    sample
+}
+
+/// Records the time in which all runnable processes were stalled.
+fn pressure(sample: &mut Sample, file_of: impl Fn(&str) -> String) {
+    for (counter, resource) in [
+        (Counter::CpuPressure, "cpu"),
+        (Counter::MemoryPressure, "memory"),
+        (Counter::DiskPressure, "io"),
+    ] {
+        let file = file_of(resource);
+        let full = file.lines().find(|line| line.starts_with("full"));
+        if let Some(us) = full.and_then(|line| line.rsplit_once("total=")?.1.parse().ok()) {
+            sample.set(counter, us, sample.at_us);
+        }
+    }
+}
+
+/// A namespace's protocol counters, by the names that `nstat` shows.
+struct Mib(BTreeMap<String, u64>);
+
+impl Mib {
+    fn read() -> Self {
+        let tables = read(format!("{NET}/snmp")) + &read(format!("{NET}/netstat"));
+        Self::parse(&tables, &read(format!("{NET}/snmp6")))
+    }
+
+    /// `tables` has a line of names and a line of values for each group. `list` has a name and a
+    /// value on each line.
+    fn parse(tables: &str, list: &str) -> Self {
+        let mut all = BTreeMap::new();
+        let mut lines = tables.lines().filter_map(|line| line.split_once(": "));
+        while let (Some((group, names)), Some((_, values))) = (lines.next(), lines.next()) {
+            let pairs = names.split(' ').zip(values.split(' ')).filter(|(_, value)| *value != "0");
+            all.extend(
+                pairs.filter_map(|(name, it)| Some(([group, name].concat(), it.parse().ok()?))),
+            );
+        }
+        let pairs = list.lines().filter_map(|line| line.split_once('\t'));
+        all.extend(pairs.filter_map(|(name, it)| Some((name.trim().to_owned(), it.parse().ok()?))));
+        Self(all)
+    }
+
+    /// The sum of the counters with these names, which spaces separate.
+    fn sum(&self, names: &str) -> u64 {
+        names.split(' ').filter_map(|name| self.0.get(name)).sum()
+    }
+}
+
+fn protocols(sample: &mut Sample, mib: &Mib) {
+    const UDP_DROPS: &str = "UdpRcvbufErrors UdpSndbufErrors Udp6RcvbufErrors Udp6SndbufErrors";
+    for (counter, part, whole) in [
+        (
+            Counter::AcceptOverflows,
+            "TcpExtListenOverflows",
+            "TcpExtListenOverflows TcpPassiveOpens",
+        ),
+        (Counter::FailedConnects, "TcpAttemptFails", "TcpActiveOpens"),
+        (Counter::Retransmissions, "TcpRetransSegs", "TcpRetransSegs TcpOutSegs"),
+        (Counter::UdpDrops, UDP_DROPS, &format!("{UDP_DROPS} UdpInDatagrams Udp6InDatagrams")),
+    ] {
+        sample.set(counter, mib.sum(part), mib.sum(whole));
+    }
+    // The kernel's aborts include those of outgoing connections, and of closed ones that get late
+    // data. The other two numbers leave out one of these kinds each.
+    let bounds =
+        ["TcpExtTCPAbortOnData TcpExtTCPAbortOnClose", "TcpPassiveOpens", "TcpEstabResets"];
+    let resets = bounds.into_iter().map(|names| mib.sum(names)).min().unwrap_or(0);
+    sample.set(Counter::Resets, resets, mib.sum("TcpPassiveOpens TcpActiveOpens"));
+    // The fragments of a datagram are received one by one, and delivered as one packet.
+    let received = mib.sum("IpInReceives Ip6InReceives IpReasmOKs Ip6ReasmOKs");
+    let passed = mib.sum(
+        "IpInDelivers Ip6InDelivers IpForwDatagrams Ip6OutForwDatagrams IpReasmReqds Ip6ReasmReqds",
+    );
+    sample.set(Counter::Undelivered, received.saturating_sub(passed), received);
+}
+
+fn ports(sample: &mut Sample) -> Option<()> {
+    let range = read("/proc/sys/net/ipv4/ip_local_port_range");
+    let (low, high) = range.trim().split_once('\t')?;
+    let range = low.parse::<u16>().ok()?..=high.parse().ok()?;
+    let totals = read(format!("{NET}/sockstat")) + &read(format!("{NET}/sockstat6"));
+    let words = Vec::from_iter(totals.split_whitespace());
+    let counts = words.windows(2).filter(|pair| matches!(pair[0], "inuse" | "tw" | "used"));
+    let mut used: usize = counts.filter_map(|pair| pair[1].parse::<usize>().ok()).max()?;
+    // The number of sockets is an estimate. Listing them is slow, so do that only if it matters.
+    if used * 4 >= range.len() {
+        let count = |protocol| local_ports(protocol).range(range.clone()).count();
+        used = count(Protocol::Tcp).max(count(Protocol::Udp));
+    }
+    sample.set(Counter::LocalPorts, used as u64, range.len() as u64);
+    Some(())
+}

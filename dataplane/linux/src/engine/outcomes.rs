@@ -1,0 +1,48 @@
+//! Passes the counts in `OUTCOMES` to the [`Ejector`].
+
+use std::{collections::BTreeMap, io, time::Duration};
+
+use mesh_dataplane::eject::Ejector;
+use mesh_ebpf_abi as abi;
+use mesh_types::{EndpointId, load::Outcomes};
+
+use super::{Engine, monotonic_ns};
+use crate::codec;
+
+impl Engine {
+    /// Whether [`Self::poll_outcomes`] has anything to do.
+    #[must_use]
+    pub fn watches_outcomes(&self) -> bool {
+        let mut services = self.last.iter().flat_map(|desired| &desired.services);
+        !self.ejector.backends().is_empty() || services.any(|service| service.is_watched())
+    }
+
+    /// Reads the outcomes of the watched backends, and deletes those of others. Returns whether a
+    /// backend was ejected or has returned, which takes effect at the next reconciliation.
+    ///
+    /// # Errors
+    /// The map cannot be read or changed.
+    pub fn poll_outcomes(&mut self) -> io::Result<bool> {
+        let Some(desired) = &self.last else { return Ok(false) };
+        let entries = self.bpf.outcomes.dump(abi::OUTCOMES_CAPACITY as usize)?;
+        let mut counts = BTreeMap::from_iter(entries.iter().filter_map(|(key, value)| {
+            let (id, abi::Outcomes { connections, accepted, refused, reset, handshakes_ns }) =
+                codec::outcomes(key, value)?;
+            let counts =
+                Outcomes { connections, accepted, refused, reset, handshakes_ns, unanswered: 0 };
+            Some((EndpointId::new(id).ok()?, counts))
+        }));
+        let before = self.ejector.ejected();
+        self.ejector.poll(&desired.services, &mut counts, Duration::from_nanos(monotonic_ns()));
+        for id in counts.keys() {
+            self.bpf.outcomes.delete(&id.get().to_ne_bytes())?;
+        }
+        Ok(before != self.ejector.ejected())
+    }
+
+    /// The watched backends, as of the last poll.
+    #[must_use]
+    pub fn ejector(&self) -> &Ejector {
+        &self.ejector
+    }
+}

@@ -1,0 +1,227 @@
+//! What the kernel counts for a task or a node, when a count is a symptom, and what it then means.
+//!
+//! Each counter is a part of a whole, such as retransmissions among all segments. Nodes only take
+//! [`Sample`]s. Whoever holds two of them gets the [`Reading`]s.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// How the two numbers of a counter are read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unit {
+    /// Both only grow. The part is shown as a rate.
+    Events,
+    /// Both only grow, and are times. The part is shown as a share.
+    Time,
+    /// The part is in use now, and the whole is its limit, if there is one.
+    Level,
+}
+
+macro_rules! counters {
+    ($($counter:ident $name:literal $unit:ident $least:expr, $percent:literal
+        $meaning:literal $remedy:literal;)*) => {
+        /// A counter. Causes come before their consequences.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Counter {
+            $(#[doc = $meaning] $counter,)*
+        }
+
+        /// All counters, in their order.
+        pub const TABLE: &[Row] = &[$(Row {
+            counter: Counter::$counter,
+            name: $name,
+            unit: Unit::$unit,
+            threshold: ($least, $percent),
+            meaning: $meaning,
+            remedy: $remedy,
+        }),*];
+    };
+}
+
+/// What is known about a counter.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Row {
+    /// The counter.
+    pub counter: Counter,
+    /// Its name for users, and in a [`Sample`].
+    pub name: &'static str,
+    /// How to read it.
+    pub unit: Unit,
+    /// A part is a symptom from this number on, if it is also this percentage of the whole.
+    threshold: (u64, u64),
+    /// What the task or node does, if the counter is a symptom.
+    pub meaning: &'static str,
+    /// What to do then.
+    pub remedy: &'static str,
+}
+
+/// The threshold of a counter that only informs.
+const NEVER: u64 = u64::MAX;
+
+counters! {
+    Stopped "stopped" Level 1, 100
+        "has only stopped or frozen processes"
+        "continue them with `kill -CONT` or `docker unpause`, or replace the task";
+    Descriptors "descriptors" Level 1, 90
+        "is running out of file descriptors"
+        "find what its program does not close, or raise the limit with --ulimit-add nofile=N";
+    LocalPorts "local_ports" Level 1, 90
+        "is running out of local ports for its own connections"
+        "reuse connections, or widen net.ipv4.ip_local_port_range with --sysctl-add";
+    NoRoute "no_route" Events 1, 0
+        "has no default route, and drops packets for lack of one"
+        "restore the route with `ip route add default via GATEWAY`";
+    MemoryPressure "memory_pressure" Time 1, 20
+        "waits for memory"
+        "raise --limit-memory, or free memory on the node";
+    DiskPressure "disk_pressure" Time 1, 50
+        "waits for a disk"
+        "find what keeps the disk busy, or move the data to a faster one";
+    CpuPressure "cpu_pressure" Time 1, 75
+        "waits for a CPU"
+        "raise --limit-cpu, or move work to other nodes";
+    Shaped "shaped" Events 10, 10
+        "has a qdisc on its uplink that limits the rate"
+        "see `tc -s qdisc` there, and raise or remove the limit";
+    Backlog "backlog_bytes" Level 1 << 20, 0
+        "sends more than its uplink carries, so packets queue"
+        "see `tc -s qdisc` there, and `meshctl flows` for the sender";
+    UplinkDrops "uplink_drops" Events 10, 1
+        "loses packets on its uplink"
+        "see `ip -s link` and `tc -s qdisc` there, and check the cable and the NIC's ring sizes";
+    Undelivered "undelivered" Events 2, 2
+        "receives packets that reach none of its sockets"
+        "look for firewall rules (`nft list ruleset`) or rp_filter inside the task";
+    AcceptOverflows "accept_overflows" Events 1, 1
+        "ignores new connections, because its accept queue is full"
+        "its program hangs or accepts too slowly: see its log, or add replicas";
+    UdpDrops "udp_drops" Events 1, 1
+        "drops datagrams, because a UDP buffer is full"
+        "its program reads too slowly: add replicas, or raise its SO_RCVBUF";
+    Resets "resets" Events 2, 30
+        "accepts connections and then resets them"
+        "see its log, and replace it; --lb-eject keeps clients away from such a task";
+    FailedConnects "failed_connects" Events 3, 30
+        "makes connections that are refused or time out"
+        "`meshctl flows` shows where they go";
+    Retransmissions "retransmissions" Events 10, 5
+        "retransmits TCP segments, so its packets or their answers are lost"
+        "`meshctl doctor` checks the paths, and `meshctl trace` follows a packet";
+    SentBytes "sent_bytes" Events NEVER, 0 "sends on its uplink" "";
+    Cpu "cpu" Time NEVER, 0 "uses its CPUs" "";
+    Memory "memory_bytes" Level NEVER, 0 "uses its memory" "";
+}
+
+impl Counter {
+    /// The counter's row in [`TABLE`].
+    #[must_use]
+    pub fn row(self) -> &'static Row {
+        &TABLE[self as usize]
+    }
+}
+
+/// The counters of one task or node at one moment. It lacks those that the kernel does not have.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sample {
+    /// The node's monotonic clock, in microseconds.
+    pub at_us: u64,
+    /// Each counter's part and whole. The key is a name, because later releases add counters.
+    values: BTreeMap<String, (u64, u64)>,
+}
+
+impl Sample {
+    /// Starts a sample without counters.
+    #[must_use]
+    pub fn at(at_us: u64) -> Self {
+        Self { at_us, values: BTreeMap::new() }
+    }
+
+    /// Records a counter.
+    pub fn set(&mut self, counter: Counter, part: u64, whole: u64) {
+        self.values.insert(counter.row().name.to_owned(), (part, whole));
+    }
+
+    /// Reads the counters that both samples have, in the order of [`TABLE`].
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Vec<Reading> {
+        let seconds = self.at_us.saturating_sub(earlier.at_us).max(1) as f64 / 1e6;
+        let read = |row: &'static Row| {
+            let (now, then) = (*self.values.get(row.name)?, *earlier.values.get(row.name)?);
+            let (part, whole) = match row.unit {
+                Unit::Level => now,
+                _ => (now.0.saturating_sub(then.0), now.1.saturating_sub(then.1)),
+            };
+            Some(Reading { row, part, whole, seconds })
+        };
+        TABLE.iter().filter_map(read).collect()
+    }
+}
+
+/// A counter over the time between two samples.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Reading {
+    /// Which counter this is.
+    pub row: &'static Row,
+    part: u64,
+    whole: u64,
+    seconds: f64,
+}
+
+impl Reading {
+    /// The rate of events, the percentage of time, or the level.
+    #[must_use]
+    pub fn value(&self) -> f64 {
+        match self.row.unit {
+            Unit::Events => self.part as f64 / self.seconds,
+            Unit::Time => self.percent().unwrap_or(0.0),
+            Unit::Level => self.part as f64,
+        }
+    }
+
+    /// The part as a percentage of the whole, if there is a whole.
+    #[must_use]
+    pub fn percent(&self) -> Option<f64> {
+        (self.whole > 0).then(|| (self.part as f64 * 100.0 / self.whole as f64).min(100.0))
+    }
+
+    /// Whether the counter shows a problem.
+    #[must_use]
+    pub fn is_symptom(&self) -> bool {
+        let (least, percent) = self.row.threshold;
+        self.part >= least && self.percent().map_or(percent == 0, |it| it >= percent as f64)
+    }
+}
+
+impl std::fmt::Display for Reading {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match (self.row.unit, self.percent().filter(|_| self.part > 0)) {
+            (Unit::Events, Some(percent)) => write!(f, "{:.1}/s, {percent:.0}%", self.value()),
+            (Unit::Events, None) => write!(f, "{:.0}/s", self.value()),
+            (Unit::Time, _) => write!(f, "{:.0}%", self.value()),
+            (Unit::Level, _) if self.whole > 0 => write!(f, "{} of {}", self.part, self.whole),
+            (Unit::Level, _) => write!(f, "{}", self.part),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_symptom_is_recent_and_a_large_share() {
+        let read = |counter, then: (u64, u64), now: (u64, u64)| {
+            let (mut earlier, mut later) = (Sample::at(0), Sample::at(2_000_000));
+            earlier.set(counter, then.0, then.1);
+            later.set(counter, now.0, now.1);
+            let reading = later.since(&earlier)[0];
+            (reading.to_string(), reading.is_symptom())
+        };
+        assert_eq!(read(Counter::Resets, (5, 900), (25, 920)), ("10.0/s, 100%".into(), true));
+        assert_eq!(read(Counter::Resets, (900, 900), (920, 1900)), ("10.0/s, 2%".into(), false));
+        assert_eq!(read(Counter::Resets, (0, 0), (20, 0)), ("10/s".into(), false), "a client");
+        assert_eq!(read(Counter::Descriptors, (64, 64), (63, 64)), ("63 of 64".into(), true));
+    }
+}

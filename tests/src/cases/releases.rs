@@ -1,0 +1,177 @@
+//! Safe releases: a replica that passes its checks and fails its clients is named and ejected, and
+//! such a version is stopped as a canary.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use super::group;
+use crate::{
+    cluster::{Cluster, SOON, eventually, list, row_of},
+    load::{Load, Report},
+};
+
+group!("releases": a_resetting_replica_is_named_and_ejected,
+    a_bad_canary_is_rolled_back_and_a_good_one_fails_no_request, a_changed_secret_is_rotated;
+    long: ejection_takes_less_than_two_seconds, a_trial_keeps_its_share_and_outlives_the_leader);
+
+/// An HTTP server that answers with its `VERSION`. It resets each connection instead if that is
+/// `bad`, or after SIGUSR1.
+const SERVER: &str = r#"use IO::Socket; $bad = $ENV{VERSION} eq "bad";
+    $SIG{USR1} = sub { $bad = !$bad }; $SIG{PIPE} = "IGNORE"; $body = qq({"task":"$ENV{VERSION}"});
+    $server = IO::Socket::INET->new(LocalPort => 80, Listen => 512);
+    while (1) { $c = $server->accept or next; sysread $c, $_, 999;
+        if ($bad) { setsockopt $c, SOL_SOCKET, SO_LINGER, pack "ii", 1, 0 } else {
+            print $c "HTTP/1.1 200 OK\r\nContent-Length: ", length $body, "\r\n\r\n$body" }
+        close $c }"#;
+
+fn web(c: &Cluster, more: &str) -> Result<()> {
+    c.network("app")?;
+    let options = format!(
+        "--name web --network app --replicas 3 --publish 8080:80 --env VERSION=1 \
+         --update-monitor 100ms --rollback-monitor 100ms {more}"
+    );
+    c.service_args(&Vec::from_iter(options.split_whitespace()), &["perl", "-e", SERVER])?;
+    c.wait_running("web", 3).map(drop)
+}
+
+/// Makes `web.2` reset its connections, or serve them again.
+fn toggle_fault(c: &Cluster) -> Result<()> {
+    let tasks = c.api("GET", "/tasks")?;
+    let task = list(&tasks).iter().find(|task| task["Slot"] == 2).context("no second task")?;
+    let pid = task["Status"]["ContainerStatus"]["PID"].as_u64().filter(|pid| *pid > 1);
+    c.on("m1", &["kill", "-USR1", &pid.context("no process")?.to_string()])?.ok().map(drop)
+}
+
+/// Waits until a command prints these words.
+fn prints(c: &Cluster, line: &str, words: &[&str]) -> Result<()> {
+    eventually(line, SOON * 3, || {
+        let result = c.meshctl("m1", line)?;
+        let output = result.stdout + &result.stderr;
+        ensure!(words.iter().all(|word| output.contains(word)), "{words:?} are not in {output}");
+        Ok(())
+    })
+}
+
+fn answers_of(report: &Report, version: &str) -> usize {
+    report.requests.iter().filter(|request| request.task.as_deref() == Some(version)).count()
+}
+
+fn a_resetting_replica_is_named_and_ejected(c: &Cluster) -> Result<()> {
+    web(c, "--lb rr")?;
+    c.shell()?;
+    c.task_sh("shell.1", "dig +short wbe")?;
+    toggle_fault(c)?;
+    let load = Load::start(c, 8080, 50)?;
+    let named = ["web.2 on", "then resets them", "unlike 2 of its", "network app has web"];
+    prints(c, "doctor service --from shell web", &named)?;
+    drop(load);
+
+    c.meshctl("m1", "service update --detach --lb-eject=5s web")?.ok()?;
+    let served = || -> Result<usize> {
+        Ok(c.task_sh("shell.1", "curl -s 'web/[1-30]'; true")?.matches("task").count())
+    };
+    eventually("the VIP to avoid web.2", SOON, || {
+        ensure!(served()? == 30, "requests fail");
+        let (status, table) =
+            (c.meshctl("m1", "status")?.ok()?, c.meshctl("m1", "service lb web")?.ok()?);
+        ensure!(status.contains("web.2 is ejected, because it resets"), "{status}");
+        ensure!(row_of(&table, "web.2").contains("ejected"), "{table}");
+        Ok(())
+    })?;
+    toggle_fault(c)?;
+    prints(
+        c,
+        "service lb --format {{.Name}}={{.State}}/{{.Reset}} web",
+        &["web.2=active", "web.1=active/0"],
+    )
+}
+
+fn a_bad_canary_is_rolled_back_and_a_good_one_fails_no_request(c: &Cluster) -> Result<()> {
+    let ctl = |line: &str| c.meshctl("m1", &format!("service {line} web"))?.ok();
+    web(c, "")?;
+    let load = Load::start(c, 8080, 50)?;
+    ctl("update --detach --canary 30% --canary-for 1h --env-add VERSION=bad")?;
+    prints(c, "status", &["update was rolled back: the canary resets connections"])?;
+    drop(load);
+
+    let load = Load::start(c, 8080, 50)?;
+    ctl("update --canary 0% --canary-for off --env-add VERSION=bad")?;
+    ctl("rollback")?;
+    ctl("update --canary 50% --env-add VERSION=2")?;
+    prints(c, "service canary --format {{.Share}}={{.Healthy}} web", &["50%=3/3\n50%=2/2"])?;
+    ctl("promote")?;
+    let report = load.stop()?;
+    ensure!(answers_of(&report, "1") > 0 && answers_of(&report, "2") > 0);
+    c.wait_running("web", 3)?;
+    report.none_failed()
+}
+
+fn a_changed_secret_is_rotated(c: &Cluster) -> Result<()> {
+    let dir = &c.lab.places().state;
+    let stack = "services: {api: {image: $IMAGE, secrets: [key], deploy: {replicas: 0}}}\n\
+                 secrets: {key: {file: rotated.key}}";
+    std::fs::write(dir.join("rotated.yml"), stack)?;
+    std::fs::write(dir.join("rotated.env"), "IMAGE='none'")?;
+    let deploy = |value: &str, flag: &str| {
+        std::fs::write(dir.join("rotated.key"), value)?;
+        let files = format!("-c {0}/rotated.yml --env-file {0}/rotated.env", dir.display());
+        c.meshctl("m1", &format!("stack deploy -d --resolve-image never {files} {flag} keys"))
+    };
+    deploy("one", "")?.ok()?;
+    deploy("two", "")?.refused(&["--rotate"])?;
+    deploy("two", "--rotate")?.ok()?;
+    deploy("three", "--rotate")?.ok()?;
+    ensure!(deploy("three", "")?.ok()?.contains("up to date"));
+    deploy("two", "")?.refused(&["--rotate"])?;
+    let names = c.meshctl("m1", "secret ls --format {{.Name}}")?.ok()?;
+    ensure!(names == "keys_key.v2\nkeys_key.v3", "{names}");
+    c.meshctl("m1", "service rollback --detach keys_api")?.ok()?;
+    ensure!(deploy("two", "--rotate")?.ok()?.contains("up to date"));
+    c.meshctl("m1", "stack rm keys")?.ok().map(drop)
+}
+
+fn ejection_takes_less_than_two_seconds(c: &Cluster) -> Result<()> {
+    web(c, "--lb-eject")?;
+    let load = Load::start(c, 8080, 300)?;
+    prints(c, "service lb web", &["HANDSHAKE"])?;
+    let began = load.elapsed();
+    toggle_fault(c)?;
+    // The time includes one return of the backend, which still fails.
+    eventually("the load", SOON * 6, || {
+        (load.elapsed().as_secs() > 45).then_some(()).context("it runs")
+    })?;
+    let report = load.stop()?;
+    let late = [&report.failed, &report.requests]
+        .map(|all| all.iter().filter(|it| it.start > began + Duration::from_secs(2)).count());
+    println!("    {} failed in all; after 2 s, {} of {}", report.failed.len(), late[0], late[1]);
+    ensure!(late[0] > 0 && late[0] * 100 <= late[1], "{late:?}");
+    c.meshctl("m1", "service update --detach --lb-eject=false web")?.ok()?;
+    let _load = Load::start(c, 8080, 50)?;
+    prints(c, "status", &["task web.2 accepts connections and then resets them"])
+}
+
+fn a_trial_keeps_its_share_and_outlives_the_leader(c: &Cluster) -> Result<()> {
+    web(c, "")?;
+    c.meshctl("m1", "service update --canary 10% --env-add VERSION=2 web")?.ok()?;
+    let load = Load::start(c, 8080, 500)?;
+    let status =
+        || -> Result<Value> { Ok(c.api("GET", "/mesh/service/web/outcomes")?["Canary"].take()) };
+    let counted =
+        |version: &str| status()?[version]["Outcomes"]["Connections"].as_u64().context("no canary");
+    eventually("10,000 connections", SOON * 6, || {
+        (counted("Stable")? > 9100).then_some(()).context("too few")
+    })?;
+    let report = load.stop()?;
+    let (new, all) = (answers_of(&report, "2"), report.requests.len());
+    println!("    the canary got {new} of {all}");
+    ensure!((all * 9..=all * 11).contains(&(new * 100)));
+    let leader = c.leader("m1")?;
+    c.lab.restart_daemon_with(&leader, &[])?;
+    eventually("the same counts", SOON * 3, || {
+        (counted("Canary")? == new as u64).then_some(()).context("others")
+    })?;
+    c.meshctl("m1", "service update --detach --canary-for 10s web")?.ok()?;
+    prints(c, "service inspect web", &["update completed"])
+}
