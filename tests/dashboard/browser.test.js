@@ -1,9 +1,11 @@
 // Drives the dashboard's page in headless Chromium. Every step waits for a condition.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { test } from "node:test";
 import { Cluster, large, shop } from "./cluster.js";
 import { startBrowser, startDashboard } from "./harness.js";
+import { Lab } from "./lab.js";
 
 /** On a busy machine, meshctl may cache a view for 30 seconds. */
 const STEP_TIMEOUT_MS = 90_000;
@@ -16,6 +18,12 @@ const click = (selector, hasText) => page.locator(selector, { hasText }).click()
 const press = (key) => page.keyboard.press(key);
 const boxes = (selector) =>
   page.locator(selector).evaluateAll((all) => all.map((element) => element.getBoundingClientRect().toJSON()));
+
+function assertApart(all) {
+  const touch = (a, b) => a.left < b.right && b.left < a.right
+    && a.top < b.bottom && b.top < a.bottom;
+  for (const a of all) assert.deepEqual(all.filter((b) => touch(a, b)), [a]);
+}
 
 test("dashboard", { timeout: 600_000 }, async (t) => {
   const browser = await startBrowser();
@@ -30,7 +38,7 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
   }));
 
   const scenario = (name, cluster, steps) => t.test(name, async () => {
-    const dashboard = await startDashboard(cluster);
+    const dashboard = await (cluster instanceof Lab ? cluster.start() : startDashboard(cluster));
     try {
       await page.goto(dashboard.url);
       await steps(cluster, dashboard);
@@ -75,6 +83,7 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
     await click("#panel a", "Flows");
     await see("#panel td", "6379/tcp");
     await click("#panel a", "Backends");
+    await see("#panel td", /ejected.*by w1/);
     await see("#panel td", "10.0.1.7");
     assert.doesNotMatch(page.url(), /token/);
     await page.reload();
@@ -100,6 +109,48 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
     await click("#panel a", "Rules");
     await see("#panel .facts", "has no rules");
     await see("#panel tr", /shop_db's mesh.allow-from.*3 denied/);
+  });
+
+  const aged = shop();
+  aged.addFlow("job", "shop_db", 5432, 1).Source.Removed = true;
+  aged.addFlow("shop_web", "shop_cache", 6379, 33, 5).lately = { Refused: 0 };
+  aged.addFlow("shop_web", "shop_worker", 1, 0.01, 6).lately = { Refused: 0 };
+  await scenario("the map leaves out what is over, and can show one stack", aged, async () => {
+    await see(".label:not(.refused)", "33/s");
+    await see(".label.refused", "6 refused");
+    assert.equal(await page.locator(".peer", { hasText: "removed" }).count(), 0);
+    await click(".legend label", "1 flow of removed peers");
+    await see(".peer", "job (removed)");
+    await page.locator("#stack").selectOption("ops");
+    await page.reload();
+    await see(".peer", "shop_db");
+    assert.equal(await page.locator(".vertex").count(), 2);
+    await press("5");
+    await see("h2", "No denials");
+  });
+
+  const crossed = new Cluster();
+  for (const name of "abcxyz") crossed.addService("", name);
+  for (const from of "abc") for (const to of "xyz") crossed.addFlow(from, to, 80, 5);
+  await scenario("the labels of crossing arrows do not overlap", crossed, async () => {
+    await see(".label");
+    assert.equal(await page.locator(".label").count(), 9);
+    assertApart(await boxes(".label rect, .vertex rect"));
+  });
+
+  await scenario("connections are followed only while they are shown", shop(), async (cluster) => {
+    const followed = new Promise((resolve) => (cluster.onFollow = resolve));
+    await click(".card", "shop_db");
+    await click("#panel a", "Connections");
+    const line = (Outcome) => `${JSON.stringify({
+      Type: "connection", Time: new Date(), Node: "w1", Source: { Name: MARKUP }, Destination: {},
+      Protocol: "tcp", Port: 80, Client: "10.0.1.3:4000", Server: "10.0.1.7:80", Outcome,
+    })}\n`;
+    const stream = await followed;
+    stream.write(line("refused") + line("opened").repeat(200));
+    await see("#panel tr:nth-child(51):last-child", MARKUP);
+    await see("#panel td", "refused");
+    await Promise.all([once(stream, "close"), press("Escape")]);
   });
 
   const crowded = large();
@@ -139,11 +190,14 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
   hostile.addFlow(MARKUP, Spec.Name, 80, 1);
   hostile.allowFrom(Spec.Name, "enforce", { [MARKUP]: 1 });
   hostile.addViolation(MARKUP, Spec.Name, 81, 1);
+  hostile.counters = { MissedNames: [{ Name: MARKUP }] };
   hostile.log.push(MARKUP);
   hostile.warnings.push({ Text: `run \`${MARKUP}\``, ServiceID: ID });
   await scenario("markup in names, labels, logs and warnings stays text", hostile, async () => {
     await click(".card", MARKUP);
-    const sections = { Log: ".log", Flows: "td", Rules: "td a", Details: "dt", Tasks: "code" };
+    const sections = {
+      Log: ".log", Flows: "td", Rules: "td a", Details: "dt", Counters: "bdi", Tasks: "code",
+    };
     for (const [section, selector] of Object.entries(sections)) {
       await click("#panel a", section);
       await see(`#panel ${selector}`, MARKUP);
@@ -159,9 +213,8 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
     assert.equal(all.length, 108);
     for (const a of all) {
       assert.ok(a.left > 0 && a.top > 0 && a.right < 1440 && a.bottom < 900 && a.width > 55, JSON.stringify(a));
-      const touching = all.filter((b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom);
-      assert.deepEqual(touching, [a]);
     }
+    assertApart(all);
     await press("5");
     await see("h2", "No denials");
   });
@@ -184,5 +237,27 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
     await see("h2", "needs its token");
     dashboard.stop();
     await see("h2", "meshctl does not answer");
+  });
+
+  const webAndApi = (lab) => {
+    lab.service("shop_api", "--replicas 2");
+    lab.service("shop_web", "--detach", "shop_api:80@50", "shop_aip:80@2");
+  };
+  await scenario("a real cluster's bad canary is named", new Lab(webAndApi), async (lab) => {
+    lab.ctl("service update --detach --canary 50% --env-add RESET=1 shop_api");
+    await lab.until("service canary shop_api", /Verdict: bad/);
+    await click(".card", "canary 50%");
+    await see(".release", /Verdict: bad.*Canary 50%.*\d reset/);
+    await see("#panel tr", /running.*\d%.*\d MiB/);
+    await see(".content .notice", /shop_api.\d on .* then resets them/);
+    await click("#panel a", "Backends");
+    await see("#panel tr", /\(canary\).*\d reset/);
+    await click("#panel a", "Connections");
+    await see("#panel tr", /shop_web → shop_api.*:80\/tcp.*opened/);
+    await click(".card", "shop_web");
+    await click("#panel a", "Counters");
+    await see("#panel td", /shop_aip.*Network shop has shop_api/);
+    await press("3");
+    await see("#page tr", /w1.*\d%.*iB/);
   });
 });

@@ -11,6 +11,7 @@ export class Cluster {
   policies = [];
   warnings = [];
   log = [];
+  counters = {};
   nodes = NODES.map((name, at) => ({
     ID: name,
     Spec: { Role: at < 3 ? "manager" : "worker", Availability: "active" },
@@ -53,6 +54,7 @@ export class Cluster {
     const peer = (Name) => ({ Name, ID: this.service(Name)?.ID, Kind: this.service(Name) ? "service" : "outside" });
     const counts = { Rate, Refused, Connections: Math.round(Rate * 600), LastSeen: TIME };
     this.flows.push({ Source: peer(from), Destination: peer(to), Protocol: "tcp", Port, ...counts });
+    return this.flows.at(-1);
   }
 
   /** Closes a service's inbound direction. `rules` says how many services each rule selects. */

@@ -5,9 +5,11 @@ import { once } from "node:events";
 import { existsSync, mkdtempSync, rmSync } from "node:fs";
 import { createServer } from "node:http";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { join, resolve } from "node:path";
 import { createInterface } from "node:readline";
 import { chromium } from "playwright-core";
+
+export const MESHCTL = resolve(process.env.MESH_BIN_DIR ?? "../../target/debug", "meshctl");
 
 function logFrame(text) {
   const payload = Buffer.from(`2026-01-01T12:00:00Z com.docker.swarm.task.id=task1 ${text}\n`);
@@ -24,6 +26,7 @@ function answer(cluster, url) {
   const filters = JSON.parse(url.searchParams.get("filters") ?? "{}");
   const tasks = cluster.tasks.filter((task) => filters.service?.includes(task.ServiceID));
   const minutes = Math.round((Date.now() / 1000 - url.searchParams.get("since")) / 60);
+  const flows = cluster.flows.map((it) => (minutes === 10 ? it : { ...it, ...it.lately }));
   const backend = { Name: "api.1", Node: "m2", Addresses: ["10.0.1.7"], State: "active" };
   const routes = {
     "/info": { Name: "m1", Swarm: { NodeID: "m1", ControlAvailable: cluster.nodes.length > 0 } },
@@ -32,7 +35,9 @@ function answer(cluster, url) {
     "/services/ID": service,
     "/tasks": filters["_up-to-date"] ? tasks.filter((task) => task.outdated) : tasks,
     "/mesh/warnings": cluster.warnings,
-    "/mesh/flows": { Flows: minutes === 10 ? cluster.flows : [], Uncounted: cluster.uncounted },
+    "/mesh/flows": { Flows: flows, Uncounted: cluster.uncounted },
+    "/mesh/counters": cluster.counters,
+    "/mesh/service/ID/outcomes": { Backends: [{ EjectedBy: ["w1"] }] },
     "/mesh/policy": cluster.policies,
     "/mesh/network-paths": { Nodes: cluster.paths },
     "/mesh/service/ID/lb": { Algorithm: "maglev", Backends: [backend] },
@@ -46,15 +51,22 @@ export async function startDashboard(cluster) {
   const socket = join(directory, "mesh.sock");
   const daemon = createServer((request, response) => {
     if (cluster.down) response.destroy();
+    else if (request.url.includes("/flows/follow")) cluster.onFollow(response);
     else response.end(answer(cluster, new URL(request.url, "http://mesh")));
   });
   await once(daemon.listen(socket).unref(), "listening");
-  const program = join(process.env.MESH_BIN_DIR ?? "../../target/debug", "meshctl");
-  const meshctl = spawn(program, ["--host", `unix://${socket}`, "dashboard"]);
-  const stop = () => {
-    meshctl.kill();
+  return serve(socket, () => {
     daemon.close();
     rmSync(directory, { recursive: true, force: true });
+  });
+}
+
+/** Runs `meshctl dashboard` in front of the daemon at `socket`. */
+export async function serve(socket, onStop = () => {}) {
+  const meshctl = spawn(MESHCTL, ["--host", `unix://${socket}`, "dashboard"]);
+  const stop = () => {
+    meshctl.kill();
+    onStop();
   };
   let errors = "";
   meshctl.stderr.on("data", (text) => (errors += text));

@@ -12,7 +12,7 @@ use http::StatusCode;
 use serde_json::json;
 use tokio::{sync::Mutex, time::timeout};
 
-use super::views::View;
+use super::views::{Streams, View};
 use crate::client::Client;
 
 const VIEWS_MAX: usize = 64;
@@ -44,12 +44,13 @@ type Entry = Arc<Mutex<Option<CachedReply>>>;
 
 pub(super) struct Cache {
     client: Client,
+    streams: Streams,
     entries: Mutex<BTreeMap<View, Entry>>,
 }
 
 impl Cache {
     pub(super) fn new(client: Client) -> Self {
-        Self { client, entries: Mutex::default() }
+        Self { client, streams: Streams::default(), entries: Mutex::default() }
     }
 
     pub(super) async fn get(&self, view: &View) -> Reply {
@@ -59,7 +60,7 @@ impl Cache {
         if let Some(fresh) = cached.as_ref().filter(|cached| started < cached.expires) {
             return fresh.reply.clone();
         }
-        let reply = match timeout(READ_TIMEOUT, view.read(&self.client)).await {
+        let reply = match timeout(READ_TIMEOUT, view.read(&self.client, &self.streams)).await {
             Ok(Ok(body)) => Reply { status: StatusCode::OK, body: body.into() },
             Ok(Err(err)) => Reply::error(StatusCode::BAD_GATEWAY, &format!("{err:#}")),
             Err(_) => Reply::error(

@@ -44,6 +44,8 @@ fn daemon_body(path: &str) -> Vec<u8> {
         ID => service,
         "tasks" => Value::Array(vec![json!({"ID": "t", "Spec": template}); 100]),
         "lb" => json!({"Backends": [{"Name": "web.1"}]}),
+        "counters" => json!({"Tasks": [{"Name": "web.1"}], "Nodes": [{"Name": "w1"}]}),
+        "outcomes" => json!({"Canary": {"Stable": {"Image": "nginx"}}}),
         "policy" => json!([
             {"Name": "web", "Kind": "attachment"},
             {"Name": "web", "Kind": "service", "Inbound": [{"Rule": "proxy:80"}]},
@@ -165,6 +167,9 @@ async fn views_only_read_and_hold_no_environment_value() {
         ("paths", "w1"),
         ("service/ID", "nginx"),
         ("backends/ID", "web.1"),
+        ("counters", "w1"),
+        ("counters/ID", "web.1"),
+        ("release/ID", "nginx"),
         ("rules/ID", "proxy:80"),
         ("log/ID", "line 299"),
     ] {

@@ -31,7 +31,7 @@ function centre({ x, y, width, height }, scale) {
   show(canvas.clientWidth / 2 - (x + width / 2) * scale, canvas.clientHeight / 2 - (y + height / 2) * scale, scale);
 }
 
-function fit() {
+export function fit() {
   const [width, height] = [canvas.clientWidth - 2 * MARGIN.x, canvas.clientHeight - 2 * MARGIN.y];
   moved = false;
   centre(bounds, clamp(Math.min(width / bounds.width, height / bounds.height), SCALE.min, SCALE.fitted));

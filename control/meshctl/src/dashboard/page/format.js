@@ -15,7 +15,10 @@ export const plural = (value, noun) => `${value} ${noun}${value === 1 ? "" : "s"
 export const roundTrip = (micros) => `${(micros / 1000).toFixed(micros < 10_000 ? 2 : 0)} ms`;
 
 /** @param {number} bytes */
-export const memory = (bytes) => `${(bytes / 2 ** 30).toFixed(1)} GiB`;
+export function memory(bytes) {
+  const mebi = bytes / 2 ** 20;
+  return mebi < 1024 ? `${mebi.toFixed(mebi < 10 ? 1 : 0)} MiB` : `${(mebi / 1024).toFixed(1)} GiB`;
+}
 
 /** The local time of day, or the date if that was not today. @param {string} timestamp */
 export function time(timestamp) {

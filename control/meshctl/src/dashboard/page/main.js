@@ -1,6 +1,6 @@
 // Renders the page that the URL names, `#PAGE/SERVICE/SECTION`, and handles the keyboard.
 
-import { ZOOM_KEYS } from "./camera.js";
+import { fit, ZOOM_KEYS } from "./camera.js";
 import { byId, focusKey, html, update } from "./dom.js";
 import { start, takeToken, watch } from "./feed.js";
 import { capital } from "./format.js";
@@ -8,6 +8,7 @@ import { drawMap, step } from "./map.js";
 import { nodesPage } from "./nodes.js";
 import { panel } from "./panel.js";
 import { denialsPage } from "./policy.js";
+import { offerStacks, onScopeChange, servicesInScope } from "./scope.js";
 import { matches, servicesPage, warningsPage } from "./services.js";
 import { badge, loading, notice, placeholder, tab } from "./widgets.js";
 
@@ -16,11 +17,17 @@ import { badge, loading, notice, placeholder, tab } from "./widgets.js";
 /** @import { Cluster } from "./views.js" */
 
 const PAGES = ["map", "services", "nodes", "warnings", "denials"];
+/** The pages to which the search and the choice of a stack apply. */
+const FILTERED = ["map", "services", "denials"];
 
 const search = /** @type {HTMLInputElement} */ (byId("search"));
 takeToken();
 let place = readPlace();
 const refresh = start(render);
+onScopeChange(() => {
+  refresh();
+  fit();
+});
 
 function readPlace() {
   const [page, selected = "", section = "tasks"] = location.hash.slice(1).split("/");
@@ -32,6 +39,7 @@ function render() {
   const content = pageContent(feed);
   const side = feed.data && place.selected && panel(feed.data, place);
   renderHeader(feed);
+  offerStacks(FILTERED.includes(place.page) ? feed.data : undefined);
   byId("map").hidden = Boolean(content);
   byId("page").hidden = !content;
   byId("panel").hidden = !side;
@@ -67,6 +75,9 @@ function pageContent({ data: cluster, failure }) {
     return placeholder("busy", "box", "No services yet", "Services appear here as soon as you create them.",
       "`meshctl stack deploy -c compose.yml shop`");
   }
+  if (servicesInScope(cluster).length === 0) {
+    return placeholder("idle", "box", "This stack has no services", "Choose another one above.");
+  }
   if (place.page === "services") return servicesPage(cluster, search.value);
   if (place.page === "denials") return denialsPage(cluster, search.value);
   // The flows decide the layout, so a map without them would jump a moment later.
@@ -85,7 +96,7 @@ addEventListener("hashchange", () => {
 });
 
 search.addEventListener("input", () => {
-  if (["map", "services", "denials"].includes(place.page)) refresh();
+  if (FILTERED.includes(place.page)) refresh();
   else location.hash = "services";
 });
 
@@ -96,7 +107,8 @@ function endSearch() {
 }
 
 function openMatch() {
-  const found = watch("cluster").data?.services.find((service) => matches(service, search.value));
+  const { data } = watch("cluster");
+  const found = data && servicesInScope(data).find((service) => matches(service, search.value));
   if (!found) return;
   location.hash = `${place.page}/${found.id}`;
   endSearch();
@@ -105,6 +117,7 @@ function openMatch() {
 /** @param {KeyboardEvent} event @returns {Record<string, (() => unknown) | undefined>} */
 function keysFor({ target }) {
   if (target === search) return { Escape: endSearch, Enter: openMatch };
+  if (target === byId("stack")) return { Escape: () => byId("stack").blur() };
   const everywhere = {
     ...Object.fromEntries(PAGES.map((page, at) => [at + 1, () => (location.hash = page)])),
     "/": () => search.focus(),

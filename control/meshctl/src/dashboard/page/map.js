@@ -4,18 +4,21 @@ import { reveal, setBounds } from "./camera.js";
 import { byId, focusKey, html, svg, update } from "./dom.js";
 import { capital, count, firstOf, plural, rate, shorten } from "./format.js";
 import { graphOf } from "./graph.js";
+import { placeLabels } from "./labels.js";
 import { layOut } from "./layout.js";
 import { outcomesOf, severity, tally, worst } from "./outcomes.js";
 import { firstForbidden } from "./policy.js";
 import { route } from "./routes.js";
+import { flowsInScope, isShown, servicesInScope } from "./scope.js";
 import { health, matches } from "./services.js";
 import { hint, notice } from "./widgets.js";
 
 /** @import { Feed } from "./feed.js" */
 /** @import { Edge, Vertex } from "./graph.js" */
+/** @import { Label } from "./labels.js" */
 /** @import { Box } from "./layout.js" */
 /** @import { Route } from "./routes.js" */
-/** @import { Cluster, Flows } from "./views.js" */
+/** @import { Cluster, Flow, Flows } from "./views.js" */
 
 /** With more edges than this, only the highlighted ones have labels, and long ones are faint. */
 const SPARSE_EDGES_MAX = 24;
@@ -30,7 +33,9 @@ let drawn = { cards: new Map(), edges: [], selected: "" };
 
 /** @param {Cluster} cluster @param {Feed<Flows>} flows @param {string} selected @param {string} query */
 export function drawMap(cluster, flows, selected, query) {
-  const { vertices, edges } = graphOf(cluster.services, flows.data?.flows ?? []);
+  const inScope = flowsInScope(flows.data?.flows ?? [], cluster);
+  const shown = inScope.filter(isShown);
+  const { vertices, edges } = graphOf(servicesInScope(cluster), shown);
   const { cards, frames, bounds } = layOut({ vertices, edges });
   /** @param {string} id */
   const boxOf = (id) => /** @type {Box} */ (cards.get(id));
@@ -40,6 +45,8 @@ export function drawMap(cluster, flows, selected, query) {
     const long = Math.hypot(from.x - to.x, from.y - to.y) > LONG_EDGE;
     return { ...edge, ...route(from, to, obstacles, severity(edge.flows) > 0), long };
   });
+  const titles = [...frames].map(([name, { x, y }]) =>
+    ({ x: x + 22, y: y + 16, width: 8 * (name || "No stack").length, height: 18 }));
   update(scene,
     svg("g", {}, [...frames].map(([name, box]) => frame(name, box))),
     svg("g", {}, routed.map(arrow)),
@@ -49,25 +56,28 @@ export function drawMap(cluster, flows, selected, query) {
       element.classList.toggle("unmatched", !matches(vertex, query));
       return element;
     })),
-    svg("g", {}, routed.map(label)));
+    svg("g", {}, placeLabels(routed.toReversed(), [...obstacles, ...titles]).map(label)));
   scene.classList.toggle("dense", edges.length > SPARSE_EDGES_MAX);
-  update(byId("summary"), summary(cluster, flows));
+  update(byId("summary"), summary(cluster, flows, shown));
+  const removed = inScope.filter((flow) => flow.removed).length;
+  update(byId("removed-text"), removed > 0 && `Show ${plural(removed, "flow")} of removed peers`);
   setBounds(bounds);
   if (selected !== drawn.selected && cards.has(selected)) reveal(boxOf(selected));
   drawn = { cards, edges, selected };
   highlight();
 }
 
-/** @param {Cluster} cluster @param {Feed<Flows>} flows */
-function summary(cluster, { data, failure }) {
-  const title = html("strong", {}, plural(cluster.services.length, "service"));
+/** @param {Cluster} cluster @param {Feed<Flows>} flows @param {Flow[]} shown */
+function summary(cluster, { data, failure }, shown) {
+  const title = html("strong", {}, plural(servicesInScope(cluster).length, "service"));
   if (failure || !data) return [title, notice("warn", `Connections are not up to date: ${failure?.message}`)];
-  const total = data.flows.reduce((sum, flow) => sum + flow.rate, 0);
-  const text = data.flows.length
-    ? `${plural(data.flows.length, "flow")} in the last ${data.minutes} minutes · ${count(total)} new connections/s`
+  const total = shown.reduce((sum, flow) => sum + flow.rate, 0);
+  const text = shown.length
+    ? `${plural(shown.length, "flow")} in the last ${data.minutes} minutes`
+      + ` · ${count(total)} new connections/s`
     : `No connection was counted in the last ${data.minutes} minutes`;
   const notes = firstOf(data.notes, NOTES_MAX).map((note) => hint(capital(note)));
-  return [title, html("span", {}, text), firstForbidden(data.flows, cluster), ...notes];
+  return [title, html("span", {}, text), firstForbidden(shown, cluster), ...notes];
 }
 
 /** @param {string} name @param {Box} box */
@@ -110,15 +120,12 @@ function arrow({ id, line, head, long, flows, rate: perSecond }) {
     svg("path", { d: head }));
 }
 
-/** @param {Edge & Route} edge */
-function label(edge) {
+/** @param {Label} label */
+function label({ edge, text, box }) {
   const outcome = worst(edge.flows);
-  const text = outcome ? tally(edge.flows, outcome) : edge.rate > 0 && rate(edge.rate);
-  if (!text) return null;
-  const [{ x, y }, width] = [edge.label, text.length * 5.6 + 10];
   return svg("g", { "data-key": edge.id, class: `label ${outcome ? `marked ${outcome}` : ""}` },
-    svg("rect", { x: x - width / 2, y: y - 8, width, height: 16, rx: 8 }),
-    svg("text", { x, y }, text));
+    svg("rect", { ...box, rx: 8 }),
+    svg("text", { x: box.x + box.width / 2, y: box.y + box.height / 2 }, text));
 }
 
 /** @param {string} selector */

@@ -1,5 +1,6 @@
 // The page of the nodes and the matrix of their paths.
 
+import { readings, symptoms, usage } from "./counters.js";
 import { html } from "./dom.js";
 import { watch } from "./feed.js";
 import { memory, plural, roundTrip } from "./format.js";
@@ -12,6 +13,7 @@ const LOSSY_PERCENT = 2;
 
 /** @param {Cluster} cluster */
 export function nodesPage(cluster) {
+  const counters = watch("counters");
   const rows = cluster.nodes.map((node) => [
     html("strong", {}, node.name),
     badge(node.state === "ready" ? "good" : "bad", node.state),
@@ -21,13 +23,20 @@ export function nodesPage(cluster) {
     node.version,
     String(node.cpus),
     memory(node.memory),
+    ...usage(counters.data?.subjects.find(({ name }) => name === node.name)),
   ]);
-  const headings = ["Name", "State", "Role", "Availability", "Address", "Version", "CPUs", "Memory"];
+  const headings = [
+    "Name", "State", "Role", "Availability", "Address", "Version",
+    "CPUs", "Memory", "CPU used", "Memory used",
+  ];
   return [
     html("h1", {}, "Nodes"),
     rows.length ? table(headings, rows, 6) : hint("This node cannot list the nodes. The warnings say why."),
+    symptoms(counters.data),
     html("h1", {}, "Paths"),
     loaded(watch("paths"), matrix),
+    html("h1", {}, "Counters"),
+    loaded(counters, readings),
   ].flat();
 }
 

@@ -9,9 +9,9 @@ import { count } from "./format.js";
 const OUTCOMES = ["refused", "audited", "denied"];
 
 /** A forbidden connection that began before the window has a label, but no count. @param {Flow} flow */
-export function outcomesOf({ refused, forbiddenBy }) {
+export function outcomesOf({ refusing, forbiddenBy }) {
   const found = {
-    refused: refused > 0,
+    refused: refusing,
     audited: forbiddenBy.some(({ audit }) => audit),
     denied: forbiddenBy.some(({ audit }) => !audit),
   };

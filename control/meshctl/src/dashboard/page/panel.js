@@ -1,9 +1,13 @@
 // The side panel of one service.
 
+import { connections } from "./connections.js";
+import { counters, symptoms, usage } from "./counters.js";
 import { html } from "./dom.js";
 import { watch } from "./feed.js";
 import { capital, count, plural, rate, time } from "./format.js";
 import { outcomeBadges, rules } from "./policy.js";
+import { OUTCOME_HEADINGS, outcomeCells, release } from "./release.js";
+import { isShown } from "./scope.js";
 import { health, openUpdate } from "./services.js";
 import { badge, hint, icon, loaded, notice, placeholder, tab, table } from "./widgets.js";
 
@@ -12,7 +16,9 @@ import { badge, hint, icon, loaded, notice, placeholder, tab, table } from "./wi
 /** @import { Tone } from "./widgets.js" */
 
 /** @type {Map<string, (service: Service, cluster: Cluster) => Content>} */
-const TABS = new Map(Object.entries({ tasks, flows, rules, backends, log, details }));
+const TABS = new Map(Object.entries({
+  tasks, counters, flows, connections, rules, backends, log, details,
+}));
 
 /** @type {Record<string, Tone | undefined>} The states of tasks and backends that are not in transition. */
 const TONES = {
@@ -43,7 +49,7 @@ export function panel(cluster, { page, selected, section }) {
     html("header", {},
       html("h2", {}, service.name),
       html("p", { class: "facts" }, badge(tone, text), service.image),
-      rollout(service, watch("service", selected).data),
+      service.canary === null && rollout(service, watch("service", selected).data),
       warnings.map((warning) => notice("warn", warning.text))),
     html("nav", { class: "tabs", "aria-label": "Sections" }, tabs),
     html("div", { class: "content", "data-key": `${selected}/${section}` }, TABS.get(section)?.(service, cluster)),
@@ -68,22 +74,27 @@ const taskName = (task) => (task.slot === null ? task.id.slice(0, 6) : `#${task.
 
 /** @param {Service} service @param {Cluster} cluster */
 function tasks(service, cluster) {
+  const counted = watch("counters", service.id).data;
+  const headings = ["Task", "State", "Node", "Image", "CPU", "Memory", "Since"];
   /** @param {Task[]} some */
-  const list = (some) => table(["Task", "State", "Node", "Image", "Since"], some.map((task) => [
+  const list = (some) => table(headings, some.map((task) => [
     html("strong", { title: task.id }, taskName(task)),
     [badge(toneOf(task.state), task.state), task.error && html("small", {}, task.error)],
     cluster.nodes.find((node) => node.id === task.node)?.name,
     html("span", { title: task.image, class: task.outdated && "muted" }, task.image.split("/").pop()),
+    ...usage(counted?.subjects.find(({ id }) => id === task.id)),
     time(task.since),
   ]), 4);
   return loaded(watch("service", service.id), ({ tasks, omitted }) => {
     const { current, earlier } = Object.groupBy(tasks, (task) => (task.retired ? "earlier" : "current"));
     return [
+      service.canary !== null && release(service),
       current ? list(current) : hint("This service has no current task."),
+      symptoms(counted),
       earlier && html("h3", {}, "Earlier tasks"),
       earlier && list(earlier),
       omitted > 0 && hint(`\`meshctl service ps\` lists ${omitted} more.`),
-    ];
+    ].flat();
   });
 }
 
@@ -92,13 +103,15 @@ function flows(service) {
   return loaded(watch("flows"), ({ flows, minutes, notes }) => {
     /** @param {"from" | "to"} own @param {"from" | "to"} other */
     const list = (own, other) => {
-      const rows = flows.filter((flow) => flow[own].id === service.id).map((flow) => [
+      const rows = flows.filter((it) => it[own].id === service.id && isShown(it)).map((flow) => [
         [html("strong", {}, flow[other].name), html("small", {}, flow.port, outcomeBadges(flow))],
         rate(flow.rate),
         count(flow.connections),
+        count(flow.refused),
         time(flow.lastSeen),
       ]);
-      return rows.length ? table([capital(other), "New", "Total", "Last seen"], rows, 1) : hint("None.");
+      const headings = [capital(other), "New", "Total", "Refused", "Last seen"];
+      return rows.length ? table(headings, rows, 1) : hint("None.");
     };
     return [
       html("h3", {}, "Incoming"), list("to", "from"),
@@ -114,14 +127,19 @@ function backends(service) {
   return loaded(watch("backends", service.id), ({ algorithm, backends, omitted, notes }) => {
     const rows = backends.map((backend) => [
       [html("strong", {}, backend.name), html("small", {}, [backend.node, ...backend.addresses].join(" · "))],
-      badge(toneOf(backend.state), backend.state),
+      backend.state === "active" && backend.ejectedBy.length > 0
+        ? [badge("bad", "ejected"), html("small", {}, `by ${backend.ejectedBy.join(", ")}`)]
+        : badge(toneOf(backend.state), backend.state),
       String(backend.weight),
       count(backend.open),
       rate(backend.rate),
     ]);
+    const counted = backends.flatMap(({ name, canary, outcomes }) =>
+      (outcomes ? [[canary ? `${name} (canary)` : name, ...outcomeCells(outcomes)]] : []));
     return [
       rows.length > 0 && table(["Backend", "State", "Weight", "Open", "New"], rows, 2),
       hint(rows.length ? `New connections are balanced by ${algorithm}.` : "This service has no backend."),
+      counted.length > 0 && table(["Backend", ...OUTCOME_HEADINGS], counted, 1),
       omitted > 0 && hint(`\`meshctl service lb\` lists ${omitted} more.`),
       ...notes.map((note) => notice("warn", note)),
     ];

@@ -4,12 +4,13 @@ import { html } from "./dom.js";
 import { watch } from "./feed.js";
 import { capital, shorten, time } from "./format.js";
 import { outcomesOf, severity, tally, worst } from "./outcomes.js";
+import { flowsInScope } from "./scope.js";
 import { matches } from "./services.js";
 import { badge, hint, loaded, notice, placeholder, table } from "./widgets.js";
 
 /** @import { Cluster, Flow, Rule, Service } from "./views.js" */
 
-const TONES = /** @type {const} */ ({ refused: "warn", audited: "audit", denied: "bad" });
+export const TONES = /** @type {const} */ ({ refused: "warn", audited: "audit", denied: "bad" });
 
 /** @param {Flow} flow */
 export const outcomeBadges = (flow) => outcomesOf(flow).map((outcome) => badge(TONES[outcome], tally([flow], outcome)));
@@ -46,7 +47,7 @@ function labels(flow, cluster) {
 /** @param {Cluster} cluster @param {string} query */
 export function denialsPage(cluster, query) {
   return loaded(watch("flows"), ({ flows, minutes, notes }) => {
-    const [all, gaps] = [forbidden(flows), notes.map(capital)];
+    const [all, gaps] = [forbidden(flowsInScope(flows, cluster)), notes.map(capital)];
     if (all.length === 0) {
       return placeholder(gaps.length ? "warn" : "good", "check", "No denials",
         `No denied or audited connection was counted in the last ${minutes} minutes.`,

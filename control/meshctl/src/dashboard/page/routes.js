@@ -3,13 +3,18 @@
 
 /** @import { Box } from "./layout.js" */
 /** @typedef {{ x: number, y: number }} Point */
-/** @typedef {{ line: string, head: string, label: Point }} Route */
+/**
+ * `spots` are the points of the line at which its label may stand, the best first.
+ * @typedef {{ line: string, head: string, spots: Point[] }} Route
+ */
 
 const HEAD = 8;
 /** The distance at which an edge passes a card. */
 const CLEARANCE = 13;
 /** Edges that do not lead to the right are offset by this much, so that they hide no opposite edge. */
 const OFFSET = 13;
+/** How far along a curve its spots are. */
+const SPOTS = [0.5, 0.42, 0.58, 0.34, 0.66, 0.26, 0.74, 0.18, 0.82];
 
 /**
  * @param {Box} from @param {Box} to
@@ -30,7 +35,8 @@ export function route(from, to, cards, apart) {
   return {
     line: `M${start.x} ${start.y}C${x} ${start.y} ${x} ${end.y} ${end.x} ${end.y}`,
     head: head(tip, -1),
-    label: { x: x - 10, y: (start.y + end.y) / 2 },
+    // A wide label fits only beside so narrow a loop.
+    spots: [...spotsOn(start, end, x), { x: x + 8, y: (start.y + end.y) / 2 }],
   };
 }
 
@@ -50,7 +56,7 @@ function across(start, end, cards) {
   const [top, bottom] = [Math.min(start.y, end.y) - CLEARANCE, Math.max(start.y, end.y) + CLEARANCE];
   const between = cards.filter((card) => card.x > start.x && card.x + card.width < end.x);
   let [at, line] = [start, `M${start.x} ${start.y}`];
-  let label;
+  const [level, bent] = /** @type {Point[][]} */ ([[], []]);
   for (const [x, column] of Map.groupBy(between, (card) => card.x)) {
     if (x <= at.x || column.every((card) => card.y > bottom || card.y + card.height < top)) continue;
     // Staying level for as long as possible gives one bend instead of a staircase.
@@ -58,10 +64,19 @@ function across(start, end, cards) {
     const y = obstacle ? passingY(obstacle, end.y) : at.y;
     const { width } = column[0];
     line += `${bend(at, { x, y })}h${width}`;
+    bent.push(...spotsOn(at, { x, y }));
     at = { x: x + width, y };
-    label ??= { x: x + width / 2, y };
+    level.push(...[0.5, 0.1, 0.9].map((part) => ({ x: x + width * part, y })));
   }
-  return { line: line + bend(at, end), label: label ?? { x: (start.x + end.x) / 2, y: (start.y + end.y) / 2 } };
+  return { line: line + bend(at, end), spots: [...level, ...spotsOn(at, end), ...bent] };
+}
+
+/** Points of the curve whose control points are at `x`. @param {Point} from @param {Point} to */
+function spotsOn(from, to, x = (from.x + to.x) / 2) {
+  return SPOTS.map((t) => ({
+    x: (1 - t) ** 3 * from.x + 3 * t * (1 - t) * x + t ** 3 * to.x,
+    y: from.y + (to.y - from.y) * t * t * (3 - 2 * t),
+  }));
 }
 
 /** @param {Box} card @param {number} towards */

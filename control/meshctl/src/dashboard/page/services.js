@@ -1,6 +1,7 @@
 // The health of services, their list, and the list of warnings.
 
 import { html } from "./dom.js";
+import { servicesInScope } from "./scope.js";
 import { badge, hint, notice, placeholder, table } from "./widgets.js";
 
 /** @import { Cluster, Service } from "./views.js" */
@@ -16,7 +17,10 @@ const UPDATES = {
 };
 
 /** The state of an update that has not finished. @param {Service} service */
-export const openUpdate = (service) => UPDATES[service.update?.state ?? ""];
+export function openUpdate({ canary, update }) {
+  const state = UPDATES[update?.state ?? ""];
+  return state && canary !== null ? { ...state, text: `canary ${canary}%` } : state;
+}
 
 /** @param {Service} service @param {Cluster} cluster @returns {Health} */
 export function health(service, cluster) {
@@ -29,9 +33,10 @@ export function health(service, cluster) {
   const text = `${running}/${desired} ${update ? `· ${update.text}` : "running"}`;
   // An update in progress may stop the only task for a moment. If it pauses there, the service is down.
   if (running === 0 && desired > 0 && update?.tone !== "busy") return { tone: "bad", text };
-  if (update) return { tone: update.tone, text };
-  if (running === 0) return { tone: "idle", text };
   const hasWarning = cluster.warnings.some((warning) => warning.service === service.id);
+  // A canary may run for days, so its colour must not hide a warning.
+  if (update) return { tone: hasWarning && service.canary !== null ? "warn" : update.tone, text };
+  if (running === 0) return { tone: "idle", text };
   return { tone: running < desired || hasWarning ? "warn" : "good", text };
 }
 
@@ -40,7 +45,7 @@ export const matches = ({ name }, query) => name.toLowerCase().includes(query.tr
 
 /** @param {Cluster} cluster @param {string} query */
 export function servicesPage(cluster, query) {
-  const rows = cluster.services.filter((service) => matches(service, query)).map((service) => {
+  const rows = servicesInScope(cluster).filter((it) => matches(it, query)).map((service) => {
     const { tone, text } = health(service, cluster);
     const link = html("a", { href: `#services/${service.id}`, "data-key": service.id }, service.name);
     return [link, badge(tone, text), service.stack, service.mode, service.image, service.ports];

@@ -8,6 +8,9 @@ export interface Views {
   backends: Backends;
   rules: Rules;
   log: Log;
+  counters: Counters;
+  release: Release | null;
+  connections: Connections;
 }
 
 export interface Cluster {
@@ -40,6 +43,7 @@ export interface Service {
   desired: number;
   job: { completed: number; failed: number; total: number } | null;
   update: { state: string; message: string } | null;
+  canary: number | null;
 }
 
 export interface Flows {
@@ -54,6 +58,8 @@ export interface Flow {
   port: string;
   connections: number;
   refused: number;
+  refusing: boolean;
+  removed: boolean;
   denied: number;
   audited: number;
   forbiddenBy: { owner: string; text: string; audit: boolean; lastSeen: string }[];
@@ -111,6 +117,9 @@ export interface Backends {
     weight: number;
     open: number;
     rate: number;
+    canary: boolean;
+    ejectedBy: string[];
+    outcomes: Outcomes | null;
   }[];
   omitted: number;
   notes: string[];
@@ -132,4 +141,74 @@ export interface Rule {
 export interface Log {
   lines: { time: string; task: string; stderr: boolean; text: string }[];
   error: string;
+}
+
+export interface Counters {
+  subjects: Subject[];
+  omitted: number;
+  missed: MissedName[];
+  notes: string[];
+}
+
+export interface Subject {
+  id: string;
+  name: string;
+  cpu: number | null;
+  memory: number | null;
+  readings: { name: string; text: string; symptom: string }[];
+}
+
+export interface MissedName {
+  name: string;
+  count: number;
+  age: number;
+  nearest: string;
+  network: string;
+  joined: boolean;
+}
+
+export interface Outcomes {
+  connections: number;
+  refused: number;
+  reset: number;
+  unanswered: number;
+  handshakeMicros: number;
+}
+
+export interface Release {
+  percent: number;
+  automatic: boolean;
+  promoted: boolean;
+  verdict: string;
+  reason: string;
+  stable: Version;
+  canary: Version;
+  notes: string[];
+}
+
+export interface Version {
+  image: string;
+  desired: number;
+  healthy: number;
+  restarts: number;
+  outcomes: Outcomes;
+}
+
+export interface Connections {
+  opened: Connection[];
+  failed: Connection[];
+  lost: number;
+  uncounted: Record<string, string>;
+  error: string;
+}
+
+export interface Connection {
+  time: string;
+  node: string;
+  from: string;
+  to: string;
+  client: string;
+  server: string;
+  outcome: "opened" | "refused" | "denied" | "audited";
+  label: string | null;
 }

@@ -50,7 +50,7 @@ export const loading = () => html("div", { class: "placeholder" }, hint("Loading
  */
 export function loaded({ data, failure }, show) {
   if (failure) return notice("bad", failure.message);
-  return data ? show(data) : loading();
+  return data === undefined ? loading() : show(data);
 }
 
 /**

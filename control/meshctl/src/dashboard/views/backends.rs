@@ -19,6 +19,7 @@ pub(super) struct Backends {
 }
 
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 struct Backend {
     name: String,
     node: String,
@@ -27,18 +28,47 @@ struct Backend {
     weight: u32,
     open: u64,
     rate: f64,
+    canary: bool,
+    ejected_by: Vec<String>,
+    /// Only a service that has a canary, or ejects failing backends, counts them.
+    outcomes: Option<Outcomes>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Outcomes {
+    connections: u64,
+    refused: u64,
+    reset: u64,
+    unanswered: u64,
+    handshake_micros: u64,
+}
+
+impl From<&api::Outcomes> for Outcomes {
+    fn from(outcomes: &api::Outcomes) -> Self {
+        let api::Outcomes { connections, refused, reset, unanswered, handshake } = *outcomes;
+        Self { connections, refused, reset, unanswered, handshake_micros: handshake / 1000 }
+    }
 }
 
 pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Backends> {
     let balancing: api::ServiceBalancing = client.get(&format!("/mesh/service/{id}/lb")).await?;
-    let backend = |backend: api::Backend| Backend {
-        name: backend.name,
-        node: backend.node,
-        addresses: backend.addresses,
-        state: backend.state,
-        weight: backend.weight,
-        open: backend.flows,
-        rate: backend.rate,
+    let counted: api::ServiceOutcomes =
+        client.get_if_known(&format!("/mesh/service/{id}/outcomes")).await?;
+    let backend = |backend: api::Backend| {
+        let own = counted.backends.iter().find(|it| it.id == backend.id);
+        Backend {
+            name: backend.name,
+            node: backend.node,
+            addresses: backend.addresses,
+            state: backend.state,
+            weight: backend.weight,
+            open: backend.flows,
+            rate: backend.rate,
+            canary: own.is_some_and(|it| it.canary),
+            ejected_by: own.map(|it| it.ejected_by.clone()).unwrap_or_default(),
+            outcomes: own.map(|it| Outcomes::from(&it.outcomes)),
+        }
     };
     Ok(Backends {
         algorithm: balancing.algorithm,

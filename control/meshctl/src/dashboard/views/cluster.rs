@@ -3,8 +3,10 @@
 
 use anyhow::Result;
 use mesh_api as api;
+use mesh_types::canary::CANARY_LABEL;
 use serde::Serialize;
 
+use super::release;
 use crate::{
     client::Client,
     output::natural_key,
@@ -48,6 +50,8 @@ struct Service {
     desired: u64,
     job: Option<Job>,
     update: Option<Update>,
+    /// The share of the canary that runs, in percent.
+    canary: Option<u8>,
 }
 
 #[derive(Serialize)]
@@ -76,11 +80,18 @@ pub(super) async fn read(client: &Client) -> Result<Cluster> {
         let source = overview.warnings.iter().flatten().find(|warning| warning.text == text);
         Warning { service: source.map(|it| it.service_id.clone()).unwrap_or_default(), text }
     };
+    let mut services = Vec::new();
+    for it in overview.services {
+        let may_have_canary = it.spec["Labels"][CANARY_LABEL].is_string()
+            && it.update_status.as_ref().is_some_and(|update| update.state == "updating");
+        let canary = if may_have_canary { release::share(client, &it.id).await } else { None };
+        services.push(service(it, canary));
+    }
     let mut cluster = Cluster {
         warnings: texts.into_iter().map(warning).collect(),
         node: overview.info.name,
         nodes: overview.nodes.into_iter().map(node).collect(),
-        services: overview.services.into_iter().map(service).collect(),
+        services,
     };
     cluster.nodes.sort_by_cached_key(|node| natural_key(&node.name));
     cluster.services.sort_by_cached_key(|service| natural_key(&service.name));
@@ -102,7 +113,7 @@ fn node(node: api::Node) -> Node {
     }
 }
 
-fn service(service: api::Service) -> Service {
+fn service(service: api::Service, canary: Option<u8>) -> Service {
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
     let status = service.service_status.unwrap_or_default();
     Service {
@@ -120,5 +131,6 @@ fn service(service: api::Service) -> Service {
         }),
         update: service.update_status.map(|it| Update { state: it.state, message: it.message }),
         id: service.id,
+        canary,
     }
 }

@@ -5,9 +5,12 @@
 
 mod backends;
 mod cluster;
+mod connections;
+mod counters;
 mod flows;
 mod log;
 mod paths;
+mod release;
 mod rules;
 mod service;
 
@@ -17,6 +20,7 @@ use anyhow::Result;
 use mesh_types::ServiceId;
 use serde_json::to_vec;
 
+pub(super) use self::connections::Streams;
 use crate::client::Client;
 
 /// A set of data that the page can request. Nothing of the browser's request is passed to the
@@ -30,6 +34,9 @@ pub(super) enum View {
     Backends(ServiceId),
     Rules(ServiceId),
     Log(ServiceId),
+    Counters(Option<ServiceId>),
+    Release(ServiceId),
+    Connections(ServiceId),
 }
 
 impl View {
@@ -43,6 +50,10 @@ impl View {
             ["backends", id] => id.parse().ok().map(Self::Backends),
             ["rules", id] => id.parse().ok().map(Self::Rules),
             ["log", id] => id.parse().ok().map(Self::Log),
+            ["counters"] => Some(Self::Counters(None)),
+            ["counters", id] => id.parse().ok().map(Some).map(Self::Counters),
+            ["release", id] => id.parse().ok().map(Self::Release),
+            ["connections", id] => id.parse().ok().map(Self::Connections),
             _ => None,
         }
     }
@@ -51,13 +62,15 @@ impl View {
     /// other nodes to answer.
     pub(super) fn interval(&self) -> Duration {
         Duration::from_secs(match self {
+            Self::Connections(_) => 0,
             Self::Cluster | Self::Service(_) | Self::Rules(_) => 2,
-            Self::Flows | Self::Paths | Self::Backends(_) | Self::Log(_) => 5,
+            Self::Flows | Self::Paths | Self::Backends(_) | Self::Log(_) | Self::Release(_) => 5,
+            Self::Counters(_) => 10,
         })
     }
 
     /// Reads the view from the daemon, and returns it as JSON.
-    pub(super) async fn read(&self, client: &Client) -> Result<Vec<u8>> {
+    pub(super) async fn read(&self, client: &Client, streams: &Streams) -> Result<Vec<u8>> {
         Ok(match *self {
             Self::Cluster => to_vec(&cluster::read(client).await?),
             Self::Flows => to_vec(&flows::read(client).await?),
@@ -66,6 +79,13 @@ impl View {
             Self::Backends(id) => to_vec(&backends::read(client, id).await?),
             Self::Rules(id) => to_vec(&rules::read(client, id).await?),
             Self::Log(id) => to_vec(&log::read(client, id).await?),
+            Self::Counters(id) => to_vec(&counters::read(client, id).await?),
+            Self::Release(id) => to_vec(&release::read(client, id).await?),
+            Self::Connections(id) => to_vec(&streams.read(client, id)?),
         }?)
     }
+}
+
+fn uncounted(nodes: &[mesh_api::UncountedNode]) -> Vec<String> {
+    nodes.iter().map(|it| format!("{} is not counted: {}", it.node, it.reason)).collect()
 }
