@@ -2,13 +2,15 @@
 
 use std::{
     io::{BufRead as _, BufReader},
+    net::UdpSocket,
     process::{Child, Stdio},
 };
 
 use anyhow::{Context, Result, ensure};
+use mesh_lab::Lab;
 use serde_json::Value;
 
-use super::group;
+use super::{group, restart::netns};
 use crate::cluster::{Cluster, SOON, eventually, field, list};
 
 group!("trace": packets_are_followed_to_where_they_end);
@@ -105,6 +107,7 @@ fn packets_are_followed_to_where_they_end(c: &Cluster) -> Result<()> {
     check_paths(c)?;
     drops(c)?;
     losses(c)?;
+    drops_in_tasks(c)?;
     ensure!(c.counter("w1", "healed")? == healed, "swapping the programs was counted as a repair");
     Ok(())
 }
@@ -185,4 +188,19 @@ fn losses(c: &Cluster) -> Result<()> {
         "m1",
         &["the firewall of m1 dropped the packet: table ip traced, chain c"],
     )
+}
+
+/// The sender has no free port, and the receiver has a full buffer.
+fn drops_in_tasks(c: &Cluster) -> Result<()> {
+    let _last = Lab::inside_netns(&netns(c, &c.running("front")?.remove(0))?, || {
+        std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "40000 40000")?;
+        Ok(UdpSocket::bind("0.0.0.0:40000")?)
+    })?;
+    let _full = Lab::inside_netns(&netns(c, &c.running("web")?.remove(0))?, || {
+        let socket = UdpSocket::bind("0.0.0.0:99")?;
+        (0..10_000).try_for_each(|_| socket.send_to(b"x", "127.0.0.1:99").map(drop))?;
+        Ok(socket)
+    })?;
+    let full = trace(c, "m1", "front.1 web:99/udp --timeout 300ms")?;
+    check_trace(&full, "unanswered", "m1 w1", &["buffer is full", "SO_RCVBUF", "local ports"])
 }

@@ -83,6 +83,11 @@ pub(super) struct Measurement {
 }
 
 impl Measurement {
+    /// Lets the second sample follow without a pause.
+    pub(super) fn without_pause(self) -> Self {
+        Self { ends: Instant::now(), ..self }
+    }
+
     /// Takes the second sample. See [`report`] for `shows_names`.
     pub(super) async fn finish(
         self,

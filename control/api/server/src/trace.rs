@@ -16,7 +16,10 @@ use axum::{
     http::header,
     response::{IntoResponse, Response},
 };
-use futures::{StreamExt as _, future::join_all};
+use futures::{
+    StreamExt as _,
+    future::{join, join_all},
+};
 use mesh_api::{Trace, TraceProgress, TraceResult, Unwatched};
 use mesh_diagnosis::{
     QueryError,
@@ -33,7 +36,13 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{doctor::calls, error::ApiError, request::Params, shared::Shared};
+use super::{
+    counters::Selection,
+    doctor::calls,
+    error::ApiError,
+    request::Params,
+    shared::{Shared, read_stale},
+};
 
 /// How long a trace waits by default for the answer to the traced packet.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -219,7 +228,13 @@ struct Tracer {
 
 impl Tracer {
     async fn follow(&mut self, progress: &mpsc::Sender<TraceProgress>) -> Result<Trace, String> {
-        let port = self.begin().await?;
+        let node_api = self.nodes.node_api.clone();
+        let ends = read_stale(&node_api, |store| {
+            Selection::of(store, self.plan.tasks.iter().filter_map(|id| store.tasks.get(id)))
+        });
+        let (port, measurement) =
+            join(self.begin(), ends.unwrap_or_default().begin(&node_api)).await;
+        let port = port?;
         let (filter, origin) = (self.plan.filter(port), self.plan.origin.node());
         self.nodes.round(|_| Some(TraceStep::Look(filter))).await;
         let mut reports = Reports::default();
@@ -262,7 +277,9 @@ impl Tracer {
         if let Ok(latest) = read_directory(&self.nodes.node_api) {
             self.directory.add_parties_of(latest);
         }
-        self.query_routes(&reports).await;
+        let counters = measurement.without_pause().finish(&node_api, |_, _| false);
+        let ((), counters) = join(self.query_routes(&reports), counters).await;
+        reports.counters = counters.unwrap_or_default();
         Ok(self.trace(&reports))
     }
 

@@ -68,7 +68,14 @@ impl Sender {
             crate::mark_as_probe(&fd, probe.to.is_ipv6())?;
             // Bind now, because the nodes need the source port for their trace filters before the
             // probe is sent.
-            socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(any, 0)))?;
+            let bind = |port| {
+                socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(any, port)))
+            };
+            // If the sender has used up its range of local ports, take a port outside of it. The
+            // start varies, so that a probe does not follow the flow of the previous one.
+            let spare = (1..=u16::MAX - identifier % 1024).rev();
+            let mut tries = [0].into_iter().chain(spare).map(bind);
+            tries.find(|it| *it != Err(Errno::EADDRINUSE)).unwrap_or(Err(Errno::EADDRINUSE))?;
         }
         let socket = match probe.transport.connects() {
             true => Socket::Stream(fd.into()),

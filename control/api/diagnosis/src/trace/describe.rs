@@ -420,7 +420,15 @@ impl Evidence<'_> {
             Family::V6 => (" with IPv6", "[::]: a socket at 0.0.0.0 accepts only IPv4"),
         };
         let is_forwarded = self.directory.workloads.gateway_to(request.dst.ip()).is_some();
+        // A retransmission is balanced anew if its backend has been ejected meanwhile.
+        let was_ignored = self.plan.transport.connects()
+            && self.journey.answer().is_empty()
+            && self.watched.contains(&last_request.node);
         let (responder, advice) = match last_request.fate() {
+            Fate::Task(id) if was_ignored && !is_forwarded => (
+                format!("{} on {node} did not answer; another task", self.directory.task_name(id)),
+                "`meshctl doctor service` checks each task".to_owned(),
+            ),
             Fate::Task(id) if !is_forwarded => (
                 format!("{} on {node}", self.directory.task_name(id)),
                 format!(
@@ -589,7 +597,7 @@ impl Evidence<'_> {
                 if self.plan.transport == Transport::Udp {
                     return verdict(
                         Delivered,
-                        format!("{task} received it, and sent no answer"),
+                        format!("it reached {task}, which sent no answer"),
                         "",
                     );
                 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use ipnetwork::IpNetwork;
 use mesh_control::{model::Task, store::Store};
 use mesh_types::{
-    EndpointId, Mac, MacKind, NetworkId, NodeId, NodeNumber, ServiceId,
+    EndpointId, Mac, MacKind, NetworkId, NodeId, NodeNumber, ServiceId, TaskId,
     binding::Bindings,
     ipv6,
     path::PathRoute,
@@ -70,6 +70,8 @@ pub(super) struct Party {
     /// The names by which a user can refer to this task or container. The trace's output uses the
     /// first.
     pub(super) names: Vec<String>,
+    /// `None` for an attached container.
+    pub(super) task: Option<TaskId>,
     pub(super) node: NodeId,
     pub(super) services: Vec<ServiceId>,
     /// Empty if the task uses its host's network.
@@ -173,6 +175,7 @@ impl Directory {
         });
         let attachments = store.attachments.values().map(|attachment| Party {
             names: vec![attachment.spec.name.clone(), attachment.spec.container.clone()],
+            task: None,
             node: attachment.node,
             services: attachment.services.values().copied().collect(),
             interfaces: interfaces(&attachment.leases),
@@ -301,6 +304,7 @@ fn party(store: &Store, task: &Task) -> Option<Party> {
     let names = slots.iter().map(|place| format!("{service}.{place}"));
     Some(Party {
         names: names.chain([task.name(), id.chars().take(SHORT_ID).collect(), id]).collect(),
+        task: Some(task.id),
         node: node.id,
         services: vec![task.service],
         interfaces: if task.spec.host_network { Vec::new() } else { interfaces(&task.leases) },

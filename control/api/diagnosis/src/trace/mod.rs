@@ -12,6 +12,7 @@ pub mod plan;
 mod policy;
 pub mod probe;
 pub mod reports;
+mod symptoms;
 pub mod target;
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use mesh_types::{
-    EndpointId, NetworkId, NodeId, Protocol,
+    EndpointId, NetworkId, NodeId, Protocol, TaskId,
     binding::BINDINGS_LABEL,
     spec::PortSpec,
     trace::{Filter, Transport},
@@ -71,6 +71,8 @@ pub struct Plan {
     pub overlay: bool,
     /// The nodes that the packet may pass. The origin's node comes first.
     pub nodes: Vec<NodeId>,
+    /// The tasks that may send or receive the packet.
+    pub tasks: BTreeSet<TaskId>,
     /// Set if the published port may not answer at the destination address: the reason and the
     /// remedy. The trace shows them if the packet went to the host's network stack instead of a
     /// backend.
@@ -159,6 +161,7 @@ impl Plan {
             to: String::new(),
             nodes: origin.node().into_iter().collect(),
             origin,
+            tasks: BTreeSet::new(),
             is_forwarded: false,
             client,
             family: target.family.unwrap_or(Family::V4),
@@ -172,6 +175,7 @@ impl Plan {
             shared_alias: None,
         };
         if let Source::Task(task) = source {
+            plan.tasks.extend(task.task);
             plan.subnet =
                 target.address.and_then(|address| OwnSubnet::containing(directory, task, address));
             plan.shared_alias = names::shared_alias(directory, task, &target.name, target.family);
@@ -186,6 +190,7 @@ impl Plan {
                     plan.client = task.address_on(network, family);
                 }
                 (plan.overlay, plan.addresses) = (true, addresses);
+                plan.tasks.extend(parties.iter().filter_map(|party| party.task));
                 plan.nodes.extend(parties.iter().map(|party| party.node));
             }
             Destination::Node(host, address) => {
@@ -193,6 +198,7 @@ impl Plan {
             }
             Destination::Routed(address, party) => {
                 plan.addresses.push(address);
+                plan.tasks.extend(party.task);
                 plan.nodes.push(party.node);
                 plan.nodes.extend(directory.hosts.iter().map(|host| host.id));
             }
@@ -282,6 +288,7 @@ impl Plan {
         });
         let (name, bindings, spec) = if let Some((service, spec)) = service {
             self.nodes.extend(directory.parties_of(service.id).map(|party| party.node));
+            self.tasks.extend(directory.parties_of(service.id).filter_map(|party| party.task));
             (service.name.as_str(), &service.bindings, spec)
         } else {
             // Skip tasks on the host's network: they bind their ports themselves, so mesh forwards
@@ -290,6 +297,8 @@ impl Plan {
                 !party.interfaces.is_empty() && host.is_none_or(|host| host.id == party.node)
             };
             let mut holders = directory.parties.iter().filter(is_on_host);
+            let holding = holders.clone().filter(|it| find_port(&it.host_ports).is_some());
+            self.tasks.extend(holding.filter_map(|party| party.task));
             holders.find_map(|it| Some((it.name(), &it.bindings, find_port(&it.host_ports)?)))?
         };
         self.target_port = Some(spec.target);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mesh_api::Trace;
+use mesh_api::{Counters, Trace};
 use mesh_types::{
     NodeId,
     trace::{ProbeResult, TraceResponse},
@@ -28,6 +28,8 @@ pub struct Reports {
     /// The report of the traced packet's first step.
     pub first: Option<NodeEvent>,
     pub probe_result: Option<ProbeResult>,
+    /// What the tasks at both ends counted during the trace.
+    pub counters: Counters,
     firewalls: Firewalls,
 }
 
@@ -64,6 +66,6 @@ impl Reports {
             firewalls: &self.firewalls,
             watched,
         };
-        facts.describe()
+        facts.with_symptoms(facts.describe(), &self.counters)
     }
 }

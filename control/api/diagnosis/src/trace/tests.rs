@@ -57,6 +57,7 @@ fn cluster() -> Directory {
     let specs = [("front", 1, 1), ("web", 2, 1), ("db", 3, 2)];
     let party = |(name, n, net): (&str, u8, u8)| Party {
         names: vec![format!("{name}.1")],
+        task: Some(mesh_types::TaskId::from_bits(n.into())),
         node: node(n),
         services: vec![ServiceId::from_bits(n.into())],
         interfaces: vec![Interface {

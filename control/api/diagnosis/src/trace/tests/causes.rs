@@ -1,7 +1,8 @@
-//! Tests that a trace points out three causes of trouble:
+//! Tests that a trace points out these causes of trouble:
 //! - A firewall chain dropped the packet.
 //! - The destination address lies inside one of the sender's own subnets.
 //! - The destination name is an alias of several services.
+//! - The task dropped the packet.
 
 use mesh_types::trace::FirewallDrop;
 
@@ -68,4 +69,37 @@ fn an_alias_names_either_end_and_is_flagged_when_shared() {
     assert!(shared.shared_alias.unwrap().contains("front, web share the alias www on network app"));
     assert_eq!(plan_in(&directory, "front.1", "web:80", None).unwrap().addresses, [ip("10.0.1.2")]);
     assert!(plan_in(&directory, "www", "n1", None).unwrap_err().contains("front, web"));
+}
+
+#[test]
+fn a_task_that_drops_has_neither_received_nor_accepted() {
+    use TraceResult::{Answered, Delivered, Unanswered, Unknown};
+    for (to, counter, percent, result, words) in [
+        ("web:80/udp", "udp_drops", 100.0, Unanswered, "a UDP buffer is full"),
+        ("web:80/udp", "undelivered", 100.0, Unanswered, "none of its sockets"),
+        ("web:80/udp", "undelivered", 0.01, Unknown, "rarely"),
+        ("web:80/udp", "accept_overflows", 100.0, Delivered, "sent no answer"),
+        ("web:80", "accept_overflows", 100.0, Unanswered, "accept queue is full"),
+        ("web:80", "accept_overflows", 100.0, Answered, "did not answer; another task accepted"),
+    ] {
+        let macs = (Mac::from(endpoint(1)), Mac::from(endpoint(2)));
+        let sent = packet(Kind::Syn, ("10.0.1.11:40000", "10.0.1.12:80"), macs);
+        let steps = [event((1, 1, Place::Task), (sent, sent), Action::Redirect, &[])];
+        let evidence = Evidence {
+            directory: &cluster(),
+            plan: &plan("front.1", to).unwrap(),
+            journey: Journey::starting_at(&steps[0], &steps),
+            probed: true,
+            probe_result: (result == Answered).then_some(&ProbeResult::Answer),
+            watched: [node(1)].into(),
+            firewalls: &Firewalls::default(),
+        };
+        let counters = serde_json::json!({"Tasks": [{
+            "ID": evidence.plan.tasks.last().unwrap().to_string(),
+            "Counters": [{"Name": counter, "Value": 0.3, "Percent": percent}],
+        }]});
+        let counters = serde_json::from_value(counters).unwrap();
+        let trace = evidence.with_symptoms(evidence.describe(), &counters);
+        assert!(trace.result == result && trace.summary.contains(words), "{trace:?}");
+    }
 }
