@@ -4,9 +4,13 @@
 //! [`Request`]s. The resolver sends its whole [`Status`] when meshd connects and after every
 //! change. Frames in both directions can carry sockets; see [`handover`](crate::handover).
 
-use std::{collections::BTreeMap, io, net::SocketAddr};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr},
+};
 
-use mesh_types::{Revision, TaskId, usage::MissedName};
+use mesh_types::{Revision, TaskId, doctor::KnownName, usage::MissedName};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -40,6 +44,8 @@ pub enum Request {
     /// Send the status, even if it has not changed. Send this only to a resolver that
     /// [supports](Status::takes_pings) it.
     Ping,
+    /// Send a status with the [names](Status::names) that have led to these addresses.
+    NamesOf(Vec<IpAddr>),
 }
 
 /// The state that the resolver reports to meshd.
@@ -59,6 +65,9 @@ pub struct Status {
     pub limited: BTreeMap<TaskId, u64>,
     /// The names that tasks have lately not found.
     pub missed: Vec<MissedName>,
+    /// Set only in the answer to [`Request::NamesOf`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub names: Option<Vec<KnownName>>,
     /// The upstream servers that are currently failing.
     pub failing: Vec<FailingServer>,
     /// Whether the resolver supports [`Request::Sockets`].

@@ -17,7 +17,7 @@ use std::{
 
 use mesh_ebpf_abi::policy::Name;
 pub use mesh_ebpf_abi::policy::Resolved;
-use mesh_types::{TaskId, policy::NamePattern, traffic::Identity};
+use mesh_types::{TaskId, doctor::KnownName, policy::NamePattern, traffic::Identity};
 
 use self::{history::History, reply::Reply};
 use crate::snapshot::Snapshot;
@@ -26,6 +26,8 @@ use crate::snapshot::Snapshot;
 /// answers. Without a limit, a rule with a broad wildcard could evict the entries of all other
 /// workloads.
 const SEEDS_MAX: usize = 4096;
+/// No further name is reported for an address that has this many pairs of a name and a task.
+const NAMES_PER_ADDRESS: usize = 32;
 
 /// The BPF map `POLICY_RESOLVED`. Its key is a workload (a service or an attached container) and an
 /// address. Its value lists which DNS name patterns of the workload's rules resolved to that
@@ -163,17 +165,37 @@ impl Learner {
         let Some(reply) = Reply::read(reply, self.map.now_secs()) else { return };
         let written = self.allow(task, &reply);
         self.record_result(written);
+        let name = reply.name.clone();
         self.history.insert(source, reply);
+        self.history.asked(task, source, &name);
     }
 
     /// Like [`Self::forwarded`], but for a reply from the resolver's cache.
     ///
-    /// Does nothing if the task's network policy rules contain no DNS names. Such a task needs no
+    /// Only notes who asked if the task's rules contain no DNS names. Such a task needs no
     /// BPF map entries, and the reply was added to `history` when it first arrived.
     pub(crate) fn cached(&mut self, task: TaskId, source: Source, reply: &[u8]) {
         if self.tasks.contains_key(&task) {
             self.forwarded(task, source, reply);
+        } else if let Some(name) = Reply::name(reply) {
+            self.history.asked(task, source, &name);
         }
+    }
+
+    /// The latest names that were answered with each of these addresses, and who asked for them.
+    pub(crate) fn names_of(&self, addresses: &[IpAddr]) -> Vec<KnownName> {
+        let mut found: HashMap<_, _> = addresses.iter().map(|it| (*it, Vec::new())).collect();
+        for (askers, name, grants) in self.history.all() {
+            for &Grant { address, .. } in grants {
+                if let Some(names) = found.get_mut(&address)
+                    && names.len() < NAMES_PER_ADDRESS
+                {
+                    let known = |it| KnownName { name: name.to_owned(), address, task: Some(it) };
+                    names.extend(askers.iter().copied().map(known));
+                }
+            }
+        }
+        found.into_values().flatten().collect()
     }
 
     /// The error that may have left the BPF map incomplete, if any.

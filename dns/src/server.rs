@@ -290,6 +290,7 @@ impl Resolver {
                         (stream, accepted),
                         request_sender.clone(),
                         self.reported.subscribe(),
+                        Arc::clone(&self.shared),
                     ));
                 }
                 Step::Connected(Err(error)) => {
@@ -327,6 +328,8 @@ impl Resolver {
                 // Ignore these requests if they arrive without the descriptors that they are meant
                 // to pass.
                 Step::Incoming(Incoming::Plain(Request::Sockets(_) | Request::Journal, _)) => {}
+                // Its connection answers this request.
+                Step::Incoming(Incoming::Plain(Request::NamesOf(_), _)) => {}
                 Step::Incoming(Incoming::Plain(Request::Ping, _)) => {
                     self.reported.send_modify(|_| {})
                 }
@@ -547,7 +550,9 @@ async fn serve_control(
     (stream, number): (UnixStream, u64),
     requests: mpsc::Sender<Incoming>,
     mut reported: watch::Receiver<Report>,
+    shared: Arc<Shared>,
 ) {
+    let (answer, mut answers) = mpsc::channel(1);
     let (mut reader, mut writer) = stream.into_split();
     let listen = async {
         loop {
@@ -559,6 +564,11 @@ async fn serve_control(
                     .into_iter()
                     .next()
                     .map_or(Incoming::Plain(Request::Journal, number), Incoming::Journal)),
+                Ok(Some((Request::NamesOf(addresses), _))) => {
+                    let names = shared.learn(|learner| learner.names_of(&addresses));
+                    let _ = answer.send(names.unwrap_or_default()).await;
+                    continue;
+                }
                 Ok(Some((request, _))) => Ok(Incoming::Plain(request, number)),
                 Ok(None) => return,
                 Err(error) => Err(error),
@@ -581,18 +591,22 @@ async fn serve_control(
         // each is passed only once. The references are weak, so that a task's sockets close when
         // the task is gone.
         let mut sent: BTreeMap<TaskId, Weak<OpenSockets>> = BTreeMap::new();
+        let mut names = None;
         loop {
             let Report { status, sockets } = reported.borrow_and_update().clone();
+            let status = Status { names: names.take(), ..status };
             sent.retain(|task, _| sockets.contains_key(task));
             let is_new = |(task, open): &(TaskId, Arc<OpenSockets>)| {
                 sent.get(task).is_none_or(|sent| sent.as_ptr() != Arc::as_ptr(open))
             };
             let new: Vec<_> = sockets.into_iter().filter(is_new).collect();
             sent.extend(new.iter().map(|(task, open)| (*task, Arc::downgrade(open))));
-            if send_status(&mut writer, status, new).await.is_err()
-                || reported.changed().await.is_err()
-            {
+            if send_status(&mut writer, status, new).await.is_err() {
                 return;
+            }
+            tokio::select! {
+                changed = reported.changed() => if changed.is_err() { return },
+                Some(found) = answers.recv() => names = Some(found),
             }
         }
     };

@@ -18,6 +18,7 @@ mod watchdog;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
+    net::IpAddr,
     os::fd::{AsFd as _, OwnedFd},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
@@ -28,7 +29,7 @@ use std::{
 
 use clap::Args;
 use mesh_dns::{
-    control::{Counts, Request, Status, write_frame},
+    control::{Counts, Request, Status, read_frame, write_frame},
     handover::{self, PER_FRAME, Sockets, SocketsOf},
     server::RunConfig,
     snapshot::Snapshot,
@@ -36,6 +37,7 @@ use mesh_dns::{
 use mesh_metrics::list;
 use mesh_types::{
     ServiceId, TaskId,
+    doctor::KnownName,
     record::{RecordKey, RecordSet},
 };
 use nix::{
@@ -199,6 +201,19 @@ impl Resolver {
     #[must_use]
     pub fn status(&self) -> watch::Receiver<Option<Status>> {
         self.status.clone()
+    }
+
+    /// Asks which outside names have led to these addresses. It uses a connection of its own,
+    /// because an older resolver closes the one on which it gets this request.
+    pub(crate) async fn names_of(&self, addresses: Vec<IpAddr>) -> io::Result<Vec<KnownName>> {
+        let mut stream = UnixStream::connect(&self.paths.socket).await?;
+        write_frame(&mut stream, &Request::NamesOf(addresses)).await?;
+        while let Some(status) = read_frame::<Status>(&mut stream).await? {
+            if let Some(names) = status.names {
+                return Ok(names);
+            }
+        }
+        Ok(Vec::new())
     }
 
     /// Returns the resolver's query counters since it started, as `(name, value, counts_drops)`.

@@ -33,6 +33,9 @@ pub struct DoctorRequest {
     /// A step of test traffic. A request with one runs no other checks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub measure: Option<MeasureRequest>,
+    /// Outside addresses whose DNS names are wanted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names_of: Vec<IpAddr>,
 }
 
 /// One check.
@@ -124,6 +127,20 @@ pub struct DoctorResponse {
     /// The answer to [`DoctorRequest::measure`]. Nodes of 0.3 and earlier give none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub measured: Option<MeasureResponse>,
+    /// The answer to [`DoctorRequest::names_of`]. Nodes of 0.3 and earlier give none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<KnownName>,
+}
+
+/// An outside name that a node's resolver has answered with an address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownName {
+    /// The name that was asked for.
+    pub name: String,
+    /// One of its addresses.
+    pub address: IpAddr,
+    /// The task whose own name servers gave the answer, or `None` if the node's did.
+    pub task: Option<TaskId>,
 }
 
 /// The connections that the kernel has established for a listening TCP socket, and that the program
@@ -184,6 +201,10 @@ pub struct NodeFacts {
     /// The node's IPv6 default route. Release 2 reports none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway6: Option<Gateway<Ipv6Addr>>,
+    /// The IPv4 name servers and managers to which the node has no route. Nodes of 0.3 and earlier
+    /// report none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unrouted: Vec<SocketAddr>,
     /// Problems that the node's operator should look into.
     pub advice: Vec<String>,
 }
@@ -201,6 +222,9 @@ pub struct PathFacts {
     pub clear: TunnelFacts,
     /// The tunnel for encrypted networks, if the two nodes share any.
     pub sealed: Option<TunnelFacts>,
+    /// The smoothed round trip of the probes, in microseconds. Nodes of 0.3 and earlier give none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub round_trip_us: Option<u64>,
 }
 
 /// One tunnel to a peer.

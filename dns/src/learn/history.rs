@@ -8,6 +8,8 @@ use std::{
     sync::Arc,
 };
 
+use mesh_types::TaskId;
+
 use super::{
     Grant, Source,
     reply::{ADDRESSES_MAX, Reply},
@@ -16,6 +18,8 @@ use super::{
 pub(super) const NAMES_MAX: usize = 4096;
 /// The maximum number of addresses in the history of DNS answers, summed over all names.
 const GRANTS_MAX: usize = 32_768;
+/// How many of the tasks that asked for a name are remembered.
+const ASKERS_MAX: usize = 16;
 
 type Key = (Source, Arc<str>);
 
@@ -26,6 +30,7 @@ pub(super) struct History {
     /// so the least recently answered name comes first.
     names: BTreeMap<u64, (Key, Vec<Grant>)>,
     serials: HashMap<Key, u64>,
+    askers: HashMap<Key, Vec<TaskId>>,
     last_serial: u64,
     grants: usize,
 }
@@ -55,8 +60,27 @@ impl History {
         while self.names.len() > NAMES_MAX || self.grants > GRANTS_MAX {
             let Some((_, (key, grants))) = self.names.pop_first() else { break };
             self.serials.remove(&key);
+            self.askers.remove(&key);
             self.grants -= grants.len();
         }
+    }
+
+    /// Notes that a task was given the addresses of a known name.
+    pub(super) fn asked(&mut self, task: TaskId, source: Source, name: &str) {
+        let key: Key = (source, name.into());
+        if self.serials.contains_key(&key) {
+            let askers = self.askers.entry(key).or_default();
+            if !askers.contains(&task) {
+                askers.truncate(ASKERS_MAX - 1);
+                askers.insert(0, task);
+            }
+        }
+    }
+
+    /// Lists all names with the tasks that asked for them, the newest first.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&[TaskId], &str, &[Grant])> {
+        let names = self.names.values().rev();
+        names.filter_map(|(key, grants)| Some((&self.askers.get(key)?[..], &*key.1, &grants[..])))
     }
 
     /// Lists the DNS names that were resolved through one of the upstream servers in `sources`,

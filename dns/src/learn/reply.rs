@@ -28,6 +28,13 @@ pub(super) struct Reply {
 }
 
 impl Reply {
+    /// Parses only the question's name.
+    pub(super) fn name(reply: &[u8]) -> Option<String> {
+        let mut decoder = BinDecoder::new(reply);
+        Header::read(&mut decoder).ok()?;
+        Some(text(Key::from_labels(Query::read(&mut decoder).ok()?.name.iter())?.as_bytes()))
+    }
+
     /// Parses a reply, and ignores the records that are not on the question's CNAME chain (RFC 5452
     /// section 6).
     pub(super) fn read(reply: &[u8], now_secs: u32) -> Option<Self> {

@@ -246,3 +246,14 @@ fn a_repaired_or_replaced_map_is_filled_again() {
     learner.apply(&rules(&["a.test"]));
     assert_eq!(map.until("a.test", ADDRESS), Some(300));
 }
+
+#[test]
+fn names_are_known_without_any_rule() {
+    let (mut learner, _) = start(&[]);
+    learner.forwarded(client(), None, &plain("a.test", 1));
+    learner.forwarded(client(), None, &reply("b.test", 1, &[("b.test", "192.0.2.2")]));
+    let address = ADDRESS.parse().unwrap();
+    learner.cached(other(), None, &plain("A.test", 1));
+    let known = |task| KnownName { name: "a.test".into(), address, task: Some(task) };
+    assert_eq!(learner.names_of(&[address]), [other(), client()].map(known));
+}

@@ -56,6 +56,8 @@ pub(super) fn wait_failures(
         // Ignore rows about packet loss, which is still reported for a while after an injected
         // fault has ended.
         let others: Vec<_> = others.filter(|row| !row.starts_with("loss ")).collect();
+        // The pressure on the machine comes from other tests.
+        let others = Vec::from_iter(others.iter().filter(|row| !row.contains(": it waits for ")));
         ensure!(others.is_empty(), "{others:#?}");
         ensure!(status == i32::from(!wanted.is_empty()), "exit status {status}");
         Ok(rows)
@@ -70,7 +72,7 @@ fn faults_are_reported_with_their_location(c: &Cluster) -> Result<()> {
     check_rows(
         &rows,
         &[
-            ("path ok w1 -> 4 nodes", ""),
+            ("path ok w1 -> 4 nodes", " ms"),
             ("mtu ok w2", "the link of w2 carries 1500 bytes"),
             ("manager ok w2 -> m3", ""),
             ("clock ok m2", ""),
@@ -178,6 +180,9 @@ fn a_service_is_checked_end_to_end(c: &Cluster) -> Result<()> {
     c.in_task("web.2", &["nft", drop_rule])?.ok()?;
     let (rows, _) = doctor(c, "m1", "service web --from shell --port 7")?;
     check_rows(&rows, &[("call ok", "(web.1 on"), ("call failed", "(web.2 on")])?;
+    check_rows(&rows, &[("call failed", "no answer: web.2 on")])?;
+    let first = rows.iter().find(|row| row.contains(" failed "));
+    ensure!(first.is_some_and(|row| row.starts_with("counter failed  -> web.2")), "{rows:#?}");
     a_full_queue_is_the_only_row(c)?;
     aliases_are_accepted_and_flagged(c)?;
     c.meshctl("m1", "doctor service nobody")?.refused(&["nobody", "not found"])

@@ -28,7 +28,32 @@ pub(super) fn summarize(findings: &[Finding]) -> (Vec<Finding>, Option<String>) 
     let (unchecked, rest): (Vec<&Finding>, Vec<_>) =
         rest.into_iter().partition(|it| it.check == "node" && it.result == Verdict::Skipped);
     rows.extend(merge(&unchecked));
-    (rows, (!rest.is_empty()).then(|| totals(findings)))
+    (rows, (!rest.is_empty()).then(|| totals(findings) + &slowest(findings)))
+}
+
+/// The round trip of a passed check, in ms. A finding has no field for it, but ends with it.
+fn round_trip(finding: &Finding) -> Option<f64> {
+    let (_, time) = finding.detail.strip_suffix(" ms")?.rsplit_once(" in ")?;
+    time.parse().ok().filter(|_| finding.result == Verdict::Ok)
+}
+
+/// Returns a sentence with the longest round trip of each kind, or nothing.
+fn slowest(findings: &[Finding]) -> String {
+    let longest = |check| {
+        let times = findings.iter().filter(|it| it.check == check).filter_map(round_trip);
+        Some(format!("{check} {:.1} ms", times.reduce(f64::max)?))
+    };
+    let all = Vec::from_iter(["path", "call", "port"].into_iter().filter_map(longest)).join(", ");
+    if all.is_empty() { all } else { format!(" Longest round trips: {all}.") }
+}
+
+/// Describes the round trips of a group of checks: their median, and the slowest check.
+fn round_trips(group: &[Finding]) -> Option<String> {
+    let mut timed = Vec::from_iter(group.iter().filter_map(|it| Some((round_trip(it)?, it))));
+    timed.sort_by(|a, b| a.0.total_cmp(&b.0));
+    let (_, Finding { from, to, detail, .. }) = timed.last()?;
+    let (median, _) = timed[(timed.len() - 1) / 2];
+    Some(format!(", median {median:.1} ms; slowest from {from} to {to}: {detail}"))
 }
 
 /// Returns a line that counts all checks by result. The table does not show these totals, because
@@ -107,7 +132,11 @@ fn collapse(findings: &[&Finding]) -> Vec<Finding> {
                 continue;
             }
             let same = group.iter().all(|it| it.detail == first.detail);
-            let detail = if same { format!(": {}", first.detail) } else { String::new() };
+            let detail = if same {
+                format!(": {}", first.detail)
+            } else {
+                round_trips(group).unwrap_or_default()
+            };
             let detail = format!("{} checks{detail}", group.len());
             rows.push(Finding { from: String::new(), to: String::new(), detail, ..first.clone() });
         }
@@ -145,6 +174,19 @@ mod tests {
         let expected = "Of 6 checks, 4 failed (1 explained by the above), 1 warned, 1 passed.";
         assert!(omitted.unwrap().starts_with(expected));
         assert_eq!(summarize(&findings[5..]).0, [symptom], "a failure is hidden without its cause");
+    }
+
+    #[test]
+    fn round_trips_are_shown_with_and_without_a_failure() {
+        let call = |(to, ms)| Finding {
+            detail: format!("answers in {ms} ms"),
+            ..row("call", "a", to, Ok)
+        };
+        let mut findings = [("b", 0.2), ("c", 80.5), ("d", 0.3), ("e", 9.1)].map(call).to_vec();
+        let expected = "4 checks, median 0.3 ms; slowest from a to c: answers in 80.5 ms";
+        assert_eq!(summarize(&findings).0[0].detail, expected);
+        findings.push(row("dns", "m1", "", Failed));
+        assert!(summarize(&findings).1.unwrap().ends_with("round trips: call 80.5 ms."));
     }
 
     #[test]

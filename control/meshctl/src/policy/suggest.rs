@@ -18,7 +18,7 @@ fn header_comments(suggestion: &PolicySuggestion) -> Vec<String> {
         None => "which no node reported".to_owned(),
     };
     let mut lines = vec![
-        format!("# Rules suggested from the flows, {watched}."),
+        format!("# Rules suggested from the flows of these services, {watched}."),
         "# Pings are missing, and so are rare jobs that did not run then, such as a backup.".into(),
         "# Enforce the rules once `meshctl flows --denied` shows nothing that you need.".into(),
     ];

@@ -43,6 +43,8 @@ pub struct Causes {
     pub(super) ipv4_only: Vec<Callee>,
     /// The ports on which a running task's accept queue is full.
     pub(super) full: Vec<Callee>,
+    /// The symptom that explains a check, by the check's index, and whether that is certain.
+    pub(super) symptoms: BTreeMap<usize, (String, bool)>,
 }
 
 impl Causes {

@@ -5,8 +5,8 @@ use mesh_api::{Finding, Verdict};
 /// The order of the checks in the response. Basic checks come first, because their failures often
 /// explain later ones.
 const ORDER: [&str; 23] = [
-    "node", "manager", "clock", "path", "loss", "mtu", "tcp", "dns", "way out", "host", "alias",
-    "task", "cpu", "counter", "listen", "backend", "route", "name", "policy", "call", "address",
+    "node", "host", "way out", "manager", "clock", "path", "loss", "mtu", "tcp", "dns", "alias",
+    "cpu", "counter", "task", "listen", "backend", "route", "name", "policy", "call", "address",
     "port", "zone",
 ];
 

@@ -9,6 +9,7 @@ use std::{
 use mesh_api::{Finding, Verdict};
 use mesh_types::{
     NodeId,
+    counters::Counter,
     doctor::{Gateway, NodeAddress, Outcome},
 };
 
@@ -16,6 +17,7 @@ use super::{
     finding::finding,
     responses::{NodeResponse, Responses},
 };
+use crate::listed::listed;
 
 /// The largest acceptable clock skew, in milliseconds.
 const SKEW_MS: i64 = 1000;
@@ -31,6 +33,9 @@ pub(super) fn evaluate(
     let mut findings = clocks(answers.values());
     for NodeResponse { name, answer, .. } in answers.values() {
         let Some(facts) = &answer.node else { continue };
+        let needs_ipv4 = !is_ipv6_only(facts.gateway6.as_ref(), &answer.addresses);
+        let lacks_route = |to| needs_ipv4 && facts.gateway.is_none() && facts.unrouted.contains(to);
+        let mut cut_off = Vec::new();
         for (id, reason) in &facts.managers {
             let Some((_, manager, address)) = managers.iter().find(|(it, ..)| it == id) else {
                 continue;
@@ -42,7 +47,8 @@ pub(super) fn evaluate(
                 Some(reason) => {
                     let detail = format!("{reason}. Is it running, and is TCP port {port} open?");
                     let failed = finding("manager", (name, &to), Verdict::Failed, detail);
-                    Finding { secondary: down.contains(id), ..failed }
+                    cut_off.extend(lacks_route(address).then(|| format!("manager {manager}")));
+                    Finding { secondary: down.contains(id) || lacks_route(address), ..failed }
                 }
             });
         }
@@ -57,11 +63,13 @@ pub(super) fn evaluate(
         }
         for (server, outcome) in &facts.servers {
             let (result, detail) = name_server(outcome);
-            findings.push(finding("dns", (name, &server.ip().to_string()), result, detail));
+            let row = finding("dns", (name, &server.ip().to_string()), result, detail);
+            cut_off.extend(lacks_route(server).then(|| format!("name server {}", server.ip())));
+            findings.push(Finding { secondary: lacks_route(server), ..row });
         }
-        if facts.gateway.is_some() || !is_ipv6_only(facts.gateway6.as_ref(), &answer.addresses) {
+        if facts.gateway.is_some() || needs_ipv4 {
             let to = facts.gateway.as_ref().map(|it| format!("{} ({})", it.address, it.link));
-            let (result, detail) = check_gateway(facts.gateway.as_ref());
+            let (result, detail) = check_gateway(facts.gateway.as_ref(), &cut_off);
             findings.push(finding("way out", (name, &to.unwrap_or_default()), result, detail));
         }
         // A node that has IPv4 needs an IPv6 gateway only if its tasks use IPv6.
@@ -155,11 +163,18 @@ fn is_ipv6_only(gateway: Option<&Gateway<Ipv6Addr>>, addresses: &[NodeAddress]) 
     gateway.is_some_and(|out| !addresses.iter().any(|it| it.link == out.link && is_ipv4(it)))
 }
 
-fn check_gateway(gateway: Option<&Gateway>) -> (Verdict, String) {
+/// `cut_off` names what the node needs and cannot reach without a default route.
+fn check_gateway(gateway: Option<&Gateway>, cut_off: &[String]) -> (Verdict, String) {
     let Some(Gateway { from_node, from_task, is_neighbour, .. }) = gateway else {
-        let reason =
-            "no IPv4 default route: tasks reach only the networks that the node has routes to";
-        return (Verdict::Warning, reason.to_owned());
+        let (result, effect) = match cut_off {
+            [] => (
+                Verdict::Warning,
+                "tasks reach only the networks that the node has routes to".into(),
+            ),
+            _ => (Verdict::Failed, format!("the node cannot reach {}", listed(cut_off))),
+        };
+        let remedy = Counter::NoRoute.row().remedy;
+        return (result, format!("no IPv4 default route: {effect}; {remedy}"));
     };
     let (result, detail) = match (from_node, from_task) {
         (_, Some(Outcome::Answered(_))) => (Verdict::Ok, "the gateway answers tasks"),

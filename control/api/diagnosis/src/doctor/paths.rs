@@ -103,7 +103,7 @@ pub(super) fn evaluate(
     let mut findings = Vec::new();
     for (id, response) in answers {
         let (Some(own), name) = (facts.get(id), &response.name) else { continue };
-        let mut working = 0;
+        let (mut working, mut slowest) = (0, None);
         // Group the unreachable peers by cause, so that each cause yields one finding.
         let mut causes: BTreeMap<(String, bool), Vec<&str>> = BTreeMap::new();
         for path in own.paths.iter().filter(|path| !excluded.contains(&path.peer)) {
@@ -130,10 +130,14 @@ pub(super) fn evaluate(
                 }
             }
             working += usize::from(passes);
+            slowest = slowest.max(path.round_trip_us.filter(|_| passes).zip(Some(&path.name)));
         }
         if working > 0 {
             let to = format!("{working} {}", if working == 1 { "node" } else { "nodes" });
-            findings.push(finding("path", (name, &to), Verdict::Ok, "probes are answered"));
+            let time =
+                slowest.map(|(us, peer)| format!(", last by {peer} in {:.1} ms", us as f64 / 1e3));
+            let detail = format!("probes are answered{}", time.unwrap_or_default());
+            findings.push(finding("path", (name, &to), Verdict::Ok, detail));
         }
         for ((detail, secondary), peers) in causes {
             let failed = finding("path", (name, &listed(peers)), Verdict::Failed, detail);
@@ -255,8 +259,14 @@ mod tests {
         let facts = |mtu: u32, peer| -> NodeFacts {
             let clear = TunnelFacts { port: 4789, heard: true, state: TunnelState::Answered };
             let (mtu, low) = (Mtu::new(mtu).unwrap(), Mtu::new(1200).unwrap());
-            let path =
-                PathFacts { peer, name: String::new(), carries: Some(low), clear, sealed: None };
+            let path = PathFacts {
+                peer,
+                name: String::new(),
+                carries: Some(low),
+                clear,
+                sealed: None,
+                round_trip_us: None,
+            };
             let facts = serde_json::json!({
                 "mtu": mtu, "paths": [path], "managers": [], "servers": [], "advice": [],
             });

@@ -89,17 +89,20 @@ pub(super) fn evaluate(
     unpublished_at_vtep: &BTreeSet<NodeId>,
     causes: &Causes,
 ) -> Vec<Finding> {
-    let findings = tried.iter().filter_map(|(step, outcome)| {
-        Some((step, outcome, step.evaluate(outcome, unpublished_at_vtep)?))
+    let findings = tried.iter().enumerate().filter_map(|(index, (step, outcome))| {
+        Some((step, outcome, step.evaluate(outcome, unpublished_at_vtep)?, index))
     });
     let findings: Vec<_> = findings.collect();
     let failed =
-        findings.iter().filter(|(step, _, it)| it.result == Verdict::Failed && !step.is_ipv6());
-    let failed: BTreeMap<_, _> = failed.map(|(step, outcome, _)| (step.callee, *outcome)).collect();
-    let findings = findings.into_iter().map(|(step, outcome, finding)| {
+        findings.iter().filter(|(step, _, it, _)| it.result == Verdict::Failed && !step.is_ipv6());
+    let failed: BTreeMap<_, _> =
+        failed.map(|(step, outcome, ..)| (step.callee, *outcome)).collect();
+    let findings = findings.into_iter().map(|(step, outcome, finding, index)| {
         let is_repeat =
             step.tolerance != Tolerance::None && failed.get(&step.callee) == Some(&outcome);
         let cause = causes.explain(step.callee, step.is_ipv6(), outcome);
+        let symptom = causes.symptoms.get(&index).map(|(text, is_certain)| (&**text, *is_certain));
+        let cause = symptom.into_iter().chain(cause).max_by_key(|(_, is_certain)| *is_certain);
         let cause = is_repeat.then_some(("IPv4 fails in the same way", true)).or(cause);
         let Some((cause, secondary)) = cause.filter(|_| finding.result != Verdict::Skipped) else {
             return finding;
@@ -116,7 +119,7 @@ pub(super) fn evaluate(
 }
 
 impl Step {
-    fn is_ipv6(&self) -> bool {
+    pub(super) fn is_ipv6(&self) -> bool {
         matches!(self.tried.what, CheckKind::Connect(to) if to.is_ipv6())
     }
 

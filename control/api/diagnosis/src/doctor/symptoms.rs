@@ -1,26 +1,166 @@
 //! Reports the counters that show a problem, and the names that were not found.
 
-use mesh_api::{Counters, Finding, MissedName, Verdict};
+use std::collections::BTreeMap;
 
-use super::finding::{finding, note};
+use mesh_api::{CounterReading, Counters, Finding, MissedName, Verdict};
+use mesh_control::store::Store;
+use mesh_types::{
+    NodeId, TaskId,
+    counters::{Counter, TABLE},
+    doctor::Outcome,
+};
 
-/// Of several symptoms of one task or node, all but the first count as its consequences.
-pub fn findings(counters: &Counters) -> Vec<Finding> {
-    let nodes = counters.nodes.iter().map(|it| ("host", it.name.clone(), &it.counters));
-    let tasks = counters
-        .tasks
-        .iter()
-        .map(|it| ("counter", format!("{} on {}", it.name, it.node), &it.counters));
-    let mut findings = Vec::new();
-    for (check, subject, readings) in nodes.chain(tasks) {
-        for (index, reading) in readings.iter().filter(|it| !it.symptom.is_empty()).enumerate() {
-            let detail = format!("it {}", reading.symptom);
-            let row = finding(check, ("", &subject), Verdict::Warning, detail);
-            findings.push(Finding { secondary: index > 0, ..row });
+use super::{
+    causes::Causes,
+    finding::{finding, note},
+    plan::{Purpose, Step, Tolerance},
+    results::PlanResults,
+    state::runs,
+};
+
+/// The task or node that has a counter.
+#[derive(Clone, Copy, PartialEq)]
+enum Owner {
+    Task(TaskId),
+    Node(NodeId),
+}
+
+struct Symptom {
+    owner: Owner,
+    counter: Counter,
+    row: Finding,
+}
+
+/// One way that a test connection may have taken.
+struct Way {
+    client: Option<TaskId>,
+    server: Option<TaskId>,
+    nodes: Vec<NodeId>,
+}
+
+impl Symptom {
+    /// Whether it lies on this way, and would produce the outcome.
+    fn explains(&self, way: &Way, outcome: &Outcome) -> bool {
+        use Counter::{AcceptOverflows, Backlog, LocalPorts, Shaped, Undelivered, UplinkDrops};
+        match (self.owner, self.counter, outcome) {
+            (Owner::Task(id), LocalPorts, Outcome::Failed(_)) => way.client == Some(id),
+            (Owner::Task(id), AcceptOverflows, Outcome::Silent) => way.server == Some(id),
+            (Owner::Task(id), Undelivered, Outcome::Refused) => way.server == Some(id),
+            (Owner::Task(id), Undelivered, Outcome::Silent) => {
+                [way.client, way.server].contains(&Some(id))
+            }
+            (Owner::Node(id), Shaped | Backlog | UplinkDrops, Outcome::Silent) => {
+                way.nodes.contains(&id) && way.nodes.iter().any(|other| *other != id)
+            }
+            _ => false,
         }
     }
-    findings.extend(counters.missed_names.iter().map(missed));
-    findings
+}
+
+/// Returns a way for each task that a check may have gone to.
+fn ways(store: &Store, Step { tried, callee, purpose, .. }: &Step) -> Vec<Way> {
+    let client = tried.from;
+    if matches!(purpose, Purpose::Name(_)) {
+        return vec![Way { client, server: None, nodes: Vec::new() }];
+    }
+    let start = client.and_then(|id| store.tasks.get(&id)?.node).or(callee.entry);
+    let tasks = store.tasks.of(callee.service);
+    let tasks = tasks.filter(|it| runs(it) && callee.task.is_none_or(|id| id == it.id));
+    let nodes = |end| start.into_iter().chain(end).collect();
+    tasks.map(|it| Way { client, server: Some(it.id), nodes: nodes(it.node) }).collect()
+}
+
+/// Of several symptoms of one task or node, all but the first count as its consequences.
+fn collect(store: &Store, counters: &Counters, results: &PlanResults) -> Vec<Symptom> {
+    let mut all = Vec::new();
+    let mut add = |owner, check, subject: &str, readings: &[CounterReading]| {
+        let first = all.len();
+        for reading in readings.iter().filter(|it| !it.symptom.is_empty()) {
+            let Some(known) = TABLE.iter().find(|row| row.name == reading.name) else { continue };
+            // The doctor's own failed connections are counted too.
+            let is_own =
+                matches!(known.counter, Counter::FailedConnects | Counter::Retransmissions)
+                    && results.tried.iter().any(|(step, outcome)| {
+                        step.tried.from.map(Owner::Task) == Some(owner) && has_failed(outcome)
+                    });
+            if !is_own {
+                let detail = format!("it {}", reading.symptom);
+                let row = finding(check, ("", subject), Verdict::Warning, detail);
+                let row = Finding { secondary: all.len() > first, ..row };
+                all.push(Symptom { owner, counter: known.counter, row });
+            }
+        }
+    };
+    let live = store.nodes.values().filter(|it| !it.status.has_left());
+    let nodes = BTreeMap::from_iter(live.map(|it| (it.name(), it.id)));
+    for it in &counters.nodes {
+        let Some(id) = nodes.get(&*it.name) else { continue };
+        add(Owner::Node(*id), "host", &it.name, &it.counters);
+    }
+    for it in &counters.tasks {
+        let Ok(id) = it.id.parse() else { continue };
+        add(Owner::Task(id), "counter", &format!("{} on {}", it.name, it.node), &it.counters);
+    }
+    all
+}
+
+fn has_failed(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Refused | Outcome::Silent | Outcome::Failed(_))
+}
+
+/// Turns the symptoms that explain a failed check into failures. Returns one of them, and whether
+/// every way has one.
+fn blame(symptoms: &mut [Symptom], ways: &[Way], outcome: &Outcome) -> Option<(String, bool)> {
+    let (mut cause, mut is_certain) = (None, true);
+    for way in ways {
+        let Some(it) = symptoms.iter_mut().find(|it| it.explains(way, outcome)) else {
+            is_certain = false;
+            continue;
+        };
+        (it.row.result, it.row.secondary) = (Verdict::Failed, false);
+        cause.get_or_insert_with(|| format!("{} {}", it.row.to, it.counter.row().meaning));
+    }
+    cause.map(|cause| (cause, is_certain))
+}
+
+/// A symptom is a warning, unless it explains a failed check. Then it is added to `causes`.
+pub fn findings(
+    store: &Store,
+    counters: &Counters,
+    results: &PlanResults,
+    causes: &mut Causes,
+) -> Vec<Finding> {
+    let mut symptoms = collect(store, counters, results);
+    for (index, (step, outcome)) in results.tried.iter().enumerate() {
+        let is_skipped = matches!(step.purpose, Purpose::Port(Some(node))
+            if results.unpublished_at_vtep.contains(&node));
+        let is_failure = has_failed(outcome) && step.tolerance == Tolerance::None && !is_skipped;
+        if is_failure && causes.explain(step.callee, step.is_ipv6(), outcome).is_none() {
+            let cause = blame(&mut symptoms, &ways(store, step), outcome);
+            causes.symptoms.extend(cause.map(|cause| (index, cause)));
+        }
+    }
+    // The check `listen` reports a full queue with its port, and a counter may show why it is full.
+    for Symptom { owner, counter, row } in &mut symptoms {
+        if causes.full.iter().any(|it| it.task.map(Owner::Task) == Some(*owner)) {
+            match counter {
+                Counter::Stopped | Counter::Descriptors => row.result = Verdict::Failed,
+                Counter::AcceptOverflows => row.secondary = row.result != Verdict::Failed,
+                _ => {}
+            }
+        }
+    }
+    symptoms.into_iter().map(|it| it.row).chain(counters.missed_names.iter().map(missed)).collect()
+}
+
+/// Notes the nodes that have no default route, but have dropped nothing for lack of it. Only a node
+/// without that route has the counter.
+pub fn unrouted(counters: &Counters) -> impl Iterator<Item = Finding> {
+    let row = Counter::NoRoute.row();
+    let is_quiet = |it: &CounterReading| it.name == row.name && it.symptom.is_empty();
+    let detail = format!("it has no IPv4 default route; if it needs one, {}", row.remedy);
+    let nodes = counters.nodes.iter().filter(move |node| node.counters.iter().any(is_quiet));
+    nodes.map(move |node| note("host", ("", &node.name), &detail))
 }
 
 fn missed(
@@ -42,4 +182,33 @@ fn missed(
         ),
     };
     finding("name", (service, name), Verdict::Warning, detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_symptom_fails_only_if_it_lies_on_the_way_and_fits_the_outcome() {
+        let (task, node) = (TaskId::from_bits, NodeId::from_bits);
+        let is_certain = |owner, counter, servers: &[u128], outcome| {
+            let row = finding("counter", ("", ""), Verdict::Warning, "");
+            let mut all = [Symptom { owner, counter, row }];
+            let way = |&to| Way {
+                client: Some(task(1)),
+                server: Some(task(to)),
+                nodes: vec![node(1), node(to)],
+            };
+            let cause = blame(&mut all, &Vec::from_iter(servers.iter().map(way)), &outcome);
+            assert_eq!(all[0].row.result == Verdict::Failed, cause.is_some());
+            cause.map(|it| it.1)
+        };
+        let (server, host) = (Owner::Task(task(2)), Owner::Node(node(1)));
+        assert_eq!(is_certain(server, Counter::Undelivered, &[2], Outcome::Silent), Some(true));
+        assert_eq!(is_certain(server, Counter::Undelivered, &[2, 3], Outcome::Silent), Some(false));
+        assert_eq!(is_certain(server, Counter::Undelivered, &[3], Outcome::Silent), None);
+        assert_eq!(is_certain(server, Counter::AcceptOverflows, &[2], Outcome::Refused), None);
+        assert_eq!(is_certain(host, Counter::Shaped, &[2], Outcome::Silent), Some(true));
+        assert_eq!(is_certain(host, Counter::Shaped, &[1], Outcome::Silent), None);
+    }
 }

@@ -9,7 +9,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use mesh_api::{Flow, FlowPeer, FlowPeerKind as Kind, SuggestedPolicy};
+use mesh_api::{Flow, FlowPeer, FlowPeerKind as Kind, PolicySuggestion, SuggestedPolicy};
 use mesh_types::{
     policy::{
         Direction, Mode, POLICY, PortRange, Remote, ResolvedRule, Rule, RulePeer, format_rules,
@@ -30,8 +30,33 @@ const ADDRESSES_MAX: usize = 16;
 /// summed up in one flow.
 const OTHER_ADDRESSES: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
+/// For a service's name and an outside address, the DNS names that have led its tasks there.
+pub type Names = BTreeMap<(String, IpAddr), BTreeSet<String>>;
+
+/// Cuts the nodes' histories to the age of the oldest service, and notes each service that has
+/// existed for less than half of what remains. `age` gives nanoseconds for a service's name.
+pub fn limit_to_age(suggestion: &mut PolicySuggestion, age: impl Fn(&str) -> Option<u64>) {
+    let PolicySuggestion { services, nodes, .. } = suggestion;
+    let Some(oldest) = services.iter().filter_map(|it| age(&it.service)).max() else { return };
+    for node in nodes.iter_mut() {
+        (node.watched, node.covered) = (node.watched.min(oldest), node.covered.min(oldest));
+    }
+    let longest = nodes.iter().map(|node| node.covered).max().unwrap_or(0);
+    for it in services {
+        if let Some(age) = age(&it.service).filter(|age| *age < longest / 2) {
+            let minutes = age / 60_000_000_000 + 1;
+            it.notes.push(format!("This service is newer, and was watched for under {minutes}m."));
+        }
+    }
+}
+
 /// Suggests labels for the services of a stack, or for all services.
-pub fn suggest(all: &Workloads, flows: &[Flow], stack: Option<&str>) -> Vec<SuggestedPolicy> {
+pub fn suggest(
+    all: &Workloads,
+    flows: &[Flow],
+    names: &Names,
+    stack: Option<&str>,
+) -> Vec<SuggestedPolicy> {
     let mut by_end: BTreeMap<(Identity, Direction), Vec<&Flow>> = BTreeMap::new();
     for flow in flows {
         for (direction, end) in Direction::BOTH.into_iter().zip([&flow.destination, &flow.source]) {
@@ -46,14 +71,19 @@ pub fn suggest(all: &Workloads, flows: &[Flow], stack: Option<&str>) -> Vec<Sugg
     services.sort_by_key(|it| (&it.stack, &it.name));
     let suggest = |owner: &Workload| {
         let flows = Direction::BOTH.map(|it| by_end.remove(&(owner.identity, it)));
-        for_service(all, owner, flows.map(Option::unwrap_or_default))
+        for_service(all, owner, names, flows.map(Option::unwrap_or_default))
     };
     services.into_iter().map(suggest).collect()
 }
 
 /// Suggests labels for one service. `flows` has a list for each direction, in the order of
 /// [`Direction::BOTH`].
-fn for_service(all: &Workloads, owner: &Workload, flows: [Vec<&Flow>; 2]) -> SuggestedPolicy {
+fn for_service(
+    all: &Workloads,
+    owner: &Workload,
+    names: &Names,
+    flows: [Vec<&Flow>; 2],
+) -> SuggestedPolicy {
     let (service, stack) = (owner.name.clone(), owner.stack.clone().unwrap_or_default());
     let mut suggested = SuggestedPolicy { service, stack, ..SuggestedPolicy::default() };
     let SuggestedPolicy { labels, notes, .. } = &mut suggested;
@@ -70,8 +100,14 @@ fn for_service(all: &Workloads, owner: &Workload, flows: [Vec<&Flow>; 2]) -> Sug
     }
     for (direction, flows) in Direction::BOTH.into_iter().zip(flows) {
         let (label, existing) = (direction.label(), owner.policy.rules(direction));
-        let mut draft =
-            Draft { all, owner, direction, missing: BTreeMap::new(), remarks: BTreeMap::new() };
+        let mut draft = Draft {
+            all,
+            owner,
+            names,
+            direction,
+            missing: BTreeMap::new(),
+            remarks: BTreeMap::new(),
+        };
         flows.into_iter().for_each(|flow| draft.add(flow));
         let new = draft.finish(notes);
         let mut rules: Vec<_> = existing.into_iter().flatten().map(|it| it.rule.clone()).collect();
@@ -110,6 +146,8 @@ enum Remark {
     ManyAddresses,
     ManyPorts,
     Addresses,
+    Named,
+    SeveralNames,
     OwnPort,
 }
 
@@ -129,6 +167,8 @@ impl Remark {
             Self::ManyAddresses => "too many addresses to list; narrow this if you can",
             Self::ManyPorts => "too many ports to list, as in a scan; narrow or remove this",
             Self::Addresses => "addresses may change, so prefer the DNS name that the program uses",
+            Self::Named => "named as its tasks looked it up",
+            Self::SeveralNames => "several names led to the address; prefer the program's own",
             Self::OwnPort => "no shared network; calls to another node's port need its address too",
         })
     }
@@ -138,6 +178,7 @@ impl Remark {
 struct Draft<'a> {
     all: &'a Workloads,
     owner: &'a Workload,
+    names: &'a Names,
     direction: Direction,
     missing: BTreeMap<PortRange, BTreeSet<RulePeer>>,
     remarks: BTreeMap<Remark, BTreeSet<String>>,
@@ -194,7 +235,7 @@ impl Draft<'_> {
             }
             None if rule.peer == RulePeer::Outside => self.remark(Remark::ManyAddresses, &rule),
             None if !is_inbound && end.kind == Kind::Outside => {
-                self.remark(Remark::Addresses, &rule)
+                self.prefer_name(&mut rule, ports, name)
             }
             _ => {}
         }
@@ -202,6 +243,28 @@ impl Draft<'_> {
             self.remark(Remark::ManyPorts, &rule);
         }
         self.missing.entry(ports).or_default().insert(rule.peer);
+    }
+
+    /// Replaces the address in an outbound rule with its DNS name, if it has exactly one.
+    fn prefer_name(&mut self, rule: &mut Rule, ports: PortRange, address: &str) {
+        let known =
+            address.parse().ok().and_then(|it| self.names.get(&(self.owner.name.clone(), it)));
+        // Tasks choose what they ask for, so a name must not become a wildcard or another selector.
+        let parse = |name: &String| match name.parse() {
+            Ok(Rule { peer: peer @ RulePeer::Name(_), ports: None }) if !name.contains('*') => {
+                Some(peer)
+            }
+            _ => None,
+        };
+        match &Vec::from_iter(known.into_iter().flatten().filter_map(parse))[..] {
+            // If the name has a rule that did not match, the program calls the address itself.
+            [name] if !self.has_rule(ports, |it| it.rule.peer == *name) => {
+                self.remark(Remark::Named, format!("{name} ({address})"));
+                rule.peer = name.clone();
+            }
+            [] | [_] => self.remark(Remark::Addresses, rule),
+            names => self.remark(Remark::SeveralNames, format!("{rule} ({})", listed(names))),
+        }
     }
 
     /// Decides whether to suggest a rule for a flow that matches no existing rule. Returns the
@@ -271,7 +334,7 @@ impl Draft<'_> {
                 self.remark(Remark::ManyAddresses, rule);
             }
             if peers.contains(&RulePeer::Outside) {
-                peers.retain(|peer| !is_address(peer));
+                peers.retain(|peer| !is_address(peer) && !matches!(peer, RulePeer::Name(_)));
             }
             rules.extend(peers.into_iter().map(|peer| (peer, ports)));
         }

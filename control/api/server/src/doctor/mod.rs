@@ -72,7 +72,9 @@ async fn whole_cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
     let mut causes = Causes::default();
     let mut findings =
         faults_behind_ports(node_api, &results, &addresses, &mut causes).await.unwrap_or_default();
-    findings.extend(symptoms::findings(&counters));
+    let found =
+        read_stale(node_api, |store| symptoms::findings(store, &counters, &results, &mut causes));
+    findings.extend(found.unwrap_or_default());
     findings.extend(tcp::check(node_api, &results).await);
     let facts = read_stale(node_api, |store| StoreFacts::new(store, &results)).unwrap_or_default();
     let managers: Vec<_> =
@@ -158,7 +160,10 @@ async fn check_service(
             .evaluate(service, &expected, &mut causes)
             .findings;
     }
-    findings.extend(symptoms::findings(&counters));
+    findings.extend(read_stale(node_api, |store| {
+        symptoms::findings(store, &counters, &results, &mut causes)
+    })?);
+    findings.extend(symptoms::unrouted(&counters));
     findings.extend(results.findings(causes));
     findings.extend(read_stale(node_api, |store| {
         measured::findings(store, Some(service.id), now_ms())

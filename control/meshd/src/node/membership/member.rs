@@ -323,6 +323,8 @@ impl Member {
                 agent: agent.clone(),
                 dataplane: dataplane.clone(),
                 encryptor: Arc::clone(&encryptor),
+                resolver: Arc::clone(&resolver),
+                round_trips: probes.round_trips.clone(),
                 reached: probes.reached.clone(),
                 mtu_discovery: mtu_discovery.clone(),
                 upstreams: engine.network.names.upstreams.subscribe(),

@@ -54,6 +54,8 @@ pub(crate) struct Handle {
     /// The network latency to each peer that has answered: the part of its round-trip time that is
     /// due to the path rather than to load.
     pub(crate) distances: watch::Receiver<Distances>,
+    /// The smoothed round trip to each peer that has answered.
+    pub(crate) round_trips: watch::Receiver<BTreeMap<NodeNumber, Duration>>,
     /// Peers whose paths keep losing packets.
     pub(crate) lossy: watch::Receiver<BTreeSet<NodeNumber>>,
     has_verdicts: watch::Receiver<bool>,
@@ -90,6 +92,7 @@ pub(crate) fn start(
     let (reached_tx, reached) = watch::channel(BTreeSet::new());
     let (silent_tx, silent) = watch::channel(BTreeSet::new());
     let (distances_tx, distances) = watch::channel(Distances::new());
+    let (round_trips_tx, round_trips) = watch::channel(BTreeMap::new());
     let (lossy_tx, lossy) = watch::channel(BTreeSet::new());
     let (has_verdicts_tx, has_verdicts) = watch::channel(false);
     let probes = Probes::new(own, limits);
@@ -106,11 +109,12 @@ pub(crate) fn start(
         reached_tx,
         silent_tx,
         distances_tx,
+        round_trips_tx,
         lossy_tx,
         has_verdicts_tx,
     };
     let task = tokio::spawn(driver.run()).abort_handle();
-    Ok(Handle { withdrawn, reached, silent, distances, lossy, has_verdicts, task })
+    Ok(Handle { withdrawn, reached, silent, distances, round_trips, lossy, has_verdicts, task })
 }
 
 /// Returns the nodes that take part in unencrypted probing, including this node (`own`).
@@ -154,6 +158,7 @@ struct Driver {
     reached_tx: watch::Sender<BTreeSet<NodeNumber>>,
     silent_tx: watch::Sender<BTreeSet<NodeNumber>>,
     distances_tx: watch::Sender<Distances>,
+    round_trips_tx: watch::Sender<BTreeMap<NodeNumber, Duration>>,
     lossy_tx: watch::Sender<BTreeSet<NodeNumber>>,
     has_verdicts_tx: watch::Sender<bool>,
 }
@@ -265,6 +270,7 @@ impl Driver {
         update(&self.reached_tx, self.probes.reached(clock::monotonic()));
         update(&self.silent_tx, self.probes.silent());
         update(&self.distances_tx, self.probes.distances());
+        self.round_trips_tx.send_replace(self.probes.round_trips());
         update(&self.lossy_tx, self.probes.lossy());
         update(&self.has_verdicts_tx, self.probes.is_settled());
     }

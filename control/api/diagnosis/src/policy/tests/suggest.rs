@@ -4,7 +4,7 @@ use mesh_api::{Flow, FlowPeer, FlowViolation, SuggestedPolicy};
 use proptest::{collection::vec, prelude::*, sample::select};
 
 use super::*;
-use crate::policy::suggest::suggest;
+use crate::policy::suggest::{Names, limit_to_age, suggest};
 
 /// Builds the source or the destination of a flow from its name. An empty name is the catch-all
 /// peer under which a node sums up the external addresses that it does not track individually.
@@ -31,7 +31,7 @@ fn forbidden(flow: Flow, label: &str, denied: u64) -> Flow {
 
 /// The suggestions for `api`, `db` and `web`.
 fn shop(all: &Workloads, flows: &[Flow]) -> [SuggestedPolicy; 3] {
-    suggest(all, flows, Some("shop")).try_into().unwrap()
+    suggest(all, flows, &Names::new(), Some("shop")).try_into().unwrap()
 }
 
 #[track_caller]
@@ -102,6 +102,29 @@ fn wide_rules_and_hidden_names_are_flagged() {
     assert_suggested(&shop(&all, &flows)[0], &["backup:1-65535", "outside:443", "audit"], &notes);
 }
 
+#[test]
+fn an_address_with_one_plain_name_is_suggested_by_that_name() {
+    let (mut names, mut flows) = (Names::new(), Vec::new());
+    for (n, known) in (1..).zip(["a.test", "a.test", "b.test c.test", "*.d.test any"]) {
+        let address = IpAddr::from([203, 0, 113, n]);
+        names.insert(("shop_api".into(), address), known.split(' ').map(String::from).collect());
+        flows.push(flow("shop_api", &address.to_string(), 443));
+    }
+    let values = ["none", "203.0.113.3:443, 203.0.113.4:443, a.test:443", "audit"];
+    let notes = ["a.test (203.0.113.1)", "203.0.113.3:443 (b.test, c.test)"];
+    assert_suggested(&suggest(&cluster(), &flows, &names, Some("shop"))[0], &values, &notes);
+}
+
+#[test]
+fn a_stack_was_not_watched_before_it_existed() {
+    let nodes = [900, 50].map(|covered| mesh_api::FlowNode { covered, ..Default::default() });
+    let (services, nodes) = (shop(&cluster(), &[]).into(), nodes.into());
+    let mut all = mesh_api::PolicySuggestion { services, nodes, ..Default::default() };
+    limit_to_age(&mut all, |name| Some(if name == "shop_db" { 10 } else { 100 }));
+    assert_eq!([all.nodes[0].covered, all.nodes[1].covered], [100, 50]);
+    assert_eq!([0, 1].map(|it| all.services[it].notes.concat().contains("newer")), [false, true]);
+}
+
 fn any_flow() -> impl Strategy<Value = Flow> {
     let others = ["own-node", "n2", "", "198.51.100.7", "2001:db8::1:7"];
     let ends = (select(NAMES.to_vec()), select([&NAMES[..], &others[..]].concat()), any::<bool>());
@@ -113,7 +136,7 @@ fn any_flow() -> impl Strategy<Value = Flow> {
 }
 
 fn apply(all: &mut Workloads, flows: &[Flow]) -> Vec<mesh_api::Map> {
-    let services = suggest(all, flows, None);
+    let services = suggest(all, flows, &Names::new(), None);
     for it in &services {
         it.labels.iter().for_each(|(key, value)| label(all, &it.service, key, value));
     }

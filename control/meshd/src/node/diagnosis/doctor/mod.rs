@@ -9,8 +9,8 @@ mod stations;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6},
+    fs, io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket},
     path::PathBuf,
     time::Duration,
 };
@@ -62,6 +62,11 @@ pub(crate) async fn answer(
     if let Some(step) = request.measure {
         let measured = Some(sources.stations.serve(step).await);
         return Ok(DoctorResponse { measured, ..DoctorResponse::default() });
+    }
+    if !request.names_of.is_empty() {
+        let names = tokio::time::timeout(CALL_TIMEOUT, sources.resolver.names_of(request.names_of));
+        let names = names.await.ok().and_then(Result::ok).unwrap_or_default();
+        return Ok(DoctorResponse { names, ..DoctorResponse::default() });
     }
     let began = clock::wall_ms();
     if request.expect_probes {
@@ -139,6 +144,7 @@ pub(crate) async fn answer(
         queues,
         forwarding,
         measured: None,
+        names: Vec::new(),
     })
 }
 
@@ -200,6 +206,8 @@ async fn facts(
 ) -> Result<NodeFacts, RpcError> {
     let identity = sources.identity.borrow().clone();
     let used = in_use(&sources.upstreams.borrow());
+    let needed = used.iter().copied().chain(managers.iter().map(|(_, address)| *address));
+    let unrouted = needed.filter(is_unrouted).collect();
     let servers =
         used.into_iter().map(|server| async move { (server, checks::ask_for_root(server).await) });
     let servers = join_all(servers);
@@ -210,7 +218,13 @@ async fn facts(
         gateway(tasks),
         gateway6(tasks6),
     );
-    Ok(NodeFacts { managers, servers, gateway, gateway6, ..paths? })
+    Ok(NodeFacts { managers, servers, gateway, gateway6, unrouted, ..paths? })
+}
+
+/// Whether the node lacks an IPv4 route to an address. Connecting a UDP socket sends nothing.
+fn is_unrouted(to: &SocketAddr) -> bool {
+    let connected = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|it| it.connect(to));
+    connected.is_err_and(|error| error.kind() == io::ErrorKind::NetworkUnreachable)
 }
 
 /// Returns the name servers that the resolver forwards to: the first `MAX_UPSTREAMS` of `servers`,

@@ -71,6 +71,8 @@ pub(super) async fn diagnose(sources: &Sources, own: NodeNumber) -> Result<NodeF
         };
         let clear =
             TunnelFacts { port: tunnel.port(), heard: seen.contains(&Seen::Request(peer)), state };
+        let clear_us = sources.round_trips.borrow().get(&peer).map(|it| it.as_micros() as u64);
+        let round_trip_us = clear_us.max(encrypted.get(&peer).and_then(|path| path.rtt_us));
         let encrypted = encrypted.get(&peer).map(|path| TunnelFacts {
             port: node.esp_port,
             heard: arrived(path) != before.get(&peer).copied().unwrap_or(0),
@@ -91,6 +93,7 @@ pub(super) async fn diagnose(sources: &Sources, own: NodeNumber) -> Result<NodeF
             carries: path_mtu,
             clear,
             sealed: encrypted,
+            round_trip_us,
         }
     };
     Ok(NodeFacts {
@@ -103,6 +106,7 @@ pub(super) async fn diagnose(sources: &Sources, own: NodeNumber) -> Result<NodeF
         servers_changed: false,
         gateway: None,
         gateway6: None,
+        unrouted: Vec::new(),
         advice: after.advice.clone(),
     })
 }

@@ -1,6 +1,11 @@
 //! The components of a member that the doctor examines.
 
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use mesh_agent::AgentHandle;
 use mesh_types::{NodeNumber, record::RecordSet};
@@ -8,6 +13,7 @@ use tokio::sync::watch;
 
 use super::stations::Stations;
 use crate::{
+    dns_process::Resolver,
     identity::Identity,
     node::network::{dataplane, encryption::Encryptor, path_mtu::MtuDiscovery},
     rpc::{
@@ -26,6 +32,9 @@ pub(crate) struct Sources {
     pub(crate) encryptor: Arc<Encryptor>,
     /// The peers that answer probes on the unencrypted data path.
     pub(crate) reached: watch::Receiver<BTreeSet<NodeNumber>>,
+    /// The round trips of those probes.
+    pub(crate) round_trips: watch::Receiver<BTreeMap<NodeNumber, Duration>>,
+    pub(crate) resolver: Arc<Resolver>,
     pub(crate) mtu_discovery: MtuDiscovery,
     /// The upstream name servers to which the resolver forwards queries.
     pub(crate) upstreams: watch::Receiver<Vec<SocketAddr>>,
