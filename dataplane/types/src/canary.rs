@@ -29,7 +29,10 @@ impl Settings {
         let percent = labels.get(CANARY_LABEL).map(|text| {
             let percent = text.strip_suffix('%').and_then(|it| it.parse().ok());
             percent.filter(|percent| *percent <= 100).ok_or_else(|| {
-                format!("invalid label {CANARY_LABEL}: {text:?} is not a share: use 0% to 100%")
+                format!(
+                    "invalid label {CANARY_LABEL}: use a whole percentage from 0% to 100%, not \
+                     {text:?}"
+                )
             })
         });
         let trial = labels.get(TRIAL_LABEL).map(|text| {

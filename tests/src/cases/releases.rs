@@ -23,7 +23,8 @@ const SERVER: &str = r#"use IO::Socket; $bad = $ENV{VERSION} eq "bad";
     $server = IO::Socket::INET->new(LocalPort => 80, Listen => 512);
     while (1) { $c = $server->accept or next; sysread $c, $_, 999;
         if ($bad) { setsockopt $c, SOL_SOCKET, SO_LINGER, pack "ii", 1, 0 } else {
-            print $c "HTTP/1.1 200 OK\r\nContent-Length: ", length $body, "\r\n\r\n$body" }
+            print $c "HTTP/1.1 200 OK\r\nConnection: close\r\n";
+            print $c "Content-Length: ", length $body, "\r\n\r\n$body" }
         close $c }"#;
 
 fn web(c: &Cluster, more: &str) -> Result<()> {
@@ -154,7 +155,12 @@ fn ejection_takes_less_than_two_seconds(c: &Cluster) -> Result<()> {
 
 fn a_trial_keeps_its_share_and_outlives_the_leader(c: &Cluster) -> Result<()> {
     web(c, "")?;
-    c.meshctl("m1", "service update --canary 10% --env-add VERSION=2 web")?.ok()?;
+    c.meshctl("m1", "service update --canary 100% --env-add VERSION=2 web")?.ok()?;
+    // This connection must not count once the share has changed.
+    c.fetch("client", "http://192.0.2.11:8080/")?;
+    prints(c, "service canary web", &["has had 1 of"])?;
+    c.meshctl("m1", "service update --canary 10% web")?.ok()?;
+    prints(c, "service canary web", &["has had 0 of"])?;
     let load = Load::start(c, 8080, 500)?;
     let status =
         || -> Result<Value> { Ok(c.api("GET", "/mesh/service/web/outcomes")?["Canary"].take()) };

@@ -151,6 +151,8 @@ pub fn compare(
             "{} of its {wanted} tasks are ready",
             canary.running - canary.unhealthy
         ))
+    } else if settings.percent == 0 {
+        Verdict::Open("it is ready, and gets no connections to be judged by".into())
     } else if excess > TOLERANCE || new.failed() * 2 > new.decided() {
         Verdict::Open(failures())
     } else if new.decided() < CONNECTIONS_MIN {

@@ -310,7 +310,9 @@ impl EventSource for Service {
         if let Some(update) = &self.update {
             fields.insert("updatestate", update.state.name().to_owned());
         }
-        fields.extend(self.canary_settings().map(|it| ("canary", format!("{}%", it.percent))));
+        if let Some(share) = self.spec.labels.get(mesh_types::canary::CANARY_LABEL) {
+            fields.insert("canary", self.canary.map_or("none", |_| share).to_owned());
+        }
         fields
     }
 

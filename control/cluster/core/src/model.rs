@@ -494,7 +494,7 @@ pub struct Service {
     /// Set while `spec` runs as a canary beside `previous_spec`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub canary: Option<Canary>,
-    /// Why the last update was rolled back, if it failed as a canary. Its tasks are gone by then.
+    /// Why the last update was rolled back, if it failed as a canary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_canary: Option<String>,
 }

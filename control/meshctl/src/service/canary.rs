@@ -50,6 +50,7 @@ pub(super) async fn show(client: &Client, args: CanaryArgs) -> Result<()> {
     let next = match (status.promoted, status.automatic) {
         (true, _) => "it is promoted as soon as all its tasks are ready".to_owned(),
         (_, true) => "the leader promotes it or rolls it back".to_owned(),
+        _ if status.verdict == "bad" => format!("`meshctl service rollback {name}`"),
         _ => format!("`meshctl service promote {name}`, or `meshctl service rollback {name}`"),
     };
     let verdict = format!("Verdict: {}: {}", status.verdict, status.reason);

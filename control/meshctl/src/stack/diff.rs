@@ -133,7 +133,7 @@ fn secret_or_config_change(noun: &str, old: &SecretSpec, new: &SecretSpec) -> Op
     ];
     if let Some((key, _)) = immutable.iter().find(|(_, changed)| *changed) {
         return Some(format!(
-            "! {noun} {name}: its {key} has changed: give it another name, or use --rotate"
+            "! {noun} {name}: its {key} has changed: give it another name, or deploy with --rotate"
         ));
     }
     (old.labels != new.labels).then(|| format!("~ {noun} {name}: labels"))

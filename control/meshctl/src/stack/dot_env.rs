@@ -31,7 +31,10 @@ fn variable(line: &str) -> Option<(&str, &str)> {
     let (value, rest) = match value.trim_start().split_at_checked(1) {
         Some(("'", quoted)) => quoted.split_once('\'')?,
         Some(("\"", quoted)) => quoted.split_once('"').filter(|it| !it.0.contains(['$', '\\']))?,
-        _ => (value.split(" #").next().filter(|it| !it.contains('$'))?.trim(), ""),
+        _ => (
+            value.split(" #").next()?.split("\t#").next().filter(|it| !it.contains('$'))?.trim(),
+            "",
+        ),
     };
     (rest.is_empty() || rest.trim_start().starts_with('#')).then_some((name, value))
 }

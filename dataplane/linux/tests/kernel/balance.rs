@@ -86,6 +86,12 @@ fn the_programs_balance_as_the_model_does() {
                 run.compare_loads(&engine);
             }
         }
+        engine.poll_outcomes().unwrap();
+        let counted =
+            engine.ejector().backends().iter().map(|((_, id), it)| (id.get(), it.outcomes));
+        let counted =
+            counted.map(|(id, it)| (id, [it.connections, it.accepted, it.refused, it.reset]));
+        assert_eq!(BTreeMap::from_iter(counted), run.outcomes);
         a_port_that_called_the_vip_may_call_the_backend(&engine, &mut run);
         replies_follow_a_flow_to_another_ingress_node(&engine);
         a_new_flow_keeps_a_reply_entry_that_another_flow_took_over(&engine);
@@ -226,6 +232,8 @@ struct Run {
     /// The round-robin counters of the VIP and of the published port.
     turns: [usize; 2],
     totals: BTreeMap<u8, u64>,
+    /// The connections of each backend, and those that it accepted, refused and reset.
+    outcomes: BTreeMap<u64, [u64; 4]>,
     last_port: u16,
     /// When each client sent its first packet.
     opened: BTreeMap<SocketAddrV4, Instant>,
@@ -258,8 +266,12 @@ impl Run {
         let weight = |(task, weight): (&u8, &u16)| (format!("web.{task}"), weight_of(*weight));
         let weights = Weights { others: None, named: self.active.iter().map(weight).collect() };
         let mut service = base.services[&(OVERLAY, WEB)].clone();
-        service.balancing =
-            Balancing { algorithm: self.algorithm, weights, ..Balancing::default() };
+        service.balancing = Balancing {
+            algorithm: self.algorithm,
+            weights,
+            eject: Some(Duration::ZERO),
+            ..Balancing::default()
+        };
         let port = |protocol| PortSpec { protocol, target: 80, published: PUBLISHED.port() };
         let ports = vec![port(Protocol::Tcp), port(Protocol::Udp)];
         let published = ServiceRecord { network: INGRESS, vip: None, ports, ..service.clone() };
@@ -288,6 +300,12 @@ impl Run {
         Arc::new(set)
     }
 
+    fn count_outcome(&mut self, flow: &Flow, which: usize) {
+        if flow.tcp && !matches!(flow.entrance, Entrance::Ipvs(_)) {
+            self.outcomes.entry(flow.backend.into()).or_default()[which] += 1;
+        }
+    }
+
     /// Runs one random event.
     fn step(&mut self, engine: &Engine) {
         if self.flows.is_empty() || self.below(4) == 0 {
@@ -305,14 +323,23 @@ impl Run {
             (Stage::Requested, 0) if self.opened[&flow.client].elapsed() < DUPLICATES_WITHIN => {
                 flow.send_request(engine, TCP_SYN)
             }
+            (Stage::Requested, 1) if flow.tcp => {
+                self.count_outcome(&flow, 2);
+                (0..2).for_each(|_| flow.send_reply(engine, TCP_RST | TCP_ACK));
+                self.ended.push(self.flows.swap_remove(at));
+            }
             (Stage::Requested, _) => {
+                self.count_outcome(&flow, 1);
                 flow.send_reply(engine, TCP_SYN | TCP_ACK);
                 self.flows[at].stage = Stage::Answered;
             }
             (Stage::Established, end @ (0 | 1)) if flow.tcp => {
                 match (end, self.below(3)) {
                     (0, 0) => flow.send_request(engine, TCP_RST),
-                    (0, _) => flow.send_reply(engine, TCP_RST),
+                    (0, _) => {
+                        self.count_outcome(&flow, 3);
+                        flow.send_reply(engine, TCP_RST);
+                    }
                     (_, 0) => {
                         flow.send_request(engine, TCP_FIN | TCP_ACK);
                         flow.send_reply(engine, TCP_FIN | TCP_ACK);
@@ -371,6 +398,7 @@ impl Run {
         flow.backend = if let Entrance::Ipvs(id) = flow.entrance { id } else { self.choose(&flow) };
         self.opened.insert(flow.client, Instant::now());
         flow.send_request(engine, TCP_SYN);
+        self.count_outcome(&flow, 0);
         *self.totals.entry(flow.backend).or_default() += 1;
         self.flows.push(flow);
         flow.backend

@@ -26,7 +26,7 @@ use crate::{
 
 /// The instructions of a small packet, a request and a new connection, as multiples of plain
 /// routing's. A commit that raises a budget must say what users get for it.
-const BUDGETS: [(&str, [f64; 3]); 12] = [
+const BUDGETS: [(&str, [f64; 3]); 14] = [
     ("clear, task", [1.043, 0.991, 1.000]),
     ("clear, VIP", [1.087, 1.027, 1.077]),
     ("clear, published port", [1.175, 1.076, 1.136]),
@@ -39,6 +39,8 @@ const BUDGETS: [(&str, [f64; 3]); 12] = [
     ("encrypted with rules, task", [3.007, 2.977, 2.310]),
     ("encrypted with rules, VIP", [3.015, 3.009, 2.371]),
     ("encrypted with rules, published port", [2.689, 2.693, 2.218]),
+    ("clear with outcomes, VIP", [1.087, 1.027, 1.087]),
+    ("clear with outcomes, published port", [1.175, 1.076, 1.146]),
 ];
 /// A path fails if it costs more than this multiple of its budget.
 const ABOVE_MAX: f64 = 1.02;
@@ -112,6 +114,18 @@ fn measure() -> Vec<(String, Costs)> {
             measured.push((format!("{name}, {path}"), ratios));
         }
     }
+    let records = cluster.records_mut();
+    records.networks.values_mut().for_each(|network| network.encrypted = false);
+    records.policies.clear();
+    cluster.label(&[(mesh_types::balance::EJECT_LABEL, "true")]);
+    cluster.settle();
+    for (path, ends, plain) in &paths[1..] {
+        let costs = ends.costs();
+        let ratios = std::array::from_fn(|load| costs[load] / plain[load]);
+        measured.push((format!("clear with outcomes, {path}"), ratios));
+    }
+    cluster.engine(1).poll_outcomes().unwrap();
+    assert_eq!(cluster.engine(1).ejector().backends().len(), 2, "outcomes were not counted");
     // The thread that stands in for the packet process has no cipher, so it must carry nothing.
     assert_eq!(cluster.encrypted_wire().frames(), 0, "frames left the BPF path");
     measured

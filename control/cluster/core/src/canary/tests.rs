@@ -185,6 +185,11 @@ fn a_trial_needs_its_time_and_its_connections_but_ends_early_on_failures() {
     let mut bench = with_canary("10%");
     fail(&mut bench, true);
     assert_eq!(trial(&mut bench, 60_000, (300, 0), (100, 0)), ended);
+    let kept = |bench: &Bench| bench.store.tasks.values().any(|it| !it.spec.args.is_empty());
+    assert!(kept(&bench) && bench.warnings().lines().count() == 1, "{}", bench.warnings());
+    bench.update_service(web(), |_| {}).unwrap();
+    bench.run();
+    assert!(!kept(&bench), "the next update ends the history");
 }
 
 #[test]

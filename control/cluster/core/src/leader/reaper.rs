@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     command::TaskChange,
-    model::{Place, Task},
+    model::{Place, Service, Task},
 };
 
 pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {
@@ -25,11 +25,10 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
         let service_exists = service.is_some();
         for (place, tasks) in places {
             let job = service.filter(|service| job::has_place(round.store, service, *place));
-            let limit = if job.is_some() || service_exists && !is_vacant(round, *place, tasks) {
-                history
-            } else {
-                0
-            };
+            // The slots of a failed canary are vacant, but their logs show why it failed.
+            let is_kept =
+                |it: &Service| it.failed_canary.is_some() || !is_vacant(round, *place, tasks);
+            let limit = if job.is_some() || service.is_some_and(is_kept) { history } else { 0 };
             let current = occupant(tasks).filter(|_| service_exists);
             // An attempt to replace the current task may have failed. Keep the task of the last
             // such attempt, because the backoff before the next attempt is computed from it.

@@ -130,7 +130,8 @@ pub(super) fn plan(
             UpdateState::RollbackStarted => (UpdateState::RollbackCompleted, "rollback completed"),
             _ => (UpdateState::Completed, "update completed"),
         };
-        round.push(change(service, state, message.to_owned()));
+        let reason = service.failed_canary.clone();
+        round.push(change(service, state, reason.unwrap_or_else(|| message.to_owned())));
         return;
     }
     let parallelism = match policy.parallelism {

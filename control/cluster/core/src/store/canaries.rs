@@ -145,8 +145,11 @@ impl Store {
         stable.sort_by_key(|slot| !serving.contains(slot));
         surplus.extend(stable.iter().rev().take(kept.len()));
         let ended = wanted.iter().filter(|it| it.slot.is_some_and(|slot| surplus.contains(&slot)));
-        for task in Vec::from_iter(ended.map(|task| task.id)) {
-            self.desire(at, task, TaskState::Remove);
+        // A task that is only shut down can stay in the history, with its log.
+        let state =
+            |task| if service.is_canary(task) { TaskState::Shutdown } else { TaskState::Remove };
+        for (task, state) in Vec::from_iter(ended.map(|task| (task.id, state(task)))) {
+            self.desire(at, task, state);
         }
         if let Some(service) = self.services.get_mut(&id) {
             service.canary = None;

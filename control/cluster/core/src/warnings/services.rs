@@ -175,10 +175,7 @@ fn update(service: &Service) -> Option<String> {
         }
         _ => return None,
     };
-    Some(format!(
-        "{summary}: {}; {remedy}",
-        service.failed_canary.as_ref().unwrap_or(&update.message)
-    ))
+    Some(format!("{summary}: {}; {remedy}", update.message))
 }
 
 pub(super) fn node_of<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
@@ -281,7 +278,7 @@ fn missing(
         .or_else(pulls)?;
     let running = wanted().count() - not_running().count();
     let desired = match service.spec.mode {
-        ServiceMode::Replicated { replicas } => replicas,
+        ServiceMode::Replicated { replicas } => replicas + service.canary_replicas(),
         _ => wanted().count() as u64,
     };
     Some(diagnosis.prefixed(&format!("{running} of {desired} tasks run")))
