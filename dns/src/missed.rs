@@ -1,7 +1,8 @@
-//! Remembers the names for which tasks have lately got NXDOMAIN.
+//! Remembers the names for which tasks have lately got NXDOMAIN, or had to wait for a server.
 
 use std::{
     collections::VecDeque,
+    net::IpAddr,
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -23,22 +24,26 @@ impl Missed {
     /// Records the name that a reply is about, if the reply says that it does not exist.
     #[inline]
     pub(crate) fn note(&mut self, task: TaskId, reply: &[u8]) {
-        if reply.get(3).is_some_and(|flags| flags & 0xf == NXDOMAIN)
-            && let Some(key) = reply.get(HEADER_LEN..).and_then(Key::read)
-            // Most addresses have no name, and programs expect that.
-            && !key.as_bytes().ends_with(crate::reverse::ARPA)
-        {
-            self.add(task, wire::text(key.as_bytes()));
+        if reply.get(3).is_some_and(|flags| flags & 0xf == NXDOMAIN) {
+            self.add(task, reply, None);
         }
     }
 
-    fn add(&mut self, task: TaskId, name: String) {
+    /// Records the name in a query or reply. See [`MissedName::server`].
+    pub(crate) fn add(&mut self, task: TaskId, message: &[u8], server: Option<IpAddr>) {
+        // Most addresses have no name, and programs expect that.
+        let key = message.get(HEADER_LEN..).and_then(Key::read);
+        let Some(key) = key.filter(|key| !key.as_bytes().ends_with(crate::reverse::ARPA)) else {
+            return;
+        };
+        let name = wire::text(key.as_bytes());
+        let is_same = |it: &MissedName| it.name == name && it.server == server;
         let own = self.0.iter().enumerate().filter(|(_, it)| it.task == task);
-        let replaced = own.zip(1..).find(|((_, it), nth)| it.name == name || *nth == PER_TASK);
+        let replaced = own.zip(1..).find(|((_, it), nth)| is_same(it) || *nth == PER_TASK);
         let replaced = replaced.map(|((at, _), _)| at).and_then(|at| self.0.remove(at));
-        let count = replaced.filter(|it| it.name == name).map_or(0, |it| it.count) + 1;
+        let count = replaced.filter(is_same).map_or(0, |it| it.count) + 1;
         let last_secs = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
-        self.0.push_front(MissedName { task, name, count, last_secs });
+        self.0.push_front(MissedName { task, name, count, last_secs, server });
         self.0.truncate(NAMES_MAX);
     }
 

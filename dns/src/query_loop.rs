@@ -342,7 +342,10 @@ impl Shared {
             return Some(reply);
         }
         lock(&self.counts).forwarded += 1;
-        let on_failure = |server| health::record_failure(self, (server, owner), query, transport);
+        let on_failure = |server: SocketAddr| {
+            self.buffers().missed.add(task, query, Some(server.ip()));
+            health::record_failure(self, (server, owner), query, transport);
+        };
         let (server, reply) =
             match forward(query, &servers, transport, from.as_deref(), on_failure).await {
                 Ok(answered) => answered,

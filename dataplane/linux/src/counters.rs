@@ -13,7 +13,13 @@ use procfs::{
     process::{LimitValue, Process},
 };
 
-use crate::{monotonic_ns, netlink::Socket, netns::Netns, rtnl, sockets::local_ports};
+use crate::{
+    monotonic_ns,
+    netlink::Socket,
+    netns::Netns,
+    rtnl,
+    sockets::{local_ports, stalled_connections},
+};
 
 /// How many of a task's processes are examined.
 const PROCESSES_MAX: usize = 64;
@@ -23,9 +29,15 @@ fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-/// Samples a task. `netns` is `None` if it has the host's network.
+/// Samples a task. `netns` is `None` if it has the host's network. To list its connections, the
+/// kernel walks those of all namespaces, so that happens only `with_connections`.
 #[must_use]
-pub fn of_task(cgroup: &Path, pids: impl Iterator<Item = u32>, netns: Option<&Path>) -> Sample {
+pub fn of_task(
+    cgroup: &Path,
+    pids: impl Iterator<Item = u32>,
+    netns: Option<&Path>,
+    with_connections: bool,
+) -> Sample {
     let mut sample = Sample::at(monotonic_ns() / 1000);
     pressure(&mut sample, |resource| read(cgroup.join(format!("{resource}.pressure"))));
     let processes = pids.take(PROCESSES_MAX).filter_map(|pid| Process::new(pid.cast_signed()).ok());
@@ -46,6 +58,9 @@ pub fn of_task(cgroup: &Path, pids: impl Iterator<Item = u32>, netns: Option<&Pa
     if let Some(netns) = netns.and_then(|path| Netns::open(path).ok()) {
         let _ = netns.run(|| {
             protocols(&mut sample, &Mib::read());
+            if with_connections {
+                connections(&mut sample);
+            }
             Ok(ports(&mut sample))
         });
     }
@@ -159,6 +174,14 @@ fn protocols(sample: &mut Sample, mib: &Mib) {
     sample.set(Counter::Undelivered, received.saturating_sub(passed), received);
 }
 
+fn connections(sample: &mut Sample) {
+    let all = stalled_connections();
+    let peers = |counter| Vec::from_iter(all.iter().filter(|it| it.0 == counter).map(|it| it.1));
+    sample.set_peers(Counter::SilentPeers, &peers(Counter::SilentPeers));
+    sample.set_peers(Counter::SlowPeers, &peers(Counter::SlowPeers));
+    sample.set(Counter::SlowAnswers, peers(Counter::SlowAnswers).len() as u64, 0);
+}
+
 fn ports(sample: &mut Sample) -> Option<()> {
     let range = read("/proc/sys/net/ipv4/ip_local_port_range");
     let (low, high) = range.trim().split_once('\t')?;
@@ -174,4 +197,48 @@ fn ports(sample: &mut Sample) -> Option<()> {
     }
     sample.set(Counter::LocalPorts, used as u64, range.len() as u64);
     Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::Write as _,
+        net::{TcpListener, TcpStream, UdpSocket},
+        time::Instant,
+    };
+
+    use super::*;
+
+    #[test]
+    fn the_faults_of_real_sockets_become_symptoms() {
+        let sample = || {
+            let mut sample = Sample::default();
+            protocols(&mut sample, &Mib::read());
+            ports(&mut sample);
+            connections(&mut sample);
+            sample
+        };
+        let run = || {
+            Netns::current()?.set_loopback_up()?;
+            fs::write("/proc/sys/net/ipv4/ip_local_port_range", "40000 40001")?;
+            let (before, began) = (sample(), Instant::now());
+            let (server, unread) =
+                (TcpListener::bind("127.0.0.1:0")?, UdpSocket::bind("127.0.0.1:7")?);
+            let mut client = TcpStream::connect(server.local_addr()?)?;
+            client.write_all(b"?")?;
+            let expected = ["local_ports", "udp_drops", "slow_peers", "slow_answers"];
+            loop {
+                (0..20).try_for_each(|_| unread.send_to(&[0; 60_000], "127.0.0.1:7").map(drop))?;
+                let found = Vec::from_iter(
+                    sample().since(&before).into_iter().filter(|it| it.is_symptom()),
+                );
+                if found.iter().map(|it| it.row.name).eq(expected) {
+                    assert_eq!(found[2].peer, server.local_addr().ok());
+                    return Ok(());
+                }
+                assert!(began.elapsed().as_secs() < 30, "{found:?}");
+            }
+        };
+        crate::netns::scratch(run).unwrap();
+    }
 }

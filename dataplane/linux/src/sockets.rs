@@ -11,7 +11,7 @@ use std::{
 };
 
 use mesh_dataplane::{Answers, Family, PortKey, Programs, Reach, ports::left_by};
-use mesh_types::{doctor::AcceptQueue, net::Protocol};
+use mesh_types::{counters::Counter, doctor::AcceptQueue, net::Protocol};
 use procfs::{
     ProcError, current_system_info,
     net::{TcpNetEntries, TcpState, UdpNetEntries, UdpState},
@@ -32,6 +32,8 @@ const KERNEL: &str = "the kernel";
 const LISTENING: u32 = 1 << 10;
 /// `TCP_CLOSE`, which is the state of an unconnected UDP socket.
 const UNCONNECTED: u32 = 1 << 7;
+/// The attribute that holds `struct tcp_info`.
+const INET_DIAG_INFO: u16 = 2;
 /// The offset of the inode in `struct inet_diag_msg`. The attributes follow it.
 const INODE_AT: usize = 68;
 
@@ -110,7 +112,7 @@ fn dump_sockets(family: i32, protocol: Protocol, states: u32) -> Result<Vec<Repl
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
     // `struct inet_diag_req_v2`.
     let mut query = [0; 56];
-    (query[0], query[1]) = (family as u8, protocol.number());
+    (query[0], query[1], query[2]) = (family as u8, protocol.number(), 1 << (INET_DIAG_INFO - 1));
     query[4..8].copy_from_slice(&states.to_ne_bytes());
     Socket::open(libc::NETLINK_SOCK_DIAG)?.dump(&Request::new(SOCK_DIAG_BY_FAMILY, 0, &query))
 }
@@ -139,6 +141,39 @@ pub(crate) fn local_ports(protocol: Protocol) -> BTreeSet<u16> {
     let families = [libc::AF_INET, libc::AF_INET6].into_iter();
     let sockets = families.flat_map(|it| dump_sockets(it, protocol, u32::MAX).unwrap_or_default());
     sockets.filter_map(|Reply { body }| u16_at(&body, 4).map(u16::from_be)).collect()
+}
+
+/// Lists the TCP connections in the calling thread's namespace that wait for their first answer,
+/// each with the counter that says for whose, and with its peer.
+pub(crate) fn stalled_connections() -> Vec<(Counter, SocketAddr)> {
+    const ESTABLISHED: u8 = 1;
+    const SYN_SENT: u8 = 2;
+    let classify = |Reply { body }: Reply| {
+        // These fields are `idiag_dst` and `idiag_dport`.
+        let ip = match i32::from(*body.first()?) {
+            libc::AF_INET => IpAddr::from(*body.get(24..)?.first_chunk::<4>()?),
+            _ => IpAddr::from(*body.get(24..)?.first_chunk::<16>()?).to_canonical(),
+        };
+        let peer = SocketAddr::new(ip, u16::from_be(u16_at(&body, 6)?));
+        if *body.get(1)? == SYN_SENT {
+            // These are `idiag_retrans` and `idiag_expires`. The first timeout is a second.
+            return (*body.get(3)? > 0 || u32_at(&body, 52)? < 600)
+                .then_some((Counter::SilentPeers, peer));
+        }
+        let (_, info) = attrs(body.get(INODE_AT + 4..)?).find(|it| it.0 == INET_DIAG_INFO)?;
+        // These are `tcpi_data_segs_in`, `tcpi_data_segs_out` and `tcpi_unacked`, and then
+        // `tcpi_last_data_recv` and `tcpi_last_data_sent`. A longer stream may need no answer.
+        let (counter, ms) = match (u32_at(info, 152)?, u32_at(info, 156)?, u32_at(info, 24)?) {
+            (1..=3, 0, _) => (Counter::SlowAnswers, u32_at(info, 52)?),
+            (0, 1..=3, 0) => (Counter::SlowPeers, u32_at(info, 44)?),
+            _ => return None,
+        };
+        (500..60_000).contains(&ms).then_some((counter, peer))
+    };
+    let dump = |family| dump_sockets(family, Protocol::Tcp, 1 << ESTABLISHED | 1 << SYN_SENT);
+    let all =
+        [libc::AF_INET, libc::AF_INET6].into_iter().flat_map(|it| dump(it).unwrap_or_default());
+    all.filter_map(classify).collect()
 }
 
 /// Lists the inodes of the listening sockets that have `IPV6_V6ONLY`, which `/proc` does not show.

@@ -3,7 +3,7 @@
 //! Each counter is a part of a whole, such as retransmissions among all segments. Nodes only take
 //! [`Sample`]s. Whoever holds two of them gets the [`Reading`]s.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,8 @@ pub enum Unit {
     Time,
     /// The part is in use now, and the whole is its limit, if there is one.
     Level,
+    /// The part is a number of connections in a passing state. The higher sample counts.
+    Peak,
 }
 
 macro_rules! counters {
@@ -62,7 +64,7 @@ const NEVER: u64 = u64::MAX;
 counters! {
     Stopped "stopped" Level 1, 100
         "has only stopped or frozen processes"
-        "continue them with `kill -CONT` or `docker unpause`, or replace the task";
+        "continue them with `kill -CONT`, or replace the task";
     Descriptors "descriptors" Level 1, 90
         "is running out of file descriptors"
         "find what its program does not close, or raise the limit with --ulimit-add nofile=N";
@@ -102,12 +104,21 @@ counters! {
     Resets "resets" Events 2, 30
         "accepts connections and then resets them"
         "see its log, and replace it; --lb-eject keeps clients away from such a task";
+    SilentPeers "silent_peers" Peak 1, 0
+        "gets no answer when it connects"
+        "check that the address is current, and that no firewall or rule drops this source";
+    SlowPeers "slow_peers" Peak 1, 0
+        "waits over half a second for the answers to its requests"
+        "look at that server; `meshctl doctor` names a slow replica";
+    SlowAnswers "slow_answers" Peak 1, 0
+        "leaves requests unanswered for over half a second"
+        "its program is slow, hangs or waits for another service: see its log, or replace it";
     FailedConnects "failed_connects" Events 3, 30
         "makes connections that are refused or time out"
         "`meshctl flows` shows where they go";
     Retransmissions "retransmissions" Events 10, 5
         "retransmits TCP segments, so its packets or their answers are lost"
-        "`meshctl doctor` checks the paths, and `meshctl trace` follows a packet";
+        "look for loss or a smaller MTU on the way to its peers";
     SentBytes "sent_bytes" Events NEVER, 0 "sends on its uplink" "";
     Cpu "cpu" Time NEVER, 0 "uses its CPUs" "";
     Memory "memory_bytes" Level NEVER, 0 "uses its memory" "";
@@ -129,18 +140,26 @@ pub struct Sample {
     pub at_us: u64,
     /// Each counter's part and whole. The key is a name, because later releases add counters.
     values: BTreeMap<String, (u64, u64)>,
+    /// The peer of one of the connections that a counter has counted.
+    peers: BTreeMap<String, SocketAddr>,
 }
 
 impl Sample {
     /// Starts a sample without counters.
     #[must_use]
     pub fn at(at_us: u64) -> Self {
-        Self { at_us, values: BTreeMap::new() }
+        Self { at_us, ..Self::default() }
     }
 
     /// Records a counter.
     pub fn set(&mut self, counter: Counter, part: u64, whole: u64) {
         self.values.insert(counter.row().name.to_owned(), (part, whole));
+    }
+
+    /// Records a counter of connections, given their peers.
+    pub fn set_peers(&mut self, counter: Counter, peers: &[SocketAddr]) {
+        self.set(counter, peers.len() as u64, 0);
+        self.peers.extend(peers.first().map(|peer| (counter.row().name.to_owned(), *peer)));
     }
 
     /// Reads the counters that both samples have, in the order of [`TABLE`].
@@ -151,9 +170,11 @@ impl Sample {
             let (now, then) = (*self.values.get(row.name)?, *earlier.values.get(row.name)?);
             let (part, whole) = match row.unit {
                 Unit::Level => now,
+                Unit::Peak => now.max(then),
                 _ => (now.0.saturating_sub(then.0), now.1.saturating_sub(then.1)),
             };
-            Some(Reading { row, part, whole, seconds })
+            let peer = self.peers.get(row.name).or(earlier.peers.get(row.name)).copied();
+            Some(Reading { row, peer, part, whole, seconds })
         };
         TABLE.iter().filter_map(read).collect()
     }
@@ -164,6 +185,8 @@ impl Sample {
 pub struct Reading {
     /// Which counter this is.
     pub row: &'static Row,
+    /// The peer of one of its connections.
+    pub peer: Option<SocketAddr>,
     part: u64,
     whole: u64,
     seconds: f64,
@@ -176,7 +199,7 @@ impl Reading {
         match self.row.unit {
             Unit::Events => self.part as f64 / self.seconds,
             Unit::Time => self.percent().unwrap_or(0.0),
-            Unit::Level => self.part as f64,
+            Unit::Level | Unit::Peak => self.part as f64,
         }
     }
 
@@ -202,6 +225,7 @@ impl std::fmt::Display for Reading {
             (Unit::Time, _) => write!(f, "{:.0}%", self.value()),
             (Unit::Level, _) if self.whole > 0 => write!(f, "{} of {}", self.part, self.whole),
             (Unit::Level, _) => write!(f, "{}", self.part),
+            (Unit::Peak, _) => write!(f, "{} at once", self.part),
         }
     }
 }

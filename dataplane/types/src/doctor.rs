@@ -139,7 +139,7 @@ pub struct KnownName {
     pub name: String,
     /// One of its addresses.
     pub address: IpAddr,
-    /// The task whose own name servers gave the answer, or `None` if the node's did.
+    /// The task that asked. `None` stands for any task of the node.
     pub task: Option<TaskId>,
 }
 

@@ -53,6 +53,8 @@ pub struct MissedName {
     pub count: u64,
     /// When the last did, in seconds since the Unix epoch.
     pub last_secs: u64,
+    /// If set, the answer was not NXDOMAIN: this upstream server was slow, or failed.
+    pub server: Option<std::net::IpAddr>,
 }
 
 /// The traffic counters of a task's interface.

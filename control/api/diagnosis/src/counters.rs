@@ -1,9 +1,9 @@
 //! Turns two samples of the nodes' [counters](mesh_types::counters) into rates and symptoms.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use mesh_api as api;
-use mesh_control::store::Store;
+use mesh_control::{model::Holder, store::Store};
 use mesh_types::{
     ServiceId,
     counters::{Counter, Reading},
@@ -29,7 +29,8 @@ pub fn report(
         let sent = readings.iter().find(|it| it.row.counter == Counter::SentBytes);
         let rate = sent.map(|it| format!(", at {:.1} Mbit/s", it.value() * 8e-6));
         let is_queue = |it| matches!(it, Counter::Shaped | Counter::Backlog | Counter::UplinkDrops);
-        let counters = describe(&readings, |counter| rate.clone().filter(|_| is_queue(counter)));
+        let counters =
+            describe(store, &readings, |counter| rate.clone().filter(|_| is_queue(counter)));
         all.nodes.push(api::NodeCounters { name: node.clone(), counters });
         tasks.extend(later.tasks.iter().filter_map(|(id, sample)| {
             let (task, usage) = (store.tasks.get(id)?, after.tasks.get(id)?);
@@ -58,7 +59,8 @@ pub fn report(
         let siblings = |counter| {
             Some(format!(", unlike {} of its siblings", well.get(&(task.service, counter))?))
         };
-        all.tasks.push(api::TaskCounters { counters: describe(&readings, siblings), ..view });
+        all.tasks
+            .push(api::TaskCounters { counters: describe(store, &readings, siblings), ..view });
     }
     missed.retain(|it| store.tasks.get(&it.task).is_some_and(|task| shows_names(task.service)));
     all.missed_names = missed_names::summarize(store, missed.into_iter(), now_ms);
@@ -67,6 +69,7 @@ pub fn report(
 
 /// `context` may add a clause to a counter's symptom.
 fn describe(
+    store: &Store,
     readings: &[Reading],
     context: impl Fn(Counter) -> Option<String>,
 ) -> Vec<api::CounterReading> {
@@ -74,7 +77,11 @@ fn describe(
         let row = reading.row;
         let symptom = reading.is_symptom().then(|| {
             let context = context(row.counter).unwrap_or_default();
-            format!("{} ({reading}){context}; {}", row.meaning, row.remedy)
+            let peer = reading
+                .peer
+                .map(|peer| format!(", to {peer}{}", owner(store, peer).unwrap_or_default()))
+                .unwrap_or_default();
+            format!("{} ({reading}{peer}){context}; {}", row.meaning, row.remedy)
         });
         api::CounterReading {
             name: row.name.to_owned(),
@@ -85,4 +92,16 @@ fn describe(
         }
     };
     readings.iter().map(describe).collect()
+}
+
+/// Says who has an address, if it is on an overlay.
+fn owner(store: &Store, peer: SocketAddr) -> Option<String> {
+    let network =
+        store.networks.values().find(|it| it.subnets().any(|it| it.range.contains(peer.ip())))?;
+    Some(match network.leases.get(&peer.ip()) {
+        None => format!(", which nobody on {} has: look its name up again", network.spec.name),
+        Some(Holder::Vip(id)) => format!(", the VIP of {}", store.services.get(id)?.spec.name),
+        Some(Holder::Endpoint(id, _)) => format!(", task {}", store.tasks.get(id)?.name()),
+        Some(Holder::Gateway | Holder::Auxiliary) => return None,
+    })
 }

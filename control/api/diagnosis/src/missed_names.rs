@@ -1,6 +1,6 @@
 //! Sums the names that each service has not found, and finds the names that it may have meant.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use mesh_api as api;
 use mesh_control::{model::Service, store::Store};
@@ -16,30 +16,35 @@ pub(crate) fn summarize<'a>(
     missed: impl Iterator<Item = &'a MissedName>,
     now_ms: u64,
 ) -> Vec<api::MissedName> {
-    let mut sums = BTreeMap::<(ServiceId, &str), (u64, u64)>::new();
+    let mut sums = BTreeMap::<(ServiceId, &str, Option<IpAddr>), (u64, u64)>::new();
     for it in missed {
         let age = (now_ms / 1000).saturating_sub(it.last_secs);
         let Some(task) = store.tasks.get(&it.task).filter(|_| age <= AGE_MAX_SECS) else {
             continue;
         };
-        let sum = sums.entry((task.service, &it.name)).or_insert((age, 0));
+        let sum = sums.entry((task.service, &it.name, it.server)).or_insert((age, 0));
         *sum = (sum.0.min(age), sum.1.saturating_add(it.count));
     }
     // A program's resolver repeats a name with each of its search domains.
-    let is_repeat = |&(service, name): &(ServiceId, &str)| {
-        name.match_indices('.').any(|(end, _)| sums.contains_key(&(service, &name[..end])))
+    let is_repeat = |&(service, name, _): &(ServiceId, &str, Option<IpAddr>)| {
+        name.match_indices('.').any(|(end, _)| sums.contains_key(&(service, &name[..end], None)))
     };
     let mut recent = Vec::from_iter(sums.iter().filter(|(key, _)| !is_repeat(key)));
+    // Every server is slow once in a while.
+    recent.retain(|(key, (age, count))| key.2.is_none() || (*age <= 60 && *count >= 3));
     recent.sort_by_key(|(_, (age, _))| *age);
     let mut listed = BTreeMap::<ServiceId, usize>::new();
-    recent.retain(|((id, _), _)| {
+    recent.retain(|((id, ..), _)| {
         *listed.entry(*id).and_modify(|it| *it += 1).or_default() < NAMES_MAX.0
     });
     let described =
-        recent.into_iter().take(NAMES_MAX.1).filter_map(|(&(id, name), &(age, count))| {
+        recent.into_iter().take(NAMES_MAX.1).filter_map(|(&(id, name, server), &(age, count))| {
             let asker = store.services.get(&id)?;
             let (service, name) = (asker.spec.name.clone(), name.to_owned());
             let plain = api::MissedName { service, name, count, age, ..api::MissedName::default() };
+            if let Some(server) = server {
+                return Some(api::MissedName { server: server.to_string(), ..plain });
+            }
             let Some((edits, is_apart, nearest, network)) = nearest(store, asker, &plain.name)
             else {
                 return Some(plain);

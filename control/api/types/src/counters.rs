@@ -85,4 +85,6 @@ pub struct MissedName {
     pub network: String,
     /// Whether the service is on that network.
     pub joined: bool,
+    /// If set, the name may exist, but this DNS server was slow or failed.
+    pub server: String,
 }

@@ -153,6 +153,14 @@ pub fn findings(
     symptoms.into_iter().map(|it| it.row).chain(counters.missed_names.iter().map(missed)).collect()
 }
 
+/// Whether a task loses packets although the doctor's own small ones pass, so that the paths
+/// between the nodes are worth a check.
+pub fn suspect_paths(counters: &Counters, results: &PlanResults) -> bool {
+    let mut readings = counters.tasks.iter().flat_map(|task| &task.counters);
+    readings.any(|it| it.name == Counter::Retransmissions.row().name && !it.symptom.is_empty())
+        && !results.tried.iter().any(|(_, outcome)| has_failed(outcome))
+}
+
 /// Notes the nodes that have no default route, but have dropped nothing for lack of it. Only a node
 /// without that route has the counter.
 pub fn unrouted(counters: &Counters) -> impl Iterator<Item = Finding> {
@@ -164,8 +172,15 @@ pub fn unrouted(counters: &Counters) -> impl Iterator<Item = Finding> {
 }
 
 fn missed(
-    MissedName { service, name, count, age, nearest, network, joined }: &MissedName,
+    MissedName { service, name, count, age, nearest, network, joined, server }: &MissedName,
 ) -> Finding {
+    if !server.is_empty() {
+        let detail = format!(
+            "DNS server {server} was slow or failed ({count} times, the last {age} s ago): check \
+             it and the route to it, or give the service another --dns"
+        );
+        return finding("dns", (service, name), Verdict::Warning, detail);
+    }
     let asked = format!("not found ({count} queries, the last {age} s ago)");
     let detail = match (nearest.is_empty(), joined) {
         (true, _) => {

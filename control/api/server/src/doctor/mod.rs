@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use axum::{Json, extract::State};
 use futures::future::{join, join_all, try_join_all};
-use mesh_api::Finding;
+use mesh_api::{Finding, Verdict};
 use mesh_control::model::Service;
 use mesh_diagnosis::{
     addresses::Addresses,
@@ -68,7 +68,7 @@ async fn whole_cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
     let results = calls::run(node_api, plan, Some(endpoints)).await;
     let mut counters = measurement.finish(node_api, |_, _| true).await.unwrap_or_default();
     // Every cluster asks for outside names that do not exist.
-    counters.missed_names.retain(|name| !name.nearest.is_empty());
+    counters.missed_names.retain(|name| !(name.nearest.is_empty() && name.server.is_empty()));
     let mut causes = Causes::default();
     let mut findings =
         faults_behind_ports(node_api, &results, &addresses, &mut causes).await.unwrap_or_default();
@@ -163,6 +163,11 @@ async fn check_service(
     findings.extend(read_stale(node_api, |store| {
         symptoms::findings(store, &counters, &results, &mut causes)
     })?);
+    if symptoms::suspect_paths(&counters, &results) {
+        let problems =
+            whole_cluster(node_api).await?.into_iter().filter(|it| it.result >= Verdict::Warning);
+        findings.extend(problems.filter(|it| matches!(&*it.check, "path" | "mtu" | "tcp")));
+    }
     findings.extend(symptoms::unrouted(&counters));
     findings.extend(results.findings(causes));
     findings.extend(read_stale(node_api, |store| {

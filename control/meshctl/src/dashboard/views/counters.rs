@@ -70,7 +70,8 @@ pub(super) async fn read(client: &Client, service: Option<ServiceId>) -> Result<
         network,
         joined,
     };
-    let missed = missed.into_iter().take(NAMES_MAX).map(name).collect();
+    let missed = missed.into_iter().filter(|it| it.server.is_empty());
+    let missed = missed.take(NAMES_MAX).map(name).collect();
     Ok(Counters { subjects, omitted, missed, notes: super::uncounted(&all.uncounted) })
 }
 

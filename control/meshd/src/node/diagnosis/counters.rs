@@ -12,20 +12,25 @@ use mesh_types::{
 
 use crate::{dns_process::Resolver, node::network::dataplane};
 
-/// Samples the node and these tasks, without their missed names. Omits tasks that do not run.
+/// For how many tasks a request gets the counters that need a list of connections.
+pub(crate) const LISTED_MAX: usize = 32;
+
+/// Samples the node and these tasks, without their missed names. Omits tasks that do not run. The
+/// connections of the first `listed` tasks are examined too.
 pub(crate) async fn sample(
     agent: &AgentHandle,
     dataplane: &dataplane::Handle,
     tasks: Vec<TaskId>,
+    listed: usize,
 ) -> NodeCounters {
     let (executor, view) = (Arc::clone(agent.executor()), agent.snapshot());
     let (uplink, ifindex) = dataplane.activity.borrow().uplink.clone();
     let read = move || {
-        let tasks = tasks.into_iter().filter_map(|id| {
+        let tasks = tasks.into_iter().enumerate().filter_map(|(index, id)| {
             let (task, files) = (view.tasks.get(&id)?, executor.files(id)?);
             let netns = task.netns.as_deref().filter(|_| !task.assignment.spec.host_network);
             let pids = usage::processes(&files).ok()?.into_iter();
-            Some((id, of_task(&usage::cgroup(&files).ok()?, pids, netns)))
+            Some((id, of_task(&usage::cgroup(&files).ok()?, pids, netns, index < listed)))
         });
         NodeCounters { node: of_node(&uplink, ifindex), tasks: tasks.collect(), missed: Vec::new() }
     };

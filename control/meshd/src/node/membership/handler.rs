@@ -660,7 +660,13 @@ impl RpcHandler for Handler {
         let mut usage = containers::usage_of(&parts.agent, request.clone()).await;
         if request.counters {
             let missed = counters::missed_names(&parts.resolver, &request.tasks);
-            let sampled = counters::sample(&parts.agent, &parts.dataplane, request.tasks).await;
+            let sampled = counters::sample(
+                &parts.agent,
+                &parts.dataplane,
+                request.tasks,
+                counters::LISTED_MAX,
+            )
+            .await;
             usage.counters = Some(NodeCounters { missed, ..sampled });
         }
         Ok(usage)

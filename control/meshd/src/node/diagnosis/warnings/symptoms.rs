@@ -88,7 +88,7 @@ impl Symptoms {
             oldest.iter().filter(move |(_, it)| it.symptoms.is_empty() == is_well).take(TASKS_MAX)
         });
         let due = Vec::from_iter(due.map(|(id, _)| **id));
-        let mut sampled = counters::sample(sources.agent, sources.dataplane, due.clone()).await;
+        let mut sampled = counters::sample(sources.agent, sources.dataplane, due.clone(), 0).await;
         for id in due {
             let sample = sampled.tasks.remove(&id).unwrap_or(Sample::at(sampled.node.at_us));
             self.tasks.entry(id).or_default().record(sample);
