@@ -1,13 +1,13 @@
-//! What a backend's TCP segment says about its connection.
+//! What a TCP segment says about its connection's backend.
 
-use mesh_ebpf_abi::{FLOW_STATE_FIN_REPLY, FLOW_STATE_REPLIED, FLOW_STATE_RESET};
+use mesh_ebpf_abi::{FLOW_STATE_ALONE, FLOW_STATE_FIN_REPLY, FLOW_STATE_REPLIED, FLOW_STATE_RESET};
 
-use crate::wire::{TCP_RST, TCP_SYN};
+use crate::wire::TCP_RST;
 
 /// See `mesh_ebpf_abi::Outcomes`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The backend has completed its part of the handshake.
+    /// The backend has answered the SYN, and not with a reset.
     Accepted,
     /// The backend has answered the SYN with a reset.
     Refused,
@@ -15,19 +15,22 @@ pub enum Outcome {
     Reset,
 }
 
-/// Classifies a reply with these flags. `state` is that of its entry before the reply.
+/// Classifies a segment with these flags. `state` is that of its entry before the segment.
 ///
 /// A reset after the backend's FIN is no failure. Healthy servers send one whenever a client
 /// writes after they have closed, as with the last alert of TLS.
+///
+/// Nor is a bare ACK in answer to the SYN, which comes from an earlier connection in TIME-WAIT. The
+/// client resets that one, and begins again. A flow with one entry sees only the client's reset.
 #[inline(always)]
 #[must_use]
-pub const fn of_reply(state: u16, flags: u8) -> Option<Outcome> {
-    let is_first = state & FLOW_STATE_REPLIED == 0;
+pub const fn of_segment(state: u16, reply: bool, flags: u8) -> Option<Outcome> {
+    let (is_first, is_reset) = (state & FLOW_STATE_REPLIED == 0, flags & TCP_RST != 0);
     if state & (FLOW_STATE_FIN_REPLY | FLOW_STATE_RESET) != 0 {
         None
-    } else if flags & TCP_RST != 0 {
+    } else if reply && is_reset {
         Some(if is_first { Outcome::Refused } else { Outcome::Reset })
-    } else if flags & TCP_SYN != 0 && is_first {
+    } else if is_first && (reply || is_reset && state & FLOW_STATE_ALONE != 0) {
         Some(Outcome::Accepted)
     } else {
         None
@@ -37,7 +40,7 @@ pub const fn of_reply(state: u16, flags: u8) -> Option<Outcome> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::TCP_ACK;
+    use crate::wire::{TCP_ACK, TCP_SYN};
 
     #[test]
     fn repeats_and_late_resets_do_not_count() {
@@ -50,7 +53,9 @@ mod tests {
             (open | FLOW_STATE_FIN_REPLY, TCP_RST, None),
             (open | FLOW_STATE_RESET, TCP_RST, None),
         ] {
-            assert_eq!(of_reply(state, flags | TCP_ACK), outcome, "{state} {flags}");
+            assert_eq!(of_segment(state, true, flags | TCP_ACK), outcome, "{state} {flags}");
         }
+        let of_client = [0, FLOW_STATE_ALONE].map(|state| of_segment(state, false, TCP_RST));
+        assert_eq!(of_client, [None, Some(Outcome::Accepted)]);
     }
 }

@@ -178,9 +178,9 @@ extern "C" fn flow_transition(
 ) -> u32 {
     // SAFETY: the key is only read. The value is a map entry of integers, which RCU keeps alive.
     let (Some(key), Some(at)) = (unsafe { (argument(key), argument(at)) }) else { return 1 };
-    if at.state & FLOW_STATE_WATCHED != 0 && event & REPLY != 0 {
+    if at.state & FLOW_STATE_WATCHED != 0 {
         // Linux 6.1 requires a result of a global function, which the compiler drops if unused.
-        opaque(outcomes::count_outcome(at, event, started_ns) as usize);
+        opaque(outcomes::count_outcome(at, event & REPLY, event, started_ns) as usize);
     }
     let entry = &Entry { at, established: event & ESTABLISHED != 0 };
     let (flags, reply) = (event & !(REPLY | ESTABLISHED), event & REPLY);

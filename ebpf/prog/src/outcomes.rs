@@ -4,7 +4,7 @@ use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC, helpers::generated::bpf_ktime_get_ns, macros::map, maps::HashMap,
 };
 use mesh_ebpf_abi::{FLOW_STATE_WATCHED, Flow, FlowValue, OUTCOMES_CAPACITY, Outcomes};
-use mesh_ebpf_core::outcome::{Outcome, of_reply};
+use mesh_ebpf_core::outcome::{Outcome, of_segment};
 
 use crate::{
     global::argument,
@@ -39,14 +39,19 @@ pub fn began(own: &mut Flow, partner: &mut Flow, none: &Outcomes) {
     }
 }
 
-/// Counts a backend's reply, before it changes the flow's state. `started_ns` is 0 if unknown. This
+/// Counts a segment, before it changes the flow's state. `started_ns` is 0 if unknown. This
 /// is a [global](crate::global) BPF function.
 #[inline(never)]
 #[unsafe(no_mangle)]
-pub extern "C" fn count_outcome(flow: *mut FlowValue, flags: u32, started_ns: u64) -> u32 {
+pub extern "C" fn count_outcome(
+    flow: *mut FlowValue,
+    reply: u32,
+    flags: u32,
+    started_ns: u64,
+) -> u32 {
     // SAFETY: the value is a map entry of integers, which RCU keeps alive.
     let Some(flow) = (unsafe { argument(flow) }) else { return 0 };
-    let Some(outcome) = of_reply(flow.state, flags as u8) else { return 0 };
+    let Some(outcome) = of_segment(flow.state, reply != 0, flags as u8) else { return 0 };
     let Some(counts) = OUTCOMES.get_ptr_mut(&{ flow.endpoint }) else { return 0 };
     // SAFETY: RCU keeps the entry alive for the program's run.
     unsafe {

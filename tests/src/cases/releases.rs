@@ -167,7 +167,7 @@ fn a_trial_keeps_its_share_and_outlives_the_leader(c: &Cluster) -> Result<()> {
     let counted =
         |version: &str| status()?[version]["Outcomes"]["Connections"].as_u64().context("no canary");
     eventually("10,000 connections", SOON * 6, || {
-        (counted("Stable")? > 9100).then_some(()).context("too few")
+        (counted("Stable")? > 9600).then_some(()).context("too few")
     })?;
     let report = load.stop()?;
     let (new, all) = (answers_of(&report, "2"), report.requests.len());
@@ -175,9 +175,12 @@ fn a_trial_keeps_its_share_and_outlives_the_leader(c: &Cluster) -> Result<()> {
     ensure!((all * 9..=all * 11).contains(&(new * 100)));
     let leader = c.leader("m1")?;
     c.lab.restart_daemon_with(&leader, &[])?;
-    eventually("the same counts", SOON * 3, || {
-        (counted("Canary")? == new as u64).then_some(()).context("others")
+    eventually("the counts to return", SOON * 3, || {
+        (counted("Canary")? >= new as u64).then_some(()).context("too few")
     })?;
+    // The load reuses its ports, which meet connections in TIME-WAIT. Those have not failed.
+    let stable = status()?["Stable"]["Outcomes"].take();
+    ensure!(stable["Unanswered"].as_u64() < Some(10), "{stable}");
     c.meshctl("m1", "service update --detach --canary-for 10s web")?.ok()?;
     prints(c, "service inspect web", &["update completed"])
 }
