@@ -154,6 +154,7 @@ fn protocols(sample: &mut Sample, mib: &Mib) {
             "TcpExtListenOverflows",
             "TcpExtListenOverflows TcpPassiveOpens",
         ),
+        (Counter::Unsent, "IpOutDiscards Ip6OutDiscards", "IpOutRequests Ip6OutRequests"),
         (Counter::FailedConnects, "TcpAttemptFails", "TcpActiveOpens"),
         (Counter::Retransmissions, "TcpRetransSegs", "TcpRetransSegs TcpOutSegs"),
         (Counter::UdpDrops, UDP_DROPS, &format!("{UDP_DROPS} UdpInDatagrams Udp6InDatagrams")),

@@ -92,6 +92,9 @@ counters! {
     UplinkDrops "uplink_drops" Events 10, 1
         "loses packets on its uplink"
         "see `ip -s link` and `tc -s qdisc` there, and check the cable and the NIC's ring sizes";
+    Unsent "unsent" Events 1, 1
+        "cannot send some of its packets"
+        "look for firewall rules (`nft list ruleset`) or a qdisc inside the task";
     Undelivered "undelivered" Events 2, 2
         "receives packets that reach none of its sockets"
         "look for firewall rules (`nft list ruleset`) or rp_filter inside the task";

@@ -43,7 +43,9 @@ impl Symptom {
     fn explains(&self, way: &Way, outcome: &Outcome) -> bool {
         use Counter::{AcceptOverflows, Backlog, LocalPorts, Shaped, Undelivered, UplinkDrops};
         match (self.owner, self.counter, outcome) {
-            (Owner::Task(id), LocalPorts, Outcome::Failed(_)) => way.client == Some(id),
+            (Owner::Task(id), LocalPorts | Counter::Unsent, Outcome::Failed(_)) => {
+                way.client == Some(id)
+            }
             (Owner::Task(id), AcceptOverflows, Outcome::Silent) => way.server == Some(id),
             (Owner::Task(id), Undelivered, Outcome::Refused) => way.server == Some(id),
             (Owner::Task(id), Undelivered, Outcome::Silent) => {
@@ -150,15 +152,41 @@ pub fn findings(
             }
         }
     }
+    // A task that waits for others, or loses packets, may only suffer from another's symptom.
+    symptoms.sort_by_key(|it| {
+        use Counter::{FailedConnects, Retransmissions, SilentPeers, SlowPeers};
+        matches!(it.counter, SilentPeers | SlowPeers | FailedConnects | Retransmissions)
+    });
     symptoms.into_iter().map(|it| it.row).chain(counters.missed_names.iter().map(missed)).collect()
+}
+
+fn shows(readings: &[CounterReading], counter: Counter) -> bool {
+    readings.iter().any(|it| it.name == counter.row().name && !it.symptom.is_empty())
+}
+
+/// Whether a qdisc limits a node's rate. It drops large frames, as a faulty offload does.
+fn has_shaper(counters: &Counters) -> bool {
+    counters.nodes.iter().any(|node| shows(&node.counters, Counter::Shaped))
 }
 
 /// Whether a task loses packets although the doctor's own small ones pass, so that the paths
 /// between the nodes are worth a check.
 pub fn suspect_paths(counters: &Counters, results: &PlanResults) -> bool {
-    let mut readings = counters.tasks.iter().flat_map(|task| &task.counters);
-    readings.any(|it| it.name == Counter::Retransmissions.row().name && !it.symptom.is_empty())
+    counters.tasks.iter().any(|task| shows(&task.counters, Counter::Retransmissions))
+        && !has_shaper(counters)
         && !results.tried.iter().any(|(_, outcome)| has_failed(outcome))
+}
+
+/// Whether a task of this service waits for another server, which may then be the cause.
+pub fn suspect_neighbours(counters: &Counters, service: &str) -> bool {
+    counters.tasks.iter().any(|it| it.service == service && shows(&it.counters, Counter::SlowPeers))
+}
+
+/// Adds those of a service's neighbours that keep their clients waiting.
+pub fn add_slow(counters: &mut Counters, mut neighbours: Counters) {
+    let is_new = |id: &String| counters.tasks.iter().all(|known| known.id != *id);
+    neighbours.tasks.retain(|it| shows(&it.counters, Counter::SlowAnswers) && is_new(&it.id));
+    counters.tasks.append(&mut neighbours.tasks);
 }
 
 /// Notes the nodes that have no default route, but have dropped nothing for lack of it. Only a node

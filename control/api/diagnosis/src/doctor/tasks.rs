@@ -86,6 +86,11 @@ impl Inspection {
         let mut all = InspectionReport { findings, ..InspectionReport::default() };
         causes.running.insert(service.id, self.states.running.len());
         causes.unready.extend((!self.states.has_ready_task).then_some(service.id));
+        for (_, outcome) in &tried {
+            if let Outcome::Listeners(sockets) = outcome {
+                all.open.extend(reachable(sockets));
+            }
+        }
         for (Step { to, callee, .. }, outcome) in &tried {
             if let Outcome::Untried(reason) = outcome {
                 all.findings.push(finding("listen", ("", to), Verdict::Skipped, reason));
@@ -114,6 +119,12 @@ impl Inspection {
                     causes.ipv4_only.extend(ipv4_only.iter().filter_map(backend));
                 }
             }
+            // Without declared ports, a task should at least listen if its siblings do.
+            let missing = Vec::from_iter(all.open.iter().filter_map(backend));
+            if expected.declared.is_empty() && open.is_empty() && !missing.is_empty() {
+                rows.iter_mut().for_each(|row| row.result = Verdict::Failed);
+                causes.closed.extend(missing);
+            }
             let queues = answers.values().flat_map(|node| &node.answer.queues);
             for (_, queue) in queues.filter(|(owner, _)| *owner == task) {
                 let row = expected.evaluate_queue(to, *queue);
@@ -128,7 +139,6 @@ impl Inspection {
             rows.extend(forwards.and_then(|(_, it)| self.states.layer2.route(to, *it)));
             rows.extend(self.states.layer2.multicast(to, &open));
             all.findings.extend(rows);
-            all.open.extend(open);
             all.ipv4_only.extend(ipv4_only);
         }
         all

@@ -152,7 +152,16 @@ async fn check_service(
     })?;
     let measurement = selection.begin(node_api).await;
     let results = calls::run(node_api, plan, None).await;
-    let counters = measurement.finish(node_api, |_, _| true).await?;
+    let mut counters = measurement.finish(node_api, |_, _| true).await?;
+    if symptoms::suspect_neighbours(&counters, &service.spec.name) {
+        let near = read_stale(node_api, |store| {
+            Selection::of(store, service::neighbours(store, service))
+        })?;
+        symptoms::add_slow(
+            &mut counters,
+            near.begin(node_api).await.finish(node_api, |_, _| false).await?,
+        );
+    }
     if service::needs_second_inspection(&results, &causes) {
         causes = Causes::default();
         findings = calls::inspect(node_api, service)
