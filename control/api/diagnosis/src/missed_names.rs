@@ -51,7 +51,7 @@ pub(crate) fn summarize<'a>(
             };
             let (nearest, network) =
                 (nearest.to_owned(), store.networks.get(&network)?.spec.name.clone());
-            // A name that exists by now was asked for too early, which is usual when a stack starts.
+            // A name that exists by now was asked for too early, as is usual when a stack starts.
             (edits > 0 || is_apart).then_some(api::MissedName {
                 nearest,
                 network,

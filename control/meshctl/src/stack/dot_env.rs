@@ -1,4 +1,4 @@
-//! Reads the files of `--env-file`: the part of Compose's `.env` format in which values are literal.
+//! Reads the files of `--env-file`: the part of Compose's `.env` format whose values are literal.
 
 use std::collections::BTreeMap;
 

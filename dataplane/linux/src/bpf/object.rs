@@ -25,7 +25,7 @@ use crate::{bpf_sys, error::OpenError, trace};
 /// The BPF programs, prebuilt by `cargo xtask ebpf`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
 
-/// The BPF programs that every node needs. The others are loaded when a task, a published port or an
+/// The programs that every node needs. The others are loaded when a task, a published port or an
 /// interface first needs them, because the verifier takes some 0.3 s for each large one.
 const PROGRAMS: [&str; 3] = [prog::FROM_UPLINK, prog::TO_UPLINK, prog::FROM_VXLAN];
 
