@@ -30,7 +30,7 @@ pub const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
 pub const MAX_UPSTREAMS: usize = 3;
 /// If no reply arrives within this time, the query also goes to the next upstream server. It is
 /// repeated to the current server too, in case a datagram was lost.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Why an upstream server gave no usable answer to a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

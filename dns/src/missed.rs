@@ -14,6 +14,8 @@ use crate::wire::{self, HEADER_LEN, Key};
 const PER_TASK: usize = 8;
 /// How many are kept in all. The whole list is part of each status.
 const NAMES_MAX: usize = 256;
+/// After a longer pause, a name's count starts anew.
+const PAUSE_MAX_SECS: u64 = 600;
 const NXDOMAIN: u8 = 3;
 
 /// The names, the most recent first.
@@ -41,8 +43,9 @@ impl Missed {
         let own = self.0.iter().enumerate().filter(|(_, it)| it.task == task);
         let replaced = own.zip(1..).find(|((_, it), nth)| is_same(it) || *nth == PER_TASK);
         let replaced = replaced.map(|((at, _), _)| at).and_then(|at| self.0.remove(at));
-        let count = replaced.filter(is_same).map_or(0, |it| it.count) + 1;
         let last_secs = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
+        let is_recent = |it: &MissedName| last_secs.saturating_sub(it.last_secs) <= PAUSE_MAX_SECS;
+        let count = replaced.filter(is_same).filter(is_recent).map_or(0, |it| it.count) + 1;
         self.0.push_front(MissedName { task, name, count, last_secs, server });
         self.0.truncate(NAMES_MAX);
     }

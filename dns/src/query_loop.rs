@@ -6,7 +6,7 @@ use std::{
     net::SocketAddr,
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard},
+    sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock, RwLockReadGuard},
     time::{Duration, Instant},
 };
 
@@ -26,7 +26,7 @@ use crate::{
     cache::{Cache, CacheKey},
     control::Counts,
     fast,
-    forward::{forward, read_message, write_message},
+    forward::{RETRY_AFTER, forward, read_message, write_message},
     health::{self, Health},
     index::Index,
     learn::Learner,
@@ -342,8 +342,12 @@ impl Shared {
             return Some(reply);
         }
         lock(&self.counts).forwarded += 1;
+        let (began, slow) = (Instant::now(), Once::new());
         let on_failure = |server: SocketAddr| {
-            self.buffers().missed.add(task, query, Some(server.ip()));
+            // A quick error is more likely the domain's fault than the server's.
+            if began.elapsed() >= RETRY_AFTER {
+                slow.call_once(|| self.buffers().missed.add(task, query, Some(server.ip())));
+            }
             health::record_failure(self, (server, owner), query, transport);
         };
         let (server, reply) =

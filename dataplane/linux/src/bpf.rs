@@ -349,7 +349,9 @@ impl Bpf {
     /// program that encrypts, stays attached in its untraced version.
     pub(crate) fn load_traced(&self) -> impl FnOnce() -> Result<Traced, OpenError> + Send + use<> {
         let names = trace::PROGRAMS.iter().map(|(_, name, _)| *name);
-        let names: Vec<_> = names.filter(|name| self.ids.contains_key(name)).collect();
+        // The node may get its first task or port during the trace.
+        let is_usual = |name| matches!(name, prog::FROM_TASK | prog::HOST_LO);
+        let names = Vec::from_iter(names.filter(|it| self.ids.contains_key(it) || is_usual(*it)));
         let mut variant = Variant::standard(&self.pins.directory, self.sizes, &self.path);
         (variant.migration, variant.traced) = (self.migration_source(), true);
         let path = self.path.clone();

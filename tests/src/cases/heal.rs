@@ -273,6 +273,7 @@ const WAVES: &[Wave] = &[
         "rm $PINS/maps/TURNS",
         "rm $ANY/maps/LOADS",
         "rm $ANY/maps/EXPIRED",
+        "rm $ANY/maps/OUTCOMES",
         "rm $PINS/maps/IPVS",
         "rm $PINS/maps/FIXED_MACS",
         "rm $ANY/maps/ESP_PEERS",
@@ -297,11 +298,12 @@ const WAVES: &[Wave] = &[
 
 /// The maps that the eBPF programs fill themselves, with flow state or statistics. The daemon does
 /// not restore their entries. New flows must pass even if those entries are corrupt.
-const FLOW_STATE: [&str; 16] = [
+const FLOW_STATE: [&str; 17] = [
     "AFFINITY",
     "TURNS",
     "LOADS",
     "EXPIRED",
+    "OUTCOMES",
     "FLOWS",
     "FLOWS_NEW",
     "VIP_CLIENTS",

@@ -1,6 +1,6 @@
 //! How large the maps are.
 
-use mesh_ebpf_abi::{AFFINITY_CAPACITY, ENDPOINTS_CAPACITY, map, policy};
+use mesh_ebpf_abi::{AFFINITY_CAPACITY, ENDPOINTS_CAPACITY, OUTCOMES_CAPACITY, map, policy};
 
 /// The map of fragmented datagrams and its usual capacity. It is not pinned.
 const FRAGMENTS: (&str, u32) = ("FRAGMENTS", 4096);
@@ -87,6 +87,7 @@ impl MapSizes {
             (map::ENDPOINTS, self.endpoints),
             (map::LOADS, self.endpoints / 2),
             (map::EXPIRED, self.endpoints / 2),
+            (map::OUTCOMES, OUTCOMES_CAPACITY / divisor),
             (map::SERVICES, self.services),
             (map::PUBLISHED, self.services),
             (map::MAGLEV, self.maglev),

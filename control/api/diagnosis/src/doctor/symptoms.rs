@@ -87,7 +87,13 @@ fn collect(store: &Store, counters: &Counters, results: &PlanResults) -> Vec<Sym
                     });
             if !is_own {
                 let detail = format!("it {}", reading.symptom);
-                let row = finding(check, ("", subject), Verdict::Warning, detail);
+                let row = match known.counter {
+                    // A long poll looks the same, and so does a message that needs no answer.
+                    Counter::SlowAnswers | Counter::SlowPeers => {
+                        note(check, ("", subject), &detail)
+                    }
+                    _ => finding(check, ("", subject), Verdict::Warning, detail),
+                };
                 let row = Finding { secondary: all.len() > first, ..row };
                 all.push(Symptom { owner, counter: known.counter, row });
             }

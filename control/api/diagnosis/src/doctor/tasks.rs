@@ -86,9 +86,12 @@ impl Inspection {
         let mut all = InspectionReport { findings, ..InspectionReport::default() };
         causes.running.insert(service.id, self.states.running.len());
         causes.unready.extend((!self.states.has_ready_task).then_some(service.id));
+        let mut listening = 0;
         for (_, outcome) in &tried {
             if let Outcome::Listeners(sockets) = outcome {
-                all.open.extend(reachable(sockets));
+                let open = reachable(sockets);
+                listening += usize::from(!open.is_empty());
+                all.open.extend(open);
             }
         }
         for (Step { to, callee, .. }, outcome) in &tried {
@@ -119,9 +122,10 @@ impl Inspection {
                     causes.ipv4_only.extend(ipv4_only.iter().filter_map(backend));
                 }
             }
-            // Without declared ports, a task should at least listen if its siblings do.
+            // Without declared ports, a task should at least listen if most of them do.
             let missing = Vec::from_iter(all.open.iter().filter_map(backend));
-            if expected.declared.is_empty() && open.is_empty() && !missing.is_empty() {
+            let is_odd = open.is_empty() && listening * 2 > tried.len();
+            if expected.declared.is_empty() && is_odd && !missing.is_empty() {
                 rows.iter_mut().for_each(|row| row.result = Verdict::Failed);
                 causes.closed.extend(missing);
             }

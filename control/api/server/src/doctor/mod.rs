@@ -175,6 +175,7 @@ async fn check_service(
     if symptoms::suspect_paths(&counters, &results) {
         let problems =
             whole_cluster(node_api).await?.into_iter().filter(|it| it.result >= Verdict::Warning);
+        let problems = problems.filter(|it| counters.nodes.iter().any(|node| node.name == it.from));
         findings.extend(problems.filter(|it| matches!(&*it.check, "path" | "mtu" | "tcp")));
     }
     findings.extend(symptoms::unrouted(&counters));

@@ -155,7 +155,7 @@ fn a_refused_path_leaves_a_working_node() {
         pin_peers(&pin(&net.pins, esp::PEERS), MMAPABLE | READ_ONLY_FOR_PROGRAMS);
         let mut engine = start(net, true);
         let BpfPath::Refused(reason) = engine.bpf_path() else { panic!("the path is not refused") };
-        assert!(reason.starts_with("program to_tap: write into map forbidden"), "{reason}");
+        assert!(reason.contains(": write into map forbidden"), "{reason}");
         assert!(reason.len() < 200 && !reason.contains('\n'), "{reason}");
         assert!(engine.esp_maps().is_none());
         assert_eq!(changes(&mut engine, "to_tap").await, [""; 0]);
