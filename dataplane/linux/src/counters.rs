@@ -7,9 +7,10 @@ use mesh_types::{
     Protocol,
     counters::{Counter, Sample},
 };
+use netlink_packet_route::tc::TcStats;
 use procfs::{
     Current as _, CurrentSI as _, FromRead as _, KernelStats, Meminfo,
-    net::{InterfaceDeviceStatus, RouteEntries},
+    net::{InterfaceDeviceStatus, RouteEntries, RouteEntry},
     process::{LimitValue, Process},
 };
 
@@ -58,6 +59,7 @@ pub fn of_task(
     if let Some(netns) = netns.and_then(|path| Netns::open(path).ok()) {
         let _ = netns.run(|| {
             protocols(&mut sample, &Mib::read());
+            additions(&mut sample);
             if with_connections {
                 connections(&mut sample);
             }
@@ -89,9 +91,7 @@ pub fn of_node(uplink: &str, ifindex: u32) -> Sample {
     sample.set(Counter::SentBytes, link.sent_bytes, 0);
     // Received drops are left out, because they include every frame of an unknown protocol.
     let mut drops = link.recv_errs + link.recv_fifo + link.sent_errs + link.sent_drop;
-    if let Some(qdisc) =
-        Socket::route().ok().and_then(|mut it| rtnl::root_qdisc(&mut it, ifindex).ok()?)
-    {
+    if let Some((_, qdisc)) = qdiscs().into_iter().find(|(link, _)| *link == ifindex) {
         drops += u64::from(qdisc.drops);
         sample.set(Counter::Backlog, qdisc.backlog.into(), 0);
         sample.set(Counter::Shaped, qdisc.overlimits.into(), link.sent_packets);
@@ -175,6 +175,26 @@ fn protocols(sample: &mut Sample, mib: &Mib) {
     sample.set(Counter::Undelivered, received.saturating_sub(passed), received);
 }
 
+fn qdiscs() -> Vec<(u32, TcStats)> {
+    Socket::route().ok().and_then(|mut it| rtnl::root_qdiscs(&mut it).ok()).unwrap_or_default()
+}
+
+/// Records the effects of qdiscs and routes that others have added to a task.
+fn additions(sample: &mut Sample) {
+    if let Some((_, qdisc)) = qdiscs().into_iter().max_by_key(|(_, it)| it.overlimits) {
+        sample.set(Counter::Shaped, qdisc.overlimits.into(), qdisc.packets.into());
+    }
+    let Ok(RouteEntries(routes)) = RouteEntries::from_file(format!("{NET}/route")) else { return };
+    let (ours, others): (Vec<_>, Vec<_>) =
+        routes.iter().partition(|it| it.iface.starts_with("eth") || it.iface == "gw0");
+    let hides = |other: &RouteEntry, own: &RouteEntry| {
+        let is_subnet = own.gateway.is_unspecified() && !own.mask.is_unspecified();
+        is_subnet && other.mask > own.mask && other.destination & own.mask == own.destination
+    };
+    let hiding = others.iter().filter(|other| ours.iter().any(|own| hides(other, own)));
+    sample.set(Counter::HidingRoutes, hiding.count() as u64, 0);
+}
+
 fn connections(sample: &mut Sample) {
     let all = stalled_connections();
     let peers = |counter| Vec::from_iter(all.iter().filter(|it| it.0 == counter).map(|it| it.1));
@@ -216,25 +236,30 @@ mod tests {
             let mut sample = Sample::default();
             protocols(&mut sample, &Mib::read());
             ports(&mut sample);
+            additions(&mut sample);
             connections(&mut sample);
             sample
         };
         let run = || {
             Netns::current()?.set_loopback_up()?;
             fs::write("/proc/sys/net/ipv4/ip_local_port_range", "40000 40001")?;
+            let script = "ip link add eth0 up type veth peer name far && ip link set far up && \
+                          ip address add 10.0.0.1/24 dev eth0 && ip route add blackhole 10.0.0.9";
+            assert!(std::process::Command::new("sh").args(["-c", script]).status()?.success());
             let (before, began) = (sample(), Instant::now());
             let (server, unread) =
                 (TcpListener::bind("127.0.0.1:0")?, UdpSocket::bind("127.0.0.1:7")?);
             let mut client = TcpStream::connect(server.local_addr()?)?;
             client.write_all(b"?")?;
-            let expected = ["local_ports", "udp_drops", "slow_peers", "slow_answers"];
+            let expected =
+                ["local_ports", "hiding_routes", "udp_drops", "slow_peers", "slow_answers"];
             loop {
                 (0..20).try_for_each(|_| unread.send_to(&[0; 60_000], "127.0.0.1:7").map(drop))?;
                 let found = Vec::from_iter(
                     sample().since(&before).into_iter().filter(|it| it.is_symptom()),
                 );
                 if found.iter().map(|it| it.row.name).eq(expected) {
-                    assert_eq!(found[2].peer, server.local_addr().ok());
+                    assert_eq!(found[3].peer, server.local_addr().ok());
                     return Ok(());
                 }
                 assert!(began.elapsed().as_secs() < 30, "{found:?}");

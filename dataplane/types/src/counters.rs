@@ -74,6 +74,9 @@ counters! {
     NoRoute "no_route" Events 1, 0
         "has no default route, and drops packets for lack of one"
         "restore the route with `ip route add default via GATEWAY`";
+    HidingRoutes "hiding_routes" Level 1, 0
+        "has a route that hides part of one of its networks"
+        "see `ip route` inside the task, and remove the route or move its range";
     MemoryPressure "memory_pressure" Time 1, 20
         "waits for memory"
         "raise --limit-memory, or free memory on the node";
@@ -84,7 +87,7 @@ counters! {
         "waits for a CPU"
         "raise --limit-cpu, or move work to other nodes";
     Shaped "shaped" Events 10, 10
-        "has a qdisc on its uplink that limits the rate"
+        "has a qdisc that limits the rate at which it sends"
         "see `tc -s qdisc` there, and raise or remove the limit";
     Backlog "backlog_bytes" Level 1 << 20, 0
         "sends more than its uplink carries, so packets queue"
@@ -112,10 +115,10 @@ counters! {
         "check that the address is current, and that no firewall or rule drops this source";
     SlowPeers "slow_peers" Peak 1, 0
         "waits over half a second for the answers to its requests"
-        "look at that server; `meshctl doctor` names a slow replica";
+        "look at that server";
     SlowAnswers "slow_answers" Peak 1, 0
         "leaves requests unanswered for over half a second"
-        "its program is slow, hangs or waits for another service: see its log, or replace it";
+        "unless it waits on purpose, its program is slow or hangs: see its log, or replace it";
     FailedConnects "failed_connects" Events 3, 30
         "makes connections that are refused or time out"
         "`meshctl flows` shows where they go";

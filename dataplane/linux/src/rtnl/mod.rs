@@ -36,5 +36,5 @@ pub(crate) use route::{
 pub(crate) use sysctl::{all_links, ipv6_forwarding};
 pub(crate) use tc::{
     EGRESS, Filter, INGRESS, add_clsact, delete_filter, delete_filter_at, filters, ingress_only,
-    root_qdisc, set_filter,
+    root_qdiscs, set_filter,
 };

@@ -51,17 +51,14 @@ pub(crate) fn ingress_only(socket: &mut Socket) -> Result<BTreeSet<u32>, Netlink
     Ok(links.into_iter().collect())
 }
 
-/// The counters of a link's root queueing discipline, which include those of its children.
-pub(crate) fn root_qdisc(socket: &mut Socket, index: u32) -> Result<Option<TcStats>, NetlinkError> {
+/// The counters of each link's root queueing discipline, which include those of its children.
+pub(crate) fn root_qdiscs(socket: &mut Socket) -> Result<Vec<(u32, TcStats)>, NetlinkError> {
     let message = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
-    let mut found = dump(socket, &message, |body| {
-        let is_root =
-            |it: &TcHeader| (it.index.cast_unsigned(), it.parent) == (index, TcHandle::ROOT);
-        let header = TcHeader::parse(body).ok().filter(is_root)?;
+    dump(socket, &message, |body| {
+        let header = TcHeader::parse(body).ok().filter(|it| it.parent == TcHandle::ROOT)?;
         let stats = attributes_after(&header, body).find(|it| it.kind() == libc::TCA_STATS)?;
-        TcStats::parse(stats.value()).ok()
-    })?;
-    Ok(found.pop())
+        Some((header.index.cast_unsigned(), TcStats::parse(stats.value()).ok()?))
+    })
 }
 
 /// Adds our filter, or replaces its program in one step.

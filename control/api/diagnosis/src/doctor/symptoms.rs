@@ -48,7 +48,8 @@ impl Symptom {
             }
             (Owner::Task(id), AcceptOverflows, Outcome::Silent) => way.server == Some(id),
             (Owner::Task(id), Undelivered, Outcome::Refused) => way.server == Some(id),
-            (Owner::Task(id), Undelivered, Outcome::Silent) => {
+            (Owner::Task(id), Counter::HidingRoutes, _)
+            | (Owner::Task(id), Undelivered | Shaped, Outcome::Silent) => {
                 [way.client, way.server].contains(&Some(id))
             }
             (Owner::Node(id), Shaped | Backlog | UplinkDrops, Outcome::Silent) => {
@@ -161,7 +162,8 @@ pub fn findings(
     // A task that waits for others, or loses packets, may only suffer from another's symptom.
     symptoms.sort_by_key(|it| {
         use Counter::{FailedConnects, Retransmissions, SilentPeers, SlowPeers};
-        matches!(it.counter, SilentPeers | SlowPeers | FailedConnects | Retransmissions)
+        it.row.secondary
+            || matches!(it.counter, SilentPeers | SlowPeers | FailedConnects | Retransmissions)
     });
     symptoms.into_iter().map(|it| it.row).chain(counters.missed_names.iter().map(missed)).collect()
 }
@@ -170,9 +172,10 @@ fn shows(readings: &[CounterReading], counter: Counter) -> bool {
     readings.iter().any(|it| it.name == counter.row().name && !it.symptom.is_empty())
 }
 
-/// Whether a qdisc limits a node's rate. It drops large frames, as a faulty offload does.
+/// Whether a qdisc limits a rate. It drops large frames, as a faulty offload does.
 fn has_shaper(counters: &Counters) -> bool {
     counters.nodes.iter().any(|node| shows(&node.counters, Counter::Shaped))
+        || counters.tasks.iter().any(|task| shows(&task.counters, Counter::Shaped))
 }
 
 /// Whether a task loses packets although the doctor's own small ones pass, so that the paths
