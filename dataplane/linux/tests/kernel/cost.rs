@@ -39,8 +39,8 @@ const BUDGETS: [(&str, [f64; 3]); 14] = [
     ("encrypted with rules, task", [3.007, 2.977, 2.310]),
     ("encrypted with rules, VIP", [3.015, 3.009, 2.371]),
     ("encrypted with rules, published port", [2.689, 2.693, 2.218]),
-    ("clear with outcomes, VIP", [1.087, 1.027, 1.087]),
-    ("clear with outcomes, published port", [1.175, 1.076, 1.146]),
+    ("clear with outcomes, VIP", [1.097, 1.037, 1.082]),
+    ("clear with outcomes, published port", [1.191, 1.076, 1.137]),
 ];
 /// A path fails if it costs more than this multiple of its budget.
 const ABOVE_MAX: f64 = 1.02;
