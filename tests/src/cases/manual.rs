@@ -184,9 +184,16 @@ impl Reader<'_> {
         for command in &cue.after {
             eventually("its effect", SOON, || self.prepare(command))?;
         }
-        // Every service that a page creates or changes must converge.
-        let changes = ["service create", "service update", "service scale", "stack deploy"];
-        match changes.iter().any(|verb| text.contains(verb)) {
+        // Every service that a page creates or changes must converge. A service with a canary does
+        // so only after its promotion.
+        let changes = [
+            "service create",
+            "service update",
+            "service scale",
+            "service promote",
+            "stack deploy",
+        ];
+        match changes.iter().any(|verb| text.contains(verb)) && !text.contains("--canary ") {
             true => self.prepare(CONVERGED),
             false => Ok(()),
         }
