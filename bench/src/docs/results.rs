@@ -64,12 +64,4 @@ impl Better {
             Self::Less => "less".into(),
         }
     }
-
-    /// Returns the comparison sign that is printed before a target value.
-    pub(super) fn bound(self) -> char {
-        match self {
-            Self::More => '≥',
-            Self::Less => '≤',
-        }
-    }
 }

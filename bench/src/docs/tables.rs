@@ -4,11 +4,10 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::{markdown, results::Better};
-use crate::table::{Results, Row, Verdict, median, number};
+use crate::table::{Results, Row, median, number};
 
-/// The setups that a table lists first, starting with mesh's default settings. This order applies
-/// to columns and to targets. The remaining setups keep their order from the result file, except
-/// that mesh's setups precede competitors.
+/// The setups that a table lists first, starting with mesh's default settings. The remaining setups
+/// keep their order from the result file, except that mesh's setups precede competitors.
 const FIRST: [&str; 6] = [
     "mesh",
     "mesh, encrypted, worker",
@@ -31,11 +30,7 @@ fn source(name: &str, rounds: usize, conditions: &str) -> String {
     format!("`cargo xtask bench {name}`: {rounds}{conditions}.\n")
 }
 
-fn verdict(met: bool) -> String {
-    if met { "met" } else { "**missed**" }.to_owned()
-}
-
-/// Formats a benchmark's medians, with a column for each measured setup, followed by its targets.
+/// Formats a benchmark's medians, with a column for each measured setup.
 pub(super) fn side_by_side(name: &str, Results { conditions, rows }: &Results) -> Result<String> {
     let first = rows.first().and_then(|row| row.figures.first()).context("it has no figures")?;
     let mut blocks = vec![source(name, first.rounds.len(), conditions)];
@@ -44,16 +39,6 @@ pub(super) fn side_by_side(name: &str, Results { conditions, rows }: &Results) -
     };
     for rows in rows.chunk_by(share_a_path) {
         blocks.push(medians(rows)?);
-    }
-    let mut verdicts: Vec<_> =
-        rows.iter().flat_map(|row| row.verdicts.iter().map(move |it| (row, it))).collect();
-    // The comparisons with an earlier release go last.
-    verdicts.sort_by_key(|(_, it)| (it.against.starts_with("earlier"), rank(&it.path)));
-    let targets: Vec<_> =
-        verdicts.iter().map(|(row, it)| target(row, it)).collect::<Result<_>>()?;
-    if !targets.is_empty() {
-        let heads = ["measure", "better is", "compared", "ratio", "target", "verdict"];
-        blocks.push(markdown(&heads, &targets));
     }
     Ok(blocks.join("\n"))
 }
@@ -77,22 +62,6 @@ fn medians(rows: &[Row]) -> Result<String> {
     Ok(markdown(&[&["measure", "better is"], &paths[..]].concat(), &lines))
 }
 
-fn target(
-    row: &Row,
-    Verdict { path, against, ratio, target, met }: &Verdict,
-) -> Result<Vec<String>> {
-    let better = Better::of(&row.unit)?;
-    let bound = better.bound();
-    let (compared, ratio, target) = if median(&row.figures, against).is_some() {
-        // Print another digit if rounding would make a narrowly missed target look met.
-        let digits = if !met && (ratio - target).abs() < 0.005 { 3 } else { 2 };
-        (format!("{path} / {against}"), format!("{ratio:.digits$}"), format!("{bound} {target:.2}"))
-    } else {
-        (path.clone(), String::new(), format!("{bound} {target} {}", row.unit))
-    };
-    Ok(vec![row.measure.clone(), better.word(), compared, ratio, target, verdict(*met)])
-}
-
 /// Formats the results of the `trust` benchmark. Each figure is a time, a resource cost or a count
 /// of failures.
 pub(super) fn trust(results: &Value) -> Result<String> {
@@ -110,23 +79,17 @@ pub(super) fn trust(results: &Value) -> Result<String> {
         if let Some(total) = row["of"].as_f64().filter(|total| *total > 0.0) {
             figure = format!("{figure}, of {} in all rounds", number(total));
         }
-        let criterion = if row["target"]["judged"] == "by_median" { "median" } else { "worst" };
-        let target =
-            format_value(&row["target"]["most"]).map(|most| format!("{criterion} ≤ {most}"));
         Some(vec![
             row["event"].as_str()?.to_owned(),
             figure,
-            Better::Less.word(),
             format_value(&row["median"])?,
             format_value(&row["worst"])?,
-            target.unwrap_or_default(),
-            row["met"].as_bool().map(verdict).unwrap_or_default(),
         ])
     };
     let table = || {
         let rows: Vec<_> =
             results["rows"]["rows"].as_array()?.iter().map(line).collect::<Option<_>>()?;
-        let heads = ["event", "figure", "better is", "median", "worst", "target", "verdict"];
+        let heads = ["event", "figure", "median", "worst"];
         let rounds = results["rounds"].as_u64()? as usize;
         let mut text = source("trust", rounds, results["conditions"].as_str()?);
         let broken = results["broken"].as_array()?.len();
