@@ -21,7 +21,7 @@ use crate::{
     answer::Transport,
     control::FailingServer,
     forward::{Failure, ask},
-    query_loop::{ServingState, Shared, lock},
+    query_loop::{ServingState, Shared},
 };
 
 /// The maximum number of servers that are checked at the same time.
@@ -79,7 +79,7 @@ impl Health {
 
 /// Records that a server answered a task's query.
 pub(crate) fn answered(shared: &Shared, key: ServerKey, query: &[u8]) {
-    let mut health = lock(&shared.health);
+    let mut health = shared.health.lock();
     query.clone_into(health.last_answered.entry(key).or_default());
     if let Some(suspect) = health.suspects.get_mut(&key) {
         suspect.answered = true;
@@ -94,7 +94,7 @@ pub(crate) fn record_failure(
     query: &[u8],
     transport: Transport,
 ) {
-    let mut health = lock(&shared.health);
+    let mut health = shared.health.lock();
     let (has_capacity, last_failed) = (health.suspects.len() < SUSPECTS_MAX, Instant::now());
     match health.suspects.entry(key) {
         Entry::Occupied(mut known) => known.get_mut().last_failed = last_failed,
@@ -110,7 +110,7 @@ async fn monitor(shared: Arc<Shared>, key: ServerKey, query: Vec<u8>, transport:
     loop {
         let failure = check(&shared, key, &query, transport).await;
         let mut is_needed = false;
-        if let Some(suspect) = lock(&shared.health).suspects.get_mut(&key) {
+        if let Some(suspect) = shared.health.lock().suspects.get_mut(&key) {
             suspect.failure = failure;
             is_needed = !suspect.answered && suspect.last_failed.elapsed() < STOP_CHECKS_AFTER;
         }
@@ -119,7 +119,7 @@ async fn monitor(shared: Arc<Shared>, key: ServerKey, query: Vec<u8>, transport:
         // start a new check, and double the server's load.
         sleep(CHECK_TIMEOUT).await;
         if failure.is_none() || !is_needed {
-            lock(&shared.health).suspects.remove(&key);
+            shared.health.lock().suspects.remove(&key);
             return shared.status_changed.notify_one();
         }
     }
@@ -137,7 +137,7 @@ async fn check(
         None if shared.serving().upstreams.contains(&server) => None,
         None => return None,
     };
-    let last_answered = lock(&shared.health).last_answered.get(&(server, task)).cloned();
+    let last_answered = shared.health.lock().last_answered.get(&(server, task)).cloned();
     let answers_as_before = async {
         let Some(last_answered) = &last_answered else { return false };
         ask(last_answered, server, transport, from.as_deref(), CHECK_TIMEOUT).await.is_ok()
@@ -183,7 +183,7 @@ mod tests {
         let shared = Arc::new(Shared::new(None).unwrap());
         let snapshot = Snapshot { upstreams: vec![server], ..Snapshot::default() };
         shared.update(|index| *index = Index::new(&snapshot));
-        let failing = || lock(&shared.health).failing().len();
+        let failing = || shared.health.lock().failing().len();
         let (inner, outer) = (query(b'i'), query(b'o'));
         shared.forward(task, &outer, Transport::Udp).await;
         while failing() == 0 {
@@ -195,6 +195,6 @@ mod tests {
         // the check must pass, although the server still refuses `outer`.
         assert_eq!(check(&shared, (server, None), &outer, Transport::Udp).await, None);
         shared.update(std::mem::take);
-        assert!(lock(&shared.health).last_answered.is_empty());
+        assert!(shared.health.lock().last_answered.is_empty());
     }
 }

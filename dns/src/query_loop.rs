@@ -6,11 +6,12 @@ use std::{
     net::SocketAddr,
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock, RwLockReadGuard},
+    sync::{Arc, Once},
     time::{Duration, Instant},
 };
 
 use mesh_types::{TaskId, usage::MissedName};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     io::Interest,
@@ -169,7 +170,7 @@ impl Shared {
 
     /// Changes the index from which queries are answered, and takes the settings from it.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Index) -> T) -> T {
-        let mut now = self.serving.write().unwrap_or_else(PoisonError::into_inner);
+        let mut now = self.serving.write();
         let result = change(&mut now.index);
         let node = now.index.node();
         // A query that the resolver forwarded to itself would never be answered.
@@ -185,20 +186,20 @@ impl Shared {
         // differently.
         if now.upstreams != upstreams || now.own_servers != own_servers {
             (now.upstreams, now.own_servers) = (upstreams, own_servers);
-            lock(&self.cache).clear();
-            lock(&self.health).retain_in_use(&now);
+            self.cache.lock().clear();
+            self.health.lock().retain_in_use(&now);
         }
-        lock(&self.limited).retain(|task, _| now.index.has_task(*task));
+        self.limited.lock().retain(|task, _| now.index.has_task(*task));
         result
     }
 
     /// Returns the counters, and the number of rate-limited queries of each task.
     pub(crate) fn counts(&self) -> (Counts, BTreeMap<TaskId, u64>) {
-        (*lock(&self.counts), lock(&self.limited).clone())
+        (*self.counts.lock(), self.limited.lock().clone())
     }
 
     pub(crate) fn missed(&self) -> Vec<MissedName> {
-        self.buffers().missed.list()
+        self.buffers.lock().missed.list()
     }
 
     /// Calls the [`Learner`], which writes the addresses of names in network policy rules to a BPF
@@ -207,7 +208,7 @@ impl Shared {
     /// If its last write failed, this also schedules a status report to meshd. The write is retried
     /// just before that report.
     pub(crate) fn learn<T>(&self, call: impl FnOnce(&mut Learner) -> T) -> Option<T> {
-        let mut learner = lock(self.learner.as_ref()?);
+        let mut learner = self.learner.as_ref()?.lock();
         let result = call(&mut learner);
         if learner.failure().is_some() {
             self.status_changed.notify_one();
@@ -216,7 +217,7 @@ impl Shared {
     }
 
     pub(crate) fn serving(&self) -> RwLockReadGuard<'_, ServingState> {
-        self.serving.read().unwrap_or_else(PoisonError::into_inner)
+        self.serving.read()
     }
 
     /// Moves the receive buffers into `journal`, which is shared memory that outlives this process.
@@ -227,7 +228,7 @@ impl Shared {
     /// discarded.
     pub(crate) fn take_journal(&self, journal: OwnedFd) -> io::Result<()> {
         let mut batch = Batch::shared(journal.as_fd())?;
-        let mut buffers = self.buffers();
+        let mut buffers = self.buffers.lock();
         match batch.recover() {
             Some(task) => buffers.unanswered_batch = Some((task, batch)),
             None => buffers.batch = batch,
@@ -238,7 +239,7 @@ impl Shared {
     /// Discards the queries that a previous resolver process left unanswered, if the task that sent
     /// them no longer exists.
     pub(crate) fn discard_orphaned_queries(&self, exists: impl Fn(TaskId) -> bool) {
-        let mut buffers = self.buffers();
+        let mut buffers = self.buffers.lock();
         if let Some((_, mut batch)) = buffers.unanswered_batch.take_if(|(task, _)| !exists(*task)) {
             batch.forget();
             buffers.batch = batch;
@@ -254,25 +255,21 @@ impl Shared {
         }
     }
 
-    fn buffers(&self) -> MutexGuard<'_, Buffers> {
-        lock(&self.buffers)
-    }
-
     fn count(&self, task: TaskId, handled: &BatchCounts) {
         {
-            let mut counts = lock(&self.counts);
+            let mut counts = self.counts.lock();
             counts.queries += handled.queries as u64;
             counts.fast += handled.fast as u64;
             counts.limited += handled.limited as u64;
         }
         if handled.limited > 0 {
-            *lock(&self.limited).entry(task).or_default() += handled.limited as u64;
+            *self.limited.lock().entry(task).or_default() += handled.limited as u64;
         }
         self.status_changed.notify_one();
     }
 
     fn rotation(&self) -> usize {
-        rotation(&mut self.buffers().rng)
+        rotation(&mut self.buffers.lock().rng)
     }
 
     /// Resolves a query that [`answer`] could not answer from the cluster's names. Depending on
@@ -309,7 +306,7 @@ impl Shared {
                 // no domain, the task's glibc tries the search domains itself, and so sends this
                 // same query again.
                 if let Some(key) = self.serving().cache_key(task, query, transport) {
-                    lock(&self.cache).hold(key, query, &reply, Instant::now());
+                    self.cache.lock().hold(key, query, &reply, Instant::now());
                 }
             }
         };
@@ -335,18 +332,18 @@ impl Shared {
         let owner = from.as_ref().map(|_| task);
         let key = self.serving().cache_key(task, query, transport);
         let cached =
-            key.as_ref().and_then(|key| lock(&self.cache).find(key, query, Instant::now()));
+            key.as_ref().and_then(|key| self.cache.lock().find(key, query, Instant::now()));
         if let Some(reply) = cached {
-            lock(&self.counts).cached += 1;
+            self.counts.lock().cached += 1;
             self.learn(|learner| learner.cached(task, owner, &reply));
             return Some(reply);
         }
-        lock(&self.counts).forwarded += 1;
+        self.counts.lock().forwarded += 1;
         let (began, slow) = (Instant::now(), Once::new());
         let on_failure = |server: SocketAddr| {
             // A quick error is more likely the domain's fault than the server's.
             if began.elapsed() >= RETRY_AFTER {
-                slow.call_once(|| self.buffers().missed.add(task, query, Some(server.ip())));
+                slow.call_once(|| self.buffers.lock().missed.add(task, query, Some(server.ip())));
             }
             health::record_failure(self, (server, owner), query, transport);
         };
@@ -362,7 +359,7 @@ impl Shared {
         if let Some(key) = key
             && self.serving().servers(task) == (from, servers)
         {
-            lock(&self.cache).insert(key, query, &reply, Instant::now());
+            self.cache.lock().insert(key, query, &reply, Instant::now());
         }
         Some(reply)
     }
@@ -370,10 +367,6 @@ impl Shared {
 
 fn rotation(rng: &mut SmallRng) -> usize {
     rng.random::<u32>() as usize
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A token bucket that limits one task's queries. It holds at most one second's worth of tokens.
@@ -484,7 +477,7 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
     let mut to_forward = Vec::new();
     let mut bucket = TokenBucket::new(Instant::now());
     {
-        let mut buffers = shared.buffers();
+        let mut buffers = shared.buffers.lock();
         if let Some((_, batch)) = buffers.unanswered_batch.take_if(|(owner, _)| *owner == task) {
             buffers.batch = batch;
             buffers.answer(&shared.serving(), task, socket, usize::MAX, &mut to_forward);
@@ -497,7 +490,7 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
             let (Ok(permit), true) = (permit, forwards.len() < MAX_FORWARDS_PER_TASK) else {
                 // Too many forwarded queries are in flight, so drop this one. The client will
                 // retry.
-                lock(&shared.counts).crowded += 1;
+                shared.counts.lock().crowded += 1;
                 continue;
             };
             let (shared, open) = (Arc::clone(&shared), Arc::clone(&open));
@@ -505,7 +498,7 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
                 let _permit = permit;
                 let reply = shared.resolve_external(task, &query, Transport::Udp, &decision).await;
                 if let Some(reply) = reply {
-                    shared.buffers().missed.note(task, &reply);
+                    shared.buffers.lock().missed.note(task, &reply);
                     shared.status_changed.notify_one();
                     let _ = open.udp.send_to(&reply, from).await;
                 }
@@ -514,7 +507,7 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
         let mut handled = BatchCounts::default();
         let received = match socket.readable().await {
             Ok(()) => socket.try_io(Interest::READABLE, || {
-                let (serving, mut buffers) = (shared.serving(), shared.buffers());
+                let (serving, mut buffers) = (shared.serving(), shared.buffers.lock());
                 handled =
                     buffers.answer_waiting(&serving, task, socket, &mut bucket, &mut to_forward)?;
                 // If the batch was not full, the socket's queue is empty. Report `WouldBlock` to
@@ -584,7 +577,7 @@ async fn serve_stream(shared: Arc<Shared>, task: TaskId, mut stream: TcpStream) 
                 reply
             }
         };
-        shared.buffers().missed.note(task, &reply);
+        shared.buffers.lock().missed.note(task, &reply);
         if !matches!(timeout(IDLE_TIMEOUT, write_message(&mut stream, &reply)).await, Ok(Ok(()))) {
             return;
         }

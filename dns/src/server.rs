@@ -522,7 +522,7 @@ impl Resolver {
             .collect();
         let (counts, limited) = self.shared.counts();
         let missed = self.shared.missed();
-        let failing = query_loop::lock(&self.shared.health).failing();
+        let failing = self.shared.health.lock().failing();
         let learning_failure = self.shared.learn(|learner| learner.failure()).flatten();
         self.reported.send_if_modified(|reported| {
             let status = &mut reported.status;

@@ -7,7 +7,7 @@ use std::{
     io::ErrorKind,
     os::{fd::AsFd, unix::net::UnixStream},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     thread::{self, JoinHandle},
@@ -22,6 +22,7 @@ use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sys::socket::{setsockopt, sockopt},
 };
+use parking_lot::Mutex;
 
 use crate::{
     links, machine,
@@ -125,20 +126,20 @@ impl Tap {
     /// Descriptions of a few frames that contained the first search word given to [`Self::start`].
     #[must_use]
     pub fn described(&self) -> Vec<String> {
-        self.shared.described.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.described.lock().clone()
     }
 
     /// Discards the descriptions of matching frames. Call it after traffic that was meant to
     /// contain the search word, so that only unexpected matches are described.
     pub fn forget_descriptions(&self) {
-        self.shared.described.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.shared.described.lock().clear();
     }
 
     /// Returns the SPIs of the packets that `from` sent to `to` since the last call.
     #[must_use]
     pub fn take_spis(&self, from: &Member, to: &Member) -> BTreeSet<u32> {
         let [from, to] = [from, to].map(|node| node.address.octets()[3]);
-        let mut spis = self.shared.spis.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spis = self.shared.spis.lock();
         spis.remove(&(from, to)).unwrap_or_default()
     }
 }
@@ -180,13 +181,13 @@ impl Shared {
         let Some((from, to)) = nodes_of(frame) else { return };
         self.frames.fetch_add(1, Ordering::Relaxed);
         if let Some(spi) = spi_of(frame) {
-            let mut spis = self.spis.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut spis = self.spis.lock();
             spis.entry((from, to)).or_default().insert(spi);
         }
         for (index, (word, found)) in words.iter().zip(&self.found).enumerate() {
             let Some(offset) = word.find(frame) else { continue };
             found.fetch_add(1, Ordering::Relaxed);
-            let mut described = self.described.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut described = self.described.lock();
             if index == 0 && described.len() < DESCRIBED_MAX {
                 let bytes = frame.get(12..64.min(frame.len())).unwrap_or_default();
                 let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

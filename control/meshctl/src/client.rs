@@ -3,7 +3,7 @@
 
 use std::{
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -17,6 +17,7 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use mesh_api::{API_VERSION, ErrorBody, ErrorCause};
+use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
@@ -356,7 +357,7 @@ impl Client {
             let mut error = match sender.try_send_request(request).await {
                 Ok(response) => {
                     if !matches!(self.host.transport, Transport::Unix(_)) {
-                        self.pool().push((sender, Instant::now()));
+                        self.pool.lock().push((sender, Instant::now()));
                     }
                     return Ok(response);
                 }
@@ -382,14 +383,10 @@ impl Client {
     }
 
     fn take_idle(&self) -> Option<http1::SendRequest<Body>> {
-        let mut pool = self.pool();
+        let mut pool = self.pool.lock();
         pool.retain(|(sender, used)| !sender.is_closed() && used.elapsed() < IDLE_MAX);
         let idle = pool.iter().position(|(sender, _)| sender.is_ready())?;
         Some(pool.swap_remove(idle).0)
-    }
-
-    fn pool(&self) -> MutexGuard<'_, Vec<Pooled>> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn connection_error(&self) -> String {

@@ -67,7 +67,7 @@ impl Backup {
         let key = self.store.cluster.as_ref().and_then(|cluster| cluster.unlock_key);
         let mut body = rmp_serde::to_vec_named(self)?;
         if let Some(UnlockKey(key)) = key {
-            body = RecordCipher::new(&key)?.seal(ASSOCIATED_DATA, body)?;
+            body = RecordCipher::new(&key).seal(ASSOCIATED_DATA, body)?;
         }
         let flags = [LAYOUT, self.store.level.get(), key.is_some().into()];
         let mut file = [MAGIC, &flags, &(body.len() as u64).to_be_bytes(), &body].concat();
@@ -101,9 +101,7 @@ impl Backup {
             Cow::Borrowed(body)
         } else {
             let cipher = RecordCipher::new(&key.ok_or(Key)?.0);
-            Cow::Owned(
-                cipher.and_then(|cipher| cipher.open(ASSOCIATED_DATA, body)).map_err(|_| Key)?,
-            )
+            Cow::Owned(cipher.open(ASSOCIATED_DATA, body).map_err(|_| Key)?)
         };
         // The checksum matches, so a body that does not decode was written by another version.
         rmp_serde::from_slice(&body).map_err(|_| Version(layout, level))

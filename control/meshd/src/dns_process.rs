@@ -23,7 +23,7 @@ use std::{
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     process::Stdio,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -44,6 +44,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{
     io::AsyncWriteExt as _,
@@ -474,7 +475,7 @@ impl Supervisor {
                     next = pushed.as_mut().map(Pushed::take);
                     false
                 });
-                lock(held).retain(next.as_ref());
+                held.lock().retain(next.as_ref());
                 if let Some(next) = next {
                     let before = sent.replace(Arc::clone(&next.snapshot)).filter(|_| takes_changes);
                     let frame =
@@ -507,7 +508,7 @@ impl Supervisor {
                 match Sockets::pair(std::mem::take(&mut status.sockets), fds) {
                     Ok(sockets) => {
                         let sockets = sockets.into_iter().map(|(task, s)| (task, Arc::new(s)));
-                        let mut held = lock(held);
+                        let mut held = held.lock();
                         held.0.extend(sockets);
                         // A task may have ended since its sockets were sent.
                         held.retain(latest.borrow().as_ref());
@@ -570,10 +571,6 @@ fn peer_of(stream: &UnixStream) -> Option<Pid> {
     stream.peer_cred().ok()?.pid().filter(|pid| *pid > 0).map(Pid::from_raw)
 }
 
-fn lock(held: &Mutex<HeldSockets>) -> std::sync::MutexGuard<'_, HeldSockets> {
-    held.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Waits until the running resolver can be replaced. meshd must have duplicates of all its sockets,
 /// and a snapshot of the names and tasks for the new resolver to serve.
 ///
@@ -585,13 +582,13 @@ async fn wait_until_replaceable(
     held: &Mutex<HeldSockets>,
 ) -> bool {
     let started = pushed.wait_for(Option::is_some).await.is_ok();
-    let has_all = |now: &Option<Status>| now.as_ref().is_some_and(|now| lock(held).has_all(now));
+    let has_all = |now: &Option<Status>| now.as_ref().is_some_and(|now| held.lock().has_all(now));
     started && status.wait_for(has_all).await.is_ok()
 }
 
 /// Gives a resolver the sockets that its predecessor left.
 async fn hand_over(writer: &mut OwnedWriteHalf, held: &Mutex<HeldSockets>) -> io::Result<()> {
-    let held: Vec<_> = lock(held).0.iter().map(|(task, s)| (*task, Arc::clone(s))).collect();
+    let held: Vec<_> = held.lock().0.iter().map(|(task, s)| (*task, Arc::clone(s))).collect();
     for chunk in held.chunks(PER_FRAME) {
         let owner =
             |(task, s): &(TaskId, Arc<Sockets>)| SocketsOf { task: *task, netns: s.netns.clone() };

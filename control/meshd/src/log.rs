@@ -7,13 +7,14 @@
 use std::{
     collections::HashMap,
     io::{self, IsTerminal as _},
-    sync::{LazyLock, Mutex, MutexGuard, PoisonError},
+    sync::LazyLock,
     time::{Duration, Instant},
 };
 
 use clap::ValueEnum;
 use mesh_control::rate_limit::{Allowance, Rate};
 use mesh_server::AUDIT;
+use parking_lot::{Mutex, MutexGuard};
 use tracing::{Event, Level, Metadata, Subscriber, callsite};
 use tracing_subscriber::{
     EnvFilter,
@@ -123,7 +124,7 @@ impl<S: Subscriber> Layer<S> for RateLimit {
 fn lock() -> MutexGuard<'static, HashMap<callsite::Identifier, CallSite>> {
     static CALL_SITES: LazyLock<Mutex<HashMap<callsite::Identifier, CallSite>>> =
         LazyLock::new(Mutex::default);
-    CALL_SITES.lock().unwrap_or_else(PoisonError::into_inner)
+    CALL_SITES.lock()
 }
 
 /// The rate limit state of one call site.
@@ -205,7 +206,7 @@ mod tests {
         struct Sink(Arc<Mutex<Vec<u8>>>);
         impl io::Write for Sink {
             fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-                self.0.lock().unwrap().extend(bytes);
+                self.0.lock().extend(bytes);
                 Ok(bytes.len())
             }
             fn flush(&mut self) -> io::Result<()> {
@@ -219,7 +220,7 @@ mod tests {
         let all =
             tracing_subscriber::registry().with(build_filter(filter)).with(lines).with(RateLimit);
         tracing::subscriber::with_default(all, write);
-        let text = String::from_utf8(sink.0.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(sink.0.lock().clone()).unwrap();
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 

@@ -2,11 +2,16 @@
 //!
 //! Both suites have a nonce that consists of a 4-byte salt and an 8-byte IV, and a tag of 16 bytes.
 //! Keys are expanded once, on creation, so a packet has no setup cost.
+//!
+//! Packets go through `ring`, which is faster in bulk. The tags of AES envelopes come from
+//! `aes-gcm`.
 
 use core::{fmt, hint::black_box};
+use std::sync::OnceLock;
 
+use aes_gcm::{AeadInOut as _, Aes256Gcm, KeyInit as _};
 use ring::aead::{AES_256_GCM, Aad, Algorithm, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use zeroize::{Zeroize as _, ZeroizeOnDrop};
+use zeroize::{Zeroize as _, ZeroizeOnDrop, Zeroizing};
 
 use crate::suite::{KeyMaterial, Suite};
 
@@ -22,15 +27,32 @@ const fn algorithm(suite: Suite) -> &'static Algorithm {
     }
 }
 
+/// An AES key for envelopes. Expanded, it takes a kilobyte, and few SAs ever carry an envelope, so
+/// it is expanded on first use. Both forms are overwritten when dropped.
+struct EnvelopeKey {
+    key: Zeroizing<[u8; 32]>,
+    expanded: OnceLock<Box<Aes256Gcm>>,
+}
+
+impl EnvelopeKey {
+    fn cipher(&self) -> &Aes256Gcm {
+        self.expanded.get_or_init(|| Box::new(Aes256Gcm::new((&*self.key).into())))
+    }
+}
+
 /// An expanded key and its salt, overwritten when dropped.
 struct Expanded {
     key: LessSafeKey,
     salt: [u8; 4],
+    /// `None` unless the suite is AES.
+    aes: Option<EnvelopeKey>,
 }
 
 impl Expanded {
     fn new(suite: Suite, keys: &KeyMaterial) -> Self {
-        Self { key: expand(algorithm(suite), &keys.key), salt: keys.salt }
+        let aes = (suite == Suite::Aes256Gcm)
+            .then(|| EnvelopeKey { key: keys.key.into(), expanded: OnceLock::new() });
+        Self { key: expand(algorithm(suite), &keys.key), salt: keys.salt, aes }
     }
 
     fn nonce(&self, iv: [u8; IV_LEN]) -> Nonce {
@@ -75,6 +97,13 @@ impl SealingKey {
         let tag = self.0.key.seal_in_place_separate_tag(nonce, aad, text).ok()?;
         tag.as_ref().try_into().ok()
     }
+
+    /// Returns an envelope's tag, which is that of an empty text with `aad`.
+    pub(crate) fn tag(&self, iv: [u8; IV_LEN], aad: &[u8]) -> Option<[u8; TAG_LEN]> {
+        let Some(aes) = &self.0.aes else { return self.seal(iv, aad, &mut []) };
+        let (nonce, text) = (*self.0.nonce(iv).as_ref(), [].as_mut_slice());
+        aes.cipher().encrypt_inout_detached(&nonce.into(), aad, text.into()).ok().map(Into::into)
+    }
 }
 
 impl fmt::Debug for SealingKey {
@@ -104,6 +133,13 @@ impl OpeningKey {
         text_and_tag: &'a mut [u8],
     ) -> Option<&'a mut [u8]> {
         self.0.key.open_in_place(self.0.nonce(iv), Aad::from(aad), text_and_tag).ok()
+    }
+
+    /// Checks a tag from [`SealingKey::tag`], in constant time.
+    pub(crate) fn accepts(&self, iv: [u8; IV_LEN], aad: &[u8], mut tag: [u8; TAG_LEN]) -> bool {
+        let Some(aes) = &self.0.aes else { return self.open(iv, aad, &mut tag).is_some() };
+        let (nonce, text) = (*self.0.nonce(iv).as_ref(), [].as_mut_slice());
+        aes.cipher().decrypt_inout_detached(&nonce.into(), aad, text.into(), &tag.into()).is_ok()
     }
 }
 

@@ -107,7 +107,7 @@ fn write(
     head[8..12].copy_from_slice(&(sequence as u32).to_be_bytes());
     head[12..].copy_from_slice(&destination.get().to_be_bytes());
     let aad = aad(sequence, datagram).ok_or(SealError::Length)?;
-    let tag = key.seal(sequence.to_be_bytes(), &aad, &mut []).ok_or(SealError::Length)?;
+    let tag = key.tag(sequence.to_be_bytes(), &aad).ok_or(SealError::Length)?;
     datagram[HEAD..LEN].copy_from_slice(&tag);
     Ok(())
 }
@@ -136,8 +136,7 @@ pub fn verify<'a>(key: &OpeningKey, sequence: u64, datagram: &'a [u8]) -> Result
     let aad = aad(sequence, datagram).ok_or(Reason::Length)?;
     let mut tag = [0; TAG_LEN];
     tag.copy_from_slice(&datagram[HEAD..LEN]);
-    key.open(sequence.to_be_bytes(), &aad, &mut tag).ok_or(Reason::Forged)?;
-    Ok(&datagram[LEN..])
+    key.accepts(sequence.to_be_bytes(), &aad, tag).then(|| &datagram[LEN..]).ok_or(Reason::Forged)
 }
 
 /// Collects the bytes that the tag covers. Returns `None` if the datagram is too short.

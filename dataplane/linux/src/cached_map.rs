@@ -5,11 +5,9 @@
 //! starts, reads the cached copies instead. An audit looks up the entries of a small copy, and
 //! walks the map only if they, or the kernel's count of them, differ.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, io};
+
+use parking_lot::Mutex;
 
 use crate::bpf_sys::{Cursor, RawMap};
 
@@ -62,26 +60,22 @@ impl CachedMap {
         let is_held = |(key, value): (&Vec<u8>, &Vec<u8>)| {
             self.map.get(key).is_ok_and(|held| held.as_ref() == Some(value))
         };
-        let walked = *self.walked();
-        self.copy().take_if(|copy| {
+        let walked = *self.walked.lock();
+        self.copy.lock().take_if(|copy| {
             let has_same_count =
                 |(len, memory)| len == copy.len() && self.map.memory() == Some(memory);
             !(copy.len() <= FEW && walked.is_some_and(has_same_count) && copy.iter().all(is_held))
         });
     }
 
-    fn walked(&self) -> MutexGuard<'_, Option<(usize, u64)>> {
-        self.walked.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Calls `visit` with each key and value.
     pub(crate) fn each(&self, mut visit: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
-        let mut copy = self.copy();
+        let mut copy = self.copy.lock();
         let entries = match copy.take() {
             Some(entries) => entries,
             None => {
                 let (memory, entries) = (self.map.memory(), self.map.dump(ENTRIES_MAX)?);
-                *self.walked() = memory.map(|memory| (entries.len(), memory));
+                *self.walked.lock() = memory.map(|memory| (entries.len(), memory));
                 entries.into_iter().collect()
             }
         };
@@ -93,7 +87,7 @@ impl CachedMap {
     /// whether they are equal, and the position for the next call unless the comparison is
     /// complete. The map may be written between calls.
     pub(crate) fn compare(&self, at: &Position) -> io::Result<(bool, Option<Position>)> {
-        let copy = self.copy();
+        let copy = self.copy.lock();
         let Some(copy) = &*copy else { return Ok((true, None)) };
         match at {
             Position::Kernel(cursor) => {
@@ -116,7 +110,7 @@ impl CachedMap {
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        match &*self.copy() {
+        match &*self.copy.lock() {
             Some(copy) => Ok(copy.get(key).cloned()),
             None => self.map.get(key),
         }
@@ -124,7 +118,7 @@ impl CachedMap {
 
     pub(crate) fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.map.put(key, value)?;
-        if let Some(copy) = &mut *self.copy() {
+        if let Some(copy) = &mut *self.copy.lock() {
             copy.insert(key.to_vec(), value.to_vec());
         }
         Ok(())
@@ -132,13 +126,9 @@ impl CachedMap {
 
     pub(crate) fn delete(&self, key: &[u8]) -> io::Result<()> {
         self.map.delete(key)?;
-        if let Some(copy) = &mut *self.copy() {
+        if let Some(copy) = &mut *self.copy.lock() {
             copy.remove(key);
         }
         Ok(())
-    }
-
-    fn copy(&self) -> MutexGuard<'_, Option<Entries>> {
-        self.copy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,13 +1,21 @@
 //! The kernel's side of floating addresses. `mesh_dataplane::floating` decides who holds them.
 //!
-//! All functions work in the calling thread's network namespace.
+//! All functions work in the calling thread's network namespace, which the async ones must share
+//! with the runtime's other threads.
 
 use std::{collections::BTreeSet, io, net::IpAddr};
 
 use mesh_dataplane::floating::{Site, frames};
+use rtnetlink::{AddressHandle, sys::AsyncSocket as _};
+use tokio::{runtime::Handle, task::spawn_blocking};
 
 pub use crate::bpf::FlowTable;
-use crate::{OpError, PacketSocket, netlink::Socket, probing::attach_match_filter, rtnl};
+use crate::{
+    OpError, PacketSocket,
+    netlink::{NetlinkError, Socket},
+    probing::attach_match_filter,
+    rtnl,
+};
 
 /// Opens a socket for the election's frames of one EtherType on a link.
 ///
@@ -34,11 +42,15 @@ pub fn assigned() -> Result<BTreeSet<(u32, IpAddr)>, OpError> {
 ///
 /// # Errors
 /// Fails if the kernel refuses.
-pub fn assign(address: IpAddr, site: &Site) -> Result<bool, OpError> {
-    let mut socket = Socket::route()?;
-    let is_running = rtnl::link_named(&mut socket, &site.name)?.is_some_and(|it| it.is_running());
+pub async fn assign(address: IpAddr, site: Site) -> Result<bool, OpError> {
+    // `rtnetlink` would drop the reply if it could not parse one of the link's attributes.
+    let link = spawn_blocking(move || rtnl::link_named(&mut Socket::route()?, &site.name));
+    let is_running = link.await.map_err(io::Error::from)??.is_some_and(|it| it.is_running());
     if is_running {
-        rtnl::add_floating_address(&mut socket, site.link, address)?;
+        let message = rtnl::floating_address_message(site.link, address);
+        let mut request = connect()?.add(site.link, address, message.header.prefix_len);
+        *request.message_mut() = message;
+        request.execute().await.map_err(NetlinkError::from)?;
     }
     Ok(is_running)
 }
@@ -47,6 +59,41 @@ pub fn assign(address: IpAddr, site: &Site) -> Result<bool, OpError> {
 ///
 /// # Errors
 /// Fails if the kernel refuses.
-pub fn remove((link, address): (u32, IpAddr)) -> Result<(), OpError> {
-    Ok(rtnl::delete_address(&mut Socket::route()?, link, address.into())?)
+pub async fn remove((link, address): (u32, IpAddr)) -> Result<(), OpError> {
+    let request = connect()?.del(rtnl::address_message(link, address.into()));
+    Ok(request.execute().await.map_err(NetlinkError::from)?)
+}
+
+/// Opens a connection that lasts as long as the handle or one of its requests.
+fn connect() -> io::Result<AddressHandle> {
+    let (mut connection, handle, _) = rtnetlink::new_connection()?;
+    let socket = connection.socket_mut().socket_mut();
+    socket.set_ext_ack(true)?;
+    socket.set_cap_ack(true)?;
+    // Sending waits for the kernel's RTNL lock even on a non-blocking socket, so it must not happen
+    // on one of the runtime's workers.
+    spawn_blocking(move || Handle::current().block_on(connection));
+    Ok(handle.address())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_keeps_its_explanation_and_the_connection_ends() {
+        let work = || {
+            let (link, address) = (1, IpAddr::from([192, 0, 2, 1]));
+            let mut socket = Socket::route()?;
+            rtnl::add_address(&mut socket, link, address.into()).unwrap();
+            // Dropping the runtime waits for the connections' threads.
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+            runtime.block_on(remove((link, address))).unwrap();
+            let refused = runtime.block_on(remove((link, address))).unwrap_err();
+            let expected = rtnl::delete_address(&mut socket, link, address.into()).unwrap_err();
+            assert_eq!(refused.to_string(), expected.to_string());
+            Ok(())
+        };
+        crate::netns::scratch(work).unwrap();
+    }
 }

@@ -48,6 +48,16 @@ impl From<io::Error> for NetlinkError {
     }
 }
 
+impl From<rtnetlink::Error> for NetlinkError {
+    fn from(error: rtnetlink::Error) -> Self {
+        let rtnetlink::Error::NetlinkError(reply) = error else {
+            return io::Error::other(error).into();
+        };
+        let body = [&reply.raw_code().to_ne_bytes()[..], &reply.header].concat();
+        error_of(&body).unwrap_or_else(|| reply.to_io().into())
+    }
+}
+
 impl NetlinkError {
     pub(crate) fn is(&self, errno: i32) -> bool {
         self.source.raw_os_error() == Some(errno)

@@ -1,5 +1,8 @@
 //! Receives the kernel's change notifications for network namespaces, so that unchanged namespaces
 //! need not be read again.
+//!
+//! The crate `rtnetlink` cannot do this: it discards the control message that names a
+//! notification's namespace, and every notification that it cannot parse.
 
 use std::{
     collections::BTreeSet,

@@ -1,5 +1,8 @@
 //! Finds the host's listening processes, whose traffic a published port could take away. The search
 //! runs when a port is newly published on this node, and is repeated occasionally.
+//!
+//! `netlink-packet-sock-diag` would save no code: the one request takes three lines here, and each
+//! reader needs only a few fields of a reply.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -143,11 +146,16 @@ pub(crate) fn local_ports(protocol: Protocol) -> BTreeSet<u16> {
     sockets.filter_map(|Reply { body }| u16_at(&body, 4).map(u16::from_be)).collect()
 }
 
-/// Lists the TCP connections in the calling thread's namespace that wait for their first answer,
-/// each with the counter that says for whose, and with its peer.
+/// Lists the TCP connections in the calling thread's namespace that wait for an answer, each
+/// with the counter that says for whose, and with its peer.
 pub(crate) fn stalled_connections() -> Vec<(Counter, SocketAddr)> {
     const ESTABLISHED: u8 = 1;
     const SYN_SENT: u8 = 2;
+    let dump = |states| {
+        let of = move |family| dump_sockets(family, Protocol::Tcp, states).unwrap_or_default();
+        [libc::AF_INET, libc::AF_INET6].into_iter().flat_map(of)
+    };
+    let served = BTreeSet::from_iter(dump(LISTENING).filter_map(|it| u16_at(&it.body, 4)));
     let classify = |Reply { body }: Reply| {
         // These fields are `idiag_dst` and `idiag_dport`.
         let ip = match i32::from(*body.first()?) {
@@ -161,19 +169,35 @@ pub(crate) fn stalled_connections() -> Vec<(Counter, SocketAddr)> {
                 .then_some((Counter::SilentPeers, peer));
         }
         let (_, info) = attrs(body.get(INODE_AT + 4..)?).find(|it| it.0 == INET_DIAG_INFO)?;
-        // These are `tcpi_data_segs_in`, `tcpi_data_segs_out` and `tcpi_unacked`, and then
-        // `tcpi_last_data_recv` and `tcpi_last_data_sent`. A longer stream may need no answer.
-        let (counter, ms) = match (u32_at(info, 152)?, u32_at(info, 156)?, u32_at(info, 24)?) {
-            (1..=3, 0, _) => (Counter::SlowAnswers, u32_at(info, 52)?),
-            (0, 1..=3, 0) => (Counter::SlowPeers, u32_at(info, 44)?),
+        let is_served = served.contains(&u16_at(&body, 4)?);
+        // This is `tcpi_retransmits`, which counts timeouts in a row.
+        if *info.get(2)? >= 2 {
+            // Clients on the internet vanish all the time.
+            let is_private = match ip {
+                IpAddr::V4(ip) => ip.is_private(),
+                IpAddr::V6(ip) => ip.is_unique_local(),
+            };
+            return (is_private || !is_served).then_some((Counter::StuckPeers, peer));
+        }
+        // These are `tcpi_data_segs_in` with `tcpi_last_data_recv`, and the same for sent data.
+        let received = (u32_at(info, 152)?, u32_at(info, 52)?);
+        let sent = (u32_at(info, 156)?, u32_at(info, 44)?);
+        let (counter, (requests, ms), (answers, answered_ms)) = match (is_served, u32_at(info, 24)?)
+        {
+            (true, _) => (Counter::SlowAnswers, received, sent),
+            // With `tcpi_unacked`, the request may not have arrived.
+            (false, 0) => (Counter::SlowPeers, sent, received),
             _ => return None,
         };
-        (500..60_000).contains(&ms).then_some((counter, peer))
+        // A long stream may need no answer. Nor does what follows an answer at once, such as
+        // HTTP/2's acknowledgements.
+        let is_open = match answers {
+            0 => (1..=3).contains(&requests),
+            _ => answered_ms > ms.saturating_add(20),
+        };
+        (is_open && (500..60_000).contains(&ms)).then_some((counter, peer))
     };
-    let dump = |family| dump_sockets(family, Protocol::Tcp, 1 << ESTABLISHED | 1 << SYN_SENT);
-    let all =
-        [libc::AF_INET, libc::AF_INET6].into_iter().flat_map(|it| dump(it).unwrap_or_default());
-    all.filter_map(classify).collect()
+    dump(1 << ESTABLISHED | 1 << SYN_SENT).filter_map(classify).collect()
 }
 
 /// Lists the inodes of the listening sockets that have `IPV6_V6ONLY`, which `/proc` does not show.

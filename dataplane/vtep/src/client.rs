@@ -15,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU32, AtomicU64, Ordering},
     },
     thread,
@@ -24,6 +24,7 @@ use std::{
 
 use mesh_esp::{Endpoint, Peer, Queue, SaId, Tables, tables::EndpointChange};
 use mesh_types::{NodeNumber, net::Mtu, path::SourcePort};
+use parking_lot::{Condvar, Mutex};
 
 use crate::{
     bpf::{
@@ -168,7 +169,7 @@ impl Vtep {
             tables_installed: Condvar::new(),
             restarts: AtomicU64::new(0),
         });
-        let mut link = inner.link();
+        let mut link = inner.link.lock();
         inner.share_mtus(&link);
         // Start a packet process unless one already runs the configured binary. After an upgrade,
         // the old process keeps forwarding until its replacement is ready.
@@ -237,7 +238,7 @@ impl Vtep {
     /// # Errors
     /// Fails if the new process does not start.
     pub fn release_ports(&self, ports: &[u16]) -> io::Result<()> {
-        let mut link = self.0.link();
+        let mut link = self.0.link.lock();
         let own = (1..self.0.queues).filter_map(|it| address(self.0.config.local, it));
         let before = link.reserved_ports.clone();
         link.reserved_ports.extend(own.map(|it| it.port()).filter(|port| ports.contains(port)));
@@ -251,7 +252,7 @@ impl Vtep {
     #[must_use]
     pub fn source_ports(&self) -> BTreeMap<NodeNumber, Vec<SourcePort>> {
         let Inner { config, state, .. } = &*self.0;
-        let link = self.0.link();
+        let link = self.0.link.lock();
         let Some(tables) = &link.tables else { return BTreeMap::new() };
         let of_peer = |peer: &Peer| {
             let ports = state.ports(peer.node);
@@ -274,7 +275,7 @@ impl Vtep {
     /// Fails if there are too many peers, if the process rejects the tables, or if the process died
     /// and no replacement started in time.
     pub fn install(&self, tables: &Tables) -> io::Result<()> {
-        let mut link = self.0.link();
+        let mut link = self.0.link.lock();
         let changes = link.tables.as_ref().and_then(|old| changed_endpoints(old, tables));
         let changes = changes.filter(|_| link.acknowledged == link.requested && !link.needs_whole);
         let memory = changes.is_none().then(|| pack(tables)).transpose()?;
@@ -301,14 +302,9 @@ impl Vtep {
             Err(_) => {}
         }
         // The process died. The supervisor thread passes the tables to its replacement.
-        let (link, timeout) = self
-            .0
-            .tables_installed
-            .wait_timeout_while(link, TIMEOUT, |link| {
-                link.acknowledged < requested && !link.is_shut_down
-            })
-            .unwrap_or_else(PoisonError::into_inner);
-        if timeout.timed_out() || link.acknowledged < requested {
+        let pending = |link: &mut Link| link.acknowledged < requested && !link.is_shut_down;
+        self.0.tables_installed.wait_while_for(&mut link, pending, TIMEOUT);
+        if link.acknowledged < requested {
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
                 format!(
@@ -330,7 +326,7 @@ impl Vtep {
     /// # Errors
     /// Fails if the maps cannot be mapped into memory. The previous ones then stay in use.
     pub fn use_maps(&self, fds: (OwnedFd, OwnedFd)) -> io::Result<()> {
-        let mut link = self.0.link();
+        let mut link = self.0.link.lock();
         let is_unchanged = link.maps.as_ref().map_or(Ok(false), |maps| maps.is_same_as(&fds))?;
         if is_unchanged || link.is_shut_down {
             return Ok(());
@@ -357,7 +353,7 @@ impl Vtep {
     /// This works without a running packet process. It does nothing if the peer has no map entry.
     /// Each new entry starts as unverified.
     pub fn set_verified(&self, node: NodeNumber, verified: bool) {
-        if let Some(peer) = self.0.link().maps.as_ref().and_then(|maps| maps.peer(node)) {
+        if let Some(peer) = self.0.link.lock().maps.as_ref().and_then(|maps| maps.peer(node)) {
             peer.set_verified(verified);
         }
     }
@@ -366,7 +362,7 @@ impl Vtep {
     /// that was before meshd restarted.
     #[must_use]
     pub fn tables(&self) -> Option<Tables> {
-        let tables = self.0.link().tables.clone();
+        let tables = self.0.link.lock().tables.clone();
         tables.map(|tables| (*tables).clone())
     }
 
@@ -383,7 +379,7 @@ impl Vtep {
     /// Fails if the link is gone.
     pub fn set_mtu(&self, mtu: Mtu) -> io::Result<()> {
         self.0.mtu.store(mtu.get(), Ordering::Relaxed);
-        self.0.share_mtus(&self.0.link());
+        self.0.share_mtus(&self.0.link.lock());
         tap::set_mtu(&self.0.config.link, mtu)
     }
 
@@ -393,7 +389,7 @@ impl Vtep {
     /// Peers that are not in `mtus` get the TAP's MTU. A packet above the path MTU is still sent,
     /// but its outer datagram is fragmented.
     pub fn set_path_mtus(&self, mtus: BTreeMap<NodeNumber, Mtu>) {
-        let mut link = self.0.link();
+        let mut link = self.0.link.lock();
         link.path_mtus = mtus;
         self.0.share_mtus(&link);
     }
@@ -421,7 +417,7 @@ impl Vtep {
     /// considers them exhausted and changes the keys.
     #[must_use]
     pub fn sent(&self) -> BTreeMap<SaId, u64> {
-        let link = self.0.link();
+        let link = self.0.link.lock();
         let sent = |peer| usage::sent(&self.0.state, link.maps.as_deref(), peer);
         link.peers().iter().flat_map(sent).collect()
     }
@@ -431,7 +427,7 @@ impl Vtep {
     #[must_use]
     pub fn stats(&self) -> Stats {
         let state = &self.0.state;
-        let peers = self.0.link().peer_stats(state);
+        let peers = self.0.link.lock().peer_stats(state);
         let drops = Dropped::ALL.into_iter().map(|drop| (drop.name(), state.dropped(drop)));
         // Packets that the kernel dropped from full queues because the process fell behind.
         let full = [
@@ -454,7 +450,7 @@ impl Vtep {
     /// # Errors
     /// Fails if the process could not be killed.
     pub fn shutdown(&self) -> io::Result<()> {
-        let mut link = self.0.link();
+        let mut link = self.0.link.lock();
         link.is_shut_down = true;
         if let Some(running) = &link.running {
             running.end()?;
@@ -587,10 +583,6 @@ impl Resources {
 }
 
 impl Inner {
-    fn link(&self) -> MutexGuard<'_, Link> {
-        self.link.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Writes each peer's path MTU to the shared memory. Unlike a control request, this works while
     /// no packet process runs, and a process of release 1 or 2 simply ignores the values.
     fn share_mtus(&self, link: &Link) {
@@ -688,7 +680,7 @@ impl Inner {
     /// Replaces a TAP that was removed. The process has only descriptors of the old TAP, so it is
     /// killed, and the supervisor thread hands the new descriptors to its replacement.
     fn recreate_tap(&self, mtu: Mtu) -> io::Result<()> {
-        let mut link = self.link();
+        let mut link = self.link.lock();
         if link.is_shut_down {
             return Ok(());
         }
@@ -699,13 +691,13 @@ impl Inner {
     }
 
     fn process(&self) -> Option<OwnedFd> {
-        self.link().running.as_ref().and_then(|running| running.process().ok())
+        self.link.lock().running.as_ref().and_then(|running| running.process().ok())
     }
 
     /// Calls the process, which kills it if it does not answer.
     fn ping(&self) {
         if let Some(Err(error)) =
-            self.link().running.as_ref().map(|it| it.execute(&Request::Ping, &[]))
+            self.link.lock().running.as_ref().map(|it| it.execute(&Request::Ping, &[]))
         {
             tracing::warn!(%error, "the packet process failed its check");
         }
@@ -713,7 +705,7 @@ impl Inner {
 
     /// Replaces a process that has exited. Returns `false` if supervision should stop.
     fn replace(&self) -> bool {
-        let mut link = self.link();
+        let mut link = self.link.lock();
         if link.is_shut_down {
             return false;
         }
@@ -728,7 +720,7 @@ impl Inner {
             // one would probably die too, so pause to avoid a tight restart loop.
             drop(link);
             thread::sleep(UPTIME_MIN);
-            link = self.link();
+            link = self.link.lock();
             if link.is_shut_down {
                 return false;
             }
@@ -739,7 +731,7 @@ impl Inner {
             drop(link);
             thread::sleep(pause);
             pause = (2 * pause).min(BACKOFF_MAX);
-            link = self.link();
+            link = self.link.lock();
             if link.is_shut_down {
                 return false;
             }

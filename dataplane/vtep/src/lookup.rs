@@ -6,7 +6,7 @@ use std::{
     hash::{BuildHasherDefault, Hasher},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
 };
@@ -18,6 +18,7 @@ use mesh_esp::{
     replay::Window,
 };
 use mesh_types::{Epoch, NodeNumber, Spi};
+use parking_lot::Mutex;
 
 use crate::{
     bpf::{self, Maps},
@@ -94,12 +95,12 @@ impl Address {
 
     /// Calls `work` with the peer's address, and holds the address's lock during the call.
     pub(crate) fn with<T>(&self, work: impl FnOnce(Option<SocketAddr>) -> T) -> T {
-        let now = self.now.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = self.now.lock();
         work(Some(*now).filter(|now| *now != UNKNOWN))
     }
 
     pub(crate) fn set(&self, to: SocketAddr, counters: &PeerCounters) {
-        let mut now = self.now.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut now = self.now.lock();
         *now = to;
         counters.set_learned_address(self.announced, to);
         self.changes.fetch_add(1, Ordering::Release);

@@ -9,7 +9,7 @@ use std::{
     },
     panic,
     path::Path,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc::Receiver},
+    sync::{Arc, mpsc::Receiver},
     thread,
 };
 
@@ -17,6 +17,7 @@ use mesh_esp::{Endpoint, Tables, tables::EndpointChange};
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, UnixAddr, accept4, bind, listen, socket,
 };
+use parking_lot::{Condvar, Mutex};
 
 use crate::{
     bpf::{
@@ -148,10 +149,6 @@ struct Process {
 }
 
 impl Process {
-    fn work(&self) -> MutexGuard<'_, Option<Work>> {
-        self.work.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Erases the BPF map entries of keys that were taken out of use, in an endless loop.
     ///
     /// A running BPF program may still read such an entry, so this first waits for an RCU grace
@@ -161,16 +158,16 @@ impl Process {
         fn writer(work: &mut Option<Work>) -> Option<&mut Writer> {
             work.as_mut()?.writer.as_mut()
         }
-        let mut work = self.work();
+        let mut work = self.work.lock();
         loop {
             let due = writer(&mut work).and_then(|it| Some((it.retired()?, Arc::clone(it.maps()))));
             let Some((batch, maps)) = due else {
-                work = self.changed.wait(work).unwrap_or_else(PoisonError::into_inner);
+                self.changed.wait(&mut work);
                 continue;
             };
             drop(work);
             Programs.wait();
-            work = self.work();
+            work = self.work.lock();
             // Erase nothing if the maps were replaced during the wait, because `batch` refers to
             // the old maps.
             if let Some(writer) = writer(&mut work).filter(|it| Arc::ptr_eq(it.maps(), &maps)) {
@@ -183,7 +180,7 @@ impl Process {
         let idle = || io::Error::other("the packet process is not configured");
         loop {
             let (request, fds) = receive::<Request>(connection)?;
-            let mut work = self.work();
+            let mut work = self.work.lock();
             let reply = match request {
                 Request::Hello => {
                     let setup = work.as_ref().map(|work| Setup {

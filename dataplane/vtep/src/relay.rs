@@ -3,11 +3,12 @@
 //! it.
 
 use std::{
-    sync::{Mutex, PoisonError, atomic::Ordering},
+    sync::atomic::Ordering,
     time::{Duration, Instant},
 };
 
 use mesh_esp::envelope;
+use parking_lot::Mutex;
 
 use crate::{
     lookup::{Lookup, RxEntry},
@@ -30,8 +31,7 @@ impl Allowance {
     /// Whether a packet fits a limit of this many Mbit/s. 0 is no limit.
     fn take(&self, bytes: usize, megabits: u64) -> bool {
         let Some(cost_ns) = (bytes as u64 * 8000).checked_div(megabits) else { return true };
-        let (mut due, now) =
-            (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut due, now) = (self.0.lock(), Instant::now());
         let start = due.map_or(now, |due| due.max(now));
         let fits = start - now < if bytes <= SMALL { BURST * 2 } else { BURST };
         if fits {

@@ -4,7 +4,7 @@
 use std::{
     os::fd::OwnedFd,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU16, AtomicU64, Ordering},
         mpsc::{Receiver, SyncSender, sync_channel},
     },
@@ -12,6 +12,7 @@ use std::{
 
 use mesh_ebpf_abi::esp::Variation;
 use mesh_esp::{Queue, Route};
+use parking_lot::Mutex;
 
 use crate::{
     lookup::{Lookup, PeerEntry},
@@ -92,13 +93,13 @@ impl Shared {
     }
 
     pub(crate) fn lookup(&self) -> Arc<Lookup> {
-        Arc::clone(&self.lookup.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.lookup.lock())
     }
 
     /// Replaces the current `Lookup`, and waits until no thread uses an older one. Idle threads
     /// pick up the new one when they wake.
     pub(crate) fn publish(&self, lookup: Lookup) {
-        *self.lookup.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(lookup);
+        *self.lookup.lock() = Arc::new(lookup);
         let generation = self.generation.fetch_add(1, Ordering::SeqCst) + 1;
         for worker in &self.working {
             while !matches!(worker.load(Ordering::SeqCst), IDLE)

@@ -1,9 +1,8 @@
 //! Records the history of a register.
 
-use std::sync::{
-    Mutex, PoisonError,
-    atomic::{AtomicU64, Ordering},
-};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
 
 use crate::{Action, Operation};
 
@@ -40,12 +39,12 @@ impl<V> Recorder<V> {
     }
 
     fn push(&self, operation: Operation<V>) {
-        self.operations.lock().unwrap_or_else(PoisonError::into_inner).push(operation);
+        self.operations.lock().push(operation);
     }
 
     /// Returns the recorded history.
     #[must_use]
     pub fn into_operations(self) -> Vec<Operation<V>> {
-        self.operations.into_inner().unwrap_or_else(PoisonError::into_inner)
+        self.operations.into_inner()
     }
 }

@@ -4,12 +4,13 @@ use std::{
     io::Write,
     net::{IpAddr, Ipv4Addr},
     os::fd::AsFd,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     thread,
 };
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::topology::CLIENT;
+use parking_lot::Mutex;
 
 use super::{
     encryption::{epoch, lost, path},
@@ -40,7 +41,7 @@ struct Pcap(Arc<Mutex<Vec<u8>>>);
 
 impl Write for Pcap {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
+        self.0.lock().extend_from_slice(bytes);
         Ok(bytes.len())
     }
 
@@ -51,7 +52,7 @@ impl Write for Pcap {
 
 impl Pcap {
     fn bytes(&self) -> Vec<u8> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

@@ -3,11 +3,12 @@
 use std::{
     io::{BufRead, BufReader, Read},
     process::{Child, Stdio},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     thread,
 };
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually, run};
@@ -29,7 +30,7 @@ fn collect(stream: impl Read + Send + 'static) -> Arc<Mutex<Vec<String>>> {
     let seen = Arc::clone(&lines);
     thread::spawn(move || {
         for line in BufReader::new(stream).lines().map_while(Result::ok) {
-            seen.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+            seen.lock().push(line);
         }
     });
     lines
@@ -48,11 +49,11 @@ impl Follower {
     }
 
     fn lines(&self) -> Vec<String> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.lines.lock().clone()
     }
 
     fn errors(&self) -> Vec<String> {
-        self.errors.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.errors.lock().clone()
     }
 
     fn wait_for(&self, words: &[&str]) -> Result<()> {

@@ -37,11 +37,12 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-esp", &["mesh-types"]),
     ("mesh-vtep", &["mesh-types", "mesh-ebpf-abi", "mesh-ebpf-core", "mesh-esp", "mesh-paths"]),
     ("mesh-paths", &["mesh-types"]),
+    ("mesh-cipher", &[]),
     // `mesh-gossip` needs `mesh-paths` only to re-export its modules, so that import paths of
     // earlier releases keep working.
-    ("mesh-gossip", &["mesh-types", "mesh-paths"]),
+    ("mesh-gossip", &["mesh-cipher", "mesh-types", "mesh-paths"]),
     ("mesh-control", &["mesh-types"]),
-    ("mesh-raft", &["mesh-files", "mesh-control", "mesh-types"]),
+    ("mesh-raft", &["mesh-cipher", "mesh-files", "mesh-control", "mesh-types"]),
     ("mesh-pki", &["mesh-types", "mesh-control", "mesh-raft"]),
     (
         "mesh-rpc",
@@ -124,6 +125,7 @@ const SIMULATED: &[&str] = &[
     "mesh-esp",
     "mesh-paths",
     "mesh-gossip",
+    "mesh-cipher",
     "mesh-ebpf-core",
     "mesh-diagnosis",
 ];

@@ -3,11 +3,7 @@
 //! It starts once all nodes have joined, and knows the other hollow nodes from the start. The news
 //! of a thousand joins, passed on by a thousand members, is more than one machine can carry.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use bytes::BufMut as _;
@@ -17,13 +13,14 @@ use meshd::{
     rpc::{Route, RpcClient},
     tls::Expect,
 };
+use parking_lot::Mutex;
 use tokio::{
     net::UdpSocket,
     runtime::Handle,
     time::{Instant, timeout_at},
 };
 
-use super::{CALL_TIMEOUT, lock};
+use super::CALL_TIMEOUT;
 
 pub(super) struct Gossip {
     pub(super) identity: Member,
@@ -63,7 +60,7 @@ impl Gossip {
         nodes: BTreeMap<NodeNumber, Expected>,
         (peer, alive): (&Member, &[u8]),
     ) -> Result<()> {
-        let (now, mut core) = (self.start.elapsed(), lock(&self.core));
+        let (now, mut core) = (self.start.elapsed(), self.core.lock());
         core.set_members(now, nodes);
         // Without distances, a member gets more time to answer, as this machine may be busy.
         core.set_distances(BTreeMap::new());
@@ -73,16 +70,16 @@ impl Gossip {
     }
 
     pub(super) fn answer(&self, from: NodeId, request: &[u8]) -> Option<Vec<u8>> {
-        lock(&self.core).handle_sync(self.start.elapsed(), from, request).ok()
+        self.core.lock().handle_sync(self.start.elapsed(), from, request).ok()
     }
 
     /// Runs for ever. The syncs, which need a TLS handshake, run on the threads of `calls`.
     pub(super) async fn run(self: Arc<Self>, socket: UdpSocket, calls: Handle) {
         let mut buffer = vec![0; 2048];
         loop {
-            let due = self.start + lock(&self.core).next_timer().unwrap_or_default();
+            let due = self.start + self.core.lock().next_timer().unwrap_or_default();
             let received = timeout_at(due, socket.recv_from(&mut buffer)).await;
-            let (now, mut core) = (self.start.elapsed(), lock(&self.core));
+            let (now, mut core) = (self.start.elapsed(), self.core.lock());
             match received {
                 Ok(Ok((len, from))) => drop(core.handle_datagram_from(now, from, &buffer[..len])),
                 Ok(Err(_)) => {}
@@ -103,7 +100,7 @@ impl Gossip {
         let answer = self.client.call_bytes(to, expect, route, request.into(), CALL_TIMEOUT).await;
         self.client.forget(to);
         if let Ok(answer) = answer {
-            let _ = lock(&self.core).handle_sync_response(self.start.elapsed(), &peer, &answer);
+            let _ = self.core.lock().handle_sync_response(self.start.elapsed(), &peer, &answer);
         }
     }
 }

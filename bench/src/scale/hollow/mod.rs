@@ -15,7 +15,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     ops::Range,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -37,6 +37,7 @@ use meshd::{
     rpc::{RpcClient, RpcServer, client, messages::JoinRequest},
     tls::{ClientTls, ServerTls},
 };
+use parking_lot::Mutex;
 use tokio::{
     net::UdpSocket,
     runtime::{Builder, Handle, Runtime as Threads},
@@ -63,10 +64,6 @@ fn is_hollow(address: IpAddr) -> bool {
     matches!(address, IpAddr::V4(v4) if v4.octets()[..2] == [198, 18])
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// What all hollow nodes have seen.
 #[derive(Default)]
 pub(super) struct Tally {
@@ -82,11 +79,11 @@ pub(super) struct Tally {
 impl Tally {
     /// The number of sessions that have a leader, except those with the manager at `without`.
     pub(super) fn sessions(&self, without: Option<IpAddr>) -> usize {
-        lock(&self.managers).values().filter(|manager| Some(**manager) != without).count()
+        self.managers.lock().values().filter(|manager| Some(**manager) != without).count()
     }
 
     pub(super) fn nodes_with(&self, network: NetworkId) -> usize {
-        lock(&self.networks).get(&network).copied().unwrap_or(0)
+        self.networks.lock().get(&network).copied().unwrap_or(0)
     }
 
     /// The number of tasks that were ever assigned.
@@ -118,9 +115,9 @@ impl Fleet {
 
     /// Starts gossip, once all nodes have joined.
     pub(super) fn gossip(&self) -> Result<()> {
-        let members = std::mem::take(&mut *lock(&self.members));
+        let members = std::mem::take(&mut *self.members.lock());
         let identities = Vec::from_iter(members.iter().map(|member| member.identity));
-        let mut nodes = lock(&self.tally.real).clone();
+        let mut nodes = self.tally.real.lock().clone();
         let expected = |it: &Member| (it.number, Expected { id: it.id, address: it.address });
         nodes.extend(identities.iter().map(expected));
         let alive = gossip::all_alive(&identities);
@@ -153,7 +150,7 @@ impl Fleet {
         };
         let joins = indexes.map(|index| self.sessions.spawn(join(index)));
         for joined in self.sessions.block_on(join_all(joins)) {
-            lock(&self.members).push(joined?.context("joining a hollow node")?);
+            self.members.lock().push(joined?.context("joining a hollow node")?);
         }
         Ok(())
     }

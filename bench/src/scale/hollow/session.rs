@@ -30,7 +30,7 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-use super::{CALL_TIMEOUT, Tally, is_hollow, lock, tunnels::Tunnels};
+use super::{CALL_TIMEOUT, Tally, is_hollow, tunnels::Tunnels};
 
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
@@ -78,7 +78,7 @@ impl Session {
             for manager in &managers {
                 let began = Instant::now();
                 let _ = self.run_with(manager.address).await;
-                lock(&self.tally.managers).remove(&self.node);
+                self.tally.managers.lock().remove(&self.node);
                 if began.elapsed() > SILENCE_TIMEOUT {
                     pause = PAUSE.0;
                 }
@@ -104,9 +104,9 @@ impl Session {
                 let update = update.context("the session has ended")?;
                 self.apply(update.delta, update.assignments.unwrap_or_default());
                 if update.undecided {
-                    lock(&self.tally.managers).remove(&self.node);
+                    self.tally.managers.lock().remove(&self.node);
                 } else {
-                    lock(&self.tally.managers).insert(self.node, manager.ip());
+                    self.tally.managers.lock().insert(self.node, manager.ip());
                     last_quorum = Instant::now();
                 }
                 ensure!(last_quorum.elapsed() < SILENCE_TIMEOUT, "the manager has no leader");
@@ -128,9 +128,9 @@ impl Session {
                     self.real.insert(number, wanted);
                     self.tunnels.set_peers(delta.to, &self.real);
                     let expected = Expected { id, address: (address, GOSSIP_PORT).into() };
-                    lock(&self.tally.real).insert(number, expected);
+                    self.tally.real.lock().insert(number, expected);
                 }
-                Record::Network(it) => *lock(&self.tally.networks).entry(it.id).or_default() += 1,
+                Record::Network(it) => *self.tally.networks.lock().entry(it.id).or_default() += 1,
                 Record::Service(_) | Record::Endpoint(_) | Record::Policy(_) => {}
             }
         }

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Instant,
 };
 
@@ -16,9 +16,8 @@ use mesh_esp::{
     wire,
 };
 use mesh_types::{NodeNumber, Revision, Spi, record::NodeRecord};
+use parking_lot::Mutex;
 use tokio::net::UdpSocket;
-
-use super::lock;
 
 /// The length of a VXLAN header, which a probe in the encrypted tunnel lacks.
 const VXLAN: usize = 8;
@@ -49,17 +48,17 @@ impl Tunnels {
         }));
         let own = Arc::clone(&tunnels);
         let esp = UdpSocket::bind((ip, NodeRecord::ESP_PORT)).await?;
-        tokio::spawn(serve(esp, move |buffer, len| lock(&own.state).reflect(buffer, len)));
+        tokio::spawn(serve(esp, move |buffer, len| own.state.lock().reflect(buffer, len)));
         Ok(tunnels)
     }
 
     /// Sets the nodes that may agree on keys.
     pub(super) fn set_peers(&self, revision: Revision, peers: &BTreeMap<NodeNumber, Wanted>) {
-        lock(&self.state).keyring.set_wanted(self.start.elapsed(), revision, peers);
+        self.state.lock().keyring.set_wanted(self.start.elapsed(), revision, peers);
     }
 
     pub(super) fn answer(&self, request: Request) -> Option<Answer> {
-        let (now, State { keyring, peers, .. }) = (self.start.elapsed(), &mut *lock(&self.state));
+        let (now, State { keyring, peers, .. }) = (self.start.elapsed(), &mut *self.state.lock());
         keyring.handle_request(now, 0, request.from, request);
         while let Some((generation, new)) = keyring.poll_peers() {
             *peers = new;

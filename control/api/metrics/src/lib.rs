@@ -12,10 +12,10 @@ mod process;
 use std::{
     collections::BTreeMap,
     fmt::{self, Write as _},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, text},
@@ -123,20 +123,16 @@ impl Metric {
 
     /// Removes all series. Use this for metrics that are rebuilt at each scrape.
     pub fn clear(&self) {
-        self.lock().clear();
+        self.series.lock().clear();
     }
 
     fn change(&self, labels: &[&str], change: impl FnOnce(&mut Value)) {
         debug_assert_eq!(labels.len(), self.labels.len(), "{}", self.name);
         let key: Vec<String> = labels.iter().map(|&label| label.to_owned()).collect();
-        let mut series = self.lock();
+        let mut series = self.series.lock();
         if series.len() < SERIES_MAX || series.contains_key(&key) {
             change(series.entry(key).or_default());
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Vec<String>, Value>> {
-        self.series.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -149,7 +145,7 @@ impl Metric {
             Kind::Histogram => (self.name, MetricType::Histogram),
         };
         let mut family = encoder.encode_descriptor(name, self.help, None, kind)?;
-        let series = self.lock();
+        let series = self.series.lock();
         if series.is_empty() && self.labels.is_empty() && self.kind != Kind::Gauge {
             return self.encode_value(&mut family, &Value::default());
         }

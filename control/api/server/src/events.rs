@@ -299,7 +299,7 @@ pub use crate::node_api::events::{Feed, LocalEvents};
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
 
     use mesh_control::events::{Action, EventLog};
     use tokio::sync::watch;
@@ -402,7 +402,7 @@ mod tests {
         tokio::task::yield_now().await;
         for number in 1..100_u128 {
             add_network(&mut store, number);
-            let at = feed.log.lock().unwrap().poll(&store, 0);
+            let at = feed.log.lock().poll(&store, 0);
             next.send(at).unwrap();
             tokio::task::yield_now().await;
         }

@@ -15,11 +15,9 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use mesh_cipher::{Key, NONCE_LEN};
 use mesh_types::{ClusterId, Epoch};
-use ring::{
-    aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
-    hkdf::{HKDF_SHA256, Salt},
-};
+use ring::hkdf::{HKDF_SHA256, Salt};
 use thiserror::Error;
 
 /// The version of the format.
@@ -103,7 +101,7 @@ pub struct DatagramCipher {
     cluster: ClusterId,
     keys: Keyring,
     salt: [u8; SALT_LEN],
-    send_key: LessSafeKey,
+    send_key: Key,
     counter: u64,
     senders: BTreeMap<(u32, [u8; SALT_LEN]), Sender>,
     /// Counts the decrypted datagrams. Serves as the clock for evicting the least recently used
@@ -112,7 +110,7 @@ pub struct DatagramCipher {
 }
 
 struct Sender {
-    key: LessSafeKey,
+    key: Key,
     newest: u64,
     /// Bit n is set if the counter `newest - n` was received.
     seen: u128,
@@ -133,13 +131,16 @@ fn wire_epoch(epoch: Epoch) -> u32 {
     (epoch.get() & u64::from(u32::MAX)) as u32
 }
 
-fn derive(secret: &[u8; 32], salt: &[u8; SALT_LEN]) -> LessSafeKey {
+fn derive(secret: &[u8; 32], salt: &[u8; SALT_LEN]) -> Key {
     let prk = Salt::new(HKDF_SHA256, salt).extract(secret);
     let info: [&[u8]; 1] = [b"mesh gossip 1"];
     // HKDF fails only if the output exceeds 255 times the hash's length (RFC 5869 section 2.3).
     // This key is as long as one hash.
-    let okm = prk.expand(&info, &CHACHA20_POLY1305).expect("32 bytes are within HKDF's limit");
-    LessSafeKey::new(UnboundKey::from(okm))
+    let mut key = [0; 32];
+    prk.expand(&info, HKDF_SHA256)
+        .and_then(|okm| okm.fill(&mut key))
+        .expect("32 bytes are within HKDF's limit");
+    Key::new(&key)
 }
 
 /// Reads the sender's datagram counter from the header. The value is authentic only if the datagram
@@ -148,10 +149,10 @@ pub(crate) fn counter_of(datagram: &[u8]) -> Option<u64> {
     datagram.get(..HEADER_LEN)?.last_chunk().copied().map(u64::from_be_bytes)
 }
 
-fn nonce(counter: u64) -> Nonce {
+fn nonce(counter: u64) -> [u8; NONCE_LEN] {
     let mut bytes = [0; NONCE_LEN];
     bytes[NONCE_LEN - 8..].copy_from_slice(&counter.to_be_bytes());
-    Nonce::assume_unique_for_key(bytes)
+    bytes
 }
 
 impl DatagramCipher {
@@ -195,10 +196,7 @@ impl DatagramCipher {
         out.extend_from_slice(&self.salt);
         out.extend_from_slice(&self.counter.to_be_bytes());
         let aad = self.aad(&out);
-        let mut body = payload.to_vec();
-        self.send_key
-            .seal_in_place_append_tag(nonce(self.counter), Aad::from(aad), &mut body)
-            .ok()?;
+        let body = self.send_key.seal(nonce(self.counter), &aad, payload.to_vec())?;
         out.extend_from_slice(&body);
         Some(out)
     }
@@ -235,13 +233,7 @@ impl DatagramCipher {
                 &derived
             }
         };
-        let mut body = body.to_vec();
-        let aad = self.aad(header);
-        let length = key
-            .open_in_place(nonce(counter), Aad::from(aad), &mut body)
-            .map_err(|_| OpenError::Forged)?
-            .len();
-        body.truncate(length);
+        let body = key.open(nonce(counter), &self.aad(header), body).ok_or(OpenError::Forged)?;
         self.record_received(epoch, *salt, counter);
         Ok(body)
     }
@@ -295,6 +287,7 @@ pub type Sealer = DatagramCipher;
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce};
 
     use super::*;
 
@@ -371,6 +364,21 @@ mod tests {
     }
 
     proptest! {
+        /// Earlier releases encrypt with ring.
+        #[test]
+        fn a_datagram_has_the_bytes_that_ring_gives(
+            payload in prop::collection::vec(any::<u8>(), 0..MAX_DATAGRAM - OVERHEAD)
+        ) {
+            let header = [&[1, 0, 0, 0, 1][..], &[3; 16], &1u64.to_be_bytes()].concat();
+            let aad = Aad::from([&header[..], &5u128.to_be_bytes()].concat());
+            let prk = Salt::new(HKDF_SHA256, &[3; 16]).extract(&[7; 32]);
+            let key = prk.expand(&[b"mesh gossip 1"], &CHACHA20_POLY1305).unwrap().into();
+            let nonce = Nonce::assume_unique_for_key([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
+            let mut body = payload.clone();
+            LessSafeKey::new(key).seal_in_place_append_tag(nonce, aad, &mut body).unwrap();
+            prop_assert_eq!(cipher(5, 7, 3).seal(&payload).unwrap(), [header, body].concat());
+        }
+
         #[test]
         fn payloads_round_trip(
             payload in prop::collection::vec(any::<u8>(), 0..MAX_DATAGRAM - OVERHEAD)

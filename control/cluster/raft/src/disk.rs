@@ -11,10 +11,11 @@ use std::{
     io,
     os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use openraft::entry::RaftEntry;
+use parking_lot::Mutex;
 use redb::{Database, Durability, ReadableDatabase, TableDefinition, TableHandle};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use thiserror::Error;
@@ -184,7 +185,7 @@ impl Disk {
             .set_cache_size(4 << 20)
             .create_file(open_private(&path)?)
             .map_err(|error| cannot_open(&path, error))?;
-        let cipher = Arc::new(RecordCipher::new(key).map_err(|error| cannot_open(&path, error))?);
+        let cipher = Arc::new(RecordCipher::new(key));
         let meta = Arc::new(Meta { path, db, cipher: Arc::clone(&cipher) });
         meta.refuse_earlier_layout()?;
         // An empty transaction creates the table, so that reads always find it.
@@ -240,7 +241,7 @@ impl Disk {
     /// A follower can install the leader's snapshot while it is still building its own. The log is
     /// then purged up to the leader's snapshot, so the follower could not restart from the older.
     pub(crate) fn save_snapshot(&self, snapshot: &StoredSnapshot) -> Result<(), DiskError> {
-        let mut newest = self.newest_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest_snapshot.lock();
         if snapshot.meta.last_log_id < *newest {
             return Ok(());
         }

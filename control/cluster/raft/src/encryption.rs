@@ -2,18 +2,16 @@
 //! also serves as the checksum. A record's location is the associated data, so a record that was
 //! moved to another index or table fails to decrypt.
 
-use ring::{
-    aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
-    rand::{SecureRandom, SystemRandom},
-};
+use mesh_cipher::{Key, NONCE_LEN};
+use ring::rand::{SecureRandom, SystemRandom};
 use thiserror::Error;
 
 /// Why a record could not be encrypted or decrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum CipherError {
-    /// The key has the wrong length (cannot happen with 32 bytes).
-    #[error("the data key is unusable")]
-    Key,
+    /// The record is longer than the cipher allows (256 GiB).
+    #[error("it is too long to encrypt")]
+    TooLong,
     /// The system's random source failed to provide a nonce.
     #[error("the system's random source failed")]
     Random,
@@ -24,7 +22,7 @@ pub enum CipherError {
 
 /// Encrypts and decrypts records with one key.
 pub struct RecordCipher {
-    key: LessSafeKey,
+    key: Key,
     random: SystemRandom,
 }
 
@@ -36,12 +34,9 @@ impl std::fmt::Debug for RecordCipher {
 
 impl RecordCipher {
     /// Creates a cipher that uses `key`.
-    ///
-    /// # Errors
-    /// [`CipherError::Key`].
-    pub fn new(key: &[u8; 32]) -> Result<Self, CipherError> {
-        let key = UnboundKey::new(&CHACHA20_POLY1305, key).map_err(|_| CipherError::Key)?;
-        Ok(Self { key: LessSafeKey::new(key), random: SystemRandom::new() })
+    #[must_use]
+    pub fn new(key: &[u8; 32]) -> Self {
+        Self { key: Key::new(key), random: SystemRandom::new() }
     }
 
     /// Encrypts a record that will be stored at `location`. Returns the nonce, ciphertext and tag.
@@ -51,21 +46,12 @@ impl RecordCipher {
     /// joins again gets a new key.
     ///
     /// # Errors
-    /// [`CipherError::Random`].
-    pub fn seal(&self, location: &str, mut plain: Vec<u8>) -> Result<Vec<u8>, CipherError> {
+    /// [`CipherError::Random`] or [`CipherError::TooLong`].
+    pub fn seal(&self, location: &str, plain: Vec<u8>) -> Result<Vec<u8>, CipherError> {
         let mut nonce = [0; NONCE_LEN];
         self.random.fill(&mut nonce).map_err(|_| CipherError::Random)?;
-        self.key
-            .seal_in_place_append_tag(
-                Nonce::assume_unique_for_key(nonce),
-                Aad::from(location.as_bytes()),
-                &mut plain,
-            )
-            .map_err(|_| CipherError::Key)?;
-        let mut out = Vec::with_capacity(NONCE_LEN + plain.len());
-        out.extend_from_slice(&nonce);
-        out.append(&mut plain);
-        Ok(out)
+        let body = self.key.seal(nonce, location.as_bytes(), plain).ok_or(CipherError::TooLong)?;
+        Ok([&nonce[..], &body].concat())
     }
 
     /// Decrypts a record that was encrypted for the same `location`.
@@ -74,37 +60,39 @@ impl RecordCipher {
     /// [`CipherError::Open`].
     pub fn open(&self, location: &str, ciphertext: &[u8]) -> Result<Vec<u8>, CipherError> {
         let (nonce, body) = ciphertext.split_first_chunk::<NONCE_LEN>().ok_or(CipherError::Open)?;
-        let mut body = body.to_vec();
-        let length = self
-            .key
-            .open_in_place(
-                Nonce::assume_unique_for_key(*nonce),
-                Aad::from(location.as_bytes()),
-                &mut body,
-            )
-            .map_err(|_| CipherError::Open)?
-            .len();
-        body.truncate(length);
-        Ok(body)
+        self.key.open(*nonce, location.as_bytes(), body).ok_or(CipherError::Open)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 
     use super::*;
 
     proptest! {
+        /// Earlier releases encrypt with ring.
+        #[test]
+        fn a_record_has_the_bytes_that_ring_gives(
+            mut text in prop::collection::vec(any::<u8>(), 0..2000)
+        ) {
+            let record = RecordCipher::new(&[7; 32]).seal("log 1", text.clone()).unwrap();
+            let key = LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &[7; 32]).unwrap());
+            let nonce = Nonce::try_assume_unique_for_key(&record[..12]).unwrap();
+            key.seal_in_place_append_tag(nonce, Aad::from("log 1"), &mut text).unwrap();
+            prop_assert_eq!(&record[12..], &text[..]);
+        }
+
         #[test]
         fn only_an_intact_record_with_its_key_and_location_decrypts(
             plain: Vec<u8>, flip: prop::sample::Index, bit in 0u8..8,
         ) {
-            let cipher = RecordCipher::new(&[7; 32]).unwrap();
+            let cipher = RecordCipher::new(&[7; 32]);
             let ciphertext = cipher.seal("log 1", plain.clone()).unwrap();
             prop_assert_eq!(cipher.open("log 1", &ciphertext).unwrap(), plain);
             prop_assert_eq!(cipher.open("log 2", &ciphertext), Err(CipherError::Open));
-            let other_key = RecordCipher::new(&[8; 32]).unwrap();
+            let other_key = RecordCipher::new(&[8; 32]);
             prop_assert_eq!(other_key.open("log 1", &ciphertext), Err(CipherError::Open));
             let mut damaged = ciphertext.clone();
             damaged[flip.index(ciphertext.len())] ^= 1 << bit;

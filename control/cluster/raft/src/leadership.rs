@@ -3,12 +3,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Mutex, PoisonError},
     time::Duration,
 };
 
 use mesh_types::NodeNumber;
 use openraft::{RaftMetrics, ServerState, StorageError, errors::Fatal};
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::{
@@ -109,11 +109,11 @@ pub(crate) struct LastContact(Mutex<Option<Instant>>);
 
 impl LastContact {
     pub(crate) fn set(&self, now: Instant) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+        *self.0.lock() = Some(now);
     }
 
     fn get(&self) -> Option<Instant> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
     ops::{Bound, Range, RangeBounds},
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc},
+    sync::{Arc, mpsc},
     thread::{self, JoinHandle},
 };
 
@@ -23,6 +23,7 @@ use openraft::{
     RaftLogReader,
     storage::{IOFlushed, LogState, RaftLogStorage},
 };
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::{
@@ -156,10 +157,6 @@ enum Location {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn io_error(&self, path: &Path) -> impl Fn(io::Error) -> DiskError {
         let path = path.to_owned();
         move |source| DiskError::Log { path: path.clone(), source }
@@ -240,16 +237,16 @@ impl Log {
 
     /// Bytes appended since the last snapshot.
     pub(crate) fn bytes_since_snapshot(&self) -> u64 {
-        self.shared.state().bytes_since_snapshot
+        self.shared.state.lock().bytes_since_snapshot
     }
 
     /// Resets the count of appended bytes after a snapshot.
     pub(crate) fn reset_snapshot_bytes(&self) {
-        self.shared.state().bytes_since_snapshot = 0;
+        self.shared.state.lock().bytes_since_snapshot = 0;
     }
 
     fn log_state(&self) -> LogState<Types> {
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         LogState { last_purged_log_id: state.purged, last_log_id: state.last }
     }
 
@@ -290,7 +287,7 @@ impl Log {
         let permit =
             permit.map_err(|_| self.shared.io_error(&self.shared.dir)(writer_stopped()))?;
         let done = PendingAppend { notify, _permit: permit };
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         for (entry, ciphertext) in entries.into_iter().zip(&ciphertext) {
             let (id, next) = (entry.log_id, state.next());
             if state.last.is_some() && id.index != next {
@@ -309,7 +306,7 @@ impl Log {
 
     /// Locates the entries in a range, up to `limit` bytes. The first entry is always included.
     fn locations(&self, range: (Bound<u64>, Bound<u64>), limit: usize) -> Vec<Location> {
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         let first = state.segments.front().map_or(state.recent_from(), |segment| segment.first);
         let first = first.max(state.purged.map_or(0, |id| id.index + 1));
         let from = match range.0 {
@@ -388,7 +385,7 @@ impl Shared {
 
     /// Reads the segment files in `found`, and records in `State` where each entry is stored.
     fn load(&self, found: &[(u64, PathBuf)]) -> Result<(), DiskError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let purged_to = state.purged.map_or(0, |id| id.index + 1);
         for (at, (first, path)) in found.iter().enumerate() {
             let later = found.get(at + 1).map(|(later, _)| *later);
@@ -567,7 +564,7 @@ impl Writer {
     fn write(&self, first: u64, mut ciphertext: &[Vec<u8>]) -> Result<(), DiskError> {
         self.begin_at(first)?;
         while let Some(first) = ciphertext.first() {
-            let mut segment = match self.shared.state().segments.back() {
+            let mut segment = match self.shared.state.lock().segments.back() {
                 Some(segment) => {
                     (Arc::clone(&segment.file), segment.end, segment.bytes, segment.path.clone())
                 }
@@ -575,11 +572,11 @@ impl Writer {
             };
             let space_left = |end: u32, bytes: u64| bytes.saturating_sub(end.into()) as usize;
             if space_left(segment.1, segment.2) < segment::size(first.len()) {
-                let next = self.shared.state().written();
+                let next = self.shared.state.lock().written();
                 let bytes = FILE_BYTES.max((segment::HEADER + segment::size(first.len())) as u64);
                 let new = self.shared.create(next, bytes)?;
                 segment = (Arc::clone(&new.file), new.end, new.bytes, new.path.clone());
-                let mut state = self.shared.state();
+                let mut state = self.shared.state.lock();
                 // Files are named after their first index. So if the last file was empty but too
                 // small for this entry, the new file has just overwritten it. Drop it from the
                 // list.
@@ -600,7 +597,7 @@ impl Writer {
             }
             let written = file.write_all_at(&out, begin.into()).and_then(|()| file.sync_data());
             written.map_err(self.shared.io_error(&path))?;
-            let mut state = self.shared.state();
+            let mut state = self.shared.state.lock();
             if let Some(segment) = state.segments.back_mut() {
                 segment.records.append(&mut records);
                 segment.end = begin + out.len() as u32;
@@ -613,7 +610,7 @@ impl Writer {
 
     /// If the log is empty, replaces its only segment file with one that starts at index `first`.
     fn begin_at(&self, first: u64) -> Result<(), DiskError> {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         let Some(segment) = state.segments.back() else { return Ok(()) };
         if segment.records.is_empty() && segment.first != first && state.segments.len() == 1 {
             let old = segment.path.clone();
@@ -628,7 +625,7 @@ impl Writer {
     /// Removes all entries after `last`.
     fn truncate(&mut self, last: Option<LogId>) -> Result<(), DiskError> {
         let new_next = last.map_or(0, |id| id.index + 1);
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         state.retain_recent(|index| index < new_next);
         if state.next() > new_next {
             state.last = last.or(state.purged);
@@ -659,7 +656,7 @@ impl Writer {
     /// with `save_purged`.
     fn purge(&mut self, upto: LogId) -> Result<(), DiskError> {
         let new_first = upto.index + 1;
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         state.retain_recent(|index| index >= new_first);
         state.purged = Some(upto);
         let purges_all = state.last.is_none_or(|last| last.index <= upto.index);
@@ -678,7 +675,7 @@ impl Writer {
             // next start would report the log as lost.
             let segment = self.shared.create(new_first, FILE_BYTES)?;
             removed.retain(|old: &Segment| old.path != segment.path);
-            self.shared.state().segments.push_back(segment);
+            self.shared.state.lock().segments.push_back(segment);
         }
         for segment in removed {
             fs::remove_file(&segment.path).map_err(self.shared.io_error(&segment.path))?;

@@ -13,7 +13,7 @@ use crate::{
 impl Disk {
     /// Flips a bit of a stored entry, as a bad disk would.
     pub(crate) fn damage(&self, index: u64) {
-        let segments = self.log().shared.state().segments.clone();
+        let segments = self.log().shared.state.lock().segments.clone();
         let segment = segments.iter().rfind(|segment| segment.first <= index).unwrap();
         let record = segment.records[(index - segment.first) as usize].clone();
         let at = u64::from(record.start + record.end) / 2;
@@ -152,7 +152,7 @@ async fn segments_are_created_and_purged() {
     append(&mut log, (0..40).map(|index| entry(1, index, 100_000)).collect()).await;
     let count = || fs::read_dir(dir.path().join("log")).unwrap().count();
     assert!(count() >= 4, "{}", count());
-    let held = log.disk.log().shared.state().recent_bytes;
+    let held = log.disk.log().shared.state.lock().recent_bytes;
     assert!(held <= MEMORY_BYTES, "{held} bytes in memory");
     // Entries that were evicted from memory are read from the files.
     assert_eq!(ids(&mut log).await.len(), 40);
@@ -186,7 +186,7 @@ async fn a_torn_write_is_not_corruption() {
     let mut log = open(&dir);
     append(&mut log, vec![entry(1, 0, 100), entry(1, 1, 100)]).await;
     append(&mut log, vec![entry(1, 2, 3000)]).await;
-    let segment = log.disk.log().shared.state().segments.back().unwrap().clone();
+    let segment = log.disk.log().shared.state.lock().segments.back().unwrap().clone();
     drop(log);
     // Simulate a write whose last sectors never reached the disk.
     segment.file.write_all_at(&[0; 2000], u64::from(segment.end) - 2000).unwrap();

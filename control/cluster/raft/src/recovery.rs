@@ -89,7 +89,7 @@ pub fn stage(config: &RaftConfig, store: Store) -> Result<(), DiskError> {
         let meta =
             SnapshotMeta { last_log_id: last, last_membership: Membership::new(last, membership) };
         let snapshot = StoredSnapshot { meta, data: state_machine::snapshot_of(store)? };
-        let ciphertext = RecordCipher::new(&config.data_key)?.seal(SEED, encode(&snapshot)?)?;
+        let ciphertext = RecordCipher::new(&config.data_key).seal(SEED, encode(&snapshot)?)?;
         DirBuilder::new().recursive(true).mode(0o700).create(&config.dir)?;
         // All attempts use the same temporary file, so that failed attempts do not pile up.
         Ok(Replacement::of(&path).via(config.dir.join(SEED)).mode(0o600).write(&ciphertext)?)
@@ -105,7 +105,7 @@ pub(crate) fn install(dir: &Path, voter: NodeNumber, key: &[u8; 32]) -> Result<(
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         read => read.map_err(failed)?,
     };
-    let plain = RecordCipher::new(key).and_then(|cipher| cipher.open(SEED, &ciphertext));
+    let plain = RecordCipher::new(key).open(SEED, &ciphertext);
     let plain = plain.map_err(|error| cannot_open(&path, error))?;
     let snapshot: StoredSnapshot = decode(&plain).map_err(|error| cannot_open(&path, error))?;
     for removed in [

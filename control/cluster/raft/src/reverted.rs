@@ -4,12 +4,10 @@
 //! ignores its answers, so that it counts towards no quorum, and the daemon gives it a new voter
 //! number.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::{async_runtime::watch::WatchReceiver as _, raft::AppendEntriesRequest};
+use parking_lot::Mutex;
 
 use crate::{
     handle::Core,
@@ -39,13 +37,9 @@ pub(crate) struct Append {
 }
 
 impl Followers {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Follower>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes an append to follower `id`. Returns `None` if it must not be sent.
     pub(crate) fn sending(&self, id: u64, request: &AppendEntriesRequest<Types>) -> Option<Append> {
-        let (vote, mut all) = (request.vote, self.lock());
+        let (vote, mut all) = (request.vote, self.0.lock());
         let fresh = || Follower { vote, acknowledged: None, is_reverted: false };
         let follower = all.entry(id).or_insert_with(fresh);
         if follower.vote < vote {
@@ -59,7 +53,7 @@ impl Followers {
 
     /// Records that follower `id` has stored an append.
     pub(crate) fn stored(&self, id: u64, append: &Append) {
-        if let Some(follower) = self.lock().get_mut(&id).filter(|it| it.vote == append.vote) {
+        if let Some(follower) = self.0.lock().get_mut(&id).filter(|it| it.vote == append.vote) {
             follower.acknowledged = follower.acknowledged.max(append.last);
         }
     }
@@ -67,7 +61,7 @@ impl Followers {
     /// Records that follower `id` lacks the entry before an append. Returns whether that shows
     /// that its log went back.
     pub(crate) fn conflicted(&self, id: u64, append: &Append) -> bool {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let follower = all.get_mut(&id).filter(|it| append.must_match && it.vote == append.vote);
         let Some(follower) = follower else { return false };
         if !std::mem::replace(&mut follower.is_reverted, true) {
@@ -80,7 +74,7 @@ impl Followers {
     /// voters, then the rest. A learner has no vote, and a removal needs a quorum of the others.
     pub(crate) fn reverted(&self, core: &Core) -> (Vec<u64>, Vec<u64>) {
         let metrics = core.metrics();
-        let (metrics, all) = (metrics.borrow_watched(), self.lock());
+        let (metrics, all) = (metrics.borrow_watched(), self.0.lock());
         let reverted = all.iter().filter(|(_, it)| it.is_reverted && it.vote == metrics.vote);
         let reverted: BTreeSet<u64> = reverted.map(|(id, _)| *id).collect();
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
@@ -94,7 +88,7 @@ impl Followers {
         for id in self.reverted(core).1 {
             // An error means that this node no longer replicates to the follower.
             let _ = core.trigger().allow_next_revert(&id, true).await;
-            self.lock().remove(&id);
+            self.0.lock().remove(&id);
         }
     }
 }

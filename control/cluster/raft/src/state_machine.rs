@@ -3,7 +3,7 @@
 use std::{
     collections::{HashSet, VecDeque},
     io,
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
+    sync::Arc,
     time::Instant,
 };
 
@@ -14,6 +14,7 @@ use openraft::{
     EntryPayload, RaftSnapshotBuilder,
     storage::{EntryResponder, RaftStateMachine},
 };
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -58,30 +59,20 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    // Ignore poisoning: a panic in `apply` stops raft permanently, but readers may still read the
-    // store.
-    fn state(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn state_mut(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn read<R>(&self, f: impl FnOnce(&Store) -> R) -> R {
-        f(&self.state().image.store)
+        f(&self.state.read().image.store)
     }
 
     /// The ids of the writes applied, oldest first.
     #[cfg(test)]
     pub(crate) fn writes(&self) -> Vec<WriteId> {
-        self.state().image.recent.iter().map(|(id, _)| *id).collect()
+        self.state.read().image.recent.iter().map(|(id, _)| *id).collect()
     }
 
     /// The log indexes of the applied writes.
     #[cfg(test)]
     pub(crate) fn written_at(&self) -> std::collections::BTreeSet<u64> {
-        self.state().image.recent.iter().map(|(_, answer)| answer.index).collect()
+        self.state.read().image.recent.iter().map(|(_, answer)| answer.index).collect()
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<Revision> {
@@ -89,7 +80,7 @@ impl Shared {
     }
 
     fn notify_watchers(&self) {
-        let revision = self.state().image.store.revision;
+        let revision = self.state.read().image.store.revision;
         self.revision.send_if_modified(|known| {
             let newer = *known != revision;
             *known = revision;
@@ -169,7 +160,7 @@ impl Machine {
 
     /// Applies the `entries` that the snapshot does not include, and returns the resulting store.
     pub(crate) fn replay(self, entries: Vec<Entry>) -> io::Result<Store> {
-        let mut state = self.shared.state_mut();
+        let mut state = self.shared.state.write();
         let applied = state.applied.map(|id| id.index);
         for entry in entries.into_iter().filter(|entry| Some(entry.log_id.index) > applied) {
             check_level(&entry)?;
@@ -245,7 +236,7 @@ impl RaftSnapshotBuilder<Types> for Machine {
             // Encode a copy, because encoding takes several times as long, and writes must go on.
             let (meta, image) = {
                 let _copying = shared.copying.blocking_lock();
-                let state = shared.state();
+                let state = shared.state.read();
                 let meta = SnapshotMeta {
                     last_log_id: state.applied,
                     last_membership: state.membership.clone(),
@@ -269,7 +260,7 @@ impl RaftStateMachine<Types> for Machine {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
-        let state = self.shared.state();
+        let state = self.shared.state.read();
         Ok((state.applied, state.membership.clone()))
     }
 
@@ -281,7 +272,7 @@ impl RaftStateMachine<Types> for Machine {
             check_level(&entry)?;
             let copying = self.shared.copying.lock().await;
             let began = Instant::now();
-            let reply = self.shared.state_mut().apply(entry);
+            let reply = self.shared.state.write().apply(entry);
             drop(copying);
             (self.observe)(Timed::Apply, began.elapsed());
             // Publish the new revision before answering the proposer, because the proposer may read
@@ -303,7 +294,7 @@ impl RaftStateMachine<Types> for Machine {
         let state = restore(&stored.meta, &stored.data)?;
         blocking(&self.disk, move |disk| disk.save_snapshot(&stored)).await?;
         let _copying = self.shared.copying.lock().await;
-        *self.shared.state_mut() = state;
+        *self.shared.state.write() = state;
         self.shared.notify_watchers();
         Ok(())
     }

@@ -9,7 +9,7 @@ mod tunnels;
 use std::{
     collections::HashMap,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError, RwLock, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -25,6 +25,7 @@ use mesh_types::{
     NodeId,
     traffic_report::{ConnectionBatch, ConnectionsRequest},
 };
+use parking_lot::{Mutex, RwLock};
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 use tokio::{
@@ -178,7 +179,7 @@ impl RpcClient {
     }
 
     fn tls(&self) -> ClientTls {
-        self.shared.tls.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.tls.read().clone()
     }
 
     /// Tests a node's private address by calling it over a new connection. The call never falls
@@ -198,7 +199,7 @@ impl RpcClient {
         let (sender, _) = opened.map_err(|why| unreachable(key, why))?;
         let connection = Some(Connection { sender, users: Arc::default() });
         let (client, slot) = (self.unconnected(), Slot { connection, ..Slot::default() });
-        client.slots().insert(key, Arc::new(tokio::sync::Mutex::new(slot)));
+        client.shared.slots.lock().insert(key, Arc::new(tokio::sync::Mutex::new(slot)));
         client.call(address, key.1, Route::Neighbour, &request, timeout).await
     }
 
@@ -224,9 +225,9 @@ impl RpcClient {
 
     /// Uses a renewed certificate for all new connections, and drops the pooled connections.
     pub fn set_tls(&self, tls: ClientTls) {
-        *self.shared.tls.write().unwrap_or_else(PoisonError::into_inner) = tls;
-        self.slots().clear();
-        *self.task_client() = None;
+        *self.shared.tls.write() = tls;
+        self.shared.slots.lock().clear();
+        *self.shared.task_client.lock() = None;
     }
 
     /// Sets each node's distance, by address: how much longer its round-trip time is than on a LAN.
@@ -243,15 +244,7 @@ impl RpcClient {
 
     /// Drops the pooled connections to a peer that has left permanently.
     pub fn forget(&self, address: SocketAddr) {
-        self.slots().retain(|(at, _), _| *at != address);
-    }
-
-    fn task_client(&self) -> std::sync::MutexGuard<'_, Option<Self>> {
-        self.shared.task_client.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn slots(&self) -> std::sync::MutexGuard<'_, HashMap<Key, Arc<tokio::sync::Mutex<Slot>>>> {
-        self.shared.slots.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.slots.lock().retain(|(at, _), _| *at != address);
     }
 
     /// Sends one request and waits for its response.
@@ -363,7 +356,8 @@ impl RpcClient {
         request: &TaskApiRequest,
         timeout: Duration,
     ) -> Result<FrameReader<TaskApiOutput>, CallError> {
-        let client = self.task_client().get_or_insert_with(|| self.unconnected()).clone();
+        let client =
+            self.shared.task_client.lock().get_or_insert_with(|| self.unconnected()).clone();
         client.shared.directory.send_replace(self.directory());
         let (key, timeout) = ((address, Expect::Manager), self.timeout(address, timeout));
         client.stream(key, Route::TaskApi, request, timeout, FRAME_LIMIT).await
@@ -480,7 +474,7 @@ impl RpcClient {
 
     /// Returns the connection to the peer, and opens it if necessary.
     async fn connected(&self, key: Key) -> Result<Connection, CallError> {
-        let slot = Arc::clone(self.slots().entry(key).or_default());
+        let slot = Arc::clone(self.shared.slots.lock().entry(key).or_default());
         let mut slot = slot.lock_owned().await;
         if let Some(open) = slot.connection.as_ref().filter(|open| !open.sender.is_closed()) {
             return Ok(open.clone());
@@ -526,7 +520,7 @@ async fn close_when_idle(pool: Weak<Shared>, key: Key, users: Weak<()>) {
     while users.strong_count() > 0 {
         sleep(TUNNEL_IDLE_CHECK).await;
         let Some(shared) = pool.upgrade() else { return };
-        let mut slots = shared.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = shared.slots.lock();
         let is_idle = |open: &Connection| {
             Arc::as_ptr(&open.users) == users.as_ptr() && users.strong_count() == 1
         };

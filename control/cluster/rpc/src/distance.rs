@@ -1,11 +1,8 @@
 //! Extends the timeouts of calls to far nodes. Callers state the timeout that suits a LAN.
 
-use std::{
-    collections::HashMap,
-    net::IpAddr,
-    sync::{PoisonError, RwLock},
-    time::Duration,
-};
+use std::{collections::HashMap, net::IpAddr, time::Duration};
+
+use parking_lot::RwLock;
 
 /// A call's timeout is extended by this many round trips. A call on a new connection takes three,
 /// for TCP, TLS and the request. An RPC tunnel doubles that, and a lost segment costs two more.
@@ -17,14 +14,14 @@ pub(crate) struct Distances(RwLock<HashMap<IpAddr, Duration>>);
 
 impl Distances {
     pub(crate) fn set(&self, distances: HashMap<IpAddr, Duration>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = distances;
+        *self.0.write() = distances;
     }
 
     /// Returns the timeout for a call to `address`: `lan_timeout`, extended according to that
     /// node's extra round-trip time. An unknown address gets the same timeout as the most distant
     /// known node.
     pub(crate) fn extend(&self, address: IpAddr, lan_timeout: Duration) -> Duration {
-        let distances = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let distances = self.0.read();
         let distance = distances.get(&address).or_else(|| distances.values().max());
         lan_timeout.saturating_add(distance.copied().unwrap_or_default() * ROUND_TRIPS)
     }

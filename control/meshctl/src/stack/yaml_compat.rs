@@ -3,6 +3,9 @@
 //! Docker's reader descends from libyaml. It ignores the indentation inside brackets and quotes,
 //! and allows `"a"#comment`, `[cat, -]`, `"it\'s"` and a tab after a colon. The rewritten text has
 //! the same values on the same lines, so that our parser's errors still point to the right place.
+//!
+//! `libyaml-safer` 0.3 cannot replace this, because it panics if a file ends within a line of a
+//! block scalar, or after a backslash in quotes.
 
 /// No more indentation is added once the output has this size, so that a crafted file cannot
 /// exhaust memory.

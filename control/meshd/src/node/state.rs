@@ -2,7 +2,7 @@
 
 use std::{
     os::unix::fs::PermissionsExt,
-    sync::{Arc, Mutex, PoisonError, RwLock, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -10,6 +10,7 @@ use anyhow::{Context, Result};
 use mesh_server::{audit::Trail, events::LocalEvents};
 use mesh_types::error_chain;
 use mesh_volume::Volumes;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::OnceCell;
 
 use super::{
@@ -110,11 +111,11 @@ impl Node {
     }
 
     pub(super) fn state(&self) -> State {
-        self.state.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.state.read().clone()
     }
 
     pub(super) fn set_state(&self, state: State) {
-        *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
+        *self.state.write() = state;
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -11,6 +11,7 @@ use anyhow::Context as _;
 use mesh_executor::{Executor, FoundState, persist};
 use mesh_metrics::list;
 use mesh_types::{TaskId, record::NO_SERVICE, task::TaskSet};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, mpsc, oneshot, watch},
     time::{sleep, timeout_at},
@@ -305,7 +306,7 @@ impl Driver {
         work: impl FnOnce(&mut StateFile) -> std::io::Result<T> + Send + 'static,
     ) -> Option<T> {
         let state_file = Arc::clone(&self.state_file);
-        let work = move || work(&mut state_file.lock().unwrap_or_else(PoisonError::into_inner));
+        let work = move || work(&mut state_file.lock());
         let result = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other);
         let value = persist::note(&self.runner.config.file(), result.flatten());
         if value.is_none() {

@@ -1,12 +1,7 @@
 //! Secrets and configs of this node's tasks. They are fetched before a task is prepared, and stay
 //! in memory while the task is assigned, because it may have to restart without a manager.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use mesh_executor::{Executor, TaskFile};
@@ -16,6 +11,7 @@ use mesh_types::{
     task::TaskAssignment,
     template::{self, LookupFn, NodeFacts},
 };
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 /// The delay between requests while the managers cannot answer.
@@ -52,10 +48,6 @@ type Contents = BTreeMap<SecretId, SecretContent>;
 pub(super) struct SecretCache(Mutex<BTreeMap<TaskId, Vec<Sensitive>>>);
 
 impl SecretCache {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<TaskId, Vec<Sensitive>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Fetches a task's secrets and configs into the cache. While they are not available yet, it
     /// retries indefinitely and passes the reason to `report`.
     ///
@@ -72,7 +64,7 @@ impl SecretCache {
         report: impl Fn(String),
     ) -> Result<(), String> {
         let references = &task.spec.container.payloads;
-        if references.is_empty() || self.lock().contains_key(&task.id) {
+        if references.is_empty() || self.0.lock().contains_key(&task.id) {
             return Ok(());
         }
         let (mut contents, mut reported) = (Contents::new(), String::new());
@@ -120,7 +112,7 @@ impl SecretCache {
 
     /// Stores the contents of a task's files. Tasks with equal contents share the memory.
     fn store(&self, task: TaskId, mut files: Vec<Sensitive>) {
-        let mut cached = self.lock();
+        let mut cached = self.0.lock();
         for data in &mut files {
             if let Some(same) = cached.values().flatten().find(|other| *other == data) {
                 *data = same.clone();
@@ -132,7 +124,7 @@ impl SecretCache {
     /// The files of a task.
     pub(super) fn files(&self, task: &TaskAssignment) -> Result<Vec<TaskFile>, String> {
         let wanted = &task.spec.container.payloads;
-        let cached = self.lock().get(&task.id).cloned().unwrap_or_default();
+        let cached = self.0.lock().get(&task.id).cloned().unwrap_or_default();
         if cached.len() != wanted.len() {
             return Err("this node did not receive the task's secrets and configs".to_owned());
         }
@@ -145,7 +137,7 @@ impl SecretCache {
 
     /// Drops a task's secrets and configs.
     pub(super) fn forget(&self, task: TaskId) {
-        self.lock().remove(&task);
+        self.0.lock().remove(&task);
     }
 }
 
@@ -231,7 +223,7 @@ mod tests {
 
     impl FakeSource {
         fn set(&self, contents: Option<Vec<SecretContent>>) {
-            *self.0.lock().unwrap() = contents;
+            *self.0.lock() = contents;
         }
     }
 
@@ -242,7 +234,7 @@ mod tests {
             _: TaskId,
             id: SecretId,
         ) -> Result<Option<SecretContent>, SecretError> {
-            let contents = self.0.lock().unwrap().clone();
+            let contents = self.0.lock().clone();
             let contents = contents.ok_or(SecretError::NotYet("no manager answers".into()))?;
             Ok(contents.into_iter().find(|content| content.id == id))
         }
@@ -275,8 +267,7 @@ mod tests {
         let task = task(1, &[(SecretKind::Secret, "key"), (SecretKind::Config, "/etc/site")]);
         let (secrets, source, reported) =
             (SecretCache::default(), FakeSource::default(), Mutex::new(vec![]));
-        let fetch =
-            secrets.fetch(&source, &task, NODE, |reason| reported.lock().unwrap().push(reason));
+        let fetch = secrets.fetch(&source, &task, NODE, |reason| reported.lock().push(reason));
         tokio::pin!(fetch);
         let early = tokio::time::timeout(RETRY_DELAY / 10, &mut fetch).await;
         assert!(early.is_err(), "the fetch must wait for a manager");
@@ -284,7 +275,7 @@ mod tests {
         source.set(Some(vec![content(1, "k", false), content(2, template, true)]));
         fetch.await.unwrap();
         let reason = "waiting for the task's secrets and configs: no manager answers";
-        assert_eq!(*reported.lock().unwrap(), [reason]);
+        assert_eq!(*reported.lock(), [reason]);
         let files = secrets.files(&task).unwrap();
         let actual: Vec<_> =
             files.iter().map(|file| (file.path.to_str().unwrap(), file.data.bytes())).collect();

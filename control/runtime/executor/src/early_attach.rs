@@ -8,12 +8,12 @@ use std::{
     collections::BTreeMap,
     io,
     os::{fd::OwnedFd, unix::net::UnixStream},
-    sync::{Mutex, MutexGuard, PoisonError},
 };
 
 use async_trait::async_trait;
 use mesh_types::TaskId;
 use nix::{fcntl::OFlag, unistd::pipe2};
+use parking_lot::Mutex;
 use tokio::{net::unix::pipe, sync::oneshot};
 
 use crate::{
@@ -39,10 +39,6 @@ struct Client {
 }
 
 impl PendingClients {
-    fn clients(&self) -> MutexGuard<'_, BTreeMap<TaskId, Vec<Client>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Opens a client's attach session. It carries no output until [`Self::connect`] hands it to
     /// the shim.
     pub(crate) fn add(&self, task: TaskId, with_stdin: bool) -> io::Result<ExecSession> {
@@ -50,7 +46,7 @@ impl PendingClients {
         let (stdout_reader, stdout) = pipe2(OFlag::O_CLOEXEC)?;
         let (stderr_reader, stderr) = pipe2(OFlag::O_CLOEXEC)?;
         let (control, pending) = oneshot::channel();
-        let mut by_task = self.clients();
+        let mut by_task = self.0.lock();
         let clients = by_task.entry(task).or_default();
         clients.retain(|client| !client.control.is_closed());
         if clients.len() >= SESSIONS_MAX {
@@ -70,7 +66,7 @@ impl PendingClients {
     /// Hands the waiting clients to the shim. The shim serves connections in the order of their
     /// arrival, so the clients are attached before it handles a later start request.
     pub(crate) async fn connect(&self, task: TaskId, dir: &TaskDir) {
-        let clients = self.clients().remove(&task).unwrap_or_default();
+        let clients = self.0.lock().remove(&task).unwrap_or_default();
         for client in clients {
             if let Err(error) = client.connect(task, dir).await {
                 tracing::debug!(%task, %error, "cannot attach a client");
@@ -80,7 +76,7 @@ impl PendingClients {
 
     /// Ends the sessions of the waiting clients. Called when the container is not going to start.
     pub(crate) fn dismiss(&self, task: TaskId) {
-        self.clients().remove(&task);
+        self.0.lock().remove(&task);
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
     fs, io,
     os::unix::ffi::OsStrExt as _,
     path::{Component, Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -16,6 +16,7 @@ use mesh_types::{
     task::TaskAssignment,
 };
 use mesh_volume::{NewVolume, Volumes};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -286,7 +287,7 @@ fn new_volume(source: &MountSource) -> NewVolume {
 
 /// Checks that a bind source exists on this node, and creates it if `create` is set.
 fn find_source(path: &Path, create: bool) -> Result<(), String> {
-    let pending = || PENDING_CHECKS.lock().unwrap_or_else(PoisonError::into_inner);
+    let pending = || PENDING_CHECKS.lock();
     let check = (path.to_owned(), Instant::now());
     let mut checks = pending();
     if checks.iter().any(|(other, since)| other == path && since.elapsed() > SOURCE_TIMEOUT) {
@@ -380,7 +381,7 @@ mod tests {
         find_source(&dir, false).unwrap();
         // Simulate a check that has been hanging.
         let since = Instant::now().checked_sub(2 * SOURCE_TIMEOUT).unwrap();
-        PENDING_CHECKS.lock().unwrap().push((dir.clone(), since));
+        PENDING_CHECKS.lock().push((dir.clone(), since));
         assert!(find_source(&dir, false).unwrap_err().contains("still waiting for"));
         find_source(&std::env::temp_dir(), false).unwrap();
         fs::remove_dir(&dir).unwrap();

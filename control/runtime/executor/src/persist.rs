@@ -7,12 +7,12 @@ use std::{
     fs::File,
     io,
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
 use mesh_files::Replacement;
 pub use mesh_files::temporary;
+use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate};
 
 /// The delay before a failed write is tried again.
@@ -59,14 +59,14 @@ pub fn reserve(file: &File, offset: u64, bytes: u64) {
 pub fn note<T>(path: &Path, result: Result<T, impl Display>) -> Option<T> {
     match result {
         Ok(value) => {
-            if failures().remove(path).is_some() {
+            if FAILING.lock().remove(path).is_some() {
                 tracing::info!(path = %path.display(), "state is persisted again");
             }
             Some(value)
         }
         Err(error) => {
             let error = format!("{error:#}");
-            if failures().insert(path.to_owned(), (error.clone(), Instant::now())).is_none() {
+            if FAILING.lock().insert(path.to_owned(), (error.clone(), Instant::now())).is_none() {
                 tracing::error!(path = %path.display(), error, "cannot persist state: retrying");
             }
             None
@@ -77,13 +77,9 @@ pub fn note<T>(path: &Path, result: Result<T, impl Display>) -> Option<T> {
 /// One of the files that this process cannot write at present, with the error.
 #[must_use]
 pub fn failing() -> Option<(PathBuf, String)> {
-    let mut failures = failures();
+    let mut failures = FAILING.lock();
     failures.retain(|_, (_, at)| at.elapsed() < FAILURE_EXPIRY);
     failures.first_key_value().map(|(path, (error, _))| (path.clone(), error.clone()))
-}
-
-fn failures() -> MutexGuard<'static, BTreeMap<PathBuf, (String, Instant)>> {
-    FAILING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

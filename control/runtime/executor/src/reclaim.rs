@@ -7,10 +7,12 @@
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 use crate::{cgroup::Cgroup, sys};
 
@@ -39,36 +41,32 @@ struct State {
 impl Reclaimer {
     /// Called when a task has ended. Its cgroups are removed as soon as they are empty.
     pub(crate) fn ended(self: &Arc<Self>, cgroup: PathBuf, twins: Vec<PathBuf>) {
-        self.state().cgroups.insert(cgroup, (twins, Instant::now()));
+        self.0.lock().cgroups.insert(cgroup, (twins, Instant::now()));
         self.wake();
     }
 
     /// Cancels the pending removal of a cgroup, since its task may be started again.
     pub(crate) fn cancel(&self, cgroup: &Path) {
-        self.state().cgroups.remove(cgroup);
+        self.0.lock().cgroups.remove(cgroup);
     }
 
     /// Starts the background thread. If it is running already, postpones its trimming of the heap.
     pub(crate) fn wake(self: &Arc<Self>) {
-        if self.state().active.replace(Instant::now()).is_none() {
+        if self.0.lock().active.replace(Instant::now()).is_none() {
             let reclaimer = Arc::clone(self);
             let thread = thread::Builder::new().name("reclaim".to_owned());
             if thread.spawn(move || reclaimer.run()).is_err() {
-                self.state().active = None;
+                self.0.lock().active = None;
             }
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn run(&self) {
         loop {
             thread::sleep(POLL);
-            let cgroups: Vec<PathBuf> = self.state().cgroups.keys().cloned().collect();
+            let cgroups: Vec<PathBuf> = self.0.lock().cgroups.keys().cloned().collect();
             cgroups.iter().for_each(|cgroup| self.try_remove(cgroup));
-            let mut state = self.state();
+            let mut state = self.0.lock();
             if state.cgroups.is_empty() && state.active.is_none_or(|at| at.elapsed() >= QUIET) {
                 state.active = None;
                 drop(state);
@@ -80,7 +78,7 @@ impl Reclaimer {
     /// Tries to remove an ended task's cgroups. The lock is held throughout, so that no removal is
     /// in progress once [`Self::cancel`] returns and the task starts again.
     fn try_remove(&self, path: &Path) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let Some((twins, since)) = state.cgroups.get(path) else { return };
         if Cgroup::new(path).remove(twins, Duration::ZERO).is_ok()
             || since.elapsed() > EMPTY_TIMEOUT

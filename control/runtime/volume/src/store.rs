@@ -13,7 +13,7 @@ use std::{
     io,
     os::unix::fs::{DirBuilderExt, MetadataExt},
     path::{Path, PathBuf},
-    sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     thread,
     time::Instant,
 };
@@ -21,6 +21,7 @@ use std::{
 use jiff::Timestamp;
 use mesh_files::Replacement;
 use mesh_types::{spec::Labels, volume::volume_error};
+use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -213,7 +214,12 @@ impl Volumes {
 
     /// Lists all volumes, sorted by name.
     pub fn list(&self) -> Vec<Volume> {
-        self.0.entries().iter().map(|(name, entry)| self.0.volume(name, &entry.record)).collect()
+        self.0
+            .entries
+            .lock()
+            .iter()
+            .map(|(name, entry)| self.0.volume(name, &entry.record))
+            .collect()
     }
 
     /// Looks up a volume by name.
@@ -221,7 +227,7 @@ impl Volumes {
     /// # Errors
     /// [`VolumeError::NotFound`].
     pub fn get(&self, name: &str) -> Result<Volume, VolumeError> {
-        let entries = self.0.entries();
+        let entries = self.0.entries.lock();
         let entry = entries.get(name).ok_or_else(|| VolumeError::NotFound(name.to_owned()))?;
         Ok(self.0.volume(name, &entry.record))
     }
@@ -269,8 +275,12 @@ impl Volumes {
         let _lock = self.0.lock(name)?;
         // A volume's device is unmounted when the volume's last task ends. That may have happened
         // while we waited for the lock. Do not copy into the empty mount point.
-        let is_unmounted =
-            self.0.entries().get(name).is_some_and(|entry| entry.is_device() && !entry.is_used());
+        let is_unmounted = self
+            .0
+            .entries
+            .lock()
+            .get(name)
+            .is_some_and(|entry| entry.is_device() && !entry.is_used());
         if is_unmounted {
             return Ok(());
         }
@@ -293,7 +303,7 @@ impl Volumes {
     /// # Errors
     /// An I/O error. The caller should retry.
     pub fn disown(&self, user: &str) -> Result<(), VolumeError> {
-        for (name, entry) in self.0.entries().iter_mut() {
+        for (name, entry) in self.0.entries.lock().iter_mut() {
             if entry.record.auto_remove && entry.record.users.contains(user) {
                 let record = Record { auto_remove: false, ..entry.record.clone() };
                 write_record(&self.0.directory.join(name), &record)?;
@@ -308,7 +318,7 @@ impl Volumes {
     /// [`Self::release`].
     pub fn end(&self, user: &str) {
         let mut ended = Vec::new();
-        for (name, entry) in self.0.entries().iter_mut() {
+        for (name, entry) in self.0.entries.lock().iter_mut() {
             if entry.record.users.contains(user) {
                 if entry.ended.insert(user.to_owned()) {
                     self.0.notify_use(name, "unmount", user);
@@ -336,7 +346,7 @@ impl Volumes {
     /// [`VolumeError::NotFound`], [`VolumeError::InUse`], or an I/O error.
     pub fn remove(&self, name: &str) -> Result<(), VolumeError> {
         // Check before taking the lock, so that a volume in use is refused without waiting.
-        let mut entries = self.0.entries();
+        let mut entries = self.0.entries.lock();
         self.0.reread_if_damaged(&mut entries, name)?;
         entries.get(name).map_or(Ok(()), |entry| entry.check_unused(name))?;
         drop(entries);
@@ -364,10 +374,6 @@ impl Volume {
 }
 
 impl Inner {
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reads a damaged record again, since the operator may have repaired it.
     fn reread_if_damaged(
         &self,
@@ -385,7 +391,7 @@ impl Inner {
     /// [`Self::clean_up`].
     fn retain_users(&self, exists: impl Fn(&str) -> bool) -> Result<Vec<String>, VolumeError> {
         let mut unused = Vec::new();
-        for (name, entry) in self.entries().iter_mut() {
+        for (name, entry) in self.entries.lock().iter_mut() {
             let mut record = entry.record.clone();
             record.users.retain(|user| exists(user));
             if record.users.len() < entry.record.users.len() {
@@ -420,7 +426,7 @@ impl Inner {
             new.labels.insert(ANONYMOUS.to_owned(), String::new());
             random_name()
         });
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         self.reread_if_damaged(&mut entries, &name)?;
         let existing = entries.get(&name).map(|entry| entry.record.clone());
         let is_new = existing.is_none();

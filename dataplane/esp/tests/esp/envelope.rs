@@ -3,10 +3,6 @@
 
 use std::time::Duration;
 
-use aes_gcm::{
-    Aes256Gcm, KeyInit as _,
-    aead::{Aead as _, Payload},
-};
 use mesh_esp::{
     KeyMaterial, Suite,
     aead::{OpeningKey, SealingKey},
@@ -16,6 +12,7 @@ use mesh_esp::{
 };
 use mesh_types::{NodeNumber, Spi};
 use proptest::prelude::*;
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
 const TO_RELAY: KeyMaterial = KeyMaterial { key: [1; 32], salt: [2; 4] };
 const TO_PEER: KeyMaterial = KeyMaterial { key: [3; 32], salt: [4; 4] };
@@ -53,10 +50,10 @@ fn an_envelope_is_laid_out_as_documented() {
     assert_eq!(head[12..], [0, 0, 0, 1, 2, 3, 4, 5]);
     let aad = [head, &[0, 0, 0, 3], &[0, 0, 0, 112], &packet[..16], &packet[96..]].concat();
     let nonce = [&TO_RELAY.salt[..], &SEQUENCE.to_be_bytes()].concat();
-    let oracle = Aes256Gcm::new(&TO_RELAY.key.into());
-    let nonce = nonce.as_slice().try_into().expect("12 bytes");
-    let tag = oracle.encrypt(nonce, Payload { msg: &[], aad: &aad }).expect("a tag");
-    assert_eq!(datagram[20..36], tag[..]);
+    let oracle = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &TO_RELAY.key).expect("a key"));
+    let nonce = Nonce::try_assume_unique_for_key(&nonce).expect("12 bytes");
+    let tag = oracle.seal_in_place_separate_tag(nonce, Aad::from(aad), &mut []).expect("a tag");
+    assert_eq!(&datagram[20..36], tag.as_ref());
     assert_eq!(wire::parse(&datagram), Err(Reason::Reserved));
 }
 

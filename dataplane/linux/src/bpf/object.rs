@@ -4,7 +4,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
     thread,
 };
 
@@ -18,6 +17,7 @@ use mesh_ebpf_abi::{
     trace::{EVENTS, TRACING},
 };
 use mesh_types::with_sources;
+use parking_lot::Mutex;
 
 use super::{BpfPath, GUARDS, MapSizes, Source, esp_maps, pinned_maps, pins};
 use crate::{bpf_sys, error::OpenError, trace};
@@ -186,12 +186,12 @@ pub(super) fn load_each(
         Some((*names.get(name)?, <&mut SchedClassifier>::try_from(program).ok()?))
     });
     let (queue, loaded) = (Mutex::new(Vec::from_iter(programs)), Mutex::new(BTreeMap::new()));
-    let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).pop();
+    let next = || queue.lock().pop();
     let work = || {
         while let Some((name, program)) = next() {
             let id = program.load().and_then(|()| Ok(program.info()?.id()));
             let id = id.map_err(|error| LoadError::of_program(name, &error));
-            loaded.lock().unwrap_or_else(PoisonError::into_inner).insert(name, id);
+            loaded.lock().insert(name, id);
         }
     };
     thread::scope(|scope| {
@@ -203,7 +203,7 @@ pub(super) fn load_each(
         // A failure is harmless: packets then reach the program through the TAP.
         let _ = add_shortcut(ebpf, name);
     }
-    loaded.into_inner().unwrap_or_else(PoisonError::into_inner)
+    loaded.into_inner()
 }
 
 /// Like [`load_each`], but fails if any program does.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Parseable};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE, Parseable};
 use netlink_packet_route::{
     RouteNetlinkMessage,
     address::{
@@ -85,13 +85,9 @@ pub(crate) fn add_address(
     socket.change(request(&RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE))
 }
 
-/// Adds a floating address, which the host never chooses as the source of its own connections: it
-/// has no subnet, and on IPv6 it is deprecated.
-pub(crate) fn add_floating_address(
-    socket: &mut Socket,
-    index: u32,
-    address: IpAddr,
-) -> Result<(), NetlinkError> {
+/// Describes a floating address, which the host never chooses as the source of its own connections:
+/// it has no subnet, and on IPv6 it is deprecated.
+pub(crate) fn floating_address_message(index: u32, address: IpAddr) -> AddressMessage {
     let mut message = address_message(index, address.into());
     message.attributes.push(AddressAttribute::Address(address));
     message.attributes.push(AddressAttribute::Protocol(ROUTE_PROTOCOL.into()));
@@ -102,7 +98,7 @@ pub(crate) fn add_floating_address(
         message.attributes.push(AddressAttribute::Flags(flags));
         message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
     }
-    socket.change(request(&RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_EXCL))
+    message
 }
 
 pub(crate) fn delete_address(
@@ -113,7 +109,7 @@ pub(crate) fn delete_address(
     socket.change(request(&RouteNetlinkMessage::DelAddress(address_message(index, address)), 0))
 }
 
-fn address_message(index: u32, address: IpNetwork) -> AddressMessage {
+pub(crate) fn address_message(index: u32, address: IpNetwork) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = family_of(address.ip());
     message.header.prefix_len = address.prefix();

@@ -20,8 +20,8 @@ mod tc;
 mod tests;
 
 pub(crate) use address::{
-    add_address, add_floating_address, addresses, addresses_with_state, delete_address,
-    floating_addresses,
+    add_address, address_message, addresses, addresses_with_state, delete_address,
+    floating_address_message, floating_addresses,
 };
 pub(crate) use link::{Link, link_named, links};
 pub(crate) use link_change::{

@@ -1,4 +1,7 @@
 //! Encodes and decodes XFRM netlink messages for SAs and policies (`include/uapi/linux/xfrm.h`).
+//!
+//! `netlink-packet-xfrm` is not used, because it copies the keys of every SA that it encodes or
+//! parses into buffers that it never wipes.
 
 use std::net::IpAddr;
 

@@ -1,9 +1,6 @@
 //! Exec instances: a client creates one, starts it, and afterwards asks for its exit status.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use axum::{
     Extension, Json,
@@ -14,6 +11,7 @@ use axum::{
 };
 use mesh_api as api;
 use mesh_types::{TaskId, task::TaskAssignment};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
@@ -70,16 +68,12 @@ enum Phase {
     Ended(i32),
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Execs {
     /// Adds an instance. If the list is full, the oldest instance that is not running is dropped.
     fn add(&self, exec: Exec) -> Result<(), ApiError> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         if all.len() >= EXECS_MAX {
-            let idle = all.iter().position(|exec| lock(&exec.state).phase != Phase::Running);
+            let idle = all.iter().position(|exec| exec.state.lock().phase != Phase::Running);
             let full = || {
                 ApiError::unavailable(format!(
                     "{EXECS_MAX} exec commands are already running on this node"
@@ -92,7 +86,7 @@ impl Execs {
     }
 
     fn find(&self, id: &str) -> Result<Arc<Exec>, ApiError> {
-        let found = lock(&self.0).iter().find(|exec| exec.id == id).cloned();
+        let found = self.0.lock().iter().find(|exec| exec.id == id).cloned();
         found.ok_or_else(|| ApiError::not_found(format!("No such exec instance: {id}")))
     }
 
@@ -103,9 +97,9 @@ impl Execs {
 
     /// Returns the ids of the exec instances that are running in a container.
     pub(super) fn running_in(&self, task: TaskId) -> Vec<String> {
-        let all = lock(&self.0);
+        let all = self.0.lock();
         let in_task = all.iter().filter(|exec| exec.task.id == task);
-        let running = in_task.filter(|exec| lock(&exec.state).phase == Phase::Running);
+        let running = in_task.filter(|exec| exec.state.lock().phase == Phase::Running);
         running.map(|exec| exec.id.clone()).collect()
     }
 }
@@ -168,7 +162,7 @@ struct Running(Arc<Exec>);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock();
         if state.phase == Phase::Running {
             (state.phase, state.input) = (Phase::Ended(KILLED), None);
         }
@@ -190,7 +184,7 @@ pub(crate) async fn start(
     let containers =
         node_api.containers().ok_or_else(|| not_running(&exec.task.id.container_id()))?;
     {
-        let mut state = lock(&exec.state);
+        let mut state = exec.state.lock();
         match state.phase {
             Phase::Created => state.phase = Phase::Running,
             Phase::Running => {
@@ -273,7 +267,7 @@ impl Exec {
     /// Records an event about this instance.
     fn record_event(&self, node_api: &Shared, action: String) {
         let id = ("execID", self.id.clone());
-        match lock(&self.state).phase {
+        match self.state.lock().phase {
             Phase::Ended(code) => {
                 record_event(node_api, &self.task, action, [id, ("exitCode", code.to_string())]);
             }
@@ -285,7 +279,7 @@ impl Exec {
     async fn run(&self, containers: &dyn Containers) -> Result<ExecSession, ApiError> {
         let config = &self.config;
         let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
-        let size = lock(&self.state).size;
+        let size = self.state.lock().size;
         let request = ExecRequest {
             argv: config.cmd.clone(),
             env: config.env.clone(),
@@ -295,7 +289,7 @@ impl Exec {
         };
         match containers.exec_with_pid(self.task.id, request).await {
             Ok((pid, session)) => {
-                let mut state = lock(&self.state);
+                let mut state = self.state.lock();
                 (state.pid, state.input) = (pid, Some(session.input.clone()));
                 // The terminal may have been resized while the command started.
                 if config.tty && state.size != size {
@@ -311,7 +305,7 @@ impl Exec {
     }
 
     fn record_exit(&self, last: &ExecOutput) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.phase = Phase::Ended(last.status());
         state.input = None;
     }
@@ -323,7 +317,7 @@ pub(crate) async fn inspect(
     Path(id): Path<String>,
 ) -> Result<Json<api::Exec>, ApiError> {
     let exec = execs.find(&id)?;
-    let (phase, config) = (lock(&exec.state).phase, &exec.config);
+    let (phase, config) = (exec.state.lock().phase, &exec.config);
     let (program, arguments) = config.cmd.split_first().unzip();
     Ok(Json(api::Exec {
         id,
@@ -345,7 +339,7 @@ pub(crate) async fn inspect(
         can_remove: false,
         container_id: exec.task.id.container_id(),
         detach_keys: config.detach_keys.clone(),
-        pid: lock(&exec.state).pid.unwrap_or_default(),
+        pid: exec.state.lock().pid.unwrap_or_default(),
     }))
 }
 
@@ -369,7 +363,7 @@ pub(crate) async fn resize(
     let size = requested_size(&params)?;
     let exec = execs.find(&id)?;
     let input = {
-        let mut state = lock(&exec.state);
+        let mut state = exec.state.lock();
         if matches!(state.phase, Phase::Ended(_)) {
             return Err(ApiError::conflict(format!("exec command {id} has already run")));
         }
@@ -402,7 +396,7 @@ mod tests {
         execs.add(exec(1, Phase::Ended(3))).unwrap();
         let ended = execs.find("1").unwrap();
         drop(Running(Arc::clone(&ended)));
-        assert_eq!(lock(&ended.state).phase, Phase::Ended(3));
+        assert_eq!(ended.state.lock().phase, Phase::Ended(3));
     }
 
     #[test]

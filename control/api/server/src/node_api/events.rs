@@ -1,15 +1,13 @@
 //! The events of this node's containers and images. Every node records its own, whatever its role,
 //! and does not share them with other nodes. A manager also has a [`Feed`] of the cluster's events.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use jiff::Timestamp;
 use mesh_api as api;
 use mesh_control::events::{EventLog, Number};
 use mesh_image::{Action, Event, Store as Images};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::image_fields::labels;
@@ -45,10 +43,6 @@ impl mesh_volume::Listener for LocalEvents {
 }
 
 impl LocalEvents {
-    fn history(&self) -> MutexGuard<'_, VecDeque<Arc<api::Event>>> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records an event with the current time. `kind` and `action` use Docker's names.
     pub fn record(&self, kind: &str, action: impl Into<String>, id: String, attributes: api::Map) {
         let (now, action) = (Timestamp::now(), action.into());
@@ -65,7 +59,7 @@ impl LocalEvents {
             time: now.as_second(),
             time_nano: i64::try_from(now.as_nanosecond()).unwrap_or(i64::MAX),
         };
-        let mut history = self.history();
+        let mut history = self.history.lock();
         if history.len() >= HISTORY_MAX {
             history.pop_front();
         }
@@ -89,7 +83,7 @@ impl LocalEvents {
     /// All remembered events, oldest first.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<api::Event>> {
-        self.history().iter().cloned().collect()
+        self.history.lock().iter().cloned().collect()
     }
 
     /// Returns a receiver of the next event's sequence number, which changes with each new event.
@@ -99,14 +93,14 @@ impl LocalEvents {
 
     /// The sequence number of the oldest event in the history.
     pub(crate) fn oldest(&self) -> u64 {
-        let history = self.history();
+        let history = self.history.lock();
         *self.next.borrow() - history.len() as u64
     }
 
     /// Returns the events from sequence number `position` on. If some have already dropped out of
     /// the history, the error says how many.
     pub(crate) fn since(&self, position: u64) -> Result<Vec<Arc<api::Event>>, u64> {
-        let history = self.history();
+        let history = self.history.lock();
         let oldest = *self.next.borrow() - history.len() as u64;
         let skip = position.checked_sub(oldest).ok_or(oldest.saturating_sub(position))?;
         Ok(history.iter().skip(usize::try_from(skip).unwrap_or(usize::MAX)).cloned().collect())
@@ -135,7 +129,7 @@ pub struct Feed {
 
 impl Feed {
     pub(crate) fn with_log<T>(&self, read: impl FnOnce(&EventLog) -> T) -> T {
-        read(&self.log.lock().unwrap_or_else(PoisonError::into_inner))
+        read(&self.log.lock())
     }
 }
 

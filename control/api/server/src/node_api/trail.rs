@@ -7,13 +7,14 @@ use std::{
     net::IpAddr,
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use jiff::Timestamp;
 use mesh_types::audit::{AuditPage, AuditRecord, AuditRequest, AuditResult, RECORDS_MAX};
+use parking_lot::Mutex;
 use tokio::{runtime::Handle, task::spawn_blocking};
 
 use self::files::{FILE_BYTES, Files};
@@ -77,10 +78,6 @@ struct Journal {
 #[derive(Debug, Clone)]
 pub struct Trail(Arc<[Journal; Class::ALL.len()]>);
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Trail {
     /// Opens the audit trail in `dir`, keeping existing records. The directory is created when the
     /// first record is written. With `to_log`, each record also goes to the daemon's log.
@@ -120,7 +117,7 @@ impl Trail {
         if journal.to_log {
             journal.log(&record);
         }
-        let mut queue = lock(&journal.queue);
+        let mut queue = journal.queue.lock();
         if queue.len() >= QUEUED_MAX {
             drop(queue);
             return journal.report_unstored(&record, &io::Error::other("the disk is too slow"));
@@ -155,7 +152,7 @@ impl Trail {
             let mut page = AuditPage::default();
             for journal in trail.0.iter() {
                 journal.flush();
-                let opened = lock(&journal.files).open_all()?;
+                let opened = journal.files.lock().open_all()?;
                 // Ask for one record more than the limit, to learn whether the page is truncated.
                 page.merge(files::search(opened, &request, limit + 1)?, limit);
                 page.unstored += journal.unstored.load(Ordering::Relaxed);
@@ -172,8 +169,8 @@ impl Journal {
     fn flush(&self) {
         // Lock the files before taking the batch, so that a concurrent flush cannot write later
         // records first.
-        let mut files = lock(&self.files);
-        let batch = mem::take(&mut *lock(&self.queue));
+        let mut files = self.files.lock();
+        let batch = mem::take(&mut *self.queue.lock());
         for record in batch {
             if let Err(error) = files.append(&record) {
                 self.report_unstored(&record, &error);
@@ -229,7 +226,7 @@ mod tests {
     async fn a_write_outlasts_a_flood_of_refusals_and_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let trail = Trail::new(dir.path(), false);
-        trail.0.iter().for_each(|journal| lock(&journal.files).file_bytes = 1000);
+        trail.0.iter().for_each(|journal| journal.files.lock().file_bytes = 1000);
         trail.record(Class::Deployers, record_for("web"));
         (0..100).for_each(|_| trail.record(Class::Rejected, record_for(&"é.€".repeat(9000))));
         trail.flush().await;

@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    sync::{Arc, OnceLock},
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -43,6 +43,7 @@ use mesh_types::{
     usage::{Usage, UsageRequest, UsageResponse},
 };
 use mesh_volume::Volumes;
+use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
 
@@ -252,7 +253,7 @@ impl State {
 
 impl Fake {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap()
+        self.state.lock()
     }
 
     /// Runs the stand-in orchestrator once.
@@ -261,7 +262,7 @@ impl Fake {
         if state.store.cluster.is_some() && state.role == Role::Manager {
             state.orchestrate();
             state.advance();
-            let next = self.events.log.lock().unwrap().poll(&state.store, now_ms());
+            let next = self.events.log.lock().poll(&state.store, now_ms());
             self.events.next.send_replace(next);
         }
     }

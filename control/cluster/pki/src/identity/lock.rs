@@ -46,7 +46,7 @@ impl Identity {
         let Lock::Locked(encrypted) = &self.lock else { return None };
         let encrypted = STANDARD.decode(encrypted.trim()).ok()?;
         let plain =
-            Zeroizing::new(RecordCipher::new(&key.0).ok()?.open(ASSOCIATED_DATA, &encrypted).ok()?);
+            Zeroizing::new(RecordCipher::new(&key.0).open(ASSOCIATED_DATA, &encrypted).ok()?);
         let (&data_key, pems) = plain.split_first_chunk()?;
         let pems = str::from_utf8(pems).ok()?;
         let (key_pem, spare_pem) = split_before(pems, "-----BEGIN CERTIFICATE");
@@ -62,8 +62,7 @@ impl Identity {
             Lock::Unlocked(key) => {
                 let plain =
                     [&self.data_key, self.key_pem.as_bytes(), self.spare_pem.as_bytes()].concat();
-                let encrypted = RecordCipher::new(&key.0)
-                    .and_then(|cipher| cipher.seal(ASSOCIATED_DATA, plain));
+                let encrypted = RecordCipher::new(&key.0).seal(ASSOCIATED_DATA, plain);
                 Ok(Some(STANDARD.encode(encrypted.map_err(io::Error::other)?)))
             }
         }

@@ -4,8 +4,10 @@ use std::{
     collections::HashMap,
     hash::Hash,
     net::{IpAddr, Ipv6Addr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
+
+use parking_lot::Mutex;
 
 /// Counts open connections by key, such as a source address or a node, so that one peer cannot use
 /// up the server's capacity.
@@ -24,7 +26,7 @@ impl<K: Eq + Hash + Copy> Quotas<K> {
     }
 
     pub(super) fn take(self: &Arc<Self>, key: K, limit: usize) -> Option<QuotaSlot<K>> {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         let count = counts.entry(key).or_default();
         if *count >= limit {
             return None;
@@ -36,7 +38,7 @@ impl<K: Eq + Hash + Copy> Quotas<K> {
 
 impl<K: Eq + Hash + Copy> Drop for QuotaSlot<K> {
     fn drop(&mut self) {
-        let mut counts = self.quotas.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.quotas.0.lock();
         if let Some(count) = counts.get_mut(&self.key) {
             *count -= 1;
             if *count == 0 {

@@ -1,14 +1,12 @@
 //! Counts refused connections and calls, and limits how often they are logged.
 
 use std::{
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
 use mesh_control::rate_limit::{Allowance, Rate};
+use parking_lot::Mutex;
 
 /// The rate at which refusals are logged. Further refusals are only counted.
 const LOG_RATE: Rate = Rate { burst: 20, every: Duration::from_secs(2) };
@@ -52,6 +50,6 @@ impl Refusals {
     pub(super) fn count(&self, counter: &AtomicU64) -> bool {
         counter.fetch_add(1, Ordering::Relaxed);
         let now = self.since.elapsed();
-        self.logged.lock().unwrap_or_else(PoisonError::into_inner).take(LOG_RATE, now)
+        self.logged.lock().take(LOG_RATE, now)
     }
 }

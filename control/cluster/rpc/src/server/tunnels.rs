@@ -7,7 +7,7 @@ use std::{
     convert::Infallible,
     pin::Pin,
     str::FromStr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -18,6 +18,7 @@ use http_body_util::{BodyExt, combinators::BoxBody};
 use hyper::body::{Body, Frame, Incoming};
 use mesh_pki::Subject;
 use mesh_types::NodeId;
+use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::timeout};
 
 use super::{Answer, QuotaSlot, Quotas, RpcHandler, invalid};
@@ -102,7 +103,7 @@ struct TicketGuard<'a>(&'a Tunnels, (NodeId, Ticket));
 
 impl Drop for TicketGuard<'_> {
     fn drop(&mut self) {
-        self.0.state().callers.remove(&self.1);
+        self.0.state.lock().callers.remove(&self.1);
     }
 }
 
@@ -130,10 +131,6 @@ impl Tunnels {
             per_node: Quotas::new(),
             total: Quotas::new(),
         })
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Serves a `Listen`, `Open` or `Accept` call. The caller has already been authorized.
@@ -164,7 +161,7 @@ impl Tunnels {
         let (tickets, body) = frames::channel();
         let node = subject.node;
         let (number, waiting) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.last_number += 1;
             let number = state.last_number;
             state.listeners.insert(node, Listener { number, subject, tickets: tickets.clone() });
@@ -181,7 +178,7 @@ impl Tunnels {
                 _ = request.frame() => {}
                 () = tickets.closed() => {}
             }
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.listeners.get(&node).is_some_and(|listener| listener.number == number) {
                 state.listeners.remove(&node);
             }
@@ -197,14 +194,14 @@ impl Tunnels {
         handler: &dyn RpcHandler,
     ) -> Result<RelayedBody, RpcError> {
         let not_connected = || unavailable(format!("node {to} is not connected to the manager"));
-        let subject = self.state().listeners.get(&to).ok_or_else(not_connected)?.subject;
+        let subject = self.state.lock().listeners.get(&to).ok_or_else(not_connected)?.subject;
         // Check the target node again. It may have been removed from the cluster since it began to
         // listen for tunnels.
         handler.vouch(subject, Standing::Stored).await.map_err(unavailable)?;
         let body = RelayedBody { body, slots: self.slots(from, to)? };
         let (accepted, answer) = oneshot::channel();
         let (ticket, listener) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let listener = state.listeners.get(&to).cloned().ok_or_else(not_connected)?;
             state.last_number += 1;
             let ticket = state.last_number;
@@ -230,7 +227,7 @@ impl Tunnels {
         body: Incoming,
     ) -> Result<RelayedBody, RpcError> {
         let caller_left = || unavailable("the caller is no longer waiting");
-        let caller = self.state().callers.remove(&(node, ticket)).ok_or_else(caller_left)?;
+        let caller = self.state.lock().callers.remove(&(node, ticket)).ok_or_else(caller_left)?;
         let slots = Arc::clone(&caller.body.slots);
         caller.accepted.send(RelayedBody { body, slots }).map_err(|_| caller_left())?;
         Ok(caller.body)

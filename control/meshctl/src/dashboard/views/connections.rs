@@ -4,13 +4,14 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use anyhow::{Result, bail, ensure};
 use mesh_api::{FlowConnection, FlowEvent};
 use mesh_types::ServiceId;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::{
     sync::Notify,
@@ -60,16 +61,12 @@ struct Stream {
     asked: Notify,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Streams {
     pub(super) fn read(&self, client: &Client, id: ServiceId) -> Result<Connections> {
-        let mut streams = lock(&self.0);
+        let mut streams = self.0.lock();
         if let Some(stream) = streams.get(&id).and_then(Weak::upgrade) {
             stream.asked.notify_one();
-            return Ok(lock(&stream.seen).clone());
+            return Ok(stream.seen.lock().clone());
         }
         streams.retain(|_, stream| stream.strong_count() > 0);
         ensure!(
@@ -88,7 +85,7 @@ impl Stream {
         let is_wanted = async { while timeout(IDLE, self.asked.notified()).await.is_ok() {} };
         let follow = async {
             while let Err(error) = self.follow(&client, id).await {
-                lock(&self.seen).error = format!("{:#}", flows::explain_old_daemon(error));
+                self.seen.lock().error = format!("{:#}", flows::explain_old_daemon(error));
                 sleep(RETRY).await;
             }
         };
@@ -100,9 +97,9 @@ impl Stream {
 
     async fn follow(&self, client: &Client, id: ServiceId) -> Result<()> {
         let body = client.stream(&format!("/mesh/flows/follow?service={id}")).await?;
-        lock(&self.seen).error.clear();
+        self.seen.lock().error.clear();
         json_lines::for_each(body, |event| {
-            lock(&self.seen).record(event);
+            self.seen.lock().record(event);
             Ok(())
         })
         .await?;

@@ -1,11 +1,8 @@
 //! What this node's calls to managers have shown: failures, and differences between clocks.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Instant,
-};
+use std::{collections::BTreeMap, net::SocketAddr, time::Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::clock;
 
@@ -27,7 +24,7 @@ pub(crate) struct ContactState {
 
 impl Contact {
     pub(crate) fn lock(&self) -> MutexGuard<'_, ContactState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records why the last session failed, or `None` if there is a session.

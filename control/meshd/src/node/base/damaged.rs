@@ -5,21 +5,17 @@ use std::{
     collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 /// The files that could not be read, each with its warning.
 static DAMAGED: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
 
-fn lock() -> MutexGuard<'static, BTreeMap<PathBuf, String>> {
-    DAMAGED.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The damaged files that still exist, each with its warning.
 pub(crate) fn all() -> BTreeMap<PathBuf, String> {
-    let mut damaged = lock();
+    let mut damaged = DAMAGED.lock();
     damaged.retain(|path, _| path.exists());
     damaged.clone()
 }
@@ -30,7 +26,7 @@ pub(crate) fn report(path: &Path, error: &io::Error, loss: &str) {
         "{} is damaged ({error}), so {loss}; repair the file and restart meshd, or delete it",
         path.display()
     );
-    if lock().insert(path.to_owned(), text).is_none() {
+    if DAMAGED.lock().insert(path.to_owned(), text).is_none() {
         tracing::error!(path = %path.display(), %error, "a state file is damaged");
     }
 }

@@ -3,10 +3,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -20,6 +17,7 @@ use mesh_control::{
     token::JoinToken,
 };
 use mesh_types::{NodeId, TokenId};
+use parking_lot::Mutex;
 
 use super::{Manager, addresses, join_check, signer::sign};
 use crate::{
@@ -117,7 +115,7 @@ impl Admission {
     }
 
     fn attempts<T>(&self, f: impl FnOnce(&mut Allowances<IpAddr>) -> T) -> T {
-        f(&mut self.attempts.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.attempts.lock())
     }
 
     /// Validates a join token, and returns the cluster and the role that the token grants.

@@ -25,7 +25,7 @@ mod voters;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -53,6 +53,7 @@ use mesh_types::{
     record::{Delta, Scope},
     task::{TaskSet, TaskState, TaskStatus},
 };
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -119,10 +120,6 @@ pub(crate) struct View {
     pub(crate) tasks: Option<TaskSet>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Manager {
     /// Wraps a started raft.
     #[must_use]
@@ -168,9 +165,9 @@ impl Manager {
     /// node's, but the store still lacks changes that the node has seen.
     pub(crate) fn is_behind(&self, node: NodeId, revision: Revision) -> bool {
         if revision > self.raft.read(|store| store.revision) {
-            lock(&self.ahead).insert(node);
+            self.ahead.lock().insert(node);
         }
-        lock(&self.ahead).contains(&node)
+        self.ahead.lock().contains(&node)
     }
 
     /// Proposes a command, timestamped with this node's clock. If another manager is the leader,
@@ -197,7 +194,7 @@ impl Manager {
     /// Records a heartbeat of these nodes, received directly or through another manager.
     pub(crate) fn record_heartbeats(&self, nodes: &[NodeId]) {
         let now = clock::monotonic();
-        let mut liveness = lock(&self.liveness);
+        let mut liveness = self.liveness.lock();
         for node in nodes {
             liveness.record_heartbeat(*node, now);
         }
@@ -208,7 +205,7 @@ impl Manager {
     /// but not in `distances_ms` gets a latency of zero.
     pub(crate) fn set_distances(&self, nodes: &[NodeId], distances_ms: &[(NodeId, u32)]) {
         let reported: BTreeMap<_, _> = distances_ms.iter().copied().collect();
-        let mut liveness = lock(&self.liveness);
+        let mut liveness = self.liveness.lock();
         for node in nodes {
             let ms = reported.get(node).copied().unwrap_or_default();
             liveness.set_distance(*node, Duration::from_millis(ms.into()));
@@ -221,7 +218,7 @@ impl Manager {
     pub(crate) fn reported_by(&self, node: NodeId, daemon: u64) -> Option<NodeDescription> {
         let now = clock::monotonic();
         self.raft.read(|store| {
-            let mut copies = lock(&self.copies);
+            let mut copies = self.copies.lock();
             copies.reported(node, daemon, now);
             copies.prune(store.nodes.len(), |id| store.nodes.contains_key(id));
             let stored = &store.nodes.get(&node)?.description;
@@ -236,7 +233,7 @@ impl Manager {
         node: NodeId,
         mut description: NodeDescription,
     ) -> Result<(), ProposeError> {
-        description.copied = lock(&self.copies).is_copied(node, clock::monotonic());
+        description.copied = self.copies.lock().is_copied(node, clock::monotonic());
         let mut description = description.at(self.raft.read(|store| store.level));
         // Drop warnings about a peer that is known to be down. Every node reports such a warning,
         // and each would cost two raft writes: one to store it and one to clear it. Nodes resend
@@ -261,14 +258,14 @@ impl Manager {
 
     /// Records the revision that a node's kernel has applied. This is kept in memory, never stored.
     pub(crate) fn record_ack(&self, node: NodeId, revision: Revision) {
-        if lock(&self.acked).insert(node, revision) != Some(revision) {
+        if self.acked.lock().insert(node, revision) != Some(revision) {
             self.wakeup.notify_one();
         }
     }
 
     /// Records the feature level that a manager's release supports.
     pub(crate) fn record_level(&self, manager: NodeNumber, level: Level) {
-        if lock(&self.levels).insert(manager, level) == Some(level) {
+        if self.levels.lock().insert(manager, level) == Some(level) {
             return;
         }
         if level < Level::OWN && self.raft.leadership().borrow().me_leader {
@@ -284,7 +281,7 @@ impl Manager {
     /// Records that the data paths of these nodes have just answered probes.
     pub(crate) fn record_reached(&self, nodes: &[NodeId]) {
         let now = clock::monotonic();
-        let mut liveness = lock(&self.liveness);
+        let mut liveness = self.liveness.lock();
         for node in nodes {
             liveness.reached(*node, now);
         }
@@ -300,7 +297,7 @@ impl Manager {
     ) {
         let (peers, encrypted_only) =
             (peers.into_iter().collect(), encrypted_only.into_iter().collect());
-        if lock(&self.liveness).misses(reporter, peers, encrypted_only) {
+        if self.liveness.lock().misses(reporter, peers, encrypted_only) {
             self.wakeup.notify_one();
         }
     }
@@ -308,7 +305,7 @@ impl Manager {
     /// Records the `peers` that answer the unencrypted probes of node `reporter`, but not its
     /// encrypted probes.
     pub(crate) fn record_clear_only(&self, reporter: NodeId, peers: Vec<NodeId>) {
-        lock(&self.liveness).reaches_clear_only(reporter, peers.into_iter().collect());
+        self.liveness.lock().reaches_clear_only(reporter, peers.into_iter().collect());
     }
 
     /// Builds this follower's report to the leader. It says which nodes have recently sent
@@ -317,7 +314,7 @@ impl Manager {
     /// `distance` is the network's round-trip time from this manager to the leader.
     fn follower_report(&self, distance: Duration) -> FollowerReport {
         let (now, window) = (clock::monotonic(), HEARTBEAT * 2);
-        let liveness = lock(&self.liveness);
+        let liveness = self.liveness.lock();
         let reporters = liveness.recent(now, window);
         let reached = liveness.recently_reached(now, window);
         let (missed, encrypted_only) = liveness.missed(now, window);
@@ -325,7 +322,7 @@ impl Manager {
         let distances =
             reporters.iter().map(|it| (*it, liveness.distance(it) + distance)).collect();
         drop(liveness);
-        let acked = lock(&self.acked);
+        let acked = self.acked.lock();
         let acks = reporters.iter().filter_map(|node| Some((*node, *acked.get(node)?))).collect();
         FollowerReport { reporters, reached, missed, encrypted_only, clear_only, acks, distances }
     }
@@ -382,7 +379,7 @@ impl Manager {
                 return Some(View { delta, tasks: None });
             }
             store.nodes.get(&node)?;
-            let mut log = lock(&self.log);
+            let mut log = self.log.lock();
             log.update(store);
             let tasks = sent.update(store);
             let delta = log.delta(from, held, &sent.scopes(store));
@@ -418,7 +415,7 @@ impl Manager {
     /// Derives cluster events from the store's changes and warnings. All event subscriptions end
     /// when this future ends.
     async fn run_events(&self) {
-        let Some(feed_tx) = lock(&self.feed_tx).take() else { return };
+        let Some(feed_tx) = self.feed_tx.lock().take() else { return };
         tokio::select! {
             () = self.publish_changes(&feed_tx) => {}
             () = self.publish_warnings(&feed_tx) => {}
@@ -431,7 +428,7 @@ impl Manager {
             tokio::time::sleep(WARNINGS_EVERY).await;
             revisions.borrow_and_update();
             let events = self.raft.read(|store| board.poll(store, clock::wall_ms()));
-            let next = lock(&self.events.log).append(events);
+            let next = self.events.log.lock().append(events);
             feed_tx.send_if_modified(|known| std::mem::replace(known, next) != next);
             if board.is_empty() && revisions.changed().await.is_err() {
                 return;
@@ -443,7 +440,7 @@ impl Manager {
         let mut revisions = self.raft.watch();
         loop {
             revisions.borrow_and_update();
-            let poll = |store: &Store| lock(&self.events.log).poll(store, clock::wall_ms());
+            let poll = |store: &Store| self.events.log.lock().poll(store, clock::wall_ms());
             let next = self.raft.read(poll);
             feed_tx.send_if_modified(|known| std::mem::replace(known, next) != next);
             if revisions.changed().await.is_err() {
@@ -460,7 +457,7 @@ impl Manager {
         let mut ticks = tokio::time::interval(TICK);
         loop {
             ticks.tick().await;
-            lock(&self.liveness).pulse(clock::monotonic());
+            self.liveness.lock().pulse(clock::monotonic());
         }
     }
 
@@ -511,12 +508,12 @@ impl Manager {
             if led_term != Some(leading.term) {
                 led_term = Some(leading.term);
                 memory = LeaderMemory::default();
-                self.raft.read(|store| lock(&self.liveness).lead(store, clock::monotonic()));
-                *lock(&self.levels) = BTreeMap::from([(self.raft.number(), Level::OWN)]);
+                self.raft.read(|store| self.liveness.lock().lead(store, clock::monotonic()));
+                *self.levels.lock() = BTreeMap::from([(self.raft.number(), Level::OWN)]);
                 tracing::info!(term = leading.term, "leading");
             }
             let members = leading.voters.keys().chain(&leading.learners);
-            let levels = lock(&self.levels).clone();
+            let levels = self.levels.lock().clone();
             let level = |member| levels.get(member).copied().unwrap_or_default();
             memory.members = members.map(|member| (*member, level(member))).collect();
             // Mark the current revision as seen, so that any later change runs the leader's loops
@@ -536,7 +533,7 @@ impl Manager {
     async fn round(&self, term: u64, memory: &mut LeaderMemory) -> Option<Instant> {
         let reports = self.raft.read(|store| {
             let (now, now_ms) = (clock::monotonic(), clock::wall_ms());
-            let mut liveness = lock(&self.liveness);
+            let mut liveness = self.liveness.lock();
             // Always count the leader's own node as reachable. After a restart, it may lead before
             // the rest of its daemon sends heartbeats. It would then declare itself lost and
             // replace its own tasks, which have been running all along.
@@ -555,9 +552,9 @@ impl Manager {
             self.propose_logged(term, Command::ReportNodes(reports)).await;
         }
         let now_ms = clock::wall_ms();
-        memory.acked.clone_from(&lock(&self.acked));
+        memory.acked.clone_from(&self.acked.lock());
         (memory.silent, memory.listening) = self.raft.read(|store| {
-            let (now, liveness) = (clock::monotonic(), lock(&self.liveness));
+            let (now, liveness) = (clock::monotonic(), self.liveness.lock());
             (liveness.silent(store, now), liveness.listening(now))
         });
         let decision =

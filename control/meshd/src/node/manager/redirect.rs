@@ -9,7 +9,7 @@
 use std::{
     collections::BTreeSet,
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -20,6 +20,7 @@ use mesh_control::{
     timing::HEARTBEAT,
 };
 use mesh_types::{NodeId, Revision, nat::Nat, record::RecordSet};
+use parking_lot::Mutex;
 use rand::seq::IteratorRandom as _;
 use tokio::sync::watch;
 
@@ -68,7 +69,7 @@ impl ManagerTracker {
     /// manager.
     pub(crate) fn managed_by(&self, manager: Option<SocketAddr>) {
         let now = manager.map(|manager| (manager, Instant::now()));
-        *self.last_update.lock().unwrap_or_else(PoisonError::into_inner) = now;
+        *self.last_update.lock() = now;
     }
 
     /// The highest revision, endpoint id, node number and VNI that this node has seen. A recovered
@@ -87,7 +88,7 @@ impl ManagerTracker {
 
     /// The manager with which this node has its session, if that manager has a quorum.
     pub(crate) fn manager(&self) -> Option<SocketAddr> {
-        let last_update = *self.last_update.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_update = *self.last_update.lock();
         last_update.filter(|(_, at)| at.elapsed() < MANAGER_SILENCE_MAX).map(|(by, _)| by)
     }
 

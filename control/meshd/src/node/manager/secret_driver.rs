@@ -9,12 +9,13 @@ mod protocol;
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use mesh_server::AUDIT;
 use mesh_types::{TaskId, secret::Sensitive};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
     time::{Instant, sleep, timeout},
@@ -78,10 +79,6 @@ impl Drivers {
         Arc::new(Self { dir, runs: Semaphore::new(RUNS_MAX), answers: Mutex::default() })
     }
 
-    fn answers(&self) -> MutexGuard<'_, Answers> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Answers a node's request for a secret that comes from a driver.
     ///
     /// The value is always sent in one piece. If it were sent in chunks and the leader changed in
@@ -114,7 +111,7 @@ impl Drivers {
     /// Returns the channel on which the answer arrives, and how long the caller should wait on it.
     /// Returns `None` if [`ANSWERS_MAX`] other answers are already pending or cached.
     fn begin(self: &Arc<Self>, request: &DriverRequest) -> Option<(Outcome, Duration)> {
-        let (mut answers, key) = (self.answers(), (request.scope, request.task));
+        let (mut answers, key) = (self.answers.lock(), (request.scope, request.task));
         if let Some((outcome, _)) = answers.get(&key) {
             return Some((outcome.clone(), Duration::ZERO));
         }
@@ -132,7 +129,7 @@ impl Drivers {
             let timed_out = |_| Err("earlier runs of drivers took too long".to_owned());
             sender.send_replace(Some(value.unwrap_or_else(timed_out)));
             sleep(CACHE_TTL).await;
-            drivers.answers().remove(&key);
+            drivers.answers.lock().remove(&key);
         });
         Some((outcome, WAIT))
     }

@@ -10,7 +10,7 @@ use mesh_control::{
 use mesh_raft::Leadership;
 use mesh_types::{NodeId, NodeNumber};
 
-use super::{Manager, TICK, lock};
+use super::{Manager, TICK};
 use crate::node::base::clock;
 
 impl Manager {
@@ -38,7 +38,7 @@ impl Manager {
     /// are not managers.
     async fn align_voters(&self, leading: &Leadership) {
         let recent: BTreeSet<NodeId> =
-            lock(&self.liveness).recent(clock::monotonic(), HEARTBEAT * 2).into_iter().collect();
+            self.liveness.lock().recent(clock::monotonic(), HEARTBEAT * 2).into_iter().collect();
         let (add, wanted, may_renumber) = self.raft.read(|store| {
             let managers = || store.nodes.values().filter(|n| n.spec.role == Role::Manager);
             // A recent heartbeat is not enough: a node that has just left still has one, but the

@@ -1,11 +1,12 @@
 //! What a node has whether it is in a cluster or not: its options, images, volumes and engine.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use mesh_server::{audit::Trail, events::LocalEvents, node_api::EngineFacts};
 use mesh_types::error_chain;
 use mesh_volume::Volumes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OnceCell;
 
 use crate::{
@@ -66,7 +67,7 @@ impl Machine {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Lock> {
-        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lock.lock()
     }
 
     /// Loads the identity from disk, and unlocks it if the operator has given the key.

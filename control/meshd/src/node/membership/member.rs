@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -19,6 +19,7 @@ use mesh_gossip::{Expected, GossipKey, Keyring, Member as Peer, Timings};
 use mesh_paths::probe::Limits;
 use mesh_raft::Raft;
 use mesh_types::{NodeNumber, net::Mtu, record::RecordSet, zone::NodeAddresses};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::watch, task::AbortHandle};
 
 use self::stages::{Control, Network};
@@ -425,7 +426,7 @@ impl Member {
 
     /// Locks the components that run only on a manager. The value is `None` on a worker.
     pub(super) fn parts(&self) -> MutexGuard<'_, Option<ManagerParts>> {
-        self.parts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.parts.lock()
     }
 
     /// Returns this node's `Manager`, or `None` if the node is not a manager.
@@ -443,7 +444,7 @@ impl Member {
         tokio::spawn(async move {
             while value.changed().await.is_ok() {
                 let new = value.borrow_and_update();
-                match gossip.lock().unwrap_or_else(PoisonError::into_inner).as_ref() {
+                match gossip.lock().as_ref() {
                     Some(handle) => notify(handle, &new),
                     None => return,
                 }
@@ -453,7 +454,7 @@ impl Member {
 
     /// Nodes that answer gossip now, this one included.
     pub(crate) fn alive(&self) -> BTreeSet<NodeNumber> {
-        let gossip = self.gossip.lock().unwrap_or_else(PoisonError::into_inner);
+        let gossip = self.gossip.lock();
         let mut alive: BTreeSet<NodeNumber> = gossip
             .as_ref()
             .map(|handle| handle.members().borrow().keys().copied().collect())

@@ -1,12 +1,10 @@
 //! Keeps the persisted records and settings in step with those in use, also after a failed write.
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{path::PathBuf, sync::Arc};
 
 use mesh_executor::persist::{RETRY, note};
 use mesh_types::record::Delta;
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     task::block_in_place,
@@ -67,7 +65,7 @@ impl Persister {
     pub(super) fn save_settings(&self) {
         let settings = Arc::clone(&self.settings.borrow());
         let result = block_in_place(|| persist::save_settings(&self.dir, &settings));
-        self.files().settings_failed = self.has_failed(persist::SETTINGS, result);
+        self.files.lock().settings_failed = self.has_failed(persist::SETTINGS, result);
     }
 
     /// Repeats the writes that failed, until they succeed. Never returns.
@@ -75,17 +73,17 @@ impl Persister {
         loop {
             self.failed.notified().await;
             tokio::time::sleep(RETRY).await;
-            if self.files().records_failed {
+            if self.files.lock().records_failed {
                 self.save_records(|file| file.rewrite(&self.records.as_sent()));
             }
-            if self.files().settings_failed {
+            if self.files.lock().settings_failed {
                 self.save_settings();
             }
         }
     }
 
     fn save_records(&self, write: impl FnOnce(&mut PersistedRecords) -> anyhow::Result<()>) {
-        let mut files = self.files();
+        let mut files = self.files.lock();
         let result = block_in_place(|| write(&mut files.records));
         files.records_failed = self.has_failed(persist::RECORDS, result);
     }
@@ -97,9 +95,5 @@ impl Persister {
             self.failed.notify_one();
         }
         has_failed
-    }
-
-    fn files(&self) -> MutexGuard<'_, Files> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -103,8 +103,11 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
 }
 
 /// Removes all floating addresses from the kernel.
-pub(crate) fn remove_all() -> Result<()> {
-    kernel::assigned()?.into_iter().try_for_each(kernel::remove).context("removing an address")
+pub(crate) async fn remove_all() -> Result<()> {
+    for address in kernel::assigned()? {
+        kernel::remove(address).await.context("removing an address")?;
+    }
+    Ok(())
 }
 
 struct Driver {
@@ -255,7 +258,7 @@ impl Driver {
         let mut result = Ok(());
         for old in Vec::from_iter(self.assigned.extract_if(.., |it| !wanted.contains_key(it))) {
             // After a failure, the next observation finds the address again.
-            let removed = spawn_blocking(move || kernel::remove(old)).await?;
+            let removed = kernel::remove(old).await;
             result = result.and(removed.with_context(|| format!("removing {}", old.1)));
             tracing::info!(address = %old.1, "released a floating address");
         }
@@ -263,7 +266,7 @@ impl Driver {
             if self.assigned.contains(&new) {
                 continue;
             }
-            let added = spawn_blocking(move || kernel::assign(address, &site)).await?;
+            let added = kernel::assign(address, site).await;
             if matches!(added, Ok(true)) {
                 tracing::info!(%address, "claimed a floating address");
                 self.assigned.insert(new);

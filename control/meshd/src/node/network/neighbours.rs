@@ -8,12 +8,13 @@ use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use mesh_executor::persist::write_atomic;
 use mesh_types::{NodeId, NodeNumber};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     task::JoinSet,
@@ -70,12 +71,8 @@ impl Finder {
         Self { core, changed: Notify::new(), nat: records.nat(), client, start: Instant::now() }
     }
 
-    fn core(&self) -> MutexGuard<'_, Neighbours> {
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn read_nodes(&self) {
-        let mut core = self.core();
+        let mut core = self.core.lock();
         let nat = Arc::clone(&self.nat.borrow());
         core.set_nodes(self.start.elapsed(), &nat.nodes);
     }
@@ -92,14 +89,14 @@ impl Finder {
         self.read_nodes();
         // The call must come from the caller's private address. Any other source means that NAT is
         // in between, so the overlay tunnels would drop the caller's packets.
-        let trial = self.core().trial_of(from).filter(|trial| trial.private == remote);
+        let trial = self.core.lock().trial_of(from).filter(|trial| trial.private == remote);
         let Some(trial) = trial else { return NeighbourResponse { near: false } };
         if request.reverse || trial.neighbour {
             return NeighbourResponse { near: true };
         }
         let near = matches!(self.call(trial, true).await, Ok(Verdict::Near));
         if near {
-            self.core().finished(self.start.elapsed(), trial, Verdict::Near);
+            self.core.lock().finished(self.start.elapsed(), trial, Verdict::Near);
             self.changed.notify_one();
         }
         NeighbourResponse { near }
@@ -138,7 +135,7 @@ impl Finder {
         while paths.changed().await.is_ok() {
             let silent = paths.borrow_and_update().missed.clone();
             for number in silent.difference(&missed) {
-                self.core().recheck(self.start.elapsed(), *number);
+                self.core.lock().recheck(self.start.elapsed(), *number);
                 self.changed.notify_one();
             }
             missed = silent;
@@ -158,26 +155,26 @@ impl Finder {
         nat.mark_changed();
         settings.mark_changed();
         loop {
-            let due = self.core().next_timer().filter(|_| trials.len() < TRIALS_MAX);
+            let due = self.core.lock().next_timer().filter(|_| trials.len() < TRIALS_MAX);
             let wake = self.start + due.unwrap_or_default();
             tokio::select! {
                 Ok(()) = nat.changed() => self.read_nodes(),
                 Ok(()) = settings.changed() => records.settings_changed(),
                 Some(Ok((trial, verdict))) = trials.join_next() => {
-                    self.core().finished(self.start.elapsed(), trial, verdict);
+                    self.core.lock().finished(self.start.elapsed(), trial, verdict);
                 }
                 () = self.changed.notified() => {}
                 () = sleep_until(wake), if due.is_some() => {}
             }
             while let Some(Ok((trial, verdict))) = trials.try_join_next() {
-                self.core().finished(self.start.elapsed(), trial, verdict);
+                self.core.lock().finished(self.start.elapsed(), trial, verdict);
             }
-            let started = self.core().start(self.start.elapsed(), TRIALS_MAX - trials.len());
+            let started = self.core.lock().start(self.start.elapsed(), TRIALS_MAX - trials.len());
             for trial in started {
                 let finder = Arc::clone(&self);
                 trials.spawn(async move { (trial, finder.verdict(trial).await) });
             }
-            let found = self.core().found();
+            let found = self.core.lock().found();
             if found != published {
                 log(&published, &found);
                 records.set_neighbours(found.clone());

@@ -1,12 +1,7 @@
 //! Passes a task's API requests to the managers. The requests are read-only, so each may be
 //! retried.
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{
@@ -19,6 +14,7 @@ use hyper::body::{Frame, Incoming};
 use mesh_api::ErrorBody;
 use mesh_server::ApiError;
 use mesh_types::TaskId;
+use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     time::{Instant, sleep, timeout},
@@ -100,13 +96,13 @@ impl Forwarder {
             let managers = candidates(&member.settings.borrow().managers, member.identity().node);
             (member.client.clone(), managers)
         };
-        let preferred = *self.preferred();
+        let preferred = *self.preferred.lock();
         managers.sort_by_key(|manager| Some(*manager) != preferred);
         let mut why = "none is known".to_owned();
         for manager in managers {
             match ask(&client, manager, request).await {
                 Ok(opened) => {
-                    *self.preferred() = Some(manager);
+                    *self.preferred.lock() = Some(manager);
                     return Ok(opened);
                 }
                 Err(CallError::Refused(error)) if error.kind == RpcErrorKind::Denied => {
@@ -118,10 +114,6 @@ impl Forwarder {
         Err(ApiError::unavailable(format!(
             "no manager answers the read-only socket ({why}): run `meshctl status` on this node"
         )))
-    }
-
-    fn preferred(&self) -> MutexGuard<'_, Option<SocketAddr>> {
-        self.preferred.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

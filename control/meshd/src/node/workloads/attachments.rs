@@ -20,7 +20,7 @@ use std::{
     net::IpAddr,
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -35,6 +35,7 @@ use mesh_types::{
     record::{RecordSet, Subnet},
     task::{EndpointLease, TaskAssignment},
 };
+use parking_lot::Mutex;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -132,7 +133,7 @@ impl Attached {
     /// Lists the namespaces that other runtimes have attached since the machine booted, so that
     /// this daemon's `Plumber` can take them over.
     pub(super) fn plugged(&self) -> Vec<(TaskAssignment, PathBuf)> {
-        let all = self.all();
+        let all = self.all.lock();
         let of_this_boot =
             all.values().filter(|record| record.boot == self.boot && !record.standalone);
         of_this_boot.map(|record| (record.task(), record.path.clone())).collect()
@@ -183,12 +184,8 @@ impl Attached {
         }
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<String, Record>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn get(&self, container: &str) -> Option<Record> {
-        self.all().get(container).cloned()
+        self.all.lock().get(container).cloned()
     }
 
     async fn lock_container(&self, container: &str) -> tokio::sync::MutexGuard<'_, ()> {
@@ -199,7 +196,7 @@ impl Attached {
     /// the middle of an attach, that interface is removed. All other interfaces are plugged in
     /// again, as the agent does for tasks.
     async fn resume(&self) {
-        let containers: Vec<String> = self.all().keys().cloned().collect();
+        let containers: Vec<String> = self.all.lock().keys().cloned().collect();
         let resume = async |container: &String| {
             let _guard = self.lock_container(container).await;
             let Some(record) = self.get(container).filter(|record| record.is_alive(&self.boot))
@@ -240,7 +237,8 @@ impl Attached {
 
     async fn end_where(&self, reason: &str, has_ended: impl Fn(&Record) -> bool) {
         let ended: Vec<String> = self
-            .all()
+            .all
+            .lock()
             .iter()
             .filter(|(_, record)| has_ended(record))
             .map(|(id, _)| id.clone())
@@ -273,10 +271,10 @@ impl Attached {
         let stored: BTreeMap<TaskId, Attachment> = stored.into_iter().map(|a| (a.id, a)).collect();
         // A manager of an older release drops bindings, which restrict a published port to one
         // address. Send them again once `MayBind` shows that the cluster is upgraded.
-        let lost = self.all().values().any(Record::has_lost_bindings);
+        let lost = self.all.lock().values().any(Record::has_lost_bindings);
         let rebinds = lost && self.managers.ask(&AttachmentsRequest::MayBind).await.is_ok();
         let differing: BTreeSet<(String, TaskId)> = {
-            let all = self.all();
+            let all = self.all.lock();
             let own = all.values().map(|record| &record.attachment);
             let same = |attachment: &Attachment| {
                 stored.get(&attachment.id)
@@ -343,7 +341,7 @@ impl Attached {
     }
 
     fn save(&self, record: &Record) -> Result<(), AttachError> {
-        self.all().insert(record.container().to_owned(), record.clone());
+        self.all.lock().insert(record.container().to_owned(), record.clone());
         self.files.save(record).map_err(|error| self.write_error(&error))
     }
 
@@ -386,7 +384,7 @@ impl Attached {
     fn forget(&self, record: &Record, reason: &str) {
         let task = record.attachment.id;
         self.files.remove(task);
-        self.all().remove(record.container());
+        self.all.lock().remove(record.container());
         self.needs_sync.store(true, Ordering::SeqCst);
         tracing::info!(%task, path = %record.path.display(), reason, "an attachment ended");
         if record.standalone {
@@ -468,7 +466,7 @@ impl Attached {
         };
         self.needs_sync.store(true, Ordering::SeqCst);
         if first && !was_leased {
-            self.all().remove(&key.container);
+            self.all.lock().remove(&key.container);
         } else if was_leased {
             let rollback = match first {
                 true => self.end(&before, "it could not be plugged in").await,
@@ -544,7 +542,7 @@ impl Attached {
                 None => format!("it belongs to task {name}; use `service update --network-add`"),
             });
         }
-        let mut all = self.all();
+        let mut all = self.all.lock();
         if self.leaving.load(Ordering::SeqCst) {
             return Err(AttachError::Leaving);
         }

@@ -12,7 +12,6 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -20,6 +19,7 @@ use anyhow::{Context, Result, anyhow};
 use futures::future::join_all;
 use mesh_executor::persist::write_atomic;
 use mesh_types::{TaskId, error_chain, task::InterfaceSpec};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 pub(super) use self::protocol::Attachment;
@@ -78,7 +78,7 @@ impl Hooks {
         plug: impl Future<Output = Result<()>>,
     ) -> Result<()> {
         let task = wanted.task;
-        let mut earlier = self.known().get(&task).cloned();
+        let mut earlier = self.known.lock().get(&task).cloned();
         // If the task has a new namespace, as after a reboot, first call the detach hooks for the
         // old one.
         if earlier.take_if(|earlier| !earlier.shares_namespace(&wanted)).is_some() {
@@ -87,7 +87,7 @@ impl Hooks {
         let hooks = call::list(&self.dir);
         wanted.on_disk = earlier.as_ref().is_some_and(|earlier| earlier.on_disk);
         if !wanted.on_disk && hooks.as_ref().is_ok_and(Vec::is_empty) {
-            self.known().insert(task, wanted);
+            self.known.lock().insert(task, wanted);
             return plug.await;
         }
         let (existing, removed) = match earlier {
@@ -106,7 +106,7 @@ impl Hooks {
         }
         let new = pending.filtered(|interface| !interface.accepted);
         if new.interfaces.is_empty() && removed.interfaces.is_empty() {
-            self.known().insert(task, wanted);
+            self.known.lock().insert(task, wanted);
             return plug.await;
         }
         let hooks = if new.interfaces.is_empty() { or_empty(hooks, task) } else { hooks? };
@@ -132,7 +132,7 @@ impl Hooks {
         task: TaskId,
         unplug: impl Future<Output = Result<()>>,
     ) -> Result<()> {
-        let known = self.known().get(&task).cloned();
+        let known = self.known.lock().get(&task).cloned();
         let Some(attachment) = known else { return unplug.await };
         let hooks = or_empty(call::list(&self.dir), task);
         self.notify(&hooks, Stage::BeforeDetach, &attachment).await;
@@ -152,7 +152,7 @@ impl Hooks {
         stays: impl Fn(TaskId) -> bool,
         unplug: impl Future<Output = Result<()>>,
     ) -> Result<()> {
-        let mut all = self.known().clone();
+        let mut all = self.known.lock().clone();
         all.retain(|task, _| !stays(*task));
         let Some(any) = all.keys().next() else { return unplug.await };
         let hooks = or_empty(call::list(&self.dir), *any);
@@ -165,7 +165,7 @@ impl Hooks {
     }
 
     fn forget(&self, attachment: &Attachment) {
-        self.known().remove(&attachment.task);
+        self.known.lock().remove(&attachment.task);
         if attachment.on_disk {
             let _ = fs::remove_file(self.file(attachment.task));
         }
@@ -224,16 +224,12 @@ impl Hooks {
         written.with_context(|| {
             format!("recording the hooks' calls in {}", self.records_dir.display())
         })?;
-        self.known().insert(task, attachment);
+        self.known.lock().insert(task, attachment);
         Ok(())
     }
 
     fn file(&self, task: TaskId) -> PathBuf {
         self.records_dir.join(format!("{task}.json"))
-    }
-
-    fn known(&self) -> MutexGuard<'_, BTreeMap<TaskId, Attachment>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -21,6 +21,7 @@ use mesh_types::{
     Cause, Failure, TaskId, container::Health, error_chain, image_id::ImageId, resources::Bytes,
     spec::TaskSpec, task::TaskAssignment,
 };
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::{
     sync::watch,
@@ -91,7 +92,7 @@ impl NodeImages {
     }
 
     fn held_image(&self, task: &TaskAssignment) -> Option<mesh_image::Image> {
-        let held = self.held().get(&task.id)?.iter().filter_map(Hold::image).collect();
+        let held = self.held.lock().get(&task.id)?.iter().filter_map(Hold::image).collect();
         choose_image(held, self.resolve(&task.spec).as_ref())
     }
 
@@ -103,10 +104,6 @@ impl NodeImages {
         }
         let by_name = self.store.get(&name);
         by_name.or_else(|| self.store.find(ImageId::parse(&task.image)?.digits()))
-    }
-
-    fn held(&self) -> MutexGuard<'_, BTreeMap<TaskId, Vec<Hold>>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn fetch_shared(
@@ -259,7 +256,7 @@ impl Images for NodeImages {
             // This fails if the image has been removed since the pull. The loop then pulls it
             // again.
             if let Ok(hold) = self.store.hold(image.id, &holder) {
-                self.held().insert(task.id, vec![hold]);
+                self.held.lock().insert(task.id, vec![hold]);
                 return Ok(());
             }
         }
@@ -277,11 +274,11 @@ impl Images for NodeImages {
     }
 
     fn ended(&self, task: TaskId) {
-        self.held().get(&task).into_iter().flatten().for_each(Hold::ended);
+        self.held.lock().get(&task).into_iter().flatten().for_each(Hold::ended);
     }
 
     fn release(&self, task: TaskId) {
-        self.held().remove(&task);
+        self.held.lock().remove(&task);
     }
 
     fn health(&self, task: &TaskAssignment) -> ImageHealth {

@@ -11,10 +11,12 @@ use std::{
     io::{self, Write as _},
     path::{Path, PathBuf},
     process,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 /// How often the daemon moves itself into its own cgroup while tasks start. The kernel makes a
 /// cgroup move fast only if another happened within the last RCU grace period, so this is shorter
@@ -43,17 +45,13 @@ impl FastMoves {
         Ok(Arc::new(Self { procs, until: Mutex::default() }))
     }
 
-    fn until(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.until.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Keeps cgroup moves fast for the next `ACTIVE_FOR`. Called when a task is about to start.
     pub(crate) fn begin(self: &Arc<Self>) {
-        if self.until().replace(Instant::now() + ACTIVE_FOR).is_none() {
+        if self.until.lock().replace(Instant::now() + ACTIVE_FOR).is_none() {
             let moves = Arc::clone(self);
             let builder = thread::Builder::new().name("cgroup-moves".to_owned());
             if builder.spawn(move || moves.repeat()).is_err() {
-                *self.until() = None;
+                *self.until.lock() = None;
             }
         }
     }
@@ -74,7 +72,7 @@ impl FastMoves {
                 let _ = moved.and_then(|mut procs| procs.write_all(b"0"));
             }
             thread::sleep(INTERVAL);
-            let mut until = self.until();
+            let mut until = self.until.lock();
             if until.is_none_or(|until| until <= Instant::now()) {
                 *until = None;
                 return;

@@ -23,7 +23,6 @@ use std::{
     collections::BTreeMap,
     io,
     path::PathBuf,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -34,6 +33,7 @@ use hyper_util::{
     client::legacy::Client,
     rt::{TokioExecutor, TokioTimer},
 };
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::timeout;
 
@@ -174,7 +174,7 @@ impl Registry {
         if certs.is_empty() {
             return Ok(self.verified.clone());
         }
-        let mut custom_clients = self.custom_clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut custom_clients = self.custom_clients.lock();
         match custom_clients.get(host) {
             Some((cached, client)) if *cached == certs => Ok(client.clone()),
             _ => {
@@ -198,7 +198,7 @@ impl Registry {
         credentials: &Credentials,
     ) -> Result<Resolved, RegistryError> {
         let host = reference.registry();
-        let unresponsive = || self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner);
+        let unresponsive = || self.unresponsive.lock();
         let unreachable = |reason| RegistryError::Unreachable { host: host.to_owned(), reason };
         unresponsive().retain(|_, (since, _)| since.elapsed() < UNREACHABLE_BACKOFF);
         if let Some((since, message)) = unresponsive().get(host) {

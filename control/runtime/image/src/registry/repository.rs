@@ -2,10 +2,7 @@
 //! authentication, redirects and resumable downloads.
 
 use std::{
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
 
@@ -20,6 +17,7 @@ use http::{
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use jiff::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -279,7 +277,7 @@ impl<'a> Repository<'a> {
     }
 
     pub(super) fn authorizations(&self) -> MutexGuard<'_, Vec<Option<HeaderValue>>> {
-        self.authorizations.lock().unwrap_or_else(PoisonError::into_inner)
+        self.authorizations.lock()
     }
 
     /// Sends a request and follows redirects.

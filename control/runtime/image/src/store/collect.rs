@@ -94,7 +94,7 @@ impl Inner {
         if let Err(error) = self.persist_uses() {
             tracing::warn!(%error, "cannot record when images were used");
         }
-        let retains_any = self.holds().retains_any();
+        let retains_any = self.holds.lock().retains_any();
         let is_urgent = retains_any && is_low_on_space()?;
         self.expire_failed_pulls(if is_urgent { Duration::ZERO } else { UNFINISHED_AGE_MAX })?;
         let mut collected = Collected::default();
@@ -122,7 +122,7 @@ impl Inner {
 
     /// Removes the layers of pulls that failed at least `age` ago. Returns whether there were any.
     fn expire_failed_pulls(&self, age: Duration) -> Result<bool, StoreError> {
-        let expired = self.holds().expire(age);
+        let expired = self.holds.lock().expire(age);
         if expired {
             self.sweep(&[])?;
         }
@@ -131,7 +131,7 @@ impl Inner {
 
     /// Persists the last-use times of the images that were used since the previous call.
     fn persist_uses(&self) -> Result<(), StoreError> {
-        let uses = self.holds().take_uses();
+        let uses = self.holds.lock().take_uses();
         let snapshot = self.snapshot();
         let newer = |state: &State, id: &Digest, used: Timestamp| {
             let known = state.images.get(id).map(|record| record.used);
@@ -154,7 +154,7 @@ impl Inner {
 
     /// The collectable images with their last-use times, least recently used first.
     fn unused(&self) -> Vec<(Digest, Timestamp)> {
-        let (snapshot, holds) = (self.snapshot(), self.holds());
+        let (snapshot, holds) = (self.snapshot(), self.holds.lock());
         let free = snapshot.state.images.iter();
         let free = free.filter(|(id, record)| !record.is_pinned && holds.holder(**id).is_none());
         let mut free: Vec<_> = free.map(|(id, record)| (*id, record.used)).collect();
@@ -203,7 +203,7 @@ impl Inner {
     /// Removes a blob unless a running operation, such as a pull or a push, has claimed it. Returns
     /// the bytes freed.
     fn drop_blob(&self, digest: Digest) -> Result<u64, StoreError> {
-        let holds = self.holds();
+        let holds = self.holds.lock();
         let path = self.files.blob(digest);
         let Ok(metadata) = fs::metadata(&path) else { return Ok(0) };
         if holds.is_claimed(digest) {

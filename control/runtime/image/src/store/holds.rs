@@ -4,13 +4,14 @@ use std::{
     collections::BTreeMap,
     pin::pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
     sync::{Mutex as AsyncMutex, OwnedMutexGuard, watch},
@@ -142,7 +143,7 @@ impl Hold {
     /// Records that the container or task that uses the image has stopped, so that a user can
     /// remove the image by force.
     pub fn ended(&self) {
-        if let Some(holder) = self.store.holds().images.get_mut(&self.key) {
+        if let Some(holder) = self.store.holds.lock().images.get_mut(&self.key) {
             holder.ended = true;
         }
     }
@@ -150,7 +151,7 @@ impl Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        let mut holds = self.store.holds();
+        let mut holds = self.store.holds.lock();
         holds.images.remove(&self.key);
         holds.released.insert(self.key.0, Timestamp::now());
     }
@@ -173,13 +174,13 @@ impl Claim {
     /// Protects a layer or blob from removal while this claim exists. It need not be in the store
     /// yet.
     pub(super) fn add(&self, content: Digest) -> Arc<Slot> {
-        let mut holds = self.store.holds();
+        let mut holds = self.store.holds.lock();
         let (count, slot) = holds.content.entry(content).or_insert_with(|| {
             let (working, progress) = (Arc::default(), watch::Sender::default());
             (0, Arc::new(Slot { working, progress }))
         });
         *count += 1;
-        self.content.lock().unwrap_or_else(PoisonError::into_inner).push(content);
+        self.content.lock().push(content);
         slot.clone()
     }
 
@@ -192,9 +193,9 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let content = self.content.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let content = self.content.get_mut();
         let content = std::mem::take(content);
-        let mut holds = self.store.holds();
+        let mut holds = self.store.holds.lock();
         let is_committed = self.committed.load(Ordering::Relaxed);
         for digest in &content {
             if is_committed {

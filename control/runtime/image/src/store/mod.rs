@@ -24,11 +24,12 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, RwLock,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
+use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
 
 pub use self::{
@@ -201,7 +202,7 @@ impl Store {
 
     /// For each image in use, the number of [`Hold`]s that keep it on the node.
     pub fn uses(&self) -> BTreeMap<Digest, usize> {
-        self.0.holds().uses()
+        self.0.holds.lock().uses()
     }
 
     /// Keeps the image and its layers until the returned hold is dropped. `holder` says who uses
@@ -212,7 +213,7 @@ impl Store {
     /// # Errors
     /// [`RemoveError::NotFound`] if the image has just been removed.
     pub fn hold(&self, id: Digest, holder: &str) -> Result<Hold, RemoveError> {
-        let mut holds = self.0.holds();
+        let mut holds = self.0.holds.lock();
         if !self.0.snapshot().state.images.contains_key(&id) {
             return Err(RemoveError::NotFound(id.to_string()));
         }
@@ -285,15 +286,11 @@ impl Store {
 
 impl Inner {
     fn snapshot(&self) -> Arc<Snapshot> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 
     fn publish(&self, next: Snapshot) {
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
-    }
-
-    fn holds(&self) -> MutexGuard<'_, Holds> {
-        self.holds.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.current.write() = Arc::new(next);
     }
 
     fn image(&self, snapshot: &Snapshot, id: Digest) -> Option<Image> {
@@ -316,7 +313,7 @@ impl Inner {
         &self,
         change: impl FnOnce(&mut Snapshot) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writer = self.writer.lock();
         let mut next = Snapshot::clone(&self.snapshot());
         let changed = change(&mut next)?;
         self.files.write_state(&next.state)?;
@@ -344,12 +341,12 @@ impl Inner {
         &self,
         remove: impl FnOnce(&mut State, &Holds) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let writer = self.writer.lock();
         let before = self.snapshot();
         let mut next = Snapshot::clone(&before);
         // Keep this lock until the new state is published, so that nobody starts using an image
         // that is being removed.
-        let holds = self.holds();
+        let holds = self.holds.lock();
         let removed = remove(&mut next.state, &holds)?;
         next.configs.retain(|id, _| next.state.images.contains_key(id));
         let trees = next.state.sweep(|layer| holds.is_needed(layer));
@@ -370,9 +367,9 @@ impl Inner {
     /// Removes all layers and blobs that belong to no image and no pull. Also removes the partial
     /// download of each layer in `released`, unless another pull is using it.
     fn sweep(&self, released: &[Digest]) -> Result<(), StoreError> {
-        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let writer = self.writer.lock();
         let mut next = Snapshot::clone(&self.snapshot());
-        let holds = self.holds();
+        let holds = self.holds.lock();
         for blob in released.iter().filter(|blob| !holds.is_claimed(**blob)) {
             self.files.remove_part(*blob)?;
         }
@@ -391,7 +388,7 @@ impl Inner {
     fn discard(&self, state: &State, trees: &[u64]) -> Result<(), StoreError> {
         self.files.discard_trees(trees)?;
         let wanted = state.blobs();
-        self.files.retain_blobs(|blob| wanted.contains(&blob) || self.holds().is_needed(blob))
+        self.files.retain_blobs(|blob| wanted.contains(&blob) || self.holds.lock().is_needed(blob))
     }
 
     /// Allocates an unused number for a layer's directory.

@@ -215,7 +215,7 @@ impl Pull<'_> {
         let fetched = fetched.await;
         if let Err(PullError::Registry(_)) = &fetched {
             let compressed = layers.iter().map(|layer| layer.digest);
-            self.store.0.holds().retain(compressed.chain(config.diff_ids.iter().copied()));
+            self.store.0.holds.lock().retain(compressed.chain(config.diff_ids.iter().copied()));
         }
         fetched?;
         self.finish(id.digest, (digest, found.digest), config, blobs).await

@@ -3,10 +3,7 @@
 //! The store's mutex is not held during these operations. An unreachable file server can block them
 //! forever, and must then hold up only its own volume.
 
-use std::{
-    sync::PoisonError,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use super::Inner;
 use crate::{VolumeError, device::Device, io_context, remove_tree};
@@ -27,7 +24,7 @@ pub(super) struct VolumeLock<'a> {
 impl Inner {
     /// Waits until the volume is free, and takes its lock.
     pub(super) fn lock<'a>(&'a self, name: &'a str) -> Result<VolumeLock<'a>, VolumeError> {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         loop {
             let entry = entries.get_mut(name);
             let entry = entry.ok_or_else(|| VolumeError::NotFound(name.to_owned()))?;
@@ -38,7 +35,7 @@ impl Inner {
             if !entry.is_device() {
                 // The volume is on the local disk, where the lock holder's work always finishes. So
                 // wait without a timeout.
-                entries = self.unlocked.wait(entries).unwrap_or_else(PoisonError::into_inner);
+                self.unlocked.wait(&mut entries);
                 continue;
             }
             let remaining = LOCK_TIMEOUT.saturating_sub(since.elapsed());
@@ -47,15 +44,14 @@ impl Inner {
                 let device = format!("{} ({})", option("device"), option("o"));
                 return Err(VolumeError::Busy { name: name.to_owned(), device });
             }
-            let waited = self.unlocked.wait_timeout(entries, remaining);
-            entries = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.unlocked.wait_for(&mut entries, remaining);
         }
     }
 
     /// Unmounts the volume if no user needs it any more, and removes it if it is anonymous and
     /// unused. If the volume is locked, the lock's holder does this on release.
     pub(super) fn clean_up(&self, name: &str) {
-        let is_free = self.entries().get_mut(name).is_some_and(|entry| {
+        let is_free = self.entries.lock().get_mut(name).is_some_and(|entry| {
             let is_free = entry.locked_since.is_none();
             entry.locked_since.get_or_insert_with(Instant::now);
             is_free
@@ -75,14 +71,14 @@ impl VolumeLock<'_> {
     fn end(&mut self, remove: bool) -> Result<(), VolumeError> {
         self.released = true;
         let data = self.store.directory.join(self.name).join("_data");
-        let mut entries = self.store.entries();
+        let mut entries = self.store.entries.lock();
         let mut unmounted = Ok(());
         if entries.get(self.name).is_some_and(|entry| entry.is_device() && !entry.is_used()) {
             drop(entries);
             unmounted = Device::unmount(&data).map_err(io_context("unmount", &data));
             // A task may have acquired the volume during the unmount. That is harmless: it is
             // waiting for the volume's lock, and will then mount the device again.
-            entries = self.store.entries();
+            entries = self.store.entries.lock();
         }
         let mut staged = Ok(None);
         if let Some(entry) = entries.get_mut(self.name) {

@@ -2,10 +2,7 @@
 //! share one subscription to the kernel's events, and the BPF programs stop producing events when
 //! the last stream ends.
 
-use std::{
-    sync::{Arc, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use mesh_dataplane::traffic::Names;
@@ -65,10 +62,6 @@ impl Follower {
 }
 
 impl Monitor {
-    fn following(&self) -> MutexGuard<'_, Option<Following>> {
-        self.following.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Streams the connections that begin after this call, until the receiver is dropped.
     pub(in crate::node) async fn follow(
         self: &Arc<Self>,
@@ -78,7 +71,7 @@ impl Monitor {
         let counters = sources.counters().await?;
         let (batches, receiver) = mpsc::channel(BATCHES_MAX);
         let follower = Follower { request, batches, lost: 0 };
-        let mut following = self.following();
+        let mut following = self.following.lock();
         if let Some(Following { followers, .. }) = following.as_mut() {
             ensure!(
                 followers.len() < FOLLOWERS_MAX,
@@ -104,7 +97,7 @@ impl Monitor {
     /// stream is left, which ends the subscription to the events.
     async fn distribute(&self) -> bool {
         let state = self.state.lock().await;
-        let mut following = self.following();
+        let mut following = self.following.lock();
         let Some(Following { subscription, followers }) = following.as_mut() else { return false };
         followers.retain(|follower| !follower.batches.is_closed());
         match subscription.take() {

@@ -6,7 +6,7 @@ mod follow;
 use std::{
     net::IpAddr,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -22,6 +22,7 @@ use mesh_types::{
     policy::{Direction, Mode},
     traffic_report::{TrafficReport, TrafficRequest, WorkloadNames},
 };
+use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::node::{

@@ -1,8 +1,6 @@
 //! Warnings about this node's contact with the managers: ports, sessions, clocks, certificates.
 
-use std::{
-    collections::BTreeMap, io::ErrorKind, net::SocketAddr, sync::PoisonError, time::Duration,
-};
+use std::{collections::BTreeMap, io::ErrorKind, net::SocketAddr, time::Duration};
 
 use mesh_control::warnings::Kind;
 use mesh_types::record::RecordSet;
@@ -39,8 +37,7 @@ impl Managers {
         records: &RecordSet,
         poll: u64,
     ) -> Vec<Finding> {
-        let last_update =
-            *sources.manager_tracker.last_update.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_update = *sources.manager_tracker.last_update.lock();
         let session = last_update
             .filter(|(_, at)| at.elapsed() < MANAGER_SILENCE_MAX)
             .map(|(address, _)| address);

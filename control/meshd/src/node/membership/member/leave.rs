@@ -1,10 +1,7 @@
 //! Leaving a cluster: stops the member's components in the right order, and deletes its state
 //! files.
 
-use std::{
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use mesh_executor::remove_tree;
@@ -65,12 +62,12 @@ impl Member {
         }
         self.tasks.end();
         note("stopping tasks", self.agent.stop_all(stop.saturating_add(LEAVE_TIMEOUT)).await);
-        let gossip = self.gossip.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let gossip = self.gossip.lock().take();
         if let Some(gossip) = gossip {
             gossip.leave().await;
         }
         let facts = Facts::new(self.identity().number, &self.settings.borrow());
-        note("removing the floating addresses", floating::remove_all());
+        note("removing the floating addresses", floating::remove_all().await);
         note("taking down the data plane", self.engine.leave(facts).await);
         note("stopping the encryption backend", self.encryptor.shutdown().await);
         let parts = self.parts().take();
@@ -139,7 +136,7 @@ pub(in crate::node) async fn sweep(machine: &Machine) -> Result<()> {
     let node = identity.map_or(NodeNumber::MIN, |identity| identity.number);
     engine.sweep(settings.map_or_else(Facts::unknown, |it| Facts::new(node, &it))).await?;
     encryption::sweep(options).await?;
-    floating::remove_all()?;
+    floating::remove_all().await?;
     forget(options)
 }
 

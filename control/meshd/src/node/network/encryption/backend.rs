@@ -5,7 +5,7 @@ use std::{
     env,
     net::SocketAddr,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread::available_parallelism,
 };
 
@@ -16,6 +16,7 @@ use mesh_linux::{Installed, KernelConfig, KernelEncryptor, PeerUsage};
 use mesh_metrics::list;
 use mesh_types::{NodeNumber, error_chain, net::Mtu, path::SourcePort};
 use mesh_vtep::Vtep;
+use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::{bpf, paths::Usage};
@@ -64,10 +65,6 @@ enum Kind {
 struct Logged {
     restarts: u64,
     failures: BTreeSet<String>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn dir(options: &Options) -> PathBuf {
@@ -142,7 +139,7 @@ impl Backend {
             }
             Kind::Kernel(_) => EncryptedLinkKind::Vxlan,
         };
-        EncryptedLink { kind, mtu: *lock(&self.mtu) }
+        EncryptedLink { kind, mtu: *self.mtu.lock() }
     }
 
     /// The name and MTU of the network device that carries encrypted networks.
@@ -151,7 +148,7 @@ impl Backend {
             Kind::User(vtep) => vtep.link(),
             Kind::Kernel(_) => ENCRYPTED_LINK_NAME,
         };
-        (name.to_owned(), *lock(&self.mtu))
+        (name.to_owned(), *self.mtu.lock())
     }
 
     /// Returns the kind of encryption backend and its number of packet queues, for key negotiation
@@ -168,7 +165,7 @@ impl Backend {
     pub(super) fn tables(&self) -> Option<Tables> {
         match &self.kind {
             Kind::User(vtep) => vtep.tables(),
-            Kind::Kernel(xfrm) => lock(xfrm).as_ref()?.tables().cloned(),
+            Kind::Kernel(xfrm) => xfrm.lock().as_ref()?.tables().cloned(),
         }
     }
 
@@ -181,7 +178,7 @@ impl Backend {
                 vtep.install(&tables).context("the packet process")?;
                 Ok(Installed::default())
             }
-            Kind::Kernel(xfrm) => match &mut *lock(&xfrm) {
+            Kind::Kernel(xfrm) => match &mut *xfrm.lock() {
                 Some(xfrm) => Ok(xfrm.install(&tables)?),
                 None => bail!("this node is leaving"),
             },
@@ -203,7 +200,7 @@ impl Backend {
     /// with some peers, so the installation as a whole still succeeds.
     fn log_failures(&self, installed: Installed) {
         let failures: BTreeSet<String> = installed.failures.into_iter().collect();
-        let mut logged = lock(&self.logged);
+        let mut logged = self.logged.lock();
         for reason in failures.difference(&logged.failures) {
             tracing::warn!(reason, "the kernel does not encrypt all the traffic that it should");
         }
@@ -252,7 +249,7 @@ impl Backend {
                 Ok((peers, stats.restarts))
             }
             Kind::Kernel(xfrm) => {
-                let mut xfrm = lock(&xfrm);
+                let mut xfrm = xfrm.lock();
                 let Some(xfrm) = &mut *xfrm else { return Ok((BTreeMap::new(), 0)) };
                 let peers = xfrm.peers()?;
                 Ok((peers.into_iter().map(|(node, peer)| (node, Usage::from(peer))).collect(), 0))
@@ -261,7 +258,7 @@ impl Backend {
         .await;
         match result {
             Ok((peers, restarts)) => {
-                let mut logged = lock(&self.logged);
+                let mut logged = self.logged.lock();
                 let deaths =
                     restarts.saturating_sub(std::mem::replace(&mut logged.restarts, restarts));
                 drop(logged);
@@ -283,7 +280,7 @@ impl Backend {
         let kind = self.kind.clone();
         let sent = blocking(move || match kind {
             Kind::User(vtep) => Ok(vtep.sent()),
-            Kind::Kernel(xfrm) => match &mut *lock(&xfrm) {
+            Kind::Kernel(xfrm) => match &mut *xfrm.lock() {
                 Some(xfrm) => Ok(xfrm.sent()?),
                 None => Ok(BTreeMap::new()),
             },
@@ -297,7 +294,7 @@ impl Backend {
             let vtep = Arc::clone(vtep);
             blocking(move || Ok(vtep.set_mtu(mtu)?)).await?;
         }
-        *lock(&self.mtu) = mtu;
+        *self.mtu.lock() = mtu;
         Ok(())
     }
 
@@ -318,7 +315,7 @@ impl Backend {
         let kind = self.kind.clone();
         let healed = blocking(move || match kind {
             Kind::User(vtep) => Ok(Installed { changed: vtep.heal()?, ..Installed::default() }),
-            Kind::Kernel(xfrm) => match &mut *lock(&xfrm) {
+            Kind::Kernel(xfrm) => match &mut *xfrm.lock() {
                 Some(xfrm) => Ok(xfrm.heal()?),
                 None => Ok(Installed::default()),
             },
@@ -334,7 +331,7 @@ impl Backend {
         let kind = self.kind.clone();
         blocking(move || match kind {
             Kind::User(vtep) => vtep.shutdown().context("stopping the packet process"),
-            Kind::Kernel(xfrm) => match lock(&xfrm).take() {
+            Kind::Kernel(xfrm) => match xfrm.lock().take() {
                 Some(xfrm) => Ok(xfrm.teardown()?),
                 None => Ok(()),
             },

@@ -6,15 +6,13 @@
 //! keeps that guarantee. Without local records, the cluster's set is passed on unchanged. With
 //! them, the cost of merging is proportional to the change.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use mesh_types::{
     NodeNumber, Revision,
     record::{Delta, EndpointRecord, Record, RecordKey, RecordSet},
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{History, Versions};
@@ -136,7 +134,7 @@ impl AllRecords {
     pub(crate) fn version(&self) -> Version {
         // Read the cluster's and the local records under the lock, so that a concurrent caller
         // cannot replace the merged set with an older one.
-        let mut merged = self.merged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut merged = self.merged.lock();
         let cluster = Arc::clone(&self.cluster.borrow());
         let local = self.local.borrow().clone();
         let mut new = Version { records: Arc::clone(&cluster), local, cluster };

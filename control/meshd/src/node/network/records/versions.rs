@@ -5,13 +5,14 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use mesh_types::{
     EndpointId, Revision, ServiceId,
     record::{Delta, Record, RecordKey, RecordSet, Scope},
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// The maximum number of earlier versions that are kept. The data plane, the resolver and the
@@ -22,10 +23,6 @@ const SPARES_MAX: usize = 3;
 const MISSED_MAX: usize = 256;
 /// The maximum number of keys in the [`History`].
 const KEYS_MAX: usize = 1024;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The keys that the latest deltas wrote or removed.
 #[derive(Debug, Clone)]
@@ -45,14 +42,14 @@ impl History {
     /// Returns the keys of all records that have changed since `revision`, possibly with some extra
     /// keys. Returns `None` if the history does not reach back that far.
     pub(crate) fn since(&self, revision: Revision) -> Option<BTreeSet<RecordKey>> {
-        let Keys { keys, forgotten } = &*lock(&self.0);
+        let Keys { keys, forgotten } = &*self.0.lock();
         let later = keys.iter().rev().take_while(|(before, _)| *before >= revision);
         (*forgotten < Some(revision)).then(|| later.map(|(_, key)| *key).collect())
     }
 
     /// Starts over after a change whose keys are unknown.
     fn forget(&self, before: Revision) {
-        *lock(&self.0) = Keys { keys: VecDeque::new(), forgotten: Some(before) };
+        *self.0.lock() = Keys { keys: VecDeque::new(), forgotten: Some(before) };
     }
 
     fn add(&self, before: &RecordSet, delta: &Delta) {
@@ -70,7 +67,7 @@ impl History {
             cleared.extend(endpoints.take_while(|key| key.scope() == *scope));
         }
         let written = delta.upserts.iter().map(Record::key).chain(delta.removals.iter().copied());
-        let Keys { keys, forgotten } = &mut *lock(&self.0);
+        let Keys { keys, forgotten } = &mut *self.0.lock();
         for key in written.chain(cleared) {
             if keys.len() == KEYS_MAX {
                 *forgotten = keys.pop_front().map(|(revision, _)| revision);
@@ -147,7 +144,7 @@ impl Versions {
         // is published.
         let mut discarded = Vec::new();
         self.current.send_modify(|current| {
-            let mut spares = lock(&self.spares);
+            let mut spares = self.spares.lock();
             if Arc::get_mut(current).is_none() {
                 let free = spares.iter().position(|spare| Arc::strong_count(&spare.records) == 1);
                 let next = match free {

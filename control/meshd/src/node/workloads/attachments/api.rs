@@ -37,7 +37,7 @@ impl Attachments for Attached {
     }
 
     fn list(&self) -> Vec<api::Attached> {
-        self.all().values().flat_map(Record::api_interfaces).collect()
+        self.all.lock().values().flat_map(Record::api_interfaces).collect()
     }
 }
 

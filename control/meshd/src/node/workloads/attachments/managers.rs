@@ -1,10 +1,6 @@
 //! The client and the server side of [`Route::Attachments`], between a node and its managers.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use mesh_control::{
     command::{Command, Rejection},
@@ -14,6 +10,7 @@ use mesh_control::{
 };
 use mesh_raft::ProposeError;
 use mesh_types::{NodeId, TaskId};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -112,7 +109,7 @@ impl Managers {
         &self,
         request: &AttachmentsRequest,
     ) -> Result<Vec<Attachment>, ManagerError> {
-        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = || self.last.lock();
         let (mut managers, first) =
             (candidates(&self.settings.borrow().managers, self.node), *last());
         managers.sort_by_key(|manager| Some(*manager) != first);

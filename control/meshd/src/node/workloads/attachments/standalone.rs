@@ -33,7 +33,7 @@ impl Attached {
 
     /// The leases of all standalone containers.
     pub(in crate::node) fn containers(&self) -> BTreeMap<TaskId, Vec<EndpointLease>> {
-        let all = self.all();
+        let all = self.all.lock();
         let standalone = all.values().filter(|record| record.standalone);
         standalone.map(|record| (record.attachment.id, record.attachment.leases.clone())).collect()
     }
@@ -88,7 +88,7 @@ impl Attached {
         let record = self.lease_and_persist(&wanted).await;
         let record = record.inspect_err(|_| self.needs_sync.store(true, Ordering::SeqCst))?;
         let leases = record.attachment.leases.clone();
-        self.all().insert(record.container().to_owned(), record);
+        self.all.lock().insert(record.container().to_owned(), record);
         Ok(leases)
     }
 

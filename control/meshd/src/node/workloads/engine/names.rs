@@ -5,7 +5,7 @@ use std::{
     mem,
     net::SocketAddr,
     path::{self, Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use mesh_dns::snapshot::{NameRules, Policy, Snapshot, TaskView};
@@ -15,6 +15,7 @@ use mesh_types::{
     task::{EndpointLease, InterfaceKind, TaskAssignment},
     traffic::Identity,
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::network::Running;
@@ -73,10 +74,6 @@ impl Names {
         self.upstreams.send_if_modified(|known| mem::replace(known, new) != *known)
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<TaskId, Plugged>> {
-        self.plugged.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Includes a task in future snapshots for the resolver, if the task has network interfaces.
     pub(in crate::node) fn add(&self, task: &TaskAssignment, netns: &Path) {
         if !has_interfaces(task) {
@@ -104,32 +101,32 @@ impl Names {
         };
         let is_standalone = task.standalone.is_some();
         let needs_cluster = task.leases.iter().any(|lease| !lease.endpoint.is_local());
-        self.lock().insert(task.id, Plugged { view, is_standalone, needs_cluster });
+        self.plugged.lock().insert(task.id, Plugged { view, is_standalone, needs_cluster });
     }
 
     /// Leaves a task out of the resolver's snapshots from now on. Returns whether it was included.
     pub(super) fn remove(&self, task: TaskId) -> bool {
-        self.lock().remove(&task).is_some()
+        self.plugged.lock().remove(&task).is_some()
     }
 
     pub(in crate::node) fn has(&self, task: TaskId) -> bool {
-        self.lock().contains_key(&task)
+        self.plugged.lock().contains_key(&task)
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.lock().is_empty()
+        self.plugged.lock().is_empty()
     }
 
     /// Keeps only standalone containers in future snapshots for the resolver.
     pub(super) fn retain_standalone(&self) {
-        self.lock().retain(|_, task| task.is_standalone);
+        self.plugged.lock().retain(|_, task| task.is_standalone);
     }
 
     /// Pushes the current state to the resolver. A push makes up for any that was missed.
     pub(super) fn push(&self, running: impl FnOnce() -> Option<Arc<Running>>) {
         // Build and send the snapshot under the lock, so that snapshots cannot overtake each other.
         // A stale snapshot would make the resolver close a new task's sockets.
-        let plugged = self.lock();
+        let plugged = self.plugged.lock();
         let Some(running) = running() else { return };
         // If the cluster's records could not be read from disk, send nothing, so that the resolver
         // keeps serving its last snapshot.
@@ -143,7 +140,7 @@ impl Names {
         let name_rules = NameRules::new(&records, &tasks, &self.pin_dir);
         let node =
             Snapshot { tasks, upstreams, policy: self.policy, name_rules, ..Snapshot::default() };
-        let mut pushed = running.pushed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pushed = running.pushed.lock();
         let changed = pushed.as_ref().and_then(|old| running.records.difference(old, &version));
         *pushed = Some(version);
         running.resolver.push_records(node, records, changed);

@@ -10,7 +10,7 @@ use std::{
     mem,
     net::{IpAddr, Ipv4Addr},
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -19,6 +19,7 @@ use futures::future::join_all;
 use mesh_control::model::ClusterSpec;
 use mesh_executor::remove_tree;
 use mesh_types::{NodeNumber, TaskId, error_chain, record::RecordSet};
+use parking_lot::Mutex;
 use tokio::{
     sync::{RwLock, RwLockReadGuard, watch},
     time::{MissedTickBehavior, interval, timeout},
@@ -190,13 +191,9 @@ impl Network {
         match state {
             State::Running(running) => return running.dataplane.detach(task).await,
             State::Idle if self.awaited.borrow().is_none() => {}
-            State::Held | State::Idle => drop(self.unplugged().insert(task)),
+            State::Held | State::Idle => drop(self.unplugged.lock().insert(task)),
         }
         Ok(())
-    }
-
-    fn unplugged(&self) -> MutexGuard<'_, BTreeSet<TaskId>> {
-        self.unplugged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Lets containers use the network when the daemon starts outside a cluster. If the previous
@@ -338,7 +335,7 @@ impl Network {
         // The previous driver may have left the interfaces of tasks and CNI attachments that no
         // longer exist. Queue them for removal: once the node has discarded its cluster membership,
         // nothing else removes them.
-        self.unplugged().extend(leased.into_iter().filter(|task| !self.names.has(*task)));
+        self.unplugged.lock().extend(leased.into_iter().filter(|task| !self.names.has(*task)));
         let dataplane = running.dataplane.clone();
         self.publish(running).await;
         Ok(dataplane)
@@ -358,7 +355,7 @@ impl Network {
     /// Makes `running` the node's current data plane and resolver. The caller must hold the write
     /// lock of `changing`.
     async fn publish(&self, running: Running) {
-        let (running, unplugged) = (Arc::new(running), mem::take(&mut *self.unplugged()));
+        let (running, unplugged) = (Arc::new(running), mem::take(&mut *self.unplugged.lock()));
         for task in &unplugged {
             self.names.remove(*task);
         }

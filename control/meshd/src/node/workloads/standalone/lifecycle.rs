@@ -31,10 +31,10 @@ impl Standalone {
     ) -> Result<TaskId> {
         self.networks.check(&mut spec.networking)?;
         let id = TaskId::from_bits(rand::random());
-        let name = self.index().names.reserve(name, id)?;
+        let name = self.index.lock().names.reserve(name, id)?;
         let container = Container::new(id, name, spec, wall_ms());
         if let Err(error) = self.create_files(&container).await {
-            self.index().names.release(&container.name, id);
+            self.index.lock().names.release(&container.name, id);
             return Err(error);
         }
         self.assign(&container);

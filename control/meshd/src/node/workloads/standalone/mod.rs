@@ -23,7 +23,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -37,6 +37,7 @@ use mesh_local::{
 };
 use mesh_server::events::LocalEvents;
 use mesh_types::{TaskId, task::TaskSet};
+use parking_lot::Mutex;
 
 use self::{
     disk::Disk,
@@ -105,7 +106,8 @@ impl Standalone {
         // that the name goes to the newest container that is not being removed.
         containers.sort_by_key(|it| (it.state.phase == Phase::Removing, Reverse(it.created_ms)));
         for container in containers {
-            let reserved = standalone.index().names.reserve(Some(&container.name), container.id);
+            let reserved =
+                standalone.index.lock().names.reserve(Some(&container.name), container.id);
             if let Err(error) = reserved {
                 tracing::warn!(task = %container.id, %error, "a container is known only by its id");
             }
@@ -123,19 +125,15 @@ impl Standalone {
 
     /// The latest version of every container.
     pub(crate) fn containers(&self) -> Vec<Arc<Container>> {
-        self.index().slots.values().map(|slot| slot.get()).collect()
+        self.index.lock().slots.values().map(|slot| slot.get()).collect()
     }
 
     fn is_shutting_down(&self) -> bool {
         self.shutting_down.load(Ordering::Relaxed)
     }
 
-    fn index(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn slot(&self, id: TaskId) -> Result<Arc<Slot>, ContainerError> {
-        self.index().slots.get(&id).cloned().ok_or(ContainerError::NotFound(id))
+        self.index.lock().slots.get(&id).cloned().ok_or(ContainerError::NotFound(id))
     }
 
     fn executor(&self) -> &Arc<dyn Executor> {
@@ -146,7 +144,7 @@ impl Standalone {
     /// and assigned to the agent.
     fn adopt(&self, container: Container) {
         let (id, slot) = (container.id, Arc::new(Slot::new(container)));
-        self.index().slots.insert(id, Arc::clone(&slot));
+        self.index.lock().slots.insert(id, Arc::clone(&slot));
         if let Some(standalone) = self.me.upgrade() {
             tokio::spawn(async move { standalone.supervise(&slot).await });
         }

@@ -9,7 +9,7 @@ use std::{
     io,
     net::{SocketAddr, TcpListener, UdpSocket},
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use ipnetwork::IpNetwork;
@@ -18,6 +18,7 @@ use mesh_local::networks::{
 };
 use mesh_server::events::LocalEvents;
 use mesh_types::{NetworkId, NodeId, Protocol, TaskId, record::RecordSet};
+use parking_lot::{Mutex, MutexGuard};
 
 use self::files::Files;
 use super::overlays;
@@ -73,7 +74,7 @@ impl Networks {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, local::Networks> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn attached(&self) -> Option<Arc<Attached>> {
@@ -160,7 +161,7 @@ impl Networks {
 
     /// The containers that [`Self::keep`] their leases.
     pub(super) fn kept(&self) -> MutexGuard<'_, BTreeSet<TaskId>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock()
     }
 
     async fn follow_change(&self, task: TaskId, before: &Leased, after: &Leased) {
@@ -212,7 +213,7 @@ impl Networks {
     ) -> Result<T, NetworkError> {
         let this = Arc::clone(self);
         let written = tokio::task::spawn_blocking(move || {
-            let _writing = this.writing.lock().unwrap_or_else(PoisonError::into_inner);
+            let _writing = this.writing.lock();
             change(&this)
         });
         written.await.map_err(|error| NetworkError::Failed(error.to_string()))?

@@ -19,10 +19,10 @@ impl Standalone {
     ) -> Result<(), ContainerError> {
         let mut edit = slot.edit_settled().await?;
         let id = edit.draft.id;
-        let new = self.index().names.reserve(Some(name), id)?;
+        let new = self.index.lock().names.reserve(Some(name), id)?;
         let old = std::mem::replace(&mut edit.draft.name, new.clone());
         let renamed = self.commit_with_leases(&mut edit).await;
-        self.index().names.release(if renamed.is_ok() { &old } else { &new }, id);
+        self.index.lock().names.release(if renamed.is_ok() { &old } else { &new }, id);
         renamed?;
         self.emit(&edit.draft, "rename", [("oldName", format!("/{old}"))]);
         Ok(())

@@ -125,7 +125,7 @@ impl Standalone {
         if let Err(error) = on_disk(&self.disk, move |disk| disk.remove(id)).await {
             tracing::warn!(task = %id, %error, "cannot remove a container's record");
         }
-        let mut index = self.index();
+        let mut index = self.index.lock();
         index.slots.remove(&id);
         index.names.release(&container.name, id);
         drop(index);
