@@ -190,7 +190,7 @@ impl Learner {
                 if let Some(names) = found.get_mut(&address)
                     && names.len() < NAMES_PER_ADDRESS
                 {
-                    let known = |it| KnownName { name: name.to_owned(), address, task: Some(it) };
+                    let known = |task| KnownName { name: name.to_owned(), address, task };
                     names.extend(askers.iter().copied().map(known));
                 }
             }

@@ -172,6 +172,7 @@ fn protocols(sample: &mut Sample, mib: &Mib) {
     let passed = mib.sum(
         "IpInDelivers Ip6InDelivers IpForwDatagrams Ip6OutForwDatagrams IpReasmReqds Ip6ReasmReqds",
     );
+    sample.set(Counter::Received, received, 0);
     sample.set(Counter::Undelivered, received.saturating_sub(passed), received);
 }
 
@@ -198,8 +199,9 @@ fn additions(sample: &mut Sample) {
 fn connections(sample: &mut Sample) {
     let all = stalled_connections();
     let peers = |counter| Vec::from_iter(all.iter().filter(|it| it.0 == counter).map(|it| it.1));
-    sample.set_peers(Counter::SilentPeers, &peers(Counter::SilentPeers));
-    sample.set_peers(Counter::SlowPeers, &peers(Counter::SlowPeers));
+    for counter in [Counter::SilentPeers, Counter::StuckPeers, Counter::SlowPeers] {
+        sample.set_peers(counter, &peers(counter));
+    }
     sample.set(Counter::SlowAnswers, peers(Counter::SlowAnswers).len() as u64, 0);
 }
 
@@ -250,6 +252,11 @@ mod tests {
             let (server, unread) =
                 (TcpListener::bind("127.0.0.1:0")?, UdpSocket::bind("127.0.0.1:7")?);
             let mut client = TcpStream::connect(server.local_addr()?)?;
+            // The request is not the connection's first exchange. The kernel's clock has to tick
+            // between the two.
+            let (mut accepted, _) = server.accept()?;
+            accepted.write_all(b"hello")?;
+            std::thread::sleep(std::time::Duration::from_millis(100));
             client.write_all(b"?")?;
             let expected =
                 ["local_ports", "hiding_routes", "udp_drops", "slow_peers", "slow_answers"];

@@ -83,6 +83,9 @@ counters! {
     DiskPressure "disk_pressure" Time 1, 50
         "waits for a disk"
         "find what keeps the disk busy, or move the data to a faster one";
+    Throttled "throttled" Events 8, 25
+        "is throttled at its CPU limit"
+        "raise --limit-cpu, or add replicas";
     CpuPressure "cpu_pressure" Time 1, 75
         "waits for a CPU"
         "raise --limit-cpu, or move work to other nodes";
@@ -113,6 +116,9 @@ counters! {
     SilentPeers "silent_peers" Peak 1, 0
         "gets no answer when it connects"
         "check that the address is current, and that no firewall or rule drops this source";
+    StuckPeers "stuck_peers" Peak 1, 0
+        "has an open connection on which its data is lost again and again"
+        "the peer is gone, a firewall forgot the idle connection, or large packets do not pass";
     SlowPeers "slow_peers" Peak 1, 0
         "waits over half a second for the answers to its requests"
         "look at that server";
@@ -125,6 +131,7 @@ counters! {
     Retransmissions "retransmissions" Events 10, 5
         "retransmits TCP segments, so its packets or their answers are lost"
         "look for loss or a smaller MTU on the way to its peers";
+    Received "received_packets" Events NEVER, 0 "receives packets" "";
     SentBytes "sent_bytes" Events NEVER, 0 "sends on its uplink" "";
     Cpu "cpu" Time NEVER, 0 "uses its CPUs" "";
     Memory "memory_bytes" Level NEVER, 0 "uses its memory" "";
@@ -166,6 +173,18 @@ impl Sample {
     pub fn set_peers(&mut self, counter: Counter, peers: &[SocketAddr]) {
         self.set(counter, peers.len() as u64, 0);
         self.peers.extend(peers.first().map(|peer| (counter.row().name.to_owned(), *peer)));
+    }
+
+    /// Takes over the [peaks](Unit::Peak) that are higher in another sample.
+    pub fn keep_peaks(&mut self, other: &Self) {
+        for Row { name, .. } in TABLE.iter().filter(|row| row.unit == Unit::Peak) {
+            if let (Some(own), Some(value)) = (self.values.get_mut(*name), other.values.get(*name))
+                && *value > *own
+            {
+                *own = *value;
+                self.peers.extend(other.peers.get(*name).map(|peer| ((*name).to_owned(), *peer)));
+            }
+        }
     }
 
     /// Reads the counters that both samples have, in the order of [`TABLE`].

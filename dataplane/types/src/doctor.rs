@@ -1,7 +1,10 @@
 //! The checks that `meshctl doctor` asks a node to run, and their results. Nodes only report what
 //! they observe. The requester evaluates the reports of all nodes together.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +15,8 @@ use crate::{
 
 /// The maximum number of checks that a node runs for one request.
 pub const TRIES_MAX: usize = 512;
+/// How long a node waits for the answer to an echo or a query, before it sends that again.
+pub const RESEND_AFTER: Duration = Duration::from_millis(800);
 /// The maximum number of addresses that a node reports.
 pub const ADDRESSES_MAX: usize = 256;
 
@@ -139,8 +144,8 @@ pub struct KnownName {
     pub name: String,
     /// One of its addresses.
     pub address: IpAddr,
-    /// The task that asked. `None` stands for any task of the node.
-    pub task: Option<TaskId>,
+    /// The task that asked.
+    pub task: TaskId,
 }
 
 /// The connections that the kernel has established for a listening TCP socket, and that the program

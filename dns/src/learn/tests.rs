@@ -254,6 +254,6 @@ fn names_are_known_without_any_rule() {
     learner.forwarded(client(), None, &reply("b.test", 1, &[("b.test", "192.0.2.2")]));
     let address = ADDRESS.parse().unwrap();
     learner.cached(other(), None, &plain("A.test", 1));
-    let known = |task| KnownName { name: "a.test".into(), address, task: Some(task) };
+    let known = |task| KnownName { name: "a.test".into(), address, task };
     assert_eq!(learner.names_of(&[address]), [other(), client()].map(known));
 }

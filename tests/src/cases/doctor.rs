@@ -10,7 +10,8 @@ use serde_json::Value;
 use super::{group, restart::netns};
 use crate::cluster::{Cluster, SOON, WHOAMI, eventually, row_of};
 
-group!("doctor": faults_are_reported_with_their_location, a_service_is_checked_end_to_end);
+group!("doctor": faults_are_reported_with_their_location, a_service_is_checked_end_to_end,
+    faults_of_dependencies_are_named);
 
 /// Runs `doctor`. Returns its rows, as `check result from -> to: detail`, and its exit status.
 pub(super) fn doctor(c: &Cluster, node: &str, args: &str) -> Result<(Vec<String>, i32)> {
@@ -186,6 +187,22 @@ fn a_service_is_checked_end_to_end(c: &Cluster) -> Result<()> {
     a_full_queue_is_the_only_row(c)?;
     aliases_are_accepted_and_flagged(c)?;
     c.meshctl("m1", "doctor service nobody")?.refused(&["nobody", "not found"])
+}
+
+fn faults_of_dependencies_are_named(c: &Cluster) -> Result<()> {
+    c.web("--replicas 2 --lb source-hash")?;
+    let script = "while :; do curl -s web/[1-20] >/dev/null; curl -sm 0.3 web:7 || \
+                  echo it failed; done";
+    let options = ["--name", "front", "--network", "app", "--allow-to", "web:80"];
+    c.service_args(&options, &["sh", "-c", script])?;
+    let expected = [
+        ("flow warning front -> web:7/tcp", "front's mesh.allow-to"),
+        ("log ok  -> front.1", "look like errors: it failed"),
+        ("balance", "source-hash sends all"),
+    ];
+    eventually("the faults to be named", SOON * 2, || {
+        check_rows(&doctor(c, "m1", "service front")?.0, &expected)
+    })
 }
 
 fn a_full_queue_is_the_only_row(c: &Cluster) -> Result<()> {

@@ -88,6 +88,20 @@ impl Measurement {
         Self { ends: Instant::now(), ..self }
     }
 
+    /// Makes the measurement an [`INTERVAL`] longer, with a sample between for the passing states.
+    pub(super) async fn extend(&mut self, node_api: &Shared) {
+        sleep_until(self.ends).await;
+        self.ends += INTERVAL;
+        let calls = self.selection.0.iter().zip(&mut self.first).map(|(node, first)| async move {
+            let first = first.as_mut().ok()?.counters.as_mut()?;
+            for (id, between) in sample(node_api, node).await.ok()?.counters?.tasks {
+                first.tasks.entry(id).and_modify(|first| first.keep_peaks(&between));
+            }
+            Some(())
+        });
+        join_all(Vec::from_iter(calls)).await;
+    }
+
     /// Takes the second sample. See [`report`] for `shows_names`.
     pub(super) async fn finish(
         self,

@@ -110,7 +110,7 @@ async fn names(
     let mut names = suggest::Names::new();
     for (here, answer) in join_all(calls).await {
         for KnownName { name, address, task } in answer.unwrap_or_default().names {
-            for (.., service) in here.iter().filter(|it| task.is_none_or(|task| task == it.1)) {
+            for (.., service) in here.iter().filter(|it| task == it.1) {
                 names.entry((service.clone(), address)).or_default().insert(name.clone());
             }
         }

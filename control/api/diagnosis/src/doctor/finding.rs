@@ -4,10 +4,10 @@ use mesh_api::{Finding, Verdict};
 
 /// The order of the checks in the response. Basic checks come first, because their failures often
 /// explain later ones.
-const ORDER: [&str; 23] = [
-    "node", "host", "way out", "manager", "clock", "path", "loss", "mtu", "tcp", "dns", "alias",
-    "cpu", "counter", "task", "listen", "backend", "route", "name", "policy", "call", "address",
-    "port", "zone",
+const ORDER: [&str; 28] = [
+    "node", "host", "way out", "manager", "clock", "path", "loss", "delay", "mtu", "tcp", "dns",
+    "alias", "status", "cpu", "balance", "flow", "counter", "log", "task", "listen", "backend",
+    "route", "name", "policy", "call", "address", "port", "zone",
 ];
 
 pub(super) fn finding(

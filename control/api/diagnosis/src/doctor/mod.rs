@@ -3,13 +3,17 @@
 //! marks failures that are only consequences of another failure.
 
 pub mod aliases;
+pub mod balance;
 pub mod causes;
 pub mod cluster;
+pub mod echoes;
 pub mod finding;
 mod layer2;
 pub mod listen;
+pub mod logs;
 mod machine;
 pub mod measured;
+pub mod neighbours;
 mod paths;
 pub mod plan;
 mod policy;

@@ -38,6 +38,16 @@ pub(super) fn may_call(
     ports.any(|port| call(tasks_of(from), to, port).denial(workloads).is_none())
 }
 
+/// Says which rule keeps one service from another's port, and how to allow that.
+pub(super) fn denial(
+    workloads: &Workloads,
+    (from, to): (ServiceId, ServiceId),
+    port: (Protocol, u16),
+) -> Option<String> {
+    let end = Connection::new(tasks_of(from), tasks_of(to), Some(port)).denial(workloads)?;
+    Some(format!("{}; {}", end.reason, end.fix))
+}
+
 /// Reports whether network policy lets the service `from` connect to each of the `ports` of `to`. A
 /// client seldom needs all ports of a server, so the check fails only if everything is denied.
 pub(super) fn check_pair(

@@ -63,14 +63,6 @@ fn is_on(task: &Task, network: NetworkId) -> bool {
     task.networks.iter().any(|attached| attached.network == network)
 }
 
-/// The tasks that share a network with a service.
-pub fn neighbours<'a>(store: &'a Store, service: &Service) -> impl Iterator<Item = &'a Task> {
-    store
-        .tasks
-        .values()
-        .filter(|task| service.spec.networks.iter().any(|it| is_on(task, it.network)))
-}
-
 /// Plans the test connections to a service: from tasks on each of its networks, and to its
 /// published ports.
 pub fn calls(

@@ -75,7 +75,7 @@ fn ways(store: &Store, Step { tried, callee, purpose, .. }: &Step) -> Vec<Way> {
 
 /// Of several symptoms of one task or node, all but the first count as its consequences.
 fn collect(store: &Store, counters: &Counters, results: &PlanResults) -> Vec<Symptom> {
-    let mut all = Vec::new();
+    let mut all = Vec::<Symptom>::new();
     let mut add = |owner, check, subject: &str, readings: &[CounterReading]| {
         let first = all.len();
         for reading in readings.iter().filter(|it| !it.symptom.is_empty()) {
@@ -86,7 +86,10 @@ fn collect(store: &Store, counters: &Counters, results: &PlanResults) -> Vec<Sym
                     && results.tried.iter().any(|(step, outcome)| {
                         step.tried.from.map(Owner::Task) == Some(owner) && has_failed(outcome)
                     });
-            if !is_own {
+            // An unanswered SYN is retransmitted, which says nothing about the path.
+            let is_repeat =
+                known.counter == Counter::Retransmissions && shows(readings, Counter::SilentPeers);
+            if !is_own && !is_repeat {
                 let detail = format!("it {}", reading.symptom);
                 let row = match known.counter {
                     // A long poll looks the same, and so does a message that needs no answer.
@@ -95,7 +98,8 @@ fn collect(store: &Store, counters: &Counters, results: &PlanResults) -> Vec<Sym
                     }
                     _ => finding(check, ("", subject), Verdict::Warning, detail),
                 };
-                let row = Finding { secondary: all.len() > first, ..row };
+                let secondary = all[first..].iter().any(|it| !it.row.note);
+                let row = Finding { secondary, ..row };
                 all.push(Symptom { owner, counter: known.counter, row });
             }
         }
@@ -181,21 +185,10 @@ fn has_shaper(counters: &Counters) -> bool {
 /// Whether a task loses packets although the doctor's own small ones pass, so that the paths
 /// between the nodes are worth a check.
 pub fn suspect_paths(counters: &Counters, results: &PlanResults) -> bool {
-    counters.tasks.iter().any(|task| shows(&task.counters, Counter::Retransmissions))
+    let loses = |it| shows(it, Counter::Retransmissions) || shows(it, Counter::StuckPeers);
+    counters.tasks.iter().any(|task| loses(&task.counters))
         && !has_shaper(counters)
         && !results.tried.iter().any(|(_, outcome)| has_failed(outcome))
-}
-
-/// Whether a task of this service waits for another server, which may then be the cause.
-pub fn suspect_neighbours(counters: &Counters, service: &str) -> bool {
-    counters.tasks.iter().any(|it| it.service == service && shows(&it.counters, Counter::SlowPeers))
-}
-
-/// Adds those of a service's neighbours that keep their clients waiting.
-pub fn add_slow(counters: &mut Counters, mut neighbours: Counters) {
-    let is_new = |id: &String| counters.tasks.iter().all(|known| known.id != *id);
-    neighbours.tasks.retain(|it| shows(&it.counters, Counter::SlowAnswers) && is_new(&it.id));
-    counters.tasks.append(&mut neighbours.tasks);
 }
 
 /// Notes the nodes that have no default route, but have dropped nothing for lack of it. Only a node

@@ -1,6 +1,6 @@
 //! Checks the states, sockets and accept queues of a service's tasks, without connecting to them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_api::{Finding, Verdict};
 use mesh_control::{
@@ -27,6 +27,8 @@ use super::{
 pub(super) const BACKENDS_MAX: usize = 64;
 /// The lowest feature level (`description.level`) at which a node reports accept queues.
 const READS_QUEUES: u8 = 3;
+/// For how long a restart is reported.
+const RECENT_SECONDS: u64 = 300;
 
 /// What the nodes have reported about one service's tasks.
 #[derive(Debug)]
@@ -172,6 +174,34 @@ fn last_failure<'a>(store: &'a Store, task: &Task) -> Option<&'a str> {
     });
     let last = earlier.max_by_key(|it| it.meta.created_ms)?;
     Some(last.status.err.as_str()).filter(|error| !error.is_empty())
+}
+
+/// Reports the tasks of a service that ended by themselves lately, and that may have been replaced
+/// so fast that all tasks run.
+pub fn restarts(store: &Store, service: &Service, now_ms: u64) -> Vec<Finding> {
+    let mut places = BTreeMap::<_, Vec<&Task>>::new();
+    for task in store.tasks.of(service.id).filter(|_| !service.spec.mode.is_job()) {
+        places.entry(task.slot.ok_or(task.node)).or_default().push(task);
+    }
+    let report = |tasks: Vec<&Task>| {
+        let current = tasks.iter().find(|it| runs(it))?;
+        let age = |task: &Task| now_ms.abs_diff(task.status.since_ms) / 1000;
+        let ended = tasks.iter().filter(|it| {
+            matches!(it.status.state, TaskState::Failed | TaskState::Complete)
+                && it.spec == current.spec
+                && age(it) < RECENT_SECONDS
+        });
+        let (last, name) = (ended.clone().min_by_key(|it| age(it))?, &current.service_name);
+        let detail = format!(
+            "it runs, but was restarted ({} lately, the last {} s ago: {}); see `meshctl service \
+             logs {name}`",
+            ended.count(),
+            age(last),
+            if last.status.err.is_empty() { "it exited with 0" } else { &last.status.err },
+        );
+        Some(finding("task", ("", &label(store, current)), Verdict::Warning, detail))
+    };
+    places.into_values().filter_map(report).take(BACKENDS_MAX).collect()
 }
 
 /// Adds findings about the states of a service's tasks. For each task that has a process, also

@@ -2,7 +2,8 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, future::join_all, stream};
+use mesh_api::Flows;
 use mesh_control::model::Service;
 use mesh_diagnosis::{
     addresses::Addresses,
@@ -13,11 +14,16 @@ use mesh_diagnosis::{
         tasks::{self, Inspection},
     },
 };
-use mesh_types::{NodeId, doctor::DoctorRequest};
+use mesh_types::{
+    NodeId,
+    doctor::DoctorRequest,
+    output::{LogLine, LogsOutput, LogsRequest},
+};
 use tokio::time::timeout;
 
 use crate::{
     error::ApiError,
+    flows,
     shared::{Shared, read_stale},
     time::now_ms,
 };
@@ -27,8 +33,8 @@ const CONCURRENCY: usize = 64;
 /// How long to wait for one node's addresses. It is short because the checks cannot start until all
 /// nodes have answered or timed out.
 const ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for a node to confirm that it expects the doctor's test connections. The wait
-/// is short, because it delays all the checks.
+/// How long to wait for a node to confirm that it expects the doctor's test connections, or to
+/// send logs. The wait is short, because it delays all the checks.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Tells all nodes to leave the doctor's upcoming test connections out of their flow statistics.
@@ -90,4 +96,23 @@ pub(crate) async fn addresses(node_api: &Shared, nodes: Vec<NodeId>) -> Addresse
 pub(super) async fn inspect(node_api: &Shared, service: &Service) -> Result<Inspection, ApiError> {
     let (plan, states) = read_stale(node_api, |store| tasks::prepare(store, service))?;
     Ok(Inspection::new(states, run(node_api, plan, None).await))
+}
+
+/// Reads the totals of all flows. That needs a quorum, without which the doctor still works.
+pub(super) async fn flows(node_api: &Shared) -> Option<Flows> {
+    flows::collect(node_api.clone(), flows::Query::default()).await.ok()
+}
+
+/// Reads the tasks' output. A node that is slow to send it is left out.
+pub(super) async fn logs(node_api: &Shared, requests: Vec<(NodeId, LogsRequest)>) -> Vec<LogLine> {
+    let calls = requests.into_iter().map(|(node, request)| {
+        timeout(NODE_TIMEOUT, async move {
+            let (mut output, mut all) = (node_api.task_logs(node, request).await.ok()?, Vec::new());
+            while let Some(LogsOutput::Lines(lines)) = output.recv().await {
+                all.extend(lines);
+            }
+            Some(all)
+        })
+    });
+    join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten().flatten().collect()
 }

@@ -7,21 +7,25 @@ mod tcp;
 use std::collections::BTreeSet;
 
 use axum::{Json, extract::State};
-use futures::future::{join, join_all, try_join_all};
-use mesh_api::{Finding, Verdict};
+use futures::future::{join, join_all, join4, try_join_all};
+use jiff::{SignedDuration, Timestamp};
+use mesh_api::{Counters, Finding, Flow, Flows, Verdict};
 use mesh_control::model::Service;
 use mesh_diagnosis::{
     addresses::Addresses,
     doctor::{
-        aliases,
+        aliases, balance,
         causes::Causes,
         cluster::{self, StoreFacts},
+        echoes,
         finding::sort,
         listen::Expected,
-        measured, ports,
+        logs, measured,
+        neighbours::Neighbourhood,
+        ports,
         results::PlanResults,
         service::{self, SERVICES_MAX, TargetPorts},
-        symptoms,
+        symptoms, tasks,
     },
 };
 
@@ -34,6 +38,11 @@ use super::{
     shared::{Shared, read_stale},
     time::now_ms,
 };
+
+/// A flow with a packet in this time makes two services neighbours.
+const RECENT: SignedDuration = SignedDuration::from_mins(2);
+/// How many more samples a service gets if it has traffic, so that passing faults show too.
+const EXTRA_SAMPLES: usize = 3;
 
 /// `GET /mesh/doctor`.
 pub(super) async fn diagnose(
@@ -121,10 +130,11 @@ async fn services(node_api: &Shared, params: &Params) -> Result<Vec<Finding>, Ap
     let is_selected = |name: &str| services.iter().any(|service| service.spec.name == name);
     let mut findings = read_stale(node_api, |store| aliases::check(store, is_selected))?;
     findings.extend(service::skipped(name, services.len()));
+    let flows = calls::flows(node_api).await;
     let checks = services
         .iter()
         .take(SERVICES_MAX)
-        .map(|it| check_service(node_api, it, caller.as_ref(), port));
+        .map(|it| check_service(node_api, it, caller.as_ref(), port, flows.as_ref()));
     let checks: Vec<_> = checks.collect();
     findings.extend(try_join_all(checks).await?.concat());
     Ok(findings)
@@ -135,10 +145,13 @@ async fn check_service(
     service: &Service,
     caller: Option<&Service>,
     port: Option<u16>,
+    flows: Option<&Flows>,
 ) -> Result<Vec<Finding>, ApiError> {
     let nodes = read_stale(node_api, |store| ports::nodes_to_ask(store, [service]))?;
     let (inspection, addresses) =
         join(calls::inspect(node_api, service), calls::addresses(node_api, nodes)).await;
+    let recent = flows.iter().flat_map(|it| &it.flows).filter(|it| is_recent(it));
+    let near = Neighbourhood::new(service.id, caller.map(|it| it.id), recent.collect());
     let expected = read_stale(node_api, |store| Expected::new(store, service, port, &addresses))?;
     let mut causes = Causes::default();
     let report = inspection?.evaluate(service, &expected, &mut causes);
@@ -146,22 +159,15 @@ async fn check_service(
     let mut findings = report.findings;
     let plan =
         read_stale(node_api, |store| service::calls(store, service, caller, &targets, &addresses))?;
-    let selection = read_stale(node_api, |store| {
-        let both = caller.into_iter().chain([service]);
-        Selection::of(store, both.flat_map(|it| store.tasks.of(it.id)))
-    })?;
-    let measurement = selection.begin(node_api).await;
-    let results = calls::run(node_api, plan, None).await;
-    let mut counters = measurement.finish(node_api, |_, _| true).await?;
-    if symptoms::suspect_neighbours(&counters, &service.spec.name) {
-        let near = read_stale(node_api, |store| {
-            Selection::of(store, service::neighbours(store, service))
-        })?;
-        symptoms::add_slow(
-            &mut counters,
-            near.begin(node_api).await.finish(node_api, |_, _| false).await?,
-        );
-    }
+    let selection = read_stale(node_api, |store| Selection::of(store, near.tasks(store)))?;
+    let mut measurement = selection.begin(node_api).await;
+    let watch = async {
+        for _ in (0..EXTRA_SAMPLES).filter(|_| near.is_in_use) {
+            measurement.extend(node_api).await;
+        }
+    };
+    let (results, ()) = join(calls::run(node_api, plan, None), watch).await;
+    let counters = measurement.finish(node_api, |_, _| true).await?;
     if service::needs_second_inspection(&results, &causes) {
         causes = Causes::default();
         findings = calls::inspect(node_api, service)
@@ -180,8 +186,59 @@ async fn check_service(
     }
     findings.extend(symptoms::unrouted(&counters));
     findings.extend(results.findings(causes));
-    findings.extend(read_stale(node_api, |store| {
-        measured::findings(store, Some(service.id), now_ms())
-    })?);
+    findings.extend(surroundings(node_api, &near, flows, &counters).await?);
     Ok(findings)
+}
+
+fn is_recent(flow: &Flow) -> bool {
+    flow.last_seen.parse().is_ok_and(|seen| Timestamp::now().duration_since(seen) < RECENT)
+}
+
+/// Runs the checks that a service shares with its callers and dependencies. They come after the
+/// measurement of the `counters`, so that their echoes are not counted.
+async fn surroundings(
+    node_api: &Shared,
+    near: &Neighbourhood,
+    earlier_flows: Option<&Flows>,
+    counters: &Counters,
+) -> Result<Vec<Finding>, ApiError> {
+    let services = near.services();
+    let (plan, requests) = read_stale(node_api, |store| {
+        (echoes::plan(store, near), logs::requests(store, &services, now_ms()))
+    })?;
+    let dependencies = near.dependencies.iter().map(|dependency| async move {
+        let found = read_stale(node_api, |store| {
+            let service = store.services.get(&dependency.server)?;
+            let expected = Expected::new(store, service, dependency.port, &Addresses::default());
+            Some((service.clone(), expected))
+        });
+        let (service, expected) = found.ok()??;
+        let inspection = calls::inspect(node_api, &service).await.ok()?;
+        let report = inspection.evaluate(&service, &expected, &mut Causes::default());
+        Some(Vec::from_iter(dependency.problems(report)))
+    });
+    let (problems, echoed, lines, flows) = join4(
+        join_all(Vec::from_iter(dependencies)),
+        calls::run(node_api, plan, None),
+        calls::logs(node_api, requests),
+        async { near.is_in_use.then(|| calls::flows(node_api))?.await },
+    )
+    .await;
+    read_stale(node_api, |store| {
+        let mut findings = measured::findings(store, Some(&services), now_ms());
+        findings.extend(problems.iter().flatten().flatten().cloned());
+        findings.extend(echoes::findings(&echoed));
+        findings.extend(logs::findings(store, &lines));
+        // A node that answered only the second time would make its old failures look new.
+        if let Some((before, after)) = earlier_flows.zip(flows.as_ref())
+            && after.nodes.iter().all(|it| before.nodes.iter().any(|old| old.node == it.node))
+        {
+            findings.extend(near.failed_flows(store, &before.flows, &after.flows));
+        }
+        for server in near.servers().iter().filter_map(|id| store.services.get(id)) {
+            findings.extend(tasks::restarts(store, server, now_ms()));
+            findings.extend(balance::uneven(&server.spec, counters).filter(|_| near.is_in_use));
+        }
+        findings
+    })
 }

@@ -7,7 +7,8 @@ use mesh_executor::usage;
 use mesh_linux::counters::{of_node, of_task};
 use mesh_types::{
     TaskId,
-    usage::{MissedName, NodeCounters},
+    counters::Counter,
+    usage::{MissedName, NodeCounters, UsageResponse},
 };
 
 use crate::{dns_process::Resolver, node::network::dataplane};
@@ -35,6 +36,15 @@ pub(crate) async fn sample(
         NodeCounters { node: of_node(&uplink, ifindex), tasks: tasks.collect(), missed: Vec::new() }
     };
     tokio::task::spawn_blocking(read).await.unwrap_or_default()
+}
+
+/// Copies the counter that only the executor can read, because it may be in a cgroup of version 1.
+pub(crate) fn add_throttling(sampled: &mut NodeCounters, usage: &UsageResponse) {
+    for (id, usage) in &usage.tasks {
+        if let Some((sample, periods)) = sampled.tasks.get_mut(id).zip(usage.cpu_periods) {
+            sample.set(Counter::Throttled, usage.throttled.0, periods);
+        }
+    }
 }
 
 pub(crate) fn missed_names(resolver: &Resolver, tasks: &[TaskId]) -> Vec<MissedName> {

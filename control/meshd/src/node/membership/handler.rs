@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::PathBuf,
-    sync::{Arc, PoisonError, RwLock, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -29,6 +29,7 @@ use mesh_types::{
     usage::NodeCounters,
 };
 use mesh_volume::Volumes;
+use parking_lot::RwLock;
 use tokio::{sync::watch, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -165,11 +166,11 @@ impl Handler {
     /// Lets the handler serve more RPCs as the node starts up. Each startup stage calls this, and
     /// `add` stores the components that the stage has created.
     pub(super) fn advance(&self, add: impl FnOnce(&mut Stages)) {
-        add(&mut self.stages.write().unwrap_or_else(PoisonError::into_inner));
+        add(&mut self.stages.write());
     }
 
     fn stage<T: Clone>(&self, pick: fn(&Stages) -> &Option<T>) -> Result<T, RpcError> {
-        let stages = self.stages.read().unwrap_or_else(PoisonError::into_inner);
+        let stages = self.stages.read();
         pick(&stages).clone().ok_or_else(|| unavailable(STARTING))
     }
 
@@ -188,7 +189,7 @@ impl Handler {
     /// Sets the `Manager` that serves manager RPCs from now on, or `None` if this node is not a
     /// manager.
     pub(crate) fn set_manager(&self, manager: Option<Arc<Manager>>) {
-        *self.manager.write().unwrap_or_else(PoisonError::into_inner) = manager;
+        *self.manager.write() = manager;
     }
 
     fn caller(&self) -> Option<Arc<Identity>> {
@@ -196,7 +197,7 @@ impl Handler {
     }
 
     fn manager(&self) -> Result<Arc<Manager>, RpcError> {
-        let manager = self.manager.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let manager = self.manager.read().clone();
         manager.ok_or_else(|| unavailable("this node is not a manager, or is still starting"))
     }
 
@@ -660,13 +661,14 @@ impl RpcHandler for Handler {
         let mut usage = containers::usage_of(&parts.agent, request.clone()).await;
         if request.counters {
             let missed = counters::missed_names(&parts.resolver, &request.tasks);
-            let sampled = counters::sample(
+            let mut sampled = counters::sample(
                 &parts.agent,
                 &parts.dataplane,
                 request.tasks,
                 counters::LISTED_MAX,
             )
             .await;
+            counters::add_throttling(&mut sampled, &usage);
             usage.counters = Some(NodeCounters { missed, ..sampled });
         }
         Ok(usage)

@@ -11,7 +11,7 @@ use mesh_dns::ask::{self, Reply};
 use mesh_linux::netns::Netns;
 use mesh_types::{
     Protocol,
-    doctor::{AcceptQueue, CheckKind, Outcome},
+    doctor::{AcceptQueue, CheckKind, Outcome, RESEND_AFTER},
 };
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use tokio::{
@@ -22,7 +22,7 @@ use tokio::{
 /// The connect timeout. It allows for TCP's second SYN, which is sent after one second.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How many times a datagram is sent, and how long each attempt waits for a reply.
-const DATAGRAMS: (u32, Duration) = (3, Duration::from_millis(800));
+const DATAGRAMS: (u32, Duration) = (3, RESEND_AFTER);
 /// The address to which tasks send their DNS queries.
 pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The maximum number of listening sockets that are reported for one task.
