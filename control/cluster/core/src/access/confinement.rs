@@ -103,7 +103,7 @@ fn stable_lacks_limit(
 ) -> Option<String> {
     let service =
         store.services.named(&spec.name).filter(|_| spec.labels.contains_key(CANARY_LABEL))?;
-    let stable = service.canary.and(service.previous_spec.as_deref()).unwrap_or(&service.spec);
+    let stable = service.stable_spec();
     let why = lacks_limit(confinement, stable, None).filter(|_| !only_scales(stable, spec))?;
     Some(format!("{why}, before it can have a canary"))
 }

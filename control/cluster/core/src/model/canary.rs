@@ -1,7 +1,11 @@
 //! A canary: the first phase of an update, in which the new spec runs in slots of its own. The
 //! other slots keep the previous spec, which is called *stable*, also when their tasks restart.
 
-use mesh_types::{Revision, canary::Settings, spec::ServiceMode};
+use mesh_types::{
+    Revision,
+    canary::Settings,
+    spec::{ServiceMode, ServiceSpec},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Service, Task};
@@ -39,6 +43,11 @@ impl Service {
     #[must_use]
     pub fn canary_settings(&self) -> Option<Settings> {
         self.canary.and_then(|_| Settings::from_labels(&self.spec.labels).ok()?)
+    }
+
+    /// The spec of the tasks that are no canaries.
+    pub(crate) fn stable_spec(&self) -> &ServiceSpec {
+        self.canary.and(self.previous_spec.as_deref()).unwrap_or(&self.spec)
     }
 
     /// Whether a task belongs to the canary that runs now.

@@ -54,7 +54,7 @@ impl Store {
         spec: &ServiceSpec,
     ) -> Result<Option<Canary>, Rejection> {
         let Ok(Some(settings)) = settings(spec) else { return Ok(None) };
-        let stable = old.canary.and(old.previous_spec.as_deref()).unwrap_or(&old.spec);
+        let stable = old.stable_spec();
         let is_idle =
             old.canary.is_none() && old.spec.mode == ServiceMode::Replicated { replicas: 0 };
         if !self.level.counts_outcomes() || is_idle || !is_release(&stable.task, &spec.task) {
