@@ -100,6 +100,7 @@ impl<'a> Faults<'a> {
 fn warnings(c: &Cluster, node: &str) -> Result<Vec<String>> {
     let status = c.meshctl(node, "status")?.ok()?;
     let lines = status.lines().filter_map(|line| line.strip_prefix("Warning: "));
+    let lines = lines.map(|line| line.rsplit_once(" [").map_or(line, |(text, _kind)| text));
     Ok(lines.filter(|line| !line.contains("is a worker")).map(str::to_owned).collect())
 }
 

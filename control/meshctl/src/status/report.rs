@@ -1,5 +1,7 @@
 //! Turns the daemon's data into a report for the operator. This module does no IO.
 
+use std::collections::BTreeMap;
+
 use mesh_api::{FloatingAddress, JobStatus, NatInfo, Node, Service, Task};
 use serde::Serialize;
 
@@ -55,6 +57,9 @@ pub(super) struct Report {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<&'static str>,
     pub(super) warnings: Vec<String>,
+    /// The kind of each of those warnings that the daemon has reported.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    warning_kinds: BTreeMap<String, String>,
 }
 
 /// The node that the client is connected to.
@@ -153,7 +158,10 @@ pub(super) fn report(overview: &Overview) -> Report {
     match &overview.warnings {
         Some(reported) => {
             let reported = reported.iter().filter(|it| !(no_quorum && it.kind == "no_session"));
-            report.warnings.extend(reported.map(|warning| warning.text.clone()));
+            for warning in reported {
+                report.warnings.push(warning.text.clone());
+                report.warning_kinds.insert(warning.text.clone(), warning.kind.clone());
+            }
         }
         None => report.warnings.extend(derive_warnings(overview)),
     }
@@ -458,7 +466,11 @@ impl Report {
 
     fn warnings(&self, colours: bool) -> impl Iterator<Item = String> {
         let prefix = if colours { Tint::Notice.paint("Warning:") } else { "Warning:".to_owned() };
-        self.warnings.iter().map(move |warning| format!("{prefix} {}", escaped(warning)))
+        self.warnings.iter().map(move |text| match self.warning_kinds.get(text) {
+            // The kind comes last, because scripts match the beginning of the line.
+            Some(kind) => format!("{prefix} {} [{}]", escaped(text), escaped(kind)),
+            None => format!("{prefix} {}", escaped(text)),
+        })
     }
 
     fn node_lines(&self, all: bool, colours: bool) -> Vec<String> {

@@ -172,7 +172,7 @@ fn without_a_majority_the_missing_managers_are_named() {
     let expected = "\
 Node      m1: manager, active
 Quorum    1 of 3 managers reachable, 2 needed; no leader
-Warning: node m1: manager m2 cannot be reached: refused
+Warning: node m1: manager m2 cannot be reached: refused [manager_unreachable]
 Warning: no quorum: 1 of 3 managers are reachable, 2 are needed; nothing can be changed until they \
 are back, but tasks keep running. See /usr/share/doc/mesh/docs/managers.md#lost-quorum
 Warning: manager m3 (192.0.2.1:2377) is silent";
