@@ -71,11 +71,14 @@ fn follow(
                 translate(c, port)?;
                 eventually(&format!("an answer from port {port}"), SOON, answers)?;
             }
-            let frames = capture_frames(c, NODE, answers)?;
-            let [.., before, last] = PORTS;
-            let to = |port| frames.iter().filter(|frame| is_udp6(frame, port)).count();
-            ensure!(to(last) > 0 && to(before) == 0, "{} and {}", to(last), to(before));
-            Ok(())
+            // Each peer learns the port by itself, so one may still send to the previous port.
+            eventually("all peers to use the last port", SOON, || {
+                let frames = capture_frames(c, NODE, answers)?;
+                let [.., before, last] = PORTS;
+                let to = |port| frames.iter().filter(|frame| is_udp6(frame, port)).count();
+                ensure!(to(last) > 0 && to(before) == 0, "{} and {}", to(last), to(before));
+                Ok(())
+            })
         })?;
         // After each change of the NAT port, pings are lost until the peer learns the new port from
         // the node's next packet. The node sends a probe every 100 ms, so expect about 10 lost
