@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeSet,
     fs,
-    hash::{DefaultHasher, Hash as _, Hasher as _},
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     path::{Path, PathBuf},
     process,
 };
@@ -41,6 +41,9 @@ pub(crate) const BOLLARD: Workspace<'_> = Workspace {
     profiles: &["debug"],
 };
 
+/// Crates that are no longer used pile up in an archive, so from this size on it is made anew.
+const STALE_BYTES_MAX: u64 = 1 << 30;
+
 /// The package that runs this code, which is compiled even in a fresh clone.
 const RUNNING: &str = env!("CARGO_PKG_NAME");
 
@@ -65,9 +68,12 @@ impl Workspace<'_> {
         let is_built = |unit: &PathBuf| {
             split(unit).is_some_and(|(package, _)| package != RUNNING && own.contains(package))
         };
-        if !archive.exists() || units.iter().any(is_built) {
-            return Ok(());
-        }
+        // The archive of another lock file still has most crates, and cargo compiles the rest.
+        let saved = archive.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
+        let is_small = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.len() < STALE_BYTES_MAX);
+        let saved = saved.filter(|it| it.path() == archive || is_small(it));
+        let saved = saved.map(|it| it.path()).find(|it| it.extension() == archive.extension());
+        let Some(archive) = saved.filter(|_| !units.iter().any(is_built)) else { return Ok(()) };
         println!("dependencies: from {}", archive.display());
         // The archive may replace what was compiled for this program, so all of that starts anew.
         let forget = |units: Vec<PathBuf>| {
@@ -97,9 +103,9 @@ impl Workspace<'_> {
         let files = files.filter(|file| split(file).is_some_and(|(_, hash)| hashes.contains(hash)));
         let list = format!("{}/cached-files", self.target);
         fs::write(&list, files.map(|file| format!("{}\n", file.display())).collect::<String>())?;
-        // The cache keeps one archive of each workspace, so it does not grow.
+        // The cache keeps one archive of each workspace.
         let dir = archive.parent().unwrap_or(cache);
-        let _ = fs::remove_dir_all(dir);
+        let _ = fs::remove_dir_all(cache.join("dependencies").join(self.name));
         fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
         let part = archive.with_extension(process::id().to_string());
         let path = part.to_string_lossy();
@@ -109,12 +115,12 @@ impl Workspace<'_> {
         fs::rename(&part, &archive).with_context(|| format!("write {}", archive.display()))
     }
 
-    /// The archive's name changes with all that decides what is compiled.
+    /// The archive's directory changes with the compiler, and its name with what is compiled.
     fn archive(&self, cache: &Path) -> Result<PathBuf> {
-        let mut key = DefaultHasher::new();
-        (self.read("Cargo.toml")?, self.read("Cargo.lock")?).hash(&mut key);
-        output("rustc", &["-vV"])?.hash(&mut key);
-        Ok(cache.join("dependencies").join(self.name).join(format!("{:016x}.tgz", key.finish())))
+        let hash = |text: String| BuildHasherDefault::<DefaultHasher>::new().hash_one(text);
+        let compiler = hash(output("rustc", &["-vV"])?);
+        let crates = hash(self.read("Cargo.toml")? + &self.read("Cargo.lock")?);
+        Ok(cache.join(format!("dependencies/{}/{compiler:016x}/{crates:016x}.tgz", self.name)))
     }
 
     /// The packages of the lock file that come from no registry.
@@ -171,6 +177,8 @@ mod tests {
 
         workspace(&fresh).restore_from(&cache).expect("an empty cache is no error");
         workspace(&first).save_to(&cache).unwrap();
+        let archive = workspace(&first).archive(&cache).unwrap();
+        write("Cargo.toml", "# changed");
         workspace(&fresh).restore_from(&cache).unwrap();
         assert_eq!(THEIRS.map(|file| has(&fresh, file)), [true; 3]);
         assert_eq!(OURS.map(|file| has(&fresh, file)), [false; 2]);
@@ -179,7 +187,6 @@ mod tests {
         workspace(&used).restore_from(&cache).unwrap();
         assert!(!has(&used, THEIRS[0]), "a clone with a build of its own is left alone");
 
-        let archive = workspace(&fresh).archive(&cache).unwrap();
         let whole = fs::read(&archive).unwrap();
         fs::write(&archive, &whole[..whole.len() - 4]).unwrap();
         assert!(workspace(&fresh).restore_from(&cache).is_err());
