@@ -18,11 +18,20 @@ use crate::{
 
 group!("manual": the_commands_of_the_pages_work);
 
+/// The tutorial forms a cluster itself, so it needs a lab of its own.
+pub mod tutorial {
+    use super::{group, the_tutorial_works};
+
+    group!("manual": the_tutorial_works);
+}
+
+const TUTORIAL: &str = "docs/tutorial.md";
+
 /// The programs that this test runs when a page of the manual calls them. A lab's machines share
 /// the host's files and kernel, so a command that calls any other program (`apt`, `systemctl`,
 /// `install`, `sysctl`) is parsed but not run.
-const HARMLESS: &str =
-    "meshctl docker meshd curl dig ping skopeo jq printf echo cat grep head tail sort wc source";
+const HARMLESS: &str = "meshctl docker meshd curl dig ping skopeo jq openssl printf echo cat grep \
+    head tail sort uniq wc sleep source";
 
 /// Arguments whose effect reaches beyond the lab: they install files, or select another daemon or
 /// lab.
@@ -55,16 +64,14 @@ const CONVERGED: &str = "meshctl service ls -q | xargs -r meshctl wait service -
 
 fn the_commands_of_the_pages_work(c: &Cluster) -> Result<()> {
     let script = Script::read()?;
-    let dir = c.lab.places().state.join("manual");
-    fs::create_dir_all(&dir)?;
-    let reader = Reader { c, script: &script, dir };
-    script.setup.iter().try_for_each(|command| reader.prepare(command))?;
+    let reader = Reader::set_up(c, &script)?;
 
     let wanted = env::var("MESH_TESTS_PAGE").unwrap_or_default();
     let place = |page: &Page| script.pages.iter().position(|known| known.path == page.path);
     let mut pages = manual::pages()?;
     pages.retain(|page| page.path.contains(&wanted) && !page.commands.is_empty());
     ensure!(!pages.is_empty(), "no page with commands has {wanted:?} in its path");
+    pages.retain(|page| page.path != TUTORIAL);
     pages.sort_by_key(place);
     let mut failures = Vec::new();
     for page in &pages {
@@ -86,6 +93,17 @@ fn the_commands_of_the_pages_work(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
+fn the_tutorial_works(c: &Cluster) -> Result<()> {
+    let (script, page) = (Script::read()?, Page::read(TUTORIAL)?);
+    let section = script.pages.iter().find(|section| section.path == TUTORIAL);
+    let cues = &section.context("tests/manual.txt lacks the tutorial")?.cues;
+    let succeeded = Reader::set_up(c, &script)?.follow(&page, Some(cues))?;
+    // Only the installation is left out, which the tests of the packages cover.
+    let expected = page.commands.iter().filter(|line| !line.text.starts_with("apt ")).count();
+    ensure!(succeeded == expected, "only {succeeded} of {expected} commands may run in a lab");
+    Ok(())
+}
+
 /// Simulates a reader who types the commands that the manual shows.
 struct Reader<'a> {
     c: &'a Cluster,
@@ -93,7 +111,15 @@ struct Reader<'a> {
     dir: PathBuf,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    /// Creates the working directory, and runs the script's set-up commands in it.
+    fn set_up(c: &'a Cluster, script: &'a Script) -> Result<Self> {
+        let reader = Self { c, script, dir: c.lab.places().state.join("manual") };
+        fs::create_dir_all(&reader.dir)?;
+        script.setup.iter().try_for_each(|command| reader.prepare(command))?;
+        Ok(reader)
+    }
+
     /// Runs the commands of a manual page from top to bottom, and returns how many succeeded.
     /// `cues` holds the page's instructions from `tests/manual.txt`, if the page is listed there.
     fn follow(&self, page: &Page, cues: Option<&[Cue]>) -> Result<usize> {

@@ -39,8 +39,14 @@ pub fn files(patterns: &[&str]) -> Result<Vec<String>> {
 /// # Errors
 /// When one cannot be read.
 pub fn pages() -> Result<Vec<Page>> {
-    let paths =
-        files(&["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "docs/*.md", "ebpf/README.md"])?;
+    let paths = files(&[
+        "README.md",
+        "ARCHITECTURE.md",
+        "CONTRIBUTING.md",
+        "SECURITY.md",
+        "docs/*.md",
+        "ebpf/README.md",
+    ])?;
     paths.iter().map(|path| Page::read(path)).collect()
 }
 

@@ -2,7 +2,9 @@
 
 mod causes;
 mod imports;
+mod labels;
 mod manual;
+mod openapi;
 mod surface;
 mod tidy;
 mod vocabulary;

@@ -276,7 +276,7 @@ impl Run<'_> {
         // Only these plans need programs that take long to install.
         let has = |plan: &str| cases.iter().any(|case| case.starts_with(plan));
         has("long-wireguard/").then(setup::install_wireguard).transpose()?;
-        has("long-team/").then(setup::install_discovery).transpose()?;
+        (has("long-team/") || has("long-tutorial/")).then(setup::install_discovery).transpose()?;
         has("long-clients/").then(clients::set_up).transpose()?;
         let notes = path::absolute("target/lab-notes")?;
         let _ = fs::remove_file(&notes);
