@@ -66,11 +66,9 @@ fn main() -> ExitCode {
                 cases::node_containers::GROUP,
                 cases::mounts::GROUP,
                 cases::host::GROUP,
-                cases::common_stacks::GROUP,
                 cases::secrets::GROUP,
                 cases::health::GROUP,
                 cases::oracle::GROUP,
-                cases::daemon_crash::GROUP,
             ],
             ..DEFAULT
         },
@@ -132,7 +130,8 @@ fn main() -> ExitCode {
                 cases::security::TUNNEL,
                 cases::gateway::TUNNEL,
                 cases::trace::GROUP,
-                cases::heal::TUNNEL,
+                cases::heal::GROUP,
+                cases::heal::LONG,
                 cases::floating::GROUP,
                 cases::layer2::GROUP,
                 cases::policy::ports::GROUP,
@@ -145,14 +144,12 @@ fn main() -> ExitCode {
             meshd_args: &["--log-format", "json"],
             groups: &[
                 cases::roles::GROUP,
-                cases::node_recovery::GROUP,
                 cases::keys::GROUP,
                 cases::rotation::GROUP,
                 cases::swarm::GROUP,
                 cases::resources::GROUP,
                 cases::events::GROUP,
                 cases::logging::GROUP,
-                cases::external_ca::GROUP,
                 // This group is last because it leaves the cluster with fewer nodes.
                 cases::managers::GROUP,
             ],
@@ -191,11 +188,9 @@ fn main() -> ExitCode {
                 cases::datagrams::GROUP,
                 cases::path_mtu::GROUP,
                 cases::security::GROUP,
-                cases::layer2::GROUP,
                 cases::gateway::TUNNEL,
                 cases::offload::GROUP,
                 cases::bench::GROUP,
-                cases::trace_cleanup::GROUP,
             ],
             ..DEFAULT
         },
@@ -205,7 +200,6 @@ fn main() -> ExitCode {
             groups: &[
                 cases::bpf_path::GROUP,
                 cases::invalid_frames::GROUP,
-                cases::full_load::GROUP,
                 cases::jobs::GROUP,
                 cases::updates::GROUP,
                 cases::shutdown::GROUP,
@@ -232,6 +226,40 @@ fn main() -> ExitCode {
                 cases::standalone::cluster::GROUP,
                 cases::standalone::faults::GROUP,
             ],
+            ..DEFAULT
+        },
+        Plan {
+            name: "long-images",
+            topology: Topology { managers: 1, workers: 2, ..FIVE },
+            registry: true,
+            groups: &[cases::common_stacks::GROUP, cases::daemon_crash::GROUP],
+            ..DEFAULT
+        },
+        Plan {
+            name: "long-direct",
+            wire: true,
+            ipv6: true,
+            groups: &[cases::heal::LONG],
+            ..DEFAULT
+        },
+        Plan {
+            name: "long-roles",
+            meshd_args: &["--log-format", "json"],
+            groups: &[cases::node_recovery::GROUP, cases::external_ca::GROUP],
+            ..DEFAULT
+        },
+        Plan {
+            name: "long-clear",
+            wire: true,
+            clear: true,
+            ipv6: true,
+            groups: &[cases::layer2::GROUP, cases::trace_cleanup::GROUP],
+            ..DEFAULT
+        },
+        Plan {
+            name: "long-load",
+            topology: Topology { managers: 1, workers: 1, ..FIVE },
+            groups: &[cases::full_load::GROUP],
             ..DEFAULT
         },
         Plan {
@@ -282,6 +310,14 @@ fn main() -> ExitCode {
             topology: Topology { workers: 1, ..FIVE },
             cluster: false,
             groups: &[cases::upgrade::mixed::GROUP],
+            ..DEFAULT
+        },
+        Plan {
+            name: "long-tutorial",
+            topology: Topology { workers: 0, ..FIVE },
+            cluster: false,
+            registry: true,
+            groups: &[cases::manual::tutorial::GROUP],
             ..DEFAULT
         },
         Plan {

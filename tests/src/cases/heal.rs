@@ -17,8 +17,8 @@ use mesh_lab::topology::{CLIENT, CLIENT6};
 use super::group;
 use crate::cluster::{Cluster, SOON, Task, eventually};
 
-group!("heal": corrupt_flow_state_blocks_no_new_flow, foreign_objects_stay;
-    tunnel: every_object_heals, a_restart_changes_nothing);
+group!("heal": a_restart_changes_nothing, corrupt_flow_state_blocks_no_new_flow,
+    foreign_objects_stay; long: every_object_heals);
 
 /// The time within which the daemon must repair any fault. The test extends it by the time that the
 /// daemon's threads waited for a CPU, so that a busy machine causes no failure.

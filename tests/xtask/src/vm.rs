@@ -39,25 +39,25 @@ const KERNELS: [(&str, &str); 2] = [("6.1", "linux-image-6.1.0-"), ("6.12", "lin
 pub(crate) const KERNEL_TEST: &str = "kernel";
 /// The tests that every run executes on the oldest kernel. Together they pass each BPF program
 /// through that kernel's verifier, and send a packet along each path. The list is short because,
-/// without KVM, the verifier takes seconds for each node of each test.
+/// without KVM, the verifier takes seconds for each node of each test. [`COSTS`] adds the
+/// paths with rules and with the cipher.
 pub(crate) const ESSENTIAL: &[&str] = &[
     "wire::mixed",
-    "wire::encrypted_kernel",
-    "bpf_path::exchange",
     "a_published_port_is_in_use",
     "vpn::a_trace_follows",
     "the_verifier_accepts_the_migrating",
     "ipvs::the_wire_is_the_same",
     "verifier::each_program",
     "dual::each_path_once",
-    "dual::policy::table::each_kind_of_path_once",
     "dual::sctp::over_a_clear",
 ];
 /// The tests, beyond [`ESSENTIAL`], that depend heavily on the kernel.
 pub(crate) const THOROUGH: &[&str] = &[
+    "wire::encrypted_kernel",
     "wire::via_device",
     "wire::over_tun",
     "bpf_path::cipher",
+    "bpf_path::exchange",
     "bpf_path::loading",
     "bpf_path::packets",
     "links_without_ethernet",

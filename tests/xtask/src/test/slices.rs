@@ -37,7 +37,7 @@ const fn labs(plans: &'static [&'static str]) -> Slice {
 /// The slices in their order. Each long plan is in one, and each part of `--all` has one.
 pub(super) const SLICES: &[Slice] = &[
     kernels(0),
-    labs(&["long-manual/", "long-guides/", "long-import/"]),
+    labs(&["long-manual/", "long-guides/", "long-tutorial/", "long-import/"]),
     slice(Part::Fuzz, &[]),
     kernels(1),
     slice(Part::Nics, &[]),
@@ -61,6 +61,7 @@ pub(super) const SLICES: &[Slice] = &[
     kernels(6),
     slice(Part::Demo, &[]),
     kernels(7),
+    labs(&["long-images/", "long-direct/", "long-roles/", "long-clear/", "long-load/"]),
     labs(&["long-fallback/", "long-ipv6-only/", "long-ipv6-only-clear/", "long-ipv4-only/"]),
 ];
 
