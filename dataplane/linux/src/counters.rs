@@ -19,7 +19,7 @@ use crate::{
     netlink::Socket,
     netns::Netns,
     rtnl,
-    sockets::{local_ports, stalled_connections},
+    sockets::{counted_connections, local_ports},
 };
 
 /// How many of a task's processes are examined.
@@ -172,6 +172,7 @@ fn protocols(sample: &mut Sample, mib: &Mib) {
     let passed = mib.sum(
         "IpInDelivers Ip6InDelivers IpForwDatagrams Ip6OutForwDatagrams IpReasmReqds Ip6ReasmReqds",
     );
+    sample.set(Counter::SentBytes, mib.sum("IpExtOutOctets Ip6OutOctets"), 0);
     sample.set(Counter::Received, received, 0);
     sample.set(Counter::Undelivered, received.saturating_sub(passed), received);
 }
@@ -197,9 +198,10 @@ fn additions(sample: &mut Sample) {
 }
 
 fn connections(sample: &mut Sample) {
-    let all = stalled_connections();
+    let all = counted_connections();
     let peers = |counter| Vec::from_iter(all.iter().filter(|it| it.0 == counter).map(|it| it.1));
-    for counter in [Counter::SilentPeers, Counter::StuckPeers, Counter::SlowPeers] {
+    for counter in [Counter::SilentPeers, Counter::StuckPeers, Counter::SlowPeers, Counter::Clients]
+    {
         sample.set_peers(counter, &peers(counter));
     }
     sample.set(Counter::SlowAnswers, peers(Counter::SlowAnswers).len() as u64, 0);

@@ -146,9 +146,9 @@ pub(crate) fn local_ports(protocol: Protocol) -> BTreeSet<u16> {
     sockets.filter_map(|Reply { body }| u16_at(&body, 4).map(u16::from_be)).collect()
 }
 
-/// Lists the TCP connections in the calling thread's namespace that wait for an answer, each
-/// with the counter that says for whose, and with its peer.
-pub(crate) fn stalled_connections() -> Vec<(Counter, SocketAddr)> {
+/// Lists the TCP connections in the calling thread's namespace that were accepted or wait for an
+/// answer, each with its counter and its peer.
+pub(crate) fn counted_connections() -> Vec<(Counter, SocketAddr)> {
     const ESTABLISHED: u8 = 1;
     const SYN_SENT: u8 = 2;
     let dump = |states| {
@@ -156,6 +156,7 @@ pub(crate) fn stalled_connections() -> Vec<(Counter, SocketAddr)> {
         [libc::AF_INET, libc::AF_INET6].into_iter().flat_map(of)
     };
     let served = BTreeSet::from_iter(dump(LISTENING).filter_map(|it| u16_at(&it.body, 4)));
+    let mut clients = Vec::new();
     let classify = |Reply { body }: Reply| {
         // These fields are `idiag_dst` and `idiag_dport`.
         let ip = match i32::from(*body.first()?) {
@@ -170,6 +171,10 @@ pub(crate) fn stalled_connections() -> Vec<(Counter, SocketAddr)> {
         }
         let (_, info) = attrs(body.get(INODE_AT + 4..)?).find(|it| it.0 == INET_DIAG_INFO)?;
         let is_served = served.contains(&u16_at(&body, 4)?);
+        // A connection gets its inode when the program accepts it.
+        if is_served && u32_at(&body, INODE_AT)? != 0 {
+            clients.push((Counter::Clients, peer));
+        }
         // This is `tcpi_retransmits`, which counts timeouts in a row.
         if *info.get(2)? >= 2 {
             // Clients on the internet vanish all the time.
@@ -197,7 +202,8 @@ pub(crate) fn stalled_connections() -> Vec<(Counter, SocketAddr)> {
         };
         (is_open && (500..60_000).contains(&ms)).then_some((counter, peer))
     };
-    dump(1 << ESTABLISHED | 1 << SYN_SENT).filter_map(classify).collect()
+    let waiting = Vec::from_iter(dump(1 << ESTABLISHED | 1 << SYN_SENT).filter_map(classify));
+    [waiting, clients].concat()
 }
 
 /// Lists the inodes of the listening sockets that have `IPV6_V6ONLY`, which `/proc` does not show.

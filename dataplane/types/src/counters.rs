@@ -131,8 +131,9 @@ counters! {
     Retransmissions "retransmissions" Events 10, 5
         "retransmits TCP segments, so its packets or their answers are lost"
         "look for loss or a smaller MTU on the way to its peers";
+    Clients "clients" Peak NEVER, 0 "has accepted connections that are still open" "";
     Received "received_packets" Events NEVER, 0 "receives packets" "";
-    SentBytes "sent_bytes" Events NEVER, 0 "sends on its uplink" "";
+    SentBytes "sent_bytes" Events NEVER, 0 "sends bytes" "";
     Cpu "cpu" Time NEVER, 0 "uses its CPUs" "";
     Memory "memory_bytes" Level NEVER, 0 "uses its memory" "";
 }
@@ -153,7 +154,7 @@ pub struct Sample {
     pub at_us: u64,
     /// Each counter's part and whole. The key is a name, because later releases add counters.
     values: BTreeMap<String, (u64, u64)>,
-    /// The peer of one of the connections that a counter has counted.
+    /// The most frequent peer of the connections that a counter has counted.
     peers: BTreeMap<String, SocketAddr>,
 }
 
@@ -172,7 +173,10 @@ impl Sample {
     /// Records a counter of connections, given their peers.
     pub fn set_peers(&mut self, counter: Counter, peers: &[SocketAddr]) {
         self.set(counter, peers.len() as u64, 0);
-        self.peers.extend(peers.first().map(|peer| (counter.row().name.to_owned(), *peer)));
+        let mut peers = peers.to_vec();
+        peers.sort_unstable();
+        let most = peers.chunk_by(|a, b| a.ip() == b.ip()).max_by_key(|same| same.len());
+        self.peers.extend(most.map(|same| (counter.row().name.to_owned(), same[0])));
     }
 
     /// Takes over the [peaks](Unit::Peak) that are higher in another sample.
@@ -210,7 +214,7 @@ impl Sample {
 pub struct Reading {
     /// Which counter this is.
     pub row: &'static Row,
-    /// The peer of one of its connections.
+    /// The most frequent peer of its connections.
     pub peer: Option<SocketAddr>,
     part: u64,
     whole: u64,

@@ -190,14 +190,16 @@ fn a_service_is_checked_end_to_end(c: &Cluster) -> Result<()> {
 }
 
 fn faults_of_dependencies_are_named(c: &Cluster) -> Result<()> {
-    c.web("--replicas 2 --lb source-hash")?;
+    c.web("--replicas 2")?;
+    c.meshctl("m1", "service update --detach --lb source-hash web")?.ok()?;
     let script = "while :; do curl -s web/[1-20] >/dev/null; curl -sm 0.3 web:7 || \
                   echo it failed; done";
     let options = ["--name", "front", "--network", "app", "--allow-to", "web:80"];
     c.service_args(&options, &["sh", "-c", script])?;
     let expected = [
         ("flow warning front -> web:7/tcp", "front's mesh.allow-to"),
-        ("log ok  -> front.1", "look like errors: it failed"),
+        ("log ok  -> front.1", "look like errors: `it failed`"),
+        ("change ok  -> web", "changed label mesh.lb;"),
         ("balance", "source-hash sends all"),
     ];
     eventually("the faults to be named", SOON * 2, || {
@@ -216,6 +218,7 @@ fn a_full_queue_is_the_only_row(c: &Cluster) -> Result<()> {
         .stdout
         .lines()
         .filter(|row| matches!(row.split_whitespace().nth(1), Some("failed" | "ok")))
+        .filter(|row| !row.contains(" note: "))
         .collect();
     ensure!(matches!(rows[..], [row] if row.contains("queue of 5432/tcp is full")), "{result:?}");
     ensure!(result.status == 1 && result.stdout.contains("explained by the above"), "{result:?}");

@@ -87,7 +87,13 @@ fn describe(
             name: row.name.to_owned(),
             value: reading.value(),
             percent: reading.percent(),
-            text: reading.to_string(),
+            text: match reading.peer.filter(|_| row.counter == Counter::Clients) {
+                Some(peer) => {
+                    let owner = owner(store, peer).unwrap_or_default();
+                    format!("{reading}, the most from {}{owner}", peer.ip())
+                }
+                None => reading.to_string(),
+            },
             symptom: symptom.unwrap_or_default(),
         }
     };
@@ -99,7 +105,9 @@ fn owner(store: &Store, peer: SocketAddr) -> Option<String> {
     let network =
         store.networks.values().find(|it| it.subnets().any(|it| it.range.contains(peer.ip())))?;
     Some(match network.leases.get(&peer.ip()) {
-        None => format!(", which nobody on {} has: look its name up again", network.spec.name),
+        None => {
+            format!(", which nobody on network {} has: look its name up again", network.spec.name)
+        }
         Some(Holder::Vip(id)) => format!(", the VIP of {}", store.services.get(id)?.spec.name),
         Some(Holder::Endpoint(id, _)) => format!(", task {}", store.tasks.get(id)?.name()),
         Some(Holder::Gateway | Holder::Auxiliary) => return None,

@@ -25,9 +25,13 @@ pub(super) fn summarize(findings: &[Finding]) -> (Vec<Finding>, Option<String>) 
         return (rows, None);
     }
     // Always show the nodes that were not checked, because they may have failures of their own.
-    let (unchecked, rest): (Vec<&Finding>, Vec<_>) =
-        rest.into_iter().partition(|it| it.check == "node" && it.result == Verdict::Skipped);
-    rows.extend(merge(&unchecked));
+    // Also show the notes that may say how a failure came about.
+    let (shown, rest): (Vec<&Finding>, Vec<_>) =
+        rest.into_iter().partition(|it| match &*it.check {
+            "node" => it.result == Verdict::Skipped,
+            check => matches!(check, "load" | "change" | "log"),
+        });
+    rows.extend(merge(&shown));
     (rows, (!rest.is_empty()).then(|| totals(findings) + &slowest(findings)))
 }
 

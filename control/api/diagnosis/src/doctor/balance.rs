@@ -7,7 +7,10 @@ use mesh_types::{
     spec::{EndpointMode, ServiceSpec},
 };
 
-use super::finding::{finding, note};
+use super::{
+    finding::{finding, note},
+    symptoms::reading,
+};
 
 /// The packets a second that a replica must get, so that the shares are no chance.
 const RATE_MIN: f64 = 20.0;
@@ -20,9 +23,7 @@ pub fn uneven(spec: &ServiceSpec, counters: &Counters) -> Option<Finding> {
 }
 
 fn busiest<'a>(tasks: impl Iterator<Item = &'a TaskCounters>, why: &str) -> Option<Finding> {
-    let rate = |task: &TaskCounters| {
-        Some(task.counters.iter().find(|it| it.name == Counter::Received.row().name)?.value)
-    };
+    let rate = |task: &TaskCounters| Some(reading(&task.counters, Counter::Received)?.value);
     let mut rates = Vec::from_iter(tasks.filter_map(|task| Some((rate(task)?, task))));
     rates.sort_by(|a, b| a.0.total_cmp(&b.0));
     let ((most, task), siblings) = rates.split_last()?;

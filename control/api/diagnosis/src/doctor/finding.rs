@@ -4,10 +4,10 @@ use mesh_api::{Finding, Verdict};
 
 /// The order of the checks in the response. Basic checks come first, because their failures often
 /// explain later ones.
-const ORDER: [&str; 28] = [
+const ORDER: [&str; 30] = [
     "node", "host", "way out", "manager", "clock", "path", "loss", "delay", "mtu", "tcp", "dns",
-    "alias", "status", "cpu", "balance", "flow", "counter", "log", "task", "listen", "backend",
-    "route", "name", "policy", "call", "address", "port", "zone",
+    "alias", "status", "cpu", "balance", "flow", "counter", "load", "change", "log", "task",
+    "listen", "backend", "route", "name", "policy", "call", "address", "port", "zone",
 ];
 
 pub(super) fn finding(

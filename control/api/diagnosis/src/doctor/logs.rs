@@ -1,9 +1,10 @@
 //! Quotes the recent lines of tasks that look like errors. A program that answers with errors shows
-//! in no counter. Words prove nothing, so these findings are only notes.
+//! in no counter. A task that has a symptom gets its unusual lines quoted too. Words prove nothing,
+//! so these findings are only notes.
 
 use std::collections::BTreeMap;
 
-use mesh_api::Finding;
+use mesh_api::{Counters, Finding};
 use mesh_control::store::Store;
 use mesh_types::{
     NodeId, ServiceId,
@@ -18,12 +19,12 @@ use super::{
 };
 
 const RECENT_MS: u64 = 60_000;
-const LINES: u64 = 30;
-const QUOTED_CHARACTERS: usize = 160;
-/// How many tasks of one service are quoted.
+const LINES: u64 = 100;
+const QUOTED_CHARACTERS: usize = 200;
+/// How many tasks of one service are quoted, and how many lines of each.
 const QUOTES_MAX: usize = 2;
 /// How the words end that programs use for errors, as in `ValueError`.
-const ENDINGS: [&str; 11] = [
+const ENDINGS: [&str; 13] = [
     "error",
     "exception",
     "fatal",
@@ -35,6 +36,8 @@ const ENDINGS: [&str; 11] = [
     "denied",
     "timed",
     "unavailable",
+    "warn",
+    "warning",
 ];
 
 /// Returns the request for each node that runs tasks of these services.
@@ -58,33 +61,59 @@ fn looks_like_error(line: &str) -> bool {
     // In an access log, the status is the first number of three digits that stands alone.
     let fields = line.split([' ', '=', '\n']).filter(|field| field.len() == 3);
     let status = fields.filter_map(|field| field.parse::<u16>().ok()).next();
-    matches!(status, Some(429 | 500..=504))
+    matches!(status, Some(400..=431 | 500..=504))
         || words.any(|word| ENDINGS.iter().any(|ending| word.ends_with(ending)))
 }
 
+/// Returns how many lines look like errors, and the last line of the most telling kinds. Lines are
+/// of one kind if they differ only in words with digits. A rare kind tells more than an access log.
+fn excerpt(lines: &[&LogLine], has_symptom: bool) -> (usize, Vec<String>) {
+    let mut kinds = BTreeMap::<(bool, String), (usize, String)>::new();
+    for line in lines {
+        let text = String::from_utf8_lossy(&line.text);
+        let text = String::from_iter(text.trim().chars().take(QUOTED_CHARACTERS));
+        let words = text.split(|c: char| !c.is_alphanumeric());
+        let kind = words.filter(|word| !word.contains(char::is_numeric)).collect();
+        let entry = kinds.entry((looks_like_error(&text), kind)).or_default();
+        *entry = (entry.0 + 1, text);
+    }
+    let mut kinds = Vec::from_iter(kinds.into_iter().map(|(kind, it)| (kind.0, it.0, it.1)));
+    let errors = kinds.iter().filter(|it| it.0).map(|it| it.1).sum();
+    kinds.retain(|&(is_error, count, _)| is_error || has_symptom && count * 4 <= lines.len());
+    kinds.sort_by_key(|&(is_error, count, _)| (!is_error, count));
+    (errors, kinds.iter().take(QUOTES_MAX).map(|it| format!("`{}`", plain_line(&it.2))).collect())
+}
+
 /// Evaluates the answers to [`requests`].
-pub fn findings(store: &Store, lines: &[LogLine]) -> Vec<Finding> {
-    let mut services = BTreeMap::<_, BTreeMap<_, (usize, Vec<_>)>>::new();
+pub fn findings(store: &Store, lines: &[LogLine], counters: &Counters) -> Vec<Finding> {
+    let mut services = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
     for line in lines {
         let Some(task) = store.tasks.get(&line.task) else { continue };
-        let (all, errors) = services.entry(task.service).or_default().entry(task.id).or_default();
-        *all += 1;
-        errors.extend(Some(String::from_utf8_lossy(&line.text)).filter(|it| looks_like_error(it)));
+        services.entry(task.service).or_default().entry(task.id).or_default().push(line);
     }
+    let ill =
+        counters.tasks.iter().filter(|it| it.counters.iter().any(|it| !it.symptom.is_empty()));
+    let ill = Vec::from_iter(ill.filter_map(|task| task.id.parse().ok()));
     let mut found = Vec::new();
     for (service, tasks) in services {
-        let mut tasks = Vec::from_iter(tasks.into_iter().filter(|(_, it)| !it.1.is_empty()));
-        tasks.sort_by_key(|(_, it)| it.1.len());
+        let tasks = tasks.iter().map(|(id, all)| (excerpt(all, ill.contains(id)), all.len(), id));
+        let mut tasks = Vec::from_iter(tasks.filter(|((_, quotes), ..)| !quotes.is_empty()));
+        tasks.sort();
+        let failing = tasks.iter().filter(|((errors, _), ..)| *errors > 0).count();
         let among = match store.tasks.of(service).filter(|it| runs(it)).count() {
-            all @ 2..=BACKENDS_MAX => format!(" ({} of {all} replicas log any)", tasks.len()),
+            all @ 2..=BACKENDS_MAX => format!(" ({failing} of {all} replicas log any)"),
             _ => String::new(),
         };
-        found.extend(tasks.iter().rev().take(QUOTES_MAX).filter_map(|(id, (all, errors))| {
-            let last = String::from_iter(errors.last()?.trim().chars().take(QUOTED_CHARACTERS));
-            let (count, last) = (errors.len(), plain_line(&last));
-            let detail = format!("{count} of its last {all} lines look like errors{among}: {last}");
-            Some(note("log", ("", &label(store, store.tasks.get(id)?)), &detail))
-        }));
+        for ((errors, quotes), all, id) in tasks.into_iter().rev().take(QUOTES_MAX) {
+            let quotes = quotes.join(" and ");
+            let detail = match errors {
+                0 => format!("it has logged {quotes}"),
+                _ => format!("{errors} of its last {all} lines look like errors{among}: {quotes}"),
+            };
+            found.extend(
+                store.tasks.get(id).map(|it| note("log", ("", &label(store, it)), &detail)),
+            );
+        }
     }
     found
 }

@@ -5,11 +5,13 @@
 pub mod aliases;
 pub mod balance;
 pub mod causes;
+pub mod changes;
 pub mod cluster;
 pub mod echoes;
 pub mod finding;
 mod layer2;
 pub mod listen;
+pub mod load;
 pub mod logs;
 mod machine;
 pub mod measured;

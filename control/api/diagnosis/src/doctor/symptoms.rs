@@ -86,10 +86,7 @@ fn collect(store: &Store, counters: &Counters, results: &PlanResults) -> Vec<Sym
                     && results.tried.iter().any(|(step, outcome)| {
                         step.tried.from.map(Owner::Task) == Some(owner) && has_failed(outcome)
                     });
-            // An unanswered SYN is retransmitted, which says nothing about the path.
-            let is_repeat =
-                known.counter == Counter::Retransmissions && shows(readings, Counter::SilentPeers);
-            if !is_own && !is_repeat {
+            if !is_own && !is_repeat(known.counter, readings) {
                 let detail = format!("it {}", reading.symptom);
                 let row = match known.counter {
                     // A long poll looks the same, and so does a message that needs no answer.
@@ -115,6 +112,17 @@ fn collect(store: &Store, counters: &Counters, results: &PlanResults) -> Vec<Sym
         add(Owner::Task(id), "counter", &format!("{} on {}", it.name, it.node), &it.counters);
     }
     all
+}
+
+/// Whether a symptom only repeats another one of its task or node, with a misleading remedy.
+pub(super) fn is_repeat(counter: Counter, readings: &[CounterReading]) -> bool {
+    let causes: &[_] = match counter {
+        Counter::Retransmissions => &[Counter::SilentPeers],
+        Counter::UplinkDrops => &[Counter::Shaped],
+        Counter::SlowAnswers => &[Counter::SilentPeers, Counter::StuckPeers, Counter::SlowPeers],
+        _ => &[],
+    };
+    causes.iter().any(|cause| shows(readings, *cause))
 }
 
 fn has_failed(outcome: &Outcome) -> bool {
@@ -172,8 +180,12 @@ pub fn findings(
     symptoms.into_iter().map(|it| it.row).chain(counters.missed_names.iter().map(missed)).collect()
 }
 
-fn shows(readings: &[CounterReading], counter: Counter) -> bool {
-    readings.iter().any(|it| it.name == counter.row().name && !it.symptom.is_empty())
+pub(super) fn reading(readings: &[CounterReading], counter: Counter) -> Option<&CounterReading> {
+    readings.iter().find(|it| it.name == counter.row().name)
+}
+
+pub(super) fn shows(readings: &[CounterReading], counter: Counter) -> bool {
+    reading(readings, counter).is_some_and(|it| !it.symptom.is_empty())
 }
 
 /// Whether a qdisc limits a rate. It drops large frames, as a faulty offload does.

@@ -7,7 +7,7 @@ mod tcp;
 use std::collections::BTreeSet;
 
 use axum::{Json, extract::State};
-use futures::future::{join, join_all, join4, try_join_all};
+use futures::future::{join, join_all, join5, try_join_all};
 use jiff::{SignedDuration, Timestamp};
 use mesh_api::{Counters, Finding, Flow, Flows, Verdict};
 use mesh_control::model::Service;
@@ -16,11 +16,12 @@ use mesh_diagnosis::{
     doctor::{
         aliases, balance,
         causes::Causes,
+        changes,
         cluster::{self, StoreFacts},
         echoes,
         finding::sort,
         listen::Expected,
-        logs, measured,
+        load, logs, measured,
         neighbours::Neighbourhood,
         ports,
         results::PlanResults,
@@ -217,7 +218,14 @@ async fn surroundings(
         let report = inspection.evaluate(&service, &expected, &mut Causes::default());
         Some(Vec::from_iter(dependency.problems(report)))
     });
-    let (problems, echoed, lines, flows) = join4(
+    let crowded = if near.is_in_use { load::crowded(counters) } else { Vec::new() };
+    let crowd = read_stale(node_api, |store| {
+        let nodes = store.nodes.values().filter(|node| crowded.contains(&node.name()));
+        let nodes = Vec::from_iter(nodes.map(|node| Some(node.id)));
+        Selection::of(store, store.tasks.values().filter(|task| nodes.contains(&task.node)))
+    })?;
+    let (crowd, problems, echoed, lines, flows) = join5(
+        async { crowd.begin(node_api).await.finish(node_api, |_, _| false).await },
         join_all(Vec::from_iter(dependencies)),
         calls::run(node_api, plan, None),
         calls::logs(node_api, requests),
@@ -228,7 +236,11 @@ async fn surroundings(
         let mut findings = measured::findings(store, Some(&services), now_ms());
         findings.extend(problems.iter().flatten().flatten().cloned());
         findings.extend(echoes::findings(&echoed));
-        findings.extend(logs::findings(store, &lines));
+        findings.extend(logs::findings(store, &lines, counters));
+        findings.extend(load::clients(counters, flows.as_ref().map_or(&[], |it| &it.flows)));
+        findings.extend(crowd.iter().flat_map(load::hogs));
+        let all = services.iter().filter_map(|id| store.services.get(id));
+        findings.extend(all.filter_map(|service| changes::recent(service, now_ms())));
         // A node that answered only the second time would make its old failures look new.
         if let Some((before, after)) = earlier_flows.zip(flows.as_ref())
             && after.nodes.iter().all(|it| before.nodes.iter().any(|old| old.node == it.node))

@@ -156,6 +156,7 @@ pub(super) async fn ping_scoped(netns: Option<PathBuf>, peer: SocketAddr) -> Out
     let (sum, carry) = kind.overflowing_add(id);
     let request = [kind, !(sum + u16::from(carry)), id, 0].map(u16::to_be_bytes).concat();
     let open = move || Ok(socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?.into());
+    let socket = in_namespace(netns, open).await;
     let began = Instant::now();
     let read = move |packet: &[u8]| {
         // A raw IPv4 socket delivers the IP header too, while an IPv6 socket does not.
@@ -164,7 +165,7 @@ pub(super) async fn ping_scoped(netns: Option<PathBuf>, peer: SocketAddr) -> Out
         let is_reply = icmp.first() == Some(&reply) && icmp.get(4..6)? == id.to_be_bytes();
         is_reply.then(|| answered(began))
     };
-    exchange(in_namespace(netns, open).await, peer, &request, read).await
+    exchange(socket, peer, &request, read).await
 }
 
 /// Queries one of the node's name servers for the DNS root zone.
