@@ -161,12 +161,13 @@ fn protocols(sample: &mut Sample, mib: &Mib) {
     ] {
         sample.set(counter, mib.sum(part), mib.sum(whole));
     }
-    // The kernel's aborts include those of outgoing connections, and of closed ones that get late
-    // data. The other two numbers leave out one of these kinds each.
-    let bounds =
-        ["TcpExtTCPAbortOnData TcpExtTCPAbortOnClose", "TcpPassiveOpens", "TcpEstabResets"];
-    let resets = bounds.into_iter().map(|names| mib.sum(names)).min().unwrap_or(0);
-    sample.set(Counter::Resets, resets, mib.sum("TcpPassiveOpens TcpActiveOpens"));
+    // The kernel's aborts include those of closed connections that get late data.
+    let aborts =
+        mib.sum("TcpExtTCPAbortOnData TcpExtTCPAbortOnClose").min(mib.sum("TcpEstabResets"));
+    // They also include those of outgoing connections, each of which a proxy may end with a reset.
+    // Only differences are read, so an offset keeps the remainder positive.
+    let resets = ((1 << 62) + aborts).saturating_sub(mib.sum("TcpActiveOpens"));
+    sample.set(Counter::Resets, resets, mib.sum("TcpPassiveOpens"));
     // The fragments of a datagram are received one by one, and delivered as one packet.
     let received = mib.sum("IpInReceives Ip6InReceives IpReasmOKs Ip6ReasmOKs");
     let passed = mib.sum(
@@ -233,6 +234,21 @@ mod tests {
     };
 
     use super::*;
+
+    #[test]
+    fn a_proxy_may_reset_its_own_connections() {
+        let sample = |opened: u64, accepted: u64| {
+            let tables = format!(
+                "Tcp: ActiveOpens PassiveOpens EstabResets\nTcp: {opened} {accepted} {accepted}\n\
+                 TcpExt: TCPAbortOnData\nTcpExt: {accepted}"
+            );
+            let mut sample = Sample::default();
+            protocols(&mut sample, &Mib::parse(&tables, ""));
+            sample
+        };
+        let is_blamed = |now: Sample| now.since(&sample(900, 0)).iter().any(|it| it.is_symptom());
+        assert!(is_blamed(sample(900, 50)) && !is_blamed(sample(950, 50)));
+    }
 
     #[test]
     fn the_faults_of_real_sockets_become_symptoms() {

@@ -115,7 +115,7 @@ counters! {
         "see its log, and replace it; --lb-eject keeps clients away from such a task";
     SilentPeers "silent_peers" Peak 1, 0
         "gets no answer when it connects"
-        "check that the address is current, and that no firewall or rule drops this source";
+        "look the name up again, and check that no firewall or rule drops this source";
     StuckPeers "stuck_peers" Peak 1, 0
         "has an open connection on which its data is lost again and again"
         "the peer is gone, a firewall forgot the idle connection, or large packets do not pass";

@@ -106,7 +106,7 @@ fn owner(store: &Store, peer: SocketAddr) -> Option<String> {
         store.networks.values().find(|it| it.subnets().any(|it| it.range.contains(peer.ip())))?;
     Some(match network.leases.get(&peer.ip()) {
         None => {
-            format!(", which nobody on network {} has: look its name up again", network.spec.name)
+            format!(", which nobody on network {} has any more", network.spec.name)
         }
         Some(Holder::Vip(id)) => format!(", the VIP of {}", store.services.get(id)?.spec.name),
         Some(Holder::Endpoint(id, _)) => format!(", task {}", store.tasks.get(id)?.name()),

@@ -13,7 +13,12 @@ const RECENT_MINUTES: u64 = 60;
 
 /// Notes a service's last update, if that is recent or still has a canary.
 pub fn recent(service: &Service, now_ms: u64) -> Option<Finding> {
-    let minutes = now_ms.abs_diff(service.meta.updated_ms) / 60_000;
+    // The autoscaler and a job's schedule also write to a service, and keep its previous spec.
+    let updated_ms = match service.autoscaling.is_some() || service.job.is_some() {
+        true => service.update.as_ref()?.started_ms,
+        false => service.meta.updated_ms,
+    };
+    let minutes = now_ms.abs_diff(updated_ms) / 60_000;
     let changes = differences(service.previous_spec.as_deref()?, &service.spec);
     let what = match service.canary {
         _ if changes.is_empty() => return None,

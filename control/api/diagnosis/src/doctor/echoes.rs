@@ -19,13 +19,14 @@ use super::{
 };
 use crate::policy::workloads::Workloads;
 
-const ECHOES: usize = 40;
+/// How many echoes show loss. They delay one another on a busy node, so one alone confirms a delay.
+pub const BURST: usize = 40;
 const PAIRS_MAX: usize = 6;
 /// A round trip that no LAN has, in microseconds.
 const DISTANT_US: u64 = 20_000;
 
-/// Plans echoes between one pair of tasks for each pair of nodes.
-pub fn plan(store: &Store, near: &Neighbourhood) -> Plan {
+/// Plans `count` echoes between one pair of tasks for each pair of nodes.
+pub fn plan(store: &Store, near: &Neighbourhood, count: usize) -> Plan {
     let (mut plan, mut pairs) = (Plan::default(), BTreeSet::new());
     let workloads = Workloads::from_store(store);
     let tasks = |service| {
@@ -41,7 +42,7 @@ pub fn plan(store: &Store, near: &Neighbourhood) -> Plan {
             if nodes.0 == nodes.1 || pairs.len() == PAIRS_MAX || !pairs.insert(nodes) {
                 continue;
             }
-            for _ in 0..ECHOES {
+            for _ in 0..count {
                 let step = Step {
                     tried: NodeCheck { from: Some(from.id), what: CheckKind::ping(address.ip()) },
                     from: label(store, from),

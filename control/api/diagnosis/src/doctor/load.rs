@@ -1,6 +1,8 @@
 //! Says where the load of an overloaded task or node comes from. That is often not the client that
 //! suffers from it.
 
+use std::collections::BTreeMap;
+
 use mesh_api::{Counters, Finding, Flow, NodeCounters, TaskCounters};
 use mesh_types::counters::Counter::{self, *};
 
@@ -21,12 +23,17 @@ pub fn clients(counters: &Counters, flows: &[Flow]) -> Vec<Finding> {
     let report = |task: &TaskCounters| {
         signs.iter().find(|it| shows(&task.counters, **it) && !is_repeat(**it, &task.counters))?;
         let inward = flows.iter().filter(|it| it.destination.name == task.service && it.rate > 0.0);
-        let mut inward = Vec::from_iter(inward);
-        inward.sort_by(|a, b| b.rate.total_cmp(&a.rate));
+        let mut rates = BTreeMap::<&str, f64>::new();
+        for Flow { source, rate, .. } in inward {
+            let name = if source.name.is_empty() { "others" } else { &source.name };
+            *rates.entry(name).or_default() += rate;
+        }
+        let mut inward = Vec::from_iter(rates);
+        inward.sort_by(|a, b| b.1.total_cmp(&a.1));
         inward.truncate(NAMED_MAX);
         let mut detail = format!("open connections: {}", reading(&task.counters, Clients)?.text);
         if !inward.is_empty() {
-            let rates = inward.iter().map(|it| format!("{:.1}/s from {}", it.rate, it.source.name));
+            let rates = inward.iter().map(|(name, rate)| format!("{rate:.1}/s from {name}"));
             detail += &format!("; new ones to its service in the last minute: {}", listed(rates));
         }
         detail += &format!("; it uses {:.0}% of a CPU", task.cpu_percent);
@@ -37,7 +44,7 @@ pub fn clients(counters: &Counters, flows: &[Flow]) -> Vec<Finding> {
 
 /// The resource that a node is short of.
 fn shortage(NodeCounters { counters, .. }: &NodeCounters) -> Option<Counter> {
-    if [Shaped, Backlog, UplinkDrops].into_iter().any(|it| shows(counters, it)) {
+    if [Shaped, Backlog].into_iter().any(|it| shows(counters, it)) {
         Some(SentBytes)
     } else if shows(counters, MemoryPressure) {
         Some(Memory)
@@ -56,10 +63,15 @@ pub fn crowded(counters: &Counters) -> Vec<&str> {
 /// the [`crowded`] nodes.
 pub fn hogs(counters: &Counters) -> impl Iterator<Item = Finding> {
     counters.nodes.iter().filter_map(|node| {
-        let (what, unit, least, used): (_, _, _, fn(&TaskCounters) -> f64) = match shortage(node)? {
+        // The host's own programs may be the cause, so a task must have a real share.
+        let short = shortage(node)?;
+        let quarter = reading(&node.counters, short)?.value / 4.0;
+        let (what, unit, least, used): (_, _, _, fn(&TaskCounters) -> f64) = match short {
             Cpu => ("CPU time", "% of a CPU", 50.0, |it| it.cpu_percent),
-            Memory => ("memory", " MiB", 1.0, |it| (it.memory >> 20) as f64),
-            _ => ("bandwidth", " Mbit/s", 0.1, |it| {
+            Memory => {
+                ("memory", " MiB", quarter / f64::from(1 << 20), |it| (it.memory >> 20) as f64)
+            }
+            _ => ("bandwidth", " Mbit/s", quarter * 8e-6, |it| {
                 reading(&it.counters, SentBytes).map_or(0.0, |it| it.value * 8e-6)
             }),
         };

@@ -36,8 +36,8 @@ const ENDINGS: [&str; 13] = [
     "denied",
     "timed",
     "unavailable",
-    "warn",
-    "warning",
+    "alert",
+    "critical",
 ];
 
 /// Returns the request for each node that runs tasks of these services.
@@ -61,7 +61,7 @@ fn looks_like_error(line: &str) -> bool {
     // In an access log, the status is the first number of three digits that stands alone.
     let fields = line.split([' ', '=', '\n']).filter(|field| field.len() == 3);
     let status = fields.filter_map(|field| field.parse::<u16>().ok()).next();
-    matches!(status, Some(400..=431 | 500..=504))
+    matches!(status, Some(401 | 403 | 429 | 500..=504))
         || words.any(|word| ENDINGS.iter().any(|ending| word.ends_with(ending)))
 }
 
@@ -71,10 +71,11 @@ fn excerpt(lines: &[&LogLine], has_symptom: bool) -> (usize, Vec<String>) {
     let mut kinds = BTreeMap::<(bool, String), (usize, String)>::new();
     for line in lines {
         let text = String::from_utf8_lossy(&line.text);
+        let is_error = looks_like_error(&text);
         let text = String::from_iter(text.trim().chars().take(QUOTED_CHARACTERS));
         let words = text.split(|c: char| !c.is_alphanumeric());
         let kind = words.filter(|word| !word.contains(char::is_numeric)).collect();
-        let entry = kinds.entry((looks_like_error(&text), kind)).or_default();
+        let entry = kinds.entry((is_error, kind)).or_default();
         *entry = (entry.0 + 1, text);
     }
     let mut kinds = Vec::from_iter(kinds.into_iter().map(|(kind, it)| (kind.0, it.0, it.1)));

@@ -205,7 +205,7 @@ async fn surroundings(
 ) -> Result<Vec<Finding>, ApiError> {
     let services = near.services();
     let (plan, requests) = read_stale(node_api, |store| {
-        (echoes::plan(store, near), logs::requests(store, &services, now_ms()))
+        (echoes::plan(store, near, echoes::BURST), logs::requests(store, &services, now_ms()))
     })?;
     let dependencies = near.dependencies.iter().map(|dependency| async move {
         let found = read_stale(node_api, |store| {
@@ -232,10 +232,19 @@ async fn surroundings(
         async { near.is_in_use.then(|| calls::flows(node_api))?.await },
     )
     .await;
+    let (mut delays, losses): (Vec<_>, Vec<_>) =
+        echoes::findings(&echoed).into_iter().partition(|it| it.note);
+    if !delays.is_empty() {
+        let plan = read_stale(node_api, |store| echoes::plan(store, near, 1))?;
+        let confirmed = echoes::findings(&calls::run(node_api, plan, None).await);
+        delays.retain(|it| {
+            confirmed.iter().any(|again| (&again.from, &again.to) == (&it.from, &it.to))
+        });
+    }
     read_stale(node_api, |store| {
         let mut findings = measured::findings(store, Some(&services), now_ms());
         findings.extend(problems.iter().flatten().flatten().cloned());
-        findings.extend(echoes::findings(&echoed));
+        findings.extend(losses.iter().chain(&delays).cloned());
         findings.extend(logs::findings(store, &lines, counters));
         findings.extend(load::clients(counters, flows.as_ref().map_or(&[], |it| &it.flows)));
         findings.extend(crowd.iter().flat_map(load::hogs));
