@@ -137,7 +137,10 @@ impl Run<'_> {
         // Run only two things at once: a virtual machine keeps one processor busy, and the
         // timing-sensitive tests need a second one.
         side_by_side(
-            || self.vms(Part::OldestKernel, "Linux 6.1", vm::oldest_kernel),
+            || {
+                self.vms(Part::OldestKernel, "Linux 6.1", vm::oldest_kernel);
+                self.vms(Part::OldestKernel, "packet budgets", vm::budgets);
+            },
             || {
                 self.units("unit and namespace tests", &programs, &mut failures);
                 if has_page_tools && scope.checks_page(Part::Units) {
@@ -149,7 +152,6 @@ impl Run<'_> {
                         Ok(())
                     });
                 }
-                self.vms(Part::OldestKernel, "packet budgets", vm::budgets);
                 self.vms(Part::Systemd, "systemd", vm::with_systemd);
             },
         );
