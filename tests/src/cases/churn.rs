@@ -67,7 +67,7 @@ echo processes; for p in $(find $G -name cgroup.procs | xargs cat); do
 done 2> /dev/null | grep -E 'meshd|whoami|sleep|sh -c .sleep' | sort
 echo files; (cd $D && find . -not -path './raft*' -not -path './*.new' -not -path ./tasks \
     -not -path './audit*' -not -path ./containers \
-    -not -name leases.json -not -name agent.json | sort)
+    -not -name leases.json -not -name agent.json -not -name flow-names.json | sort)
 grep -oE '"ino":[0-9]+' $D/leases.json 2> /dev/null; true
 "#;
 
