@@ -42,6 +42,7 @@ pub(crate) fn weigh(stable: &mut [Backend], canary: &mut [Backend], percent: u8)
 #[cfg(test)]
 mod tests {
     use mesh_types::EndpointId;
+    use proptest::{prelude::*, test_runner::RngSeed};
 
     use super::*;
     use crate::maglev;
@@ -71,12 +72,24 @@ mod tests {
     }
 
     #[test]
-    fn the_share_does_not_depend_on_the_replicas() {
+    fn the_share_holds_at_the_extremes() {
         for (stable, canary) in [1, 3, 26, 29].into_iter().flat_map(|n| [(n, 1), (n, 2), (n, 7)]) {
             for percent in [1, 10, 37, 50, 96, 99] {
                 let share = share(stable, canary, percent).unwrap();
                 assert!((share - f64::from(percent)).abs() < 0.95, "{stable}, {canary}: {share}");
             }
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn the_share_does_not_depend_on_the_replicas(
+            stable in 1u64..30, canary in 1u64..8, percent in 1u8..100,
+        ) {
+            let share = share(stable, canary, percent).unwrap();
+            prop_assert!((share - f64::from(percent)).abs() < 0.95, "{share}");
         }
     }
 }
