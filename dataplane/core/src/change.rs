@@ -20,8 +20,9 @@ use mesh_types::{
 };
 
 use crate::{
-    desired::{Desired, Input, Underlay, desired},
+    desired::{Desired, desired},
     index::{EndpointKey, Group},
+    input::Input,
     object::{AddressUse, Key, MapId, Value},
     peers::Peers,
     plan::{self, Observed, Op, Plan},
@@ -29,6 +30,7 @@ use crate::{
     table_alloc,
     table_budget::{self, Demand},
     tables::{Form, TableCache, Tables},
+    underlay::Underlay,
 };
 
 /// The number of changed services above which the full desired state is recomputed, provided that

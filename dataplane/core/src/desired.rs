@@ -16,119 +16,27 @@ use ipnetwork::IpNetwork;
 use mesh_types::{
     ids::{EndpointId, NodeNumber},
     ipv6,
-    mac::Mac,
     net::Mtu,
-    record::{EndpointRecord, EndpointState, NetworkRecord, RecordSet},
-    task::InterfaceSpec,
+    record::{EndpointRecord, EndpointState, RecordSet},
     traffic::Identity,
 };
 
 use crate::{
-    eject::BackendKey,
     family::Family,
-    floating::Site,
     index::EndpointIndex,
-    layer2::Layer2,
     nft,
     object::{
-        AddressUse, Config, ENCRYPTED_VXLAN_PORT, EndpointEntry, Forwarding6, Hook, Key, LinkRef,
-        NetnsId, Ns, Program, Tunnel, Value, Vxlan,
+        AddressUse, Config, ENCRYPTED_VXLAN_PORT, EndpointEntry, Hook, Key, LinkRef, Ns, Program,
+        Tunnel, Value, Vxlan,
     },
     peers::Peers,
-    ports::Ports,
     service::{self, Service, SlotKey},
+    underlay::Forwarding6,
 };
-
-/// A network namespace and the interfaces that are attached to it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Attachment {
-    /// The namespace.
-    pub netns: NetnsId,
-    /// The namespace's interfaces.
-    pub interfaces: Vec<InterfaceSpec>,
-    /// Whether the task is about to stop. It keeps its existing flows and gets no new ones.
-    pub closed: bool,
-}
-
-/// The host's own network, as read from the kernel for this reconciliation.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Underlay {
-    /// The uplink's kernel index.
-    pub ifindex: u32,
-    /// The name of the uplink, the host's interface to the other nodes.
-    pub name: String,
-    /// The uplink's MTU.
-    pub mtu: Mtu,
-    /// The uplink's MAC.
-    pub mac: Mac,
-    /// This node's tunnel endpoint, which is one of its addresses.
-    pub vtep: IpAddr,
-    /// All addresses of the node, except those on loopback and on interfaces that we created. The
-    /// value says whether published ports answer at the address.
-    pub addresses: BTreeMap<IpAddr, bool>,
-    /// The gateway addresses of local networks, which are on our own veths. The value says whether
-    /// published ports answer at the address.
-    pub gateways: BTreeMap<IpAddr, bool>,
-    /// Maps an interface's name to its kernel index and its addresses. Only interfaces with an
-    /// address in `addresses` are included. One with alternative names appears under each name.
-    pub links: BTreeMap<String, (u32, BTreeSet<IpAddr>)>,
-    /// Ranges that may contain local addresses which `addresses` does not list. The value says
-    /// whether published ports answer at those addresses of the range that the kernel treats as
-    /// local. If ranges overlap, the longest prefix wins.
-    pub ranges: BTreeMap<IpNetwork, bool>,
-    /// The floating addresses that this node can hold now. `addresses` lists them whether the node
-    /// holds them or not, so that no map needs to change when one moves.
-    pub floating: BTreeMap<IpAddr, Site>,
-    /// Whether published ports stay closed on the uplink. Earlier releases did not serve them on an
-    /// L3 uplink, such as a VPN's. So an upgraded node keeps them closed there until the
-    /// `publish_on` setting opens them.
-    pub uplink_closed: bool,
-    /// The kernel indexes of the interfaces, besides the uplink, that serve published ports and
-    /// answer other nodes' probes.
-    pub entrances: BTreeSet<u32>,
-    /// The kernel indexes of L3 devices, whose packets have no Ethernet header.
-    pub bare: BTreeSet<u32>,
-    /// The kernel indexes of interfaces that have the older `ingress` queueing discipline, so that
-    /// no egress BPF program can be attached to them. Empty if programs are attached with tcx.
-    pub one_way: BTreeSet<u32>,
-    /// The next hop towards each known tunnel endpoint. An endpoint without an entry is on-link.
-    pub next_hops: BTreeMap<IpAddr, IpAddr>,
-    /// The peers' tunnel endpoints that only the kernel can send to: their route uses another
-    /// interface than the uplink, or has more than a next hop of their family. The value is the MTU
-    /// of that other interface, if there is one.
-    pub detours: BTreeMap<IpAddr, Mtu>,
-    /// The host's interfaces on which we must enable IPv4 forwarding, because replies to tasks may
-    /// arrive there. Interfaces where the host has enabled it itself are not listed.
-    pub unforwarded: BTreeSet<String>,
-    /// The host's IPv6 settings, or `None` if the kernel has no IPv6.
-    pub ipv6: Option<HostIpv6>,
-}
-
-/// The host's IPv6 settings.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct HostIpv6 {
-    /// The IPv6 forwarding sysctls that the host has enabled itself.
-    pub forwarding: BTreeSet<Forwarding6>,
-    /// The interfaces that have the `force_forwarding` sysctl set. The host forwards their packets
-    /// even if global IPv6 forwarding is off.
-    pub forced: BTreeSet<String>,
-    /// The host's bridges.
-    pub bridges: BTreeSet<String>,
-    /// The kernel indexes of the interfaces, besides the uplink, on which IPv6 clients can arrive
-    /// (compare [`Underlay::entrances`]). They get BPF programs only while a published port or a
-    /// task accepts IPv6 clients from outside the cluster.
-    pub entrances: BTreeSet<u32>,
-    /// Whether the kernel refuses our IPv6 nft table, so that the host cannot masquerade.
-    pub lacks_nat: bool,
-}
-
-impl Underlay {
-    /// Whether the uplink is an L3 device, such as a VPN's.
-    #[must_use]
-    pub fn is_l3_device(&self) -> bool {
-        self.bare.contains(&self.ifindex)
-    }
-}
+pub use crate::{
+    input::{Attachment, EncryptedLink, EncryptedLinkKind, Input, Options},
+    underlay::{HostIpv6, Underlay},
+};
 
 /// The value that we write to an interface's `forwarding` sysctl to enable it.
 ///
@@ -147,111 +55,8 @@ pub const LOOPBACK_SETTINGS: [&str; 2] = ["accept_local", "route_localnet"];
 /// unusual one shows that we made the setting.
 pub const LOOPBACK_ON: &str = "3";
 
-/// The network device through which this node sends and receives the traffic of all encrypted
-/// networks.
-///
-/// The frames on the device are still plain Ethernet, and their MACs encode each frame's kind. The
-/// packet process or the kernel's XFRM encrypts them after they leave the device, and decrypts them
-/// before they arrive on it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EncryptedLink {
-    /// Whether the packet process or the kernel does the encryption.
-    pub kind: EncryptedLinkKind,
-    /// The largest inner IP packet that fits the underlay.
-    pub mtu: Mtu,
-}
-
-/// The backend that encrypts and decrypts packets.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EncryptedLinkKind {
-    /// The packet process, at the other end of a TAP device that it created.
-    Tap {
-        /// The TAP's kernel index.
-        ifindex: u32,
-        /// The TAP's name.
-        name: String,
-    },
-    /// The kernel, through XFRM policies that match the UDP port of a VXLAN device. That device is
-    /// part of the desired state.
-    Vxlan,
-}
-
 /// The [`Options::vxlan_port`] of a machine outside any cluster.
 pub const NO_TUNNEL: u16 = 0;
-
-/// A node's settings.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Options {
-    /// VXLAN's UDP port, or [`NO_TUNNEL`].
-    pub vxlan_port: u16,
-    /// The VXLAN port of the cluster that a machine with [`NO_TUNNEL`] is still a member of. Its
-    /// peers accept its frames, and their addresses are unknown, so no task may send to that port.
-    pub awaited_vxlan_port: Option<u16>,
-    /// ESP's UDP port, which is off limits to tasks.
-    pub esp_port: u16,
-    /// Whether the kernel's VXLAN device encapsulates and decapsulates packets, instead of the BPF
-    /// programs.
-    pub via_device: bool,
-    /// Whether a packet's DSCP is copied to the tunnel's outer header.
-    pub copy_dscp: bool,
-    /// Whether the BPF programs encrypt isolated packets themselves, to lower latency. Bulk traffic
-    /// always goes to the packet process.
-    pub encrypt_in_bpf: bool,
-    /// Whether the BPF programs must call `bpf_skb_change_type` before `redirect_peer`, as kernels
-    /// before 6.15 require.
-    pub change_type: bool,
-    /// The families in which the kernel supports routing rules and multiple routing tables.
-    pub policy_routing: BTreeSet<Family>,
-    /// The range from which a `gw0` gets its address if it is not on the ingress network. A `gw0`
-    /// is a task's interface for its default route. These addresses are local to the node.
-    pub gateway_range: IpNetwork,
-}
-
-/// All inputs that determine the desired state.
-#[derive(Debug, Clone, Copy)]
-pub struct Input<'a> {
-    /// This node.
-    pub node: NodeNumber,
-    /// The records from the revision stream.
-    pub records: &'a RecordSet,
-    /// The underlay, as read from the kernel.
-    pub underlay: &'a Underlay,
-    /// The namespaces that are attached on this node.
-    pub attachments: &'a [Attachment],
-    /// Nodes that are unreachable through the unencrypted tunnel. Their endpoints get no new flows
-    /// while the service has other endpoints.
-    pub withdrawn: &'a BTreeSet<NodeNumber>,
-    /// Nodes that are unreachable through the encrypted tunnel. For endpoints on encrypted networks
-    /// this set applies instead of `withdrawn`.
-    pub withdrawn_sealed: &'a BTreeSet<NodeNumber>,
-    /// The backends that this node has [ejected](crate::eject).
-    pub ejected: &'a BTreeSet<BackendKey>,
-    /// The network device that carries encrypted networks. Without it, their packets cannot leave
-    /// this node.
-    pub sealed: Option<&'a EncryptedLink>,
-    /// The largest inner IP packet that reaches each node through the encrypted tunnel. A node is
-    /// listed only if that size is below [`EncryptedLink::mtu`].
-    pub path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
-    /// Like `path_mtu`, for the unencrypted tunnel.
-    pub clear_path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
-    /// Says for each published port whether mesh serves it on this node, or a host program has
-    /// bound it.
-    pub ports: &'a Ports,
-    /// The node's settings.
-    pub options: &'a Options,
-    /// The kernel index of the veth that leads to the IPVS namespace. It is set only if IPVS
-    /// balances published ports and is ready.
-    pub ipvs: Option<u32>,
-    /// What multicast and routing containers need.
-    pub layer2: &'a Layer2,
-}
-
-impl Input<'_> {
-    /// The nodes that are unreachable on this network.
-    pub(crate) fn withdrawn_on(&self, network: &NetworkRecord) -> &BTreeSet<NodeNumber> {
-        if network.encrypted { self.withdrawn_sealed } else { self.withdrawn }
-    }
-}
 
 /// The kernel state that this node should have.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use mesh_types::ids::{EndpointId, NetworkId, ServiceId};
 
-use crate::{desired::Input, object::Key, service::SlotKey};
+use crate::{input::Input, object::Key, service::SlotKey};
 
 /// Identifies a service's endpoints on one network. Incremental updates recompute them as a unit.
 pub(crate) type Group = (NetworkId, ServiceId);

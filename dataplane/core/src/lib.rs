@@ -28,6 +28,7 @@ mod family;
 pub mod floating;
 mod host_ports;
 mod index;
+mod input;
 pub mod ipvs;
 pub mod layer2;
 pub mod maglev;
@@ -45,6 +46,7 @@ mod table_alloc;
 mod table_budget;
 pub mod tables;
 pub mod traffic;
+mod underlay;
 
 pub use change::Change;
 pub use deprecated::*;

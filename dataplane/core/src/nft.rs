@@ -25,25 +25,13 @@ use std::{
 use ipnetwork::IpNetwork;
 use mesh_types::{ipv6::GATEWAY_RANGE, record::RecordSet, task::LinkUse};
 
+pub use crate::object::names::{TABLE, table_of};
 use crate::{
-    desired::{Attachment, HostIpv6},
     family::Family,
     host_name,
-    object::Forwarding6,
+    input::Attachment,
+    underlay::{Forwarding6, HostIpv6},
 };
-
-/// The IPv4 table's family and name.
-pub const TABLE: (&str, &str) = table_of(Family::V4);
-
-/// The nftables family and name of our table for an address family. Nobody else uses these tables,
-/// and we change no others.
-#[must_use]
-pub const fn table_of(family: Family) -> (&'static str, &'static str) {
-    match family {
-        Family::V4 => ("ip", "mesh"),
-        Family::V6 => ("ip6", "mesh"),
-    }
-}
 
 /// Matches the host sides of interfaces on local networks. A veth is named after its endpoint id,
 /// and the ids on local networks begin with the digit 8.

@@ -5,6 +5,7 @@
 //! ([`LinkRef`]).
 
 mod entries;
+pub(crate) mod names;
 
 use std::{
     fmt,
@@ -22,11 +23,16 @@ use mesh_types::{
 };
 use serde::{Deserialize, Serialize};
 
-pub use self::entries::{
-    AddressUse, Choice, Config, Egress6, EndpointEntry, GatewayEntry, NO_ADDRESS, NodeEntry,
-    PortEntry, ServiceEntry,
+use self::names::table_of;
+pub use self::{
+    entries::{
+        AddressUse, Choice, Config, Egress6, EndpointEntry, GatewayEntry, NO_ADDRESS, NodeEntry,
+        PortEntry, ServiceEntry,
+    },
+    names::{ENCRYPTED_LINK_NAME, LINK_ALIAS, VXLAN_NAME, endpoint_of, host_name},
 };
-use crate::{family::Family, nft, ports::Answers, reach::Exposure, tables::Slot};
+pub use crate::underlay::Forwarding6;
+use crate::{family::Family, ports::Answers, reach::Exposure, tables::Slot};
 
 /// The identity of a network namespace: the device and inode of its `nsfs` file. It is unique while
 /// the namespace exists.
@@ -75,20 +81,6 @@ impl fmt::Display for LinkRef {
     }
 }
 
-/// The name of the host side of an endpoint's veth.
-#[must_use]
-pub fn host_name(endpoint: EndpointId) -> String {
-    format!("mv{:010x}", endpoint.get())
-}
-
-/// The inverse of [`host_name`].
-#[must_use]
-pub fn endpoint_of(name: &str) -> Option<EndpointId> {
-    let digits = name.strip_prefix("mv").filter(|digits| digits.len() == 10)?;
-    let endpoint = EndpointId::new(u64::from_str_radix(digits, 16).ok()?).ok()?;
-    (host_name(endpoint) == name).then_some(endpoint)
-}
-
 /// The purpose of one of our VXLAN devices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Tunnel {
@@ -113,15 +105,8 @@ impl Tunnel {
         }
     }
 }
-
-/// The name of the VXLAN device of unencrypted networks.
-pub const VXLAN_NAME: &str = "mesh-vxlan";
-/// The name of the VXLAN device of encrypted networks.
-pub const ENCRYPTED_LINK_NAME: &str = "mesh-esp";
 /// VXLAN's UDP port inside ESP.
 pub const ENCRYPTED_VXLAN_PORT: u16 = 4790;
-/// The interface alias (`IFLA_IFALIAS`) that marks the interfaces that we created.
-pub const LINK_ALIAS: &str = "mesh";
 
 /// Where a BPF program is attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -318,31 +303,6 @@ pub enum RouteTable {
     /// this table records that such a route was installed. The copy outlives the daemon, and is
     /// removed with its interface.
     Receipt,
-}
-
-/// A sysctl `net.ipv6.conf.*.forwarding` of the host that we enable while it is needed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Forwarding6 {
-    /// `net.ipv6.conf.all.forwarding`. Without it the kernel forwards no IPv6 packets. With it, the
-    /// kernel forwards packets from every interface.
-    All,
-    /// The setting of `lo`. It is needed because the BPF programs look up IPv6 routes as if the
-    /// packet came from `lo`.
-    Loopback,
-}
-
-impl Forwarding6 {
-    /// Both settings.
-    pub const BOTH: [Self; 2] = [Self::All, Self::Loopback];
-
-    /// The setting's directory in `/proc/sys/net/ipv6/conf`.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::All => "all",
-            Self::Loopback => "lo",
-        }
-    }
 }
 
 /// Uniquely identifies a kernel object that the data plane manages, such as an interface, a route
@@ -726,7 +686,7 @@ impl fmt::Display for Key {
                 write!(f, "neighbour {to} on {}", host_name(*endpoint))
             }
             Self::Nft(family) => {
-                let (family, name) = nft::table_of(*family);
+                let (family, name) = table_of(*family);
                 write!(f, "nft table {family} {name}")
             }
             Self::Forwarding6(setting) => write!(f, "IPv6 forwarding of {}", setting.name()),

@@ -9,7 +9,7 @@ use std::{
 use mesh_types::{NodeNumber, net::Mtu, record::NodeRecord};
 
 use crate::{
-    desired::Input,
+    input::Input,
     object::{NO_ADDRESS, NodeEntry},
 };
 

@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use self::claims::{Claims, ports_differ};
 use crate::{
-    desired::Underlay, family::Family, host_ports, reach::Reach, shared_ports::shared_ports,
+    family::Family, host_ports, reach::Reach, shared_ports::shared_ports, underlay::Underlay,
 };
 
 /// A protocol and a port number.

@@ -9,7 +9,7 @@ use std::{
 use mesh_types::binding::Place;
 use serde::{Deserialize, Serialize};
 
-use crate::{desired::Underlay, family::Family};
+use crate::{family::Family, underlay::Underlay};
 
 /// Stands in for a link index if a port accepts clients from every link.
 pub const ANY_LINK: u32 = 0;

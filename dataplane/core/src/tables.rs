@@ -11,6 +11,8 @@
 //! its weight. If the `MAGLEV` map has no room for a service's table, the service gets a short
 //! round or just the list of its backends. The BPF programs work with a table of any length.
 
+mod slot;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -21,6 +23,7 @@ use mesh_types::{
     ids::EndpointId,
 };
 
+pub use self::slot::Slot;
 use crate::{
     maglev,
     service::{BackendState, Service, SlotKey, weights_gcd},
@@ -41,29 +44,6 @@ const TURNS_MAX: u64 = 8192;
 /// The maximum number of slots per backend in a shortened round-robin table ([`Form::Turns`]). A
 /// service falls back to such a table when the `MAGLEV` map has no room for a full-size one.
 pub(crate) const SHORT_ROUND_TURNS: usize = 4;
-
-/// One entry of a table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Slot(u64);
-
-impl Slot {
-    /// The bit position of the weight. The endpoint id is in the bits below it.
-    pub const WEIGHT_SHIFT: u32 = 48;
-
-    fn unweighted(endpoint: EndpointId) -> Self {
-        Self(endpoint.get())
-    }
-
-    fn weighted((endpoint, weight): (EndpointId, Weight)) -> Self {
-        Self(u64::from(weight.get()) << Self::WEIGHT_SHIFT | endpoint.get())
-    }
-
-    /// The value as it is stored in `MAGLEV`.
-    #[must_use]
-    pub const fn bits(self) -> u64 {
-        self.0
-    }
-}
 
 /// The layout of a service's table. Smaller forms save space in `MAGLEV`, but balance less well.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -18,14 +18,16 @@ use crate::{
     codec,
     error::{Failure, OpError},
     forwarding6,
-    netlink::{NetlinkError, Socket},
+    netlink::{Socket, ignore_missing},
     netns::Netns,
+    netns_cache::TaskNs,
     nft::NftTables,
-    observe::{Round, TaskNs, sysctl_path, write_sysctl},
+    observe::Round,
     rtnl::{
         self, LinkChange, MAIN_TABLE, Metrics, VethEnd,
         rules::{self, RECEIPT_TABLE, REPLY_TABLE},
     },
+    sysctl::{sysctl_path, write_sysctl},
     unlink::unlink,
 };
 
@@ -492,19 +494,4 @@ fn recreate_address(socket: &mut Socket, index: u32, address: IpNetwork) -> Resu
 
 fn changed(old: Mac, new: Mac) -> Option<Mac> {
     (old != new).then_some(new)
-}
-
-/// Treats the deletion of an object that no longer exists as a success. That includes `ENXIO`: the
-/// kernel has removed IPv6 from the interface, and its IPv6 addresses with it.
-pub(crate) fn ignore_missing(result: Result<(), NetlinkError>) -> Result<(), OpError> {
-    match result {
-        Err(error)
-            if [libc::ENODEV, libc::ESRCH, libc::ENOENT, libc::EADDRNOTAVAIL, libc::ENXIO]
-                .iter()
-                .any(|errno| error.is(*errno)) =>
-        {
-            Ok(())
-        }
-        other => Ok(other?),
-    }
 }

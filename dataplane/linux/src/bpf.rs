@@ -8,6 +8,7 @@
 
 mod esp_maps;
 mod flow_table;
+mod hooks;
 mod migration;
 mod object;
 mod pins;
@@ -23,23 +24,22 @@ use std::{
 };
 
 use aya::Ebpf;
-use mesh_dataplane::{
-    Hook, LinkRef, MapId, Tunnel, desired::LOOPBACK_IFINDEX, object::endpoint_of,
-};
+use mesh_dataplane::{Hook, MapId};
 use mesh_ebpf_abi::{Counter, Flow, FlowKey, Load, Outcomes, map, policy, prog, traffic};
 
 pub use self::sizes::MapSizes;
 pub use self::{esp_maps::BpfPath, flow_table::FlowTable, resolved::ResolvedNames};
 use self::{
     esp_maps::EspMaps,
+    hooks::{hook_named, parent_of, pin_name, program_of, side_of},
     migration::Migration,
     object::{LoadError, ProgramIds, Variant, load_all, load_each, with_fallback},
     pins::Pins,
     policy_maps::PinnedPolicy,
 };
-pub(crate) use self::{migration::Source, pins::remove_all as remove_pins};
+pub(crate) use self::{hooks::hook_at, migration::Source, pins::remove_all as remove_pins};
 use crate::{
-    bpf_sys::{self, RawMap, SharedArray, TCX_EGRESS, TCX_INGRESS, TcxInfo},
+    bpf_sys::{self, RawMap, SharedArray, TcxInfo},
     cached_map::CachedMap,
     codec,
     error::{OpError, OpenError},
@@ -696,132 +696,4 @@ fn open_shared_array(path: &Path) -> Result<SharedArray, OpenError> {
         return Err(OpenError::Layout { path: path.to_owned(), found, expected: (4, 8) });
     }
     SharedArray::map(fd.as_fd(), entries as usize).map_err(failed)
-}
-
-fn program_of(hook: Hook) -> &'static str {
-    match hook {
-        Hook::FromTask(_) => prog::FROM_TASK,
-        Hook::ToTask(_) => prog::TO_TASK,
-        Hook::FromUplink | Hook::FromLink(_) => prog::FROM_UPLINK,
-        Hook::ToUplink | Hook::ToLink(_) => prog::TO_UPLINK,
-        Hook::FromBare(_) => prog::FROM_BARE,
-        Hook::ToBare(_) => prog::TO_BARE,
-        Hook::FromVxlan => prog::FROM_VXLAN,
-        Hook::FromSealed => prog::FROM_SEALED,
-        Hook::FromIpvs => prog::FROM_IPVS,
-        Hook::ToSealed => prog::TO_SEALED,
-        Hook::ToTap(_) => prog::TO_TAP,
-        Hook::TaskLo(_) => prog::TASK_LO,
-        Hook::HostLo => prog::HOST_LO,
-        Hook::ToFixedMac(_) => prog::TO_FIXED_MAC,
-    }
-}
-
-/// Whether the hook is on the interface's ingress or egress side, as a tc parent handle.
-pub(crate) fn parent_of(hook: Hook) -> u32 {
-    match hook {
-        Hook::TaskLo(_) | Hook::HostLo | Hook::ToTap(_) | Hook::ToTask(_) => rtnl::EGRESS,
-        Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_) | Hook::ToSealed => rtnl::EGRESS,
-        Hook::FromTask(_)
-        | Hook::ToFixedMac(_)
-        | Hook::FromUplink
-        | Hook::FromLink(_)
-        | Hook::FromBare(_)
-        | Hook::FromVxlan
-        | Hook::FromIpvs
-        | Hook::FromSealed => rtnl::INGRESS,
-    }
-}
-
-/// Like [`parent_of`], but as a tcx attach type.
-fn side_of(hook: Hook) -> u32 {
-    if parent_of(hook) == rtnl::EGRESS { TCX_EGRESS } else { TCX_INGRESS }
-}
-
-/// Identifies the [`Hook`] that one of our tc filters implements.
-///
-/// The interface and the direction (`parent`) are usually enough. A `LinkRef::Index` does not say
-/// what kind of interface it is, so the filter's program `name` and the index of the `uplink`
-/// decide.
-pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Option<Hook> {
-    Some(match (link, parent == rtnl::EGRESS) {
-        (LinkRef::Veth(endpoint), false) => Hook::FromTask(endpoint),
-        (LinkRef::Veth(endpoint), true) => Hook::ToTask(endpoint),
-        (LinkRef::Vxlan(Tunnel::Clear), false) => Hook::FromVxlan,
-        (LinkRef::Vxlan(Tunnel::Sealed), false) => Hook::FromSealed,
-        (LinkRef::Vxlan(Tunnel::Sealed), true) => Hook::ToSealed,
-        (LinkRef::Index(LOOPBACK_IFINDEX), true) => Hook::HostLo,
-        (LinkRef::Index(_), false) if name == prog::FROM_SEALED => Hook::FromSealed,
-        (LinkRef::Index(_), false) if name == prog::FROM_IPVS => Hook::FromIpvs,
-        (LinkRef::Index(index), false) if name == prog::FROM_BARE => Hook::FromBare(index),
-        (LinkRef::Index(index), true) if name == prog::TO_BARE => Hook::ToBare(index),
-        (LinkRef::Index(index), true) if name == prog::TO_TAP => Hook::ToTap(index),
-        (LinkRef::Index(index), false) if index == uplink => Hook::FromUplink,
-        (LinkRef::Index(index), true) if index == uplink => Hook::ToUplink,
-        (LinkRef::Index(index), false) => Hook::FromLink(index),
-        (LinkRef::Index(index), true) => Hook::ToLink(index),
-        _ => return None,
-    })
-}
-
-/// The file name under which the hook's tcx link is pinned.
-fn pin_name(hook: Hook) -> String {
-    match hook {
-        Hook::FromTask(endpoint) => mesh_dataplane::host_name(endpoint),
-        Hook::ToTask(endpoint) => format!("{TO_LINK}{}", mesh_dataplane::host_name(endpoint)),
-        Hook::FromUplink => "uplink".to_owned(),
-        Hook::ToUplink => "to-uplink".to_owned(),
-        Hook::FromLink(index) => format!("{FROM_LINK}{index}"),
-        Hook::ToLink(index) => format!("{TO_LINK}{index}"),
-        Hook::FromBare(index) => format!("{FROM_BARE}{index}"),
-        Hook::ToBare(index) => format!("{TO_BARE}{index}"),
-        Hook::ToTap(index) => format!("{TO_TAP}{index}"),
-        Hook::FromVxlan => "vxlan".to_owned(),
-        Hook::FromSealed => "sealed".to_owned(),
-        Hook::FromIpvs => "ipvs".to_owned(),
-        Hook::ToSealed => "to-sealed".to_owned(),
-        Hook::TaskLo(netns) => format!("lo-{}", netns.ino),
-        Hook::ToFixedMac(endpoint) => format!("mac-{endpoint}"),
-        Hook::HostLo => "lo".to_owned(),
-    }
-}
-
-/// File name prefixes for the tcx links of interfaces other than the uplink. The interface's index
-/// or name follows the prefix.
-const FROM_LINK: &str = "from-";
-const TO_LINK: &str = "to-";
-const FROM_BARE: &str = "from-bare-";
-const TO_BARE: &str = "to-bare-";
-const TO_TAP: &str = "to-tap-";
-
-fn hook_named(name: &str) -> Option<Hook> {
-    let index = |start: &str| name.strip_prefix(start)?.parse().ok();
-    if let Some(index) = index(FROM_LINK) {
-        return Some(Hook::FromLink(index));
-    }
-    if let Some(index) = index(TO_LINK) {
-        return Some(Hook::ToLink(index));
-    }
-    if let Some(index) = index(FROM_BARE) {
-        return Some(Hook::FromBare(index));
-    }
-    if let Some(index) = index(TO_BARE) {
-        return Some(Hook::ToBare(index));
-    }
-    if let Some(index) = index(TO_TAP) {
-        return Some(Hook::ToTap(index));
-    }
-    if let Some(endpoint) = name.strip_prefix(TO_LINK).and_then(endpoint_of) {
-        return Some(Hook::ToTask(endpoint));
-    }
-    match name {
-        "uplink" => Some(Hook::FromUplink),
-        "to-uplink" => Some(Hook::ToUplink),
-        "vxlan" => Some(Hook::FromVxlan),
-        "sealed" => Some(Hook::FromSealed),
-        "to-sealed" => Some(Hook::ToSealed),
-        "ipvs" => Some(Hook::FromIpvs),
-        "lo" => Some(Hook::HostLo),
-        name => endpoint_of(name).map(Hook::FromTask),
-    }
 }

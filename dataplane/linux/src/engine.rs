@@ -8,11 +8,13 @@ mod bpf_path;
 mod bypassed;
 mod flows;
 mod layer2;
+mod lease;
 mod loads;
 mod nat6;
 mod outcomes;
 mod policy;
 mod ports;
+mod report;
 mod round;
 mod trace;
 
@@ -68,6 +70,7 @@ pub use self::{
     loads::BackendLoad,
     round::Report,
 };
+pub use crate::clock::monotonic_ns;
 
 /// A node's data plane settings.
 #[derive(Debug, Clone)]
@@ -743,14 +746,4 @@ fn blocking<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
     }
-}
-
-/// CLOCK_MONOTONIC in nanoseconds, as BPF programs see it.
-#[must_use]
-pub fn monotonic_ns() -> u64 {
-    let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_MONOTONIC);
-    now.map_or(0, |now| {
-        let seconds = u64::try_from(now.tv_sec()).unwrap_or(0);
-        seconds * 1_000_000_000 + u64::try_from(now.tv_nsec()).unwrap_or(0)
-    })
 }

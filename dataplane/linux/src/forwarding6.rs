@@ -23,9 +23,8 @@ use mesh_dataplane::{Forwarding6, HostIpv6, object::endpoint_of};
 
 use crate::{
     netlink::{NetlinkError, Socket},
-    observe::sysctl_path,
     rtnl::{self, Link},
-    underlay::has_plain_name,
+    sysctl::{has_plain_name, sysctl_path},
 };
 
 /// The value that we write to enable forwarding. It is unusual, so it marks the setting as ours. We

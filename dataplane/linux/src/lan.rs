@@ -12,10 +12,12 @@ use mesh_dataplane::{
 use mesh_types::{EndpointId, lan};
 
 use crate::{
-    apply::{Apply, ignore_missing},
+    apply::Apply,
     error::OpError,
-    observe::{Round, write_sysctl},
+    netlink::ignore_missing,
+    observe::Round,
     rtnl::{self, Link, LinkChange},
+    sysctl::write_sysctl,
 };
 
 impl Round {

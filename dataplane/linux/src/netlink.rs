@@ -24,6 +24,8 @@ use netlink_packet_core::{
 use nix::sys::socket::{MsgFlags, NetlinkAddr, bind, recv, send};
 use zeroize::Zeroize as _;
 
+use crate::error::OpError;
+
 const NLMSG_MIN_TYPE: u16 = libc::NLMSG_MIN_TYPE as u16;
 const NLMSGERR_ATTR_MSG: u16 = 1;
 const HEADER: usize = 16;
@@ -467,6 +469,21 @@ pub(crate) fn address_of(bytes: &[u8]) -> Option<IpAddr> {
         return Some(Ipv4Addr::from(v4).into());
     }
     <[u8; 16]>::try_from(bytes).ok().map(|v6| Ipv6Addr::from(v6).into())
+}
+
+/// Treats the deletion of an object that no longer exists as a success. That includes `ENXIO`: the
+/// kernel has removed IPv6 from the interface, and its IPv6 addresses with it.
+pub(crate) fn ignore_missing(result: Result<(), NetlinkError>) -> Result<(), OpError> {
+    match result {
+        Err(error)
+            if [libc::ENODEV, libc::ESRCH, libc::ENOENT, libc::EADDRNOTAVAIL, libc::ENXIO]
+                .iter()
+                .any(|errno| error.is(*errno)) =>
+        {
+            Ok(())
+        }
+        other => Ok(other?),
+    }
 }
 
 #[cfg(test)]

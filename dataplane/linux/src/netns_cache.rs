@@ -13,13 +13,13 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{NetnsId, desired::LOOPBACK_IFINDEX};
+use mesh_types::ids::EndpointId;
 
 use crate::{
     error::OpError,
     netlink::{NetlinkError, Socket},
     netns::Netns,
     notifications::{Notifications, PeerId},
-    observe::TaskNs,
     rtnl::{self, Filter, Link, Route, rules},
 };
 
@@ -181,5 +181,30 @@ impl TaskCache {
             later.chain(&self.tasks).map(|(id, _)| *id).take(count.min(self.tasks.len())).collect();
         self.last_reread = rotation.last().copied();
         rotation.into_iter().collect()
+    }
+}
+
+/// A task's network namespace, opened for one reconciliation round.
+#[derive(Debug)]
+pub(crate) struct TaskNs {
+    pub(crate) netns: Netns,
+    /// A socket in the namespace, opened on first use.
+    socket: Option<Socket>,
+    /// The index of each endpoint's veth in this namespace.
+    pub(crate) index_of: BTreeMap<EndpointId, u32>,
+}
+
+impl TaskNs {
+    pub(crate) fn new(netns: Netns) -> Self {
+        Self { netns, socket: None, index_of: BTreeMap::new() }
+    }
+
+    /// Returns a socket in the namespace.
+    pub(crate) fn socket(&mut self, node_netns: &Netns) -> Result<&mut Socket, OpError> {
+        let socket = match self.socket.take() {
+            Some(socket) => socket,
+            None => self.netns.visit(node_netns, Socket::route)?,
+        };
+        Ok(self.socket.insert(socket))
     }
 }

@@ -4,7 +4,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     net::IpAddr,
-    path::{Path, PathBuf},
 };
 
 use ipnetwork::IpNetwork;
@@ -21,41 +20,17 @@ use crate::{
     bpf_sys::{self, TCX_EGRESS, TCX_INGRESS, TcxInfo},
     codec::{self, LinkTable},
     error::OpError,
-    forwarding6::{self, has_ipv6},
+    forwarding6,
     netlink::Socket,
     netns::Netns,
-    netns_cache::{Tables, TaskCache, TaskTables},
+    netns_cache::{Tables, TaskCache, TaskNs, TaskTables},
     nft::NftTables,
     rtnl::{
         self, Filter, Link, Metrics, Route,
         rules::{RECEIPT_TABLE, REPLY_TABLE},
     },
+    sysctl::sysctl_path,
 };
-
-/// A task's network namespace, opened for one reconciliation round.
-#[derive(Debug)]
-pub(crate) struct TaskNs {
-    pub(crate) netns: Netns,
-    /// A socket in the namespace, opened on first use.
-    socket: Option<Socket>,
-    /// The index of each endpoint's veth in this namespace.
-    pub(crate) index_of: BTreeMap<EndpointId, u32>,
-}
-
-impl TaskNs {
-    fn new(netns: Netns) -> Self {
-        Self { netns, socket: None, index_of: BTreeMap::new() }
-    }
-
-    /// Returns a socket in the namespace.
-    pub(crate) fn socket(&mut self, node_netns: &Netns) -> Result<&mut Socket, OpError> {
-        let socket = match self.socket.take() {
-            Some(socket) => socket,
-            None => self.netns.visit(node_netns, Socket::route)?,
-        };
-        Ok(self.socket.insert(socket))
-    }
-}
 
 /// The kernel state that one reconciliation round observed, and the handles to change it.
 #[derive(Debug, Default)]
@@ -591,23 +566,4 @@ fn read_sysctls(keys: &[Key]) -> Vec<(Key, Value)> {
         Some((key.clone(), Value::Sysctl(text.trim_end().to_owned())))
     };
     keys.iter().filter_map(read).collect()
-}
-
-pub(crate) fn sysctl_path(path: &str) -> PathBuf {
-    Path::new("/proc/sys").join(path)
-}
-
-/// Writes a sysctl in the calling thread's namespace. A missing IPv6 sysctl is not an error if the
-/// kernel has no IPv6, since there is then nothing to turn off.
-pub(crate) fn write_sysctl(path: &str, value: &str) -> io::Result<()> {
-    match fs::write(sysctl_path(path), value) {
-        Err(error)
-            if error.kind() == io::ErrorKind::NotFound
-                && path.starts_with("net/ipv6")
-                && !has_ipv6() =>
-        {
-            Ok(())
-        }
-        other => other,
-    }
 }

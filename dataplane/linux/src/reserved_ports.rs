@@ -17,7 +17,7 @@ use std::{
 
 use crate::{
     bpf_sys::{self, RawMap},
-    observe::sysctl_path,
+    sysctl::sysctl_path,
 };
 
 const LIST: &str = "net/ipv4/ip_local_reserved_ports";

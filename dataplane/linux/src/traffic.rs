@@ -31,8 +31,8 @@ use nix::sys::socket::{setsockopt, sockopt};
 use self::expiry::Usage;
 use crate::{
     bpf_sys::{RawMap, SharedArray},
+    clock::monotonic_ns,
     codec::{Plain, bytes, parse, protocol_of},
-    engine::monotonic_ns,
 };
 
 /// How long the BPF programs keep queueing events after the daemon last asked for events. The

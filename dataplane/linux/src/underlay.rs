@@ -17,9 +17,10 @@ use crate::{
     forwarding6,
     netlink::{NetlinkError, Socket},
     netns_cache::Tables,
-    observe::{is_ours, sysctl_path},
+    observe::is_ours,
     publish::{Places, PublishOn},
     rtnl::{self, Link, Route},
+    sysctl::{has_plain_name, sysctl_path},
 };
 
 /// Reads the underlay. `host` is the state of the node's namespace. `name` is the uplink's name;
@@ -129,12 +130,6 @@ fn unforwarded(
     let found =
         links.iter().filter(|link| !ours(link)).filter(plain).filter(used).filter(is_managed);
     found.map(|link| link.name.clone()).collect()
-}
-
-/// Whether a link's name is free of characters that are special in nftables rules. In practice,
-/// every name is.
-pub(crate) fn has_plain_name(link: &Link) -> bool {
-    !link.name.contains(['"', '\\', '*'])
 }
 
 /// Whether forwarding from a link is off, or on because we turned it on.

@@ -9,7 +9,7 @@ use std::{
 
 use thiserror::Error;
 
-use crate::{duration::parse_nanos, spec::Labels, template::quoted};
+use crate::{duration::parse_nanos, labels::Labels, plain_text::quoted};
 
 /// The service label that holds an [`Autoscale`], or [`OFF`].
 pub const AUTOSCALE_LABEL: &str = "mesh.autoscale";

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{duration, spec::Labels};
+use crate::{duration, labels::Labels};
 
 /// The service label that names the [`Algorithm`].
 pub const ALGORITHM_LABEL: &str = "mesh.lb";

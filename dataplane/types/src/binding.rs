@@ -13,10 +13,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    net::Protocol,
-    spec::{Labels, PortSpec},
-};
+use crate::{labels::Labels, net::Protocol, spec::PortSpec};
 
 /// The service label that holds the [`Bindings`].
 pub const BINDINGS_LABEL: &str = "mesh.publish-on";

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{TaskId, duration, spec::Labels};
+use crate::{TaskId, duration, labels::Labels};
 
 /// The service label that holds [`Settings::percent`].
 pub const CANARY_LABEL: &str = "mesh.canary";

@@ -20,6 +20,20 @@ macro_rules! causes {
         }
 
         impl Cause {
+    /// Picks the cause to report when nodes refuse a task for different causes. A lack of capacity
+    /// takes priority.
+    pub fn easiest_to_fix(causes: impl Iterator<Item = Self>) -> Self {
+        const ORDER: [Cause; 5] = [
+            Cause::InsufficientMemory,
+            Cause::InsufficientResources,
+            Cause::HostPortInUse,
+            Cause::MaxReplicas,
+            Cause::Constraints,
+        ];
+        let causes: Vec<Self> = causes.collect();
+        ORDER.into_iter().find(|cause| causes.contains(cause)).unwrap_or(Self::NoNode)
+    }
+
             /// All causes.
             pub const ALL: &[Self] = &[$(Self::$cause,)* Self::Other];
 

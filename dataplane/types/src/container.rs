@@ -9,7 +9,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    host_access::HostAccess, resources::Tuning, secret::SecretRef, spec::Labels, template::quoted,
+    host_access::HostAccess, labels::Labels, plain_text::quoted, resources::Tuning,
+    secret::SecretRef,
 };
 
 /// Container settings. An unset value defaults to the image's, and then to the node's.

@@ -5,7 +5,8 @@ use core::time::Duration;
 use crate::{
     generic::Generic,
     ids::{NodeId, ServiceId, TaskId},
-    spec::{Labels, TaskSpec},
+    labels::Labels,
+    spec::TaskSpec,
     task::{TaskAssignment, TaskState},
 };
 

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, net::IpAddr, ops::RangeInclusive, str::FromStr}
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::{EndpointId, net::Protocol, template::quoted};
+use crate::{EndpointId, net::Protocol, plain_text::quoted};
 
 /// The service label that lists the service's floating addresses.
 pub const ADDRESS_LABEL: &str = "mesh.address";

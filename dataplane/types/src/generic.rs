@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{host_access::is_cdi_name, template::quoted};
+use crate::{host_access::is_cdi_name, plain_text::quoted};
 
 /// The resources of one kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use core::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{spec::Labels, template::quoted};
+use crate::{labels::Labels, plain_text::quoted};
 
 /// The service label that makes tasks privileged: `true` or `false`.
 pub const PRIVILEGED_LABEL: &str = "mesh.privileged";

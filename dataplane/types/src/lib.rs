@@ -28,6 +28,7 @@ pub mod host_access;
 pub mod ids;
 pub mod image_id;
 pub mod ipv6;
+mod labels;
 pub mod lan;
 pub mod load;
 pub mod logging;

@@ -6,7 +6,7 @@
 
 use core::time::Duration;
 
-use crate::{container::LogDriver, spec::Labels};
+use crate::{container::LogDriver, labels::Labels};
 
 /// The supported log drivers.
 pub const DRIVERS: [&str; 7] =

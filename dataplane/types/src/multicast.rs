@@ -5,7 +5,7 @@ use std::{
     num::NonZeroU32,
 };
 
-use crate::{Mac, NetworkId, spec::Labels};
+use crate::{Mac, NetworkId, labels::Labels};
 
 /// The driver option with which an overlay carries multicast and broadcast.
 pub const OPTION: &str = "multicast";

@@ -1,4 +1,4 @@
-//! Turns a container's output into text that is safe to store in a status and to show.
+//! Turns a container's output or a user's input into text that is safe to store and to show.
 
 use core::{iter::Peekable, str::Chars};
 
@@ -41,6 +41,15 @@ fn skip_sequence(chars: &mut Peekable<Chars<'_>>) {
     let last_parameter = if chars.next_if_eq(&'[').is_some() { '?' } else { '/' };
     while chars.next_if(|it| (' '..=last_parameter).contains(it)).is_some() {}
     chars.next_if(char::is_ascii_graphic);
+}
+
+/// Quotes a text for a message. The text is truncated, and control characters are escaped.
+#[must_use]
+pub fn quoted(text: &str) -> String {
+    const CHARS_MAX: usize = 80;
+    let ellipsis = if text.chars().nth(CHARS_MAX).is_some() { "…" } else { "" };
+    let text: String = text.chars().take(CHARS_MAX).collect();
+    format!("`{}{ellipsis}`", text.escape_debug())
 }
 
 #[cfg(test)]

@@ -20,11 +20,12 @@ use crate::{
     balance::Balancing,
     binding::Bindings,
     ids::{EndpointId, NetworkId, NodeId, NodeNumber, Revision, ServiceId, TaskId, Vni},
+    labels::Labels,
     lan::Parent,
     nat::Nat,
     net::Mtu,
     policy::PolicyRecord,
-    spec::{EndpointMode, Labels, PortSpec},
+    spec::{EndpointMode, PortSpec},
     traffic::Identity,
     zone::{Names, ZoneNode},
 };

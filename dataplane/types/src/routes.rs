@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
 
-use crate::{subnets, template::quoted};
+use crate::{plain_text::quoted, subnets};
 
 /// The service label that lists the ranges.
 pub const ROUTES_LABEL: &str = "mesh.routes";

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
+pub use crate::labels::Labels;
 use crate::{
     container::Container,
     ids::NetworkId,
@@ -14,9 +15,6 @@ use crate::{
     resources::Resources,
     task::TaskState,
 };
-
-/// User labels. They are sorted, so that equal sets serialize to equal bytes.
-pub type Labels = BTreeMap<String, String>;
 
 /// The label that chooses a service's VIPs: addresses of its networks, with commas between them.
 pub const VIP_LABEL: &str = "mesh.vip";

@@ -55,7 +55,7 @@ pub struct RuntimeOptions {
     /// The paths that are read-only, in place of the default ones.
     pub readonly_paths: Option<Vec<String>>,
     /// What OCI hooks get to read (`--annotation`).
-    pub annotations: crate::spec::Labels,
+    pub annotations: crate::labels::Labels,
 }
 
 impl RuntimeOptions {

@@ -6,11 +6,7 @@
 
 use std::time::Duration;
 
-use crate::{
-    duration::parse_nanos,
-    spec::{Labels, TaskSpec},
-    task::TaskAssignment,
-};
+use crate::{duration::parse_nanos, labels::Labels, spec::TaskSpec, task::TaskAssignment};
 
 /// The service label that holds the drain timeout.
 pub const DRAIN_LABEL: &str = "mesh.drain-timeout";

@@ -15,11 +15,13 @@ use gotmpl::{
     parse::{Expr, ListNode, Node, Parser, PipeNode, Pos, SmolStr},
 };
 
+pub use crate::plain_text::quoted;
 use crate::{
     container::MountSource,
     ids::{NodeId, ServiceId, TaskId},
+    labels::Labels,
     secret::SecretKind,
-    spec::{Labels, TaskSpec},
+    spec::TaskSpec,
     task::TaskAssignment,
 };
 
@@ -418,15 +420,6 @@ fn error_at(text: &str, pos: Pos, reason: &str) -> String {
     let before = text.get(..pos.offset).unwrap_or(text);
     let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
     format!("line {}, column {column}: {reason}", before.matches('\n').count() + 1)
-}
-
-/// Quotes a text for a message. The text is truncated, and control characters are escaped.
-#[must_use]
-pub fn quoted(text: &str) -> String {
-    const CHARS_MAX: usize = 80;
-    let ellipsis = if text.chars().nth(CHARS_MAX).is_some() { "…" } else { "" };
-    let text: String = text.chars().take(CHARS_MAX).collect();
-    format!("`{}{ellipsis}`", text.escape_debug())
 }
 
 type ValidationError = (Pos, String);

@@ -1,7 +1,7 @@
 //! Validates volume names and options. This runs when a service or a volume is created, and again
 //! on the node.
 
-use crate::spec::Labels;
+use crate::labels::Labels;
 
 /// The maximum length of a volume's name, which is the kernel's limit for a file name.
 const NAME_MAX: usize = 255;

@@ -7,7 +7,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::template::quoted;
+use crate::plain_text::quoted;
 
 /// The service label that lists the service's names in the zone.
 pub const NAME_LABEL: &str = "mesh.dns-name";

@@ -22,6 +22,7 @@
 //! The BPF programs can encrypt and decrypt single packets themselves. The packet process writes
 //! the keys and peer addresses into their maps, and shares the replay windows with them (`bpf`).
 
+mod allowance;
 mod backlog;
 mod bpf;
 mod client;

@@ -21,8 +21,8 @@ use mesh_types::{Epoch, NodeNumber, Spi};
 use parking_lot::Mutex;
 
 use crate::{
+    allowance::Allowance,
     bpf::{self, Maps},
-    relay::Allowance,
     state::{PeerCounters, State, WindowLocation},
 };
 

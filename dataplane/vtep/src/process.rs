@@ -27,11 +27,10 @@ use crate::{
     control::{Reply, Request, Setup, pack, receive, send, unpack},
     lookup::Lookup,
     rx,
-    shared::Shared,
+    shared::{Event, Shared},
     source_ports,
     state::State,
-    timers::{self, Event},
-    tx,
+    timers, tx,
 };
 
 /// The name of the control socket in the process's directory.

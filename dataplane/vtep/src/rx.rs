@@ -23,12 +23,11 @@ use crate::{
     outbox::Outbox,
     priority::{Priority, SMALL},
     relay,
-    shared::{Shared, View},
+    shared::{Event, Shared, View},
     socket::{Received, Receiver, WhenFull},
     source_ports,
     state::{Drop, State},
     tap,
-    timers::Event,
 };
 
 /// The maximum number of buffers for one `recvmmsg` call. Each holds one packet, or a GRO batch of

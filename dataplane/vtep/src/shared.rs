@@ -8,17 +8,18 @@ use std::{
         atomic::{AtomicU16, AtomicU64, Ordering},
         mpsc::{Receiver, SyncSender, sync_channel},
     },
+    time::Instant,
 };
 
 use mesh_ebpf_abi::esp::Variation;
-use mesh_esp::{Queue, Route};
+use mesh_esp::{Queue, Route, echo::Echo};
+use mesh_types::NodeNumber;
 use parking_lot::Mutex;
 
 use crate::{
     lookup::{Lookup, PeerEntry},
     spare_port::SparePort,
     state::{PeerPorts, State},
-    timers::Event,
 };
 
 /// The maximum number of threads that use a `Lookup`: one per queue and direction, one for the
@@ -187,4 +188,13 @@ impl<'a> View<'a> {
             working.store(IDLE, Ordering::SeqCst);
         }
     }
+}
+
+/// What wakes the thread, apart from its timer.
+#[derive(Debug)]
+pub(crate) enum Event {
+    /// meshd has installed a new configuration of peers and keys.
+    Tables,
+    /// A peer's reply to an echo arrived at this time.
+    Reply(NodeNumber, Echo, Instant),
 }

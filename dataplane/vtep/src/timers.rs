@@ -29,19 +29,10 @@ use crate::{
     lookup::{Lookup, PeerEntry},
     outbox::Outbox,
     priority::Priority,
-    shared::{Shared, View},
+    shared::{Event, Shared, View},
     socket::WhenFull,
     source_ports::Prover,
 };
-
-/// What wakes the thread, apart from its timer.
-#[derive(Debug)]
-pub(crate) enum Event {
-    /// meshd has installed a new configuration of peers and keys.
-    Tables,
-    /// A peer's reply to an echo arrived at this time.
-    Reply(NodeNumber, Echo, Instant),
-}
 
 /// A peer that needs a relay.
 struct Relayed {

@@ -8,8 +8,9 @@ use mesh_types::{
     traffic::Identity,
 };
 
-use super::{Attachment, Builder};
+use super::Builder;
 use crate::{
+    input::Attachment,
     object::{Hook, Key, LinkRef, Value},
     policy,
 };

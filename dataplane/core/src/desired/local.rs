@@ -9,10 +9,11 @@ use mesh_types::{
     task::{InterfaceSpec, LinkUse},
 };
 
-use super::{Attachment, Builder, Input, task::Interface};
+use super::{Builder, task::Interface};
 use crate::{
     family::Family,
     host_ports::{self, Owner},
+    input::{Attachment, Input},
     object::{AddressUse, Key, TaskRoute, Value},
 };
 

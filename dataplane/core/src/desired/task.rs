@@ -11,9 +11,10 @@ use mesh_types::{
     task::{InterfaceSpec, LinkUse},
 };
 
-use super::{Attachment, Builder, Input, LOOPBACK_IFINDEX, canonical};
+use super::{Builder, LOOPBACK_IFINDEX, canonical};
 use crate::{
     family::{Addresses, Family},
+    input::{Attachment, Input},
     object::{
         AddressUse, Egress6, EndpointEntry, GSO_MAX, GSO_SEGMENTS_MAX, Hook, Key, LinkRef, NetnsId,
         NodeEntry, Ns, PortEntry, RouteTable, TaskRoute, Value, Veth, host_name,

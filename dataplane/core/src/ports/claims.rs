@@ -14,9 +14,9 @@ use mesh_types::{
 
 use super::{Claim, PortKey};
 use crate::{
-    desired::Underlay,
     host_ports::{Owner, is_local_with_ipv6},
     reach::Reach,
+    underlay::Underlay,
 };
 
 pub(super) struct Claims<'a> {

@@ -31,8 +31,8 @@ use mesh_ebpf_core::flow;
 use super::{MapSizes, pins};
 use crate::{
     bpf_sys::{self, Cursor, RawMap},
+    clock::monotonic_ns,
     codec,
-    engine::monotonic_ns,
 };
 
 /// A full flow table is copied in this many steps, or in more if a step would exceed [`STEP_MAX`]

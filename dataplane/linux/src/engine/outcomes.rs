@@ -6,8 +6,8 @@ use mesh_dataplane::eject::Ejector;
 use mesh_ebpf_abi as abi;
 use mesh_types::{EndpointId, load::Outcomes};
 
-use super::{Engine, monotonic_ns};
-use crate::codec;
+use super::Engine;
+use crate::{clock::monotonic_ns, codec};
 
 impl Engine {
     /// Whether [`Self::poll_outcomes`] has anything to do.

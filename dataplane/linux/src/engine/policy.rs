@@ -8,7 +8,8 @@ use mesh_dataplane::{
     policy::{Outcome, wanted},
 };
 
-use super::{Engine, Report, monotonic_ns};
+use super::{Engine, Report};
+use crate::clock::monotonic_ns;
 
 impl Engine {
     /// Writes the network policy rules. This runs before the plan is applied, so the rules exist

@@ -22,12 +22,11 @@ use nix::{
 
 use super::{Changes, Problem, cannot};
 use crate::{
-    apply::ignore_missing,
     error::OpError,
-    netlink::Socket,
+    netlink::{Socket, ignore_missing},
     netns::{self, Netns},
-    observe::{sysctl_path, write_sysctl},
     rtnl::{self, Link, LinkChange, VethEnd},
+    sysctl::{sysctl_path, write_sysctl},
 };
 
 const DIRECTORY: &str = "/run/netns";

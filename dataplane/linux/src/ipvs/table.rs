@@ -15,9 +15,8 @@ use super::{
     namespace::Namespace,
 };
 use crate::{
-    apply::ignore_missing,
     error::OpError,
-    netlink::{NetlinkError, Socket},
+    netlink::{NetlinkError, Socket, ignore_missing},
     rtnl::{self, Route},
 };
 

@@ -39,7 +39,7 @@ use mesh_types::{
 
 pub use sender::Sender;
 
-use crate::{bpf::Source, engine::monotonic_ns, error::OpenError};
+use crate::{bpf::Source, clock::monotonic_ns, error::OpenError};
 
 /// The capacity of the event queue.
 pub(crate) const EVENTS_MAX: u32 = 4096;

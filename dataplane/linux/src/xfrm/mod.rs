@@ -41,9 +41,8 @@ use self::{
 };
 pub use self::{message::Usage, usage::PeerUsage};
 use crate::{
-    apply::ignore_missing,
     error::{Missing, OpError},
-    netlink::{NetlinkError, Socket},
+    netlink::{NetlinkError, Socket, ignore_missing},
     netns,
     nft::Nft,
     rtnl,

@@ -11,7 +11,7 @@ use std::{
 use ipnetwork::IpNetwork;
 
 use super::{ALLOW_FROM, ALLOW_TO, DENY, Direction, Mode, NamePattern, PortRange, Rule, RulePeer};
-use crate::{net::Protocol, template::quoted};
+use crate::{net::Protocol, plain_text::quoted};
 
 /// The label value for an empty list of rules, which denies all connections in that direction.
 const NONE: &str = "none";

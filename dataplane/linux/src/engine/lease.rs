@@ -1,0 +1,37 @@
+//! What the engine's caller persists about an attached namespace.
+
+use std::path::PathBuf;
+
+use mesh_dataplane::NetnsId;
+use mesh_types::{task::InterfaceSpec, traffic::Identity};
+use serde::{Deserialize, Serialize};
+
+/// A record of the interfaces attached to one namespace.
+///
+/// The caller must persist it. After a restart, the caller must pass the leases that are still
+/// valid to [`Engine::restore`] before the first reconciliation, which removes every interface that
+/// has no lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    /// The namespace's path.
+    pub path: PathBuf,
+    /// The namespace's device and inode numbers. They are stored because `path` may later refer to
+    /// another namespace.
+    pub netns: NetnsId,
+    /// The attached interfaces.
+    pub interfaces: Vec<InterfaceSpec>,
+    /// Whether the task is about to stop, so that its endpoints get no new flows.
+    #[serde(default)]
+    pub closed: bool,
+}
+
+impl Lease {
+    /// Whether exactly these interfaces are attached. Their `identity` fields are ignored, because
+    /// leases saved by releases 1 and 2 lack them.
+    #[must_use]
+    pub fn has(&self, interfaces: &[InterfaceSpec]) -> bool {
+        let without_identity =
+            |it: &InterfaceSpec| InterfaceSpec { identity: Identity::UNKNOWN, ..it.clone() };
+        self.interfaces.iter().map(without_identity).eq(interfaces.iter().map(without_identity))
+    }
+}
