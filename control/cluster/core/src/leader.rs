@@ -42,6 +42,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
 
 pub(crate) use self::placement::excluding;
+pub(crate) use self::succession::node_of_unstopped_writer;
 pub use self::{
     explain::{Fit, why},
     job::JobProgress,
@@ -55,7 +56,6 @@ use self::{
     places::{Places, places},
     round::Round,
 };
-pub(crate) use self::{scheduler::easiest_to_fix, succession::node_of_unstopped_writer};
 use crate::{
     command::{Command, TaskChange},
     level,

@@ -34,21 +34,19 @@
 //! and to a manager only if the cluster's level includes it. Nodes receive the cluster's level in
 //! the response to each report.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+mod features;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{
     NodeNumber, Protocol,
     autoscale::Autoscale,
     image_id::ImageId,
-    record::{Delta, Record, RecordKey},
     spec::{Constraint, ConstraintKey, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
     stop,
 };
-use serde::{Deserialize, Serialize};
 
+pub use self::features::Level;
 use crate::{
     command::{Command, Rejection, TaskChange, UserChange},
     model::{
@@ -57,187 +55,6 @@ use crate::{
     },
     store::{Store, auto_rebalances},
 };
-
-/// A numbered set of features, which a release supports or a cluster may use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Level(u8);
-
-impl Level {
-    /// The feature level of releases from before levels were introduced. It is assumed for a node
-    /// that reports no level.
-    pub const FIRST: Self = Self(1);
-    /// The feature level of this build. Releases 0.1, 0.2 and 0.3 have the levels 1, 2 and 3.
-    pub const OWN: Self = Self(4);
-
-    #[must_use]
-    pub const fn get(self) -> u8 {
-        self.0
-    }
-
-    /// Whether task statuses in the raft log carry a cause. Any variant added to
-    /// [`mesh_types::Cause`] needs a new level, because older managers would store it as `Other`.
-    pub(crate) fn has_causes(self) -> bool {
-        self >= Self(3)
-    }
-
-    /// Whether the store records the limits of deployers' services.
-    pub(crate) fn limits_deployers(self) -> bool {
-        self >= Self(4)
-    }
-
-    /// Whether attachments keep their names and stay backends while only their daemon is silent.
-    pub(crate) fn serves_without_daemon(self) -> bool {
-        self >= Self(4)
-    }
-
-    /// Whether the leader may propose [`Command::RenumberVoter`].
-    #[must_use]
-    pub fn renumbers_voters(self) -> bool {
-        self >= Self(4)
-    }
-
-    /// Whether a node sends test traffic, and as the leader knows the networks of benchmarks.
-    #[must_use]
-    pub fn sends_test_traffic(self) -> bool {
-        self >= Self(4)
-    }
-
-    /// Whether the store keeps what jobs and join tokens need to survive a wrong clock.
-    pub(crate) fn distrusts_clocks(self) -> bool {
-        self >= Self(4)
-    }
-
-    /// Whether the label `mesh.vip` takes effect.
-    pub(crate) fn fixes_vips(self) -> bool {
-        self >= Self(4)
-    }
-
-    /// Whether services may have floating addresses, and share a port at different addresses.
-    pub(crate) fn has_floating_addresses(self) -> bool {
-        self >= Self(4)
-    }
-
-    /// Whether an attachment may have thousands of ports, which its record lists as ranges.
-    pub(crate) fn has_port_ranges(self) -> bool {
-        self >= Self(4)
-    }
-
-    /// Whether services may have names in the zone.
-    pub(crate) fn has_zone(self) -> bool {
-        self >= Self(4)
-    }
-
-    /// Whether overlays may have routes, and carry multicast.
-    pub(crate) fn has_layer2(self) -> bool {
-        self >= Self(4)
-    }
-
-    /// Whether services may have canaries, and eject failing backends.
-    pub(crate) fn counts_outcomes(self) -> bool {
-        self >= Self(4)
-    }
-
-    /// Whether the label `mesh.autoscale` takes effect.
-    pub(crate) fn has_autoscaling(self) -> bool {
-        self >= Self(3)
-    }
-
-    /// Whether automatic rebalancing is scheduled when a node joins or returns.
-    pub(crate) fn has_rebalancing(self) -> bool {
-        self >= Self(3)
-    }
-
-    /// Whether nodes may be behind NAT.
-    pub(crate) fn has_nat(self) -> bool {
-        self >= Self(3)
-    }
-
-    /// Whether networks and published ports may have IPv6.
-    pub(crate) fn has_ipv6(self) -> bool {
-        self >= Self(3)
-    }
-
-    /// Whether a published port may be restricted to certain addresses or interfaces. A node of an
-    /// older release would publish it on all addresses.
-    pub(crate) fn has_bindings(self) -> bool {
-        self >= Self(3)
-    }
-
-    /// Whether this level supports network policy. A node of a lower level would ignore the rules
-    /// and leave its tasks unprotected.
-    pub(crate) fn has_policy(self) -> bool {
-        self >= Self(3)
-    }
-
-    /// Prepares a delta for a node of this feature level, by removing the records and tombstones of
-    /// newer features. The node could not decode them.
-    ///
-    /// A node cannot join while the cluster uses a feature that it lacks, but two cases remain. A
-    /// member may be downgraded. Or a node may join when the feature is no longer used but its
-    /// tombstones still exist.
-    #[must_use]
-    pub fn fit_delta(self, mut delta: Delta) -> Delta {
-        if !self.has_policy() {
-            delta.upserts.retain(|record| !matches!(record, Record::Policy(_)));
-            delta.removals.retain(|key| !matches!(key, RecordKey::Policy(_)));
-        }
-        delta
-    }
-
-    /// Whether published ports may use SCTP. A node of an older release could not decode a message
-    /// that contains such a port.
-    pub(crate) fn has_sctp(self) -> bool {
-        self >= Self(3)
-    }
-
-    /// Whether subnets may be added to a nearly full network. A node of an older release would have
-    /// no routes to them.
-    pub(crate) fn grows_networks(self) -> bool {
-        self >= Self(3)
-    }
-
-    /// Whether a subnet may overlap a node's routes. Older managers reject such a network.
-    pub(crate) fn allows_host_overlaps(self) -> bool {
-        self >= Self(3)
-    }
-
-    /// Whether a task's default-route interface can be named `eth0` instead of `gw0`. A node of an
-    /// older release would not keep `gw0` as an alternative name. It would also pass `eth0` to the
-    /// operator's network hook scripts, which expect `gw0`.
-    pub(crate) fn renames_gateways(self) -> bool {
-        self >= Self(3)
-    }
-
-    /// Whether a task with networks may name its default-route interface `ethN` too.
-    pub(crate) fn numbers_gateways(self) -> bool {
-        self >= Self(4)
-    }
-
-    /// Whether a joining node adopts the cluster's address range for its tasks' gateway interfaces
-    /// (`gw0`).
-    pub(crate) fn takes_gateway_range(self) -> bool {
-        self >= Self(3)
-    }
-}
-
-impl From<u8> for Level {
-    fn from(level: u8) -> Self {
-        Self(level)
-    }
-}
-
-impl Default for Level {
-    fn default() -> Self {
-        Self::FIRST
-    }
-}
-
-impl fmt::Display for Level {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
 
 /// The level that the cluster can be raised to, if any. The level is not raised while a manager has
 /// yet to join or leave raft.

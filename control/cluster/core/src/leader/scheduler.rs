@@ -304,7 +304,7 @@ fn refusal(
         }
     }
     let nodes = |count: usize| format!("{count} {}", if count == 1 { "node" } else { "nodes" });
-    let cause = easiest_to_fix(unfit.keys().map(|(_, _, cause)| *cause));
+    let cause = Cause::easiest_to_fix(unfit.keys().map(|(_, _, cause)| *cause));
     let unfit =
         unfit.into_iter().map(|((_, reason, _), count)| format!("{reason} on {}", nodes(count)));
     let mut reasons: Vec<String> = unfit.collect();
@@ -326,20 +326,6 @@ fn refusal(
     let failing = failing.collect::<Vec<_>>().join(", ");
     let colon = if failing.is_empty() { "" } else { ": " };
     Failure::new(cause, format!("no suitable node ({}){colon}{failing}", reasons.join("; ")))
-}
-
-/// Picks the cause to report when nodes refuse a task for different causes. A lack of capacity
-/// takes priority.
-pub(crate) fn easiest_to_fix(causes: impl Iterator<Item = Cause>) -> Cause {
-    const ORDER: [Cause; 5] = [
-        Cause::InsufficientMemory,
-        Cause::InsufficientResources,
-        Cause::HostPortInUse,
-        Cause::MaxReplicas,
-        Cause::Constraints,
-    ];
-    let causes: BTreeSet<Cause> = causes.collect();
-    ORDER.into_iter().find(|cause| causes.contains(cause)).unwrap_or(Cause::NoNode)
 }
 
 #[cfg(test)]

@@ -17,13 +17,10 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
+use mesh_types::subnets::{self, NODE_LOCAL_RANGE};
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterSpec, NodeDescription};
-use crate::{
-    store::{NODE_LOCAL_RANGE, subnets},
-    warnings::overlaps::Overlap,
-};
+use super::{NodeDescription, cluster::ClusterSpec, overlap::Overlap};
 
 /// The prefix lengths that a range may have. The longest leaves room for 253 tasks on a node.
 const PREFIXES: RangeInclusive<u8> = 8..=24;

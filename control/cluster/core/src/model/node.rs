@@ -7,7 +7,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    Mac, NodeId, NodeNumber,
+    Epoch, Mac, NodeId, NodeNumber,
     floating::ADDRESSES_MAX,
     generic::Generic,
     host_access::AllowedAccess,
@@ -19,7 +19,7 @@ use mesh_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{GatewayRange, Meta, NodeKeys};
+use super::{GatewayRange, cluster::RootId, meta::Meta};
 use crate::{level::Level, warnings::NodeWarning};
 
 /// A node.
@@ -523,4 +523,17 @@ impl NodeState {
             Self::Disconnected => "disconnected",
         }
     }
+}
+
+/// Which root certificates and gossip keys a node has, as reported by the node.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct NodeKeys {
+    /// The root that signed the node's certificate.
+    pub issuer: Option<RootId>,
+    /// The roots that the node trusts.
+    pub trusts: BTreeSet<RootId>,
+    /// The generations of the gossip key that the node can decrypt with.
+    pub opens: BTreeSet<Epoch>,
+    /// The generation of the gossip key that the node encrypts with.
+    pub seals: Option<Epoch>,
 }

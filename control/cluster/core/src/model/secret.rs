@@ -8,7 +8,7 @@ use mesh_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::Meta;
+use super::meta::Meta;
 
 /// Docker's limit on the length of a name.
 const NAME_MAX: usize = 64;

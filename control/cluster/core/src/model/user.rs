@@ -9,7 +9,7 @@ use std::{
 use mesh_types::{UserId, template::quoted};
 use serde::{Deserialize, Serialize};
 
-use super::{Confinement, Grant, Meta};
+use super::{Confinement, Grant, meta::Meta};
 use crate::command::Rejection;
 
 /// A person or a program that calls the API with a certificate.

@@ -90,7 +90,7 @@ fn classify_refusal(reasons: &str) -> Cause {
         Some("scheduling") => Cause::Constraints,
         _ => Cause::NoNode,
     };
-    crate::leader::easiest_to_fix(listed.split("; ").map(of_reason))
+    Cause::easiest_to_fix(listed.split("; ").map(of_reason))
 }
 
 #[cfg(test)]

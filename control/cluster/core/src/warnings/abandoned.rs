@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use mesh_types::task::TaskState;
 
-use super::{Kind, Warning, listed};
+use super::{
+    text::listed,
+    warning::{Kind, Warning},
+};
 use crate::{
     access::tasks::{STOP_MAX, is_abandoned},
     model::Task,

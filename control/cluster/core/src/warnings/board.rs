@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{Revision, ServiceId, spec::Labels};
 
-use super::{Warning, of_nodes, of_service, old_resolvers, services::is_starting};
+use super::{of_nodes, of_service, old_resolvers, services::is_starting, warning::Warning};
 use crate::{
     events::{Action, Event, EventKind},
     store::{ObjectId, Store},

@@ -9,7 +9,11 @@ use std::{
 
 use mesh_types::NodeId;
 
-use super::{Kind, Warning, command_argument, has_status_problem};
+use super::{
+    has_status_problem,
+    text::command_argument,
+    warning::{Kind, Warning},
+};
 use crate::{model::Node, store::Store};
 
 /// One warning for each pair of running nodes with the same address, and for each node whose

@@ -2,7 +2,7 @@
 
 use mesh_types::zone::NAME_LABEL;
 
-use super::{floating::CLAIM_MS, ignored_label};
+use super::{floating::CLAIM_MS, text::ignored_label};
 use crate::{model::Service, store::Store};
 
 pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Option<String> {

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use mesh_types::floating::{ADDRESS_LABEL, parse_addresses};
 
-use super::{ignored_label, listed};
+use super::text::{ignored_label, listed};
 use crate::{
     model::{Node, Service},
     store::Store,

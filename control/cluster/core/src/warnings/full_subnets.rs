@@ -1,6 +1,6 @@
 //! Warnings about networks that are running out of addresses and cannot get another subnet.
 
-use super::{Kind, Warning};
+use super::warning::{Kind, Warning};
 use crate::{
     model::{Holder, Network},
     store::{Family, Store},

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::listed;
+use super::text::listed;
 use crate::{model::Service, store::Store};
 
 /// The name of the program that holds each port, keyed like `22/tcp`.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::NodeId;
 
-use super::{Kind, NodeWarning};
+use super::warning::{Kind, NodeWarning};
 
 /// Keeps one packet loss warning for each path.
 ///

@@ -1,6 +1,9 @@
 //! Warnings about nodes of an earlier release that lack a feature which the cluster uses.
 
-use super::{Kind, Warning, named_nodes};
+use super::{
+    text::named_nodes,
+    warning::{Kind, Warning},
+};
 use crate::{level::Level, model::Node, store::Store};
 
 pub(super) fn all(store: &Store) -> Vec<Warning> {

@@ -9,7 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{NetworkId, spec::NetworkAttachment};
 
-use super::{Kind, Warning, listed, named_nodes, services::node_of};
+use super::{
+    services::node_of,
+    text::{listed, named_nodes},
+    warning::{Kind, Warning},
+};
 use crate::{
     level::Level,
     model::{Node, Service, Task},

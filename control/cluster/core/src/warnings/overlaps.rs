@@ -2,59 +2,23 @@
 //! treats every address in its subnet as part of the overlay, so it cannot reach an external
 //! machine with such an address.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    net::IpAddr,
-};
+use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
 use mesh_types::NetworkId;
 
-use super::{Kind, NodeWarning, listed, named_nodes};
+use super::{
+    text::{listed, named_nodes},
+    warning::{Kind, NodeWarning},
+};
+pub use crate::model::overlap::Overlap;
 use crate::{
     model::{Network, Node, NodeDescription, Service},
-    store::{Store, subnets::overlap},
+    store::Store,
 };
-
-/// A route with a prefix shorter than this does not count as an overlap. VPNs install such routes
-/// in place of a default route.
-const WIDEST_ROUTE: u8 = 8;
 /// The first feature level with a fix for overlapping subnets: a task can answer a client of a
 /// published port even if the client's address lies in one of the task's subnets.
 const REPLY_RULES_LEVEL: u8 = 3;
-
-/// A route or DNS server of a host that conflicts with one of the cluster's subnets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Overlap {
-    /// A route, an address or a next hop.
-    Route(IpNetwork),
-    /// A DNS server.
-    DnsServer(IpAddr),
-}
-
-impl Overlap {
-    /// The first of a host's routes and DNS servers that overlaps `subnet`.
-    #[must_use]
-    pub fn find<'a>(
-        subnet: IpNetwork,
-        mut routes: impl Iterator<Item = &'a IpNetwork>,
-        dns_servers: &BTreeSet<IpAddr>,
-    ) -> Option<Self> {
-        let route = routes.find(|it| it.prefix() >= WIDEST_ROUTE && overlap(subnet, **it));
-        let server = || dns_servers.iter().find(|server| subnet.contains(**server));
-        route.copied().map(Self::Route).or_else(|| server().copied().map(Self::DnsServer))
-    }
-}
-
-impl fmt::Display for Overlap {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Route(route) => write!(f, "{route}, a route"),
-            Self::DnsServer(server) => write!(f, "{server}, a DNS server"),
-        }
-    }
-}
 
 /// Returns the advice for a network whose subnet overlaps a host's route or DNS server.
 ///

@@ -3,7 +3,10 @@
 
 use mesh_types::policy::{ALLOW_FROM, ALLOW_TO, DENY, Direction, POLICY};
 
-use super::{Kind, Warning, listed};
+use super::{
+    text::listed,
+    warning::{Kind, Warning},
+};
 use crate::{
     model::{Network, Service},
     policy::{

@@ -16,7 +16,10 @@ use std::{
 
 use mesh_types::NodeId;
 
-use super::{Kind, NodeWarning, Warning, named_nodes};
+use super::{
+    text::named_nodes,
+    warning::{Kind, NodeWarning, Warning},
+};
 use crate::{
     model::{Node, Role},
     store::Store,

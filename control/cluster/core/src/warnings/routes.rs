@@ -2,7 +2,7 @@
 
 use mesh_types::routes::ROUTES_LABEL;
 
-use super::ignored_label;
+use super::text::ignored_label;
 use crate::{model::Service, store::Store};
 
 pub(super) fn of(store: &Store, service: &Service) -> Option<String> {

@@ -9,8 +9,9 @@ use mesh_types::{
 };
 
 use super::{
-    Kind, Warning, discovery, held_ports, one_line, policy,
+    discovery, held_ports, policy,
     remedy::{Diagnosis, diagnose},
+    warning::{Kind, Warning, one_line},
 };
 use crate::{
     check,

@@ -1,0 +1,38 @@
+//! The phrases that warnings share.
+
+use crate::{model::Node, store::Store};
+
+/// How to refer to this node in a suggested command. That is normally its name. If two nodes share
+/// the name, as after a machine has rejoined, it is the id, because the name would select whichever
+/// node is running.
+pub(super) fn command_argument(store: &Store, node: &Node) -> String {
+    let is_namesake = |other: &Node| other.id != node.id && other.name() == node.name();
+    match store.nodes.values().any(is_namesake) {
+        true => node.id.to_string(),
+        false => node.name().to_owned(),
+    }
+}
+
+/// Formats node names for a message: `node w1`, or `nodes w1, w2`.
+pub(super) fn named_nodes(names: &[&str]) -> String {
+    format!("{} {}", if names.len() == 1 { "node" } else { "nodes" }, listed(names))
+}
+
+/// The warning for a service's label that has leased nothing.
+pub(super) fn ignored_label(key: &str) -> String {
+    format!(
+        "its label {key} is ignored, since it was set under an earlier release or could not be \
+         restored; remove the label, and set it again if it should apply"
+    )
+}
+
+/// Lists the first few names, and how many more there are.
+#[must_use]
+pub fn listed<T: AsRef<str>>(names: &[T]) -> String {
+    const LISTED_MAX: usize = 8;
+    let first: Vec<&str> = names.iter().take(LISTED_MAX).map(AsRef::as_ref).collect();
+    match names.len().saturating_sub(LISTED_MAX) {
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
+    }
+}
