@@ -13,9 +13,10 @@ use mesh_lab::http;
 use serde_json::json;
 
 use super::{
-    DOCKER, TIMEOUT, image,
+    DOCKER, image,
     pair::{ADDRESSES, Pair},
     side::Side,
+    watch::TIMEOUT,
 };
 use crate::shell::{Netns, retry, sh};
 

@@ -15,14 +15,17 @@ pub(crate) mod stacks;
 pub(crate) mod standalone;
 mod watch;
 
-use std::{fmt::Debug, path::PathBuf, time::Duration};
+use std::{fmt::Debug, path::PathBuf};
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use mesh_lab::{Lab, LabName, Topology, UpOptions, down, registry};
 
-pub(crate) use self::record::{Record, record};
 use self::side::Side;
+pub(crate) use self::{
+    record::{Record, record},
+    watch::TIMEOUT,
+};
 use crate::table::{self, Figure, Row, Verdict};
 
 pub(crate) const MESH: &str = "mesh";
@@ -31,8 +34,6 @@ const DOCKER: &str = "Docker";
 const LAB: &str = "benchbox";
 /// The number of tasks that are started at once.
 const MANY: usize = 20;
-/// The timeout for every wait. Anything that takes longer is broken.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options of the benchmark.
 #[derive(Debug, Args)]

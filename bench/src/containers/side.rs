@@ -11,7 +11,10 @@ use anyhow::{Context, Result, ensure};
 use mesh_lab::http;
 use serde_json::Value;
 
-use super::{MANY, TIMEOUT, image, watch};
+use super::{
+    MANY, image,
+    watch::{self, TIMEOUT},
+};
 
 /// The name of the service with [`MANY`] tasks, and of its network.
 pub(super) const NETWORK: &str = "many";

@@ -13,7 +13,8 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail};
 use mesh_lab::Lab;
 
-use super::TIMEOUT;
+/// The timeout for every wait. Anything that takes longer is broken.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The timeout for a running server to accept a connection.
 const ANSWER: Duration = Duration::from_millis(50);

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::{
     host::{Places, wait_for},
     http,
-    lab::Record,
+    record::Record,
     shape::Shape,
     topology::{Member, Role},
 };

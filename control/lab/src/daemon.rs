@@ -19,8 +19,8 @@ use nix::{
 use crate::{
     host::{self, Places, wait_for},
     http,
-    lab::Record,
     machine::live_pid,
+    record::Record,
     topology::{LabName, Member},
 };
 

@@ -17,7 +17,7 @@ use mesh_linux::PacketSocket;
 use mesh_types::error_chain;
 use nix::{errno::Errno, libc, net::if_::if_nametoindex};
 
-use crate::{faults, host::Places, lab::Record, links, machine, tools, topology::LabName, vpn};
+use crate::{faults, host::Places, links, machine, record::Record, tools, topology::LabName, vpn};
 
 /// The most packets that are held back in one direction. Further packets are dropped.
 const DELAYED_MAX: usize = 100_000;

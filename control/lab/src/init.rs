@@ -19,10 +19,10 @@ use nix::{
 
 use crate::{
     host::{self, BPFFS, Places},
-    lab::Record,
     links,
     machine::join_cgroup,
     outside::Outside,
+    record::Record,
     tools,
     topology::{CLIENT, CLIENT6, LabName, Member, Role},
 };

@@ -32,6 +32,7 @@ mod machine;
 pub mod outside;
 mod preflight;
 mod provider;
+mod record;
 pub mod registry;
 mod shape;
 mod site;

@@ -11,12 +11,12 @@ use anyhow::{Context, Result};
 use crate::{
     down,
     host::Places,
-    lab::Record,
     links::{self, SWITCH, UPLINK},
     machine,
-    shape::{Gateway, Layout, Place, with_last_octet},
+    record::Record,
+    shape::{Gateway, Layout, Place},
     site, tools,
-    topology::{CLIENT, LabName, Member, ROUTER, mac_text},
+    topology::{CLIENT, LabName, Member, ROUTER, mac_text, with_last_octet},
     vpn,
 };
 

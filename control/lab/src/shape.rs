@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     links,
-    topology::{Family, Member, ROUTER, Role, Topology},
+    topology::{Family, Member, Role, SiteId, Topology, with_last_octet},
     vpn,
 };
 
@@ -123,30 +123,6 @@ impl FromStr for Shapes {
             ensure!(earlier.is_none(), "{text:?} has two shapes for {target}: specify only one");
         }
         Ok(shapes)
-    }
-}
-
-/// Identifies a site: a private network with its NAT gateway. The id is the last address octet of
-/// the site's first node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct SiteId(u8);
-
-impl SiteId {
-    /// The site's name, such as `site11`. It names the switch port of the site's NAT gateway, and
-    /// is the suffix of the gateway's namespace name.
-    pub(crate) fn name(self) -> String {
-        format!("site{}", self.0)
-    }
-
-    /// Whether `name` has the form that [`Self::name`] returns.
-    pub(crate) fn is_name(name: &str) -> bool {
-        let number = name.strip_prefix("site").and_then(|number| number.parse().ok());
-        number.is_some_and(|number| Self(number).name() == name)
-    }
-
-    /// The first public address of its gateway.
-    pub(crate) fn address(self) -> Ipv4Addr {
-        with_last_octet(ROUTER, self.0)
     }
 }
 
@@ -349,12 +325,6 @@ impl Layout {
 
 fn last_octet(address: Ipv4Addr) -> u8 {
     address.octets()[3]
-}
-
-/// Returns `address` with its last octet replaced.
-pub(crate) fn with_last_octet(address: Ipv4Addr, last_octet: u8) -> Ipv4Addr {
-    let [a, b, c, _] = address.octets();
-    Ipv4Addr::new(a, b, c, last_octet)
 }
 
 #[cfg(test)]

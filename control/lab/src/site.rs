@@ -15,9 +15,9 @@ use nix::{
 
 use crate::{
     host, links, machine,
-    shape::{Gateway, Layout, Place, SiteId},
+    shape::{Gateway, Layout, Place},
     tools,
-    topology::{LabName, ROUTER, mac_text},
+    topology::{LabName, ROUTER, SiteId, mac_text},
 };
 
 /// The switch of the private network.

@@ -9,8 +9,6 @@ use std::{
 use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::shape::SiteId;
-
 /// The router's address on the underlay: everyone's default gateway there.
 pub const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 /// The router's IPv6 address on the underlay.
@@ -432,6 +430,36 @@ pub(crate) fn outside() -> impl Iterator<Item = Member> {
         address,
         address6,
     })
+}
+
+/// Identifies a site: a private network with its NAT gateway. The id is the last address octet of
+/// the site's first node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct SiteId(pub(crate) u8);
+
+impl SiteId {
+    /// The site's name, such as `site11`. It names the switch port of the site's NAT gateway, and
+    /// is the suffix of the gateway's namespace name.
+    pub(crate) fn name(self) -> String {
+        format!("site{}", self.0)
+    }
+
+    /// Whether `name` has the form that [`Self::name`] returns.
+    pub(crate) fn is_name(name: &str) -> bool {
+        let number = name.strip_prefix("site").and_then(|number| number.parse().ok());
+        number.is_some_and(|number| Self(number).name() == name)
+    }
+
+    /// The first public address of its gateway.
+    pub(crate) fn address(self) -> Ipv4Addr {
+        with_last_octet(ROUTER, self.0)
+    }
+}
+
+/// Returns `address` with its last octet replaced.
+pub(crate) fn with_last_octet(address: Ipv4Addr, last_octet: u8) -> Ipv4Addr {
+    let [a, b, c, _] = address.octets();
+    Ipv4Addr::new(a, b, c, last_octet)
 }
 
 #[cfg(test)]

@@ -421,7 +421,7 @@ pub(crate) fn filter_query(filters: &[String]) -> Result<String> {
     let mut map = std::collections::BTreeMap::<&str, Vec<&str>>::new();
     for filter in filters {
         let Some((key, value)) = filter.split_once('=') else {
-            bail!(crate::Usage(format!(
+            bail!(crate::usage::Usage(format!(
                 "invalid argument \"{filter}\" for --filter: use key=value"
             )));
         };

@@ -17,9 +17,9 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::{
-    Usage,
     client::Client,
     output::{Format, Table, print_line},
+    usage::Usage,
 };
 
 /// The plugin's file name, which is also its `type` in configurations.

@@ -12,7 +12,7 @@ use clap_complete::{
 };
 use serde_json::Value;
 
-use crate::{Usage, client::Client, lab, output::verbatim, service, stack};
+use crate::{client::Client, lab, output::verbatim, service, stack, usage::Usage};
 
 /// The environment variable that the shell's script sets when it asks for candidates.
 const VARIABLE: &str = "MESHCTL_COMPLETE";

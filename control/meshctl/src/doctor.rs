@@ -11,10 +11,10 @@ use mesh_api::{NetworkPath, NetworkPaths, NodePaths};
 use serde_json::json;
 
 use crate::{
-    Usage,
     client::Client,
     output::{Format, Table, fields, print_line},
     paths,
+    usage::Usage,
 };
 
 /// Check the cluster with live probes

@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use mesh_api::Map;
 pub(crate) use mesh_types::duration::parse_nanos as duration;
 
-use crate::Usage;
+use crate::usage::Usage;
 
 /// Parses a [`duration`] that may begin with whole days, such as `30d` or `1d12h`. Do not use this
 /// for labels or stack files: the Docker CLI and nodes of older releases read those too, and cannot

@@ -50,6 +50,7 @@ mod swarm_settings;
 mod system;
 mod task;
 mod trace;
+mod usage;
 mod usage_errors;
 mod user;
 mod volume;
@@ -66,6 +67,8 @@ use clap::{
 };
 
 use client::Client;
+
+use crate::usage::Usage;
 
 /// Docker's exit status for a usage error.
 const USAGE: u8 = 125;
@@ -262,18 +265,6 @@ fn with_valued_switches(command: clap::Command) -> clap::Command {
     });
     command.mut_subcommands(with_valued_switches)
 }
-
-/// A usage error that clap cannot detect.
-#[derive(Debug)]
-struct Usage(String);
-
-impl std::fmt::Display for Usage {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Usage {}
 
 fn usage(err: &clap::Error, argv: &[String]) -> ExitCode {
     match usage_errors::explain(err, argv) {

@@ -15,9 +15,9 @@ use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    Usage,
     client::Client,
     output::{note, print_line, prompt, warning},
+    usage::Usage,
 };
 
 /// The key for docker.io in `config.json`.

@@ -13,7 +13,7 @@ use mesh_api::{
 };
 
 use crate::{
-    Usage, bench,
+    bench,
     client::{Client, NO_BODY, escape, filter_query, is_missing},
     flags::key_values,
     inspect::inspect_all,
@@ -23,6 +23,7 @@ use crate::{
         print_line, prompt, short, warning,
     },
     paths,
+    usage::Usage,
 };
 
 #[derive(Debug, Subcommand)]

@@ -102,7 +102,7 @@ pub(crate) async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
     let pool = args.address_pool.first().map(|_| old_daemon::level_4("for --address-pool"));
     old_daemon::check(client, pool).await?;
     if !edit(&mut spec, &args) {
-        bail!(crate::Usage(
+        bail!(crate::usage::Usage(
             "nothing to change: use --task-history-limit, --reschedule-after, --cert-expiry, \
              --autolock, --publish-ipv6, --address-pool, --external-ca, --key-rotation or \
              --data-path-cipher"

@@ -5,11 +5,12 @@ use std::{fs, path::Path, process::Command};
 use anyhow::{Context, Result, ensure};
 use mesh_types::error_chain;
 
-use super::{Lab, Record};
+use super::Lab;
 use crate::{
     daemon::{self, DaemonSignal},
     host::{self, DirLock},
     links, machine,
+    record::Record,
     shape::Place,
     topology::Member,
 };

@@ -4,11 +4,12 @@ use std::fs;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::{Lab, Record};
+use super::Lab;
 use crate::{
     cluster,
     host::{self, DirLock},
     init, machine, preflight, provider,
+    record::Record,
     shape::Shape,
     topology::{MANAGERS_MAX, Member, Role, WORKERS_MAX},
 };

@@ -5,15 +5,16 @@ use std::{io::Write, net::Ipv4Addr};
 
 use anyhow::{Context, Result};
 
-use super::{Lab, Record};
+use super::Lab;
 use crate::{
     capture,
     faults::{Faults, Impairment, Partition},
     host::DirLock,
     init, links, machine,
-    shape::{Place, SiteId},
+    record::Record,
+    shape::Place,
     site,
-    topology::Member,
+    topology::{Member, SiteId},
 };
 
 impl Lab {

@@ -6,12 +6,12 @@ use mesh_api::{FlowConnection, FlowEvent, FlowPeer, FlowPeerKind};
 
 use super::{coverage, label, peer_name};
 use crate::{
-    Usage,
     client::Client,
     json_lines,
     output::{
         Format, ObjectFormat, Table, escaped, note, object, print_line, print_lines, warning,
     },
+    usage::Usage,
 };
 
 pub(super) const FIELDS: &[(&str, &str)] = &[

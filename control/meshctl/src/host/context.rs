@@ -12,7 +12,7 @@ use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 use super::{Host, tls::Credentials};
-use crate::{Usage, login, private_file};
+use crate::{login, private_file, usage::Usage};
 
 /// Docker's reserved context name, which means that no context is selected.
 pub(super) const DEFAULT: &str = "default";

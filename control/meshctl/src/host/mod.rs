@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use self::ssh::Ssh;
-use crate::Usage;
+use crate::usage::Usage;
 
 /// A connection to a daemon.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}

@@ -10,7 +10,6 @@ use mesh_api::{ImageDeleted, ImageHistory, ImageSummary, ImagesPruned};
 use serde_json::Value;
 
 use crate::{
-    Usage,
     client::{Client, NO_BODY, escape, filter_query},
     inspect::inspect_all,
     network::confirm,
@@ -18,6 +17,7 @@ use crate::{
         InspectFormat, ListArgs, Table, ago, fields, for_each, objects, print_deleted, print_line,
         short,
     },
+    usage::Usage,
 };
 
 #[derive(Debug, Subcommand)]

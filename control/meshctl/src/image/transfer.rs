@@ -22,10 +22,10 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{error_of, share, split};
 use crate::{
-    Usage,
     client::{Body, Client, escape},
     login,
     output::{escaped, print_line},
+    usage::Usage,
 };
 
 /// How many bytes of an archive are read at a time.

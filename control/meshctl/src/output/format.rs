@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 
 use super::template::Template;
-use crate::{Usage, client, usage_errors::did_you_mean};
+use crate::{client, usage::Usage, usage_errors::did_you_mean};
 
 /// How lists are printed.
 #[derive(Debug, Clone, PartialEq, Eq)]

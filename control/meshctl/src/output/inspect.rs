@@ -12,7 +12,7 @@ use super::{
     template::{ALIASES, Template},
     verbatim,
 };
-use crate::{Usage, usage_errors::did_you_mean};
+use crate::{usage::Usage, usage_errors::did_you_mean};
 
 /// The flag of `inspect`.
 #[derive(Debug, Args)]

@@ -10,7 +10,7 @@ use super::{
     escape::{escaped, escaped_fields},
     on_stdout, template, verbatim,
 };
-use crate::Usage;
+use crate::usage::Usage;
 
 /// A column: its heading, and its name in JSON and templates.
 type Column = (&'static str, &'static str);

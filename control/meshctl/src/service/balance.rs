@@ -13,7 +13,7 @@ use mesh_types::canary::{CANARY_LABEL, TRIAL_LABEL};
 use serde_json::{Value, json};
 
 use super::spec::object;
-use crate::{Usage, output::warning};
+use crate::{output::warning, usage::Usage};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct BalanceArgs {

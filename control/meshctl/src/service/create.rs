@@ -32,12 +32,12 @@ use super::{
     update_config::PolicyArgs,
 };
 use crate::{
-    Usage,
     client::Client,
     env_file,
     flags::{env, labels, words},
     login, old_daemon,
     output::{print_line, warning},
+    usage::Usage,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -6,7 +6,7 @@ use mesh_api::Healthcheck;
 use serde_json::{Value, json};
 
 use super::spec::object;
-use crate::{Usage, flags::duration};
+use crate::{flags::duration, usage::Usage};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct HealthArgs {

@@ -49,13 +49,13 @@ use spec::set_replicas;
 pub(crate) use spec::{image_name, mode_name, spec_of};
 
 use crate::{
-    Usage,
     client::{Client, escape},
     inspect::inspect_all,
     output::{
         self, InspectFormat, Layout, ListArgs, Table, fields, for_each, natural_key, objects,
         print_line, short,
     },
+    usage::Usage,
 };
 
 #[derive(Debug, Subcommand)]

@@ -11,7 +11,7 @@ use super::{
     publish::{self, Published},
     spec::{list, object},
 };
-use crate::{Usage, output::warning};
+use crate::{output::warning, usage::Usage};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct PortChangeArgs {

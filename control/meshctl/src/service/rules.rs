@@ -5,7 +5,7 @@ use clap::Args;
 use mesh_api::Map;
 use mesh_types::policy::{Direction, Mode, POLICY, parse_rules};
 
-use crate::Usage;
+use crate::usage::Usage;
 
 #[derive(Debug, Default, Args)]
 pub(super) struct RuleArgs {

@@ -20,11 +20,11 @@ use super::{
     update_config::PolicyArgs,
 };
 use crate::{
-    Usage,
     client::{Client, escape},
     flags::{env, words},
     login, old_daemon,
     output::print_line,
+    usage::Usage,
 };
 
 #[derive(Debug, Args)]

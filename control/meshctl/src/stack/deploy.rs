@@ -16,13 +16,12 @@ use super::{
     FileArgs, access,
     compare::{differences, fixed_setting},
     depends_on::{Step, order, wait_for},
+    deployed::{services_of, with_stack_filter},
     empty_name, fixed_vips, name,
     prune::prune,
     resolve_image::{ImageArgs, pin},
-    services_of,
     spec::{Stack, stack},
     versions::Versions,
-    with_stack_filter,
 };
 use crate::{
     client::{Client, escape, is_final, is_missing},

@@ -9,12 +9,11 @@ use super::{
     FileArgs, access,
     compare::{differences, fixed_setting},
     deploy::fill_in_ids,
+    deployed::{services_of, with_stack_filter},
     empty_name, name,
     resolve_image::{ImageArgs, pin},
-    services_of,
     spec::stack,
     versions::Versions,
-    with_stack_filter,
 };
 use crate::{
     client::Client,

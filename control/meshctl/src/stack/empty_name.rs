@@ -8,7 +8,7 @@
 use anyhow::Result;
 use mesh_api::{Network, ServiceSpec, VolumeNodes};
 
-use super::{services_of, spec::is_external, yaml::Node};
+use super::{deployed::services_of, spec::is_external, yaml::Node};
 use crate::{
     client::{Client, Refused, escape, is_missing},
     network,

@@ -6,6 +6,7 @@ mod access;
 mod compare;
 mod depends_on;
 mod deploy;
+mod deployed;
 mod diff;
 mod dot_env;
 mod empty_name;
@@ -29,9 +30,9 @@ mod versions;
 mod yaml;
 mod yaml_compat;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use mesh_api::{Network, Secret, Service, Task};
 
@@ -39,6 +40,8 @@ use load::Loader;
 pub(crate) use print::quoted;
 use yaml::Node;
 
+pub(crate) use self::deployed::NAMESPACE;
+use self::deployed::{label, services_of, wait_until_ended, with_stack_filter};
 use crate::{
     client::{Client, escape, filter_query, is_missing},
     output::{
@@ -48,13 +51,6 @@ use crate::{
     secret::Kind,
     service::{self, ps},
 };
-
-/// The label that holds the stack's name on each of the stack's objects.
-pub(crate) const NAMESPACE: &str = "com.docker.stack.namespace";
-/// The service label that holds the image as written in the file, before it is pinned to a digest.
-const IMAGE: &str = "com.docker.stack.image";
-/// The polling interval while waiting for tasks to end.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -195,20 +191,6 @@ fn name(text: &str) -> Result<String, String> {
     }
 }
 
-/// Returns the filter that selects a stack's objects.
-fn label(stack: &str) -> String {
-    format!("label={NAMESPACE}={stack}")
-}
-
-/// Adds the filter for a stack's objects to the path of a list request.
-fn with_stack_filter(path: &str, stack: &str) -> Result<String> {
-    Ok(format!("{path}?{}", filter_query(&[label(stack)])?))
-}
-
-async fn services_of(client: &Client, stack: &str) -> Result<Vec<Service>> {
-    client.get(&with_stack_filter("/services", stack)?).await
-}
-
 /// Lists all stacks, each with its number of services.
 async fn stacks(client: &Client) -> Result<Vec<(String, usize)>> {
     let filter = filter_query(&[format!("label={NAMESPACE}")])?;
@@ -281,28 +263,6 @@ async fn wait_interruptibly(client: &Client, tasks: &[Task]) -> Result<()> {
     tokio::select! {
         result = wait_until_ended(client, tasks) => result,
         _ = tokio::signal::ctrl_c() => Ok(()),
-    }
-}
-
-async fn wait_until_ended(client: &Client, tasks: &[Task]) -> Result<()> {
-    for task in tasks {
-        while !has_ended(client, &task.id).await? {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-    Ok(())
-}
-
-fn is_ended(task: &Task) -> bool {
-    const ENDED: [&str; 6] = ["complete", "shutdown", "failed", "rejected", "orphaned", "remove"];
-    ENDED.contains(&task.status.state.as_str())
-}
-
-async fn has_ended(client: &Client, id: &str) -> Result<bool> {
-    match client.get::<Task>(&format!("/tasks/{id}")).await {
-        Ok(task) => Ok(is_ended(&task)),
-        Err(err) if is_missing(&err) => Ok(true),
-        Err(err) => Err(err).context("cannot determine whether the tasks have ended"),
     }
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use mesh_api::{Service, ServiceSpec, Task};
 use mesh_types::stop::GRACE_DEFAULT;
 
-use super::{is_ended, wait_until_ended, with_stack_filter};
+use super::deployed::{is_ended, wait_until_ended, with_stack_filter};
 use crate::{client::Client, output::print_line};
 
 /// How long to wait, beyond a task's stop grace period, for the report that it has ended.

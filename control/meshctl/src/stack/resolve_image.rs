@@ -3,7 +3,7 @@
 use clap::{Args, ValueEnum};
 use mesh_api::ServiceSpec;
 
-use super::IMAGE;
+use super::deployed::IMAGE;
 use crate::{
     client::Client,
     service::{resolved, same_image},

@@ -12,7 +12,7 @@ use mesh_api::{
 };
 
 use super::{
-    IMAGE, NAMESPACE,
+    deployed::{IMAGE, NAMESPACE},
     fixed_vips::FixedVips,
     load::{DEFAULT_NETWORK, read},
     yaml::{Node, Value},

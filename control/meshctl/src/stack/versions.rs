@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use mesh_api::{ErrorCause, Secret, SecretCreated, SecretSpec, Service, ServiceSpec};
 use mesh_types::error_chain;
 
-use super::NAMESPACE;
+use super::deployed::NAMESPACE;
 use crate::{
     client::{Client, cause_of, escape, filter_query, is_missing},
     output::{print_line, warning},

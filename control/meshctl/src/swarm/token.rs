@@ -9,11 +9,11 @@ use mesh_api::{Info, JoinTokenCreate, Node, Swarm, TemporaryToken};
 use serde_json::json;
 
 use crate::{
-    Usage,
     client::{Client, escape},
     flags::long_duration,
     old_daemon,
     output::{Format, Table, print_line, print_lines, short},
+    usage::Usage,
 };
 
 #[derive(Debug, Args)]

@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context as _;
 use mesh_executor::{Executor, FoundState, persist};
 use mesh_metrics::list;
-use mesh_types::{TaskId, record::NO_SERVICE, task::TaskSet};
+use mesh_types::{TaskId, record::NO_SERVICE};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, mpsc, oneshot, watch},
@@ -18,8 +18,8 @@ use tokio::{
 };
 
 use super::{
-    AgentConfig, AgentHandle, AgentView, Plumber,
-    core::{Action, Core, Managers, Outcome},
+    AgentHandle, AgentView, Plumber,
+    core::{Action, Core, Outcome},
     now_ms,
     reachability::report_while_member,
     runner::{REMOVALS_MAX, StepRunner},
@@ -27,24 +27,11 @@ use super::{
     shutdown,
     state_file::{Change, StateFile},
 };
+use crate::{config::AgentConfig, input::Input};
 
 /// How long the state file's fsync is deferred after a standalone container changes, so that
 /// container starts do not wait for the disk.
 const SYNC_DELAY: Duration = Duration::from_secs(1);
-
-pub(super) enum Input {
-    Assign(TaskSet),
-    AssignLocal(TaskSet),
-    Join,
-    Leave,
-    /// Erases the cluster's removed tasks from the state file. The channel is signalled when that
-    /// is done.
-    Purge(oneshot::Sender<()>),
-    /// The machine is shutting down. The channel is signalled when every task has stopped.
-    ShutDown(oneshot::Sender<()>),
-    Outcome(TaskId, Outcome),
-    Managers(Managers),
-}
 
 /// Starts agents.
 #[derive(Debug)]

@@ -66,7 +66,7 @@ impl<'a> NodeSettings<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::AgentConfig;
+    use crate::config::AgentConfig;
 
     /// Builds a task's `resolv.conf`, and returns the text after its `nameserver` line.
     fn settings(node_file: &str, search: &[&str], options: &[&str]) -> String {

@@ -18,12 +18,13 @@ use tokio::{
 };
 
 use super::{
-    AgentConfig, AgentView, Input, Plumber,
+    AgentView, Input, Plumber,
     core::{Outcome, Step},
     health_check, host_network, resolv,
     secrets::SecretCache,
     shutdown,
 };
+use crate::config::AgentConfig;
 
 /// How often a pull reports progress. Each report is a write to the raft log.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);

@@ -12,9 +12,9 @@ use tokio::{
 };
 
 use super::{
-    AgentHandle, AgentView, Input, STATE_FILE, TaskView, reachability::UNREACHABLE_AFTER,
-    state_file::StateFile,
+    AgentHandle, AgentView, Input, TaskView, reachability::UNREACHABLE_AFTER, state_file::StateFile,
 };
+use crate::config::STATE_FILE;
 
 /// How long tasks keep serving while the managers start their replacements.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);

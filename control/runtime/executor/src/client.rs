@@ -23,8 +23,9 @@ use tokio::{
 };
 
 use crate::{
-    ExecControl, ExecSession, ExecSpec, ExecTerminal, ExecutorError,
+    ExecControl, ExecSession, ExecSpec, ExecTerminal,
     contract::{self, Request, Response, TaskDir},
+    error::ExecutorError,
     legacy,
     sys::nonblocking,
     terminal,

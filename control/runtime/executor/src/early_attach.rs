@@ -17,9 +17,10 @@ use parking_lot::Mutex;
 use tokio::{net::unix::pipe, sync::oneshot};
 
 use crate::{
-    ExecControl, ExecSession, ExecutorError,
+    ExecControl, ExecSession,
     client::{self, Conn},
     contract::{Request, TaskDir},
+    error::ExecutorError,
     shim::SESSIONS_MAX,
     start_pipe::NO_PROCESS,
     sys::nonblocking,

@@ -13,7 +13,10 @@
 pub mod apparmor;
 pub mod cgroup;
 mod client;
+mod context;
 pub mod contract;
+mod env;
+mod error;
 mod log_gzip;
 mod log_links;
 mod log_position;
@@ -51,24 +54,20 @@ mod terminal;
 pub mod usage;
 mod view;
 
-use std::{
-    fmt,
-    net::IpAddr,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fmt, path::PathBuf, time::Duration};
 
 use async_trait::async_trait;
-use mesh_types::{Cause, Failure, TaskId, secret::Sensitive, task::TaskAssignment};
-use thiserror::Error;
+use mesh_types::{TaskId, secret::Sensitive, task::TaskAssignment};
 use tokio::{net::unix::pipe, sync::watch};
 
 pub use mesh_volume::remove_tree;
 
 pub use self::{
+    context::TaskContext,
     contract::Exit,
     deprecated::*,
     docker_paths::DockerPaths,
+    error::ExecutorError,
     health::{HealthCheck, ImageHealth},
     images::{Image, Images, NoImages},
     metadata::TaskMetadata,
@@ -281,23 +280,6 @@ pub trait Executor: Send + Sync {
     }
 }
 
-/// The node's settings for a task, in addition to its assignment.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct TaskContext {
-    /// The task's host name.
-    pub hostname: String,
-    /// The contents of `/etc/resolv.conf`.
-    pub resolv_conf: String,
-    /// Entries of `/etc/hosts` in addition to those for localhost.
-    pub hosts: Vec<(IpAddr, String)>,
-    /// `KEY=value` entries such as `MESH_TASK`. The user's variables override them.
-    pub env: Vec<String>,
-    /// A directory that is prepended to the PATH of a host program.
-    pub path_dir: Option<PathBuf>,
-    /// The container's secret and config files, which must not reach a disk.
-    pub files: Vec<TaskFile>,
-}
-
 /// A task that is ready to be attached to its networks and started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prepared {
@@ -400,72 +382,4 @@ pub trait ExecControl: fmt::Debug + Send {
     /// [`ExecutorError::Exec`] or [`ExecutorError::Failed`] if the program never ran. Otherwise as
     /// [`Self::signal`].
     async fn wait(&mut self) -> Result<i32, ExecutorError>;
-}
-
-/// Why an executor failed.
-#[derive(Debug, Error)]
-pub enum ExecutorError {
-    /// This machine cannot run tasks; nothing was changed.
-    #[error("this machine cannot run tasks: {0}")]
-    Unsupported(String),
-    /// The task's image could not be fetched.
-    #[error("{0}")]
-    Fetch(String),
-    /// The task's namespaces could not be created.
-    #[error("{0}")]
-    Prepare(String),
-    /// The task's program could not be run.
-    #[error("{0}")]
-    Start(String),
-    /// The program of an `exec` could not be run.
-    #[error("{0}")]
-    Exec(String),
-    /// A step failed for a more specific cause than the variants above have, such as an unknown
-    /// image, an unusable mount, or the missing program of an `exec`.
-    #[error(transparent)]
-    Failed(Failure),
-    /// The task's shim is gone and left no record.
-    #[error(
-        "task {0} was lost: its shim is gone and left no exit status (killed, or the machine restarted)"
-    )]
-    Lost(TaskId),
-    /// An IO operation failed.
-    #[error("{what}: {source}")]
-    Io {
-        /// The operation and its path.
-        what: String,
-        /// Why it failed.
-        source: std::io::Error,
-    },
-}
-
-impl ExecutorError {
-    /// The cause by which callers decide how to react.
-    #[must_use]
-    pub fn cause(&self) -> Cause {
-        match self {
-            Self::Failed(failure) => failure.cause,
-            Self::Start(_) => Cause::StartFailed,
-            Self::Lost(_) => Cause::Lost,
-            Self::Unsupported(_)
-            | Self::Fetch(_)
-            | Self::Prepare(_)
-            | Self::Exec(_)
-            | Self::Io { .. } => Cause::Other,
-        }
-    }
-
-    /// Converts a [`Failure`] into an error. A failure with a specific cause becomes
-    /// [`Self::Failed`]. For `Cause::Other`, the text is wrapped in `step`: the variant for the
-    /// step that failed, such as [`Self::Prepare`].
-    pub(crate) fn from_failure(failure: Failure, step: fn(String) -> Self) -> Self {
-        match failure.cause {
-            Cause::Other => step(failure.text),
-            _ => Self::Failed(failure),
-        }
-    }
-
-    pub(crate) fn io(what: &str, path: &Path, source: std::io::Error) -> Self {
-        Self::Io { what: format!("{what} {}", path.display()), source }
-    }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use mesh_types::{container::Container, host_access::Device, task::TaskAssignment};
 
-use crate::{Image, TaskContext, contract::ContainerSpec, grants::Grants};
+use crate::{Image, context::TaskContext, contract::ContainerSpec, env::merge_env, grants::Grants};
 
 /// The default PATH of root on Debian, and of containers in Docker.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -126,18 +126,6 @@ fn lift_confinement(requested: &mut Container) {
     let privileges = &mut requested.privileges;
     privileges.seccomp_unconfined |= privileges.seccomp_profile.is_none();
     privileges.apparmor_unconfined |= privileges.apparmor_profile.is_none();
-}
-
-/// Adds the `KEY=value` entries to `env`. Each replaces any earlier value of its variable.
-pub(crate) fn merge_env(env: &mut Vec<String>, entries: &[String]) {
-    for entry in entries {
-        // Skip a bare `KEY`. It means "use the value from the client's environment", and the node
-        // cannot see that environment.
-        let Some((key, _)) = entry.split_once('=') else { continue };
-        let prefix = format!("{key}=");
-        env.retain(|old| !old.starts_with(&prefix));
-        env.push(entry.clone());
-    }
 }
 
 /// Prepends the default PATH and HOSTNAME, unless `env` sets them.

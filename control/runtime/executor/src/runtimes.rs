@@ -31,12 +31,14 @@ use mesh_volume::Volumes;
 use tokio::{sync::watch, time::timeout};
 
 use crate::{
-    DockerPaths, ExecSession, ExecSpec, Executor, ExecutorError, Exit, FoundState, Images,
-    Prepared, SIGTERM, TaskContext, apparmor,
+    DockerPaths, ExecSession, ExecSpec, Executor, Exit, FoundState, Images, Prepared, SIGTERM,
+    apparmor,
     cgroup::{self, Cgroup, FastMoves, Hierarchies},
     client::{self, Conn, START_TIMEOUT, is_gone},
+    context::TaskContext,
     contract::{Request, Response, ShimSpec, ShimStatus, TaskDir},
     early_attach::PendingClients,
+    error::ExecutorError,
     log_links, mounts,
     reclaim::Reclaimer,
     remove_tree, rerun, secret_files, sys,

@@ -17,8 +17,8 @@ use std::{
 use mesh_volume::{NewVolume, Volumes};
 
 use crate::{
-    ExecutorError,
     contract::{ContainerMount, ContainerMountSource, ShimSpec, TaskDir},
+    error::ExecutorError,
     oci::view::{Mounted, mount_files, stored_mounts},
 };
 

@@ -115,7 +115,7 @@ pub(crate) fn resolve(
         for node in &edits.device_nodes {
             grants.files.insert(node.path.clone(), node.file()?);
         }
-        crate::program::merge_env(env, &edits.env);
+        crate::env::merge_env(env, &edits.env);
         // CDI says that the group 0 is ignored.
         groups.extend(edits.additional_gids.iter().filter(|gid| **gid != 0).map(u32::to_string));
         grants.mounts.extend(edits.mounts);

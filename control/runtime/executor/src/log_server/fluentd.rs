@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Message, Writer};
+use super::message::{Message, Writer};
 
 /// Encodes a message as the array `[tag, time, record]`. With `exact`, the time includes
 /// nanoseconds.

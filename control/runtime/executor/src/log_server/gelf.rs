@@ -9,7 +9,7 @@ use flate2::{
 use mesh_types::logging::Compression;
 use serde_json::{Value, json};
 
-use super::{Message, Writer};
+use super::message::{Message, Writer};
 
 /// The size of a datagram including its header, as in Docker's library.
 const DATAGRAM_BYTES: usize = 1420;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Message, Writer};
+use super::message::{Message, Writer};
 
 /// Encodes a journal entry as one datagram. `ordinal` numbers the entries since the task's latest
 /// start, from 1.

@@ -2,7 +2,10 @@
 
 use jiff::tz::{Offset, TimeZone};
 
-use super::{Message, SyslogFormat, Writer};
+use super::{
+    SyslogFormat,
+    message::{Message, Writer},
+};
 
 /// Formats a message as a syslog line. It ends with a newline, which separates messages on a stream
 /// socket.

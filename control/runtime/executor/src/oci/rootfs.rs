@@ -55,7 +55,7 @@ fn mount_with_options(dir: &TaskDir, layers: &[PathBuf], extra: &str) -> Result<
         }
         // An earlier `volatile` mount leaves this directory behind, and the kernel refuses to mount
         // the overlay again while it exists.
-        crate::remove_tree(&work.join("work/incompat"))?;
+        mesh_volume::remove_tree(&work.join("work/incompat"))?;
         // Name the layers as `/proc/self/fd/N`. Their real paths could exceed the one page that
         // mount options may take, or contain separators such as `:` and `,`.
         let open_by_fd = |path: &PathBuf| -> io::Result<(File, String)> {

@@ -14,10 +14,11 @@ use tokio::{io::AsyncReadExt, process::Command, time::timeout};
 
 use super::{Runtimes, standalone::share_etc};
 use crate::{
-    DockerPaths, ExecutorError, HealthCheck, Image, ImageHealth, Prepared, TaskContext, TaskFile,
-    apparmor,
+    DockerPaths, HealthCheck, Image, ImageHealth, Prepared, TaskFile, apparmor,
     cgroup::{Cgroup, Hierarchies, Plan},
+    context::TaskContext,
     contract::{self, ShimLog, ShimSpec, StopPolicy, TaskDir},
+    error::ExecutorError,
     grants, log_server, mounts,
     program::{self, Program},
     rerun, secret_files, shim,

@@ -15,9 +15,11 @@ use super::{
     prepare::{TaskPlan, create_dir},
 };
 use crate::{
-    Executor as _, ExecutorError, TaskContext,
+    Executor as _,
     cgroup::Cgroup,
+    context::TaskContext,
     contract::{ShimSpec, StandaloneSpec, TaskDir},
+    error::ExecutorError,
     remove_tree, rerun,
 };
 

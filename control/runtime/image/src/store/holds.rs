@@ -17,7 +17,7 @@ use tokio::{
     sync::{Mutex as AsyncMutex, OwnedMutexGuard, watch},
 };
 
-use super::Inner;
+use super::{Inner, state::Holder};
 use crate::{Digest, Image, Progress};
 
 #[derive(Debug, Default)]
@@ -35,14 +35,6 @@ pub(super) struct Holds {
     /// The layers and blobs that are kept for a retry after their pull ended with a registry error.
     /// The value is the time of the error.
     retained: BTreeMap<Digest, Instant>,
-}
-
-/// A container, task or operation that uses an image.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Holder {
-    pub(super) name: String,
-    /// Whether the container or task has stopped. The image can then be removed by force.
-    pub(super) ended: bool,
 }
 
 /// Coordinates concurrent pulls of the same image or layer, so that only one of them does the work.

@@ -7,7 +7,6 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::holds::Holder;
 use crate::{Digest, Platform, Reference};
 
 /// Everything that is persisted across restarts.
@@ -235,6 +234,14 @@ impl State {
 
 fn first((id, _): (&Digest, &Record)) -> Digest {
     *id
+}
+
+/// A container, task or operation that uses an image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Holder {
+    pub(super) name: String,
+    /// Whether the container or task has stopped. The image can then be removed by force.
+    pub(super) ended: bool,
 }
 
 #[cfg(test)]
