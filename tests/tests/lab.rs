@@ -27,6 +27,7 @@ const DEFAULT: Plan = Plan {
     ipv6: false,
     alone: false,
     registry: false,
+    shapes: "flat",
     wire: false,
     step_timeout: Duration::from_secs(6 * 60),
     groups: &[],
@@ -395,12 +396,14 @@ fn main() -> ExitCode {
         },
         Plan {
             name: "long-routed",
+            shapes: "routed",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             groups: &[cases::shapes::uniform::GROUP],
             ..DEFAULT
         },
         Plan {
             name: "long-vpn",
+            shapes: "vpn",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             groups: &[
                 cases::datagrams::GROUP,
@@ -411,12 +414,14 @@ fn main() -> ExitCode {
         },
         Plan {
             name: "long-nat",
+            shapes: "m1=nat:a,m2=nat:b,w1=nat:a",
             topology: Topology { managers: 2, workers: 1, ..FIVE },
             groups: &[cases::shapes::uniform::GROUP],
             ..DEFAULT
         },
         Plan {
             name: "long-underlay",
+            shapes: "m2=routed,m3=nat,w1=vpn,w2=home:a,w3=home:a",
             topology: Topology { managers: 3, workers: 3, ..FIVE },
             cluster: false,
             groups: &[cases::shapes::underlay::GROUP],
@@ -430,6 +435,7 @@ fn main() -> ExitCode {
         },
         Plan {
             name: "shapes",
+            shapes: "m1=nat,w1=vpn,w2=home,w3=home",
             topology: Topology { managers: 1, workers: 3, ..FIVE },
             alone: true,
             groups: &[cases::shapes::mixed::GROUP],
@@ -437,6 +443,7 @@ fn main() -> ExitCode {
         },
         Plan {
             name: "long-homes",
+            shapes: "m1=nat,w2=home:a,w3=home:a,w4=home",
             topology: Topology { managers: 1, workers: 4, ..FIVE },
             alone: true,
             groups: &[cases::shapes::homes::GROUP],

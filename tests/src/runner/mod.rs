@@ -56,7 +56,6 @@ pub struct Group {
 #[derive(Debug)]
 pub struct Plan {
     /// The plan's name, which prefixes its cases' names and is part of the lab's name.
-    /// `cases::shapes` uses it to look up whether the lab's nodes are behind routers, NAT or a VPN.
     pub name: &'static str,
     /// How big the lab is.
     pub topology: Topology,
@@ -72,6 +71,8 @@ pub struct Plan {
     pub alone: bool,
     /// Whether the lab runs an image registry from which its nodes pull.
     pub registry: bool,
+    /// How the nodes are connected, as with `lab up --shape`.
+    pub shapes: &'static str,
     /// Whether the lab's links behave like wires, as with `lab up --wire`.
     pub wire: bool,
     /// The timeout for one case, and for bringing the lab up.

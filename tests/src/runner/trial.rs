@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
-use mesh_lab::{Lab, LabName, UpOptions, down, host::cgroup_root};
+use mesh_lab::{Lab, LabName, Shapes, UpOptions, down, host::cgroup_root};
 use xtask::timeline::{Kind, Timeline};
 
 use super::{
@@ -18,7 +18,7 @@ use super::{
     verdict::{Failure, Results},
     watchdog::{TimedOut, Watchdog},
 };
-use crate::{cases::shapes, cluster::Cluster, wire::Wire};
+use crate::{cluster::Cluster, wire::Wire};
 
 /// The environment variable that leaves labs up for inspection.
 pub(super) const KEEP_LABS: &str = "MESH_TESTS_KEEP";
@@ -112,7 +112,7 @@ impl<'a> Job<'a> {
             }
         };
         let comes_up = format!("{}/lab/comes-up", plan.name);
-        let shapes = shapes::of_plan(plan.name)?.with_wire(plan.wire);
+        let shapes = plan.shapes.parse::<Shapes>()?.with_wire(plan.wire);
         let up = || Lab::up_shaped(&name, options, &shapes, &progress);
         let lab = watchdog.step(&name, &comes_up, up)?;
         raise_cpu_weight(&lab)?;

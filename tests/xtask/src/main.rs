@@ -17,6 +17,7 @@ mod released;
 mod setup;
 mod shell;
 mod test;
+mod test_names;
 mod vm;
 
 use std::{path::PathBuf, time::Duration};

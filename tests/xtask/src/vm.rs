@@ -11,17 +11,27 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
     thread,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
 use xtask::notes::Notes;
 
-use self::{guest::Guest, hardware::Hardware, initramfs::initramfs, kernel::Kernel};
-use crate::{shell::executables, test::patterns};
+use self::{
+    guest::Guest,
+    hardware::Hardware,
+    initramfs::initramfs,
+    kernel::{KERNELS, Kernel},
+    machine::DEADLINE,
+};
+use crate::{
+    shell::executables,
+    test_names::{each_matches, listed},
+};
 
 pub(crate) mod arm64;
 pub(crate) mod bench;
+mod command;
 mod guest;
 mod hardware;
 mod initramfs;
@@ -30,10 +40,6 @@ pub(crate) mod lab;
 mod machine;
 pub(crate) mod stock;
 mod systemd;
-
-/// Each kernel series, as its display name and the name prefix of its Debian packages. The newest
-/// matching package is used.
-const KERNELS: [(&str, &str); 2] = [("6.1", "linux-image-6.1.0-"), ("6.12", "linux-image-6.12.")];
 /// The name of mesh-linux's integration test binary, which is run in virtual machines to cover
 /// other kernel versions.
 pub(crate) const KERNEL_TEST: &str = "kernel";
@@ -97,9 +103,6 @@ pub(crate) const IPVS_PLAN: &str = "ipvs/";
 /// skipped on the oldest kernel, where each test takes twice as long as on the newest.
 pub(crate) const IPVS_ESSENTIAL: &[&str] =
     &["ipvs/ipvs/", "ipvs/balance/algorithms", "ipvs/balance/flows", "ipvs/balance/a_roll_out"];
-/// The time limit for one virtual machine. Without KVM, a guest boots in 15 s and finishes its
-/// kernel tests in 10 minutes, or in 20 on a slow and busy host.
-const DEADLINE: Duration = Duration::from_secs(1800);
 
 /// Downloads any missing kernels in advance, so that virtual machines that later start in parallel
 /// do not each download them.
@@ -298,7 +301,7 @@ fn run_in(dir: &Path, kernel: &Kernel, tests: &[PathBuf], names: &[String]) -> R
 /// The names of the tests that contain one of `patterns`. Fails if a pattern matches none.
 fn matching(tests: &[PathBuf], patterns: &[&str]) -> Result<Vec<String>> {
     let mut names = test_names(tests)?;
-    patterns::each_matches(patterns, &names, "kernel test")?;
+    each_matches(patterns, &names, "kernel test")?;
     names.retain(|name| patterns.iter().any(|pattern| name.contains(pattern)));
     Ok(names)
 }
@@ -307,35 +310,11 @@ fn matching(tests: &[PathBuf], patterns: &[&str]) -> Result<Vec<String>> {
 fn test_names(tests: &[PathBuf]) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for test in tests {
-        let ignored = patterns::listed(Command::new(test).arg("--ignored"))?;
-        let all = patterns::listed(&mut Command::new(test))?;
+        let ignored = listed(Command::new(test).arg("--ignored"))?;
+        let all = listed(&mut Command::new(test))?;
         names.extend(all.into_iter().filter(|name| !ignored.contains(name)));
     }
     Ok(names)
-}
-
-fn text(program: &str, args: &[&str]) -> Result<String> {
-    let output = Command::new(program)
-        .args(args)
-        .output()
-        .with_context(|| format!("running {program}: is it installed? `cargo xtask setup`"))?;
-    ensure!(
-        output.status.success(),
-        "{program} {args:?}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-fn quiet(command: &mut Command) -> Result<()> {
-    let output = command.output().with_context(|| format!("running {command:?}"))?;
-    ensure!(
-        output.status.success(),
-        "{command:?} ended with {}: {}",
-        output.status,
-        String::from_utf8_lossy(&output.stderr)
-    );
-    Ok(())
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, bail, ensure};
 use mesh_lab::topology::CLIENT;
 use serde_json::{Value, json};
 
-use super::{become_allowed, become_denied, to_vips};
+use super::steps::{become_allowed, become_denied, to_vips};
 use crate::{
     background::Background,
     cases::{

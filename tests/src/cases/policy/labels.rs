@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use mesh_lab::topology::CLIENT;
 
-use super::{become_denied, update};
+use super::steps::{become_denied, update};
 use crate::{
     cases::{
         doctor::{check_rows, doctor},

@@ -8,7 +8,7 @@ use mesh_lab::{
     topology::{CLIENT, CLIENT6},
 };
 
-use super::{IDLE, are_denied, become_denied, update};
+use super::steps::{IDLE, are_denied, become_denied, update};
 use crate::{
     cases::ipv6::{from_task, start},
     cluster::{Cluster, SOON, eventually},

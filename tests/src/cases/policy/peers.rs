@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use mesh_lab::{Lab, topology::CLIENT};
 use serde_json::{Value, json};
 
-use super::{IDLE, are_denied, become_allowed, become_denied, to_vips, update};
+use super::steps::{IDLE, are_denied, become_allowed, become_denied, to_vips, update};
 use crate::{
     cases::{
         cni::{Container, address, check_success},

@@ -4,7 +4,7 @@
 use anyhow::Result;
 use mesh_lab::topology::CLIENT6;
 
-use super::{IDLE, become_allowed, become_denied, update};
+use super::steps::{IDLE, become_allowed, become_denied, update};
 use crate::{
     cases::{
         group,

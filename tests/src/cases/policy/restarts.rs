@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use mesh_lab::DaemonSignal;
 
-use super::{are_denied, become_allowed, become_denied, update};
+use super::steps::{are_denied, become_allowed, become_denied, update};
 use crate::{
     cluster::{Cluster, SOON, WHOAMI, eventually},
     dialer::Dialer,

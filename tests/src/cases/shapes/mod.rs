@@ -9,31 +9,15 @@ pub mod uniform;
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
-use mesh_lab::{Shapes, topology::CLIENT};
+use mesh_lab::topology::CLIENT;
 use serde_json::Value;
 
 use super::{doctor::doctor, encryption::path};
 use crate::cluster::{Cluster, SOON, Task, eventually, field, host_of, list};
 
-/// The test plans whose nodes are not all on one LAN, each with its argument for `lab up --shape`.
-const PLANS: &[(&str, &str)] = &[
-    ("shapes", "m1=nat,w1=vpn,w2=home,w3=home"),
-    ("long-routed", "routed"),
-    ("long-vpn", "vpn"),
-    ("long-nat", "m1=nat:a,m2=nat:b,w1=nat:a"),
-    ("long-homes", "m1=nat,w2=home:a,w3=home:a,w4=home"),
-    ("long-underlay", "m2=routed,m3=nat,w1=vpn,w2=home:a,w3=home:a"),
-];
-
 /// Phrases from the warnings that `status` gives for a cluster with fewer than three managers.
 /// These warnings are expected here.
 const FEW_MANAGERS: [&str; 2] = ["no margin", "use an odd number"];
-
-/// Returns how each node of a test plan is connected: directly to the LAN, or through a router, NAT
-/// or a VPN.
-pub(crate) fn of_plan(plan: &str) -> Result<Shapes> {
-    PLANS.iter().find(|(name, _)| *name == plan).map_or("flat", |(_, shapes)| shapes).parse()
-}
 
 fn task_on<'a>(tasks: &'a [Task], node: &str) -> Result<&'a Task> {
     tasks.iter().find(|task| task.node == node).with_context(|| format!("no task on {node}"))

@@ -4,10 +4,9 @@ use anyhow::Result;
 use serde_json::Value;
 
 use super::{
-    MANAGERS, RATE, WORKER,
     cli::Cli,
-    daemons,
-    workload::{WEB_PORT, Workload},
+    daemons::{self, MANAGERS, WORKER},
+    workload::{RATE, WEB_PORT, Workload},
 };
 use crate::{
     cluster::{Cluster, SOON, eventually, field},

@@ -8,11 +8,11 @@ use mesh_lab::{Role, Shape};
 use serde_json::json;
 
 use super::{
-    RATE, WORKER,
     cli::Cli,
-    daemons,
+    daemons::{self, WORKER},
     features::{Feature, HTTPD, start},
     ports::{self, Port},
+    workload::RATE,
 };
 use crate::{
     cases::{bpf_path, shutdown::shut_down},

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use mesh_lab::Lab;
 
 use super::{
-    WORKER,
+    daemons::WORKER,
     workload::{PAGE, WEB_PORT, Workload},
 };
 use crate::{

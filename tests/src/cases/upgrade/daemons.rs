@@ -8,12 +8,15 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use mesh_lab::registry;
 
-use super::{MANAGERS, WORKER, cli::Cli};
+use super::cli::Cli;
 use crate::{
     cases::restart::resolver,
     cluster::{Cluster, SOON, eventually, field},
     released::{self, Release},
 };
+
+pub(super) const MANAGERS: [&str; 3] = ["m1", "m2", "m3"];
+pub(super) const WORKER: &str = "w1";
 
 /// The `Store::level` of this build.
 const OWN_LEVEL: u8 = 4;

@@ -15,7 +15,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::{WORKER, beside_0_2, cli::Cli, ports::Port};
+use super::{beside_0_2, cli::Cli, daemons::WORKER, ports::Port};
 use crate::{
     cases::doctor::{check_rows, doctor},
     cluster::{Cluster, SOON, Task, eventually},

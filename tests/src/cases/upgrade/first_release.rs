@@ -4,10 +4,10 @@
 use anyhow::{Context as _, Result, ensure};
 
 use super::{
-    RATE, WORKER,
     cli::Cli,
-    daemons,
+    daemons::{self, WORKER},
     snapshot::{Fields, Snapshot},
+    workload::RATE,
 };
 use crate::{
     cases::{

@@ -4,7 +4,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::{WORKER, daemons};
+use super::daemons::{self, WORKER};
 use crate::{
     cluster::{Cluster, SOON, WHOAMI, eventually, list},
     released::{self, Release},

@@ -47,12 +47,6 @@ pub mod mixed {
         an_upgrade_opens_no_address, from_the_first_release);
 }
 
-const MANAGERS: [&str; 3] = ["m1", "m2", "m3"];
-const WORKER: &str = "w1";
-/// How many connections per second the load generator opens during an upgrade. The rate is low
-/// because other labs run on the machine at the same time.
-const RATE: u32 = 100;
-
 fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     under_load::node_by_node(c, Release::LAST)
 }

@@ -7,9 +7,8 @@ use anyhow::{Result, ensure};
 use mesh_lab::registry;
 
 use super::{
-    MANAGERS, WORKER,
     cli::Cli,
-    daemons,
+    daemons::{self, MANAGERS, WORKER},
     features::{self, Feature},
     ports::{self, Listeners, Port},
 };

@@ -4,12 +4,12 @@ use anyhow::{Context as _, Result, ensure};
 use mesh_lab::DaemonSignal;
 
 use super::{
-    MANAGERS, RATE, WORKER,
     cli::Cli,
     connections::Connections,
-    daemons, features,
+    daemons::{self, MANAGERS, WORKER},
+    features,
     ports::{self, Listeners},
-    workload::{PORTS, WEB_PORT, Workload, task_ids},
+    workload::{PORTS, RATE, WEB_PORT, Workload, task_ids},
     workload_0_3::Additions,
 };
 use crate::{

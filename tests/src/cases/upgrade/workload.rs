@@ -12,8 +12,8 @@ use mesh_lab::{Lab, registry};
 use serde_json::{Value, json};
 
 use super::{
-    WORKER,
     cli::Cli,
+    daemons::WORKER,
     ports::Port,
     snapshot::{Fields, Snapshot},
 };
@@ -26,6 +26,10 @@ use crate::{
     prober::{Probe, Prober},
     released::{self, Release},
 };
+
+/// How many connections per second the load generator opens during an upgrade. The rate is low
+/// because other labs run on the machine at the same time.
+pub(super) const RATE: u32 = 100;
 
 /// The published port of `shop_web`.
 pub(super) const WEB_PORT: u16 = 8080;

@@ -16,9 +16,9 @@ use mesh_lab::topology::CLIENT6;
 use serde_json::Value;
 
 use super::{
-    WORKER,
     cli::Cli,
     connections::are_open,
+    daemons::WORKER,
     snapshot::{Fields, Snapshot},
     users::Users,
     workload::{PAGE, SITE},

@@ -15,7 +15,10 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use xtask::cargo;
 
-use super::scope::{Packages, Part, Scope};
+use super::{
+    programs::Packages,
+    scope::{Part, Scope},
+};
 use crate::shell::output;
 
 /// The lab cases that test the code below each path. The longest matching path wins.

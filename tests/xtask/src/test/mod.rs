@@ -25,13 +25,14 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use xtask::{
     LONG_PLANS, cargo, deadline,
     notes::{NOTES, Notes, UNSTABLE_MAX},
     release::Release,
 };
 
+pub(crate) use self::programs::lab_programs;
 use self::{
     patterns::ALL_CASES,
     programs::{Failure, Program},
@@ -41,12 +42,10 @@ use self::{
 use crate::{
     architecture::Architecture,
     demo, dependencies, fuzz, images, libraries, package, released, setup,
-    shell::{PROGRAMS, executables, lower_priority, require_root, visible},
+    shell::{lower_priority, require_root, visible},
+    test_names::{each_matches, listed},
     vm,
 };
-
-/// The integration test that runs labs.
-const LAB_TEST: &str = "lab";
 
 /// The fuzzing settings of `cargo xtask test --all`.
 const FUZZING: fuzz::Plan =
@@ -98,7 +97,7 @@ impl Labs {
 
     /// The names of the cases that contain one of `patterns`, including those for virtual machines.
     fn cases(&self, patterns: &[&str]) -> Result<Vec<String>> {
-        patterns::listed(self.command().args(patterns))
+        listed(self.command().args(patterns))
     }
 }
 
@@ -258,12 +257,12 @@ impl Run<'_> {
         let what = if self.scope.has(Part::Units) { "test" } else { "lab case" };
         if self.scope.has(Part::Units) {
             for program in programs::build(&self.scope.packages)? {
-                names.extend(patterns::listed(program.command().arg(filter))?);
+                names.extend(listed(program.command().arg(filter))?);
             }
         }
         // An executable with a custom test harness may ignore the filter and list all its tests.
         names.retain(|name| name.contains(filter));
-        patterns::each_matches([filter], &names, what)?;
+        each_matches([filter], &names, what)?;
         println!("{} of them", names.len());
         Ok(())
     }
@@ -273,7 +272,7 @@ impl Run<'_> {
     fn labs(&self, labs: &Labs, patterns: &[&str]) -> Result<()> {
         let cases = labs.cases(patterns)?;
         if self.scope.filter.is_none() {
-            patterns::each_matches(patterns, &cases, "lab case")?;
+            each_matches(patterns, &cases, "lab case")?;
         }
         // Only these plans need programs that take long to install.
         let has = |plan: &str| cases.iter().any(|case| case.starts_with(plan));
@@ -397,16 +396,4 @@ fn side_by_side<A: Send, B>(
         let (first, second) = (scope.spawn(first), second());
         (first.join().unwrap_or_else(|why| panic::resume_unwind(why)), second)
     })
-}
-
-/// Builds the lab test and the programs that it runs. Returns the test's path and the programs'
-/// directory.
-pub(crate) fn lab_programs() -> Result<(PathBuf, PathBuf)> {
-    let binaries = PROGRAMS.into_iter().flat_map(|program| ["--bin", program]);
-    visible(cargo(&["build", "--workspace", "--test", LAB_TEST]).args(binaries))?;
-    let lab = executables(LAB_TEST)?.pop().context("the labs' test is not built")?;
-    // The test is target/debug/deps/lab-…, so the programs are two levels up.
-    let lab = fs::canonicalize(lab)?;
-    let built = lab.ancestors().nth(2).context("the labs' test is not in a target directory")?;
-    Ok((lab.clone(), built.to_owned()))
 }

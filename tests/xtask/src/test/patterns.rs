@@ -1,9 +1,7 @@
 //! Checks that every pattern by which this program selects or skips tests still matches one. A
 //! renamed test would otherwise drop out unnoticed, most of all from the parts that seldom run.
 
-use std::process::Command;
-
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use xtask::LONG_PLANS;
 
 use super::{
@@ -12,31 +10,15 @@ use super::{
     scope::Part,
     slices::SLICES,
 };
-use crate::{fuzz, nightly, shell::command_line, vm};
+use crate::{
+    fuzz, nightly,
+    test_names::{each_matches, listed},
+    vm,
+};
 
 /// A pattern that the name of every lab case contains. Without a pattern, the lab test leaves the
 /// long plans out.
 pub(super) const ALL_CASES: &str = "/";
-
-/// Returns the names that a test executable lists.
-pub(crate) fn listed(program: &mut Command) -> Result<Vec<String>> {
-    let output = program.arg("--list").output().context("list tests")?;
-    ensure!(output.status.success(), "{}: {}", command_line(program), output.status);
-    let text = String::from_utf8_lossy(&output.stdout);
-    Ok(text.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
-}
-
-/// Fails unless each pattern is a part of some name. `what` says what the names belong to.
-pub(crate) fn each_matches(
-    patterns: impl IntoIterator<Item = impl AsRef<str>>,
-    names: &[String],
-    what: &str,
-) -> Result<()> {
-    let patterns = patterns.into_iter().map(|pattern| pattern.as_ref().to_owned());
-    let idle: Vec<_> = patterns.filter(|it| !names.iter().any(|name| name.contains(it))).collect();
-    ensure!(idle.is_empty(), "no name of a {what} contains {idle:?}");
-    Ok(())
-}
 
 /// Checks all tables of patterns against the test executables of the whole workspace.
 pub(super) fn check(programs: &[Program], cases: &[String]) -> Result<()> {
@@ -62,17 +44,4 @@ pub(super) fn check(programs: &[Program], cases: &[String]) -> Result<()> {
     let case = forgotten.next().map_or("", String::as_str);
     ensure!(case.is_empty(), "{case} never gets its turn: add its plan to `SLICES` in slices.rs");
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::each_matches;
-
-    #[test]
-    fn one_pattern_without_a_test_is_an_error() {
-        let names = ["a::b".to_owned(), "lab/c/d".to_owned()];
-        each_matches(["b", "/c/"], &names, "test").unwrap();
-        let error = each_matches(["b", "typo"], &names, "test").unwrap_err();
-        assert_eq!(error.to_string(), "no name of a test contains [\"typo\"]");
-    }
 }

@@ -2,6 +2,7 @@
 //! started without cargo, which would wait for the lock held by concurrent builds.
 
 use std::{
+    collections::BTreeSet,
     fmt, fs,
     path::{Path, PathBuf},
     process::{self, Command, Stdio},
@@ -16,8 +17,8 @@ use xtask::{
     timeline::{Kind, Timeline},
 };
 
-use super::{LAB_TEST, processes, scope::Packages};
-use crate::shell::command_line;
+use super::processes;
+use crate::shell::{PROGRAMS, command_line, executables, visible};
 
 /// Packages that read no clock, so their tests pass however long they wait for a processor.
 pub(super) const PURE: &[&str] = &[
@@ -223,6 +224,38 @@ fn failed_tests(output: &str) -> Vec<String> {
 fn passed_tests(output: &str) -> usize {
     let results = output.lines().filter_map(|line| line.strip_prefix("test result: ok. "));
     results.filter_map(|rest| rest.split(' ').next()?.parse::<usize>().ok()).sum()
+}
+
+/// The integration test that runs labs.
+const LAB_TEST: &str = "lab";
+
+/// Builds the lab test and the programs that it runs. Returns the test's path and the programs'
+/// directory.
+pub(crate) fn lab_programs() -> Result<(PathBuf, PathBuf)> {
+    let binaries = PROGRAMS.into_iter().flat_map(|program| ["--bin", program]);
+    visible(cargo(&["build", "--workspace", "--test", LAB_TEST]).args(binaries))?;
+    let lab = executables(LAB_TEST)?.pop().context("the labs' test is not built")?;
+    // The test is target/debug/deps/lab-…, so the programs are two levels up.
+    let lab = fs::canonicalize(lab)?;
+    let built = lab.ancestors().nth(2).context("the labs' test is not in a target directory")?;
+    Ok((lab.clone(), built.to_owned()))
+}
+
+/// The packages that are linted and tested.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Packages {
+    All,
+    Named(BTreeSet<String>),
+}
+
+impl Packages {
+    /// The cargo arguments that select these packages. `mesh-features` is added so that
+    /// dependencies keep the features that they have in a build of the whole workspace.
+    pub(super) fn arguments(&self) -> Vec<&str> {
+        let Self::Named(names) = self else { return vec!["--workspace"] };
+        let names = names.iter().map(String::as_str).chain(["mesh-features"]);
+        names.flat_map(|name| ["--package", name]).collect()
+    }
 }
 
 #[cfg(test)]

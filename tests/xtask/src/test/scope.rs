@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 use clap::ValueEnum;
 use xtask::{LONG_PLANS, release::Release};
 
-use super::slices::Slice;
+use super::{programs::Packages, slices::Slice};
 
 /// A part of the tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -74,23 +74,6 @@ impl Part {
                 | Self::Nics
                 | Self::Arm64
         )
-    }
-}
-
-/// The packages that are linted and tested.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Packages {
-    All,
-    Named(BTreeSet<String>),
-}
-
-impl Packages {
-    /// The cargo arguments that select these packages. `mesh-features` is added so that
-    /// dependencies keep the features that they have in a build of the whole workspace.
-    pub(super) fn arguments(&self) -> Vec<&str> {
-        let Self::Named(names) = self else { return vec!["--workspace"] };
-        let names = names.iter().map(String::as_str).chain(["mesh-features"]);
-        names.flat_map(|name| ["--package", name]).collect()
     }
 }
 

@@ -14,10 +14,11 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 use super::{
-    Kernel, directory,
+    Kernel,
+    command::quiet,
+    directory,
     hardware::Hardware,
     lab::{Script, products},
-    quiet,
 };
 use crate::{
     architecture::Architecture::Arm64,

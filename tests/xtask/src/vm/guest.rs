@@ -10,10 +10,9 @@ use anyhow::{Result, ensure};
 use xtask::notes::UNSTABLE_MAX;
 
 use super::{
-    DEADLINE,
     hardware::Hardware,
     kernel::Kernel,
-    machine::{Clock, Machine},
+    machine::{Clock, DEADLINE, Machine},
 };
 
 /// A machine that is booted to run tests.

@@ -9,7 +9,10 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use super::{kernel::Kernel, quiet, text};
+use super::{
+    command::{quiet, text},
+    kernel::Kernel,
+};
 
 /// The kernel modules that the data plane and its tests need. One list serves both Linux 6.1 and
 /// 6.12.

@@ -8,8 +8,13 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use super::{KERNELS, quiet, text};
+use super::command::{quiet, text};
 use crate::architecture::Architecture;
+
+/// Each kernel series, as its display name and the name prefix of its Debian packages. The newest
+/// matching package is used.
+pub(super) const KERNELS: [(&str, &str); 2] =
+    [("6.1", "linux-image-6.1.0-"), ("6.12", "linux-image-6.12.")];
 
 pub(super) struct Kernel {
     pub(super) series: &'static str,

@@ -16,17 +16,19 @@ use anyhow::{Context, Result, bail, ensure};
 use xtask::{IN_VM, notes::NOTES};
 
 use super::{
-    DEADLINE, Kernel, arm64, directory,
+    Kernel, arm64,
+    command::quiet,
+    directory,
     hardware::Hardware,
     initramfs::{copy, copy_with_libraries, init_script, lay_out, load_modules, pack, which},
-    machine::{Clock, Machine},
-    quiet,
+    machine::{Clock, DEADLINE, Machine},
 };
 use crate::{
     architecture::Architecture,
     setup,
     shell::{require_root, visible},
-    test::{lab_programs, patterns},
+    test::lab_programs,
+    test_names::listed,
 };
 
 /// Tools for inspecting a lab, in addition to those that every guest has.
@@ -194,7 +196,7 @@ impl Cases {
     /// tree's.
     pub(super) fn chosen(filters: &[&str], binaries: Option<&Path>) -> Result<Option<Self>> {
         let (test, built) = lab_programs()?;
-        let names = patterns::listed(Command::new(&test).args(filters).env(IN_VM, "1"))?;
+        let names = listed(Command::new(&test).args(filters).env(IN_VM, "1"))?;
         if names.is_empty() {
             return Ok(None);
         }

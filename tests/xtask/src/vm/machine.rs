@@ -12,8 +12,15 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use super::{KERNELS, hardware::Hardware, kernel::Kernel};
+use super::{
+    hardware::Hardware,
+    kernel::{KERNELS, Kernel},
+};
 use crate::architecture::Architecture;
+
+/// The time limit for one virtual machine. Without KVM, a guest boots in 15 s and finishes its
+/// kernel tests in 10 minutes, or in 20 on a slow and busy host.
+pub(super) const DEADLINE: Duration = Duration::from_secs(1800);
 
 /// The guest's kernel command line. Without KVM on a busy host the guest's timer may be late, and
 /// `no_timer_check` keeps the kernel from panicking over that. The last two options speed up

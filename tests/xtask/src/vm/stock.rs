@@ -8,7 +8,7 @@ use anyhow::Result;
 use xtask::notes::Notes;
 
 use super::{
-    DEADLINE, directory,
+    directory,
     hardware::{
         Hardware,
         Nic::{E1000e, Virtio},
@@ -16,6 +16,7 @@ use super::{
     initramfs::which,
     kernels,
     lab::{Script, products},
+    machine::DEADLINE,
 };
 
 /// What both scripts begin with.

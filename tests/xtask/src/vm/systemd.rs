@@ -9,8 +9,8 @@ use xtask::cargo;
 
 use super::{
     Guest, Kernel,
+    command::{quiet, text},
     initramfs::{copy, copy_with_libraries, load_modules, pack, which},
-    quiet, text,
 };
 use crate::{apt, images, shell::visible};
 
