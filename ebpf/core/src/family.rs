@@ -4,7 +4,7 @@
 use mesh_ebpf_abi::{Addr, Endpoint, GATEWAY_NODE, GATEWAY_PREFIX, Port};
 
 use crate::{
-    addr, checksum, icmp, icmp6,
+    addr, checksum, icmp_types,
     wire::{
         ETHERTYPE_IPV4, ETHERTYPE_IPV6, Ipv4Header, Ipv6Header, PROTOCOL_ICMP, PROTOCOL_ICMPV6,
     },
@@ -63,7 +63,7 @@ impl Address for u32 {
     const ETHERTYPE: u16 = ETHERTYPE_IPV4;
     const HEADER: usize = Ipv4Header::LEN;
     const ICMP: u8 = PROTOCOL_ICMP;
-    const ECHO: u8 = icmp::ECHO;
+    const ECHO: u8 = icmp_types::v4::ECHO;
 
     #[inline(always)]
     fn wide(self) -> Addr {
@@ -107,7 +107,7 @@ impl Address for u32 {
 
     #[inline(always)]
     fn is_error(kind: u8) -> bool {
-        icmp::is_error(kind)
+        icmp_types::v4::is_error(kind)
     }
 }
 
@@ -176,7 +176,7 @@ impl Address for V6 {
     const ETHERTYPE: u16 = ETHERTYPE_IPV6;
     const HEADER: usize = Ipv6Header::LEN;
     const ICMP: u8 = PROTOCOL_ICMPV6;
-    const ECHO: u8 = icmp6::ECHO;
+    const ECHO: u8 = icmp_types::v6::ECHO;
 
     #[inline(always)]
     fn wide(self) -> Addr {
@@ -224,7 +224,7 @@ impl Address for V6 {
 
     #[inline(always)]
     fn is_error(kind: u8) -> bool {
-        icmp6::is_error(kind)
+        icmp_types::v6::is_error(kind)
     }
 }
 

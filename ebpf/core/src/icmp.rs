@@ -1,22 +1,15 @@
 //! ICMP: rewrites packets into echo replies or "fragmentation needed" errors, and parses errors
 //! about translated flows.
 
+pub use crate::icmp_types::v4::{
+    ECHO, ECHO_REPLY, PARAMETER_PROBLEM, TIME_EXCEEDED, UNREACHABLE, is_error,
+};
 use crate::{
     checksum,
     hash::Tuple,
     wire::{IcmpHeader, Ipv4Header, PROTOCOL_ICMP},
 };
 
-/// Echo reply.
-pub const ECHO_REPLY: u8 = 0;
-/// Destination unreachable.
-pub const UNREACHABLE: u8 = 3;
-/// Echo request.
-pub const ECHO: u8 = 8;
-/// Time exceeded.
-pub const TIME_EXCEEDED: u8 = 11;
-/// Parameter problem.
-pub const PARAMETER_PROBLEM: u8 = 12;
 /// A code of [`UNREACHABLE`]: port unreachable.
 pub const PORT_UNREACHABLE: u8 = 3;
 /// A code of [`UNREACHABLE`]: fragmentation needed and DF set (RFC 1191 section 4).
@@ -26,13 +19,6 @@ pub const FRAGMENTATION_NEEDED: u8 = 4;
 pub const QUOTE: usize = 28;
 /// The length of an ICMP error, including its IP header.
 pub const ERROR_LEN: u16 = 20 + 8 + 28;
-
-/// Whether this ICMP type is an error about another packet.
-#[inline(always)]
-#[must_use]
-pub const fn is_error(kind: u8) -> bool {
-    matches!(kind, UNREACHABLE | TIME_EXCEEDED | PARAMETER_PROBLEM)
-}
 
 /// The checksum of the reply to an echo request: only the type changes.
 #[inline(always)]

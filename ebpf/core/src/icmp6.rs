@@ -1,27 +1,15 @@
 //! ICMPv6 (RFC 4443), and the part of neighbour discovery (RFC 4861) that the BPF programs answer
 //! themselves.
 
+pub use crate::icmp_types::v6::{ECHO, ECHO_REPLY, SOLICITATION, TOO_BIG, UNREACHABLE, is_error};
 use crate::{
     checksum::{self, sum32},
     family::{Address, V6},
+    icmp_types::v6::ADVERTISEMENT,
     mac::Mac,
     wire::{IcmpHeader, PROTOCOL_ICMPV6},
 };
 
-/// Destination unreachable.
-pub const UNREACHABLE: u8 = 1;
-/// Packet too big.
-pub const TOO_BIG: u8 = 2;
-/// Parameter problem, the highest type number that counts as an error.
-const PARAMETER_PROBLEM: u8 = 4;
-/// Echo request.
-pub const ECHO: u8 = 128;
-/// Echo reply.
-pub const ECHO_REPLY: u8 = 129;
-/// Neighbour solicitation.
-pub const SOLICITATION: u8 = 135;
-/// Neighbour advertisement.
-const ADVERTISEMENT: u8 = 136;
 /// A code of [`UNREACHABLE`]: there is no route.
 pub const NO_ROUTE: u8 = 0;
 /// A code of [`UNREACHABLE`]: port unreachable.
@@ -39,13 +27,6 @@ pub const ADVERTISEMENT_LEN: u16 = 8 + 16 + 8;
 /// The hop limit of neighbour discovery messages. Any router would lower it, so it proves that the
 /// sender is on the link.
 pub const NEIGHBOUR_HOPS: u8 = 255;
-
-/// Whether this ICMPv6 type is an error about another packet.
-#[inline(always)]
-#[must_use]
-pub const fn is_error(kind: u8) -> bool {
-    matches!(kind, UNREACHABLE..=PARAMETER_PROBLEM)
-}
 
 /// Sets the checksum of a message of `len` bytes, whose body has the given sum.
 #[inline(always)]

@@ -36,6 +36,7 @@ pub mod guard;
 pub mod hash;
 pub mod icmp;
 pub mod icmp6;
+mod icmp_types;
 pub mod mac;
 pub mod outcome;
 pub mod path;
