@@ -7,9 +7,9 @@ use mesh_ebpf_abi::{Addr, CONFIG_COPY_DSCP, Config, Counter};
 use mesh_ebpf_core::{addr, ecn, family::Address, guard};
 
 use crate::{
+    frame::Frame,
     maps::{VTEPS, config, get},
     packet::{skb, tos},
-    tunnel::Frame,
 };
 
 const BPF_F_DONT_FRAGMENT: u64 = 4;

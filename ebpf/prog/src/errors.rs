@@ -9,17 +9,14 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    encap::Way,
     flows,
     global::global,
-    interface::{self, peer},
-    ip::{Family, Ip},
+    interface,
+    ip::{Change, End, Family, Ip},
     maps::{ENDPOINTS, config, count, get},
     packet::{L3, L3_DEVICE, Verdict, add_ethernet, to_peer},
-    published,
-    quote::{self, Change},
-    scope,
-    translate::{self, End},
+    peer, published, quote, scope, translate,
+    way::Way,
 };
 
 /// Handles an ICMP error from outside the cluster. If it quotes a reply from a published port, it

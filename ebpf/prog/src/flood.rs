@@ -3,6 +3,8 @@
 //! A copy for another node passes `from_task` again, and is tunnelled like a unicast frame to one
 //! endpoint there. That node then makes the copies for its own endpoints.
 
+pub mod progress;
+
 use aya_ebpf::{
     bindings::{__sk_buff, TC_ACT_SHOT},
     helpers::generated as bpf,
@@ -21,14 +23,16 @@ use mesh_ebpf_core::{
     wire::{PROTOCOL_UDP, is_extension},
 };
 
+use self::progress::{Flood, audience};
 use crate::{
     encode, flows,
     global::global,
-    interface::{self, peer},
-    ip::{Family, Ip, Work},
+    interface,
+    ip::{Family, Ip},
     maps::{ADDRESSES, ENDPOINTS, count, get},
-    packet::{FLOOD, INGRESS, Verdict, ifindex, settle, skb, write, zero},
-    routes,
+    packet::{INGRESS, Verdict, ifindex, settle, skb, write, zero},
+    peer, routes,
+    work::Work,
 };
 
 /// The mark of a copy, whose original has passed the sender's checks. A task cannot forge it,
@@ -41,51 +45,6 @@ const SENDERS: u32 = 4096;
 /// By the ifindex of a task's veth: when its rate limit has the whole burst again.
 #[map]
 static MULTICAST_DUE: Array<u64> = Array::with_max_entries(SENDERS, 0);
-
-/// Who gets copies.
-pub mod audience {
-    /// The local endpoints whose rules allow the packet.
-    pub const ALLOWED: u32 = 0;
-    /// Those, and the other nodes that have a listener.
-    pub const NODES: u32 = 1;
-    /// The local endpoints without rules.
-    pub const UNFILTERED: u32 = 2;
-    /// All local endpoints. This and the next are for ARP and neighbour discovery.
-    pub const NEIGHBOURS: u32 = 3;
-    /// The containers that route.
-    pub const ROUTERS: u32 = 4;
-}
-
-/// The progress of copying one packet.
-#[repr(C)]
-pub struct Flood {
-    /// The sender's endpoint id and identity.
-    sender: u64,
-    identity: u64,
-    /// The list that is being walked, and the endpoint that was visited last.
-    list: u64,
-    last: u64,
-    vni: u32,
-    /// A constant of [`audience`].
-    audience: u32,
-    copies: u32,
-    unused: u32,
-}
-
-impl Flood {
-    /// Asks the program's next step to copy the packet.
-    #[inline(always)]
-    pub fn begin(&mut self, vni: u32, sender: u64, identity: u64, audience: u32) -> Verdict {
-        (self.vni, self.sender, self.identity, self.audience) = (vni, sender, identity, audience);
-        Ok(FLOOD)
-    }
-
-    #[inline(always)]
-    fn following(&self) -> Option<u64> {
-        let addr = V6 { prefix_be: self.list.to_be(), interface_be: self.last.to_be() }.wide();
-        get!(ADDRESSES, &AddrKey { vni: self.vni | list::VNI, addr }).map(|next| next.endpoint)
-    }
-}
 
 #[inline(always)]
 pub fn is_copy(ctx: &TcContext) -> bool {

@@ -1,6 +1,6 @@
 //! Looks up flows, and applies the state transitions of `mesh_ebpf_core::flow` to their entries.
 
-use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
+use aya_ebpf::{helpers::generated::bpf_ktime_get_coarse_ns, macros::map, maps::PerCpuArray};
 use mesh_ebpf_abi::{
     Counter, FLOW_MESH, FLOW_SELF, FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_FIN,
     FLOW_STATE_FIN_REPLY, FLOW_STATE_REPLIED, FLOW_STATE_RESET, FLOW_STATE_WATCHED, Flow, FlowKey,
@@ -17,17 +17,20 @@ use crate::{
     balance,
     global::{self, argument},
     maps::{
-        NO_EXIST, SCRATCH, count,
+        NO_EXIST, count,
         flow_tables::{established, lru, whole},
     },
     outcomes,
     packet::opaque,
-    scratch,
+    scratch::{self, Slots},
 };
 
 const ANY: u64 = 0;
 /// `-EEXIST`.
 const EXISTS: i32 = -17;
+
+#[map]
+static SCRATCH: PerCpuArray<Slots<Scratch>> = PerCpuArray::with_max_entries(1, 0);
 
 /// A handle to an entry in one of the two flow tables.
 #[derive(Clone, Copy)]
@@ -490,7 +493,7 @@ pub const PORT_ATTEMPTS: u32 = 4;
 
 /// Scratch space in which a BPF program builds flow table entries before it inserts them.
 #[repr(C)]
-pub struct Scratch {
+struct Scratch {
     partner: FlowKey,
     pad: u32,
     /// A buffer for building an entry. Its reserved fields are never written, so they stay zero.

@@ -13,6 +13,8 @@
 //! Both maps have a fixed size and overwrite their oldest entries. Neither holds flows, so
 //! fragments cannot evict any.
 
+pub mod datagram;
+
 use core::intrinsics::{AtomicOrdering::SeqCst, atomic_cxchg, atomic_xadd, atomic_xchg};
 
 use aya_ebpf::{
@@ -22,21 +24,19 @@ use aya_ebpf::{
     maps::{Array, LruHashMap},
     programs::TcContext,
 };
-use mesh_ebpf_abi::{Addr, Counter};
-use mesh_ebpf_core::{
-    mac::{self, Mac},
-    wire::EthHeader,
-};
+use mesh_ebpf_abi::Counter;
+use mesh_ebpf_core::mac::{self, Mac};
 
+use self::datagram::{Datagram, Entry, Key, Origin, exit, role};
 use crate::{
-    encap::Way,
     encode, flows,
-    ip::{Family, Ip, Work, shape},
+    ip::{Family, Ip, shape},
     maps::{ENDPOINTS, NO_EXIST, config, count, get, load},
     packet::{
         FOLLOW, L3, LOOPBACK, PASS, REDIRECT, ROUTE, TUNNEL, Verdict, add_ethernet, opaque, read,
         resize, send_to_self, settle, to_ingress, to_peer, write,
     },
+    work::Work,
 };
 
 /// The maximum time between the fragments of a datagram.
@@ -58,101 +58,6 @@ static FRAGMENTS: LruHashMap<Key, Entry> = LruHashMap::with_max_entries(DATAGRAM
 #[map]
 static HELD_FRAGMENTS: Array<Ring> = Array::with_max_entries(1, 0);
 
-/// Identifies a fragmented datagram, by the header fields that it arrives with and by its sender.
-///
-/// Later fragments skip the checks that the first fragment has passed. The key therefore includes
-/// the sending node and MAC, so that another sender cannot use the entry to bypass those checks.
-#[derive(Clone, Copy)]
-#[repr(C)]
-struct Key {
-    src: Addr,
-    dst: Addr,
-    origin: Origin,
-    id: u32,
-    protocol: u32,
-}
-
-impl Key {
-    const WORDS: usize = size_of::<Self>() / 8;
-
-    /// Stores this key as the entry's `owner`, by which readers detect that the entry was reused
-    /// for another datagram. The writes are volatile so that they happen before the entry's other
-    /// fields change.
-    #[inline(always)]
-    fn write_to(&self, entry: *mut Entry) {
-        for word in 0..Self::WORDS {
-            // SAFETY: RCU keeps the entry alive, and it starts with a key, which consists of whole
-            // words.
-            unsafe { entry.cast::<u64>().add(word).write_volatile(self.word(word)) };
-        }
-    }
-
-    /// Whether the entry still belongs to this key. The LRU map may have reused its memory for
-    /// another datagram.
-    #[inline(always)]
-    fn owns(&self, entry: *mut Entry) -> bool {
-        // SAFETY: RCU keeps the entry alive, and it starts with a key, which consists of whole
-        // words.
-        let differs =
-            |word| unsafe { entry.cast::<u64>().add(word).read_volatile() } ^ self.word(word);
-        (0..Self::WORDS).fold(0, |bits, word| bits | differs(word)) == 0
-    }
-
-    #[inline(always)]
-    fn word(&self, word: usize) -> u64 {
-        // SAFETY: a key is aligned to eight bytes and has no padding, and callers pass a `word`
-        // below `WORDS`.
-        unsafe { core::ptr::from_ref(self).cast::<u64>().add(word).read() }
-    }
-}
-
-/// Where a fragment came from. All fields are zero for an external client.
-#[derive(Clone, Copy)]
-#[repr(C)]
-pub struct Origin {
-    /// For a fragment from a tunnel, the sending node's number or IPv4 VTEP.
-    pub node: u64,
-    /// The frame's source MAC.
-    pub mac: u64,
-}
-
-/// The state of a fragmented datagram.
-#[repr(C)]
-struct Entry {
-    /// The entry's key. `FRAGMENTS` is an LRU map, and may give this memory to another datagram
-    /// while a BPF program still reads it. Readers check this field to detect that.
-    owner: Key,
-    /// The time from which the entry's expiry is counted. It is set when the entry is created, and
-    /// again when the datagram's first fragment is handled.
-    since_ns: u64,
-    /// The head of the list of fragments that wait for the first fragment, as a position in
-    /// `HELD_FRAGMENTS`. 0 if none waits.
-    held: u64,
-    /// The number of payload bytes that have passed.
-    passed: u64,
-    /// The length of the whole datagram's payload. It is 0 until the final fragment has been
-    /// forwarded.
-    len: u32,
-    /// Where the first fragment went: a constant of [`exit`]. The fields below have the details.
-    exit: u32,
-    src: Addr,
-    dst: Addr,
-    way: Way,
-    eth: EthHeader,
-}
-
-/// The values of [`Entry::exit`].
-mod exit {
-    pub const UNKNOWN: u32 = 0;
-    pub const DROP: u32 = 1;
-    pub const STACK: u32 = 2;
-    /// The fragment went to the endpoint on this node that its destination MAC names, or to the
-    /// host itself.
-    pub const LOCAL: u32 = 3;
-    pub const ROUTE: u32 = 4;
-    pub const TUNNEL: u32 = 5;
-}
-
 #[repr(C)]
 struct Ring {
     /// The space allocated so far, in multiples of [`UNIT`].
@@ -169,40 +74,6 @@ struct Held {
     /// The position in the ring of the datagram's previously stored fragment, or 0.
     next: u32,
     len: u32,
-}
-
-/// The state that a program's steps share about the current fragment.
-#[repr(C)]
-pub struct Datagram {
-    key: Key,
-    /// The length of the fragment's payload.
-    len: u32,
-    /// If this is the datagram's final fragment, the length of the whole datagram's payload.
-    /// Otherwise 0.
-    end: u32,
-    /// The offset of the IP header.
-    at: u32,
-    /// A constant of [`role`].
-    pub role: u32,
-    /// For a first fragment, where it went: a constant of [`exit`].
-    exit: u32,
-    /// The template for a new entry. Only `since_ns` is ever written, so the rest stays zero.
-    blank: Entry,
-}
-
-/// The values of [`Datagram::role`].
-pub mod role {
-    /// The packet is not a fragment, or is not tracked.
-    pub const NONE: u32 = 0;
-    pub const FIRST: u32 = 1;
-    /// A fragment other than the first, which must wait for the first fragment's verdict.
-    pub const LATER: u32 = 2;
-    /// A fragment other than the first, whose datagram may be for the host itself.
-    ///
-    /// If it arrives before the first fragment, it is both stored in `HELD_FRAGMENTS` and passed to
-    /// the host's stack. So the host loses none of its own fragments if that buffer overflows.
-    pub const LATER_OR_HOSTS: u32 = 3;
-    pub const REPLAYED: u32 = 4;
 }
 
 /// Begins to track a parsed fragment, whose IP header is at offset `at`.

@@ -12,17 +12,21 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    encap::Way,
     fixed_mac, flood, forwarders,
-    fragments::{self, Origin, role},
-    gateway,
-    interface::{self, peer},
-    ip::{Family, Ip, Work},
+    fragments::{
+        self,
+        datagram::{Origin, role},
+    },
+    gateway, interface,
+    ip::{Family, Ip},
     maps::{ENDPOINTS, PORTS, config, count, get},
     neighbours,
     packet::{L3, Verdict, carries, header, ifindex, pull, read, to_peer, vlan},
+    peer,
     refuse::oversize,
     routes, source_ports, translate, vip,
+    way::Way,
+    work::Work,
 };
 
 #[inline(always)]

@@ -15,20 +15,18 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    encap::Way,
     errors, flows,
     global::{self, global},
-    host_lo,
-    interface::{self, peer},
-    ip::{Family, Ip, shape},
+    host_lo, interface,
+    ip::{End, Family, Ip, Refusal, shape},
     local,
     maps::{ENDPOINTS, NODES, VTEPS, count, get},
     mesh::{FROM_HERE, ingress},
     packet::{self, L3, PASS, ROUTE, Verdict, ifindex, to_link, to_peer, zero},
-    published,
-    refuse::{self, Refusal, oversize},
-    routed,
-    translate::{self, End},
+    peer, published,
+    refuse::{self, oversize},
+    routed, translate,
+    way::Way,
 };
 
 /// Handles a packet from a task's gateway interface (`gw0`): a reply from a published port, a

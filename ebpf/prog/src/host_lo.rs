@@ -13,12 +13,12 @@ use mesh_ebpf_core::{
 
 use crate::{
     flows, gateway, host, interface,
-    ip::{Family, Ip, Work, shape},
+    ip::{End, Family, Ip, shape},
     local,
     maps::config,
     packet::{L3, LOOPBACK, PASS, Verdict, carries, pull, pull_for_head, read, to_ingress, zero},
-    published,
-    translate::{self, End},
+    published, translate,
+    work::Work,
 };
 
 #[inline(always)]

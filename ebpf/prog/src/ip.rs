@@ -3,55 +3,24 @@
 use core::mem::MaybeUninit;
 
 use aya_ebpf::programs::TcContext;
-use mesh_ebpf_abi::{Counter, FlowKey};
+use mesh_ebpf_abi::{Counter, FlowKey, FlowValue};
 use mesh_ebpf_core::{
-    family::{Address, V6},
+    checksum,
+    family::Address,
     flow,
     hash::Tuple,
     icmp,
-    wire::{FragmentHeader, PROTOCOL_TCP, PROTOCOL_UDP, Ports, TcpHeader, UdpHeader, has_ports},
+    wire::{
+        FragmentHeader, IcmpHeader, PROTOCOL_TCP, PROTOCOL_UDP, Ports, TcpHeader, UdpHeader,
+        has_ports,
+    },
 };
 
 use crate::{
-    encap::Way,
-    flood::Flood,
-    fragments::Datagram,
-    interface::peer,
     packet::{read, settle, zero},
-    policy::Check,
-    quote::Change,
-    refuse::Refusal,
-    translate::End,
-    tunnel::Frame,
+    peer,
+    policy::check::Check,
 };
-
-/// A program's per-packet state. It lives in [scratch](crate::scratch) space, so adding fields
-/// costs no BPF stack.
-#[repr(C)]
-pub struct Work<A> {
-    /// How the packet arrived. Valid only if it came through a tunnel.
-    pub frame: Frame,
-    /// Where to tunnel the packet. Valid once the verdict is [`TUNNEL`](crate::packet::TUNNEL).
-    pub way: Way,
-    /// The fragment tracking state. Valid only if the packet is a fragment.
-    pub datagram: Datagram,
-    /// Who gets copies. Valid once the verdict is [`FLOOD`](crate::packet::FLOOD).
-    pub flood: Flood,
-    /// The packet's headers, once they are parsed. This field comes last because its size depends
-    /// on the address family.
-    pub ip: Ip<A>,
-}
-
-impl Work<V6> {
-    /// Reinterprets this memory as the state for a packet of the family `A`.
-    #[inline(always)]
-    pub fn of<A: Family>(&mut self) -> &mut Work<A> {
-        const { assert!(size_of::<Work<A>>() <= size_of::<Self>()) };
-        // SAFETY: `Work<A>` is no larger than `Self`, needs no stricter alignment, and holds only
-        // integers.
-        unsafe { &mut *(&raw mut *self).cast() }
-    }
-}
 
 /// The parsed headers of an IP packet.
 ///
@@ -227,6 +196,59 @@ pub struct Piece {
     pub offset: u32,
     /// The length of the fragment's payload, in bytes.
     pub len: u32,
+}
+
+/// Selects a packet's source or its destination.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum End {
+    Source,
+    Destination,
+}
+
+/// The changes that translate an ICMP error. A checksum in the quoted transport header is left as
+/// it is, because hosts do not check it.
+pub struct Change<A> {
+    /// Which address in the ICMP error's own IP header belongs to the service: the source or the
+    /// destination. The quoted packet travelled the other way, so there it is the other address.
+    pub end: End,
+    /// The address to write at the service's end.
+    pub addr: A,
+    /// The port to write at the service's end.
+    pub port_be: u16,
+    pub client_port_be: u16,
+}
+
+impl<A: Family> Change<A> {
+    /// Derives an ICMP error's translation from the entry of the flow that it quotes.
+    #[inline(always)]
+    pub fn of(end: End, flow: &FlowValue) -> Self {
+        let FlowValue { port_be, client_port_be, .. } = *flow;
+        Self { end, addr: A::narrow(flow.addr), port_be, client_port_be }
+    }
+
+    /// Rewrites the ports of the quoted packet, and updates the ICMP checksum to match.
+    #[inline(always)]
+    pub fn apply_ports(&self, icmp: &mut IcmpHeader, ports: &mut Ports) {
+        let (sport_be, dport_be) = match self.end {
+            End::Source => (self.client_port_be, self.port_be),
+            End::Destination => (self.port_be, self.client_port_be),
+        };
+        let sum = checksum::update16(icmp.checksum, ports.sport_be, sport_be);
+        icmp.checksum = checksum::update16(sum, ports.dport_be, dport_be);
+        *ports = Ports { sport_be, dport_be };
+    }
+}
+
+/// Why a packet is refused.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+pub enum Refusal {
+    /// The packet exceeds the path MTU.
+    TooBig = 0,
+    /// Nothing listens on the destination port.
+    Closed = 1,
+    /// No route leads to the destination.
+    NoRoute = 2,
 }
 
 /// The operations on packets that differ between IPv4 and IPv6.

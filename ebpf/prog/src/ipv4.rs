@@ -13,11 +13,9 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    ip::{Family, Head, Ip, Piece, shape},
+    ip::{Change, End, Family, Head, Ip, Piece, Refusal, shape},
     packet::{L3, L4, header, pull, read, resize, write},
-    quote::Change,
-    refuse::Refusal,
-    translate::{self, End},
+    translate,
 };
 
 /// The IP header at `offset`.

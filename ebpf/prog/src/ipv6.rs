@@ -21,11 +21,9 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    ip::{Family, Head, Ip, Piece, shape},
+    ip::{Change, End, Family, Head, Ip, Piece, Refusal, shape},
     packet::{L3, L4_V6, header, opaque, pull, read, resize, skb, write},
-    quote::Change,
-    refuse::Refusal,
-    translate::{self, End},
+    translate,
 };
 
 /// The fixed IPv6 header (RFC 8200 section 3). Its addresses are pairs of `u64`, which LLVM can

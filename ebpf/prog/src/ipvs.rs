@@ -12,12 +12,13 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    ip::{Family, Ip, Work},
+    ip::{Family, Ip},
     local,
     maps::{IPVS, config, get},
     mesh,
     packet::{L3, Verdict, carries, pull, read, to_peer},
     published, translate,
+    work::Work,
 };
 
 /// Returns the link to IPVS if IPVS should balance this packet. The destination must be an IPv4

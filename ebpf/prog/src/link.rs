@@ -18,9 +18,13 @@ use mesh_ebpf_core::{
 
 use crate::{
     errors, esp, flows,
-    fragments::{self, Origin, role},
+    fragments::{
+        self,
+        datagram::{Origin, role},
+    },
+    frame::Frame,
     host,
-    ip::{Family, Head, Work, shape},
+    ip::{Family, Head, shape},
     ipv6, local,
     maps::{VTEPS, config, get},
     mesh,
@@ -29,7 +33,7 @@ use crate::{
         pull_for_head, read, skb, vlan, zero,
     },
     published, routed,
-    tunnel::Frame,
+    work::Work,
 };
 
 /// A result of [`sort`]: the packet is not tunnelled, so [`from_client`] handles it next.

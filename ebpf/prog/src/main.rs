@@ -23,6 +23,7 @@ mod flood;
 mod flows;
 mod forwarders;
 mod fragments;
+mod frame;
 mod from_task;
 mod gateway;
 mod global;
@@ -40,6 +41,7 @@ mod mesh;
 mod neighbours;
 mod outcomes;
 mod packet;
+mod peer;
 mod policy;
 mod probe;
 mod published;
@@ -60,6 +62,8 @@ mod traffic;
 mod translate;
 mod tunnel;
 mod vip;
+mod way;
+mod work;
 
 use aya_ebpf::{
     bindings::{__sk_buff, TC_ACT_SHOT},
@@ -70,18 +74,20 @@ use mesh_ebpf_abi::Counter;
 use mesh_ebpf_core::family::V6;
 
 use crate::{
-    encap::{Way, encapsulate},
+    encap::encapsulate,
     esp::shortcut,
-    fragments::role,
-    ip::{Family, Work},
+    fragments::datagram::role,
+    frame::Frame,
+    ip::Family,
     link::{CLIENT, UNDERLAY},
-    maps::{PACKETS, config, count},
+    maps::{config, count},
     packet::{
         DECRYPT, FLOOD, FOLLOW, L3, L3_DEVICE, REMAINDER, REPLAY, ROUTE, SPLIT, TUNNEL, Verdict,
         carries, is_ipv6,
     },
     trace::traced,
-    tunnel::Frame,
+    way::Way,
+    work::{PACKETS, Work},
 };
 
 /// Defines a step: a function that is compiled for each family, is never inlined, and returns an

@@ -16,9 +16,6 @@ use mesh_ebpf_abi::{
     COUNTERS_CAPACITY, Config, Counter, ENDPOINTS_CAPACITY, Endpoint, Load, Node, Port, Published,
     PublishedKey, Route, SHARED_PORTS_CAPACITY, Service, TURNS_CAPACITY, VIP_CLIENTS_CAPACITY,
 };
-use mesh_ebpf_core::family::V6;
-
-use crate::{flows::Scratch, ip::Work, scratch::Slots};
 
 /// The capacity of the maps that user space fills. Entries are allocated on demand.
 const RECORDS: u32 = 1 << 16;
@@ -80,10 +77,6 @@ pub static LOADS: HashMap<u64, Load> = HashMap::with_max_entries(BACKENDS, BPF_F
 pub static EXPIRED: HashMap<u64, u64> = HashMap::with_max_entries(BACKENDS, BPF_F_NO_PREALLOC);
 #[map]
 pub static IPVS: HashMap<u32, u32> = HashMap::with_max_entries(1, BPF_F_NO_PREALLOC);
-#[map]
-pub static PACKETS: PerCpuArray<Slots<Work<V6>>> = PerCpuArray::with_max_entries(1, 0);
-#[map]
-pub static SCRATCH: PerCpuArray<Slots<Scratch>> = PerCpuArray::with_max_entries(1, 0);
 
 /// `BPF_NOEXIST`: an insertion fails if the key exists.
 pub const NO_EXIST: u64 = 1;

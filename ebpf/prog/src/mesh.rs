@@ -25,22 +25,22 @@ use mesh_ebpf_core::{
 
 use crate::{
     balance::{is_empty, is_unserved, pick},
-    encap::{self, Way, strip},
+    encap::strip,
     errors, flows,
+    frame::{DIRECT, ENCRYPTED, Frame, sender},
     gateway::leave,
     global::{self, global},
-    host, host_lo,
-    interface::{self, peer},
-    ip::{Family, Ip, shape},
+    host, host_lo, interface,
+    ip::{End, Family, Ip, Refusal, shape},
     ipvs, local,
     maps::{ENDPOINTS, NODES, PUBLISHED, SERVICES, count, get},
     packet::{L3, PASS, ROUTE, Verdict, to_peer, zero},
+    peer,
     policy::deny::{needs_device, reply_needs_device},
     published, quote,
-    refuse::{self, Refusal, oversize},
-    routed, scope,
-    translate::{self, End},
-    tunnel::{DIRECT, ENCRYPTED, Frame, sender},
+    refuse::{self, oversize},
+    routed, scope, translate,
+    way::{Way, mesh_mtu},
 };
 
 /// The backend that a flow goes to, and the flow's translated ports.
@@ -169,7 +169,7 @@ pub fn ingress<A: Family, const FROM: u8>(
     if endpoint.ifindex != 0 {
         return deliver(ctx, config, ip, &target, endpoint);
     }
-    let (sealed, mtu) = (endpoint.flags & EP_ENCRYPTED != 0, encap::mesh_mtu(config, endpoint));
+    let (sealed, mtu) = (endpoint.flags & EP_ENCRYPTED != 0, mesh_mtu(config, endpoint));
     if sealed && config.sealed_ifindex == 0 {
         return Err(Counter::DropNoSeal);
     }

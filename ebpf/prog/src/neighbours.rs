@@ -15,7 +15,7 @@ use mesh_ebpf_core::{
 
 use crate::{
     encode,
-    flood::{Flood, audience},
+    flood::progress::{Flood, audience},
     ip::{Family, Ip},
     ipv6::{Header, ip_header},
     maps::{ADDRESSES, ENDPOINTS, count, get},

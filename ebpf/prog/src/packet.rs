@@ -31,7 +31,7 @@ pub const PASS: i32 = TC_ACT_UNSPEC;
 /// could be any verdict, such as [`TUNNEL`].
 pub const REDIRECT: i32 = TC_ACT_REDIRECT as i32;
 /// A verdict that asks the program's entry point to tunnel the packet as its
-/// [`Way`](crate::encap::Way) describes. Encapsulation then has a single call site, so it costs
+/// [`Way`](crate::way::Way) describes. Encapsulation then has a single call site, so it costs
 /// stack and verifier work only once.
 pub const TUNNEL: i32 = 0x100;
 /// A verdict that asks the program's next step to send the packet out of the cluster, using the

@@ -4,6 +4,7 @@
 //! connection was opened. So replies pass, and removing a rule ends the connections that it
 //! allowed.
 
+pub mod check;
 pub mod connections;
 pub mod deny;
 mod recent;
@@ -18,54 +19,18 @@ use mesh_ebpf_core::{
     traffic::packet::{EXTERNAL, INBOUND, OUTBOUND},
 };
 
-use self::rules::{Query, also};
+use self::check::{AUDIT, also};
 use crate::{
     global::global,
     host_lo,
-    interface::{NO_LINK, peer},
     ip::{Family, Ip, shape},
     maps::{SERVICES, config, count, get},
     packet::{L3, settle, skb, zero},
+    peer::{self, NO_LINK},
     published, quote, traffic,
 };
 
-const AUDIT: u32 = policy::AUDIT as u32;
 const _: () = assert!(INBOUND == policy::INBOUND as u32 && OUTBOUND == policy::OUTBOUND as u32);
-
-/// The per-packet state that the steps of the network policy filter share.
-///
-/// It lives in a map, because the verifier does not track a map's contents. The verifier therefore
-/// walks each step once, instead of once for each possible state.
-#[repr(C)]
-pub struct Check {
-    query: Query,
-    /// The identity of the interface's task.
-    own: u64,
-    /// The peer's identity, if the peer is a [`peer::TASK`].
-    other: u64,
-    /// The packet's direction, and the bits of [`peer`].
-    bits: u32,
-    link: u32,
-    /// A constant of [`mod@relation`].
-    relation: u32,
-    /// A constant of [`connections::source`].
-    source: u32,
-    /// The direction whose rules forbid the connection, or 0 if it is allowed. [`AUDIT`] is set too
-    /// if the violation is only counted.
-    violation: u32,
-}
-
-impl Check {
-    #[inline(always)]
-    fn passes(&self) -> bool {
-        self.violation == 0 || self.violation & AUDIT != 0
-    }
-
-    #[inline(always)]
-    fn place(&self) -> u64 {
-        crate::interface::place(self.link, self.bits & !peer::FILTER_BITS)
-    }
-}
 
 global! {
     /// Checks a packet against network policy, and counts its connection. Returns 0 if the packet
@@ -114,7 +79,7 @@ fn count_violation<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
     }
 }
 
-/// Fills in [`Ip::observed`] and [`Check::relation`].
+/// Fills in [`Ip::observed`] and [`check::Check::relation`].
 #[inline(never)]
 fn read_connection<A: Family>(skb: *mut aya_ebpf::bindings::__sk_buff, ip: &mut Ip<A>) {
     let (protocol, is_parsed) = (ip.tuple.protocol, ip.is(shape::TRANSPORT));

@@ -10,23 +10,11 @@ use mesh_ebpf_core::{
 use crate::{
     encap, flows,
     global::global,
-    ip::{Family, Ip, shape},
+    ip::{Family, Ip, Refusal, shape},
     maps::count,
     packet::{L3, LOOPBACK, Verdict, header, ifindex, resize, to_link, turn_ethernet},
     translate::TCP_CHECKSUM,
 };
-
-/// Why a packet is refused.
-#[derive(Clone, Copy, PartialEq, Eq)]
-#[repr(u32)]
-pub enum Refusal {
-    /// The packet exceeds the path MTU.
-    TooBig = 0,
-    /// Nothing listens on the destination port.
-    Closed = 1,
-    /// No route leads to the destination.
-    NoRoute = 2,
-}
 
 /// The results of [`write_error`], besides 0 for a failure.
 const WRITTEN: u32 = 1;

@@ -6,13 +6,13 @@ use mesh_ebpf_abi::{Config, Counter};
 use mesh_ebpf_core::wire::EthHeader;
 
 use crate::{
-    encap::Way,
     errors, fib, host,
-    ip::{Family, Ip},
+    ip::{Family, Ip, Refusal},
     packet::{BY_FRAGMENTS, L3, REDIRECT, Verdict, header, segment, skb, to_link},
-    refuse::{self, Refusal},
+    refuse,
     route_cache::Key,
     routed,
+    way::Way,
 };
 
 /// The result of [`redirect`] if the packet is on its way.

@@ -16,14 +16,15 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    encap::{self, Way},
-    interface::{self, peer},
+    interface,
     ip::{Family, Ip},
     ipv6,
     maps::{ADDRESSES, ENDPOINTS, count, get},
     packet::{L3, Verdict, to_peer},
+    peer,
     refuse::oversize,
     translate,
+    way::{Way, mesh_mtu},
 };
 
 /// Looks up an externally routed IPv6 address. Returns the endpoint id of the task interface
@@ -87,7 +88,7 @@ pub fn deliver<A: Family>(
     if endpoint.ifindex != 0 {
         return to_local(ctx, config, ip, id, endpoint);
     }
-    let mtu = encap::mesh_mtu(config, endpoint);
+    let mtu = mesh_mtu(config, endpoint);
     if let Some(verdict) = oversize(ctx, config, ip, mtu, endpoint.flags & EP_ENCRYPTED != 0) {
         return verdict;
     }

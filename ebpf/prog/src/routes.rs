@@ -18,10 +18,10 @@ use mesh_ebpf_core::{
 use crate::{
     flood,
     global::global,
-    interface::peer,
     ip::{Family, Ip},
     maps::{ADDRESSES, ENDPOINTS, PORTS, ROUTES, config, get},
     packet::{ifindex, read, write},
+    peer,
 };
 
 #[inline(always)]

@@ -23,7 +23,7 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    encap::{self, ENCAP_V6, Way},
+    encap::{self, ENCAP_V6},
     encode,
     esp::offload,
     fib, host,
@@ -35,6 +35,7 @@ use crate::{
         send_to_self, write,
     },
     translate::{TCP_CHECKSUM, UDP_CHECKSUM},
+    way::Way,
 };
 
 /// The offset of a fragment's payload.

@@ -5,9 +5,8 @@ use mesh_ebpf_abi::{Counter, RESOLVER_PORT};
 use mesh_ebpf_core::wire::{EthHeader, PROTOCOL_TCP, PROTOCOL_UDP};
 
 use crate::{
-    ip::{Family, Head, shape},
+    ip::{End, Family, Head, shape},
     packet::{L3, PASS, Verdict, carries, pull, read},
-    translate::End,
 };
 
 /// The resolver's address in every task.

@@ -6,11 +6,12 @@ use mesh_ebpf_abi::Counter;
 use mesh_ebpf_core::wire::EthHeader;
 
 use crate::{
-    flood, host,
-    interface::{self, peer},
-    ip::{Family, Work, shape},
+    flood, host, interface,
+    ip::{Family, shape},
     maps::{PORTS, get},
     packet::{L3, PASS, Verdict, carries, ifindex, pull, read, skb},
+    peer,
+    work::Work,
 };
 
 /// The link by which the packet entered this host, or 0 if the host is its source.

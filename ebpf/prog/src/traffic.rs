@@ -31,11 +31,11 @@ use mesh_ebpf_core::{
 use crate::{
     flows,
     global::global,
-    interface::{NO_LINK, peer},
     ip::{Family, Ip, shape},
     local,
     maps::{ADDRESSES, SERVICES, get},
     packet::{L3, settle, zero},
+    peer::{self, NO_LINK},
     published, quote,
     scratch::{self, Slots},
 };
@@ -71,7 +71,7 @@ struct Sighting {
 
 global! {
     /// Counts the connection that a packet belongs to. The argument `place` comes from
-    /// [`place`](crate::interface::place). It combines the interface's index, the packet's
+    /// [`place`](crate::peer::place). It combines the interface's index, the packet's
     /// direction and the kind of peer at the connection's other end.
     pub fn observe(ctx, ip: &mut Ip<A>; place: u64, own: u64, other: u64)
     = try_observe as traffic_observe4, traffic_observe6

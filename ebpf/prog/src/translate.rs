@@ -11,20 +11,13 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    ip::{Family, Ip},
+    ip::{End, Family, Ip},
     packet::{header, settle},
 };
 
 /// The offsets of the checksums in their headers.
 pub const TCP_CHECKSUM: usize = 16;
 pub const UDP_CHECKSUM: usize = 6;
-
-/// Selects a packet's source or its destination.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    Source,
-    Destination,
-}
 
 /// Rewrites the source or destination address and port of a packet that [has ports](Ip::has_ports).
 #[inline(always)]

@@ -16,17 +16,16 @@ use mesh_ebpf_core::{
 
 use crate::{
     balance::{backend_in, is_empty, pick, slot_avoiding},
-    encap::Way,
     flows,
     global::{self, global},
-    interface::{self, peer},
-    ip::{Family, Ip},
+    interface,
+    ip::{Change, End, Family, Ip, Refusal},
     maps::{ADDRESSES, ENDPOINTS, SERVICES, VIP_CLIENTS, count, get},
     packet::{Verdict, header, ifindex, to_link, to_peer, zero},
-    quote,
-    refuse::{self, Refusal, oversize},
-    source_ports,
-    translate::{self, End},
+    peer, quote,
+    refuse::{self, oversize},
+    source_ports, translate,
+    way::Way,
 };
 
 /// Handles a packet to the gateway's MAC, which must be for a VIP or be a ping of the gateway. It
@@ -271,7 +270,7 @@ fn try_error_to_client<A: Family>(ctx: &TcContext, vni: u32) -> u32 {
     let Some(quoted) = quote::read_own::<A>(ctx) else { return 0 };
     let key = flow::key_any(FLOW_VIP_REPLY, vni, &icmp::reversed(&quoted));
     let Some(entry) = flows::find(&key, flows::now()) else { return 0 };
-    if A::translate_error(ctx, &quote::Change::of(End::Source, entry.value())).is_none() {
+    if A::translate_error(ctx, &Change::of(End::Source, entry.value())).is_none() {
         return 0;
     }
     count(Counter::IcmpRelayed);

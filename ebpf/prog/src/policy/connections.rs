@@ -21,12 +21,12 @@ use mesh_ebpf_core::{
     wire::PROTOCOL_TCP,
 };
 
-use super::rules::also;
+use super::check::also;
 use crate::{
     flows, host,
-    interface::peer,
     ip::{Family, Ip},
     packet::{settle, zero},
+    peer,
 };
 
 type Table = LruHashMap<ConnectionKey, Connection>;

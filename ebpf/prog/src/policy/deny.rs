@@ -15,10 +15,11 @@ use mesh_ebpf_core::{
 use super::connections::source;
 use crate::{
     flows,
-    interface::{NO_LINK, peer},
-    ip::{Family, Ip, Work},
+    ip::{Family, Ip},
     packet::{LOOPBACK, Verdict, skb, to_ingress, to_link},
+    peer::{self, NO_LINK},
     refuse,
+    work::Work,
 };
 
 /// The provisional drop reason for any packet that network policy denies. [`run`] then replaces it

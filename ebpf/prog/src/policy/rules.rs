@@ -7,15 +7,11 @@ use aya_ebpf::{
 };
 use mesh_ebpf_abi::policy::{
     POLICIES_CAPACITY, Policy, RESOLVED_CAPACITY, RULES_CAPACITY, Resolved, ResolvedKey, RuleKey,
-    peer, port_words,
+    peer,
 };
-use mesh_ebpf_core::{
-    family::{Address, V6},
-    policy::SECOND_NS,
-    traffic::packet::OUTBOUND,
-};
+use mesh_ebpf_core::{policy::SECOND_NS, traffic::packet::OUTBOUND};
 
-use super::AUDIT;
+use super::check::{AUDIT, Query, also};
 use crate::{
     flows,
     global::argument,
@@ -43,60 +39,7 @@ static POLICY_RESOLVED: LruHashMap<ResolvedKey, Resolved> =
 #[map]
 static POLICY_CACHE: PerCpuArray<[u64; 4]> = PerCpuArray::with_max_entries(1 << CACHE_BITS, 0);
 
-/// A connection to check against the rules of one of its two ends.
-#[repr(C)]
-pub struct Query {
-    /// The identity of the end whose rules apply.
-    pub workload: u64,
-    /// The peer's identity, or 0.
-    pub peer: u64,
-    /// The peer's address. An IPv4 address is stored in its IPv4-mapped form.
-    address: V6,
-    /// [`peer::IPV4`] or [`peer::IPV6`], or 0 if rules for address ranges and DNS names do not
-    /// apply to this peer.
-    pub address_kind: u64,
-    /// The protocol and the server's port, encoded as the first word of [`port_words`].
-    port: u64,
-    /// A copy of the workload's entry in `POLICIES`. [`violation`] sets this field, so callers need
-    /// not.
-    pub policy: Policy,
-    /// The direction in which the connection was opened.
-    pub direction: u32,
-    /// The bits of [`also`].
-    pub also: u32,
-    /// If a rule for a DNS name allowed the connection, the id of that name, and otherwise 0.
-    /// [`violation`] updates it.
-    pub name: u32,
-}
-
-/// Flags for additional ways in which a connection may be allowed.
-pub mod also {
-    /// The connection's peer is this node itself, so rules that allow the node, such as `own-node`,
-    /// match.
-    pub const NODE: u32 = 1;
-    /// The connection's peer may be this node itself. If its address is one of the host's
-    /// addresses, this flag acts like [`NODE`].
-    pub const NODE_IF_LOCAL: u32 = 2;
-    /// Rules for DNS names match even if the DNS answer has expired. This flag is for checking
-    /// connections that are already open.
-    pub const EXPIRED_NAMES: u32 = 4;
-    /// Allows the connection if the workload has no entry in `POLICIES`. Without this bit, a
-    /// missing entry denies all the workload's connections.
-    pub const NO_POLICY: u32 = 8;
-}
-
 impl Query {
-    #[inline(always)]
-    pub fn set_port(&mut self, protocol: u8, port_be: u16) {
-        [self.port, _] = port_words(protocol, port_be);
-    }
-
-    #[inline(always)]
-    pub fn set_address<A: Address>(&mut self, address: A) {
-        self.address = V6::narrow(address.wide());
-        self.address_kind = if A::IS_V6 { peer::IPV6 } else { peer::IPV4 };
-    }
-
     #[inline(always)]
     fn allows(&mut self, kind: u64, first: u64, second: u64) -> bool {
         settle(self);
