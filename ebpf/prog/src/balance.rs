@@ -1,4 +1,4 @@
-//! Choosing the backend of a new flow, and counting each backend's flows.
+//! Choosing the backend of a new flow.
 
 use aya_ebpf::{macros::map, maps::Array};
 use mesh_ebpf_abi::{
@@ -9,7 +9,7 @@ use mesh_ebpf_core::{balance, family::Address, hash};
 
 use crate::{
     affinity, flows,
-    maps::{EXPIRED, LOADS, MAGLEV, NO_EXIST, SERVICES, TURNS, add, get},
+    maps::{EXPIRED, LOADS, MAGLEV, SERVICES, TURNS, add, get},
 };
 
 const SILENT_CAPACITY: u32 = 1024;
@@ -139,43 +139,4 @@ fn least_loaded(service: &Service, start: u32) -> u32 {
         }
     }
     best
-}
-
-/// Adds a new flow to a backend's total in `LOADS`. If the backend has no entry yet, it is created
-/// from `none`, which must be all zeros.
-#[inline(always)]
-pub fn began(endpoint: &u64, none: &Load) {
-    let load = LOADS.get_ptr_mut(endpoint).or_else(|| {
-        // Ignore a failure. Either another CPU has just created the entry, or the map is full and
-        // the backend's flows are not counted.
-        let _ = LOADS.insert(endpoint, none, NO_EXIST);
-        LOADS.get_ptr_mut(endpoint)
-    });
-    if let Some(load) = load {
-        // SAFETY: RCU keeps the entry alive for the program's run.
-        add(unsafe { &raw mut (*load).total }, 1);
-    }
-}
-
-/// Records that a flow of the backend became established.
-#[inline(always)]
-pub fn opened(endpoint: &u64) {
-    if let Some(load) = LOADS.get_ptr_mut(endpoint) {
-        // SAFETY: RCU keeps the entry alive for the program's run.
-        add(unsafe { &raw mut (*load).open }, 1);
-    }
-}
-
-/// Records that an established flow of the backend ended.
-#[inline(always)]
-pub fn closed(endpoint: &u64) {
-    let Some(load) = LOADS.get_ptr_mut(endpoint) else { return };
-    // The count may already be 0, because the flow may be older than the `LOADS` entry.
-    //
-    // SAFETY: RCU keeps the entry alive for the program's run.
-    unsafe {
-        if (*load).open != 0 {
-            add(&raw mut (*load).open, 1u64.wrapping_neg());
-        }
-    }
 }

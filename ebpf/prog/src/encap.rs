@@ -24,15 +24,14 @@ use mesh_ebpf_core::{
 
 use crate::{
     device,
-    esp::shortcut,
+    esp::{OVERSIZED, shortcut},
     fib::NextHop,
     frame::Frame,
-    host,
     ip::Family,
     ipv6::{Header, add_to_sum},
     maps::{ENDPOINTS, NODES, count, get},
     packet::{
-        BY_FRAGMENTS, ENCRYPT, L3, L4, L4_V6, SPLIT, Verdict, header, segment, to_link, write,
+        BY_FRAGMENTS, ENCRYPT, L3, L4, L4_V6, SPLIT, Verdict, header, mark, segment, to_link, write,
     },
     way::Way,
 };
@@ -41,9 +40,6 @@ use crate::{
 pub const ENCAP: usize = ENCAP_LEN_V4 as usize;
 /// The distance from the outer IP header to the inner IP header, over IPv6.
 pub const ENCAP_V6: usize = ENCAP_LEN_V6 as usize;
-/// The `tc_index` of a frame that exceeds the tunnel's MTU. It tells `to_tap` to leave the frame to
-/// the packet process, which can fragment the outer packet.
-pub const OVERSIZED: u32 = 0x6d66;
 
 /// The largest frame that fits in one outer IP packet. It leaves room for ESP's headers, and for
 /// the extra header needed to pass through a relay node.
@@ -142,7 +138,7 @@ fn make_room(ctx: &TcContext, config: &Config, way: &Way, len: usize, flags: u64
 #[inline(always)]
 fn to_neighbour<A: Family>(ctx: &TcContext, config: &Config, next_hop: A) -> Verdict {
     // The mark lets `to_uplink` skip its look-ups.
-    host::mark(ctx);
+    mark(ctx);
     NextHop::new(next_hop).send(config.uplink_ifindex)
 }
 

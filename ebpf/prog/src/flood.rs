@@ -13,11 +13,9 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use mesh_ebpf_abi::{
-    ADDR_GATEWAY, AddrKey, Counter, EP_FILTERED, Endpoint, PORT_FILTERED, PORT_LOCAL, PORT_OPEN,
-    PORT_ROUTER, Port, list,
+    Counter, EP_FILTERED, Endpoint, PORT_FILTERED, PORT_LOCAL, PORT_OPEN, PORT_ROUTER, Port, list,
 };
 use mesh_ebpf_core::{
-    family::{Address, V6},
     guard,
     mac::{self, Mac},
     wire::{PROTOCOL_UDP, is_extension},
@@ -25,13 +23,14 @@ use mesh_ebpf_core::{
 
 use self::progress::{Flood, audience};
 use crate::{
-    encode, flows,
+    flows,
     global::global,
     interface,
     ip::{Family, Ip},
-    maps::{ADDRESSES, ENDPOINTS, count, get},
-    packet::{INGRESS, Verdict, ifindex, settle, skb, write, zero},
-    peer, routes,
+    maps::{ENDPOINTS, count, get},
+    packet::{INGRESS, Verdict, encode, ifindex, settle, skb, write, zero},
+    peer,
+    routes::{self, is_group, is_sender},
     work::Work,
 };
 
@@ -50,21 +49,6 @@ static MULTICAST_DUE: Array<u64> = Array::with_max_entries(SENDERS, 0);
 pub fn is_copy(ctx: &TcContext) -> bool {
     // SAFETY: the context is valid for the program's run.
     unsafe { (*skb(ctx)).mark == COPY_MARK }
-}
-
-/// Whether an address is a multicast address, or one of the network's broadcast addresses.
-#[inline(always)]
-pub fn is_group<A: Address>(vni: u32, address: A) -> bool {
-    let key = AddrKey { vni: vni | list::VNI, addr: address.wide() };
-    address.is_group()
-        || !A::IS_V6 && get!(ADDRESSES, &key).is_some_and(|it| it.kind == ADDR_GATEWAY)
-}
-
-/// Whether the source may be that of an endpoint's multicast. Programs send from their link-local
-/// address to the groups of the link, such as that of mDNS.
-#[inline(always)]
-pub fn is_sender<A: Address>(own: A, source: A) -> bool {
-    own != A::NONE && (source == own || A::IS_V6 && V6::narrow(source.wide()).is_link_local())
 }
 
 /// Handles a task's packet to a broadcast or multicast MAC.

@@ -14,8 +14,8 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    balance,
     global::{self, argument},
+    loads,
     maps::{
         NO_EXIST, count,
         flow_tables::{established, lru, whole},
@@ -279,7 +279,7 @@ fn mark(established: bool, key: &FlowKey, state: u16) {
 fn establish(key: &FlowKey, value: &Flow) -> bool {
     let entered = established::insert(key, value, NO_EXIST);
     if entered.is_ok() && is_counted(key.kind, value.base.state) {
-        balance::opened(&value.base.endpoint);
+        loads::opened(&value.base.endpoint);
     }
     matches!(entered, Ok(()) | Err(EXISTS))
 }
@@ -289,7 +289,7 @@ fn establish(key: &FlowKey, value: &Flow) -> bool {
 #[inline(always)]
 fn retire(key: &FlowKey, value: &FlowValue) {
     if established::remove(key) && is_counted(key.kind, value.state) {
-        balance::closed(&value.endpoint);
+        loads::closed(&value.endpoint);
     }
 }
 
@@ -425,7 +425,7 @@ pub fn create<const KIND: u8>(
     }
     count(Counter::FlowNew);
     if own.base.state & FLOW_STATE_COUNTED != 0 {
-        balance::began(&own.base.endpoint, no_load);
+        loads::began(&own.base.endpoint, no_load);
     }
     Ok(own.base.client_port_be)
 }

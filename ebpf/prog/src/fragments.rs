@@ -29,12 +29,12 @@ use mesh_ebpf_core::mac::{self, Mac};
 
 use self::datagram::{Datagram, Entry, Key, Origin, exit, role};
 use crate::{
-    encode, flows,
+    flows,
     ip::{Family, Ip, shape},
     maps::{ENDPOINTS, NO_EXIST, config, count, get, load},
     packet::{
-        FOLLOW, L3, LOOPBACK, PASS, REDIRECT, ROUTE, TUNNEL, Verdict, add_ethernet, opaque, read,
-        resize, send_to_self, settle, to_ingress, to_peer, write,
+        FOLLOW, L3, LOOPBACK, PASS, REDIRECT, ROUTE, TUNNEL, Verdict, add_ethernet, encode, opaque,
+        read, resize, send_to_self, settle, to_ingress, to_peer, write,
     },
     work::Work,
 };

@@ -2,8 +2,8 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    Config, Counter, EP_ENCRYPTED, Endpoint, PORT_FILTERED, PORT_GATEWAY, PORT_LOCAL, PORT_OPEN,
-    PORT_ROUTES, Port,
+    Config, Counter, EP_ENCRYPTED, PORT_FILTERED, PORT_GATEWAY, PORT_LOCAL, PORT_OPEN, PORT_ROUTES,
+    Port,
 };
 use mesh_ebpf_core::{
     guard,
@@ -134,7 +134,7 @@ fn unicast<A: Family>(
         return Err(Counter::DropNoEndpoint);
     }
     if endpoint.ifindex != 0 {
-        return to_local(ctx, config, port, ip, endpoint);
+        return vip::to_local(ctx, config, port, ip, endpoint);
     }
     let mtu = guard::path_mtu(port.mtu, endpoint.mtu);
     if let Some(verdict) = oversize(ctx, config, ip, mtu, endpoint.flags & EP_ENCRYPTED != 0) {
@@ -143,19 +143,4 @@ fn unicast<A: Family>(
     count(Counter::ToTunnel);
     let src = Mac::new(mac::ENDPOINT, port.endpoint);
     way.lead(port.vni, dst, src, endpoint, ip, mtu)
-}
-
-/// Delivers a packet to an endpoint on this node.
-#[inline(always)]
-pub fn to_local<A: Family>(
-    ctx: &TcContext,
-    config: &Config,
-    port: &Port,
-    ip: &mut Ip<A>,
-    endpoint: &Endpoint,
-) -> Verdict {
-    count(Counter::ToLocal);
-    vip::to_client(ctx, endpoint.ifindex, port.vni, ip)?;
-    interface::received(ctx, ip, endpoint, ip.sender(), port.identity)?;
-    to_peer(ctx, config, endpoint.ifindex)
 }

@@ -3,28 +3,28 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    CONFIG_BEHIND_NAT, Config, Counter, ENCRYPTED_VXLAN_PORT, FLOW_MESH_REPLY, FLOW_SELF,
-    FLOW_SELF_REPLY, FlowKey, FlowValue, NODE_PORTS, PORT_INGRESS, PORT_LOCAL, PORT_MASQUERADED6,
-    PORT_ROUTED, Port, Published,
+    CONFIG_BEHIND_NAT, Config, Counter, ENCRYPTED_VXLAN_PORT, FLOW_MESH_REPLY, FLOW_SELF, FlowKey,
+    FlowValue, NODE_PORTS, PORT_INGRESS, PORT_LOCAL, PORT_MASQUERADED6, PORT_ROUTED, Port,
+    Published,
 };
 use mesh_ebpf_core::{
     family::{Address, V6},
     flow, guard,
-    mac::{self, Mac},
     wire::{PROTOCOL_TCP, PROTOCOL_UDP, is_extension},
 };
 
 use crate::{
     errors, flows,
     global::{self, global},
-    host_lo, interface,
+    interface,
     ip::{End, Family, Ip, Refusal, shape},
     local,
-    maps::{ENDPOINTS, NODES, VTEPS, count, get},
+    maps::{NODES, VTEPS, count, get},
     mesh::{FROM_HERE, ingress},
-    packet::{self, L3, PASS, ROUTE, Verdict, ifindex, to_link, to_peer, zero},
+    packet::{self, L3, PASS, ROUTE, Verdict, ifindex, to_link, zero},
     peer, published,
     refuse::{self, oversize},
+    reply::leave,
     routed, translate,
     way::Way,
 };
@@ -188,35 +188,6 @@ fn send_out<A: Family>(
     let ingress = get!(NODES, &node).ok_or(Counter::DropNoNode)?;
     count(Counter::ToTunnel);
     way.back(config, node, ingress, port.endpoint, ip, guard::path_mtu(port.mtu, ingress.mtu))
-}
-
-/// Handles a reply from a published port's backend, on the node that the client connected to. The
-/// reply leaves the cluster, unless the client is a local task or this host.
-#[inline(always)]
-pub fn leave<A: Family>(ctx: &TcContext, config: &Config, ip: &mut Ip<A>) -> Verdict {
-    count(Counter::MeshOut);
-    if ip.tuple.src != ip.tuple.dst {
-        return Ok(ROUTE);
-    }
-    let now = flows::now();
-    let flags = ip.tcp_flags;
-    let key = ip.key(FLOW_SELF_REPLY, 0);
-    let entry = flows::find(key, now).ok_or(Counter::DropMesh)?;
-    let value = entry.value();
-    let (client, port_be, id) = (A::narrow(value.addr), value.client_port_be, value.endpoint);
-    let called = A::narrow(flow::called_address(key, value));
-    entry.advance(key, true, flags, now);
-    if id == 0 {
-        return host_lo::deliver(ctx, ip, called, client, port_be);
-    }
-    let endpoint = get!(ENDPOINTS, &id).ok_or(Counter::DropNoEndpoint)?;
-    if endpoint.ifindex == 0 {
-        return Err(Counter::DropNoEndpoint);
-    }
-    translate::end(ctx, ip, End::Destination, client, port_be)?;
-    translate::ethernet(ctx, Mac::new(mac::ENDPOINT, id), Mac::GATEWAY)?;
-    interface::received(ctx, ip, endpoint, peer::OWN_PORT, 0)?;
-    to_peer(ctx, config, endpoint.ifindex)
 }
 
 /// Handles a packet that a local task or this host sends to one of this node's published ports.

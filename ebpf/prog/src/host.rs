@@ -18,41 +18,10 @@ use crate::{
     fib, flows,
     ip::{Family, Ip},
     local,
-    maps::{count, get},
+    maps::{POLICY_NETNS, count, get},
     packet::{PASS, Verdict, ifindex, read},
-    policy::connections::POLICY_NETNS,
     published,
 };
-
-/// The `tc_index` that marks packets sent by mesh's BPF programs. The egress program does not clear
-/// it, because the packet may pass that program twice: on a VLAN, and on the link below it.
-const MESH_INDEX: u32 = 0x6d65;
-
-/// Marks a packet as sent by mesh's BPF programs, so that [`leaves`] does not record it as one of
-/// the host's flows.
-#[inline(always)]
-pub fn mark(ctx: &TcContext) {
-    // SAFETY: the context is valid for the program's run.
-    unsafe { (*ctx.skb.skb).tc_index = MESH_INDEX };
-}
-
-/// Clears the "sent by mesh" [`mark`] on an incoming packet, where it cannot be trusted. The mark
-/// is stored in `tc_index`, which survives a veth. So another node on this machine, or a task's own
-/// tc filter, may have set it.
-#[inline(always)]
-pub fn unmark(ctx: &TcContext) {
-    if is_marked(ctx) {
-        // SAFETY: the context is valid for the program's run.
-        unsafe { (*ctx.skb.skb).tc_index = 0 };
-    }
-}
-
-/// Whether mesh's BPF programs sent this outgoing packet.
-#[inline(always)]
-pub fn is_marked(ctx: &TcContext) -> bool {
-    // SAFETY: the context is valid for the program's run.
-    unsafe { (*ctx.skb.skb).tc_index == MESH_INDEX }
-}
 
 /// Records the flow of a packet that the host sends, if its source port is also a published port.
 /// The replies would otherwise be mistaken for clients of that port.

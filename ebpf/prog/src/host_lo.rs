@@ -5,19 +5,15 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{Config, FLOW_SELF, PUBLISHED_OUTSIDE, Published};
-use mesh_ebpf_core::{
-    family::{Address, V6},
-    mac::Mac,
-    wire::{EthHeader, PROTOCOL_TCP, TCP_ACK, TCP_SYN},
-};
+use mesh_ebpf_core::wire::{EthHeader, PROTOCOL_TCP, TCP_ACK, TCP_SYN};
 
 use crate::{
     flows, gateway, host, interface,
-    ip::{End, Family, Ip, shape},
+    ip::{Family, shape},
     local,
     maps::config,
-    packet::{L3, LOOPBACK, PASS, Verdict, carries, pull, pull_for_head, read, to_ingress, zero},
-    published, translate,
+    packet::{L3, PASS, Verdict, carries, pull, pull_for_head, read},
+    published,
     work::Work,
 };
 
@@ -47,42 +43,16 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, .. }: &mut Work<A>) -> Ve
     gateway::from_here(ctx, config, ip, way, published, 0, node)
 }
 
-/// Returns an address of this node. It stands in for the loopback address when a host program
-/// connects to a published port on `localhost`.
-#[inline(always)]
-pub fn own<A: Address>(config: &Config) -> A {
-    A::narrow(if A::IS_V6 { V6::of_node(config.node).wide() } else { config.own.wide() })
-}
-
 /// Maps `called`, the address that the host connected to, to an address of this node. Only a
 /// loopback address changes. Returns the unspecified address if the published port does not answer
 /// at `called`.
 #[inline(always)]
 fn address<A: Family>(ctx: &TcContext, config: &Config, published: &Published, called: A) -> A {
     if called.is_loopback() {
-        if published.flags & PUBLISHED_OUTSIDE == 0 { own(config) } else { A::NONE }
+        if published.flags & PUBLISHED_OUTSIDE == 0 { local::own(config) } else { A::NONE }
     } else if local::answers(ctx, called) {
         called
     } else {
         A::NONE
     }
-}
-
-/// Delivers a reply from a published port to the host program that connected to it. The source is
-/// rewritten to `called`, the address that the program connected to. The destination is rewritten
-/// to `client` and `port_be`.
-#[inline(always)]
-pub fn deliver<A: Family>(
-    ctx: &TcContext,
-    ip: &mut Ip<A>,
-    called: A,
-    client: A,
-    port_be: u16,
-) -> Verdict {
-    let sport_be = ip.tuple.sport_be;
-    translate::end(ctx, ip, End::Source, called, sport_be)?;
-    translate::end(ctx, ip, End::Destination, client, port_be)?;
-    interface::received_by_host(ctx, ip)?;
-    translate::ethernet(ctx, Mac(zero()), Mac(zero()))?;
-    to_ingress(LOOPBACK)
 }

@@ -5,20 +5,15 @@
 //! continues as if the BPF programs had made that choice.
 
 use aya_ebpf::programs::TcContext;
-use mesh_ebpf_abi::{Config, Counter, IPVS_MAC, PUBLISHED_IPVS, Published};
-use mesh_ebpf_core::{
-    mac::{self, Mac},
-    wire::EthHeader,
-};
+use mesh_ebpf_abi::{Config, IPVS_MAC, PUBLISHED_IPVS, Published};
+use mesh_ebpf_core::mac::Mac;
 
 use crate::{
     ip::{Family, Ip},
     local,
-    maps::{IPVS, config, get},
-    mesh,
-    packet::{L3, Verdict, carries, pull, read, to_peer},
-    published, translate,
-    work::Work,
+    maps::{IPVS, get},
+    packet::{Verdict, to_peer},
+    translate,
 };
 
 /// Returns the link to IPVS if IPVS should balance this packet. The destination must be an IPv4
@@ -42,28 +37,4 @@ pub fn divert(ctx: &TcContext, config: &Config, link: u32) -> Verdict {
     const INNER: Mac = Mac::new(IPVS_MAC[0], 0);
     translate::ethernet(ctx, INNER, Mac::GATEWAY)?;
     to_peer(ctx, config, link)
-}
-
-#[inline(always)]
-pub fn from_ipvs<A: Family>(ctx: &TcContext, Work { ip, way, .. }: &mut Work<A>) -> Verdict {
-    if A::IS_V6 {
-        return Err(Counter::DropEtherType);
-    }
-    pull(ctx, L3 + A::PARSED);
-    let eth: EthHeader = read(ctx, 0).ok_or(Counter::DropMalformed)?;
-    if !carries::<A>(&eth) {
-        return Err(Counter::DropEtherType);
-    }
-    let dst = Mac::from_words(eth.dst);
-    if dst.kind() != mac::MESH_FORWARD {
-        // The frame names no backend, so it is a rejection from IPVS's namespace: IPVS has no
-        // backend, or has lost its configuration. Drop it, because a reset would end connections
-        // that can continue once IPVS is configured again.
-        return Err(Counter::DropNoBackend);
-    }
-    ip.parse(ctx, L3)?;
-    let published = published::called(&ip.tuple, 0)
-        .filter(|_| ip.has_ports() && local::answers(ctx, ip.tuple.dst));
-    let published = published.ok_or(Counter::DropMesh)?;
-    mesh::ingress::<A, { mesh::FROM_IPVS }>(ctx, config()?, ip, way, published, dst.id())
 }

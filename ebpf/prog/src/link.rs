@@ -29,8 +29,8 @@ use crate::{
     maps::{VTEPS, config, get},
     mesh,
     packet::{
-        L3, L3_DEVICE, PASS, Verdict, add_ethernet, carries, ifindex, is_ipv6, is_to_host, pull,
-        pull_for_head, read, skb, vlan, zero,
+        L3, L3_DEVICE, PASS, Verdict, add_ethernet, carries, ifindex, is_ipv6, is_marked,
+        is_to_host, pull, pull_for_head, read, skb, vlan, zero,
     },
     published, routed,
     work::Work,
@@ -245,7 +245,7 @@ fn check_tunnel_ports<A: Family>(
 /// to the host and not to the service.
 #[inline(always)]
 pub fn to_link<const AT: usize>(ctx: &TcContext) -> Verdict {
-    if host::is_marked(ctx) {
+    if is_marked(ctx) {
         return Ok(PASS);
     }
     if is_ipv6(ctx) { leaves::<V6, AT>(ctx) } else { leaves::<u32, AT>(ctx) }

@@ -10,7 +10,10 @@
 
 use aya_ebpf::{maps::lpm_trie::Key, programs::TcContext};
 use mesh_ebpf_abi::{ADDR_ANSWERS, Addr, Config};
-use mesh_ebpf_core::{family::Address, guard};
+use mesh_ebpf_core::{
+    family::{Address, V6},
+    guard,
+};
 
 use crate::{
     fib::{self, FORWARDING_OFF, NOT_FORWARDED},
@@ -83,4 +86,11 @@ fn try_ask<A: Family>(ctx: &TcContext, &mut [src, dst]: &mut [A; 2], link: u32) 
         result = fib::lookup(skb, config.uplink_ifindex, src, dst, 0).result;
     }
     u32::from(result == NOT_FORWARDED || (listed && result == FORWARDING_OFF))
+}
+
+/// Returns an address of this node. It stands in for the loopback address when a host program
+/// connects to a published port on `localhost`.
+#[inline(always)]
+pub fn own<A: Address>(config: &Config) -> A {
+    A::narrow(if A::IS_V6 { V6::of_node(config.node).wide() } else { config.own.wide() })
 }

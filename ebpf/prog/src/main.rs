@@ -24,6 +24,7 @@ mod flows;
 mod forwarders;
 mod fragments;
 mod frame;
+mod from_ipvs;
 mod from_task;
 mod gateway;
 mod global;
@@ -35,6 +36,7 @@ mod ipv4;
 mod ipv6;
 mod ipvs;
 mod link;
+mod loads;
 mod local;
 mod maps;
 mod mesh;
@@ -47,6 +49,7 @@ mod probe;
 mod published;
 mod quote;
 mod refuse;
+mod reply;
 mod route;
 mod route_cache;
 mod routed;
@@ -82,8 +85,8 @@ use crate::{
     link::{CLIENT, UNDERLAY},
     maps::{config, count},
     packet::{
-        DECRYPT, FLOOD, FOLLOW, L3, L3_DEVICE, REMAINDER, REPLAY, ROUTE, SPLIT, TUNNEL, Verdict,
-        carries, is_ipv6,
+        DECRYPT, DROP, FLOOD, FOLLOW, L3, L3_DEVICE, REMAINDER, REPLAY, ROUTE, SPLIT, TUNNEL,
+        carries, encode, is_ipv6, unmark,
     },
     trace::traced,
     way::Way,
@@ -173,7 +176,7 @@ step!(copy = flood::run);
 /// that the stack frames of the two do not add up.
 #[inline(always)]
 fn with_work(ctx: &TcContext, steps: impl FnOnce(*mut __sk_buff, &mut Work<V6>) -> i32) -> i32 {
-    host::unmark(ctx);
+    unmark(ctx);
     let skb = ctx.skb.skb;
     let Some(mut work) = scratch::claim(&PACKETS) else { return encode(Err(Counter::DropHelper)) };
     work.datagram.role = role::NONE;
@@ -221,18 +224,6 @@ fn route<A: Family>(skb: *mut __sk_buff, Work { ip, way, .. }: &mut Work<A>) -> 
 fn leave(skb: *mut __sk_buff, way: &Way) -> i32 {
     encode(config().and_then(|config| encapsulate(&TcContext::new(skb), config, way)))
 }
-
-/// Packs a verdict into one integer, because a BPF function can return only one register.
-#[inline(always)]
-fn encode(verdict: Verdict) -> i32 {
-    match verdict {
-        Ok(action) => action,
-        Err(reason) => DROP + reason as i32,
-    }
-}
-/// A drop verdict is encoded as this value plus the `Counter` of its reason. Negative numbers
-/// cannot be used for drops, because [`packet::PASS`] is negative.
-const DROP: i32 = 0x1000;
 
 /// Converts an encoded verdict to a tc action, and counts drops.
 #[inline(always)]
@@ -317,7 +308,7 @@ pub fn to_bare(ctx: TcContext) -> i32 {
 /// Ingress of the link to IPVS.
 #[classifier]
 pub fn from_ipvs(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_IPVS, decided_by!(ctx, ipvs::from_ipvs, false))
+    traced!(ctx, AT_FROM_IPVS, decided_by!(ctx, from_ipvs::run, false))
 }
 
 /// Egress of a task's `lo`.

@@ -15,6 +15,7 @@ use mesh_ebpf_abi::{
     AFFINITY_CAPACITY, Addr, AddrKey, AddrValue, Affinity, AffinityKey, BindingKey,
     COUNTERS_CAPACITY, Config, Counter, ENDPOINTS_CAPACITY, Endpoint, Load, Node, Port, Published,
     PublishedKey, Route, SHARED_PORTS_CAPACITY, Service, TURNS_CAPACITY, VIP_CLIENTS_CAPACITY,
+    policy::POLICIES_CAPACITY,
 };
 
 /// The capacity of the maps that user space fills. Entries are allocated on demand.
@@ -63,6 +64,9 @@ pub static ROUTES: LpmTrie<AddrKey, Route> = LpmTrie::with_max_entries(RECORDS, 
 #[map]
 pub static FIXED_MACS: HashMap<u64, [u16; 3]> =
     HashMap::with_max_entries(ATTACHED, BPF_F_NO_PREALLOC);
+#[map]
+pub static POLICY_NETNS: HashMap<u32, i32> =
+    HashMap::with_max_entries(POLICIES_CAPACITY, BPF_F_NO_PREALLOC);
 #[map]
 pub static CONFIG: Array<Config> = Array::with_max_entries(1, 0);
 #[map]

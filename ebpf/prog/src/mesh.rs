@@ -28,9 +28,8 @@ use crate::{
     encap::strip,
     errors, flows,
     frame::{DIRECT, ENCRYPTED, Frame, sender},
-    gateway::leave,
     global::{self, global},
-    host, host_lo, interface,
+    host, interface,
     ip::{End, Family, Ip, Refusal, shape},
     ipvs, local,
     maps::{ENDPOINTS, NODES, PUBLISHED, SERVICES, count, get},
@@ -39,6 +38,7 @@ use crate::{
     policy::deny::{needs_device, reply_needs_device},
     published, quote,
     refuse::{self, oversize},
+    reply::leave,
     routed, scope, translate,
     way::{Way, mesh_mtu},
 };
@@ -609,6 +609,6 @@ fn check_source<A: Family>(
     port_be: u16,
 ) -> Result<(), Counter> {
     published::port::<A>(protocol, port_be).ok_or(Counter::DropMesh)?;
-    let is_own = src != A::NONE && src == host_lo::own(config) || local::answers(ctx, src);
+    let is_own = src != A::NONE && src == local::own(config) || local::answers(ctx, src);
     if is_own { Ok(()) } else { Err(Counter::DropMesh) }
 }

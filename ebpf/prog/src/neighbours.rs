@@ -14,12 +14,11 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    encode,
     flood::progress::{Flood, audience},
     ip::{Family, Ip},
     ipv6::{Header, ip_header},
     maps::{ADDRESSES, ENDPOINTS, count, get},
-    packet::{L3, L4_V6, Verdict, header, ifindex, read, resize, to_link, write},
+    packet::{L3, L4_V6, Verdict, encode, header, ifindex, read, resize, to_link, write},
     routes, translate,
 };
 

@@ -61,6 +61,19 @@ pub const DECRYPTED: i32 = 0x108;
 /// A verdict that asks the program's next step to [copy](crate::flood) the packet.
 pub const FLOOD: i32 = 0x109;
 
+/// Packs a verdict into one integer, because a BPF function can return only one register.
+#[inline(always)]
+pub fn encode(verdict: Verdict) -> i32 {
+    match verdict {
+        Ok(action) => action,
+        Err(reason) => DROP + reason as i32,
+    }
+}
+
+/// A drop verdict is encoded as this value plus the `Counter` of its reason. Negative numbers
+/// cannot be used for drops, because [`PASS`] is negative.
+pub const DROP: i32 = 0x1000;
+
 /// The offset of the IP header on a link without Ethernet headers.
 pub const L3_DEVICE: usize = 0;
 /// The length of the Ethernet header, and so the offset of the IP header.
@@ -257,6 +270,36 @@ pub fn retype(skb: *mut __sk_buff, ethertype_be: u32) -> u32 {
     })
 }
 
+/// The `tc_index` that marks packets sent by mesh's BPF programs. The egress program does not clear
+/// it, because the packet may pass that program twice: on a VLAN, and on the link below it.
+const MESH_INDEX: u32 = 0x6d65;
+
+/// Marks a packet as sent by mesh's BPF programs, so that `host::leaves` does not record it as one
+/// of the host's flows.
+#[inline(always)]
+pub fn mark(ctx: &TcContext) {
+    // SAFETY: the context is valid for the program's run.
+    unsafe { (*ctx.skb.skb).tc_index = MESH_INDEX };
+}
+
+/// Clears the "sent by mesh" [`mark`] on an incoming packet, where it cannot be trusted. The mark
+/// is stored in `tc_index`, which survives a veth. So another node on this machine, or a task's own
+/// tc filter, may have set it.
+#[inline(always)]
+pub fn unmark(ctx: &TcContext) {
+    if is_marked(ctx) {
+        // SAFETY: the context is valid for the program's run.
+        unsafe { (*ctx.skb.skb).tc_index = 0 };
+    }
+}
+
+/// Whether mesh's BPF programs sent this outgoing packet.
+#[inline(always)]
+pub fn is_marked(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the program's run.
+    unsafe { (*ctx.skb.skb).tc_index == MESH_INDEX }
+}
+
 /// The kernel's index of `lo` in every namespace.
 pub const LOOPBACK: u32 = 1;
 
@@ -268,7 +311,7 @@ pub fn to_peer(ctx: &TcContext, config: &Config, to: u32) -> Verdict {
         // where `bpf_redirect_peer` is not available.
         if exceeds_mtu(skb(ctx), to) == 0 {
             // The mark tells `to_task` that network policy has already been applied.
-            crate::host::mark(ctx);
+            mark(ctx);
             return to_link(to);
         }
         // The packet exceeds the veth's MTU, so the veth would drop it. `bpf_redirect_peer` would

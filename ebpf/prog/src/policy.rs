@@ -22,8 +22,8 @@ use mesh_ebpf_core::{
 use self::check::{AUDIT, also};
 use crate::{
     global::global,
-    host_lo,
     ip::{Family, Ip, shape},
+    local,
     maps::{SERVICES, config, count, get},
     packet::{L3, settle, skb, zero},
     peer::{self, NO_LINK},
@@ -145,7 +145,7 @@ fn decide_at_own_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
     if observed.dst.is_loopback()
         && let Ok(config) = config()
     {
-        check.query.set_address(host_lo::own::<A>(config));
+        check.query.set_address(local::own::<A>(config));
     }
 
     let query = &mut check.query;

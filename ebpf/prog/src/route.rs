@@ -6,9 +6,9 @@ use mesh_ebpf_abi::{Config, Counter};
 use mesh_ebpf_core::wire::EthHeader;
 
 use crate::{
-    errors, fib, host,
+    errors, fib,
     ip::{Family, Ip, Refusal},
-    packet::{BY_FRAGMENTS, L3, REDIRECT, Verdict, header, segment, skb, to_link},
+    packet::{BY_FRAGMENTS, L3, REDIRECT, Verdict, header, mark, segment, skb, to_link},
     refuse,
     route_cache::Key,
     routed,
@@ -45,7 +45,7 @@ pub fn to_client<A: Family>(
     };
     let outcome = redirect(skb(ctx), config, ip, len);
     if outcome == REDIRECTED {
-        host::mark(ctx);
+        mark(ctx);
         return Ok(REDIRECT);
     }
     if outcome == BANNED {

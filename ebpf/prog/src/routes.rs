@@ -7,7 +7,8 @@
 
 use aya_ebpf::{maps::lpm_trie, programs::TcContext};
 use mesh_ebpf_abi::{
-    AddrKey, Endpoint, PORT_FILTERED, PORT_OPEN, PORT_ROUTER, Port, Route, RouteKey,
+    ADDR_GATEWAY, AddrKey, Endpoint, PORT_FILTERED, PORT_OPEN, PORT_ROUTER, Port, Route, RouteKey,
+    list,
 };
 use mesh_ebpf_core::{
     family::{Address, V6},
@@ -16,7 +17,6 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    flood,
     global::global,
     ip::{Family, Ip},
     maps::{ADDRESSES, ENDPOINTS, PORTS, ROUTES, config, get},
@@ -40,6 +40,21 @@ fn is_behind<A: Address>(vni: u32, identity: u64, address: A) -> bool {
 #[inline(always)]
 pub fn is_leased<A: Address>(vni: u32, address: A) -> bool {
     get!(ADDRESSES, &AddrKey { vni, addr: address.wide() }).is_some()
+}
+
+/// Whether an address is a multicast address, or one of the network's broadcast addresses.
+#[inline(always)]
+pub fn is_group<A: Address>(vni: u32, address: A) -> bool {
+    let key = AddrKey { vni: vni | list::VNI, addr: address.wide() };
+    address.is_group()
+        || !A::IS_V6 && get!(ADDRESSES, &key).is_some_and(|it| it.kind == ADDR_GATEWAY)
+}
+
+/// Whether the source may be that of an endpoint's multicast. Programs send from their link-local
+/// address to the groups of the link, such as that of mDNS.
+#[inline(always)]
+pub fn is_sender<A: Address>(own: A, source: A) -> bool {
+    own != A::NONE && (source == own || A::IS_V6 && V6::narrow(source.wide()).is_link_local())
 }
 
 #[inline(always)]
@@ -132,10 +147,7 @@ fn try_admit<A: Family>(_: &TcContext, ip: &mut Ip<A>, from: u64, to: u64) -> u3
         return admitted::WRONG_SOURCE;
     };
     let (src, dst) = (ip.tuple.src, ip.tuple.dst);
-    if flood::is_sender(A::of_endpoint(from), src)
-        && has_flag(to, PORT_OPEN)
-        && flood::is_group(to.vni, dst)
-    {
+    if is_sender(A::of_endpoint(from), src) && has_flag(to, PORT_OPEN) && is_group(to.vni, dst) {
         return admitted::MULTICAST;
     }
     if src != A::of_endpoint(from) {

@@ -24,15 +24,14 @@ use mesh_ebpf_core::{
 
 use crate::{
     encap::{self, ENCAP_V6},
-    encode,
     esp::offload,
-    fib, host,
+    fib,
     ip::Family,
     ipv6::ip_header,
     maps::config,
     packet::{
-        L3, L4_V6, REDIRECT, Verdict, is_ipv6, opaque, pull, read, resize, retype, segment,
-        send_to_self, write,
+        L3, L4_V6, REDIRECT, Verdict, encode, is_ipv6, mark, opaque, pull, read, resize, retype,
+        segment, send_to_self, write,
     },
     translate::{TCP_CHECKSUM, UDP_CHECKSUM},
     way::Way,
@@ -201,7 +200,7 @@ fn send_fragment(ctx: &TcContext, config: &Config) -> Verdict {
     let ip = ip_header(ctx, L3).ok_or(Counter::DropHelper)?;
     (ip.next_header, ip.payload_len_be) = (PROTOCOL_FRAGMENT, len.to_be());
     let link = fib::lookup(ctx.skb.skb, config.uplink_ifindex, ip.src, ip.dst, 0).link;
-    host::mark(ctx);
+    mark(ctx);
     // SAFETY: the helper accepts a null next hop, and then looks it up itself.
     unsafe { bpf::bpf_redirect_neigh(link, core::ptr::null_mut(), 0, 0) };
     Ok(REDIRECT)

@@ -6,10 +6,10 @@ use mesh_ebpf_abi::Counter;
 use mesh_ebpf_core::wire::EthHeader;
 
 use crate::{
-    flood, host, interface,
+    flood, interface,
     ip::{Family, shape},
     maps::{PORTS, get},
-    packet::{L3, PASS, Verdict, carries, ifindex, pull, read, skb},
+    packet::{L3, PASS, Verdict, carries, ifindex, is_marked, pull, read, skb},
     peer,
     work::Work,
 };
@@ -25,9 +25,7 @@ fn arrived_by(ctx: &TcContext) -> u32 {
 /// an answer that `from_task` generated, or a packet that `host_lo` or `flood` has already checked.
 #[inline(always)]
 pub fn is_from_program(ctx: &TcContext) -> bool {
-    arrived_by(ctx) == ifindex(ctx)
-        || arrived_by(ctx) == 0 && host::is_marked(ctx)
-        || flood::is_copy(ctx)
+    arrived_by(ctx) == ifindex(ctx) || arrived_by(ctx) == 0 && is_marked(ctx) || flood::is_copy(ctx)
 }
 
 #[inline(always)]

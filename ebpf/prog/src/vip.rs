@@ -212,7 +212,7 @@ fn forward<A: Family>(
     let client = Mac::new(mac::ENDPOINT, port.endpoint);
     translate::ethernet(ctx, backend, client)?;
     if endpoint.ifindex != 0 {
-        return crate::from_task::to_local(ctx, config, port, ip, endpoint);
+        return to_local(ctx, config, port, ip, endpoint);
     }
     count(Counter::ToTunnel);
     way.lead(port.vni, backend, client, endpoint, ip, mtu)
@@ -292,4 +292,19 @@ fn answer_echo<A: Family>(ctx: &TcContext, port: &Port, ip: &mut Ip<A>) -> Verdi
     translate::ethernet(ctx, Mac::new(mac::ENDPOINT, port.endpoint), Mac::GATEWAY)?;
     count(Counter::EchoAnswered);
     to_link(ifindex(ctx))
+}
+
+/// Delivers a task's packet to an endpoint on this node. A backend's reply gets its VIP back.
+#[inline(always)]
+pub fn to_local<A: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    port: &Port,
+    ip: &mut Ip<A>,
+    endpoint: &Endpoint,
+) -> Verdict {
+    count(Counter::ToLocal);
+    to_client(ctx, endpoint.ifindex, port.vni, ip)?;
+    interface::received(ctx, ip, endpoint, ip.sender(), port.identity)?;
+    to_peer(ctx, config, endpoint.ifindex)
 }

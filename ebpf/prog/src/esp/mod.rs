@@ -31,6 +31,10 @@ use mesh_ebpf_core::{
 use self::cipher::{State, Text};
 use crate::{fib::NextHop, maps::load, scratch::Slots};
 
+/// The `tc_index` of a frame that exceeds the tunnel's MTU. It tells `to_tap` to leave the frame to
+/// the packet process, which can fragment the outer packet.
+pub const OVERSIZED: u32 = 0x6d66;
+
 /// Nonzero if the BPF programs may encrypt and decrypt packets themselves. The loader sets it.
 #[unsafe(no_mangle)]
 static ESP_ENABLED: Global<u64> = Global::new(0);

@@ -28,11 +28,10 @@ use super::{
     load, offload, shortcut,
 };
 use crate::{
-    encode,
     ip::{Family, Head, shape},
     maps::{ENDPOINTS, config, count, get},
     packet::{
-        DECRYPT, DECRYPTED, L3_DEVICE, Outer, PASS, Verdict, add_ethernet, opaque, segment,
+        DECRYPT, DECRYPTED, L3_DEVICE, Outer, PASS, Verdict, add_ethernet, encode, opaque, segment,
         to_ingress,
     },
     scratch, trace,

@@ -28,17 +28,17 @@ use mesh_ebpf_core::{
 };
 
 use super::{
-    AAD_LEN, Buffer, ESP_BUCKETS, ESP_PEERS, ESP_SCRATCH, Headers, add, cipher::helper_len,
-    is_enabled, load, offload,
+    AAD_LEN, Buffer, ESP_BUCKETS, ESP_PEERS, ESP_SCRATCH, Headers, OVERSIZED, add,
+    cipher::helper_len, is_enabled, load, offload,
 };
 use crate::{
-    encap::OVERSIZED,
-    fib, host,
+    fib,
     ip::Family,
     ipv6,
     maps::{ENDPOINTS, config, count, get},
     packet::{
-        L3, L4, L4_V6, PASS, Verdict, carries, header, read, retype, segment, to_link, tos, vlan,
+        L3, L4, L4_V6, PASS, Verdict, carries, header, mark, read, retype, segment, to_link, tos,
+        vlan,
     },
     route_cache::Key,
     scratch,
@@ -77,7 +77,7 @@ pub fn to_tap(ctx: &TcContext) -> Verdict {
     }
     count(Counter::BpfEncrypted);
     // The mark lets `to_uplink` skip its look-ups.
-    host::mark(ctx);
+    mark(ctx);
     // Clear the firewall mark, to match the ESP packets that the packet process sends.
     ctx.set_mark(0);
     if load!(buffer.has_macs) != 0 {

@@ -5,13 +5,11 @@
 //! cut.
 
 use aya_ebpf::{
-    bindings::{__sk_buff, BPF_F_NO_PREALLOC, BPF_TCP_LISTEN},
+    bindings::{__sk_buff, BPF_TCP_LISTEN},
     macros::map,
-    maps::{HashMap, LruHashMap},
+    maps::LruHashMap,
 };
-use mesh_ebpf_abi::policy::{
-    Connection, ConnectionKey, DATAGRAMS_CAPACITY, POLICIES_CAPACITY, STREAMS_CAPACITY,
-};
+use mesh_ebpf_abi::policy::{Connection, ConnectionKey, DATAGRAMS_CAPACITY, STREAMS_CAPACITY};
 use mesh_ebpf_core::{
     family::{Address, V6},
     hash::Tuple,
@@ -35,9 +33,6 @@ type Table = LruHashMap<ConnectionKey, Connection>;
 static POLICY_STREAMS: Table = Table::with_max_entries(STREAMS_CAPACITY, 0);
 #[map]
 static POLICY_DGRAMS: Table = Table::with_max_entries(DATAGRAMS_CAPACITY, 0);
-#[map]
-pub static POLICY_NETNS: HashMap<u32, i32> =
-    HashMap::with_max_entries(POLICIES_CAPACITY, BPF_F_NO_PREALLOC);
 
 /// The ways of finding out whether a connection is inbound or outbound. With `PACKET`, `SOCKET` and
 /// `OLD_ENTRY`, the result is then written to the connection tracking map (`POLICY_STREAMS` or
