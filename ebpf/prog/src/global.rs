@@ -51,43 +51,39 @@ macro_rules! global {
         ) -> u32 {
             let skb = ctx.skb.skb;
             if A::IS_V6 {
-                $v6::$v6(skb, $((&raw mut *$reference).cast(),)* $($($number),*)?)
+                global!(
+                    @one $v6, mesh_ebpf_core::family::V6, $body,
+                    ($($reference: $ty),*), ($($($number: $int),*)?)
+                );
+                $v6(skb, $((&raw mut *$reference).cast(),)* $($($number),*)?)
             } else {
-                $v4::$v4(skb, $((&raw mut *$reference).cast(),)* $($($number),*)?)
+                global!(@one $v4, u32, $body, ($($reference: $ty),*), ($($($number: $int),*)?));
+                $v4(skb, $((&raw mut *$reference).cast(),)* $($($number),*)?)
             }
         }
-        global!(@one $v4, u32, $body, ($($reference: $ty),*), ($($($number: $int),*)?));
-        global!(
-            @one $v6, mesh_ebpf_core::family::V6, $body,
-            ($($reference: $ty),*), ($($($number: $int),*)?)
-        );
     };
     (
         @one $name:ident, $family:ty, $body:ident,
         ($($reference:ident: $ty:ty),*), ($($number:ident: $int:ty),*)
     ) => {
-        mod $name {
-            use aya_ebpf::bindings::__sk_buff;
+        use aya_ebpf::bindings::__sk_buff;
 
-            use super::*;
+        type A = $family;
 
-            type A = $family;
-
-            #[inline(never)]
-            #[unsafe(no_mangle)]
-            pub extern "C" fn $name(
-                skb: *mut __sk_buff, $($reference: *mut $ty,)* $($number: $int),*
-            ) -> u32 {
-                // SAFETY: the only caller has made the pointers from exclusive references.
-                $(let Some($reference) = (unsafe { $crate::global::argument($reference) }) else {
-                    return 0;
-                };)*
-                // Make `skb` look used even if the body ignores it. Otherwise the compiler would
-                // not set that argument in callers, and the verifier, which expects the context
-                // there, would reject the call.
-                let skb = $crate::packet::opaque(skb as usize) as *mut __sk_buff;
-                $body::<A>(&TcContext::new(skb), $($reference,)* $($number),*)
-            }
+        #[inline(never)]
+        #[unsafe(no_mangle)]
+        extern "C" fn $name(
+            skb: *mut __sk_buff, $($reference: *mut $ty,)* $($number: $int),*
+        ) -> u32 {
+            // SAFETY: the only caller has made the pointers from exclusive references.
+            $(let Some($reference) = (unsafe { $crate::global::argument($reference) }) else {
+                return 0;
+            };)*
+            // Make `skb` look used even if the body ignores it. Otherwise the compiler would
+            // not set that argument in callers, and the verifier, which expects the context
+            // there, would reject the call.
+            let skb = $crate::packet::opaque(skb as usize) as *mut __sk_buff;
+            $body::<A>(&TcContext::new(skb), $($reference,)* $($number),*)
         }
     };
 }
