@@ -1,8 +1,9 @@
 //! Checks the direction of imports inside a crate: the order of the daemon's groups, and the size
 //! of circles of files.
 //!
-//! A file imports another if it names one of its items, in a `use` tree or in an inline path. Tests
-//! count too. Declaring a module is not an import, but re-exporting from it is.
+//! A file imports another if it names an item that the other defines, in a `use` tree or in an
+//! inline path, directly or through re-exports. Declaring a module is not an import, and neither is
+//! re-exporting an item that the file does not use.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{
@@ -31,9 +32,7 @@ const ABOVE_GROUPS: &[&str] = &[
 ];
 /// The most files that may import one another in a circle.
 const CIRCLE_MAX: usize = 5;
-const DAEMON: &str = "control/meshd/src/";
-/// The libraries whose circles are limited.
-const LIBRARIES: &[&str] = &[DAEMON, "control/api/server/src/"];
+const DAEMON: &str = "control/meshd";
 
 /// A path from the crate's root, such as `["node", "state"]`.
 type Module = Vec<String>;
@@ -122,20 +121,40 @@ fn read_tree<'a>(rest: &mut &[&'a str], mut path: Vec<&'a str>) -> Vec<Vec<&'a s
     vec![path]
 }
 
-/// Returns the paths that the file of `module` names, each from the crate's root. A path into
-/// another crate comes out as one below `module`, where no file has it.
-fn named_paths(module: &Module, source: &str) -> Vec<Module> {
+/// The paths in a file, each from the crate's root. A path into another crate comes out as one
+/// below the file's module, where no file has it.
+#[derive(Default)]
+struct Paths {
+    /// What the file needs itself.
+    used: Vec<Module>,
+    /// What its `use` trees bring into scope, and other files may import from there.
+    in_scope: Vec<Module>,
+}
+
+fn named_paths(module: &Module, source: &str) -> Paths {
     let tokens = tokens(source);
-    let (mut rest, mut paths) = (&tokens[..], Vec::new());
+    let (mut rest, mut paths) = (&tokens[..], Paths::default());
+    // A new name is not followed, so the file that gives it counts as a user of the item.
+    let is_used = |name: &str| {
+        let mentions =
+            tokens.windows(3).filter(|it| it[1] == name && !["mod", "."].contains(&it[0]));
+        name != "*" && mentions.enumerate().any(|(nth, it)| nth > 0 || it[2] == "as")
+    };
     // For each open brace, the name of the inline module that it begins.
     let mut braces: Vec<Option<&str>> = Vec::new();
     while let [first, tail @ ..] = rest {
         let is_path = first.starts_with(is_word) && tail.first() == Some(&"::");
         if *first == "use" || is_path {
+            let before = &tokens[..tokens.len() - rest.len()];
+            let is_reexport = !is_path && matches!(before, [.., "pub" | ")"]);
             rest = if is_path { rest } else { tail };
             for path in read_tree(&mut rest, Vec::new()) {
                 let inline = braces.iter().flatten().map(|name| (*name).to_owned());
-                paths.push(resolve(module.iter().cloned().chain(inline).collect(), &path));
+                let path = resolve(module.iter().cloned().chain(inline).collect(), &path);
+                if !is_reexport || path.last().is_some_and(|name| is_used(name)) {
+                    paths.used.push(path.clone());
+                }
+                paths.in_scope.extend((!is_path && braces.is_empty()).then_some(path));
             }
             continue;
         }
@@ -171,35 +190,49 @@ fn resolve(mut scope: Module, path: &[&str]) -> Module {
     scope
 }
 
-/// Finds the imports among `sources`, which maps each file's module to its text.
-fn imports(sources: &BTreeMap<Module, String>) -> Imports {
-    let file_of = |mut path: Module| {
-        while !sources.contains_key(&path) {
-            path.pop()?;
+/// Returns the file that defines the item at `path`.
+fn definition<'a>(files: &'a BTreeMap<Module, Paths>, path: &[String]) -> Option<&'a Module> {
+    let file_of = |path: &[String]| {
+        (0..=path.len()).rev().find_map(|length| files.get_key_value(&path[..length]))
+    };
+    let (mut path, mut visited) = (path.to_vec(), BTreeSet::new());
+    loop {
+        let (file, paths) = file_of(&path)?;
+        let [name, below @ ..] = &path[file.len()..] else { return Some(file) };
+        match paths.in_scope.iter().find(|source| source.last() == Some(name)) {
+            // A function and a module may have the same name, and so seem to lead to each other.
+            Some(source) if visited.insert(file) => path = [source, below].concat(),
+            _ => return Some(file),
         }
-        Some(path)
-    };
-    let of_file = |(module, source): (&Module, &String)| {
-        let imported = named_paths(module, source).into_iter().filter_map(file_of);
-        (module.clone(), imported.filter(|other| other != module).collect())
-    };
-    sources.iter().map(of_file).collect()
+    }
 }
 
-/// Finds the imports among the files of the library in `directory`.
-fn imports_in(directory: &str) -> Imports {
-    let mut sources = BTreeMap::new();
+/// Finds the imports among `sources`, which maps each file's module to its text.
+fn imports(sources: &BTreeMap<Module, String>) -> Imports {
+    let files = sources.iter().map(|(module, text)| (module.clone(), named_paths(module, text)));
+    let files: BTreeMap<_, _> = files.collect();
+    let of_file = |(module, paths): (&Module, &Paths)| {
+        let imported = paths.used.iter().filter_map(|path| definition(&files, path));
+        (module.clone(), imported.filter(|other| *other != module).cloned().collect())
+    };
+    files.iter().map(of_file).collect()
+}
+
+/// Maps each crate's directory to the text of its modules.
+fn crates() -> BTreeMap<String, BTreeMap<Module, String>> {
+    let mut crates: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
     for path in files(&[".rs"]) {
         let name = relative_path(&path);
-        let Some(name) = name.strip_prefix(directory).filter(|name| *name != "main.rs") else {
+        let Some((directory, name)) = name.split_once("/src/") else { continue };
+        if name == "main.rs" && path.with_file_name("lib.rs").exists() {
             continue;
-        };
+        }
         let parts = name.trim_end_matches(".rs").split('/');
-        let module = parts.filter(|part| !["lib", "mod"].contains(part)).map(str::to_owned);
+        let module = parts.filter(|part| !["lib", "main", "mod"].contains(part)).map(str::to_owned);
+        let sources = crates.entry(directory.to_owned()).or_default();
         sources.insert(module.collect(), fs::read_to_string(&path).unwrap());
     }
-    assert!(!sources.is_empty(), "{directory} has no sources");
-    imports(&sources)
+    crates
 }
 
 /// Returns the sets of files in which each imports every other, directly or not.
@@ -234,7 +267,7 @@ fn layer(module: &Module) -> Option<usize> {
 
 #[test]
 fn the_daemons_groups_import_only_downward() {
-    let imports = imports_in(DAEMON);
+    let imports = imports(&crates()[DAEMON]);
     for name in GROUPS.iter().chain(ABOVE_GROUPS) {
         let module = vec!["node".to_owned(), (*name).to_owned()];
         assert!(imports.contains_key(&module), "node::{name} does not exist");
@@ -257,22 +290,32 @@ fn the_daemons_groups_import_only_downward() {
 #[test]
 fn circles_of_imports_are_small() {
     let mut large = Vec::new();
-    for directory in LIBRARIES {
-        let circles = circles(&imports_in(directory));
+    for (directory, mut sources) in crates() {
+        // A unit test may build its subject with anything in the crate.
+        for text in sources.values_mut() {
+            text.truncate(text.find("mod tests {").unwrap_or(text.len()));
+        }
+        let circles = circles(&imports(&sources));
         let circles = circles.iter().filter(|circle| circle.len() > CIRCLE_MAX);
         large.extend(circles.map(|circle| format!("{directory}: {}", circle.join(", "))));
     }
     assert!(
         large.is_empty(),
         "more than {CIRCLE_MAX} files import one another. Move what they share into a file of its \
-         own, and import each item from the file that defines it:\n{}",
+         own:\n{}",
         large.join("\n")
     );
 }
 
 /// Builds a crate in which `a::b` has the text `source`, and `c::d` imports `a::b`.
 fn example(source: &str) -> Imports {
-    let files = [("a", ""), ("a/b", source), ("a/b/e", ""), ("c", ""), ("c/d", "crate::a::b::X")];
+    let files = [
+        ("a", ""),
+        ("a/b", source),
+        ("a/b/e", ""),
+        ("c", "pub use d::Z;"),
+        ("c/d", "crate::a::b::B"),
+    ];
     let module = |name: &str| name.split('/').map(str::to_owned).collect();
     imports(&files.map(|(name, text)| (module(name), text.to_owned())).into())
 }
@@ -281,7 +324,11 @@ fn example(source: &str) -> Imports {
 fn each_form_of_import_is_found() {
     for (source, expected) in [
         ("use crate::c::d::X;", "c::d"),
-        ("pub use crate::{c::{self as x, d::{X, Y},}, a::*};", "a c c::d"),
+        ("use crate::c::Z;", "c::d"),
+        ("use crate::c; fn f(_: c::Z) {}", "c c::d"),
+        ("pub use e::X; pub(crate) use super::Y; pub use crate::c::*;", ""),
+        ("pub use e::X; pub use super::Y as W; fn f(_: X) {}", "a a::b::e"),
+        ("use crate::{c::{self as x, d::{X, Y},}, a::*};", "a c c::d"),
         ("use {super::X, self::e::Y};", "a a::b::e"),
         ("fn f<'a>(_: &'a u8) { super::super::c::f::<crate::c::d::X>(e::X) }", "a::b::e c c::d"),
         ("mod tests { use super::*; fn f() { '}'; } use super::e; } use super::X;", "a a::b::e"),
