@@ -3,7 +3,7 @@
 //! Tasks are first spread evenly over the values of the node labels in the service's placement
 //! preferences, such as zones. Within such a group, the scheduler prefers the node with the fewest
 //! tasks of the service, then the fewest tasks overall, then the lowest id. Nodes on which the
-//! service keeps failing come last.
+//! service keeps failing come last. A task that is being replaced counts only in a tie.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,18 +81,30 @@ struct NodeUsage {
     quotas: Quotas,
 }
 
-/// A node's sort key, where the lowest is the best. The fields are: whether to avoid the node (it
-/// sends no heartbeats, or the service keeps failing on it), its number of tasks of this service,
-/// its total number of tasks, and its id.
-type Rank = (bool, usize, usize, NodeId);
+/// A node's sort key, where the lowest is the best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// Whether the node sends no heartbeats, or the service keeps failing on it.
+    is_avoided: bool,
+    /// The service's tasks that are not being replaced. If the others counted, a start-first update
+    /// would crowd some nodes and leave others empty.
+    staying: usize,
+    /// All of the service's tasks. In a tie this keeps a task away from its predecessor, which may
+    /// hold a port or a lock on the node.
+    replicas: usize,
+    /// The tasks of all services.
+    load: usize,
+    node: NodeId,
+}
 
 /// A tree that groups nodes by the labels over which a service spreads its tasks, such as zone and
 /// then rack. The leaves hold the nodes. If the service names no such label, there is a single
 /// leaf.
 struct SpreadTree<'a> {
     leaves: BTreeMap<Vec<&'a str>, BTreeSet<Rank>>,
-    /// The number of the service's tasks in each subtree, keyed by the label values on its path.
-    replica_counts: BTreeMap<Vec<&'a str>, usize>,
+    /// The sums of [`Rank::staying`] and [`Rank::replicas`] in each subtree, keyed by the label
+    /// values on its path.
+    replica_counts: BTreeMap<Vec<&'a str>, (usize, usize)>,
 }
 
 impl<'a> SpreadTree<'a> {
@@ -101,15 +113,16 @@ impl<'a> SpreadTree<'a> {
         for (node, rank) in nodes {
             let value = |spread: &Spread| node.spec.labels.get(&spread.label).map_or("", |v| v);
             let path: Vec<&str> = preferences.iter().map(value).collect();
-            tree.count(&path, rank.1);
+            tree.count(&path, rank.staying, rank.replicas);
             tree.leaves.entry(path).or_default().insert(rank);
         }
         tree
     }
 
-    fn count(&mut self, path: &[&'a str], replicas: usize) {
+    fn count(&mut self, path: &[&'a str], staying: usize, replicas: usize) {
         for depth in 1..=path.len() {
-            *self.replica_counts.entry(path[..depth].to_vec()).or_default() += replicas;
+            let sums = self.replica_counts.entry(path[..depth].to_vec()).or_default();
+            *sums = (sums.0 + staying, sums.1 + replicas);
         }
     }
 
@@ -117,14 +130,14 @@ impl<'a> SpreadTree<'a> {
     /// prefers the branch that has the fewest tasks of the service.
     fn best(&self, fits: impl Fn(&Rank) -> bool) -> Option<(Vec<&'a str>, Rank)> {
         let mut paths: Vec<&Vec<&str>> = self.leaves.keys().collect();
-        let count = |path: &[&str]| self.replica_counts.get(path).copied().unwrap_or(0);
+        let count = |path: &[&str]| self.replica_counts.get(path).copied().unwrap_or_default();
         paths.sort_by_cached_key(|path| {
             (1..=path.len()).map(|depth| count(&path[..depth])).collect::<Vec<_>>()
         });
-        let find = |ranks_last: bool| {
+        let find = |is_avoided: bool| {
             paths.iter().find_map(|path| {
                 let mut ranks = self.leaves[*path].iter();
-                let rank = ranks.find(|rank| rank.0 == ranks_last && fits(rank))?;
+                let rank = ranks.find(|rank| rank.is_avoided == is_avoided && fits(rank))?;
                 Some(((*path).clone(), *rank))
             })
         };
@@ -134,12 +147,12 @@ impl<'a> SpreadTree<'a> {
     /// Counts one more task of the service on a node. A node that reaches `NODE_TASKS_MAX` tasks is
     /// no longer a candidate for further tasks.
     fn add_task(&mut self, path: &[&'a str], rank: Rank) {
-        self.count(path, 1);
-        let (ranks_last, replicas, task_count, node) = rank;
+        self.count(path, 1, 1);
+        let [staying, replicas, load] = [rank.staying + 1, rank.replicas + 1, rank.load + 1];
         if let Some(leaf) = self.leaves.get_mut(path) {
             leaf.remove(&rank);
-            if task_count + 1 < NODE_TASKS_MAX {
-                leaf.insert((ranks_last, replicas + 1, task_count + 1, node));
+            if load < NODE_TASKS_MAX {
+                leaf.insert(Rank { staying, replicas, load, ..rank });
             }
         }
     }
@@ -148,12 +161,16 @@ impl<'a> SpreadTree<'a> {
 fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mut NodeUsage) {
     let store = round.store;
     let mut replica_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+    let mut staying_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+    let wanted = store.tasks.of(service).filter(|task| task.desired <= TaskState::Running);
+    let replaced: BTreeSet<TaskId> = wanted.filter_map(|task| task.replaces).collect();
     let mut failures: BTreeMap<NodeId, usize> = BTreeMap::new();
     let current = store.services.get(&service);
     let spec_version = current.map(|service| service.spec_version);
     for task in store.tasks.of(service) {
         if let Some(node) = assigned_node(task).filter(|node| is_replica_on(task, service, *node)) {
             *replica_counts.entry(node).or_default() += 1;
+            *staying_counts.entry(node).or_default() += usize::from(!replaced.contains(&task.id));
         }
         let failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
             && Some(task.spec_version) == spec_version
@@ -167,10 +184,12 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
         .filter(|node| node.accepts_tasks())
         .map(|node| {
             let id = node.id;
-            let ranks_last = round.is_silent(id) || count(&failures, id) >= FAILURES_MAX;
-            (node, (ranks_last, count(&replica_counts, id), count(&usage.load, id), id))
+            let is_avoided = round.is_silent(id) || count(&failures, id) >= FAILURES_MAX;
+            let [staying, replicas, load] =
+                [&staying_counts, &replica_counts, &usage.load].map(|map| count(map, id));
+            (node, Rank { is_avoided, staying, replicas, load, node: id })
         })
-        .filter(|(_, (_, _, load, _))| *load < NODE_TASKS_MAX);
+        .filter(|(_, rank)| rank.load < NODE_TASKS_MAX);
     let preferences = current.map_or(&[][..], |service| &service.spec.task.spread);
     let mut tree = SpreadTree::new(nodes, preferences);
     // Cache refusals by class of task. No capacity is freed during a scheduling pass, so once a
@@ -184,7 +203,7 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
         }
         let ports = |node| host_ports::choose(store, task, node, &usage.ports);
         let (needs, required) = (Needs::from(*task), store.required_node(task));
-        let fits = |(_, replicas, _, id): &Rank| {
+        let fits = |Rank { replicas, node: id, .. }: &Rank| {
             required.is_none_or(|chosen| chosen == *id)
                 && usage.capacity.lacks(*id, task).is_empty()
                 && !reaches_max_per_node(&task.spec, || *replicas)
@@ -202,7 +221,7 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
             explain(round, task, reason);
             continue;
         };
-        let node = rank.3;
+        let node = rank.node;
         let claimed = ports(node).unwrap_or_default();
         usage.ports.extend(claimed.iter().map(|port| (node, port.key())));
         tree.add_task(&path, rank);

@@ -3,14 +3,18 @@
 
 use std::time::Duration;
 
-use mesh_types::ServiceId;
+use mesh_types::{
+    NodeId, ServiceId,
+    canary::CANARY_LABEL,
+    spec::{ServiceSpec, Spread},
+};
 
 use super::*;
 use crate::{
     command::Command,
-    fixtures::{Bench, network, service},
+    fixtures::{Bench, network, node_id, service},
     level::Level,
-    model::UpdateStatus,
+    model::{CanaryDecision, NodeSpec, Promotion, UpdateStatus},
 };
 
 /// Starts an update whose tasks fit on no node. Its progress deadline is one minute.
@@ -122,4 +126,68 @@ fn the_task_that_paused_an_update_outlasts_the_history() {
     bench.update_service(web, |_| {}).unwrap();
     bench.run();
     assert!(!bench.store.tasks.contains_key(&first));
+}
+
+fn nodes_of(bench: &Bench, service: ServiceId) -> Vec<NodeId> {
+    let mut nodes = Vec::from_iter(bench.live(service).iter().filter_map(|task| task.node));
+    nodes.sort_unstable();
+    nodes
+}
+
+/// Runs a whole update on three nodes, the first of which has the fewest other tasks. Returns the
+/// nodes of the service's tasks before and after it.
+fn update_beside_others(replicas: u64, change: impl Fn(&mut ServiceSpec)) -> [Vec<NodeId>; 2] {
+    let mut bench = Bench::with_current_nodes(3);
+    for number in 1..=3 {
+        let (id, labels) = (node_id(number), [("zone".into(), number.to_string())].into());
+        let node = &bench.store.nodes[&id];
+        let (version, spec) = (node.meta.version, NodeSpec { labels, ..node.spec.clone() });
+        bench.apply(Command::UpdateNode { id, version, spec }).unwrap();
+    }
+    let mut others = service("others", 8, &[]);
+    others.task.constraints.push(format!("node.id!={}", node_id(1)).parse().unwrap());
+    bench.create_service(2, others);
+    bench.run();
+    let web = bench.create_service(1, service("web", replicas, &[]));
+    bench.run();
+    let before = nodes_of(&bench, web);
+    let updated = bench.update_service(web, |spec| {
+        spec.task.args = vec!["2".into()];
+        change(spec);
+    });
+    updated.unwrap();
+    bench.run();
+    if bench.store.services[&web].canary.is_some() {
+        let (version, decision) = (bench.version(web), CanaryDecision::Promote(Promotion::Rolling));
+        bench.apply(Command::DecideCanary { id: web, version, decision }).unwrap();
+        bench.run();
+    }
+    assert_eq!(after(&mut bench, web, 60_000).state, UpdateState::Completed);
+    [before, nodes_of(&bench, web)]
+}
+
+#[test]
+fn an_update_keeps_a_service_evenly_spread() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        for (replicas, parallelism) in [(3, 1), (3, 2), (6, 1), (6, 4), (9, 0)] {
+            for share in [None, Some("20%"), Some("50%")] {
+                let [before, after] = update_beside_others(replicas, |spec| {
+                    (spec.update.order, spec.update.parallelism) = (order, parallelism);
+                    spec.labels.extend(share.map(|it| (CANARY_LABEL.into(), it.into())));
+                });
+                assert_eq!(before, after, "{order:?}, {parallelism} at a time, canary {share:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_successor_prefers_a_free_node_to_its_predecessors() {
+    for spread in [None, Some(Spread { label: "zone".into() })] {
+        let [before, after] = update_beside_others(1, |spec| {
+            spec.update.order = UpdateOrder::StartFirst;
+            spec.task.spread.extend(spread.clone());
+        });
+        assert_ne!(before, after, "{spread:?}");
+    }
 }
