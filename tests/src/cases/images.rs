@@ -254,15 +254,13 @@ fn certify(dir: &Path, name: &str) -> Result<serde_json::Value> {
 /// Runs `work` while the system store of `m1` trusts this CA, as after `update-ca-certificates`.
 fn with_trusted_ca(c: &Cluster, ca: &Path, work: impl FnOnce() -> Result<()>) -> Result<()> {
     const ALL: &str = "/etc/ssl/certs/ca-certificates.crt";
-    let restarted = |script: &str| {
-        c.on("m1", &["sh", "-ec", script])?.ok()?;
-        c.lab.restart_daemon_with("m1", &[])?;
-        c.wait_node("m1", "m1", "Ready")
-    };
+    let run = |script: &str| c.on("m1", &["sh", "-ec", script])?.ok();
     let ca = ca.display();
-    restarted(&format!("cat {ALL} {ca} > {ca}.all; mount --bind {ca}.all {ALL}"))?;
+    run(&format!("cat {ALL} {ca} > {ca}.all; mount --bind {ca}.all {ALL}"))?;
     let result = work();
-    restarted(&format!("umount {ALL}"))?;
+    run(&format!("umount {ALL}"))?;
+    c.lab.restart_daemon_with("m1", &[])?;
+    c.wait_node("m1", "m1", "Ready")?;
     result
 }
 

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::{
     CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore,
     SignatureScheme,
@@ -23,18 +24,24 @@ use super::{RegistryError, certs::Certs};
 
 /// A TLS configuration that verifies the registry's certificate.
 pub(super) fn verified(certs: &Certs) -> Result<ClientConfig, RegistryError> {
-    let (mut roots, pinned) = (RootCertStore::empty(), certs.roots());
-    // Errors are ignored: system stores contain some unparsable certificates, and a private
-    // registry works without any system certificate.
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    roots.add_parsable_certificates(pinned.clone());
-    let builder = builder_with(Trust::Only { roots, pinned })?;
+    let pinned = certs.roots();
+    let builder = builder_with(Trust::Only { roots: Mutex::new(load_roots(&pinned)), pinned })?;
     match certs.identity()? {
         Some((chain, key)) => {
             builder.with_client_auth_cert(chain, key).map_err(|error| setting_error(&error))
         }
         None => Ok(builder.with_no_client_auth()),
     }
+}
+
+/// Reads the system's CAs, and adds those of one registry.
+fn load_roots(pinned: &[CertificateDer<'static>]) -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    // Errors are ignored: system stores contain some unparsable certificates, and a private
+    // registry works without any system certificate.
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots.add_parsable_certificates(pinned.iter().cloned());
+    roots
 }
 
 /// A TLS configuration for insecure registries. The connection is encrypted, but the server is not
@@ -66,7 +73,7 @@ enum Trust {
     /// A certificate must be issued by one of `roots`, or be one of `pinned`. The pinned
     /// certificates are the `*.crt` files that are configured for this registry.
     Only {
-        roots: RootCertStore,
+        roots: Mutex<RootCertStore>,
         pinned: Vec<CertificateDer<'static>>,
     },
 }
@@ -112,7 +119,27 @@ impl ServerCertVerifier for Verifier {
             if pinned.iter().any(|pinned| pinned[..] == end_entity[..]) {
                 check_pinned(end_entity, now)?;
             } else {
-                verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
+                let verify = || {
+                    let roots = roots.lock();
+                    verify_server_cert_signed_by_trust_anchor(
+                        &parsed,
+                        &roots,
+                        intermediates,
+                        now,
+                        all,
+                    )
+                };
+                // The CA may have been installed since the daemon started. If apt installs both
+                // together, it starts the daemon before it sets up `ca-certificates`.
+                match verify() {
+                    Err(rustls::Error::InvalidCertificate(
+                        CertificateError::UnknownIssuer | CertificateError::BadSignature,
+                    )) => {
+                        *roots.lock() = load_roots(pinned);
+                        verify()?;
+                    }
+                    verified => verified?,
+                }
             }
             verify_server_name(&parsed, server_name)?;
         }
