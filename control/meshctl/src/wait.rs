@@ -9,7 +9,7 @@ use mesh_types::error_chain;
 use tokio::time::Instant;
 
 use crate::{
-    client::{Client, escape, is_missing},
+    client::{Client, escape, filter_query, is_missing},
     flags::duration,
     output::print_line,
     service::{
@@ -70,7 +70,8 @@ pub(crate) struct NodeArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ServiceCondition {
-    /// All tasks run the current spec and no update is in progress; for a job, it has completed
+    /// All tasks run the current spec on reachable nodes, and no update is in progress; for a job,
+    /// it has completed
     Converged,
     /// Converged, and the last update was not rolled back
     Updated,
@@ -237,11 +238,26 @@ async fn service(
         "updating" | "rollback_started" => {
             Outcome::NotYet(format!("{}, {}", update.state, view.summary()))
         }
-        _ if view.converged() => Outcome::Done,
+        _ if view.converged() => {
+            check_reachable(client, &current.id, view.reported_running()).await?
+        }
         _ => match &view.failed {
             Some(failed) => bail!(Stopped(format!("{name}: {failed}; it is not started again"))),
             None => Outcome::NotYet(view.summary()),
         },
+    })
+}
+
+/// Checks that the `running` tasks of a service serve. A crashed node's tasks keep that state, and
+/// only the service's status leaves them out.
+async fn check_reachable(client: &Client, id: &str, running: u64) -> Result<Outcome> {
+    let path = format!("/services?status=true&{}", filter_query(&[format!("id={id}")])?);
+    let found: Vec<Service> = client.get(&path).await?;
+    Ok(match found.into_iter().find_map(|service| service.service_status) {
+        Some(status) if status.running_tasks < running => {
+            Outcome::NotYet(format!("{} of {running} tasks are reachable", status.running_tasks))
+        }
+        _ => Outcome::Done,
     })
 }
 

@@ -83,6 +83,11 @@ impl View {
         self.running == self.desired
     }
 
+    /// How many tasks were running when their nodes last reported.
+    pub(crate) fn reported_running(&self) -> u64 {
+        self.places.values().filter(|(state, _)| state == "running").count() as u64
+    }
+
     /// Describes the progress, and names the first slot or node whose task has a problem.
     pub(crate) fn summary(&self) -> String {
         let problem = self.places.iter().find(|(_, (_, err))| !err.is_empty());
@@ -102,8 +107,9 @@ impl View {
 }
 
 /// Identifies a slot or a node. The second field is the slot's number or the node's name. The first
-/// is its sort key, which puts `2` before `10`.
-type Place = (Vec<(String, u64)>, String);
+/// is its sort key, which puts `2` before `10`. The third is the node's id, because names
+/// may repeat.
+type Place = (Vec<(String, u64)>, String, Option<String>);
 
 /// The outcome to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -211,7 +217,7 @@ async fn until_ctrl_c(id: &str, wait: impl Future<Output = Result<()>>) -> Resul
 
 async fn converge(client: &Client, id: &str, goal: Goal, mut reporter: Reporter) -> Result<()> {
     let mut stable_since: Option<Instant> = None;
-    // Remember the reason for a rollback, because the rollback's final message omits it.
+    // Remember the reason for a rollback, because only a canary's final message repeats it.
     let mut cause = String::new();
     loop {
         let service: Service = client.get(&format!("/services/{id}?insertDefaults=false")).await?;
@@ -226,6 +232,8 @@ async fn converge(client: &Client, id: &str, goal: Goal, mut reporter: Reporter)
         let status = service.update_status.as_ref();
         if let Some(status) = status.filter(|status| status.state == "rollback_started") {
             cause = format!(" ({})", status.message);
+        } else if status.is_some_and(|status| cause == format!(" ({})", status.message)) {
+            cause.clear();
         }
         let update =
             Update::from_status(status, goal).map_err(|error| anyhow!("{error}{cause}"))?;
@@ -382,7 +390,7 @@ fn view(tasks: Vec<Task>, nodes: &[Node], replicas: Option<u64>) -> View {
         };
         let key =
             |task: &Task| (rank(&task.desired_state), !is_final(task), rank(&task.status.state));
-        let place = (natural_key(&name), name);
+        let place = (natural_key(&name), name, task.slot.is_none().then(|| task.node_id.clone()));
         let failed = matches!(&task.status.state[..], "failed" | "rejected");
         let why = if failed { task.status.err.clone() } else { String::new() };
         failures.entry(place.clone()).or_default().insert(task.created_at.clone(), why);
@@ -396,10 +404,9 @@ fn view(tasks: Vec<Task>, nodes: &[Node], replicas: Option<u64>) -> View {
     };
     let started = chosen.values().filter(|task| task.status.container_status.is_some()).count();
     let running = chosen.values().filter(is_up).count();
-    let failed = chosen
-        .iter()
-        .find(|(_, task)| is_final(task) && !is_up(task))
-        .map(|((_, name), task)| format!("task {name} {}: {}", task.status.state, task.status.err));
+    let failed = chosen.iter().find(|(_, task)| is_final(task) && !is_up(task)).map(
+        |((_, name, _), task)| format!("task {name} {}: {}", task.status.state, task.status.err),
+    );
     let desired =
         replicas.map_or(chosen.len(), |replicas| usize::try_from(replicas).unwrap_or(usize::MAX));
     let places = chosen
@@ -431,6 +438,9 @@ struct Reporter {
     quiet: bool,
     bars: Option<Bars>,
     last: Option<View>,
+    /// The summaries that were printed since the number of running tasks last changed. Tasks that
+    /// keep failing cycle through the same few.
+    printed: BTreeSet<String>,
     verifying: bool,
     rolling_back: bool,
 }
@@ -502,12 +512,14 @@ impl Reporter {
     }
 
     /// Prints the changes since the last poll.
-    fn print(&self, view: &View) -> Result<()> {
+    fn print(&mut self, view: &View) -> Result<()> {
         let last = self.last.as_ref();
         if self.name.is_some() {
-            let current = view.summary();
-            let known = last.is_some_and(|last| last.summary() == current);
-            return if known { Ok(()) } else { self.line(current) };
+            if last.is_some_and(|last| last.running != view.running) {
+                self.printed.clear();
+            }
+            let is_new = self.printed.insert(view.summary());
+            return if is_new { self.line(view.summary()) } else { Ok(()) };
         }
         if last.is_none_or(|last| (last.running, last.desired) != (view.running, view.desired)) {
             self.line(format!("overall progress: {} out of {} tasks", view.running, view.desired))?;
@@ -569,10 +581,15 @@ impl Bars {
     }
 }
 
-/// Returns `2/3` for a slot, or the name for a node.
+/// Returns `2/3` for a slot, or the name for a node. After a canary or scaling down, a slot's
+/// number may exceed the number of tasks.
 fn label(place: &Place, view: &View) -> String {
     let name = &place.1;
-    if name.parse::<u64>().is_ok() { format!("{name}/{}", view.desired) } else { name.clone() }
+    match name.parse::<usize>() {
+        Ok(slot) if slot <= view.desired => format!("{slot}/{}", view.desired),
+        Ok(slot) => format!("task {slot}"),
+        Err(_) => name.clone(),
+    }
 }
 
 fn place_status((state, err): &(String, String)) -> String {
@@ -604,6 +621,23 @@ mod tests {
     }
 
     #[test]
+    fn nodes_with_one_name_count_separately() {
+        let nodes = ["a", "b"].map(|id| Node { id: id.into(), ..node("twin", "ready") });
+        let tasks = vec![task(None, "a", "running", "running"), task(None, "b", "running", "new")];
+        assert_eq!(view(tasks, &nodes, None).summary(), "1 of 2 tasks run");
+    }
+
+    #[test]
+    fn a_slot_beyond_the_replicas_is_no_fraction() {
+        let tasks = [2, 4].map(|slot| task(Some(slot), "a", "running", "running"));
+        let view = view(tasks.into(), &[node("a", "ready")], Some(2));
+        assert_eq!(
+            Vec::from_iter(view.places.keys().map(|it| label(it, &view))),
+            ["2/2", "task 4"]
+        );
+    }
+
+    #[test]
     fn one_task_per_slot_counts_and_none_of_a_dead_node() {
         let nodes = [node("a", "ready"), node("b", "down")];
         let tasks = vec![
@@ -615,7 +649,7 @@ mod tests {
         ];
         let snapshot = view(tasks, &nodes, Some(3));
         assert_eq!((snapshot.running, snapshot.desired), (1, 3));
-        let names: Vec<_> = snapshot.places.keys().map(|(_, name)| name.as_str()).collect();
+        let names: Vec<_> = snapshot.places.keys().map(|place| place.1.as_str()).collect();
         assert_eq!(names, ["1", "3"]);
     }
 
@@ -690,7 +724,7 @@ mod tests {
             vec![task(None, "a", "running", "running"), task(None, "b", "running", "starting")];
         let snapshot = view(tasks, &nodes, None);
         assert_eq!((snapshot.running, snapshot.desired), (1, 2));
-        assert_eq!(snapshot.places.keys().next().map(|(_, name)| name.as_str()), Some("host-a"));
+        assert_eq!(snapshot.places.keys().next().map(|place| place.1.as_str()), Some("host-a"));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow};
 use clap::Args;
 use jiff::Timestamp;
 use mesh_api::{Node, Port, Service, Task};
@@ -14,7 +14,7 @@ use super::{
     task_state::preparation,
 };
 use crate::{
-    client::{Client, escape, filter_query},
+    client::{Client, escape, filter_query, is_missing},
     output::{ListArgs, Table, ago, natural_key, note, print_error, print_line, short, title},
 };
 
@@ -56,7 +56,7 @@ pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
     let mut names = BTreeMap::new();
     let mut warnings = Vec::new();
     let mut decisions = Vec::new();
-    let mut missing = None;
+    let mut failure = None;
     for reference in &args.services {
         let path = format!("/services/{}?insertDefaults=false", escape(reference));
         match client.get::<Service>(&path).await {
@@ -75,7 +75,10 @@ pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
             }
             Err(err) => {
                 print_error(&err);
-                missing = Some(reference);
+                failure = Some(match is_missing(&err) {
+                    true => anyhow!("no such service: {reference}"),
+                    false => anyhow!("cannot read service {reference}"),
+                });
             }
         }
     }
@@ -87,10 +90,7 @@ pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
         decisions.iter().for_each(note);
     }
     crate::warnings::print(warnings);
-    match missing {
-        Some(reference) => bail!("no such service: {reference}"),
-        None => Ok(()),
-    }
+    failure.map_or(Ok(()), Err)
 }
 
 /// Lists the tasks of all services on the given nodes.
