@@ -49,6 +49,9 @@ pub(crate) enum Command {
     /// its published ports are reachable on every node. Each probe opens a TCP connection and
     /// closes it immediately, in every address family of the network or port. If a probe fails, the
     /// exit status is 1.
+    ///
+    /// For the service, its callers and its dependencies, it also reports refused and denied
+    /// connections, packet loss, delay, overload, restarts, recent changes and errors in the logs.
     #[command(after_help = fields(&[], &[checks::COLUMNS, checks::EXTRA_FIELDS]))]
     Service(checks::ServiceArgs),
 }

@@ -8,7 +8,7 @@ use mesh_types::{
 };
 
 use super::{
-    finding::{finding, note},
+    finding::{finding, note, on_node},
     symptoms::reading,
 };
 
@@ -33,7 +33,7 @@ fn busiest<'a>(tasks: impl Iterator<Item = &'a TaskCounters>, why: &str) -> Opti
     }
     let (share, count) = (most * 100.0 / (most + rest), rates.len());
     let detail = format!("it gets {share:.0}% of the packets of {count} replicas: {why}");
-    let ends = ("", &*format!("{} on {}", task.name, task.node));
+    let ends = ("", &*on_node(task));
     Some(match task.counters.iter().all(|it| it.symptom.is_empty()) {
         true => note("balance", ends, &detail),
         false => finding("balance", ends, Verdict::Warning, detail),

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use mesh_api::{Finding, Verdict};
-use mesh_control::{model::Task, store::Store};
+use mesh_control::store::Store;
 use mesh_types::doctor::{CheckKind, NodeCheck, Outcome, RESEND_AFTER};
 
 use super::{
@@ -14,7 +14,7 @@ use super::{
     plan::{Plan, Purpose, Step, Tolerance},
     policy::may_call,
     results::PlanResults,
-    state::{has_callable_node, runs},
+    state::{callable_tasks, is_on},
     tasks::{BACKENDS_MAX, add, label},
 };
 use crate::policy::workloads::Workloads;
@@ -29,13 +29,10 @@ const DISTANT_US: u64 = 20_000;
 pub fn plan(store: &Store, near: &Neighbourhood, count: usize) -> Plan {
     let (mut plan, mut pairs) = (Plan::default(), BTreeSet::new());
     let workloads = Workloads::from_store(store);
-    let tasks = |service| {
-        let is_usable = |task: &&Task| runs(task) && has_callable_node(store, task);
-        store.tasks.of(service).filter(is_usable).take(BACKENDS_MAX)
-    };
+    let tasks = |service| callable_tasks(store, service).take(BACKENDS_MAX);
     for (client, server) in near.calls().filter(|it| may_call(&workloads, it.0, it.1, &[])) {
         for (from, to) in tasks(client).flat_map(|from| tasks(server).map(move |to| (from, to))) {
-            let is_shared = |id| from.networks.iter().any(|it| it.network == id);
+            let is_shared = |id| is_on(from, id);
             let shared = to.leases.iter().filter(|it| it.kind.network().is_some_and(is_shared));
             let Some(address) = shared.flat_map(|it| it.addresses()).next() else { continue };
             let nodes = (from.node.min(to.node), from.node.max(to.node));

@@ -1,6 +1,6 @@
 //! Builds the doctor's findings, and puts them in order.
 
-use mesh_api::{Finding, Verdict};
+use mesh_api::{Finding, TaskCounters, Verdict};
 
 /// The order of the checks in the response. Basic checks come first, because their failures often
 /// explain later ones.
@@ -29,4 +29,9 @@ pub(super) fn note(check: &str, ends: (&str, &str), detail: &str) -> Finding {
 pub fn sort(findings: &mut Vec<Finding>) {
     findings.sort_by_key(|finding| ORDER.iter().position(|check| *check == finding.check));
     findings.dedup();
+}
+
+/// Names a measured task in a finding.
+pub(super) fn on_node(task: &TaskCounters) -> String {
+    format!("{} on {}", task.name, task.node)
 }

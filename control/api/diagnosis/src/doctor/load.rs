@@ -7,7 +7,7 @@ use mesh_api::{Counters, Finding, Flow, NodeCounters, TaskCounters};
 use mesh_types::counters::Counter::{self, *};
 
 use super::{
-    finding::note,
+    finding::{note, on_node},
     symptoms::{is_repeat, reading, shows},
 };
 use crate::listed::listed;
@@ -37,7 +37,7 @@ pub fn clients(counters: &Counters, flows: &[Flow]) -> Vec<Finding> {
             detail += &format!("; new ones to its service in the last minute: {}", listed(rates));
         }
         detail += &format!("; it uses {:.0}% of a CPU", task.cpu_percent);
-        Some(note("load", ("", &format!("{} on {}", task.name, task.node)), &detail))
+        Some(note("load", ("", &on_node(task)), &detail))
     };
     counters.tasks.iter().filter_map(report).take(NAMED_MAX).collect()
 }

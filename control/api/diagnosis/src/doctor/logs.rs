@@ -14,7 +14,7 @@ use mesh_types::{
 
 use super::{
     finding::note,
-    state::{has_callable_node, runs},
+    state::{callable_tasks, runs},
     tasks::{BACKENDS_MAX, label},
 };
 
@@ -43,9 +43,7 @@ const ENDINGS: [&str; 13] = [
 /// Returns the request for each node that runs tasks of these services.
 pub fn requests(store: &Store, services: &[ServiceId], now_ms: u64) -> Vec<(NodeId, LogsRequest)> {
     let since_ns = now_ms.saturating_sub(RECENT_MS).cast_signed().saturating_mul(1_000_000);
-    let tasks = services.iter().flat_map(|id| {
-        store.tasks.of(*id).filter(|it| runs(it) && has_callable_node(store, it)).take(BACKENDS_MAX)
-    });
+    let tasks = services.iter().flat_map(|id| callable_tasks(store, *id).take(BACKENDS_MAX));
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
     for (node, task) in tasks.filter_map(|it| Some((it.node?, it.id))).take(LOGS_TASKS_MAX) {
         by_node.entry(node).or_default().push((task, since_ns));

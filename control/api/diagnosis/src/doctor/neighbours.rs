@@ -114,7 +114,8 @@ impl Neighbourhood {
     }
 
     fn has(&self, flow: &Flow) -> bool {
-        let is_own = |id| self.from == Some(id) || self.servers().contains(&id);
+        let is_dependency = |id| self.dependencies.iter().any(|it| it.server == id);
+        let is_own = |id| self.from == Some(id) || self.service == id || is_dependency(id);
         service_of(&flow.source).is_some_and(is_own)
             || self.from.is_none() && service_of(&flow.destination) == Some(self.service)
     }

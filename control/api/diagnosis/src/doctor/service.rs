@@ -8,11 +8,11 @@ use std::{
 
 use mesh_api::{Finding, Verdict};
 use mesh_control::{
-    model::{Network, Service, Task},
+    model::{Network, Service},
     store::Store,
 };
 use mesh_types::{
-    NetworkId, Protocol,
+    Protocol,
     doctor::{CheckKind, NodeCheck, Outcome},
 };
 
@@ -23,7 +23,7 @@ use super::{
     plan::{Plan, Purpose, Step, Tolerance},
     policy, ports,
     results::PlanResults,
-    state::{has_callable_node, runs},
+    state::{has_callable_node, is_on, runs},
     tasks::{BACKENDS_MAX, InspectionReport, add, label},
 };
 use crate::{addresses::Addresses, exposure::Family, listed::listed, policy::workloads::Workloads};
@@ -57,10 +57,6 @@ pub fn skipped(alias: &str, count: usize) -> Option<Finding> {
 /// queue. The first inspection ran before them, so inspect the tasks' sockets again.
 pub fn needs_second_inspection(results: &PlanResults, causes: &Causes) -> bool {
     causes.full.is_empty() && results.tried.iter().any(|(_, it)| *it == Outcome::Silent)
-}
-
-fn is_on(task: &Task, network: NetworkId) -> bool {
-    task.networks.iter().any(|attached| attached.network == network)
 }
 
 /// Plans the test connections to a service: from tasks on each of its networks, and to its

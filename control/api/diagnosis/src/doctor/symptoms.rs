@@ -12,7 +12,7 @@ use mesh_types::{
 
 use super::{
     causes::Causes,
-    finding::{finding, note},
+    finding::{finding, note, on_node},
     plan::{Purpose, Step, Tolerance},
     results::PlanResults,
     state::runs,
@@ -109,7 +109,7 @@ fn collect(store: &Store, counters: &Counters, results: &PlanResults) -> Vec<Sym
     }
     for it in &counters.tasks {
         let Ok(id) = it.id.parse() else { continue };
-        add(Owner::Task(id), "counter", &format!("{} on {}", it.name, it.node), &it.counters);
+        add(Owner::Task(id), "counter", &on_node(it), &it.counters);
     }
     all
 }

@@ -42,13 +42,13 @@ pub fn all(store: &Store) -> Vec<Warning> {
     pairs.into_iter().map(|(pair, address)| warning(pair, address)).chain(copied).collect()
 }
 
-/// The warning about a node whose machine was cloned. It does not advise `swarm leave` on the
-/// clone, because that would take the original out of the cluster too.
+/// The warning about a node whose machine was cloned.
 fn copied(node: &Node) -> Warning {
     let text = format!(
         "two machines run as node {}, and claim its address {}: one is a clone with the other's \
          state directory. On the clone stop meshd, empty that directory, make sure that it has its \
-         own address, reboot, and join it as a new node",
+         own address, reboot, and join it as a new node. Do not run `swarm leave` there: the \
+         original would leave too",
         node.name(),
         node.address.ip()
     );

@@ -62,7 +62,10 @@ impl Managers {
         for (address, error) in &self.failing {
             let Some((id, name)) = identify(*address) else { continue };
             let why = match error {
-                ErrorKind::TimedOut => "no answer; let firewalls pass that TCP port".to_owned(),
+                ErrorKind::TimedOut => {
+                    "no answer; let firewalls pass that TCP port, and check that its machine runs"
+                        .to_owned()
+                }
                 ErrorKind::ConnectionRefused => {
                     "refused; start or unlock meshd there, or let firewalls pass that TCP port"
                         .into()
