@@ -9,12 +9,12 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::{Mutex, PoisonError},
     thread,
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use xtask::cargo;
 
 use crate::{
@@ -115,17 +115,17 @@ impl Fuzzers {
             for _ in 0..plan.jobs {
                 scope.spawn(|| {
                     loop {
-                        let next = waiting.lock().unwrap_or_else(PoisonError::into_inner).next();
+                        let next = waiting.lock().next();
                         let Some(name) = next else { break };
                         if let Err(error) = self.one(name, plan) {
                             println!("✗ {name}: {error:#}");
-                            failed.lock().unwrap_or_else(PoisonError::into_inner).push(name);
+                            failed.lock().push(name);
                         }
                     }
                 });
             }
         });
-        let failed = failed.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let failed = failed.into_inner();
         ensure!(failed.is_empty(), "{} of the fuzz targets failed; see above", failed.len());
         Ok(())
     }

@@ -1,14 +1,9 @@
 //! The simulations, with many more seeds than a test run has time for.
 
-use std::{
-    ops::Range,
-    process::Command,
-    sync::{Mutex, PoisonError},
-    thread,
-    time::Instant,
-};
+use std::{ops::Range, process::Command, thread, time::Instant};
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use xtask::cargo;
 
 use crate::shell::visible;
@@ -126,10 +121,10 @@ impl Suite {
         let done = Mutex::new((0, 0));
         let work = || -> Result<()> {
             loop {
-                let next = queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+                let next = queue.lock().next();
                 let Some(chunk) = next else { return Ok(()) };
                 let complaint = self.try_seeds(&chunk)?;
-                let mut done = done.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut done = done.lock();
                 done.0 += chunk.end - chunk.start;
                 done.1 += usize::from(complaint.is_some());
                 if let Some(complaint) = complaint {
@@ -149,7 +144,7 @@ impl Suite {
             threads.into_iter().map(|t| t.join().unwrap_or_else(panicked)).collect()
         });
         results.into_iter().collect::<Result<()>>()?;
-        Ok(done.into_inner().unwrap_or_else(PoisonError::into_inner).1)
+        Ok(done.into_inner().1)
     }
 
     /// Runs the seeds in one process, and returns a report if any of them fails.

@@ -75,6 +75,7 @@ const VMS: &[(&str, Part)] = &[
     ("dataplane/linux/", Part::OldestKernel),
     ("ebpf/", Part::OldestKernel),
     ("tests/xtask/src/vm.rs", Part::OldestKernel),
+    ("tests/xtask/src/vm/command.rs", Part::OldestKernel),
     ("tests/xtask/src/vm/guest.rs", Part::OldestKernel),
     ("tests/xtask/src/vm/initramfs.rs", Part::OldestKernel),
     ("tests/xtask/src/vm/kernel.rs", Part::OldestKernel),

@@ -20,12 +20,12 @@ use std::{
     fs, mem, panic,
     path::{self, PathBuf},
     process::Command,
-    sync::{Mutex, PoisonError},
     thread,
     time::Duration,
 };
 
 use anyhow::{Result, ensure};
+use parking_lot::Mutex;
 use xtask::{
     LONG_PLANS, cargo, deadline,
     notes::{NOTES, Notes, UNSTABLE_MAX},
@@ -186,13 +186,13 @@ impl Run<'_> {
     }
 
     fn record(&self, part: Part, passed: bool) {
-        let mut parts = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut parts = self.passed.lock();
         *parts.entry(part).or_insert(true) &= passed;
     }
 
     /// Saves which parts have passed. Call this only when all steps of each have ended.
     fn remember(&self) {
-        let ended = mem::take(&mut *self.passed.lock().unwrap_or_else(PoisonError::into_inner));
+        let ended = mem::take(&mut *self.passed.lock());
         let notes = self.report.notes();
         // A run of named tests may have had none in a part, or may have run a release's programs.
         if self.scope.filter.is_some() || notes.unstable.len() > UNSTABLE_MAX {

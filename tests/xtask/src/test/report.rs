@@ -6,11 +6,11 @@ use std::{
     fs,
     path::Path,
     process::{self, Command},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
+use parking_lot::{Mutex, MutexGuard};
 use xtask::{
     notes::Notes,
     timeline::{Kind, Timeline},
@@ -57,7 +57,7 @@ impl Report {
         let (_span, began) = (self.timeline.begin(Kind::Part, name), self.began.elapsed());
         let result = work().inspect_err(|error| println!("{name}: {error:#}")).ok();
         let (took, passed) = (self.began.elapsed() - began, result.is_some());
-        lock(&self.outcomes).push(Outcome { name: name.to_owned(), began, took, passed });
+        self.outcomes.lock().push(Outcome { name: name.to_owned(), began, took, passed });
         result
     }
 
@@ -66,14 +66,14 @@ impl Report {
     }
 
     pub(super) fn notes(&self) -> MutexGuard<'_, Notes> {
-        lock(&self.notes)
+        self.notes.lock()
     }
 
     /// Prints the summary, and fails unless the run passed.
     pub(super) fn close(&self) -> Result<()> {
         print!("{}", self.summary());
         let closed = self.notes().close();
-        let outcomes = lock(&self.outcomes);
+        let outcomes = self.outcomes.lock();
         let failed = outcomes.iter().filter(|outcome| !outcome.passed).count();
         ensure!(failed == 0, "{failed} of {} parts failed", outcomes.len());
         closed
@@ -84,7 +84,7 @@ impl Report {
         // Keep `outcomes` locked until the process exits. A thread whose child processes are killed
         // below then blocks while recording that failure, and cannot start more tests.
         let summary = self.summary();
-        let _outcomes = lock(&self.outcomes);
+        let _outcomes = self.outcomes.lock();
         let running = self.timeline.read().running;
         let processes = processes::descendants(process::id());
         processes::kill(processes.iter().map(|process| process.id));
@@ -109,7 +109,7 @@ impl Report {
             let _ = writeln!(text, "  {:>6}  {name}", clock(took));
         }
         let _ = writeln!(text, "\n== {:<44} {:>6} {:>6}", "summary", "began", "took");
-        let mut outcomes = lock(&self.outcomes);
+        let mut outcomes = self.outcomes.lock();
         outcomes.sort_by_key(|outcome| outcome.began);
         for Outcome { name, began, took, passed } in outcomes.iter() {
             let mark = if *passed { "✓" } else { "✗" };
@@ -120,10 +120,6 @@ impl Report {
         let _ = writeln!(text, "  {all:<52} {:>6}", clock(self.began.elapsed()));
         text
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Formats a duration as minutes and seconds.
