@@ -4,7 +4,7 @@
 //! Session resumption is off, so every new connection is verified in full and an expired
 //! certificate cannot outlive the connection that it opened.
 
-pub mod call_back;
+pub mod join_check;
 pub mod remote_api;
 
 use std::{fmt, sync::Arc, time::SystemTime};
@@ -29,6 +29,12 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem:
 use thiserror::Error as ThisError;
 
 use crate::{self as pki, PkiError, PublicKey, Subject, identity::Identity};
+
+#[deprecated(note = "renamed to `join_check`")]
+#[doc(hidden)]
+pub mod call_back {
+    pub use super::join_check::*;
+}
 
 /// Why a TLS configuration could not be built.
 #[derive(Debug, ThisError)]

@@ -25,7 +25,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::{
     pki::{self, PublicKey},
-    tls::{any_name, call_back},
+    tls::{any_name, join_check},
 };
 
 /// How long the manager tries to connect to a joining node. It allows for two lost packets, because
@@ -74,7 +74,7 @@ impl Listeners {
         if let Some(port) = managers {
             sockets.extend(TcpListener::bind((nodes.ip(), port)).await.ok());
         }
-        Ok(Self { sockets, tls: call_back::server(key_pem)?.into() })
+        Ok(Self { sockets, tls: join_check::server(key_pem)?.into() })
     }
 
     /// Answers the managers' address checks until the future is dropped.
@@ -139,7 +139,7 @@ enum Peer {
 
 async fn identify(stream: TcpStream, key: &PublicKey) -> Option<Peer> {
     stream.set_nodelay(true).ok()?;
-    let connector = TlsConnector::from(call_back::client().ok()?);
+    let connector = TlsConnector::from(join_check::client().ok()?);
     let mut stream = connector.connect(any_name(), stream).await.ok()?;
     let leaf = stream.get_ref().1.peer_certificates()?.first()?;
     if PublicKey::of(leaf).ok()? != *key {
