@@ -58,9 +58,9 @@ pub enum EncryptedLinkKind {
 /// A node's settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
-    /// VXLAN's UDP port, or [`NO_TUNNEL`].
+    /// VXLAN's UDP port, or `NO_TUNNEL`.
     pub vxlan_port: u16,
-    /// The VXLAN port of the cluster that a machine with [`NO_TUNNEL`] is still a member of. Its
+    /// The VXLAN port of the cluster that a machine with `NO_TUNNEL` is still a member of. Its
     /// peers accept its frames, and their addresses are unknown, so no task may send to that port.
     pub awaited_vxlan_port: Option<u16>,
     /// ESP's UDP port, which is off limits to tasks.

@@ -42,6 +42,7 @@ pub mod probe;
 pub mod reach;
 pub mod service;
 mod shared_ports;
+mod slot;
 mod table_alloc;
 mod table_budget;
 pub mod tables;

@@ -32,7 +32,7 @@ pub use self::{
     names::{ENCRYPTED_LINK_NAME, LINK_ALIAS, VXLAN_NAME, endpoint_of, host_name},
 };
 pub use crate::underlay::Forwarding6;
-use crate::{family::Family, ports::Answers, reach::Exposure, tables::Slot};
+use crate::{family::Family, ports::Answers, reach::Exposure, slot::Slot};
 
 /// The identity of a network namespace: the device and inode of its `nsfs` file. It is unique while
 /// the namespace exists.

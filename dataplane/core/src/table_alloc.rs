@@ -21,7 +21,8 @@ use crate::{
     object::{AddressUse, Choice, Key, ServiceEntry, Value},
     plan::{Observed, Refusal},
     service::{Service, SlotKey, Target},
-    tables::{Form, Slot, TableCache, Tables},
+    slot::Slot,
+    tables::{Form, TableCache, Tables},
 };
 
 /// The allocated indexes of `SERVICES` and slices of `MAGLEV` (offset -> end). An incremental plan

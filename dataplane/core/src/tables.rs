@@ -11,8 +11,6 @@
 //! its weight. If the `MAGLEV` map has no room for a service's table, the service gets a short
 //! round or just the list of its backends. The BPF programs work with a table of any length.
 
-mod slot;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -23,7 +21,7 @@ use mesh_types::{
     ids::EndpointId,
 };
 
-pub use self::slot::Slot;
+pub use crate::slot::Slot;
 use crate::{
     maglev,
     service::{BackendState, Service, SlotKey, weights_gcd},

@@ -9,7 +9,7 @@ use crate::{
     host_access::HostAccess,
     resources::{Limits, Tuning},
     spec::RestartPolicy,
-    task::TaskState,
+    task_state::TaskState,
     trace::TraceStep,
 };
 

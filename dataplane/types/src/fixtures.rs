@@ -7,7 +7,8 @@ use crate::{
     ids::{NodeId, ServiceId, TaskId},
     labels::Labels,
     spec::TaskSpec,
-    task::{TaskAssignment, TaskState},
+    task::TaskAssignment,
+    task_state::TaskState,
 };
 
 /// An assignment for the only task of the service `web`, with the desired state `Running`.

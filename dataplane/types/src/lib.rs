@@ -54,6 +54,7 @@ pub mod standalone;
 pub mod stop;
 pub mod subnets;
 pub mod task;
+mod task_state;
 pub mod template;
 pub mod trace;
 pub mod traffic;

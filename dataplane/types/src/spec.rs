@@ -13,7 +13,7 @@ use crate::{
     ipv6::Ipv6Spec,
     net::{Mtu, Protocol},
     resources::Resources,
-    task::TaskState,
+    task_state::TaskState,
 };
 
 /// The label that chooses a service's VIPs: addresses of its networks, with commas between them.

@@ -1,14 +1,12 @@
 //! Task states, leases, and the assignments that managers send to nodes.
 
-mod state;
-
 use core::time::Duration;
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnetwork::Ipv6Network;
 use serde::{Deserialize, Serialize};
 
-pub use self::state::TaskState;
+pub use crate::task_state::TaskState;
 use crate::{
     cause::{Cause, Failure},
     generic::Generic,

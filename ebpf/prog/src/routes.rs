@@ -1,4 +1,4 @@
-//! Packets whose source or destination is not the leased address of its endpoint. These checks run
+//! Packets whose source or destination is not the leased address of its endpoint. Routes are read
 //! only after the ordinary guards have failed, so other packets do not pay for them.
 //!
 //! On an overlay, a service's endpoints may use the addresses of its ranges in `ROUTES`. On a local

@@ -3,7 +3,7 @@
 //!
 //! A file imports another if it names an item that the other defines, in a `use` tree or in an
 //! inline path, directly or through re-exports. Declaring a module is not an import, and neither is
-//! re-exporting an item that the file does not use.
+//! re-exporting an item that the file does not use. Names that a glob re-exports are not followed.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{
@@ -224,13 +224,16 @@ fn crates() -> BTreeMap<String, BTreeMap<Module, String>> {
     for path in files(&[".rs"]) {
         let name = relative_path(&path);
         let Some((directory, name)) = name.split_once("/src/") else { continue };
-        if name == "main.rs" && path.with_file_name("lib.rs").exists() {
+        let source = fs::read_to_string(&path).unwrap();
+        // A `main.rs` without modules only calls the library beside it.
+        if name == "main.rs" && !source.contains("\nmod ") {
             continue;
         }
         let parts = name.trim_end_matches(".rs").split('/');
         let module = parts.filter(|part| !["lib", "main", "mod"].contains(part)).map(str::to_owned);
         let sources = crates.entry(directory.to_owned()).or_default();
-        sources.insert(module.collect(), fs::read_to_string(&path).unwrap());
+        let text: &mut String = sources.entry(module.collect()).or_default();
+        text.push_str(&source);
     }
     crates
 }

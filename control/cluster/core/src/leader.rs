@@ -41,7 +41,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
 
-pub(crate) use self::placement::excluding;
 pub(crate) use self::succession::node_of_unstopped_writer;
 pub use self::{
     explain::{Fit, why},

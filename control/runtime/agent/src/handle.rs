@@ -10,7 +10,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{AgentView, Input, StatusFeed};
+use super::{AgentView, StatusFeed, input::Input};
 
 /// A running agent. The agent stops when the last handle is dropped, but its tasks keep running.
 #[derive(Clone)]

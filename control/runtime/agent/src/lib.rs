@@ -29,6 +29,7 @@ mod view;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use self::{
+    config::AgentConfig,
     core::{Health, HealthResult, HealthStatus},
     deprecated::*,
     driver::Agent,
@@ -40,8 +41,6 @@ pub use self::{
     sockets::Sockets,
     view::{AgentView, TaskView},
 };
-pub use crate::config::AgentConfig;
-use crate::input::Input;
 
 fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

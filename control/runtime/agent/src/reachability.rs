@@ -8,7 +8,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Input, core::Managers};
+use super::{core::Managers, input::Input};
 
 /// After this long without a session with a manager, the node restarts its ended tasks itself.
 pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);

@@ -18,9 +18,11 @@ use tokio::{
 };
 
 use super::{
-    AgentView, Input, Plumber,
+    AgentView, Plumber,
     core::{Outcome, Step},
-    health_check, host_network, resolv,
+    health_check, host_network,
+    input::Input,
+    resolv,
     secrets::SecretCache,
     shutdown,
 };

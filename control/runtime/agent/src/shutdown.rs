@@ -12,7 +12,8 @@ use tokio::{
 };
 
 use super::{
-    AgentHandle, AgentView, Input, TaskView, reachability::UNREACHABLE_AFTER, state_file::StateFile,
+    AgentHandle, AgentView, TaskView, input::Input, reachability::UNREACHABLE_AFTER,
+    state_file::StateFile,
 };
 use crate::config::STATE_FILE;
 

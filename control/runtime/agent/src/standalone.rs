@@ -8,7 +8,7 @@ use mesh_types::{
     task::{EndpointLease, TaskAssignment, TaskSet},
 };
 
-use super::{AgentHandle, AgentView, Input};
+use super::{AgentHandle, AgentView, input::Input};
 
 impl AgentHandle {
     /// Creates a container without starting it. Call this before passing the container to

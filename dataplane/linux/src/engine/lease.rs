@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 /// The caller must persist it. After a restart, the caller must pass the leases that are still
 /// valid to [`Engine::restore`] before the first reconciliation, which removes every interface that
 /// has no lease.
+///
+/// [`Engine::restore`]: super::Engine::restore
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// The namespace's path.

@@ -3,17 +3,20 @@
 //! The scheduler and the policy records enforce the confinement, also against concurrent requests,
 //! autoscaling and new nodes. Only this module refuses what they cannot measure or filter.
 
+use std::slice;
+
 use mesh_types::{
+    ServiceId,
     autoscale::AUTOSCALE_LABEL,
     canary::CANARY_LABEL,
     policy::{Direction, Mode, POLICY, RulePeer, parse_rules},
-    spec::{ServiceMode, ServiceSpec},
+    spec::{Constraint, ServiceMode, ServiceSpec},
     template::quoted,
 };
 
 use super::{Denial, only_scales, stacks::is_own};
 use crate::{
-    model::{Amount, Confinement, User},
+    model::{Amount, Confinement, Node, User},
     policy::confinement::first_beyond,
     store::Store,
 };
@@ -151,4 +154,15 @@ fn widens_policy(
             quoted(bounds)
         ))
     })
+}
+
+/// The constraints of a service's confinements that a node does not meet.
+pub(crate) fn excluding<'a>(
+    store: &'a Store,
+    service: ServiceId,
+    node: &'a Node,
+) -> impl Iterator<Item = &'a Constraint> {
+    let confinements = store.services.get(&service).into_iter().flat_map(|it| &it.confinements);
+    let all = confinements.flat_map(|(_, it)| &it.constraints);
+    all.filter(|constraint| !node.satisfies(slice::from_ref(constraint)))
 }

@@ -9,8 +9,8 @@ use mesh_types::{
     task::TaskAssignment,
 };
 
+use super::confinement::excluding;
 use crate::{
-    leader::excluding,
     model::{GrantKind, Task},
     store::Store,
 };

@@ -10,6 +10,7 @@ use mesh_types::{
 };
 
 use crate::{
+    access::confinement::excluding,
     model::{Availability, Network, Node, NodeState, Service, Task},
     policy::enforced_on,
     store::Store,
@@ -131,17 +132,6 @@ impl<'a> Needs<'a> {
         let networks = self.networks.iter().map(|it| it.network);
         store.unreachable_network(node, networks.chain(ingress.map(|network| network.id)))
     }
-}
-
-/// The constraints of a service's confinements that a node does not meet.
-pub(crate) fn excluding<'a>(
-    store: &'a Store,
-    service: ServiceId,
-    node: &'a Node,
-) -> impl Iterator<Item = &'a Constraint> {
-    let confinements = store.services.get(&service).into_iter().flat_map(|it| &it.confinements);
-    let all = confinements.flat_map(|(_, it)| &it.constraints);
-    all.filter(|constraint| !node.satisfies(slice::from_ref(constraint)))
 }
 
 /// Whether a node accepts a new task with these needs.

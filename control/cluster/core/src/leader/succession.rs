@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use mesh_types::{NodeId, TaskId, spec::UpdateOrder, task::TaskState};
 
-use super::placement::{assigned_node, excluding};
+use super::placement::assigned_node;
 use crate::{
+    access::confinement::excluding,
     model::{Availability, Node, Task},
     store::Store,
     stream,

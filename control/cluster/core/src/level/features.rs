@@ -38,7 +38,7 @@ impl Level {
         self >= Self(4)
     }
 
-    /// Whether the leader may propose [`Command::RenumberVoter`].
+    /// Whether the leader may propose [`crate::command::Command::RenumberVoter`].
     #[must_use]
     pub fn renumbers_voters(self) -> bool {
         self >= Self(4)
