@@ -38,6 +38,13 @@ pub fn run(options: Options, version: &str) -> Result<()> {
     // Fix the umask, so that the modes of containers' files do not depend on how meshd was started.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     service::raise_descriptor_limit();
+    if let Err(error) = mesh_executor::oom_score::protect() {
+        tracing::warn!(
+            %error,
+            "cannot lower the OOM score, so the kernel may kill mesh before a task when memory \
+             runs out: give meshd CAP_SYS_RESOURCE, or limit the tasks' memory"
+        );
+    }
     memory::configure_allocator();
     tokio::runtime::Builder::new_multi_thread()
         // One worker thread would be enough, and would use a fifth less CPU when idle. The second

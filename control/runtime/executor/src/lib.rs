@@ -39,6 +39,7 @@ pub mod journal;
 pub mod legacy;
 mod mounts;
 mod oci;
+pub mod oom_score;
 pub mod persist;
 mod process;
 mod program;

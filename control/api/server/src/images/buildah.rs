@@ -13,6 +13,10 @@ use crate::{disk, error::ApiError};
 /// The directory of the cache and of all work directories.
 pub(crate) const DIRECTORY: &str = "builder";
 
+/// Runs its arguments without the daemon's OOM score. The kernel refuses the write only if the
+/// score is positive, which may stay.
+const RESET_OOM_SCORE: &str = r#"echo 0 2>/dev/null >/proc/self/oom_score_adj; exec "$@""#;
+
 /// Its holder may use the cache. Each run of buildah has its own mounts, which a second would not
 /// see.
 pub(super) static CACHE: Mutex<()> = Mutex::const_new(());
@@ -53,6 +57,7 @@ impl Workspace {
     pub(super) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig=KILL", "unshare", "--pid", "--kill-child", "--mount-proc"]);
+        command.args(["/bin/sh", "-c", RESET_OOM_SCORE, "sh"]);
         command.args(["buildah", "--storage-driver=overlay", "--cgroup-manager=cgroupfs"]);
         command.arg("--root").arg(&self.cache).arg("--runroot").arg(self.dir.join("run"));
         // With NOTIFY_SOCKET, runc would wait for each step to report that it is ready.

@@ -58,10 +58,11 @@ impl Drop for Running {
     }
 }
 
-/// Builds a command that inherits none of the daemon's environment.
+/// Builds a command that inherits neither the daemon's environment nor its OOM score.
 pub(crate) fn command(path: &Path) -> Command {
     let mut command = Command::new(path);
     command.env_clear().env("PATH", PATH).current_dir("/");
+    mesh_executor::oom_score::reset_in_child(&mut command);
     command
 }
 

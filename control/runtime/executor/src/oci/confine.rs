@@ -105,13 +105,11 @@ impl Confinement {
     pub(crate) fn apply(&self) -> Result<(), String> {
         let (uid, gid) = (Uid::from_raw(self.user.uid), Gid::from_raw(self.user.gid));
         umask(Mode::from_bits_truncate(0o022));
-        // Write `oom_score_adj` even if it is the default of 0, since this process may have
-        // inherited a negative value from the daemon. Ignore a failure to set 0: the inherited
-        // value may also be positive, and lowering it needs a privilege.
-        let adjusted = fs::write("/proc/self/oom_score_adj", self.oom_score_adj.to_string());
+        // This process has inherited a score of 0: see `oom_score`.
         if self.oom_score_adj != 0 {
             let failed = |error| format!("cannot set oom_score_adj: {error}");
-            adjusted.map_err(failed)?;
+            fs::write("/proc/self/oom_score_adj", self.oom_score_adj.to_string())
+                .map_err(failed)?;
         }
         for (name, limit) in &self.ulimits {
             limit_resource(name, *limit)?;

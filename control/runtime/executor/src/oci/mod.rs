@@ -51,6 +51,7 @@ use self::{mounts::Mounts, sysctl::Sysctls};
 use crate::{
     cgroup::{Cgroup, Cgroups},
     contract::{ContainerSpec, ShimSpec, TaskDir},
+    oom_score,
     process::{Stdio, exec_program, stay_as_init},
     secret_files::SecretFiles,
     start_pipe::{NotStarted, wait_for_start},
@@ -72,6 +73,8 @@ pub(crate) struct CreatedContainer {
     /// A pipe that reaches EOF once the container's program is running. If the program cannot
     /// start, the error message arrives on this pipe.
     failure: fs::File,
+    /// Whether its devices have hooks, which libcontainer may run at the start.
+    has_hooks: bool,
 }
 
 /// Lets every user of the container listen on any port and send pings, as Docker does. That is safe
@@ -153,11 +156,12 @@ pub(crate) fn create(
         sees_all_cgroups: container.host_access.cgroup,
         failure: writer,
     }));
+    let has_hooks = !container.grants.hooks.is_empty();
     let container = in_staging_cgroup(&cgroup, |staging| {
         let config = config::config(dir, spec, container, &files.path, staging);
         fs::write(dir.path().join("config.json"), config.to_string())
             .map_err(|error| format!("cannot write config.json: {error}"))?;
-        build_container(dir, entry, stdio)
+        oom_score::unprotected(|| build_container(dir, entry, stdio))
     })?;
     let pid = container.pid().ok_or("the container ended before it was started")?;
     let pid = Pid::from_raw(pid.as_raw());
@@ -165,7 +169,7 @@ pub(crate) fn create(
     // daemon's network setup. Leaving it until the container is started would delay that start.
     cgroups.add(pid)?;
     let _ = fs::remove_dir(cgroup.staging());
-    Ok(CreatedContainer { container, pid, confinement, env, failure: reader.into() })
+    Ok(CreatedContainer { container, pid, confinement, env, failure: reader.into(), has_hooks })
 }
 
 impl CreatedContainer {
@@ -174,8 +178,14 @@ impl CreatedContainer {
     /// # Errors
     /// A message for the user.
     pub(crate) fn start(&mut self) -> Result<(), NotStarted> {
-        let started = self.container.start();
-        started.map_err(|error| describe("cannot start the container", &error))?;
+        let mut start = || {
+            self.container.start().map_err(|error| describe("cannot start the container", &error))
+        };
+        if self.has_hooks {
+            oom_score::unprotected(start)?;
+        } else {
+            start()?;
+        }
         wait_for_start(&self.failure)
     }
 }

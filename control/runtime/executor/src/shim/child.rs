@@ -26,6 +26,7 @@ use crate::{
     cgroup::{Cgroup, Cgroups},
     contract::{ShimSpec, TaskDir},
     oci::Confinement,
+    oom_score,
     process::{Stdio, exec_program, forward_signals_until_exit},
     start_pipe::{NotStarted, fail, wait_for_start},
     sys::{self, Fork},
@@ -138,6 +139,9 @@ fn supervise(
         sys::exit_now(1);
     }
     sys::block_signals();
+    if let Err(error) = oom_score::reset() {
+        fail(writer.as_fd(), format!("cannot reset oom_score_adj: {error}"));
+    }
     if program.confinement.is_some() {
         // Become non-dumpable, or a process in the container could reach the host through this
         // process's entries in `/proc`.
