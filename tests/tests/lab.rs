@@ -70,6 +70,7 @@ fn main() -> ExitCode {
                 cases::secrets::GROUP,
                 cases::health::GROUP,
                 cases::oracle::GROUP,
+                cases::data::GROUP,
             ],
             ..DEFAULT
         },

@@ -18,6 +18,7 @@ pub mod common_stacks;
 pub mod container_spec;
 pub mod containers;
 pub mod daemon_crash;
+pub mod data;
 pub mod datagrams;
 pub mod degradation;
 pub mod distance;

@@ -9,6 +9,7 @@ use mesh_api as api;
 use mesh_control::{
     access::volumes,
     command::{Command, Outcome},
+    leader::stop_first_warning,
     model::{CanaryDecision, Promotion, Service},
     policy::enforced_directions,
     warnings::{discovery, overlaps, policy},
@@ -289,6 +290,8 @@ pub(super) async fn update(
     extra.extend(has_canary.filter(|_| !is_from_meshctl(&headers)).map(|_| {
         "the update runs as a canary (label mesh.canary): see `meshctl service canary`".to_owned()
     }));
+    let order = read(&node_api, |store| stop_first_warning(store, store.services.get(&id)?));
+    extra.extend(order.ok().flatten());
     let current = standing_warnings(&node_api, id, &joined);
     extra.extend(current.into_iter().filter(|warning| !known.contains(warning)));
     Ok(Json(serde_json::json!({ "Warnings": warnings(outcome, extra) })))

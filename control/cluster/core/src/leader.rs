@@ -13,15 +13,17 @@
 //! are applied. It returns no commands once the store has converged.
 //!
 //! The modules form layers, and each imports only from those before it: [`mod@places`] and
-//! [`placement`], [`succession`], [`capacity`], [`work_queue`], [`memory`], [`round`], [`restart`],
-//! [`host_ports`], then all the others.
+//! [`placement`], [`homes`], [`succession`], [`capacity`], [`work_queue`], [`memory`], [`round`],
+//! [`restart`], [`host_ports`], then all the others.
 
 mod canary;
 mod capacity;
 mod explain;
 mod global;
+mod homes;
 mod host_ports;
 mod job;
+mod local_data;
 mod memory;
 mod placement;
 mod places;
@@ -41,9 +43,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
 
-pub(crate) use self::succession::node_of_unstopped_writer;
 pub use self::{
     explain::{Fit, why},
+    homes::stop_first_warning,
     job::JobProgress,
     memory::LeaderMemory,
     quota::usage,
@@ -51,6 +53,7 @@ pub use self::{
     restart::attempts_spent,
     succession::{awaited_node, replacement_deferred},
 };
+pub(crate) use self::{homes::Home, succession::node_of_unstopped_writer};
 use self::{
     places::{Places, places},
     round::Round,

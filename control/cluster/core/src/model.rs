@@ -429,6 +429,13 @@ impl Place {
 }
 
 impl Task {
+    /// Whether the task's program was started. A short-lived program may exit before it is reported
+    /// as running.
+    pub(crate) fn has_run(&self) -> bool {
+        let status = &self.status;
+        self.running.is_some() || status.exit_code.is_some() || status.state == TaskState::Complete
+    }
+
     /// The slot or node that the task fills. It never changes.
     #[must_use]
     pub fn place(&self) -> Option<Place> {

@@ -11,6 +11,7 @@ use mesh_types::{
 };
 
 use super::{
+    homes::Home,
     host_ports,
     placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node},
 };
@@ -43,6 +44,7 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
         task.status.state == TaskState::Pending && task.desired <= TaskState::Running
     };
     let waiting = store.tasks.of(service.id).find(waits);
+    let home = waiting.and_then(|task| Home::of(store, task));
     let spec = &service.spec.task;
     let global = matches!(service.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
     let place = (service.id, waiting.and_then(Task::place));
@@ -69,6 +71,12 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
             }
             lacks.extend(over_quota.clone());
             lacks.extend(ports_in_use(store, node, node_tasks, spec, waiting));
+        }
+        if let Some(home) = home
+            && home.node.id != node.id
+            && lacks.is_empty()
+        {
+            lacks.push(format!("the waiting task's data is on node {}", home.node.name()));
         }
         Fit { node, tasks, lacks }
     };

@@ -14,7 +14,7 @@ use mesh_types::{
 use super::{
     placement::accepts,
     places::{occupant, places},
-    restart::{Verdict, ran, restart_verdict},
+    restart::{Verdict, restart_verdict},
 };
 use crate::{
     model::{Place, Service, Task},
@@ -60,7 +60,7 @@ fn priority(
     let had_port = |task: &&Task| {
         let mut ports = task.spec.host_ports.iter();
         task.node == Some(node)
-            && ran(task)
+            && task.has_run()
             && ports.any(|it| is_wanted(service, it) && is_wanted(other, it))
     };
     let last_ms = store.tasks.of(service.id).filter(had_port).map(|it| it.status.since_ms).max();
@@ -81,7 +81,10 @@ fn waits(store: &Store, service: &Service, node: NodeId) -> bool {
         }
         ServiceMode::Replicated { .. } => places(store, service.id).values().any(|tasks| {
             occupant(tasks).is_some_and(needs_node)
-                && tasks.iter().rfind(|task| ran(task)).is_some_and(|last| last.node == Some(node))
+                && tasks
+                    .iter()
+                    .rfind(|task| task.has_run())
+                    .is_some_and(|last| last.node == Some(node))
         }),
         // A job has no clients that another service could take.
         ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => false,

@@ -22,6 +22,9 @@ pub struct LeaderMemory {
     pub listening: bool,
     /// Raft's voters and learners, and the feature level that each reported to this leader.
     pub members: BTreeMap<NodeNumber, Level>,
+    /// When this manager first was part of a quorum after its own start, in ms since the epoch.
+    /// After a restart of the whole cluster, the wait for nodes with data counts from then.
+    pub first_quorum_ms: Option<u64>,
     pub(super) work_queue: WorkQueue,
 }
 
@@ -29,12 +32,13 @@ pub struct LeaderMemory {
 impl LeaderMemory {
     /// A copy without cached results, so that the next call of `decide` scans everything.
     pub(crate) fn without_cache(&self) -> Self {
-        let Self { acked, silent, listening, members, work_queue: _ } = self;
+        let Self { acked, silent, listening, members, first_quorum_ms, work_queue: _ } = self;
         Self {
             acked: acked.clone(),
             silent: silent.clone(),
             listening: *listening,
             members: members.clone(),
+            first_quorum_ms: *first_quorum_ms,
             work_queue: WorkQueue::default(),
         }
     }

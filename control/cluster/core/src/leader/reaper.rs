@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use mesh_types::{ServiceId, task::TaskState};
 
 use super::{
-    job,
+    homes, job,
+    local_data::local_data,
     places::{Places, occupant},
     restart,
     round::Round,
@@ -36,7 +37,12 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
             // Keep a job's completed task. Without it, the job would run again in this slot or on
             // this node.
             let result = job.and_then(|job| job::completed(job, tasks));
-            let needed = [current, attempt, result].map(|task| task.map(|task| task.id));
+            // Keep the task that shows where the slot's data is, however many later tasks have
+            // failed to start.
+            let has_data = service.is_some_and(|service| local_data(&service.spec.task).is_some());
+            let needs_home = has_data && (current.is_some() || job.is_some());
+            let writer = if needs_home { homes::last_writer(tasks.iter().copied()) } else { None };
+            let needed = [current, attempt, result, writer].map(|task| task.map(|task| task.id));
             let ended: Vec<&Task> = tasks
                 .iter()
                 .filter(|task| task.status.state.is_final() && !needed.contains(&Some(task.id)))

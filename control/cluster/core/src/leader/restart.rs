@@ -3,6 +3,7 @@
 use mesh_types::task::TaskState;
 
 use super::{
+    homes,
     placement::assigned_node,
     round::{Pause, Round},
     succession::Successor,
@@ -68,7 +69,7 @@ pub fn attempts_spent(task: &Task) -> bool {
 fn pause_after(task: &Task, now_ms: u64) -> Pause {
     let created_ms = task.meta.created_ms;
     let delay_ms = u64::try_from(task.spec.restart.delay.as_millis()).unwrap_or(u64::MAX);
-    if ran(task) {
+    if task.has_run() {
         let start_ms = created_ms.max(task.start_at_ms.unwrap_or(0));
         let pace_ms = MIN_INTERVAL_MS.saturating_sub(now_ms.saturating_sub(start_ms));
         return Pause { ms: delay_ms.max(pace_ms), until: TaskState::Ready };
@@ -83,13 +84,6 @@ fn pause_after(task: &Task, now_ms: u64) -> Pause {
         });
     let backoff_ms = last_ms.saturating_mul(2).clamp(MIN_INTERVAL_MS, max_ms);
     Pause { ms: delay_ms.max(backoff_ms), until: TaskState::Pending }
-}
-
-/// Whether the task's program was started. A short-lived program may exit before it is reported as
-/// running.
-pub(super) fn ran(task: &Task) -> bool {
-    let status = &task.status;
-    task.running.is_some() || status.exit_code.is_some() || status.state == TaskState::Complete
 }
 
 /// The state of one replica slot (or one node, for a global service) in a rolling update. It tells
@@ -202,7 +196,10 @@ pub(super) fn retire_ended(round: &mut Round<'_>, tasks: &[&Task], current: &Tas
 /// the new task fails, the old task stays.
 pub(super) fn hand_over(round: &mut Round<'_>, service: &Service, old: &Task, new: &Task) {
     let state = new.status.state;
+    // The old task's node can become its home again, as when a drain is taken back.
+    let would_share_data = new.node.is_none() && homes::stops_first(round.store, service, old);
     let is_abandoned = state.is_final()
+        || would_share_data
         || round.is_stranded(new)
         || (state < TaskState::Running && service.outdates(new));
     if is_abandoned {

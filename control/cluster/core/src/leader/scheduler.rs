@@ -4,6 +4,8 @@
 //! preferences, such as zones. Within such a group, the scheduler prefers the node with the fewest
 //! tasks of the service, then the fewest tasks overall, then the lowest id. Nodes on which the
 //! service keeps failing come last. A task that is being replaced counts only in a tie.
+//!
+//! A task with local data is not spread: it returns to its [`Home`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +15,12 @@ use mesh_types::{
 
 use super::{
     capacity::{FreeCapacity, MEMORY},
+    homes::{Home, has_one_slot},
     host_ports,
     placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node},
     places::Places,
     quota::Quotas,
-    restart::{is_held, ran},
+    restart::is_held,
     round::Round,
 };
 use crate::{
@@ -176,7 +179,7 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
             && Some(task.spec_version) == spec_version
             && round.now_ms.abs_diff(task.status.since_ms) < FAILURE_WINDOW_MS;
         if let Some(node) = task.node.filter(|_| failed) {
-            *failures.entry(node).or_default() += if ran(task) { 1 } else { FAILURES_MAX };
+            *failures.entry(node).or_default() += if task.has_run() { 1 } else { FAILURES_MAX };
         }
     }
     let count = |map: &BTreeMap<NodeId, usize>, node| map.get(&node).copied().unwrap_or(0);
@@ -196,31 +199,56 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
     // task fits on no node, every equivalent task fails for the same reason.
     type TaskClass = (Revision, Option<NodeId>, Option<NodeId>, Option<TaskId>);
     let mut refused: BTreeMap<TaskClass, Failure> = BTreeMap::new();
-    for task in tasks {
+
+    // Tasks with a home choose first, so that the others spread around them.
+    let mut tasks: Vec<_> = tasks.iter().map(|task| (*task, Home::of(store, task))).collect();
+    tasks.sort_by_key(|(_, home)| home.is_none());
+
+    for (task, home) in tasks {
         if let Some(why) = usage.quotas.refusal(store, (service, task.place()), &task.spec) {
             explain(round, task, &Failure::new(Cause::Other, why));
             continue;
         }
+
         let ports = |node| host_ports::choose(store, task, node, &usage.ports);
-        let (needs, required) = (Needs::from(*task), store.required_node(task));
+        let needs = Needs::from(task);
         let fits = |Rank { replicas, node: id, .. }: &Rank| {
-            required.is_none_or(|chosen| chosen == *id)
-                && usage.capacity.lacks(*id, task).is_empty()
+            usage.capacity.lacks(*id, task).is_empty()
                 && !reaches_max_per_node(&task.spec, || *replicas)
                 && store.nodes.get(id).is_some_and(|node| needs.are_met_by(store, node))
                 && ports(*id).is_some()
         };
+
+        let mut required = store.required_node(task);
+        if let Some(home) = home {
+            let fits_at_home = tree.best(|rank| rank.node == home.node.id && fits(rank)).is_some();
+            match homecoming(round, task, home, fits_at_home) {
+                Homecoming::Now => required = Some(home.node.id),
+                Homecoming::AfterPredecessor => continue,
+                Homecoming::Later => {
+                    let mut reason =
+                        refusal(round, task, Some(home.node.id), usage, &replica_counts);
+                    reason.text += &format!(": it waits for its data on node {}", home.node.name());
+                    explain(round, task, &reason);
+                    continue;
+                }
+                Homecoming::Never => {}
+            }
+        }
+
         let port_inheritor = store.inherits_host_ports(task).then_some(task.id);
         let class =
             (task.spec_version, required, usage.capacity.reserved_node(task.id), port_inheritor);
-        let best = if refused.contains_key(&class) { None } else { tree.best(fits) };
+        let is_choice = |rank: &Rank| required.is_none_or(|node| node == rank.node) && fits(rank);
+        let best = if refused.contains_key(&class) { None } else { tree.best(is_choice) };
         let Some((path, rank)) = best else {
             let reason = refused
                 .entry(class)
-                .or_insert_with(|| refusal(round, task, usage, &replica_counts));
+                .or_insert_with(|| refusal(round, task, required, usage, &replica_counts));
             explain(round, task, reason);
             continue;
         };
+
         let node = rank.node;
         let claimed = ports(node).unwrap_or_default();
         usage.ports.extend(claimed.iter().map(|port| (node, port.key())));
@@ -231,6 +259,57 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
         usage.capacity.release(task.id);
         usage.capacity.take(node, &task.spec.resources.reserved);
         round.push(TaskChange::Assign { id: task.id, node });
+    }
+}
+
+/// When a task is assigned to its home.
+enum Homecoming {
+    Now,
+    /// When the earlier task that is stopping there has ended. That needs no explanation.
+    AfterPredecessor,
+    /// When the home is available and has room.
+    Later,
+    /// The task starts on another node, without its data.
+    Never,
+}
+
+fn homecoming(round: &mut Round<'_>, task: &Task, home: Home<'_>, fits: bool) -> Homecoming {
+    let store = round.store;
+    let is_only_task = store.services.get(&task.service).is_some_and(has_one_slot);
+
+    if home.node.status.lost {
+        let first_quorum_ms = round.memory.first_quorum_ms;
+        return match first_quorum_ms.and_then(|ms| home.restart_deadline_ms(ms, round.now_ms)) {
+            Some(deadline_ms) if is_only_task => {
+                round.wake(deadline_ms);
+                Homecoming::Later
+            }
+            _ => Homecoming::Never,
+        };
+    }
+    if home.node.status.state != NodeState::Ready || home.node.description.is_shutting_down() {
+        return Homecoming::Later;
+    }
+
+    let slot = store.tasks.at(task.service, task.place());
+    for old in slot.filter(|old| assigned_node(old) == Some(home.node.id)) {
+        let is_stopping = old.desired > TaskState::Running || round.ends(old.id);
+        // A task that was created while its home was away has been told to start at once.
+        let would_overlap = task.desired == TaskState::Running;
+        if is_stopping && (!fits || would_overlap && task.replaces.is_none()) {
+            return Homecoming::AfterPredecessor;
+        }
+
+        // A start-first update stops the old task once the new one says that it lacks room.
+        if !is_stopping && !fits && round.capacity.clone().reserve_for(store, old, task) {
+            return Homecoming::Later;
+        }
+    }
+
+    match (fits, is_only_task) {
+        (true, _) => Homecoming::Now,
+        (false, true) => Homecoming::Later,
+        (false, false) => Homecoming::Never,
     }
 }
 
@@ -246,10 +325,11 @@ fn explain(round: &mut Round<'_>, task: &Task, reason: &Failure) {
 fn refusal(
     round: &Round<'_>,
     task: &Task,
+    required: Option<NodeId>,
     NodeUsage { capacity, ports, .. }: &NodeUsage,
     replica_counts: &BTreeMap<NodeId, usize>,
 ) -> Failure {
-    let (nodes, required) = (round.store.nodes.values(), round.store.required_node(task));
+    let nodes = round.store.nodes.values();
     let candidates = nodes.filter(|node| required.is_none_or(|chosen| chosen == node.id));
     // The number in each key orders the reasons in the message.
     let mut unfit: BTreeMap<(u8, String, Cause), usize> = BTreeMap::new();

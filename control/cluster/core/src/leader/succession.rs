@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mesh_types::{NodeId, TaskId, spec::UpdateOrder, task::TaskState};
 
-use super::placement::assigned_node;
+use super::{homes, placement::assigned_node};
 use crate::{
     access::confinement::excluding,
     model::{Availability, Node, Task},
@@ -122,9 +122,11 @@ pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
     {
         return is_exclusive(store, task);
     }
-    service.active_rollout().is_some_and(|(_, policy)| policy.order == UpdateOrder::StopFirst)
-        && service.outdates(task)
-        && (service.canary.is_none() || service.is_canary(task))
+
+    let Some((_, policy)) = service.active_rollout() else { return false };
+    let stops_first =
+        policy.order == UpdateOrder::StopFirst || homes::stops_first(store, service, task);
+    stops_first && service.outdates(task) && (service.canary.is_none() || service.is_canary(task))
 }
 
 /// The unreachable node that keeps a task from starting. The task's predecessor runs there, and

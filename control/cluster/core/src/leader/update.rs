@@ -16,6 +16,7 @@ use mesh_types::{
 };
 
 use super::{
+    homes,
     places::{Places, occupant},
     restart::{self, PlaceState},
     round::{Pause, Round},
@@ -142,12 +143,16 @@ pub(super) fn plan(
     for place in states.outdated.iter().take(free) {
         let Some(tasks) = places.get(place) else { continue };
         let Some(task) = occupant(tasks) else { continue };
-        // A global service's new task must run on the same node as the old one. If that node's
-        // daemon is unreachable, the new task cannot start and a start-first replacement would
-        // never finish, so use stop-first.
         let order = match place {
+            _ if policy.order == UpdateOrder::StopFirst => UpdateOrder::StopFirst,
+            Place::Slot(_) if homes::stops_first(round.store, service, task) => {
+                UpdateOrder::StopFirst
+            }
+            // A global service's new task must run on the same node as the old one. If that node's
+            // daemon is unreachable, the new task cannot start and a start-first replacement would
+            // never finish, so use stop-first.
             Place::Node(node) if round.is_daemon_silent(*node) => UpdateOrder::StopFirst,
-            _ => policy.order,
+            _ => UpdateOrder::StartFirst,
         };
         match order {
             UpdateOrder::StopFirst => {

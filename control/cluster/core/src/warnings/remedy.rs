@@ -5,6 +5,7 @@ use mesh_types::{Cause, task::TaskState};
 
 use super::services::{is_starting, node_of};
 use crate::{
+    leader::Home,
     model::{Availability, Node, NodeState, Task},
     store::Store,
 };
@@ -66,6 +67,13 @@ pub(super) fn diagnose(store: &Store, task: &Task) -> Diagnosis {
 }
 
 fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
+    if is_about_placement(cause)
+        && cause != Cause::Constraints
+        && let Some(home) = Home::of(store, task)
+    {
+        return return_home(store, home.node);
+    }
+
     let name = &task.service_name;
     let capacity_advice = |first: &str| format!("{first}, run fewer replicas, or add a node");
     let mebibytes = task.spec.resources.reserved.memory_bytes >> 20;
@@ -122,21 +130,38 @@ fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
 fn restore_matching_node(store: &Store, task: &Task) -> Option<String> {
     let matches = |node: &&Node| node.satisfies(&task.spec.constraints) && !node.status.has_left();
     store.nodes.values().filter(matches).find_map(|node| {
-        let problem = if node.status.state != NodeState::Ready {
-            format!("its state is {}: bring it back", node.status.state.name())
-        } else if node.spec.availability != Availability::Active {
-            format!(
-                "its availability is {}: run `meshctl node update --availability active {}`",
-                node.spec.availability.name(),
-                super::command_argument(store, node)
-            )
-        } else if node.description.is_shutting_down() {
-            "it is shutting down: bring it back".to_owned()
-        } else {
-            return None;
-        };
+        let problem = unavailability(store, node)?;
         Some(format!("node {} meets the constraints, but {problem}", node.name()))
     })
+}
+
+/// Advises on a task that waits for the node with its data. Another node would not help.
+fn return_home(store: &Store, home: &Node) -> String {
+    let problem = unavailability(store, home);
+    let problem = problem.unwrap_or_else(|| "the task does not fit: make room there".to_owned());
+
+    format!(
+        "node {} has the data, but {problem}. Draining that node would start the task elsewhere, \
+         without its data",
+        home.name()
+    )
+}
+
+/// Why a node takes no task at all, with the remedy.
+fn unavailability(store: &Store, node: &Node) -> Option<String> {
+    if node.status.state != NodeState::Ready {
+        Some(format!("its state is {}: bring it back", node.status.state.name()))
+    } else if node.spec.availability != Availability::Active {
+        Some(format!(
+            "its availability is {}: run `meshctl node update --availability active {}`",
+            node.spec.availability.name(),
+            super::command_argument(store, node)
+        ))
+    } else if node.description.is_shutting_down() {
+        Some("it is shutting down: bring it back".to_owned())
+    } else {
+        None
+    }
 }
 
 fn is_about_placement(cause: Cause) -> bool {

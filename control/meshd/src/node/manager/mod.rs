@@ -25,7 +25,7 @@ mod voters;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -99,6 +99,8 @@ pub(crate) struct Manager {
     /// The sender of the event feed, until the task that publishes events takes it.
     feed_tx: Mutex<Option<watch::Sender<Number>>>,
     closed: AtomicBool,
+    /// See [`LeaderMemory::first_quorum_ms`].
+    first_quorum_ms: OnceLock<u64>,
     /// The nodes that have reported a higher revision than this store's. See
     /// [`Manager::is_behind`].
     ahead: Mutex<BTreeSet<NodeId>>,
@@ -138,6 +140,7 @@ impl Manager {
             levels: Mutex::default(),
             wakeup: Notify::new(),
             closed: AtomicBool::new(false),
+            first_quorum_ms: OnceLock::new(),
             ahead: Mutex::default(),
         })
     }
@@ -401,6 +404,7 @@ impl Manager {
     pub(crate) async fn run(self: Arc<Self>, forward: impl ReportForwarder) {
         tokio::join!(
             self.pulse_liveness(),
+            self.note_first_quorum(),
             self.lead_or_follow(forward),
             self.run_voters(),
             self.run_events()
@@ -461,6 +465,15 @@ impl Manager {
         }
     }
 
+    /// Records when this manager is first part of a quorum. A known leader does not prove one,
+    /// because raft remembers its last leader across a restart.
+    async fn note_first_quorum(&self) {
+        while self.raft.read_barrier().await.is_err() {
+            tokio::time::sleep(TICK).await;
+        }
+        self.first_quorum_ms.get_or_init(clock::wall_ms);
+    }
+
     /// Runs the leader's loops while this node leads, and otherwise forwards reports to the leader.
     async fn lead_or_follow(&self, forward: impl ReportForwarder) {
         let mut revisions = self.raft.watch();
@@ -508,6 +521,7 @@ impl Manager {
             if led_term != Some(leading.term) {
                 led_term = Some(leading.term);
                 memory = LeaderMemory::default();
+                memory.first_quorum_ms = Some(*self.first_quorum_ms.get_or_init(clock::wall_ms));
                 self.raft.read(|store| self.liveness.lock().lead(store, clock::monotonic()));
                 *self.levels.lock() = BTreeMap::from([(self.raft.number(), Level::OWN)]);
                 tracing::info!(term = leading.term, "leading");
