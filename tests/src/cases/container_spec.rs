@@ -7,13 +7,15 @@ use anyhow::{Result, ensure};
 use super::{
     containers::{push, sh},
     group,
+    out_of_memory::{only_mesh_has_a_low_oom_score, small_processes_are_killed_before_mesh},
 };
 use crate::cluster::{Cluster, SOON, Task, eventually};
 
 group!("container_spec": a_container_is_confined_as_its_spec_requires,
     an_init_and_no_new_privileges, an_update_changes_the_confinement,
     an_image_by_id_reaches_its_node_by_name, templates_are_filled_in_on_the_node,
-    invalid_options_are_refused, a_device_needs_a_node_that_allows_it);
+    invalid_options_are_refused, a_device_needs_a_node_that_allows_it,
+    only_mesh_has_a_low_oom_score, small_processes_are_killed_before_mesh);
 
 /// Returns a field of `/proc/PID/status`.
 fn field<'a>(status: &'a str, name: &str) -> &'a str {

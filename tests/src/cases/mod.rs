@@ -70,6 +70,7 @@ pub mod node_recovery;
 pub mod offload;
 pub mod one_way;
 pub mod oracle;
+mod out_of_memory;
 pub mod packet_order;
 pub mod path_mtu;
 pub mod paths;

@@ -11,7 +11,7 @@ use super::{
     disks::{SMALL, sh},
 };
 use crate::{
-    cases::{clocks, encryption::packet_process, restart::resolver_of, roles},
+    cases::{clocks, encryption::packet_process, out_of_memory, restart::resolver_of, roles},
     cluster::{Cluster, SOON, eventually},
     released::{self, Release},
 };
@@ -28,6 +28,8 @@ enum Kind {
     SignalHelpers(&'static str),
     UnwritableRecords,
     FullDisk,
+    /// Many small processes use up the node's memory for a few seconds.
+    OutOfMemory,
     /// The daemon's clock is off by this much.
     Clock(&'static str),
     RevertLog,
@@ -55,6 +57,7 @@ const ALL: &[(Kind, &[&str])] = &[
     (Kind::SignalHelpers("-STOP"), NODES),
     (Kind::UnwritableRecords, RESTARTABLE),
     (Kind::FullDisk, SMALL),
+    (Kind::OutOfMemory, &["w1", "w2"]),
     (Kind::Clock("+80d"), RESTARTABLE),
     (Kind::Clock("-50y"), RESTARTABLE),
     (Kind::RevertLog, &["m2", "m3"]),
@@ -120,6 +123,7 @@ impl Fault {
             }
             Kind::Clock(offset) => lab.replace_daemon(node, &clocks::wrapper(c, offset)?, &[]),
             Kind::FullDisk => sh(r#"! cat /dev/zero >"$0/filler""#, &lab.places().state_dir(node)),
+            Kind::OutOfMemory => out_of_memory::exhaust(c, node),
             Kind::RevertLog => roles::copy_log(c, node),
             Kind::OldRelease => {
                 lab.replace_daemon(node, &released::program(Release::LAST, "meshd")?, &[])
@@ -154,7 +158,7 @@ impl Fault {
             Kind::LinkDown => lab.set_link(node, true),
             Kind::Loss => lab.clear(node),
             Kind::Partition { .. } => lab.heal(),
-            Kind::SignalHelpers(_) | Kind::Rotate(_) => Ok(()),
+            Kind::SignalHelpers(_) | Kind::OutOfMemory | Kind::Rotate(_) => Ok(()),
         }
     }
 

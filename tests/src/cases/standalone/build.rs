@@ -14,6 +14,8 @@ fn a_dockerfile_builds_on_the_nodes_images(n: &Node<'_>) -> Result<()> {
     n.refuses(&format!("{build} STEP=true"), &["only:here", "not found"])?;
     n.ok(&format!("docker tag busybox only:here; {build} 'STEP=echo built' -t own -t own:2"))?;
     n.prints("docker run --rm --network none own:2", "built")?;
+    n.ok(&format!("{build} 'STEP=cat /proc/self/oom_score_adj' -t score"))?;
+    n.prints("docker run --rm --network none score; docker rmi score >&2", "0")?;
     n.refuses(&format!("{build} 'STEP=exit 7'"), &["exit status 7"])?;
     let sleeping = "pgrep -fc '^sleep 86399' || true";
     n.ok(&format!("{build} 'STEP=sleep 86399' &>/dev/null & echo $! >pid"))?;
