@@ -2,6 +2,7 @@
 
 pub(crate) mod autolock;
 mod backup;
+pub(crate) mod hold;
 mod token;
 
 use anyhow::Result;

@@ -18,7 +18,7 @@ use crate::{
     flags::duration,
     old_daemon,
     output::{print_line, verbatim},
-    swarm::autolock,
+    swarm::{autolock, hold},
 };
 
 /// The limit for reading a certificate or key file.
@@ -46,6 +46,11 @@ pub(crate) struct UpdateArgs {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     publish_ipv6: Option<bool>,
+    /// Keep the cluster at its feature level, so that nodes can go back to the earlier release
+    /// after an upgrade. Newer features are refused until --hold-level=false
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "BOOL")]
+    hold_level: Option<bool>,
     /// The floating addresses that services may have: addresses, ranges such as
     /// 192.0.2.100-192.0.2.120, and prefixes. Replaces the pool; '' empties it (may be repeated)
     #[arg(long, value_name = "ADDRESSES")]
@@ -101,11 +106,14 @@ pub(crate) async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
     old_daemon::check(client, old_daemon::publish_ipv6(args.publish_ipv6)).await?;
     let pool = args.address_pool.first().map(|_| old_daemon::level_4("for --address-pool"));
     old_daemon::check(client, pool).await?;
+    if args.hold_level == Some(true) {
+        old_daemon::check(client, Some(old_daemon::level_4("for --hold-level"))).await?;
+    }
     if !edit(&mut spec, &args) {
         bail!(crate::usage::Usage(
             "nothing to change: use --task-history-limit, --reschedule-after, --cert-expiry, \
-             --autolock, --publish-ipv6, --address-pool, --external-ca, --key-rotation or \
-             --data-path-cipher"
+             --autolock, --publish-ipv6, --hold-level, --address-pool, --external-ca, \
+             --key-rotation or --data-path-cipher"
                 .into()
         ));
     }
@@ -114,6 +122,9 @@ pub(crate) async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
     print_line("Swarm updated.")?;
     if args.autolock == Some(true) && !locked {
         autolock::show(client, false).await?;
+    }
+    if let Some(is_held) = args.hold_level {
+        hold::show(client, is_held).await?;
     }
     Ok(())
 }
@@ -143,6 +154,10 @@ fn edit(spec: &mut Value, args: &UpdateArgs) -> bool {
     let mut changed = false;
     if let Some(on) = args.publish_ipv6 {
         spec["PublishIPv6"] = json!(on);
+        changed = true;
+    }
+    if let Some(is_held) = args.hold_level {
+        hold::edit(spec, is_held);
         changed = true;
     }
     match args.address_pool.join(",") {
@@ -361,6 +376,7 @@ mod tests {
             cert_expiry: None,
             autolock: None,
             publish_ipv6: None,
+            hold_level: None,
             address_pool: Vec::new(),
             external_ca: Vec::new(),
             encryption: EncryptionArgs::default(),

@@ -175,6 +175,7 @@ fn table() -> Vec<Row> {
         row(GET, "/metrics", Viewer, (Nothing, 0), metrics::scrape),
         row(GET, "/mesh/status", Viewer, (Nothing, 0), status::status),
         row(GET, "/mesh/addresses", Viewer, (Manager, 0), status::addresses),
+        row(GET, "/mesh/swarm/level", Viewer, (Manager, 0), swarm::level),
         row(GET, "/mesh/warnings", Viewer, (Nothing, 0), warnings::list),
         row(GET, "/mesh/service/{id}/why", Viewer, (Manager, 0), warnings::why),
         row(POST, "/mesh/service/{id}/rebalance", Deployer, (Manager, 0), rebalance::start_one),

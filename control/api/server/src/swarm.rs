@@ -1,4 +1,4 @@
-//! `/swarm`.
+//! `/swarm` and `/mesh/swarm/level`.
 
 use std::time::Duration;
 
@@ -33,6 +33,11 @@ pub(super) async fn inspect(
         store.cluster.as_ref().map(|cluster| convert::cluster::swarm(cluster, Some(tokens)))
     })?;
     swarm.map(|swarm| Json(redact::swarm(&access, swarm))).ok_or_else(ApiError::no_leader)
+}
+
+/// `GET /mesh/swarm/level`: the store's level, as a JSON number.
+pub(super) async fn level(State(node_api): State<Shared>) -> Result<Json<u8>, ApiError> {
+    read(&node_api, |store| Json(store.level.get()))
 }
 
 /// `POST /swarm/init`: returns the node's id as a JSON string.

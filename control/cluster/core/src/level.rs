@@ -5,7 +5,9 @@
 //! its store diverges from the others. So a new feature is written to the log only once all
 //! managers understand it. [`Store::level`] records what they all understand. The leader raises the
 //! level automatically once every manager has reported a higher one ([`next`]). The level never
-//! decreases.
+//! decreases. An operator can hold it ([`Store::held_level`]), to keep the way back to the earlier
+//! release open. So a node's own files, too, must stay readable by that release until the level
+//! rises.
 //!
 //! # Adding a field, a command or a value
 //!
@@ -22,9 +24,9 @@
 //!    first: all managers must switch at the same log entry.
 //!
 //! The rest is automatic. Until the cluster reaches the level, a user who requests the feature is
-//! told to upgrade the managers ([`Command::fit`]), and the new fields are removed from nodes'
-//! reports. A task that uses the feature is assigned only to nodes that understand it
-//! ([`Node::understands`]).
+//! told to upgrade the managers or to release the hold ([`Command::fit_store`]), and the new fields
+//! are removed from nodes' reports. A task that uses the feature is assigned only to nodes that
+//! understand it ([`Node::understands`]).
 //!
 //! A feature that every node must understand also needs a row in `store::every_node`.
 //!
@@ -56,8 +58,45 @@ use crate::{
     store::{Store, auto_rebalances},
 };
 
+/// The cluster's label that holds the level, whatever its value. It is a label because managers of
+/// 0.4 must store it, and they would drop a new field.
+pub const HOLD_LABEL: &str = "mesh.hold-level";
+
+/// A leader of 0.4 ignores the hold, so no hold can keep a cluster below that release's level.
+const LOWEST_HELD: Level = Level(4);
+
+/// The advice for a user who requests a feature above the held level.
+pub(crate) const RELEASE_HOLD: &str = "release the hold on the cluster's level with `meshctl swarm \
+    update --hold-level=false`, which closes the way back to the earlier release";
+
+impl Store {
+    /// The level that the cluster must not exceed, if an operator holds it.
+    ///
+    /// [`Store::apply`] does not enforce the hold: an older manager halts at a
+    /// [`Command::RaiseLevel`] above its level, so the leader keeps that entry out of the log.
+    #[must_use]
+    pub fn held_level(&self) -> Option<Level> {
+        let is_held = self.cluster.as_ref()?.spec.labels.contains_key(HOLD_LABEL);
+        is_held.then_some(self.level.max(LOWEST_HELD))
+    }
+
+    /// Limits `wanted` to the held level, if there is one.
+    #[must_use]
+    pub fn allowed_level(&self, wanted: Level) -> Level {
+        self.held_level().map_or(wanted, |held| held.min(wanted))
+    }
+}
+
+impl Level {
+    /// Whether a hold can keep a cluster from reaching this level.
+    #[must_use]
+    pub fn is_subject_to_hold(self) -> bool {
+        self > LOWEST_HELD
+    }
+}
+
 /// The level that the cluster can be raised to, if any. The level is not raised while a manager has
-/// yet to join or leave raft.
+/// yet to join or leave raft, nor above a hold.
 ///
 /// `members` maps raft's voters and learners to the levels that they reported to this leader.
 /// Levels reported to an earlier leader are not used, because they may be stale.
@@ -65,7 +104,7 @@ use crate::{
 pub fn next(store: &Store, members: &BTreeMap<NodeNumber, Level>) -> Option<Level> {
     let managers = store.nodes.values().filter(|node| node.spec.role == Role::Manager);
     let managers: BTreeSet<NodeNumber> = managers.map(Node::voter).collect();
-    let common = members.values().copied().min();
+    let common = members.values().copied().min().map(|common| store.allowed_level(common));
     common.filter(|common| *common > store.level && members.keys().eq(&managers))
 }
 
@@ -84,7 +123,19 @@ impl Command {
     ///
     /// # Errors
     /// A user requested a feature of a higher level.
-    pub fn fit(mut self, level: Level) -> Result<Self, Rejection> {
+    pub fn fit(self, level: Level) -> Result<Self, Rejection> {
+        self.fit_held(level, None)
+    }
+
+    /// Like [`Self::fit`] at the store's level, but a refusal names the hold if that is its cause.
+    ///
+    /// # Errors
+    /// A user requested a feature of a higher level.
+    pub fn fit_store(self, store: &Store) -> Result<Self, Rejection> {
+        self.fit_held(store.level, store.held_level())
+    }
+
+    fn fit_held(mut self, level: Level, held: Option<Level>) -> Result<Self, Rejection> {
         match &mut self {
             Self::Init(init) => init.first.description.downgrade(level),
             // A node behind NAT is joining, but the cluster's level does not support NAT. Stripping
@@ -133,6 +184,13 @@ impl Command {
         }
         match self.requirement().filter(|Requirement(needed, _)| *needed > level) {
             None => Ok(self),
+            Some(Requirement(needed, feature)) if held.is_some_and(|held| held < needed) => {
+                Err(Rejection::Precondition(format!(
+                    "{feature}: this needs level {needed}, and the cluster is held at level \
+                     {level}. Once all managers are upgraded, {RELEASE_HOLD}. \
+                     See /usr/share/doc/mesh/docs/upgrading.md#the-way-back"
+                )))
+            }
             Some(Requirement(needed, feature)) => Err(Rejection::Precondition(format!(
                 "{feature}: not every manager understands this yet (the cluster is at level \
                  {level}, and this needs level {needed}). Upgrade meshd on all managers, and \

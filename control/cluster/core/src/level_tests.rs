@@ -62,6 +62,47 @@ fn the_level_rises_once_every_manager_understands_it() {
     assert_eq!(bench.store.level, Level(2), "the level never decreases");
 }
 
+fn set_hold(bench: &mut Bench, is_held: bool) {
+    let cluster = bench.store.cluster.clone().unwrap();
+    let mut spec = Box::new(cluster.spec);
+    if is_held {
+        spec.labels.insert(HOLD_LABEL.into(), "true".into());
+    } else {
+        spec.labels.remove(HOLD_LABEL);
+    }
+    bench.apply(Command::UpdateCluster { version: cluster.meta.version, spec }).unwrap();
+}
+
+#[test]
+fn a_held_level_rises_only_after_its_release() {
+    let mut bench = Bench::with_nodes(1);
+    set_hold(&mut bench, true);
+    bench.memory.members = members(&[(1, 5)]);
+    bench.settle();
+    assert_eq!(bench.store.level, Level(4), "a leader of 0.4 would go this far too");
+    assert_eq!(next(&bench.store, &bench.memory.members), None);
+
+    set_hold(&mut bench, false);
+    bench.settle();
+    assert_eq!(bench.store.level, Level(5));
+
+    set_hold(&mut bench, true);
+    assert_eq!(bench.store.held_level(), Some(Level(5)), "a late hold lowers nothing");
+    assert_eq!(next(&bench.store, &members(&[(1, 6)])), None);
+}
+
+#[test]
+fn a_refusal_names_the_hold_only_if_that_is_its_cause() {
+    let refusal = |held| Command::ExpireJoinTokens.fit_held(Level(3), Some(held)).unwrap_err();
+    assert!(refusal(Level(3)).to_string().contains("--hold-level=false"));
+    assert!(!refusal(Level(4)).to_string().contains("--hold-level"));
+
+    let mut bench = Bench::with_nodes(1);
+    set_hold(&mut bench, true);
+    let refusal = bench.store.check_every_node(|level| level >= Level(5), "a feature");
+    assert!(refusal.unwrap_err().to_string().contains("--hold-level=false"));
+}
+
 #[test]
 fn new_features_wait_for_the_level() {
     let mut bench = Bench::with_nodes(2);

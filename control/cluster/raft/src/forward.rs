@@ -4,7 +4,10 @@
 
 use std::{future::Future, time::Duration};
 
-use mesh_control::command::{Outcome, Rejection};
+use mesh_control::{
+    command::{Command, Outcome, Proposal, Rejection},
+    level::Level,
+};
 use mesh_types::{NodeNumber, Revision};
 use openraft::{
     ChangeMembers, RaftMetrics, ReadPolicy, ServerState,
@@ -230,15 +233,55 @@ impl Inner {
         time_limit: Duration,
     ) -> Verdict<Answer> {
         let began = Instant::now();
-        let written = timeout(time_limit, self.core.client_write(write)).await;
+        let written = timeout(time_limit, self.write_in_order(write)).await;
         (self.config.observe)(Timed::Write, began.elapsed());
-        match written {
-            Ok(Ok(done)) => match done.data.0 {
+        written.unwrap_or(Verdict::Again)
+    }
+
+    /// Appends a write, so that no raise of the level follows a hold in the log.
+    async fn write_in_order(&self, write: Write) -> Verdict<Answer> {
+        match write.proposal.command {
+            Command::RaiseLevel(level) if level.is_subject_to_hold() => {
+                let _in_order = self.level_writes.lock().await;
+                self.raise_unless_held(write, level).await
+            }
+            Command::UpdateCluster { .. } => {
+                let _in_order = self.level_writes.lock().await;
+                self.append(write).await
+            }
+            _ => self.append(write).await,
+        }
+    }
+
+    /// Appends `raise` unless the level is held. Rejecting the entry when it is applied would be
+    /// too late, because an older release halts at it.
+    async fn raise_unless_held(&self, raise: Write, level: Level) -> Verdict<Answer> {
+        // A hold may be in the log but not yet in the store: its write timed out, or an earlier
+        // leader took it. A write without effect waits for all such entries.
+        let command = Command::RaiseLevel(Level::FIRST);
+        let proposal = Proposal { now_ms: raise.proposal.now_ms, command };
+        let barrier = Write { id: raise.id.map(|byte| !byte), proposal };
+        let index = match self.append(barrier).await {
+            Verdict::Done(answer) => answer.index,
+            failed => return failed,
+        };
+
+        let allowed = self.shared.read(|store| store.allowed_level(level));
+        if allowed < level {
+            let held = Rejection::Precondition(format!("the cluster is held at level {allowed}"));
+            return Verdict::Done(Answer { index, result: Err(held) });
+        }
+        self.append(raise).await
+    }
+
+    async fn append(&self, write: Write) -> Verdict<Answer> {
+        match self.core.client_write(write).await {
+            Ok(done) => match done.data.0 {
                 Some(answer) => Verdict::Done(answer),
                 None => stopped("a write was answered as raft's own entry"),
             },
-            Ok(Err(RaftError::Fatal(fatal))) => stopped(describe(&fatal)),
-            Ok(Err(RaftError::APIError(_))) | Err(_) => Verdict::Again,
+            Err(RaftError::Fatal(fatal)) => stopped(describe(&fatal)),
+            Err(RaftError::APIError(_)) => Verdict::Again,
         }
     }
 

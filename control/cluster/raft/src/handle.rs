@@ -91,8 +91,10 @@ pub(crate) struct Inner {
     pub(crate) core: Core,
     pub(crate) transport: TransportBox,
     pub(crate) changing: Mutex<()>,
+    /// Orders the writes that raise the level and those that may hold it.
+    pub(crate) level_writes: Mutex<()>,
     clock: Clock,
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     followers: Arc<Followers>,
     last_contact: Arc<LastContact>,
     leadership: watch::Receiver<Leadership>,
@@ -222,6 +224,7 @@ impl Raft {
             core,
             transport: TransportBox(transport),
             changing: Mutex::new(()),
+            level_writes: Mutex::new(()),
             clock,
             shared,
             followers,
@@ -402,8 +405,10 @@ impl Raft {
     /// cluster's feature level only rises.
     fn prepare_write(&self, proposal: Proposal) -> Result<Write, ProposeError> {
         let Proposal { now_ms, command } = proposal;
-        let level = self.read(|store| command.check(store).map(|()| store.level))?;
-        let command = command.fit(level)?;
+        let command = self.read(|store| {
+            command.check(store)?;
+            command.fit_store(store)
+        })?;
         let write = Write { id: fresh_id()?, proposal: Proposal { now_ms, command } };
         let bytes = size::check(&write)?;
         self.read(|store| size::check_copies(&write.proposal.command, bytes, store))?;

@@ -9,6 +9,7 @@ use super::Overview;
 use crate::{
     output::{Tint, escaped, natural_key, title},
     service::{job, mode_name},
+    swarm::hold::HOLD_LABEL,
 };
 
 /// A list longer than this shows only the rows that need attention.
@@ -26,6 +27,9 @@ const OUTBOUND_ONLY: &str = "if that is not intended, open the ports, then leave
 /// purpose.
 const IPV4_ONLY: &str = "published ports do not answer on IPv6; `meshctl swarm update \
     --publish-ipv6` opens them on the nodes' IPv6 addresses, global ones included";
+/// A hint rather than a warning, because the operator has asked for the hold.
+const LEVEL_HELD: &str = "the cluster's level is held, so the features of a newer release are \
+    refused; `meshctl swarm update --hold-level=false` releases it";
 
 /// A small cluster may have one manager on purpose, so this is not a warning.
 const ONE_MANAGER: &str =
@@ -217,6 +221,9 @@ pub(super) fn report(overview: &Overview) -> Report {
     let publish_ipv6 = swarm.cluster.as_ref().and_then(|cluster| cluster.spec.publish_ipv6);
     let publishes = overview.services.iter().any(|service| !service.endpoint.ports.is_empty());
     report.hints.extend((publish_ipv6 == Some(false) && publishes).then_some(IPV4_ONLY));
+    if swarm.cluster.as_ref().is_some_and(|cluster| cluster.spec.labels.contains_key(HOLD_LABEL)) {
+        report.hints.push(LEVEL_HELD);
+    }
     report.warnings.extend(report.quorum.iter().flat_map(quorum_warnings));
     report
 }

@@ -19,7 +19,7 @@ pub(super) const MANAGERS: [&str; 3] = ["m1", "m2", "m3"];
 pub(super) const WORKER: &str = "w1";
 
 /// The `Store::level` of this build.
-const OWN_LEVEL: u8 = 4;
+const OWN_LEVEL: u8 = 5;
 
 /// Wipes all nodes, installs `release` on them, and forms a new cluster.
 pub(super) fn form_cluster(c: &Cluster, release: Release) -> Result<()> {

@@ -47,6 +47,7 @@ const VIEWER: &[&str] = &[
     "GET /mesh/status",
     "GET /mesh/warnings",
     "GET /mesh/addresses",
+    "GET /mesh/swarm/level",
     "GET /mesh/service/{id}/why",
     "GET /mesh/rebalance",
     "GET /mesh/node/stats",

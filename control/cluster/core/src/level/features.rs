@@ -14,8 +14,8 @@ impl Level {
     /// The feature level of releases from before levels were introduced. It is assumed for a node
     /// that reports no level.
     pub const FIRST: Self = Self(1);
-    /// The feature level of this build. Releases 0.1, 0.2 and 0.3 have the levels 1, 2 and 3.
-    pub const OWN: Self = Self(4);
+    /// The feature level of this build. Release 0.N has level N.
+    pub const OWN: Self = Self(5);
 
     #[must_use]
     pub const fn get(self) -> u8 {

@@ -11,7 +11,7 @@ use mesh_types::{NodeId, spec::ServiceSpec};
 use super::{Store, has_multicast};
 use crate::{
     command::Rejection,
-    level::{Level, uses_sctp},
+    level::{Level, RELEASE_HOLD, uses_sctp},
     model::{Node, NodeDescription},
     warnings::listed,
 };
@@ -125,6 +125,10 @@ impl Store {
         level: Level,
         except: Option<NodeId>,
     ) -> Option<String> {
+        if self.held_level().is_some_and(|held| !is_supported(held)) {
+            return Some(format!("once all nodes are upgraded, {RELEASE_HOLD}"));
+        }
+
         let old = self.older_nodes(is_supported).filter(|node| Some(node.id) != except);
         let old: Vec<&str> = old.map(Node::name).collect();
         // While the cluster is at the oldest feature level (`Level::FIRST`), the store does not

@@ -145,8 +145,9 @@ impl Store {
         // Drop the temporary join tokens, because they may have been used up or revoked since this
         // copy of the store was made.
         self.join_tokens.clear();
-        // The only remaining manager runs this build, so the cluster can use all of its features.
-        self.raise_level(Level::OWN);
+        // The only remaining manager runs this build, so the cluster can use all of its features,
+        // unless its level is held.
+        self.raise_level(self.allowed_level(Level::OWN));
         for other in self.nodes.keys().copied().collect::<Vec<_>>() {
             let Some(node) = self.nodes.get_mut(&other) else { continue };
             at.touch(&mut node.meta);
@@ -231,6 +232,21 @@ mod tests {
         copy.recover(at(1), Marks::default(), bench.now_ms).unwrap();
         follow(&mut records, &copy);
         assert!(!records.networks.contains_key(&late));
+    }
+
+    #[test]
+    fn a_recovery_raises_the_level_unless_it_is_held() {
+        let bench = Bench::with_nodes(2);
+        let mut free = bench.store.clone();
+        free.recover(at(1), Marks::default(), bench.now_ms).unwrap();
+        assert_eq!(free.level, Level::OWN);
+
+        let mut held = bench.store.clone();
+        let labels = &mut held.cluster.as_mut().unwrap().spec.labels;
+        labels.insert(crate::level::HOLD_LABEL.into(), "true".into());
+        held.recover(at(1), Marks::default(), bench.now_ms).unwrap();
+        assert_eq!(held.level, Level::from(4));
+        assert_eq!(held.held_level(), Some(held.level));
     }
 
     #[test]

@@ -92,7 +92,7 @@ async fn histories_are_linearizable() {
 
 const NODE: NodeId = NodeId::from_bits(1);
 
-fn init() -> Command {
+pub(super) fn init() -> Command {
     Command::Init(Box::new(InitCluster {
         worker_secret: [0; 16],
         manager_secret: [0; 16],

@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use mesh_control::{
     command::{Command, Proposal},
-    level::Level,
+    level::{HOLD_LABEL, Level},
     store::Store,
 };
 use serde::Deserialize;
 
-use super::net::{Net, reached, write};
+use super::{
+    histories::init,
+    net::{Net, reached, write},
+};
 use crate::{ProposeError, Raft, disk::Disk, types::decode};
 
 async fn raise(raft: &Raft, level: Level) -> Result<(), ProposeError> {
@@ -66,4 +69,26 @@ async fn a_manager_stops_at_a_level_that_it_does_not_understand() {
     let message = write(&raft, 1).await.unwrap_err().to_string();
     assert!(matches!(stopped, Err(ProposeError::Stopped(_))), "{stopped:?}");
     assert!(message.contains("install the version that the other managers run"), "{message}");
+}
+
+/// The raise is to a level that this build lacks, so the manager would stop if the entry reached
+/// its log, as one of an earlier release does.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_raise_that_races_with_a_hold_stays_out_of_the_log() {
+    let net = Net::group("held", 1, 1000).await;
+    let (_, raft) = net.leader(0, Duration::from_secs(10)).await;
+    raise(&raft, Level::OWN).await.unwrap();
+    raft.propose(Proposal { now_ms: 0, command: init() }).await.unwrap();
+
+    let cluster = raft.read(|store| store.cluster.clone()).unwrap();
+    let mut spec = Box::new(cluster.spec);
+    spec.labels.insert(HOLD_LABEL.into(), "true".into());
+    let command = Command::UpdateCluster { version: cluster.meta.version, spec };
+    let hold = raft.propose(Proposal { now_ms: 0, command });
+    let (held, raised) = tokio::join!(hold, raise(&raft, Level::from(Level::OWN.get() + 1)));
+
+    held.unwrap();
+    assert!(matches!(raised, Err(ProposeError::Rejected(_))), "{raised:?}");
+    write(&raft, 1).await.unwrap();
+    assert_eq!(raft.read(|store| store.level), Level::OWN);
 }

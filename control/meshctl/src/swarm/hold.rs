@@ -1,0 +1,66 @@
+//! `meshctl swarm update --hold-level`, which keeps the way back to an earlier release open.
+
+use anyhow::{Context as _, Result};
+use mesh_api::Status;
+use serde_json::{Value, json};
+
+use crate::{client::Client, output::print_line};
+
+/// The cluster's label that holds the level.
+pub(crate) const HOLD_LABEL: &str = "mesh.hold-level";
+/// The level of 0.4. No hold keeps a cluster below it.
+const LOWEST_HELD: u8 = 4;
+
+/// Sets or removes the hold in the cluster's spec.
+pub(crate) fn edit(spec: &mut Value, is_held: bool) {
+    if is_held {
+        spec["Labels"][HOLD_LABEL] = json!("true");
+    } else if let Some(labels) = spec.get_mut("Labels").and_then(Value::as_object_mut) {
+        labels.remove(HOLD_LABEL);
+    }
+}
+
+/// Prints the effect of the update. Call it after the write, since the level may rise until then.
+pub(crate) async fn show(client: &Client, is_held: bool) -> Result<()> {
+    if !is_held {
+        return print_line(
+            "The level is not held. It rises once all managers are upgraded, which closes the way \
+             back.",
+        );
+    }
+
+    let level = held_level(client)
+        .await
+        .context("the hold is set, but its level is unknown: run the command again")?;
+    print_line(format!(
+        "The cluster is held at level {level}: nodes can go back to 0.{level}, but to no earlier \
+         release."
+    ))
+}
+
+async fn held_level(client: &Client) -> Result<u8> {
+    // A manager of 0.4 lacks the route. But it has applied the hold, so the level is not above its
+    // own.
+    let status: Status = client.get("/mesh/status").await?;
+    if status.daemon_level <= LOWEST_HELD {
+        return Ok(LOWEST_HELD);
+    }
+
+    let level: u8 = client.get("/mesh/swarm/level").await?;
+    Ok(level.max(LOWEST_HELD))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_labels_stay() {
+        let mut spec = json!({"Labels": {"site": "a"}});
+        edit(&mut spec, true);
+        assert_eq!(spec, json!({"Labels": {"site": "a", "mesh.hold-level": "true"}}));
+
+        edit(&mut spec, false);
+        assert_eq!(spec, json!({"Labels": {"site": "a"}}));
+    }
+}
