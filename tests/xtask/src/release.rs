@@ -34,8 +34,10 @@ impl Release {
     pub const V0_2: Self = Self { number: "0.2", commit: "3d94782", level: 2, programs: WITH_CNI };
     /// The first release with standalone containers, users, network policy and IPv6.
     pub const V0_3: Self = Self { number: "0.3", commit: "6994efa", level: 3, programs: WITH_CNI };
+    /// The first release with floating addresses, canaries and shared images.
+    pub const V0_4: Self = Self { number: "0.4", commit: "6efb50b", level: 4, programs: WITH_CNI };
     /// All releases, oldest first.
-    pub const ALL: [Self; 3] = [Self::V0_1, Self::V0_2, Self::V0_3];
+    pub const ALL: [Self; 4] = [Self::V0_1, Self::V0_2, Self::V0_3, Self::V0_4];
     /// The newest release.
     pub const LAST: Self = Self::ALL[Self::ALL.len() - 1];
 

@@ -5,8 +5,8 @@
 //! must never be accepted and then ignored. Where the old worker only keeps its former behaviour, a
 //! warning must name that worker.
 //!
-//! **Add a row to `FEATURES` for each new feature.** The rows also run beside a worker of 0.2,
-//! together with those of [`super::beside_0_2`].
+//! **Add a row to `FEATURES` for each new feature.** The rows also run beside a worker of 0.3 or
+//! 0.2, together with `SINCE_0_4`, and beside 0.2 with those of [`super::beside_0_2`].
 //!
 //! The managers run this build, and have raised `Store::level` to match. The network `app` and the
 //! image `busybox` exist, and `ingress` has 32 addresses. The service `standing` runs on the worker
@@ -38,8 +38,12 @@ const FEATURES: &[Feature] = &[
         check: a_container_runs_on_the_old_worker,
         ports: &[Port::Everywhere(8100), Port::Only(WORKER, 8101)],
     },
-    Feature { name: "shared images", check: sharing_names_the_old_worker, ports: &[] },
     Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
+];
+
+/// The features that came with 0.4, which are tried only beside an earlier release.
+const SINCE_0_4: &[Feature] = &[
+    Feature { name: "shared images", check: sharing_names_the_old_worker, ports: &[] },
     Feature { name: "network bench", check: a_benchmark_names_the_old_worker, ports: &[] },
     Feature { name: "floating addresses", check: addresses_wait_for_the_old_worker, ports: &[] },
     Feature {
@@ -56,7 +60,8 @@ const NEED_NEW_MANAGERS: &[(&str, &str)] = &[];
 /// The features to try beside a worker of `release`.
 pub(super) fn beside(release: Release) -> impl Iterator<Item = &'static Feature> {
     let older = if release == Release::V0_2 { beside_0_2::FEATURES } else { &[] };
-    FEATURES.iter().chain(older)
+    let since_0_4 = if release.level < Release::V0_4.level { SINCE_0_4 } else { &[] };
+    FEATURES.iter().chain(since_0_4).chain(older)
 }
 
 /// The flags, with sample values, that are refused while a manager runs `release`.

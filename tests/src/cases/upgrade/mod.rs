@@ -20,19 +20,24 @@ mod ports;
 mod snapshot;
 mod under_load;
 mod users;
+mod way_back;
 mod workload;
 mod workload_0_3;
+mod workload_0_4;
 
 use anyhow::Result;
 
-use self::closed::old_containers_and_labels_stay_closed;
+use self::{
+    closed::old_containers_and_labels_stay_closed, way_back::a_held_level_keeps_the_way_back,
+};
 use super::group;
 use crate::{cluster::Cluster, released::Release};
 
 group!("upgrade": node_by_node_under_load, a_backup_of_the_last_release_is_restored,
-    new_features_beside_an_old_worker;
+    new_features_beside_an_old_worker, a_held_level_keeps_the_way_back;
     long: all_at_once, node_by_node_from_0_2, all_at_once_from_0_2, a_backup_of_0_2_is_restored,
-    old_containers_and_labels_stay_closed);
+    old_containers_and_labels_stay_closed, node_by_node_from_0_3, all_at_once_from_0_3,
+    a_backup_is_restored_from_0_3, new_features_beside_a_worker_from_0_3);
 
 /// Slow cases in which nodes of 0.1 or 0.2 stay beside upgraded ones. They have a plan of their
 /// own, which keeps each plan short.
@@ -51,12 +56,20 @@ fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     under_load::node_by_node(c, Release::LAST)
 }
 
+fn node_by_node_from_0_3(c: &Cluster) -> Result<()> {
+    under_load::node_by_node(c, Release::V0_3)
+}
+
 fn node_by_node_from_0_2(c: &Cluster) -> Result<()> {
     under_load::node_by_node(c, Release::V0_2)
 }
 
 fn all_at_once(c: &Cluster) -> Result<()> {
     under_load::all_at_once(c, Release::LAST)
+}
+
+fn all_at_once_from_0_3(c: &Cluster) -> Result<()> {
+    under_load::all_at_once(c, Release::V0_3)
 }
 
 fn all_at_once_from_0_2(c: &Cluster) -> Result<()> {
@@ -67,12 +80,20 @@ fn a_backup_of_the_last_release_is_restored(c: &Cluster) -> Result<()> {
     backup::is_restored(c, Release::LAST)
 }
 
+fn a_backup_is_restored_from_0_3(c: &Cluster) -> Result<()> {
+    backup::is_restored(c, Release::V0_3)
+}
+
 fn a_backup_of_0_2_is_restored(c: &Cluster) -> Result<()> {
     backup::is_restored(c, Release::V0_2)
 }
 
 fn new_features_beside_an_old_worker(c: &Cluster) -> Result<()> {
     old_worker::try_features(c, Release::LAST)
+}
+
+fn new_features_beside_a_worker_from_0_3(c: &Cluster) -> Result<()> {
+    old_worker::try_features(c, Release::V0_3)
 }
 
 fn new_features_beside_a_worker_of_0_2(c: &Cluster) -> Result<()> {

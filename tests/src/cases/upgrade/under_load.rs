@@ -11,6 +11,7 @@ use super::{
     ports::{self, Listeners},
     workload::{PORTS, RATE, WEB_PORT, Workload, task_ids},
     workload_0_3::Additions,
+    workload_0_4::Canary,
 };
 use crate::{
     cluster::{Cluster, SOON, eventually},
@@ -62,6 +63,7 @@ pub(super) fn node_by_node(c: &Cluster, from: Release) -> Result<()> {
     daemons::form_cluster(c, from)?;
     let mut workload = Workload::create(c, from, 4)?;
     let additions = Additions::create(c, from)?;
+    let canary = Canary::create(c, from)?;
     let key = daemons::enable_autolock(c, &workload.old)?;
     let upgrade_manager = |node| {
         daemons::install_current(c, node, from)?;
@@ -70,10 +72,13 @@ pub(super) fn node_by_node(c: &Cluster, from: Release) -> Result<()> {
     };
     let (before, listeners) = (workload.snapshot(|_, _| true)?, Listeners::list(c)?);
     let printed = outputs(&workload.old)?;
-    let (connections, closed) = watch(c, &workload, additions.as_ref())?;
+    let (connections, closed) = watch(c, &workload, additions.as_ref(), canary.as_ref())?;
     let (load, lookups) = (Load::start(c, WEB_PORT, RATE)?, workload.lookups()?);
 
-    let additions_work = || additions.iter().try_for_each(Additions::work);
+    let additions_work = || {
+        additions.iter().try_for_each(Additions::work)?;
+        canary.iter().try_for_each(Canary::works)
+    };
     upgrade_manager("m2")?;
     additions_work().context("with one new manager")?;
     daemons::upgrade_worker(c, from)?;
@@ -93,6 +98,7 @@ pub(super) fn node_by_node(c: &Cluster, from: Release) -> Result<()> {
     connections.survive_the_migration(c)?;
     additions.iter().try_for_each(Additions::work).context("after the upgrade")?;
     closed.stayed_closed()?;
+    canary.map(Canary::promote_and_remove).transpose()?;
     println!("    {} lookups", lookups.stop()?);
     let report = load.stop()?;
     println!("    {report}");
@@ -115,8 +121,9 @@ pub(super) fn all_at_once(c: &Cluster, from: Release) -> Result<()> {
     daemons::form_cluster(c, from)?;
     let workload = Workload::create(c, from, 4)?;
     let additions = Additions::create(c, from)?;
+    let canary = Canary::create(c, from)?;
     let before = workload.snapshot(|_, _| true)?;
-    let (connections, closed) = watch(c, &workload, additions.as_ref())?;
+    let (connections, closed) = watch(c, &workload, additions.as_ref(), canary.as_ref())?;
     let load = Load::start(c, WEB_PORT, RATE)?;
     let nodes = || MANAGERS.into_iter().chain([WORKER]);
     nodes().try_for_each(|node| c.lab.end_daemon(node, DaemonSignal::Stop))?;
@@ -127,6 +134,7 @@ pub(super) fn all_at_once(c: &Cluster, from: Release) -> Result<()> {
     connections.survive_the_migration(c)?;
     additions.iter().try_for_each(Additions::work).context("after the upgrade")?;
     closed.stayed_closed()?;
+    canary.map(Canary::promote_and_remove).transpose()?;
     additions.map(Additions::change_and_remove).transpose()?;
     let old_tasks = task_ids(c, "shop_web")?;
     workload.old.ok("m1", "service update --detach --force shop_web")?;
@@ -143,9 +151,14 @@ fn watch(
     c: &Cluster,
     workload: &Workload<'_>,
     additions: Option<&Additions<'_>>,
+    canary: Option<&Canary<'_>>,
 ) -> Result<(Connections, ClosedPaths)> {
     let (open, closed) = additions.map(|it| (&it.open[..], &it.closed[..])).unwrap_or_default();
-    Ok((Connections::open(c, workload, open)?, ClosedPaths::watch(closed)))
+    let mut open = open.to_vec();
+    if let Some(canary) = canary {
+        open.push(canary.path());
+    }
+    Ok((Connections::open(c, workload, &open)?, ClosedPaths::watch(closed)))
 }
 
 /// Running tasks must get IPv6 after the upgrade, although release 0.2 turned IPv6 off on their

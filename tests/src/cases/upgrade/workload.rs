@@ -47,7 +47,7 @@ pub(super) const SITE: &str = r#"server {
 /// What `shop_web` answers.
 pub(super) const PAGE: &str = "from the config";
 
-const FIELDS: &Fields = &[
+pub(super) const FIELDS: &Fields = &[
     ("/swarm", &["/CreatedAt", "/Spec", "/JoinTokens", "/TLSInfo", "/DefaultAddrPool"]),
     ("/nodes", &["/CreatedAt", "/Spec", "/Status/State", "/Status/Addr"]),
     ("/networks", &["/Name", "/Labels", "/IPAM", "/Options", "/Attachable", "/Containers"]),
