@@ -4,19 +4,17 @@
 //! The home is read from the slot's earlier tasks, so it ends with the slot. Global services need
 //! none, because their tasks never change nodes.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use mesh_types::{
-    NodeId,
     spec::{ServiceMode, UpdateOrder},
     task::TaskState,
     template::quoted,
 };
 
 use super::{
-    local_data::local_data,
+    local_data::{is_per_slot, local_data},
     placement::{Needs, accepts, assigned_node},
-    places::{occupant, places},
 };
 use crate::{
     model::{Availability, Node, Service, Task},
@@ -24,12 +22,15 @@ use crate::{
     timing,
 };
 
-/// How long the only task of a service waits for its home after the cluster has restarted.
+/// How long the only task of a service waits for a home that is restarting.
 const RESTART_WAIT_MS: u64 = 5 * 60 * 1000;
 
 /// A node has not returned from the cluster's restart if it fell silent no later than this after
 /// the first quorum. The margin covers further elections, each of which restarts the timeouts.
 const RESTART_MARGIN_MS: u64 = 15_000;
+
+/// A start-first successor has taken over once it has run for this long.
+const HANDOVER_MS: u64 = 10_000;
 
 /// The node that has a slot's data.
 #[derive(Debug, Clone, Copy)]
@@ -45,7 +46,8 @@ impl<'a> Home<'a> {
     pub(crate) fn of(store: &'a Store, task: &Task) -> Option<Self> {
         local_data(&task.spec)?;
 
-        let writer = last_writer(store.tasks.at(task.service, task.place()))?;
+        let slot: Vec<_> = store.tasks.at(task.service, task.place()).collect();
+        let writer = last_writer(&slot)?;
         Self::after(store, writer, task.into())
     }
 
@@ -55,34 +57,45 @@ impl<'a> Home<'a> {
             return None;
         }
 
-        // A machine that shuts down announces no runtime, and so meets no task's needs. It stays
-        // the home until it is lost, because the other machines may be about to shut down too.
-        let is_allowed = if node.description.is_shutting_down() {
-            needs.failing_constraints(store, node).next().is_none()
-        } else {
-            needs.are_met_by(store, node)
-        };
+        let is_allowed = needs.failing_constraints(store, node).next().is_none();
         is_allowed.then_some(Self { node, writer })
     }
 
-    /// Until when to wait for a home that has not returned since the cluster restarted.
-    pub(super) fn restart_deadline_ms(self, first_quorum_ms: u64, now_ms: u64) -> Option<u64> {
-        let ran_before = self.writer.meta.created_ms < first_quorum_ms;
+    /// Until when to wait for a lost home that is probably booting: it has announced its shutdown,
+    /// or has not returned since the cluster restarted.
+    pub(super) fn restart_deadline_ms(
+        self,
+        first_quorum_ms: Option<u64>,
+        now_ms: u64,
+    ) -> Option<u64> {
         let silent_since_ms = self.node.status.since_ms?;
-        let had_returned = silent_since_ms > first_quorum_ms.saturating_add(RESTART_MARGIN_MS);
-        if !ran_before || had_returned {
-            return None;
-        }
+        let shutdown_ms = self.node.description.is_shutting_down().then_some(silent_since_ms);
 
-        let deadline_ms = timing::wait_end_ms(first_quorum_ms, RESTART_WAIT_MS, now_ms);
+        let cluster_restart_ms = first_quorum_ms.filter(|quorum_ms| {
+            let ran_before = self.writer.meta.created_ms < *quorum_ms
+                || timing::is_far_after(self.writer.meta.created_ms, now_ms);
+            ran_before && silent_since_ms <= quorum_ms.saturating_add(RESTART_MARGIN_MS)
+        });
+
+        let since_ms = shutdown_ms.max(cluster_restart_ms)?;
+        let deadline_ms = timing::wait_end_ms(since_ms, RESTART_WAIT_MS, now_ms);
         (now_ms < deadline_ms).then_some(deadline_ms)
     }
 }
 
-/// The newest of a slot's tasks whose program has started with local data. `tasks` are sorted
-/// oldest first.
-pub(super) fn last_writer<'a>(tasks: impl Iterator<Item = &'a Task>) -> Option<&'a Task> {
-    tasks.filter(|task| is_writer(task)).last()
+/// The newest of a slot's tasks that has served with local data. `tasks` are sorted oldest first.
+pub(super) fn last_writer<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
+    tasks.iter().rfind(|task| is_writer(task) && !is_attempt(task, tasks)).copied()
+}
+
+/// Whether a task was started beside another of `tasks`, and has not taken over from it.
+fn is_attempt(task: &Task, tasks: &[&Task]) -> bool {
+    let Some(old) = tasks.iter().find(|old| task.replaces == Some(old.id)) else { return false };
+    let Some((_, running_ms)) = task.running else { return true };
+
+    let has_ended_early = task.status.state.is_final()
+        && task.status.since_ms < running_ms.saturating_add(HANDOVER_MS);
+    old.desired <= TaskState::Running || has_ended_early
 }
 
 fn is_writer(task: &Task) -> bool {
@@ -100,34 +113,27 @@ pub(super) fn has_one_slot(service: &Service) -> bool {
     )
 }
 
-/// Whether `old` must stop before its successor starts, even in a start-first update.
-///
-/// That is so if only the data brings both tasks to one node. If spreading would put them there
-/// anyway, as for a service that is constrained to one node, the operator has chosen two writers.
-pub(super) fn stops_first(store: &Store, service: &Service, old: &Task) -> bool {
-    if !is_writer(old) || local_data(&service.spec.task).is_none() {
-        return false;
-    }
-    let Some(home) = Home::after(store, old, service.into()) else { return false };
-    if home.node.status.lost {
-        return false;
-    }
-
-    let slots = slots_by_node(store, service);
-    let slots_on = |node: &Node| slots.get(&node.id).copied().unwrap_or(0);
-    let mut candidates = store.nodes.values().filter(|node| accepts(store, node, service.into()));
-    candidates.any(|node| slots_on(node) < slots_on(home.node))
+/// Whether the successor of `old` will start on the same node, because of their data.
+pub(super) fn stays_home(store: &Store, service: &Service, old: &Task) -> bool {
+    is_writer(old)
+        && local_data(&service.spec.task).is_some()
+        && Home::after(store, old, service.into()).is_some_and(|home| !home.node.status.lost)
 }
 
-/// Counts each slot once, also while one of its tasks replaces another.
-fn slots_by_node(store: &Store, service: &Service) -> BTreeMap<NodeId, usize> {
-    let mut slots = BTreeMap::new();
-    for tasks in places(store, service.id).values().filter(|tasks| occupant(tasks).is_some()) {
-        if let Some(node) = tasks.iter().rev().find_map(|task| assigned_node(task)) {
-            *slots.entry(node).or_default() += 1;
-        }
+/// Whether spreading alone could give a successor files that no running task writes.
+///
+/// If so, a task that [`stays_home`] stops first even in a start-first update. If not, as for a
+/// service that is constrained to one node, the operator has chosen two writers.
+pub(super) fn spreading_separates_writers(store: &Store, service: &Service) -> bool {
+    let candidates = store.nodes.values().filter(|node| accepts(store, node, service.into()));
+    let mut unused: BTreeSet<_> = candidates.map(|node| node.id).collect();
+    let used: BTreeSet<_> = store.tasks.of(service.id).filter_map(assigned_node).collect();
+
+    if is_per_slot(&service.spec.task) && used.len() > 1 {
+        return true;
     }
-    slots
+    unused.retain(|node| !used.contains(node));
+    !unused.is_empty()
 }
 
 /// The warning for a start-first update or rollback that will stop tasks first.
@@ -139,11 +145,10 @@ pub fn stop_first_warning(store: &Store, service: &Service) -> Option<String> {
         return None;
     }
 
-    // The answer is the same for all tasks of a node, so one task stands for each node.
     let running = store.tasks.of(service.id).filter(|task| task.status.state == TaskState::Running);
-    let outdated = running.filter(|task| service.outdates(task));
-    let by_node: BTreeMap<_, _> = outdated.map(|task| (task.node, task)).collect();
-    if !by_node.values().any(|task| stops_first(store, service, task)) {
+    let mut outdated = running.filter(|task| service.outdates(task));
+    let some_stay = outdated.any(|task| stays_home(store, service, task));
+    if !some_stay || !spreading_separates_writers(store, service) {
         return None;
     }
 

@@ -4,12 +4,12 @@ use mesh_history::SeededRng;
 use mesh_types::{
     ServiceId,
     container::{Mount, MountSource},
-    spec::ServiceSpec,
+    spec::{Platform, ServiceSpec},
 };
 
 use super::*;
 use crate::{
-    fixtures::{Bench, node_id, service, target_state, volume},
+    fixtures::{Bench, node_id, port, service, target_state, volume},
     leader::{tests::availability, why},
     model::{NodeDescription, NodeState, NodeStatus},
 };
@@ -222,7 +222,7 @@ fn a_task_that_had_to_leave_stays_on_its_new_node() {
 }
 
 #[test]
-fn a_machine_that_shuts_down_keeps_its_task_until_it_is_lost() {
+fn a_machine_that_shuts_down_has_five_minutes_to_return() {
     for order in ORDERS {
         let mut db = Database::new(1, |spec| spec.update.order = order);
         db.bench.describe(1, NodeDescription::shut_down);
@@ -230,6 +230,10 @@ fn a_machine_that_shuts_down_keeps_its_task_until_it_is_lost() {
         assert_eq!(db.running(), [], "{order:?}");
 
         db.lose_first_node();
+        db.run();
+        assert_eq!(db.running(), [], "{order:?}");
+
+        db.bench.now_ms += 4 * MINUTE_MS;
         db.run();
         assert_eq!(db.running(), [(1, 2)], "{order:?}");
     }
@@ -279,6 +283,67 @@ fn start_first_stays_where_spreading_alone_puts_two_writers_together() {
         assert_eq!(warning.is_none(), overlaps, "{replicas} replicas: {warning:?}");
         assert_eq!(db.run(), overlaps, "{replicas} replicas");
     }
+}
+
+#[test]
+fn files_of_one_slot_get_no_second_writer_in_a_full_cluster() {
+    let mut db = Database::new(3, |spec| {
+        spec.task.container.mounts = vec![bind("/srv/{{.Task.Slot}}")];
+        spec.update.order = UpdateOrder::StartFirst;
+    });
+    db.update(|_| ());
+
+    assert!(!db.run());
+    assert!(db.is_updated());
+}
+
+#[test]
+fn a_failed_attempt_on_another_node_is_no_home() {
+    let mut db = Database::new(1, |spec| spec.update.order = UpdateOrder::StartFirst);
+    availability(&mut db.bench, 1, Availability::Drain);
+    db.bench.settle();
+
+    let attempt = db.bench.live(db.id).iter().find(|task| task.replaces.is_some()).unwrap().id;
+    db.bench.report(attempt, TaskState::Running);
+    db.bench.report(attempt, TaskState::Failed);
+    availability(&mut db.bench, 1, Availability::Active);
+    db.run();
+
+    db.update(|_| ());
+    db.run();
+    assert_eq!(db.running(), [(1, 1)]);
+}
+
+#[test]
+fn a_slot_without_a_node_does_not_take_the_home_of_another() {
+    let limits: [fn(&mut ServiceSpec); 2] =
+        [|spec| spec.task.max_per_node = 1, |spec| spec.task.host_ports = vec![port(80)]];
+    for one_per_node in limits {
+        let mut db = Database::new(3, one_per_node);
+        db.lose_first_node();
+        db.run();
+
+        let second = db.bench.live(db.id).iter().find(|task| task.slot == Some(2)).unwrap().id;
+        db.bench.report(second, TaskState::Failed);
+        db.run();
+        db.update(|spec| spec.update.parallelism = 0);
+        db.run();
+
+        db.bench.node_state(1, NodeState::Ready);
+        db.run();
+        assert_eq!(db.running(), [(1, 1), (2, 2), (3, 3)]);
+    }
+}
+
+#[test]
+fn an_update_that_the_home_cannot_run_does_not_move_the_only_task() {
+    let mut db = Database::new(1, |_| ());
+    db.bench.describe(2, |node| node.architecture = "riscv64".into());
+    let platform = Platform { os: "linux".into(), architecture: "riscv64".into() };
+    db.update(|spec| spec.task.platforms = vec![platform]);
+    db.run();
+
+    assert_eq!(db.running(), []);
 }
 
 fn bind(path: &str) -> Mount {

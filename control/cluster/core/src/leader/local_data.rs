@@ -26,8 +26,23 @@ const REMOVABLE_DISKS: &str = "/run/media";
 /// The first mount through which a task writes files that only its node has, and that the next
 /// task of its slot needs.
 pub(super) fn local_data(spec: &TaskSpec) -> Option<&Mount> {
-    let mut writable = spec.container.mounts.iter().filter(|mount| !mount.read_only);
-    writable.find(|mount| is_local(&mount.source))
+    local_mounts(spec).next()
+}
+
+/// Whether a template gives each slot local data of its own, even on one node.
+pub(super) fn is_per_slot(spec: &TaskSpec) -> bool {
+    let names_slot = |source: &String| source.contains(".Task.Slot");
+    local_mounts(spec).any(|mount| match &mount.source {
+        MountSource::Bind { path, .. } => names_slot(path),
+        MountSource::Volume { name, options, .. } => {
+            name.iter().chain(options.values()).any(names_slot)
+        }
+        MountSource::Tmpfs { .. } => false,
+    })
+}
+
+fn local_mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
+    spec.container.mounts.iter().filter(|mount| !mount.read_only && is_local(&mount.source))
 }
 
 fn is_local(source: &MountSource) -> bool {

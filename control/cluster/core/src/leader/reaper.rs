@@ -41,7 +41,7 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
             // failed to start.
             let has_data = service.is_some_and(|service| local_data(&service.spec.task).is_some());
             let needs_home = has_data && (current.is_some() || job.is_some());
-            let writer = if needs_home { homes::last_writer(tasks.iter().copied()) } else { None };
+            let writer = if needs_home { homes::last_writer(tasks) } else { None };
             let needed = [current, attempt, result, writer].map(|task| task.map(|task| task.id));
             let ended: Vec<&Task> = tasks
                 .iter()

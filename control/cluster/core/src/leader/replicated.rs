@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_types::{NodeId, task::TaskState};
 
 use super::{
-    homes,
     placement::accepts,
     places::{Places, occupant},
     restart,
@@ -54,7 +53,7 @@ pub(super) fn plan(
         // A task with a persistent mount may share its files with its successor, even across nodes.
         // Two writers would corrupt the files, so such a task may have to stop first.
         let is_exclusive = succession::is_exclusive(round.store, task)
-            || must_leave && homes::stops_first(round.store, service, task);
+            || must_leave && round.stops_first(service, task);
         // A task that most nodes cannot reach may still serve some clients. Force it to move only
         // if another node would accept it.
         let must_move = must_leave

@@ -3,7 +3,6 @@
 use mesh_types::task::TaskState;
 
 use super::{
-    homes,
     placement::assigned_node,
     round::{Pause, Round},
     succession::Successor,
@@ -197,7 +196,7 @@ pub(super) fn retire_ended(round: &mut Round<'_>, tasks: &[&Task], current: &Tas
 pub(super) fn hand_over(round: &mut Round<'_>, service: &Service, old: &Task, new: &Task) {
     let state = new.status.state;
     // The old task's node can become its home again, as when a drain is taken back.
-    let would_share_data = new.node.is_none() && homes::stops_first(round.store, service, old);
+    let would_share_data = new.node.is_none() && round.stops_first(service, old);
     let is_abandoned = state.is_final()
         || would_share_data
         || round.is_stranded(new)

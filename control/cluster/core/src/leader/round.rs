@@ -7,6 +7,7 @@ use mesh_types::{NodeId, Revision, ServiceId, TaskId, task::TaskState};
 
 use super::{
     capacity::FreeCapacity,
+    homes,
     memory::LeaderMemory,
     placement::{Needs, reconnect_deadline_ms},
     places::Places,
@@ -67,6 +68,8 @@ pub(super) struct Round<'a> {
     /// The nodes' free capacity when `decide` was called, less what is reserved for replacement
     /// tasks.
     pub(super) capacity: FreeCapacity,
+    /// The results of [`homes::spreading_separates_writers`], which reads all tasks of a service.
+    separates_writers: BTreeMap<ServiceId, bool>,
 }
 
 impl<'a> Round<'a> {
@@ -93,6 +96,7 @@ impl<'a> Round<'a> {
             acked,
             memory,
             capacity,
+            separates_writers: BTreeMap::new(),
         }
     }
 
@@ -199,6 +203,16 @@ impl<'a> Round<'a> {
             replaces,
             spec_version,
         });
+    }
+
+    /// Whether `old` must stop before its successor starts, even in a start-first update.
+    pub(super) fn stops_first(&mut self, service: &Service, old: &Task) -> bool {
+        if !homes::stays_home(self.store, service, old) {
+            return false;
+        }
+
+        let known = self.separates_writers.entry(service.id);
+        *known.or_insert_with(|| homes::spreading_separates_writers(self.store, service))
     }
 
     /// Whether a node was removed, or its daemon is disconnected and so cannot receive commands.

@@ -18,7 +18,7 @@ use super::{
     homes::{Home, has_one_slot},
     host_ports,
     placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node},
-    places::Places,
+    places::{Places, occupant},
     quota::Quotas,
     restart::is_held,
     round::Round,
@@ -70,7 +70,7 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
         tasks.extend(new.remove(service).into_iter().flatten());
         if !tasks.is_empty() {
             round.select_service(*service);
-            spread(round, *service, &tasks, &mut usage);
+            spread(round, *service, places, &tasks, &mut usage);
         }
     }
 }
@@ -161,7 +161,13 @@ impl<'a> SpreadTree<'a> {
     }
 }
 
-fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mut NodeUsage) {
+fn spread(
+    round: &mut Round<'_>,
+    service: ServiceId,
+    places: &Places<'_>,
+    tasks: &[&Task],
+    usage: &mut NodeUsage,
+) {
     let store = round.store;
     let mut replica_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
     let mut staying_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -202,7 +208,8 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
 
     // Tasks with a home choose first, so that the others spread around them.
     let mut tasks: Vec<_> = tasks.iter().map(|task| (*task, Home::of(store, task))).collect();
-    tasks.sort_by_key(|(_, home)| home.is_none());
+    tasks.sort_by_key(|(_, home)| home.is_none_or(|home| home.node.status.lost));
+    let mut expected = expected_slots(round, places);
 
     for (task, home) in tasks {
         if let Some(why) = usage.quotas.refusal(store, (service, task.place()), &task.spec) {
@@ -239,7 +246,17 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
         let port_inheritor = store.inherits_host_ports(task).then_some(task.id);
         let class =
             (task.spec_version, required, usage.capacity.reserved_node(task.id), port_inheritor);
-        let is_choice = |rank: &Rank| required.is_none_or(|node| node == rank.node) && fits(rank);
+        let leaves_room = |rank: &Rank| match count(&expected, rank.node) {
+            0 => true,
+            slots => {
+                task.spec.host_ports.is_empty()
+                    && !reaches_max_per_node(&task.spec, || rank.replicas + slots)
+            }
+        };
+        let is_choice = |rank: &Rank| match required {
+            Some(node) => node == rank.node && fits(rank),
+            None => leaves_room(rank) && fits(rank),
+        };
         let best = if refused.contains_key(&class) { None } else { tree.best(is_choice) };
         let Some((path, rank)) = best else {
             let reason = refused
@@ -248,6 +265,10 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
             explain(round, task, reason);
             continue;
         };
+
+        if let Some(slots) = home.and_then(|home| expected.get_mut(&home.node.id)) {
+            *slots = slots.saturating_sub(1);
+        }
 
         let node = rank.node;
         let claimed = ports(node).unwrap_or_default();
@@ -260,6 +281,19 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
         usage.capacity.take(node, &task.spec.resources.reserved);
         round.push(TaskChange::Assign { id: task.id, node });
     }
+}
+
+/// For each node, the slots that are between two tasks and will return to it. Another slot must not
+/// take their host ports or their share of `--replicas-max-per-node` meanwhile.
+fn expected_slots(round: &Round<'_>, places: &Places<'_>) -> BTreeMap<NodeId, usize> {
+    let occupants = places.values().filter_map(|tasks| occupant(tasks));
+    let absent = occupants.filter(|task| task.node.is_none() || round.ends(task.id));
+
+    let mut slots = BTreeMap::new();
+    for home in absent.filter_map(|task| Home::of(round.store, task)) {
+        *slots.entry(home.node.id).or_default() += 1;
+    }
+    slots
 }
 
 /// When a task is assigned to its home.
@@ -278,8 +312,7 @@ fn homecoming(round: &mut Round<'_>, task: &Task, home: Home<'_>, fits: bool) ->
     let is_only_task = store.services.get(&task.service).is_some_and(has_one_slot);
 
     if home.node.status.lost {
-        let first_quorum_ms = round.memory.first_quorum_ms;
-        return match first_quorum_ms.and_then(|ms| home.restart_deadline_ms(ms, round.now_ms)) {
+        return match home.restart_deadline_ms(round.memory.first_quorum_ms, round.now_ms) {
             Some(deadline_ms) if is_only_task => {
                 round.wake(deadline_ms);
                 Homecoming::Later

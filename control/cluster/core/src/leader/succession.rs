@@ -124,9 +124,13 @@ pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
     }
 
     let Some((_, policy)) = service.active_rollout() else { return false };
-    let stops_first =
-        policy.order == UpdateOrder::StopFirst || homes::stops_first(store, service, task);
-    stops_first && service.outdates(task) && (service.canary.is_none() || service.is_canary(task))
+    if !service.outdates(task) || (service.canary.is_some() && !service.is_canary(task)) {
+        return false;
+    }
+
+    policy.order == UpdateOrder::StopFirst
+        || (homes::stays_home(store, service, task)
+            && homes::spreading_separates_writers(store, service))
 }
 
 /// The unreachable node that keeps a task from starting. The task's predecessor runs there, and

@@ -16,7 +16,6 @@ use mesh_types::{
 };
 
 use super::{
-    homes,
     places::{Places, occupant},
     restart::{self, PlaceState},
     round::{Pause, Round},
@@ -145,9 +144,7 @@ pub(super) fn plan(
         let Some(task) = occupant(tasks) else { continue };
         let order = match place {
             _ if policy.order == UpdateOrder::StopFirst => UpdateOrder::StopFirst,
-            Place::Slot(_) if homes::stops_first(round.store, service, task) => {
-                UpdateOrder::StopFirst
-            }
+            Place::Slot(_) if round.stops_first(service, task) => UpdateOrder::StopFirst,
             // A global service's new task must run on the same node as the old one. If that node's
             // daemon is unreachable, the new task cannot start and a start-first replacement would
             // never finish, so use stop-first.

@@ -70,8 +70,9 @@ fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
     if is_about_placement(cause)
         && cause != Cause::Constraints
         && let Some(home) = Home::of(store, task)
+        && (cause == Cause::NoNode || !home.node.status.lost)
     {
-        return return_home(store, home.node);
+        return return_home(store, task, home.node);
     }
 
     let name = &task.service_name;
@@ -136,15 +137,16 @@ fn restore_matching_node(store: &Store, task: &Task) -> Option<String> {
 }
 
 /// Advises on a task that waits for the node with its data. Another node would not help.
-fn return_home(store: &Store, home: &Node) -> String {
-    let problem = unavailability(store, home);
-    let problem = problem.unwrap_or_else(|| "the task does not fit: make room there".to_owned());
+fn return_home(store: &Store, task: &Task, home: &Node) -> String {
+    let misfit = || "the task does not fit there: make room, or change the service".to_owned();
+    let problem = unavailability(store, home).unwrap_or_else(misfit);
+    let mut advice = format!("node {} has the data, but {problem}", home.name());
 
-    format!(
-        "node {} has the data, but {problem}. Draining that node would start the task elsewhere, \
-         without its data",
-        home.name()
-    )
+    let mut others = store.nodes.values().filter(|node| node.id != home.id);
+    if others.any(|node| node.accepts_tasks() && node.suits(&task.spec)) {
+        advice += ". Draining that node would start the task elsewhere, without its data";
+    }
+    advice
 }
 
 /// Why a node takes no task at all, with the remedy.

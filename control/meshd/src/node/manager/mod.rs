@@ -99,8 +99,8 @@ pub(crate) struct Manager {
     /// The sender of the event feed, until the task that publishes events takes it.
     feed_tx: Mutex<Option<watch::Sender<Number>>>,
     closed: AtomicBool,
-    /// See [`LeaderMemory::first_quorum_ms`].
-    first_quorum_ms: OnceLock<u64>,
+    /// See [`LeaderMemory::first_quorum_ms`]. The wall clock is often corrected just after a boot.
+    first_quorum: OnceLock<Instant>,
     /// The nodes that have reported a higher revision than this store's. See
     /// [`Manager::is_behind`].
     ahead: Mutex<BTreeSet<NodeId>>,
@@ -140,7 +140,7 @@ impl Manager {
             levels: Mutex::default(),
             wakeup: Notify::new(),
             closed: AtomicBool::new(false),
-            first_quorum_ms: OnceLock::new(),
+            first_quorum: OnceLock::new(),
             ahead: Mutex::default(),
         })
     }
@@ -471,7 +471,7 @@ impl Manager {
         while self.raft.read_barrier().await.is_err() {
             tokio::time::sleep(TICK).await;
         }
-        self.first_quorum_ms.get_or_init(clock::wall_ms);
+        self.first_quorum.get_or_init(Instant::now);
     }
 
     /// Runs the leader's loops while this node leads, and otherwise forwards reports to the leader.
@@ -521,7 +521,6 @@ impl Manager {
             if led_term != Some(leading.term) {
                 led_term = Some(leading.term);
                 memory = LeaderMemory::default();
-                memory.first_quorum_ms = Some(*self.first_quorum_ms.get_or_init(clock::wall_ms));
                 self.raft.read(|store| self.liveness.lock().lead(store, clock::monotonic()));
                 *self.levels.lock() = BTreeMap::from([(self.raft.number(), Level::OWN)]);
                 tracing::info!(term = leading.term, "leading");
@@ -566,6 +565,10 @@ impl Manager {
             self.propose_logged(term, Command::ReportNodes(reports)).await;
         }
         let now_ms = clock::wall_ms();
+        let with_quorum = self.first_quorum.get_or_init(Instant::now).elapsed();
+        let with_quorum_ms = u64::try_from(with_quorum.as_millis()).unwrap_or(u64::MAX);
+        memory.first_quorum_ms = now_ms.checked_sub(with_quorum_ms);
+
         memory.acked.clone_from(&self.acked.lock());
         (memory.silent, memory.listening) = self.raft.read(|store| {
             let (now, liveness) = (clock::monotonic(), self.liveness.lock());
