@@ -58,8 +58,8 @@ use crate::{
     store::{Store, auto_rebalances},
 };
 
-/// The cluster's label that holds the level, whatever its value. It is a label because managers of
-/// 0.4 must store it, and they would drop a new field.
+/// The cluster's label that holds the level, unless it is `false`. It is a label because managers
+/// of 0.4 must store it, and they would drop a new field.
 pub const HOLD_LABEL: &str = "mesh.hold-level";
 
 /// A leader of 0.4 ignores the hold, so no hold can keep a cluster below that release's level.
@@ -76,7 +76,7 @@ impl Store {
     /// [`Command::RaiseLevel`] above its level, so the leader keeps that entry out of the log.
     #[must_use]
     pub fn held_level(&self) -> Option<Level> {
-        let is_held = self.cluster.as_ref()?.spec.labels.contains_key(HOLD_LABEL);
+        let is_held = self.cluster.as_ref()?.spec.labels.get(HOLD_LABEL)? != "false";
         is_held.then_some(self.level.max(LOWEST_HELD))
     }
 

@@ -68,7 +68,7 @@ fn set_hold(bench: &mut Bench, is_held: bool) {
     if is_held {
         spec.labels.insert(HOLD_LABEL.into(), "true".into());
     } else {
-        spec.labels.remove(HOLD_LABEL);
+        spec.labels.insert(HOLD_LABEL.into(), "false".into());
     }
     bench.apply(Command::UpdateCluster { version: cluster.meta.version, spec }).unwrap();
 }

@@ -221,7 +221,8 @@ pub(super) fn report(overview: &Overview) -> Report {
     let publish_ipv6 = swarm.cluster.as_ref().and_then(|cluster| cluster.spec.publish_ipv6);
     let publishes = overview.services.iter().any(|service| !service.endpoint.ports.is_empty());
     report.hints.extend((publish_ipv6 == Some(false) && publishes).then_some(IPV4_ONLY));
-    if swarm.cluster.as_ref().is_some_and(|cluster| cluster.spec.labels.contains_key(HOLD_LABEL)) {
+    let hold = swarm.cluster.as_ref().and_then(|cluster| cluster.spec.labels.get(HOLD_LABEL));
+    if hold.is_some_and(|value| value != "false") {
         report.hints.push(LEVEL_HELD);
     }
     report.warnings.extend(report.quorum.iter().flat_map(quorum_warnings));

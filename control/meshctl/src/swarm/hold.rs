@@ -11,13 +11,9 @@ pub(crate) const HOLD_LABEL: &str = "mesh.hold-level";
 /// The level of 0.4. No hold keeps a cluster below it.
 const LOWEST_HELD: u8 = 4;
 
-/// Sets or removes the hold in the cluster's spec.
+/// Sets or releases the hold in the cluster's spec. A spec without the label would keep the hold.
 pub(crate) fn edit(spec: &mut Value, is_held: bool) {
-    if is_held {
-        spec["Labels"][HOLD_LABEL] = json!("true");
-    } else if let Some(labels) = spec.get_mut("Labels").and_then(Value::as_object_mut) {
-        labels.remove(HOLD_LABEL);
-    }
+    spec["Labels"][HOLD_LABEL] = json!(is_held.to_string());
 }
 
 /// Prints the effect of the update. Call it after the write, since the level may rise until then.
@@ -61,6 +57,6 @@ mod tests {
         assert_eq!(spec, json!({"Labels": {"site": "a", "mesh.hold-level": "true"}}));
 
         edit(&mut spec, false);
-        assert_eq!(spec, json!({"Labels": {"site": "a"}}));
+        assert_eq!(spec, json!({"Labels": {"site": "a", "mesh.hold-level": "false"}}));
     }
 }

@@ -3,7 +3,8 @@
 use std::{thread, time::Duration};
 
 use anyhow::{Result, ensure};
-use mesh_lab::DaemonSignal;
+use mesh_lab::{DaemonSignal, registry};
+use serde_json::json;
 
 use super::{
     cli::Cli,
@@ -13,6 +14,7 @@ use super::{
     workload::FIELDS,
 };
 use crate::{
+    cases::containers::push,
     cluster::{Cluster, WHOAMI},
     released::Release,
 };
@@ -36,6 +38,16 @@ pub(super) fn a_held_level_keeps_the_way_back(c: &Cluster) -> Result<()> {
     upgrade_all(c)?;
     new.run("m1", "secret create word -", &[], "sesame")?.ok()?;
     start_service(c, &new, "during", 8081)?;
+    registry::start(&c.lab)?;
+    push(c, "busybox")?;
+    let options = "--secret word --mount source=kept,target=/kept --stop-grace-period 1s";
+    new.ok("m1", &format!("service create --detach --name box {options} busybox sleep 1d"))?;
+    c.wait_running("box", 1)?;
+
+    // An update without labels releases nothing.
+    let version = &c.api("GET", "/swarm")?["Version"]["Index"];
+    c.lab.call("m1", "POST", &format!("/swarm/update?version={version}"), Some(&json!({})))?;
+
     thread::sleep(TIME_TO_RISE);
     let status = c.meshctl("m1", "status")?.stdout;
     ensure!(status.contains("--hold-level=false"), "it does not show the hold: {status}");
@@ -51,6 +63,8 @@ pub(super) fn a_held_level_keeps_the_way_back(c: &Cluster) -> Result<()> {
     start_service(c, &old, "after", 8082)?;
     ports::answer_as_under(c, FROM, &[8080, 8081, 8082].map(Port::Everywhere))?;
     written.is_preserved(c)?;
+    let word = old.ok("m1", "task exec box.1 -- cat /run/secrets/word")?;
+    ensure!(word == "sesame", "the container reads {word:?}");
 
     upgrade_all(c)?;
     written.is_preserved(c)?;

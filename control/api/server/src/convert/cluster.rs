@@ -6,6 +6,7 @@ use axum::http::StatusCode;
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use mesh_api::{self as api, EncryptionConfig, TlsInfo};
 use mesh_control::{
+    level::HOLD_LABEL,
     model::{Availability, Cluster, ClusterSpec},
     timing::{HEARTBEAT, SNAPSHOT_ENTRIES, Timers},
 };
@@ -280,6 +281,12 @@ pub(crate) fn update(
     set_inert(&mut spec, &input);
     spec.external_cas = ca::external(&input.ca_config)?;
     spec.labels = input.labels;
+
+    // Some clients send a spec without labels. That must not release the hold, since a level that
+    // has risen never falls.
+    if let Some(hold) = current.labels.get(HOLD_LABEL) {
+        spec.labels.entry(HOLD_LABEL.to_owned()).or_insert_with(|| hold.clone());
+    }
     Ok(spec)
 }
 
