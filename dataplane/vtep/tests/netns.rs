@@ -16,7 +16,7 @@ use mesh_esp::{
     wire::{INNER_MAX, SEQUENCE_MAX},
 };
 use mesh_types::net::Mtu;
-use testbed::{Family, Testbed, inside, number};
+use testbed::{Family, Testbed, inside, number, run};
 
 type Case = (&'static str, fn());
 
@@ -216,6 +216,13 @@ fn a_hung_process_is_replaced() {
     testbed.install(1, Suite::Aes256Gcm);
     let before = testbed.pid(1);
     testbed.signal(1, "-STOP");
+
+    // The other threads keep answering until the one that got the signal has had its turn.
+    let is_running = |state: &str| !state.starts_with('T');
+    while run("ps", &["-L", "-o", "state=", "-p", &before]).lines().any(is_running) {
+        std::thread::yield_now();
+    }
+
     testbed.install(2, Suite::Aes256Gcm);
     assert_ne!(testbed.pid(1), before);
     testbed.ping(0, &["-c", "3", "-i", "0.01", "-W", "2"]);
