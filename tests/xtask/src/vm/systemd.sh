@@ -28,6 +28,13 @@ is_counted() {
   leaf=/sys/fs/cgroup/mesh/$(meshctl service ps --quiet --no-trunc box)/task
   ls $leaf/io.stat $leaf/memory.current
 }
+only_mesh_has_a_low_oom_score() {
+  for pid in $(systemctl show --value -p MainPID meshd) $(grep -h . /var/lib/mesh/tasks/*/shim.pid); do
+    grep -qx -- -500 "/proc/$pid/oom_score_adj" || return
+  done
+  test "$(in_box cat /proc/1/oom_score_adj /proc/self/oom_score_adj | xargs)" = "0 0" &&
+    ! in_box sh -c 'echo -1 > /proc/self/oom_score_adj'
+}
 restarts() { systemctl restart meshd; }
 same_mounts() { test "$(readlink /proc/1/ns/mnt)" = "$(readlink /proc/$(systemctl show --value -p MainPID meshd)/ns/mnt)"; }
 # journal PRIORITY: the lines of `logger.1` that the journal has, by every field that docs/logging.md names.
@@ -84,6 +91,7 @@ check systemd::runs_the_container in_box true
 if [ $failed != 0 ]; then meshctl service ps --no-trunc box; fi
 check systemd::shows_a_directory_of_home in_box ls /home/program-32
 check systemd::counts_its_disk_traffic_and_memory is_counted
+check systemd::protects_only_mesh_from_the_oom_killer only_mesh_has_a_low_oom_score
 check systemd::gives_a_capability has_ipc_lock
 check systemd::runs_programs_of_32_bits runs_32_bits
 check systemd::holds_it_by_apparmor is_held
