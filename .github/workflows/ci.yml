@@ -36,7 +36,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The number of commits chooses the slice, and releases are built from history.
+          # Releases are built from history.
           fetch-depth: 0
           persist-credentials: false
       - name: Prepare the container

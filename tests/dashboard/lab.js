@@ -25,7 +25,7 @@ function meshctl(line, ...more) {
 }
 
 export class Lab {
-  name = `dash${process.pid}`;
+  name = process.env.MESH_DASHBOARD_LAB ?? `dash${process.pid}`;
   socket = `/run/mesh-lab/${this.name}/m1.sock`;
 
   constructor(deploy) {

@@ -13,7 +13,7 @@ use crate::runner::Skipped;
 /// [`Skipped`] when the program must be built first; otherwise when it cannot be unpacked.
 pub fn program(release: Release, name: &str) -> Result<PathBuf> {
     let Release { number, commit, .. } = release;
-    let remedy = "`cargo xtask test --all` and `cargo xtask nightly upgrade` build it";
+    let remedy = "`cargo xtask nightly upgrade` builds it";
     let missing = || Skipped(format!("no {name} of release {number} ({commit}) here; {remedy}"));
     Ok(release.program(name)?.ok_or_else(missing)?)
 }

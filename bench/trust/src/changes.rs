@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use mesh_harness::cluster::{SOON, eventually};
+use mesh_harness::cluster::{SOON, promptly};
 
 use super::{
     figure::Figure,
@@ -48,7 +48,7 @@ pub(super) fn drain(testbed: &Testbed) -> Result<Vec<Figure>> {
     testbed.step(&format!("draining {NODE}"));
     let figures = under_load(testbed, || {
         testbed.cluster.meshctl("m1", &format!("node update --availability drain {NODE}"))?.ok()?;
-        eventually("the node to be left", SOON * 3, || {
+        promptly("the node to be left", SOON * 3, || {
             let tasks = testbed.cluster.tasks(SERVICE)?;
             let alive: Vec<_> = tasks.iter().filter(|task| task.state == "running").collect();
             ensure!(alive.len() == REPLICAS, "{} run", alive.len());

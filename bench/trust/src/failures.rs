@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use mesh_harness::{
-    cluster::eventually,
+    cluster::promptly,
     load::{Outcome, Report},
     prober::{Probe, Prober},
 };
@@ -37,7 +37,7 @@ fn failed(report: &Report) -> Figure {
 /// Returns the time of the successful write.
 fn write(testbed: &Testbed, manager: &str) -> Result<Instant> {
     let mut attempts = 0;
-    let written = eventually("a write", TIMEOUT, || {
+    let written = promptly("a write", TIMEOUT, || {
         attempts += 1;
         // Each attempt uses a new name, since a write that reported failure may still be committed.
         let body = json!({ "Name": format!("written-{attempts}"), "Driver": "overlay" });
@@ -104,7 +104,7 @@ pub(super) fn worker_crashed(testbed: &Testbed) -> Result<Vec<Figure>> {
     let replaced = and_back(testbed.lab(), NODE, || {
         testbed.lab().crash(NODE)?;
         testbed.step("waiting for its tasks to be replaced");
-        let replaced = eventually("the tasks to be replaced", TIMEOUT, || {
+        let replaced = promptly("the tasks to be replaced", TIMEOUT, || {
             let tasks = testbed.cluster.running(super::testbed::SERVICE)?;
             let alive = tasks.iter().filter(|task| task.node != NODE).count();
             ensure!(alive == REPLICAS, "{alive} run");
@@ -166,7 +166,7 @@ pub(super) fn daemon_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
         pause();
         Ok(())
     })?;
-    eventually("the daemon to be in the cluster again", TIMEOUT, || {
+    promptly("the daemon to be in the cluster again", TIMEOUT, || {
         let info = testbed.lab().call(NODE, "GET", "/info", None)?;
         ensure!(info["Swarm"]["LocalNodeState"] == "active", "{}", info["Swarm"]);
         Ok(())
@@ -193,7 +193,7 @@ pub(super) fn resolver_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
     let lookups = Prober::start(&task.netns, Probe::Lookup(super::testbed::SERVICE.to_owned()))?;
     pause();
     signal(Pid::from_raw(old), Signal::SIGKILL).context("kill the resolver")?;
-    eventually("another resolver", TIMEOUT, || {
+    promptly("another resolver", TIMEOUT, || {
         ensure!(testbed.resolver(NODE)? != old, "it lives");
         Ok(())
     })?;

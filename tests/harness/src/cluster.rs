@@ -20,12 +20,16 @@ use nix::{
     unistd::Pid,
 };
 use serde_json::Value;
-use xtask::cargo;
+use xtask::{cargo, cost};
 
 use crate::wire::{MARKER, Wire};
 
 /// The timeout for operations that are normally immediate, with room for a loaded machine.
 pub const SOON: Duration = Duration::from_secs(20);
+
+/// The shortest and the longest pause between two attempts of [`eventually`].
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Commands are killed after this long, because a CLI may wait forever for a state that is never
 /// reached.
@@ -106,7 +110,8 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Result<CommandResult> {
         let hangs = end.recv_timeout(COMMAND_TIMEOUT) == Err(RecvTimeoutError::Timeout);
         hangs && kill(pid, Signal::SIGKILL).is_ok()
     });
-    let output = child.wait_with_output().with_context(|| format!("wait for {command_line}"))?;
+    let output =
+        cost::wait_with_output(child).with_context(|| format!("wait for {command_line}"))?;
     drop(ended);
     let killed = watchdog.join().unwrap_or_default();
     ensure!(!killed, "{command_line}: did not end within {} s", COMMAND_TIMEOUT.as_secs());
@@ -178,22 +183,45 @@ pub fn binaries() -> Result<PathBuf> {
     Ok(dir.join("meshctl"))
 }
 
-/// Retries `attempt` until it succeeds.
+/// Retries `attempt` until it succeeds. Most attempts start a program, so a long wait polls less
+/// often.
 ///
 /// # Errors
 /// Returns the last error once `timeout` has passed.
 pub fn eventually<T>(
     what: &str,
     timeout: Duration,
+    attempt: impl FnMut() -> Result<T>,
+) -> Result<T> {
+    poll(what, timeout, PAUSE_MAX, attempt)
+}
+
+/// Like [`eventually`], but polls at the highest rate throughout, for a wait that is timed.
+///
+/// # Errors
+/// Returns the last error once `timeout` has passed.
+pub fn promptly<T>(what: &str, timeout: Duration, attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    poll(what, timeout, PAUSE_MIN, attempt)
+}
+
+fn poll<T>(
+    what: &str,
+    timeout: Duration,
+    pause_max: Duration,
     mut attempt: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    let deadline = Instant::now() + timeout;
+    let began = Instant::now();
     loop {
-        match attempt() {
-            Err(_) if Instant::now() < deadline => thread::sleep(Duration::from_millis(50)),
-            Err(e) => return Err(e.context(format!("{what}: not within {timeout:?}"))),
-            done => return done,
-        }
+        let error = match attempt() {
+            Ok(done) => return Ok(done),
+            Err(error) => error,
+        };
+
+        let waited = began.elapsed();
+        let Some(left) = timeout.checked_sub(waited) else {
+            return Err(error.context(format!("{what}: not within {timeout:?}")));
+        };
+        thread::sleep((waited / 4).clamp(PAUSE_MIN, pause_max).min(left));
     }
 }
 
@@ -461,7 +489,7 @@ impl Cluster {
         old: &BTreeSet<String>,
         timeout: Duration,
     ) -> Result<()> {
-        eventually(&format!("{service} to be replaced"), timeout, || {
+        promptly(&format!("{service} to be replaced"), timeout, || {
             let tasks = self.tasks(service)?;
             let alive: Vec<_> = tasks.iter().filter(|task| task.state == "running").collect();
             let fresh = alive.iter().filter(|task| !old.contains(&task.id)).count();

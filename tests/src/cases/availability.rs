@@ -12,7 +12,7 @@ use mesh_lab::DaemonSignal;
 
 use super::group;
 use crate::{
-    cluster::{Cluster, SOON, eventually, list},
+    cluster::{Cluster, SOON, eventually, list, promptly},
     load::{Load, RATE, Report},
 };
 
@@ -266,7 +266,7 @@ fn a_new_leader_writes_soon(c: &Cluster) -> Result<()> {
         let other = if dead == "m1" { "m2" } else { "m1" };
         c.lab.end_daemon(&dead, DaemonSignal::Kill)?;
         let begin = Instant::now();
-        let wrote = eventually("a write", SOON, || {
+        let wrote = promptly("a write", SOON, || {
             c.meshctl(other, &format!("network create --driver overlay after{round}"))?.ok()
         });
         gaps.push(begin.elapsed());
@@ -288,7 +288,7 @@ fn a_minority_refuses_writes(c: &Cluster) -> Result<()> {
     let groups = [vec!["m1".to_owned()], ["m2", "m3", "w1", "w2"].map(str::to_owned).to_vec()];
     c.lab.partition(&groups, false)?;
     let begin = Instant::now();
-    let wrote = eventually("a write by the majority", SOON, || {
+    let wrote = promptly("a write by the majority", SOON, || {
         c.meshctl("m2", "network create --driver overlay majority")?.ok()
     });
     let gap = begin.elapsed();

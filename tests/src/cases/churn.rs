@@ -16,7 +16,7 @@ use mesh_lab::DaemonSignal;
 
 use super::group;
 use crate::{
-    cluster::{Cluster, SOON, WHOAMI, eventually, field, list, row_of, text},
+    cluster::{Cluster, SOON, WHOAMI, eventually, field, list, promptly, row_of, text},
     load::{Load, RATE},
 };
 
@@ -530,7 +530,7 @@ fn comes_back(c: &Cluster, old: &BTreeSet<String>) -> Result<()> {
     let load = Load::through(c, &others, 8080, RATE)?;
     c.lab.start("w2")?;
     let begin = Instant::now();
-    let ended = eventually("its old tasks to end", SOON, || {
+    let ended = promptly("its old tasks to end", SOON, || {
         let left = alive(&tasks)?;
         ensure!(left.is_empty(), "{left:?}");
         let links = c.on("w2", &["sh", "-c", "ip -br link | grep -c ^mv; true"])?.ok()?;

@@ -11,7 +11,7 @@ use mesh_lab::{DaemonSignal, Impairment};
 
 use super::group;
 use crate::{
-    cluster::{Cluster, SOON, WHOAMI, eventually},
+    cluster::{Cluster, SOON, WHOAMI, eventually, promptly},
     load::{Load, Request},
 };
 
@@ -116,7 +116,7 @@ fn a_crashed_node_is_withdrawn_in_time(c: &Cluster) -> Result<()> {
     thread::sleep(WITHDRAW_TIMEOUT);
     let crashed = load.elapsed();
     c.lab.crash("w2")?;
-    eventually("all to withdraw w2", SOON, || {
+    promptly("all to withdraw w2", SOON, || {
         for node in &others {
             let lines = logs.lines(&node.name, &[SILENT_ENCRYPTED])?;
             ensure!(!lines.is_empty(), "{} has not", node.name);

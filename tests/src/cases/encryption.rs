@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::{group, invalid_frames::Datagram, metrics, restart::netns};
 use crate::{
-    cluster::{Cluster, SOON, Task, WHOAMI, eventually, list},
+    cluster::{Cluster, SOON, Task, WHOAMI, eventually, list, promptly},
     prober::Prober,
     wire::MARKER,
 };
@@ -346,7 +346,7 @@ fn the_packet_process_is_replaced(c: &Cluster) -> Result<()> {
             let old = process()?;
             c.on(&to.node, &["kill", "-KILL", &old])?.ok()?;
             let begin = Instant::now();
-            eventually("an answer through a new packet process", SOON, || {
+            promptly("an answer through a new packet process", SOON, || {
                 let new = process()?;
                 ensure!(new != old, "process {old} is killed, and still there");
                 c.in_task(&from.id, &["ping", "-c1", "-W1", &address])?.ok()

@@ -22,7 +22,7 @@ use super::{
     metrics::{scrape, value},
 };
 use crate::{
-    cluster::{Cluster, SOON, WHOAMI, eventually, field, list, row_of},
+    cluster::{Cluster, SOON, WHOAMI, eventually, field, list, promptly, row_of},
     load::{Load, RATE},
 };
 
@@ -71,7 +71,7 @@ impl<'a> Faults<'a> {
     /// Waits until every fault is reported. Each fault's deadline counts from its own injection.
     fn wait_reported(&mut self) -> Result<()> {
         let mut late = Vec::new();
-        eventually("all faults to be reported or to time out", REPORT_TIMEOUT * 3, || {
+        promptly("all faults to be reported or to time out", REPORT_TIMEOUT * 3, || {
             let nodes: BTreeSet<_> = self.open.iter().map(|(via, ..)| *via).collect();
             for node in nodes {
                 let (began, reported) = (Instant::now(), warnings(self.c, node)?);

@@ -7,7 +7,7 @@ use mesh_lab::{Lab, Role};
 use serde_json::Value;
 
 use super::group;
-use crate::cluster::{Cluster, SOON, eventually, list};
+use crate::cluster::{Cluster, SOON, eventually, list, promptly};
 
 group!("gossip": a_new_node_learns_all_members_at_once;
     long: membership_recovers_after_gossip_was_blocked);
@@ -26,7 +26,7 @@ fn counter(lab: &Lab, node: &str, name: &str) -> Result<u64> {
 /// Waits until each of `nodes` sees `count` other members, and returns how long that took.
 fn wait_members(lab: &Lab, timeout: Duration, nodes: &[String], count: u64) -> Result<Duration> {
     let begin = Instant::now();
-    eventually(&format!("{count} members seen by each of {nodes:?}"), timeout, || {
+    promptly(&format!("{count} members seen by each of {nodes:?}"), timeout, || {
         for node in nodes {
             let seen = counter(lab, node, "gossip_members")?;
             ensure!(seen == count, "{node} sees {seen}");

@@ -15,7 +15,7 @@ use super::{
     group,
 };
 use crate::{
-    cluster::{Cluster, WHOAMI, eventually},
+    cluster::{Cluster, WHOAMI, eventually, promptly},
     load::{Load, RATE, Report},
 };
 
@@ -115,7 +115,7 @@ fn served(report: &Report, from: Duration, to: Duration) -> usize {
 /// path.
 fn wait_path_state(c: &Cluster, state: &str) -> Result<(Duration, Value)> {
     let begin = Instant::now();
-    let path = eventually(&format!("the path to be {state}"), SOON, || {
+    let path = promptly(&format!("the path to be {state}"), SOON, || {
         let path = path_via(c, FROM, FROM, TO)?;
         ensure!(path["State"] == state, "{path}");
         Ok(path)
@@ -208,7 +208,7 @@ fn keys_that_fail_one_way_are_replaced_at_once(c: &Cluster) -> Result<()> {
     let blocked_at = loads.from.elapsed();
     block(c, &spis)?;
     let result = (|| {
-        eventually("new keys", SOON, || {
+        promptly("new keys", SOON, || {
             let now = epoch_via(c, FROM, FROM, TO)?;
             ensure!(now > before, "epoch {now}");
             Ok(())

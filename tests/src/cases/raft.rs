@@ -14,7 +14,7 @@ use mesh_lab::{DaemonSignal, http};
 use serde_json::{Value, json};
 
 use super::group;
-use crate::cluster::{Cluster, SOON, eventually, field, list, row_of};
+use crate::cluster::{Cluster, SOON, eventually, field, list, promptly, row_of};
 
 group!("raft": a_leader_is_cut_off, a_leader_can_send_but_not_receive, two_of_five_die_at_once,
     client_histories_are_linearizable, a_manager_without_its_store_does_not_vote,
@@ -35,7 +35,7 @@ fn managers_except(node: &str) -> Vec<String> {
 fn time_write(c: &Cluster, nodes: &[String], name: &str) -> Result<Duration> {
     let begin = Instant::now();
     let mut turn = nodes.iter().cycle();
-    eventually("a write", SOON, || {
+    promptly("a write", SOON, || {
         let node = turn.next().context("no node to write through")?;
         let created = c.meshctl(node, &format!("network create --driver overlay {name}"))?;
         // "already exists" means that an earlier attempt succeeded, but its response was lost.

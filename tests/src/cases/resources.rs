@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
 
 use super::group;
-use crate::cluster::{Cluster, SOON, eventually};
+use crate::cluster::{Cluster, SOON, eventually, promptly};
 
 group!("resources": an_oom_kill_is_reported, processes_stop_at_their_limit,
     cpu_time_is_limited, limits_outlive_the_daemon_and_go_with_the_task,
@@ -71,7 +71,7 @@ fn cpu_time_is_limited(c: &Cluster) -> Result<()> {
     let pid = pid_of(c, &task.node, &task.id)?;
     let shell = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?;
     let (begin, before) = (Instant::now(), cpu_time(shell.trim())?);
-    eventually("some CPU time", SOON, || {
+    promptly("some CPU time", SOON, || {
         let cpu_time = cpu_time(shell.trim())?.saturating_sub(before);
         ensure!(cpu_time >= MEASURED, "{cpu_time:?}");
         Ok(())

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
 
 use super::group;
-use crate::cluster::{Cluster, SOON, eventually, list, run};
+use crate::cluster::{Cluster, SOON, eventually, list, promptly, run};
 
 group!("roles": a_worker_becomes_a_manager_and_back, the_leader_demotes_itself,
     changes_that_would_lose_quorum_are_refused, roles_outlast_a_restart, certificates_follow_roles,
@@ -113,7 +113,7 @@ fn the_leader_demotes_itself(c: &Cluster) -> Result<()> {
     // The demoted leader hands leadership to another manager, so a write must succeed without
     // waiting for an election timeout.
     let begin = std::time::Instant::now();
-    eventually("a write", SOON, || {
+    promptly("a write", SOON, || {
         c.meshctl(other, "network create --driver overlay next")?.ok().map(drop)
     })?;
     let took = begin.elapsed();

@@ -12,7 +12,7 @@ use super::{
     restart::netns,
 };
 use crate::{
-    cluster::{Cluster, SOON, Task, eventually},
+    cluster::{Cluster, SOON, Task, eventually, promptly},
     prober::Prober,
 };
 
@@ -63,7 +63,7 @@ fn a_partitioned_node_recovers_by_itself(c: &Cluster) -> Result<()> {
     c.lab.heal()?;
     let healed = Instant::now();
     result?;
-    eventually(&format!("{ABSENT} to be back"), SOON, || {
+    promptly(&format!("{ABSENT} to be back"), SOON, || {
         c.in_task(&from.id, &["ping", "-c1", "-W1", &far])?.ok()?;
         let now = epoch(c, one, ABSENT)?;
         ensure!(now > old, "the key epoch is still {now}");

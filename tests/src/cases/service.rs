@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, thread, time::Duration};
 use anyhow::{Context, Result, ensure};
 
 use super::group;
-use crate::cluster::{Cluster, SOON, Task, eventually};
+use crate::cluster::{Cluster, SOON, Task, eventually, promptly};
 
 group!("service": replicas_are_spread, global_is_one_per_node, the_environment_of_a_task,
     a_missing_command_respects_the_restart_delay, rejected_tasks_back_off, restart_conditions,
@@ -236,7 +236,7 @@ fn a_task_is_killed_after_the_grace_period(c: &Cluster) -> Result<()> {
     let alive = || std::path::Path::new(&format!("/proc/{pid}")).exists();
     let begin = std::time::Instant::now();
     c.meshctl("m1", "service rm deaf")?.ok()?;
-    eventually("the task to be gone", SOON, || {
+    promptly("the task to be gone", SOON, || {
         ensure!(!alive(), "the process is still running");
         Ok(())
     })?;

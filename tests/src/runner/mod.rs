@@ -1,6 +1,7 @@
 //! Runs groups of test cases in labs, retries failed cases once, and prints a summary.
 
 mod arguments;
+mod child;
 mod trial;
 mod verdict;
 mod watchdog;
@@ -16,6 +17,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use mesh_lab::Topology;
+use xtask::timeline::Timeline;
 
 use crate::cluster::{Cluster, binaries};
 use arguments::Arguments;
@@ -115,6 +117,10 @@ pub fn run(in_vms: &[Plan], plans: &[Plan]) -> ExitCode {
 
 /// Runs the selected cases and returns whether the run passed.
 fn run_plans(plans: &[Plan], elsewhere: &[Plan]) -> Result<bool> {
+    if let Some(file) = env::var_os(child::JOB) {
+        return child::serve(plans, file.as_ref()).map(|()| true);
+    }
+
     let arguments = Arguments::parse(env::args().skip(1))?;
     let all = plans.iter().chain(elsewhere).flat_map(Plan::names);
     arguments.check_skips(&Vec::from_iter(all.map(|(name, _)| name)))?;
@@ -150,6 +156,11 @@ fn run_plans(plans: &[Plan], elsewhere: &[Plan]) -> Result<bool> {
             Verdict::new(first, second)
         }
     };
+
+    for (name, cost) in verdict.passes() {
+        Timeline::inherited().pass(&format!("labs/{name}"), cost);
+    }
+
     println!("\n{}", verdict.summary(begin.elapsed()));
     let closed = verdict.notes().close();
     Ok(verdict.is_success() && closed.inspect_err(|e| println!("{e:#}")).is_ok())
@@ -159,7 +170,7 @@ fn run_plans(plans: &[Plan], elsewhere: &[Plan]) -> Result<bool> {
 fn run_jobs(jobs: &[Job<'_>], parallelism: usize, meshctl: &Path) -> Results {
     let (alone, together): (Vec<_>, Vec<_>) = jobs.iter().partition(|job| job.plan.alone);
     let results = run_in_parallel(&together, parallelism, meshctl);
-    alone.into_iter().map(|job| job.run(meshctl)).fold(results, Results::and)
+    alone.into_iter().map(|job| child::run(job, meshctl)).fold(results, Results::and)
 }
 
 /// Retries the failed cases one lab at a time, so that no other lab loads the machine.
@@ -175,7 +186,7 @@ fn retry(plans: &[Plan], first: &Results, meshctl: &Path) -> Option<Results> {
         |plan: &&Plan| to_retry.iter().any(|name| name.split('/').next() == Some(plan.name));
     let jobs =
         plans.iter().filter(has_retries).map(|plan| Job::new(plan, |name| to_retry.contains(name)));
-    Some(jobs.map(|job| job.run(meshctl)).fold(Results::default(), Results::and))
+    Some(jobs.map(|job| child::run(&job, meshctl)).fold(Results::default(), Results::and))
 }
 
 /// Runs the jobs on `parallelism` threads, which take them from a shared queue.
@@ -183,7 +194,9 @@ fn run_in_parallel(jobs: &[&Job<'_>], parallelism: usize, meshctl: &Path) -> Res
     let next = AtomicUsize::new(0);
     let work = || {
         let take = || jobs.get(next.fetch_add(1, Ordering::Relaxed));
-        std::iter::from_fn(take).map(|job| job.run(meshctl)).fold(Results::default(), Results::and)
+        std::iter::from_fn(take)
+            .map(|job| child::run(job, meshctl))
+            .fold(Results::default(), Results::and)
     };
     thread::scope(|scope| {
         let threads: Vec<_> = (0..parallelism.min(jobs.len())).map(|_| scope.spawn(work)).collect();

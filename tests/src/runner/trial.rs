@@ -11,7 +11,11 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use mesh_lab::{Lab, LabName, Shapes, UpOptions, down, host::cgroup_root};
-use xtask::timeline::{Kind, Timeline};
+use xtask::{
+    cost::{self, Cost},
+    groups::LAB_START,
+    timeline::{Kind, Timeline},
+};
 
 use super::{
     Case, Plan, Skipped,
@@ -39,6 +43,13 @@ impl<'a> Job<'a> {
         Self { plan, cases: plan.names().filter(|(name, _)| wanted(name)).collect() }
     }
 
+    /// The prefix of lab names is configurable, so that several working trees can run tests on one
+    /// machine without collisions.
+    pub(super) fn lab_name(&self) -> Result<LabName> {
+        let prefix = std::env::var("MESH_TESTS_LAB").unwrap_or_else(|_| "test".to_owned());
+        format!("{prefix}-{}", self.plan.name).parse()
+    }
+
     /// Runs the cases. If a lab does not come up, all remaining cases fail.
     pub(super) fn run(&self, meshctl: &Path) -> Results {
         let begin = Instant::now();
@@ -46,18 +57,14 @@ impl<'a> Job<'a> {
         let mut results = Results::default();
         let mut rest = &self.cases[..];
         let leaves_lab_up = std::env::var_os(KEEP_LABS).is_some();
-        let watchdog = Watchdog::start(self.plan.step_timeout);
+        let watchdog = Watchdog { step_timeout: self.plan.step_timeout };
         for lab in 1.. {
             let stop_on_failure = lab < LABS_MAX && !leaves_lab_up;
             let more = self
                 .run_cases(meshctl, &mut rest, stop_on_failure, &watchdog)
                 .unwrap_or_else(|e| {
-                    let reason = format!("{e:#}");
-                    println!("{plan}: {reason}");
                     let cases = std::mem::take(&mut rest).iter().map(|(name, _)| name.clone());
-                    let (name, cases) = (format!("{plan}/lab/comes-up"), cases.collect());
-                    let failure = Failure { name, reason, cases, conclusive: false };
-                    Results { failed: vec![failure], ..Results::default() }
+                    Results::lost(format!("{plan}/lab/comes-up"), &e, cases.collect())
                 });
             results = results.and(more);
             if rest.is_empty() {
@@ -79,12 +86,8 @@ impl<'a> Job<'a> {
         stop_on_failure: bool,
         watchdog: &Watchdog,
     ) -> Result<Results> {
-        watchdog.check_plan()?;
         let (plan, timeline) = (self.plan, Timeline::inherited());
-        // The prefix of lab names is configurable, so that several working trees can run tests on
-        // one machine without collisions.
-        let prefix = std::env::var("MESH_TESTS_LAB").unwrap_or_else(|_| "test".to_owned());
-        let name: LabName = format!("{prefix}-{}", plan.name).parse()?;
+        let name = self.lab_name()?;
         let _span = timeline.begin(Kind::Lab, &name.to_string());
         down(&name).context("remove the lab of an earlier run")?;
         let clear_ingress = plan.clear.then_some(&"--clear-ingress");
@@ -114,16 +117,31 @@ impl<'a> Job<'a> {
         let comes_up = format!("{}/lab/comes-up", plan.name);
         let shapes = plan.shapes.parse::<Shapes>()?.with_wire(plan.wire);
         let up = || Lab::up_shaped(&name, options, &shapes, &progress);
-        let lab = watchdog.step(&name, &comes_up, up)?;
+        let (lab, mut start) =
+            cost::measure(cost::process_tree, || watchdog.step(&name, &comes_up, up));
+        let lab = lab?;
+        start.cpu += cpu_time(&lab);
         raise_cpu_weight(&lab)?;
         let cluster = Cluster::new(lab, begin.elapsed(), plan.clear).with_ipv6(plan.ipv6);
         let cluster = cluster.with_wire(wire.into_inner().transpose()?);
         let (mut results, mut removed) = (Results::default(), false);
         while let Some(((case_name, case), others)) = rest.split_first() {
-            let (_span, begin) = (timeline.begin(Kind::Case, case_name), Instant::now());
-            let result = watchdog.step(&name, case_name, || run_case(&cluster, *case));
+            let _span = timeline.begin(Kind::Case, case_name);
+            let (result, cost) = cost::measure(
+                || cost::process_tree() + cpu_time(&cluster.lab),
+                || watchdog.step(&name, case_name, || run_case(&cluster, *case)),
+            );
+
             removed = result.as_ref().is_err_and(|error| error.is::<TimedOut>());
-            results.record(case_name, begin.elapsed(), result);
+            match &result {
+                Ok(()) => results.record_cost(plan, case_name, cost),
+                Err(error) if error.is::<Skipped>() => {
+                    results.record_cost(plan, case_name, Cost::SKIPPED)
+                }
+                Err(_) => {}
+            }
+            results.record(case_name, cost.wall, result);
+
             *rest = others;
             if removed || (stop_on_failure && !results.failed.is_empty()) {
                 break;
@@ -135,7 +153,8 @@ impl<'a> Job<'a> {
         let flushed = capture.map_or(Ok(()), |wire| wire.settle(&cluster.lab));
         let logs = cluster.logs();
         let wire = cluster.into_wire();
-        drop(own);
+        let ((), removal) = cost::measure(cost::process_tree, || drop(own));
+        results.record_cost(plan, &format!("{}/{LAB_START}", plan.name), start + removal);
         if let Some(mut wire) = wire {
             wire.stop();
             let name = |case| format!("{}/wire/{case}", plan.name);
@@ -153,7 +172,19 @@ impl<'a> Job<'a> {
     }
 }
 
+/// The CPU time of all processes that have run in a lab's machines.
+fn cpu_time(lab: &Lab) -> Duration {
+    let stat = fs::read_to_string(lab.places().cgroup.join("cpu.stat")).unwrap_or_default();
+    let micros = stat.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
+    Duration::from_micros(micros.unwrap_or(0))
+}
+
 impl Results {
+    fn record_cost(&mut self, plan: &Plan, name: &str, cost: Cost) {
+        let Cost { cpu, wall } = if plan.alone { cost } else { cost.side_by_side() };
+        self.costs.insert(name.to_owned(), [cpu, wall]);
+    }
+
     /// Records and prints the result of a case.
     fn record(&mut self, name: &str, took: Duration, result: Result<()>) {
         let took = took.as_secs_f64();

@@ -7,14 +7,15 @@ use std::{
     time::Duration,
 };
 
-use xtask::notes::Notes;
+use serde::{Deserialize, Serialize};
+use xtask::{cost::Cost, notes::Notes};
 
 /// With more failures than this, nothing is retried: the run has failed in any case, and the time
 /// is better spent on fixes.
 const RETRIES_MAX: usize = 10;
 
 /// A failed case, or a lab that did not come up.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Failure {
     /// `PLAN/GROUP/CASE`.
     pub(super) name: String,
@@ -27,20 +28,30 @@ pub(super) struct Failure {
 }
 
 /// The results of running some cases once.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Results {
     pub(super) passed: Vec<String>,
     pub(super) failed: Vec<Failure>,
     /// Cases that cannot run here, and why.
     pub(super) skipped: BTreeMap<String, String>,
+    /// The CPU time and the wall time of each case that passed, and of each lab's start.
+    pub(super) costs: BTreeMap<String, [Duration; 2]>,
 }
 
 impl Results {
+    /// The results of cases that could not run, because their lab or their process failed.
+    pub(super) fn lost(name: String, error: &anyhow::Error, cases: Vec<String>) -> Self {
+        let reason = format!("{error:#}");
+        println!("{name}: {reason}");
+        Self { failed: vec![Failure { name, reason, cases, conclusive: false }], ..Self::default() }
+    }
+
     /// Merges two sets of results.
     pub(super) fn and(mut self, other: Self) -> Self {
         self.passed.extend(other.passed);
         self.failed.extend(other.failed);
         self.skipped.extend(other.skipped);
+        self.costs.extend(other.costs);
         self
     }
 
@@ -63,6 +74,7 @@ pub(super) struct Verdict {
     /// The failures of flaky cases, which passed when retried. Each has its original error.
     unstable: Vec<Failure>,
     skipped: BTreeMap<String, String>,
+    costs: BTreeMap<String, [Duration; 2]>,
 }
 
 impl Verdict {
@@ -71,11 +83,13 @@ impl Verdict {
     pub(super) fn new(first: Results, second: Option<Results>) -> Self {
         let mut passed: BTreeSet<_> = first.passed.into_iter().collect();
         let mut skipped = first.skipped;
+        let mut costs = first.costs;
         let Some(second) = second else {
             let (passed, failed) = (passed.len(), first.failed);
-            return Self { passed, failed, unstable: Vec::new(), skipped };
+            return Self { passed, failed, unstable: Vec::new(), skipped, costs };
         };
         skipped.extend(second.skipped);
+        costs.extend(second.costs);
         passed.extend(second.passed);
         let (mut failed, open): (Vec<_>, Vec<_>) =
             first.failed.into_iter().partition(|failure| failure.conclusive);
@@ -92,7 +106,18 @@ impl Verdict {
                 failed.push(failure);
             }
         }
-        Self { passed: passed.len(), failed, unstable, skipped }
+        Self { passed: passed.len(), failed, unstable, skipped, costs }
+    }
+
+    /// The costs of all that passed. If the check of a plan's capture has failed, nothing in that
+    /// plan counts, since any of its cases may have leaked.
+    pub(super) fn passes(&self) -> impl Iterator<Item = (&String, Cost)> {
+        let has_leaked = |name: &str| {
+            let mut leaks = self.failed.iter().filter(|failure| failure.name.contains("/wire/"));
+            leaks.any(|leak| leak.name.split('/').next() == name.split('/').next())
+        };
+        let passed = self.costs.iter().filter(move |(name, _)| !has_leaked(name));
+        passed.map(|(name, &[cpu, wall])| (name, Cost { cpu, wall }))
     }
 
     /// Whether nothing failed.

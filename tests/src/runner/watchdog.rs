@@ -1,20 +1,14 @@
-//! Enforces the deadlines of end-to-end test cases and of plans (groups of cases).
+//! Enforces the deadlines of end-to-end test cases.
 //!
 //! A case is a plain function call, so it cannot be cancelled. On a timeout the watchdog removes
 //! the case's lab instead, so that the operation on which the case is blocked fails.
 
-use std::{
-    fmt, process,
-    time::{Duration, Instant},
-};
+use std::{fmt, process, time::Duration};
 
 use anyhow::Result;
 use mesh_lab::{LabName, down};
 use xtask::deadline;
 
-/// The timeout for a whole plan (a group of test cases), summed over all the labs that it starts.
-/// A plan whose steps may take longer has their timeout instead.
-const PLAN_TIMEOUT: Duration = Duration::from_secs(25 * 60);
 /// How long a timed-out test case or lab start may take to return after the watchdog has removed
 /// its lab. If it is still blocked then, the whole test process exits.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2 * 60);
@@ -33,22 +27,10 @@ impl std::error::Error for TimedOut {}
 
 /// Enforces the timeouts of one plan's steps. A step is a case or the start of a lab.
 pub(super) struct Watchdog {
-    plan_ends: Instant,
-    step_timeout: Duration,
+    pub(super) step_timeout: Duration,
 }
 
 impl Watchdog {
-    pub(super) fn start(step_timeout: Duration) -> Self {
-        Self { plan_ends: Instant::now() + PLAN_TIMEOUT.max(step_timeout), step_timeout }
-    }
-
-    /// Fails once the plan has used up its time.
-    pub(super) fn check_plan(&self) -> Result<()> {
-        let minutes = PLAN_TIMEOUT.as_secs() / 60;
-        anyhow::ensure!(Instant::now() < self.plan_ends, "the plan took over {minutes} minutes");
-        Ok(())
-    }
-
     /// Runs `work`, which is a case or the start of a lab. If it times out, it fails and its lab is
     /// removed. If it still does not return, the process exits, since there is no other way to end
     /// the thread.
@@ -58,10 +40,9 @@ impl Watchdog {
         name: &str,
         work: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        let timeout =
-            self.step_timeout.min(self.plan_ends.saturating_duration_since(Instant::now()));
+        let timeout = self.step_timeout;
         let exit = || {
-            println!("test {name} ... FAILED: it hangs even without its lab; the run ends here");
+            println!("test {name} ... FAILED: it hangs even without its lab; its plan ends here");
             println!("`meshctl lab down --all` removes the labs that remain");
             process::exit(1);
         };
@@ -101,12 +82,5 @@ mod tests {
         let waits = || removed.recv().map_or(Ok(()), Ok);
         let error = with_timeout(Duration::from_millis(1), || drop(remove), waits).unwrap_err();
         assert!(error.is::<TimedOut>(), "{error:#}");
-    }
-
-    #[test]
-    fn a_plan_past_its_deadline_starts_nothing() {
-        let watchdog = Watchdog::start(Duration::ZERO);
-        assert!(watchdog.check_plan().is_ok());
-        assert!(Watchdog { plan_ends: Instant::now(), ..watchdog }.check_plan().is_err());
     }
 }

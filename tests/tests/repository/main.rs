@@ -1,6 +1,7 @@
 //! Checks of the repository that need no cluster, linked as one program.
 
 mod causes;
+mod groups;
 mod imports;
 mod labels;
 mod manual;

@@ -17,6 +17,8 @@ const INSTALL: &[&str] =
 fn apt_get() -> Command {
     let mut apt = Command::new("apt-get");
     apt.env("DEBIAN_FRONTEND", "noninteractive");
+    // An interrupted test run must not kill an installation half way.
+    apt.env_remove(xtask::RUN_ID);
     apt
 }
 

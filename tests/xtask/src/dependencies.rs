@@ -44,15 +44,12 @@ pub(crate) const BOLLARD: Workspace<'_> = Workspace {
 /// Crates that are no longer used pile up in an archive, so from this size on it is made anew.
 const STALE_BYTES_MAX: u64 = 1 << 30;
 
-/// The package that runs this code, which is compiled even in a fresh clone.
-const RUNNING: &str = env!("CARGO_PKG_NAME");
-
 impl Workspace<'_> {
     /// Takes the dependencies from the cache, if it has them and nothing was built here yet.
-    pub(crate) fn restore(&self) {
-        if let Err(error) = self.restore_from(&xtask::cache::dir()) {
-            println!("the cache is not used: {error:#}");
-        }
+    /// Returns whether the clone now has exactly the dependencies of its lock file.
+    pub(crate) fn restore(&self) -> bool {
+        let restored = self.restore_from(&xtask::cache::dir());
+        restored.inspect_err(|error| println!("the cache is not used: {error:#}")).unwrap_or(false)
     }
 
     /// Puts the dependencies into the cache, unless it has them. Call this after a whole build.
@@ -62,20 +59,20 @@ impl Workspace<'_> {
         }
     }
 
-    fn restore_from(&self, cache: &Path) -> Result<()> {
+    fn restore_from(&self, cache: &Path) -> Result<bool> {
         let (archive, own) = (self.archive(cache)?, self.own_packages()?);
         let units: Vec<_> = self.entries(".fingerprint").collect();
-        let is_built = |unit: &PathBuf| {
-            split(unit).is_some_and(|(package, _)| package != RUNNING && own.contains(package))
-        };
+        let is_built =
+            |unit: &PathBuf| split(unit).is_some_and(|(package, _)| own.contains(package));
+        let is_exact = archive.exists();
         // The archive of another lock file still has most crates, and cargo compiles the rest.
         let saved = archive.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
         let is_small = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.len() < STALE_BYTES_MAX);
         let saved = saved.filter(|it| it.path() == archive || is_small(it));
         let saved = saved.map(|it| it.path()).find(|it| it.extension() == archive.extension());
-        let Some(archive) = saved.filter(|_| !units.iter().any(is_built)) else { return Ok(()) };
+        let Some(archive) = saved.filter(|_| !units.iter().any(is_built)) else { return Ok(false) };
         println!("dependencies: from {}", archive.display());
-        // The archive may replace what was compiled for this program, so all of that starts anew.
+        // The archive may replace dependencies of an interrupted build, so all of them start anew.
         let forget = |units: Vec<PathBuf>| {
             units.iter().try_for_each(|unit| fs::remove_dir_all(Path::new(self.target).join(unit)))
         };
@@ -87,7 +84,7 @@ impl Workspace<'_> {
             forget(self.entries(".fingerprint").collect())?;
             let _ = fs::remove_file(&archive);
         }
-        unpacked.map(drop)
+        unpacked.map(|_| is_exact)
     }
 
     fn save_to(&self, cache: &Path) -> Result<()> {

@@ -53,6 +53,11 @@ pub(crate) fn run(check: bool) -> Result<()> {
     Ok(())
 }
 
+/// The beginning of the object's SHA-256.
+pub(crate) fn object_hash() -> Result<String> {
+    Ok(output("sha256sum", &[OBJECT])?.chars().take(16).collect())
+}
+
 /// Builds the object. The result does not depend on the path of the checkout.
 fn build(toolchain: &str, linker: &Path) -> Result<PathBuf> {
     // The flags are joined as CARGO_ENCODED_RUSTFLAGS requires. They must hold no absolute path,

@@ -207,6 +207,7 @@ const DROPPED: &[&str] =
 pub(crate) fn make() -> Result<()> {
     require_root("making images")?;
     setup::install_idle(setup::IMAGES, &["docker-registry"])?;
+    let _lock = xtask::cache::share(DIR)?;
     IMAGES
         .iter()
         .try_for_each(|image| image.make().with_context(|| format!("image {}", image.name)))
@@ -221,6 +222,8 @@ impl Image {
             return Ok(());
         }
         println!("building the image {}", self.name);
+        // An interrupted build must not pass for the image of the old recipe.
+        let _ = fs::remove_file(&recipe);
         let work = layout.with_extension("work");
         for old in [&layout, &work] {
             if old.exists() {

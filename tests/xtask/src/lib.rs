@@ -1,16 +1,22 @@
 //! Code that `cargo xtask` shares with the tests that it runs, such as calling cargo from a program
 //! that cargo started, and listing flaky and skipped tests at the end of a run.
 
-use std::{env, process::Command};
+use std::{env, path::Path, process::Command};
 
 pub mod cache;
+pub mod cost;
+pub mod covers;
 pub mod deadline;
+pub mod groups;
 pub mod notes;
 pub mod release;
 pub mod timeline;
 
 /// The environment variable that is set for tests that run in a virtual machine.
 pub const IN_VM: &str = "MESH_TEST_VM";
+
+/// The environment variable that marks the processes of a test run, which end with it.
+pub const RUN_ID: &str = "MESH_TESTS_RUN";
 
 /// The name prefix of the lab plans that the standard run leaves out.
 pub const LONG_PLANS: &str = "long-";
@@ -25,6 +31,18 @@ const ABOUT_A_PACKAGE: &[&str] = &[
     "CARGO_PRIMARY_PACKAGE",
     "CARGO_TARGET_TMPDIR",
 ];
+
+/// The root of the repository.
+#[must_use]
+pub fn root() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+}
+
+/// The lines of a text that are neither blank nor a comment, with their numbers.
+fn content_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let lines = (1..).zip(text.trim_start_matches('\u{feff}').lines());
+    lines.filter(|(_, line)| !line.trim().is_empty() && !line.trim().starts_with('#'))
+}
 
 /// Returns a command for the cargo that started this program, without the variables that describe
 /// this program's package. Some dependencies' build scripts rerun whenever those variables change,

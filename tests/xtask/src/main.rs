@@ -24,13 +24,14 @@ use std::{path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
-use xtask::release::Release;
+use xtask::{groups::Table, release::Release};
 
 use crate::{
     architecture::Architecture,
     test::{
+        janitor, oldest,
         scope::{self, Scope},
-        slices::Slice,
+        slices,
     },
 };
 
@@ -50,7 +51,7 @@ enum Command {
         #[arg(long)]
         keep: bool,
     },
-    /// Set up, then run the lints, the tests, the labs, a virtual machine and a slice of --all
+    /// Set up, then run the lints, the unit tests, lab cases of each feature and a virtual machine
     #[command(args_conflicts_with_subcommands = true)]
     Test {
         #[command(flatten)]
@@ -61,6 +62,12 @@ enum Command {
         /// Run the named lab cases with the programs of a release, given by its number or commit
         #[arg(long, value_name = "RELEASE", requires = "filter")]
         against: Option<Release>,
+        /// Write the cost of each group that passes, and the commit, to tests/groups.txt
+        #[arg(long, conflicts_with_all = ["filter", "slice"])]
+        record: bool,
+        /// Print the chosen groups, and run nothing
+        #[arg(long, conflicts_with_all = ["filter", "record"])]
+        list: bool,
         #[command(subcommand)]
         part: Option<Part>,
     },
@@ -143,6 +150,9 @@ enum Command {
     Images,
     /// Install the system packages that demo, tests and benchmarks use
     Setup,
+    /// Clean up after the test run with this process id, once standard input ends
+    #[command(hide = true)]
+    Janitor { run: u32 },
 }
 
 /// The arguments of `cargo xtask test` that choose which tests to run, instead of the default set.
@@ -158,6 +168,12 @@ struct Selection {
     /// Run only these parts
     #[arg(long, value_name = "PART", value_delimiter = ',')]
     only: Vec<scope::Part>,
+    /// Run only these groups of tests/groups.txt, and those below them
+    #[arg(long, value_name = "GROUP", value_delimiter = ',')]
+    group: Vec<String>,
+    /// Run the groups that passed longest ago for about this long, such as 30m, and record them
+    #[arg(long, value_name = "TIME", value_parser = oldest::parse_time)]
+    oldest: Option<Duration>,
     /// Run only this slice of --all, instead of the standard run; 0 lists the slices
     #[arg(long, value_name = "NUMBER")]
     slice: Option<usize>,
@@ -167,18 +183,23 @@ struct Selection {
 }
 
 impl Selection {
-    fn scope(self, against: Option<Release>) -> Result<Scope> {
+    fn scope(self, table: &Table, against: Option<Release>, no_vm: bool) -> Result<Scope> {
         Ok(match self {
             Self { filter: Some(filter), .. } => match against {
                 Some(release) => Scope::against(release, filter),
                 None => Scope::named(filter),
             },
             _ if against.is_some() => anyhow::bail!("--against needs the name of lab cases"),
-            Self { slice: Some(number), .. } => Scope::of(&[]).with(Slice::numbered(number)?),
-            Self { changed: Some(commit), .. } => test::changed::scope(&commit)?,
+            Self { slice: Some(number), .. } => slices::scope(table, number)?,
+            Self { oldest: Some(time), .. } => oldest::scope(table, time, no_vm)?,
+            Self { changed: Some(commit), .. } => test::changed::scope(table, &commit)?,
             Self { all: true, .. } => Scope::all(),
             Self { only, .. } if !only.is_empty() => Scope::of(&only),
-            Self { .. } => Scope::standard(Slice::current()?),
+            Self { group, .. } if !group.is_empty() => {
+                let names = group.iter().map(|name| name.trim_end_matches('/').to_owned());
+                Scope::below(table, names.collect())?
+            }
+            Self { .. } => Scope::standard(table, ebpf::object_hash()?),
         })
     }
 }
@@ -196,17 +217,34 @@ enum Part {
 
 fn main() -> Result<()> {
     let cli = Cli::parse();
+    if matches!(cli.command, Command::Test { .. } | Command::Nightly { .. }) {
+        janitor::mark_this_run()?;
+    }
+
     let called_in = std::env::current_dir()?;
     // The command may be called from anywhere in the tree, but all our paths are relative to the
     // root.
-    std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))?;
+    std::env::set_current_dir(xtask::root())?;
     match cli.command {
         Command::Demo { keep } => demo::run(keep),
         Command::Test { part: Some(Part::Vm { filter }), .. } => test::in_vms(filter.as_deref()),
-        Command::Test { selection, no_vm, against, .. } => {
-            let scope = selection.scope(against)?;
-            test::run(&if no_vm { scope.without_vms() } else { scope })
+        Command::Test { selection, no_vm, against, record, list, .. } => {
+            let table = Table::read(xtask::root())?;
+            let mut scope = selection.scope(&table, against, no_vm)?;
+            if no_vm {
+                scope = scope.without_vms();
+            }
+            if record {
+                scope = scope.recording();
+            }
+
+            if list {
+                test::list(&scope, &table);
+                return Ok(());
+            }
+            test::run(&scope)
         }
+        Command::Janitor { run } => janitor::serve(run),
         Command::Vm { kernel, script } => {
             std::process::exit(vm::lab::script(&kernel, &called_in.join(script))?)
         }

@@ -156,15 +156,16 @@ const COMPOSE_SUITE: &str = "trixie";
 const UNSTABLE: &str = "sid";
 /// The script that decides whether a package may start its daemon (invoke-rc.d(8)).
 const POLICY: &str = "/usr/sbin/policy-rc.d";
+const START_NOTHING: &str = "#!/bin/sh\n# Written by the set-up of mesh's tests.\nexit 101\n";
 
 /// Installs all that tests and benchmarks use, including Docker's engine, which one lab runs beside
 /// mesh.
 pub(crate) fn install_all() -> Result<()> {
     install(ALL)?;
-    unpack(COMPOSE_SUITE, COMPOSE, &["docker-compose"], "docker-compose")?;
+    unpack(COMPOSE_SUITE, COMPOSE, &["docker-compose"])?;
     install(FIREWALL_LIBRARIES)?;
     let firewalls = ["ufw", "fail2ban", "python3-firewall", "firewalld"];
-    unpack(&apt::release()?, FIREWALLS, &firewalls, "firewall-cmd")?;
+    unpack(&apt::release()?, FIREWALLS, &firewalls)?;
     install_peers("trust")?;
     install_peers("cni")?;
     install_peers("containers")
@@ -180,14 +181,14 @@ pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
         "lb" => (LB_PEERS, &["haproxy"]),
         "encrypted" => (ENCRYPTED_PEERS, &["nginx", "redis-server"]),
         "containers" => (CONTAINER_PEERS, &[]),
-        "trust" => return unpack(&apt::release()?, MULTICAST, MULTICAST_PACKAGES, "genhash"),
+        "trust" => return unpack(&apt::release()?, MULTICAST, MULTICAST_PACKAGES),
         _ => return Ok(()),
     };
     if benchmark == "encrypted" {
         unpack_tunnels()?;
     }
     if benchmark == "containers" {
-        unpack(UNSTABLE, ENGINE, &["docker.io", "containerd", "docker-compose"], "docker-compose")?;
+        unpack(UNSTABLE, ENGINE, &["docker.io", "containerd", "docker-compose"])?;
     }
     install_idle(peers, daemons)
 }
@@ -217,7 +218,7 @@ pub(crate) fn from_conda_forge(directory: &str, packages: &[&str], program: &str
 }
 
 fn unpack_tunnels() -> Result<()> {
-    unpack(UNSTABLE, TUNNELS, &["wireguard-go", "nebula"], "nebula")
+    unpack(UNSTABLE, TUNNELS, &["wireguard-go", "nebula"])
 }
 
 /// Installs tools whose packages include daemons, and keeps those daemons from starting now or at
@@ -258,16 +259,21 @@ fn has_unit(unit: &str) -> Result<bool> {
 
 fn install_without_starting(tools: &[Tool]) -> Result<()> {
     let policy = Path::new(POLICY);
-    let own = !policy.exists();
-    if own {
-        fs::write(policy, "#!/bin/sh\nexit 101\n").with_context(|| format!("write {POLICY}"))?;
+    if !policy.exists() {
+        fs::write(policy, START_NOTHING).with_context(|| format!("write {POLICY}"))?;
         fs::set_permissions(policy, fs::Permissions::from_mode(0o755))?;
     }
     let installed = install(tools);
-    if own {
-        fs::remove_file(policy).with_context(|| format!("remove {POLICY}"))?;
-    }
+    let_daemons_start()?;
     installed
+}
+
+/// Removes the policy that [`install_idle`] has written. The user's own policy stays.
+pub(crate) fn let_daemons_start() -> Result<()> {
+    if fs::read_to_string(POLICY).is_ok_and(|policy| policy == START_NOTHING) {
+        fs::remove_file(POLICY).with_context(|| format!("remove {POLICY}"))?;
+    }
+    Ok(())
 }
 
 /// Builds a version of a Rust program that Debian 12 lacks, unless the cache has it. Returns the
@@ -291,16 +297,20 @@ pub(crate) fn cargo_tool(
 
 /// Unpacks packages of a Debian suite into `directory`, without installing them.
 ///
-/// Does nothing if `program` is already there. `program` must come from the last package in the
-/// list, so that its presence proves that all were unpacked. Dependencies are not fetched, so the
-/// packages may need only a C library.
-fn unpack(suite: &str, directory: &str, packages: &[&str], program: &str) -> Result<()> {
-    if Path::new(directory).join("package/usr/bin").join(program).exists() {
+/// Does nothing if they are there already. Dependencies are not fetched, so the packages may need
+/// only a C library.
+fn unpack(suite: &str, directory: &str, packages: &[&str]) -> Result<()> {
+    let _lock = xtask::cache::share(directory)?;
+    let recipe = Path::new(directory).join("recipe");
+    let wanted = format!("{suite}: {}", packages.join(" "));
+    if fs::read_to_string(&recipe).is_ok_and(|unpacked| unpacked == wanted) {
         return Ok(());
     }
+
     println!("set-up: fetching {}", packages.join(", "));
     let suite = apt::Suites::new(directory, suite)?;
-    packages.iter().try_for_each(|package| suite.unpack(package).map(drop))
+    packages.iter().try_for_each(|package| suite.unpack(package).map(drop))?;
+    fs::write(&recipe, wanted).with_context(|| format!("write {}", recipe.display()))
 }
 
 /// Installs the packages of tools that are not on this machine; does nothing if all are.

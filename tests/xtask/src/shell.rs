@@ -31,7 +31,8 @@ pub(crate) fn output(program: impl AsRef<Path>, args: &[&str]) -> Result<String>
 
 /// Runs a command whose output the user sees.
 pub(crate) fn visible(command: &mut Command) -> Result<()> {
-    let status = command.status().with_context(|| format!("run {}", command_line(command)))?;
+    let status = command.spawn().and_then(|mut child| xtask::cost::wait(&mut child));
+    let status = status.with_context(|| format!("run {}", command_line(command)))?;
     ensure!(status.success(), "{}: {status}", command_line(command));
     Ok(())
 }

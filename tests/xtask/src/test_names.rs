@@ -8,10 +8,19 @@ use crate::shell::command_line;
 
 /// Returns the names that a test executable lists.
 pub(crate) fn listed(program: &mut Command) -> Result<Vec<String>> {
+    Ok(names_in(&listing(program)?))
+}
+
+/// Returns what a test executable prints for `--list`.
+pub(crate) fn listing(program: &mut Command) -> Result<String> {
     let output = program.arg("--list").output().context("list tests")?;
     ensure!(output.status.success(), "{}: {}", command_line(program), output.status);
-    let text = String::from_utf8_lossy(&output.stdout);
-    Ok(text.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns the names in a [`listing`].
+pub(crate) fn names_in(listing: &str) -> Vec<String> {
+    listing.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect()
 }
 
 /// Fails unless each pattern is a part of some name. `what` says what the names belong to.

@@ -1,9 +1,10 @@
 //! A file in which the processes of a test run record the start and end of each lab, each test
 //! case, and each larger part such as the lints.
 //!
-//! It answers two questions: what was still running at the run's deadline, and what took longest.
+//! It answers what was still running when the run was stopped, and what has passed at which cost.
 
 use std::{
+    collections::BTreeMap,
     env, fs,
     io::Write as _,
     path::{Path, PathBuf},
@@ -11,6 +12,8 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+
+use crate::cost::Cost;
 
 /// The environment variable that passes the timeline file's path to the test programs.
 pub const TIMELINE: &str = "MESH_TESTS_TIMELINE";
@@ -22,7 +25,7 @@ pub enum Kind {
     Part,
     /// A lab, by the name that `meshctl lab down --name` takes.
     Lab,
-    /// A lab case, or a program of unit or integration tests.
+    /// A lab case, or a unit or integration test.
     Case,
 }
 
@@ -61,6 +64,8 @@ pub struct Recorded {
     pub running: Vec<(Kind, String)>,
     /// The steps that ended, with their durations.
     pub ended: Vec<(Kind, String, Duration)>,
+    /// The tests that passed, by their names in the [table of groups](crate::groups).
+    pub passed: BTreeMap<String, Cost>,
 }
 
 impl Timeline {
@@ -72,6 +77,12 @@ impl Timeline {
         let path = std::path::absolute(path)?;
         fs::write(&path, "").with_context(|| format!("write {}", path.display()))?;
         Ok(Self(Some(path)))
+    }
+
+    /// Returns the timeline that another process has created.
+    #[must_use]
+    pub fn open(path: &Path) -> Self {
+        Self(Some(path.to_owned()))
     }
 
     /// Returns the timeline of the run that started this process.
@@ -91,6 +102,11 @@ impl Timeline {
         let what = format!("{}\t{name}", kind.word());
         self.append(&what);
         Span { timeline: self.clone(), what, began: Instant::now() }
+    }
+
+    /// Records that a test has passed.
+    pub fn pass(&self, name: &str, cost: Cost) {
+        self.append(&format!("pass\t{name}\t{}\t{}", cost.cpu.as_millis(), cost.wall.as_millis()));
     }
 
     /// Reads all that was recorded so far.
@@ -122,6 +138,8 @@ impl Drop for Span {
 fn parse(text: &str) -> Recorded {
     let mut recorded = Recorded::default();
     for line in text.lines() {
+        recorded.passed.extend(parse_pass(line));
+
         let mut fields = line.split('\t');
         let kind = fields.next().and_then(|word| Kind::ALL.into_iter().find(|k| k.word() == word));
         let (Some(kind), Some(name)) = (kind, fields.next()) else { continue };
@@ -134,6 +152,13 @@ fn parse(text: &str) -> Recorded {
         }
     }
     recorded
+}
+
+fn parse_pass(line: &str) -> Option<(String, Cost)> {
+    let mut fields = line.strip_prefix("pass\t")?.split('\t');
+    let name = fields.next()?.to_owned();
+    let mut time = || fields.next()?.parse().ok().map(Duration::from_millis);
+    Some((name, Cost { cpu: time()?, wall: time()? }))
 }
 
 impl Recorded {

@@ -43,21 +43,21 @@ mod systemd;
 /// The name of mesh-linux's integration test binary, which is run in virtual machines to cover
 /// other kernel versions.
 pub(crate) const KERNEL_TEST: &str = "kernel";
-/// The tests that every run executes on the oldest kernel. Together they pass each BPF program
-/// through that kernel's verifier, and send a packet along each path. The list is short because,
-/// without KVM, the verifier takes seconds for each node of each test. [`COSTS`] adds the
-/// paths with rules and with the cipher.
-pub(crate) const ESSENTIAL: &[&str] = &[
+/// The tests that pass each BPF program through a kernel's verifier.
+pub(crate) const VERIFIER: &[&str] =
+    &["verifier::each_program", "verifier::the_cipher", "the_verifier_accepts_the_migrating"];
+/// The tests that together send a packet along each path. The list is short because, without KVM,
+/// the verifier takes seconds for each node of each test. [`COSTS`] adds the paths with rules and
+/// with the cipher.
+pub(crate) const PATHS: &[&str] = &[
     "wire::mixed",
     "a_published_port_is_in_use",
     "vpn::a_trace_follows",
-    "the_verifier_accepts_the_migrating",
     "ipvs::the_wire_is_the_same",
-    "verifier::each_program",
     "dual::each_path_once",
     "dual::sctp::over_a_clear",
 ];
-/// The tests, beyond [`ESSENTIAL`], that depend heavily on the kernel.
+/// The other tests that depend heavily on the kernel.
 pub(crate) const THOROUGH: &[&str] = &[
     "wire::encrypted_kernel",
     "wire::via_device",
@@ -88,12 +88,11 @@ pub(crate) const THOROUGH: &[&str] = &[
     "dual::",
     "model::",
     "local::containers_share_a_parent",
-    "verifier::the_cipher",
 ];
 /// The most kernel tests in one boot. Without KVM a test takes 40 s on average, so this keeps a
 /// boot well within the [`DEADLINE`].
 const TESTS_PER_BOOT: usize = 14;
-/// How many slices share the tests of [`other_kernels`].
+/// How many groups share the tests of [`other_kernels`].
 pub(crate) const SHARES: usize = 8;
 /// The test that holds each path of a packet to its budget of instructions.
 pub(crate) const COSTS: &str = "cost::each_path_keeps_its_budget";
@@ -104,10 +103,14 @@ pub(crate) const IPVS_PLAN: &str = "ipvs/";
 pub(crate) const IPVS_ESSENTIAL: &[&str] =
     &["ipvs/ipvs/", "ipvs/balance/algorithms", "ipvs/balance/flows", "ipvs/balance/a_roll_out"];
 
-/// Downloads any missing kernels in advance, so that virtual machines that later start in parallel
-/// do not each download them.
-pub(crate) fn fetch_kernels() -> Result<()> {
-    kernels(&directory()?).map(drop)
+/// Downloads the oldest kernel in advance, while the processors are busy with the build.
+pub(crate) fn fetch_oldest_kernel() -> Result<()> {
+    oldest(&directory()?).map(drop)
+}
+
+fn oldest(dir: &Path) -> Result<Kernel> {
+    let (series, prefix) = KERNELS[0];
+    Kernel::fetch(dir, series, prefix)
 }
 
 /// Fetches the newest Debian kernels of the 6.1 and 6.12 series, and returns them in that order.
@@ -116,19 +119,17 @@ fn kernels(dir: &Path) -> Result<[Kernel; 2]> {
     Ok([oldest?, newest?])
 }
 
-/// Runs the [`ESSENTIAL`] tests on the oldest kernel.
-pub(crate) fn oldest_kernel(notes: &mut Notes) -> Result<()> {
-    let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
-    let [oldest, _] = kernels(&dir)?;
-    let essential = run_each(&dir, &oldest, &tests, &matching(&tests, ESSENTIAL)?);
-    summarize([essential], notes)
+/// Runs those of the kernel tests in `tests` on the oldest kernel that match `patterns`.
+pub(crate) fn oldest_kernel(tests: &[PathBuf], patterns: &[&str], notes: &mut Notes) -> Result<()> {
+    let dir = directory()?;
+    let names = matching(tests, patterns)?;
+    summarize([run_each(&dir, &oldest(&dir)?, tests, &names)], notes)
 }
 
 /// Runs [`COSTS`] on the oldest kernel.
-pub(crate) fn budgets(notes: &mut Notes) -> Result<()> {
-    let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
-    let [oldest, _] = kernels(&dir)?;
-    summarize([costs(&dir, &oldest, &tests)], notes)
+pub(crate) fn budgets(tests: &[PathBuf], notes: &mut Notes) -> Result<()> {
+    let dir = directory()?;
+    summarize([costs(&dir, &oldest(&dir)?, tests)], notes)
 }
 
 /// Runs [`COSTS`] in a machine whose clock counts instructions. A failure gets a second boot,
@@ -146,15 +147,14 @@ fn costs(dir: &Path, kernel: &Kernel, programs: &[PathBuf]) -> Result<Vec<String
 }
 
 /// Runs the kernel tests that [`oldest_kernel`] leaves out: [`THOROUGH`] on both kernels, and
-/// [`ESSENTIAL`] on the newer one. `share` limits them to one of the [`SHARES`].
-pub(crate) fn other_kernels(share: Option<usize>, notes: &mut Notes) -> Result<()> {
+/// [`VERIFIER`] and [`PATHS`] on the newer one. `share` chooses one of the [`SHARES`].
+pub(crate) fn other_kernels(share: usize, notes: &mut Notes) -> Result<()> {
     let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
     let [oldest, newest] = kernels(&dir)?;
-    let all = matching(&tests, &[ESSENTIAL, THOROUGH].concat())?.into_iter();
-    let (first, step) = share.map_or((0, 1), |share| (share, SHARES));
-    let on_newest: Vec<_> = all.skip(first).step_by(step).collect();
+    let all = matching(&tests, &[VERIFIER, PATHS, THOROUGH].concat())?.into_iter();
+    let on_newest: Vec<_> = all.skip(share).step_by(SHARES).collect();
     let mut on_oldest = on_newest.clone();
-    on_oldest.retain(|name| !ESSENTIAL.iter().any(|pattern| name.contains(pattern)));
+    on_oldest.retain(|name| !VERIFIER.iter().chain(PATHS).any(|pattern| name.contains(pattern)));
     let guests: Vec<Boot<'_>> = vec![
         Box::new(|| run_each(&dir, &oldest, &tests, &on_oldest)),
         Box::new(|| run_each(&dir, &newest, &tests, &on_newest)),
@@ -190,7 +190,7 @@ pub(crate) fn with_systemd(notes: &mut Notes) -> Result<()> {
 /// any test matched.
 ///
 /// The filter selects among mesh-linux's kernel tests and the end-to-end IPVS cases. Without a
-/// filter, this runs [`ESSENTIAL`], [`THOROUGH`], [`COSTS`] and the systemd tests.
+/// filter, this runs [`VERIFIER`], [`PATHS`], [`THOROUGH`], [`COSTS`] and the systemd tests.
 pub(crate) fn run(filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
     if filter == Some(systemd::NAME) {
         return with_systemd(notes).map(|()| true);
@@ -200,7 +200,7 @@ pub(crate) fn run(filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
     let mut names = test_names(tests)?;
     match filter {
         Some(filter) => names.retain(|name| name.contains(filter)),
-        None => names = matching(tests, &[ESSENTIAL, THOROUGH].concat())?,
+        None => names = matching(tests, &[VERIFIER, PATHS, THOROUGH].concat())?,
     }
     let (some_tests, names) = (!names.is_empty(), &names);
     let labs = filter.map_or(Ok(None), |filter| lab::Cases::chosen(&[filter], None))?;
@@ -293,7 +293,12 @@ fn run_in(dir: &Path, kernel: &Kernel, tests: &[PathBuf], names: &[String]) -> R
         initramfs(dir, kernel, tests, &arguments)
     });
     println!("vm {series}: {} s", start.elapsed().as_secs());
-    let (cases, unstable) = result?;
+    let (cases, unstable) = result.with_context(|| {
+        // The next group's machine overwrites the log.
+        let copy = dir.join(format!("{series}-{}.log", names[0].replace("::", "-")));
+        let _ = fs::copy(dir.join(format!("{series}.log")), &copy);
+        format!("the log is kept as {}", copy.display())
+    })?;
     ensure!(cases >= names.len(), "only {cases} tests ran in {series}");
     Ok(unstable)
 }

@@ -25,7 +25,7 @@ use crate::{
 };
 use leftovers::Leftovers;
 
-const LAB: &str = "demo";
+pub(crate) const LAB: &str = "demo";
 const NODES: [(&str, &str); 5] = [
     ("m1", "192.0.2.11"),
     ("m2", "192.0.2.12"),

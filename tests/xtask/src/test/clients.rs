@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use xtask::cargo;
+use xtask::{cache, cargo};
 
 use crate::{
     apt,
@@ -41,6 +41,7 @@ pub(super) fn lint() -> Result<()> {
     install_python_clients()?;
     visible(&mut python(&["ruff", "format", "--check"])?)?;
     visible(&mut python(&["ruff", "check"])?)?;
+    let _lock = cache::share("target/clients/mypy")?;
     visible(&mut python(&["mypy", "."])?)?;
     visible(&mut bollard(&["fmt", "--check"])?)?;
     BOLLARD.restore();
@@ -50,6 +51,7 @@ pub(super) fn lint() -> Result<()> {
 }
 
 fn install_python_clients() -> Result<()> {
+    let _lock = cache::share(PYTHON)?;
     let wanted = fs::read(Path::new(SOURCES).join("requirements.txt"))?;
     let installed = Path::new(PYTHON).join("requirements.txt");
     if fs::read(&installed).is_ok_and(|installed| installed == wanted) {
@@ -61,7 +63,9 @@ fn install_python_clients() -> Result<()> {
         apt::update()?;
         apt::install(&["python3-venv"])?;
     }
-    output("python3", &["-m", "venv", "--clear", PYTHON])?;
+    visible(
+        Command::new("python3").args(["-m", "venv", "--clear"]).arg(fs::canonicalize(PYTHON)?),
+    )?;
     // `--no-compile` saves time, because Ansible has thousands of modules that no test loads.
     let install = ["pip", "install", "--quiet", "--no-compile", "-r", "requirements.txt"];
     visible(&mut python(&install)?)?;
@@ -69,7 +73,8 @@ fn install_python_clients() -> Result<()> {
 }
 
 fn python(module_and_args: &[&str]) -> Result<Command> {
-    let mut python = Command::new(path::absolute(PYTHON)?.join("bin/python"));
+    // pip writes this path into the scripts that it installs, which other clones run too.
+    let mut python = Command::new(fs::canonicalize(PYTHON)?.join("bin/python"));
     python.arg("-m").args(module_and_args).current_dir(SOURCES);
     Ok(python)
 }

@@ -1,12 +1,15 @@
 //! Lints and tests the dashboard's web page. No other tests need Node.js or Chromium.
 
-use std::{env, path::Path, process::Command};
+use std::{
+    env,
+    path::Path,
+    process::{self, Command},
+};
 
 use anyhow::Result;
+use xtask::timeline::{Kind, Timeline};
 
 use crate::{setup, shell::visible};
-
-pub(super) const BROWSER_TEST: &str = "dashboard in a browser";
 
 fn npm(args: &[&str]) -> Command {
     let mut npm = Command::new("npm");
@@ -29,6 +32,9 @@ pub(super) fn lint() -> Result<()> {
 }
 
 /// Tests the dashboard in a browser, served by the `meshctl` in `binaries`.
-pub(super) fn browser_test(binaries: &Path) -> Result<()> {
-    visible(npm(&["test", "--silent"]).env("MESH_BIN_DIR", binaries))
+pub(super) fn browser_test(binaries: &Path, timeline: &Timeline) -> Result<()> {
+    let lab = format!("dash{}", process::id());
+    let _span = timeline.begin(Kind::Lab, &lab);
+
+    visible(npm(&["test", "--silent"]).env("MESH_BIN_DIR", binaries).env("MESH_DASHBOARD_LAB", lab))
 }

@@ -1,6 +1,11 @@
-//! Finds and kills the processes that a hanging test started.
+//! Finds and kills the processes that a hanging test, or an interrupted run, has started.
 
-use std::{fs, process::Command};
+use std::{fs, process};
+
+use nix::{
+    sys::signal::{self, Signal},
+    unistd::Pid,
+};
 
 /// A running process.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,6 +43,25 @@ fn parse(stat: &str) -> Option<Process> {
 
 /// Sends SIGKILL. A process that has ended in the meantime is no error.
 pub(super) fn kill(ids: impl IntoIterator<Item = u32>) {
-    let ids = ids.into_iter().map(|id| id.to_string());
-    let _ = Command::new("sh").args(["-c", "kill -KILL \"$@\"", "sh"]).args(ids).output();
+    for id in ids {
+        let _ = signal::kill(Pid::from_raw(id.cast_signed()), Signal::SIGKILL);
+    }
+}
+
+/// The other processes whose environment has the entry `NAME=VALUE`, and their descendants.
+pub(super) fn with_variable(entry: &str) -> Vec<u32> {
+    let directories = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let ids = directories.filter_map(|directory| directory.file_name().to_str()?.parse().ok());
+
+    let mut found = Vec::new();
+    for id in ids.filter(|id: &u32| *id != process::id()) {
+        let environment = fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
+        let has_entry = environment.split(|byte| *byte == 0).any(|other| other == entry.as_bytes());
+
+        if has_entry && !found.contains(&id) {
+            found.push(id);
+            found.extend(descendants(id).iter().map(|process| process.id));
+        }
+    }
+    found
 }

@@ -3,9 +3,7 @@
 
 use std::{
     fmt::Write as _,
-    fs,
-    path::Path,
-    process::{self, Command},
+    fs, process,
     time::{Duration, Instant},
 };
 
@@ -16,7 +14,7 @@ use xtask::{
     timeline::{Kind, Timeline},
 };
 
-use super::processes;
+use super::{janitor, processes};
 
 /// How many of the slowest cases the summary names.
 const SLOWEST: usize = 10;
@@ -42,7 +40,7 @@ impl Report {
     pub(super) fn new() -> Result<Self> {
         fs::create_dir_all("target")?;
         Ok(Self {
-            timeline: Timeline::create(Path::new("target/test-timeline"))?,
+            timeline: Timeline::create(&janitor::timeline_path(process::id()))?,
             began: Instant::now(),
             ticks: Ticks::now(),
             outcomes: Mutex::default(),
@@ -61,10 +59,6 @@ impl Report {
         result
     }
 
-    pub(super) fn elapsed(&self) -> Duration {
-        self.began.elapsed()
-    }
-
     pub(super) fn notes(&self) -> MutexGuard<'_, Notes> {
         self.notes.lock()
     }
@@ -72,6 +66,8 @@ impl Report {
     /// Prints the summary, and fails unless the run passed.
     pub(super) fn close(&self) -> Result<()> {
         print!("{}", self.summary());
+        let _ = fs::rename(janitor::timeline_path(process::id()), "target/test-timeline");
+
         let closed = self.notes().close();
         let outcomes = self.outcomes.lock();
         let failed = outcomes.iter().filter(|outcome| !outcome.passed).count();
@@ -87,10 +83,8 @@ impl Report {
         let _outcomes = self.outcomes.lock();
         let running = self.timeline.read().running;
         let processes = processes::descendants(process::id());
-        processes::kill(processes.iter().map(|process| process.id));
-        for (_, lab) in running.iter().filter(|(kind, _)| *kind == Kind::Lab) {
-            let down = ["60", "target/debug/meshctl", "lab", "down", "--name", lab];
-            let _ = Command::new("timeout").args(down).status();
+        if let Err(error) = janitor::clean_up(process::id()) {
+            println!("{error:#}");
         }
         println!("{summary}\n✗ the run did not end within {} minutes", timeout.as_secs() / 60);
         for (kind, name) in running {
@@ -125,6 +119,12 @@ impl Report {
 /// Formats a duration as minutes and seconds.
 fn clock(time: Duration) -> String {
     format!("{}:{:02}", time.as_secs() / 60, time.as_secs() % 60)
+}
+
+/// The CPU time of the whole machine since its boot.
+pub(super) fn busy_time() -> Duration {
+    const TICK_MS: u64 = 10;
+    Duration::from_millis(Ticks::now().map_or(0, |ticks| ticks.all - ticks.idle) * TICK_MS)
 }
 
 /// The total and idle time of all processors since boot, from `/proc/stat`.

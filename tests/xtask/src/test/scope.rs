@@ -1,13 +1,18 @@
 //! What a test run covers.
 
-use std::{collections::BTreeSet, fmt, time::Duration};
+use std::{collections::BTreeSet, env, time::Duration};
 
+use anyhow::{Result, ensure};
 use clap::ValueEnum;
-use xtask::{LONG_PLANS, release::Release};
+use xtask::{
+    LONG_PLANS,
+    groups::{self, Table, is_below},
+    release::Release,
+};
 
-use super::{programs::Packages, slices::Slice};
+use super::{programs::Packages, steps};
 
-/// A part of the tests.
+/// A part of the tests. The names of its groups begin with its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Part {
     /// rustfmt and clippy, and tsc and eslint for the dashboard
@@ -42,29 +47,16 @@ pub(crate) enum Part {
     Demo,
 }
 
-/// A slice begins only if this much of the run's time is left.
-const SLICE_TIME: Duration = Duration::from_secs(26 * 60);
-
-/// How much of a part a run covers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Extent {
-    Whole,
-    Some,
-}
-
-/// Writes the part's name on the command line.
-impl fmt::Display for Part {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.to_possible_value().map_or(Ok(()), |value| f.write_str(value.get_name()))
-    }
-}
-
 impl Part {
-    /// The parts that `cargo xtask test` runs by default.
-    pub(super) const STANDARD: [Self; 4] =
-        [Self::Lints, Self::Units, Self::Labs, Self::OldestKernel];
+    /// The part of a test or a group.
+    pub(super) fn of(name: &str) -> Option<Self> {
+        if groups::plan_of(name).is_some_and(|plan| plan.starts_with(LONG_PLANS)) {
+            return Some(Self::LongLabs);
+        }
+        Self::from_str(name.split('/').next()?, false).ok()
+    }
 
-    fn boots_a_vm(self) -> bool {
+    pub(super) fn boots_a_vm(self) -> bool {
         matches!(
             self,
             Self::OldestKernel
@@ -77,25 +69,36 @@ impl Part {
     }
 }
 
+/// Which groups of a scope's parts run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Groups {
+    All,
+    /// Those of the standard run, for the BPF object with this hash.
+    Standard {
+        object: String,
+    },
+    /// These rows of the table, without the rows below them.
+    Rows(BTreeSet<String>),
+    /// All tests below these names.
+    Below(BTreeSet<String>),
+}
+
 /// The selection of lints and tests for one run of `cargo xtask test`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Scope {
     pub(super) parts: BTreeSet<Part>,
+    groups: Groups,
     pub(super) packages: Packages,
-    /// Name filters: a lab case runs if its name contains any of them. An empty set runs all cases.
-    pub(super) labs: BTreeSet<String>,
-    /// The name filter for tests other than lab cases: such a test runs if its name contains this
-    /// text.
+    /// Only the tests whose name contains this text run.
     pub(super) filter: Option<String>,
-    /// The slice to which its part is limited.
-    slice: Option<Slice>,
+    /// The tests to which a slice limits `ipvs` or `arm64`. Without any, all of them run.
+    pub(super) patterns: &'static [&'static str],
     /// The release whose programs the lab cases run, instead of this tree's.
     pub(super) against: Option<Release>,
-    /// Whether releases to upgrade from are built if they are missing. Otherwise their cases are
-    /// skipped.
-    pub(super) builds_releases: bool,
     /// Further environment variables of the lab test.
     pub(super) lab_variables: Vec<(&'static str, String)>,
+    /// Whether the groups that pass are written to the table.
+    pub(super) records: bool,
 }
 
 impl Scope {
@@ -103,25 +106,21 @@ impl Scope {
     pub(crate) fn of(parts: &[Part]) -> Self {
         Self {
             parts: parts.iter().copied().collect(),
+            groups: Groups::All,
             packages: Packages::All,
-            labs: BTreeSet::new(),
             filter: None,
-            slice: None,
+            patterns: &[],
             against: None,
-            builds_releases: parts.contains(&Part::LongLabs),
             lab_variables: Vec::new(),
+            records: false,
         }
     }
 
-    /// What continuous integration runs: the standard parts, and one slice of the others.
-    pub(crate) fn standard(slice: Slice) -> Self {
-        Self::of(&Part::STANDARD).with(slice)
-    }
-
-    /// Adds a slice of a part that this scope lacks.
-    pub(crate) fn with(mut self, slice: Slice) -> Self {
-        self.parts.insert(slice.part);
-        Self { slice: Some(slice), ..self }
+    /// What continuous integration runs, given the hash of the BPF object.
+    pub(crate) fn standard(table: &Table, object: String) -> Self {
+        let rows = table.groups.keys().filter(|name| table.is_standard(name, &object));
+        let parts = rows.filter_map(|name| Part::of(name)).collect();
+        Self { parts, groups: Groups::Standard { object }, ..Self::of(&[]) }
     }
 
     /// Every part.
@@ -129,23 +128,58 @@ impl Scope {
         Self::of(Part::value_variants())
     }
 
+    /// Selects these rows of the table.
+    pub(super) fn rows(rows: BTreeSet<String>) -> Self {
+        let needed = Self::for_groups(&Vec::from_iter(&rows));
+        Self { groups: Groups::Rows(rows), ..needed }
+    }
+
+    /// Selects all tests below these names, which need no row in the table yet.
+    pub(crate) fn below(table: &Table, names: BTreeSet<String>) -> Result<Self> {
+        for name in &names {
+            let file = groups::FILE;
+            ensure!(!groups::is_preparation(name), "{name} runs only with the groups that need it");
+            ensure!(Part::of(name).is_some(), "there is no group {name:?}: {file} lists them");
+        }
+
+        let rows = table.groups.keys().filter(|row| names.iter().any(|name| is_below(row, name)));
+        let needed = Self::for_groups(&Vec::from_iter(rows.chain(&names)));
+        Ok(Self { groups: Groups::Below(names), ..needed })
+    }
+
+    /// A scope with the parts and packages that these groups need.
+    fn for_groups(names: &[&String]) -> Self {
+        let parts = names.iter().filter_map(|name| Part::of(name)).collect();
+
+        let units = names.iter().filter(|name| **name != steps::BROWSER);
+        let packages = units.filter_map(|name| name.strip_prefix("units/")?.split('/').next());
+        let needs_all =
+            |name: &&String| ["units", steps::CLIPPY, steps::PATTERNS].contains(&name.as_str());
+        let packages = if names.iter().any(needs_all) {
+            Packages::All
+        } else {
+            Packages::Named(packages.map(str::to_owned).collect())
+        };
+
+        Self { parts, packages, ..Self::of(&[]) }
+    }
+
     /// Selects the unit tests, lab cases and virtual machine tests whose name contains `filter`.
     pub(crate) fn named(filter: String) -> Self {
-        let whole = Self::of(&[Part::Units, Part::Labs, Part::Kernels]);
-        Self { labs: [filter.clone()].into(), filter: Some(filter), ..whole }
+        let parts = [Part::Units, Part::Labs, Part::LongLabs, Part::Kernels].into();
+        Self { parts, filter: Some(filter), ..Self::of(&[]) }
     }
 
     /// Selects the lab cases whose name contains `filter`, to run them with a release's programs.
     /// Other tests have the code under test compiled in.
     pub(crate) fn against(release: Release, filter: String) -> Self {
-        let parts = [Part::Labs, Part::Ipvs].into();
+        let parts = [Part::Labs, Part::LongLabs, Part::Ipvs].into();
         Self { parts, against: Some(release), ..Self::named(filter) }
     }
 
     /// The upgrade cases of all plans.
     pub(crate) fn upgrades() -> Self {
-        let labs = ["upgrade/".to_owned()].into();
-        Self { labs, builds_releases: true, ..Self::of(&[Part::Labs]) }
+        Self { filter: Some("upgrade/".to_owned()), ..Self::of(&[Part::Labs, Part::LongLabs]) }
     }
 
     /// Random faults for this long. After a failure the lab stays up, and there is no second try.
@@ -153,7 +187,7 @@ impl Scope {
         let variables =
             [("MESH_TESTS_SEED", seed), ("MESH_TESTS_MINUTES", minutes), ("MESH_TESTS_KEEP", 1)];
         let lab_variables = variables.map(|(name, value)| (name, value.to_string())).into();
-        Self { labs: ["long-faults/".to_owned()].into(), lab_variables, ..Self::upgrades() }
+        Self { filter: Some("long-faults/".to_owned()), lab_variables, ..Self::upgrades() }
     }
 
     /// Removes the parts that boot a virtual machine.
@@ -162,8 +196,53 @@ impl Scope {
         self
     }
 
+    /// Makes the run update the table.
+    pub(crate) fn recording(self) -> Self {
+        Self { records: true, ..self }
+    }
+
     pub(super) fn has(&self, part: Part) -> bool {
         self.parts.contains(&part)
+    }
+
+    /// Whether a test is in a selected group. The filter may still leave it out.
+    pub(super) fn wants(&self, table: &Table, test: &str) -> bool {
+        if !Part::of(test).is_some_and(|part| self.has(part)) {
+            return false;
+        }
+
+        match &self.groups {
+            Groups::All => true,
+            Groups::Standard { object } => table.is_standard(table.group_of(test), object),
+            Groups::Rows(rows) => rows.contains(table.group_of(test)),
+            Groups::Below(names) => names.iter().any(|name| is_below(test, name)),
+        }
+    }
+
+    /// Whether one of the [`steps`] runs. Only two of them can be selected by a test's name.
+    pub(super) fn wants_step(&self, table: &Table, step: &str) -> bool {
+        match (self.filter.as_deref(), step) {
+            (None, _) | (Some("dashboard"), steps::BROWSER) => self.wants(table, step),
+            (Some(filter), steps::LINT_CLIENTS) => {
+                filter.trim_start_matches(LONG_PLANS).starts_with("clients")
+            }
+            (Some(_), _) => false,
+        }
+    }
+
+    /// Fails if a selected group has none of these tests, since a typo would pass otherwise.
+    pub(super) fn check_names(&self, tests: &BTreeSet<String>) -> Result<()> {
+        let (Groups::Rows(names) | Groups::Below(names)) = &self.groups else { return Ok(()) };
+
+        for name in names {
+            let has_test = tests.iter().any(|test| is_below(test, name));
+            ensure!(
+                has_test,
+                "no test is in the group {name:?}: {} lists the groups",
+                groups::FILE
+            );
+        }
+        Ok(())
     }
 
     /// Whether this run needs the unoptimised programs and the lab test.
@@ -172,63 +251,17 @@ impl Scope {
         self.parts.iter().any(|part| !own_build.contains(part))
     }
 
-    /// Whether this run compiles all that the standard run does.
-    pub(super) fn builds_everything(&self) -> bool {
-        self.has(Part::Lints) && self.has(Part::Units) && self.packages == Packages::All
-    }
-
-    /// The patterns to which a slice limits `part`. Without any, the whole part runs.
-    pub(super) fn patterns(&self, part: Part) -> &'static [&'static str] {
-        self.slice.filter(|slice| slice.part == part).map_or(&[], |slice| slice.patterns)
-    }
-
-    /// The share to which a slice limits `part`.
-    pub(super) fn share(&self, part: Part) -> Option<usize> {
-        self.slice.filter(|slice| slice.part == part)?.share
-    }
-
-    pub(super) fn extent(&self, part: Part) -> Extent {
-        let has_all_tests = self.packages == Packages::All && self.labs.is_empty();
-        let is_sliced = !self.patterns(part).is_empty() || self.share(part).is_some();
-        if has_all_tests && !is_sliced { Extent::Whole } else { Extent::Some }
-    }
-
-    /// Whether this run includes the dashboard's checks for `part`: its lints for `Lints`, or its
-    /// browser test for `Units`.
-    pub(crate) fn checks_page(&self, part: Part) -> bool {
-        let has_meshctl = match &self.packages {
-            Packages::All => true,
-            Packages::Named(names) => names.contains("meshctl"),
-        };
-        let is_named = self.filter.as_deref().is_none_or(|filter| filter == "dashboard");
-        self.has(part) && has_meshctl && is_named
-    }
-
-    /// Whether the run lints the client programs in `tests/clients`, which are outside the
-    /// workspace.
-    pub(super) fn lints_clients(&self) -> bool {
-        let names_them = |name: &String| name.trim_start_matches(LONG_PLANS).starts_with("clients");
-        self.labs.iter().any(names_them) || self.has(Part::Lints) && self.packages == Packages::All
-    }
-
     pub(super) fn has_vms(&self) -> bool {
         self.parts.iter().any(|part| part.boots_a_vm())
     }
 
-    /// Whether `part` is the slice of a standard run, and the timeout would cut it short if it
-    /// began after `elapsed`. That happens on a slow machine.
-    pub(super) fn is_too_late_for(&self, part: Part, elapsed: Duration) -> bool {
-        let is_slice = self.has(part) && self.slice.is_some_and(|slice| slice.part == part);
-        is_slice && self.has(Part::Labs) && elapsed + SLICE_TIME > self.timeout()
-    }
+    /// The time after which a run in CI aborts itself and names what still runs. CI would kill it
+    /// a little later, without a word. Elsewhere a run has no deadline: a slow machine is no fault.
+    pub(super) fn timeout(&self) -> Option<Duration> {
+        env::var_os("CI")?;
 
-    /// The time after which the test run aborts itself. CI kills a job after 90 minutes without
-    /// reporting the cause, so the standard run must time out before that. The slow tests of
-    /// `--all` add four hours to the timeout.
-    pub(super) fn timeout(&self) -> Duration {
-        let is_long = |part: &Part| !Part::STANDARD.contains(part) && self.slice.is_none();
-        let is_long = self.builds_releases || self.parts.iter().any(is_long);
-        Duration::from_secs(60 * if is_long { 320 } else { 86 })
+        let is_standard = matches!(self.groups, Groups::Standard { .. });
+        Some(Duration::from_mins(if is_standard { 86 } else { 350 }))
     }
 }
 
@@ -236,15 +269,36 @@ impl Scope {
 mod tests {
     use super::*;
 
+    const TESTS: [&str; 4] =
+        ["labs/a/dns/one", "labs/a/dns/two", "labs/a/new/one", "labs/long-a/b/c"];
+
+    fn table() -> Table {
+        "all 1 1 1 - - labs/a/dns\nstandard 1 1 1 - - labs/a/dns/one\nall 1 1 1 - - labs/long-a/b"
+            .parse()
+            .unwrap()
+    }
+
+    fn below(name: &str) -> Result<Scope> {
+        Scope::below(&table(), [name.to_owned()].into())
+    }
+
     #[test]
-    fn only_the_slice_yields_to_the_timeout() {
-        let slice = Slice::numbered(1).unwrap();
-        let scope = Scope::standard(slice);
-        let minutes = |count: u64| Duration::from_secs(60 * count);
-        assert!(!scope.is_too_late_for(slice.part, minutes(59)));
-        assert!(scope.is_too_late_for(slice.part, minutes(61)));
-        assert!(Part::STANDARD.iter().all(|part| !scope.is_too_late_for(*part, minutes(79))));
-        assert!(!Scope::all().is_too_late_for(slice.part, minutes(319)));
-        assert!(!Scope::of(&[]).with(slice).is_too_late_for(slice.part, minutes(79)));
+    fn each_selection_wants_its_tests() {
+        let wanted = |scope: Scope| TESTS.map(|test| u8::from(scope.wants(&table(), test)));
+
+        assert_eq!(wanted(Scope::standard(&table(), String::new())), [1, 0, 1, 0]);
+        assert_eq!(wanted(Scope::rows(["labs/a/dns".to_owned()].into())), [0, 1, 0, 0]);
+        assert_eq!(wanted(below("labs/a/dns").unwrap()), [1, 1, 0, 0]);
+        assert_eq!(wanted(below("labs").unwrap()), [1, 1, 1, 1]);
+        assert_eq!(wanted(Scope::of(&[Part::Labs])), [1, 1, 1, 0]);
+    }
+
+    #[test]
+    fn a_misspelt_group_is_an_error() {
+        let tests = TESTS.map(str::to_owned).into();
+
+        assert!(below("lab/a").is_err());
+        assert!(below("labs/a/dn").unwrap().check_names(&tests).is_err());
+        below("labs/a/new").unwrap().check_names(&tests).unwrap();
     }
 }

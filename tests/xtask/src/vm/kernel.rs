@@ -47,7 +47,8 @@ impl Kernel {
             )
         })?;
         let release = package.trim_start_matches("linux-image-").to_owned();
-        let root = dir.join(&release);
+        let _lock = xtask::cache::share("target/vm/kernels")?;
+        let root = dir.join("kernels").join(&release);
         if !root.join("done").exists() {
             let _ = fs::remove_dir_all(&root);
             fs::create_dir_all(&root)?;

@@ -113,7 +113,7 @@ impl Machine<'_> {
             }
         };
         let _ = child.kill();
-        let _ = child.wait();
+        let _ = xtask::cost::wait(&mut child);
         Ok(timed_out)
     }
 }

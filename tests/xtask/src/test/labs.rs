@@ -1,0 +1,72 @@
+//! Builds and runs the program that has the lab cases.
+
+use std::{
+    fs,
+    path::{self, PathBuf},
+    process::{self, Command},
+};
+
+use anyhow::Result;
+use xtask::{notes::NOTES, release::Release};
+
+use super::{clients, programs::lab_programs, report::Report, scope::Scope};
+use crate::{released, setup, shell::visible, test_names::listed, vm};
+
+/// A pattern that the name of every lab case contains. Without a pattern, the lab test leaves the
+/// long plans out.
+const ALL_CASES: &str = "/";
+
+/// The lab test, and the programs that its nodes run.
+pub(super) struct Labs {
+    test: PathBuf,
+    pub(super) binaries: PathBuf,
+    /// All cases as `PLAN/GROUP/CASE`, including those for virtual machines.
+    pub(super) cases: Vec<String>,
+}
+
+impl Labs {
+    pub(super) fn build(scope: &Scope) -> Result<Self> {
+        let (test, built) = lab_programs()?;
+        let binaries = scope.against.map_or(Ok(built), released::provide)?;
+        let cases = listed(Command::new(&test).arg(ALL_CASES))?;
+        Ok(Self { test, binaries, cases })
+    }
+
+    /// The cases that need no virtual machine.
+    pub(super) fn on_host(&self) -> impl Iterator<Item = &str> {
+        self.cases.iter().map(String::as_str).filter(|case| !case.starts_with(vm::IPVS_PLAN))
+    }
+
+    pub(super) fn run(&self, cases: &[&str], scope: &Scope, report: &Report) -> Result<()> {
+        // Only these plans need programs that take long to install.
+        let has = |plan: &str| cases.iter().any(|case| case.starts_with(plan));
+        if has("long-wireguard/") {
+            setup::install_wireguard()?;
+        }
+        if has("long-team/") || has("long-tutorial/") {
+            setup::install_discovery()?;
+        }
+        if has("long-clients/") {
+            clients::set_up()?;
+        }
+
+        if has("long-upgrade/") || has("long-mixed-upgrade/") {
+            Release::ALL
+                .into_iter()
+                .try_for_each(|release| released::provide(release).map(drop))?;
+        } else if has("upgrade/") || has("long-faults/") {
+            released::provide(Release::LAST)?;
+        }
+
+        let notes = path::absolute(format!("target/lab-notes.{}", process::id()))?;
+        let _ = fs::remove_file(&notes);
+
+        let mut labs = Command::new(&self.test);
+        labs.current_dir("tests").arg("--exact").args(cases);
+        labs.env("MESH_BIN_DIR", &self.binaries).env(NOTES, &notes);
+        labs.envs(report.timeline.environment()).envs(scope.lab_variables.clone());
+        // This variable lets `cargo test` skip the labs. Here it would make them pass unseen.
+        labs.env_remove("MESH_TESTS_NO_LABS");
+        visible(&mut labs).and(report.notes().take(&notes))
+    }
+}
