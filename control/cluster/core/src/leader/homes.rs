@@ -47,8 +47,11 @@ impl<'a> Home<'a> {
         local_data(&task.spec)?;
 
         let slot: Vec<_> = store.tasks.at(task.service, task.place()).collect();
-        let writer = last_writer(&slot)?;
-        Self::after(store, writer, task.into())
+        let after = |writer| Self::after(store, writer, task.into());
+
+        // Once the slot has been sent away, even a short run on the new node has the newest data.
+        let newest = slot.iter().rfind(|task| is_writer(task))?;
+        last_writer(&slot).and_then(after).or_else(|| after(newest))
     }
 
     fn after(store: &'a Store, writer: &'a Task, needs: Needs<'_>) -> Option<Self> {
@@ -85,7 +88,10 @@ impl<'a> Home<'a> {
 
 /// The newest of a slot's tasks that has served with local data. `tasks` are sorted oldest first.
 pub(super) fn last_writer<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
-    tasks.iter().rfind(|task| is_writer(task) && !is_attempt(task, tasks)).copied()
+    let writers = tasks.iter().copied().filter(|task| is_writer(task) && !is_attempt(task, tasks));
+
+    // A task that never became healthy counts last, so that a rollback returns to the data.
+    writers.max_by_key(|task| task.running.is_some() || task.status.state == TaskState::Complete)
 }
 
 /// Whether a task was started beside another of `tasks`, and has not taken over from it.
@@ -127,7 +133,16 @@ pub(super) fn stays_home(store: &Store, service: &Service, old: &Task) -> bool {
 pub(super) fn spreading_separates_writers(store: &Store, service: &Service) -> bool {
     let candidates = store.nodes.values().filter(|node| accepts(store, node, service.into()));
     let mut unused: BTreeSet<_> = candidates.map(|node| node.id).collect();
-    let used: BTreeSet<_> = store.tasks.of(service.id).filter_map(assigned_node).collect();
+
+    // An update may also scale the service down, while its surplus tasks still run.
+    if let ServiceMode::Replicated { replicas } = service.spec.mode
+        && replicas < unused.len() as u64
+    {
+        return true;
+    }
+
+    let wanted = store.tasks.of(service.id).filter(|task| task.desired <= TaskState::Running);
+    let used: BTreeSet<_> = wanted.filter_map(assigned_node).collect();
 
     if is_per_slot(&service.spec.task) && used.len() > 1 {
         return true;

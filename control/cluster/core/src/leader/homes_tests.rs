@@ -5,10 +5,12 @@ use mesh_types::{
     ServiceId,
     container::{Mount, MountSource},
     spec::{Platform, ServiceSpec},
+    task::TaskStatus,
 };
 
 use super::*;
 use crate::{
+    command::Command,
     fixtures::{Bench, node_id, port, service, target_state, volume},
     leader::{tests::availability, why},
     model::{NodeDescription, NodeState, NodeStatus},
@@ -344,6 +346,47 @@ fn an_update_that_the_home_cannot_run_does_not_move_the_only_task() {
     db.run();
 
     assert_eq!(db.running(), []);
+}
+
+#[test]
+fn an_update_that_also_scales_down_stops_first() {
+    let mut db = Database::new(3, |spec| spec.update.order = UpdateOrder::StartFirst);
+    db.update(|spec| spec.mode = ServiceMode::Replicated { replicas: 1 });
+
+    assert!(!db.run());
+    assert!(db.is_updated());
+}
+
+#[test]
+fn a_start_first_task_serves_until_its_home_can_take_the_successor() {
+    let mut db = Database::new(1, |spec| spec.update.order = UpdateOrder::StartFirst);
+    availability(&mut db.bench, 1, Availability::Pause);
+    db.update(|_| ());
+    db.run();
+    assert_eq!(db.running(), [(1, 1)]);
+
+    availability(&mut db.bench, 1, Availability::Active);
+    assert!(!db.run());
+    assert_eq!(db.running(), [(1, 1)]);
+    assert!(db.is_updated());
+}
+
+#[test]
+fn a_task_that_never_became_healthy_elsewhere_returns_to_the_data() {
+    let mut db = Database::new(1, |_| ());
+    let old = db.bench.live(db.id)[0].id;
+    db.update(|spec| spec.task.constraints = vec!["node.hostname==n2".parse().unwrap()]);
+    db.bench.settle();
+    db.bench.report(old, TaskState::Shutdown);
+    db.bench.settle();
+
+    let status = TaskStatus { state: TaskState::Starting, pid: Some(7), ..TaskStatus::default() };
+    let statuses = vec![(db.bench.live(db.id)[0].id, status)];
+    db.bench.apply(Command::ReportTasks { node: node_id(2), statuses }).unwrap();
+
+    db.update(|spec| spec.task.constraints.clear());
+    db.run();
+    assert_eq!(db.running(), [(1, 1)]);
 }
 
 fn bind(path: &str) -> Mount {

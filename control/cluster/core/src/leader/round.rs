@@ -211,6 +211,14 @@ impl<'a> Round<'a> {
             return false;
         }
 
+        // The only task keeps serving for as long as its successor could not start in its place.
+        if homes::has_one_slot(service) && !self.leaves(old) {
+            let room = self.capacity.clone().hold(self.store, old, service.id, service.into());
+            if room.is_none() {
+                return false;
+            }
+        }
+
         let known = self.separates_writers.entry(service.id);
         *known.or_insert_with(|| homes::spreading_separates_writers(self.store, service))
     }
