@@ -14,8 +14,8 @@ use crate::{LONG_PLANS, cost::Cost};
 pub const FILE: &str = "tests/groups.txt";
 
 /// The CPU time of the standard run. Two cores give 80 minutes in CI's 40. The rest is for the
-/// check of the BPF object, the kernel's threads, and the moments in which a core has no work.
-pub const CPU_BUDGET: Duration = Duration::from_mins(66);
+/// check of the BPF object, the kernel's threads, and a shared machine's slow hours.
+pub const CPU_BUDGET: Duration = Duration::from_mins(60);
 
 /// The wall time of the standard run's labs. Cases that only wait would otherwise be free.
 pub const LABS_BUDGET: Duration = Duration::from_mins(17);
