@@ -8,7 +8,8 @@ failed=0
 check() {
   name=$1; shift
   [ $failed = 0 ] || return
-  for _ in $(seq 60); do
+  # Under emulation, the verifier alone delays the start of a daemon by over a minute.
+  for _ in $(seq 200); do
     if "$@" > /run/output 2>&1; then echo "test $name ... ok"; return; fi
     sleep 1
   done
