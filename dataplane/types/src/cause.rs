@@ -61,7 +61,7 @@ causes! {
     ImageNotFound "image_not_found" "The registry has no such image.";
     ImageDenied "image_denied" "The registry refuses access to the image.";
     Mount "mount" "The source of a mount is missing or cannot be used.";
-    MountInUse "mount_in_use" "A removed task still writes to its volume or bind source.";
+    MountInUse "mount_in_use" "A removed task, a move, a backup or a restore has its data.";
     Network "network" "Its interfaces cannot be attached or detached.";
     StartFailed "start_failed" "Its program could not be started.";
     FileNotFound "file_not_found" "The program or working directory of an `exec` does not exist.";

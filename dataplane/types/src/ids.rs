@@ -161,6 +161,10 @@ long_id!(
     TokenId
 );
 long_id!(
+    /// A lock on volumes.
+    LockId
+);
+long_id!(
     /// A network.
     NetworkId
 );

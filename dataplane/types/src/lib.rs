@@ -67,8 +67,8 @@ pub use cause::{Cause, Failure, error_chain, with_sources};
 pub use deprecated::*;
 pub use encryption::{Encryption, Suite};
 pub use ids::{
-    ClusterId, EndpointId, Epoch, IdParseError, NetworkId, NodeId, NodeNumber, Revision, SecretId,
-    ServiceId, Spi, TaskId, TokenId, UserId, Vni,
+    ClusterId, EndpointId, Epoch, IdParseError, LockId, NetworkId, NodeId, NodeNumber, Revision,
+    SecretId, ServiceId, Spi, TaskId, TokenId, UserId, Vni,
 };
 pub use mac::{Mac, MacKind};
 pub use net::{Mtu, Protocol};

@@ -19,6 +19,9 @@ use crate::{
 /// The label that chooses a service's VIPs: addresses of its networks, with commas between them.
 pub const VIP_LABEL: &str = "mesh.vip";
 
+/// The label of a service whose `node.hostname` constraints were added by an import.
+pub const PINNED_LABEL: &str = "mesh.import-pinned";
+
 /// The user's settings for a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {

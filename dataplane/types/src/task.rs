@@ -22,6 +22,10 @@ use crate::{
     traffic::Identity,
 };
 
+/// The limits of [`TaskStatus::portable_sources`]. A source beyond them counts as local data.
+const SOURCES_MAX: usize = 128;
+const SOURCE_LENGTH_MAX: usize = 1024;
+
 /// The status that a task's node reports.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TaskStatus {
@@ -52,6 +56,10 @@ pub struct TaskStatus {
     /// program. Nodes of releases 1 and 2 never report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writes_volume: Option<bool>,
+    /// The names of the writable volumes and the bind sources that keep no data on the node, since
+    /// they are sockets, in memory or on a file server. Nodes before release 0.5 report none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub portable_sources: Vec<String>,
 }
 
 impl TaskStatus {
@@ -62,10 +70,13 @@ impl TaskStatus {
     }
 
     /// Sanitizes `message` and `err` into one plain line each. They quote untrusted text from
-    /// health checks, images and registries, and every client prints them.
+    /// health checks, images and registries, and every client prints them. Also limits the sources.
     pub fn clean(&mut self) {
         self.message = plain_line(&self.message);
         self.err = plain_line(&self.err);
+
+        self.portable_sources.retain(|source| source.len() <= SOURCE_LENGTH_MAX);
+        self.portable_sources.truncate(SOURCES_MAX);
     }
 }
 

@@ -137,6 +137,43 @@ impl TaskFacts<'_> {
     }
 }
 
+/// The properties that all tasks of one slot share.
+#[derive(Debug, Clone, Copy)]
+pub struct SlotFacts<'a> {
+    /// The replica's number. A global service has none.
+    pub slot: Option<u64>,
+    /// The slot's service.
+    pub service: ServiceId,
+    /// The service's name.
+    pub service_name: &'a str,
+    /// The service's labels.
+    pub service_labels: &'a Labels,
+}
+
+/// What [`expand_for_slot`] leaves in place of a node's id, host name and architecture.
+pub const NODE_FIELDS: [&str; 3] =
+    ["{{.Node.ID}}", "{{.Node.Hostname}}", "{{.Node.Platform.Architecture}}"];
+
+/// Expands a mount's source as far as its slot decides it. Returns `None` if it is invalid, or
+/// differs from task to task.
+#[must_use]
+pub fn expand_for_slot(text: &str, facts: SlotFacts<'_>) -> Option<String> {
+    const PATH_MAX: usize = 4096;
+    let [node, hostname, architecture] = NODE_FIELDS;
+
+    let slot = facts.slot.map_or_else(|| node.to_owned(), |slot| slot.to_string());
+    let data = data(&[
+        ("Service.ID", &facts.service.to_string()),
+        ("Service.Name", facts.service_name),
+        ("Node.ID", node),
+        ("Node.Hostname", hostname),
+        ("Node.Platform.OS", "linux"),
+        ("Node.Platform.Architecture", architecture),
+        ("Task.Slot", &slot),
+    ]);
+    render(text, &with_labels(data, facts.service_labels), FuncMap::new(), PATH_MAX).ok()
+}
+
 /// Builds the template data for a task on its node.
 fn task_data(task: &TaskAssignment, node: NodeFacts<'_>) -> Value {
     let task = TaskFacts {

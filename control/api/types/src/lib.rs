@@ -47,6 +47,7 @@ mod task;
 mod trace;
 mod user;
 mod volume;
+mod volume_copies;
 mod warning;
 
 pub use attachment::{Attach, Attached, AttachmentKey, pending_detaches};
@@ -132,6 +133,9 @@ pub use user::{
 };
 pub use volume::{
     ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeNodes, VolumeUsage, VolumesPruned,
+};
+pub use volume_copies::{
+    ServiceHomes, VolumeCopies, VolumeCopy, VolumeMove, VolumeProgress, VolumeResult, VolumeUse,
 };
 pub use warning::{NodeFit, Warning};
 

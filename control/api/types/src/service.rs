@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The label of an imported service whose constraints on `node.hostname` keep it with its data.
-pub const PINNED_LABEL: &str = "mesh.import-pinned";
+pub const PINNED_LABEL: &str = mesh_types::spec::PINNED_LABEL;
 
 /// A service.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]

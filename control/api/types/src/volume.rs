@@ -84,4 +84,8 @@ pub struct VolumesPruned {
     pub volumes_deleted: Vec<String>,
     /// Bytes.
     pub space_reclaimed: u64,
+    /// The unused volumes that the cluster still needs, each with the reason. Docker has no such
+    /// field.
+    #[serde(skip_serializing_if = "is_default")]
+    pub volumes_kept: Map,
 }

@@ -37,7 +37,7 @@ pub(crate) use self::ports::sctp_error;
 use crate::{
     command::{Command, Rejection},
     level::Level,
-    model::{REBALANCE_LABEL, Service},
+    model::{REBALANCE_LABEL, Service, VOLUMES_LABEL},
     store::{Store, asks_for_bindings, has_multicast, sets_label},
 };
 
@@ -231,6 +231,7 @@ fn errors(spec: &ServiceSpec) -> Vec<String> {
     errors.extend(autoscale::settings(spec).err());
     errors.extend(canary::settings(spec).err());
     errors.extend(rebalance_error(spec));
+    errors.extend(volumes_error(&spec.labels));
     errors.extend(limits_error(&resources.limits));
     errors.extend(container::errors(settings, *runtime, &resources.limits));
     errors.extend(template::validation_errors(&spec.task, &spec.name, &spec.labels));
@@ -259,6 +260,11 @@ fn balancing_errors(labels: &Labels) -> impl Iterator<Item = String> {
 fn drain_error(labels: &Labels) -> Option<String> {
     let error = parse_drain_timeout(labels.get(DRAIN_LABEL)?).err()?;
     Some(format!("invalid label {DRAIN_LABEL}: {error}"))
+}
+
+fn volumes_error(labels: &Labels) -> Option<String> {
+    let value = labels.get(VOLUMES_LABEL).filter(|value| *value != "stay")?;
+    Some(format!("invalid label {VOLUMES_LABEL}: use stay, not {}", quoted(value)))
 }
 
 fn rebalance_error(spec: &ServiceSpec) -> Option<String> {

@@ -3,12 +3,12 @@
 mod rejection;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
 use mesh_types::{
-    ClusterId, Epoch, NetworkId, NodeId, NodeNumber, Revision, SecretId, ServiceId, TaskId,
+    ClusterId, Epoch, LockId, NetworkId, NodeId, NodeNumber, Revision, SecretId, ServiceId, TaskId,
     TokenId, UserId,
     secret::SecretKind,
     spec::{Labels, NetworkSpec, ServiceSpec},
@@ -22,7 +22,7 @@ use crate::{
     model::{
         AttachmentSpec, CaRotation, CanaryDecision, ClusterSpec, Moves, NodeDescription, NodeSpec,
         NodeStatus, Rights, Role, RootId, ScalingStep, SecretSpec, TemporaryToken, UnlockKey,
-        UpdateState, UserCertificate,
+        UpdateState, UserCertificate, VolumeLock,
     },
 };
 
@@ -214,6 +214,25 @@ pub enum Command {
     UnshareImage { name: String },
     /// Ends a service's canary. `version` is the service's version when the decision was made.
     DecideCanary { id: ServiceId, version: Revision, decision: CanaryDecision },
+    /// Changes the locks on volumes, or the record of where they are.
+    ChangeVolumes(VolumeChange),
+}
+
+/// See [`Command::ChangeVolumes`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VolumeChange {
+    /// Takes a lock under a fresh id, unless another lock has one of its volumes.
+    Lock { id: LockId, lock: Box<VolumeLock> },
+    /// Keeps a lock from expiring. It is rejected if the lock has expired.
+    Renew { id: LockId },
+    /// Removes a lock, if it still exists, and changes no home.
+    Unlock { id: LockId },
+    /// Removes a lock, and puts its homes on its node. It is rejected if the lock has expired.
+    Commit { id: LockId },
+    /// Records that a node has removed these volumes.
+    Forget { node: NodeId, volumes: BTreeSet<String> },
+    /// Replaces the homes of a service that has no tasks, unless `slots` is empty.
+    SetHomes { service: ServiceId, slots: BTreeMap<u64, NodeId> },
 }
 
 /// See [`Command::ChangeUser`].

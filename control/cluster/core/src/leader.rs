@@ -23,7 +23,7 @@ mod global;
 mod homes;
 mod host_ports;
 mod job;
-mod local_data;
+mod lock_expiry;
 mod memory;
 mod placement;
 mod places;
@@ -43,9 +43,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
 
+pub(crate) use self::{explain::lacks, homes::HomeNode, succession::node_of_unstopped_writer};
 pub use self::{
     explain::{Fit, why},
-    homes::stop_first_warning,
+    homes::{departure_warning, stop_first_warning},
     job::JobProgress,
     memory::LeaderMemory,
     quota::usage,
@@ -53,7 +54,6 @@ pub use self::{
     restart::attempts_spent,
     succession::{awaited_node, replacement_deferred},
 };
-pub(crate) use self::{homes::Home, succession::node_of_unstopped_writer};
 use self::{
     places::{Places, places},
     round::Round,
@@ -135,7 +135,10 @@ pub fn decide(
     commands.extend(tokens_wake_ms.take_if(|it| *it <= now_ms).map(|_| Command::ExpireJoinTokens));
     let (removals, benches_wake_ms) = store.abandoned_benches(now_ms);
     commands.extend(removals);
+    let (unlocks, locks_wake_ms) = memory.lock_renewals.expire(store, now_ms);
+    commands.extend(unlocks);
     let wakes = [
+        locks_wake_ms,
         memory.work_queue.wake_at_ms(),
         keys_wake_ms,
         plans_wake_ms,

@@ -53,7 +53,7 @@ use crate::{
     command::{Command, Rejection, TaskChange, UserChange},
     model::{
         AttachmentSpec, ClusterSpec, GrantKind, InertSettings, Node, NodeDescription, NodeSpec,
-        NodeState, NodeStatus, Role,
+        NodeState, NodeStatus, Role, local_data::stays,
     },
     store::{Store, auto_rebalances},
 };
@@ -159,6 +159,7 @@ impl Command {
                     status.unhealthy &= level >= Level(2);
                     status.writes_volume = status.writes_volume.filter(|_| level.has_rebalancing());
                     status.cause = status.cause.filter(|_| level.has_causes());
+                    status.portable_sources.retain(|_| level.has_homes());
                 }
             }
             Self::ChangeTasks(changes) => {
@@ -208,6 +209,9 @@ impl Command {
             Self::UpdateCluster { spec, .. } => cluster(spec),
             Self::Autoscale { .. } => Some(Requirement(Level(3), "autoscaling")),
             Self::DecideCanary { .. } => Some(Requirement(Level(4), "a canary")),
+            Self::ChangeVolumes(_) => {
+                Some(Requirement(Level(5), "managing the volumes of services"))
+            }
             Self::Rebalance { .. } => Some(Requirement(Level(3), "rebalancing")),
             Self::CreateJoinToken { .. }
             | Self::RedeemJoinToken { .. }
@@ -280,10 +284,12 @@ fn service(spec: &ServiceSpec) -> Option<Requirement> {
     let autoscale = Autoscale::from_labels(labels).map(|_| Requirement(Level(3), "--autoscale"));
     let rebalance =
         auto_rebalances(spec).then_some(Requirement(Level(3), "the label mesh.rebalance"));
+    let stay = stays(spec).then_some(Requirement(Level(5), "the label mesh.volumes"));
     // The labels for port bindings and network policy need a feature level too, but
     // `Command::check` enforces that. Unlike this function it can read the store, so it can allow
     // labels that the service already had under an older release.
-    task(task_spec).max(job).max(deadline).max(drain).max(autoscale).max(rebalance).max(sctp(ports))
+    let all = [task(task_spec), job, deadline, drain, autoscale, rebalance, stay, sctp(ports)];
+    all.into_iter().flatten().max()
 }
 
 pub(crate) fn uses_sctp(ports: &[PortSpec]) -> bool {

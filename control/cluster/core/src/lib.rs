@@ -8,6 +8,7 @@
 //! - [`leader`]: orchestrators, allocator retries, scheduler, restart: pure functions from a store
 //!   view (and leader memory) to commands.
 //! - [`autoscale`]: how many replicas a service's load needs.
+//! - [`volumes`]: where the data of services is, and the plans to move, back up and restore it.
 //! - [`liveness`]: which nodes are ready, disconnected or down, by their heartbeats and probes.
 //! - [`clones`]: which nodes run on two machines.
 //! - [`stream`]: the revision stream and assignments, derived from the store.
@@ -42,6 +43,7 @@ pub mod store;
 pub mod stream;
 pub mod timing;
 pub mod token;
+pub mod volumes;
 pub mod warnings;
 
 // The former names of these modules.

@@ -25,8 +25,11 @@ mod confinement;
 mod constraints;
 mod gateway_range;
 mod grant;
+mod home;
+pub(crate) mod import_pin;
 mod job;
 mod job_run;
+pub(crate) mod local_data;
 mod managers;
 mod meta;
 mod node;
@@ -39,6 +42,7 @@ mod shared_image;
 mod temporary_token;
 mod update;
 mod user;
+mod volume_lock;
 
 pub use attachment::{Attachment, AttachmentSpec, Interface};
 pub use autoscaling::{Autoscaling, Scaled, ScalingStep};
@@ -47,7 +51,9 @@ pub use cluster::{CaRotation, Cluster, ClusterSpec, GossipKeys, NextGossipKey, R
 pub use confinement::{Amount, Confinement, Confinements};
 pub use gateway_range::GatewayRange;
 pub use grant::{Grant, GrantKind};
+pub use home::{Home, HomeKey, HomeRow, Homes};
 pub use job_run::JobRun;
+pub use local_data::{Source, VOLUMES_LABEL};
 pub use managers::{ExternalCa, InertSettings, Recovered, UnlockKey};
 pub use meta::Meta;
 pub use node::{
@@ -60,6 +66,7 @@ pub use secret::{Secret, SecretSpec};
 pub use shared_image::{ImageFacts, SharedImage};
 pub use temporary_token::{Lapsed, TemporaryToken};
 pub use user::{Rights, User, UserCertificate, UserRole};
+pub use volume_lock::{LockPurpose, VolumeLock};
 
 /// A network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -434,6 +441,11 @@ impl Task {
     pub(crate) fn has_run(&self) -> bool {
         let status = &self.status;
         self.running.is_some() || status.exit_code.is_some() || status.state == TaskState::Complete
+    }
+
+    /// Like [`Self::has_run`], but also while the program runs and is not healthy yet.
+    pub(crate) fn has_started(&self) -> bool {
+        self.has_run() || self.status.pid.is_some()
     }
 
     /// The slot or node that the task fills. It never changes.

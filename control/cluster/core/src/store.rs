@@ -19,6 +19,7 @@ mod every_node;
 mod families;
 mod floating;
 mod growth;
+mod homes;
 mod host_ports;
 mod ingress;
 mod join_tokens;
@@ -42,21 +43,22 @@ mod table;
 mod tasks;
 mod users;
 mod vips;
+mod volume_locks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
 
-use mesh_types::{NodeId, Revision, ServiceId, TaskId, TokenId, UserId};
+use mesh_types::{LockId, NodeId, Revision, ServiceId, TaskId, TokenId, UserId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     command::{Command, Outcome, Proposal, Rejection},
     level::Level,
     model::{
-        Attachment, Cluster, Meta, Network, Node, Rebalance, RemovedService, RetiredRoot, Secret,
-        Service, SharedImage, Task, TemporaryToken, User,
+        Attachment, Cluster, Homes, Meta, Network, Node, Rebalance, RemovedService, RetiredRoot,
+        Secret, Service, SharedImage, Task, TemporaryToken, User, VolumeLock,
     },
 };
 
@@ -128,6 +130,12 @@ pub struct Store {
     /// The shared images, newest first. A name stands for the first that has it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shared_images: Vec<SharedImage>,
+    /// Where the local data of each slot is.
+    #[serde(default, skip_serializing_if = "Homes::is_empty")]
+    pub homes: Homes,
+    /// The volumes that are being moved, backed up or restored.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volume_locks: BTreeMap<LockId, VolumeLock>,
     /// See [`Store::changes`].
     #[serde(skip)]
     changes: changes::Changes,
@@ -185,7 +193,7 @@ impl Store {
             return self.init(at, init);
         }
         if let Command::RaiseLevel(level) = &proposal.command {
-            self.raise_level(*level);
+            self.raise_level(at, *level);
             return Ok(Outcome::Done);
         }
         if self.cluster.is_none() {
@@ -256,11 +264,25 @@ impl Store {
             }
             Command::ShareImage(image) => self.share_image(image),
             Command::UnshareImage { name } => self.unshare_image(name),
+            Command::ChangeVolumes(change) => self.change_volumes(at, change),
             Command::Attach { node, id, spec } => self.attach(at, *node, *id, spec),
             Command::Detach { node, id } => {
                 self.detach(*node, *id);
                 Ok(Outcome::Done)
             }
+        }
+    }
+
+    /// Raises the level, and derives what the new level records from the objects that exist.
+    fn raise_level(&mut self, at: ApplyContext, level: Level) {
+        let before = self.level;
+        self.level = before.max(level);
+
+        if !before.limits_deployers() {
+            self.limit_deployers();
+        }
+        if !before.has_homes() && level.has_homes() {
+            self.learn_homes(at);
         }
     }
 

@@ -7,6 +7,7 @@
 mod abandoned;
 mod board;
 pub mod conflicts;
+mod copies;
 pub mod discovery;
 mod dns_names;
 mod floating;
@@ -94,6 +95,7 @@ pub fn all(store: &Store, own: Option<Own<'_>>, now_ms: u64) -> Vec<Warning> {
     services.sort_by_key(|service| &service.spec.name);
     let mut all = of_nodes(store, own);
     all.extend(abandoned::all(store));
+    all.extend(copies::without_service(store));
     all.extend(services.into_iter().flat_map(|service| of_service(store, service, now_ms)));
     all
 }

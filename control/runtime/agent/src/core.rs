@@ -235,6 +235,7 @@ impl Task {
             // balancing.
             unhealthy: self.has_health(HealthStatus::Unhealthy) || self.interrupted,
             writes_volume: self.writes_volume,
+            portable_sources: Vec::new(),
             ..TaskStatus::default()
         }
     }

@@ -57,6 +57,7 @@ const FREE_LABELS: &[&str] = &[
     "mesh.schedule",
     "mesh.runtime",
     "mesh.version-of",
+    "mesh.volumes",
     ADDRESS_LABEL,
     DEVICES_LABEL,
     NAME_LABEL,

@@ -11,7 +11,7 @@ use mesh_types::{
 };
 
 use super::{
-    homes::Home,
+    homes::{HomeNode, awaited_lock},
     host_ports,
     placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node},
 };
@@ -34,21 +34,51 @@ pub struct Fit<'a> {
 /// store.
 #[must_use]
 pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
+    let waits = |task: &&Task| {
+        task.status.state == TaskState::Pending && task.desired <= TaskState::Running
+    };
+    let waiting = store.tasks.of(service.id).find(waits);
+    let place = (service.id, waiting.and_then(Task::place));
+    let over_quota = super::quota::Quotas::default().refusal(store, place, &service.spec.task);
+    let mut fits = fits(store, service, waiting, over_quota.as_ref());
+
+    let Some(task) = waiting else { return fits };
+    let (home, lock) = (HomeNode::of(store, task), awaited_lock(store, task));
+    let sources = store.home_keys(task).into_iter().map(|key| key.source.to_string());
+    let sources = Vec::from_iter(sources).join(", ");
+
+    for fit in fits.iter_mut().filter(|fit| fit.lacks.is_empty()) {
+        if let Some(lock) = &lock {
+            fit.lacks.push(format!("the task {lock}"));
+        } else if let Some(home) = home.filter(|home| home.node.id != fit.node.id) {
+            let node = home.node.name();
+            fit.lacks.push(format!("the waiting task's data is on node {node}: {sources}"));
+        }
+    }
+    fits
+}
+
+/// Why a node could not take over a task of `service` from another node.
+pub(crate) fn lacks(store: &Store, service: &Service, node: NodeId) -> Vec<String> {
+    let fit = fits(store, service, None, None).into_iter().find(|fit| fit.node.id == node);
+    fit.map(|fit| fit.lacks).unwrap_or_default()
+}
+
+fn fits<'a>(
+    store: &'a Store,
+    service: &Service,
+    waiting: Option<&Task>,
+    over_quota: Option<&String>,
+) -> Vec<Fit<'a>> {
     let mut by_node: BTreeMap<NodeId, Vec<&Task>> = BTreeMap::new();
     for task in store.tasks.values() {
         if let Some(node) = assigned_node(task) {
             by_node.entry(node).or_default().push(task);
         }
     }
-    let waits = |task: &&Task| {
-        task.status.state == TaskState::Pending && task.desired <= TaskState::Running
-    };
-    let waiting = store.tasks.of(service.id).find(waits);
-    let home = waiting.and_then(|task| Home::of(store, task));
+
     let spec = &service.spec.task;
     let global = matches!(service.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
-    let place = (service.id, waiting.and_then(Task::place));
-    let over_quota = super::quota::Quotas::default().refusal(store, place, spec);
     let fit = |node: &'a Node| {
         let node_tasks = by_node.get(&node.id).map_or(&[][..], Vec::as_slice);
         let tasks =
@@ -69,14 +99,8 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
             if reaches_max_per_node(spec, || tasks) {
                 lacks.push(format!("--replicas-max-per-node {} is reached", spec.max_per_node));
             }
-            lacks.extend(over_quota.clone());
+            lacks.extend(over_quota.cloned());
             lacks.extend(ports_in_use(store, node, node_tasks, spec, waiting));
-        }
-        if let Some(home) = home
-            && home.node.id != node.id
-            && lacks.is_empty()
-        {
-            lacks.push(format!("the waiting task's data is on node {}", home.node.name()));
         }
         Fit { node, tasks, lacks }
     };

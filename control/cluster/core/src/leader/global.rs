@@ -21,7 +21,7 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
         // An up-to-date task is checked against its own spec, not the service's. The two can differ
         // in ways that must not evict the task, such as the list of platforms.
         let needs = if service.outdates(task) { service.into() } else { task.into() };
-        if round.evicts(*node, needs) {
+        if round.evicts(*node, needs) || round.is_locked_out(task) {
             for task in tasks.iter().filter(|task| task.desired <= TaskState::Running) {
                 round.end(task, TaskState::Shutdown);
             }

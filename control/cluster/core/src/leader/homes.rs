@@ -1,23 +1,25 @@
-//! Keeps a slot on its *home*: the node on which it last ran with [local data](super::local_data).
-//! On any other node, the same mounts would be empty or out of date.
+//! Keeps a slot on its *home*: the node on which it last ran with local data. On any other node,
+//! the same mounts would be empty or out of date.
 //!
-//! The home is read from the slot's earlier tasks, so it ends with the slot. Global services need
-//! none, because their tasks never change nodes.
+//! The store [records](crate::model::Homes) the homes. Where it has no record, as below level 5,
+//! the slot's earlier tasks show the home. Global services need none, because their tasks never
+//! change nodes.
 
 use std::collections::BTreeSet;
 
 use mesh_types::{
+    NodeId,
     spec::{ServiceMode, UpdateOrder},
     task::TaskState,
     template::quoted,
 };
 
-use super::{
-    local_data::{is_per_slot, local_data},
-    placement::{Needs, accepts, assigned_node},
-};
+use super::placement::{Needs, accepts, assigned_node};
 use crate::{
-    model::{Availability, Node, Service, Task},
+    model::{
+        Availability, Node, Service, Task,
+        local_data::{self, is_per_slot, local_data},
+    },
     store::Store,
     timing,
 };
@@ -34,34 +36,53 @@ const HANDOVER_MS: u64 = 10_000;
 
 /// The node that has a slot's data.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Home<'a> {
+pub(crate) struct HomeNode<'a> {
     pub(crate) node: &'a Node,
-    /// The task that last used the data.
-    pub(super) writer: &'a Task,
+    /// Whether the task waits for this node, whatever happens to it.
+    pub(crate) stays: bool,
+    /// A time at which the data was there already, in ms since the epoch.
+    since_ms: u64,
 }
 
-impl<'a> Home<'a> {
+impl<'a> HomeNode<'a> {
     /// The home of a task that has no node yet. The home may be down or full. There is none if the
     /// operator has sent the task away from it, as with a drain or a constraint.
     pub(crate) fn of(store: &'a Store, task: &Task) -> Option<Self> {
         local_data(&task.spec)?;
-
-        let slot: Vec<_> = store.tasks.at(task.service, task.place()).collect();
-        let after = |writer| Self::after(store, writer, task.into());
+        let service = store.services.get(&task.service)?;
+        let at = |node, since_ms| Self::at(store, service, task.into(), (node, since_ms));
 
         // Once the slot has been sent away, even a short run on the new node has the newest data.
+        if let Some(home) = store.home_of(task) {
+            let newer = home.others.iter().filter(|(_, used_ms)| **used_ms >= home.used_ms);
+            return at(home.node, home.since_ms).or_else(|| {
+                let (node, used_ms) = newer.max_by_key(|(_, used_ms)| **used_ms)?;
+                at(*node, *used_ms)
+            });
+        }
+
+        let slot: Vec<_> = store.tasks.at(task.service, task.place()).collect();
         let newest = slot.iter().rfind(|task| is_writer(task))?;
+        if !has_local_data(store, newest) {
+            return None;
+        }
+        let after = |writer: &Task| at(writer.node?, writer.meta.created_ms);
         last_writer(&slot).and_then(after).or_else(|| after(newest))
     }
 
-    fn after(store: &'a Store, writer: &'a Task, needs: Needs<'_>) -> Option<Self> {
-        let node = store.nodes.get(&writer.node?)?;
-        if node.spec.availability == Availability::Drain || node.status.has_left() {
-            return None;
-        }
+    fn at(
+        store: &'a Store,
+        service: &Service,
+        needs: Needs<'_>,
+        (node, since_ms): (NodeId, u64),
+    ) -> Option<Self> {
+        let node = store.nodes.get(&node)?;
+        let stays = local_data::stays(&service.spec);
 
-        let is_allowed = needs.failing_constraints(store, node).next().is_none();
-        is_allowed.then_some(Self { node, writer })
+        let is_sent_away = node.spec.availability == Availability::Drain
+            || node.status.has_left()
+            || needs.failing_constraints(store, node).next().is_some();
+        (stays || !is_sent_away).then_some(Self { node, stays, since_ms })
     }
 
     /// Until when to wait for a lost home that is probably booting: it has announced its shutdown,
@@ -75,8 +96,8 @@ impl<'a> Home<'a> {
         let shutdown_ms = self.node.description.is_shutting_down().then_some(silent_since_ms);
 
         let cluster_restart_ms = first_quorum_ms.filter(|quorum_ms| {
-            let ran_before = self.writer.meta.created_ms < *quorum_ms
-                || timing::is_far_after(self.writer.meta.created_ms, now_ms);
+            let ran_before =
+                self.since_ms < *quorum_ms || timing::is_far_after(self.since_ms, now_ms);
             ran_before && silent_since_ms <= quorum_ms.saturating_add(RESTART_MARGIN_MS)
         });
 
@@ -105,25 +126,76 @@ fn is_attempt(task: &Task, tasks: &[&Task]) -> bool {
 }
 
 fn is_writer(task: &Task) -> bool {
-    // A task stays in the state `Starting` until it is healthy, while its program already runs.
-    let has_started = task.has_run() || task.status.pid.is_some();
-
-    has_started && task.slot.is_some() && local_data(&task.spec).is_some()
+    task.has_started() && task.slot.is_some() && local_data(&task.spec).is_some()
 }
 
-/// Whether a service has only one slot, so that it has only one copy of its data.
-pub(super) fn has_one_slot(service: &Service) -> bool {
-    matches!(
-        service.spec.mode,
-        ServiceMode::Replicated { replicas: 1 } | ServiceMode::ReplicatedJob { completions: 1, .. }
-    )
+/// Whether some of a task's mounts are still local data after what its node has reported.
+fn has_local_data(store: &Store, task: &Task) -> bool {
+    task.status.portable_sources.is_empty()
+        || store.home_keys(task).iter().any(|key| !store.is_portable(task, &key.source))
 }
 
 /// Whether the successor of `old` will start on the same node, because of their data.
 pub(super) fn stays_home(store: &Store, service: &Service, old: &Task) -> bool {
+    let Some(node) = old.node else { return false };
+    let home = || HomeNode::at(store, service, service.into(), (node, old.meta.created_ms));
+
     is_writer(old)
+        && has_local_data(store, old)
         && local_data(&service.spec.task).is_some()
-        && Home::after(store, old, service.into()).is_some_and(|home| !home.node.status.lost)
+        && home().is_some_and(|home| !home.node.status.lost)
+}
+
+/// The homes of the volumes that a task only reads. They do not hold it, but it prefers them.
+pub(super) fn homes_to_read(store: &Store, task: &Task) -> BTreeSet<NodeId> {
+    let mut nodes = BTreeSet::new();
+    for mount in task.spec.container.mounts.iter().filter(|mount| mount.read_only) {
+        let source = local_data::source(&task.spec, mount, store.slot_facts(task));
+        if let Some(volume) = source.filter(|source| source.is_volume()) {
+            nodes.extend(store.homes.of_source(&volume).map(|(_, home)| home.node));
+        }
+    }
+    nodes
+}
+
+/// Why a task without a node waits for a lock. It must not evade the lock on another node, where
+/// the volume would be empty.
+pub(super) fn awaited_lock(store: &Store, task: &Task) -> Option<String> {
+    if store.volume_locks.is_empty() {
+        return None;
+    }
+
+    match task.node.or_else(|| Some(store.home_of(task)?.node)) {
+        Some(node) => store.lock_against(task, node),
+        None => store.volume_locks.values().find_map(|lock| store.lock_against(task, lock.node)),
+    }
+}
+
+/// The warning for a service whose next tasks will start without their data.
+#[must_use]
+pub fn departure_warning(store: &Store, service: &Service) -> Option<String> {
+    let ServiceMode::Replicated { replicas } = service.spec.mode else { return None };
+    let mut slots = BTreeSet::new();
+    for slot in store.slots_with_data(service) {
+        if (slots.len() as u64) < replicas {
+            slots.insert(slot);
+        }
+    }
+
+    let rows = store.homes.of_service(&service.spec.name);
+    let mut rows = rows.filter(|(key, _)| slots.contains(&key.slot) && service.writes(key));
+    let (key, home) = rows.find(|(_, home)| {
+        let home = HomeNode::at(store, service, service.into(), (home.node, home.since_ms));
+        home.is_none_or(|home| home.node.status.lost && !home.stays)
+    })?;
+
+    Some(format!(
+        "service {} cannot run on node {}, which has its {}: on another node it starts without \
+         that data. See /usr/share/doc/mesh/docs/volumes.md#two-copies",
+        service.spec.name,
+        store.node_name(home.node),
+        key.source,
+    ))
 }
 
 /// Whether spreading alone could give a successor files that no running task writes.

@@ -185,7 +185,7 @@ fn the_only_task_waits_for_a_paused_home_and_says_so() {
     assert!(warnings.contains("waits for its data on node n1"), "{warnings}");
     assert!(warnings.contains("--availability active n1"), "{warnings}");
     let fits = why(&db.bench.store, db.service());
-    assert_eq!(fits[1].lacks, ["the waiting task's data is on node n1"]);
+    assert_eq!(fits[1].lacks, ["the waiting task's data is on node n1: volume data"]);
 
     availability(&mut db.bench, 1, Availability::Active);
     db.run();

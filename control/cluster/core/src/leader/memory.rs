@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{NodeId, NodeNumber, Revision};
 
-use super::work_queue::WorkQueue;
+use super::{lock_expiry::Renewals, work_queue::WorkQueue};
 use crate::level::Level;
 
 /// The leader's state outside the store. It is lost with leadership, and never needed for
@@ -26,19 +26,29 @@ pub struct LeaderMemory {
     /// After a restart of the whole cluster, the wait for nodes with data counts from then.
     pub first_quorum_ms: Option<u64>,
     pub(super) work_queue: WorkQueue,
+    pub(super) lock_renewals: Renewals,
 }
 
 #[cfg(any(test, feature = "fuzz"))]
 impl LeaderMemory {
     /// A copy without cached results, so that the next call of `decide` scans everything.
     pub(crate) fn without_cache(&self) -> Self {
-        let Self { acked, silent, listening, members, first_quorum_ms, work_queue: _ } = self;
+        let Self {
+            acked,
+            silent,
+            listening,
+            members,
+            first_quorum_ms,
+            lock_renewals,
+            work_queue: _,
+        } = self;
         Self {
             acked: acked.clone(),
             silent: silent.clone(),
             listening: *listening,
             members: members.clone(),
             first_quorum_ms: *first_quorum_ms,
+            lock_renewals: lock_renewals.clone(),
             work_queue: WorkQueue::default(),
         }
     }

@@ -34,7 +34,7 @@ impl Node {
     }
 
     /// Whether the node is presumed to run no tasks any more.
-    pub(super) fn is_presumed_dead(&self) -> bool {
+    pub(crate) fn is_presumed_dead(&self) -> bool {
         self.status.lost && !self.is_cut_off()
     }
 }

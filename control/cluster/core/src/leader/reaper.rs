@@ -7,14 +7,13 @@ use mesh_types::{ServiceId, task::TaskState};
 
 use super::{
     homes, job,
-    local_data::local_data,
     places::{Places, occupant},
     restart,
     round::Round,
 };
 use crate::{
     command::TaskChange,
-    model::{Place, Service, Task},
+    model::{Place, Service, Task, local_data::local_data},
 };
 
 pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {

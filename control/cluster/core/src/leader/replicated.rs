@@ -80,7 +80,11 @@ pub(super) fn plan(
     }
     let missing = replicas.saturating_sub(slots.len());
     let is_free = |slot: &u64| !slots.contains_key(slot) && taken.insert(*slot);
-    let free: Vec<u64> = (1..).filter(is_free).take(missing).collect();
+    // Scaling down may have left any slot, so the first slot need not have the newest data.
+    let with_data = if missing > 0 { round.store.slots_with_data(service) } else { Vec::new() };
+    let mut free: Vec<u64> =
+        with_data.into_iter().chain(1..).filter(is_free).take(missing).collect();
+    free.sort_unstable();
     // A task that writes to a persistent mount counts as a replica until it has ended, even if
     // scaling down has removed its slot. Otherwise scaling up again would start a second writer in
     // another slot while the first is still stopping.

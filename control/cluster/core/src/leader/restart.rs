@@ -199,6 +199,8 @@ pub(super) fn hand_over(round: &mut Round<'_>, service: &Service, old: &Task, ne
     let would_share_data = new.node.is_none() && round.stops_first(service, old);
     let is_abandoned = state.is_final()
         || would_share_data
+        || round.is_locked_out(new)
+        || round.is_locked_out(old)
         || round.is_stranded(new)
         || (state < TaskState::Running && service.outdates(new));
     if is_abandoned {

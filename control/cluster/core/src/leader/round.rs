@@ -9,7 +9,7 @@ use super::{
     capacity::FreeCapacity,
     homes,
     memory::LeaderMemory,
-    placement::{Needs, reconnect_deadline_ms},
+    placement::{Needs, assigned_node, reconnect_deadline_ms},
     places::Places,
     succession::Successor,
     work_queue::FollowUps,
@@ -207,12 +207,15 @@ impl<'a> Round<'a> {
 
     /// Whether `old` must stop before its successor starts, even in a start-first update.
     pub(super) fn stops_first(&mut self, service: &Service, old: &Task) -> bool {
+        if self.is_locked_out(old) {
+            return true;
+        }
         if !homes::stays_home(self.store, service, old) {
             return false;
         }
 
         // The only task keeps serving for as long as its successor could not start in its place.
-        if homes::has_one_slot(service) && !self.leaves(old) {
+        if service.has_one_slot() && !self.leaves(old) {
             let room = self.capacity.clone().hold(self.store, old, service.id, service.into());
             if room.is_none() {
                 return false;
@@ -249,7 +252,12 @@ impl<'a> Round<'a> {
 
     /// Whether a task must leave its node, even if no other node can take over.
     pub(super) fn leaves(&self, task: &Task) -> bool {
-        task.node.is_some_and(|node| self.evicts(node, task.into()))
+        task.node.is_some_and(|node| self.evicts(node, task.into())) || self.is_locked_out(task)
+    }
+
+    /// Whether a task must stop because one of its volumes is locked.
+    pub(super) fn is_locked_out(&self, task: &Task) -> bool {
+        assigned_node(task).is_some_and(|node| self.store.lock_against(task, node).is_some())
     }
 
     /// Whether a task should move because most other nodes cannot reach it. Some clients may still

@@ -5,7 +5,7 @@
 //! tasks of the service, then the fewest tasks overall, then the lowest id. Nodes on which the
 //! service keeps failing come last. A task that is being replaced counts only in a tie.
 //!
-//! A task with local data is not spread: it returns to its [`Home`].
+//! A task with local data is not spread: it returns to its [`HomeNode`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use mesh_types::{
 
 use super::{
     capacity::{FreeCapacity, MEMORY},
-    homes::{Home, has_one_slot},
+    homes::{self, HomeNode},
     host_ports,
     placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node},
     places::{Places, occupant},
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     command::TaskChange,
-    model::{Availability, Node, NodeState, Task},
+    model::{Availability, Node, NodeState, Service, Task},
     store::Claims,
 };
 
@@ -147,6 +147,21 @@ impl<'a> SpreadTree<'a> {
         find(false).or_else(|| find(true))
     }
 
+    /// Like [`Self::best`], but each of the `preferred` nodes gets one task first.
+    fn best_near(
+        &self,
+        preferred: &BTreeSet<NodeId>,
+        fits: impl Fn(&Rank) -> bool,
+    ) -> Option<(Vec<&'a str>, Rank)> {
+        if preferred.is_empty() {
+            return self.best(fits);
+        }
+
+        let is_preferred =
+            |rank: &Rank| preferred.contains(&rank.node) && rank.staying == 0 && !rank.is_avoided;
+        self.best(|rank| is_preferred(rank) && fits(rank)).or_else(|| self.best(fits))
+    }
+
     /// Counts one more task of the service on a node. A node that reaches `NODE_TASKS_MAX` tasks is
     /// no longer a candidate for further tasks.
     fn add_task(&mut self, path: &[&'a str], rank: Rank) {
@@ -207,13 +222,18 @@ fn spread(
     let mut refused: BTreeMap<TaskClass, Failure> = BTreeMap::new();
 
     // Tasks with a home choose first, so that the others spread around them.
-    let mut tasks: Vec<_> = tasks.iter().map(|task| (*task, Home::of(store, task))).collect();
+    let mut tasks: Vec<_> = tasks.iter().map(|task| (*task, HomeNode::of(store, task))).collect();
     tasks.sort_by_key(|(_, home)| home.is_none_or(|home| home.node.status.lost));
     let mut expected = expected_slots(round, places);
 
     for (task, home) in tasks {
         if let Some(why) = usage.quotas.refusal(store, (service, task.place()), &task.spec) {
             explain(round, task, &Failure::new(Cause::Other, why));
+            continue;
+        }
+
+        if let Some(why) = homes::awaited_lock(store, task) {
+            explain(round, task, &Failure::new(Cause::MountInUse, why));
             continue;
         }
 
@@ -224,6 +244,7 @@ fn spread(
                 && !reaches_max_per_node(&task.spec, || *replicas)
                 && store.nodes.get(id).is_some_and(|node| needs.are_met_by(store, node))
                 && ports(*id).is_some()
+                && store.lock_against(task, *id).is_none()
         };
 
         let mut required = store.required_node(task);
@@ -257,7 +278,10 @@ fn spread(
             Some(node) => node == rank.node && fits(rank),
             None => leaves_room(rank) && fits(rank),
         };
-        let best = if refused.contains_key(&class) { None } else { tree.best(is_choice) };
+        let best = match refused.contains_key(&class) {
+            true => None,
+            false => tree.best_near(&homes::homes_to_read(store, task), is_choice),
+        };
         let Some((path, rank)) = best else {
             let reason = refused
                 .entry(class)
@@ -290,7 +314,7 @@ fn expected_slots(round: &Round<'_>, places: &Places<'_>) -> BTreeMap<NodeId, us
     let absent = occupants.filter(|task| task.node.is_none() || round.ends(task.id));
 
     let mut slots = BTreeMap::new();
-    for home in absent.filter_map(|task| Home::of(round.store, task)) {
+    for home in absent.filter_map(|task| HomeNode::of(round.store, task)) {
         *slots.entry(home.node.id).or_default() += 1;
     }
     slots
@@ -307,11 +331,11 @@ enum Homecoming {
     Never,
 }
 
-fn homecoming(round: &mut Round<'_>, task: &Task, home: Home<'_>, fits: bool) -> Homecoming {
+fn homecoming(round: &mut Round<'_>, task: &Task, home: HomeNode<'_>, fits: bool) -> Homecoming {
     let store = round.store;
-    let is_only_task = store.services.get(&task.service).is_some_and(has_one_slot);
+    let is_only_task = store.services.get(&task.service).is_some_and(Service::has_one_slot);
 
-    if home.node.status.lost {
+    if home.node.status.lost && !home.stays {
         return match home.restart_deadline_ms(round.memory.first_quorum_ms, round.now_ms) {
             Some(deadline_ms) if is_only_task => {
                 round.wake(deadline_ms);
@@ -339,7 +363,7 @@ fn homecoming(round: &mut Round<'_>, task: &Task, home: Home<'_>, fits: bool) ->
         }
     }
 
-    match (fits, is_only_task) {
+    match (fits, is_only_task || home.stays) {
         (true, _) => Homecoming::Now,
         (false, true) => Homecoming::Later,
         (false, false) => Homecoming::Never,

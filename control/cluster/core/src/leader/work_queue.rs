@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_types::{Revision, ServiceId};
+use mesh_types::{LockId, Revision, ServiceId};
 
 use super::{capacity::NodeLoads, placement::reconnect_deadline_ms};
 use crate::{
@@ -40,10 +40,11 @@ pub(super) struct WorkQueue {
 
 /// The cluster-wide settings that affect every service. If one changes, all services are examined
 /// again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct SharedSettings {
     level: Level,
     task_history: Option<u32>,
+    volume_locks: Vec<LockId>,
 }
 
 /// The services to examine again, either in the next call of `decide` or at a given time.
@@ -62,8 +63,9 @@ impl WorkQueue {
         acked: Option<u64>,
     ) -> BTreeSet<ServiceId> {
         let task_history = store.cluster.as_ref().map(|cluster| cluster.spec.task_history);
-        let settings = SharedSettings { level: store.level, task_history };
-        let seen = self.seen.replace((store.revision, settings));
+        let volume_locks = store.volume_locks.keys().copied().collect();
+        let settings = SharedSettings { level: store.level, task_history, volume_locks };
+        let seen = self.seen.replace((store.revision, settings.clone()));
         let before = std::mem::replace(&mut self.acked, acked);
         let reconnect_expired = self.reconnect_wake_ms.is_some_and(|until_ms| until_ms <= now_ms);
         let deadlines = store.nodes.values().filter_map(|it| reconnect_deadline_ms(it, now_ms));
@@ -79,7 +81,7 @@ impl WorkQueue {
             // The changes since the last call are unknown, or may affect any service. So reset the
             // queue and examine all services. The reset also drops the state of removed services.
             *self = Self {
-                seen: self.seen,
+                seen: self.seen.take(),
                 acked,
                 now_ms,
                 reconnect_wake_ms: self.reconnect_wake_ms,

@@ -161,6 +161,12 @@ impl Level {
         self >= Self(4)
     }
 
+    /// Whether managers record where volumes are, and nodes can send and receive them.
+    #[must_use]
+    pub fn has_homes(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether a joining node adopts the cluster's address range for its tasks' gateway interfaces
     /// (`gw0`).
     pub(crate) fn takes_gateway_range(self) -> bool {

@@ -18,7 +18,6 @@ use crate::{
         hides_outside_names,
         stacks::{STACK_LABEL, is_own},
     },
-    level::Level,
     model::{Confinements, GrantKind, Service, User, UserRole},
 };
 
@@ -142,14 +141,9 @@ impl Store {
         current.map(|it| &it.spec.labels).chain(removed.map(|it| &it.labels))
     }
 
-    /// Raises the store's level. The aliases that deployers set under an earlier release become
-    /// private on networks that nobody else uses yet. On other networks, somebody may rely on them.
-    pub(super) fn raise_level(&mut self, level: Level) {
-        let had_limits = self.level.limits_deployers();
-        self.level = self.level.max(level);
-        if had_limits {
-            return;
-        }
+    /// Makes the aliases that deployers set under an earlier release private, on networks that
+    /// nobody else uses yet. On other networks, somebody may rely on them.
+    pub(super) fn limit_deployers(&mut self) {
         let limited = self.services.values().filter_map(|service| {
             let is_unshared = |joined: &NetworkAttachment, _: &String| {
                 let mut others = self.services.values().map(|other| &other.spec);

@@ -16,6 +16,7 @@ use crate::{
     access::{self, tasks::STOP_MAX},
     command::{Command, UserChange},
     fixtures::{Bench, network, service, service_id},
+    level::Level,
     model::Rights,
     policy,
     stream::assignments,

@@ -147,7 +147,7 @@ impl Store {
         self.join_tokens.clear();
         // The only remaining manager runs this build, so the cluster can use all of its features,
         // unless its level is held.
-        self.raise_level(self.allowed_level(Level::OWN));
+        self.raise_level(at, self.allowed_level(Level::OWN));
         for other in self.nodes.keys().copied().collect::<Vec<_>>() {
             let Some(node) = self.nodes.get_mut(&other) else { continue };
             at.touch(&mut node.meta);

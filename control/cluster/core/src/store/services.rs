@@ -395,6 +395,7 @@ impl Store {
             self.delete_task(task);
         }
         self.rebalances.remove(&id);
+        self.limit_homes();
         self.retain_removed_service(service);
         Ok(Outcome::Done)
     }

@@ -136,6 +136,10 @@ impl Store {
         if task.status.state != TaskState::Pending || task.desired > TaskState::Running || !fits {
             return;
         }
+        // The leader may have chosen the node before the lock was taken.
+        if let Some(reason) = self.lock_against(task, node) {
+            return self.explain(at, id, &reason, Some(Cause::MountInUse));
+        }
         let Some(ports) = self.choose_host_ports(&Claim::of(task), node, &Claims::new()) else {
             let reason = format!("host-mode port already in use on node {}", self.node_name(node));
             return self.explain(at, id, &reason, Some(Cause::HostPortInUse));
@@ -226,6 +230,7 @@ impl Store {
         if task.desired >= state {
             return;
         }
+        let begins_to_stop = task.desired <= TaskState::Running && state > TaskState::Running;
         task.desired = state;
         if state > TaskState::Running && task.stop == Stop::No {
             let served = task.status.state == TaskState::Running
@@ -240,6 +245,9 @@ impl Store {
         at.touch(&mut task.meta);
         if state > TaskState::Running && task.status.state < TaskState::Assigned {
             self.conclude(at, id, TaskState::Shutdown, "");
+        }
+        if begins_to_stop {
+            self.note_stop(at, id);
         }
     }
 
@@ -300,11 +308,17 @@ impl Store {
                 task.history.push((status.state, status.since_ms));
             }
             let ended = status.state.is_final();
+            // The end of a task that was told to stop may be reported long after the operator has
+            // chosen another copy, and must not reopen that choice.
+            let shows_use = task.desired <= TaskState::Running || !task.has_started();
             if status.state == TaskState::Running && task.running.is_none() {
                 task.running = Some((at.revision, at.now_ms));
             }
             task.status = status;
             at.touch(&mut task.meta);
+            if shows_use {
+                self.note_use(at, *id);
+            }
             if ended {
                 self.count_failure(at, *id);
                 self.release_leases(*id);

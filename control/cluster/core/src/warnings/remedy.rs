@@ -5,7 +5,7 @@ use mesh_types::{Cause, task::TaskState};
 
 use super::services::{is_starting, node_of};
 use crate::{
-    leader::Home,
+    leader::HomeNode,
     model::{Availability, Node, NodeState, Task},
     store::Store,
 };
@@ -68,8 +68,8 @@ pub(super) fn diagnose(store: &Store, task: &Task) -> Diagnosis {
 
 fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
     if is_about_placement(cause)
-        && cause != Cause::Constraints
-        && let Some(home) = Home::of(store, task)
+        && let Some(home) = HomeNode::of(store, task)
+        && (home.stays || cause != Cause::Constraints)
         && (cause == Cause::NoNode || !home.node.status.lost)
     {
         return return_home(store, task, home.node);
@@ -113,6 +113,9 @@ fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
             "provide the mount's source on every node that may run it, or change the mount: \
              `meshctl service update {name}`"
         ),
+        Cause::MountInUse if task.status.state < TaskState::Assigned => {
+            "it starts when that `meshctl volume` command ends or is interrupted".to_owned()
+        }
         Cause::MountInUse => "wait: that task is killed when its grace period is over".to_owned(),
         Cause::Network => "see the warnings of that node, and meshd's log there".to_owned(),
         Cause::NotHealthyYet | Cause::Unhealthy => format!("check --health-cmd; {}", logs(task)),
@@ -144,7 +147,11 @@ fn return_home(store: &Store, task: &Task, home: &Node) -> String {
 
     let mut others = store.nodes.values().filter(|node| node.id != home.id);
     if others.any(|node| node.accepts_tasks() && node.suits(&task.spec)) {
-        advice += ". Draining that node would start the task elsewhere, without its data";
+        advice += match store.level.has_homes() {
+            true if home.is_daemon_silent() => ". `meshctl volume use` chooses another node's copy",
+            true => ". `meshctl volume move` takes a volume to another node",
+            false => ". Draining that node would start the task elsewhere, without its data",
+        };
     }
     advice
 }

@@ -70,6 +70,8 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     found.extend(
         held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text.into())),
     );
+    let copies = super::copies::of(store, service).into_iter();
+    found.extend(copies.map(|text| (Kind::VolumeCopies, text.into())));
     let floating = super::floating::of(store, service, now_ms).into_iter();
     found.extend(floating.map(|text| (Kind::FloatingAddress, text.into())));
     let unanswered = super::dns_names::of(store, service, now_ms);

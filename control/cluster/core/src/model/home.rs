@@ -1,0 +1,146 @@
+//! The record of where each slot's [local data](super::local_data) is.
+//!
+//! Services are recorded by name, so a home outlives its tasks and its service. It ends with its
+//! volume or its node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_types::{NodeId, Revision};
+use serde::{Deserialize, Serialize};
+
+use super::local_data::Source;
+
+/// Names one slot's use of one volume or host directory.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct HomeKey {
+    /// The service's name. It is empty for a volume that was placed before any service used it.
+    pub service: String,
+    pub source: Source,
+    pub slot: u64,
+}
+
+/// The node with the copy that a slot uses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Home {
+    pub node: NodeId,
+    /// When `node` became the home, in ms since the epoch.
+    pub since_ms: u64,
+    /// When a task last started or stopped there.
+    pub used_ms: u64,
+    /// The revision of that use. Unlike times, revisions of different leaders can be compared.
+    pub used: Revision,
+    /// The other nodes on which the slot has run since the operator's last choice, and when it last
+    /// did. Each of their copies may have data that `node` lacks.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub others: BTreeMap<NodeId, u64>,
+}
+
+impl Home {
+    /// Whether the slot has several copies, of which the operator must choose one.
+    #[must_use]
+    pub fn is_undecided(&self) -> bool {
+        !self.others.is_empty()
+    }
+
+    /// Whether one of the slot's copies is on this node.
+    #[must_use]
+    pub fn has_copy_on(&self, node: NodeId) -> bool {
+        self.node == node || self.others.contains_key(&node)
+    }
+
+    /// The home after the copy on `node` is gone, or `None` if that was the only one.
+    pub(crate) fn without(mut self, node: NodeId) -> Option<Self> {
+        if self.node == node {
+            let (newest, used_ms) = self.others.iter().max_by_key(|(_, used_ms)| **used_ms)?;
+            (self.node, self.used_ms) = (*newest, *used_ms);
+        }
+
+        self.others.retain(|other, _| ![node, self.node].contains(other));
+        Some(self)
+    }
+}
+
+/// All homes, by service and by source. They are stored as a list.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(from = "Vec<(HomeKey, Home)>", into = "Vec<(HomeKey, Home)>")]
+pub struct Homes {
+    rows: BTreeMap<HomeKey, Home>,
+    /// The services that have a row for each source.
+    services: BTreeMap<Source, BTreeSet<String>>,
+}
+
+/// A row of [`Homes`].
+pub type HomeRow<'a> = (&'a HomeKey, &'a Home);
+
+impl Homes {
+    /// Whether no slot has a home.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// All rows, sorted by service, source and slot.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = HomeRow<'_>> {
+        self.rows.iter()
+    }
+
+    /// The rows of all services that have used a source.
+    pub fn of_source<'a>(&'a self, source: &'a Source) -> impl Iterator<Item = HomeRow<'a>> {
+        self.services_of(source).flat_map(move |service| self.slots(service, source))
+    }
+
+    pub(crate) fn get(&self, key: &HomeKey) -> Option<&Home> {
+        self.rows.get(key)
+    }
+
+    pub(crate) fn services_of(&self, source: &Source) -> impl Iterator<Item = &String> {
+        self.services.get(source).into_iter().flatten()
+    }
+
+    pub(crate) fn of_service<'a>(&'a self, service: &'a str) -> impl Iterator<Item = HomeRow<'a>> {
+        let first = HomeKey { service: service.to_owned(), source: Source::new(""), slot: 0 };
+        self.rows.range(first..).take_while(move |(key, _)| key.service == service)
+    }
+
+    /// One service's rows for one source.
+    pub(crate) fn slots<'a>(
+        &'a self,
+        service: &str,
+        source: &Source,
+    ) -> impl Iterator<Item = HomeRow<'a>> + use<'a> {
+        let key = |slot| HomeKey { service: service.to_owned(), source: source.clone(), slot };
+        self.rows.range(key(0)..=key(u64::MAX))
+    }
+
+    pub(crate) fn insert(&mut self, key: HomeKey, home: Home) {
+        self.services.entry(key.source.clone()).or_default().insert(key.service.clone());
+        self.rows.insert(key, home);
+    }
+
+    pub(crate) fn remove(&mut self, key: &HomeKey) -> Option<Home> {
+        let home = self.rows.remove(key)?;
+
+        let was_last = self.slots(&key.service, &key.source).next().is_none();
+        if was_last && let Some(services) = self.services.get_mut(&key.source) {
+            services.remove(&key.service);
+            if services.is_empty() {
+                self.services.remove(&key.source);
+            }
+        }
+        Some(home)
+    }
+}
+
+impl From<Vec<(HomeKey, Home)>> for Homes {
+    fn from(rows: Vec<(HomeKey, Home)>) -> Self {
+        let mut homes = Self::default();
+        rows.into_iter().for_each(|(key, home)| homes.insert(key, home));
+        homes
+    }
+}
+
+impl From<Homes> for Vec<(HomeKey, Home)> {
+    fn from(homes: Homes) -> Self {
+        homes.rows.into_iter().collect()
+    }
+}

@@ -1,0 +1,279 @@
+//! Keeps the [homes](crate::model::Homes) up to date as tasks start and stop, and looks them up.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use mesh_types::{
+    NodeId, ServiceId, TaskId,
+    spec::{Labels, ServiceMode},
+    task::TaskState,
+    template::SlotFacts,
+};
+
+use super::{ApplyContext, Store};
+use crate::{
+    command::Rejection,
+    model::{
+        Home, HomeKey, Service, Source, Task,
+        local_data::{self, local_data},
+    },
+};
+
+/// Beyond this many homes, the oldest tenth of those without a service is dropped. The homes of
+/// existing services are bounded by the limits on services.
+const HOMES_MAX: usize = 100_000;
+
+static NO_LABELS: Labels = Labels::new();
+
+impl Service {
+    /// Whether the service has only one slot, so that it has only one copy of its data.
+    pub(crate) fn has_one_slot(&self) -> bool {
+        matches!(
+            self.spec.mode,
+            ServiceMode::Replicated { replicas: 1 }
+                | ServiceMode::ReplicatedJob { completions: 1, .. }
+        )
+    }
+
+    pub(crate) fn slot_facts(&self, slot: Option<u64>) -> SlotFacts<'_> {
+        let (service_name, service_labels) = (&self.spec.name, &self.spec.labels);
+        SlotFacts { slot, service: self.id, service_name, service_labels }
+    }
+
+    /// Whether the service's next task in the key's slot would write to the key's source.
+    pub(crate) fn writes(&self, key: &HomeKey) -> bool {
+        let facts = self.slot_facts(Some(key.slot));
+        local_data::sources(&self.spec.task, facts).any(|source| source == key.source)
+    }
+}
+
+impl Home {
+    pub(super) fn new(at: ApplyContext, node: NodeId) -> Self {
+        let others = BTreeMap::new();
+        Self { node, since_ms: at.now_ms, used_ms: at.now_ms, used: at.revision, others }
+    }
+
+    /// Records that the slot has used the copy on `node`, which becomes its home if it `settles`.
+    fn note_use(&mut self, at: ApplyContext, node: NodeId, settles: bool) {
+        if node != self.node && settles {
+            self.others.insert(self.node, self.used_ms);
+            self.others.remove(&node);
+            (self.node, self.since_ms) = (node, at.now_ms);
+        }
+
+        if node == self.node {
+            (self.used_ms, self.used) = (at.now_ms, at.revision);
+        } else {
+            self.others.insert(node, at.now_ms);
+        }
+    }
+}
+
+impl Store {
+    pub(crate) fn slot_facts<'a>(&'a self, task: &'a Task) -> SlotFacts<'a> {
+        let service = self.services.get(&task.service);
+        SlotFacts {
+            slot: task.slot,
+            service: task.service,
+            service_name: &task.service_name,
+            service_labels: service.map_or(&NO_LABELS, |service| &service.spec.labels),
+        }
+    }
+
+    /// The keys of the homes that a task needs. A task of a global service needs none.
+    pub(crate) fn home_keys(&self, task: &Task) -> Vec<HomeKey> {
+        let Some(slot) = task.slot else { return Vec::new() };
+
+        let sources = local_data::sources(&task.spec, self.slot_facts(task));
+        sources.map(|source| HomeKey { service: task.service_name.clone(), source, slot }).collect()
+    }
+
+    /// Whether the task's node has reported that a source is a socket or on a file server.
+    pub(crate) fn is_portable(&self, task: &Task, source: &Source) -> bool {
+        let Some(node) = task.node.and_then(|node| self.nodes.get(&node)) else { return false };
+        let source = source.on(node);
+
+        task.status.portable_sources.iter().any(|reported| Source::new(reported) == source)
+    }
+
+    /// The recorded home of a task. If its mounts disagree, the one that was used last decides.
+    pub(crate) fn home_of(&self, task: &Task) -> Option<&Home> {
+        let keys = self.home_keys(task);
+
+        let own = keys.iter().filter_map(|key| self.homes.get(key)).max_by_key(|home| home.used);
+        own.or_else(|| {
+            let adopted = keys.iter().filter_map(|key| self.home_to_adopt(key));
+            adopted.map(|(_, home)| home).max_by_key(|home| home.used)
+        })
+    }
+
+    /// Another service's home for the same source, which a slot without a home of its own uses.
+    ///
+    /// Only the same slot is adopted, so that further replicas spread. A host directory is adopted
+    /// only from a removed service, because unrelated services often share one, such as `/tmp`.
+    fn home_to_adopt(&self, key: &HomeKey) -> Option<(&HomeKey, &Home)> {
+        let takes_any_slot = self.services.named(&key.service).is_some_and(Service::has_one_slot);
+        let is_donor = |name: &&String| {
+            **name != key.service && (key.source.is_volume() || self.services.named(name).is_none())
+        };
+
+        let donors = self.homes.services_of(&key.source).filter(is_donor);
+        let rows = donors.flat_map(|name| self.homes.slots(name, &key.source));
+        rows.filter(|(other, _)| takes_any_slot || other.slot == key.slot)
+            .max_by_key(|(other, home)| (home.used, Reverse(other.slot)))
+    }
+
+    /// The slots in which a service has data, the most recently used first.
+    pub(crate) fn slots_with_data(&self, service: &Service) -> Vec<u64> {
+        let rows = self.homes.of_service(&service.spec.name);
+        let mut rows: Vec<_> =
+            rows.filter(|(key, _)| key.slot > 0 && service.writes(key)).collect();
+
+        rows.sort_by_key(|(key, home)| (Reverse(home.used), key.slot));
+        rows.into_iter().map(|(key, _)| key.slot).collect()
+    }
+
+    /// Records that a task uses its node's copies, if its program has started.
+    pub(super) fn note_use(&mut self, at: ApplyContext, id: TaskId) {
+        let Some(task) = self.tasks.get(&id) else { return };
+        let Some(node) = task.node.filter(|node| self.nodes.contains_key(node)) else { return };
+        if !self.level.has_homes() || !task.has_started() {
+            return;
+        }
+
+        // A task that never becomes healthy or never takes over does not move the home, so that a
+        // rollback returns to the data.
+        let old = task.replaces.and_then(|old| self.tasks.get(&old));
+        let settles = matches!(task.status.state, TaskState::Running | TaskState::Complete)
+            && task.desired <= TaskState::Running
+            && old.is_none_or(|old| old.desired > TaskState::Running);
+
+        for key in self.home_keys(task) {
+            let known = self.homes.get(&key).cloned();
+            if self.is_portable(task, &key.source)
+                && known.as_ref().is_none_or(|it| it.node == node)
+            {
+                self.homes.remove(&key);
+                continue;
+            }
+
+            let home = known.or_else(|| self.inherited_home(&key, node));
+            let mut home = home.unwrap_or_else(|| Home::new(at, node));
+            home.note_use(at, node, settles);
+            self.homes.insert(key, home);
+        }
+    }
+
+    /// The record that a slot continues when it first runs, on `node`. A slot that starts away from
+    /// the volume of a removed service has then two copies, as that service would have had.
+    fn inherited_home(&self, key: &HomeKey, node: NodeId) -> Option<Home> {
+        let (donor, home) = self.home_to_adopt(key)?;
+        let succeeds_donor =
+            key.source.is_volume() && self.services.named(&donor.service).is_none();
+
+        (home.node == node || succeeds_donor).then(|| home.clone())
+    }
+
+    /// Records that a task has been told to stop. Its start-first successor takes over now.
+    pub(super) fn note_stop(&mut self, at: ApplyContext, id: TaskId) {
+        let Some(task) = self.tasks.get(&id).filter(|task| local_data(&task.spec).is_some()) else {
+            return;
+        };
+
+        let slot = self.tasks.at(task.service, task.place());
+        let wanted = slot.filter(|new| new.desired <= TaskState::Running);
+        let successors = wanted.filter(|new| new.replaces == Some(id));
+        let live = [task].into_iter().chain(successors).filter(|it| !it.status.state.is_final());
+
+        for task in Vec::from_iter(live.map(|task| task.id)) {
+            self.note_use(at, task);
+        }
+    }
+
+    /// Fills the homes of an upgraded cluster, from the running or else the last task of each slot.
+    pub(super) fn learn_homes(&mut self, at: ApplyContext) {
+        let mut writers: Vec<&Task> = self.tasks.values().filter(|it| it.has_started()).collect();
+        writers.sort_by_key(|task| {
+            let serves =
+                task.status.state == TaskState::Running && task.desired <= TaskState::Running;
+            let has_served = task.running.is_some() || task.status.state == TaskState::Complete;
+            (serves, has_served, task.age())
+        });
+
+        for task in writers {
+            let Some(node) = task.node.filter(|node| self.nodes.contains_key(node)) else {
+                continue;
+            };
+            let home =
+                Home { since_ms: task.meta.created_ms, used: task.made, ..Home::new(at, node) };
+            for key in self.home_keys(task) {
+                self.homes.insert(key, home.clone());
+            }
+        }
+    }
+
+    /// See [`crate::command::VolumeChange::SetHomes`].
+    pub(super) fn set_homes(
+        &mut self,
+        at: ApplyContext,
+        id: ServiceId,
+        slots: &BTreeMap<u64, NodeId>,
+    ) -> Result<(), Rejection> {
+        let service = self.services.get(&id).ok_or_else(|| super::services::not_found(id))?;
+        let name = &service.spec.name;
+        if slots.is_empty() {
+            return Ok(());
+        }
+        if let Some(node) = slots.values().find(|node| !self.nodes.contains_key(node)) {
+            return Err(Rejection::NotFound(format!("node {node} not found")));
+        }
+        if slots.len() as u64 > super::MAX_REPLICAS {
+            return Err(Rejection::Invalid(format!("service {name} cannot have so many slots")));
+        }
+        if self.tasks.of(id).any(|task| !task.status.state.is_final()) {
+            return Err(Rejection::Precondition(format!(
+                "service {name} has tasks, which may use other copies of its data: scale it to 0, \
+                 and wait until they have ended"
+            )));
+        }
+
+        for key in Vec::from_iter(self.homes.of_service(name).map(|(key, _)| key.clone())) {
+            self.homes.remove(&key);
+        }
+        for (&slot, &node) in slots {
+            for source in local_data::sources(&service.spec.task, service.slot_facts(Some(slot))) {
+                let key = HomeKey { service: name.clone(), source, slot };
+                self.homes.insert(key, Home::new(at, node));
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the copies on a node for which `is_gone` returns true.
+    pub(super) fn forget_copies(&mut self, node: NodeId, is_gone: impl Fn(&Source) -> bool) {
+        let Some(node) = self.nodes.get(&node) else { return };
+        let on_node = self.homes.iter().filter(|(_, home)| home.has_copy_on(node.id));
+        let gone = on_node.filter(|(key, _)| is_gone(&key.source.on(node)));
+
+        for key in Vec::from_iter(gone.map(|(key, _)| key.clone())) {
+            if let Some(home) = self.homes.remove(&key).and_then(|home| home.without(node.id)) {
+                self.homes.insert(key, home);
+            }
+        }
+    }
+
+    /// Enforces [`HOMES_MAX`].
+    pub(super) fn limit_homes(&mut self) {
+        if self.homes.iter().len() <= HOMES_MAX {
+            return;
+        }
+
+        let unused =
+            self.homes.iter().filter(|(key, _)| self.services.named(&key.service).is_none());
+        let mut unused: Vec<_> = unused.map(|(key, home)| (home.used, key.clone())).collect();
+        unused.sort_unstable();
+
+        for (_, key) in &unused[..unused.len() / 10] {
+            self.homes.remove(key);
+        }
+    }
+}

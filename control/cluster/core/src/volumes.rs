@@ -1,0 +1,16 @@
+//! What the managers know of the cluster's volumes, and the plans for operations on them.
+//!
+//! Every operation takes the same steps. A `plan_*` function checks it and builds its
+//! [lock](crate::model::VolumeLock). The manager takes that lock, waits until
+//! [its tasks](crate::store::Store::tasks_stopped_by) have ended, lets the nodes do the work, and
+//! commits the lock.
+
+mod copies;
+mod plan;
+#[cfg(test)]
+mod tests;
+
+pub use self::{
+    copies::{Keep, VolumeCopy, copies, kept_volumes},
+    plan::{MovePlan, home_nodes, move_targets, plan_backup, plan_choice, plan_move, plan_restore},
+};

@@ -1,0 +1,137 @@
+//! Lists the copies that services have used, and those that a node must keep.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use mesh_types::{NodeId, spec::ServiceMode, task::TaskState};
+
+use crate::{
+    model::{Home, HomeKey, LockPurpose, Place, Source, local_data},
+    store::Store,
+};
+
+/// One node's copy of a volume or host directory.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct VolumeCopy {
+    /// The existing services whose tasks start with this copy.
+    pub services: BTreeSet<String>,
+    /// Whether it is a home, if only of a removed service.
+    pub is_home: bool,
+    /// Whether it is one of several copies, of which the operator must choose one.
+    pub is_undecided: bool,
+    /// Whether a task runs with it now.
+    pub is_in_use: bool,
+    /// When a task last started or stopped with it, in ms since the epoch.
+    pub used_ms: u64,
+}
+
+/// All recorded copies, under the names that they have on their nodes.
+#[must_use]
+pub fn copies(store: &Store) -> BTreeMap<(Source, NodeId), VolumeCopy> {
+    let mut copies: BTreeMap<_, VolumeCopy> = BTreeMap::new();
+    for (key, home) in store.homes.iter() {
+        for (node, used_ms) in home.others.iter().chain([(&home.node, &home.used_ms)]) {
+            let Some(node) = store.nodes.get(node) else { continue };
+            let copy = copies.entry((key.source.on(node), node.id)).or_default();
+            copy.is_undecided |= home.is_undecided();
+            copy.used_ms = copy.used_ms.max(*used_ms);
+
+            if node.id == home.node {
+                let service = store.services.named(&key.service).filter(|it| it.writes(key));
+                copy.services.extend(service.map(|service| service.spec.name.clone()));
+                copy.is_home = true;
+                copy.is_in_use |= store.runs_at_home(key, home);
+            }
+        }
+    }
+    copies
+}
+
+impl Store {
+    /// Whether a task runs with a home's copy now.
+    pub(crate) fn runs_at_home(&self, key: &HomeKey, home: &Home) -> bool {
+        let Some(service) = self.services.named(&key.service) else { return false };
+
+        self.tasks.at(service.id, Some(Place::Slot(key.slot))).any(|task| {
+            task.node == Some(home.node)
+                && task.status.state == TaskState::Running
+                && task.desired <= TaskState::Running
+                && self.home_keys(task).contains(key)
+        })
+    }
+}
+
+/// Why a prune must keep a volume that no task uses. The strongest reason is the last.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Keep {
+    /// This service, or its rollback, would start with the volume.
+    Service(String),
+    /// The operator has not chosen between this copy and another.
+    Undecided,
+    /// An operation is running, with this [participle](LockPurpose::participle). Even `volume rm`
+    /// must keep the volume.
+    Locked(&'static str),
+}
+
+impl fmt::Display for Keep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Service(name) => write!(f, "it has the data of service {name}"),
+            Self::Undecided => {
+                f.write_str("it is one of several copies, and `meshctl volume use` has chosen none")
+            }
+            Self::Locked(participle) => write!(f, "it is being {participle}"),
+        }
+    }
+}
+
+/// The volumes of a node that a prune must keep, by name.
+#[must_use]
+pub fn kept_volumes(store: &Store, node: NodeId) -> BTreeMap<String, Keep> {
+    let Some(node) = store.nodes.get(&node) else { return BTreeMap::new() };
+    let mut kept: Vec<(Keep, Source)> = Vec::new();
+
+    let mut homes = BTreeSet::new();
+    let mut slots: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
+    for (key, home) in store.homes.iter().filter(|(_, home)| home.has_copy_on(node.id)) {
+        homes.insert(&key.source);
+        slots.entry(&key.service).or_default().insert(key.slot);
+        if home.is_undecided() {
+            kept.push((Keep::Undecided, key.source.clone()));
+        }
+    }
+
+    for service in store.services.values() {
+        let name = &service.spec.name;
+        let is_global = matches!(service.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
+        let recorded = slots.get(name.as_str()).into_iter().flatten().copied().map(Some);
+
+        for slot in recorded.chain([(!is_global).then_some(1)]) {
+            let specs = service.previous_spec.as_deref().into_iter().chain([&service.spec]);
+            let sources = specs.flat_map(|spec| {
+                let mounts = spec.task.container.mounts.iter();
+                mounts.filter_map(|it| local_data::source(&spec.task, it, service.slot_facts(slot)))
+            });
+
+            // Without a record, as for a service that had no task at the upgrade, any copy may be
+            // the only one.
+            let is_needed = |source: &Source| {
+                is_global
+                    || homes.contains(source)
+                    || store.homes.of_source(source).next().is_none()
+            };
+            kept.extend(sources.filter(is_needed).map(|it| (Keep::Service(name.clone()), it)));
+        }
+    }
+
+    for lock in store.volume_locks.values().filter(|lock| lock.covers(node.id)) {
+        let reason = Keep::Locked(LockPurpose::participle(lock.purpose));
+        kept.extend(lock.sources.iter().map(|source| (reason.clone(), source.clone())));
+    }
+
+    kept.sort_unstable();
+    let volumes = kept.into_iter().filter(|(_, source)| source.is_volume());
+    volumes.map(|(reason, source)| (source.on(node).as_str().to_owned(), reason)).collect()
+}
