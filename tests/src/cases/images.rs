@@ -439,7 +439,12 @@ fn a_shared_image_needs_no_registry(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service rollback -d own")?.ok()?;
     all_run("1")?;
     c.meshctl("m1", "image unshare own")?.refused(&["in use"])?;
+    c.meshctl("m1", "service create -d --name idle --replicas 0 own")?.ok()?;
     c.meshctl("m1", "service rm own")?.ok()?;
+    eventually("a worker to keep the image of a service without tasks", SOON, || {
+        c.docker("w1", "rmi own")?.refused(&["service idle"])
+    })?;
+    c.meshctl("m1", "service rm idle")?.ok()?;
     c.meshctl("m1", "image unshare own")?.ok()?;
     c.docker("w1", "rm mould")?.ok().map(drop)
 }

@@ -473,7 +473,11 @@ impl NodeDescription {
             held_addresses,
             foreign_addresses,
             zone,
+            shared_images,
         } = self;
+        if !to.keeps_shared_images() {
+            shared_images.clear();
+        }
         if !to.has_zone() {
             *zone = Default::default();
         }

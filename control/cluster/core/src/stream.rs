@@ -1,6 +1,7 @@
 //! The revision stream and the assignments, derived from the store.
 
 mod hostnames;
+mod shared_images;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,6 +30,7 @@ use mesh_types::{
 
 use self::hostnames::HostnameInputs;
 pub(crate) use self::hostnames::hostname;
+pub use self::shared_images::{NeededImages, NeededImagesFeed};
 use crate::{
     access,
     level::Level,

@@ -17,6 +17,7 @@ use mesh_control::{
         NodeDescription, Role, UnlockKey,
     },
     store::{Marks, ObjectId, Store},
+    stream::NeededImages,
 };
 pub use mesh_esp::keys::{Answer as KeysAnswer, Request as KeysRequest};
 use mesh_types::{
@@ -216,6 +217,9 @@ pub struct NodeUpdate {
     /// resolve.
     #[serde(default)]
     pub services: Option<ServiceNames>,
+    /// The shared images that the node must keep, if it has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub needed_images: Option<NeededImages>,
 }
 
 /// The names of all services in the cluster. They are sent separately, because a node has records

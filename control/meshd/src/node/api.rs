@@ -204,6 +204,7 @@ impl Node {
                 leave::sweep(&self.machine)
                     .await
                     .map_err(|error| ApiError::internal(error_chain(&error)))?;
+                self.machine.images.store.reserve([].into());
                 self.set_state(State::Inactive);
                 return Ok(());
             }
@@ -225,7 +226,9 @@ impl Node {
             return Err(ApiError::leave_as_manager(managers, reachable));
         }
         self.set_state(State::Inactive);
-        member.leave().await.map_err(|error| {
+        let left = member.leave().await;
+        self.machine.images.store.reserve([].into());
+        left.map_err(|error| {
             ApiError::internal(format!(
                 "left the cluster, but cleanup failed: {}",
                 error_chain(&error)

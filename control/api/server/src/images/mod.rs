@@ -313,8 +313,11 @@ pub(super) async fn prune(
             && filters.labels("label", &labels(&image.config))
             && filters.no_labels("label!", &labels(&image.config))
     });
-    let uses = images.uses();
-    for image in before.iter().filter(|image| !uses.contains_key(&image.id)) {
+    for image in &before {
+        // Removals are slow, so an image may have come into use since the prune began.
+        if images.uses().contains_key(&image.id) {
+            continue;
+        }
         match images.remove(&image.id.to_string(), true).await {
             Ok(removed) => deletions.extend(removed.into_iter().map(deleted)),
             // Skip an image that came into use or was removed after it was listed.

@@ -70,6 +70,11 @@ impl Level {
         self >= Self(4)
     }
 
+    /// Whether nodes keep the shared images that services name, and report which they have.
+    pub(crate) fn keeps_shared_images(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether services may have names in the zone.
     pub(crate) fn has_zone(self) -> bool {
         self >= Self(4)

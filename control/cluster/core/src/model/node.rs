@@ -257,6 +257,9 @@ pub struct NodeDescription {
     /// The node's addresses for the zone.
     #[serde(default, skip_serializing_if = "NodeAddresses::is_empty")]
     pub zone: NodeAddresses,
+    /// The ids of the shared images that services need and that the node has.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub shared_images: BTreeSet<String>,
 }
 
 impl NodeDescription {
@@ -264,6 +267,8 @@ impl NodeDescription {
     pub const ROUTES_MAX: usize = 16_384;
     /// The maximum size of [`Self::extra_routes`].
     pub const EXTRA_ROUTES_MAX: usize = 4096;
+    /// The maximum size of [`Self::shared_images`].
+    pub const SHARED_IMAGES_MAX: usize = 4096;
     /// The maximum number of DNS servers.
     pub const DNS_SERVERS_MAX: usize = 16;
     /// The maximum size of [`Self::held_ports`].
@@ -353,6 +358,11 @@ impl NodeDescription {
         }
         if self.held_addresses.len() + self.foreign_addresses.len() > ADDRESSES_MAX {
             return Err(format!("the node reports more than {ADDRESSES_MAX} floating addresses"));
+        }
+        if self.shared_images.len() > Self::SHARED_IMAGES_MAX
+            || self.shared_images.iter().any(|id| id.len() > TEXT_MAX)
+        {
+            return Err("the node's list of shared images is too long".to_owned());
         }
         let NodeAddresses { answering, serving, origin } = &self.zone;
         if answering.len().max(serving.len()) > NodeAddresses::MAX

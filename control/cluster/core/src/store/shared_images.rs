@@ -57,8 +57,7 @@ impl Store {
         })
     }
 
-    /// The shared image that `node` may receive for its `task`, and the other nodes that have it:
-    /// the one that shared it, and those that have run it.
+    /// The shared image that `node` may receive for its `task`, and the other nodes that have it.
     #[must_use]
     pub fn image_for(
         &self,
@@ -70,13 +69,36 @@ impl Store {
             return None;
         }
         let image = self.shared_images.iter().find(|image| image.is_used_by(&task.spec))?;
+        // The node that shared it may not have reported its copy yet.
+        let holders = self.image_holders(image).into_iter().chain([image.node]);
+        let is_usable =
+            |id: &NodeId| *id != node && self.nodes.get(id).is_some_and(|it| !it.status.lost);
+        Some((image, holders.filter(is_usable).collect()))
+    }
+
+    /// The nodes that have the image, whether or not they are up. A node whose copies are not
+    /// reported counts if it shared the image, or if one of its remaining tasks ran it.
+    pub(crate) fn image_holders(&self, image: &SharedImage) -> BTreeSet<NodeId> {
+        let mut holders = BTreeSet::new();
+        let mut unreported = BTreeSet::new();
+        for node in self.nodes.values() {
+            let level = self.level.min(node.description.level);
+            if node.description.shared_images.contains(&image.image.id) {
+                holders.insert(node.id);
+            } else if !level.keeps_shared_images() {
+                unreported.insert(node.id);
+            }
+        }
+        if unreported.is_empty() {
+            return holders;
+        }
+
         let tasks = self.services_with_image(image).flat_map(|service| self.tasks.of(service.id));
         let ran =
             tasks.filter(|it| (TaskState::Ready..=TaskState::Failed).contains(&it.status.state));
-        let holders = ran.filter(|it| image.is_used_by(&it.spec)).filter_map(|it| it.node);
-        let is_usable =
-            |id: &NodeId| *id != node && self.nodes.get(id).is_some_and(|it| !it.status.lost);
-        Some((image, holders.chain([image.node]).filter(is_usable).collect()))
+        let likely = ran.filter(|it| image.is_used_by(&it.spec)).filter_map(|it| it.node);
+        holders.extend(likely.chain([image.node]).filter(|node| unreported.contains(node)));
+        holders
     }
 }
 
@@ -87,8 +109,8 @@ mod tests {
     use super::*;
     use crate::{
         command::Command,
-        fixtures::{Bench, node_id, service},
-        model::ImageFacts,
+        fixtures::{Bench, new_node, node_id, service},
+        model::{ImageFacts, NodeState, Role},
     };
 
     #[test]
@@ -119,6 +141,14 @@ mod tests {
         assert_eq!((&*shared.image.id, sources), ("sha256:a", [node_id(1)].into()));
         assert_eq!(bench.store.image_for(node_id(1), pinned), None);
         assert_eq!(bench.store.image_for(node_id(2), plain), None);
+
+        // A node is a source for as long as it reports a copy, although it has no task.
+        bench.apply(Command::AddNode(Box::new(new_node(3, Role::Worker)))).unwrap();
+        bench.node_state(3, NodeState::Ready);
+        bench.describe(3, |node| node.shared_images = ["sha256:a".to_owned()].into());
+        let (_, sources) = bench.store.image_for(node_id(2), pinned).unwrap();
+        assert_eq!(sources, [node_id(1), node_id(3)].into());
+
         bench.report(pinned, TaskState::Failed);
         assert_eq!(bench.store.image_for(node_id(2), pinned), None);
     }

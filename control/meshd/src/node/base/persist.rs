@@ -13,6 +13,7 @@ use anyhow::{Context, Result};
 use mesh_control::{
     level::Level,
     model::{GatewayRange, GossipKeys},
+    stream::NeededImages,
 };
 use mesh_executor::{journal::Journal, persist::write_atomic};
 use mesh_types::{
@@ -90,6 +91,9 @@ pub(crate) struct Settings {
     /// manager to ask.
     #[serde(default)]
     pub(crate) removed: bool,
+    /// The shared images that this node keeps, also after a restart without a manager.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) needed_images: NeededImages,
 }
 
 impl Settings {

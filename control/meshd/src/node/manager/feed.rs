@@ -10,7 +10,7 @@ use mesh_control::{
     level::Level,
     model::{ClusterSpec, Role},
     store::{ObjectId, Store},
-    stream::NodeTasks,
+    stream::{NeededImagesFeed, NodeTasks},
     timing::HEARTBEAT,
 };
 use mesh_types::{Encryption, NodeId, Revision, record::Scope, task::TaskSet};
@@ -37,8 +37,17 @@ pub(crate) fn start(
     held: BTreeSet<Scope>,
 ) -> ReceiverStream<NodeUpdate> {
     let (tasks, managers) = (NodeTasks::new(node), Vec::new());
-    let mut feed =
-        Feed { node, revision, held, tasks, level, managers, keys: None, names_revision: None };
+    let mut feed = Feed {
+        node,
+        revision,
+        held,
+        tasks,
+        level,
+        managers,
+        keys: None,
+        names_revision: None,
+        images: NeededImagesFeed::default(),
+    };
     let (updates, stream) = tokio::sync::mpsc::channel(1);
     tokio::spawn(async move {
         let mut revisions = manager.raft.watch();
@@ -83,6 +92,7 @@ struct Feed {
     keys: Option<(ClusterKeys, SharedSpec)>,
     /// The store revision up to which the session's node has been told the cluster's service names.
     names_revision: Option<Revision>,
+    images: NeededImagesFeed,
 }
 
 /// The parts of the cluster's spec that all nodes apply.
@@ -121,6 +131,7 @@ impl Feed {
         let has_same_managers = manager.raft.read(|store: &Store| {
             let history = self.names_revision.and_then(|seen| store.history(seen));
             update.services = ServiceNames::since(store, &mut self.names_revision);
+            update.needed_images = self.images.update(store);
             let is_or_was_manager = |id: NodeId| {
                 store.nodes.get(&id).is_some_and(|node| node.spec.role == Role::Manager)
                     || self.managers.iter().any(|known| known.node == id)

@@ -131,6 +131,7 @@ pub(crate) async fn init(
             private: nat.map(|nat| nat.address),
         }],
         removed: false,
+        needed_images: BTreeMap::new(),
     });
     let first = NewNode {
         id: node,
@@ -271,6 +272,7 @@ pub(crate) async fn join(
         roots: answer.keys.roots,
         managers: answer.managers,
         removed: false,
+        needed_images: BTreeMap::new(),
     });
     let (node, role) = (identity.node, identity.role.name());
     let client = RpcClient::new(ClientTls::member(&identity).map_err(failed)?);

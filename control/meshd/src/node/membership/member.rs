@@ -252,6 +252,7 @@ impl Member {
         let base = NodeDescription {
             keys: keys.held(),
             nat: settings.nat,
+            shared_images: sharing.copies(),
             gossip_port: settings.gossip_port,
             gateway_range,
             ..host_networks::with_routes(
@@ -260,6 +261,7 @@ impl Member {
             )
         };
         let (description, described) = watch::channel(base);
+        tasks.spawn(Arc::clone(&sharing).keep(description.clone()));
         let sinks = WarningSinks {
             name: machine.facts.hostname.clone(),
             own: watch::Sender::default(),

@@ -18,6 +18,7 @@ use mesh_control::{
     level::Level,
     model::{Availability, Cluster, NodeSpec, Role},
     store::{Marks, Store, Survivor},
+    stream::NeededImagesFeed,
 };
 use mesh_server::node_api::{Addresses, InitRequest, RestoreRequest};
 use mesh_types::{NodeId, NodeNumber, Vni};
@@ -213,6 +214,7 @@ impl<'a> Plan<'a> {
                 private: node.description.nat.map(|nat| nat.address),
             }],
             removed: false,
+            needed_images: NeededImagesFeed::default().update(&store).unwrap_or_default(),
         });
         Ok(Prepared { store, identity, settings })
     }

@@ -283,6 +283,7 @@ impl Session {
             data_path_port,
             encryption,
             services,
+            needed_images,
             ..
         } = update;
         if let Some(services) = services {
@@ -306,6 +307,9 @@ impl Session {
             }
             if let Some(ClusterKeys { roots, gossip }) = keys {
                 (new.roots, new.gossip) = (roots, gossip);
+            }
+            if let Some(needed_images) = needed_images {
+                new.needed_images = needed_images;
             }
             if let Some(public) = public {
                 new.set_public(public);

@@ -28,8 +28,8 @@ use tokio::{
     time::{interval, sleep},
 };
 
-use super::shared_images::Sharing;
-use crate::options::Options;
+use super::shared_images::{self, Sharing};
+use crate::{node::base::persist, options::Options};
 
 /// How long to wait for a registry to say whether it has a newer version of an image that this node
 /// already has.
@@ -53,7 +53,7 @@ pub(crate) struct NodeImages {
 
 impl NodeImages {
     /// Opens the image store in the state directory, and protects the images of an earlier daemon's
-    /// tasks from removal. Garbage collection may start only after that.
+    /// tasks and services from removal. Garbage collection may start only after that.
     pub(crate) async fn open(options: &Options) -> Result<Self> {
         let registry = Registry::new(&RegistryConfig {
             mirrors: options.registry_mirrors.0.clone(),
@@ -76,6 +76,10 @@ impl NodeImages {
             anyhow::Ok((store, held))
         };
         let (store, held) = tokio::task::spawn_blocking(open).await??;
+        // A node outside a cluster has no settings.
+        if let Ok(settings) = persist::settings(&options.state_dir) {
+            shared_images::reserve(&store, &settings.needed_images);
+        }
         tokio::spawn(collect(store.clone()));
         Ok(Self {
             store,

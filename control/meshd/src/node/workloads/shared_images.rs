@@ -1,10 +1,10 @@
-//! Sends and receives shared images.
+//! Keeps, sends and receives shared images.
 //!
 //! The sender asks a manager whether the caller's task has that image. The receiver verifies the
-//! image by its id. Each node that has run the image is a source too, so it spreads as a tree.
+//! image by its id. Each node that has the image is a source too, so it spreads as a tree.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::SocketAddr,
     sync::{Arc, Weak},
@@ -16,7 +16,11 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use mesh_control::{model::ImageFacts, store::Store};
+use mesh_control::{
+    model::{ImageFacts, NodeDescription},
+    store::Store,
+    stream::NeededImages,
+};
 use mesh_image::{Credentials, Digest, Image, Reference, Registry, Source};
 use mesh_server::{
     AUDIT,
@@ -65,6 +69,16 @@ pub(crate) fn permit(store: &Store, request: PermitRequest) -> Option<Permit> {
     Some(Permit { id: shared.image.id.clone(), sources })
 }
 
+/// Keeps this node's copies of the `needed` images. Every node does so, because two nodes that
+/// prune at once could each rely on the other's copy.
+pub(super) fn reserve(images: &mesh_image::Store, needed: &NeededImages) {
+    let reserved = needed.iter().filter_map(|(id, service)| {
+        let holder = format!("service {service} or its rollback, and this may be the only copy");
+        Some((id.parse::<Digest>().ok()?, holder))
+    });
+    images.reserve(reserved.collect());
+}
+
 /// A member's end of all transfers.
 #[derive(Debug)]
 pub(crate) struct Sharing {
@@ -102,6 +116,39 @@ impl Sharing {
     ) -> Self {
         let (sending, receiving) = (Turns(Mutex::default()), Turns(Mutex::default()));
         Self { node, client, settings, images, registry, sending, receiving }
+    }
+
+    /// Keeps the images that services need, and reports which of them this node has.
+    pub(crate) async fn keep(self: Arc<Self>, description: watch::Sender<NodeDescription>) {
+        let mut settings = self.settings.clone();
+        let mut changes = self.images.changes();
+        loop {
+            let current = Arc::clone(&settings.borrow_and_update());
+            reserve(&self.images, &current.needed_images);
+
+            let copies = self.copies();
+            description.send_if_modified(|description| {
+                let has_changed = description.shared_images != copies;
+                description.shared_images = copies;
+                has_changed
+            });
+
+            let changed = tokio::select! {
+                changed = settings.changed() => changed,
+                changed = changes.changed() => changed,
+            };
+            if changed.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// The ids of the needed images that this node has.
+    pub(crate) fn copies(&self) -> BTreeSet<String> {
+        let settings = Arc::clone(&self.settings.borrow());
+        let needed = settings.needed_images.keys();
+        let here = needed.filter(|id| id.parse().is_ok_and(|id| self.images.contains(id)));
+        here.take(NodeDescription::SHARED_IMAGES_MAX).cloned().collect()
     }
 
     /// Describes an image that is about to be shared, and keeps it from being collected.

@@ -172,7 +172,8 @@ impl Inner {
     }
 
     /// The compressed layers that may be removed, ordered by their images' last use, oldest first.
-    /// Layers that no registry has are excluded, because they could not be downloaded again.
+    /// Layers that no registry has are excluded, because they could not be downloaded again. So are
+    /// those of reserved images, which must be ready to send while their registry is away.
     fn compressed(&self) -> Vec<Digest> {
         let snapshot = self.snapshot();
         let layers = |manifest: Option<Digest>| match manifest.and_then(|id| self.manifest(id)) {
@@ -183,7 +184,9 @@ impl Inner {
         for (id, record) in &snapshot.state.images {
             let layers = layers(record.manifest).into_iter().map(|layer| layer.digest);
             // A name whose digest is the image's id came from another node, not from a registry.
-            if record.repo_digests.iter().all(|name| name.digest() == Some(*id)) {
+            let is_local = record.repo_digests.iter().all(|name| name.digest() == Some(*id));
+            let is_reserved = self.holds.lock().reserved.contains_key(id);
+            if is_local || is_reserved {
                 local_only.extend(layers);
             } else {
                 downloadable.extend(layers.map(|layer| (record.used, layer)));
@@ -310,5 +313,26 @@ mod tests {
         // image.
         assert_eq!(collect(5), Collected { images: 2, compressed: 1 });
         assert_eq!(names(&store), ["a"]);
+    }
+
+    #[tokio::test]
+    async fn only_force_removes_a_reserved_image() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = store(directory.path(), &[("a", 9), ("b", 9)], Retention::default());
+        let ids = ["a", "b"].map(|name| store.find(name).unwrap().id);
+        store.reserve(ids.map(|id| (id, "service web".to_owned())).into());
+
+        assert_eq!(store.0.collect(|| Ok(true)).unwrap(), Collected::default());
+        assert_eq!(store.uses().len(), 2, "a prune skips what is in use");
+        for name in ["a".to_owned(), ids[0].hex()] {
+            let error = store.remove(&name, false).await.unwrap_err().to_string();
+            assert!(error.ends_with("used by service web"), "{error}");
+        }
+
+        store.remove("a", true).await.unwrap();
+        assert_eq!(names(&store), ["b"]);
+
+        store.reserve([].into());
+        assert_eq!(store.collect().await.unwrap().images, 1);
     }
 }

@@ -26,6 +26,8 @@ pub(super) struct Holds {
     /// The containers, tasks and operations that use each image. The key is the image's id and a
     /// number that identifies the [`Hold`].
     images: BTreeMap<(Digest, u64), Holder>,
+    /// See [`Store::reserve`](super::Store::reserve).
+    pub(super) reserved: BTreeMap<Digest, String>,
     /// When each image was last in use, that is, when a [`Hold`] on it was last dropped.
     /// `take_uses` empties this map.
     released: BTreeMap<Digest, Timestamp>,
@@ -70,15 +72,20 @@ impl Holds {
     }
 
     /// Returns a container, task or operation that uses the image, preferring one that is still
-    /// running.
+    /// running. A reservation counts as a user that has stopped.
     pub(super) fn holder(&self, id: Digest) -> Option<Holder> {
         let holders = self.images.range((id, 0)..=(id, u64::MAX)).map(|(_, holder)| holder);
-        holders.min_by_key(|holder| holder.ended).cloned()
+        let reserved =
+            self.reserved.get(&id).map(|name| Holder { name: name.clone(), ended: true });
+        reserved.iter().chain(holders).min_by_key(|holder| holder.ended).cloned()
     }
 
     pub(super) fn uses(&self) -> BTreeMap<Digest, usize> {
         let mut uses = BTreeMap::new();
         self.images.keys().for_each(|(id, _)| *uses.entry(*id).or_default() += 1);
+        for id in self.reserved.keys() {
+            uses.entry(*id).or_insert(1);
+        }
         uses
     }
 

@@ -31,6 +31,7 @@ use std::{
 
 use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
+use tokio::sync::watch;
 
 pub use self::{
     archive::Saved,
@@ -62,6 +63,8 @@ struct Inner {
     /// The in-memory copy of the store's state. A writer prepares a new copy and then swaps it in,
     /// so readers never wait for the disk.
     current: RwLock<Arc<Snapshot>>,
+    /// Announces each new `current`.
+    changes: watch::Sender<()>,
     /// Serialises changes.
     writer: Mutex<()>,
     holds: Mutex<Holds>,
@@ -174,6 +177,7 @@ impl Store {
             limits,
             retention,
             current: RwLock::new(Arc::new(Snapshot { state, configs })),
+            changes: watch::Sender::default(),
             writer: Mutex::default(),
             holds: Mutex::default(),
             listener: Listener::default(),
@@ -194,13 +198,24 @@ impl Store {
         snapshot.state.get(reference).and_then(|id| self.0.image(&snapshot, id))
     }
 
+    /// Whether the store has this image.
+    pub fn contains(&self, id: Digest) -> bool {
+        self.0.snapshot().state.images.contains_key(&id)
+    }
+
+    /// Wakes whenever an image may have been added or removed.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.0.changes.subscribe()
+    }
+
     /// All images.
     pub fn list(&self) -> Vec<Image> {
         let snapshot = self.0.snapshot();
         snapshot.state.images.keys().filter_map(|id| self.0.image(&snapshot, *id)).collect()
     }
 
-    /// For each image in use, the number of [`Hold`]s that keep it on the node.
+    /// For each image in use, the number of [`Hold`]s that keep it on the node. An image that is
+    /// only [reserved](Self::reserve) has one use.
     pub fn uses(&self) -> BTreeMap<Digest, usize> {
         self.0.holds.lock().uses()
     }
@@ -225,6 +240,14 @@ impl Store {
     pub fn hold_layers(&self, layers: &[PathBuf], holder: &str) -> Vec<Hold> {
         let images = self.list().into_iter().filter(|image| image.layers == layers);
         images.filter_map(|image| self.hold(image.id, holder).ok()).collect()
+    }
+
+    /// Keeps these images and their compressed layers from everything but a forced removal, also
+    /// if they arrive later. Each comes with who needs it, such as `service web`.
+    ///
+    /// This replaces the earlier reservations. Like holds, they are not persisted.
+    pub fn reserve(&self, images: BTreeMap<Digest, String>) {
+        self.0.holds.lock().reserved = images;
     }
 
     /// Marks the image as explicitly wanted by a user, which exempts it from garbage collection.
@@ -291,6 +314,7 @@ impl Inner {
 
     fn publish(&self, next: Snapshot) {
         *self.current.write() = Arc::new(next);
+        self.changes.send_replace(());
     }
 
     fn image(&self, snapshot: &Snapshot, id: Digest) -> Option<Image> {
