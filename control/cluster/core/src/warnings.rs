@@ -22,6 +22,7 @@ pub mod private_only;
 mod remedy;
 mod routes;
 mod services;
+mod shared_images;
 mod text;
 pub mod throttling;
 mod warning;
@@ -96,6 +97,7 @@ pub fn all(store: &Store, own: Option<Own<'_>>, now_ms: u64) -> Vec<Warning> {
     let mut all = of_nodes(store, own);
     all.extend(abandoned::all(store));
     all.extend(copies::without_service(store));
+    all.extend(services.iter().filter_map(|service| shared_images::of(store, service, now_ms)));
     all.extend(services.into_iter().flat_map(|service| of_service(store, service, now_ms)));
     all
 }

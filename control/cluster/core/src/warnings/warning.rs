@@ -75,6 +75,7 @@ kinds! {
     Discovery "discovery" "Traefik bypasses a VIP, or the label mesh.api is ignored.";
     Job "job" "Tasks of a job failed, or cannot run.";
     Templates "templates" "A service of an earlier release does not fill in its templates.";
+    SharedImage "shared_image" "At most one node has a service's shared image.";
     Shim "shim" "The process that supervises a task does not answer.";
     Damaged "damaged" "A node cannot read one of its state files.";
 }
