@@ -30,6 +30,7 @@ use super::{
     find, held_ports, json_case, pinned, random_names,
     request::{Body, Filters, Params, credentials, is_from_meshctl, typed},
     shared::{Shared, read},
+    shared_images,
 };
 
 /// `GET /services`.
@@ -240,7 +241,10 @@ pub(super) async fn update(
         _ => return Err(ApiError::bad_request("unsupported registryAuthFrom value")),
     };
     // With `rollback` the body is ignored.
-    let input = if rollback { None } else { Some(body.value()?) };
+    let mut input = if rollback { None } else { Some(body.value()?) };
+    if let Some(input) = &mut input {
+        shared_images::keep_unless_released(&node_api, &access, &id, &headers, input).await?;
+    }
     let mut still_pinned = None;
     let (id, before, restricted, enforced, joined, command) = read(&node_api, |store| {
         let service = find::service(store, &id)?;

@@ -1,22 +1,29 @@
 //! `/mesh/images`: the images that an admin gave to the cluster, and how services get pinned to
 //! them.
 
-use axum::{Json, extract::State};
+use std::time::Duration;
+
+use axum::{Json, extract::State, http::HeaderMap};
 use mesh_api as api;
 use mesh_control::{command::Command, model::SharedImage, store::Store};
-use mesh_image::{Digest, Reference};
+use mesh_image::{Credentials, Digest, Reference};
 use mesh_types::spec::{Runtime, TaskSpec};
+use serde_json::Value;
+use tokio::time::timeout;
 
 use crate::{
+    access::Access,
     error::ApiError,
-    find,
+    find, json_case,
     node_api::Question,
-    request::Params,
+    request::{Params, credentials},
     shared::{Shared, manager, read},
 };
 
 /// The longest name of an operating system or an architecture that is stored.
 const PLATFORM_MAX: usize = 64;
+/// How long an update waits to hear whether a registry has a tag.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Finds the shared image that a name stands for: by its digest if it has one, else by its tag.
 pub(crate) fn lookup<'a>(store: &'a Store, name: &Reference) -> Option<&'a SharedImage> {
@@ -36,6 +43,49 @@ pub(crate) fn pin(store: &Store, task: &mut TaskSpec) {
     {
         (task.image, task.container.shared_image) = (name.pinned(id).to_string(), true);
     }
+}
+
+/// Keeps a service on its shared image if the update `input` names the same tag without a digest,
+/// and nothing else gives that tag. Docker's CLI drops the digest when the registry is silent,
+/// which would leave an imported service without a source for its image.
+pub(super) async fn keep_unless_released(
+    node_api: &Shared,
+    access: &Access,
+    service: &str,
+    headers: &HeaderMap,
+    input: &mut Value,
+) -> Result<(), ApiError> {
+    json_case::normalize_case::<api::ServiceSpec>(input);
+    let Some(image) = input.pointer_mut("/TaskTemplate/ContainerSpec/Image") else { return Ok(()) };
+    let Ok(wanted) = image.as_str().unwrap_or_default().parse::<Reference>() else { return Ok(()) };
+
+    let current = read(node_api, |store| {
+        let service = find::service(store, service)?;
+        access.check_service(service)?;
+        let task = &service.spec.task;
+        let would_lose = is_copy_of(task, &wanted) && lookup(store, &wanted).is_none();
+        Ok::<_, ApiError>(would_lose.then(|| task.clone()))
+    })??;
+    let Some(current) = current else { return Ok(()) };
+
+    let mut login = credentials(headers)?;
+    if login == Credentials::Anonymous
+        && let Some(stored) = &current.container.registry_auth
+    {
+        login = Credentials::from_header(stored.0.as_bytes()).unwrap_or(Credentials::Anonymous);
+    }
+
+    let answer = timeout(REGISTRY_TIMEOUT, node_api.registry().resolve(&wanted, &login)).await;
+    if !matches!(answer, Ok(Ok(_))) {
+        *image = current.image.into();
+    }
+    Ok(())
+}
+
+/// Whether a task runs a shared image under `tag`, which has no digest.
+fn is_copy_of(task: &TaskSpec, tag: &Reference) -> bool {
+    let own = task.image.parse::<Reference>().ok().and_then(|name| name.tagged());
+    task.container.shared_image && own.as_ref() == Some(tag)
 }
 
 fn to_api(store: &Store, shared: &SharedImage) -> api::SharedImage {
@@ -106,4 +156,34 @@ pub(super) async fn unshare(
     }
     let done = node_api.propose(Command::UnshareImage { name: name.to_string() }).await;
     done.map(drop).map_err(ApiError::without_grpc)
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_control::model::ImageFacts;
+    use mesh_types::{NodeId, spec::Platform};
+
+    use super::*;
+
+    #[test]
+    fn an_imported_copy_serves_its_service_and_leaves_the_tag_to_the_registry() {
+        let id = Digest::of(b"copy");
+        let platform = Platform { architecture: "amd64".into(), os: "linux".into() };
+        let image = ImageFacts { id: id.to_string(), platform };
+        let shared = SharedImage { name: "own:imported".into(), image, node: NodeId::from_bits(1) };
+        let mut store = Store::default();
+        store.shared_images.push(shared);
+
+        let image = format!("own:1@{id}");
+        let mut task = TaskSpec { image, runtime: Runtime::Oci, ..TaskSpec::default() };
+        pin(&store, &mut task);
+        assert!(task.container.shared_image);
+
+        let release = format!("own:1@{}", Digest::of(b"release"));
+        for (name, is_copy) in [("own:1", true), ("own:2", false), (release.as_str(), false)] {
+            let name: Reference = name.parse().unwrap();
+            assert_eq!(lookup(&store, &name), None);
+            assert_eq!(is_copy_of(&task, &name), is_copy, "{name}");
+        }
+    }
 }
