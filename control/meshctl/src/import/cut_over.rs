@@ -202,10 +202,17 @@ async fn share(mesh: &Inventory, service: &Service, reports: &Reports) -> Result
     let Some((node, image)) = all.min_by_key(|(node, _)| !service.nodes.contains(*node)) else {
         return Ok(None);
     };
-    let (name, node) = (escape(&service.shared_name()), mesh.nodes.get(node).map_or("", id));
+
+    // Sharing the service's own tag would hide the registry's later releases. A pinned name finds
+    // a shared image by repository and id, so the service still shows its tag.
+    let own_name = service.shared_name();
+    let (repository, tag) = crate::image::split(&own_name);
+    let name = escape(&format!("{repository}:imported"));
+
+    let node = mesh.nodes.get(node).map_or("", id);
     let path = format!("/mesh/images/share?name={name}&node={node}&image={}", escape(image));
-    let SharedImage { name, id, .. } = mesh.client.post(&path, NO_BODY).await?;
-    Ok(Some(format!("{name}@{id}")))
+    let SharedImage { id, .. } = mesh.client.post(&path, NO_BODY).await?;
+    Ok(Some(format!("{repository}:{tag}@{id}")))
 }
 
 async fn start(
