@@ -127,7 +127,8 @@ fn a_changed_secret_is_rotated(c: &Cluster) -> Result<()> {
     ensure!(deploy("three", "")?.ok()?.contains("up to date"));
     deploy("two", "")?.refused(&["--rotate"])?;
     let names = c.meshctl("m1", "secret ls --format {{.Name}}")?.ok()?;
-    ensure!(names == "keys_key.v2\nkeys_key.v3", "{names}");
+    // No task has run, so any version may be the only good one.
+    ensure!(names == "keys_key\nkeys_key.v2\nkeys_key.v3", "{names}");
     c.meshctl("m1", "service rollback --detach keys_api")?.ok()?;
     ensure!(deploy("two", "--rotate")?.ok()?.contains("up to date"));
     c.meshctl("m1", "stack rm keys")?.ok().map(drop)

@@ -21,7 +21,8 @@ group!("secrets": a_secret_is_where_it_should_be_and_nowhere_else, a_stack_is_de
     a_stack_is_the_same_to_both_clients, services_wait_for_their_dependencies,
     a_task_restarts_with_its_secrets,
     a_large_config_crosses_a_slow_link, meshctl_has_the_same_verbs,
-    only_tasks_with_secrets_wait_for_a_manager, a_driver_gives_the_value);
+    only_tasks_with_secrets_wait_for_a_manager, a_driver_gives_the_value,
+    failed_rotations_keep_the_last_good_version);
 
 const SECRET: &str = "hunter2-on-no-disk";
 
@@ -537,4 +538,33 @@ fn only_tasks_with_secrets_wait_for_a_manager(c: &Cluster) -> Result<()> {
         ensure!(seen == SECRET, "{seen}");
         Ok(())
     })
+}
+
+/// The only task stops before its successor fails, so nothing refers to the good version any more.
+fn failed_rotations_keep_the_last_good_version(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let deploy = |value: &str| -> Result<CommandResult> {
+        let dir = Scratch::new("key", value)?;
+        let text = format!(
+            "services: {{api: {{image: busybox, secrets: [key], stop_grace_period: 1s, \
+             command: [sh, -c, 'grep good /run/secrets/key && sleep 1d'], \
+             deploy: {{update_config: {{monitor: 2s}}}}}}}}\n\
+             secrets: {{key: {{file: {}/key}}}}",
+            dir.0.display()
+        );
+        with_stdin(c, "meshctl", "stack deploy --rotate -c - turn", &text)
+    };
+    let list = "secret ls --filter name=turn_key --format {{.Name}}";
+
+    deploy("good")?.ok()?;
+    deploy("bad")?.refused(&["paused"])?;
+    deploy("worse")?.refused(&["paused", "Keeping secret turn_key,"])?;
+    let names = c.meshctl("m1", list)?.ok()?;
+    ensure!(names == "turn_key\nturn_key.v2\nturn_key.v3", "{names}");
+
+    deploy("good")?.ok()?;
+    deploy("good too")?.ok()?;
+    let names = c.meshctl("m1", list)?.ok()?;
+    ensure!(names == "turn_key\nturn_key.v4", "{names}");
+    c.meshctl("m1", "stack rm turn")?.ok().map(drop)
 }

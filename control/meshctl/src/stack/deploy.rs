@@ -21,7 +21,7 @@ use super::{
     prune::prune,
     resolve_image::{ImageArgs, pin},
     spec::{Stack, stack},
-    versions::Versions,
+    versions::{Usage, Versions},
 };
 use crate::{
     client::{Client, escape, is_final, is_missing},
@@ -151,6 +151,12 @@ async fn apply_all(
     applied: &mut Vec<String>,
 ) -> Result<Vec<(String, Goal)>> {
     let mut ids = external_secrets_and_configs(client, &desired).await?;
+    let before_rotation = if args.rotate {
+        Some(Usage::of_stack(client, &args.stack, &existing).await?)
+    } else {
+        None
+    };
+
     // Apply secrets and configs before pruning services. A secret or config is immutable, so new
     // content may abort the deployment. That must happen before any service is removed.
     let mut in_use = Vec::new();
@@ -223,10 +229,10 @@ async fn apply_all(
             to_wait_for.push((name, goal));
         }
     }
-    if args.rotate {
-        let services: Vec<Service> = client.get("/services").await?;
+    if let Some(before) = before_rotation {
+        let after = Usage::of_cluster(client).await?;
         for (versions, current) in in_use {
-            versions.remove_unused(client, &current, &services).await?;
+            versions.remove_unused(client, &current, &before, &after).await?;
         }
     }
     Ok(to_wait_for)

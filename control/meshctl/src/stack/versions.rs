@@ -3,14 +3,18 @@
 //! The first version has the plain name. Later ones are `NAME.v2` and so on, and have the name in a
 //! label. The number only counts, so that nothing about the content can be learnt from it.
 
+mod usage;
+
 use anyhow::{Result, bail};
 use mesh_api::{ErrorCause, Secret, SecretCreated, SecretSpec, Service, ServiceSpec};
 use mesh_types::error_chain;
 
+pub(super) use self::usage::Usage;
+use self::usage::refers;
 use super::deployed::NAMESPACE;
 use crate::{
     client::{Client, cause_of, escape, filter_query, is_missing},
-    output::{print_line, warning},
+    output::{note, print_line, warning},
     secret::Kind,
 };
 
@@ -112,22 +116,33 @@ impl<'a> Versions<'a> {
         }
     }
 
-    /// Removes the stack's versions besides `current` that no service uses or could roll back to.
+    /// Removes the stack's versions besides `current` that nothing needs `after` a deployment.
+    /// All stay unless the services worked `before` it, because any may be the last good one.
     pub(super) async fn remove_unused(
         &self,
         client: &Client,
         current: &str,
-        services: &[Service],
+        before: &Usage,
+        after: &Usage,
     ) -> Result<()> {
-        let specs = || services.iter().flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
-        for (_, old) in &self.stored {
+        let versions = Vec::from_iter(self.stored.iter().map(|(_, version)| version));
+        let doubt = before.doubt(&versions);
+
+        for old in versions {
             let (noun, name) = (self.kind.as_str(), &old.spec.name);
             let is_own = old.spec.labels.get(NAMESPACE) == self.desired.labels.get(NAMESPACE);
-            if is_own && name != current && !specs().any(|spec| refers(spec, old)) {
-                print_line(format!("Removing {noun} {name}"))?;
-                if let Err(err) = client.delete(&format!("{}/{}", self.kind.path(), old.id)).await {
-                    warning(format!("{noun} {name} stays: {}", error_chain(&err)));
-                }
+            if !is_own || name == current || is_used(old, &before.services) || after.needs(old) {
+                continue;
+            }
+
+            if let Some(doubt) = &doubt {
+                note(format!("Keeping {noun} {name}, which may be the last good one: {doubt}"));
+                continue;
+            }
+
+            print_line(format!("Removing {noun} {name}"))?;
+            if let Err(err) = client.delete(&format!("{}/{}", self.kind.path(), old.id)).await {
+                warning(format!("{noun} {name} stays: {}", error_chain(&err)));
             }
         }
         Ok(())
@@ -136,12 +151,4 @@ impl<'a> Versions<'a> {
 
 fn is_used(stored: &Secret, services: &[Service]) -> bool {
     services.iter().any(|service| refers(&service.spec, stored))
-}
-
-/// Whether a service's spec uses a secret or config.
-fn refers(spec: &serde_json::Value, stored: &Secret) -> bool {
-    [("Secrets", "SecretID"), ("Configs", "ConfigID")].into_iter().any(|(list, key)| {
-        let list = spec["TaskTemplate"]["ContainerSpec"][list].as_array();
-        list.into_iter().flatten().any(|used| used[key] == *stored.id)
-    })
 }
