@@ -185,10 +185,11 @@ pub(super) async fn remove(
 }
 
 /// Whether the secret or config is still needed only because running service updates might roll
-/// back to it.
+/// back to it, or have yet to replace its tasks.
 fn will_be_released(store: &Store, id: SecretId) -> bool {
-    let mut held = store.may_return_to(id).peekable();
+    let mut held = store.may_return_to(id).chain(store.still_running_with(id)).peekable();
     held.peek().is_some()
-        && held.all(|(_, state)| state == UpdateState::Updating)
+        && held
+            .all(|(_, state)| matches!(state, UpdateState::Updating | UpdateState::RollbackStarted))
         && store.users_of(id).next().is_none()
 }

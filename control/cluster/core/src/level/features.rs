@@ -55,6 +55,11 @@ impl Level {
         self >= Self(4)
     }
 
+    /// Whether a secret or config stays while an unfinished update has left tasks that use it.
+    pub(crate) fn keeps_secrets_of_tasks(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether the label `mesh.vip` takes effect.
     pub(crate) fn fixes_vips(self) -> bool {
         self >= Self(4)

@@ -4,7 +4,8 @@
 use mesh_types::{
     Revision, SecretId,
     secret::{SECRETS_BYTES_MAX, SecretKind, SecretRef},
-    spec::{Labels, ServiceSpec},
+    spec::{Labels, TaskSpec},
+    task::TaskState,
 };
 
 use super::{ApplyContext, Store};
@@ -59,8 +60,8 @@ impl Store {
         Ok(Outcome::Done)
     }
 
-    /// Removes a secret or config, unless a service uses it or may roll back to it. Tasks of an
-    /// older spec do not block the removal, because they already have the data.
+    /// Removes a secret or config, unless a service uses it, may roll back to it, or still runs
+    /// with it.
     pub(super) fn remove_secret(&mut self, id: SecretId) -> Result<Outcome, Rejection> {
         let secret = self.payloads.get(&id).ok_or_else(|| not_found(id))?;
         let (kind, name) = (secret.kind.name(), &secret.spec.name);
@@ -80,13 +81,22 @@ impl Store {
                  {state})"
             )));
         }
+        if self.level.keeps_secrets_of_tasks()
+            && let Some((service, state)) = self.still_running_with(id).next()
+        {
+            let (service, state) = (&service.spec.name, state.name());
+            return Err(Rejection::Invalid(format!(
+                "{kind} '{name}' is in use by tasks of service {service} that its update has not \
+                 replaced: remove it once the update is completed (it is {state})"
+            )));
+        }
         self.payloads.remove(&id);
         Ok(Outcome::Done)
     }
 
     /// The services that refer to a secret or config.
     pub fn users_of(&self, id: SecretId) -> impl Iterator<Item = &Service> {
-        self.services.values().filter(move |service| refers(&service.spec, id))
+        self.services.values().filter(move |service| refers(&service.spec.task, id))
     }
 
     /// The services that may still roll back to a spec that uses this secret or config, because
@@ -94,9 +104,25 @@ impl Store {
     pub fn may_return_to(&self, id: SecretId) -> impl Iterator<Item = (&Service, UpdateState)> {
         self.services.values().filter_map(move |service| {
             let state = service.update.as_ref()?.state;
-            let unfinished = matches!(state, UpdateState::Updating | UpdateState::Paused);
-            let before = service.previous_spec.as_ref()?;
-            (unfinished && refers(before, id)).then_some((service, state))
+            refers(&service.pending_way_back()?.task, id).then_some((service, state))
+        })
+    }
+
+    /// The services whose unfinished update or rollback has yet to replace a task that uses this
+    /// secret or config. Such a task may be older than the previous spec. Each service comes with
+    /// the state of its update.
+    pub fn still_running_with(
+        &self,
+        id: SecretId,
+    ) -> impl Iterator<Item = (&Service, UpdateState)> {
+        self.services.values().filter_map(move |service| {
+            let update = service.update.as_ref().filter(|update| update.completed_ms.is_none())?;
+            let is_used = self.tasks.of(service.id).any(|task| {
+                task.desired <= TaskState::Running
+                    && !task.status.state.is_final()
+                    && refers(&task.spec, id)
+            });
+            is_used.then_some((service, update.state))
         })
     }
 
@@ -130,8 +156,8 @@ impl Store {
     }
 }
 
-fn refers(spec: &ServiceSpec, id: SecretId) -> bool {
-    spec.task.container.payloads.iter().any(|wanted| wanted.id == id)
+fn refers(spec: &TaskSpec, id: SecretId) -> bool {
+    spec.container.payloads.iter().any(|wanted| wanted.id == id)
 }
 
 fn not_found(id: SecretId) -> Rejection {
@@ -281,5 +307,33 @@ mod tests {
         let version = bench.version(web);
         let back = error_text(bench.apply(Command::RollBackService { id: web, version }));
         assert_eq!(back, "config not found: conf");
+    }
+
+    #[test]
+    fn tasks_hold_their_secrets_and_configs_through_two_unfinished_updates() {
+        for name in ["key", "conf"] {
+            let mut bench = Bench::with_current_nodes(1);
+            create(&mut bench, 1, name).unwrap();
+            let good = reference_to(&bench, 1);
+            let web = create_service(&mut bench, 1, vec![good]).unwrap();
+            bench.run();
+
+            for number in [2, 3] {
+                create(&mut bench, number, &format!("{name}{number}")).unwrap();
+                let next = vec![reference_to(&bench, number)];
+                bench.update_service(web, |spec| spec.task.container.payloads = next).unwrap();
+            }
+            let used = error_text(bench.apply(Command::RemovePayload { id: id(1) }));
+            assert!(used.contains("in use by tasks of service s1"), "{used}");
+
+            // Beside older managers, the store must decide as they do.
+            let mut mixed = bench.store.clone();
+            mixed.level = crate::level::Level::FIRST;
+            mixed.remove_secret(id(1)).unwrap();
+
+            bench.now_ms += 10_000;
+            bench.run();
+            bench.apply(Command::RemovePayload { id: id(1) }).unwrap();
+        }
     }
 }

@@ -479,6 +479,15 @@ impl Service {
         self.update_failures.clear();
     }
 
+    /// The previous spec, while an update that is running or paused may still roll back to it.
+    #[must_use]
+    pub fn pending_way_back(&self) -> Option<&ServiceSpec> {
+        match self.update.as_ref()?.state {
+            UpdateState::Updating | UpdateState::Paused => self.previous_spec.as_deref(),
+            _ => None,
+        }
+    }
+
     fn conclude(&mut self, at: ApplyContext, state: UpdateState, message: String) {
         let Some(update) = &mut self.update else { return };
         update.state = state;
