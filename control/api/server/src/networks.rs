@@ -306,6 +306,12 @@ fn will_be_released(store: &Store, id: NetworkId) -> bool {
     remaining.peek().is_some() && remaining.all(will_end) && !store.services.values().any(joins)
 }
 
+/// Whether an unfinished update could not be rolled back without this network.
+fn is_needed_for_rollback(store: &Store, id: NetworkId) -> bool {
+    let mut specs = store.services.values().filter_map(Service::pending_way_back);
+    specs.any(|spec| spec.networks.iter().any(|to| to.network == id))
+}
+
 /// `POST /networks/prune`: removes the unused networks. A network that comes into use meanwhile is
 /// kept. Only a manager removes overlays.
 pub(super) async fn prune(
@@ -339,6 +345,7 @@ pub(super) async fn prune(
         let networks = store.networks.values().filter(|network| {
             !network.spec.ingress
                 && !used(store, network.id)
+                && !is_needed_for_rollback(store, network.id)
                 && is_selected(&network.spec, network.meta.created_ms)
         });
         networks.map(|network| (network.id, network.spec.name.clone())).collect()

@@ -167,3 +167,22 @@ async fn both_families_are_shown() {
         assert!(ipv6.ends_with(ends), "{ipv6}");
     }
 }
+
+#[tokio::test]
+async fn a_prune_keeps_the_network_that_an_update_may_roll_back_to() {
+    let server = Server::manager("way-back").await;
+    // Without the leader's rounds no task holds the network, and the update never completes.
+    server.tasks[1].abort();
+    let network = json!({"Name": "app", "Driver": "overlay"});
+    assert_eq!(server.post("/networks/create", network).await.0, 201);
+    let mut spec = web("web");
+    spec["TaskTemplate"]["Networks"] = json!([{"Target": "app"}]);
+    assert_eq!(server.post("/services/create", spec).await.0, 201);
+
+    let (_, service) = server.get("/services/web").await;
+    let update = format!("/services/web/update?version={}", service["Version"]["Index"]);
+    assert_eq!(server.post(&update, web("web")).await.0, 200);
+
+    assert_eq!(server.post("/networks/prune", json!({})).await.0, 200);
+    assert_eq!(server.get("/networks/app").await.0, 200);
+}
