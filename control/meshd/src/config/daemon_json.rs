@@ -1,10 +1,12 @@
 //! Translates Docker's `daemon.json` into a configuration file for meshd.
 
+mod read;
+
 use std::{fmt::Write as _, fs, path::Path};
 
 use mesh_image::ProxyUrl;
 use mesh_types::{container::LogDriver, spec::Labels};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::{BYTES_MAX, ConfigErrors, parse};
 
@@ -41,6 +43,15 @@ const ADVICE: &[(&str, &str)] = &[
     ("icc", "use `network create --opt com.docker.network.bridge.enable_icc=false`"),
 ];
 
+/// The keys whose values are lists of strings, each with our option.
+const LISTS: &[(&str, &str)] = &[
+    ("registry-mirrors", "registry_mirrors"),
+    ("insecure-registries", "insecure_registries"),
+    ("labels", "engine_labels"),
+    ("cdi-spec-dirs", "cdi_spec_dirs"),
+    ("node-generic-resources", "generic_resources"),
+];
+
 /// Reads and translates a file.
 ///
 /// # Errors
@@ -52,13 +63,13 @@ pub fn import(path: &Path) -> Result<Imported, ConfigErrors> {
     if size > BYTES_MAX {
         return Err(import_error(format!("{size} bytes is too large for a configuration file")));
     }
-    let text = fs::read_to_string(path).map_err(|error| import_error(error.to_string()))?;
+    let bytes = fs::read(path).map_err(|error| import_error(error.to_string()))?;
     let name = path.display().to_string();
-    translate(&text, &name).map_err(|error| import_error(error.to_string()))
+    translate(bytes, &name).map_err(|error| import_error(error.to_string()))
 }
 
-fn translate(json: &str, name: &str) -> serde_json::Result<Imported> {
-    let mut input: Map<String, Value> = serde_json::from_str(json)?;
+fn translate(json: impl AsRef<[u8]>, name: &str) -> serde_json::Result<Imported> {
+    let mut input = read::settings(json.as_ref())?;
     let mut imported = Imported { text: format!("# From {name}.\n"), left_out: Vec::new() };
     imported.log_driver(input.remove("log-driver"), input.remove("log-opts"));
     if let Some(pools) = input.remove("default-address-pools") {
@@ -68,9 +79,15 @@ fn translate(json: &str, name: &str) -> serde_json::Result<Imported> {
         imported.proxies(&proxies);
     }
     for (key, value) in input {
-        match translate_key(&key, &value) {
-            Ok((option, value)) => imported.set(&key, option, &value),
-            Err(why) => imported.left_out.push(format!("`{key}`: {why}")),
+        if let Some((_, option)) = LISTS.iter().find(|(known, _)| *known == key) {
+            imported.list(&key, option, &value);
+        } else if key == "default-ulimits" {
+            imported.ulimits(&key, &value);
+        } else {
+            match translate_key(&key, &value) {
+                Ok((option, value)) => imported.set(&key, option, &value),
+                Err(why) => imported.left_out.push(format!("`{key}`: {why}")),
+            }
         }
     }
     Ok(imported)
@@ -79,19 +96,13 @@ fn translate(json: &str, name: &str) -> serde_json::Result<Imported> {
 /// Translates one of Docker's keys into the name of our option and its value in TOML.
 fn translate_key(key: &str, value: &Value) -> Result<(&'static str, String), String> {
     let text = || value.as_str().map(quoted).ok_or_else(|| "must be a string".to_owned());
-    let list = || {
-        let items = value.as_array().ok_or_else(|| "must be a list".to_owned())?;
-        let items: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
-        items.ok_or_else(|| "must be a list of strings".to_owned())
-    };
     Ok(match key {
-        "registry-mirrors" => ("registry_mirrors", quoted(&list()?.join(","))),
-        "insecure-registries" => ("insecure_registries", quoted(&list()?.join(","))),
-        "labels" => ("engine_labels", quoted(&list()?.join(","))),
-        "cdi-spec-dirs" => ("cdi_spec_dirs", quoted(&list()?.join(","))),
-        "node-generic-resources" => ("generic_resources", quoted(&list()?.join(","))),
         "group" => ("socket_group", text()?),
-        "metrics-addr" => ("metrics_addr", text()?),
+        "metrics-addr" => match value.as_str().and_then(|address| address.split_once(':')) {
+            Some(("", port)) => ("metrics_addr", quoted(&format!("0.0.0.0:{port}"))),
+            Some(("localhost", port)) => ("metrics_addr", quoted(&format!("127.0.0.1:{port}"))),
+            _ => ("metrics_addr", text()?),
+        },
         "swarm-default-advertise-addr" => ("advertise_addr", text()?),
         // Use a subdirectory of Docker's data root, so that mesh's state is on the same disk but
         // does not mix with Docker's files.
@@ -101,13 +112,18 @@ fn translate_key(key: &str, value: &Value) -> Result<(&'static str, String), Str
         }
         "debug" if value == true => ("log", quoted("debug")),
         "debug" => return Err("not needed".to_owned()),
-        "log-level" => ("log", text()?.replace("fatal", "error")),
+        "log-level" => match value.as_str().map(str::to_lowercase).as_deref() {
+            Some("panic" | "fatal") => ("log", quoted("error")),
+            Some("warning") => ("log", quoted("warn")),
+            Some(level @ ("error" | "warn" | "info" | "debug" | "trace")) => ("log", quoted(level)),
+            // Our filter would take any other word for a module, and log nothing else.
+            _ => return Err("must be trace, debug, info, warn, error, fatal or panic".to_owned()),
+        },
         "log-format" => ("log_format", text()?),
-        "hosts" => match list()?.as_slice() {
+        "hosts" => match strings(value)?.as_slice() {
             [host] if host.starts_with("unix://") => ("socket", quoted(&host["unix://".len()..])),
             _ => return Err("set `socket` for one unix socket, and `api_addr` for TCP".to_owned()),
         },
-        "default-ulimits" => ("default_ulimits", quoted(&ulimits(value)?)),
         _ => {
             let known = ADVICE.iter().find(|(known, _)| *known == key);
             return Err(known.map_or("mesh has no equivalent", |(_, why)| why).to_owned());
@@ -115,28 +131,62 @@ fn translate_key(key: &str, value: &Value) -> Result<(&'static str, String), Str
     })
 }
 
-fn ulimits(value: &Value) -> Result<String, String> {
-    let limits = value.as_object().ok_or_else(|| "must be an object".to_owned())?;
-    // Docker reads a missing limit as 0.
-    let format_limit = |(name, limit): (&String, &Value)| {
-        let [soft, hard] = ["Soft", "Hard"].map(|key| limit[key].as_i64().unwrap_or(0));
-        format!("{name}={soft}:{hard}")
-    };
-    Ok(limits.iter().map(format_limit).collect::<Vec<_>>().join(","))
+fn strings(value: &Value) -> Result<Vec<&str>, &'static str> {
+    let items = value.as_array().ok_or("must be a list")?;
+    items.iter().map(|item| item.as_str().ok_or("must be a list of strings")).collect()
 }
 
 impl Imported {
+    fn list(&mut self, key: &str, option: &str, input: &Value) {
+        match strings(input) {
+            Ok(items) => self.set_items(key, option, items),
+            Err(why) => self.left_out.push(format!("`{key}`: {why}")),
+        }
+    }
+
+    fn ulimits(&mut self, key: &str, input: &Value) {
+        let Some(input) = input.as_object() else {
+            return self.left_out.push(format!("`{key}`: must be an object"));
+        };
+
+        let mut limits = Vec::new();
+        for (name, entry) in input {
+            match read::ulimit(name, entry) {
+                Some(limit) => limits.push(limit),
+                None => self.left_out.push(format!(
+                    "`{key}`: `{name}`: must have one Name, and one whole number each for Soft \
+                     and Hard"
+                )),
+            }
+        }
+
+        if !limits.is_empty() {
+            self.set_items(key, "default_ulimits", limits.iter().map(String::as_str).collect());
+        }
+    }
+
     /// Translates Docker's address pools into pools for local networks. They also become the pools
     /// for overlays if they all have the same subnet size, which overlays require.
     fn pools(&mut self, input: &Value) {
         let key = "default-address-pools";
-        let pool = |pool: &Value| Some((pool["base"].as_str()?.to_owned(), pool["size"].as_u64()?));
-        let pools = input.as_array().and_then(|pools| pools.iter().map(pool).collect());
-        let Some(pools): Option<Vec<(String, u64)>> = pools else {
+        let pools: Option<Vec<_>> =
+            input.as_array().and_then(|pools| pools.iter().map(read::pool).collect());
+        let Some(mut pools) = pools else {
             return self
                 .left_out
                 .push(format!("`{key}`: must be a list of pools with base and size"));
         };
+
+        pools.retain(|(base, size)| {
+            if base.is_ipv6() {
+                self.left_out.push(format!(
+                    "`{key}`: {base}: pools are for IPv4: use `network create --ipv6 --subnet`"
+                ));
+                return false;
+            }
+            self.accepts(key, "local_addr_pools", &quoted(&format!("{base}:{size}")))
+        });
+
         let Some((_, size)) = pools.first() else { return };
         let local = Vec::from_iter(pools.iter().map(|(base, size)| format!("{base}:{size}")));
         self.set(key, "local_addr_pools", &quoted(&local.join(",")));
@@ -146,9 +196,12 @@ impl Imported {
                  set `default_addr_pool` and `default_addr_pool_mask_length`"
             ));
         }
-        let bases: Vec<&str> = pools.iter().map(|(base, _)| base.as_str()).collect();
-        self.set(key, "default_addr_pool", &quoted(&bases.join(",")));
-        self.set(key, "default_addr_pool_mask_length", &size.to_string());
+
+        if self.accepts(key, "default_addr_pool_mask_length", &size.to_string()) {
+            let bases = Vec::from_iter(pools.iter().map(|(base, _)| base.to_string()));
+            self.set(key, "default_addr_pool", &quoted(&bases.join(",")));
+            self.set(key, "default_addr_pool_mask_length", &size.to_string());
+        }
     }
 
     /// Translates the proxies. Messages never quote a proxy's URL, which may contain a password.
@@ -156,7 +209,7 @@ impl Imported {
         let Some(input) = input.as_object() else {
             return self.left_out.push("`proxies`: must be an object".to_owned());
         };
-        for (key, value) in input {
+        for (key, value) in input.iter().filter(|(_, value)| read::is_set(value)) {
             let checked = match (key.as_str(), value.as_str()) {
                 ("http-proxy" | "https-proxy", Some(url)) => ProxyUrl::from(url).check(),
                 ("no-proxy", Some(_)) => Ok(()),
@@ -173,18 +226,38 @@ impl Imported {
     /// Adds `option = value` to the generated configuration if meshd would accept it. Otherwise
     /// reports Docker's `key` as not translated.
     fn set(&mut self, key: &str, option: &str, value: &str) {
-        let line = format!("{option} = {value}\n");
         if self.text.contains(&format!("\n{option} = ")) {
             return self.left_out.push(format!("`{key}`: another key has set `{option}`"));
         }
-        match parse(&line, "") {
-            Ok(_) => self.text.push_str(&line),
-            Err(why) => {
-                let why = why.to_string();
-                let why = why.rsplit_once("`: ").map_or(&*why, |(_, why)| why);
-                self.left_out.push(format!("`{key}`: {why}"));
-            }
+        if self.accepts(key, option, value) {
+            let _ = writeln!(self.text, "{option} = {value}");
         }
+    }
+
+    /// Like [`Self::set`] for a list. An unusable item is left out, and the rest are kept.
+    fn set_items(&mut self, key: &str, option: &str, mut items: Vec<&str>) {
+        let was_empty = items.is_empty();
+        items.retain(|item| {
+            if item.contains(',') {
+                self.left_out.push(format!("`{key}`: `{item}`: write it without a comma"));
+                return false;
+            }
+            self.accepts(key, option, &quoted(item))
+        });
+
+        if was_empty || !items.is_empty() {
+            self.set(key, option, &quoted(&items.join(",")));
+        }
+    }
+
+    /// Whether meshd would accept `option = value`. If not, reports why under Docker's `key`.
+    fn accepts(&mut self, key: &str, option: &str, value: &str) -> bool {
+        let Err(why) = parse(&format!("{option} = {value}\n"), "") else { return true };
+
+        let why = why.to_string();
+        let why = why.rsplit_once("`: ").map_or(&*why, |(_, why)| why);
+        self.left_out.push(format!("`{key}`: {why}"));
+        false
     }
 
     /// Translates the log driver. An unsupported log option is left out, and the rest are kept.
@@ -302,10 +375,11 @@ log_opts = "labels=a,b,max-file=3,max-size=10m"
             ),
             (r#"[{"base": "10.1.0.0/16"}]"#, "base and size"),
             (r#""10.1.0.0/16""#, "base and size"),
-            (r#"[{"base": "10.1.0.9/16", "size": 24}]"#, "it should be 10.1.0.0/16"),
+            (r#"[{"base": "10.1.0.0/16", "size": 8}]"#, "must fit in the range"),
+            (r#"[{"base": "10.1.0.0/16", "size": 30}]"#, "30"),
         ] {
             let imported =
-                translate(&format!(r#"{{"default-address-pools": {pools}}}"#), "d").unwrap();
+                translate(format!(r#"{{"default-address-pools": {pools}}}"#), "d").unwrap();
             assert!(
                 imported.left_out.concat().contains(message),
                 "{pools}: {:?}",
@@ -337,5 +411,68 @@ log_opts = "labels=a,b,max-file=3,max-size=10m"
         assert_eq!(imported.text, "# From d.\n");
         assert!(imported.left_out.last().unwrap().contains("there is no log driver `splunk`"));
         assert!(translate("[]", "d").is_err());
+    }
+
+    #[test]
+    fn a_byte_order_mark_names_the_encoding() {
+        let text = "\u{feff}{\"group\": \"staff\"}\r\n";
+        let little = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+        let big = Vec::from_iter(text.encode_utf16().flat_map(u16::to_be_bytes));
+        for bytes in [text.as_bytes(), little.as_slice(), big.as_slice()] {
+            assert!(translate(bytes, "d").unwrap().text.ends_with("socket_group = \"staff\"\n"));
+        }
+        assert!(translate(b"\xff\xfe{", "d").is_err());
+    }
+
+    #[test]
+    fn what_dockerd_reads_alike_is_translated_alike() {
+        for (odd, plain) in [
+            ("", "{}"),
+            ("\u{feff} \r\n", "{}"),
+            ("null", "{}"),
+            (r#"{"data-root": "", "labels": null, "log-driver": ""}"#, "{}"),
+            (r#"{"log-level": "panic"}"#, r#"{"log-level": "error"}"#),
+            (r#"{"metrics-addr": ":9323"}"#, r#"{"metrics-addr": "0.0.0.0:9323"}"#),
+            (r#"{"Proxies": {"no-proxy": "a"}}"#, r#"{"proxies": {"no-proxy": "a"}}"#),
+            (
+                r#"{"log-opts": {"max-size": "1m"}, "log-opts": {"max-file": "3"}}"#,
+                r#"{"log-opts": {"max-size": "1m", "max-file": "3"}}"#,
+            ),
+            (
+                r#"{"default-ulimits": {"files": {"name": "nofile", "soft": 1, "HARD": 4}}}"#,
+                r#"{"default-ulimits": {"nofile": {"Name": "nofile", "Soft": 1, "Hard": 4}}}"#,
+            ),
+            (
+                r#"{"default-address-pools": [{"Base": "10.1.0.9/16", "Size": 24}]}"#,
+                r#"{"default-address-pools": [{"base": "10.1.0.0/16", "size": 24}]}"#,
+            ),
+        ] {
+            assert_eq!(translate(odd, "d").unwrap(), translate(plain, "d").unwrap(), "{odd}");
+        }
+    }
+
+    #[test]
+    fn an_unusable_entry_is_reported_and_its_neighbours_are_kept() {
+        let json = r#"{
+            "default-address-pools":
+                [{"base": "fd00::/48", "size": 64}, {"base": "10.1.0.0/16", "size": 24}],
+            "default-ulimits": {"core": {"Name": "core"}, "nofile": {"Soft": "1", "Hard": 4},
+                "nproc": {"Sotf": 1, "Hard": 4}, "stack": {"Soft": 1, "soft": 2, "Hard": 4}},
+            "labels": ["a=b,c=d", "bare", "zone=a"]
+        }"#;
+        let expected = r#"# From d.
+local_addr_pools = "10.1.0.0/16:24"
+default_addr_pool = "10.1.0.0/16"
+default_addr_pool_mask_length = 24
+default_ulimits = "core=0:0"
+engine_labels = "zone=a"
+"#;
+        let imported = translate(json, "d").unwrap();
+        assert_eq!(imported.text, expected);
+
+        let left_out = imported.left_out.join("\n");
+        for entry in ["fd00::/48", "nofile", "nproc", "stack", "a=b,c=d", "bare"] {
+            assert!(left_out.contains(entry), "{entry}: {left_out}");
+        }
     }
 }
