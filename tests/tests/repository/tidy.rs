@@ -51,7 +51,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     // Replaces a dependency of openraft.
     ("base2histogram", &[]),
     ("mesh-executor", &["mesh-files", "mesh-types", "mesh-volume"]),
-    ("mesh-image", &["mesh-files"]),
+    ("mesh-tar", &[]),
+    ("mesh-image", &["mesh-files", "mesh-tar"]),
     ("mesh-local", &["mesh-types"]),
     ("mesh-volume", &["mesh-files", "mesh-types"]),
     // Replaces a dependency of libcontainer.

@@ -21,6 +21,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
+use mesh_tar::Entries;
 use rustix::{
     fs::{Mode, OFlags, StatVfsMountFlags, fstatvfs, openat, readlinkat},
     io::Errno,
@@ -30,7 +31,6 @@ use tar::EntryType;
 pub use self::changes::{Change, changes};
 use crate::unpack::{
     decompress,
-    entries::Entries,
     tree::{DEPTH_MAX, SYMLINKS_MAX, Tree, normalise, open_in_root},
 };
 
@@ -116,7 +116,7 @@ impl Root<'_> {
         let inside = |path: &[u8]| [directory.as_os_str().as_bytes(), path].join(&b'/');
         let mut tree = Tree::for_container(self.0.try_clone_to_owned()?, options.keep_kinds)?;
         let mut entries = Entries::new(decompress(archive)?);
-        while let Some(mut entry) = entries.next()? {
+        while let Some(mut entry) = entries.next_entry()? {
             // Skip the archive's entry for `.`, so that the destination directory keeps its owner
             // and mode.
             if normalise(&entry.path).is_ok_and(|path| path.is_empty()) {

@@ -12,12 +12,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use mesh_tar::{BLOCK, record, set_text};
 use rustix::fs::{FileType, getxattr, major, minor};
 use tar::{EntryType, Header};
 
 use super::{Change, child, names, path_of, read_link, with_name};
 
-const BLOCK: u64 = 512;
 /// The only extended attribute that Docker's archives carry.
 const CAPABILITY: &str = "security.capability";
 
@@ -177,20 +177,4 @@ impl<W: Write> Packer<W> {
         self.write_zeros(2 * BLOCK)?;
         self.archive.flush()
     }
-}
-
-/// Writes `text` into a field of a tar header. If the text is too long or not ASCII, returns a PAX
-/// record that carries it under `key`.
-fn set_text(field: &mut [u8], key: &str, text: &[u8]) -> Vec<u8> {
-    let fitting = text.len().min(field.len());
-    field[..fitting].copy_from_slice(&text[..fitting]);
-    if fitting == text.len() && text.is_ascii() { Vec::new() } else { record(key, text) }
-}
-
-/// Formats a PAX record: `LENGTH KEY=VALUE\n`. The length includes its own digits.
-fn record(key: &str, value: &[u8]) -> Vec<u8> {
-    let digits = |number: usize| number.to_string().len();
-    let rest = key.len() + value.len() + " =\n".len();
-    let length = rest + digits(rest + digits(rest));
-    [format!("{length} {key}=").as_bytes(), value, b"\n"].concat()
 }

@@ -10,7 +10,6 @@
 //! Decompression runs on its own thread, because it takes as long as all other steps together.
 
 mod compression;
-pub(crate) mod entries;
 mod implied;
 #[cfg(test)]
 mod tests;
@@ -24,14 +23,15 @@ use std::{
     thread,
 };
 
+use mesh_tar::Entries;
 use rustix::fs::fstatvfs;
 use thiserror::Error;
 
+use self::tree::Tree;
 pub(crate) use self::{
     compression::decompress,
     implied::{Layer, build_top_layer},
 };
-use self::{entries::Entries, tree::Tree};
 use crate::{Digest, digest::Hasher};
 
 /// Free disk space is checked each time that this many bytes of the archive have been read.
@@ -182,7 +182,7 @@ fn unpack_decompressed(
 fn fill(archive: &mut impl Read, directory: &Path) -> io::Result<(u64, Vec<String>)> {
     let mut tree = Tree::new(directory)?;
     let mut entries = Entries::new(&mut *archive);
-    while let Some(entry) = entries.next()? {
+    while let Some(entry) = entries.next_entry()? {
         let added = tree.add(&entry, &mut entries);
         added.map_err(|error| {
             let name = String::from_utf8_lossy(&entry.path);
@@ -199,7 +199,7 @@ fn fill(archive: &mut impl Read, directory: &Path) -> io::Result<(u64, Vec<Strin
 pub(crate) fn fuzz(data: &[u8]) -> Option<usize> {
     let mut entries = Entries::new(decompress(data).ok()?);
     let mut count = 0;
-    while entries.next().ok()?.is_some() {
+    while entries.next_entry().ok()?.is_some() {
         count += 1;
     }
     Some(count)

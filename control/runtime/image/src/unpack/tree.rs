@@ -21,6 +21,7 @@ use std::{
     rc::Rc,
 };
 
+use mesh_tar::{Entry, invalid};
 use rustix::{
     fs::{
         AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Stat, Timespec, Timestamps, Uid,
@@ -30,8 +31,6 @@ use rustix::{
     io::{Errno, write},
 };
 use tar::EntryType;
-
-use super::entries::{Entry, invalid, sparse};
 
 /// The name prefix that marks a file as deleted. Names with this prefix twice are aufs metadata,
 /// except for the opaque marker.
@@ -305,7 +304,10 @@ impl Tree {
             EntryType::Char => FileType::CharacterDevice,
             EntryType::Block => FileType::BlockDevice,
             EntryType::Fifo => FileType::Fifo,
-            EntryType::GNUSparse => return Err(sparse()),
+            EntryType::GNUSparse => {
+                let reason = "it has sparse files in GNU's format: pack it without `tar --sparse`";
+                return Err(invalid(reason));
+            }
             _ => return Err(invalid("it has a file of an unknown kind")),
         };
         let (major, minor) = entry.device;

@@ -5,6 +5,8 @@
 //! extension headers itself, for two reasons. The crate cuts attribute values at newline bytes,
 //! which file capabilities can contain. And it buffers names without a size limit.
 
+mod sparse;
+
 use std::{
     io::{self, Read},
     ops::Range,
@@ -12,7 +14,10 @@ use std::{
 
 use tar::{EntryType, Header};
 
-const BLOCK: u64 = 512;
+pub use self::sparse::Layout;
+
+/// The size of a header. Content is padded to a multiple of it.
+pub const BLOCK: u64 = 512;
 /// The limit on the combined size of one entry's long names and extended attributes.
 const EXTENSION_BYTES_MAX: u64 = 1 << 20;
 const XATTR: &[u8] = b"SCHILY.xattr.";
@@ -29,29 +34,42 @@ const DEVICE_MINOR: Range<usize> = 337..345;
 
 /// One file, directory or link; its content follows in the stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Entry {
-    pub(crate) path: Vec<u8>,
-    pub(crate) kind: EntryType,
+pub struct Entry {
+    pub path: Vec<u8>,
+    /// A sparse file is `GNUSparse` in every format. Its content needs [`Entries::layout`].
+    pub kind: EntryType,
     /// The target of a link.
-    pub(crate) link: Vec<u8>,
-    pub(crate) size: u64,
-    pub(crate) mode: u32,
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
+    pub link: Vec<u8>,
+    pub size: u64,
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
     /// Seconds and nanoseconds since 1970.
-    pub(crate) mtime: (i64, u32),
+    pub mtime: (i64, u32),
     /// Major and minor number.
-    pub(crate) device: (u32, u32),
-    pub(crate) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    pub device: (u32, u32),
+    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The PAX records that no other field covers.
+    pub records: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Entry {
+    /// Looks up one of [`Self::records`].
+    pub fn record(&self, key: &str) -> Option<&[u8]> {
+        let found = self.records.iter().rfind(|(other, _)| other == key.as_bytes());
+        found.map(|(_, value)| value.as_slice())
+    }
 }
 
 /// Reads entries one by one.
 #[derive(Debug)]
-pub(crate) struct Entries<R> {
+pub struct Entries<R> {
     archive: R,
     /// How many bytes of the current entry's content are unread. `padding` more bytes follow them.
     content: u64,
     padding: u64,
+    /// The current entry's header, if the map of a sparse file begins in it.
+    sparse_header: Option<Header>,
 }
 
 /// The overrides for the next entry, from PAX headers or GNU long names.
@@ -64,15 +82,16 @@ struct Extensions {
     gid: Option<u32>,
     mtime: Option<(i64, u32)>,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    records: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 impl<R: Read> Entries<R> {
-    pub(crate) fn new(archive: R) -> Self {
-        Self { archive, content: 0, padding: 0 }
+    pub fn new(archive: R) -> Self {
+        Self { archive, content: 0, padding: 0, sparse_header: None }
     }
 
     /// Returns the next entry, skipping any unread content of the previous one.
-    pub(crate) fn next(&mut self) -> io::Result<Option<Entry>> {
+    pub fn next_entry(&mut self) -> io::Result<Option<Entry>> {
         let mut extensions = Extensions::default();
         let mut budget = EXTENSION_BYTES_MAX;
         loop {
@@ -94,6 +113,7 @@ impl<R: Read> Entries<R> {
             };
             (self.content, self.padding) = (size, size.wrapping_neg() % BLOCK);
             if !is_extension(kind) {
+                self.sparse_header = kind.is_gnu_sparse().then(|| header.clone());
                 return entry(&header, kind, size, extensions).map(Some);
             }
             budget = budget
@@ -206,7 +226,7 @@ fn entry(header: &Header, kind: EntryType, size: u64, extensions: Extensions) ->
     // the oldest tar formats leave them empty, and some formats store the rest of the name there.
     let is_device = matches!(kind, EntryType::Char | EntryType::Block);
     let device = |field| if is_device { unsigned(header, field) } else { Ok(0) };
-    Ok(Entry {
+    let mut entry = Entry {
         path,
         kind: if is_old_directory { EntryType::Directory } else { kind },
         link: extensions.link.unwrap_or_else(link),
@@ -217,7 +237,16 @@ fn entry(header: &Header, kind: EntryType, size: u64, extensions: Extensions) ->
         mtime: extensions.mtime.map_or_else(|| number(header, MTIME).map(|s| (s, 0)), Ok)?,
         device: (device(DEVICE_MAJOR)?, device(DEVICE_MINOR)?),
         xattrs: extensions.xattrs,
-    })
+        records: extensions.records,
+    };
+
+    if entry.records.iter().any(|(key, _)| key.starts_with(b"GNU.sparse.")) {
+        entry.kind = EntryType::GNUSparse;
+    }
+    if let Some(name) = entry.record("GNU.sparse.name").map(<[u8]>::to_vec) {
+        entry.path = name;
+    }
+    Ok(entry)
 }
 
 impl Extensions {
@@ -242,20 +271,14 @@ impl Extensions {
                 b"uid" => self.uid = Some(parse(value).ok_or_else(damaged)?),
                 b"gid" => self.gid = Some(parse(value).ok_or_else(damaged)?),
                 b"mtime" => self.mtime = Some(time(value).ok_or_else(damaged)?),
-                key if key.starts_with(b"GNU.sparse.") => return Err(sparse()),
-                key => {
-                    if let Some(name) = key.strip_prefix(XATTR) {
-                        self.xattrs.push((name.to_owned(), value.to_owned()));
-                    }
-                }
+                key => match key.strip_prefix(XATTR) {
+                    Some(name) => self.xattrs.push((name.to_owned(), value.to_owned())),
+                    None => self.records.push((key.to_owned(), value.to_owned())),
+                },
             }
         }
         Ok(())
     }
-}
-
-pub(crate) fn sparse() -> io::Error {
-    invalid("it has sparse files in GNU's format: pack it without `tar --sparse`")
 }
 
 fn parse<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
@@ -288,6 +311,7 @@ fn trim_nul(mut text: Vec<u8>) -> Vec<u8> {
     text
 }
 
-pub(crate) fn invalid(message: &str) -> io::Error {
+/// The error for an archive that cannot be used.
+pub fn invalid(message: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }

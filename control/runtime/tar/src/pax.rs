@@ -1,0 +1,17 @@
+//! Writes PAX records, which carry what does not fit in a header.
+
+/// Writes `text` into a field of a tar header. If the text is too long or not ASCII, returns a PAX
+/// record that carries it under `key`.
+pub fn set_text(field: &mut [u8], key: &str, text: &[u8]) -> Vec<u8> {
+    let fitting = text.len().min(field.len());
+    field[..fitting].copy_from_slice(&text[..fitting]);
+    if fitting == text.len() && text.is_ascii() { Vec::new() } else { record(key, text) }
+}
+
+/// Formats a PAX record: `LENGTH KEY=VALUE\n`. The length includes its own digits.
+pub fn record(key: &str, value: &[u8]) -> Vec<u8> {
+    let digits = |number: usize| number.to_string().len();
+    let rest = key.len() + value.len() + " =\n".len();
+    let length = rest + digits(rest + digits(rest));
+    [format!("{length} {key}=").as_bytes(), value, b"\n"].concat()
+}
