@@ -54,7 +54,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-tar", &[]),
     ("mesh-image", &["mesh-files", "mesh-tar"]),
     ("mesh-local", &["mesh-types"]),
-    ("mesh-volume", &["mesh-files", "mesh-types"]),
+    ("mesh-volume", &["mesh-files", "mesh-tar", "mesh-types"]),
     // Replaces a dependency of libcontainer.
     ("rust-criu", &[]),
     ("mesh-api", &["mesh-types"]),

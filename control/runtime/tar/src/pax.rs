@@ -9,9 +9,10 @@ pub fn set_text(field: &mut [u8], key: &str, text: &[u8]) -> Vec<u8> {
 }
 
 /// Formats a PAX record: `LENGTH KEY=VALUE\n`. The length includes its own digits.
-pub fn record(key: &str, value: &[u8]) -> Vec<u8> {
+pub fn record(key: impl AsRef<[u8]>, value: &[u8]) -> Vec<u8> {
+    let key = key.as_ref();
     let digits = |number: usize| number.to_string().len();
     let rest = key.len() + value.len() + " =\n".len();
     let length = rest + digits(rest + digits(rest));
-    [format!("{length} {key}=").as_bytes(), value, b"\n"].concat()
+    [format!("{length} ").as_bytes(), key, b"=", value, b"\n"].concat()
 }

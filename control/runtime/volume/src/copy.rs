@@ -1,125 +1,124 @@
 //! Copies a directory tree with its owners, modes, timestamps, extended attributes, hard and
-//! symbolic links, devices and pipes. Holes in sparse files get no special treatment.
+//! symbolic links, devices, pipes and holes.
 
 use std::{
     collections::HashMap,
-    fs::{self, File, Metadata, OpenOptions},
-    io,
-    os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown, symlink},
+    fs::{self, File},
+    io::{self, Read as _, Seek as _, SeekFrom},
+    os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, symlink},
     path::{Path, PathBuf},
 };
 
-use nix::sys::{
-    stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat},
-    time::TimeSpec,
-};
-use rustix::{
-    fs::{XattrFlags, lgetxattr, llistxattr, lsetxattr},
-    io::Errno,
+use nix::sys::stat::{Mode, SFlag, mknod};
+use rustix::fs::{ioctl_ficlone, syncfs};
+
+use crate::{
+    attributes::{Attributes, Origin, create_root},
+    tree::{Node, data_ranges, walk, with_name},
 };
 
-/// The kernel's size limit for a list of attribute names, and for one value (xattr(7)).
-const XATTR_MAX: usize = 64 * 1024;
+/// Copies a volume's files to `to`, which must not exist, and syncs them. The two share their
+/// blocks if the file system can do that.
+pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    create_root(to)?;
+    copy_tree(from, to, Origin::Volume)
+}
 
-/// Copies `from` recursively to `to`, which must not exist. Nothing else may change either tree
-/// during the copy.
-pub(crate) fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
-    fs::create_dir(to)?;
-    let mut links: HashMap<(u64, u64), PathBuf> = HashMap::new();
-    // The directories found so far, relative to `from` and `to`. They get their metadata last,
-    // because adding entries changes their timestamps.
-    let mut directories = vec![PathBuf::new()];
-    let mut next = 0;
-    while let Some(directory) = directories.get(next).cloned() {
-        next += 1;
-        for entry in fs::read_dir(from.join(&directory))? {
-            let entry = entry?;
-            let name = directory.join(entry.file_name());
-            let (source, target) = (entry.path(), to.join(&name));
-            let metadata = entry.metadata()?;
-            if metadata.is_dir() {
-                fs::create_dir(&target)?;
-                directories.push(name);
-                continue;
-            }
-            let inode = (metadata.dev(), metadata.ino());
-            if let Some(first) = links.get(&inode) {
-                fs::hard_link(first, &target)?;
-                continue;
-            }
-            if copy_entry(&source, &metadata, &target)? {
-                copy_metadata(&source, &metadata, &target)?;
-                if metadata.nlink() > 1 {
-                    links.insert(inode, target);
-                }
-            }
+/// Copies `from` recursively onto the empty directory `to`, and syncs it. Nothing else may change
+/// either tree during the copy.
+pub(crate) fn copy_tree(from: &Path, to: &Path, origin: Origin) -> io::Result<()> {
+    let disk = File::open(to)?;
+    let mut links = HashMap::new();
+    let mut directories = Vec::new();
+    for node in walk(from) {
+        let node = node?;
+        let target = to.join(&node.name);
+        if !node.metadata.is_dir() {
+            let copied = copy_node(&node, target, origin, &mut links);
+            copied.map_err(|error| with_name(&node.name, &error))?;
+            continue;
         }
+
+        if target != to {
+            fs::create_dir(&target).map_err(|error| with_name(&node.name, &error))?;
+        }
+        directories.push(node.name);
     }
-    for directory in directories.iter().rev() {
-        let source = from.join(directory);
-        copy_metadata(&source, &fs::symlink_metadata(&source)?, &to.join(directory))?;
+
+    // Directories get their attributes last, because adding entries changes their timestamps.
+    for name in directories.iter().rev() {
+        let copied = copy_attributes(&from.join(name), &to.join(name), origin);
+        copied.map_err(|error| with_name(&Path::new(".").join(name), &error))?;
+    }
+    Ok(syncfs(disk)?)
+}
+
+/// Copies anything but a directory. `links` has the copies of files with several names.
+fn copy_node(
+    node: &Node,
+    target: PathBuf,
+    origin: Origin,
+    links: &mut HashMap<(u64, u64), PathBuf>,
+) -> io::Result<()> {
+    let metadata = &node.metadata;
+    let inode = (metadata.dev(), metadata.ino());
+    if let Some(first) = links.get(&inode) {
+        return fs::hard_link(first, target);
+    }
+
+    let kind = metadata.file_type();
+    let is_whiteout = kind.is_char_device() && metadata.rdev() == 0;
+    if origin == Origin::Image && (kind.is_socket() || is_whiteout) {
+        return Ok(());
+    }
+
+    if kind.is_file() {
+        copy_file(node, &target)?;
+    } else if kind.is_symlink() {
+        symlink(fs::read_link(&node.path)?, &target)?;
+    } else {
+        let kind = SFlag::from_bits_truncate(metadata.mode()) & SFlag::S_IFMT;
+        mknod(&target, kind, Mode::empty(), metadata.rdev())?;
+    }
+    Attributes::read(&node.path, metadata)?.apply(&target, origin)?;
+
+    if metadata.nlink() > 1 {
+        links.insert(inode, target);
     }
     Ok(())
 }
 
-/// Copies anything but a directory. Returns `false` if the entry was skipped.
-fn copy_entry(source: &Path, metadata: &Metadata, target: &Path) -> io::Result<bool> {
-    let kind = metadata.file_type();
-    if kind.is_file() {
-        let mut to = OpenOptions::new().write(true).create_new(true).mode(0o600).open(target)?;
-        io::copy(&mut File::open(source)?, &mut to)?;
-    } else if kind.is_symlink() {
-        symlink(fs::read_link(source)?, target)?;
-    } else if kind.is_socket() || (kind.is_char_device() && metadata.rdev() == 0) {
-        // Skip sockets, since nothing would listen on a copy. Skip device 0/0 too, which is an
-        // overlayfs whiteout.
-        return Ok(false);
-    } else {
-        let kind = SFlag::from_bits_truncate(metadata.mode()) & SFlag::S_IFMT;
-        mknod(target, kind, Mode::empty(), metadata.rdev())?;
+fn copy_file(node: &Node, target: &Path) -> io::Result<()> {
+    let mut from = node.open()?;
+    let mut to = File::options().write(true).create_new(true).mode(0o600).open(target)?;
+    if ioctl_ficlone(&to, &from).is_ok() {
+        return Ok(());
     }
-    Ok(true)
+
+    let size = node.metadata.len();
+    for range in data_ranges(&from, size)? {
+        from.seek(SeekFrom::Start(range.start))?;
+        to.seek(SeekFrom::Start(range.start))?;
+        io::copy(&mut from.by_ref().take(range.end - range.start), &mut to)?;
+    }
+    to.set_len(size)
 }
 
 /// Gives `target` the owner, mode, extended attributes and timestamps of `source`.
-pub(crate) fn copy_metadata(source: &Path, metadata: &Metadata, target: &Path) -> io::Result<()> {
-    lchown(target, Some(metadata.uid()), Some(metadata.gid()))?;
-    // Changing the owner clears file capabilities and setuid bits, so those are set afterwards.
-    copy_attributes(source, target)?;
-    if !metadata.file_type().is_symlink() {
-        fs::set_permissions(target, fs::Permissions::from_mode(metadata.mode() & 0o7777))?;
-    }
-    let time = |seconds, nanoseconds| TimeSpec::new(seconds, nanoseconds);
-    let accessed = time(metadata.atime(), metadata.atime_nsec());
-    let modified = time(metadata.mtime(), metadata.mtime_nsec());
-    let flags = UtimensatFlags::NoFollowSymlink;
-    Ok(utimensat(nix::fcntl::AT_FDCWD, target, &accessed, &modified, flags)?)
-}
-
-fn copy_attributes(source: &Path, target: &Path) -> io::Result<()> {
-    let mut names = Vec::with_capacity(XATTR_MAX);
-    match llistxattr(source, rustix::buffer::spare_capacity(&mut names)) {
-        Err(Errno::NOTSUP) => return Ok(()),
-        listed => listed?,
-    };
-    for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-        // These attributes are internal to overlayfs.
-        if name.starts_with(b"trusted.overlay.") {
-            continue;
-        }
-        let mut value = Vec::with_capacity(XATTR_MAX);
-        lgetxattr(source, name, rustix::buffer::spare_capacity(&mut value))?;
-        match lsetxattr(target, name, &value, XattrFlags::empty()) {
-            // Not every file system supports extended attributes.
-            Ok(()) | Err(Errno::NOTSUP) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(())
+pub(crate) fn copy_attributes(source: &Path, target: &Path, origin: Origin) -> io::Result<()> {
+    Attributes::read(source, &fs::symlink_metadata(source)?)?.apply(target, origin)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use nix::sys::{
+        stat::{UtimensatFlags, utimensat},
+        time::TimeSpec,
+    };
+    use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
+
     use super::*;
 
     #[test]
@@ -141,7 +140,8 @@ mod tests {
         for name in ["sub", "same", "link", ""] {
             utimensat(nix::fcntl::AT_FDCWD, &from.join(name), &old, &old, flags).unwrap();
         }
-        copy_tree(&from, &to).unwrap();
+        fs::create_dir(&to).unwrap();
+        copy_tree(&from, &to, Origin::Image).unwrap();
         for name in ["", "sub", "sub/empty", "sub/file", "same", "link", "pipe"] {
             let attributes = |root: &Path| {
                 let metadata = fs::symlink_metadata(root.join(name)).unwrap();

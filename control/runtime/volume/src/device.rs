@@ -2,6 +2,7 @@
 //! the options `type`, `o` and `device` describe what is mounted while the volume is in use.
 
 use std::{
+    fs, io,
     net::{IpAddr, ToSocketAddrs},
     path::Path,
 };
@@ -150,6 +151,19 @@ pub fn is_mounted(path: &Path) -> bool {
     // With `STATX_DONT_SYNC`, the call does not wait for an unreachable file server.
     let metadata = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
     metadata.is_ok_and(|metadata| metadata.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+/// Finds a mount point strictly below a directory, without touching what is mounted there.
+pub(crate) fn mount_below(directory: &Path) -> io::Result<Option<String>> {
+    let mut prefix = format!("{}/", directory.canonicalize()?.display());
+    for special in ['\\', ' ', '\t', '\n'] {
+        prefix = prefix.replace(special, &format!("\\{:03o}", u32::from(special)));
+    }
+
+    let table = fs::read("/proc/thread-self/mounts")?;
+    let table = String::from_utf8_lossy(&table);
+    let mut points = table.lines().filter_map(|line| line.split(' ').nth(1));
+    Ok(points.find(|point| point.starts_with(&prefix)).map(str::to_owned))
 }
 
 #[cfg(test)]

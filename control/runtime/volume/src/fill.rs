@@ -31,14 +31,18 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, openat2, syncfs};
 
 use crate::{
     VolumeError,
-    copy::{copy_metadata, copy_tree},
+    attributes::Origin,
+    copy::{copy_attributes, copy_tree},
     device::is_mounted,
     io_context, remove_tree,
     store::STAGING_DIR,
+    tree,
 };
 
 /// The prefix of the temporary names that this module creates inside a mounted volume.
 const TEMP_PREFIX: &str = ".mesh-";
+/// The complete copy beside `_data`, whose entries have not all been moved yet.
+const COMPLETE: &str = "copy";
 
 /// Copies the image's files at `path` into the volume whose directory is `volume`, unless the
 /// volume already has content.
@@ -51,7 +55,7 @@ pub(crate) fn fill(volume: &Path, layers: &[PathBuf], path: &Path) -> Result<(),
         let partial = format!("_data/{TEMP_PREFIX}{:016x}.part", rand::random::<u64>());
         (partial, format!("_data/{TEMP_PREFIX}copy"))
     } else {
-        ("copy.part".to_owned(), "copy".to_owned())
+        ("copy.part".to_owned(), COMPLETE.to_owned())
     };
     let exists = |name: &str| fs::symlink_metadata(volume.join(name)).is_ok();
     if !exists(&complete)
@@ -77,6 +81,23 @@ pub(crate) fn fill(volume: &Path, layers: &[PathBuf], path: &Path) -> Result<(),
     });
     let what = format!("copy the image's {} into", path.display());
     jailed.map_err(io_context(&what, &data))
+}
+
+/// Completes an interrupted move into a plain volume. The volume must have no writer, since this
+/// runs outside the jail.
+pub(crate) fn resume(volume: &Path) -> io::Result<()> {
+    let complete = volume.join(COMPLETE);
+    if complete.try_exists()? { move_in(&complete, &volume.join("_data")) } else { Ok(()) }
+}
+
+/// Keeps an interrupted move into a plain volume from resuming, by moving its rest to `discarded`.
+pub(crate) fn cancel(volume: &Path, discarded: &Path) -> io::Result<()> {
+    let complete = volume.join(COMPLETE);
+    if complete.try_exists()? {
+        fs::rename(complete, discarded)?;
+        tree::sync(volume)?;
+    }
+    Ok(())
 }
 
 fn is_empty(data: &Path) -> io::Result<bool> {
@@ -166,8 +187,8 @@ fn copy_in(partial: &Path, complete: &Path, image: bool) -> io::Result<()> {
         if !image || !is_empty(data)? {
             return Ok(());
         }
-        let copied = copy_tree(Path::new("/image"), partial)
-            .and_then(|()| Ok(syncfs(File::open(partial)?)?))
+        let copied = fs::create_dir(partial)
+            .and_then(|()| copy_tree(Path::new("/image"), partial, Origin::Image))
             .and_then(|()| if is_empty(data)? { fs::rename(partial, complete) } else { Ok(()) });
         // Remove the partial copy if it was not renamed, so that it does not waste disk space.
         let removed = remove_tree(partial);
@@ -197,7 +218,7 @@ fn move_in(complete: &Path, data: &Path) -> io::Result<()> {
             }
         }
     }
-    copy_metadata(complete, &fs::symlink_metadata(complete)?, data)?;
+    copy_attributes(complete, data, Origin::Image)?;
     syncfs(File::open(data)?)?;
     remove_tree(complete)
 }

@@ -5,26 +5,32 @@
 //! | `NAME/_data` | what containers see |
 //! | `NAME/volume.json` | the volume's record: creation time, labels, options, users |
 //! | `NAME/copy.part`, `NAME/copy` | image files that are being copied into the volume ([`fill`]) |
-//! | `.half/` | volumes that are being created or removed |
+//! | `.half/` | volumes that are being created or removed, and unpacked archives ([`Staged`]) |
 //!
 //! [`Volumes`] is the store. [`device`] mounts the file system that a volume's options describe.
 //! This crate knows nothing about tasks or containers: a volume's user is just a name.
 
+mod archive;
+mod attributes;
 mod copy;
 mod deprecated;
 mod device;
 mod fill;
 mod remove;
 mod store;
+pub mod tree;
 
 use std::{io, path::Path};
 
 use thiserror::Error;
 
 pub use self::{
+    archive::Summary,
     device::is_mounted,
     remove::remove_tree,
-    store::{ANONYMOUS, Listener, NewVolume, Volume, Volumes},
+    store::{
+        ANONYMOUS, Access, Exclude, Frozen, Listener, NewVolume, Staged, Visit, Volume, Volumes,
+    },
 };
 
 /// Why a volume operation failed.
@@ -36,7 +42,7 @@ pub enum VolumeError {
     /// No volume has this name.
     #[error("get {0}: no such volume")]
     NotFound(String),
-    /// The volume cannot be removed because it is in use.
+    /// The volume cannot be removed, frozen or replaced because it is in use.
     #[error("remove {name}: volume is in use - [{users}]")]
     InUse {
         /// The volume.

@@ -4,14 +4,15 @@
 //! disk. A single rename creates or removes a volume, so a crash leaves either the whole volume or
 //! none of it.
 
+mod activity;
 mod lock;
+mod transfer;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
-    fs::{self, File},
-    io,
-    os::unix::fs::{DirBuilderExt, MetadataExt},
+    fs, io,
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
     thread,
@@ -24,10 +25,15 @@ use mesh_types::{spec::Labels, volume::volume_error};
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 
+pub use self::{
+    activity::{Access, Exclude, Visit},
+    transfer::{Frozen, Staged},
+};
 use crate::{
     VolumeError,
     device::{Device, is_mounted},
     fill, io_context, remove_tree,
+    tree::{self, sync},
 };
 
 /// The label of volumes with a generated name. By default, `volume prune` removes only these.
@@ -67,6 +73,12 @@ struct Entry {
     /// The tasks and containers that use the volume but have stopped. They still prevent its
     /// removal, but no longer need it mounted.
     ended: BTreeSet<String>,
+    /// The users that are known to have only read-only mounts of the volume.
+    readers: BTreeSet<String>,
+    /// The access of each open [`Visit`].
+    visits: Vec<Access>,
+    /// How many [`Frozen`] guards exist.
+    freezes: usize,
     /// When the volume's [`lock`] was taken, if it is held.
     locked_since: Option<Instant>,
     /// Whether `volume.json` could not be read. The volume is then listed, but cannot be used,
@@ -79,7 +91,13 @@ impl Entry {
         self.record.users.iter().any(|user| !self.ended.contains(user))
     }
 
+    /// Whether the volume is anonymous, and nothing holds it any more.
+    fn is_abandoned(&self) -> bool {
+        self.record.auto_remove && self.record.users.is_empty() && self.freezes == 0
+    }
+
     fn check_unused(&self, name: &str) -> Result<(), VolumeError> {
+        self.check_not_frozen(name)?;
         if self.record.users.is_empty() {
             return Ok(());
         }
@@ -177,14 +195,7 @@ impl Volumes {
         fs::create_dir_all(&staging).map_err(io_context("create", &staging))?;
         let leftovers = fs::read_dir(&staging).map_err(io_context("read", &staging))?;
         let leftovers: Vec<PathBuf> = leftovers.flatten().map(|entry| entry.path()).collect();
-        in_background(move || {
-            for path in leftovers {
-                if let Err(error) = remove_tree(&path) {
-                    let path = path.display();
-                    tracing::warn!(%path, %error, "cannot remove a volume's leftover files");
-                }
-            }
-        });
+        in_background(move || leftovers.iter().map(PathBuf::as_path).for_each(remove_leftover));
         let mut entries = BTreeMap::new();
         for entry in fs::read_dir(directory).map_err(io_context("read", directory))? {
             let entry = entry.map_err(io_context("read", directory))?;
@@ -249,9 +260,22 @@ impl Volumes {
     /// # Errors
     /// [`VolumeError::Invalid`], [`VolumeError::Mount`], [`VolumeError::Busy`], or an I/O error.
     pub fn take(&self, new: NewVolume, user: &str) -> Result<Volume, VolumeError> {
+        self.take_for(new, user, Access::Write)
+    }
+
+    /// As [`Self::take`], with the access that `user` gets. A frozen volume admits only readers.
+    ///
+    /// # Errors
+    /// Those of [`Self::take`].
+    pub fn take_for(
+        &self,
+        new: NewVolume,
+        user: &str,
+        access: Access,
+    ) -> Result<Volume, VolumeError> {
         new.check()?;
         let auto_remove = new.name.is_none();
-        let volume = self.0.create(new, Some(user), auto_remove)?;
+        let volume = self.0.create(new, Some((user, access)), auto_remove)?;
         if let Some(device) = Device::parse(&volume.options) {
             let _lock = self.0.lock(&volume.name)?;
             let mounted = if self.get(&volume.name)?.users.contains(user) {
@@ -270,7 +294,7 @@ impl Volumes {
     /// the volume is unchanged, or the next call completes it.
     ///
     /// # Errors
-    /// [`VolumeError::Busy`], or an I/O error.
+    /// [`VolumeError::Busy`], [`VolumeError::Invalid`] if it is empty and frozen, or an I/O error.
     pub fn fill(&self, name: &str, layers: &[PathBuf], path: &Path) -> Result<(), VolumeError> {
         let _lock = self.0.lock(name)?;
         // A volume's device is unmounted when the volume's last task ends. That may have happened
@@ -283,6 +307,13 @@ impl Volumes {
             .is_some_and(|entry| entry.is_device() && !entry.is_used());
         if is_unmounted {
             return Ok(());
+        }
+
+        let writable =
+            self.0.entries.lock().get(name).map(|entry| entry.check_access(name, Access::Write));
+        if let Some(Err(frozen)) = writable {
+            // A volume with files needs no copy, so its readers can still start.
+            return if self.get(name)?.is_empty() { Err(frozen) } else { Ok(()) };
         }
         fill::fill(&self.0.directory.join(name), layers, path)
     }
@@ -358,18 +389,21 @@ impl Volume {
     /// The total size of the volume's files, in bytes. Files that disappear during the walk or
     /// cannot be read are not counted.
     pub fn size(&self) -> u64 {
-        let (mut sum, mut pending, mut seen) = (0, vec![self.path.clone()], BTreeSet::new());
-        while let Some(directory) = pending.pop() {
-            for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-                let Ok(metadata) = entry.metadata() else { continue };
-                if metadata.is_dir() {
-                    pending.push(entry.path());
-                } else if metadata.nlink() < 2 || seen.insert((metadata.dev(), metadata.ino())) {
-                    sum += metadata.len();
-                }
-            }
-        }
-        sum
+        tree::total(&self.path, fs::Metadata::len)
+    }
+
+    /// As [`Self::size`], but the space that the files take on the disk, without their holes.
+    pub fn disk_bytes(&self) -> u64 {
+        tree::disk_bytes(&self.path)
+    }
+
+    /// Whether the volume is known to have no files. That is never known with mount options.
+    pub fn is_empty(&self) -> bool {
+        // A damaged record may have had options, and a mounted file server may hang.
+        let store = self.path.ancestors().nth(2);
+        let is_intact = store.is_some_and(|store| read_record(store, &self.name).is_ok());
+        let is_plain = is_intact && self.options.is_empty() && !is_mounted(&self.path);
+        is_plain && tree::is_empty(&self.path).unwrap_or(false)
     }
 }
 
@@ -399,6 +433,7 @@ impl Inner {
                 let gone = entry.record.users.difference(&record.users);
                 let gone = gone.filter(|user| !entry.ended.contains(*user));
                 gone.for_each(|user| self.notify_use(name, "unmount", user));
+                entry.readers.retain(|user| record.users.contains(user));
                 entry.ended.retain(|user| record.users.contains(user));
                 entry.record = record;
             }
@@ -418,7 +453,7 @@ impl Inner {
     fn create(
         &self,
         mut new: NewVolume,
-        user: Option<&str>,
+        user: Option<(&str, Access)>,
         auto_remove: bool,
     ) -> Result<Volume, VolumeError> {
         new.check()?;
@@ -428,6 +463,9 @@ impl Inner {
         });
         let mut entries = self.entries.lock();
         self.reread_if_damaged(&mut entries, &name)?;
+        if let (Some(entry), Some((_, access))) = (entries.get(&name), user) {
+            entry.check_access(&name, access)?;
+        }
         let existing = entries.get(&name).map(|entry| entry.record.clone());
         let is_new = existing.is_none();
         let NewVolume { labels, options, .. } = new;
@@ -437,7 +475,7 @@ impl Inner {
             auto_remove,
             ..Record::default()
         });
-        let is_new_user = user.is_some_and(|user| record.users.insert(user.to_owned()));
+        let is_new_user = user.is_some_and(|(user, _)| record.users.insert(user.to_owned()));
         let dir = self.directory.join(&name);
         if is_new {
             let staging = self.staging();
@@ -454,8 +492,10 @@ impl Inner {
         }
         let volume = self.volume(&name, &record);
         let entry = entries.entry(name).or_default();
+        if let Some((user, access)) = user {
+            entry.begin(user, access);
+        }
         entry.record = record;
-        user.map(|user| entry.ended.remove(user));
         Ok(volume)
     }
 
@@ -495,6 +535,13 @@ impl Inner {
     /// Returns a unique path in the staging directory.
     fn staging(&self) -> PathBuf {
         self.directory.join(STAGING_DIR).join(format!("{:032x}", rand::random::<u128>()))
+    }
+}
+
+fn remove_leftover(path: &Path) {
+    if let Err(error) = remove_tree(path) {
+        let path = path.display();
+        tracing::warn!(%path, %error, "cannot remove a volume's leftover files");
     }
 }
 
@@ -550,10 +597,6 @@ fn write_record(volume: &Path, record: &Record) -> Result<(), VolumeError> {
     let path = volume.join("volume.json");
     let write = || Replacement::of(&path).write(&serde_json::to_vec(record)?);
     write().map_err(io_context("write", &path))
-}
-
-fn sync(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
 }
 
 #[cfg(test)]

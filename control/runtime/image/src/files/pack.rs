@@ -120,7 +120,7 @@ impl<W: Write> Packer<W> {
         if kind == EntryType::Regular
             && let Ok(length) = getxattr(path_of(handle), CAPABILITY, &mut value[..])
         {
-            records.extend(record(&format!("SCHILY.xattr.{CAPABILITY}"), &value[..length]));
+            records.extend(record(format!("SCHILY.xattr.{CAPABILITY}"), &value[..length]));
         }
         self.write_records(&header, &records)?;
         self.write_header(header, kind, size)?;

@@ -83,7 +83,7 @@ impl VolumeLock<'_> {
         let mut staged = Ok(None);
         if let Some(entry) = entries.get_mut(self.name) {
             entry.locked_since = None;
-            let auto_remove = entry.record.auto_remove && entry.record.users.is_empty();
+            let auto_remove = entry.is_abandoned();
             if unmounted.is_ok() && (remove || auto_remove) {
                 staged = self.store.move_to_staging(&mut entries, self.name).map(Some);
             }

@@ -1,0 +1,25 @@
+//! A volume's content as a tar stream. [`pack`] writes the PAX format, with holes and extended
+//! attributes as GNU tar has them. [`unpack`] also reads what other programs write.
+
+mod acl;
+pub(crate) mod pack;
+mod stream;
+#[cfg(test)]
+mod tests;
+pub(crate) mod unpack;
+
+use std::ops::Range;
+
+pub use self::stream::Summary;
+
+/// Content moves in pieces of this size, which need few system calls and still fit a core's cache.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// Cuts ranges of a file into pieces. Yields the offset and the length of each.
+fn chunks(ranges: &[Range<u64>]) -> impl Iterator<Item = (u64, usize)> {
+    ranges.iter().cloned().flat_map(|range| {
+        let end = range.end;
+        let offsets = range.step_by(CHUNK_BYTES);
+        offsets.map(move |offset| (offset, (end - offset).min(CHUNK_BYTES as u64) as usize))
+    })
+}

@@ -1,0 +1,129 @@
+//! Who has a volume's files open, and who of them may write.
+//!
+//! None of this is stored. After a restart every user counts as a writer, until the store is told
+//! that it has ended or only reads.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use super::{Entry, Inner, Volumes};
+use crate::VolumeError;
+
+/// Stands for the [`Visit`]s in a list of users.
+const VISITOR: &str = "docker cp";
+
+/// The users that an operation cannot share a volume with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exclude {
+    /// Those that may write.
+    Writers,
+    /// Those that only read, too.
+    All,
+}
+
+/// What a user may do with a volume's files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// It has mounted them read-only.
+    Read,
+    /// It may change them.
+    Write,
+}
+
+/// The daemon's own access to a volume's files, for a `docker cp`. It ends with the daemon, so it
+/// is not recorded, and works on a full disk.
+#[derive(Debug)]
+pub struct Visit {
+    store: Arc<Inner>,
+    name: String,
+    access: Access,
+}
+
+impl Volumes {
+    /// The users that run or are about to, and `docker cp` during a [`Visit`]. A missing volume has
+    /// none.
+    pub fn active_users(&self, name: &str, exclude: Exclude) -> BTreeSet<String> {
+        let entries = self.0.entries.lock();
+        entries.get(name).map(|entry| entry.active_users(exclude)).unwrap_or_default()
+    }
+
+    /// Notes that a user from before the store was opened has mounted the volume only read-only.
+    pub fn mark_reader(&self, name: &str, user: &str) {
+        if let Some(entry) = self.0.entries.lock().get_mut(name) {
+            entry.readers.insert(user.to_owned());
+        }
+    }
+
+    /// Counts as an active user until the result is dropped. This mounts no device.
+    ///
+    /// # Errors
+    /// [`VolumeError::NotFound`], or [`VolumeError::Invalid`] for a writer of a frozen volume.
+    pub fn visit(&self, name: &str, access: Access) -> Result<Visit, VolumeError> {
+        let mut entries = self.0.entries.lock();
+        let entry = entries.get_mut(name).ok_or_else(|| VolumeError::NotFound(name.to_owned()))?;
+        entry.check_access(name, access)?;
+
+        entry.visits.push(access);
+        Ok(Visit { store: Arc::clone(&self.0), name: name.to_owned(), access })
+    }
+}
+
+impl Drop for Visit {
+    fn drop(&mut self) {
+        let mut entries = self.store.entries.lock();
+        let Some(entry) = entries.get_mut(&self.name) else { return };
+        if let Some(index) = entry.visits.iter().position(|access| *access == self.access) {
+            entry.visits.swap_remove(index);
+        }
+    }
+}
+
+impl Entry {
+    fn active_users(&self, exclude: Exclude) -> BTreeSet<String> {
+        let mut users = &self.record.users - &self.ended;
+        if exclude == Exclude::Writers {
+            users.retain(|user| !self.readers.contains(user));
+        }
+        if self.visits.iter().any(|access| exclude == Exclude::All || *access == Access::Write) {
+            users.insert(VISITOR.to_owned());
+        }
+        users
+    }
+
+    /// Makes a user active. Call it before a new user is in the record.
+    pub(super) fn begin(&mut self, user: &str, access: Access) {
+        let had_ended = self.ended.remove(user);
+        let is_first_mount = had_ended || !self.record.users.contains(user);
+
+        // A user with several mounts of the volume is a reader only if all are read-only.
+        if access == Access::Write {
+            self.readers.remove(user);
+        } else if is_first_mount {
+            self.readers.insert(user.to_owned());
+        }
+    }
+
+    pub(super) fn check_inactive(&self, name: &str, exclude: Exclude) -> Result<(), VolumeError> {
+        let users = Vec::from_iter(self.active_users(exclude));
+        if users.is_empty() {
+            return Ok(());
+        }
+        Err(VolumeError::InUse { name: name.to_owned(), users: users.join(", ") })
+    }
+
+    pub(super) fn check_access(&self, name: &str, access: Access) -> Result<(), VolumeError> {
+        if self.freezes == 0 || access == Access::Read {
+            return Ok(());
+        }
+        Err(VolumeError::Invalid(format!(
+            "volume {name} cannot be written while a backup or a move reads it: try again when \
+             that has ended"
+        )))
+    }
+
+    pub(super) fn check_not_frozen(&self, name: &str) -> Result<(), VolumeError> {
+        if self.freezes == 0 {
+            return Ok(());
+        }
+        Err(VolumeError::InUse { name: name.to_owned(), users: "a backup or a move".to_owned() })
+    }
+}
