@@ -15,7 +15,7 @@ use mesh_types::{
     container::{Container, DOCKER_SOCKETS, Mount, MountSource},
     task::TaskAssignment,
 };
-use mesh_volume::{NewVolume, Volumes};
+use mesh_volume::{Access, NewVolume, Volumes};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -88,6 +88,34 @@ pub(crate) fn writes_volume(dir: &TaskDir) -> Option<bool> {
     let container = TaskDir::read_json::<ShimSpec>(&dir.spec()).ok()??.container?;
     let mut writable = container.mounts.iter().filter(|mount| !mount.read_only);
     Some(writable.any(|mount| matches!(mount.source, ContainerMountSource::Volume { .. })))
+}
+
+pub(crate) fn access(read_only: bool) -> Access {
+    if read_only { Access::Read } else { Access::Write }
+}
+
+/// Tells the store which users from before the daemon's start only read their volumes. One whose
+/// spec cannot be read still counts as a writer.
+pub(crate) fn mark_readers(volumes: &Volumes, tasks_dir: &Path) {
+    for volume in volumes.list() {
+        for user in &volume.users {
+            if only_reads(&TaskDir::new(tasks_dir.join(user)), &volume.name) {
+                volumes.mark_reader(&volume.name, user);
+            }
+        }
+    }
+}
+
+fn only_reads(dir: &TaskDir, volume: &str) -> bool {
+    let spec = TaskDir::read_json::<ShimSpec>(&dir.spec()).ok().flatten();
+    let Some(container) = spec.and_then(|spec| spec.container) else { return false };
+
+    let mut mounts = container.mounts;
+    mounts.retain(|mount| match &mount.source {
+        ContainerMountSource::Volume { name, .. } => name == volume,
+        _ => false,
+    });
+    !mounts.is_empty() && mounts.iter().all(|mount| mount.read_only)
 }
 
 /// Mounts the task's API socket at the usual path of `docker.sock`. This mount comes last, so that
@@ -246,8 +274,8 @@ fn prepare_mount(
         }
         MountSource::Volume { no_copy, subpath, .. } => {
             let volumes = volumes.ok_or("this node has no volume store")?;
-            let volume =
-                volumes.take(new_volume(&mount.source), user).map_err(|error| error.to_string())?;
+            let taken = volumes.take_for(new_volume(&mount.source), user, access(mount.read_only));
+            let volume = taken.map_err(|error| error.to_string())?;
             // Mount options can expose any path of the node. So the `plain_volumes`, which a
             // user with the deployer role requested, must have none. `take` has marked the volume
             // as in use, so nobody can replace it after this check.

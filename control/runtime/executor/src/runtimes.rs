@@ -15,7 +15,7 @@ use std::{
     os::{fd::OwnedFd, unix::ffi::OsStrExt},
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use async_trait::async_trait;
@@ -51,6 +51,9 @@ const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for killed processes to exit. Only a process that hangs in the kernel takes
 /// longer.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the volumes of an ended task wait for its last process. This is less than
+/// [`RESPONSE_TIMEOUT`], so that the wait cannot reach into the task's next run.
+const LAST_PROCESS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Settings of the executor.
 #[derive(Debug, Clone)]
@@ -153,6 +156,7 @@ impl Runtimes {
             if let Err(error) = volumes.retain_users(|user| tasks_dir.join(user).exists()) {
                 tracing::warn!(%error, "cannot release the volumes of removed tasks");
             }
+            mounts::mark_readers(volumes, tasks_dir);
         }
         let reclaimer = Arc::default();
         Ok(Self {
@@ -304,7 +308,18 @@ impl Runtimes {
         }
         self.reclaimer.ended(self.cgroup(task), self.hierarchies.twins(&self.cgroup(task)));
         let Some(volumes) = self.config.volumes.clone() else { return };
-        let unmounted = tokio::task::spawn_blocking(move || volumes.end(&task.to_string()));
+
+        // The processes of a lost task may still write, so only its cgroup can say that it ended.
+        let cgroup = Cgroup::new(self.cgroup(task));
+        let deadline = Instant::now() + LAST_PROCESS_TIMEOUT;
+        let end = move || match cgroup.wait_empty(&cgroup.task(), deadline) {
+            // A read fails with ENODEV if the empty cgroup is being removed.
+            Err(error) if error.raw_os_error() != Some(libc::ENODEV) => {
+                tracing::warn!(%task, %error, "an ended task keeps its volumes until its removal");
+            }
+            _ => volumes.end(&task.to_string()),
+        };
+        let unmounted = tokio::task::spawn_blocking(end);
         if timeout(RESPONSE_TIMEOUT, unmounted).await.is_err() {
             tracing::warn!(%task, "unmounting the volumes of an ended task is slow");
         }

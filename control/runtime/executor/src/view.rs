@@ -14,11 +14,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_volume::{NewVolume, Volumes};
+use mesh_volume::{NewVolume, Visit, Volumes};
 
 use crate::{
     contract::{ContainerMount, ContainerMountSource, ShimSpec, TaskDir},
     error::ExecutorError,
+    mounts::access,
     oci::view::{Mounted, mount_files, stored_mounts},
 };
 
@@ -33,6 +34,7 @@ pub struct View {
     // The fields are dropped in this order, so the lock outlasts the mounts.
     mounted: Mounted,
     _devices: Vec<Device>,
+    _visits: Vec<Visit>,
     _lock: Lock,
 }
 
@@ -76,11 +78,13 @@ pub(crate) async fn open(
         let container = TaskDir::read_json::<ShimSpec>(&task_dir.spec())?.and_then(|s| s.container);
         let container = container.ok_or(io::ErrorKind::NotFound)?;
         let mounts = if with_mounts { stored_mounts(&task_dir, &container) } else { Vec::new() };
+        let visits = mounts.iter().filter_map(|mount| visit(volumes.as_ref()?, mount));
+        let visits = visits.collect::<io::Result<_>>()?;
         let devices = mounts.iter().filter_map(|mount| Device::hold(volumes.as_ref()?, mount));
         let devices = devices.collect::<io::Result<_>>()?;
         let mounted =
             mount_files(&task_dir, &container, &mounts, shim).map_err(io::Error::other)?;
-        Ok(View { mounted, _devices: devices, _lock: lock })
+        Ok(View { mounted, _devices: devices, _visits: visits, _lock: lock })
     };
     tokio::task::spawn_blocking(mount).await.map_err(io::Error::other).flatten().map_err(failed)
 }
@@ -93,6 +97,12 @@ pub(crate) async fn exclude(dir: &TaskDir) -> Result<Option<Lock>, ExecutorError
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(ExecutorError::io("lock the files in", dir.path(), error)),
     }
+}
+
+/// If `mount` is a volume, keeps a backup, a move or a restore of it from overlapping with a view.
+fn visit(volumes: &Volumes, mount: &ContainerMount) -> Option<io::Result<Visit>> {
+    let ContainerMountSource::Volume { name, .. } = &mount.source else { return None };
+    Some(volumes.visit(name, access(mount.read_only)).map_err(io::Error::other))
 }
 
 fn shim_namespace(dir: &TaskDir) -> Option<File> {

@@ -123,7 +123,7 @@ impl Cgroup {
         })
     }
 
-    fn wait_empty(&self, path: &Path, deadline: Instant) -> io::Result<()> {
+    pub(crate) fn wait_empty(&self, path: &Path, deadline: Instant) -> io::Result<()> {
         loop {
             let text = match fs::read_to_string(path.join("cgroup.events")) {
                 Ok(text) => text,
