@@ -104,7 +104,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "mesh-server",
         ],
     ),
-    ("meshctl", &["mesh-files", "mesh-api", "mesh-types", "mesh-lab"]),
+    ("meshctl", &["mesh-files", "mesh-api", "mesh-types", "mesh-lab", "mesh-volume"]),
     ("mesh-cni", &["mesh-files", "mesh-api", "mesh-http", "mesh-types"]),
     ("mesh-lab", &["mesh-files", "mesh-types", "mesh-api", "mesh-http", "mesh-linux"]),
     ("mesh-history", &[]),

@@ -4,18 +4,17 @@
 //! is overwritten only while it still has that content. A copy is made beside its target, verified,
 //! synced, and then swapped in by one rename.
 
+mod digest;
+
 use std::{
-    fs::{self, File, Metadata},
-    io::{self, Read as _},
-    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
+    fs::{self, File},
     path::{Path, PathBuf},
-    process::Command,
 };
 
 use anyhow::{Context as _, Result, ensure};
-use ring::digest::{Context, SHA256};
-use rustix::fs::{CWD, RenameFlags, lgetxattr, llistxattr, renameat_with, statvfs, syncfs};
+use mesh_volume::{remove_tree, tree};
 
+use self::digest::Format;
 use crate::image::size;
 
 const COMMON: &str = "imported.sha256";
@@ -47,7 +46,7 @@ impl<'a> Pair<'a> {
 
     fn is_unchanged(&self, side: &Path) -> Result<bool> {
         match &self.common {
-            Some(common) => Ok(digest(side)? == *common),
+            Some(common) => Ok(Format::of(common).digest(side)? == *common),
             None => is_empty(side),
         }
     }
@@ -60,7 +59,11 @@ impl<'a> Pair<'a> {
     fn due(&self, from: &Path, to: &Path) -> Result<Option<Vec<u8>>> {
         let wanted = digest(from)?;
         let has_nothing = self.common.is_none() && is_empty(from)? && !is_empty(to)?;
-        if has_nothing || self.common.as_ref() == Some(&wanted) {
+        let is_common = match &self.common {
+            Some(common) if Format::of(common) == Format::Dense => self.is_unchanged(from)?,
+            common => common.as_ref() == Some(&wanted),
+        };
+        if has_nothing || is_common {
             return Ok(None);
         }
         if self.is_unchanged(to)? {
@@ -124,103 +127,67 @@ impl<'a> Pair<'a> {
 fn copy_beside(from: &Path, target: &Path, wanted: &[u8]) -> Result<PathBuf> {
     let copy = target.with_file_name(STAGING);
     remove(&copy)?;
-    let mut cp = Command::new("cp");
-    let output = cp.args(["-aT", "--reflink=auto"]).arg(from.join(".")).arg(&copy).output();
-    let output = output.context("cannot run cp")?;
-    if !output.status.success() || digest(&copy)? != wanted {
+
+    let copied = copy_verified(from, &copy, wanted);
+    if copied.is_err() {
         remove(&copy)?;
-        let error = String::from_utf8_lossy(&output.stderr);
-        let other = "does a program write to it, or does the disk lack extended attributes?";
-        anyhow::bail!("its copy differs: {}", error.lines().next().unwrap_or(other));
     }
-    syncfs(File::open(&copy)?)?;
-    Ok(copy)
+    copied.map(|()| copy)
 }
 
-fn swap(new: &Path, target: &Path) -> Result<()> {
-    let swapped = renameat_with(CWD, new, CWD, target, RenameFlags::EXCHANGE);
-    swapped.with_context(|| format!("cannot replace {}", target.display()))?;
-    Ok(File::open(target.join(".."))?.sync_all()?)
-}
-
-pub(super) fn free_bytes(dir: &Path) -> Result<u64> {
-    Ok(statvfs(dir).map(|it| it.f_bavail * it.f_frsize)?)
-}
-
-fn remove(dir: &Path) -> Result<()> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.with_context(|| format!("cannot remove {}", dir.display())),
-    }
-}
-
-fn is_empty(dir: &Path) -> Result<bool> {
-    Ok(fs::read_dir(dir)
-        .with_context(|| format!("cannot read {}", dir.display()))?
-        .next()
-        .is_none())
-}
-
-/// Visits a directory and all below it, in a fixed order. It skips what vanishes meanwhile.
-fn walk(root: &Path, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>) -> Result<()> {
-    is_empty(root)?;
-    let mut waiting = vec![root.join(".")];
-    while let Some(path) = waiting.pop() {
-        let visited = path.symlink_metadata().and_then(|metadata| {
-            if metadata.is_dir() {
-                let children = fs::read_dir(&path)?.map(|entry| Ok(entry?.path()));
-                waiting.extend(children.collect::<io::Result<std::collections::BTreeSet<_>>>()?);
-            }
-            visit(&path, &metadata)
-        });
-        if !visited.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-            visited.with_context(|| format!("cannot read {}", path.display()))?;
-        }
-    }
+fn copy_verified(from: &Path, to: &Path, wanted: &[u8]) -> Result<()> {
+    tree::copy(from, to).with_context(|| format!("cannot copy {}", from.display()))?;
+    ensure!(digest(to)? == wanted, "its copy differs: does a program write to it?");
     Ok(())
 }
 
-/// The disk space of a directory's files.
-pub(super) fn bytes(root: &Path) -> Result<u64> {
-    let mut total = 0;
-    walk(root, |_, metadata| {
-        total +=
-            if metadata.is_dir() { 0 } else { metadata.blocks() * 512 / metadata.nlink().max(1) };
-        Ok(())
-    })?;
-    Ok(total)
+fn swap(new: &Path, target: &Path) -> Result<()> {
+    tree::swap(new, target).with_context(|| format!("cannot replace {}", target.display()))?;
+    Ok(tree::sync(&target.join(".."))?)
 }
 
-/// Covers names, owners, modes, extended attributes and content, but not times.
+pub(super) fn free_bytes(dir: &Path) -> Result<u64> {
+    Ok(tree::free_bytes(dir)?)
+}
+
+fn remove(dir: &Path) -> Result<()> {
+    // After a swap this is a link if `_data` was one, and what it points to is not ours to delete.
+    let removed = if dir.is_symlink() { fs::remove_file(dir) } else { remove_tree(dir) };
+    removed.with_context(|| format!("cannot remove {}", dir.display()))
+}
+
+fn is_empty(dir: &Path) -> Result<bool> {
+    tree::is_empty(dir).with_context(|| format!("cannot read {}", dir.display()))
+}
+
+/// The disk space of a directory's files. Fails if the directory cannot be read.
+pub(super) fn bytes(root: &Path) -> Result<u64> {
+    Ok(if is_empty(root)? { 0 } else { tree::disk_bytes(root) })
+}
+
 fn digest(root: &Path) -> Result<Vec<u8>> {
-    let (mut all, mut buffer) = (Context::new(&SHA256), vec![0; 1 << 20]);
-    walk(root, |path, it| {
-        let (name, length) =
-            (path.strip_prefix(root).unwrap_or(path), it.is_file().then_some(it.len()));
-        let link = it.is_symlink().then(|| path.read_link()).transpose()?;
-        all.update(format!("{:?}", (name, link, it.mode(), it.uid(), it.gid(), length)).as_bytes());
-        let listed = llistxattr(path, &mut buffer[..1 << 16]).unwrap_or(0);
-        let mut keys =
-            Vec::from_iter(buffer[..listed].split(|byte| *byte == 0).map(<[u8]>::to_vec));
-        keys.sort();
-        for key in keys.iter().filter(|key| !key.is_empty() && **key != b"security.selinux") {
-            let length = lgetxattr(path, std::ffi::OsStr::from_bytes(key), &mut buffer[..1 << 16])?;
-            all.update(format!("{key:?}{:?}", &buffer[..length]).as_bytes());
-        }
-        if it.is_file() {
-            let mut file = File::open(path)?;
-            while let read @ 1.. = file.read(&mut buffer)? {
-                all.update(&buffer[..read]);
-            }
-        }
-        Ok(())
-    })?;
-    Ok(all.finish().as_ref().to_vec())
+    Format::Sparse.digest(root)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_record_of_release_0_4_still_tells_which_side_has_changed() {
+        let dir = tempfile::tempdir().unwrap();
+        let [docker, mesh] = ["docker/_data", "mesh/_data"].map(|name| dir.path().join(name));
+        for (side, rows) in [(&docker, "1"), (&mesh, "2")] {
+            fs::create_dir_all(side).unwrap();
+            fs::write(side.join("rows"), rows).unwrap();
+        }
+        fs::write(mesh.with_file_name(COMMON), Format::Dense.digest(&docker).unwrap()).unwrap();
+
+        let pair = Pair::lock(&docker, &mesh).unwrap();
+        pair.forward(Ok(())).unwrap();
+        pair.back(Ok(())).unwrap();
+        assert_eq!(fs::read_to_string(docker.join("rows")).unwrap(), "2");
+    }
 
     #[test]
     fn only_a_side_that_has_not_changed_is_overwritten() {
