@@ -42,6 +42,10 @@ pub(super) fn id(object: &Value) -> &str {
     text(object.get("ID").unwrap_or(&object["Id"]))
 }
 
+pub(super) fn container_name(container: &Value) -> &str {
+    text(&container["Names"][0]).trim_start_matches('/')
+}
+
 pub(super) fn name_of<'a>(objects: &'a Named, wanted: &str) -> Option<&'a str> {
     objects.iter().find(|(_, object)| id(object) == wanted).map(|(name, _)| name.as_str())
 }

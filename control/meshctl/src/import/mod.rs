@@ -9,6 +9,7 @@ mod cut_over;
 mod findings;
 mod groups;
 mod inventory;
+mod left_behind;
 mod nodes;
 mod options;
 mod plan;

@@ -104,12 +104,24 @@ impl<'a> Plan<'a> {
 
     /// The sources of the volumes that have yet to move.
     pub(super) fn volumes(&self) -> Vec<String> {
-        let waiting = Vec::from_iter(self.services().filter(|service| !self.runs_here(service)));
-        let of_jobs = self
-            .job_volumes
-            .iter()
-            .filter(|(_, stack)| waiting.iter().any(|it| it.stack() == Some(stack)));
-        of_jobs.map(|it| it.0.clone()).chain(waiting.iter().flat_map(|it| it.volumes())).collect()
+        self.volumes_of(self.services().filter(|service| !self.runs_here(service)))
+    }
+
+    /// The sources of the volumes that move with `services`.
+    pub(super) fn volumes_of<'b>(
+        &self,
+        services: impl Iterator<Item = &'b Service>,
+    ) -> Vec<String> {
+        let mut sources = BTreeSet::new();
+        for service in services {
+            let of_jobs = self
+                .job_volumes
+                .iter()
+                .filter(|(_, stack)| service.stack() == Some(stack.as_str()));
+            sources.extend(of_jobs.map(|(source, _)| source.clone()));
+            sources.extend(service.volumes());
+        }
+        Vec::from_iter(sources)
     }
 
     pub(super) fn has_moved(&self, group: &Group) -> bool {
@@ -161,6 +173,13 @@ impl<'a> Plan<'a> {
         }
         let why = "stays behind, since it would run again here: deploy it when it is due";
         found.extend(self.jobs.iter().map(|job| Differs.on("job", &job.name, why)));
+        for group in &self.groups {
+            if group.services.iter().any(|service| service.stopped_since.is_none()) {
+                let why =
+                    "are deleted with the Swarm's tasks: save them with `docker service logs`";
+                found.push(Differs.on("logs", &group.name, why));
+            }
+        }
         let advice = list(&mesh.info["Warnings"]).iter().map(text);
         found.extend(advice.map(|advice| Differs.on("node", text(&mesh.info["Name"]), advice)));
         for service in self.services() {

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    inventory::{self, id, list, text},
+    inventory::{self, container_name, id, list, text},
+    left_behind::Stock,
     spec::names_volume,
     volume::{self, Pair},
 };
@@ -82,6 +83,8 @@ pub(super) struct Report {
     /// The services that have an anonymous volume, each with its path.
     pub(super) anonymous: Vec<(String, String)>,
     pub(super) free_bytes: u64,
+    /// Only a survey has it, and not on a node of release 0.4.
+    pub(super) stock: Option<Stock>,
 }
 
 pub(super) async fn run() -> Result<()> {
@@ -111,7 +114,7 @@ async fn ensure_idle(daemon: &Client, volume: &str, services: &BTreeSet<String>)
         let writes =
             list(&container["Mounts"]).iter().any(|it| it["Name"] == volume && it["RW"] == true);
         if writes && !services.contains(text(&container["Labels"][SERVICE_ID])) {
-            let name = text(&container["Names"][0]).trim_start_matches('/');
+            let name = container_name(&container);
             bail!("container {name} at {} writes to it: stop that container", daemon.host());
         }
     }
@@ -181,11 +184,29 @@ impl Node {
                 );
                 report.anonymous.extend((container["State"] == "running").then_some(found));
             }
+            report.stock = Some(node.stock(list(&all["Volumes"])).await?);
             let info: Value = node.mesh.get("/info").await?;
             report.free_bytes =
                 volume::free_bytes(&Path::new(text(&info["DockerRootDir"])).join("volumes"))?;
         }
         Ok(report)
+    }
+
+    async fn stock(&self, volumes: &[Value]) -> Result<Stock> {
+        let info: Value = self.docker.get("/info").await?;
+        let directory = Path::new(text(&info["DockerRootDir"])).join("volumes");
+
+        let names = volumes.iter().map(|volume| text(&volume["Name"]).to_owned());
+        let mut volumes = BTreeSet::from_iter(names);
+        for (container, mount) in self.anonymous_volumes().await? {
+            if container["State"] == "running" {
+                volumes.remove(text(&mount["Name"]));
+            }
+        }
+
+        let mut containers: Vec<Value> = self.docker.get("/containers/json?all=1").await?;
+        containers.retain(|container| container["Labels"].get(SERVICE_ID).is_none());
+        Ok(Stock { directory, volumes, containers })
     }
 
     fn is_named(&self, volume: &str) -> bool {
@@ -268,7 +289,7 @@ impl Node {
         let mut all = self.anonymous_volumes().await?;
         all.retain(|(container, _)| services.contains(text(&container["Labels"][SERVICE_ID])));
         for (container, mount) in all {
-            let task = text(&container["Names"][0]).trim_start_matches('/');
+            let task = container_name(&container);
             let (name, target) = (text(&mount["Name"]), text(&mount["Destination"]));
             ensure!(
                 leaves || container["State"] != "running",

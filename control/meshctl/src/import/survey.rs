@@ -11,8 +11,8 @@ use super::{
     },
     nodes::Nodes,
     plan::Plan,
-    spec::names_volume,
-    step::Action,
+    spec::{Service, names_volume},
+    step::{Action, Report},
 };
 use crate::image::size;
 
@@ -26,6 +26,7 @@ pub(super) async fn findings(plan: &Plan<'_>) -> Vec<Finding> {
     };
     let mut found = Vec::new();
     for (node, report) in &reports {
+        found.extend(left_behind(plan, node, report));
         let needed: u64 = report.volumes.values().map(|(_, bytes)| bytes).sum();
         // A cut-over checks its own space, since some of its copies may exist already.
         if needed > report.free_bytes && plan.options.cut_over.is_none() {
@@ -68,6 +69,28 @@ pub(super) async fn findings(plan: &Plan<'_>) -> Vec<Finding> {
             let text = "no registry or node gives it: pull or load it with docker";
             found.push(Missing.on("image", &service.shared_name(), text));
         }
+    }
+    found
+}
+
+fn left_behind(plan: &Plan<'_>, node: &str, report: &Report) -> Vec<Finding> {
+    let Some(stock) = &report.stock else {
+        return vec![Differs.on(
+            "node",
+            node,
+            "mesh 0.4 cannot list what stays behind: upgrade it",
+        )];
+    };
+
+    // The services of other groups count too. The plan has read each of them without an error.
+    let objects = plan.swarm.services.values();
+    let services =
+        Vec::from_iter(objects.filter_map(|object| Service::new(object, &plan.swarm).ok()));
+    let moving = plan.volumes_of(plan.services());
+
+    let mut found = stock.stale(node, &moving, &services);
+    if plan.options.cut_over.is_none() {
+        found.extend(stock.staying(node, &moving, &services));
     }
     found
 }
