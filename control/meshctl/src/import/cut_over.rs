@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use http::StatusCode;
 use jiff::Timestamp;
 use mesh_api::SharedImage;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
     findings::is_usable,
@@ -17,7 +18,7 @@ use super::{
     step::{Action, Image, Report},
 };
 use crate::{
-    client::{Client, NO_BODY, escape},
+    client::{Client, NO_BODY, Refused, escape},
     output::{note, warning},
 };
 
@@ -44,6 +45,9 @@ pub(super) async fn forward(plan: &Plan<'_>, mesh: &Inventory) -> Result<()> {
             wait_until_ended(plan, &plan.swarm).await?;
             nodes.run(&volumes, &Action::Copy).await?;
             for service in services.iter().filter(|service| !plan.runs_here(service)) {
+                let copied = Service { awaits_copy: false, ..service.clone() };
+                update(&plan.swarm.client, service, |spec| *spec = copied.stopped(since)).await?;
+
                 note(format!("Starting {}", service.name));
                 start(plan, mesh, service, &reports).await?;
             }
@@ -52,9 +56,13 @@ pub(super) async fn forward(plan: &Plan<'_>, mesh: &Inventory) -> Result<()> {
         moved
             .await
             .with_context(|| format!("{group} may be down: run this again, or --undo {group}"))?;
-        let (down, is_news) = (seconds_since(since), forget_stop(plan, &mesh.client).await?);
-        let down = if is_news { format!(" It was down for {down:.1} s.") } else { String::new() };
-        note(format!("{group} runs here.{down}"));
+
+        let downtime = seconds_since(since);
+        if forget_stop(plan, &mesh.client).await? {
+            note(format!("{group} runs here. It was down for {downtime:.1} s."));
+        } else {
+            note(format!("{group} runs here."));
+        }
         Ok(())
     })
     .await
@@ -67,7 +75,8 @@ async fn confirm(plan: &Plan<'_>, mesh: &Inventory, reports: &Reports) -> Result
     for planned in plan.services() {
         let name = &planned.name;
         let mut now = Service::new(swarm.services.get(name).unwrap_or(&Value::Null), &swarm)?;
-        let is_same = now.spec == planned.spec && (now.nodes == planned.nodes || !now.has_data());
+        let has_stayed = now.nodes == planned.nodes && now.slots == planned.slots;
+        let is_same = now.spec == planned.spec && (has_stayed || !now.has_data());
         ensure!(is_same, "{name} has changed in the Swarm meanwhile: run this again");
         if now.nodes.is_empty() && now.needs_pin() {
             let is_own = |volume| planned.volumes().any(|source| names_volume(&source, volume));
@@ -81,9 +90,58 @@ async fn confirm(plan: &Plan<'_>, mesh: &Inventory, reports: &Reports) -> Result
             ensure!(now.nodes.len() < 2, "{name} has no task, and data on several nodes: {remedy}");
         }
         share(mesh, &now, reports).await?;
+
+        now.awaits_copy = !plan.runs_here(&now);
+        if now.awaits_copy && now.has_data() && now.replicas().is_some() {
+            record_homes(plan, mesh, &now).await?;
+        }
         all.push(now);
     }
     Ok(all)
+}
+
+/// Tells mesh where each slot of a stopped service has its data.
+async fn record_homes(plan: &Plan<'_>, mesh: &Inventory, service: &Service) -> Result<()> {
+    // The record is about the mounts, which may have changed since the service was created here.
+    let mut stopped = service.translated(&plan.swarm, mesh);
+    keep_with_data(&mut stopped, service, mesh);
+    spec::stop(&mut stopped);
+    update(&mesh.client, service, |spec| spec.clone_from(&stopped)).await?;
+
+    // A machine that has joined twice has two nodes of one name.
+    let node_id = |node: &String| mesh.nodes.get(node).map_or("", id);
+    let slots = BTreeMap::from_iter(service.slots.iter().map(|(slot, node)| (slot, node_id(node))));
+    let name = &service.name;
+    let route = format!("/mesh/service/{}/homes", mesh.services.get(name).map_or("", id));
+
+    let probe = mesh.client.post_unit(&route, Some(&json!({"Slots": {}}))).await;
+    if probe.as_ref().is_err_and(is_too_old) {
+        ensure!(
+            !service.may_mix_slots(),
+            "the replicas of {name} could get the wrong data, since this cluster cannot give \
+             each slot its node yet: upgrade mesh on all nodes"
+        );
+        return Ok(());
+    }
+
+    let recorded = mesh.client.post_unit(&route, Some(&json!({"Slots": slots}))).await;
+    recorded.with_context(|| format!("cannot record where {name} has its data"))
+}
+
+/// An old daemon lacks the route, and a cluster below store level 5 refuses even an empty request.
+fn is_too_old(error: &anyhow::Error) -> bool {
+    let statuses = [StatusCode::NOT_FOUND, StatusCode::NOT_IMPLEMENTED, StatusCode::BAD_REQUEST];
+    error.downcast_ref::<Refused>().is_some_and(|refused| statuses.contains(&refused.status))
+}
+
+fn keep_with_data(spec: &mut Value, service: &Service, mesh: &Inventory) {
+    if service.needs_pin() {
+        spec::pin(spec, &service.nodes, &mesh.nodes);
+    }
+    // A constraint that the service has already may be that of an undo, which no file has either.
+    if service.has_data() && service.replicas().is_some() {
+        spec["Labels"][mesh_api::PINNED_LABEL] = "true".into();
+    }
 }
 
 /// A rollback must not lead to the stopped spec, so the present one takes its place. Returns
@@ -226,13 +284,7 @@ async fn start(
     if let Some(image) = share(mesh, service, reports).await? {
         started["TaskTemplate"]["ContainerSpec"]["Image"] = image.into();
     }
-    if service.needs_pin() {
-        spec::pin(&mut started, &service.nodes, &mesh.nodes);
-    }
-    // A constraint that the service has already may be that of an undo, which no file has either.
-    if service.has_data() && service.replicas().is_some() {
-        started["Labels"][mesh_api::PINNED_LABEL] = "true".into();
-    }
+    keep_with_data(&mut started, service, mesh);
     update(&plan.client_for(service.image())?, service, |spec| spec.clone_from(&started)).await
 }
 

@@ -10,6 +10,10 @@ use super::{
     spec::{self, Service},
 };
 
+/// What to say about a service with [`Service::has_strayed`].
+pub(super) const STRAYED: &str = "was started in the Swarm away from its data: scale it to 0 \
+                                  there, or remove its label mesh.import to do without that data";
+
 /// What a row of the plan means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Verdict {
@@ -99,9 +103,34 @@ pub(super) fn of_config(name: &str, config: &Value, mesh: &Inventory) -> Finding
     }
 }
 
+/// What keeps a service's replicas from finding their own data.
+fn of_slots(service: &Service, swarm: &Inventory) -> Option<Finding> {
+    let tasks = swarm.tasks_of(swarm.services.get(&service.name)?);
+    let delayed = tasks.filter(|task| task["DesiredState"] == "ready");
+    let mut delayed = delayed.filter_map(|task| task["Slot"].as_u64());
+    let has_unknown_slot = delayed.any(|slot| !service.slots.contains_key(&slot));
+
+    let (verdict, details) = if service.has_strayed {
+        (Missing, STRAYED)
+    } else if has_unknown_slot && service.needs_pin() {
+        (Missing, "a replica restarts, and the Swarm does not say where it ran: wait until it runs")
+    } else if !service.may_mix_slots() {
+        return None;
+    } else if service.slots.is_empty() {
+        (Missing, "release 0.4 stopped it without noting its slots' nodes: use --undo first")
+    } else if !service.has_data() {
+        (Missing, "its slots have gaps, and would get other volumes here: scale it up to fill them")
+    } else if service.can_steer_back() {
+        (Moves, "each slot keeps its number and its node")
+    } else {
+        (Differs, "each slot keeps its number and its node here, but would not after an --undo")
+    };
+    Some(verdict.on("service", &service.name, details))
+}
+
 /// What matters about a service that does not run here yet.
 pub(super) fn of_service(service: &Service, swarm: &Inventory, mesh: &Inventory) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut found = Vec::from_iter(of_slots(service, swarm));
     let mut add =
         |verdict: Verdict, text: String| found.push(verdict.on("service", &service.name, text));
     let nodes = Vec::from_iter(service.nodes.iter().map(String::as_str)).join(", ");
@@ -127,11 +156,11 @@ pub(super) fn of_service(service: &Service, swarm: &Inventory, mesh: &Inventory)
             format!("only {} tasks run there, and no more are awaited here", service.running),
         );
     }
-    for source in service.volumes() {
+    for mount in list(&service.container()["Mounts"]) {
+        let source = text(&mount["Source"]).replace(' ', "");
         if source.contains("ID}}") || source.contains(".Task.Name") {
-            add(Missing, format!("volume {source} has another name here: use no id in it"));
-        } else if source.contains(".Task.Slot") && service.needs_pin() && service.nodes.len() > 1 {
-            add(Missing, format!("slots may swap nodes, and miss {source}: keep it on one node"));
+            let kind = text(&mount["Type"]);
+            add(Missing, format!("{kind} {source} has another name here: use no id in it"));
         }
     }
     for constraint in spec::constraints(&service.spec) {

@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
+use super::slots::{self, Slots};
 use crate::client::{Client, escape, filter_query};
 
 /// The label of what an import needs only while it runs.
@@ -147,18 +148,22 @@ impl Inventory {
         Ok(this)
     }
 
-    /// The nodes on which a service runs, or else the one on which it last ran.
+    /// The nodes on which a service's replicas run, or last ran.
     pub(super) fn nodes_of(&self, service: &Value) -> BTreeSet<String> {
-        let tasks = self.tasks_of(service);
-        let ran =
-            tasks.filter(|it| !text(&it["Status"]["ContainerStatus"]["ContainerID"]).is_empty());
-        let mut now = Vec::from_iter(ran.clone().filter(|task| task["DesiredState"] == "running"));
-        if now.is_empty() {
-            now.extend(ran.max_by_key(|task| text(&task["CreatedAt"])));
-        }
-        now.iter()
-            .filter_map(|it| name_of(&self.nodes, text(&it["NodeID"])))
-            .map(str::to_owned)
-            .collect()
+        self.places_of(service).into_iter().map(|(_, node)| node).collect()
+    }
+
+    /// A global service has no slots.
+    pub(super) fn slots_of(&self, service: &Value) -> Slots {
+        self.places_of(service).into_iter().filter(|(slot, _)| *slot > 0).collect()
+    }
+
+    fn places_of(&self, service: &Value) -> Vec<(u64, String)> {
+        let replicas = service["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64();
+        let place = |task: &Value| {
+            let node = name_of(&self.nodes, text(&task["NodeID"]))?;
+            Some((task["Slot"].as_u64().unwrap_or(0), node.to_owned()))
+        };
+        slots::last_tasks(self.tasks_of(service), replicas).into_iter().filter_map(place).collect()
     }
 }

@@ -14,6 +14,7 @@ mod nodes;
 mod options;
 mod plan;
 mod secrets;
+mod slots;
 mod spec;
 mod step;
 mod survey;

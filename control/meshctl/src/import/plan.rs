@@ -125,7 +125,18 @@ impl<'a> Plan<'a> {
     }
 
     pub(super) fn has_moved(&self, group: &Group) -> bool {
-        group.services.iter().all(|it| it.stopped_since.is_some() && self.runs_here(it))
+        group.services.iter().all(|service| {
+            service.stopped_since.is_some()
+                && self.runs_here(service)
+                && !self.is_premature(service)
+        })
+    }
+
+    fn is_premature(&self, service: &Service) -> bool {
+        self.mesh
+            .services
+            .get(&service.name)
+            .is_some_and(|here| service.is_premature(&here["Spec"]))
     }
 
     pub(super) fn is_missing(&self, kind: &str, name: &str) -> bool {
@@ -184,13 +195,17 @@ impl<'a> Plan<'a> {
         found.extend(advice.map(|advice| Differs.on("node", text(&mesh.info["Name"]), advice)));
         for service in self.services() {
             if self.runs_here(service) {
-                let why = "runs both there and here: remove one of the two";
-                found.extend(
-                    service
-                        .stopped_since
-                        .is_none()
-                        .then(|| Missing.on("service", &service.name, why)),
-                );
+                let name = &service.name;
+                if service.stopped_since.is_none() {
+                    let why = "runs both there and here: remove one of the two";
+                    found.push(Missing.on("service", name, why));
+                } else if self.is_premature(service) {
+                    let why = format!(
+                        "was started here before its cut-over had ended, and may lack its data: \
+                         run `meshctl service rm {name}`, which keeps named volumes"
+                    );
+                    found.push(Missing.on("service", name, why));
+                }
                 continue;
             }
             found.extend(findings::of_service(service, swarm, mesh));

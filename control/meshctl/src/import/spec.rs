@@ -7,7 +7,10 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::inventory::{Inventory, Named, id, list, name_of, text};
+use super::{
+    inventory::{Inventory, Named, id, list, name_of, text},
+    slots::{self, Slots},
+};
 
 /// The label of a service that the import has stopped. In the Swarm its value is a [`Before`].
 const STOPPED: &str = "mesh.import";
@@ -22,6 +25,13 @@ struct Before {
     nodes: BTreeSet<String>,
     running: usize,
     since: Timestamp,
+    #[serde(default)]
+    slots: Slots,
+    #[serde(default)]
+    awaits_copy: bool,
+    /// The service's own constraints, while an undo starts its slots under narrower ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    constraints: Option<Vec<String>>,
 }
 
 /// One of the Swarm's services, as it was before the import stopped it.
@@ -32,6 +42,12 @@ pub(super) struct Service {
     pub(super) spec: Value,
     /// The nodes on which it ran.
     pub(super) nodes: BTreeSet<String>,
+    /// The label of release 0.4 has none.
+    pub(super) slots: Slots,
+    /// Whether a cut-over has stopped it, and has yet to copy its volumes.
+    pub(super) awaits_copy: bool,
+    /// Whether a user has started it in the Swarm again, away from its data.
+    pub(super) has_strayed: bool,
     /// How many of its tasks ran.
     pub(super) running: usize,
     /// Whether it runs to an end, and would do its work again if it were started.
@@ -104,43 +120,28 @@ pub(super) fn names_volume(source: &str, volume: &str) -> bool {
 
 impl Service {
     pub(super) fn new(object: &Value, swarm: &Inventory) -> Result<Self> {
-        let (mut spec, name) = (object["Spec"].clone(), text(&object["Spec"]["Name"]).to_owned());
+        let mut spec = object["Spec"].clone();
+        let name = text(&spec["Name"]).to_owned();
         let label = spec["Labels"].as_object_mut().and_then(|labels| labels.remove(STOPPED));
         let before = label.map(|label| serde_json::from_str::<Before>(text(&label))).transpose();
         let before =
             before.with_context(|| format!("service {name}: remove the label {STOPPED}"))?;
-        let (tasks, is_labelled) = (swarm.tasks_of(object), before.is_some());
+        let is_labelled = before.is_some();
+
+        let tasks = swarm.tasks_of(object);
         let runs = |task: &&Value| {
             task["DesiredState"] == "running" && task["Status"]["State"] == "running"
         };
-        let now = (swarm.nodes_of(object), tasks.clone().filter(runs).count(), None);
+        let running = tasks.clone().filter(runs).count();
         let restarts = text(&spec["TaskTemplate"]["RestartPolicy"]["Condition"]);
         let last = tasks
             .max_by_key(|task| text(&task["CreatedAt"]))
             .map_or("", |it| text(&it["Status"]["State"]));
         let is_done =
             matches!((restarts, last), ("none" | "on-failure", "complete") | ("none", "failed"));
-        let is_job = is_done && now.1 == 0 && !is_labelled
+        let is_job = is_done && running == 0 && !is_labelled
             || ["ReplicatedJob", "GlobalJob"].iter().any(|job| spec["Mode"].get(job).is_some());
-        let (nodes, running, stopped_since) = match before {
-            Some(Before { endpoint, .. }) if !is_stopped(&object["Spec"]) => {
-                spec["EndpointSpec"] = endpoint;
-                now
-            }
-            Some(Before { mode, endpoint, nodes, running, since }) => {
-                let own = Vec::from_iter(constraints(&spec).filter(|it| *it != NOWHERE));
-                spec["TaskTemplate"]["Placement"]["Constraints"] = json!(own);
-                (spec["Mode"], spec["EndpointSpec"]) = (mode, endpoint);
-                (nodes, running, Some(since))
-            }
-            None => {
-                // These have the numbers that the Swarm chose, which clients know by now.
-                if let Some(ports) = object["Endpoint"].get("Ports") {
-                    spec["EndpointSpec"]["Ports"] = ports.clone();
-                }
-                now
-            }
-        };
+
         let old_place = spec.as_object_mut().and_then(|spec| spec.remove("Networks"));
         if let Some(networks) =
             old_place.filter(|_| list(&spec["TaskTemplate"]["Networks"]).is_empty())
@@ -150,28 +151,81 @@ impl Service {
         let targets = list(&spec["TaskTemplate"]["Networks"]).iter().map(|it| text(&it["Target"]));
         let networks =
             targets.map(|it| name_of(&swarm.networks, it).unwrap_or(it).into()).collect();
-        Ok(Self {
+
+        let mut service = Self {
             name,
             id: id(object).to_owned(),
             spec,
-            nodes,
+            nodes: swarm.nodes_of(object),
+            slots: swarm.slots_of(object),
             running,
             is_job,
             networks,
             is_labelled,
-            stopped_since,
-        })
+            ..Self::default()
+        };
+        if let Some(before) = before {
+            service.restore(before, is_stopped(&object["Spec"]));
+        } else if let Some(ports) = object["Endpoint"].get("Ports") {
+            // These have the numbers that the Swarm chose, which clients know by now.
+            service.spec["EndpointSpec"]["Ports"] = ports.clone();
+        }
+        Ok(service)
+    }
+
+    fn restore(&mut self, before: Before, is_stopped: bool) {
+        self.spec["EndpointSpec"] = before.endpoint;
+
+        let is_started_by_user = !is_stopped && before.constraints.is_none();
+        if is_started_by_user {
+            let has_left = !before.nodes.is_subset(&self.nodes);
+            let is_mixed =
+                before.slots.iter().any(|(slot, node)| self.slots.get(slot) != Some(node));
+            self.has_strayed = self.has_data() && (has_left || is_mixed && self.uses_slot());
+            return;
+        }
+
+        let own = before.constraints.unwrap_or_else(|| self.own_constraints());
+        self.spec["TaskTemplate"]["Placement"]["Constraints"] = json!(own);
+        self.spec["Mode"] = before.mode;
+        self.nodes = before.nodes;
+        self.slots = before.slots;
+        self.running = before.running;
+        self.awaits_copy = before.awaits_copy;
+        self.stopped_since = is_stopped.then_some(before.since);
+    }
+
+    fn own_constraints(&self) -> Vec<String> {
+        constraints(&self.spec)
+            .filter(|constraint| *constraint != NOWHERE)
+            .map(str::to_owned)
+            .collect()
+    }
+
+    fn before(&self, since: Timestamp) -> Before {
+        Before {
+            mode: self.spec["Mode"].clone(),
+            endpoint: self.spec["EndpointSpec"].clone(),
+            nodes: self.nodes.clone(),
+            running: self.running,
+            since,
+            slots: self.slots.clone(),
+            awaits_copy: self.awaits_copy,
+            constraints: None,
+        }
     }
 
     /// The spec that stops the service in the Swarm, and from which [`Self::new`] restores it.
     pub(super) fn stopped(&self, since: Timestamp) -> Value {
         let mut spec = self.spec.clone();
-        let (mode, endpoint) = (spec["Mode"].clone(), spec["EndpointSpec"].clone());
-        let before =
-            Before { mode, endpoint, nodes: self.nodes.clone(), running: self.running, since };
         stop(&mut spec);
-        spec["Labels"][STOPPED] = json!(before).to_string().into();
+        spec["Labels"][STOPPED] = json!(self.before(since)).to_string().into();
         spec
+    }
+
+    /// Whether a user has started it in mesh, with the spec `here`, before the cut-over was done.
+    pub(super) fn is_premature(&self, here: &Value) -> bool {
+        !is_stopped(here) && (self.awaits_copy || here["Labels"].get(STOPPED).is_some())
     }
 
     /// The spec with mesh's networks, secrets, configs and nodes in place of the Swarm's.
@@ -251,6 +305,24 @@ impl Service {
         self.has_data() || self.volumes().next().is_some()
     }
 
+    /// Whether its replicas differ by their numbers: in a mount, a variable or the host name.
+    pub(super) fn uses_slot(&self) -> bool {
+        self.replicas().is_some() && self.container().to_string().contains(".Task.Slot")
+    }
+
+    /// Whether a replica may get the wrong data, or none, if only constraints place it.
+    pub(super) fn may_mix_slots(&self) -> bool {
+        let is_spread = self.has_data() && self.nodes.len() > 1;
+        let has_gaps = slots::has_gaps(&self.slots, self.replicas().unwrap_or(0));
+        self.uses_slot() && (is_spread || self.writes() && has_gaps)
+    }
+
+    /// Whether an undo can give each slot its node. Preferences override Swarm's even spread.
+    pub(super) fn can_steer_back(&self) -> bool {
+        let preferences = list(&self.spec["TaskTemplate"]["Placement"]["Preferences"]);
+        preferences.is_empty() && slots::can_steer(&self.slots)
+    }
+
     /// Whether only a constraint of the import keeps its tasks with their data.
     pub(super) fn needs_pin(&self) -> bool {
         let names_a_node = |it| matches!(split(it), Some(("node.id" | "node.hostname", "==", _)));
@@ -279,5 +351,43 @@ mod tests {
             json!({"TaskTemplate": {"Placement": {"Constraints": ["node.role==worker"]}}});
         (0..2).for_each(|_| pin(&mut spec, &["a", "c"].map(str::to_owned).into(), &all));
         assert!(constraints(&spec).eq(["node.role==worker", "node.hostname!=b"]));
+    }
+
+    fn replicas_on(slots: &[(u64, &str)]) -> Service {
+        Service {
+            spec: json!({"Mode": {"Replicated": {"Replicas": slots.len()}},
+                "TaskTemplate": {"ContainerSpec": {
+                    "Mounts": [{"Type": "bind", "Source": "/srv/{{.Task.Slot}}"}]}}}),
+            slots: slots.iter().map(|&(slot, node)| (slot, node.to_owned())).collect(),
+            nodes: slots.iter().map(|&(_, node)| node.to_owned()).collect(),
+            ..Service::default()
+        }
+    }
+
+    #[test]
+    fn several_nodes_and_gaps_may_mix_slots() {
+        assert!(replicas_on(&[(1, "a"), (2, "b")]).may_mix_slots());
+        assert!(replicas_on(&[(1, "a"), (3, "a")]).may_mix_slots());
+        assert!(!replicas_on(&[(1, "a"), (2, "a")]).may_mix_slots());
+    }
+
+    #[test]
+    fn a_service_that_a_user_has_started_has_not_moved() {
+        let mut service = replicas_on(&[(1, "a")]);
+        let deployed = service.spec.clone();
+        let mut scaled = service.stopped(Timestamp::UNIX_EPOCH);
+        assert!(!service.is_premature(&scaled) && !service.is_premature(&deployed));
+
+        scaled["Mode"] = deployed["Mode"].clone();
+        assert!(service.is_premature(&scaled));
+
+        service.awaits_copy = true;
+        assert!(service.is_premature(&deployed));
+
+        for (node, has_strayed) in [("a", false), ("b", true)] {
+            let mut in_swarm = replicas_on(&[(1, node)]);
+            in_swarm.restore(service.before(Timestamp::UNIX_EPOCH), false);
+            assert_eq!(in_swarm.has_strayed, has_strayed);
+        }
     }
 }
