@@ -1,9 +1,9 @@
-//! Moves a group from the Swarm to mesh, and back. One side is stopped whole before the other
-//! starts, so no service ever runs in both.
+//! Moves a group from the Swarm to mesh. One side is stopped whole before the other starts, so no
+//! service ever runs in both.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use http::StatusCode;
 use jiff::Timestamp;
 use mesh_api::SharedImage;
@@ -22,7 +22,7 @@ use crate::{
     output::{note, warning},
 };
 
-type Reports = BTreeMap<String, Report>;
+pub(super) type Reports = BTreeMap<String, Report>;
 
 /// `mesh` has the group's services, stopped or started by an earlier run.
 pub(super) async fn forward(plan: &Plan<'_>, mesh: &Inventory) -> Result<()> {
@@ -146,10 +146,10 @@ fn keep_with_data(spec: &mut Value, service: &Service, mesh: &Inventory) {
 
 /// A rollback must not lead to the stopped spec, so the present one takes its place. Returns
 /// whether that was still due.
-async fn forget_stop(plan: &Plan<'_>, side: &Client) -> Result<bool> {
+pub(super) async fn forget_stop(plan: &Plan<'_>, side: &Client) -> Result<bool> {
     let mut was_due = false;
     for service in plan.services() {
-        if spec::is_stopped(&side.get::<Value>(&path(service)).await?["PreviousSpec"]) {
+        if spec::is_labelled(&side.get::<Value>(&path(service)).await?["PreviousSpec"]) {
             update(side, service, |_| ()).await?;
             was_due = true;
         }
@@ -157,79 +157,7 @@ async fn forget_stop(plan: &Plan<'_>, side: &Client) -> Result<bool> {
     Ok(was_due)
 }
 
-pub(super) async fn undo(plan: &Plan<'_>) -> Result<()> {
-    let Plan { options, swarm, mesh, .. } = plan;
-    let group = options.undo.as_deref().unwrap_or_default();
-    let stopped = Vec::from_iter(plan.services().filter(|it| it.is_labelled));
-    let mut volumes = Vec::from_iter(plan.job_volumes.iter().map(|it| it.0.clone()));
-    for service in plan.services() {
-        check_way_back(plan, service)?;
-        if service.is_labelled || options.discard {
-            let spec = mesh.services.get(&service.name).map(|it| it["Spec"].clone());
-            let here = Service { spec: spec.unwrap_or_default(), ..service.clone() };
-            volumes.extend(service.volumes().chain(here.volumes()));
-        }
-    }
-    // Without volumes, a comparison still proves that each node reaches its Docker.
-    let compared = if options.discard { &[] } else { &volumes[..] };
-    let (before, after) = match options.copy_back {
-        true => (Action::CheckCopyBack, Action::CopyBack),
-        false => (Action::Compare, Action::Compare),
-    };
-    Nodes::with(plan, async |nodes| {
-        nodes.run(compared, &before).await.context("this run has stopped nothing")?;
-        let since = Timestamp::now();
-        let moved = async {
-            for service in stopped.iter().filter(|service| plan.runs_here(service)) {
-                note(format!("Stopping {}", service.name));
-                update(&mesh.client, service, spec::stop).await?;
-            }
-            wait_until_ended(plan, mesh).await?;
-            nodes.run(compared, &after).await?;
-            for service in &stopped {
-                note(format!("Starting {} in the Swarm", service.name));
-                let mut started = service.spec.clone();
-                if service.needs_pin() {
-                    spec::pin(&mut started, &service.nodes, &swarm.nodes);
-                }
-                update(&swarm.client, service, |spec| spec.clone_from(&started)).await?;
-            }
-            wait_until_running(plan, swarm).await
-        };
-        moved.await.with_context(|| {
-            format!("{group} may be down: run this again, or --cut-over {group}")
-        })?;
-        forget_stop(plan, &swarm.client).await?;
-        // Until the Swarm runs, the user may still change course, and needs the data here.
-        nodes.run(&volumes, &Action::HandBack).await?;
-        note(format!("{group} runs in the Swarm. Going back took {:.1} s.", seconds_since(since)));
-        Ok(())
-    })
-    .await
-}
-
-fn check_way_back(plan: &Plan<'_>, service: &Service) -> Result<()> {
-    let (Plan { swarm, mesh, .. }, name) = (plan, &service.name);
-    let here = mesh.services.get(name).filter(|_| plan.runs_here(service));
-    let is_in_both = here.is_some() && service.stopped_since.is_none();
-    ensure!(!is_in_both, "{name} runs both there and here: remove one of the two");
-    if let Some(node) = mesh.silent_node_of(name).filter(|_| service.writes()) {
-        bail!("{name} may still write on {node}: bring that node back, or remove it");
-    }
-    if !service.has_data() || plan.options.discard {
-        return Ok(());
-    }
-    if let Some(node) = service.nodes.iter().find(|node| !is_usable(node, swarm, mesh)) {
-        bail!("{name} has data on {node}: make it ready in both and active here, or use --discard");
-    }
-    let has_stayed = here.is_none_or(|here| mesh.nodes_of(here).is_subset(&service.nodes));
-    let may_move = service.replicas().is_none() || service.nodes.is_empty();
-    let homes = Vec::from_iter(service.nodes.iter().cloned()).join(", ");
-    ensure!(has_stayed || may_move, "{name} has left {homes}: constrain it there, or --discard");
-    Ok(())
-}
-
-fn seconds_since(then: Timestamp) -> f64 {
+pub(super) fn seconds_since(then: Timestamp) -> f64 {
     Timestamp::now().duration_since(then).as_secs_f64()
 }
 
@@ -292,7 +220,11 @@ fn path(service: &Service) -> String {
     format!("/services/{}", escape(&service.name))
 }
 
-async fn update(client: &Client, service: &Service, edit: impl Fn(&mut Value)) -> Result<()> {
+pub(super) async fn update(
+    client: &Client,
+    service: &Service,
+    edit: impl Fn(&mut Value),
+) -> Result<()> {
     let edit = |spec: &mut Value| {
         edit(spec);
         Ok(())
@@ -304,14 +236,14 @@ async fn update(client: &Client, service: &Service, edit: impl Fn(&mut Value)) -
 }
 
 /// A service's tasks, without those of nodes that are down, whose states never change.
-async fn tasks(side: &Inventory, service: &Value) -> Result<Vec<Value>> {
+pub(super) async fn tasks(side: &Inventory, service: &Value) -> Result<Vec<Value>> {
     let mut all = filtered(&side.client, "/tasks", format!("service={}", id(service))).await?;
     let up = BTreeSet::from_iter(side.nodes.values().filter(|node| is_ready(node)).map(id));
     all.retain(|task| text(&task["NodeID"]).is_empty() || up.contains(text(&task["NodeID"])));
     Ok(all)
 }
 
-async fn wait_until_ended(plan: &Plan<'_>, side: &Inventory) -> Result<()> {
+pub(super) async fn wait_until_ended(plan: &Plan<'_>, side: &Inventory) -> Result<()> {
     retry(plan.options.timeout, async || {
         for (name, service) in
             plan.services().filter_map(|it| side.services.get_key_value(&it.name))
@@ -328,7 +260,7 @@ async fn wait_until_ended(plan: &Plan<'_>, side: &Inventory) -> Result<()> {
     .await
 }
 
-async fn wait_until_running(plan: &Plan<'_>, side: &Inventory) -> Result<()> {
+pub(super) async fn wait_until_running(plan: &Plan<'_>, side: &Inventory) -> Result<()> {
     retry(plan.options.timeout, async || {
         for service in plan.services().filter(|service| service.running > 0) {
             let (name, now) = (&service.name, side.client.get::<Value>(&path(service)).await?);

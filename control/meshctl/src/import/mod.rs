@@ -18,6 +18,7 @@ mod slots;
 mod spec;
 mod step;
 mod survey;
+mod undo;
 mod volume;
 
 use std::os::{
@@ -62,7 +63,7 @@ async fn import(client: &Client, options: &Options) -> Result<()> {
     let swarm = Inventory::read(&docker).await.context("cannot read the Swarm")?;
     let mut plan = Plan::make(options, swarm, Inventory::read(client).await?).await?;
     if options.undo.is_some() {
-        return cut_over::undo(&plan).await;
+        return undo::run(&plan).await;
     }
     let surveyed = survey::findings(&plan).await;
     plan.findings.extend(surveyed);

@@ -19,16 +19,16 @@ pub(crate) struct Options {
     #[arg(short, long)]
     pub(super) yes: bool,
     /// Stop a group in the Swarm, copy its data, and start it here; any of its stacks names it
-    #[arg(long, value_name = "GROUP")]
+    #[arg(long, value_name = "GROUP", group = "direction")]
     pub(super) cut_over: Option<String>,
-    /// Cut over although anonymous volumes have data, which then stays with Docker
-    #[arg(long, requires = "cut_over")]
+    /// Cut over, or go back, although anonymous volumes have data, which then stays behind
+    #[arg(long, requires = "direction")]
     pub(super) leave_anonymous_volumes: bool,
     /// Give the services your registry logins, so that they can pull private images
     #[arg(long)]
     pub(super) with_registry_auth: bool,
     /// Stop a group here, and start it in the Swarm again
-    #[arg(long, value_name = "GROUP", conflicts_with_all = ["cut_over", "dry_run"])]
+    #[arg(long, value_name = "GROUP", group = "direction", conflicts_with = "dry_run")]
     pub(super) undo: Option<String>,
     /// Copy what was written here back to Docker's volumes
     #[arg(long, requires = "undo")]
@@ -36,6 +36,9 @@ pub(crate) struct Options {
     /// Go back without what was written here; the next cut-over overwrites it
     #[arg(long, requires = "undo", conflicts_with = "copy_back")]
     pub(super) discard: bool,
+    /// Go back although the Swarm may give a replica another slot's node
+    #[arg(long, requires = "undo")]
+    pub(super) mix_slots: bool,
     /// How many seconds services may take to stop, and to start
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     pub(super) timeout: u32,

@@ -40,7 +40,7 @@ pub(super) struct Plan<'a> {
     /// The jobs of those groups, which stay behind.
     jobs: Vec<Service>,
     /// The volumes that only those jobs use, each with its stack.
-    pub(super) job_volumes: Vec<(String, String)>,
+    job_volumes: Vec<(String, String)>,
     pub(super) findings: BTreeSet<Finding>,
     /// The requests for the networks that mesh lacks.
     pub(super) networks: Vec<Value>,

@@ -59,9 +59,13 @@ pub(super) struct Service {
     pub(super) stopped_since: Option<Timestamp>,
 }
 
+pub(super) fn is_labelled(spec: &Value) -> bool {
+    spec["Labels"].get(STOPPED).is_some()
+}
+
 /// The label alone does not tell, since it stays when a user scales the service.
 pub(super) fn is_stopped(spec: &Value) -> bool {
-    spec["Labels"].get(STOPPED).is_some()
+    is_labelled(spec)
         && (spec["Mode"]["Replicated"]["Replicas"] == 0
             || constraints(spec).any(|it| it == NOWHERE))
 }
@@ -223,9 +227,21 @@ impl Service {
         spec
     }
 
+    /// The Swarm's spec with only the slots up to `last`, and only their nodes.
+    pub(super) fn up_to_slot(&self, last: u64, all: &Named, since: Timestamp) -> Value {
+        let nodes = self.slots.range(..=last).map(|(_, node)| node.clone());
+        let before = Before { constraints: Some(self.own_constraints()), ..self.before(since) };
+
+        let mut spec = self.spec.clone();
+        pin(&mut spec, &BTreeSet::from_iter(nodes), all);
+        spec["Mode"]["Replicated"]["Replicas"] = last.into();
+        spec["Labels"][STOPPED] = json!(before).to_string().into();
+        spec
+    }
+
     /// Whether a user has started it in mesh, with the spec `here`, before the cut-over was done.
     pub(super) fn is_premature(&self, here: &Value) -> bool {
-        !is_stopped(here) && (self.awaits_copy || here["Labels"].get(STOPPED).is_some())
+        !is_stopped(here) && (self.awaits_copy || is_labelled(here))
     }
 
     /// The spec with mesh's networks, secrets, configs and nodes in place of the Swarm's.
@@ -389,5 +405,19 @@ mod tests {
             in_swarm.restore(service.before(Timestamp::UNIX_EPOCH), false);
             assert_eq!(in_swarm.has_strayed, has_strayed);
         }
+    }
+
+    #[test]
+    fn an_undo_that_is_killed_between_two_slots_forgets_nothing() {
+        let whole = replicas_on(&[(1, "b"), (2, "a")]);
+        let spec = whole.up_to_slot(1, &Named::new(), Timestamp::UNIX_EPOCH);
+        assert!(constraints(&spec).eq(["node.hostname==b"]));
+
+        let before = serde_json::from_str(text(&spec["Labels"][STOPPED])).unwrap();
+        let mut read = Service { spec, ..Service::default() };
+        read.restore(before, false);
+        assert_eq!(read.slots, whole.slots);
+        assert_eq!(read.replicas(), Some(2));
+        assert!(read.own_constraints().is_empty() && read.stopped_since.is_none());
     }
 }

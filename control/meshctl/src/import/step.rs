@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    env, io,
+    env, fs, io,
     path::Path,
 };
 
@@ -58,6 +58,14 @@ pub(super) enum Action {
     Compare,
     /// Fails if [`Self::CopyBack`] would.
     CheckCopyBack,
+    /// Keeps mesh's anonymous volumes, and finds the containers that would hinder a copy. Release
+    /// 0.4 does not know this action.
+    PrepareUndo {
+        /// The services' ids on both sides.
+        services: BTreeSet<String>,
+        copies: bool,
+        leaves_anonymous: bool,
+    },
     CopyBack,
     HandBack,
 }
@@ -103,6 +111,10 @@ fn directory(volume: &Value) -> &Path {
     Path::new(text(&volume["Mountpoint"]))
 }
 
+fn is_empty(directory: &str) -> bool {
+    fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
+}
+
 /// Whether a volume mounts another file system, which both daemons then see.
 fn is_mounted(volume: &Value) -> bool {
     volume["Options"].get("device").is_some()
@@ -144,11 +156,8 @@ impl Node {
         let socket = env::var("MESH_NODE_SOCKET").context("meshd is older than 0.4: upgrade it")?;
         let node = Self { step, docker, mesh: Client::new(Some(&format!("unix://{socket}")))? };
         let (mut report, mut needed, mut errors) = (Report::default(), 0, Vec::new());
-        let is_forward = matches!(
-            node.step.action,
-            Action::Survey { .. } | Action::Prepare { .. } | Action::Copy
-        );
-        let all: Value = if is_forward { &node.docker } else { &node.mesh }.get("/volumes").await?;
+        let is_forward = node.is_forward();
+        let all: Value = node.source().get("/volumes").await?;
         for volume in list(&all["Volumes"]).iter().filter(|it| node.is_named(text(&it["Name"]))) {
             let (name, driver) = (text(&volume["Name"]), text(&volume["Driver"]));
             let is_plain = driver == "local" && !is_mounted(volume);
@@ -170,6 +179,9 @@ impl Node {
                     .with_context(|| format!("image {}", image.reference))?;
                 report.images.extend(copied.map(|id| (image.reference.clone(), id)));
             }
+            node.keep_anonymous_volumes(services, *leaves_anonymous).await?;
+        }
+        if let Action::PrepareUndo { services, leaves_anonymous, .. } = &node.step.action {
             node.keep_anonymous_volumes(services, *leaves_anonymous).await?;
         }
         if let Action::Survey { images } = &node.step.action {
@@ -209,6 +221,15 @@ impl Node {
         Ok(Stock { directory, volumes, containers })
     }
 
+    fn is_forward(&self) -> bool {
+        matches!(self.step.action, Action::Survey { .. } | Action::Prepare { .. } | Action::Copy)
+    }
+
+    /// The daemon that the services leave.
+    fn source(&self) -> &Client {
+        if self.is_forward() { &self.docker } else { &self.mesh }
+    }
+
     fn is_named(&self, volume: &str) -> bool {
         self.step.volumes.iter().any(|source| names_volume(source, volume))
     }
@@ -242,7 +263,12 @@ impl Node {
         }
         let (name, there) = (text(&here["Name"]), counterpart(&self.docker, here).await?);
         let pair = Pair::lock(directory(&there), directory(here))?;
-        match self.step.action {
+        match &self.step.action {
+            Action::PrepareUndo { copies: false, .. } => return Ok(()),
+            Action::PrepareUndo { services, .. } => {
+                ensure_idle(&self.mesh, name, services).await?;
+                return ensure_idle(&self.docker, name, services).await;
+            }
             Action::HandBack => return pair.hand_back(),
             Action::CheckCopyBack => {
                 return pair.check_copy(directory(here), directory(&there), needed);
@@ -266,7 +292,7 @@ impl Node {
     /// since a program such as Redis writes only when it stops.
     async fn anonymous_volumes(&self) -> Result<Vec<(Value, Value)>> {
         let mut found = Vec::new();
-        for container in self.docker.get::<Vec<Value>>("/containers/json?all=1").await? {
+        for container in self.source().get::<Vec<Value>>("/containers/json?all=1").await? {
             let is_task = container["Labels"].get(SERVICE_ID).is_some();
             for mount in
                 list(&container["Mounts"]).iter().filter(|it| is_task && it["Driver"] == "local")
@@ -280,7 +306,7 @@ impl Node {
         Ok(found)
     }
 
-    /// Swarm deletes a task's anonymous volumes with the task, unless another container has them.
+    /// A task's anonymous volumes are deleted with the task, unless another container has them.
     async fn keep_anonymous_volumes(
         &self,
         services: &BTreeSet<String>,
@@ -291,19 +317,22 @@ impl Node {
         for (container, mount) in all {
             let task = container_name(&container);
             let (name, target) = (text(&mount["Name"]), text(&mount["Destination"]));
+            // The way back is not barred by a volume to which nothing was written since.
+            let is_unused = !self.is_forward() && is_empty(text(&mount["Source"]));
             ensure!(
-                leaves || container["State"] != "running",
+                leaves || is_unused || container["State"] != "running",
                 "{task} has an anonymous volume at {target}, and a new task starts without \
                  it: copy it to a named volume, or use --leave-anonymous-volumes"
             );
             let keeper = format!("mesh-import-keeps-{name}");
-            if self.docker.find::<Value>(&format!("/containers/{keeper}/json")).await?.is_none() {
+            if self.source().find::<Value>(&format!("/containers/{keeper}/json")).await?.is_none() {
                 let request = json!({"Image": container["ImageID"], "Entrypoint": ["true"],
                     "HostConfig": {"Binds": [format!("{name}:{target}")]}});
                 let path = format!("/containers/create?name={keeper}");
-                self.docker.post_unit(&path, Some(&request)).await?;
+                self.source().post_unit(&path, Some(&request)).await?;
             }
-            self.say(format!("{target} of {task} stays in Docker's volume {name}"));
+            let side = if self.is_forward() { "Docker" } else { "mesh" };
+            self.say(format!("{target} of {task} stays in {side}'s volume {name}"));
         }
         Ok(())
     }
