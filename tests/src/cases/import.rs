@@ -7,7 +7,7 @@ use std::{
     process::Stdio,
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 
 use super::{containers::push, docker_coexistence::Engine, group, join};
 use crate::cluster::{Cluster, CommandResult, SOON, binaries, eventually, run};
@@ -95,6 +95,20 @@ impl<'a> Swarm<'a> {
         })
     }
 
+    /// Runs a verb of Docker's CLI on the Swarm's container for a slot of `parts`.
+    fn on_part(&self, slot: u32, verb: &str, arguments: &str) -> Result<String> {
+        eventually("the Swarm's replica", SOON, || {
+            for engine in [&self.m1, &self.w1] {
+                let container =
+                    engine.run_cli(&format!("ps -q --filter name=parts.{slot}"))?.ok()?;
+                if !container.is_empty() {
+                    return engine.run_cli(&format!("{verb} {container} {arguments}"))?.ok();
+                }
+            }
+            bail!("parts.{slot} does not run")
+        })
+    }
+
     fn start_mesh_beside(&self) -> Result<()> {
         let (c, init) = (self.c, "swarm init --advertise-addr 192.0.2.11");
         let taken =
@@ -165,7 +179,107 @@ fn every_row_arrives_although_each_step_is_killed(c: &Cluster) -> Result<()> {
     let volumes = swarm.m1.run_cli("volume ls -q")?.ok()?;
     swarm.import("--cut-over loose --leave-anonymous-volumes")?.ok()?;
     c.wait_running("loose", 1)?;
-    swarm.import("--undo loose")?.ok()?;
+    an_undo_checks_before_it_stops(&swarm)?;
     ensure!(swarm.m1.run_cli("volume ls -q")?.ok()?.contains(&volumes), "a volume was deleted");
+
+    start_parts(&swarm)?;
+    the_plan_names_what_stays_behind(&swarm)?;
+    a_failed_copy_is_not_taken_for_a_move(&swarm)?;
+    each_slot_keeps_its_data(&swarm)?;
     join::leave_all(c)
+}
+
+fn an_undo_checks_before_it_stops(swarm: &Swarm<'_>) -> Result<()> {
+    let c = swarm.c;
+    c.in_task("loose.1", &["sh", "-c", "echo new >/empty/word"])?.ok()?;
+
+    swarm.m1.run_cli("rmi -f own:1")?.ok()?;
+    swarm.import("--undo loose")?.refused(&["own:1", "stopped nothing"])?;
+    swarm.m1.run_cli("tag busybox own:1")?.ok()?;
+    swarm.import("--undo loose")?.refused(&["/empty", "stopped nothing"])?;
+    swarm.import("--undo loose --leave-anonymous-volumes")?.ok()?;
+
+    c.meshctl("m1", "service rm loose")?.ok()?;
+    let keeper = c.docker("m1", "ps -aq --filter name=mesh-import-keeps")?.ok()?;
+    let read =
+        format!("run --rm --net none --volumes-from {keeper} busybox busybox cat /empty/word");
+    ensure!(c.docker("m1", &read)?.ok()? == "new");
+    c.docker("m1", &format!("rm {keeper}"))?.ok()?;
+    Ok(())
+}
+
+/// Starts a replica on each node, with a file named after its slot. The second one then crashes,
+/// and stays in its restart delay.
+fn start_parts(swarm: &Swarm<'_>) -> Result<()> {
+    let create = "service create -d --no-resolve-image --stop-signal KILL --name parts \
+                  --replicas 2 --restart-delay 1h --mount src=part-{{.Task.Slot}},dst=/part \
+                  busybox sleep 1d";
+    swarm.m1.run_cli(create)?.ok()?;
+    for slot in 1..=2 {
+        swarm.on_part(slot, "exec", &format!("busybox touch /part/{slot}"))?;
+    }
+    swarm.on_part(2, "kill", "")?;
+    Ok(())
+}
+
+fn the_plan_names_what_stays_behind(swarm: &Swarm<'_>) -> Result<()> {
+    let root = swarm.m1.run_cli("info --format {{.DockerRootDir}}")?.ok()?;
+    let create = "service create -d --no-resolve-image --replicas 0";
+    for line in [
+        format!("{create} --name backup --mount type=bind,src={root}/volumes,dst=/v,ro busybox"),
+        format!("{create} --name dump --mode replicated-job --mount src=dumps,dst=/v busybox true"),
+        "volume create dumps".to_owned(),
+        "volume create forgotten".to_owned(),
+    ] {
+        swarm.m1.run_cli(&line)?.ok()?;
+    }
+    swarm.w1.run_cli("create --name reader -v ledger_rows:/v:ro busybox true")?.ok()?;
+
+    let plan = swarm.import("--dry-run")?.ok()?;
+    for words in [
+        ["backup", "stale"],
+        ["reader", "ledger_rows"],
+        ["dumps", "job dump"],
+        ["forgotten", "stays behind on m1"],
+        ["parts", "service logs"],
+    ] {
+        let has_row = plan.lines().any(|row| words.iter().all(|word| row.contains(word)));
+        ensure!(has_row, "no row has {words:?}: {plan}");
+    }
+    Ok(())
+}
+
+fn a_failed_copy_is_not_taken_for_a_move(swarm: &Swarm<'_>) -> Result<()> {
+    let c = swarm.c;
+    let holder = "run -d --name holder --net none -v part-1:/1 -v part-2:/2 busybox sleep 1d";
+    c.docker("m1", holder)?.ok()?;
+    swarm.import("--cut-over parts")?.refused(&["holder", "may be down"])?;
+    c.docker("m1", "rm -f holder")?.ok()?;
+
+    c.docker("m1", "service scale -d parts=2")?.ok()?;
+    let again = swarm.import("--cut-over parts")?;
+    let is_told = again.stdout.contains("unfinished") && again.stdout.contains("service rm parts");
+    ensure!(again.status == 1 && is_told, "{again:?}");
+
+    c.meshctl("m1", "service rm parts")?.ok()?;
+    eventually("the tasks to end", SOON, || {
+        ensure!(c.docker("m1", "ps -q --filter name=parts")?.ok()?.is_empty());
+        Ok(())
+    })
+}
+
+fn each_slot_keeps_its_data(swarm: &Swarm<'_>) -> Result<()> {
+    swarm.import("--cut-over parts")?.ok()?;
+    swarm.c.wait_running("parts", 2)?;
+    for slot in 1..=2 {
+        let files = swarm.c.in_task(&format!("parts.{slot}"), &["busybox", "ls", "/part"])?.ok()?;
+        ensure!(files == format!("{slot}"), "slot {slot} has {files:?} in mesh");
+    }
+
+    swarm.import("--undo parts")?.ok()?;
+    for slot in 1..=2 {
+        let files = swarm.on_part(slot, "exec", "busybox ls /part")?;
+        ensure!(files == format!("{slot}"), "slot {slot} has {files:?} in the Swarm");
+    }
+    Ok(())
 }
