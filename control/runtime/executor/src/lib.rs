@@ -41,6 +41,7 @@ mod mounts;
 mod oci;
 pub mod oom_score;
 pub mod persist;
+mod portable;
 mod process;
 mod program;
 mod reclaim;
@@ -190,6 +191,14 @@ pub trait Executor: Send + Sync {
     /// Whether a prepared container has a writable volume, if that is known.
     fn writes_volume(&self, task: TaskId) -> Option<bool> {
         mounts::writes_volume(&self.files(task)?)
+    }
+
+    /// The writable named volumes and bind sources of a prepared task that keep no data on this
+    /// node. The task's templates must be expanded, and `pid` is its process if it already runs.
+    ///
+    /// This may stay pending while a file server is down, but blocks no thread of the runtime.
+    async fn portable_sources(&self, _task: &TaskAssignment, _pid: Option<u32>) -> Vec<String> {
+        Vec::new()
     }
 
     /// Mounts a container's file system for the daemon to access, whether or not the container

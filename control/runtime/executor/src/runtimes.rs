@@ -39,7 +39,7 @@ use crate::{
     contract::{Request, Response, ShimSpec, ShimStatus, TaskDir},
     early_attach::PendingClients,
     error::ExecutorError,
-    log_links, mounts,
+    log_links, mounts, portable,
     reclaim::Reclaimer,
     remove_tree, rerun, secret_files, sys,
 };
@@ -589,6 +589,11 @@ impl Executor for Runtimes {
 
     fn files(&self, task: TaskId) -> Option<TaskDir> {
         Some(self.dir(task))
+    }
+
+    async fn portable_sources(&self, task: &TaskAssignment, pid: Option<u32>) -> Vec<String> {
+        let mounts = task.spec.container.mounts.clone();
+        portable::sources(mounts, self.config.volumes.clone(), pid).await
     }
 
     fn given(&self, task: TaskId, count: usize) -> io::Result<Vec<Sensitive>> {
