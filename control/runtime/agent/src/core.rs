@@ -235,7 +235,6 @@ impl Task {
             // balancing.
             unhealthy: self.has_health(HealthStatus::Unhealthy) || self.interrupted,
             writes_volume: self.writes_volume,
-            portable_sources: Vec::new(),
             ..TaskStatus::default()
         }
     }
@@ -243,7 +242,10 @@ impl Task {
     /// Sets the task's status. Does nothing if that would move the task back to an earlier state,
     /// if only the timestamp differs, or if the task's state is already final.
     fn report(&mut self, mut status: TaskStatus) {
+        // The final status needs the sources too, or the managers would take them for local data.
+        status.portable_sources.clone_from(&self.status.portable_sources);
         status.clean();
+
         let unchanged =
             TaskStatus { since_ms: self.status.since_ms, ..status.clone() } == self.status;
         if status.state >= self.status.state && !self.status.state.is_final() && !unchanged {
@@ -426,6 +428,12 @@ impl Core {
             }
             Outcome::Mounted { writes_volume } => {
                 task.writes_volume = Some(writes_volume);
+                return;
+            }
+            Outcome::Portable(sources) => {
+                task.status.portable_sources = sources;
+                task.status.clean();
+                self.changed.insert(id);
                 return;
             }
             Outcome::Ended(exit) => task.ended(now_ms, &exit),

@@ -174,6 +174,39 @@ fn a_volume_stays_in_the_status_across_a_restart_of_the_daemon() {
 }
 
 #[test]
+fn portable_sources_stay_in_the_status_from_the_start_to_the_end() {
+    let mut single = OneTask::new(TaskState::Running);
+    single.core.handle_outcome(2, single.id, Outcome::Portable(vec!["nas".into()]));
+    single.step("prepare", Outcome::Prepared(netns(), None));
+    single.step("attach", Outcome::Done);
+    single.step("start", Outcome::Started(42));
+    assert_eq!(single.status().portable_sources, ["nas"]);
+
+    let found = vec![(single.id, FoundState::Running { netns: netns(), pid: 42 })];
+    let restarted = Core::restore(4, single.core.all_persisted(), found);
+    assert_eq!(restarted.status(single.id).unwrap().portable_sources, ["nas"]);
+
+    single.step("watch", Outcome::Ended(exit(0)));
+    single.step("detach", Outcome::Done);
+    single.assert_status(TaskState::Complete, "finished", "");
+    assert_eq!(single.status().portable_sources, ["nas"]);
+}
+
+#[test]
+fn portable_sources_of_a_running_task_are_reported_and_change_nothing_else() {
+    let mut single = OneTask::running();
+    let portable_sources = vec!["/mnt/nas".to_owned()];
+    let expected = TaskStatus { portable_sources: portable_sources.clone(), ..single.status() };
+    single.core.take_changed();
+
+    single.core.handle_outcome(9, single.id, Outcome::Portable(portable_sources));
+
+    assert_eq!(single.status(), expected);
+    assert_eq!(single.core.take_changed(), BTreeSet::from([single.id]));
+    assert!(steps(&mut single.core).is_empty());
+}
+
+#[test]
 fn a_task_goes_through_swarms_states() {
     let mut single = OneTask::new(TaskState::Running);
     single.assert_status(TaskState::Preparing, "preparing", "");

@@ -107,6 +107,7 @@ impl Agent {
             publisher,
         };
         driver.flush_changes().await;
+        driver.runner.inspect_adopted(&alive);
         tokio::spawn(driver.run(receiver));
         // The agent starts without a session to a manager. When managers are unreachable, it
         // restarts ended tasks on its own. That does not happen at once, but only after

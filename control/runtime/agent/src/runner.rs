@@ -1,7 +1,7 @@
 //! Carries out the steps that the agent's `Core` decides on. The `Executor` runs the tasks'
 //! processes, and the `Plumber` connects them to their networks.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use mesh_executor::{Executor, ExecutorError, TaskContext, parse_signal};
@@ -117,18 +117,12 @@ impl StepRunner {
                     return std::future::pending::<()>().await;
                 }
                 let text = progress.borrow_and_update().clone();
-                if let Some(inputs) = self.inputs.upgrade() {
-                    let _ = inputs.send(Input::Outcome(task, Outcome::Fetching(text)));
-                }
+                self.send(task, Outcome::Fetching(text));
             }
         };
         let fetch = async {
             self.executor.fetch(assignment, &sender).await?;
-            let report = |reason| {
-                if let Some(inputs) = self.inputs.upgrade() {
-                    let _ = inputs.send(Input::Outcome(task, Outcome::Waiting(reason)));
-                }
-            };
+            let report = |reason| self.send(task, Outcome::Waiting(reason));
             let (source, expanded) =
                 (&*self.config.payloads, self.expand_templates(assignment.clone())?);
             let fetched = self.secrets.fetch(source, &expanded, self.node(), report).await;
@@ -140,6 +134,35 @@ impl StepRunner {
             () = report => {}
         }
         Ok(Outcome::Done)
+    }
+
+    /// Finds the portable sources of the adopted tasks that have none on record, since release 0.4
+    /// may have prepared them. Nothing waits for the result, because a file server may be down.
+    pub(super) fn inspect_adopted(self: &Arc<Self>, alive: &BTreeSet<TaskId>) {
+        let view = Arc::clone(&self.view.borrow());
+
+        for task in alive.iter().filter_map(|id| view.tasks.get(id)) {
+            if !may_have_home(&task.assignment) || !task.status.portable_sources.is_empty() {
+                continue;
+            }
+            let Ok(assignment) = self.expand_templates(task.assignment.clone()) else { continue };
+
+            let runner = Arc::clone(self);
+            let pid = task.status.pid;
+            tokio::spawn(async move {
+                let sources = runner.executor.portable_sources(&assignment, pid).await;
+                if !sources.is_empty() {
+                    runner.send(assignment.id, Outcome::Portable(sources));
+                }
+            });
+        }
+    }
+
+    /// Sends the core an outcome that does not end a step.
+    fn send(&self, task: TaskId, outcome: Outcome) {
+        if let Some(inputs) = self.inputs.upgrade() {
+            let _ = inputs.send(Input::Outcome(task, outcome));
+        }
     }
 
     fn node(&self) -> template::NodeFacts<'_> {
@@ -183,10 +206,12 @@ impl StepRunner {
                 let files = self.secrets.files(&assignment);
                 context.files = files.map_err(anyhow::Error::msg)?;
                 let prepared = self.executor.prepare(&assignment, &context).await?;
-                if let Some(writes_volume) = self.executor.writes_volume(task)
-                    && let Some(inputs) = self.inputs.upgrade()
-                {
-                    let _ = inputs.send(Input::Outcome(task, Outcome::Mounted { writes_volume }));
+                if let Some(writes_volume) = self.executor.writes_volume(task) {
+                    self.send(task, Outcome::Mounted { writes_volume });
+                }
+                if may_have_home(&assignment) {
+                    let sources = self.executor.portable_sources(&assignment, None).await;
+                    self.send(task, Outcome::Portable(sources));
                 }
                 return Ok(Outcome::Prepared(prepared.netns, prepared.health));
             }
@@ -248,6 +273,11 @@ impl Step {
             Self::Pause => "pausing",
         }
     }
+}
+
+/// Whether the managers may keep the task's successors on this node for the sake of its mounts.
+fn may_have_home(task: &TaskAssignment) -> bool {
+    task.standalone.is_none() && task.spec.container.has_persistent_mount()
 }
 
 /// Rejects settings that the API should have refused already.

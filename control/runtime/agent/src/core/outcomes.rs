@@ -25,6 +25,7 @@ impl Task {
             | Outcome::Fetching(_)
             | Outcome::Waiting(_)
             | Outcome::Mounted { .. }
+            | Outcome::Portable(_)
             | Outcome::Ended(_)
             | Outcome::Terminated(_)
             | Outcome::Lost(_)

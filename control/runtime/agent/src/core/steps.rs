@@ -80,6 +80,9 @@ pub(crate) enum Outcome {
     Mounted {
         writes_volume: bool,
     },
+    /// See [`TaskStatus::portable_sources`]. This is an interim outcome of the prepare step too,
+    /// but for an adopted task it may arrive at any time.
+    Portable(Vec<String>),
     Started(u32),
     /// A standalone container's program could not be run. The exit status says why.
     NotStarted(Exit),
