@@ -3,7 +3,7 @@ export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root
 
 # The exit status follows Rust's test programs: 101 if a test failed.
 failed=0
-# check NAME COMMAND…: whether the command succeeds within a minute. After a failure, the remaining
+# check NAME COMMAND…: whether the command succeeds within 200 tries. After a failure, the remaining
 # checks are skipped.
 check() {
   name=$1; shift
@@ -16,6 +16,8 @@ check() {
   failed=101
   echo "test $name ... FAILED"; cat /run/output
 }
+# Under emulation the first task may time out, while the data plane still loads its programs.
+box_task() { meshctl service ps --quiet --no-trunc --filter desired-state=running box; }
 in_box() { meshctl task exec box.1 "$@"; }
 has_ipc_lock() { in_box sh -c 'test $(( 0x$(grep CapPrm /proc/self/status | cut -f2) >> 14 & 1 )) = 1'; }
 runs_32_bits() { in_box /home/program-32; test $? = 7; }
@@ -26,7 +28,7 @@ cannot_mount() { in_box test -d /dev/shm && ! in_box mount -t tmpfs none /dev/sh
 refused() { ! meshctl task exec "$@" > /run/refused 2>&1 && grep 'Operation not permitted' /run/refused; }
 makes_disk() { meshctl task exec "$1" sh -c 'test -b /dev/disk || busybox mknod /dev/disk b 7 0'; }
 is_counted() {
-  leaf=/sys/fs/cgroup/mesh/$(meshctl service ps --quiet --no-trunc box)/task
+  leaf=/sys/fs/cgroup/mesh/$(box_task)/task
   ls $leaf/io.stat $leaf/memory.current
 }
 only_mesh_has_a_low_oom_score() {
@@ -124,7 +126,7 @@ check systemd::stores_the_lines_too is_stored
 if [ $failed != 0 ]; then journalctl --output verbose CONTAINER_TAG=word; fi
 check systemd::removes_it meshctl service rm logger
 before=$(meshctl service ps --quiet box)
-pid=/var/lib/mesh/tasks/$(meshctl service ps --quiet --no-trunc box)/pid
+pid=/var/lib/mesh/tasks/$(box_task)/pid
 process=$(cat $pid)
 check systemd::restarts_the_daemon restarts
 check systemd::stops_both_units systemctl stop mesh-shutdown meshd
