@@ -280,6 +280,12 @@ impl Client {
         Ok((response.headers().clone(), self.success_body(response).await?))
     }
 
+    /// Sends a `POST` request and returns the response body as a stream.
+    pub(crate) async fn post_stream(&self, path: &str, body: &impl Serialize) -> Result<Incoming> {
+        let response = self.request(Method::POST, path, Some(body), false).await?;
+        self.success_body(response).await
+    }
+
     /// Returns the body of a successful response. Any other response becomes a [`Refused`] error.
     async fn success_body(&self, response: http::Response<Incoming>) -> Result<Incoming> {
         let status = response.status();

@@ -1,7 +1,7 @@
 //! `meshctl completion` and `meshctl man`: shell completion and manual pages, both generated from
 //! the command tree.
 
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
@@ -89,6 +89,8 @@ pub(crate) fn man(args: &ManArgs, command: clap::Command) -> Result<()> {
 /// The kinds of object that an argument can name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
+    /// A volume of any node.
+    ClusterVolume,
     Config,
     Image,
     /// A simulated machine in a `meshctl lab` test cluster.
@@ -115,6 +117,7 @@ impl Kind {
             "payloads" | "config" => &[Self::Config],
             "from" | "to" if group == "trace" => &[Self::Service, Self::Task, Self::Node],
             "from" | "to" if group == "policy" => &[Self::Service],
+            "from" if group == "volume" => &[Self::Node],
             "image" | "images" => &[Self::Image],
             "network" | "networks" => &[Self::Network],
             "node" if group == "lab" => &[Self::Machine],
@@ -126,6 +129,8 @@ impl Kind {
             "task" | "tasks" => &[Self::Task],
             "user" | "users" if matches!(group, "user" | "audit") => &[Self::User],
             "object" if group == "audit" => &[Self::Service, Self::Stack],
+            // A worker can list only its own volumes.
+            "volume" if group == "volume" => &[Self::Volume, Self::ClusterVolume],
             "volume" | "volumes" => &[Self::Volume],
             _ => &[],
         }
@@ -137,6 +142,7 @@ impl Kind {
             Self::Machine => return lab::machines(),
             Self::Stack => return stack::names(&Client::new(None)?).await,
             Self::Task => return service::ps::running(&Client::new(None)?).await,
+            Self::ClusterVolume => ("/mesh/volumes?recorded=true", "/Copies", "/Name"),
             Self::Config => ("/configs", "", "/Spec/Name"),
             Self::Image => ("/images/json", "", "/RepoTags/0"),
             Self::Network => ("/networks", "", "/Name"),
@@ -178,6 +184,9 @@ fn candidates(kinds: &[Kind]) -> Vec<CompletionCandidate> {
         }
     };
     let _ = runtime.block_on(async { tokio::time::timeout(NAMES_TIMEOUT, fetch).await });
+
+    let mut seen = BTreeSet::new();
+    names.retain(|name: &String| seen.insert(name.clone()));
     names.into_iter().map(CompletionCandidate::new).collect()
 }
 

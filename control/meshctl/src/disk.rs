@@ -13,7 +13,7 @@ use crate::{
     events, image,
     network::confirm,
     output::{Format, Table, fields, print_deleted, short},
-    system,
+    system, volume,
 };
 
 #[derive(Debug, Subcommand)]
@@ -214,6 +214,9 @@ async fn prune(client: &Client, args: PruneArgs) -> Result<()> {
         reclaimed += number(&response, "/SpaceReclaimed");
         for (kind, names) in deleted(&response) {
             print_deleted(&kind, &names)?;
+        }
+        if kind == "volumes" {
+            volume::print_kept(&serde_json::from_value(response).unwrap_or_default());
         }
     }
     let dangling = format!("dangling={}", !all);

@@ -150,7 +150,7 @@ enum Command {
     /// Manage configs: configuration files for containers
     #[command(subcommand, mut_subcommand("create", secret::hide_driver))]
     Config(secret::Command),
-    /// Manage the volumes of this node
+    /// Manage, move and back up volumes
     #[command(subcommand)]
     Volume(volume::Command),
     /// Stream the cluster's events

@@ -16,6 +16,8 @@ use crate::{
     role::{self, Role},
     service::ps::{self, TaskListArgs},
     swarm::Availability,
+    usage::Usage,
+    volume::departure,
     warnings,
 };
 
@@ -85,6 +87,12 @@ pub(crate) struct UpdateArgs {
     /// Whether the node accepts tasks
     #[arg(long, value_enum)]
     availability: Option<Availability>,
+    /// Before a drain, move the volumes of the node's services to other nodes
+    #[arg(long)]
+    move_volumes: bool,
+    /// With --move-volumes, replace the files of copies that those nodes have
+    #[arg(long, requires = "move_volumes")]
+    overwrite: bool,
     /// The node's role in the cluster
     #[arg(long, value_enum)]
     role: Option<Role>,
@@ -148,7 +156,10 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Rm { nodes, force } => {
             let query = if force { "?force=1" } else { "" };
             for_each(&nodes, async |node| {
+                let left_behind = departure::left_behind(client, &node).await;
                 client.delete(&format!("/nodes/{}{query}", escape(&node))).await?;
+
+                warnings::print(left_behind);
                 print_line(node)
             })
             .await
@@ -249,8 +260,20 @@ fn kind(drop: bool) -> &'static str {
 }
 
 async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
+    let drains = args.availability == Some(Availability::Drain);
+    if args.move_volumes {
+        if !drains {
+            bail!(Usage("--move-volumes needs --availability drain".into()));
+        }
+        departure::move_all(client, &args.node, args.overwrite).await?;
+    }
+
+    let left_behind =
+        if drains { departure::left_behind(client, &args.node).await } else { Vec::new() };
     let path = format!("/nodes/{}", escape(&args.node));
     client.modify("/nodes", &path, "", |spec| edit(spec, &args)).await?;
+
+    warnings::print(left_behind);
     print_line(args.node)
 }
 
@@ -285,6 +308,8 @@ mod tests {
     fn an_update_changes_only_the_named_fields() {
         let args = UpdateArgs {
             availability: Some(Availability::Drain),
+            move_volumes: false,
+            overwrite: false,
             role: Some(Role::Manager),
             label_add: vec!["zone=a".into(), "ssd".into()],
             label_rm: vec!["old".into(), "none".into()],

@@ -46,6 +46,9 @@ const LABELS_OF_LEVEL_4: [(&str, &str); 6] = [
     (ADDRESS_LABEL, "for floating addresses (label mesh.address)"),
     (VIP_LABEL, "for a fixed VIP (label mesh.vip)"),
 ];
+/// Like [`LABELS`], for the labels that release 0.4 ignores too.
+const LABELS_OF_LEVEL_5: [(&str, &str); 1] =
+    [("mesh.volumes", "to let tasks wait for their data (label mesh.volumes)")];
 
 /// A setting that not every release supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,13 +69,21 @@ pub(crate) fn level_4(purpose: &'static str) -> Setting {
     Setting { level: 4, purpose }
 }
 
+/// A setting that needs release 0.5.
+pub(crate) fn level_5(purpose: &'static str) -> Setting {
+    Setting { level: 5, purpose }
+}
+
 /// Finds the service label that needs the newest daemon.
 pub(crate) fn label<'a>(keys: impl IntoIterator<Item = &'a String>) -> Option<Setting> {
     let find = |key: &String| {
         let among = |labels: &[(&str, &'static str)]| {
             labels.iter().find(|(label, _)| *label == key.as_str()).map(|(_, purpose)| *purpose)
         };
-        among(&LABELS_OF_LEVEL_4).map(level_4).or_else(|| among(&LABELS).map(level_3))
+        among(&LABELS_OF_LEVEL_5)
+            .map(level_5)
+            .or_else(|| among(&LABELS_OF_LEVEL_4).map(level_4))
+            .or_else(|| among(&LABELS).map(level_3))
     };
     keys.into_iter().filter_map(find).min_by_key(|setting| Reverse(setting.level))
 }

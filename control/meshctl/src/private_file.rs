@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io,
+    io::{self, Write as _},
     os::unix::fs::OpenOptionsExt as _,
     path::Path,
 };
@@ -17,14 +17,29 @@ pub(crate) fn create(file: &Path) -> io::Result<File> {
 
 /// Writes a temporary file and renames it, so that a failure leaves the previous content intact.
 pub(crate) fn replace(file: &Path, bytes: &[u8]) -> Result<()> {
-    write_and_rename(file, bytes).with_context(|| format!("cannot write {}", file.display()))
+    let written = write_and_rename(file, |mut draft| draft.write_all(bytes));
+    written.with_context(|| format!("cannot write {}", file.display()))
 }
 
-fn write_and_rename(file: &Path, bytes: &[u8]) -> Result<()> {
+/// Like [`replace`], with the content that `fill` writes. Its result or error is passed on.
+pub(crate) fn replace_with<T>(file: &Path, fill: impl FnOnce(&File) -> Result<T>) -> Result<T> {
+    let mut outcome: Option<Result<T>> = None;
+    let written = write_and_rename(file, |draft| match outcome.insert(fill(draft)) {
+        Ok(_) => Ok(()),
+        Err(_) => Err(io::ErrorKind::Other.into()),
+    });
+
+    let value = outcome.transpose()?;
+    written.with_context(|| format!("cannot write {}", file.display()))?;
+    value.context("nothing was written")
+}
+
+fn write_and_rename(file: &Path, fill: impl FnOnce(&File) -> io::Result<()>) -> Result<()> {
     let file = fs::canonicalize(file).or_else(|_| std::path::absolute(file))?;
     let special = fs::symlink_metadata(&file).is_ok_and(|metadata| !metadata.is_file());
     ensure!(!special, "it is not a regular file (`-` writes to standard output)");
     let dir = file.parent().context("the path has no parent directory")?;
     let temporary = dir.join(format!(".mesh-draft-{:x}", rand::random::<u64>()));
-    Ok(Replacement::of(&file).via(temporary).mode(0o600).write(bytes)?)
+    Replacement::of(&file).via(temporary).mode(0o600).write_with(fill)?;
+    Ok(())
 }

@@ -1,4 +1,16 @@
-//! `meshctl volume`: manages the volumes of the node that the client is connected to.
+//! `meshctl volume`: manages the volumes of the node that the client is connected to. The
+//! submodules work across the cluster.
+
+mod archive_file;
+mod backup;
+mod copies;
+pub(crate) mod departure;
+mod operation;
+mod progress;
+mod relocate;
+mod restore;
+#[cfg(test)]
+mod tests;
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
@@ -10,8 +22,8 @@ use crate::{
     inspect::inspect_all,
     network::confirm,
     output::{
-        InspectFormat, ListArgs, Table, fields, for_each, natural_key, objects, print_deleted,
-        print_line,
+        InspectFormat, ListArgs, Table, fields, for_each, natural_key, note, objects,
+        print_deleted, print_line,
     },
     paths::size,
 };
@@ -22,9 +34,32 @@ pub(crate) enum Command {
     ///
     /// A service creates the volumes that it names, on each node that runs its tasks.
     Create(CreateArgs),
-    /// List the volumes of this node
-    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, EXTRA_FIELDS]))]
-    Ls(ListArgs),
+    /// List the volumes of this node, or of the whole cluster
+    #[command(alias = "list", after_help = list_help())]
+    Ls {
+        /// List the copies on all nodes, and the host paths that services write to
+        #[arg(long)]
+        cluster: bool,
+        #[command(flatten)]
+        args: ListArgs,
+    },
+    /// Choose which node's copy of a volume its tasks use
+    ///
+    /// Tasks that use another copy stop, and start on that node. No copy is changed or deleted.
+    Use(relocate::UseArgs),
+    /// Move a volume and its tasks to another node
+    ///
+    /// The tasks stop while it is copied, and their other volumes move too. The old copy is kept.
+    Move(relocate::MoveArgs),
+    /// Write a volume to a tar archive
+    ///
+    /// Tasks that write to it stop meanwhile. Standalone containers are only waited for.
+    Backup(backup::BackupArgs),
+    /// Replace a volume's files with those of a tar archive
+    ///
+    /// The archive is unpacked beside the volume, and its tasks stop only for the swap. A missing
+    /// volume is created.
+    Restore(restore::RestoreArgs),
     /// Show details of volumes
     Inspect {
         /// Names of volumes
@@ -91,7 +126,12 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             let created: Volume = client.post("/volumes/create", Some(&request)).await?;
             print_line(created.name)
         }
-        Command::Ls(args) => list(client, args).await,
+        Command::Ls { cluster: false, args } => list(client, args).await,
+        Command::Ls { cluster: true, args } => copies::list(client, args).await,
+        Command::Use(args) => relocate::use_copy(client, args).await,
+        Command::Move(args) => relocate::move_volume(client, args).await,
+        Command::Backup(args) => backup::run(client, args).await,
+        Command::Restore(args) => restore::run(client, args).await,
         Command::Inspect { volumes, format } => {
             let path = |name: &str| format!("/volumes/{name}");
             let (found, failed) = inspect_all(client, &volumes, path).await;
@@ -107,6 +147,12 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             .await
         }
     }
+}
+
+fn list_help() -> String {
+    let local = fields(FILTERS, &[COLUMNS, EXTRA_FIELDS]);
+    let cluster = fields(copies::FILTERS, &[copies::COLUMNS, copies::EXTRA_FIELDS]);
+    format!("{local}\n\nWith --cluster:\n{cluster}")
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<()> {
@@ -139,10 +185,19 @@ async fn prune(client: &Client, all: bool, mut filter: Vec<String>, force: bool)
         bail!("nothing was removed");
     }
     let pruned: VolumesPruned = client.post(&format!("/volumes/prune?{query}"), NO_BODY).await?;
+    print_kept(&pruned);
+
     if pruned.volumes_deleted.is_empty() {
         return Ok(());
     }
     let bytes = size(pruned.space_reclaimed);
     print_deleted("Volumes", &pruned.volumes_deleted)?;
     print_line(format!("Total reclaimed space: {bytes}"))
+}
+
+/// Says on standard error why a prune has kept unused volumes.
+pub(crate) fn print_kept(pruned: &VolumesPruned) {
+    for (name, reason) in &pruned.volumes_kept {
+        note(format!("Kept volume {name}: {reason}"));
+    }
 }

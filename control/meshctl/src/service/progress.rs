@@ -22,6 +22,7 @@ use super::{
 use crate::{
     client::{Client, filter_query},
     output::{escaped, natural_key, note, print_line, warning},
+    warnings,
 };
 
 /// How long tasks must keep running before the service counts as stable, unless the service sets
@@ -81,6 +82,11 @@ impl View {
     /// Whether all the tasks that should run are running.
     pub(crate) fn converged(&self) -> bool {
         self.running == self.desired
+    }
+
+    /// Whether enough tasks run, if those that an unfinished update has yet to replace count too.
+    pub(crate) fn has_all_replicas(&self) -> bool {
+        self.running + self.old >= self.desired
     }
 
     /// How many tasks were running when their nodes last reported.
@@ -215,12 +221,32 @@ async fn until_ctrl_c(id: &str, wait: impl Future<Output = Result<()>>) -> Resul
     }
 }
 
-async fn converge(client: &Client, id: &str, goal: Goal, mut reporter: Reporter) -> Result<()> {
+/// Waits for a service, and then warns of a second copy of its data. Even an update that has failed
+/// may have made one.
+async fn converge(client: &Client, id: &str, goal: Goal, reporter: Reporter) -> Result<()> {
+    let mut has_mounts = false;
+    let result = poll_until_stable(client, id, goal, reporter, &mut has_mounts).await;
+
+    if has_mounts {
+        warnings::print_volume_copies(client, id).await;
+    }
+    result
+}
+
+async fn poll_until_stable(
+    client: &Client,
+    id: &str,
+    goal: Goal,
+    mut reporter: Reporter,
+    has_mounts: &mut bool,
+) -> Result<()> {
     let mut stable_since: Option<Instant> = None;
     // Remember the reason for a rollback, because only a canary's final message repeats it.
     let mut cause = String::new();
     loop {
         let service: Service = client.get(&format!("/services/{id}?insertDefaults=false")).await?;
+        *has_mounts |= service.spec.pointer("/TaskTemplate/ContainerSpec/Mounts/0").is_some();
+
         if let Some(run) = &service.job_status {
             reporter.bars = None;
             if !run.next_execution.is_empty() {

@@ -1,0 +1,112 @@
+//! The data of a node that is drained or removed: moves its volumes, or names what stays behind.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use anyhow::{Result, bail, ensure};
+use mesh_api::{VolumeCopies, VolumeCopy, VolumeMove};
+use mesh_types::error_chain;
+use tokio::time::timeout;
+
+use super::{
+    operation::{OperationArgs, check_daemon, describe, is_host_path},
+    relocate::send_move,
+};
+use crate::client::{Client, escape};
+
+/// The longest that a warning may delay a drain or a removal.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+const MANUAL: &str = "See /usr/share/doc/mesh/docs/volumes.md#draining-a-node";
+
+/// The warnings for a drain or a removal. Fetch them first, because either changes the records.
+pub(crate) async fn left_behind(client: &Client, node: &str) -> Vec<String> {
+    let reason = match timeout(LIST_TIMEOUT, needed_copies(client, node)).await {
+        Ok(Ok(copies)) => return copies.iter().map(warning_for).collect(),
+        Ok(Err(error)) => error_chain(&error),
+        Err(_) => "the list did not arrive in time".to_owned(),
+    };
+    vec![format!("any volumes of node {node} stay there, and cannot be named: {reason}")]
+}
+
+fn warning_for(copy: &VolumeCopy) -> String {
+    let detail = match copy.services.as_slice() {
+        [] if copy.undecided => "it may have data that the other copies lack".to_owned(),
+        [] => "no service uses it now".to_owned(),
+        [service] => format!("it has the data of service {service}"),
+        services => format!("it has the data of services {}", services.join(", ")),
+    };
+    format!("{} stays behind on node {}: {detail}. {MANUAL}", describe(&copy.name), copy.node)
+}
+
+/// The copies that tasks start with, or that may still be chosen. An older daemon records none.
+async fn needed_copies(client: &Client, node: &str) -> Result<Vec<VolumeCopy>> {
+    // The node may be dead, so only the managers are asked.
+    let path = format!("/mesh/volumes?node={}&recorded=true", escape(node));
+    let VolumeCopies { mut copies, .. } = client.get_if_known(&path).await?;
+
+    copies.retain(|copy| copy.home || copy.undecided);
+    Ok(copies)
+}
+
+/// Moves every volume whose home is this node. No task stops before all moves have been checked.
+pub(crate) async fn move_all(client: &Client, node: &str, overwrite: bool) -> Result<()> {
+    check_daemon(client, "for --move-volumes").await?;
+
+    // Without records, the node would seem to have nothing to move.
+    let level: u8 = client.get("/mesh/swarm/level").await?;
+    ensure!(
+        level >= 5,
+        "--move-volumes needs level 5: upgrade all managers, and end a hold on the level. See \
+         /usr/share/doc/mesh/docs/upgrading.md#mixed-versions"
+    );
+
+    let volumes = home_volumes(client, node).await?;
+    let mut request =
+        VolumeMove { from: node.to_owned(), overwrite, dry_run: true, ..VolumeMove::default() };
+    move_each(client, &volumes, &request).await?;
+
+    request.dry_run = false;
+    move_each(client, &volumes, &request).await?;
+
+    // The node has accepted new tasks all the while.
+    let remaining = home_volumes(client, node).await?;
+    ensure!(
+        remaining.is_empty(),
+        "node {node} was not drained, since it is still the home of {}: repeat the command",
+        remaining.join(", ")
+    );
+    Ok(())
+}
+
+async fn home_volumes(client: &Client, node: &str) -> Result<Vec<String>> {
+    let copies = needed_copies(client, node).await?;
+    let volumes = copies.into_iter().filter(|copy| copy.home && !is_host_path(&copy.name));
+
+    Ok(volumes.map(|copy| copy.name).collect())
+}
+
+async fn move_each(client: &Client, volumes: &[String], request: &VolumeMove) -> Result<()> {
+    let node = &request.from;
+    let mut operation = OperationArgs::default();
+    operation.reserve_stdout();
+
+    let mut moved = BTreeSet::<String>::new();
+    for volume in volumes {
+        if moved.contains(volume) {
+            continue;
+        }
+
+        match send_move(client, volume, request, &operation).await {
+            Ok(together) => moved.extend(together),
+            Err(error) if request.dry_run => bail!(
+                "node {node} was not drained and nothing was moved, since `meshctl volume move \
+                 {volume}` would fail: {}",
+                error_chain(&error)
+            ),
+            Err(error) => bail!(
+                "node {node} was not drained, and the same command resumes at volume {volume}: {}",
+                error_chain(&error)
+            ),
+        }
+    }
+    Ok(())
+}
