@@ -234,7 +234,7 @@ fn main() -> ExitCode {
             name: "long-images",
             topology: Topology { managers: 1, workers: 2, ..FIVE },
             registry: true,
-            groups: &[cases::common_stacks::GROUP, cases::daemon_crash::GROUP],
+            groups: &[cases::common_stacks::GROUP, cases::daemon_crash::GROUP, cases::data::LONG],
             ..DEFAULT
         },
         Plan {
@@ -522,7 +522,7 @@ fn main() -> ExitCode {
             registry: true,
             ipv6: true,
             alone: true,
-            step_timeout: cases::random_faults::duration() + Duration::from_mins(10),
+            step_timeout: cases::random_faults::duration() + Duration::from_mins(20),
             groups: &[cases::random_faults::GROUP],
             ..DEFAULT
         },

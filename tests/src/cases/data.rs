@@ -1,13 +1,61 @@
-//! A database that no constraint pins stays on the node with its volume.
+//! A database that no constraint pins stays with its volume, which can be moved and backed up.
+
+mod archives;
+mod homes;
+pub(super) mod keeper;
+mod moves;
+pub(super) mod operator;
 
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 
+use self::{
+    archives::{
+        a_container_that_writes_is_waited_for, a_refused_restore_changes_nothing,
+        a_volume_is_moved_backed_up_and_restored,
+    },
+    homes::{
+        a_prune_keeps_a_volume_with_options, a_socket_and_a_tmpfs_volume_hold_no_task,
+        a_task_returns_after_scale_0_and_removal, a_task_that_must_stay_waits_for_its_node,
+        two_copies_are_kept_until_one_is_chosen,
+    },
+    keeper::Keeper,
+    moves::{
+        a_drain_moves_volumes_on_request, a_killed_move_leaves_a_whole_copy_in_use,
+        a_move_carries_the_pin_of_an_import, a_move_refuses_first_and_takes_all_volumes,
+    },
+};
 use super::{containers::push, group};
 use crate::cluster::{Cluster, SOON, eventually};
 
-group!("data": rows_survive_updates_and_a_crash, rows_survive_a_reboot_of_all_nodes);
+group!("data": rows_survive_updates_and_a_crash, a_volume_is_moved_backed_up_and_restored,
+    rows_survive_a_reboot_of_all_nodes;
+    long: a_drain_moves_volumes_on_request, a_task_returns_after_scale_0_and_removal,
+    two_copies_are_kept_until_one_is_chosen, a_task_that_must_stay_waits_for_its_node,
+    a_socket_and_a_tmpfs_volume_hold_no_task, a_prune_keeps_a_volume_with_options,
+    a_move_refuses_first_and_takes_all_volumes, a_move_carries_the_pin_of_an_import,
+    a_container_that_writes_is_waited_for, a_refused_restore_changes_nothing,
+    a_killed_move_leaves_a_whole_copy_in_use);
+
+const ON_A_WORKER: &str = "--constraint node.role==worker";
+/// Options of `volume create`.
+const TMPFS: &str = "--opt type=tmpfs --opt device=tmpfs";
+
+fn start_on_a_worker<'a>(c: &'a Cluster, name: &'static str, options: &str) -> Result<Keeper<'a>> {
+    push(c, "busybox")?;
+    Keeper::start(c, name, &format!("{ON_A_WORKER} {options}"))
+}
+
+fn other_worker(worker: &str) -> &'static str {
+    if worker == "w1" { "w2" } else { "w1" }
+}
+
+fn needs_no_choice(c: &Cluster, volume: &str) -> Result<()> {
+    let nodes = operator::undecided(c, volume)?;
+    ensure!(nodes.is_empty(), "{volume} has undecided copies on {nodes:?}");
+    Ok(())
+}
 
 /// Starts PostgreSQL on either worker, and fills a table.
 fn start_database(c: &Cluster, volume: &str) -> Result<()> {

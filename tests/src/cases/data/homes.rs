@@ -1,0 +1,140 @@
+//! Where a task with a volume starts, and which copies a prune keeps.
+
+use std::{collections::BTreeSet, os::unix::net::UnixListener};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+
+use super::{
+    ON_A_WORKER, TMPFS, needs_no_choice,
+    operator::{PRUNE_ALL, admin, offers_choice, scale_to_zero},
+    other_worker, start_on_a_worker,
+};
+use crate::{
+    cases::containers::push,
+    cluster::{Cluster, SOON, eventually, list},
+};
+
+pub(super) fn a_task_returns_after_scale_0_and_removal(c: &Cluster) -> Result<()> {
+    let keeper = start_on_a_worker(c, "returning", "")?;
+    keeper.crowd_home()?;
+
+    scale_to_zero(c, "returning")?;
+    prune_keeps(c, &keeper.home, "returning")?;
+    c.scale("returning", 1)?;
+    keeper.runs_on(&keeper.home, 2)?;
+
+    admin(c, "service rm returning")?;
+    eventually("the name to be free", SOON, || keeper.create(ON_A_WORKER))?;
+    keeper.runs_on(&keeper.home, 3)?;
+    needs_no_choice(c, "returning")
+}
+
+pub(super) fn two_copies_are_kept_until_one_is_chosen(c: &Cluster) -> Result<()> {
+    let keeper = start_on_a_worker(c, "forked", "")?;
+    let old = keeper.home.as_str();
+    let new = other_worker(old);
+    keeper.sh("touch /data/original")?;
+
+    let drain = c.meshctl("m1", &format!("node update --availability drain {old}"))?;
+    ensure!(drain.status == 0 && drain.stderr.contains("forked"), "no warning: {drain:?}");
+    keeper.runs_on(new, 1)?;
+    admin(c, &format!("node update --availability active {old}"))?;
+    for line in ["status", "doctor service forked"] {
+        eventually("both copies", SOON, || offers_choice(c, line, "forked", &[old, new]))?;
+    }
+
+    scale_to_zero(c, "forked")?;
+    prune_keeps(c, old, "forked")?;
+    prune_keeps(c, new, "forked")?;
+    c.scale("forked", 1)?;
+    keeper.runs_on(new, 2)?;
+
+    admin(c, &format!("volume use --detach forked {old}"))?;
+    keeper.runs_on(old, 2)?;
+    keeper.sh("test -e /data/original")?;
+    needs_no_choice(c, "forked")?;
+
+    // The choice has deleted nothing, but now a prune may.
+    scale_to_zero(c, "forked")?;
+    let pruned = prune_once_unused(c, new, "forked")?;
+    ensure!(list(&pruned["VolumesDeleted"]).iter().any(|name| name == "forked"), "{pruned}");
+    prune_keeps(c, old, "forked")
+}
+
+pub(super) fn a_task_that_must_stay_waits_for_its_node(c: &Cluster) -> Result<()> {
+    let keeper = start_on_a_worker(c, "staying", "--label mesh.volumes=stay")?;
+    let home = keeper.home.as_str();
+
+    admin(c, &format!("node update --availability drain {home}"))?;
+    eventually("the next task to wait", SOON, || {
+        let tasks = c.tasks("staying")?;
+        ensure!(tasks.iter().all(|task| task.state != "running"), "{tasks:?}");
+        ensure!(tasks.iter().any(|task| task.state == "pending"), "{tasks:?}");
+
+        let why = c.api("GET", "/mesh/service/staying/why")?;
+        let other = list(&why).iter().find(|node| node["Name"] == other_worker(home));
+        let lacks = &other.context("the other worker is not listed")?["Lacks"];
+        ensure!(lacks.to_string().contains(home), "{why}");
+        Ok(())
+    })?;
+
+    admin(c, &format!("node update --availability active {home}"))?;
+    keeper.runs_on(home, 2)?;
+    needs_no_choice(c, "staying")
+}
+
+/// Only the node can see what these mounts are. A task with data would wait for a paused node.
+pub(super) fn a_socket_and_a_tmpfs_volume_hold_no_task(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let socket = c.lab.places().state.join("control").display().to_string();
+    let _listener = UnixListener::bind(&socket)?;
+    for node in ["w1", "w2"] {
+        c.docker(node, &format!("volume create {TMPFS} scratch"))?.ok()?;
+    }
+
+    let mounts =
+        format!("--mount type=bind,src={socket},dst=/control --mount src=scratch,dst=/data");
+    let create = format!("service create --detach --init --name free {ON_A_WORKER} {mounts}");
+    admin(c, &format!("{create} busybox sleep 1d"))?;
+    let first = c.wait_running("free", 1)?.remove(0);
+
+    admin(c, &format!("node update --availability pause {}", first.node))?;
+    admin(c, "service update --detach --force free")?;
+    c.wait_replaced("free", 1, &BTreeSet::from([first.id]), SOON)?;
+    let second = c.wait_running("free", 1)?.remove(0);
+    ensure!(second.node != first.node, "it stays on {}", first.node);
+    admin(c, &format!("node update --availability active {}", first.node))?;
+
+    needs_no_choice(c, "scratch")?;
+    needs_no_choice(c, &socket)
+}
+
+pub(super) fn a_prune_keeps_a_volume_with_options(c: &Cluster) -> Result<()> {
+    c.docker("w1", &format!("volume create {TMPFS} --label pruned mounted"))?.ok()?;
+    c.docker("w1", "volume create --label pruned plain")?.ok()?;
+
+    c.meshctl("w1", "volume prune --all --force")?.ok()?;
+
+    let left = c.docker("w1", "volume ls --quiet --filter label=pruned")?.ok()?;
+    ensure!(left == "mounted", "{left:?} is left");
+    Ok(())
+}
+
+fn prune_keeps(c: &Cluster, node: &str, volume: &str) -> Result<()> {
+    let pruned = prune_once_unused(c, node, volume)?;
+    ensure!(pruned["VolumesKept"][volume].is_string(), "the prune on {node}: {pruned}");
+
+    c.lab.call(node, "GET", &format!("/volumes/{volume}"), None).map(drop)
+}
+
+/// Waits until no task protects a volume, and then prunes its node.
+fn prune_once_unused(c: &Cluster, node: &str, volume: &str) -> Result<Value> {
+    eventually(&format!("{volume} to be unused on {node}"), SOON, || {
+        let unused = c.meshctl(node, "volume ls --quiet --filter dangling=true")?.ok()?;
+        ensure!(unused.lines().any(|name| name == volume), "only {unused:?} are");
+        Ok(())
+    })?;
+
+    c.lab.call(node, "POST", PRUNE_ALL, None)
+}
