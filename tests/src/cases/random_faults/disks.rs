@@ -14,7 +14,7 @@ pub(super) struct SmallDisks<'a>(&'a Cluster);
 
 impl<'a> SmallDisks<'a> {
     pub(super) fn mount(c: &'a Cluster) -> Result<Self> {
-        const MOVE: &str = r#"mv "$0" "$0.old"; mkdir "$0"; mount -t tmpfs -o size=192m small "$0"
+        const MOVE: &str = r#"mv "$0" "$0.old"; mkdir "$0"; mount -t tmpfs -o size=512m small "$0"
             cp -aT "$0.old" "$0"; rm -r "$0.old""#;
         let disks = Self(c);
         for node in SMALL {

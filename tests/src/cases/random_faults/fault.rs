@@ -16,7 +16,7 @@ use crate::{
     released::{self, Release},
 };
 
-const NODES: &[&str] = &[STEADY, "m2", "m3", "w1", "w2"];
+pub(super) const NODES: &[&str] = &[STEADY, "m2", "m3", "w1", "w2"];
 const RESTARTABLE: &[&str] = &["m2", "m3", "w1", "w2"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,6 +108,34 @@ impl Fault {
         matches!(self.0, Kind::LinkDown | Kind::Loss | Kind::Partition { .. })
     }
 
+    /// Whether the managers may give up `node`, and start its tasks elsewhere.
+    pub(super) fn may_lose(self, node: &str) -> bool {
+        match self.0 {
+            Kind::Crash | Kind::LinkDown | Kind::Loss => self.1 == node,
+            Kind::Partition { with_next, .. } => {
+                let has_quorum =
+                    |side: &[String]| side.iter().filter(|name| name.starts_with('m')).count() > 1;
+                let sides = self.sides(with_next);
+                sides.iter().any(|side| !has_quorum(side) && side.iter().any(|name| name == node))
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether `node` runs the last release.
+    pub(super) fn downgrades(self, node: &str) -> bool {
+        self.0 == Kind::OldRelease && self.1 == node
+    }
+
+    /// The nodes that a partition cuts off, and the rest.
+    fn sides(self, with_next: bool) -> [Vec<String>; 2] {
+        let from_node = NODES.iter().cycle().skip_while(|node| **node != self.1);
+        let mut cut = Vec::from_iter(from_node.take(NODES.len()).map(|node| (*node).to_owned()));
+
+        let rest = cut.split_off(1 + usize::from(with_next));
+        [cut, rest]
+    }
+
     pub(super) fn inject(self, c: &Cluster) -> Result<()> {
         let (Self(kind, node), lab) = (self, &c.lab);
         match kind {
@@ -134,11 +162,7 @@ impl Fault {
                 lab.impair(node, Impairment { loss: Some(loss), ..Impairment::default() })
             }
             Kind::Partition { with_next, one_way } => {
-                let from_node = NODES.iter().cycle().skip_while(|it| **it != node);
-                let mut cut =
-                    Vec::from_iter(from_node.take(NODES.len()).map(|it| (*it).to_owned()));
-                let rest = cut.split_off(1 + usize::from(with_next));
-                lab.partition(&[cut, rest], one_way)
+                lab.partition(&self.sides(with_next), one_way)
             }
             Kind::Rotate(line) => eventually(line, SOON, || c.meshctl(node, line)?.ok()).map(drop),
         }

@@ -1,27 +1,40 @@
 //! Seeded random faults, alone and in pairs, in a cluster under load. After each round, everything
-//! that users rely on must hold again.
+//! that users rely on must hold again. Between the rounds, an operator works on a database.
 //!
 //! The daemon of [`STEADY`] is never restarted, so that slow leaks show there.
 
 mod baseline;
+mod database;
 mod disks;
 mod fault;
+mod ledger;
+mod operation;
+mod postgres;
 mod tenants;
 mod workload;
 
 use std::{
-    env,
+    env, thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
 use mesh_history::SeededRng;
+use mesh_lab::http;
 
 use self::{
-    baseline::Baseline, disks::SmallDisks, fault::Fault, tenants::Tenants, workload::Workload,
+    baseline::Baseline,
+    database::Database,
+    disks::SmallDisks,
+    fault::{Fault, NODES},
+    ledger::Change,
+    operation::{Deck, Operation},
+    tenants::Tenants,
+    workload::{WRITE_TIMEOUT, Workload},
 };
 use super::{
     churn::{check_unique_owners, seeded_rng},
+    data::operator::PRUNE_ALL,
     group,
 };
 use crate::cluster::{Cluster, eventually, list};
@@ -45,13 +58,18 @@ fn faults_leave_no_trace(c: &Cluster) -> Result<()> {
     eventually("the cluster to recover", RECOVERY_TIMEOUT, || has_no_warnings(c))?;
     let mut workload = Workload::create(c)?;
     let tenants = Tenants::create(c)?;
+    let mut database = Database::create(c)?;
+    let mut deck = Deck::default();
     let (baseline, began) = (Baseline::take(c)?, Instant::now());
     for number in (1..).take_while(|_| began.elapsed() < duration()) {
         let faults = Fault::choose(&mut rng);
+        let operations = [deck.draw(&mut rng), deck.draw(&mut rng)];
+        let mut operator_rng = SeededRng::new(rng.below(u64::MAX));
         // A round draws as often as its timing has it, so it must not draw from the run's sequence.
         let mut own_rng = SeededRng::new(rng.below(u64::MAX));
         println!("    round {number} at {:.0?}: {faults:?}", began.elapsed());
-        round(c, &mut workload, &faults, &mut own_rng)
+        round(c, &mut workload, &mut database, &faults, &mut own_rng)
+            .and_then(|()| operate(c, &workload, &mut database, &operations, &mut operator_rng))
             .and_then(|()| tenants.check())
             .and_then(|()| baseline.is_kept(c))
             .with_context(|| format!("round {number}, {faults:?}"))?;
@@ -62,27 +80,77 @@ fn faults_leave_no_trace(c: &Cluster) -> Result<()> {
 fn round(
     c: &Cluster,
     workload: &mut Workload<'_>,
+    database: &mut Database<'_>,
     faults: &[Fault],
     rng: &mut SeededRng,
 ) -> Result<()> {
     let watch = workload.watch()?;
     // Some rounds outlast `reschedule-after`, so that tasks are replaced.
     let hold = Duration::from_secs(rng.pick(&[1, 4, 8, 20]).unwrap_or_default());
-    let injected = faults.iter().try_for_each(|it| it.inject(c));
-    let used = injected.and_then(|()| workload.use_for(hold, rng));
-    faults.iter().rev().map(|it| it.heal(c)).fold(used, Result::and)?;
-    eventually("the cluster to recover", RECOVERY_TIMEOUT, || {
-        workload.has_converged()?;
-        has_no_warnings(c)
+
+    database.survives(|task| {
+        let injected = faults.iter().try_for_each(|it| it.inject(c));
+        let used = injected.and_then(|()| workload.use_for(hold, rng));
+        prune_during(c, faults);
+        faults.iter().rev().map(|it| it.heal(c)).fold(used, Result::and)?;
+        wait_for_recovery(c, workload)?;
+
+        let may_have_left = faults.iter().any(|fault| fault.may_lose(&task.node));
+        Ok(if may_have_left { Change::MayHaveLeft } else { Change::Stayed })
     })?;
+
     workload.check(watch, faults.iter().any(Fault::isolates))?;
     check_unique_owners(c).map(drop)
 }
 
+/// Prunes the volumes of all nodes, which may fail or refuse. The last release is left out, because
+/// it does not ask the managers what to keep.
+fn prune_during(c: &Cluster, faults: &[Fault]) {
+    let nodes = NODES.iter().filter(|node| !faults.iter().any(|fault| fault.downgrades(node)));
+
+    thread::scope(|scope| {
+        for node in nodes {
+            let socket = c.lab.places().socket(node);
+            scope.spawn(move || http::send(&socket, "POST", PRUNE_ALL, b"", WRITE_TIMEOUT));
+        }
+    });
+}
+
+/// Runs operations on the database. A choice between its copies often stays open, so that later
+/// operations and faults meet it.
+fn operate(
+    c: &Cluster,
+    workload: &Workload<'_>,
+    database: &mut Database<'_>,
+    operations: &[Operation],
+    rng: &mut SeededRng,
+) -> Result<()> {
+    for next in operations {
+        println!("      {next:?}");
+        database.survives(|task| next.run(c, task, rng)).with_context(|| format!("{next:?}"))?;
+        wait_for_recovery(c, workload).with_context(|| format!("after {next:?}"))?;
+
+        let copies = database.undecided.clone();
+        if rng.chance(30) && !copies.is_empty() {
+            database.survives(|_| operation::choose(c, &copies, rng)).context("volume use")?;
+        }
+    }
+    Ok(())
+}
+
+fn wait_for_recovery(c: &Cluster, workload: &Workload<'_>) -> Result<()> {
+    eventually("the cluster to recover", RECOVERY_TIMEOUT, || {
+        workload.has_converged()?;
+        has_no_warnings(c)
+    })
+}
+
+/// An open choice between copies does not count. [`Database`] checks whether there may be one.
 fn has_no_warnings(c: &Cluster) -> Result<()> {
     for node in c.lab.nodes() {
         let warnings = c.lab.call(&node.name, "GET", "/mesh/warnings", None)?;
-        ensure!(list(&warnings).is_empty(), "{}: {warnings}", node.name);
+        let is_quiet = list(&warnings).iter().all(|warning| warning["Kind"] == "volume_copies");
+        ensure!(is_quiet, "{}: {warnings}", node.name);
         let members = c.counter(&node.name, "gossip_members")?;
         ensure!(members == 4, "{} gossips with {members} nodes", node.name);
     }

@@ -15,7 +15,7 @@ use mesh_history::SeededRng;
 use mesh_lab::http;
 use serde_json::json;
 
-use super::STEADY;
+use super::{STEADY, database};
 use crate::{
     cases::{
         ipv6::from_task,
@@ -44,7 +44,7 @@ const WEB: &str = "--replicas 4 -p 8080:80 --allow-from outside:80 --update-orde
 const RATE: u32 = 50;
 /// The pause between two writes, and how long each may take.
 const WRITE_PAUSE: Duration = Duration::from_millis(200);
-const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Workload<'a> {
     c: &'a Cluster,
@@ -120,12 +120,13 @@ impl<'a> Workload<'a> {
             let _ = connection.send(&self.sent);
         }
         let rule = if rng.chance(50) { "any" } else { "none" };
-        let updates = [
-            "--force writer",
-            "--force web",
-            "--force shop_site",
-            &format!("--label-add mesh.allow-from={rule} gate"),
-        ];
+        let mut updates =
+            Vec::from(["writer", "web", "shop_site"].map(|name| format!("--force {name}")));
+        updates.push(format!("--label-add mesh.allow-from={rule} gate"));
+        // In the other rounds, the faults meet a database that takes writes.
+        if rng.chance(40) {
+            updates.push(format!("--force {}", database::SERVICE));
+        }
         let (c, began) = (self.c, Instant::now());
         thread::scope(|scope| {
             for update in updates {
@@ -151,9 +152,8 @@ impl<'a> Workload<'a> {
 
     /// Checks that exactly the desired tasks run, and that no update is in progress.
     pub(super) fn has_converged(&self) -> Result<()> {
-        for (name, count, _) in
-            SERVICES.into_iter().chain([("writer", 1, ""), ("shop_site", 2, "")])
-        {
+        let others = [("writer", 1, ""), ("shop_site", 2, ""), (database::SERVICE, 1, "")];
+        for (name, count, _) in SERVICES.into_iter().chain(others) {
             let update = &self.c.api("GET", &format!("/services/{name}"))?["UpdateStatus"];
             ensure!(update["State"] != "updating", "{name}: {update}");
             let tasks = self.c.tasks(name)?;
