@@ -15,7 +15,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::{beside_0_2, cli::Cli, daemons::WORKER, ports::Port};
+use super::{beside_0_2, cli::Cli, daemons::WORKER, ports::Port, volumes};
 use crate::{
     cases::doctor::{check_rows, doctor},
     cluster::{Cluster, SOON, Task, eventually},
@@ -39,6 +39,11 @@ const FEATURES: &[Feature] = &[
         ports: &[Port::Everywhere(8100), Port::Only(WORKER, 8101)],
     },
     Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
+    Feature {
+        name: "volume move",
+        check: volumes::only_moves_with_the_old_worker_are_refused,
+        ports: &[],
+    },
 ];
 
 /// The features that came with 0.4, which are tried only beside an earlier release.
@@ -53,9 +58,13 @@ const SINCE_0_4: &[Feature] = &[
     },
 ];
 
-/// Flags of `service create`, with sample values, that need upgraded managers. While any manager
-/// runs the last release, each must be refused with an error that names it.
-const NEED_NEW_MANAGERS: &[(&str, &str)] = &[];
+/// Commands that need upgraded managers. While any manager runs the last release, each must be
+/// refused with an error that has the word beside it.
+const NEED_NEW_MANAGERS: &[(&str, &str)] = &[
+    ("service create --detach --label mesh.volumes=stay busybox", "mesh.volumes"),
+    ("volume move shop_rows m2", "volume"),
+    ("volume use shop_rows w1", "volume"),
+];
 
 /// The features to try beside a worker of `release`.
 pub(super) fn beside(release: Release) -> impl Iterator<Item = &'static Feature> {
@@ -64,10 +73,14 @@ pub(super) fn beside(release: Release) -> impl Iterator<Item = &'static Feature>
     FEATURES.iter().chain(since_0_4).chain(older)
 }
 
-/// The flags, with sample values, that are refused while a manager runs `release`.
-pub(super) fn refused_flags(release: Release) -> Vec<(&'static str, &'static str)> {
+/// The commands that are refused while a manager runs `release`, each with a word of its error.
+pub(super) fn refused_commands(release: Release) -> Vec<(String, &'static str)> {
     let older = if release == Release::V0_2 { beside_0_2::NEED_NEW_MANAGERS } else { &[] };
-    [NEED_NEW_MANAGERS, older].concat()
+    let flags = older
+        .iter()
+        .map(|&(flag, value)| (format!("service create --detach {flag} {value} busybox"), flag));
+
+    NEED_NEW_MANAGERS.iter().map(|&(line, word)| (line.to_owned(), word)).chain(flags).collect()
 }
 
 /// Creates a service of busybox containers on a node, and does not wait for it.

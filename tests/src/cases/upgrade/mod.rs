@@ -20,6 +20,7 @@ mod ports;
 mod snapshot;
 mod under_load;
 mod users;
+mod volumes;
 mod way_back;
 mod workload;
 mod workload_0_3;

@@ -9,6 +9,7 @@ use super::{
     daemons::{self, MANAGERS, WORKER},
     features,
     ports::{self, Listeners},
+    volumes,
     workload::{PORTS, RATE, WEB_PORT, Workload, task_ids},
     workload_0_3::Additions,
     workload_0_4::Canary,
@@ -85,9 +86,8 @@ pub(super) fn node_by_node(c: &Cluster, from: Release) -> Result<()> {
     upgrade_manager("m3")?;
     additions_work().context("with one old manager")?;
     both_versions_write(c, &workload.old)?;
-    for (flag, value) in features::refused_flags(from) {
-        c.meshctl("m2", &format!("service create --detach {flag} {value} busybox"))?
-            .refused(&[flag, "upgrade meshd on all managers"])?;
+    for (line, word) in features::refused_commands(from) {
+        c.meshctl("m2", &line)?.refused(&[word, "upgrade meshd on all managers"])?;
     }
     let level = daemons::store_level(c)?;
     ensure!(level == from.level, "the level is {level}, though m1 is not upgraded");
@@ -122,6 +122,7 @@ pub(super) fn all_at_once(c: &Cluster, from: Release) -> Result<()> {
     let workload = Workload::create(c, from, 4)?;
     let additions = Additions::create(c, from)?;
     let canary = Canary::create(c, from)?;
+    let unpinned = volumes::start_unpinned(c, from)?;
     let before = workload.snapshot(|_, _| true)?;
     let (connections, closed) = watch(c, &workload, additions.as_ref(), canary.as_ref())?;
     let load = Load::start(c, WEB_PORT, RATE)?;
@@ -136,6 +137,9 @@ pub(super) fn all_at_once(c: &Cluster, from: Release) -> Result<()> {
     closed.stayed_closed()?;
     canary.map(Canary::promote_and_remove).transpose()?;
     additions.map(Additions::change_and_remove).transpose()?;
+    if let Some(keeper) = &unpinned {
+        volumes::home_is_learnt(c, keeper)?;
+    }
     let old_tasks = task_ids(c, "shop_web")?;
     workload.old.ok("m1", "service update --detach --force shop_web")?;
     c.wait_replaced("shop_web", 4, &old_tasks, SOON * 2)?;
