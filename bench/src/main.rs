@@ -22,6 +22,7 @@ mod selection;
 mod shell;
 mod subject;
 mod table;
+mod volumes;
 mod work;
 
 use anyhow::Result;
@@ -50,6 +51,8 @@ enum Command {
     Containers(containers::Containers),
     /// Compares deployments and rolling updates with Docker Swarm.
     Stacks(containers::Options),
+    /// Compares the move of a volume with `tar` through a TCP connection.
+    Volumes(volumes::Volumes),
     /// Measures the cost of many tasks and of many services, or of many nodes.
     Scale(scale::Scale),
     /// Records the responses of Docker's engine, which tests compare with mesh's.
@@ -80,6 +83,7 @@ fn main() -> Result<()> {
         Command::Cni(options) => parent::watch(cni::clean, || cni::run(&options)),
         Command::Containers(options) => containers::run(&options),
         Command::Stacks(options) => containers::stacks::run(&options),
+        Command::Volumes(options) => parent::watch(volumes::clean, || volumes::run(&options)),
         Command::Scale(options) => scale::run(&options),
         Command::Record(options) => containers::record(&options),
         Command::Control(options) => control::run(&options),

@@ -73,10 +73,10 @@ enum Command {
     },
     /// Run a benchmark
     ///
-    /// `overlay`, `encrypted`, `lb`, `dns`, `cni`, `control`, `containers` and `stacks` compare
-    /// mesh with other software. `trust` measures requests during failures, `scale` runs many
-    /// tasks, services or nodes, and `ipvs` runs in a virtual machine. `docs` copies the results to
-    /// the manual.
+    /// `overlay`, `encrypted`, `lb`, `dns`, `cni`, `control`, `containers`, `stacks` and `volumes`
+    /// compare mesh with other software. `trust` measures requests during failures, `scale` runs
+    /// many tasks, services or nodes, and `ipvs` runs in a virtual machine. `docs` copies the
+    /// results to the manual.
     Bench {
         /// The benchmark
         name: String,
