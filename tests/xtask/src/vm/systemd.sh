@@ -69,6 +69,7 @@ if [ "${1-}" = poweroff ]; then
   # This machine has no disk to boot from again, so a new daemon stands in for the boot.
   meshd > /run/meshd.log 2>&1 &
   check systemd::starts_it_again_after_the_boot sh -c 'test $(grep -c started /run/slow/log) = 2'
+  if [ $failed != 0 ]; then cat /run/meshd.log; meshctl service ps --no-trunc slow; fi
   finish
 fi
 
