@@ -37,3 +37,32 @@ pub(crate) fn carry_over(input: &mut Value, before: &ServiceSpec) -> Option<Stri
     let (name, lost) = (&before.name, lost.join(", "));
     Some(format!("{name} keeps {lost} for its data: put that in your file, or use --constraint-rm"))
 }
+
+#[cfg(test)]
+mod tests {
+    use mesh_control::store::Store;
+
+    use super::*;
+    use crate::convert::spec::service_spec;
+
+    #[test]
+    fn a_moved_pin_is_shown_and_survives_a_deployment() {
+        let mount = json!({"Type": "volume", "Source": "data", "Target": "/data"});
+        let container = json!({"Image": "postgres", "Mounts": [mount]});
+        let mut file = json!({"Name": "db", "TaskTemplate": {"ContainerSpec": container}});
+        file["Mode"] = json!({"Replicated": {}});
+
+        let mut imported = file.clone();
+        imported["Labels"][api::PINNED_LABEL] = json!("true");
+        imported["TaskTemplate"]["Placement"]["Constraints"] =
+            json!(["node.role == worker", "node.hostname == old"]);
+        let mut spec = service_spec(&Store::default(), imported).unwrap();
+        spec.task.constraints[1].value = "new".into();
+
+        let shown = json!(["node.role == worker", "node.hostname==new"]);
+        assert_eq!(raw_spec(&spec).pointer(CONSTRAINTS), Some(&shown));
+
+        carry_over(&mut file, &spec).unwrap();
+        assert_eq!(file.pointer(CONSTRAINTS), Some(&json!(["node.hostname==new"])));
+    }
+}

@@ -11,7 +11,7 @@ use mesh_control::{
 use mesh_types::{
     NetworkId,
     binding::Bindings,
-    spec::{EndpointMode, PortSpec, ServiceMode, ServiceSpec},
+    spec::{Constraint, EndpointMode, PortSpec, ServiceMode, ServiceSpec},
     task::TaskState,
     template,
 };
@@ -63,6 +63,7 @@ pub(crate) fn raw_spec(spec: &ServiceSpec) -> Value {
         && let Ok(mut value) = serde_json::from_str(raw)
     {
         normalize(&mut value, spec);
+        show_carried_pin(&mut value, spec);
         return value;
     }
     let rebuilt = api::ServiceSpec {
@@ -76,6 +77,27 @@ pub(crate) fn raw_spec(spec: &ServiceSpec) -> Value {
         endpoint_spec: Some(endpoint_spec(spec)),
     };
     serde_json::to_value(rebuilt).unwrap_or_default()
+}
+
+/// A move of a volume changes an import's constraints, but not the stored JSON. A client that sent
+/// the old ones back would return the service to its old copy.
+fn show_carried_pin(raw: &mut Value, spec: &ServiceSpec) {
+    if !spec.labels.contains_key(api::PINNED_LABEL) {
+        return;
+    }
+    let Some(Value::Array(shown)) = raw.pointer_mut("/TaskTemplate/Placement/Constraints") else {
+        return;
+    };
+
+    // Unchanged constraints keep their spelling, which `--constraint-rm` must match.
+    let spell = |constraint: &Constraint| {
+        let mut texts = shown.iter().filter_map(Value::as_str);
+        let same =
+            texts.find(|text| text.parse::<Constraint>().is_ok_and(|old| old == *constraint));
+        Value::String(same.map_or_else(|| constraint.to_string(), str::to_owned))
+    };
+    let current: Vec<Value> = spec.task.constraints.iter().map(spell).collect();
+    *shown = current;
 }
 
 /// Removes nulls from a service's stored JSON, and fills in the fields that clients assume are
