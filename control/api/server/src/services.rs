@@ -9,7 +9,7 @@ use mesh_api as api;
 use mesh_control::{
     access::volumes,
     command::{Command, Outcome},
-    leader::stop_first_warning,
+    leader::{departure_warning, stop_first_warning},
     model::{CanaryDecision, Promotion, Service},
     policy::enforced_directions,
     warnings::{discovery, overlaps, policy},
@@ -101,6 +101,11 @@ fn standing_warnings(node_api: &Shared, id: ServiceId, joined: &[NetworkId]) -> 
         Some([advice::warnings(store, service), overlaps, ineffective, policy, discovery].concat())
     });
     found.ok().flatten().unwrap_or_default()
+}
+
+/// Says so if the service's next tasks start without their data.
+fn data_warning(node_api: &Shared, id: ServiceId) -> Option<String> {
+    read(node_api, |store| departure_warning(store, store.services.get(&id)?)).ok().flatten()
 }
 
 fn warnings(outcome: Outcome, extra: Vec<String>) -> Option<Vec<String>> {
@@ -211,7 +216,9 @@ pub(super) async fn create(
     let id = ServiceId::from_bits(node_api.fresh_id());
     let outcome =
         access.propose(&node_api, Command::CreateService { id, spec: Box::new(spec) }).await?;
-    let mut extra = held_ports::query_warnings(&node_api, id).await;
+    // This comes before any wait, because the home changes once a task runs elsewhere.
+    let mut extra = Vec::from_iter(data_warning(&node_api, id));
+    extra.extend(held_ports::query_warnings(&node_api, id).await);
     extra.extend(standing_warnings(&node_api, id, &[]));
     let created = api::ServiceCreated { id: id.to_string(), warnings: warnings(outcome, extra) };
     Ok((StatusCode::CREATED, Json(created)))
@@ -286,6 +293,7 @@ pub(super) async fn update(
     });
     let (has_other_ports, widened, opened) = updated.ok().flatten().unwrap_or_default();
     let mut extra = Vec::from_iter(widened.into_iter().chain(opened).chain(still_pinned));
+    extra.extend(data_warning(&node_api, id));
     if has_other_ports {
         extra.extend(held_ports::query_warnings(&node_api, id).await);
     }
