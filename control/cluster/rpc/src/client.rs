@@ -43,6 +43,7 @@ use super::{
         ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LogsOutput, LogsRequest,
         NeighbourRequest, NeighbourResponse, NodeUpdate, SessionRequest,
     },
+    pipe::{self, Pipe},
     task_api::{TaskApiOutput, TaskApiRequest},
     tunnel,
 };
@@ -118,6 +119,8 @@ struct Slot {
 #[derive(Clone)]
 pub struct RpcClient {
     shared: Arc<Shared>,
+    /// Whether its connections are tuned for one large download, and not for many small calls.
+    is_bulk: bool,
 }
 
 struct Shared {
@@ -150,7 +153,7 @@ impl RpcClient {
             slots: Mutex::default(),
             task_client: Mutex::default(),
         };
-        Self { shared: Arc::new(shared) }
+        Self { shared: Arc::new(shared), is_bulk: false }
     }
 
     /// Creates a client with the same certificate and [`Directory`] as this one, but with its own,
@@ -377,6 +380,27 @@ impl RpcClient {
     ) -> Result<FrameReader<ImagePart>, CallError> {
         let (key, timeout) = ((address, Expect::Node(node)), self.timeout(address, timeout));
         self.unconnected().stream(key, Route::Image, request, timeout, FRAME_LIMIT).await
+    }
+
+    /// Opens a [`Pipe`] over a connection of its own, so that it delays no other call. The timeout
+    /// applies only to opening it.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn pipe(
+        &self,
+        address: SocketAddr,
+        node: NodeId,
+        route: Route,
+        timeout: Duration,
+    ) -> Result<Pipe, CallError> {
+        let client = Self { is_bulk: true, ..self.unconnected() };
+        let key = (address, Expect::Node(node));
+        let timeout = self.timeout(address, timeout);
+
+        let (outgoing, body) = frames::bytes();
+        let incoming = client.send(key, route, None, BoxBody::new(body), timeout).await?;
+        Ok(pipe::join(outgoing, incoming))
     }
 
     /// Sends one request whose response is a stream of messages of at most `limit` bytes each.

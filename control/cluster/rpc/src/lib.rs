@@ -19,6 +19,7 @@ pub mod fuzz;
 pub mod images;
 pub mod messages;
 pub mod neighbours;
+pub mod pipe;
 pub mod policy;
 pub mod raft;
 pub mod server;
@@ -78,6 +79,12 @@ pub enum Route {
     Connections,
     /// Asks whether a node has a volume.
     Volume,
+    /// A manager directs a node's part in a move, backup or restore, over a [`pipe`].
+    VolumeWork,
+    /// The target of a move fetches a volume from the source, over a [`pipe`].
+    VolumeFetch,
+    /// A node asks a manager about its own volumes, or reports that it has removed some.
+    VolumeRecords,
     /// A node announces that it is leaving the cluster.
     Leave,
     /// Two nodes exchange their full gossip state.
@@ -137,6 +144,9 @@ impl Route {
             Self::Traffic => "/traffic".into(),
             Self::Connections => "/connections".into(),
             Self::Volume => "/volume".into(),
+            Self::VolumeWork => "/volume/work".into(),
+            Self::VolumeFetch => "/volume/fetch".into(),
+            Self::VolumeRecords => "/volume/records".into(),
             Self::Leave => "/leave".into(),
             Self::AntiEntropy => "/antientropy".into(),
             Self::Keys => "/keys".into(),
@@ -178,6 +188,9 @@ impl Route {
             "/traffic" => Self::Traffic,
             "/connections" => Self::Connections,
             "/volume" => Self::Volume,
+            "/volume/work" => Self::VolumeWork,
+            "/volume/fetch" => Self::VolumeFetch,
+            "/volume/records" => Self::VolumeRecords,
             "/leave" => Self::Leave,
             "/antientropy" => Self::AntiEntropy,
             "/keys" => Self::Keys,
@@ -210,14 +223,14 @@ impl Route {
             Self::Raft(_) => 16 * MIB,
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,
             Self::Keys | Self::Link | Self::Payloads | Self::Loads | Self::Volume => 4 << 10,
-            Self::Attachments | Self::Doctor => MIB,
+            Self::Attachments | Self::Doctor | Self::VolumeRecords => MIB,
             Self::Traffic | Self::Connections | Self::ImageFacts | Self::ImagePermit => 4 << 10,
             Self::Trace | Self::Audit | Self::TakeOver => 16 << 10,
             Self::TaskApi | Self::Groups | Self::Image => 128 << 10,
             Self::Neighbour | Self::Managers => 1 << 10,
-            // The body of an RPC tunnel is streamed and never buffered whole, so the size limit is
-            // not used.
-            Self::Tunnel(_) => 0,
+            // The body of an RPC tunnel or a pipe is streamed and never buffered whole, so the size
+            // limit is not used.
+            Self::Tunnel(_) | Self::VolumeWork | Self::VolumeFetch => 0,
             Self::Report => 4 * MIB,
             Self::Join | Self::Session | Self::Exec | Self::Renew | Self::Logs => MIB,
             Self::Stats | Self::Paths | Self::Usage | Self::Leave | Self::Recovery => MIB,

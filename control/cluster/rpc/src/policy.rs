@@ -71,6 +71,7 @@ impl Route {
             | Self::Payloads
             | Self::TaskApi
             | Self::ImagePermit
+            | Self::VolumeRecords
             | Self::Tunnel(_)
             | Self::Attachments => (Caller::Node, Standing::Stored),
             Self::AntiEntropy
@@ -80,6 +81,7 @@ impl Route {
             | Self::Neighbour
             | Self::Groups
             | Self::Image
+            | Self::VolumeFetch
             | Self::TakeOver => (Caller::Node, Standing::RecordedNode),
             Self::Doctor
             | Self::Exec
@@ -93,6 +95,7 @@ impl Route {
             | Self::Traffic
             | Self::Connections
             | Self::Volume
+            | Self::VolumeWork
             | Self::ImageFacts
             | Self::Recovery => (Caller::Manager, Standing::RecordedManager),
         };

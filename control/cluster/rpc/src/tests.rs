@@ -2,6 +2,7 @@
 //! use real listeners and clients on the loopback interface, with certificates from two clusters.
 
 mod nat;
+mod pipes;
 mod stats;
 
 use std::{
@@ -78,6 +79,15 @@ impl Echo {
 #[async_trait]
 impl RpcHandler for Echo {
     async fn vouch(&self, _: Subject, _: Standing) -> Result<(), RpcError> {
+        Ok(())
+    }
+
+    fn volume_work(&self, (sender, mut chunks): crate::pipe::Pipe) -> Result<(), RpcError> {
+        tokio::spawn(async move {
+            while let Some(Ok(chunk)) = chunks.next().await {
+                let _ = sender.send(chunk).await;
+            }
+        });
         Ok(())
     }
 
@@ -288,6 +298,8 @@ async fn a_worker_cannot_call_manager_routes() {
                 | Route::TakeOver
                 | Route::Groups
                 | Route::ImagePermit
+                | Route::VolumeFetch
+                | Route::VolumeRecords
                 | Route::Image
                 | Route::Tunnel(_)
         );

@@ -35,6 +35,10 @@ const TCP_MSS: u32 = 1024;
 /// The interval of pings on a silent connection. They also keep the mappings of NAT routers open.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(4);
+/// The flow control window of a large download. It fills 1 Gbit/s at a round trip of 60 ms.
+const BULK_WINDOW: u32 = 8 << 20;
+/// Each frame wakes the receiver. A larger one could delay a ping too long on a slow link.
+const BULK_FRAME: u32 = 128 << 10;
 
 /// An open connection, and the path that it takes.
 pub(super) type Opened = (SendRequest<Body>, Path);
@@ -125,16 +129,24 @@ impl RpcClient {
                 return Err(format!("the peer is worker {node}, not {expect}"));
             }
         }
-        let (sender, connection) = http2::Builder::new(TokioExecutor::new())
+
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        builder
             .timer(TokioTimer::new())
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(1 << 20)
-            .initial_connection_window_size(4 << 20)
-            .handshake(TokioIo::new(stream))
-            .await
-            .map_err(|e| with_sources(&e))?;
+            .initial_connection_window_size(4 << 20);
+        if self.is_bulk {
+            builder
+                .initial_stream_window_size(BULK_WINDOW)
+                .initial_connection_window_size(BULK_WINDOW)
+                .max_frame_size(BULK_FRAME);
+        }
+
+        let (sender, connection) =
+            builder.handshake(TokioIo::new(stream)).await.map_err(|e| with_sources(&e))?;
         tokio::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(peer = %expect, error = with_sources(&error), "a connection broke");

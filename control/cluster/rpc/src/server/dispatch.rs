@@ -17,6 +17,7 @@ use crate::{
     Route, RpcError, RpcErrorKind,
     frames::{self, FRAME_LIMIT, FrameReader},
     messages::{ExecRequest, SessionRequest},
+    pipe,
 };
 
 /// A request body must arrive within this time.
@@ -166,6 +167,20 @@ async fn member_call(
         Route::Volume => {
             let request = decode(&read(body, route).await?)?;
             respond(&handler.volume(request).await?)
+        }
+        Route::VolumeWork => {
+            let (outgoing, answer) = frames::bytes();
+            handler.volume_work(pipe::join(outgoing, body.0))?;
+            Ok(Response::new(BoxBody::new(answer)))
+        }
+        Route::VolumeFetch => {
+            let (outgoing, answer) = frames::bytes();
+            handler.volume_fetch(from, pipe::join(outgoing, body.0))?;
+            Ok(Response::new(BoxBody::new(answer)))
+        }
+        Route::VolumeRecords => {
+            let body = read(body, route).await?;
+            Ok(bytes(StatusCode::OK, handler.volume_records(from, body).await?))
         }
         Route::Doctor => {
             let request = decode(&read(body, route).await?)?;

@@ -29,6 +29,7 @@ use crate::{
         SecretRequest, SecretResponse, SessionRequest, StatsResponse, TakeOverRequest,
         TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
     },
+    pipe::Pipe,
     task_api::{TaskApiOutput, TaskApiRequest},
 };
 
@@ -184,6 +185,21 @@ pub trait RpcHandler: Send + Sync + 'static {
     /// Whether the requested volume exists on this node.
     async fn volume(&self, _: VolumeRequest) -> Result<VolumeResponse, RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no volumes"))
+    }
+
+    /// Begins to serve a manager's requests about this node's volumes.
+    fn volume_work(&self, _: Pipe) -> Result<(), RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no volumes"))
+    }
+
+    /// Begins to send a volume that is being moved to the caller.
+    fn volume_fetch(&self, _: Subject, _: Pipe) -> Result<(), RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no volumes"))
+    }
+
+    /// Answers a query about the caller's own volumes.
+    async fn volume_records(&self, _: Subject, _: Bytes) -> Result<Bytes, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no store"))
     }
 
     /// Answers a request that a task on the calling node sent to its read-only API socket.

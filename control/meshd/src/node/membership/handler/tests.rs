@@ -250,6 +250,8 @@ async fn access_follows_the_certificate_and_the_store() {
             Route::TakeOver,
             Route::Groups,
             Route::ImagePermit,
+            Route::VolumeFetch,
+            Route::VolumeRecords,
             Route::Image,
         ];
         if open.contains(&route) || matches!(route, Route::Tunnel(_)) {
@@ -268,6 +270,7 @@ async fn access_follows_the_certificate_and_the_store() {
         | Route::Payloads
         | Route::TaskApi
         | Route::ImagePermit
+        | Route::VolumeRecords
         | Route::Tunnel(_)
         | Route::Attachments => Answer::Removed,
         _ => Answer::Denied,
