@@ -5,6 +5,7 @@
 
 pub(crate) mod images;
 pub(crate) mod redact;
+pub(crate) mod volumes;
 
 use std::{fmt::Display, sync::Arc};
 
@@ -246,7 +247,7 @@ impl Access {
         for name in &volumes {
             let nodes = locate(node_api, name).await?;
             let conflict = match (nodes.found.first(), nodes.unknown.first()) {
-                (Some(node), _) => format!("already exists on node {node}"),
+                (Some(_), _) => "already exists".to_owned(),
                 (None, Some(node)) => format!("may exist on node {node}, which does not respond"),
                 (None, None) => continue,
             };

@@ -70,6 +70,7 @@ mod unsupported;
 pub mod usage;
 pub mod users;
 mod version;
+pub mod volume_copies;
 mod volume_nodes;
 mod volumes;
 mod warnings;

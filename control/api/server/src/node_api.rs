@@ -10,6 +10,7 @@ mod question;
 pub mod standalone;
 pub(crate) mod trail;
 pub mod users;
+pub mod volumes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,6 +19,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use mesh_control::{
     command::{Command, Outcome},
     model::{Availability, CaRotation, Cluster, ClusterSpec, ExternalCa, Role, UnlockKey},
@@ -48,6 +50,7 @@ use self::{
     networks::Networks,
     trail::Trail,
     users::Issuer,
+    volumes::{Pipe, PipeTo},
 };
 pub use self::{
     exec::{ExecInput, ExecOutput, ExecRequest, ExecSession, TerminalSize},
@@ -277,6 +280,23 @@ pub trait NodeApi: Send + Sync + 'static {
         let mut answer = None;
         self.ask(Some(node), Question::Volume(name, &mut answer)).await?;
         answer.ok_or_else(question::unsupported)
+    }
+
+    /// Connects to another node's volumes. Returns `None` if its release is too old for that.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn volume_pipe(&self, _to: PipeTo) -> Result<Option<Pipe>, ApiError> {
+        Ok(None)
+    }
+
+    /// Has a manager run [`crate::volume_copies::answer_node`] for this node. Returns `None` if the
+    /// manager's release is too old for that.
+    ///
+    /// # Errors
+    /// 503 if no manager answers.
+    async fn ask_about_volumes(&self, _query: Bytes) -> Result<Option<Bytes>, ApiError> {
+        Ok(None)
     }
 
     /// The flows that a node has balanced to the backends of a service; `None` if its release does

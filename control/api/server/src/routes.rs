@@ -24,7 +24,7 @@ use super::{
     secrets, services,
     shared::{Shared, read},
     shared_images, status, swarm, system, task_exec, task_stats, tasks, trace, unsupported, usage,
-    users, volumes, warnings,
+    users, volume_copies, volumes, warnings,
 };
 
 struct Row {
@@ -200,6 +200,13 @@ fn table() -> Vec<Row> {
         row(GET, "/mesh/policy/check", Viewer, (Manager, 0), super::policy::check),
         row(GET, "/mesh/policy/suggest", Viewer, (Manager, 0), super::policy::suggest),
         row(GET, "/mesh/volume/{name}/nodes", Deployer, (Manager, 0), volumes::nodes),
+        row(GET, "/mesh/volumes", Admin, (Manager, 0), volume_copies::list),
+        row(POST, "/mesh/volume/{name}/use", Admin, (Manager, JSON), volume_copies::choose),
+        row(POST, "/mesh/volume/{name}/move", Admin, (Manager, JSON), volume_copies::relocate),
+        // Any node can back up and restore its own volumes. The archive may have any size.
+        row(GET, "/mesh/volume/{name}/archive", Admin, (Nothing, 0), volume_copies::backup),
+        row(PUT, "/mesh/volume/{name}/archive", Admin, (Nothing, 0), volume_copies::restore),
+        row(POST, "/mesh/service/{id}/homes", Admin, (Manager, JSON), volume_copies::set_homes),
         row(GET, "/mesh/task/stats", Viewer, (Manager, 0), task_stats::list),
         row(POST, "/mesh/task/{id}/exec", Deployer, (Manager, JSON), task_exec::exec),
         row(POST, "/mesh/gossip-key/rotate", Admin, (Manager, 0), key_rotation::rotate_gossip_key),

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use mesh_control::{model::Role, store::Store};
 use mesh_types::NodeId;
+use mesh_volume::{VolumeError, Volumes};
 use tokio::time::timeout_at;
 
 use super::{
@@ -60,4 +61,14 @@ pub(crate) fn read_stale<T>(
     let mut result = None;
     node_api.recall(&mut |store| result = Some(reader(store)))?;
     result.ok_or_else(ApiError::no_leader)
+}
+
+/// Runs a volume operation on a blocking thread, since the disk may be slow.
+pub(crate) async fn with_disk<T: Send + 'static>(
+    node_api: &Shared,
+    work: impl FnOnce(&Volumes) -> Result<T, VolumeError> + Send + 'static,
+) -> Result<T, ApiError> {
+    let volumes = node_api.volumes().clone();
+    let result = tokio::task::spawn_blocking(move || work(&volumes)).await;
+    Ok(result.map_err(|error| ApiError::internal(error.to_string()))??)
 }

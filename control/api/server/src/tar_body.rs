@@ -28,13 +28,20 @@ pub(crate) fn download(
 /// The pieces of an archive. An error ends them.
 pub type Chunks = mpsc::Receiver<io::Result<Bytes>>;
 
+/// A blocking writer, and the pieces that it writes.
+pub(crate) fn channel() -> (BufWriter<ChunkWriter>, Chunks) {
+    let (sender, receiver) = mpsc::channel(BUFFERED_MAX);
+    (BufWriter::with_capacity(CHUNK, ChunkWriter(sender)), receiver)
+}
+
 /// Runs `write` on a blocking thread.
 pub fn produce(
     write: impl FnOnce(BufWriter<ChunkWriter>) -> io::Result<()> + Send + 'static,
 ) -> Chunks {
-    let (sender, receiver) = mpsc::channel(BUFFERED_MAX);
+    let (writer, receiver) = channel();
+    let sender = writer.get_ref().0.clone();
     tokio::task::spawn_blocking(move || {
-        if let Err(error) = write(BufWriter::with_capacity(CHUNK, ChunkWriter(sender.clone()))) {
+        if let Err(error) = write(writer) {
             if !sender.is_closed() {
                 tracing::warn!(%error, "cannot finish writing an archive");
             }

@@ -1,5 +1,7 @@
 //! `/volumes`: the volumes of this node, whether it is in a cluster or not.
 
+use std::time::Duration;
+
 use axum::{
     Json,
     extract::{Path, State},
@@ -10,11 +12,17 @@ use mesh_types::TaskId;
 use mesh_volume::{ANONYMOUS, NewVolume, Volume, VolumeError, Volumes};
 
 use super::{
+    access::{Access, volumes::locate},
     error::ApiError,
-    request::{Body, Filters, Params},
-    shared::Shared,
-    volume_nodes::locate,
+    request::{Body, Params},
+    shared::{Shared, with_disk},
+    volume_copies::records,
 };
+
+/// How long a removal waits for a manager, before it goes on without one.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a prune of named volumes waits for a manager, before it fails.
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl From<VolumeError> for ApiError {
     fn from(error: VolumeError) -> Self {
@@ -35,16 +43,6 @@ impl From<VolumeError> for ApiError {
         let users = users.split(", ").map(id).collect::<Vec<_>>().join(", ");
         Self::new(status, VolumeError::InUse { name, users }.to_string())
     }
-}
-
-/// Runs a volume operation on a blocking thread, since the disk may be slow.
-async fn with_disk<T: Send + 'static>(
-    node_api: &Shared,
-    work: impl FnOnce(&Volumes) -> Result<T, VolumeError> + Send + 'static,
-) -> Result<T, ApiError> {
-    let volumes = node_api.volumes().clone();
-    let result = tokio::task::spawn_blocking(move || work(&volumes)).await;
-    Ok(result.map_err(|error| ApiError::internal(error.to_string()))??)
 }
 
 fn to_api(volume: Volume) -> api::Volume {
@@ -104,9 +102,10 @@ pub(super) async fn inspect(
 /// concurrently.
 pub(super) async fn nodes(
     State(node_api): State<Shared>,
+    access: Access,
     Path(name): Path<String>,
 ) -> Result<Json<api::VolumeNodes>, ApiError> {
-    locate(&node_api, &name).await.map(Json)
+    locate(&access, &node_api, &name).await.map(Json)
 }
 
 /// `POST /volumes/create`.
@@ -134,11 +133,25 @@ pub(super) async fn remove(
     Path(name): Path<String>,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    match with_disk(&node_api, move |volumes| volumes.remove(&name)).await {
-        Err(error) if error.status == StatusCode::NOT_FOUND && params.flag("force") => {}
-        removed => removed?,
+    let kept = records::kept(&node_api, REMOVE_TIMEOUT).await.unwrap_or_default();
+    if let Some(keep) = kept.get(&name).filter(|keep| keep.is_locked) {
+        return Err(ApiError::conflict(format!(
+            "remove {name}: volume is in use - {}: try again when that has ended",
+            keep.reason
+        )));
     }
-    Ok(StatusCode::NO_CONTENT)
+
+    to_completion(async move {
+        let names = [name.clone()];
+        match with_disk(&node_api, move |volumes| volumes.remove(&name)).await {
+            Err(error) if error.status == StatusCode::NOT_FOUND && params.flag("force") => {}
+            removed => removed?,
+        }
+
+        records::forget(&node_api, &names).await;
+        Ok(StatusCode::NO_CONTENT)
+    })
+    .await
 }
 
 /// `PUT /volumes/{name}`: Docker can update only cluster volumes, and mesh has none.
@@ -157,41 +170,95 @@ pub(super) async fn prune(
     let all = filters.values("all").is_some_and(|values| {
         values.iter().any(|value| ["1", "true"].contains(&value.to_ascii_lowercase().as_str()))
     });
-    let pruned =
-        with_disk(&node_api, move |volumes| prune_matching(volumes, &filters, all)).await?;
-    Ok(Json(pruned))
+
+    // As in Docker, a volume with mount options stays: its next user would get a local directory.
+    let mut unused = with_disk(&node_api, |volumes| Ok(volumes.list())).await?;
+    unused.retain(|volume| {
+        volume.users.is_empty()
+            && volume.options.is_empty()
+            && (all || !is_named(volume))
+            && filters.labels("label", &volume.labels)
+            && filters.no_labels("label!", &volume.labels)
+    });
+
+    to_completion(async move {
+        let mut pruned = api::VolumesPruned::default();
+        let result = remove_unneeded(&node_api, unused, &mut pruned).await;
+
+        records::forget(&node_api, &pruned.volumes_deleted).await;
+        result.map(|()| Json(pruned))
+    })
+    .await
 }
 
-fn prune_matching(
-    volumes: &Volumes,
-    filters: &Filters,
-    all: bool,
-) -> Result<api::VolumesPruned, VolumeError> {
-    let mut pruned = api::VolumesPruned::default();
-    for volume in volumes.list() {
-        let wanted = volume.users.is_empty()
-            && (all || volume.labels.contains_key(ANONYMOUS))
-            && filters.labels("label", &volume.labels)
-            && filters.no_labels("label!", &volume.labels);
-        if !wanted {
-            continue;
-        }
-        let bytes = volume.size();
-        match volumes.remove(&volume.name) {
-            Ok(()) => {
-                pruned.volumes_deleted.push(volume.name);
-                pruned.space_reclaimed += bytes;
+/// Goes on if the client disconnects, so that the managers learn of each removal.
+async fn to_completion<T: Send + 'static>(
+    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::spawn(work).await.map_err(|error| ApiError::internal(error.to_string()))?
+}
+
+fn is_named(volume: &Volume) -> bool {
+    !volume.labels.contains_key(ANONYMOUS)
+}
+
+async fn remove_unneeded(
+    node_api: &Shared,
+    unused: Vec<Volume>,
+    pruned: &mut api::VolumesPruned,
+) -> Result<(), ApiError> {
+    if unused.is_empty() {
+        return Ok(());
+    }
+
+    let mut kept = if unused.iter().any(is_named) {
+        records::kept(node_api, PRUNE_TIMEOUT).await.map_err(cannot_prune)?
+    } else {
+        records::kept(node_api, REMOVE_TIMEOUT).await.unwrap_or_default()
+    };
+
+    for volume in unused {
+        let name = volume.name.clone();
+        let mut bytes = 0;
+        if !kept.contains_key(&name) {
+            let asks_again = is_named(&volume);
+            bytes = with_disk(node_api, move |_| Ok(volume.size())).await?;
+
+            // Measuring and removing can take minutes, in which a move may have filled this volume.
+            if asks_again {
+                kept = records::kept(node_api, PRUNE_TIMEOUT).await.map_err(cannot_prune)?;
             }
-            // Skip a volume that came into use or was removed meanwhile. Also skip one whose record
-            // is damaged, since it may be in use.
-            Err(
-                VolumeError::Damaged { .. }
-                | VolumeError::InUse { .. }
-                | VolumeError::Busy { .. }
-                | VolumeError::NotFound(_),
-            ) => {}
-            Err(error) => return Err(error),
+        }
+
+        if let Some(keep) = kept.remove(&name) {
+            pruned.volumes_kept.insert(name, keep.reason);
+        } else if remove_if_unused(node_api, name.clone()).await? {
+            pruned.volumes_deleted.push(name);
+            pruned.space_reclaimed += bytes;
         }
     }
-    Ok(pruned)
+    Ok(())
+}
+
+fn cannot_prune(error: ApiError) -> ApiError {
+    ApiError::unavailable(format!(
+        "cannot prune named volumes, since only a manager knows which of them services need \
+         ({error}): try again later, leave out --all, or remove them by name with `volume rm`"
+    ))
+}
+
+async fn remove_if_unused(node_api: &Shared, name: String) -> Result<bool, ApiError> {
+    with_disk(node_api, move |volumes| match volumes.remove(&name) {
+        Ok(()) => Ok(true),
+        // Skip a volume that came into use or was removed meanwhile. Also skip one whose record is
+        // damaged, since it may be in use.
+        Err(
+            VolumeError::Damaged { .. }
+            | VolumeError::InUse { .. }
+            | VolumeError::Busy { .. }
+            | VolumeError::NotFound(_),
+        ) => Ok(false),
+        Err(error) => Err(error),
+    })
+    .await
 }

@@ -4,6 +4,7 @@
 //! statuses.
 
 mod ask;
+mod volumes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,6 +13,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use mesh_control::{
     command::{Command, Outcome},
     level::Level,
@@ -29,6 +31,7 @@ use mesh_server::{
     node_api::{
         ExecRequest, ExecSession, InitRequest, JoinRequest, JoinTokens, KnownManager, Leadership,
         LocalState, Membership, NextRoot, NodeApi, Question, RestoreRequest, SwarmState,
+        volumes::{Pipe, PipeTo},
     },
 };
 use mesh_types::{NodeId, NodeNumber, TaskId, error_chain, task::TaskState};
@@ -598,6 +601,14 @@ impl NodeApi for Node {
 
     async fn ask(&self, node: Option<NodeId>, question: Question<'_>) -> Result<(), ApiError> {
         ask::ask(self, node, question).await
+    }
+
+    async fn volume_pipe(&self, to: PipeTo) -> Result<Option<Pipe>, ApiError> {
+        volumes::pipe(self, to).await
+    }
+
+    async fn ask_about_volumes(&self, query: Bytes) -> Result<Option<Bytes>, ApiError> {
+        volumes::ask_managers(self, query).await
     }
 
     async fn metrics(&self) -> String {

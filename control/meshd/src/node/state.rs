@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use mesh_server::{audit::Trail, events::LocalEvents};
+use mesh_server::{NodeApi, audit::Trail, events::LocalEvents};
 use mesh_types::error_chain;
 use mesh_volume::Volumes;
 use parking_lot::{Mutex, RwLock};
@@ -74,6 +74,7 @@ impl Node {
             events,
             volumes,
             task_api: Arc::default(),
+            node_api: Arc::default(),
             lock: Mutex::default(),
             engine: OnceCell::new(),
             standalone: OnceCell::new(),
@@ -92,6 +93,8 @@ impl Node {
             scraping: tokio::sync::Mutex::new(()),
             me: Weak::clone(me),
         });
+        let node_api: Weak<dyn NodeApi> = Weak::<Self>::clone(&node.me);
+        node.machine.node_api.get_or_init(|| node_api);
         tokio::spawn(resume::retry(Arc::downgrade(&node)));
         Ok(node)
     }

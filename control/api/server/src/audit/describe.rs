@@ -12,10 +12,11 @@ use serde_json::Value;
 
 use crate::{find, request::Body, rule::Rule};
 
-/// The read-only routes that are audited anyway, because they hand out keys or a container's files.
+/// The read-only routes that are audited anyway, because they hand out keys or files.
 const RECORDED_READS: &[&str] = &[
     "/swarm/unlockkey",
     "/mesh/swarm/backup",
+    "/mesh/volume/{name}/archive",
     "/containers/{id}/archive",
     "/containers/{id}/export",
 ];
@@ -64,6 +65,8 @@ pub(super) fn action(rule: &Rule, needle: &str) -> String {
         ("POST", "/images/{*image}") => "tag",
         ("GET", "/containers/{id}/archive") => "copy-from",
         ("PUT", "/containers/{id}/archive") => "copy-to",
+        ("GET", "/mesh/volume/{name}/archive") => "backup",
+        ("PUT", "/mesh/volume/{name}/archive") => "restore",
         (method, path) => match (method, path_segments(path).nth(1)) {
             ("GET", None | Some("json")) => "read",
             (_, Some(verb)) => verb,
@@ -136,6 +139,7 @@ fn parameters(action: &str) -> &'static [&'static str] {
         "network bench" => &["from", "to", "duration", "port"],
         "swarm update" => &["rotateWorkerToken", "rotateManagerToken", "rotateManagerUnlockKey"],
         "swarm leave" | "node remove" => &["force"],
+        "volume backup" | "volume restore" => &["node"],
         "user issue" => &["revoke"],
         "container create" | "container rename" => &["name"],
         "container kill" => &["signal"],
@@ -169,6 +173,17 @@ fn fields(action: &str, body: &Body) -> Option<Details> {
         "network create" | "volume create" | "secret create" | "config create" => {
             pick::<Named>(body, &[NAME])
         }
+        "volume use" => pick::<api::VolumeUse>(body, &[("node", "/Node"), ("from", "/From")]),
+        "volume move" => pick::<api::VolumeMove>(
+            body,
+            &[
+                ("node", "/Node"),
+                ("from", "/From"),
+                ("overwrite", "/Overwrite"),
+                ("leave-behind", "/LeaveBehind"),
+                ("dry-run", "/DryRun"),
+            ],
+        ),
         "node update" => pick::<api::NodeSpec>(body, &[ROLE, ("availability", "/Availability")]),
         "user create" => pick::<api::UserCreate>(
             body,
@@ -206,6 +221,7 @@ fn pick<T: Serialize + DeserializeOwned>(body: &Body, fields: &[(&str, &str)]) -
         let text = match json.pointer(pointer)? {
             Value::String(text) => text.clone(),
             Value::Number(number) => number.to_string(),
+            Value::Bool(true) => "true".to_owned(),
             Value::Array(all) => all.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
             _ => return None,
         };

@@ -4,14 +4,16 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, Weak},
     time::{SystemTime, UNIX_EPOCH},
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use mesh_control::{
-    command::{Command, InitCluster, NewNode, NodeReport, Outcome, Proposal, TaskChange},
+    command::{
+        Command, InitCluster, NewNode, NodeReport, Outcome, Proposal, TaskChange, VolumeChange,
+    },
     events::{EventLog, Number},
     model::{
         CaRotation, Cluster, ClusterSpec, ExternalCa, NodeDescription, NodeState, NodeStatus, Role,
@@ -29,7 +31,9 @@ use mesh_server::{
         ConnectionStream, Counter, EngineFacts, ExecInput, ExecOutput, ExecRequest, ExecSession,
         InitRequest, JoinRequest, JoinTokens, KnownManager, Leadership, LocalState, Membership,
         NextRoot, NodeStats, RestoreRequest, SwarmState,
+        volumes::{Pipe, PipeTo, pipe},
     },
+    volume_copies,
 };
 use mesh_types::{
     ClusterId, Epoch, Mtu, NetworkId, NodeId, NodeNumber, Revision, ServiceId, Suite, TaskId,
@@ -68,6 +72,10 @@ struct State {
     /// not respond.
     loads: BTreeMap<NodeId, Vec<Option<LoadsResponse>>>,
     traffic: BTreeMap<NodeId, NodeTraffic>,
+    /// The other node of a cluster of two.
+    peer: Weak<Fake>,
+    /// The next commit of a volume lock applies, but its answer is lost.
+    loses_commit: bool,
 }
 
 /// What a fake node needs to answer requests for traffic reports. A node that has no `NodeTraffic`
@@ -293,6 +301,19 @@ impl Fake {
         f(self.lock().traffic.entry(node).or_default())
     }
 
+    /// Lets this node call another about volumes.
+    pub(crate) fn set_peer(&self, peer: &Arc<Self>) {
+        self.lock().peer = Arc::downgrade(peer);
+    }
+
+    pub(crate) fn id(&self) -> NodeId {
+        self.lock().node_id.unwrap()
+    }
+
+    pub(crate) fn lose_answer_to_commit(&self) {
+        self.lock().loses_commit = true;
+    }
+
     pub(crate) fn fall_behind(&self) {
         self.lock().behind = true;
     }
@@ -479,9 +500,31 @@ impl NodeApi for Fake {
     async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
         let mut state = self.lock();
         Self::check(&state)?;
+        let is_commit = matches!(command, Command::ChangeVolumes(VolumeChange::Commit { .. }));
         let outcome = state.apply(command);
+        if is_commit && std::mem::take(&mut state.loses_commit) {
+            return Err(ApiError::deadline_exceeded());
+        }
         state.no_leader = state.last_command;
         outcome
+    }
+
+    async fn volume_pipe(&self, to: PipeTo) -> Result<Option<Pipe>, ApiError> {
+        let Some(peer) = self.lock().peer.upgrade() else { return Ok(None) };
+        let (near, far) = pipe();
+        if matches!(to, PipeTo::Node(_)) {
+            tokio::spawn(volume_copies::serve_manager(peer, far));
+        } else {
+            tokio::spawn(volume_copies::serve_target(peer, self.id(), far));
+        }
+        Ok(Some(near))
+    }
+
+    async fn ask_about_volumes(&self, query: Bytes) -> Result<Option<Bytes>, ApiError> {
+        let peer = self.lock().peer.upgrade();
+        let Some(peer) = peer else { return Ok(None) };
+        let manager: Arc<dyn NodeApi> = peer;
+        volume_copies::answer_node(&manager, self.id(), &query).await.map(Some)
     }
 
     /// Pretends that a volume exists on every node if its name ends in `_left`.

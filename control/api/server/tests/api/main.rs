@@ -21,6 +21,7 @@ mod secrets;
 mod standalone;
 mod stock;
 mod tasks;
+mod volume_copies;
 mod volumes;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};

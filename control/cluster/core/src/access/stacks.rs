@@ -35,7 +35,8 @@ fn objects(store: &Store) -> impl Iterator<Item = (&String, &Labels)> {
 
 /// The stacks that exist but do not belong to this user. A stack exists if a stored object has its
 /// label, or if any user owns it or has been given rights to it.
-pub(super) fn foreign<'a>(store: &'a Store, user: &User) -> BTreeSet<&'a str> {
+#[must_use]
+pub fn foreign<'a>(store: &'a Store, user: &User) -> BTreeSet<&'a str> {
     let deployed = objects(store).filter_map(|(_, labels)| labels.get(STACK_LABEL));
     let owned = store.users.values().flat_map(|it| it.rights.stacks.iter().chain(it.owns.keys()));
     deployed.chain(owned).map(String::as_str).filter(|stack| !user.deploys(stack)).collect()

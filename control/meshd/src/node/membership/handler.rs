@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::PathBuf,
-    sync::{Arc, Weak},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
@@ -18,6 +18,7 @@ use mesh_control::{
 };
 use mesh_esp::keys;
 use mesh_raft::RpcKind;
+use mesh_server::{NodeApi, volume_copies};
 use mesh_types::{
     NodeId, NodeNumber, Revision, TaskId,
     audit::{AuditPage, AuditRequest},
@@ -77,6 +78,7 @@ use crate::{
             SecretRequest, SecretResponse, SessionRequest, StatsResponse, TakeOverRequest,
             TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
         },
+        pipe::Pipe,
         task_api::{TaskApiOutput, TaskApiRequest},
     },
 };
@@ -94,6 +96,7 @@ pub(super) struct Parts {
     pub(super) agent: AgentHandle,
     pub(super) volumes: Volumes,
     pub(super) sharing: Arc<Sharing>,
+    pub(super) node_api: Arc<OnceLock<Weak<dyn NodeApi>>>,
     pub(super) audit: mesh_server::audit::Trail,
     pub(super) dataplane: dataplane::Handle,
     pub(super) mtu_discovery: MtuDiscovery,
@@ -178,6 +181,11 @@ impl Handler {
     /// while the node is still starting.
     fn parts(&self) -> Result<Arc<Parts>, RpcError> {
         self.stage(|stages| &stages.parts)
+    }
+
+    fn node_api(&self) -> Result<Arc<dyn NodeApi>, RpcError> {
+        let parts = self.parts()?;
+        parts.node_api.get().and_then(Weak::upgrade).ok_or_else(|| unavailable(STARTING))
     }
 
     /// Looks up a caller's node number in the cluster's records, so that a caller cannot claim
@@ -612,6 +620,21 @@ impl RpcHandler for Handler {
         let volumes = self.parts()?.volumes.clone();
         let exists = tokio::task::spawn_blocking(move || volumes.get(&request.name).is_ok());
         Ok(VolumeResponse { exists: exists.await.map_err(unavailable)? })
+    }
+
+    fn volume_work(&self, pipe: Pipe) -> Result<(), RpcError> {
+        tokio::spawn(volume_copies::serve_manager(self.node_api()?, pipe));
+        Ok(())
+    }
+
+    fn volume_fetch(&self, from: Subject, pipe: Pipe) -> Result<(), RpcError> {
+        tokio::spawn(volume_copies::serve_target(self.node_api()?, from.node, pipe));
+        Ok(())
+    }
+
+    async fn volume_records(&self, from: Subject, query: Bytes) -> Result<Bytes, RpcError> {
+        let node_api = self.node_api()?;
+        volume_copies::answer_node(&node_api, from.node, &query).await.map_err(unavailable)
     }
 
     async fn image_facts(&self, request: FactsRequest) -> Result<Option<ImageFacts>, RpcError> {

@@ -1,9 +1,9 @@
 //! What a node has whether it is in a cluster or not: its options, images, volumes and engine.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use anyhow::{Context, Result};
-use mesh_server::{audit::Trail, events::LocalEvents, node_api::EngineFacts};
+use mesh_server::{NodeApi, audit::Trail, events::LocalEvents, node_api::EngineFacts};
 use mesh_types::error_chain;
 use mesh_volume::Volumes;
 use parking_lot::{Mutex, MutexGuard};
@@ -27,6 +27,8 @@ pub(crate) struct Machine {
     pub(crate) volumes: Volumes,
     pub(crate) audit: Trail,
     pub(crate) task_api: ApiSlot,
+    /// The node, once it has started. Other nodes' calls about volumes are served through it.
+    pub(crate) node_api: Arc<OnceLock<Weak<dyn NodeApi>>>,
     /// Whether the node's identity is encrypted on disk (autolock), and whether it has been
     /// unlocked. This is needed only after the daemon starts, until it has resumed its cluster
     /// membership.

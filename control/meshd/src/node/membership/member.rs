@@ -315,6 +315,7 @@ impl Member {
             agent: agent.clone(),
             volumes: machine.volumes.clone(),
             sharing,
+            node_api: Arc::clone(&machine.node_api),
             audit: machine.audit.clone(),
             dataplane: dataplane.clone(),
             mtu_discovery: mtu_discovery.clone(),

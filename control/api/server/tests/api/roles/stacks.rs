@@ -71,7 +71,7 @@ async fn the_first_deployer_owns_a_new_stack() {
         with_field(service("shop", "db"), "Mounts", mounts)
     };
     let refusal = first.expect(403, CREATE, &mounting("shop_left")).await;
-    assert!(message(&refusal).contains("already exists on node"), "{refusal}");
+    assert!(message(&refusal).contains("already exists, so"), "{refusal}");
     first.expect(201, CREATE, &mounting("shop_data")).await;
     first.expect(200, "DELETE /services/shop_db", &Value::Null).await;
     for stack in ["shop", "SHOP", "shop_eu", "blog", "backup"] {

@@ -58,3 +58,27 @@ async fn an_admins_volume_is_restricted_before_a_deployers_code_runs() {
     deployer.update(200, "shop_db", "Args", json!(["third"])).await;
     deployer.roll_back(200, "shop_db").await;
 }
+
+#[tokio::test]
+async fn a_deployer_locates_only_its_own_and_granted_volumes() {
+    let server = cluster("roles-locate").await;
+    create(&server, "services", service("blog", "db")).await;
+    create(&server, "services", service("shop_eu", "db")).await;
+    let assigned = Client::deployer(&server, "shop", &["volume=shared_left"]).await;
+    let newcomer = Client::user(&server, UserRole::Deployer.into()).await;
+
+    // The fake has the volumes whose names end in `_left`.
+    for (client, volume, status) in [
+        (&assigned, "shop_left", 200),
+        (&assigned, "shared_left", 200),
+        (&assigned, "shop_eu_left", 403),
+        (&assigned, "blog_left", 403),
+        (&assigned, "new_data", 403),
+        (&newcomer, "new_data", 200),
+        (&newcomer, "new_left", 403),
+        (&newcomer, "blog_data", 403),
+        (&newcomer, "data", 403),
+    ] {
+        client.expect(status, &format!("GET /mesh/volume/{volume}/nodes"), &Value::Null).await;
+    }
+}

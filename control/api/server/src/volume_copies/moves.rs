@@ -1,0 +1,297 @@
+//! Moves a volume, and the others that its tasks need, to another node.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use axum::{
+    extract::{Path, State},
+    response::Response,
+};
+use mesh_api as api;
+use mesh_control::{
+    model::{Source, VolumeLock},
+    volumes::{MovePlan, home_nodes, move_targets, plan_move},
+    warnings::listed,
+};
+use mesh_types::{LockId, NodeId, spec::Labels};
+use mesh_volume::Exclude;
+
+use super::{
+    lock::{self, Held},
+    progress::Progress,
+    requests::{Facts, Request, Wanted},
+    site::{self, Site, Tasks},
+};
+use crate::{
+    error::ApiError,
+    request::{Body, Params},
+    shared::{Shared, read, read_stale},
+};
+
+/// `POST /mesh/volume/{name}/move`.
+pub(crate) async fn relocate(
+    State(node_api): State<Shared>,
+    Path(name): Path<String>,
+    params: Params,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let input: api::VolumeMove = body.parse()?;
+    let progress = Progress::new(&params)?;
+    site::check_name(&name)?;
+    lock::check_level(&node_api)?;
+
+    progress.stream(move |progress| Move { node_api, name, input, progress }.run()).await
+}
+
+struct Move {
+    node_api: Shared,
+    name: String,
+    input: api::VolumeMove,
+    progress: Progress,
+}
+
+/// The node that the volumes come from.
+struct Origin {
+    node: NodeId,
+    site: Site,
+    /// The labels and the size of each volume to copy.
+    volumes: BTreeMap<String, (Labels, u64)>,
+    warnings: Vec<String>,
+}
+
+/// A node that has passed all checks.
+struct Target {
+    site: Site,
+    lock: VolumeLock,
+    has_copy: bool,
+}
+
+impl Origin {
+    fn bytes(&self) -> u64 {
+        self.volumes.values().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add)
+    }
+}
+
+impl Move {
+    async fn run(self) -> Result<api::VolumeResult, ApiError> {
+        let from = self.origin_node().await?;
+        let to = site::named_node(&self.node_api, &self.input.node)?;
+
+        // A command that was killed after its commit can be repeated.
+        let homes = read(&self.node_api, |store| home_nodes(store, &self.name))?;
+        if to == Some(from) && homes.iter().eq([&from]) {
+            let node = read(&self.node_api, |store| store.node_name(from))?;
+            return Ok(api::VolumeResult { volumes: vec![self.name], node, ..Default::default() });
+        }
+
+        let (mut origin, mut target) = match to {
+            Some(to) => {
+                let plan = self.plan(from, to)?;
+                let origin = self.check_origin(from, &plan).await?;
+                let target = self.check_target(&origin.volumes, origin.bytes(), plan.lock).await?;
+                (origin, target)
+            }
+            None => self.pick_target(from).await?,
+        };
+
+        let mut result = api::VolumeResult {
+            volumes: lock::volumes_of(&target.lock),
+            node: target.site.name.clone(),
+            from: origin.site.name.clone(),
+            bytes: origin.bytes(),
+            services: read(&self.node_api, |store| lock::services_of(store, &target.lock))?,
+            warnings: origin.warnings.clone(),
+        };
+        if self.input.dry_run {
+            return Ok(result);
+        }
+
+        let wait = self.progress.wait(Duration::ZERO);
+        for site in [&mut origin.site, &mut target.site] {
+            site.wait_for_users(&result.volumes, Exclude::All, Tasks::StillRunning, &wait).await?;
+        }
+
+        let held = Held::take(&self.node_api, target.lock.clone()).await?;
+        let copied = self.copy(held.id, origin, target);
+        let (held, (frozen, bytes)) = held.during(copied).await?;
+
+        // Nothing may write to the old copies while they are still the ones in use.
+        held.commit().await?;
+        drop(frozen);
+
+        result.bytes = bytes;
+        Ok(result)
+    }
+
+    async fn origin_node(&self) -> Result<NodeId, ApiError> {
+        if let Some(node) = site::named_node(&self.node_api, &self.input.from)? {
+            return Ok(node);
+        }
+
+        let home = read(&self.node_api, |store| site::only_home(store, &self.name, "--from"))??;
+        if let Some(home) = home {
+            return Ok(home);
+        }
+
+        // Otherwise a volume that no node has would be refused as being on this node already.
+        let node = site::only_holder(&self.node_api, &self.name, "--from").await?;
+        let mut site = Site::open(&self.node_api, node).await?;
+        site.plain(&self.name).await?.ok_or_else(|| site::missing(&self.name, &site.name))?;
+        Ok(node)
+    }
+
+    fn plan(&self, from: NodeId, to: NodeId) -> Result<MovePlan, ApiError> {
+        lock::plan(&self.node_api, |store| plan_move(store, &self.name, from, to))
+    }
+
+    /// Takes the first node that passes and has no copy, or else the first that passes.
+    async fn pick_target(&self, from: NodeId) -> Result<(Origin, Target), ApiError> {
+        let mut plans = Vec::new();
+        let mut failures = Vec::new();
+        let nodes = read(&self.node_api, |store| move_targets(store, from))?;
+        for node in nodes {
+            match self.plan(from, node) {
+                Ok(plan) => plans.push(plan),
+                Err(error) => failures.push(error.message),
+            }
+        }
+
+        // What moves does not depend on the target.
+        let Some(first) = plans.first() else { return Err(self.no_target(failures)) };
+        let origin = self.check_origin(from, first).await?;
+
+        let mut with_copy = None;
+        for plan in plans {
+            let checked = self.check_target(&origin.volumes, origin.bytes(), plan.lock).await;
+            match checked {
+                Ok(target) if !target.has_copy => return Ok((origin, target)),
+                Ok(target) => with_copy = with_copy.or(Some(target)),
+                Err(error) => failures.push(error.message),
+            }
+        }
+
+        let target = with_copy.ok_or_else(|| self.no_target(failures))?;
+        Ok((origin, target))
+    }
+
+    fn no_target(&self, mut failures: Vec<String>) -> ApiError {
+        failures.dedup();
+        if failures.is_empty() {
+            failures.push("no other node is ready and active: see `meshctl node ls`".to_owned());
+        }
+        ApiError::conflict(format!(
+            "no node can take volume {}: {}",
+            self.name,
+            failures.join("; ")
+        ))
+    }
+
+    async fn check_origin(&self, node: NodeId, plan: &MovePlan) -> Result<Origin, ApiError> {
+        let mut site = Site::open(&self.node_api, node).await?;
+        site.plain(&self.name).await?;
+
+        let mut volumes = BTreeMap::new();
+        let mut left_behind = Vec::from_iter(plan.left_behind.iter().map(Source::to_string));
+        for name in lock::volumes_of(&plan.lock) {
+            let facts: Option<Facts> = site.ask(Request::Inspect(name.clone())).await?;
+            let facts = facts.ok_or_else(|| site::missing(&name, &site.name))?;
+
+            if facts.has_options {
+                left_behind.push(format!("volume {name} (it has mount options)"));
+            } else {
+                let bytes: u64 = site.ask(Request::Measure(name.clone())).await?;
+                volumes.insert(name, (facts.labels, bytes));
+            }
+        }
+
+        if !left_behind.is_empty() && !self.input.leave_behind {
+            return Err(ApiError::conflict(format!(
+                "the tasks of volume {} also write to {} on node {}, which cannot be moved: copy \
+                 that yourself if they need it, and add --leave-behind",
+                self.name,
+                listed(&left_behind),
+                site.name
+            )));
+        }
+
+        let warnings =
+            left_behind.iter().map(|data| format!("{data} stays on node {}", site.name)).collect();
+        Ok(Origin { node, site, volumes, warnings })
+    }
+
+    async fn check_target(
+        &self,
+        volumes: &BTreeMap<String, (Labels, u64)>,
+        bytes: u64,
+        mut lock: VolumeLock,
+    ) -> Result<Target, ApiError> {
+        let mut site = Site::open(&self.node_api, lock.node).await?;
+
+        let mut has_copy = false;
+        for name in volumes.keys() {
+            let Some(facts) = site.plain(name).await? else { continue };
+            if !facts.is_empty && !self.input.overwrite {
+                return Err(ApiError::conflict(format!(
+                    "node {} already has a copy of volume {name} with files: add --overwrite to \
+                     replace them, or choose that copy with `meshctl volume use`",
+                    site.name
+                )));
+            }
+            has_copy |= !facts.is_empty;
+        }
+        site.check_space(&self.name, bytes).await?;
+
+        // The plan did not know which volumes have mount options.
+        lock.sources.retain(|source| volumes.contains_key(source.as_str()));
+        lock.homes.retain(|key| volumes.contains_key(key.source.as_str()));
+        Ok(Target { site, lock, has_copy })
+    }
+
+    /// Returns the link that keeps the old copies frozen, and the bytes that were sent.
+    async fn copy(
+        &self,
+        id: LockId,
+        mut origin: Origin,
+        mut target: Target,
+    ) -> Result<(Site, u64), ApiError> {
+        let names = lock::volumes_of(&target.lock);
+        let wait = lock::wait_for_tasks(&self.node_api, &target.lock, &self.progress).await?;
+        for site in [&mut origin.site, &mut target.site] {
+            site.wait_for_users(&names, Exclude::All, Tasks::Stopped, &wait).await?;
+        }
+        for name in names {
+            origin.site.ask::<()>(Request::Freeze(name)).await?;
+        }
+
+        let node = origin.node;
+        let address = read_stale(&self.node_api, |store| {
+            store.nodes.get(&node).map(|node| node.gossip_address())
+        })?;
+        let address = address.ok_or_else(|| {
+            ApiError::not_found(format!("node {} has been removed", origin.site.name))
+        })?;
+
+        let mut sent = 0_u64;
+        for (name, (_, total)) in &origin.volumes {
+            let status =
+                format!("copying {name} from {} to {}", origin.site.name, target.site.name);
+            let report = |bytes: u64| self.progress.report(&status, bytes, bytes.max(*total));
+            report(0);
+
+            let wanted = Wanted { name: name.clone(), lock: id };
+            let node_name = origin.site.name.clone();
+            target.site.writer.value(Request::Fetch { wanted, node, node_name, address }).await?;
+            let bytes: u64 = target.site.reader.value(report).await?;
+
+            self.progress.report(&status, bytes, bytes);
+            sent = sent.saturating_add(bytes);
+        }
+
+        // No copy on the target is replaced before all volumes have arrived.
+        let overwrite = self.input.overwrite;
+        for (name, (labels, _)) in origin.volumes {
+            let install = Request::Install { name, labels, overwrite, lock: Some(id) };
+            target.site.ask::<()>(install).await?;
+        }
+        Ok((origin.site, sent))
+    }
+}
