@@ -470,6 +470,9 @@ impl RpcHandler for Handler {
         if request.acked > Revision::MIN {
             manager.record_ack(from.node, request.acked);
         }
+        // The node reports again when the level rises. So the answer must not name a higher level
+        // than the one to which this report was reduced.
+        let level = manager.raft.read(|store| store.level);
         let outdated = request.daemon.and_then(|daemon| manager.reported_by(from.node, daemon));
         if let Some(description) = request.description.or(outdated) {
             let described = manager.update_description(from.node, description).await;
@@ -483,7 +486,7 @@ impl RpcHandler for Handler {
         }
         let answer = |store: &Store| ReportResponse {
             revision: store.revision,
-            level: store.level,
+            level,
             now_ms: Some(clock::wall_ms()),
         };
         Ok(manager.raft.read(answer))
