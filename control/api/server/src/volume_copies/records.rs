@@ -235,7 +235,14 @@ mod tests {
             (LockPurpose::Choice, from, Step::SendTo(to), false),
         ] {
             let sources = [Source::new("data")].into();
-            let lock = VolumeLock { purpose, node: to, sources, homes: [].into(), renewed_ms: 0 };
+            let lock = VolumeLock {
+                purpose,
+                node: to,
+                sources,
+                homes: [].into(),
+                readers: Default::default(),
+                renewed_ms: 0,
+            };
 
             assert_eq!(permits(&lock, node, "data", step), expected, "{purpose:?} on {node}");
             assert!(!permits(&lock, node, "more", step));

@@ -216,7 +216,7 @@ async fn a_prune_keeps_what_services_need_and_fails_closed() {
 
     let (_, pruned) = worker.json("POST", PRUNE, None).await;
     assert_eq!(pruned["VolumesDeleted"], json!(["spare"]));
-    assert_eq!(pruned["VolumesKept"], json!({"data": "it has the data of service db"}));
+    assert_eq!(pruned["VolumesKept"], json!({"data": "service db may need its data"}));
 }
 
 #[tokio::test]

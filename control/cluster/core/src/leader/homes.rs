@@ -146,14 +146,15 @@ pub(super) fn stays_home(store: &Store, service: &Service, old: &Task) -> bool {
         && home().is_some_and(|home| !home.node.status.lost)
 }
 
-/// The homes of the volumes that a task only reads. They do not hold it, but it prefers them.
-pub(super) fn homes_to_read(store: &Store, task: &Task) -> BTreeSet<NodeId> {
+/// The nodes that a task prefers, but does not wait for: those with the volumes that it only reads,
+/// and those on which a removed service wrote to its host paths.
+pub(super) fn preferred_nodes(store: &Store, task: &Task) -> BTreeSet<NodeId> {
     let mut nodes = BTreeSet::new();
-    for mount in task.spec.container.mounts.iter().filter(|mount| mount.read_only) {
-        let source = local_data::source(&task.spec, mount, store.slot_facts(task));
-        if let Some(volume) = source.filter(|source| source.is_volume()) {
-            nodes.extend(store.homes.of_source(&volume).map(|(_, home)| home.node));
-        }
+    for volume in local_data::read_volumes(&task.spec, store.slot_facts(task)) {
+        nodes.extend(store.homes.of_source(&volume).map(|(_, home)| home.node));
+    }
+    for key in store.home_keys(task).iter().filter(|key| !key.source.is_volume()) {
+        nodes.extend(store.home_to_adopt(key).map(|(_, home)| home.node));
     }
     nodes
 }
@@ -167,7 +168,12 @@ pub(super) fn awaited_lock(store: &Store, task: &Task) -> Option<String> {
 
     match task.node.or_else(|| Some(store.home_of(task)?.node)) {
         Some(node) => store.lock_against(task, node),
-        None => store.volume_locks.values().find_map(|lock| store.lock_against(task, lock.node)),
+        None => {
+            let locked = store.volume_locks.values().map(|lock| lock.node);
+            locked
+                .chain(preferred_nodes(store, task))
+                .find_map(|node| store.lock_against(task, node))
+        }
     }
 }
 

@@ -1,6 +1,9 @@
 //! Replicated services: a number of slots, each with one task.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use mesh_types::{NodeId, task::TaskState};
 
@@ -111,13 +114,34 @@ pub(super) fn plan(
     update::plan(round, service, places, states);
 }
 
-/// Chooses the slots to remove when scaling down.
+/// Chooses the slots to remove when scaling down. Slots without data go first, then those that got
+/// their data last. So scaling up and down again never trades a replica for an empty one.
+fn surplus(round: &Round<'_>, slots: &BTreeMap<u64, &Task>, replicas: usize) -> Vec<u64> {
+    let excess = slots.len().saturating_sub(replicas);
+    if excess == 0 {
+        return Vec::new();
+    }
+
+    let mut by_age: BTreeMap<_, BTreeMap<u64, &Task>> = BTreeMap::new();
+    for (slot, task) in slots {
+        let keys = round.store.home_keys(task);
+        let made = keys.iter().filter_map(|key| round.store.homes.get(key)).map(|it| it.made).min();
+        by_age.entry(made.map(Reverse)).or_default().insert(*slot, *task);
+    }
+
+    let mut victims = Vec::new();
+    for equals in by_age.values() {
+        victims.extend(least_useful(round, equals, excess - victims.len()));
+    }
+    victims
+}
+
+/// Chooses up to `excess` slots.
 ///
 /// Slots whose tasks are not running are removed first, starting with the task in the earliest
 /// state. Further slots are taken one by one from the node with the most replicas, preferring nodes
 /// whose daemons respond. In a tie, the highest slot is removed.
-fn surplus(round: &Round<'_>, slots: &BTreeMap<u64, &Task>, replicas: usize) -> Vec<u64> {
-    let mut excess = slots.len().saturating_sub(replicas);
+fn least_useful(round: &Round<'_>, slots: &BTreeMap<u64, &Task>, mut excess: usize) -> Vec<u64> {
     let mut victims = Vec::with_capacity(excess);
     let runs = |task: &Task| {
         let stays = !round.leaves(task) && !round.is_unreachable(task);

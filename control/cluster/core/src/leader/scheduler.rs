@@ -280,7 +280,7 @@ fn spread(
         };
         let best = match refused.contains_key(&class) {
             true => None,
-            false => tree.best_near(&homes::homes_to_read(store, task), is_choice),
+            false => tree.best_near(&homes::preferred_nodes(store, task), is_choice),
         };
         let Some((path, rank)) = best else {
             let reason = refused

@@ -3,7 +3,10 @@
 //! Services are recorded by name, so a home outlives its tasks and its service. It ends with its
 //! volume or its node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
 
 use mesh_types::{NodeId, Revision};
 use serde::{Deserialize, Serialize};
@@ -33,6 +36,11 @@ pub struct Home {
     /// did. Each of their copies may have data that `node` lacks.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub others: BTreeMap<NodeId, u64>,
+    /// The nodes whose copies a move or a choice has made obsolete. A prune may take those.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub given_up: BTreeSet<NodeId>,
+    /// The revision at which the slot got its first task with this source.
+    pub made: Revision,
 }
 
 impl Home {
@@ -55,6 +63,7 @@ impl Home {
             (self.node, self.used_ms) = (*newest, *used_ms);
         }
 
+        self.given_up.remove(&node);
         self.others.retain(|other, _| ![node, self.node].contains(other));
         Some(self)
     }
@@ -86,7 +95,7 @@ impl Homes {
 
     /// The rows of all services that have used a source.
     pub fn of_source<'a>(&'a self, source: &'a Source) -> impl Iterator<Item = HomeRow<'a>> {
-        self.services_of(source).flat_map(move |service| self.slots(service, source))
+        self.services_of(source).flat_map(move |service| self.slots(service, source, 0..=u64::MAX))
     }
 
     pub(crate) fn get(&self, key: &HomeKey) -> Option<&Home> {
@@ -107,9 +116,10 @@ impl Homes {
         &'a self,
         service: &str,
         source: &Source,
+        slots: RangeInclusive<u64>,
     ) -> impl Iterator<Item = HomeRow<'a>> + use<'a> {
         let key = |slot| HomeKey { service: service.to_owned(), source: source.clone(), slot };
-        self.rows.range(key(0)..=key(u64::MAX))
+        self.rows.range(key(*slots.start())..=key(*slots.end()))
     }
 
     pub(crate) fn insert(&mut self, key: HomeKey, home: Home) {
@@ -120,7 +130,7 @@ impl Homes {
     pub(crate) fn remove(&mut self, key: &HomeKey) -> Option<Home> {
         let home = self.rows.remove(key)?;
 
-        let was_last = self.slots(&key.service, &key.source).next().is_none();
+        let was_last = self.slots(&key.service, &key.source, 0..=u64::MAX).next().is_none();
         if was_last && let Some(services) = self.services.get_mut(&key.source) {
             services.remove(&key.service);
             if services.is_empty() {

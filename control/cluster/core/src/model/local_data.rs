@@ -94,6 +94,12 @@ pub(crate) fn sources(spec: &TaskSpec, facts: SlotFacts<'_>) -> impl Iterator<It
     local_mounts(spec).filter_map(move |mount| source(spec, mount, facts))
 }
 
+/// The named local volumes that a slot only reads.
+pub(crate) fn read_volumes(spec: &TaskSpec, facts: SlotFacts<'_>) -> impl Iterator<Item = Source> {
+    let mounts = spec.container.mounts.iter().filter(|it| it.read_only && is_local(&it.source));
+    mounts.filter_map(move |mount| source(spec, mount, facts)).filter(Source::is_volume)
+}
+
 /// The source that a mount has in a slot, unless each task gets a new one.
 pub(crate) fn source(spec: &TaskSpec, mount: &Mount, facts: SlotFacts<'_>) -> Option<Source> {
     let text = match &mount.source {

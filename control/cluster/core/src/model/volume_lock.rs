@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use mesh_types::NodeId;
+use mesh_types::{NodeId, ServiceId};
 use serde::{Deserialize, Serialize};
 
 use super::{home::HomeKey, local_data::Source};
@@ -46,6 +46,8 @@ pub struct VolumeLock {
     pub sources: BTreeSet<Source>,
     /// The homes that the commit puts on `node`.
     pub homes: BTreeSet<HomeKey>,
+    /// The services that follow a move because their only task reads one of the volumes.
+    pub readers: BTreeSet<ServiceId>,
     /// When the lock was taken or last renewed, in ms since the epoch. The store sets it.
     pub renewed_ms: u64,
 }

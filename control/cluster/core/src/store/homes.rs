@@ -1,6 +1,9 @@
 //! Keeps the [homes](crate::model::Homes) up to date as tasks start and stop, and looks them up.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use mesh_types::{
     NodeId, ServiceId, TaskId,
@@ -13,7 +16,7 @@ use super::{ApplyContext, Store};
 use crate::{
     command::Rejection,
     model::{
-        Home, HomeKey, Service, Source, Task,
+        Home, HomeKey, HomeRow, Service, Source, Task,
         local_data::{self, local_data},
     },
 };
@@ -48,12 +51,20 @@ impl Service {
 
 impl Home {
     pub(super) fn new(at: ApplyContext, node: NodeId) -> Self {
-        let others = BTreeMap::new();
-        Self { node, since_ms: at.now_ms, used_ms: at.now_ms, used: at.revision, others }
+        Self {
+            node,
+            since_ms: at.now_ms,
+            used_ms: at.now_ms,
+            used: at.revision,
+            others: BTreeMap::new(),
+            given_up: BTreeSet::new(),
+            made: at.revision,
+        }
     }
 
     /// Records that the slot has used the copy on `node`, which becomes its home if it `settles`.
     fn note_use(&mut self, at: ApplyContext, node: NodeId, settles: bool) {
+        self.given_up.remove(&node);
         if node != self.node && settles {
             self.others.insert(self.node, self.used_ms);
             self.others.remove(&node);
@@ -101,25 +112,26 @@ impl Store {
 
         let own = keys.iter().filter_map(|key| self.homes.get(key)).max_by_key(|home| home.used);
         own.or_else(|| {
-            let adopted = keys.iter().filter_map(|key| self.home_to_adopt(key));
+            let volumes = keys.iter().filter(|key| key.source.is_volume());
+            let adopted = volumes.filter_map(|key| self.home_to_adopt(key));
             adopted.map(|(_, home)| home).max_by_key(|home| home.used)
         })
     }
 
     /// Another service's home for the same source, which a slot without a home of its own uses.
     ///
-    /// Only the same slot is adopted, so that further replicas spread. A host directory is adopted
-    /// only from a removed service, because unrelated services often share one, such as `/tmp`.
-    fn home_to_adopt(&self, key: &HomeKey) -> Option<(&HomeKey, &Home)> {
-        let takes_any_slot = self.services.named(&key.service).is_some_and(Service::has_one_slot);
-        let is_donor = |name: &&String| {
-            **name != key.service && (key.source.is_volume() || self.services.named(name).is_none())
-        };
+    /// Only the same slot is adopted, so that further replicas spread. A host path is adopted only
+    /// if all its services are gone, because unrelated services often share one, such as `/tmp`.
+    pub(crate) fn home_to_adopt(&self, key: &HomeKey) -> Option<HomeRow<'_>> {
+        let donors = || self.homes.services_of(&key.source).filter(|name| **name != key.service);
+        if !key.source.is_volume() && donors().any(|name| self.services.named(name).is_some()) {
+            return None;
+        }
 
-        let donors = self.homes.services_of(&key.source).filter(is_donor);
-        let rows = donors.flat_map(|name| self.homes.slots(name, &key.source));
-        rows.filter(|(other, _)| takes_any_slot || other.slot == key.slot)
-            .max_by_key(|(other, home)| (home.used, Reverse(other.slot)))
+        let takes_any_slot = self.services.named(&key.service).is_some_and(Service::has_one_slot);
+        let slots = if takes_any_slot { 0..=u64::MAX } else { key.slot..=key.slot };
+        let rows = donors().flat_map(|name| self.homes.slots(name, &key.source, slots.clone()));
+        rows.max_by_key(|(other, home)| (home.used, Reverse(other.slot)))
     }
 
     /// The slots in which a service has data, the most recently used first.
@@ -150,27 +162,41 @@ impl Store {
         for key in self.home_keys(task) {
             let known = self.homes.get(&key).cloned();
             if self.is_portable(task, &key.source)
-                && known.as_ref().is_none_or(|it| it.node == node)
+                && known.as_ref().is_none_or(|home| self.may_be_portable(home, node))
             {
                 self.homes.remove(&key);
                 continue;
             }
 
-            let home = known.or_else(|| self.inherited_home(&key, node));
-            let mut home = home.unwrap_or_else(|| Home::new(at, node));
+            let home = known.or_else(|| self.inherited_home(task, &key));
+            let mut home = home.unwrap_or_else(|| Home { made: task.made, ..Home::new(at, node) });
             home.note_use(at, node, settles);
             self.homes.insert(key, home);
         }
     }
 
-    /// The record that a slot continues when it first runs, on `node`. A slot that starts away from
-    /// the volume of a removed service has then two copies, as that service would have had.
-    fn inherited_home(&self, key: &HomeKey, node: NodeId) -> Option<Home> {
-        let (donor, home) = self.home_to_adopt(key)?;
-        let succeeds_donor =
-            key.source.is_volume() && self.services.named(&donor.service).is_none();
+    /// Whether a home was probably recorded in error, since `reporter` has its source on a file
+    /// server. A node of an earlier release could not say so.
+    fn may_be_portable(&self, home: &Home, reporter: NodeId) -> bool {
+        let is_old = self.nodes.get(&home.node).is_some_and(|it| !it.description.level.has_homes());
+        !home.is_undecided() && (home.node == reporter || is_old)
+    }
 
-        (home.node == node || succeeds_donor).then(|| home.clone())
+    /// The record that a slot continues when it first runs. If the task should have started with
+    /// another service's copy and could not, the slot then has two copies.
+    fn inherited_home(&self, task: &Task, key: &HomeKey) -> Option<Home> {
+        let (donor, home) = self.home_to_adopt(key)?;
+        let node = self.nodes.get(&home.node)?;
+
+        // Services that are pinned apart, or were deployed together, each have their own copy.
+        let was_meant =
+            node.satisfies(&task.spec.constraints) && home.since_ms <= task.meta.created_ms;
+        let has_missed = match key.source.is_volume() {
+            true => was_meant || self.services.named(&donor.service).is_none(),
+            false => was_meant && !node.accepts_tasks(),
+        };
+
+        (task.node == Some(node.id) || has_missed).then(|| Home { made: task.made, ..home.clone() })
     }
 
     /// Records that a task has been told to stop. Its start-first successor takes over now.
@@ -251,7 +277,10 @@ impl Store {
     /// Drops the copies on a node for which `is_gone` returns true.
     pub(super) fn forget_copies(&mut self, node: NodeId, is_gone: impl Fn(&Source) -> bool) {
         let Some(node) = self.nodes.get(&node) else { return };
-        let on_node = self.homes.iter().filter(|(_, home)| home.has_copy_on(node.id));
+        let on_node = self
+            .homes
+            .iter()
+            .filter(|(_, home)| home.has_copy_on(node.id) || home.given_up.contains(&node.id));
         let gone = on_node.filter(|(key, _)| is_gone(&key.source.on(node)));
 
         for key in Vec::from_iter(gone.map(|(key, _)| key.clone())) {

@@ -1,7 +1,5 @@
 //! Takes, renews and commits [volume locks](VolumeLock), and finds the tasks that they stop.
 
-use std::collections::BTreeSet;
-
 use mesh_types::{LockId, NodeId, task::TaskState};
 
 use super::{ApplyContext, Store};
@@ -84,19 +82,22 @@ impl Store {
             keys.extend(rows.filter(|(_, home)| home.node == from).map(|(key, _)| key.clone()));
         }
 
-        let mut moved = BTreeSet::new();
+        let mut moved = lock.readers.clone();
         for key in keys {
             let mut home = Home::new(at, lock.node);
             if let Some(old) = self.homes.remove(&key) {
                 let service = self.services.named(&key.service).filter(|it| it.writes(&key));
                 moved.extend(service.filter(|_| old.node != lock.node).map(|it| it.id));
 
-                // Only a choice decides about the copies that the operation has not touched.
-                if lock.purpose != LockPurpose::Choice {
-                    home.others = old.others;
-                    home.others.insert(old.node, old.used_ms);
-                    home.others.retain(|node, _| !lock.covers(*node));
+                (home.made, home.given_up) = (old.made, old.given_up);
+                for (node, used_ms) in old.others.into_iter().chain([(old.node, old.used_ms)]) {
+                    if lock.covers(node) {
+                        home.given_up.insert(node);
+                    } else {
+                        home.others.insert(node, used_ms);
+                    }
                 }
+                home.given_up.remove(&lock.node);
             }
             self.homes.insert(key, home);
         }
@@ -127,8 +128,7 @@ impl Store {
         let node = self.nodes.get(&node).filter(|node| lock.covers(node.id))?;
 
         if lock.purpose == LockPurpose::Choice {
-            let key = self.home_keys(task).into_iter().find(|key| lock.homes.contains(key))?;
-            return (node.id != lock.node).then_some(key.source);
+            return self.rejected_source(lock, task, node.id);
         }
 
         let mounts = task.spec.container.mounts.iter();
@@ -136,6 +136,22 @@ impl Store {
         let facts = self.slot_facts(task);
         let sources = mounts.filter_map(|mount| local_data::source(&task.spec, mount, facts));
         sources.map(|source| source.on(node)).find(|source| lock.sources.contains(source))
+    }
+
+    /// The source of which a task on `node` would write or read a copy that a choice rejects.
+    fn rejected_source(&self, choice: &VolumeLock, task: &Task, node: NodeId) -> Option<Source> {
+        if node == choice.node {
+            return None;
+        }
+        if let Some(key) = self.home_keys(task).into_iter().find(|key| choice.homes.contains(key)) {
+            return Some(key.source);
+        }
+
+        local_data::read_volumes(&task.spec, self.slot_facts(task)).find(|volume| {
+            let chosen = choice.homes.iter().filter(|key| key.source == *volume);
+            task.slot.is_some()
+                && chosen.filter_map(|key| self.homes.get(key)).any(|home| home.has_copy_on(node))
+        })
     }
 
     /// Why a task must not run on a node now, if a lock forbids it.

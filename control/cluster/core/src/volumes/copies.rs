@@ -12,6 +12,9 @@ use crate::{
     store::Store,
 };
 
+/// For how many slots a prune keeps volumes such as `data-{{.Task.Slot}}` that have no record.
+const UNRECORDED_SLOTS: u64 = 100;
+
 /// One node's copy of a volume or host directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct VolumeCopy {
@@ -66,7 +69,7 @@ impl Store {
 /// Why a prune must keep a volume that no task uses. The strongest reason is the last.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Keep {
-    /// This service, or its rollback, would start with the volume.
+    /// This service, or its rollback, names the volume, and this copy has not been given up.
     Service(String),
     /// The operator has not chosen between this copy and another.
     Undecided,
@@ -78,7 +81,7 @@ pub enum Keep {
 impl fmt::Display for Keep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Service(name) => write!(f, "it has the data of service {name}"),
+            Self::Service(name) => write!(f, "service {name} may need its data"),
             Self::Undecided => {
                 f.write_str("it is one of several copies, and `meshctl volume use` has chosen none")
             }
@@ -103,24 +106,29 @@ pub fn kept_volumes(store: &Store, node: NodeId) -> BTreeMap<String, Keep> {
         }
     }
 
+    let given_up = store.homes.iter().filter(|(_, home)| home.given_up.contains(&node.id));
+    let given_up: BTreeSet<_> = given_up.map(|(key, _)| &key.source).collect();
+
     for service in store.services.values() {
         let name = &service.spec.name;
         let is_global = matches!(service.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
         let recorded = slots.get(name.as_str()).into_iter().flatten().copied().map(Some);
 
-        for slot in recorded.chain([(!is_global).then_some(1)]) {
+        let last = if local_data::is_per_slot(&service.spec.task) { UNRECORDED_SLOTS } else { 1 };
+        let unrecorded = (1..=last).map(|slot| (!is_global).then_some(slot));
+        let is_allowed = node.satisfies(&service.spec.task.constraints);
+
+        for slot in recorded.chain(unrecorded) {
             let specs = service.previous_spec.as_deref().into_iter().chain([&service.spec]);
             let sources = specs.flat_map(|spec| {
                 let mounts = spec.task.container.mounts.iter();
                 mounts.filter_map(|it| local_data::source(&spec.task, it, service.slot_facts(slot)))
             });
 
-            // Without a record, as for a service that had no task at the upgrade, any copy may be
-            // the only one.
+            // A copy without a record may have data too: it is from before the upgrade, or its node
+            // has joined again.
             let is_needed = |source: &Source| {
-                is_global
-                    || homes.contains(source)
-                    || store.homes.of_source(source).next().is_none()
+                homes.contains(source) || is_allowed && (is_global || !given_up.contains(source))
             };
             kept.extend(sources.filter(is_needed).map(|it| (Keep::Service(name.clone()), it)));
         }

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_types::NodeId;
+use mesh_types::{NodeId, task::TaskState};
 
 use crate::{
     command::Rejection,
     leader,
     model::{
-        Availability, HomeKey, HomeRow, LockPurpose, Node, NodeState, Service, Source, VolumeLock,
-        import_pin,
+        Availability, HomeKey, HomeRow, LockPurpose, Node, NodeState, Place, Service, Source, Task,
+        VolumeLock, import_pin, local_data::read_volumes,
     },
     store::Store,
     warnings::listed,
@@ -86,13 +86,23 @@ pub fn plan_move(
     }
 
     let plan = gather(store, volume, from, to);
-    if plan.lock.homes.is_empty() {
+    if !plan.lock.homes.iter().any(|key| key.source.as_str() == volume) {
         return Err(Rejection::Precondition(format!(
-            "no service uses the copy of volume {volume} on node {origin}: first choose it, with \
-             `meshctl volume use {volume} {origin}`"
+            "the copy of volume {volume} on node {origin} is not the one in use, and may be out of \
+             date: see `meshctl volume ls --cluster`. To go back to it, make that node active and \
+             choose it with `meshctl volume use`"
         )));
     }
-    check_target(store, &plan.lock.homes, target)?;
+    if let Some(key) = plan.lock.homes.iter().find(|key| has_sibling_on(store, key, to)) {
+        return Err(Rejection::Precondition(format!(
+            "another replica of service {} runs with its own {} on node {}: choose another node",
+            key.service,
+            key.source,
+            target.name()
+        )));
+    }
+
+    check_target(store, &plan.lock, target)?;
     Ok(plan)
 }
 
@@ -105,19 +115,56 @@ fn gather(store: &Store, volume: &str, from: NodeId, to: NodeId) -> MovePlan {
 
     let mut waiting = vec![Source::new(volume)];
     while let Some(source) = waiting.pop() {
+        let mut needed = Vec::new();
         for (key, _) in store.homes.of_source(&source).filter(|(_, home)| home.node == from) {
             lock.homes.insert(key.clone());
 
-            for (other, _) in companions(store, key).filter(|(_, home)| home.node == from) {
-                if !other.source.is_movable() {
-                    left_behind.insert(other.source.clone());
-                } else if lock.sources.insert(other.source.clone()) {
-                    waiting.push(other.source.clone());
-                }
+            let written = companions(store, key).filter(|(_, home)| home.node == from);
+            needed.extend(written.map(|(other, _)| other.source.clone()));
+            if let Some(service) = writer(store, key) {
+                needed.extend(read_volumes(&service.spec.task, service.slot_facts(Some(key.slot))));
+            }
+        }
+
+        // Readers follow only a volume that somebody writes. Any copy of another volume will do.
+        let is_written = lock.homes.iter().any(|key| key.source == source);
+        for (service, task) in only_tasks(store, from).filter(|_| is_written) {
+            let read = Vec::from_iter(read_volumes(&task.spec, store.slot_facts(task)));
+            if read.contains(&source) {
+                lock.readers.insert(service.id);
+                let keys = store.home_keys(task).into_iter();
+                let written = keys.filter(|key| store.homes.get(key).is_some());
+                needed.extend(written.map(|key| key.source).chain(read));
+            }
+        }
+
+        for other in needed {
+            if !other.is_movable() {
+                left_behind.insert(other);
+            } else if lock.sources.insert(other.clone()) {
+                waiting.push(other);
             }
         }
     }
     MovePlan { lock, left_behind }
+}
+
+/// The services with one slot whose current task is on a node. That of a job may have ended.
+fn only_tasks(store: &Store, node: NodeId) -> impl Iterator<Item = (&Service, &Task)> {
+    store.services.values().filter(|service| service.has_one_slot()).filter_map(move |service| {
+        let mut wanted = store.tasks.of(service.id).filter(|it| it.desired <= TaskState::Running);
+        Some((service, wanted.find(|task| task.node == Some(node))?))
+    })
+}
+
+/// Whether another replica of the key's service has its own copy of the source on a node.
+fn has_sibling_on(store: &Store, key: &HomeKey, node: NodeId) -> bool {
+    let Some(service) = writer(store, key) else { return false };
+
+    store.homes.slots(&key.service, &key.source, 0..=u64::MAX).any(|(other, home)| {
+        let mut tasks = store.tasks.at(service.id, Some(Place::Slot(other.slot)));
+        other != key && home.node == node && tasks.any(|task| task.desired <= TaskState::Running)
+    })
 }
 
 /// The active nodes other than `from`, those with the fewest tasks first. [`plan_move`] says
@@ -158,7 +205,12 @@ pub fn plan_choice(
         return Err(Rejection::NotFound(format!("no service has used {source} on node {from}")));
     }
 
-    let is_open = |(_, home): &HomeRow<'_>| home.is_undecided() && home.has_copy_on(node);
+    // After a rolling drain, one replica's old copy may be the current one of another.
+    let is_open = |(key, home): &HomeRow<'_>| {
+        home.is_undecided()
+            && home.has_copy_on(node)
+            && (home.node == node || from.is_some() || !has_sibling_on(store, key, node))
+    };
     if rows.iter().any(is_open) {
         rows.retain(is_open);
         rows.extend(followers(store, &all, &rows, target));
@@ -174,7 +226,7 @@ pub fn plan_choice(
     }
     lock.sources.extend(lock.homes.iter().map(|key| key.source.clone()));
 
-    check_target(store, &lock.homes, target)?;
+    check_target(store, &lock, target)?;
     Ok(lock)
 }
 
@@ -222,10 +274,12 @@ fn check_one_copy_each(store: &Store, rows: &[HomeRow<'_>]) -> Result<(), Reject
     Ok(())
 }
 
-/// Checks that each service whose slots would change nodes can run on `target`.
-fn check_target(store: &Store, homes: &BTreeSet<HomeKey>, target: &Node) -> Result<(), Rejection> {
+/// Checks that each service whose tasks would change nodes can run on `target`.
+fn check_target(store: &Store, lock: &VolumeLock, target: &Node) -> Result<(), Rejection> {
+    let homes = &lock.homes;
+    let readers = lock.readers.iter().filter_map(|id| store.services.get(id));
     let changes = |key: &&HomeKey| store.homes.get(key).is_some_and(|home| home.node != target.id);
-    let services = homes.iter().filter(changes).filter_map(|key| writer(store, key));
+    let services = homes.iter().filter(changes).filter_map(|key| writer(store, key)).chain(readers);
     let services: BTreeMap<_, _> = services.map(|service| (&service.spec.name, service)).collect();
 
     for (name, service) in services {
@@ -294,7 +348,14 @@ fn first_home(store: &Store, volume: &str) -> Option<HomeKey> {
 
 fn new_lock(purpose: LockPurpose, node: NodeId, volume: &str) -> VolumeLock {
     let sources = BTreeSet::from([Source::new(volume)]);
-    VolumeLock { purpose, node, sources, homes: BTreeSet::new(), renewed_ms: 0 }
+    VolumeLock {
+        purpose,
+        node,
+        sources,
+        homes: BTreeSet::new(),
+        readers: BTreeSet::new(),
+        renewed_ms: 0,
+    }
 }
 
 fn find_node(store: &Store, id: NodeId) -> Result<&Node, Rejection> {

@@ -256,6 +256,7 @@ fn two_copies_are_named_and_kept_until_one_is_chosen() {
         cluster.scale(0);
         assert_eq!(cluster.kept(chosen), Some(Keep::Service("db".into())));
         assert_eq!(cluster.kept(3 - chosen), None);
+        assert!(cluster.kept(3).is_some(), "a copy from before the upgrade has no record");
     }
 }
 
@@ -286,6 +287,64 @@ fn a_choice_takes_idle_services_along_but_no_other_replica() {
     cluster.choose(1);
     assert_eq!(cluster.places("db"), [(1, 1), (2, 2)]);
     assert!(plan_choice(cluster.store(), "data", None, node_id(3)).is_err());
+}
+
+#[test]
+fn no_replica_gets_the_copy_of_another() {
+    let mut cluster = Cluster::new(2, |_| ());
+    assert!(cluster.plan_move(1, 2).is_err());
+
+    cluster.drain_briefly(2);
+    cluster.drain_briefly(1);
+    cluster.choose(2);
+    assert_eq!(cluster.places("db"), [(1, 2), (2, 3)]);
+    assert!(cluster.warns(), "the second replica's choice is still open");
+}
+
+#[test]
+fn a_reader_follows_a_choice() {
+    let mut cluster = Cluster::new(1, |_| ());
+    cluster.drain_briefly(1);
+    cluster.create("reader", 1, |spec| spec.task.container.mounts = vec![volume(true)]);
+
+    cluster.choose(1);
+    assert_eq!(cluster.places("reader"), [(1, 1)]);
+}
+
+#[test]
+fn a_new_service_that_misses_the_volume_is_warned() {
+    let mut cluster = Cluster::new(1, |_| ());
+    cluster.scale(0);
+    cluster.set(1, Availability::Drain);
+
+    cluster.create("successor", 1, |_| ());
+    assert!(cluster.warns());
+}
+
+#[test]
+fn a_host_path_draws_only_the_first_successor_of_its_service() {
+    let scratch = |spec: &mut ServiceSpec| spec.task.container.mounts = vec![mount("/tmp")];
+    let mut cluster = Cluster::new(1, scratch);
+    cluster.remove();
+
+    for (name, node) in [("renamed", 1), ("unrelated", 2)] {
+        cluster.create(name, 1, scratch);
+        assert_eq!(cluster.places(name), [(1, node)]);
+    }
+    assert!(!cluster.warns());
+}
+
+#[test]
+fn scaling_back_keeps_the_first_replica_even_while_it_restarts() {
+    let mut cluster = Cluster::new(1, |_| ());
+    let first = cluster.bench.live(cluster.id("db"))[0].id;
+    cluster.scale(2);
+    cluster.bench.report(first, TaskState::Failed);
+    cluster.scale(1);
+
+    cluster.bench.now_ms += 60_000;
+    cluster.bench.run();
+    assert_eq!(cluster.places("db"), [(1, 1)]);
 }
 
 #[test]
@@ -333,10 +392,13 @@ fn a_move_takes_all_volumes_and_users_of_a_task_along() {
         spec.task.container.mounts.extend([mount("wal"), mount("/srv/logs")]);
     });
     cluster.create("archiver", 1, |spec| spec.task.container.mounts = vec![mount("wal")]);
-    cluster.create("reader", 1, |spec| spec.task.container.mounts = vec![volume(true)]);
+    cluster.create("reader", 1, |spec| {
+        let keys = Mount { read_only: true, ..mount("keys") };
+        spec.task.container.mounts = vec![volume(true), mount("dumps"), keys];
+    });
 
     let plan = cluster.plan_move(1, 3).unwrap();
-    assert_eq!(plan.lock.sources, ["data", "wal"].map(Source::new).into());
+    assert_eq!(plan.lock.sources, ["data", "dumps", "keys", "wal"].map(Source::new).into());
     assert_eq!(plan.left_behind, [Source::new("/srv/logs")].into());
 
     cluster.carry_out(plan.lock.clone());
