@@ -20,7 +20,7 @@ use crate::{
     shared::{Shared, read},
 };
 
-/// `GET /mesh/volumes[?node=NODE]`.
+/// `GET /mesh/volumes[?node=NODE][&recorded=true]`. With `recorded`, no node is asked.
 pub(crate) async fn list(
     State(node_api): State<Shared>,
     params: Params,
@@ -28,6 +28,9 @@ pub(crate) async fn list(
     let only = site::named_node(&node_api, params.text("node"))?;
     let mut nodes = read(&node_api, fan_out::nodes)?;
     nodes.retain(|node| only.is_none_or(|only| only == node.id));
+    if params.flag("recorded") {
+        nodes.clear();
+    }
 
     let mut calls = Vec::new();
     for node in &nodes {

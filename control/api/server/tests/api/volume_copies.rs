@@ -119,6 +119,8 @@ async fn a_move_takes_companions_along_and_overwrites_only_if_asked() {
 
     let (_, listed) = manager.get("/mesh/volumes?node=w1").await;
     assert_eq!(listed["Copies"][0]["Services"], json!(["db"]), "{listed}");
+    let (_, recorded) = manager.get("/mesh/volumes?node=m1&recorded=true").await;
+    assert!(recorded["Copies"][0].is_null(), "{recorded}");
 
     write(&worker, "data", "second");
     let (status, refused) = operate(&manager, "data/move", json!({})).await;
