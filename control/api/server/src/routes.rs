@@ -286,7 +286,12 @@ async fn guard(
             entry.admit().await;
             next.run(request).await
         }
-        Err(error) => error.into_response(),
+        Err(error) => {
+            if rule.path.ends_with("/archive") {
+                super::tar_body::discard(request.into_body().into_data_stream());
+            }
+            error.into_response()
+        }
     };
     entry.finish(&response);
     response

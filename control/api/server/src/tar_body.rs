@@ -1,6 +1,9 @@
 //! Connects HTTP bodies of any size to blocking code that reads or writes a tar archive.
 
-use std::io::{self, BufWriter, Read, Write};
+use std::{
+    io::{self, BufWriter, Read, Write},
+    time::Duration,
+};
 
 use axum::{
     body::{Body, BodyDataStream},
@@ -10,12 +13,14 @@ use axum::{
 };
 use bytes::{Buf as _, Bytes};
 use futures::StreamExt as _;
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 /// How many chunks are buffered for a slow reader.
 const BUFFERED_MAX: usize = 8;
 const CHUNK: usize = 256 << 10;
+/// How long a refused upload may pause, before its connection is closed.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Answers with the archive that `write` produces on a blocking thread.
 pub(crate) fn download(
@@ -61,6 +66,14 @@ pub(crate) async fn upload<F: Future>(
     let (sender, chunks) = mpsc::channel(BUFFERED_MAX);
     let feed = feed(request.into_body().into_data_stream(), sender);
     tokio::join!(feed, read(chunks.into())).1
+}
+
+/// Reads the rest of a refused upload in the background. Otherwise a client that is still sending
+/// would see a broken connection instead of the reason.
+pub(crate) fn discard(mut body: BodyDataStream) {
+    tokio::spawn(async move {
+        while let Ok(Some(Ok(_))) = timeout(DISCARD_TIMEOUT, body.next()).await {}
+    });
 }
 
 /// A writer that sends each chunk to a channel.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use axum::{
     Json,
-    body::{Body, HttpBody as _},
+    body::{Body, BodyDataStream, HttpBody as _},
     extract::{Path, State},
     http::{HeaderMap, HeaderValue, Method},
     response::{IntoResponse as _, Response},
@@ -34,6 +34,7 @@ use crate::{
     node_api::{SwarmState, trail::AUDIT},
     request::Params,
     shared::{Shared, manager, read, read_stale},
+    tar_body,
 };
 
 const CLIENT: &str = "the client";
@@ -125,6 +126,22 @@ pub(crate) async fn restore(
     body: Body,
 ) -> Result<Json<api::VolumeResult>, ApiError> {
     let length = body.size_hint().lower();
+    let mut chunks = body.into_data_stream();
+
+    let result = replace(node_api, name, params, &mut chunks, length).await;
+    if result.is_err() {
+        tar_body::discard(chunks);
+    }
+    result
+}
+
+async fn replace(
+    node_api: Shared,
+    name: String,
+    params: Params,
+    body: &mut BodyDataStream,
+    length: u64,
+) -> Result<Json<api::VolumeResult>, ApiError> {
     let job = Job::new(node_api, name.clone(), Kind::Restore, &params).await?;
     let mut site = job.open().await?;
     site.plain(&name).await?;
@@ -160,8 +177,7 @@ pub(crate) async fn restore(
     }))
 }
 
-async fn upload(body: Body, writer: &mut Writer) -> Result<(), ApiError> {
-    let mut chunks = body.into_data_stream();
+async fn upload(chunks: &mut BodyDataStream, writer: &mut Writer) -> Result<(), ApiError> {
     loop {
         let chunk = timeout(STALL_TIMEOUT, chunks.next()).await;
         let Some(chunk) = chunk.map_err(|_| link::stalled(CLIENT))? else { break };

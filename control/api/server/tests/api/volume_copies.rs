@@ -245,3 +245,15 @@ async fn only_a_lock_prevents_a_removal() {
     manager.fake.set_leaderless(true);
     assert_eq!(worker.json("DELETE", "/volumes/data", None).await.0, 204);
 }
+
+#[tokio::test]
+async fn a_refused_restore_says_why_during_a_large_upload() {
+    let server = Server::start("upload");
+    create_share(&server).await;
+
+    for (name, expected) in [("share", "mount options"), ("data", "the archive")] {
+        let path = format!("/mesh/volume/{name}/archive");
+        let answer = http::send(&server.dir, "PUT", &path, "", vec![b'x'; 16 << 20]).await;
+        assert!(answer.text().contains(expected), "{name}: {}", answer.text());
+    }
+}
