@@ -9,7 +9,7 @@ use axum::{
 use mesh_api as api;
 use mesh_control::{
     model::{Source, VolumeLock},
-    volumes::{MovePlan, home_nodes, move_targets, plan_move},
+    volumes::{MovePlan, copies, home_nodes, move_targets, plan_move},
     warnings::listed,
 };
 use mesh_types::{LockId, NodeId, spec::Labels};
@@ -76,10 +76,8 @@ impl Move {
         let from = self.origin_node().await?;
         let to = site::named_node(&self.node_api, &self.input.node)?;
 
-        // A command that was killed after its commit can be repeated.
-        let homes = read(&self.node_api, |store| home_nodes(store, &self.name))?;
-        if to == Some(from) && homes.iter().eq([&from]) {
-            let node = read(&self.node_api, |store| store.node_name(from))?;
+        if let Some(home) = self.check_records(from, to)? {
+            let node = read(&self.node_api, |store| store.node_name(home))?;
             return Ok(api::VolumeResult { volumes: vec![self.name], node, ..Default::default() });
         }
 
@@ -137,6 +135,55 @@ impl Move {
         let mut site = Site::open(&self.node_api, node).await?;
         site.plain(&self.name).await?.ok_or_else(|| site::missing(&self.name, &site.name))?;
         Ok(node)
+    }
+
+    /// Refuses a move that would not bring the data that the client means. Returns the target if
+    /// the volume is there already, so that a command that was killed can be repeated.
+    fn check_records(&self, from: NodeId, to: Option<NodeId>) -> Result<Option<NodeId>, ApiError> {
+        let name = &self.name;
+        let (homes, recorded) =
+            read(&self.node_api, |store| (home_nodes(store, name), copies(store)))?;
+        let copy_on = |node: NodeId| recorded.get(&(Source::new(name), node));
+
+        if homes.is_empty() && copy_on(from).is_some() {
+            return Err(ApiError::conflict(format!(
+                "volume {name} is named after its node by a template, so no task would use it \
+                 elsewhere: back it up, and restore it under the name for the other node"
+            )));
+        }
+        let Some(to) = to else { return Ok(None) };
+
+        // The home may well be the empty copy.
+        if self.input.from.is_empty() && copy_on(to).is_some_and(|copy| copy.is_undecided) {
+            return Err(ApiError::conflict(format!(
+                "node {} has one of several copies of volume {name}, which may differ: first \
+                 choose one with `meshctl volume use`, or name the one to move with --from",
+                self.input.node
+            )));
+        }
+
+        let has_left = copy_on(from).is_none() && !self.input.overwrite;
+        let has_arrived = homes.iter().eq([&to]) && (to == from || has_left);
+        Ok(has_arrived.then_some(to))
+    }
+
+    /// Refuses a target that the client has not named, if one of its copies is still needed.
+    fn check_spare(&self, lock: &VolumeLock) -> Result<(), ApiError> {
+        if !self.input.node.is_empty() {
+            return Ok(());
+        }
+
+        let recorded = read_stale(&self.node_api, copies)?;
+        for source in &lock.sources {
+            if recorded.contains_key(&(source.clone(), lock.node)) {
+                let node = read_stale(&self.node_api, |store| store.node_name(lock.node))?;
+                return Err(ApiError::conflict(format!(
+                    "the copy of {source} on node {node} is another replica's home, or undecided: \
+                     see `meshctl volume ls --cluster`"
+                )));
+            }
+        }
+        Ok(())
     }
 
     fn plan(&self, from: NodeId, to: NodeId) -> Result<MovePlan, ApiError> {
@@ -224,6 +271,7 @@ impl Move {
         bytes: u64,
         mut lock: VolumeLock,
     ) -> Result<Target, ApiError> {
+        self.check_spare(&lock)?;
         let mut site = Site::open(&self.node_api, lock.node).await?;
 
         let mut has_copy = false;
@@ -258,6 +306,9 @@ impl Move {
         for site in [&mut origin.site, &mut target.site] {
             site.wait_for_users(&names, Exclude::All, Tasks::Stopped, &wait).await?;
         }
+
+        // A task may have started on the target between the first check and the lock.
+        self.check_spare(&target.lock)?;
         for name in names {
             origin.site.ask::<()>(Request::Freeze(name)).await?;
         }

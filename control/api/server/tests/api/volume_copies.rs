@@ -113,6 +113,8 @@ async fn a_move_takes_companions_along_and_overwrites_only_if_asked() {
         let (_, moved) = operate(&manager, "data/move", json!({"Node": "w1"})).await;
         assert_eq!(moved["Done"]["From"], from, "{moved}");
     }
+    let (_, again) = operate(&manager, "data/move", json!({"Node": "w1", "From": "m1"})).await;
+    assert_eq!(again["Done"]["From"], "", "{again}");
     assert_eq!([rows(&worker, "data"), rows(&worker, "wal")], ["first", "log"]);
     assert_eq!(worker.fake.volumes().get("wal").unwrap().labels["tier"], "db");
     assert_eq!(homes(&manager, "wal"), ["w1"]);
@@ -256,4 +258,19 @@ async fn a_refused_restore_says_why_during_a_large_upload() {
         let answer = http::send(&server.dir, "PUT", &path, "", vec![b'x'; 16 << 20]).await;
         assert!(answer.text().contains(expected), "{name}: {}", answer.text());
     }
+}
+
+#[tokio::test]
+async fn a_move_never_picks_the_home_of_another_slot() {
+    let (manager, worker) = cluster("pick").await;
+    write(&manager, "data", "first");
+    write(&worker, "data", "second");
+    create_service(&manager, &["data"], "m1").await;
+    let slots = json!({"Slots": {"1": "m1", "2": "w1"}});
+    assert_eq!(manager.post("/mesh/service/db/homes", slots).await.0, 204);
+
+    let input = json!({"From": "m1", "Overwrite": true});
+    let (status, refused) = operate(&manager, "data/move", input).await;
+    assert!(status == 409 && message(&refused).contains("replica's home"), "{refused}");
+    assert_eq!(rows(&worker, "data"), "second");
 }
