@@ -108,6 +108,9 @@ async fn download(
     loop {
         let data = match site.reader.part::<Summary>().await? {
             Part::Value(_) => return Ok(()),
+            Part::Working(_) if client.is_closed() => {
+                return Err(link::broken(CLIENT, "it was closed"));
+            }
             Part::Working(_) => continue,
             Part::Data(data) => data,
         };

@@ -15,7 +15,10 @@ use bytes::Bytes;
 use mesh_types::{NodeId, TaskId};
 use mesh_volume::{Exclude, Frozen, Staged, Summary, Volume, VolumeError, Volumes};
 use serde::Serialize;
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout},
+};
 
 use super::{
     link::{self, MESSAGE_BYTES_MAX, Part, Reader, STALL_TIMEOUT, Writer},
@@ -35,6 +38,8 @@ use crate::{
 
 /// How often a node says that it is still at work.
 const HEARTBEAT: Duration = Duration::from_millis(500);
+/// How long a node may work without moving a byte, as in a sync. Services may be stopped meanwhile.
+const DISK_TIMEOUT: Duration = Duration::from_secs(600);
 /// The longest message between the source and the target of a move.
 const PEER_MESSAGE_BYTES_MAX: usize = 32 << 10;
 /// How many pieces of an archive wait for the disk.
@@ -156,17 +161,26 @@ struct Reply<'a> {
 
 impl Reply<'_> {
     /// Sends heartbeats during `work`, so that a long sync is not taken for silence. Gives the work
-    /// up if the manager has gone.
+    /// up if the manager has gone, or the disk hangs.
     async fn wait<T>(
         &mut self,
         work: impl Future<Output = Result<T, ApiError>>,
     ) -> Result<T, ApiError> {
         let mut work = pin!(work);
+        let mut reported = 0;
+        let mut moved_at = Instant::now();
         loop {
             if let Ok(result) = timeout(HEARTBEAT, work.as_mut()).await {
                 return result;
             }
-            self.writer.working(self.received.load(Ordering::Relaxed)).await?;
+
+            let received = self.received.load(Ordering::Relaxed);
+            if received != reported {
+                reported = received;
+                moved_at = Instant::now();
+            }
+            check_disk(moved_at)?;
+            self.writer.working(received).await?;
         }
     }
 
@@ -177,6 +191,15 @@ impl Reply<'_> {
         let answer = self.wait(work).await?;
         self.writer.value(answer).await
     }
+}
+
+fn check_disk(moved_at: Instant) -> Result<(), ApiError> {
+    if moved_at.elapsed() < DISK_TIMEOUT {
+        return Ok(());
+    }
+    Err(ApiError::unavailable(format!(
+        "a disk has not finished its work within {DISK_TIMEOUT:?}: check it, and try again"
+    )))
 }
 
 fn unprepared(name: &str) -> ApiError {
@@ -244,8 +267,18 @@ async fn pack(node_api: &Shared, frozen: Frozen, writer: &mut Writer) -> Result<
     let packed = with_disk(node_api, move |_| frozen.pack(archive));
 
     let forwarded = async {
-        while let Some(Ok(chunk)) = chunks.recv().await {
+        let mut moved_at = Instant::now();
+        loop {
+            // The final check of many files sends nothing for a long time.
+            let Ok(next) = timeout(HEARTBEAT, chunks.recv()).await else {
+                check_disk(moved_at)?;
+                writer.working(0).await?;
+                continue;
+            };
+
+            let Some(Ok(chunk)) = next else { break };
             writer.data(chunk).await?;
+            moved_at = Instant::now();
         }
         Ok::<_, ApiError>(())
     };
