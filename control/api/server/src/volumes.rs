@@ -142,6 +142,8 @@ pub(super) async fn remove(
     }
 
     to_completion(async move {
+        records::free_old_copy(&node_api, name.clone(), REMOVE_TIMEOUT).await?;
+
         let names = [name.clone()];
         match with_disk(&node_api, move |volumes| volumes.remove(&name)).await {
             Err(error) if error.status == StatusCode::NOT_FOUND && params.flag("force") => {}

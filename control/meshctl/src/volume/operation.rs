@@ -71,8 +71,7 @@ impl OperationArgs {
 
         if !result.from.is_empty() {
             note(format!(
-                "Node {} keeps the old copy. To remove it, run `meshctl volume rm {}` there, \
-                 once `service ps` no longer lists its ended tasks.",
+                "Node {} keeps the old copy. To remove it, run `meshctl volume rm {}` there.",
                 result.from,
                 result.volumes.join(" ")
             ));

@@ -11,9 +11,9 @@ use mesh_control::{
     command::{Command, VolumeChange},
     model::{LockPurpose, Role, Source, VolumeLock},
     store::Store,
-    volumes::{Keep, copies, kept_volumes},
+    volumes::{Keep, copies, home_nodes, kept_volumes},
 };
-use mesh_types::{LockId, NodeId};
+use mesh_types::{LockId, NodeId, TaskId, task::TaskState};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -42,6 +42,11 @@ enum Query {
         step: Step,
     },
     Forget(BTreeSet<String>),
+    /// Whether tasks now use another node's copy, and these users are tasks that never run again.
+    Superseded {
+        name: String,
+        users: BTreeSet<String>,
+    },
 }
 
 /// A step that needs a current lock.
@@ -76,6 +81,9 @@ pub async fn answer_node(
             let lock = read(node_api, |store| store.volume_locks.get(&lock).cloned())?;
             serde_json::to_vec(&lock.is_some_and(|lock| permits(&lock, node, &name, step)))
         }
+        Query::Superseded { name, users } => {
+            serde_json::to_vec(&read(node_api, |store| is_superseded(store, node, &name, &users))?)
+        }
         Query::Forget(names) => {
             let volumes = read(node_api, |store| recorded(store, node, names))?;
             if !volumes.is_empty() {
@@ -92,6 +100,20 @@ fn kept_on(store: &Store, node: NodeId) -> BTreeMap<String, Kept> {
     let describe =
         |keep: Keep| Kept { reason: keep.to_string(), is_locked: matches!(keep, Keep::Locked(_)) };
     kept_volumes(store, node).into_iter().map(|(name, keep)| (name, describe(keep))).collect()
+}
+
+fn is_superseded(store: &Store, node: NodeId, name: &str, users: &BTreeSet<String>) -> bool {
+    let is_needed = home_nodes(store, name).is_empty()
+        || copies(store).contains_key(&(Source::new(name), node))
+        || kept_volumes(store, node).contains_key(name);
+    if is_needed {
+        return false;
+    }
+
+    users.iter().all(|user| {
+        let task = user.parse::<TaskId>().ok().and_then(|id| store.tasks.get(&id));
+        task.is_some_and(|task| task.status.state.is_final() && task.desired > TaskState::Running)
+    })
 }
 
 fn permits(lock: &VolumeLock, node: NodeId, name: &str, step: Step) -> bool {
@@ -159,6 +181,28 @@ pub(crate) async fn kept(
 ) -> Result<BTreeMap<String, Kept>, ApiError> {
     let answer = timeout(limit, ask(node_api, &Query::Kept)).await;
     answer.map_err(|_| ApiError::unavailable(format!("no manager answered within {limit:?}")))?
+}
+
+/// Frees the old copy of a move or a choice from its ended tasks, which may stay in the history for
+/// ever. Without a manager's confirmation, they go on holding it.
+pub(crate) async fn free_old_copy(
+    node_api: &Shared,
+    name: String,
+    limit: Duration,
+) -> Result<(), ApiError> {
+    let wanted = name.clone();
+    let volume = with_disk(node_api, move |volumes| Ok(volumes.get(&wanted).ok())).await?;
+    let users = volume.map(|volume| volume.users).unwrap_or_default();
+    if users.is_empty() {
+        return Ok(());
+    }
+
+    let query = Query::Superseded { name: name.clone(), users: users.clone() };
+    let answer = timeout(limit, ask::<bool>(node_api, &query)).await;
+    if !matches!(answer, Ok(Ok(true))) {
+        return Ok(());
+    }
+    with_disk(node_api, move |volumes| volumes.dismiss(&name, &users)).await
 }
 
 /// Fails unless a manager confirms that a lock allows a step. This waits out an election.

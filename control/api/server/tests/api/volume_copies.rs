@@ -274,3 +274,18 @@ async fn a_move_never_picks_the_home_of_another_slot() {
     assert!(status == 409 && message(&refused).contains("replica's home"), "{refused}");
     assert_eq!(rows(&worker, "data"), "second");
 }
+
+#[tokio::test]
+async fn a_stopped_container_holds_even_an_old_copy() {
+    let (manager, worker) = cluster("old-copy").await;
+    create_service(&manager, &["data"], "m1").await;
+    let container = mesh_types::TaskId::from_bits(7).to_string();
+    let users = worker.fake.volumes().take(volume("data"), &container).unwrap().users;
+    assert!(worker.fake.volumes().dismiss("data", &users).is_err());
+
+    worker.fake.volumes().end(&container);
+    assert_eq!(worker.json("DELETE", "/volumes/data", None).await.0, 409);
+
+    worker.fake.volumes().dismiss("data", &users).unwrap();
+    assert_eq!(worker.json("DELETE", "/volumes/data", None).await.0, 204);
+}

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{Entry, Inner, Volumes};
+use super::{Entry, Inner, Volumes, write_record};
 use crate::VolumeError;
 
 /// Stands for the [`Visit`]s in a list of users.
@@ -51,6 +51,28 @@ impl Volumes {
         if let Some(entry) = self.0.entries.lock().get_mut(name) {
             entry.readers.insert(user.to_owned());
         }
+    }
+
+    /// Takes ended users off one volume, so that it can be removed. They keep their other volumes.
+    ///
+    /// # Errors
+    /// [`VolumeError::InUse`] while any user is active, or an I/O error.
+    pub fn dismiss(&self, name: &str, users: &BTreeSet<String>) -> Result<(), VolumeError> {
+        let mut entries = self.0.entries.lock();
+        let Some(entry) = entries.get_mut(name) else { return Ok(()) };
+        entry.check_inactive(name, Exclude::All)?;
+        if entry.record.users.is_disjoint(users) {
+            return Ok(());
+        }
+
+        let mut record = entry.record.clone();
+        record.users.retain(|user| !users.contains(user));
+        write_record(&self.0.directory.join(name), &record)?;
+
+        entry.record = record;
+        entry.ended.retain(|user| !users.contains(user));
+        entry.readers.retain(|user| !users.contains(user));
+        Ok(())
     }
 
     /// Counts as an active user until the result is dropped. This mounts no device.
