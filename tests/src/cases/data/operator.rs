@@ -69,6 +69,7 @@ impl KilledMove<'_> {
     pub(crate) fn run(&self, c: &Cluster, writer: &Task) -> Result<bool> {
         let mut command = c.host_command(c.lab.meshctl().to_owned(), self.manager);
         command.args(["volume", "move", "--detach", "--overwrite", self.volume, self.target]);
+        command.args(["--from", writer.node.as_str()]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().context("start meshctl")?;
 

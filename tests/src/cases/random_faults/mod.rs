@@ -131,7 +131,8 @@ fn operate(
         wait_for_recovery(c, workload).with_context(|| format!("after {next:?}"))?;
 
         let copies = database.undecided.clone();
-        if rng.chance(30) && !copies.is_empty() {
+        // A drain moves no volume onto an undecided copy, so one node must stay without.
+        if copies.len() + 1 >= NODES.len() || (rng.chance(30) && !copies.is_empty()) {
             database.survives(|_| operation::choose(c, &copies, rng)).context("volume use")?;
         }
     }

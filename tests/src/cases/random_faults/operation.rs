@@ -97,7 +97,10 @@ impl Operation {
             Self::DrainWithVolumes => Change::Moved(drain(c, task, "--move-volumes --overwrite")?),
             Self::Move => {
                 let target = node_except(&[task.node.as_str()], rng)?;
-                admin(c, &format!("volume move --overwrite {VOLUME} {target}"))?;
+                admin(
+                    c,
+                    &format!("volume move --overwrite --from {} {VOLUME} {target}", task.node),
+                )?;
                 Change::Moved(target.to_owned())
             }
             Self::MoveAndKill(victim) => move_and_kill(c, task, victim, rng)?,
