@@ -189,7 +189,6 @@ pub(super) async fn remove(
 fn will_be_released(store: &Store, id: SecretId) -> bool {
     let mut held = store.may_return_to(id).chain(store.still_running_with(id)).peekable();
     held.peek().is_some()
-        && held
-            .all(|(_, state)| matches!(state, UpdateState::Updating | UpdateState::RollbackStarted))
+        && held.all(|(_, state)| state == UpdateState::Updating)
         && store.users_of(id).next().is_none()
 }

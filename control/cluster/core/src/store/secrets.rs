@@ -108,21 +108,25 @@ impl Store {
         })
     }
 
-    /// The services whose unfinished update or rollback has yet to replace a task that uses this
-    /// secret or config. Such a task may be older than the previous spec. Each service comes with
-    /// the state of its update.
+    /// The services whose unfinished update has yet to replace a task that uses this secret or
+    /// config, each with the state of that update. Such a task may be older than the previous
+    /// spec. A rollback holds nothing, so that the secret that failed can be removed at once.
     pub fn still_running_with(
         &self,
         id: SecretId,
     ) -> impl Iterator<Item = (&Service, UpdateState)> {
         self.services.values().filter_map(move |service| {
-            let update = service.update.as_ref().filter(|update| update.completed_ms.is_none())?;
+            let state = service.update.as_ref()?.state;
+            if !matches!(state, UpdateState::Updating | UpdateState::Paused) {
+                return None;
+            }
+
             let is_used = self.tasks.of(service.id).any(|task| {
                 task.desired <= TaskState::Running
                     && !task.status.state.is_final()
                     && refers(&task.spec, id)
             });
-            is_used.then_some((service, update.state))
+            is_used.then_some((service, state))
         })
     }
 
@@ -307,6 +311,20 @@ mod tests {
         let version = bench.version(web);
         let back = error_text(bench.apply(Command::RollBackService { id: web, version }));
         assert_eq!(back, "config not found: conf");
+    }
+
+    #[test]
+    fn a_rollback_frees_the_secret_that_it_leaves_at_once() {
+        let mut bench = Bench::with_current_nodes(1);
+        create(&mut bench, 1, "key").unwrap();
+        let web = create_service(&mut bench, 1, Vec::new()).unwrap();
+        let bad = vec![reference_to(&bench, 1)];
+        bench.update_service(web, |spec| spec.task.container.payloads = bad).unwrap();
+        bench.run();
+
+        let version = bench.store.services[&web].meta.version;
+        bench.apply(Command::RollBackService { id: web, version }).unwrap();
+        bench.apply(Command::RemovePayload { id: id(1) }).unwrap();
     }
 
     #[test]
