@@ -38,7 +38,8 @@ impl NeededImagesFeed {
         let mut has_changed = seen.is_none();
         for id in touched {
             let before = self.by_service.remove(&id).unwrap_or_default();
-            let needed = store.services.get(&id).map(needed_by).unwrap_or_default();
+            let service = store.services.get(&id);
+            let needed = service.map(|service| needed_by(store, service)).unwrap_or_default();
             has_changed |= needed != before;
             if !needed.is_empty() {
                 self.by_service.insert(id, needed);
@@ -49,17 +50,52 @@ impl NeededImagesFeed {
     }
 }
 
-fn needed_by(service: &Service) -> NeededImages {
+fn needed_by(store: &Store, service: &Service) -> NeededImages {
     let specs = service.previous_spec.as_deref().into_iter().chain([&service.spec]);
     let shared = specs.filter(|spec| spec.task.container.shared_image);
     let pinned = shared.filter_map(|spec| spec.task.image.rsplit_once('@'));
-    pinned.map(|(_, id)| (id.to_owned(), service.spec.name.clone())).collect()
+    let earlier = store.shared_images.iter().filter(|shared| service.may_fall_back_on(shared));
+
+    let ids = pinned.map(|(_, id)| id).chain(earlier.map(|shared| shared.image.id.as_str()));
+    ids.map(|id| (id.to_owned(), service.spec.name.clone())).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use mesh_types::spec::Platform;
+
     use super::*;
-    use crate::fixtures::{Bench, service};
+    use crate::{
+        command::Command,
+        fixtures::{Bench, node_id, service},
+        model::{ImageFacts, SharedImage},
+    };
+
+    #[test]
+    fn earlier_images_are_needed_until_an_update_completes() {
+        let mut bench = Bench::with_current_nodes(1);
+        let web = bench.create_service(1, service("web", 1, &[]));
+        bench.run();
+
+        for id in ["sha256:a", "sha256:b", "sha256:c", "sha256:d"] {
+            let platform = Platform { architecture: "amd64".into(), os: "linux".into() };
+            let image = ImageFacts { id: id.into(), platform };
+            let shared = SharedImage { name: "own:1".into(), image, node: node_id(1) };
+            bench.apply(Command::ShareImage(Box::new(shared))).unwrap();
+
+            let updated = bench.update_service(web, |spec| {
+                spec.task.image = format!("own:1@{id}");
+                spec.task.container.shared_image = true;
+            });
+            updated.unwrap();
+        }
+
+        let mut web = bench.store.services[&web].clone();
+        assert_eq!(needed_by(&bench.store, &web).len(), 4);
+
+        web.update.as_mut().unwrap().completed_ms = Some(bench.now_ms);
+        assert_eq!(needed_by(&bench.store, &web).len(), 2);
+    }
 
     #[test]
     fn a_service_without_tasks_needs_its_image_and_that_of_its_rollback() {
