@@ -430,7 +430,8 @@ fn a_shared_image_needs_no_registry(c: &Cluster) -> Result<()> {
     all_run("1")?;
     let first = ids(c, "w2", "own")?;
     release(2)?;
-    c.meshctl("m1", "service update -d --image own own")?.ok()?;
+    let updated = c.meshctl("m1", "service update -d --image own own")?;
+    ensure!(updated.status == 0 && updated.stderr.contains("image unshare own"), "{updated:?}");
     all_run("2")?;
     // With the first release gone from the node that shared it, only m1 can serve the rollback.
     for node in ["w1", "w2"] {

@@ -9,7 +9,11 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::{containers::push, docker_coexistence::Engine, group, join};
+use super::{
+    containers::{push, push_as},
+    docker_coexistence::Engine,
+    group, join,
+};
 use crate::cluster::{Cluster, CommandResult, SOON, binaries, eventually, run};
 
 group!("import": every_row_arrives_although_each_step_is_killed);
@@ -182,6 +186,8 @@ fn every_row_arrives_although_each_step_is_killed(c: &Cluster) -> Result<()> {
     an_undo_checks_before_it_stops(&swarm)?;
     ensure!(swarm.m1.run_cli("volume ls -q")?.ok()?.contains(&volumes), "a volume was deleted");
 
+    an_imported_image_serves_until_its_tag_is_released(c)?;
+
     start_parts(&swarm)?;
     the_plan_names_what_stays_behind(&swarm)?;
     a_failed_copy_is_not_taken_for_a_move(&swarm)?;
@@ -206,6 +212,27 @@ fn an_undo_checks_before_it_stops(swarm: &Swarm<'_>) -> Result<()> {
     ensure!(c.docker("m1", &read)?.ok()? == "new");
     c.docker("m1", &format!("rm {keeper}"))?.ok()?;
     Ok(())
+}
+
+/// No registry had `own:1` at the cut-over, and only m1 has the copy.
+fn an_imported_image_serves_until_its_tag_is_released(c: &Cluster) -> Result<()> {
+    let create = "service create -d --name later --stop-signal KILL \
+                  --constraint node.hostname==w1 own:1 sleep 1d";
+    c.meshctl("m1", create)?.ok()?;
+    c.wait_running("later", 1)?;
+
+    let inspect = "service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Image}} later";
+    let copy = c.docker("m1", inspect)?.ok()?;
+    let update = || -> Result<String> {
+        c.docker("m1", "service update -d --image own:1 later")?.ok()?;
+        c.docker("m1", inspect)?.ok()
+    };
+    ensure!(update()? == copy, "the service has lost its only image");
+
+    push_as(c, "busybox", "own:1")?;
+    let release = update()?;
+    ensure!(release != copy && release.contains('@'), "the service runs {release}");
+    c.meshctl("m1", "service rm later")?.ok().map(drop)
 }
 
 /// Starts a replica on each node, with a file named after its slot. The second one then crashes,

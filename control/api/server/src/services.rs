@@ -200,10 +200,10 @@ pub(super) async fn create(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<api::ServiceCreated>), ApiError> {
-    let input = body.value()?;
+    let mut input = body.value()?;
+    let imported = shared_images::use_imported(&node_api, &headers, &mut input).await;
     let random = node_api.fresh_id();
     let spec = read(&node_api, |store| {
-        let mut input = input;
         json_case::normalize_case::<api::ServiceSpec>(&mut input);
         if input.get("Name").is_none_or(|name| name.is_null() || name == "") {
             input["Name"] =
@@ -220,6 +220,7 @@ pub(super) async fn create(
     let mut extra = Vec::from_iter(data_warning(&node_api, id));
     extra.extend(held_ports::query_warnings(&node_api, id).await);
     extra.extend(standing_warnings(&node_api, id, &[]));
+    extra.extend(imported);
     let created = api::ServiceCreated { id: id.to_string(), warnings: warnings(outcome, extra) };
     Ok((StatusCode::CREATED, Json(created)))
 }
@@ -304,6 +305,13 @@ pub(super) async fn update(
     }));
     let order = read(&node_api, |store| stop_first_warning(store, store.services.get(&id)?));
     extra.extend(order.ok().flatten());
+    // meshctl says this when it resolves the tag, since it sends no update that changes nothing.
+    if !is_from_meshctl(&headers) {
+        let hidden = read(&node_api, |store| {
+            shared_images::hidden_releases(store, store.services.get(&id)?)
+        });
+        extra.extend(hidden.ok().flatten());
+    }
     let current = standing_warnings(&node_api, id, &joined);
     extra.extend(current.into_iter().filter(|warning| !known.contains(warning)));
     Ok(Json(serde_json::json!({ "Warnings": warnings(outcome, extra) })))

@@ -5,7 +5,11 @@ use std::time::Duration;
 
 use axum::{Json, extract::State, http::HeaderMap};
 use mesh_api as api;
-use mesh_control::{command::Command, model::SharedImage, store::Store};
+use mesh_control::{
+    command::Command,
+    model::{Service, SharedImage},
+    store::Store,
+};
 use mesh_image::{Credentials, Digest, Reference};
 use mesh_types::spec::{Runtime, TaskSpec};
 use serde_json::Value;
@@ -22,7 +26,7 @@ use crate::{
 
 /// The longest name of an operating system or an architecture that is stored.
 const PLATFORM_MAX: usize = 64;
-/// How long an update waits to hear whether a registry has a tag.
+/// How long a request waits to hear whether a registry has a tag.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Finds the shared image that a name stands for: by its digest if it has one, else by its tag.
@@ -75,11 +79,62 @@ pub(super) async fn keep_unless_released(
         login = Credentials::from_header(stored.0.as_bytes()).unwrap_or(Credentials::Anonymous);
     }
 
-    let answer = timeout(REGISTRY_TIMEOUT, node_api.registry().resolve(&wanted, &login)).await;
-    if !matches!(answer, Ok(Ok(_))) {
+    if !is_released(node_api, &wanted, &login).await {
         *image = current.image.into();
     }
     Ok(())
+}
+
+/// Gives the new service `input` an import's copy of its tag, if nothing else gives that tag.
+/// Returns a warning if it does.
+pub(super) async fn use_imported(
+    node_api: &Shared,
+    headers: &HeaderMap,
+    input: &mut Value,
+) -> Option<String> {
+    json_case::normalize_case::<api::ServiceSpec>(input);
+    let image = input.pointer_mut("/TaskTemplate/ContainerSpec/Image")?;
+    let wanted: Reference = image.as_str()?.parse().ok()?;
+    let id = read(node_api, |store| imported_copy(store, &wanted)).ok()??;
+
+    let login = credentials(headers).ok()?;
+    if is_released(node_api, &wanted, &login).await {
+        return None;
+    }
+
+    *image = wanted.pinned(id).to_string().into();
+    Some(format!(
+        "no registry gives {wanted}, so the service runs the copy from the Swarm: for a newer one, \
+         push or share it, and deploy again"
+    ))
+}
+
+fn imported_copy(store: &Store, name: &Reference) -> Option<Digest> {
+    if name.digest().is_some() || lookup(store, name).is_some() {
+        return None;
+    }
+
+    let imported = api::SharedImage::imported_name(&name.familiar_name(), name.tag()?);
+    let shared = store.shared_images.iter().find(|shared| shared.name == imported)?;
+    shared.image.id.parse().ok()
+}
+
+async fn is_released(node_api: &Shared, name: &Reference, login: &Credentials) -> bool {
+    let answer = timeout(REGISTRY_TIMEOUT, node_api.registry().resolve(name, login)).await;
+    matches!(answer, Ok(Ok(_)))
+}
+
+/// Says so if an update, other than a scaling, has left a service on the image of a shared tag.
+pub(super) fn hidden_releases(store: &Store, service: &Service) -> Option<String> {
+    let spec = &service.spec;
+    let before = service.previous_spec.as_ref()?;
+    if before.task.image != spec.task.image || before.mode != spec.mode {
+        return None;
+    }
+
+    let tag = spec.task.image.parse::<Reference>().ok()?.tagged()?;
+    let shared = lookup(store, &tag)?;
+    shared.is_used_by(&spec.task).then(|| api::SharedImage::notice(&shared.name))
 }
 
 /// Whether a task runs a shared image under `tag`, which has no digest.
@@ -170,7 +225,8 @@ mod tests {
         let id = Digest::of(b"copy");
         let platform = Platform { architecture: "amd64".into(), os: "linux".into() };
         let image = ImageFacts { id: id.to_string(), platform };
-        let shared = SharedImage { name: "own:imported".into(), image, node: NodeId::from_bits(1) };
+        let shared =
+            SharedImage { name: "own:imported-1".into(), image, node: NodeId::from_bits(1) };
         let mut store = Store::default();
         store.shared_images.push(shared);
 
@@ -184,6 +240,7 @@ mod tests {
             let name: Reference = name.parse().unwrap();
             assert_eq!(lookup(&store, &name), None);
             assert_eq!(is_copy_of(&task, &name), is_copy, "{name}");
+            assert_eq!(imported_copy(&store, &name), is_copy.then_some(id), "{name}");
         }
     }
 }

@@ -117,3 +117,21 @@ pub struct SharedImage {
     /// The name of the node from which the image was shared.
     pub node: String,
 }
+
+impl SharedImage {
+    /// The name under which an import shares its copy of a tag. It is cut to fit a tag's length.
+    #[must_use]
+    pub fn imported_name(repository: &str, tag: &str) -> String {
+        format!("{repository}:imported-{tag:.119}")
+    }
+
+    /// Tells a user that the shared `name` hides a registry's releases.
+    #[must_use]
+    pub fn notice(name: &str) -> String {
+        format!(
+            "a shared image stands in for {name}, so no registry is asked for a new release. To \
+             end that, deploy the registry's image as {name}@DIGEST, and run `meshctl image \
+             unshare {name}` once no rollback needs the shared one"
+        )
+    }
+}

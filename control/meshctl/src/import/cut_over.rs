@@ -193,7 +193,7 @@ async fn share(mesh: &Inventory, service: &Service, reports: &Reports) -> Result
     // a shared image by repository and id, so the service still shows its tag.
     let own_name = service.shared_name();
     let (repository, tag) = crate::image::split(&own_name);
-    let name = escape(&format!("{repository}:imported"));
+    let name = escape(&SharedImage::imported_name(repository, tag));
 
     let node = mesh.nodes.get(node).map_or("", id);
     let path = format!("/mesh/images/share?name={name}&node={node}&image={}", escape(image));

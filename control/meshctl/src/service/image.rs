@@ -1,10 +1,14 @@
 //! Resolves image names through their registries, and compares image names.
 
-use mesh_api::Platform;
+use mesh_api::{Platform, SharedImage};
 use mesh_types::image_id::ImageId;
 use serde_json::Value;
 
-use crate::{client::Client, login, output::warning};
+use crate::{
+    client::Client,
+    login,
+    output::{note, warning},
+};
 
 /// Returns the image's name pinned to its digest, and the image's platforms. Pinning makes all
 /// nodes run the same image.
@@ -18,6 +22,10 @@ pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platf
         login::header(image).map_or(client.clone(), |login| client.with_credentials(login));
     match client.get::<Value>(&path).await {
         Ok(distribution) => {
+            if distribution["Shared"] == true && !image.contains('@') {
+                note(format!("Note: {}", SharedImage::notice(image)));
+            }
+
             let digest = distribution["Descriptor"]["digest"].as_str().unwrap_or_default();
             (with_digest(image, digest), platforms(&distribution["Platforms"]))
         }
