@@ -280,8 +280,15 @@ fn a_failed_copy_is_not_taken_for_a_move(swarm: &Swarm<'_>) -> Result<()> {
     let c = swarm.c;
     let holder = "run -d --name holder --net none -v part-1:/1 -v part-2:/2 busybox sleep 1d";
     c.docker("m1", holder)?.ok()?;
-    swarm.import("--cut-over parts")?.refused(&["holder", "may be down"])?;
+    swarm.import("--cut-over parts")?.refused(&["holder", "stopped nothing"])?;
     c.docker("m1", "rm -f holder")?.ok()?;
+
+    // A directory in the place of a copy's record fails its last step, which no check foresees.
+    let volumes = c.docker("m1", "volume inspect -f {{.Mountpoint}} part-1 part-2")?.ok()?;
+    let records = volumes.replace("/_data", "/imported.sha256");
+    records.lines().try_for_each(fs::create_dir)?;
+    swarm.import("--cut-over parts")?.refused(&["volume part-", "may be down"])?;
+    records.lines().try_for_each(fs::remove_dir)?;
 
     c.docker("m1", "service scale -d parts=2")?.ok()?;
     let again = swarm.import("--cut-over parts")?;

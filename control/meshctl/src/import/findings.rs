@@ -114,6 +114,10 @@ fn of_slots(service: &Service, swarm: &Inventory) -> Option<Finding> {
         (Missing, STRAYED)
     } else if has_unknown_slot && service.needs_pin() {
         (Missing, "a replica restarts, and the Swarm does not say where it ran: wait until it runs")
+    } else if service.has_untied_slots() && service.may_mix_slots() {
+        (Missing, "read-only mounts keep no slot's number or node here: make one writable")
+    } else if service.has_untied_slots() && !service.has_data() {
+        (Differs, "slots may change nodes: put the files of all read-only mounts on each node")
     } else if !service.may_mix_slots() {
         return None;
     } else if service.slots.is_empty() {

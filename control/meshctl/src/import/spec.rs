@@ -122,6 +122,19 @@ pub(super) fn names_volume(source: &str, volume: &str) -> bool {
     (1..=longest).any(|at| volume.get(at..).is_some_and(|rest| names_volume(end, rest)))
 }
 
+fn is_data(mount: &Value) -> bool {
+    let (source, options) =
+        (text(&mount["Source"]), &mount["VolumeOptions"]["DriverConfig"]["Options"]);
+    match text(&mount["Type"]) {
+        "volume" => {
+            !source.is_empty()
+                && !["nfs", "nfs4", "cifs", "tmpfs"].contains(&text(&options["type"]))
+        }
+        "bind" => mount["ReadOnly"] != true && !source.ends_with(".sock"),
+        _ => false,
+    }
+}
+
 impl Service {
     pub(super) fn new(object: &Value, swarm: &Inventory) -> Result<Self> {
         let mut spec = object["Spec"].clone();
@@ -302,18 +315,7 @@ impl Service {
 
     /// Whether its tasks have data on their nodes.
     pub(super) fn has_data(&self) -> bool {
-        list(&self.container()["Mounts"]).iter().any(|mount| {
-            let (source, options) =
-                (text(&mount["Source"]), &mount["VolumeOptions"]["DriverConfig"]["Options"]);
-            match text(&mount["Type"]) {
-                "volume" => {
-                    !source.is_empty()
-                        && !["nfs", "nfs4", "cifs", "tmpfs"].contains(&text(&options["type"]))
-                }
-                "bind" => mount["ReadOnly"] != true && !source.ends_with(".sock"),
-                _ => false,
-            }
-        })
+        list(&self.container()["Mounts"]).iter().any(is_data)
     }
 
     /// Whether two of its tasks could damage data, on a node or on a file server.
@@ -324,6 +326,15 @@ impl Service {
     /// Whether its replicas differ by their numbers: in a mount, a variable or the host name.
     pub(super) fn uses_slot(&self) -> bool {
         self.replicas().is_some() && self.container().to_string().contains(".Task.Slot")
+    }
+
+    /// Whether its slots read mounts of their own, and write no data on their nodes. mesh
+    /// ties a slot to a node only by what it writes.
+    pub(super) fn has_untied_slots(&self) -> bool {
+        let mounts = list(&self.container()["Mounts"]).iter();
+        let (read, written): (Vec<_>, Vec<_>) = mounts.partition(|mount| mount["ReadOnly"] == true);
+        let reads_own = read.iter().any(|mount| mount.to_string().contains(".Task.Slot"));
+        self.uses_slot() && reads_own && !written.into_iter().any(is_data)
     }
 
     /// Whether a replica may get the wrong data, or none, if only constraints place it.
@@ -385,6 +396,15 @@ mod tests {
         assert!(replicas_on(&[(1, "a"), (2, "b")]).may_mix_slots());
         assert!(replicas_on(&[(1, "a"), (3, "a")]).may_mix_slots());
         assert!(!replicas_on(&[(1, "a"), (2, "a")]).may_mix_slots());
+    }
+
+    #[test]
+    fn a_mount_that_is_only_read_ties_no_slot() {
+        let mut service = replicas_on(&[(1, "a"), (2, "b")]);
+        assert!(!service.has_untied_slots());
+
+        service.spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["ReadOnly"] = true.into();
+        assert!(service.has_untied_slots());
     }
 
     #[test]

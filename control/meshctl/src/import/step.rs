@@ -247,7 +247,10 @@ impl Node {
         let pair = Pair::lock(directory(there), directory(&here))?;
         if let Action::Prepare { services, .. } = &self.step.action {
             ensure_idle(&self.docker, name, services).await?;
-            return pair.check_copy(directory(there), directory(&here), needed);
+            if pair.check_copy(directory(there), directory(&here), needed)? {
+                ensure_idle(&self.mesh, name, &BTreeSet::new()).await?;
+            }
+            return Ok(());
         }
         ensure_idle(&self.docker, name, &BTreeSet::new()).await?;
         let is_free = ensure_idle(&self.mesh, name, &BTreeSet::new()).await;
@@ -271,7 +274,7 @@ impl Node {
             }
             Action::HandBack => return pair.hand_back(),
             Action::CheckCopyBack => {
-                return pair.check_copy(directory(here), directory(&there), needed);
+                return pair.check_copy(directory(here), directory(&there), needed).map(drop);
             }
             Action::CopyBack => ensure_idle(&self.mesh, name, &BTreeSet::new()).await?,
             _ => return pair.check_back(),

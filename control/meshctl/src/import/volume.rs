@@ -74,14 +74,16 @@ impl<'a> Pair<'a> {
     }
 
     /// Finds, before anything is stopped, why a copy would fail. `needed` adds up the sizes.
-    pub(super) fn check_copy(&self, from: &Path, to: &Path, needed: &mut u64) -> Result<()> {
+    /// Returns whether a copy is due.
+    pub(super) fn check_copy(&self, from: &Path, to: &Path, needed: &mut u64) -> Result<bool> {
         let (free, all) = (free_bytes(to)?, *needed + bytes(from)?);
-        if is_empty(to)? && self.common.is_none() || self.due(from, to)?.is_some() {
+        let is_due = is_empty(to)? && self.common.is_none() || self.due(from, to)?.is_some();
+        if is_due {
             let (wanted, at, left) = (size(all), to.display(), size(free));
             ensure!(free > all, "the copies need {wanted}, and {at} has {left} free: make room");
             *needed = all;
         }
-        Ok(())
+        Ok(is_due)
     }
 
     /// `is_free` says whether the target may be replaced now.
