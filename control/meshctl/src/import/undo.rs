@@ -76,7 +76,10 @@ async fn prepare(plan: &Plan<'_>, nodes: &Nodes<'_>, volumes: &[String]) -> Resu
         if service.is_labelled {
             check_slots(plan, service)?;
             check_ports(swarm, service)?;
-            check_nodes(plan, service, &reports)?;
+            if check_nodes(plan, service, &reports, false).is_err() {
+                let can_pull = can_pull(plan, service.image()).await;
+                check_nodes(plan, service, &reports, can_pull)?;
+            }
         }
         services.insert(service.id.clone());
 
@@ -85,7 +88,9 @@ async fn prepare(plan: &Plan<'_>, nodes: &Nodes<'_>, volumes: &[String]) -> Resu
         if leaves_anonymous || !plan.runs_here(service) {
             continue;
         }
-        if let Some(node) = mesh.nodes_of(here).iter().find(|node| !is_current(node.as_str())) {
+        if let Some(node) = mesh.nodes_of(here).iter().find(|node| !is_current(node.as_str()))
+            && may_have_anonymous(plan, here).await
+        {
             bail!(
                 "any anonymous volumes of {} on {node} would be deleted: that node must be active, \
                  in the Swarm, and newer than 0.4; or add --leave-anonymous-volumes",
@@ -101,6 +106,26 @@ async fn prepare(plan: &Plan<'_>, nodes: &Nodes<'_>, volumes: &[String]) -> Resu
     let action = Action::PrepareUndo { services, copies, leaves_anonymous };
     nodes.only(is_current).run(volumes, &action).await?;
     Ok(())
+}
+
+/// Judges by the service `here` and its image. An image that this machine lacks may have volumes.
+async fn may_have_anonymous(plan: &Plan<'_>, here: &Value) -> bool {
+    let container = &here["Spec"]["TaskTemplate"]["ContainerSpec"];
+    let path = format!("/images/{}/json", text(&container["Image"]));
+    for side in [&plan.mesh, &plan.swarm] {
+        if let Ok(image) = side.client.get::<Value>(&path).await {
+            return has_anonymous(list(&container["Mounts"]), &image);
+        }
+    }
+    true
+}
+
+fn has_anonymous(mounts: &[Value], image: &Value) -> bool {
+    let is_nameless =
+        |mount: &Value| mount["Type"] == "volume" && text(&mount["Source"]).is_empty();
+    let is_covered = |path: &str| mounts.iter().any(|mount| mount["Target"] == path);
+    let mut declared = image["Config"]["Volumes"].as_object().into_iter().flatten();
+    mounts.iter().any(is_nameless) || declared.any(|(path, _)| !is_covered(path))
 }
 
 fn check_data(plan: &Plan<'_>, service: &Service) -> Result<()> {
@@ -176,8 +201,20 @@ fn collide(one: &Value, other: &Value) -> bool {
     is_same && !are_local && one["PublishedPort"].is_number()
 }
 
-/// Checks that the Swarm has the nodes that a service needs, and that they have its image.
-fn check_nodes(plan: &Plan<'_>, service: &Service, reports: &Reports) -> Result<()> {
+/// Whether a registry gives an image to Docker.
+async fn can_pull(plan: &Plan<'_>, image: &str) -> bool {
+    let login = plan.login(image).ok().flatten().unwrap_or_default();
+    let docker = plan.swarm.client.with_credentials(login);
+    docker.get::<Value>(&format!("/distribution/{image}/json")).await.is_ok()
+}
+
+/// Checks that the Swarm has the nodes that a service needs, and that they get its image.
+fn check_nodes(
+    plan: &Plan<'_>,
+    service: &Service,
+    reports: &Reports,
+    can_pull: bool,
+) -> Result<()> {
     if service.nodes.is_empty() || service.replicas() == Some(0) {
         return Ok(());
     }
@@ -195,7 +232,7 @@ fn check_nodes(plan: &Plan<'_>, service: &Service, reports: &Reports) -> Result<
             bail!("{name} needs {constraint}: make that hold on {node} in the Swarm");
         }
         ensure!(
-            reports.get(node).is_none_or(|report| report.images.contains_key(image)),
+            can_pull || reports.get(node).is_none_or(|report| report.images.contains_key(image)),
             "{name} needs image {image}, which Docker lacks on {node}: pull or load it there"
         );
         Ok(())
@@ -288,6 +325,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn anonymous_volumes_come_from_the_spec_or_the_image() {
+        let image = json!({"Config": {"Volumes": {"/data": {}}}});
+        let mounts =
+            |source: &str| [json!({"Type": "volume", "Source": source, "Target": "/data"})];
+
+        assert!(has_anonymous(&[], &image) && has_anonymous(&mounts(""), &Value::Null));
+        assert!(!has_anonymous(&mounts("rows"), &image));
+    }
 
     #[test]
     fn a_lost_label_and_a_taken_port_bar_the_way_back() {
