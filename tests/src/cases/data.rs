@@ -18,7 +18,7 @@ use self::{
     homes::{
         a_prune_keeps_a_volume_with_options, a_socket_and_a_tmpfs_volume_hold_no_task,
         a_task_returns_after_scale_0_and_removal, a_task_that_must_stay_waits_for_its_node,
-        two_copies_are_kept_until_one_is_chosen,
+        a_volume_that_a_container_has_filled_is_found, two_copies_are_kept_until_one_is_chosen,
     },
     keeper::Keeper,
     moves::{
@@ -36,7 +36,7 @@ group!("data": rows_survive_updates_and_a_crash, a_volume_is_moved_backed_up_and
     a_socket_and_a_tmpfs_volume_hold_no_task, a_prune_keeps_a_volume_with_options,
     a_move_refuses_first_and_takes_all_volumes, a_move_carries_the_pin_of_an_import,
     a_container_that_writes_is_waited_for, a_refused_restore_changes_nothing,
-    a_killed_move_leaves_a_whole_copy_in_use);
+    a_volume_that_a_container_has_filled_is_found, a_killed_move_leaves_a_whole_copy_in_use);
 
 const ON_A_WORKER: &str = "--constraint node.role==worker";
 /// Options of `volume create`.

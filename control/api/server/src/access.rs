@@ -237,6 +237,8 @@ impl Access {
                 access.claim(node_api, user.id, claim).await?;
             }
         }
+
+        crate::volume_copies::discover(node_api, &command).await?;
         node_api.propose(command).await
     }
 

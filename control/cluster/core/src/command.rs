@@ -20,9 +20,9 @@ pub use self::rejection::Rejection;
 use crate::{
     level::Level,
     model::{
-        AttachmentSpec, CaRotation, CanaryDecision, ClusterSpec, Moves, NodeDescription, NodeSpec,
-        NodeStatus, Rights, Role, RootId, ScalingStep, SecretSpec, TemporaryToken, UnlockKey,
-        UpdateState, UserCertificate, VolumeLock,
+        AttachmentSpec, CaRotation, CanaryDecision, ClusterSpec, HomeKey, Moves, NodeDescription,
+        NodeSpec, NodeStatus, Rights, Role, RootId, ScalingStep, SecretSpec, TemporaryToken,
+        UnlockKey, UpdateState, UserCertificate, VolumeLock,
     },
 };
 
@@ -229,6 +229,8 @@ pub enum VolumeChange {
     Unlock { id: LockId },
     /// Removes a lock, and puts its homes on its node. It is rejected if the lock has expired.
     Commit { id: LockId },
+    /// Records the copies that nodes have for slots without a home. The first becomes the home.
+    Found { copies: Vec<(HomeKey, Vec<NodeId>)> },
     /// Records that a node has removed these volumes.
     Forget { node: NodeId, volumes: BTreeSet<String> },
     /// Replaces the homes of a service that has no tasks, unless `slots` is empty.

@@ -9,8 +9,10 @@ mod copies;
 mod plan;
 #[cfg(test)]
 mod tests;
+mod unrecorded;
 
 pub use self::{
     copies::{Keep, VolumeCopy, copies, kept_volumes},
     plan::{MovePlan, home_nodes, move_targets, plan_backup, plan_choice, plan_move, plan_restore},
+    unrecorded::Unrecorded,
 };

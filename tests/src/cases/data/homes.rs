@@ -30,6 +30,25 @@ pub(super) fn a_task_returns_after_scale_0_and_removal(c: &Cluster) -> Result<()
     needs_no_choice(c, "returning")
 }
 
+/// Spreading alone would pick the same worker both times.
+pub(super) fn a_volume_that_a_container_has_filled_is_found(c: &Cluster) -> Result<()> {
+    crate::cases::containers::push(c, "busybox")?;
+
+    for node in ["w2", "w1"] {
+        let mount = format!("--mount source=filled-{node},target=/data busybox");
+        c.docker(node, &format!("run --rm --network none {mount} touch /data/rows"))?.ok()?;
+
+        admin(
+            c,
+            &format!("service create -d --init --name {node} {ON_A_WORKER} {mount} sleep 1d"),
+        )?;
+        c.wait_running(node, 1)?;
+        c.in_task(&format!("{node}.1"), &["ls", "/data/rows"])?.ok()?;
+        scale_to_zero(c, node)?;
+    }
+    Ok(())
+}
+
 pub(super) fn two_copies_are_kept_until_one_is_chosen(c: &Cluster) -> Result<()> {
     let keeper = start_on_a_worker(c, "forked", "")?;
     let old = keeper.home.as_str();

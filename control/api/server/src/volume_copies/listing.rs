@@ -80,7 +80,7 @@ fn merge(
         row.home = copy.is_home;
         row.undecided = copy.is_undecided;
         row.in_use |= copy.is_in_use;
-        row.last_used = Some(convert::time(copy.used_ms));
+        row.last_used = (copy.used_ms > 0).then(|| convert::time(copy.used_ms));
     }
 
     let rows = rows.into_iter();

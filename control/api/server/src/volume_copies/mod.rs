@@ -7,6 +7,7 @@
 
 mod archive;
 mod choice;
+mod discovery;
 mod link;
 mod listing;
 mod lock;
@@ -20,6 +21,7 @@ mod site;
 pub(crate) use self::{
     archive::{backup, restore},
     choice::{choose, set_homes},
+    discovery::discover,
     listing::list,
     moves::relocate,
 };

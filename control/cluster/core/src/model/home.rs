@@ -28,7 +28,7 @@ pub struct Home {
     pub node: NodeId,
     /// When `node` became the home, in ms since the epoch.
     pub since_ms: u64,
-    /// When a task last started or stopped there.
+    /// When a task last started or stopped there, or 0 if that is unknown.
     pub used_ms: u64,
     /// The revision of that use. Unlike times, revisions of different leaders can be compared.
     pub used: Revision,

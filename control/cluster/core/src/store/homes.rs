@@ -6,7 +6,7 @@ use std::{
 };
 
 use mesh_types::{
-    NodeId, ServiceId, TaskId,
+    NodeId, Revision, ServiceId, TaskId,
     spec::{Labels, ServiceMode},
     task::TaskState,
     template::SlotFacts,
@@ -272,6 +272,21 @@ impl Store {
             }
         }
         Ok(())
+    }
+
+    /// See [`crate::command::VolumeChange::Found`].
+    pub(super) fn note_found(&mut self, at: ApplyContext, copies: &[(HomeKey, Vec<NodeId>)]) {
+        for (key, nodes) in copies {
+            let mut nodes = nodes.iter().copied().filter(|node| self.nodes.contains_key(node));
+            let Some(first) = nodes.next().filter(|_| self.homes.get(key).is_none()) else {
+                continue;
+            };
+
+            // It counts as the oldest use, so that it draws no slot away from its other volumes.
+            let others = nodes.map(|node| (node, 0)).collect();
+            let home = Home { used_ms: 0, used: Revision::MIN, others, ..Home::new(at, first) };
+            self.homes.insert(key.clone(), home);
+        }
     }
 
     /// Drops the copies on a node for which `is_gone` returns true.

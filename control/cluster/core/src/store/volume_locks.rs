@@ -23,6 +23,7 @@ impl Store {
             }
             VolumeChange::Unlock { id } => drop(self.volume_locks.remove(id)),
             VolumeChange::Commit { id } => self.commit_lock(at, *id)?,
+            VolumeChange::Found { copies } => self.note_found(at, copies),
             VolumeChange::Forget { node, volumes } => self.forget_copies(*node, |source| {
                 source.is_volume() && volumes.contains(source.as_str())
             }),

@@ -26,7 +26,7 @@ pub struct VolumeCopy {
     pub is_undecided: bool,
     /// Whether a task runs with it now.
     pub is_in_use: bool,
-    /// When a task last started or stopped with it, in ms since the epoch.
+    /// When a task last started or stopped with it, in ms since the epoch, or 0 if unknown.
     pub used_ms: u64,
 }
 

@@ -348,6 +348,25 @@ fn scaling_back_keeps_the_first_replica_even_while_it_restarts() {
 }
 
 #[test]
+fn copies_without_a_record_are_found_once() {
+    for (replicas, expected) in [(1, &[(1, 1)][..]), (2, &[(1, 1), (2, 3)])] {
+        let mut cluster = Cluster::new(0, |_| ());
+        let id = cluster.id("db");
+        let mut spec = cluster.store().services[&id].spec.clone();
+        spec.mode = ServiceMode::Replicated { replicas };
+
+        let unrecorded = Unrecorded::of(cluster.store(), id, &spec).unwrap();
+        let copies = unrecorded.assign("data", vec![node_id(1), node_id(3)]);
+        cluster.change(VolumeChange::Found { copies }).unwrap();
+        assert!(Unrecorded::of(cluster.store(), id, &spec).is_none());
+
+        cluster.scale(replicas);
+        assert_eq!(cluster.places("db"), expected);
+        assert_eq!(cluster.warns(), replicas == 1);
+    }
+}
+
+#[test]
 fn a_home_ends_with_its_volume_or_its_node() {
     let mut cluster = Cluster::new(1, |_| ());
     cluster.drain_briefly(1);

@@ -57,12 +57,12 @@ fn line(store: &Store, (key, home): HomeRow<'_>) -> String {
     let name = |id| store.nodes.get(id).map(|it| command_argument(store, it)).unwrap_or_default();
     let usage = match store.runs_at_home(key, home) {
         true => format!("in use since {}", utc(home.since_ms)),
-        false => format!("last used {}; the next task takes it", utc(home.used_ms)),
+        false => format!("{}; the next task takes it", last_use(home.used_ms)),
     };
 
     let mut copies = vec![format!("on {} ({usage})", name(&home.node))];
     for (node, used_ms) in &home.others {
-        copies.push(format!("on {} (last used {})", name(node), utc(*used_ms)));
+        copies.push(format!("on {} ({})", name(node), last_use(*used_ms)));
     }
 
     format!(
@@ -73,6 +73,13 @@ fn line(store: &Store, (key, home): HomeRow<'_>) -> String {
         copies.join(" and "),
         shell_word(key.source.as_str()),
     )
+}
+
+fn last_use(used_ms: u64) -> String {
+    match used_ms {
+        0 => "last use unknown".to_owned(),
+        _ => format!("last used {}", utc(used_ms)),
+    }
 }
 
 fn shell_word(text: &str) -> String {

@@ -1,0 +1,79 @@
+//! Finds the volumes that a service is about to start with, and that have no home yet.
+//!
+//! Such a volume may exist all the same: a container has filled it, its service had no task at the
+//! upgrade, or its node has joined again. Only the nodes know.
+
+use std::collections::BTreeMap;
+
+use mesh_types::{
+    NodeId, ServiceId,
+    spec::{ServiceMode, ServiceSpec},
+    template::SlotFacts,
+};
+
+use crate::{
+    model::{HomeKey, Source, local_data},
+    store::Store,
+};
+
+/// The nodes are asked about the volumes of this many slots.
+const SLOTS_MAX: usize = 100;
+
+/// The volumes of a service that have no home, and where to look for them.
+#[derive(Debug, Default)]
+pub struct Unrecorded {
+    slots: BTreeMap<Source, Vec<HomeKey>>,
+    /// The nodes that can answer, and that the service's constraints allow.
+    pub nodes: Vec<NodeId>,
+}
+
+impl Unrecorded {
+    /// Examines the spec that service `id` is about to get. Returns `None` if nothing is to find.
+    #[must_use]
+    pub fn of(store: &Store, id: ServiceId, spec: &ServiceSpec) -> Option<Self> {
+        local_data::local_data(&spec.task).filter(|_| store.level.has_homes())?;
+        let is_unchanged = store.services.get(&id).is_some_and(|old| {
+            old.spec.mode == spec.mode
+                && old.spec.task.container.mounts == spec.task.container.mounts
+        });
+        let numbers = match spec.mode {
+            _ if is_unchanged => return None,
+            ServiceMode::Replicated { replicas } => 1..replicas.saturating_add(1),
+            ServiceMode::ReplicatedJob { completions, .. } => 0..completions,
+            ServiceMode::Global | ServiceMode::GlobalJob => return None,
+        };
+
+        let mut slots: BTreeMap<Source, Vec<HomeKey>> = BTreeMap::new();
+        for slot in numbers.take(SLOTS_MAX) {
+            let (service_name, service_labels) = (&spec.name, &spec.labels);
+            let facts = SlotFacts { slot: Some(slot), service: id, service_name, service_labels };
+
+            for source in local_data::sources(&spec.task, facts).filter(Source::is_movable) {
+                let key = HomeKey { service: spec.name.clone(), source: source.clone(), slot };
+                slots.entry(source).or_default().push(key);
+            }
+        }
+        slots.retain(|source, _| store.homes.of_source(source).next().is_none());
+        slots.values_mut().for_each(Vec::dedup);
+
+        let nodes = store.nodes.values().filter(|node| !node.is_daemon_silent());
+        let allowed = nodes.filter(|node| node.satisfies(&spec.task.constraints));
+        let nodes = allowed.map(|node| node.id).collect();
+        (!slots.is_empty()).then_some(Self { slots, nodes })
+    }
+
+    /// The names of the volumes.
+    pub fn volumes(&self) -> impl Iterator<Item = &str> {
+        self.slots.keys().map(Source::as_str)
+    }
+
+    /// Gives each slot of a volume one of the nodes that have files in it. An only slot gets them
+    /// all, so that the operator is asked to choose.
+    #[must_use]
+    pub fn assign(&self, volume: &str, holders: Vec<NodeId>) -> Vec<(HomeKey, Vec<NodeId>)> {
+        match self.slots.get(&Source::new(volume)).map_or(&[][..], Vec::as_slice) {
+            [only] if !holders.is_empty() => vec![(only.clone(), holders)],
+            keys => keys.iter().zip(holders).map(|(key, node)| (key.clone(), vec![node])).collect(),
+        }
+    }
+}
