@@ -238,8 +238,12 @@ impl Access {
             }
         }
 
-        crate::volume_copies::discover(node_api, &command).await?;
-        node_api.propose(command).await
+        let found = crate::volume_copies::discover(node_api, &command).await?;
+        let mut outcome = node_api.propose(command).await?;
+        if let Outcome::Warnings(warnings) = &mut outcome {
+            warnings.extend(found);
+        }
+        Ok(outcome)
     }
 
     /// Records the user as the owner of a new stack or of new volumes. If two users claim one stack

@@ -16,20 +16,23 @@ use super::{
 };
 use crate::{
     error::ApiError,
-    shared::{Shared, read},
+    shared::{Shared, manager, read},
 };
 
 /// Most new volumes exist nowhere, so a node that hangs must not hold up a deployment for long.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Records the homes of the existing volumes that a command gives to a service.
-pub(crate) async fn discover(node_api: &Shared, command: &Command) -> Result<(), ApiError> {
+/// Records the homes of the existing volumes that a command gives to a service. Returns warnings.
+pub(crate) async fn discover(
+    node_api: &Shared,
+    command: &Command,
+) -> Result<Vec<String>, ApiError> {
     let (Command::CreateService { id, spec } | Command::UpdateService { id, spec, .. }) = command
     else {
-        return Ok(());
+        return Ok(Vec::new());
     };
     let Some(unrecorded) = read(node_api, |store| Unrecorded::of(store, *id, spec))? else {
-        return Ok(());
+        return Ok(Vec::new());
     };
     read(node_api, |store| command.check(store))??;
 
@@ -43,10 +46,25 @@ pub(crate) async fn discover(node_api: &Shared, command: &Command) -> Result<(),
     for (volume, holders) in unrecorded.volumes().zip(answers) {
         copies.extend(unrecorded.assign(volume, holders));
     }
+
+    // The user sees only this node's volumes, and may expect an empty one.
+    let mut warnings = Vec::new();
+    for (key, nodes) in &copies {
+        if let Some(node) = nodes.first().filter(|node| manager(node_api) != Some(**node)) {
+            warnings.push(format!(
+                "service {} takes the files that {} already has on node {}, which may be old: see \
+                 `meshctl volume ls --cluster`",
+                spec.name,
+                key.source,
+                read(node_api, |store| store.node_name(*node))?,
+            ));
+        }
+    }
+
     if !copies.is_empty() {
         node_api.propose(Command::ChangeVolumes(VolumeChange::Found { copies })).await?;
     }
-    Ok(())
+    Ok(warnings)
 }
 
 async fn holders(node_api: &Shared, nodes: &[NodeId], volume: &str) -> Vec<NodeId> {

@@ -199,7 +199,7 @@ pub fn departure_warning(store: &Store, service: &Service) -> Option<String> {
         "service {} cannot run on node {}, which has its {}: on another node it starts without \
          that data. See /usr/share/doc/mesh/docs/volumes.md#two-copies",
         service.spec.name,
-        store.node_name(home.node),
+        home.removed_nodes.get(&home.node).cloned().unwrap_or_else(|| store.node_name(home.node)),
         key.source,
     ))
 }

@@ -257,6 +257,11 @@ fn spread(
                     let mut reason =
                         refusal(round, task, Some(home.node.id), usage, &replica_counts);
                     reason.text += &format!(": it waits for its data on node {}", home.node.name());
+                    if home.stays {
+                        reason.text += ", because of the label mesh.volumes=stay";
+                    } else if home.node.status.lost {
+                        reason.text += ", for up to 5 minutes";
+                    }
                     explain(round, task, &reason);
                     continue;
                 }

@@ -125,6 +125,8 @@ fn a_successor_waits_however_long_the_old_task_takes_to_stop() {
 #[test]
 fn scaling_up_waits_for_a_writer_that_stops_in_another_slot() {
     let (mut bench, db) = running(database(2));
+    // With recorded homes, the new task would take the writer's own slot.
+    (bench.store.level, bench.store.homes) = (4.into(), Default::default());
     let first = bench.live(db).iter().find(|task| task.slot == Some(1)).unwrap().id;
     bench.report(first, TaskState::Failed);
     scale(&mut bench, db, 1);

@@ -1,7 +1,7 @@
 //! The record of where each slot's [local data](super::local_data) is.
 //!
 //! Services are recorded by name, so a home outlives its tasks and its service. It ends with its
-//! volume or its node.
+//! volume. It ends with its node too, unless a service would then start empty without a warning.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,6 +39,9 @@ pub struct Home {
     /// The nodes whose copies a move or a choice has made obsolete. A prune may take those.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub given_up: BTreeSet<NodeId>,
+    /// The names of the nodes that were removed from the cluster while they were the home.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub removed_nodes: BTreeMap<NodeId, String>,
     /// The revision at which the slot got its first task with this source.
     pub made: Revision,
 }

@@ -58,6 +58,7 @@ impl Home {
             used: at.revision,
             others: BTreeMap::new(),
             given_up: BTreeSet::new(),
+            removed_nodes: BTreeMap::new(),
             made: at.revision,
         }
     }
@@ -286,6 +287,22 @@ impl Store {
             let others = nodes.map(|node| (node, 0)).collect();
             let home = Home { used_ms: 0, used: Revision::MIN, others, ..Home::new(at, first) };
             self.homes.insert(key.clone(), home);
+        }
+    }
+
+    /// Drops the copies of a node that is being removed. The homes of existing services stay, so
+    /// that their next start is reported as a second copy.
+    pub(super) fn forget_node(&mut self, node: NodeId) {
+        let is_needed = |(key, home): &HomeRow<'_>| {
+            home.node == node && self.services.named(&key.service).is_some_and(|it| it.writes(key))
+        };
+        let needed = self.homes.iter().filter(is_needed);
+        let needed = Vec::from_iter(needed.map(|(key, home)| (key.clone(), home.clone())));
+
+        self.forget_copies(node, |_| true);
+        for (key, mut home) in needed {
+            home.removed_nodes.insert(node, self.node_name(node));
+            self.homes.insert(key, home);
         }
     }
 

@@ -204,7 +204,7 @@ impl Store {
         }
         let attached: Vec<TaskId> = self.attachments.on(id).map(|it| it.id).collect();
         attached.into_iter().for_each(|attachment| self.detach(id, attachment));
-        self.forget_copies(id, |_| true);
+        self.forget_node(id);
         self.local_gateways.remove(&id);
         self.host_ports.remove(&id);
         if self.nodes.remove(&id).is_some_and(|node| node.spec.role == Role::Manager) {

@@ -94,7 +94,7 @@ impl Store {
                 for (node, used_ms) in old.others.into_iter().chain([(old.node, old.used_ms)]) {
                     if lock.covers(node) {
                         home.given_up.insert(node);
-                    } else {
+                    } else if self.nodes.contains_key(&node) {
                         home.others.insert(node, used_ms);
                     }
                 }

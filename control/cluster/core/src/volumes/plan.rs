@@ -33,7 +33,10 @@ pub fn home_nodes(store: &Store, volume: &str) -> BTreeSet<NodeId> {
         store.homes.of_source(&source).partition(|(key, _)| writer(store, key).is_some());
 
     let rows = if current.is_empty() { former } else { current };
-    rows.into_iter().map(|(_, home)| home.node).collect()
+    rows.into_iter()
+        .map(|(_, home)| home.node)
+        .filter(|node| store.nodes.contains_key(node))
+        .collect()
 }
 
 /// Plans to read a node's copy of a volume.
@@ -51,6 +54,13 @@ pub fn plan_backup(store: &Store, volume: &str, node: NodeId) -> Result<VolumeLo
 pub fn plan_restore(store: &Store, volume: &str, node: NodeId) -> Result<VolumeLock, Rejection> {
     let mut lock = new_lock(LockPurpose::Restore, node, volume);
     lock.homes.extend(first_home(store, volume));
+
+    let source = Source::new(volume);
+    let rows = store.homes.of_source(&source);
+    let homeless = rows.filter(|(key, home)| {
+        !store.nodes.contains_key(&home.node) && !has_sibling_on(store, key, node)
+    });
+    lock.homes.extend(homeless.map(|(key, _)| key.clone()));
     plan_in_place(store, lock)
 }
 

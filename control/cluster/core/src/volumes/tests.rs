@@ -367,10 +367,22 @@ fn copies_without_a_record_are_found_once() {
 }
 
 #[test]
+fn a_start_after_the_home_was_removed_is_warned() {
+    let mut cluster = Cluster::new(1, |_| ());
+    cluster.carry_out(cluster.plan_move(1, 2).unwrap().lock);
+
+    cluster.apply(Command::RemoveNode { id: node_id(2), force: true }).unwrap();
+    assert!(cluster.bench.warnings().contains("on the removed node n2"));
+
+    cluster.choose(3);
+    assert!(!cluster.warns());
+}
+
+#[test]
 fn a_home_ends_with_its_volume_or_its_node() {
     let mut cluster = Cluster::new(1, |_| ());
     cluster.drain_briefly(1);
-    cluster.scale(0);
+    cluster.remove();
 
     cluster.apply(Command::RemoveNode { id: node_id(2), force: true }).unwrap();
     assert_eq!(home_nodes(cluster.store(), "data"), [node_id(1)].into());

@@ -54,9 +54,14 @@ fn lines<'a>(store: &Store, rows: impl Iterator<Item = HomeRow<'a>>) -> Vec<Stri
 }
 
 fn line(store: &Store, (key, home): HomeRow<'_>) -> String {
-    let name = |id| store.nodes.get(id).map(|it| command_argument(store, it)).unwrap_or_default();
+    let name = |id| match store.nodes.get(id) {
+        Some(node) => command_argument(store, node),
+        None => {
+            format!("the removed node {}", home.removed_nodes.get(id).map_or("", String::as_str))
+        }
+    };
     let usage = match store.runs_at_home(key, home) {
-        true => format!("in use since {}", utc(home.since_ms)),
+        true => format!("in use since {}, without what was written elsewhere", utc(home.since_ms)),
         false => format!("{}; the next task takes it", last_use(home.used_ms)),
     };
 
