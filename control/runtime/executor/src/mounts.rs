@@ -15,7 +15,7 @@ use mesh_types::{
     container::{Container, DOCKER_SOCKETS, Mount, MountSource},
     task::TaskAssignment,
 };
-use mesh_volume::{Access, NewVolume, Volumes};
+use mesh_volume::{Access, NewVolume, Visit, Volumes};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -57,6 +57,7 @@ pub(crate) async fn prepare(
         return Ok(Vec::new());
     }
     let user = task.id.to_string();
+    let is_service = task.standalone.is_none();
     let container = task.spec.container.clone();
     // Let the blocking thread detect cancellation. If this future is dropped, so is `caller`. The
     // thread sees that through `weak_caller`, and stops acquiring volumes for the task.
@@ -65,7 +66,15 @@ pub(crate) async fn prepare(
     let work = move || {
         let prepared = requested.iter().map(|mount| match weak_caller.strong_count() {
             0 => Err("timed out while preparing the mounts".to_owned()),
-            _ => prepare_mount(mount, &image, volumes.as_ref(), docker.as_ref(), &user, &container),
+            _ => prepare_mount(
+                mount,
+                &image,
+                volumes.as_ref(),
+                docker.as_ref(),
+                &user,
+                &container,
+                is_service,
+            ),
         });
         prepared.collect::<Result<Vec<_>, _>>()
     };
@@ -164,11 +173,14 @@ pub(crate) async fn fill(
         let target = normalize(&mount.target);
         progress.send_replace(format!("copying the image's {} to {name}", target.display()));
         let (layers, volumes) = (image.layers.clone(), volumes.clone());
+        let is_service = task.standalone.is_none();
         let copy = move || {
             let volume = volumes.create(new)?;
             if !volume.options.is_empty() {
                 return Ok(());
             }
+
+            let _thawed = (is_service && volume.is_empty()).then(|| volumes.thaw(&volume.name));
             volumes.fill(&volume.name, &layers, &target)
         };
         let copied = tokio::task::spawn_blocking(copy).await.map_err(|error| error.to_string())?;
@@ -234,6 +246,18 @@ fn ancestor_like(path: &Path, pattern: &str) -> Option<PathBuf> {
     pattern.iter().map(matching).collect()
 }
 
+/// Ends the freeze of a volume that a service's task will write or fill. The managers assign no
+/// writer during a lock, so the operation has failed already, or has no lock and must yield.
+fn thaw(volumes: &Volumes, mount: &Mount) -> Option<Visit> {
+    let MountSource::Volume { name: Some(name), no_copy, subpath, .. } = &mount.source else {
+        return None;
+    };
+    let volume = volumes.get(name).ok().filter(|volume| volume.options.is_empty())?;
+
+    let will_write = !mount.read_only || (!no_copy && subpath.is_none() && volume.is_empty());
+    if will_write { volumes.thaw(name) } else { None }
+}
+
 fn prepare_mount(
     mount: &Mount,
     image: &Image,
@@ -241,6 +265,7 @@ fn prepare_mount(
     docker: Option<&(DockerPaths, TaskDir)>,
     user: &str,
     container: &Container,
+    is_service: bool,
 ) -> Result<ContainerMount, String> {
     let target = normalize(&mount.target);
     // The API refuses these targets too, but it cannot see what a template expands to.
@@ -274,6 +299,7 @@ fn prepare_mount(
         }
         MountSource::Volume { no_copy, subpath, .. } => {
             let volumes = volumes.ok_or("this node has no volume store")?;
+            let _thawed = is_service.then(|| thaw(volumes, mount));
             let taken = volumes.take_for(new_volume(&mount.source), user, access(mount.read_only));
             let volume = taken.map_err(|error| error.to_string())?;
             // Mount options can expose any path of the node. So the `plain_volumes`, which a

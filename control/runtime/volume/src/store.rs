@@ -77,8 +77,10 @@ struct Entry {
     readers: BTreeSet<String>,
     /// The access of each open [`Visit`].
     visits: Vec<Access>,
-    /// How many [`Frozen`] guards exist.
+    /// How many [`Frozen`] guards keep the current freeze.
     freezes: usize,
+    /// Tells the current freeze from earlier ones, whose guards may still exist.
+    freeze_id: u64,
     /// When the volume's [`lock`] was taken, if it is held.
     locked_since: Option<Instant>,
     /// Whether `volume.json` could not be read. The volume is then listed, but cannot be used,

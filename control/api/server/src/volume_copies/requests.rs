@@ -18,7 +18,7 @@ pub(super) enum Request {
     FreeSpace,
     /// Returns the active [`User`]s of volumes.
     Users { names: Vec<String>, with_readers: bool },
-    /// Keeps writers out of a volume, until it is packed or the link ends.
+    /// Keeps writers out of a volume, until it is packed, the link ends, or a task needs it.
     Freeze(String),
     /// Sends a frozen volume as an archive.
     Pack(String),

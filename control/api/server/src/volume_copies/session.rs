@@ -80,7 +80,9 @@ async fn send(
     records::confirm(node_api, lock, &name, Step::SendTo(target)).await?;
 
     tracing::info!(target: AUDIT, node = %target, object = %name, "sending a volume");
-    let frozen = freeze(node_api, name).await?;
+
+    // The freeze belongs to the manager's link, so a target that hangs cannot prolong it.
+    let frozen = with_disk(node_api, move |volumes| volumes.borrow_freeze(&name)).await?;
     pack(node_api, frozen, writer).await
 }
 
@@ -261,7 +263,7 @@ async fn freeze(node_api: &Shared, name: String) -> Result<Frozen, ApiError> {
     with_disk(node_api, move |volumes| volumes.freeze(&name).map_err(used_again)).await
 }
 
-/// Sends an archive, and then its [`Summary`]. By then the volume is no longer frozen.
+/// Sends an archive, and then its [`Summary`]. By then `frozen` has been dropped.
 async fn pack(node_api: &Shared, frozen: Frozen, writer: &mut Writer) -> Result<(), ApiError> {
     let (archive, mut chunks) = tar_body::channel();
     let packed = with_disk(node_api, move |_| frozen.pack(archive));

@@ -128,6 +128,7 @@ fn what_cannot_be_restored_whole_is_refused() {
         ("tar -c a; tar -c b", "several archives"),
         ("tar -c _data a", "a: it is not in `_data/`"),
         ("tar -g snapshot -c out", "incremental"),
+        ("tar -g root-snapshot -C out -c .", "incremental"),
         ("tar -C out -Pc ../a", "leaves the volume"),
         (r#"tar -Pc "$PWD/a""#, "leaves the volume"),
         ("tar -c --transform='s,^a$,l/x,' l a", "l is not a directory"),
@@ -181,6 +182,35 @@ fn writers_and_a_freeze_exclude_each_other() {
     drop(frozen);
     volumes.take(rows(), "db").unwrap();
     assert!(is_written());
+}
+
+#[test]
+fn a_pack_fails_once_its_freeze_has_ended() {
+    let dir = tempfile::tempdir().unwrap();
+    let volumes = Volumes::open(dir.path()).unwrap();
+    volumes.create(rows()).unwrap();
+
+    let of_manager = volumes.freeze("rows").unwrap();
+    let of_target = volumes.borrow_freeze("rows").unwrap();
+    of_target.pack(Vec::<u8>::new()).unwrap();
+    drop(of_manager);
+    assert!(volumes.borrow_freeze("rows").is_err());
+
+    let stalled = volumes.freeze("rows").unwrap();
+    let start = volumes.thaw("rows");
+    assert!(volumes.freeze("rows").is_err());
+    volumes.take(rows(), "db").unwrap();
+    drop(start);
+    volumes.end("db");
+
+    // A later freeze neither revives the old guards nor ends with them.
+    let later = volumes.freeze("rows").unwrap();
+    for ended in [of_target, stalled] {
+        let mut archive = Vec::<u8>::new();
+        assert!(ended.pack(&mut archive).is_err());
+        assert!(archive.is_empty());
+    }
+    later.pack(Vec::<u8>::new()).unwrap();
 }
 
 #[test]

@@ -80,6 +80,14 @@ fn read_all(mut archive: impl BufRead, root: &Path) -> io::Result<bool> {
     unpacker.finish()
 }
 
+fn unsupported(kind: EntryType) -> io::Error {
+    invalid(&format!(
+        "its type `{}` is not supported: the archive may be incremental, labelled, or one of \
+         several parts",
+        kind.as_byte().escape_ascii()
+    ))
+}
+
 struct Unpacker<'a> {
     root: &'a Path,
     /// The directory in the archive that stands for the root. The manual of release 0.4 had users
@@ -98,6 +106,11 @@ impl Unpacker<'_> {
             self.create_directories(&name)?;
             self.directories.insert(name, Some(attributes(entry)?));
             return Ok(());
+        }
+
+        // An incremental archive gives this type to its directories, and so to the root.
+        if entry.kind.as_byte() == b'D' {
+            return Err(unsupported(entry.kind));
         }
 
         let parent = name.parent().ok_or_else(|| invalid("the root is not a directory"))?;
@@ -123,13 +136,7 @@ impl Unpacker<'_> {
             EntryType::Char => special(FileType::CharacterDevice)?,
             EntryType::Block => special(FileType::BlockDevice)?,
             EntryType::Fifo => special(FileType::Fifo)?,
-            other => {
-                return Err(invalid(&format!(
-                    "its type `{}` is not supported: the archive may be incremental, labelled, or \
-                     one of several parts",
-                    other.as_byte().escape_ascii()
-                )));
-            }
+            other => return Err(unsupported(other)),
         }
         attributes(entry)?.apply(&path, Origin::Volume)
     }

@@ -9,7 +9,7 @@ use super::{Entry, Inner, Volumes, write_record};
 use crate::VolumeError;
 
 /// Stands for the [`Visit`]s in a list of users.
-const VISITOR: &str = "docker cp";
+const VISITOR: &str = "docker cp or a starting task";
 
 /// The users that an operation cannot share a volume with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,8 +29,8 @@ pub enum Access {
     Write,
 }
 
-/// The daemon's own access to a volume's files, for a `docker cp`. It ends with the daemon, so it
-/// is not recorded, and works on a full disk.
+/// The daemon's own access to a volume's files, for a `docker cp` or a task's start. It ends with
+/// the daemon, so it is not recorded, and works on a full disk.
 #[derive(Debug)]
 pub struct Visit {
     store: Arc<Inner>,
@@ -86,6 +86,17 @@ impl Volumes {
 
         entry.visits.push(access);
         Ok(Visit { store: Arc::clone(&self.0), name: name.to_owned(), access })
+    }
+
+    /// Ends a volume's freeze, which fails its packs, and admits no new one until the result is
+    /// dropped. Returns `None` for a missing volume.
+    pub fn thaw(&self, name: &str) -> Option<Visit> {
+        let mut entries = self.0.entries.lock();
+        let entry = entries.get_mut(name)?;
+
+        entry.freezes = 0;
+        entry.visits.push(Access::Write);
+        Some(Visit { store: Arc::clone(&self.0), name: name.to_owned(), access: Access::Write })
     }
 }
 

@@ -6,7 +6,10 @@ use std::{
     io::{self, Read, Write},
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use mesh_types::spec::Labels;
@@ -29,11 +32,24 @@ use crate::{
     fill, io_context, tree,
 };
 
-/// A volume that nobody can write, fill, replace or remove. It may have several such guards.
+/// Ids are never reused, because a guard may outlive its volume.
+static NEXT_FREEZE_ID: AtomicU64 = AtomicU64::new(0);
+
+/// A volume that nobody can write, fill, replace or remove, until a [`Volumes::thaw`]. It may have
+/// several such guards.
 #[derive(Debug)]
 pub struct Frozen {
     store: Arc<Inner>,
     name: String,
+    id: u64,
+    /// Whether the freeze ends without regard to this guard.
+    is_borrowed: bool,
+}
+
+/// An archive that accepts nothing once the freeze has ended.
+struct WhileFrozen<'a, W> {
+    frozen: &'a Frozen,
+    archive: W,
 }
 
 /// An unpacked archive. Dropping it deletes its files, or those that it has replaced.
@@ -72,8 +88,25 @@ impl Volumes {
         let volume = self.0.directory.join(name);
         fill::resume(&volume).map_err(io_context("complete the image's files in", &volume))?;
 
+        if entry.freezes == 0 {
+            entry.freeze_id = NEXT_FREEZE_ID.fetch_add(1, Ordering::Relaxed);
+        }
         entry.freezes += 1;
-        Ok(Frozen { store: Arc::clone(&self.0), name: name.to_owned() })
+
+        let store = Arc::clone(&self.0);
+        Ok(Frozen { store, name: name.to_owned(), id: entry.freeze_id, is_borrowed: false })
+    }
+
+    /// Allows a pack under another guard's freeze, without making that last longer.
+    ///
+    /// # Errors
+    /// [`VolumeError::Invalid`] if the volume is not frozen.
+    pub fn borrow_freeze(&self, name: &str) -> Result<Frozen, VolumeError> {
+        let entries = self.0.entries.lock();
+        let entry = entries.get(name).filter(|entry| entry.freezes > 0);
+        let id = entry.ok_or_else(|| thawed(name))?.freeze_id;
+
+        Ok(Frozen { store: Arc::clone(&self.0), name: name.to_owned(), id, is_borrowed: true })
     }
 
     /// Reads an archive to its end, unpacks it beside the volumes, and syncs it.
@@ -100,9 +133,34 @@ impl Frozen {
     ///
     /// # Errors
     /// An I/O error, also if a file changes meanwhile. The archive then has no end marker.
-    pub fn pack(&self, mut archive: impl Write) -> Result<Summary, VolumeError> {
+    /// [`VolumeError::Invalid`] if the freeze has ended.
+    pub fn pack(&self, archive: impl Write) -> Result<Summary, VolumeError> {
         let data = self.store.directory.join(&self.name).join("_data");
-        pack(&data, &mut archive).map_err(io_context("pack", &data))
+        let packed = pack(&data, &mut WhileFrozen { frozen: self, archive });
+
+        self.check()?;
+        packed.map_err(io_context("pack", &data))
+    }
+
+    fn check(&self) -> Result<(), VolumeError> {
+        let entries = self.store.entries.lock();
+        let is_frozen = entries.get(&self.name).is_some_and(|entry| self.is_current(entry));
+        if is_frozen { Ok(()) } else { Err(thawed(&self.name)) }
+    }
+
+    fn is_current(&self, entry: &Entry) -> bool {
+        entry.freezes > 0 && entry.freeze_id == self.id
+    }
+}
+
+impl<W: Write> Write for WhileFrozen<'_, W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.frozen.check().map_err(io::Error::other)?;
+        self.archive.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.archive.flush()
     }
 }
 
@@ -110,7 +168,9 @@ impl Drop for Frozen {
     fn drop(&mut self) {
         let mut entries = self.store.entries.lock();
         let Some(entry) = entries.get_mut(&self.name) else { return };
-        entry.freezes -= 1;
+        if !self.is_borrowed && self.is_current(entry) {
+            entry.freezes -= 1;
+        }
 
         if entry.is_abandoned() {
             let store = Arc::clone(&self.store);
@@ -238,6 +298,13 @@ impl Inner {
             ))),
         }
     }
+}
+
+fn thawed(name: &str) -> VolumeError {
+    VolumeError::Invalid(format!(
+        "volume {name} was not read to its end, since a task has started with it or the manager \
+         has given up: try again"
+    ))
 }
 
 fn unpack_error(error: io::Error, directory: &Path) -> VolumeError {
