@@ -156,7 +156,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Rm { nodes, force } => {
             let query = if force { "?force=1" } else { "" };
             for_each(&nodes, async |node| {
-                let left_behind = departure::left_behind(client, &node).await;
+                let left_behind =
+                    departure::left_behind(client, &node, departure::Kind::Removal).await;
                 client.delete(&format!("/nodes/{}{query}", escape(&node))).await?;
 
                 warnings::print(left_behind);
@@ -268,8 +269,11 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
         departure::move_all(client, &args.node, args.overwrite).await?;
     }
 
-    let left_behind =
-        if drains { departure::left_behind(client, &args.node).await } else { Vec::new() };
+    let left_behind = if drains {
+        departure::left_behind(client, &args.node, departure::Kind::Drain).await
+    } else {
+        Vec::new()
+    };
     let path = format!("/nodes/{}", escape(&args.node));
     client.modify("/nodes", &path, "", |spec| edit(spec, &args)).await?;
 

@@ -4,6 +4,8 @@ use std::{
     fs::File,
     io::{self, Write as _},
     path::{Path, PathBuf},
+    pin::pin,
+    time::Duration,
 };
 
 use anyhow::{Context, Result, bail};
@@ -14,6 +16,7 @@ use tokio::{
     runtime::Handle,
     signal::unix::{SignalKind, signal},
     task::spawn_blocking,
+    time::timeout,
 };
 
 use super::{
@@ -22,6 +25,9 @@ use super::{
     progress::Progress,
 };
 use crate::{client::Client, output::note, paths::size, private_file, usage::Usage};
+
+/// A refusal arrives within this time, so no wait is announced before it.
+const NOTE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct BackupArgs {
@@ -83,8 +89,13 @@ impl Download {
 
     async fn copy_to(&self, mut file: &File, path: &Path) -> Result<VolumeResult> {
         let volume = &self.volume;
-        note(format!("waiting for the writers of volume {volume} to end"));
-        let (headers, mut body) = self.client.stream_with_headers(&self.route).await?;
+        let mut request = pin!(self.client.stream_with_headers(&self.route));
+        let (headers, mut body) = if let Ok(answer) = timeout(NOTE_DELAY, request.as_mut()).await {
+            answer?
+        } else {
+            note(format!("waiting for the writers of volume {volume} to end"));
+            request.await?
+        };
 
         let header = |name: &str| match headers.get(name) {
             Some(value) => String::from_utf8_lossy(value.as_bytes()).into_owned(),

@@ -17,24 +17,39 @@ use crate::client::{Client, escape};
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 const MANUAL: &str = "See /usr/share/doc/mesh/docs/volumes.md#draining-a-node";
 
+/// How a node loses its tasks.
+#[derive(Clone, Copy)]
+pub(crate) enum Kind {
+    Drain,
+    Removal,
+}
+
 /// The warnings for a drain or a removal. Fetch them first, because either changes the records.
-pub(crate) async fn left_behind(client: &Client, node: &str) -> Vec<String> {
+pub(crate) async fn left_behind(client: &Client, node: &str, kind: Kind) -> Vec<String> {
     let reason = match timeout(LIST_TIMEOUT, needed_copies(client, node)).await {
-        Ok(Ok(copies)) => return copies.iter().map(warning_for).collect(),
+        Ok(Ok(copies)) => return copies.iter().map(|copy| warning_for(copy, kind)).collect(),
         Ok(Err(error)) => error_chain(&error),
         Err(_) => "the list did not arrive in time".to_owned(),
     };
     vec![format!("any volumes of node {node} stay there, and cannot be named: {reason}")]
 }
 
-fn warning_for(copy: &VolumeCopy) -> String {
+fn warning_for(copy: &VolumeCopy, kind: Kind) -> String {
+    // No task waits for a node that has been removed.
+    let outcome = match kind {
+        Kind::Drain => "will start without that data (or wait, with mesh.volumes=stay)",
+        Kind::Removal => "will start without that data",
+    };
     let detail = match copy.services.as_slice() {
         [] if copy.undecided => "it may have data that the other copies lack".to_owned(),
         [] => "no service uses it now".to_owned(),
-        [service] => format!("it has the data of service {service}"),
-        services => format!("it has the data of services {}", services.join(", ")),
+        [service] => format!("service {service} {outcome}"),
+        services => format!("services {} {outcome}", services.join(", ")),
     };
-    format!("{} stays behind on node {}: {detail}. {MANUAL}", describe(&copy.name), copy.node)
+
+    let can_move = copy.home && !is_host_path(&copy.name);
+    let hint = if can_move { " Only a drain with --move-volumes takes volumes along." } else { "" };
+    format!("{} stays behind on node {}: {detail}.{hint} {MANUAL}", describe(&copy.name), copy.node)
 }
 
 /// The copies that tasks start with, or that may still be chosen. An older daemon records none.

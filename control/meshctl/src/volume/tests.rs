@@ -173,7 +173,7 @@ async fn companions_move_once_and_host_paths_are_named() {
     departure::move_all(&daemon.client, "w1", false).await.unwrap();
     assert!(daemon.requests()[2].contains(r#""DryRun":false"#));
 
-    let warnings = departure::left_behind(&daemon.client, "w1").await;
+    let warnings = departure::left_behind(&daemon.client, "w1", departure::Kind::Drain).await;
     assert_eq!(warnings.len(), 1);
     assert!(warnings[0].starts_with("host path /srv stays behind on node w1"));
 }

@@ -147,7 +147,7 @@ async fn replace(
 ) -> Result<Json<api::VolumeResult>, ApiError> {
     let job = Job::new(node_api, name.clone(), Kind::Restore, &params).await?;
     let mut site = job.open().await?;
-    site.plain(&name).await?;
+    let is_new = site.plain(&name).await?.is_none();
     site.check_space(&name, length).await?;
 
     site.writer.value(Request::Stage(name.clone())).await?;
@@ -163,6 +163,13 @@ async fn replace(
 
     // The files are in place, so the restore has succeeded whatever becomes of its lock.
     let mut warnings = Vec::from_iter(job.unused_copy_warning(&site.name));
+    if is_new {
+        warnings.push(format!(
+            "node {} had no volume {name}, so a new one was created: if you meant to replace one, \
+             check the name and the node",
+            site.name
+        ));
+    }
     if let Some(held) = held
         && let Err(error) = held.commit().await
     {
@@ -268,7 +275,9 @@ impl Job {
         let wait = self.progress.wait(Duration::ZERO);
 
         let Some(node) = self.node else {
-            site.wait_for_users(&volumes, exclude, Tasks::Unstoppable, &wait).await?;
+            let is_manager = manager(&self.node_api).is_some();
+            let tasks = if is_manager { Tasks::NeedUpgrade } else { Tasks::NeedManager };
+            site.wait_for_users(&volumes, exclude, tasks, &wait).await?;
             return Ok(None);
         };
         site.wait_for_users(&volumes, exclude, Tasks::StillRunning, &wait).await?;
@@ -303,7 +312,16 @@ impl Job {
     }
 
     fn unused_copy_warning(&self, node_name: &str) -> Option<String> {
-        let node = self.node?;
+        let Some(node) = self.node else {
+            let is_member = matches!(self.node_api.local().swarm, SwarmState::Active(_));
+            return is_member.then(|| {
+                format!(
+                    "only the copy on node {node_name} was restored, and services may use another: \
+                     see `meshctl volume ls --cluster` on a manager"
+                )
+            });
+        };
+
         let homes = read_stale(&self.node_api, |store| home_nodes(store, &self.name)).ok()?;
         if homes.is_empty() || homes.contains(&node) {
             return None;
@@ -355,6 +373,6 @@ fn check_own_node(node_api: &Shared, needle: &str) -> Result<(), ApiError> {
 
     Err(ApiError::bad_request(format!(
         "this node cannot reach the volumes of node {needle}: run the command there, or on a \
-         manager once all managers are upgraded"
+         manager of a cluster at level 5"
     )))
 }

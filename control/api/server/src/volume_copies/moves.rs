@@ -78,7 +78,9 @@ impl Move {
 
         if let Some(home) = self.check_records(from, to)? {
             let node = read(&self.node_api, |store| store.node_name(home))?;
-            return Ok(api::VolumeResult { volumes: vec![self.name], node, ..Default::default() });
+            let volumes = vec![self.name.clone()];
+            let warnings = self.undecided_warnings(&volumes, home);
+            return Ok(api::VolumeResult { volumes, node, warnings, ..Default::default() });
         }
 
         let (mut origin, mut target) = match to {
@@ -108,16 +110,49 @@ impl Move {
             site.wait_for_users(&result.volumes, Exclude::All, Tasks::StillRunning, &wait).await?;
         }
 
+        let is_home = read(&self.node_api, |store| home_nodes(store, &self.name).contains(&from))?;
+        let outcome = if is_home {
+            format!("The services keep the copy on node {}", result.from)
+        } else {
+            format!("The copy on node {} is unchanged", result.from)
+        };
+
+        let new_home = target.lock.node;
         let held = Held::take(&self.node_api, target.lock.clone()).await?;
         let copied = self.copy(held.id, origin, target);
-        let (held, (frozen, bytes)) = held.during(copied).await?;
+        let (held, (frozen, bytes)) = held.during(copied).await.map_err(|mut error| {
+            // Only the commit changes a home.
+            error.message = format!("{}. {outcome}", error.message);
+            error
+        })?;
 
         // Nothing may write to the old copies while they are still the ones in use.
         held.commit().await?;
         drop(frozen);
 
         result.bytes = bytes;
+        result.warnings.extend(self.undecided_warnings(&result.volumes, new_home));
         Ok(result)
+    }
+
+    /// Names the copies that may have the data which the client meant to bring to `home`.
+    fn undecided_warnings(&self, volumes: &[String], home: NodeId) -> Vec<String> {
+        let warnings = read_stale(&self.node_api, |store| {
+            let mut others = copies(store);
+            others.retain(|(source, node), copy| {
+                let is_moved = volumes.iter().any(|name| name == source.as_str());
+                is_moved && copy.is_undecided && *node != home
+            });
+
+            Vec::from_iter(others.into_keys().map(|(source, node)| {
+                format!(
+                    "node {} has another copy of {source}, which may have data that this one \
+                     lacks: see `meshctl volume ls --cluster`, and choose with `volume use`",
+                    store.node_name(node)
+                )
+            }))
+        });
+        warnings.unwrap_or_default()
     }
 
     async fn origin_node(&self) -> Result<NodeId, ApiError> {

@@ -34,8 +34,10 @@ pub(super) enum Tasks {
     /// It will stop them, so only other users count for now.
     StillRunning,
     Stopped,
-    /// This node cannot stop them.
-    Unstoppable,
+    /// A worker cannot stop them.
+    NeedManager,
+    /// The cluster's level has no locks to stop them with.
+    NeedUpgrade,
 }
 
 impl Site {
@@ -129,11 +131,15 @@ impl Site {
                 return Ok(());
             }
 
-            let remedy = if tasks == Tasks::Unstoppable && users.iter().any(|user| user.is_task) {
-                "scale the service to 0, or use a manager, which stops it for you once all \
-                 managers are upgraded"
-            } else {
-                "stop that first, or give a longer --timeout"
+            let has_task = users.iter().any(|user| user.is_task);
+            let remedy = match tasks {
+                Tasks::NeedManager if has_task => {
+                    "scale the service to 0, or use a manager, which stops it for you"
+                }
+                Tasks::NeedUpgrade if has_task => {
+                    "scale the service to 0, or upgrade all managers, which then stop it for you"
+                }
+                _ => "stop that first, or give a longer --timeout",
             };
             let users = Vec::from_iter(users.into_iter().map(|user| user.description));
             let users = format!("{} on node {}", listed(&users), self.name);
@@ -154,7 +160,8 @@ pub(super) fn check_name(volume: &str) -> Result<(), ApiError> {
 
 pub(super) fn missing(volume: &str, node: &str) -> ApiError {
     ApiError::not_found(format!(
-        "no such volume on node {node}: {volume}. `meshctl volume ls --cluster` lists all copies"
+        "no such volume on node {node}: {volume}. `meshctl volume ls --cluster` on a manager \
+         lists all copies"
     ))
 }
 

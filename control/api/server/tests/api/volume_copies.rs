@@ -185,6 +185,25 @@ async fn a_backup_is_restored_whole_or_not_at_all() {
 }
 
 #[tokio::test]
+async fn a_restore_warns_if_services_may_not_see_it() {
+    let (manager, worker) = cluster("stray").await;
+    write(&manager, "data", "first");
+    create_service(&manager, &["data"], "m1").await;
+    let backup = http::send(&manager.dir, "GET", ARCHIVE, "", Vec::new()).await;
+
+    for (server, path, expected) in [
+        (&manager, "typo/archive", "a new one was created"),
+        (&worker, "data/archive", "a new one was created"),
+        (&worker, "data/archive", "may use another"),
+        (&manager, "data/archive?node=w1", "use another copy"),
+    ] {
+        let path = format!("/mesh/volume/{path}");
+        let answer = http::send(&server.dir, "PUT", &path, "", backup.body[..].to_vec()).await;
+        assert!(answer.text().contains(expected), "{path}: {}", answer.text());
+    }
+}
+
+#[tokio::test]
 async fn a_lock_ends_with_a_timeout_and_with_its_client() {
     let (manager, _worker) = cluster("unlock").await;
     let task = mesh_types::TaskId::from_bits(7).to_string();
