@@ -126,17 +126,24 @@ impl<'a> Versions<'a> {
         after: &Usage,
     ) -> Result<()> {
         let versions = Vec::from_iter(self.stored.iter().map(|(_, version)| version));
-        let doubt = before.doubt(&versions);
+        let unproven = before.why_unproven(&versions);
 
         for old in versions {
             let (noun, name) = (self.kind.as_str(), &old.spec.name);
             let is_own = old.spec.labels.get(NAMESPACE) == self.desired.labels.get(NAMESPACE);
-            if !is_own || name == current || is_used(old, &before.services) || after.needs(old) {
+            if !is_own || name == current {
                 continue;
             }
 
-            if let Some(doubt) = &doubt {
-                note(format!("Keeping {noun} {name}, which may be the last good one: {doubt}"));
+            if after.runs_with(old) {
+                note(format!("Keeping {noun} {name}, which running tasks use"));
+                continue;
+            }
+
+            let is_needed = is_used(old, &before.services) || after.needs(old);
+            let need = is_needed.then_some("a service, a rollback or a task may need it");
+            if let Some(reason) = need.or(unproven.as_deref()) {
+                note(format!("Keeping {noun} {name}, which no running task uses: {reason}"));
                 continue;
             }
 

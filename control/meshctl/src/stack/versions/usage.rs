@@ -38,17 +38,19 @@ impl Usage {
 
     /// Whether a service, its rollback, or a task that has not ended needs this version.
     pub(super) fn needs(&self, version: &Secret) -> bool {
-        let live = self.tasks.iter().filter(|task| !is_ended(task));
-        let is_mounted = live.filter_map(|task| task.spec.container_spec.as_ref()).any(|spec| {
-            spec.secrets.iter().any(|used| used.secret_id == version.id)
-                || spec.configs.iter().any(|used| used.config_id == version.id)
-        });
+        let is_mounted = self.tasks.iter().any(|task| !is_ended(task) && mounts(task, version));
 
         is_mounted || self.services.iter().any(|service| either_spec_refers(service, version))
     }
 
+    pub(super) fn runs_with(&self, version: &Secret) -> bool {
+        self.tasks
+            .iter()
+            .any(|task| task.status.state.as_str() == "running" && mounts(task, version))
+    }
+
     /// Why the services that use these versions are not known to work, unless they are.
-    pub(super) fn doubt(&self, versions: &[&Secret]) -> Option<String> {
+    pub(super) fn why_unproven(&self, versions: &[&Secret]) -> Option<String> {
         let mut users = Vec::from_iter(&self.services);
         users.retain(|service| versions.iter().any(|version| either_spec_refers(service, version)));
         if users.is_empty() {
@@ -79,6 +81,13 @@ impl Usage {
 
         if has_worked { None } else { Some("no task has shown that another one works".to_owned()) }
     }
+}
+
+fn mounts(task: &Task, version: &Secret) -> bool {
+    task.spec.container_spec.as_ref().is_some_and(|spec| {
+        spec.secrets.iter().any(|used| used.secret_id == version.id)
+            || spec.configs.iter().any(|used| used.config_id == version.id)
+    })
 }
 
 fn either_spec_refers(service: &Service, version: &Secret) -> bool {
@@ -135,6 +144,13 @@ mod tests {
     }
 
     #[test]
+    fn only_running_tasks_are_reported_as_users() {
+        assert!(usage("paused", 1, &["running"]).runs_with(&version("secret1")));
+        assert!(!usage("paused", 1, &["running"]).runs_with(&version("secret2")));
+        assert!(!usage("paused", 3, &["failed", "ready"]).runs_with(&version("secret3")));
+    }
+
+    #[test]
     fn only_a_finished_update_with_working_tasks_proves_a_version() {
         for (update, states, is_proven) in [
             ("completed", vec!["running", "shutdown"], true),
@@ -147,8 +163,8 @@ mod tests {
             ("completed", vec![], false),
         ] {
             for id in ["secret3", "config3", "dropped"] {
-                let doubt = usage(update, 3, &states).doubt(&[&version(id)]);
-                assert_eq!(doubt.is_none(), is_proven, "{update} {states:?} {id}: {doubt:?}");
+                let reason = usage(update, 3, &states).why_unproven(&[&version(id)]);
+                assert_eq!(reason.is_none(), is_proven, "{update} {states:?} {id}: {reason:?}");
             }
         }
     }
@@ -159,7 +175,7 @@ mod tests {
             let mut job = usage("", 3, &[state]);
             job.services[0].update_status = None;
             job.services[0].job_status = Some(JobStatus::default());
-            assert_eq!(job.doubt(&[&version("secret3")]).is_none(), state == "complete");
+            assert_eq!(job.why_unproven(&[&version("secret3")]).is_none(), state == "complete");
         }
     }
 }
