@@ -292,8 +292,8 @@ fn a_failed_copy_is_not_taken_for_a_move(swarm: &Swarm<'_>) -> Result<()> {
 
     c.docker("m1", "service scale -d parts=2")?.ok()?;
     let again = swarm.import("--cut-over parts")?;
-    let is_told = again.stdout.contains("unfinished") && again.stdout.contains("service rm parts");
-    ensure!(again.status == 1 && is_told, "{again:?}");
+    let has_hint = again.stdout.contains("unfinished") && again.stdout.contains("service rm parts");
+    ensure!(again.status == 1 && has_hint, "{again:?}");
 
     c.meshctl("m1", "service rm parts")?.ok()?;
     eventually("the tasks to end", SOON, || {

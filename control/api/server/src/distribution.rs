@@ -44,7 +44,7 @@ pub(super) async fn inspect(
     if is_allowed
         && manager(&node_api).is_some()
         && let Ok(Some(shared)) =
-            read(&node_api, |it| shared_images::lookup(it, &reference).cloned())
+            read(&node_api, |it| shared_images::names::lookup(it, &reference).cloned())
     {
         let (media_type, image) = ("application/vnd.oci.image.config.v1+json", shared.image);
         return Ok(Json(json!({

@@ -1,6 +1,8 @@
 //! `/mesh/images`: the images that an admin gave to the cluster, and how services get pinned to
 //! them.
 
+pub(crate) mod names;
+
 use std::time::Duration;
 
 use axum::{Json, extract::State, http::HeaderMap};
@@ -11,10 +13,11 @@ use mesh_control::{
     store::Store,
 };
 use mesh_image::{Credentials, Digest, Reference};
-use mesh_types::spec::{Runtime, TaskSpec};
+use mesh_types::spec::TaskSpec;
 use serde_json::Value;
 use tokio::time::timeout;
 
+use self::names::lookup;
 use crate::{
     access::Access,
     error::ApiError,
@@ -28,26 +31,6 @@ use crate::{
 const PLATFORM_MAX: usize = 64;
 /// How long a request waits to hear whether a registry has a tag.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Finds the shared image that a name stands for: by its digest if it has one, else by its tag.
-pub(crate) fn lookup<'a>(store: &'a Store, name: &Reference) -> Option<&'a SharedImage> {
-    let (repository, digest) = (name.familiar_name(), name.digest().map(|it| it.to_string()));
-    store.shared_images.iter().find(|shared| {
-        let (own_repository, tag) = shared.name.rsplit_once(':').unwrap_or_default();
-        own_repository == repository
-            && digest.as_ref().map_or(name.tag() == Some(tag), |it| *it == shared.image.id)
-    })
-}
-
-/// Pins a task to the shared image that its name stands for, if there is one.
-pub(crate) fn pin(store: &Store, task: &mut TaskSpec) {
-    if task.runtime == Runtime::Oci
-        && let Ok(name) = task.image.parse::<Reference>()
-        && let Some(id) = lookup(store, &name).and_then(|it| it.image.id.parse().ok())
-    {
-        (task.image, task.container.shared_image) = (name.pinned(id).to_string(), true);
-    }
-}
 
 /// Keeps a service on its shared image if the update `input` names the same tag without a digest,
 /// and nothing else gives that tag. Docker's CLI drops the digest when the registry is silent,
@@ -216,7 +199,10 @@ pub(super) async fn unshare(
 #[cfg(test)]
 mod tests {
     use mesh_control::model::ImageFacts;
-    use mesh_types::{NodeId, spec::Platform};
+    use mesh_types::{
+        NodeId,
+        spec::{Platform, Runtime},
+    };
 
     use super::*;
 
@@ -232,7 +218,7 @@ mod tests {
 
         let image = format!("own:1@{id}");
         let mut task = TaskSpec { image, runtime: Runtime::Oci, ..TaskSpec::default() };
-        pin(&store, &mut task);
+        names::pin(&store, &mut task);
         assert!(task.container.shared_image);
 
         let release = format!("own:1@{}", Digest::of(b"release"));

@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, fs};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{RECOVERY_TIMEOUT, STEADY, fault::daemon, has_no_warnings};
+use super::{
+    fault::daemon,
+    health::{RECOVERY_TIMEOUT, STEADY, has_no_warnings},
+};
 use crate::cluster::{Cluster, eventually, list};
 
 /// The maps whose entries follow from the workload.

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use anyhow::{Result, bail, ensure};
 
 use super::{
-    STEADY,
     fault::NODES,
+    health::STEADY,
     ledger::{Change, Ledger},
     postgres::{self, Session},
 };

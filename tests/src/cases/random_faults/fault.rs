@@ -7,8 +7,8 @@ use mesh_history::SeededRng;
 use mesh_lab::{DaemonSignal, Impairment};
 
 use super::{
-    STEADY,
     disks::{SMALL, sh},
+    health::STEADY,
 };
 use crate::{
     cases::{clocks, encryption::packet_process, out_of_memory, restart::resolver_of, roles},

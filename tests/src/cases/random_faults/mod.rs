@@ -1,12 +1,13 @@
 //! Seeded random faults, alone and in pairs, in a cluster under load. After each round, everything
 //! that users rely on must hold again. Between the rounds, an operator works on a database.
 //!
-//! The daemon of [`STEADY`] is never restarted, so that slow leaks show there.
+//! The daemon of [`health::STEADY`] is never restarted, so that slow leaks show there.
 
 mod baseline;
 mod database;
 mod disks;
 mod fault;
+mod health;
 mod ledger;
 mod operation;
 mod postgres;
@@ -18,7 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use mesh_history::SeededRng;
 use mesh_lab::http;
 
@@ -27,6 +28,7 @@ use self::{
     database::Database,
     disks::SmallDisks,
     fault::{Fault, NODES},
+    health::{RECOVERY_TIMEOUT, has_no_warnings},
     ledger::Change,
     operation::{Deck, Operation},
     tenants::Tenants,
@@ -37,13 +39,9 @@ use super::{
     data::operator::PRUNE_ALL,
     group,
 };
-use crate::cluster::{Cluster, eventually, list};
+use crate::cluster::{Cluster, eventually};
 
 group!("random": faults_leave_no_trace);
-
-const STEADY: &str = "m1";
-/// How long the cluster may take to recover. The slowest warnings cover the last minute.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// For how long new rounds begin: `MESH_TESTS_MINUTES`, or three minutes.
 #[must_use]
@@ -144,19 +142,4 @@ fn wait_for_recovery(c: &Cluster, workload: &Workload<'_>) -> Result<()> {
         workload.has_converged()?;
         has_no_warnings(c)
     })
-}
-
-/// An open choice between copies does not count. [`Database`] checks whether there may be one.
-fn has_no_warnings(c: &Cluster) -> Result<()> {
-    for node in c.lab.nodes() {
-        let warnings = c.lab.call(&node.name, "GET", "/mesh/warnings", None)?;
-        let is_quiet = list(&warnings).iter().all(|warning| warning["Kind"] == "volume_copies");
-        ensure!(is_quiet, "{}: {warnings}", node.name);
-        let members = c.counter(&node.name, "gossip_members")?;
-        ensure!(members == 4, "{} gossips with {members} nodes", node.name);
-    }
-    let nodes = c.meshctl(STEADY, "node ls --format {{.Status}},{{.ManagerStatus}}")?.ok()?;
-    let count = |word| nodes.matches(word).count();
-    ensure!((count("Ready"), count("Leader"), count("Reachable")) == (5, 1, 2), "{nodes}");
-    Ok(())
 }

@@ -6,9 +6,9 @@ use anyhow::{Context as _, Result, ensure};
 use mesh_history::SeededRng;
 
 use super::{
-    STEADY,
     database::{SERVICE, STACK, VOLUME, deploy, wait_for_task},
     fault::NODES,
+    health::STEADY,
     ledger::Change,
 };
 use crate::{

@@ -5,7 +5,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 
-use super::STEADY;
+use super::health::STEADY;
 use crate::{
     cases::{containers::push, team::user::User},
     cluster::{Cluster, SOON, eventually},

@@ -15,7 +15,7 @@ use mesh_history::SeededRng;
 use mesh_lab::http;
 use serde_json::json;
 
-use super::{STEADY, database};
+use super::{database, health::STEADY};
 use crate::{
     cases::{
         ipv6::from_task,

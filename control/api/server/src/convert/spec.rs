@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use super::{
     container, dns, health, host, host_access, log_driver, mode, network, resources, update,
 };
-use crate::{error::ApiError, find, json_case, request::typed, shared_images};
+use crate::{error::ApiError, find, json_case, request::typed, shared_images::names::pin};
 
 /// The container label that chooses whether a task runs as a container or as a host process.
 const RUNTIME_LABEL: &str = "mesh.runtime";
@@ -57,7 +57,7 @@ pub(crate) fn service_spec(store: &Store, mut input: Value) -> Result<ServiceSpe
     let mut task = task_spec(container, &spec.task_template)?;
     task.container.host_access = host_access::from_labels(store, &spec)?;
     task.container.reads_api = host_access::reads_api(store, &spec)?;
-    shared_images::pin(store, &mut task);
+    pin(store, &mut task);
     let image = input.pointer_mut("/TaskTemplate/ContainerSpec/Image");
     if let Some(image) = image.filter(|_| task.container.shared_image) {
         *image = task.image.clone().into();

@@ -1,0 +1,26 @@
+//! When the cluster counts as recovered, and which node is asked.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use crate::cluster::{Cluster, list};
+
+pub(super) const STEADY: &str = "m1";
+/// How long the cluster may take to recover. The slowest warnings cover the last minute.
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// An open choice between copies does not count. [`Database`] checks whether there may be one.
+pub(super) fn has_no_warnings(c: &Cluster) -> Result<()> {
+    for node in c.lab.nodes() {
+        let warnings = c.lab.call(&node.name, "GET", "/mesh/warnings", None)?;
+        let is_quiet = list(&warnings).iter().all(|warning| warning["Kind"] == "volume_copies");
+        ensure!(is_quiet, "{}: {warnings}", node.name);
+        let members = c.counter(&node.name, "gossip_members")?;
+        ensure!(members == 4, "{} gossips with {members} nodes", node.name);
+    }
+    let nodes = c.meshctl(STEADY, "node ls --format {{.Status}},{{.ManagerStatus}}")?.ok()?;
+    let count = |word| nodes.matches(word).count();
+    ensure!((count("Ready"), count("Leader"), count("Reachable")) == (5, 1, 2), "{nodes}");
+    Ok(())
+}
