@@ -31,7 +31,7 @@ const TUTORIAL: &str = "docs/tutorial.md";
 /// the host's files and kernel, so a command that calls any other program (`apt`, `systemctl`,
 /// `install`, `sysctl`) is parsed but not run.
 const HARMLESS: &str = "meshctl docker meshd curl dig ping skopeo jq openssl printf echo cat grep \
-    head tail sort uniq wc sleep source";
+    gzip head tail sort uniq wc sleep source";
 
 /// Arguments whose effect reaches beyond the lab: they install files, or select another daemon or
 /// lab.
