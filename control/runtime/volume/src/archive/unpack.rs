@@ -205,7 +205,8 @@ impl Unpacker<'_> {
             file.write_all_at(chunk, offset)?;
 
             let waiting = offset + length as u64 - written_back;
-            if waiting >= WRITEBACK_BYTES {
+            let is_last = written_back + waiting == layout.size;
+            if waiting >= WRITEBACK_BYTES || (is_last && waiting >= CHUNK_BYTES as u64) {
                 // This advice starts the writing without waiting for it, which shortens the final
                 // sync. That sync also reports any failure.
                 let _ = fadvise(file, written_back, NonZeroU64::new(waiting), Advice::DontNeed);
