@@ -32,7 +32,7 @@ pub(super) fn a_task_returns_after_scale_0_and_removal(c: &Cluster) -> Result<()
 
 /// Spreading alone would pick the same worker both times.
 pub(super) fn a_volume_that_a_container_has_filled_is_found(c: &Cluster) -> Result<()> {
-    crate::cases::containers::push(c, "busybox")?;
+    push(c, "busybox")?;
 
     for node in ["w2", "w1"] {
         let mount = format!("--mount source=filled-{node},target=/data busybox");
