@@ -13,6 +13,9 @@ mod unrecorded;
 
 pub use self::{
     copies::{Keep, VolumeCopy, copies, kept_volumes},
-    plan::{MovePlan, home_nodes, move_targets, plan_backup, plan_choice, plan_move, plan_restore},
+    plan::{
+        MovePlan, home_nodes, move_targets, plan_backup, plan_choice, plan_move, plan_restore,
+        stranded_readers,
+    },
     unrecorded::Unrecorded,
 };

@@ -11,7 +11,7 @@ use mesh_api as api;
 use mesh_control::{
     command::{Command, VolumeChange},
     model::Source,
-    volumes::{copies, plan_choice},
+    volumes::{copies, plan_choice, stranded_readers},
 };
 use mesh_types::NodeId;
 
@@ -57,6 +57,7 @@ async fn run(
     }
 
     let lock = lock::plan(&node_api, |store| plan_choice(store, &name, from, node))?;
+    let warnings = read(&node_api, |store| stranded_readers(store, &lock))?;
     let held = Held::take(&node_api, lock.clone()).await?;
     let services = held.services.clone();
 
@@ -64,7 +65,7 @@ async fn run(
     held.commit().await?;
 
     let volumes = lock::volumes_of(&lock);
-    Ok(api::VolumeResult { volumes, node: node_name, services, ..Default::default() })
+    Ok(api::VolumeResult { volumes, node: node_name, services, warnings, ..Default::default() })
 }
 
 /// A node cannot be asked about a host path or a template. Its recorded copy counts even while it

@@ -6,6 +6,7 @@ use futures::future::join_all;
 use mesh_control::{
     command::{Command, VolumeChange},
     volumes::Unrecorded,
+    warnings::listed,
 };
 use mesh_types::NodeId;
 use tokio::time::timeout;
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::{
     error::ApiError,
-    shared::{Shared, manager, read},
+    shared::{Shared, read},
 };
 
 /// Most new volumes exist nowhere, so a node that hangs must not hold up a deployment for long.
@@ -42,15 +43,27 @@ pub(crate) async fn discover(
     }
     let answers = join_all(searches).await;
 
-    let mut copies = Vec::new();
-    for (volume, holders) in unrecorded.volumes().zip(answers) {
+    let (mut copies, mut warnings) = (Vec::new(), Vec::new());
+    for (volume, (holders, mut silent)) in unrecorded.volumes().zip(answers) {
         copies.extend(unrecorded.assign(volume, holders));
+
+        silent.extend(&unrecorded.silent);
+        let names =
+            read(node_api, |store| Vec::from_iter(silent.iter().map(|it| store.node_name(*it))))?;
+        if !names.is_empty() {
+            warnings.push(format!(
+                "{} did not say whether it has files in volume {volume}: if it has, service {} may \
+                 start without them, until you choose that copy with `meshctl volume use`",
+                listed(&names),
+                spec.name,
+            ));
+        }
     }
 
-    // The user sees only this node's volumes, and may expect an empty one.
-    let mut warnings = Vec::new();
+    // With several nodes, the copy may be one that a move has left behind.
+    let has_several_nodes = read(node_api, |store| store.nodes.len() > 1)?;
     for (key, nodes) in &copies {
-        if let Some(node) = nodes.first().filter(|node| manager(node_api) != Some(**node)) {
+        if let Some(node) = nodes.first().filter(|_| has_several_nodes) {
             warnings.push(format!(
                 "service {} takes the files that {} already has on node {}, which may be old: see \
                  `meshctl volume ls --cluster`",
@@ -67,15 +80,23 @@ pub(crate) async fn discover(
     Ok(warnings)
 }
 
-async fn holders(node_api: &Shared, nodes: &[NodeId], volume: &str) -> Vec<NodeId> {
+/// The nodes that have files in a volume, and those that gave no answer.
+async fn holders(node_api: &Shared, nodes: &[NodeId], volume: &str) -> (Vec<NodeId>, Vec<NodeId>) {
     let mut calls = Vec::new();
     for node in nodes {
         calls.push(timeout(NODE_TIMEOUT, has_files(node_api, *node, volume)));
     }
     let answers = join_all(calls).await;
 
-    let found = nodes.iter().zip(answers).filter(|(_, answer)| matches!(answer, Ok(Ok(true))));
-    found.map(|(node, _)| *node).collect()
+    let (mut found, mut silent) = (Vec::new(), Vec::new());
+    for (node, answer) in nodes.iter().zip(answers) {
+        match answer {
+            Ok(Ok(true)) => found.push(*node),
+            Ok(Ok(false)) => {}
+            Ok(Err(_)) | Err(_) => silent.push(*node),
+        }
+    }
+    (found, silent)
 }
 
 async fn has_files(node_api: &Shared, node: NodeId, volume: &str) -> Result<bool, ApiError> {
@@ -84,7 +105,7 @@ async fn has_files(node_api: &Shared, node: NodeId, volume: &str) -> Result<bool
         return Ok(false);
     }
 
-    let Some(mut site) = Site::try_open(node_api, node).await? else { return Ok(false) };
+    let mut site = Site::open(node_api, node).await?;
     let facts: Option<Facts> = site.ask(Request::Inspect(volume.to_owned())).await?;
     Ok(facts.is_some_and(|facts| !facts.is_empty && !facts.has_options))
 }

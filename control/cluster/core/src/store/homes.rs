@@ -187,17 +187,16 @@ impl Store {
     /// another service's copy and could not, the slot then has two copies.
     fn inherited_home(&self, task: &Task, key: &HomeKey) -> Option<Home> {
         let (donor, home) = self.home_to_adopt(key)?;
-        let node = self.nodes.get(&home.node)?;
+        let node = self.nodes.get(&home.node);
 
         // Services that are pinned apart, or were deployed together, each have their own copy.
-        let was_meant =
-            node.satisfies(&task.spec.constraints) && home.since_ms <= task.meta.created_ms;
-        let has_missed = match key.source.is_volume() {
-            true => was_meant || self.services.named(&donor.service).is_none(),
-            false => was_meant && !node.accepts_tasks(),
-        };
+        let was_meant = node.is_none_or(|node| node.satisfies(&task.spec.constraints))
+            && home.since_ms <= task.meta.created_ms;
+        let succeeds_donor =
+            key.source.is_volume() && self.services.named(&donor.service).is_none();
 
-        (task.node == Some(node.id) || has_missed).then(|| Home { made: task.made, ..home.clone() })
+        (task.node == Some(home.node) || was_meant || succeeds_donor)
+            .then(|| Home { made: task.made, ..home.clone() })
     }
 
     /// Records that a task has been told to stop. Its start-first successor takes over now.

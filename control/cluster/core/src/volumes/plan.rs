@@ -112,6 +112,17 @@ pub fn plan_move(
         )));
     }
 
+    let unnamed = plan.lock.sources.iter().filter(|source| source.as_str() != volume);
+    let is_taken = |(key, home): &HomeRow<'_>| home.node == to && writer(store, key).is_some();
+    if let Some((key, _)) = unnamed.flat_map(|it| store.homes.of_source(it)).find(is_taken) {
+        return Err(Rejection::Precondition(format!(
+            "{} would move too, but service {} has its own on node {}: choose another node",
+            key.source,
+            key.service,
+            target.name()
+        )));
+    }
+
     check_target(store, &plan.lock, target)?;
     Ok(plan)
 }
@@ -149,6 +160,15 @@ fn gather(store: &Store, volume: &str, from: NodeId, to: NodeId) -> MovePlan {
         }
 
         for other in needed {
+            // This node has only a reader's stale copy, which must not replace the writer's.
+            let homes = home_nodes(store, other.as_str());
+            if !homes.is_empty() && !homes.contains(&from) {
+                if !homes.contains(&to) {
+                    left_behind.insert(other);
+                }
+                continue;
+            }
+
             if !other.is_movable() {
                 left_behind.insert(other);
             } else if lock.sources.insert(other.clone()) {
@@ -238,6 +258,28 @@ pub fn plan_choice(
 
     check_target(store, &lock, target)?;
     Ok(lock)
+}
+
+/// The warnings about readers that a choice stops, but that will not start on the chosen node.
+#[must_use]
+pub fn stranded_readers(store: &Store, choice: &VolumeLock) -> Vec<String> {
+    let Some(target) = store.nodes.get(&choice.node) else { return Vec::new() };
+    let is_stranded = |task: &&Task| {
+        let is_writer = store.home_keys(task).iter().any(|key| choice.homes.contains(key));
+        let is_held = store.home_of(task).is_some_and(|home| home.node != target.id);
+        !is_writer && (is_held || !target.satisfies(&task.spec.constraints))
+    };
+
+    let tasks = store.tasks_stopped_by(choice).filter(is_stranded);
+    let services: BTreeSet<_> = tasks.map(|task| &task.service_name).collect();
+    let warning = |service| {
+        format!(
+            "service {service} goes on reading another copy, since its own data or its constraints \
+             keep it from node {}: move that data, or change them",
+            target.name()
+        )
+    };
+    services.into_iter().map(warning).collect()
 }
 
 /// The slots of other services that are still at home on a volume that `chosen` have left for good,

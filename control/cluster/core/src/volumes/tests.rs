@@ -379,6 +379,19 @@ fn a_start_after_the_home_was_removed_is_warned() {
 }
 
 #[test]
+fn a_reader_with_its_own_data_neither_overwrites_nor_goes_stale_in_silence() {
+    let mut cluster = Cluster::new(1, |_| ());
+    cluster.create("app", 1, |spec| spec.task.container.mounts = vec![volume(true), mount("own")]);
+    cluster.update(|spec| pin(spec, "node.hostname==n2"));
+
+    let plan = plan_move(cluster.store(), "own", node_id(1), node_id(2)).unwrap();
+    assert_eq!(plan.lock.sources, [Source::new("own")].into());
+
+    let choice = plan_choice(cluster.store(), "data", None, node_id(2)).unwrap();
+    assert!(stranded_readers(cluster.store(), &choice)[0].starts_with("service app "));
+}
+
+#[test]
 fn a_home_ends_with_its_volume_or_its_node() {
     let mut cluster = Cluster::new(1, |_| ());
     cluster.drain_briefly(1);

@@ -25,6 +25,8 @@ pub struct Unrecorded {
     slots: BTreeMap<Source, Vec<HomeKey>>,
     /// The nodes that can answer, and that the service's constraints allow.
     pub nodes: Vec<NodeId>,
+    /// The allowed nodes that cannot answer.
+    pub silent: Vec<NodeId>,
 }
 
 impl Unrecorded {
@@ -56,10 +58,11 @@ impl Unrecorded {
         slots.retain(|source, _| store.homes.of_source(source).next().is_none());
         slots.values_mut().for_each(Vec::dedup);
 
-        let nodes = store.nodes.values().filter(|node| !node.is_daemon_silent());
-        let allowed = nodes.filter(|node| node.satisfies(&spec.task.constraints));
-        let nodes = allowed.map(|node| node.id).collect();
-        (!slots.is_empty()).then_some(Self { slots, nodes })
+        let members = store.nodes.values().filter(|node| !node.status.has_left());
+        let allowed = members.filter(|node| node.satisfies(&spec.task.constraints));
+        let is_silent = |id: &NodeId| store.nodes.get(id).is_some_and(|it| it.is_daemon_silent());
+        let (silent, nodes) = allowed.map(|node| node.id).partition(is_silent);
+        (!slots.is_empty()).then_some(Self { slots, nodes, silent })
     }
 
     /// The names of the volumes.
