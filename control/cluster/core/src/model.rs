@@ -145,8 +145,8 @@ pub struct Service {
     pub spec_version: Revision,
     /// The spec before the last update.
     pub previous_spec: Option<Box<ServiceSpec>>,
-    /// The spec before a series of unfinished updates, once they have displaced it from
-    /// `previous_spec`. What it names is kept until an update or a rollback completes.
+    /// The spec before a series of updates of which none is known to work. No prune takes the
+    /// shared image or the volumes that it names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_good_spec: Option<Box<ServiceSpec>>,
     /// VIPs, in the order of `spec.networks` (and the ingress network when ports are published). A

@@ -24,6 +24,7 @@ mod host_ports;
 mod ingress;
 mod join_tokens;
 mod keys;
+mod last_good;
 pub mod leases;
 pub(crate) mod legacy_causes;
 mod names;

@@ -190,6 +190,7 @@ impl Store {
         let hostname_scope = self.hostname_scope(spec, Some(old));
         let unselected = self.unselected(spec, Some(old));
         let confinements = self.confinements(spec, Some(old));
+        let last_good = self.last_good_after_change(old, at.now_ms);
         let (old_routes, old_names) = (self.routes_of(old), self.dns_names_of(id));
         self.lease_routes(at, id, &old_routes, &routes);
         self.move_vips(at, id, &held, &vips, &fixed);
@@ -205,10 +206,7 @@ impl Store {
             {
                 stable.mode = service.spec.mode;
             } else {
-                if self.level.keeps_last_good_version() && service.last_good_spec.is_none() {
-                    service.last_good_spec = service.pending_way_back().cloned().map(Box::new);
-                }
-
+                service.last_good_spec = last_good;
                 service.previous_spec = Some(Box::new(previous));
                 (service.previous_binds, service.previous_has_policy) =
                     (service.binds, service.has_policy);
@@ -294,6 +292,7 @@ impl Store {
         }
         if state != UpdateState::RollbackStarted {
             service.conclude(at, state, message.to_owned());
+            self.settle_last_good(id, state, at.now_ms);
             return;
         }
         let failed_canary = service.canary.map(|_| message.to_owned());
@@ -487,27 +486,12 @@ impl Service {
         self.update_failures.clear();
     }
 
-    /// The previous spec, while an update that is running or paused may still roll back to it.
-    #[must_use]
-    pub fn pending_way_back(&self) -> Option<&ServiceSpec> {
-        match self.update.as_ref()?.state {
-            UpdateState::Updating | UpdateState::Paused => self.previous_spec.as_deref(),
-            _ => None,
-        }
-    }
-
-    /// The earlier specs that may be the last to have worked, since no later update has completed.
-    pub fn fallback_specs(&self) -> impl Iterator<Item = &ServiceSpec> {
-        self.pending_way_back().into_iter().chain(self.last_good_spec.as_deref())
-    }
-
     fn conclude(&mut self, at: ApplyContext, state: UpdateState, message: String) {
         let Some(update) = &mut self.update else { return };
         update.state = state;
         update.message = message;
         if matches!(state, UpdateState::Completed | UpdateState::RollbackCompleted) {
             update.completed_ms = Some(at.now_ms);
-            self.last_good_spec = None;
         }
         at.touch(&mut self.meta);
     }

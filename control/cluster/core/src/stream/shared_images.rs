@@ -78,6 +78,7 @@ mod tests {
             |bench: &Bench| Vec::from_iter(needed_by(&bench.store.services[&web]).into_keys());
         assert_eq!(needed(&bench), ["sha256:a", "sha256:c", "sha256:d"]);
 
+        bench.run();
         bench.complete_update(web);
         assert_eq!(needed(&bench), ["sha256:c", "sha256:d"]);
     }
