@@ -17,9 +17,10 @@ use self::{
     },
     homes::{
         a_home_that_joins_again_is_found, a_prune_keeps_a_volume_with_options,
-        a_silent_node_is_searched_when_it_returns, a_socket_and_a_tmpfs_volume_hold_no_task,
-        a_task_returns_after_scale_0_and_removal, a_task_that_must_stay_waits_for_its_node,
-        a_volume_that_a_container_has_filled_is_found, two_copies_are_kept_until_one_is_chosen,
+        a_prune_keeps_what_was_written_after_a_move, a_silent_node_is_searched_when_it_returns,
+        a_socket_and_a_tmpfs_volume_hold_no_task, a_task_returns_after_scale_0_and_removal,
+        a_task_that_must_stay_waits_for_its_node, a_volume_that_a_container_has_filled_is_found,
+        two_copies_are_kept_until_one_is_chosen,
     },
     keeper::Keeper,
     moves::{
@@ -40,7 +41,7 @@ group!("data": rows_survive_updates_and_a_crash, a_volume_is_moved_backed_up_and
     a_container_that_writes_is_waited_for, a_refused_restore_changes_nothing,
     a_volume_that_a_container_has_filled_is_found, a_killed_move_leaves_a_whole_copy_in_use,
     a_drain_spares_the_volume_of_a_global_service, a_drain_spares_the_volume_of_a_stopped_container,
-    a_writer_behind_a_bind_mount_is_waited_for,
+    a_writer_behind_a_bind_mount_is_waited_for, a_prune_keeps_what_was_written_after_a_move,
     a_silent_node_is_searched_when_it_returns,
     a_home_that_joins_again_is_found);
 

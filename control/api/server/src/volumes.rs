@@ -234,12 +234,23 @@ async fn remove_unneeded(
 
         if let Some(keep) = kept.remove(&name) {
             pruned.volumes_kept.insert(name, keep.reason);
+        } else if let Some(reason) = late_write(node_api, name.clone()).await? {
+            pruned.volumes_kept.insert(name, reason);
         } else if remove_if_unused(node_api, name.clone()).await? {
             pruned.volumes_deleted.push(name);
             pruned.space_reclaimed += bytes;
         }
     }
     Ok(())
+}
+
+/// Why the copy that a move has left behind is more than a duplicate, if it is.
+async fn late_write(node_api: &Shared, name: String) -> Result<Option<String>, ApiError> {
+    let changed = with_disk(node_api, move |volumes| volumes.changed_since_sent(&name)).await?;
+
+    Ok(changed.map(|path| {
+        format!("{path:?} has changed since the move: copy what you need, and use `volume rm`")
+    }))
 }
 
 fn cannot_prune(error: ApiError) -> ApiError {

@@ -2,7 +2,8 @@
 //!
 //! The kernel is asked, so symbolic links, volumes that bind another, and the containers of other
 //! engines need no case of their own. A mount of a directory above the volume does not count by
-//! itself, because monitors have one for as long as they run.
+//! itself, because monitors have one for as long as they run. The store's `departure` covers what
+//! is written that way after a move.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -116,7 +117,18 @@ impl Directory {
     }
 
     fn file_of(&self, process: &Path) -> Option<String> {
-        fs::read_dir(process.join("fd")).ok()?.flatten().find_map(|descriptor| {
+        if let Some(way) = self.file_among(process, "fd") {
+            return Some(way);
+        }
+
+        // A mapping outlives its descriptor. One read spares most processes a walk over all theirs.
+        let mappings = read_text(&process.join("maps")).ok()?;
+        if mappings.contains("/_data/") { self.file_among(process, "map_files") } else { None }
+    }
+
+    /// Looks through one of a process's directories of links to open files.
+    fn file_among(&self, process: &Path, links: &str) -> Option<String> {
+        fs::read_dir(process.join(links)).ok()?.flatten().find_map(|descriptor| {
             let file = fs::read_link(descriptor.path()).ok()?;
 
             // No path on another file system is looked up, since its server may hang.
@@ -176,7 +188,10 @@ fn read_text(path: &Path) -> io::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
+    use std::{
+        io::Read as _,
+        process::{Command, Stdio},
+    };
 
     use super::*;
     use crate::{NewVolume, VolumeError, Volumes};
@@ -202,6 +217,30 @@ mod tests {
             assert_eq!(directory.mount_in(&table, Exclude::Writers).is_some(), writes, "{mount}");
             assert_eq!(directory.mount_in(&table, Exclude::All).is_some(), uses, "{mount}");
         }
+    }
+
+    #[test]
+    fn a_mapping_counts_after_its_descriptor_is_closed() {
+        // Python's `mmap` keeps a duplicate of the descriptor, so the script closes them all.
+        const SCRIPT: &str = "\
+            import mmap, os, sys\n\
+            mapping = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)\n\
+            os.closerange(1, 100)\n\
+            os.read(0, 1)";
+
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path().join("rows/_data");
+        fs::create_dir_all(&data).unwrap();
+        fs::write(data.join("table"), "row").unwrap();
+
+        let mut python = Command::new("python3");
+        python.args(["-c", SCRIPT]).arg(data.join("table"));
+        let mut writer = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        writer.stdout.take().unwrap().read_to_end(&mut Vec::new()).unwrap();
+
+        let found = find(&data, Exclude::Writers).unwrap();
+        writer.wait().unwrap();
+        assert!(found.iter().any(|outsider| outsider.way.contains("table")), "{found:?}");
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! none of it.
 
 mod activity;
+mod departure;
 mod lock;
 mod transfer;
 

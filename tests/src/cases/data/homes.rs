@@ -1,6 +1,6 @@
 //! Where a task with a volume starts, and which copies a prune keeps.
 
-use std::{collections::BTreeSet, os::unix::net::UnixListener};
+use std::{collections::BTreeSet, fs, os::unix::net::UnixListener, path::PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use mesh_lab::DaemonSignal;
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     cases::{containers::push, join::join},
-    cluster::{Cluster, SOON, eventually, list},
+    cluster::{Cluster, SOON, eventually, field, list},
 };
 
 pub(super) fn a_task_returns_after_scale_0_and_removal(c: &Cluster) -> Result<()> {
@@ -138,6 +138,26 @@ pub(super) fn a_prune_keeps_a_volume_with_options(c: &Cluster) -> Result<()> {
 
     let left = c.docker("w1", "volume ls --quiet --filter label=pruned")?.ok()?;
     ensure!(left == "mounted", "{left:?} is left");
+    Ok(())
+}
+
+pub(super) fn a_prune_keeps_what_was_written_after_a_move(c: &Cluster) -> Result<()> {
+    for (volume, is_written) in [("untouched", false), ("touched", true)] {
+        let keeper = start_on_a_worker(c, volume, "")?;
+        let home = keeper.home.as_str();
+        admin(c, &format!("volume move {volume} {}", other_worker(home)))?;
+
+        let old_copy = c.lab.call(home, "GET", &format!("/volumes/{volume}"), None)?;
+        let directory = PathBuf::from(field(&old_copy, "Mountpoint")?);
+        if is_written {
+            fs::write(directory.join("upload"), "from a cron job")?;
+        }
+
+        // The ended task holds the old copy for as long as the service lists it.
+        admin(c, &format!("service rm {volume}"))?;
+        let pruned = prune_once_unused(c, home, volume)?;
+        ensure!(directory.exists() == is_written, "the prune of {volume}: {pruned}");
+    }
     Ok(())
 }
 

@@ -82,8 +82,12 @@ async fn send(
     tracing::info!(target: AUDIT, node = %target, object = %name, "sending a volume");
 
     // The freeze belongs to the manager's link, so a target that hangs cannot prolong it.
-    let frozen = with_disk(node_api, move |volumes| volumes.borrow_freeze(&name)).await?;
-    pack(node_api, frozen, writer).await
+    let frozen = with_disk(node_api, move |volumes| {
+        let frozen = volumes.borrow_freeze(&name)?;
+        volumes.mark_sent(&name)?;
+        Ok(frozen)
+    });
+    pack(node_api, frozen.await?, writer).await
 }
 
 struct Session {

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{Entry, Inner, Volumes, write_record};
+use super::{Entry, Inner, Volumes, departure, write_record};
 use crate::{Outsider, VolumeError, io_context, is_mounted, outsiders};
 
 /// Stands for the [`Visit`]s in a list of users.
@@ -101,6 +101,9 @@ impl Volumes {
     pub fn thaw(&self, name: &str) -> Option<Visit> {
         let mut entries = self.0.entries.lock();
         let entry = entries.get_mut(name)?;
+
+        // A service's task is about to write here, so no move has left this copy behind.
+        departure::forget(&self.0.directory.join(name));
 
         entry.freezes = 0;
         entry.visits.push(Access::Write);

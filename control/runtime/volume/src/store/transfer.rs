@@ -17,7 +17,8 @@ use parking_lot::MutexGuard;
 use rustix::fs::syncfs;
 
 use super::{
-    Entry, Exclude, Inner, NewVolume, Record, Volumes, in_background, remove_leftover, write_record,
+    Entry, Exclude, Inner, NewVolume, Record, Volumes, departure, in_background, remove_leftover,
+    write_record,
 };
 use crate::{
     VolumeError,
@@ -218,6 +219,7 @@ impl Staged {
         if let Some(entry) = entries.get(name) {
             entry.check_not_frozen(name)?;
             self.replace(name, &volume, overwrite)?;
+            departure::forget(&volume);
         } else {
             let record = Record { labels, ..Record::default() };
             write_record(&self.directory.0, &record)?;
