@@ -49,7 +49,12 @@ pub struct Sockets {
     pub connections: Vec<u16>,
     /// The local port of each SCTP association that is established or shutting down.
     pub associations: Vec<u16>,
+    /// The ports of each connection and association.
+    pub port_pairs: Vec<PortPair>,
 }
+
+/// A connection's protocol, its local port and its peer's port.
+pub(crate) type PortPair = (Protocol, u16, u16);
 
 /// The local end of a socket.
 #[derive(Debug, Clone, Copy)]
@@ -76,8 +81,8 @@ impl Sockets {
         let mut sockets = Self::default();
         for (protocol, states) in [(Protocol::Tcp, tcp), (Protocol::Udp, CLOSE)] {
             for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-                dump(family, protocol, states, |state, local| {
-                    sockets.count(protocol, state, local);
+                dump(family, protocol, states, |state, local, peer_port| {
+                    sockets.count(protocol, state, local, peer_port);
                 })?;
             }
         }
@@ -135,21 +140,25 @@ impl Sockets {
     fn add(&mut self, table: &str, protocol: Protocol) {
         for line in table.lines().skip(1) {
             let mut fields = line.split_ascii_whitespace().skip(1);
-            let (Some(local), _, Some(state)) = (fields.next(), fields.next(), fields.next())
+            let (Some(local), Some(peer), Some(state)) =
+                (fields.next(), fields.next(), fields.next())
             else {
                 continue;
             };
             let state =
                 u32::from_str_radix(state, 16).ok().and_then(|state| 1_u32.checked_shl(state));
             let (Some(local), Some(state)) = (parse(local), state) else { continue };
-            self.count(protocol, state, local);
+            self.count(protocol, state, local, parse(peer).map_or(0, |peer| peer.port));
         }
     }
 
-    fn count(&mut self, protocol: Protocol, state: u32, local: LocalEnd) {
+    fn count(&mut self, protocol: Protocol, state: u32, local: LocalEnd, peer_port: u16) {
         match (protocol, state) {
             (Protocol::Tcp, LISTEN) | (Protocol::Udp, CLOSE) => self.listen(protocol, local),
-            (Protocol::Tcp, state) if state & CONNECTED != 0 => self.connections.push(local.port),
+            (Protocol::Tcp, state) if state & CONNECTED != 0 => {
+                self.connections.push(local.port);
+                self.port_pairs.push((protocol, local.port, peer_port));
+            }
             _ => {}
         }
     }
@@ -177,13 +186,13 @@ fn read_table(process: &Path, name: &str) -> io::Result<Option<String>> {
     }
 }
 
-/// Dumps the sockets in the given states, and calls `visit` with the state and the local end of
-/// each. The structs are defined in include/uapi/linux/inet_diag.h.
+/// Dumps the sockets in the given states, and calls `visit` with the state, the local end and the
+/// peer's port of each. The structs are defined in include/uapi/linux/inet_diag.h.
 fn dump(
     family: AddressFamily,
     protocol: Protocol,
     states: u32,
-    mut visit: impl FnMut(u32, LocalEnd),
+    mut visit: impl FnMut(u32, LocalEnd, u16),
 ) -> io::Result<()> {
     const BY_FAMILY: u16 = 20;
     const REQUEST_DUMP: u16 = 0x301;
@@ -221,9 +230,9 @@ fn dump(
                     return Err(io::Error::from_raw_os_error(-code));
                 }
                 _ => {
-                    let (state, local) =
+                    let (state, local, peer_port) =
                         parse_diag_message(message).ok_or(io::ErrorKind::InvalidData)?;
-                    visit(state, local);
+                    visit(state, local, peer_port);
                 }
             }
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -231,7 +240,7 @@ fn dump(
     }
 }
 
-fn parse_diag_message(message: &[u8]) -> Option<(u32, LocalEnd)> {
+fn parse_diag_message(message: &[u8]) -> Option<(u32, LocalEnd, u16)> {
     /// The size of `struct inet_diag_msg`. Netlink attributes follow that struct.
     const FIXED_LEN: usize = 72;
     const INET_DIAG_SKV6ONLY: u16 = 11;
@@ -244,7 +253,8 @@ fn parse_diag_message(message: &[u8]) -> Option<(u32, LocalEnd)> {
     };
     let v6only = matches!(attribute(message.get(FIXED_LEN..)?, INET_DIAG_SKV6ONLY), Some([1]));
     let local = LocalEnd { address, port: u16::from_be_bytes(*port), v6only };
-    Some((1_u32.checked_shl((*state).into())?, local))
+    let peer_port = u16::from_be_bytes(*message.get(6..)?.first_chunk()?);
+    Some((1_u32.checked_shl((*state).into())?, local, peer_port))
 }
 
 /// Finds the value of a netlink attribute.
@@ -342,7 +352,8 @@ mod tests {
             bind(udp.as_raw_fd(), &"[::]:0".parse::<SockaddrIn6>().unwrap()).unwrap();
             let udp = std::net::UdpSocket::from(udp);
             let (port, mut seen) = (udp.local_addr().unwrap().port(), Vec::new());
-            dump(AddressFamily::Inet6, Protocol::Udp, CLOSE, |_, local| seen.push(local)).unwrap();
+            dump(AddressFamily::Inet6, Protocol::Udp, CLOSE, |_, local, _| seen.push(local))
+                .unwrap();
             seen.retain(|local| local.port == port && local.address.is_unspecified());
             assert!(matches!(seen[..], [local] if local.accepts_ipv4() != v6only), "{seen:?}");
         }
@@ -353,11 +364,13 @@ mod tests {
         let listener = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         // The connection counts although it is never accepted.
-        let _client = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
+        let client = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
+        let pair = (Protocol::Tcp, port, client.local_addr().unwrap().port());
         let by_proc = || Sockets::of(Path::new("/proc/self/ns/net")).unwrap();
         for sockets in [by_proc(), Sockets::here(true).unwrap()] {
             assert!(sockets.listening.contains(&(Protocol::Tcp, port)), "{sockets:?}");
             assert!(sockets.connections.contains(&port), "{sockets:?}");
+            assert!(sockets.port_pairs.contains(&pair), "{sockets:?}");
         }
         let sockets = Sockets::here(false).unwrap();
         assert!(sockets.listening.contains(&(Protocol::Tcp, port)), "{sockets:?}");

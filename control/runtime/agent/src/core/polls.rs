@@ -4,6 +4,7 @@
 use mesh_types::{port_ranges::always_open, stop::DRAIN_DEFAULT};
 
 use super::*;
+use crate::sockets::PortPair;
 
 /// A task whose published ports stay closed for this long counts as running anyway. Its server may
 /// be slow, or the agent may be unable to tell whether it is ready.
@@ -41,6 +42,24 @@ pub(super) struct Polls {
     pub(super) quiet: u32,
     /// The value of `waited` when the task was first seen listening, on IPv4 or IPv6.
     listens_since: Option<Duration>,
+    /// The connections that a drain waits for.
+    awaited: BTreeSet<PortPair>,
+}
+
+impl Polls {
+    /// Counts the connections that a drain still waits for.
+    ///
+    /// A service's only task keeps getting new ones, which could fill a drain timeout of hours. So
+    /// those that arrive after the default timeout do not count.
+    fn count_awaited(&mut self, sockets: &Sockets, waited: Duration) -> usize {
+        let is_served = |pair: &&PortPair| sockets.listening.contains(&(pair.0, pair.1));
+        let served = sockets.port_pairs.iter().filter(is_served).copied();
+        let (awaited, late): (Vec<PortPair>, Vec<PortPair>) =
+            served.partition(|pair| waited < DRAIN_DEFAULT || self.awaited.contains(pair));
+
+        self.awaited = awaited.into_iter().collect();
+        sockets.open().saturating_sub(late.len())
+    }
 }
 
 impl Task {
@@ -106,8 +125,9 @@ impl Task {
         // Report at most once a second, since each status is written to this node's state file and
         // to the raft log.
         let should_report = first || before.as_secs() != polls.waited.as_secs();
-        if self.draining.is_some() {
-            self.polled_draining(now_ms, sockets.open(), should_report);
+        if let Some(polls) = &mut self.draining {
+            let open = polls.count_awaited(sockets, before);
+            self.polled_draining(now_ms, open, should_report);
         } else {
             self.polled_opening(now_ms, sockets);
         }
@@ -163,5 +183,25 @@ impl Task {
         }
         self.opening = None;
         self.report_serving(now_ms, &message);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_connections_do_not_prolong_a_drain() {
+        let from = |peers: &[u16]| Sockets {
+            listening: [(Protocol::Tcp, 80)].into(),
+            connections: vec![80; peers.len()],
+            port_pairs: peers.iter().map(|peer| (Protocol::Tcp, 80, *peer)).collect(),
+            ..Sockets::default()
+        };
+        let mut polls = Polls::default();
+
+        assert_eq!(polls.count_awaited(&from(&[1, 2]), Duration::ZERO), 2);
+        assert_eq!(polls.count_awaited(&from(&[2, 3]), DRAIN_DEFAULT), 1);
+        assert_eq!(polls.count_awaited(&from(&[1, 3]), DRAIN_DEFAULT), 0);
     }
 }

@@ -40,12 +40,13 @@ impl Sockets {
         // Deduplicate by id, since an association has one row for each address of its peer.
         let mut ports = BTreeMap::new();
         for row in rows(table) {
-            let [_, _, _, _, state, _, id, _, _, _, _, port, ..] = row[..] else { continue };
+            let [_, _, _, _, state, _, id, _, _, _, _, port, peer, ..] = row[..] else { continue };
             if let (Ok(ESTABLISHED..), Ok(port)) = (state.parse::<u8>(), port.parse::<u16>()) {
-                ports.insert(id, port);
+                ports.insert(id, (Protocol::Sctp, port, peer.parse().unwrap_or(0_u16)));
             }
         }
-        self.associations.extend(ports.into_values());
+        self.associations.extend(ports.values().map(|(_, port, _)| *port));
+        self.port_pairs.extend(ports.into_values());
     }
 }
 
