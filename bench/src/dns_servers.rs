@@ -244,6 +244,7 @@ fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
             aliases: Vec::new(),
             hostname: None,
             dotted_hostname: None,
+            last_resort: false,
         })
     };
     Ok(Snapshot {

@@ -81,6 +81,7 @@ pub(crate) fn endpoint(
         aliases: Vec::new(),
         hostname: None,
         dotted_hostname: None,
+        last_resort: false,
     }
 }
 

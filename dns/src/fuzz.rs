@@ -73,6 +73,7 @@ pub fn snapshot() -> Snapshot {
         aliases: Vec::new(),
         hostname: None,
         dotted_hostname: None,
+        last_resort: false,
     };
     let task = |id: u128, networks: &[u128], forward: bool| TaskView {
         task: TaskId::from_bits(id),

@@ -384,5 +384,6 @@ fn endpoint(number: u32, service: u32, node: u64) -> Result<EndpointRecord> {
         aliases: Vec::new(),
         hostname: None,
         dotted_hostname: None,
+        last_resort: false,
     })
 }

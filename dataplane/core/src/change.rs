@@ -81,6 +81,7 @@ impl Change {
         let (old_records, new_records) = (old.records, new.records);
         let (mut endpoints, mut groups) = differing_records(old_records, new_records, changed);
         endpoints.extend(old.ejected ^ new.ejected);
+        endpoints.extend(old.last_resorts ^ new.last_resorts);
         let peers = changed_peers(old, new)?;
         if !peers.is_empty() {
             let on_peers = new_records.endpoints.iter().filter(|(_, it)| peers.contains(&it.node));
@@ -280,6 +281,7 @@ fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
         layer2: _,
         withdrawn: _,
         ejected: _,
+        last_resorts: _,
         withdrawn_sealed: _,
     } = *old;
     let RecordSet {

@@ -24,11 +24,11 @@ use crate::{family::Family, ports::PortKey};
 
 /// The `mode=host` ports that the cluster publishes on `node`, each with its endpoint and target
 /// port. During an update, a task and its successor claim the same port. It then goes to the newest
-/// endpoint for which `serves` is true.
-pub(crate) fn of_node(
+/// endpoint of the highest `rank`.
+pub(crate) fn of_node<R: Ord>(
     records: &RecordSet,
     node: NodeNumber,
-    serves: impl Fn(&EndpointRecord) -> bool,
+    rank: impl Fn(&EndpointRecord) -> R,
 ) -> BTreeMap<PortKey, (&EndpointRecord, u16)> {
     let mut ports: BTreeMap<_, (&EndpointRecord, _)> = BTreeMap::new();
     let all = records.ingress().into_iter().flat_map(|it| records.endpoints_on(it.id));
@@ -37,7 +37,7 @@ pub(crate) fn of_node(
     for endpoint in all.filter(|it| it.node == node) {
         for port in &endpoint.host_ports {
             let older = ports.get(&port.key());
-            if serves(endpoint) || older.is_none_or(|(older, _)| !serves(older)) {
+            if older.is_none_or(|(older, _)| rank(endpoint) >= rank(older)) {
                 ports.insert(port.key(), (endpoint, port.target));
             }
         }

@@ -102,6 +102,8 @@ pub struct Input<'a> {
     pub withdrawn_sealed: &'a BTreeSet<NodeNumber>,
     /// The backends that this node has [ejected](crate::eject).
     pub ejected: &'a BTreeSet<BackendKey>,
+    /// The draining backends that [get new flows](crate::service::LastResorts) if no other can.
+    pub last_resorts: &'a BTreeSet<BackendKey>,
     /// The network device that carries encrypted networks. Without it, their packets cannot leave
     /// this node.
     pub sealed: Option<&'a EncryptedLink>,

@@ -4,6 +4,7 @@
 //! into backend tables for the BPF programs.
 
 mod builder;
+mod last_resort;
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -15,6 +16,7 @@ use mesh_types::{
 };
 
 pub(crate) use self::builder::services;
+pub use self::last_resort::LastResorts;
 use crate::{object::Key, ports::Answers, reach::Exposure};
 
 /// A destination at which clients reach a service.
@@ -90,8 +92,8 @@ pub struct Service {
     pub has_preference: bool,
     /// The backends, sorted by endpoint. Tasks that are still starting are not included.
     pub backends: Vec<Backend>,
-    /// The number of endpoints that are ready according to the records. It is an upper bound for
-    /// the number of active backends on every node.
+    /// The number of endpoints that are ready according to the records, or of last resorts if
+    /// those are more. It is an upper bound for the number of active backends on every node.
     pub ready: usize,
     /// Whether the service's record sets weights.
     pub weighted: bool,

@@ -37,6 +37,7 @@ use mesh_dataplane::{
     layer2::Layer2,
     object::ENCRYPTED_LINK_NAME,
     policy::Installer,
+    service::LastResorts,
 };
 use mesh_ebpf_abi::Counter;
 use mesh_types::{
@@ -159,6 +160,7 @@ pub struct Engine {
     withdrawn: BTreeSet<NodeNumber>,
     withdrawn_encrypted: BTreeSet<NodeNumber>,
     ejector: Ejector,
+    last_resorts: LastResorts,
     encrypted_link: Option<EncryptedLink>,
     /// Whether the ESP keys in the BPF maps have been erased. It is reset whenever the packet
     /// process's TAP is in use, because that process may write new keys.
@@ -229,6 +231,7 @@ struct Inputs {
     withdrawn: BTreeSet<NodeNumber>,
     withdrawn_encrypted: BTreeSet<NodeNumber>,
     ejected: BTreeSet<BackendKey>,
+    last_resorts: BTreeSet<BackendKey>,
     encrypted_link: Option<EncryptedLink>,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
     clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
@@ -247,6 +250,7 @@ impl Inputs {
             attachments: &self.attachments,
             withdrawn: &self.withdrawn,
             ejected: &self.ejected,
+            last_resorts: &self.last_resorts,
             withdrawn_sealed: &self.withdrawn_encrypted,
             sealed: self.encrypted_link.as_ref(),
             path_mtu: &self.path_mtu,
@@ -327,6 +331,7 @@ impl Engine {
             changed: None,
             withdrawn: BTreeSet::new(),
             ejector: Ejector::default(),
+            last_resorts: LastResorts::default(),
             withdrawn_encrypted: BTreeSet::new(),
             encrypted_link: None,
             keys_erased: false,
@@ -397,6 +402,7 @@ impl Engine {
             return;
         }
         let (keys, both) = (changed(&self.records), [&*self.records, &*records]);
+        self.last_resorts.follow(&records, keys.as_ref(), Duration::from_nanos(monotonic_ns()));
         self.ports_followed = self.ports_followed.take().filter(|underlay| {
             let (ports, node) = (Arc::make_mut(&mut self.ports), self.config.node);
             keys.as_ref().is_some_and(|keys| ports.follow_changes(node, both, keys, underlay))
@@ -573,6 +579,10 @@ impl Engine {
         leases.filter_map(|lease| Some((lease.netns, open_netns(lease)?))).collect()
     }
 
+    fn due_last_resorts(&self) -> BTreeSet<BackendKey> {
+        self.last_resorts.due(Duration::from_nanos(monotonic_ns()))
+    }
+
     fn inputs(&mut self, tasks: &BTreeMap<NetnsId, Netns>) -> Result<Inputs, String> {
         let underlay = self.underlay()?;
         if self.ports_followed.as_ref() != Some(&underlay) {
@@ -598,6 +608,7 @@ impl Engine {
             attachments,
             withdrawn: self.withdrawn.clone(),
             ejected: self.ejector.ejected(),
+            last_resorts: self.due_last_resorts(),
             withdrawn_encrypted: self.withdrawn_encrypted.clone(),
             encrypted_link: self.encrypted_link.clone(),
             path_mtu: self.path_mtu.clone(),

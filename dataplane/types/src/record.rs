@@ -404,6 +404,10 @@ pub struct EndpointRecord {
     /// Nodes of 0.4 and earlier ignore this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dotted_hostname: Option<Box<DottedHostname>>,
+    /// Whether the endpoint drains, but may get new flows while no other can serve them: its task
+    /// is being replaced, and is still healthy. Nodes of 0.4 and earlier ignore this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub last_resort: bool,
 }
 
 /// A host name such as `mq1.example.com`. Like an alias, it answers in place of an outside name.
@@ -441,7 +445,7 @@ pub enum EndpointState {
     Starting,
     /// The endpoint gets new flows.
     Ready,
-    /// Existing flows continue, but the endpoint gets no new flows.
+    /// Existing flows continue, but new ones come only as a [`EndpointRecord::last_resort`].
     Draining,
 }
 

@@ -270,7 +270,11 @@ impl Zone {
 
     /// The endpoints of a service that get new connections.
     pub(super) fn ready(&self, service: ServiceId) -> impl Iterator<Item = &EndpointRecord> {
-        self.members(service).filter(|endpoint| endpoint.state == EndpointState::Ready)
+        let is_ready = |endpoint: &EndpointRecord| endpoint.state == EndpointState::Ready;
+        let has_ready = self.members(service).any(is_ready);
+        self.members(service).filter(move |endpoint| {
+            if has_ready { is_ready(endpoint) } else { endpoint.last_resort }
+        })
     }
 
     /// The service of a task or a container that has an endpoint here.

@@ -146,11 +146,15 @@ impl<'a> Cluster<'a> {
         nodes: Vec<(&'a NodeRecord, &'a ZoneNode)>,
         silent: &BTreeSet<NodeNumber>,
     ) -> Self {
-        let ready =
-            records.endpoints_on(ingress.id).filter(|task| task.state == EndpointState::Ready);
+        let tasks = || records.endpoints_on(ingress.id);
+        let ready = || tasks().filter(|task| task.state == EndpointState::Ready);
+        let served: BTreeSet<ServiceId> = ready().map(|task| task.service).collect();
+        let last_resorts =
+            tasks().filter(|task| task.last_resort && !served.contains(&task.service));
+
         let mut host_ports = BTreeMap::new();
         let mut reached = BTreeSet::new();
-        for task in ready {
+        for task in ready().chain(last_resorts) {
             if !task.host_ports.is_empty() {
                 host_ports
                     .insert((task.service, task.node), (&task.host_ports[..], &task.bindings));

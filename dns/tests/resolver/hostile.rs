@@ -176,6 +176,7 @@ fn snapshot(names: &[String]) -> Snapshot {
         aliases: Vec::new(),
         hostname: None,
         dotted_hostname: None,
+        last_resort: false,
     };
     Snapshot {
         revision: Revision::MIN,

@@ -212,6 +212,7 @@ pub(crate) fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
                 aliases: Vec::new(),
                 hostname: None,
                 dotted_hostname: None,
+                last_resort: false,
             })
             .collect(),
         tasks,

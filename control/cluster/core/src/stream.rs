@@ -81,6 +81,8 @@ pub struct RecordLog {
     policies: PolicyIndex,
     /// The services with a canary. Their records list tasks, so each update derives them again.
     canaries: Vec<ServiceId>,
+    /// The tasks that serve while they are replaced. Their records change if their node is lost.
+    replaced: BTreeSet<TaskId>,
     limit: usize,
 }
 
@@ -100,6 +102,7 @@ impl Default for RecordLog {
             hostname_inputs: HostnameInputs::default(),
             policies: PolicyIndex::default(),
             canaries: Vec::new(),
+            replaced: BTreeSet::new(),
             limit: TOMBSTONES_MAX,
         }
     }
@@ -141,6 +144,7 @@ impl RecordLog {
         changes.extend(std::mem::take(&mut self.canaries).into_iter().map(ObjectId::Service));
         if matches!(changes.first(), Some(ObjectId::Node(_))) {
             self.derive_nodes(store, &changes);
+            changes.extend(self.replaced.iter().copied().map(ObjectId::Task));
         }
         for id in changes {
             let records = match id {
@@ -159,7 +163,15 @@ impl RecordLog {
                     self.canaries.extend(service.and_then(|it| it.canary).map(|_| id));
                     service.map(|service| service_records(store, service))
                 }
-                ObjectId::Task(id) => store.tasks.get(&id).map(|t| endpoint_records(store, t)),
+                ObjectId::Task(id) => {
+                    let task = store.tasks.get(&id);
+                    if task.is_some_and(serves_while_replaced) {
+                        self.replaced.insert(id);
+                    } else {
+                        self.replaced.remove(&id);
+                    }
+                    task.map(|task| endpoint_records(store, task))
+                }
                 ObjectId::Attachment(id) => {
                     store.attachments.get(&id).map(|it| attachment_records(store, it))
                 }
@@ -429,6 +441,13 @@ fn service_records(store: &Store, service: &Service) -> Vec<Record> {
     records
 }
 
+/// A task that is scaled away, or whose service is removed, has the desired state `Remove`.
+fn serves_while_replaced(task: &Task) -> bool {
+    task.desired == TaskState::Shutdown
+        && task.status.state == TaskState::Running
+        && !task.status.unhealthy
+}
+
 /// A task's endpoints exist from its assignment until it has ended.
 fn endpoint_records(store: &Store, task: &Task) -> Vec<Record> {
     let Some(node) = assigned_node(task).and_then(|node| store.nodes.get(&node)) else {
@@ -468,6 +487,7 @@ fn endpoint_records(store: &Store, task: &Task) -> Vec<Record> {
                 aliases: Vec::new(),
                 hostname: hostname.clone().filter(|_| is_overlay),
                 dotted_hostname: if is_overlay { dotted.clone() } else { None },
+                last_resort: serves_while_replaced(task) && !node.status.lost,
             }))
         })
         .collect()
@@ -508,6 +528,7 @@ fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
             aliases: names.into_iter().flatten().collect(),
             hostname: None,
             dotted_hostname: interface.and_then(|own| dotted_of_container(own, node)),
+            last_resort: false,
         }))
     };
     leases.iter().enumerate().filter_map(record).collect()

@@ -59,6 +59,15 @@ pub(crate) fn services(input: &Input, objects: &BTreeMap<Key, Value>) -> (Vec<Se
     (services, contested)
 }
 
+/// How well an endpoint suits new flows, from worst to best. Only a service's best get any.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// The probes may be wrong, and nothing is gained by refusing all clients.
+    Unreachable,
+    LastResort,
+    Ready,
+}
+
 struct ServiceBuilder<'a> {
     input: &'a Input<'a>,
     objects: &'a BTreeMap<Key, Value>,
@@ -106,12 +115,10 @@ impl ServiceBuilder<'_> {
         endpoints: &[&EndpointRecord],
     ) -> Service {
         let withdrawn = self.input.withdrawn_on(network);
-        let reachable = |it: &EndpointRecord| self.serves(it) && !withdrawn.contains(&it.node);
-        // If no endpoint seems reachable, use them anyway. The probes may be wrong, and nothing is
-        // gained by refusing all clients.
-        let none_reachable = !endpoints.iter().any(|endpoint| reachable(endpoint));
-        let is_up =
-            |it: &EndpointRecord| if none_reachable { self.serves(it) } else { reachable(it) };
+        let rank =
+            |endpoint: &EndpointRecord| self.rank(endpoint, !withdrawn.contains(&endpoint.node));
+        let best = endpoints.iter().copied().filter_map(rank).max();
+        let is_up = |endpoint: &EndpointRecord| best.is_some() && rank(endpoint) == best;
         // Backends may have gone since the others were ejected, so count the half again.
         let up = || endpoints.iter().filter(|it| is_up(it)).map(|it| (it.network, it.id));
         let room = record.balancing.eject.map_or(0, |_| up().count() / 2);
@@ -144,6 +151,8 @@ impl ServiceBuilder<'_> {
                 (canary::algorithm(record.balancing.algorithm), all)
             }
         };
+        let ready = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready);
+        let last_resorts = endpoints.iter().filter(|endpoint| endpoint.last_resort);
         Service {
             id: record.id,
             identity: Identity::of_service(record.id),
@@ -155,7 +164,7 @@ impl ServiceBuilder<'_> {
             affinity: record.balancing.affinity,
             has_preference: is_gateway || !record.balancing.prefer.is_none(),
             backends,
-            ready: endpoints.iter().filter(|it| it.state == EndpointState::Ready).count(),
+            ready: ready.count().max(last_resorts.count()),
             weighted: record.balancing.weights != Weights::default()
                 || record.balancing.canary.is_some(),
             canary: record.balancing.canary.as_ref().map(|split| split.percent),
@@ -174,8 +183,9 @@ impl ServiceBuilder<'_> {
     /// instead.
     fn host_ports(&self, mut taken: BTreeSet<SlotKey>) -> Vec<Service> {
         let Input { records, node, .. } = *self.input;
+        let rank = |endpoint: &EndpointRecord| self.rank(endpoint, true);
         let mut by_endpoint = BTreeMap::new();
-        for (port, (endpoint, target)) in host_ports::of_node(records, node, |e| self.serves(e)) {
+        for (port, (endpoint, target)) in host_ports::of_node(records, node, rank) {
             let key = SlotKey::Published(port.0, port.1);
             if taken.insert(key) {
                 let (_, keys) =
@@ -214,7 +224,7 @@ impl ServiceBuilder<'_> {
             algorithm: Algorithm::default(),
             affinity: None,
             has_preference: false,
-            backends: Vec::from_iter(self.backend(endpoint, Weight::ONE, self.serves(endpoint))),
+            backends: Vec::from_iter(self.backend(endpoint, Weight::ONE, rank(endpoint).is_some())),
             ready: 1,
             weighted: false,
             canary: None,
@@ -235,11 +245,17 @@ impl ServiceBuilder<'_> {
         })
     }
 
-    /// Whether an endpoint takes new flows.
-    fn serves(&self, endpoint: &EndpointRecord) -> bool {
-        let entry = self.objects.get(&Key::Endpoint(endpoint.id));
-        endpoint.state == EndpointState::Ready
-            && matches!(entry, Some(Value::Endpoint(entry)) if !entry.closed)
+    /// Returns `None` if the endpoint takes no new flows at all.
+    fn rank(&self, endpoint: &EndpointRecord, is_reachable: bool) -> Option<Rank> {
+        let Value::Endpoint(entry) = self.objects.get(&Key::Endpoint(endpoint.id))? else {
+            return None;
+        };
+        if endpoint.state == EndpointState::Ready && !entry.closed {
+            return Some(if is_reachable { Rank::Ready } else { Rank::Unreachable });
+        }
+
+        let is_due = self.input.last_resorts.contains(&(endpoint.network, endpoint.id));
+        (is_due && is_reachable).then_some(Rank::LastResort)
     }
 
     /// Whether this node prefers the backends on `node`. If the preference is by a node label that

@@ -133,3 +133,64 @@ fn an_ejected_backend_returns_when_its_sibling_is_lost() {
     world.withdrawn = BTreeSet::from([2]);
     assert_eq!(active(&world.desired().services[0]), [endpoint(1)]);
 }
+
+/// The world's records, in which the endpoint `id` drains as a last resort.
+fn with_last_resort(world: &World, id: u64) -> RecordSet {
+    let mut records = world.records();
+    let record = records.endpoints.values_mut().find(|record| record.id == endpoint(id)).unwrap();
+    record.state = EndpointState::Draining;
+    record.last_resort = true;
+    records
+}
+
+#[test]
+fn a_last_resort_gets_new_flows_only_while_no_other_backend_can() {
+    let chosen = |world: &World| {
+        let desired = world.desired_of(&with_last_resort(world, 1), &world.attachments());
+        active(&desired.services[0])
+    };
+    let mut world = World { closed: [100].into(), ..small() };
+    assert_eq!(chosen(&world), [endpoint(3)]);
+
+    world.withdrawn.insert(2);
+    assert_eq!(chosen(&world), [endpoint(1)]);
+
+    world.endpoints.retain(|_, (node, ..)| *node == 1);
+    assert_eq!(chosen(&world), [endpoint(1)]);
+}
+
+#[test]
+fn a_last_resort_keeps_its_host_port_until_the_successor_is_ready() {
+    // The successor's state is 0 while it starts, and 2 when it is ready.
+    for (successor, backend) in [(0, 2), (2, 4)] {
+        let world = World {
+            nodes: [1].into(),
+            endpoints: [(2, (1, 1, 1)), (4, (1, 1, successor))].into(),
+            attached: [(1, [2].into()), (2, [4].into())].into(),
+            mtu: 1500,
+            ..World::default()
+        };
+        let mut records = with_last_resort(&world, 2);
+        for record in records.endpoints.values_mut() {
+            record.host_ports.push(PortSpec { protocol: Protocol::Tcp, target: 80, published: 81 });
+        }
+
+        let services = world.desired_of(&records, &world.attachments()).services;
+        assert_eq!(active(&services[0]), [endpoint(backend)]);
+    }
+}
+
+#[test]
+fn only_a_drain_that_lasts_makes_a_last_resort() {
+    let at = std::time::Duration::from_secs;
+    let records = with_last_resort(&small(), 1);
+    let mut known = mesh_dataplane::service::LastResorts::default();
+
+    known.follow(&records, None, at(10));
+    known.follow(&records, None, at(11));
+    assert!(known.due(at(11)).is_empty());
+    assert_eq!(known.due(at(12)).len(), 1);
+
+    known.follow(&small().records(), None, at(13));
+    assert!(known.due(at(13)).is_empty());
+}

@@ -126,6 +126,7 @@ impl World {
                 aliases: Vec::new(),
                 hostname: None,
                 dotted_hostname: None,
+                last_resort: false,
             }));
         }
         self.with_rules.iter().for_each(|service| set.insert(policy::closing(*service)));
@@ -228,7 +229,9 @@ impl World {
         ports.follow(number(1), records, underlay);
         ports.settle(self.programs.clone(), &BTreeSet::new());
         let ejected = records.endpoints.keys().filter(|(_, id)| self.ejected.contains(&id.get()));
+        let last_resorts = records.endpoints.iter().filter(|(_, record)| record.last_resort);
         work(&Input {
+            last_resorts: &last_resorts.map(|(key, _)| *key).collect(),
             ejected: &ejected.copied().collect(),
             node: number(1),
             records,

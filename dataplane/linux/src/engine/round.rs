@@ -48,7 +48,10 @@ impl Engine {
             || self.is_migrating()
             || self.audit.found_damage
             || self.policy.has_unused()
-            || self.wanted.as_ref().is_some_and(|(it, _)| it.layer2.added != self.added_addresses())
+            || self.wanted.as_ref().is_some_and(|(inputs, _)| {
+                inputs.layer2.added != self.added_addresses()
+                    || inputs.last_resorts != self.due_last_resorts()
+            })
     }
 
     pub(super) fn record_count(&self) -> usize {

@@ -295,6 +295,7 @@ impl Run {
                     aliases: Vec::new(),
                     hostname: None,
                     dotted_hostname: None,
+                    last_resort: false,
                 }));
             }
         }

@@ -549,6 +549,7 @@ impl Cluster {
                 aliases: Vec::new(),
                 hostname: None,
                 dotted_hostname: None,
+                last_resort: false,
             }));
         }
         let records = self.records_of(on);

@@ -147,6 +147,7 @@ impl<'a> Machine<'a> {
                 aliases: Vec::new(),
                 hostname: None,
                 dotted_hostname: None,
+                last_resort: false,
             }));
             self.records.insert(Record::Network(network));
         }

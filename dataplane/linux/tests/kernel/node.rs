@@ -253,6 +253,7 @@ impl Node {
                 aliases: Vec::new(),
                 hostname: None,
                 dotted_hostname: None,
+                last_resort: false,
             }));
         }
         Arc::new(set)

@@ -247,6 +247,7 @@ impl Networks {
                     aliases: join.map(|join| join.aliases.clone()).unwrap_or_default(),
                     hostname: None,
                     dotted_hostname: None,
+                    last_resort: false,
                 }));
             }
         }

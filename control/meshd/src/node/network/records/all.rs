@@ -263,6 +263,7 @@ mod tests {
             aliases: Vec::new(),
             hostname: None,
             dotted_hostname: None,
+            last_resort: false,
         })
     }
 
