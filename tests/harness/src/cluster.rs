@@ -446,9 +446,9 @@ impl Cluster {
         let id = self.api("GET", &format!("/services/{service}"))?;
         let id = text(&id["ID"]).context("a service without id")?;
         let names = self.node_names()?;
-        let tasks = self.api("GET", "/tasks")?;
-        let mut tasks: Vec<_> =
-            list(&tasks).iter().filter(|task| task["ServiceID"] == *id).collect();
+        let tasks =
+            self.api("GET", &format!("/tasks?filters=%7B%22service%22:%5B%22{id}%22%5D%7D"))?;
+        let mut tasks: Vec<_> = list(&tasks).iter().collect();
         tasks.sort_by_key(|task| std::cmp::Reverse(text(&task["CreatedAt"])));
         Ok(tasks.into_iter().map(|task| to_task(service, task, &names)).collect())
     }
