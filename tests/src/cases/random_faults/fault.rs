@@ -168,6 +168,11 @@ impl Fault {
         matches!(self.0, Kind::LinkDown | Kind::Loss | Kind::DropData(..) | Kind::Partition { .. })
     }
 
+    /// Whether the node's link loses only a share of the packets.
+    pub(super) fn is_lossy(self) -> bool {
+        matches!(self.0, Kind::Loss | Kind::DropData(_, SOME))
+    }
+
     /// Whether the managers may give up `node`, and start its tasks elsewhere.
     pub(super) fn may_lose(self, node: &str) -> bool {
         (self.0 == Kind::Crash || self.isolates()) && self.victims().iter().any(|name| name == node)

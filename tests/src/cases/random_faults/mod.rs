@@ -34,6 +34,7 @@ use self::{
     operation::{Deck, Operation},
     schedule::{Round, Schedule},
     tenants::Tenants,
+    traffic::Report,
     workload::{WRITE_TIMEOUT, Workload},
 };
 use super::{
@@ -48,8 +49,28 @@ group!("random": faults_leave_no_trace; long: traffic_never_stops_in_silence);
 /// It outlasts `reschedule-after`, so that tasks are replaced.
 const LONG_HOLD: Duration = Duration::from_secs(20);
 
+/// The rounds in which a path broke. A run goes on after them, so that it shows all of them.
+#[derive(Default)]
+struct BrokenRounds(Vec<String>);
+
+impl BrokenRounds {
+    fn record(&mut self, c: &Cluster, name: &str, report: &Report) -> Result<()> {
+        if report.broken() == 0 {
+            return Ok(());
+        }
+        self.0.push(name.to_owned());
+
+        // A wrong entry would fail all later rounds too.
+        c.on("router", &["ip", "neighbour", "flush", "all"])?.ok().map(drop)
+    }
+
+    fn check(&self) -> Result<()> {
+        ensure!(self.0.is_empty(), "paths broke with MESH_TESTS_FAULTS={}", self.0.join(","));
+        Ok(())
+    }
+}
+
 /// The same faults with the clients alone, which is cheaper and works with the last release too.
-/// It goes on after a broken path, so that one run shows all of them.
 fn traffic_never_stops_in_silence(c: &Cluster) -> Result<()> {
     let mut rng = seeded_rng()?;
     let mut schedule = Schedule::new(&mut rng)?;
@@ -60,7 +81,7 @@ fn traffic_never_stops_in_silence(c: &Cluster) -> Result<()> {
     c.network("app")?;
     traffic::prepare(c)?;
 
-    let mut failed = Vec::new();
+    let mut broken = BrokenRounds::default();
     while let Some(Round { number, faults, name }) = schedule.draw(&mut rng) {
         let report = traffic::watch(c, number, &faults, |traffic| {
             faults.iter().try_for_each(|fault| fault.inject(c))?;
@@ -71,15 +92,9 @@ fn traffic_never_stops_in_silence(c: &Cluster) -> Result<()> {
         })
         .with_context(|| format!("round {number}, {name}"))?;
 
-        if report.broken() > 0 {
-            failed.push(name);
-            // A wrong entry would fail all later rounds too.
-            c.on("router", &["ip", "neighbour", "flush", "all"])?.ok()?;
-        }
+        broken.record(c, &name, &report)?;
     }
-
-    ensure!(failed.is_empty(), "paths broke with MESH_TESTS_FAULTS={}", failed.join(","));
-    Ok(())
+    broken.check()
 }
 
 fn faults_leave_no_trace(c: &Cluster) -> Result<()> {
@@ -93,6 +108,7 @@ fn faults_leave_no_trace(c: &Cluster) -> Result<()> {
     traffic::prepare(c)?;
     let mut deck = Deck::default();
     let baseline = Baseline::take(c)?;
+    let mut broken = BrokenRounds::default();
 
     while let Some(next) = schedule.draw(&mut rng) {
         let operations = [deck.draw(&mut rng), deck.draw(&mut rng)];
@@ -104,20 +120,21 @@ fn faults_leave_no_trace(c: &Cluster) -> Result<()> {
             _ => LONG_HOLD,
         };
 
-        round(c, &mut workload, &mut database, &next, hold, &mut own_rng)
+        round(c, &mut workload, &mut database, &mut broken, &next, hold, &mut own_rng)
             .and_then(|()| operate(c, &workload, &mut database, &operations, &mut operator_rng))
             .and_then(|()| tenants.check())
             .and_then(|()| baseline.is_kept(c))
             .with_context(|| format!("round {}, {}", next.number, next.name))?;
     }
-    Ok(())
+    broken.check()
 }
 
 fn round(
     c: &Cluster,
     workload: &mut Workload<'_>,
     database: &mut Database<'_>,
-    Round { number, faults, .. }: &Round,
+    broken: &mut BrokenRounds,
+    Round { number, faults, name }: &Round,
     hold: Duration,
     rng: &mut SeededRng,
 ) -> Result<()> {
@@ -135,7 +152,7 @@ fn round(
             used.and(traffic.heal(faults))?;
             wait_for_recovery(c, workload)
         })?;
-        ensure!(report.broken() == 0, "the paths above broke");
+        broken.record(c, name, &report)?;
 
         let may_have_left = faults.iter().any(|fault| fault.may_lose(&task.node));
         Ok(if may_have_left { Change::MayHaveLeft } else { Change::Stayed })

@@ -88,9 +88,12 @@ impl Client {
             true => zone::parse(answer),
             false => Some(parse_identity(answer)),
         };
-        let mut events = Vec::from_iter(self.receive(now).iter().filter_map(parse));
+        let mut events = Vec::from_iter(self.receive().iter().filter_map(parse));
         if !events.is_empty() {
             self.waiting_since = None;
+        }
+        if self.close_failed(now) {
+            events.push(Event::Lost);
         }
 
         // The zone limits the connections of each client.
@@ -114,13 +117,26 @@ impl Client {
             }
             Sockets::Streams { netns, open } => {
                 setns(&*netns, CloneFlags::CLONE_NEWNET)?;
-                open.push(Connection::open(self.to, self.request.clone(), now)?);
+                let mut connection = Connection::open(self.to, self.request.clone(), now)?;
+                connection.is_retry = self.waiting_since.is_some();
+                open.push(connection);
             }
         }
         Ok(())
     }
 
-    fn receive(&mut self, now: Duration) -> Vec<Vec<u8>> {
+    /// Closes the connections that get no answer. Returns whether one of them was no retry.
+    fn close_failed(&mut self, now: Duration) -> bool {
+        let Sockets::Streams { open, .. } = &mut self.sockets else { return false };
+        let has_failed =
+            |connection: &Connection| !connection.is_open || now >= connection.deadline;
+
+        let is_lost = open.iter().any(|connection| has_failed(connection) && !connection.is_retry);
+        open.retain(|connection| !has_failed(connection));
+        is_lost
+    }
+
+    fn receive(&mut self) -> Vec<Vec<u8>> {
         let mut answers = Vec::new();
         let mut buffer = [0; 1024];
 
@@ -131,9 +147,9 @@ impl Client {
                 }
             }
             Sockets::Streams { open, .. } => open.retain_mut(|connection| {
-                let is_open = connection.advance(&mut buffer);
+                connection.is_open = connection.advance(&mut buffer);
                 let Some(answer) = connection.answer(self.to.port()) else {
-                    return is_open && now < connection.deadline;
+                    return true;
                 };
 
                 answers.push(answer.to_vec());
@@ -149,6 +165,8 @@ struct Connection {
     unsent: Vec<u8>,
     received: Vec<u8>,
     deadline: Duration,
+    is_open: bool,
+    is_retry: bool,
 }
 
 impl Connection {
@@ -159,7 +177,14 @@ impl Connection {
         let _ = connect(fd.as_raw_fd(), &SockaddrStorage::from(to));
 
         let deadline = now + CONNECTION_TIMEOUT;
-        Ok(Self { stream: fd.into(), unsent, received: Vec::new(), deadline })
+        Ok(Self {
+            stream: fd.into(),
+            unsent,
+            received: Vec::new(),
+            deadline,
+            is_open: true,
+            is_retry: false,
+        })
     }
 
     /// Sends and receives what it can, and returns whether more may come.

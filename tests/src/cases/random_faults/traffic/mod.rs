@@ -21,10 +21,10 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, ensure};
 use parking_lot::Mutex;
 
+pub(super) use self::report::Report;
 use self::{
     client::Client,
     paths::Path,
-    report::Report,
     services::Move,
     status::Reader,
     verdict::{EXPLAINED_WITHIN, Event, History, Round, SERVED_WITHIN, Verdict},
@@ -101,6 +101,8 @@ struct Log {
     histories: Vec<History>,
     /// When all paths had been served, and the round began.
     began: Duration,
+    /// Whether a move has failed, and must be made after the heal.
+    owes_move: bool,
     /// When the floating addresses went to their next service.
     moved: Option<Duration>,
     /// The ids of the tasks that have not survived the faults.
@@ -147,7 +149,9 @@ impl<'a> Traffic<'a> {
 
         let faulty = BTreeSet::from_iter(faults.iter().flat_map(|fault| fault.victims()));
         let may_lose_quorum = MANAGERS.iter().filter(|name| faulty.contains(**name)).count() > 1;
-        let round = Round { faulty, may_lose_quorum, ..Round::default() };
+        let lossy = faults.iter().filter(|fault| fault.is_lossy());
+        let lossy = lossy.flat_map(|fault| fault.victims()).collect();
+        let round = Round { faulty, lossy, may_lose_quorum, ..Round::default() };
         let log = Log { round, histories: vec![History::new(); paths.len()], ..Log::default() };
 
         Ok(Self { c, paths, next_move, reader: Reader::new(c)?, log: Mutex::new(log) })
@@ -163,19 +167,20 @@ impl<'a> Traffic<'a> {
 
     /// Gives floating addresses to another service, if the faults and the managers allow that.
     pub(super) fn move_addresses(&self) {
-        let manager = MANAGERS.into_iter().find(|manager| self.reader.has_quorum(manager));
-        let moved = manager.context("no quorum").and_then(|via| self.next_move.run(self.c, via));
-
-        match moved {
-            Ok(()) => {
-                let now = self.now();
-                let mut log = self.log.lock();
-                log.moved = Some(now);
-                log.read_until = Duration::MAX;
-            }
-            Err(error) => println!("      the floating addresses did not move: {error:#}"),
+        if let Err(error) = self.try_move() {
+            println!("      the floating addresses move after the heal: {error:#}");
+            self.log.lock().owes_move = true;
         }
         self.run_for(OUTAGE_SHOWS);
+    }
+
+    fn try_move(&self) -> Result<()> {
+        let manager = MANAGERS.into_iter().find(|manager| self.reader.has_quorum(manager));
+        self.next_move.run(self.c, manager.context("no quorum")?)?;
+
+        let now = self.now();
+        self.log.lock().moved = Some(now);
+        Ok(())
     }
 
     /// Heals the faults, but not while `status` owes an explanation.
@@ -195,7 +200,8 @@ impl<'a> Traffic<'a> {
             let mut log = self.log.lock();
             let mut silent = Vec::new();
             for (path, history) in self.paths.iter().zip(&log.histories) {
-                let is_answered = history.iter().any(|(_, event)| *event != Event::Asked);
+                let is_answered =
+                    history.iter().any(|(_, event)| !matches!(event, Event::Asked | Event::Lost));
                 if !is_answered && path.from.subject.former.is_none() {
                     silent.push(path.to_string());
                 }
@@ -209,6 +215,11 @@ impl<'a> Traffic<'a> {
     }
 
     fn end(&self) -> Result<()> {
+        let owes_move = self.log.lock().owes_move;
+        if owes_move {
+            eventually("the floating addresses to move", SOON, || self.try_move())?;
+        }
+
         self.run_for(OUTAGE_SHOWS);
         eventually("the tasks", SOON, || self.find_ended_tasks())
     }
@@ -236,7 +247,7 @@ impl<'a> Traffic<'a> {
     fn report(&self) -> Report {
         let verdicts = self.paths.iter().cloned().zip(self.settle()).collect();
         let log = self.log.lock();
-        Report { verdicts, round: log.round.clone(), starved: log.starved }
+        Report { verdicts, round: log.round.clone(), moved: log.moved, starved: log.starved }
     }
 
     /// Waits until no verdict is pending. It gives up if new outages keep coming.
@@ -284,11 +295,13 @@ impl<'a> Traffic<'a> {
                 continue;
             }
             let events = client.poll(now)?;
+            let is_waiting = client.waiting_since.is_some_and(|since| now >= since + STATUS_PAUSE);
+            let needs_excuse = is_waiting || events.contains(&Event::Lost);
 
             let mut log = self.log.lock();
             log.histories[index].extend(events.into_iter().map(|event| (now, event)));
-            if client.waiting_since.is_some_and(|since| now >= since + STATUS_PAUSE) {
-                log.read_until = log.read_until.max(now + EXPLAINED_WITHIN);
+            if needs_excuse {
+                log.read_until = now + EXPLAINED_WITHIN;
             }
         }
 

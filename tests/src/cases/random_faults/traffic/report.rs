@@ -11,6 +11,7 @@ use super::{
 pub(crate) struct Report {
     pub(super) verdicts: Vec<(Path, Verdict)>,
     pub(super) round: Round,
+    pub(super) moved: Option<Duration>,
     /// How far the clients' clock has fallen behind.
     pub(super) starved: Duration,
 }
@@ -32,6 +33,7 @@ impl Report {
                 seen.entry(line).or_insert(status.at..status.at).end = status.at;
             }
         }
+        seen.extend(self.moved.map(|at| ("the move".to_owned(), at..at)));
         seen.extend(self.round.heal.clone().map(|span| ("the heal".to_owned(), span)));
 
         let mut lines = Vec::from_iter(seen);
@@ -60,6 +62,9 @@ impl fmt::Display for Report {
             match verdict {
                 Verdict::Served | Verdict::Excused => {}
                 Verdict::Pending => writeln!(f, "        UNSETTLED {path}")?,
+                Verdict::Lossy(from, to) => {
+                    writeln!(f, "        LOSSY {from:.1?}..{to:.1?} {path}")?;
+                }
                 Verdict::Silent(from, to) => {
                     writeln!(f, "        SILENT {from:.1?}..{to:.1?} {path}")?
                 }

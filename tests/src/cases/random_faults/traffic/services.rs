@@ -109,7 +109,8 @@ impl Move {
     pub(super) fn run(self, c: &Cluster, manager: &str) -> Result<()> {
         let set = |service: &str, addresses: &[IpAddr]| {
             let mut command = c.host_command("timeout".into(), manager);
-            command.arg("5").arg(c.lab.meshctl()).args(["service", "update", "--detach"]);
+            // A manager waits up to 10 s for the nodes to release an address.
+            command.arg("12").arg(c.lab.meshctl()).args(["service", "update", "--detach"]);
             command.arg(format!("--label-add=mesh.address={}", joined(addresses))).arg(service);
             run(command, b"")?.ok().map(drop)
         };

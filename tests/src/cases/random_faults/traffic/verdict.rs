@@ -13,6 +13,12 @@ pub(super) const SERVED_WITHIN: Duration = Duration::from_secs(5);
 pub(super) const EXPLAINED_WITHIN: Duration = Duration::from_secs(15);
 /// There is no quorum if no manager has had one for this long.
 const QUORUM_GAP: Duration = Duration::from_secs(2);
+/// An answer that was sent before its address moved may be collected this much later.
+const IN_FLIGHT: Duration = Duration::from_secs(1);
+/// A path keeps losing connections once it has lost this many, with answers between them.
+const LOSSES_MIN: usize = 4;
+/// Losses that are further apart have separate causes. A series that is shorter has passed.
+const LOSS_SPAN: Duration = Duration::from_secs(10);
 
 /// The kinds of warning that can be why traffic stops. A wrong clock or a busy CPU is not.
 const CAUSES: &[&str] = &[
@@ -51,6 +57,8 @@ pub(super) struct Subject {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Event {
     Asked,
+    /// The first connection after an answer has ended without one.
+    Lost,
     Answered {
         service: String,
         node: String,
@@ -104,6 +112,8 @@ pub(super) struct Round {
     pub(super) now: Duration,
     /// The nodes that have a fault.
     pub(super) faulty: Nodes,
+    /// Those of them whose link loses a share of the packets. They may stay in use as backends.
+    pub(super) lossy: Nodes,
     pub(super) may_lose_quorum: bool,
     /// When the faults were being healed.
     pub(super) heal: Option<Range<Duration>>,
@@ -118,6 +128,8 @@ pub(super) enum Verdict {
     Excused,
     /// The client has waited too long, and `status` still has time.
     Pending,
+    /// Nothing explains why connections kept failing between these times, while others were served.
+    Lossy(Duration, Duration),
     /// Nothing explains the outage between these times.
     Silent(Duration, Duration),
     Wrong(Duration, String),
@@ -144,17 +156,30 @@ pub(super) fn evaluate(
     let mut worst = Verdict::Served;
     let mut open: Option<Outage<'_>> = None;
     let mut backend = None;
+    let mut losses = Vec::new();
+
+    let before = history.iter().rfind(|(at, event)| *at < window.start && *event != Event::Lost);
+    if window.start < end && matches!(before, Some((_, Event::Asked))) {
+        open = Some(Outage { span: window.start..end, backend, outdated: None });
+    }
 
     for (at, event) in history.iter().filter(|(at, _)| window.contains(at)) {
+        if *event == Event::Lost {
+            losses.push(Outage { span: *at..*at, backend, outdated: None });
+            continue;
+        }
+
         let outage = open.get_or_insert(Outage { span: *at..end, backend, outdated: None });
         let is_outdated = match event {
-            Event::Asked => continue,
+            Event::Asked | Event::Lost => continue,
             Event::Answered { service, node } if service == subject.service => {
                 backend = Some(node);
                 false
             }
             Event::Answered { service, .. }
-                if subject.former == Some(service.as_str()) && backend.is_none() =>
+                if subject.former == Some(service.as_str())
+                    && backend.is_none()
+                    && *at <= window.start + IN_FLIGHT =>
             {
                 true
             }
@@ -174,7 +199,37 @@ pub(super) fn evaluate(
         }
     }
 
-    worst.max(open.map_or(Verdict::Served, |outage| outage.evaluate(subject, round)))
+    let last = open.map_or(Verdict::Served, |outage| outage.evaluate(subject, round));
+    worst.max(last).max(evaluate_losses(subject, &losses, round))
+}
+
+/// One answer ends an outage, so a dead backend among sound ones shows only in lost connections.
+fn evaluate_losses(subject: &Subject, losses: &[Outage<'_>], round: &Round) -> Verdict {
+    let subject = Subject { ends: &subject.ends | &round.lossy, ..subject.clone() };
+    let is_explained = |loss: &Outage<'_>| {
+        let at = loss.span.start;
+        let in_time = at.saturating_sub(SERVED_WITHIN)..=at + EXPLAINED_WITHIN;
+        let mut statuses = round.statuses.iter().filter(|status| in_time.contains(&status.at));
+        statuses.any(|status| loss.is_explained(&subject, status, round))
+    };
+    let silent = losses.iter().filter(|loss| !is_explained(loss));
+    let times = Vec::from_iter(silent.map(|loss| loss.span.start));
+
+    let is_healed = |at: Duration| round.heal.as_ref().is_some_and(|heal| at >= heal.start);
+    let is_one_series = |earlier: &Duration, later: &Duration| {
+        *later <= *earlier + LOSS_SPAN && is_healed(*earlier) == is_healed(*later)
+    };
+    let verdict = |series: &[Duration]| match *series {
+        [first, .., last] if series.len() >= LOSSES_MIN && last > first + LOSS_SPAN => {
+            if round.now <= first + LOSS_SPAN + EXPLAINED_WITHIN {
+                Verdict::Pending
+            } else {
+                Verdict::Lossy(first, last)
+            }
+        }
+        _ => Verdict::Served,
+    };
+    times.chunk_by(is_one_series).map(verdict).max().unwrap_or(Verdict::Served)
 }
 
 impl Outage<'_> {

@@ -150,6 +150,34 @@ fn a_lost_quorum_excuses_only_if_the_faults_account_for_it() {
 }
 
 #[test]
+fn a_client_may_wait_already_when_its_window_begins() {
+    let history = [(Duration::from_secs(5), Event::Asked), (Duration::from_secs(7), Event::Lost)];
+    let verdict = |window| evaluate(&through("m1"), &history, &window, &away(0..0));
+
+    assert_eq!(verdict(seconds(10..60)), silent(10..60));
+    assert_eq!(verdict(Duration::MAX..Duration::MAX), Verdict::Served);
+}
+
+#[test]
+fn a_path_must_not_keep_losing_connections() {
+    let is_lossy = |times: &[u64], ends: &str, round: &Round| {
+        let history =
+            Vec::from_iter(times.iter().map(|at| (Duration::from_secs(*at), Event::Lost)));
+        matches!(evaluate(&through(ends), &history, &seconds(0..60), round), Verdict::Lossy(..))
+    };
+    let series = [10, 13, 19, 22];
+
+    assert!(is_lossy(&series, "m1", &away(0..60)));
+    assert!(is_lossy(&series, "w1", &away(0..0)));
+    assert!(!is_lossy(&series, "w1", &away(25..60)));
+    assert!(!is_lossy(&series, "m1", &Round { lossy: nodes("w1"), ..away(0..60) }));
+
+    for passing in [&[10, 16, 22][..], &[10, 11, 12, 13, 14], &[10, 11, 30, 31]] {
+        assert!(!is_lossy(passing, "m1", &away(0..0)), "{passing:?}");
+    }
+}
+
+#[test]
 fn a_faulty_node_excuses_no_wrong_answer() {
     let moved = Subject { former: Some("blog"), ..through("w1") };
     let verdict = |event, span| seeing(&event, span, &moved, &away(0..60));
@@ -157,8 +185,8 @@ fn a_faulty_node_excuses_no_wrong_answer() {
     assert!(matches!(verdict(answer("wiki"), 0..1), Verdict::Wrong(..)));
     assert!(matches!(verdict(answer("blog"), 1..2), Verdict::Wrong(..)));
     assert!(matches!(verdict(Event::Invalid(String::new()), 1..2), Verdict::Wrong(..)));
-    assert_eq!(verdict(answer("blog"), 0..3), Verdict::Served);
-    assert_eq!(verdict(answer("blog"), 0..30), silent(0..30));
+    assert_eq!(verdict(answer("blog"), 0..2), Verdict::Served);
+    assert!(matches!(verdict(answer("blog"), 0..3), Verdict::Wrong(..)));
     assert_eq!(verdict(Event::Listed(nodes("w1")), 0..30), silent(0..30));
     assert_eq!(verdict(Event::Listed(nodes("m1 w1")), 0..30), Verdict::Served);
 }
