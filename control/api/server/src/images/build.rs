@@ -2,7 +2,7 @@
 //! its base images from the node, so the node's mirrors, proxies and local images apply.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io,
     os::fd::AsFd as _,
@@ -33,9 +33,10 @@ use tokio::{
 
 pub(crate) use super::buildah::DIRECTORY;
 use super::{
-    bases::{Base, bases},
     buildah::{self, CACHE, Workspace, failed},
-    derive, names,
+    derive,
+    dockerfile::{Base, Dockerfile},
+    names,
     stream::{error_json, line, lines},
 };
 use crate::{disk, error::ApiError, request::Params, shared::Shared, tar_body, time::until_ms};
@@ -47,7 +48,7 @@ const DOCKERFILE_MAX: u64 = 4 << 20;
 const LINE_MAX: u64 = 16 << 10;
 
 /// The parameters that are flags of buildah too.
-const FLAGS: [(&str, &str); 12] = [
+const FLAGS: [(&str, &str); 11] = [
     ("cgroupparent", "cgroup-parent"),
     ("cpuperiod", "cpu-period"),
     ("cpuquota", "cpu-quota"),
@@ -59,7 +60,6 @@ const FLAGS: [(&str, &str); 12] = [
     ("memswap", "memory-swap"),
     ("platform", "platform"),
     ("shmsize", "shm-size"),
-    ("target", "target"),
 ];
 /// The parameters that are refused, with their names for users and the values that are accepted.
 const REFUSED: [(&str, &str, &[&str]); 6] = [
@@ -81,7 +81,7 @@ fn decoded<T: DeserializeOwned + Default>(
     Ok(value.map_err(invalid)?.unwrap_or_default())
 }
 
-fn flags(params: &Params, args: &BTreeMap<String, String>) -> Result<Vec<String>, ApiError> {
+fn flags(params: &Params) -> Result<Vec<String>, ApiError> {
     for (name, feature, accepted) in REFUSED {
         if params.all(name).any(|value| !accepted.contains(&value)) {
             return Err(ApiError::not_implemented(format!("{feature} ({name})")));
@@ -94,11 +94,22 @@ fn flags(params: &Params, args: &BTreeMap<String, String>) -> Result<Vec<String>
     for (name, flag) in FLAGS {
         all.extend(params.all(name).filter(|it| *it != "0").map(|it| format!("--{flag}={it}")));
     }
-    all.extend(args.iter().map(|(key, value)| format!("--build-arg={key}={value}")));
-    let labels: api::Map = decoded(params, "labels")?;
-    all.extend(labels.iter().map(|(key, value)| format!("--label={key}={value}")));
     let ulimits: Vec<api::Ulimit> = decoded(params, "ulimits")?;
     all.extend(ulimits.iter().map(|it| format!("--ulimit={}={}:{}", it.name, it.soft, it.hard)));
+    Ok(all)
+}
+
+/// The arguments that describe the platforms.
+fn predefined_arguments(params: &Params) -> Result<BTreeMap<String, String>, ApiError> {
+    let platforms = [("BUILD", Platform::of_this_machine()), ("TARGET", names::platform(params)?)];
+
+    let mut all = BTreeMap::new();
+    for (kind, platform) in platforms {
+        all.insert(format!("{kind}PLATFORM"), platform.to_string());
+        all.insert(format!("{kind}OS"), platform.os);
+        all.insert(format!("{kind}ARCH"), platform.architecture);
+        all.insert(format!("{kind}VARIANT"), platform.variant.unwrap_or_default());
+    }
     Ok(all)
 }
 
@@ -137,21 +148,21 @@ pub(crate) async fn build(
     }
     let tags = params.all("t").map(|tag| names::tag(tag, "")).collect::<Result<Vec<_>, _>>()?;
     let args: BTreeMap<String, Option<String>> = decoded(&params, "buildargs")?;
-    let mut args = args.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
-    let mut flags = flags(&params, &args)?;
-    for (kind, it) in
-        [("BUILD", Platform::of_this_machine()), ("TARGET", names::platform(&params)?)]
-    {
-        for (name, value) in
-            [("PLATFORM", it.to_string()), ("OS", it.os), ("ARCH", it.architecture)]
-        {
-            args.entry(format!("{kind}{name}")).or_insert(value);
-        }
-    }
+    let mut dockerfile = Dockerfile {
+        text: Vec::new(),
+        given: args.into_iter().filter_map(|(key, value)| Some((key, value?))).collect(),
+        predefined: predefined_arguments(&params)?,
+        labels: decoded(&params, "labels")?,
+        target: params.text("target").to_owned(),
+        build_id: node_api.fresh_id(),
+    };
+    let mut flags = flags(&params)?;
+
     let name = params.all("dockerfile").last().unwrap_or("Dockerfile").to_owned();
     let path = format!("context{}", files::clean(&name).display());
-    flags.push(format!("--file={path}"));
-    let (state_dir, id) = (node_api.local().engine.state_dir, node_api.fresh_id());
+    let own_ignore_file = format!("{path}.dockerignore");
+    let state_dir = node_api.local().engine.state_dir;
+    let id = dockerfile.build_id;
     let unpack = move |archive| {
         let workspace = Workspace::create(&state_dir, id).map_err(failed)?;
         let context = File::open(workspace.dir.join("context")).map_err(failed)?;
@@ -169,15 +180,21 @@ pub(crate) async fn build(
         Ok((workspace, fs::read(path).map_err(failed)?))
     };
     let unpacked = tar_body::upload(request, |archive| spawn_blocking(move || unpack(archive)));
-    let (workspace, dockerfile) = unpacked.await.map_err(failed)??;
-    let bases = Vec::from_iter(bases(&String::from_utf8_lossy(&dockerfile), &args));
+    let (workspace, text) = unpacked.await.map_err(failed)??;
+    if workspace.dir.join(&own_ignore_file).is_file() {
+        flags.push(format!("--ignorefile={own_ignore_file}"));
+    }
+
+    dockerfile.text = text;
+    let bases = dockerfile.rewrite(&BTreeMap::new())?.bases;
+
     let (output, receiver) = mpsc::channel(8);
     let build = Build { node_api, params, headers, workspace, output, stalled: Notify::new() };
     tokio::spawn(async move {
         let built = tokio::select! {
             () = build.output.closed() => return,
             () = build.stalled.notified() => Err(failed("the client has stopped reading")),
-            built = build.run(&bases, flags, &tags) => built,
+            built = build.run(&dockerfile, bases, flags, &tags) => built,
         };
         if let Err(error) = built {
             let _ = build.output.send(line(&error_json(&error))).await;
@@ -201,7 +218,8 @@ impl Build {
 
     async fn run(
         &self,
-        bases: &[Base],
+        dockerfile: &Dockerfile,
+        bases: BTreeSet<Base>,
         mut flags: Vec<String>,
         tags: &[Reference],
     ) -> Result<(), ApiError> {
@@ -222,23 +240,19 @@ impl Build {
             .and_then(|it| it.set_modified(SystemTime::now()))
             .map_err(failed)?;
         // The target may not need a base that is missing, so the build is tried all the same.
-        let (mut missing, mut ids) = (String::new(), BTreeMap::new());
+        let mut missing = String::new();
+        let mut ids = BTreeMap::new();
         for base in bases {
-            match self.provide(base).await {
-                // Some releases of buildah look a name up before they expand it, and others after.
+            match self.provide(&base).await {
                 Ok(id) => {
-                    for name in [&base.written, &base.name] {
-                        if *ids.entry(name).or_insert_with(|| id.clone()) != id {
-                            return Err(failed(format!("{name} is used for two platforms")));
-                        }
-                    }
+                    self.say(format!("Image {} is {id}\n", base.name)).await;
+                    ids.insert(base, id);
                 }
                 Err(error) => missing += &format!("{}: {}; ", base.name, error.message),
             }
         }
-        flags.extend(
-            ids.iter().map(|(it, id)| format!("--build-context={it}=container-image://{id}")),
-        );
+
+        flags.extend(self.prepare(dockerfile, &ids).await?);
         self.run_steps(&flags)
             .await
             .map_err(|error| ApiError::internal(format!("{missing}{error}")))?;
@@ -257,6 +271,39 @@ impl Build {
             }
         }
         Ok(())
+    }
+
+    /// Writes the Dockerfile for buildah, and returns the flags that go with it.
+    async fn prepare(
+        &self,
+        dockerfile: &Dockerfile,
+        ids: &BTreeMap<Base, String>,
+    ) -> Result<Vec<String>, ApiError> {
+        let rewritten = dockerfile.rewrite(ids)?;
+        let path = self.workspace.dir.join("Dockerfile");
+        fs::write(&path, rewritten.text).map_err(failed)?;
+
+        let mut flags = vec![format!("--file={}", path.display())];
+        for (name, value) in rewritten.build_args {
+            flags.push(format!("--build-arg={name}={value}"));
+        }
+
+        let mut runs_triggers = rewritten.runs_triggers;
+        for id in ids.values() {
+            runs_triggers |= self.has_triggers(id).await?;
+        }
+        if runs_triggers {
+            self.say("The cache is not used, because a base has ONBUILD steps\n").await;
+            flags.push("--no-cache".to_owned());
+        }
+        Ok(flags)
+    }
+
+    async fn has_triggers(&self, id: &str) -> Result<bool, ApiError> {
+        let image = self.workspace.output(&["inspect", "--type=image", id]).await?;
+        let image: Value = serde_json::from_str(&image).map_err(failed)?;
+
+        Ok(image["Docker"]["config"]["OnBuild"].get(0).is_some())
     }
 
     /// Puts a base image into buildah's cache, and returns its id there.

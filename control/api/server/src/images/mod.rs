@@ -1,11 +1,11 @@
 //! `/images`: this node's images and the operations on them. Long-running operations are in
 //! [`stream`].
 
-mod bases;
 pub(crate) mod build;
 mod buildah;
 mod changes;
 pub(crate) mod derive;
+mod dockerfile;
 mod names;
 mod stream;
 

@@ -1,0 +1,265 @@
+//! Rewrites a Dockerfile, so that buildah builds from it what Docker would.
+//!
+//! buildah takes a step from its cache if the steps before it and its own text are the same. That
+//! misses the values of arguments, mounted files, here-documents, labels and the base's settings.
+//! So each of these gets a *cache key*: an empty `ARG` whose name is a hash of what buildah misses.
+//! Images are named by their ids, because buildah confuses an image with a stage of the same name.
+
+mod arguments;
+mod instructions;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Debug,
+};
+
+use mesh_image::Digest;
+
+use self::{
+    arguments::Arguments,
+    instructions::{Instruction, Source, encode},
+};
+use crate::error::ApiError;
+
+/// Stands for an image that the node could not provide. Only a stage that needs it fails.
+const MISSING_IMAGE: &str = "localhost/missing-image";
+
+/// An image that an instruction names.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Base {
+    pub(super) name: String,
+    /// The value of `FROM --platform`, or empty.
+    pub(super) platform: String,
+}
+
+/// A Dockerfile, and all else that decides what is built from it.
+#[derive(Default)]
+pub(super) struct Dockerfile {
+    pub(super) text: Vec<u8>,
+    /// The values of `--build-arg`.
+    pub(super) given: BTreeMap<String, String>,
+    /// The arguments that need no declaration before `FROM`, such as `TARGETARCH`.
+    pub(super) predefined: BTreeMap<String, String>,
+    pub(super) labels: BTreeMap<String, String>,
+    /// The stage to build, or empty for the last.
+    pub(super) target: String,
+    /// Differs from build to build.
+    pub(super) build_id: u128,
+}
+
+/// What buildah gets.
+#[derive(Debug)]
+pub(super) struct Rewritten {
+    pub(super) text: Vec<u8>,
+    pub(super) bases: BTreeSet<Base>,
+    pub(super) build_args: BTreeMap<String, String>,
+    /// Whether a stage begins with another stage's `ONBUILD` steps, which get no cache keys.
+    pub(super) runs_triggers: bool,
+}
+
+impl Dockerfile {
+    /// `ids` has the bases that buildah's store holds. A call without any lists those needed.
+    pub(super) fn rewrite(&self, ids: &BTreeMap<Base, String>) -> Result<Rewritten, ApiError> {
+        let source = Source::parse(&self.text);
+        let mut rewriter = Rewriter {
+            dockerfile: self,
+            ids,
+            escape: source.escape,
+            arguments: Arguments::new(&self.given, &self.predefined),
+            stages: Vec::new(),
+            lines: vec![format!("# escape={}", source.escape)],
+            bases: BTreeSet::new(),
+            runs_triggers: false,
+        };
+
+        for instruction in source.instructions {
+            if instruction.verb == "FROM" && rewriter.is_in_target() {
+                break;
+            }
+            rewriter.add(instruction)?;
+        }
+        if !self.target.is_empty() && !rewriter.is_in_target() {
+            return Err(ApiError::bad_request(format!(
+                "target stage {:?} could not be found: name one that follows AS in the Dockerfile",
+                self.target
+            )));
+        }
+
+        let mut build_args = self.given.clone();
+        build_args.extend(rewriter.add_labels());
+
+        let Rewriter { lines, bases, runs_triggers, .. } = rewriter;
+        Ok(Rewritten { text: encode(&lines), bases, build_args, runs_triggers })
+    }
+}
+
+struct Stage {
+    /// In lower case. A stage without a name has its number.
+    name: String,
+    has_triggers: bool,
+}
+
+struct Rewriter<'a> {
+    dockerfile: &'a Dockerfile,
+    ids: &'a BTreeMap<Base, String>,
+    escape: char,
+    arguments: Arguments<'a>,
+    stages: Vec<Stage>,
+    lines: Vec<String>,
+    bases: BTreeSet<Base>,
+    runs_triggers: bool,
+}
+
+impl Rewriter<'_> {
+    fn is_in_target(&self) -> bool {
+        let target = &self.dockerfile.target;
+        self.stages.last().is_some_and(|stage| stage.name.eq_ignore_ascii_case(target))
+    }
+
+    fn add(&mut self, instruction: Instruction) -> Result<(), ApiError> {
+        match instruction.verb.as_str() {
+            "FROM" => self.begin_stage(instruction)?,
+            "ARG" => self.add_arguments(&instruction),
+            "ADD" | "COPY" | "RUN" => self.add_layer(instruction),
+            verb => {
+                if let Some(stage) = self.stages.last_mut() {
+                    stage.has_triggers |= verb == "ONBUILD";
+                }
+                self.lines.push(instruction.to_string());
+            }
+        }
+        Ok(())
+    }
+
+    fn begin_stage(&mut self, mut from: Instruction) -> Result<(), ApiError> {
+        let words = Vec::from_iter(from.rest.split_ascii_whitespace());
+        let (written, name) = match words[..] {
+            [image] => (image, self.stages.len().to_string()),
+            [image, word, name] if word.eq_ignore_ascii_case("as") => (image, name.to_lowercase()),
+            _ => return Err(invalid(&from, "expected FROM IMAGE or FROM IMAGE AS NAME")),
+        };
+        if self.stages.iter().any(|stage| stage.name == name) {
+            return Err(invalid(&from, "an earlier stage has this name, so choose another"));
+        }
+
+        self.arguments.begin_stage();
+        for flag in &mut from.flags {
+            *flag = self.arguments.expand(flag);
+        }
+        let platform = from.flags.iter().find_map(|flag| flag.strip_prefix("--platform="));
+        let base = self.resolve(written, platform.unwrap_or_default(), self.stages.len());
+
+        let parent = self.stages.iter().find(|stage| stage.name == base);
+        self.runs_triggers |= parent.is_some_and(|stage| stage.has_triggers);
+
+        let key = cache_key(&(&base, &from.flags, &self.dockerfile.predefined));
+        from.rest = if words.len() == 1 { base } else { format!("{base} AS {name}") };
+        self.lines.extend([from.to_string(), format!("ARG {key}")]);
+        self.stages.push(Stage { name, has_triggers: false });
+        Ok(())
+    }
+
+    /// Turns a name into that of one of the first `finished` stages, or into an image's id.
+    fn resolve(&mut self, written: &str, platform: &str, finished: usize) -> String {
+        let name = self.arguments.expand(written);
+        let stages = &self.stages[..finished];
+
+        let by_number = name.parse().ok().and_then(|number: usize| stages.get(number));
+        let by_name = || stages.iter().find(|stage| stage.name.eq_ignore_ascii_case(&name));
+        if let Some(stage) = by_number.or_else(by_name) {
+            return stage.name.clone();
+        }
+        if name == "scratch" || name.is_empty() {
+            return name;
+        }
+
+        let base = Base { name, platform: platform.to_owned() };
+        let id = self.ids.get(&base).map_or(MISSING_IMAGE, String::as_str);
+        self.bases.insert(base);
+        id.to_owned()
+    }
+
+    /// Each argument gets its own line, since buildah gives `B` in `ARG A=1 B` the value of `A`.
+    fn add_arguments(&mut self, instruction: &Instruction) {
+        for declaration in instruction.words(self.escape) {
+            let origin = self.arguments.declare(declaration);
+
+            if self.stages.is_empty() {
+                self.lines.push(format!("ARG {declaration}"));
+            } else {
+                self.lines.push(format!("ARG {declaration} {}", cache_key(&origin)));
+            }
+        }
+    }
+
+    fn add_layer(&mut self, mut step: Instruction) {
+        let is_run = step.verb == "RUN";
+        let mounts_files = step.flags.iter().any(|flag| mounts_files(flag));
+        let has_options = !is_run && step.flags.iter().any(|flag| !flag.starts_with("--from="));
+
+        if mounts_files {
+            self.lines.push(format!("ARG {}", cache_key(&self.dockerfile.build_id)));
+        } else if has_options || !step.documents.is_empty() {
+            self.lines.push(format!("ARG {}", cache_key(&step.to_string())));
+        }
+
+        for flag in &mut step.flags {
+            if let Some(mount) = flag.strip_prefix("--mount=") {
+                let options = mount.split(',').map(|option| self.resolve_source(option, "from="));
+                *flag = format!("--mount={}", Vec::from_iter(options).join(","));
+            } else {
+                *flag = self.resolve_source(flag, "--from=");
+            }
+        }
+        self.lines.push(step.to_string());
+    }
+
+    fn resolve_source(&mut self, option: &str, prefix: &str) -> String {
+        let Some(written) = option.strip_prefix(prefix) else { return option.to_owned() };
+
+        let finished = self.stages.len().saturating_sub(1);
+        format!("{prefix}{}", self.resolve(written, "", finished))
+    }
+
+    /// Makes `--label` the last step, as Docker does. buildah's flag would leave the labels in its
+    /// cache. Returns arguments that carry the texts, which therefore need no quoting.
+    fn add_labels(&mut self) -> BTreeMap<String, String> {
+        let mut texts = BTreeMap::new();
+        let mut pairs = Vec::new();
+        for (number, (key, value)) in self.dockerfile.labels.iter().enumerate() {
+            texts.insert(format!("mesh_key_{number}"), key.clone());
+            texts.insert(format!("mesh_value_{number}"), value.clone());
+            pairs.push(format!(r#""$mesh_key_{number}"="$mesh_value_{number}""#));
+        }
+
+        if !pairs.is_empty() {
+            let names = Vec::from_iter(texts.keys().map(String::as_str)).join(" ");
+            self.lines.push(format!("ARG {names} {}", cache_key(&texts)));
+            self.lines.push(format!("LABEL {}", pairs.join(" ")));
+        }
+        texts
+    }
+}
+
+/// Whether a flag of `RUN` mounts files whose change makes Docker run the step again.
+fn mounts_files(flag: &str) -> bool {
+    const IGNORED: [&str; 4] = ["type=cache", "type=secret", "type=ssh", "type=tmpfs"];
+    let Some(mount) = flag.strip_prefix("--mount=") else { return false };
+
+    let is_ignored = mount.split(',').any(|option| IGNORED.contains(&option));
+    !is_ignored || mount.contains("from=")
+}
+
+fn hash(facts: &impl Debug) -> Digest {
+    Digest::of(format!("{facts:?}").as_bytes())
+}
+
+fn cache_key(facts: &impl Debug) -> String {
+    format!("mesh_cache_{}=", hash(facts).short())
+}
+
+fn invalid(instruction: &Instruction, why: &str) -> ApiError {
+    ApiError::bad_request(format!("cannot build {:?}: {why}", instruction.to_string()))
+}
