@@ -274,7 +274,9 @@ fn main() -> ExitCode {
                 cases::standalone::clients::long::GROUP,
                 cases::standalone::firewalls::GROUP,
                 cases::standalone::layer2::programs::GROUP,
+                cases::standalone::dockerfiles::GROUP,
             ],
+            step_timeout: Duration::from_mins(15),
             ..DEFAULT
         },
         Plan {
