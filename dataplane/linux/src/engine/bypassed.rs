@@ -21,39 +21,35 @@ impl Engine {
     /// Lists the conflicts between the programs and the rest of this thread's network namespace.
     #[must_use]
     pub fn conflicts(&mut self) -> Vec<Missing> {
-        let (Ok(host), Ok(underlay)) = (self.host(), self.underlay()) else { return Vec::new() };
-        let links = &host.links;
+        let Ok(host) = self.host() else { return Vec::new() };
+        let Ok(underlay) = self.underlay() else { return Vec::new() };
 
-        let mut found = self.programs_ahead(links);
-        if let Some(link) = links.iter().find(|link| link.index == underlay.ifindex) {
-            let vrf = links.iter().find(|it| Some(it.index) == link.master && it.kind == "vrf");
-            found.extend(vrf.map(|vrf| Missing {
-                what: format!(
-                    "the uplink {} is in the VRF {}, which mesh ignores",
-                    link.name, vrf.name
-                ),
-                remedy: format!("give this node an address outside VRFs; {MANUAL}"),
-            }));
+        let mut found = self.programs_ahead(&host.links);
+        found.extend(uplink_in_vrf(&host.links, underlay.ifindex));
+
+        if xfrm::has_foreign_policy() {
+            let what = "this host has IPsec policies, but published ports and clear networks \
+                        bypass them, so their packets are sent and accepted unencrypted";
+            let remedy = format!("end that VPN on an interface or on another machine; {MANUAL}");
+            found.push(Missing { what: what.to_owned(), remedy });
         }
-        found.extend(xfrm::has_foreign_policy().then(|| {
-            Missing {
-                what:
-                    "this host has IPsec policies, but published ports and clear networks bypass \
-                   them, so their packets are sent and accepted unencrypted"
-                        .to_owned(),
-                remedy: format!("end that VPN on an interface or on another machine; {MANUAL}"),
-            }
-        }));
         found
     }
 
     /// Names each foreign tcx program that sees packets before ours do, with its links.
     fn programs_ahead(&self, links: &[Link]) -> Vec<Missing> {
+        if !self.bpf.tcx {
+            return Vec::new();
+        }
+
         // A tool may load a copy of its program for each link, so copies are grouped by name.
         let mut places: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
-        for link in links.iter().filter(|_| self.bpf.tcx) {
+        for link in links {
             let place = if is_task_link(link) { "the links of tasks (mv*)" } else { &link.name };
-            for id in [TCX_INGRESS, TCX_EGRESS].into_iter().flat_map(|at| self.ahead(link, at)) {
+            let mut programs = self.ahead(link, TCX_INGRESS);
+            programs.extend(self.ahead(link, TCX_EGRESS));
+
+            for id in programs {
                 let Ok(name) = bpf_sys::name_of(id) else { continue };
                 places.entry(name).or_default().insert(place);
             }
@@ -84,6 +80,16 @@ impl Engine {
         };
         programs.into_iter().take(count).map(|(id, _)| id).collect()
     }
+}
+
+fn uplink_in_vrf(links: &[Link], uplink: u32) -> Option<Missing> {
+    let uplink = links.iter().find(|link| link.index == uplink)?;
+    let vrf = links.iter().find(|link| Some(link.index) == uplink.master && link.kind == "vrf")?;
+
+    Some(Missing {
+        what: format!("the uplink {} is in the VRF {}, which mesh ignores", uplink.name, vrf.name),
+        remedy: format!("give this node an address outside VRFs; {MANUAL}"),
+    })
 }
 
 fn is_task_link(link: &Link) -> bool {
