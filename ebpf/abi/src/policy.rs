@@ -166,6 +166,9 @@ pub struct Connection {
     pub direction: u32,
     /// The [`Name::id`] of the DNS name whose rule allowed the connection, or 0. The connection
     /// keeps matching that name after the DNS answer has expired.
+    ///
+    /// No such rule applies to a peer that is a workload. This is then the low half of its
+    /// identity, or 0 if that is unknown.
     pub name: u32,
 }
 

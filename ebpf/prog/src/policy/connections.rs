@@ -82,7 +82,14 @@ fn read_entry<A: Family>(ip: &mut Ip<A>) {
     if has_expired(ip.observed.protocol, last_ns, now) {
         return;
     }
+
+    // The peer's address may have passed to another workload, which has opened nothing yet.
     let Ip { check, .. } = ip;
+    let workload = check.other as u32;
+    if workload != name && workload != 0 && name != 0 {
+        return;
+    }
+
     (check.query.direction, check.query.name) = (direction, name);
     check.query.also = also::EXPIRED_NAMES;
     let is_old = now > last_ns.wrapping_add(SECOND_NS);
@@ -145,7 +152,8 @@ fn tracks_violation<A: Family>(ip: &Ip<A>) -> bool {
 #[inline(never)]
 fn write_entry<A: Family>(ip: &Ip<A>) {
     let (key, query) = (key(ip), &ip.check.query);
-    let value = Connection { last_ns: flows::now(), direction: query.direction, name: query.name };
+    let name = if ip.check.other == 0 { query.name } else { ip.check.other as u32 };
+    let value = Connection { last_ns: flows::now(), direction: query.direction, name };
     if let Some(entry) = lookup(&key) {
         // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers. It
         // is updated in place, because replacing it would free it under other readers.
