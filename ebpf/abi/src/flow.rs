@@ -52,6 +52,9 @@ pub const FLOW_SELF_REPLY: u8 = 6;
 /// The flow has one entry, keyed by the reply tuple and without a translation. For a broadcast or
 /// multicast request the key has ports but no addresses, because any host may reply.
 pub const FLOW_HOST: u8 = 7;
+/// Replies to a task's multicast from its link-local address. The flow has one entry, whose key has
+/// no source, because any neighbour may reply.
+pub const FLOW_LINK_LOCAL: u8 = 8;
 
 /// Value of the connection-tracking maps.
 #[repr(C)]

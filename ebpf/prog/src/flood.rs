@@ -27,8 +27,9 @@ use crate::{
     global::global,
     interface,
     ip::{Family, Ip},
+    link_local,
     maps::{ENDPOINTS, count, get},
-    packet::{INGRESS, Verdict, encode, ifindex, settle, skb, write, zero},
+    packet::{INGRESS, Verdict, encode, ifindex, opaque, settle, skb, write, zero},
     peer,
     routes::{self, is_group, is_sender},
     work::Work,
@@ -89,6 +90,10 @@ pub fn from_task<A: Family>(ctx: &TcContext, port: &Port, work: &mut Work<A>, ds
     if !is_within_rate(ctx, port) {
         return Err(Counter::DropMulticastRate);
     }
+    if A::IS_V6 {
+        // Linux 6.1 requires a result of a global function, which the compiler drops if unused.
+        opaque(link_local::expect_replies(ctx, ip, port.vni, port.endpoint) as usize);
+    }
     let audience = if port.flags & PORT_LOCAL == 0 { audience::NODES } else { audience::ALLOWED };
     flood.begin(port.vni, port.endpoint, port.identity, audience)
 }
@@ -97,7 +102,7 @@ pub fn from_task<A: Family>(ctx: &TcContext, port: &Port, work: &mut Work<A>, ds
 /// that neighbour's reply.
 #[inline(never)]
 fn is_borrowed<A: Family>(port: &Port, ip: &Ip<A>) -> u32 {
-    let owner = routes::link_local_owner(port.vni, ip.tuple.src);
+    let owner = link_local::owner(port.vni, ip.tuple.src);
     u32::from(owner.is_some_and(|id| id != port.endpoint))
 }
 

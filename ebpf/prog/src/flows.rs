@@ -440,7 +440,7 @@ pub fn remove(key: &FlowKey, value: &FlowValue, reply: &FlowKey) {
     lru::remove(reply);
 }
 
-/// Records a flow that the host opened.
+/// Records a flow that has one entry and no translation.
 #[inline(always)]
 pub fn note(key: &FlowKey, now_ns: u64) {
     let Some(mut claim) = scratch::claim(&SCRATCH) else { return };

@@ -36,6 +36,7 @@ mod ipv4;
 mod ipv6;
 mod ipvs;
 mod link;
+mod link_local;
 mod loads;
 mod local;
 mod maps;

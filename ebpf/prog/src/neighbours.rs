@@ -45,10 +45,7 @@ fn resolve<A: Address>(port: &Port, wanted: A) -> Option<Mac> {
 /// packet as one for the new owner.
 #[inline(never)]
 pub fn readdress<A: Family>(ctx: &TcContext, port: &Port, ip: &Ip<A>, dst: Mac) -> u64 {
-    let is_link_local = A::IS_V6 && V6::narrow(ip.tuple.src.wide()).is_link_local();
     match resolve(port, ip.tuple.dst) {
-        // Such a source was admitted only because the frame was for a neighbour.
-        Some(Mac::GATEWAY) if is_link_local => 0,
         Some(mac) => write(ctx, 0, mac.words()).map_or(0, |()| mac.0),
         None if get!(ENDPOINTS, &dst.id()).is_some_and(routes::is_router) => dst.0,
         None => 0,

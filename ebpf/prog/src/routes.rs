@@ -4,9 +4,6 @@
 //! On an overlay, a service's endpoints may use the addresses of its ranges in `ROUTES`. On a local
 //! network, a container with [`PORT_ROUTER`] may use any address that is not leased there. Rules
 //! see such an address as an outside one, never as a workload.
-//!
-//! Where multicast passes, `ADDRESSES` also has each endpoint's link-local address. That one counts
-//! as the endpoint's own, towards its neighbours.
 
 use aya_ebpf::{maps::lpm_trie, programs::TcContext};
 use mesh_ebpf_abi::{
@@ -14,15 +11,15 @@ use mesh_ebpf_abi::{
 };
 use mesh_ebpf_core::{
     family::{Address, V6},
-    guard, icmp6,
+    guard,
     mac::{self, Mac},
-    wire::is_extension,
 };
 
 use crate::{
     flood::progress::takes_copies,
     global::global,
     ip::{Family, Ip},
+    link_local,
     maps::{ADDRESSES, ENDPOINTS, PORTS, ROUTES, config, get},
     packet::{ifindex, read, write},
     peer,
@@ -46,30 +43,11 @@ pub fn is_leased<A: Address>(vni: u32, address: A) -> bool {
     get!(ADDRESSES, &AddrKey { vni, addr: address.wide() }).is_some()
 }
 
-/// The id of the endpoint that has this link-local address. The gateway's is 0.
-#[inline(always)]
-pub fn link_local_owner<A: Address>(vni: u32, address: A) -> Option<u64> {
-    if !A::IS_V6 || !V6::narrow(address.wide()).is_link_local() {
-        return None;
-    }
-    get!(ADDRESSES, &AddrKey { vni, addr: address.wide() }).map(|found| found.endpoint)
-}
-
-/// Whether a packet comes from the link-local address of the endpoint `id`, and may do so. A
-/// router's messages are believed only from such an address, and an extension header could hide
-/// one.
-#[inline(always)]
-fn is_from_link_local<A: Family>(ip: &Ip<A>, vni: u32, id: u64) -> bool {
-    let protocol = ip.tuple.protocol;
-    let is_control = protocol == A::ICMP && ip.icmp[0] > icmp6::ECHO_REPLY;
-    link_local_owner(vni, ip.tuple.src) == Some(id) && !is_control && !is_extension(protocol)
-}
-
 /// Returns 1 if a task may name this further address as its own in ARP or neighbour discovery. Its
 /// kernel asks from the source of the packet that waits.
 #[inline(never)]
 pub fn may_claim<A: Address>(port: &Port, address: A) -> u32 {
-    if link_local_owner(port.vni, address) == Some(port.endpoint) {
+    if link_local::owner(port.vni, address) == Some(port.endpoint) {
         return 1;
     }
     u32::from(if port.flags & PORT_ROUTER == 0 {
@@ -113,7 +91,12 @@ global! {
 #[inline(always)]
 fn try_may_send<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> u32 {
     let (Some(port), Ok(config)) = (get!(PORTS, &ifindex(ctx)), config()) else { return 0 };
-    if is_from_link_local(ip, port.vni, port.endpoint) && destination(ctx) != Some(Mac::GATEWAY) {
+    let is_own = link_local::owner(port.vni, ip.tuple.src) == Some(port.endpoint);
+    if is_own
+        && destination(ctx) != Some(Mac::GATEWAY)
+        && let Some(asker) = link_local::owner(port.vni, ip.tuple.dst)
+        && link_local::is_reply(ip, port.vni, asker)
+    {
         return 1;
     }
 
@@ -127,7 +110,7 @@ fn try_may_send<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> u32 {
         source != A::NONE
             && !source.is_group()
             && !guard::is_gateway_peer_any(config, source)
-            && (destination(ctx) == Some(Mac::GATEWAY) || !is_leased(port.vni, source))
+            && (is_own || destination(ctx) == Some(Mac::GATEWAY) || !is_leased(port.vni, source))
     })
 }
 
@@ -142,7 +125,7 @@ fn try_may_receive<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> u32 {
     let Some(&Port { vni, flags, .. }) = get!(PORTS, &ifindex(ctx)) else { return 0 };
     let Some(id) = destination(ctx).map(Mac::id) else { return 0 };
     let Some(to) = get!(ENDPOINTS, &id).filter(|it| it.vni == vni) else { return 0 };
-    if link_local_owner(vni, ip.tuple.dst) == Some(id) {
+    if link_local::is_reply(ip, vni, id) {
         return peer::TASK;
     }
 
@@ -195,16 +178,18 @@ fn try_admit<A: Family>(_: &TcContext, ip: &mut Ip<A>, from_id: u64, to_id: u64)
         return admitted::MULTICAST;
     }
     let Some(to) = get!(ENDPOINTS, &to_id) else { return admitted::WRONG_SOURCE };
-    if src != A::of_endpoint(from) && !is_from_link_local(ip, from.vni, from_id) {
+    if (src == A::of_endpoint(from) || link_local::owner(from.vni, src) == Some(from_id))
+        && link_local::is_reply(ip, to.vni, to_id)
+    {
+        return admitted::UNICAST;
+    }
+    if src != A::of_endpoint(from) {
         if !is_behind(from.vni, from.identity, src) {
             return admitted::WRONG_SOURCE;
         }
         ip.origin = peer::ROUTED;
     }
-    if guard::destination_any(to, to.vni, dst).is_ok()
-        || is_behind(to.vni, to.identity, dst)
-        || link_local_owner(to.vni, dst) == Some(to_id)
-    {
+    if guard::destination_any(to, to.vni, dst).is_ok() || is_behind(to.vni, to.identity, dst) {
         admitted::UNICAST
     } else {
         admitted::WRONG_DESTINATION

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 
 use mesh_ebpf_abi::Counter;
-use mesh_types::{Mac, ServiceId, policy::Mode, record::Record};
+use mesh_types::{Mac, ServiceId, policy::Mode, record::Record, task::InterfaceSpec};
 use nix::net::if_::if_nametoindex;
 
 use super::{A, C, D, Fixture, assert_carries_bulk, assert_pings, policy, request_both};
@@ -11,7 +11,7 @@ use crate::{
     cluster::{Cluster, Encryption, OTHER, Overlay},
     family::{Family, on_overlay},
     host::{eventually, inside, ip, timeout},
-    net::{ENDPOINT, Server, exchange_udp, send_frame, udp},
+    net::{ENDPOINT, Server, exchange_udp, send_frame, udp, udp_from},
     node::{OVERLAY, WEB},
     packet::{DESTINATION_OPTIONS, Packet, Transport, framed},
     udp_pair::{Order, Pair},
@@ -24,13 +24,18 @@ const REUSED: u8 = 50;
 const VIP: u8 = 200;
 const CALLERS: [&str; 2] = ["c", "d"];
 
-/// Starts a server of `api` on node 1, at the overlay's addresses with this host part.
-fn serve_at(cluster: &mut Cluster, name: &'static str, id: u64, host: u8) -> Server {
+/// A task's interfaces, with this host part in the overlay's addresses.
+fn interfaces_at(cluster: &Cluster, id: u64, host: u8) -> [InterfaceSpec; 2] {
     let [at_host, _] = cluster.interfaces(host.into(), false);
     let mut interfaces = cluster.interfaces(id, false);
     interfaces[0].address = at_host.address;
     interfaces[0].address6 = at_host.address6;
-    cluster.plug(name, 1, interfaces, false);
+    interfaces
+}
+
+/// Starts a server of `api` on node 1.
+fn serve_at(cluster: &mut Cluster, name: &'static str, id: u64, host: u8) -> Server {
+    cluster.plug(name, 1, interfaces_at(cluster, id, host), false);
     cluster.settle();
     Server::start_dual(name, &cluster.netns(name), 80)
 }
@@ -99,6 +104,31 @@ fn a_tasks_address_passes_to_a_task_and_to_a_vip() {
     remove(cluster, "new");
     move_vip(cluster, REUSED);
     assert_owner(cluster, REUSED, "a");
+}
+
+#[test]
+fn another_workload_inherits_no_way_past_the_rules() {
+    let Fixture { cluster, .. } = &mut Fixture::new("heir", Overlay::DualStack);
+    let rules = policy::record(("web", "none", policy::OPEN), Mode::Enforce);
+    cluster.records_mut().policies.insert(rules.workload, rules.into());
+    let old = serve_at(cluster, "old", 7, REUSED);
+    let sockets = Family::BOTH.map(|family| udp(&cluster.netns("a"), family.task(REUSED), 80));
+    await_server(&sockets, "old");
+
+    drop(old);
+    remove(cluster, "old");
+    cluster.plug_as("new", 1, interfaces_at(cluster, 8, REUSED), ServiceId::from_bits(77));
+    cluster.settle();
+
+    cluster.step("the new owner continues the old one's flows");
+    for socket in &sockets {
+        let to = socket.local_addr().unwrap();
+        udp_from(&cluster.netns("new"), 80, to.ip(), to.port()).send(b"?").unwrap();
+    }
+    eventually("two denials", || cluster.counted_in_step(1, Counter::DropPolicyInbound) == 2);
+
+    let _new = Server::start_dual("new", &cluster.netns("new"), 80);
+    await_server(&sockets, "new");
 }
 
 /// Waits until each of these UDP flows is answered by `server`.
@@ -193,6 +223,15 @@ fn multicast_is_answered_at_a_link_local_address() {
         socket.set_read_timeout(Some(timeout())).unwrap();
         socket.send_to(b"?", SocketAddrV6::new(ALL_NODES, 80, 0, link)).unwrap();
         assert_eq!(socket.recv_from(&mut [0; 99]).unwrap().1.ip(), link_local(A));
+
+        cluster.step(format!("{from} calls a link-local address that has asked nobody"));
+        let drops = || {
+            let reasons = [Counter::DropSourceAddr, Counter::DropTunnelOwner];
+            reasons.map(|reason| cluster.counted_in_step(1, reason)).iter().sum::<u64>()
+        };
+        let unasked = format!("[{}%{link}]:80", link_local(A));
+        socket.send_to(b"?", unasked.parse::<SocketAddr>().unwrap()).unwrap();
+        eventually("a drop", || drops() == 1);
     }
 
     let of_a = (SocketAddr::new(link_local(A), 80), [ENDPOINT, 0, 0, 0, 0, A]);
@@ -216,7 +255,7 @@ fn multicast_is_answered_at_a_link_local_address() {
     let gone = [ENDPOINT, 0, 0, 0, 0, 99];
     let frame = framed([ENDPOINT, 0, 0, 0, 0, C], gone, Family::V6, &packet.bytes());
     send_frame(&cluster.netns("c"), "eth0", &frame);
-    eventually("a drop", || cluster.counted_in_step(1, Counter::DropNoEndpoint) == 1);
+    eventually("a drop", || cluster.counted_in_step(1, Counter::DropSourceAddr) == 1);
 }
 
 /// Only older kernels, such as 6.1 and 6.12, can lose this packet.
