@@ -29,7 +29,11 @@ const CONNECTIONS_MAX: usize = 500_000;
 
 /// The table of established flows. It is opened by its pin, so that no reconciliation delays it.
 #[derive(Debug)]
-pub struct FlowTable(RawMap);
+pub struct FlowTable {
+    current: RawMap,
+    /// The table of another size, while its flows migrate.
+    resized: Option<RawMap>,
+}
 
 impl FlowTable {
     /// Opens the pinned table.
@@ -41,7 +45,15 @@ impl FlowTable {
         if map.sizes() != (size_of::<FlowKey>(), size_of::<Flow>()) {
             return Err(io::Error::other("the flow table has an unexpected layout"));
         }
-        Ok(Self(map))
+
+        let mut earlier = pins::earlier(pin_dir, map::FLOWS).map(|(_, table)| table);
+        let resized = earlier.find(|table| table.sizes() == map.sizes());
+        Ok(Self { current: map, resized })
+    }
+
+    /// The tables in the order in which flows move, so that a walk misses none.
+    fn tables(&self) -> impl Iterator<Item = &RawMap> {
+        self.resized.iter().chain([&self.current])
     }
 
     /// Lists the connections from outside clients to `addresses` whose backends are on this node,
@@ -54,9 +66,24 @@ impl FlowTable {
         addresses: &BTreeSet<IpAddr>,
         holder: NodeNumber,
     ) -> io::Result<Vec<Connection>> {
-        let (mut connections, mut cursor) = (Vec::new(), Some(Cursor::default()));
+        let mut connections = Vec::new();
+        for table in self.tables() {
+            connections.extend(self.hand_over_from(table, addresses, holder)?);
+        }
+        connections.truncate(CONNECTIONS_MAX);
+        Ok(connections)
+    }
+
+    fn hand_over_from(
+        &self,
+        table: &RawMap,
+        addresses: &BTreeSet<IpAddr>,
+        holder: NodeNumber,
+    ) -> io::Result<Vec<Connection>> {
+        let mut connections = Vec::new();
+        let mut cursor = Some(Cursor::default());
         while let Some(at) = cursor {
-            let (entries, next) = self.0.batch(&at)?;
+            let (entries, next) = table.batch(&at)?;
             for (key, value) in entries {
                 let Some((key, Flow { base: value, .. })) =
                     codec::flow_key(&key).zip(codec::flow(&value))
@@ -77,17 +104,18 @@ impl FlowTable {
             }
             cursor = next;
         }
-        connections.truncate(CONNECTIONS_MAX);
         Ok(connections)
     }
 
     fn reroute(&self, key: &FlowKey, node: NodeNumber) -> io::Result<()> {
         let key = flow_bytes(key);
-        let Some(mut flow) = self.0.get(&key)?.and_then(|it| codec::flow(&it)) else {
-            return Ok(());
-        };
-        flow.base.node = node.get();
-        self.0.replace(&key, &flow_value_bytes(&flow))
+        for table in self.tables() {
+            if let Some(mut flow) = table.get(&key)?.and_then(|value| codec::flow(&value)) {
+                flow.base.node = node.get();
+                table.replace(&key, &flow_value_bytes(&flow))?;
+            }
+        }
+        Ok(())
     }
 
     /// Sends the packets of connections to their backends on other nodes. A connection that this
@@ -120,7 +148,7 @@ impl FlowTable {
                 pad: 0,
             };
             let flow = Flow { base, started_ns: 0, packets: 0, bytes: 0 };
-            self.0.insert(&flow_bytes(&key), &flow_value_bytes(&flow))?;
+            self.current.insert(&flow_bytes(&key), &flow_value_bytes(&flow))?;
         }
         Ok(())
     }

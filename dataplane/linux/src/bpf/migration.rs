@@ -38,9 +38,12 @@ use crate::{
 /// A full flow table is copied in this many steps, or in more if a step would exceed [`STEP_MAX`]
 /// entries.
 const STEPS: u32 = 32;
-/// The maximum number of flows that one step copies. Each takes two system calls, and other work on
-/// the node's data plane waits meanwhile.
+/// The maximum number of flows that one step copies. Each takes three system calls, and other work
+/// on the node's data plane waits meanwhile.
 const STEP_MAX: u32 = 32_768;
+
+/// Copies of ended flows may fill one part in so many of the new LRU table.
+const ENDED_SHARE: u32 = 4;
 
 /// The version under which flow tables of another size are pinned. No release has flow tables
 /// there.
@@ -166,6 +169,8 @@ pub(super) struct Migration {
     new: Tables,
     target: RawMap,
     stage: Stage,
+    /// How many more entries of ended flows may be copied.
+    room_for_ended: u32,
 }
 
 impl Migration {
@@ -173,12 +178,15 @@ impl Migration {
     /// and pins any missing map.
     pub(super) fn open(pin_dir: &Path, source: Source) -> io::Result<Self> {
         let current = |name| pins::path(pin_dir, name);
+        let new = Tables::open(&current(map::FLOWS), &current(map::FLOWS_NEW))?;
+        let (_, _, lru_capacity) = bpf_sys::map_info(new.lru.as_fd())?;
         let migration = Self {
             old: Tables::open(&source.flows, &source.flows_new)?,
-            new: Tables::open(&current(map::FLOWS), &current(map::FLOWS_NEW))?,
+            new,
             target: RawMap::open(&source.target)?,
             source,
             stage: Stage::Sharing,
+            room_for_ended: lru_capacity / ENDED_SHARE,
         };
         // The new flow tables may already be in use. That happens after an interrupted downgrade:
         // the older daemon created the old tables, but never attached its own BPF programs. New
@@ -220,14 +228,14 @@ impl Migration {
         Ok(matches!(self.stage, Stage::Copied))
     }
 
-    fn copy_part(&self, mut table: Table, mut cursor: Cursor) -> io::Result<Stage> {
+    fn copy_part(&mut self, mut table: Table, mut cursor: Cursor) -> io::Result<Stage> {
         let budget = (self.source.capacity / STEPS).clamp(1, STEP_MAX) as usize;
         let (now_ns, mut copied) = (monotonic_ns(), 0);
         while copied < budget {
             let (entries, next) = self.old.get(table).batch(&cursor)?;
             copied += entries.len();
-            for (key, value) in entries {
-                self.copy(table, &key, &value, now_ns)?;
+            for (key, _) in entries {
+                self.copy(table, &key, now_ns)?;
             }
             (table, cursor) = match (table, next) {
                 (table, Some(next)) => (table, next),
@@ -238,17 +246,28 @@ impl Migration {
         Ok(Stage::Copying(table, cursor))
     }
 
-    fn copy(&self, table: Table, key: &[u8], value: &[u8], now_ns: u64) -> io::Result<()> {
-        let (Some(parsed), Some(mut flow)) = (codec::flow_key(key), codec::flow(value)) else {
-            return Ok(());
-        };
-        // Most entries in the LRU table of half-open and closing flows (`FLOWS_NEW`) belong to
-        // flows that have ended. Skip them, because copying them would evict live flows.
-        if table == Table::Lru && flow::is_forgotten(now_ns, parsed.protocol, &flow.base) {
-            return Ok(());
+    fn copy(&mut self, table: Table, key: &[u8], now_ns: u64) -> io::Result<()> {
+        // Since its batch was read, the flow may have ended, and another may have its ports. Even a
+        // short-lived copy would send that one's packets to the wrong backend.
+        let Some(value) = self.old.get(table).get(key)? else { return Ok(()) };
+        let Some(parsed) = codec::flow_key(key) else { return Ok(()) };
+        let Some(mut flow) = codec::flow(&value) else { return Ok(()) };
+
+        // Each copy into a full LRU table evicts an entry, perhaps that of a connection in its
+        // handshake. Most old entries are of ended flows, or of flows that are established by now.
+        if table == Table::Lru {
+            if flow::is_forgotten(now_ns, parsed.protocol, &flow.base)
+                || self.new.established.get(key)?.is_some()
+            {
+                return Ok(());
+            }
+            if flow::has_ended(flow.base.state) {
+                let Some(room) = self.room_for_ended.checked_sub(1) else { return Ok(()) };
+                self.room_for_ended = room;
+            }
         }
-        let (old, new) = (self.old.get(table), self.new.get(table));
-        match copy_entry(old, new, key, value) {
+
+        match copy_entry(self.old.get(table), self.new.get(table), key, &value) {
             // The table of established flows is full. Keep the flow in the LRU table (`FLOWS_NEW`)
             // instead, as the BPF programs do.
             Err(error) if error.raw_os_error() == Some(libc::E2BIG) => {

@@ -22,16 +22,16 @@ use std::{
 
 use aya::{EbpfLoader, programs::Program};
 use mesh_ebpf_abi::{
-    Counter, FLOW_MESH, FLOW_STATE_ALONE, Flow, FlowKey, FlowValue, map,
+    Counter, FLOW_MESH, FLOW_STATE_ALONE, FLOW_STATE_RESET, Flow, FlowKey, FlowValue, map,
     migration::{MIGRATING, OLD_FLOWS, OLD_FLOWS_NEW, TARGET},
 };
-use mesh_linux::{RawMap, monotonic_ns};
+use mesh_linux::{RawMap, floating::FlowTable, monotonic_ns};
 
 use crate::{
     cluster::{Cluster, Mode, VIP, vtep},
     host::{block_on, eventually, ping},
     net::{Connection, Server, exchange_udp, resets, snmp, udp},
-    node::Node,
+    node::{Node, node},
     stack::OBJECT,
 };
 
@@ -109,14 +109,24 @@ fn pin_old_tables(pins: &Path) {
     let table = RawMap::open(&pin(pins, 2, map::FLOWS)).unwrap();
     assert_eq!(table.sizes(), (44, 48));
     for number in 0..IDLE_FLOWS {
-        let (mut key, mut value) = ([0; 44], [0; 48]);
-        key[..2].copy_from_slice(&number.to_ne_bytes());
-        (key[PROTOCOL_AT], key[PROTOCOL_AT + 1]) = (IDLE, FLOW_MESH);
-        value[..2].copy_from_slice(&number.to_ne_bytes());
-        value[32..40].copy_from_slice(&monotonic_ns().to_ne_bytes());
-        value[44..46].copy_from_slice(&FLOW_STATE_ALONE.to_ne_bytes());
-        table.put(&key, &value).unwrap();
+        add_idle_flow(&table, number, FLOW_STATE_ALONE);
     }
+}
+
+/// Returns the entry's key.
+fn add_idle_flow(table: &RawMap, number: u16, state: u16) -> [u8; 44] {
+    let mut key = [0; 44];
+    key[..2].copy_from_slice(&number.to_ne_bytes());
+    key[PROTOCOL_AT] = IDLE;
+    key[PROTOCOL_AT + 1] = FLOW_MESH;
+
+    let mut value = vec![0; table.sizes().1];
+    value[..2].copy_from_slice(&number.to_ne_bytes());
+    value[32..40].copy_from_slice(&monotonic_ns().to_ne_bytes());
+    value[44..46].copy_from_slice(&state.to_ne_bytes());
+
+    table.put(&key, &value).unwrap();
+    key
 }
 
 fn idle_flows(pin: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
@@ -270,6 +280,28 @@ fn flows_survive_a_migration_and_restarts_during_it() {
 }
 
 #[test]
+fn copies_of_ended_flows_evict_no_new_one() {
+    Node::new("evict").inside(async |net| {
+        fs::create_dir_all(net.pins.join("v2/maps")).unwrap();
+        pin_old_tables(&net.pins);
+        let old = RawMap::open(&pin(&net.pins, 2, map::FLOWS_NEW)).unwrap();
+        for number in IDLE_FLOWS..IDLE_FLOWS + 4000 {
+            add_idle_flow(&old, number, FLOW_STATE_RESET);
+        }
+
+        let mut engine = net.engine();
+        engine.set_records(net.records());
+        let new = net.map(map::FLOWS_NEW);
+        let half_open = add_idle_flow(&new, u16::MAX, FLOW_STATE_ALONE);
+        while engine.is_migrating() {
+            assert!(engine.round().await.is_converged());
+        }
+
+        assert!(new.get(&half_open).unwrap().is_some());
+    });
+}
+
+#[test]
 fn a_changed_capacity_applies_at_a_restart() {
     let mut cluster = Cluster::new("resize", &[Mode::default(); 2]);
     let backends = [("a", 1, 1), ("b", 2, 2)];
@@ -284,7 +316,15 @@ fn a_changed_capacity_applies_at_a_restart() {
     let mut flows = OpenFlows::default();
     for capacity in [16_384, 2048] {
         flows.check_and_add(&calls);
+        let pins = cluster.pin_dir(1);
+        let handed_over = || {
+            let table = FlowTable::open(&pins).unwrap();
+            table.hand_over(&[vtep(1).into()].into(), node(1)).unwrap().len()
+        };
+        let before = handed_over();
         cluster.resize(1, capacity);
+        assert_eq!(handed_over(), before, "a failover finds the flows that are not copied yet");
+
         for rounds in 0.. {
             flows.check_and_add(&calls);
             if !cluster.engine(1).is_migrating() {
