@@ -1,4 +1,4 @@
-//! Reads and deletes entries of the kernel's connection tracking, over nfnetlink.
+//! Reads, deletes and adds entries of the kernel's connection tracking, over nfnetlink.
 //!
 //! The formats are in `include/uapi/linux/netfilter/nfnetlink_conntrack.h`.
 
@@ -14,12 +14,14 @@ use crate::{
     netlink::{self, Request, Socket, address_of, attrs, ignore_missing, octets, u16_at, u32_at},
 };
 
+const NEW: u16 = 1 << 8;
 const GET: u16 = 1 << 8 | 1;
 const DELETE: u16 = 1 << 8 | 2;
 
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
+const CTA_TIMEOUT: u16 = 7;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 const CTA_FILTER: u16 = 25;
@@ -43,6 +45,26 @@ pub(crate) struct Tuple {
     pub(crate) protocol: u8,
     pub(crate) source: SocketAddr,
     pub(crate) destination: SocketAddr,
+}
+
+impl Tuple {
+    fn reversed(&self) -> Self {
+        Self { protocol: self.protocol, source: self.destination, destination: self.source }
+    }
+
+    fn write(&self, request: Request) -> Request {
+        let Self { protocol, source, destination } = *self;
+        let [from, to] = if source.is_ipv4() { CTA_IP_V4 } else { CTA_IP_V6 };
+        let addresses =
+            |ip: Request| ip.attr(from, &octets(source.ip())).attr(to, &octets(destination.ip()));
+        let ports = |transport: Request| {
+            transport
+                .attr(CTA_PROTO_NUM, &[protocol])
+                .u16_be(CTA_PROTO_SRC_PORT, source.port())
+                .u16_be(CTA_PROTO_DST_PORT, destination.port())
+        };
+        request.nest(CTA_TUPLE_IP, &[], addresses).nest(CTA_TUPLE_PROTO, &[], ports)
+    }
 }
 
 /// A tracked connection.
@@ -115,19 +137,8 @@ impl Conntrack {
 
     /// Looks up the connection that a packet belongs to, in either direction.
     pub(crate) fn find(&mut self, packet: &Tuple) -> Result<Option<Connection>, OpError> {
-        let Tuple { protocol, source, destination } = *packet;
-        let [from, to] = if source.is_ipv4() { CTA_IP_V4 } else { CTA_IP_V6 };
-        let addresses =
-            |ip: Request| ip.attr(from, &octets(source.ip())).attr(to, &octets(destination.ip()));
-        let ports = |transport: Request| {
-            transport
-                .attr(CTA_PROTO_NUM, &[protocol])
-                .u16_be(CTA_PROTO_SRC_PORT, source.port())
-                .u16_be(CTA_PROTO_DST_PORT, destination.port())
-        };
-        let query = request(GET, source.ip()).nest(CTA_TUPLE_REPLY, &[], |tuple| {
-            tuple.nest(CTA_TUPLE_IP, &[], addresses).nest(CTA_TUPLE_PROTO, &[], ports)
-        });
+        let query = request(GET, packet.source.ip())
+            .nest(CTA_TUPLE_REPLY, &[], |tuple| packet.write(tuple));
 
         match self.0.get(query) {
             Ok(reply) => Ok(reply.and_then(|reply| Some(parse_entry(&reply.body)?.connection))),
@@ -147,6 +158,27 @@ impl Conntrack {
         }
 
         ignore_missing(self.0.change(deletion))
+    }
+
+    /// Replaces a masqueraded entry by one that its peer seems to have opened. For so many seconds
+    /// the kernel then chooses another source port, unless the sender's next packet was faster.
+    pub(crate) fn occupy(&mut self, entry: &Entry, seconds: u32) -> Result<(), OpError> {
+        let inbound = entry.connection.reply;
+        let flags = (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16;
+        let family = netlink::family(inbound.source.ip());
+        let mut creation = Request::new(NEW, flags, &[family, 0, 0, 0])
+            .nest(CTA_TUPLE_ORIG, &[], |tuple| inbound.write(tuple))
+            .nest(CTA_TUPLE_REPLY, &[], |tuple| inbound.reversed().write(tuple))
+            .u32_be(CTA_TIMEOUT, seconds);
+        if let Some(zone) = entry.zone {
+            creation = creation.attr(CTA_ZONE, &zone.to_ne_bytes());
+        }
+
+        self.delete(entry)?;
+        match self.0.change(creation) {
+            Err(error) if !error.is(libc::EEXIST) => Err(error.into()),
+            _ => Ok(()),
+        }
     }
 }
 

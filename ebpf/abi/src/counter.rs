@@ -92,6 +92,8 @@ counters! {
     PolicyAudited = 24, "policy_audited";
     /// Flows that got another source port, because they would have been equal to another flow.
     FlowPortChanged = 25, "flow_port_changed";
+    /// A task sent from a published port to a client of that port, whose flow has another backend.
+    PortCollision = 26, "port_collision";
     /// The packet is truncated or has an invalid header.
     DropMalformed = 32, "malformed";
     /// The source MAC does not belong to the sending endpoint.

@@ -6,7 +6,7 @@
 //! flow can move from one ingress node to another.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated as bpf, programs::TcContext};
-use mesh_ebpf_abi::{Config, Counter, FLOW_HOST, FLOW_MESH, FlowKey};
+use mesh_ebpf_abi::{Config, Counter, FLOW_HOST, FLOW_MESH, FLOW_STATE_ALONE, FlowKey};
 use mesh_ebpf_core::{
     flow,
     hash::Tuple,
@@ -18,8 +18,8 @@ use crate::{
     fib, flows,
     ip::{Family, Ip},
     local,
-    maps::{POLICY_NETNS, count, get},
-    packet::{PASS, Verdict, ifindex, read},
+    maps::{ENDPOINTS, POLICY_NETNS, PORTS, count, get},
+    packet::{PASS, Verdict, arrived_by, ifindex, read},
     published,
 };
 
@@ -53,13 +53,14 @@ pub fn leaves<A: Family, const AT: usize>(
     if group {
         flow::to_group(&mut key);
     }
-    note(&mut key, u32::from(group), u32::from(flags));
+    note(&mut key, u32::from(group), u32::from(flags), arrived_by(ctx));
 }
 
 /// Creates or updates the entry for a flow that the host opened. `flags` are the packet's TCP
-/// flags. `group` is nonzero for broadcast and multicast.
+/// flags. `group` is nonzero for broadcast and multicast. `link` is where a forwarded packet came
+/// from.
 #[inline(never)]
-fn note(key: &mut FlowKey, group: u32, flags: u32) {
+fn note(key: &mut FlowKey, group: u32, flags: u32, link: u32) {
     let (now, flags) = (flows::now(), flags as u8);
     if let Some(entry) = flows::find(key, now)
         && entry.advance(key, false, flags, now)
@@ -70,11 +71,22 @@ fn note(key: &mut FlowKey, group: u32, flags: u32) {
         return;
     }
     if group == 0 {
-        // The flow table may already have a routing mesh flow with the same tuple. Replace it if it
-        // is still half-open. Otherwise keep it, and do not record the host's flow.
+        // A client of the routing mesh may have the same tuple, and its flow comes first.
         key.kind = FLOW_MESH;
         if let Some(entry) = flows::find(key, now) {
-            if !entry.is_half_open(key) {
+            if key.protocol == PROTOCOL_UDP && get!(PORTS, &link).is_some() {
+                // A backend on another node would not learn that its flow has ended. It would go on
+                // sending through this node, and lose all replies.
+                let value = entry.value();
+                let stays = value.state & FLOW_STATE_ALONE != 0 || !entry.is_half_open(key);
+                if stays && get!(ENDPOINTS, &{ value.endpoint }).is_some() {
+                    // The daemon finds the two entries, and gives the task another source port.
+                    key.kind = FLOW_HOST;
+                    flows::note(key, now);
+                    count(Counter::PortCollision);
+                    return;
+                }
+            } else if !entry.is_half_open(key) {
                 return;
             }
             entry.forget(key);

@@ -15,7 +15,7 @@ use super::{containers::push, group, ipv6::start, restart::netns};
 use crate::cluster::{Cluster, SOON, eventually};
 
 group!("stale_flows": a_peer_follows_an_ingress_port, a_peer_follows_a_host_port,
-    a_peer_follows_a_container_that_ended_without_its_daemon,
+    two_replicas_talk_to_one_peer, a_peer_follows_a_container_that_ended_without_its_daemon,
     a_peer_of_an_ended_host_program_reaches_the_port, a_client_follows_a_port_to_another_service,
     a_restarted_container_reaches_its_nodes_port, a_restarted_container_reaches_a_vip,
     a_reused_address_inherits_no_connection, a_flow_from_a_firewall_reload_recovers,
@@ -149,6 +149,28 @@ fn a_peer_follows_an_ingress_port(c: &Cluster) -> Result<()> {
 
 fn a_peer_follows_a_host_port(c: &Cluster) -> Result<()> {
     check_peer_follows_a_task(c, 8302, "host")
+}
+
+/// While the node has no replica, the peer's flow to it goes to another node's, and stays there.
+fn two_replicas_talk_to_one_peer(c: &Cluster) -> Result<()> {
+    c.network("app")?;
+    c.service("--name gossip --network app -p 8310:8310/udp --replicas-max-per-node 1", IDLE)?;
+    let far = c.wait_running("gossip", 1)?.remove(0);
+    let empty_node = if far.node == NODE { "m1" } else { NODE };
+    let far_socket = bind(&netns(c, &far)?, 8310)?;
+    let peer = bind(&machine(c, "client"), 8310)?;
+    let entrances = port_of(c, empty_node, 8310)?;
+    converse(&peer, &entrances, &far_socket)?;
+
+    c.meshctl("m1", "service update --detach --replicas 2 gossip")?.ok()?;
+    let mut tasks = c.wait_running("gossip", 2)?;
+    tasks.retain(|task| task.id != far.id);
+    ensure!(tasks.len() == 1, "the first replica was replaced");
+
+    let outside = port_of(c, "client", 8310)?;
+    converse(&bind(&netns(c, &tasks[0])?, 8310)?, &outside, &peer)?;
+    converse(&far_socket, &outside, &peer)?;
+    converse(&peer, &entrances, &far_socket)
 }
 
 fn a_peer_follows_a_container_that_ended_without_its_daemon(c: &Cluster) -> Result<()> {

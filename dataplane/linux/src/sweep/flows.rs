@@ -22,11 +22,15 @@ use mesh_types::{
 use crate::{
     bpf::pin_path,
     bpf_sys::{Cursor, RawMap},
+    clock::monotonic_ns,
     codec,
-    conntrack::{Conntrack, Scope, Tuple},
+    conntrack::{Conntrack, Entry, Scope, Tuple},
     error::OpError,
     sockets,
 };
+
+/// How long the kernel keeps a task off a client's ports: as long as the client's flow may idle.
+const OCCUPIED_SECONDS: u32 = (flow::UDP_ESTABLISHED_NS / 1_000_000_000) as u32;
 
 /// Where the published UDP ports led at one moment.
 #[derive(Debug)]
@@ -152,6 +156,38 @@ impl FlowTables {
         Ok(host_flows)
     }
 
+    /// Gives another source port to each task whose replies a client's flow takes to its backend.
+    /// The kernel chose that port because it does not see the flows of published ports.
+    pub(super) fn separate_colliding(
+        &self,
+        conntrack: &mut Conntrack,
+        host_flows: &[Tuple],
+    ) -> Result<(), OpError> {
+        let mut colliding = BTreeSet::new();
+        for reply in host_flows {
+            if self.has_client(reply)? {
+                colliding.insert(*reply);
+            }
+        }
+
+        for entry in translations_of(conntrack, &colliding)? {
+            // If the task gets the same port again, the programs then report a new collision.
+            self.remove_host_flow(&entry.connection.reply)?;
+            conntrack.occupy(&entry, OCCUPIED_SECONDS)?;
+        }
+        Ok(())
+    }
+
+    fn has_client(&self, packet: &Tuple) -> io::Result<bool> {
+        let key = codec::flow_bytes(&key_of(FLOW_MESH, packet));
+        if self.established.get(&key)?.is_some() {
+            return Ok(true);
+        }
+
+        let new = self.new.get(&key)?.and_then(|value| codec::flow(&value));
+        Ok(new.is_some_and(|new| !flow::is_forgotten(monotonic_ns(), packet.protocol, &new.base)))
+    }
+
     /// Removes the host's flows whose replies neither a socket nor a translation would take. Their
     /// peers are clients of the published port from then on.
     pub(super) fn remove_unclaimed(
@@ -172,15 +208,8 @@ impl FlowTables {
         }
 
         // A look-up sees only the default zone, and the host's rules may choose another.
-        let families: BTreeSet<Family> =
-            unclaimed.iter().map(|reply| Family::of(reply.source.ip())).collect();
-        for family in families {
-            let translated = conntrack.list(Scope::All(family), |connection| {
-                connection.has_nat() && unclaimed.contains(&connection.reply)
-            })?;
-            for entry in translated {
-                unclaimed.remove(&entry.connection.reply);
-            }
+        for entry in translations_of(conntrack, &unclaimed)? {
+            unclaimed.remove(&entry.connection.reply);
         }
 
         for reply in &unclaimed {
@@ -195,6 +224,20 @@ impl FlowTables {
         self.new.delete(&key)?;
         self.established.delete(&key)
     }
+}
+
+/// Lists the translated connections that have these replies, in any zone.
+fn translations_of(
+    conntrack: &mut Conntrack,
+    replies: &BTreeSet<Tuple>,
+) -> Result<Vec<Entry>, OpError> {
+    let mut entries = Vec::new();
+    for family in BTreeSet::from_iter(replies.iter().map(|reply| Family::of(reply.source.ip()))) {
+        entries.extend(conntrack.list(Scope::All(family), |connection| {
+            connection.has_nat() && replies.contains(&connection.reply)
+        })?);
+    }
+    Ok(entries)
 }
 
 fn each_udp_flow(

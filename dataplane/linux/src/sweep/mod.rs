@@ -44,6 +44,7 @@ impl Sweep {
             conntrack.delete(entry)?;
         }
 
+        tables.separate_colliding(&mut conntrack, &host_flows)?;
         tables.remove_unclaimed(&mut conntrack, &host_flows)
     }
 }
