@@ -33,10 +33,9 @@ impl NftTables {
         Ok(Self { v4: Nft::open(table_of(Family::V4))?, v6: Nft::open(table_of(Family::V6))? })
     }
 
-    /// Whether any rule in the namespace has changed since our tables were last verified.
-    pub(crate) fn may_have_changed(&self) -> bool {
-        let Nft { socket, verified_at, .. } = &self.v4;
-        socket.try_clone().is_ok_and(|mut socket| generation(&mut socket) != *verified_at)
+    /// Whether a table that we have set is no longer as we left it.
+    pub(crate) fn is_damaged(&mut self) -> bool {
+        self.v4.is_damaged() || self.v6.is_damaged()
     }
 
     pub(crate) fn table(&mut self, family: Family) -> &mut Nft {
@@ -70,7 +69,13 @@ impl Nft {
 
     /// Returns a number that changes whenever any table in the namespace does.
     pub(crate) fn generation(&mut self) -> Option<u32> {
-        generation(&mut self.socket)
+        let reply = self.socket.get(Request::new(GETGEN, 0, &[0; 4])).ok()??;
+        let (_, id) = attrs(reply.body.get(4..)?).find(|(kind, _)| *kind == NFTA_GEN_ID)?;
+        Some(u32::from_be_bytes(id.try_into().ok()?))
+    }
+
+    fn is_damaged(&mut self) -> bool {
+        self.set.is_some() && !matches!(self.observe(), Ok(Some(body)) if !body.is_empty())
     }
 
     /// Returns the body that we last set, if the table is unchanged since. Returns an empty string
@@ -84,6 +89,7 @@ impl Nft {
         }
         self.verified_at = None;
         if self.is_absent() {
+            self.set = None;
             return Ok(None);
         }
         let Some(listing) = self.list()? else { return Ok(None) };
@@ -112,8 +118,10 @@ impl Nft {
 
     fn list(&self) -> Result<Option<String>, OpError> {
         let (family, name) = self.table;
-        // `-s` omits the counters' values, which keep changing.
-        let output = Command::new("nft").args(["-s", "list", "table", family, name]).output()?;
+        // `-s` omits the counters' values, which keep changing. `-a` adds the handles, which show
+        // that a firewall has removed the table and restored a copy, with a gap in between.
+        let output =
+            Command::new("nft").args(["-a", "-s", "list", "table", family, name]).output()?;
         if output.status.success() {
             return Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()));
         }
@@ -143,12 +151,6 @@ impl Nft {
         }
         Ok(())
     }
-}
-
-fn generation(socket: &mut Socket) -> Option<u32> {
-    let reply = socket.get(Request::new(GETGEN, 0, &[0; 4])).ok()??;
-    let (_, id) = attrs(reply.body.get(4..)?).find(|(kind, _)| *kind == NFTA_GEN_ID)?;
-    Some(u32::from_be_bytes(id.try_into().ok()?))
 }
 
 /// Feeds a script to `nft` in the calling thread's namespace.

@@ -69,7 +69,8 @@ impl Report {
 
 impl Engine {
     /// Creates a task's interfaces in its namespace. On return they are up, and have their BPF
-    /// programs and map entries. Repeating the call changes nothing.
+    /// programs and map entries. Repeating the call changes nothing. The task should start once
+    /// [`Engine::is_swept`].
     ///
     /// # Errors
     /// See [`AttachError`]. A failed call leaves nothing behind.

@@ -35,16 +35,15 @@ const INCREMENTAL_FROM: usize = 500;
 impl Engine {
     /// Whether a periodic reconciliation should run now.
     ///
-    /// One is due as soon as the kernel has sent a change notification, or nft's rules have
-    /// changed. BPF maps and pins are polled, with a pause of one second per 50 tasks. This keeps
-    /// an idle node's CPU use about the same for any number of tasks.
+    /// One is due as soon as the kernel has sent a change notification. BPF maps and pins are
+    /// polled, with a pause of one second per 50 tasks. This keeps an idle node's CPU use about the
+    /// same for any number of tasks.
     #[must_use]
     pub fn is_round_due(&self) -> bool {
         let tasks = self.leases.len() + self.records.nodes.len() / NODES_PER_TASK;
         let pause = Duration::from_secs((tasks / TASKS_PER_SECOND) as u64);
         self.task_cache.age() >= pause.min(PAUSE_MAX)
             || self.task_cache.has_notifications()
-            || self.nft.may_have_changed()
             || self.is_migrating()
             || self.audit.found_damage
             || self.policy.has_unused()
@@ -52,6 +51,12 @@ impl Engine {
                 inputs.layer2.added != self.added_addresses()
                     || inputs.last_resorts != self.due_last_resorts()
             })
+    }
+
+    /// Whether another program has changed our nft tables, which the next round repairs. They are
+    /// listed only if some rule of the host has changed.
+    pub fn is_nft_damaged(&mut self) -> bool {
+        self.nft.is_damaged()
     }
 
     pub(super) fn record_count(&self) -> usize {

@@ -1,14 +1,10 @@
 //! Decides when a [sweep](crate::sweep) runs, and what it looks for.
 
-use std::{
-    collections::BTreeSet,
-    mem, thread,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, mem};
 
 use ipnetwork::IpNetwork;
 use mesh_ebpf_abi::Counter;
-use mesh_types::net::Protocol;
+use mesh_types::{net::Protocol, task::InterfaceSpec};
 
 use super::Engine;
 use crate::{
@@ -21,15 +17,21 @@ use crate::{
 const PAUSE_FACTOR: u32 = 3;
 /// The same before a sweep whose only reason is that the host's flows are in use.
 const ROUTINE_PAUSE_FACTOR: u32 = 20;
-/// How long a reused address may hold up reconciliation.
-const REUSE_WAIT_MAX: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Engine {
     /// Why the entries of stale flows could not be removed, if the last attempt failed.
     #[must_use]
     pub fn sweep_error(&self) -> Option<&OpError> {
-        self.sweeper.error()
+        // After any failure, this lane checks everything.
+        self.sweeper.of_tables.error()
+    }
+
+    /// Whether the connections of earlier owners of these interfaces' addresses are removed. Until
+    /// then the new owner would get their packets, and lose its own connections with them.
+    pub fn is_swept(&mut self, interfaces: &[InterfaceSpec]) -> bool {
+        self.sweep();
+        let mut heirs = self.sweeper.heirs.iter();
+        !heirs.any(|(heir, _)| interfaces.iter().any(|spec| spec.endpoint == *heir))
     }
 
     /// Like [`Self::sweep`], but first looks for the reasons that no plan shows.
@@ -38,9 +40,13 @@ impl Engine {
         self.sweeper.owners_changed |= !self.sweeper.nodes.is_subset(&nodes);
         self.sweeper.nodes = nodes;
 
+        let collisions = self.bpf.counter(Counter::PortCollision);
+        self.sweeper.owners_changed |= collisions != self.sweeper.collisions;
+        self.sweeper.collisions = collisions;
+
         // Nothing reports that a socket has closed, or that the kernel has forgotten a translation.
         self.collect_sweep();
-        if self.sweeper.has_paused(ROUTINE_PAUSE_FACTOR) {
+        if self.sweeper.of_tables.has_paused(ROUTINE_PAUSE_FACTOR) {
             let host_answers = self.bpf.counter(Counter::HostAnswer);
             self.sweeper.owners_changed |= host_answers != self.sweeper.host_answers
                 && self.ports.iter().any(|port| port.protocol == Protocol::Udp);
@@ -50,59 +56,41 @@ impl Engine {
         self.sweep();
     }
 
-    /// Starts a sweep if one is due. It waits only for that of a reused address, which would later
-    /// remove the new owner's connections too.
+    /// Starts the sweeps that are due, and waits for none.
     pub(super) fn sweep(&mut self) {
-        if mem::take(&mut self.sweeper.is_reused) {
-            let deadline = Instant::now() + REUSE_WAIT_MAX;
-            if self.await_sweep_until(deadline) {
-                let ended = mem::take(&mut self.sweeper.ended);
-                let sweep = Sweep { ended, ranges: Vec::new(), owners: None };
-                self.sweeper.start(&self.node_netns, sweep);
-                self.await_sweep_until(deadline);
-            }
+        self.collect_sweep();
+
+        let lane = &mut self.sweeper.of_addresses;
+        if lane.has_paused(PAUSE_FACTOR) || lane.is_free() && !self.sweeper.heirs.is_empty() {
+            let ended = mem::take(&mut self.sweeper.ended);
+            lane.start(&self.node_netns, Sweep { ended, ranges: Vec::new(), owners: None });
         }
 
-        self.collect_sweep();
         let Some(desired) = &self.last else { return };
-        if !self.sweeper.has_paused(PAUSE_FACTOR) {
+        if !self.sweeper.of_tables.has_paused(PAUSE_FACTOR) {
             return;
         }
 
-        let ended = mem::take(&mut self.sweeper.ended);
-        let mut sweep = Sweep { ended, ranges: Vec::new(), owners: None };
+        let mut sweep = Sweep { ended: BTreeSet::new(), ranges: Vec::new(), owners: None };
         if mem::take(&mut self.sweeper.table_changed) {
             sweep.ranges = self.masqueraded_ranges();
         }
         if !self.is_migrating() && mem::take(&mut self.sweeper.owners_changed) {
             sweep.owners = Some(Owners::new(desired, self.live_nodes(), monotonic_ns()));
         }
-        self.sweeper.start(&self.node_netns, sweep);
+        self.sweeper.of_tables.start(&self.node_netns, sweep);
     }
 
     fn collect_sweep(&mut self) {
-        if !self.sweeper.is_busy() {
-            self.await_sweep();
-        }
-    }
-
-    /// Returns `false` if a sweep still runs at the deadline.
-    fn await_sweep_until(&mut self, deadline: Instant) -> bool {
-        while self.sweeper.is_busy() {
-            if Instant::now() >= deadline {
-                return false;
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
-
-        self.await_sweep();
-        true
-    }
-
-    pub(super) fn await_sweep(&mut self) {
-        for endpoint in self.sweeper.wait() {
+        for endpoint in self.sweeper.collect() {
             self.bpf.count_expired(endpoint);
         }
+    }
+
+    /// Waits for the running sweeps, before the maps are removed.
+    pub(super) fn await_sweep(&mut self) {
+        self.sweeper.of_addresses.wait();
+        self.sweeper.of_tables.wait();
     }
 
     fn live_nodes(&self) -> BTreeSet<u64> {

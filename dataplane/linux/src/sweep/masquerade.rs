@@ -49,19 +49,23 @@ pub(super) fn stale_in(
     conntrack: &mut Conntrack,
     ranges: &[IpNetwork],
 ) -> Result<Vec<Entry>, OpError> {
+    if ranges.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let routes = Routes::read()?;
     let mut entries = Vec::new();
     for family in BTreeSet::from_iter(ranges.iter().map(|range| Family::of(range.ip()))) {
         entries.extend(conntrack.list(Scope::All(family), |connection| {
             let source = connection.original.source.ip();
-            (can_linger(connection) || !connection.is_answered)
-                && ranges.iter().any(|range| range.contains(source))
+            ranges.iter().any(|range| range.contains(source)) && routes.is_stale(connection)
         })?);
     }
     if entries.is_empty() {
         return Ok(entries);
     }
 
-    // The routes are read last, so that they include each task that has started meanwhile.
+    // The routes are read again, to include each task that has started meanwhile.
     let routes = Routes::read()?;
     entries.retain(|entry| routes.is_stale(&entry.connection));
     Ok(entries)
@@ -107,7 +111,10 @@ impl Routes {
 /// Whether a route other than the default leads to the address.
 fn covers(routes: &BTreeSet<IpNetwork>, address: IpAddr) -> bool {
     let range = |prefix| IpNetwork::new(IpNetwork::new(address, prefix)?.network(), prefix);
-    (1..=128).map_while(|prefix| range(prefix).ok()).any(|range| routes.contains(&range))
+
+    // Most addresses are those of tasks, whose routes have the longest prefix.
+    let longest = IpNetwork::from(address).prefix();
+    (1..=longest).rev().filter_map(|prefix| range(prefix).ok()).any(|range| routes.contains(&range))
 }
 
 #[cfg(test)]

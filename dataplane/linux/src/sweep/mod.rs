@@ -4,6 +4,7 @@
 //! walks tables that may have millions of entries, so it runs on a thread of its own.
 
 mod flows;
+mod lane;
 mod masquerade;
 mod sweeper;
 

@@ -34,6 +34,7 @@ mod ports;
 mod random;
 mod stack;
 mod summed;
+mod sweeps;
 mod tos;
 mod trace;
 mod tun_link;

@@ -29,7 +29,7 @@ use mesh_types::{
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 pub(crate) use self::driver::{Loaded, load, start};
@@ -51,6 +51,9 @@ pub(crate) type GroupReports = BTreeMap<NodeNumber, (Groups, Instant)>;
 /// How long `swarm init` and `swarm join` wait for the first check of this machine for problems,
 /// such as blocking firewall rules.
 const FIRST_ADVICE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How often a task with a reused address asks whether that is swept.
+const SWEEP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The node number that the data plane uses while the node is in no cluster.
 pub(crate) const STANDALONE_NODE: NodeNumber = NodeNumber::MIN;
@@ -141,7 +144,8 @@ struct Attach {
     task: TaskId,
     netns: PathBuf,
     interfaces: Vec<InterfaceSpec>,
-    done: oneshot::Sender<Result<()>>,
+    /// Gets [`Engine::is_swept`] for the interfaces.
+    done: oneshot::Sender<Result<bool>>,
 }
 
 enum Request {
@@ -284,7 +288,17 @@ impl Handle {
         netns: PathBuf,
         interfaces: Vec<InterfaceSpec>,
     ) -> Result<()> {
-        self.ask(|done| Request::Attach(Attach { task, netns, interfaces, done })).await?
+        let specs = interfaces.clone();
+        let request = |done| Request::Attach(Attach { task, netns, interfaces, done });
+        let mut is_swept = self.ask(request).await??;
+
+        // The wait grows with the kernel's table, so it must not hold up the driver.
+        while !is_swept {
+            sleep(SWEEP_POLL_INTERVAL).await;
+            let specs = specs.clone();
+            is_swept = self.with_engine(move |engine| engine.is_swept(&specs)).await?;
+        }
+        Ok(())
     }
 
     /// Lists the interfaces that this or an earlier daemon gave a task in this namespace.

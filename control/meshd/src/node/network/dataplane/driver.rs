@@ -366,7 +366,8 @@ impl Driver {
                 _ = tick.tick() => {
                     busy = false;
                     self.check_maps();
-                    if was_busy || self.failed_rounds > 0 || self.engine.is_round_due() {
+                    let is_due = was_busy || self.failed_rounds > 0 || self.engine.is_round_due();
+                    if is_due || self.engine.is_nft_damaged() {
                         self.round(Cause::Timer).await;
                         self.observe_host();
                     }
@@ -472,7 +473,7 @@ impl Driver {
                 // No interface can be created now. The request still succeeds if an earlier daemon
                 // has already set up exactly these interfaces.
                 let holds = held.is_some_and(|held| held.path == netns && held.has(&interfaces));
-                let _ = done.send(if holds { Ok(()) } else { Err(anyhow!(RECORDS_LOST)) });
+                let _ = done.send(if holds { Ok(true) } else { Err(anyhow!(RECORDS_LOST)) });
             }
         }
         if batch.is_empty() {
@@ -488,8 +489,11 @@ impl Driver {
             .unzip();
         let plugged = self.engine.attach_all(&wanted).await;
         for ((task, done), plugged) in callers.into_iter().zip(plugged) {
-            let plugged = plugged.map(|lease| drop(self.leases.insert(task, lease)));
-            let _ = done.send(plugged.map_err(anyhow::Error::from));
+            if let Ok(lease) = &plugged {
+                self.leases.insert(task, lease.clone());
+            }
+            let is_swept = plugged.map(|lease| self.engine.is_swept(&lease.interfaces));
+            let _ = done.send(is_swept.map_err(anyhow::Error::from));
         }
         // Save the leases after replying, so that no caller waits for the disk. If the daemon
         // crashes before they are saved, the next daemon attaches the tasks again.

@@ -1,0 +1,87 @@
+//! Tests that sweeps of large tables and foreign nft rules do not hold up reconciliation.
+
+use std::{
+    mem::offset_of,
+    net::{Ipv4Addr, UdpSocket},
+    time::Instant,
+};
+
+use mesh_ebpf_abi::{FLOW_MESH, FLOW_VIP, Flow, FlowKey, map};
+use mesh_linux::Engine;
+use mesh_types::task::InterfaceSpec;
+
+use crate::{
+    host::{eventually, sh},
+    node::Node,
+};
+
+/// The entries in the kernel's table, and in ours.
+const ENTRIES: u32 = 100_000;
+
+/// The key of a UDP flow to a port that is not published.
+fn flow_key(kind: u8, number: u32) -> [u8; size_of::<FlowKey>()] {
+    let mut key = [0; size_of::<FlowKey>()];
+    key[..4].copy_from_slice(&number.to_ne_bytes());
+    key[offset_of!(FlowKey, protocol)] = libc::IPPROTO_UDP as u8;
+    key[offset_of!(FlowKey, kind)] = kind;
+    key
+}
+
+/// Prints how long each sweep takes.
+#[test]
+fn no_round_waits_for_a_sweep() {
+    Node::new("sweep").inside(async |net| {
+        let mut config = net.config();
+        config.maps.flows = 2 * ENTRIES;
+        let mut engine = Engine::open(config).unwrap();
+        let flows = net.map(map::FLOWS);
+        let stale = Vec::from_iter((0..100).map(|number| flow_key(FLOW_MESH, number)));
+        for key in (0..ENTRIES).map(|number| flow_key(FLOW_VIP, number)).chain(stale.clone()) {
+            flows.put(&key, &[0; size_of::<Flow>()]).unwrap();
+        }
+
+        engine.set_records(net.records());
+        let old = engine.attach(&net.task("old"), &[net.gw0(1)]).await.unwrap();
+        let started_at = Instant::now();
+        eventually("a sweep", || stale.iter().all(|key| flows.get(key).unwrap().is_none()));
+        println!("our table: {:?}", started_at.elapsed());
+
+        let socket = UdpSocket::bind("0.0.0.0:9").unwrap();
+        for number in 0..ENTRIES {
+            let to = Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + number);
+            socket.send_to(b"?", (to, 9)).unwrap();
+        }
+
+        // One round ends the old owner and plugs in the new one.
+        let heir = [InterfaceSpec { address: old.interfaces[0].address, ..net.gw0(2) }];
+        engine.restore(Vec::new());
+        engine.attach(&net.task("heir"), &heir).await.unwrap();
+        let started_at = Instant::now();
+        assert!(!engine.is_swept(&heir));
+        assert!(engine.is_swept(&[net.gw0(3)]));
+
+        eventually("a sweep", || engine.is_swept(&heir));
+        println!("the kernel's table: {:?}", started_at.elapsed());
+        assert!(engine.sweep_error().is_none());
+    });
+}
+
+#[test]
+fn only_a_change_of_our_nft_table_asks_for_a_round() {
+    Node::new("foreign-nft").inside(async |net| {
+        let mut engine = net.engine();
+        engine.set_records(net.records());
+        engine.attach(&net.task("a"), &[net.gw0(1)]).await.unwrap();
+
+        for (command, is_damaged) in [
+            ("nft add table inet own", false),
+            ("nft flush ruleset", true),
+            ("saved=$(nft list ruleset); nft flush ruleset; echo \"$saved\" | nft -f -", true),
+        ] {
+            sh(command);
+            assert_eq!(engine.is_nft_damaged(), is_damaged, "{command}");
+            assert!(engine.round().await.is_converged());
+            assert!(!engine.is_nft_damaged(), "{command}");
+        }
+    });
+}
