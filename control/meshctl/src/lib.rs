@@ -24,6 +24,7 @@ mod flags;
 mod flows;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
+mod help;
 mod host;
 mod image;
 mod import;
@@ -249,8 +250,20 @@ fn parse(argv: &[String]) -> Result<Cli, clap::Error> {
             let matches = with_valued_switches(Cli::command()).try_get_matches_from(argv);
             matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|_| err)
         }
+        Err(err) if shows_help(&err) => {
+            // Only a request for help pays for arranging it.
+            let arranged = help::arrange(Cli::command()).try_get_matches_from(argv);
+            Err(arranged.err().unwrap_or(err))
+        }
         parsed => parsed,
     }
+}
+
+fn shows_help(err: &clap::Error) -> bool {
+    matches!(
+        err.kind(),
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+    )
 }
 
 fn with_valued_switches(command: clap::Command) -> clap::Command {
@@ -289,7 +302,7 @@ fn run(cli: Cli, argv: &[String], version: &str) -> Result<ExitCode> {
             return complete::script(shell).map(|()| ExitCode::SUCCESS);
         }
         Command::Man(args) => {
-            return complete::man(&args, Cli::command()).map(|()| ExitCode::SUCCESS);
+            return complete::man(&args, help::arrange(Cli::command())).map(|()| ExitCode::SUCCESS);
         }
         other => other,
     };
