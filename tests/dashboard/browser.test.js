@@ -150,7 +150,25 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
     stream.write(line("refused") + line("opened").repeat(200));
     await see("#panel tr:nth-child(51):last-child", MARKUP);
     await see("#panel td", "refused");
+    await page.fill("#filter", "-opened");
+    await see("#panel tbody tr:only-child", "refused");
+    await press("Escape");
     await Promise.all([once(stream, "close"), press("Escape")]);
+  });
+
+  const visited = shop();
+  visited.addFlow("198.51.100.8", "shop_api", 8080, 4);
+  visited.addFlow("ops_backup", "shop_api", 8080, 1);
+  await scenario("arrows from outside a stack are apart, and a filter picks flows", visited, async () => {
+    await see(".edge.foreign", "ops_backup → shop_api");
+    const heads = await boxes('.edge:has-text("→ shop_api") path:last-child');
+    assert.equal(heads.length, 3);
+    assertApart(heads);
+
+    await page.locator("#filter").pressSequentially("5432 -denied");
+    await page.reload();
+    await see("#summary", "2 of 11 flows");
+    assert.equal(await page.locator(".edge").count(), 2);
   });
 
   const crowded = large();

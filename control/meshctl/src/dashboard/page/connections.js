@@ -4,6 +4,7 @@ import { html } from "./dom.js";
 import { watch } from "./feed.js";
 import { count, time } from "./format.js";
 import { TONES } from "./policy.js";
+import { passesFilter } from "./scope.js";
 import { badge, hint, loaded, notice, table } from "./widgets.js";
 
 /** @import { Connection, Connections, Service } from "./views.js" */
@@ -29,12 +30,14 @@ export function connections({ id }) {
     if (!shown || !isHeld) shown = latest;
     const { opened, failed, lost, uncounted, error } = shown;
     const all = [...failed, ...opened].sort((a, b) => Date.parse(b.time) - Date.parse(a.time));
+    const passed = all.filter((it) => passesFilter(it.from, it.to, it.client, it.server, it.outcome));
     return [
       error && notice("bad", error),
       ...Object.entries(uncounted).map(([node, why]) => hint(`${node} is not followed: ${why}`)),
       lost > 0 && hint(`${count(lost)} came faster than they were read, and are missing.`),
       hint(all.length ? "Point at the list to hold it still." : "Waiting for a new connection…"),
-      all.length > 0 && table(["Connection", "Outcome", "Seen"], all.map(row), 1),
+      passed.length < all.length && hint(`The filter hides ${all.length - passed.length} of the last ${all.length}.`),
+      passed.length > 0 && table(["Connection", "Outcome", "Seen"], passed.map(row), 1),
     ];
   });
 }

@@ -9,8 +9,8 @@ import { severity } from "./outcomes.js";
  * @typedef {{ id: string, name: string, members?: string[], service?: Service, rim?: "from" | "to" }} Vertex
  */
 /**
- * All flows from one vertex to another.
- * @typedef {{ id: string, from: string, to: string, rate: number, flows: Flow[] }} Edge
+ * All flows from one vertex to another. A `foreign` edge comes from outside its server's stack.
+ * @typedef {{ id: string, from: string, to: string, rate: number, flows: Flow[], foreign: boolean }} Edge
  */
 /** @typedef {{ vertices: Vertex[], edges: Edge[] }} Graph */
 
@@ -23,6 +23,7 @@ const inIdOrder = (a, b) => (a.id < b.id ? -1 : 1);
 /** @param {Service[]} services @param {Flow[]} flows @returns {Graph} */
 export function graphOf(services, flows) {
   const ids = new Set(services.map((service) => service.id));
+  const stacks = new Map(services.map(({ id, stack }) => [id, stack]));
   const [clients, servers] = [rimOf(flows, "from", ids), rimOf(flows, "to", ids)];
   /** @type {Map<string, Edge>} */
   const edges = new Map();
@@ -30,7 +31,8 @@ export function graphOf(services, flows) {
     const from = clients.get(flow)?.id ?? flow.from.id;
     const to = servers.get(flow)?.id ?? flow.to.id;
     const id = `${from}>${to}`;
-    const edge = edges.get(id) ?? { id, from, to, rate: 0, flows: [] };
+    const foreign = stacks.has(to) && stacks.get(from) !== stacks.get(to);
+    const edge = edges.get(id) ?? { id, from, to, rate: 0, flows: [], foreign };
     edge.rate += flow.rate;
     edge.flows.push(flow);
     edges.set(id, edge);

@@ -37,10 +37,10 @@ function readPlace() {
 function render() {
   const feed = watch("cluster");
   const content = pageContent(feed);
+  byId("map").hidden = Boolean(content);
   const side = feed.data && place.selected && panel(feed.data, place);
   renderHeader(feed);
   offerStacks(FILTERED.includes(place.page) ? feed.data : undefined);
-  byId("map").hidden = Boolean(content);
   byId("page").hidden = !content;
   byId("panel").hidden = !side;
   update(byId("page"), content);
@@ -118,6 +118,7 @@ function openMatch() {
 function keysFor({ target }) {
   if (target === search) return { Escape: endSearch, Enter: openMatch };
   if (target === byId("stack")) return { Escape: () => byId("stack").blur() };
+  if (target === byId("filter")) return { Escape: () => byId("filter").blur() };
   const everywhere = {
     ...Object.fromEntries(PAGES.map((page, at) => [at + 1, () => (location.hash = page)])),
     "/": () => search.focus(),

@@ -1,4 +1,4 @@
-// Draws the map, and highlights the vertex that is pointed at, focused or selected.
+// Draws the map, and highlights the vertex or edge that is pointed at, focused or selected.
 
 import { reveal, setBounds } from "./camera.js";
 import { byId, focusKey, html, svg, update } from "./dom.js";
@@ -8,8 +8,8 @@ import { placeLabels } from "./labels.js";
 import { layOut } from "./layout.js";
 import { outcomesOf, severity, tally, worst } from "./outcomes.js";
 import { firstForbidden } from "./policy.js";
-import { route } from "./routes.js";
-import { flowsInScope, isShown, servicesInScope } from "./scope.js";
+import { lanes, route } from "./routes.js";
+import { flowsInScope, isShown, passesFilter, servicesInScope } from "./scope.js";
 import { health, matches } from "./services.js";
 import { hint, notice } from "./widgets.js";
 
@@ -34,16 +34,20 @@ let drawn = { cards: new Map(), edges: [], selected: "" };
 /** @param {Cluster} cluster @param {Feed<Flows>} flows @param {string} selected @param {string} query */
 export function drawMap(cluster, flows, selected, query) {
   const inScope = flowsInScope(flows.data?.flows ?? [], cluster);
-  const shown = inScope.filter(isShown);
+  const unfiltered = inScope.filter(isShown);
+  const shown = unfiltered.filter((flow) => passesFilter(flow.from.name, flow.to.name, flow.port, ...outcomesOf(flow)));
   const { vertices, edges } = graphOf(servicesInScope(cluster), shown);
   const { cards, frames, bounds } = layOut({ vertices, edges });
   /** @param {string} id */
   const boxOf = (id) => /** @type {Box} */ (cards.get(id));
   const obstacles = [...cards.values()].sort((a, b) => a.x - b.x);
+  const laneOf = new Map([...Map.groupBy(edges, (edge) => edge.to)].flatMap(([to, arriving]) =>
+    lanes(boxOf(to), arriving.map(({ id, from, foreign, flows }) =>
+      ({ id, from: boxOf(from), apart: foreign || severity(flows) > 0 })))));
   const routed = edges.toSorted((a, b) => severity(a.flows) - severity(b.flows)).map((edge) => {
     const [from, to] = [boxOf(edge.from), boxOf(edge.to)];
     const long = Math.hypot(from.x - to.x, from.y - to.y) > LONG_EDGE;
-    return { ...edge, ...route(from, to, obstacles, severity(edge.flows) > 0), long };
+    return { ...edge, ...route(from, to, obstacles, laneOf.get(edge.id) ?? 0), long };
   });
   const titles = [...frames].map(([name, { x, y }]) =>
     ({ x: x + 22, y: y + 16, width: 8 * (name || "No stack").length, height: 18 }));
@@ -58,7 +62,7 @@ export function drawMap(cluster, flows, selected, query) {
     })),
     svg("g", {}, placeLabels(routed.toReversed(), [...obstacles, ...titles]).map(label)));
   scene.classList.toggle("dense", edges.length > SPARSE_EDGES_MAX);
-  update(byId("summary"), summary(cluster, flows, shown));
+  update(byId("summary"), summary(cluster, flows, shown, unfiltered.length));
   const removed = inScope.filter((flow) => flow.removed).length;
   update(byId("removed-text"), removed > 0 && `Show ${plural(removed, "flow")} of removed peers`);
   setBounds(bounds);
@@ -67,13 +71,14 @@ export function drawMap(cluster, flows, selected, query) {
   highlight();
 }
 
-/** @param {Cluster} cluster @param {Feed<Flows>} flows @param {Flow[]} shown */
-function summary(cluster, { data, failure }, shown) {
+/** @param {Cluster} cluster @param {Feed<Flows>} flows @param {Flow[]} shown @param {number} unfiltered */
+function summary(cluster, { data, failure }, shown, unfiltered) {
   const title = html("strong", {}, plural(servicesInScope(cluster).length, "service"));
   if (failure || !data) return [title, notice("warn", `Connections are not up to date: ${failure?.message}`)];
   const total = shown.reduce((sum, flow) => sum + flow.rate, 0);
-  const text = shown.length
-    ? `${plural(shown.length, "flow")} in the last ${data.minutes} minutes`
+  const part = shown.length < unfiltered ? `${shown.length} of ` : "";
+  const text = unfiltered
+    ? `${part}${plural(unfiltered, "flow")} in the last ${data.minutes} minutes`
       + ` · ${count(total)} new connections/s`
     : `No connection was counted in the last ${data.minutes} minutes`;
   const notes = firstOf(data.notes, NOTES_MAX).map((note) => hint(capital(note)));
@@ -109,13 +114,16 @@ function card({ id, name, members, service }, { x, y, width, height }, cluster) 
 }
 
 /** @param {Edge & Route & { long: boolean }} edge */
-function arrow({ id, line, head, long, flows, rate: perSecond }) {
+function arrow({ id, line, head, long, foreign, flows, rate: perSecond }) {
   const width = Math.min(6, 1.2 + 1.5 * Math.log10(1 + perSecond)).toFixed(1);
   const ports = flows.toSorted((a, b) => severity([b]) - severity([a])).map((flow) =>
     [`${flow.port}: ${rate(flow.rate)}`, ...outcomesOf(flow).map((outcome) => tally([flow], outcome))].join(", "));
   const outcome = worst(flows);
-  return svg("g", { "data-key": id, class: `edge ${outcome ? `marked ${outcome}` : long ? "long" : ""}` },
-    svg("title", {}, firstOf(ports, PORTS_MAX).join("\n")),
+  const look = outcome ? ["marked", outcome] : [long && "long", foreign && "foreign"];
+  const ends = new Set(flows.map(({ from, to }) => `${from.name} → ${to.name}`));
+  return svg("g", { "data-key": id, class: ["edge", ...look].filter(Boolean).join(" ") },
+    svg("title", {}, [...firstOf([...ends], PORTS_MAX), ...firstOf(ports, PORTS_MAX)].join("\n")),
+    svg("path", { class: "reach", d: line }),
     svg("path", { class: "line", d: line, "stroke-width": width }),
     svg("path", { d: head }));
 }
@@ -132,10 +140,11 @@ function label({ edge, text, box }) {
 const vertexAt = (selector) => scene.querySelector(`.vertex${selector}`)?.getAttribute("data-key");
 
 function highlight() {
-  const id = vertexAt(":hover") ?? vertexAt(":focus-visible") ?? drawn.selected;
-  const own = drawn.edges.filter(({ from, to }) => from === id || to === id);
+  const pointed = scene.querySelector(":is(.vertex, .edge):hover")?.getAttribute("data-key");
+  const id = pointed ?? vertexAt(":focus-visible") ?? drawn.selected;
+  const own = drawn.edges.filter((edge) => [edge.id, edge.from, edge.to].includes(id));
   const lit = new Set([id, ...own.flatMap((edge) => [edge.id, edge.from, edge.to])]);
-  scene.classList.toggle("highlighting", drawn.cards.has(id));
+  scene.classList.toggle("highlighting", drawn.cards.has(id) || own.length > 0);
   for (const element of scene.querySelectorAll("[data-key]")) {
     element.classList.toggle("lit", lit.has(element.getAttribute("data-key") ?? ""));
   }

@@ -13,23 +13,41 @@ const HEAD = 8;
 const CLEARANCE = 13;
 /** Edges that do not lead to the right are offset by this much, so that they hide no opposite edge. */
 const OFFSET = 13;
+/** The part of their distance that edges with lanes keep in the gap between two cards. */
+const LANE_SHARE = 0.45;
 /** How far along a curve its spots are. */
 const SPOTS = [0.5, 0.42, 0.58, 0.34, 0.66, 0.26, 0.74, 0.18, 0.82];
 
 /**
+ * Spreads the arrowheads on one card's left side, in the order of their sources, so that no two cross.
+ * @param {Box} to
+ * @param {{ id: string, from: Box, apart: boolean }[]} edges Those that are not `apart` share a lane.
+ * @returns {[string, number][]}
+ */
+export function lanes(to, edges) {
+  const fromLeft = edges.filter(({ from }) => from.x + from.width + HEAD < to.x);
+  const ordered = fromLeft.toSorted((a, b) => left(a.from, 0).y - left(b.from, 0).y);
+  const groups = [...Map.groupBy(ordered, ({ id, apart }) => apart && id).values()];
+
+  const gap = Math.min(OFFSET, to.height / groups.length);
+  const first = -gap * (groups.length - 1) / 2;
+  return groups.flatMap((group, at) => group.map(({ id }) => /** @type {[string, number]} */ ([id, first + at * gap])));
+}
+
+/**
  * @param {Box} from @param {Box} to
  * @param {Box[]} cards Ordered from left to right.
- * @param {boolean} apart Whether the edge must not share its arrowhead with ordinary edges.
+ * @param {number} lane The distance of its arrowhead from the card's middle: see {@link lanes}.
  * @returns {Route}
  */
-export function route(from, to, cards, apart) {
+export function route(from, to, cards, lane) {
   if (from.x + from.width + HEAD < to.x) {
-    const tip = left(to, apart ? Math.sign(left(from, 0).y - left(to, 0).y) * OFFSET : 0);
-    return { ...across(right(from, 0), { ...tip, x: tip.x - HEAD }, cards), head: head(tip, 1) };
+    const tip = left(to, lane);
+    return { ...across(right(from, 0), { ...tip, x: tip.x - HEAD }, cards, lane), head: head(tip, 1) };
   }
   const tip = right(to, OFFSET);
   const end = { ...tip, x: tip.x + HEAD };
-  if (end.x < from.x) return { ...across(end, left(from, OFFSET), cards), head: head(tip, -1) };
+  if (end.x < from.x) return { ...across(end, left(from, OFFSET), cards, 0), head: head(tip, -1) };
   const start = right(from, -OFFSET);
   const x = Math.max(start.x, tip.x) + 44;
   return {
@@ -50,9 +68,9 @@ const head = (tip, direction) => `M${tip.x} ${tip.y}l${-direction * (HEAD + 1)} 
 /**
  * Routes an edge from left to right. The edge passes each column of cards horizontally, through a gap,
  * and bends only between columns.
- * @param {Point} start @param {Point} end @param {Box[]} cards
+ * @param {Point} start @param {Point} end @param {Box[]} cards @param {number} lane
  */
-function across(start, end, cards) {
+function across(start, end, cards, lane) {
   const [top, bottom] = [Math.min(start.y, end.y) - CLEARANCE, Math.max(start.y, end.y) + CLEARANCE];
   const between = cards.filter((card) => card.x > start.x && card.x + card.width < end.x);
   let [at, line] = [start, `M${start.x} ${start.y}`];
@@ -61,7 +79,7 @@ function across(start, end, cards) {
     if (x <= at.x || column.every((card) => card.y > bottom || card.y + card.height < top)) continue;
     // Staying level for as long as possible gives one bend instead of a staircase.
     const obstacle = column.find((card) => at.y > card.y - CLEARANCE && at.y < card.y + card.height + CLEARANCE);
-    const y = obstacle ? passingY(obstacle, end.y) : at.y;
+    const y = obstacle ? passingY(obstacle, end.y) + lane * LANE_SHARE : at.y;
     const { width } = column[0];
     line += `${bend(at, { x, y })}h${width}`;
     bent.push(...spotsOn(at, { x, y }));

@@ -1,5 +1,5 @@
-// The part of the cluster that is shown: all stacks or one, with or without removed peers. The
-// choice is in the address, so it survives a reload.
+// The part of the cluster that is shown: all stacks or one, with or without removed peers, and the
+// connections that pass a filter. The choice is in the address, so it survives a reload.
 
 import { byId, html, update } from "./dom.js";
 
@@ -9,6 +9,8 @@ const chosen = new URLSearchParams(location.search);
 const stacks = /** @type {HTMLSelectElement} */ (byId("stack"));
 const removed = /** @type {HTMLInputElement} */ (byId("removed"));
 removed.checked = chosen.has("removed");
+const filter = /** @type {HTMLInputElement} */ (byId("filter"));
+filter.value = chosen.get("filter") ?? "";
 
 /** @param {() => void} render */
 export function onScopeChange(render) {
@@ -21,6 +23,7 @@ export function onScopeChange(render) {
   };
   stacks.addEventListener("change", () => choose("stack", stacks.value));
   removed.addEventListener("change", () => choose("removed", removed.checked ? "1" : ""));
+  filter.addEventListener("input", () => choose("filter", filter.value));
 }
 
 /** The chosen stack stays on offer after its removal, as it may return. @param {Cluster} [from] */
@@ -46,3 +49,13 @@ export function flowsInScope(flows, cluster) {
 
 /** @param {Flow} flow */
 export const isShown = (flow) => removed.checked || !flow.removed;
+
+/** Each word of the filter must occur in the facts, or with a leading `-` must not. @param {string[]} facts */
+export function passesFilter(...facts) {
+  // A filter that the user cannot see must hide nothing.
+  if (byId("map").hidden) return true;
+
+  const text = facts.join(" ").toLowerCase();
+  const words = filter.value.toLowerCase().split(/\s+/).filter((word) => word !== "-");
+  return words.every((word) => (word.startsWith("-") ? !text.includes(word.slice(1)) : text.includes(word)));
+}
