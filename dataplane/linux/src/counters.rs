@@ -173,6 +173,8 @@ fn protocols(sample: &mut Sample, mib: &Mib) {
     let passed = mib.sum(
         "IpInDelivers Ip6InDelivers IpForwDatagrams Ip6OutForwDatagrams IpReasmReqds Ip6ReasmReqds",
     );
+    // IPv6 counts the groups that only other tasks have joined as received, and as multicast.
+    let passed = passed + mib.sum("Ip6InMcastPkts");
     sample.set(Counter::SentBytes, mib.sum("IpExtOutOctets Ip6OutOctets"), 0);
     sample.set(Counter::Received, received, 0);
     sample.set(Counter::Undelivered, received.saturating_sub(passed), received);
@@ -198,7 +200,7 @@ fn additions(sample: &mut Sample) {
     sample.set(Counter::HidingRoutes, hiding.count() as u64, 0);
 
     // On an overlay with multicast, a task also gets the groups of its node's other tasks. The
-    // kernel does not count those packets apart from the ones that a firewall drops.
+    // kernel does not count those of IPv4 apart from the packets that a firewall drops.
     if ours.iter().any(|route| route.destination.is_multicast()) {
         sample.set(Counter::Undelivered, 0, 0);
     }
@@ -254,6 +256,20 @@ mod tests {
         };
         let is_blamed = |now: Sample| now.since(&sample(900, 0)).iter().any(|it| it.is_symptom());
         assert!(is_blamed(sample(900, 50)) && !is_blamed(sample(950, 50)));
+    }
+
+    #[test]
+    fn ipv6_multicast_is_no_symptom() {
+        let sample = |received: u64, multicast: u64| {
+            let list = format!("Ip6InReceives\t{received}\nIp6InMcastPkts\t{multicast}");
+            let mut sample = Sample::default();
+            protocols(&mut sample, &Mib::parse("", &list));
+            sample
+        };
+        let is_blamed = |now: Sample| now.since(&sample(0, 0)).iter().any(|row| row.is_symptom());
+
+        assert!(is_blamed(sample(100, 0)));
+        assert!(!is_blamed(sample(100, 100)));
     }
 
     #[test]
