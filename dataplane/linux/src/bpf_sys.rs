@@ -305,6 +305,23 @@ pub(crate) fn name_of(program: u32) -> io::Result<String> {
     Ok(info[64..].iter().take_while(|byte| **byte != 0).map(|byte| char::from(*byte)).collect())
 }
 
+/// Returns a program's instructions as the verifier left them, or zeros if the kernel hides them.
+pub(crate) fn code_of(program: u32) -> io::Result<Vec<u64>> {
+    let program = program_by_id(program)?;
+    let read = |code: &mut [u64]| -> io::Result<usize> {
+        // `struct bpf_prog_info`: xlated_prog_len at 20, xlated_prog_insns at 32.
+        let mut info = [0, 0, (size_of_val(code) as u64) << 32, 0, code.as_mut_ptr() as u64];
+        let attr = Attr::new().fd(0, program.as_fd()).u32(4, size_of_val(&info) as u32);
+        // SAFETY: `info` and `code` have the stated lengths and outlive the call.
+        unsafe { attr.u64(8, info.as_mut_ptr() as u64).call(BPF_OBJ_GET_INFO_BY_FD)? };
+        Ok((info[2] >> 32) as usize / size_of::<u64>())
+    };
+
+    let mut code = vec![0; read(&mut [])?];
+    read(&mut code)?;
+    Ok(code)
+}
+
 /// Lists the ids of the maps that a program uses.
 pub(crate) fn maps_of(program: u32) -> io::Result<Vec<u32>> {
     let program = program_by_id(program)?;

@@ -161,6 +161,8 @@ pub struct Engine {
     withdrawn_encrypted: BTreeSet<NodeNumber>,
     ejector: Ejector,
     last_resorts: LastResorts,
+    /// For the id of each foreign program ahead of ours, whether it hands every packet on.
+    passive_programs: BTreeMap<u32, bool>,
     encrypted_link: Option<EncryptedLink>,
     /// Whether the ESP keys in the BPF maps have been erased. It is reset whenever the packet
     /// process's TAP is in use, because that process may write new keys.
@@ -332,6 +334,7 @@ impl Engine {
             withdrawn: BTreeSet::new(),
             ejector: Ejector::default(),
             last_resorts: LastResorts::default(),
+            passive_programs: BTreeMap::new(),
             withdrawn_encrypted: BTreeSet::new(),
             encrypted_link: None,
             keys_erased: false,

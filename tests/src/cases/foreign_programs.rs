@@ -22,8 +22,13 @@ const BPF_PROG_TYPE_SCHED_CLS: u64 = 3;
 const BPF_TCX_INGRESS: u64 = 46;
 const BPF_TCX_EGRESS: u64 = 47;
 const BPF_F_BEFORE: u64 = 8;
+
+/// A program's name and its instructions.
+type Program = ([u8; 8], &'static [u64]);
 /// `r0 = TCX_PASS; exit`, which hides each packet from the later programs.
-static CODE: [u64; 2] = [0xb7, 0x95];
+const STRANGER: Program = (*b"stranger", &[0xb7, 0x95]);
+/// `bpf_ktime_get_ns(); r0 = TCX_NEXT; exit`
+const OBSERVER: Program = (*b"observer", &[0x5_0000_0085, 0xffff_ffff_0000_00b7, 0x95]);
 
 #[expect(unsafe_code, reason = "no tool of Debian 12 attaches a tcx program")]
 fn bpf(command: libc::c_int, attr: &mut [u64]) -> io::Result<OwnedFd> {
@@ -38,13 +43,13 @@ fn bpf(command: libc::c_int, attr: &mut [u64]) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
 }
 
-/// Puts the program `stranger` first on a link, until the result is dropped. Returns `None` on a
+/// Puts a program first on a link, until the result is dropped. Returns `None` on a
 /// kernel without tcx.
-fn attach_first(link: &str, side: u64) -> Result<Option<OwnedFd>> {
-    let kind = BPF_PROG_TYPE_SCHED_CLS | (CODE.len() as u64) << 32;
+fn attach_first((name, code): Program, link: &str, side: u64) -> Result<Option<OwnedFd>> {
+    let kind = BPF_PROG_TYPE_SCHED_CLS | (code.len() as u64) << 32;
     let licence = c"GPL".as_ptr() as u64;
-    let name = u64::from_le_bytes(*b"stranger");
-    let program = bpf(BPF_PROG_LOAD, &mut [kind, CODE.as_ptr() as u64, licence, 0, 0, 0, name, 0])?;
+    let name = u64::from_le_bytes(name);
+    let program = bpf(BPF_PROG_LOAD, &mut [kind, code.as_ptr() as u64, licence, 0, 0, 0, name, 0])?;
 
     let target = program.as_raw_fd() as u64 | u64::from(if_nametoindex(link)?) << 32;
     match bpf(BPF_LINK_CREATE, &mut [target, side | BPF_F_BEFORE << 32]) {
@@ -59,8 +64,11 @@ fn a_tcx_program_ahead_is_named_in_time(c: &Cluster) -> Result<()> {
     let mut names = links.lines().filter_map(|row| row.split('@').next());
     let of_task = names.find(|name| name.starts_with("mv")).context("no link of a task")?;
 
+    let _observer = c.lab.inside("w1", || attach_first(OBSERVER, of_task, BPF_TCX_INGRESS))?;
+
     let warning = || {
         let status = c.meshctl("m1", "status")?.stdout;
+        ensure!(!status.contains("\"observer\""), "{status}");
         anyhow::Ok(status.lines().find(|line| line.contains("\"stranger\"")).map(str::to_owned))
     };
     for (link, side, place) in [
@@ -68,7 +76,7 @@ fn a_tcx_program_ahead_is_named_in_time(c: &Cluster) -> Result<()> {
         ("lo", BPF_TCX_EGRESS, "on lo"),
         (of_task, BPF_TCX_INGRESS, "on the links of tasks"),
     ] {
-        let Some(attached) = c.lab.inside("w1", || attach_first(link, side))? else {
+        let Some(attached) = c.lab.inside("w1", || attach_first(STRANGER, link, side))? else {
             println!("    this kernel has no tcx");
             return Ok(());
         };

@@ -1,6 +1,8 @@
 //! Finds what else on the host handles the same packets as the programs, and does not get along
 //! with them: what they bypass, and what bypasses them.
 
+mod passive;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_dataplane::object::endpoint_of;
@@ -21,35 +23,55 @@ impl Engine {
     /// Lists the conflicts between the programs and the rest of this thread's network namespace.
     #[must_use]
     pub fn conflicts(&mut self) -> Vec<Missing> {
+        let mut found = self.link_conflicts();
+        found.extend(Self::ipsec_conflict());
+        found
+    }
+
+    /// The conflict with IPsec. This reads all policies, of which each peer may have some.
+    #[must_use]
+    pub fn ipsec_conflict() -> Option<Missing> {
+        let what = "this host has IPsec policies, but published ports and clear networks bypass \
+                    them, so their packets are sent and accepted unencrypted";
+        xfrm::has_foreign_policy().then(|| Missing {
+            what: what.to_owned(),
+            remedy: format!("end that VPN on an interface or on another machine; {MANUAL}"),
+        })
+    }
+
+    /// The conflicts on links, which are cheap to find.
+    #[must_use]
+    pub fn link_conflicts(&mut self) -> Vec<Missing> {
         let Ok(host) = self.host() else { return Vec::new() };
-        let Ok(underlay) = self.underlay() else { return Vec::new() };
-
         let mut found = self.programs_ahead(&host.links);
-        found.extend(uplink_in_vrf(&host.links, underlay.ifindex));
 
-        if xfrm::has_foreign_policy() {
-            let what = "this host has IPsec policies, but published ports and clear networks \
-                        bypass them, so their packets are sent and accepted unencrypted";
-            let remedy = format!("end that VPN on an interface or on another machine; {MANUAL}");
-            found.push(Missing { what: what.to_owned(), remedy });
+        if let Ok(underlay) = self.underlay() {
+            found.extend(uplink_in_vrf(&host.links, underlay.ifindex));
         }
         found
     }
 
-    /// Names each foreign tcx program that sees packets before ours do, with its links.
-    fn programs_ahead(&self, links: &[Link]) -> Vec<Missing> {
+    /// Names each foreign tcx program that may keep packets from ours, with its links.
+    fn programs_ahead(&mut self, links: &[Link]) -> Vec<Missing> {
         if !self.bpf.tcx {
             return Vec::new();
         }
+
+        let known = std::mem::take(&mut self.passive_programs);
+        let is_passive = |id: u32| match known.get(&id) {
+            Some(is_passive) => *is_passive,
+            None => bpf_sys::code_of(id).is_ok_and(|code| passive::is_passive(&code)),
+        };
 
         // A tool may load a copy of its program for each link, so copies are grouped by name.
         let mut places: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
         for link in links {
             let place = if is_task_link(link) { "the links of tasks (mv*)" } else { &link.name };
-            let mut programs = self.ahead(link, TCX_INGRESS);
-            programs.extend(self.ahead(link, TCX_EGRESS));
-
-            for id in programs {
+            let ahead = [TCX_INGRESS, TCX_EGRESS].map(|side| self.ahead(link, side));
+            for id in ahead.concat() {
+                if *self.passive_programs.entry(id).or_insert_with(|| is_passive(id)) {
+                    continue;
+                }
                 let Ok(name) = bpf_sys::name_of(id) else { continue };
                 places.entry(name).or_default().insert(place);
             }

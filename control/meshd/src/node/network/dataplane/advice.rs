@@ -87,8 +87,8 @@ impl Adviser {
         }
     }
 
-    /// Starts a background check of the host's firewall rules and listening sockets, if one is due.
-    /// The cheaper advice does not wait for that.
+    /// Starts a background check of the host's firewall rules, IPsec policies and listening
+    /// sockets, if one is due. The cheaper advice does not wait for that.
     pub(super) fn check(&mut self, engine: &mut Engine) {
         let why = engine.without_ipvs();
         if why != self.without_ipvs {
@@ -125,7 +125,8 @@ impl Adviser {
         // Some hosts have tens of thousands of firewall rules. Read them on a separate thread, so
         // that reconciliation continues meanwhile.
         let check = std::thread::Builder::new().name("firewalls".into()).spawn(move || {
-            let _ = done.send(obstacles(&ranges).into_iter().chain(scan_listeners()).collect());
+            let found = Engine::ipsec_conflict().into_iter().chain(obstacles(&ranges));
+            let _ = done.send(found.chain(scan_listeners()).collect());
         });
         self.running = check.is_ok().then_some(found);
     }
@@ -142,7 +143,7 @@ impl Adviser {
     pub(super) fn advise(&mut self, engine: &mut Engine, found: Vec<Missing>) {
         self.given = Some((found.clone(), Instant::now()));
 
-        let found = engine.conflicts().into_iter().chain(found);
+        let found = engine.link_conflicts().into_iter().chain(found);
         let found = found.map(|Missing { what: item, remedy }| format!("{item}: {remedy}"));
         let one_link = self.publish_on == PublishOn::Uplink && engine.could_publish_on_more();
         let unguarded = engine.unguarded().map(|why| format!("{UNGUARDED}: {why}"));
