@@ -354,5 +354,21 @@ fn a_new_listener_needs_no_daemon(c: &Cluster) -> Result<()> {
             eventually(&what, Duration::from_secs(5), || stream.deliver(1))
         })?;
     }
+
+    // Both daemons run and gossip, but the sender's hears of no new listener.
+    wait_until_spared()?;
+    let chain = "chain calls { type filter hook input priority 0; tcp dport 7946 drop; }";
+    c.on("w2", &["nft", &format!("table inet blocked {{ {chain}; }}")])?.ok()?;
+    let result = Stream::open(c, &sender, &listener, GROUPS[0]).and_then(|stream| {
+        eventually("a datagram while calls fail", Duration::from_secs(5), || stream.deliver(1))?;
+        eventually("the blocked port to be named", Duration::from_secs(10), || {
+            let status = c.meshctl("m1", "status")?.stdout;
+            ensure!(status.contains("multicast listeners to node w2"), "{status}");
+            Ok(())
+        })
+    });
+    c.on("w2", &["nft", "delete table inet blocked"])?.ok()?;
+    result?;
+
     wait_until_spared()
 }

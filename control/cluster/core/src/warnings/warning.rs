@@ -34,6 +34,7 @@ kinds! {
     PathSilent "path_silent" "A node gets no answer from another one's data path.";
     PathLoss "path_loss" "The path between two nodes keeps losing packets.";
     SourcePort "source_port" "A node avoids a source port that loses packets to another node.";
+    Multicast "multicast" "A node cannot tell another one of its multicast listeners.";
     NoRelay "no_relay" "No relay connects two outbound-only nodes.";
     ManagerUnreachable "manager_unreachable" "A node cannot connect to a manager.";
     NoSession "no_session" "A node has no session with a manager.";

@@ -196,6 +196,8 @@ pub(crate) struct Handle {
     pub(crate) entrances: watch::Receiver<Entrances>,
     /// Sends the multicast groups of other nodes to the data plane.
     pub(crate) groups: watch::Sender<GroupReports>,
+    /// The peers that the last report of this node's groups did not reach.
+    pub(crate) uninformed: watch::Sender<BTreeSet<NodeNumber>>,
     advice: watch::Receiver<Vec<String>>,
     ipvs: watch::Receiver<Option<String>>,
     failure: watch::Receiver<Option<String>>,

@@ -34,14 +34,17 @@ use crate::{
 const POLL: Duration = Duration::from_millis(250);
 /// Reading takes at most this share of the time, on a node with many tasks.
 const POLL_SHARE: u32 = 200;
-/// How often an unchanged report is repeated, for a peer that has restarted.
-const REPEAT: Duration = Duration::from_secs(30);
+/// An unchanged report is repeated after so long for each of the cluster's nodes, within these
+/// bounds. So a node makes about ten calls a second at most.
+const REPEAT_PER_NODE: Duration = Duration::from_millis(100);
+const REPEAT_MIN: Duration = Duration::from_millis(1500);
+const REPEAT_MAX: Duration = Duration::from_secs(30);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// A peer that has not answered is left alone for so long, so that it rarely delays the others.
 const RETRY: Duration = Duration::from_secs(3);
-/// How long a report holds while gossip hears its sender. It outlasts a few failed repetitions.
-const LIFETIME: Duration = Duration::from_secs(45);
-/// How long it holds otherwise. A restarted daemon may report before gossip has heard of it.
+/// How late a repetition may be while gossip hears its sender.
+const REPEAT_LATENESS: Duration = Duration::from_secs(2);
+/// How long a report holds otherwise. A restarted daemon may report before gossip has heard of it.
 const LIFETIME_ABSENT: Duration = Duration::from_secs(2);
 /// How late a poll may be before the programs take this daemon for stopped.
 const LATENESS_MAX: Duration = Duration::from_secs(2);
@@ -62,11 +65,21 @@ pub(crate) fn note(
     Ok(())
 }
 
+/// How often reports are repeated. Only their absence tells a peer that calls no longer reach it.
+fn repeat_interval(nodes: usize) -> Duration {
+    REPEAT_PER_NODE.saturating_mul(nodes as u32).clamp(REPEAT_MIN, REPEAT_MAX)
+}
+
 /// Forgets the reports that may lack a listener by now. Returns whether there were any.
-fn expire(reports: &mut GroupReports, now: Instant, is_alive: impl Fn(NodeNumber) -> bool) -> bool {
+fn expire(
+    reports: &mut GroupReports,
+    now: Instant,
+    repeat: Duration,
+    is_alive: impl Fn(NodeNumber) -> bool,
+) -> bool {
     let before = reports.len();
     reports.retain(|peer, (_, received)| {
-        let lifetime = if is_alive(*peer) { LIFETIME } else { LIFETIME_ABSENT };
+        let lifetime = if is_alive(*peer) { repeat + REPEAT_LATENESS } else { LIFETIME_ABSENT };
         now < *received + lifetime
     });
     reports.len() < before
@@ -80,9 +93,9 @@ struct Sent {
 }
 
 impl Sent {
-    fn suffices(&self, groups: &Groups) -> bool {
+    fn suffices(&self, groups: &Groups, repeat: Duration) -> bool {
         match &self.groups {
-            Some(sent) => sent == groups && self.at.elapsed() < REPEAT,
+            Some(sent) => sent == groups && self.at.elapsed() < repeat,
             None => self.at.elapsed() < RETRY,
         }
     }
@@ -102,6 +115,8 @@ pub(crate) async fn report(
     loop {
         let peers = peers(&records.borrow_and_update(), own);
         sent.retain(|number, _| peers.iter().any(|peer| peer.number == *number));
+        let failed = sent.iter().filter(|(_, last)| last.groups.is_none());
+        dataplane.uninformed.send_replace(failed.map(|(peer, _)| *peer).collect());
         if peers.is_empty() {
             match records.changed().await {
                 Ok(()) => continue,
@@ -109,8 +124,11 @@ pub(crate) async fn report(
             }
         }
 
+        let repeat = repeat_interval(records.borrow().nodes.len());
         let is_alive = |peer| members.borrow().contains_key(&peer);
-        dataplane.groups.send_if_modified(|reports| expire(reports, Instant::now(), is_alive));
+        dataplane
+            .groups
+            .send_if_modified(|reports| expire(reports, Instant::now(), repeat, is_alive));
 
         // A peer that returns has lost this node's report, or has let it expire.
         let alive_now = peers.iter().map(|peer| peer.number).filter(|peer| is_alive(*peer));
@@ -129,7 +147,7 @@ pub(crate) async fn report(
         let is_due = |peer: &&NodeRecord| {
             // A node that only the managers have lost still sends to this one.
             let is_up = !peer.lost || is_alive(peer.number);
-            is_up && !sent.get(&peer.number).is_some_and(|last| last.suffices(&groups))
+            is_up && !sent.get(&peer.number).is_some_and(|last| last.suffices(&groups, repeat))
         };
         let calls =
             Vec::from_iter(peers.iter().filter(is_due).map(|it| send(&client, it, &groups)));
@@ -159,11 +177,11 @@ mod tests {
         let received = Instant::now();
         let expires = |age: Duration, is_alive: bool| {
             let mut reports = GroupReports::from([(NodeNumber::MIN, (Groups::new(), received))]);
-            expire(&mut reports, received + age, |_| is_alive)
+            expire(&mut reports, received + age, repeat_interval(5), |_| is_alive)
         };
 
-        assert!(!expires(REPEAT + 2 * (CALL_TIMEOUT + RETRY), true));
-        assert!(expires(2 * REPEAT, true));
+        assert!(!expires(REPEAT_MIN + CALL_TIMEOUT + POLL, true));
+        assert!(expires(Duration::from_secs(4), true));
         assert!(!expires(POLL, false));
         assert!(expires(LIFETIME_ABSENT, false));
     }

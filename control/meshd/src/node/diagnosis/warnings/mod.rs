@@ -119,6 +119,7 @@ impl Checks {
             found.extend(paths::silent(sources, &records));
             found.extend(paths::lossy(sources, &records));
             found.extend(paths::lossy_ports(sources, &records));
+            found.extend(paths::uninformed(sources, &records));
             found.extend(machine.poll(sources, &records, poll).await);
             found.extend(tasks.poll(sources, &records, poll).await);
             found.extend(shims.poll(sources));

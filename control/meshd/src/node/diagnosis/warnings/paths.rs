@@ -111,6 +111,30 @@ pub(super) fn lossy_ports(sources: &Sources<'_>, records: &RecordSet) -> Vec<Fin
     sources.encryptor.lossy_ports().into_iter().filter_map(finding).take(PEERS_MAX).collect()
 }
 
+/// Returns a warning for each live peer that does not learn of this node's multicast listeners.
+pub(super) fn uninformed(sources: &Sources<'_>, records: &RecordSet) -> Vec<Finding> {
+    /// By then a second call has failed, and gossip would have missed a stopped daemon.
+    const POLLS: u64 = 8;
+
+    let peers = sources.dataplane.uninformed.borrow().clone();
+    if peers.is_empty() {
+        return Vec::new();
+    }
+
+    let finding = |number: &NodeNumber| {
+        let peer = records.nodes.get(number)?;
+        let text = format!(
+            "cannot report multicast listeners to node {} at {} (TCP), so it may serve new ones \
+             late, and then sends every group; let firewalls pass that port",
+            peer.name,
+            peer.gossip_address()
+        );
+        Some(Finding::new(Kind::Multicast, POLLS, "", &text).with_peer(peer.id))
+    };
+    let alive = (sources.alive)();
+    peers.intersection(&alive).filter_map(finding).take(PEERS_MAX).collect()
+}
+
 /// Whether a peer has endpoints on an unencrypted network of this node. If not, its VXLAN port may
 /// be closed on purpose.
 fn shares_clear(records: &RecordSet, peer: NodeNumber) -> bool {

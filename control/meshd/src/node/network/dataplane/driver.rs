@@ -214,6 +214,7 @@ pub(crate) async fn start(
         sites: sites_watched,
         entrances: entrances_watched,
         groups: groups_sent,
+        uninformed: watch::Sender::new(BTreeSet::new()),
         advice: advice_watched,
         ipvs: ipvs_watched,
         failure: failure_watched,
