@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeSet,
+    net::TcpStream,
     thread,
     time::{Duration, Instant},
 };
@@ -20,7 +21,8 @@ group!("availability": ready_in_time, scaling_fails_no_request, a_roll_out_fails
     a_drained_node_fails_no_request, one_replica_moves_without_a_gap,
     a_dead_daemon_fails_no_request, a_late_node_fails_no_request,
     a_crashed_worker_gets_no_requests, a_dead_daemon_keeps_its_tasks, a_minority_refuses_writes;
-    long: a_start_first_roll_out_fails_no_request, a_new_leader_writes_soon);
+    long: a_start_first_roll_out_fails_no_request, a_new_leader_writes_soon,
+    an_only_backend_serves_while_it_drains);
 
 const WEB: &str = "--publish 8080:80 --stop-grace-period 5s";
 /// The timeout for rolling out a few tasks, including their drain, on a busy machine.
@@ -93,6 +95,37 @@ fn a_start_first_roll_out_fails_no_request(c: &Cluster) -> Result<()> {
     c.web(&format!("--replicas 1 {WEB}"))?;
     let options = "--update-order start-first --update-parallelism 1";
     under_load(c, || roll(c, "m1", options))?.none_failed()
+}
+
+/// An open connection keeps the old task draining, and its successor waiting.
+fn an_only_backend_serves_while_it_drains(c: &Cluster) -> Result<()> {
+    let ports = "--publish published=8081,target=80,mode=host --publish 8007:7";
+    c.web(&format!("{WEB} {ports} --constraint node.hostname==w1 --drain-timeout 1h"))?;
+    c.shell()?;
+
+    let own = c.lab.node("w1")?.address;
+    let other = c.lab.node("w2")?.address;
+    let ask_on_every_path = || {
+        c.fetch("client", &format!("http://{own}:8081/"))?;
+        c.fetch("client", &format!("http://{own}:8080/"))?;
+        c.fetch("client", &format!("http://{other}:8080/"))?;
+        c.fetch_in_task("shell.1", "http://web/")?;
+        c.fetch_in_task("shell.1", "http://tasks.web/")
+    };
+    eventually("the first answers", SOON, ask_on_every_path)?;
+
+    let old = ids(c, "web")?;
+    let open = c.lab.inside("client", || Ok(TcpStream::connect((own, 8007))?))?;
+    c.meshctl("m1", "service update --detach --force --update-order stop-first web")?.ok()?;
+    eventually("the drain to begin", SOON, || {
+        let tasks = c.api("GET", "/tasks")?.to_string();
+        ensure!(tasks.contains("draining: 1 connection"), "{tasks}");
+        Ok(())
+    })?;
+    eventually("answers during the drain", Duration::from_secs(5), ask_on_every_path)?;
+
+    drop(open);
+    c.wait_replaced("web", 1, &old, ROLLOUT_TIMEOUT)
 }
 
 fn a_drained_node_fails_no_request(c: &Cluster) -> Result<()> {
