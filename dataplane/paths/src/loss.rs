@@ -8,9 +8,13 @@
 //! - A restart or a change of keys may cost a probe or two. So loss is reported only when short
 //!   gaps recur.
 
+mod survey;
+
 use std::{collections::VecDeque, time::Duration};
 
 use mesh_types::path::Loss;
+
+use self::survey::Survey;
 
 /// Answers may arrive out of order. So an unanswered probe counts as lost only once a probe sent at
 /// least this much later has been answered.
@@ -63,6 +67,9 @@ pub(crate) struct Meter {
     /// Whether each counted probe was lost, oldest first.
     window: VecDeque<bool>,
     lossy: bool,
+    /// When the first probe of the latest gap was sent.
+    gap_began: Duration,
+    survey: Option<Survey>,
 }
 
 /// A summary of the gaps (runs of lost probes) in `Meter::window`.
@@ -83,7 +90,38 @@ impl Meter {
         self.pending.push_back(Probe { nonce, sent: now, answered: false });
     }
 
+    /// When the next extra probe is due, if a survey runs.
+    pub(crate) fn survey_wake(&self) -> Option<Duration> {
+        self.survey.as_ref().map(Survey::wake)
+    }
+
+    pub(crate) fn end_survey(&mut self) {
+        self.survey = None;
+    }
+
+    /// Advances the survey. Returns the nonce of an extra probe to send now.
+    pub(crate) fn survey(&mut self, now: Duration, nonce: &mut dyn FnMut() -> u64) -> Option<u64> {
+        let survey = self.survey.as_mut().filter(|survey| survey.wake() <= now)?;
+        if let Some(lost) = survey.heavy_loss() {
+            // Most of the window predates the loss.
+            self.window = lost.into();
+            self.lossy = true;
+        }
+        if self.lossy || survey.is_over(now) {
+            self.end_survey();
+            return None;
+        }
+
+        let nonce = nonce();
+        survey.sent(now, nonce);
+        Some(nonce)
+    }
+
     pub(crate) fn answered(&mut self, nonce: u64) {
+        if let Some(survey) = &mut self.survey {
+            survey.answered(nonce);
+        }
+
         let Some(probe) = self.pending.iter_mut().find(|probe| probe.nonce == nonce) else {
             return;
         };
@@ -93,6 +131,9 @@ impl Meter {
             if oldest.answered {
                 self.count_answer();
             } else if oldest.sent + REORDERING <= latest {
+                if self.gap == 0 {
+                    self.gap_began = oldest.sent;
+                }
                 self.gap += 1;
             } else {
                 break;
@@ -108,6 +149,9 @@ impl Meter {
         // before the first answer do not count either, because the path was not up yet.
         if gap < OUTAGE && !self.window.is_empty() {
             self.window.extend(std::iter::repeat_n(true, gap));
+            if gap > 0 && !self.lossy && self.survey.is_none() {
+                self.survey = Some(Survey::new(self.gap_began));
+            }
         }
         self.window.push_back(false);
         self.window.drain(..self.window.len().saturating_sub(WINDOW));

@@ -67,8 +67,11 @@ impl Path {
             // stalled, this order is the stricter test: answers that arrived during the stall are
             // still queued, and could be mistaken for losses.
             if self.probes.wake() <= now {
-                self.nonce += 1;
-                for (_, _, nonce) in self.probes.tick(now, &mut || self.nonce) {
+                let mut next_nonce = || {
+                    self.nonce += 1;
+                    self.nonce
+                };
+                for (_, _, nonce) in self.probes.tick(now, &mut next_nonce) {
                     if self.draw(0..100) >= self.drops {
                         let arrival = self.now + self.draw(self.round_trip.clone());
                         self.answers.insert((arrival.max(self.stalled_until), nonce));
@@ -128,6 +131,28 @@ fn loss_is_measured_and_reported_until_it_ends() {
         assert!(begin <= 45 && end <= 40);
         assert!((mean / drops as f64 - 1.0).abs() < 0.1);
         assert!(missed < 200, "no warning in {missed} of 10,000 polls");
+    }
+}
+
+/// Both ends probe a path, and the warning of either names it.
+#[test]
+fn heavy_loss_is_reported_soon_after_it_outlasts_a_burst() {
+    for drops in [20, 30, 50, 70] {
+        let tenths_until_warning = |seed| {
+            let mut path = Path::new(seed, 1..3);
+            path.drops = drops;
+            let warns = |_: &u32| {
+                path.run(100);
+                path.probes.lossy().contains(&PEER)
+            };
+            (1..900).find(warns).unwrap_or(900)
+        };
+        let of_either = |seed| tenths_until_warning(seed).min(tenths_until_warning(seed + 1000));
+
+        let mut tenths = Vec::from_iter(SEEDS.map(of_either));
+        tenths.sort_unstable();
+        println!("{drops} %: median {}, worst {}", tenths[50], tenths[99]);
+        assert!(tenths[50] <= 115 && tenths[99] <= 140, "{drops} %: {tenths:?}");
     }
 }
 

@@ -78,6 +78,8 @@ const ACCUSED_MAX: usize = 256;
 /// watchers report when it is back.
 const DEAD_AFTER: Duration = Duration::from_secs(5);
 const DEAD_PERIOD: Duration = Duration::from_secs(1);
+/// At most this many paths get extra probes to confirm their loss, for a bad link affects all.
+const SURVEYS_MAX: usize = 4;
 /// See [`Probes::pause`].
 const PAUSE_PER_PEER: Duration = Duration::from_micros(100);
 
@@ -227,7 +229,12 @@ impl Probes {
     /// When [`Probes::tick`] is due.
     #[must_use]
     pub fn wake(&self) -> Duration {
-        if self.immediate.is_empty() { self.next() } else { Duration::ZERO }
+        if !self.immediate.is_empty() {
+            return Duration::ZERO;
+        }
+
+        let surveys = self.peers.values().filter_map(|peer| peer.meter.survey_wake());
+        surveys.fold(self.next(), Duration::min)
     }
 
     /// The least time between two ticks. A tick and its results look at every peer, so without a
@@ -284,6 +291,15 @@ impl Probes {
                 probes.push((*number, peer.vtep, nonce));
             }
         }
+
+        let mut surveyed =
+            self.peers.iter_mut().filter(|(_, peer)| peer.meter.survey_wake().is_some());
+        for (number, peer) in surveyed.by_ref().take(SURVEYS_MAX) {
+            if let Some(nonce) = peer.meter.survey(now, nonce) {
+                probes.push((*number, peer.vtep, nonce));
+            }
+        }
+        surveyed.for_each(|(_, peer)| peer.meter.end_survey());
         probes
     }
 
