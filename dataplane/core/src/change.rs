@@ -277,7 +277,7 @@ fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
         path_mtu: _,
         clear_path_mtu: _,
         attachments: _,
-        ports: _,
+        ports,
         layer2: _,
         withdrawn: _,
         ejected: _,
@@ -302,6 +302,7 @@ fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
     (node, options, ipvs, encrypted_link) == (new.node, new.options, new.ipvs, new.sealed)
         && (underlay == new.underlay || without_peers(underlay) == without_peers(new.underlay))
         && *neighbours == new.records.neighbours
+        && ports.cuts() == new.ports.cuts()
 }
 
 /// The peers whose records or paths differ. `None` if this node's own record does.

@@ -20,7 +20,7 @@ use mesh_types::{
     spec::PortSpec,
 };
 
-use crate::{family::Family, ports::PortKey};
+use crate::{family::Family, ports::key::PortKey};
 
 /// The `mode=host` ports that the cluster publishes on `node`, each with its endpoint and target
 /// port. During an update, a task and its successor claim the same port. It then goes to the newest

@@ -146,7 +146,9 @@ pub(crate) fn ops(
     let doomed = doomed_links(&want, &seen);
     let mut early: Vec<&Key> = seen
         .iter()
-        .filter(|(key, value)| is_dangling(key) || is_doomed(key, value, &doomed))
+        .filter(|(key, value)| {
+            is_dangling(key) || is_doomed(key, value, &doomed) || is_unpublished(key, &want)
+        })
         .map(|(key, _)| *key)
         // Entries of `ENDPOINTS` and `CONFIG` that refer to a removed link are not deleted early.
         // They are rewritten if they are still desired, and otherwise deleted at the end of the
@@ -294,6 +296,16 @@ fn is_dangling(key: &Key) -> bool {
     match key {
         Key::Port(link) | Key::PolicyNetns(link) => !matches!(link, LinkRef::Veth(_)),
         key => matches!(key, Key::Stray(..)),
+    }
+}
+
+/// Whether the key belongs to a port that is no longer published. Another port may need its room.
+fn is_unpublished(key: &Key, want: &BTreeMap<&Key, &Value>) -> bool {
+    match *key {
+        Key::Published(protocol, port)
+        | Key::Binding(protocol, port, _)
+        | Key::SharedPort(protocol, port, _) => !want.contains_key(&Key::Published(protocol, port)),
+        _ => false,
     }
 }
 

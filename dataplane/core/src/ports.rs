@@ -15,6 +15,10 @@
 //! [`Ports::pending`].
 
 mod claims;
+mod entries;
+pub(crate) mod key;
+mod room;
+mod shortage;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,18 +30,24 @@ use mesh_types::{
     binding::Place,
     ids::{NodeNumber, ServiceId},
     net::Protocol,
-    record::{NO_SERVICE, RecordKey, RecordSet},
+    record::{NO_SERVICE, RecordKey, RecordSet, ServiceRecord},
     spec::PortSpec,
 };
 use serde::{Deserialize, Serialize};
 
-use self::claims::{Claims, ports_differ};
+pub(crate) use self::room::Cut;
+use self::{
+    claims::{Claims, ports_differ},
+    room::Room,
+};
+pub use self::{
+    entries::{Entries, Grant},
+    key::PortKey,
+    shortage::{Publisher, Shortage},
+};
 use crate::{
     family::Family, host_ports, reach::Reach, shared_ports::shared_ports, underlay::Underlay,
 };
-
-/// A protocol and a port number.
-pub type PortKey = (Protocol, u16);
 
 /// Where the mesh answers a published port on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -77,6 +87,9 @@ pub struct PublishedPort {
     /// answers only at these.
     #[serde(default)]
     pub reach: Reach,
+    /// The port's room in the node's maps, which no later port can take.
+    #[serde(default, skip_serializing_if = "Grant::is_empty")]
+    pub room: Grant,
 }
 
 /// The host programs that listen on published ports, by port and address family. Each value holds
@@ -88,6 +101,8 @@ pub type Programs = BTreeMap<(PortKey, Family), (Answers, String)>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
     service: ServiceId,
+    publisher: Publisher,
+    room: Grant,
     places: BTreeSet<Place>,
     /// The addresses at which the service wants the port to answer.
     pub reach: Reach,
@@ -114,6 +129,10 @@ pub struct Ports {
     answered: BTreeSet<PortKey>,
     /// Whether the ports that the mesh owns must be checked again for conflicting host programs.
     recheck: bool,
+    /// What the node's maps hold, if not [`Entries::FULL`].
+    capacity: Option<Entries>,
+    cuts: Arc<BTreeMap<PortKey, Cut>>,
+    shortages: Vec<Shortage>,
 }
 
 impl Ports {
@@ -122,6 +141,17 @@ impl Ports {
     #[must_use]
     pub fn new(answered: BTreeSet<PortKey>) -> Self {
         Self { answered, ..Self::default() }
+    }
+
+    /// Sets how many entries the node's maps hold.
+    #[must_use]
+    pub fn with_capacity(self, capacity: Entries) -> Self {
+        Self { capacity: Some(capacity), ..self }
+    }
+
+    fn room(&self) -> Room<'_> {
+        let capacity = self.capacity.unwrap_or(Entries::FULL);
+        Room { capacity, known: &self.known, answered: &self.answered }
     }
 
     /// Restores the ports that an earlier daemon persisted.
@@ -165,6 +195,12 @@ impl Ports {
         {
             claims.add_host_port(endpoint, PortSpec { protocol, target, published });
         }
+        claims.count_entries();
+
+        let excess = self.room().fit(&mut claims);
+        self.shortages = Shortage::all(&excess.refused, records);
+        self.cuts = Arc::new(excess.cuts);
+
         self.contested = claims.contested;
         if ingress.is_some() {
             self.adopt(claims.first);
@@ -233,6 +269,13 @@ impl Ports {
         if former.is_empty() && claims.first.is_empty() {
             return true;
         }
+
+        claims.count_entries();
+        self.room().reserve(&mut claims);
+        if !self.has_room(&claims.first, &former) {
+            return false;
+        }
+
         let known = Arc::make_mut(&mut self.known);
         let mut part = Self {
             known: Arc::new(former.iter().filter_map(|port| known.remove_entry(port)).collect()),
@@ -243,6 +286,17 @@ impl Ports {
         known.extend(Arc::unwrap_or_clone(part.known));
         self.pending.extend(part.pending);
         true
+    }
+
+    /// Whether all ports fit if `claims` replace the `former` ones.
+    fn has_room(&self, claims: &BTreeMap<PortKey, Claim>, former: &BTreeSet<PortKey>) -> bool {
+        let known = self.known.iter().map(|(port, known)| (port, &known.room));
+        let new = self.pending.iter().filter(|(port, _)| !self.known.contains_key(*port));
+        let all = known.chain(new.map(|(port, claim)| (port, &claim.room)));
+        let staying = all.filter(|(port, _)| !former.contains(*port)).map(|(_, room)| room);
+        let wanted = staying.chain(claims.values().map(|claim| &claim.room));
+
+        self.shortages.is_empty() && self.room().capacity.holds(wanted.map(Grant::entries).sum())
     }
 
     /// Makes `claims` the complete set of ports that services and containers want to publish on
@@ -263,7 +317,10 @@ impl Ports {
         let recheck = std::mem::take(&mut self.recheck);
         let pending = std::mem::take(&mut self.pending);
         for (port, mut claim) in claims {
-            let known = all.get_mut(&port);
+            let mut known = all.get_mut(&port);
+            if let Some(known) = &mut known {
+                known.room.clone_from(&claim.room);
+            }
             if known.as_ref().is_some_and(|known| known.answers == Answers::Nowhere) {
                 continue;
             }
@@ -310,6 +367,7 @@ impl Ports {
             let mut port =
                 before.cloned().unwrap_or_else(|| PublishedPort::new(key, claim.service));
             (port.places, port.reach) = (claim.places.clone(), claim.reach.clone());
+            port.room.clone_from(&claim.room);
             for &family in &claim.unchecked {
                 if let Some((remaining, program)) = programs.remove(&(key, family)) {
                     port.yield_to(program, family, remaining);
@@ -348,6 +406,26 @@ impl Ports {
         &self.held_by_containers
     }
 
+    /// The services and containers whose ports do not all fit into the node's maps.
+    #[must_use]
+    pub fn shortages(&self) -> &[Shortage] {
+        &self.shortages
+    }
+
+    /// Whether none of a service's ports has found room at `address`.
+    #[must_use]
+    pub fn lacks_room_at(&self, service: &ServiceRecord, address: IpAddr) -> bool {
+        let publisher = Publisher::Service(service.id);
+        let mut known = service.ports.iter().filter_map(|port| self.known.get(&port.key()));
+
+        self.shortages.iter().any(|shortage| shortage.publisher == publisher)
+            && !known.any(|port| port.reach.covers(address))
+    }
+
+    pub(crate) fn cuts(&self) -> &Arc<BTreeMap<PortKey, Cut>> {
+        &self.cuts
+    }
+
     pub(crate) fn known(&self) -> &BTreeMap<PortKey, PublishedPort> {
         &self.known
     }
@@ -370,7 +448,13 @@ impl PublishedPort {
             program6: None,
             places: BTreeSet::new(),
             reach: Reach::default(),
+            room: Grant::default(),
         }
+    }
+
+    /// The number of addresses that the port has room for. Release 0.4 saved no grant.
+    fn pairs(&self) -> usize {
+        self.room.pairs.max(self.reach.addresses.len())
     }
 
     /// Leaves the port to a host program in the address family `family`. `remaining` says where the
@@ -398,8 +482,7 @@ impl PublishedPort {
             (reach.exposure.ipv6, reach.exposure.bound6) = (false, true);
             reach.addresses.retain(|address, _| address.is_ipv4());
         }
-        let has_address = Family::ALL.iter().any(|family| reach.has(*family));
-        (if has_address { self.answers } else { Answers::Nowhere }, reach)
+        (if reach.is_nowhere() { Answers::Nowhere } else { self.answers }, reach)
     }
 }
 

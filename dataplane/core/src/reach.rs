@@ -119,6 +119,11 @@ impl Reach {
         self.exposure.is_open(family) || self.bound_in(family).next().is_some()
     }
 
+    /// Whether the port answers at no address.
+    pub(crate) fn is_nowhere(&self) -> bool {
+        !Family::ALL.iter().any(|family| self.has(*family))
+    }
+
     /// Whether the published port answers at `address`. This assumes that `address` belongs to the
     /// node.
     pub(crate) fn covers(&self, address: IpAddr) -> bool {

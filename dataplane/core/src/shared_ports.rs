@@ -11,7 +11,7 @@ use std::{
 
 use mesh_types::record::RecordSet;
 
-use crate::ports::PortKey;
+use crate::ports::key::PortKey;
 
 /// Each shared port, with the addresses of all its services.
 pub(crate) fn shared_ports(records: &RecordSet) -> BTreeMap<PortKey, BTreeSet<IpAddr>> {

@@ -24,7 +24,7 @@ use std::{
 };
 
 use aya::{Ebpf, maps::Array};
-use mesh_dataplane::{Hook, MapId};
+use mesh_dataplane::{Hook, MapId, ports::Entries};
 use mesh_ebpf_abi::{Counter, Flow, FlowKey, Load, Outcomes, map, policy, prog, traffic};
 
 pub use self::sizes::MapSizes;
@@ -68,6 +68,8 @@ pub(crate) struct Bpf {
     counters: Vec<RawMap>,
     pub(crate) flows: RawMap,
     pub(crate) flow_capacity: u32,
+    /// What the maps of ports hold. A map that was pinned already has kept its size.
+    pub(crate) port_capacity: Entries,
     pub(crate) loads: RawMap,
     pub(crate) expired: RawMap,
     pub(crate) outcomes: RawMap,
@@ -200,6 +202,12 @@ impl Bpf {
         for id in MapId::ALL {
             maps.insert(id, CachedMap::new(open(id.name(), codec::sizes(id))?.0));
         }
+        let capacity = |id: MapId| open(id.name(), codec::sizes(id)).map(|(_, max)| max as usize);
+        let port_capacity = Entries {
+            ports: capacity(MapId::Published)?,
+            pairs: capacity(MapId::Bindings)?,
+            shared: capacity(MapId::SharedPorts)?,
+        };
         let (flows, flow_capacity) = open(map::FLOWS, (size_of::<FlowKey>(), size_of::<Flow>()))?;
         let mut counters = vec![open(map::COUNTERS, (4, 8))?.0];
         let (loads, _) = open(map::LOADS, (8, size_of::<Load>()))?;
@@ -238,6 +246,7 @@ impl Bpf {
             esp,
             maps,
             maglev,
+            port_capacity,
             counters,
             flows,
             flow_capacity,

@@ -314,6 +314,7 @@ impl Engine {
         let node_netns =
             Netns::current().map_err(io("cannot open the node's network namespace"))?;
         let ports = Ports::new(answered(&bpf).map_err(io("cannot read the published ports"))?);
+        let ports = ports.with_capacity(bpf.port_capacity);
         let reserved = ReservedPorts::open(&config.pin_dir);
         let reserved = reserved.map_err(io("cannot read which ports are reserved"))?;
         let sweeper = Sweeper::open(&config.pin_dir);

@@ -1,17 +1,21 @@
-//! Warns about published ports that a host program already uses on some node. The service does not
-//! answer on that node.
+//! Warns about published ports that a host program already uses on some node, or that find no room
+//! there. The service does not answer on that node.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use futures::{StreamExt as _, stream};
 use mesh_control::{
+    model::Node,
     store::Store,
-    warnings::held_ports::{Held, warnings},
+    warnings::{held_ports::warnings, listed},
 };
-use mesh_types::{NodeId, Revision, ServiceId};
+use mesh_types::{NodeId, Revision, ServiceId, plain_text::plain_line};
 use tokio::time::{sleep, timeout};
 
-use super::shared::{Shared, read};
+use super::{
+    node_api::NodeStats,
+    shared::{Shared, read},
+};
 
 /// How many nodes are queried concurrently.
 const CONCURRENCY: usize = 64;
@@ -26,7 +30,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Asks every node that is not down whether a host program already uses one of the service's newly
-/// published ports. Returns the resulting warnings.
+/// published ports, and whether they fit. Returns the resulting warnings.
 pub(crate) async fn query_warnings(node_api: &Shared, id: ServiceId) -> Vec<String> {
     let snapshot = |store: &Store| {
         let service = store.services.get(&id).filter(|service| !service.ports.is_empty())?;
@@ -37,17 +41,34 @@ pub(crate) async fn query_warnings(node_api: &Shared, id: ServiceId) -> Vec<Stri
     let query = stream::iter(nodes).map(|node| async move {
         let down = node.is_down();
         let query = timeout(NODE_TIMEOUT, ask_node(node_api, node.id, since));
-        let held = if down { None } else { query.await.ok().flatten() };
+        let stats = if down { None } else { query.await.ok().flatten() };
+        (node, stats)
+    });
+    let answers: Vec<(Node, Option<NodeStats>)> = query.buffered(CONCURRENCY).collect().await;
+
+    let mut reports = Vec::new();
+    let mut without_room: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (node, stats) in &answers {
         // If the node did not answer, use the port conflicts that it last reported to the managers.
         // They may still exist.
-        (node.name().to_owned(), down, held.unwrap_or(node.description.held_ports))
-    });
-    let reports: Vec<(String, bool, Held)> = query.buffered(CONCURRENCY).collect().await;
-    let reports = reports.iter().map(|(name, down, held)| (&name[..], *down, held));
-    warnings(&service, &reports.collect::<Vec<_>>())
+        let held = stats.as_ref().map_or(&node.description.held_ports, |stats| &stats.held_ports);
+        reports.push((node.name(), node.is_down(), held));
+
+        let mut shortages = stats.iter().flat_map(|stats| &stats.without_room);
+        if let Some((_, why)) = shortages.find(|(service, _)| *service == id) {
+            without_room.entry(why).or_default().push(node.name());
+        }
+    }
+
+    let mut all = warnings(&service, &reports);
+    for (why, nodes) in without_room {
+        let why = plain_line(why);
+        all.push(format!("service {} on {}: {why}", service.spec.name, listed(&nodes)));
+    }
+    all
 }
 
-async fn ask_node(node_api: &Shared, node: NodeId, since: Revision) -> Option<Held> {
+async fn ask_node(node_api: &Shared, node: NodeId, since: Revision) -> Option<NodeStats> {
     loop {
         let stats = timeout(CALL_TIMEOUT, node_api.held_ports(node, since)).await.ok()?.ok()?;
         match stats.applied {
@@ -55,7 +76,7 @@ async fn ask_node(node_api: &Shared, node: NodeId, since: Revision) -> Option<He
             // reports no revision and needs no wait: it always takes the port, even from a host
             // program.
             Some(applied) if applied < since => sleep(POLL_INTERVAL).await,
-            _ => return Some(stats.held_ports),
+            _ => return Some(stats),
         }
     }
 }

@@ -648,6 +648,8 @@ pub struct NodeStats {
     /// The published ports that host programs already use. Maps a port, such as `22/tcp`, to the
     /// program.
     pub held_ports: BTreeMap<String, String>,
+    /// The services whose ports do not fit into the node's maps, each with the reason.
+    pub without_room: Vec<(ServiceId, String)>,
 }
 
 /// One counter of the data plane, summed over CPUs.

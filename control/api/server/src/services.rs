@@ -278,10 +278,11 @@ pub(super) async fn update(
                 Command::UpdateService { id, version, spec: Box::new(spec) }
             }
         };
+        let published = (service.ports.clone(), service.bindings());
         let joined = Vec::from_iter(service.spec.networks.iter().map(|it| it.network));
         let (restricted, enforced) =
             (bindings::restricted(service), enforced_directions(store, service));
-        Ok::<_, ApiError>((id, service.ports.clone(), restricted, enforced, joined, command))
+        Ok::<_, ApiError>((id, published, restricted, enforced, joined, command))
     })??;
     let known = standing_warnings(&node_api, id, &joined);
     let outcome = access.propose(&node_api, command).await?;
@@ -290,7 +291,8 @@ pub(super) async fn update(
     let updated = read(&node_api, |store| {
         let current = store.services.get(&id)?;
         let opened = policy::of_update(store, current, &enforced);
-        Some((current.ports != before, bindings::widened(&restricted, current), opened))
+        let published = (current.ports.clone(), current.bindings());
+        Some((published != before, bindings::widened(&restricted, current), opened))
     });
     let (has_other_ports, widened, opened) = updated.ok().flatten().unwrap_or_default();
     let mut extra = Vec::from_iter(widened.into_iter().chain(opened).chain(still_pinned));

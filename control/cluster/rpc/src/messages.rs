@@ -379,6 +379,9 @@ pub struct StatsResponse {
     /// `22/tcp`, to that program's name.
     #[serde(default)]
     pub held_ports: BTreeMap<String, String>,
+    /// The services whose ports do not fit into the node's maps, each with the reason.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub without_room: Vec<(ServiceId, String)>,
 }
 
 /// The first message of [`Route::Exec`](super::Route::Exec).

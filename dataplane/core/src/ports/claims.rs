@@ -12,14 +12,33 @@ use mesh_types::{
     spec::PortSpec,
 };
 
-use super::{Claim, PortKey};
+use super::{Claim, Grant, PortKey, Publisher};
 use crate::{
     host_ports::{Owner, is_local_with_ipv6},
     reach::Reach,
     underlay::Underlay,
 };
 
+/// The publishers of a port that may be shared.
+#[derive(Default)]
+pub(super) struct Rivals {
+    pub(super) all: BTreeSet<Publisher>,
+    /// Who has the port at each address that needs an entry in `SHARED_PORTS`.
+    pub(super) at: BTreeMap<IpAddr, Publisher>,
+    /// The number of claims. One container can have several, with different targets.
+    claims: usize,
+}
+
+impl Rivals {
+    fn add(&mut self, publisher: Publisher, addresses: BTreeSet<IpAddr>) {
+        self.claims += 1;
+        self.all.insert(publisher);
+        self.at.extend(addresses.into_iter().map(|address| (address, publisher)));
+    }
+}
+
 pub(super) struct Claims<'a> {
+    ingress: Option<&'a NetworkRecord>,
     /// Whether the cluster's ports answer on IPv6.
     publish_ipv6: bool,
     underlay: &'a Underlay,
@@ -29,22 +48,45 @@ pub(super) struct Claims<'a> {
     /// The ports that more than one service or container wants to publish. If the one that got the
     /// port is removed, the port passes to the next.
     pub(super) contested: BTreeSet<PortKey>,
+    pub(super) rivals: BTreeMap<PortKey, Rivals>,
 }
 
 impl<'a> Claims<'a> {
-    pub(super) fn new(ingress: Option<&NetworkRecord>, underlay: &'a Underlay) -> Self {
+    pub(super) fn new(ingress: Option<&'a NetworkRecord>, underlay: &'a Underlay) -> Self {
         let publish_ipv6 = ingress.is_some_and(|network| network.publish_ipv6);
-        Self { publish_ipv6, underlay, first: BTreeMap::new(), contested: BTreeSet::new() }
+        Self {
+            ingress,
+            rivals: BTreeMap::new(),
+            publish_ipv6,
+            underlay,
+            first: BTreeMap::new(),
+            contested: BTreeSet::new(),
+        }
     }
 
     pub(super) fn add_service(&mut self, service: &ServiceRecord) {
+        let publisher = Publisher::Service(service.id);
         for port in &service.ports {
-            self.add(service.id, &service.bindings, *port);
+            self.add(service.id, publisher, &service.bindings, *port);
+
+            if let Some(addresses) = service.bindings.shareable(*port) {
+                self.rivals.entry(port.key()).or_default().add(publisher, addresses);
+            } else if let Some(rivals) = self.rivals.get_mut(&port.key()) {
+                // A container that has the port does not get the floating addresses.
+                let floating = self.ingress.iter().flat_map(|ingress| &ingress.floating);
+                let own = floating.filter(|(_, owner)| **owner == service.id);
+                rivals.add(publisher, own.map(|(address, _)| *address).collect());
+            }
         }
     }
 
     pub(super) fn add_host_port(&mut self, endpoint: &EndpointRecord, port: PortSpec) {
-        self.add(endpoint.service, &endpoint.bindings, port);
+        let publisher = Publisher::Task(endpoint.task);
+        self.add(endpoint.service, publisher, &endpoint.bindings, port);
+
+        if let Some(rivals) = self.rivals.get_mut(&port.key()) {
+            rivals.add(publisher, BTreeSet::new());
+        }
     }
 
     /// Reserves the published port `port` for `owners`, the containers on local networks that
@@ -53,10 +95,16 @@ impl<'a> Claims<'a> {
     /// Call this before adding the ports of services and tasks, because it overwrites an existing
     /// claim to the port.
     pub(super) fn add_containers(&mut self, records: &RecordSet, port: PortKey, owners: &[Owner]) {
+        let Some(first) = owners.first() else { return };
+        let rivals = self.rivals.entry(port).or_default();
+        for owner in owners {
+            rivals.add(Publisher::Task(owner.endpoint.task), owner.addresses());
+        }
+
         let places = owners.iter().flat_map(Owner::addresses).map(Place::Address).collect();
         let ipv6 = owners.iter().any(|owner| is_local_with_ipv6(records, owner.endpoint));
         let reach = Reach::of(&places, self.underlay, ipv6);
-        let claim = Claim { service: NO_SERVICE, places, reach, unchecked: BTreeSet::new() };
+        let claim = Claim::new(NO_SERVICE, Publisher::Task(first.endpoint.task), places, reach);
         self.first.insert(port, claim);
     }
 
@@ -68,14 +116,49 @@ impl<'a> Claims<'a> {
         }
     }
 
-    fn add(&mut self, service: ServiceId, bindings: &Bindings, port: PortSpec) {
+    /// Notes the room that each port needs. Call this after the last one is added.
+    pub(super) fn count_entries(&mut self) {
+        self.rivals.retain(|_, rivals| rivals.claims > 1);
+
+        for (port, claim) in &mut self.first {
+            let shared = self.rivals.get(port).map(|rivals| rivals.at.keys().copied().collect());
+            claim.room =
+                Grant { pairs: claim.reach.addresses.len(), shared: shared.unwrap_or_default() };
+        }
+    }
+
+    fn add(
+        &mut self,
+        service: ServiceId,
+        publisher: Publisher,
+        bindings: &Bindings,
+        port: PortSpec,
+    ) {
         let Entry::Vacant(entry) = self.first.entry(port.key()) else {
             self.contested.insert(port.key());
             return;
         };
         let places: BTreeSet<Place> = bindings.of(port).cloned().collect();
         let reach = Reach::of(&places, self.underlay, self.publish_ipv6);
-        entry.insert(Claim { service, places, reach, unchecked: BTreeSet::new() });
+        entry.insert(Claim::new(service, publisher, places, reach));
+    }
+}
+
+impl Claim {
+    fn new(
+        service: ServiceId,
+        publisher: Publisher,
+        places: BTreeSet<Place>,
+        reach: Reach,
+    ) -> Self {
+        Self {
+            service,
+            publisher,
+            room: Grant::default(),
+            places,
+            reach,
+            unchecked: BTreeSet::new(),
+        }
     }
 }
 

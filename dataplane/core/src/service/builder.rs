@@ -19,7 +19,7 @@ use crate::{
     host_ports::{self, Owner},
     input::Input,
     object::{Key, Value},
-    ports::PortKey,
+    ports::{Cut, PortKey},
     shared_ports::shared_ports,
 };
 
@@ -56,7 +56,38 @@ pub(crate) fn services(input: &Input, objects: &BTreeMap<Key, Value>) -> (Vec<Se
     let mut keys = host_services.iter().flat_map(|service| service.keys.keys());
     contested |= keys.any(|key| matches!(key, SlotKey::Shared(..)));
     services.extend(host_services);
+
+    let cuts = input.ports.cuts();
+    if !cuts.is_empty() {
+        for service in &mut services {
+            let keys = std::mem::take(&mut service.keys).into_iter();
+            service.keys =
+                keys.filter_map(|(key, target)| Some((fitted(key, cuts)?, target))).collect();
+        }
+        services.retain(|service| !service.keys.is_empty());
+
+        // The remaining keys no longer show that such a port depends on several records.
+        contested |= cuts.values().any(|cut| *cut != Cut::Whole);
+    }
     (services, contested)
+}
+
+/// What becomes of a key if its port lacks room in the maps.
+fn fitted(key: SlotKey, cuts: &BTreeMap<PortKey, Cut>) -> Option<SlotKey> {
+    let (protocol, port, address) = match key {
+        SlotKey::Vip(..) => return Some(key),
+        SlotKey::Published(protocol, port) => (protocol, port, None),
+        SlotKey::Shared(protocol, port, address) => (protocol, port, Some(address)),
+    };
+
+    match cuts.get(&(protocol, port)) {
+        None => Some(key),
+        Some(Cut::SharedAt(kept)) if address.is_none_or(|own| kept.contains(&own)) => Some(key),
+        Some(Cut::KeptBy(kept)) if address == Some(*kept) => {
+            Some(SlotKey::Published(protocol, port))
+        }
+        Some(_) => None,
+    }
 }
 
 /// How well an endpoint suits new flows, from worst to best. Only a service's best get any.

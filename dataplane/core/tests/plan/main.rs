@@ -17,6 +17,7 @@ mod peers;
 mod policy;
 mod properties;
 mod publishing;
+mod room;
 mod routes;
 mod table_alloc;
 mod world;

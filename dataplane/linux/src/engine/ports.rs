@@ -11,6 +11,7 @@ use mesh_dataplane::{
     Answers, Change, Desired, Family, Key, MapId, PortKey, PublishedPort, Reach, SlotKey, Underlay,
     Value,
     floating::{Lease, Sites},
+    ports::Shortage,
 };
 use mesh_types::{net::Protocol, record::NO_SERVICE};
 
@@ -40,6 +41,12 @@ impl Engine {
     #[must_use]
     pub fn ports_held_by_containers(&self) -> &BTreeMap<PortKey, String> {
         self.ports.held_by_containers()
+    }
+
+    /// The services and containers whose ports do not all fit into this node's maps.
+    #[must_use]
+    pub fn port_shortages(&self) -> &[Shortage] {
+        self.ports.shortages()
     }
 
     /// Restores who owns each published port (a service or a host process), as an earlier daemon
@@ -75,6 +82,10 @@ impl Engine {
         let (inputs, _) = self.wanted.as_ref()?;
         let sites = inputs.underlay.floating.iter().filter_map(|(address, site)| {
             let service = *self.records.ingress()?.floating.get(address)?;
+            let record = self.records.services.get(&(self.records.ingress()?.id, service));
+            if record.is_some_and(|record| self.ports.lacks_room_at(record, *address)) {
+                return None;
+            }
             Some((*address, (site.clone(), Lease { service, revision: self.records.revision })))
         });
         Some(sites.collect())

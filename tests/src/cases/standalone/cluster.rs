@@ -17,7 +17,7 @@ cases!("cluster": containers_survive_join_and_leave, a_container_runs_on_an_over
     containers_run_beside_stranded_tasks,
     a_cluster_of_one_follows_its_address, a_port_moves_between_overlay_and_bridge,
     ports_that_cannot_fit_are_refused, a_closed_port_beside_a_range_is_named,
-    a_macvlan_address_on_two_nodes_is_named);
+    a_macvlan_address_on_two_nodes_is_named, ports_without_room_displace_nothing);
 
 /// Makes the node a worker of a new cluster with the attachable overlay `app`.
 pub(super) fn form(n: &Node<'_>) -> Result<()> {
@@ -235,6 +235,52 @@ fn ports_that_cannot_fit_are_refused(n: &Node<'_>) -> Result<()> {
     let range = "20000-24099:20000-24099";
     n.serve("one", &format!("-p 127.0.0.1:{range}"))?;
     n.refuses(&format!("docker run -d -p 127.0.0.2:{range} $SERVER"), &["8192 pairs"])
+}
+
+/// The managers do not know how many addresses a link has.
+fn ports_without_room_displace_nothing(n: &Node<'_>) -> Result<()> {
+    form(n)?;
+    n.serve("box", "-p 127.0.0.1:8080:80")?;
+    n.ok("ip link add many up type veth peer name many-peer; ip link set many-peer up
+          for host in $(seq 200); do echo address add 198.18.0.$host/24 dev many; done |
+          ip -batch -")?;
+
+    let checked = overfill(n);
+    n.ok("ip link delete many")?;
+    checked
+}
+
+fn overfill(n: &Node<'_>) -> Result<()> {
+    const WHY: &str = "no room for 66000 more pairs";
+    let create = "docker -H $MANAGER service create -d --constraint node.role==worker";
+    let status_has = |words: &str, expected: bool| {
+        eventually("the warning to follow the ports", SOON, || {
+            let status = n.c.meshctl("m1", "status")?.stdout;
+            let is_named = status.lines().any(|line| line.contains(words) && line.contains(WHY));
+            ensure!(is_named == expected, "{status}");
+            Ok(())
+        })
+    };
+
+    let wide = "--name wide --replicas 0 -l mesh.publish-on=many -p 1000-1329:1000-1329";
+    let printed = n.ok(&format!("{create} {wide} $SERVER 2>&1"))?;
+    let late = "--name late --hostname late -l mesh.publish-on=eth0 -p 8081:80";
+    n.ok(&format!("{create} {late} $SERVER"))?;
+    n.answers("client", &n.port(8081)?, "late")?;
+    ensure!(printed.contains("service wide") && printed.contains(WHY), "{printed}");
+
+    n.c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
+    n.c.lab.start(NODE)?;
+    status_has("service wide", true)?;
+    n.answers(NODE, "127.0.0.1:8080", "box")?;
+    n.answers("client", &n.port(8081)?, "late")?;
+
+    n.ok("docker -H $MANAGER service rm wide")?;
+    status_has("service wide", false)?;
+
+    let ports = "$(seq -f '-p mode=host,target=80,published=%g' 1000 1329)";
+    n.ok(&format!("{create} --name hosted -l mesh.publish-on=many {ports} $SERVER"))?;
+    status_has("service hosted", true)
 }
 
 fn a_closed_port_beside_a_range_is_named(n: &Node<'_>) -> Result<()> {

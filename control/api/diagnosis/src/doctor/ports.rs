@@ -13,7 +13,7 @@ use mesh_api::Verdict;
 use mesh_control::{
     model::{Node, Service},
     store::Store,
-    warnings::held_ports::further_step,
+    warnings::held_ports::{NO_ROOM, further_step},
 };
 use mesh_types::{
     NodeId, Protocol,
@@ -205,6 +205,10 @@ impl Site<'_> {
         let held = self.node.description.held_ports.get(&format!("{published}/{protocol}"));
         let is_nowhere = !Family::ALL.into_iter().any(|family| self.exposure.has(family));
         Some(match (held, protocol) {
+            (Some(holder), _) if holder == NO_ROOM => (
+                Verdict::Failed,
+                "the node has no room for the port: `meshctl status` says what to do".to_owned(),
+            ),
             // A program on the host already listens on the port. A test connection would reach that
             // program, and wrongly pass.
             (Some(program), _) => (

@@ -772,6 +772,7 @@ impl NodeApi for Fake {
             node,
             hostname: "m1".into(),
             counters: vec![counter("forwarded", 42, false), counter("source_guard", 7, true)],
+            without_room: Vec::new(),
             applied: None,
             held_ports: [("22/tcp".to_owned(), "sshd".to_owned())].into(),
         })

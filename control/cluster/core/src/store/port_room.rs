@@ -1,4 +1,5 @@
-//! Refuses new ports that would not fit into a node's maps, where they would displace others.
+//! Refuses new ports that would not fit into a node's maps. What the managers cannot foresee,
+//! each node leaves out by itself (`mesh_dataplane::ports`).
 //!
 //! Only growth is refused, and only before a command is proposed. So whatever the store has still
 //! loads, scales and rolls back, and managers of all releases apply the log alike.

@@ -12,6 +12,9 @@ pub type Held = BTreeMap<String, String>;
 /// What the name of a holder begins with if the holder is a standalone container.
 pub const CONTAINER: &str = "container ";
 
+/// Stands in for the holder of a port that does not fit. The node warns of that itself.
+pub const NO_ROOM: &str = "whatever fills the node's maps";
+
 /// The step that follows once a holder has stopped. A host program keeps its port while it
 /// restarts, but a container's port passes to the service by itself.
 #[must_use]
@@ -46,7 +49,7 @@ pub fn warnings(service: &Service, nodes: &[(&str, bool, &Held)]) -> Vec<String>
     for (node, _, held) in nodes {
         let mut programs: BTreeMap<(&str, bool), Vec<&str>> = BTreeMap::new();
         for (port, answers) in &ports {
-            if let Some(program) = held.get(port) {
+            if let Some(program) = held.get(port).filter(|holder| *holder != NO_ROOM) {
                 programs.entry((program, *answers)).or_default().push(port);
             }
         }

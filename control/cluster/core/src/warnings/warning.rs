@@ -57,6 +57,7 @@ kinds! {
     OldResolver "old_resolver" "An old worker's resolver supports neither host names nor stacks.";
     PortClosed "port_closed" "Nothing in a task listens on a published port.";
     PortHeld "port_held" "A host program already uses a published port.";
+    PortRoom "port_room" "Ports do not fit into a node's maps.";
     FloatingAddress "floating_address" "No node holds a floating address, or its hook fails.";
     DnsName "dns_name" "No node answers for a service's name in the zone.";
     Routes "routes" "A `mesh.routes` label has no effect, or hides an address of the cluster.";

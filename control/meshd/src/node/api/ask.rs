@@ -128,13 +128,13 @@ fn awaited_revision(question: &Question<'_>) -> Option<Revision> {
 }
 
 fn stats(node: NodeId, hostname: &str, report: StatsResponse) -> NodeStats {
-    let StatsResponse { counters, applied, held_ports } = report;
+    let StatsResponse { counters, applied, held_ports, without_room } = report;
     let mut counters: Vec<Counter> = counters
         .into_iter()
         .map(|c| Counter { name: c.name, value: c.value, is_drop: c.is_drop })
         .collect();
     counters.sort_by(|a, b| a.name.cmp(&b.name));
-    NodeStats { node, hostname: hostname.to_owned(), counters, applied, held_ports }
+    NodeStats { node, hostname: hostname.to_owned(), counters, applied, held_ports, without_room }
 }
 
 fn trace_failed(error: anyhow::Error) -> ApiError {

@@ -267,8 +267,9 @@ impl Handler {
         // applied revision.
         let applied = Some(*dataplane.applied().borrow());
         let held_ports = dataplane.held_ports().borrow().clone();
+        let without_room = dataplane.services_without_room();
         let counters = if since.is_some() { Vec::new() } else { self.counters().await? };
-        Ok(StatsResponse { counters, applied, held_ports })
+        Ok(StatsResponse { counters, applied, held_ports, without_room })
     }
 
     /// Collects this node's counters for the data plane, gossip, refused calls and joins, the

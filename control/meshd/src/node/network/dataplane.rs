@@ -5,6 +5,7 @@
 
 mod advice;
 mod driver;
+mod held_ports;
 mod name_gate;
 mod state_file;
 
@@ -18,7 +19,12 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use mesh_control::model::GatewayRange;
-use mesh_dataplane::{Family, eject::BackendKey, floating::Sites};
+use mesh_dataplane::{
+    Family,
+    eject::BackendKey,
+    floating::Sites,
+    ports::{Publisher, Shortage},
+};
 use mesh_linux::{Engine, EngineConfig, HostRoutes, Lease, PublishOn, Report};
 use mesh_types::{
     NodeNumber, Revision, ServiceId, TaskId,
@@ -137,6 +143,8 @@ pub(crate) struct Activity {
     pub(crate) packets: u64,
     /// The backends that this node has ejected.
     pub(crate) ejected: Vec<(BackendKey, Fault)>,
+    /// Whose ports do not fit into the maps. It is at least as new as the applied revision.
+    pub(crate) port_shortages: Vec<Shortage>,
 }
 
 /// A request to plug a task in.
@@ -207,6 +215,15 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
+    /// The services whose ports do not fit into the maps, each with the reason and its remedy.
+    pub(crate) fn services_without_room(&self) -> Vec<(ServiceId, String)> {
+        let of_service = |shortage: &Shortage| match shortage.publisher {
+            Publisher::Service(id) => Some((id, shortage.to_string())),
+            Publisher::Task(_) => None,
+        };
+        self.activity.borrow().port_shortages.iter().filter_map(of_service).collect()
+    }
+
     /// Returns the first failure of the last reconciliation round.
     pub(crate) fn failure(&self) -> Option<String> {
         self.failure.borrow().clone()

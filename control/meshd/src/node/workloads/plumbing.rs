@@ -12,6 +12,7 @@ use std::{
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use mesh_agent::{Plumber, Sockets};
+use mesh_dataplane::ports::Publisher;
 use mesh_linux::netns::Netns;
 use mesh_types::{
     Protocol, TaskId,
@@ -67,9 +68,9 @@ pub(super) fn has_interfaces(task: &TaskAssignment) -> bool {
     !task.spec.host_network && (task.standalone.is_none() || !task.leases.is_empty())
 }
 
-/// Fails if a program on this host has already bound one of the task's host ports. No other node
-/// forwards a host port, so the task would be unreachable there. Failing it lets the scheduler try
-/// another node.
+/// Fails if one of the task's host ports has no room, or a program on this host has bound it. No
+/// other node forwards a host port, so the task would be unreachable there. Failing it lets the
+/// scheduler try another node.
 async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()> {
     let Running { records, dataplane, .. } = running;
     let (generation, mut ports) = {
@@ -115,6 +116,13 @@ async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()
         let _ = timeout(RECORDS_TIMEOUT, ports_applied).await;
         ports.extend(cluster_ports);
     }
+
+    for shortage in &dataplane.activity.borrow().port_shortages {
+        if shortage.publisher == Publisher::Task(task.id) && !shortage.is_partial {
+            anyhow::bail!("{shortage}");
+        }
+    }
+
     let held = dataplane.held_ports();
     for port in ports {
         let port = format!("{}/{}", port.published, port.protocol);

@@ -53,7 +53,7 @@ impl<'a> Owners<'a> {
         self.0.get(&port)?.iter().find(|owner| owner.host_ip.zip(host_ip).is_none_or(overlap))
     }
 
-    /// Refuses ports that would not fit into the node's maps, where they would displace others.
+    /// Refuses ports that would not fit into the node's maps.
     fn check_room(
         mut self,
         chosen: &[Published],

@@ -13,6 +13,7 @@ mod finding;
 mod lan_addresses;
 mod machine;
 mod paths;
+mod port_room;
 mod replication;
 mod shims;
 mod sources;
@@ -123,6 +124,7 @@ impl Checks {
             found.extend(machine.poll(sources, &records, poll).await);
             found.extend(tasks.poll(sources, &records, poll).await);
             found.extend(shims.poll(sources));
+            found.extend(port_room::poll(sources));
             found.extend(floating_failures(sources));
             found.extend(stuck_addresses(sources));
             found.extend(cpu_limits.poll(sources, poll).await);

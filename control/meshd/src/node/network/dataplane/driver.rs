@@ -9,8 +9,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
-use mesh_control::warnings::held_ports::CONTAINER;
-use mesh_dataplane::{Answers, PublishedPort, eject, floating::Sites};
+use mesh_control::warnings::held_ports::NO_ROOM;
+use mesh_dataplane::{eject, floating::Sites};
 use mesh_executor::persist::{write_atomic, write_unsynced};
 use mesh_linux::{Balancer, Engine, HostRoutes, Lease, PublishOn, Report, monotonic_ns};
 use mesh_metrics::list;
@@ -24,7 +24,7 @@ use tokio::{
 use super::{
     Activity, Attach, Facts, GroupReports, Handle, Inputs, Request,
     advice::Adviser,
-    engine_config, finish_teardown,
+    engine_config, finish_teardown, held_ports,
     name_gate::{NameGate, ResolverStatus},
     open_engine,
     state_file::{LEASES, PORTS, PersistedPorts, persist, read_persisted},
@@ -190,7 +190,7 @@ pub(crate) async fn start(
             driver
                 .engine
                 .restore_ports(driver.ports.ports.iter().cloned(), &driver.ports.publish_on());
-            driver.held_ports.send_replace(driver.held());
+            driver.held_ports.send_replace(held_ports::of(&driver.engine));
             runtime.block_on(async move {
                 driver.observe_host();
                 let _ = opened.send(Ok(()));
@@ -552,28 +552,15 @@ impl Driver {
         self.write_failed |= !persist(&self.leases_file, &self.leases, write_unsynced);
     }
 
-    /// Lists the published ports that a host program or a standalone container had bound first,
-    /// each with the holder's name.
-    fn held(&self) -> BTreeMap<String, String> {
-        let held = self.engine.ports().filter(|port| port.answers == Answers::Nowhere);
-        let entry = |held: &PublishedPort| {
-            (format!("{}/{}", held.port, held.protocol), held.program.clone().unwrap_or_default())
-        };
-        // Container names are truncated, because the managers limit the length of the name that is
-        // reported for a port's holder.
-        let containers = self.engine.ports_held_by_containers().iter();
-        let containers = containers.map(|((protocol, port), name)| {
-            (format!("{port}/{protocol}"), format!("{CONTAINER}{name:.64}"))
-        });
-        containers.chain(held.map(entry)).collect()
-    }
-
-    /// Reports which published ports are blocked because a local program bound them first. Logs
-    /// each new conflict.
+    /// Reports which published ports lack room, or were bound first by a local program. Logs each
+    /// new conflict.
     fn publish_held_ports(&self) {
-        let held = self.held();
+        let shortages = self.engine.port_shortages().to_vec();
+        self.activity.send_modify(|activity| activity.port_shortages = shortages);
+
+        let held = held_ports::of(&self.engine);
         for (port, program) in &held {
-            if !self.held_ports.borrow().contains_key(port) {
+            if program != NO_ROOM && !self.held_ports.borrow().contains_key(port) {
                 tracing::warn!(
                     reason = %format!("{program} had {port} first"),
                     "a published port does not answer on this node"

@@ -1,0 +1,235 @@
+//! Decides which ports get entries in this node's maps, when not all of them fit.
+//!
+//! A port keeps the room that it has. What a service or container asks for beyond that is granted
+//! whole or not at all, so a request that is too large leaves the rest to later ones.
+//!
+//! Ports are decided first, and then their addresses. So a port without room for its addresses
+//! still leads the clients of other nodes to this node's tasks.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use mesh_types::binding::Place;
+
+use super::{
+    Claim, PortKey, PublishedPort,
+    claims::{Claims, Rivals},
+    entries::{Entries, Grant, Lack},
+    shortage::{Publisher, Refused},
+};
+
+/// How a port's entries in `PUBLISHED` and `SHARED_PORTS` differ from what the records ask for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Cut {
+    /// The port has none.
+    Whole,
+    /// The port is shared only at these addresses.
+    SharedAt(BTreeSet<IpAddr>),
+    /// The port is not shared, and stays with the publisher that has it at this address.
+    KeptBy(IpAddr),
+}
+
+/// What did not fit.
+#[derive(Debug, Default)]
+pub(super) struct Excess {
+    pub(super) cuts: BTreeMap<PortKey, Cut>,
+    pub(super) refused: Vec<Refused>,
+}
+
+/// One port's demand.
+struct Request {
+    port: PortKey,
+    /// Those who suffer if it is refused.
+    publishers: BTreeSet<Publisher>,
+    wanted: Entries,
+    /// The part of `wanted` that the port has already.
+    held: Entries,
+}
+
+/// A node's maps, and who has room in them so far.
+pub(super) struct Room<'a> {
+    pub(super) capacity: Entries,
+    pub(super) known: &'a BTreeMap<PortKey, PublishedPort>,
+    /// The ports that answered when the daemon started.
+    pub(super) answered: &'a BTreeSet<PortKey>,
+}
+
+impl Room<'_> {
+    /// Keeps the room of addresses that are missing, as while a link is down or the host boots.
+    pub(super) fn reserve(&self, claims: &mut Claims) {
+        for (port, claim) in &mut claims.first {
+            if let Some(known) = self.known.get(port)
+                && known.places == claim.places
+                && known.reach.exposure == claim.reach.exposure
+            {
+                claim.room.pairs = claim.room.pairs.max(known.pairs());
+            }
+        }
+    }
+
+    /// Reduces all claims of the node to what fits.
+    pub(super) fn fit(&self, claims: &mut Claims) -> Excess {
+        self.reserve(claims);
+
+        let mut excess = Excess::default();
+        let wanted = claims.first.values().map(|claim| claim.room.entries()).sum();
+        if !self.capacity.holds(wanted) {
+            self.fit_ports(claims, &mut excess);
+            self.fit_pairs(claims, &mut excess);
+        }
+        excess
+    }
+
+    fn fit_ports(&self, claims: &mut Claims, excess: &mut Excess) {
+        let requests = claims.first.iter().map(|(port, claim)| {
+            let known = self.known.get(port);
+            let wanted = Entries { pairs: 0, ..claim.room.entries() };
+            let held = known.map(|known| Entries {
+                shared: known.room.shared.intersection(&claim.room.shared).count(),
+                ..wanted
+            });
+            let publishers = match claims.rivals.get(port) {
+                Some(rivals) => newcomers(rivals, claim.publisher, known),
+                None => [claim.publisher].into(),
+            };
+            self.request(*port, publishers, wanted, held)
+        });
+
+        for (Request { port, mut publishers, held, .. }, lack) in self.refuse(requests.collect()) {
+            let rivals = claims.rivals.get(&port);
+            let cut = match (claims.first.get_mut(&port), self.known.get(&port), rivals) {
+                (Some(claim), Some(known), Some(rivals)) if held.ports > 0 => {
+                    stop_sharing(claim, known, rivals)
+                }
+                _ => {
+                    publishers.extend(rivals.iter().flat_map(|rivals| &rivals.all));
+                    claims.first.remove(&port);
+                    Cut::Whole
+                }
+            };
+
+            excess.refused.push(Refused { port, publishers, lack, is_closed: cut == Cut::Whole });
+            excess.cuts.insert(port, cut);
+        }
+    }
+
+    fn fit_pairs(&self, claims: &mut Claims, excess: &mut Excess) {
+        let is_new = |port: &PortKey, address: &IpAddr| {
+            self.known.get(port).is_none_or(|known| !known.reach.addresses.contains_key(address))
+        };
+
+        let requests = claims.first.iter().map(|(port, claim)| {
+            let wanted = Entries { pairs: claim.room.pairs, ..Entries::NONE };
+            let held = self.known.get(port).map(|known| known.pairs().min(wanted.pairs));
+            let held = held.map(|pairs| Entries { pairs, ..wanted });
+
+            let added = claim.reach.addresses.keys().filter(|address| is_new(port, address));
+            let owners = added.filter_map(|address| claims.rivals.get(port)?.at.get(address));
+            let mut publishers = BTreeSet::from_iter(owners.copied());
+            if publishers.is_empty() {
+                publishers.insert(claim.publisher);
+            }
+            self.request(*port, publishers, wanted, held)
+        });
+
+        for (Request { port, publishers, held, .. }, lack) in self.refuse(requests.collect()) {
+            let Some(claim) = claims.first.get_mut(&port) else { continue };
+            let mut addresses = Vec::from_iter(std::mem::take(&mut claim.reach.addresses));
+            addresses.sort_by_key(|(address, _)| is_new(&port, address));
+            claim.reach.addresses.extend(addresses.into_iter().take(held.pairs));
+            claim.room.pairs = held.pairs;
+
+            let is_closed = claim.reach.is_nowhere();
+            excess.refused.push(Refused { port, publishers, lack, is_closed });
+        }
+    }
+
+    /// `held` is `None` for an unknown port. If the saved ports were lost, it may still answer.
+    fn request(
+        &self,
+        port: PortKey,
+        publishers: BTreeSet<Publisher>,
+        wanted: Entries,
+        held: Option<Entries>,
+    ) -> Request {
+        let assumed = if self.answered.contains(&port) { wanted } else { Entries::NONE };
+        Request { port, publishers, wanted, held: held.unwrap_or(assumed) }
+    }
+
+    /// Returns the requests that get only what they hold.
+    fn refuse(&self, requests: Vec<Request>) -> Vec<(Request, Lack)> {
+        let mut groups: BTreeMap<_, Vec<Request>> = BTreeMap::new();
+        for request in requests {
+            groups.entry(request.publishers.clone()).or_default().push(request);
+        }
+        let mut groups = Vec::from_iter(groups.into_values());
+        groups.sort_by_cached_key(|group| group.iter().map(|one| one.wanted).sum::<Entries>());
+
+        // More is held than fits if the maps have shrunk, or release 0.4 saved the ports.
+        let mut free = self.capacity;
+        let mut holders = Vec::from_iter(groups.iter_mut().flatten());
+        holders.sort_by_cached_key(|request| !self.answered.contains(&request.port));
+        for request in holders {
+            if !free.holds(request.held) {
+                request.held = Entries::NONE;
+            }
+            free = free.without(request.held);
+        }
+
+        let mut refused = Vec::new();
+        for mut group in groups {
+            group.retain(|request| request.wanted != request.held);
+            let needed = group.iter().map(|request| request.wanted.without(request.held)).sum();
+            match Lack::of(needed, free, self.capacity) {
+                Some(lack) => refused.extend(group.into_iter().map(|request| (request, lack))),
+                None => free = free.without(needed),
+            }
+        }
+        refused
+    }
+}
+
+/// Those of a port's rivals that would add entries. `first` has the first claim to the port.
+fn newcomers(
+    rivals: &Rivals,
+    first: Publisher,
+    known: Option<&PublishedPort>,
+) -> BTreeSet<Publisher> {
+    let Some(known) = known else { return rivals.all.clone() };
+
+    let added = rivals.at.iter().filter(|(address, _)| {
+        !known.room.shared.contains(*address) && !known.places.contains(&Place::Address(**address))
+    });
+    let added = BTreeSet::from_iter(added.map(|(_, publisher)| *publisher));
+
+    // A service without addresses of its own forces entries on the container that has its port.
+    if added.is_empty() && rivals.all.len() > 1 {
+        return &rivals.all - &BTreeSet::from([first]);
+    }
+    if added.is_empty() { rivals.all.clone() } else { added }
+}
+
+/// Leaves a port to those who had it. The others' addresses stay closed, since they would lead to
+/// the wrong service.
+fn stop_sharing(claim: &mut Claim, known: &PublishedPort, rivals: &Rivals) -> Cut {
+    let shared = &known.room.shared & &claim.room.shared;
+    let keeper = if shared.is_empty() {
+        rivals.at.iter().find(|(address, _)| known.places.contains(&Place::Address(**address)))
+    } else {
+        None
+    };
+    let is_kept = |address: &IpAddr| match (rivals.at.get(address), keeper) {
+        (Some(publisher), Some((_, keeper))) => publisher == keeper,
+        (Some(_), None) => shared.contains(address),
+        (None, _) => true,
+    };
+
+    claim.places.retain(|place| !matches!(place, Place::Address(address) if !is_kept(address)));
+    claim.reach.exposure = claim.reach.exposure.intersection(known.reach.exposure);
+    claim.reach.addresses.retain(|address, _| is_kept(address));
+    claim.room = Grant { pairs: claim.reach.addresses.len(), shared: shared.clone() };
+
+    keeper.map_or(Cut::SharedAt(shared), |(address, _)| Cut::KeptBy(*address))
+}
