@@ -480,9 +480,11 @@ impl NodeDescription {
             zone,
             shared_images,
             lan_addresses,
+            lan_subnets,
         } = self;
         if to < Level(5) {
             lan_addresses.clear();
+            lan_subnets.clear();
         }
         if !to.keeps_shared_images() {
             shared_images.clear();

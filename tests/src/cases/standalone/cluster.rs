@@ -301,9 +301,14 @@ fn a_closed_port_beside_a_range_is_named(n: &Node<'_>) -> Result<()> {
 
 fn a_macvlan_address_on_two_nodes_is_named(n: &Node<'_>) -> Result<()> {
     form(n)?;
-    for docker in ["docker", "docker -H $MANAGER"] {
+    for (node, docker) in [(NODE, "docker"), ("m1", "docker -H $MANAGER")] {
+        // Each node also has a LAN of its own, as if the uplink were a VPN between sites.
+        let add = "ip link show site || ip link add site up type veth peer name site-peer";
+        n.c.on(node, &["sh", "-c", add])?.ok()?;
         n.ok(&format!(
-            "{docker} network create -d macvlan --subnet 172.29.0.0/24 -o parent=eth0 lan
+            "{docker} network create -d macvlan --subnet 172.28.0.0/24 -o parent=site site
+            {docker} run -d --name apart --network site $SERVER
+            {docker} network create -d macvlan --subnet 172.29.0.0/24 -o parent=eth0 lan
             {docker} run -d --name one --network lan $SERVER"
         ))?;
     }
@@ -311,11 +316,15 @@ fn a_macvlan_address_on_two_nodes_is_named(n: &Node<'_>) -> Result<()> {
         eventually("the warning to follow the containers", SOON, || {
             let status = n.c.meshctl("m1", "status")?.stdout;
             ensure!(status.contains("have each given 172.29.0.2") == expected, "{status}");
+            ensure!(!status.contains("172.28.0.2"), "{status}");
             Ok(())
         })
     };
     warns(true)?;
 
-    n.ok("docker -H $MANAGER rm -f one; docker -H $MANAGER network rm lan")?;
-    warns(false)
+    n.ok("docker -H $MANAGER rm -f one apart; docker -H $MANAGER network rm lan site")?;
+    warns(false)?;
+
+    n.ok("docker rm -f apart; ip link delete site")?;
+    n.c.on("m1", &["ip", "link", "delete", "site"])?.ok().map(drop)
 }

@@ -55,11 +55,12 @@ fn collide((one, vlan): Lease<'_>, (other, other_vlan): Lease<'_>) -> bool {
         return false;
     }
 
-    let is_near = |from: &Node, to: &Node| {
-        from.description.host_routes.iter().any(|route| route.contains(to.address.ip()))
-    };
-    let share_a_nat = one.address.ip() == other.address.ip();
-    share_a_nat || is_near(one, other) && is_near(other, one)
+    // A route to the other node proves nothing, since it may lead through a VPN.
+    let share_a_nat = one.vtep == other.vtep;
+    one.description.lan_subnets.iter().any(|subnet| {
+        let has_both = subnet.contains(one.vtep) && subnet.contains(other.vtep);
+        other.description.lan_subnets.contains(subnet) && (share_a_nat || has_both)
+    })
 }
 
 #[cfg(test)]
@@ -68,7 +69,8 @@ mod tests {
 
     fn lease(bench: &mut Bench, node: u8, subnet: &str, host: u8, vlan: Option<u16>) {
         bench.describe(node, |description| {
-            description.host_routes = [subnet.parse().unwrap()].into();
+            description.host_routes = ["192.0.0.0/16".parse().unwrap()].into();
+            description.lan_subnets = vec![subnet.parse().unwrap()];
             description.lan_addresses = [([192, 168, 1, host].into(), vlan)].into();
         });
     }

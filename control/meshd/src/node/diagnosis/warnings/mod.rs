@@ -142,11 +142,7 @@ impl Checks {
             .description
             .send_if_modified(|it| std::mem::replace(&mut it.conflict, shared) != shared);
 
-        let on_lans = lan_addresses::of(&(sources.with_local_records)());
-        sinks.description.send_if_modified(|reported| {
-            let before = std::mem::replace(&mut reported.lan_addresses, on_lans);
-            before != reported.lan_addresses
-        });
+        lan_addresses::report(sources);
 
         for (action, warning) in active.record(found) {
             sinks.publish(sources, action, warning);
