@@ -42,6 +42,7 @@ pub(crate) const ALL: &[Tool] = &[
     // Only the tests need the tools from here on.
     tool("ethtool", &["ethtool"]),
     tool("jq", &["jq"]),
+    tool("shellcheck", &["shellcheck"]),
     tool("dnsmasq", &["dnsmasq-base"]),
     tool("faketime", &["faketime"]),
     tool("bpftool", &["bpftool"]),

@@ -58,8 +58,10 @@ pub(crate) fn scope(table: &Table, commit: &str) -> Result<Scope> {
 fn affected(table: &Table, files: &[&str]) -> Result<(BTreeSet<String>, Packages)> {
     let covers = Covers::read(xtask::root())?;
     let covering = files.iter().flat_map(|file| covers.groups_of(file));
-    let mut groups: BTreeSet<_> =
-        covering.chain([steps::FORMAT, steps::CLIPPY]).map(str::to_owned).collect();
+    let mut groups: BTreeSet<_> = covering
+        .chain([steps::FORMAT, steps::CLIPPY, steps::LINT_SCRIPTS])
+        .map(str::to_owned)
+        .collect();
 
     if files.iter().any(|file| WORKSPACE_FILES.contains(file)) {
         groups.extend(["lints", "units"].map(str::to_owned));

@@ -13,6 +13,7 @@ pub(crate) mod programs;
 mod report;
 mod run;
 pub(crate) mod scope;
+mod scripts;
 pub(crate) mod slices;
 mod speed;
 mod steps;

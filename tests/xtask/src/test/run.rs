@@ -33,7 +33,7 @@ use super::{
     programs::{self, Packages, Program},
     report::{self, Report},
     scope::{Part, Scope},
-    steps,
+    scripts, steps,
     units::{self, Outcome, Unit},
 };
 use crate::{
@@ -283,6 +283,7 @@ impl<'a> Run<'a> {
         }
 
         self.step(steps::FORMAT, || visible(&mut cargo(&["fmt", "--all", "--check"])));
+        self.step(steps::LINT_SCRIPTS, scripts::lint);
         let tests = self.tests();
         let linted = self.step(steps::CLIPPY, || {
             let mut clippy = cargo(&["clippy", "--all-targets", "--quiet"]);

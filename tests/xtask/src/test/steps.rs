@@ -11,6 +11,7 @@ pub(super) const CLIPPY: &str = "lints/clippy";
 pub(super) const PATTERNS: &str = "lints/patterns";
 pub(super) const LINT_DASHBOARD: &str = "lints/dashboard";
 pub(super) const LINT_CLIENTS: &str = "lints/clients";
+pub(super) const LINT_SCRIPTS: &str = "lints/scripts";
 pub(super) const BROWSER: &str = "units/dashboard";
 pub(super) const VERIFIER: &str = "oldest-kernel/verifier";
 pub(super) const PATHS: &str = "oldest-kernel/paths";
@@ -37,7 +38,17 @@ pub(super) fn kernels(share: usize) -> String {
 
 /// The names of all steps.
 pub(super) fn all() -> impl Iterator<Item = String> {
-    let short = [FORMAT, PATTERNS, LINT_DASHBOARD, BROWSER, VERIFIER, PATHS, BUDGETS, SYSTEMD];
+    let short = [
+        FORMAT,
+        PATTERNS,
+        LINT_SCRIPTS,
+        LINT_DASHBOARD,
+        BROWSER,
+        VERIFIER,
+        PATHS,
+        BUDGETS,
+        SYSTEMD,
+    ];
     let long = [IPVS, NICS, FUZZ, DENY, SEMVER, DEMO, PACKAGES, ARM64];
 
     let named = [INCREMENTAL, &short, &long].concat();
