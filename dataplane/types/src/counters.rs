@@ -18,6 +18,8 @@ pub enum Unit {
     Level,
     /// The part is a number of connections in a passing state. The higher sample counts.
     Peak,
+    /// The part counts events since the task began, which are too rare for a rate.
+    Total,
 }
 
 macro_rules! counters {
@@ -65,6 +67,27 @@ counters! {
     Stopped "stopped" Level 1, 100
         "has only stopped or frozen processes"
         "continue them with `kill -CONT`, or replace the task";
+    OomKills "oom_kills" Total 1, 0
+        "has had processes killed for lack of memory"
+        "raise --limit-memory, or free memory on the node if the task has no limit";
+    RefusedProcesses "refused_processes" Total 1, 0
+        "has been refused new processes or threads"
+        "raise --limit-pids";
+    Tmpfs "tmpfs_bytes" Level 1, 90
+        "is running out of space in a tmpfs"
+        "raise its size with --mount-add type=tmpfs,target=PATH,tmpfs-size=SIZE";
+    Volume "volume_bytes" Level 1, 97
+        "is running out of space in a volume"
+        "free space on its disk, use `meshctl volume move`, or mount one with a larger o=size";
+    Inodes "inodes" Level 1, 97
+        "is running out of inodes"
+        "remove small files there, or move the data to a file system with more inodes";
+    MemoryLimit "memory_limit" Level 1, 95
+        "is close to its memory limit"
+        "raise --limit-memory";
+    Processes "processes" Level 1, 90
+        "is close to its limit of processes and threads"
+        "raise --limit-pids";
     Descriptors "descriptors" Level 1, 90
         "is running out of file descriptors"
         "find what its program does not close, or raise the limit with --ulimit-add nofile=N";
@@ -156,6 +179,8 @@ pub struct Sample {
     values: BTreeMap<String, (u64, u64)>,
     /// The most frequent peer of the connections that a counter has counted.
     peers: BTreeMap<String, SocketAddr>,
+    /// The mount point at which a counter was read.
+    mounts: BTreeMap<String, String>,
 }
 
 impl Sample {
@@ -168,6 +193,29 @@ impl Sample {
     /// Records a counter.
     pub fn set(&mut self, counter: Counter, part: u64, whole: u64) {
         self.values.insert(counter.row().name.to_owned(), (part, whole));
+    }
+
+    /// Records a counter of a mount, unless that of another mount is closer to its limit.
+    pub fn keep_fullest(&mut self, counter: Counter, part: u64, whole: u64, mount: String) {
+        let name = counter.row().name;
+        let share = |&(part, whole): &(u64, u64)| part as f64 / whole as f64;
+
+        if whole > 0 && self.values.get(name).is_none_or(|it| share(it) < share(&(part, whole))) {
+            self.set(counter, part, whole);
+            self.mounts.insert(name.to_owned(), mount);
+        }
+    }
+
+    /// The mount point at which a counter was read.
+    #[must_use]
+    pub fn mount(&self, counter: Counter) -> Option<&str> {
+        self.mounts.get(counter.row().name).map(String::as_str)
+    }
+
+    /// The part of a counter.
+    #[must_use]
+    pub fn part(&self, counter: Counter) -> Option<u64> {
+        self.values.get(counter.row().name).map(|(part, _)| *part)
     }
 
     /// Records a counter of connections, given their peers.
@@ -198,7 +246,7 @@ impl Sample {
         let read = |row: &'static Row| {
             let (now, then) = (*self.values.get(row.name)?, *earlier.values.get(row.name)?);
             let (part, whole) = match row.unit {
-                Unit::Level => now,
+                Unit::Level | Unit::Total => now,
                 Unit::Peak => now.max(then),
                 _ => (now.0.saturating_sub(then.0), now.1.saturating_sub(then.1)),
             };
@@ -228,7 +276,7 @@ impl Reading {
         match self.row.unit {
             Unit::Events => self.part as f64 / self.seconds,
             Unit::Time => self.percent().unwrap_or(0.0),
-            Unit::Level | Unit::Peak => self.part as f64,
+            Unit::Level | Unit::Peak | Unit::Total => self.part as f64,
         }
     }
 
@@ -248,12 +296,20 @@ impl Reading {
 
 impl std::fmt::Display for Reading {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let is_space =
+            matches!(self.row.counter, Counter::MemoryLimit | Counter::Tmpfs | Counter::Volume);
+
         match (self.row.unit, self.percent().filter(|_| self.part > 0)) {
             (Unit::Events, Some(percent)) => write!(f, "{:.1}/s, {percent:.0}%", self.value()),
             (Unit::Events, None) => write!(f, "{:.0}/s", self.value()),
             (Unit::Time, _) => write!(f, "{:.0}%", self.value()),
+            (Unit::Level, _) if is_space => {
+                let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
+                write!(f, "{:.1} of {:.1} MiB", mebibytes(self.part), mebibytes(self.whole))
+            }
             (Unit::Level, _) if self.whole > 0 => write!(f, "{} of {}", self.part, self.whole),
             (Unit::Level, _) => write!(f, "{}", self.part),
+            (Unit::Total, _) => write!(f, "{} since its start", self.part),
             (Unit::Peak, _) => write!(f, "{} at once", self.part),
         }
     }

@@ -44,23 +44,25 @@ pub fn report(
                 memory: usage.memory.saturating_sub(usage.inactive_file),
                 counters: Vec::new(),
             };
-            Some((task, view, sample.since(earlier.tasks.get(id)?)))
+            Some((task, view, sample, sample.since(earlier.tasks.get(id)?)))
         }));
         missed.extend(&later.missed);
     }
     let mut well = BTreeMap::<(ServiceId, Counter), usize>::new();
-    for (task, _, readings) in &tasks {
+    for (task, _, _, readings) in &tasks {
         for reading in readings.iter().filter(|it| !it.is_symptom()) {
             *well.entry((task.service, reading.row.counter)).or_default() += 1;
         }
     }
     tasks.sort_by_key(|&(task, ..)| (&task.service_name, task.slot));
-    for (task, view, readings) in tasks {
-        let siblings = |counter| {
-            Some(format!(", unlike {} of its siblings", well.get(&(task.service, counter))?))
+    for (task, view, sample, readings) in tasks {
+        let context = |counter| {
+            let mount = sample.mount(counter).map(|mount| format!(", at {mount}"));
+            let siblings = well.get(&(task.service, counter));
+            let siblings = siblings.map(|count| format!(", unlike {count} of its siblings"));
+            Some(mount.into_iter().chain(siblings).collect())
         };
-        all.tasks
-            .push(api::TaskCounters { counters: describe(store, &readings, siblings), ..view });
+        all.tasks.push(api::TaskCounters { counters: describe(store, &readings, context), ..view });
     }
     missed.retain(|it| store.tasks.get(&it.task).is_some_and(|task| shows_names(task.service)));
     all.missed_names = missed_names::summarize(store, missed.into_iter(), now_ms);

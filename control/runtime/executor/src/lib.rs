@@ -15,6 +15,7 @@ pub mod cgroup;
 mod client;
 mod context;
 pub mod contract;
+pub mod headroom;
 mod env;
 mod error;
 mod log_gzip;

@@ -142,7 +142,7 @@ fn node_time(text: &str) -> (u64, u32) {
 }
 
 /// Parses lines of a name and a number, ignoring any unit after the number.
-fn keyed(text: &str) -> BTreeMap<&str, u64> {
+pub(crate) fn keyed(text: &str) -> BTreeMap<&str, u64> {
     let pair = |line: &'_ str| -> Option<(usize, u64)> {
         let end = line.find(char::is_whitespace)?;
         Some((end, line[end..].split_whitespace().next()?.parse().ok()?))

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use mesh_agent::AgentHandle;
-use mesh_executor::usage;
+use mesh_executor::{headroom, usage};
 use mesh_linux::counters::{of_node, of_task};
 use mesh_types::{
     TaskId,
+    container::MountSource,
     counters::Counter,
+    spec::{Runtime, TaskSpec},
     usage::{MissedName, NodeCounters, UsageResponse},
 };
 
@@ -30,12 +32,28 @@ pub(crate) async fn sample(
         let tasks = tasks.into_iter().enumerate().filter_map(|(index, id)| {
             let (task, files) = (view.tasks.get(&id)?, executor.files(id)?);
             let netns = task.netns.as_deref().filter(|_| !task.assignment.spec.host_network);
-            let pids = usage::processes(&files).ok()?.into_iter();
-            Some((id, of_task(&usage::cgroup(&files).ok()?, pids, netns, index < listed)))
+            let pids = usage::processes(&files).ok()?;
+            let cgroup = usage::cgroup(&files).ok()?;
+
+            let mut sample = of_task(&cgroup, pids.iter().copied(), netns, index < listed);
+            headroom::add_cgroup(&mut sample, &files);
+
+            // A host program has the host's mounts, which are the node's concern.
+            let spec = &task.assignment.spec;
+            if let Some(pid) = pids.first().filter(|_| spec.runtime != Runtime::Process) {
+                headroom::add_mounts(&mut sample, *pid, &volume_targets(spec));
+            }
+            Some((id, sample))
         });
         NodeCounters { node: of_node(&uplink, ifindex), tasks: tasks.collect(), missed: Vec::new() }
     };
     tokio::task::spawn_blocking(read).await.unwrap_or_default()
+}
+
+fn volume_targets(spec: &TaskSpec) -> Vec<&str> {
+    let mounts = spec.container.mounts.iter();
+    let volumes = mounts.filter(|mount| !matches!(mount.source, MountSource::Tmpfs { .. }));
+    volumes.map(|mount| mount.target.as_str()).collect()
 }
 
 /// Copies the counter that only the executor can read, because it may be in a cgroup of version 1.

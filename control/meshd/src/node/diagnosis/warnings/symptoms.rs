@@ -1,12 +1,12 @@
 //! Warnings about [counters](mesh_types::counters) that keep showing a problem, and about ejected
-//! backends. No counter is read while the node's tasks send and receive nothing.
+//! backends.
 
 use std::collections::BTreeMap;
 
 use mesh_control::warnings::Kind;
 use mesh_types::{
     TaskId,
-    counters::{Counter, Reading, Sample},
+    counters::{Counter, Reading, Sample, Unit},
     record::RecordSet,
     task::TaskState,
 };
@@ -16,6 +16,10 @@ use crate::node::diagnosis::counters;
 
 /// Counters are read once in this many polls.
 const READ_EVERY: u64 = 5;
+/// The same while no task has traffic or a symptom. A task needs no packet to reach a limit.
+const IDLE_READ_EVERY: u64 = 30;
+/// For how long a [total](Unit::Total) is a symptom after it has grown.
+const RECENT_US: u64 = 600_000_000;
 /// The most tasks with a symptom that are read each time, and the most without one.
 const TASKS_MAX: usize = 16;
 /// A symptom becomes a warning if it shows in this many readings, and ends after as many without.
@@ -29,12 +33,16 @@ struct History {
     last: Sample,
     /// Each recent symptom's score, up to [`READINGS`], and whether it has reached that.
     symptoms: BTreeMap<Counter, (u8, bool)>,
+    /// When each [total](Unit::Total) last grew.
+    grown_at_us: BTreeMap<Counter, u64>,
 }
 
 impl History {
     fn record(&mut self, sample: Sample) {
         let found = sample.since(&self.last).into_iter().filter(Reading::is_symptom);
-        let found = Vec::from_iter(found.map(|reading| reading.row.counter));
+        let mut found = Vec::from_iter(found.map(|reading| reading.row.counter));
+        found.retain(|counter| self.is_recent(*counter, &sample));
+
         self.symptoms.retain(|counter, (score, _)| {
             *score -= u8::from(!found.contains(counter));
             *score > 0
@@ -47,11 +55,24 @@ impl History {
         self.last = sample;
     }
 
+    fn is_recent(&mut self, counter: Counter, sample: &Sample) -> bool {
+        if counter.row().unit != Unit::Total {
+            return true;
+        }
+
+        let grown_at_us = self.grown_at_us.entry(counter).or_insert(sample.at_us);
+        if sample.part(counter) > self.last.part(counter) {
+            *grown_at_us = sample.at_us;
+        }
+        sample.at_us.saturating_sub(*grown_at_us) < RECENT_US
+    }
+
     /// The warning about the first lasting symptom, which is the likely cause of the others. It has
     /// no figures, because each change of its text is an entry in the raft log.
     fn finding(&self, subject: impl FnOnce() -> String) -> Option<Finding> {
         let row = self.symptoms.iter().find(|(_, (_, lasts))| *lasts)?.0.row();
-        let text = format!("{} {}; {}", subject(), row.meaning, row.remedy);
+        let at = self.last.mount(row.counter).map(|it| format!(", at {it}")).unwrap_or_default();
+        let text = format!("{} {}{at}; {}", subject(), row.meaning, row.remedy);
         Some(Finding::new(Kind::Symptom, 1, &text, &text))
     }
 }
@@ -68,9 +89,11 @@ pub(super) struct Symptoms {
 impl Symptoms {
     pub(super) async fn poll(&mut self, sources: &Sources<'_>, poll: u64) -> Vec<Finding> {
         let packets = sources.dataplane.activity.borrow().packets;
-        if poll.is_multiple_of(READ_EVERY)
-            && (std::mem::replace(&mut self.packets, packets) != packets || !self.found.is_empty())
-        {
+        let has_symptom = self.tasks.values().chain([&self.node]).any(|it| !it.symptoms.is_empty());
+        let is_idle = self.packets == packets && !has_symptom;
+
+        if poll.is_multiple_of(if is_idle { IDLE_READ_EVERY } else { READ_EVERY }) {
+            self.packets = packets;
             self.read(sources).await;
         }
         self.found.clone()
@@ -96,7 +119,8 @@ impl Symptoms {
         self.node.record(sampled.node);
         let of_tasks = running.iter().filter_map(|task| {
             let history = self.tasks.get_mut(&task.id)?;
-            // A task at its CPU limit has a warning of its own.
+            // A task at its limit of processes or of CPU time has a warning of its own.
+            history.symptoms.remove(&Counter::Processes);
             if task.spec.resources.limits.amount.nano_cpus > 0 {
                 history.symptoms.remove(&Counter::CpuPressure);
             }
@@ -130,6 +154,18 @@ pub(super) fn ejected(sources: &Sources<'_>, records: &RecordSet) -> Vec<Finding
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_kill_is_a_warning_for_ten_minutes() {
+        let mut history = History::default();
+        let marks = "011111111111111222".bytes().zip(0..).map(|(kills, minute): (u8, u64)| {
+            let mut sample = Sample::at(minute * 60_000_000);
+            sample.set(Counter::OomKills, (kills - b'0').into(), 0);
+            history.record(sample);
+            history.finding(String::new).map_or('.', |_| '!')
+        });
+        assert_eq!(marks.collect::<String>(), "...!!!!!!!!!!....!");
+    }
 
     #[test]
     fn a_symptom_must_last_to_begin_and_to_end() {
