@@ -155,12 +155,16 @@ fn protocols(sample: &mut Sample, mib: &Mib) {
             "TcpExtListenOverflows TcpPassiveOpens",
         ),
         (Counter::Unsent, "IpOutDiscards Ip6OutDiscards", "IpOutRequests Ip6OutRequests"),
-        (Counter::FailedConnects, "TcpAttemptFails", "TcpActiveOpens"),
         (Counter::Retransmissions, "TcpRetransSegs", "TcpRetransSegs TcpOutSegs"),
         (Counter::UdpDrops, UDP_DROPS, &format!("{UDP_DROPS} UdpInDatagrams Udp6InDatagrams")),
     ] {
         sample.set(counter, mib.sum(part), mib.sum(whole));
     }
+
+    // Failed attempts include handshakes that a client resets, as a balancer's TCP check does.
+    let failed = mib.sum("TcpAttemptFails").saturating_sub(mib.sum("TcpExtEmbryonicRsts"));
+    sample.set(Counter::FailedConnects, failed, mib.sum("TcpActiveOpens"));
+
     // The kernel's aborts include those of closed connections that get late data.
     let aborts =
         mib.sum("TcpExtTCPAbortOnData TcpExtTCPAbortOnClose").min(mib.sum("TcpEstabResets"));
