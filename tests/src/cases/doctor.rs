@@ -198,7 +198,7 @@ fn faults_of_dependencies_are_named(c: &Cluster) -> Result<()> {
     c.service_args(&options, &["sh", "-c", script])?;
     let expected = [
         ("flow warning front -> web:7/tcp", "front's mesh.allow-to"),
-        ("log ok  -> front.1", "look like errors: `it failed`"),
+        ("log warning  -> front.1", "look like errors: `it failed`"),
         ("change ok  -> web", "changed label mesh.lb;"),
         ("balance", "source-hash sends all"),
     ];

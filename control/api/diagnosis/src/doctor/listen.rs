@@ -49,6 +49,8 @@ pub struct Expected {
     networks: Ipv6,
     /// Whether IPv6 clients reach the tasks through published ports, for each target port.
     targets: BTreeMap<(Protocol, u16), Ipv6>,
+    /// Whether the user has named a client. Without one, a task that listens nowhere is a worker.
+    pub has_client: bool,
 }
 
 impl Expected {
@@ -74,7 +76,12 @@ impl Expected {
             Some(port) => Ports::from([(Protocol::Tcp, port)]),
             None => always_open(targets.keys()).copied().collect(),
         };
-        Self { declared, networks: networks.max().unwrap_or(Ipv6::Unused), targets }
+        Self {
+            declared,
+            networks: networks.max().unwrap_or(Ipv6::Unused),
+            targets,
+            has_client: false,
+        }
     }
 
     fn ipv6(&self, port: (Protocol, u16)) -> Ipv6 {
@@ -104,6 +111,10 @@ impl Expected {
             return finding("listen", ends, Verdict::Skipped, "SCTP ports are not tried");
         }
         let (result, detail) = check_listeners(all, &declared);
+        if all.is_empty() && declared.is_empty() && !self.has_client {
+            return finding("listen", ends, Verdict::Ok, detail);
+        }
+
         let ipv4_only = ipv4_only_ports(all);
         let describe = |ipv6: Ipv6| {
             let relevant =
@@ -210,7 +221,8 @@ mod tests {
             let all: Vec<_> =
                 sockets.iter().map(|socket| (Protocol::Tcp, socket.parse().unwrap())).collect();
             let targets = BTreeMap::from([(web, published)]);
-            let expected = Expected { declared: Ports::from([web]), networks, targets };
+            let expected =
+                Expected { declared: Ports::from([web]), networks, targets, has_client: false };
             let findings = expected.evaluate("web.1", &all);
             (findings.result, findings.note)
         };
@@ -228,7 +240,12 @@ mod tests {
     #[test]
     fn an_sctp_port_is_skipped() {
         let declared = Ports::from([(Protocol::Sctp, 9)]);
-        let expected = Expected { declared, networks: Ipv6::Unused, targets: BTreeMap::new() };
+        let expected = Expected {
+            declared,
+            networks: Ipv6::Unused,
+            targets: BTreeMap::new(),
+            has_client: false,
+        };
         assert_eq!(expected.evaluate("web.1", &[]).result, Verdict::Skipped);
     }
 }

@@ -1,11 +1,11 @@
 //! Quotes the recent lines of tasks that look like errors. A program that answers with errors shows
-//! in no counter. A task that has a symptom gets its unusual lines quoted too. Words prove nothing,
-//! so these findings are only notes.
+//! in no counter. A task that has a symptom gets its unusual lines quoted too. A single error is a
+//! note, and a repeated one a warning. Of a task that has ended, the last lines are quoted.
 
 use std::collections::BTreeMap;
 
-use mesh_api::{Counters, Finding};
-use mesh_control::store::Store;
+use mesh_api::{Counters, Finding, Verdict};
+use mesh_control::{model::Task, store::Store};
 use mesh_types::{
     NodeId, ServiceId,
     output::{LOGS_TASKS_MAX, LogLine, LogsRequest},
@@ -13,13 +13,16 @@ use mesh_types::{
 };
 
 use super::{
-    finding::note,
+    endings::{self, has_ended_unasked, last_ended},
+    finding::{finding, note},
     state::{callable_tasks, runs},
     tasks::{BACKENDS_MAX, label},
 };
 
 const RECENT_MS: u64 = 60_000;
 const LINES: u64 = 100;
+/// How many lines of an ended task are quoted.
+const LAST_LINES: usize = 5;
 const QUOTED_CHARACTERS: usize = 200;
 /// How many tasks of one service are quoted, and how many lines of each.
 const QUOTES_MAX: usize = 2;
@@ -44,10 +47,14 @@ const ENDINGS: [&str; 13] = [
 pub fn requests(store: &Store, services: &[ServiceId], now_ms: u64) -> Vec<(NodeId, LogsRequest)> {
     let since_ns = now_ms.saturating_sub(RECENT_MS).cast_signed().saturating_mul(1_000_000);
     let tasks = services.iter().flat_map(|id| callable_tasks(store, *id).take(BACKENDS_MAX));
+    let ended = services.iter().filter_map(|id| last_ended(store, *id, now_ms));
+
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
-    for (node, task) in tasks.filter_map(|it| Some((it.node?, it.id))).take(LOGS_TASKS_MAX) {
-        by_node.entry(node).or_default().push((task, since_ns));
+    for task in ended.chain(tasks).take(LOGS_TASKS_MAX) {
+        let Some(node) = task.node else { continue };
+        by_node.entry(node).or_default().push((task.id, if runs(task) { since_ns } else { 0 }));
     }
+
     let (stdout, stderr, follow, resumed) = (true, true, false, false);
     let request = |tasks| LogsRequest { tasks, tail: Some(LINES), stdout, stderr, follow, resumed };
     by_node.into_iter().map(|(node, tasks)| (node, request(tasks))).collect()
@@ -55,12 +62,38 @@ pub fn requests(store: &Store, services: &[ServiceId], now_ms: u64) -> Vec<(Node
 
 fn looks_like_error(line: &str) -> bool {
     let line = line.to_ascii_lowercase();
-    let mut words = line.split(|c: char| !c.is_ascii_alphabetic());
+
     // In an access log, the status is the first number of three digits that stands alone.
     let fields = line.split([' ', '=', '\n']).filter(|field| field.len() == 3);
     let status = fields.filter_map(|field| field.parse::<u16>().ok()).next();
-    matches!(status, Some(401 | 403 | 429 | 500..=504))
-        || words.any(|word| ENDINGS.iter().any(|ending| word.ends_with(ending)))
+    if matches!(status, Some(401 | 403 | 429 | 500..=504)) {
+        return true;
+    }
+    // The words in the path of a request that has succeeded are the client's.
+    if matches!(status, Some(200..400)) && line.contains(" http/") {
+        return false;
+    }
+
+    let words = line.split([' ', '\t', '\n', '\r', '=', ':', ',', '"']).filter(|it| !it.is_empty());
+    let words = Vec::from_iter([""].into_iter().chain(words).chain([""]));
+    words.windows(3).any(|near| {
+        let is_denied = matches!(near, ["0" | "no", _, _] | [_, _, "0" | "false" | "nil" | "null"]);
+        let mut parts = near[1].split(|c: char| !c.is_ascii_alphabetic());
+        !is_denied && parts.any(|part| ENDINGS.iter().any(|ending| part.ends_with(ending)))
+    })
+}
+
+fn shortened(line: &LogLine) -> String {
+    String::from_utf8_lossy(&line.text).trim().chars().take(QUOTED_CHARACTERS).collect()
+}
+
+fn last_lines(store: &Store, task: &Task, lines: &[&LogLine]) -> Finding {
+    let last = lines.iter().skip(lines.len().saturating_sub(LAST_LINES));
+    let quotes = Vec::from_iter(last.map(|line| format!("`{}`", plain_line(&shortened(line)))));
+
+    let ending = endings::describe(&task.status);
+    let detail = format!("it has ended ({ending}). Its last lines: {}", quotes.join(", "));
+    finding("log", ("", &label(store, task)), Verdict::Warning, detail)
 }
 
 /// Returns how many lines look like errors, and the last line of the most telling kinds. Lines are
@@ -70,7 +103,7 @@ fn excerpt(lines: &[&LogLine], has_symptom: bool) -> (usize, Vec<String>) {
     for line in lines {
         let text = String::from_utf8_lossy(&line.text);
         let is_error = looks_like_error(&text);
-        let text = String::from_iter(text.trim().chars().take(QUOTED_CHARACTERS));
+        let text = shortened(line);
         let words = text.split(|c: char| !c.is_alphanumeric());
         let kind = words.filter(|word| !word.contains(char::is_numeric)).collect();
         let entry = kinds.entry((is_error, kind)).or_default();
@@ -94,7 +127,11 @@ pub fn findings(store: &Store, lines: &[LogLine], counters: &Counters) -> Vec<Fi
         counters.tasks.iter().filter(|it| it.counters.iter().any(|it| !it.symptom.is_empty()));
     let ill = Vec::from_iter(ill.filter_map(|task| task.id.parse().ok()));
     let mut found = Vec::new();
-    for (service, tasks) in services {
+    for (service, mut tasks) in services {
+        for task in store.tasks.of(service).filter(|task| has_ended_unasked(task)) {
+            found.extend(tasks.remove(&task.id).map(|lines| last_lines(store, task, &lines)));
+        }
+
         let tasks = tasks.iter().map(|(id, all)| (excerpt(all, ill.contains(id)), all.len(), id));
         let mut tasks = Vec::from_iter(tasks.filter(|((_, quotes), ..)| !quotes.is_empty()));
         tasks.sort();
@@ -104,14 +141,18 @@ pub fn findings(store: &Store, lines: &[LogLine], counters: &Counters) -> Vec<Fi
             _ => String::new(),
         };
         for ((errors, quotes), all, id) in tasks.into_iter().rev().take(QUOTES_MAX) {
+            let Some(task) = store.tasks.get(id) else { continue };
             let quotes = quotes.join(" and ");
             let detail = match errors {
                 0 => format!("it has logged {quotes}"),
                 _ => format!("{errors} of its last {all} lines look like errors{among}: {quotes}"),
             };
-            found.extend(
-                store.tasks.get(id).map(|it| note("log", ("", &label(store, it)), &detail)),
-            );
+
+            let subject = label(store, task);
+            found.push(match errors {
+                0 | 1 => note("log", ("", &subject), &detail),
+                _ => finding("log", ("", &subject), Verdict::Warning, detail),
+            });
         }
     }
     found
@@ -127,7 +168,14 @@ mod tests {
         for line in [&*access("503 19"), "OSError: no space", "FATAL: too many clients"] {
             assert!(looks_like_error(line), "{line}");
         }
-        for line in [&*access("200 503"), "done with 0 errors", "timeout is 30s"] {
+        for line in [
+            &*access("200 503"),
+            "done with 0 errors",
+            "timeout is 30s",
+            "jobs: 12 done, 0 failed",
+            r#"{"error": null}"#,
+            "GET /error.css HTTP/1.1 200 7",
+        ] {
             assert!(!looks_like_error(line), "{line}");
         }
     }

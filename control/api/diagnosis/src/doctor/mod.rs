@@ -8,6 +8,7 @@ pub mod causes;
 pub mod changes;
 pub mod cluster;
 pub mod echoes;
+mod endings;
 pub mod finding;
 mod layer2;
 pub mod listen;

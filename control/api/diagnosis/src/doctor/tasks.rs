@@ -15,6 +15,7 @@ use mesh_types::{
 
 use super::{
     causes::{Callee, Causes},
+    endings::{self, RECENT_SECONDS, has_ended_unasked},
     finding::finding,
     layer2::Layer2,
     listen::{Expected, Ports, ipv4_only_ports, reachable},
@@ -27,8 +28,6 @@ use super::{
 pub(super) const BACKENDS_MAX: usize = 64;
 /// The lowest feature level (`description.level`) at which a node reports accept queues.
 const READS_QUEUES: u8 = 3;
-/// For how long a restart is reported.
-const RECENT_SECONDS: u64 = 300;
 
 /// What the nodes have reported about one service's tasks.
 #[derive(Debug)]
@@ -165,7 +164,7 @@ pub(super) fn add(store: &Store, plan: &mut Plan, task: &Task, step: Step) {
 }
 
 /// If the task is waiting out a restart delay, returns the error of the task that it replaces.
-fn last_failure<'a>(store: &'a Store, task: &Task) -> Option<&'a str> {
+fn last_failure(store: &Store, task: &Task) -> Option<String> {
     if task.desired == TaskState::Running || !task.status.err.is_empty() {
         return None;
     }
@@ -173,7 +172,11 @@ fn last_failure<'a>(store: &'a Store, task: &Task) -> Option<&'a str> {
         it.id != task.id && it.slot == task.slot && (it.slot.is_some() || it.node == task.node)
     });
     let last = earlier.max_by_key(|it| it.meta.created_ms)?;
-    Some(last.status.err.as_str()).filter(|error| !error.is_empty())
+    if task.iteration.is_some() && last.status.state == TaskState::Complete {
+        return None;
+    }
+
+    Some(endings::describe(&last.status)).filter(|error| !error.is_empty())
 }
 
 /// Reports the tasks of a service that ended by themselves lately, and that may have been replaced
@@ -184,20 +187,20 @@ pub fn restarts(store: &Store, service: &Service, now_ms: u64) -> Vec<Finding> {
         places.entry(task.slot.ok_or(task.node)).or_default().push(task);
     }
     let report = |tasks: Vec<&Task>| {
-        let current = tasks.iter().find(|it| runs(it))?;
+        let wanted = tasks.iter().filter(|it| it.desired <= TaskState::Running);
+        let current = wanted.max_by_key(|it| (runs(it), it.made))?;
         let age = |task: &Task| now_ms.abs_diff(task.status.since_ms) / 1000;
         let ended = tasks.iter().filter(|it| {
-            matches!(it.status.state, TaskState::Failed | TaskState::Complete)
-                && it.spec == current.spec
-                && age(it) < RECENT_SECONDS
+            has_ended_unasked(it) && it.spec == current.spec && age(it) < RECENT_SECONDS
         });
         let (last, name) = (ended.clone().min_by_key(|it| age(it))?, &current.service_name);
+        let state = if runs(current) { "it runs, but was restarted" } else { "it keeps ending" };
         let detail = format!(
-            "it runs, but was restarted ({} lately, the last {} s ago: {}); see `meshctl service \
+            "{state} ({} lately, the last {} s ago: {}); see `meshctl service \
              logs {name}`",
             ended.count(),
             age(last),
-            if last.status.err.is_empty() { "it exited with 0" } else { &last.status.err },
+            endings::describe(&last.status),
         );
         Some(finding("task", ("", &label(store, current)), Verdict::Warning, detail))
     };

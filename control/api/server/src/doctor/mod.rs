@@ -153,7 +153,9 @@ async fn check_service(
         join(calls::inspect(node_api, service), calls::addresses(node_api, nodes)).await;
     let recent = flows.iter().flat_map(|it| &it.flows).filter(|it| is_recent(it));
     let near = Neighbourhood::new(service.id, caller.map(|it| it.id), recent.collect());
-    let expected = read_stale(node_api, |store| Expected::new(store, service, port, &addresses))?;
+    let mut expected =
+        read_stale(node_api, |store| Expected::new(store, service, port, &addresses))?;
+    expected.has_client = caller.is_some();
     let mut causes = Causes::default();
     let report = inspection?.evaluate(service, &expected, &mut causes);
     let targets = TargetPorts::new(&expected, &report);

@@ -1,0 +1,80 @@
+//! Tasks that have ended without being asked to, and who ended them.
+
+use mesh_control::{model::Task, store::Store};
+use mesh_types::{
+    ServiceId,
+    cause::Cause,
+    task::{TaskState, TaskStatus},
+};
+
+use super::state::{has_callable_node, runs};
+
+/// For how long a restart is reported.
+pub(super) const RECENT_SECONDS: u64 = 300;
+/// An exit status above this is the number of a signal plus this.
+const SIGNALLED: i32 = 128;
+
+pub(super) fn has_ended_unasked(task: &Task) -> bool {
+    matches!(task.status.state, TaskState::Failed | TaskState::Complete)
+}
+
+/// The task whose last lines explain why a service restarts, or does not run.
+pub(super) fn last_ended(store: &Store, id: ServiceId, now_ms: u64) -> Option<&Task> {
+    let service = store.services.get(&id)?;
+    let is_job = service.spec.mode.is_job();
+    let is_down = !is_job && !store.tasks.of(id).any(runs);
+
+    let ended = store.tasks.of(id).filter(|task| {
+        let is_recent = now_ms.abs_diff(task.status.since_ms) / 1000 < RECENT_SECONDS;
+        let has_succeeded = is_job && task.status.state == TaskState::Complete;
+
+        has_ended_unasked(task) && !has_succeeded && (is_recent || is_down)
+    });
+    let current = ended.filter(|task| !service.outdates(task) && has_callable_node(store, task));
+    current.max_by_key(|task| task.made)
+}
+
+/// The error of an ended task, and who ended it.
+pub(super) fn describe(status: &TaskStatus) -> String {
+    let signal = status.exit_code.map(|code| code.saturating_sub(SIGNALLED));
+
+    let who = match (status.cause, signal) {
+        _ if status.state == TaskState::Complete => {
+            return "it exited with 0, but a service's program must stay in the foreground".into();
+        }
+        (Some(Cause::OutOfMemory), _) => "the kernel killed it, so raise --limit-memory",
+        (Some(Cause::Unhealthy), _) => {
+            "mesh stopped it for its health check, so correct --health-cmd, or raise \
+             --health-start-period or --health-timeout"
+        }
+        // These are SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV.
+        (Some(Cause::Exited), Some(4 | 6 | 7 | 8 | 11)) => "its program crashed",
+        (Some(Cause::Exited), Some(1..=31)) => {
+            "a signal that mesh did not send ended it, so look for its sender in the task and on \
+             its node"
+        }
+        (Some(Cause::Exited), _) => "its program ended by itself",
+        _ => return status.err.clone(),
+    };
+    format!("{}; {who}", status.err)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_exit_status_has_several_senders() {
+        for (cause, code, who) in [
+            (Cause::OutOfMemory, 137, "the kernel"),
+            (Cause::Unhealthy, 137, "mesh stopped"),
+            (Cause::Exited, 137, "mesh did not send"),
+            (Cause::Exited, 139, "crashed"),
+            (Cause::Exited, 255, "by itself"),
+        ] {
+            let status =
+                TaskStatus { cause: Some(cause), exit_code: Some(code), ..TaskStatus::default() };
+            assert!(describe(&status).contains(who), "{status:?}");
+        }
+    }
+}
