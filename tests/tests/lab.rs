@@ -235,7 +235,12 @@ fn main() -> ExitCode {
             name: "long-images",
             topology: Topology { managers: 1, workers: 2, ..FIVE },
             registry: true,
-            groups: &[cases::common_stacks::GROUP, cases::daemon_crash::GROUP, cases::data::LONG],
+            groups: &[
+                cases::common_stacks::GROUP,
+                cases::daemon_crash::GROUP,
+                cases::data::LONG,
+                cases::diagnoses::GROUP,
+            ],
             ..DEFAULT
         },
         Plan {

@@ -21,6 +21,7 @@ pub mod daemon_crash;
 pub mod data;
 pub mod datagrams;
 pub mod degradation;
+pub mod diagnoses;
 pub mod distance;
 pub mod dns;
 pub mod docker_coexistence;

@@ -46,6 +46,9 @@ impl Labs {
         if has("long-team/") || has("long-tutorial/") {
             setup::install_discovery()?;
         }
+        if has("long-images/diagnoses") {
+            setup::install_peers("lb")?;
+        }
         if has("long-clients/") {
             clients::set_up()?;
         }
