@@ -11,7 +11,7 @@ use super::{
     autoscale,
     ports::place_names,
     spec::{image_name, spec_of},
-    task_state::preparation,
+    task_state::{abrupt_stop, preparation},
 };
 use crate::{
     client::{Client, escape, filter_query, is_missing},
@@ -187,7 +187,8 @@ pub(crate) async fn running(client: &Client) -> Result<Vec<String>> {
 /// `Preparing 5 seconds ago (pulling: 1 of 2 layers, 4MiB of 39MiB)`.
 fn state(task: &Task, now: Timestamp) -> String {
     let since = lower(&ago(&task.status.timestamp, now));
-    let activity = preparation(task).map_or(String::new(), |activity| format!(" ({activity})"));
+    let detail = preparation(task).or_else(|| abrupt_stop(task));
+    let activity = detail.map_or(String::new(), |activity| format!(" ({activity})"));
     format!("{} {since} ago{activity}", title(&task.status.state))
 }
 

@@ -16,3 +16,11 @@ pub(super) fn preparation(task: &Task) -> Option<String> {
     let has_detail = status.state == "preparing" && status.message != status.state;
     has_detail.then(|| status.message.replace(&format!("pulling {image}"), "pulling"))
 }
+
+/// Returns what the node has to say about a task that its stop has killed.
+pub(super) fn abrupt_stop(task: &Task) -> Option<String> {
+    let status = &task.status;
+    let was_killed =
+        status.state == "shutdown" && status.container_status.as_ref()?.exit_code > 128;
+    (was_killed && status.message != status.state).then(|| status.message.clone())
+}

@@ -592,7 +592,10 @@ fn draining_is_bounded() {
     for _ in 0..10 {
         single.step("poll", polled(&[TCP], 1));
     }
-    assert_eq!(steps(&mut single.core), ["stop"]);
+    single.step("stop", Outcome::Done);
+    single.core.handle_outcome(3, single.id, Outcome::Ended(exit(143)));
+    single.step("detach", Outcome::Done);
+    assert!(single.status().message.starts_with("killed with connections open"));
 
     // A later assignment shortens the drain.
     let mut single = running_server();

@@ -3,6 +3,8 @@
 
 use super::*;
 
+const CUT_CLIENTS: &str = "killed with connections open: see --drain-timeout and --stop-signal";
+
 impl Task {
     /// Handles the outcome of the step in progress.
     pub(super) fn step_done(&mut self, now_ms: u64, outcome: Outcome) {
@@ -145,6 +147,11 @@ impl Task {
         // A task that exits before it got the stop signal has ended by itself, so it does not count
         // as interrupted by the machine's shutdown.
         self.interrupted &= self.stop_sent;
+        // A program that a signal has killed cannot have finished the requests that it still had.
+        let was_busy =
+            self.draining.as_ref().is_some_and(|polls| polls.has_polled && polls.quiet == 0);
+        let has_cut_clients = self.stop_sent && was_busy && exit.code > 128;
+
         self.process = Process::Ended;
         (self.opening, self.draining) = (None, None);
         self.failed = None;
@@ -153,6 +160,7 @@ impl Task {
             Some(reason) => {
                 (TaskState::Failed, "starting", Some(Failure::new(Cause::StartFailed, reason)))
             }
+            None if self.stopping && has_cut_clients => (TaskState::Shutdown, CUT_CLIENTS, None),
             None if self.stopping || self.interrupted => (TaskState::Shutdown, "shutdown", None),
             None if self.has_health(HealthStatus::Unhealthy) => {
                 failed(Cause::Unhealthy, self.unhealthy_error(exit.code))
