@@ -254,6 +254,7 @@ pub(super) async fn update(
         shared_images::keep_unless_released(&node_api, &access, &id, &headers, input).await?;
     }
     let mut still_pinned = None;
+    let mut dropped_canary = None;
     let (id, before, restricted, enforced, joined, command) = read(&node_api, |store| {
         let service = find::service(store, &id)?;
         access.check_service(service)?;
@@ -275,6 +276,7 @@ pub(super) async fn update(
                 preserve_task_spec(&mut spec, &service.spec);
                 volumes::inherit(&mut spec, &service.spec);
                 authorize(&mut spec, &headers, before)?;
+                dropped_canary = service.dropped_canary_warning(&spec);
                 Command::UpdateService { id, version, spec: Box::new(spec) }
             }
         };
@@ -296,6 +298,7 @@ pub(super) async fn update(
     });
     let (has_other_ports, widened, opened) = updated.ok().flatten().unwrap_or_default();
     let mut extra = Vec::from_iter(widened.into_iter().chain(opened).chain(still_pinned));
+    extra.extend(dropped_canary);
     extra.extend(data_warning(&node_api, id));
     if has_other_ports {
         extra.extend(held_ports::query_warnings(&node_api, id).await);

@@ -31,6 +31,23 @@ fn is_ready(task: &Task) -> bool {
 }
 
 impl Service {
+    /// The warning for a spec that rolls out a new version because it lacks the canary's label.
+    #[must_use]
+    pub fn dropped_canary_warning(&self, spec: &ServiceSpec) -> Option<String> {
+        let has_label = |spec: &ServiceSpec| spec.labels.contains_key(CANARY_LABEL);
+        let is_dropped = has_label(&self.spec) && !has_label(spec);
+        if !is_dropped || !is_release(&self.stable_spec().task, &spec.task) {
+            return None;
+        }
+
+        Some(format!(
+            "service {name} no longer has the label {CANARY_LABEL}, so its new version goes to all \
+             replicas without a verdict; if you did not mean that, run `meshctl service rollback \
+             {name}`, and keep the label in any stack file",
+            name = spec.name
+        ))
+    }
+
     /// Says in the update's status that a canary runs. Also gives its labels to the stable spec, or
     /// a rollback would let the next version out without a canary.
     pub(super) fn note_canary(&mut self) {
