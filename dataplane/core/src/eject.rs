@@ -1,6 +1,8 @@
 //! Follows the outcomes of each watched backend, and ejects one that fails while its siblings do
 //! not. Each node decides alone, from the connections that it has balanced itself.
 
+mod silence;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -11,6 +13,7 @@ use mesh_types::{
     load::{Fault, Outcomes},
 };
 
+use self::silence::Silence;
 use crate::service::{BackendState, Service};
 
 /// How often to call [`Ejector::poll`]. A connection is unanswered after two to three intervals.
@@ -43,30 +46,39 @@ pub struct Watched {
     strikes: u32,
     /// How often the backend was ejected since its last good window.
     ejections: u32,
+    silence: Silence,
 }
 
 impl Watched {
     /// Starts from counts that may be old, as after a restart of the daemon.
     fn inherit(counts: Outcomes) -> Self {
         let unanswered = counts.connections.saturating_sub(counts.accepted + counts.refused);
-        Self { judged: Outcomes { unanswered, ..counts }, ..Self::default() }
+        let silence = Silence::inherit(counts.answers);
+        Self { judged: Outcomes { unanswered, ..counts }, silence, ..Self::default() }
     }
 
     fn record(&mut self, counts: Outcomes, now: Duration) {
         let overdue = self.begun[0].saturating_sub(counts.accepted + counts.refused);
         self.begun = [self.begun[1], counts.connections];
         self.outcomes = Outcomes { unanswered: overdue.max(self.outcomes.unanswered), ..counts };
+        self.outcomes.answers = self.silence.record(counts.answers, now);
+
         let window = self.outcomes.since(self.judged);
         if self.ejected.is_some() {
             // A backend that returns is ejected again by its first bad window.
             (self.judged, self.strikes) = (self.outcomes, STRIKES - 1);
+            self.silence.suspend();
             self.ejected.take_if(|(_, until)| now >= *until);
         } else if window.decided() >= WINDOW {
             (self.judged, self.window) = (self.outcomes, Some(window));
             if window.failed() * 2 > window.decided() {
                 self.strikes = self.strikes.saturating_add(1);
             } else {
-                (self.strikes, self.ejections) = (0, 0);
+                self.strikes = 0;
+                // The kernel completes the handshakes of a frozen process, so they prove nothing.
+                if !self.silence.is_suspect {
+                    self.ejections = 0;
+                }
             }
         }
     }
@@ -101,6 +113,10 @@ impl Ejector {
                 let known = before.remove(&key);
                 // Versions must be compared over the same time, so a new share starts from zero.
                 if known.as_ref().is_some_and(|known| known.canary != service.canary) {
+                    continue;
+                }
+                // The connections that were lost with a node say nothing about its backends.
+                if service.unreached.contains(&backend.endpoint) {
                     continue;
                 }
                 let Some(counts) = counts.remove(&backend.endpoint) else { continue };
@@ -138,12 +154,23 @@ fn eject(service: &Service, siblings: &mut [(BackendKey, Watched)], now: Duratio
         backend.ejected.take_if(|_| room == 0);
         room = room.saturating_sub(1);
     }
+    let Some(time) = service.eject else { return };
+
     // If no sibling does well, the cause is not in one backend.
     let has_good = siblings.iter().any(|(_, it)| it.is_good());
-    let Some(time) = service.eject.filter(|_| has_good) else { return };
-    for (_, backend) in siblings.iter_mut().filter(|(_, it)| it.strikes >= STRIKES).take(room) {
+    let fault_of = |backend: &Watched| {
+        if has_good && backend.strikes >= STRIKES {
+            return backend.window.map(Outcomes::main_fault);
+        }
+        let others = siblings.iter().map(|(_, sibling)| &sibling.silence);
+        backend.silence.is_failure(others, now).then_some(Fault::Ignores)
+    };
+    let faults = Vec::from_iter(siblings.iter().map(|(_, backend)| fault_of(backend)));
+
+    let failing = siblings.iter_mut().zip(faults).filter(|(_, fault)| fault.is_some());
+    for ((_, backend), fault) in failing.take(room) {
         let until = now + time * (1 << backend.ejections.min(DOUBLINGS_MAX));
-        backend.ejected = backend.window.map(|window| (window.main_fault(), until));
+        backend.ejected = fault.map(|fault| (fault, until));
         backend.ejections = backend.ejections.saturating_add(1);
     }
 }
@@ -160,12 +187,14 @@ mod tests {
     use crate::service::Backend;
 
     /// Each backend has a letter for each poll. Its ten new connections are then accepted (`.`),
-    /// reset (`r`), ignored (`i`), or accepted one poll later (`l`). Marks ejections with `X`.
+    /// reset (`r`), ignored (`i`), or accepted one poll later (`l`). Or they carry a request,
+    /// which is answered (`a`), answered with 500 (`e`), or held (`h`) until a `w` answers all,
+    /// late. With `u`, the backend's node is out of reach. Marks ejections with `X`.
     fn ejections<const N: usize>(behaviour: [&str; N]) -> [String; N] {
         let ids: [_; N] = std::array::from_fn(|at| EndpointId::new(at as u64 + 1).unwrap());
         let (address, weight, state) = ([10, 0, 0, 2].into(), Weight::ONE, BackendState::Active);
         let network = NetworkId::from_bits(1);
-        let services = [Service {
+        let mut services = [Service {
             id: ServiceId::from_bits(1),
             identity: Identity::from_bits(1),
             name: "web".into(),
@@ -176,6 +205,7 @@ mod tests {
             affinity: None,
             has_preference: false,
             backends: ids.map(|endpoint| Backend { endpoint, address, weight, state }).into(),
+            unreached: BTreeSet::new(),
             ready: N,
             weighted: false,
             canary: None,
@@ -197,6 +227,18 @@ mod tests {
                             (counts.accepted + new, counts.reset + new)
                     }
                     b'l' => counts.accepted = counts.connections,
+                    letter @ (b'a' | b'e' | b'h' | b'w') => {
+                        counts.accepted += new;
+                        let answers = &mut counts.answers;
+                        answers.requests += new;
+                        match letter {
+                            b'h' => {}
+                            b'w' => answers.by_delay[12] += answers.waiting(),
+                            _ => answers.by_delay[0] += new,
+                        }
+                        answers.errors += if letter == b'e' { new } else { 0 };
+                    }
+                    b'u' => services[0].unreached.extend([*id]),
                     _ => {}
                 }
                 counts.connections += new;
@@ -220,6 +262,35 @@ mod tests {
     fn bursts_distance_and_common_faults_eject_nobody() {
         assert_eq!(ejections(["r.r.r.", "llllll", "......"]), ["......"; 3]);
         assert_eq!(ejections([".rrrrr"; 3]), ["......"; 3]);
+    }
+
+    #[test]
+    fn a_frozen_backend_is_ejected_after_five_seconds_and_then_for_longer() {
+        let [frozen, sibling] = ejections([&"h".repeat(48), &"a".repeat(48)]);
+        let patience = ".".repeat(20);
+        assert_eq!(frozen, format!("{patience}XX.{patience}XXXX."));
+        assert!(!sibling.contains('X'));
+    }
+
+    #[test]
+    fn status_slowness_and_common_silence_eject_nobody() {
+        let freezes = format!("aaaa{}", "h".repeat(44));
+        for (one, other) in [
+            ("e", "a"),
+            ("hhhhhhhhhhhhhhhw", "a"),
+            (".", "a"),
+            ("h", "h"),
+            ("h", "ha"),
+            (freezes.as_str(), freezes.as_str()),
+        ] {
+            let marks = ejections([&one.repeat(48 / one.len()), &other.repeat(48 / other.len())]);
+            assert!(!marks.concat().contains('X'), "{one} beside {other}: {marks:?}");
+        }
+    }
+
+    #[test]
+    fn a_backend_is_not_blamed_for_a_node_out_of_reach() {
+        assert_eq!(ejections([".iiiiu", "......"])[0], "....X.");
     }
 
     #[test]

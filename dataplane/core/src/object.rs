@@ -464,6 +464,8 @@ pub enum Value {
         ipvs: bool,
         /// Whether several services share the port. See [`Target::shared`](crate::Target::shared).
         shared: bool,
+        /// Whether the outcomes of any service at the port are counted.
+        watched: bool,
     },
     /// The value of a [`Key::Binding`]: the kernel index of the interface on which a published port
     /// accepts clients, or [`ANY_LINK`](crate::reach::ANY_LINK).

@@ -6,7 +6,11 @@
 mod builder;
 mod last_resort;
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
 
 use mesh_types::{
     balance::{Affinity, Algorithm, Weight},
@@ -92,6 +96,8 @@ pub struct Service {
     pub has_preference: bool,
     /// The backends, sorted by endpoint. Tasks that are still starting are not included.
     pub backends: Vec<Backend>,
+    /// The endpoints on nodes that this node cannot reach.
+    pub unreached: BTreeSet<EndpointId>,
     /// The number of endpoints that are ready according to the records, or of last resorts if
     /// those are more. It is an upper bound for the number of active backends on every node.
     pub ready: usize,

@@ -136,8 +136,25 @@ pub(crate) fn place(
         let by_ipvs = ipvs && !table.is_empty();
         write(&mut objects, service, index, (offset, table), by_ipvs);
     }
+    watch_shared_ports(&mut objects);
     tables.allocations.occupy(&objects);
     (objects, refusals)
+}
+
+/// Marks a shared port as watched if any of its services is, since replies look up only the port.
+fn watch_shared_ports(objects: &mut BTreeMap<Key, Value>) {
+    let ports = Vec::from_iter(objects.iter().filter_map(|entry| match entry {
+        (Key::SharedPort(protocol, port, _), Value::Published { watched: true, .. }) => {
+            Some(Key::Published(*protocol, *port))
+        }
+        _ => None,
+    }));
+
+    for port in ports {
+        if let Some(Value::Published { watched, .. }) = objects.get_mut(&port) {
+            *watched = true;
+        }
+    }
 }
 
 fn write(
@@ -168,6 +185,7 @@ fn write(
                     idle,
                     ipvs,
                     shared,
+                    watched: service.is_watched(),
                 };
                 objects.insert(key.entry(), value);
             }

@@ -179,6 +179,7 @@ mod tests {
             eject: None,
             idle: false,
             host_mode: false,
+            unreached: [].into(),
             identity: Default::default(),
         }
     }

@@ -129,10 +129,11 @@ const NOT_CARRIED: [&str; 5] =
 
 /// The maps that an upgrade copies twice. The old BPF programs keep writing to the earlier version
 /// after the first copy, so it is copied again once they are detached.
-const WRITTEN_BY_PROGRAMS: [&str; 8] = [
+const WRITTEN_BY_PROGRAMS: [&str; 9] = [
     map::VIP_CLIENTS,
     map::TURNS,
     map::LOADS,
+    map::OUTCOMES,
     map::AFFINITY,
     traffic::COUNTS,
     traffic::VIOLATIONS,

@@ -301,7 +301,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
             pad: 0,
             identity: entry.identity.bits(),
         }),
-        Value::Published { service, target, answers, exposure, idle, ipvs, shared } => {
+        Value::Published { service, target, answers, exposure, idle, ipvs, shared, watched } => {
             bytes(&abi::Published {
                 service: *service,
                 target_be: target.to_be(),
@@ -310,6 +310,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
                     | flag(*idle, abi::PUBLISHED_IDLE)
                     | flag(*ipvs, abi::PUBLISHED_IPVS)
                     | flag(*shared, abi::PUBLISHED_SHARED)
+                    | flag(*watched, abi::PUBLISHED_WATCHED)
                     | flag(exposure.ipv6, abi::PUBLISHED_IPV6)
                     | flag(exposure.bound4, abi::PUBLISHED_BOUND4)
                     | flag(exposure.bound6, abi::PUBLISHED_BOUND6),
@@ -534,6 +535,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 idle: value.flags & abi::PUBLISHED_IDLE != 0,
                 ipvs: value.flags & abi::PUBLISHED_IPVS != 0,
                 shared: value.flags & abi::PUBLISHED_SHARED != 0,
+                watched: value.flags & abi::PUBLISHED_WATCHED != 0,
                 exposure: Exposure {
                     ipv6: value.flags & abi::PUBLISHED_IPV6 != 0,
                     bound4: value.flags & abi::PUBLISHED_BOUND4 != 0,
@@ -698,6 +700,7 @@ mod tests {
             idle: false,
             ipvs: false,
             shared: false,
+            watched: false,
         };
         assert_eq!(encode_value(&port, &links()).unwrap()[6..], (2_u16 | 16 | 64).to_ne_bytes());
         let binding = Key::Binding(Protocol::Sctp, 9, "::1".parse().unwrap());

@@ -1,6 +1,9 @@
 //! The flow counts that a node's load balancer reports to managers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +31,8 @@ pub struct LoadsResponse {
     pub outcomes: BTreeMap<EndpointId, Outcomes>,
     /// The backends that this node has ejected.
     pub ejected: BTreeMap<EndpointId, Fault>,
+    /// Whether the node counts [`Outcomes::answers`]. Release 0.4 does not.
+    pub counts_answers: bool,
 }
 
 /// The flows that one node has balanced to one backend.
@@ -56,6 +61,8 @@ pub struct Outcomes {
     pub unanswered: u64,
     /// The time from SYN to SYN-ACK, summed over the accepted connections.
     pub handshakes_ns: u64,
+    /// What followed the handshakes.
+    pub answers: Answers,
 }
 
 impl Outcomes {
@@ -67,6 +74,7 @@ impl Outcomes {
             reset: combine(self.reset, other.reset),
             unanswered: combine(self.unanswered, other.unanswered),
             handshakes_ns: combine(self.handshakes_ns, other.handshakes_ns),
+            answers: self.answers.zip(other.answers, combine),
         }
     }
 
@@ -102,6 +110,70 @@ impl std::iter::Sum for Outcomes {
     }
 }
 
+/// What became of the first request of each connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Answers {
+    /// The connections that carried a request. If the server speaks first, the connection is one.
+    pub requests: u64,
+    /// The least number of requests that lacked an answer during the last two seconds.
+    pub silent: u64,
+    /// The answers with an HTTP status from 500 to 599.
+    pub errors: u64,
+    /// The time from request to answer, summed over the answers.
+    pub delays_ns: u64,
+    /// The answers by that time. Class `n` ends at 2^n ms, and the last has all longer ones too.
+    pub by_delay: [u64; 16],
+}
+
+impl Answers {
+    fn zip(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
+        Self {
+            requests: combine(self.requests, other.requests),
+            silent: combine(self.silent, other.silent),
+            errors: combine(self.errors, other.errors),
+            delays_ns: combine(self.delays_ns, other.delays_ns),
+            by_delay: std::array::from_fn(|at| combine(self.by_delay[at], other.by_delay[at])),
+        }
+    }
+
+    /// The end of each class of delays, and its answers.
+    fn classes(self) -> impl Iterator<Item = (Duration, u64)> {
+        let numbered = self.by_delay.into_iter().enumerate();
+        numbered.map(|(class, count)| (Duration::from_millis(1 << class), count))
+    }
+
+    /// The requests that got an answer.
+    #[must_use]
+    pub fn answered(self) -> u64 {
+        self.by_delay.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// The requests that have no answer now, including those that have only just come.
+    #[must_use]
+    pub fn waiting(self) -> u64 {
+        self.requests.saturating_sub(self.answered())
+    }
+
+    /// The answers whose whole class lies beyond this delay.
+    #[must_use]
+    pub fn slower_than(self, delay: Duration) -> u64 {
+        let slower = self.classes().filter(|(end, _)| *end / 2 >= delay);
+        slower.map(|(_, count)| count).fold(0, u64::saturating_add)
+    }
+
+    /// The time within which this share of the answers came, rounded up to the end of its class.
+    #[must_use]
+    pub fn delay_of(self, percent: u64) -> Duration {
+        let mut missing = self.answered().saturating_mul(percent).div_ceil(100);
+        let last = self.classes().find(|(_, count)| {
+            missing = missing.saturating_sub(*count);
+            missing == 0
+        });
+        last.map_or(Duration::ZERO, |(end, _)| end)
+    }
+}
+
 /// How a backend fails its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Fault {
@@ -109,7 +181,7 @@ pub enum Fault {
     Refuses,
     /// See [`Outcomes::reset`].
     Resets,
-    /// See [`Outcomes::unanswered`].
+    /// See [`Outcomes::unanswered`] and [`Answers::silent`].
     Ignores,
 }
 

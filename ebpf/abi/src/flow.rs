@@ -66,8 +66,9 @@ pub struct Flow {
     /// The time of the flow's first packet (CLOCK_MONOTONIC, nanoseconds). It is 0 if unknown, as
     /// for a flow that began before the [migration] from an older version of the map had finished.
     pub started_ns: u64,
-    /// Reserved for a count of the packets in this direction. Always zero.
-    pub packets: u64,
+    /// When the client's first data came, in the entry that sees the replies of a
+    /// [watched](FLOW_STATE_WATCHED) flow. A time before `started_ns` means that it is unknown.
+    pub asked_ns: u64,
     /// Reserved for a count of the bytes in this direction. Always zero.
     pub bytes: u64,
 }
@@ -134,6 +135,10 @@ pub const FLOW_STATE_COUNTED: u16 = 128;
 pub const FLOW_STATE_SCOPED: u16 = 256;
 /// This node counts the connection in [`map::OUTCOMES`], and has counted no failure of it yet.
 pub const FLOW_STATE_WATCHED: u16 = 512;
+/// The flow is [watched](FLOW_STATE_WATCHED), and its backend has sent no data yet.
+pub const FLOW_STATE_AWAITS_ANSWER: u16 = 1024;
+/// The client has sent data while the flow [awaited an answer](FLOW_STATE_AWAITS_ANSWER).
+pub const FLOW_STATE_ASKED: u16 = 2048;
 
 const _: () = {
     assert!(size_of::<FlowKey>() == 44);

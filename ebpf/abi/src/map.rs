@@ -7,7 +7,8 @@
 #[must_use]
 pub fn version(name: &str) -> u32 {
     match name {
-        ROUTES | OUTCOMES => 4,
+        OUTCOMES => 5,
+        ROUTES => 4,
         ADDRESSES | ENDPOINTS | PORTS | SERVICES | MAGLEV | LOADS | EXPIRED => 3,
         FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS | SHARED_PORTS => 3,
         super::esp::PEERS | super::esp::INBOUND => 3,

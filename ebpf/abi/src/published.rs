@@ -65,6 +65,8 @@ pub const PUBLISHED_BOUND4: u16 = 32;
 pub const PUBLISHED_BOUND6: u16 = 64;
 /// Several services publish the port. [`map::SHARED_PORTS`] names the service at each address.
 pub const PUBLISHED_SHARED: u16 = 128;
+/// A service at this port has its outcomes counted, so its replies' flows are looked up.
+pub const PUBLISHED_WATCHED: u16 = 256;
 
 /// Key of [`map::BINDINGS`]: a published port at one address, which may be a loopback address.
 #[repr(C)]

@@ -112,8 +112,18 @@ pub struct Outcomes {
     pub reset: u64,
     /// The time from SYN to SYN-ACK, summed over the accepted connections.
     pub handshakes_ns: u64,
+    /// The connections on which either side has sent data.
+    pub requests: u64,
+    /// Those whose first answer has an HTTP status from 500 to 599.
+    pub errors: u64,
+    /// The time from the request to the first answer, summed over the answered connections.
+    pub delays_ns: u64,
+    /// The answered connections by that time. Class `n` ends at 2^n ms, and the last has no end.
+    pub by_delay: [u64; DELAY_CLASSES],
 }
 
+/// The length of [`Outcomes::by_delay`].
+pub const DELAY_CLASSES: usize = 16;
 /// The capacity of [`map::OUTCOMES`].
 pub const OUTCOMES_CAPACITY: u32 = 1 << 14;
 /// The capacity of [`map::AFFINITY`].

@@ -1,10 +1,13 @@
 //! Looks up flows, and applies the state transitions of `mesh_ebpf_core::flow` to their entries.
 
-use aya_ebpf::{helpers::generated::bpf_ktime_get_coarse_ns, macros::map, maps::PerCpuArray};
+use aya_ebpf::{
+    helpers::generated::bpf_ktime_get_coarse_ns, macros::map, maps::PerCpuArray,
+    programs::TcContext,
+};
 use mesh_ebpf_abi::{
-    Counter, FLOW_MESH, FLOW_SELF, FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_FIN,
-    FLOW_STATE_FIN_REPLY, FLOW_STATE_REPLIED, FLOW_STATE_RESET, FLOW_STATE_WATCHED, Flow, FlowKey,
-    FlowValue, Load, Outcomes,
+    Counter, FLOW_MESH, FLOW_SELF, FLOW_STATE_ALONE, FLOW_STATE_AWAITS_ANSWER, FLOW_STATE_COUNTED,
+    FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY, FLOW_STATE_REPLIED, FLOW_STATE_RESET, FLOW_STATE_WATCHED,
+    Flow, FlowKey, FlowValue, Load, Outcomes,
 };
 use mesh_ebpf_core::{
     balance::is_counted,
@@ -21,7 +24,7 @@ use crate::{
         flow_tables::{established, lru, whole},
     },
     outcomes,
-    packet::opaque,
+    packet::{opaque, skb},
     scratch::{self, Slots},
 };
 
@@ -64,6 +67,19 @@ impl Entry {
         // SAFETY: RCU keeps the entry's memory alive for the program's run. It may be written
         // meanwhile; each field is a plain integer.
         unsafe { &*self.at }
+    }
+
+    /// Counts the packet if it is a watched flow's first request or answer. It must have no outer
+    /// headers. Call this before [`Entry::advance`], which may move the entry.
+    #[inline(always)]
+    pub fn watch(&self, ctx: &TcContext, key: &FlowKey, reply: bool) {
+        if self.value().state & FLOW_STATE_AWAITS_ANSWER != 0
+            && let Some(flow) = whole(self.at)
+        {
+            let key = core::ptr::from_ref(key).cast_mut();
+            // Linux 6.1 requires a result, which the compiler drops if it is unused.
+            opaque(outcomes::answers::count_data(skb(ctx), key, flow, reply.into()) as usize);
+        }
     }
 
     /// Updates the flow for a packet with these TCP flags, which are 0 for other protocols. Returns
@@ -496,7 +512,7 @@ pub const PORT_ATTEMPTS: u32 = 4;
 struct Scratch {
     partner: FlowKey,
     pad: u32,
-    /// A buffer for building an entry. Its reserved fields are never written, so they stay zero.
+    /// A buffer for building an entry. Its last two fields are never written, so they stay zero.
     /// The same holds for `own`.
     value: Flow,
     own: Flow,

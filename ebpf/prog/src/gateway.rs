@@ -51,6 +51,7 @@ pub fn from_gateway<A: Family>(
             if let Some(entry) = flows::find(key, now)
                 && entry.value().endpoint == port.endpoint
             {
+                entry.watch(ctx, key, true);
                 let value = entry.value();
                 let reply = Reply {
                     addr: A::narrow(value.addr),

@@ -11,8 +11,8 @@ use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     Config, Counter, EP_CLOSED, EP_ENCRYPTED, EP_INGRESS, EP_WITHDRAWN, Endpoint, FLOW_MESH,
     FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_SCOPED, FLOW_STATE_WATCHED, FlowKey,
-    FlowValue, PUBLISHED_BOUND6, PUBLISHED_IPV6, PUBLISHED_SHARED, Published, PublishedKey,
-    SERVICE_WATCHED,
+    FlowValue, PUBLISHED_BOUND6, PUBLISHED_IPV6, PUBLISHED_SHARED, PUBLISHED_WATCHED, Published,
+    PublishedKey, SERVICE_WATCHED,
 };
 use mesh_ebpf_core::{
     family::{Address, V6},
@@ -113,7 +113,7 @@ pub fn ingress<A: Family, const FROM: u8>(
     // A known flow keeps its backend, whatever IPVS chose. So it survives if IPVS loses its state,
     // or if the node switches between IPVS and BPF balancing.
     let (request, key) = PortRequest::of(config, ip, config.node);
-    let mut target = follow::<false>(&request, key, config.node, 0);
+    let mut target = follow::<false>(ctx, &request, key, config.node, 0);
     let known = target.endpoint != 0;
     if FROM == FROM_LINK
         && !known
@@ -247,12 +247,16 @@ impl PortRequest {
 /// this node.
 #[inline(always)]
 fn follow<const RELAYED: bool>(
+    ctx: &TcContext,
     request: &PortRequest,
     key: &FlowKey,
     node: u64,
     gone: u64,
 ) -> Target {
     let Some(entry) = flows::find(key, request.now) else { return Target::none() };
+    if !RELAYED {
+        entry.watch(ctx, key, false);
+    }
     let value = entry.value();
     let target = Target::of(value);
     let alone = RELAYED && value.state & FLOW_STATE_ALONE != 0;
@@ -518,7 +522,7 @@ fn relay<A: Family>(
         return None;
     }
     let (request, key) = PortRequest::of(config, ip, ingress.id());
-    let mut target = follow::<true>(&request, key, ingress.id(), gone);
+    let mut target = follow::<true>(ctx, &request, key, ingress.id(), gone);
     if target.endpoint == 0 {
         // An IPv6 packet can also get here because it was sent straight to the address of a task
         // that has since been removed. The ingress node then did not treat it as traffic to a
@@ -581,7 +585,7 @@ pub fn returned<A: Family, const VIA: u8>(
         count(Counter::IcmpRelayed);
         return leave(ctx, config, ip);
     }
-    check_source(ctx, config, ip.tuple.src, ip.tuple.protocol, ip.tuple.sport_be)?;
+    let port = check_source(ctx, config, ip.tuple.src, ip.tuple.protocol, ip.tuple.sport_be)?;
     // For TCP, only segments that change the flow's state need a look-up.
     let handshake = ip.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST) != 0;
     if handshake || ip.tuple.protocol != PROTOCOL_TCP {
@@ -595,7 +599,23 @@ pub fn returned<A: Family, const VIA: u8>(
     if VIA == DIRECT && (reply_needs_device(ip) || !strip::<A>(ctx, frame)?) {
         return Ok(PASS);
     }
+    if port.flags & PUBLISHED_WATCHED != 0 {
+        watch_reply(ctx, config, ip);
+    }
     leave(ctx, config, ip)
+}
+
+/// Counts a remote backend's reply if it is the first answer of its connection.
+#[inline(always)]
+fn watch_reply<A: Family>(ctx: &TcContext, config: &Config, ip: &mut Ip<A>) {
+    if ip.tuple.protocol != PROTOCOL_TCP || ctx.len() as usize <= L3 + usize::from(ip.headers) {
+        return;
+    }
+
+    let key = scope::apply(config, ip.reversed_key(FLOW_MESH, 0), config.node);
+    if let Some(entry) = flows::find(key, flows::now()) {
+        entry.watch(ctx, key, true);
+    }
 }
 
 /// Checks the source of a reply that a backend's node has tunnelled to this node. The address must
@@ -607,8 +627,8 @@ fn check_source<A: Family>(
     src: A,
     protocol: u8,
     port_be: u16,
-) -> Result<(), Counter> {
-    published::port::<A>(protocol, port_be).ok_or(Counter::DropMesh)?;
+) -> Result<&'static Published, Counter> {
+    let port = published::port::<A>(protocol, port_be).ok_or(Counter::DropMesh)?;
     let is_own = src != A::NONE && src == local::own(config) || local::answers(ctx, src);
-    if is_own { Ok(()) } else { Err(Counter::DropMesh) }
+    if is_own { Ok(port) } else { Err(Counter::DropMesh) }
 }

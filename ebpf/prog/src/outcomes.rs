@@ -1,9 +1,13 @@
 //! Counts what becomes of the TCP connections to the backends of watched services.
 
+pub mod answers;
+
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC, helpers::generated::bpf_ktime_get_ns, macros::map, maps::HashMap,
 };
-use mesh_ebpf_abi::{FLOW_STATE_WATCHED, Flow, FlowValue, OUTCOMES_CAPACITY, Outcomes};
+use mesh_ebpf_abi::{
+    FLOW_STATE_AWAITS_ANSWER, FLOW_STATE_WATCHED, Flow, FlowValue, OUTCOMES_CAPACITY, Outcomes,
+};
 use mesh_ebpf_core::outcome::{Outcome, of_segment};
 
 use crate::{
@@ -26,6 +30,7 @@ fn now() -> u64 {
 /// zeros. If the map is full, the backend is not counted.
 #[inline(always)]
 pub fn began(own: &mut Flow, partner: &mut Flow, none: &Outcomes) {
+    own.base.state |= FLOW_STATE_AWAITS_ANSWER;
     own.started_ns = now();
     partner.started_ns = own.started_ns;
     let endpoint = &own.base.endpoint;

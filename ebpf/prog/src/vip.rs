@@ -58,6 +58,7 @@ pub fn from_client<A: Family>(
     let (flags, mut basis) = (ip.tcp_flags, u64::from(ip.tuple.hash()));
     let key = ip.key(FLOW_VIP, port.vni);
     if let Some(entry) = flows::find(key, now) {
+        entry.watch(ctx, key, flow::is_hairpin_reply(entry.value().state));
         let value = entry.value();
         let (id, hairpin) = (value.endpoint, value.state & FLOW_STATE_HAIRPIN != 0);
         let (reply, client_port_be) = (flow::is_hairpin_reply(value.state), value.client_port_be);
@@ -292,6 +293,7 @@ pub fn to_client<A: Family>(
         entry.forget(key);
         return Ok(());
     }
+    entry.watch(ctx, key, true);
     let (vip, client_port_be) = (A::narrow(entry.value().addr), entry.value().client_port_be);
     entry.advance(key, true, flags, now);
     translate::end(ctx, ip, End::Source, vip, sport)?;

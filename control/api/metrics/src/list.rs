@@ -91,6 +91,14 @@ metrics! {
          reset";
     BACKEND_HANDSHAKES = Counter "mesh_backend_handshake_seconds_total" ["backend", "network"]
         "Time from SYN to SYN-ACK, summed over the accepted connections";
+    BACKEND_REQUESTS = Counter "mesh_backend_requests_total" ["backend", "network"]
+        "Connections that carried a request";
+    BACKEND_ANSWERS = Counter "mesh_backend_answers_total" ["backend", "network"]
+        "Connections whose first request was answered";
+    BACKEND_ERRORS = Counter "mesh_backend_server_errors_total" ["backend", "network"]
+        "Those first answers that had an HTTP status from 500 to 599";
+    BACKEND_DELAYS = Counter "mesh_backend_answer_seconds_total" ["backend", "network"]
+        "Time from the first request to its answer, summed over the answered connections";
     BACKEND_EJECTED = Gauge "mesh_backend_ejected" ["backend", "network"]
         "1 while this node has ejected the backend";
 

@@ -140,6 +140,7 @@ fn desired_state(
         canary: None,
         eject: None,
         host_mode: false,
+        unreached: [].into(),
         identity: Default::default(),
     };
     let own = |at: &&str| (Key::LocalAddr(at.parse().unwrap()), Value::LocalAddr { answers: true });

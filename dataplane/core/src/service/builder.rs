@@ -184,6 +184,7 @@ impl ServiceBuilder<'_> {
         };
         let ready = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready);
         let last_resorts = endpoints.iter().filter(|endpoint| endpoint.last_resort);
+        let unreached = endpoints.iter().filter(|endpoint| withdrawn.contains(&endpoint.node));
         Service {
             id: record.id,
             identity: Identity::of_service(record.id),
@@ -195,6 +196,7 @@ impl ServiceBuilder<'_> {
             affinity: record.balancing.affinity,
             has_preference: is_gateway || !record.balancing.prefer.is_none(),
             backends,
+            unreached: unreached.map(|endpoint| endpoint.id).collect(),
             ready: ready.count().max(last_resorts.count()),
             weighted: record.balancing.weights != Weights::default()
                 || record.balancing.canary.is_some(),
@@ -262,6 +264,7 @@ impl ServiceBuilder<'_> {
             eject: None,
             idle: false,
             host_mode: true,
+            unreached: BTreeSet::new(),
         };
         by_endpoint.into_values().map(service).collect()
     }

@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, io, time::Duration};
 
 use mesh_dataplane::eject::Ejector;
 use mesh_ebpf_abi as abi;
-use mesh_types::{EndpointId, load::Outcomes};
+use mesh_types::{
+    EndpointId,
+    load::{Answers, Outcomes},
+};
 
 use super::Engine;
 use crate::{clock::monotonic_ns, codec};
@@ -26,11 +29,8 @@ impl Engine {
         let Some(desired) = &self.last else { return Ok(false) };
         let entries = self.bpf.outcomes.dump(abi::OUTCOMES_CAPACITY as usize)?;
         let mut counts = BTreeMap::from_iter(entries.iter().filter_map(|(key, value)| {
-            let (id, abi::Outcomes { connections, accepted, refused, reset, handshakes_ns }) =
-                codec::outcomes(key, value)?;
-            let counts =
-                Outcomes { connections, accepted, refused, reset, handshakes_ns, unanswered: 0 };
-            Some((EndpointId::new(id).ok()?, counts))
+            let (id, counts) = codec::outcomes(key, value)?;
+            Some((EndpointId::new(id).ok()?, from_kernel(counts)))
         }));
         let before = self.ejector.ejected();
         self.ejector.poll(&desired.services, &mut counts, Duration::from_nanos(monotonic_ns()));
@@ -45,4 +45,13 @@ impl Engine {
     pub fn ejector(&self) -> &Ejector {
         &self.ejector
     }
+}
+
+/// The counts that depend on the time are left to the [`Ejector`].
+fn from_kernel(counts: abi::Outcomes) -> Outcomes {
+    let abi::Outcomes { requests, errors, delays_ns, by_delay, .. } = counts;
+    let answers = Answers { requests, errors, delays_ns, by_delay, silent: 0 };
+
+    let abi::Outcomes { connections, accepted, refused, reset, handshakes_ns, .. } = counts;
+    Outcomes { connections, accepted, refused, reset, handshakes_ns, answers, unanswered: 0 }
 }

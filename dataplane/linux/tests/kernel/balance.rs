@@ -5,6 +5,8 @@
 //! weights and the backends' states change. Every packet must go to the backend that the model
 //! predicts, and every backend's load must match the model. `MESH_FUZZ_SEED` repeats a run.
 
+mod answers;
+
 use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddrV4},
@@ -65,8 +67,14 @@ fn the_programs_balance_as_the_model_does() {
         (gw0.address, gw0.vni) = ("10.255.0.101/24".parse().unwrap(), Some(crate::node::vni(4096)));
         gw0.gateway = "10.255.0.254".parse().unwrap();
         engine.attach(&net.task("a"), &[net.eth0(1), gw0]).await.unwrap();
-        for phase in 0..if in_vm() { 10 } else { 40 } {
+        let last = if in_vm() { 10 } else { 40 };
+        for phase in 0..=last {
             run.change(Algorithm::ALL[phase % 5]);
+            if phase == last {
+                // The checks below need both a local and a remote backend.
+                run.algorithm = Algorithm::RoundRobin;
+                run.active.insert(CLIENT, 1);
+            }
             engine.set_records(run.records(&net.records()));
             let mut desired = engine.desired().unwrap();
             // The test stands in for IPVS. It injects packets on `lb0` as if IPVS had already
@@ -92,6 +100,7 @@ fn the_programs_balance_as_the_model_does() {
         let counted =
             counted.map(|(id, it)| (id, [it.connections, it.accepted, it.refused, it.reset]));
         assert_eq!(BTreeMap::from_iter(counted), run.outcomes);
+        answers::are_counted_on_every_path(&mut engine, &mut run);
         a_port_that_called_the_vip_may_call_the_backend(&engine, &mut run);
         replies_follow_a_flow_to_another_ingress_node(&engine);
         a_new_flow_keeps_a_reply_entry_that_another_flow_took_over(&engine);
@@ -483,6 +492,10 @@ impl Flow {
 
     /// Sends a packet from the client, and checks that it goes to the flow's backend.
     fn send_request(&self, engine: &Engine, flags: u8) {
+        self.send_request_with(engine, flags, &[]);
+    }
+
+    fn send_request_with(&self, engine: &Engine, flags: u8, data: &[u8]) {
         let (hook, to, from) = match self.entrance {
             Entrance::Vip => (from_task(CLIENT), mac(ENDPOINT, 0), mac(ENDPOINT, CLIENT)),
             Entrance::Published => ((Hook::FromUplink, "up0".into()), UPLINK, mac(ENDPOINT, 99)),
@@ -490,7 +503,10 @@ impl Flow {
                 ((Hook::FromIpvs, "lb0".into()), mac(MESH_FORWARD, id), mac(MESH_RETURN, 0))
             }
         };
-        let frame = frame(to, from, (self.client, self.called()), self.tcp.then_some(flags), &[]);
+        let mut frame =
+            frame(to, from, (self.client, self.called()), self.tcp.then_some(flags), data);
+        // Ethernet pads short frames, and the padding must not be taken for data.
+        frame.resize(frame.len().max(60), 0);
         let out = self.send(engine, hook, &frame);
         let inner = if self.is_local() { &out[..] } else { &out[50..] };
         assert_eq!(inner[5], self.backend, "the backend of {self:?}");
@@ -505,8 +521,12 @@ impl Flow {
     /// Sends a reply from the backend, and checks that its source is rewritten to the VIP or
     /// published address that the client connected to.
     fn send_reply(&self, engine: &Engine, flags: u8) {
+        self.send_reply_with(engine, flags, &[]);
+    }
+
+    fn send_reply_with(&self, engine: &Engine, flags: u8, data: &[u8]) {
         let own = SocketAddrV4::new(address(self.backend), 80);
-        let frame = |to, from, ends| frame(to, from, ends, self.tcp.then_some(flags), &[]);
+        let frame = |to, from, ends| frame(to, from, ends, self.tcp.then_some(flags), data);
         let (gateway, backend) = (mac(ENDPOINT, 0), mac(ENDPOINT, self.backend));
         let (hook, sent) = match (self.entrance, self.is_local()) {
             (Entrance::Vip, true) => {

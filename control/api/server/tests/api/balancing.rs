@@ -138,6 +138,7 @@ async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
             Some(LoadsResponse {
                 outcomes: [].into(),
                 ejected: [].into(),
+                counts_answers: true,
                 at_ns: secs * 1_000_000_000,
                 unreached: first.iter().map(|it| (it.network, unreached.clone())).collect(),
                 flows: first.iter().map(|it| (it.id, Flows { open: 3, total })).collect(),

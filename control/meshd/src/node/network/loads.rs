@@ -36,17 +36,19 @@ pub(super) fn count(
         flows: flows.collect(),
         outcomes,
         ejected,
+        counts_answers: true,
     }
 }
 
 /// Sets the metrics of the watched backends.
 pub(super) fn collect_metrics(engine: &Engine, records: &RecordSet) {
-    /// Each backend has seven series.
+    /// Each backend has eleven series.
     const BACKENDS_MAX: usize = 1000;
     for (key, watched) in engine.ejector().backends().iter().take(BACKENDS_MAX) {
         let found = records.endpoints.get(key).zip(records.networks.get(&key.0));
         let Some((endpoint, network)) = found else { continue };
         let (backend, network, counts) = (&*endpoint.task_name, &*network.name, watched.outcomes);
+        let answers = counts.answers;
         for (outcome, count) in [
             ("accepted", counts.accepted),
             ("refused", counts.refused),
@@ -57,6 +59,10 @@ pub(super) fn collect_metrics(engine: &Engine, records: &RecordSet) {
         }
         list::BACKEND_CONNECTIONS.set(&[backend, network], counts.connections);
         list::BACKEND_HANDSHAKES.set_float(&[backend, network], counts.handshakes_ns as f64 / 1e9);
+        list::BACKEND_REQUESTS.set(&[backend, network], answers.requests);
+        list::BACKEND_ANSWERS.set(&[backend, network], answers.answered());
+        list::BACKEND_ERRORS.set(&[backend, network], answers.errors);
+        list::BACKEND_DELAYS.set_float(&[backend, network], answers.delays_ns as f64 / 1e9);
         list::BACKEND_EJECTED.set(&[backend, network], watched.ejected.is_some().into());
     }
 }

@@ -1,0 +1,84 @@
+//! Notices a backend that accepts connections and has stopped answering them, as a frozen process
+//! does. One that still answers is left alone, whatever it says.
+
+use std::time::Duration;
+
+use mesh_types::load::Answers;
+
+/// The polls that span two seconds. See [`Answers::silent`].
+const POLLS: usize = 9;
+/// A silence begins with this many requests since the last answer.
+const REQUESTS_MIN: u64 = 5;
+/// A silence must last at least this long, because until then the backend may only be slow.
+const PATIENCE_MIN: Duration = Duration::from_secs(5);
+
+/// The recent history of one backend's answers.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Silence {
+    /// The counts at the last poll.
+    answers: Answers,
+    /// The requests without an answer at the last polls, the newest first.
+    waiting: [u64; POLLS],
+    answered_at: Option<Duration>,
+    /// The requests since the last answer.
+    unheard: u64,
+    began: Option<Duration>,
+    /// Whether the backend was ejected during a silence, and has not answered since.
+    pub(super) is_suspect: bool,
+}
+
+impl Silence {
+    /// Starts from counts that may be old.
+    pub(super) fn inherit(answers: Answers) -> Self {
+        Self { answers, waiting: [answers.waiting(); POLLS], ..Self::default() }
+    }
+
+    /// Takes the kernel's counts, and returns them with [`Answers::silent`].
+    pub(super) fn record(&mut self, counts: Answers, now: Duration) -> Answers {
+        if counts.answered() > self.answers.answered() {
+            self.answered_at = Some(now);
+            self.unheard = 0;
+            self.began = None;
+            self.is_suspect = false;
+        } else {
+            self.unheard += counts.requests.saturating_sub(self.answers.requests);
+        }
+        if self.unheard >= REQUESTS_MIN {
+            self.began.get_or_insert(now);
+        }
+
+        self.waiting.rotate_right(1);
+        self.waiting[0] = counts.waiting();
+        self.answers = Answers { silent: self.waiting.into_iter().min().unwrap_or(0), ..counts };
+        self.answers
+    }
+
+    /// Ends the silence of an ejected backend, which gets no requests to answer.
+    pub(super) fn suspend(&mut self) {
+        self.is_suspect |= self.began.take().is_some();
+        self.unheard = 0;
+    }
+
+    /// Whether the backend has been silent for too long, while one of `siblings` has answered.
+    pub(super) fn is_failure<'a>(
+        &self,
+        mut siblings: impl Iterator<Item = &'a Self>,
+        now: Duration,
+    ) -> bool {
+        let Some(began) = self.began else { return false };
+        let lasted = now.saturating_sub(began);
+        let patience = PATIENCE_MIN.max(self.answers.delay_of(50) * 2);
+
+        self.unheard >= 2 * REQUESTS_MIN
+            && lasted >= patience
+            && siblings.any(|sibling| sibling.would_have_answered(began, lasted))
+    }
+
+    /// Whether this backend has answered since `began`, and usually does so well within `time`.
+    fn would_have_answered(&self, began: Duration, time: Duration) -> bool {
+        self.began.is_none()
+            && self.answered_at >= Some(began)
+            && self.answers.answered() >= REQUESTS_MIN.max(self.answers.silent * 3)
+            && self.answers.delay_of(90) * 2 <= time
+    }
+}
