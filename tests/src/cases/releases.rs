@@ -14,16 +14,21 @@ use crate::{
 
 group!("releases": a_resetting_replica_is_named_and_ejected,
     a_bad_canary_is_rolled_back_and_a_good_one_fails_no_request, a_changed_secret_is_rotated;
-    long: ejection_takes_less_than_two_seconds, a_trial_keeps_its_share_and_outlives_the_leader);
+    long: ejection_takes_less_than_two_seconds, a_trial_keeps_its_share_and_outlives_the_leader,
+    a_canary_is_judged_by_its_answers, a_frozen_replica_is_ejected,
+    a_file_that_drops_the_canary_label_is_warned_of, a_good_canary_outlives_its_node);
 
 /// An HTTP server that answers with its `VERSION`. It resets each connection instead if that is
-/// `bad`, or after SIGUSR1.
+/// `bad`, or after SIGUSR1. The versions `mute`, `slow` and `500` do as they are called.
 const SERVER: &str = r#"use IO::Socket; $bad = $ENV{VERSION} eq "bad";
     $SIG{USR1} = sub { $bad = !$bad }; $SIG{PIPE} = "IGNORE"; $body = qq({"task":"$ENV{VERSION}"});
     $server = IO::Socket::INET->new(LocalPort => 80, Listen => 512);
     while (1) { $c = $server->accept or next; sysread $c, $_, 999;
+        if ($ENV{VERSION} eq "mute") { push @held, $c; next }
+        select undef, undef, undef, 0.3 if $ENV{VERSION} eq "slow";
         if ($bad) { setsockopt $c, SOL_SOCKET, SO_LINGER, pack "ii", 1, 0 } else {
-            print $c "HTTP/1.1 200 OK\r\nConnection: close\r\n";
+            print $c "HTTP/1.1 ", $ENV{VERSION} eq "500" ? 500 : 200, " OK\r\n";
+            print $c "Connection: close\r\n";
             print $c "Content-Length: ", length $body, "\r\n\r\n$body" }
         close $c }"#;
 
@@ -39,10 +44,17 @@ fn web(c: &Cluster, more: &str) -> Result<()> {
 
 /// Makes `web.2` reset its connections, or serve them again.
 fn toggle_fault(c: &Cluster) -> Result<()> {
+    signal_second_task(c, "-USR1")
+}
+
+fn signal_second_task(c: &Cluster, signal: &str) -> Result<()> {
     let tasks = c.api("GET", "/tasks")?;
     let task = list(&tasks).iter().find(|task| task["Slot"] == 2).context("no second task")?;
     let pid = task["Status"]["ContainerStatus"]["PID"].as_u64().filter(|pid| *pid > 1);
-    c.on("m1", &["kill", "-USR1", &pid.context("no process")?.to_string()])?.ok().map(drop)
+
+    // That process is the task's init, which cannot pass SIGSTOP on.
+    let server = c.on("m1", &["pgrep", "-P", &pid.context("no process")?.to_string()])?.ok()?;
+    c.on("m1", &["kill", signal, server.trim()])?.ok().map(drop)
 }
 
 /// Waits until a command prints these words.
@@ -184,4 +196,68 @@ fn a_trial_keeps_its_share_and_outlives_the_leader(c: &Cluster) -> Result<()> {
     ensure!(stable["Unanswered"].as_u64() < Some(10), "{stable}");
     c.meshctl("m1", "service update --detach --canary-for 10s web")?.ok()?;
     prints(c, "service inspect web", &["update completed"])
+}
+
+fn a_canary_is_judged_by_its_answers(c: &Cluster) -> Result<()> {
+    web(c, "--drain-timeout 0s")?;
+    for (version, rate, reason) in [
+        ("mute", 50, "rolled back: the canary does not answer"),
+        ("500", 50, "rolled back: the canary answers with HTTP 5xx"),
+        ("slow", 8, "rolled back: the canary is slow"),
+    ] {
+        let _load = Load::start(c, 8080, rate)?;
+        let trial = format!("--canary 50% --canary-for 3s --env-add VERSION={version}");
+        c.meshctl("m1", &format!("service update --detach {trial} web"))?.ok()?;
+        prints(c, "service canary web", &[reason])?;
+    }
+    Ok(())
+}
+
+fn a_frozen_replica_is_ejected(c: &Cluster) -> Result<()> {
+    web(c, "--lb-eject")?;
+    // At this rate the listener's queue does not fill, so every handshake succeeds.
+    let _load = Load::through(c, &[c.lab.node("m1")?.address], 8080, 15)?;
+
+    signal_second_task(c, "-STOP")?;
+    let states = "service lb --format {{.Name}}={{.State}}/{{.Unanswered}} web";
+    let ejected = prints(c, states, &["web.1=active", "web.2=ejected/0", "web.3=active"]);
+    signal_second_task(c, "-CONT")?;
+    ejected
+}
+
+fn a_file_that_drops_the_canary_label_is_warned_of(c: &Cluster) -> Result<()> {
+    let file = c.lab.places().state.join("unlabelled.yml");
+    let deploy = |image: &str| {
+        let unplaced = "deploy: {placement: {constraints: [node.hostname==none]}}";
+        std::fs::write(&file, format!("services: {{api: {{image: {image}, {unplaced}}}}}"))?;
+        c.meshctl("m1", &format!("stack deploy -d --resolve-image never -c {} s", file.display()))
+    };
+    deploy("one")?.ok()?;
+    c.meshctl("m1", "service update --detach --canary 50% --env-add VERSION=2 s_api")?.ok()?;
+
+    let advice = "service rollback s_api";
+    let said = deploy("two")?.stderr;
+    ensure!(said.contains("without a verdict") && said.contains(advice), "{said}");
+
+    c.meshctl("m1", &format!("{advice} --detach"))?.ok()?;
+    let spec = c.api("GET", "/services/s_api")?["Spec"].to_string();
+    ensure!(spec.contains("\"one") && spec.contains("mesh.canary"), "{spec}");
+    ensure!(!spec.contains("VERSION"), "{spec}");
+    c.meshctl("m1", "stack rm s")?.ok().map(drop)
+}
+
+fn a_good_canary_outlives_its_node(c: &Cluster) -> Result<()> {
+    let victim = if c.leader("m1")? == "m3" { "m2" } else { "m3" };
+    web(c, "--constraint node.hostname==m1 --restart-delay 100ms")?;
+    let place =
+        format!("--constraint-rm node.hostname==m1 --constraint-add node.hostname=={victim}");
+    c.meshctl("m1", &format!("service update --canary 30% --canary-for 1h {place} web"))?.ok()?;
+    let _load = Load::through(c, &[c.lab.node("m1")?.address], 8080, 100)?;
+    prints(c, "service canary web", &["it does well"])?;
+
+    c.lab.crash(victim)?;
+    let undecided = prints(c, "service canary web", &["has not reported"]);
+    c.lab.start(victim)?;
+    prints(c, "service canary web", &["it does well"])?;
+    undecided
 }

@@ -99,7 +99,10 @@ pub use node::{
     BalancerInfo, EngineDescription, ManagerStatus, NatInfo, Node, NodeDescription, NodeSpec,
     NodeStatus, Platform, Resources, TlsInfo,
 };
-pub use outcomes::{BackendOutcomes, CanaryStatus, Outcomes, ServiceOutcomes, VersionStatus};
+pub use outcomes::{
+    Answers, BackendOutcomes, CanaryStatus, Outcomes, OutcomesReport, ServiceAnswers,
+    ServiceOutcomes, VersionStatus,
+};
 pub use paths::{EncryptionInfo, NetworkPath, NetworkPaths, NetworkPathsAndPorts, NodePaths};
 pub use policy::{
     PolicyCheck, PolicyEnd, PolicyResult, PolicyRule, PolicySuggestion, SuggestedPolicy,

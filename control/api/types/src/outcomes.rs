@@ -1,9 +1,50 @@
 //! `GET /mesh/service/{id}/outcomes[?tasks-only=true]`: what became of a service's connections, and
 //! how its canary does. With `tasks-only`, no node is asked and all counts are zero.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::UncountedNode;
+
+/// The whole response.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct OutcomesReport {
+    /// The connections, and the canary.
+    #[serde(flatten)]
+    pub outcomes: ServiceOutcomes,
+    /// The requests on those connections.
+    pub answers: ServiceAnswers,
+}
+
+/// The answers of a service. Nodes of release 0.4 count none.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ServiceAnswers {
+    /// Those of each backend, by its id.
+    pub backends: BTreeMap<String, Answers>,
+    /// Those of the previous version, while a canary runs.
+    pub stable: Answers,
+    /// Those of the canary.
+    pub canary: Answers,
+}
+
+/// What became of the first request of each TCP connection.
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Answers {
+    /// The connections that carried a request.
+    pub requests: u64,
+    /// Those that got an answer.
+    pub answered: u64,
+    /// Those that lack one: the least number during the last two seconds.
+    pub silent: u64,
+    /// The answers with an HTTP status from 500 to 599.
+    pub server_errors: u64,
+    /// The mean time from request to answer, in nanoseconds.
+    pub delay: u64,
+}
 
 /// The outcomes of a service, summed over all nodes that answered.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]

@@ -3,13 +3,17 @@
 //! The verdict needs no memory. Tasks are in the store, and the nodes' kernels keep the outcomes of
 //! connections, so a new leader reaches the same one.
 
-use std::time::Duration;
+mod evidence;
+
+use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::{
+    Cause, EndpointId, NodeId,
     load::{LoadsResponse, Outcomes},
     task::TaskState,
 };
 
+use self::evidence::Evidence;
 use crate::{
     autoscale::Readings,
     command::Command,
@@ -17,15 +21,8 @@ use crate::{
     store::Store,
 };
 
-/// A canary is not promoted on fewer connections.
-const CONNECTIONS_MIN: u64 = 100;
-/// It is not rolled back for fewer failed ones.
-const FAILURES_MIN: u64 = 5;
-/// By how much its share of failed connections may exceed that of the stable version.
-const TOLERANCE: f64 = 0.01;
-/// By how many standard errors the shares must differ for a rollback. The number is high because
-/// the test is repeated every few seconds.
-const SIGNIFICANCE: f64 = 4.0;
+/// What each node that has answered has counted for a service.
+pub type Loads<'a> = BTreeMap<NodeId, &'a LoadsResponse>;
 
 /// How one version of a service does.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -42,22 +39,34 @@ pub struct Version {
     last_error: String,
 }
 
-/// The outcomes of a task's connections, summed over its networks and over all nodes.
-fn outcomes_of(task: &Task, loads: &[&LoadsResponse]) -> Outcomes {
-    let of = |id| loads.iter().filter_map(move |node| node.outcomes.get(&id).copied());
-    task.leases.iter().flat_map(|lease| of(lease.endpoint)).sum()
+/// Whether a task's node has answered. If not, it may have crashed, and the connections that other
+/// nodes have lost to it say nothing about the task's version.
+fn is_heard(task: &Task, loads: &Loads<'_>) -> bool {
+    task.node.is_some_and(|node| loads.contains_key(&node))
+}
+
+/// The endpoints by which these tasks are judged.
+fn endpoints(tasks: &[&Task], loads: &Loads<'_>) -> Vec<EndpointId> {
+    let heard = tasks.iter().filter(|task| is_heard(task, loads));
+    heard.flat_map(|task| &task.leases).map(|lease| lease.endpoint).collect()
+}
+
+fn outcomes_at(node: &LoadsResponse, endpoints: &[EndpointId]) -> Outcomes {
+    endpoints.iter().filter_map(|id| node.outcomes.get(id)).copied().sum()
+}
+
+fn runs(task: &Task) -> bool {
+    task.status.state == TaskState::Running && task.desired == TaskState::Running
 }
 
 impl Version {
-    fn of<'a>(
-        tasks: impl Iterator<Item = &'a Task>,
-        since_ms: u64,
-        loads: &[&LoadsResponse],
-    ) -> Self {
-        let tasks = Vec::from_iter(tasks);
-        let outcomes = tasks.iter().map(|task| outcomes_of(task, loads)).sum();
+    fn of(tasks: &[&Task], since_ms: u64, loads: &Loads<'_>) -> Self {
+        let endpoints = endpoints(tasks, loads);
+        let outcomes = loads.values().map(|node| outcomes_at(node, &endpoints)).sum();
+
+        let mut lost = 0;
         let mut version = Self { outcomes, ..Self::default() };
-        for task in &tasks {
+        for task in tasks {
             let status = &task.status;
             match status.state {
                 TaskState::Running if task.desired == TaskState::Running => {
@@ -66,6 +75,8 @@ impl Version {
                     let started = task.running.map(|(_, ms)| ms);
                     version.since_ms = version.since_ms.into_iter().chain(started).min();
                 }
+                // A node that has restarted reports its tasks as lost.
+                TaskState::Failed if status.cause == Some(Cause::Lost) => lost += 1,
                 TaskState::Complete | TaskState::Failed | TaskState::Rejected
                     if status.since_ms >= since_ms && task.desired != TaskState::Remove =>
                 {
@@ -79,7 +90,8 @@ impl Version {
         // Ended tasks may be deleted, and a successor's count of attempts then stands for them.
         let successors = tasks.iter().filter(|it| it.desired <= TaskState::Running);
         let attempts = successors.filter(|it| it.attempts_since_ms >= since_ms);
-        version.restarts = version.restarts.max(attempts.map(|it| it.attempts).sum());
+        let attempts: u64 = attempts.map(|it| it.attempts).sum();
+        version.restarts = version.restarts.max(attempts.saturating_sub(lost));
         version
     }
 }
@@ -107,43 +119,46 @@ pub struct Comparison {
 pub fn compare(
     store: &Store,
     service: &Service,
-    loads: &[&LoadsResponse],
+    loads: &Loads<'_>,
     now_ms: u64,
 ) -> Option<Comparison> {
     let (since_ms, settings) = (service.canary?.since_ms, service.canary_settings()?);
     let tasks = || store.tasks.of(service.id);
-    let stable = Version::of(tasks().filter(|it| !service.is_canary(it)), since_ms, loads);
-    let is_current = |it: &&Task| service.is_canary(it) && !service.outdates(it);
-    let canary = Version::of(tasks().filter(is_current), 0, loads);
+    let old = Vec::from_iter(tasks().filter(|task| !service.is_canary(task)));
+    let new =
+        Vec::from_iter(tasks().filter(|task| service.is_canary(task) && !service.outdates(task)));
+    let stable = Version::of(&old, since_ms, loads);
+    let canary = Version::of(&new, 0, loads);
+    let wanted = service.canary_replicas();
+
     // An ejected canary gets no more connections to fail, so its totals may look good.
-    let mut leases = tasks().filter(is_current).flat_map(|task| &task.leases);
+    let endpoints = endpoints(&new, loads);
     let ejected =
-        leases.find_map(|it| loads.iter().find_map(|node| node.ejected.get(&it.endpoint)));
-    let (new, wanted) = (canary.outcomes, service.canary_replicas());
-    // At 100 % the stable version gets no connections. It is then taken to be faultless.
-    let mut old = stable.outcomes;
-    old.accepted = old.accepted.max(if settings.percent == 100 { new.decided() } else { 0 });
-    let (excess, error) = excess_of_failures(new, old);
-    let failures = || {
-        format!(
-            "the canary {} connections: {} of {} failed, against {} of {} of the stable version",
-            new.main_fault().verb(),
-            new.failed(),
-            new.decided(),
-            old.failed(),
-            stable.outcomes.decided()
-        )
-    };
+        endpoints.iter().find_map(|id| loads.values().find_map(|node| node.ejected.get(id)));
+    let unheard = new.iter().find(|task| runs(task) && !is_heard(task, loads));
+
     let ran = Duration::from_millis(
         now_ms.saturating_sub(since_ms.max(canary.since_ms.unwrap_or(now_ms))),
     );
     let left = settings.trial.unwrap_or_default().saturating_sub(ran);
+    let old_nodes = loads.values().filter(|node| !node.counts_answers);
+    let at_old_nodes: Outcomes = old_nodes.map(|node| outcomes_at(node, &endpoints)).sum();
+    let evidence = Evidence {
+        canary: canary.outcomes,
+        stable: stable.outcomes,
+        handshakes_only: at_old_nodes.decided(),
+        takes_all: settings.percent == 100,
+        ran,
+        trial: settings.trial,
+    };
+    let by_connections = evidence.verdict();
+
     let verdict = if canary.restarts * stable.running.max(1) > stable.restarts * wanted {
         Verdict::Bad(format!("a task of the canary has ended{}", canary.last_error))
     } else if service.update_failures.iter().any(|failure| failure.overdue) {
         Verdict::Bad("a task of the canary missed the progress deadline".into())
-    } else if new.failed() >= FAILURES_MIN && excess > TOLERANCE.max(SIGNIFICANCE * error) {
-        Verdict::Bad(failures())
+    } else if matches!(by_connections, Verdict::Bad(_)) {
+        by_connections
     } else if let Some(fault) = ejected {
         Verdict::Bad(format!("the canary {} most connections, and is ejected", fault.verb()))
     } else if canary.running - canary.unhealthy < wanted {
@@ -153,13 +168,13 @@ pub fn compare(
         ))
     } else if settings.percent == 0 {
         Verdict::Open("it is ready, and gets no connections to be judged by".into())
-    } else if excess > TOLERANCE || new.failed() * 2 > new.decided() {
-        Verdict::Open(failures())
-    } else if new.decided() < CONNECTIONS_MIN {
+    } else if let Some(node) = unheard.and_then(|task| task.node) {
         Verdict::Open(format!(
-            "it has had {} of the {CONNECTIONS_MIN} TCP connections that a verdict needs",
-            new.decided()
+            "node {}, which runs a task of it, has not reported",
+            store.node_name(node)
         ))
+    } else if by_connections != Verdict::Good {
+        by_connections
     } else if !left.is_zero() {
         Verdict::Open(format!("it does well, and its trial ends in {} s", left.as_secs() + 1))
     } else {
@@ -168,24 +183,15 @@ pub fn compare(
     Some(Comparison { stable, canary, verdict })
 }
 
-/// By how much the first share of failed connections exceeds the second, and the standard error of
-/// that difference if the true shares are equal. The error is infinite without connections.
-fn excess_of_failures(new: Outcomes, old: Outcomes) -> (f64, f64) {
-    let share = |it: Outcomes| (it.failed() as f64 / it.decided().max(1) as f64).min(1.0);
-    if new.decided() == 0 || old.decided() == 0 {
-        return (share(new), f64::INFINITY);
-    }
-    let pooled = share([new, old].into_iter().sum());
-    let weight = 1.0 / new.decided() as f64 + 1.0 / old.decided() as f64;
-    (share(new) - share(old), (pooled * (1.0 - pooled) * weight).sqrt())
-}
-
 /// Decides the canaries that are on trial. `readings` has an entry for each node that was asked.
 #[must_use]
 pub fn decide(store: &Store, readings: &Readings, now_ms: u64) -> Vec<Command> {
     let decide = |service: &Service| {
         service.canary_settings()?.trial?;
-        let loads = Vec::from_iter(readings.values().filter_map(|it| it.services.get(&service.id)));
+        let loads: Loads<'_> = readings
+            .iter()
+            .filter_map(|(node, reading)| Some((*node, reading.services.get(&service.id)?)))
+            .collect();
         // A node that has not answered may be the one whose connections fail.
         let may_promote = loads.len() == readings.len() && service.canary?.promotion.is_none();
         let decision = match compare(store, service, &loads, now_ms)?.verdict {

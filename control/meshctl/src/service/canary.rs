@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use clap::Args;
-use mesh_api::ServiceOutcomes;
+use mesh_api::OutcomesReport;
 use serde_json::json;
 
 use super::{
@@ -36,7 +36,7 @@ const COLUMNS: &[(&str, &str)] = &[
 
 pub(super) async fn show(client: &Client, args: CanaryArgs) -> Result<()> {
     let path = format!("/mesh/service/{}/outcomes", escape(&args.service));
-    let found: ServiceOutcomes = client.get(&path).await?;
+    let OutcomesReport { outcomes: found, answers } = client.get(&path).await?;
     let name = &found.name;
     let status = match (&found.canary, &*found.failed_canary) {
         (Some(status), _) => status,
@@ -55,14 +55,19 @@ pub(super) async fn show(client: &Client, args: CanaryArgs) -> Result<()> {
     };
     let verdict = format!("Verdict: {}: {}", status.verdict, status.reason);
     match args.format {
-        Format::Json => return object(status, &ObjectFormat::Json),
+        Format::Json => {
+            let mut all = json!(status);
+            all["Stable"]["Answers"] = json!(answers.stable);
+            all["Canary"]["Answers"] = json!(answers.canary);
+            return object(&all, &ObjectFormat::Json);
+        }
         Format::Table => print_lines([verdict, format!("Next:    {next}"), String::new()])?,
         Format::Rows(_) | Format::TableOf(_) => {}
     }
     let mut table = Table::new(&[COLUMNS, OUTCOME_COLUMNS].concat());
-    for (name, version, share) in [
-        ("stable", &status.stable, 100u8.saturating_sub(status.percent)),
-        ("canary", &status.canary, status.percent),
+    for (name, version, answers, share) in [
+        ("stable", &status.stable, answers.stable, 100u8.saturating_sub(status.percent)),
+        ("canary", &status.canary, answers.canary, status.percent),
     ] {
         let healthy = version.running.saturating_sub(version.unhealthy);
         let cells = [
@@ -72,7 +77,7 @@ pub(super) async fn show(client: &Client, args: CanaryArgs) -> Result<()> {
             json!(format!("{healthy}/{}", version.desired)),
             json!(version.restarts),
         ];
-        table.values([cells, outcome_cells(&version.outcomes)].concat());
+        table.values([&cells[..], &outcome_cells(&version.outcomes, answers)[..]].concat());
     }
     table.print(&args.format)
 }

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Result;
 use clap::Args;
-use mesh_api::{Outcomes, ServiceBalancing, ServiceOutcomes};
+use mesh_api::{Answers, Outcomes, OutcomesReport, ServiceBalancing};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -47,17 +47,24 @@ pub(super) const OUTCOME_COLUMNS: &[(&str, &str)] = &[
     ("RESET", "Reset"),
     ("UNANSWERED", "Unanswered"),
     ("HANDSHAKE", "Handshake"),
+    ("REQUESTS", "Requests"),
+    ("SILENT", "Silent"),
+    ("5XX", "ServerErrors"),
+    ("DELAY", "Delay"),
 ];
 
-pub(super) fn outcome_cells(it: &Outcomes) -> [Value; 5] {
-    let handshake =
-        if it.handshake == 0 { "-".to_owned() } else { crate::paths::micros(it.handshake / 1000) };
+pub(super) fn outcome_cells(it: &Outcomes, answers: Answers) -> [Value; 9] {
+    let time = |ns: u64| if ns == 0 { json!("-") } else { json!(crate::paths::micros(ns / 1000)) };
     [
         json!(it.connections),
         json!(it.refused),
         json!(it.reset),
         json!(it.unanswered),
-        json!(handshake),
+        time(it.handshake),
+        json!(answers.requests),
+        json!(answers.silent),
+        json!(answers.server_errors),
+        time(answers.delay),
     ]
 }
 
@@ -67,16 +74,21 @@ struct WithOutcomes<'a> {
     balancing: &'a ServiceBalancing,
     #[serde(rename = "Outcomes", skip_serializing_if = "<[_]>::is_empty")]
     outcomes: &'a [mesh_api::BackendOutcomes],
+    #[serde(rename = "Answers", skip_serializing_if = "BTreeMap::is_empty")]
+    answers: &'a BTreeMap<String, Answers>,
 }
 
 pub(super) async fn run(client: &Client, args: LbArgs) -> Result<()> {
     let path = format!("/mesh/service/{}/lb", escape(&args.service));
     let balancing: ServiceBalancing = client.get(&path).await?;
     let path = format!("/mesh/service/{}/outcomes", balancing.service_id);
-    let outcomes = &client.get_if_known::<ServiceOutcomes>(&path).await?.backends;
+    let report: OutcomesReport = client.get_if_known(&path).await?;
+    let outcomes = &report.outcomes.backends;
+    let answers = &report.answers.backends;
     match args.format {
         Format::Json => {
-            return object(&WithOutcomes { balancing: &balancing, outcomes }, &ObjectFormat::Json);
+            let all = WithOutcomes { balancing: &balancing, outcomes, answers };
+            return object(&all, &ObjectFormat::Json);
         }
         Format::Table => print_lines(heading(&balancing))?,
         Format::Rows(_) | Format::TableOf(_) => {}
@@ -109,7 +121,8 @@ pub(super) async fn run(client: &Client, args: LbArgs) -> Result<()> {
             json!(backend.rate),
             json!(backend.total),
         ];
-        cells.extend(outcome_cells(&own.outcomes));
+        let own_answers = answers.get(&backend.id).copied().unwrap_or_default();
+        cells.extend(outcome_cells(&own.outcomes, own_answers));
         cells.extend([json!(backend.id), json!(backend.kind), json!(balancing.algorithm)]);
         table.values(cells);
     }

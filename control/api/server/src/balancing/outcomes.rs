@@ -9,7 +9,7 @@ use axum::{
 use futures::future::join_all;
 use mesh_api as api;
 use mesh_control::{
-    canary::{self, Verdict, Version},
+    canary::{self, Comparison, Loads, Verdict, Version},
     model::Service,
     store::Store,
     stream::backends,
@@ -17,7 +17,7 @@ use mesh_control::{
 use mesh_types::{
     EndpointId, TaskId,
     balance::Balancing,
-    load::{LoadsResponse, Outcomes},
+    load::{Answers, LoadsResponse, Outcomes},
     spec::{ServiceMode, ServiceSpec},
 };
 
@@ -39,7 +39,7 @@ pub(crate) async fn show(
     access: Access,
     Path(name): Path<String>,
     params: Params,
-) -> Result<Json<api::ServiceOutcomes>, ApiError> {
+) -> Result<Json<api::OutcomesReport>, ApiError> {
     let (id, nodes) = read(&node_api, |store| {
         let counts = |service| is_watched(service) && !params.flag("tasks-only");
         let nodes = |service| if counts(service) { fan_out::nodes(store) } else { Vec::new() };
@@ -49,26 +49,37 @@ pub(crate) async fn show(
     let named = nodes.iter().zip(&answers);
     let loads =
         Vec::from_iter(named.filter_map(|(node, it)| Some((&node.name, it.as_ref().ok()?))));
+    let by_id: Loads<'_> = (nodes.iter().zip(&answers))
+        .filter_map(|(node, answer)| Some((node.id, answer.as_ref().ok()?)))
+        .collect();
+
     read(&node_api, |store| {
         let service = find::service(store, &id.to_string())?;
         // A reason may quote a task's error.
         let shown = |reason| if access.sees_all_of(store, id) { reason } else { HIDDEN.to_owned() };
-        Ok(Json(api::ServiceOutcomes {
+        let (backends, by_backend) = of_backends(store, service, &loads);
+        let compared = canary::compare(store, service, &by_id, now_ms());
+
+        let mut counted = api::ServiceAnswers { backends: by_backend, ..Default::default() };
+        if let Some(compared) = &compared {
+            counted.stable = answers_to_api(compared.stable.outcomes.answers);
+            counted.canary = answers_to_api(compared.canary.outcomes.answers);
+        }
+
+        let outcomes = api::ServiceOutcomes {
             name: service.spec.name.clone(),
-            backends: if is_watched(service) {
-                of_backends(store, service, &loads)
-            } else {
-                Vec::new()
-            },
-            canary: of_canary(store, service, &loads, shown),
+            backends,
+            canary: compared.and_then(|compared| of_canary(service, compared, shown)),
             failed_canary: service.failed_canary.clone().map(shown).unwrap_or_default(),
             uncounted: answers.iter().filter_map(|it| it.as_ref().err().cloned()).collect(),
-        }))
+        };
+        Ok(Json(api::OutcomesReport { outcomes, answers: counted }))
     })?
 }
 
 fn to_api(outcomes: Outcomes) -> api::Outcomes {
-    let Outcomes { connections, accepted, refused, reset, unanswered, handshakes_ns } = outcomes;
+    let Outcomes { connections, accepted, refused, reset, unanswered, handshakes_ns, .. } =
+        outcomes;
     api::Outcomes {
         connections,
         refused,
@@ -78,11 +89,25 @@ fn to_api(outcomes: Outcomes) -> api::Outcomes {
     }
 }
 
+fn answers_to_api(answers: Answers) -> api::Answers {
+    api::Answers {
+        requests: answers.requests,
+        answered: answers.answered(),
+        silent: answers.silent,
+        server_errors: answers.errors,
+        delay: answers.delays_ns / answers.answered().max(1),
+    }
+}
+
 fn of_backends(
     store: &Store,
     service: &Service,
     loads: &[(&String, &LoadsResponse)],
-) -> Vec<api::BackendOutcomes> {
+) -> (Vec<api::BackendOutcomes>, BTreeMap<String, api::Answers>) {
+    if !is_watched(service) {
+        return Default::default();
+    }
+
     let mut by_task = BTreeMap::<TaskId, Vec<EndpointId>>::new();
     for endpoint in backends(store, service.id) {
         by_task.entry(endpoint.task).or_default().push(endpoint.id);
@@ -92,25 +117,24 @@ fn of_backends(
             loads.iter().flat_map(|(_, it)| endpoints.iter().filter_map(|id| it.outcomes.get(id)));
         let ejecting =
             loads.iter().filter(|(_, it)| endpoints.iter().any(|id| it.ejected.contains_key(id)));
-        api::BackendOutcomes {
+        let counts: Outcomes = counts.copied().sum();
+        let backend = api::BackendOutcomes {
             id: id.to_string(),
             canary: store.tasks.get(&id).is_some_and(|task| service.is_canary(task)),
-            outcomes: to_api(counts.copied().sum()),
+            outcomes: to_api(counts),
             ejected_by: ejecting.map(|(node, _)| (*node).clone()).collect(),
-        }
+        };
+        (backend, (id.to_string(), answers_to_api(counts.answers)))
     };
-    by_task.into_iter().map(describe).collect()
+    by_task.into_iter().map(describe).unzip()
 }
 
 fn of_canary(
-    store: &Store,
     service: &Service,
-    loads: &[(&String, &LoadsResponse)],
+    compared: Comparison,
     shown: impl Fn(String) -> String,
 ) -> Option<api::CanaryStatus> {
-    let (settings, loads) =
-        (service.canary_settings()?, Vec::from_iter(loads.iter().map(|it| it.1)));
-    let compared = canary::compare(store, service, &loads, now_ms())?;
+    let settings = service.canary_settings()?;
     let ServiceMode::Replicated { replicas } = service.spec.mode else { return None };
     let version = |spec: &ServiceSpec, desired, version: Version| api::VersionStatus {
         image: spec.task.image.clone(),

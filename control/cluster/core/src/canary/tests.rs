@@ -5,6 +5,7 @@ use mesh_types::{
     canary::{CANARY_LABEL, TRIAL_LABEL},
     record::EndpointState,
     spec::{EndpointMode, ServiceMode, ServiceSpec},
+    task::TaskStatus,
 };
 
 use super::*;
@@ -158,7 +159,10 @@ fn trial(bench: &mut Bench, ms: u64, old: (u64, u64), new: (u64, u64)) -> (usize
     });
     let loads = LoadsResponse { outcomes: outcomes.collect(), ..LoadsResponse::default() };
     let reading = Reading { services: [(web(), loads)].into(), ..Reading::default() };
-    for command in decide(&bench.store, &[(node_id(1), reading)].into(), bench.now_ms) {
+    let idle =
+        Reading { services: [(web(), LoadsResponse::default())].into(), ..Reading::default() };
+    let readings = [(node_id(1), reading), (node_id(2), idle)].into();
+    for command in decide(&bench.store, &readings, bench.now_ms) {
         bench.apply(command).unwrap();
     }
     wait(bench, 60_000);
@@ -192,12 +196,38 @@ fn a_trial_needs_its_time_and_its_connections_but_ends_early_on_failures() {
     assert!(!kept(&bench), "the next update ends the history");
 }
 
+fn verdict(bench: &Bench, loads: &Loads<'_>) -> Verdict {
+    compare(&bench.store, &bench.store.services[&web()], loads, bench.now_ms).unwrap().verdict
+}
+
+#[test]
+fn the_crash_of_its_node_is_not_held_against_a_canary() {
+    let mut bench = with_canary("100%");
+    let task = bench.live(web()).into_iter().find(|it| !it.spec.args.is_empty()).unwrap().clone();
+    let node = task.node.unwrap();
+    let other = if node == node_id(1) { node_id(2) } else { node_id(1) };
+
+    let lost = Outcomes { accepted: 200, unanswered: 50, ..Outcomes::default() };
+    let outcomes = [(task.leases[0].endpoint, lost)].into();
+    let counts = LoadsResponse { outcomes, ..LoadsResponse::default() };
+    assert!(matches!(verdict(&bench, &[(other, &counts)].into()), Verdict::Open(_)));
+    assert!(matches!(verdict(&bench, &[(node, &counts)].into()), Verdict::Bad(_)));
+
+    let status =
+        TaskStatus { state: TaskState::Failed, cause: Some(Cause::Lost), ..task.status.clone() };
+    bench.apply(Command::ReportTasks { node, statuses: vec![(task.id, status)] }).unwrap();
+    assert_eq!(wait(&mut bench, 6000), UpdateState::Updating);
+    assert_eq!(backends(&bench), (3, 3));
+    assert!(matches!(verdict(&bench, &Loads::new()), Verdict::Open(_)));
+}
+
 #[test]
 fn neither_ejection_nor_a_stable_restart_hides_a_bad_canary() {
     let mut bench = with_canary("10%");
     let is_bad = |bench: &Bench, loads: &[&LoadsResponse]| {
-        let compared = compare(&bench.store, &bench.store.services[&web()], loads, bench.now_ms);
-        matches!(compared.unwrap().verdict, Verdict::Bad(_))
+        let everywhere =
+            loads.iter().flat_map(|counts| [1, 2].map(|node| (node_id(node), *counts)));
+        matches!(verdict(bench, &everywhere.collect()), Verdict::Bad(_))
     };
     let new = bench.live(web()).into_iter().filter(|it| !it.spec.args.is_empty());
     let ejected = new.map(|it| (it.leases[0].endpoint, mesh_types::load::Fault::Resets)).collect();

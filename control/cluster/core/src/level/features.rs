@@ -65,6 +65,11 @@ impl Level {
         self >= Self(4)
     }
 
+    /// Whether a canary's task that was lost with its node is no failure of the update.
+    pub(crate) fn excuses_lost_canaries(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether a floating address is leased again only once its last holder has let go.
     pub(crate) fn awaits_address_release(self) -> bool {
         self >= Self(5)

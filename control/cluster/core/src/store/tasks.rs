@@ -336,6 +336,10 @@ impl Store {
         let Some((_, policy)) = update else { return };
         let monitor_ms = u64::try_from(policy.monitor.as_millis()).unwrap_or(u64::MAX);
         let Some(service) = self.services.get_mut(&task.service) else { return };
+        let is_lost = task.status.cause == Some(Cause::Lost);
+        if is_lost && service.canary.is_some() && self.level.excuses_lost_canaries() {
+            return;
+        }
         let early =
             task.running.is_none_or(|(_, since)| at.now_ms.saturating_sub(since) <= monitor_ms);
         let ended_by_itself = matches!(

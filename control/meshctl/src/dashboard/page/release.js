@@ -7,16 +7,21 @@ import { badge, hint, loaded, table } from "./widgets.js";
 
 /** @import { Outcomes, Service, Version } from "./views.js" */
 
-const FAILURES = /** @type {const} */ (["refused", "reset", "unanswered"]);
+const FAILURES = /** @type {const} */ ([
+  ["refused", "refused"], ["reset", "reset"], ["unanswered", "unanswered"], ["silent", "silent"],
+  ["serverErrors", "HTTP 5xx"],
+]);
 
 export const OUTCOME_HEADINGS = ["Connections", "Failed", "Handshake"];
 
 /** @param {Outcomes} outcomes */
 export function outcomeCells(outcomes) {
-  const failures = FAILURES.filter((kind) => outcomes[kind] > 0)
-    .map((kind) => html("p", {}, badge("warn", `${count(outcomes[kind])} ${kind}`)));
+  const failures = FAILURES.filter(([kind]) => outcomes[kind] > 0)
+    .map(([kind, name]) => html("p", {}, badge("warn", `${count(outcomes[kind])} ${name}`)));
   const handshake = outcomes.handshakeMicros ? roundTrip(outcomes.handshakeMicros) : "–";
-  return [count(outcomes.connections), failures.length ? failures : "0", handshake];
+  const delay = outcomes.delayMicros > 0
+    && html("small", {}, `answer ${roundTrip(outcomes.delayMicros)}`);
+  return [count(outcomes.connections), failures.length ? failures : "0", [handshake, delay]];
 }
 
 /** @param {string} title @param {Version} version */

@@ -172,7 +172,10 @@ export interface Outcomes {
   refused: number;
   reset: number;
   unanswered: number;
+  silent: number;
+  serverErrors: number;
   handshakeMicros: number;
+  delayMicros: number;
 }
 
 export interface Release {

@@ -41,22 +41,36 @@ pub(super) struct Outcomes {
     refused: u64,
     reset: u64,
     unanswered: u64,
+    silent: u64,
+    server_errors: u64,
     handshake_micros: u64,
+    delay_micros: u64,
 }
 
-impl From<&api::Outcomes> for Outcomes {
-    fn from(outcomes: &api::Outcomes) -> Self {
+impl Outcomes {
+    pub(super) fn new(outcomes: &api::Outcomes, answers: api::Answers) -> Self {
         let api::Outcomes { connections, refused, reset, unanswered, handshake } = *outcomes;
-        Self { connections, refused, reset, unanswered, handshake_micros: handshake / 1000 }
+        let api::Answers { silent, server_errors, delay, .. } = answers;
+        Self {
+            connections,
+            refused,
+            reset,
+            unanswered,
+            silent,
+            server_errors,
+            handshake_micros: handshake / 1000,
+            delay_micros: delay / 1000,
+        }
     }
 }
 
 pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Backends> {
     let balancing: api::ServiceBalancing = client.get(&format!("/mesh/service/{id}/lb")).await?;
-    let counted: api::ServiceOutcomes =
+    let api::OutcomesReport { outcomes: counted, answers } =
         client.get_if_known(&format!("/mesh/service/{id}/outcomes")).await?;
     let backend = |backend: api::Backend| {
         let own = counted.backends.iter().find(|it| it.id == backend.id);
+        let own_answers = answers.backends.get(&backend.id).copied().unwrap_or_default();
         Backend {
             name: backend.name,
             node: backend.node,
@@ -67,7 +81,7 @@ pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Backends> {
             rate: backend.rate,
             canary: own.is_some_and(|it| it.canary),
             ejected_by: own.map(|it| it.ejected_by.clone()).unwrap_or_default(),
-            outcomes: own.map(|it| Outcomes::from(&it.outcomes)),
+            outcomes: own.map(|it| Outcomes::new(&it.outcomes, own_answers)),
         }
     };
     Ok(Backends {

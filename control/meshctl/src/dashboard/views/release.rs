@@ -31,14 +31,14 @@ struct Version {
 
 /// Returns `None` if no canary runs.
 pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Option<Release>> {
-    let found: api::ServiceOutcomes =
+    let api::OutcomesReport { outcomes: found, answers } =
         client.get_if_known(&format!("/mesh/service/{id}/outcomes")).await?;
-    let version = |it: api::VersionStatus| Version {
+    let version = |it: api::VersionStatus, answers| Version {
         image: image_name(&it.image),
         desired: it.desired,
         healthy: it.running.saturating_sub(it.unhealthy),
         restarts: it.restarts,
-        outcomes: Outcomes::from(&it.outcomes),
+        outcomes: Outcomes::new(&it.outcomes, answers),
     };
     Ok(found.canary.map(|it| Release {
         percent: it.percent,
@@ -46,8 +46,8 @@ pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Option<Releas
         promoted: it.promoted,
         verdict: it.verdict,
         reason: it.reason,
-        stable: version(it.stable),
-        canary: version(it.canary),
+        stable: version(it.stable, answers.stable),
+        canary: version(it.canary, answers.canary),
         notes: super::uncounted(&found.uncounted),
     }))
 }
