@@ -20,7 +20,7 @@ use crate::{
     forward::Unanswered,
     index::{Client, Index, Lookup, Reverse, Target},
     names::MAX_ADDRESSES,
-    reverse::{ARPA, ReverseName},
+    reverse::{ReverseName, is_reverse},
     wire::{HEADER_LEN, Key},
 };
 
@@ -217,7 +217,7 @@ enum Found {
 fn resolve(index: &Index, client: &Client, question: &Query) -> Found {
     let Some(key) = Key::from_labels(question.name.iter()) else { return Found::Outside };
     let key = key.as_bytes();
-    if key.ends_with(ARPA) {
+    if is_reverse(key) {
         return resolve_reverse(index, client, key, question.query_type);
     }
     if key.ends_with(LOCALHOST) {

@@ -347,6 +347,24 @@ fn addresses_have_names() {
 }
 
 #[test]
+fn names_in_home_arpa_are_ordinary_names() {
+    let mut all = snapshot();
+    all.services[0].aliases.extend(["shop.home.arpa", "*.blog.home.arpa"].map(str::to_owned));
+    let index = Index::new(&all);
+    let ask = |name: &str| {
+        let query = query(name, RecordType::A).to_vec().unwrap();
+        answer(&index, client(), &query, Transport::Udp, 0)
+    };
+
+    for name in ["shop.home.arpa.", "a.blog.Home.ARPA."] {
+        assert_eq!(reply(ask(name)).answers[0].data.to_string(), "10.0.0.2", "{name}");
+    }
+    for name in ["nas.home.arpa.", "home.arpa.", "ipv4only.arpa."] {
+        assert_eq!(ask(name), Decision::Forward, "{name}");
+    }
+}
+
+#[test]
 fn an_alias_leaves_the_domains_other_records_to_its_owner() {
     let mut all = snapshot();
     all.services[0].aliases.extend(["shop.test", "*.blog.test"].map(str::to_owned));

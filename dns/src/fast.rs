@@ -8,7 +8,7 @@ use crate::{
     answer::{LOCALHOST, UDP_BYTES, UDP_BYTES_MAX},
     index::{Client, Index, Lookup},
     names::{A_LEN, AAAA_LEN, Records},
-    reverse::ARPA,
+    reverse::is_reverse,
     wire::{
         CLASS_IN, HEADER_LEN, OPT_LEN, PlainQuery, TYPE_A, TYPE_AAAA, TYPE_OPT, TYPE_SOA, labels,
     },
@@ -40,7 +40,7 @@ pub(crate) fn answer(
     if !matches!(plain.kind, TYPE_A | TYPE_AAAA) || key.is_empty() {
         return None;
     }
-    if key.ends_with(ARPA) || key.ends_with(LOCALHOST) {
+    if is_reverse(key) || key.ends_with(LOCALHOST) {
         return None;
     }
     let mut reply = Reply { bytes: reply, len: 0 };

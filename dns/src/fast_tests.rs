@@ -157,6 +157,7 @@ fn names() -> impl Strategy<Value = String> {
             "example.test.",
             "web.example.test.",
             "arpa.",
+            "nas.home.arpa.",
         ])
         .prop_map(str::to_owned),
         "[a-zA-Z0-9_-]{1,63}\\.([a-z]{1,9}\\.){0,3}(front\\.|back\\.end\\.)?",

@@ -35,7 +35,7 @@ impl Missed {
     pub(crate) fn add(&mut self, task: TaskId, message: &[u8], server: Option<IpAddr>) {
         // Most addresses have no name, and programs expect that.
         let key = message.get(HEADER_LEN..).and_then(Key::read);
-        let Some(key) = key.filter(|key| !key.as_bytes().ends_with(crate::reverse::ARPA)) else {
+        let Some(key) = key.filter(|key| !crate::reverse::is_reverse(key.as_bytes())) else {
             return;
         };
         let name = wire::text(key.as_bytes());

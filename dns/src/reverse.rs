@@ -6,8 +6,11 @@ use ipnetwork::IpNetwork;
 
 use crate::wire::labels;
 
-/// The suffix of all reverse lookup names.
-pub(crate) const ARPA: &[u8] = b"\x04arpa";
+/// Whether a name is in a domain of reverse lookups. The rest of `arpa`, such as `home.arpa`, has
+/// ordinary names.
+pub(crate) fn is_reverse(key: &[u8]) -> bool {
+    key.ends_with(b"\x07in-addr\x04arpa") || key.ends_with(b"\x03ip6\x04arpa")
+}
 
 /// The address range that a reverse lookup name stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
