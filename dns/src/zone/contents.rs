@@ -83,18 +83,22 @@ impl Contents {
     /// The addresses of a name in the zone. The error is NXDOMAIN, or SERVFAIL for what this node
     /// cannot know. Wildcards match as in RFC 4592.
     pub(super) fn find(&self, name: &Name) -> Result<&[IpAddr], ResponseCode> {
-        if self.standing != Standing::Current {
-            // Any other name may have a service by now, also one that a wildcard matches.
-            let known = self.names.get(name).and_then(Option::as_deref);
-            return known.ok_or(ResponseCode::ServFail);
-        }
+        let unknown = match self.standing {
+            Standing::Current => ResponseCode::NXDomain,
+            Standing::Unconfirmed => ResponseCode::ServFail,
+            Standing::Minority | Standing::Behind | Standing::CutOff => {
+                // Any other name may have a service by now, also one that a wildcard matches.
+                let known = self.names.get(name).and_then(Option::as_deref);
+                return known.ok_or(ResponseCode::ServFail);
+            }
+        };
 
         let wildcard = || {
             let mut ancestors = (0..name.iter().count()).rev().map(|labels| name.trim_to(labels));
             let closest = ancestors.find(|ancestor| self.exact(ancestor).is_some())?;
             self.exact(&closest.prepend_label("*").ok()?)
         };
-        self.exact(name).or_else(wildcard).unwrap_or(Err(ResponseCode::NXDomain))
+        self.exact(name).or_else(wildcard).unwrap_or(Err(unknown))
     }
 
     /// A name exists also if only names below it do. Resolvers would otherwise not ask for those.
@@ -137,6 +141,8 @@ struct Cluster<'a> {
     host_ports: BTreeMap<(ServiceId, NodeNumber), Ports<'a>>,
     /// The services with a ready task on a node that answers.
     reached: BTreeSet<ServiceId>,
+    /// Whether no other node answers.
+    is_alone: bool,
 }
 
 impl<'a> Cluster<'a> {
@@ -163,7 +169,11 @@ impl<'a> Cluster<'a> {
                 reached.insert(task.service);
             }
         }
-        Self { records, ingress, nodes, host_ports, reached }
+
+        let answering =
+            records.nodes.values().filter(|node| !node.lost && !silent.contains(&node.number));
+        let is_alone = answering.count() <= 1;
+        Self { records, ingress, nodes, host_ports, reached, is_alone }
     }
 
     /// Returns `None` if this node cannot know the addresses.
@@ -181,7 +191,9 @@ impl<'a> Cluster<'a> {
         let floating = self.ingress.floating.iter().filter(|(_, owner)| **owner == service);
         let mut floating: Vec<IpAddr> = floating.map(|(address, _)| *address).collect();
         if !floating.is_empty() {
-            if matches!(standing, Standing::Behind | Standing::CutOff) {
+            // A sole survivor takes every address that can still answer.
+            let is_sole = self.is_alone && standing != Standing::Current;
+            if is_sole || matches!(standing, Standing::Behind | Standing::CutOff) {
                 floating.retain(|address| held.contains(address));
             }
             return (!floating.is_empty()).then_some(floating);
@@ -194,7 +206,10 @@ impl<'a> Cluster<'a> {
 
         // A drained node still answers, but it may be about to go.
         let active = self.of_nodes(service, false);
-        Some(if active.is_empty() { self.of_nodes(service, true) } else { active })
+        let addresses = if active.is_empty() { self.of_nodes(service, true) } else { active };
+
+        // An empty answer is a denial too.
+        (standing == Standing::Current || !addresses.is_empty()).then_some(addresses)
     }
 
     fn has_host_ports(&self, service: ServiceId) -> bool {

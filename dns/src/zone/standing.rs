@@ -1,12 +1,13 @@
 //! Decides how far a server of the zone can trust what it knows.
 //!
-//! A node cannot tell dead peers from a cut. But while it reaches most of the cluster, and no peer
-//! has news from a manager, the quorum is lost for all, and so nothing changes.
+//! A node cannot tell dead managers from ones that go on without it. So only a node that follows a
+//! manager denies names. The others keep giving the addresses that they know, and fewer of them
+//! the more signs they have of a cut.
 
 use std::collections::BTreeSet;
 
 use mesh_types::{
-    NodeNumber,
+    NodeNumber, Revision,
     record::{NodeRecord, RecordSet},
 };
 
@@ -15,10 +16,28 @@ use mesh_types::{
 pub enum Contact {
     /// It follows a manager that has a quorum.
     Managed,
-    /// It has no such manager, and knows of no node that has.
+    /// It has no such manager, and knows of no change that it has missed.
     Unmanaged,
     /// It has missed changes, or has just started and may have.
     Behind,
+}
+
+/// How far a node has followed the zone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Version {
+    /// The last revision that it has received.
+    pub revision: Revision,
+    /// A digest of the leases of names and floating addresses. Release 0.4 gives none.
+    pub digest: Option<u64>,
+}
+
+impl Version {
+    /// Whether this peer may know a lease that `own` lacks. The revision alone does not tell: most
+    /// change no lease, a node persists only some, and a dying leader's last reaches few nodes.
+    #[must_use]
+    pub fn supersedes(self, own: Self) -> bool {
+        self.revision > own.revision && (self.digest.is_none() || self.digest != own.digest)
+    }
 }
 
 /// What a server can know. It answers all else with SERVFAIL, so that resolvers ask another.
@@ -26,12 +45,14 @@ pub enum Contact {
 pub enum Standing {
     /// It knows the whole zone.
     Current,
-    /// The cluster may go on without it. It denies no name, and answers only for services of which
-    /// it reaches a task.
+    /// A lost quorum would explain what it sees. It denies no name, and answers only for services
+    /// of which it reaches a task.
+    Unconfirmed,
+    /// It misses much of the cluster, which may well go on. So it applies no wildcard either.
     Minority,
     /// The cluster does go on without it, so a floating address may have another service too.
     Behind,
-    /// It reaches none of several peers, and knows only the floating addresses that it holds.
+    /// It has lost managers and workers alike, and knows only the floating addresses that it holds.
     CutOff,
 }
 
@@ -47,6 +68,7 @@ impl Standing {
         let is_silent = |node: &&NodeRecord| silent.contains(&node.number);
         let peers = records.nodes.values().filter(|node| !node.lost && node.number != own);
         let missed = peers.clone().filter(is_silent).count();
+        let misses_workers = peers.clone().filter(is_silent).any(|node| !node.manager);
         let reached = peers.count() - missed;
 
         let managers = records.nodes.values().filter(|node| node.manager);
@@ -54,15 +76,16 @@ impl Standing {
         let misses_quorum = 2 * missed_managers > managers.count();
 
         // One of two nodes must outlive the other, and a cluster's only manager its workers.
-        if reached == 0 && missed > 1 {
-            let is_informed = missed_managers == 0 || contact == Contact::Managed;
-            return if is_informed { Self::Minority } else { Self::CutOff };
-        }
+        let is_alone = reached == 0 && missed > 1;
+        let is_outnumbered = is_alone || (misses_quorum && missed > reached);
 
         match contact {
+            Contact::Managed if is_alone => Self::Minority,
+            Contact::Managed => Self::Current,
+            _ if is_alone && misses_workers && missed_managers > 0 => Self::CutOff,
             Contact::Behind => Self::Behind,
-            Contact::Unmanaged if misses_quorum && missed > reached => Self::Minority,
-            Contact::Managed | Contact::Unmanaged => Self::Current,
+            Contact::Unmanaged if is_outnumbered && misses_workers => Self::Minority,
+            Contact::Unmanaged => Self::Unconfirmed,
         }
     }
 }

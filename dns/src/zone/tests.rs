@@ -11,7 +11,7 @@ use hickory_proto::{
 };
 use hickory_server::{net::xfer::Protocol, server::Request};
 use mesh_types::{
-    NetworkId, NodeId, NodeNumber, ServiceId,
+    NetworkId, NodeId, NodeNumber, Revision, ServiceId,
     record::{NodeRecord, Record, RecordSet},
     zone::ZoneNode,
 };
@@ -23,7 +23,7 @@ use super::{
     contents::Contents,
     reply::reply,
     server::RateLimit,
-    standing::{Contact, Standing},
+    standing::{Contact, Standing, Version},
 };
 
 const SHOP: ServiceId = ServiceId::from_bits(1);
@@ -153,8 +153,8 @@ fn a_server_answers_only_what_it_can_know() {
     // Node 1 is the manager, and node 2 has the only task.
     for (nodes, own, silent, contact, expected) in [
         (3, 2, &[][..], Managed, "Ok(3) Err(NXDomain)"),
-        (3, 2, &[], Unmanaged, "Ok(3) Err(NXDomain)"),
-        (3, 2, &[1], Unmanaged, "Ok(2) Err(NXDomain)"),
+        (3, 2, &[], Unmanaged, "Ok(3) Err(ServFail)"),
+        (3, 2, &[1], Unmanaged, "Ok(2) Err(ServFail)"),
         (3, 2, &[], Behind, "Ok(3) Err(ServFail)"),
         (3, 3, &[2], Behind, "Err(ServFail) Err(ServFail)"),
         (3, 2, &[1, 3], Unmanaged, "Err(ServFail) Err(ServFail)"),
@@ -179,6 +179,48 @@ fn a_server_answers_only_what_it_can_know() {
         });
         assert_eq!(found, expected, "node {own} of {nodes}, {contact:?}, without {silent:?}");
     }
+}
+
+#[test]
+fn the_last_of_three_managers_answers_for_what_it_serves() {
+    let zone = Zone::new("apps.test", &[], Vec::new()).unwrap();
+    let mut records = records(&["shop", "*.wild"]);
+    records.nodes.values_mut().for_each(|node| node.manager = true);
+    let mut task = crate::answer::tests::endpoint(1, 1, SHOP.bits(), "shop.1", "10.0.0.5");
+    task.node = number(1);
+    records.insert(Record::Endpoint(task));
+
+    let find = |records: &RecordSet, own, held: &[std::net::IpAddr], name: &str| {
+        let silent = (1..=3).filter(|n| *n != own).map(number).collect();
+        let standing = Standing::of(number(own), records, &silent, Contact::Unmanaged);
+        let contents = Contents::with_standing(&zone, records, &silent, 0, standing, held).unwrap();
+        format!("{:?}", contents.find(&absolute(&format!("{name}.apps.test")).unwrap()))
+    };
+    for name in ["shop", "a.wild"] {
+        assert_eq!(find(&records, 1, &[], name), "Ok([192.0.2.1, 2001:db8::1])");
+        assert_eq!(find(&records, 2, &[], name), "Err(ServFail)");
+    }
+    assert_eq!(find(&records, 1, &[], "new"), "Err(ServFail)");
+
+    in_zone(&mut records, 1).held_ports.insert("443/tcp".into());
+    assert_eq!(find(&records, 1, &[], "shop"), "Err(ServFail)");
+
+    let address: std::net::IpAddr = [192, 0, 2, 100].into();
+    records.networks.values_mut().for_each(|ingress| ingress.floating = [(address, SHOP)].into());
+    assert_eq!(find(&records, 1, &[], "shop"), "Err(ServFail)");
+    assert_eq!(find(&records, 1, &[address], "shop"), "Ok([192.0.2.100])");
+}
+
+#[test]
+fn a_later_revision_supersedes_unless_its_leases_are_the_same() {
+    let version = |revision, digest| Version { revision: Revision::new(revision).unwrap(), digest };
+    let own = version(5, Some(1));
+
+    assert!(version(6, Some(2)).supersedes(own));
+    assert!(version(6, None).supersedes(own));
+    assert!(!version(6, Some(1)).supersedes(own));
+    assert!(!version(5, None).supersedes(own));
+    assert!(!version(4, Some(2)).supersedes(own));
 }
 
 #[test]

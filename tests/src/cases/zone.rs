@@ -1,7 +1,10 @@
 //! The DNS zone for outside clients. The plan's nodes answer for `apps.test` at one address, which
 //! the case gives to one of them.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, ensure};
 use mesh_lab::DaemonSignal;
@@ -10,7 +13,8 @@ use super::group;
 use crate::cluster::{Cluster, SOON, WHOAMI, eventually};
 
 group!("zone": a_name_has_the_nodes_that_answer, a_server_that_is_cut_off_fails,
-    a_lost_quorum_changes_no_answer, an_address_without_carrier_is_not_listed);
+    a_lost_quorum_changes_no_address, a_name_from_an_unseen_quorum_is_not_denied,
+    a_server_that_starts_behind_applies_no_wildcard, an_address_without_carrier_is_not_listed);
 
 const SERVER: &str = "192.0.2.53";
 
@@ -43,9 +47,10 @@ fn served(c: &Cluster, check: fn(&Cluster) -> Result<()>) -> Result<()> {
     change("delete").and(checked)
 }
 
-/// Creates the name `www` with a task on w1, and returns the name's addresses.
+/// Creates the names `www` and `*.shop` with a task on w1, and returns their addresses.
 fn www(c: &Cluster) -> Result<Vec<String>> {
-    let web = "--name web -p 8080:80 --label mesh.dns-name=www --constraint node.hostname==w1";
+    let web =
+        "--name web -p 8080:80 --label mesh.dns-name=www,*.shop --constraint node.hostname==w1";
     c.service(web, WHOAMI)?;
 
     let all = Vec::from_iter(c.lab.nodes().iter().map(|node| node.address.to_string()));
@@ -63,37 +68,101 @@ fn a_server_that_is_cut_off_fails(c: &Cluster) -> Result<()> {
         wait_addresses(c, "www.apps.test", &all)?;
         wait_status(c, "new.apps.test", "NXDOMAIN")?;
 
-        // Now only its session is cut, and all probes pass.
-        let block = "add table inet cut; add chain inet cut out { type filter hook output \
-                     priority 0; }; add rule inet cut out tcp dport 2377 drop";
-        c.on("w1", &["nft", block])?.ok()?;
-        let failed = wait_status(c, "new.apps.test", "SERVFAIL");
-        let kept = wait_addresses(c, "www.apps.test", &all);
-        c.on("w1", &["nft", "delete table inet cut"])?.ok()?;
-        failed.and(kept).and(wait_status(c, "new.apps.test", "NXDOMAIN"))
+        without_session(c, || {
+            wait_status(c, "new.apps.test", "SERVFAIL")?;
+            wait_addresses(c, "www.apps.test", &all)
+        })?;
+        wait_status(c, "new.apps.test", "NXDOMAIN")
     })
 }
 
-fn a_lost_quorum_changes_no_answer(c: &Cluster) -> Result<()> {
+/// Runs a check while only the session of w1 is cut, and all probes pass.
+fn without_session(c: &Cluster, check: impl FnOnce() -> Result<()>) -> Result<()> {
+    let block = "add table inet cut; \
+                 add chain inet cut out { type filter hook output priority 0; }; \
+                 add chain inet cut back { type filter hook input priority 0; }; \
+                 add rule inet cut out tcp dport 2377 drop; \
+                 add rule inet cut back tcp sport 2377 drop";
+    c.on("w1", &["nft", block])?.ok()?;
+    let checked = check();
+    c.on("w1", &["nft", "delete table inet cut"])?.ok().and(checked)
+}
+
+fn a_lost_quorum_changes_no_address(c: &Cluster) -> Result<()> {
     served(c, |c| {
         let all = www(c)?;
-        for manager in ["m2", "m3"] {
-            c.lab.end_daemon(manager, DaemonSignal::Kill)?;
+        without_quorum(c, || {
+            wait_addresses(c, "a.shop.apps.test", &all)?;
+            wait_addresses(c, "www.apps.test", &all)?;
+            wait_status(c, "new.apps.test", "SERVFAIL")
+        })?;
+        wait_status(c, "new.apps.test", "NXDOMAIN")
+    })
+}
+
+/// Runs a check after w1 has started during a lost quorum.
+fn without_quorum(c: &Cluster, check: impl FnOnce() -> Result<()>) -> Result<()> {
+    for manager in ["m2", "m3"] {
+        c.lab.end_daemon(manager, DaemonSignal::Kill)?;
+    }
+
+    let lost = eventually("the quorum's loss", SOON, || {
+        c.meshctl("m1", "network ls")?.refused(&["leader"])
+    });
+    let restarted = c.lab.restart_daemon_with("w1", &[]);
+    let checked = check();
+
+    for manager in ["m2", "m3"] {
+        c.lab.restart_daemon_with(manager, &[])?;
+    }
+    c.wait_node("m1", "m2", "Ready")?;
+    lost.and(restarted).and(checked)
+}
+
+/// Gives `web` further names, and waits for no node.
+fn add_names(c: &Cluster, manager: &str) -> Result<()> {
+    let update = "service update --detach --label-add mesh.dns-name=www,*.shop,new,new.shop web";
+    eventually("the new names", SOON, || c.meshctl(manager, update)?.ok().map(drop))
+}
+
+/// To w1 this looks just like the death of m2 and m3.
+fn a_name_from_an_unseen_quorum_is_not_denied(c: &Cluster) -> Result<()> {
+    served(c, |c| {
+        let all = www(c)?;
+        let most: Vec<String> = ["m1", "w1", "w2"].map(str::to_owned).into();
+        let mut reached = Vec::new();
+        for name in &most {
+            reached.push(c.lab.node(name)?.address.to_string());
         }
 
-        // The restart makes sure that the server has noticed, and has asked its peers.
-        let lost = eventually("the quorum's loss", SOON, || {
-            c.meshctl("m1", "network ls")?.refused(&["leader"])
+        c.lab.partition(&[most, ["m2", "m3"].map(str::to_owned).into()], false)?;
+        let added = add_names(c, "m2");
+        let failed = wait_status(c, "new.apps.test", "SERVFAIL");
+        let kept = wait_addresses(c, "a.shop.apps.test", &reached);
+        c.lab.heal().and(added).and(failed).and(kept)?;
+
+        wait_addresses(c, "new.apps.test", &all)
+    })
+}
+
+fn a_server_that_starts_behind_applies_no_wildcard(c: &Cluster) -> Result<()> {
+    served(c, |c| {
+        let all = www(c)?;
+        let checked = without_session(c, || {
+            add_names(c, "m1")?;
+            without_quorum(c, || {
+                wait_addresses(c, "www.apps.test", &all)?;
+
+                // A server is wary at its start anyway, so this must outlast its first calls.
+                let began = Instant::now();
+                while began.elapsed() < Duration::from_secs(4) {
+                    let answers = dig(c, "new.apps.test new.shop.apps.test")?;
+                    ensure!(answers.matches("status: SERVFAIL").count() == 2, "{answers}");
+                }
+                Ok(())
+            })
         });
-        let restarted = c.lab.restart_daemon_with("w1", &[]);
-        let denied = wait_status(c, "new.apps.test", "NXDOMAIN");
-        let kept = wait_addresses(c, "www.apps.test", &all);
-
-        for manager in ["m2", "m3"] {
-            c.lab.restart_daemon_with(manager, &[])?;
-        }
-        c.wait_node("m1", "w1", "Ready")?;
-        lost.and(restarted).and(denied).and(kept)
+        checked.and(wait_addresses(c, "new.apps.test", &all))
     })
 }
 

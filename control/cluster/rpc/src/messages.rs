@@ -518,10 +518,10 @@ pub struct RecoveryRequest {
     /// The managers of the recovered cluster. A node whose records are older than `revision`
     /// switches to them.
     pub managers: Vec<ManagerAddress>,
-    /// In the answer to [`Route::Managers`](super::Route::Managers): whether the node follows a
-    /// manager that has a quorum. Nodes of 0.4 and earlier do not say.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_managed: bool,
+    /// In the answer to [`Route::Managers`](super::Route::Managers): a digest of the node's
+    /// leases of names and floating addresses. Nodes of 0.4 and earlier give none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone_digest: Option<u64>,
 }
 
 /// The answer to a [`RecoveryRequest`].

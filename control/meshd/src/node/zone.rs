@@ -8,9 +8,9 @@ use mesh_dns::zone::{
     Zone,
     contents::Contents,
     server::{Sockets, serve},
-    standing::{Contact, Standing},
+    standing::{Contact, Standing, Version},
 };
-use rand::seq::SliceRandom as _;
+use rand::seq::IteratorRandom as _;
 use tokio::{sync::watch, time::sleep};
 
 use super::{
@@ -18,14 +18,12 @@ use super::{
     membership::member::Member,
     state::{Node, State},
 };
-use crate::{options::Options, tls::Expect};
+use crate::{options::Options, rpc::messages::RecoveryRequest, tls::Expect};
 
-/// How often a server without a manager asks its peers whether they have one.
+/// How often a server without a manager asks its peers whether it has missed a change.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
-/// How many peers it asks each time.
-const ASKED_PEERS: usize = 3;
-/// A peer that is ahead this often has not merely been late to notice the loss of the quorum.
-const AHEAD_ROUNDS: u32 = 5;
+/// How many workers it asks each time, besides one manager.
+const ASKED_WORKERS: usize = 3;
 
 /// The zone's sockets, before they are served.
 #[derive(Debug)]
@@ -92,47 +90,75 @@ impl ZoneServer {
     }
 }
 
-/// Keeps `is_behind` up to date. A node that has missed a change is behind until it has a manager.
+/// Keeps `is_behind` up to date.
 async fn watch_peers(node: Weak<Node>, is_behind: watch::Sender<bool>) {
-    let mut rounds_ahead = 0;
+    // A missed change stays missed when the peer that had it stops answering.
+    let mut missed: Option<Version> = None;
     loop {
         sleep(ASK_INTERVAL).await;
         let Some(state) = node.upgrade().map(|node| node.state()) else { return };
         let State::Active(member) = state else { continue };
 
         if member.manager_tracker.manager().is_some() {
-            rounds_ahead = 0;
+            missed = None;
             is_behind.send_replace(false);
-        } else if rounds_ahead < AHEAD_ROUNDS {
-            let is_ahead = is_a_peer_ahead(&member).await;
-            rounds_ahead += u32::from(is_ahead == Some(true));
-            is_behind.send_replace(is_ahead.unwrap_or(true));
+            continue;
         }
+
+        let own = || version(&member.manager_tracker.managers());
+        if missed.is_some_and(|peer| peer.supersedes(own())) {
+            continue;
+        }
+
+        let peers = ask_peers(&member).await;
+        let own = own();
+        missed = peers.iter().flatten().copied().find(|peer| peer.supersedes(own));
+        is_behind.send_replace(peers.is_none() || missed.is_some());
     }
 }
 
-/// Whether one of a few random peers still has a manager, and a later revision from it. Returns
-/// `None` if this node's calls do not get through.
-async fn is_a_peer_ahead(member: &Member) -> Option<bool> {
+/// The versions of a few random peers. Returns `None` if this node's calls do not get through.
+async fn ask_peers(member: &Member) -> Option<Vec<Version>> {
     let records = member.records();
-    let mut peers = Vec::from_iter(member.paths.borrow().reached.iter().copied());
-    peers.shuffle(&mut rand::rng());
+    let own = member.identity().number;
+    let silent = member.paths.borrow().missed.clone();
+
+    let mut managers = Vec::new();
+    let mut workers = Vec::new();
+    for peer in records.nodes.values() {
+        // Only a manager can pass a call on to an outbound-only node.
+        let is_outbound_only = peer.nat.is_some_and(|nat| nat.outbound_only);
+        if peer.number == own || peer.lost || silent.contains(&peer.number) || is_outbound_only {
+            continue;
+        }
+
+        if peer.manager {
+            managers.push(peer);
+        } else {
+            workers.push(peer);
+        }
+    }
+
+    // If all workers have lost their sessions, only a manager has news.
+    let has_workers = !workers.is_empty();
+    let mut asked = workers.into_iter().sample(&mut rand::rng(), ASKED_WORKERS);
+    asked.extend(managers.into_iter().choose(&mut rand::rng()));
 
     // A client of their own closes the connections, or one would stay open to every node.
     let client = member.client.unconnected();
     let mut calls = Vec::new();
-    let mut has_worker = false;
-    for peer in peers.iter().filter_map(|number| records.nodes.get(number)).take(ASKED_PEERS) {
-        has_worker |= !peer.manager;
+    for peer in asked {
         calls.push(redirect::ask(&client, peer.gossip_address(), Expect::Node(peer.id)));
     }
     let answers = join_all(calls).await;
 
     // Managers that do not answer are what a lost quorum looks like, but workers should.
-    if has_worker && answers.iter().all(Result::is_err) {
+    if has_workers && answers.iter().all(Result::is_err) {
         return None;
     }
+    Some(answers.iter().flatten().map(version).collect())
+}
 
-    let own = *member.manager_tracker.received.borrow();
-    Some(answers.iter().flatten().any(|peer| peer.is_managed && peer.revision > own))
+fn version(answer: &RecoveryRequest) -> Version {
+    Version { revision: answer.revision, digest: answer.zone_digest }
 }

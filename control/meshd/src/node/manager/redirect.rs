@@ -22,6 +22,7 @@ use mesh_control::{
 use mesh_types::{NodeId, Revision, nat::Nat, record::RecordSet};
 use parking_lot::Mutex;
 use rand::seq::IteratorRandom as _;
+use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
 
 use super::Manager;
@@ -83,8 +84,11 @@ impl ManagerTracker {
     /// This node's managers, for a peer that has lost its own.
     pub(crate) fn managers(&self) -> RecoveryRequest {
         let managers = self.settings.borrow().managers.clone();
-        let is_managed = self.manager().is_some();
-        RecoveryRequest { revision: *self.received.borrow(), managers, is_managed }
+
+        // The revision is read first, so that the records include it.
+        let revision = *self.received.borrow();
+        let records = Arc::clone(&self.records.borrow());
+        RecoveryRequest { revision, managers, zone_digest: zone_digest(&records) }
     }
 
     /// The manager with which this node has its session, if that manager has a quorum.
@@ -159,6 +163,13 @@ impl ManagerTracker {
         self.switch(request);
         RecoveryResponse { seen, managed_by: self.manager() }
     }
+}
+
+/// Nodes of different releases compare this digest, so its input must stay as it is.
+fn zone_digest(records: &RecordSet) -> Option<u64> {
+    let ingress = records.ingress()?;
+    let leases = serde_json::to_vec(&(&ingress.dns_names, &ingress.floating)).ok()?;
+    digest(&SHA256, &leases).as_ref().first_chunk().copied().map(u64::from_be_bytes)
 }
 
 /// Asks a node for its managers.
@@ -236,7 +247,7 @@ pub(crate) async fn announce(manager: &Manager, client: &RpcClient) {
                     .read(|store| store.nodes.values().filter(missed).map(target).collect());
                 let managers = manager::addresses(manager);
                 let request =
-                    RecoveryRequest { revision: recovered.revision, managers, is_managed: false };
+                    RecoveryRequest { revision: recovered.revision, managers, zone_digest: None };
                 for (node, answer) in call_all(client, nodes, &request).await {
                     if let Err(CallError::Refused(error)) = answer
                         && refused.insert(node)

@@ -488,7 +488,7 @@ impl Member {
             manager_tracker.redirect.send_replace(RecoveryRequest {
                 revision,
                 managers: managers.clone(),
-                is_managed: false,
+                zone_digest: None,
             });
             let mut settings = self.settings.clone();
             let _ =
