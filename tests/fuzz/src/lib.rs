@@ -3,6 +3,8 @@
 //! `fuzz` of each crate.
 
 mod corpus;
+mod election;
+mod parts;
 mod targets;
 
 pub use targets::{TARGETS, Target};

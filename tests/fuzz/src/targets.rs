@@ -14,6 +14,11 @@ use mesh_types::{
     policy::{Direction, format_rules, parse_rules},
 };
 
+use crate::{
+    election,
+    parts::{join_parts, parts},
+};
+
 /// A parser under test.
 #[derive(Debug)]
 pub struct Target {
@@ -43,6 +48,17 @@ pub const TARGETS: &[Target] = &[
     Target { name: "commands", run: commands, seeds: command_seeds },
     Target { name: "rpc", run: mesh_rpc::fuzz::message, seeds: mesh_rpc::fuzz::examples },
     Target { name: "frames", run: mesh_rpc::fuzz::frames, seeds: frame_seeds },
+    Target { name: "election", run: election::run, seeds: election::seeds },
+    Target {
+        name: "volume-messages",
+        run: mesh_server::fuzz::volume_messages,
+        seeds: mesh_server::fuzz::volume_examples,
+    },
+    Target {
+        name: "volume-archive",
+        run: mesh_volume::fuzz::archive,
+        seeds: mesh_volume::fuzz::examples,
+    },
     Target { name: "api", run: api, seeds: api_seeds },
     Target { name: "container", run: mesh_server::fuzz::container, seeds: container_seeds },
     Target { name: "config", run: config, seeds: config_seeds },
@@ -59,22 +75,6 @@ pub const TARGETS: &[Target] = &[
 
 fn seeds_from_text(seeds: &[&str]) -> Vec<Vec<u8>> {
     seeds.iter().map(|seed| seed.as_bytes().to_vec()).collect()
-}
-
-/// Splits the input into parts, each of which has a one-byte length prefix.
-fn parts(mut data: &[u8]) -> Vec<&[u8]> {
-    let mut parts = Vec::new();
-    while let Some((length, rest)) = data.split_first() {
-        let (part, rest) = rest.split_at(usize::from(*length).min(rest.len()));
-        parts.push(part);
-        data = rest;
-    }
-    parts
-}
-
-fn join_parts(parts: &[Vec<u8>]) -> Vec<u8> {
-    let part = |part: &Vec<u8>| [&[part.len() as u8], &part[..]].concat();
-    parts.iter().flat_map(part).collect()
 }
 
 fn member(number: u64) -> Member {

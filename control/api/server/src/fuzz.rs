@@ -4,6 +4,7 @@ use mesh_api as api;
 use mesh_control::{model::ClusterSpec, store::Store};
 use serde_json::json;
 
+pub use super::volume_copies::fuzz::{volume_examples, volume_messages};
 use super::{
     convert::{self, run},
     request::{Body, Filters, typed},

@@ -94,6 +94,7 @@ pub fn examples() -> Vec<Vec<u8>> {
         }),
         data_path_port: Some(4789),
         encryption: Some(Encryption::default()),
+        needed_images: Some([("sha256:0".to_owned(), "web".to_owned())].into()),
         ..NodeUpdate::default()
     };
     let report = ReportRequest {

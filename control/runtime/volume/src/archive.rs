@@ -2,6 +2,8 @@
 //! attributes as GNU tar has them. [`unpack`] also reads what other programs write.
 
 mod acl;
+#[cfg(feature = "fuzz")]
+pub mod fuzz;
 pub(crate) mod pack;
 mod stream;
 #[cfg(test)]

@@ -25,6 +25,8 @@ use std::{io, path::Path};
 
 use thiserror::Error;
 
+#[cfg(feature = "fuzz")]
+pub use self::archive::fuzz;
 pub use self::{
     archive::Summary,
     device::is_mounted,

@@ -8,6 +8,8 @@
 mod archive;
 mod choice;
 mod discovery;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 mod link;
 mod listing;
 mod lock;

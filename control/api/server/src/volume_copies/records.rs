@@ -33,7 +33,7 @@ const NAMES_MAX: usize = 1000;
 
 /// No query names the node that it is about: that is always the caller.
 #[derive(Serialize, Deserialize)]
-enum Query {
+pub(super) enum Query {
     Kept,
     /// Whether a lock lets the caller take this step with a volume.
     Permit {

@@ -241,7 +241,7 @@ fn replace<T>(path: &Path, create: impl Fn() -> io::Result<T>) -> io::Result<T> 
     }
 }
 
-fn attributes(entry: &Entry) -> io::Result<Attributes> {
+pub(super) fn attributes(entry: &Entry) -> io::Result<Attributes> {
     // To chown(2) this id means "no change", which would leave the file to root.
     if entry.uid == u32::MAX || entry.gid == u32::MAX {
         return Err(invalid("its owner or group is out of range"));
