@@ -54,9 +54,10 @@ impl Contents {
         held: &[IpAddr],
     ) -> Option<Self> {
         let ingress = records.ingress()?;
-        let healthy = records.nodes.values().filter(|it| !it.lost && !silent.contains(&it.number));
-        let mut nodes: Vec<_> =
-            healthy.filter_map(|node| Some((node, node.in_zone.as_deref()?))).collect();
+        let alive = records.nodes.values().filter(|node| !node.lost);
+        let (unheard, mut nodes): (Vec<_>, Vec<_>) = alive
+            .filter_map(|node| Some((node, node.in_zone.as_deref()?)))
+            .partition(|(node, _)| silent.contains(&node.number));
         let first = rotation.checked_rem(nodes.len()).unwrap_or(0);
         nodes.rotate_left(first);
         let others = nodes.iter().flat_map(|(_, it)| seen_from_outside(it, &it.own.serving));
@@ -64,7 +65,7 @@ impl Contents {
         if servers.is_empty() {
             servers.extend(&zone.own);
         }
-        let cluster = Cluster::new(records, ingress, nodes, silent);
+        let cluster = Cluster::new(records, ingress, nodes, unheard, silent);
         let mut names = BTreeMap::new();
         for (name, service) in &ingress.dns_names {
             // `shop` and its full name are two leases. The short one sorts first, and wins.
@@ -137,6 +138,8 @@ struct Cluster<'a> {
     ingress: &'a NetworkRecord,
     /// The healthy nodes.
     nodes: Vec<(&'a NodeRecord, &'a ZoneNode)>,
+    /// The nodes that do not answer this one, though the managers have not given them up.
+    unheard: Vec<(&'a NodeRecord, &'a ZoneNode)>,
     /// The `mode=host` ports of ready tasks.
     host_ports: BTreeMap<(ServiceId, NodeNumber), Ports<'a>>,
     /// The services with a ready task on a node that answers.
@@ -150,6 +153,7 @@ impl<'a> Cluster<'a> {
         records: &'a RecordSet,
         ingress: &'a NetworkRecord,
         nodes: Vec<(&'a NodeRecord, &'a ZoneNode)>,
+        unheard: Vec<(&'a NodeRecord, &'a ZoneNode)>,
         silent: &BTreeSet<NodeNumber>,
     ) -> Self {
         let tasks = || records.endpoints_on(ingress.id);
@@ -173,7 +177,7 @@ impl<'a> Cluster<'a> {
         let answering =
             records.nodes.values().filter(|node| !node.lost && !silent.contains(&node.number));
         let is_alone = answering.count() <= 1;
-        Self { records, ingress, nodes, host_ports, reached, is_alone }
+        Self { records, ingress, nodes, unheard, host_ports, reached, is_alone }
     }
 
     /// Returns `None` if this node cannot know the addresses.
@@ -205,11 +209,19 @@ impl<'a> Cluster<'a> {
         }
 
         // A drained node still answers, but it may be about to go.
-        let active = self.of_nodes(service, false);
-        let addresses = if active.is_empty() { self.of_nodes(service, true) } else { active };
+        let listed = |nodes: &[(&NodeRecord, &ZoneNode)]| {
+            let active = self.of_nodes(nodes, service, false);
+            if active.is_empty() { self.of_nodes(nodes, service, true) } else { active }
+        };
+        let addresses = listed(&self.nodes);
 
-        // An empty answer is a denial too.
-        (standing == Standing::Current || !addresses.is_empty()).then_some(addresses)
+        // An empty answer is a denial too, so it must not rest on this node's own probes.
+        if addresses.is_empty()
+            && (standing != Standing::Current || !listed(&self.unheard).is_empty())
+        {
+            return None;
+        }
+        Some(addresses)
     }
 
     fn has_host_ports(&self, service: ServiceId) -> bool {
@@ -217,9 +229,14 @@ impl<'a> Cluster<'a> {
         self.host_ports.range(all).next().is_some()
     }
 
-    fn of_nodes(&self, service: ServiceId, drained: bool) -> Vec<IpAddr> {
+    fn of_nodes(
+        &self,
+        nodes: &[(&NodeRecord, &ZoneNode)],
+        service: ServiceId,
+        drained: bool,
+    ) -> Vec<IpAddr> {
         let everywhere = self.records.services.get(&(self.ingress.id, service));
-        let nodes = self.nodes.iter().filter(|(node, _)| node.drained == drained);
+        let nodes = nodes.iter().filter(|(node, _)| node.drained == drained);
         let answering = nodes.filter_map(|(node, in_zone)| {
             // If the service has host ports too, only its tasks' nodes have all its ports.
             let ports = match self.has_host_ports(service) {

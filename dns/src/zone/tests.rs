@@ -146,6 +146,16 @@ fn a_name_leads_to_the_healthy_nodes_at_which_the_port_answers() {
 }
 
 #[test]
+fn silent_probes_alone_empty_no_answer() {
+    let mut records = records(&["@"]);
+    node(&mut records, 1).lost = true;
+    assert_eq!(ask_without(&records, &[2, 3], "apps.test", A), "ServFail");
+
+    records.nodes.values_mut().for_each(|node| node.lost = true);
+    assert_eq!(ask_without(&records, &[2, 3], "apps.test", A), "NoError");
+}
+
+#[test]
 fn a_server_answers_only_what_it_can_know() {
     use Contact::{Behind, Managed, Unmanaged};
 
