@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, io, net::IpAddr};
 
-use mesh_dataplane::floating::{Site, frames};
+use mesh_dataplane::floating::{Site, election::frames};
 use rtnetlink::{AddressHandle, sys::AsyncSocket as _};
 use tokio::{runtime::Handle, task::spawn_blocking};
 

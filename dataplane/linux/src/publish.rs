@@ -1,13 +1,12 @@
 //! Decides at which addresses and on which links published ports answer.
 
 use std::{
-    cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
 };
 
 use ipnetwork::{IpNetwork, Ipv4Network};
-use mesh_dataplane::floating::Site;
+use mesh_dataplane::floating::{Site, election::DefaultRoute};
 use mesh_types::subnets::is_host;
 use serde::{Deserialize, Serialize};
 
@@ -112,6 +111,25 @@ pub(crate) fn has_default_route(host: &Tables, address: IpAddr) -> bool {
     })
 }
 
+/// Where the default route in the family of `address` leads, as seen from the link with this index.
+pub(crate) fn default_route(host: &Tables, address: IpAddr, link: u32) -> DefaultRoute {
+    if !has_default_route(host, address) {
+        return DefaultRoute::Missing;
+    }
+
+    let defaults = host.routes.iter().filter(|route| {
+        let is_default = route.table == rtnl::MAIN_TABLE && route.destination().prefix() == 0;
+        is_default && route.is_unicast() && route.v4 == address.is_ipv4()
+    });
+    let mut on_link = defaults.filter(|route| route.oif == Some(link));
+
+    // The kernel may avoid a dead one of several routers, so its silence would prove nothing.
+    match (on_link.next().and_then(|route| route.gateway), on_link.next()) {
+        (Some(router), None) if router.is_ipv4() == address.is_ipv4() => DefaultRoute::Via(router),
+        _ => DefaultRoute::Elsewhere,
+    }
+}
+
 impl Places {
     /// `floating` lists the cluster's floating addresses.
     pub(crate) fn find(
@@ -151,17 +169,13 @@ impl Places {
                 entrances.insert(link.index);
             }
         }
-        let routed4 = OnceCell::new();
-        let routed6 = OnceCell::new();
         for &address in floating {
             let is_open = |link: &Link| match publish {
                 PublishOn::Uplink => link.index == uplink.index,
                 _ => publish.names_link(link) || named.iter().any(|it| it.contains(address)),
             };
             let open = assigned.iter().filter(|(link, _)| link.is_ethernet() && is_open(link));
-            let routed = if address.is_ipv4() { &routed4 } else { &routed6 };
-            let has_route = *routed.get_or_init(|| has_default_route(host, address));
-            places.add_floating(address, has_route, open.copied());
+            places.add_floating(address, open.copied());
         }
         places.local_routes(host, &links, publish, &named);
         if !publish.is_inherited() {
@@ -186,7 +200,6 @@ impl Places {
     fn add_floating<'a>(
         &mut self,
         address: IpAddr,
-        has_default_route: bool,
         assigned: impl Iterator<Item = (&'a Link, IpNetwork)>,
     ) {
         // If the operator has given the host this address, it is not ours to move.
@@ -198,13 +211,7 @@ impl Places {
         let Some((link, own)) = best else { return };
         self.addresses.insert(address, true);
         if let Some(mac) = link.mac.filter(|_| link.is_running()) {
-            let site = Site {
-                link: link.index,
-                name: link.name.clone(),
-                mac,
-                source: own.ip(),
-                has_default_route,
-            };
+            let site = Site { link: link.index, name: link.name.clone(), mac, source: own.ip() };
             self.floating.insert(address, site);
         }
     }

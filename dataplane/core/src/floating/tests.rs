@@ -2,15 +2,14 @@
 
 mod histories;
 mod link;
-mod release_0_4;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
-use mesh_types::ClusterId;
+use mesh_types::{ClusterId, NodeNumber};
 use proptest::{prelude::*, test_runner::RngSeed};
 
 use self::link::{Daemon, Link, ROUTER, address, lease, site};
-use super::*;
+use super::{Site, election::*};
 
 const CLUSTER: ClusterId = ClusterId::from_bits(7);
 
@@ -180,7 +179,11 @@ fn a_busy_holder_gives_way_to_a_foreign_host() {
 #[test]
 fn links_share_the_allowance() {
     let on_two_links = (0..16).map(|index| {
-        (address(200 + index), (Site { link: u32::from(index % 2), ..site(1) }, lease(1, 1)))
+        let site = Site { link: u32::from(index % 2), ..site(1) };
+        (
+            address(200 + index),
+            Candidacy { site, lease: lease(1, 1), route: DefaultRoute::Elsewhere },
+        )
     });
     let mut election = Election::new(NodeNumber::MIN);
     election.set_sites(Duration::ZERO, &on_two_links.collect(), |_, _| false);

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
+    net::IpAddr,
     sync::Arc,
 };
 
@@ -10,7 +11,10 @@ use ipnetwork::IpNetwork;
 use mesh_dataplane::{
     Answers, Change, Desired, Family, Key, MapId, PortKey, PublishedPort, Reach, SlotKey, Underlay,
     Value,
-    floating::{Lease, Sites},
+    floating::{
+        Site,
+        election::{Candidacy, DefaultRoute, Lease, Sites},
+    },
     ports::Shortage,
 };
 use mesh_types::{net::Protocol, record::NO_SERVICE};
@@ -20,7 +24,7 @@ use crate::{
     bpf::Bpf,
     codec,
     error::Missing,
-    publish::{Places, PublishOn, has_default_route},
+    publish::{Places, PublishOn, default_route, has_default_route},
     reserved_ports::ReserveOutcome,
     sockets,
 };
@@ -78,17 +82,38 @@ impl Engine {
     /// The floating addresses for which the last reconciliation has prepared this node. `None`
     /// before the first.
     #[must_use]
-    pub fn floating_sites(&self) -> Option<Sites> {
-        let (inputs, _) = self.wanted.as_ref()?;
-        let sites = inputs.underlay.floating.iter().filter_map(|(address, site)| {
-            let service = *self.records.ingress()?.floating.get(address)?;
-            let record = self.records.services.get(&(self.records.ingress()?.id, service));
-            if record.is_some_and(|record| self.ports.lacks_room_at(record, *address)) {
-                return None;
+    pub fn floating_sites(&self) -> Option<&BTreeMap<IpAddr, Site>> {
+        self.wanted.as_ref().map(|(inputs, _)| &inputs.underlay.floating)
+    }
+
+    /// [`Self::floating_sites`], with all that the election must know of them.
+    pub fn floating_candidacies(&mut self) -> Option<Sites> {
+        let mut candidacies = Sites::new();
+        if self.floating_sites()?.is_empty() {
+            return Some(candidacies);
+        }
+
+        let host = self.host().ok();
+        let Some(ingress) = self.records.ingress() else { return Some(candidacies) };
+        let mut routes = BTreeMap::new();
+
+        for (&address, site) in self.floating_sites()? {
+            let Some(&service) = ingress.floating.get(&address) else { continue };
+            let record = self.records.services.get(&(ingress.id, service));
+            if record.is_some_and(|record| self.ports.lacks_room_at(record, address)) {
+                continue;
             }
-            Some((*address, (site.clone(), Lease { service, revision: self.records.revision })))
-        });
-        Some(sites.collect())
+            let lease = Lease { service, revision: self.records.revision };
+
+            let find_route = || match &host {
+                Some(host) => default_route(host, address, site.link),
+                // A failed read is no reason to move an address.
+                None => DefaultRoute::Elsewhere,
+            };
+            let route = *routes.entry((site.link, address.is_ipv6())).or_insert_with(find_route);
+            candidacies.insert(address, Candidacy { site: site.clone(), lease, route });
+        }
+        Some(candidacies)
     }
 
     /// Keeps containers from sending to the VXLAN port of a cluster that this machine belongs to,

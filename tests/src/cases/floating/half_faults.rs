@@ -6,7 +6,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use mesh_dataplane::floating::{Message, Site, frames};
+use mesh_dataplane::floating::{
+    Site,
+    election::{Message, frames},
+};
 use mesh_lab::DaemonSignal;
 use mesh_linux::PacketSocket;
 use mesh_types::{ClusterId, Mac};
@@ -98,7 +101,7 @@ fn a_stray_announcement_is_corrected(c: &Cluster) -> Result<()> {
     for _ in 0..4 {
         for source in BOTH {
             let mac = Mac([2, 0, 0, 0, 0, 99]);
-            let site = Site { link, name: String::new(), mac, source, has_default_route: true };
+            let site = Site { link, name: String::new(), mac, source };
             socket.send(&frames::encode(
                 ClusterId::from_bits(1),
                 &site,

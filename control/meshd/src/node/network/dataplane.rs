@@ -22,7 +22,7 @@ use mesh_control::model::GatewayRange;
 use mesh_dataplane::{
     Family,
     eject::BackendKey,
-    floating::Sites,
+    floating::election::Sites,
     ports::{Publisher, Shortage},
 };
 use mesh_linux::{Engine, EngineConfig, HostRoutes, Lease, PublishOn, Report};

@@ -14,7 +14,10 @@ use std::{
 
 use anyhow::{Context, Result};
 use mesh_control::model::NodeDescription;
-use mesh_dataplane::floating::{Election, Handicaps, Message, Role, Site, Sites, frames};
+use mesh_dataplane::floating::{
+    Site,
+    election::{Election, Handicaps, Message, Role, Sites, frames},
+};
 use mesh_linux::floating as kernel;
 use mesh_types::{ClusterId, NodeNumber, Revision, error_chain, record::RecordSet};
 use tokio::{

@@ -3,7 +3,7 @@
 use std::{panic::catch_unwind, time::Duration};
 
 use super::link::{Daemon, Link, ROUTER, Random, SECOND, lease, mac};
-use crate::floating::Handicaps;
+use crate::floating::election::Handicaps;
 
 /// A host that is no node.
 const STRANGER: u8 = 199;

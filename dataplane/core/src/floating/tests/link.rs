@@ -1,11 +1,15 @@
 //! Simulates hosts and a router on one link, in steps of 5 ms.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    net::IpAddr,
+    time::Duration,
+};
 
-use mesh_types::ServiceId;
+use mesh_types::{Mac, NodeNumber, Revision, ServiceId};
 
-use super::{CLUSTER, release_0_4};
-use crate::floating::*;
+use super::CLUSTER;
+use crate::floating::{self as release_0_4, Site, election::*};
 
 const STEP: Duration = Duration::from_millis(5);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -22,7 +26,7 @@ pub(super) fn mac(number: u8) -> Mac {
 
 pub(super) fn site(number: u8) -> Site {
     let source = address(number);
-    Site { link: INDEX, name: String::new(), mac: mac(number), source, has_default_route: true }
+    Site { link: INDEX, name: String::new(), mac: mac(number), source }
 }
 
 pub(super) fn lease(service: u128, revision: u64) -> Lease {
@@ -135,6 +139,7 @@ impl Link {
         self.hosts.entry(number).or_default()
     }
 
+    #[expect(deprecated, reason = "nodes of that release share the link")]
     pub(super) fn start(&mut self, number: u8) {
         self.host(number).daemon = match self.old.contains(&number) {
             true => Daemon::Old(release_0_4::Election::new(node(number))),
@@ -152,13 +157,17 @@ impl Link {
 
         let now = self.now + host.clock;
         let lease = *host.lease.get_or_insert(self.lease);
-        let site = Site { has_default_route: !host.handicaps.no_route, ..site(number) };
-        let sites = self.addresses.iter().map(|address| (*address, site.clone()));
+        let route = match host.handicaps.no_route {
+            true => DefaultRoute::Missing,
+            false => DefaultRoute::Elsewhere,
+        };
+        let sites = self.addresses.iter().map(|address| (*address, site(number)));
         let is_assigned = |address, _| host.kernel.contains(&address);
         match &mut host.daemon {
             Daemon::None => {}
             Daemon::Current(election) => {
-                let sites = sites.map(|(address, site)| (address, (site, lease)));
+                let sites =
+                    sites.map(|(address, site)| (address, Candidacy { site, lease, route }));
                 election.set_sites(now, &sites.collect(), is_assigned);
                 election.set_revision(lease.revision);
                 election.set_fitness(2, |_| host.handicaps);
@@ -217,7 +226,10 @@ impl Link {
                 }
                 Daemon::Old(election) => {
                     for (address, message) in election.tick(now) {
-                        send(address, release_0_4::encode(&site(from), address, message));
+                        send(
+                            address,
+                            release_0_4::frames::encode(CLUSTER, &site(from), address, message),
+                        );
                     }
                     election.assigned().map(|(address, _)| address).collect()
                 }
@@ -262,8 +274,8 @@ impl Link {
             match (&mut host.daemon, decoded) {
                 (Daemon::Current(election), Some(decoded)) => election.hear(now, INDEX, decoded),
                 (Daemon::Old(election), _) => {
-                    if let Some(received) = release_0_4::decode(bytes) {
-                        election.receive(now, INDEX, (address, mac(from), received));
+                    if let Some(received) = release_0_4::frames::decode(CLUSTER, bytes) {
+                        election.hear(now, INDEX, received);
                     }
                 }
                 _ => {}

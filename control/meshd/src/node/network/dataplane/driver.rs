@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use mesh_control::warnings::held_ports::NO_ROOM;
-use mesh_dataplane::{eject, floating::Sites};
+use mesh_dataplane::{eject, floating::election::Sites};
 use mesh_executor::persist::{write_atomic, write_unsynced};
 use mesh_linux::{Balancer, Engine, HostRoutes, Lease, PublishOn, Report, monotonic_ns};
 use mesh_metrics::list;
@@ -677,7 +677,7 @@ impl Driver {
         // also lack the tasks' outbound addresses.
         if is_complete {
             // This node's own `macvlan` containers do not hear it ask whether an address is free.
-            let mut sites = self.engine.floating_sites();
+            let mut sites = self.engine.floating_candidacies();
             let interfaces = self.leases.values().flat_map(|lease| &lease.interfaces);
             for own in interfaces.filter(|it| it.parent.is_some()).flat_map(|it| it.addresses()) {
                 sites.as_mut().map(|sites| sites.remove(&own.ip()));

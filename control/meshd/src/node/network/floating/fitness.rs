@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use mesh_dataplane::floating::{Handicaps, Sites};
+use mesh_dataplane::floating::election::{Candidacy, Handicaps, Sites};
 use mesh_types::{
     NodeNumber, Revision, ServiceId,
     record::{EndpointState, RecordSet},
@@ -35,7 +35,7 @@ impl Fitness {
     /// Follows the addresses that this node can hold, and their backends.
     pub(super) fn follow(&mut self, records: &RecordSet, sites: &Sites) {
         self.addresses.clear();
-        for (address, (_, lease)) in sites {
+        for (address, Candidacy { lease, .. }) in sites {
             let known = Address { service: lease.service, handicaps: Handicaps::default() };
             self.addresses.insert(*address, known);
         }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use mesh_dataplane::floating::{Site, Sites, frames};
+use mesh_dataplane::floating::election::{Candidacy, Sites, frames};
 use mesh_linux::PacketSocket;
 use tokio::io::unix::AsyncFd;
 
@@ -32,12 +32,12 @@ impl Links {
     /// Opens the sockets that `sites` need, and closes the others. A site whose socket cannot be
     /// opened is removed, because a deaf node would take every address for free.
     pub(super) fn open(&mut self, sites: &mut Sites) -> Result<()> {
-        let needs = |address: &IpAddr, site: &Site| {
+        let needs = |address: &IpAddr, Candidacy { site, .. }: &Candidacy| {
             let answers = if address.is_ipv4() { frames::ARP } else { frames::IPV6 };
             [(site.link, answers), (site.link, frames::BID)]
         };
         let wanted: BTreeSet<_> =
-            sites.iter().flat_map(|(it, (site, _))| needs(it, site)).collect();
+            sites.iter().flat_map(|(address, candidacy)| needs(address, candidacy)).collect();
         self.sockets.retain(|key, _| wanted.contains(key));
         let opened = wanted.into_iter().try_for_each(|key @ (link, ethertype)| {
             if let Entry::Vacant(entry) = self.sockets.entry(key) {
@@ -45,8 +45,8 @@ impl Links {
             }
             std::io::Result::Ok(())
         });
-        sites.retain(|it, (site, _)| {
-            needs(it, site).iter().all(|key| self.sockets.contains_key(key))
+        sites.retain(|address, candidacy| {
+            needs(address, candidacy).iter().all(|key| self.sockets.contains_key(key))
         });
         opened.context("opening a packet socket")
     }

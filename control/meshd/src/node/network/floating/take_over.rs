@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, sync::Arc, time::Du
 
 use anyhow::{Context, Result};
 use futures::future::join_all;
-use mesh_dataplane::floating::ANNOUNCE_DELAY_MAX;
+use mesh_dataplane::floating::election::ANNOUNCE_DELAY_MAX;
 use mesh_linux::floating::FlowTable;
 use mesh_types::{
     NodeId, NodeNumber, error_chain,

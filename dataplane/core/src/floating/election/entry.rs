@@ -6,7 +6,8 @@ use std::{net::IpAddr, time::Duration};
 use mesh_types::{Mac, NodeNumber, record::wide};
 
 use super::{
-    BEAT, Bid, Cost, Handicaps, Heard, LONG_SILENCE, Lease, Message, Role, SILENCE, Site,
+    BEAT, Bid, Cost, DefaultRoute, Handicaps, Heard, LONG_SILENCE, Lease, Message, Role, SILENCE,
+    Site,
     hold::Hold,
     next_beat,
     segment::{self, Segment},
@@ -91,6 +92,7 @@ pub(super) struct Entry {
     /// The handicaps that the caller knows.
     pub(super) given: Handicaps,
     pub(super) has_heard: bool,
+    pub(super) route: DefaultRoute,
     pub(super) has_had_route: bool,
     pub(super) due: Duration,
     lease: Lease,
@@ -108,7 +110,7 @@ pub(super) struct Entry {
 }
 
 /// Orders bids of equal cost, differently for each address. All releases must agree on it.
-fn rank(address: IpAddr, mac: Mac) -> (u64, Mac) {
+pub(crate) fn rank(address: IpAddr, mac: Mac) -> (u64, Mac) {
     let mix = |hash: u64, byte: u8| {
         let hash = (hash ^ u64::from(byte)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         hash ^ hash >> 29
@@ -139,6 +141,7 @@ impl Entry {
             site: site.clone(),
             given: Handicaps::default(),
             has_heard: false,
+            route: DefaultRoute::Missing,
             has_had_route: false,
             due: now + stagger(address, site.mac),
             lease,
@@ -153,9 +156,10 @@ impl Entry {
         }
     }
 
-    pub(super) fn follow(&mut self, site: &Site, lease: Lease) {
+    pub(super) fn follow(&mut self, site: &Site, lease: Lease, route: DefaultRoute) {
         self.site.clone_from(site);
-        self.has_had_route |= site.has_default_route;
+        self.route = route;
+        self.has_had_route |= route != DefaultRoute::Missing;
         if self.lease != lease {
             self.lease = lease;
             self.newest = lease;

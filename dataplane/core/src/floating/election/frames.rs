@@ -38,17 +38,17 @@ pub const IPV6: u16 = 0x86dd;
 
 /// The bit of [`Handicaps::drained`], for which the one handicap of release 0.4 stands too.
 const DRAINED: u8 = 1;
-const BROADCAST: Mac = Mac([0xff; 6]);
+pub(crate) const BROADCAST: Mac = Mac([0xff; 6]);
 /// The shortest Ethernet frame, without its checksum.
 const FRAME_MIN: usize = 60;
 /// The start of an ARP packet for IPv4 over Ethernet, up to the low byte of the operation.
-const ARP_HEADER: [u8; 7] = [0, 1, 8, 0, 6, 4, 0];
+pub(crate) const ARP_HEADER: [u8; 7] = [0, 1, 8, 0, 6, 4, 0];
 const ARP_REQUEST: u8 = 1;
-const ARP_REPLY: u8 = 2;
+pub(crate) const ARP_REPLY: u8 = 2;
 /// The next header and hop limit of every packet of neighbour discovery.
-const NDP: [u8; 2] = [58, 255];
+pub(crate) const NDP: [u8; 2] = [58, 255];
 const SOLICITATION: u8 = 135;
-const ADVERTISEMENT: u8 = 136;
+pub(crate) const ADVERTISEMENT: u8 = 136;
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
 
@@ -62,30 +62,44 @@ pub fn signature(ethertype: u16) -> Option<(usize, [u8; 2])> {
 /// Builds the frame of a message about `address`.
 #[must_use]
 pub fn encode(cluster: ClusterId, site: &Site, address: IpAddr, message: Message) -> Vec<u8> {
-    let (to, ethertype, payload) = match (message, address, site.source) {
-        (Message::Bid(bid), ..) => (BROADCAST, BID, encode_bid(cluster, address, bid)),
-        (Message::Ask, IpAddr::V4(target), source) => {
+    match message {
+        Message::Bid(bid) => ethernet(site, BROADCAST, BID, &encode_bid(cluster, address, bid)),
+        Message::Ask => ask(site, address, None),
+        Message::Announce { .. } | Message::Remind => announcement(site, address),
+    }
+}
+
+/// Asks the host `to`, or the whole link, who has `target`.
+pub(crate) fn ask(site: &Site, target: IpAddr, to: Option<Mac>) -> Vec<u8> {
+    match target {
+        IpAddr::V4(target) => {
             let source =
-                if let IpAddr::V4(source) = source { source } else { Ipv4Addr::UNSPECIFIED };
-            (BROADCAST, ARP, arp_request(site.mac, source, target))
+                if let IpAddr::V4(source) = site.source { source } else { Ipv4Addr::UNSPECIFIED };
+            ethernet(site, to.unwrap_or(BROADCAST), ARP, &arp_request(site.mac, source, target))
         }
-        (Message::Announce { .. } | Message::Remind, IpAddr::V4(own), _) => {
-            (BROADCAST, ARP, arp_request(site.mac, own, own))
-        }
-        (Message::Ask, IpAddr::V6(target), source) => {
+        IpAddr::V6(target) => {
             let solicited = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
             let group = solicited | target & Ipv6Addr::from_bits(0xff_ffff);
-            let ends = [wide(source).into(), group];
+            let ends = [wide(site.source).into(), if to.is_some() { target } else { group }];
             let packet = discovery(ends, [SOLICITATION, 0], target, (1, site.mac));
-            (group_mac(group), IPV6, packet)
+            ethernet(site, to.unwrap_or(group_mac(group)), IPV6, &packet)
         }
-        (Message::Announce { .. } | Message::Remind, IpAddr::V6(own), _) => {
+    }
+}
+
+pub(crate) fn announcement(site: &Site, address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(own) => ethernet(site, BROADCAST, ARP, &arp_request(site.mac, own, own)),
+        IpAddr::V6(own) => {
             let all = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
             let packet = discovery([own, all], [ADVERTISEMENT, OVERRIDE], own, (2, site.mac));
-            (group_mac(all), IPV6, packet)
+            ethernet(site, group_mac(all), IPV6, &packet)
         }
-    };
-    let mut frame = [&to.0[..], &site.mac.0, &ethertype.to_be_bytes(), &payload].concat();
+    }
+}
+
+pub(crate) fn ethernet(site: &Site, to: Mac, ethertype: u16, payload: &[u8]) -> Vec<u8> {
+    let mut frame = [&to.0[..], &site.mac.0, &ethertype.to_be_bytes(), payload].concat();
     frame.resize(frame.len().max(FRAME_MIN), 0);
     frame
 }
@@ -210,6 +224,6 @@ fn decode_lease(frame: &[u8]) -> Option<Lease> {
     Some(Lease { service, revision })
 }
 
-fn at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
+pub(crate) fn at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
     frame.get(offset..)?.first_chunk().copied()
 }
