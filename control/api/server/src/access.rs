@@ -212,6 +212,8 @@ impl Access {
         node_api: &Shared,
         mut command: Command,
     ) -> Result<Outcome, ApiError> {
+        crate::floating::await_release(node_api, &command).await?;
+
         // The user's rights may have changed since the request began, for example during a slow
         // upload, so read them again.
         let access = match self.user() {

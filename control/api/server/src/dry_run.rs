@@ -29,7 +29,12 @@ pub(super) async fn service(State(node_api): State<Shared>, body: Body) -> Resul
         Some(old) => Command::UpdateService { id: old.id, version: old.meta.version, spec },
         None => Command::CreateService { id: ServiceId::from_bits(node_api.fresh_id()), spec },
     };
-    apply(store, command)
+    if !store.awaits_release(&command) {
+        return apply(store, command);
+    }
+
+    crate::floating::await_release(&node_api, &command).await?;
+    apply(read(&node_api, Store::clone)?, command)
 }
 
 fn apply(mut copy: Store, command: Command) -> Result<(), ApiError> {

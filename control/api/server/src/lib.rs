@@ -24,6 +24,7 @@ mod error;
 pub mod events;
 mod fan_out;
 mod find;
+mod floating;
 mod flows;
 mod frame;
 #[cfg(feature = "fuzz")]

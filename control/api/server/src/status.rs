@@ -1,5 +1,7 @@
 //! `/mesh/status`, `/mesh/addresses` and `/mesh/node/stats`: the state of a node and its cluster.
 
+use std::collections::BTreeMap;
+
 use axum::{Json, extract::State};
 use mesh_api as api;
 use mesh_control::{level::Level, model::Role};
@@ -87,15 +89,29 @@ pub(super) async fn status(State(node_api): State<Shared>) -> Result<Json<api::S
     }
 }
 
-/// `GET /mesh/addresses`: the floating addresses, and the nodes that hold them.
+/// `GET /mesh/addresses[?reported=1]`: the floating addresses, and the nodes that hold them.
 pub(super) async fn addresses(
     State(node_api): State<Shared>,
+    params: Params,
 ) -> Result<Json<Vec<api::FloatingAddress>>, ApiError> {
+    let by_reports = params.flag("reported");
     read(&node_api, |store| {
-        let all = store.floating_addresses().map(|(address, service)| api::FloatingAddress {
-            address: address.to_string(),
-            service: service.spec.name.clone(),
-            nodes: store.address_holders(address).map(|node| node.name().to_owned()).collect(),
+        let leases = store.floating_addresses();
+        let mut services: BTreeMap<_, _> =
+            leases.map(|(address, service)| (address, service.spec.name.clone())).collect();
+        if by_reports {
+            for address in store.nodes.values().flat_map(|node| &node.description.held_addresses) {
+                services.entry(*address).or_default();
+            }
+        }
+
+        let all = services.into_iter().map(|(address, service)| {
+            let nodes = match by_reports {
+                true => Vec::from_iter(store.address_keepers(address)),
+                false => Vec::from_iter(store.address_holders(address)),
+            };
+            let nodes = nodes.into_iter().map(|node| node.name().to_owned()).collect();
+            api::FloatingAddress { address: address.to_string(), service, nodes }
         });
         Json(all.collect())
     })

@@ -476,6 +476,7 @@ impl NodeDescription {
             copied,
             allowed_access,
             held_addresses,
+            eligible_addresses,
             foreign_addresses,
             zone,
             shared_images,
@@ -494,6 +495,9 @@ impl NodeDescription {
         }
         if !to.has_zone() {
             *zone = Default::default();
+        }
+        if !to.awaits_address_release() {
+            eligible_addresses.clear();
         }
         if !to.has_floating_addresses() {
             (*held_addresses, *foreign_addresses) = Default::default();

@@ -39,9 +39,9 @@ pub(super) async fn before_removal(client: &Client, node: &str) -> Option<String
     ))
 }
 
-/// Lists the node's addresses, if it has any.
+/// Lists the node's addresses, if it has any, also those whose lease has ended.
 async fn held(client: &Client, node: &str) -> Option<String> {
-    let all: Vec<FloatingAddress> = client.get("/mesh/addresses").await.ok()?;
+    let all: Vec<FloatingAddress> = client.get("/mesh/addresses?reported=1").await.ok()?;
     if all.is_empty() {
         return None;
     }

@@ -255,6 +255,9 @@ pub struct NodeDescription {
     /// The floating addresses that the node holds.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub held_addresses: BTreeSet<IpAddr>,
+    /// The floating addresses in whose election the node takes part, so that it may claim them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub eligible_addresses: BTreeSet<IpAddr>,
     /// The floating addresses for which a host answers that is not known to be a node, each with
     /// that host's MAC.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -372,7 +375,9 @@ impl NodeDescription {
                 Self::HELD_MAX
             ));
         }
-        if self.held_addresses.len() + self.foreign_addresses.len() > ADDRESSES_MAX {
+        if self.held_addresses.len() + self.foreign_addresses.len() > ADDRESSES_MAX
+            || self.eligible_addresses.len() > ADDRESSES_MAX
+        {
             return Err(format!("the node reports more than {ADDRESSES_MAX} floating addresses"));
         }
         if self.shared_images.len() > Self::SHARED_IMAGES_MAX

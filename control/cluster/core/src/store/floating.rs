@@ -15,7 +15,7 @@ use mesh_types::{
 use super::{ApplyContext, Store, sets_label};
 use crate::{
     check::disabled_ipv6::sysctl_for_ports,
-    command::Rejection,
+    command::{Command, Rejection},
     level::Level,
     model::{ClusterSpec, Node, Service},
 };
@@ -43,6 +43,45 @@ impl Store {
 
         let holders = self.nodes.values().filter(holds);
         holders.filter(move |node| node.is_reporting() || (node.serves() && !has_moved))
+    }
+
+    /// The nodes that may have a floating address, for all that the managers know. A node that
+    /// seems to have failed is among them until another one has taken over, since clients may still
+    /// reach it.
+    pub fn address_keepers(&self, address: IpAddr) -> impl Iterator<Item = &Node> {
+        let holds = move |node: &&Node| node.description.held_addresses.contains(&address);
+        let has_moved = self.nodes.values().filter(holds).any(Node::is_reporting);
+        self.nodes.values().filter(holds).filter(move |node| node.is_reporting() || !has_moved)
+    }
+
+    /// The nodes that have not confirmed that the lease of an address has ended, and so may answer
+    /// there with its former service.
+    fn unreleased_by(&self, address: IpAddr) -> impl Iterator<Item = &Node> {
+        // A standby whose daemon alone is silent is either stopped, or told by the other nodes.
+        let standbys = self.nodes.values().filter(move |node| {
+            node.description.eligible_addresses.contains(&address)
+                && (node.is_reporting() || !node.serves())
+        });
+        self.address_keepers(address).chain(standbys)
+    }
+
+    /// Whether a command needs a floating address that connected nodes are about to release.
+    #[must_use]
+    pub fn awaits_release(&self, command: &Command) -> bool {
+        let wanted = match command {
+            Command::CreateService { spec, .. } | Command::UpdateService { spec, .. } => {
+                spec.labels.get(ADDRESS_LABEL).and_then(|label| parse_addresses(label).ok())
+            }
+            Command::RollBackService { id, .. } => {
+                self.services.get(id).map(|service| service.previous_floating.clone())
+            }
+            _ => None,
+        };
+        let Some(ingress) = self.ingress() else { return false };
+
+        let wanted = wanted.into_iter().flatten();
+        let mut unleased = wanted.filter(|address| !ingress.floating.contains_key(address));
+        unleased.any(|address| self.unreleased_by(address).any(Node::is_reporting))
     }
 
     /// The addresses of the pool that `bindings` name.
@@ -75,7 +114,10 @@ impl Store {
             Some(_) if !sets_label(ADDRESS_LABEL, spec, old) => held.clone(),
             Some(label) => parse_addresses(label).map_err(|why| invalid(spec, &why))?,
         };
-        self.leasable(spec, addresses, &held)
+
+        let addresses = self.leasable(spec, addresses, &held)?;
+        self.check_released(spec, addresses.difference(&held))?;
+        Ok(addresses)
     }
 
     /// The floating addresses that a service has after a rollback to `previous`, and a warning. An
@@ -86,7 +128,19 @@ impl Store {
         service: &Service,
     ) -> (BTreeSet<IpAddr>, Option<Rejection>) {
         let held = &service.floating;
-        match self.leasable(previous, service.previous_floating.clone(), held) {
+
+        // If this service's update was the last to change a lease, no other has had its addresses.
+        let updated_ms = service.update.as_ref().map(|update| update.started_ms);
+        let were_its_own = self.ingress().map(|ingress| ingress.meta.updated_ms) == updated_ms;
+
+        let restored = self.leasable(previous, service.previous_floating.clone(), held);
+        let restored = restored.and_then(|addresses| {
+            if !were_its_own {
+                self.check_released(previous, addresses.difference(held))?;
+            }
+            Ok(addresses)
+        });
+        match restored {
             Ok(addresses) => (addresses, None),
             Err(why) => {
                 (self.leasable(previous, held.clone(), held).unwrap_or_default(), Some(why))
@@ -148,19 +202,33 @@ impl Store {
         let owner = service
             .or_else(|| node.map(|node| format!("node {}", node.name())))
             .or_else(|| network.map(|network| format!("network {}", network.spec.name)));
-        if let Some(owner) = owner {
-            return Some(format!("{address} belongs to {owner}: choose another address"));
+        Some(format!("{address} belongs to {}: choose another address", owner?))
+    }
+
+    /// Refuses addresses at which their former service may still answer.
+    fn check_released<'a>(
+        &self,
+        spec: &ServiceSpec,
+        addresses: impl Iterator<Item = &'a IpAddr>,
+    ) -> Result<(), Rejection> {
+        if !self.level.awaits_address_release() {
+            return Ok(());
         }
 
-        if !self.level.awaits_address_release() {
-            return None;
+        for address in addresses {
+            let Some(node) = self.unreleased_by(*address).next() else { continue };
+            let name = node.name();
+            let is_holder = node.description.held_addresses.contains(address);
+            let has = if is_holder { "still has" } else { "can still claim" };
+
+            let why = format!(
+                "node {name} {has} {address} by its last report, and would answer with its former \
+                 service: start or reconnect meshd there, or switch that machine off and run \
+                 `meshctl node rm {name}`, or choose another address"
+            );
+            return Err(invalid(spec, &why));
         }
-        let holder = self.address_holders(address).find(|node| !node.is_reporting())?.name();
-        Some(format!(
-            "node {holder} still has {address}, and would answer with its former service, because \
-             its daemon is silent: start or reconnect meshd there, switch that machine off, or \
-             choose another address"
-        ))
+        Ok(())
     }
 
     /// Makes `addresses` the leases of a service.
@@ -183,18 +251,22 @@ impl Store {
         }
     }
 
-    /// Corrects the reports of silent nodes from which an address has moved. They would count again
-    /// once the lease has ended and the present holder has let go.
+    /// Corrects the reports of silent nodes about an address that a connected node holds. They
+    /// would count again once the lease has ended and that holder has let go.
     fn forget_former_holders(&mut self, at: ApplyContext, address: IpAddr) {
         if !self.address_holders(address).any(Node::is_reporting) {
             return;
         }
 
         let silent = self.nodes.values().filter(|node| !node.is_reporting());
-        let former = silent.filter(|node| node.description.held_addresses.contains(&address));
+        let former = silent.filter(|node| {
+            node.description.held_addresses.contains(&address)
+                || node.description.eligible_addresses.contains(&address)
+        });
         for id in Vec::from_iter(former.map(|node| node.id)) {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.description.held_addresses.remove(&address);
+                node.description.eligible_addresses.remove(&address);
                 at.touch(&mut node.meta);
             }
         }

@@ -163,9 +163,60 @@ fn an_address_goes_to_no_other_service_while_a_silent_node_answers_for_it() {
     assert!(bench.warnings().contains("node n2 still has floating address 192.0.2.100"));
     assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 still has 192.0.2.100"));
 
+    // No node has taken over, so nothing shows that clients have lost it too.
     silence(&mut bench, 2, Silent::Both);
-    assert!(!bench.warnings().contains("192.0.2.100"));
+    assert!(bench.warnings().contains("node n2 still has floating address 192.0.2.100"));
+    assert!(float(&mut bench, 2, "192.0.2.100").contains("meshctl node rm n2"));
+}
+
+/// Service 1 has 192.0.2.100 on n1, and n2 stands by.
+fn with_standby() -> Bench {
+    let mut bench = with_pool();
+    assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+    bench.describe(1, |it| it.held_addresses = [[192, 0, 2, 100].into()].into());
+    bench.describe(2, |it| it.eligible_addresses = [[192, 0, 2, 100].into()].into());
+    bench
+}
+
+#[test]
+fn an_address_is_leased_again_once_its_holder_and_its_standbys_have_let_go() {
+    let mut bench = with_standby();
+    assert_eq!(float(&mut bench, 1, "192.0.2.101"), "");
+    let id = service_id(1);
+    let rollback = Command::RollBackService { id, version: bench.version(id) };
+    assert!(bench.store.awaits_release(&rollback));
+    assert!(float(&mut bench, 2, "192.0.2.100").contains("node n1 still has"));
+
+    bench.describe(1, |it| it.held_addresses.clear());
+    assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 can still claim"));
+
+    silence(&mut bench, 2, Silent::Both);
+    assert!(!bench.store.awaits_release(&rollback));
+    assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 can still claim"));
+
+    bench.describe(2, |it| it.eligible_addresses.clear());
     assert_eq!(float(&mut bench, 2, "192.0.2.100"), "");
+}
+
+#[test]
+fn a_standby_that_failed_earlier_blocks_no_lease() {
+    let mut bench = with_standby();
+    silence(&mut bench, 2, Silent::Both);
+    assert_eq!(float(&mut bench, 1, "192.0.2.101"), "");
+
+    bench.describe(1, |it| it.held_addresses.clear());
+    assert_eq!(float(&mut bench, 2, "192.0.2.100"), "");
+}
+
+#[test]
+fn a_silent_standby_is_named_as_a_possible_holder() {
+    let mut bench = with_standby();
+    bench.run();
+    bench.now_ms += 10_000;
+    silence(&mut bench, 2, Silent::Both);
+
+    bench.describe(1, |it| it.held_addresses.clear());
+    assert!(bench.warnings().contains("a node that is down may (n2)"));
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub(super) fn of_silent_node(store: &Store, node: &Node) -> Option<Warning> {
         return None;
     }
 
-    let is_kept = |address: &&IpAddr| store.address_holders(**address).any(|it| it.id == node.id);
+    let is_kept = |address: &&IpAddr| store.address_keepers(**address).any(|it| it.id == node.id);
     let kept = node.description.held_addresses.iter().filter(is_kept);
     let kept = Vec::from_iter(kept.map(IpAddr::to_string));
     if kept.is_empty() {
@@ -43,9 +43,9 @@ pub(super) fn of_silent_node(store: &Store, node: &Node) -> Option<Warning> {
     let name = node.name();
     let kept = listed(&kept);
     let text = format!(
-        "node {name} still has floating address {kept}, where it follows no change of services or \
-         tasks while its daemon is silent; start or reconnect meshd there, or switch that machine \
-         off. {MANUAL}"
+        "node {name} still has floating address {kept} by its last report, and follows no change \
+         of services or tasks while its daemon is silent; start or reconnect meshd there, or \
+         switch that machine off and remove the node. {MANUAL}"
     );
     let nodes = vec![(node.id, name.to_owned())];
     Some(Warning { nodes, ..Warning::new(Kind::FloatingAddress, &text) })
@@ -55,7 +55,22 @@ fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<String> {
     let holders: Vec<&str> = store.address_holders(address).map(Node::name).collect();
     let mut reporting = store.nodes.values().filter(|node| !node.is_down());
     let foreign = reporting.find_map(|node| node.description.foreign_addresses.get(&address));
+
+    let silent = store.nodes.values().filter(|node| !node.is_reporting());
+    let silent = silent.filter(|node| node.description.eligible_addresses.contains(&address));
+    let silent = Vec::from_iter(silent.map(Node::name));
+
     let problem = match (&holders[..], foreign) {
+        ([], Some(mac)) if !silent.is_empty() => format!(
+            "the host with MAC {mac} has its address {address}; if that is a node that is down \
+             ({}), start or reconnect meshd there, or else remove the address from that host",
+            listed(&silent)
+        ),
+        ([], None) if is_due && !silent.is_empty() => format!(
+            "no connected node holds its address {address}, but a node that is down may ({}); \
+             start or reconnect meshd there",
+            listed(&silent)
+        ),
         ([], Some(mac)) => format!(
             "another host has its address {address} (MAC {mac}), so no node claims it; remove it \
              there, or choose another"
