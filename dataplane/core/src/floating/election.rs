@@ -19,28 +19,27 @@ mod bid;
 mod entry;
 pub mod frames;
 mod hold;
+mod inquiry;
+mod router;
 mod segment;
+mod timing;
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use mesh_types::{Mac, NodeNumber, Revision};
+use mesh_types::{Mac, NodeNumber, Revision, record::NO_SERVICE};
 
 pub(super) use self::entry::rank;
 pub use self::{
     bid::{Bid, Cost, Handicaps, Heard, Lease, Message, Role},
     segment::ANNOUNCE_DELAY_MAX,
 };
-use self::{entry::Entry, hold::Hold, segment::Segment};
+use self::{
+    entry::Entry,
+    hold::Hold,
+    segment::Segment,
+    timing::{BEHIND_AFTER, IN_TOUCH, STRAY_AFTER},
+};
 use super::Site;
-
-/// How often a holder repeats its bid.
-const BEAT: Duration = Duration::from_millis(200);
-/// A node counts as silent after two lost beats.
-const SILENCE: Duration = Duration::from_millis(430);
-/// The same for a host without a beat. A holder of release 0.4 bids only every two seconds.
-const LONG_SILENCE: Duration = Duration::from_millis(2500);
-/// How long a node's records may stand still while another node has newer ones.
-const BEHIND_AFTER: Duration = Duration::from_secs(5);
 
 /// Where a node's default route leads, in the family of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,15 +72,12 @@ pub struct Election {
     node: NodeNumber,
     has_peers: bool,
     revision: Revision,
-    /// When this node first heard of a later revision than its own.
-    behind_since: Option<Duration>,
+    is_managed: bool,
+    in_touch_until: Duration,
+    /// When this node first and last heard of a later revision than its own.
+    behind: Option<(Duration, Duration)>,
     entries: BTreeMap<IpAddr, Entry>,
     segments: BTreeMap<segment::Key, Segment>,
-}
-
-/// All addresses share their beats, so that the daemon wakes once for them.
-fn next_beat(now: Duration) -> Duration {
-    now + BEAT - Duration::from_nanos((now.as_nanos() % BEAT.as_nanos()) as u64)
 }
 
 impl Election {
@@ -92,7 +88,9 @@ impl Election {
             node,
             has_peers: true,
             revision: Revision::MIN,
-            behind_since: None,
+            is_managed: false,
+            in_touch_until: Duration::ZERO,
+            behind: None,
             entries: BTreeMap::new(),
             segments: BTreeMap::new(),
         }
@@ -114,29 +112,45 @@ impl Election {
             let mut entry = before.remove(&address).filter(is_same).unwrap_or_else(|| {
                 Entry::new(now, address, site, *lease, is_assigned(address, site.link))
             });
-            entry.follow(site, *lease, *route);
+            entry.follow(now, site, *lease, *route);
 
-            self.segments.entry(entry.segment()).or_insert_with(|| Segment::new(now));
+            let new_segment = || Segment::new(now, address.is_ipv6());
+            self.segments.entry(entry.segment()).or_insert_with(new_segment).router.follow(*route);
             self.entries.insert(address, entry);
         }
         self.segments.retain(|key, _| self.entries.values().any(|entry| entry.segment() == *key));
 
-        for ((_, is_ipv6), segment) in &mut self.segments {
+        for (key @ (_, is_ipv6), segment) in &mut self.segments {
+            segment.addresses_here =
+                self.entries.values().filter(|entry| entry.segment() == *key).count();
             segment.addresses =
                 sites.keys().filter(|address| address.is_ipv6() == *is_ipv6).count();
         }
     }
 
-    /// Sets the revision up to which the managers have told this node everything.
-    pub fn set_revision(&mut self, revision: Revision) {
+    /// Sets the revision up to which the managers have told this node everything, and whether it
+    /// has heard one with a quorum in the last two seconds.
+    pub fn set_revision(&mut self, revision: Revision, is_managed: bool) {
+        self.is_managed = is_managed;
         if self.revision != revision {
             self.revision = revision;
-            self.behind_since = None;
-
-            // The managers outrank a bid, which may be stray. A holder that has let go reports
-            // that, so a new revision follows even in a quiet cluster.
-            self.entries.values_mut().for_each(Entry::forget_other_leases);
+            self.behind = None;
         }
+    }
+
+    /// The last bids for the addresses that have no lease at `revision`. Without them, a node that
+    /// is cut from the managers would take the silence for a failure, and claim those addresses.
+    pub fn farewells(
+        &self,
+        revision: Revision,
+        is_leased: impl Fn(IpAddr) -> bool,
+    ) -> impl Iterator<Item = (IpAddr, Message)> {
+        let lease = Some(Lease { service: NO_SERVICE, revision });
+        let ended = self.entries.values().filter(move |entry| !is_leased(entry.address));
+        ended.map(move |entry| {
+            let bid = Bid { role: Role::Bystander, lease, ..entry.bid(self.node, 0) };
+            (entry.address, Message::Bid(bid))
+        })
     }
 
     /// Sets the size of the cluster, and why this node would serve each address badly. The election
@@ -198,10 +212,36 @@ impl Election {
         entries.filter_map(move |(address, entry)| Some((*address, entry.foreign(now)?)))
     }
 
+    /// The addresses that this node can hold.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.entries.keys().copied()
+    }
+
+    /// The addresses that this node keeps away from because of a bid with a newer lease, each with
+    /// the bidder's MAC.
+    pub fn disputed(&self, now: Duration) -> impl Iterator<Item = (IpAddr, Mac)> {
+        let entries = self.entries.iter();
+        entries.filter_map(move |(address, entry)| Some((*address, entry.disputed_by(now)?)))
+    }
+
+    /// Whether the node's router on the link of an address does not answer.
+    #[must_use]
+    pub fn lacks_router(&self, address: IpAddr) -> bool {
+        let segment =
+            self.entries.get(&address).and_then(|entry| self.segments.get(&entry.segment()));
+        segment.is_some_and(|segment| segment.router.is_lost())
+    }
+
     /// Advances the elections. The caller must make the kernel match [`Self::assigned`], and then
     /// send the messages.
     pub fn tick(&mut self, now: Duration) -> Vec<(IpAddr, Message)> {
-        let behind = self.behind_since.is_some_and(|since| now >= since + BEHIND_AFTER);
+        if self.is_managed || !self.has_peers {
+            self.in_touch_until = now + IN_TOUCH;
+            self.behind.take_if(|(_, last)| now >= *last + STRAY_AFTER);
+            self.entries.values_mut().for_each(|entry| entry.forget_stray_lease(now));
+        }
+
+        let behind = self.behind.is_some_and(|(since, _)| now >= since + BEHIND_AFTER);
         let mut messages = Vec::new();
         let mut held = self.held().count();
         let mut winning = 0;
@@ -220,9 +260,15 @@ impl Election {
             segment.reserved = entries.iter().map(|entry| entry.reserved()).sum();
 
             for entry in &mut entries {
+                let (lacks_route, has_had_route) = match entry.route {
+                    DefaultRoute::Missing => (true, entry.has_had_route),
+                    _ => (segment.router.is_lost(), segment.router.has_answered()),
+                };
                 // Release 0.4 does not bid this, so on a LAN without a router it would always win.
-                let is_comparable = entry.has_had_route || !segment.has_old_nodes(now);
-                let no_route = is_comparable && entry.route == DefaultRoute::Missing;
+                let no_route = lacks_route && (has_had_route || !segment.has_old_nodes(now));
+
+                entry.is_deaf = alone && segment.router.is_lost();
+                entry.is_out_of_touch = now >= self.in_touch_until;
                 entry.set_handicaps(now, Handicaps { alone, no_route, behind, ..entry.given });
 
                 if entry.due <= now {
@@ -250,6 +296,16 @@ impl Election {
                 messages.push((first.address, Message::Bid(bid)));
             }
 
+            segment.expects_failover = entries.iter().any(|entry| entry.is_holder_late(now));
+            let is_holding = entries.iter().any(|entry| entry.hold().is_some());
+            if let Some(first) = entries.first()
+                && segment.has_room(1)
+                && let Some(router) =
+                    segment.router.take_ask(now, is_holding && !segment.expects_failover)
+            {
+                messages.push((first.address, segment.spend(now, Message::AskRouter(router))));
+            }
+
             // The address that has waited longest goes first, since the allowance may run out.
             entries.retain(|entry| entry.hold().is_some());
             entries.sort_by_key(|entry| entry.hold().map(Hold::waiting_since));
@@ -268,15 +324,26 @@ impl Election {
         link: u32,
         (address, from, received): (IpAddr, Mac, Heard),
     ) {
+        if received == Heard::Answer
+            && let Some(segment) = self.segments.get_mut(&(link, address.is_ipv6()))
+        {
+            segment.router.receive_answer(now, address, from);
+        }
+
         let Some(entry) = self.entries.get_mut(&address) else { return };
         if entry.site.link != link || entry.site.mac == from {
             return;
         }
 
+        // Clients ask too, so that shows no other node.
+        if received != Heard::Ask {
+            self.in_touch_until = now + IN_TOUCH;
+        }
         if let Heard::Bid(Bid { lease: Some(lease), .. }) = received
             && lease.revision > self.revision
         {
-            self.behind_since.get_or_insert(now);
+            let since = self.behind.map_or(now, |(since, _)| since);
+            self.behind = Some((since, now));
         }
         if let Some(segment) = self.segments.get_mut(&entry.segment()) {
             segment.receive(now, entry.site.mac, from, received);

@@ -128,21 +128,86 @@ fn the_bid_of_another_cluster_is_ignored() {
 }
 
 #[test]
-fn a_stray_bid_for_another_service_counts_until_the_managers_speak() {
-    let mut link = Link::new([1, 2], 1);
+fn a_bid_for_another_service_counts_and_is_named_while_no_manager_answers() {
+    let mut link = Link::new([1], 1);
     link.run(3000);
+    link.change(1, |host| host.is_unmanaged = true);
     link.host(9).lease = Some(lease(2, 1000));
     link.start(9);
     link.run(100);
     link.hosts.remove(&9);
-    link.run(3000);
-    assert!(link.hosts.values().all(|host| host.kernel.is_empty()));
+    link.run(10_000);
 
-    for host in link.hosts.values_mut() {
-        let Daemon::Current(election) = &mut host.daemon else { continue };
-        election.set_revision(lease(1, 2).revision);
-    }
+    assert!(link.host(1).kernel.is_empty());
+    let Daemon::Current(election) = &link.hosts[&1].daemon else { panic!("it runs") };
+    assert_eq!(Vec::from_iter(election.disputed(link.now)), [(address(200), site(9).mac)]);
+
+    link.change(1, |host| host.is_unmanaged = false);
     assert!(link.run(3000) < Duration::from_secs(1));
+}
+
+#[test]
+fn a_node_without_managers_learns_that_a_lease_has_ended() {
+    let mut link = Link::new([1, 2], 2);
+    link.run(15_000);
+    link.change(1, |host| host.is_unmanaged = true);
+
+    link.end_leases(2, lease(1, 2).revision);
+    link.run(10_000);
+    assert!(link.host(1).kernel.is_empty());
+}
+
+#[test]
+fn a_deaf_node_with_the_only_task_displaces_no_holder() {
+    let mut link = Link::new([1, 2, 3], 1);
+    link.run(3000);
+    link.cuts.extend([(ROUTER, 1), (2, 1), (3, 1)]);
+    for node in [2, 3] {
+        link.change(node, |host| host.handicaps.no_backend = true);
+    }
+
+    link.run(6000);
+    assert_eq!(link.hosts[&2].kernel.len() + link.hosts[&3].kernel.len(), 1);
+}
+
+/// The longest outage after a crash of a node that holds its share of 16 addresses, or all of them.
+fn slowest_failover(nodes: u8, holds_all: bool, is_ipv6: bool) -> Duration {
+    let failover = |phase: u64| {
+        let mut link = Link::new([], 16);
+        link.random.0 = phase;
+        if is_ipv6 {
+            link.addresses =
+                (0..16).map(|last| [0x2001, 0xdb8, 0, 0, 0, 0, 1, last].into()).collect();
+        }
+        for node in 1..=nodes {
+            link.host(node).handicaps.drained = holds_all && node > 1;
+            link.start(node);
+        }
+        link.run(25_000 + 130 * phase);
+
+        link.hosts.remove(&1);
+        let unnoticed = link.run(450);
+        link.suspect(1);
+        let outage = unnoticed + link.run(5000);
+
+        assert!(link.peak < 15, "{} packets", link.peak);
+        outage
+    };
+    (0..8).map(failover).max().unwrap()
+}
+
+#[test]
+fn sixteen_addresses_fail_over_within_a_second() {
+    let clusters = [(10, true, false), (3, false, false), (2, false, false), (2, true, true)];
+    let outages =
+        clusters.map(|(nodes, holds_all, is_ipv6)| slowest_failover(nodes, holds_all, is_ipv6));
+    assert!(outages.iter().all(|outage| outage.as_millis() < 1000), "{outages:?}");
+}
+
+#[test]
+fn one_survivor_takes_sixteen_addresses_in_two_turns() {
+    let outage = slowest_failover(2, true, false);
+    assert!(outage.as_millis() < 2500, "{outage:?}");
 }
 
 #[test]
@@ -186,6 +251,7 @@ fn links_share_the_allowance() {
         )
     });
     let mut election = Election::new(NodeNumber::MIN);
+    election.set_revision(lease(1, 1).revision, true);
     election.set_sites(Duration::ZERO, &on_two_links.collect(), |_, _| false);
 
     let sent = (0..100).flat_map(|step| election.tick(Duration::from_millis(10 * step)));

@@ -275,7 +275,16 @@ impl Member {
             pin_dir: options.pin_dir.clone(),
         });
         let received = watch::Sender::new(complete_revision);
+        let manager_tracker = Arc::new(ManagerTracker {
+            received: received.subscribe(),
+            records: watched.clone(),
+            settings: settings_watched.clone(),
+            last_update: Mutex::default(),
+            redirect: watch::Sender::default(),
+        });
+        let tracker = Arc::clone(&manager_tracker);
         let (floating, elections) = floating::start(floating::Inputs {
+            is_managed: Box::new(move || tracker.manager().is_some()),
             cluster: identity.borrow().cluster,
             records: watched.clone(),
             settings: settings_watched.clone(),
@@ -312,13 +321,6 @@ impl Member {
             description,
         ));
         tasks.spawn(follow_mtu(dataplane.underlay(), Arc::clone(&encryptor)));
-        let manager_tracker = Arc::new(ManagerTracker {
-            received: received.subscribe(),
-            records: watched.clone(),
-            settings: settings_watched.clone(),
-            last_update: Mutex::default(),
-            redirect: watch::Sender::default(),
-        });
         let started = Parts {
             agent: agent.clone(),
             volumes: machine.volumes.clone(),

@@ -19,7 +19,9 @@ use mesh_dataplane::floating::{
     election::{Election, Handicaps, Message, Role, Sites, frames},
 };
 use mesh_linux::floating as kernel;
-use mesh_types::{ClusterId, NodeNumber, Revision, error_chain, record::RecordSet};
+use mesh_types::{
+    ClusterId, NodeNumber, Revision, error_chain, floating::ADDRESSES_MAX, record::RecordSet,
+};
 use tokio::{
     sync::watch,
     task::{JoinSet, spawn_blocking},
@@ -67,6 +69,8 @@ pub(crate) struct Inputs {
     pub(crate) records: watch::Receiver<Arc<RecordSet>>,
     /// The revision up to which the records are complete.
     pub(crate) received: watch::Receiver<Revision>,
+    /// Whether the node has a session with a manager that has a quorum.
+    pub(crate) is_managed: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) settings: watch::Receiver<Arc<Settings>>,
     pub(crate) sites: watch::Receiver<Option<Sites>>,
     pub(crate) paths: watch::Receiver<DataPaths>,
@@ -93,8 +97,16 @@ impl Handle {
 
 /// Returns a handle, and the task that runs the elections. The addresses outlast the task.
 pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
+    // The first report precedes the election, and must not tell the managers that the addresses of
+    // the last daemon are free. If this read fails, so does the election's, which reports that.
+    let inherited = kernel::assigned().unwrap_or_default().into_iter().take(ADDRESSES_MAX);
+    inputs.description.send_modify(|description| {
+        description.held_addresses = inherited.map(|(_, address)| address).collect();
+    });
+
     let node = inputs.take_over.own;
-    let (status, leaving) = (watch::Sender::default(), watch::Sender::new(false));
+    let status = watch::Sender::default();
+    let leaving = watch::Sender::new(false);
     let driver = Driver {
         node,
         inputs,
@@ -233,10 +245,23 @@ impl Driver {
         if self.inputs.settings.borrow().removed {
             sites.clear();
         }
+        self.send_farewells();
+
         let opened = self.links.open(&mut sites);
         self.fitness.follow(&self.inputs.records.borrow(), &sites);
         self.election.set_sites(now, &sites, |it, link| self.assigned.contains(&(link, it)));
         opened
+    }
+
+    /// Tells the link of ended leases, before their sockets close.
+    fn send_farewells(&self) {
+        let records = Arc::clone(&self.inputs.records.borrow());
+        let Some(ingress) = records.ingress() else { return };
+
+        let is_leased = |address| ingress.floating.contains_key(&address);
+        for (address, message) in self.election.farewells(records.revision, is_leased) {
+            self.send(address, message);
+        }
     }
 
     /// Tells the election which addresses this node would serve badly.
@@ -254,7 +279,9 @@ impl Driver {
         let leaving = *self.leaving.borrow();
         let handicaps = |address| Handicaps { leaving, ..self.fitness.handicaps(address) };
         self.election.set_fitness(records.nodes.len(), handicaps);
-        self.election.set_revision(records.revision.max(*self.inputs.received.borrow()));
+
+        let revision = records.revision.max(*self.inputs.received.borrow());
+        self.election.set_revision(revision, (self.inputs.is_managed)());
     }
 
     /// Gives the kernel exactly the addresses that the election has assigned to this node.
@@ -295,15 +322,29 @@ impl Driver {
         let claim = |site: &Site, at| Claim { link: site.name.clone(), at };
         let held = self.election.held().map(|(address, site, at)| (address, claim(site, at)));
         let held: BTreeMap<IpAddr, Claim> = held.collect();
-        let foreign = self.election.foreign(clock::monotonic()).collect();
-        let report = (held.keys().copied().collect(), foreign);
-        self.inputs.description.send_if_modified(|it| {
-            let is_changed = (&it.held_addresses, &it.foreign_addresses) != (&report.0, &report.1);
-            (it.held_addresses, it.foreign_addresses) = report;
-            is_changed
+
+        let now = clock::monotonic();
+        self.inputs.description.send_if_modified(|description| {
+            replace(&mut description.held_addresses, held.keys().copied().collect())
+                | replace(&mut description.eligible_addresses, self.election.addresses().collect())
+                | replace(&mut description.foreign_addresses, self.election.foreign(now).collect())
         });
+
+        let dispute = self.election.disputed(now).next().map(|(address, mac)| {
+            format!(
+                "the host with MAC {mac} says that {address} has left its service; reconnect this \
+                 node to the managers, or stop meshd on that host if it is no longer a member"
+            )
+        });
+        let failure = failure.or(dispute);
+
         let has_assigned = !self.assigned.is_empty();
-        let stuck = self.fitness.stuck(held.keys().copied());
+        let stuck = self.fitness.stuck(&self.election);
         update(&self.status, Status { held: Some(held), has_assigned, failure, stuck });
     }
+}
+
+/// Sets a value, and returns whether it has changed.
+fn replace<T: PartialEq>(value: &mut T, new: T) -> bool {
+    std::mem::replace(value, new) != *value
 }

@@ -1,5 +1,7 @@
 //! What the nodes of an election tell each other.
 
+use std::net::IpAddr;
+
 use mesh_types::{Mac, NodeNumber, Revision, ServiceId};
 
 /// Why a node would serve an address badly. Each field outweighs all that follow it, so a handicap
@@ -14,7 +16,7 @@ pub struct Handicaps {
     pub leaving: bool,
     /// A host program has one of the service's ports.
     pub port_held: bool,
-    /// It has no default route for its replies.
+    /// It has no default route for its replies, or its router does not answer.
     pub no_route: bool,
     /// It reaches no other node's data path.
     pub cut_off: bool,
@@ -36,7 +38,7 @@ pub struct Cost {
 /// The service that has an address, by one node's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
-    /// The service.
+    /// The service, or [`mesh_types::record::NO_SERVICE`] once the lease has ended.
     pub service: ServiceId,
     /// The revision of those records.
     pub revision: Revision,
@@ -77,6 +79,8 @@ pub enum Role {
 pub enum Message {
     /// Asks the link who has the address.
     Ask,
+    /// Asks the link who has this address, which is the router's.
+    AskRouter(IpAddr),
     /// Bids for the address.
     Bid(Bid),
     /// Tells the link's hosts that the address has moved to this node.

@@ -6,11 +6,11 @@ use std::{net::IpAddr, time::Duration};
 use mesh_types::{Mac, NodeNumber, record::wide};
 
 use super::{
-    BEAT, Bid, Cost, DefaultRoute, Handicaps, Heard, LONG_SILENCE, Lease, Message, Role, SILENCE,
-    Site,
+    Bid, Cost, DefaultRoute, Handicaps, Heard, Lease, Message, Role, Site,
     hold::Hold,
-    next_beat,
+    inquiry::Inquiry,
     segment::{self, Segment},
+    timing::{BEAT, LONG_SILENCE, SILENCE, STRAY_AFTER, next_beat},
 };
 
 /// The interval between a standby's bids.
@@ -28,6 +28,8 @@ const TAKE_OVER_ROUNDS: u8 = 4;
 const PROBED_TAKE_OVER_ROUNDS: u8 = 16;
 /// So many rounds count although the standby could not bid in them.
 const WAITING_ROUNDS: u8 = 2;
+/// A standby that only lacked room for its announcement still bids in so many rounds.
+const LAST_ROUNDS: u8 = 2;
 /// How long a former holder keeps the address, for clients that have not heard the announcement.
 const LINGER: Duration = Duration::from_secs(1);
 /// A node takes back a claim if it learns within this time that it should not have made it.
@@ -54,6 +56,9 @@ struct Campaign {
     asks: u8,
     /// The ARP or NDP packets that it still needs. Zero while the standby does not bid.
     reserved: u8,
+    /// The load of its first round after a holder's failure. If the loads changed with each round,
+    /// so would the winners, and the elections for many addresses would end one after the other.
+    load: Option<u8>,
     next_round: Duration,
 }
 
@@ -85,6 +90,16 @@ struct Contender {
     until: Duration,
 }
 
+/// A lease in another node's bids that is newer than this node's.
+#[derive(Debug, Clone, Copy)]
+struct NewerLease {
+    lease: Lease,
+    from: Mac,
+    /// Since when bids name its service.
+    since: Duration,
+    received_at: Duration,
+}
+
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) address: IpAddr,
@@ -94,10 +109,13 @@ pub(super) struct Entry {
     pub(super) has_heard: bool,
     pub(super) route: DefaultRoute,
     pub(super) has_had_route: bool,
+    /// Whether the node hears neither another node nor its router.
+    pub(super) is_deaf: bool,
+    /// Whether the lease may have ended long ago without this node's knowledge.
+    pub(super) is_out_of_touch: bool,
     pub(super) due: Duration,
     lease: Lease,
-    /// The newest of `lease` and those heard since the last news from the managers.
-    newest: Lease,
+    newer: Option<NewerLease>,
     handicaps: Handicaps,
     settled_at: Duration,
     state: State,
@@ -141,11 +159,13 @@ impl Entry {
             site: site.clone(),
             given: Handicaps::default(),
             has_heard: false,
+            is_deaf: false,
+            is_out_of_touch: false,
             route: DefaultRoute::Missing,
             has_had_route: false,
             due: now + stagger(address, site.mac),
             lease,
-            newest: lease,
+            newer: None,
             handicaps: Handicaps::default(),
             settled_at: now + SETTLE,
             state,
@@ -156,18 +176,34 @@ impl Entry {
         }
     }
 
-    pub(super) fn follow(&mut self, site: &Site, lease: Lease, route: DefaultRoute) {
+    pub(super) fn follow(&mut self, now: Duration, site: &Site, lease: Lease, route: DefaultRoute) {
         self.site.clone_from(site);
         self.route = route;
         self.has_had_route |= route != DefaultRoute::Missing;
+
+        // Clients may be with a node that has missed the change.
+        if self.lease.service != lease.service && self.hold().is_some() {
+            self.state = State::Holding(Hold::claimed(now, None));
+        }
         if self.lease != lease {
             self.lease = lease;
-            self.newest = lease;
+            self.newer = None;
         }
     }
 
-    pub(super) fn forget_other_leases(&mut self) {
-        self.newest = self.lease;
+    /// Forgets a lease that the managers would have sent by now, and that no bid repeats.
+    pub(super) fn forget_stray_lease(&mut self, now: Duration) {
+        self.newer.take_if(|newer| now >= newer.received_at + STRAY_AFTER);
+    }
+
+    /// The host whose bid has kept this node from the address for a while.
+    pub(super) fn disputed_by(&self, now: Duration) -> Option<Mac> {
+        let newer = self.newer?;
+        (self.is_outdated() && now >= newer.since + FOREIGN_AFTER).then_some(newer.from)
+    }
+
+    fn newest(&self) -> Lease {
+        self.newer.map_or(self.lease, |newer| newer.lease)
     }
 
     pub(super) fn set_handicaps(&mut self, now: Duration, handicaps: Handicaps) {
@@ -208,6 +244,11 @@ impl Entry {
         if let State::Standby(campaign) = &self.state { campaign.reserved.into() } else { 0 }
     }
 
+    pub(super) fn is_holder_late(&self, now: Duration) -> bool {
+        let Some(Owner { sign: Sign::Bid(_), until, .. }) = self.owner else { return false };
+        !self.is_assigned() && (until.saturating_sub(BEAT)..until + SILENCE).contains(&now)
+    }
+
     pub(super) fn foreign(&self, now: Duration) -> Option<Mac> {
         let Owner { mac, sign: Sign::Answer(since), until, .. } = self.owner? else { return None };
         let is_foreign = (since + FOREIGN_AFTER..until + LONG_SILENCE).contains(&now);
@@ -216,7 +257,11 @@ impl Entry {
     }
 
     pub(super) fn bid(&self, node: NodeNumber, load: usize) -> Bid {
-        let cost = Cost { handicaps: self.handicaps, load: load.try_into().unwrap_or(u8::MAX) };
+        // A task is of no use to a node that hears no client.
+        let no_backend = self.handicaps.no_backend || self.is_deaf;
+        let handicaps = Handicaps { no_backend, ..self.handicaps };
+
+        let cost = Cost { handicaps, load: load.try_into().unwrap_or(u8::MAX) };
         Bid { node, cost, role: Role::Standby, lease: Some(self.lease) }
     }
 
@@ -241,13 +286,16 @@ impl Entry {
 
     fn receive_bid(&mut self, now: Duration, from: Mac, bid: Bid) {
         if let Some(lease) = bid.lease {
-            if lease.revision > self.newest.revision {
-                self.newest = lease;
+            if lease.revision > self.lease.revision && lease.revision >= self.newest().revision {
+                let known = self.newer.filter(|known| known.lease.service == lease.service);
+                let since = known.map_or(now, |known| known.since);
+                self.newer = Some(NewerLease { lease, from, since, received_at: now });
             }
+
             if self.is_outdated() && self.is_assigned() {
                 self.due = now;
             }
-            if lease.service != self.newest.service {
+            if lease.service != self.newest().service {
                 if matches!(bid.role, Role::Standby | Role::Holder | Role::Leaver) {
                     self.reply = Some(Role::Bystander);
                     self.forget_owner(now, from);
@@ -369,7 +417,7 @@ impl Entry {
 
     /// Whether this node would answer with a service that no longer has the address.
     fn is_outdated(&self) -> bool {
-        self.newest.service != self.lease.service
+        self.newest().service != self.lease.service
     }
 
     /// Whether a claim could only take clients from a holder that this node cannot hear.
@@ -386,6 +434,9 @@ impl Entry {
             _ if self.is_outdated() => self.state = State::Standby(Campaign::default()),
             State::Standby(campaign) => {
                 self.state = self.campaign(now, *campaign, bid, segment, &mut messages);
+                if self.reserved() == 0 {
+                    segment.inquiries.abandon(self.address);
+                }
             }
             State::Holding(hold) => {
                 let is_on_probation = hold.claimed.is_some_and(|at| now < at + PROBATION);
@@ -426,6 +477,10 @@ impl Entry {
     /// The ARP or NDP packet that a holder sends now.
     pub(super) fn maintain(&mut self, now: Duration, segment: &mut Segment) -> Option<Message> {
         let State::Holding(hold) = &mut self.state else { return None };
+        if self.is_out_of_touch {
+            hold.keep_quiet(now);
+        }
+
         let packet = hold.next_packet(now, self.handicaps, segment);
         if let Some(at) = hold.defend_at.filter(|at| *at > now) {
             self.due = self.due.min(at);
@@ -476,7 +531,7 @@ impl Entry {
         &mut self,
         now: Duration,
         mut campaign: Campaign,
-        bid: Bid,
+        mut bid: Bid,
         segment: &mut Segment,
         messages: &mut Vec<Message>,
     ) -> State {
@@ -500,27 +555,60 @@ impl Entry {
         let next_round = now + ROUND;
         self.due = next_round;
 
+        let silent = self.owner.filter(|owner| now >= owner.until && owner.node.is_some());
+        if silent.is_some() {
+            bid.cost.load = *campaign.load.get_or_insert(bid.cost.load);
+        }
+
+        // Another address of the same silent holder may ask for this one too.
+        let inquiry = silent.and_then(|owner| segment.inquiries.about(owner.mac));
+        let awaits_inquiry =
+            campaign.asks == 0 && matches!(inquiry, Some(Inquiry::Open(at)) if at != self.address);
+        let mut asks_left = match awaits_inquiry || inquiry == Some(Inquiry::Gone) {
+            true => 0,
+            false => asks.saturating_sub(campaign.asks),
+        };
+
         // A node without room for its asks and an announcement leaves the address to the others.
-        let asks_left = asks.saturating_sub(campaign.asks);
         let is_outbid = self.contender.is_some_and(|best| {
             now < best.until && self.beats((best.cost, best.mac), (bid.cost, self.site.mac))
         });
-        if is_outbid || !segment.has_room(usize::from(asks_left) + 1) {
-            let rounds = WAITING_ROUNDS.min(campaign.rounds + 1);
-            return State::Standby(Campaign { rounds, next_round, ..Campaign::default() });
+        let is_take_over = asks == 0;
+        // Take-overs leave room for the ask for the router, which they wait for.
+        let packets = asks_left + 1 + u8::from(is_take_over && campaign.reserved == 0);
+        if is_outbid || !segment.has_room(packets.into()) {
+            let only_announces = !is_outbid && !is_take_over && asks_left == 0;
+            let most = if only_announces { rounds - LAST_ROUNDS } else { WAITING_ROUNDS };
+            let rounds = most.min(campaign.rounds.saturating_add(1));
+            return State::Standby(Campaign {
+                rounds,
+                next_round,
+                asks: 0,
+                reserved: 0,
+                ..campaign
+            });
         }
 
-        if campaign.rounds >= rounds && asks_left == 0 {
-            let failed = self.owner.take().filter(|owner| now >= owner.until);
-            return State::Holding(Hold::claimed(now, failed.and_then(|owner| owner.node)));
+        let has_won = campaign.rounds >= rounds && asks_left == 0 && !awaits_inquiry;
+        if has_won && (!is_take_over || segment.router.verify(now)) {
+            if let Some(owner) = silent {
+                segment.inquiries.conclude(now, owner.mac, self.address);
+            }
+            self.owner = None;
+            return State::Holding(Hold::claimed(now, silent.and_then(|owner| owner.node)));
         }
 
+        if let Some(owner) = silent {
+            segment.inquiries.open(now, owner.mac, self.address);
+        }
         messages.push(Message::Bid(bid));
-        if asks_left > 0 && campaign.rounds + ASKS >= rounds {
+        if asks_left > 0 && campaign.rounds >= rounds - ASKS {
             messages.push(segment.spend(now, Message::Ask));
             campaign.asks += 1;
+            asks_left -= 1;
         }
-        let reserved = asks.saturating_sub(campaign.asks) + 1;
-        State::Standby(Campaign { rounds: campaign.rounds + 1, reserved, next_round, ..campaign })
+
+        let rounds = campaign.rounds.saturating_add(1);
+        State::Standby(Campaign { rounds, reserved: asks_left + 1, next_round, ..campaign })
     }
 }

@@ -64,6 +64,7 @@ pub fn signature(ethertype: u16) -> Option<(usize, [u8; 2])> {
 pub fn encode(cluster: ClusterId, site: &Site, address: IpAddr, message: Message) -> Vec<u8> {
     match message {
         Message::Bid(bid) => ethernet(site, BROADCAST, BID, &encode_bid(cluster, address, bid)),
+        Message::AskRouter(router) => ask(site, router, None),
         Message::Ask => ask(site, address, None),
         Message::Announce { .. } | Message::Remind => announcement(site, address),
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mesh_types::NodeNumber;
 
-use super::{Handicaps, Message, SILENCE, segment::Segment};
+use super::{Handicaps, Message, segment::Segment, timing::SILENCE};
 
 /// How often a new holder announces. It pauses until a lingering holder has stopped answering.
 const ANNOUNCEMENTS: u8 = 3;
@@ -61,6 +61,11 @@ impl Hold {
         self.announce_at.min(self.ask_at)
     }
 
+    /// Holds the announcements back, also for a while after the last call.
+    pub(super) fn keep_quiet(&mut self, now: Duration) {
+        self.announce_at = now + ANNOUNCEMENT_PAUSE;
+    }
+
     /// Plans an announcement, because another host has drawn the clients to itself.
     pub(super) fn defend(&mut self, at: Duration) {
         self.defend_at.get_or_insert(at.max(self.no_defence_until));
@@ -94,13 +99,13 @@ impl Hold {
         &mut self,
         now: Duration,
         handicaps: Handicaps,
-        segment: &Segment,
+        segment: &mut Segment,
     ) -> Option<Message> {
         // Two holders that cannot hear each other must not pull the clients back and forth. After
         // its isolation a node listens first, since the address may have moved on.
         let is_isolated = handicaps.cut_off || (handicaps.alone && segment.is_shared);
         if is_isolated && !self.is_new() {
-            self.announce_at = now + ANNOUNCEMENT_PAUSE;
+            self.keep_quiet(now);
         }
 
         // Wherever the clients are, they are no worse off than here.
@@ -114,7 +119,7 @@ impl Hold {
         }
 
         let is_urgent = self.announced == 0 && self.claimed.is_some();
-        if now < self.announce_at || !(is_urgent || segment.has_spare_room()) {
+        if now < self.announce_at || !(is_urgent || segment.take_spare_room(now)) {
             return None;
         }
         if self.is_new() {
@@ -127,9 +132,9 @@ impl Hold {
         Some(Message::Remind)
     }
 
-    fn ask(&mut self, now: Duration, segment: &Segment) -> Option<Message> {
+    fn ask(&mut self, now: Duration, segment: &mut Segment) -> Option<Message> {
         let is_urgent = self.rival_answers > 0 && segment.has_room(1);
-        if now < self.ask_at || !(is_urgent || segment.has_spare_room()) {
+        if now < self.ask_at || !(is_urgent || segment.take_spare_room(now)) {
             return None;
         }
 

@@ -1,11 +1,16 @@
-//! What the addresses of one family on one link share: whether the node hears others there, and its
-//! allowance of ARP or NDP packets.
+//! What the addresses of one family on one link share: whether the node hears others there, its
+//! router, and its allowance of ARP packets.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::Mac;
 
-use super::{Bid, Heard, LONG_SILENCE, Message, SILENCE, next_beat};
+use super::{
+    Bid, Heard, Message, Role,
+    inquiry::Inquiries,
+    router::Router,
+    timing::{BEAT, LONG_SILENCE, SILENCE, next_beat},
+};
 
 /// The packets that a node may send in any second. A switch with ARP inspection shuts a port above
 /// 15, and the kernel needs some too.
@@ -28,9 +33,15 @@ pub(super) type Key = (u32, bool);
 
 #[derive(Debug, Default)]
 pub(super) struct Segment {
+    pub(super) router: Router,
+    pub(super) inquiries: Inquiries,
+    /// ARP inspection does not count neighbour discovery, so IPv6 needs no allowance.
+    is_ipv6: bool,
     /// The addresses of this family on all links. They share one allowance, since a switch limits
     /// the port, whatever VLANs it carries.
     pub(super) addresses: usize,
+    /// Those of them that are on this link.
+    pub(super) addresses_here: usize,
     /// What the other links use of that allowance.
     pub(super) used_elsewhere: usize,
     /// Whether another node has ever bid here.
@@ -38,8 +49,12 @@ pub(super) struct Segment {
     old_nodes_until: Duration,
     /// The packets that the node's running bids will need if they win.
     pub(super) reserved: usize,
+    /// Whether a holder has missed a beat, so that the allowance may soon be needed.
+    pub(super) expects_failover: bool,
     /// When each recent packet stops counting.
     spent: Vec<Duration>,
+    /// When the next packet may go that could also wait.
+    spare_at: Duration,
     silent_at: Duration,
     /// Nodes with lower MACs than this one's, each with the time of its last bid.
     greeters: BTreeMap<Mac, Duration>,
@@ -48,17 +63,23 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    pub(super) fn new(now: Duration) -> Self {
-        Self { silent_at: now + SILENCE, ..Self::default() }
+    pub(super) fn new(now: Duration, is_ipv6: bool) -> Self {
+        Self { is_ipv6, silent_at: now + SILENCE, ..Self::default() }
     }
 
     pub(super) fn expire(&mut self, now: Duration) {
+        self.inquiries.expire(now);
         self.spent.retain(|until| now <= *until);
         self.greeters.retain(|_, heard_at| now < *heard_at + SILENCE);
     }
 
     pub(super) fn receive(&mut self, now: Duration, own: Mac, from: Mac, received: Heard) {
+        self.inquiries.refute(from);
         if let Heard::Bid(bid) = received {
+            if let Role::Relay(holder) | Role::Witness(holder) = bid.role {
+                self.inquiries.refute(holder);
+            }
+
             self.is_shared = true;
             if bid.lease.is_none() {
                 self.old_nodes_until = now + OLD_NODE_MEMORY;
@@ -75,6 +96,8 @@ impl Segment {
                     self.greeters.pop_last();
                 }
             }
+            // The router asks too, to confirm its entry.
+            Heard::Ask if self.router.mac == Some(from) => {}
             Heard::Bid(_) | Heard::Ask => self.silent_at = now + LONG_SILENCE,
             Heard::Answer | Heard::Announcement => {}
         }
@@ -116,12 +139,28 @@ impl Segment {
     }
 
     pub(super) fn has_room(&self, packets: usize) -> bool {
-        self.used() + self.used_elsewhere + packets <= self.allowance()
+        self.is_ipv6 || self.used() + self.used_elsewhere + packets <= self.allowance()
     }
 
-    /// Packets that can wait leave two thirds of the allowance to a failover.
-    pub(super) fn has_spare_room(&self) -> bool {
-        self.has_room(1) && self.spent.len() < self.allowance() / 3
+    /// Whether a packet that could also wait may go now. Those of all links leave two thirds of the
+    /// allowance to a failover. They are spaced out, so that few of them precede one closely.
+    pub(super) fn take_spare_room(&mut self, now: Duration) -> bool {
+        if self.is_ipv6 {
+            return true;
+        }
+
+        let spare = self.allowance() / 3;
+        if self.expects_failover
+            || now < self.spare_at
+            || self.spent.len() >= spare
+            || !self.has_room(1)
+        {
+            return false;
+        }
+
+        let gap = WINDOW * self.addresses as u32 / (spare * self.addresses_here.max(1)) as u32;
+        self.spare_at = self.spare_at.max(now.saturating_sub(BEAT)) + gap;
+        true
     }
 
     /// Counts a packet, and returns it.

@@ -25,7 +25,11 @@ const FAULTS: &[Fault] = &[
     mute,
     deaf_to_one,
     cut_from_the_nodes,
+    cut_from_the_router,
+    dead_router,
     stray_announcement,
+    stray_bid,
+    stale_service_restarts_alone,
     cannot_serve,
     nobody_can_serve,
     stale_service,
@@ -80,6 +84,7 @@ fn repair(link: &mut Link) {
         link.change(node, |host| {
             host.handicaps = Handicaps::default();
             host.lease = None;
+            host.is_unmanaged = false;
         });
     }
 }
@@ -245,6 +250,52 @@ fn cut_from_the_nodes(link: &mut Link, node: u8) {
     assert!(link.host(node).kernel.is_subset(&held), "it has claimed an address");
 }
 
+fn cut_from_the_router(link: &mut Link, node: u8) {
+    let cut = link.random.pick(&[(node, ROUTER), (ROUTER, node)]);
+    link.cuts.insert(cut);
+    assert_outage(link, 4500);
+
+    assert_eq!(link.run(12_000), Duration::ZERO);
+    assert!(link.host(node).kernel.is_empty());
+    assert_steady(link, None);
+}
+
+fn dead_router(link: &mut Link, _: u8) {
+    let claims = link.claims;
+    cut_both_ways(link, ROUTER, &others(link, ROUTER));
+    link.run(15_000);
+    assert_eq!(link.claims, claims);
+}
+
+/// A node from before a restore of the store bids for a moment.
+fn stray_bid(link: &mut Link, _: u8) {
+    link.host(STRANGER).lease = Some(lease(1000, 1000));
+    link.start(STRANGER);
+    link.run(100);
+    link.hosts.remove(&STRANGER);
+    assert_outage(link, 4900);
+}
+
+/// The node has a task, and only the router hears it, while the addresses go to another service.
+fn stale_service_restarts_alone(link: &mut Link, node: u8) {
+    cut_both_ways(link, node, &others(link, node));
+    probe(link, node);
+    link.change(node, |host| {
+        host.handicaps.cut_off = true;
+        host.is_unmanaged = true;
+    });
+    link.run(15_000);
+
+    let wrong = link.wrong;
+    change_records_without(link, node, link.lease.service.bits() + 1);
+    link.run(270);
+    link.wrong = wrong;
+
+    link.run(2000);
+    link.start(node);
+    assert_outage(link, 0);
+}
+
 fn stray_announcement(link: &mut Link, _: u8) {
     let is_received = link.random.below(2) == 0;
     if !is_received {
@@ -293,6 +344,7 @@ fn nobody_can_serve(link: &mut Link, node: u8) {
 /// Changes the records of all nodes but one.
 fn change_records_without(link: &mut Link, node: u8, service: u128) {
     link.lease = lease(service, link.lease.revision.get() + 1);
+    link.change(node, |host| host.is_unmanaged = true);
     for other in others(link, node) {
         link.change(other, |host| host.lease = None);
     }

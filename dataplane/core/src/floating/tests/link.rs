@@ -20,6 +20,11 @@ pub(super) fn address(last: u8) -> IpAddr {
     [192, 0, 2, last].into()
 }
 
+/// The router's address in the family of `beside`.
+fn router(beside: IpAddr) -> IpAddr {
+    if beside.is_ipv4() { address(254) } else { [0xfe80, 0, 0, 0, 0, 0, 0, 1].into() }
+}
+
 pub(super) fn mac(number: u8) -> Mac {
     Mac([2, 0, 0, 0, 0, number])
 }
@@ -68,11 +73,12 @@ pub(super) struct Host {
     pub(super) kernel: BTreeSet<IpAddr>,
     pub(super) handicaps: Handicaps,
     pub(super) lease: Option<Lease>,
+    pub(super) is_unmanaged: bool,
     /// How far its clock is ahead.
     clock: Duration,
     /// When its daemon is due by that clock. `None` if that may have changed.
     wake: Option<Duration>,
-    /// When it sent its ARP or NDP packets of the last second.
+    /// When it sent its ARP packets of the last second.
     packets: VecDeque<Duration>,
 }
 
@@ -102,7 +108,7 @@ pub(super) struct Link {
     /// How often an entry of the router has changed.
     pub(super) moves: usize,
     pub(super) broadcasts: usize,
-    /// The most ARP or NDP packets that a host has sent in a second.
+    /// The most ARP packets that a host has sent in a second.
     pub(super) peak: usize,
     /// Whether that includes its kernel's answers.
     pub(super) counts_answers: bool,
@@ -159,7 +165,7 @@ impl Link {
         let lease = *host.lease.get_or_insert(self.lease);
         let route = match host.handicaps.no_route {
             true => DefaultRoute::Missing,
-            false => DefaultRoute::Elsewhere,
+            false => DefaultRoute::Via(router(self.addresses[0])),
         };
         let sites = self.addresses.iter().map(|address| (*address, site(number)));
         let is_assigned = |address, _| host.kernel.contains(&address);
@@ -169,7 +175,7 @@ impl Link {
                 let sites =
                     sites.map(|(address, site)| (address, Candidacy { site, lease, route }));
                 election.set_sites(now, &sites.collect(), is_assigned);
-                election.set_revision(lease.revision);
+                election.set_revision(lease.revision, !host.is_unmanaged);
                 election.set_fitness(2, |_| host.handicaps);
             }
             Daemon::Old(election) => {
@@ -197,6 +203,15 @@ impl Link {
         self.in_flight.push(Frame { from, address, bytes });
     }
 
+    /// Ends all leases on a node, which then has no more part in the election.
+    pub(super) fn end_leases(&mut self, from: u8, revision: Revision) {
+        let Daemon::Current(election) = self.hosts.remove(&from).unwrap().daemon else { return };
+        for (address, message) in election.farewells(revision, |_| false) {
+            let bytes = frames::encode(CLUSTER, &site(from), address, message);
+            self.in_flight.push(Frame { from, address, bytes });
+        }
+    }
+
     fn step(&mut self) {
         self.now += STEP;
         for frame in std::mem::take(&mut self.in_flight) {
@@ -220,7 +235,8 @@ impl Link {
                 Daemon::None => continue,
                 Daemon::Current(election) => {
                     for (address, message) in election.tick(now) {
-                        send(address, frames::encode(CLUSTER, &site(from), address, message));
+                        let about = if let Message::AskRouter(at) = message { at } else { address };
+                        send(about, frames::encode(CLUSTER, &site(from), address, message));
                     }
                     election.assigned().map(|(address, _)| address).collect()
                 }
@@ -246,7 +262,8 @@ impl Link {
         let is_broadcast = bytes[0] & 1 == 1;
 
         self.broadcasts += usize::from(is_broadcast);
-        if !matches!(received, Some(Heard::Bid(_)))
+        if address.is_ipv4()
+            && !matches!(received, Some(Heard::Bid(_)))
             && (self.counts_answers || received != Some(Heard::Answer))
             && let Some(host) = self.hosts.get_mut(&from)
         {
@@ -260,6 +277,10 @@ impl Link {
                 && !self.cuts.contains(&(from, to))
                 && (self.loss == 0 || self.random.below(100) >= self.loss)
         };
+        if address == router(address) && reaches(ROUTER) {
+            let bytes = answer(ROUTER, from, address);
+            self.in_flight.push(Frame { from: ROUTER, address, bytes });
+        }
         if received == Some(Heard::Announcement) && reaches(ROUTER) {
             self.moves += usize::from(self.router.insert(address, from) != Some(from));
         }

@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use mesh_dataplane::floating::election::{Candidacy, Handicaps, Sites};
+use mesh_dataplane::floating::election::{Candidacy, Election, Handicaps, Sites};
 use mesh_types::{
     NodeNumber, Revision, ServiceId,
     record::{EndpointState, RecordSet},
@@ -14,6 +14,8 @@ use mesh_types::{
 use crate::node::network::data_paths::DataPaths;
 
 const NO_BACKEND: &str = "it reaches no task behind it; `meshctl doctor` checks each path";
+const NO_ROUTER: &str = "the router of its default route does not answer on that link; check the \
+                         router, and this node's port on the switch";
 const DRAINED: &str =
     "it is drained; another node needs a link in that subnet before this one stops";
 
@@ -89,15 +91,13 @@ impl Fitness {
         self.addresses.get(&address).map(|known| known.handicaps).unwrap_or_default()
     }
 
-    /// Those of the `held` addresses that should have moved, by the reason and its remedy.
-    pub(super) fn stuck(
-        &self,
-        held: impl Iterator<Item = IpAddr>,
-    ) -> BTreeMap<&'static str, Vec<IpAddr>> {
+    /// The held addresses that should have moved, by the reason and its remedy.
+    pub(super) fn stuck(&self, election: &Election) -> BTreeMap<&'static str, Vec<IpAddr>> {
         let mut stuck: BTreeMap<_, Vec<IpAddr>> = BTreeMap::new();
-        for address in held {
+        for (address, ..) in election.held() {
             let Some(known) = self.addresses.get(&address) else { continue };
             let reason = match known.handicaps {
+                _ if election.lacks_router(address) => NO_ROUTER,
                 Handicaps { no_backend: true, .. } => NO_BACKEND,
                 Handicaps { drained: true, .. } => DRAINED,
                 _ => continue,

@@ -1,0 +1,58 @@
+//! Lets the addresses of a silent holder share the asks that confirm its failure.
+//!
+//! A kernel that does not answer for one of its addresses answers for none. So each further address
+//! costs only its announcement.
+
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+
+use mesh_types::Mac;
+
+use super::timing::{BEAT, LONG_SILENCE};
+
+/// What is known of a holder since its last frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Inquiry {
+    /// This node asks for this one of its addresses.
+    Open(IpAddr),
+    /// It has not answered.
+    Gone,
+}
+
+/// The inquiries on a link, by the holder's MAC, each with the time at which it stops counting.
+#[derive(Debug, Default)]
+pub(super) struct Inquiries(BTreeMap<Mac, (Inquiry, Duration)>);
+
+impl Inquiries {
+    pub(super) fn expire(&mut self, now: Duration) {
+        self.0.retain(|_, (_, until)| now < *until);
+    }
+
+    pub(super) fn about(&self, holder: Mac) -> Option<Inquiry> {
+        self.0.get(&holder).map(|(inquiry, _)| *inquiry)
+    }
+
+    /// Begins or continues an inquiry, unless there is another one.
+    pub(super) fn open(&mut self, now: Duration, holder: Mac, address: IpAddr) {
+        let open = Inquiry::Open(address);
+        if self.about(holder).is_none_or(|known| known == open) {
+            self.0.insert(holder, (open, now + BEAT));
+        }
+    }
+
+    /// Notes that the asks for `address` got no answer.
+    pub(super) fn conclude(&mut self, now: Duration, holder: Mac, address: IpAddr) {
+        if self.about(holder) == Some(Inquiry::Open(address)) {
+            self.0.insert(holder, (Inquiry::Gone, now + LONG_SILENCE));
+        }
+    }
+
+    /// Notes that this node no longer asks for `address`, so that another address takes its turn.
+    pub(super) fn abandon(&mut self, address: IpAddr) {
+        self.0.retain(|_, (inquiry, _)| *inquiry != Inquiry::Open(address));
+    }
+
+    /// Notes a sign of life.
+    pub(super) fn refute(&mut self, holder: Mac) {
+        self.0.remove(&holder);
+    }
+}
