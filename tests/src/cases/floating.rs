@@ -19,12 +19,12 @@ use crate::{
 group!("floating": two_services_share_a_port, callers_on_two_nodes_are_kept_apart,
     a_foreign_host_keeps_its_address);
 
-const FIRST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
-const FIRST6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 0x100);
+pub(super) const FIRST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
+pub(super) const FIRST6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 0x100);
 const SECOND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 101);
 const SECOND6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 0x101);
 
-fn set_pool(c: &Cluster) -> Result<()> {
+pub(super) fn set_pool(c: &Cluster) -> Result<()> {
     let pool = format!("{FIRST}-{SECOND},{FIRST6}/127");
     c.meshctl("m1", &format!("swarm update --address-pool {pool}"))?.ok().map(drop)
 }
@@ -45,7 +45,7 @@ fn nodes(c: &Cluster) -> Vec<String> {
 }
 
 /// Waits until exactly one node has the address and `status` says so. Returns that node.
-fn holder(c: &Cluster, address: impl Into<IpAddr>) -> Result<String> {
+pub(super) fn holder(c: &Cluster, address: impl Into<IpAddr>) -> Result<String> {
     let address = address.into();
     eventually(&format!("one holder of {address}"), SOON, || {
         let mut holders = holders(c, &nodes(c), address)?;
@@ -57,7 +57,7 @@ fn holder(c: &Cluster, address: impl Into<IpAddr>) -> Result<String> {
     })
 }
 
-fn wait_service(dialer: &Dialer, service: &str) -> Result<()> {
+pub(super) fn wait_service(dialer: &Dialer, service: &str) -> Result<()> {
     eventually(&format!("an answer {dialer}"), SOON, || dialer.connect())?;
     for connection in dialer.connect_many(8)? {
         ensure!(connection.task.starts_with(service), "{connection:?} answered {dialer}");

@@ -23,7 +23,8 @@ use crate::{
 
 group!("holders": a_stray_announcement_is_corrected, a_standby_that_is_cut_off_takes_no_clients,
     a_holder_that_cannot_serve_yields, a_stale_holder_lets_go,
-    a_stopped_holder_is_named, sixteen_addresses_pass_arp_inspection);
+    a_stopped_holder_is_named, sixteen_addresses_pass_arp_inspection,
+    a_holder_cut_from_the_router_yields, an_address_is_leased_again_only_after_its_release);
 
 const BOTH: [IpAddr; 2] = [IpAddr::V4(FIRST), IpAddr::V6(FIRST6)];
 const ON_M1: &str = "--constraint node.hostname==m1";
@@ -159,15 +160,75 @@ fn a_stale_holder_lets_go(c: &Cluster) -> Result<()> {
     c.service(&format!("--name blog {ON_M1} -p 443:7 --address {SECOND}"), WHOAMI)?;
 
     let w1 = c.lab.node("w1")?.address;
-    let cut = on_switch(c, &format!("ip daddr {w1} meta l4proto tcp drop"))?;
+    let rules = ["saddr", "daddr"].map(|end| format!("ip {end} {w1} meta l4proto tcp drop"));
+    let cut = on_switch(c, &rules.join("; "))?;
     let update = |line: &str| c.meshctl("m1", &format!("service update --detach {line}"))?.ok();
     update(&format!("--label-add mesh.address={SECOND6} shop"))?;
-    update(&format!("--label-add mesh.address={FIRST},{FIRST6} blog"))?;
     wait_released(c, "w1")?;
-    wait_both(c, "blog")?;
+
+    // The managers cannot know that it has let go.
+    let to_blog = format!("--label-add mesh.address={FIRST},{FIRST6} blog");
+    c.meshctl("m1", &format!("service update --detach {to_blog}"))?.refused(&["node w1"])?;
 
     drop(cut);
-    c.wait_node("m1", "w1", "Ready")
+    c.wait_node("m1", "w1", "Ready")?;
+    update(&to_blog)?;
+    wait_both(c, "blog")
+}
+
+fn mac_of(c: &Cluster, node: &str) -> Result<String> {
+    let link = sh(c, node, "ip -br link show eth0")?;
+    Ok(link.split_whitespace().nth(2).context("no MAC")?.to_owned())
+}
+
+fn a_holder_cut_from_the_router_yields(c: &Cluster) -> Result<()> {
+    let _router = patient_router(c)?;
+    let listeners = shop_at_w1(c)?;
+
+    let rule = format!("ether saddr {} drop", mac_of(c, "w1")?);
+    let chain = format!("chain own {{ type filter hook input priority 0; {rule}; }}");
+    sh(c, "router", &format!("nft 'table bridge holders {{ {chain}; }}'"))?;
+    let _cut = Repair(c, "router", "nft delete table bridge holders".into());
+
+    // The other nodes are no better while their hosts have one of the ports.
+    eventually("status to name the router", SOON, || {
+        let status = c.meshctl("m1", "status")?.ok()?;
+        ensure!(status.contains("the router of its default route"), "{status}");
+        Ok(())
+    })?;
+
+    c.meshctl("m1", "service update --detach --publish-rm 9:7 shop")?.ok()?;
+    drop(listeners);
+    wait_released(c, "w1")?;
+    wait_both(c, "shop")
+}
+
+fn an_address_is_leased_again_only_after_its_release(c: &Cluster) -> Result<()> {
+    let _listeners = shop_at_w1(c)?;
+    let blog = format!("--name blog {ON_M1} -p 443:7 --address {FIRST},{FIRST6}");
+
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    let refused = (|| {
+        c.meshctl("m1", "service rm shop")?.ok()?;
+        let create = format!("service create -d --runtime process {blog} -- true");
+        c.meshctl("m1", &create)?.refused(&["node w1 still has"])?;
+
+        // `node rm` reads the same list as a drain, but would cost the lab its node.
+        let drain = c.meshctl("m1", "node update --availability drain w1")?;
+        ensure!(drain.stderr.contains(&FIRST.to_string()), "the drain says: {}", drain.stderr);
+        Ok(())
+    })();
+    c.lab.start("w1")?;
+    c.wait_node("m1", "w1", "Ready")?;
+    c.meshctl("m1", "node update --availability active w1")?.ok()?;
+    refused?;
+
+    c.service(&blog, WHOAMI)?;
+    wait_both(c, "blog")?;
+
+    c.meshctl("m1", "service rm blog")?.ok()?;
+    c.service(&blog.replace("blog", "wiki"), WHOAMI)?;
+    wait_both(c, "wiki")
 }
 
 fn a_stopped_holder_is_named(c: &Cluster) -> Result<()> {
@@ -210,8 +271,7 @@ fn sixteen_addresses_pass_arp_inspection(c: &Cluster) -> Result<()> {
 
     let mut rules = Vec::new();
     for node in nodes(c) {
-        let link = sh(c, &node, "ip -br link show eth0")?;
-        let mac = link.split_whitespace().nth(2).context("no MAC")?;
+        let mac = mac_of(c, &node)?;
         let limit = "limit rate over 14/second burst 14 packets";
         rules.push(format!("ether saddr {mac} ether type arp {limit} counter"));
     }

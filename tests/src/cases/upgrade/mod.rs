@@ -14,6 +14,7 @@ mod connections;
 mod daemons;
 mod features;
 mod first_release;
+mod floating;
 mod gateway_range;
 mod old_worker;
 mod ports;
@@ -40,17 +41,18 @@ group!("upgrade": node_by_node_under_load, a_backup_of_the_last_release_is_resto
     old_containers_and_labels_stay_closed, node_by_node_from_0_3, all_at_once_from_0_3,
     a_backup_is_restored_from_0_3, new_features_beside_a_worker_from_0_3);
 
-/// Slow cases in which nodes of 0.1 or 0.2 stay beside upgraded ones. They have a plan of their
+/// Slow cases in which nodes of old releases stay beside upgraded ones. They have a plan of their
 /// own, which keeps each plan short.
 pub mod mixed {
     use super::{
         addresses::an_upgrade_opens_no_address, first_release::from_the_first_release,
+        floating::a_node_of_0_4_shares_the_election,
         gateway_range::an_old_worker_keeps_its_gateway_range, group,
         new_features_beside_a_worker_of_0_2,
     };
 
     group!("upgrade": new_features_beside_a_worker_of_0_2, an_old_worker_keeps_its_gateway_range,
-        an_upgrade_opens_no_address, from_the_first_release);
+        an_upgrade_opens_no_address, a_node_of_0_4_shares_the_election, from_the_first_release);
 }
 
 fn node_by_node_under_load(c: &Cluster) -> Result<()> {
