@@ -53,6 +53,9 @@ impl Contents {
         standing: Standing,
         held: &[IpAddr],
     ) -> Option<Self> {
+        let nobody = BTreeSet::new();
+        let silent = if standing == Standing::Deaf { &nobody } else { silent };
+
         let ingress = records.ingress()?;
         let alive = records.nodes.values().filter(|node| !node.lost);
         let (unheard, mut nodes): (Vec<_>, Vec<_>) = alive
@@ -86,7 +89,7 @@ impl Contents {
     pub(super) fn find(&self, name: &Name) -> Result<&[IpAddr], ResponseCode> {
         let unknown = match self.standing {
             Standing::Current => ResponseCode::NXDomain,
-            Standing::Unconfirmed => ResponseCode::ServFail,
+            Standing::Unconfirmed | Standing::Deaf => ResponseCode::ServFail,
             Standing::Minority | Standing::Behind | Standing::CutOff => {
                 // Any other name may have a service by now, also one that a wildcard matches.
                 let known = self.names.get(name).and_then(Option::as_deref);
@@ -204,7 +207,8 @@ impl<'a> Cluster<'a> {
         }
 
         // Clients may well reach the nodes that this one does not.
-        if standing == Standing::CutOff || self.has_host_ports(service) && !is_reached {
+        let is_apart = matches!(standing, Standing::Minority | Standing::CutOff);
+        if is_apart || self.has_host_ports(service) && !is_reached {
             return None;
         }
 

@@ -48,7 +48,11 @@ pub enum Standing {
     /// A lost quorum would explain what it sees. It denies no name, and answers only for services
     /// of which it reaches a task.
     Unconfirmed,
-    /// It misses much of the cluster, which may well go on. So it applies no wildcard either.
+    /// It reaches no peer, and yet follows managers among them. So its probes say nothing about
+    /// its peers. It ignores them, and is otherwise like [`Self::Unconfirmed`].
+    Deaf,
+    /// It misses much of the cluster, which may well go on. It gives only floating addresses, and
+    /// applies no wildcard.
     Minority,
     /// The cluster does go on without it, so a floating address may have another service too.
     Behind,
@@ -77,15 +81,20 @@ impl Standing {
 
         // One of two nodes must outlive the other, and a cluster's only manager its workers.
         let is_alone = reached == 0 && missed > 1;
-        let is_outnumbered = is_alone || (misses_quorum && missed > reached);
+        let is_outnumbered =
+            (is_alone && missed_managers > 0) || (misses_quorum && missed > reached);
+
+        // Silent managers alone are what a lost quorum looks like.
+        let is_apart = is_outnumbered && misses_workers;
 
         match contact {
-            Contact::Managed if is_alone => Self::Minority,
-            Contact::Managed => Self::Current,
-            _ if is_alone && misses_workers && missed_managers > 0 => Self::CutOff,
+            Contact::Managed if !is_alone => Self::Current,
+            Contact::Managed if missed_managers > 0 => Self::Deaf,
+            Contact::Behind if is_apart => Self::CutOff,
             Contact::Behind => Self::Behind,
-            Contact::Unmanaged if is_outnumbered && misses_workers => Self::Minority,
-            Contact::Unmanaged => Self::Unconfirmed,
+            Contact::Unmanaged if is_apart && is_alone => Self::CutOff,
+            Contact::Unmanaged if is_apart => Self::Minority,
+            Contact::Managed | Contact::Unmanaged => Self::Unconfirmed,
         }
     }
 }

@@ -168,14 +168,19 @@ fn a_server_answers_only_what_it_can_know() {
         (3, 2, &[], Behind, "Ok(3) Err(ServFail)"),
         (3, 3, &[2], Behind, "Err(ServFail) Err(ServFail)"),
         (3, 2, &[1, 3], Unmanaged, "Err(ServFail) Err(ServFail)"),
-        (3, 2, &[1, 3], Managed, "Ok(1) Err(ServFail)"),
+        (3, 2, &[1, 3], Managed, "Ok(3) Err(ServFail)"),
         (3, 1, &[2, 3], Managed, "Err(ServFail) Err(ServFail)"),
+        (4, 2, &[1, 3], Unmanaged, "Err(ServFail) Err(ServFail)"),
+        (4, 2, &[1, 3], Behind, "Err(ServFail) Err(ServFail)"),
         (2, 2, &[1], Unmanaged, "Ok(1) Err(ServFail)"),
         (2, 1, &[2], Managed, "Ok(1) Err(NXDomain)"),
     ] {
         let mut records = records(&["shop"]);
         node(&mut records, 1).manager = true;
         node(&mut records, 3).lost = nodes < 3;
+        let fourth =
+            NodeRecord { number: number(4), lost: nodes < 4, ..node(&mut records, 3).clone() };
+        records.nodes.insert(fourth.number, fourth);
         let mut task = crate::answer::tests::endpoint(1, 1, SHOP.bits(), "shop.1", "10.0.0.5");
         task.node = number(2);
         records.insert(Record::Endpoint(task));
