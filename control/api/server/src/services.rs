@@ -280,11 +280,10 @@ pub(super) async fn update(
                 Command::UpdateService { id, version, spec: Box::new(spec) }
             }
         };
-        let published = (service.ports.clone(), service.bindings());
         let joined = Vec::from_iter(service.spec.networks.iter().map(|it| it.network));
         let (restricted, enforced) =
             (bindings::restricted(service), enforced_directions(store, service));
-        Ok::<_, ApiError>((id, published, restricted, enforced, joined, command))
+        Ok::<_, ApiError>((id, service.clone(), restricted, enforced, joined, command))
     })??;
     let known = standing_warnings(&node_api, id, &joined);
     let outcome = access.propose(&node_api, command).await?;
@@ -292,9 +291,10 @@ pub(super) async fn update(
     // warnings are omitted.
     let updated = read(&node_api, |store| {
         let current = store.services.get(&id)?;
-        let opened = policy::of_update(store, current, &enforced);
-        let published = (current.ports.clone(), current.bindings());
-        Some((published != before, bindings::widened(&restricted, current), opened))
+        let opened = policy::of_update(store, &before, current, &enforced);
+        let has_other_ports =
+            current.ports != before.ports || current.bindings() != before.bindings();
+        Some((has_other_ports, bindings::widened(&restricted, current), opened))
     });
     let (has_other_ports, widened, opened) = updated.ok().flatten().unwrap_or_default();
     let mut extra = Vec::from_iter(widened.into_iter().chain(opened).chain(still_pinned));
@@ -322,15 +322,20 @@ pub(super) async fn update(
     Ok(Json(serde_json::json!({ "Warnings": warnings(outcome, extra) })))
 }
 
-/// `POST /mesh/service/{id}/promote[?at-once=true]`.
+/// `POST /mesh/service/{id}/promote[?at-once=true][&version=N]`.
 pub(super) async fn promote(
     State(node_api): State<Shared>,
     access: Access,
     Path(id): Path<String>,
     params: Params,
 ) -> Result<(), ApiError> {
-    let (id, version) =
+    let (id, mut version) =
         read(&node_api, |store| find::service(store, &id).map(|it| (it.id, it.meta.version)))??;
+    if !params.text("version").is_empty() {
+        let index = params.version("service")?;
+        version = Revision::new(index).map_err(|err| ApiError::bad_request(err.to_string()))?;
+    }
+
     let promotion = if params.flag("at-once") { Promotion::AtOnce } else { Promotion::Rolling };
     let decision = CanaryDecision::Promote(promotion);
     access.propose(&node_api, Command::DecideCanary { id, version, decision }).await.map(drop)

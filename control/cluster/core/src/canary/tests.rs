@@ -3,6 +3,7 @@
 use mesh_types::{
     ServiceId,
     canary::{CANARY_LABEL, TRIAL_LABEL},
+    policy::ALLOW_FROM,
     record::EndpointState,
     spec::{EndpointMode, ServiceMode, ServiceSpec},
     task::TaskStatus,
@@ -92,6 +93,27 @@ fn each_version_is_restarted_and_scaled_as_itself_until_the_rollback() {
     bench.update_service(web(), |spec| spec.task.args = vec!["3".into()]).unwrap();
     wait(&mut bench, 60_000);
     assert_eq!(backends(&bench), (12, 2), "the next version is a canary too");
+}
+
+#[test]
+fn a_rollback_keeps_a_rule_unless_it_came_with_a_version() {
+    for (version, is_kept) in [("2", true), ("3", false)] {
+        let mut bench = with_canary("10%");
+        let close = |spec: &mut ServiceSpec| {
+            spec.task.args = vec![version.into()];
+            spec.labels.insert(ALLOW_FROM.into(), "none".into());
+        };
+        bench.update_service(web(), close).unwrap();
+
+        let decision = CanaryDecision::RollBack("it fails".into());
+        let version = bench.version(web());
+        bench.apply(Command::DecideCanary { id: web(), version, decision }).unwrap();
+
+        let service = &bench.store.services[&web()];
+        assert_eq!(service.spec.labels.contains_key(ALLOW_FROM), is_kept);
+        assert_eq!(service.has_policy, is_kept);
+        assert_eq!(service.opened_by_rollback.is_empty(), is_kept);
+    }
 }
 
 #[test]

@@ -60,6 +60,11 @@ impl Level {
         self >= Self(5)
     }
 
+    /// Whether a network policy that is set during a canary outlasts its rollback.
+    pub(crate) fn keeps_policy_past_canary(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether the label `mesh.vip` takes effect.
     pub(crate) fn fixes_vips(self) -> bool {
         self >= Self(4)

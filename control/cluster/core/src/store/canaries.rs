@@ -15,6 +15,7 @@ use crate::{
     command::{Outcome, Rejection},
     level::Level,
     model::{Canary, CanaryDecision, Service, Task, UpdateState},
+    policy::labels::LABELS,
 };
 
 /// Whether a task spec is another version. A restart is none, and neither is a new login.
@@ -46,6 +47,24 @@ impl Service {
              {name}`, and keep the label in any stack file",
             name = spec.name
         ))
+    }
+
+    /// Gives the stable spec a network policy that was changed without a new version. Such a change
+    /// is about the service, and a rollback of the canary must not undo it.
+    pub(super) fn share_policy(&mut self, before: &ServiceSpec, is_in_effect: bool) {
+        let is_changed = |label: &str| before.labels.get(label) != self.spec.labels.get(label);
+        if is_release(&before.task, &self.spec.task) || !LABELS.into_iter().any(is_changed) {
+            return;
+        }
+        let Some(stable) = &mut self.previous_spec else { return };
+
+        for label in LABELS {
+            match self.spec.labels.get(label) {
+                Some(value) => stable.labels.insert(label.into(), value.clone()),
+                None => stable.labels.remove(label),
+            };
+        }
+        self.previous_has_policy = is_in_effect;
     }
 
     /// Says in the update's status that a canary runs. Also gives its labels to the stable spec, or

@@ -205,6 +205,9 @@ impl Store {
                 service.previous_spec.as_mut().filter(|_| service.canary.is_some())
             {
                 stable.mode = service.spec.mode;
+                if canary.is_some() && self.level.keeps_policy_past_canary() {
+                    service.share_policy(&previous, in_effect.policy);
+                }
             } else {
                 service.last_good_spec = last_good;
                 service.previous_spec = Some(Box::new(previous));

@@ -28,13 +28,42 @@ pub fn of_service(store: &Store, service: &Service) -> Vec<String> {
 /// or outbound connections. `before` lists the directions that the policy restricted before the
 /// change.
 #[must_use]
-pub fn of_update(store: &Store, service: &Service, before: &[Direction]) -> Option<String> {
+pub fn of_update(
+    store: &Store,
+    old: &Service,
+    service: &Service,
+    before: &[Direction],
+) -> Option<String> {
     let opened = connections(&opened_since(store, service.id, before))?;
     let name = &service.spec.name;
     Some(format!(
         "service {name}: this change opens it to {opened}, which network policy limited before; if \
-         that is not intended, run `meshctl service rollback {name}`"
+         that is not intended, run `meshctl service {} {name}`",
+        way_back(old, service)
     ))
+}
+
+/// The verb and flags that restore the policy of `old`. A rollback is the last resort: it also
+/// changes the version, and around a canary it does not undo the last change.
+fn way_back(old: &Service, service: &Service) -> String {
+    let mut flags = Vec::new();
+    for label in LABELS {
+        match (old.spec.labels.get(label), service.spec.labels.get(label)) {
+            (before, now) if before == now => {}
+            (Some(rules), _) => {
+                flags.push(format!("--label-add '{label}={}'", rules.replace('\'', r"'\''")));
+            }
+            (None, _) => flags.push(format!("--label-rm {label}")),
+        }
+    }
+
+    // The policy may also have come from a network that the service has left.
+    let is_joined = |id| service.spec.networks.iter().any(|joined| joined.network == id);
+    let keeps_networks = old.spec.networks.iter().all(|joined| is_joined(joined.network));
+    if flags.is_empty() || !keeps_networks {
+        return "rollback".to_owned();
+    }
+    format!("update {}", flags.join(" "))
 }
 
 pub(super) fn opened_by_rollback(service: &Service) -> Option<String> {

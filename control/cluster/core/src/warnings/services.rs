@@ -166,6 +166,10 @@ fn update(service: &Service) -> Option<String> {
     let failed = service.previous_spec.is_none();
     let retry = "fix the cause, and update it again";
     let (summary, remedy) = match update.state {
+        // A rollback would return to an earlier update that did not complete either.
+        UpdateState::Paused if service.last_good_spec.is_some() => {
+            ("its update is paused", retry.to_owned())
+        }
         UpdateState::Paused => {
             ("its update is paused", format!("{retry}, or `meshctl service rollback {name}`"))
         }
@@ -174,7 +178,9 @@ fn update(service: &Service) -> Option<String> {
             ("its update is being rolled back", retry.to_owned())
         }
         UpdateState::RollbackCompleted if failed => {
-            ("its last update was rolled back", retry.to_owned())
+            // Deploying the version that runs sends no update, so the warning would stay.
+            let keep = format!("or keep this version with `meshctl service update {name}`");
+            ("its last update was rolled back", format!("{retry}, {keep}"))
         }
         _ => return None,
     };
