@@ -3,7 +3,7 @@
 //!
 //! The exit status is 0 on success, 1 when the daemon refuses a request or cannot be reached, 124
 //! when `wait` times out, and 125 for a usage error. `task exec` and `lab exec` exit with the
-//! status of their command.
+//! status of their command. An undecided canary gives 2, and an interrupted wait 130.
 
 // All printing must go through the `output` module, which escapes control characters.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
@@ -30,6 +30,7 @@ mod image;
 mod import;
 mod input;
 mod inspect;
+mod interrupt;
 mod json_lines;
 #[expect(clippy::print_stdout, clippy::print_stderr, reason = "labs print only their own text")]
 mod lab;
@@ -77,6 +78,12 @@ const USAGE: u8 = 125;
 
 /// The exit status that timeout(1) uses.
 const TIMED_OUT: u8 = 124;
+
+/// The exit status that a shell reports after SIGINT.
+const INTERRUPTED: u8 = 130;
+
+/// The exit status for a canary that is neither good nor bad yet.
+const UNDECIDED: u8 = 2;
 
 /// Operate a mesh cluster.
 ///
@@ -224,6 +231,8 @@ pub fn main(version: &str) -> ExitCode {
             ExitCode::from(match () {
                 () if err.is::<Usage>() => USAGE,
                 () if err.is::<wait::TimedOut>() => TIMED_OUT,
+                () if err.is::<interrupt::Interrupted>() => INTERRUPTED,
+                () if err.is::<service::verdict::Undecided>() => UNDECIDED,
                 () => 1,
             })
         }
@@ -289,6 +298,22 @@ fn usage(err: &clap::Error, argv: &[String]) -> ExitCode {
     if err.use_stderr() { ExitCode::from(USAGE) } else { ExitCode::SUCCESS }
 }
 
+/// Whether a noun has verbs that print before they know their result. None of these nouns prints
+/// an endless stream, except for logs, which have a writer of their own.
+fn may_wait(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Service(_)
+            | Command::Stack(_)
+            | Command::Wait(_)
+            | Command::Volume(_)
+            | Command::Node(_)
+            | Command::Swarm(_)
+            | Command::Import(_)
+            | Command::Doctor(_)
+    )
+}
+
 /// Runs a command. `lab` and `whoami` start before the async runtime is built, because a
 /// multi-threaded process cannot change namespaces.
 fn run(cli: Cli, argv: &[String], version: &str) -> Result<ExitCode> {
@@ -306,6 +331,10 @@ fn run(cli: Cli, argv: &[String], version: &str) -> Result<ExitCode> {
         }
         other => other,
     };
+    if may_wait(&command) {
+        output::outlive_reader();
+    }
+
     let client = Client::from(host::Host::choose(cli.host.as_deref(), cli.context.as_deref())?);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

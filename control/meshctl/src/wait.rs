@@ -9,23 +9,27 @@ use mesh_types::error_chain;
 use tokio::time::Instant;
 
 use crate::{
-    client::{Client, escape, filter_query, is_missing},
+    client::{Client, escape, is_missing},
     flags::duration,
-    output::print_line,
+    output::{print_line, warning},
     service::{
         job::{self, Run},
-        progress,
+        release::{self, Goal, Release, Stopped, Update},
+        verdict::{self, Undecided},
+        view::fetch_view,
     },
 };
 
 /// How often the condition is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The further pause after an open verdict, because each verdict asks all nodes.
+const VERDICT_PAUSE: Duration = Duration::from_millis(800);
 
 /// Wait until services or nodes meet a condition.
 ///
 /// Exit status: 0 once all of them meet the condition; 124 after --timeout; 1 if the condition
-/// cannot be met (a paused update, an unknown object) or the daemon cannot be reached; 125 for a
-/// usage error.
+/// cannot be met (an update that is paused, rolled back or replaced; an unknown object) or the
+/// daemon cannot be reached; 125 for a usage error.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Wait for services
@@ -73,8 +77,10 @@ enum ServiceCondition {
     /// All tasks run the current spec on reachable nodes, and no update is in progress; for a job,
     /// it has completed
     Converged,
-    /// Converged, and the last update was not rolled back
+    /// Converged, and the last update was not rolled back, even before the wait began
     Updated,
+    /// The canary's verdict is good; without a canary, the same as `updated`
+    Good,
     /// The service no longer exists, and all its tasks have stopped
     Removed,
 }
@@ -117,11 +123,25 @@ enum Outcome {
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     match command {
-        Command::Service(args) => {
+        Command::Service(args) if args.condition == ServiceCondition::Removed => {
             let deadline = Deadline::new(args.options.timeout);
             for name in &args.services {
                 let mut id = None;
-                let poll = async || service(client, name, args.condition, &mut id).await;
+                let poll = async || removal(client, name, &mut id).await;
+                poll_until(&format!("service {name}"), &args.options, deadline, poll).await?;
+            }
+        }
+        Command::Service(args) => {
+            let deadline = Deadline::new(args.options.timeout);
+
+            // All are read first, because one may be rolled back during the wait for another.
+            let mut releases = Vec::new();
+            for name in &args.services {
+                releases.push(current_release(release::fetch(client, name).await?, &args));
+            }
+
+            for (name, mut release) in args.services.iter().zip(releases) {
+                let poll = async || service(client, &mut release, args.condition).await;
                 poll_until(&format!("service {name}"), &args.options, deadline, poll).await?;
             }
         }
@@ -189,76 +209,102 @@ fn is_transient(err: &anyhow::Error) -> bool {
     }
 }
 
-/// An update or a job has stopped before finishing, so further waiting is pointless.
-#[derive(Debug)]
-struct Stopped(String);
-
-impl std::fmt::Display for Stopped {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
+/// Chooses what to wait for. `converged` accepts a rollback that was asked for, or is already over.
+fn current_release(service: Service, args: &ServiceArgs) -> Release {
+    let status = service.update_status.clone().unwrap_or_default();
+    // Only an automatic rollback leaves no previous spec.
+    let was_asked_for = service.previous_spec.is_some();
+    let is_accepted =
+        status.state == "rollback_completed" || status.state == "rollback_started" && was_asked_for;
+    if args.condition != ServiceCondition::Converged || !is_accepted {
+        return Release::of(service, Goal::Update);
     }
-}
 
-impl std::error::Error for Stopped {}
+    let release = Release::of(service, Goal::Rollback);
+    if !was_asked_for && !args.options.quiet {
+        warning(format!(
+            "the last update of service {} was rolled back before this wait; with `--for updated` \
+             that is a failure",
+            release.name
+        ));
+    }
+    release
+}
 
 async fn service(
     client: &Client,
-    name: &str,
+    release: &mut Release,
     condition: ServiceCondition,
-    id: &mut Option<String>,
 ) -> Result<Outcome> {
-    let path = format!("/services/{}?insertDefaults=false", escape(name));
-    let current: Service = match client.get(&path).await {
-        Err(err) if condition == ServiceCondition::Removed && is_missing(&err) => {
-            return match id {
-                Some(id) => check_tasks_ended(client, id).await,
-                None => Ok(Outcome::Done),
-            };
-        }
-        current => current?,
+    let name = release.name.clone();
+    let (current, update) = match release.poll(client).await {
+        Err(err) if err.is::<Stopped>() => bail!(Stopped(format!("{name}: {err}"))),
+        polled => polled?,
     };
-    if condition == ServiceCondition::Removed {
-        *id = Some(current.id);
-        return Ok(Outcome::NotYet("it exists".to_owned()));
-    }
     match job::current_run(client, &current).await? {
         Some(Run::InProgress(message)) => return Ok(Outcome::NotYet(message)),
         Some(Run::Complete) => return Ok(Outcome::Done),
         Some(Run::Failed(why)) => bail!(Stopped(why)),
         None => {}
     }
-    let update = current.update_status.clone().unwrap_or_default();
-    let stopped = update.state.ends_with("paused")
-        || condition == ServiceCondition::Updated && update.state.starts_with("rollback");
-    if stopped {
-        bail!(Stopped(format!("the update of {name} is {}: {}", update.state, update.message)));
+
+    let status = current.update_status.clone().unwrap_or_default();
+    if condition != ServiceCondition::Converged && status.state == "rollback_started" {
+        bail!(Stopped(format!("the update of {name} is {}: {}", status.state, status.message)));
     }
-    let view = progress::fetch_view(client, &current, true).await?;
-    Ok(match &update.state[..] {
-        "updating" | "rollback_started" => {
-            Outcome::NotYet(format!("{}, {}", update.state, view.summary()))
-        }
-        _ if view.converged() => {
-            check_reachable(client, &current.id, view.reported_running()).await?
-        }
-        _ => match &view.failed {
-            Some(failed) => bail!(Stopped(format!("{name}: {failed}; it is not started again"))),
-            None => Outcome::NotYet(view.summary()),
-        },
+    if condition == ServiceCondition::Good
+        && let Some(outcome) = canary(client, &current.id).await?
+    {
+        return Ok(outcome);
+    }
+
+    let view = fetch_view(client, &current, true).await?;
+    if update == Update::InProgress {
+        return Ok(Outcome::NotYet(format!("{}, {}", status.state, view.summary())));
+    }
+    if !view.converged()
+        && let Some(failed) = &view.failed
+    {
+        bail!(Stopped(format!("{name}: {failed}; it is not started again")));
+    }
+
+    Ok(if view.is_unplaced {
+        Outcome::NotYet("no node is eligible yet".to_owned())
+    } else if view.converged() {
+        release.restarts.recent(&current, &view).map_or(Outcome::Done, Outcome::NotYet)
+    } else {
+        Outcome::NotYet(view.summary())
     })
 }
 
-/// Checks that the `running` tasks of a service serve. A crashed node's tasks keep that state, and
-/// only the service's status leaves them out.
-async fn check_reachable(client: &Client, id: &str, running: u64) -> Result<Outcome> {
-    let path = format!("/services?status=true&{}", filter_query(&[format!("id={id}")])?);
-    let found: Vec<Service> = client.get(&path).await?;
-    Ok(match found.into_iter().find_map(|service| service.service_status) {
-        Some(status) if status.running_tasks < running => {
-            Outcome::NotYet(format!("{} of {running} tasks are reachable", status.running_tasks))
+/// Checks the verdict. Returns `None` if no canary runs.
+async fn canary(client: &Client, id: &str) -> Result<Option<Outcome>> {
+    let found = verdict::fetch(client, id).await?;
+    if found.canary.is_none() {
+        return Ok(None);
+    }
+
+    match verdict::require_good(client, &found).await {
+        Err(err) if err.is::<Undecided>() => {
+            tokio::time::sleep(VERDICT_PAUSE).await;
+            Ok(Some(Outcome::NotYet(err.to_string())))
         }
-        _ => Outcome::Done,
-    })
+        result => result.map(|()| Some(Outcome::Done)),
+    }
+}
+
+/// `id` remembers the service, so that its tasks can be found once it is gone.
+async fn removal(client: &Client, name: &str, id: &mut Option<String>) -> Result<Outcome> {
+    match release::fetch(client, name).await {
+        Err(err) if is_missing(&err) => match id {
+            Some(id) => check_tasks_ended(client, id).await,
+            None => Ok(Outcome::Done),
+        },
+        current => {
+            *id = Some(current?.id);
+            Ok(Outcome::NotYet("it exists".to_owned()))
+        }
+    }
 }
 
 /// Checks whether the tasks of a removed service have ended.

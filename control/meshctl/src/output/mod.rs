@@ -19,7 +19,8 @@ pub(crate) use format::{Format, ListArgs, fields};
 pub(crate) use inspect::{InspectFormat, ObjectFormat, object, objects};
 pub(crate) use pretty::{Layout, pretty, size as memory_size};
 pub(crate) use print::{
-    note, print_error, print_error_lines, print_line, print_lines, prompt, verbatim, warning,
+    note, outlive_reader, print_error, print_error_lines, print_line, print_lines, prompt,
+    verbatim, warning,
 };
 pub(crate) use table::{Table, aligned};
 

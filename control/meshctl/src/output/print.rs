@@ -2,7 +2,10 @@
 //! text from containers, labels and registries. Only [`verbatim`] and [`prompt`] pass their text on
 //! unchanged.
 
-use std::io::{self, Write as _};
+use std::{
+    io::{self, Write as _},
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 use anyhow::{Context, Result};
 use mesh_types::error_chain;
@@ -13,12 +16,21 @@ use super::{
 };
 use crate::client::Refused;
 
+static OUTLIVES_READER: AtomicBool = AtomicBool::new(false);
+
+/// Lets the command go on after a closed pipe, so that its exit status still tells its result.
+pub(crate) fn outlive_reader() {
+    OUTLIVES_READER.store(true, Ordering::Relaxed);
+}
+
 /// Prints text and a newline without escaping: JSON, YAML, the output of a template, or lines whose
-/// parts are already escaped. A closed pipe (`| head`) ends the program, as SIGPIPE would.
+/// parts are already escaped. A closed pipe (`| head`) ends the program: see [`outlive_reader`].
 pub(crate) fn verbatim(text: impl AsRef<str>) -> Result<()> {
     let mut out = io::stdout().lock();
     match writeln!(out, "{}", text.as_ref()).and_then(|()| out.flush()) {
-        Err(err) if err.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
+        Err(err) if err.kind() == io::ErrorKind::BrokenPipe => {
+            if OUTLIVES_READER.load(Ordering::Relaxed) { Ok(()) } else { std::process::exit(0) }
+        }
         other => other.context("cannot print"),
     }
 }

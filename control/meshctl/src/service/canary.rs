@@ -1,14 +1,16 @@
 //! `meshctl service canary` and `meshctl service promote`.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
 use mesh_api::OutcomesReport;
 use serde_json::json;
 
 use super::{
     lb::{OUTCOME_COLUMNS, outcome_cells},
-    progress::{self, Goal, WaitArgs},
+    progress::{self, WaitArgs},
+    release::{Goal, Release},
     spec::image_name,
+    verdict,
 };
 use crate::{
     client::{Client, escape},
@@ -19,6 +21,9 @@ use crate::{
 #[derive(Debug, Args)]
 #[command(after_help = fields(&[], &[COLUMNS, OUTCOME_COLUMNS]))]
 pub(crate) struct CanaryArgs {
+    /// Exit by the verdict: 0 if it is good, 2 if it is open, 1 if it is bad or no canary runs
+    #[arg(long)]
+    check: bool,
     /// Output format: `table`, `json` (one object), a Go template per version, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
@@ -36,16 +41,16 @@ const COLUMNS: &[(&str, &str)] = &[
 
 pub(super) async fn show(client: &Client, args: CanaryArgs) -> Result<()> {
     let path = format!("/mesh/service/{}/outcomes", escape(&args.service));
-    let OutcomesReport { outcomes: found, answers } = client.get(&path).await?;
+    let report: OutcomesReport = client.get(&path).await?;
+    print(report.clone(), &args)?;
+
+    if args.check { verdict::require_good(client, &report.outcomes).await } else { Ok(()) }
+}
+
+fn print(report: OutcomesReport, args: &CanaryArgs) -> Result<()> {
+    let OutcomesReport { outcomes: found, answers } = report;
     let name = &found.name;
-    let status = match (&found.canary, &*found.failed_canary) {
-        (Some(status), _) => status,
-        (None, "") => bail!(
-            "service {name} has no canary: start one with `meshctl service update --canary 10% \
-             --image IMAGE {name}`"
-        ),
-        (None, reason) => bail!("the last canary of service {name} was rolled back: {reason}"),
-    };
+    let status = verdict::running(&found)?;
     uncounted(&found.uncounted).into_iter().for_each(warning);
     let next = match (status.promoted, status.automatic) {
         (true, _) => "it is promoted as soon as all its tasks are ready".to_owned(),
@@ -87,6 +92,9 @@ pub(crate) struct PromoteArgs {
     /// Start all new tasks first, and then give them all new connections together (blue/green)
     #[arg(long)]
     at_once: bool,
+    /// Refuse unless the verdict is good: exit with 2 if it is open, and with 1 if it is bad
+    #[arg(long)]
+    if_good: bool,
     #[command(flatten)]
     wait: WaitArgs,
     /// Name or id
@@ -94,9 +102,27 @@ pub(crate) struct PromoteArgs {
 }
 
 pub(super) async fn promote(client: &Client, args: PromoteArgs) -> Result<()> {
-    let name = escape(&args.service);
-    let path = format!("/mesh/service/{name}/promote?at-once={}", args.at_once);
+    let release = Release::read(client, &args.service, Goal::Update).await?;
+    let found = verdict::fetch(client, &release.id).await;
+
+    let mut path =
+        format!("/mesh/service/{}/promote?at-once={}", escape(&args.service), args.at_once);
+    if args.if_good {
+        verdict::require_good(client, &found?).await?;
+        // The daemon refuses if another canary has replaced the one that was judged.
+        path += &format!("&version={}", release.service().version.index);
+    } else if let Some(status) = found.ok().and_then(|found| found.canary)
+        && status.verdict == "bad"
+    {
+        warning(format!(
+            "the canary of service {name} is bad: {}; `meshctl service rollback {name}` returns to \
+             the stable version",
+            status.reason,
+            name = release.name
+        ));
+    }
+
     client.post_unit(&path, None::<&()>).await?;
     print_line(&args.service)?;
-    progress::wait(client, &name, Goal::Update, args.wait).await
+    progress::wait_for(client, release, args.wait).await
 }

@@ -24,6 +24,7 @@ use super::{
     mount,
     progress::{self, WaitArgs},
     publish::{self, EndpointMode, Published},
+    release::Goal,
     resources::{ResourceArgs, preference},
     restart::RestartArgs,
     rules::RuleArgs,
@@ -214,7 +215,7 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, argv: &[String]) 
     let created: ServiceCreated = sender.post("/services/create", Some(&spec)).await?;
     created.warnings.iter().flatten().for_each(warning);
     print_line(&created.id)?;
-    progress::wait(client, &created.id, progress::Goal::Update, wait).await
+    progress::wait(client, &created.id, Goal::Update, wait).await
 }
 
 fn spec(

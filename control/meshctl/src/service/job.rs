@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use anyhow::{Result, bail};
 use mesh_api::{JobStatus, Service, Task};
 
-use super::task_state::{POLL_INTERVAL, preparation};
+use super::{
+    release::Release,
+    task_state::{POLL_INTERVAL, preparation},
+};
 use crate::client::{Client, filter_query};
 
 /// The state of a job's current run.
@@ -75,13 +78,13 @@ pub(crate) async fn current_run(client: &Client, service: &Service) -> Result<Op
 /// one of `target_states`. One task suffices, because a job's tasks need not all run at once.
 pub(super) async fn wait(
     client: &Client,
-    id: &str,
+    release: &mut Release,
     target_states: &[&str],
     mut report: impl FnMut(String) -> Result<()>,
 ) -> Result<()> {
     let mut last = String::new();
     loop {
-        let service: Service = client.get(&format!("/services/{id}")).await?;
+        let (service, _) = release.poll(client).await?;
         match current_run(client, &service).await? {
             Some(Run::InProgress(progress)) if progress == last => {}
             Some(Run::InProgress(progress)) => {

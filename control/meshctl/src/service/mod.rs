@@ -23,6 +23,7 @@ pub(crate) mod progress;
 pub(crate) mod ps;
 mod publish;
 mod rebalance;
+pub(crate) mod release;
 pub(crate) mod resources;
 mod restart;
 pub(crate) mod rules;
@@ -31,6 +32,8 @@ mod spec;
 mod task_state;
 mod update;
 mod update_config;
+pub(crate) mod verdict;
+pub(crate) mod view;
 mod why;
 
 use anyhow::{Result, bail};
@@ -44,6 +47,7 @@ pub(crate) use image::{resolved, same_image};
 pub(crate) use ports::listed as ports;
 use progress::{WaitArgs, warn};
 pub(crate) use publish::{Published, parse as published, place};
+use release::{Goal, Release};
 pub(crate) use resources::{bytes, cpus};
 use spec::set_replicas;
 pub(crate) use spec::{image_name, mode_name, spec_of};
@@ -234,13 +238,22 @@ async fn scale(client: &Client, wait: WaitArgs, pairs: &[String]) -> Result<()> 
             ))),
         }
     }
-    let mut ids = Vec::new();
+
+    let mut releases = Vec::new();
     for (name, replicas) in targets {
-        ids.push(scale_one(client, name, replicas).await?);
+        let id = scale_one(client, name, replicas).await?;
         print_line(format!("{name} scaled to {replicas}"))?;
+
+        if !wait.detach {
+            let release = Release::read(client, &id, Goal::Update).await?;
+            // If a service is named twice, its last number holds.
+            releases.retain(|earlier: &Release| earlier.id != id);
+            releases.push(release.scaled_to(replicas));
+        }
     }
-    for id in ids {
-        progress::wait(client, &id, progress::Goal::Update, wait).await?;
+
+    for release in releases {
+        progress::wait_for(client, release, wait).await?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use http::StatusCode;
-use mesh_api::Rebalance;
+use mesh_api::{Rebalance, Service};
 use serde_json::json;
 
 use crate::{
@@ -69,6 +69,7 @@ async fn wait(client: &Client, plans: &[Rebalance]) -> Result<()> {
         if remaining == 0 {
             let errors: Vec<_> = pending.into_iter().map(|it| it.error).collect();
             ensure!(errors.is_empty(), "{}. Fix that, and rebalance again", errors.join("; "));
+            check_not_removed(client, plans).await?;
             note("The tasks have moved.");
             return Ok(());
         }
@@ -76,6 +77,15 @@ async fn wait(client: &Client, plans: &[Rebalance]) -> Result<()> {
             note(format!("Moves left: {remaining} of {total}"));
         }
     }
+}
+
+/// A removed service has no moves left either.
+async fn check_not_removed(client: &Client, plans: &[Rebalance]) -> Result<()> {
+    for plan in plans {
+        let found = client.find::<Service>(&format!("/services/{}", plan.service_id)).await?;
+        ensure!(found.is_some(), "service {} was removed while its tasks moved", plan.name);
+    }
+    Ok(())
 }
 
 /// Sleeps, then fetches the progress. Retries while a new leader is being elected.

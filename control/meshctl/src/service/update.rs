@@ -16,6 +16,7 @@ use super::{
     generic::GenericArgs,
     mount::MountChangeArgs,
     progress::{self, WaitArgs, warn},
+    release::Goal,
     resources::{PreferenceArgs, ResourceArgs},
     secret::SecretChangeArgs,
     spec::{list, object, set_replicas},
@@ -118,7 +119,7 @@ pub(super) async fn run(client: &Client, mut args: UpdateArgs) -> Result<()> {
         }
         Ok(())
     };
-    let goal = if args.rollback { progress::Goal::Rollback } else { progress::Goal::Update };
+    let goal = if args.rollback { Goal::Rollback } else { Goal::Update };
     let client = match args.with_registry_auth {
         true => client
             .with_credentials(login::header(&args.change.image(client, &args.service).await?)?),
@@ -137,19 +138,19 @@ pub(crate) struct RollbackArgs {
 
 /// `meshctl service rollback`.
 pub(super) async fn roll_back(client: &Client, args: RollbackArgs) -> Result<()> {
-    send(client, &args.service, progress::Goal::Rollback, args.wait, |_| Ok(())).await
+    send(client, &args.service, Goal::Rollback, args.wait, |_| Ok(())).await
 }
 
 async fn send(
     client: &Client,
     service: &str,
-    goal: progress::Goal,
+    goal: Goal,
     wait: WaitArgs,
     change: impl Fn(&mut Value) -> Result<()>,
 ) -> Result<()> {
     let query = match goal {
-        progress::Goal::Update => "",
-        progress::Goal::Rollback => "rollback=previous",
+        Goal::Update => "",
+        Goal::Rollback => "rollback=previous",
     };
     let path = format!("/services/{}", escape(service));
     let (id, response) = client.modify("/services", &path, query, change).await?;

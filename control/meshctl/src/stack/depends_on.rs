@@ -9,7 +9,7 @@ use super::yaml::Node;
 use crate::{
     client::Client,
     output::{print_line, warning},
-    service::progress::{self, Goal},
+    service::{progress, release::Release},
     usage_errors::did_you_mean,
 };
 
@@ -163,18 +163,20 @@ fn completes(service: &Node) -> bool {
 }
 
 /// Waits until the given dependency of the service `dependent` meets its `depends_on` condition.
+/// A dependent that `is_changing` may rely on the new version, so that version must serve.
 pub(super) async fn wait_for(
     client: &Client,
-    stack: &str,
     dependent: &str,
-    Dependency { service, condition, required }: &Dependency,
-    goal: Goal,
+    is_changing: bool,
+    Dependency { condition, required, .. }: &Dependency,
+    release: &mut Release,
     timeout: Duration,
     quiet: bool,
 ) -> Result<()> {
-    let service = format!("{stack}_{service}");
+    let service = release.name.clone();
     print_line(format!("Service {dependent} waits until {service} is {condition}"))?;
-    let wait = progress::wait_for_state(client, &service, goal, condition.state(), timeout, quiet);
+    let wait =
+        progress::wait_for_state(client, release, condition.state(), is_changing, timeout, quiet);
     let Err(err) = wait.await else { return Ok(()) };
     let why = format!("{service} is not {condition}: {}", error_chain(&err));
     if *required {

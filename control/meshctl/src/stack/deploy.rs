@@ -30,8 +30,10 @@ use crate::{
     output::{print_line, warning},
     secret::Kind,
     service::{
-        progress::{self, Goal, fetch_view},
+        progress,
+        release::{Goal, Release, Update},
         spec_of,
+        view::{fetch_canary, fetch_view},
     },
     warnings::Printer,
 };
@@ -87,8 +89,8 @@ pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
         external(client, network).await?;
     }
     let mut applied = Vec::new();
-    let names = match apply_all(client, &args, (desired, existing), &steps, &mut applied).await {
-        Ok(names) => names,
+    let releases = match apply_all(client, &args, (desired, existing), &steps, &mut applied).await {
+        Ok(releases) => releases,
         Err(err) if applied.is_empty() => return Err(err),
         // Put the list of applied changes after the error, so that the message begins the same
         // whether or not anything was applied.
@@ -103,7 +105,7 @@ pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
     if args.detach {
         return Ok(());
     }
-    progress::wait_for_all(client, names, args.quiet).await
+    progress::wait_for_all(client, releases, args.quiet).await
 }
 
 /// Checks that an external network exists and is cluster-wide.
@@ -149,7 +151,7 @@ async fn apply_all(
     (mut desired, mut existing): (Stack, Vec<Service>),
     steps: &[Step],
     applied: &mut Vec<String>,
-) -> Result<Vec<(String, Goal)>> {
+) -> Result<Vec<Release>> {
     let mut ids = external_secrets_and_configs(client, &desired).await?;
     let before_rotation = if args.rotate {
         Some(Usage::of_stack(client, &args.stack, &existing).await?)
@@ -192,42 +194,49 @@ async fn apply_all(
         applied.push(format!("network {}", network.name));
     }
     let networks = network::overlays(client).await?;
-    let (mut to_wait_for, mut goals) = (Vec::new(), BTreeMap::new());
+    let mut to_wait_for = Vec::new();
+    let mut releases: BTreeMap<&String, Release> = BTreeMap::new();
     let mut specs: BTreeMap<_, _> =
         desired.services.into_iter().map(|spec| (spec.name.clone(), spec)).collect();
     let timeout = Duration::from_nanos(args.dependency_timeout);
     for (service, dependencies) in steps {
         let name = format!("{}_{service}", args.stack);
         let mut spec = specs.remove(&name).with_context(|| format!("{name} has no spec"))?;
-        for dependency in dependencies {
-            let goal = goals.get(&dependency.service).copied().unwrap_or(Goal::Update);
-            wait_for(client, &args.stack, &name, dependency, goal, timeout, args.quiet).await?;
-        }
         fill_in_ids(client, &mut spec, &mut ids).await?;
         let previous = existing.iter().find(|service| service.spec["Name"] == *spec.name);
+
+        for dependency in dependencies {
+            let release = releases.get_mut(&dependency.service);
+            let release =
+                release.with_context(|| format!("{} is not deployed", dependency.service))?;
+            // Only a canary makes the comparison matter, and it may ask a registry.
+            let is_changing = fetch_canary(client, release.service()).await?.is_none()
+                || would_change(client, args, &spec, previous, &networks).await?;
+            wait_for(client, &name, is_changing, dependency, release, timeout, args.quiet).await?;
+        }
+
         let mut send = async |spec| match previous {
             Some(previous) => {
                 update(client, args, spec, previous, &networks, applied, &mut warnings).await
             }
-            None => Ok((create(client, args, spec, applied, &mut warnings).await?, true)),
+            None => create(client, args, spec, applied, &mut warnings).await.map(|()| true),
         };
         let plain = desired.fixed_vips.fallback(&spec);
-        let (id, changed) = match (send(spec).await, plain) {
+        let changed = match (send(spec).await, plain) {
             (Err(refusal), Some(plain)) if refusal.is::<Refusal>() => {
                 send(plain).await.inspect(|_| fixed_vips::warn(&name, &refusal.to_string()))?
             }
             (sent, _) => sent?,
         };
-        // `goal` is the outcome that counts as success when waiting for the service. An unchanged
-        // service may still show a rollback from before this deployment. Expect that rollback, or
-        // it would be reported as a failure of this deployment.
-        let status = previous.and_then(|previous| previous.update_status.as_ref());
-        let rolled_back = status.is_some_and(|status| status.state.starts_with("rollback"));
-        let goal = if rolled_back && !changed { Goal::Rollback } else { Goal::Update };
-        goals.insert(service, goal);
-        if changed || !args.detach && !is_converged(client, &id).await? {
-            to_wait_for.push((name, goal));
+
+        let mut release = match previous {
+            Some(previous) if !changed => unchanged_release(previous),
+            _ => Release::read(client, &name, Goal::Update).await?,
+        };
+        if changed || !args.detach && !is_at_rest(client, &mut release).await? {
+            to_wait_for.push(service);
         }
+        releases.insert(service, release);
     }
     if let Some(before) = before_rotation {
         let after = Usage::of_cluster(client).await?;
@@ -235,13 +244,42 @@ async fn apply_all(
             versions.remove_unused(client, &current, &before, &after).await?;
         }
     }
-    Ok(to_wait_for)
+    Ok(to_wait_for.into_iter().filter_map(|service| releases.remove(service)).collect())
 }
 
-/// Whether all the tasks that should run are running.
-async fn is_converged(client: &Client, id: &str) -> Result<bool> {
-    let service: Service = client.get(&format!("/services/{id}")).await?;
-    Ok(fetch_view(client, &service, false).await?.converged())
+/// A service that already matches the files may show a rollback from before this deployment, which
+/// is no failure of it.
+fn unchanged_release(service: &Service) -> Release {
+    let status = service.update_status.as_ref();
+    let is_rolled_back = status.is_some_and(|status| status.state.starts_with("rollback"));
+    Release::of(service.clone(), if is_rolled_back { Goal::Rollback } else { Goal::Update })
+}
+
+/// Whether an unchanged service needs no wait. An earlier deployment's update may still fail.
+async fn is_at_rest(client: &Client, release: &mut Release) -> Result<bool> {
+    // The wait reports a failure, after the other services are deployed.
+    let Ok((service, update)) = release.poll(client).await else { return Ok(false) };
+    let view = fetch_view(client, &service, false).await?;
+
+    let has_restarted = release.restarts.recent(&service, &view).is_some();
+    Ok(update != Update::InProgress && view.converged() && !has_restarted)
+}
+
+/// Whether a spec is that of a new service, or differs from the deployed one.
+async fn would_change(
+    client: &Client,
+    args: &DeployArgs,
+    spec: &ServiceSpec,
+    deployed: Option<&Service>,
+    networks: &[Network],
+) -> Result<bool> {
+    let Some(deployed) = deployed else { return Ok(true) };
+    let previous = spec_of(deployed)?;
+
+    let mut spec = spec.clone();
+    pin(client, args.images, &mut spec, Some(&previous)).await;
+    spec.task_template.force_update = previous.task_template.force_update;
+    Ok(!differences(&previous, &spec, networks)?.is_empty())
 }
 
 /// A request that the daemon has refused, and would refuse again.
@@ -309,7 +347,7 @@ async fn create(
     mut spec: ServiceSpec,
     applied: &mut Vec<String>,
     warnings: &mut Printer,
-) -> Result<String> {
+) -> Result<()> {
     print_line(format!("Creating service {}", spec.name))?;
     pin(client, args.images, &mut spec, None).await;
     let sender = sender(client, args, &spec)?;
@@ -317,10 +355,10 @@ async fn create(
     let created = with_object_name("service", &spec.name, created)?;
     warnings.print(created.warnings.into_iter().flatten());
     applied.push(format!("service {}", spec.name));
-    Ok(created.id)
+    Ok(())
 }
 
-/// Updates a service if needed. Returns its id and whether an update was sent.
+/// Updates a service if needed. Returns whether an update was sent.
 async fn update(
     client: &Client,
     args: &DeployArgs,
@@ -329,7 +367,7 @@ async fn update(
     networks: &[Network],
     applied: &mut Vec<String>,
     warnings: &mut Printer,
-) -> Result<(String, bool)> {
+) -> Result<bool> {
     let previous = spec_of(service)?;
     pin(client, args.images, &mut spec, Some(&previous)).await;
     spec.task_template.force_update = previous.task_template.force_update;
@@ -345,7 +383,7 @@ async fn update(
     });
     if is_unpaused && !must_resend && differences(&previous, &spec, networks)?.is_empty() {
         print_line(format!("Service {} is up to date", spec.name))?;
-        return Ok((service.id.clone(), false));
+        return Ok(false);
     }
     print_line(format!("Updating service {} (id: {})", spec.name, service.id))?;
     let sender = sender(client, args, &spec)?;
@@ -356,9 +394,9 @@ async fn update(
         Ok(())
     };
     let updated = sender.modify("/services", &path, "", replace).await;
-    let (id, response) = with_object_name("service", &spec.name, updated)?;
+    let (_, response) = with_object_name("service", &spec.name, updated)?;
     let texts = response["Warnings"].as_array().into_iter().flatten();
     warnings.print(texts.filter_map(Value::as_str).map(str::to_owned));
     applied.push(format!("service {}", spec.name));
-    Ok((id, true))
+    Ok(true)
 }

@@ -44,6 +44,7 @@ pub(crate) use self::deployed::NAMESPACE;
 use self::deployed::{label, services_of, wait_until_ended, with_stack_filter};
 use crate::{
     client::{Client, escape, filter_query, is_missing},
+    interrupt::until_ctrl_c,
     output::{
         Format, ListArgs, Table, fields, for_each, natural_key, note, print_error, print_line,
         verbatim, warning,
@@ -255,15 +256,10 @@ async fn remove(client: &Client, stack: &str, detach: bool) -> Result<()> {
     if !remaining.is_empty() {
         bail!("stack {stack} was not fully removed: {} could not be removed", remaining.join(", "));
     }
-    if detach { Ok(()) } else { wait_interruptibly(client, &tasks).await }
-}
-
-/// Waits until the tasks have ended or no longer exist. Ctrl-C ends only the wait.
-async fn wait_interruptibly(client: &Client, tasks: &[Task]) -> Result<()> {
-    tokio::select! {
-        result = wait_until_ended(client, tasks) => result,
-        _ = tokio::signal::ctrl_c() => Ok(()),
+    if detach {
+        return Ok(());
     }
+    until_ctrl_c("meshctl node ps NODE", wait_until_ended(client, &tasks)).await
 }
 
 /// Parses arbitrary bytes as a Compose file. If they are accepted, asserts that the printed file

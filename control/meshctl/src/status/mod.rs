@@ -3,10 +3,13 @@
 
 mod report;
 
+use std::collections::BTreeMap;
+
 use anyhow::Result;
 use clap::Args;
 use mesh_api::{
-    FloatingAddress, Info, Network, Node, Service, Status, StatusManager, Task, Warning,
+    CanaryStatus, FloatingAddress, Info, Network, Node, Service, Status, StatusManager, Task,
+    Warning,
 };
 use mesh_types::floating::ADDRESS_LABEL;
 
@@ -14,6 +17,7 @@ use crate::{
     client::{Client, Refused, is_missing},
     network,
     output::{ObjectFormat, object, on_stdout, verbatim},
+    service::view::fetch_canary,
 };
 
 #[derive(Debug, Args)]
@@ -37,6 +41,11 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
             Err(error) if is_missing(&error) => Vec::new(),
             addresses => addresses?,
         };
+    }
+    for service in &overview.services {
+        if let Some(canary) = fetch_canary(client, service).await? {
+            overview.canaries.insert(service.id.clone(), canary);
+        }
     }
     // Fetch the warnings last. The requests above make a manager's store catch up with the leader,
     // so the warnings are then based on current data.
@@ -69,6 +78,8 @@ pub(crate) struct Overview {
     networks: Vec<Network>,
     addresses: Vec<FloatingAddress>,
     tasks: Vec<Task>,
+    /// The canaries that run, by the id of their service.
+    canaries: BTreeMap<String, CanaryStatus>,
     /// `None` if the daemon is too old to report warnings.
     pub(crate) warnings: Option<Vec<Warning>>,
 }

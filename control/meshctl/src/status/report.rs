@@ -118,6 +118,17 @@ struct ServiceLine {
     ports: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     job: Option<JobLine>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    canary: Option<CanaryLine>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct CanaryLine {
+    percent: u8,
+    /// These tasks are also among the running ones of the service.
+    running: u64,
+    desired: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -380,6 +391,11 @@ fn services(overview: &Overview) -> Vec<ServiceLine> {
                     let tasks = overview.tasks.iter().filter(|task| task.service_id == service.id);
                     JobLine { problem: job::problem(&run, tasks), run }
                 }),
+                canary: overview.canaries.get(&service.id).map(|status| CanaryLine {
+                    percent: status.percent,
+                    running: status.canary.running,
+                    desired: status.canary.desired,
+                }),
                 running: status.running_tasks,
                 desired: status.desired_tasks,
                 update: update.map(|status| status.state.replace('_', " ")).unwrap_or_default(),
@@ -507,9 +523,9 @@ impl Report {
                 service.mode.to_owned(),
                 match &service.job {
                     Some(line) => job::completed(&line.run),
-                    None => format!("{}/{}", service.running, service.desired),
+                    None => format!("{}/{}", service.stable_running(), service.desired),
                 },
-                service.update.clone(),
+                service.update_text(),
                 service.ports.clone(),
             ]
         });
@@ -550,6 +566,18 @@ impl NodeLine {
 }
 
 impl ServiceLine {
+    fn stable_running(&self) -> u64 {
+        self.running.saturating_sub(self.canary.as_ref().map_or(0, |canary| canary.running))
+    }
+
+    fn update_text(&self) -> String {
+        let Some(CanaryLine { percent, running, desired }) = &self.canary else {
+            return self.update.clone();
+        };
+        let paused = if self.update == "paused" { ", paused" } else { "" };
+        format!("canary {running}/{desired} at {percent}%{paused}")
+    }
+
     fn is_healthy(&self) -> bool {
         let update = matches!(&self.update[..], "" | "completed" | "rollback completed");
         self.job.as_ref().map_or(self.running == self.desired && update, |job| {

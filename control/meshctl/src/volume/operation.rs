@@ -14,7 +14,10 @@ use crate::{
     flags::duration,
     old_daemon,
     output::{ObjectFormat, note, object, print_line, warning},
-    service::progress::{View, fetch_view},
+    service::{
+        release::Restarts,
+        view::{View, fetch_view},
+    },
 };
 
 /// How long the stopped services get to run again. Their new node may have to pull the images.
@@ -111,15 +114,20 @@ pub(super) fn is_host_path(name: &str) -> bool {
 /// Unlike the wait after an update, this ignores how the service's last update has ended.
 async fn wait_until_running(client: &Client, service: &str, deadline: Instant) -> Result<()> {
     let mut progress = Progress::new();
+    let mut restarts = Restarts::default();
     let mut state = "the daemon does not answer".to_owned();
 
     while let Ok(answer) = timeout_at(deadline, view_of(client, service)).await {
         state = match answer {
-            Ok(Some(view)) if !view.has_all_replicas() => match &view.failed {
+            Ok(Some((_, view))) if !view.has_all_replicas() => match &view.failed {
                 Some(failed) => bail!("{failed}"),
                 None => view.summary(),
             },
-            Ok(_) => return Ok(()),
+            Ok(Some((current, view))) => match restarts.recent(&current, &view) {
+                Some(restart) => restart,
+                None => return Ok(()),
+            },
+            Ok(None) => return Ok(()),
             // The managers may be electing a leader.
             Err(error) => error_chain(&error),
         };
@@ -134,10 +142,11 @@ async fn wait_until_running(client: &Client, service: &str, deadline: Instant) -
 }
 
 /// Returns `None` for a job or a removed service, which are not expected to run.
-async fn view_of(client: &Client, name: &str) -> Result<Option<View>> {
+async fn view_of(client: &Client, name: &str) -> Result<Option<(Service, View)>> {
     match client.find::<Service>(&format!("/services/{}", escape(name))).await? {
         Some(service) if service.job_status.is_none() => {
-            fetch_view(client, &service, true).await.map(Some)
+            let view = fetch_view(client, &service, true).await?;
+            Ok(Some((service, view)))
         }
         _ => Ok(None),
     }
