@@ -401,6 +401,14 @@ fn main() -> ExitCode {
             ..DEFAULT
         },
         Plan {
+            name: "long-pipeline",
+            topology: Topology { managers: 1, workers: 1, ..FIVE },
+            alone: true,
+            step_timeout: Duration::from_secs(20 * 60),
+            groups: &[cases::pipeline::GROUP],
+            ..DEFAULT
+        },
+        Plan {
             name: "long-releases",
             topology: Topology { managers: 3, workers: 0, ..FIVE },
             alone: true,

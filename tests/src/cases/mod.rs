@@ -76,6 +76,7 @@ mod out_of_memory;
 pub mod packet_order;
 pub mod path_mtu;
 pub mod paths;
+pub mod pipeline;
 pub mod policy;
 pub mod ports;
 pub mod raft;

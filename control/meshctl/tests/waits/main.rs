@@ -1,0 +1,215 @@
+//! Runs each command that waits against each way in which its change can fail.
+//!
+//! `MESH_BIN_DIR` names the directory of another `meshctl`, such as that of a release.
+
+#![allow(clippy::unwrap_used, reason = "a failure of the fixture fails the test")]
+
+mod daemon;
+
+use std::{
+    env, fs,
+    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    os::unix::net::{UnixListener, UnixStream},
+    path::{Path, PathBuf},
+    process::{Command, Output, Stdio},
+    thread,
+    time::Duration,
+};
+
+use daemon::{Change, Daemon, Fate, Fate::*};
+
+/// A command that polls more often than this keeps waiting, and gets a signal.
+const POLLS_MAX: u32 = 5;
+
+const REQUEST: &[Fate] = &[Refused];
+const WAIT: &[Fate] = &[QuorumLost, NeverEnds, Interrupted];
+const FAILURE: &[Fate] = &[Fails, FailsUnread];
+const TASKS: &[Fate] = &[DaemonRestarts, Unhealthy, NodeCrashes, CrashLoop];
+const SERVICE: &[Fate] = &[Replaced, Removed, Recreated];
+const ROLLOUT: &[Fate] = &[Paused, RollbackPaused, ScaledToZero];
+const UNDONE: &[Fate] = &[RolledBack, RolledBackAndCleared];
+const VERDICT: &[Fate] = &[CanaryBad, CanaryOpen, CanaryIdle, CanaryUncounted];
+
+const UPDATE: &[&[Fate]] = &[REQUEST, WAIT, FAILURE, TASKS, SERVICE, ROLLOUT, UNDONE];
+const ROLLBACK: &[&[Fate]] = &[REQUEST, WAIT, FAILURE, TASKS, SERVICE, ROLLOUT];
+const JOB: &[&[Fate]] = &[REQUEST, WAIT, FAILURE, SERVICE];
+const VOLUME: &[&[Fate]] = &[REQUEST, WAIT, FAILURE, TASKS];
+const PLAIN: &[&[Fate]] = &[REQUEST, WAIT];
+
+const CREATE: &str = "service create --no-resolve-image --name s_web web";
+const DEPLOY: &str = "stack deploy --resolve-image never -c web.yml s";
+const DEPEND: &str = "stack deploy --resolve-image never -c web.yml -c front.yml --detach s";
+const SERVICES: &str = "/services/";
+
+const FILES: [(&str, &str); 3] = [
+    ("web.yml", "services: {web: {image: web}}"),
+    ("front.yml", "services: {front: {image: a, depends_on: {web: {condition: service_healthy}}}}"),
+    ("rows.tar", "rows"),
+];
+
+/// A command, what it waits for, the path that it polls, and the fates to try besides success.
+type Row = (&'static str, Change, &'static str, &'static [&'static [Fate]]);
+
+const TABLE: &[Row] = &[
+    (CREATE, Change::Update, SERVICES, UPDATE),
+    (CREATE, Change::Job, SERVICES, JOB),
+    ("service update --force s_web", Change::Update, SERVICES, UPDATE),
+    ("service update --force s_web", Change::Job, SERVICES, JOB),
+    ("service update --canary 10% s_web", Change::Canary, SERVICES, UPDATE),
+    ("service update --rollback s_web", Change::Rollback, SERVICES, ROLLBACK),
+    ("service rollback s_web", Change::Rollback, SERVICES, ROLLBACK),
+    ("service scale s_web=1", Change::Update, SERVICES, UPDATE),
+    ("service scale s_web=1", Change::Canary, SERVICES, &[&[StableDown]]),
+    ("service promote s_web", Change::Canary, SERVICES, UPDATE),
+    ("service promote --if-good s_web", Change::Canary, SERVICES, &[VERDICT, UNDONE]),
+    ("service canary --check s_web", Change::Canary, SERVICES, &[VERDICT]),
+    ("service rebalance", Change::Update, "/mesh/rebalance", &[REQUEST, WAIT, FAILURE, &[Removed]]),
+    (DEPLOY, Change::Update, SERVICES, UPDATE),
+    (DEPLOY, Change::Job, SERVICES, JOB),
+    (DEPEND, Change::Update, SERVICES, UPDATE),
+    (DEPEND, Change::Job, SERVICES, JOB),
+    (DEPEND, Change::Canary, SERVICES, &[&[CanaryIdle, StableDown]]),
+    ("stack rm s", Change::Removal, "/tasks/", PLAIN),
+    ("wait service s_web", Change::Update, SERVICES, UPDATE),
+    ("wait service s_web", Change::Rollback, SERVICES, ROLLBACK),
+    ("wait service s_web", Change::Job, SERVICES, JOB),
+    ("wait service --for updated s_web", Change::Update, SERVICES, UPDATE),
+    (
+        "wait service --for good s_web",
+        Change::Canary,
+        SERVICES,
+        &[VERDICT, SERVICE, ROLLOUT, UNDONE],
+    ),
+    ("wait service --for removed s_web", Change::Removal, SERVICES, PLAIN),
+    ("wait node w1", Change::Update, "/nodes/", PLAIN),
+    ("volume use rows w1", Change::Update, SERVICES, VOLUME),
+    ("volume move rows w1", Change::Update, SERVICES, VOLUME),
+    ("volume backup rows rows.tar", Change::Update, SERVICES, VOLUME),
+    ("volume restore --force rows rows.tar", Change::Update, SERVICES, VOLUME),
+    ("node update --availability drain --move-volumes w1", Change::Update, SERVICES, VOLUME),
+    ("swarm ca --rotate", Change::Update, "/swarm", PLAIN),
+    ("swarm rotate-gossip-key", Change::Update, "/mesh/status", PLAIN),
+    ("network rotate-keys", Change::Update, "/mesh/network-paths", PLAIN),
+];
+
+#[test]
+fn only_a_change_that_succeeds_exits_with_zero() {
+    let mut wrong = Vec::new();
+
+    for &(line, change, clock, groups) in TABLE {
+        let mut fates = groups.concat();
+        fates.push(Succeeds);
+        fates.retain(|fate| *fate != Refused || !only_watches(line));
+
+        let start = |fate| (fate, thread::spawn(move || run(line, change, clock, fate)));
+        let runs = Vec::from_iter(fates.into_iter().map(start));
+        for (fate, running) in runs {
+            let output = running.join().unwrap();
+            let is_right = match fate {
+                Succeeds | DaemonRestarts => output.status.success(),
+                // A panic or a usage error would pass for the wrong reason.
+                _ => matches!(output.status.code(), None | Some(1 | 2 | 130)),
+            };
+
+            if !is_right {
+                let error = String::from_utf8_lossy(&output.stderr);
+                wrong.push(format!("{line} ({change:?}), {fate:?}: {}: {error:?}", output.status));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{} are wrong:\n{}", wrong.len(), wrong.join("\n"));
+}
+
+#[test]
+fn a_verdict_sets_the_exit_status_only_on_request() {
+    for (line, fate, status, words) in [
+        ("service canary --check s_web", CanaryBad, 1, "is bad"),
+        ("service canary --check --format json s_web", CanaryOpen, 2, "is undecided"),
+        ("service promote --if-good s_web", CanaryBad, 1, "is bad"),
+        ("service promote --if-good s_web", CanaryUncounted, 2, "w1 has not reported"),
+        ("wait service --for good --timeout 1ms s_web", CanaryOpen, 124, "is undecided"),
+        ("service canary s_web", CanaryBad, 0, ""),
+        ("service promote -d s_web", CanaryBad, 0, "warning: the canary of service s_web is bad"),
+    ] {
+        let output = run(line, Change::Canary, SERVICES, fate);
+
+        assert_eq!(output.status.code(), Some(status), "{line}: {output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(words), "{line}: {output:?}");
+    }
+}
+
+fn only_watches(line: &str) -> bool {
+    line.starts_with("wait ")
+}
+
+fn meshctl() -> PathBuf {
+    match env::var_os("MESH_BIN_DIR") {
+        Some(dir) => Path::new(&dir).join("meshctl"),
+        None => env!("CARGO_BIN_EXE_meshctl").into(),
+    }
+}
+
+fn run(line: &str, change: Change, clock: &'static str, fate: Fate) -> Output {
+    let dir = tempfile::tempdir().unwrap();
+    for (name, text) in FILES {
+        fs::write(dir.path().join(name), text).unwrap();
+    }
+    let socket = dir.path().join("socket");
+    let listener = UnixListener::bind(&socket).unwrap();
+
+    let mut command = Command::new(meshctl());
+    command.args(line.split(' ')).current_dir(&dir).env_clear().env("HOME", dir.path());
+    command.env("MESH_HOST", format!("unix://{}", socket.display()));
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    if fate == FailsUnread {
+        child.stdout = None;
+    }
+
+    let daemon = Daemon { change, fate, clock, polls: only_watches(line).then_some(0) };
+    let pid = child.id();
+    let server = thread::spawn(move || serve(&listener, daemon, pid));
+    let output = child.wait_with_output().unwrap();
+
+    // A connection without a request ends the server, unless it has ended already.
+    drop(UnixStream::connect(&socket));
+    server.join().unwrap();
+    output
+}
+
+fn serve(listener: &UnixListener, mut daemon: Daemon, pid: u32) {
+    for stream in listener.incoming() {
+        let mut stream = BufReader::new(stream.unwrap());
+        let Some((method, target)) = read_request(&mut stream) else { return };
+        let (status, body) = daemon.answer(&method, &target);
+
+        if daemon.polls > Some(POLLS_MAX) {
+            let signal = if daemon.fate == Interrupted { "INT" } else { "KILL" };
+            Command::new("sh").args(["-c", &format!("kill -{signal} {pid}")]).status().unwrap();
+            // The connection stays open, so that only the signal ends the command.
+            stream.get_ref().set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+            let _ = io::copy(&mut stream, &mut io::sink());
+            return;
+        }
+
+        let response = format!("HTTP/1.1 {status} \r\nmesh-volume-services: s_web\r\n\r\n{body}\n");
+        let _ = stream.get_mut().write_all(response.as_bytes());
+    }
+}
+
+/// Returns the method, and the target without the API's version.
+fn read_request(stream: &mut BufReader<UnixStream>) -> Option<(String, String)> {
+    let mut request = String::new();
+    while stream.read_line(&mut request).ok()? > 2 {}
+
+    let header = request.lines().find_map(|line| line.strip_prefix("content-length: "));
+    let length = header.unwrap_or("0").parse().ok()?;
+    stream.by_ref().take(length).read_to_string(&mut request).ok()?;
+    if request.contains("transfer-encoding: chunked") {
+        while stream.read_line(&mut request).ok()? > 2 {}
+    }
+
+    let mut words = request.split(' ');
+    let method = words.next()?;
+    let (_, target) = words.next()?.strip_prefix("/v")?.split_once('/')?;
+    Some((method.to_owned(), format!("/{target}")))
+}
