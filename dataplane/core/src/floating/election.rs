@@ -112,7 +112,7 @@ impl Election {
             let mut entry = before.remove(&address).filter(is_same).unwrap_or_else(|| {
                 Entry::new(now, address, site, *lease, is_assigned(address, site.link))
             });
-            entry.follow(now, site, *lease, *route);
+            entry.follow(site, *lease, *route);
 
             let new_segment = || Segment::new(now, address.is_ipv6());
             self.segments.entry(entry.segment()).or_insert_with(new_segment).router.follow(*route);
@@ -165,6 +165,7 @@ impl Election {
     /// Checks the addresses of a node now, because its data path has stopped answering.
     pub fn suspect(&mut self, now: Duration, node: NodeNumber) {
         self.entries.values_mut().for_each(|entry| entry.suspect(now, node));
+        self.segments.values_mut().for_each(|segment| segment.suspect(node));
     }
 
     /// Gives up an address that the kernel has refused or lost, and leaves it to others for now.
@@ -253,6 +254,7 @@ impl Election {
             let used_elsewhere = others.map(|(_, segment)| segment.used()).sum();
             let Some(segment) = self.segments.get_mut(&key) else { continue };
             segment.used_elsewhere = used_elsewhere;
+            segment.is_managed = self.is_managed;
 
             let alone = self.has_peers && segment.is_silent(now);
             let entries = self.entries.values_mut().filter(|entry| entry.segment() == key);
@@ -297,11 +299,13 @@ impl Election {
             }
 
             segment.expects_failover = entries.iter().any(|entry| entry.is_holder_late(now));
+            // Beside release 0.4 a router's silence counts only after an answer.
+            let needs_answer = segment.has_old_nodes(now) && !segment.router.has_answered();
             let is_holding = entries.iter().any(|entry| entry.hold().is_some());
+            let keeps_checking = (is_holding || needs_answer) && !segment.expects_failover;
             if let Some(first) = entries.first()
                 && segment.has_room(1)
-                && let Some(router) =
-                    segment.router.take_ask(now, is_holding && !segment.expects_failover)
+                && let Some(router) = segment.router.take_ask(now, keeps_checking)
             {
                 messages.push((first.address, segment.spend(now, Message::AskRouter(router))));
             }

@@ -413,7 +413,7 @@ impl Entry {
 
                 let (left, next) = &mut holding.announcements;
                 if *left > 0 && *next <= now {
-                    *left = *left - 1;
+                    *left -= 1;
                     *next = now + ANNOUNCEMENT_PAUSE;
                     send(Message::Announce { failed: holding.failed.take() });
                 }

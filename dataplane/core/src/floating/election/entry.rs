@@ -176,15 +176,11 @@ impl Entry {
         }
     }
 
-    pub(super) fn follow(&mut self, now: Duration, site: &Site, lease: Lease, route: DefaultRoute) {
+    pub(super) fn follow(&mut self, site: &Site, lease: Lease, route: DefaultRoute) {
         self.site.clone_from(site);
         self.route = route;
         self.has_had_route |= route != DefaultRoute::Missing;
 
-        // Clients may be with a node that has missed the change.
-        if self.lease.service != lease.service && self.hold().is_some() {
-            self.state = State::Holding(Hold::claimed(now, None));
-        }
         if self.lease != lease {
             self.lease = lease;
             self.newer = None;
@@ -481,7 +477,11 @@ impl Entry {
             hold.keep_quiet(now);
         }
 
-        let packet = hold.next_packet(now, self.handicaps, segment);
+        // A reminder that crossed a successor's announcement would draw the clients back.
+        let is_contested = self.contender.is_some_and(|best| now < best.until);
+        let must_wait = is_contested && !hold.is_new() && hold.defend_at.is_none_or(|at| now < at);
+        let packet = if must_wait { None } else { hold.next_packet(now, self.handicaps, segment) };
+
         if let Some(at) = hold.defend_at.filter(|at| *at > now) {
             self.due = self.due.min(at);
         }

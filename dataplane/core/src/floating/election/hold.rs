@@ -103,8 +103,7 @@ impl Hold {
     ) -> Option<Message> {
         // Two holders that cannot hear each other must not pull the clients back and forth. After
         // its isolation a node listens first, since the address may have moved on.
-        let is_isolated = handicaps.cut_off || (handicaps.alone && segment.is_shared);
-        if is_isolated && !self.is_new() {
+        if segment.is_isolated(handicaps) && !self.is_new() {
             self.keep_quiet(now);
         }
 

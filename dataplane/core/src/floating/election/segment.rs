@@ -3,10 +3,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use mesh_types::Mac;
+use mesh_types::{Mac, NodeNumber};
 
 use super::{
-    Bid, Heard, Message, Role,
+    Bid, Handicaps, Heard, Message, Role,
     inquiry::Inquiries,
     router::Router,
     timing::{BEAT, LONG_SILENCE, SILENCE, next_beat},
@@ -44,8 +44,9 @@ pub(super) struct Segment {
     pub(super) addresses_here: usize,
     /// What the other links use of that allowance.
     pub(super) used_elsewhere: usize,
-    /// Whether another node has ever bid here.
-    pub(super) is_shared: bool,
+    pub(super) is_managed: bool,
+    /// The node that last bid here, and whether its data path has fallen silent since.
+    last_bidder: Option<(NodeNumber, bool)>,
     old_nodes_until: Duration,
     /// The packets that the node's running bids will need if they win.
     pub(super) reserved: usize,
@@ -80,7 +81,7 @@ impl Segment {
                 self.inquiries.refute(holder);
             }
 
-            self.is_shared = true;
+            self.last_bidder = Some((bid.node, false));
             if bid.lease.is_none() {
                 self.old_nodes_until = now + OLD_NODE_MEMORY;
             }
@@ -100,6 +101,22 @@ impl Segment {
             Heard::Ask if self.router.mac == Some(from) => {}
             Heard::Bid(_) | Heard::Ask => self.silent_at = now + LONG_SILENCE,
             Heard::Answer | Heard::Announcement => {}
+        }
+    }
+
+    pub(super) fn suspect(&mut self, node: NodeNumber) {
+        if let Some((bidder, is_missed)) = &mut self.last_bidder {
+            *is_missed |= *bidder == node;
+        }
+    }
+
+    /// Whether a holder that this node cannot hear may have the better right. If two nodes lose
+    /// each other, the one that still has the managers knows the address's service.
+    pub(super) fn is_isolated(&self, handicaps: Handicaps) -> bool {
+        match self.last_bidder {
+            Some((_, true)) if self.is_managed => false,
+            Some(_) => handicaps.cut_off || handicaps.alone,
+            None => handicaps.cut_off && !self.is_managed,
         }
     }
 

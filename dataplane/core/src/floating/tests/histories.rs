@@ -286,11 +286,7 @@ fn stale_service_restarts_alone(link: &mut Link, node: u8) {
     });
     link.run(15_000);
 
-    let wrong = link.wrong;
     change_records_without(link, node, link.lease.service.bits() + 1);
-    link.run(270);
-    link.wrong = wrong;
-
     link.run(2000);
     link.start(node);
     assert_outage(link, 0);
