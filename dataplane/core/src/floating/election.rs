@@ -213,11 +213,6 @@ impl Election {
         entries.filter_map(move |(address, entry)| Some((*address, entry.foreign(now)?)))
     }
 
-    /// The addresses that this node can hold.
-    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.entries.keys().copied()
-    }
-
     /// The addresses that this node keeps away from because of a bid with a newer lease, each with
     /// the bidder's MAC.
     pub fn disputed(&self, now: Duration) -> impl Iterator<Item = (IpAddr, Mac)> {

@@ -7,7 +7,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    Epoch, Mac, NodeId, NodeNumber,
+    Epoch, Mac, NodeId, NodeNumber, ServiceId,
     floating::ADDRESSES_MAX,
     generic::Generic,
     host_access::AllowedAccess,
@@ -255,9 +255,10 @@ pub struct NodeDescription {
     /// The floating addresses that the node holds.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub held_addresses: BTreeSet<IpAddr>,
-    /// The floating addresses in whose election the node takes part, so that it may claim them.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub eligible_addresses: BTreeSet<IpAddr>,
+    /// The floating addresses in whose election the node takes part, each with the service that it
+    /// would answer with.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub eligible_addresses: BTreeMap<IpAddr, ServiceId>,
     /// The floating addresses for which a host answers that is not known to be a node, each with
     /// that host's MAC.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -59,7 +59,7 @@ impl Store {
     fn unreleased_by(&self, address: IpAddr) -> impl Iterator<Item = &Node> {
         // A standby whose daemon alone is silent is either stopped, or told by the other nodes.
         let standbys = self.nodes.values().filter(move |node| {
-            node.description.eligible_addresses.contains(&address)
+            node.description.eligible_addresses.contains_key(&address)
                 && (node.is_reporting() || !node.serves())
         });
         self.address_keepers(address).chain(standbys)
@@ -116,7 +116,7 @@ impl Store {
         };
 
         let addresses = self.leasable(spec, addresses, &held)?;
-        self.check_released(spec, addresses.difference(&held))?;
+        self.check_released(spec, old, addresses.difference(&held))?;
         Ok(addresses)
     }
 
@@ -129,15 +129,9 @@ impl Store {
     ) -> (BTreeSet<IpAddr>, Option<Rejection>) {
         let held = &service.floating;
 
-        // If this service's update was the last to change a lease, no other has had its addresses.
-        let updated_ms = service.update.as_ref().map(|update| update.started_ms);
-        let were_its_own = self.ingress().map(|ingress| ingress.meta.updated_ms) == updated_ms;
-
         let restored = self.leasable(previous, service.previous_floating.clone(), held);
         let restored = restored.and_then(|addresses| {
-            if !were_its_own {
-                self.check_released(previous, addresses.difference(held))?;
-            }
+            self.check_released(previous, Some(service), addresses.difference(held))?;
             Ok(addresses)
         });
         match restored {
@@ -205,10 +199,11 @@ impl Store {
         Some(format!("{address} belongs to {}: choose another address", owner?))
     }
 
-    /// Refuses addresses at which their former service may still answer.
+    /// Refuses addresses at which another service may still answer.
     fn check_released<'a>(
         &self,
         spec: &ServiceSpec,
+        service: Option<&Service>,
         addresses: impl Iterator<Item = &'a IpAddr>,
     ) -> Result<(), Rejection> {
         if !self.level.awaits_address_release() {
@@ -216,7 +211,12 @@ impl Store {
         }
 
         for address in addresses {
-            let Some(node) = self.unreleased_by(*address).next() else { continue };
+            let serves_another = |node: &&Node| {
+                let served = node.description.eligible_addresses.get(address);
+                service.is_none_or(|service| served != Some(&service.id))
+            };
+            let Some(node) = self.unreleased_by(*address).find(serves_another) else { continue };
+
             let name = node.name();
             let is_holder = node.description.held_addresses.contains(address);
             let has = if is_holder { "still has" } else { "can still claim" };
@@ -251,17 +251,18 @@ impl Store {
         }
     }
 
-    /// Corrects the reports of silent nodes about an address that a connected node holds. They
-    /// would count again once the lease has ended and that holder has let go.
+    /// Corrects the reports of nodes whose daemon alone is silent, about an address that a
+    /// connected node holds. They would count again once that one has let go. The reports of nodes
+    /// that do not answer at all stay, since these may hold the address beyond a partition.
     fn forget_former_holders(&mut self, at: ApplyContext, address: IpAddr) {
         if !self.address_holders(address).any(Node::is_reporting) {
             return;
         }
 
-        let silent = self.nodes.values().filter(|node| !node.is_reporting());
+        let silent = self.nodes.values().filter(|node| !node.is_reporting() && node.serves());
         let former = silent.filter(|node| {
             node.description.held_addresses.contains(&address)
-                || node.description.eligible_addresses.contains(&address)
+                || node.description.eligible_addresses.contains_key(&address)
         });
         for id in Vec::from_iter(former.map(|node| node.id)) {
             if let Some(node) = self.nodes.get_mut(&id) {

@@ -174,7 +174,9 @@ fn with_standby() -> Bench {
     let mut bench = with_pool();
     assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
     bench.describe(1, |it| it.held_addresses = [[192, 0, 2, 100].into()].into());
-    bench.describe(2, |it| it.eligible_addresses = [[192, 0, 2, 100].into()].into());
+    bench.describe(2, |it| {
+        it.eligible_addresses = [([192, 0, 2, 100].into(), service_id(1))].into()
+    });
     bench
 }
 
@@ -199,13 +201,14 @@ fn an_address_is_leased_again_once_its_holder_and_its_standbys_have_let_go() {
 }
 
 #[test]
-fn a_standby_that_failed_earlier_blocks_no_lease() {
+fn beside_a_node_beyond_a_partition_an_address_returns_only_to_its_service() {
     let mut bench = with_standby();
     silence(&mut bench, 2, Silent::Both);
     assert_eq!(float(&mut bench, 1, "192.0.2.101"), "");
 
     bench.describe(1, |it| it.held_addresses.clear());
-    assert_eq!(float(&mut bench, 2, "192.0.2.100"), "");
+    assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 can still claim"));
+    assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
 }
 
 #[test]

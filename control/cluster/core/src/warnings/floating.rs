@@ -57,7 +57,7 @@ fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<String> {
     let foreign = reporting.find_map(|node| node.description.foreign_addresses.get(&address));
 
     let silent = store.nodes.values().filter(|node| !node.is_reporting());
-    let silent = silent.filter(|node| node.description.eligible_addresses.contains(&address));
+    let silent = silent.filter(|node| node.description.eligible_addresses.contains_key(&address));
     let silent = Vec::from_iter(silent.map(Node::name));
 
     let problem = match (&holders[..], foreign) {

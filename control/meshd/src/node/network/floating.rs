@@ -323,10 +323,16 @@ impl Driver {
         let held = self.election.held().map(|(address, site, at)| (address, claim(site, at)));
         let held: BTreeMap<IpAddr, Claim> = held.collect();
 
+        // A machine that is shut down in good order must not keep addresses from other services.
+        let eligible = match *self.leaving.borrow() {
+            true => BTreeMap::new(),
+            false => self.fitness.services().collect(),
+        };
+
         let now = clock::monotonic();
         self.inputs.description.send_if_modified(|description| {
             replace(&mut description.held_addresses, held.keys().copied().collect())
-                | replace(&mut description.eligible_addresses, self.election.addresses().collect())
+                | replace(&mut description.eligible_addresses, eligible)
                 | replace(&mut description.foreign_addresses, self.election.foreign(now).collect())
         });
 

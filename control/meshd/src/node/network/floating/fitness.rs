@@ -87,6 +87,11 @@ impl Fitness {
         }
     }
 
+    /// The addresses that this node can hold, each with its service.
+    pub(super) fn services(&self) -> impl Iterator<Item = (IpAddr, ServiceId)> {
+        self.addresses.iter().map(|(address, known)| (*address, known.service))
+    }
+
     pub(super) fn handicaps(&self, address: IpAddr) -> Handicaps {
         self.addresses.get(&address).map(|known| known.handicaps).unwrap_or_default()
     }
