@@ -1,5 +1,6 @@
 //! Warnings about a service, derived from its tasks. A task that is starting without an error
-//! causes no warning until it hangs, because every rollout has such tasks.
+//! causes no warning until it hangs, because every rollout has such tasks, unless clients have no
+//! other task meanwhile.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,6 +12,7 @@ use mesh_types::{
 use super::{
     discovery, held_ports, policy,
     remedy::{Diagnosis, diagnose},
+    text::listed,
     warning::{Kind, Warning, one_line},
 };
 use crate::{
@@ -19,6 +21,7 @@ use crate::{
     model::{Node, NodeState, Place, Service, Task, UpdateState},
     schedule,
     store::Store,
+    stream,
     timing::is_far_after,
 };
 
@@ -37,6 +40,9 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 /// An image pull counts as hung after this long without progress. The timeout is long because a
 /// pull reports nothing while it unpacks a layer.
 const PULL_HANG_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A replacement that is quicker than this causes no warning, even if no other task serves.
+const REPLACEMENT_GRACE: Duration = Duration::from_secs(3);
 
 /// A service's tasks in one slot or on one node, the newest first.
 type History<'a> = Vec<&'a Task>;
@@ -285,14 +291,62 @@ fn missing(
     };
     // The tasks of a node that is down have their own warning: see `not_replaced`.
     let unexplained = not_running().filter(|tasks| waiting_successor(store, tasks).is_none());
-    let diagnosis = newest(store, unexplained.filter_map(|tasks| explaining_task(tasks, now_ms)))
-        .or_else(pulls)?;
     let running = wanted().count() - not_running().count();
+    let gaps = || unserved(store, not_running(), running > 0, now_ms);
+    let diagnosis = newest(store, unexplained.filter_map(|tasks| explaining_task(tasks, now_ms)))
+        .or_else(pulls)
+        .or_else(gaps)?;
     let desired = match service.spec.mode {
         ServiceMode::Replicated { replicas } => replicas + service.canary_replicas(),
         _ => wanted().count() as u64,
     };
     Some(diagnosis.prefixed(&format!("{running} of {desired} tasks run")))
+}
+
+/// Explains why clients get no answer although nothing has failed: the only task that could serve
+/// them is being replaced.
+fn unserved<'a, 'b: 'a>(
+    store: &Store,
+    not_running: impl Iterator<Item = &'a History<'b>>,
+    others_run: bool,
+    now_ms: u64,
+) -> Option<Diagnosis> {
+    let is_missed = |old: &&Task| {
+        let has_clients = old.published || !old.networks.is_empty();
+        !old.spec.host_ports.is_empty() || (has_clients && !others_run)
+    };
+    let stopped = not_running.filter_map(|tasks| stopped_predecessor(store, tasks, now_ms));
+    let stopped: Vec<&Task> = stopped.filter(is_missed).collect();
+
+    let remedy = if stopped.first()?.spec.host_ports.is_empty() {
+        "a second replica or `--update-order start-first` avoids that, if two tasks may run at once"
+    } else {
+        "a port without mode=host would lead to the other tasks meanwhile"
+    };
+    let nodes = stopped.iter().filter_map(|old| node_of(store, old));
+    let nodes: Vec<&str> = nodes.map(Node::name).collect();
+    let nodes = listed(&nodes);
+
+    let text = format!(
+        "a task is being replaced (on {nodes}), and its clients get no answer until the new one \
+         runs; {remedy}"
+    );
+    Some(text.into())
+}
+
+/// The last task that ran in a place, if it has been stopped and its successor is slow to follow.
+fn stopped_predecessor<'a>(store: &Store, tasks: &[&'a Task], now_ms: u64) -> Option<&'a Task> {
+    let successor = tasks.iter().find(|task| is_wanted(task))?;
+    let old = *tasks.iter().find(|task| task.running.is_some())?;
+    if is_wanted(old) || node_of(store, old)?.is_daemon_silent() {
+        return None;
+    }
+
+    // A task serves while it drains, and its node does not report when it sends the stop signal.
+    let drain =
+        if old.status.state.is_final() { Duration::ZERO } else { stream::drain(store, old) };
+    let waited = Duration::from_millis(now_ms.saturating_sub(successor.meta.created_ms));
+    (waited >= drain.saturating_add(REPLACEMENT_GRACE)).then_some(old)
 }
 
 /// A node that is down with one of these tasks, and the successor that no other node accepts.

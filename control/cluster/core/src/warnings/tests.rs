@@ -8,7 +8,7 @@ use mesh_types::{
 use super::*;
 use crate::{
     command::{Command, NodeReport},
-    fixtures::{Bench, node_id, service},
+    fixtures::{Bench, node_id, port, service},
     model::{Availability, NodeDescription, NodeStatus},
 };
 
@@ -56,6 +56,35 @@ fn starting_tasks_cause_no_warning() {
     bench.update_service(web, |spec| spec.task.force_update += 1).unwrap();
     bench.settle();
     assert_eq!(texts(&bench), [""; 0]);
+}
+
+#[test]
+fn a_slow_replacement_is_reported_if_no_other_task_serves() {
+    for (replicas, is_host_port, is_reported) in
+        [(1, false, true), (2, false, false), (2, true, true)]
+    {
+        let mut bench = Bench::with_current_nodes(2);
+        let mut spec = service("web", replicas, &[]);
+        let ports = if is_host_port { &mut spec.task.host_ports } else { &mut spec.ports };
+        ports.push(port(443));
+        let web = bench.create_service(1, spec);
+        bench.run();
+
+        bench.update_service(web, |spec| spec.task.force_update += 1).unwrap();
+        bench.settle();
+        let old = bench.store.tasks.of(web).find(|task| task.desired > TaskState::Running);
+        let old = old.unwrap().id;
+        bench.report(old, TaskState::Shutdown);
+        bench.settle();
+        assert_eq!(texts(&bench), [""; 0]);
+
+        bench.now_ms += 3_000;
+        let message = texts(&bench).join("|");
+        assert_eq!(message.contains("a task is being replaced (on n"), is_reported, "{message}");
+
+        bench.run();
+        assert_eq!(texts(&bench), [""; 0]);
+    }
 }
 
 #[test]
