@@ -1,6 +1,8 @@
 //! The revision stream and the assignments, derived from the store.
 
 mod hostnames;
+#[cfg(test)]
+mod last_resort_tests;
 mod shared_images;
 
 use std::{
