@@ -126,9 +126,6 @@ pub(crate) async fn report(
 
         let repeat = repeat_interval(records.borrow().nodes.len());
         let is_alive = |peer| members.borrow().contains_key(&peer);
-        dataplane
-            .groups
-            .send_if_modified(|reports| expire(reports, Instant::now(), repeat, is_alive));
 
         // A peer that returns has lost this node's report, or has let it expire.
         let alive_now = peers.iter().map(|peer| peer.number).filter(|peer| is_alive(*peer));
@@ -151,8 +148,23 @@ pub(crate) async fn report(
         };
         let calls =
             Vec::from_iter(peers.iter().filter(is_due).map(|it| send(&client, it, &groups)));
-        sent.extend(join_all(calls).await);
-        sleep(pause).await;
+        let call_and_pause = async {
+            sent.extend(join_all(calls).await);
+            sleep(pause).await;
+        };
+
+        // Those may take seconds, for which no stale report may withhold a group.
+        let keep_expiring = async {
+            loop {
+                let now = Instant::now();
+                dataplane.groups.send_if_modified(|reports| expire(reports, now, repeat, is_alive));
+                sleep(POLL).await;
+            }
+        };
+        tokio::select! {
+            () = call_and_pause => {}
+            () = keep_expiring => {}
+        }
     }
 }
 
