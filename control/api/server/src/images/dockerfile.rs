@@ -96,8 +96,10 @@ impl Dockerfile {
 }
 
 struct Stage {
-    /// In lower case. A stage without a name has its number.
+    /// In lower case. Every stage gets one, because added stages change the numbers.
     name: String,
+    /// The index of its `FROM` among the lines.
+    start: usize,
     has_triggers: bool,
 }
 
@@ -115,7 +117,9 @@ struct Rewriter<'a> {
 impl Rewriter<'_> {
     fn is_in_target(&self) -> bool {
         let target = &self.dockerfile.target;
-        self.stages.last().is_some_and(|stage| stage.name.eq_ignore_ascii_case(target))
+        let Some((stage, earlier)) = self.stages.split_last() else { return false };
+
+        stage.name.eq_ignore_ascii_case(target) || target.parse() == Ok(earlier.len())
     }
 
     fn add(&mut self, instruction: Instruction) -> Result<(), ApiError> {
@@ -136,7 +140,7 @@ impl Rewriter<'_> {
     fn begin_stage(&mut self, mut from: Instruction) -> Result<(), ApiError> {
         let words = Vec::from_iter(from.rest.split_ascii_whitespace());
         let (written, name) = match words[..] {
-            [image] => (image, self.stages.len().to_string()),
+            [image] => (image, format!("mesh-stage-{}", self.stages.len())),
             [image, word, name] if word.eq_ignore_ascii_case("as") => (image, name.to_lowercase()),
             _ => return Err(invalid(&from, "expected FROM IMAGE or FROM IMAGE AS NAME")),
         };
@@ -155,9 +159,14 @@ impl Rewriter<'_> {
         self.runs_triggers |= parent.is_some_and(|stage| stage.has_triggers);
 
         let key = cache_key(&(&base, &from.flags, &self.dockerfile.predefined));
-        from.rest = if words.len() == 1 { base } else { format!("{base} AS {name}") };
+        from.rest = format!("{base} AS {name}");
+
+        // buildah mounts a stage without the result of its last step, if that came from the cache.
+        if !self.stages.is_empty() {
+            self.lines.push("ARG mesh_stage_end".to_owned());
+        }
+        self.stages.push(Stage { name, start: self.lines.len(), has_triggers: false });
         self.lines.extend([from.to_string(), format!("ARG {key}")]);
-        self.stages.push(Stage { name, has_triggers: false });
         Ok(())
     }
 
@@ -207,13 +216,37 @@ impl Rewriter<'_> {
 
         for flag in &mut step.flags {
             if let Some(mount) = flag.strip_prefix("--mount=") {
-                let options = mount.split(',').map(|option| self.resolve_source(option, "from="));
-                *flag = format!("--mount={}", Vec::from_iter(options).join(","));
+                *flag = format!("--mount={}", self.resolve_mount(mount));
             } else {
                 *flag = self.resolve_source(flag, "--from=");
             }
         }
         self.lines.push(step.to_string());
+    }
+
+    fn resolve_mount(&mut self, mount: &str) -> String {
+        const WRITABLE: [&str; 4] = ["rw", "rw=true", "readwrite", "readwrite=true"];
+        let options = mount.split(',').map(|option| self.resolve_source(option, "from="));
+        let mut options = Vec::from_iter(options);
+
+        let is_bind = options.iter().all(|it| !it.starts_with("type=") || it == "type=bind");
+        let is_writable = options.iter().any(|option| WRITABLE.contains(&option.as_str()));
+        if is_bind && is_writable {
+            let source = options.iter().position(|option| option.starts_with("from="));
+            let flag = source.map(|index| format!("--{}", options.remove(index)));
+            options.push(format!("from={}", self.add_copy(&flag.unwrap_or_default())));
+        }
+        options.join(",")
+    }
+
+    /// Adds a stage with a copy of a mount's source, and returns its name. Docker discards writes
+    /// to a mount, but buildah would show them to later steps.
+    fn add_copy(&mut self, source_flag: &str) -> String {
+        let name = format!("mesh-copy-{}", self.lines.len());
+        let start = self.stages.last().map_or(self.lines.len(), |stage| stage.start);
+
+        self.lines.insert(start, format!("FROM scratch AS {name}\nCOPY {source_flag} / /"));
+        name
     }
 
     fn resolve_source(&mut self, option: &str, prefix: &str) -> String {
@@ -224,22 +257,26 @@ impl Rewriter<'_> {
     }
 
     /// Makes `--label` the last step, as Docker does. buildah's flag would leave the labels in its
-    /// cache. Returns arguments that carry the texts, which therefore need no quoting.
+    /// cache. Returns the arguments that carry texts which no quotes could.
     fn add_labels(&mut self) -> BTreeMap<String, String> {
-        let mut texts = BTreeMap::new();
-        let mut pairs = Vec::new();
-        for (number, (key, value)) in self.dockerfile.labels.iter().enumerate() {
-            texts.insert(format!("mesh_key_{number}"), key.clone());
-            texts.insert(format!("mesh_value_{number}"), value.clone());
-            pairs.push(format!(r#""$mesh_key_{number}"="$mesh_value_{number}""#));
-        }
+        let mut carriers = BTreeMap::new();
+        let mut quote = |text: &String| {
+            if text.bytes().all(|it| matches!(it, b' '..=b'~') && !b"'\\`=".contains(&it)) {
+                return format!("'{text}'");
+            }
 
+            let name = format!("mesh_label_{}", hash(text).short());
+            carriers.insert(name.clone(), text.clone());
+            format!("\"${name}\"")
+        };
+        let labels = self.dockerfile.labels.iter();
+        let pairs = Vec::from_iter(labels.map(|(key, value)| [quote(key), quote(value)].join("=")));
+
+        self.lines.extend(carriers.keys().map(|name| format!("ARG {name}")));
         if !pairs.is_empty() {
-            let names = Vec::from_iter(texts.keys().map(String::as_str)).join(" ");
-            self.lines.push(format!("ARG {names} {}", cache_key(&texts)));
             self.lines.push(format!("LABEL {}", pairs.join(" ")));
         }
-        texts
+        carriers
     }
 }
 

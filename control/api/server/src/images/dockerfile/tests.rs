@@ -50,7 +50,7 @@ fn a_stage_hides_the_image_of_its_name_once_it_is_finished() {
     let text = "FROM redis AS Redis\nCOPY --from=redis /a /\nFROM redis\nCOPY --from=REDIS /b /";
     let text = text_of(&dockerfile(text, &[]));
 
-    for line in ["FROM id-redis AS redis", "=id-redis /a", "FROM redis\n", "=redis /b"] {
+    for line in ["FROM id-redis AS redis", "=id-redis /a", "FROM redis AS", "=redis /b"] {
         assert!(text.contains(line), "{line} in {text}");
     }
 }
@@ -103,7 +103,7 @@ proptest! {
         let text = format!("FROM first\n{text}");
         if let Ok(rewritten) = dockerfile(&text, &[]).rewrite(&BTreeMap::new()) {
             let text = String::from_utf8_lossy(&rewritten.text);
-            prop_assert!(text.contains("-image\nARG mesh_cache_"));
+            prop_assert!(text.contains("-stage-0\nARG mesh_cache_"));
         }
     }
 }
