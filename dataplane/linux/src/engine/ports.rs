@@ -88,6 +88,8 @@ impl Engine {
 
     /// [`Self::floating_sites`], with all that the election must know of them.
     pub fn floating_candidacies(&mut self) -> Option<Sites> {
+        self.sweeper.withholds_address = self.sweeper.leases.has_stale();
+
         let mut candidacies = Sites::new();
         if self.floating_sites()?.is_empty() {
             return Some(candidacies);
@@ -100,7 +102,9 @@ impl Engine {
         for (&address, site) in self.floating_sites()? {
             let Some(&service) = ingress.floating.get(&address) else { continue };
             let record = self.records.services.get(&(ingress.id, service));
-            if record.is_some_and(|record| self.ports.lacks_room_at(record, address)) {
+            if record.is_some_and(|record| self.ports.lacks_room_at(record, address))
+                || self.sweeper.leases.is_stale(&address)
+            {
                 continue;
             }
             let lease = Lease { service, revision: self.records.revision };

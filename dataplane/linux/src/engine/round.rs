@@ -45,6 +45,7 @@ impl Engine {
         self.task_cache.age() >= pause.min(PAUSE_MAX)
             || self.task_cache.has_notifications()
             || self.is_migrating()
+            || self.sweeper.withholds_address
             || self.audit.found_damage
             || self.policy.has_unused()
             || self.wanted.as_ref().is_some_and(|(inputs, _)| {
@@ -108,6 +109,7 @@ impl Engine {
             self.round_again(&mut report);
         }
         self.erase_orphaned_keys(&mut report);
+        self.follow_floating_leases();
         self.sweep();
         report
     }

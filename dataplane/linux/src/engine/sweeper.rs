@@ -66,10 +66,13 @@ impl Engine {
             lane.start(&self.node_netns, Sweep { ended, ranges: Vec::new(), owners: None });
         }
 
+        // Clients wait for an address that has changed its service.
+        let is_awaited = self.sweeper.leases.has_stale();
         let Some(desired) = &self.last else { return };
-        if !self.sweeper.of_tables.has_paused(PAUSE_FACTOR) {
+        if !self.sweeper.of_tables.has_paused(if is_awaited { 0 } else { PAUSE_FACTOR }) {
             return;
         }
+        self.sweeper.owners_changed |= is_awaited;
 
         let mut sweep = Sweep { ended: BTreeSet::new(), ranges: Vec::new(), owners: None };
         if mem::take(&mut self.sweeper.table_changed) {
@@ -77,8 +80,22 @@ impl Engine {
         }
         if !self.is_migrating() && mem::take(&mut self.sweeper.owners_changed) {
             sweep.owners = Some(Owners::new(desired, self.live_nodes(), monotonic_ns()));
+            self.sweeper.leases.begin_sweep();
         }
         self.sweeper.of_tables.start(&self.node_netns, sweep);
+    }
+
+    /// Notes the floating addresses with UDP ports, once a round has applied the records.
+    pub(super) fn follow_floating_leases(&mut self) {
+        let Some(ingress) = self.records.ingress() else { return };
+        let record = |service| self.records.services.get(&(ingress.id, service));
+
+        let mut current = ingress.floating.clone();
+        current.retain(|_, service| {
+            let mut ports = record(*service).into_iter().flat_map(|record| &record.ports);
+            ports.any(|port| port.protocol == Protocol::Udp)
+        });
+        self.sweeper.leases.follow(current, |service| record(service).is_some());
     }
 
     fn collect_sweep(&mut self) {

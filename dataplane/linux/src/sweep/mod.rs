@@ -5,6 +5,7 @@
 
 mod flows;
 mod lane;
+mod leases;
 mod masquerade;
 mod sweeper;
 

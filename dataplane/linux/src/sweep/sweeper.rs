@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, io, mem, net::IpAddr, path::Path, sync::Arc};
 use mesh_dataplane::{Desired, Egress6, Key, LinkRef, Op, PortEntry, Value};
 use mesh_types::{EndpointId, net::Protocol};
 
-use super::{FlowTables, lane::Lane};
+use super::{FlowTables, lane::Lane, leases::SweptLeases};
 
 /// The reasons for the next sweeps, and the sweeps that run.
 #[derive(Debug)]
@@ -25,6 +25,9 @@ pub(crate) struct Sweeper {
     pub(crate) table_changed: bool,
     /// Whether a published port may lead elsewhere than its flows.
     pub(crate) owners_changed: bool,
+    pub(crate) leases: SweptLeases,
+    /// Whether the last floating candidacies left out an address for its stale flows.
+    pub(crate) withholds_address: bool,
     /// The nodes that were not lost when last checked.
     pub(crate) nodes: BTreeSet<u64>,
     /// The counter `host_answer` when last checked.
@@ -43,6 +46,8 @@ impl Sweeper {
             heirs: BTreeSet::new(),
             table_changed: true,
             owners_changed: true,
+            leases: SweptLeases::default(),
+            withholds_address: false,
             nodes: BTreeSet::new(),
             host_answers: 0,
             collisions: 0,
@@ -86,6 +91,9 @@ impl Sweeper {
             }
         }
 
+        if self.of_tables.is_free() {
+            self.leases.end_sweep();
+        }
         self.release_heirs();
         unloaded
     }
