@@ -1,6 +1,6 @@
 //! The clients' query to the zone, and the meaning of its answer (RFC 1035, 4.1).
 
-use mesh_lab::Topology;
+use mesh_lab::{Topology, topology::ROUTER_SECOND};
 
 use super::verdict::{Event, Nodes};
 
@@ -22,14 +22,22 @@ pub(super) fn parse(answer: &[u8]) -> Option<Event> {
     }
 
     // Each record ends with the length of its address, and that address.
-    let listed = Topology::FIVE.nodes().filter(|node| {
-        let data = [&[0, 4][..], &node.address.octets()].concat();
+    let has = |address: [u8; 4]| {
+        let data = [&[0, 4][..], &address].concat();
         records.windows(data.len()).any(|window| window == data)
+    };
+
+    // A node whose first link has lost its carrier is listed with its address on the second.
+    let listed = Topology::FIVE.nodes().filter(|node| {
+        let first = node.address.octets();
+        let mut second = ROUTER_SECOND.octets();
+        second[3] = first[3];
+        has(first) || has(second)
     });
     let nodes: Nodes = listed.map(|node| node.name).collect();
 
     if code != 0 || count == 0 || nodes.len() != count {
-        return Some(Event::Invalid(format!("code {code}, and {count} records for {nodes:?}")));
+        return Some(Event::Invalid(format!("code {code}, and {count} records: {records:?}")));
     }
     Some(Event::Listed(nodes))
 }
