@@ -71,6 +71,7 @@ impl Dockerfile {
             stages: Vec::new(),
             lines: vec![format!("# escape={}", source.escape)],
             bases: BTreeSet::new(),
+            sources: BTreeSet::new(),
             runs_triggers: false,
         };
 
@@ -111,6 +112,9 @@ struct Rewriter<'a> {
     stages: Vec<Stage>,
     lines: Vec<String>,
     bases: BTreeSet<Base>,
+    /// The sources of copies and mounts so far, in lower case. BuildKit would look for them among
+    /// the later stages too, which buildah cannot.
+    sources: BTreeSet<String>,
     runs_triggers: bool,
 }
 
@@ -146,6 +150,9 @@ impl Rewriter<'_> {
         };
         if self.stages.iter().any(|stage| stage.name == name) {
             return Err(invalid(&from, "an earlier stage has this name, so choose another"));
+        }
+        if self.sources.contains(&name) {
+            return Err(invalid(&from, "an earlier step copies from this stage, so move it up"));
         }
 
         self.arguments.begin_stage();
@@ -251,6 +258,8 @@ impl Rewriter<'_> {
 
     fn resolve_source(&mut self, option: &str, prefix: &str) -> String {
         let Some(written) = option.strip_prefix(prefix) else { return option.to_owned() };
+
+        self.sources.insert(written.to_lowercase());
 
         let finished = self.stages.len().saturating_sub(1);
         format!("{prefix}{}", self.resolve(written, "", finished))

@@ -53,7 +53,7 @@ impl<'a> Arguments<'a> {
         let given = self.given.get(&name);
 
         let mentioned = declaration.split(|it: char| !it.is_alphanumeric() && it != '_');
-        let earlier = mentioned.chain([name.as_str()]).filter_map(|name| self.get(name));
+        let earlier = mentioned.filter_map(|name| self.get(name)).chain(self.global.get(&name));
         let earlier = Vec::from_iter(earlier.map(|argument| argument.origin.hex()));
         let origin = hash(&(declaration, given, earlier));
 
