@@ -232,3 +232,26 @@ fn a_silent_node_is_not_blamed_for_an_address_that_has_moved() {
     bench.describe(1, |it| it.held_addresses.clear());
     assert_eq!(float(&mut bench, 2, "192.0.2.100"), "");
 }
+
+#[test]
+fn an_address_with_udp_ports_moves_only_once_all_nodes_sweep_their_flows() {
+    let mut bench = with_pool();
+    bench.node_level(2, Level::from(4));
+    assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+    assert_eq!(float(&mut bench, 2, "192.0.2.101"), "");
+    for id in [1, 2].map(service_id) {
+        bench.update_service(id, |spec| spec.ports[0].protocol = Protocol::Udp).unwrap();
+    }
+
+    let lease = |bench: &mut Bench, number, address: &str| {
+        bench.update_service(service_id(number), |spec| {
+            spec.labels.insert(ADDRESS_LABEL.into(), address.into());
+        })
+    };
+    lease(&mut bench, 1, "192.0.2.102").unwrap();
+    let refusal = lease(&mut bench, 2, "192.0.2.100").unwrap_err().to_string();
+    assert!(refusal.contains("upgrade meshd on n2"), "{refusal}");
+
+    bench.node_level(2, Level::OWN);
+    lease(&mut bench, 2, "192.0.2.100").unwrap();
+}
