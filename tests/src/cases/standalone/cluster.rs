@@ -241,12 +241,13 @@ fn ports_that_cannot_fit_are_refused(n: &Node<'_>) -> Result<()> {
 fn ports_without_room_displace_nothing(n: &Node<'_>) -> Result<()> {
     form(n)?;
     n.serve("box", "-p 127.0.0.1:8080:80")?;
-    n.ok("ip link add many up type veth peer name many-peer; ip link set many-peer up
+    let add = "ip link add many up type veth peer name many-peer; ip link set many-peer up
           for host in $(seq 200); do echo address add 198.18.0.$host/24 dev many; done |
-          ip -batch -")?;
+          ip -batch -";
+    n.c.on(NODE, &["sh", "-ec", add])?.ok()?;
 
     let checked = overfill(n);
-    n.ok("ip link delete many")?;
+    n.c.on(NODE, &["ip", "link", "delete", "many"])?.ok()?;
     checked
 }
 
@@ -325,6 +326,6 @@ fn a_macvlan_address_on_two_nodes_is_named(n: &Node<'_>) -> Result<()> {
     n.ok("docker -H $MANAGER rm -f one apart; docker -H $MANAGER network rm lan site")?;
     warns(false)?;
 
-    n.ok("docker rm -f apart; ip link delete site")?;
-    n.c.on("m1", &["ip", "link", "delete", "site"])?.ok().map(drop)
+    n.ok("docker rm -f apart")?;
+    all([NODE, "m1"].map(|node| n.c.on(node, &["ip", "link", "delete", "site"])?.ok().map(drop)))
 }
