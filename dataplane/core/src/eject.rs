@@ -267,8 +267,8 @@ mod tests {
     #[test]
     fn a_frozen_backend_is_ejected_after_five_seconds_and_then_for_longer() {
         let [frozen, sibling] = ejections([&"h".repeat(48), &"a".repeat(48)]);
-        let patience = ".".repeat(20);
-        assert_eq!(frozen, format!("{patience}XX.{patience}XXXX."));
+        let timeout = ".".repeat(20);
+        assert_eq!(frozen, format!("{timeout}XX.{timeout}XXXX."));
         assert!(!sibling.contains('X'));
     }
 

@@ -15,7 +15,7 @@ use crate::{
 group!("releases": a_resetting_replica_is_named_and_ejected,
     a_bad_canary_is_rolled_back_and_a_good_one_fails_no_request, a_changed_secret_is_rotated;
     long: ejection_takes_less_than_two_seconds, a_trial_keeps_its_share_and_outlives_the_leader,
-    a_canary_is_judged_by_its_answers, a_frozen_replica_is_ejected,
+    answers_decide_a_canarys_verdict, a_frozen_replica_is_ejected,
     a_file_that_drops_the_canary_label_is_warned_of, a_good_canary_outlives_its_node);
 
 /// An HTTP server that answers with its `VERSION`. It resets each connection instead if that is
@@ -198,7 +198,7 @@ fn a_trial_keeps_its_share_and_outlives_the_leader(c: &Cluster) -> Result<()> {
     prints(c, "service inspect web", &["update completed"])
 }
 
-fn a_canary_is_judged_by_its_answers(c: &Cluster) -> Result<()> {
+fn answers_decide_a_canarys_verdict(c: &Cluster) -> Result<()> {
     web(c, "--drain-timeout 0s")?;
     for (version, rate, reason) in [
         ("mute", 50, "rolled back: the canary does not answer"),
@@ -236,8 +236,8 @@ fn a_file_that_drops_the_canary_label_is_warned_of(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service update --detach --canary 50% --env-add VERSION=2 s_api")?.ok()?;
 
     let advice = "service rollback s_api";
-    let said = deploy("two")?.stderr;
-    ensure!(said.contains("without a verdict") && said.contains(advice), "{said}");
+    let output = deploy("two")?.stderr;
+    ensure!(output.contains("without a verdict") && output.contains(advice), "{output}");
 
     c.meshctl("m1", &format!("{advice} --detach"))?.ok()?;
     let spec = c.api("GET", "/services/s_api")?["Spec"].to_string();

@@ -41,14 +41,14 @@ pub struct Version {
 
 /// Whether a task's node has answered. If not, it may have crashed, and the connections that other
 /// nodes have lost to it say nothing about the task's version.
-fn is_heard(task: &Task, loads: &Loads<'_>) -> bool {
+fn is_reported(task: &Task, loads: &Loads<'_>) -> bool {
     task.node.is_some_and(|node| loads.contains_key(&node))
 }
 
 /// The endpoints by which these tasks are judged.
 fn endpoints(tasks: &[&Task], loads: &Loads<'_>) -> Vec<EndpointId> {
-    let heard = tasks.iter().filter(|task| is_heard(task, loads));
-    heard.flat_map(|task| &task.leases).map(|lease| lease.endpoint).collect()
+    let reported = tasks.iter().filter(|task| is_reported(task, loads));
+    reported.flat_map(|task| &task.leases).map(|lease| lease.endpoint).collect()
 }
 
 fn outcomes_at(node: &LoadsResponse, endpoints: &[EndpointId]) -> Outcomes {
@@ -135,7 +135,7 @@ pub fn compare(
     let endpoints = endpoints(&new, loads);
     let ejected =
         endpoints.iter().find_map(|id| loads.values().find_map(|node| node.ejected.get(id)));
-    let unheard = new.iter().find(|task| runs(task) && !is_heard(task, loads));
+    let unreported = new.iter().find(|task| runs(task) && !is_reported(task, loads));
 
     let ran = Duration::from_millis(
         now_ms.saturating_sub(since_ms.max(canary.since_ms.unwrap_or(now_ms))),
@@ -168,7 +168,7 @@ pub fn compare(
         ))
     } else if settings.percent == 0 {
         Verdict::Open("it is ready, and gets no connections to be judged by".into())
-    } else if let Some(node) = unheard.and_then(|task| task.node) {
+    } else if let Some(node) = unreported.and_then(|task| task.node) {
         Verdict::Open(format!(
             "node {}, which runs a task of it, has not reported",
             store.node_name(node)

@@ -10,7 +10,7 @@ const POLLS: usize = 9;
 /// A silence begins with this many requests since the last answer.
 const REQUESTS_MIN: u64 = 5;
 /// A silence must last at least this long, because until then the backend may only be slow.
-const PATIENCE_MIN: Duration = Duration::from_secs(5);
+const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// The recent history of one backend's answers.
 #[derive(Debug, Clone, Default)]
@@ -21,7 +21,7 @@ pub(super) struct Silence {
     waiting: [u64; POLLS],
     answered_at: Option<Duration>,
     /// The requests since the last answer.
-    unheard: u64,
+    unanswered: u64,
     began: Option<Duration>,
     /// Whether the backend was ejected during a silence, and has not answered since.
     pub(super) is_suspect: bool,
@@ -37,13 +37,13 @@ impl Silence {
     pub(super) fn record(&mut self, counts: Answers, now: Duration) -> Answers {
         if counts.answered() > self.answers.answered() {
             self.answered_at = Some(now);
-            self.unheard = 0;
+            self.unanswered = 0;
             self.began = None;
             self.is_suspect = false;
         } else {
-            self.unheard += counts.requests.saturating_sub(self.answers.requests);
+            self.unanswered += counts.requests.saturating_sub(self.answers.requests);
         }
-        if self.unheard >= REQUESTS_MIN {
+        if self.unanswered >= REQUESTS_MIN {
             self.began.get_or_insert(now);
         }
 
@@ -56,7 +56,7 @@ impl Silence {
     /// Ends the silence of an ejected backend, which gets no requests to answer.
     pub(super) fn suspend(&mut self) {
         self.is_suspect |= self.began.take().is_some();
-        self.unheard = 0;
+        self.unanswered = 0;
     }
 
     /// Whether the backend has been silent for too long, while one of `siblings` has answered.
@@ -67,10 +67,10 @@ impl Silence {
     ) -> bool {
         let Some(began) = self.began else { return false };
         let lasted = now.saturating_sub(began);
-        let patience = PATIENCE_MIN.max(self.answers.delay_of(50) * 2);
+        let timeout = TIMEOUT_MIN.max(self.answers.delay_of(50) * 2);
 
-        self.unheard >= 2 * REQUESTS_MIN
-            && lasted >= patience
+        self.unanswered >= 2 * REQUESTS_MIN
+            && lasted >= timeout
             && siblings.any(|sibling| sibling.would_have_answered(began, lasted))
     }
 

@@ -43,7 +43,7 @@ pub extern "C" fn count_data(
 
     let counted = if reply == 0 { count_request(flow) } else { count_answer(ctx, data, flow) };
     if counted {
-        tell_partner(key, flow);
+        update_partner(key, flow);
     }
     1
 }
@@ -131,7 +131,7 @@ fn count_answer(ctx: &TcContext, data: usize, flow: &mut Flow) -> bool {
 
 /// Copies the progress to the entry of the flow's other direction.
 #[inline(always)]
-fn tell_partner(key: &FlowKey, flow: &Flow) {
+fn update_partner(key: &FlowKey, flow: &Flow) {
     const PROGRESS: u16 = FLOW_STATE_AWAITS_ANSWER | FLOW_STATE_ASKED;
 
     let mut partner = global::copy(key);

@@ -41,7 +41,7 @@ pub(super) struct Evidence {
 
 impl Evidence {
     pub(super) fn verdict(&self) -> Verdict {
-        let mut doubt = None;
+        let mut open = None;
         for verdict in [
             self.failures(),
             self.errors(),
@@ -52,11 +52,11 @@ impl Evidence {
         ] {
             match verdict {
                 Verdict::Bad(_) => return verdict,
-                Verdict::Open(_) => doubt = doubt.or(Some(verdict)),
+                Verdict::Open(_) => open = open.or(Some(verdict)),
                 Verdict::Good => {}
             }
         }
-        doubt.unwrap_or(Verdict::Good)
+        open.unwrap_or(Verdict::Good)
     }
 
     /// A log sink leaves most requests unanswered, and so do long polls for a while.
@@ -71,17 +71,17 @@ impl Evidence {
     fn failures(&self) -> Verdict {
         let shares = self.shares(|counts| Share { part: counts.failed(), whole: counts.decided() });
         let fault = format!("{} connections", self.canary.main_fault().verb());
-        self.judge_failures(shares, &fault)
+        self.compare_failures(shares, &fault)
     }
 
     fn errors(&self) -> Verdict {
         let shares = self
             .shares(|counts| Share { part: counts.answers.errors, whole: counts.answers.requests });
-        self.judge_failures(shares, "answers with HTTP 5xx")
+        self.compare_failures(shares, "answers with HTTP 5xx")
     }
 
     /// Judges a kind of failure that no sound service needs.
-    fn judge_failures(&self, mut shares: Shares, fault: &str) -> Verdict {
+    fn compare_failures(&self, mut shares: Shares, fault: &str) -> Verdict {
         let reason = shares.describe(fault, "failed");
         // At 100 % the stable version gets no connections. It is then taken to be faultless.
         if self.takes_all {
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn an_early_doubt_neither_promotes_nor_rolls_back() {
+    fn an_early_suspicion_neither_promotes_nor_rolls_back() {
         let sound = counts(300, 1, 0, 0);
         for canary in [counts(0, 0, 50, 0), counts(300, 9, 0, 0)] {
             let young = Evidence { ran: Duration::from_secs(5), ..trial(canary, sound) };
