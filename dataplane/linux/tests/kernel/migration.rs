@@ -29,7 +29,7 @@ use mesh_linux::{RawMap, floating::FlowTable, monotonic_ns};
 
 use crate::{
     cluster::{Cluster, Mode, VIP, vtep},
-    host::{block_on, eventually, ping},
+    host::{block_on, eventually, ip, ping},
     net::{Connection, Server, exchange_udp, resets, snmp, udp},
     node::{Node, node},
     stack::OBJECT,
@@ -203,6 +203,16 @@ impl OpenFlows {
     }
 }
 
+/// Lets one CPU receive all packets. A veth queues a packet on its sender's CPU, so on a busy
+/// machine a delayed ACK may arrive after its connection has closed. That causes a reset without
+/// mesh too.
+fn keep_packets_in_order(cluster: &Cluster) {
+    let script = "echo 1 | tee /sys/class/net/*/queues/rx-*/rps_cpus";
+    for name in ["n1", "n2", "router"] {
+        ip(&format!("netns exec {} sh -c '{script}'", cluster.netns(name)));
+    }
+}
+
 #[test]
 fn flows_survive_a_migration_and_restarts_during_it() {
     let mut cluster = Cluster::new("migrate", &[Mode::default(); 2]);
@@ -214,6 +224,7 @@ fn flows_survive_a_migration_and_restarts_during_it() {
     cluster.label(&[("mesh.lb", "round-robin")]);
     cluster.settle();
     let _servers = backends.map(|(name, ..)| Server::start(name, &cluster.netns(name), 80));
+    keep_packets_in_order(&cluster);
     let (caller, client) = (cluster.netns("caller"), cluster.netns("client"));
     let calls = vec![(caller.clone(), VIP, 80), (client, vtep(1), 8080), (caller, vtep(1), 8080)];
     let pins = Path::new("/sys/fs/bpf").join(cluster.netns("n1"));
