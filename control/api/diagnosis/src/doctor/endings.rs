@@ -26,7 +26,8 @@ pub(super) fn last_ended(store: &Store, id: ServiceId, now_ms: u64) -> Option<&T
 
     let ended = store.tasks.of(id).filter(|task| {
         let is_recent = now_ms.abs_diff(task.status.since_ms) / 1000 < RECENT_SECONDS;
-        let has_succeeded = is_job && task.status.state == TaskState::Complete;
+        let may_complete = is_job || !task.spec.restart.should_restart(TaskState::Complete);
+        let has_succeeded = may_complete && task.status.state == TaskState::Complete;
 
         has_ended_unasked(task) && !has_succeeded && (is_recent || is_down)
     });
@@ -47,8 +48,11 @@ pub(super) fn describe(status: &TaskStatus) -> String {
             "mesh stopped it for its health check, so correct --health-cmd, or raise \
              --health-start-period or --health-timeout"
         }
-        // These are SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV.
-        (Some(Cause::Exited), Some(4 | 6 | 7 | 8 | 11)) => "its program crashed",
+        // These are SIGILL, SIGABRT, SIGBUS, SIGFPE, SIGSEGV and SIGPIPE.
+        (Some(Cause::Exited), Some(4 | 6 | 7 | 8 | 11 | 13)) => "its program crashed",
+        // These are SIGXCPU and SIGXFSZ, and then SIGSYS.
+        (Some(Cause::Exited), Some(24 | 25)) => "the kernel ended it, so raise its --ulimit",
+        (Some(Cause::Exited), Some(31)) => "the kernel ended it for a forbidden system call",
         (Some(Cause::Exited), Some(1..=31)) => {
             "a signal that mesh did not send ended it, so look for its sender in the task and on \
              its node"

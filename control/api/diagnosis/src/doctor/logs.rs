@@ -66,12 +66,12 @@ fn looks_like_error(line: &str) -> bool {
     // In an access log, the status is the first number of three digits that stands alone.
     let fields = line.split([' ', '=', '\n']).filter(|field| field.len() == 3);
     let status = fields.filter_map(|field| field.parse::<u16>().ok()).next();
+    // Any site with a login refuses some requests, and the words in a path are the client's.
+    if matches!(status, Some(200..500)) && line.contains(" http/") {
+        return false;
+    }
     if matches!(status, Some(401 | 403 | 429 | 500..=504)) {
         return true;
-    }
-    // The words in the path of a request that has succeeded are the client's.
-    if matches!(status, Some(200..400)) && line.contains(" http/") {
-        return false;
     }
 
     let words = line.split([' ', '\t', '\n', '\r', '=', ':', ',', '"']).filter(|it| !it.is_empty());
@@ -170,6 +170,7 @@ mod tests {
         }
         for line in [
             &*access("200 503"),
+            &*access("401 12"),
             "done with 0 errors",
             "timeout is 30s",
             "jobs: 12 done, 0 failed",
