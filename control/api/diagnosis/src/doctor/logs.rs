@@ -74,7 +74,8 @@ fn looks_like_error(line: &str) -> bool {
         return true;
     }
 
-    let words = line.split([' ', '\t', '\n', '\r', '=', ':', ',', '"']).filter(|it| !it.is_empty());
+    let is_separator = |c: char| c.is_whitespace() || "=:,\"{}".contains(c);
+    let words = line.split(is_separator).filter(|word| !word.is_empty());
     let words = Vec::from_iter([""].into_iter().chain(words).chain([""]));
     words.windows(3).any(|near| {
         let is_denied = matches!(near, ["0" | "no", _, _] | [_, _, "0" | "false" | "nil" | "null"]);
