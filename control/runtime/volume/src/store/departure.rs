@@ -20,21 +20,18 @@ impl Volumes {
     /// Records that a move is about to send a volume's files.
     ///
     /// # Errors
-    /// An I/O error. A disk that takes no new file is none, since data must be able to leave it.
+    /// [`VolumeError::Invalid`] if the disk takes no new file. Without the record, a prune could
+    /// delete later writes.
     pub fn mark_sent(&self, name: &str) -> Result<(), VolumeError> {
-        let marker = self.get(name)?.path.with_file_name(MARKER);
-        let Err(error) = File::create(&marker).and_then(|file| file.sync_all()) else {
-            return Ok(());
-        };
+        let volume = self.0.directory.join(name);
 
-        let no_room =
-            [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::ReadOnlyFilesystem];
-        if no_room.contains(&error.kind()) {
-            let path = marker.display();
-            tracing::warn!(%path, %error, "a prune will not notice writes after this move");
-            return Ok(());
-        }
-        Err(io_context("create", &marker)(error))
+        write_marker(&volume).map_err(|error| {
+            VolumeError::Invalid(format!(
+                "cannot record the move of volume {name} in {}: {error}. Free some space there, or \
+                 use `meshctl volume backup` and `restore`",
+                volume.display()
+            ))
+        })
     }
 
     /// A path that has changed since a move sent the volume, unless a task has used it again.
@@ -45,6 +42,11 @@ impl Volumes {
         let volume = self.0.directory.join(name);
         first_change(&volume).map_err(io_context("look for new files in", &volume))
     }
+}
+
+fn write_marker(volume: &Path) -> io::Result<()> {
+    File::create(volume.join(MARKER))?.sync_all()?;
+    tree::sync(volume)
 }
 
 fn first_change(volume: &Path) -> io::Result<Option<PathBuf>> {
