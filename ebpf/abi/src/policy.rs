@@ -164,11 +164,11 @@ pub struct Connection {
     pub last_ns: u64,
     /// The direction of the first packet.
     pub direction: u32,
-    /// The [`Name::id`] of the DNS name whose rule allowed the connection, or 0. The connection
-    /// keeps matching that name after the DNS answer has expired.
+    /// The [`Name::id`] of the DNS name whose rule allowed the connection. The connection keeps
+    /// matching that name after the DNS answer has expired.
     ///
-    /// No such rule applies to a peer that is a workload. This is then the low half of its
-    /// identity, or 0 if that is unknown.
+    /// Any other outside peer has only the top bit, which all such ids have. A workload has the low
+    /// 31 bits of its identity. With 0, the peer is unknown.
     pub name: u32,
 }
 

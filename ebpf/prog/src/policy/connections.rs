@@ -15,17 +15,20 @@ use mesh_ebpf_core::{
     hash::Tuple,
     icmp,
     policy::{SECOND_NS, direction_of_socket, has_expired, looks_like_server, relation},
-    traffic::packet::{DIRECTIONS, INBOUND},
+    traffic::packet::{DIRECTIONS, EXTERNAL, INBOUND},
     wire::PROTOCOL_TCP,
 };
 
-use super::check::also;
+use super::check::{Check, also};
 use crate::{
     flows, host,
     ip::{Family, Ip},
     packet::{settle, zero},
     peer,
 };
+
+/// Marks the [`Connection::name`] of a peer that is no workload. Every DNS name's id has this bit.
+const OUTSIDE: u32 = 1 << 31;
 
 type Table = LruHashMap<ConnectionKey, Connection>;
 
@@ -83,17 +86,24 @@ fn read_entry<A: Family>(ip: &mut Ip<A>) {
         return;
     }
 
-    // The peer's address may have passed to another workload, which has opened nothing yet.
+    // The peer's address may have passed to another owner, which has opened nothing yet.
     let Ip { check, .. } = ip;
-    let workload = check.other as u32;
-    if workload != name && workload != 0 && name != 0 {
+    let owner = owner_of_peer(check);
+    if owner != name.min(OUTSIDE) && owner != 0 && name != 0 {
         return;
     }
 
-    (check.query.direction, check.query.name) = (direction, name);
+    check.query.direction = direction;
+    check.query.name = if name > OUTSIDE { name } else { 0 };
     check.query.also = also::EXPIRED_NAMES;
     let is_old = now > last_ns.wrapping_add(SECOND_NS);
     check.source = if is_old { source::OLD_ENTRY } else { source::ENTRY };
+}
+
+/// Who has the peer's address, as [`Connection::name`] says it.
+#[inline(always)]
+fn owner_of_peer(check: &Check) -> u32 {
+    if check.bits & EXTERNAL == 0 { check.other as u32 & !OUTSIDE } else { OUTSIDE }
 }
 
 #[inline(always)]
@@ -152,7 +162,7 @@ fn tracks_violation<A: Family>(ip: &Ip<A>) -> bool {
 #[inline(never)]
 fn write_entry<A: Family>(ip: &Ip<A>) {
     let (key, query) = (key(ip), &ip.check.query);
-    let name = if ip.check.other == 0 { query.name } else { ip.check.other as u32 };
+    let name = owner_of_peer(&ip.check) | query.name;
     let value = Connection { last_ns: flows::now(), direction: query.direction, name };
     if let Some(entry) = lookup(&key) {
         // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers. It

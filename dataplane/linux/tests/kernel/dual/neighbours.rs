@@ -131,6 +131,43 @@ fn another_workload_inherits_no_way_past_the_rules() {
     await_server(&sockets, "new");
 }
 
+#[test]
+fn no_way_past_the_rules_passes_between_a_task_and_a_routed_address() {
+    let Fixture { cluster, .. } = &mut Fixture::new("routed-heir", Overlay::DualStack);
+    let rules = policy::record(("web", "none", policy::OPEN), Mode::Enforce);
+    cluster.records_mut().policies.insert(rules.workload, rules.into());
+    let reused = Family::V4.task(REUSED);
+    let bind = |netns: &str| {
+        let socket = inside(netns, || UdpSocket::bind((reused, 82))).unwrap();
+        socket.set_read_timeout(Some(timeout())).unwrap();
+        socket
+    };
+
+    // Both owners have the address at once, and the caller's neighbour entry chooses one.
+    let gateway = cluster.netns("c");
+    let route = [(reused.into(), OTHER)];
+    cluster.records_mut().networks.get_mut(&OVERLAY).unwrap().routes = route.into();
+    ip(&format!("-n {gateway} addr add {reused}/32 dev lo"));
+    let routed = bind(&gateway);
+    cluster.plug("task", 1, interfaces_at(cluster, 8, REUSED), false);
+    cluster.settle();
+    let task = bind(&cluster.netns("task"));
+
+    let caller = cluster.netns("a");
+    for (id, called, other) in [(8, &task, &routed), (C, &routed, &task)] {
+        cluster.step("the address's other owner continues a flow");
+        ip(&format!("-n {caller} neigh replace {reused} lladdr 02:00:00:00:00:{id:02x} dev eth0"));
+        let socket = udp(&caller, reused, 82);
+        socket.send(b"?").unwrap();
+        let (_, client) = called.recv_from(&mut [0]).unwrap();
+
+        other.send_to(b"other", client).unwrap();
+        eventually("a denial", || cluster.counted_in_step(1, Counter::DropPolicyInbound) == 1);
+        called.send_to(b"!", client).unwrap();
+        assert_eq!(socket.recv(&mut [0; 8]).unwrap(), 1);
+    }
+}
+
 /// Waits until each of these UDP flows is answered by `server`.
 fn await_server(sockets: &[UdpSocket], server: &str) {
     for socket in sockets {
