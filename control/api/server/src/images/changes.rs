@@ -9,6 +9,9 @@ use crate::error::ApiError;
 
 /// How deeply variables may be nested in one another.
 const NESTING_MAX: i32 = 8;
+/// The remedy for a text that [`words`] refuses.
+pub(super) const VARIABLE_FORMS: &str = "a variable cannot be expanded, so write it as $NAME, \
+    ${NAME:-WORD} or ${NAME:+WORD}, and give ${NAME:?} a value";
 
 /// Applies one instruction to `settings`, the object `config` of an image's configuration.
 pub(super) fn apply(settings: &mut Value, line: &str) -> Result<(), ApiError> {
@@ -23,7 +26,10 @@ pub(super) fn apply(settings: &mut Value, line: &str) -> Result<(), ApiError> {
     let value = |name: &str| {
         env.iter().find_map(|it| Some(it.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
     };
-    let words = words(rest, &value);
+    let words = match &*verb {
+        "CMD" | "ENTRYPOINT" => Vec::new(),
+        _ => words(rest, &value).ok_or_else(|| invalid(VARIABLE_FORMS))?,
+    };
     let pairs = || match &words[..] {
         [key, value @ ..] if !key.contains('=') && !value.is_empty() => {
             Ok(vec![(&**key, value.join(" "))])
@@ -80,9 +86,9 @@ pub(super) fn insert(object: &mut Value, key: &str, value: Value) {
     object[key] = value;
 }
 
-/// Splits an instruction's arguments. Removes quotes and escapes, and expands `$NAME`, `${NAME}`,
-/// `${NAME:-WORD}` and `${NAME:+WORD}`.
-pub(super) fn words(text: &str, value: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
+/// Splits an instruction's arguments. Removes quotes and escapes, and expands variables. Returns
+/// `None` for a variable in none of the [`VARIABLE_FORMS`].
+pub(super) fn words(text: &str, value: &dyn Fn(&str) -> Option<String>) -> Option<Vec<String>> {
     let (mut all, mut word, mut quote) = (Vec::new(), None::<String>, None);
     let mut chars = text.chars().peekable();
     while let Some(next) = chars.next() {
@@ -102,15 +108,7 @@ pub(super) fn words(text: &str, value: &dyn Fn(&str) -> Option<String>) -> Vec<S
                     depth += i32::from(*next == '{') - i32::from(*next == '}');
                     (1..=NESTING_MAX).contains(&depth)
                 }));
-                let (name, modifier) =
-                    inside.split_at(inside.find([':', '-', '+']).unwrap_or(inside.len()));
-                let found = value(name).filter(|it| !it.is_empty() || !modifier.starts_with(':'));
-                word.extend(match (modifier.trim_start_matches(':').split_at_checked(1), found) {
-                    (Some(("-", other)), None) | (Some(("+", other)), Some(_)) => {
-                        Some(words(other, value).join(" "))
-                    }
-                    (_, found) => found,
-                });
+                word.push_str(&substitute(&inside, value)?);
             }
             ('$', _) => {
                 let name =
@@ -122,7 +120,24 @@ pub(super) fn words(text: &str, value: &dyn Fn(&str) -> Option<String>) -> Vec<S
         }
     }
     all.extend(word);
-    all
+    Some(all)
+}
+
+/// Expands what stands between `${` and `}`.
+fn substitute(inside: &str, value: &dyn Fn(&str) -> Option<String>) -> Option<String> {
+    let end = inside.find(|it: char| !it.is_alphanumeric() && it != '_');
+    let Some((name, modifier)) = end.map(|end| inside.split_at(end)) else {
+        return Some(value(inside).unwrap_or_default());
+    };
+
+    let found = value(name).filter(|it| !it.is_empty() || !modifier.starts_with(':'));
+    let (operator, other) = modifier.trim_start_matches(':').split_at_checked(1)?;
+    match (operator, found) {
+        ("-", None) | ("+", Some(_)) => Some(words(other, value)?.join(" ")),
+        ("-" | "?", found) => found,
+        ("+", None) => Some(String::new()),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -145,7 +160,7 @@ mod tests {
             "Labels": {"old": "style value"}, "Cmd": ["/bin/sh", "-c", "echo $A"],
             "Entrypoint": ["/init"], "ExposedPorts": {"80/tcp": {}, "53/udp": {}}});
         assert_eq!(settings, expected);
-        for line in ["RUN ls", "ENV A", "EXPOSE web", "CMD"] {
+        for line in ["RUN ls", "ENV A", "EXPOSE web", "CMD", "ENV B=${A%c}", "USER ${NO:?}"] {
             assert_eq!(apply(&mut settings, line).unwrap_err().status, 400, "{line}");
         }
     }
@@ -153,7 +168,10 @@ mod tests {
     proptest! {
         #[test]
         fn single_quotes_keep_any_text(text in "[^']{0,20}", rest in "[${}:+ \"ä\\\\-]{0,9}") {
-            prop_assert_eq!(&words(&format!("'{text}' {rest}"), &|_| None)[0], &text);
+            match words(&format!("'{text}' {rest}"), &|_| None) {
+                Some(words) => prop_assert_eq!(&words[0], &text),
+                None => prop_assert!(rest.contains("${"), "{}", rest),
+            }
         }
     }
 }

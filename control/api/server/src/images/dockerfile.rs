@@ -21,10 +21,15 @@ use self::{
     arguments::Arguments,
     instructions::{Instruction, Source, encode},
 };
+use super::changes::VARIABLE_FORMS;
 use crate::error::ApiError;
 
 /// Stands for an image that the node could not provide. Only a stage that needs it fails.
 const MISSING_IMAGE: &str = "localhost/missing-image";
+/// Docker expands no variable in the source of a copy or a mount. Release 0.4 did, so arguments
+/// keep working there.
+const UNKNOWN_SOURCE: &str = "a variable after from= must be an ARG that has a value and that no \
+    ENV sets. Docker allows none there, so add `FROM $VARIABLE AS NAME` and write from=NAME";
 
 /// An image that an instruction names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -130,7 +135,11 @@ impl Rewriter<'_> {
         match instruction.verb.as_str() {
             "FROM" => self.begin_stage(instruction)?,
             "ARG" => self.add_arguments(&instruction),
-            "ADD" | "COPY" | "RUN" => self.add_layer(instruction),
+            "ADD" | "COPY" | "RUN" => self.add_layer(instruction)?,
+            "ENV" => {
+                self.arguments.hide(instruction.words(self.escape));
+                self.lines.push(instruction.to_string());
+            }
             verb => {
                 if let Some(stage) = self.stages.last_mut() {
                     stage.has_triggers |= verb == "ONBUILD";
@@ -155,12 +164,17 @@ impl Rewriter<'_> {
             return Err(invalid(&from, "an earlier step copies from this stage, so move it up"));
         }
 
-        self.arguments.begin_stage();
-        for flag in &mut from.flags {
-            *flag = self.arguments.expand(flag);
+        self.arguments.end_stage();
+        let image = self.arguments.expand(written).ok_or_else(|| invalid(&from, VARIABLE_FORMS))?;
+        let flags: Option<_> = from.flags.iter().map(|flag| self.arguments.expand(flag)).collect();
+        from.flags = flags.ok_or_else(|| invalid(&from, VARIABLE_FORMS))?;
+        if image.is_empty() {
+            return Err(invalid(&from, "the name is empty, so set its ARG before the first FROM"));
         }
+
+        self.arguments.begin_stage();
         let platform = from.flags.iter().find_map(|flag| flag.strip_prefix("--platform="));
-        let base = self.resolve(written, platform.unwrap_or_default(), self.stages.len());
+        let base = self.resolve(image, platform.unwrap_or_default(), self.stages.len());
 
         let parent = self.stages.iter().find(|stage| stage.name == base);
         self.runs_triggers |= parent.is_some_and(|stage| stage.has_triggers);
@@ -178,8 +192,7 @@ impl Rewriter<'_> {
     }
 
     /// Turns a name into that of one of the first `finished` stages, or into an image's id.
-    fn resolve(&mut self, written: &str, platform: &str, finished: usize) -> String {
-        let name = self.arguments.expand(written);
+    fn resolve(&mut self, name: String, platform: &str, finished: usize) -> String {
         let stages = &self.stages[..finished];
 
         let by_number = name.parse().ok().and_then(|number: usize| stages.get(number));
@@ -210,7 +223,7 @@ impl Rewriter<'_> {
         }
     }
 
-    fn add_layer(&mut self, mut step: Instruction) {
+    fn add_layer(&mut self, mut step: Instruction) -> Result<(), ApiError> {
         let is_run = step.verb == "RUN";
         let mounts_files = step.flags.iter().any(|flag| mounts_files(flag));
         let has_options = !is_run && step.flags.iter().any(|flag| !flag.starts_with("--from="));
@@ -221,20 +234,21 @@ impl Rewriter<'_> {
             self.lines.push(format!("ARG {}", cache_key(&step.to_string())));
         }
 
-        for flag in &mut step.flags {
-            if let Some(mount) = flag.strip_prefix("--mount=") {
-                *flag = format!("--mount={}", self.resolve_mount(mount));
-            } else {
-                *flag = self.resolve_source(flag, "--from=");
-            }
-        }
+        let flags = step.flags.iter().map(|flag| match flag.strip_prefix("--mount=") {
+            Some(mount) => Some(format!("--mount={}", self.resolve_mount(mount)?)),
+            None => self.resolve_source(flag, "--from="),
+        });
+        let flags: Option<_> = flags.collect();
+        step.flags = flags.ok_or_else(|| invalid(&step, UNKNOWN_SOURCE))?;
+
         self.lines.push(step.to_string());
+        Ok(())
     }
 
-    fn resolve_mount(&mut self, mount: &str) -> String {
+    fn resolve_mount(&mut self, mount: &str) -> Option<String> {
         const WRITABLE: [&str; 4] = ["rw", "rw=true", "readwrite", "readwrite=true"];
         let options = mount.split(',').map(|option| self.resolve_source(option, "from="));
-        let mut options = Vec::from_iter(options);
+        let mut options = options.collect::<Option<Vec<_>>>()?;
 
         let is_bind = options.iter().all(|it| !it.starts_with("type=") || it == "type=bind");
         let is_writable = options.iter().any(|option| WRITABLE.contains(&option.as_str()));
@@ -243,7 +257,7 @@ impl Rewriter<'_> {
             let flag = source.map(|index| format!("--{}", options.remove(index)));
             options.push(format!("from={}", self.add_copy(&flag.unwrap_or_default())));
         }
-        options.join(",")
+        Some(options.join(","))
     }
 
     /// Adds a stage with a copy of a mount's source, and returns its name. Docker discards writes
@@ -256,13 +270,18 @@ impl Rewriter<'_> {
         name
     }
 
-    fn resolve_source(&mut self, option: &str, prefix: &str) -> String {
-        let Some(written) = option.strip_prefix(prefix) else { return option.to_owned() };
+    /// Returns `None` for an [`UNKNOWN_SOURCE`]. An empty one would mean the context.
+    fn resolve_source(&mut self, option: &str, prefix: &str) -> Option<String> {
+        let Some(written) = option.strip_prefix(prefix) else { return Some(option.to_owned()) };
+        let name = self.arguments.expand(written)?;
+        if name.is_empty() && written.contains('$') {
+            return None;
+        }
 
-        self.sources.insert(written.to_lowercase());
+        self.sources.insert(name.to_lowercase());
 
         let finished = self.stages.len().saturating_sub(1);
-        format!("{prefix}{}", self.resolve(written, "", finished))
+        Some(format!("{prefix}{}", self.resolve(name, "", finished)))
     }
 
     /// Makes `--label` the last step, as Docker does. buildah's flag would leave the labels in its

@@ -1,6 +1,9 @@
 //! The `ARG`s of a Dockerfile: their values for names of images, and their origins for the cache.
 
-use std::collections::BTreeMap;
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use mesh_image::Digest;
 
@@ -10,8 +13,16 @@ use crate::images::changes::words;
 /// No name of an image is longer, and arguments that repeat one another must not grow for ever.
 const VALUE_MAX: usize = 512;
 
+#[derive(Clone)]
+enum Value {
+    Unset,
+    Text(String),
+    /// Only buildah can tell it, so it must not choose an image.
+    Unknown,
+}
+
 struct Argument {
-    value: Option<String>,
+    value: Value,
     /// A hash of all that the value comes from. It holds even for an expansion that only buildah
     /// understands, and for a value that is too long to keep.
     origin: Digest,
@@ -22,6 +33,8 @@ pub(super) struct Arguments<'a> {
     /// Those before the first `FROM`.
     global: BTreeMap<String, Argument>,
     of_stage: Option<BTreeMap<String, Argument>>,
+    /// The names that any `ENV` so far has set.
+    environment: BTreeSet<String>,
 }
 
 impl<'a> Arguments<'a> {
@@ -31,25 +44,53 @@ impl<'a> Arguments<'a> {
     ) -> Self {
         let global = predefined.iter().map(|(name, default)| {
             let value = given.get(name).unwrap_or(default);
-            (name.clone(), Argument { value: Some(value.clone()), origin: hash(value) })
+            (name.clone(), Argument { value: Value::Text(value.clone()), origin: hash(value) })
         });
-        Self { given, global: global.collect(), of_stage: None }
+        Self { given, global: global.collect(), of_stage: None, environment: BTreeSet::new() }
     }
 
     pub(super) fn begin_stage(&mut self) {
         self.of_stage = Some(BTreeMap::new());
     }
 
-    pub(super) fn expand(&self, word: &str) -> String {
-        words(word, &|name| self.value(name)).concat()
+    pub(super) fn end_stage(&mut self) {
+        self.of_stage = None;
+    }
+
+    /// Takes the words of an `ENV`, which are `NAME=VALUE` each, or one name and its value.
+    pub(super) fn hide<'w>(&mut self, settings: impl Iterator<Item = &'w str>) {
+        for setting in settings {
+            let name = setting.split('=').next().and_then(|name| self.expand(name));
+            self.environment.extend(name);
+
+            if !setting.contains('=') {
+                break;
+            }
+        }
+    }
+
+    /// Returns `None` unless the arguments alone decide the result.
+    pub(super) fn expand(&self, word: &str) -> Option<String> {
+        let is_known = Cell::new(true);
+        let expanded = words(word, &|name| match self.value(name) {
+            Value::Unset => None,
+            Value::Text(text) => Some(text),
+            Value::Unknown => {
+                is_known.set(false);
+                None
+            }
+        })?;
+
+        is_known.get().then(|| expanded.concat())
     }
 
     /// Takes `NAME` or `NAME=DEFAULT`, and returns the origin of its value.
     pub(super) fn declare(&mut self, declaration: &str) -> Digest {
         let (name, default) = match declaration.split_once('=') {
-            Some((name, default)) => (self.expand(name), Some(self.expand(default))),
-            None => (self.expand(declaration), None),
+            Some((name, default)) => (name, Some(default)),
+            None => (declaration, None),
         };
+        let Some(name) = self.expand(name) else { return hash(&(declaration, self.given)) };
         let given = self.given.get(&name);
 
         let mentioned = declaration.split(|it: char| !it.is_alphanumeric() && it != '_');
@@ -57,15 +98,30 @@ impl<'a> Arguments<'a> {
         let earlier = Vec::from_iter(earlier.map(|argument| argument.origin.hex()));
         let origin = hash(&(declaration, given, earlier));
 
-        let value = given.cloned().or(default).or_else(|| self.value(&name));
-        let value = value.filter(|value| value.len() <= VALUE_MAX);
+        let value = if given.is_none() && default.is_none() {
+            self.get(&name).map_or(Value::Unset, |argument| argument.value.clone())
+        } else {
+            let text = given.cloned().or_else(|| self.expand(default?));
+            text.filter(|text| text.len() <= VALUE_MAX).map_or(Value::Unknown, Value::Text)
+        };
+
         let scope = self.of_stage.as_mut().unwrap_or(&mut self.global);
         scope.insert(name, Argument { value, origin });
         origin
     }
 
-    fn value(&self, name: &str) -> Option<String> {
-        self.get(name)?.value.clone()
+    /// Within a stage, a name that is no argument may be in the environment of the base.
+    fn value(&self, name: &str) -> Value {
+        let is_in_stage = self.of_stage.is_some();
+        if is_in_stage && self.environment.contains(name) {
+            return Value::Unknown;
+        }
+
+        match self.get(name) {
+            Some(argument) => argument.value.clone(),
+            None if is_in_stage => Value::Unknown,
+            None => Value::Unset,
+        }
     }
 
     fn get(&self, name: &str) -> Option<&Argument> {

@@ -104,6 +104,15 @@ fn first_word(text: &str, escape: char) -> (&str, &str) {
     (text, "")
 }
 
+/// Removes the quotes that a flag does not need, since they would hide its options.
+fn unquoted(flag: &str) -> String {
+    let is_nested = flag.contains('"') && flag.contains('\'');
+    if is_nested || flag.contains([' ', '\t', '\\', '`']) {
+        return flag.to_owned();
+    }
+    flag.replace(['"', '\''], "")
+}
+
 struct DocumentEnd {
     name: String,
     may_follow_tabs: bool,
@@ -130,7 +139,7 @@ impl Instruction {
         let mut flags = Vec::new();
         while rest.starts_with("--") {
             let (flag, after) = first_word(rest, escape);
-            flags.push(flag.to_owned());
+            flags.push(unquoted(flag));
             rest = after;
         }
         Self { verb: verb.to_ascii_uppercase(), flags, rest: rest.to_owned(), documents: vec![] }

@@ -56,6 +56,33 @@ fn a_stage_hides_the_image_of_its_name_once_it_is_finished() {
 }
 
 #[test]
+fn a_name_is_refused_unless_arguments_decide_it() {
+    for text in [
+        "FROM a\nENV X=b\nCOPY --from=$X /a /",
+        "FROM a\nARG X=b\nENV W=1 X=c\nCOPY --from=$X /a /",
+        "ARG X=b\nFROM a AS first\nENV X c\nFROM first\nRUN --mount=from=$X,target=/a true",
+        "FROM a\nENV X=1\nARG Y=b$X\nCOPY --from=$Y /a /",
+        "FROM a\nCOPY --from=${OF_THE_BASE:-b} /a /",
+        "FROM a\nARG X\nCOPY --from=$X /a /",
+        "FROM a\nARG X=later\nCOPY --from=$X /a /\nFROM a AS later",
+        "ARG X=1.2\nFROM a${X%.*}",
+        "ARG X=1.2\nARG Y=${X#1}\nFROM a$Y",
+        "ARG X\nFROM a${X:?}",
+        "FROM $X",
+    ] {
+        assert!(dockerfile(text, &[]).rewrite(&BTreeMap::new()).is_err(), "{text}");
+    }
+
+    for text in [
+        "FROM a\nARG X=b\nENV W X\nCOPY --from=$X /a /",
+        "FROM a\nRUN --mount=\"from=b,target=/a\" true",
+        "ARG X=b\nFROM a\nENV X=c\nFROM ${X:?}",
+    ] {
+        assert!(text_of(&dockerfile(text, &[])).contains("id-b"), "{text}");
+    }
+}
+
+#[test]
 fn an_argument_changes_the_text_from_its_declaration_on() {
     let text = "ARG A\nARG B=${A%.*}\nFROM redis\nRUN slow\nARG B\nENV W=$B";
     let [first, second] = ["1", "2"].map(|value| text_of(&dockerfile(text, &[("A", value)])));
