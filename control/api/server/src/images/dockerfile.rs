@@ -24,6 +24,11 @@ use self::{
 use super::changes::VARIABLE_FORMS;
 use crate::error::ApiError;
 
+/// The instructions that pass unchanged. buildah overlooks an unknown one in a stage that it skips.
+const SETTINGS: &str = "CMD ENTRYPOINT EXPOSE HEALTHCHECK LABEL MAINTAINER ONBUILD SHELL \
+    STOPSIGNAL USER VOLUME WORKDIR";
+const PLAIN_TEXT: &str = "save the file as UTF-8, with plain spaces and with LF or CRLF line ends";
+const QUOTED_CHARACTERS: usize = 200;
 /// Stands for an image that the node could not provide. Only a stage that needs it fails.
 const MISSING_IMAGE: &str = "localhost/missing-image";
 /// Docker expands no variable in the source of a copy or a mount. Release 0.4 did, so arguments
@@ -86,6 +91,10 @@ impl Dockerfile {
             }
             rewriter.add(instruction)?;
         }
+        if rewriter.stages.is_empty() {
+            let text = format!("the Dockerfile has no FROM: add one, and {PLAIN_TEXT}");
+            return Err(ApiError::bad_request(text));
+        }
         if !self.target.is_empty() && !rewriter.is_in_target() {
             return Err(ApiError::bad_request(format!(
                 "target stage {:?} could not be found: name one that follows AS in the Dockerfile",
@@ -140,11 +149,15 @@ impl Rewriter<'_> {
                 self.arguments.hide(instruction.words(self.escape));
                 self.lines.push(instruction.to_string());
             }
-            verb => {
+            verb if SETTINGS.split(' ').any(|known| known == verb) => {
                 if let Some(stage) = self.stages.last_mut() {
                     stage.has_triggers |= verb == "ONBUILD";
                 }
                 self.lines.push(instruction.to_string());
+            }
+            _ => {
+                let why = format!("unknown instruction, so check its spelling, and {PLAIN_TEXT}");
+                return Err(invalid(&instruction, &why));
             }
         }
         Ok(())
@@ -326,5 +339,9 @@ fn cache_key(facts: &impl Debug) -> String {
 }
 
 fn invalid(instruction: &Instruction, why: &str) -> ApiError {
-    ApiError::bad_request(format!("cannot build {:?}: {why}", instruction.to_string()))
+    let bytes = encode(&[instruction.to_string()]);
+    let text = String::from_utf8_lossy(bytes.trim_ascii_end());
+    let quote = String::from_iter(text.chars().take(QUOTED_CHARACTERS));
+
+    ApiError::bad_request(format!("cannot build {quote:?}: {why}"))
 }

@@ -122,6 +122,20 @@ fn documents_and_bytes_stay_as_they_are() {
     }
 }
 
+#[test]
+fn a_badly_saved_file_is_refused_with_the_cause() {
+    for (text, cause) in [
+        ("", "has no FROM"),
+        ("# old line ends\rFROM a\r", "CRLF"),
+        ("FROM a\rRUN true\r", r"a\rRUN"),
+        ("F\0R\0O\0M\0 \0a\0\n\0", "UTF-8"),
+        ("FROM a\nFROM\u{a0}b AS c\nFROM c", r"FROM\u{a0}"),
+    ] {
+        let error = dockerfile(text, &[]).rewrite(&BTreeMap::new()).unwrap_err();
+        assert!(error.message.contains(cause), "{error:?}");
+    }
+}
+
 proptest! {
     #[test]
     fn any_text_is_refused_or_gets_a_cache_key(
