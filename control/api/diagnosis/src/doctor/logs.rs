@@ -14,6 +14,7 @@ use mesh_types::{
 
 use super::{
     endings::{self, has_ended_unasked, last_ended},
+    error_lines::looks_like_error,
     finding::{finding, note},
     state::{callable_tasks, runs},
     tasks::{BACKENDS_MAX, label},
@@ -26,22 +27,6 @@ const LAST_LINES: usize = 5;
 const QUOTED_CHARACTERS: usize = 200;
 /// How many tasks of one service are quoted, and how many lines of each.
 const QUOTES_MAX: usize = 2;
-/// How the words end that programs use for errors, as in `ValueError`.
-const ENDINGS: [&str; 13] = [
-    "error",
-    "exception",
-    "fatal",
-    "panic",
-    "panicked",
-    "failed",
-    "failure",
-    "refused",
-    "denied",
-    "timed",
-    "unavailable",
-    "alert",
-    "critical",
-];
 
 /// Returns the request for each node that runs tasks of these services.
 pub fn requests(store: &Store, services: &[ServiceId], now_ms: u64) -> Vec<(NodeId, LogsRequest)> {
@@ -55,33 +40,15 @@ pub fn requests(store: &Store, services: &[ServiceId], now_ms: u64) -> Vec<(Node
         by_node.entry(node).or_default().push((task.id, if runs(task) { since_ns } else { 0 }));
     }
 
-    let (stdout, stderr, follow, resumed) = (true, true, false, false);
-    let request = |tasks| LogsRequest { tasks, tail: Some(LINES), stdout, stderr, follow, resumed };
+    let request = |tasks| LogsRequest {
+        tasks,
+        tail: Some(LINES),
+        stdout: true,
+        stderr: true,
+        follow: false,
+        resumed: false,
+    };
     by_node.into_iter().map(|(node, tasks)| (node, request(tasks))).collect()
-}
-
-fn looks_like_error(line: &str) -> bool {
-    let line = line.to_ascii_lowercase();
-
-    // In an access log, the status is the first number of three digits that stands alone.
-    let fields = line.split([' ', '=', '\n']).filter(|field| field.len() == 3);
-    let status = fields.filter_map(|field| field.parse::<u16>().ok()).next();
-    // Any site with a login refuses some requests, and the words in a path are the client's.
-    if matches!(status, Some(200..500)) && line.contains(" http/") {
-        return false;
-    }
-    if matches!(status, Some(401 | 403 | 429 | 500..=504)) {
-        return true;
-    }
-
-    let is_separator = |c: char| c.is_whitespace() || "=:,\"{}".contains(c);
-    let words = line.split(is_separator).filter(|word| !word.is_empty());
-    let words = Vec::from_iter([""].into_iter().chain(words).chain([""]));
-    words.windows(3).any(|near| {
-        let is_denied = matches!(near, ["0" | "no", _, _] | [_, _, "0" | "false" | "nil" | "null"]);
-        let mut parts = near[1].split(|c: char| !c.is_ascii_alphabetic());
-        !is_denied && parts.any(|part| ENDINGS.iter().any(|ending| part.ends_with(ending)))
-    })
 }
 
 fn shortened(line: &LogLine) -> String {
@@ -157,28 +124,4 @@ pub fn findings(store: &Store, lines: &[LogLine], counters: &Counters) -> Vec<Fi
         }
     }
     found
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn errors_differ_from_ordinary_lines() {
-        let access = |end| format!("10.0.1.5 - - [01/Jan/2026:10:00:00] \"GET / HTTP/1.1\" {end}");
-        for line in [&*access("503 19"), "OSError: no space", "FATAL: too many clients"] {
-            assert!(looks_like_error(line), "{line}");
-        }
-        for line in [
-            &*access("200 503"),
-            &*access("401 12"),
-            "done with 0 errors",
-            "timeout is 30s",
-            "jobs: 12 done, 0 failed",
-            r#"{"error": null}"#,
-            "GET /error.css HTTP/1.1 200 7",
-        ] {
-            assert!(!looks_like_error(line), "{line}");
-        }
-    }
 }

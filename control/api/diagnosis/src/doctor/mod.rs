@@ -9,6 +9,7 @@ pub mod changes;
 pub mod cluster;
 pub mod echoes;
 mod endings;
+mod error_lines;
 pub mod finding;
 mod layer2;
 pub mod listen;
