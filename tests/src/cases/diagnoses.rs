@@ -34,8 +34,14 @@ const NGINX: &str = "echo 'server { listen 80; location / { proxy_pass http://12
 
 /// `options` end with the image. An empty script leaves its command.
 fn create(c: &Cluster, name: &str, options: &str, script: &str) -> Result<()> {
-    let mut words = vec!["service", "create", "--detach", "--stop-signal=KILL", "--name", name];
-    words.extend(options.split_whitespace());
+    service(c, &format!("create --detach --stop-signal=KILL --name {name} {options}"), script)
+}
+
+/// Runs `meshctl service`. A tilde in `line` is a space within a word.
+fn service(c: &Cluster, line: &str, script: &str) -> Result<()> {
+    let line = Vec::from_iter(line.split_whitespace().map(|word| word.replace('~', " ")));
+    let mut words = vec!["service"];
+    words.extend(line.iter().map(String::as_str));
     if !script.is_empty() {
         words.extend(["sh", "-c", script]);
     }
@@ -117,7 +123,7 @@ struct Limit {
     raised: &'static str,
 }
 
-const LIMITS: [Limit; 5] = [
+const LIMITS: [Limit; 10] = [
     Limit {
         name: "memory",
         flag: "--limit-memory 16M",
@@ -154,6 +160,44 @@ const LIMITS: [Limit; 5] = [
         raised: "--mount-add \
                  dst=/data,volume-opt=type=tmpfs,volume-opt=device=x,volume-opt=o=size=8m",
     },
+    Limit {
+        name: "inodes",
+        flag: "--mount dst=/f,volume-opt=type=tmpfs,volume-opt=device=x,volume-opt=o=nr_inodes=9",
+        script: "cd /f; touch $(busybox seq 20)",
+        symptom: "at /f; remove small files",
+        raised: "--mount-add \
+                 dst=/f,volume-opt=type=tmpfs,volume-opt=device=x,volume-opt=o=nr_inodes=99",
+    },
+    Limit {
+        name: "held",
+        flag: "--limit-memory 200M --mount type=tmpfs,target=/held,tmpfs-size=1G",
+        script: "busybox dd if=/dev/zero of=/held/file bs=1M count=191",
+        symptom: "close to its memory limit",
+        raised: "--limit-memory 400M",
+    },
+    Limit {
+        name: "descriptors",
+        flag: "--ulimit nofile=20",
+        script: "exec busybox tail -f $(busybox yes /etc/group | head -n 17)",
+        symptom: "out of file descriptors",
+        raised: "--ulimit-add nofile=100",
+    },
+    Limit {
+        name: "ports",
+        flag: "--sysctl net.ipv4.ip_local_port_range=40000~40000",
+        script: "sleep 1d | busybox nc -l -p 80 & \
+                 until busybox netstat -ltn | grep -q :80; do sleep 1; done; \
+                 sleep 1d | busybox nc 127.0.0.1 80",
+        symptom: "out of local ports",
+        raised: "--sysctl-add net.ipv4.ip_local_port_range=40000~50000",
+    },
+    Limit {
+        name: "cpu",
+        flag: "--limit-cpu 0.01",
+        script: "while sleep 0.2; do busybox seq 50000 >/dev/null; done",
+        symptom: "throttled at its CPU limit",
+        raised: "--limit-cpu 1",
+    },
 ];
 
 fn a_limit_is_named_until_it_is_raised(c: &Cluster) -> Result<()> {
@@ -163,11 +207,12 @@ fn a_limit_is_named_until_it_is_raised(c: &Cluster) -> Result<()> {
     }
 
     for Limit { name, symptom, raised, .. } in LIMITS {
+        let check = if name == "cpu" { "cpu " } else { "counter " };
         eventually(&format!("the limit of {name}"), 5 * SOON, || {
             check_rows(&warnings(c)?, &[("", symptom)])?;
-            check_rows(&complaints(c, name)?, &[("counter ", symptom)])
+            check_rows(&complaints(c, name)?, &[(check, symptom)])
         })?;
-        c.meshctl("m1", &format!("service update --detach {raised} {name}"))?.ok()?;
+        service(c, &format!("update --detach {raised} {name}"), "")?;
     }
 
     for Limit { name, .. } in LIMITS {
@@ -188,6 +233,8 @@ fn an_ended_task_shows_who_ended_it(c: &Cluster) -> Result<()> {
         ("forking", "", "exit 0", "in the foreground"),
         ("greedy", "--limit-memory 16M", GREEDY, "the kernel killed it"),
         ("unhealthy", UNHEALTHY, "exec sleep 1d", "mesh stopped it"),
+        ("spinning", "--ulimit cpu=1", "while :; do :; done", "its limit of CPU time"),
+        ("writing", "--ulimit fsize=9", "busybox yes >/file; exit $?", "--ulimit-add fsize"),
     ];
 
     push(c, "busybox")?;

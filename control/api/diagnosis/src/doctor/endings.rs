@@ -1,9 +1,12 @@
 //! Tasks that have ended without being asked to, and who ended them.
 
+use std::collections::BTreeMap;
+
 use mesh_control::{model::Task, store::Store};
 use mesh_types::{
     ServiceId,
     cause::Cause,
+    container::Ulimit,
     task::{TaskState, TaskStatus},
 };
 
@@ -36,8 +39,10 @@ pub(super) fn last_ended(store: &Store, id: ServiceId, now_ms: u64) -> Option<&T
 }
 
 /// The error of an ended task, and who ended it.
-pub(super) fn describe(status: &TaskStatus) -> String {
+pub(super) fn describe(status: &TaskStatus, ulimits: &BTreeMap<String, Ulimit>) -> String {
     let signal = status.exit_code.map(|code| code.saturating_sub(SIGNALLED));
+    let is_limited = |name: &str| ulimits.get(name).is_some_and(|limit| limit.soft.is_some());
+    let is_capped = |name: &str| ulimits.get(name).is_some_and(|limit| limit.hard.is_some());
 
     let who = match (status.cause, signal) {
         _ if status.state == TaskState::Complete => {
@@ -48,10 +53,18 @@ pub(super) fn describe(status: &TaskStatus) -> String {
             "mesh stopped it for its health check, so correct --health-cmd, or raise \
              --health-start-period or --health-timeout"
         }
+        // The kernel enforces these limits with SIGKILL and SIGSEGV, and counts neither.
+        (Some(Cause::Exited), Some(9)) if is_capped("cpu") || is_capped("rttime") => {
+            "it was killed; if it has reached its limit of CPU time, raise that with --ulimit-add"
+        }
+        (Some(Cause::Exited), Some(11)) if is_limited("stack") || is_limited("data") => {
+            "its program crashed; if it needs more stack or data, raise that with --ulimit-add"
+        }
         // These are SIGILL, SIGABRT, SIGBUS, SIGFPE, SIGSEGV and SIGPIPE.
         (Some(Cause::Exited), Some(4 | 6 | 7 | 8 | 11 | 13)) => "its program crashed",
-        // These are SIGXCPU and SIGXFSZ, and then SIGSYS.
-        (Some(Cause::Exited), Some(24 | 25)) => "the kernel ended it, so raise its --ulimit",
+        // These are SIGXCPU, SIGXFSZ and SIGSYS.
+        (Some(Cause::Exited), Some(24)) => "the kernel ended it, so raise --ulimit-add cpu=N",
+        (Some(Cause::Exited), Some(25)) => "the kernel ended it, so raise --ulimit-add fsize=N",
         (Some(Cause::Exited), Some(31)) => "the kernel ended it for a forbidden system call",
         (Some(Cause::Exited), Some(1..=31)) => {
             "a signal that mesh did not send ended it, so look for its sender in the task and on \
@@ -78,7 +91,23 @@ mod tests {
         ] {
             let status =
                 TaskStatus { cause: Some(cause), exit_code: Some(code), ..TaskStatus::default() };
-            assert!(describe(&status).contains(who), "{status:?}");
+            assert!(describe(&status, &BTreeMap::new()).contains(who), "{status:?}");
+        }
+    }
+
+    #[test]
+    fn a_ulimit_is_named_only_for_its_own_signal() {
+        for (name, soft, code, is_named) in [
+            ("cpu", Some(1), 137, true),
+            ("cpu", None, 137, false),
+            ("stack", Some(1), 139, true),
+            ("stack", Some(1), 137, false),
+        ] {
+            let ulimits = [(name.to_owned(), Ulimit { soft, hard: soft })].into();
+            let cause = Some(Cause::Exited);
+            let status = TaskStatus { cause, exit_code: Some(code), ..TaskStatus::default() };
+
+            assert_eq!(describe(&status, &ulimits).contains("--ulimit"), is_named, "{name} {code}");
         }
     }
 }

@@ -59,7 +59,7 @@ fn last_lines(store: &Store, task: &Task, lines: &[&LogLine]) -> Finding {
     let last = lines.iter().skip(lines.len().saturating_sub(LAST_LINES));
     let quotes = Vec::from_iter(last.map(|line| format!("`{}`", plain_line(&shortened(line)))));
 
-    let ending = endings::describe(&task.status);
+    let ending = endings::describe(&task.status, &task.spec.container.ulimits);
     let detail = format!("it has ended ({ending}). Its last lines: {}", quotes.join(", "));
     finding("log", ("", &label(store, task)), Verdict::Warning, detail)
 }

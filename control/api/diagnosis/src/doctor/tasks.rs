@@ -176,7 +176,8 @@ fn last_failure(store: &Store, task: &Task) -> Option<String> {
         return None;
     }
 
-    Some(endings::describe(&last.status)).filter(|error| !error.is_empty())
+    let ending = endings::describe(&last.status, &last.spec.container.ulimits);
+    Some(ending).filter(|error| !error.is_empty())
 }
 
 /// Reports the tasks of a service that ended by themselves lately, and that may have been replaced
@@ -200,7 +201,7 @@ pub fn restarts(store: &Store, service: &Service, now_ms: u64) -> Vec<Finding> {
              logs {name}`",
             ended.count(),
             age(last),
-            endings::describe(&last.status),
+            endings::describe(&last.status, &last.spec.container.ulimits),
         );
         Some(finding("task", ("", &label(store, current)), Verdict::Warning, detail))
     };
