@@ -26,11 +26,14 @@ pub(crate) async fn sample(
     tasks: Vec<TaskId>,
     listed: usize,
 ) -> NodeCounters {
-    let (executor, view) = (Arc::clone(agent.executor()), agent.snapshot());
+    let executor = Arc::clone(agent.executor());
+    let view = agent.snapshot();
     let (uplink, ifindex) = dataplane.activity.borrow().uplink.clone();
+
     let read = move || {
         let tasks = tasks.into_iter().enumerate().filter_map(|(index, id)| {
-            let (task, files) = (view.tasks.get(&id)?, executor.files(id)?);
+            let task = view.tasks.get(&id)?;
+            let files = executor.files(id)?;
             let netns = task.netns.as_deref().filter(|_| !task.assignment.spec.host_network);
             let pids = usage::processes(&files).ok()?;
             let cgroup = usage::cgroup(&files).ok()?;
