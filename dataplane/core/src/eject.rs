@@ -47,6 +47,8 @@ pub struct Watched {
     /// How often the backend was ejected since its last good window.
     ejections: u32,
     silence: Silence,
+    /// Whether its last ejection was for a silence, and not for failed connections.
+    is_out_for_silence: bool,
 }
 
 impl Watched {
@@ -54,14 +56,21 @@ impl Watched {
     fn inherit(counts: Outcomes) -> Self {
         let unanswered = counts.connections.saturating_sub(counts.accepted + counts.refused);
         let silence = Silence::inherit(counts.answers);
-        Self { judged: Outcomes { unanswered, ..counts }, silence, ..Self::default() }
+        let decided = Outcomes { unanswered, ..counts };
+        Self { outcomes: counts, judged: decided, silence, ..Self::default() }
     }
 
     fn record(&mut self, counts: Outcomes, now: Duration) {
+        let new = counts.since(self.outcomes);
         let overdue = self.begun[0].saturating_sub(counts.accepted + counts.refused);
         self.begun = [self.begun[1], counts.connections];
         self.outcomes = Outcomes { unanswered: overdue.max(self.outcomes.unanswered), ..counts };
         self.outcomes.answers = self.silence.record(counts.answers, now);
+
+        // A late answer shows that the backend was only slow, or runs again.
+        if self.is_out_for_silence && new.answers.answered() > 0 {
+            self.ejected = None;
+        }
 
         let window = self.outcomes.since(self.judged);
         if self.ejected.is_some() {
@@ -171,6 +180,7 @@ fn eject(service: &Service, siblings: &mut [(BackendKey, Watched)], now: Duratio
     for ((_, backend), fault) in failing.take(room) {
         let until = now + time * (1 << backend.ejections.min(DOUBLINGS_MAX));
         backend.ejected = fault.map(|fault| (fault, until));
+        backend.is_out_for_silence = backend.strikes < STRIKES;
         backend.ejections = backend.ejections.saturating_add(1);
     }
 }
@@ -233,7 +243,10 @@ mod tests {
                         answers.requests += new;
                         match letter {
                             b'h' => {}
-                            b'w' => answers.by_delay[12] += answers.waiting(),
+                            b'w' => {
+                                answers.delays_ns += answers.waiting() * 4_000_000_000;
+                                answers.by_delay[12] += answers.waiting();
+                            }
                             _ => answers.by_delay[0] += new,
                         }
                         answers.errors += if letter == b'e' { new } else { 0 };
@@ -270,6 +283,13 @@ mod tests {
         let timeout = ".".repeat(20);
         assert_eq!(frozen, format!("{timeout}XX.{timeout}XXXX."));
         assert!(!sibling.contains('X'));
+    }
+
+    #[test]
+    fn a_late_answer_ends_an_ejection_and_prevents_the_next() {
+        let slowed = "a".repeat(100) + &format!("{}w", "h".repeat(21)).repeat(3);
+        let [marks, _] = ejections([&slowed, &"a".repeat(slowed.len())]);
+        assert_eq!(marks.trim_matches('.'), "X");
     }
 
     #[test]

@@ -20,6 +20,8 @@ pub(super) struct Silence {
     /// The requests without an answer at the last polls, the newest first.
     waiting: [u64; POLLS],
     answered_at: Option<Duration>,
+    /// How long the answers of that poll took, on average.
+    last_delay: Duration,
     /// The requests since the last answer.
     unanswered: u64,
     began: Option<Duration>,
@@ -35,7 +37,10 @@ impl Silence {
 
     /// Takes the kernel's counts, and returns them with [`Answers::silent`].
     pub(super) fn record(&mut self, counts: Answers, now: Duration) -> Answers {
-        if counts.answered() > self.answers.answered() {
+        let answered = counts.answered().saturating_sub(self.answers.answered());
+        let delays_ns = counts.delays_ns.saturating_sub(self.answers.delays_ns);
+        if let Some(mean_ns) = delays_ns.checked_div(answered) {
+            self.last_delay = Duration::from_nanos(mean_ns);
             self.answered_at = Some(now);
             self.unanswered = 0;
             self.began = None;
@@ -67,7 +72,7 @@ impl Silence {
     ) -> bool {
         let Some(began) = self.began else { return false };
         let lasted = now.saturating_sub(began);
-        let timeout = TIMEOUT_MIN.max(self.answers.delay_of(50) * 2);
+        let timeout = TIMEOUT_MIN.max(self.answers.delay_of(50).max(self.last_delay) * 2);
 
         self.unanswered >= 2 * REQUESTS_MIN
             && lasted >= timeout
