@@ -1,6 +1,7 @@
 //! Follows the outcomes of each watched backend, and ejects one that fails while its siblings do
 //! not. Each node decides alone, from the connections that it has balanced itself.
 
+mod greeting;
 mod silence;
 
 use std::{
@@ -13,7 +14,7 @@ use mesh_types::{
     load::{Fault, Outcomes},
 };
 
-use self::silence::Silence;
+use self::{greeting::Ungreeted, silence::Silence};
 use crate::service::{BackendState, Service};
 
 /// How often to call [`Ejector::poll`]. A connection is unanswered after two to three intervals.
@@ -46,6 +47,9 @@ pub struct Watched {
     strikes: u32,
     /// How often the backend was ejected since its last good window.
     ejections: u32,
+    /// What the last poll has added to the outcomes.
+    added: Outcomes,
+    ungreeted: Ungreeted,
     silence: Silence,
     /// Whether its last ejection was for a silence, and not for failed connections.
     is_out_for_silence: bool,
@@ -61,14 +65,14 @@ impl Watched {
     }
 
     fn record(&mut self, counts: Outcomes, now: Duration) {
-        let new = counts.since(self.outcomes);
+        self.added = counts.since(self.outcomes);
         let overdue = self.begun[0].saturating_sub(counts.accepted + counts.refused);
         self.begun = [self.begun[1], counts.connections];
         self.outcomes = Outcomes { unanswered: overdue.max(self.outcomes.unanswered), ..counts };
-        self.outcomes.answers = self.silence.record(counts.answers, now);
+        self.outcomes.answers = self.silence.record(counts.answers, self.ungreeted.clients(), now);
 
         // A late answer shows that the backend was only slow, or runs again.
-        if self.is_out_for_silence && new.answers.answered() > 0 {
+        if self.is_out_for_silence && self.added.answers.answered() > 0 {
             self.ejected = None;
         }
 
@@ -136,11 +140,20 @@ impl Ejector {
                 if backend.state == BackendState::Active || watched.ejected.is_some() {
                     siblings.push((key, watched));
                 } else {
+                    watched.ungreeted = Ungreeted::default();
                     self.backends.insert(key, watched);
                 }
             }
             eject(service, &mut siblings, now);
+            compare_greetings(service, &mut siblings);
             self.backends.extend(siblings);
+        }
+    }
+
+    /// Asks how many connections to each backend are open. Call it after each poll.
+    pub fn count_open(&mut self, open: impl Fn(EndpointId) -> u64) {
+        for ((_, endpoint), backend) in &mut self.backends {
+            backend.ungreeted.count_open(|| open(*endpoint));
         }
     }
 
@@ -154,6 +167,18 @@ impl Ejector {
     #[must_use]
     pub fn ejected(&self) -> BTreeSet<BackendKey> {
         self.backends.iter().filter(|(_, it)| it.ejected.is_some()).map(|(key, _)| *key).collect()
+    }
+}
+
+fn compare_greetings(service: &Service, siblings: &mut [(BackendKey, Watched)]) {
+    let all: Outcomes = siblings.iter().map(|(_, backend)| backend.added).sum();
+
+    for (_, backend) in siblings {
+        if backend.ejected.is_none() && greeting::spreads_checks(service) {
+            backend.ungreeted.record(backend.added, all);
+        } else {
+            backend.ungreeted = Ungreeted::default();
+        }
     }
 }
 
@@ -199,8 +224,13 @@ mod tests {
     /// Each backend has a letter for each poll. Its ten new connections are then accepted (`.`),
     /// reset (`r`), ignored (`i`), or accepted one poll later (`l`). Or they carry a request,
     /// which is answered (`a`), answered with 500 (`e`), or held (`h`) until a `w` answers all,
-    /// late. With `u`, the backend's node is out of reach. Marks ejections with `X`.
+    /// late. With `o` they stay open without data. With `u`, the backend's node is out of reach.
+    /// Marks ejections with `X`.
     fn ejections<const N: usize>(behaviour: [&str; N]) -> [String; N] {
+        ejections_with(Algorithm::Maglev, behaviour)
+    }
+
+    fn ejections_with<const N: usize>(algorithm: Algorithm, behaviour: [&str; N]) -> [String; N] {
         let ids: [_; N] = std::array::from_fn(|at| EndpointId::new(at as u64 + 1).unwrap());
         let (address, weight, state) = ([10, 0, 0, 2].into(), Weight::ONE, BackendState::Active);
         let network = NetworkId::from_bits(1);
@@ -211,7 +241,7 @@ mod tests {
             keys: BTreeMap::new(),
             network,
             vni: 1,
-            algorithm: Algorithm::Maglev,
+            algorithm,
             affinity: None,
             has_preference: false,
             backends: ids.map(|endpoint| Backend { endpoint, address, weight, state }).into(),
@@ -231,7 +261,7 @@ mod tests {
                 let counts = counts.entry(*id).or_default();
                 let new = if ejector.ejected().contains(&(network, *id)) { 0 } else { 10 };
                 match letters.as_bytes()[poll] {
-                    b'.' => counts.accepted += new,
+                    b'.' | b'o' => counts.accepted += new,
                     b'r' => {
                         (counts.accepted, counts.reset) =
                             (counts.accepted + new, counts.reset + new)
@@ -257,6 +287,10 @@ mod tests {
                 counts.connections += new;
             }
             ejector.poll(&services, &mut counts.clone(), POLL_INTERVAL * poll as u32);
+            // Each backend also has an old connection.
+            ejector.count_open(|id| {
+                1 + behaviour[id.get() as usize - 1][..=poll].matches('o').count() as u64
+            });
             for (id, marks) in ids.iter().zip(&mut marks) {
                 marks.push(if ejector.ejected().contains(&(network, *id)) { 'X' } else { '.' });
             }
@@ -286,6 +320,18 @@ mod tests {
     }
 
     #[test]
+    fn a_backend_that_greets_nobody_is_ejected_unless_it_may_get_only_checks() {
+        let frozen = "o".repeat(32);
+        let sound = "a".repeat(32);
+        for (algorithm, expected) in
+            [(Algorithm::Maglev, "XX"), (Algorithm::RoundRobin, "XX"), (Algorithm::SourceHash, "")]
+        {
+            let marks = ejections_with(algorithm, [&frozen, &sound]).concat();
+            assert_eq!(marks.trim_matches('.'), expected, "{algorithm:?}");
+        }
+    }
+
+    #[test]
     fn a_late_answer_ends_an_ejection_and_prevents_the_next() {
         let slowed = "a".repeat(100) + &format!("{}w", "h".repeat(21)).repeat(3);
         let [marks, _] = ejections([&slowed, &"a".repeat(slowed.len())]);
@@ -299,6 +345,7 @@ mod tests {
             ("e", "a"),
             ("hhhhhhhhhhhhhhhw", "a"),
             (".", "a"),
+            ("o", "o"),
             ("h", "h"),
             ("h", "ha"),
             (freezes.as_str(), freezes.as_str()),

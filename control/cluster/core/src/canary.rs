@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::{
     Cause, EndpointId, NodeId,
+    balance::{Algorithm, Balancing},
     load::{LoadsResponse, Outcomes},
     task::TaskState,
 };
@@ -143,11 +144,15 @@ pub fn compare(
     let left = settings.trial.unwrap_or_default().saturating_sub(ran);
     let old_nodes = loads.values().filter(|node| !node.counts_answers);
     let at_old_nodes: Outcomes = old_nodes.map(|node| outcomes_at(node, &endpoints)).sum();
+    let flows =
+        loads.values().flat_map(|node| endpoints.iter().filter_map(|id| node.flows.get(id)));
     let evidence = Evidence {
         canary: canary.outcomes,
         stable: stable.outcomes,
         handshakes_only: at_old_nodes.decided(),
         takes_all: settings.percent == 100,
+        open: flows.map(|flows| flows.open).fold(0, u64::saturating_add),
+        is_by_source: Balancing::in_effect(&service.spec.labels).algorithm == Algorithm::SourceHash,
         ran,
         trial: settings.trial,
     };

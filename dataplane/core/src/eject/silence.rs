@@ -35,8 +35,9 @@ impl Silence {
         Self { answers, waiting: [answers.waiting(); POLLS], ..Self::default() }
     }
 
-    /// Takes the kernel's counts, and returns them with [`Answers::silent`].
-    pub(super) fn record(&mut self, counts: Answers, now: Duration) -> Answers {
+    /// Takes the kernel's counts, and returns them with [`Answers::silent`]. The `ungreeted`
+    /// connections since the last answer stand for requests.
+    pub(super) fn record(&mut self, counts: Answers, ungreeted: u64, now: Duration) -> Answers {
         let answered = counts.answered().saturating_sub(self.answers.answered());
         let delays_ns = counts.delays_ns.saturating_sub(self.answers.delays_ns);
         if let Some(mean_ns) = delays_ns.checked_div(answered) {
@@ -47,6 +48,7 @@ impl Silence {
             self.is_suspect = false;
         } else {
             self.unanswered += counts.requests.saturating_sub(self.answers.requests);
+            self.unanswered = self.unanswered.max(ungreeted);
         }
         if self.unanswered >= REQUESTS_MIN {
             self.began.get_or_insert(now);

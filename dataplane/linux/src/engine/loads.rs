@@ -64,7 +64,7 @@ impl Engine {
 impl Bpf {
     /// Returns two counts for an endpoint: the flows that are established now, and all flows so
     /// far.
-    fn load_of(&self, endpoint: u64) -> (u64, u64) {
+    pub(super) fn load_of(&self, endpoint: u64) -> (u64, u64) {
         let load = self.loads.get(&endpoint.to_ne_bytes()).ok().flatten();
         let load = load.as_deref().and_then(codec::load).unwrap_or_default();
         (mesh_ebpf_abi::Load::established(load.open, self.expired_of(endpoint)), load.total)

@@ -34,6 +34,7 @@ impl Engine {
         }));
         let before = self.ejector.ejected();
         self.ejector.poll(&desired.services, &mut counts, Duration::from_nanos(monotonic_ns()));
+        self.ejector.count_open(|endpoint| self.bpf.load_of(endpoint.get()).0);
         for id in counts.keys() {
             self.bpf.outcomes.delete(&id.get().to_ne_bytes())?;
         }

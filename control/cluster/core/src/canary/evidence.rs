@@ -33,6 +33,10 @@ pub(super) struct Evidence {
     pub(super) handshakes_only: u64,
     /// Whether the canary's share is 100 %.
     pub(super) takes_all: bool,
+    /// The canary's open connections.
+    pub(super) open: u64,
+    /// Whether each client keeps its version, so that one version may get all TCP checks.
+    pub(super) is_by_source: bool,
     /// How long the canary has run.
     pub(super) ran: Duration,
     /// The length of its trial, if the leader decides it.
@@ -155,17 +159,23 @@ impl Evidence {
     }
 
     /// If the server speaks first, a connection that hangs carries no request. It looks like a bare
-    /// TCP check, so it only casts doubt.
+    /// TCP check, except that it stays open.
     fn greetings(&self) -> Verdict {
         let empty = self.shares(|counts| Share {
             part: counts.accepted.saturating_sub(counts.answers.requests),
             whole: counts.accepted,
         });
 
-        if self.expects_answers() && empty.is_worse(SLOW_TOLERANCE) {
-            Verdict::Open(empty.describe("may not greet its clients", "connections had no data"))
+        if !self.expects_answers() || !empty.is_worse(SLOW_TOLERANCE) {
+            return Verdict::Good;
+        }
+
+        let has_same_clients = !self.takes_all && !self.is_by_source && self.handshakes_only == 0;
+        let clients_wait = self.canary.answers.requests == 0 && self.open >= FAILURES_MIN;
+        if has_same_clients && clients_wait && self.is_past(SILENT_START) {
+            Verdict::Bad(empty.describe("does not greet its clients", "connections had no data"))
         } else {
-            Verdict::Good
+            Verdict::Open(empty.describe("may not greet its clients", "connections had no data"))
         }
     }
 
@@ -306,6 +316,17 @@ mod tests {
         ] {
             assert_verdict(trial(canary, stable), expected);
         }
+    }
+
+    #[test]
+    fn a_canary_that_greets_nobody_is_bad_if_clients_wait() {
+        let frozen = Evidence { open: 20, ..trial(counts(0, 0, 0, 0), counts(300, 1, 0, 0)) };
+        assert_verdict(frozen, "Bad: the canary does not greet");
+
+        assert_verdict(Evidence { open: 0, ..frozen }, "Open");
+        assert_verdict(Evidence { is_by_source: true, ..frozen }, "Open");
+        assert_verdict(Evidence { takes_all: true, ..frozen }, "Open");
+        assert_verdict(Evidence { stable: frozen.canary, ..frozen }, "Open");
     }
 
     #[test]
