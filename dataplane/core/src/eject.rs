@@ -125,7 +125,12 @@ impl Ejector {
                 let key = (service.network, backend.endpoint);
                 let known = before.remove(&key);
                 // Versions must be compared over the same time, so a new share starts from zero.
-                if known.as_ref().is_some_and(|known| known.canary != service.canary) {
+                // But at 100 % the stable version gets no more connections to be compared by.
+                let is_baseline =
+                    service.canary == Some(100) && backend.state != BackendState::Active;
+                if !is_baseline
+                    && known.as_ref().is_some_and(|known| known.canary != service.canary)
+                {
                     continue;
                 }
                 // The connections that were lost with a node say nothing about its backends.

@@ -150,6 +150,7 @@ pub fn compare(
         canary: canary.outcomes,
         stable: stable.outcomes,
         handshakes_only: at_old_nodes.decided(),
+        stable_serves: stable.running > stable.unhealthy,
         takes_all: settings.percent == 100,
         open: flows.map(|flows| flows.open).fold(0, u64::saturating_add),
         is_by_source: Balancing::in_effect(&service.spec.labels).algorithm == Algorithm::SourceHash,

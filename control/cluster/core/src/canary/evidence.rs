@@ -31,6 +31,8 @@ pub(super) struct Evidence {
     pub(super) stable: Outcomes,
     /// The canary's connections through nodes of release 0.4, which see only their handshakes.
     pub(super) handshakes_only: u64,
+    /// Whether the stable version has a healthy task.
+    pub(super) stable_serves: bool,
     /// Whether the canary's share is 100 %.
     pub(super) takes_all: bool,
     /// The canary's open connections.
@@ -66,6 +68,23 @@ impl Evidence {
     /// A log sink leaves most requests unanswered, and so do long polls for a while.
     fn expects_answers(&self) -> bool {
         self.stable.answers.silent <= self.stable.answers.requests / 2
+    }
+
+    /// Whether the stable version might show what is normal, but has had no request.
+    fn lacks_baseline(&self) -> bool {
+        self.stable_serves && self.stable.answers.requests == 0 && self.stable.failed() == 0
+    }
+
+    /// The verdict on a canary that looks worse, which the stable version's counts do not prove.
+    fn unproven(&self, reason: String) -> Verdict {
+        if !self.takes_all && !self.lacks_baseline() {
+            return Verdict::Open(reason);
+        }
+
+        Verdict::Open(format!(
+            "{reason}; only requests to the stable version can show whether that is normal: give \
+             it some with a lower `--canary` share, or promote the canary yourself"
+        ))
     }
 
     fn shares(&self, of: impl Fn(Outcomes) -> Share) -> Shares {
@@ -117,15 +136,12 @@ impl Evidence {
             part: counts.answers.waiting(),
             whole: counts.answers.requests,
         });
-        let mut reason = silent.describe(FAULT, "requests got no answer");
-        if self.takes_all && !silent.is_worse(tolerance) {
-            reason.push_str("; a share below 100% lets the versions be compared");
-        }
+        let reason = silent.describe(FAULT, "requests got no answer");
 
         if silent.is_worse(tolerance) && self.is_past(SILENT_START) {
             Verdict::Bad(reason)
         } else if silent.excess() > tolerance {
-            Verdict::Open(reason)
+            self.unproven(reason)
         } else if waiting.is_worse(tolerance) {
             Verdict::Open(waiting.describe(FAULT, "requests still wait"))
         } else {
@@ -134,7 +150,9 @@ impl Evidence {
     }
 
     fn speed(&self) -> Verdict {
-        if !self.expects_answers() || self.stable.answers.answered() == 0 {
+        // Any answer is better than those of a stable version that is broken.
+        let is_repair = self.stable.answers.answered() == 0 && !self.lacks_baseline();
+        if !self.expects_answers() || is_repair || self.canary.answers.answered() < FAILURES_MIN {
             return Verdict::Good;
         }
         // The canary may run further from its clients, which its handshakes show.
@@ -152,7 +170,7 @@ impl Evidence {
         if slow.is_worse(SLOW_TOLERANCE) && self.is_past(SLOW_START) {
             Verdict::Bad(reason)
         } else if slow.excess() > SLOW_TOLERANCE {
-            Verdict::Open(reason)
+            self.unproven(reason)
         } else {
             Verdict::Good
         }
@@ -353,6 +371,23 @@ mod tests {
             let alone = Evidence { takes_all: true, ..trial(canary, Outcomes::default()) };
             assert_verdict(alone, expected);
         }
+    }
+
+    #[test]
+    fn a_slow_canary_is_not_good_until_it_is_compared() {
+        let alone = trial(counts(300, 9, 0, 0), Outcomes::default());
+        let slow = Evidence { takes_all: true, stable_serves: true, ..alone };
+        assert!(
+            matches!(slow.verdict(), Verdict::Open(reason) if reason.contains("a lower `--canary`"))
+        );
+
+        assert_verdict(Evidence { takes_all: false, ..slow }, "Open: the canary is slow");
+        assert_verdict(Evidence { canary: counts(300, 5, 0, 0), ..slow }, "Good");
+        assert_verdict(Evidence { stable: counts(3, 9, 0, 0), ..slow }, "Good");
+        assert_verdict(Evidence { stable: counts(3, 1, 0, 0), ..slow }, "Bad: the canary is slow");
+
+        let broken = Outcomes { refused: 10, ..Outcomes::default() };
+        assert_verdict(Evidence { stable: broken, ..slow }, "Good");
     }
 
     #[test]
