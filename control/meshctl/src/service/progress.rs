@@ -18,7 +18,7 @@ use tokio::{task::JoinSet, time::Instant};
 use super::{
     job,
     release::{Goal, Release, Update, monitor},
-    task_state::POLL_INTERVAL,
+    task_state::{POLL_INTERVAL, warn_of_abrupt_stops},
     view::{Place, STATES, View, fetch_view, label, place_status},
 };
 use crate::{
@@ -165,9 +165,11 @@ pub(crate) async fn wait_for_state(
 /// Waits for a service, and then warns of a second copy of its data. Even an update that has failed
 /// may have made one.
 async fn converge(client: &Client, mut release: Release, reporter: Reporter) -> Result<()> {
+    let before = release.service().clone();
     let mut has_mounts = false;
     let result = poll_until_stable(client, &mut release, reporter, &mut has_mounts).await;
 
+    warn_of_abrupt_stops(client, &before).await;
     if has_mounts {
         warnings::print_volume_copies(client, &release.id).await;
     }
