@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::group;
 use crate::{
-    cluster::{Cluster, SOON, eventually, list, row_of},
+    cluster::{Cluster, SOON, WHOAMI, eventually, list, row_of},
     load::{Load, Report},
 };
 
@@ -16,7 +16,9 @@ group!("releases": a_resetting_replica_is_named_and_ejected,
     a_bad_canary_is_rolled_back_and_a_good_one_fails_no_request, a_changed_secret_is_rotated;
     long: ejection_takes_less_than_two_seconds, a_trial_keeps_its_share_and_outlives_the_leader,
     answers_decide_a_canarys_verdict, a_frozen_replica_is_ejected,
-    a_file_that_drops_the_canary_label_is_warned_of, a_good_canary_outlives_its_node);
+    a_file_that_drops_the_canary_label_is_warned_of, a_good_canary_outlives_its_node,
+    a_server_that_stops_greeting_is_noticed, a_sink_at_full_share_is_good_once_compared,
+    answers_count_over_ipv6_and_on_shared_ports, keep_alive_requests_are_kept_or_warned_of);
 
 /// An HTTP server that answers with its `VERSION`. It resets each connection instead if that is
 /// `bad`, or after SIGUSR1. The versions `mute`, `slow` and `500` do as they are called.
@@ -260,4 +262,121 @@ fn a_good_canary_outlives_its_node(c: &Cluster) -> Result<()> {
     c.lab.start(victim)?;
     prints(c, "service canary web", &["it does well"])?;
     undecided
+}
+
+fn a_server_that_stops_greeting_is_noticed(c: &Cluster) -> Result<()> {
+    const GREETER: &str = r#"use IO::Socket;
+        $server = IO::Socket::INET->new(LocalPort => 25, Listen => 4000); sleep if $ENV{FROZEN};
+        while (1) { $c = $server->accept or next; print $c "220 ready\r\n"; close $c }"#;
+    const CALLER: &str = r#"use IO::Socket; while (1) { select undef, undef, undef, 0.05;
+        push @held, scalar IO::Socket::INET->new("mail:25"); shift @held if @held > 60 }"#;
+
+    c.network("app")?;
+    let mail = ["--name=mail", "--network=app", "--replicas=3", "--lb-eject=1h"];
+    c.service_args(&mail, &["perl", "-e", GREETER])?;
+    c.service_args(&["--name=caller", "--network=app"], &["perl", "-e", CALLER])?;
+
+    let states = "service lb --format {{.Name}}={{.State}}/{{.Unanswered}} mail";
+    signal_second_task(c, "-STOP")?;
+    let ejected = prints(c, states, &["mail.1=active", "mail.2=ejected/0", "mail.3=active"]);
+    signal_second_task(c, "-CONT")?;
+    ejected?;
+    prints(c, states, &["mail.2=active"])?;
+
+    let trial = "--lb-eject=false --canary 50% --canary-for 3s --env-add FROZEN=1";
+    c.meshctl("m1", &format!("service update --detach {trial} mail"))?.ok()?;
+    prints(c, "service canary mail", &["rolled back: the canary does not greet"])
+}
+
+fn a_sink_at_full_share_is_good_once_compared(c: &Cluster) -> Result<()> {
+    let update = |flags: &str| c.meshctl("m1", &format!("service update {flags} web"))?.ok();
+    let sink = ["--name=web", "--publish=8080:80", "--env=VERSION=mute", "--update-monitor=100ms"];
+    c.service_args(&sink, &["perl", "-e", SERVER])?;
+    update("--canary 100% --env-add BUILD=2")?;
+    let _load = Load::start(c, 8080, 40)?;
+    prints(c, "service canary web", &["Verdict: open", "a lower `--canary` share"])?;
+
+    update("--canary 50%")?;
+    prints(c, "service canary web", &["Verdict: good"])?;
+
+    update("--detach --canary 100% --canary-for 3s")?;
+    prints(c, "service inspect web", &["update completed"])
+}
+
+fn answers_count_over_ipv6_and_on_shared_ports(c: &Cluster) -> Result<()> {
+    c.network("--ipv6 app")?;
+    c.shell()?;
+    let addresses = |last: u8| [format!("192.0.2.{last}:443"), format!("[2001:db8:1::{last}]:443")];
+    for (name, last) in [("shop", 11), ("blog", 12)] {
+        let [four, six] = addresses(last);
+        let ports = format!("-p {four}:80 -p {six}:80 -p 80{last}:80");
+        c.service(&format!("--name {name} --network app --mode global --lb rr {ports}"), WHOAMI)?;
+    }
+
+    // Only one service is watched at a time, because replies find the port's entry of either.
+    for (name, last) in [("shop", 11), ("blog", 12)] {
+        c.meshctl("m1", &format!("service update --detach --lb-eject {name}"))?.ok()?;
+        let unshared = format!("[2001:db8:1::13]:80{last}");
+        for address in addresses(last).into_iter().chain([unshared]) {
+            let url = format!("http://{address}/");
+            each_backend_answers(c, name, || c.fetch("client", &url)).context(address)?;
+        }
+
+        let vip = format!("http://{name}/");
+        each_backend_answers(c, name, || c.fetch_in_task_over("-6", "shell.1", &vip))?;
+        c.meshctl("m1", &format!("service update --detach --lb-eject=false {name}"))?.ok()?;
+    }
+    Ok(())
+}
+
+/// Sends requests until each backend, local or remote, has three more answers and lacks none.
+fn each_backend_answers(
+    c: &Cluster,
+    service: &str,
+    request: impl Fn() -> Result<Value>,
+) -> Result<()> {
+    let counts = || -> Result<Vec<Value>> {
+        let report = c.api("GET", &format!("/mesh/service/{service}/outcomes"))?;
+        let backends = report["Answers"]["Backends"].as_object().context("no backends")?;
+        Ok(backends.values().cloned().collect())
+    };
+    let answered = |backend: &Value| backend["Answered"].as_u64().unwrap_or(0);
+
+    let before = counts()?;
+    ensure!(before.len() == 3, "{before:?}");
+    eventually("the answers to be counted", SOON, || {
+        request()?;
+        for (new, old) in counts()?.iter().zip(&before) {
+            ensure!(answered(new) >= answered(old) + 3, "{new} after {old}");
+            ensure!(new["Requests"] == new["Answered"], "{new}");
+        }
+        Ok(())
+    })
+}
+
+fn keep_alive_requests_are_kept_or_warned_of(c: &Cluster) -> Result<()> {
+    /// SIGTERM kills it. After SIGUSR1 it ends its connection with the next answer, and exits.
+    const KEEPER: &str = r#"use IO::Socket; $SIG{USR1} = sub { $ends = 1; exit unless $c };
+        $server = IO::Socket::INET->new(LocalPort => 80, Listen => 9);
+        while ($c = $server->accept) { while (<$c>) { select undef, undef, undef, 0.02;
+            if ($ends) { print $c "close\n"; exit } print $c "keep\n" } exit if $ends; undef $c }"#;
+    /// It never retries a request.
+    const CALLER: &str = r#"use IO::Socket; $| = 1; $SIG{PIPE} = "IGNORE";
+        while (1) { $c = IO::Socket::INET->new("web:80") or next; print "open ", ++$n, "\n";
+            do { print $c "get\n"; $_ = <$c> } while /keep/; print $_ ? "closed" : "lost", " $n\n" }
+        "#;
+
+    c.network("app")?;
+    let options = "--name web --network app --drain-timeout 1s --update-monitor 100ms --replicas 1";
+    c.service_args(&Vec::from_iter(options.split_whitespace()), &["perl", "-e", KEEPER])?;
+    c.service_args(&["--name=caller", "--network=app"], &["perl", "-e", CALLER])?;
+    prints(c, "service logs caller", &["open 1"])?;
+
+    let abrupt = c.meshctl("m1", "service update --stop-signal SIGUSR1 web")?;
+    ensure!(abrupt.stderr.contains("requests may be lost"), "{}", abrupt.stderr);
+    prints(c, "service logs caller", &["lost 1", "open 2"])?;
+
+    let orderly = c.meshctl("m1", "service update --force web")?;
+    ensure!(!orderly.stderr.contains("requests may be lost"), "{}", orderly.stderr);
+    prints(c, "service logs caller", &["closed 2", "open 3"])
 }
