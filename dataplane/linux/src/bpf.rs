@@ -40,7 +40,7 @@ use self::{
 pub(crate) use self::{
     hooks::hook_at,
     migration::Source,
-    pins::{path as pin_path, remove_all as remove_pins},
+    pins::{list as list_pins, path as pin_path, remove_all as remove_pins},
 };
 use crate::{
     bpf_sys::{self, RawMap, SharedArray, TcxInfo},

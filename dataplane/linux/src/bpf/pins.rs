@@ -80,7 +80,7 @@ fn directories(pin_dir: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
     Ok(list(pin_dir)?.into_iter().filter_map(numbered).collect())
 }
 
-pub(super) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries?.map(|entry| Ok(entry?.path())).collect(),

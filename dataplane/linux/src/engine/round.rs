@@ -273,6 +273,7 @@ impl Engine {
             report.failures.push(Failure { key: None, message: refusal.to_string() });
         }
         self.install_policies(&full, &mut report);
+        self.sweeper.note(&plan.ops, &full);
         let mut apply = Apply {
             node_netns: &self.node_netns,
             socket: &mut self.socket,
@@ -282,7 +283,6 @@ impl Engine {
         };
         let done = apply.apply_all(&plan.ops, &mut report.failures);
         self.bpf.forget_loads(&plan.ops);
-        self.sweeper.note(&plan.ops, &full);
         self.changed(&plan.ops).into_iter().for_each(|task| self.task_cache.forget(task));
         // An upgrade's migration of flows to the new tables must wait until no hook runs its old
         // BPF program. A hook still does if the operation to replace or remove that program failed.

@@ -1,6 +1,6 @@
 //! Decides when a [sweep](crate::sweep) runs, and what it looks for.
 
-use std::{collections::BTreeSet, mem};
+use std::{cell::LazyCell, collections::BTreeSet, mem};
 
 use ipnetwork::IpNetwork;
 use mesh_ebpf_abi::Counter;
@@ -10,6 +10,7 @@ use super::Engine;
 use crate::{
     clock::monotonic_ns,
     error::OpError,
+    rtnl,
     sweep::{Owners, Sweep},
 };
 
@@ -22,12 +23,13 @@ impl Engine {
     /// Why the entries of stale flows could not be removed, if the last attempt failed.
     #[must_use]
     pub fn sweep_error(&self) -> Option<&OpError> {
-        // After any failure, this lane checks everything.
-        self.sweeper.of_tables.error()
+        self.sweeper.of_tables.error().or(self.sweeper.of_addresses.error())
     }
 
     /// Whether the connections of earlier owners of these interfaces' addresses are removed. Until
     /// then the new owner would get their packets, and lose its own connections with them.
+    ///
+    /// A sweep that has failed counts too. It is repeated, and [`Self::sweep_error`] says why.
     pub fn is_swept(&mut self, interfaces: &[InterfaceSpec]) -> bool {
         self.sweep();
         let mut heirs = self.sweeper.heirs.iter();
@@ -60,10 +62,9 @@ impl Engine {
     pub(super) fn sweep(&mut self) {
         self.collect_sweep();
 
-        let lane = &mut self.sweeper.of_addresses;
+        let lane = &self.sweeper.of_addresses;
         if lane.has_paused(PAUSE_FACTOR) || lane.is_free() && !self.sweeper.heirs.is_empty() {
-            let ended = mem::take(&mut self.sweeper.ended);
-            lane.start(&self.node_netns, Sweep { ended, ranges: Vec::new(), owners: None });
+            self.sweep_addresses();
         }
 
         // Clients wait for an address that has changed its service.
@@ -85,6 +86,12 @@ impl Engine {
         self.sweeper.of_tables.start(&self.node_netns, sweep);
     }
 
+    fn sweep_addresses(&mut self) {
+        let ended = self.sweeper.ended.begin_sweep();
+        let sweep = Sweep { ended, ranges: Vec::new(), owners: None };
+        self.sweeper.of_addresses.start(&self.node_netns, sweep);
+    }
+
     /// Notes the floating addresses with UDP ports, once a round has applied the records.
     pub(super) fn follow_floating_leases(&mut self) {
         let Some(ingress) = self.records.ingress() else { return };
@@ -95,7 +102,12 @@ impl Engine {
             let mut ports = record(*service).into_iter().flat_map(|record| &record.ports);
             ports.any(|port| port.protocol == Protocol::Udp)
         });
-        self.sweeper.leases.follow(current, |service| record(service).is_some());
+
+        let held = LazyCell::new(|| rtnl::floating_addresses(&mut self.socket).ok());
+        self.sweeper.leases.follow(current, |address| {
+            // A failed read is no reason to move an address.
+            Option::as_ref(&held).is_none_or(|held| held.iter().any(|(_, own)| *own == address))
+        });
     }
 
     fn collect_sweep(&mut self) {
@@ -104,10 +116,11 @@ impl Engine {
         }
     }
 
-    /// Waits for the running sweeps, before the maps are removed.
+    /// Finishes the sweeps, before the maps and the list of ended addresses are removed.
     pub(super) fn await_sweep(&mut self) {
-        self.sweeper.of_addresses.wait();
-        self.sweeper.of_tables.wait();
+        self.sweeper.wait();
+        self.sweep_addresses();
+        self.sweeper.wait();
     }
 
     fn live_nodes(&self) -> BTreeSet<u64> {

@@ -8,26 +8,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{FlowTables, Sweep};
+use super::{FlowTables, Progress, Sweep};
 use crate::{error::OpError, netns::Netns};
 
-/// The pause after a failure.
-const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// The shortest pause after a failure.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// A failure may last, so it is followed by a pause of so many times the sweep's duration.
+const RETRY_PAUSE_FACTOR: u32 = 20;
 
 /// The sweep that runs, and how the last one ended.
 #[derive(Debug)]
 pub(crate) struct Lane {
     tables: Arc<FlowTables>,
-    running: Option<(Arc<Sweep>, JoinHandle<Outcome>)>,
+    running: Option<(Arc<Sweep>, io::Result<JoinHandle<Outcome>>)>,
     last: Option<Outcome>,
-    /// Whether a sweep has failed since this was last cleared.
-    pub(super) has_failed: bool,
 }
 
 #[derive(Debug)]
 struct Outcome {
     result: Result<(), OpError>,
-    unloaded: Vec<u64>,
+    progress: Progress,
     ended_at: Instant,
     took: Duration,
 }
@@ -35,13 +35,18 @@ struct Outcome {
 impl Outcome {
     fn failed(error: io::Error) -> Self {
         let result = Err(error.into());
-        Self { result, unloaded: Vec::new(), ended_at: Instant::now(), took: Duration::ZERO }
+        Self {
+            result,
+            progress: Progress::default(),
+            ended_at: Instant::now(),
+            took: Duration::ZERO,
+        }
     }
 }
 
 impl Lane {
     pub(super) fn new(tables: Arc<FlowTables>) -> Self {
-        Self { tables, running: None, last: None, has_failed: false }
+        Self { tables, running: None, last: None }
     }
 
     /// Whether no sweep runs, and the last one's outcome is collected.
@@ -56,7 +61,10 @@ impl Lane {
     /// Whether the last sweep ended at least `factor` times its duration ago.
     pub(crate) fn has_paused(&self, factor: u32) -> bool {
         let is_over = |last: &Outcome| {
-            let pause = if last.result.is_ok() { last.took * factor } else { RETRY_PAUSE };
+            let pause = match last.result {
+                Ok(()) => last.took * factor,
+                Err(_) => RETRY_PAUSE.max(last.took * RETRY_PAUSE_FACTOR),
+            };
             last.ended_at.elapsed() >= pause
         };
         self.is_free() && self.last.as_ref().is_none_or(is_over)
@@ -73,39 +81,33 @@ impl Lane {
         let tables = Arc::clone(&self.tables);
         let work = move || {
             let started_at = Instant::now();
-            let mut unloaded = Vec::new();
-            let result = shared.run(&tables, &mut unloaded);
-            Outcome { result, unloaded, ended_at: Instant::now(), took: started_at.elapsed() }
+            let mut progress = Progress::default();
+            let result = shared.run(&tables, &mut progress);
+            Outcome { result, progress, ended_at: Instant::now(), took: started_at.elapsed() }
         };
 
         // A thread inherits the namespace of the one that starts it.
-        match netns.run(|| thread::Builder::new().name("sweep".to_owned()).spawn(work)) {
-            Ok(thread) => self.running = Some((sweep, thread)),
-            Err(error) => self.record(Outcome::failed(error)),
-        }
+        let thread = netns.run(|| thread::Builder::new().name("sweep".to_owned()).spawn(work));
+        self.running = Some((sweep, thread));
     }
 
-    pub(crate) fn is_busy(&self) -> bool {
-        self.running.as_ref().is_some_and(|(_, thread)| !thread.is_finished())
+    /// Takes the running sweep, if it has ended. [`Self::error`] then says how.
+    pub(super) fn collect(&mut self) -> Option<(Arc<Sweep>, Progress)> {
+        let is_busy = matches!(&self.running, Some((_, Ok(thread))) if !thread.is_finished());
+        if is_busy { None } else { self.wait() }
     }
 
-    /// Waits for the running sweep. Returns the backend of each removed flow that counted as load.
-    pub(crate) fn wait(&mut self) -> Vec<u64> {
-        let Some((_, thread)) = self.running.take() else { return Vec::new() };
-        let panicked = |_| Outcome::failed(io::Error::other("the sweep panicked"));
-        let mut outcome = thread.join().unwrap_or_else(panicked);
+    /// Like [`Self::collect`], but waits for the end.
+    pub(super) fn wait(&mut self) -> Option<(Arc<Sweep>, Progress)> {
+        let (sweep, thread) = self.running.take()?;
+        let panicked = |_| io::Error::other("the sweep panicked");
+        let joined = thread.and_then(|thread| thread.join().map_err(panicked));
 
-        let unloaded = mem::take(&mut outcome.unloaded);
-        self.record(outcome);
-        unloaded
+        let outcome = self.last.insert(joined.unwrap_or_else(Outcome::failed));
+        Some((sweep, mem::take(&mut outcome.progress)))
     }
 
     pub(crate) fn error(&self) -> Option<&OpError> {
         self.last.as_ref()?.result.as_ref().err()
-    }
-
-    fn record(&mut self, outcome: Outcome) {
-        self.has_failed |= outcome.result.is_err();
-        self.last = Some(outcome);
     }
 }

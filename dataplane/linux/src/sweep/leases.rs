@@ -2,7 +2,10 @@
 //!
 //! A UDP flow keeps its backend until a sweep removes it, so a node must not claim such an address.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    net::IpAddr,
+};
 
 use mesh_types::ServiceId;
 
@@ -15,16 +18,21 @@ pub(crate) struct SweptLeases {
     current: Leases,
     /// The leases by which the running sweep judges.
     sweeping: Leases,
-    /// The service to which the flows at each address lead. It outlasts the lease.
+    /// The service to which the flows at each address are known to lead.
     swept: Leases,
 }
 
 impl SweptLeases {
-    /// Notes the current leases, and forgets ended ones whose service no longer `exists`.
-    pub(crate) fn follow(&mut self, current: Leases, exists: impl Fn(ServiceId) -> bool) {
-        self.swept.retain(|address, service| current.contains_key(address) || exists(*service));
+    /// Notes the current leases. An earlier daemon may have left flows at any address, so each
+    /// needs a sweep first, unless this node `holds` it already.
+    pub(crate) fn follow(&mut self, current: Leases, holds: impl Fn(IpAddr) -> bool) {
+        self.swept.retain(|address, _| current.contains_key(address) || holds(*address));
         for (address, service) in &current {
-            self.swept.entry(*address).or_insert(*service);
+            if let Entry::Vacant(unknown) = self.swept.entry(*address)
+                && holds(*address)
+            {
+                unknown.insert(*service);
+            }
         }
         self.current = current;
     }
@@ -49,6 +57,22 @@ impl SweptLeases {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_daemon_keeps_what_it_holds_and_sweeps_before_it_claims_more() {
+        let [held, other] = [100, 101].map(|host| IpAddr::from([192, 0, 2, host]));
+        let both = [held, other].map(|address| (address, ServiceId::from_bits(1)));
+        let mut leases = SweptLeases::default();
+
+        leases.follow(both.into(), |address| address == held);
+        assert!(!leases.is_stale(&held));
+        assert!(leases.is_stale(&other));
+
+        leases.begin_sweep();
+        leases.end_sweep();
+        leases.follow(both.into(), |_| false);
+        assert!(!leases.has_stale());
+    }
 
     #[test]
     fn an_address_is_stale_until_a_sweep_that_began_under_its_new_service_has_ended() {

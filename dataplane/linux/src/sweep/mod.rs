@@ -3,6 +3,7 @@
 //! A timeout does not remove them, because a peer with a fixed port keeps its entry alive. A sweep
 //! walks tables that may have millions of entries, so it runs on a thread of its own.
 
+mod ended;
 mod flows;
 mod lane;
 mod leases;
@@ -28,14 +29,23 @@ pub(crate) struct Sweep {
     pub(crate) owners: Option<Owners>,
 }
 
+/// What a sweep has done, even if it has failed afterwards.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The backend of each removed flow that counted as load.
+    unloaded: Vec<u64>,
+    /// Whether all flows that [`Sweep::owners`] rule out are removed.
+    has_removed_misled: bool,
+}
+
 impl Sweep {
-    /// Works in the calling thread's namespace. Adds to `unloaded` the backend of each removed flow
-    /// that counted as load.
-    fn run(&self, tables: &FlowTables, unloaded: &mut Vec<u64>) -> Result<(), OpError> {
-        let host_flows = match &self.owners {
-            Some(owners) => tables.remove_misled(owners, unloaded)?,
-            None => Vec::new(),
-        };
+    /// Works in the calling thread's namespace.
+    fn run(&self, tables: &FlowTables, progress: &mut Progress) -> Result<(), OpError> {
+        let mut host_flows = Vec::new();
+        if let Some(owners) = &self.owners {
+            host_flows = tables.remove_misled(owners, &mut progress.unloaded)?;
+            progress.has_removed_misled = true;
+        }
 
         let mut conntrack = Conntrack::open()?;
         let mut stale = masquerade::opened_by(&mut conntrack, &self.ended)?;

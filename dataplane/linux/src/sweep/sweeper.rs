@@ -3,12 +3,12 @@
 //! The reasons come from the plans, and so from the pinned maps: they include what ended while no
 //! daemon ran. A daemon's first sweep checks everything, in case the last one died before its own.
 
-use std::{collections::BTreeSet, io, mem, net::IpAddr, path::Path, sync::Arc};
+use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc};
 
 use mesh_dataplane::{Desired, Egress6, Key, LinkRef, Op, PortEntry, Value};
 use mesh_types::{EndpointId, net::Protocol};
 
-use super::{FlowTables, lane::Lane, leases::SweptLeases};
+use super::{FlowTables, ended::Ended, lane::Lane, leases::SweptLeases};
 
 /// The reasons for the next sweeps, and the sweeps that run.
 #[derive(Debug)]
@@ -17,8 +17,7 @@ pub(crate) struct Sweeper {
     pub(crate) of_addresses: Lane,
     /// Sweeps for all other reasons.
     pub(crate) of_tables: Lane,
-    /// The addresses whose endpoints have ended.
-    pub(crate) ended: BTreeSet<IpAddr>,
+    pub(crate) ended: Ended,
     /// The new endpoints whose addresses are not swept yet.
     pub(crate) heirs: BTreeSet<(EndpointId, IpAddr)>,
     /// Whether connections may have begun without our nft table.
@@ -42,7 +41,7 @@ impl Sweeper {
         Ok(Self {
             of_addresses: Lane::new(Arc::clone(&tables)),
             of_tables: Lane::new(tables),
-            ended: BTreeSet::new(),
+            ended: Ended::open(pin_dir)?,
             heirs: BTreeSet::new(),
             table_changed: true,
             owners_changed: true,
@@ -54,7 +53,8 @@ impl Sweeper {
         })
     }
 
-    /// Notes the reasons for a sweep among the operations that lead to `desired`.
+    /// Notes the reasons for a sweep among the operations that lead to `desired`. Call it before
+    /// they are applied, since no later plan has them.
     pub(crate) fn note(&mut self, ops: &[Op], desired: &Desired) {
         for op in ops {
             self.table_changed |= matches!(op, Op::Put { key: Key::Nft(_), .. });
@@ -64,7 +64,9 @@ impl Sweeper {
             if let Op::Delete { old: Value::Port(port), .. } = op
                 && !desired.objects.contains_key(&Key::Port(LinkRef::Veth(port.endpoint)))
             {
-                self.ended.extend(tracked_addresses(port));
+                for address in tracked_addresses(port) {
+                    self.ended.add(address);
+                }
             }
         }
 
@@ -80,27 +82,37 @@ impl Sweeper {
     /// Takes the outcomes of finished sweeps. Returns the backend of each removed flow that counted
     /// as load.
     pub(crate) fn collect(&mut self) -> Vec<u64> {
-        let mut unloaded = Vec::new();
-        for lane in [&mut self.of_addresses, &mut self.of_tables] {
-            if !lane.is_busy() {
-                unloaded.extend(lane.wait());
+        if let Some((sweep, _)) = self.of_addresses.collect() {
+            if self.of_addresses.error().is_some() {
+                // The failure may last, and most tasks work without the sweep.
+                self.heirs.retain(|(_, address)| !sweep.ended.contains(address));
+                self.ended.retry(&sweep.ended);
+            } else {
+                self.ended.forget(&sweep.ended);
             }
-            if mem::take(&mut lane.has_failed) {
-                self.table_changed = true;
-                self.owners_changed = true;
-            }
+            self.release_heirs();
         }
 
-        if self.of_tables.is_free() {
+        let Some((sweep, progress)) = self.of_tables.collect() else { return Vec::new() };
+        if self.of_tables.error().is_some() {
+            self.table_changed |= !sweep.ranges.is_empty();
+            self.owners_changed = true;
+        }
+        if progress.has_removed_misled {
             self.leases.end_sweep();
         }
-        self.release_heirs();
-        unloaded
+        progress.unloaded
+    }
+
+    /// Waits for the running sweeps, and drops their outcomes.
+    pub(crate) fn wait(&mut self) {
+        self.of_addresses.wait();
+        self.of_tables.wait();
     }
 
     fn release_heirs(&mut self) {
         self.heirs.retain(|(_, address)| {
-            self.ended.contains(address) || self.of_addresses.is_sweeping(address)
+            self.ended.is_waiting(address) || self.of_addresses.is_sweeping(address)
         });
     }
 }

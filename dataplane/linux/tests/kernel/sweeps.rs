@@ -1,4 +1,5 @@
-//! Tests that sweeps of large tables and foreign nft rules do not hold up reconciliation.
+//! Tests that sweeps of large tables and foreign nft rules do not hold up reconciliation, and that
+//! no sweep is lost.
 
 use std::{
     mem::offset_of,
@@ -11,7 +12,8 @@ use mesh_linux::Engine;
 use mesh_types::task::InterfaceSpec;
 
 use crate::{
-    host::{eventually, sh},
+    host::{eventually, inside, ip, sh, timeout},
+    net::udp_from,
     node::Node,
 };
 
@@ -63,6 +65,72 @@ fn no_round_waits_for_a_sweep() {
         eventually("a sweep", || engine.is_swept(&heir));
         println!("the kernel's table: {:?}", started_at.elapsed());
         assert!(engine.sweep_error().is_none());
+    });
+}
+
+#[test]
+fn a_failed_sweep_is_reported_and_repeated() {
+    assert_swept_despite("failed-sweep", |net, mut engine| {
+        inside(&net.prefix, || {
+            drop_privileges_of_thread();
+            eventually("a failure", || engine.is_swept(&[]) && engine.sweep_error().is_some());
+        });
+        engine
+    });
+}
+
+#[test]
+fn the_next_daemon_sweeps_what_the_last_one_left() {
+    assert_swept_despite("left-sweep", |net, engine| {
+        drop(engine);
+        net.engine()
+    });
+}
+
+#[allow(unsafe_code, reason = "the C library would change the user of every thread")]
+fn drop_privileges_of_thread() {
+    const NOBODY: libc::c_long = 65_534;
+    // SAFETY: no pointers are passed.
+    let result = unsafe { libc::syscall(libc::SYS_setresuid, NOBODY, NOBODY, NOBODY) };
+    assert_eq!(result, 0);
+}
+
+/// Lets `fault` strike between a task's end and its sweep. Asserts that the task's translation is
+/// gone when the next owner of its address may start.
+fn assert_swept_despite(name: &str, fault: fn(&Node, Engine) -> Engine) {
+    Node::new(name).inside(async |net| {
+        net.task("peer");
+        let outside = net.name("peer");
+        ip(&format!("link set wire0 netns {outside}"));
+        ip(&format!("-n {outside} addr add 192.0.2.9/24 dev wire0"));
+        ip(&format!("-n {outside} link set wire0 up"));
+        // With this route, the ended address could be a foreign network's.
+        ip("route add 172.16.0.0/12 via 192.0.2.9");
+
+        let mut engine = net.engine();
+        engine.set_records(net.records());
+        engine.attach(&net.task("stays"), &[net.gw0(3)]).await.unwrap();
+        let without_old = engine.desired().unwrap();
+        let old = engine.attach(&net.task("old"), &[net.gw0(1)]).await.unwrap();
+
+        let peer = udp_from(&outside, 5000, [192, 0, 2, 1], 5000);
+        udp_from(&net.name("old"), 5000, [192, 0, 2, 9], 5000).send(b"?").unwrap();
+        peer.recv(&mut [0]).unwrap();
+
+        // Unlike a round, this starts no sweep.
+        assert!(engine.reconcile(&without_old).await.is_converged());
+        let mut engine = fault(net, engine);
+
+        let heir = [InterfaceSpec { address: old.interfaces[0].address, ..net.gw0(2) }];
+        engine.set_records(net.records());
+        engine.restore(Vec::new());
+        engine.attach(&net.task("heir"), &heir).await.unwrap();
+        eventually("a sweep", || engine.is_swept(&heir) && engine.sweep_error().is_none());
+
+        let host = UdpSocket::bind("192.0.2.1:5000").unwrap();
+        host.set_read_timeout(Some(timeout())).unwrap();
+        peer.send(b"!").unwrap();
+        host.recv(&mut [0]).expect("the datagram is not translated");
     });
 }
 

@@ -41,9 +41,10 @@ const UNRESERVED: &str = "programs that ask for any port may be given a publishe
 /// The advice when meshd cannot find out which ports host programs have bound.
 const OWNERS_UNKNOWN: &str = "new published ports may not answer on this node, since meshd cannot \
     check whether programs have bound them";
-/// The advice when meshd cannot remove entries from the kernel's connection tracking.
-const UNSWEPT: &str = "UDP peers may stay cut off after a task ends or a firewall reloads, since \
-    meshd cannot remove stale connections: load the kernel module nf_conntrack_netlink";
+/// The advice when meshd cannot remove entries from the kernel's connection tracking, or its own.
+const UNSWEPT: &str = "UDP peers may stay cut off after a task, a port or a firewall changes, \
+    since meshd keeps failing to remove stale flows: check that the kernel module \
+    nf_conntrack_netlink is loaded";
 /// The advice when IPVS is configured but not in use.
 const NO_IPVS: &str = "published ports are balanced by eBPF until IPVS is available";
 /// The advice when the kernel rejects the nftables table that masquerades IPv6.
