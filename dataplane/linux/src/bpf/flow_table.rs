@@ -70,6 +70,15 @@ impl FlowTable {
         for table in self.tables() {
             connections.extend(self.hand_over_from(table, addresses, holder)?);
         }
+
+        // A flow that has been copied is in both tables, and the later one knows its backend.
+        if self.resized.is_some() {
+            let mut seen = BTreeSet::new();
+            connections.reverse();
+            connections.retain(|&Connection(client, called, protocol, _)| {
+                seen.insert((client, called, protocol.number()))
+            });
+        }
         connections.truncate(CONNECTIONS_MAX);
         Ok(connections)
     }

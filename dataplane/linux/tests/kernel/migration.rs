@@ -336,6 +336,17 @@ fn a_changed_capacity_applies_at_a_restart() {
         cluster.resize(1, capacity);
         assert_eq!(handed_over(), before, "a failover finds the flows that are not copied yet");
 
+        let old = RawMap::open(&pins.join("v1/maps").join(map::FLOWS)).unwrap();
+        let new = RawMap::open(&cluster.pin(1, map::FLOWS)).unwrap();
+        let entries = old.dump(usize::MAX).unwrap();
+        for (key, value) in &entries {
+            new.put(key, value).unwrap();
+        }
+        assert_eq!(handed_over(), before, "a flow in both tables is listed once");
+        for (key, _) in &entries {
+            new.delete(key).unwrap();
+        }
+
         for rounds in 0.. {
             flows.check_and_add(&calls);
             if !cluster.engine(1).is_migrating() {
