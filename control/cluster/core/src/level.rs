@@ -480,13 +480,7 @@ impl NodeDescription {
             foreign_addresses,
             zone,
             shared_images,
-            lan_addresses,
-            lan_subnets,
         } = self;
-        if to < Level(5) {
-            lan_addresses.clear();
-            lan_subnets.clear();
-        }
         if !to.keeps_shared_images() {
             shared_images.clear();
         }

@@ -13,7 +13,6 @@ mod dns_names;
 mod floating;
 mod full_subnets;
 pub mod held_ports;
-mod lan_addresses;
 mod lossy_paths;
 mod old_nodes;
 mod old_resolvers;
@@ -125,7 +124,6 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
     all.extend(rotation(store, &nodes));
     all.extend(old_resolvers::warning(store));
     all.extend(old_nodes::all(store));
-    all.extend(lan_addresses::all(&nodes));
     all.extend(full_subnets::all(store));
     all.extend(policy::of_networks(store));
     let has_encryption = store.networks.values().any(|network| network.spec.encrypted);

@@ -303,6 +303,9 @@ fn a_closed_port_beside_a_range_is_named(n: &Node<'_>) -> Result<()> {
 fn a_macvlan_address_on_two_nodes_is_named(n: &Node<'_>) -> Result<()> {
     form(n)?;
     for (node, docker) in [(NODE, "docker"), ("m1", "docker -H $MANAGER")] {
+        // A second link leads to a LAN that the nodes share, and on which they have no address.
+        let add = "ip link show second || ip link add second up link eth0 type macvlan mode bridge";
+        n.c.on(node, &["sh", "-c", add])?.ok()?;
         // Each node also has a LAN of its own, as if the uplink were a VPN between sites.
         let add = "ip link show site || ip link add site up type veth peer name site-peer";
         n.c.on(node, &["sh", "-c", add])?.ok()?;
@@ -310,22 +313,26 @@ fn a_macvlan_address_on_two_nodes_is_named(n: &Node<'_>) -> Result<()> {
             "{docker} network create -d macvlan --subnet 172.28.0.0/24 -o parent=site site
             {docker} run -d --name apart --network site $SERVER
             {docker} network create -d macvlan --subnet 172.29.0.0/24 -o parent=eth0 lan
-            {docker} run -d --name one --network lan $SERVER"
+            {docker} run -d --name one --network lan $SERVER
+            {docker} network create -d macvlan --subnet 172.27.0.0/24 -o parent=second second
+            {docker} run -d --name two --network second $SERVER"
         ))?;
     }
     let warns = |expected: bool| {
         eventually("the warning to follow the containers", SOON, || {
             let status = n.c.meshctl("m1", "status")?.stdout;
             ensure!(status.contains("have each given 172.29.0.2") == expected, "{status}");
+            ensure!(status.contains("have each given 172.27.0.2") == expected, "{status}");
             ensure!(!status.contains("172.28.0.2"), "{status}");
             Ok(())
         })
     };
     warns(true)?;
 
-    n.ok("docker -H $MANAGER rm -f one apart; docker -H $MANAGER network rm lan site")?;
+    n.ok("docker -H $MANAGER rm -f one two apart; docker -H $MANAGER network rm lan second site")?;
     warns(false)?;
 
-    n.ok("docker rm -f apart")?;
-    all([NODE, "m1"].map(|node| n.c.on(node, &["ip", "link", "delete", "site"])?.ok().map(drop)))
+    n.ok("docker rm -f two apart")?;
+    let delete = "ip link delete site && ip link delete second";
+    all([NODE, "m1"].map(|node| n.c.on(node, &["sh", "-c", delete])?.ok().map(drop)))
 }

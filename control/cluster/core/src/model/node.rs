@@ -269,13 +269,6 @@ pub struct NodeDescription {
     /// The ids of the shared images that services need and that the node has.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub shared_images: BTreeSet<String>,
-    /// The addresses of the node's containers on `macvlan` and `ipvlan` networks, each with the id
-    /// of its VLAN if the parent's name tells it. Only parents on the uplink's wire count.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub lan_addresses: BTreeMap<IpAddr, Option<u16>>,
-    /// The uplink's own subnets, while there are such addresses. They show who shares that wire.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub lan_subnets: Vec<IpNetwork>,
 }
 
 impl NodeDescription {
@@ -285,10 +278,6 @@ impl NodeDescription {
     pub const EXTRA_ROUTES_MAX: usize = 4096;
     /// The maximum size of [`Self::shared_images`].
     pub const SHARED_IMAGES_MAX: usize = 4096;
-    /// The maximum size of [`Self::lan_addresses`].
-    pub const LAN_ADDRESSES_MAX: usize = 1024;
-    /// The maximum size of [`Self::lan_subnets`].
-    pub const LAN_SUBNETS_MAX: usize = 16;
     /// The maximum number of DNS servers.
     pub const DNS_SERVERS_MAX: usize = 16;
     /// The maximum size of [`Self::held_ports`].
@@ -385,11 +374,6 @@ impl NodeDescription {
             || self.shared_images.iter().any(|id| id.len() > TEXT_MAX)
         {
             return Err("the node's list of shared images is too long".to_owned());
-        }
-        if self.lan_addresses.len() > Self::LAN_ADDRESSES_MAX
-            || self.lan_subnets.len() > Self::LAN_SUBNETS_MAX
-        {
-            return Err("the node's list of its containers' addresses is too long".to_owned());
         }
         let NodeAddresses { answering, without_carrier, serving, origin } = &self.zone;
         if (answering.len() + without_carrier.len()).max(serving.len()) > NodeAddresses::MAX

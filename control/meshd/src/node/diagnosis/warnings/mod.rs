@@ -103,12 +103,13 @@ pub(crate) struct Checks {
     shims: shims::Shims,
     cpu_limits: cpu::CpuLimits,
     symptoms: symptoms::Symptoms,
+    lans: lan_addresses::Lans,
 }
 
 impl Checks {
     /// Polls for problems once. `poll` counts the polls, from 1.
     pub(crate) async fn poll(&mut self, sources: &Sources<'_>, sinks: &WarningSinks, poll: u64) {
-        let Self { active, managers, machine, tasks, shims, cpu_limits, symptoms } = self;
+        let Self { active, managers, machine, tasks, shims, cpu_limits, symptoms, lans } = self;
         let records = Arc::clone(&sources.records.borrow());
         let is_removed = sources.settings.borrow().removed;
         let (mut found, mut shared) = (Vec::new(), None);
@@ -123,6 +124,7 @@ impl Checks {
             found.extend(paths::uninformed(sources, &records));
             found.extend(machine.poll(sources, &records, poll).await);
             found.extend(tasks.poll(sources, &records, poll).await);
+            found.extend(lans.poll(sources, &records, poll));
             found.extend(shims.poll(sources));
             found.extend(port_room::poll(sources));
             found.extend(floating_failures(sources));
@@ -141,8 +143,6 @@ impl Checks {
         sinks
             .description
             .send_if_modified(|it| std::mem::replace(&mut it.conflict, shared) != shared);
-
-        lan_addresses::report(sources);
 
         for (action, warning) in active.record(found) {
             sinks.publish(sources, action, warning);
