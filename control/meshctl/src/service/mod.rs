@@ -50,7 +50,7 @@ pub(crate) use publish::{Published, parse as published, place};
 use release::{Goal, Release};
 pub(crate) use resources::{bytes, cpus};
 use spec::set_replicas;
-pub(crate) use spec::{image_name, mode_name, spec_of};
+pub(crate) use spec::{image_name, mode_name, normalized, spec_of};
 
 use crate::{
     client::{Client, escape},

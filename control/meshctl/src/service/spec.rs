@@ -2,7 +2,7 @@
 //! does not know are preserved.
 
 use anyhow::{Context, Result, bail};
-use mesh_api::{Service, ServiceSpec, strip_nulls};
+use mesh_api::{Network, Service, ServiceSpec, UpdateConfig, strip_nulls};
 use serde_json::{Map, Value, json};
 
 /// The container label that decides whether tasks run as containers or as host programs.
@@ -70,4 +70,74 @@ pub(super) fn list<'a>(
         *value = json!([]);
     }
     value.as_array_mut().with_context(|| format!("the service's spec has no list at {key}"))
+}
+
+/// Normalizes a spec for comparison. Defaults are either filled in or removed, and the daemon's
+/// network ids are replaced with names.
+pub(crate) fn normalized(spec: &ServiceSpec, networks: &[Network]) -> Result<Value> {
+    let mut spec = spec.clone();
+    if let Some(mode) = &mut spec.mode.replicated {
+        mode.replicas.get_or_insert(1);
+    }
+    let fill_in = |text: &mut String, default: &str| {
+        if text.is_empty() {
+            default.clone_into(text);
+        }
+    };
+    let endpoint = spec.endpoint_spec.get_or_insert_default();
+    fill_in(&mut endpoint.mode, "vip");
+    for port in &mut endpoint.ports {
+        fill_in(&mut port.protocol, "tcp");
+        fill_in(&mut port.publish_mode, "ingress");
+    }
+    endpoint
+        .ports
+        .sort_by_key(|port| (port.published_port, port.target_port, port.protocol.clone()));
+    for policy in [&mut spec.update_config, &mut spec.rollback_config].into_iter().flatten() {
+        let UpdateConfig { parallelism, delay, monitor, max_failure_ratio, .. } = policy;
+        parallelism.get_or_insert(0);
+        max_failure_ratio.get_or_insert(0.0);
+        for time in [delay, monitor] {
+            *time = time.filter(|time| *time != 0);
+        }
+        fill_in(&mut policy.failure_action, "pause");
+        fill_in(&mut policy.order, "stop-first");
+    }
+    let task = &mut spec.task_template;
+    task.runtime = String::new();
+    for attached in &mut task.networks {
+        if let Some(network) = networks.iter().find(|network| network.id == attached.target) {
+            attached.target.clone_from(&network.name);
+        }
+    }
+    task.networks.sort_by(|a, b| a.target.cmp(&b.target));
+    if let Some(resources) = &mut task.resources {
+        drop_if_default(&mut resources.limits);
+        drop_if_default(&mut resources.reservations);
+    }
+    drop_if_default(&mut task.resources);
+    drop_if_default(&mut task.placement);
+    if let Some(policy) = task.restart_policy.as_mut().filter(|it| it.condition == "any") {
+        policy.condition.clear();
+    }
+    drop_if_default(&mut task.restart_policy);
+    drop_if_default(&mut task.log_driver);
+    if let Some(container) = &mut task.container_spec {
+        drop_if_default(&mut container.privileges);
+        drop_if_default(&mut container.healthcheck);
+        drop_if_default(&mut container.dns_config);
+        for mount in &mut container.mounts {
+            drop_if_default(&mut mount.bind_options);
+            drop_if_default(&mut mount.volume_options);
+            drop_if_default(&mut mount.tmpfs_options);
+        }
+    }
+    serde_json::to_value(spec).context("cannot encode a service's spec")
+}
+
+/// Replaces an object that has only default values with `None`.
+fn drop_if_default<T: Default + PartialEq>(object: &mut Option<T>) {
+    if object.as_ref().is_some_and(|object| *object == T::default()) {
+        *object = None;
+    }
 }

@@ -106,7 +106,8 @@ fn is_global(service: &Service) -> bool {
 pub(crate) async fn fetch_view(client: &Client, service: &Service, with_old: bool) -> Result<View> {
     if let Some(run) = &service.job_status {
         let count = |tasks| usize::try_from(tasks).unwrap_or(usize::MAX);
-        let (desired, running) = (count(run.total_tasks), count(run.completed_tasks));
+        let desired = count(run.total_tasks);
+        let running = count(run.completed_tasks);
         return Ok(View { desired, running, started: running, ..View::default() });
     }
 
