@@ -14,7 +14,7 @@ use crate::{
 
 group!("pipeline": five_bad_versions_are_stopped_and_twenty_good_ones_pass,
     a_wait_fails_with_its_release, a_dependent_waits_for_an_idle_canary,
-    a_repeated_deployment_fails_with_the_first,
+    a_repeated_deployment_fails_with_the_first, a_wait_fails_only_if_its_label_is_overwritten,
     advice_restores_a_policy, advice_ends_its_warning, a_crashed_node_runs_no_replica);
 
 /// An HTTP server that answers with its `VERSION`, unless that is one of [`BAD_VERSIONS`].
@@ -117,6 +117,32 @@ fn a_wait_fails_with_its_release(c: &Cluster) -> Result<()> {
 
     ctl(c, "service rollback --detach web")?;
     ctl(c, "wait service web").map(drop)
+}
+
+fn a_wait_fails_only_if_its_label_is_overwritten(c: &Cluster) -> Result<()> {
+    server(c, "web", "--constraint node.hostname==w1")?;
+
+    let race = |value: &str, other: &str| {
+        // No task runs on a drained node, so the wait lasts until the other update is in.
+        ctl(c, "node update --availability drain w1")?;
+        ctl(c, "wait node --for drained w1")?;
+
+        thread::scope(|scope| {
+            let line = format!("service update --label-add mine={value} web");
+            let wait = scope.spawn(move || c.meshctl("m1", &line));
+            eventually("the label to be set", SOON, || {
+                ensure!(c.api("GET", "/services/web")?["Spec"]["Labels"]["mine"] == value);
+                Ok(())
+            })?;
+
+            c.docker("m1", &format!("service update -d --label-add {other} web"))?.ok()?;
+            ctl(c, "node update --availability active w1")?;
+            wait.join().map_err(|_| anyhow!("the wait panicked"))?
+        })
+    };
+
+    race("1", "other=1")?.ok()?;
+    race("2", "mine=3")?.refused(&["overwritten Labels.mine"])
 }
 
 fn a_dependent_waits_for_an_idle_canary(c: &Cluster) -> Result<()> {

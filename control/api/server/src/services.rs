@@ -21,6 +21,7 @@ use mesh_types::{
     host_access::HostAccess,
     spec::{Runtime, ServiceSpec},
 };
+use serde_json::{Value, json};
 
 use super::{
     access::{Access, images::share_repository, redact},
@@ -115,6 +116,25 @@ fn warnings(outcome: Outcome, extra: Vec<String>) -> Option<Vec<String>> {
     (!all.is_empty()).then_some(all)
 }
 
+/// Tells `meshctl` what its request writes, so that it can wait for exactly that. Any read after
+/// the write may already show another update. Other clients get only Docker's fields.
+fn receipt(
+    headers: &HeaderMap,
+    id: ServiceId,
+    replaced: Option<&ServiceSpec>,
+    written: Option<&ServiceSpec>,
+) -> Value {
+    if !is_from_meshctl(headers) {
+        return json!({});
+    }
+
+    json!({
+        "ID": id.to_string(),
+        "PreviousSpec": replaced.map(convert::service::raw_spec),
+        "Spec": written.map(convert::service::raw_spec),
+    })
+}
+
 /// Puts the registry credentials that the client sent (`--with-registry-auth`) into the spec, so
 /// that nodes can pull the image. If the client sent none, the previous credentials are kept unless
 /// the registry has changed.
@@ -199,7 +219,7 @@ pub(super) async fn create(
     access: Access,
     headers: HeaderMap,
     body: Body,
-) -> Result<(StatusCode, Json<api::ServiceCreated>), ApiError> {
+) -> Result<(StatusCode, Json<Value>), ApiError> {
     let mut input = body.value()?;
     let imported = shared_images::use_imported(&node_api, &headers, &mut input).await;
     let random = node_api.fresh_id();
@@ -214,6 +234,7 @@ pub(super) async fn create(
         Ok::<_, ApiError>(spec)
     })??;
     let id = ServiceId::from_bits(node_api.fresh_id());
+    let mut response = receipt(&headers, id, None, Some(&spec));
     let outcome =
         access.propose(&node_api, Command::CreateService { id, spec: Box::new(spec) }).await?;
     // This comes before any wait, because the home changes once a task runs elsewhere.
@@ -221,8 +242,10 @@ pub(super) async fn create(
     extra.extend(held_ports::query_warnings(&node_api, id).await);
     extra.extend(standing_warnings(&node_api, id, &[]));
     extra.extend(imported);
-    let created = api::ServiceCreated { id: id.to_string(), warnings: warnings(outcome, extra) };
-    Ok((StatusCode::CREATED, Json(created)))
+
+    response["ID"] = json!(id.to_string());
+    response["Warnings"] = json!(warnings(outcome, extra));
+    Ok((StatusCode::CREATED, Json(response)))
 }
 
 /// `POST /services/{id}/update`.
@@ -233,7 +256,7 @@ pub(super) async fn update(
     params: Params,
     headers: HeaderMap,
     body: Body,
-) -> Result<Json<serde_json::Value>, ApiError> {
+) -> Result<Json<Value>, ApiError> {
     let version = params.version("service")?;
     let version = Revision::new(version).map_err(|err| ApiError::bad_request(err.to_string()))?;
     let rollback = match params.text("rollback") {
@@ -285,6 +308,13 @@ pub(super) async fn update(
             (bindings::restricted(service), enforced_directions(store, service));
         Ok::<_, ApiError>((id, service.clone(), restricted, enforced, joined, command))
     })??;
+
+    let written = match &command {
+        Command::UpdateService { spec, .. } => Some(&**spec),
+        _ => before.previous_spec.as_deref(),
+    };
+    let mut response = receipt(&headers, id, Some(&before.spec), written);
+
     let known = standing_warnings(&node_api, id, &joined);
     let outcome = access.propose(&node_api, command).await?;
     // The update is committed, so the request must succeed. If the store cannot be read, only the
@@ -319,7 +349,9 @@ pub(super) async fn update(
     }
     let current = standing_warnings(&node_api, id, &joined);
     extra.extend(current.into_iter().filter(|warning| !known.contains(warning)));
-    Ok(Json(serde_json::json!({ "Warnings": warnings(outcome, extra) })))
+
+    response["Warnings"] = json!(warnings(outcome, extra));
+    Ok(Json(response))
 }
 
 /// `POST /mesh/service/{id}/promote[?at-once=true][&version=N]`.
@@ -355,7 +387,6 @@ pub(super) async fn remove(
 #[cfg(test)]
 mod tests {
     use mesh_control::store::Store;
-    use serde_json::json;
 
     use super::*;
 
@@ -384,7 +415,7 @@ mod tests {
 
     #[test]
     fn removing_only_the_label_ends_a_privilege() {
-        let spec_with = |labels: serde_json::Value| {
+        let spec_with = |labels: Value| {
             let input = json!({
                 "Name": "web", "Labels": labels, "Mode": {"Replicated": {}},
                 "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}},
@@ -398,7 +429,7 @@ mod tests {
 
     #[test]
     fn the_label_alone_gives_and_takes_the_read_only_socket() {
-        let spec_with = |labels: serde_json::Value| {
+        let spec_with = |labels: Value| {
             let input = json!({
                 "Name": "web", "Labels": labels, "Mode": {"Replicated": {}},
                 "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}},

@@ -9,6 +9,7 @@ use mesh_api::{
     Placement, PlacementPreference, ReplicatedJob, ReplicatedMode, ServiceCreated, ServiceMode,
     ServiceSpec, TaskTemplate, UpdateConfig,
 };
+use serde_json::Value;
 
 use super::{
     access::AccessArgs,
@@ -212,10 +213,11 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, argv: &[String]) 
         Some(image) => client.with_credentials(login::header(image)?),
         None => client.clone(),
     };
-    let created: ServiceCreated = sender.post("/services/create", Some(&spec)).await?;
+    let response: Value = sender.post("/services/create", Some(&spec)).await?;
+    let created: ServiceCreated = serde_json::from_value(response.clone())?;
     created.warnings.iter().flatten().for_each(warning);
     print_line(&created.id)?;
-    progress::wait(client, &created.id, Goal::Update, wait).await
+    progress::wait(client, &created.id, &response, Goal::Update, wait).await
 }
 
 fn spec(

@@ -74,7 +74,7 @@ pub(crate) fn same_image(a: &str, b: &str) -> bool {
 }
 
 /// Removes Docker Hub's default prefixes from a name, and adds the default tag.
-fn normalized(image: &str) -> String {
+pub(super) fn normalized(image: &str) -> String {
     let is_host = |first: &str| first == "localhost" || first.contains(['.', ':']);
     let on_hub = ["docker.io/", "index.docker.io/"].iter().find_map(|hub| image.strip_prefix(hub));
     // Keep the prefix of `docker.io/a.b/c`: without it, `a.b` would be read as a registry's host.

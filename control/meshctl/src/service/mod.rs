@@ -18,6 +18,7 @@ mod lb;
 mod log_driver;
 pub(crate) mod logs;
 mod mount;
+mod overwrite;
 mod ports;
 pub(crate) mod progress;
 pub(crate) mod ps;
@@ -241,11 +242,11 @@ async fn scale(client: &Client, wait: WaitArgs, pairs: &[String]) -> Result<()> 
 
     let mut releases = Vec::new();
     for (name, replicas) in targets {
-        let id = scale_one(client, name, replicas).await?;
+        let (id, response) = scale_one(client, name, replicas).await?;
         print_line(format!("{name} scaled to {replicas}"))?;
 
         if !wait.detach {
-            let release = Release::read(client, &id, Goal::Update).await?;
+            let release = Release::written(client, &id, &response, Goal::Update).await?;
             // If a service is named twice, its last number holds.
             releases.retain(|earlier: &Release| earlier.id != id);
             releases.push(release.scaled_to(replicas));
@@ -258,7 +259,7 @@ async fn scale(client: &Client, wait: WaitArgs, pairs: &[String]) -> Result<()> 
     Ok(())
 }
 
-async fn scale_one(client: &Client, name: &str, replicas: u64) -> Result<String> {
+async fn scale_one(client: &Client, name: &str, replicas: u64) -> Result<(String, Value)> {
     let path = format!("/services/{}", escape(name));
     let change = |spec: &mut Value| {
         autoscale::check_manual_scaling(spec, name)?;
@@ -266,7 +267,7 @@ async fn scale_one(client: &Client, name: &str, replicas: u64) -> Result<String>
     };
     let (id, response) = client.modify("/services", &path, "", change).await?;
     warn(&response["Warnings"]);
-    Ok(id)
+    Ok((id, response))
 }
 
 #[cfg(test)]

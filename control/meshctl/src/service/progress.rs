@@ -51,11 +51,17 @@ pub(super) fn warn(warnings: &Value) {
 
 /// Waits until the service has converged and is stable, unless `--detach` was given. Ctrl-C ends
 /// the wait but does not affect the service.
-pub(crate) async fn wait(client: &Client, id: &str, goal: Goal, args: WaitArgs) -> Result<()> {
+pub(crate) async fn wait(
+    client: &Client,
+    id: &str,
+    response: &Value,
+    goal: Goal,
+    args: WaitArgs,
+) -> Result<()> {
     if args.detach {
         return Ok(());
     }
-    wait_for(client, Release::read(client, id, goal).await?, args).await
+    wait_for(client, Release::written(client, id, response, goal).await?, args).await
 }
 
 /// Like [`wait`], for a release that the caller has already read.

@@ -9,12 +9,16 @@ use mesh_api::{Service, UpdateStatus};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::view::View;
+use super::{
+    overwrite::{Edit, is_same_version},
+    view::View,
+};
 use crate::client::{Client, escape};
 
 /// How long tasks must keep running before the service counts as stable, unless the service sets
 /// its own monitor period.
 const MONITOR: Duration = Duration::from_secs(5);
+
 /// The outcome to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Goal {
@@ -46,6 +50,9 @@ pub(crate) struct Release {
     goal: Goal,
     /// The service when it last had this version.
     seen: Service,
+    /// The latest rollout that is known to be of this version.
+    rollout: Option<String>,
+    edit: Edit,
     /// The number of replicas, if the command has asked for one.
     replicas: Option<u64>,
     /// Why the release is being rolled back. Only a canary's final message repeats that.
@@ -60,6 +67,8 @@ impl Release {
             name: service.spec["Name"].as_str().unwrap_or(&service.id).to_owned(),
             reference: service.id.clone(),
             goal,
+            rollout: rollout(&service),
+            edit: Edit::default(),
             seen: service,
             replicas: None,
             rollback: None,
@@ -67,10 +76,31 @@ impl Release {
         }
     }
 
-    /// Reads the version that a service has now. Call it right after the change.
-    pub(crate) async fn read(client: &Client, reference: &str, goal: Goal) -> Result<Self> {
+    /// Reads the version that a service has now.
+    pub(super) async fn read(client: &Client, reference: &str, goal: Goal) -> Result<Self> {
         let service = fetch(client, reference).await?;
         Ok(Self { reference: reference.to_owned(), ..Self::of(service, goal) })
+    }
+
+    /// The version that a request has written, by the daemon's `response` to it.
+    pub(crate) async fn written(
+        client: &Client,
+        reference: &str,
+        response: &Value,
+        goal: Goal,
+    ) -> Result<Self> {
+        let mut release = Self::read(client, reference, goal).await?;
+        // A daemon of 0.4 does not say what it wrote.
+        let Some((id, spec)) = response["ID"].as_str().zip(response.get("Spec")) else {
+            return Ok(release);
+        };
+
+        // What was just read may already be of another update, or of another service of this name.
+        release.id = id.to_owned();
+        release.seen.spec.clone_from(spec);
+        release.rollout = None;
+        release.edit = Edit::new(&response["PreviousSpec"], spec)?;
+        Ok(release)
     }
 
     pub(super) fn scaled_to(self, replicas: u64) -> Self {
@@ -111,24 +141,48 @@ impl Release {
 
         self.check_not_replaced(service)?;
         self.seen.clone_from(service);
+        self.rollout = rollout(service);
         Ok(update)
     }
 
     fn check_not_replaced(&self, service: &Service) -> Result<()> {
         let name = &self.name;
-        // Neither sign is enough alone. A promotion begins a rollout of the same version, and
-        // Docker's CLI spells a template anew whatever it changes.
-        if rollout(service) != rollout(&self.seen) && version(service) != version(&self.seen) {
+        // Docker's CLI spells a template anew whatever it changes, but that begins no rollout.
+        let is_same_rollout = self.rollout.is_some() && self.rollout == rollout(service);
+        if !is_same_rollout && !is_same_version(&self.seen.spec, &service.spec)? {
             bail!(
                 "another update of service {name} has replaced this one: see `meshctl service ps \
                  {name}`"
             );
         }
 
+        self.check_replicas(service)?;
+
+        let is_autoscaled = service.autoscale_status.is_some();
+        if let Some(setting) = self.edit.lost_in(&service.spec, is_autoscaled)? {
+            bail!(
+                "another update of service {name} has overwritten {setting}: see `meshctl service \
+                 inspect {name}`"
+            );
+        }
+        Ok(())
+    }
+
+    fn check_replicas(&self, service: &Service) -> Result<()> {
+        let name = &self.name;
         let Some(now) = replicas(service) else { return Ok(()) };
+
+        let is_overridden = self.replicas.is_some_and(|wanted| wanted != now);
+        if is_overridden && service.autoscale_status.is_some() {
+            bail!(
+                "service {name} is autoscaled now, so its number of replicas is {now}: to set \
+                 another, run `meshctl service update --autoscale off --replicas N {name}`"
+            );
+        }
+
         // A service without tasks converges at once, whether or not its version can run.
         let is_emptied = now == 0 && replicas(&self.seen) != Some(0);
-        if is_emptied || self.replicas.is_some_and(|wanted| wanted != now) {
+        if is_emptied || is_overridden {
             bail!(
                 "another update has scaled service {name} to {now}: see `meshctl service ps {name}`"
             );
@@ -164,18 +218,11 @@ pub(crate) async fn fetch(client: &Client, service: &str) -> Result<Service> {
 }
 
 /// Changes whenever the leader begins to replace the service's tasks.
-fn rollout(service: &Service) -> (Option<&str>, Option<u64>) {
-    let update = service.update_status.as_ref().and_then(|status| status.started_at.as_deref());
-    (update, service.job_status.as_ref().map(|run| run.job_iteration.index))
-}
-
-/// What the tasks run. A forced restart keeps the version.
-fn version(service: &Service) -> Value {
-    let mut template = service.spec["TaskTemplate"].clone();
-    if let Some(fields) = template.as_object_mut() {
-        fields.remove("ForceUpdate");
+fn rollout(service: &Service) -> Option<String> {
+    match &service.job_status {
+        Some(run) => Some(run.job_iteration.index.to_string()),
+        None => service.update_status.as_ref()?.started_at.clone(),
     }
-    template
 }
 
 fn replicas(service: &Service) -> Option<u64> {

@@ -10,11 +10,14 @@ pub(super) const RUNTIME_LABEL: &str = "mesh.runtime";
 
 /// Deserializes the fields of a service's spec that meshctl knows.
 pub(crate) fn spec_of(service: &Service) -> Result<ServiceSpec> {
+    typed(&service.spec).with_context(|| format!("cannot parse the spec of service {}", service.id))
+}
+
+pub(super) fn typed(spec: &Value) -> serde_json::Result<ServiceSpec> {
     // The daemon returns a spec as the client sent it, which may include nulls.
-    let mut spec = service.spec.clone();
+    let mut spec = spec.clone();
     strip_nulls(&mut spec);
     serde_json::from_value(spec)
-        .with_context(|| format!("cannot parse the spec of service {}", service.id))
 }
 
 /// Returns a service's mode as Docker lists it.

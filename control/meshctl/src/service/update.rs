@@ -156,7 +156,7 @@ async fn send(
     let (id, response) = client.modify("/services", &path, query, change).await?;
     warn(&response["Warnings"]);
     print_line(service)?;
-    progress::wait(client, &id, goal, wait).await
+    progress::wait(client, &id, &response, goal, wait).await
 }
 
 /// Applies the flags to a spec.

@@ -6,8 +6,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use mesh_api::{
-    ConfigReference, Network, NetworkCreated, Secret, SecretReference, Service, ServiceCreated,
-    ServiceSpec,
+    ConfigReference, Network, NetworkCreated, Secret, SecretReference, Service, ServiceSpec,
 };
 use mesh_types::error_chain;
 use serde_json::Value;
@@ -219,19 +218,22 @@ async fn apply_all(
             Some(previous) => {
                 update(client, args, spec, previous, &networks, applied, &mut warnings).await
             }
-            None => create(client, args, spec, applied, &mut warnings).await.map(|()| true),
+            None => create(client, args, spec, applied, &mut warnings).await.map(Some),
         };
         let plain = desired.fixed_vips.fallback(&spec);
-        let changed = match (send(spec).await, plain) {
+        let response = match (send(spec).await, plain) {
             (Err(refusal), Some(plain)) if refusal.is::<Refusal>() => {
                 send(plain).await.inspect(|_| fixed_vips::warn(&name, &refusal.to_string()))?
             }
             (sent, _) => sent?,
         };
 
+        let changed = response.is_some();
         let mut release = match previous {
             Some(previous) if !changed => unchanged_release(previous),
-            _ => Release::read(client, &name, Goal::Update).await?,
+            _ => {
+                Release::written(client, &name, &response.unwrap_or_default(), Goal::Update).await?
+            }
         };
         if changed || !args.detach && !is_at_rest(client, &mut release).await? {
             to_wait_for.push(service);
@@ -347,18 +349,18 @@ async fn create(
     mut spec: ServiceSpec,
     applied: &mut Vec<String>,
     warnings: &mut Printer,
-) -> Result<()> {
+) -> Result<Value> {
     print_line(format!("Creating service {}", spec.name))?;
     pin(client, args.images, &mut spec, None).await;
     let sender = sender(client, args, &spec)?;
-    let created = sender.post::<ServiceCreated>("/services/create", Some(&spec)).await;
+    let created = sender.post::<Value>("/services/create", Some(&spec)).await;
     let created = with_object_name("service", &spec.name, created)?;
-    warnings.print(created.warnings.into_iter().flatten());
+    warnings.print(warnings_in(&created));
     applied.push(format!("service {}", spec.name));
-    Ok(())
+    Ok(created)
 }
 
-/// Updates a service if needed. Returns whether an update was sent.
+/// Updates a service if needed. Returns the daemon's response if an update was sent.
 async fn update(
     client: &Client,
     args: &DeployArgs,
@@ -367,7 +369,7 @@ async fn update(
     networks: &[Network],
     applied: &mut Vec<String>,
     warnings: &mut Printer,
-) -> Result<bool> {
+) -> Result<Option<Value>> {
     let previous = spec_of(service)?;
     pin(client, args.images, &mut spec, Some(&previous)).await;
     spec.task_template.force_update = previous.task_template.force_update;
@@ -383,7 +385,7 @@ async fn update(
     });
     if is_unpaused && !must_resend && differences(&previous, &spec, networks)?.is_empty() {
         print_line(format!("Service {} is up to date", spec.name))?;
-        return Ok(false);
+        return Ok(None);
     }
     print_line(format!("Updating service {} (id: {})", spec.name, service.id))?;
     let sender = sender(client, args, &spec)?;
@@ -395,8 +397,12 @@ async fn update(
     };
     let updated = sender.modify("/services", &path, "", replace).await;
     let (_, response) = with_object_name("service", &spec.name, updated)?;
-    let texts = response["Warnings"].as_array().into_iter().flatten();
-    warnings.print(texts.filter_map(Value::as_str).map(str::to_owned));
+    warnings.print(warnings_in(&response));
     applied.push(format!("service {}", spec.name));
-    Ok(true)
+    Ok(Some(response))
+}
+
+fn warnings_in(response: &Value) -> impl Iterator<Item = String> {
+    let texts = response["Warnings"].as_array().into_iter().flatten();
+    texts.filter_map(Value::as_str).map(str::to_owned)
 }

@@ -26,6 +26,14 @@ pub(crate) enum Fate {
     RolledBackAndCleared,
     RollbackPaused,
     Replaced,
+    /// Another update comes before the first poll.
+    ReplacedAtOnce,
+    /// Another update removes the label that the change has set, and replaces no task.
+    LabelOverwritten,
+    /// It succeeds, while another update sets another label.
+    LabelAdded,
+    /// Another update turns autoscaling on.
+    Autoscaled,
     ScaledToZero,
     Removed,
     /// The service is removed, and another one takes its name.
@@ -60,8 +68,12 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// The first poll finds every change under way.
+    /// The first poll finds a change under way, unless its fate comes at once.
     fn now(&self) -> Fate {
+        if self.polls > Some(0) && self.fate == Fate::ReplacedAtOnce {
+            return Fate::Replaced;
+        }
+
         let is_decided = self.polls > Some(1) && self.fate != Fate::Interrupted;
         if is_decided { self.fate } else { Fate::NeverEnds }
     }
@@ -105,7 +117,8 @@ impl Daemon {
             let result = json!({"Volumes": ["rows"], "Node": "w1", "Services": ["s_web"]});
             if path.ends_with("/archive") { result } else { json!({"Done": result}) }
         } else {
-            json!({"ID": "id1"})
+            let written = Self { polls: None, ..*self }.service()["Spec"].take();
+            json!({"ID": "id1", "Spec": written, "PreviousSpec": {}})
         }
     }
 
@@ -171,6 +184,15 @@ impl Daemon {
             },
             "ServiceStatus": {"RunningTasks": u8::from(fate != Fate::NodeCrashes)},
         });
+        match fate {
+            Fate::LabelOverwritten => service["Spec"]["Labels"] = json!({}),
+            Fate::LabelAdded => service["Spec"]["Labels"]["team"] = json!("shop"),
+            Fate::Autoscaled => {
+                service["Spec"]["Mode"]["Replicated"]["Replicas"] = json!(2);
+                service["AutoscaleStatus"] = json!({"Min": 2, "Max": 3});
+            }
+            _ => {}
+        }
         if !is_undone {
             service["PreviousSpec"] = json!({});
         }

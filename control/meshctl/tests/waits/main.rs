@@ -26,13 +26,14 @@ const WAIT: &[Fate] = &[QuorumLost, NeverEnds, Interrupted];
 const FAILURE: &[Fate] = &[Fails, FailsUnread];
 const TASKS: &[Fate] = &[DaemonRestarts, Unhealthy, NodeCrashes, CrashLoop];
 const SERVICE: &[Fate] = &[Replaced, Removed, Recreated];
+const WRITE: &[Fate] = &[ReplacedAtOnce, LabelOverwritten, LabelAdded];
 const ROLLOUT: &[Fate] = &[Paused, RollbackPaused, ScaledToZero];
 const UNDONE: &[Fate] = &[RolledBack, RolledBackAndCleared];
 const VERDICT: &[Fate] = &[CanaryBad, CanaryOpen, CanaryIdle, CanaryUncounted];
 
-const UPDATE: &[&[Fate]] = &[REQUEST, WAIT, FAILURE, TASKS, SERVICE, ROLLOUT, UNDONE];
-const ROLLBACK: &[&[Fate]] = &[REQUEST, WAIT, FAILURE, TASKS, SERVICE, ROLLOUT];
-const JOB: &[&[Fate]] = &[REQUEST, WAIT, FAILURE, SERVICE];
+const UPDATE: &[&[Fate]] = &[REQUEST, WRITE, WAIT, FAILURE, TASKS, SERVICE, ROLLOUT, UNDONE];
+const ROLLBACK: &[&[Fate]] = &[REQUEST, WRITE, WAIT, FAILURE, TASKS, SERVICE, ROLLOUT];
+const JOB: &[&[Fate]] = &[REQUEST, WRITE, WAIT, FAILURE, SERVICE];
 const VOLUME: &[&[Fate]] = &[REQUEST, WAIT, FAILURE, TASKS];
 const PLAIN: &[&[Fate]] = &[REQUEST, WAIT];
 
@@ -99,14 +100,14 @@ fn only_a_change_that_succeeds_exits_with_zero() {
     for &(line, change, clock, groups) in TABLE {
         let mut fates = groups.concat();
         fates.push(Succeeds);
-        fates.retain(|fate| *fate != Refused || !only_watches(line));
+        fates.retain(|fate| can_meet(line, *fate));
 
         let start = |fate| (fate, thread::spawn(move || run(line, change, clock, fate)));
         let runs = Vec::from_iter(fates.into_iter().map(start));
         for (fate, running) in runs {
             let output = running.join().unwrap();
             let is_right = match fate {
-                Succeeds | DaemonRestarts => output.status.success(),
+                Succeeds | DaemonRestarts | LabelAdded => output.status.success(),
                 // A panic or a usage error would pass for the wrong reason.
                 _ => matches!(output.status.code(), None | Some(1 | 2 | 130)),
             };
@@ -135,6 +136,30 @@ fn a_verdict_sets_the_exit_status_only_on_request() {
 
         assert_eq!(output.status.code(), Some(status), "{line}: {output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(words), "{line}: {output:?}");
+    }
+}
+
+#[test]
+fn a_failed_wait_names_its_cause() {
+    for (line, fate, words) in [
+        ("service update --force s_web", ReplacedAtOnce, "has replaced this one"),
+        ("service update --canary 10% s_web", LabelOverwritten, "overwritten Labels.mesh.canary"),
+        ("service scale s_web=1", Autoscaled, "is autoscaled now"),
+        ("service scale s_web=1", ScaledToZero, "another update has scaled"),
+    ] {
+        let output = run(line, Change::Update, SERVICES, fate);
+
+        assert_eq!(output.status.code(), Some(1), "{line}: {output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(words), "{line}: {output:?}");
+    }
+}
+
+/// Some fates need a request, or one that writes a spec.
+fn can_meet(line: &str, fate: Fate) -> bool {
+    match fate {
+        Refused | ReplacedAtOnce => !only_watches(line),
+        LabelOverwritten => !only_watches(line) && !line.starts_with("service promote"),
+        _ => true,
     }
 }
 
