@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::{
     client::{Client, escape, is_missing},
     flags::duration,
-    output::{print_line, warning},
+    output::print_line,
     service::{
         job::{self, Run},
         release::{self, Goal, Release, Stopped, Update},
@@ -74,10 +74,10 @@ pub(crate) struct NodeArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ServiceCondition {
-    /// All tasks run the current spec on reachable nodes, and no update is in progress; for a job,
-    /// it has completed
+    /// All tasks run the current spec on reachable nodes, and no update is in progress or has
+    /// failed; for a job, it has completed
     Converged,
-    /// Converged, and the last update was not rolled back, even before the wait began
+    /// Converged, and the last update was not rolled back, not even on request
     Updated,
     /// The canary's verdict is good; without a canary, the same as `updated`
     Good,
@@ -137,7 +137,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             // All are read first, because one may be rolled back during the wait for another.
             let mut releases = Vec::new();
             for name in &args.services {
-                releases.push(current_release(release::fetch(client, name).await?, &args));
+                let service = release::fetch(client, name).await?;
+                releases.push(current_release(name, service, args.condition)?);
             }
 
             for (name, mut release) in args.services.iter().zip(releases) {
@@ -209,26 +210,19 @@ fn is_transient(err: &anyhow::Error) -> bool {
     }
 }
 
-/// Chooses what to wait for. `converged` accepts a rollback that was asked for, or is already over.
-fn current_release(service: Service, args: &ServiceArgs) -> Release {
-    let status = service.update_status.clone().unwrap_or_default();
-    // Only an automatic rollback leaves no previous spec.
-    let was_asked_for = service.previous_spec.is_some();
-    let is_accepted =
-        status.state == "rollback_completed" || status.state == "rollback_started" && was_asked_for;
-    if args.condition != ServiceCondition::Converged || !is_accepted {
-        return Release::of(service, Goal::Update);
+/// Chooses what to wait for. `converged` accepts a rollback that was asked for.
+fn current_release(name: &str, service: Service, condition: ServiceCondition) -> Result<Release> {
+    if release::has_failed_update(&service) {
+        bail!(
+            "the last update of service {name} was rolled back: {}; fix the cause and update it \
+             again, or keep this version with `meshctl service update {name}`",
+            service.update_status.unwrap_or_default().message
+        );
     }
 
-    let release = Release::of(service, Goal::Rollback);
-    if !was_asked_for && !args.options.quiet {
-        warning(format!(
-            "the last update of service {} was rolled back before this wait; with `--for updated` \
-             that is a failure",
-            release.name
-        ));
-    }
-    release
+    let is_accepted =
+        condition == ServiceCondition::Converged && release::is_rollback_requested(&service);
+    Ok(Release::of(service, if is_accepted { Goal::Rollback } else { Goal::Update }))
 }
 
 async fn service(

@@ -15,6 +15,7 @@ use crate::{
 group!("pipeline": five_bad_versions_are_stopped_and_twenty_good_ones_pass,
     a_wait_fails_with_its_release, a_dependent_waits_for_an_idle_canary,
     a_repeated_deployment_fails_with_the_first, a_wait_fails_only_if_its_label_is_overwritten,
+    a_failed_update_fails_waits_until_it_is_accepted,
     advice_restores_a_policy, advice_ends_its_warning, a_crashed_node_runs_no_replica);
 
 /// An HTTP server that answers with its `VERSION`, unless that is one of [`BAD_VERSIONS`].
@@ -190,6 +191,35 @@ fn a_repeated_deployment_fails_with_the_first(c: &Cluster) -> Result<()> {
     deploy("6", "-d")?.ok()?;
     c.wait_replaced("shop_api", 1, &old, SOON)?;
     deploy("6", "")?.refused(&["paused"])
+}
+
+fn a_failed_update_fails_waits_until_it_is_accepted(c: &Cluster) -> Result<()> {
+    let file = c.lab.places().state.join("accepted.yml");
+    let deploy = |lifetime: &str, flag: &str| {
+        let stack = format!(
+            "services: {{api: {{image: host, labels: {{mesh.runtime: process}}, \
+             command: sleep {lifetime}, deploy: {{rollback_config: {{monitor: 100ms}}, \
+             update_config: {{monitor: 10s, failure_action: rollback}}}}}}}}"
+        );
+        fs::write(&file, stack)?;
+
+        let line = format!("stack deploy --resolve-image never {flag} -c {} shop", file.display());
+        c.meshctl("m1", &line)
+    };
+    let wait = || c.meshctl("m1", "wait service --timeout 1m shop_api");
+
+    deploy("infinity", "-d")?.ok()?;
+    wait()?.ok()?;
+
+    deploy("wrong", "")?.refused(&["rolled back"])?;
+    let failed = wait()?;
+    failed.clone().refused(&["was rolled back"])?;
+    follow(c, &failed.stderr, "keep this version")?;
+    wait()?.ok()?;
+
+    deploy("wrong", "")?.refused(&["rolled back"])?;
+    deploy("infinity", "-d")?.ok()?;
+    wait()?.ok().map(drop)
 }
 
 /// Runs the first command that is named after `words`, in their line.

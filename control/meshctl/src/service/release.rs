@@ -217,6 +217,21 @@ pub(crate) async fn fetch(client: &Client, service: &str) -> Result<Service> {
     client.get(&format!("/services/{}?insertDefaults=false", escape(service))).await
 }
 
+/// Whether the last update has failed, and the leader has finished rolling it back.
+pub(crate) fn has_failed_update(service: &Service) -> bool {
+    let status = service.update_status.as_ref();
+    status.is_some_and(|status| status.state == "rollback_completed")
+        && !is_rollback_requested(service)
+}
+
+/// Whether the last change is a rollback that a user has asked for.
+pub(crate) fn is_rollback_requested(service: &Service) -> bool {
+    let status = service.update_status.as_ref();
+    // Only an automatic rollback leaves no previous spec.
+    status.is_some_and(|status| status.state.starts_with("rollback"))
+        && service.previous_spec.is_some()
+}
+
 /// Changes whenever the leader begins to replace the service's tasks.
 fn rollout(service: &Service) -> Option<String> {
     match &service.job_status {

@@ -30,7 +30,7 @@ use crate::{
     secret::Kind,
     service::{
         progress,
-        release::{Goal, Release, Update},
+        release::{Goal, Release, Update, has_failed_update},
         spec_of,
         view::{fetch_canary, fetch_view},
     },
@@ -374,8 +374,9 @@ async fn update(
     pin(client, args.images, &mut spec, Some(&previous)).await;
     spec.task_template.force_update = previous.task_template.force_update;
     let state = service.update_status.as_ref().map_or("", |status| &status.state);
-    // If an update or rollback is paused, send even an unchanged spec, to retry it.
-    let is_unpaused = !["paused", "rollback_paused"].contains(&state);
+    // If an update or rollback is paused, send even an unchanged spec, to retry it. After a failed
+    // update, that accepts the version that runs, so that later waits succeed.
+    let is_sound = !["paused", "rollback_paused"].contains(&state) && !has_failed_update(service);
     // Decide whether the spec must be sent even if it is unchanged. Normally it must with
     // `--with-registry-auth`, to deliver the credentials. But any update reruns a job that has no
     // schedule, so such a job's spec is resent only if its last run failed.
@@ -383,7 +384,7 @@ async fn update(
     let must_resend = unscheduled.map_or(args.with_registry_auth, |run| {
         run.failed_tasks > 0 && run.failed_tasks + run.completed_tasks == run.total_tasks
     });
-    if is_unpaused && !must_resend && differences(&previous, &spec, networks)?.is_empty() {
+    if is_sound && !must_resend && differences(&previous, &spec, networks)?.is_empty() {
         print_line(format!("Service {} is up to date", spec.name))?;
         return Ok(None);
     }

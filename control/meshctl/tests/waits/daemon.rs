@@ -22,6 +22,8 @@ pub(crate) enum Fate {
     NodeCrashes,
     Paused,
     RolledBack,
+    /// The rollback is over before the first poll.
+    RolledBackAtOnce,
     /// A later change clears the status of the rollback.
     RolledBackAndCleared,
     RollbackPaused,
@@ -70,12 +72,12 @@ pub(crate) struct Daemon {
 impl Daemon {
     /// The first poll finds a change under way, unless its fate comes at once.
     fn now(&self) -> Fate {
-        if self.polls > Some(0) && self.fate == Fate::ReplacedAtOnce {
-            return Fate::Replaced;
+        match self.fate {
+            Fate::ReplacedAtOnce if self.polls > Some(0) => Fate::Replaced,
+            Fate::RolledBackAtOnce if self.polls > Some(0) => Fate::RolledBack,
+            fate if self.polls > Some(1) && fate != Fate::Interrupted => fate,
+            _ => Fate::NeverEnds,
         }
-
-        let is_decided = self.polls > Some(1) && self.fate != Fate::Interrupted;
-        if is_decided { self.fate } else { Fate::NeverEnds }
     }
 
     fn has_failed(&self) -> bool {

@@ -28,7 +28,7 @@ const TASKS: &[Fate] = &[DaemonRestarts, Unhealthy, NodeCrashes, CrashLoop];
 const SERVICE: &[Fate] = &[Replaced, Removed, Recreated];
 const WRITE: &[Fate] = &[ReplacedAtOnce, LabelOverwritten, LabelAdded];
 const ROLLOUT: &[Fate] = &[Paused, RollbackPaused, ScaledToZero];
-const UNDONE: &[Fate] = &[RolledBack, RolledBackAndCleared];
+const UNDONE: &[Fate] = &[RolledBack, RolledBackAtOnce, RolledBackAndCleared];
 const VERDICT: &[Fate] = &[CanaryBad, CanaryOpen, CanaryIdle, CanaryUncounted];
 
 const UPDATE: &[&[Fate]] = &[REQUEST, WRITE, WAIT, FAILURE, TASKS, SERVICE, ROLLOUT, UNDONE];
@@ -144,6 +144,7 @@ fn a_failed_wait_names_its_cause() {
     for (line, fate, words) in [
         ("service update --force s_web", ReplacedAtOnce, "has replaced this one"),
         ("service update --canary 10% s_web", LabelOverwritten, "overwritten Labels.mesh.canary"),
+        ("wait service s_web", RolledBackAtOnce, "`meshctl service update s_web`"),
         ("service scale s_web=1", Autoscaled, "is autoscaled now"),
         ("service scale s_web=1", ScaledToZero, "another update has scaled"),
     ] {

@@ -184,7 +184,6 @@ fn update(service: &Service) -> Option<String> {
             ("its update is being rolled back", retry.to_owned())
         }
         UpdateState::RollbackCompleted if failed => {
-            // Deploying the version that runs sends no update, so the warning would stay.
             let keep = format!("or keep this version with `meshctl service update {name}`");
             ("its last update was rolled back", format!("{retry}, {keep}"))
         }
