@@ -310,6 +310,9 @@ fn may_wait(command: &Command) -> bool {
             | Command::Node(_)
             | Command::Swarm(_)
             | Command::Import(_)
+            | Command::Image(_)
+            | Command::Trace(_)
+            | Command::Policy(_)
             | Command::Doctor(_)
     )
 }

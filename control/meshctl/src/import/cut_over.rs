@@ -3,11 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use http::StatusCode;
 use jiff::Timestamp;
 use mesh_api::SharedImage;
+use mesh_types::Cause;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::{
     findings::is_usable,
@@ -20,6 +22,7 @@ use super::{
 use crate::{
     client::{Client, NO_BODY, Refused, escape},
     output::{note, warning},
+    service::release::{MONITOR, monitor},
 };
 
 pub(super) type Reports = BTreeMap<String, Report>;
@@ -53,11 +56,11 @@ pub(super) async fn forward(plan: &Plan<'_>, mesh: &Inventory) -> Result<()> {
             }
             wait_until_running(plan, mesh).await
         };
-        moved
+        let started = moved
             .await
             .with_context(|| format!("{group} may be down: run this again, or --undo {group}"))?;
 
-        let downtime = seconds_since(since);
+        let downtime = started.duration_since(since).as_secs_f64();
         if forget_stop(plan, &mesh.client).await? {
             note(format!("{group} runs here. It was down for {downtime:.1} s."));
         } else {
@@ -260,28 +263,67 @@ pub(super) async fn wait_until_ended(plan: &Plan<'_>, side: &Inventory) -> Resul
     .await
 }
 
-pub(super) async fn wait_until_running(plan: &Plan<'_>, side: &Inventory) -> Result<()> {
-    retry(plan.options.timeout, async || {
+/// Waits until the group's tasks serve and have lasted, since one that cannot use its data also
+/// runs for a moment. Returns the time since which they serve.
+pub(super) async fn wait_until_running(plan: &Plan<'_>, side: &Inventory) -> Result<Timestamp> {
+    let timeout = plan.options.timeout.saturating_add(MONITOR.as_secs().try_into()?);
+    let mut first_seen = BTreeMap::new();
+    let mut serving_since = None;
+
+    retry(timeout, async || {
+        // An early return forgets this time.
+        let since = serving_since.take().unwrap_or_else(Timestamp::now);
+        let mut unproven = None;
+
         for service in plan.services().filter(|service| service.running > 0) {
-            let (name, now) = (&service.name, side.client.get::<Value>(&path(service)).await?);
-            let all = tasks(side, &now).await?;
-            let failed = all.iter().filter(|task| !text(&task["Status"]["Err"]).is_empty());
-            let last = failed.max_by_key(|task| text(&task["CreatedAt"]));
-            let why = last.map_or("see `service ps`", |task| text(&task["Status"]["Err"]));
-            ensure!(!spec::is_stopped(&now["Spec"]), "{name} was rolled back: {why}");
-            let ends = matches!(
-                text(&now["Spec"]["TaskTemplate"]["RestartPolicy"]["Condition"]),
-                "none" | "on-failure"
-            );
-            let states = all.iter().map(|task| text(&task["Status"]["State"]));
-            let running = states.filter(|it| *it == "running" || ends && *it == "complete").count();
-            let placed = all.iter().filter(|task| task["DesiredState"] == "running").count().max(1);
-            let wanted =
-                now["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(placed as u64);
-            let wanted = wanted.min(service.running as u64);
-            ensure!(running as u64 >= wanted, "{running} of {wanted} tasks of {name} run: {why}");
+            let (serving, wanted) = serving_tasks(side, service).await?;
+            let period = monitor(&service.spec).min(MONITOR);
+
+            let ages = serving.iter().map(|task| {
+                first_seen.entry(id(task).to_owned()).or_insert_with(Instant::now).elapsed()
+            });
+            if ages.filter(|age| *age >= period).count() < wanted {
+                unproven = Some(&service.name);
+            }
         }
-        Ok(())
+
+        serving_since = Some(since);
+        match unproven {
+            Some(name) => bail!("a task of {name} has only just started: see `service ps`"),
+            None => Ok(since),
+        }
     })
     .await
+}
+
+/// Returns the tasks of a service that serve, and how many must. Fails if they are too few.
+async fn serving_tasks(side: &Inventory, service: &Service) -> Result<(Vec<Value>, usize)> {
+    let name = &service.name;
+    let now: Value = side.client.get(&path(service)).await?;
+    let mut all = tasks(side, &now).await?;
+
+    let failed = all.iter().filter(|task| !text(&task["Status"]["Err"]).is_empty());
+    let last = failed.max_by_key(|task| text(&task["CreatedAt"]));
+    let why = last.map_or("see `service ps`", |task| text(&task["Status"]["Err"])).to_owned();
+    ensure!(!spec::is_stopped(&now["Spec"]), "{name} was rolled back: {why}");
+
+    let placed = all.iter().filter(|task| task["DesiredState"] == "running").count().max(1);
+    let replicas = now["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64();
+    let wanted = replicas.map_or(Ok(placed), usize::try_from)?.min(service.running);
+    ensure!(wanted > 0, "{name} was scaled to 0: scale it up again");
+
+    // A node may have crashed since the inventory, and its tasks keep their state.
+    let nodes: Vec<Value> = side.client.get("/nodes").await?;
+    let up = BTreeSet::from_iter(nodes.iter().filter(|node| is_ready(node)).map(id));
+    let restarts = text(&now["Spec"]["TaskTemplate"]["RestartPolicy"]["Condition"]);
+    all.retain(|task| match text(&task["Status"]["State"]) {
+        "running" => {
+            up.contains(text(&task["NodeID"])) && task["Status"]["Cause"] != Cause::Unhealthy.name()
+        }
+        "complete" => matches!(restarts, "none" | "on-failure"),
+        _ => false,
+    });
+
+    ensure!(all.len() >= wanted, "{} of {wanted} tasks of {name} run: {why}", all.len());
+    Ok((all, wanted))
 }

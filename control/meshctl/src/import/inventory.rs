@@ -74,7 +74,10 @@ pub(super) async fn filtered(client: &Client, path: &str, filter: String) -> Res
 }
 
 /// Repeats `attempt` until it succeeds. After `seconds` its error is returned.
-pub(super) async fn retry<T>(seconds: u32, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+pub(super) async fn retry<T>(
+    seconds: u32,
+    mut attempt: impl AsyncFnMut() -> Result<T>,
+) -> Result<T> {
     let deadline = Instant::now() + Duration::from_secs(seconds.into());
     loop {
         match attempt().await {

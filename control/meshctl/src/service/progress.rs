@@ -222,7 +222,7 @@ async fn poll_until_stable(
             // The leader completes an update only after it has watched the new tasks for failures,
             // so there is no need to watch them again.
             let done = update == Update::Complete && stable_since.is_none();
-            let monitor = if done { Duration::ZERO } else { monitor(&service) };
+            let monitor = if done { Duration::ZERO } else { monitor(&service.spec) };
             let since = *stable_since.get_or_insert_with(Instant::now);
             if since.elapsed() >= monitor && !has_restarted {
                 let Some(percent) = view.canary else {

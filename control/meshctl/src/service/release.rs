@@ -17,7 +17,7 @@ use crate::client::{Client, escape};
 
 /// How long tasks must keep running before the service counts as stable, unless the service sets
 /// its own monitor period.
-const MONITOR: Duration = Duration::from_secs(5);
+pub(crate) const MONITOR: Duration = Duration::from_secs(5);
 
 /// The outcome to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -208,7 +208,7 @@ impl Restarts {
 
         // This machine's clock may be behind the cluster's, so the time watched counts too.
         let age = Duration::try_from(Timestamp::now().duration_since(started)).unwrap_or_default();
-        let is_young = age.max(noticed.elapsed()) < monitor(service).min(MONITOR);
+        let is_young = age.max(noticed.elapsed()) < monitor(&service.spec).min(MONITOR);
         is_young.then(|| "a task has just been restarted".to_owned())
     }
 }
@@ -244,8 +244,8 @@ fn replicas(service: &Service) -> Option<u64> {
     service.spec.pointer("/Mode/Replicated/Replicas").and_then(Value::as_u64)
 }
 
-pub(super) fn monitor(service: &Service) -> Duration {
-    let nanos = service.spec.pointer("/UpdateConfig/Monitor").and_then(Value::as_u64);
+pub(crate) fn monitor(spec: &Value) -> Duration {
+    let nanos = spec.pointer("/UpdateConfig/Monitor").and_then(Value::as_u64);
     nanos.filter(|nanos| *nanos > 0).map_or(MONITOR, Duration::from_nanos)
 }
 
