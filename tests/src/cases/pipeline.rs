@@ -1,10 +1,13 @@
 //! What a script relies on: the manual's pipeline, waits that fail with their release, and the
 //! commands that warnings advise.
 
+mod labs;
+
 use std::{env, fs, thread};
 
 use anyhow::{Context, Result, anyhow, ensure};
 
+use self::labs::only_a_lab_that_comes_up_exits_with_zero;
 use super::group;
 use crate::{
     cluster::{Cluster, CommandResult, SOON, eventually, row_of, run},
@@ -15,7 +18,7 @@ use crate::{
 group!("pipeline": five_bad_versions_are_stopped_and_twenty_good_ones_pass,
     a_wait_fails_with_its_release, a_dependent_waits_for_an_idle_canary,
     a_repeated_deployment_fails_with_the_first, a_wait_fails_only_if_its_label_is_overwritten,
-    a_failed_update_fails_waits_until_it_is_accepted,
+    a_failed_update_fails_waits_until_it_is_accepted, only_a_lab_that_comes_up_exits_with_zero,
     advice_restores_a_policy, advice_ends_its_warning, a_crashed_node_runs_no_replica);
 
 /// An HTTP server that answers with its `VERSION`, unless that is one of [`BAD_VERSIONS`].

@@ -2,6 +2,8 @@
 
 use serde_json::{Value, json};
 
+use crate::import;
+
 /// What becomes of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fate {
@@ -57,6 +59,8 @@ pub(crate) enum Change {
     Job,
     Canary,
     Removal,
+    CutOver,
+    Undo,
 }
 
 #[derive(Debug)]
@@ -80,11 +84,18 @@ impl Daemon {
         }
     }
 
+    pub(crate) fn imports(&self) -> bool {
+        matches!(self.change, Change::CutOver | Change::Undo)
+    }
+
     fn has_failed(&self) -> bool {
         matches!(self.now(), Fate::Fails | Fate::FailsUnread)
     }
 
     pub(crate) fn answer(&mut self, method: &str, target: &str) -> (u16, Value) {
+        // Only the requests to an import's Docker have no version.
+        let versioned = target.strip_prefix("/v1.");
+        let target = versioned.map_or(target, |rest| rest.trim_start_matches(char::is_numeric));
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let error = |status: u16| (status, json!({"message": "scripted"}));
 
@@ -95,6 +106,12 @@ impl Daemon {
         if method != "GET" || path.ends_with("/archive") {
             self.polls.get_or_insert(0);
             return if self.fate == Fate::Refused { error(409) } else { (200, self.write(path)) };
+        }
+        if self.imports() {
+            let is_source = versioned.is_some() == (self.change == Change::Undo);
+            if let Some(body) = import::inventory(path, query, is_source) {
+                return (200, body);
+            }
         }
         if path.starts_with(self.clock) {
             self.polls = self.polls.map(|polls| polls + 1);
@@ -115,6 +132,8 @@ impl Daemon {
 
         if path.ends_with("/rebalance") {
             self.moves()
+        } else if path.starts_with("/images/") {
+            json!({"status": "Working"})
         } else if path.starts_with("/mesh/volume/") {
             let result = json!({"Volumes": ["rows"], "Node": "w1", "Services": ["s_web"]});
             if path.ends_with("/archive") { result } else { json!({"Done": result}) }
@@ -135,6 +154,7 @@ impl Daemon {
             }
             "/services/s_front" => json!({"ID": "id3"}),
             "/tasks" if query.contains("false") && self.fate == Fate::StableDown => json!([]),
+            "/tasks" if self.change == Change::Removal && is_done => json!([]),
             "/tasks" => self.tasks(),
             "/tasks/t1" if !is_done => self.tasks()[0].take(),
             "/nodes" => json!([self.node()]),
@@ -189,6 +209,7 @@ impl Daemon {
         match fate {
             Fate::LabelOverwritten => service["Spec"]["Labels"] = json!({}),
             Fate::LabelAdded => service["Spec"]["Labels"]["team"] = json!("shop"),
+            Fate::RolledBack if self.imports() => return import::stopped_service(),
             Fate::Autoscaled => {
                 service["Spec"]["Mode"]["Replicated"]["Replicas"] = json!(2);
                 service["AutoscaleStatus"] = json!({"Min": 2, "Max": 3});
@@ -215,7 +236,8 @@ impl Daemon {
     fn tasks(&self) -> Value {
         let task = |desired: &str, mut status: Value| {
             status["ContainerStatus"] = json!({});
-            json!({"ID": "t1", "Slot": 1, "NodeID": "n1",
+            json!({"ID": "t1", "ServiceID": "id1", "Slot": 1, "NodeID": "n1",
+                "Spec": {"ContainerSpec": {"Mounts": [{"Source": "rows"}]}},
                 "DesiredState": desired, "Status": status})
         };
 
@@ -231,10 +253,9 @@ impl Daemon {
             // Each poll finds another task that has just started.
             Fate::CrashLoop => {
                 let started = format!("2999-01-01T00:00:{:02}Z", self.polls.unwrap_or(0));
-                json!([
-                    task("shutdown", json!({"State": "failed"})),
-                    task("running", json!({"State": "running", "Timestamp": started})),
-                ])
+                let mut young = task("running", json!({"State": "running", "Timestamp": started}));
+                young["ID"] = json!(started);
+                json!([task("shutdown", json!({"State": "failed"})), young])
             }
             _ => json!([task("running", json!({"State": "running"}))]),
         }

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a failure of the fixture fails the test")]
 
 mod daemon;
+mod import;
 
 use std::{
     env, fs,
@@ -12,6 +13,7 @@ use std::{
     os::unix::net::{UnixListener, UnixStream},
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
+    sync::Mutex,
     thread,
     time::Duration,
 };
@@ -36,13 +38,23 @@ const ROLLBACK: &[&[Fate]] = &[REQUEST, WRITE, WAIT, FAILURE, TASKS, SERVICE, RO
 const JOB: &[&[Fate]] = &[REQUEST, WRITE, WAIT, FAILURE, SERVICE];
 const VOLUME: &[&[Fate]] = &[REQUEST, WAIT, FAILURE, TASKS];
 const PLAIN: &[&[Fate]] = &[REQUEST, WAIT];
+const STREAM: &[&[Fate]] = &[REQUEST, FAILURE];
+/// An import promises that its group runs, not a version: the operator may repair it meanwhile.
+const IMPORT: &[&[Fate]] = &[
+    REQUEST,
+    WAIT,
+    FAILURE,
+    &[Unhealthy, NodeCrashes, CrashLoop, RolledBack, ScaledToZero, Removed],
+];
 
 const CREATE: &str = "service create --no-resolve-image --name s_web web";
 const DEPLOY: &str = "stack deploy --resolve-image never -c web.yml s";
 const DEPEND: &str = "stack deploy --resolve-image never -c web.yml -c front.yml --detach s";
+const PRUNE: &str = "stack deploy --resolve-image never -c alone.yml --prune --detach s";
 const SERVICES: &str = "/services/";
 
-const FILES: [(&str, &str); 3] = [
+const FILES: [(&str, &str); 4] = [
+    ("alone.yml", "services: {front: {image: a}}"),
     ("web.yml", "services: {web: {image: web}}"),
     ("front.yml", "services: {front: {image: a, depends_on: {web: {condition: service_healthy}}}}"),
     ("rows.tar", "rows"),
@@ -70,6 +82,7 @@ const TABLE: &[Row] = &[
     (DEPEND, Change::Update, SERVICES, UPDATE),
     (DEPEND, Change::Job, SERVICES, JOB),
     (DEPEND, Change::Canary, SERVICES, &[&[CanaryIdle, StableDown]]),
+    (PRUNE, Change::Removal, "/tasks/", PLAIN),
     ("stack rm s", Change::Removal, "/tasks/", PLAIN),
     ("wait service s_web", Change::Update, SERVICES, UPDATE),
     ("wait service s_web", Change::Rollback, SERVICES, ROLLBACK),
@@ -91,7 +104,45 @@ const TABLE: &[Row] = &[
     ("swarm ca --rotate", Change::Update, "/swarm", PLAIN),
     ("swarm rotate-gossip-key", Change::Update, "/mesh/status", PLAIN),
     ("network rotate-keys", Change::Update, "/mesh/network-paths", PLAIN),
+    ("import swarm --from HOST --cut-over s_web", Change::CutOver, SERVICES, IMPORT),
+    ("import swarm --from HOST --undo s_web", Change::Undo, SERVICES, IMPORT),
+    ("image pull web", Change::Update, SERVICES, STREAM),
+    ("image push web", Change::Update, SERVICES, STREAM),
+    ("image load -i rows.tar", Change::Update, SERVICES, STREAM),
 ];
+
+/// The commands whose help speaks of waiting, and that have no row. A lab needs real machines, so
+/// its table is in `tests/src/cases/pipeline/labs.rs`. The others wait for no change.
+const ELSEWHERE: &[&str] = &["lab up", "trace"];
+
+/// A machine admits one import at a time.
+static IMPORTING: Mutex<()> = Mutex::new(());
+
+#[test]
+fn each_command_whose_help_speaks_of_waiting_has_a_row() {
+    let mut missing = Vec::new();
+    let mut commands = vec![String::new()];
+
+    while let Some(command) = commands.pop() {
+        let output = Command::new(meshctl()).args(command.split_whitespace()).arg("-h").output();
+        let help = String::from_utf8(output.unwrap().stdout).unwrap().to_lowercase();
+
+        let rows = help.lines().filter_map(|line| line.strip_prefix("  ")?.split_once("  "));
+        let verbs =
+            rows.filter(|(verb, _)| verb.starts_with(char::is_alphabetic) && !verb.contains(' '));
+        let known = commands.len();
+        commands.extend(verbs.map(|(verb, _)| format!("{command}{verb} ")));
+
+        let is_leaf = commands.len() == known;
+        let waits = ["wait", "--detach", "--timeout"].iter().any(|word| help.contains(word));
+        if is_leaf && waits && !TABLE.iter().any(|(line, ..)| line.starts_with(command.trim())) {
+            missing.push(command.trim().to_owned());
+        }
+    }
+
+    missing.sort();
+    assert_eq!(missing, ELSEWHERE);
+}
 
 #[test]
 fn only_a_change_that_succeeds_exits_with_zero() {
@@ -176,6 +227,9 @@ fn meshctl() -> PathBuf {
 }
 
 fn run(line: &str, change: Change, clock: &'static str, fate: Fate) -> Output {
+    let daemon = Daemon { change, fate, clock, polls: only_watches(line).then_some(0) };
+    let _turn = daemon.imports().then(|| IMPORTING.lock().unwrap());
+
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in FILES {
         fs::write(dir.path().join(name), text).unwrap();
@@ -183,15 +237,17 @@ fn run(line: &str, change: Change, clock: &'static str, fate: Fate) -> Output {
     let socket = dir.path().join("socket");
     let listener = UnixListener::bind(&socket).unwrap();
 
+    let host = format!("unix://{}", socket.display());
+    let words = line.split(' ').map(|word| word.replace("HOST", &host));
+
     let mut command = Command::new(meshctl());
-    command.args(line.split(' ')).current_dir(&dir).env_clear().env("HOME", dir.path());
-    command.env("MESH_HOST", format!("unix://{}", socket.display()));
+    command.args(words).current_dir(&dir).env_clear().env("HOME", dir.path());
+    command.env("MESH_HOST", &host);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     if fate == FailsUnread {
         child.stdout = None;
     }
 
-    let daemon = Daemon { change, fate, clock, polls: only_watches(line).then_some(0) };
     let pid = child.id();
     let server = thread::spawn(move || serve(&listener, daemon, pid));
     let output = child.wait_with_output().unwrap();
@@ -217,12 +273,17 @@ fn serve(listener: &UnixListener, mut daemon: Daemon, pid: u32) {
             return;
         }
 
-        let response = format!("HTTP/1.1 {status} \r\nmesh-volume-services: s_web\r\n\r\n{body}\n");
+        let mut response =
+            format!("HTTP/1.1 {status} \r\nmesh-volume-services: s_web\r\n\r\n{body}\n");
+        // A stream of progress has its status before its result.
+        if body["status"].is_string() && FAILURE.contains(&daemon.fate) {
+            response += "{\"error\": \"scripted\"}\n";
+        }
         let _ = stream.get_mut().write_all(response.as_bytes());
     }
 }
 
-/// Returns the method, and the target without the API's version.
+/// Returns the method and the target.
 fn read_request(stream: &mut BufReader<UnixStream>) -> Option<(String, String)> {
     let mut request = String::new();
     while stream.read_line(&mut request).ok()? > 2 {}
@@ -236,6 +297,6 @@ fn read_request(stream: &mut BufReader<UnixStream>) -> Option<(String, String)> 
 
     let mut words = request.split(' ');
     let method = words.next()?;
-    let (_, target) = words.next()?.strip_prefix("/v")?.split_once('/')?;
-    Some((method.to_owned(), format!("/{target}")))
+    let target = words.next()?;
+    Some((method.to_owned(), target.to_owned()))
 }
