@@ -163,7 +163,9 @@ pub(crate) fn end(places: &Places, node: &str, how: DaemonSignal) -> Result<()> 
     let waited = wait_for(&format!("the exit of {node}'s daemon {daemon}"), STOP_TIMEOUT, || {
         Ok(pid(places, node).is_none())
     });
-    waited.with_context(|| format!("`meshctl lab node {node} kill` ends it at once"))
+
+    let lab = places.run.file_name().unwrap_or_default().to_string_lossy();
+    waited.with_context(|| format!("`meshctl lab node {node} kill --name {lab}` ends it at once"))
 }
 
 /// The last lines of a log.

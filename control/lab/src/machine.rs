@@ -78,7 +78,7 @@ pub(crate) fn create_netns(netns: &str) -> Result<()> {
 fn name_netns(netns: &str, source: &str) -> Result<()> {
     let path = netns_path(netns);
     File::create_new(&path).with_context(|| {
-        format!("namespace {netns} exists already; remove it with `meshctl lab down`")
+        format!("namespace {netns} exists already; remove it with `meshctl lab down --name LAB`")
     })?;
     let none = None::<&str>;
     mount(Some(source), &path, none, MsFlags::MS_BIND, none)

@@ -1,5 +1,5 @@
 //! Checks the manual without a cluster: its commands parse, its links resolve, the Debian package
-//! contains the link targets, and every page that an error message refers to exists.
+//! contains the link targets, and every page and command that a message names exists.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{fs, path::Path};
@@ -118,6 +118,37 @@ fn every_command_parses() {
         }
     }
     assert!(commands > 100, "only {commands} commands were found");
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// The commands that the messages of a source file quote. What `format!` fills in becomes `…`.
+fn quoted_commands(source: &str) -> Vec<String> {
+    let lines = source.lines().take_while(|line| *line != "mod tests {").map(str::trim_start);
+    let lines = Vec::from_iter(lines.filter(|line| !line.starts_with("//")));
+    let code = lines.join("\n").replace("\\\n", "");
+
+    let spans = code.split('`').filter(|span| span.starts_with("meshctl "));
+    let literal_parts = spans.map(|span| Vec::from_iter(span.split(['{', '}']).step_by(2)));
+    literal_parts.map(|parts| parts.join("…")).collect()
+}
+
+#[test]
+fn every_command_that_a_message_names_parses() {
+    let example = "\"run `meshctl node \\\n    rm {name}`\"";
+    assert_eq!(quoted_commands(example), ["meshctl node rm …"]);
+
+    let mut wrong = Vec::new();
+    let mut commands = 0;
+    let sources = files(&["control/*.rs", "dataplane/*.rs", "dns/*.rs"]).unwrap();
+    for path in sources.iter().filter(|path| !path.contains("tests")) {
+        for command in quoted_commands(&fs::read_to_string(root().join(path)).unwrap()) {
+            let found = mistakes(&command, Written::Partly);
+            wrong.extend(found.iter().map(|mistake| format!("{path}: {command}\n  {mistake}")));
+            commands += 1;
+        }
+    }
+
+    assert!(commands > 150, "only {commands} commands were found");
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 

@@ -336,7 +336,10 @@ pub(super) async fn update(
     // Docker's CLI would wait for the promotion without a word.
     let has_canary = read(&node_api, |store| store.services.get(&id)?.canary).ok().flatten();
     extra.extend(has_canary.filter(|_| !is_from_meshctl(&headers)).map(|_| {
-        "the update runs as a canary (label mesh.canary): see `meshctl service canary`".to_owned()
+        format!(
+            "the update runs as a canary (label mesh.canary): see `meshctl service canary {}`",
+            before.spec.name
+        )
     }));
     let order = read(&node_api, |store| stop_first_warning(store, store.services.get(&id)?));
     extra.extend(order.ok().flatten());
@@ -411,6 +414,11 @@ mod tests {
         };
         assert_eq!(updated(spec_with(3, "A={{.Task.Slot}}")), before.task);
         assert!(updated(spec_with(3, "B={{.Task.Slot}}")).container.templates);
+
+        // The warning about plain templates advises `service update --force`.
+        let mut forced = convert::service::raw_spec(&before);
+        forced["TaskTemplate"]["ForceUpdate"] = json!(1);
+        assert!(updated(service_spec(&Store::default(), forced).unwrap()).container.templates);
     }
 
     #[test]

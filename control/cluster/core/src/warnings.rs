@@ -39,7 +39,7 @@ pub use self::{
 };
 use self::{
     private_only::PrivateOnly,
-    text::{command_argument, named_nodes},
+    text::{command_argument, named_nodes, removal_command},
     warning::one_line,
 };
 use crate::{
@@ -197,7 +197,7 @@ fn node_away(store: &Store, private_only: &PrivateOnly, node: &Node) -> Option<W
     }
     let (name, status, argument) = (node.name(), &node.status, command_argument(store, node));
     let remedy = conflicts::superseded(store, node).unwrap_or_else(|| match status.silent {
-        _ if status.has_left() => format!("; `meshctl node rm {argument}` removes it"),
+        _ if status.has_left() => format!("; {} removes it", removal_command(store, node)),
         _ if status.state == NodeState::Ready => String::new(),
         Silent::Daemon => "; start meshd there, or see `meshctl status` there".to_owned(),
         Silent::DataPath => {
@@ -234,6 +234,8 @@ fn rotation(store: &Store, nodes: &[&Node]) -> Option<Warning> {
     Some(Warning { nodes, ..Warning::new(Kind::RootRotation, &text) })
 }
 
+#[cfg(test)]
+mod advice_tests;
 #[cfg(test)]
 #[path = "warnings/tests.rs"]
 mod tests;

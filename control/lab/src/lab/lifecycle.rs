@@ -133,7 +133,8 @@ impl Lab {
         let Member { name, .. } = node;
         ensure!(
             machine::init_pid(&self.places, name).is_some(),
-            "{name} is down; `meshctl lab node {name} start` brings it back"
+            "{name} is down; `meshctl lab node {name} start --name {}` brings it back",
+            self.name
         );
         Ok(())
     }

@@ -91,9 +91,10 @@ impl Lab {
         let others: Vec<_> = record.nodes().filter(|other| *other != node).collect();
         ensure!(
             others.iter().any(|other| other.role == Role::Manager),
-            "{} is the last manager of lab {}; `meshctl lab down` removes the whole lab",
+            "{} is the last manager of lab {lab}; `meshctl lab down --name {lab}` removes the \
+             whole lab",
             node.name,
-            self.name
+            lab = self.name
         );
         let in_cluster = std::iter::once(&node).chain(&others);
         if in_cluster.into_iter().any(|member| cluster::is_in_cluster(&self.places, member)) {

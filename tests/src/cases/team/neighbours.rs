@@ -108,7 +108,13 @@ fn a_removed_task_is_named_while_it_stops(c: &Cluster) -> Result<()> {
         })
     });
     c.docker("w1", &format!("kill {name}"))?.ok()?;
-    checked
+    checked?;
+
+    eventually("the advised kill to end the warning", SOON, || {
+        let status = c.meshctl("m1", "status")?.ok()?;
+        ensure!(!status.contains(&name), "{status}");
+        Ok(())
+    })
 }
 
 fn a_rule_blocks_no_other_release(c: &Cluster) -> Result<()> {

@@ -239,3 +239,25 @@ async fn affinity_and_preference_are_shown_and_checked() {
     let (_, body) = update(&server, "", labelled(json!({"mesh.lb-prefer": "node"}))).await;
     assert!(body["Warnings"].to_string().contains("meshd runs on w1"), "{body}");
 }
+
+#[tokio::test]
+async fn the_advised_node_label_ends_the_warning_of_a_preference() {
+    let (server, m1) = manager("prefer-advice").await;
+    let warnings = async || {
+        let mut spec = balanced("web", "", "");
+        spec["Labels"] = json!({"mesh.lb-prefer": "label:zone"});
+        let (status, body) = server.post("/services/create", spec).await;
+        assert_eq!(status, 201, "{body}");
+
+        server.json("DELETE", "/services/web", None).await;
+        body["Warnings"].to_string()
+    };
+    assert!(warnings().await.contains("`meshctl node update --label-add zone=VALUE NODE`"));
+
+    let (_, mut node) = server.get(&format!("/nodes/{m1}")).await;
+    node["Spec"]["Labels"] = json!({"zone": "a"});
+    let path = format!("/nodes/{m1}/update?version={}", node["Version"]["Index"]);
+    server.post(&path, node["Spec"].take()).await;
+
+    assert!(!warnings().await.contains("zone"));
+}

@@ -11,7 +11,7 @@ use mesh_types::NodeId;
 
 use super::{
     has_status_problem,
-    text::command_argument,
+    text::removal_command,
     warning::{Kind, Warning},
 };
 use crate::{model::Node, store::Store};
@@ -74,10 +74,10 @@ pub fn superseded(store: &Store, node: &Node) -> Option<String> {
     let (other, address) = store.conflicting_node(node)?;
     (node.is_down() && !other.is_down()).then(|| {
         format!(
-            "; node {} has the same address {address}. If that is the same machine, `meshctl node \
-             rm {}` removes this node; otherwise give one of them another address",
+            "; node {} has the same address {address}. If that is the same machine, {} removes \
+             this node; otherwise give one of them another address",
             other.name(),
-            command_argument(store, node)
+            removal_command(store, node)
         )
     })
 }

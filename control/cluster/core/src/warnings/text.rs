@@ -1,6 +1,9 @@
 //! The phrases that warnings share.
 
-use crate::{model::Node, store::Store};
+use crate::{
+    model::{Node, Role},
+    store::Store,
+};
 
 /// How to refer to this node in a suggested command. That is normally its name. If two nodes share
 /// the name, as after a machine has rejoined, it is the id, because the name would select whichever
@@ -10,6 +13,15 @@ pub(super) fn command_argument(store: &Store, node: &Node) -> String {
     match store.nodes.values().any(is_namesake) {
         true => node.id.to_string(),
         false => node.name().to_owned(),
+    }
+}
+
+/// The command that removes a node that is down. The store removes a manager only by force.
+pub(super) fn removal_command(store: &Store, node: &Node) -> String {
+    let argument = command_argument(store, node);
+    match node.spec.role {
+        Role::Manager => format!("`meshctl node rm -f {argument}`"),
+        Role::Worker => format!("`meshctl node rm {argument}`"),
     }
 }
 

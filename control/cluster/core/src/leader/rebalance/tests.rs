@@ -127,6 +127,21 @@ fn a_failed_move_keeps_the_old_task_and_follows_the_failure_action() {
 }
 
 #[test]
+fn the_advised_rebalance_ends_the_warning_of_a_failed_move() {
+    let mut bench = skewed(1, 2, [service("web", 6, &[])]);
+    start(&mut bench);
+    bench.settle();
+    bench.report(starting(&bench, service_id(1))[0], TaskState::Rejected);
+    bench.run();
+    assert!(bench.warnings().contains("`meshctl service rebalance web`"));
+
+    start(&mut bench);
+    assert_eq!(counts_after(&mut bench, 0), [3, 3]);
+    // The rejected task has a warning of its own, which ends with time.
+    assert!(!bench.warnings().contains("cannot move"));
+}
+
+#[test]
 fn moves_are_dropped_once_new_replicas_have_filled_their_node() {
     let mut web = service("web", 8, &[]);
     (web.update.parallelism, web.update.delay) = (1, Duration::from_secs(30));
