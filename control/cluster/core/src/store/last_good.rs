@@ -81,7 +81,8 @@ impl Service {
 
     /// The earlier specs that may be the last to have worked, while an update is unfinished.
     pub fn fallback_specs(&self) -> impl Iterator<Item = &ServiceSpec> {
-        let last_good = self.last_good_spec.as_deref().filter(|_| self.has_unfinished_update());
+        let last_good =
+            if self.has_unfinished_update() { self.last_good_spec.as_deref() } else { None };
         self.pending_way_back().into_iter().chain(last_good)
     }
 
