@@ -22,7 +22,7 @@ group!("availability": ready_in_time, scaling_fails_no_request, a_roll_out_fails
     a_dead_daemon_fails_no_request, a_late_node_fails_no_request,
     a_crashed_worker_gets_no_requests, a_dead_daemon_keeps_its_tasks, a_minority_refuses_writes;
     long: a_start_first_roll_out_fails_no_request, a_new_leader_writes_soon,
-    an_only_backend_serves_while_it_drains);
+    an_only_backend_serves_while_it_drains, an_only_backend_that_exits_slowly_is_named);
 
 const WEB: &str = "--publish 8080:80 --stop-grace-period 5s";
 /// The timeout for rolling out a few tasks, including their drain, on a busy machine.
@@ -126,6 +126,22 @@ fn an_only_backend_serves_while_it_drains(c: &Cluster) -> Result<()> {
 
     drop(open);
     c.wait_replaced("web", 1, &old, ROLLOUT_TIMEOUT)
+}
+
+fn an_only_backend_that_exits_slowly_is_named(c: &Cluster) -> Result<()> {
+    let options = "--name web --publish 8080:80 --drain-timeout 1h --stop-grace-period 12s";
+    let script = "trap 'kill $!; sleep 60' TERM; meshctl whoami --http 80 & wait";
+    c.service_args(&Vec::from_iter(options.split(' ')), &["sh", "-c", script])?;
+
+    c.meshctl("m1", "service update --detach --stop-signal KILL --force web")?.ok()?;
+    for is_expected in [true, false] {
+        eventually("the warning to follow the old task", Duration::from_secs(15), || {
+            let status = c.meshctl("m1", "status")?.stdout;
+            ensure!(status.contains("is slow to exit") == is_expected, "{status}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 fn a_drained_node_fails_no_request(c: &Cluster) -> Result<()> {

@@ -480,7 +480,11 @@ impl NodeDescription {
             foreign_addresses,
             zone,
             shared_images,
+            slow_exits,
         } = self;
+        if to < Level(5) {
+            slow_exits.clear();
+        }
         if !to.keeps_shared_images() {
             shared_images.clear();
         }

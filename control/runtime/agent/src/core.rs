@@ -268,7 +268,7 @@ pub(super) struct Core {
     /// once it has sent its complete set of tasks.
     held: BTreeSet<Source>,
     /// The tasks that changed since the last [`Core::take_changed`]. Polling a task's sockets
-    /// counts only if it changes the task's status.
+    /// counts only if it changes the task's status or ends its drain.
     changed: BTreeSet<TaskId>,
     managers: Managers,
     /// The machine is shutting down, so running tasks are stopped and no task is started.
@@ -409,8 +409,8 @@ impl Core {
     /// Handles the outcome of a step.
     pub(super) fn handle_outcome(&mut self, now_ms: u64, id: TaskId, outcome: Outcome) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
-        let status_before_poll =
-            matches!(outcome, Outcome::Polled(..)).then(|| task.status.clone());
+        let progress = |task: &Task| (task.status.clone(), task.stop_sent);
+        let before_poll = matches!(outcome, Outcome::Polled(..)).then(|| progress(task));
         match outcome {
             Outcome::Fetching(progress) => {
                 if task.busy == Some(StepKind::Fetch) {
@@ -445,9 +445,8 @@ impl Core {
         self.advance(now_ms, id);
         self.track_writers(now_ms, &[id]);
         // Every outcome marks the task as changed, except a poll of the task's sockets. Those polls
-        // are frequent, so they count only if they changed the task's status.
-        let status_after = self.tasks.get(&id).map(|task| task.status.clone());
-        if status_before_poll.is_none() || status_before_poll != status_after {
+        // are frequent, so they count only if they changed the task's status or ended its drain.
+        if before_poll.is_none() || before_poll != self.tasks.get(&id).map(progress) {
             self.changed.insert(id);
         }
     }

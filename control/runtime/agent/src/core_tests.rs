@@ -583,6 +583,20 @@ fn connections_end_before_the_task_does() {
 }
 
 #[test]
+fn the_end_of_a_drain_is_published() {
+    let mut single = running_server();
+    single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.step("close", Outcome::Done);
+    single.step("poll", polled(&[TCP], 0));
+    assert!(!single.core.assigned_tasks().any(|task| task.is_exiting));
+
+    single.core.take_changed();
+    single.step("poll", polled(&[TCP], 0));
+    assert!(single.core.take_changed().contains(&single.id));
+    assert!(single.core.assigned_tasks().any(|task| task.is_exiting));
+}
+
+#[test]
 fn draining_is_bounded() {
     let mut single = running_server();
     single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());

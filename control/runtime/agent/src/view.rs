@@ -27,6 +27,8 @@ pub struct TaskView {
     /// For a standalone container, the result of connecting it to the networks that it is currently
     /// assigned. `None` until that step has finished.
     pub attached: Option<Result<(), Failure>>,
+    /// Whether the task still runs after its stop signal.
+    pub is_exiting: bool,
 }
 
 /// The tasks of this node at one moment.

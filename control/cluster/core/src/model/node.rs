@@ -7,7 +7,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    Epoch, Mac, NodeId, NodeNumber, ServiceId,
+    Epoch, Mac, NodeId, NodeNumber, ServiceId, TaskId,
     floating::ADDRESSES_MAX,
     generic::Generic,
     host_access::AllowedAccess,
@@ -269,6 +269,9 @@ pub struct NodeDescription {
     /// The ids of the shared images that services need and that the node has.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub shared_images: BTreeSet<String>,
+    /// The replaced tasks that still run some seconds after their stop signal.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub slow_exits: BTreeSet<TaskId>,
 }
 
 impl NodeDescription {
@@ -276,6 +279,8 @@ impl NodeDescription {
     pub const ROUTES_MAX: usize = 16_384;
     /// The maximum size of [`Self::extra_routes`].
     pub const EXTRA_ROUTES_MAX: usize = 4096;
+    /// The maximum size of [`Self::slow_exits`].
+    pub const SLOW_EXITS_MAX: usize = 1024;
     /// The maximum size of [`Self::shared_images`].
     pub const SHARED_IMAGES_MAX: usize = 4096;
     /// The maximum number of DNS servers.
@@ -374,6 +379,9 @@ impl NodeDescription {
             || self.shared_images.iter().any(|id| id.len() > TEXT_MAX)
         {
             return Err("the node's list of shared images is too long".to_owned());
+        }
+        if self.slow_exits.len() > Self::SLOW_EXITS_MAX {
+            return Err("the node's list of exiting tasks is too long".to_owned());
         }
         let NodeAddresses { answering, without_carrier, serving, origin } = &self.zone;
         if (answering.len() + without_carrier.len()).max(serving.len()) > NodeAddresses::MAX

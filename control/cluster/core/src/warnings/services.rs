@@ -326,10 +326,14 @@ fn unserved<'a, 'b: 'a>(
     let nodes: Vec<&str> = nodes.map(Node::name).collect();
     let nodes = listed(&nodes);
 
-    let text = format!(
-        "a task is being replaced (on {nodes}), and its clients get no answer until the new one \
-         runs; {remedy}"
-    );
+    // Some programs ignore the signal, and serve until they are killed.
+    let gap = if stopped.iter().all(|old| is_slow_to_exit(store, old)) {
+        "but is slow to exit after its stop signal, so its clients may get no answer for its \
+         --stop-grace-period"
+    } else {
+        "and its clients get no answer until the new one runs"
+    };
+    let text = format!("a task is being replaced (on {nodes}), {gap}; {remedy}");
     Some(text.into())
 }
 
@@ -341,11 +345,17 @@ fn stopped_predecessor<'a>(store: &Store, tasks: &[&'a Task], now_ms: u64) -> Op
         return None;
     }
 
-    // A task serves while it drains, and its node does not report when it sends the stop signal.
-    let drain =
-        if old.status.state.is_final() { Duration::ZERO } else { stream::drain(store, old) };
+    // A healthy task serves while it drains. Nodes of 0.4 list no slow exits, so there only the
+    // timeout shows that the drain is over.
+    let is_out = old.status.state.is_final() || old.status.unhealthy || is_slow_to_exit(store, old);
+    let drain = if is_out { Duration::ZERO } else { stream::drain(store, old) };
     let waited = Duration::from_millis(now_ms.saturating_sub(successor.meta.created_ms));
     (waited >= drain.saturating_add(REPLACEMENT_GRACE)).then_some(old)
+}
+
+fn is_slow_to_exit(store: &Store, task: &Task) -> bool {
+    !task.status.state.is_final()
+        && node_of(store, task).is_some_and(|node| node.description.slow_exits.contains(&task.id))
 }
 
 /// A node that is down with one of these tasks, and the successor that no other node accepts.

@@ -88,6 +88,30 @@ fn a_slow_replacement_is_reported_if_no_other_task_serves() {
 }
 
 #[test]
+fn a_long_drain_timeout_hides_no_task_that_has_stopped_serving() {
+    let mut bench = Bench::with_current_nodes(1);
+    let mut spec = service("web", 1, &[]);
+    spec.ports.push(port(443));
+    spec.labels.insert("mesh.drain-timeout".into(), "1h".into());
+    let web = bench.create_service(1, spec);
+    bench.run();
+
+    let old = bench.live(web)[0].id;
+    bench.update_service(web, |spec| spec.task.force_update += 1).unwrap();
+    bench.settle();
+    bench.now_ms += 20_000;
+    assert_eq!(bench.warnings(), "");
+
+    bench.describe(1, |node| node.slow_exits = [old].into());
+    assert!(bench.warnings().contains("(on n1), but is slow to exit"), "{}", bench.warnings());
+
+    bench.describe(1, |node| node.slow_exits.clear());
+    let status = TaskStatus { unhealthy: true, ..bench.store.tasks[&old].status.clone() };
+    bench.apply(Command::ReportTasks { node: node_id(1), statuses: vec![(old, status)] }).unwrap();
+    assert!(bench.warnings().contains("its clients get no answer"), "{}", bench.warnings());
+}
+
+#[test]
 fn a_hung_task_is_reported() {
     for (state, allowed_ms) in [
         (TaskState::Assigned, 30_000),

@@ -85,6 +85,7 @@ fn an_unhealthy_task_leaves_balancing_and_then_fails() {
         single.step("poll", polled);
     }
     single.step("stop", Outcome::Done);
+    assert_eq!(single.status().cause, Some(Cause::Unhealthy), "it may be slow to exit");
     single.core.handle_outcome(4, single.id, Outcome::Ended(exit(143)));
     single.step("detach", Outcome::Done);
     let reason =

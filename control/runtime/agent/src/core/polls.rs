@@ -136,7 +136,9 @@ impl Task {
     fn polled_draining(&mut self, now_ms: u64, open: usize, should_report: bool) {
         let Some(polls) = &mut self.draining else { return };
         polls.quiet = if open == 0 { polls.quiet.saturating_add(1) } else { 0 };
-        if !should_report {
+
+        // The health check's error must stay, since `status` warns only of tasks that have one.
+        if !should_report || self.status.cause == Some(Cause::Unhealthy) {
             return;
         }
         let message = match open {

@@ -33,6 +33,7 @@ impl Task {
             netns: self.netns.clone(),
             health: self.health.clone(),
             attached: self.attach_result().cloned(),
+            is_exiting: self.stop_sent && self.process == Process::Running,
         })
     }
 }

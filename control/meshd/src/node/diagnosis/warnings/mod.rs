@@ -16,6 +16,7 @@ mod paths;
 mod port_room;
 mod replication;
 mod shims;
+mod slow_exits;
 mod sources;
 mod symptoms;
 mod tasks;
@@ -101,6 +102,7 @@ pub(crate) struct Checks {
     machine: machine::Machine,
     tasks: tasks::Tasks,
     shims: shims::Shims,
+    slow_exits: slow_exits::SlowExits,
     cpu_limits: cpu::CpuLimits,
     symptoms: symptoms::Symptoms,
     lans: lan_addresses::Lans,
@@ -109,7 +111,17 @@ pub(crate) struct Checks {
 impl Checks {
     /// Polls for problems once. `poll` counts the polls, from 1.
     pub(crate) async fn poll(&mut self, sources: &Sources<'_>, sinks: &WarningSinks, poll: u64) {
-        let Self { active, managers, machine, tasks, shims, cpu_limits, symptoms, lans } = self;
+        let Self {
+            active,
+            managers,
+            machine,
+            tasks,
+            shims,
+            slow_exits,
+            cpu_limits,
+            symptoms,
+            lans,
+        } = self;
         let records = Arc::clone(&sources.records.borrow());
         let is_removed = sources.settings.borrow().removed;
         let (mut found, mut shared) = (Vec::new(), None);
@@ -126,6 +138,7 @@ impl Checks {
             found.extend(tasks.poll(sources, &records, poll).await);
             found.extend(lans.poll(sources, &records, poll));
             found.extend(shims.poll(sources));
+            slow_exits.report(sources, poll);
             found.extend(port_room::poll(sources));
             found.extend(floating_failures(sources));
             found.extend(stuck_addresses(sources));

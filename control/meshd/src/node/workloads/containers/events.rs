@@ -107,6 +107,7 @@ mod tests {
             netns: Some("/proc/1/ns/net".into()),
             health: None,
             attached: None,
+            is_exiting: false,
         }
     }
 
