@@ -19,11 +19,13 @@ mod entries;
 pub(crate) mod key;
 mod room;
 mod shortage;
+mod vacated;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::Arc,
+    time::Duration,
 };
 
 use mesh_types::{
@@ -39,6 +41,7 @@ pub(crate) use self::room::Cut;
 use self::{
     claims::{Claims, ports_differ},
     room::Room,
+    vacated::Vacated,
 };
 pub use self::{
     entries::{Entries, Grant},
@@ -133,6 +136,7 @@ pub struct Ports {
     capacity: Option<Entries>,
     cuts: Arc<BTreeMap<PortKey, Cut>>,
     shortages: Vec<Shortage>,
+    vacated: Vacated,
 }
 
 impl Ports {
@@ -152,6 +156,17 @@ impl Ports {
     fn room(&self) -> Room<'_> {
         let capacity = self.capacity.unwrap_or(Entries::FULL);
         Room { capacity, known: &self.known, answered: &self.answered }
+    }
+
+    /// Whether room is kept for the successor of a task or container.
+    #[must_use]
+    pub fn keeps_room(&self) -> bool {
+        !self.vacated.is_empty()
+    }
+
+    /// Frees the room that no successor has taken in time. Returns whether [`Self::follow`] is due.
+    pub fn age_kept_room(&mut self, now: Duration) -> bool {
+        self.vacated.age(now)
     }
 
     /// Restores the ports that an earlier daemon persisted.
@@ -196,8 +211,11 @@ impl Ports {
             claims.add_host_port(endpoint, PortSpec { protocol, target, published });
         }
         claims.count_entries();
+        self.room().reserve(&mut claims);
 
-        let excess = self.room().fit(&mut claims);
+        let (before, used) = self.room().of_tasks(&claims);
+        let kept = self.vacated.follow(&before, &used);
+        let excess = self.room().fit(&mut claims, &kept);
         self.shortages = Shortage::all(&excess.refused, records);
         self.cuts = Arc::new(excess.cuts);
 
@@ -296,7 +314,8 @@ impl Ports {
         let staying = all.filter(|(port, _)| !former.contains(*port)).map(|(_, room)| room);
         let wanted = staying.chain(claims.values().map(|claim| &claim.room));
 
-        self.shortages.is_empty() && self.room().capacity.holds(wanted.map(Grant::entries).sum())
+        let capacity = self.room().capacity.without(self.vacated.bound());
+        self.shortages.is_empty() && capacity.holds(wanted.map(Grant::entries).sum())
     }
 
     /// Makes `claims` the complete set of ports that services and containers want to publish on

@@ -589,10 +589,7 @@ impl Engine {
 
     fn inputs(&mut self, tasks: &BTreeMap<NetnsId, Netns>) -> Result<Inputs, String> {
         let underlay = self.underlay()?;
-        if self.ports_followed.as_ref() != Some(&underlay) {
-            Arc::make_mut(&mut self.ports).follow(self.config.node, &self.records, &underlay);
-            self.ports_followed = Some(underlay.clone());
-        }
+        self.follow_ports(&underlay, Duration::from_nanos(monotonic_ns()));
         self.check_port_owners(&underlay);
         let live = |lease: &&Lease| tasks.contains_key(&lease.netns);
         let attachments: Vec<Attachment> = self

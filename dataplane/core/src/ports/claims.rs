@@ -122,8 +122,11 @@ impl<'a> Claims<'a> {
 
         for (port, claim) in &mut self.first {
             let shared = self.rivals.get(port).map(|rivals| rivals.at.keys().copied().collect());
-            claim.room =
-                Grant { pairs: claim.reach.addresses.len(), shared: shared.unwrap_or_default() };
+            claim.room = Grant {
+                pairs: claim.reach.addresses.len(),
+                shared: shared.unwrap_or_default(),
+                is_of_task: matches!(claim.publisher, Publisher::Task(_)),
+            };
         }
     }
 

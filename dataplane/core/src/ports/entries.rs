@@ -1,12 +1,12 @@
 //! Counts what ports take of a node's maps.
 
-use std::{collections::BTreeSet, iter::Sum, net::IpAddr};
+use std::{collections::BTreeSet, iter::Sum, net::IpAddr, ops::Add};
 
 use mesh_types::port_ranges::{NODE_PAIRS_MAX, NODE_PORTS_MAX, NODE_SHARED_PAIRS_MAX};
 use serde::{Deserialize, Serialize};
 
 /// A number of entries for each map that holds ports.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Entries {
     /// Those of `PUBLISHED`.
     pub ports: usize,
@@ -34,6 +34,14 @@ impl Entries {
         }
     }
 
+    pub(super) fn at_least(self, other: Self) -> Self {
+        self + other.without(self)
+    }
+
+    pub(super) fn at_most(self, other: Self) -> Self {
+        self.without(self.without(other))
+    }
+
     fn of(self, map: PortMap) -> usize {
         match map {
             PortMap::Ports => self.ports,
@@ -43,13 +51,21 @@ impl Entries {
     }
 }
 
+impl Add for Entries {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            ports: self.ports + other.ports,
+            pairs: self.pairs + other.pairs,
+            shared: self.shared + other.shared,
+        }
+    }
+}
+
 impl Sum for Entries {
     fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
-        all.fold(Self::NONE, |sum, next| Self {
-            ports: sum.ports + next.ports,
-            pairs: sum.pairs + next.pairs,
-            shared: sum.shared + next.shared,
-        })
+        all.fold(Self::NONE, Add::add)
     }
 }
 
@@ -61,11 +77,14 @@ pub struct Grant {
     /// The addresses at which it is shared.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) shared: BTreeSet<IpAddr>,
+    /// Whether the port ends with a task or container.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_of_task: bool,
 }
 
 impl Grant {
     pub(super) fn is_empty(&self) -> bool {
-        self.pairs == 0 && self.shared.is_empty()
+        self.pairs == 0 && self.shared.is_empty() && !self.is_of_task
     }
 
     pub(super) fn entries(&self) -> Entries {
@@ -88,13 +107,26 @@ pub(super) struct Lack {
     pub(super) needed: usize,
     pub(super) free: usize,
     pub(super) capacity: usize,
+    /// The unused entries that are kept for other services' tasks.
+    pub(super) kept: usize,
 }
 
 impl Lack {
-    pub(super) fn of(needed: Entries, free: Entries, capacity: Entries) -> Option<Self> {
+    pub(super) fn of(
+        needed: Entries,
+        free: Entries,
+        kept: Entries,
+        capacity: Entries,
+    ) -> Option<Self> {
         let maps = [PortMap::Ports, PortMap::Pairs, PortMap::Shared];
         let map = maps.into_iter().find(|map| needed.of(*map) > free.of(*map))?;
-        Some(Self { map, needed: needed.of(map), free: free.of(map), capacity: capacity.of(map) })
+        Some(Self {
+            map,
+            needed: needed.of(map),
+            free: free.of(map),
+            capacity: capacity.of(map),
+            kept: kept.of(map),
+        })
     }
 
     /// Whether a larger machine has a larger map.

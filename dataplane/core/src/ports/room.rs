@@ -11,13 +11,14 @@ use std::{
     net::IpAddr,
 };
 
-use mesh_types::binding::Place;
+use mesh_types::{ServiceId, binding::Place};
 
 use super::{
     Claim, PortKey, PublishedPort,
     claims::{Claims, Rivals},
-    entries::{Entries, Grant, Lack},
+    entries::{Entries, Lack},
     shortage::{Publisher, Refused},
+    vacated::Shares,
 };
 
 /// How a port's entries in `PUBLISHED` and `SHARED_PORTS` differ from what the records ask for.
@@ -41,6 +42,8 @@ pub(super) struct Excess {
 /// One port's demand.
 struct Request {
     port: PortKey,
+    /// The service of the port's first claim.
+    service: ServiceId,
     /// Those who suffer if it is refused.
     publishers: BTreeSet<Publisher>,
     wanted: Entries,
@@ -69,20 +72,37 @@ impl Room<'_> {
         }
     }
 
-    /// Reduces all claims of the node to what fits.
-    pub(super) fn fit(&self, claims: &mut Claims) -> Excess {
-        self.reserve(claims);
+    /// The room that tasks had, and the part of it that they still claim.
+    pub(super) fn of_tasks(&self, claims: &Claims) -> (Shares, Shares) {
+        let add = |shares: &mut Shares, service: ServiceId, entries: Entries| {
+            let share = shares.entry(service).or_default();
+            *share = *share + entries;
+        };
 
+        let mut before = Shares::new();
+        let mut used = Shares::new();
+        for (port, known) in self.known.iter().filter(|(_, known)| known.room.is_of_task) {
+            let entries = known.room.entries();
+            add(&mut before, known.service, entries);
+            if let Some(claim) = claims.first.get(port) {
+                add(&mut used, known.service, claim.room.entries().at_most(entries));
+            }
+        }
+        (before, used)
+    }
+
+    /// Reduces all claims of the node to what fits. `kept` is only for those services' tasks.
+    pub(super) fn fit(&self, claims: &mut Claims, kept: &Shares) -> Excess {
         let mut excess = Excess::default();
-        let wanted = claims.first.values().map(|claim| claim.room.entries()).sum();
-        if !self.capacity.holds(wanted) {
-            self.fit_ports(claims, &mut excess);
-            self.fit_pairs(claims, &mut excess);
+        let wanted = claims.first.values().map(|claim| claim.room.entries());
+        if !self.capacity.holds(wanted.chain(kept.values().copied()).sum()) {
+            self.fit_ports(claims, kept, &mut excess);
+            self.fit_pairs(claims, kept, &mut excess);
         }
         excess
     }
 
-    fn fit_ports(&self, claims: &mut Claims, excess: &mut Excess) {
+    fn fit_ports(&self, claims: &mut Claims, kept: &Shares, excess: &mut Excess) {
         let requests = claims.first.iter().map(|(port, claim)| {
             let known = self.known.get(port);
             let wanted = Entries { pairs: 0, ..claim.room.entries() };
@@ -94,10 +114,11 @@ impl Room<'_> {
                 Some(rivals) => newcomers(rivals, claim.publisher, known),
                 None => [claim.publisher].into(),
             };
-            self.request(*port, publishers, wanted, held)
+            self.request(*port, claim.service, publishers, wanted, held)
         });
 
-        for (Request { port, mut publishers, held, .. }, lack) in self.refuse(requests.collect()) {
+        let refused = self.refuse(requests.collect(), kept.clone());
+        for (Request { port, mut publishers, held, .. }, lack) in refused {
             let rivals = claims.rivals.get(&port);
             let cut = match (claims.first.get_mut(&port), self.known.get(&port), rivals) {
                 (Some(claim), Some(known), Some(rivals)) if held.ports > 0 => {
@@ -115,7 +136,7 @@ impl Room<'_> {
         }
     }
 
-    fn fit_pairs(&self, claims: &mut Claims, excess: &mut Excess) {
+    fn fit_pairs(&self, claims: &mut Claims, kept: &Shares, excess: &mut Excess) {
         let is_new = |port: &PortKey, address: &IpAddr| {
             self.known.get(port).is_none_or(|known| !known.reach.addresses.contains_key(address))
         };
@@ -131,10 +152,11 @@ impl Room<'_> {
             if publishers.is_empty() {
                 publishers.insert(claim.publisher);
             }
-            self.request(*port, publishers, wanted, held)
+            self.request(*port, claim.service, publishers, wanted, held)
         });
 
-        for (Request { port, publishers, held, .. }, lack) in self.refuse(requests.collect()) {
+        let refused = self.refuse(requests.collect(), kept.clone());
+        for (Request { port, publishers, held, .. }, lack) in refused {
             let Some(claim) = claims.first.get_mut(&port) else { continue };
             let mut addresses = Vec::from_iter(std::mem::take(&mut claim.reach.addresses));
             addresses.sort_by_key(|(address, _)| is_new(&port, address));
@@ -150,16 +172,17 @@ impl Room<'_> {
     fn request(
         &self,
         port: PortKey,
+        service: ServiceId,
         publishers: BTreeSet<Publisher>,
         wanted: Entries,
         held: Option<Entries>,
     ) -> Request {
         let assumed = if self.answered.contains(&port) { wanted } else { Entries::NONE };
-        Request { port, publishers, wanted, held: held.unwrap_or(assumed) }
+        Request { port, service, publishers, wanted, held: held.unwrap_or(assumed) }
     }
 
     /// Returns the requests that get only what they hold.
-    fn refuse(&self, requests: Vec<Request>) -> Vec<(Request, Lack)> {
+    fn refuse(&self, requests: Vec<Request>, mut kept: Shares) -> Vec<(Request, Lack)> {
         let mut groups: BTreeMap<_, Vec<Request>> = BTreeMap::new();
         for request in requests {
             groups.entry(request.publishers.clone()).or_default().push(request);
@@ -182,9 +205,22 @@ impl Room<'_> {
         for mut group in groups {
             group.retain(|request| request.wanted != request.held);
             let needed = group.iter().map(|request| request.wanted.without(request.held)).sum();
-            match Lack::of(needed, free, self.capacity) {
-                Some(lack) => refused.extend(group.into_iter().map(|request| (request, lack))),
-                None => free = free.without(needed),
+            let Some(first) = group.first() else { continue };
+
+            let all_kept: Entries = kept.values().copied().sum();
+            let is_task = first.publishers.iter().all(|one| matches!(one, Publisher::Task(_)));
+            let share = if is_task { kept.get_mut(&first.service) } else { None };
+            let own = share.as_deref().copied().unwrap_or_default();
+            let usable = (free.without(all_kept) + own).at_most(free);
+
+            if let Some(lack) = Lack::of(needed, usable, free.without(usable), self.capacity) {
+                refused.extend(group.into_iter().map(|request| (request, lack)));
+                continue;
+            }
+
+            free = free.without(needed);
+            if let Some(share) = share {
+                *share = own.without(needed);
             }
         }
         refused
@@ -229,7 +265,8 @@ fn stop_sharing(claim: &mut Claim, known: &PublishedPort, rivals: &Rivals) -> Cu
     claim.places.retain(|place| !matches!(place, Place::Address(address) if !is_kept(address)));
     claim.reach.exposure = claim.reach.exposure.intersection(known.reach.exposure);
     claim.reach.addresses.retain(|address, _| is_kept(address));
-    claim.room = Grant { pairs: claim.reach.addresses.len(), shared: shared.clone() };
+    claim.room.pairs = claim.reach.addresses.len();
+    claim.room.shared.clone_from(&shared);
 
     keeper.map_or(Cut::SharedAt(shared), |(address, _)| Cut::KeptBy(*address))
 }

@@ -10,6 +10,7 @@ use mesh_types::{ServiceId, TaskId, record::RecordSet};
 use super::{
     PortKey,
     entries::{Lack, PortMap},
+    vacated::KEPT_FOR,
 };
 
 /// Who asks for a port.
@@ -94,7 +95,7 @@ impl Shortage {
 
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Lack { map, needed, free, capacity } = self.lack;
+        let Lack { map, needed, free, capacity, kept } = self.lack;
         let (protocol, port) = self.first;
 
         match self.ports {
@@ -118,9 +119,14 @@ impl fmt::Display for Shortage {
         };
         write!(
             f,
-            ": the node has no room for {needed} more {entries}, as {free} of {capacity} are free; \
-             {remedy}"
+            ": the node has no room for {needed} more {entries}, as {free} of {capacity} are free; "
         )?;
+
+        if needed <= free + kept {
+            let seconds = KEPT_FOR.as_secs();
+            write!(f, "wait {seconds} s for {kept} that are kept for a task's restart, or ")?;
+        }
+        f.write_str(remedy)?;
 
         if self.lack.is_of_small_map() {
             f.write_str(", or set `full_size_maps` in the node's meshd.toml and reboot it")?;

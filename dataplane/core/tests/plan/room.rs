@@ -1,6 +1,6 @@
 //! Tests that ports which do not fit into the maps displace nothing, and are named.
 
-use std::{net::IpAddr, ops::Range};
+use std::{net::IpAddr, ops::Range, time::Duration};
 
 use mesh_dataplane::ports::Entries;
 use mesh_types::record::{LocalOptions, NO_SERVICE, RecordKey};
@@ -188,6 +188,32 @@ fn containers_host_ports_and_services_share_the_room() {
     let answers = [103, 203, 10, 20].map(|port| node.answer(1, port));
     assert_eq!(answers, [Some(50), Some(51), None, None]);
     assert_eq!(node.named(), ["s1", "t52"]);
+}
+
+#[test]
+fn the_room_of_an_ended_task_waits_a_while_for_its_successor() {
+    for (network, reboots) in [(BRIDGE, false), (INGRESS, false), (BRIDGE, true)] {
+        let mut node = Node::new();
+        node.task(50, network, 100..107);
+        node.service(1, 10..14, "0.0.0.0");
+
+        node.records.endpoints.remove(&(network, endpoint(50)));
+        if reboots {
+            node.reboot(CAPACITY);
+        }
+        node.follow();
+        assert!(node.ports.shortages()[0].to_string().contains("7 that are kept"));
+
+        node.service(2, 20..22, "0.0.0.0");
+        node.task(51, network, 101..108);
+        assert_eq!([107, 10, 20].map(|port| node.answer(1, port)), [Some(51), None, Some(2)]);
+
+        node.task(51, network, 0..0);
+        let has_expired = |seconds| node.ports.age_kept_room(Duration::from_secs(seconds));
+        assert_eq!([0, 89, 90].map(has_expired), [false, false, true]);
+        node.follow();
+        assert_eq!(node.answer(1, 10), Some(1));
+    }
 }
 
 #[test]

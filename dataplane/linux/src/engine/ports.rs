@@ -5,6 +5,7 @@ use std::{
     io,
     net::IpAddr,
     sync::Arc,
+    time::Duration,
 };
 
 use ipnetwork::IpNetwork;
@@ -211,6 +212,18 @@ impl Engine {
                 remedy: format!("give {program} another port, or publish another one"),
             };
             shadowed.into_iter().map(describe).collect()
+        }
+    }
+
+    /// Brings the ports up to date with the records, the underlay and the time.
+    pub(super) fn follow_ports(&mut self, underlay: &Underlay, now: Duration) {
+        if self.ports.keeps_room() && Arc::make_mut(&mut self.ports).age_kept_room(now) {
+            self.ports_followed = None;
+        }
+
+        if self.ports_followed.as_ref() != Some(underlay) {
+            Arc::make_mut(&mut self.ports).follow(self.config.node, &self.records, underlay);
+            self.ports_followed = Some(underlay.clone());
         }
     }
 
