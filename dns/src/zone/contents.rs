@@ -76,19 +76,26 @@ impl Contents {
                 names.entry(name).or_insert_with(|| cluster.addresses(*service, standing, held));
             }
         }
-        names
-            .entry(zone.origin.clone())
-            .or_insert_with(|| (standing == Standing::Current).then(Vec::new));
+        names.entry(zone.origin.clone()).or_insert_with(|| {
+            matches!(standing, Standing::Current | Standing::Halted).then(Vec::new)
+        });
         let servers = (standing != Standing::CutOff).then(|| Vec::from_iter(servers));
         names.insert(zone.origin.prepend_label(SERVERS).ok()?, servers);
         Some(Self { names, standing, serial: records.revision.get() as u32 })
+    }
+
+    /// Gives no answer for a leased name that is known to have changed.
+    pub fn withhold(&mut self, zone: &Zone, name: &str) {
+        if let Some(name) = qualified(name, &zone.origin) {
+            self.names.insert(name, None);
+        }
     }
 
     /// The addresses of a name in the zone. The error is NXDOMAIN, or SERVFAIL for what this node
     /// cannot know. Wildcards match as in RFC 4592.
     pub(super) fn find(&self, name: &Name) -> Result<&[IpAddr], ResponseCode> {
         let unknown = match self.standing {
-            Standing::Current => ResponseCode::NXDomain,
+            Standing::Current | Standing::Halted => ResponseCode::NXDomain,
             Standing::Unconfirmed | Standing::Deaf => ResponseCode::ServFail,
             Standing::Minority | Standing::Behind | Standing::CutOff => {
                 // Any other name may have a service by now, also one that a wildcard matches.
@@ -145,6 +152,8 @@ struct Cluster<'a> {
     unheard: Vec<(&'a NodeRecord, &'a ZoneNode)>,
     /// The `mode=host` ports of ready tasks.
     host_ports: BTreeMap<(ServiceId, NodeNumber), Ports<'a>>,
+    /// The services with a ready task.
+    served: BTreeSet<ServiceId>,
     /// The services with a ready task on a node that answers.
     reached: BTreeSet<ServiceId>,
     /// Whether no other node answers.
@@ -180,7 +189,7 @@ impl<'a> Cluster<'a> {
         let answering =
             records.nodes.values().filter(|node| !node.lost && !silent.contains(&node.number));
         let is_alone = answering.count() <= 1;
-        Self { records, ingress, nodes, unheard, host_ports, reached, is_alone }
+        Self { records, ingress, nodes, unheard, host_ports, served, reached, is_alone }
     }
 
     /// Returns `None` if this node cannot know the addresses.
@@ -191,6 +200,10 @@ impl<'a> Cluster<'a> {
         held: &[IpAddr],
     ) -> Option<Vec<IpAddr>> {
         let is_reached = self.reached.contains(&service);
+        let standing = match standing {
+            Standing::Halted if is_reached || !self.served.contains(&service) => Standing::Current,
+            other => other,
+        };
         if standing != Standing::Current && !is_reached {
             return None;
         }

@@ -1,8 +1,8 @@
 //! Decides how far a server of the zone can trust what it knows.
 //!
-//! A node cannot tell dead managers from ones that go on without it. So only a node that follows a
-//! manager denies names. The others keep giving the addresses that they know, and fewer of them
-//! the more signs they have of a cut.
+//! A node cannot tell dead managers from ones that go on without it. So a node denies names only
+//! if it follows a manager, or if enough managers attest that there is no quorum. The others keep
+//! giving the addresses that they know, and fewer of them the more signs they have of a cut.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +16,8 @@ use mesh_types::{
 pub enum Contact {
     /// It follows a manager that has a quorum.
     Managed,
+    /// It has missed no change, and knows that no quorum exists: see [`rules_out_quorum`].
+    Halted,
     /// It has no such manager, and knows of no change that it has missed.
     Unmanaged,
     /// It has missed changes, or has just started and may have.
@@ -23,21 +25,29 @@ pub enum Contact {
 }
 
 /// How far a node has followed the zone.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
     /// The last revision that it has received.
     pub revision: Revision,
-    /// A digest of the leases of names and floating addresses. Release 0.4 gives none.
-    pub digest: Option<u64>,
+    /// A digest of each name with its meaning. Release 0.4 gives none.
+    pub digests: Option<BTreeSet<u64>>,
 }
 
 impl Version {
     /// Whether this peer may know a lease that `own` lacks. The revision alone does not tell: most
     /// change no lease, a node persists only some, and a dying leader's last reaches few nodes.
     #[must_use]
-    pub fn supersedes(self, own: Self) -> bool {
-        self.revision > own.revision && (self.digest.is_none() || self.digest != own.digest)
+    pub fn supersedes(&self, own: &Self) -> bool {
+        self.revision > own.revision && (self.digests.is_none() || self.digests != own.digests)
     }
+}
+
+/// Whether too few voters are left for a quorum. Each entry comes from another voter that has no
+/// leader, and lists all voters.
+#[must_use]
+pub fn rules_out_quorum(leaderless: &[&BTreeSet<NodeNumber>]) -> bool {
+    let Some(voters) = leaderless.first() else { return false };
+    leaderless.iter().all(|others| others == voters) && 2 * leaderless.len() >= voters.len()
 }
 
 /// What a server can know. It answers all else with SERVFAIL, so that resolvers ask another.
@@ -45,6 +55,9 @@ impl Version {
 pub enum Standing {
     /// It knows the whole zone.
     Current,
+    /// It knows every name, since nobody can change one. But nobody replaces a task either, so it
+    /// does not answer for a service whose tasks are all out of its reach.
+    Halted,
     /// A lost quorum would explain what it sees. It denies no name, and answers only for services
     /// of which it reaches a task.
     Unconfirmed,
@@ -92,8 +105,9 @@ impl Standing {
             Contact::Managed if missed_managers > 0 => Self::Deaf,
             Contact::Behind if is_apart => Self::CutOff,
             Contact::Behind => Self::Behind,
-            Contact::Unmanaged if is_apart && is_alone => Self::CutOff,
-            Contact::Unmanaged if is_apart => Self::Minority,
+            Contact::Unmanaged | Contact::Halted if is_apart && is_alone => Self::CutOff,
+            Contact::Unmanaged | Contact::Halted if is_apart => Self::Minority,
+            Contact::Halted => Self::Halted,
             Contact::Managed | Contact::Unmanaged => Self::Unconfirmed,
         }
     }

@@ -23,7 +23,7 @@ use super::{
     contents::Contents,
     reply::reply,
     server::RateLimit,
-    standing::{Contact, Standing, Version},
+    standing::{Contact, Standing, Version, rules_out_quorum},
 };
 
 const SHOP: ServiceId = ServiceId::from_bits(1);
@@ -157,7 +157,7 @@ fn silent_probes_alone_empty_no_answer() {
 
 #[test]
 fn a_server_answers_only_what_it_can_know() {
-    use Contact::{Behind, Managed, Unmanaged};
+    use Contact::{Behind, Halted, Managed, Unmanaged};
 
     let zone = Zone::new("apps.test", &[], Vec::new()).unwrap();
     // Node 1 is the manager, and node 2 has the only task.
@@ -165,6 +165,8 @@ fn a_server_answers_only_what_it_can_know() {
         (3, 2, &[][..], Managed, "Ok(3) Err(NXDomain)"),
         (3, 2, &[], Unmanaged, "Ok(3) Err(ServFail)"),
         (3, 2, &[1], Unmanaged, "Ok(2) Err(ServFail)"),
+        (3, 2, &[], Halted, "Ok(3) Err(NXDomain)"),
+        (3, 3, &[2], Halted, "Err(ServFail) Err(NXDomain)"),
         (3, 2, &[], Behind, "Ok(3) Err(ServFail)"),
         (3, 3, &[2], Behind, "Err(ServFail) Err(ServFail)"),
         (3, 2, &[1, 3], Unmanaged, "Err(ServFail) Err(ServFail)"),
@@ -228,14 +230,29 @@ fn the_last_of_three_managers_answers_for_what_it_serves() {
 
 #[test]
 fn a_later_revision_supersedes_unless_its_leases_are_the_same() {
-    let version = |revision, digest| Version { revision: Revision::new(revision).unwrap(), digest };
+    let version = |revision, digest: Option<u64>| Version {
+        revision: Revision::new(revision).unwrap(),
+        digests: digest.map(|digest| [digest].into()),
+    };
     let own = version(5, Some(1));
 
-    assert!(version(6, Some(2)).supersedes(own));
-    assert!(version(6, None).supersedes(own));
-    assert!(!version(6, Some(1)).supersedes(own));
-    assert!(!version(5, None).supersedes(own));
-    assert!(!version(4, Some(2)).supersedes(own));
+    assert!(version(6, Some(2)).supersedes(&own));
+    assert!(version(6, None).supersedes(&own));
+    assert!(!version(6, Some(1)).supersedes(&own));
+    assert!(!version(5, None).supersedes(&own));
+    assert!(!version(4, Some(2)).supersedes(&own));
+}
+
+#[test]
+fn half_of_the_voters_rule_out_a_quorum() {
+    let voters = |count: u64| BTreeSet::from_iter((1..=count).map(number));
+    for (count, needed) in [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3)] {
+        let all = voters(count);
+        let leaderless = vec![&all; needed];
+        assert!(rules_out_quorum(&leaderless));
+        assert!(!rules_out_quorum(&leaderless[1..]));
+    }
+    assert!(!rules_out_quorum(&[&voters(3), &voters(5)]));
 }
 
 #[test]

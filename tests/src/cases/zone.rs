@@ -14,7 +14,8 @@ use crate::cluster::{Cluster, SOON, WHOAMI, eventually};
 
 group!("zone": a_name_has_the_nodes_that_answer, a_server_that_is_cut_off_fails,
     a_lost_quorum_changes_no_address, a_name_from_an_unseen_quorum_is_not_denied,
-    a_server_that_starts_behind_applies_no_wildcard, an_address_without_carrier_is_not_listed);
+    a_server_that_starts_behind_applies_no_wildcard, an_address_without_carrier_is_not_listed,
+    a_name_that_changed_behind_a_cut_fails, an_attested_loss_of_the_quorum_changes_no_answer);
 
 const SERVER: &str = "192.0.2.53";
 
@@ -163,6 +164,54 @@ fn a_server_that_starts_behind_applies_no_wildcard(c: &Cluster) -> Result<()> {
             })
         });
         checked.and(wait_addresses(c, "new.apps.test", &all))
+    })
+}
+
+fn a_name_that_changed_behind_a_cut_fails(c: &Cluster) -> Result<()> {
+    served(c, |c| {
+        let all = www(c)?;
+        add_names(c, "m1")?;
+        wait_addresses(c, "new.apps.test", &all)?;
+
+        without_session(c, || {
+            c.meshctl("m1", "service update --detach --label-add mesh.dns-name=www web")?.ok()?;
+            wait_status(c, "new.apps.test", "SERVFAIL")?;
+            wait_addresses(c, "www.apps.test", &all)
+        })?;
+        wait_status(c, "new.apps.test", "NXDOMAIN")
+    })
+}
+
+/// The managers lose each other, but w1 reaches them all.
+fn an_attested_loss_of_the_quorum_changes_no_answer(c: &Cluster) -> Result<()> {
+    served(c, |c| {
+        let all = www(c)?;
+        let pairs = [("m1", "m2"), ("m2", "m3"), ("m3", "m1")];
+        for (manager, peer) in pairs {
+            let peer = c.lab.node(peer)?.address;
+            let block = format!(
+                "add table ip cut; \
+                 add chain ip cut back {{ type filter hook input priority 0; }}; \
+                 add rule ip cut back ip saddr {peer} ip protocol tcp drop"
+            );
+            c.on(manager, &["nft", &block])?.ok()?;
+        }
+
+        let check = || {
+            eventually("w1 to miss the quorum", SOON, || {
+                let status = c.meshctl("w1", "status")?.stdout;
+                ensure!(status.contains("no session with a manager"), "{status}");
+                Ok(())
+            })?;
+            wait_status(c, "new.apps.test", "NXDOMAIN")?;
+            wait_addresses(c, "a.shop.apps.test", &all)
+        };
+        let checked = check();
+
+        for (manager, _) in pairs {
+            c.on(manager, &["nft", "delete table ip cut"])?.ok()?;
+        }
+        checked.and(add_names(c, "m1"))
     })
 }
 

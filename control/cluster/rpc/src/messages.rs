@@ -518,10 +518,13 @@ pub struct RecoveryRequest {
     /// The managers of the recovered cluster. A node whose records are older than `revision`
     /// switches to them.
     pub managers: Vec<ManagerAddress>,
-    /// In the answer to [`Route::Managers`](super::Route::Managers): a digest of the node's
-    /// leases of names and floating addresses. Nodes of 0.4 and earlier give none.
+    /// In the answer to [`Route::Managers`](super::Route::Managers): a digest of each name in
+    /// the zone with its meaning. Nodes of 0.4 and earlier give none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub zone_digest: Option<u64>,
+    pub name_digests: Option<BTreeSet<u64>>,
+    /// In that answer too: raft's voters, if the node is one of them and is part of no quorum.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leaderless_among: Option<BTreeSet<NodeNumber>>,
 }
 
 /// The answer to a [`RecoveryRequest`].

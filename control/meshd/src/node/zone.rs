@@ -8,8 +8,9 @@ use mesh_dns::zone::{
     Zone,
     contents::Contents,
     server::{Sockets, serve},
-    standing::{Contact, Standing, Version},
+    standing::{Contact, Standing, Version, rules_out_quorum},
 };
+use mesh_types::record::RecordSet;
 use rand::seq::IteratorRandom as _;
 use tokio::{sync::watch, time::sleep};
 
@@ -22,7 +23,7 @@ use crate::{options::Options, rpc::messages::RecoveryRequest, tls::Expect};
 
 /// How often a server without a manager asks its peers whether it has missed a change.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
-/// How many workers it asks each time, besides one manager.
+/// How many workers it asks each time, besides the managers.
 const ASKED_WORKERS: usize = 3;
 
 /// The zone's sockets, before they are served.
@@ -57,26 +58,32 @@ impl ZoneServer {
     /// The thread cannot be started.
     pub fn start(self, node: Weak<Node>) -> Result<()> {
         let Self { zone, sockets } = self;
-        let (verdict, is_behind) = watch::channel(true);
-        tokio::spawn(watch_peers(node.clone(), verdict));
+        let (sender, verdict) = watch::channel(Verdict::of(Contact::Behind));
+        tokio::spawn(watch_peers(node.clone(), sender));
 
         let run = move || {
             let derive = |rotation| {
                 let State::Active(member) = node.upgrade()?.state() else { return None };
+                if member.is_removed() {
+                    return None;
+                }
+
                 let silent = member.paths.borrow().missed.clone();
-                let contact = match member.manager_tracker.manager() {
-                    Some(_) => Contact::Managed,
-                    None if *is_behind.borrow() => Contact::Behind,
-                    None => Contact::Unmanaged,
+                let Verdict { contact, changed } = match member.manager_tracker.manager() {
+                    Some(_) => Verdict::of(Contact::Managed),
+                    None => verdict.borrow().clone(),
                 };
 
                 let records = member.records();
                 let held =
                     Vec::from_iter(member.description.borrow().held_addresses.iter().copied());
                 let standing = Standing::of(member.identity().number, &records, &silent, contact);
-                let contents =
-                    Contents::with_standing(&zone, &records, &silent, rotation, standing, &held);
-                contents.filter(|_| !member.is_removed())
+                let mut contents =
+                    Contents::with_standing(&zone, &records, &silent, rotation, standing, &held)?;
+                for name in &changed {
+                    contents.withhold(&zone, name);
+                }
+                Some(contents)
             };
             if let Err(error) = serve(&zone, sockets, &derive) {
                 tracing::error!(%error, "cannot serve the zone");
@@ -90,8 +97,32 @@ impl ZoneServer {
     }
 }
 
-/// Keeps `is_behind` up to date.
-async fn watch_peers(node: Weak<Node>, is_behind: watch::Sender<bool>) {
+/// What a server without a manager has learnt from its peers.
+#[derive(Clone)]
+struct Verdict {
+    contact: Contact,
+    /// The names that have been removed, or have another meaning by now.
+    changed: Vec<String>,
+}
+
+impl Verdict {
+    fn of(contact: Contact) -> Self {
+        Self { contact, changed: Vec::new() }
+    }
+
+    fn behind(peer: &Version, records: &RecordSet) -> Self {
+        let mut verdict = Self::of(Contact::Behind);
+        for (name, digest) in redirect::name_digests(records).unwrap_or_default() {
+            if peer.digests.as_ref().is_some_and(|newer| !newer.contains(&digest)) {
+                verdict.changed.push(name.to_owned());
+            }
+        }
+        verdict
+    }
+}
+
+/// Keeps the verdict up to date.
+async fn watch_peers(node: Weak<Node>, verdict: watch::Sender<Verdict>) {
     // A missed change stays missed when the peer that had it stops answering.
     let mut missed: Option<Version> = None;
     loop {
@@ -101,24 +132,34 @@ async fn watch_peers(node: Weak<Node>, is_behind: watch::Sender<bool>) {
 
         if member.manager_tracker.manager().is_some() {
             missed = None;
-            is_behind.send_replace(false);
-            continue;
-        }
-
-        let own = || version(&member.manager_tracker.managers());
-        if missed.is_some_and(|peer| peer.supersedes(own())) {
+            verdict.send_replace(Verdict::of(Contact::Unmanaged));
             continue;
         }
 
         let peers = ask_peers(&member).await;
-        let own = own();
-        missed = peers.iter().flatten().copied().find(|peer| peer.supersedes(own));
-        is_behind.send_replace(peers.is_none() || missed.is_some());
+        let own =
+            member.manager_tracker.describe(member.identity().node, member.manager().as_deref());
+
+        let own_version = version(&own);
+        let versions = peers.iter().flatten().map(version).chain(missed.take());
+        let newer = versions.filter(|peer| peer.supersedes(&own_version));
+        missed = newer.max_by_key(|peer| (peer.digests.is_some(), peer.revision));
+
+        let answers = peers.iter().flatten().chain([&own]);
+        let leaderless =
+            Vec::from_iter(answers.filter_map(|answer| answer.leaderless_among.as_ref()));
+
+        verdict.send_replace(match &missed {
+            Some(peer) => Verdict::behind(peer, &member.records()),
+            None if rules_out_quorum(&leaderless) => Verdict::of(Contact::Halted),
+            None if peers.is_none() => Verdict::of(Contact::Behind),
+            None => Verdict::of(Contact::Unmanaged),
+        });
     }
 }
 
-/// The versions of a few random peers. Returns `None` if this node's calls do not get through.
-async fn ask_peers(member: &Member) -> Option<Vec<Version>> {
+/// Asks the managers and a few workers. Returns `None` if this node's calls do not get through.
+async fn ask_peers(member: &Member) -> Option<Vec<RecoveryRequest>> {
     let records = member.records();
     let own = member.identity().number;
     let silent = member.paths.borrow().missed.clone();
@@ -139,10 +180,9 @@ async fn ask_peers(member: &Member) -> Option<Vec<Version>> {
         }
     }
 
-    // If all workers have lost their sessions, only a manager has news.
     let has_workers = !workers.is_empty();
     let mut asked = workers.into_iter().sample(&mut rand::rng(), ASKED_WORKERS);
-    asked.extend(managers.into_iter().choose(&mut rand::rng()));
+    asked.extend(managers);
 
     // A client of their own closes the connections, or one would stay open to every node.
     let client = member.client.unconnected();
@@ -156,9 +196,9 @@ async fn ask_peers(member: &Member) -> Option<Vec<Version>> {
     if has_workers && answers.iter().all(Result::is_err) {
         return None;
     }
-    Some(answers.iter().flatten().map(version).collect())
+    Some(answers.into_iter().flatten().collect())
 }
 
 fn version(answer: &RecoveryRequest) -> Version {
-    Version { revision: answer.revision, digest: answer.zone_digest }
+    Version { revision: answer.revision, digests: answer.name_digests.clone() }
 }

@@ -104,8 +104,22 @@ mod tests {
     use crate::{
         command::Command,
         fixtures::{Bench, Follower, service_id},
+        model::NodeState,
         store::floating::tests::{deploy, propose},
     };
+
+    #[test]
+    fn a_silent_server_is_named() {
+        let mut bench = Bench::with_current_nodes(3);
+        assert_eq!(deploy(&mut bench, 1, &[(NAME_LABEL, "shop")]), "");
+        bench.describe(2, |node| node.zone.serving = vec![[192, 0, 2, 53].into()]);
+
+        bench.node_status(3, NodeState::Down, true);
+        assert!(!bench.warnings().contains("serves the zone"));
+
+        bench.node_status(2, NodeState::Down, true);
+        assert!(bench.warnings().contains("node n2 serves the zone but follows no changes"));
+    }
 
     #[test]
     fn a_name_has_one_owner_and_follows_a_rollback() {

@@ -59,7 +59,7 @@ kinds! {
     PortHeld "port_held" "A host program already uses a published port.";
     PortRoom "port_room" "Ports do not fit into a node's maps.";
     FloatingAddress "floating_address" "No node holds a floating address, or its hook fails.";
-    DnsName "dns_name" "No node answers for a service's name in the zone.";
+    DnsName "dns_name" "A name in the zone gets no answer, or perhaps an outdated one.";
     Routes "routes" "A `mesh.routes` label has no effect, or hides an address of the cluster.";
     BindingsIgnored "bindings_ignored" "A `mesh.publish-on` label from an old release is ignored.";
     PolicyIgnored "policy_ignored" "A label that looks like network policy has no effect.";

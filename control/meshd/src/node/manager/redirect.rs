@@ -7,7 +7,7 @@
 //! An outbound-only node cannot be called, so it [searches](ManagerTracker::search) by itself.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
@@ -88,7 +88,26 @@ impl ManagerTracker {
         // The revision is read first, so that the records include it.
         let revision = *self.received.borrow();
         let records = Arc::clone(&self.records.borrow());
-        RecoveryRequest { revision, managers, zone_digest: zone_digest(&records) }
+        let name_digests = name_digests(&records).map(|names| names.into_values().collect());
+        RecoveryRequest { revision, managers, name_digests, leaderless_among: None }
+    }
+
+    /// Like [`Self::managers`], with what only a manager knows. `own` is this node.
+    pub(crate) fn describe(&self, own: NodeId, manager: Option<&Manager>) -> RecoveryRequest {
+        let mut answer = self.managers();
+        let Some(manager) = manager else { return answer };
+
+        let leadership = manager.raft.leadership().borrow().clone();
+        let votes = |node: &Node| leadership.voters.contains_key(&node.voter());
+
+        // The answer must have all that the last quorum decided.
+        let can_attest = |store: &Store| {
+            store.revision <= answer.revision && store.nodes.get(&own).is_some_and(votes)
+        };
+        if !leadership.has_quorum && manager.raft.read(can_attest) {
+            answer.leaderless_among = Some(leadership.voters.keys().copied().collect());
+        }
+        answer
     }
 
     /// The manager with which this node has its session, if that manager has a quorum.
@@ -165,11 +184,21 @@ impl ManagerTracker {
     }
 }
 
-/// Nodes of different releases compare this digest, so its input must stay as it is.
-fn zone_digest(records: &RecordSet) -> Option<u64> {
+/// A digest of each name in the zone with its meaning. Nodes of different releases compare them, so
+/// their input must stay as it is.
+pub(crate) fn name_digests(records: &RecordSet) -> Option<BTreeMap<&str, u64>> {
     let ingress = records.ingress()?;
-    let leases = serde_json::to_vec(&(&ingress.dns_names, &ingress.floating)).ok()?;
-    digest(&SHA256, &leases).as_ref().first_chunk().copied().map(u64::from_be_bytes)
+
+    let mut digests = BTreeMap::new();
+    for (name, service) in &ingress.dns_names {
+        let floating = Vec::from_iter(ingress.floating.iter().filter(|(_, id)| *id == service));
+        let bindings = records.services.get(&(ingress.id, *service)).map(|record| &record.bindings);
+        let meaning = serde_json::to_vec(&(name, service, floating, bindings)).ok()?;
+
+        let hash = digest(&SHA256, &meaning);
+        digests.insert(name.as_str(), u64::from_be_bytes(*hash.as_ref().first_chunk()?));
+    }
+    Some(digests)
 }
 
 /// Asks a node for its managers.
@@ -246,8 +275,11 @@ pub(crate) async fn announce(manager: &Manager, client: &RpcClient) {
                     .raft
                     .read(|store| store.nodes.values().filter(missed).map(target).collect());
                 let managers = manager::addresses(manager);
-                let request =
-                    RecoveryRequest { revision: recovered.revision, managers, zone_digest: None };
+                let request = RecoveryRequest {
+                    revision: recovered.revision,
+                    managers,
+                    ..RecoveryRequest::default()
+                };
                 for (node, answer) in call_all(client, nodes, &request).await {
                     if let Err(CallError::Refused(error)) = answer
                         && refused.insert(node)

@@ -567,7 +567,9 @@ impl RpcHandler for Handler {
     }
 
     fn managers(&self) -> Result<RecoveryRequest, RpcError> {
-        Ok(self.parts()?.manager_tracker.managers())
+        let parts = self.parts()?;
+        let own = parts.identity.borrow().node;
+        Ok(parts.manager_tracker.describe(own, self.manager().ok().as_deref()))
     }
 
     async fn stats(&self, _: Subject) -> Result<StatsResponse, RpcError> {

@@ -488,7 +488,7 @@ impl Member {
             manager_tracker.redirect.send_replace(RecoveryRequest {
                 revision,
                 managers: managers.clone(),
-                zone_digest: None,
+                ..RecoveryRequest::default()
             });
             let mut settings = self.settings.clone();
             let _ =
