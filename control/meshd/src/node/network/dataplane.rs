@@ -204,7 +204,7 @@ pub(crate) struct Handle {
     pub(crate) entrances: watch::Receiver<Entrances>,
     /// Sends the multicast groups of other nodes to the data plane.
     pub(crate) groups: watch::Sender<GroupReports>,
-    /// The peers that the last report of this node's groups did not reach.
+    /// The peers that the reports of this node's groups keep failing to reach.
     pub(crate) uninformed: watch::Sender<BTreeSet<NodeNumber>>,
     advice: watch::Receiver<Vec<String>>,
     ipvs: watch::Receiver<Option<String>>,

@@ -42,6 +42,8 @@ const REPEAT_MAX: Duration = Duration::from_secs(30);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// A peer that has not answered is left alone for so long, so that it rarely delays the others.
 const RETRY: Duration = Duration::from_secs(3);
+/// Calls may fail for this long after a peer's return, on a connection that it no longer has.
+const FAILURE_GRACE: Duration = Duration::from_secs(6);
 /// How late a repetition may be while gossip hears its sender.
 const REPEAT_LATENESS: Duration = Duration::from_secs(2);
 /// How long a report holds otherwise. A restarted daemon may report before gossip has heard of it.
@@ -90,12 +92,29 @@ struct Sent {
     /// `None` if the call failed.
     groups: Option<Groups>,
     at: Instant,
+    /// When the first call failed, if none has succeeded since.
+    failing_since: Option<Instant>,
 }
 
 impl Sent {
+    fn after(former: Option<&Self>, groups: Option<Groups>, at: Instant) -> Self {
+        let first_failure = former.and_then(|former| former.failing_since).unwrap_or(at);
+        let failing_since = groups.is_none().then_some(first_failure);
+        Self { groups, at, failing_since }
+    }
+
+    /// The pause before the next call does not count, since the peer may be back by then.
+    fn keeps_failing(&self) -> bool {
+        self.failing_since.is_some_and(|since| self.at >= since + FAILURE_GRACE)
+    }
+
     fn suffices(&self, groups: &Groups, repeat: Duration) -> bool {
+        let is_grace_over =
+            self.failing_since.is_some_and(|since| since.elapsed() >= FAILURE_GRACE);
         match &self.groups {
             Some(sent) => sent == groups && self.at.elapsed() < repeat,
+            // This call decides about a warning, so it does not wait.
+            None if is_grace_over && !self.keeps_failing() => false,
             None => self.at.elapsed() < RETRY,
         }
     }
@@ -111,11 +130,22 @@ pub(crate) async fn report(
     client: RpcClient,
 ) {
     let mut sent: BTreeMap<NodeNumber, Sent> = BTreeMap::new();
-    let mut alive: BTreeSet<NodeNumber> = BTreeSet::new();
+    let mut instances: BTreeMap<NodeNumber, u64> = BTreeMap::new();
     loop {
         let peers = peers(&records.borrow_and_update(), own);
         sent.retain(|number, _| peers.iter().any(|peer| peer.number == *number));
-        let failed = sent.iter().filter(|(_, last)| last.groups.is_none());
+
+        // A peer that returns has lost this node's report, or has let it expire, and earlier
+        // failures say nothing about it. Gossip may never have missed it, but sees a new instance.
+        let instance = |peer: &NodeRecord| {
+            Some((peer.number, members.borrow().get(&peer.number)?.member.bump))
+        };
+        let former = std::mem::replace(&mut instances, peers.iter().filter_map(instance).collect());
+        sent.retain(|peer, _| instances.get(peer).is_none_or(|now| former.get(peer) == Some(now)));
+
+        let failed = sent
+            .iter()
+            .filter(|(peer, last)| last.keeps_failing() && instances.contains_key(*peer));
         dataplane.uninformed.send_replace(failed.map(|(peer, _)| *peer).collect());
         if peers.is_empty() {
             match records.changed().await {
@@ -126,11 +156,6 @@ pub(crate) async fn report(
 
         let repeat = repeat_interval(records.borrow().nodes.len());
         let is_alive = |peer| members.borrow().contains_key(&peer);
-
-        // A peer that returns has lost this node's report, or has let it expire.
-        let alive_now = peers.iter().map(|peer| peer.number).filter(|peer| is_alive(*peer));
-        let alive_before = std::mem::replace(&mut alive, alive_now.collect());
-        sent.retain(|peer, _| alive_before.contains(peer) || !alive.contains(peer));
 
         let read = dataplane.with_engine(|engine| {
             let began = std::time::Instant::now();
@@ -149,7 +174,10 @@ pub(crate) async fn report(
         let calls =
             Vec::from_iter(peers.iter().filter(is_due).map(|it| send(&client, it, &groups)));
         let call_and_pause = async {
-            sent.extend(join_all(calls).await);
+            for (peer, delivered, at) in join_all(calls).await {
+                let last = Sent::after(sent.get(&peer), delivered, at);
+                sent.insert(peer, last);
+            }
             sleep(pause).await;
         };
 
@@ -168,10 +196,15 @@ pub(crate) async fn report(
     }
 }
 
-async fn send(client: &RpcClient, peer: &NodeRecord, groups: &Groups) -> (NodeNumber, Sent) {
+/// Returns the peer, the groups if they have arrived, and when the call ended.
+async fn send(
+    client: &RpcClient,
+    peer: &NodeRecord,
+    groups: &Groups,
+) -> (NodeNumber, Option<Groups>, Instant) {
     let (at, node) = (peer.gossip_address(), Expect::Node(peer.id));
     let called = client.call(at, node, Route::Groups, groups, CALL_TIMEOUT).await;
-    (peer.number, Sent { groups: called.ok().map(|()| groups.clone()), at: Instant::now() })
+    (peer.number, called.ok().map(|()| groups.clone()), Instant::now())
 }
 
 fn peers(records: &RecordSet, own: NodeNumber) -> Vec<NodeRecord> {
@@ -183,6 +216,20 @@ fn peers(records: &RecordSet, own: NodeNumber) -> Vec<NodeRecord> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_late_failure_shows_that_a_peer_stays_uninformed() {
+        let start = Instant::now();
+        let first = Sent::after(None, None, start);
+        let second = Sent::after(Some(&first), None, start + RETRY);
+        assert!(!second.keeps_failing());
+
+        let late = start + FAILURE_GRACE;
+        assert!(Sent::after(Some(&second), None, late).keeps_failing());
+
+        let delivered = Sent::after(Some(&second), Some(Groups::new()), late);
+        assert!(!Sent::after(Some(&delivered), None, late + RETRY).keeps_failing());
+    }
 
     #[test]
     fn a_report_ends_with_its_daemon_or_its_repetitions() {

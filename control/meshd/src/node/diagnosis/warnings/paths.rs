@@ -113,9 +113,6 @@ pub(super) fn lossy_ports(sources: &Sources<'_>, records: &RecordSet) -> Vec<Fin
 
 /// Returns a warning for each live peer that does not learn of this node's multicast listeners.
 pub(super) fn uninformed(sources: &Sources<'_>, records: &RecordSet) -> Vec<Finding> {
-    /// By then a second call has failed, and gossip would have missed a stopped daemon.
-    const POLLS: u64 = 8;
-
     let peers = sources.dataplane.uninformed.borrow().clone();
     if peers.is_empty() {
         return Vec::new();
@@ -129,7 +126,7 @@ pub(super) fn uninformed(sources: &Sources<'_>, records: &RecordSet) -> Vec<Find
             peer.name,
             peer.gossip_address()
         );
-        Some(Finding::new(Kind::Multicast, POLLS, "", &text).with_peer(peer.id))
+        Some(Finding::new(Kind::Multicast, 1, "", &text).with_peer(peer.id))
     };
     let alive = (sources.alive)();
     peers.intersection(&alive).filter_map(finding).take(PEERS_MAX).collect()
