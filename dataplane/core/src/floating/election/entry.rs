@@ -119,6 +119,8 @@ pub(super) struct Entry {
     handicaps: Handicaps,
     settled_at: Duration,
     state: State,
+    /// When this node announced the address, unless another host has done so since.
+    drew_clients_at: Option<Duration>,
     owner: Option<Owner>,
     contender: Option<Contender>,
     /// Until when the owner's last beat may be relayed, once.
@@ -169,6 +171,7 @@ impl Entry {
             handicaps: Handicaps::default(),
             settled_at: now + SETTLE,
             state,
+            drew_clients_at: None,
             owner: None,
             contender: None,
             relay_until: Duration::ZERO,
@@ -263,6 +266,11 @@ impl Entry {
 
     pub(super) fn receive(&mut self, now: Duration, from: Mac, received: Heard) {
         self.has_heard = true;
+        if received == Heard::Announcement {
+            // Two announcements that cross may reach the clients in either order.
+            self.drew_clients_at.take_if(|at| now >= *at + ROUND);
+        }
+
         match (&mut self.state, received) {
             (_, Heard::Bid(bid)) => self.receive_bid(now, from, bid),
             (State::Holding(hold), Heard::Answer) => hold.receive_answer(now),
@@ -446,7 +454,10 @@ impl Entry {
             State::Lingering(_) if self.owner.is_none_or(|owner| now >= owner.until + BEAT) => {
                 self.state = State::Holding(Hold::claimed(now, None));
             }
-            State::Lingering(until) if now >= *until && holder.is_some() => {
+            // If this node announced last, it has the clients until the successor announces again.
+            State::Lingering(until)
+                if now >= *until && holder.is_some() && self.drew_clients_at.is_none() =>
+            {
                 self.state = State::Standby(Campaign::default());
             }
             State::Lingering(until) if now >= *until + LINGER => {
@@ -481,6 +492,9 @@ impl Entry {
         let is_contested = self.contender.is_some_and(|best| now < best.until);
         let must_wait = is_contested && !hold.is_new() && hold.defend_at.is_none_or(|at| now < at);
         let packet = if must_wait { None } else { hold.next_packet(now, self.handicaps, segment) };
+        if matches!(packet, Some(Message::Announce { .. } | Message::Remind)) {
+            self.drew_clients_at = Some(now);
+        }
 
         if let Some(at) = hold.defend_at.filter(|at| *at > now) {
             self.due = self.due.min(at);

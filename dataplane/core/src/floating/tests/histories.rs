@@ -52,6 +52,12 @@ fn every_history_keeps_one_holder_that_serves() {
     assert!(failed.is_empty(), "seeds {failed:?} fail; again: MESH_SIM_SEED=… MESH_SIM_SEEDS=1");
 }
 
+/// A node of release 0.4 takes three addresses at once, so the loads change while both nodes hold.
+#[test]
+fn a_holder_that_defends_and_then_yields_waits_for_the_next_announcement() {
+    history(9474);
+}
+
 fn history(seed: u64) {
     let mut link = cluster(seed);
     link.run(3000);
