@@ -24,7 +24,11 @@ mod router;
 mod segment;
 mod timing;
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
 
 use mesh_types::{Mac, NodeNumber, Revision, record::NO_SERVICE};
 
@@ -66,10 +70,14 @@ pub struct Candidacy {
 /// The addresses that a node can hold.
 pub type Sites = BTreeMap<IpAddr, Candidacy>;
 
+/// The nodes in a node's records.
+pub type Members = BTreeSet<NodeNumber>;
+
 /// One node's part in the elections for all floating addresses that it can hold.
 #[derive(Debug)]
 pub struct Election {
     node: NodeNumber,
+    members: Members,
     has_peers: bool,
     revision: Revision,
     is_managed: bool,
@@ -86,6 +94,7 @@ impl Election {
     pub fn new(node: NodeNumber) -> Self {
         Self {
             node,
+            members: Members::new(),
             has_peers: true,
             revision: Revision::MIN,
             is_managed: false,
@@ -126,6 +135,11 @@ impl Election {
             segment.addresses =
                 sites.keys().filter(|address| address.is_ipv6() == *is_ipv6).count();
         }
+    }
+
+    /// Sets the nodes whose news of a lease counts even after they have fallen silent.
+    pub fn set_members(&mut self, members: Members) {
+        self.members = members;
     }
 
     /// Sets the revision up to which the managers have told this node everything, and whether it
@@ -231,11 +245,12 @@ impl Election {
     /// Advances the elections. The caller must make the kernel match [`Self::assigned`], and then
     /// send the messages.
     pub fn tick(&mut self, now: Duration) -> Vec<(IpAddr, Message)> {
-        if self.is_managed || !self.has_peers {
+        let is_current = self.is_managed || !self.has_peers;
+        if is_current {
             self.in_touch_until = now + IN_TOUCH;
             self.behind.take_if(|(_, last)| now >= *last + STRAY_AFTER);
-            self.entries.values_mut().for_each(|entry| entry.forget_stray_lease(now));
         }
+        self.entries.values_mut().for_each(|entry| entry.forget_stray_lease(now, is_current));
 
         let behind = self.behind.is_some_and(|(since, _)| now >= since + BEHIND_AFTER);
         let mut messages = Vec::new();
@@ -347,6 +362,6 @@ impl Election {
         if let Some(segment) = self.segments.get_mut(&entry.segment()) {
             segment.receive(now, entry.site.mac, from, received);
         }
-        entry.receive(now, from, received);
+        entry.receive(now, from, received, &self.members);
     }
 }

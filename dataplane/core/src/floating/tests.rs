@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use mesh_types::{ClusterId, NodeNumber};
 use proptest::{prelude::*, test_runner::RngSeed};
 
-use self::link::{Daemon, Link, ROUTER, address, lease, site};
+use self::link::{Daemon, Link, ROUTER, STRANGER, address, lease, site};
 use super::{Site, election::*};
 
 const CLUSTER: ClusterId = ClusterId::from_bits(7);
@@ -144,6 +144,21 @@ fn a_bid_for_another_service_counts_and_is_named_while_no_manager_answers() {
 
     link.change(1, |host| host.is_unmanaged = false);
     assert!(link.run(3000) < Duration::from_secs(1));
+}
+
+#[test]
+fn a_strangers_bid_is_forgotten_without_a_quorum() {
+    let mut link = Link::new([1, 2, 3], 2);
+    link.run(15_000);
+    (1..=3).for_each(|node| link.change(node, |host| host.is_unmanaged = true));
+
+    link.host(STRANGER).lease = Some(lease(2, 1000));
+    link.start(STRANGER);
+    link.run(100);
+    link.hosts.remove(&STRANGER);
+
+    let outage = link.run(20_000);
+    assert!(outage < Duration::from_secs(4), "{outage:?}");
 }
 
 #[test]

@@ -249,6 +249,7 @@ impl Driver {
 
         let opened = self.links.open(&mut sites);
         self.fitness.follow(&self.inputs.records.borrow(), &sites);
+        self.election.set_members(self.inputs.records.borrow().nodes.keys().copied().collect());
         self.election.set_sites(now, &sites, |it, link| self.assigned.contains(&(link, it)));
         opened
     }
@@ -339,7 +340,7 @@ impl Driver {
         let dispute = self.election.disputed(now).next().map(|(address, mac)| {
             format!(
                 "the host with MAC {mac} says that {address} has left its service; reconnect this \
-                 node to the managers, or stop meshd on that host if it is no longer a member"
+                 node to the managers; if that host is wrong, stop meshd there and restart it here"
             )
         });
         let failure = failure.or(dispute);

@@ -6,7 +6,7 @@ use std::{net::IpAddr, time::Duration};
 use mesh_types::{Mac, NodeNumber, record::wide};
 
 use super::{
-    Bid, Cost, DefaultRoute, Handicaps, Heard, Lease, Message, Role, Site,
+    Bid, Cost, DefaultRoute, Handicaps, Heard, Lease, Members, Message, Role, Site,
     hold::Hold,
     inquiry::Inquiry,
     segment::{self, Segment},
@@ -95,6 +95,8 @@ struct Contender {
 struct NewerLease {
     lease: Lease,
     from: Mac,
+    /// Whether a node of this node's records has bid a newer lease, and not only a stranger.
+    is_from_member: bool,
     /// Since when bids name its service.
     since: Duration,
     received_at: Duration,
@@ -190,9 +192,12 @@ impl Entry {
         }
     }
 
-    /// Forgets a lease that the managers would have sent by now, and that no bid repeats.
-    pub(super) fn forget_stray_lease(&mut self, now: Duration) {
-        self.newer.take_if(|newer| now >= newer.received_at + STRAY_AFTER);
+    /// Forgets a lease that no bid repeats. A member's word stands unless the node `is_current`,
+    /// since that member may have failed after a real change.
+    pub(super) fn forget_stray_lease(&mut self, now: Duration, is_current: bool) {
+        self.newer.take_if(|newer| {
+            now >= newer.received_at + STRAY_AFTER && (is_current || !newer.is_from_member)
+        });
     }
 
     /// The host whose bid has kept this node from the address for a while.
@@ -264,7 +269,7 @@ impl Entry {
         Bid { node, cost, role: Role::Standby, lease: Some(self.lease) }
     }
 
-    pub(super) fn receive(&mut self, now: Duration, from: Mac, received: Heard) {
+    pub(super) fn receive(&mut self, now: Duration, from: Mac, received: Heard, members: &Members) {
         self.has_heard = true;
         if received == Heard::Announcement {
             // Two announcements that cross may reach the clients in either order.
@@ -272,7 +277,7 @@ impl Entry {
         }
 
         match (&mut self.state, received) {
-            (_, Heard::Bid(bid)) => self.receive_bid(now, from, bid),
+            (_, Heard::Bid(bid)) => self.receive_bid(now, from, bid, members),
             (State::Holding(hold), Heard::Answer) => hold.receive_answer(now),
             (State::Holding(hold), Heard::Announcement) => {
                 // The bid of a node that takes over may be read after its announcement.
@@ -288,12 +293,16 @@ impl Entry {
         }
     }
 
-    fn receive_bid(&mut self, now: Duration, from: Mac, bid: Bid) {
+    fn receive_bid(&mut self, now: Duration, from: Mac, bid: Bid, members: &Members) {
         if let Some(lease) = bid.lease {
             if lease.revision > self.lease.revision && lease.revision >= self.newest().revision {
                 let known = self.newer.filter(|known| known.lease.service == lease.service);
                 let since = known.map_or(now, |known| known.since);
-                self.newer = Some(NewerLease { lease, from, since, received_at: now });
+                let was_sent =
+                    self.is_outdated() && self.newer.is_some_and(|known| known.is_from_member);
+                let is_from_member = was_sent || members.contains(&bid.node);
+                self.newer =
+                    Some(NewerLease { lease, from, is_from_member, since, received_at: now });
             }
 
             if self.is_outdated() && self.is_assigned() {

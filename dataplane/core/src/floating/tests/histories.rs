@@ -2,11 +2,9 @@
 
 use std::{panic::catch_unwind, time::Duration};
 
-use super::link::{Daemon, Link, ROUTER, Random, SECOND, lease, mac};
+use super::link::{Daemon, Link, ROUTER, Random, SECOND, STRANGER, lease, mac};
 use crate::floating::election::Handicaps;
 
-/// A host that is no node.
-const STRANGER: u8 = 199;
 /// The rate at which a switch with ARP inspection shuts a port.
 const INSPECTION_RATE: usize = 15;
 

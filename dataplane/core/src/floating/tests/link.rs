@@ -14,6 +14,8 @@ use crate::floating::{self as release_0_4, Site, election::*};
 const STEP: Duration = Duration::from_millis(5);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 pub(super) const ROUTER: u8 = 0;
+/// A host that is no node.
+pub(super) const STRANGER: u8 = 199;
 const INDEX: u32 = 2;
 
 pub(super) fn address(last: u8) -> IpAddr {
@@ -175,6 +177,7 @@ impl Link {
                 let sites =
                     sites.map(|(address, site)| (address, Candidacy { site, lease, route }));
                 election.set_sites(now, &sites.collect(), is_assigned);
+                election.set_members((1..STRANGER).map(node).collect());
                 election.set_revision(lease.revision, !host.is_unmanaged);
                 election.set_fitness(2, |_| host.handicaps);
             }
