@@ -260,7 +260,10 @@ impl Election {
         self.entries.iter().filter_map(move |(address, entry)| {
             let State::Standby(standby) = &entry.state else { return None };
             let is_foreign = now >= standby.unknown_since? + FOREIGN_AFTER;
-            Some((*address, standby.holder.filter(|_| is_foreign)?))
+            if !is_foreign {
+                return None;
+            }
+            Some((*address, standby.holder?))
         })
     }
 
@@ -302,13 +305,14 @@ impl Election {
         let Some(site) = self.site(address).filter(|it| it.link == link && it.mac != from) else {
             return;
         };
-        let own = (self.cost(address), rank(address, site.mac));
+        let own_cost = self.cost(address);
+        let own_rank = rank(address, site.mac);
         let ask_interval = self.ask_interval;
 
         let Some(entry) = self.entries.get_mut(&address) else { return };
         entry.has_heard = true;
 
-        let is_better = |bid: Bid| (bid.cost, rank(address, from)) < own;
+        let is_better = |bid: Bid| (bid.cost, rank(address, from)) < (own_cost, own_rank);
         match (&mut entry.state, heard) {
             (State::Standby(standby), Heard::Answer) => {
                 if standby.holder.replace(from) != Some(from) {
@@ -328,8 +332,10 @@ impl Election {
                 standby.misses = 0;
 
                 let may_take = bid.cost.reluctant || now >= entry.since + SETTLE;
-                let offer = (may_take && own.0 < bid.cost).then_some(bid.cost);
-                let was_bidding = std::mem::replace(&mut standby.offer, offer).is_some();
+                let offer = (may_take && own_cost < bid.cost).then_some(bid.cost);
+                let was_bidding = standby.offer.is_some();
+                standby.offer = offer;
+
                 if offer.is_none() || !was_bidding {
                     standby.bids = 0;
                 }
@@ -388,7 +394,7 @@ impl Entry {
 
                 let is_free = standby.misses >= MISSES;
                 if standby.bids >= BIDS && (is_free || standby.offer.is_some()) {
-                    let failed = standby.node.filter(|_| is_free);
+                    let failed = if is_free { standby.node } else { None };
                     self.state = State::Holding(Holding::claimed(now, failed));
                     return self.tick(now, bid, send);
                 }
@@ -397,7 +403,9 @@ impl Entry {
                     standby.bids = standby.bids.saturating_add(1);
                     send(Message::Bid(bid));
                 }
-                send(Message::Ask(standby.holder.filter(|_| standby.misses == 0)));
+
+                let asked = if standby.misses == 0 { standby.holder } else { None };
+                send(Message::Ask(asked));
                 standby.misses = standby.misses.saturating_add(1);
             }
             State::Holding(holding) => {
