@@ -86,6 +86,12 @@ impl Node {
         !self.is_down() || self.is_cut_off()
     }
 
+    /// Whether the node's release reports which service it has at a floating address, and learns
+    /// from other nodes' bids that a lease has ended. Release 0.4 does neither.
+    pub(crate) fn follows_leases(&self) -> bool {
+        self.description.level.awaits_address_release()
+    }
+
     /// Whether the node's tasks serve traffic, as far as other nodes can tell.
     #[must_use]
     pub fn serves(&self) -> bool {

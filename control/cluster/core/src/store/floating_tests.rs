@@ -1,12 +1,13 @@
 //! Tests the leases of floating addresses, and ports that services share.
 
-use mesh_types::{Mac, binding::BINDINGS_LABEL};
+use mesh_types::{Mac, binding::BINDINGS_LABEL, net::Protocol};
 
 use super::*;
 use crate::{
     command::Command,
     fixtures::{Bench, Follower, port, service, service_id},
     model::{NodeState, NodeStatus, Silent},
+    warnings::floating::of_change,
 };
 
 /// Checks and applies a command as a manager does. Returns the refusal, or an empty string.
@@ -234,7 +235,7 @@ fn a_silent_node_is_not_blamed_for_an_address_that_has_moved() {
 }
 
 #[test]
-fn an_address_with_udp_ports_moves_only_once_all_nodes_sweep_their_flows() {
+fn an_address_with_udp_ports_moves_beside_a_node_of_0_4_with_a_warning() {
     let mut bench = with_pool();
     bench.node_level(2, Level::from(4));
     assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
@@ -249,9 +250,16 @@ fn an_address_with_udp_ports_moves_only_once_all_nodes_sweep_their_flows() {
         })
     };
     lease(&mut bench, 1, "192.0.2.102").unwrap();
-    let refusal = lease(&mut bench, 2, "192.0.2.100").unwrap_err().to_string();
-    assert!(refusal.contains("upgrade meshd on n2"), "{refusal}");
+    lease(&mut bench, 2, "192.0.2.100").unwrap();
+
+    let words = "(n2) keeps earlier UDP clients with service s1";
+    let said = of_change(&bench.store, &bench.store.services[&service_id(2)]);
+    assert!(said.concat().contains(words), "{said:?}");
+    assert!(!bench.warnings().contains(words));
+
+    bench.describe(2, |node| node.held_addresses = [[192, 0, 2, 100].into()].into());
+    assert!(bench.warnings().contains(words));
 
     bench.node_level(2, Level::OWN);
-    lease(&mut bench, 2, "192.0.2.100").unwrap();
+    assert!(!bench.warnings().contains(words));
 }

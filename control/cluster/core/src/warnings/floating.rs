@@ -2,7 +2,11 @@
 
 use std::net::IpAddr;
 
-use mesh_types::floating::{ADDRESS_LABEL, parse_addresses};
+use mesh_types::{
+    floating::{ADDRESS_LABEL, parse_addresses},
+    net::Protocol,
+    spec::ServiceSpec,
+};
 
 use super::{
     Kind, Warning,
@@ -24,7 +28,47 @@ pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
         return vec![ignored_label(ADDRESS_LABEL)];
     }
     let is_due = now_ms.abs_diff(service.meta.updated_ms) >= CLAIM_MS;
-    service.floating.iter().filter_map(|address| problem(store, *address, is_due)).collect()
+
+    let mut found = Vec::new();
+    for &address in &service.floating {
+        found.extend(problem(store, address, is_due));
+        found.extend(kept_flows(store, service, address, store.address_holders(address)));
+    }
+    found
+}
+
+/// The warnings for a command that has changed the service. Its next holders are not known yet.
+#[must_use]
+pub fn of_change(store: &Store, service: &Service) -> Vec<String> {
+    let warning = |address: &IpAddr| kept_flows(store, service, *address, store.nodes.values());
+    service.floating.iter().filter_map(warning).collect()
+}
+
+/// Names the `holders` of release 0.4 if the address has moved between services with UDP ports.
+/// That release removes no flows.
+fn kept_flows<'a>(
+    store: &Store,
+    service: &Service,
+    address: IpAddr,
+    holders: impl Iterator<Item = &'a Node>,
+) -> Option<String> {
+    let has_udp = |spec: &ServiceSpec| spec.ports.iter().any(|port| port.protocol == Protocol::Udp);
+    let old = Vec::from_iter(holders.filter(|node| !node.follows_leases()).map(Node::name));
+    if old.is_empty() || !has_udp(&service.spec) {
+        return None;
+    }
+
+    let former = store.services.values().find(|other| {
+        other.id != service.id
+            && other.previous_floating.contains(&address)
+            && other.previous_spec.as_deref().is_some_and(has_udp)
+    })?;
+    let former = &former.spec.name;
+    Some(format!(
+        "a holder of {address} with release 0.4 ({}) keeps earlier UDP clients with service \
+         {former}; upgrade meshd there, or run `meshctl service update --force {former}`",
+        listed(&old)
+    ))
 }
 
 /// Names the addresses that a node keeps while its daemon is silent, even after their lease.
