@@ -7,7 +7,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    Epoch, Mac, NodeId, NodeNumber, ServiceId, TaskId,
+    Epoch, Mac, NodeId, NodeNumber, TaskId,
     floating::ADDRESSES_MAX,
     generic::Generic,
     host_access::AllowedAccess,
@@ -261,10 +261,10 @@ pub struct NodeDescription {
     /// The floating addresses that the node holds.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub held_addresses: BTreeSet<IpAddr>,
-    /// The floating addresses in whose election the node takes part, each with the service that it
-    /// would answer with.
+    /// The floating addresses in whose election the node takes part, each with the name of the
+    /// service that it would answer with. For release 0.4 the store notes that when a lease ends.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub eligible_addresses: BTreeMap<IpAddr, ServiceId>,
+    pub eligible_addresses: BTreeMap<IpAddr, String>,
     /// The floating addresses for which a host answers that is not known to be a node, each with
     /// that host's MAC.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -380,6 +380,9 @@ impl NodeDescription {
             || self.eligible_addresses.len() > ADDRESSES_MAX
         {
             return Err(format!("the node reports more than {ADDRESSES_MAX} floating addresses"));
+        }
+        if self.eligible_addresses.values().any(|service| service.len() > TEXT_MAX) {
+            return Err(format!("the node reports a service name of over {TEXT_MAX} bytes"));
         }
         if self.shared_images.len() > Self::SHARED_IMAGES_MAX
             || self.shared_images.iter().any(|id| id.len() > TEXT_MAX)

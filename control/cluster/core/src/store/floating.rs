@@ -58,8 +58,10 @@ impl Store {
     /// there with its former service.
     fn unreleased_by(&self, address: IpAddr) -> impl Iterator<Item = &Node> {
         // A standby whose daemon alone is silent is either stopped, or told by the other nodes.
+        // One of release 0.4 may not even be on the link, so it causes only a warning.
         let standbys = self.nodes.values().filter(move |node| {
             node.description.eligible_addresses.contains_key(&address)
+                && node.follows_leases()
                 && (node.is_reporting() || !node.serves())
         });
         self.address_keepers(address).chain(standbys)
@@ -116,7 +118,7 @@ impl Store {
         };
 
         let addresses = self.leasable(spec, addresses, &held)?;
-        self.check_released(spec, old, addresses.difference(&held))?;
+        self.check_released(spec, addresses.difference(&held))?;
         Ok(addresses)
     }
 
@@ -131,7 +133,7 @@ impl Store {
 
         let restored = self.leasable(previous, service.previous_floating.clone(), held);
         let restored = restored.and_then(|addresses| {
-            self.check_released(previous, Some(service), addresses.difference(held))?;
+            self.check_released(previous, addresses.difference(held))?;
             Ok(addresses)
         });
         match restored {
@@ -203,7 +205,6 @@ impl Store {
     fn check_released<'a>(
         &self,
         spec: &ServiceSpec,
-        service: Option<&Service>,
         addresses: impl Iterator<Item = &'a IpAddr>,
     ) -> Result<(), Rejection> {
         if !self.level.awaits_address_release() {
@@ -211,10 +212,7 @@ impl Store {
         }
 
         for address in addresses {
-            let serves_another = |node: &&Node| {
-                let served = node.description.eligible_addresses.get(address);
-                service.is_none_or(|service| served != Some(&service.id))
-            };
+            let serves_another = |node: &&Node| self.may_serve_another(node, *address, &spec.name);
             let Some(node) = self.unreleased_by(*address).find(serves_another) else { continue };
 
             let name = node.name();
@@ -231,11 +229,37 @@ impl Store {
         Ok(())
     }
 
+    /// Whether a node that has not released an address may answer there with another service than
+    /// `name`. To its clients, a service that is created again under its name is the same one.
+    pub(crate) fn may_serve_another(&self, node: &Node, address: IpAddr, name: &str) -> bool {
+        let former = node.description.eligible_addresses.get(&address);
+        let Some(former) = former.filter(|former| !former.is_empty()) else { return true };
+
+        let has_failed = !node.is_reporting() && !node.serves();
+        former != name && (!has_failed || self.may_still_run(former) || self.may_have_orphans(node))
+    }
+
+    /// Whether a node may run tasks that the store has forgotten. A day after its loss, all of its
+    /// tasks end at once as orphans, and leave no trace when their service is removed.
+    fn may_have_orphans(&self, node: &Node) -> bool {
+        let mut own = self.tasks.values().filter(|task| task.node == Some(node.id));
+        node.status.lost && own.all(|task| task.status.state.is_final())
+    }
+
+    /// Whether a service exists, or has left a task on a node that has not learnt of its removal.
+    fn may_still_run(&self, name: &str) -> bool {
+        let removed = self.removed_services.values().filter(|service| service.name == name);
+        let tasks = removed.flat_map(|service| self.tasks.of(service.id));
+        let mut nodes = tasks.filter_map(|task| self.nodes.get(&task.node?));
+        self.services.named(name).is_some() || nodes.any(|node| !node.is_reporting())
+    }
+
     /// Makes `addresses` the leases of a service.
     pub(super) fn lease_floating(
         &mut self,
         at: ApplyContext,
         id: ServiceId,
+        name: &str,
         addresses: &BTreeSet<IpAddr>,
     ) {
         let Some(ingress) = self.ingress() else { return };
@@ -246,8 +270,31 @@ impl Store {
         ingress.floating.extend(addresses.iter().map(|address| (*address, id)));
         at.touch(&mut ingress.meta);
 
-        if self.level.awaits_address_release() {
-            before.into_iter().for_each(|(address, _)| self.forget_former_holders(at, address));
+        if !self.level.awaits_address_release() {
+            return;
+        }
+        for (address, _) in before.into_iter().filter(|(address, _)| !addresses.contains(address)) {
+            self.forget_former_holders(at, address);
+            self.note_former_service(at, address, name);
+        }
+    }
+
+    /// Notes an address's service for the nodes of release 0.4 that hold it or are silent, since
+    /// they do not report it. A node's next report replaces the note.
+    fn note_former_service(&mut self, at: ApplyContext, address: IpAddr, name: &str) {
+        let unaware = self.nodes.values().filter(|node| {
+            let noted = &node.description.eligible_addresses;
+            !node.follows_leases()
+                && !node.status.has_left()
+                && (!node.is_reporting() || node.description.held_addresses.contains(&address))
+                && !noted.contains_key(&address)
+                && noted.len() < ADDRESSES_MAX
+        });
+        for id in Vec::from_iter(unaware.map(|node| node.id)) {
+            if let Some(node) = self.nodes.get_mut(&id) {
+                node.description.eligible_addresses.insert(address, name.to_owned());
+                at.touch(&mut node.meta);
+            }
         }
     }
 
@@ -267,7 +314,9 @@ impl Store {
         for id in Vec::from_iter(former.map(|node| node.id)) {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.description.held_addresses.remove(&address);
-                node.description.eligible_addresses.remove(&address);
+                if node.follows_leases() {
+                    node.description.eligible_addresses.remove(&address);
+                }
                 at.touch(&mut node.meta);
             }
         }

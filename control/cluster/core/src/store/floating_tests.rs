@@ -5,7 +5,7 @@ use mesh_types::{Mac, binding::BINDINGS_LABEL, net::Protocol};
 use super::*;
 use crate::{
     command::Command,
-    fixtures::{Bench, Follower, port, service, service_id},
+    fixtures::{Bench, Follower, node_id, port, service, service_id},
     model::{NodeState, NodeStatus, Silent},
     warnings::floating::of_change,
 };
@@ -175,9 +175,7 @@ fn with_standby() -> Bench {
     let mut bench = with_pool();
     assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
     bench.describe(1, |it| it.held_addresses = [[192, 0, 2, 100].into()].into());
-    bench.describe(2, |it| {
-        it.eligible_addresses = [([192, 0, 2, 100].into(), service_id(1))].into()
-    });
+    bench.describe(2, |it| it.eligible_addresses = [([192, 0, 2, 100].into(), "s1".into())].into());
     bench
 }
 
@@ -210,6 +208,73 @@ fn beside_a_node_beyond_a_partition_an_address_returns_only_to_its_service() {
     bench.describe(1, |it| it.held_addresses.clear());
     assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 can still claim"));
     assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+}
+
+#[test]
+fn beside_a_crashed_holder_a_service_is_removed_and_created_again() {
+    for level in [Level::from(4), Level::OWN] {
+        let mut bench = if level == Level::OWN { with_standby() } else { with_old_standby() };
+        bench.describe(1, |node| node.held_addresses.clear());
+        bench.describe(2, |node| node.held_addresses = [[192, 0, 2, 100].into()].into());
+
+        let id = service_id(1);
+        bench.update_service(id, |spec| spec.mode = service("s1", 2, &[]).mode).unwrap();
+        bench.run();
+        assert!(bench.store.tasks.of(id).any(|task| task.node == Some(node_id(2))));
+
+        let spec = Box::new(bench.store.services[&id].spec.clone());
+        silence(&mut bench, 2, Silent::Both);
+        bench.apply(Command::RemoveService { id }).unwrap();
+
+        assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 still has"));
+        assert_eq!(propose(&mut bench, Command::CreateService { id: service_id(3), spec }), "");
+    }
+}
+
+#[test]
+fn a_crashed_node_without_a_task_of_the_removed_service_blocks_nothing() {
+    let mut bench = with_standby();
+    silence(&mut bench, 2, Silent::Both);
+    bench.run();
+
+    bench.apply(Command::RemoveService { id: service_id(1) }).unwrap();
+    bench.describe(1, |node| node.held_addresses.clear());
+    assert_eq!(float(&mut bench, 2, "192.0.2.100"), "");
+}
+
+#[test]
+fn a_lost_node_whose_tasks_may_be_forgotten_keeps_blocking() {
+    let mut bench = with_standby();
+    silence(&mut bench, 2, Silent::Both);
+    let status = bench.store.nodes[&node_id(2)].status.clone();
+    bench.set_node_status(2, NodeStatus { lost: true, ..status });
+    bench.run();
+
+    bench.apply(Command::RemoveService { id: service_id(1) }).unwrap();
+    bench.describe(1, |node| node.held_addresses.clear());
+    assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 can still claim"));
+}
+
+/// Like [`with_standby`], but n2 runs release 0.4.
+fn with_old_standby() -> Bench {
+    let mut bench = with_standby();
+    bench.node_level(2, Level::from(4));
+    bench.describe(2, |node| node.eligible_addresses.clear());
+    bench
+}
+
+#[test]
+fn a_standby_of_0_4_that_has_missed_a_move_is_named() {
+    for silent in [Silent::Daemon, Silent::Both] {
+        let mut bench = with_old_standby();
+        silence(&mut bench, 2, silent);
+        assert!(!bench.warnings().contains("192.0.2.100"));
+
+        assert_eq!(float(&mut bench, 1, "192.0.2.101"), "");
+        bench.describe(1, |node| node.held_addresses.clear());
+        assert_eq!(float(&mut bench, 2, "192.0.2.100"), "");
+        assert!(bench.warnings().contains("(n2) may answer at its address 192.0.2.100"));
+    }
 }
 
 #[test]

@@ -77,7 +77,7 @@ impl Store {
         let fixed = self.fixed_vips(spec, None).all()?.vips;
         let vips = self.choose_vips(spec, &fixed)?;
         self.move_vips(at, id, &[], &vips, &fixed);
-        self.lease_floating(at, id, &floating);
+        self.lease_floating(at, id, &spec.name, &floating);
         self.lease_dns_names(at, id, dns_names);
         self.lease_routes(at, id, &Routes::new(), &routes);
         let mut service = Service {
@@ -194,7 +194,7 @@ impl Store {
         let (old_routes, old_names) = (self.routes_of(old), self.dns_names_of(id));
         self.lease_routes(at, id, &old_routes, &routes);
         self.move_vips(at, id, &held, &vips, &fixed);
-        self.lease_floating(at, id, &floating);
+        self.lease_floating(at, id, &spec.name, &floating);
         self.lease_dns_names(at, id, dns_names);
         self.copy_bindings_to_tasks(at, id, &spec.task.host_ports);
         if let Some(mut service) = self.services.remove(&id) {
@@ -394,7 +394,7 @@ impl Store {
         self.copy_bindings_to_tasks(at, id, &[]);
         let service = self.services.remove(&id).ok_or_else(|| not_found(id))?;
         self.move_vips(at, id, &service.vips, &[], &[]);
-        self.lease_floating(at, id, &BTreeSet::new());
+        self.lease_floating(at, id, &service.spec.name, &BTreeSet::new());
         self.lease_dns_names(at, id, BTreeSet::new());
         self.lease_routes(at, id, &self.routes_of(&service), &Routes::new());
         let tasks: Vec<TaskId> = self.tasks.of(id).map(|task| task.id).collect();

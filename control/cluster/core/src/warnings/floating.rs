@@ -32,6 +32,7 @@ pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
     let mut found = Vec::new();
     for &address in &service.floating {
         found.extend(problem(store, address, is_due));
+        found.extend(missed_move(store, service, address));
         found.extend(kept_flows(store, service, address, store.address_holders(address)));
     }
     found
@@ -42,6 +43,27 @@ pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
 pub fn of_change(store: &Store, service: &Service) -> Vec<String> {
     let warning = |address: &IpAddr| kept_flows(store, service, *address, store.nodes.values());
     service.floating.iter().filter_map(warning).collect()
+}
+
+/// Names the silent nodes of release 0.4 that know the address as another service's.
+fn missed_move(store: &Store, service: &Service, address: IpAddr) -> Option<String> {
+    let unaware = store.nodes.values().filter(|node| {
+        !node.is_reporting()
+            && !node.follows_leases()
+            && node.description.eligible_addresses.contains_key(&address)
+            && store.may_serve_another(node, address, &service.spec.name)
+    });
+    let unaware = Vec::from_iter(unaware.map(Node::name));
+    if unaware.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "a node of release 0.4 that is down ({}) may answer at its address {address} with the \
+         former service; start or reconnect meshd there, or switch that machine off and remove \
+         the node. {MANUAL}",
+        listed(&unaware)
+    ))
 }
 
 /// Names the `holders` of release 0.4 if the address has moved between services with UDP ports.
@@ -101,7 +123,10 @@ fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<String> {
     let foreign = reporting.find_map(|node| node.description.foreign_addresses.get(&address));
 
     let silent = store.nodes.values().filter(|node| !node.is_reporting());
-    let silent = silent.filter(|node| node.description.eligible_addresses.contains_key(&address));
+    let silent = silent.filter(|node| {
+        let may_be_eligible = !node.follows_leases() && !node.status.has_left();
+        may_be_eligible || node.description.eligible_addresses.contains_key(&address)
+    });
     let silent = Vec::from_iter(silent.map(Node::name));
 
     let problem = match (&holders[..], foreign) {

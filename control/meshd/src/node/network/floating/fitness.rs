@@ -31,22 +31,29 @@ pub(super) struct Fitness {
 
 struct Address {
     service: ServiceId,
+    /// Empty if the service has just left the records.
+    service_name: String,
     handicaps: Handicaps,
 }
 
 impl Fitness {
     /// Follows the addresses that this node can hold, and their backends.
     pub(super) fn follow(&mut self, records: &RecordSet, sites: &Sites) {
+        let ingress = records.ingress();
+
         self.addresses.clear();
         for (address, Candidacy { lease, .. }) in sites {
-            let known = Address { service: lease.service, handicaps: Handicaps::default() };
+            let service = lease.service;
+            let record = ingress.and_then(|ingress| records.services.get(&(ingress.id, service)));
+            let service_name = record.map(|record| record.name.clone()).unwrap_or_default();
+            let known = Address { service, service_name, handicaps: Handicaps::default() };
             self.addresses.insert(*address, known);
         }
 
         if sites.is_empty() || self.revision == Some(records.revision) {
             return;
         }
-        let Some(ingress) = records.ingress() else { return };
+        let Some(ingress) = ingress else { return };
 
         self.revision = Some(records.revision);
         self.backends = ingress.floating.values().map(|id| (*id, BTreeSet::new())).collect();
@@ -71,7 +78,7 @@ impl Fitness {
         let cut_off = !paths.missed.is_empty() && paths.reached.is_subset(&paths.missed);
         let drained = records.nodes.get(&own).is_some_and(|node| node.drained);
 
-        for Address { service, handicaps } in self.addresses.values_mut() {
+        for Address { service, handicaps, .. } in self.addresses.values_mut() {
             let no_backend = match self.backends.get(service).filter(|nodes| !nodes.is_empty()) {
                 Some(nodes) => nodes.iter().all(|node| is_missed(paths, ingress.encrypted, node)),
                 // Whichever backends the others know by now, this node would not reach them.
@@ -88,9 +95,9 @@ impl Fitness {
         }
     }
 
-    /// The addresses that this node can hold, each with its service.
-    pub(super) fn services(&self) -> impl Iterator<Item = (IpAddr, ServiceId)> {
-        self.addresses.iter().map(|(address, known)| (*address, known.service))
+    /// The addresses that this node can hold, each with its service's name.
+    pub(super) fn services(&self) -> impl Iterator<Item = (IpAddr, String)> {
+        self.addresses.iter().map(|(address, known)| (*address, known.service_name.clone()))
     }
 
     pub(super) fn handicaps(&self, address: IpAddr) -> Handicaps {
