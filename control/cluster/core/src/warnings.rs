@@ -31,6 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{NodeId, NodeNumber, ServiceId};
 
+pub(crate) use self::text::removal_command;
 pub use self::{
     board::Board,
     services::of_service,
@@ -39,7 +40,7 @@ pub use self::{
 };
 use self::{
     private_only::PrivateOnly,
-    text::{command_argument, named_nodes, removal_command},
+    text::{command_argument, named_nodes},
     warning::one_line,
 };
 use crate::{

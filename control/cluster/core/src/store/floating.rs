@@ -18,6 +18,7 @@ use crate::{
     command::{Command, Rejection},
     level::Level,
     model::{ClusterSpec, Node, Service},
+    warnings::removal_command,
 };
 
 fn invalid(spec: &ServiceSpec, why: &str) -> Rejection {
@@ -218,11 +219,12 @@ impl Store {
             let name = node.name();
             let is_holder = node.description.held_addresses.contains(address);
             let has = if is_holder { "still has" } else { "can still claim" };
+            let removal = removal_command(self, node);
 
             let why = format!(
                 "node {name} {has} {address} by its last report, and would answer with its former \
                  service: start or reconnect meshd there, or switch that machine off and run \
-                 `meshctl node rm {name}`, or choose another address"
+                 {removal} once it is down, or choose another address"
             );
             return Err(invalid(spec, &why));
         }

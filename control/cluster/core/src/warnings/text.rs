@@ -17,7 +17,7 @@ pub(super) fn command_argument(store: &Store, node: &Node) -> String {
 }
 
 /// The command that removes a node that is down. The store removes a manager only by force.
-pub(super) fn removal_command(store: &Store, node: &Node) -> String {
+pub(crate) fn removal_command(store: &Store, node: &Node) -> String {
     let argument = command_argument(store, node);
     match node.spec.role {
         Role::Manager => format!("`meshctl node rm -f {argument}`"),
