@@ -250,10 +250,11 @@ fn sixteen_addresses_fail_over_within_a_second() {
     assert!(outages.iter().all(|outage| outage.as_millis() < 1000), "{outages:?}");
 }
 
+/// Below 15 packets a second, the last of 16 announcements follows the first by over a second.
 #[test]
 fn one_survivor_takes_sixteen_addresses_in_two_turns() {
     let outage = slowest_failover(2, true, false);
-    assert!(outage.as_millis() < 2500, "{outage:?}");
+    assert!(outage.as_millis() < 2300, "{outage:?}");
 }
 
 #[test]
