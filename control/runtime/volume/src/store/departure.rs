@@ -101,4 +101,16 @@ mod tests {
         volumes.thaw("rows").unwrap();
         assert_eq!(volumes.changed_since_sent("rows").unwrap(), None);
     }
+
+    #[test]
+    fn a_move_that_cannot_be_recorded_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(directory.path()).unwrap();
+        let rows = NewVolume { name: Some("rows".into()), ..NewVolume::default() };
+        let data = volumes.create(rows).unwrap().path;
+        fs::create_dir(data.with_file_name(MARKER)).unwrap();
+
+        let refusal = volumes.mark_sent("rows").unwrap_err().to_string();
+        assert!(refusal.contains("cannot record the move of volume rows"), "{refusal}");
+    }
 }
