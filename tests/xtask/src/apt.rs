@@ -8,7 +8,10 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use crate::shell::{on_path, output, require_root, visible};
+use crate::{
+    daemons,
+    shell::{on_path, output, require_root, visible},
+};
 
 /// The arguments of every installation. `--no-remove` makes apt fail rather than remove a package.
 const INSTALL: &[&str] =
@@ -38,9 +41,16 @@ pub(crate) fn download(packages: &[&str], to: &Path) -> Result<()> {
     visible(apt.current_dir(to)).with_context(|| format!("download {}", packages.join(" ")))
 }
 
-/// Installs packages from this Debian release. If apt refuses a package, its backport is installed
-/// instead: the regular version may conflict with another backport that is already installed.
+/// Installs packages from this Debian release. Their daemons do not start, now or at boot.
 pub(crate) fn install(packages: &[&str]) -> Result<()> {
+    // The policy against starts is one file for the whole machine.
+    let _lock = xtask::cache::lock("apt")?;
+    daemons::keep_idle(|| install_or_backport(packages))
+}
+
+/// If apt refuses a package, its backport is installed instead: the regular version may conflict
+/// with another backport that is already installed.
+fn install_or_backport(packages: &[&str]) -> Result<()> {
     let plain = |packages: &[&str]| visible(apt_get().args(INSTALL).args(packages));
     if plain(packages).is_ok() {
         return Ok(());

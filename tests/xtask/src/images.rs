@@ -206,7 +206,7 @@ const DROPPED: &[&str] =
 /// Builds the images that are missing, or whose recipe has changed.
 pub(crate) fn make() -> Result<()> {
     require_root("making images")?;
-    setup::install_idle(setup::IMAGES, &["docker-registry"])?;
+    setup::install(setup::IMAGES)?;
     let _lock = xtask::cache::share(DIR)?;
     IMAGES
         .iter()

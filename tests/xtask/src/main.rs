@@ -4,6 +4,7 @@
 mod apt;
 mod architecture;
 mod bench;
+mod daemons;
 mod demo;
 mod dependencies;
 mod ebpf;

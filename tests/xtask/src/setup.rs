@@ -2,7 +2,6 @@
 
 use std::{
     env, fs,
-    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -12,7 +11,7 @@ use xtask::cargo;
 
 use crate::{
     apt,
-    shell::{on_path, output, visible},
+    shell::{on_path, visible},
 };
 
 /// A program, and the packages that can provide it, in order of preference.
@@ -58,8 +57,7 @@ pub(crate) const ALL: &[Tool] = &[
     tool("strip", &["binutils"]),
 ];
 
-/// The tools that build and serve images. The registry's package would start a daemon, so install
-/// them with [`install_idle`].
+/// The tools that build and serve images.
 pub(crate) const IMAGES: &[Tool] = &[
     tool("umoci", &["umoci"]),
     tool("skopeo", &["skopeo"]),
@@ -75,9 +73,6 @@ const CNI: &[Tool] = &[
     tool("runc", &["runc"]),
     tool("/usr/lib/cni/bridge", &["containernetworking-plugins"]),
 ];
-/// The systemd units that podman's package would start.
-const CNI_DAEMONS: &[&str] =
-    &["podman.socket", "podman.service", "podman-restart.service", "podman-auto-update.timer"];
 
 /// What ufw, firewalld and fail2ban need. Those are only unpacked, into [`FIREWALLS`], because
 /// installing them would turn a firewall on.
@@ -121,14 +116,12 @@ pub(crate) const ARM64: &[Tool] = &[tool("qemu-system-aarch64", &["qemu-system-a
 /// The compiler that libFuzzer needs.
 pub(crate) const FUZZ: &[Tool] = &[tool("c++", &["g++"])];
 
-/// The DNS servers that `bench dns` compares mesh with. [`install_peers`] keeps their daemons from
-/// starting.
+/// The DNS servers that `bench dns` compares mesh with.
 const DNS_PEERS: &[Tool] =
     &[tool("dnsperf", &["dnsperf"]), tool("unbound", &["unbound"]), tool("nsd", &["nsd"])];
 /// The daemon that `bench control` compares mesh with.
 const CONTROL_PEERS: &[Tool] = &[tool("etcd", &["etcd-server"])];
-/// The load balancers that `bench lb` compares mesh with. [`install_peers`] keeps their daemons
-/// from starting.
+/// The load balancers that `bench lb` compares mesh with.
 const LB_PEERS: &[Tool] = &[tool("haproxy", &["haproxy"]), tool("iptables-restore", &["iptables"])];
 /// WireGuard's configuration tool.
 const WG: Tool = tool("wg", &["wireguard-tools"]);
@@ -155,9 +148,6 @@ const COMPOSE: &str = "target/peers/compose";
 const COMPOSE_SUITE: &str = "trixie";
 /// The Debian suite with the newest versions of the programs that mesh is compared with.
 const UNSTABLE: &str = "sid";
-/// The script that decides whether a package may start its daemon (invoke-rc.d(8)).
-const POLICY: &str = "/usr/sbin/policy-rc.d";
-const START_NOTHING: &str = "#!/bin/sh\n# Written by the set-up of mesh's tests.\nexit 101\n";
 
 /// Installs all that tests and benchmarks use, including Docker's engine, which one lab runs beside
 /// mesh.
@@ -172,16 +162,15 @@ pub(crate) fn install_all() -> Result<()> {
     install_peers("containers")
 }
 
-/// Installs the programs that a benchmark compares mesh with. Their daemons are not started, now or
-/// at the next boot.
+/// Installs the programs that a benchmark compares mesh with.
 pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
-    let (peers, daemons): (_, &[&str]) = match benchmark {
-        "dns" => (DNS_PEERS, &["unbound", "nsd"]),
-        "cni" => (CNI, CNI_DAEMONS),
-        "control" => (CONTROL_PEERS, &["etcd"]),
-        "lb" => (LB_PEERS, &["haproxy"]),
-        "encrypted" => (ENCRYPTED_PEERS, &["nginx", "redis-server"]),
-        "containers" => (CONTAINER_PEERS, &[]),
+    let peers = match benchmark {
+        "dns" => DNS_PEERS,
+        "cni" => CNI,
+        "control" => CONTROL_PEERS,
+        "lb" => LB_PEERS,
+        "encrypted" => ENCRYPTED_PEERS,
+        "containers" => CONTAINER_PEERS,
         "trust" => return unpack(&apt::release()?, MULTICAST, MULTICAST_PACKAGES),
         _ => return Ok(()),
     };
@@ -191,7 +180,7 @@ pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
     if benchmark == "containers" {
         unpack(UNSTABLE, ENGINE, &["docker.io", "containerd", "docker-compose"])?;
     }
-    install_idle(peers, daemons)
+    install(peers)
 }
 
 /// Installs wireguard-go and `wg`, which one of the long lab tests runs in a task.
@@ -220,61 +209,6 @@ pub(crate) fn from_conda_forge(directory: &str, packages: &[&str], program: &str
 
 fn unpack_tunnels() -> Result<()> {
     unpack(UNSTABLE, TUNNELS, &["wireguard-go", "nebula"])
-}
-
-/// Installs tools whose packages include daemons, and keeps those daemons from starting now or at
-/// boot. A daemon that was already installed is left unchanged.
-pub(crate) fn install_idle(tools: &[Tool], daemons: &[&str]) -> Result<()> {
-    if tools.iter().all(|tool| on_path(tool.program)) {
-        return Ok(());
-    }
-    let added = added_units(daemons, has_unit, || install_without_starting(tools))?;
-    if added.is_empty() {
-        return Ok(());
-    }
-    visible(Command::new("systemctl").args(["disable", "--now", "--quiet"]).args(added))
-}
-
-/// Runs an installation, and returns which of the systemd units it added.
-fn added_units<'a>(
-    units: &[&'a str],
-    exists: impl Fn(&str) -> Result<bool>,
-    install: impl FnOnce() -> Result<()>,
-) -> Result<Vec<&'a str>> {
-    let before = units.iter().map(|unit| exists(unit)).collect::<Result<Vec<_>>>()?;
-    install()?;
-    let mut added = Vec::new();
-    for (&unit, existed) in units.iter().zip(before) {
-        if !existed && exists(unit)? {
-            added.push(unit);
-        }
-    }
-    Ok(added)
-}
-
-/// Whether this machine runs systemd and has the unit `unit`.
-fn has_unit(unit: &str) -> Result<bool> {
-    let state = || output("systemctl", &["show", "--property=LoadState", "--value", unit]);
-    Ok(Path::new("/run/systemd/system").exists() && state()? != "not-found")
-}
-
-fn install_without_starting(tools: &[Tool]) -> Result<()> {
-    let policy = Path::new(POLICY);
-    if !policy.exists() {
-        fs::write(policy, START_NOTHING).with_context(|| format!("write {POLICY}"))?;
-        fs::set_permissions(policy, fs::Permissions::from_mode(0o755))?;
-    }
-    let installed = install(tools);
-    let_daemons_start()?;
-    installed
-}
-
-/// Removes the policy that [`install_idle`] has written. The user's own policy stays.
-pub(crate) fn let_daemons_start() -> Result<()> {
-    if fs::read_to_string(POLICY).is_ok_and(|policy| policy == START_NOTHING) {
-        fs::remove_file(POLICY).with_context(|| format!("remove {POLICY}"))?;
-    }
-    Ok(())
 }
 
 /// Builds a version of a Rust program that Debian 12 lacks, unless the cache has it. Returns the
@@ -331,22 +265,4 @@ pub(crate) fn install(tools: &[Tool]) -> Result<()> {
         })
     });
     apt::install(&packages.collect::<Result<Vec<_>>>()?)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::{cell::RefCell, collections::BTreeSet};
-
-    use super::*;
-
-    #[test]
-    fn only_daemons_that_were_just_installed_are_stopped() {
-        let units = RefCell::new(BTreeSet::from(["unbound"]));
-        let exists = |unit: &str| Ok(units.borrow().contains(unit));
-        let install = || {
-            units.borrow_mut().insert("nsd");
-            Ok(())
-        };
-        assert_eq!(added_units(&["unbound", "nsd", "nebula"], exists, install).unwrap(), ["nsd"]);
-    }
 }

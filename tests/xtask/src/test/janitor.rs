@@ -19,7 +19,7 @@ use xtask::{
 };
 
 use super::processes;
-use crate::{setup, shell::eventually};
+use crate::{daemons, shell::eventually};
 
 /// Starts this program anew with [`RUN_ID`] set, unless that has happened. Setting the variable
 /// in place would be unsafe.
@@ -86,7 +86,10 @@ pub(super) fn clean_up(run: u32) -> Result<()> {
         }
     }
     let _ = fs::remove_file(timeline);
-    setup::let_daemons_start()?;
+
+    // Another clone may be installing packages under the same policy.
+    let _lock = xtask::cache::lock("apt")?;
+    daemons::allow_starts()?;
 
     ensure!(left.is_empty(), "the labs {left:?} are left: run `meshctl lab down --name NAME`");
     killed
