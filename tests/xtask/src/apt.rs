@@ -16,6 +16,17 @@ use crate::{
 /// The arguments of every installation. `--no-remove` makes apt fail rather than remove a package.
 const INSTALL: &[&str] =
     &["install", "--yes", "--no-remove", "--quiet=2", "--no-install-recommends"];
+/// The suites that images and kernels come from, whatever this machine runs: their recipes name
+/// the packages of Debian 12.
+const PINNED: &str = "bookworm bookworm-security";
+/// The keys of Debian's archive, which Ubuntu does not install by default.
+const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
+/// Without these options, apt prefers a newer version that this machine has installed or pinned.
+const IGNORE_HOST: &[&str] = &[
+    "--option=Dir::State::status=/dev/null",
+    "--option=Dir::Etc::preferences=/dev/null",
+    "--option=Dir::Etc::preferencesparts=/dev/null",
+];
 
 fn apt_get() -> Command {
     let mut apt = Command::new("apt-get");
@@ -34,7 +45,7 @@ pub(crate) fn update() -> Result<()> {
     visible(apt_get().args(["update", "--quiet=2"])).context("update the list of packages")
 }
 
-/// Downloads packages into a directory.
+/// Downloads packages of this machine's release into a directory.
 pub(crate) fn download(packages: &[&str], to: &Path) -> Result<()> {
     let mut apt = apt_get();
     apt.args(["download", "--quiet=2", "--option=APT::Sandbox::User=root"]).args(packages);
@@ -98,10 +109,7 @@ impl Suites {
             fs::create_dir_all(directory.join(inside))
                 .with_context(|| format!("create {}", directory.display()))?;
         }
-        let sources = format!(
-            "Types: deb\nURIs: http://deb.debian.org/debian\nSuites: {names}\n\
-             Components: main\nSigned-By: /usr/share/keyrings/debian-archive-keyring.gpg\n"
-        );
+        let sources: String = names.split(' ').map(source).collect();
         fs::write(directory.join("etc/own.sources"), sources)
             .context("write the list of suites")?;
         let suites = Self { directory };
@@ -109,17 +117,43 @@ impl Suites {
         Ok(suites)
     }
 
-    fn apt_get(&self, command: &[&str], arguments: &[&str]) -> Result<()> {
+    /// Like [`Self::new`], for the suites of images and kernels.
+    pub(crate) fn pinned(directory: impl AsRef<Path>) -> Result<Self> {
+        install_keyring()?;
+        Self::new(directory, PINNED)
+    }
+
+    fn options(&self) -> [String; 6] {
         let inside = |name: &str| self.directory.join(name).display().to_string();
-        let mut apt = apt_get();
-        apt.current_dir(&self.directory).args(command).args([
+        [
             "--option=Dir::Etc::sourcelist=/dev/null".to_owned(),
             format!("--option=Dir::Etc::sourceparts={}", inside("etc")),
             format!("--option=Dir::State::lists={}", inside("lists")),
             format!("--option=Dir::Cache={}", inside("cache")),
+            "--option=APT::Default-Release=".to_owned(),
             "--option=APT::Sandbox::User=root".to_owned(),
-        ]);
-        visible(apt.args(arguments))
+        ]
+    }
+
+    fn apt_get(&self, command: &[&str], arguments: &[&str]) -> Result<()> {
+        visible(apt_get().args(command).args(self.options()).args(arguments))
+    }
+
+    /// Downloads packages into a directory.
+    pub(crate) fn download(&self, packages: &[&str], to: &Path) -> Result<()> {
+        let mut apt = apt_get();
+        apt.args(["download", "--quiet=2"]).args(self.options()).args(IGNORE_HOST).args(packages);
+        visible(apt.current_dir(to)).with_context(|| format!("download {}", packages.join(" ")))
+    }
+
+    /// The names of the packages that begin with `prefix`.
+    pub(crate) fn names(&self, prefix: &str) -> Result<Vec<String>> {
+        let options = self.options();
+        let mut arguments = vec!["pkgnames", prefix];
+        arguments.extend(options.iter().map(String::as_str));
+        arguments.extend(IGNORE_HOST);
+
+        Ok(output("apt-cache", &arguments)?.lines().map(str::to_owned).collect())
     }
 
     /// Downloads a package, unpacks it into a directory shared by all packages, and returns that
@@ -128,7 +162,7 @@ impl Suites {
     /// The package's version is written to `PACKAGE.version` next to the directory, because some
     /// programs report an older version than their package has.
     pub(crate) fn unpack(&self, package: &str) -> Result<PathBuf> {
-        self.apt_get(&["download", "--quiet=2"], &[package])?;
+        self.download(&[package], &self.directory)?;
         let file = fs::read_dir(&self.directory)?
             .filter_map(|entry| Some(entry.ok()?.path()))
             .find(|path| path.extension().is_some_and(|extension| extension == "deb"))
@@ -146,6 +180,24 @@ impl Suites {
         let Self { directory } = self;
         fs::remove_dir_all(&directory).with_context(|| format!("remove {}", directory.display()))
     }
+}
+
+/// A suite's paragraph in a list of sources (sources.list(5)).
+fn source(suite: &str) -> String {
+    let archive = if suite.ends_with("-security") { "debian-security" } else { "debian" };
+    format!(
+        "Types: deb\nURIs: http://deb.debian.org/{archive}\nSuites: {suite}\n\
+         Components: main\nSigned-By: {KEYRING}\n\n"
+    )
+}
+
+fn install_keyring() -> Result<()> {
+    if Path::new(KEYRING).exists() {
+        return Ok(());
+    }
+
+    update()?;
+    install(&["debian-archive-keyring"])
 }
 
 /// The first of these packages that this Debian release has.

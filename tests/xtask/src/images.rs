@@ -1,6 +1,6 @@
-//! Builds container images of real software from Debian's packages, so that the demo and the labs
-//! need no external registry. Each image is an OCI layout below `target/images`, which `skopeo`
-//! copies into a lab's registry.
+//! Builds container images of real software from Debian 12's packages, so that the demo and the
+//! labs need no external registry. Each image is an OCI layout below `target/images`, which
+//! `skopeo` copies into a lab's registry.
 
 use std::{
     fs,
@@ -12,7 +12,8 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    apt, setup,
+    apt::Suites,
+    setup,
     shell::{require_root, visible},
 };
 
@@ -208,19 +209,37 @@ pub(crate) fn make() -> Result<()> {
     require_root("making images")?;
     setup::install(setup::IMAGES)?;
     let _lock = xtask::cache::share(DIR)?;
-    IMAGES
-        .iter()
-        .try_for_each(|image| image.make().with_context(|| format!("image {}", image.name)))
+
+    let outdated = Vec::from_iter(IMAGES.iter().filter(|image| !image.is_built()));
+    if outdated.is_empty() {
+        return Ok(());
+    }
+
+    let suites = Suites::pinned("target/image-packages")?;
+    for image in outdated {
+        image.make(&suites).with_context(|| format!("image {}", image.name))?;
+    }
+    suites.remove()
 }
 
 impl Image {
-    fn make(&self) -> Result<()> {
-        let layout = Path::new(DIR).join(self.name);
-        let inputs = format!("{self:?} {BASE:?} {COMMANDS} {DROPPED:?}");
+    fn layout(&self) -> PathBuf {
+        Path::new(DIR).join(self.name)
+    }
+
+    fn inputs(&self) -> String {
+        format!("{self:?} {BASE:?} {COMMANDS} {DROPPED:?}")
+    }
+
+    fn is_built(&self) -> bool {
+        let recipe = self.layout().with_extension("recipe");
+        fs::read_to_string(recipe).is_ok_and(|last| last == self.inputs())
+    }
+
+    fn make(&self, suites: &Suites) -> Result<()> {
+        let layout = self.layout();
         let recipe = layout.with_extension("recipe");
-        if fs::read_to_string(&recipe).is_ok_and(|last| last == inputs) {
-            return Ok(());
-        }
+
         println!("building the image {}", self.name);
         // An interrupted build must not pass for the image of the old recipe.
         let _ = fs::remove_file(&recipe);
@@ -232,15 +251,15 @@ impl Image {
         }
         let root = work.join("root");
         fs::create_dir_all(&root)?;
+        suites.download(&[BASE, self.packages].concat(), &work)?;
         self.fill(&work, &root)?;
         pack(&layout, &work.join("bundle"), &root, self.config)?;
         fs::remove_dir_all(&work)?;
-        fs::write(&recipe, inputs).with_context(|| format!("write {}", recipe.display()))
+        fs::write(&recipe, self.inputs()).with_context(|| format!("write {}", recipe.display()))
     }
 
-    /// Builds the image's file system in `root`, from packages that it downloads into `work`.
+    /// Builds the image's file system in `root`, from the packages in `work`.
     fn fill(&self, work: &Path, root: &Path) -> Result<()> {
-        apt::download(&[BASE, self.packages].concat(), work)?;
         for entry in fs::read_dir(work)? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == "deb") {

@@ -9,7 +9,10 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 use super::command::{quiet, text};
-use crate::architecture::Architecture;
+use crate::{apt::Suites, architecture::Architecture};
+
+/// A kernel's package is named by this and the kernel's release.
+const PACKAGE_PREFIX: &str = "linux-image-";
 
 /// Each kernel series, as its display name and the name prefix of its Debian packages. The newest
 /// matching package is used.
@@ -33,42 +36,17 @@ impl Kernel {
         Self::fetch(dir, series, prefix)
     }
 
-    /// Downloads and unpacks Debian's newest kernel of a series, unless it is already unpacked.
+    /// Downloads and unpacks Debian 12's newest kernel of a series, unless one is unpacked.
     pub(super) fn fetch(dir: &Path, series: &'static str, prefix: &str) -> Result<Self> {
-        let mut package = newest(prefix)?;
-        if package.is_none() {
-            quiet(Command::new("apt-get").arg("update"))?;
-            package = newest(prefix)?;
-        }
-        let package = package.with_context(|| {
-            format!(
-                "apt knows no package {prefix}*-amd64: add Debian 12 and its security updates to \
-                 its sources, or leave these tests out by --no-vm"
-            )
-        })?;
-        let release = package.trim_start_matches("linux-image-").to_owned();
         let _lock = xtask::cache::share("target/vm/kernels")?;
-        let root = dir.join("kernels").join(&release);
-        if !root.join("done").exists() {
-            let _ = fs::remove_dir_all(&root);
-            fs::create_dir_all(&root)?;
-            quiet(Command::new("apt-get").args(["download", &package]).current_dir(&root))
-                .with_context(|| format!("downloading {package}"))?;
-            let deb = fs::read_dir(&root)?
-                .filter_map(Result::ok)
-                .map(|entry| entry.path())
-                .find(|path| path.extension().is_some_and(|e| e == "deb"))
-                .context("apt-get downloaded no package")?;
-            quiet(Command::new("dpkg-deb").arg("-x").arg(&deb).arg(&root))?;
-            fs::remove_file(deb)?;
-            // With a merged `/usr`, the package has its modules in `usr/lib`, but `depmod` looks in
-            // `lib`.
-            if !root.join("lib").exists() {
-                std::os::unix::fs::symlink("usr/lib", root.join("lib"))?;
-            }
-            quiet(Command::new("depmod").arg("-b").arg(&root).arg(&release))?;
-            fs::write(root.join("done"), "")?;
-        }
+        let kernels = dir.join("kernels");
+
+        let release = match newest(unpacked(&kernels), prefix) {
+            Some(release) => release,
+            None => download(&kernels, prefix)?,
+        };
+
+        let root = kernels.join(&release);
         Ok(Self { series, architecture: Architecture::Amd64, release, root })
     }
 
@@ -86,14 +64,48 @@ impl Kernel {
     }
 }
 
-/// Returns the newest stock kernel package that apt knows whose name starts with `prefix`.
-fn newest(prefix: &str) -> Result<Option<String>> {
-    let pattern = format!("^{}[0-9].*-amd64$", prefix.replace('.', r"\."));
-    let found = text("apt-cache", &["search", "--names-only", &pattern])?;
-    let names = found.lines().filter_map(|line| line.split_whitespace().next());
-    let stock =
-        names.filter(|name| !["cloud", "rt-", "dbg", "unsigned"].iter().any(|w| name.contains(w)));
-    Ok(stock.max_by_key(|name| version_key(name)).map(str::to_owned))
+/// The packages that are completely unpacked in `kernels`.
+fn unpacked(kernels: &Path) -> Vec<String> {
+    let entries = fs::read_dir(kernels).into_iter().flatten().flatten();
+    let complete = entries.filter(|entry| entry.path().join("done").exists());
+    complete.map(|entry| format!("{PACKAGE_PREFIX}{}", entry.file_name().display())).collect()
+}
+
+/// Unpacks the newest package of a series below `kernels`, and returns its release.
+fn download(kernels: &Path, prefix: &str) -> Result<String> {
+    // An interrupted download may have left another kernel's files.
+    let work = kernels.join("download");
+    let _ = fs::remove_dir_all(&work);
+
+    let suites = Suites::pinned(work)?;
+    let release = newest(suites.names(prefix)?, prefix).with_context(|| {
+        format!("Debian 12 has no package {prefix}*-amd64: leave these tests out by --no-vm")
+    })?;
+
+    let root = kernels.join(&release);
+    let _ = fs::remove_dir_all(&root);
+    fs::rename(suites.unpack(&format!("{PACKAGE_PREFIX}{release}"))?, &root)?;
+    suites.remove()?;
+
+    // With a merged `/usr`, the package has its modules in `usr/lib`, but `depmod` looks in `lib`.
+    if !root.join("lib").exists() {
+        std::os::unix::fs::symlink("usr/lib", root.join("lib"))?;
+    }
+    quiet(Command::new("depmod").arg("-b").arg(&root).arg(&release))?;
+
+    fs::write(root.join("done"), "")?;
+    Ok(release)
+}
+
+/// The release of the newest stock kernel among the packages that begin with `prefix`.
+fn newest(packages: Vec<String>, prefix: &str) -> Option<String> {
+    let is_stock = |name: &String| {
+        let is_variant = name.contains("-cloud-") || name.contains("-rt-");
+        name.starts_with(prefix) && name.ends_with("-amd64") && !is_variant
+    };
+
+    let package = packages.into_iter().filter(is_stock).max_by_key(|name| version_key(name))?;
+    package.strip_prefix(PACKAGE_PREFIX).map(str::to_owned)
 }
 
 /// A sort key that compares versions numerically, so that 6.12.107 is newer than 6.12.99.
