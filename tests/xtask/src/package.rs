@@ -100,9 +100,6 @@ fn commit() -> Result<String> {
 }
 
 fn debian(dir: &Path, version: &str, architecture: Architecture) -> Result<PathBuf> {
-    // The package declares a dependency on this machine's glibc version. That is also right for a
-    // cross-build, because Debian's cross-compiling glibc has the same version.
-    let libc = output("getconf", &["GNU_LIBC_VERSION"])?;
     let root = dir.join("deb");
     let editable = FILES.iter().filter(|(_, to)| to.starts_with("etc/"));
     let editable: String = editable.map(|(_, to)| format!("/{to}\n")).collect();
@@ -114,7 +111,7 @@ fn debian(dir: &Path, version: &str, architecture: Architecture) -> Result<PathB
         .replace("@KIB@", used.split_whitespace().next().context("du printed no size")?)
         .replace("@VERSION@", version)
         .replace("@ARCHITECTURE@", architecture.debian())
-        .replace("@LIBC@", libc.trim_start_matches("glibc "));
+        .replace("@LIBC@", &needed_libc(architecture)?);
     let path = root.join("DEBIAN/control");
     fs::write(&path, control)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o644))?;
@@ -123,6 +120,29 @@ fn debian(dir: &Path, version: &str, architecture: Architecture) -> Result<PathB
     visible(Command::new("dpkg-deb").args(options).arg(&root).arg(&file))?;
     fs::remove_dir_all(root)?;
     Ok(file)
+}
+
+/// The oldest glibc that loads the programs, which may be older than this machine's.
+fn needed_libc(architecture: Architecture) -> Result<String> {
+    let mut headers = Vec::new();
+    for program in PROGRAMS {
+        let built = architecture.programs("release").join(program);
+        let arguments = ["--private-headers", &built.to_string_lossy()];
+        headers.push(output(architecture.tool("objdump"), &arguments)?);
+    }
+
+    let minor = newest_minor_version(&headers.join("\n"));
+    Ok(format!("2.{}", minor.context("the programs name no version of glibc")?))
+}
+
+/// The highest `N` among the references to `GLIBC_2.N` in programs' headers.
+fn newest_minor_version(headers: &str) -> Option<u32> {
+    let minor = |word: &str| match word.strip_prefix("GLIBC_")? {
+        // Packed relocations have a version of their own, which came with glibc 2.36.
+        "ABI_DT_RELR" => Some(36),
+        version => version.split('.').nth(1)?.parse().ok(),
+    };
+    headers.split_whitespace().filter_map(minor).max()
 }
 
 fn tarball(dir: &Path, version: &str, architecture: Architecture) -> Result<PathBuf> {
@@ -172,4 +192,18 @@ fn place(root: &Path, path: &str) -> Result<PathBuf> {
     let dir = path.parent().unwrap_or(root);
     fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     Ok(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_reference_decides_which_glibc_is_needed() {
+        let headers = "03 GLIBC_2.2.5\n02 GLIBC_2.34\n17 GLIBC_2.9\n31 GCC_4.40.0\n";
+
+        assert_eq!(newest_minor_version(headers), Some(34));
+        assert_eq!(newest_minor_version(&format!("{headers}04 GLIBC_ABI_DT_RELR")), Some(36));
+        assert_eq!(newest_minor_version("NEEDED libc.so.6"), None);
+    }
 }
