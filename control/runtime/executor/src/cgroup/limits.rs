@@ -19,6 +19,10 @@ use mesh_types::{
 
 use super::{Cgroup, tuning};
 
+/// Raspberry Pi OS has the memory controller, but boots without it.
+const ENABLE_MEMORY: &str =
+    ". On Raspberry Pi OS, add cgroup_enable=memory to /boot/firmware/cmdline.txt, and reboot";
+
 /// The period of a CPU quota, in microseconds. This is the kernel's default.
 pub(super) const PERIOD_US: u64 = 100_000;
 /// The smallest CPU quota that the kernel accepts, in microseconds. If a CPU limit would give a
@@ -316,10 +320,11 @@ impl Hierarchies {
                 leaf_files.extend(v1.into_iter().map(|file| (twin.clone(), file)));
             } else {
                 let name = controller.name();
+                let hint = if controller == Controller::Memory { ENABLE_MEMORY } else { "" };
                 return Err(format!(
                     "this node cannot limit {limit}: its kernel has no {name} controller, neither \
                      on {} nor on a version 1 hierarchy. Remove the limit, or keep the service off \
-                     this node with --constraint",
+                     this node with --constraint{hint}",
                     self.unified.display()
                 ));
             }
@@ -676,6 +681,7 @@ mod tests {
         assert_eq!(hierarchies.can_limit(), [true, false, true]);
         let error = hierarchies.plan(Path::new(TASK), &all(), Swap::default()).unwrap_err();
         assert!(error.starts_with("this node cannot limit memory: "), "{error}");
+        assert!(error.contains("cgroup_enable=memory"), "{error}");
         let mut others = all();
         others.amount.memory_bytes = 0;
         assert_eq!(
