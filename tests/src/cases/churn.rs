@@ -113,9 +113,11 @@ pub fn check_unique_owners(c: &Cluster) -> Result<usize> {
     let mut owner: BTreeMap<String, String> = BTreeMap::new();
     for node in c.lab.nodes() {
         let (places, name) = (c.lab.places(), &node.name);
+        // An ended task keeps its `shim.pid`, and in a long run another task gets that number.
         let script = format!(
             "bpftool -j map dump pinned {}/v*/maps/ENDPOINTS; echo; for d in {}/tasks/*/; do \
-             nsenter -t $(cat $d/shim.pid) -n ip -o -4 addr 2> /dev/null | \
+             pid=$(cat $d/shim.pid) && grep -qsF ${{d%/}} /proc/$pid/cmdline && \
+             nsenter -t $pid -n ip -o -4 addr 2> /dev/null | \
              sed \"s|^|$d |\"; done; true",
             places.pins_of(name).display(),
             places.state_dir(name).display(),
