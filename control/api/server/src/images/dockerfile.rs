@@ -33,8 +33,9 @@ const QUOTED_CHARACTERS: usize = 200;
 const MISSING_IMAGE: &str = "localhost/missing-image";
 /// Docker expands no variable in the source of a copy or a mount. Release 0.4 did, so arguments
 /// keep working there.
-const UNKNOWN_SOURCE: &str = "a variable after from= must be an ARG that has a value and that no \
-    ENV sets. Docker allows none there, so add `FROM $VARIABLE AS NAME` and write from=NAME";
+const UNKNOWN_SOURCE: &str = "a variable after from= must be an ARG of this stage that has a \
+    value and that no ENV changes. Docker allows none there, so add a stage with \
+    `FROM $VARIABLE AS NAME`, and write from=NAME";
 
 /// An image that an instruction names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -168,8 +169,15 @@ impl Rewriter<'_> {
         let (written, name) = match words[..] {
             [image] => (image, format!("mesh-stage-{}", self.stages.len())),
             [image, word, name] if word.eq_ignore_ascii_case("as") => (image, name.to_lowercase()),
+            _ if from.rest.contains(['\r', '\u{a0}']) => return Err(invalid(&from, PLAIN_TEXT)),
             _ => return Err(invalid(&from, "expected FROM IMAGE or FROM IMAGE AS NAME")),
         };
+
+        // Later steps would miss such a stage, and take an image or another stage in its place.
+        let is_plain = name.chars().all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it));
+        if !is_plain || name.parse::<usize>().is_ok() {
+            return Err(invalid(&from, "name the stage with a letter, and then a-z, 0-9 or -_."));
+        }
         if self.stages.iter().any(|stage| stage.name == name) {
             return Err(invalid(&from, "an earlier stage has this name, so choose another"));
         }
@@ -185,12 +193,12 @@ impl Rewriter<'_> {
             return Err(invalid(&from, "the name is empty, so set its ARG before the first FROM"));
         }
 
-        self.arguments.begin_stage();
         let platform = from.flags.iter().find_map(|flag| flag.strip_prefix("--platform="));
         let base = self.resolve(image, platform.unwrap_or_default(), self.stages.len());
 
-        let parent = self.stages.iter().find(|stage| stage.name == base);
-        self.runs_triggers |= parent.is_some_and(|stage| stage.has_triggers);
+        let parent = self.stages.iter().position(|stage| stage.name == base);
+        self.runs_triggers |= parent.is_some_and(|number| self.stages[number].has_triggers);
+        self.arguments.begin_stage(parent);
 
         let key = cache_key(&(&base, &from.flags, &self.dockerfile.predefined));
         from.rest = format!("{base} AS {name}");

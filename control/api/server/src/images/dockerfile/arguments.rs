@@ -33,8 +33,8 @@ pub(super) struct Arguments<'a> {
     /// Those before the first `FROM`.
     global: BTreeMap<String, Argument>,
     of_stage: Option<BTreeMap<String, Argument>>,
-    /// The names that any `ENV` so far has set.
-    environment: BTreeSet<String>,
+    /// For each stage so far, the names that an `ENV` of it or of its ancestors has changed.
+    environments: Vec<BTreeSet<String>>,
 }
 
 impl<'a> Arguments<'a> {
@@ -46,10 +46,13 @@ impl<'a> Arguments<'a> {
             let value = given.get(name).unwrap_or(default);
             (name.clone(), Argument { value: Value::Text(value.clone()), origin: hash(value) })
         });
-        Self { given, global: global.collect(), of_stage: None, environment: BTreeSet::new() }
+        Self { given, global: global.collect(), of_stage: None, environments: Vec::new() }
     }
 
-    pub(super) fn begin_stage(&mut self) {
+    /// `parent` is the number of the stage that is its base.
+    pub(super) fn begin_stage(&mut self, parent: Option<usize>) {
+        let inherited = parent.and_then(|number| self.environments.get(number)).cloned();
+        self.environments.push(inherited.unwrap_or_default());
         self.of_stage = Some(BTreeMap::new());
     }
 
@@ -60,9 +63,15 @@ impl<'a> Arguments<'a> {
     /// Takes the words of an `ENV`, which are `NAME=VALUE` each, or one name and its value.
     pub(super) fn hide<'w>(&mut self, settings: impl Iterator<Item = &'w str>) {
         for setting in settings {
-            let name = setting.split('=').next().and_then(|name| self.expand(name));
-            self.environment.extend(name);
+            let (name, value) = setting.split_once('=').unwrap_or((setting, ""));
+            let is_unchanged = value.replace(['"', '{', '}'], "").strip_prefix('$') == Some(name);
 
+            if !is_unchanged
+                && let Some(name) = self.expand(name)
+                && let Some(environment) = self.environments.last_mut()
+            {
+                environment.insert(name);
+            }
             if !setting.contains('=') {
                 break;
             }
@@ -110,18 +119,16 @@ impl<'a> Arguments<'a> {
         origin
     }
 
-    /// Within a stage, a name that is no argument may be in the environment of the base.
+    /// A name that a stage does not declare may be in the environment of its base.
     fn value(&self, name: &str) -> Value {
-        let is_in_stage = self.of_stage.is_some();
-        if is_in_stage && self.environment.contains(name) {
+        let Some(declared) = &self.of_stage else {
+            return self.global.get(name).map_or(Value::Unset, |argument| argument.value.clone());
+        };
+
+        if self.environments.last().is_some_and(|names| names.contains(name)) {
             return Value::Unknown;
         }
-
-        match self.get(name) {
-            Some(argument) => argument.value.clone(),
-            None if is_in_stage => Value::Unknown,
-            None => Value::Unset,
-        }
+        declared.get(name).map_or(Value::Unknown, |argument| argument.value.clone())
     }
 
     fn get(&self, name: &str) -> Option<&Argument> {

@@ -60,7 +60,7 @@ fn a_name_is_refused_unless_arguments_decide_it() {
     for text in [
         "FROM a\nENV X=b\nCOPY --from=$X /a /",
         "FROM a\nARG X=b\nENV W=1 X=c\nCOPY --from=$X /a /",
-        "ARG X=b\nFROM a AS first\nENV X c\nFROM first\nRUN --mount=from=$X,target=/a true",
+        "FROM a AS first\nENV X c\nFROM first\nARG X=b\nRUN --mount=from=$X,target=/a true",
         "FROM a\nENV X=1\nARG Y=b$X\nCOPY --from=$Y /a /",
         "FROM a\nCOPY --from=${OF_THE_BASE:-b} /a /",
         "FROM a\nARG X\nCOPY --from=$X /a /",
@@ -69,6 +69,7 @@ fn a_name_is_refused_unless_arguments_decide_it() {
         "ARG X=1.2\nARG Y=${X#1}\nFROM a$Y",
         "ARG X\nFROM a${X:?}",
         "FROM $X",
+        "ARG X=b\nFROM a\nCOPY --from=$X /a /",
     ] {
         assert!(dockerfile(text, &[]).rewrite(&BTreeMap::new()).is_err(), "{text}");
     }
@@ -76,6 +77,7 @@ fn a_name_is_refused_unless_arguments_decide_it() {
     for text in [
         "FROM a\nARG X=b\nENV W X\nCOPY --from=$X /a /",
         "FROM a\nRUN --mount=\"from=b,target=/a\" true",
+        "ARG X=b\nFROM a\nENV X=c\nFROM a\nARG X\nENV X=${X}\nCOPY --from=$X /a /",
         "ARG X=b\nFROM a\nENV X=c\nFROM ${X:?}",
     ] {
         assert!(text_of(&dockerfile(text, &[])).contains("id-b"), "{text}");
@@ -126,8 +128,9 @@ fn documents_and_bytes_stay_as_they_are() {
 fn a_badly_saved_file_is_refused_with_the_cause() {
     for (text, cause) in [
         ("", "has no FROM"),
+        ("FROM a AS b\0\nFROM b", "name the stage"),
         ("# old line ends\rFROM a\r", "CRLF"),
-        ("FROM a\rRUN true\r", r"a\rRUN"),
+        ("FROM a\rRUN true\r", "CRLF"),
         ("F\0R\0O\0M\0 \0a\0\n\0", "UTF-8"),
         ("FROM a\nFROM\u{a0}b AS c\nFROM c", r"FROM\u{a0}"),
     ] {
