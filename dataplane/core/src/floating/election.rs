@@ -331,13 +331,6 @@ impl Election {
         messages
     }
 
-    /// Notes that the router on a link has answered a ping.
-    pub fn receive_echo(&mut self, now: Duration, link: u32, router: IpAddr) {
-        if let Some(segment) = self.segments.get_mut(&(link, router.is_ipv6())) {
-            segment.router.receive_echo(now, router);
-        }
-    }
-
     /// Handles a frame about `address` that the host with the MAC `from` sent on a link.
     pub fn hear(
         &mut self,

@@ -173,37 +173,6 @@ fn a_node_without_managers_learns_that_a_lease_has_ended() {
 }
 
 #[test]
-fn a_holder_yields_if_its_router_answers_only_arp_from_now_on() {
-    let mut link = Link::new([1, 2], 2);
-    link.run(15_000);
-
-    link.host(1).is_filtered = true;
-    link.run(4500);
-    assert!(link.router.values().all(|holder| *holder == 2), "{:?}", link.router);
-
-    link.host(1).is_filtered = false;
-    assert_eq!(link.run(20_000), Duration::ZERO);
-    link.assert_spread();
-}
-
-#[test]
-fn a_router_that_ignores_all_pings_moves_nothing() {
-    for answers_at_first in [false, true] {
-        let mut link = Link::new([1, 2], 2);
-        link.hosts.values_mut().for_each(|host| host.is_filtered = !answers_at_first);
-        link.run(15_000);
-
-        let claims = link.claims;
-        link.hosts.values_mut().for_each(|host| host.is_filtered = true);
-        assert_eq!(link.run(20_000), Duration::ZERO);
-        assert_eq!(link.claims, claims);
-
-        let Daemon::Current(election) = &link.hosts[&1].daemon else { panic!("it runs") };
-        assert_eq!(election.lacks_router(address(200)), answers_at_first);
-    }
-}
-
-#[test]
 fn a_deaf_node_with_the_only_task_displaces_no_holder() {
     let mut link = Link::new([1, 2, 3], 1);
     link.run(3000);

@@ -24,8 +24,7 @@ use crate::{
 group!("holders": a_stray_announcement_is_corrected, a_standby_that_is_cut_off_takes_no_clients,
     a_holder_that_cannot_serve_yields, a_stale_holder_lets_go,
     a_stopped_holder_is_named, sixteen_addresses_pass_arp_inspection,
-    a_holder_cut_from_the_router_yields, an_address_is_leased_again_only_after_its_release,
-    a_holder_whose_packets_the_router_drops_yields);
+    a_holder_cut_from_the_router_yields, an_address_is_leased_again_only_after_its_release);
 
 const BOTH: [IpAddr; 2] = [IpAddr::V4(FIRST), IpAddr::V6(FIRST6)];
 const ON_M1: &str = "--constraint node.hostname==m1";
@@ -183,20 +182,10 @@ fn mac_of(c: &Cluster, node: &str) -> Result<String> {
 }
 
 fn a_holder_cut_from_the_router_yields(c: &Cluster) -> Result<()> {
-    yields_if_the_router_drops(c, "")
-}
-
-fn a_holder_whose_packets_the_router_drops_yields(c: &Cluster) -> Result<()> {
-    let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }";
-    yields_if_the_router_drops(c, &format!("ether type arp accept; {discovery} accept;"))
-}
-
-/// The router drops all frames from the holder that the rules in `exceptions` do not accept.
-fn yields_if_the_router_drops(c: &Cluster, exceptions: &str) -> Result<()> {
     let _router = patient_router(c)?;
     let listeners = shop_at_w1(c)?;
 
-    let rule = format!("{exceptions} ether saddr {} drop", mac_of(c, "w1")?);
+    let rule = format!("ether saddr {} drop", mac_of(c, "w1")?);
     let chain = format!("chain own {{ type filter hook input priority 0; {rule}; }}");
     sh(c, "router", &format!("nft 'table bridge holders {{ {chain}; }}'"))?;
     let _cut = Repair(c, "router", "nft delete table bridge holders".into());

@@ -4,7 +4,6 @@ pub(super) mod calls;
 pub(super) mod clock;
 pub(super) mod contact;
 pub(super) mod damaged;
-pub(super) mod echo;
 pub(super) mod error;
 pub(super) mod persist;
 pub(super) mod program;

@@ -3,7 +3,6 @@
 
 mod fitness;
 mod links;
-mod pings;
 mod take_over;
 
 use std::{
@@ -30,7 +29,7 @@ use tokio::{
 };
 
 pub(crate) use self::take_over::TakeOver;
-use self::{fitness::Fitness, links::Links, pings::Pings};
+use self::{fitness::Fitness, links::Links};
 use super::data_paths::DataPaths;
 use crate::{
     gossip::update,
@@ -114,7 +113,6 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
         election: Election::new(node),
         fitness: Fitness::default(),
         links: Links::new(),
-        pings: Pings::default(),
         announcements: JoinSet::new(),
         assigned: BTreeSet::new(),
         observe_at: Duration::ZERO,
@@ -139,7 +137,6 @@ struct Driver {
     election: Election,
     fitness: Fitness,
     links: Links,
-    pings: Pings,
     /// Each task takes over the connections to some addresses, and then returns those addresses.
     announcements: JoinSet<BTreeSet<IpAddr>>,
     /// The addresses that the kernel has, each with its link.
@@ -171,9 +168,6 @@ impl Driver {
                 tokio::select! {
                     // Read the answers that have arrived before counting them as missing.
                     biased;
-                    Some((link, router)) = self.pings.reply() => {
-                        self.election.receive_echo(clock::monotonic(), link, router);
-                    }
                     (link, frame) = self.links.receive() => {
                         let Some(heard) = frames::decode(self.inputs.cluster, &frame) else {
                             continue;
@@ -227,12 +221,6 @@ impl Driver {
                     announced.insert(address);
                     suspects.extend(failed);
                 }
-                Message::AskRouter(router) => {
-                    self.send(address, message);
-                    if let Some(site) = self.election.site(address) {
-                        self.pings.send((site.link, router));
-                    }
-                }
                 message => self.send(address, message),
             }
         }
@@ -260,7 +248,6 @@ impl Driver {
         self.send_farewells();
 
         let opened = self.links.open(&mut sites);
-        self.pings.follow(&sites);
         self.fitness.follow(&self.inputs.records.borrow(), &sites);
         self.election.set_members(self.inputs.records.borrow().nodes.keys().copied().collect());
         self.election.set_sites(now, &sites, |it, link| self.assigned.contains(&(link, it)));

@@ -79,7 +79,7 @@ pub enum Role {
 pub enum Message {
     /// Asks the link who has the address.
     Ask,
-    /// Asks the link who has this address, which is the router's. The caller pings it too.
+    /// Asks the link who has this address, which is the router's.
     AskRouter(IpAddr),
     /// Bids for the address.
     Bid(Bid),

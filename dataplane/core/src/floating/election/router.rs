@@ -1,5 +1,4 @@
-//! Checks by ARP or NDP that a node reaches its router on a link. A router that has once answered
-//! a ping must go on doing so, since a filter may drop a node's IP packets and pass its ARP.
+//! Checks by ARP or NDP that a node reaches its router on a link.
 //!
 //! Only a node that holds an address asks, or one that is about to take one over. So the router's
 //! load does not grow with the number of standbys.
@@ -27,7 +26,6 @@ pub(super) struct Router {
     ask_at: Duration,
     answered_at: Option<Duration>,
     is_awaited: bool,
-    answers_pings: bool,
 }
 
 impl Router {
@@ -39,28 +37,13 @@ impl Router {
     }
 
     pub(super) fn receive_answer(&mut self, now: Duration, address: IpAddr, mac: Mac) {
-        if self.address != Some(address) {
-            return;
-        }
-
-        self.mac = Some(mac);
-        if !self.answers_pings {
-            self.confirm(now);
-        }
-    }
-
-    pub(super) fn receive_echo(&mut self, now: Duration, address: IpAddr) {
         if self.address == Some(address) {
-            self.answers_pings = true;
-            self.confirm(now);
+            self.mac = Some(mac);
+            self.asks = 0;
+            self.ask_at = now + CHECK;
+            self.answered_at = Some(now);
+            self.is_awaited = false;
         }
-    }
-
-    fn confirm(&mut self, now: Duration) {
-        self.asks = 0;
-        self.ask_at = now + CHECK;
-        self.answered_at = Some(now);
-        self.is_awaited = false;
     }
 
     pub(super) fn is_lost(&self) -> bool {

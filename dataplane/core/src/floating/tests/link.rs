@@ -76,8 +76,6 @@ pub(super) struct Host {
     pub(super) handicaps: Handicaps,
     pub(super) lease: Option<Lease>,
     pub(super) is_unmanaged: bool,
-    /// Whether the router ignores its pings.
-    pub(super) is_filtered: bool,
     /// How far its clock is ahead.
     clock: Duration,
     /// When its daemon is due by that clock. `None` if that may have changed.
@@ -298,12 +296,7 @@ impl Link {
             let now = self.now + host.clock;
             host.wake = None;
             match (&mut host.daemon, decoded) {
-                (Daemon::Current(election), Some(decoded)) => {
-                    election.hear(now, INDEX, decoded);
-                    if from == ROUTER && !host.is_filtered {
-                        election.receive_echo(now, INDEX, address);
-                    }
-                }
+                (Daemon::Current(election), Some(decoded)) => election.hear(now, INDEX, decoded),
                 (Daemon::Old(election), _) => {
                     if let Some(received) = release_0_4::frames::decode(CLUSTER, bytes) {
                         election.hear(now, INDEX, received);

@@ -15,8 +15,7 @@ use crate::node::network::data_paths::DataPaths;
 
 const NO_BACKEND: &str = "it reaches no task behind it; `meshctl doctor` checks each path";
 const NO_ROUTER: &str = "the router of its default route does not answer on that link; check the \
-                         router and the switch, or restart meshd if pings are now filtered on \
-                         purpose";
+                         router, and this node's port on the switch";
 const DRAINED: &str =
     "it is drained; another node needs a link in that subnet before this one stops";
 
