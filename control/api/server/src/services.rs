@@ -12,7 +12,7 @@ use mesh_control::{
     leader::{departure_warning, stop_first_warning},
     model::{CanaryDecision, Promotion, Service},
     policy::enforced_directions,
-    warnings::{discovery, floating, overlaps, policy},
+    warnings::{discovery, overlaps, policy},
 };
 use mesh_image::{Credentials, Reference};
 use mesh_types::{
@@ -99,9 +99,7 @@ fn standing_warnings(node_api: &Shared, id: ServiceId, joined: &[NetworkId]) -> 
         let overlaps = overlaps::of_service(store, service, joined);
         let policy = policy::of_service(store, service);
         let discovery = discovery::of(&service.spec).collect();
-        let floating = floating::of_change(store, service);
-        let advice = advice::warnings(store, service);
-        Some([advice, overlaps, ineffective, policy, discovery, floating].concat())
+        Some([advice::warnings(store, service), overlaps, ineffective, policy, discovery].concat())
     });
     found.ok().flatten().unwrap_or_default()
 }

@@ -10,7 +10,7 @@ pub mod conflicts;
 mod copies;
 pub mod discovery;
 mod dns_names;
-pub mod floating;
+mod floating;
 mod full_subnets;
 pub mod held_ports;
 mod lossy_paths;

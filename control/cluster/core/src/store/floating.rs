@@ -9,6 +9,7 @@ use mesh_types::{
     ServiceId,
     binding::{Bindings, Place},
     floating::{ADDRESS_LABEL, ADDRESSES_MAX, AddressPool, POOL_LABEL, parse_addresses},
+    net::Protocol,
     spec::ServiceSpec,
 };
 
@@ -213,6 +214,8 @@ impl Store {
         }
 
         for address in addresses {
+            self.check_flows_end(spec, *address)?;
+
             let serves_another = |node: &&Node| self.may_serve_another(node, *address, &spec.name);
             let Some(node) = self.unreleased_by(*address).find(serves_another) else { continue };
 
@@ -254,6 +257,25 @@ impl Store {
         let tasks = removed.flat_map(|service| self.tasks.of(service.id));
         let mut nodes = tasks.filter_map(|task| self.nodes.get(&task.node?));
         self.services.named(name).is_some() || nodes.any(|node| !node.is_reporting())
+    }
+
+    /// Refuses an address that another service has just given up, if both have UDP ports and a node
+    /// of release 0.4 could hold it. That node would keep UDP clients with their former backends.
+    fn check_flows_end(&self, spec: &ServiceSpec, address: IpAddr) -> Result<(), Rejection> {
+        let has_udp =
+            |spec: &ServiceSpec| spec.ports.iter().any(|port| port.protocol == Protocol::Udp);
+        let is_former = |other: &Service| {
+            other.previous_floating.contains(&address)
+                && other.spec.name != spec.name
+                && !other.removing
+                && other.previous_spec.as_deref().is_some_and(has_udp)
+        };
+        if !has_udp(spec) || !self.services.values().any(is_former) {
+            return Ok(());
+        }
+
+        let feature = format!("moving {address} between services with UDP ports");
+        self.check_every_node(Level::awaits_address_release, &feature)
     }
 
     /// Makes `addresses` the leases of a service.

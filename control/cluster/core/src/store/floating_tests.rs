@@ -7,7 +7,6 @@ use crate::{
     command::Command,
     fixtures::{Bench, Follower, node_id, port, service, service_id},
     model::{NodeState, NodeStatus, Silent},
-    warnings::floating::of_change,
 };
 
 /// Checks and applies a command as a manager does. Returns the refusal, or an empty string.
@@ -300,7 +299,7 @@ fn a_silent_node_is_not_blamed_for_an_address_that_has_moved() {
 }
 
 #[test]
-fn an_address_with_udp_ports_moves_beside_a_node_of_0_4_with_a_warning() {
+fn an_address_with_udp_ports_moves_only_once_all_nodes_sweep_their_flows() {
     let mut bench = with_pool();
     bench.node_level(2, Level::from(4));
     assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
@@ -315,16 +314,9 @@ fn an_address_with_udp_ports_moves_beside_a_node_of_0_4_with_a_warning() {
         })
     };
     lease(&mut bench, 1, "192.0.2.102").unwrap();
-    lease(&mut bench, 2, "192.0.2.100").unwrap();
-
-    let words = "(n2) keeps earlier UDP clients with service s1";
-    let said = of_change(&bench.store, &bench.store.services[&service_id(2)]);
-    assert!(said.concat().contains(words), "{said:?}");
-    assert!(!bench.warnings().contains(words));
-
-    bench.describe(2, |node| node.held_addresses = [[192, 0, 2, 100].into()].into());
-    assert!(bench.warnings().contains(words));
+    let refusal = lease(&mut bench, 2, "192.0.2.100").unwrap_err().to_string();
+    assert!(refusal.contains("upgrade meshd on n2"), "{refusal}");
 
     bench.node_level(2, Level::OWN);
-    assert!(!bench.warnings().contains(words));
+    lease(&mut bench, 2, "192.0.2.100").unwrap();
 }

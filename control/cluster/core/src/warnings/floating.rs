@@ -2,11 +2,7 @@
 
 use std::net::IpAddr;
 
-use mesh_types::{
-    floating::{ADDRESS_LABEL, parse_addresses},
-    net::Protocol,
-    spec::ServiceSpec,
-};
+use mesh_types::floating::{ADDRESS_LABEL, parse_addresses};
 
 use super::{
     Kind, Warning,
@@ -33,16 +29,8 @@ pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
     for &address in &service.floating {
         found.extend(problem(store, address, is_due));
         found.extend(missed_move(store, service, address));
-        found.extend(kept_flows(store, service, address, store.address_holders(address)));
     }
     found
-}
-
-/// The warnings for a command that has changed the service. Its next holders are not known yet.
-#[must_use]
-pub fn of_change(store: &Store, service: &Service) -> Vec<String> {
-    let warning = |address: &IpAddr| kept_flows(store, service, *address, store.nodes.values());
-    service.floating.iter().filter_map(warning).collect()
 }
 
 /// Names the silent nodes of release 0.4 that know the address as another service's.
@@ -63,33 +51,6 @@ fn missed_move(store: &Store, service: &Service, address: IpAddr) -> Option<Stri
          former service; start or reconnect meshd there, or switch that machine off and remove \
          the node. {MANUAL}",
         listed(&unaware)
-    ))
-}
-
-/// Names the `holders` of release 0.4 if the address has moved between services with UDP ports.
-/// That release removes no flows.
-fn kept_flows<'a>(
-    store: &Store,
-    service: &Service,
-    address: IpAddr,
-    holders: impl Iterator<Item = &'a Node>,
-) -> Option<String> {
-    let has_udp = |spec: &ServiceSpec| spec.ports.iter().any(|port| port.protocol == Protocol::Udp);
-    let old = Vec::from_iter(holders.filter(|node| !node.follows_leases()).map(Node::name));
-    if old.is_empty() || !has_udp(&service.spec) {
-        return None;
-    }
-
-    let former = store.services.values().find(|other| {
-        other.id != service.id
-            && other.previous_floating.contains(&address)
-            && other.previous_spec.as_deref().is_some_and(has_udp)
-    })?;
-    let former = &former.spec.name;
-    Some(format!(
-        "a holder of {address} with release 0.4 ({}) keeps earlier UDP clients with service \
-         {former}; upgrade meshd there, or run `meshctl service update --force {former}`",
-        listed(&old)
     ))
 }
 
