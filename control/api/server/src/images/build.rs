@@ -94,6 +94,9 @@ fn flags(params: &Params) -> Result<Vec<String>, ApiError> {
     for (name, flag) in FLAGS {
         all.extend(params.all(name).filter(|it| *it != "0").map(|it| format!("--{flag}={it}")));
     }
+
+    // Of two flags for one limit, the later wins.
+    all.extend(buildah::default_ulimits());
     let ulimits: Vec<api::Ulimit> = decoded(params, "ulimits")?;
     all.extend(ulimits.iter().map(|it| format!("--ulimit={}={}:{}", it.name, it.soft, it.hard)));
     Ok(all)
@@ -343,8 +346,9 @@ impl Build {
         ]);
         // Steps run on the host's network, whose packets they must not see or forge.
         command.arg("--cap-drop=NET_RAW").args(flags).arg("context");
-        let mut child = command.stdout(writer.try_clone()?).stderr(writer).spawn()?;
-        drop(command);
+        command.stdout(writer.try_clone()?).stderr(writer);
+        let (mut child, _parent) = buildah::spawn(command).await?;
+
         let mut reader = BufReader::new(pipe::Receiver::from_owned_fd(reader.into())?);
         let (mut bytes, mut last) = (Vec::new(), String::new());
         while (&mut reader).take(LINE_MAX).read_until(b'\n', &mut bytes).await? > 0 {

@@ -4,9 +4,14 @@ use std::{
     env, fs, io,
     path::{Path, PathBuf},
     process::Stdio,
+    thread,
 };
 
-use tokio::{process::Command, sync::Mutex};
+use tokio::{
+    process::{Child, Command},
+    runtime::Handle,
+    sync::{Mutex, oneshot},
+};
 
 use crate::{disk, error::ApiError};
 
@@ -28,6 +33,44 @@ pub(super) fn is_installed() -> bool {
 
 pub(super) fn cache(state_dir: &str) -> PathBuf {
     Path::new(state_dir).join(DIRECTORY).join("cache")
+}
+
+/// The flags that give steps the daemon's hard limits. Newer versions of buildah would ask for
+/// more, and so fail each `RUN` on a node without `CAP_SYS_RESOURCE`.
+pub(super) fn default_ulimits() -> Vec<String> {
+    let table = fs::read_to_string("/proc/self/limits").unwrap_or_default();
+    let flag = |(name, title): (&str, &str)| {
+        let row = table.lines().find_map(|line| line.strip_prefix(title))?;
+        let hard: u64 = row.split_whitespace().nth(1)?.parse().ok()?;
+        Some(format!("--ulimit={name}={hard}:{hard}"))
+    };
+
+    let limits = [("nofile", "Max open files"), ("nproc", "Max processes")];
+    limits.into_iter().filter_map(flag).collect()
+}
+
+/// Keeps the thread alive that has started a child.
+pub(super) struct Parent {
+    _release: oneshot::Sender<()>,
+}
+
+/// Starts a command from a thread of its own. The kernel sends the signal of a parent's death when
+/// that *thread* ends, and the runtime's threads come and go.
+pub(super) async fn spawn(mut command: Command) -> io::Result<(Child, Parent)> {
+    let (started, child) = oneshot::channel();
+    let (release, released) = oneshot::channel();
+    let runtime = Handle::current();
+
+    thread::Builder::new().name("buildah".to_owned()).spawn(move || {
+        let _ = started.send(runtime.block_on(async { command.spawn() }));
+
+        // The command holds the writing ends of the child's pipes.
+        drop(command);
+        let _ = released.blocking_recv();
+    })?;
+
+    let child = child.await.map_err(io::Error::other)??;
+    Ok((child, Parent { _release: release }))
 }
 
 /// The files of one build. They are removed on drop.
@@ -53,7 +96,7 @@ impl Workspace {
     }
 
     /// buildah gets PID and mount namespaces that end with it and with the daemon. So a cancelled
-    /// build leaves no process and no mount.
+    /// build leaves no process and no mount. Start the command with [`spawn`].
     pub(super) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig=KILL", "unshare", "--pid", "--kill-child", "--mount-proc"]);
@@ -66,16 +109,24 @@ impl Workspace {
             .current_dir(&self.dir)
             .env("TMPDIR", &self.dir)
             .env_remove("NOTIFY_SOCKET");
+        // buildah needs no logins, but fails if these name a file that is missing.
+        command.env_remove("DOCKER_CONFIG").env_remove("REGISTRY_AUTH_FILE");
         command.stdin(Stdio::null()).kill_on_drop(true);
         command
     }
 
     pub(super) async fn output(&self, args: &[&str]) -> Result<String, ApiError> {
-        let output = self.command(args).output().await.map_err(failed)?;
+        let mut command = self.command(args);
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+
+        let (child, _parent) = spawn(command).await.map_err(failed)?;
+        let output = child.wait_with_output().await.map_err(failed)?;
+
         let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
         if !output.status.success() {
-            let (args, why) = (args.join(" "), text(&output.stderr));
-            return Err(ApiError::internal(format!("buildah {args}: {why}")));
+            let args = args.join(" ");
+            let why = text(&output.stderr);
+            return Err(ApiError::internal(format!("buildah {args} ({}): {why}", output.status)));
         }
         Ok(text(&output.stdout))
     }
@@ -90,4 +141,34 @@ impl Drop for Workspace {
 
 pub(super) fn failed(error: impl std::fmt::Display) -> ApiError {
     ApiError::internal(format!("cannot build: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_child_outlives_the_thread_that_asked_for_it() {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let mut command = Command::new("setpriv");
+        command.args(["--pdeathsig=KILL", "sh", "-c", "echo ready; cat; env true"]);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+
+        let start = async {
+            let (mut child, parent) = spawn(command).await.unwrap();
+            child.stdout.as_mut().unwrap().read_u8().await.unwrap();
+            (child, parent)
+        };
+        let started = thread::scope(|scope| scope.spawn(|| runtime.block_on(start)).join());
+
+        let (mut child, _parent) = started.unwrap();
+        assert!(runtime.block_on(child.wait()).unwrap().success());
+    }
+
+    #[test]
+    fn steps_get_a_limit_of_open_files() {
+        assert!(default_ulimits()[0].starts_with("--ulimit=nofile="));
+    }
 }
