@@ -52,6 +52,9 @@ fn why(spec: &ServiceSpec) -> &'static str {
         "mesh.lb-prefer chooses the replicas near the client; remove it, or add replicas there"
     } else if balancing.weights != Weights::default() {
         "mesh.lb-weight gives the replicas different shares; see `meshctl service lb`"
+    } else if balancing.eject.is_some() {
+        "mesh.lb-eject may have ejected its siblings, or clients keep a few connections open; see \
+         `meshctl service lb`"
     } else {
         "clients may keep a few connections open, or call it directly; let them reconnect by name"
     }

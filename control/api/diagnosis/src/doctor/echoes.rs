@@ -78,8 +78,8 @@ fn evaluate(ends: (&str, &str), times_us: &[u64]) -> Option<Finding> {
     let (lost, all) = (times_us.iter().filter(is_late).count(), times_us.len());
     if lost > 1 {
         let detail = format!(
-            "{lost} of {all} echoes were lost; check the links of both nodes for errors, overload \
-             and rate limits, or drain one of them"
+            "{lost} of {all} echoes were lost or very late; check both nodes for overloaded CPUs, \
+             and their links for errors, overload and rate limits, or drain one of them"
         );
         return Some(finding("loss", ends, Verdict::Warning, detail));
     }

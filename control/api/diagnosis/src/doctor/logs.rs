@@ -84,6 +84,13 @@ fn excerpt(lines: &[&LogLine], has_symptom: bool) -> (usize, Vec<String>) {
     (errors, kinds.iter().take(QUOTES_MAX).map(|it| format!("`{}`", plain_line(&it.2))).collect())
 }
 
+/// The row for a node that has not answered its request. Without it, its tasks would look well.
+pub fn unread(store: &Store, node: NodeId) -> Finding {
+    let detail = "the node has not sent its tasks' logs, so errors there are not shown; \
+                  see `meshctl service logs`";
+    finding("log", ("", &store.node_name(node)), Verdict::Skipped, detail)
+}
+
 /// Evaluates the answers to [`requests`].
 pub fn findings(store: &Store, lines: &[LogLine], counters: &Counters) -> Vec<Finding> {
     let mut services = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();

@@ -33,9 +33,11 @@ const CONCURRENCY: usize = 64;
 /// How long to wait for one node's addresses. It is short because the checks cannot start until all
 /// nodes have answered or timed out.
 const ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for a node to confirm that it expects the doctor's test connections, or to
-/// send logs. The wait is short, because it delays all the checks.
+/// How long to wait for a node to confirm that it expects the doctor's test connections. The wait
+/// is short, because it delays all the checks.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node that is in trouble is often slow, and its logs matter most.
+const LOGS_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Tells all nodes to leave the doctor's upcoming test connections out of their flow statistics.
 /// All must know, because load balancing may send a connection to any node. A node that misses the
@@ -103,16 +105,34 @@ pub(super) async fn flows(node_api: &Shared) -> Option<Flows> {
     flows::collect(node_api.clone(), flows::Query::default()).await.ok()
 }
 
-/// Reads the tasks' output. A node that is slow to send it is left out.
-pub(super) async fn logs(node_api: &Shared, requests: Vec<(NodeId, LogsRequest)>) -> Vec<LogLine> {
-    let calls = requests.into_iter().map(|(node, request)| {
-        timeout(NODE_TIMEOUT, async move {
-            let (mut output, mut all) = (node_api.task_logs(node, request).await.ok()?, Vec::new());
-            while let Some(LogsOutput::Lines(lines)) = output.recv().await {
-                all.extend(lines);
+/// Reads the tasks' output. Also returns the nodes that have not sent it in time.
+pub(super) async fn logs(
+    node_api: &Shared,
+    requests: Vec<(NodeId, LogsRequest)>,
+) -> (Vec<LogLine>, Vec<NodeId>) {
+    let calls = requests.into_iter().map(|(node, request)| async move {
+        let read = async move {
+            let mut output = node_api.task_logs(node, request).await.ok()?;
+            let mut all = Vec::new();
+            loop {
+                match output.recv().await {
+                    Some(LogsOutput::Lines(lines)) => all.extend(lines),
+                    Some(LogsOutput::Failed(_)) => return None,
+                    Some(LogsOutput::Now) | None => return Some(all),
+                }
             }
-            Some(all)
-        })
+        };
+        (node, timeout(LOGS_TIMEOUT, read).await.ok().flatten())
     });
-    join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten().flatten().collect()
+    let calls = Vec::from_iter(calls);
+
+    let mut all = Vec::new();
+    let mut unread = Vec::new();
+    for (node, lines) in join_all(calls).await {
+        match lines {
+            Some(lines) => all.extend(lines),
+            None => unread.push(node),
+        }
+    }
+    (all, unread)
 }

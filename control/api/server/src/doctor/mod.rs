@@ -226,7 +226,7 @@ async fn surroundings(
         let nodes = Vec::from_iter(nodes.map(|node| Some(node.id)));
         Selection::of(store, store.tasks.values().filter(|task| nodes.contains(&task.node)))
     })?;
-    let (crowd, problems, echoed, lines, flows) = join5(
+    let (crowd, problems, echoed, (lines, unread), flows) = join5(
         async { crowd.begin(node_api).await.finish(node_api, |_, _| false).await },
         join_all(Vec::from_iter(dependencies)),
         calls::run(node_api, plan, None),
@@ -248,6 +248,7 @@ async fn surroundings(
         findings.extend(problems.iter().flatten().flatten().cloned());
         findings.extend(losses.iter().chain(&delays).cloned());
         findings.extend(logs::findings(store, &lines, counters));
+        findings.extend(unread.iter().map(|node| logs::unread(store, *node)));
         findings.extend(load::clients(counters, flows.as_ref().map_or(&[], |it| &it.flows)));
         findings.extend(crowd.iter().flat_map(load::hogs));
         let all = services.iter().filter_map(|id| store.services.get(id));
