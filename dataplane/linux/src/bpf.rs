@@ -73,6 +73,7 @@ pub(crate) struct Bpf {
     pub(crate) loads: RawMap,
     pub(crate) expired: RawMap,
     pub(crate) outcomes: RawMap,
+    pub(crate) own_backends: RawMap,
     pub(crate) traffic: Traffic,
     pub(crate) policy: PinnedPolicy,
     sizes: MapSizes,
@@ -106,7 +107,7 @@ impl std::fmt::Debug for Bpf {
 
 /// The maps that are pinned in addition to those of [`MapId`], [`traffic::MAPS`] and
 /// [`policy::MAPS`].
-const OWN_MAPS: [&str; 10] = [
+const OWN_MAPS: [&str; 11] = [
     map::MAGLEV,
     map::COUNTERS,
     map::FLOWS,
@@ -116,6 +117,7 @@ const OWN_MAPS: [&str; 10] = [
     map::LOADS,
     map::EXPIRED,
     map::OUTCOMES,
+    map::OWN_BACKENDS,
     map::AFFINITY,
 ];
 
@@ -214,6 +216,7 @@ impl Bpf {
         let (loads, _) = open(map::LOADS, (8, size_of::<Load>()))?;
         let (expired, _) = open(map::EXPIRED, (8, 8))?;
         let (outcomes, _) = open(map::OUTCOMES, (8, size_of::<Outcomes>()))?;
+        let (own_backends, _) = open(map::OWN_BACKENDS, (8, 8))?;
         let maglev = open_shared_array(&path_of(map::MAGLEV))?;
         let traffic = open_traffic(pin_dir)?;
         let policy = PinnedPolicy::open(pin_dir)?;
@@ -254,6 +257,7 @@ impl Bpf {
             loads,
             expired,
             outcomes,
+            own_backends,
             traffic,
             policy,
             sizes,

@@ -12,6 +12,7 @@ mod lease;
 mod loads;
 mod nat6;
 mod outcomes;
+mod own_backends;
 mod policy;
 mod ports;
 mod report;
@@ -192,6 +193,7 @@ pub struct Engine {
     settled: bool,
     audit: audit::Audit,
     sweeper: Sweeper,
+    own_backends: own_backends::OwnBackends,
     /// The cached links, addresses and routes of the node's namespace, and when they were read.
     host: Option<(Instant, Arc<Tables>)>,
     peer_routes: PeerRoutes,
@@ -354,6 +356,7 @@ impl Engine {
             settled: false,
             audit: audit::Audit::new(),
             sweeper,
+            own_backends: own_backends::OwnBackends::default(),
             host: None,
             peer_routes: PeerRoutes::default(),
             task_cache: TaskCache::new(),
@@ -407,6 +410,7 @@ impl Engine {
         }
         let (keys, both) = (changed(&self.records), [&*self.records, &*records]);
         self.last_resorts.follow(&records, keys.as_ref(), Duration::from_nanos(monotonic_ns()));
+        self.own_backends.follow(self.config.node, &records, keys.as_ref());
         self.ports_followed = self.ports_followed.take().filter(|underlay| {
             let (ports, node) = (Arc::make_mut(&mut self.ports), self.config.node);
             keys.as_ref().is_some_and(|keys| ports.follow_changes(node, both, keys, underlay))

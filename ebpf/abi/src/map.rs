@@ -7,7 +7,7 @@
 #[must_use]
 pub fn version(name: &str) -> u32 {
     match name {
-        OUTCOMES => 5,
+        OUTCOMES | OWN_BACKENDS => 5,
         ROUTES => 4,
         ADDRESSES | ENDPOINTS | PORTS | SERVICES | MAGLEV | LOADS | EXPIRED => 3,
         FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS | SHARED_PORTS => 3,
@@ -88,3 +88,6 @@ pub const IPVS: &str = "IPVS";
 /// hash: endpoint id `u64` -> `Outcomes`. The BPF programs write it for watched services, and user
 /// space removes the entries of other backends.
 pub const OUTCOMES: &str = "OUTCOMES";
+/// LRU hash: endpoint id `u64` -> identity `u64`; the service of each backend of published ports
+/// that this node has or had. User space writes it, and removes nothing.
+pub const OWN_BACKENDS: &str = "OWN_BACKENDS";

@@ -24,6 +24,8 @@ const RECORDS: u32 = 1 << 16;
 const BACKENDS: u32 = 1 << 17;
 /// The maximum number of interfaces that other container runtimes can attach on a node.
 const ATTACHED: u32 = 1 << 14;
+/// The number of its latest backends whose service a node remembers.
+const REMEMBERED: u32 = 1 << 12;
 /// The total number of slots in all balancing tables.
 const MAGLEV_SLOTS: u32 = 1 << 20;
 
@@ -79,6 +81,8 @@ pub static TURNS: Array<u64> = Array::with_max_entries(TURNS_CAPACITY, 0);
 pub static LOADS: HashMap<u64, Load> = HashMap::with_max_entries(BACKENDS, BPF_F_NO_PREALLOC);
 #[map]
 pub static EXPIRED: HashMap<u64, u64> = HashMap::with_max_entries(BACKENDS, BPF_F_NO_PREALLOC);
+#[map]
+pub static OWN_BACKENDS: LruHashMap<u64, u64> = LruHashMap::with_max_entries(REMEMBERED, 0);
 #[map]
 pub static IPVS: HashMap<u32, u32> = HashMap::with_max_entries(1, BPF_F_NO_PREALLOC);
 

@@ -32,7 +32,7 @@ use crate::{
     host, interface,
     ip::{End, Family, Ip, Refusal, shape},
     ipvs, local,
-    maps::{ENDPOINTS, NODES, PUBLISHED, SERVICES, count, get},
+    maps::{ENDPOINTS, NODES, OWN_BACKENDS, PUBLISHED, SERVICES, count, get},
     packet::{L3, PASS, ROUTE, Verdict, to_peer, zero},
     peer,
     policy::deny::{needs_device, reply_needs_device},
@@ -534,6 +534,9 @@ fn relay<A: Family>(
                 || published::is_bound_to(request.port, A::narrow(key.dst), 0)
         })?;
         let mut arrival = request.forwarded(published, key, ingress.id(), 0);
+        if is_backend_of(gone, arrival.published.service) == 0 {
+            return None;
+        }
         admit::<A>(ctx, key, &mut arrival, &mut target);
     }
     let endpoint = get!(ENDPOINTS, &target.endpoint)?;
@@ -542,6 +545,18 @@ fn relay<A: Family>(
         return Some(deliver(ctx, config, ip, &target, endpoint));
     }
     Some(way.forward(config, target.endpoint, ingress.id(), endpoint, ip))
+}
+
+/// Whether an endpoint is or was this node's backend of the service with this index. This is a
+/// [global](crate::global) function.
+///
+/// A port alone does not identify the service: the ingress node's records may be old, and the port
+/// may have passed to another service, whose addresses and policy that node has not checked.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn is_backend_of(endpoint: u64, index: u32) -> u32 {
+    let Some(service) = get!(SERVICES, &index) else { return 0 };
+    u32::from(get!(OWN_BACKENDS, &endpoint).is_some_and(|identity| *identity == service.identity))
 }
 
 /// Handles a backend's reply to a client of this node's published port. The backend's node tunnels

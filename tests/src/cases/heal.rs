@@ -274,6 +274,7 @@ const WAVES: &[Wave] = &[
         "rm $ANY/maps/LOADS",
         "rm $ANY/maps/EXPIRED",
         "rm $ANY/maps/OUTCOMES",
+        "rm $ANY/maps/OWN_BACKENDS",
         "rm $PINS/maps/IPVS",
         "rm $PINS/maps/FIXED_MACS",
         "rm $ANY/maps/ESP_PEERS",
@@ -296,14 +297,15 @@ const WAVES: &[Wave] = &[
     in_place(&["rm -r $ANY/links", "rm -r $ANY/maps"]),
 ];
 
-/// The maps that the eBPF programs fill themselves, with flow state or statistics. The daemon does
-/// not restore their entries. New flows must pass even if those entries are corrupt.
-const FLOW_STATE: [&str; 17] = [
+/// The maps with flow state, statistics or history. The daemon does not restore their entries.
+/// New flows must pass even if those entries are corrupt.
+const FLOW_STATE: [&str; 18] = [
     "AFFINITY",
     "TURNS",
     "LOADS",
     "EXPIRED",
     "OUTCOMES",
+    "OWN_BACKENDS",
     "FLOWS",
     "FLOWS_NEW",
     "VIP_CLIENTS",

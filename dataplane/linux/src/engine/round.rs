@@ -188,6 +188,7 @@ impl Engine {
             self.check_policies();
             self.bpf.invalidate_cache();
             self.host = None;
+            self.own_backends.follow_desired(desired);
             self.reconcile_now(Arc::new(desired.clone()), None, self.tasks())
         };
         blocking(reconcile).unwrap_or_else(Report::broken)
@@ -274,6 +275,7 @@ impl Engine {
         }
         self.install_policies(&full, &mut report);
         self.sweeper.note(&plan.ops, &full);
+        report.failures.extend(self.own_backends.write(&self.bpf.own_backends));
         let mut apply = Apply {
             node_netns: &self.node_netns,
             socket: &mut self.socket,

@@ -32,6 +32,7 @@ mod packet;
 mod places;
 mod ports;
 mod random;
+mod rebalance;
 mod stack;
 mod summed;
 mod sweeps;
