@@ -215,7 +215,8 @@ fn current_release(name: &str, service: Service, condition: ServiceCondition) ->
     if release::has_failed_update(&service) {
         bail!(
             "the last update of service {name} was rolled back: {}; fix the cause and update it \
-             again, or keep this version with `meshctl service update {name}`",
+             again, or keep this version with `meshctl service update {name}`; `meshctl service \
+             ps {name}` shows the errors of its tasks",
             service.update_status.unwrap_or_default().message
         );
     }
@@ -244,7 +245,7 @@ async fn service(
 
     let status = current.update_status.clone().unwrap_or_default();
     if condition != ServiceCondition::Converged && status.state == "rollback_started" {
-        bail!(Stopped(format!("the update of {name} is {}: {}", status.state, status.message)));
+        bail!(Stopped(format!("the update of {name} is being rolled back: {}", status.message)));
     }
     if condition == ServiceCondition::Good
         && let Some(outcome) = canary(client, &current.id).await?

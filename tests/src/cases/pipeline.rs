@@ -120,7 +120,12 @@ fn a_wait_fails_with_its_release(c: &Cluster) -> Result<()> {
     ensure!(stale.is_err(), "a canary was promoted by the verdict on another version");
 
     ctl(c, "service rollback --detach web")?;
-    ctl(c, "wait service web").map(drop)
+    ctl(c, "wait service web")?;
+
+    ctl(c, "service update --detach web")?;
+    let same = c.meshctl("m1", "service rollback --detach web")?;
+    ensure!(same.stderr.contains("restores nothing"), "{same:?}");
+    ctl(c, "service update --label-add during=rollback web").map(drop)
 }
 
 fn a_wait_fails_only_if_its_label_is_overwritten(c: &Cluster) -> Result<()> {

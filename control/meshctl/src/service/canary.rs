@@ -56,6 +56,10 @@ fn print(report: OutcomesReport, args: &CanaryArgs) -> Result<()> {
         (true, _) => "it is promoted as soon as all its tasks are ready".to_owned(),
         (_, true) => "the leader promotes it or rolls it back".to_owned(),
         _ if status.verdict == "bad" => format!("`meshctl service rollback {name}`"),
+        _ if status.verdict == "open" => format!(
+            "wait for a verdict, or decide with `meshctl service promote {name}` or `meshctl \
+             service rollback {name}`"
+        ),
         _ => format!("`meshctl service promote {name}`, or `meshctl service rollback {name}`"),
     };
     let verdict = format!("Verdict: {}: {}", status.verdict, status.reason);

@@ -100,6 +100,12 @@ impl Release {
         release.seen.spec.clone_from(spec);
         release.rollout = None;
         release.edit = Edit::new(&response["PreviousSpec"], spec)?;
+
+        // A write that replaces no task lets an earlier rollback go on. A rollback of the write
+        // itself shows in the spec.
+        if is_rollback_requested(&release.seen) {
+            release.goal = Goal::Rollback;
+        }
         Ok(release)
     }
 
@@ -224,7 +230,7 @@ pub(crate) fn has_failed_update(service: &Service) -> bool {
         && !is_rollback_requested(service)
 }
 
-/// Whether the last change is a rollback that a user has asked for.
+/// Whether the last change is a rollback that a user has asked for, or an update during one.
 pub(crate) fn is_rollback_requested(service: &Service) -> bool {
     let status = service.update_status.as_ref();
     // Only an automatic rollback leaves no previous spec.

@@ -26,7 +26,7 @@ use crate::{
     client::{Client, escape},
     flags::{env, words},
     login, old_daemon,
-    output::print_line,
+    output::{print_line, warning},
     usage::Usage,
 };
 
@@ -155,6 +155,15 @@ async fn send(
     let path = format!("/services/{}", escape(service));
     let (id, response) = client.modify("/services", &path, query, change).await?;
     warn(&response["Warnings"]);
+
+    let is_unchanged = response.get("Spec").is_some_and(|spec| *spec == response["PreviousSpec"]);
+    if goal == Goal::Rollback && is_unchanged {
+        warning(format!(
+            "the rollback of service {service} restores nothing, because its last update repeated \
+             the spec before it: update it to the version that you want"
+        ));
+    }
+
     print_line(service)?;
     progress::wait(client, &id, &response, goal, wait).await
 }

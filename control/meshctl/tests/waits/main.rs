@@ -70,6 +70,7 @@ const TABLE: &[Row] = &[
     ("service update --force s_web", Change::Job, SERVICES, JOB),
     ("service update --canary 10% s_web", Change::Canary, SERVICES, UPDATE),
     ("service update --rollback s_web", Change::Rollback, SERVICES, ROLLBACK),
+    ("service update --label-add a=b s_web", Change::Rollback, SERVICES, ROLLBACK),
     ("service rollback s_web", Change::Rollback, SERVICES, ROLLBACK),
     ("service scale s_web=1", Change::Update, SERVICES, UPDATE),
     ("service scale s_web=1", Change::Canary, SERVICES, &[&[StableDown]]),

@@ -185,7 +185,8 @@ fn update(service: &Service) -> Option<String> {
         }
         UpdateState::RollbackCompleted if failed => {
             let keep = format!("or keep this version with `meshctl service update {name}`");
-            ("its last update was rolled back", format!("{retry}, {keep}"))
+            let errors = format!("`meshctl service ps {name}` shows the errors of its tasks");
+            ("its last update was rolled back", format!("{retry}, {keep}; {errors}"))
         }
         _ => return None,
     };
