@@ -128,6 +128,25 @@ fn a_promotion_keeps_the_canarys_tasks() {
 }
 
 #[test]
+fn a_canarys_tasks_do_not_gather_on_the_free_node() {
+    let mut bench = Bench::with_current_nodes(3);
+    bench.create_service(1, ServiceSpec { ports: vec![port(8080)], ..service("web", 2, &[]) });
+    bench.run();
+
+    let mut others = service("others", 8, &[]);
+    others.task.constraints.push(format!("node.id!={}", node_id(3)).parse().unwrap());
+    bench.create_service(2, others);
+    bench.run();
+
+    bench.update_service(web(), |spec| release(spec, "60%")).unwrap();
+    bench.run();
+
+    let new = bench.live(web()).into_iter().filter(|task| !task.spec.args.is_empty());
+    let nodes = Vec::from_iter(new.filter_map(|task| task.node));
+    assert!(matches!(nodes[..], [first, second] if first != second), "{nodes:?}");
+}
+
+#[test]
 fn a_switch_at_once_waits_for_all_new_tasks() {
     for (share, after) in [("0%", (0, 3)), ("10%", (3, 1))] {
         let mut bench = with_canary(share);

@@ -3,7 +3,8 @@
 //! Tasks are first spread evenly over the values of the node labels in the service's placement
 //! preferences, such as zones. Within such a group, the scheduler prefers the node with the fewest
 //! tasks of the service, then the fewest tasks overall, then the lowest id. Nodes on which the
-//! service keeps failing come last. A task that is being replaced counts only in a tie.
+//! service keeps failing come last. A task that is being replaced counts only in a tie, and so
+//! does one of the other version while a canary runs.
 //!
 //! A task with local data is not spread: it returns to its [`HomeNode`].
 
@@ -191,10 +192,16 @@ fn spread(
     let mut failures: BTreeMap<NodeId, usize> = BTreeMap::new();
     let current = store.services.get(&service);
     let spec_version = current.map(|service| service.spec_version);
+
+    // Only one version outlasts a canary, so each must be spread by itself.
+    let is_canary = |task: &Task| current.is_some_and(|service| service.is_canary(task));
+    let versions: BTreeSet<bool> = tasks.iter().copied().map(is_canary).collect();
+    let stays = |task: &Task| !replaced.contains(&task.id) && versions.contains(&is_canary(task));
+
     for task in store.tasks.of(service) {
         if let Some(node) = assigned_node(task).filter(|node| is_replica_on(task, service, *node)) {
             *replica_counts.entry(node).or_default() += 1;
-            *staying_counts.entry(node).or_default() += usize::from(!replaced.contains(&task.id));
+            *staying_counts.entry(node).or_default() += usize::from(stays(task));
         }
         let failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
             && Some(task.spec_version) == spec_version
