@@ -283,6 +283,10 @@ impl Build {
         ids: &BTreeMap<Base, String>,
     ) -> Result<Vec<String>, ApiError> {
         let rewritten = dockerfile.rewrite(ids)?;
+        if rewritten.has_documents {
+            buildah::check_documents(&self.workspace.output(&["--version"]).await?)?;
+        }
+
         let path = self.workspace.dir.join("Dockerfile");
         fs::write(&path, rewritten.text).map_err(failed)?;
 

@@ -49,6 +49,20 @@ pub(super) fn default_ulimits() -> Vec<String> {
     limits.into_iter().filter_map(flag).collect()
 }
 
+/// Takes the output of `--version`. An older buildah reads a here-document as instructions.
+pub(super) fn check_documents(about: &str) -> Result<(), ApiError> {
+    let version = about.split_whitespace().nth(2).unwrap_or_default();
+    let numbers: Vec<u32> = version.split('.').map_while(|part| part.parse().ok()).collect();
+
+    if matches!(numbers[..], [1, 0..33, ..]) {
+        return Err(failed(format!(
+            "the Dockerfile has a heredoc, which this node's buildah {version} lacks: install \
+             1.33 or newer, or put the text into a file of the context"
+        )));
+    }
+    Ok(())
+}
+
 /// Keeps the thread alive that has started a child.
 pub(super) struct Parent {
     _release: oneshot::Sender<()>,
@@ -165,6 +179,12 @@ mod tests {
 
         let (mut child, _parent) = started.unwrap();
         assert!(runtime.block_on(child.wait()).unwrap().success());
+    }
+
+    #[test]
+    fn an_old_version_gets_no_documents() {
+        assert!(check_documents("buildah version 1.28.2 (image-spec 1.1.0)").is_err());
+        assert!(check_documents("buildah version 1.39.3 (image-spec 1.1.0)").is_ok());
     }
 
     #[test]

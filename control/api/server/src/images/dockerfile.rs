@@ -68,6 +68,7 @@ pub(super) struct Rewritten {
     pub(super) build_args: BTreeMap<String, String>,
     /// Whether a stage begins with another stage's `ONBUILD` steps, which get no cache keys.
     pub(super) runs_triggers: bool,
+    pub(super) has_documents: bool,
 }
 
 impl Dockerfile {
@@ -86,10 +87,12 @@ impl Dockerfile {
             runs_triggers: false,
         };
 
+        let mut has_documents = false;
         for instruction in source.instructions {
             if instruction.verb == "FROM" && rewriter.is_in_target() {
                 break;
             }
+            has_documents |= !instruction.documents.is_empty();
             rewriter.add(instruction)?;
         }
         if rewriter.stages.is_empty() {
@@ -107,7 +110,7 @@ impl Dockerfile {
         build_args.extend(rewriter.add_labels());
 
         let Rewriter { lines, bases, runs_triggers, .. } = rewriter;
-        Ok(Rewritten { text: encode(&lines), bases, build_args, runs_triggers })
+        Ok(Rewritten { text: encode(&lines), bases, build_args, runs_triggers, has_documents })
     }
 }
 

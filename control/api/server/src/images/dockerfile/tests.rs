@@ -121,6 +121,7 @@ fn documents_and_bytes_stay_as_they_are() {
 
         assert!(rewritten.text.windows(step.len()).any(|part| part == step), "{rewritten:?}");
         assert_eq!(rewritten.bases.len(), 2);
+        assert_eq!(rewritten.has_documents, !step.starts_with(b"RUN echo"));
     }
 }
 
