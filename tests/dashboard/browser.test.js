@@ -264,6 +264,7 @@ test("dashboard", { timeout: 600_000 }, async (t) => {
   await scenario("a real cluster's bad canary is named", new Lab(webAndApi), async (lab) => {
     lab.ctl("service update --detach --canary 50% --env-add RESET=1 shop_api");
     await lab.until("service canary shop_api", /Verdict: bad/);
+    await see(".card", /(\d)\/\1 · canary 50%/);
     await click(".card", "canary 50%");
     await see(".release", /Verdict: bad.*Canary 50%.*\d reset/);
     await see("#panel tr", /running.*\d%.*\d MiB/);

@@ -46,6 +46,7 @@ struct Service {
     image: String,
     mode: &'static str,
     ports: String,
+    /// Without a canary's tasks, as in `meshctl status`.
     running: u64,
     desired: u64,
     job: Option<Job>,
@@ -84,7 +85,7 @@ pub(super) async fn read(client: &Client) -> Result<Cluster> {
     for it in overview.services {
         let may_have_canary = it.spec["Labels"][CANARY_LABEL].is_string()
             && it.update_status.as_ref().is_some_and(|update| update.state == "updating");
-        let canary = if may_have_canary { release::share(client, &it.id).await } else { None };
+        let canary = if may_have_canary { release::status(client, &it.id).await } else { None };
         services.push(service(it, canary));
     }
     let mut cluster = Cluster {
@@ -113,16 +114,18 @@ fn node(node: api::Node) -> Node {
     }
 }
 
-fn service(service: api::Service, canary: Option<u8>) -> Service {
+fn service(service: api::Service, canary: Option<api::CanaryStatus>) -> Service {
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
     let status = service.service_status.unwrap_or_default();
+    let canary_tasks = canary.as_ref().map_or(0, |release| release.canary.running);
+
     Service {
         name: text(&service.spec["Name"]),
         stack: text(&service.spec["Labels"][NAMESPACE]),
         image: image_name(&text(&service.spec["TaskTemplate"]["ContainerSpec"]["Image"])),
         mode: mode_name(&service),
         ports: ports(&service.endpoint.ports),
-        running: status.running_tasks,
+        running: status.running_tasks.saturating_sub(canary_tasks),
         desired: status.desired_tasks,
         job: service.job_status.map(|run| Job {
             completed: run.completed_tasks,
@@ -131,6 +134,6 @@ fn service(service: api::Service, canary: Option<u8>) -> Service {
         }),
         update: service.update_status.map(|it| Update { state: it.state, message: it.message }),
         id: service.id,
-        canary,
+        canary: canary.map(|release| release.percent),
     }
 }

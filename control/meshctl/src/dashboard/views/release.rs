@@ -52,9 +52,9 @@ pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Option<Releas
     }))
 }
 
-/// The share of a service's canary. No node is asked. After a failure, as for a service that was
+/// The tasks of a service's canary. No node is asked. After a failure, as for a service that was
 /// just removed, the map shows an ordinary update.
-pub(super) async fn share(client: &Client, id: &str) -> Option<u8> {
+pub(super) async fn status(client: &Client, id: &str) -> Option<api::CanaryStatus> {
     let path = format!("/mesh/service/{id}/outcomes?tasks-only=true");
-    Some(client.get::<api::ServiceOutcomes>(&path).await.ok()?.canary?.percent)
+    client.get::<api::ServiceOutcomes>(&path).await.ok()?.canary
 }
