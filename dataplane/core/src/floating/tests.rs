@@ -173,6 +173,22 @@ fn a_node_without_managers_learns_that_a_lease_has_ended() {
 }
 
 #[test]
+fn a_holder_that_reaches_no_node_no_manager_and_no_task_lets_go() {
+    for (is_unmanaged, no_backend) in [(true, true), (true, false), (false, true)] {
+        let mut link = Link::new([1, 2], 2);
+        link.run(15_000);
+
+        link.cuts.extend([(1, 2), (2, 1)]);
+        link.change(1, |host| {
+            host.is_unmanaged = is_unmanaged;
+            host.handicaps = Handicaps { cut_off: true, no_backend, ..host.handicaps };
+        });
+        link.run(1000);
+        assert_eq!(link.host(1).kernel.is_empty(), is_unmanaged && no_backend);
+    }
+}
+
+#[test]
 fn a_deaf_node_with_the_only_task_displaces_no_holder() {
     let mut link = Link::new([1, 2, 3], 1);
     link.run(3000);

@@ -453,9 +453,14 @@ impl Entry {
             }
             State::Holding(hold) => {
                 let is_on_probation = hold.claimed.is_some_and(|at| now < at + PROBATION);
+                // Its answers to ARP would draw new clients from a holder on the other side.
+                let is_stranded =
+                    self.handicaps.alone && self.handicaps.cut_off && !segment.is_managed;
+                let is_in_the_way = self.is_useless() && (is_on_probation || is_stranded);
+
                 if holder.is_some_and(|holder| self.beats(holder, (bid.cost, self.site.mac))) {
                     self.state = State::Lingering(now + LINGER);
-                } else if hold.must_give_way() || (is_on_probation && self.is_useless()) {
+                } else if hold.must_give_way() || is_in_the_way {
                     self.state = State::Standby(Campaign::default());
                 }
             }
