@@ -100,8 +100,10 @@ pub(super) async fn addresses(
         let mut services: BTreeMap<_, _> =
             leases.map(|(address, service)| (address, service.spec.name.clone())).collect();
         if by_reports {
-            for address in store.nodes.values().flat_map(|node| &node.description.held_addresses) {
-                services.entry(*address).or_default();
+            for report in store.nodes.values().map(|node| &node.description) {
+                for address in report.held_addresses.union(&report.lingering_addresses) {
+                    services.entry(*address).or_default();
+                }
             }
         }
 

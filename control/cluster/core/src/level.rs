@@ -476,6 +476,7 @@ impl NodeDescription {
             copied,
             allowed_access,
             held_addresses,
+            lingering_addresses,
             eligible_addresses,
             foreign_addresses,
             zone,
@@ -495,6 +496,7 @@ impl NodeDescription {
             *zone = Default::default();
         }
         if !to.awaits_address_release() {
+            lingering_addresses.clear();
             eligible_addresses.clear();
         }
         if !to.has_floating_addresses() {

@@ -261,6 +261,9 @@ pub struct NodeDescription {
     /// The floating addresses that the node holds.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub held_addresses: BTreeSet<IpAddr>,
+    /// Those that it has yielded but still has on its link. They stay there if its daemon stops.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub lingering_addresses: BTreeSet<IpAddr>,
     /// The floating addresses in whose election the node takes part, each with the name of the
     /// service that it would answer with. For release 0.4 the store notes that when a lease ends.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -377,6 +380,7 @@ impl NodeDescription {
             ));
         }
         if self.held_addresses.len() + self.foreign_addresses.len() > ADDRESSES_MAX
+            || self.lingering_addresses.len() > ADDRESSES_MAX
             || self.eligible_addresses.len() > ADDRESSES_MAX
         {
             return Err(format!("the node reports more than {ADDRESSES_MAX} floating addresses"));

@@ -53,7 +53,13 @@ impl Store {
     pub fn address_keepers(&self, address: IpAddr) -> impl Iterator<Item = &Node> {
         let holds = move |node: &&Node| node.description.held_addresses.contains(&address);
         let has_moved = self.nodes.values().filter(holds).any(Node::is_reporting);
-        self.nodes.values().filter(holds).filter(move |node| node.is_reporting() || !has_moved)
+
+        self.nodes.values().filter(move |node| {
+            if node.is_reporting() {
+                return holds(node);
+            }
+            !has_moved && (holds(node) || node.description.lingering_addresses.contains(&address))
+        })
     }
 
     /// The nodes that have not confirmed that the lease of an address has ended, and so may answer
@@ -220,7 +226,7 @@ impl Store {
             let Some(node) = self.unreleased_by(*address).find(serves_another) else { continue };
 
             let name = node.name();
-            let is_holder = node.description.held_addresses.contains(address);
+            let is_holder = self.address_keepers(*address).any(|keeper| keeper.id == node.id);
             let has = if is_holder { "still has" } else { "can still claim" };
             let removal = removal_command(self, node);
 
@@ -332,8 +338,11 @@ impl Store {
 
         let silent = self.nodes.values().filter(|node| !node.is_reporting() && node.serves());
         let former = silent.filter(|node| {
-            node.description.held_addresses.contains(&address)
-                || node.description.eligible_addresses.contains_key(&address)
+            let report = &node.description;
+            // The successor of a stopped daemon needs some seconds to notice that it still answers.
+            !report.lingering_addresses.contains(&address)
+                && (report.held_addresses.contains(&address)
+                    || report.eligible_addresses.contains_key(&address))
         });
         for id in Vec::from_iter(former.map(|node| node.id)) {
             if let Some(node) = self.nodes.get_mut(&id) {

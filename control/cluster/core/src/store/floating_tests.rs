@@ -277,6 +277,20 @@ fn a_standby_of_0_4_that_has_missed_a_move_is_named() {
 }
 
 #[test]
+fn a_daemon_that_stops_during_a_hand_over_keeps_the_address() {
+    let mut bench = with_standby();
+    bench.describe(2, |node| node.lingering_addresses = [[192, 0, 2, 100].into()].into());
+    assert!(!bench.warnings().contains("192.0.2.100"));
+
+    silence(&mut bench, 2, Silent::Daemon);
+    assert_eq!(float(&mut bench, 1, "192.0.2.101"), "");
+    bench.describe(1, |node| node.held_addresses.clear());
+
+    assert!(bench.warnings().contains("node n2 still has floating address 192.0.2.100"));
+    assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 still has"));
+}
+
+#[test]
 fn a_silent_standby_is_named_as_a_possible_holder() {
     let mut bench = with_standby();
     bench.run();

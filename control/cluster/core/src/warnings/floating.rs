@@ -61,7 +61,8 @@ pub(super) fn of_silent_node(store: &Store, node: &Node) -> Option<Warning> {
     }
 
     let is_kept = |address: &&IpAddr| store.address_keepers(**address).any(|it| it.id == node.id);
-    let kept = node.description.held_addresses.iter().filter(is_kept);
+    let assigned = node.description.held_addresses.union(&node.description.lingering_addresses);
+    let kept = assigned.filter(is_kept);
     let kept = Vec::from_iter(kept.map(IpAddr::to_string));
     if kept.is_empty() {
         return None;

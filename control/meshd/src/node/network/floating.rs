@@ -325,14 +325,19 @@ impl Driver {
         let held: BTreeMap<IpAddr, Claim> = held.collect();
 
         // A machine that is shut down in good order must not keep addresses from other services.
-        let eligible = match *self.leaving.borrow() {
-            true => BTreeMap::new(),
-            false => self.fitness.services().collect(),
-        };
+        let mut eligible = BTreeMap::new();
+        let mut lingering = BTreeSet::new();
+        if !*self.leaving.borrow() {
+            eligible.extend(self.fitness.services());
+
+            let assigned = self.election.assigned().map(|(address, _)| address);
+            lingering.extend(assigned.filter(|address| !held.contains_key(address)));
+        }
 
         let now = clock::monotonic();
         self.inputs.description.send_if_modified(|description| {
             replace(&mut description.held_addresses, held.keys().copied().collect())
+                | replace(&mut description.lingering_addresses, lingering)
                 | replace(&mut description.eligible_addresses, eligible)
                 | replace(&mut description.foreign_addresses, self.election.foreign(now).collect())
         });
