@@ -162,6 +162,12 @@ pub(super) fn replace_start_first(
 ) {
     // If an earlier replacement for this task failed, apply the restart backoff to the new one.
     let failed = last_attempt(tasks, task).filter(|failed| !service.outdates(failed));
+
+    // One that was given up before it had a node has not failed, so it only limits the pace.
+    let failed = failed.filter(|attempt| {
+        let was_given_up = attempt.node.is_none() && attempt.status.state == TaskState::Shutdown;
+        !was_given_up || round.now_ms.saturating_sub(attempt.status.since_ms) < MIN_INTERVAL_MS
+    });
     let pause = failed.map_or(Pause::NONE, |failed| pause_after(failed, round.now_ms));
     round.create(service, place, tasks, pause, Some(task.id));
 }
@@ -199,6 +205,7 @@ pub(super) fn hand_over(round: &mut Round<'_>, service: &Service, old: &Task, ne
     let would_share_data = new.node.is_none() && round.stops_first(service, old);
     let is_abandoned = state.is_final()
         || would_share_data
+        || (new.node.is_none() && can_stay(round, service, old))
         || round.is_locked_out(new)
         || round.is_locked_out(old)
         || round.is_stranded(new)
@@ -208,6 +215,14 @@ pub(super) fn hand_over(round: &mut Round<'_>, service: &Service, old: &Task, ne
     } else if round.is_stranded(old) || round.serves(new) || is_stuck(round, old, new) {
         round.end(old, TaskState::Shutdown);
     }
+}
+
+/// Whether no reason is left to replace a task, as when its node is reachable again.
+fn can_stay(round: &Round<'_>, service: &Service, task: &Task) -> bool {
+    !(round.leaves(task)
+        || round.is_unreachable(task)
+        || round.store.destination(task.service, task.id).is_some()
+        || service.outdates(task))
 }
 
 /// Whether a start-first replacement is blocked, so that the old task must stop first after all.

@@ -502,6 +502,8 @@ fn tasks_leave_a_cut_off_node_only_if_they_fit_elsewhere() {
     bench.node_state(3, NodeState::Ready);
     bench.run();
     assert_eq!((bench.live(pinned).len(), bench.running(pinned)), (1, 1));
+    assert_eq!(live(&bench, pinned), before[2], "the repair restarts nothing");
+    assert!(!bench.warnings().contains("pinned"), "{}", bench.warnings());
 }
 
 /// A daemon that is away only briefly, for example for an upgrade, keeps the tasks that were
