@@ -191,6 +191,11 @@ impl Fault {
         }
     }
 
+    /// Whether it parts two managers from all other nodes.
+    pub(super) fn parts_quorum_from_rest(self) -> bool {
+        self.victims().len() == NODES.len() - 2
+    }
+
     /// Whether `node` runs the last release.
     pub(super) fn downgrades(self, node: &str) -> bool {
         self.0 == Kind::OldRelease && self.1 == node

@@ -151,7 +151,8 @@ impl<'a> Traffic<'a> {
         let may_lose_quorum = MANAGERS.iter().filter(|name| faulty.contains(**name)).count() > 1;
         let lossy = faults.iter().filter(|fault| fault.is_lossy());
         let lossy = lossy.flat_map(|fault| fault.victims()).collect();
-        let round = Round { faulty, lossy, may_lose_quorum, ..Round::default() };
+        let hides_quorum = faults.iter().any(|fault| fault.parts_quorum_from_rest());
+        let round = Round { faulty, lossy, may_lose_quorum, hides_quorum, ..Round::default() };
         let log = Log { round, histories: vec![History::new(); paths.len()], ..Log::default() };
 
         Ok(Self { c, paths, next_move, reader: Reader::new(c)?, log: Mutex::new(log) })

@@ -115,6 +115,9 @@ pub(super) struct Round {
     /// Those of them whose link loses a share of the packets. They may stay in use as backends.
     pub(super) lossy: Nodes,
     pub(super) may_lose_quorum: bool,
+    /// Whether the faulty nodes miss only two managers. That looks to them like a lost quorum,
+    /// through which their zone must keep listing the nodes that they reach.
+    pub(super) hides_quorum: bool,
     /// When the faults were being healed.
     pub(super) heal: Option<Range<Duration>>,
     pub(super) statuses: Vec<Status>,
@@ -283,7 +286,8 @@ impl Outage<'_> {
     /// The faulty nodes that the path depends on.
     fn culprits(&self, subject: &Subject, status: &Status, round: &Round) -> Nodes {
         // A node's trouble explains silence, but no answers that keep misleading the client.
-        if self.outdated.as_ref().is_some_and(|span| span.end > span.start + SERVED_WITHIN) {
+        let misleads = |span: &Range<Duration>| span.end > span.start + SERVED_WITHIN;
+        if self.outdated.as_ref().is_some_and(misleads) && !round.hides_quorum {
             return Nodes::new();
         }
 

@@ -190,3 +190,14 @@ fn a_faulty_node_excuses_no_wrong_answer() {
     assert_eq!(verdict(Event::Listed(nodes("w1")), 0..30), silent(0..30));
     assert_eq!(verdict(Event::Listed(nodes("m1 w1")), 0..30), Verdict::Served);
 }
+
+#[test]
+fn a_zone_that_cannot_know_of_its_cut_still_needs_a_warning() {
+    let verdict = |shown| {
+        let round = Round { hides_quorum: true, ..away(shown) };
+        seeing(&Event::Listed(nodes("w1")), 0..30, &through("w1"), &round)
+    };
+
+    assert_eq!(verdict(0..60), Verdict::Excused);
+    assert_eq!(verdict(0..0), silent(0..30));
+}
