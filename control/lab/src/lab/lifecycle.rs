@@ -31,10 +31,11 @@ impl Lab {
             faults.impair_link(&self.name, &layout, &node.name)?;
             self.start_delay(&faults, &node.name)?;
         }
-        if daemon::pid(&self.places, &node.name).is_none() {
-            self.start_daemon(&node, &[])?;
+
+        match daemon::pid(&self.places, &node.name) {
+            Some(_) => daemon::wait_until_up(&self.places, &node.name),
+            None => self.start_daemon(&node, &[]),
         }
-        Ok(())
     }
 
     pub(super) fn start_daemon(&self, node: &Member, extra: &[&str]) -> Result<()> {
