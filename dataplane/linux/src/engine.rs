@@ -410,7 +410,7 @@ impl Engine {
         }
         let (keys, both) = (changed(&self.records), [&*self.records, &*records]);
         self.last_resorts.follow(&records, keys.as_ref(), Duration::from_nanos(monotonic_ns()));
-        self.own_backends.follow(self.config.node, &records, keys.as_ref());
+        self.own_backends.follow(self.config.node, both, keys.as_ref());
         self.ports_followed = self.ports_followed.take().filter(|underlay| {
             let (ports, node) = (Arc::make_mut(&mut self.ports), self.config.node);
             keys.as_ref().is_some_and(|keys| ports.follow_changes(node, both, keys, underlay))

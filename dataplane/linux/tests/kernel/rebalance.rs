@@ -12,13 +12,13 @@ use crate::{
 };
 
 /// Moves all records of the test's service to a new one, which has the same port.
-fn replace_service(cluster: &mut Cluster) {
-    let successor = ServiceId::from_bits(0xb106);
+fn replace_service(cluster: &mut Cluster, successor: ServiceId, name: &str) {
     let gone = cluster.interfaces(2, true).map(|interface| interface.endpoint);
     let records = cluster.records_mut();
 
     for ((network, _), mut service) in std::mem::take(&mut records.services) {
         service.id = successor;
+        name.clone_into(&mut service.name);
         records.services.insert((network, successor), service);
     }
     for (key, mut endpoint) in std::mem::take(&mut records.endpoints) {
@@ -44,7 +44,12 @@ fn a_client_is_passed_on_only_within_the_backends_service() {
     assert_eq!(request_tcp(&client, vtep(1), 8080).server, "b");
     assert_ne!(cluster.counted(2, Counter::MeshRebalanced), 0);
 
-    replace_service(&mut cluster);
+    let name = cluster.published().name.clone();
+    replace_service(&mut cluster, ServiceId::from_bits(0xb105), &name);
+    cluster.round(2);
+    assert_eq!(request_tcp(&client, vtep(1), 8080).server, "b");
+
+    replace_service(&mut cluster, ServiceId::from_bits(0xb106), "blog");
     cluster.round(2);
     assert_eq!(request_tcp(&client, vtep(2), 8080).server, "b");
 
