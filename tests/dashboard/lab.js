@@ -17,6 +17,7 @@ const PROGRAM = `use IO::Socket; $SIG{PIPE} = "IGNORE";
       select undef, undef, undef, 1 / $rate } }
   $server = IO::Socket::INET->new(LocalPort => $ENV{PORT} || 80, Listen => 128);
   while (1) { $c = $server->accept or next; sysread $c, $request, 999;
+    syswrite $c, "welcome" unless $ENV{RESET};
     setsockopt $c, SOL_SOCKET, SO_LINGER, pack "ii", 1, 0 if $ENV{RESET}; close $c }`;
 
 function meshctl(line, ...more) {
