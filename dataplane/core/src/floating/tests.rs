@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use mesh_types::{ClusterId, NodeNumber};
 use proptest::{prelude::*, test_runner::RngSeed};
 
-use self::link::{Daemon, Link, ROUTER, STRANGER, address, lease, site};
+use self::link::{Daemon, Link, NEWCOMER, ROUTER, STRANGER, address, lease, site};
 use super::{Site, election::*};
 
 const CLUSTER: ClusterId = ClusterId::from_bits(7);
@@ -147,7 +147,22 @@ fn a_bid_for_another_service_counts_and_is_named_while_no_manager_answers() {
 }
 
 #[test]
-fn a_strangers_bid_is_forgotten_without_a_quorum() {
+fn a_move_that_only_a_newcomer_has_bid_is_not_forgotten() {
+    let mut link = Link::new([1], 1);
+    link.run(3000);
+    link.change(1, |host| host.is_unmanaged = true);
+
+    link.host(NEWCOMER).lease = Some(lease(2, 1000));
+    link.start(NEWCOMER);
+    link.run(100);
+    link.hosts.remove(&NEWCOMER);
+
+    link.run(10_000);
+    assert!(link.host(1).kernel.is_empty());
+}
+
+#[test]
+fn a_removed_nodes_bid_is_forgotten_without_a_quorum() {
     let mut link = Link::new([1, 2, 3], 2);
     link.run(15_000);
     (1..=3).for_each(|node| link.change(node, |host| host.is_unmanaged = true));

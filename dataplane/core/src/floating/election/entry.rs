@@ -95,7 +95,7 @@ struct Contender {
 struct NewerLease {
     lease: Lease,
     from: Mac,
-    /// Whether a node of this node's records has bid a newer lease, and not only a stranger.
+    /// Whether a member has bid a newer lease, and not only a node that was removed.
     is_from_member: bool,
     /// Since when bids name its service.
     since: Duration,
@@ -144,6 +144,11 @@ pub(crate) fn rank(address: IpAddr, mac: Mac) -> (u64, Mac) {
 /// on a large link are outbid before they send anything.
 fn stagger(address: IpAddr, mac: Mac) -> Duration {
     ROUND * u32::from((rank(address, mac).0 >> 48) as u16) / u32::from(u16::MAX)
+}
+
+/// Numbers only rise, so a node above all known ones may have joined since the last records.
+fn may_be_member(members: &Members, node: NodeNumber) -> bool {
+    members.contains(&node) || members.last().is_some_and(|last| node > *last)
 }
 
 impl Entry {
@@ -300,7 +305,7 @@ impl Entry {
                 let since = known.map_or(now, |known| known.since);
                 let was_sent =
                     self.is_outdated() && self.newer.is_some_and(|known| known.is_from_member);
-                let is_from_member = was_sent || members.contains(&bid.node);
+                let is_from_member = was_sent || may_be_member(members, bid.node);
                 self.newer =
                     Some(NewerLease { lease, from, is_from_member, since, received_at: now });
             }

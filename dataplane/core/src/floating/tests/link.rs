@@ -15,7 +15,9 @@ const STEP: Duration = Duration::from_millis(5);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 pub(super) const ROUTER: u8 = 0;
 /// A host that is no node.
-pub(super) const STRANGER: u8 = 199;
+pub(super) const STRANGER: u8 = 197;
+/// A node that joined after the others had received their records.
+pub(super) const NEWCOMER: u8 = 199;
 const INDEX: u32 = 2;
 
 pub(super) fn address(last: u8) -> IpAddr {
@@ -177,7 +179,9 @@ impl Link {
                 let sites =
                     sites.map(|(address, site)| (address, Candidacy { site, lease, route }));
                 election.set_sites(now, &sites.collect(), is_assigned);
-                election.set_members((1..STRANGER).map(node).collect());
+                election.set_members(
+                    (1..NEWCOMER).filter(|number| *number != STRANGER).map(node).collect(),
+                );
                 election.set_revision(lease.revision, !host.is_unmanaged);
                 election.set_fitness(2, |_| host.handicaps);
             }
