@@ -70,7 +70,7 @@ fn sites(node: u8) -> Sites {
     let candidacy = |family: usize| {
         let site = Site { link: LINK, name: "eth0".into(), mac, source: addresses(node)[family] };
         let route = DefaultRoute::Via(addresses(254)[family]);
-        (addresses(100)[family], Candidacy { site, lease, route })
+        (addresses(100)[family], Candidacy { site, lease, route, is_obstructed: false })
     };
     [0, 1].map(candidacy).into()
 }

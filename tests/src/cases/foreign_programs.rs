@@ -58,6 +58,11 @@ fn attach_first((name, code): Program, link: &str, side: u64) -> Result<Option<O
     }
 }
 
+/// Closes a node's published ports until the result is dropped. `None` on a kernel without tcx.
+pub(super) fn intercept_uplink(c: &Cluster, node: &str) -> Result<Option<OwnedFd>> {
+    c.lab.inside(node, || attach_first(STRANGER, "eth0", BPF_TCX_INGRESS))
+}
+
 fn a_tcx_program_ahead_is_named_in_time(c: &Cluster) -> Result<()> {
     c.web("--constraint node.hostname==w1 --publish 8080:80")?;
     let links = c.on("w1", &["ip", "-brief", "link"])?.ok()?;

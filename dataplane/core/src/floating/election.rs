@@ -65,6 +65,9 @@ pub struct Candidacy {
     pub lease: Lease,
     /// The way of its replies.
     pub route: DefaultRoute,
+    /// Whether something on the link may keep clients' packets from the node. Nothing proves that,
+    /// so it weighs less than any of the [`Handicaps`].
+    pub is_obstructed: bool,
 }
 
 /// The addresses that a node can hold.
@@ -115,13 +118,14 @@ impl Election {
     ) {
         let mut before = std::mem::take(&mut self.entries);
 
-        for (&address, Candidacy { site, lease, route }) in sites {
+        for (&address, Candidacy { site, lease, route, is_obstructed }) in sites {
             let is_same =
                 |entry: &Entry| entry.site.link == site.link && entry.site.mac == site.mac;
             let mut entry = before.remove(&address).filter(is_same).unwrap_or_else(|| {
                 Entry::new(now, address, site, *lease, is_assigned(address, site.link))
             });
             entry.follow(site, *lease, *route);
+            entry.is_obstructed = *is_obstructed;
 
             let new_segment = || Segment::new(now, address.is_ipv6());
             self.segments.entry(entry.segment()).or_insert_with(new_segment).router.follow(*route);

@@ -103,6 +103,22 @@ fn a_drained_node_holds_an_address_only_as_the_last_resort() {
 }
 
 #[test]
+fn an_obstructed_node_yields_except_to_a_drained_one() {
+    let mut link = Link::new([1, 2], 4);
+    link.run(20_000);
+
+    let mut held_after = |node, edit: fn(&mut link::Host)| {
+        link.change(node, edit);
+        assert_eq!(link.run(4000), Duration::ZERO);
+        link.host(1).kernel.len()
+    };
+    assert_eq!(held_after(1, |host| host.is_obstructed = true), 0);
+    assert_eq!(held_after(2, |host| host.is_obstructed = true), 2);
+    assert_eq!(held_after(2, |host| host.is_obstructed = false), 0);
+    assert_eq!(held_after(2, |host| host.handicaps.drained = true), 4);
+}
+
+#[test]
 fn an_election_among_many_nodes_takes_few_broadcasts() {
     let mut link = Link::new(1..=190, 1);
     link.run(6000);
@@ -294,7 +310,12 @@ fn links_share_the_allowance() {
         let site = Site { link: u32::from(index % 2), ..site(1) };
         (
             address(200 + index),
-            Candidacy { site, lease: lease(1, 1), route: DefaultRoute::Elsewhere },
+            Candidacy {
+                site,
+                lease: lease(1, 1),
+                route: DefaultRoute::Elsewhere,
+                is_obstructed: false,
+            },
         )
     });
     let mut election = Election::new(NodeNumber::MIN);

@@ -91,6 +91,19 @@ impl Engine {
         places.into_iter().map(describe).take(PROGRAMS_MAX).collect()
     }
 
+    /// Whether a program that [`Self::link_conflicts`] has named still gets the packets that arrive
+    /// on the link with this index before ours does.
+    #[must_use]
+    pub fn is_intercepted(&self, link: u32) -> bool {
+        if self.passive_programs.values().all(|is_passive| *is_passive) {
+            return false;
+        }
+
+        let programs = bpf_sys::attached(link, TCX_INGRESS).unwrap_or_default();
+        let mut ahead = programs.iter().take_while(|(id, _)| !self.bpf.is_ours(*id));
+        ahead.any(|(id, _)| self.passive_programs.get(id) == Some(&false))
+    }
+
     /// The ids of the programs that precede ours on one side of a link.
     fn ahead(&self, link: &Link, side: u32) -> Vec<u32> {
         let programs = bpf_sys::attached(link.index, side).unwrap_or_default();

@@ -116,7 +116,10 @@ impl Engine {
                 None => DefaultRoute::Elsewhere,
             };
             let route = *routes.entry((site.link, address.is_ipv6())).or_insert_with(find_route);
-            candidacies.insert(address, Candidacy { site: site.clone(), lease, route });
+
+            let is_obstructed = self.is_intercepted(site.link);
+            let site = site.clone();
+            candidacies.insert(address, Candidacy { site, lease, route, is_obstructed });
         }
         Some(candidacies)
     }

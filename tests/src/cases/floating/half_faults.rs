@@ -16,7 +16,7 @@ use mesh_types::{ClusterId, Mac};
 
 use super::{FIRST, FIRST6, SECOND, SECOND6, holder, holders, nodes, set_pool, wait_service};
 use crate::{
-    cases::group,
+    cases::{foreign_programs::intercept_uplink, group},
     cluster::{Cluster, SOON, WHOAMI, eventually},
     dialer::Dialer,
 };
@@ -24,7 +24,8 @@ use crate::{
 group!("holders": a_stray_announcement_is_corrected, a_standby_that_is_cut_off_takes_no_clients,
     a_holder_that_cannot_serve_yields, a_stale_holder_lets_go,
     a_stopped_holder_is_named, sixteen_addresses_pass_arp_inspection,
-    a_holder_cut_from_the_router_yields, an_address_is_leased_again_only_after_its_release);
+    a_holder_cut_from_the_router_yields, an_address_is_leased_again_only_after_its_release,
+    a_holder_behind_a_foreign_program_yields);
 
 const BOTH: [IpAddr; 2] = [IpAddr::V4(FIRST), IpAddr::V6(FIRST6)];
 const ON_M1: &str = "--constraint node.hostname==m1";
@@ -201,6 +202,27 @@ fn a_holder_cut_from_the_router_yields(c: &Cluster) -> Result<()> {
     drop(listeners);
     wait_released(c, "w1")?;
     wait_both(c, "shop")
+}
+
+/// Starts `shop` on all nodes, with one address. Returns its holder and a client.
+fn shop_everywhere(c: &Cluster, address: IpAddr) -> Result<(String, Dialer)> {
+    set_pool(c)?;
+    c.service(&format!("--name shop --mode global -p 443:7 --address {address}"), WHOAMI)?;
+
+    let client = Dialer::outside(c, address, 443);
+    wait_service(&client, "shop")?;
+    Ok((holder(c, address)?, client))
+}
+
+fn a_holder_behind_a_foreign_program_yields(c: &Cluster) -> Result<()> {
+    let (node, client) = shop_everywhere(c, FIRST.into())?;
+    let Some(_program) = intercept_uplink(c, &node)? else {
+        println!("    this kernel has no tcx");
+        return Ok(());
+    };
+
+    wait_released(c, &node)?;
+    wait_service(&client, "shop")
 }
 
 fn an_address_is_leased_again_only_after_its_release(c: &Cluster) -> Result<()> {

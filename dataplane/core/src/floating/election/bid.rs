@@ -31,7 +31,7 @@ pub struct Handicaps {
 pub struct Cost {
     /// Why the node should hold the address only if no better one can.
     pub handicaps: Handicaps,
-    /// How many other addresses the node has, or is about to win.
+    /// How many other addresses the node has, or is about to win. An obstructed node counts more.
     pub load: u8,
 }
 

@@ -40,6 +40,8 @@ const PAUSE: Duration = Duration::from_secs(2);
 const FOREIGN_AFTER: Duration = Duration::from_secs(5);
 /// How long a node's handicaps must be unchanged before it takes addresses merely to spread them.
 const SETTLE: Duration = Duration::from_secs(10);
+/// An obstructed node adds this to its load, so that release 0.4 too prefers the other nodes.
+const OBSTRUCTED_LOAD: u8 = 192;
 
 #[derive(Debug)]
 enum State {
@@ -111,6 +113,7 @@ pub(super) struct Entry {
     pub(super) has_heard: bool,
     pub(super) route: DefaultRoute,
     pub(super) has_had_route: bool,
+    pub(super) is_obstructed: bool,
     /// Whether the node hears neither another node nor its router.
     pub(super) is_deaf: bool,
     /// Whether the lease may have ended long ago without this node's knowledge.
@@ -172,6 +175,7 @@ impl Entry {
             is_out_of_touch: false,
             route: DefaultRoute::Missing,
             has_had_route: false,
+            is_obstructed: false,
             due: now + stagger(address, site.mac),
             lease,
             newer: None,
@@ -270,7 +274,13 @@ impl Entry {
         let no_backend = self.handicaps.no_backend || self.is_deaf;
         let handicaps = Handicaps { no_backend, ..self.handicaps };
 
-        let cost = Cost { handicaps, load: load.try_into().unwrap_or(u8::MAX) };
+        let load = u8::try_from(load).unwrap_or(u8::MAX);
+        let load = match self.is_obstructed {
+            true => load.saturating_add(OBSTRUCTED_LOAD),
+            false => load.min(OBSTRUCTED_LOAD - 1),
+        };
+
+        let cost = Cost { handicaps, load };
         Bid { node, cost, role: Role::Standby, lease: Some(self.lease) }
     }
 

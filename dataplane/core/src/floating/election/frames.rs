@@ -10,7 +10,7 @@
 //! | 16 | the address; IPv4 is IPv4-mapped |
 //! | 8 | the node's number |
 //! | 1 | its handicaps, the gravest in the highest bit; 0 if it is only drained |
-//! | 1 | its load |
+//! | 1 | its load; 192 more if it is obstructed |
 //! | 1 | 1 if it has any handicap, or else 0 |
 //! | 1 | the role: 0 standby, 1 holder, 2 leaver, 3 bystander, 4 relay, 5 witness |
 //! | 6 | the MAC that a relay or a witness names |

@@ -78,6 +78,7 @@ pub(super) struct Host {
     pub(super) handicaps: Handicaps,
     pub(super) lease: Option<Lease>,
     pub(super) is_unmanaged: bool,
+    pub(super) is_obstructed: bool,
     /// How far its clock is ahead.
     clock: Duration,
     /// When its daemon is due by that clock. `None` if that may have changed.
@@ -172,12 +173,14 @@ impl Link {
             false => DefaultRoute::Via(router(self.addresses[0])),
         };
         let sites = self.addresses.iter().map(|address| (*address, site(number)));
+        let is_obstructed = host.is_obstructed;
         let is_assigned = |address, _| host.kernel.contains(&address);
         match &mut host.daemon {
             Daemon::None => {}
             Daemon::Current(election) => {
-                let sites =
-                    sites.map(|(address, site)| (address, Candidacy { site, lease, route }));
+                let sites = sites.map(|(address, site)| {
+                    (address, Candidacy { site, lease, route, is_obstructed })
+                });
                 election.set_sites(now, &sites.collect(), is_assigned);
                 election.set_members(
                     (1..NEWCOMER).filter(|number| *number != STRANGER).map(node).collect(),
