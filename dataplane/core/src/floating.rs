@@ -1,6 +1,7 @@
 //! Floating addresses: where a node can hold one, and the [`election`] of its holder.
 
 pub mod election;
+pub mod pings;
 mod release_0_4;
 
 use std::net::IpAddr;

@@ -23,6 +23,7 @@ mod codec;
 mod conntrack;
 pub mod counters;
 mod deprecated;
+mod echo;
 mod engine;
 mod error;
 mod firewall;
@@ -55,6 +56,7 @@ mod xfrm;
 pub use bpf::{BpfPath, MapSizes, ResolvedNames};
 pub use bpf_sys::RawMap;
 pub use deprecated::*;
+pub use echo::Echo;
 pub use engine::{
     AttachError, BackendLoad, Balancer, Engine, EngineConfig, Lease, Report, TAP_NAME, monotonic_ns,
 };

@@ -25,7 +25,7 @@ group!("holders": a_stray_announcement_is_corrected, a_standby_that_is_cut_off_t
     a_holder_that_cannot_serve_yields, a_stale_holder_lets_go,
     a_stopped_holder_is_named, sixteen_addresses_pass_arp_inspection,
     a_holder_cut_from_the_router_yields, an_address_is_leased_again_only_after_its_release,
-    a_holder_behind_a_foreign_program_yields);
+    a_holder_behind_a_foreign_program_yields, a_holder_whose_router_passes_only_arp_yields);
 
 const BOTH: [IpAddr; 2] = [IpAddr::V4(FIRST), IpAddr::V6(FIRST6)];
 const ON_M1: &str = "--constraint node.hostname==m1";
@@ -223,6 +223,39 @@ fn a_holder_behind_a_foreign_program_yields(c: &Cluster) -> Result<()> {
 
     wait_released(c, &node)?;
     wait_service(&client, "shop")
+}
+
+fn a_holder_whose_router_passes_only_arp_yields(c: &Cluster) -> Result<()> {
+    for address in BOTH {
+        let (node, client) = shop_everywhere(c, address)?;
+
+        // The first three pings pass, as they would have long before a real fault.
+        let filter = format!(
+            "chain own {{ type filter hook input priority 0; ether saddr {} jump node; }}; \
+             chain node {{ icmp type echo-request jump pings; icmpv6 type echo-request jump pings; \
+             meta l4proto tcp drop; }}; \
+             chain pings {{ limit rate over 1/hour burst 3 packets drop; }}",
+            mac_of(c, &node)?
+        );
+        sh(c, "router", &format!("nft 'table bridge holders {{ {filter}; }}'"))?;
+        let cut = Repair(c, "router", "nft delete table bridge holders".into());
+
+        let wait_warning = |is_expected: bool| {
+            eventually("status to follow the router", SOON, || {
+                let status = c.meshctl("m1", "status")?.ok()?;
+                ensure!(status.contains("stopped answering its pings") == is_expected, "{status}");
+                Ok(())
+            })
+        };
+        wait_warning(true)?;
+        wait_released(c, &node)?;
+        wait_service(&client, "shop")?;
+
+        drop(cut);
+        wait_warning(false)?;
+        c.meshctl("m1", "service rm shop")?.ok()?;
+    }
+    Ok(())
 }
 
 fn an_address_is_leased_again_only_after_its_release(c: &Cluster) -> Result<()> {

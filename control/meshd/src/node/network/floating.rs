@@ -3,6 +3,7 @@
 
 mod fitness;
 mod links;
+mod pings;
 mod take_over;
 
 use std::{
@@ -29,7 +30,7 @@ use tokio::{
 };
 
 pub(crate) use self::take_over::TakeOver;
-use self::{fitness::Fitness, links::Links};
+use self::{fitness::Fitness, links::Links, pings::Pings};
 use super::data_paths::DataPaths;
 use crate::{
     gossip::update,
@@ -52,6 +53,8 @@ pub(crate) struct Status {
     pub(crate) failure: Option<String>,
     /// The addresses that the node holds although it should not, by the reason.
     pub(crate) stuck: BTreeMap<&'static str, Vec<IpAddr>>,
+    /// The routers that have stopped answering this node's pings.
+    pub(crate) silent_routers: BTreeSet<IpAddr>,
 }
 
 /// This node's hold on an address.
@@ -113,6 +116,7 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
         election: Election::new(node),
         fitness: Fitness::default(),
         links: Links::new(),
+        pings: Pings::default(),
         announcements: JoinSet::new(),
         assigned: BTreeSet::new(),
         observe_at: Duration::ZERO,
@@ -137,6 +141,7 @@ struct Driver {
     election: Election,
     fitness: Fitness,
     links: Links,
+    pings: Pings,
     /// Each task takes over the connections to some addresses, and then returns those addresses.
     announcements: JoinSet<BTreeSet<IpAddr>>,
     /// The addresses that the kernel has, each with its link.
@@ -247,6 +252,9 @@ impl Driver {
         }
         self.send_farewells();
 
+        let held = self.election.held().map(|(address, ..)| address).collect();
+        self.pings.poll(now, &mut sites, &held);
+
         let opened = self.links.open(&mut sites);
         self.fitness.follow(&self.inputs.records.borrow(), &sites);
         self.election.set_members(self.inputs.records.borrow().nodes.keys().copied().collect());
@@ -352,7 +360,9 @@ impl Driver {
 
         let has_assigned = !self.assigned.is_empty();
         let stuck = self.fitness.stuck(&self.election);
-        update(&self.status, Status { held: Some(held), has_assigned, failure, stuck });
+        let silent_routers = self.pings.silent();
+        let status = Status { held: Some(held), has_assigned, failure, stuck, silent_routers };
+        update(&self.status, status);
     }
 }
 

@@ -8,12 +8,12 @@ use std::{
 };
 
 use mesh_dns::ask::{self, Reply};
+use mesh_linux::Echo;
 use mesh_linux::netns::Netns;
 use mesh_types::{
     Protocol,
     doctor::{AcceptQueue, CheckKind, Outcome, RESEND_AFTER},
 };
-use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use tokio::{
     net::{TcpSocket, UdpSocket},
     time::{Instant, sleep, timeout},
@@ -144,28 +144,12 @@ pub(super) async fn ping(netns: Option<PathBuf>, to: IpAddr) -> Outcome {
 /// Pings an address. It takes a `SocketAddr`, whose scope id can select the interface for a
 /// link-local address. The port must be 0.
 pub(super) async fn ping_scoped(netns: Option<PathBuf>, peer: SocketAddr) -> Outcome {
-    let to = peer.ip();
-    let (family, protocol, echo, reply) = match to {
-        IpAddr::V4(_) => (AddressFamily::Inet, SockProtocol::Icmp, 8, 0),
-        IpAddr::V6(_) => (AddressFamily::Inet6, SockProtocol::IcmpV6, 128, 129),
-    };
-    let id: u16 = rand::random();
-    // Build an ICMP echo request: type, code 0, checksum, id and sequence number 0 (RFC 792, RFC
-    // 4443). For ICMPv6, the kernel overwrites the checksum.
-    let kind = u16::from_be_bytes([echo, 0]);
-    let (sum, carry) = kind.overflowing_add(id);
-    let request = [kind, !(sum + u16::from(carry)), id, 0].map(u16::to_be_bytes).concat();
-    let open = move || Ok(socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?.into());
-    let socket = in_namespace(netns, open).await;
+    let echo = Echo::new(peer.ip(), rand::random());
+    let socket = in_namespace(netns, move || echo.open()).await;
+
     let began = Instant::now();
-    let read = move |packet: &[u8]| {
-        // A raw IPv4 socket delivers the IP header too, while an IPv6 socket does not.
-        let header = if to.is_ipv4() { usize::from(packet.first()? & 0xf) * 4 } else { 0 };
-        let icmp = packet.get(header..)?;
-        let is_reply = icmp.first() == Some(&reply) && icmp.get(4..6)? == id.to_be_bytes();
-        is_reply.then(|| answered(began))
-    };
-    exchange(socket, peer, &request, read).await
+    let read = move |packet: &[u8]| echo.is_reply(packet).then(|| answered(began));
+    exchange(socket, peer, &echo.request(), read).await
 }
 
 /// Queries one of the node's name servers for the DNS root zone.

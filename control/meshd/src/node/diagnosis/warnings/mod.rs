@@ -188,6 +188,15 @@ fn stuck_addresses(sources: &Sources<'_>) -> Vec<Finding> {
             format!("keeps floating address {addresses} for lack of a better node, but {reason}");
         found.push(Finding::new(Kind::FloatingAddress, POLLS, reason, &text));
     }
+
+    for router in &sources.floating.status.borrow().silent_routers {
+        let text = format!(
+            "its router {router} has stopped answering its pings, so clients behind that router \
+             may not reach it, and floating addresses prefer other nodes; check the filters of \
+             the router and the switch, or restart meshd if pings are now dropped on purpose"
+        );
+        found.push(Finding::new(Kind::FloatingAddress, 1, router, &text));
+    }
     found
 }
 
