@@ -93,6 +93,10 @@ pub struct NodeAddresses {
     /// The addresses that would be `answering` if their links had a carrier.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub without_carrier: Vec<(IpAddr, String)>,
+    /// Those of `answering` that clients may not reach: the node has no default route for its
+    /// replies, or a foreign program gets the link's packets first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub obstructed: Vec<IpAddr>,
     /// The addresses at which the node serves the zone.
     pub serving: Vec<IpAddr>,
     /// The name of that zone.

@@ -254,7 +254,10 @@ impl<'a> Cluster<'a> {
     ) -> Vec<IpAddr> {
         let everywhere = self.records.services.get(&(self.ingress.id, service));
         let nodes = nodes.iter().filter(|(node, _)| node.drained == drained);
-        let answering = nodes.filter_map(|(node, in_zone)| {
+        let clear = nodes.clone().filter(|(_, in_zone)| in_zone.own.obstructed.is_empty());
+        let obstructed = nodes.filter(|(_, in_zone)| !in_zone.own.obstructed.is_empty());
+
+        let answering = clear.chain(obstructed).filter_map(|(node, in_zone)| {
             // If the service has host ports too, only its tasks' nodes have all its ports.
             let ports = match self.has_host_ports(service) {
                 true => *self.host_ports.get(&(service, node.number))?,
@@ -263,13 +266,35 @@ impl<'a> Cluster<'a> {
             let has_ipv6 = self.ingress.publish_ipv6 && node.ipv6;
             Some(entrances(in_zone, ports, has_ipv6)).filter(|it| !it.is_empty())
         });
-        let addresses: BTreeSet<IpAddr> = answering.take(NODES_MAX).flatten().collect();
-        addresses.into_iter().collect()
+        without_obstructed(&Vec::from_iter(answering.take(NODES_MAX).flatten()))
     }
 }
 
+/// An address for an answer.
+struct Entrance {
+    address: IpAddr,
+    is_obstructed: bool,
+}
+
+/// Leaves out the obstructed addresses, unless they are most of their family. Such a cause is the
+/// site's own set-up, as on a LAN without a router, and the few other nodes would get all clients.
+fn without_obstructed(all: &[Entrance]) -> Vec<IpAddr> {
+    let mut listed = BTreeSet::new();
+    for is_ipv4 in [true, false] {
+        let family = all.iter().filter(|entrance| entrance.address.is_ipv4() == is_ipv4);
+        let (obstructed, mut kept): (Vec<&Entrance>, _) =
+            family.partition(|entrance| entrance.is_obstructed);
+
+        if obstructed.len() > kept.len() {
+            kept.extend(obstructed);
+        }
+        listed.extend(kept.iter().map(|entrance| entrance.address));
+    }
+    listed.into_iter().collect()
+}
+
 /// A node's best address of each family at which one of the ports answers.
-fn entrances(node: &ZoneNode, (ports, bindings): Ports, has_ipv6: bool) -> Vec<IpAddr> {
+fn entrances(node: &ZoneNode, (ports, bindings): Ports, has_ipv6: bool) -> Vec<Entrance> {
     let is_held =
         |it: &PortSpec| node.held_ports.contains(&format!("{}/{}", it.published, it.protocol));
     if !node.held_ports.is_empty() && ports.iter().any(is_held) {
@@ -293,5 +318,12 @@ fn entrances(node: &ZoneNode, (ports, bindings): Ports, has_ipv6: bool) -> Vec<I
     };
     let all = all.filter(|address| !is_stand_in(address));
     let best = [all.clone().find(IpAddr::is_ipv4), all.clone().find(|it| has_ipv6 && it.is_ipv6())];
-    seen_from_outside(node, &Vec::from_iter(best.into_iter().flatten()))
+
+    let mut found = Vec::new();
+    for own in best.into_iter().flatten() {
+        let is_obstructed = node.own.obstructed.contains(&own);
+        let outside = seen_from_outside(node, &[own]).into_iter();
+        found.extend(outside.map(|address| Entrance { address, is_obstructed }));
+    }
+    found
 }

@@ -288,6 +288,17 @@ fn no_private_address_replaces_a_public_one_without_carrier() {
 }
 
 #[test]
+fn obstructed_nodes_are_left_out_unless_they_are_the_majority() {
+    let mut records = records(&["@"]);
+
+    in_zone(&mut records, 1).own.obstructed = vec![[192, 0, 2, 1].into()];
+    assert_eq!(ask(&records, "apps.test", A), "192.0.2.2 192.0.2.3");
+
+    in_zone(&mut records, 2).own.obstructed = vec![[192, 0, 2, 2].into()];
+    assert_eq!(ask(&records, "apps.test", A), "192.0.2.1 192.0.2.2 192.0.2.3");
+}
+
+#[test]
 fn a_flood_from_one_network_is_limited() {
     let start = Instant::now();
     let mut limit = RateLimit::new(start);

@@ -15,7 +15,8 @@ use crate::cluster::{Cluster, SOON, WHOAMI, eventually};
 group!("zone": a_name_has_the_nodes_that_answer, a_server_that_is_cut_off_fails,
     a_lost_quorum_changes_no_address, a_name_from_an_unseen_quorum_is_not_denied,
     a_server_that_starts_behind_applies_no_wildcard, an_address_without_carrier_is_not_listed,
-    a_name_that_changed_behind_a_cut_fails, an_attested_loss_of_the_quorum_changes_no_answer);
+    a_name_that_changed_behind_a_cut_fails, an_attested_loss_of_the_quorum_changes_no_answer,
+    an_obstructed_node_is_not_listed);
 
 const SERVER: &str = "192.0.2.53";
 
@@ -233,6 +234,31 @@ fn an_address_without_carrier_is_not_listed(c: &Cluster) -> Result<()> {
         Ok(())
     });
     c.on("w2", &["ip", "link", "delete", "wan"])?.ok().and(checked)
+}
+
+fn an_obstructed_node_is_not_listed(c: &Cluster) -> Result<()> {
+    served(c, |c| {
+        c.service("--name web -p 8080:80 --label mesh.dns-name=www", WHOAMI)?;
+        let wait_all_but = |absent: &[&str]| {
+            let nodes = c.lab.nodes();
+            let listed = nodes.iter().filter(|node| !absent.contains(&node.name.as_str()));
+            let listed = Vec::from_iter(listed.map(|node| node.address.to_string()));
+            wait_addresses(c, "www.apps.test", &listed)
+        };
+        wait_all_but(&[])?;
+
+        let route = c.on("w2", &["ip", "route", "show", "default"])?.ok()?;
+        c.on("w2", &["ip", "route", "delete", "default"])?.ok()?;
+        let left_out = wait_all_but(&["w2"]);
+        c.on("w2", &["sh", "-c", &format!("ip route add {route}")])?.ok()?;
+        left_out?;
+        wait_all_but(&[])?;
+
+        if let Some(_program) = super::foreign_programs::intercept_uplink(c, "w2")? {
+            wait_all_but(&["w2"])?;
+        }
+        wait_all_but(&[])
+    })
 }
 
 fn a_name_has_the_nodes_that_answer(c: &Cluster) -> Result<()> {

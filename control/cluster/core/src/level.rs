@@ -491,6 +491,7 @@ impl NodeDescription {
         }
         if to < Level(5) {
             zone.without_carrier.clear();
+            zone.obstructed.clear();
         }
         if !to.has_zone() {
             *zone = Default::default();

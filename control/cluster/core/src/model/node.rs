@@ -396,8 +396,9 @@ impl NodeDescription {
         if self.slow_exits.len() > Self::SLOW_EXITS_MAX {
             return Err("the node's list of exiting tasks is too long".to_owned());
         }
-        let NodeAddresses { answering, without_carrier, serving, origin } = &self.zone;
+        let NodeAddresses { answering, without_carrier, obstructed, serving, origin } = &self.zone;
         if (answering.len() + without_carrier.len()).max(serving.len()) > NodeAddresses::MAX
+            || obstructed.len() > NodeAddresses::MAX
             || answering.iter().chain(without_carrier).any(|(_, link)| link.len() > TEXT_MAX)
             || origin.as_ref().is_some_and(|origin| host_name(origin).is_err())
         {

@@ -3,7 +3,8 @@
 use std::{net::IpAddr, time::Duration};
 
 use mesh_control::model::NodeDescription;
-use mesh_dataplane::Underlay;
+use mesh_dataplane::{Family, Underlay};
+use mesh_linux::Engine;
 use mesh_types::{
     record::RecordSet,
     zone::{NodeAddresses, is_private},
@@ -13,12 +14,12 @@ use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 /// How often the links' carriers are read, while a service has a name in the zone.
 const CARRIER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The addresses at which published ports answer, each with its link. `None` while no service has a
-/// name in the zone, so that other clusters pay nothing for a change of address.
-pub(crate) type Entrances = Option<Vec<(IpAddr, String)>>;
+/// The addresses at which published ports answer. `None` while no service has a name in the zone,
+/// so that other clusters pay nothing for a change of address.
+pub(crate) type Entrances = Option<NodeAddresses>;
 
 /// Public addresses come first, and then the uplink's.
-pub(super) fn find(underlay: &Underlay, records: &RecordSet) -> Entrances {
+pub(super) fn find(engine: &mut Engine, underlay: &Underlay, records: &RecordSet) -> Entrances {
     let ingress = records.ingress().filter(|it| !it.dns_names.is_empty())?;
     let mut all = Vec::new();
     for (name, (link, addresses)) in &underlay.links {
@@ -33,16 +34,22 @@ pub(super) fn find(underlay: &Underlay, records: &RecordSet) -> Entrances {
         };
         for &address in addresses.iter().filter(answers) {
             let rank = (is_private(address), !is_uplink, address != underlay.vtep);
-            all.push((rank, address, name.clone()));
+            all.push((rank, address, name.clone(), *link));
         }
     }
     all.sort();
-    Some(
-        all.into_iter()
-            .take(NodeAddresses::MAX)
-            .map(|(_, address, link)| (address, link))
-            .collect(),
-    )
+
+    // A failed read is no reason to leave a node out.
+    let routed = engine.default_routes().unwrap_or_else(|| Family::ALL.into());
+
+    let mut found = NodeAddresses::default();
+    for (_, address, name, link) in all.into_iter().take(NodeAddresses::MAX) {
+        found.answering.push((address, name));
+        if !routed.contains(&Family::of(address)) || engine.is_intercepted(link) {
+            found.obstructed.push(address);
+        }
+    }
+    Some(found)
 }
 
 /// Keeps the node's description up to date. `fixed` has the parts that the settings decide.
@@ -52,11 +59,11 @@ pub(crate) async fn report(
     description: watch::Sender<NodeDescription>,
 ) {
     loop {
-        let answering = entrances.borrow_and_update().clone();
-        let is_used = answering.is_some();
+        let found = entrances.borrow_and_update().clone();
+        let is_used = found.is_some();
         let mut new = NodeAddresses::default();
-        if let Some(answering) = answering {
-            let all = NodeAddresses { answering, ..fixed.clone() };
+        if let Some(NodeAddresses { answering, obstructed, .. }) = found {
+            let all = NodeAddresses { answering, obstructed, ..fixed.clone() };
             let Ok(checked) = spawn_blocking(|| check_carriers(all)).await else { return };
             new = checked;
         }

@@ -610,7 +610,8 @@ impl Driver {
             Ok(underlay) => {
                 self.mtu
                     .send_if_modified(|mtu| std::mem::replace(mtu, underlay.mtu) != underlay.mtu);
-                let entrances = entrances::find(&underlay, &self.records.cluster().borrow());
+                let entrances =
+                    entrances::find(&mut self.engine, &underlay, &self.records.cluster().borrow());
                 update(&self.entrances, entrances);
                 self.activity.send_modify(|it| it.uplink = (underlay.name, underlay.ifindex));
             }
