@@ -8,7 +8,8 @@ use heck::{ToSnakeCase as _, ToUpperCamelCase as _};
 use mesh_tests::manual::{files, root};
 use serde_json::Value;
 
-const TYPES: &[&str] = &["control/api/types/src/*.rs", "dataplane/types/src/*.rs"];
+const TYPES: &[&str] =
+    &["control/api/types/src/*.rs", "control/types/src/*.rs", "dataplane/types/src/*.rs"];
 const SERVER: &str = "control/api/server/src";
 
 fn read(path: &str) -> String {

@@ -18,14 +18,14 @@ const LINES_MAX: usize = 1000;
 
 /// The crates that each crate may depend on. Adding an entry is a design decision.
 const ARROWS: &[(&str, &[&str])] = &[
-    ("mesh-types", &[]),
-    ("mesh-ebpf-abi", &["mesh-types"]),
+    ("mesh-net-types", &[]),
+    ("mesh-ebpf-abi", &["mesh-net-types"]),
     ("mesh-ebpf-core", &["mesh-ebpf-abi"]),
-    ("mesh-dataplane", &["mesh-types", "mesh-ebpf-abi"]),
+    ("mesh-dataplane", &["mesh-net-types", "mesh-ebpf-abi"]),
     (
         "mesh-linux",
         &[
-            "mesh-types",
+            "mesh-net-types",
             "mesh-files",
             "mesh-ebpf-abi",
             "mesh-ebpf-core",
@@ -34,9 +34,10 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("mesh-files", &[]),
-    ("mesh-esp", &["mesh-types"]),
-    ("mesh-vtep", &["mesh-types", "mesh-ebpf-abi", "mesh-ebpf-core", "mesh-esp", "mesh-paths"]),
-    ("mesh-paths", &["mesh-types"]),
+    ("mesh-esp", &["mesh-net-types"]),
+    ("mesh-vtep", &["mesh-net-types", "mesh-ebpf-abi", "mesh-ebpf-core", "mesh-esp", "mesh-paths"]),
+    ("mesh-paths", &["mesh-net-types"]),
+    ("mesh-types", &["mesh-net-types"]),
     ("mesh-cipher", &[]),
     // `mesh-gossip` needs `mesh-paths` only to re-export its modules, so that import paths of
     // earlier releases keep working.
@@ -60,7 +61,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-api", &["mesh-types"]),
     ("mesh-diagnosis", &["mesh-types", "mesh-control", "mesh-api"]),
     ("mesh-http", &[]),
-    ("mesh-dns", &["mesh-files", "mesh-types", "mesh-ebpf-abi"]),
+    ("mesh-dns", &["mesh-files", "mesh-net-types", "mesh-ebpf-abi"]),
     ("mesh-metrics", &[]),
     // The agent runs a node's tasks and the server serves its API. Neither depends on the other or
     // on the daemon.
@@ -119,6 +120,7 @@ const FREE: &[&str] = &["mesh-tests", "mesh-bench", "mesh-fuzz", "mesh-features"
 /// Crates that run in simulations. They must not depend on an async runtime or on a crate that
 /// wraps the kernel.
 const SIMULATED: &[&str] = &[
+    "mesh-net-types",
     "mesh-types",
     "mesh-control",
     "mesh-local",

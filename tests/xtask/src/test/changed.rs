@@ -140,7 +140,7 @@ mod tests {
         for group in ["units/mesh-dns", "units/meshd", "units/mesh-bench", "labs/direct/dns"] {
             assert!(affects("dns/src/lib.rs", group), "{group}");
         }
-        for group in ["units/mesh-types", "units/meshctl", "oldest-kernel"] {
+        for group in ["units/mesh-net-types", "units/meshctl", "oldest-kernel"] {
             assert!(!affects("dns/src/lib.rs", group), "{group}");
         }
     }

@@ -25,6 +25,7 @@ pub(super) const PURE: &[&str] = &[
     "mesh-fuzz",
     "mesh-gossip",
     "mesh-history",
+    "mesh-net-types",
     "mesh-paths",
     "mesh-types",
 ];
