@@ -19,8 +19,8 @@ use mesh_types::{
 use meshd::{
     gossip::GOSSIP_PORT,
     rpc::{
-        Route, RpcClient,
-        messages::{ManagerAddress, ReportRequest, ReportResponse, SessionRequest},
+        RpcClient,
+        messages::{ManagerAddress, ReportRequest, SessionRequest},
     },
     tls::Expect,
 };
@@ -179,8 +179,8 @@ async fn report(
             }
         };
         sent = Instant::now();
-        let _: ReportResponse =
-            client.call(manager, Expect::Manager, Route::Report, &request, CALL_TIMEOUT).await?;
+
+        client.ask(manager, Expect::Manager, &request, CALL_TIMEOUT).await?;
         progress.send_if_modified(|progress| {
             let is_reported = |id: &TaskId, status: &TaskStatus| {
                 request.statuses.iter().any(|it| (&it.0, &it.1) == (id, status))

@@ -34,7 +34,7 @@ use tokio::{
 };
 
 use super::{
-    Route, RpcError,
+    Call, Route, RpcError,
     directory::{Directory, Path},
     distance::Distances,
     frames::{self, FRAME_LIMIT, FrameReader, FrameWriter},
@@ -203,7 +203,7 @@ impl RpcClient {
         let connection = Some(Connection { sender, users: Arc::default() });
         let (client, slot) = (self.unconnected(), Slot { connection, ..Slot::default() });
         client.shared.slots.lock().insert(key, Arc::new(tokio::sync::Mutex::new(slot)));
-        client.call(address, key.1, Route::Neighbour, &request, timeout).await
+        client.ask(address, key.1, &request, timeout).await
     }
 
     /// Whether a node behind NAT accepts a new connection at its public address or through a
@@ -250,7 +250,22 @@ impl RpcClient {
         self.shared.slots.lock().retain(|(at, _), _| *at != address);
     }
 
-    /// Sends one request and waits for its response.
+    /// Sends a request to its route and waits for the answer.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub fn ask<C: Call>(
+        &self,
+        address: SocketAddr,
+        expect: Expect,
+        request: &C,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<C::Answer, CallError>> {
+        // An `async fn` would have a second state machine compiled for each call.
+        self.call(address, expect, C::ROUTE, request, timeout)
+    }
+
+    /// Like [`RpcClient::ask`], but nothing checks that the types belong to the route.
     ///
     /// # Errors
     /// [`CallError`].
@@ -572,8 +587,7 @@ pub async fn join(
     let key = (address, Expect::Manager);
     let tls = ClientTls::joiner(key_pem, root_digest).map_err(|e| unreachable(key, e))?;
     let client = RpcClient::new(tls);
-    let answer: JoinResponse =
-        client.call(address, Expect::Manager, Route::Join, request, timeout).await?;
+    let answer = client.ask(address, Expect::Manager, request, timeout).await?;
     let broken = |why: String| CallError::Broken { route: Route::Join, address, why };
     let root = pki::parse_pem(&answer.ca_pem).map_err(|e| broken(e.to_string()))?;
     if pki::digest(&root) != root_digest {

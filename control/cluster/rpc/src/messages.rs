@@ -367,7 +367,23 @@ pub struct CounterValue {
     pub is_drop: bool,
 }
 
-/// The answer to [`Route::Stats`](super::Route::Stats).
+/// Announces that the caller leaves the cluster.
+#[derive(Debug, Default, Serialize)]
+#[serde(transparent)]
+pub struct LeaveRequest(());
+
+/// Asks a node where its managers are.
+#[derive(Debug, Default, Serialize)]
+#[serde(transparent)]
+pub struct ManagersRequest(());
+
+/// Asks for a node's counters, or with a revision for its held ports at that revision. Nodes of
+/// release 3 and older ignore the revision.
+#[derive(Debug, Serialize)]
+#[serde(transparent)]
+pub struct StatsRequest(pub Option<Revision>);
+
+/// The answer to a [`StatsRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StatsResponse {
     /// All counters.

@@ -1,10 +1,20 @@
-//! The authorization table: who may make which call. The listener checks every call against the
-//! table before it reads the body, and rejects every call that the table does not allow.
+//! Who may make a call. Each row of the table of calls names one of these policies, and the
+//! listener checks it before it reads the body.
 
 use mesh_control::model::Role;
 use mesh_pki::{Subject, tls::Peer};
 
-use super::Route;
+/// Nodes that are not members yet.
+pub(crate) const JOINERS: Policy = Policy { caller: Caller::Joiner, standing: Standing::None };
+/// Members that call a manager, which looks them up in its store.
+pub(crate) const STORED_NODES: Policy = Policy { caller: Caller::Node, standing: Standing::Stored };
+/// Members that call any node.
+pub(crate) const NODES: Policy = Policy { caller: Caller::Node, standing: Standing::RecordedNode };
+/// Managers that call any node.
+pub(crate) const MANAGERS: Policy =
+    Policy { caller: Caller::Manager, standing: Standing::RecordedManager };
+/// Managers that take part in raft.
+pub(crate) const VOTERS: Policy = Policy { caller: Caller::Manager, standing: Standing::Voice };
 
 /// The requirements that a caller must meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,51 +64,5 @@ impl Caller {
             (Self::Manager, Peer::Node(Subject { role, .. })) => *role == Role::Manager,
             (Self::Joiner, Peer::Node(_)) | (Self::Node | Self::Manager, Peer::Joiner(_)) => false,
         }
-    }
-}
-
-impl Route {
-    /// Returns who may call this route.
-    #[must_use]
-    pub const fn policy(self) -> Policy {
-        let (caller, standing) = match self {
-            Self::Join => (Caller::Joiner, Standing::None),
-            Self::Raft(_) => (Caller::Manager, Standing::Voice),
-            Self::Session
-            | Self::Report
-            | Self::Renew
-            | Self::Leave
-            | Self::Payloads
-            | Self::TaskApi
-            | Self::ImagePermit
-            | Self::VolumeRecords
-            | Self::Tunnel(_)
-            | Self::Attachments => (Caller::Node, Standing::Stored),
-            Self::AntiEntropy
-            | Self::Keys
-            | Self::Link
-            | Self::Managers
-            | Self::Neighbour
-            | Self::Groups
-            | Self::Image
-            | Self::VolumeFetch
-            | Self::TakeOver => (Caller::Node, Standing::RecordedNode),
-            Self::Doctor
-            | Self::Exec
-            | Self::Trace
-            | Self::Logs
-            | Self::Stats
-            | Self::Paths
-            | Self::Usage
-            | Self::Loads
-            | Self::Audit
-            | Self::Traffic
-            | Self::Connections
-            | Self::Volume
-            | Self::VolumeWork
-            | Self::ImageFacts
-            | Self::Recovery => (Caller::Manager, Standing::RecordedManager),
-        };
-        Policy { caller, standing }
     }
 }

@@ -1,6 +1,7 @@
-//! Tests that a caller can make exactly the calls that the table in `policy.rs` allows. The tests
+//! Tests that a caller can make exactly the calls that the table in `calls.rs` allows. The tests
 //! use real listeners and clients on the loopback interface, with certificates from two clusters.
 
+mod calls;
 mod nat;
 mod pipes;
 mod stats;
@@ -262,16 +263,6 @@ fn is_disconnected(answer: &Result<Bytes, CallError>) -> bool {
     // A rejected certificate can cause either error. With TLS 1.3, a client may finish its side of
     // the handshake before the server rejects it.
     matches!(answer, Err(CallError::Unreachable { .. } | CallError::Broken { .. }))
-}
-
-#[test]
-fn every_route_round_trips_through_its_path() {
-    for route in all_routes() {
-        assert_eq!(Route::parse(&route.path()), Some(route));
-    }
-    for path in ["/", "/raft/", "/raft/erase", "/joins", "/JOIN", "/session/", ""] {
-        assert_eq!(Route::parse(path), None, "{path}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -36,6 +36,18 @@ pub enum TunnelCall {
     Accept,
 }
 
+impl TunnelCall {
+    pub(crate) const ALL: [Self; 3] = [Self::Listen, Self::Open, Self::Accept];
+
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Listen => "listen",
+            Self::Open => "open",
+            Self::Accept => "accept",
+        }
+    }
+}
+
 /// Joins a call's request body and response body into a two-way byte stream, which ends when either
 /// body does.
 pub(crate) fn join(

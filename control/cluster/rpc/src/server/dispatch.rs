@@ -1,10 +1,10 @@
 //! Serves one call: authorizes it, reads and decodes its body, and passes it to the handler.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{future::ready, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt, stream::BoxStream};
-use http::{Method, Request, Response, StatusCode};
+use http::{Method, Request, Response, request::Parts};
 use http_body_util::{BodyExt, Full, Limited, combinators::BoxBody};
 use hyper::body::{Body as _, Incoming};
 use mesh_pki::{Subject, tls::Peer};
@@ -14,9 +14,9 @@ use tokio::{sync::Semaphore, time::timeout};
 
 use super::{Answer, BODIES_KIB, Joiner, RpcHandler, invalid, tunnels::Tunnels};
 use crate::{
-    Route, RpcError, RpcErrorKind,
+    Call, Route, RpcError, RpcErrorKind,
     frames::{self, FRAME_LIMIT, FrameReader},
-    messages::{ExecRequest, SessionRequest},
+    messages::{ExecRequest, LeaveRequest, ManagersRequest, SessionRequest, StatsRequest},
     pipe,
 };
 
@@ -47,15 +47,17 @@ pub(super) async fn serve(
             return refuse(&error);
         }
     };
+
+    let (head, incoming) = request.into_parts();
+    let body = UnreadBody { route, incoming, budget: bodies };
     let result = match peer {
         Peer::Joiner(key) => {
             let from = Joiner { public_key: key.clone(), remote };
-            joiner_call(route, from, (request.into_body(), bodies), &*handler).await
+            body.answer(|request| handler.join(from, request)).await
         }
-        Peer::Node(subject) => {
-            member_call(route, (*subject, remote), (request, bodies), handler, tunnels).await
-        }
+        Peer::Node(from) => member_call(*from, remote, head, body, handler, tunnels).await,
     };
+
     result.unwrap_or_else(|error| {
         tracing::debug!(%peer, %route, %error, "a call failed");
         refuse(&error)
@@ -81,148 +83,96 @@ async fn authorize(
     Ok(route)
 }
 
-async fn joiner_call(
-    route: Route,
-    from: Joiner,
-    body: UnreadBody<'_>,
-    handler: &dyn RpcHandler,
-) -> Result<Answer, RpcError> {
-    let request = decode(&read(body, route).await?)?;
-    respond(&handler.join(from, request).await?)
-}
-
 async fn member_call(
-    route: Route,
-    (from, remote): (Subject, SocketAddr),
-    (request, bodies): (Request<Incoming>, &Semaphore),
+    from: Subject,
+    remote: SocketAddr,
+    head: Parts,
+    body: UnreadBody<'_>,
     handler: Arc<dyn RpcHandler>,
     tunnels: Arc<Tunnels>,
 ) -> Result<Answer, RpcError> {
-    let (head, body) = request.into_parts();
-    let body: UnreadBody<'_> = (body, bodies);
+    let route = body.route;
     match route {
-        Route::Tunnel(call) => {
-            tunnels.serve(call, from, Request::from_parts(head, body.0), &*handler).await
-        }
-        Route::Neighbour => {
-            let request = decode(&read(body, route).await?)?;
-            respond(&handler.neighbour(from, remote.ip().to_canonical(), request).await?)
-        }
         Route::Join => {
             Err(RpcError::new(RpcErrorKind::Denied, "this node is already in the cluster"))
         }
-        Route::Raft(kind) => {
-            let body = read(body, route).await?;
-            Ok(bytes(StatusCode::OK, handler.raft(from, kind, body).await?))
+
+        // These calls have one request and one answer.
+        Route::Attachments => body.answer(|request| handler.attachments(from, request)).await,
+        Route::Doctor => body.answer(|request| handler.doctor(from, request)).await,
+        Route::Groups => body.answer(|request| handler.groups(from, request)).await,
+        Route::Keys => body.answer(|request| handler.keys(from, request)).await,
+        Route::Link => body.answer(|request| handler.link(from, request)).await,
+        Route::Loads => body.answer(|request| handler.loads(from, request)).await,
+        Route::Paths => body.answer(|request| handler.paths(from, request)).await,
+        Route::Payloads => body.answer(|request| handler.payloads(from, request)).await,
+        Route::Renew => body.answer(|request| handler.renew(from, request)).await,
+        Route::Report => body.answer(|request| handler.report(from, request)).await,
+        Route::TakeOver => body.answer(|request| handler.take_over(from, request)).await,
+        Route::Usage => body.answer(|request| handler.usage(from, request)).await,
+        Route::Audit => body.answer(|request| handler.audit(request)).await,
+        Route::ImageFacts => body.answer(|request| handler.image_facts(request)).await,
+        Route::ImagePermit => body.answer(|request| handler.image_permit(request)).await,
+        Route::Trace => body.answer(|request| handler.trace(request)).await,
+        Route::Traffic => body.answer(|request| handler.traffic(request)).await,
+        Route::Volume => body.answer(|request| handler.volume(request)).await,
+        Route::Recovery => body.answer(|request| ready(handler.recovery(request))).await,
+        Route::Neighbour => {
+            let remote = remote.ip().to_canonical();
+            body.answer(|request| handler.neighbour(from, remote, request)).await
         }
-        Route::AntiEntropy => {
-            let body = read(body, route).await?;
-            Ok(bytes(StatusCode::OK, handler.anti_entropy(from, body).await?))
-        }
-        Route::Keys => {
-            let request = decode(&read(body, route).await?)?;
-            respond(&handler.keys(from, request).await?)
-        }
-        Route::Payloads => {
-            let request = decode(&read(body, route).await?)?;
-            respond(&handler.payloads(from, request).await?)
-        }
-        Route::TaskApi => {
-            let request = decode(&read(body, route).await?)?;
-            Ok(streamed(handler.task_api(from, request).await?, from.node, route))
-        }
-        Route::Attachments => {
-            let request = decode(&read(body, route).await?)?;
-            respond(&handler.attachments(from, request).await?)
-        }
-        Route::Recovery => respond(&handler.recovery(decode(&read(body, route).await?)?)?),
-        Route::Managers => respond(&handler.managers()?),
-        Route::Stats => match decode(&read(body, route).await?) {
-            Ok(revision) => respond(&handler.held_ports(from, revision).await?),
+        Route::Leave => respond::<LeaveRequest>(&handler.leave(from).await?),
+        Route::Managers => respond::<ManagersRequest>(&handler.managers()?),
+        Route::Stats => match decode(&body.read().await?) {
+            Ok(revision) => respond::<StatsRequest>(&handler.held_ports(from, revision).await?),
             // A request for the counters has no fields.
-            Err(_) => respond(&handler.stats(from).await?),
+            Err(_) => respond::<StatsRequest>(&handler.stats(from).await?),
         },
-        Route::Paths => {
-            let request = decode(&read(body, route).await?)?;
-            respond(&handler.paths(from, request).await?)
-        }
-        Route::Loads => {
-            let request = decode(&read(body, route).await?)?;
-            respond(&handler.loads(from, request).await?)
-        }
-        Route::Groups => respond(&handler.groups(from, decode(&read(body, route).await?)?).await?),
-        Route::TakeOver => {
-            respond(&handler.take_over(from, decode(&read(body, route).await?)?).await?)
-        }
-        Route::ImageFacts => {
-            respond(&handler.image_facts(decode(&read(body, route).await?)?).await?)
-        }
-        Route::ImagePermit => {
-            respond(&handler.image_permit(decode(&read(body, route).await?)?).await?)
-        }
-        Route::Image => {
-            let request = decode(&read(body, route).await?)?;
-            Ok(streamed(handler.image(from, request).await?, from.node, route))
-        }
-        Route::Volume => {
-            let request = decode(&read(body, route).await?)?;
-            respond(&handler.volume(request).await?)
+
+        // Other crates encode the bodies of these calls.
+        Route::Raft(kind) => handler.raft(from, kind, body.read().await?).await.map(bytes),
+        Route::AntiEntropy => handler.anti_entropy(from, body.read().await?).await.map(bytes),
+        Route::VolumeRecords => handler.volume_records(from, body.read().await?).await.map(bytes),
+
+        // These calls stream.
+        Route::Tunnel(call) => {
+            tunnels.serve(call, from, Request::from_parts(head, body.incoming), &*handler).await
         }
         Route::VolumeWork => {
             let (outgoing, answer) = frames::bytes();
-            handler.volume_work(pipe::join(outgoing, body.0))?;
+            handler.volume_work(pipe::join(outgoing, body.incoming))?;
             Ok(Response::new(BoxBody::new(answer)))
         }
         Route::VolumeFetch => {
             let (outgoing, answer) = frames::bytes();
-            handler.volume_fetch(from, pipe::join(outgoing, body.0))?;
+            handler.volume_fetch(from, pipe::join(outgoing, body.incoming))?;
             Ok(Response::new(BoxBody::new(answer)))
         }
-        Route::VolumeRecords => {
-            let body = read(body, route).await?;
-            Ok(bytes(StatusCode::OK, handler.volume_records(from, body).await?))
-        }
-        Route::Doctor => {
-            let request = decode(&read(body, route).await?)?;
-            respond(&handler.doctor(from, request).await?)
-        }
-        Route::Link => {
-            let request = decode(&read(body, route).await?)?;
-            respond(&handler.link(from, request).await?)
-        }
-        Route::Usage => {
-            let request = decode(&read(body, route).await?)?;
-            respond(&handler.usage(from, request).await?)
-        }
-        Route::Trace => respond(&handler.trace(decode(&read(body, route).await?)?).await?),
-        Route::Leave => respond(&handler.leave(from).await?),
-        Route::Report => {
-            let request = decode(&read(body, route).await?)?;
-            respond(&handler.report(from, request).await?)
-        }
         Route::Session => {
-            let request = decode(&read(body, route).await?)?;
+            let request = decode(&body.read().await?)?;
             let request = SessionRequest { seen: Some(remote.ip()), ..request };
             Ok(streamed(handler.session(from, request).await?, from.node, route))
         }
-        Route::Audit => respond(&handler.audit(decode(&read(body, route).await?)?).await?),
-        Route::Traffic => respond(&handler.traffic(decode(&read(body, route).await?)?).await?),
+        Route::TaskApi => {
+            let request = decode(&body.read().await?)?;
+            Ok(streamed(handler.task_api(from, request).await?, from.node, route))
+        }
+        Route::Image => {
+            let request = decode(&body.read().await?)?;
+            Ok(streamed(handler.image(from, request).await?, from.node, route))
+        }
         Route::Connections => {
-            let request = decode(&read(body, route).await?)?;
+            let request = decode(&body.read().await?)?;
             Ok(streamed(handler.connections(request).await?, from.node, route))
         }
-        Route::Renew => {
-            let request = decode(&read(body, route).await?)?;
-            respond(&handler.renew(from, request).await?)
-        }
         Route::Logs => {
-            let request = decode(&read(body, route).await?)?;
+            let request = decode(&body.read().await?)?;
             let (writer, body) = frames::channel();
             tokio::spawn(async move { handler.logs(from, request, writer).await });
             Ok(Response::new(BoxBody::new(body)))
         }
         Route::Exec => {
-            let mut reader = FrameReader::<ExecRequest>::new(body.0, route.body_limit());
+            let mut reader = FrameReader::<ExecRequest>::new(body.incoming, route.body_limit());
             let request = timeout(BODY_TIMEOUT, reader.next()).await;
             let request = request
                 .map_err(|_| invalid("timed out waiting for the request"))?
@@ -260,50 +210,70 @@ fn streamed<T: Serialize + Send + Sync + 'static>(
     Response::new(BoxBody::new(body))
 }
 
-/// A request body that has not been read yet, and the semaphore that limits how many KiB of bodies
-/// its connection may buffer.
-type UnreadBody<'a> = (Incoming, &'a Semaphore);
+/// A request body that has not been read yet.
+struct UnreadBody<'a> {
+    route: Route,
+    incoming: Incoming,
+    /// Limits how many KiB of bodies the connection may buffer.
+    budget: &'a Semaphore,
+}
 
-async fn read((body, bodies): UnreadBody<'_>, route: Route) -> Result<Bytes, RpcError> {
-    let limit = route.body_limit().min(u32::MAX as usize);
-    let (budget_kib, transfer_time) = match route {
-        Route::Raft(_) => {
-            let size = usize::try_from(body.size_hint().lower()).unwrap_or(limit).min(limit);
-            (0, mesh_raft::transfer_time(size))
-        }
-        _ => (u32::try_from(limit >> 10).unwrap_or(u32::MAX).min(BODIES_KIB), Duration::ZERO),
-    };
-    let collected = timeout(BODY_TIMEOUT + transfer_time, async {
-        // Acquiring cannot fail, because the semaphore is never closed.
-        let _permit = bodies.acquire_many(budget_kib).await;
-        Limited::new(body, limit).collect().await
-    });
-    let collected = collected.await;
-    let collected =
-        collected.map_err(|_| invalid(format!("{route}: timed out reading the body")))?;
-    Ok(collected.map_err(|e| invalid(format!("{route}: {e}")))?.to_bytes())
+impl UnreadBody<'_> {
+    /// Passes the request to `handle`, which must give the answer that the table of calls names.
+    async fn answer<C, F>(self, handle: impl FnOnce(C) -> F) -> Result<Answer, RpcError>
+    where
+        C: Call + DeserializeOwned,
+        F: Future<Output = Result<C::Answer, RpcError>>,
+    {
+        debug_assert_eq!(self.route, C::ROUTE);
+        let request = decode(&self.read().await?)?;
+        respond::<C>(&handle(request).await?)
+    }
+
+    async fn read(self) -> Result<Bytes, RpcError> {
+        let Self { route, incoming, budget } = self;
+        let limit = route.body_limit().min(u32::MAX as usize);
+        let (budget_kib, transfer_time) = match route {
+            Route::Raft(_) => {
+                let size =
+                    usize::try_from(incoming.size_hint().lower()).unwrap_or(limit).min(limit);
+                (0, mesh_raft::transfer_time(size))
+            }
+            _ => (u32::try_from(limit >> 10).unwrap_or(u32::MAX).min(BODIES_KIB), Duration::ZERO),
+        };
+
+        let collected = timeout(BODY_TIMEOUT + transfer_time, async {
+            // Acquiring cannot fail, because the semaphore is never closed.
+            let _permit = budget.acquire_many(budget_kib).await;
+            Limited::new(incoming, limit).collect().await
+        });
+        let collected = collected.await;
+        let collected =
+            collected.map_err(|_| invalid(format!("{route}: timed out reading the body")))?;
+        Ok(collected.map_err(|e| invalid(format!("{route}: {e}")))?.to_bytes())
+    }
 }
 
 fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, RpcError> {
     rmp_serde::from_slice(body).map_err(invalid)
 }
 
-fn respond<T: Serialize>(message: &T) -> Result<Answer, RpcError> {
+fn respond<C: Call>(message: &C::Answer) -> Result<Answer, RpcError> {
     let body = rmp_serde::to_vec_named(message);
     let body = body.map_err(|e| RpcError::new(RpcErrorKind::Internal, e))?;
-    Ok(bytes(StatusCode::OK, body.into()))
+    Ok(bytes(body.into()))
 }
 
-fn bytes(status: StatusCode, body: Bytes) -> Answer {
-    let mut answer = Response::new(BoxBody::new(Full::new(body)));
-    *answer.status_mut() = status;
-    answer
+fn bytes(body: Bytes) -> Answer {
+    Response::new(BoxBody::new(Full::new(body)))
 }
 
 fn refuse(error: &RpcError) -> Answer {
     // Encoding cannot fail, because the error has only plain fields.
     let body = rmp_serde::to_vec_named(error).unwrap_or_default();
-    bytes(error.status(), body.into())
+    let mut answer = bytes(body.into());
+    *answer.status_mut() = error.status();
+    answer
 }
 
 const _: () = assert!(FRAME_LIMIT < u32::MAX as usize);

@@ -1,5 +1,7 @@
 //! Sends the API's queries to this node or to a peer.
 
+use std::time::Duration;
+
 use futures::{StreamExt as _, stream};
 use mesh_server::{
     ApiError,
@@ -10,16 +12,20 @@ use mesh_types::{NodeId, Revision, error_chain};
 use crate::{
     node::{
         diagnosis::trace,
-        manager::peer::{CALL_TIMEOUT, Peer, StatsRequest, unless_old},
+        manager::peer::{CALL_TIMEOUT, Peer, unless_old},
         state::Node,
         workloads::logs,
     },
     rpc::{
         CallError,
         images::FactsRequest,
-        messages::{LoadsRequest, StatsResponse, VolumeRequest},
+        messages::{LoadsRequest, StatsRequest, StatsResponse, VolumeRequest},
     },
 };
+
+/// The timeout of a `doctor` call. It is longer than usual because the node runs some checks one
+/// after another, and each may take until its own timeout.
+const DOCTOR_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends a query to `node`, or by default to this node.
 ///
@@ -117,7 +123,8 @@ async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(
             *answer = Some(peer.ask(&request).await.map_err(failed)?);
         }
         Question::Doctor(request, answer) => {
-            *answer = unless_old(peer.ask(&request).await).map_err(failed)?;
+            let asked = peer.client.ask(peer.address, peer.expect, &request, DOCTOR_TIMEOUT);
+            *answer = unless_old(asked.await).map_err(failed)?;
         }
     }
     Ok(())

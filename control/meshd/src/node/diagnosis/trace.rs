@@ -206,7 +206,9 @@ pub(crate) async fn ask(peer: &Peer, request: &TraceRequest) -> Result<TraceResp
     if peer.is_old {
         bail!(TOO_OLD);
     }
-    peer.ask(request).await.map_err(|error| match error {
+
+    let asked = peer.client.ask(peer.address, peer.expect, request, request.step.timeout());
+    asked.await.map_err(|error| match error {
         CallError::Refused(refusal) if refusal.is_unknown_route() => anyhow!(TOO_OLD),
         CallError::Refused(refusal) => anyhow!(refusal.message),
         // Leave out the TLS library's error text, which adds nothing useful.

@@ -21,8 +21,8 @@ use super::Manager;
 use crate::{
     identity::Identity,
     rpc::{
-        CallError, Route, RpcClient,
-        messages::{LinkRequest, LinkResponse, Place, SessionRequest},
+        CallError, RpcClient,
+        messages::{LinkRequest, Place, SessionRequest},
     },
     tls::{ClientTls, Expect},
 };
@@ -122,8 +122,7 @@ async fn try_candidate(manager: Arc<Manager>, own: Arc<Identity>, id: NodeId, pl
 
 async fn answers(client: &RpcClient, id: NodeId, address: SocketAddr) -> bool {
     let request = LinkRequest::default();
-    let answer: Result<LinkResponse, _> =
-        client.call(address, Expect::Node(id), Route::Link, &request, CALL_TIMEOUT).await;
+    let answer = client.ask(address, Expect::Node(id), &request, CALL_TIMEOUT).await;
     // A refusal also counts. A node that is still starting refuses the call, but the TLS handshake
     // has proved its identity.
     matches!(answer, Ok(_) | Err(CallError::Refused(_)))

@@ -4,107 +4,16 @@
 use std::{net::SocketAddr, time::Duration};
 
 use mesh_control::level::Level;
-use mesh_types::{
-    NodeId, Revision,
-    audit::{AuditPage, AuditRequest},
-    trace::{TraceRequest, TraceResponse},
-    traffic_report::{TrafficReport, TrafficRequest},
-};
-use serde::{Serialize, de::DeserializeOwned};
+use mesh_types::NodeId;
 
 use super::Manager;
 use crate::{
-    rpc::{
-        CallError, Route, RpcClient,
-        images::FactsRequest,
-        messages::{
-            DoctorRequest, DoctorResponse, LoadsRequest, LoadsResponse, PathsRequest,
-            PathsResponse, StatsResponse, UsageRequest, UsageResponse, VolumeRequest,
-            VolumeResponse,
-        },
-    },
+    rpc::{Call, CallError, RpcClient},
     tls::Expect,
 };
 
 /// The timeout of most calls.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout of a `doctor` call. It is longer than usual because the node runs some checks one
-/// after another, and each may take until its own timeout.
-const DOCTOR_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// A request that any node answers. Its type determines the route and the type of the answer.
-pub(crate) trait Request: Serialize + Sync {
-    const ROUTE: Route;
-    type Answer: DeserializeOwned;
-
-    fn timeout(&self) -> Duration {
-        CALL_TIMEOUT
-    }
-}
-
-/// Asks for a node's counters, or with a revision for its held ports at that revision. Nodes of
-/// release 3 and older ignore the revision.
-#[derive(Serialize)]
-#[serde(transparent)]
-pub(crate) struct StatsRequest(pub(crate) Option<Revision>);
-
-impl Request for StatsRequest {
-    const ROUTE: Route = Route::Stats;
-    type Answer = StatsResponse;
-}
-
-impl Request for UsageRequest {
-    const ROUTE: Route = Route::Usage;
-    type Answer = UsageResponse;
-}
-
-impl Request for VolumeRequest {
-    const ROUTE: Route = Route::Volume;
-    type Answer = VolumeResponse;
-}
-
-impl Request for FactsRequest {
-    const ROUTE: Route = Route::ImageFacts;
-    type Answer = Option<mesh_control::model::ImageFacts>;
-}
-
-impl Request for LoadsRequest {
-    const ROUTE: Route = Route::Loads;
-    type Answer = LoadsResponse;
-}
-
-impl Request for PathsRequest {
-    const ROUTE: Route = Route::Paths;
-    type Answer = PathsResponse;
-}
-
-impl Request for TrafficRequest {
-    const ROUTE: Route = Route::Traffic;
-    type Answer = TrafficReport;
-}
-
-impl Request for AuditRequest {
-    const ROUTE: Route = Route::Audit;
-    type Answer = AuditPage;
-}
-
-impl Request for DoctorRequest {
-    const ROUTE: Route = Route::Doctor;
-    type Answer = DoctorResponse;
-
-    fn timeout(&self) -> Duration {
-        DOCTOR_TIMEOUT
-    }
-}
-
-impl Request for TraceRequest {
-    const ROUTE: Route = Route::Trace;
-    type Answer = TraceResponse;
-
-    fn timeout(&self) -> Duration {
-        self.step.timeout()
-    }
-}
 
 /// What a manager needs in order to call another node.
 pub(crate) struct Peer {
@@ -136,8 +45,8 @@ impl Peer {
         })
     }
 
-    pub(crate) async fn ask<R: Request>(&self, request: &R) -> Result<R::Answer, CallError> {
-        self.client.call(self.address, self.expect, R::ROUTE, request, request.timeout()).await
+    pub(crate) async fn ask<C: Call>(&self, request: &C) -> Result<C::Answer, CallError> {
+        self.client.ask(self.address, self.expect, request, CALL_TIMEOUT).await
     }
 }
 

@@ -32,9 +32,9 @@ use crate::{
         manager,
     },
     rpc::{
-        CallError, Route, RpcClient,
+        CallError, RpcClient,
         directory::{BehindNat, Directory},
-        messages::{RecoveryRequest, RecoveryResponse},
+        messages::{ManagersRequest, RecoveryRequest, RecoveryResponse},
     },
     tls::Expect,
 };
@@ -207,7 +207,7 @@ pub(crate) async fn ask(
     at: SocketAddr,
     node: Expect,
 ) -> Result<RecoveryRequest, CallError> {
-    client.call(at, node, Route::Managers, &(), CALL_TIMEOUT).await
+    client.ask(at, node, &ManagersRequest::default(), CALL_TIMEOUT).await
 }
 
 /// Returns a node's id, and the address at which it answers calls.
@@ -244,8 +244,7 @@ pub(crate) async fn call_all(
     request: &RecoveryRequest,
 ) -> Vec<(NodeId, Result<RecoveryResponse, CallError>)> {
     let call = |(node, address)| async move {
-        let answer =
-            client.call(address, Expect::Node(node), Route::Recovery, request, CALL_TIMEOUT).await;
+        let answer = client.ask(address, Expect::Node(node), request, CALL_TIMEOUT).await;
         // Close the connection, or one would stay open to every node.
         client.forget(address);
         (node, answer)

@@ -50,7 +50,7 @@ use crate::{
     },
     options::{BackendChoice, Options},
     pki::{self, Subject},
-    rpc::{CallError, Route, RpcClient, RpcErrorKind, client, messages},
+    rpc::{CallError, RpcClient, RpcErrorKind, client, messages},
     tls::{ClientTls, Expect},
 };
 
@@ -283,8 +283,8 @@ pub(crate) async fn join(
         }
         Err(error) => error,
     };
-    let withdrawn: Result<(), _> =
-        client.call(manager, Expect::Manager, Route::Leave, &(), WITHDRAW_TIMEOUT).await;
+    let leave = messages::LeaveRequest::default();
+    let withdrawn = client.ask(manager, Expect::Manager, &leave, WITHDRAW_TIMEOUT).await;
     let hint = match (answer.provisional, withdrawn) {
         (true, Ok(())) => return Err(error),
         (true, Err(_)) => "The managers forget this node within two minutes".to_owned(),

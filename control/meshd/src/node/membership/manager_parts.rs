@@ -18,10 +18,7 @@ use crate::{
         network::distance,
     },
     options::Options,
-    rpc::{
-        RaftTransport, Route, RpcClient, RpcServer,
-        messages::{ReportRequest, ReportResponse},
-    },
+    rpc::{RaftTransport, RpcClient, RpcServer, messages::ReportRequest},
     tls::Expect,
 };
 
@@ -143,10 +140,8 @@ impl ReportForwarder for Forward {
             ..ReportRequest::default()
         };
         let sent_ms = clock::wall_ms();
-        let sent: Result<ReportResponse, _> = self
-            .client
-            .call(address, Expect::Manager, Route::Report, &request, Duration::from_secs(1))
-            .await;
+        let sent =
+            self.client.ask(address, Expect::Manager, &request, Duration::from_secs(1)).await;
         match sent {
             Ok(answer) => self.contact.compare(address, sent_ms, answer.now_ms),
             Err(error) => tracing::debug!(%error, "could not forward the nodes' heartbeats"),

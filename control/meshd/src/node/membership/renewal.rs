@@ -13,10 +13,7 @@ use super::member::Member;
 use crate::{
     identity::{Identity, Lock},
     pki,
-    rpc::{
-        Route,
-        messages::{ManagerAddress, RenewRequest, RenewResponse},
-    },
+    rpc::messages::{ManagerAddress, RenewRequest, RenewResponse},
     tls::{ClientTls, Expect, ServerTls},
 };
 
@@ -58,8 +55,7 @@ impl Member {
             managers.into_iter().partition(|manager| manager.node == identity.node);
         for manager in others.into_iter().chain(me) {
             let expect = Expect::Node(manager.node);
-            let call =
-                self.client.call(manager.address, expect, Route::Renew, &request, SIGN_TIMEOUT);
+            let call = self.client.ask(manager.address, expect, &request, SIGN_TIMEOUT);
             match call.await {
                 Ok(signed) => {
                     answer = Ok(signed);

@@ -36,8 +36,8 @@ use crate::{
         network::{data_paths::DataPaths, records::Records},
     },
     rpc::{
-        CallError, Route, RpcClient, RpcErrorKind,
-        messages::{ClusterKeys, NodeUpdate, Place, ReportRequest, ReportResponse, SessionRequest},
+        CallError, RpcClient, RpcErrorKind,
+        messages::{ClusterKeys, NodeUpdate, Place, ReportRequest, SessionRequest},
     },
     tls::Expect,
 };
@@ -488,10 +488,8 @@ impl Reporter {
             };
             let sent_ms = clock::wall_ms();
             sent = Instant::now();
-            let answer: ReportResponse = self
-                .client
-                .call(self.manager, Expect::Manager, Route::Report, &request, CALL_TIMEOUT)
-                .await?;
+            let answer =
+                self.client.ask(self.manager, Expect::Manager, &request, CALL_TIMEOUT).await?;
             // Measure the round-trip time only if the report had no task statuses and no node
             // description. The manager writes those to the store before it responds, which would
             // inflate the measurement.

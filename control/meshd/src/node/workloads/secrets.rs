@@ -24,7 +24,7 @@ use crate::{
         manager::secret_driver::DriverRequest,
     },
     rpc::{
-        CallError, Route, RpcClient, RpcError, RpcErrorKind,
+        CallError, RpcClient, RpcError, RpcErrorKind,
         messages::{SecretChunk, SecretRequest, SecretResponse},
     },
     tls::Expect,
@@ -122,9 +122,8 @@ impl ManagerSecrets {
     ) -> Result<Result<Option<bool>, SecretError>, CallError> {
         loop {
             let from = parts.iter().map(|part| part.bytes().len()).sum();
-            let (route, request) = (Route::Payloads, SecretRequest { task, payload: secret, from });
-            let response =
-                self.client.call(manager, Expect::Manager, route, &request, PART_TIMEOUT);
+            let request = SecretRequest { task, payload: secret, from };
+            let response = self.client.ask(manager, Expect::Manager, &request, PART_TIMEOUT);
             let SecretChunk { data, left, template } = match response.await? {
                 SecretResponse::Part(part) => part,
                 SecretResponse::Removed => return Ok(Ok(None)),

@@ -40,7 +40,7 @@ use crate::{
         persist::Settings,
     },
     rpc::{
-        Route, RpcClient, RpcError,
+        RpcClient, RpcError,
         images::{ImagePart, ImageRequest, Permit, PermitRequest},
     },
     tls::Expect,
@@ -163,9 +163,7 @@ impl Sharing {
         let (request, mut why) = (PermitRequest { node, task }, String::new());
         let managers = candidates(&self.settings.borrow().managers, self.node);
         for manager in managers {
-            let route = Route::ImagePermit;
-            match self.client.call(manager, Expect::Manager, route, &request, MANAGER_TIMEOUT).await
-            {
+            match self.client.ask(manager, Expect::Manager, &request, MANAGER_TIMEOUT).await {
                 Ok(Some(permit)) => return Ok(permit),
                 Ok(None) => {
                     return Err(denied("no shared image belongs to that task on that node"));

@@ -39,10 +39,7 @@ use crate::{
         base::clock,
         network::{advertise::ip_of, dataplane},
     },
-    rpc::{
-        CallError, Route, RpcClient, RpcError,
-        messages::{LinkRequest, LinkResponse},
-    },
+    rpc::{CallError, RpcClient, RpcError, messages::LinkRequest},
     tls::Expect,
 };
 
@@ -242,8 +239,7 @@ async fn call_managers(
     let client = &client;
     let calls = managers.into_iter().take(CONCURRENT_MAX).map(|(manager, address)| async move {
         let (peer, request) = (Expect::Node(manager), LinkRequest::default());
-        let answer: Result<LinkResponse, _> =
-            client.call(address, peer, Route::Link, &request, CALL_TIMEOUT).await;
+        let answer = client.ask(address, peer, &request, CALL_TIMEOUT).await;
         let why = match answer {
             // Release 1 refuses this call, but a refusal proves that the port and certificate work.
             Ok(_) | Err(CallError::Refused(_)) => None,

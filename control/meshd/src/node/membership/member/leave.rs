@@ -17,7 +17,7 @@ use crate::{
         workloads::{attachments, hooks},
     },
     options::Options,
-    rpc::Route,
+    rpc::messages::LeaveRequest,
     tls::Expect,
 };
 
@@ -95,13 +95,12 @@ impl Member {
         let managers = self.settings.borrow().managers.clone();
         let own = self.identity().node;
         for manager in managers.into_iter().filter(|m| m.node != own) {
-            let response: Result<(), _> = self
+            let response = self
                 .client
-                .call(
+                .ask(
                     manager.address,
                     Expect::Node(manager.node),
-                    Route::Leave,
-                    &(),
+                    &LeaveRequest::default(),
                     Duration::from_secs(3),
                 )
                 .await;

@@ -1,4 +1,4 @@
-//! The client and the server side of [`Route::Attachments`], between a node and its managers.
+//! The client and the server side of [`AttachmentsRequest`], between a node and its managers.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
         manager::{Manager, catch_up},
     },
     rpc::{
-        CallError, Route, RpcClient, RpcError, RpcErrorKind,
+        CallError, RpcClient, RpcError, RpcErrorKind,
         messages::{AttachmentsRequest, AttachmentsResponse},
     },
     tls::Expect,
@@ -116,9 +116,7 @@ impl Managers {
         let mut why = "this node knows no manager".to_owned();
         let mut old = Vec::new();
         for manager in managers {
-            let response: Result<AttachmentsResponse, _> = (self.client)
-                .call(manager, Expect::Manager, Route::Attachments, request, CALL_TIMEOUT)
-                .await;
+            let response = self.client.ask(manager, Expect::Manager, request, CALL_TIMEOUT).await;
             match response {
                 Ok(answer) => {
                     *last() = Some(manager);
