@@ -165,9 +165,7 @@ pub(crate) fn relative_path(path: &Path) -> String {
 /// Maps each package of the workspace to its dependencies and its directory. Dev-dependencies are
 /// left out.
 fn packages() -> BTreeMap<String, (BTreeSet<String>, PathBuf)> {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let output = Command::new(cargo)
-        .args(["metadata", "--no-deps", "--offline", "--format-version", "1"])
+    let output = xtask::cargo(&["metadata", "--no-deps", "--offline", "--format-version", "1"])
         .current_dir(root())
         .output()
         .unwrap();
@@ -211,8 +209,7 @@ fn crates_depend_only_along_the_arrows() {
 /// Lists the packages that a build with these arguments of `cargo tree` compiles, with their
 /// features.
 fn built(arguments: &str) -> BTreeSet<String> {
-    let output = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
-        .args(["tree", "--offline", "--prefix=none", "--format={p} [{f}]"])
+    let output = xtask::cargo(&["tree", "--offline", "--prefix=none", "--format={p} [{f}]"])
         .args(arguments.split(' '))
         .current_dir(root())
         .output()

@@ -76,7 +76,7 @@ impl Architecture {
         if Path::new(&library).is_dir() {
             return Ok(());
         }
-        visible(Command::new("rustup").args(["--quiet", "target", "add", &target]))
+        visible(xtask::user::command("rustup").args(["--quiet", "target", "add", &target]))
             .with_context(|| format!("install Rust's standard library for {target}"))
     }
 

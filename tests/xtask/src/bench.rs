@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use crate::{
     images, setup,
-    shell::{build_release, require_root, visible},
+    shell::{build_release, visible},
 };
 
 /// Builds the release binaries and runs the benchmark `name`. The special name `docs` measures
@@ -23,7 +23,6 @@ pub(crate) fn run(name: &str, arguments: &[String]) -> Result<()> {
 }
 
 fn install_peers(name: &str) -> Result<()> {
-    require_root("a benchmark")?;
     setup::install(setup::ALL)?;
     let peers = if name == "stacks" { "containers" } else { name };
     setup::install_peers(peers)?;

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, Result};
 
 /// The environment variable that chooses another directory.
-const VARIABLE: &str = "MESH_CACHE";
+pub const VARIABLE: &str = "MESH_CACHE";
 
 /// Returns the cache's directory, after creating it. If the user's cache cannot be written, a
 /// directory in the clone takes its place.
@@ -57,7 +57,7 @@ pub fn share(path: &str) -> Result<fs::File> {
 
     let shared = dir().join("set-up").join(name);
     for directory in link.parent().into_iter().chain([shared.as_path()]) {
-        fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+        crate::user::create_dir_all(directory)?;
     }
 
     // A deleted cache leaves a broken link.

@@ -13,8 +13,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+use xtask::user;
 
-use crate::shell::output;
+use crate::shell::{output, output_of};
 
 /// One of the repository's cargo workspaces.
 pub(crate) struct Workspace<'a> {
@@ -77,8 +78,9 @@ impl Workspace<'_> {
             units.iter().try_for_each(|unit| fs::remove_dir_all(Path::new(self.target).join(unit)))
         };
         forget(units)?;
-        fs::create_dir_all(self.target)?;
-        let unpacked = output("tar", &["-xzf", &archive.to_string_lossy(), "-C", self.target]);
+        user::create_dir_all(self.target.as_ref())?;
+        let unpacked =
+            output_of(user::command("tar").arg("-xzf").arg(&archive).args(["-C", self.target]));
         if unpacked.is_err() {
             // Without their fingerprints, cargo trusts none of the files that were unpacked.
             forget(self.entries(".fingerprint").collect())?;
@@ -115,7 +117,7 @@ impl Workspace<'_> {
     /// The archive's directory changes with the compiler, and its name with what is compiled.
     fn archive(&self, cache: &Path) -> Result<PathBuf> {
         let hash = |text: String| BuildHasherDefault::<DefaultHasher>::new().hash_one(text);
-        let compiler = hash(output("rustc", &["-vV"])?);
+        let compiler = hash(output_of(user::command("rustc").arg("-vV"))?);
         let crates = hash(self.read("Cargo.toml")? + &self.read("Cargo.lock")?);
         Ok(cache.join(format!("dependencies/{}/{compiler:016x}/{crates:016x}.tgz", self.name)))
     }

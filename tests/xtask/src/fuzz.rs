@@ -4,7 +4,7 @@
 //! `RUSTC_WORKSPACE_WRAPPER`. Dependencies are not instrumented, and the stable compiler suffices.
 
 use std::{
-    env, fs,
+    fs,
     io::Write as _,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
@@ -19,7 +19,7 @@ use xtask::cargo;
 
 use crate::{
     setup,
-    shell::{command_line, output, visible},
+    shell::{command_line, executables, output, target_directory, visible},
 };
 
 /// A rustc wrapper that adds the coverage flags which cargo-fuzz uses.
@@ -29,7 +29,7 @@ exec \"$@\" -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \\
     -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares
 ";
 /// The name of the target that fuzzes the BPF programs in the kernel.
-const PROGRAMS: &str = "programs";
+pub(crate) const PROGRAMS: &str = "programs";
 /// The pattern that selects that target among the kernel tests.
 pub(crate) const PROGRAMS_TEST: &str = "fuzz::";
 /// The environment variable that sets how long the BPF programs are fuzzed.
@@ -83,10 +83,6 @@ pub(crate) fn build() -> Result<Fuzzers> {
     Ok(Fuzzers { binary, names: names.lines().map(str::to_owned).collect() })
 }
 
-fn target_directory() -> PathBuf {
-    env::var_os("CARGO_TARGET_DIR").map_or_else(|| "target".into(), PathBuf::from)
-}
-
 /// Creates a directory below `target/fuzz`, and returns its absolute path.
 fn directory(name: &str) -> Result<PathBuf> {
     let path = std::path::absolute(target_directory().join("fuzz").join(name))?;
@@ -133,7 +129,7 @@ impl Fuzzers {
     fn one(&self, name: &str, plan: Plan) -> Result<()> {
         let log = directory("")?.join(format!("{name}.log"));
         let words = fs::File::create(&log).with_context(|| format!("create {}", log.display()))?;
-        let mut command = if name == PROGRAMS { programs(plan) } else { self.parser(name, plan)? };
+        let mut command = if name == PROGRAMS { programs(plan)? } else { self.parser(name, plan)? };
         command.stdin(Stdio::null()).stdout(words.try_clone()?).stderr(words);
         let status = command.status().with_context(|| format!("run {}", command_line(&command)))?;
         let log_text = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
@@ -205,13 +201,15 @@ fn inputs(name: &str) -> Result<(PathBuf, PathBuf)> {
 }
 
 /// The command for the kernel test that sends fuzzed frames through the BPF programs.
-fn programs(plan: Plan) -> Command {
-    let tests = ["test", "--workspace", "--quiet", "--test", "kernel"];
-    let mut command = cargo(&tests);
-    command
-        .args(["--", PROGRAMS_TEST, "--nocapture"])
-        .env(PROGRAMS_SECONDS, plan.each.as_secs().to_string());
-    command
+fn programs(plan: Plan) -> Result<Command> {
+    // Cargo runs as the user, so it cannot start a test that needs root.
+    let test =
+        executables(crate::vm::KERNEL_TEST)?.pop().context("the kernel tests are not built")?;
+
+    let mut command = Command::new(fs::canonicalize(test)?);
+    command.current_dir("dataplane/linux").args([PROGRAMS_TEST, "--quiet", "--nocapture"]);
+    command.env(PROGRAMS_SECONDS, plan.each.as_secs().to_string());
+    Ok(command)
 }
 
 fn tail(text: &str) -> String {

@@ -11,6 +11,7 @@ pub mod groups;
 pub mod notes;
 pub mod release;
 pub mod timeline;
+pub mod user;
 
 /// The environment variable that is set for tests that run in a virtual machine.
 pub const IN_VM: &str = "MESH_TEST_VM";
@@ -46,10 +47,10 @@ fn content_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 
 /// Returns a command for the cargo that started this program, without the variables that describe
 /// this program's package. Some dependencies' build scripts rerun whenever those variables change,
-/// which would recompile everything that depends on them.
+/// which would recompile everything that depends on them. It runs as the [`user`].
 #[must_use]
 pub fn cargo(args: &[&str]) -> Command {
-    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    let mut cargo = user::command(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.args(args).env_remove("CARGO");
     for (name, _) in env::vars_os() {
         if ABOUT_A_PACKAGE.iter().any(|begin| name.to_string_lossy().starts_with(begin)) {

@@ -1,9 +1,7 @@
 //! Checks of the crates as libraries: what they depend on, and what they promise to their users.
 
-use std::process::Command;
-
 use anyhow::Result;
-use xtask::release::Release;
+use xtask::{release::Release, user};
 
 use crate::{setup, shell::visible};
 
@@ -15,12 +13,12 @@ pub(crate) fn deny() -> Result<()> {
     // Skip the check for security advisories. Their database changes on its own, so the check could
     // fail without any change in this repository.
     let deny = setup::cargo_tool("cargo-deny", "0.22.3", |_| ())?;
-    visible(Command::new(deny).args(["check", "bans", "licenses", "sources"]))
+    visible(user::command(deny).args(["check", "bans", "licenses", "sources"]))
 }
 
 /// Checks that code written against the last release's libraries still compiles.
 pub(crate) fn semver() -> Result<()> {
-    let mut check = Command::new(setup::cargo_tool("cargo-semver-checks", "0.51.0", |_| ())?);
+    let mut check = user::command(setup::cargo_tool("cargo-semver-checks", "0.51.0", |_| ())?);
     // Below 1.0, the numbers alone would allow any change between two minor versions.
     check.args(["semver-checks", "--release-type", "minor", "--default-features"]);
     check.args(["--baseline-rev", Release::LAST.commit]);

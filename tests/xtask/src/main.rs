@@ -11,17 +11,22 @@ mod ebpf;
 mod fuzz;
 mod images;
 mod libraries;
+mod machine;
 mod nightly;
 mod package;
 mod peer;
 mod released;
 mod setup;
 mod shell;
+mod sudo;
 mod test;
 mod test_names;
 mod vm;
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
@@ -30,7 +35,8 @@ use xtask::{groups::Table, release::Release};
 use crate::{
     architecture::Architecture,
     test::{
-        janitor, oldest,
+        janitor::{self, Janitor},
+        oldest,
         scope::{self, Scope},
         slices,
     },
@@ -216,9 +222,30 @@ enum Part {
     },
 }
 
+impl Command {
+    fn needs_root(&self) -> bool {
+        match self {
+            Self::Demo { .. } | Self::Vm { .. } | Self::Images | Self::Setup => true,
+            Self::Test { list, .. } => !list,
+            Self::Bench { name, .. } => name != "docs",
+            Self::Package { test, .. } => *test,
+            Self::Nightly { name, .. } => {
+                matches!(name.as_deref(), None | Some("upgrade" | "faults"))
+            }
+            Self::Fuzz { target, .. } => matches!(target.as_deref(), None | Some(fuzz::PROGRAMS)),
+            Self::Ebpf { .. } | Self::Janitor { .. } => false,
+        }
+    }
+}
+
 fn main() -> Result<()> {
     let cli = Cli::parse();
-    if matches!(cli.command, Command::Test { .. } | Command::Nightly { .. }) {
+    let needs_root = cli.command.needs_root();
+    if needs_root {
+        sudo::become_root()?;
+    }
+    if matches!(cli.command, Command::Demo { .. } | Command::Test { .. } | Command::Nightly { .. })
+    {
         janitor::mark_this_run()?;
     }
 
@@ -226,8 +253,19 @@ fn main() -> Result<()> {
     // The command may be called from anywhere in the tree, but all our paths are relative to the
     // root.
     std::env::set_current_dir(xtask::root())?;
-    match cli.command {
-        Command::Demo { keep } => demo::run(keep),
+    if !needs_root {
+        return run(cli.command, &called_in);
+    }
+
+    let janitor = Janitor::start()?;
+    let result = run(cli.command, &called_in);
+    janitor.dismiss();
+    result
+}
+
+fn run(command: Command, called_in: &Path) -> Result<()> {
+    match command {
+        Command::Demo { keep } => demo::command(keep),
         Command::Test { part: Some(Part::Vm { filter }), .. } => test::in_vms(filter.as_deref()),
         Command::Test { selection, no_vm, against, record, list, .. } => {
             let table = Table::read(xtask::root())?;

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use crate::{
     architecture::Architecture,
     setup,
-    shell::{PROGRAMS, output, require_root, visible},
+    shell::{PROGRAMS, output, visible},
 };
 
 const DIR: &str = "target/dist";
@@ -51,7 +51,6 @@ pub(crate) fn run(architecture: Architecture, test: bool) -> Result<PathBuf> {
              programs with `cargo xtask test --only arm64`",
             architecture.debian()
         );
-        require_root("testing the packages")?;
         setup::install(&[setup::DEMO, setup::PACKAGES].concat())?;
     }
     let version = version();

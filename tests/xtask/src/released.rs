@@ -34,6 +34,7 @@ fn build(Release { number, commit, programs, .. }: Release, into: &Path) -> Resu
     output("git", &["archive", "--output", &archive.to_string_lossy(), commit])
         .context("a shallow clone needs `git fetch --unshallow`")?;
     visible(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&source))?;
+    xtask::user::give(into)?;
     let target = into.join("target");
 
     // An unoptimised build in this clone's build directory reuses the compiled dependencies. The

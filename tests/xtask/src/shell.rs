@@ -16,15 +16,16 @@ pub(crate) const PROGRAMS: [&str; 3] = ["meshd", "meshctl", "mesh-cni"];
 
 /// Runs a command and returns its trimmed stdout. If it fails, the error includes its stderr.
 pub(crate) fn output(program: impl AsRef<Path>, args: &[&str]) -> Result<String> {
-    let program = program.as_ref();
-    let output = Command::new(program)
-        .args(args)
-        .stdin(Stdio::null())
-        .output()
-        .with_context(|| format!("run {}", program.display()))?;
+    output_of(Command::new(program.as_ref()).args(args))
+}
+
+/// Like [`output`], for a command that is prepared already.
+pub(crate) fn output_of(command: &mut Command) -> Result<String> {
+    let output = command.stdin(Stdio::null()).output();
+    let output = output.with_context(|| format!("run {}", command.get_program().display()))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        bail!("{} {}: {} ({})", program.display(), args.join(" "), stderr.trim(), output.status);
+        bail!("{}: {} ({})", command_line(command), stderr.trim(), output.status);
     }
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
@@ -41,6 +42,11 @@ pub(crate) fn visible(command: &mut Command) -> Result<()> {
 pub(crate) fn command_line(command: &Command) -> String {
     let words = [command.get_program()].into_iter().chain(command.get_args());
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
+}
+
+/// The directory that cargo builds in.
+pub(crate) fn target_directory() -> PathBuf {
+    env::var_os("CARGO_TARGET_DIR").map_or_else(|| "target".into(), PathBuf::from)
 }
 
 /// Builds the product and the package `tool`, which measures the product, in release mode. The

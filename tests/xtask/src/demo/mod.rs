@@ -13,15 +13,17 @@ use std::{
     fs,
     io::{IsTerminal, Write, stdout},
     path::PathBuf,
-    process::Command,
+    process::{self, Command},
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
+use xtask::timeline::{Kind, Timeline};
 
 use crate::{
-    images, setup,
-    shell::{build_release, output, require_root, visible},
+    images, machine, setup,
+    shell::{build_release, output, target_directory, visible},
+    test::janitor,
 };
 use leftovers::Leftovers;
 
@@ -38,27 +40,34 @@ const REPLICAS: usize = 5;
 /// How long a fresh service may take until its name, VIP and ports work everywhere.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs the demo, and fails if any of its claims fails.
-pub(crate) fn run(keep: bool) -> Result<()> {
-    require_root("the demo")?;
+/// `cargo xtask demo`.
+pub(crate) fn command(keep: bool) -> Result<()> {
+    let path = janitor::timeline_path(process::id());
+    fs::create_dir_all("target")?;
+
+    let result = run(keep, &Timeline::create(&path)?);
+    let _ = fs::remove_file(path);
+    result
+}
+
+/// Runs the demo, and fails if any of its claims fails. The timeline tells the janitor of its lab.
+pub(crate) fn run(keep: bool, timeline: &Timeline) -> Result<()> {
+    machine::DEMO.check()?;
+    machine::check_labs()?;
+
     setup::install(setup::DEMO)?;
     images::make()?;
     build_release("mesh-trust")?;
-    let dir = fs::canonicalize(release_dir())?;
+    let dir = fs::canonicalize(target_directory().join("release"))?;
     let demo = Demo {
         meshctl: dir.join("meshctl"),
         trust: dir.join("mesh-trust"),
         claim: RefCell::default(),
         failed: 0,
     };
-    demo.play(keep)
-}
 
-/// Where cargo puts release binaries.
-fn release_dir() -> PathBuf {
-    let target =
-        std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| "target".into(), PathBuf::from);
-    target.join("release")
+    let _lab = timeline.begin(Kind::Lab, LAB);
+    demo.play(keep)
 }
 
 struct Demo {
@@ -166,7 +175,7 @@ impl Demo {
     fn print_what_to_try(&self) {
         let ctl = self.meshctl.display();
         println!(
-            "\nThe lab is up. Try:\n  \
+            "\nThe lab is up. Try, as root (`sudo -s`):\n  \
              alias meshctl={ctl}\n  \
              meshctl lab ps --name {LAB}\n  \
              eval $(meshctl lab env m1 --name {LAB})     # meshctl and docker speak to m1\n  \

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use xtask::{cache, cargo};
+use xtask::{cache, cargo, user};
 
 use crate::{
     apt,
@@ -64,7 +64,7 @@ fn install_python_clients() -> Result<()> {
         apt::install(&["python3-venv"])?;
     }
     visible(
-        Command::new("python3").args(["-m", "venv", "--clear"]).arg(fs::canonicalize(PYTHON)?),
+        user::command("python3").args(["-m", "venv", "--clear"]).arg(fs::canonicalize(PYTHON)?),
     )?;
     // `--no-compile` saves time, because Ansible has thousands of modules that no test loads.
     let install = ["pip", "install", "--quiet", "--no-compile", "-r", "requirements.txt"];
@@ -74,7 +74,7 @@ fn install_python_clients() -> Result<()> {
 
 fn python(module_and_args: &[&str]) -> Result<Command> {
     // pip writes this path into the scripts that it installs, which other clones run too.
-    let mut python = Command::new(fs::canonicalize(PYTHON)?.join("bin/python"));
+    let mut python = user::command(fs::canonicalize(PYTHON)?.join("bin/python"));
     python.arg("-m").args(module_and_args).current_dir(SOURCES);
     Ok(python)
 }

@@ -11,9 +11,11 @@ use xtask::timeline::{Kind, Timeline};
 
 use crate::{setup, shell::visible};
 
+const DIR: &str = "tests/dashboard";
+
 fn npm(args: &[&str]) -> Command {
-    let mut npm = Command::new("npm");
-    npm.args(args).current_dir("tests/dashboard");
+    let mut npm = xtask::user::command("npm");
+    npm.args(args).current_dir(DIR);
     npm
 }
 
@@ -36,5 +38,8 @@ pub(super) fn browser_test(binaries: &Path, timeline: &Timeline) -> Result<()> {
     let lab = format!("dash{}", process::id());
     let _span = timeline.begin(Kind::Lab, &lab);
 
-    visible(npm(&["test", "--silent"]).env("MESH_BIN_DIR", binaries).env("MESH_DASHBOARD_LAB", lab))
+    // The test starts a lab, so it stays root.
+    let mut test = Command::new("npm");
+    test.args(["test", "--silent"]).current_dir(DIR);
+    visible(test.env("MESH_BIN_DIR", binaries).env("MESH_DASHBOARD_LAB", lab))
 }

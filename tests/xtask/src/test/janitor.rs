@@ -1,4 +1,5 @@
-//! Removes the processes and labs of a run that was interrupted or killed.
+//! Removes the processes and labs of a run that was interrupted or killed. However a run ends,
+//! the user who started it gets its files.
 //!
 //! A killed process cannot clean up. So each run has a second process, which waits for the end of a
 //! pipe from the run. It finds the run's processes by a variable that they all inherit.
@@ -7,7 +8,7 @@ use std::{
     env, fs,
     io::{self, Read as _, Write as _},
     os::unix::process::CommandExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{self, Child, Command, Stdio},
     time::Duration,
 };
@@ -19,7 +20,11 @@ use xtask::{
 };
 
 use super::processes;
-use crate::{daemons, shell::eventually};
+use crate::{
+    daemons,
+    shell::{eventually, target_directory},
+    sudo::Borrowed,
+};
 
 /// Starts this program anew with [`RUN_ID`] set, unless that has happened. Setting the variable
 /// in place would be unsafe.
@@ -35,15 +40,18 @@ pub(crate) fn mark_this_run() -> Result<()> {
 }
 
 /// The timeline of a run that has not ended.
-pub(super) fn timeline_path(run: u32) -> PathBuf {
+pub(crate) fn timeline_path(run: u32) -> PathBuf {
     format!("target/test-timeline.{run}").into()
 }
 
 /// The process that cleans up after this one.
-pub(super) struct Janitor(Child);
+pub(crate) struct Janitor(Child);
 
 impl Janitor {
-    pub(super) fn start() -> Result<Self> {
+    pub(crate) fn start() -> Result<Self> {
+        // After a crash of the machine, root's files would be in the way of the user's build.
+        Borrowed::new()?.give_back()?;
+
         let mut janitor = Command::new("/proc/self/exe");
         janitor.args(["janitor", &process::id().to_string()]).env_remove(RUN_ID);
         // Ctrl-C and `timeout` signal the run's whole process group.
@@ -52,7 +60,7 @@ impl Janitor {
     }
 
     /// Reports that the run has ended by itself. A lab that it has left is kept on purpose.
-    pub(super) fn dismiss(mut self) {
+    pub(crate) fn dismiss(mut self) {
         if let Some(mut pipe) = self.0.stdin.take() {
             let _ = pipe.write_all(b".");
         }
@@ -62,8 +70,11 @@ impl Janitor {
 
 /// The janitor's program.
 pub(crate) fn serve(run: u32) -> Result<()> {
+    let borrowed = Borrowed::new()?;
     let is_dismissed = io::stdin().read_exact(&mut [0]).is_ok();
-    if is_dismissed { Ok(()) } else { clean_up(run) }
+
+    let cleaned = if is_dismissed { Ok(()) } else { clean_up(run) };
+    cleaned.and(borrowed.give_back())
 }
 
 /// Kills the other processes of a run, and removes its labs. The namespaces of unit tests end with
@@ -96,8 +107,7 @@ pub(super) fn clean_up(run: u32) -> Result<()> {
 }
 
 fn remove_lab(name: &str) -> bool {
-    let target = env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
-    let programs = ["debug/meshctl", "release/meshctl"].map(|path| Path::new(&target).join(path));
+    let programs = ["debug/meshctl", "release/meshctl"].map(|path| target_directory().join(path));
     // Without the program, the run has not got as far as starting the lab.
     let Some(meshctl) = programs.iter().find(|program| program.exists()) else { return true };
 

@@ -30,20 +30,14 @@ use xtask::{
 
 pub(crate) use self::programs::lab_programs;
 use self::{
-    janitor::Janitor,
     report::Report,
     run::Run,
     scope::{Part, Scope},
 };
-use crate::{
-    ebpf, setup,
-    shell::{output, require_root},
-    vm,
-};
+use crate::{ebpf, machine, setup, shell::output, vm};
 
 /// Runs the lints and tests that `scope` selects, and prints a summary.
 pub(crate) fn run(scope: &Scope) -> Result<()> {
-    require_root("`cargo xtask test`")?;
     ensure!(!scope.parts.is_empty(), "--no-vm leaves nothing of what was chosen");
     let table = Table::read(xtask::root())?;
     let pass = scope.records.then(describe_code).transpose()?;
@@ -51,8 +45,14 @@ pub(crate) fn run(scope: &Scope) -> Result<()> {
         println!("{}", estimate(&chosen_rows(scope, &table)));
     }
 
+    if scope.needs_build() {
+        machine::TESTS.check()?;
+    }
+    if [Part::Units, Part::Labs, Part::LongLabs].into_iter().any(|part| scope.has(part)) {
+        machine::check_labs()?;
+    }
+
     let report = Report::new()?;
-    let janitor = Janitor::start()?;
     let run = Run::new(scope, &table, &report);
     let work = || match scope.timeout() {
         Some(timeout) => deadline::within(timeout, || report.abort(timeout), || run.all_steps()).0,
@@ -66,7 +66,6 @@ pub(crate) fn run(scope: &Scope) -> Result<()> {
             report.part("recording", || record(&run, &report, &pass, speed));
         }
     }
-    janitor.dismiss();
 
     if scope.has(Part::Lints) {
         report.part("table of groups", || run.inventory().check(&Table::read(xtask::root())?));
@@ -82,13 +81,10 @@ pub(crate) fn list(scope: &Scope, table: &Table) {
 
 /// Runs only the tests in virtual machines, or those of them that match `filter`.
 pub(crate) fn in_vms(filter: Option<&str>) -> Result<()> {
-    require_root("`cargo xtask test`")?;
     setup::install(setup::ALL)?;
     let mut notes = Notes::default();
 
-    let janitor = Janitor::start()?;
     let ran = vm::run(filter, &mut notes);
-    janitor.dismiss();
 
     let closed = notes.close();
     ensure!(ran?, "nothing was tested");

@@ -123,6 +123,7 @@ impl Program {
     pub(super) fn command(&self) -> Command {
         let mut command = Command::new(&self.executable);
         command.current_dir(&self.directory).env("CARGO_MANIFEST_DIR", &self.directory);
+        command.env("CARGO_PKG_VERSION", env!("CARGO_PKG_VERSION"));
         command
     }
 

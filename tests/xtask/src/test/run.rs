@@ -22,7 +22,6 @@ use xtask::{
     LONG_PLANS, cargo, cost,
     groups::{self, Table},
     notes::{Notes, UNSTABLE_MAX},
-    timeline::Kind,
 };
 
 use super::{
@@ -85,10 +84,7 @@ impl<'a> Run<'a> {
 
         self.alone(steps::DENY, libraries::deny);
         self.alone(steps::SEMVER, libraries::semver);
-        self.alone(steps::DEMO, || {
-            let _lab = self.report.timeline.begin(Kind::Lab, demo::LAB);
-            demo::run(false)
-        });
+        self.alone(steps::DEMO, || demo::run(false, &self.report.timeline));
         self.alone(steps::PACKAGES, || package::run(Architecture::HOST, true).map(drop));
         self.alone(steps::ARM64, || vm::arm64::run(self.scope.patterns));
 

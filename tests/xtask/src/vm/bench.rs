@@ -13,10 +13,7 @@ use super::{
     hardware::Hardware,
     lab::{Script, products},
 };
-use crate::{
-    setup,
-    shell::{build_release, require_root},
-};
+use crate::{setup, shell::build_release};
 
 const SCRIPT: &str = include_str!("bench.sh");
 /// The length of one measurement, by the guest's clock.
@@ -53,7 +50,6 @@ impl Figure {
 /// Runs the benchmark, and writes its table to `bench/results/ipvs.md`.
 pub(crate) fn run(arguments: &[String]) -> Result<()> {
     let Options { kernel, rounds } = Options::parse_from(arguments);
-    require_root("a benchmark")?;
     setup::install(setup::ALL)?;
     let dir = directory()?;
     let kernel = &Kernel::of(&dir, &kernel)?;

@@ -24,11 +24,7 @@ use super::{
     machine::{Clock, DEADLINE, Machine},
 };
 use crate::{
-    architecture::Architecture,
-    setup,
-    shell::{require_root, visible},
-    test::lab_programs,
-    test_names::listed,
+    architecture::Architecture, setup, shell::visible, test::lab_programs, test_names::listed,
 };
 
 /// Tools for inspecting a lab, in addition to those that every guest has.
@@ -172,7 +168,6 @@ fn build_products(architecture: Architecture) -> Result<Vec<PathBuf>> {
 /// Runs a user's script, and returns its exit status.
 pub(crate) fn script(series: &str, path: &Path) -> Result<i32> {
     let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-    require_root("`cargo xtask vm`")?;
     setup::install(setup::ALL)?;
     let dir = directory()?;
     let kernel =
