@@ -162,14 +162,10 @@ mod tests {
         fs::remove_file(path).unwrap();
     }
 
-    /// Only root and the given group may use the socket. The test is skipped unless it runs as
-    /// root.
+    /// Only root and the given group may use the socket.
     #[tokio::test]
     async fn the_socket_is_for_root_and_one_group() {
         use std::os::unix::fs::MetadataExt as _;
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
         let dir = env::temp_dir().join(format!("meshd-socket-{}", process::id()));
         let path = dir.join("sock");
         let _listener = listen(&path, Some(Gid::from_raw(42))).unwrap();

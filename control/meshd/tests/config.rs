@@ -155,12 +155,9 @@ fn errors_are_reported_and_the_daemon_does_not_start() {
 
 /// On a system without `/etc/group`, the default settings must work, and an explicit
 /// `--socket-group` must be refused. The test uses `config check`, which looks up the group as the
-/// daemon does. It is skipped unless it runs as root.
+/// daemon does.
 #[test]
 fn a_root_without_etc_group_has_no_groups() {
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
     let check = |flags: &[&str]| {
         let script = r#"mount -t tmpfs empty /etc && exec "$0" config check /dev/null "$@""#;
         let args = ["--mount", "sh", "-c", script, env!("CARGO_BIN_EXE_meshd")];

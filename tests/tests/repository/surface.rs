@@ -105,10 +105,6 @@ fn help_is_read_as_it_is_meant() {
 
 #[test]
 fn the_table_has_every_verb_and_flag_of_docker() {
-    if Command::new("docker").arg("--version").output().is_err() {
-        eprintln!("docker is not installed: the table is not held against it");
-        return;
-    }
     let table = table();
     let mut wrong = Vec::new();
     let docker = verbs(&[]);

@@ -230,10 +230,6 @@ fn run(args: &[String]) {
     if args.iter().any(|arg| arg == "--list") {
         return chosen.for_each(|(name, _)| println!("{name}: test"));
     }
-    if !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: these tests need root");
-        return;
-    }
     remove_stale_cgroups();
     let before = Snapshot::capture();
     let mut failed = Vec::new();

@@ -1,5 +1,5 @@
 //! Tests populating volumes from images, and mounting volumes by their options. The tests need
-//! root. Without it, they print a note and pass.
+//! root.
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail by panicking")]
 
 use std::{
@@ -24,11 +24,7 @@ struct Image {
 }
 
 impl Image {
-    fn new() -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            eprintln!("skipped: mounting needs root");
-            return None;
-        }
+    fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let layers = ["lower", "upper"].map(|layer| dir.path().join(layer));
         for layer in &layers {
@@ -42,7 +38,7 @@ impl Image {
         fs::set_permissions(layers[1].join("srv/data"), fs::Permissions::from_mode(0o750)).unwrap();
         // This link must resolve within the image, not on the host.
         symlink("/srv/data", layers[0].join("data")).unwrap();
-        Some(Self { dir, layers: layers.into() })
+        Self { dir, layers: layers.into() }
     }
 
     fn volumes(&self) -> Volumes {
@@ -75,7 +71,7 @@ fn names(dir: &Path) -> Vec<String> {
 
 #[test]
 fn only_an_empty_volume_is_filled() {
-    let Some(image) = Image::new() else { return };
+    let image = Image::new();
     let volumes = image.volumes();
     let data = volumes.create(named("data")).unwrap().path;
     image.fill(&volumes, "data");
@@ -94,7 +90,7 @@ fn only_an_empty_volume_is_filled() {
 
 #[test]
 fn an_interrupted_copy_is_redone_or_completed() {
-    let Some(image) = Image::new() else { return };
+    let image = Image::new();
     let volumes = image.volumes();
     // Simulate a process that was killed while it copied the image's files.
     let data = volumes.create(named("half")).unwrap().path;
@@ -119,7 +115,7 @@ fn an_interrupted_copy_is_redone_or_completed() {
 
 #[test]
 fn a_device_is_mounted_while_the_volume_is_used() {
-    let Some(image) = Image::new() else { return };
+    let image = Image::new();
     let volumes = image.volumes();
     let elsewhere = image.dir.path().join("elsewhere");
     fs::create_dir(&elsewhere).unwrap();
@@ -171,7 +167,7 @@ fn with_timeout<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
 
 #[test]
 fn the_store_opens_despite_stuck_mounts() {
-    let Some(image) = Image::new() else { return };
+    let image = Image::new();
     let directory = image.dir.path().join("volumes");
     let volumes = image.volumes();
     let data = volumes.create(named("data")).unwrap().path;
@@ -191,7 +187,7 @@ fn the_store_opens_despite_stuck_mounts() {
 
 #[test]
 fn a_dead_server_blocks_only_its_own_volume() {
-    let Some(image) = Image::new() else { return };
+    let image = Image::new();
     let volumes = image.volumes();
     let mount_point = image.dir.path().join("dead");
     fs::create_dir(&mount_point).unwrap();
@@ -229,7 +225,7 @@ fn a_dead_server_blocks_only_its_own_volume() {
 
 #[test]
 fn a_foreign_mount_on_a_volume_is_left_alone() {
-    let Some(image) = Image::new() else { return };
+    let image = Image::new();
     let volumes = image.volumes();
     let data = volumes.take(named("disk"), "a").unwrap().path;
     mount(Some("x"), &data, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
@@ -246,7 +242,7 @@ fn a_foreign_mount_on_a_volume_is_left_alone() {
 
 #[test]
 fn nodes_that_share_a_directory_fill_it_together() {
-    let Some(image) = Image::new() else { return };
+    let image = Image::new();
     for number in 0..500 {
         fs::write(image.layers[0].join(format!("srv/data/{number}")), "text").unwrap();
     }

@@ -1,6 +1,5 @@
 //! Tests the data plane engine and the BPF programs against a real kernel. Nodes, tasks and clients
-//! are network namespaces, and each test has its own. The tests need root. Without it they fail
-//! instead of being skipped, so that a pass always means that they ran.
+//! are network namespaces, and each test has its own. The tests need root.
 //!
 //! `cargo xtask test` also runs this executable in virtual machines, with `MESH_TEST_VM` set. Their
 //! kernels are Linux 6.12, and Linux 6.1, which has no tcx.

@@ -34,7 +34,7 @@ fn error_after(helper: u32, argument: u32) -> Option<i32> {
 }
 
 fn skip(why: &str) {
-    println!("{} is skipped: {why}", thread::current().name().unwrap_or_default());
+    println!("skipped: {why} ({})", thread::current().name().unwrap_or_default());
 }
 
 /// Whether this kernel rejects a program that spoils the sum, with `bpf_csum_update`.

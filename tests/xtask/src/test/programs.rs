@@ -127,6 +127,12 @@ impl Program {
         command
     }
 
+    /// Its name in `tests/needs.txt`: the package, and the executable without its hash.
+    pub(super) fn name(&self) -> String {
+        let file = self.executable.file_name().unwrap_or_default().to_string_lossy();
+        format!("{}/{}", self.package, file.split('-').next().unwrap_or_default())
+    }
+
     /// The name of its group of tests, such as `units/meshd/lib`.
     pub(super) fn group(&self) -> String {
         let target = self.target.trim_start_matches("--test ").trim_start_matches('-');

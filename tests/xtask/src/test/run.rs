@@ -352,7 +352,7 @@ impl<'a> Run<'a> {
         }
 
         self.report.part(name, || {
-            let failures = units::run(&units, self.scope.filter.as_deref(), &self.report.timeline);
+            let failures = units::run(&units, self.scope.filter.as_deref(), self.report);
 
             let mut broken = Vec::new();
             for (unit, outcome) in failures {
@@ -391,7 +391,7 @@ impl<'a> Run<'a> {
         let mut failed = Vec::new();
         for unit in units {
             println!("trying again: {}", unit.name);
-            if unit.run(self.scope.filter.as_deref(), &self.report.timeline) == Outcome::Passed {
+            if unit.run(self.scope.filter.as_deref(), self.report) == Outcome::Passed {
                 self.report.notes().unstable.push(unit.name.clone());
             } else {
                 failed.push(unit.name.as_str());

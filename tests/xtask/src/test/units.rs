@@ -16,12 +16,9 @@ use nix::{
     sys::memfd::{MFdFlags, memfd_create},
 };
 use parking_lot::Mutex;
-use xtask::{
-    cost, deadline,
-    timeline::{Kind, Timeline},
-};
+use xtask::{cost, deadline, timeline::Kind};
 
-use super::{processes, programs::Program};
+use super::{processes, programs::Program, report::Report};
 use crate::test_names::{listed, listing, names_in};
 
 /// A test that runs longer than this is considered hung.
@@ -85,7 +82,7 @@ pub(super) fn list(programs: &[Program]) -> Result<Vec<Unit>> {
 pub(super) fn run<'a>(
     units: &[&'a Unit],
     filter: Option<&str>,
-    timeline: &Timeline,
+    report: &Report,
 ) -> Vec<(&'a Unit, Outcome)> {
     let queue = Mutex::new((1..).zip(units));
     let next = || queue.lock().next();
@@ -96,7 +93,7 @@ pub(super) fn run<'a>(
                 println!("test {number} of {}: {}", units.len(), unit.program.group());
             }
 
-            let outcome = unit.run(filter, timeline);
+            let outcome = unit.run(filter, report);
             if outcome != Outcome::Passed {
                 failures.lock().push((*unit, outcome));
             }
@@ -135,14 +132,14 @@ impl Unit {
     }
 
     /// Runs the test, and prints its output unless it passes.
-    pub(super) fn run(&self, filter: Option<&str>, timeline: &Timeline) -> Outcome {
+    pub(super) fn run(&self, filter: Option<&str>, report: &Report) -> Outcome {
         let mut command = self.program.command();
         match &self.harness {
-            Harness::Standard { test } => command.args(["--exact", test]),
+            Harness::Standard { test } => command.args(["--exact", "--show-output", test]),
             Harness::Custom { .. } => command.args(filter),
         };
 
-        let _span = timeline.begin(Kind::Case, &self.name);
+        let _span = report.timeline.begin(Kind::Case, &self.name);
         let result = with_private_mounts(|| {
             let (ended, cost) =
                 cost::measure(cost::children_of_thread, || execute(command, TIMEOUT));
@@ -151,9 +148,13 @@ impl Unit {
 
         match result {
             Ok((ended, cost)) if self.harness.has_passed(&ended) => {
+                if let Some(reason) = ended.reason_to_skip() {
+                    report.notes().skipped.push(format!("{}: {reason}", self.name));
+                }
+
                 let mut unassigned = cost.side_by_side();
                 for test in self.tests() {
-                    timeline.pass(&test, std::mem::take(&mut unassigned));
+                    report.timeline.pass(&test, std::mem::take(&mut unassigned));
                 }
                 Outcome::Passed
             }
@@ -207,6 +208,14 @@ struct Ended {
     output: String,
 }
 
+impl Ended {
+    /// A test that this machine cannot run passes, but prints a line that begins with `skipped`.
+    fn reason_to_skip(&self) -> Option<&str> {
+        let rest = self.output.lines().find_map(|line| line.strip_prefix("skipped"))?;
+        Some(rest.strip_prefix([':', ','])?.trim())
+    }
+}
+
 /// Runs a command to its end. At the timeout it is killed with its children, which is an error.
 fn execute(mut command: Command, timeout: Duration) -> Result<Ended> {
     // Output goes to a file, because a daemon left behind by a failed test would keep a pipe open.
@@ -237,7 +246,7 @@ mod tests {
     use anyhow::bail;
 
     use super::*;
-    use crate::shell::{eventually, output, require_root};
+    use crate::shell::{eventually, output};
 
     #[test]
     fn a_test_that_hangs_is_killed_with_its_children() {
@@ -266,11 +275,14 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_that_a_test_leaves_ends_with_it() {
-        if let Err(error) = require_root("this test") {
-            return println!("skipped: {error}");
-        }
+    fn a_test_that_skips_itself_is_noticed() {
+        let ended = |output: &str| Ended { is_success: true, output: output.to_owned() };
+        assert_eq!(ended("-- a --\nskipped: no SCTP\n").reason_to_skip(), Some("no SCTP"));
+        assert_eq!(ended("test skipped::a ... ok").reason_to_skip(), None);
+    }
 
+    #[test]
+    fn a_namespace_that_a_test_leaves_ends_with_it() {
         with_private_mounts(|| output("ip", &["netns", "add", "mesh-left-behind"])).unwrap();
         assert!(!Path::new("/run/netns/mesh-left-behind").exists());
     }

@@ -130,11 +130,9 @@ mod tests {
         for length in 105..=107 {
             assert!(bind(length).listener.is_none(), "{length}");
         }
-        // Binding sets the socket's group, so this part of the test needs root.
-        if nix::unistd::geteuid().is_root() {
-            let api = bind(104);
-            UnixStream::connect(&api.path).await.unwrap();
-            fs::remove_dir_all(&dir).unwrap();
-        }
+
+        let api = bind(104);
+        UnixStream::connect(&api.path).await.unwrap();
+        fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -118,10 +118,6 @@ fn a_bad_copy_is_refused_and_destroys_nothing() {
 
 #[test]
 fn changes_follow_whiteouts_and_opaque_directories() {
-    if !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: only root can mark a directory as opaque");
-        return;
-    }
     let base = Container::with_files(&["back", "edited", "gone", "same", "swapped/old"]);
     let top = Container::with_files(&[]);
     let upper = Container::with_files(&["back", "edited", "swapped/new"]);
