@@ -18,7 +18,6 @@ use mesh_types::{
     usage::Usage,
 };
 
-pub(crate) use self::meter::full_cpu;
 use self::{governor::Governor, meter::Meter};
 use crate::{
     command::Command,

@@ -16,28 +16,20 @@ mod ports;
 mod secrets;
 
 use mesh_types::{
-    balance::{
-        AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Balancing, EJECT_LABEL,
-        PREFER_LABEL, WEIGHT_LABEL,
-    },
-    canary::CANARY_LABEL,
-    floating::{ADDRESS_LABEL, parse_addresses},
+    floating::parse_addresses,
     port_ranges::PORTS_MAX,
     resources::Limits,
-    routes::ROUTES_LABEL,
     signal::parse_signal,
-    spec::VIP_LABEL,
     spec::{EndpointMode, Labels, Runtime, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy},
-    stop::{DRAIN_LABEL, parse_drain_timeout},
     template::{self, quoted},
-    zone::{NAME_LABEL, PUBLIC_ADDRESS_LABEL},
+    zone::PUBLIC_ADDRESS_LABEL,
 };
 
 pub(crate) use self::ports::sctp_error;
 use crate::{
     command::{Command, Rejection},
-    level::Level,
-    model::{REBALANCE_LABEL, Service, VOLUMES_LABEL},
+    labels::{self, Needs},
+    model::Service,
     store::{Store, asks_for_bindings, has_multicast, sets_label},
 };
 
@@ -131,35 +123,36 @@ fn check_service(
 ) -> Result<(), Rejection> {
     let existing = old.map_or_else(Vec::new, |old| errors(&old.spec));
     refuse(errors(spec).into_iter().find(|error| !existing.contains(error)))?;
+
     let before = old.and_then(|old| disabled_ipv6::networks_error(store, &old.spec));
     refuse(disabled_ipv6::networks_error(store, spec).filter(|it| before.as_ref() != Some(it)))?;
-    policy::check_service(store, spec, old)?;
-    if sets_label(VIP_LABEL, spec, old) && !store.level.fixes_vips() {
-        let message = "the label mesh.vip needs release 0.4 on all managers: upgrade those for \
-                       which `meshctl node ls` shows an earlier version";
-        return Err(Rejection::Precondition(message.to_owned()));
+
+    policy::check_service(spec, old)?;
+    if asks_for_bindings(spec, old) {
+        refuse(ports::bindings_error(spec, &old.map(Service::bindings).unwrap_or_default()))?;
+        refuse(disabled_ipv6::bindings_error(spec))?;
     }
-    if sets_label(ADDRESS_LABEL, spec, old) && !store.level.has_floating_addresses() {
-        return store.check_nodes_float();
+
+    check_label_levels(store, spec, old)
+}
+
+/// Refuses a new or changed label that the cluster does not understand yet.
+fn check_label_levels(
+    store: &Store,
+    spec: &ServiceSpec,
+    old: Option<&Service>,
+) -> Result<(), Rejection> {
+    for label in labels::TABLE.iter().filter(|label| sets_label(label.key, spec, old)) {
+        match label.level {
+            Needs::EveryNode(is_supported) => {
+                store.check_every_node(is_supported, &format!("the label {}", label.key))?;
+            }
+            Needs::Store(is_supported, refusal) if !is_supported(store.level) => refusal(store)?,
+            // `Command::fit` checks the managers.
+            Needs::Managers { .. } | Needs::Store(..) | Needs::Nobody => {}
+        }
     }
-    if sets_label(NAME_LABEL, spec, old) && !store.level.has_zone() {
-        return store.check_nodes_have_zone();
-    }
-    if sets_label(ROUTES_LABEL, spec, old) && !store.level.has_layer2() {
-        return store.check_nodes_route();
-    }
-    for label in [CANARY_LABEL, EJECT_LABEL].into_iter().filter(|it| sets_label(it, spec, old)) {
-        store.check_every_node(Level::counts_outcomes, &format!("the label {label}"))?;
-    }
-    if !asks_for_bindings(spec, old) {
-        return Ok(());
-    }
-    refuse(ports::bindings_error(spec, &old.map(Service::bindings).unwrap_or_default()))?;
-    refuse(disabled_ipv6::bindings_error(spec))?;
-    // Until all managers support port bindings, `Store::apply` must accept and ignore the label
-    // `mesh.publish-on`, as older managers do. So refuse the label here, before it reaches the raft
-    // log.
-    if store.level.has_bindings() { Ok(()) } else { store.check_nodes_bind() }
+    Ok(())
 }
 
 /// All validation errors, one sentence each.
@@ -232,61 +225,11 @@ fn errors(spec: &ServiceSpec) -> Vec<String> {
     errors.extend(stop_signal.as_ref().and_then(|signal| parse_signal(signal).err()));
     errors.extend(host::errors(spec));
     errors.extend(ports::all(spec).find_map(sctp_error));
-    errors.extend(balancing_errors(&spec.labels));
-    errors.extend(drain_error(&spec.labels));
-    errors.extend(autoscale::settings(spec).err());
-    errors.extend(canary::settings(spec).err());
-    errors.extend(rebalance_error(spec));
-    errors.extend(volumes_error(&spec.labels));
+    errors.extend(labels::errors(spec));
     errors.extend(limits_error(&resources.limits));
     errors.extend(container::errors(settings, *runtime, &resources.limits));
     errors.extend(template::validation_errors(&spec.task, &spec.name, &spec.labels));
     errors
-}
-
-/// Validates each load balancing label separately, so that all errors are listed. An update
-/// tolerates errors that the service already had, and such an error must not hide a new one.
-fn balancing_errors(labels: &Labels) -> impl Iterator<Item = String> {
-    let names = [
-        ALGORITHM_LABEL,
-        WEIGHT_LABEL,
-        AFFINITY_LABEL,
-        AFFINITY_TIMEOUT_LABEL,
-        PREFER_LABEL,
-        EJECT_LABEL,
-    ];
-    names.into_iter().filter_map(|name| {
-        let single_label = Labels::from([(name.to_owned(), labels.get(name)?.clone())]);
-        Balancing::from_labels(&single_label)
-            .err()
-            .map(|error| format!("invalid label {name}: {error}"))
-    })
-}
-
-fn drain_error(labels: &Labels) -> Option<String> {
-    let error = parse_drain_timeout(labels.get(DRAIN_LABEL)?).err()?;
-    Some(format!("invalid label {DRAIN_LABEL}: {error}"))
-}
-
-fn volumes_error(labels: &Labels) -> Option<String> {
-    let value = labels.get(VOLUMES_LABEL).filter(|value| *value != "stay")?;
-    Some(format!("invalid label {VOLUMES_LABEL}: use stay, not {}", quoted(value)))
-}
-
-fn rebalance_error(spec: &ServiceSpec) -> Option<String> {
-    let reason = match (spec.labels.get(REBALANCE_LABEL)?.as_str(), spec.mode) {
-        ("off", _) => return None,
-        ("auto", ServiceMode::Replicated { .. }) => format!(
-            "tasks that write to the mount at {} never move, so remove the label or make the mount \
-             read-only",
-            quoted(&spec.task.container.writable_mount()?.target)
-        ),
-        ("auto", _) => {
-            "only the tasks of a replicated service can move, so remove the label".to_owned()
-        }
-        (other, _) => format!("use auto or off, not {}", quoted(other)),
-    };
-    Some(format!("invalid label {REBALANCE_LABEL}: {reason}"))
 }
 
 fn hostname_error(name: &str, is_container: bool) -> Option<String> {
@@ -326,6 +269,10 @@ pub fn task_fault(task: &TaskSpec) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use mesh_types::balance::{
+        AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, PREFER_LABEL, WEIGHT_LABEL,
+    };
+
     use super::*;
     use crate::fixtures::{Bench, port, service, service_id};
 

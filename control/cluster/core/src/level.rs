@@ -28,7 +28,8 @@
 //! are removed from nodes' reports. A task that uses the feature is assigned only to nodes that
 //! understand it ([`Node::understands`]).
 //!
-//! A feature that every node must understand also needs a row in `store::every_node`.
+//! A feature that every node must understand also needs a row in `store::every_node`. A label
+//! names its level in its row of [`labels`].
 //!
 //! A new field in a record or in a call between nodes needs no level: an older node drops the
 //! field, and requests all records again once it is upgraded. A new *value* would make the whole
@@ -43,20 +44,19 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use mesh_types::spec::HOLD_LABEL;
 use mesh_types::{
     NodeNumber, Protocol,
-    autoscale::Autoscale,
     image_id::ImageId,
     spec::{Constraint, ConstraintKey, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
-    stop,
 };
 
 pub use self::features::Level;
 use crate::{
     command::{Command, Rejection, TaskChange, UserChange},
+    labels::{self, Needs},
     model::{
         AttachmentSpec, ClusterSpec, GrantKind, InertSettings, Node, NodeDescription, NodeSpec,
-        NodeState, NodeStatus, Role, local_data::stays,
+        NodeState, NodeStatus, Role,
     },
-    store::{Store, auto_rebalances},
+    store::Store,
 };
 
 /// A leader of 0.4 ignores the hold, so no hold can keep a cluster below that release's level.
@@ -269,7 +269,7 @@ impl Command {
 fn service(spec: &ServiceSpec) -> Option<Requirement> {
     let ServiceSpec {
         name: _,
-        labels,
+        labels: _,
         mode,
         task: task_spec,
         networks: _,
@@ -282,19 +282,21 @@ fn service(spec: &ServiceSpec) -> Option<Requirement> {
     let job = mode.is_job().then_some(Requirement(Level(2), "a job"));
     let deadline = update.deadline.or(rollback.deadline);
     let deadline = deadline.map(|_| Requirement(Level(2), "a progress deadline"));
-    // `--drain-timeout` needs upgraded managers, because an older manager would ignore it and send
-    // nodes the default timeout. Workers need no upgrade, because they apply whatever timeout they
-    // receive.
-    let drain = stop::drain_timeout(labels).map(|_| Requirement(Level(3), "--drain-timeout"));
-    let autoscale = Autoscale::from_labels(labels).map(|_| Requirement(Level(3), "--autoscale"));
-    let rebalance =
-        auto_rebalances(spec).then_some(Requirement(Level(3), "the label mesh.rebalance"));
-    let stay = stays(spec).then_some(Requirement(Level(5), "the label mesh.volumes"));
-    // The labels for port bindings and network policy need a feature level too, but
-    // `Command::check` enforces that. Unlike this function it can read the store, so it can allow
-    // labels that the service already had under an older release.
-    let all = [task(task_spec), job, deadline, drain, autoscale, rebalance, stay, sctp(ports)];
+
+    let all = [task(task_spec), job, deadline, service_labels(spec), sctp(ports)];
     all.into_iter().flatten().max()
+}
+
+/// `Command::check` enforces the other needs of labels. Unlike this function it can read the store,
+/// so it can allow labels that the service already had under an older release.
+fn service_labels(spec: &ServiceSpec) -> Option<Requirement> {
+    let requirements = labels::TABLE.iter().filter_map(|label| match label.level {
+        Needs::Managers { level, feature, is_used } if is_used(spec) => {
+            Some(Requirement(Level(level), feature))
+        }
+        _ => None,
+    });
+    requirements.max()
 }
 
 pub(crate) fn uses_sctp(ports: &[PortSpec]) -> bool {

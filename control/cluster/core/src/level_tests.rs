@@ -1,7 +1,7 @@
 //! Tests which commands and fields may enter the raft log while the managers run different
 //! releases.
 
-use mesh_types::{generic::Generic, spec::Labels, task::TaskState};
+use mesh_types::{generic::Generic, spec::Labels, stop, task::TaskState};
 
 use super::*;
 use crate::{

@@ -4,6 +4,7 @@
 //!   deterministically, so every manager that applies the same log holds the same store.
 //! - [`check`]: validates specs before they are written. [`admission`]: a joining node's addresses.
 //! - [`access`]: which commands a deployer may propose.
+//! - [`labels`]: the table of `mesh.*` labels, each with its parser, level and grant.
 //! - [`level`]: which features a cluster of mixed versions may use, and how to add one.
 //! - [`leader`]: orchestrators, allocator retries, scheduler, restart: pure functions from a store
 //!   view (and leader memory) to commands.
@@ -31,6 +32,7 @@ pub mod clones;
 pub mod command;
 mod deprecated;
 pub mod events;
+pub mod labels;
 pub mod leader;
 pub mod level;
 pub mod liveness;

@@ -45,6 +45,7 @@ mod user;
 mod volume_lock;
 
 pub use attachment::{Attachment, AttachmentSpec, Interface};
+pub(crate) use autoscaling::full_cpu;
 pub use autoscaling::{Autoscaling, Scaled, ScalingStep};
 pub use canary::{Canary, CanaryDecision, Promotion};
 pub use cluster::{CaRotation, Cluster, ClusterSpec, GossipKeys, NextGossipKey, RootId};
@@ -167,6 +168,9 @@ pub struct Service {
     /// The same for `mesh.routes`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub previous_has_routes: bool,
+    /// The same for all labels of later releases, by key. A new label needs no field of its own.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub previous_labels: BTreeSet<String>,
     /// Marks a service that is being removed. This version never sets it: a removed service leaves
     /// the store at once.
     pub removing: bool,

@@ -72,7 +72,6 @@ pub(crate) use self::{
     networks::has_multicast,
     policy::asks_for_policy,
     rebalances::auto_rebalances,
-    services::MAX_REPLICAS,
     services::sets_label,
     tasks::first_task,
 };
@@ -88,6 +87,9 @@ pub const LEASED_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 /// The fallback range once [`LEASED_PORTS`] is used up. It lies below that range, because Linux's
 /// ephemeral ports lie above.
 const MORE_LEASED_PORTS: std::ops::RangeInclusive<u16> = 20_000..=29_999;
+
+/// The most replicas of one service. Each replica is a task in the store, and more would swamp it.
+pub(crate) const MAX_REPLICAS: u64 = 10_000;
 
 /// All objects. Serialised whole as a raft snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

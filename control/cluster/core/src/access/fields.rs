@@ -8,19 +8,15 @@ use std::collections::BTreeSet;
 
 use mesh_types::{
     ServiceId,
-    binding::Bindings,
     container::{API_LABEL, Container, Mount, MountSource, Privileges},
-    floating::{ADDRESS_LABEL, parse_addresses},
-    host_access::{DEVICES_LABEL, HostAccess, PRIVILEGED_LABEL},
+    host_access::HostAccess,
     image_id::ImageId,
     ipv6::Ipv6Spec,
     policy::RulePeer,
     resources::{ResourceSet, Resources},
-    routes::{ROUTES_LABEL, parse_routes},
     secret::SecretKind,
     spec::{Labels, NetworkAttachment, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
     template::quoted,
-    zone::{NAME_LABEL, parse_names},
 };
 
 use super::{
@@ -28,42 +24,12 @@ use super::{
     stacks::{self, STACK_LABEL, has_prefix, is_own},
 };
 use crate::{
+    labels::{grants_for_values, key_needs_grant},
     model::{Grant, GrantKind, SecretSpec, Service, User},
     policy::foreign_peers,
     store::Store,
 };
 
-/// The `mesh.*` labels that a deployer may set without a grant for the label.
-///
-/// The labels for the runtime, addresses, names, routes, devices and privileged mode are safe to
-/// list, because what they ask for needs grants of its own.
-const FREE_LABELS: &[&str] = &[
-    "mesh.allow-from",
-    "mesh.allow-to",
-    "mesh.autoscale",
-    "mesh.canary",
-    "mesh.canary-for",
-    "mesh.drain-timeout",
-    "mesh.lb",
-    "mesh.lb-affinity",
-    "mesh.lb-affinity-timeout",
-    "mesh.lb-eject",
-    "mesh.lb-prefer",
-    "mesh.lb-weight",
-    "mesh.policy",
-    "mesh.progress-deadline",
-    "mesh.publish-on",
-    "mesh.rebalance",
-    "mesh.schedule",
-    "mesh.runtime",
-    "mesh.version-of",
-    "mesh.volumes",
-    ADDRESS_LABEL,
-    DEVICES_LABEL,
-    NAME_LABEL,
-    PRIVILEGED_LABEL,
-    ROUTES_LABEL,
-];
 /// The capabilities that a deployer may add without a grant, since every container has them by
 /// default. A spec needs to add them if it first drops all capabilities.
 const FREE_CAPABILITIES: &[&str] = &[
@@ -139,18 +105,8 @@ impl<'a> Review<'a> {
         review.host_access(&HostAccess::from_labels(labels).unwrap_or_default());
         review.task(task);
         review.ports(ports);
-        // The store leases nothing for a label that does not parse.
-        let addresses = labels.get(ADDRESS_LABEL).and_then(|it| parse_addresses(it).ok());
-        let bound = Bindings::from_labels(labels).unwrap_or_default();
-        for address in addresses.into_iter().flatten().chain(store.in_address_pool(&bound)) {
-            review.need(GrantKind::Address, &address.to_string());
-        }
-        for name in labels.get(NAME_LABEL).and_then(|it| parse_names(it).ok()).unwrap_or_default() {
-            review.need(GrantKind::DnsName, &name);
-        }
-        let routes = labels.get(ROUTES_LABEL).and_then(|it| parse_routes(it).ok());
-        for range in routes.into_iter().flatten() {
-            review.need(GrantKind::Route, &range.to_string());
+        for (kind, value) in grants_for_values(store, labels) {
+            review.need(kind, &value);
         }
         let hostname = dotted_hostname(store, spec);
         networks.iter().try_for_each(|it| review.attachment(it, hostname))?;
@@ -298,8 +254,7 @@ impl<'a> Review<'a> {
 
     fn labels(&mut self, labels: &Labels) {
         for (key, value) in labels {
-            let is_unlisted = key.starts_with("mesh.") && !FREE_LABELS.contains(&key.as_str());
-            if is_unlisted || (key == STACK_LABEL && value != self.stack) {
+            if key_needs_grant(key) || (key == STACK_LABEL && value != self.stack) {
                 self.need(GrantKind::Label, key);
             }
         }

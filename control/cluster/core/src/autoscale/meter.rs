@@ -10,13 +10,12 @@ use mesh_types::{
     EndpointId, NodeId, ServiceId,
     autoscale::{Autoscale, Metric},
     load::LoadsResponse,
-    spec::TaskSpec,
     task::TaskState,
 };
 
 use super::{Readings, governor::Demand};
 use crate::{
-    model::{Node, Task},
+    model::{Node, Task, full_cpu},
     store::Store,
     stream::backends,
 };
@@ -24,13 +23,6 @@ use crate::{
 /// How long after its start a task's measured CPU use is capped at the autoscaling target.
 /// Otherwise the CPU that new tasks use to start up would trigger further scaling up.
 const WARM_UP_MS: u64 = 10_000;
-const ONE_CPU: u64 = 1_000_000_000;
-
-/// The CPU use that counts as 100% for a task, in billionths of a CPU.
-pub(crate) fn full_cpu(spec: &TaskSpec) -> u64 {
-    let configured = [spec.resources.reserved.nano_cpus, spec.resources.limits.amount.nano_cpus];
-    configured.into_iter().find(|nano_cpus| *nano_cpus > 0).unwrap_or(ONE_CPU)
-}
 
 /// Whether the autoscaler expects readings from a node. Nodes that are lost or have left are
 /// excluded: a missing reading blocks scaling down, so one dead machine would block it forever.

@@ -8,7 +8,7 @@ use mesh_types::{
     spec::{EndpointMode, ServiceMode, ServiceSpec},
 };
 
-use crate::{autoscale::full_cpu, store::MAX_REPLICAS};
+use crate::{model::full_cpu, store::MAX_REPLICAS};
 
 /// The highest CPU target, in percent of the CPU limit. The autoscaler adds replicas only when
 /// usage exceeds the target by a tolerance. With a higher target, tasks would hit their limit

@@ -20,11 +20,7 @@ const RULES_MAX: usize = 16_384;
 /// all matching services to the policy record that is sent to nodes.
 const GROUP_RULES_MAX: usize = 256;
 
-pub(super) fn check_service(
-    store: &Store,
-    spec: &ServiceSpec,
-    old: Option<&Service>,
-) -> Result<(), Rejection> {
+pub(super) fn check_service(spec: &ServiceSpec, old: Option<&Service>) -> Result<(), Rejection> {
     if !asks_for_policy(spec, old) {
         return Ok(());
     }
@@ -39,8 +35,7 @@ pub(super) fn check_service(
              firewall",
             spec.name
         )
-    }))?;
-    check_level(store)
+    }))
 }
 
 pub(super) fn check_network(store: &Store, spec: &NetworkSpec) -> Result<(), Rejection> {

@@ -2,8 +2,16 @@
 
 use std::ops::RangeInclusive;
 
-use mesh_types::{NodeId, Revision};
+use mesh_types::{NodeId, Revision, spec::TaskSpec};
 use serde::{Deserialize, Serialize};
+
+const ONE_CPU: u64 = 1_000_000_000;
+
+/// The CPU use that counts as 100% for a task, in billionths of a CPU.
+pub(crate) fn full_cpu(spec: &TaskSpec) -> u64 {
+    let configured = [spec.resources.reserved.nano_cpus, spec.resources.limits.amount.nano_cpus];
+    configured.into_iter().find(|nano_cpus| *nano_cpus > 0).unwrap_or(ONE_CPU)
+}
 
 /// The state of a service whose label `mesh.autoscale` is in effect.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

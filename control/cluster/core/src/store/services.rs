@@ -5,15 +5,13 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use mesh_types::{
     NetworkId, Revision, ServiceId, TaskId,
-    routes::ROUTES_LABEL,
     spec::{EndpointMode, ServiceMode, ServiceSpec, VIP_LABEL},
     task::TaskState,
-    zone::NAME_LABEL,
 };
 
 use super::{
-    ApplyContext, Store, bindings::bindings, every_node::publishes_sctp, names, routes::Routes,
-    vips::FixedVips,
+    ApplyContext, MAX_REPLICAS, Store, bindings::bindings, every_node::publishes_sctp, names,
+    routes::Routes, vips::FixedVips,
 };
 use crate::{
     access::only_scales,
@@ -93,6 +91,7 @@ impl Store {
             previous_floating: BTreeSet::new(),
             previous_has_dns_names: false,
             previous_has_routes: false,
+            previous_labels: BTreeSet::new(),
             removing: false,
             update: None,
             update_failures: Vec::new(),
@@ -191,7 +190,9 @@ impl Store {
         let unselected = self.unselected(spec, Some(old));
         let confinements = self.confinements(spec, Some(old));
         let last_good = self.last_good_after_change(old, at.now_ms);
-        let (old_routes, old_names) = (self.routes_of(old), self.dns_names_of(id));
+        let old_routes = self.routes_of(old);
+        let old_labels = self.labels_in_effect(old);
+
         self.lease_routes(at, id, &old_routes, &routes);
         self.move_vips(at, id, &held, &vips, &fixed);
         self.lease_floating(at, id, &spec.name, &floating);
@@ -211,11 +212,8 @@ impl Store {
             } else {
                 service.last_good_spec = last_good;
                 service.previous_spec = Some(Box::new(previous));
-                (service.previous_binds, service.previous_has_policy) =
-                    (service.binds, service.has_policy);
+                service.remember_in_effect(&old_labels);
                 service.previous_floating = std::mem::take(&mut service.floating);
-                service.previous_has_dns_names = !old_names.is_empty();
-                service.previous_has_routes = !old_routes.is_empty();
             }
             (service.binds, service.has_policy) = (in_effect.bindings, in_effect.policy);
             (service.canary, service.failed_canary) = (canary.or(service.canary), None);
@@ -310,6 +308,7 @@ impl Store {
                 (service.previous_spec, service.failed_canary) = (None, failed_canary);
                 (service.previous_binds, service.previous_has_policy) = (false, false);
                 service.previous_floating.clear();
+                service.previous_labels.clear();
                 service.opened_by_rollback = opened;
             }
             Err(refusal) => {
@@ -358,13 +357,7 @@ impl Store {
         let FixedVips { vips, mut unmet } = self.fixed_vips(&previous, Some(service));
         let (floating, lost) = self.restored_floating(&previous, service);
         unmet.extend(lost);
-        // A label that was ignored, because an older release had stored it, stays ignored.
-        let mut active = previous.clone();
-        active.labels.retain(|key, _| match key.as_str() {
-            NAME_LABEL => service.previous_has_dns_names,
-            ROUTES_LABEL => service.previous_has_routes,
-            _ => true,
-        });
+        let active = service.without_ignored_labels(&previous);
         let dns_names = self.choose_dns_names(&active, Some(service)).unwrap_or_else(|why| {
             unmet.push(why);
             self.dns_names_of(id)
@@ -499,9 +492,6 @@ impl Service {
         at.touch(&mut self.meta);
     }
 }
-
-/// The most replicas of one service. Each replica is a task in the store, and more would swamp it.
-pub(crate) const MAX_REPLICAS: u64 = 10_000;
 
 pub(super) fn not_found(id: ServiceId) -> Rejection {
     Rejection::NotFound(format!("service {id} not found"))

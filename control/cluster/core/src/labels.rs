@@ -1,0 +1,68 @@
+//! The `mesh.*` labels, which carry the settings that Docker's API has no field for.
+//!
+//! Each label has one row in `table.rs`. Validation, the check of levels, a deployer's grants,
+//! rollbacks and the manual all follow that row.
+
+mod previous;
+mod row;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use mesh_types::spec::{Labels, ServiceSpec};
+
+pub(crate) use self::{row::Needs, table::TABLE};
+use self::{
+    row::{Grants, Label, Parser},
+    table::SET_BY_MESH,
+};
+use crate::{model::GrantKind, store::Store};
+
+/// The rows of the labels that are set, each with its value.
+fn rows_of(labels: &Labels) -> impl Iterator<Item = (&'static Label, &str)> {
+    TABLE.iter().filter_map(|label| Some((label, labels.get(label.key)?.as_str())))
+}
+
+/// The errors in a service's labels, one sentence each.
+pub(crate) fn errors(spec: &ServiceSpec) -> impl Iterator<Item = String> {
+    rows_of(&spec.labels).filter_map(|(label, value)| match label.parser {
+        Parser::Reader => None,
+        Parser::Value(parse) => {
+            let reason = parse(value).err()?;
+            Some(format!("invalid label {}: {reason}", label.key))
+        }
+        Parser::Spec(find_error) => find_error(spec),
+    })
+}
+
+/// Whether a deployer needs a grant to set a label of this key, on any object.
+pub(crate) fn key_needs_grant(key: &str) -> bool {
+    match TABLE.iter().find(|label| label.key == key) {
+        Some(label) => matches!(label.grant, Grants::Key),
+        None => key.starts_with("mesh."),
+    }
+}
+
+/// The grants that a deployer needs for the values of a service's labels.
+pub(crate) fn grants_for_values(store: &Store, labels: &Labels) -> Vec<(GrantKind, String)> {
+    let mut grants = Vec::new();
+    for (label, value) in rows_of(labels) {
+        if let Grants::Each(kind, requested) = label.grant {
+            grants.extend(requested(store, value).into_iter().map(|item| (kind, item)));
+        }
+    }
+    grants
+}
+
+/// The table of `docs/labels.md`.
+#[must_use]
+pub fn markdown() -> String {
+    let mut labels = Vec::from_iter(TABLE);
+    labels.sort_by_key(|label| (label.value == SET_BY_MESH, label.key));
+
+    let mut table = "| label | on | value | meaning |\n|---|---|---|---|\n".to_owned();
+    for Label { key, on, value, meaning, .. } in labels {
+        table += &format!("| `{key}` | {on} | {value} | {meaning} |\n");
+    }
+    table
+}
