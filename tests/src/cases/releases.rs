@@ -18,7 +18,8 @@ group!("releases": a_resetting_replica_is_named_and_ejected,
     answers_decide_a_canarys_verdict, a_frozen_replica_is_ejected,
     a_file_that_drops_the_canary_label_is_warned_of, a_good_canary_outlives_its_node,
     a_server_that_stops_greeting_is_noticed, a_sink_at_full_share_is_good_once_compared,
-    answers_count_over_ipv6_and_on_shared_ports, keep_alive_requests_are_kept_or_warned_of);
+    answers_count_over_ipv6_and_on_shared_ports, keep_alive_requests_are_kept_or_warned_of,
+    a_canary_that_greets_half_stays_open);
 
 /// An HTTP server that answers with its `VERSION`. It resets each connection instead if that is
 /// `bad`, or after SIGUSR1. The versions `mute`, `slow` and `500` do as they are called.
@@ -286,6 +287,23 @@ fn a_server_that_stops_greeting_is_noticed(c: &Cluster) -> Result<()> {
     let trial = "--lb-eject=false --canary 50% --canary-for 3s --env-add FROZEN=1";
     c.meshctl("m1", &format!("service update --detach {trial} mail"))?.ok()?;
     prints(c, "service canary mail", &["rolled back: the canary does not greet"])
+}
+
+fn a_canary_that_greets_half_stays_open(c: &Cluster) -> Result<()> {
+    const GREETER: &str = r#"use IO::Socket;
+        $server = IO::Socket::INET->new(LocalPort => 25, Listen => 512);
+        while (1) { $c = $server->accept or next;
+            print $c "220 ready\r\n" unless $ENV{HALF} && $n++ % 2; close $c }"#;
+    const CALLER: &str = r#"use IO::Socket; while (1) { select undef, undef, undef, 0.01;
+        $c = IO::Socket::INET->new("mail:25") or next; <$c> }"#;
+
+    c.network("app")?;
+    let mail = ["--name=mail", "--network=app", "--update-monitor=100ms"];
+    c.service_args(&mail, &["perl", "-e", GREETER])?;
+    c.meshctl("m1", "service update --canary 100% --env-add HALF=1 mail")?.ok()?;
+
+    c.service_args(&["--name=caller", "--network=app"], &["perl", "-e", CALLER])?;
+    prints(c, "service canary mail", &["Verdict: open", "may not greet", "a lower `--canary`"])
 }
 
 fn a_sink_at_full_share_is_good_once_compared(c: &Cluster) -> Result<()> {

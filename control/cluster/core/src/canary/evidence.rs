@@ -8,7 +8,9 @@ use super::Verdict;
 
 /// A canary is not promoted on fewer connections.
 const CONNECTIONS_MIN: u64 = 100;
-/// It is not rolled back for fewer failed ones.
+/// Fewer connections of the stable version cannot prove even a large difference.
+const BASELINE_MIN: u64 = 30;
+/// A canary is not rolled back for fewer failed connections.
 const FAILURES_MIN: u64 = 5;
 /// By how much its share of failed connections may exceed that of the stable version.
 const TOLERANCE: f64 = 0.01;
@@ -184,8 +186,17 @@ impl Evidence {
             whole: counts.accepted,
         });
 
-        if !self.expects_answers() || !empty.is_worse(SLOW_TOLERANCE) {
+        let suspicion = empty.describe("may not greet its clients", "connections had no data");
+
+        if !self.expects_answers() {
             return Verdict::Good;
+        }
+        if !empty.is_worse(SLOW_TOLERANCE) {
+            return if self.is_unexplained(empty) {
+                self.unproven(suspicion)
+            } else {
+                Verdict::Good
+            };
         }
 
         let has_same_clients = !self.takes_all && !self.is_by_source && self.handshakes_only == 0;
@@ -193,8 +204,21 @@ impl Evidence {
         if has_same_clients && clients_wait && self.is_past(SILENT_START) {
             Verdict::Bad(empty.describe("does not greet its clients", "connections had no data"))
         } else {
-            Verdict::Open(empty.describe("may not greet its clients", "connections had no data"))
+            Verdict::Open(suspicion)
         }
+    }
+
+    /// Whether the canary has more `empty` connections than a sound stable version, which has had
+    /// too few to show whether they are bare checks.
+    fn is_unexplained(&self, mut empty: Shares) -> bool {
+        // Nodes of 0.4 see no data on any connection.
+        empty.canary.part = empty.canary.part.saturating_sub(self.handshakes_only);
+        empty.canary.whole = empty.canary.whole.saturating_sub(self.handshakes_only);
+
+        self.stable_serves
+            && self.stable.failed() == 0
+            && self.stable.accepted < BASELINE_MIN
+            && empty.excess() > SLOW_TOLERANCE
     }
 
     fn is_past(&self, start: Duration) -> bool {
@@ -348,6 +372,19 @@ mod tests {
     }
 
     #[test]
+    fn a_canary_that_greets_only_some_is_not_good_until_it_is_compared() {
+        let alone = trial(counts(500, 1, 0, 0), Outcomes::default());
+        let half = Evidence { takes_all: true, stable_serves: true, ..alone };
+        assert_verdict(half, "Open: the canary may not greet");
+
+        let stable = |accepted| Outcomes { accepted, ..counts(3, 1, 0, 0) };
+        assert_verdict(Evidence { stable: stable(3), ..half }, "Open: the canary may not greet");
+        assert_verdict(Evidence { stable: stable(6), ..half }, "Good");
+        assert_verdict(Evidence { canary: counts(950, 1, 0, 0), ..half }, "Good");
+        assert_verdict(Evidence { handshakes_only: 500, ..half }, "Good");
+    }
+
+    #[test]
     fn an_early_suspicion_neither_promotes_nor_rolls_back() {
         let sound = counts(300, 1, 0, 0);
         for canary in [counts(0, 0, 50, 0), counts(300, 9, 0, 0)] {
@@ -382,7 +419,7 @@ mod tests {
         );
 
         assert_verdict(Evidence { takes_all: false, ..slow }, "Open: the canary is slow");
-        assert_verdict(Evidence { canary: counts(300, 5, 0, 0), ..slow }, "Good");
+        assert_verdict(Evidence { canary: counts(1000, 5, 0, 0), ..slow }, "Good");
         assert_verdict(Evidence { stable: counts(3, 9, 0, 0), ..slow }, "Good");
         assert_verdict(Evidence { stable: counts(3, 1, 0, 0), ..slow }, "Bad: the canary is slow");
 
