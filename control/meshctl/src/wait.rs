@@ -212,12 +212,11 @@ fn is_transient(err: &anyhow::Error) -> bool {
 
 /// Chooses what to wait for. `converged` accepts a rollback that was asked for.
 fn current_release(name: &str, service: Service, condition: ServiceCondition) -> Result<Release> {
-    if release::has_failed_update(&service) {
+    if let Some(reason) = release::failed_update(&service) {
         bail!(
-            "the last update of service {name} was rolled back: {}; fix the cause and update it \
-             again, or keep this version with `meshctl service update {name}`; `meshctl service \
-             ps {name}` shows the errors of its tasks",
-            service.update_status.unwrap_or_default().message
+            "the last update of service {name} was rolled back: {reason}; fix the cause and \
+             update it again, or keep this version with `meshctl service update {name}`; `meshctl \
+             service ps {name}` shows the errors of its tasks"
         );
     }
 

@@ -19,7 +19,7 @@ group!("releases": a_resetting_replica_is_named_and_ejected,
     a_file_that_drops_the_canary_label_is_warned_of, a_good_canary_outlives_its_node,
     a_server_that_stops_greeting_is_noticed, a_sink_at_full_share_is_good_once_compared,
     answers_count_over_ipv6_and_on_shared_ports, keep_alive_requests_are_kept_or_warned_of,
-    a_canary_that_greets_half_stays_open);
+    a_canary_that_greets_half_stays_open, a_scale_hides_no_failed_update);
 
 /// An HTTP server that answers with its `VERSION`. It resets each connection instead if that is
 /// `bad`, or after SIGUSR1. The versions `mute`, `slow` and `500` do as they are called.
@@ -247,6 +247,31 @@ fn a_file_that_drops_the_canary_label_is_warned_of(c: &Cluster) -> Result<()> {
     ensure!(spec.contains("\"one") && spec.contains("mesh.canary"), "{spec}");
     ensure!(!spec.contains("VERSION"), "{spec}");
     c.meshctl("m1", "stack rm s")?.ok().map(drop)
+}
+
+fn a_scale_hides_no_failed_update(c: &Cluster) -> Result<()> {
+    let run = |line: &str| c.meshctl("m1", line)?.ok();
+    let wait_fails = || -> Result<()> {
+        let wait = c.meshctl("m1", "wait service web")?;
+        ensure!(wait.status == 1 && wait.stderr.contains("progress deadline"), "{wait:?}");
+        Ok(())
+    };
+
+    web(c, "")?;
+    run("service update --detach --rollback-monitor 3s web")?;
+    run("service update --detach --update-failure-action rollback --label-add \
+         mesh.progress-deadline=1s --constraint-add node.hostname==none web")?;
+    prints(c, "service inspect web", &["rollback_"])?;
+
+    // The first scale comes during the rollback, and the last repeats the one before it.
+    for scale in ["--detach web=4", "web=2", "web=2"] {
+        run(&format!("service scale {scale}"))?;
+        wait_fails()?;
+    }
+    prints(c, "status", &["its last update was rolled back"])?;
+
+    run("service update web")?;
+    run("wait service web").map(drop)
 }
 
 fn a_good_canary_outlives_its_node(c: &Cluster) -> Result<()> {

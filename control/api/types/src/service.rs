@@ -30,6 +30,10 @@ pub struct Service {
     /// The status of the last update or rollback, if there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update_status: Option<UpdateStatus>,
+    /// A mesh extension: why the last update was rolled back, unless a user asked for that. A
+    /// change of scale keeps it, and any other update clears it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failed_update: Option<String>,
     /// The task counts. Set only if the request has `status=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_status: Option<ServiceStatus>,

@@ -240,6 +240,10 @@ pub struct Service {
     /// Why the last update was rolled back, if it failed as a canary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_canary: Option<String>,
+    /// Why the leader has rolled the last update back. Unlike the update's status, it outlasts a
+    /// change of scale. Read it through [`Self::update_failure`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_update: Option<String>,
 }
 
 /// Who resolves a service's host names that have a dot.
@@ -294,6 +298,24 @@ impl Service {
             && (!is_current(&task.spec)
                 || task.networks != self.spec.networks
                 || task.published == self.ports.is_empty())
+    }
+
+    /// Why the last update has failed, if the leader has begun to roll it back.
+    #[must_use]
+    pub fn update_failure(&self) -> Option<&str> {
+        if let Some(reason) = &self.failed_update {
+            return Some(reason);
+        }
+
+        // Below level 5, the only trace of an automatic rollback is the lack of a previous spec.
+        let update = self.update.as_ref()?;
+        let is_rollback = matches!(
+            update.state,
+            UpdateState::RollbackStarted
+                | UpdateState::RollbackPaused
+                | UpdateState::RollbackCompleted
+        );
+        (is_rollback && self.previous_spec.is_none()).then_some(update.message.as_str())
     }
 
     /// The state and policy of the update or rollback in progress, if there is one.

@@ -242,11 +242,18 @@ async fn scale(client: &Client, wait: WaitArgs, pairs: &[String]) -> Result<()> 
 
     let mut releases = Vec::new();
     for (name, replicas) in targets {
-        let (id, response) = scale_one(client, name, replicas).await?;
+        let service = release::fetch(client, name).await?;
+        let (id, response, goal) = if release::has_failed_at_scale(&service, replicas) {
+            // A write that changes nothing would clear the failure.
+            (service.id, Value::Null, Goal::Rollback)
+        } else {
+            let (id, response) = scale_one(client, name, replicas).await?;
+            (id, response, Goal::Update)
+        };
         print_line(format!("{name} scaled to {replicas}"))?;
 
         if !wait.detach {
-            let release = Release::written(client, &id, &response, Goal::Update).await?;
+            let release = Release::written(client, &id, &response, goal).await?;
             // If a service is named twice, its last number holds.
             releases.retain(|earlier: &Release| earlier.id != id);
             releases.push(release.scaled_to(replicas));

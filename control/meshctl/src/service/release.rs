@@ -102,8 +102,8 @@ impl Release {
         release.edit = Edit::new(&response["PreviousSpec"], spec)?;
 
         // A write that replaces no task lets an earlier rollback go on. A rollback of the write
-        // itself shows in the spec.
-        if is_rollback_requested(&release.seen) {
+        // itself shows in the spec, and an automatic one leaves no previous spec.
+        if is_rollback(&release.seen) && release.seen.previous_spec.is_some() {
             release.goal = Goal::Rollback;
         }
         Ok(release)
@@ -223,19 +223,39 @@ pub(crate) async fn fetch(client: &Client, service: &str) -> Result<Service> {
     client.get(&format!("/services/{}?insertDefaults=false", escape(service))).await
 }
 
-/// Whether the last update has failed, and the leader has finished rolling it back.
-pub(crate) fn has_failed_update(service: &Service) -> bool {
-    let status = service.update_status.as_ref();
-    status.is_some_and(|status| status.state == "rollback_completed")
-        && !is_rollback_requested(service)
+/// Why the last update has failed, if the leader has begun to roll it back.
+fn update_failure(service: &Service) -> Option<&str> {
+    if let Some(reason) = &service.failed_update {
+        return Some(reason);
+    }
+
+    // A daemon of 0.4 does not say so, but only an automatic rollback leaves no previous spec.
+    let status = service.update_status.as_ref()?;
+    (is_rollback(service) && service.previous_spec.is_none()).then_some(status.message.as_str())
 }
 
-/// Whether the last change is a rollback that a user has asked for, or an update during one.
+/// Why the last update has failed, if the leader has finished rolling it back.
+pub(crate) fn failed_update(service: &Service) -> Option<&str> {
+    match &service.update_status {
+        Some(status) if status.state != "rollback_completed" => None,
+        _ => update_failure(service),
+    }
+}
+
+/// Whether the last update has failed, and the service is set to this number of replicas.
+pub(super) fn has_failed_at_scale(service: &Service, count: u64) -> bool {
+    service.failed_update.is_some()
+        && service.autoscale_status.is_none()
+        && replicas(service) == Some(count)
+}
+
+/// Whether the last change is a rollback that a user has asked for, or has accepted by an update.
 pub(crate) fn is_rollback_requested(service: &Service) -> bool {
-    let status = service.update_status.as_ref();
-    // Only an automatic rollback leaves no previous spec.
-    status.is_some_and(|status| status.state.starts_with("rollback"))
-        && service.previous_spec.is_some()
+    is_rollback(service) && update_failure(service).is_none()
+}
+
+fn is_rollback(service: &Service) -> bool {
+    service.update_status.as_ref().is_some_and(|status| status.state.starts_with("rollback"))
 }
 
 /// Changes whenever the leader begins to replace the service's tasks.

@@ -30,7 +30,7 @@ use crate::{
     secret::Kind,
     service::{
         progress,
-        release::{Goal, Release, Update, has_failed_update},
+        release::{Goal, Release, Update, failed_update},
         spec_of,
         view::{fetch_canary, fetch_view},
     },
@@ -376,7 +376,8 @@ async fn update(
     let state = service.update_status.as_ref().map_or("", |status| &status.state);
     // If an update or rollback is paused, send even an unchanged spec, to retry it. After a failed
     // update, that accepts the version that runs, so that later waits succeed.
-    let is_sound = !["paused", "rollback_paused"].contains(&state) && !has_failed_update(service);
+    let has_failed = failed_update(service).is_some();
+    let is_sound = !["paused", "rollback_paused"].contains(&state) && !has_failed;
     // Decide whether the spec must be sent even if it is unchanged. Normally it must with
     // `--with-registry-auth`, to deliver the credentials. But any update reruns a job that has no
     // schedule, so such a job's spec is resent only if its last run failed.
@@ -391,6 +392,15 @@ async fn update(
     print_line(format!("Updating service {} (id: {})", spec.name, service.id))?;
     let sender = sender(client, args, &spec)?;
     let path = format!("/services/{}", service.id);
+
+    // A change of scale alone would not accept the version that runs, but its file does.
+    let scaled = ServiceSpec { mode: spec.mode.clone(), ..previous.clone() };
+    if has_failed && previous.mode != spec.mode && differences(&scaled, &spec, networks)?.is_empty()
+    {
+        let accepted = sender.modify("/services", &path, "", |_: &mut Value| Ok(())).await;
+        with_object_name("service", &spec.name, accepted)?;
+    }
+
     let desired = serde_json::to_value(&spec)?;
     let replace = |spec: &mut Value| {
         spec.clone_from(&desired);

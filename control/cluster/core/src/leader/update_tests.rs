@@ -94,6 +94,24 @@ fn a_missed_deadline_rolls_back_in_either_order() {
 }
 
 #[test]
+fn a_failure_outlasts_changes_of_scale_until_an_update() {
+    let (mut bench, web) = stuck(FailureAction::Rollback, UpdateOrder::StopFirst);
+    bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+
+    for (ms, replicas) in [(60_000, 3), (5_000, 4)] {
+        bench.now_ms += ms;
+        bench.run();
+        bench.update_service(web, |spec| spec.mode = service("web", replicas, &[]).mode).unwrap();
+
+        let reason = bench.store.services[&web].update_failure().unwrap();
+        assert!(reason.contains("progress deadline"), "{reason}");
+    }
+
+    bench.update_service(web, |_| {}).unwrap();
+    assert_eq!(bench.store.services[&web].update_failure(), None);
+}
+
+#[test]
 fn a_task_without_an_address_misses_the_deadline() {
     let mut bench = Bench::with_nodes(1);
     let small = bench.create_network(7, network("small", Some("10.77.0.0/29")));

@@ -60,6 +60,11 @@ impl Level {
         self >= Self(5)
     }
 
+    /// Whether a service records why the leader has rolled its update back.
+    pub(crate) fn records_failed_updates(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether a network policy that is set during a canary outlasts its rollback.
     pub(crate) fn keeps_policy_past_canary(self) -> bool {
         self >= Self(5)

@@ -111,6 +111,7 @@ impl Store {
             confinements: self.confinements(spec, None),
             canary: None,
             failed_canary: None,
+            failed_update: None,
         };
         service.adopt_autoscaling(self.level, spec.mode);
         self.services.insert(id, service);
@@ -190,6 +191,7 @@ impl Store {
         let unselected = self.unselected(spec, Some(old));
         let confinements = self.confinements(spec, Some(old));
         let last_good = self.last_good_after_change(old, at.now_ms);
+        let failed_update = if outdated { None } else { self.failure_after_change(old, spec) };
         let old_routes = self.routes_of(old);
         let old_labels = self.labels_in_effect(old);
 
@@ -217,6 +219,7 @@ impl Store {
             }
             (service.binds, service.has_policy) = (in_effect.bindings, in_effect.policy);
             (service.canary, service.failed_canary) = (canary.or(service.canary), None);
+            service.failed_update = failed_update;
             service.opened_by_rollback.clear();
             (service.private_aliases, service.unselected) = (private_aliases, unselected);
             service.confinements = confinements;
@@ -253,6 +256,16 @@ impl Store {
             self.end_canary(at, id);
         }
         Ok(())
+    }
+
+    /// A change of scale says nothing about a failed update. Any other write, even of the same
+    /// spec, accepts the version that runs.
+    fn failure_after_change(&self, old: &Service, spec: &ServiceSpec) -> Option<String> {
+        let reason = old.update_failure()?;
+        let is_changed = old.spec.mode != spec.mode || old.spec.labels != spec.labels;
+        let is_scaled = is_changed && only_scales(&old.spec, spec);
+
+        (is_scaled && self.level.records_failed_updates()).then(|| reason.to_owned())
     }
 
     /// See [`crate::command::TaskChange::RunJob`].
@@ -310,6 +323,9 @@ impl Store {
                 service.previous_floating.clear();
                 service.previous_labels.clear();
                 service.opened_by_rollback = opened;
+                if self.level.records_failed_updates() {
+                    service.failed_update = Some(message.to_owned());
+                }
             }
             Err(refusal) => {
                 let message = format!("update paused, could not be rolled back: {refusal}");

@@ -166,31 +166,30 @@ fn places(store: &Store, service: ServiceId) -> Vec<History<'_>> {
 }
 
 fn update(service: &Service) -> Option<String> {
-    let (update, name) = (service.update.as_ref()?, &service.spec.name);
-    // An automatic rollback clears `previous_spec`, whereas a manual one swaps the two specs. So a
-    // missing previous spec means that a failed update caused the rollback.
-    let failed = service.previous_spec.is_none();
+    let name = &service.spec.name;
+    let status = service.update.as_ref().map(|update| (update.state, &update.message));
     let retry = "fix the cause, and update it again";
-    let (summary, remedy) = match update.state {
+
+    Some(match status {
         // A rollback would return to an earlier update that did not complete either.
-        UpdateState::Paused if service.last_good_spec.is_some() => {
-            ("its update is paused", retry.to_owned())
+        Some((UpdateState::Paused, why)) if service.last_good_spec.is_some() => {
+            format!("its update is paused: {why}; {retry}")
         }
-        UpdateState::Paused => {
-            ("its update is paused", format!("{retry}, or `meshctl service rollback {name}`"))
+        Some((UpdateState::Paused, why)) => {
+            format!("its update is paused: {why}; {retry}, or `meshctl service rollback {name}`")
         }
-        UpdateState::RollbackPaused => ("its rollback is paused", retry.to_owned()),
-        UpdateState::RollbackStarted if failed => {
-            ("its update is being rolled back", retry.to_owned())
+        Some((UpdateState::RollbackPaused, why)) => {
+            format!("its rollback is paused: {why}; {retry}")
         }
-        UpdateState::RollbackCompleted if failed => {
-            let keep = format!("or keep this version with `meshctl service update {name}`");
-            let errors = format!("`meshctl service ps {name}` shows the errors of its tasks");
-            ("its last update was rolled back", format!("{retry}, {keep}; {errors}"))
+        Some((UpdateState::RollbackStarted, _)) => {
+            format!("its update is being rolled back: {}; {retry}", service.update_failure()?)
         }
-        _ => return None,
-    };
-    Some(format!("{summary}: {}; {remedy}", update.message))
+        _ => format!(
+            "its last update was rolled back: {}; {retry}, or keep this version with `meshctl \
+             service update {name}`; `meshctl service ps {name}` shows the errors of its tasks",
+            service.update_failure()?
+        ),
+    })
 }
 
 pub(super) fn node_of<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
