@@ -29,13 +29,15 @@ pub(crate) async fn print_ingress_overlap(client: &Client) {
     print(warnings.into_iter().filter(|it| it.kind == "subnet_overlap").map(|it| it.text));
 }
 
-/// Warns if a task of the service has started without its data. The command has had its effect at
-/// this point, so a failed request is not an error.
-pub(crate) async fn print_volume_copies(client: &Client, service: &str) {
+/// Warns if a task of the service has started without its data, or has cut connections. The
+/// command has had its effect at this point, so a failed request is not an error.
+pub(crate) async fn print_side_effects(client: &Client, service: &str) {
+    const KINDS: [&str; 2] = ["volume_copies", "cut_connections"];
+
     let Ok(Some(warnings)) = read(client, Some(service)).await else { return };
 
-    let copies = warnings.into_iter().filter(|warning| warning.kind == "volume_copies");
-    print(copies.map(|warning| warning.text));
+    let effects = warnings.into_iter().filter(|warning| KINDS.contains(&warning.kind.as_str()));
+    print(effects.map(|warning| warning.text));
 }
 
 /// Prints each warning once. Warnings go to standard error, so they do not disturb scripts that

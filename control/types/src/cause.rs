@@ -71,6 +71,7 @@ causes! {
     OutOfMemory "out_of_memory" "The kernel killed it for lack of memory.";
     Exited "exited" "Its program ended with a status other than 0.";
     Lost "lost" "Its shim or its node is gone, so its exit status is unknown.";
+    CutConnections "cut_connections" "Its stop cut connections that were in use. Not an error.";
 }
 
 /// An error with its cause.

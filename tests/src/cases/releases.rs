@@ -19,7 +19,8 @@ group!("releases": a_resetting_replica_is_named_and_ejected,
     a_file_that_drops_the_canary_label_is_warned_of, a_good_canary_outlives_its_node,
     a_server_that_stops_greeting_is_noticed, a_sink_at_full_share_is_good_once_compared,
     answers_count_over_ipv6_and_on_shared_ports, keep_alive_requests_are_kept_or_warned_of,
-    a_canary_that_greets_half_stays_open, a_scale_hides_no_failed_update);
+    a_canary_that_greets_half_stays_open, a_scale_hides_no_failed_update,
+    an_exit_that_cuts_a_request_is_warned_of);
 
 /// An HTTP server that answers with its `VERSION`. It resets each connection instead if that is
 /// `bad`, or after SIGUSR1. The versions `mute`, `slow` and `500` do as they are called.
@@ -422,4 +423,33 @@ fn keep_alive_requests_are_kept_or_warned_of(c: &Cluster) -> Result<()> {
     let orderly = c.meshctl("m1", "service update --force web")?;
     ensure!(!orderly.stderr.contains("requests may be lost"), "{}", orderly.stderr);
     prints(c, "service logs caller", &["closed 2", "open 3"])
+}
+
+fn an_exit_that_cuts_a_request_is_warned_of(c: &Cluster) -> Result<()> {
+    /// After SIGTERM it exits with status 0 in place of its next answer.
+    const QUITTER: &str = r#"use IO::Socket; $SIG{TERM} = sub { $ends = 1; exit unless $c };
+        $server = IO::Socket::INET->new(LocalPort => 80, Listen => 9); $c = $server->accept;
+        while (<$c>) { select undef, undef, undef, 0.02; exit if $ends; print $c "keep\n" }"#;
+    const CALLER: &str = r#"use IO::Socket; $| = 1; $SIG{PIPE} = "IGNORE";
+        while (1) { select undef, undef, undef, 0.1; $c = IO::Socket::INET->new("web:80") or next;
+            print "open ", ++$n, "\n"; do { print $c "get\n" } while <$c> }"#;
+    let run = |line: &str| c.meshctl("m1", line)?.ok();
+
+    c.network("app")?;
+    let web = ["--name=web", "--network=app", "--drain-timeout=1s", "--update-monitor=100ms"];
+    c.service_args(&web, &["perl", "-e", QUITTER])?;
+    c.service_args(&["--name=caller", "--network=app"], &["perl", "-e", CALLER])?;
+    prints(c, "service logs caller", &["open 1"])?;
+
+    run("service update --canary 0% --env-add VERSION=2 web")?;
+    run("service promote --at-once web")?;
+    prints(c, "status", &["requests may be lost"])?;
+    prints(c, "service logs caller", &["open 2"])?;
+
+    run("service update --drain-timeout 2s web")?;
+    let status = run("status")?;
+    ensure!(!status.contains("requests may be lost"), "{status}");
+
+    run("service scale --detach web=0")?;
+    prints(c, "status", &["requests may be lost"])
 }

@@ -155,7 +155,7 @@ impl Command {
                 for (_, status) in statuses {
                     status.unhealthy &= level >= Level(2);
                     status.writes_volume = status.writes_volume.filter(|_| level.has_rebalancing());
-                    status.cause = status.cause.filter(|_| level.has_causes());
+                    status.cause = status.cause.filter(|cause| level.has_cause(*cause));
                     status.portable_sources.retain(|_| level.has_homes());
                 }
             }

@@ -244,6 +244,10 @@ pub struct Service {
     /// change of scale. Read it through [`Self::update_failure`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_update: Option<String>,
+    /// When a task's stop last cut connections, if one has since the spec was written. The task
+    /// itself may be deleted at once, as after a scale-down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cut_connections_ms: Option<u64>,
 }
 
 /// Who resolves a service's host names that have a dot.

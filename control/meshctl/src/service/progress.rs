@@ -18,7 +18,7 @@ use tokio::{task::JoinSet, time::Instant};
 use super::{
     job,
     release::{Goal, Release, Update, monitor},
-    task_state::{POLL_INTERVAL, warn_of_abrupt_stops},
+    task_state::POLL_INTERVAL,
     view::{Place, STATES, View, fetch_view, label, place_status},
 };
 use crate::{
@@ -168,17 +168,11 @@ pub(crate) async fn wait_for_state(
     }
 }
 
-/// Waits for a service, and then warns of a second copy of its data. Even an update that has failed
-/// may have made one.
+/// Waits for a service, and then warns of the harm that its change has done, even if it has failed.
 async fn converge(client: &Client, mut release: Release, reporter: Reporter) -> Result<()> {
-    let before = release.service().clone();
-    let mut has_mounts = false;
-    let result = poll_until_stable(client, &mut release, reporter, &mut has_mounts).await;
+    let result = poll_until_stable(client, &mut release, reporter).await;
 
-    warn_of_abrupt_stops(client, &before).await;
-    if has_mounts {
-        warnings::print_volume_copies(client, &release.id).await;
-    }
+    warnings::print_side_effects(client, &release.id).await;
     result
 }
 
@@ -186,12 +180,10 @@ async fn poll_until_stable(
     client: &Client,
     release: &mut Release,
     mut reporter: Reporter,
-    has_mounts: &mut bool,
 ) -> Result<()> {
     let mut stable_since: Option<Instant> = None;
     loop {
         let (service, update) = release.poll(client).await?;
-        *has_mounts |= service.spec.pointer("/TaskTemplate/ContainerSpec/Mounts/0").is_some();
 
         if let Some(run) = &service.job_status {
             reporter.bars = None;

@@ -436,6 +436,12 @@ impl Core {
                 self.changed.insert(id);
                 return;
             }
+            Outcome::CutRequest => {
+                if let Some(polls) = &mut task.draining {
+                    polls.has_cut_request = true;
+                }
+                return;
+            }
             Outcome::Ended(exit) => task.ended(now_ms, &exit),
             Outcome::Terminated(exit) => task.terminated(now_ms, &exit),
             Outcome::Lost(reason) => task.lost(now_ms, reason),

@@ -72,7 +72,7 @@ fn netns() -> PathBuf {
 }
 
 fn poll(connections: bool) -> Step {
-    Step::Poll { netns: netns(), connections }
+    Step::Poll { netns: netns(), connections, observes: false }
 }
 
 /// Takes the pending steps and returns their names.

@@ -93,6 +93,7 @@ impl Agent {
                 executor: Arc::clone(&executor),
                 plumber,
                 secrets,
+                observers: Default::default(),
                 removals: Semaphore::new(REMOVALS_MAX),
                 view: view.clone(),
                 inputs: inputs.downgrade(),

@@ -1,6 +1,6 @@
 //! What the agent needs from the node's network.
 
-use std::path::Path;
+use std::{os::fd::OwnedFd, path::Path};
 
 use async_trait::async_trait;
 use mesh_types::{TaskId, task::TaskAssignment};
@@ -47,5 +47,13 @@ pub trait Plumber: Send + Sync {
     /// When the task's process is gone.
     fn sockets(&self, netns: &Path, _connections: bool) -> std::io::Result<Sockets> {
         Sockets::of(netns)
+    }
+
+    /// Opens a socket that receives all packets of the task's namespace, without link headers.
+    ///
+    /// # Errors
+    /// The task stops as usual, but requests that its exit cuts go unnoticed.
+    fn packet_socket(&self, _netns: &Path) -> std::io::Result<OwnedFd> {
+        Err(std::io::ErrorKind::Unsupported.into())
     }
 }

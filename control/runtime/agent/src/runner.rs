@@ -1,17 +1,23 @@
 //! Carries out the steps that the agent's `Core` decides on. The `Executor` runs the tasks'
 //! processes, and the `Plumber` connects them to their networks.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::Context as _;
 use mesh_executor::{Executor, ExecutorError, TaskContext, parse_signal};
 use mesh_metrics::list;
 use mesh_types::{
-    Cause, Failure, TaskId,
+    Cause, Failure, Protocol, TaskId,
     container::HostEntry,
     task::{EndpointLease, TaskAssignment, TaskState},
     template,
 };
+use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, mpsc, watch},
     time::{sleep, timeout},
@@ -25,6 +31,7 @@ use super::{
     resolv,
     secrets::SecretCache,
     shutdown,
+    sockets::{Sockets, closings::Observer},
 };
 use crate::config::AgentConfig;
 
@@ -44,6 +51,8 @@ pub(super) struct StepRunner {
     pub(super) executor: Arc<dyn Executor>,
     pub(super) plumber: Arc<dyn Plumber>,
     pub(super) secrets: SecretCache,
+    /// The observers of the tasks whose connections outlast their drains.
+    pub(super) observers: Mutex<BTreeMap<TaskId, Observer>>,
     pub(super) removals: Semaphore,
     pub(super) view: watch::Receiver<Arc<AgentView>>,
     pub(super) inputs: mpsc::WeakUnboundedSender<Input>,
@@ -52,15 +61,16 @@ pub(super) struct StepRunner {
 impl StepRunner {
     pub(super) async fn run_step(&self, task: TaskId, step: Step) -> Outcome {
         if step == Step::Watch {
-            return self.watch(task).await;
+            let outcome = self.watch(task).await;
+            self.finish_observing(task).await;
+            return outcome;
         }
-        if let Step::Poll { netns, connections } = step {
-            let plumber = Arc::clone(&self.plumber);
-            // If the task's sockets cannot be listed, report none, since its process may have just
-            // exited.
-            let poll = move || plumber.sockets(&netns, connections).unwrap_or_default();
-            let polled = tokio::task::spawn_blocking(poll).await;
-            return Outcome::Polled(polled.unwrap_or_default(), Duration::ZERO);
+        if let Step::Poll { netns, connections, observes } = step {
+            let sockets = self.sockets(netns.clone(), connections).await;
+            if observes && let Err(error) = self.observe(task, netns, &sockets).await {
+                tracing::debug!(%task, %error, "cannot observe a task's last connections");
+            }
+            return Outcome::Polled(sockets, Duration::ZERO);
         }
         if let Step::Check(check) = step {
             // Wait while the container is paused. A check would be frozen with it, and would time
@@ -98,6 +108,34 @@ impl StepRunner {
             let cause = error.downcast_ref().map_or(Cause::Other, ExecutorError::cause);
             Outcome::Failed(Failure::new(cause, reason))
         })
+    }
+
+    /// Reports no sockets if they cannot be listed, since the task's process may have just exited.
+    async fn sockets(&self, netns: PathBuf, connections: bool) -> Sockets {
+        let plumber = Arc::clone(&self.plumber);
+        let poll = move || plumber.sockets(&netns, connections).unwrap_or_default();
+        tokio::task::spawn_blocking(poll).await.unwrap_or_default()
+    }
+
+    async fn observe(&self, task: TaskId, netns: PathBuf, sockets: &Sockets) -> anyhow::Result<()> {
+        if sockets.open() == 0 || self.observers.lock().contains_key(&task) {
+            return Ok(());
+        }
+
+        let plumber = Arc::clone(&self.plumber);
+        let socket = tokio::task::spawn_blocking(move || plumber.packet_socket(&netns)).await??;
+
+        let tcp = sockets.listening.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
+        let observer = Observer::start(socket, tcp.map(|(_, port)| *port).collect())?;
+        self.observers.lock().insert(task, observer);
+        Ok(())
+    }
+
+    async fn finish_observing(&self, task: TaskId) {
+        let Some(observer) = self.observers.lock().remove(&task) else { return };
+        if observer.finish().await {
+            self.send(task, Outcome::CutRequest);
+        }
     }
 
     /// Fetches the task's image, secrets and configs. There is no timeout, but the fetch is
@@ -218,8 +256,17 @@ impl StepRunner {
             Step::Start => return Ok(self.start(task).await?),
             Step::Attach(assignment, netns) => self.plumber.attach(&assignment, &netns).await?,
             Step::Close => self.plumber.close(task).await?,
-            Step::Detach => self.plumber.detach(task).await?,
-            Step::Stop { signal, grace } => self.executor.stop(task, signal, grace).await?,
+            Step::Detach => {
+                // A poll may have started an observer just after the task's exit.
+                self.observers.lock().remove(&task);
+                self.plumber.detach(task).await?;
+            }
+            Step::Stop { signal, grace } => {
+                if let Some(observer) = self.observers.lock().get(&task) {
+                    observer.note_signal();
+                }
+                self.executor.stop(task, signal, grace).await?;
+            }
             Step::Remove => self.executor.remove(task).await?,
             Step::Fetch(_) | Step::Watch | Step::Poll { .. } | Step::Check(_) | Step::Pause => {}
         }

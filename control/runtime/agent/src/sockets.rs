@@ -5,6 +5,7 @@
 //! `/proc` is the fallback for kernels without `sock_diag`. SCTP is always read from `/proc`,
 //! because a query would make the kernel load SCTP's modules on nodes that have no use for them.
 
+pub(crate) mod closings;
 mod sctp;
 
 use std::{

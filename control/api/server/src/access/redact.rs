@@ -226,6 +226,7 @@ fn has_public_text(cause: Cause) -> bool {
             | Cause::NoNode
             | Cause::OutOfMemory
             | Cause::Lost
+            | Cause::CutConnections
     )
 }
 

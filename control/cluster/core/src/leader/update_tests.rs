@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mesh_types::{
-    NodeId, ServiceId,
+    Cause, NodeId, ServiceId,
     canary::CANARY_LABEL,
     spec::{ServiceSpec, Spread},
 };
@@ -109,6 +109,30 @@ fn a_failure_outlasts_changes_of_scale_until_an_update() {
 
     bench.update_service(web, |_| {}).unwrap();
     assert_eq!(bench.store.services[&web].update_failure(), None);
+}
+
+#[test]
+fn the_warning_of_cut_connections_outlasts_its_task_for_a_while() {
+    let mut bench = Bench::with_nodes(1);
+    let web = bench.create_service(1, service("web", 1, &[]));
+    bench.run();
+    let mut task = bench.store.tasks.of(web).next().unwrap().clone();
+    bench.update_service(web, |spec| spec.mode = service("web", 0, &[]).mode).unwrap();
+    bench.settle();
+
+    task.status.state = TaskState::Shutdown;
+    task.status.cause = Some(Cause::CutConnections);
+    let report = Command::ReportTasks { node: node_id(1), statuses: vec![(task.id, task.status)] };
+    let for_older = report.clone().fit(Level::from(4)).unwrap();
+    assert!(
+        matches!(for_older, Command::ReportTasks { statuses, .. } if statuses[0].1.cause.is_none())
+    );
+    bench.apply(report).unwrap();
+    bench.run();
+
+    let warnings = |ms| crate::warnings::of_service(&bench.store, &bench.store.services[&web], ms);
+    assert_eq!(warnings(bench.now_ms)[0].kind, "cut_connections");
+    assert!(warnings(bench.now_ms + 120_000).is_empty());
 }
 
 #[test]

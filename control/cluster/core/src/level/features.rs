@@ -60,6 +60,14 @@ impl Level {
         self >= Self(5)
     }
 
+    /// Whether a task's status may have this cause.
+    pub(crate) fn has_cause(self, cause: mesh_types::Cause) -> bool {
+        match cause {
+            mesh_types::Cause::CutConnections => self >= Self(5),
+            _ => self.has_causes(),
+        }
+    }
+
     /// Whether a service records why the leader has rolled its update back.
     pub(crate) fn records_failed_updates(self) -> bool {
         self >= Self(5)

@@ -112,6 +112,7 @@ impl Store {
             canary: None,
             failed_canary: None,
             failed_update: None,
+            cut_connections_ms: None,
         };
         service.adopt_autoscaling(self.level, spec.mode);
         self.services.insert(id, service);
@@ -220,6 +221,7 @@ impl Store {
             (service.binds, service.has_policy) = (in_effect.bindings, in_effect.policy);
             (service.canary, service.failed_canary) = (canary.or(service.canary), None);
             service.failed_update = failed_update;
+            service.cut_connections_ms = None;
             service.opened_by_rollback.clear();
             (service.private_aliases, service.unselected) = (private_aliases, unselected);
             service.confinements = confinements;

@@ -314,6 +314,11 @@ impl Store {
             if status.state == TaskState::Running && task.running.is_none() {
                 task.running = Some((at.revision, at.now_ms));
             }
+            if status.cause == Some(Cause::CutConnections)
+                && let Some(service) = self.services.get_mut(&task.service)
+            {
+                service.cut_connections_ms = Some(at.now_ms);
+            }
             task.status = status;
             at.touch(&mut task.meta);
             if shows_use {

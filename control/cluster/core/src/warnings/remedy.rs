@@ -13,6 +13,10 @@ use crate::{
 const SHARE: &str = "If the image is only on one node, run `meshctl image share --node NODE \
                      IMAGE`, and then update the service with --image IMAGE";
 
+/// The remedy for [`Cause::CutConnections`].
+pub(super) const FINISH_CONNECTIONS: &str = "have the server finish them at its --stop-signal, or \
+    raise --drain-timeout beyond their lifetime";
+
 /// A description of a problem, with its remedy.
 #[derive(Debug)]
 pub(super) struct Diagnosis {
@@ -122,6 +126,7 @@ fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
         Cause::OutOfMemory => "raise --limit-memory, or reduce the task's memory use".to_owned(),
         Cause::Exited => logs(task),
         Cause::Lost => "see meshd's log on that node".to_owned(),
+        Cause::CutConnections => FINISH_CONNECTIONS.to_owned(),
         Cause::Other if ran => logs(task),
         Cause::Pulling | Cause::StartFailed | Cause::FileNotFound | Cause::Other => {
             format!("fix that, or change the service: `meshctl service update {name}`")

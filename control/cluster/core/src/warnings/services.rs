@@ -11,7 +11,7 @@ use mesh_types::{
 
 use super::{
     discovery, held_ports, policy,
-    remedy::{Diagnosis, diagnose},
+    remedy::{Diagnosis, FINISH_CONNECTIONS, diagnose},
     text::listed,
     warning::{Kind, Warning, one_line},
 };
@@ -43,6 +43,9 @@ const PULL_HANG_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A replacement that is quicker than this causes no warning, even if no other task serves.
 const REPLACEMENT_GRACE: Duration = Duration::from_secs(3);
+
+/// How long the warning of cut connections lasts.
+const CUT_SHOWN_MS: u64 = 2 * 60_000;
 
 /// A service's tasks in one slot or on one node, the newest first.
 type History<'a> = Vec<&'a Task>;
@@ -76,6 +79,7 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     found.extend(
         held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text.into())),
     );
+    found.extend(cut_connections(service, now_ms).map(|text| (Kind::CutConnections, text)));
     let copies = super::copies::of(store, service).into_iter();
     found.extend(copies.map(|text| (Kind::VolumeCopies, text.into())));
     let floating = super::floating::of(store, service, now_ms).into_iter();
@@ -136,6 +140,18 @@ fn late_schedule(store: &Store, service: &Service, now_ms: u64) -> Option<String
         schedule::utc(run.since_ms),
         service.spec.name
     ))
+}
+
+fn cut_connections(service: &Service, now_ms: u64) -> Option<Diagnosis> {
+    if now_ms.abs_diff(service.cut_connections_ms?) >= CUT_SHOWN_MS {
+        return None;
+    }
+
+    let text = format!(
+        "connections outlasted a task's drain, and its stop cut them, so requests may be lost; \
+         {FINISH_CONNECTIONS}"
+    );
+    Some(Diagnosis { cause: Some(Cause::CutConnections), ..text.into() })
 }
 
 fn autoscaling(store: &Store, service: &Service) -> Option<String> {

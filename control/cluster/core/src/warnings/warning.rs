@@ -72,6 +72,7 @@ kinds! {
     TasksFailing "tasks_failing" "Tasks run, but have failed lately or report an error.";
     TasksWaiting "tasks_waiting" "Tasks wait for a node whose daemon is silent.";
     TasksStopping "tasks_stopping" "Tasks of a removed deployer or service are slow to stop.";
+    CutConnections "cut_connections" "A task's stop has cut connections that were in use.";
     VolumeCopies "volume_copies" "Another node has, or may have, data that a task lacks.";
     Update "update" "An update is paused, or was rolled back.";
     Autoscale "autoscale" "Autoscaling lacks measurements, or its label is ignored.";

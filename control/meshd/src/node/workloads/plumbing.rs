@@ -4,6 +4,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr},
+    os::fd::OwnedFd,
     path::Path,
     sync::Arc,
     time::Duration,
@@ -19,6 +20,7 @@ use mesh_types::{
     record::{NetworkRecord, RecordSet},
     task::{InterfaceKind, TaskAssignment},
 };
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use tokio::time::timeout;
 
 use super::{
@@ -245,6 +247,13 @@ impl Plumber for Plumbing {
     fn sockets(&self, netns: &Path, connections: bool) -> std::io::Result<Sockets> {
         let sockets = Netns::open(netns)?.run(|| Sockets::here(connections));
         sockets.or_else(|_| Sockets::of(netns))
+    }
+
+    fn packet_socket(&self, netns: &Path) -> std::io::Result<OwnedFd> {
+        Netns::open(netns)?.run(|| {
+            let flags = SockFlag::SOCK_CLOEXEC;
+            Ok(socket(AddressFamily::Packet, SockType::Datagram, flags, SockProtocol::EthAll)?)
+        })
     }
 
     async fn detach(&self, task: TaskId) -> Result<()> {

@@ -53,7 +53,8 @@ impl Task {
             return self.attach();
         }
         self.opening.as_ref()?;
-        Some((StepKind::Poll, Step::Poll { netns: self.netns.clone()?, connections: false }))
+        let netns = self.netns.clone()?;
+        Some((StepKind::Poll, Step::Poll { netns, connections: false, observes: false }))
     }
 
     /// The next step before the stop signal: new connections are redirected, and open connections
@@ -82,7 +83,11 @@ impl Task {
         if polls.waited >= limit || (polls.quiet >= QUIET_POLLS_MIN && polls.waited >= minimum) {
             return None;
         }
-        Some((StepKind::Poll, Step::Poll { netns: self.netns.clone()?, connections: true }))
+
+        let is_ending = limit.saturating_sub(polls.waited) <= OBSERVED;
+        let observes = self.stopping && is_ending && polls.is_busy();
+        let netns = self.netns.clone()?;
+        Some((StepKind::Poll, Step::Poll { netns, connections: true, observes }))
     }
 
     fn next_before_start(

@@ -3,8 +3,6 @@
 
 use super::*;
 
-const CUT_CLIENTS: &str = "killed with connections open: see --drain-timeout and --stop-signal";
-
 impl Task {
     /// Handles the outcome of the step in progress.
     pub(super) fn step_done(&mut self, now_ms: u64, outcome: Outcome) {
@@ -28,6 +26,7 @@ impl Task {
             | Outcome::Waiting(_)
             | Outcome::Mounted { .. }
             | Outcome::Portable(_)
+            | Outcome::CutRequest
             | Outcome::Ended(_)
             | Outcome::Terminated(_)
             | Outcome::Lost(_)
@@ -147,10 +146,7 @@ impl Task {
         // A task that exits before it got the stop signal has ended by itself, so it does not count
         // as interrupted by the machine's shutdown.
         self.interrupted &= self.stop_sent;
-        // A program that a signal has killed cannot have finished the requests that it still had.
-        let was_busy =
-            self.draining.as_ref().is_some_and(|polls| polls.has_polled && polls.quiet == 0);
-        let has_cut_clients = self.stop_sent && was_busy && exit.code > 128;
+        let cut = self.cut_by_stop(exit);
 
         self.process = Process::Ended;
         (self.opening, self.draining) = (None, None);
@@ -160,7 +156,6 @@ impl Task {
             Some(reason) => {
                 (TaskState::Failed, "starting", Some(Failure::new(Cause::StartFailed, reason)))
             }
-            None if self.stopping && has_cut_clients => (TaskState::Shutdown, CUT_CLIENTS, None),
             None if self.stopping || self.interrupted => (TaskState::Shutdown, "shutdown", None),
             None if self.has_health(HealthStatus::Unhealthy) => {
                 failed(Cause::Unhealthy, self.unhealthy_error(exit.code))
@@ -180,12 +175,30 @@ impl Task {
         };
         let mut end = final_status(now_ms, state, message, failure);
         end.exit_code = Some(exit.code);
+        if let Some(how) = cut {
+            end.message = format!("{how}: see --drain-timeout and --stop-signal");
+            end.cause = Some(Cause::CutConnections);
+        }
         if self.is_standalone() {
             // Use the recorded time of the exit, since the container may have ended long ago, while
             // no daemon ran.
             end.since_ms = exit.at_ms;
         }
         self.end = Some(end);
+    }
+
+    /// How the task's stop has cut connections, if it has.
+    fn cut_by_stop(&self, exit: &Exit) -> Option<&'static str> {
+        let polls = self.draining.as_ref()?;
+        if !self.stopping || !self.stop_sent {
+            return None;
+        }
+
+        // A program that a signal has killed has ended none of its connections in order.
+        if polls.is_busy() && exit.code > 128 {
+            return Some("killed with connections open");
+        }
+        polls.has_cut_request.then_some("exited with requests unanswered")
     }
 
     pub(super) fn lost(&mut self, now_ms: u64, reason: String) {

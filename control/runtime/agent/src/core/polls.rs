@@ -31,6 +31,8 @@ pub(super) const POLL_QUIET: Duration = Duration::from_millis(25);
 /// The number of consecutive polls that must find no connection before a drain ends. One is not
 /// enough, since a new connection's packets may still be in flight.
 pub(super) const QUIET_POLLS_MIN: u32 = 2;
+/// For how long before the stop signal the remaining connections are observed.
+pub(super) const OBSERVED: Duration = Duration::from_secs(3);
 
 /// The progress of polling a task's sockets. `waited` adds up the polls' durations instead of
 /// comparing timestamps, so a change of the system clock cannot affect the timeouts.
@@ -44,9 +46,16 @@ pub(super) struct Polls {
     listens_since: Option<Duration>,
     /// The connections that a drain waits for.
     awaited: BTreeSet<PortPair>,
+    /// See [`Outcome::CutRequest`].
+    pub(super) has_cut_request: bool,
 }
 
 impl Polls {
+    /// Whether the last poll of a drain found a connection.
+    pub(super) fn is_busy(&self) -> bool {
+        self.has_polled && self.quiet == 0
+    }
+
     /// Counts the connections that a drain still waits for.
     ///
     /// A service's only task keeps getting new ones, which could fill a drain timeout of hours. So

@@ -215,3 +215,26 @@ fn a_daemon_restart_during_a_drain_reattaches_and_drains_again() {
     core.handle_outcome(9, single.id, Outcome::Failed("no map".into()));
     assert_eq!(steps(&mut core), ["stop"]);
 }
+
+#[test]
+fn a_stop_has_cut_connections_if_it_killed_the_task_or_left_a_request() {
+    for (code, has_left_request, is_cut) in [(0, false, false), (0, true, true), (143, false, true)]
+    {
+        let mut single = running_server();
+        single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 5000)], &BTreeSet::new());
+        single.step("close", Outcome::Done);
+        for round in 0..50 {
+            let expected = Step::Poll { netns: netns(), connections: true, observes: round >= 20 };
+            assert_eq!(single.core.poll_action().unwrap().step, expected);
+            single.core.handle_outcome(3, single.id, polled(&[TCP], 1));
+        }
+
+        single.step("stop", Outcome::Done);
+        if has_left_request {
+            single.core.handle_outcome(3, single.id, Outcome::CutRequest);
+        }
+        single.core.handle_outcome(3, single.id, Outcome::Ended(exit(code)));
+        single.step("detach", Outcome::Done);
+        assert_eq!(single.status().cause, is_cut.then_some(Cause::CutConnections));
+    }
+}

@@ -30,6 +30,8 @@ pub(crate) enum Step {
         netns: PathBuf,
         /// Whether to list connections too.
         connections: bool,
+        /// The drain is about to time out, so what becomes of its connections is to be observed.
+        observes: bool,
     },
     /// Runs a health check, alongside the other steps.
     Check(Box<Check>),
@@ -94,6 +96,8 @@ pub(crate) enum Outcome {
     Done,
     /// A step failed, with the reason for the user.
     Failed(Failure),
+    /// The task has closed a connection instead of answering. This precedes [`Self::Ended`].
+    CutRequest,
     /// The watched task exited.
     Ended(Exit),
     /// The watched task exited because its shim received SIGTERM.
