@@ -68,6 +68,9 @@ pub enum CheckKind {
     Ping6(Ipv6Addr),
     /// Asks for the IPv6 addresses of a name. Nodes of release 2 cannot deserialize this variant.
     Resolve6(String),
+    /// Sends one echo request and never repeats it, so that a late answer differs from a loss.
+    /// Nodes before release 0.5 cannot deserialize this variant.
+    PingOnce(IpAddr),
 }
 
 impl CheckKind {

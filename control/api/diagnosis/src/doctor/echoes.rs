@@ -39,9 +39,17 @@ pub fn plan(store: &Store, near: &Neighbourhood, count: usize) -> Plan {
             if nodes.0 == nodes.1 || pairs.len() == PAIRS_MAX || !pairs.insert(nodes) {
                 continue;
             }
+
+            let node = from.node.and_then(|node| store.nodes.get(&node));
+            let what = if count > 1 && node.is_some_and(|node| node.description.level.pings_once())
+            {
+                CheckKind::PingOnce(address.ip())
+            } else {
+                CheckKind::ping(address.ip())
+            };
             for _ in 0..count {
                 let step = Step {
-                    tried: NodeCheck { from: Some(from.id), what: CheckKind::ping(address.ip()) },
+                    tried: NodeCheck { from: Some(from.id), what: what.clone() },
                     from: label(store, from),
                     to: label(store, to),
                     callee: Callee::any_task(server),
@@ -59,23 +67,26 @@ pub fn plan(store: &Store, near: &Neighbourhood, count: usize) -> Plan {
 pub fn findings(results: &PlanResults) -> Vec<Finding> {
     let pairs = results.tried.chunk_by(|a, b| a.0.tried == b.0.tried);
     let report = |echoes: &[(Step, Outcome)]| {
-        let Step { from, to, .. } = &echoes.first()?.0;
+        let Step { from, to, tried, .. } = &echoes.first()?.0;
         let times = echoes.iter().filter_map(|(_, outcome)| match outcome {
             Outcome::Answered(us) => Some(*us),
             Outcome::Silent => Some(u64::MAX),
             _ => None,
         });
-        evaluate((from, to), &Vec::from_iter(times))
+        let resends = !matches!(tried.what, CheckKind::PingOnce(_));
+        evaluate((from, to), &Vec::from_iter(times), resends)
     };
     pairs.filter_map(report).collect()
 }
 
 /// If no echo is answered there is no finding, because a task may ignore echoes.
-fn evaluate(ends: (&str, &str), times_us: &[u64]) -> Option<Finding> {
+fn evaluate(ends: (&str, &str), times_us: &[u64], resends: bool) -> Option<Finding> {
     let fastest = times_us.iter().copied().min().filter(|us| *us < u64::MAX)?;
-    // An echo that was lost is sent again, so its answer comes that much later.
-    let is_late = |us: &&u64| u128::from(**us - fastest) >= RESEND_AFTER.as_micros() * 9 / 10;
-    let (lost, all) = (times_us.iter().filter(is_late).count(), times_us.len());
+    // A node of 0.4 sends a lost echo again, so there only a late answer shows the loss.
+    let is_late = |us: u64| u128::from(us - fastest) >= RESEND_AFTER.as_micros() * 9 / 10;
+    let lost = times_us.iter().filter(|us| **us == u64::MAX || (resends && is_late(**us))).count();
+    let all = times_us.len();
+
     if lost > 1 {
         let detail = format!(
             "{lost} of {all} echoes were lost or very late; check both nodes for overloaded CPUs, \
@@ -96,8 +107,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_late_answer_to_a_single_echo_is_no_loss() {
+        let check = |times: &[u64]| evaluate(("", ""), times, false).map(|it| it.check);
+        assert_eq!(check(&[300, 801_000, 2_000_000, u64::MAX]), None);
+        assert_eq!(check(&[300, u64::MAX, u64::MAX]).unwrap(), "loss");
+    }
+
+    #[test]
     fn loss_differs_from_distance_and_from_a_task_that_ignores_echoes() {
-        let check = |times: &[u64]| evaluate(("", ""), times).map(|it| it.check);
+        let check = |times: &[u64]| evaluate(("", ""), times, true).map(|it| it.check);
         assert_eq!(check(&[300, 801_000, u64::MAX]).unwrap(), "loss");
         assert_eq!(check(&[900_000, 901_000, 950_000]).unwrap(), "delay");
         assert_eq!(check(&[300, 90_000, 801_000]), None);

@@ -68,6 +68,12 @@ impl Level {
         }
     }
 
+    /// Whether a node can send an echo for the doctor without repeating it.
+    #[must_use]
+    pub fn pings_once(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether a service records why the leader has rolled its update back.
     pub(crate) fn records_failed_updates(self) -> bool {
         self >= Self(5)

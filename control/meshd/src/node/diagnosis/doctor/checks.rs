@@ -23,6 +23,8 @@ use tokio::{
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How many times a datagram is sent, and how long each attempt waits for a reply.
 const DATAGRAMS: (u32, Duration) = (3, RESEND_AFTER);
+/// A single attempt that waits as long as all of those.
+const ONE_DATAGRAM: (u32, Duration) = (1, RESEND_AFTER.saturating_mul(DATAGRAMS.0));
 /// The address to which tasks send their DNS queries.
 pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The maximum number of listening sockets that are reported for one task.
@@ -37,6 +39,7 @@ pub(super) async fn run(netns: Option<PathBuf>, what: CheckKind) -> Outcome {
         CheckKind::Connect(to) => connect(netns, to).await,
         CheckKind::Ping(to) => ping(netns, to.into()).await,
         CheckKind::Ping6(to) => ping(netns, to.into()).await,
+        CheckKind::PingOnce(to) => send_echoes(netns, SocketAddr::new(to, 0), ONE_DATAGRAM).await,
         CheckKind::Resolve(name) => {
             ask(netns, resolver, |id| ask::question(id, Some(name.as_str()))).await
         }
@@ -144,12 +147,20 @@ pub(super) async fn ping(netns: Option<PathBuf>, to: IpAddr) -> Outcome {
 /// Pings an address. It takes a `SocketAddr`, whose scope id can select the interface for a
 /// link-local address. The port must be 0.
 pub(super) async fn ping_scoped(netns: Option<PathBuf>, peer: SocketAddr) -> Outcome {
+    send_echoes(netns, peer, DATAGRAMS).await
+}
+
+async fn send_echoes(
+    netns: Option<PathBuf>,
+    peer: SocketAddr,
+    attempts: (u32, Duration),
+) -> Outcome {
     let echo = Echo::new(peer.ip(), rand::random());
     let socket = in_namespace(netns, move || echo.open()).await;
 
     let began = Instant::now();
     let read = move |packet: &[u8]| echo.is_reply(packet).then(|| answered(began));
-    exchange(socket, peer, &echo.request(), read).await
+    exchange(socket, peer, &echo.request(), attempts, read).await
 }
 
 /// Queries one of the node's name servers for the DNS root zone.
@@ -173,7 +184,7 @@ async fn ask(
         Reply::Error(code) => Some(Outcome::Denied(code)),
     };
     let socket = in_namespace(netns, move || std::net::UdpSocket::bind((any, 0))).await;
-    exchange(socket, server, &question, read).await
+    exchange(socket, server, &question, DATAGRAMS, read).await
 }
 
 /// Sends a datagram, with retries, until `read` accepts a reply.
@@ -181,6 +192,7 @@ async fn exchange(
     socket: Result<std::net::UdpSocket, Outcome>,
     to: SocketAddr,
     request: &[u8],
+    (attempts, interval): (u32, Duration),
     read: impl Fn(&[u8]) -> Option<Outcome>,
 ) -> Outcome {
     let socket = match socket {
@@ -191,9 +203,9 @@ async fn exchange(
         socket.set_nonblocking(true)?;
         socket.connect(to)?;
         let (socket, mut buffer) = (UdpSocket::from_std(socket)?, vec![0; 4096]);
-        for _ in 0..DATAGRAMS.0 {
+        for _ in 0..attempts {
             socket.send(request).await?;
-            let until = Instant::now() + DATAGRAMS.1;
+            let until = Instant::now() + interval;
             while Instant::now() < until {
                 let received = tokio::time::timeout_at(until, socket.recv(&mut buffer)).await;
                 let Ok(length) = received else { break };
