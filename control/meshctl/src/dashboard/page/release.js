@@ -21,7 +21,9 @@ export function outcomeCells(outcomes) {
   const handshake = outcomes.handshakeMicros ? roundTrip(outcomes.handshakeMicros) : "–";
   const delay = outcomes.delayMicros > 0
     && html("small", {}, `answer ${roundTrip(outcomes.delayMicros)}`);
-  return [count(outcomes.connections), failures.length ? failures : "0", [handshake, delay]];
+  const oneWay = outcomes.oneWay > 0 && html("small", {}, `${count(outcomes.oneWay)} one-way`);
+  const connections = [count(outcomes.connections), oneWay];
+  return [connections, failures.length ? failures : "0", [handshake, delay]];
 }
 
 /** @param {string} title @param {Version} version */

@@ -173,6 +173,7 @@ export interface Outcomes {
   reset: number;
   unanswered: number;
   silent: number;
+  oneWay: number;
   serverErrors: number;
   handshakeMicros: number;
   delayMicros: number;

@@ -41,22 +41,33 @@ pub(super) struct Outcomes {
     refused: u64,
     reset: u64,
     unanswered: u64,
+    /// The requests without an answer, if that is a failure.
     silent: u64,
+    /// The same if it may be normal, as for a log sink.
+    one_way: u64,
     server_errors: u64,
     handshake_micros: u64,
     delay_micros: u64,
 }
 
 impl Outcomes {
-    pub(super) fn new(outcomes: &api::Outcomes, answers: api::Answers) -> Self {
+    pub(super) fn new(
+        outcomes: &api::Outcomes,
+        answers: api::Answers,
+        expects_answers: bool,
+    ) -> Self {
         let api::Outcomes { connections, refused, reset, unanswered, handshake } = *outcomes;
         let api::Answers { silent, server_errors, delay, .. } = answers;
+        // A request that was reset lacks an answer too.
+        let silent = silent.saturating_sub(reset);
+
         Self {
             connections,
             refused,
             reset,
             unanswered,
-            silent,
+            silent: if expects_answers { silent } else { 0 },
+            one_way: if expects_answers { 0 } else { silent },
             server_errors,
             handshake_micros: handshake / 1000,
             delay_micros: delay / 1000,
@@ -64,10 +75,16 @@ impl Outcomes {
     }
 }
 
+/// Whether these counts show that the service's requests normally get answers.
+pub(super) fn answers_most(answers: &api::Answers) -> bool {
+    answers.answered > 0 && answers.silent <= answers.requests / 2
+}
+
 pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Backends> {
     let balancing: api::ServiceBalancing = client.get(&format!("/mesh/service/{id}/lb")).await?;
     let api::OutcomesReport { outcomes: counted, answers } =
         client.get_if_known(&format!("/mesh/service/{id}/outcomes")).await?;
+    let expects_answers = answers.backends.values().any(answers_most);
     let backend = |backend: api::Backend| {
         let own = counted.backends.iter().find(|it| it.id == backend.id);
         let own_answers = answers.backends.get(&backend.id).copied().unwrap_or_default();
@@ -81,7 +98,7 @@ pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Backends> {
             rate: backend.rate,
             canary: own.is_some_and(|it| it.canary),
             ejected_by: own.map(|it| it.ejected_by.clone()).unwrap_or_default(),
-            outcomes: own.map(|it| Outcomes::new(&it.outcomes, own_answers)),
+            outcomes: own.map(|it| Outcomes::new(&it.outcomes, own_answers, expects_answers)),
         }
     };
     Ok(Backends {
@@ -95,4 +112,24 @@ pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Backends> {
             .chain(balancing.warnings)
             .collect(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silence_is_a_failure_only_beside_answers_and_without_a_reset() {
+        let mute = api::Answers { requests: 9, silent: 9, ..api::Answers::default() };
+        let sound = api::Answers { answered: 9, silent: 0, ..mute };
+        let shown = |reset, sibling| {
+            let counts = api::Outcomes { reset, ..api::Outcomes::default() };
+            let outcomes = Outcomes::new(&counts, mute, answers_most(&sibling));
+            (outcomes.silent, outcomes.one_way)
+        };
+
+        assert_eq!(shown(0, sound), (9, 0));
+        assert_eq!(shown(0, mute), (0, 9));
+        assert_eq!(shown(7, sound), (2, 0));
+    }
 }

@@ -5,7 +5,7 @@ use mesh_api as api;
 use mesh_types::ServiceId;
 use serde::Serialize;
 
-use super::backends::Outcomes;
+use super::backends::{Outcomes, answers_most};
 use crate::{client::Client, service::image_name};
 
 #[derive(Serialize)]
@@ -33,12 +33,13 @@ struct Version {
 pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Option<Release>> {
     let api::OutcomesReport { outcomes: found, answers } =
         client.get_if_known(&format!("/mesh/service/{id}/outcomes")).await?;
+    let expects_answers = answers_most(&answers.stable) || answers_most(&answers.canary);
     let version = |it: api::VersionStatus, answers| Version {
         image: image_name(&it.image),
         desired: it.desired,
         healthy: it.running.saturating_sub(it.unhealthy),
         restarts: it.restarts,
-        outcomes: Outcomes::new(&it.outcomes, answers),
+        outcomes: Outcomes::new(&it.outcomes, answers, expects_answers),
     };
     Ok(found.canary.map(|it| Release {
         percent: it.percent,
