@@ -231,13 +231,19 @@ fn a_frozen_replica_is_ejected(c: &Cluster) -> Result<()> {
 
 fn a_file_that_drops_the_canary_label_is_warned_of(c: &Cluster) -> Result<()> {
     let file = c.lab.places().state.join("unlabelled.yml");
-    let deploy = |image: &str| {
+    let stack = |verb: &str, image: &str| {
         let unplaced = "deploy: {placement: {constraints: [node.hostname==none]}}";
         std::fs::write(&file, format!("services: {{api: {{image: {image}, {unplaced}}}}}"))?;
-        c.meshctl("m1", &format!("stack deploy -d --resolve-image never -c {} s", file.display()))
+        c.meshctl("m1", &format!("stack {verb} --resolve-image never -c {} s", file.display()))
     };
+    let deploy = |image: &str| stack("deploy -d", image);
     deploy("one")?.ok()?;
     c.meshctl("m1", "service update --detach --canary 50% --env-add VERSION=2 s_api")?.ok()?;
+
+    for (image, is_new) in [("one", false), ("two", true)] {
+        let diff = stack("diff", image)?.ok()?;
+        ensure!(diff.contains("without a verdict") == is_new, "{diff}");
+    }
 
     let advice = "service rollback s_api";
     let output = deploy("two")?.stderr;

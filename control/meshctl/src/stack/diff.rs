@@ -2,7 +2,8 @@
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use mesh_api::{Network, SecretSpec, ServiceSpec, User};
+use mesh_api::{Network, SecretSpec, Service, ServiceSpec, User};
+use mesh_types::canary::CANARY_LABEL;
 use serde_json::Value;
 
 use super::{
@@ -21,7 +22,7 @@ use crate::{
     network,
     output::{note, print_line, warning},
     secret::Kind,
-    service::spec_of,
+    service::{spec_of, view::fetch_canary},
 };
 
 #[derive(Debug, Args)]
@@ -92,6 +93,7 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
         pin(client, args.images, &mut spec, Some(&before)).await;
         spec.task_template.force_update = before.task_template.force_update;
         lines.extend(changes(&before, &spec, &networks)?);
+        lines.extend(dropped_canary(client, service, &spec, &networks).await?);
     }
     for line in &lines {
         print_line(line)?;
@@ -107,6 +109,36 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
         note(format!("Nothing would change.{caveat}"));
     }
     Ok(())
+}
+
+/// Says so if `spec` would roll out a new version because it lacks the canary's label.
+async fn dropped_canary(
+    client: &Client,
+    service: &Service,
+    spec: &ServiceSpec,
+    networks: &[Network],
+) -> Result<Option<String>> {
+    let mut stable = spec_of(service)?;
+    if !stable.labels.contains_key(CANARY_LABEL) || spec.labels.contains_key(CANARY_LABEL) {
+        return Ok(None);
+    }
+
+    if let Some(previous) = &service.previous_spec
+        && fetch_canary(client, service).await?.is_some()
+    {
+        stable = spec_of(&Service { spec: previous.clone(), ..service.clone() })?;
+        stable.task_template.force_update = spec.task_template.force_update;
+    }
+
+    let same_version = ServiceSpec { task_template: stable.task_template, ..spec.clone() };
+    if differences(&same_version, spec, networks)?.is_empty() {
+        return Ok(None);
+    }
+
+    Ok(Some(format!(
+        "    without the label {CANARY_LABEL}, the new version goes to all replicas without a \
+         verdict; keep the label in the file if you do not mean that"
+    )))
 }
 
 /// Fails if the daemon redacts this stack's specs for the user. A comparison with redacted specs
