@@ -6,6 +6,8 @@
 //! cluster scope (nodes, networks, policies). It resumes from its last [`Revision`] with any
 //! manager, since every manager derives the same stream from the same log.
 
+mod plain;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
