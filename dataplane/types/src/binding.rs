@@ -15,6 +15,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{labels::Labels, net::Protocol, spec::PortSpec};
 
+/// What the name of a published port's holder begins with if the holder is a standalone container.
+pub const CONTAINER_HOLDER: &str = "container ";
+
+/// Stands in for the holder of a published port that does not fit. The node warns of that itself.
+pub const NO_ROOM: &str = "whatever fills the node's maps";
+
 /// The service label that holds the [`Bindings`].
 pub const BINDINGS_LABEL: &str = "mesh.publish-on";
 

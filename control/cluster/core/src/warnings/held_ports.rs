@@ -3,17 +3,13 @@
 
 use std::collections::BTreeMap;
 
+pub use mesh_types::binding::{CONTAINER_HOLDER as CONTAINER, NO_ROOM};
+
 use super::text::listed;
 use crate::{model::Service, store::Store};
 
 /// The name of the program that holds each port, keyed like `22/tcp`.
 pub type Held = BTreeMap<String, String>;
-
-/// What the name of a holder begins with if the holder is a standalone container.
-pub const CONTAINER: &str = "container ";
-
-/// Stands in for the holder of a port that does not fit. The node warns of that itself.
-pub const NO_ROOM: &str = "whatever fills the node's maps";
 
 /// The step that follows once a holder has stopped. A host program keeps its port while it
 /// restarts, but a container's port passes to the service by itself.
