@@ -3,7 +3,12 @@
 //! All functions work in the calling thread's network namespace, which the async ones must share
 //! with the runtime's other threads.
 
-use std::{collections::BTreeSet, io, net::IpAddr};
+use std::{
+    collections::BTreeSet,
+    io,
+    net::IpAddr,
+    thread::{self, JoinHandle},
+};
 
 use mesh_dataplane::floating::{Site, election::frames};
 use rtnetlink::{AddressHandle, sys::AsyncSocket as _};
@@ -37,43 +42,80 @@ pub fn assigned() -> Result<BTreeSet<(u32, IpAddr)>, OpError> {
     Ok(rtnl::floating_addresses(&mut Socket::route()?)?.into_iter().collect())
 }
 
-/// Adds an address to its link. Returns `false` if the link has no carrier, which is then the
-/// reason why nobody answered for the address.
-///
-/// # Errors
-/// Fails if the kernel refuses.
-pub async fn assign(address: IpAddr, site: Site) -> Result<bool, OpError> {
-    // `rtnetlink` would drop the reply if it could not parse one of the link's attributes.
-    let link = spawn_blocking(move || rtnl::link_named(&mut Socket::route()?, &site.name));
-    let is_running = link.await.map_err(io::Error::from)??.is_some_and(|it| it.is_running());
-    if is_running {
-        let message = rtnl::floating_address_message(site.link, address);
-        let mut request = connect()?.add(site.link, address, message.header.prefix_len);
-        *request.message_mut() = message;
-        request.execute().await.map_err(NetlinkError::from)?;
-    }
-    Ok(is_running)
+/// One rtnetlink connection for all changes of addresses. It opens with the first of them, so a
+/// node without floating addresses has none.
+#[derive(Debug, Default)]
+pub struct Connection {
+    open: Option<(rtnetlink::Handle, JoinHandle<()>)>,
 }
 
-/// Removes an address from a link.
-///
-/// # Errors
-/// Fails if the kernel refuses.
-pub async fn remove((link, address): (u32, IpAddr)) -> Result<(), OpError> {
-    let request = connect()?.del(rtnl::address_message(link, address.into()));
-    Ok(request.execute().await.map_err(NetlinkError::from)?)
+impl Connection {
+    /// Adds an address to its link. Returns `false` if the link has no carrier, which is then the
+    /// reason why nobody answered for the address.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub async fn assign(&mut self, address: IpAddr, site: Site) -> Result<bool, OpError> {
+        // `rtnetlink` would drop the reply if it could not parse one of the link's attributes.
+        let link = spawn_blocking(move || rtnl::link_named(&mut Socket::route()?, &site.name));
+        let link = link.await.map_err(io::Error::from)??;
+        if !link.is_some_and(|link| link.is_running()) {
+            return Ok(false);
+        }
+
+        let message = rtnl::floating_address_message(site.link, address);
+        let mut request = self.addresses()?.add(site.link, address, message.header.prefix_len);
+        *request.message_mut() = message;
+        request.execute().await.map_err(NetlinkError::from)?;
+        Ok(true)
+    }
+
+    /// Removes an address from a link.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub async fn remove(&mut self, (link, address): (u32, IpAddr)) -> Result<(), OpError> {
+        let request = self.addresses()?.del(rtnl::address_message(link, address.into()));
+        Ok(request.execute().await.map_err(NetlinkError::from)?)
+    }
+
+    fn addresses(&mut self) -> io::Result<AddressHandle> {
+        // An error of the socket ends a connection for good.
+        if let Some((handle, thread)) = &self.open
+            && !thread.is_finished()
+        {
+            return Ok(handle.address());
+        }
+
+        let (handle, _) = self.open.insert(connect()?);
+        Ok(handle.address())
+    }
 }
 
 /// Opens a connection that lasts as long as the handle or one of its requests.
-fn connect() -> io::Result<AddressHandle> {
+fn connect() -> io::Result<(rtnetlink::Handle, JoinHandle<()>)> {
     let (mut connection, handle, _) = rtnetlink::new_connection()?;
     let socket = connection.socket_mut().socket_mut();
     socket.set_ext_ack(true)?;
     socket.set_cap_ack(true)?;
+
     // Sending waits for the kernel's RTNL lock even on a non-blocking socket, so it must not happen
     // on one of the runtime's workers.
-    spawn_blocking(move || Handle::current().block_on(connection));
-    Ok(handle.address())
+    let runtime = Handle::current();
+    let thread = thread::Builder::new().name("rtnetlink".into());
+    Ok((handle, thread.spawn(move || runtime.block_on(connection))?))
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `Connection::assign`")]
+pub async fn assign(address: IpAddr, site: Site) -> Result<bool, OpError> {
+    Connection::default().assign(address, site).await
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `Connection::remove`")]
+pub async fn remove(assigned: (u32, IpAddr)) -> Result<(), OpError> {
+    Connection::default().remove(assigned).await
 }
 
 #[cfg(test)]
@@ -86,12 +128,20 @@ mod tests {
             let (link, address) = (1, IpAddr::from([192, 0, 2, 1]));
             let mut socket = Socket::route()?;
             rtnl::add_address(&mut socket, link, address.into()).unwrap();
-            // Dropping the runtime waits for the connections' threads.
             let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-            runtime.block_on(remove((link, address))).unwrap();
-            let refused = runtime.block_on(remove((link, address))).unwrap_err();
+
+            let mut connection = Connection::default();
+            runtime.block_on(connection.remove((link, address))).unwrap();
+            let first = connection.open.as_ref().unwrap().1.thread().id();
+
+            let refused = runtime.block_on(connection.remove((link, address))).unwrap_err();
             let expected = rtnl::delete_address(&mut socket, link, address.into()).unwrap_err();
             assert_eq!(refused.to_string(), expected.to_string());
+
+            let (handle, thread) = connection.open.unwrap();
+            assert_eq!(thread.thread().id(), first, "the second request opened a connection");
+            drop(handle);
+            thread.join().unwrap();
             Ok(())
         };
         crate::netns::scratch(work).unwrap();

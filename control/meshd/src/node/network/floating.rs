@@ -117,6 +117,7 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
         fitness: Fitness::default(),
         links: Links::new(),
         pings: Pings::default(),
+        netlink: kernel::Connection::default(),
         announcements: JoinSet::new(),
         assigned: BTreeSet::new(),
         observe_at: Duration::ZERO,
@@ -129,8 +130,9 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
 
 /// Removes all floating addresses from the kernel.
 pub(crate) async fn remove_all() -> Result<()> {
+    let mut netlink = kernel::Connection::default();
     for address in kernel::assigned()? {
-        kernel::remove(address).await.context("removing an address")?;
+        netlink.remove(address).await.context("removing an address")?;
     }
     Ok(())
 }
@@ -142,6 +144,7 @@ struct Driver {
     fitness: Fitness,
     links: Links,
     pings: Pings,
+    netlink: kernel::Connection,
     /// Each task takes over the connections to some addresses, and then returns those addresses.
     announcements: JoinSet<BTreeSet<IpAddr>>,
     /// The addresses that the kernel has, each with its link.
@@ -300,7 +303,7 @@ impl Driver {
         let mut result = Ok(());
         for old in Vec::from_iter(self.assigned.extract_if(.., |it| !wanted.contains_key(it))) {
             // After a failure, the next observation finds the address again.
-            let removed = kernel::remove(old).await;
+            let removed = self.netlink.remove(old).await;
             result = result.and(removed.with_context(|| format!("removing {}", old.1)));
             tracing::info!(address = %old.1, "released a floating address");
         }
@@ -308,7 +311,7 @@ impl Driver {
             if self.assigned.contains(&new) {
                 continue;
             }
-            let added = kernel::assign(address, site).await;
+            let added = self.netlink.assign(address, site).await;
             if matches!(added, Ok(true)) {
                 tracing::info!(%address, "claimed a floating address");
                 self.assigned.insert(new);
