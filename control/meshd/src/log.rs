@@ -38,8 +38,12 @@ const REPORT_EVERY: Duration = Duration::from_secs(10);
 
 /// Log filter aliases for the parts of the daemon that are separate crates, as `(alias, real log
 /// target)`. For example, a filter may say `meshd::agent` for `mesh_agent`.
-const PARTS: [(&str, &str); 3] =
-    [("meshd::agent", "mesh_agent"), ("meshd::api", "mesh_server"), ("meshd::rpc", "mesh_rpc")];
+const PARTS: [(&str, &str); 4] = [
+    ("meshd::agent", "mesh_agent"),
+    ("meshd::api", "mesh_server"),
+    ("meshd::rpc", "mesh_rpc"),
+    ("meshd::node::network", "mesh_driver"),
+];
 
 /// The groups of the node's modules. A filter may leave the group out, as those written for 0.3 do:
 /// `meshd::node::session` covers `meshd::node::membership::session`.
@@ -70,6 +74,7 @@ fn with_parts(filter: &str) -> String {
         if let Some(inner) = module.strip_prefix("meshd::node::") {
             let in_group = |group| (module.len(), format!("meshd::node::{group}::{inner}{level}"));
             directives.extend(GROUPS.map(in_group));
+            directives.push((module.len(), format!("mesh_driver::{inner}{level}")));
         }
         for (part, target) in PARTS {
             let submodule = module.strip_prefix(part);
@@ -171,19 +176,37 @@ mod tests {
     fn a_filter_for_meshd_also_covers_its_other_crates() {
         for (filter, expected) in [
             ("info,openraft=warn", "info,openraft=warn"),
-            ("meshd=debug", "mesh_agent=debug,mesh_server=debug,mesh_rpc=debug,meshd=debug"),
+            (
+                "meshd=debug",
+                "mesh_agent=debug,mesh_server=debug,mesh_rpc=debug,mesh_driver=debug,meshd=debug",
+            ),
             ("meshd::rpc=debug", "mesh_rpc=debug,meshd::rpc=debug"),
             ("meshd::agent::core=trace", "mesh_agent::core=trace,meshd::agent::core=trace"),
             (
                 "meshd::api=warn,meshd=debug",
-                "mesh_agent=debug,mesh_server=debug,mesh_rpc=debug,mesh_server=warn,\
-                 meshd::api=warn,meshd=debug",
+                "mesh_agent=debug,mesh_server=debug,mesh_rpc=debug,mesh_driver=debug,\
+                 mesh_server=warn,meshd::api=warn,meshd=debug",
             ),
         ] {
             assert_eq!(with_parts(filter), expected);
         }
         let moved = with_parts("meshd::node::session=debug");
         assert!(moved.contains("meshd::node::membership::session=debug,"), "{moved}");
+    }
+
+    #[test]
+    fn the_data_plane_follows_the_filters_of_earlier_releases() {
+        for (filter, expected) in [
+            ("meshd=debug", 1),
+            ("meshd::node=debug", 1),
+            ("meshd::node::keys=debug", 1),
+            ("meshd::node::network::keys=debug", 1),
+            ("meshd::node::network::probe=debug", 0),
+            ("meshd=debug,meshd::node::network=warn", 0),
+        ] {
+            let lines = logged(filter, || tracing::debug!(target: "mesh_driver::keys", "a detail"));
+            assert_eq!(lines.len(), expected, "{filter}");
+        }
     }
 
     #[test]

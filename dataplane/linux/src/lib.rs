@@ -1,7 +1,8 @@
 //! The Linux side of the data plane: observes and changes kernel state.
 //!
-//! A daemon needs only [`Engine`]: give it records, attach namespaces ([`Engine::attach`]), and
-//! call [`Engine::round`] on every event and on a timer. The engine makes no decisions.
+//! `mesh-driver` runs this crate, and adds keys and probes. It gives the [`Engine`] records,
+//! attaches namespaces ([`Engine::attach`]), and calls [`Engine::round`] on every event and on a
+//! timer. The engine makes no decisions.
 //! `mesh_dataplane::desired` computes the desired state, and `mesh_dataplane::plan` computes the
 //! operations that reach it.
 //!

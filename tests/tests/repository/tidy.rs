@@ -37,6 +37,19 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-esp", &["mesh-net-types"]),
     ("mesh-vtep", &["mesh-net-types", "mesh-ebpf-abi", "mesh-ebpf-core", "mesh-esp", "mesh-paths"]),
     ("mesh-paths", &["mesh-net-types"]),
+    (
+        "mesh-driver",
+        &[
+            "mesh-net-types",
+            "mesh-files",
+            "mesh-dataplane",
+            "mesh-linux",
+            "mesh-esp",
+            "mesh-vtep",
+            "mesh-paths",
+            "mesh-dns",
+        ],
+    ),
     ("mesh-types", &["mesh-net-types"]),
     ("mesh-cipher", &[]),
     // `mesh-gossip` needs `mesh-paths` only to re-export its modules, so that import paths of
@@ -83,6 +96,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "meshd",
         &[
             "mesh-types",
+            "mesh-driver",
             "mesh-linux",
             "mesh-esp",
             "mesh-vtep",

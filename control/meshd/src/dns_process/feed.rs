@@ -10,12 +10,11 @@ use mesh_dns::{
     control::{Request, encode},
     snapshot::{Changes, Snapshot},
 };
+use mesh_driver::records::pass_over;
 use mesh_types::{
     ServiceId,
     record::{RecordKey, RecordSet},
 };
-
-use crate::node::network::records::pass_over;
 
 /// More changed records are sent as a whole snapshot. The resolver indexes that on another thread,
 /// but answers no query while it applies changes.

@@ -16,6 +16,7 @@ use super::{
     base::clock,
     manager::Manager,
     membership::member::Member,
+    network::metrics::collect_backends,
     state::{Node, State},
 };
 use crate::{
@@ -158,7 +159,8 @@ async fn collect_member(member: &Member) {
         list::CERTIFICATE_EXPIRY.set(&[], end.as_secs());
     }
     member.collect_metrics();
-    member.dataplane.collect_metrics().await;
+    // A driver that has stopped watches no backends.
+    let _ = member.dataplane.read(collect_backends).await;
     member.handler.traffic.collect_metrics().await;
     // A node that is starting has no counters yet.
     for CounterValue { name, value, is_drop } in member.handler.counters().await.unwrap_or_default()

@@ -17,6 +17,11 @@ use anyhow::{Context, Result, ensure};
 use futures::FutureExt as _;
 use mesh_control::model::GatewayRange;
 use mesh_dns::snapshot::Snapshot;
+use mesh_driver::{
+    dataplane::{self, Inputs},
+    encryption::follow_records,
+    records::{AllRecords, LocalRecords, Versions},
+};
 use mesh_types::{
     NodeNumber, TaskId,
     record::{Delta, RecordSet},
@@ -30,11 +35,7 @@ use tokio::{
 
 use super::{
     base::persist::PersistedRecords,
-    network::{
-        dataplane::{self, Facts, Inputs},
-        encryption::follow_records,
-        records::{AllRecords, LocalRecords, Versions},
-    },
+    network::config::{self, Facts},
 };
 use crate::{dns_process::Resolver, options::Options};
 
@@ -77,13 +78,13 @@ impl SimulatedNode {
             publishes_at_routes: true,
         };
         let records = Versions::new(RecordSet::default());
-        let loaded = dataplane::load(options, Some(facts)).await?;
+        let loaded = dataplane::load(&config::member(options, facts)).await?;
         let feed = (records.subscribe(), records.history());
         let local = watch::channel(LocalRecords::default()).1;
         let all = AllRecords::new(node, feed.clone(), local);
-        let inputs = Inputs::without_peers(all.clone());
         let resolver = Arc::new(Resolver::start(meshd, &options.state_dir.join("dns"))?);
-        let dataplane = dataplane::start(options, loaded, inputs, resolver.status()).await?;
+        let inputs = Inputs::without_peers(all.clone(), resolver.status());
+        let dataplane = dataplane::start(loaded, inputs).await?;
         let mut consumers = JoinSet::new();
         consumers.spawn(follow_records(feed, node, Default::default()));
         consumers.spawn(push_names(all, Arc::clone(&resolver)));

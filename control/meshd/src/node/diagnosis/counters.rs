@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mesh_agent::AgentHandle;
+use mesh_driver::dataplane;
 use mesh_executor::{headroom, usage};
 use mesh_linux::counters::{of_node, of_task};
 use mesh_types::{
@@ -13,7 +14,7 @@ use mesh_types::{
     usage::{MissedName, NodeCounters, UsageResponse},
 };
 
-use crate::{dns_process::Resolver, node::network::dataplane};
+use crate::dns_process::Resolver;
 
 /// For how many tasks a request gets the counters that need a list of connections.
 pub(crate) const LISTED_MAX: usize = 32;

@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail};
+use mesh_driver::dataplane::Handle;
 use mesh_linux::{FirewallWatch, Sender, Tap};
 use mesh_types::trace::{
     BEGIN_TIMEOUT, Filter, Probe, SIZES, STEP_TIMEOUT, TraceRequest, TraceResponse, TraceStep,
@@ -14,10 +15,7 @@ use tokio::{
 };
 
 use super::traffic;
-use crate::{
-    node::{manager::peer::Peer, network::dataplane::Handle},
-    rpc::CallError,
-};
+use crate::{node::manager::peer::Peer, rpc::CallError};
 
 /// A node ends a trace if the manager that directs it sends no further step for this long. This
 /// exceeds two step timeouts, since the manager may wait twice for other nodes before it sends this

@@ -16,6 +16,7 @@ use mesh_control::{
     model::{ImageFacts, Node, Role},
     store::Store,
 };
+use mesh_driver::{dataplane, encryption::Encryptor, path_mtu::MtuDiscovery};
 use mesh_esp::keys;
 use mesh_raft::RpcKind;
 use mesh_server::{NodeApi, volume_copies};
@@ -54,10 +55,7 @@ use crate::{
             signer::sign,
             task_requests::{self, ApiSlot},
         },
-        network::{
-            dataplane, encryption::Encryptor, floating::TakeOver, multicast, neighbours::Finder,
-            path_mtu::MtuDiscovery,
-        },
+        network::{floating::TakeOver, metrics, multicast, neighbours::Finder},
         workloads::{
             attachments, containers, exec, logs,
             secrets::{self, SecretLookup},
@@ -276,7 +274,7 @@ impl Handler {
     /// resolver and encryption.
     pub(crate) async fn counters(&self) -> Result<Vec<CounterValue>, RpcError> {
         let parts = self.parts()?;
-        let mut counters = parts.dataplane.counters().await.map_err(unavailable)?;
+        let mut counters = parts.dataplane.read(metrics::counters).await.map_err(unavailable)?;
         let gossip = self.stage(|stages| &stages.control)?.0.counters().into_iter();
         counters.extend(gossip.map(|(name, value)| CounterValue {
             name: name.to_owned(),

@@ -15,10 +15,10 @@ use mesh_control::{
     model::{GossipKeys, NodeDescription, NodeKeys},
     warnings::NodeWarning,
 };
+use mesh_driver::{dataplane, encryption::Encryptor, path_mtu::MtuDiscovery, probe};
 use mesh_gossip::{Expected, GossipKey, Keyring, Member as Peer, Timings};
-use mesh_paths::probe::Limits;
 use mesh_raft::Raft;
-use mesh_types::{NodeNumber, net::Mtu, record::RecordSet, zone::NodeAddresses};
+use mesh_types::{NodeNumber, record::RecordSet, zone::NodeAddresses};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::watch, task::AbortHandle};
 
@@ -46,14 +46,10 @@ use crate::{
         manager::{Manager, redirect::ManagerTracker},
         network::{
             data_paths::{Answers, DataPaths},
-            dataplane,
-            encryption::{self, Encryptor},
             entrances,
             floating::{self, TakeOver},
             host_networks, multicast,
             neighbours::{self, Finder},
-            path_mtu::MtuDiscovery,
-            probe,
             records::Records,
         },
         workloads::{
@@ -320,7 +316,6 @@ impl Member {
             mtu_discovery.advice.clone(),
             description,
         ));
-        tasks.spawn(follow_mtu(dataplane.underlay(), Arc::clone(&encryptor)));
         let started = Parts {
             agent: agent.clone(),
             volumes: machine.volumes.clone(),
@@ -555,28 +550,6 @@ fn keyring(keys: &GossipKeys) -> Keyring {
     }
 }
 
-/// Returns how many nodes probe each node's data path. Tests set `--fault-watchers` to make a small
-/// cluster probe as a large one does, with only a few watchers per node.
-fn limits(options: &Options) -> Limits {
-    match options.fault_watchers {
-        0 => Limits::DEFAULT,
-        watchers => Limits { peers: 0, watchers, quorum: Limits::DEFAULT.quorum.min(watchers) },
-    }
-}
-
-fn encryption_facts(
-    options: &Options,
-    facts: dataplane::Facts,
-    settings: &Settings,
-) -> encryption::Facts {
-    encryption::Facts {
-        node: facts.node,
-        esp: SocketAddr::new(facts.vtep, options.esp_port),
-        other_ports: [settings.data_path_port, settings.gossip_port.0],
-        outbound_only: settings.nat.is_some_and(|nat| nat.outbound_only),
-    }
-}
-
 /// Lists the nodes in the cluster's records, which are the only members that gossip may accept.
 fn expected(records: &RecordSet) -> BTreeMap<NodeNumber, Expected> {
     records
@@ -618,6 +591,25 @@ fn delayed<T: Clone + Send + Sync + 'static>(
     receiver
 }
 
+/// Returns a channel that holds a part of `source`, and is updated whenever that part changes.
+fn mapped<A, B>(
+    mut source: watch::Receiver<A>,
+    tasks: &mut Tasks,
+    part: fn(&A) -> B,
+) -> watch::Receiver<B>
+where
+    A: Send + Sync + 'static,
+    B: PartialEq + Send + Sync + 'static,
+{
+    let (sender, receiver) = watch::channel(part(&source.borrow_and_update()));
+    tasks.spawn(async move {
+        while source.changed().await.is_ok() {
+            update(&sender, part(&source.borrow_and_update()));
+        }
+    });
+    receiver
+}
+
 /// Returns a channel that holds `combine(a, b)`, and is updated whenever either input changes.
 fn merged<A, B, C>(
     mut a: watch::Receiver<A>,
@@ -644,17 +636,6 @@ where
         }
     });
     receiver
-}
-
-/// Adjusts the encrypted link's MTU whenever the underlay's MTU changes.
-async fn follow_mtu(mut underlay: watch::Receiver<Mtu>, encryptor: Arc<Encryptor>) {
-    loop {
-        let mtu = *underlay.borrow_and_update();
-        encryptor.set_underlay_mtu(mtu).await;
-        if underlay.changed().await.is_err() {
-            return;
-        }
-    }
 }
 
 /// The root certificates and gossip keys that this node currently has.

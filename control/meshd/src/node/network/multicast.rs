@@ -13,6 +13,7 @@ use std::{
 use anyhow::{Context, Result};
 use futures::future::join_all;
 use mesh_dataplane::layer2::multicast_peers;
+use mesh_driver::dataplane::{self, GroupReports};
 use mesh_gossip::MemberView;
 use mesh_types::{
     NodeId, NodeNumber,
@@ -24,7 +25,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::dataplane::{self, GroupReports};
 use crate::{
     rpc::{Route, RpcClient},
     tls::Expect,

@@ -5,17 +5,13 @@
 //! managers sent can be rebuilt from those, so no second copy of it is stored, and a cluster
 //! without NAT has no overhead.
 
-mod all;
-mod versions;
-
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    panic,
     sync::Arc,
-    thread,
 };
 
+use mesh_driver::records::Versions;
 use mesh_gossip::Topology;
 use mesh_types::{
     NodeId, NodeNumber,
@@ -24,11 +20,6 @@ use mesh_types::{
 };
 use tokio::sync::watch;
 
-pub(crate) use self::versions::Versions;
-pub(crate) use self::{
-    all::{AllRecords, Generation, LocalRecords, Version},
-    versions::History,
-};
 use crate::{
     gossip::update,
     node::base::persist::Settings,
@@ -116,27 +107,6 @@ impl NatView {
     }
 }
 
-/// The number of endpoints at which iterating over all of them starts to take milliseconds.
-const MANY_ENDPOINTS: usize = 2000;
-
-/// Runs `pass`, a computation over `endpoints` endpoints. With many endpoints, it runs on a
-/// low-priority thread. Otherwise, on a machine with few cores, it would delay receiving record
-/// updates and applying them to the data plane.
-pub(crate) fn pass_over<T: Send>(endpoints: usize, pass: impl FnOnce() -> T + Send) -> T {
-    const NICE: i32 = 10;
-    if endpoints < MANY_ENDPOINTS {
-        return pass();
-    }
-    let pass = || {
-        // On Linux, `nice` affects only the calling thread. If it fails, the computation just runs
-        // at normal priority.
-        let _ = rustix::process::nice(NICE);
-        pass()
-    };
-    let result = tokio::task::block_in_place(|| thread::scope(|scope| scope.spawn(pass).join()));
-    result.unwrap_or_else(|why| panic::resume_unwind(why))
-}
-
 fn nodes_of(RecordSet { nodes, neighbours, .. }: &RecordSet) -> Arc<RecordSet> {
     let (nodes, neighbours) = (nodes.clone(), neighbours.clone());
     Arc::new(RecordSet { nodes, neighbours, ..RecordSet::default() })
@@ -196,9 +166,9 @@ impl Records {
         self.localized.current()
     }
 
-    /// Returns a handle through which a consumer can look up which records changed recently.
-    pub(crate) fn history(&self) -> History {
-        self.localized.history()
+    /// The localized records, for the data plane to follow.
+    pub(crate) fn versions(&self) -> &Versions {
+        &self.localized
     }
 
     /// Watches the nodes behind NAT. A change shows here before it shows in the records.

@@ -30,6 +30,7 @@ use futures::{StreamExt as _, stream};
 use mesh_agent::{AgentHandle, Plumber};
 use mesh_api::{Attach, AttachmentKey};
 use mesh_control::model::{Attachment, AttachmentSpec, Interface};
+use mesh_driver::dataplane;
 use mesh_types::{
     TaskId, error_chain,
     record::{RecordSet, Subnet},
@@ -47,11 +48,7 @@ use self::{
     namespace::NamespaceState,
     state_file::{Files, Record},
 };
-use crate::{
-    node::{base::damaged::read_all, network::dataplane},
-    options::Options,
-    rpc::messages::AttachmentsRequest,
-};
+use crate::{node::base::damaged::read_all, options::Options, rpc::messages::AttachmentsRequest};
 
 /// How often to check whether attached network namespaces still exist.
 const TICK: Duration = Duration::from_secs(1);

@@ -13,6 +13,7 @@ use anyhow::{Context, Result};
 use async_trait::async_trait;
 use ipnetwork::IpNetwork;
 use mesh_agent::{Agent, AgentConfig, AgentHandle, Plumber, SecretError, SecretSource};
+use mesh_driver::records::Generation;
 use mesh_executor::{DockerPaths, ExecutorConfig, Runtimes};
 use mesh_linux::HostRoutes;
 use mesh_server::events::LocalEvents;
@@ -27,7 +28,7 @@ use super::{
 };
 use crate::{
     gossip::update,
-    node::network::{dataplane::Facts, host_networks, records::Generation},
+    node::network::{config::Facts, host_networks},
     options::Options,
 };
 

@@ -17,6 +17,7 @@ use std::{
 
 use futures::{StreamExt as _, future::join_all, stream};
 use mesh_dns::forward::MAX_UPSTREAMS;
+use mesh_driver::dataplane;
 use mesh_types::{
     EndpointId, NodeId,
     doctor::{
@@ -35,10 +36,7 @@ use tokio::task::spawn_blocking;
 pub(crate) use self::{sources::Sources, stations::Stations};
 use super::traffic;
 use crate::{
-    node::{
-        base::clock,
-        network::{advertise::ip_of, dataplane},
-    },
+    node::{base::clock, network::advertise::ip_of},
     rpc::{CallError, RpcClient, RpcError, messages::LinkRequest},
     tls::Expect,
 };

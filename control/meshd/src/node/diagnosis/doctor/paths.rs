@@ -10,6 +10,7 @@ use std::{
 };
 
 use mesh_dataplane::probe::{self, Seen};
+use mesh_driver::{path_mtu::is_on_vpn, probe::clear_nodes};
 use mesh_linux::PacketSocket;
 use mesh_types::{
     NodeNumber,
@@ -20,13 +21,7 @@ use mesh_types::{
 use tokio::time::{Instant, timeout_at};
 
 use super::sources::Sources;
-use crate::{
-    node::{
-        base::calls::unavailable,
-        network::{path_mtu::is_on_vpn, probe::clear_nodes},
-    },
-    rpc::RpcError,
-};
+use crate::{node::base::calls::unavailable, rpc::RpcError};
 
 /// How long to capture incoming probes. That is enough to see every peer whose probes go
 /// unanswered, because such a peer retries at least once a second.

@@ -8,6 +8,7 @@ use std::{
 };
 
 use mesh_agent::AgentHandle;
+use mesh_driver::{dataplane, encryption::Encryptor, path_mtu::MtuDiscovery};
 use mesh_types::{NodeNumber, record::RecordSet};
 use tokio::sync::watch;
 
@@ -15,7 +16,6 @@ use super::stations::Stations;
 use crate::{
     dns_process::Resolver,
     identity::Identity,
-    node::network::{dataplane, encryption::Encryptor, path_mtu::MtuDiscovery},
     rpc::{
         RpcClient,
         messages::{PathsRequest, PathsResponse},

@@ -20,6 +20,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use mesh_api::{Attach, AttachmentKey};
+use mesh_driver::dataplane;
 use mesh_linux::{
     measure::{self, Client, Server},
     netns::{Netns, scratch},
@@ -36,7 +37,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use crate::node::{diagnosis::traffic, network::dataplane};
+use crate::node::diagnosis::traffic;
 
 /// The maximum number of stations on a node. One run of the doctor opens at most half as many.
 const STATIONS_MAX: usize = 64;

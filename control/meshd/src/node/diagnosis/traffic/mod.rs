@@ -13,6 +13,7 @@ use std::{
 use anyhow::{Context, Result};
 use mesh_agent::AgentHandle;
 use mesh_dataplane::traffic::{History, Names, Pairs, RETENTION, SAMPLE_INTERVAL};
+use mesh_driver::{dataplane, records::AllRecords};
 use mesh_executor::persist::write_atomic;
 use mesh_linux::{Traffic, monotonic_ns};
 use mesh_metrics::list;
@@ -27,11 +28,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::node::{
     base::persist::FLOW_NAMES,
-    network::{
-        advertise::{interface_addresses, ip_of},
-        dataplane,
-        records::AllRecords,
-    },
+    network::advertise::{interface_addresses, ip_of},
 };
 
 /// Idle connection counters and unused workload names are removed once per this many periodic

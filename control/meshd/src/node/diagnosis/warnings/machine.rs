@@ -19,6 +19,7 @@ use mesh_control::{
         overlaps::{self, Overlap},
     },
 };
+use mesh_driver::{encryption::bpf::Refusal, limits};
 use mesh_executor::persist;
 use mesh_linux::HostRoutes;
 use mesh_types::record::{RecordSet, Scope};
@@ -28,10 +29,7 @@ use tokio::sync::watch;
 use super::{default_routes::DefaultRoutes, finding::Finding, sources::Sources};
 use crate::{
     identity::Identity,
-    node::{
-        base::{clock, damaged},
-        network::{encryption::bpf::Refusal, limits},
-    },
+    node::base::{clock, damaged},
     pki,
 };
 

@@ -2,13 +2,13 @@
 //! packets.
 
 use mesh_control::warnings::Kind;
+use mesh_driver::encryption::Obstacle;
 use mesh_types::{
     EndpointId, NodeNumber,
     record::{NodeRecord, RecordSet},
 };
 
 use super::{finding::Finding, sources::Sources};
-use crate::node::network::encryption::Obstacle;
 
 /// How many checks, one per second, must find a peer unreachable before this node warns about it.
 /// If no node can reach the peer, this delay lets the leader report that first, which is more

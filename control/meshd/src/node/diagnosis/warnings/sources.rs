@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use mesh_agent::AgentHandle;
 use mesh_control::model::NodeDescription;
+use mesh_driver::{dataplane, encryption::Encryptor, probe};
 use mesh_types::{NodeNumber, record::RecordSet};
 use tokio::sync::watch;
 
@@ -13,7 +14,7 @@ use crate::{
     node::{
         base::{contact::Contact, persist::Settings},
         manager::{Manager, redirect::ManagerTracker},
-        network::{dataplane, encryption::Encryptor, floating, probe},
+        network::floating,
     },
     options::Options,
     rpc::RpcClient,

@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
+use mesh_driver::encryption;
 use mesh_executor::remove_tree;
 use mesh_types::{NodeNumber, error_chain};
 
@@ -13,7 +14,7 @@ use crate::{
     node::{
         base::persist,
         membership::{machine::Machine, manager_parts::remove_store},
-        network::{dataplane::Facts, encryption, floating},
+        network::{config::Facts, floating},
         workloads::{attachments, hooks},
     },
     options::Options,
@@ -134,7 +135,7 @@ pub(in crate::node) async fn sweep(machine: &Machine) -> Result<()> {
     let settings = persist::settings(&options.state_dir).ok();
     let node = identity.map_or(NodeNumber::MIN, |identity| identity.number);
     engine.sweep(settings.map_or_else(Facts::unknown, |it| Facts::new(node, &it))).await?;
-    encryption::sweep(options).await?;
+    encryption::sweep(&options.state_dir).await?;
     floating::remove_all().await?;
     forget(options)
 }

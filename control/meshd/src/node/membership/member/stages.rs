@@ -1,17 +1,21 @@
 //! The stages in which a cluster member's components start: first RPC, gossip and raft, then the
 //! data plane. A new component belongs in one of these stages.
 
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use futures::TryFutureExt as _;
 use mesh_control::model::Role;
+use mesh_driver::{
+    KeySettings, Node, Starting, encryption::Encryptor, path_mtu::MtuDiscovery, probe,
+    records::AllRecords,
+};
 use mesh_paths::distance::Distances;
 use mesh_raft::Raft;
 use mesh_types::{NodeNumber, Revision, record::RecordSet};
 use tokio::sync::watch;
 
-use super::{Tasks, answers, delayed, encryption_facts, limits, merged, start_gossip};
+use super::{Tasks, answers, delayed, mapped, merged, start_gossip};
 use crate::{
     gossip::GossipHandle,
     identity::Identity,
@@ -23,14 +27,13 @@ use crate::{
             manager_parts::{ManagerParts, remove_store, start_manager, start_raft},
         },
         network::{
+            config::{self, Facts},
             data_paths::DataPaths,
-            dataplane, distance,
-            encryption::{Encryptor, bpf},
+            distance,
             neighbours::Finder,
-            path_mtu::{self, MtuDiscovery},
+            peers::RpcPeers,
             ports::{self, Port},
-            probe,
-            records::{AllRecords, Records},
+            records::Records,
         },
         workloads::engine::{
             Engine,
@@ -127,38 +130,35 @@ impl Network {
         tasks: &mut Tasks,
     ) -> Result<Self> {
         let settings = Arc::clone(&settings_rx.borrow());
-        let (records, history) = (source.subscribe(), source.history());
-        let facts = dataplane::Facts::new(node, &settings);
-        let probes = probe::start(
-            facts.node,
-            limits(options),
-            (facts.vtep, facts.vxlan_port),
-            source.nodes(),
-            gossip.accusations(),
-        )?;
+        let facts = Facts::new(node, &settings);
+        let mut config = config::member(options, facts);
+        config.outbound_only = settings.nat.is_some_and(|nat| nat.outbound_only);
+        config.reserved_ports = vec![settings.gossip_port.0];
+
+        let peers = Arc::new(RpcPeers(client.clone()));
+        let mut cluster = mesh_driver::Cluster::new(source.versions(), peers);
+        cluster.nodes = source.nodes();
+        cluster.accusations = gossip.accusations();
+        cluster.settings = mapped(settings_rx.clone(), tasks, |settings| KeySettings {
+            encryption: settings.encryption,
+            removed: settings.removed,
+        });
+
+        // If the node's address is gone, this fails while the containers' driver still runs.
+        let probes = probe::start(&config, &cluster)?;
         engine.network.hold().await;
-        // Load the data plane before starting encryption, because the packet process needs the BPF
-        // maps before it gets any keys.
-        let loaded = dataplane::load(options, Some(facts)).await?;
-        let bpf = bpf::Local::new(options, facts.vtep, &loaded.engine);
-        let encryptor = Encryptor::start(
-            options,
-            (encryption_facts(options, facts, &settings), bpf),
-            (records.clone(), history.clone()),
-            settings_rx.clone(),
-            client.clone(),
-            (limits(options), gossip.accusations()),
-            probes.reached.clone(),
-        )
-        .await;
-        let encryptor = Arc::new(encryptor);
+        let starting = Starting::load(config, cluster, probes).await?;
+        let encryptor = Arc::clone(&starting.encryptor);
         handler.advance(|stages| stages.encryptor = Some(Arc::clone(&encryptor)));
-        let distances =
-            merged(probes.distances.clone(), encryptor.distances(), tasks, distance::combined);
+
+        let clear_distances = starting.probes.distances.clone();
+        let distances = merged(clear_distances, encryptor.distances(), tasks, distance::combined);
         let managers = handler.managers_distance.clone();
         tasks.spawn(distance::publish(distances.clone(), source.nodes(), client.clone(), managers));
-        tokio::join!(probes.wait_for_verdicts(), encryptor.wait_for_verdicts());
-        let withdrawn = probes.withdrawn.clone();
+        starting.wait_for_verdicts().await;
+
+        let records = source.subscribe();
+        let history = source.versions().history();
         let with_local = |cluster| {
             AllRecords::new(node, (cluster, history.clone()), engine.network.local.subscribe())
         };
@@ -169,28 +169,13 @@ impl Network {
                 with_local(delayed(records.clone(), Duration::from_millis(delay_ms), tasks))
             }
         };
-        let inputs = dataplane::Inputs {
-            records: applied_from,
-            withdrawn,
-            encryptor: encryptor.for_engine(),
-        };
-        let advertised = settings.local_address();
-        let cluster = Cluster { facts, encryptor: Arc::clone(&encryptor), advertised };
-        let running = engine.network.start_member(loaded, inputs, all, cluster).await?;
-        let dataplane = &running.dataplane;
-        let inputs = path_mtu::Inputs {
-            own: node,
-            tunnel: SocketAddr::new(facts.vtep, facts.vxlan_port),
-            records: records.clone(),
-            reached: probes.reached.clone(),
-            distances: probes.distances.clone(),
-            mtu: dataplane.underlay(),
-            traffic: dataplane.traffic.clone(),
-            encryptor: Arc::clone(&encryptor),
-            limits: dataplane.clear_path_mtu.clone(),
-        };
-        let (mtu_discovery, discovery_task) = MtuDiscovery::new(inputs, client.clone());
-        tasks.spawn(discovery_task);
+
+        let cluster = Cluster { facts, encryptor, advertised: settings.local_address() };
+        let (started, running) =
+            engine.network.start_member(starting, applied_from, all, cluster).await?;
+        let Node { probes, encryptor, mtu_discovery, tasks: mut mtu_tasks, .. } = started;
+        tasks.spawn(async move { while mtu_tasks.join_next().await.is_some() {} });
+
         Ok(Self { probes, encryptor, running, mtu_discovery, distances })
     }
 

@@ -17,6 +17,12 @@ use std::{
 use anyhow::{Context, Result};
 use futures::future::join_all;
 use mesh_control::model::ClusterSpec;
+use mesh_driver::{
+    Node, Starting,
+    dataplane::{self, Inputs},
+    encryption::Encryptor,
+    records::{AllRecords, LocalRecords, Version},
+};
 use mesh_executor::remove_tree;
 use mesh_types::{NodeNumber, TaskId, error_chain, record::RecordSet};
 use parking_lot::Mutex;
@@ -32,9 +38,7 @@ use crate::{
         base::persist,
         network::{
             advertise::{host_addresses, is_own},
-            dataplane::{self, Facts, Inputs, Loaded},
-            encryption::Encryptor,
-            records::{AllRecords, LocalRecords, Version},
+            config::{self, Facts},
         },
     },
     options::Options,
@@ -155,7 +159,7 @@ impl Network {
     }
 
     fn local_records(&self) -> AllRecords {
-        AllRecords::standalone(dataplane::STANDALONE_NODE, self.local.subscribe())
+        AllRecords::standalone(config::STANDALONE_NODE, self.local.subscribe())
     }
 
     /// Returns the running data plane and resolver, and starts them on first use.
@@ -201,7 +205,7 @@ impl Network {
     pub(super) async fn run_standalone(&self) {
         let mut resolver = self.changing.write().await;
         self.state.send_replace(State::Idle);
-        if dataplane::leased(&self.options).is_some()
+        if dataplane::leased(&self.options.state_dir).is_some()
             && let Err(error) = self.start_standalone(&mut resolver).await
         {
             tracing::error!(
@@ -223,7 +227,7 @@ impl Network {
         }
         let dir = &self.options.state_dir;
         let (settings, records) = (persist::settings(dir).ok(), Arc::new(persist::records(dir)));
-        let stranded = if dataplane::serves_cluster(&self.options) {
+        let stranded = if dataplane::serves_cluster(&self.options.state_dir) {
             let facts = number.zip(settings.as_ref()).map(|(number, it)| Facts::new(number, it));
             let Some(facts) = facts.filter(|it| is_gone(it.vtep) && !records.nodes.is_empty())
             else {
@@ -249,16 +253,22 @@ impl Network {
     }
 
     /// Starts the data plane driver of a cluster member. No other driver may be running, so the
-    /// state must be `Held`, as it is after [`Self::hold`].
+    /// state must be `Held`, as it is after [`Self::hold`]. The kernel follows `applied_from`,
+    /// which differs from `records` only under an injected fault.
     pub(in crate::node) async fn start_member(
         &self,
-        loaded: Loaded,
-        inputs: Inputs,
+        starting: Starting,
+        applied_from: AllRecords,
         records: AllRecords,
         cluster: Cluster,
-    ) -> Result<Running> {
-        let running = self.start(&mut *self.changing.write().await, loaded, inputs).await?;
-        Ok(Running { records, cluster: Some(cluster), ..running })
+    ) -> Result<(Node, Running)> {
+        let mut changing = self.changing.write().await;
+        let resolver = self.resolver(&mut changing)?;
+        let node = starting.finish(applied_from, resolver.status()).await?;
+
+        let dataplane = node.dataplane.clone();
+        let cluster = Some(cluster);
+        Ok((node, Running { records, dataplane, resolver, cluster, pushed: Mutex::default() }))
     }
 
     /// Makes a cluster member's newly started data plane available for plugging in tasks.
@@ -294,7 +304,7 @@ impl Network {
         }
         let removed = match running {
             Some(running) => running.dataplane.teardown().await,
-            None => dataplane::sweep(&self.options, facts).await,
+            None => dataplane::sweep(&config::member(&self.options, facts)).await,
         };
         removed.and(self.end_resolver(&mut resolver).await)
     }
@@ -316,10 +326,15 @@ impl Network {
         let stranded = self.awaited.borrow().as_ref().and_then(|it| it.stranded);
         // The address may have returned, and the pinned tunnels with it.
         anyhow::ensure!(stranded.is_none_or(|it| is_gone(it.vtep)), HELD);
-        let facts = stranded.map(|it| Facts { vtep: Ipv4Addr::LOCALHOST.into(), ..it });
-        let mut options = self.options.clone();
-        options.uplink.take_if(|_| stranded.is_some());
-        let mut loaded = dataplane::load(&options, facts).await?;
+
+        let mut config = match stranded {
+            Some(facts) => config::member(&self.options, facts),
+            None => config::standalone(&self.options),
+        };
+        config.engine.vtep = Ipv4Addr::LOCALHOST.into();
+        config.engine.uplink = None;
+
+        let mut loaded = dataplane::load(&config).await?;
         if let Some(awaited) = self.awaited.borrow().as_ref().filter(|_| stranded.is_none()) {
             loaded.await_cluster(awaited.vxlan_port);
         }
@@ -328,10 +343,16 @@ impl Network {
                 None,
                 AllRecords::frozen(facts.node, self.cluster_records(), self.local.subscribe()),
             ),
-            None => (dataplane::leased(&self.options), self.local_records()),
+            None => (dataplane::leased(&self.options.state_dir), self.local_records()),
         };
-        let (leased, inputs) = (leased.unwrap_or_default(), Inputs::without_peers(records));
-        let running = self.start(resolver, loaded, inputs).await?;
+        let leased = leased.unwrap_or_default();
+
+        let resolver = self.resolver(resolver)?;
+        let inputs = Inputs::without_peers(records.clone(), resolver.status());
+        let dataplane = dataplane::start(loaded, inputs).await?;
+        let running =
+            Running { records, dataplane, resolver, cluster: None, pushed: Mutex::default() };
+
         // The previous driver may have left the interfaces of tasks and CNI attachments that no
         // longer exist. Queue them for removal: once the node has discarded its cluster membership,
         // nothing else removes them.
@@ -339,17 +360,6 @@ impl Network {
         let dataplane = running.dataplane.clone();
         self.publish(running).await;
         Ok(dataplane)
-    }
-
-    async fn start(
-        &self,
-        resolver: &mut ResolverSlot,
-        loaded: Loaded,
-        inputs: Inputs,
-    ) -> Result<Running> {
-        let (resolver, records) = (self.resolver(resolver)?, inputs.records.clone());
-        let dataplane = dataplane::start(&self.options, loaded, inputs, resolver.status()).await?;
-        Ok(Running { records, dataplane, resolver, cluster: None, pushed: Mutex::default() })
     }
 
     /// Makes `running` the node's current data plane and resolver. The caller must hold the write

@@ -1,0 +1,160 @@
+//! The state files that the data plane's driver writes, so that a restarted daemon can continue
+//! from them.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use mesh_dataplane::PublishedPort;
+use mesh_files::Replacement;
+use mesh_linux::PublishOn;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use crate::{Config, Event};
+
+/// The file that lists the plugged-in tasks and their interfaces.
+pub(super) const LEASES: &str = "leases.json";
+/// The file that records which service or host program has each published port. It must survive a
+/// reboot.
+pub(super) const PORTS: &str = "ports.json";
+
+/// The contents of [`PORTS`].
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PersistedPorts {
+    /// The `publish_on` setting that was in effect. [`PublishOn::Assigned`] is stored as `All`,
+    /// because release 2 cannot parse `Assigned` and uses `All` for the same behaviour.
+    publish_on: PublishOn,
+    /// Distinguishes [`PublishOn::All`] (true) from `Assigned` (false), because `publish_on` stores
+    /// both as `All`. It is `None` in a file that release 2 wrote.
+    #[serde(default)]
+    at_routes: Option<bool>,
+    /// Whether `publish_on = "all"` covers only addresses that are assigned to an interface, as it
+    /// did in release 2. See [`Self::inherits_all`].
+    #[serde(default)]
+    inherited_all: bool,
+    pub(super) ports: Vec<PublishedPort>,
+}
+
+impl PersistedPorts {
+    pub(super) fn new(
+        publish_on: PublishOn,
+        inherited_all: bool,
+        ports: Vec<PublishedPort>,
+    ) -> Self {
+        let at_routes = Some(publish_on == PublishOn::All);
+        let publish_on =
+            if publish_on == PublishOn::Assigned { PublishOn::All } else { publish_on };
+        Self { publish_on, at_routes, inherited_all, ports }
+    }
+
+    /// Whether `publish_on` has been set to `all` ever since the node ran release 2.
+    ///
+    /// In that release, `all` covered only addresses that are assigned to an interface. The setting
+    /// keeps that meaning, so that an upgrade does not expose ports on new addresses.
+    pub(super) fn inherits_all(&self, chosen: Option<&PublishOn>) -> bool {
+        let from_release_2 = self.publish_on == PublishOn::All && self.at_routes.is_none();
+        chosen == Some(&PublishOn::All) && (self.inherited_all || from_release_2)
+    }
+
+    /// Whether the file already holds these settings in this release's format.
+    pub(super) fn has_settings(&self, publish_on: &PublishOn, inherited_all: bool) -> bool {
+        self.at_routes.is_some()
+            && self.inherited_all == inherited_all
+            && self.publish_on() == *publish_on
+    }
+
+    /// The `publish_on` setting that was in effect when the file was written.
+    pub(super) fn publish_on(&self) -> PublishOn {
+        match &self.publish_on {
+            PublishOn::All if self.at_routes != Some(true) => PublishOn::Assigned,
+            other => other.clone(),
+        }
+    }
+}
+
+/// The default applies when `ports.json` is missing. It publishes ports only on the uplink, as the
+/// releases without that file did.
+impl Default for PersistedPorts {
+    fn default() -> Self {
+        Self::new(PublishOn::Uplink, false, Vec::new())
+    }
+}
+
+/// Reads a state file of the previous daemon, or returns the default if it is missing or damaged.
+///
+/// Losing a file interrupts traffic for a moment at most. The agent attaches every running task
+/// again, and meshd checks again which ports host programs have bound.
+pub(super) fn read_persisted<T: DeserializeOwned + Default>(path: &Path) -> T {
+    let bytes = std::fs::read(path).unwrap_or_default();
+    // The file is missing, or a power cut came before its contents reached the disk.
+    if bytes.is_empty() {
+        return T::default();
+    }
+    serde_json::from_slice(&bytes).unwrap_or_else(|error| {
+        tracing::error!(path = %path.display(), %error, "cannot read a state file");
+        T::default()
+    })
+}
+
+/// A file in the state directory.
+#[derive(Debug)]
+pub(super) struct StateFile {
+    pub(super) path: PathBuf,
+    /// Whether the last write has failed. The next tick then writes again.
+    pub(super) is_stale: bool,
+    is_synced: bool,
+    on_event: fn(Event<'_>),
+}
+
+impl StateFile {
+    pub(super) fn new(config: &Config, name: &str) -> Self {
+        let path = config.state_dir.join(name);
+        Self { path, is_stale: false, is_synced: true, on_event: config.on_event }
+    }
+
+    /// Lets writes return without waiting for the disk.
+    pub(super) fn unsynced(self) -> Self {
+        Self { is_synced: false, ..self }
+    }
+
+    pub(super) fn write(&mut self, value: &impl Serialize) {
+        let result = self.replace(value);
+        self.is_stale = result.is_err();
+        (self.on_event)(Event::Write { path: &self.path, result: &result });
+    }
+
+    fn replace(&self, value: &impl Serialize) -> io::Result<()> {
+        let mut replacement = Replacement::of(&self.path);
+        if !self.is_synced {
+            replacement = replacement.unsynced();
+        }
+        replacement.write(&serde_json::to_vec(value)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_of_release_2_answers_on_ipv4_alone() {
+        let service = serde_json::to_string(&mesh_types::ids::ServiceId::from_bits(1)).unwrap();
+        let port =
+            format!(r#"{{"protocol":"tcp","port":80,"service":{service},"answers":"outside"}}"#);
+        let port: PublishedPort = serde_json::from_str(&port).unwrap();
+        assert_eq!(port.opening(), (mesh_dataplane::Answers::Outside, Default::default()));
+    }
+
+    #[test]
+    fn only_an_all_that_was_set_before_the_upgrade_keeps_its_old_meaning() {
+        let all = Some(&PublishOn::All);
+        let old: PersistedPorts =
+            serde_json::from_str(r#"{"publish_on":"all","ports":[]}"#).unwrap();
+        assert!(old.inherits_all(all) && !old.inherits_all(None));
+        assert!(!old.has_settings(&PublishOn::Assigned, false), "the upgrade must be recorded");
+        let upgraded = |inherited| PersistedPorts::new(PublishOn::Assigned, inherited, Vec::new());
+        assert!(upgraded(true).inherits_all(all));
+        assert!(!upgraded(false).inherits_all(all) && !PersistedPorts::default().inherits_all(all));
+    }
+}
