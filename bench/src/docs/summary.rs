@@ -73,17 +73,14 @@ const ROWS: &[([&str; 3], [&str; 4])] = &[
         ["time for a pull of 240 MB", "", "Docker"],
         ["containers", "pull of 240 MB, synced", "mesh", "Docker"],
     ),
+    // etcd's client crosses a connection. Of mesh's writes, only those of a follower do.
     (
-        ["DNS queries per second", "", "unbound"],
-        ["dns", "A of a service's name", "mesh", "unbound"],
+        ["raft writes per second through a follower, 64 clients", "", "etcd"],
+        ["control", "writes, 64 clients", "mesh, through a follower", "etcd"],
     ),
     (
-        ["raft writes per second, 64 clients", "", "etcd"],
-        ["control", "writes, 64 clients", "mesh", "etcd"],
-    ),
-    (
-        ["raft writes per second, 1 client", "", "etcd"],
-        ["control", "writes, 1 client", "mesh", "etcd"],
+        ["raft writes per second through a follower, 1 client", "", "etcd"],
+        ["control", "writes, 1 client", "mesh, through a follower", "etcd"],
     ),
     (
         ["time without a write after the leader's death", "", "etcd"],
