@@ -56,7 +56,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     // earlier releases keep working.
     ("mesh-gossip", &["mesh-cipher", "mesh-types", "mesh-paths"]),
     ("mesh-control", &["mesh-types"]),
-    ("mesh-raft", &["mesh-cipher", "mesh-files", "mesh-control", "mesh-types"]),
+    ("mesh-raft-codec", &["mesh-control"]),
+    ("mesh-raft", &["mesh-cipher", "mesh-files", "mesh-control", "mesh-raft-codec", "mesh-types"]),
     ("mesh-pki", &["mesh-types", "mesh-control", "mesh-raft"]),
     (
         "mesh-rpc",

@@ -39,9 +39,9 @@ pub use forward::{Applied, NO_LEADER, ProposeError, ReadError, VoterError};
 pub use handle::{BootstrapError, Raft, ServeError, StartError};
 pub use leadership::{Leadership, Progress};
 pub use mesh_control::timing::Timers;
+pub use mesh_raft_codec::CodecError;
 pub use network::{RpcKind, Transport, TransportError, UnknownKind, transfer_time};
 pub use recovery::{salvage, stage};
-pub use types::CodecError;
 
 #[cfg(test)]
 mod tests;

@@ -30,7 +30,7 @@ use crate::{
     disk::{Disk, DiskError, blocking},
     encryption::RecordCipher,
     segment::{self, Damage},
-    types::{Entry, LogId, Types, Vote, decode, encode},
+    types::{Entry, LogId, Types, Vote, decode_entry, encode},
 };
 
 /// The size of a segment file, unless a single entry needs more. Files are preallocated, so that a
@@ -368,7 +368,7 @@ impl Shared {
             record: entry_label(index),
             source,
         })?;
-        let entry: Entry = decode(&plain).map_err(|e| self.malformed(index, &e.to_string()))?;
+        let entry = decode_entry(&plain).map_err(|e| self.malformed(index, &e.to_string()))?;
         if entry.log_id.index != index {
             return Err(self.malformed(index, &format!("it has the log id {}", entry.log_id)));
         }

@@ -1,11 +1,6 @@
 //! The state machine, which is the in-memory store. A snapshot saves the whole store to disk.
 
-use std::{
-    collections::{HashSet, VecDeque},
-    io,
-    sync::Arc,
-    time::Instant,
-};
+use std::{collections::HashSet, io, sync::Arc, time::Instant};
 
 use futures::{Stream, TryStreamExt};
 use mesh_control::{command::Command, level::Level, store::Store};
@@ -15,15 +10,14 @@ use openraft::{
     storage::{EntryResponder, RaftStateMachine},
 };
 use parking_lot::RwLock;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::{
     config::{Observe, Timed},
     disk::{Disk, StoredSnapshot, blocking, log_id},
     types::{
-        Answer, CodecError, Entry, LogId, Membership, Reply, Snapshot, SnapshotMeta, Types,
-        WriteId, decode,
+        Answer, CodecError, Entry, Image, LogId, Membership, Reply, Snapshot, SnapshotMeta, Types,
+        WriteId,
     },
 };
 
@@ -31,19 +25,11 @@ use crate::{
 /// comes within seconds, and a leader commits far fewer writes than this in that time.
 const DEDUP_WINDOW: usize = 4096;
 
-/// The replicated state: the store and the results of recent writes.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct Image {
-    store: Store,
-    recent: VecDeque<(WriteId, Answer)>,
-    /// The ids in `recent`, for fast lookup.
-    #[serde(skip)]
-    known: HashSet<WriteId>,
-}
-
 #[derive(Debug, Default)]
 struct State {
     image: Image,
+    /// The ids of the image's recent writes, for fast lookup.
+    known: HashSet<WriteId>,
     applied: Option<LogId>,
     membership: Membership,
 }
@@ -104,7 +90,7 @@ impl State {
                 self.membership = Membership::new(Some(id), membership);
                 None
             }
-            EntryPayload::Normal(write) => Some(self.image.write(id.index, revision, write)),
+            EntryPayload::Normal(write) => Some(self.write(id.index, revision, write)),
         };
         // Blank and membership entries advance the revision too, so the revision always equals the
         // index of the last applied entry.
@@ -112,23 +98,22 @@ impl State {
         self.applied = Some(id);
         Reply(answer)
     }
-}
 
-impl Image {
     fn write(&mut self, index: u64, revision: Revision, write: crate::types::Write) -> Answer {
         if self.known.contains(&write.id)
-            && let Some((_, answer)) = self.recent.iter().rev().find(|(id, _)| *id == write.id)
+            && let Some((_, answer)) =
+                self.image.recent.iter().rev().find(|(id, _)| *id == write.id)
         {
             return answer.clone();
         }
-        let answer = Answer { index, result: self.store.apply(revision, &write.proposal) };
-        if self.recent.len() >= DEDUP_WINDOW
-            && let Some((oldest, _)) = self.recent.pop_front()
+        let answer = Answer { index, result: self.image.store.apply(revision, &write.proposal) };
+        if self.image.recent.len() >= DEDUP_WINDOW
+            && let Some((oldest, _)) = self.image.recent.pop_front()
         {
             self.known.remove(&oldest);
         }
         self.known.insert(write.id);
-        self.recent.push_back((write.id, answer.clone()));
+        self.image.recent.push_back((write.id, answer.clone()));
         answer
     }
 }
@@ -189,8 +174,10 @@ pub(crate) fn snapshot_of(store: Store) -> Result<Vec<u8>, CodecError> {
 /// dropping the fields that it does not know.
 fn encode(image: &Image) -> Result<Vec<u8>, CodecError> {
     let level = image.store.level;
-    let mut data = if level > Level::FIRST { vec![level.get()] } else { Vec::new() };
-    rmp_serde::encode::write_named(&mut data, image)?;
+    let mut data = image.encode()?;
+    if level > Level::FIRST {
+        data.insert(0, level.get());
+    }
     Ok(data)
 }
 
@@ -202,9 +189,10 @@ fn restore(meta: &SnapshotMeta, data: &[u8]) -> io::Result<State> {
         _ => (Level::FIRST, data),
     };
     require_supported(level)?;
-    let mut image: Image = decode(image).map_err(io::Error::other)?;
-    image.known = image.recent.iter().map(|(id, _)| *id).collect();
-    Ok(State { image, applied: meta.last_log_id, membership: meta.last_membership.clone() })
+
+    let image = Image::decode(image).map_err(io::Error::other)?;
+    let known = image.recent.iter().map(|(id, _)| *id).collect();
+    Ok(State { image, known, applied: meta.last_log_id, membership: meta.last_membership.clone() })
 }
 
 /// Rejects a feature level that is higher than this release supports. A manager must not run on a
