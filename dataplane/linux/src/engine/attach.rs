@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use mesh_dataplane::{Hook, Key, NetnsId, Ns, Op, Stray};
+use mesh_dataplane::{Attachment, Hook, Key, NetnsId, Ns, Op, Stray};
 use mesh_types::{ids::EndpointId, task::InterfaceSpec};
 
 pub use super::lease::Lease;
@@ -15,6 +15,7 @@ use super::{Engine, Report, blocking};
 use crate::{
     error::Failure,
     netns::{Netns, NetnsPath},
+    netns_cache::TaskCache,
 };
 
 /// Why interfaces could not be attached. The failed request leaves nothing behind.
@@ -67,7 +68,105 @@ impl Report {
     }
 }
 
+/// The tasks' namespaces.
+#[derive(Debug)]
+pub(super) struct Tasks {
+    pub(super) leases: Vec<Lease>,
+    /// The task namespaces that are being detached, and still have to be cleaned up.
+    leaving: Vec<Lease>,
+    /// The cached state of the tasks' namespaces.
+    pub(super) cache: TaskCache,
+}
+
+impl Tasks {
+    pub(super) fn new() -> Self {
+        Self { leases: Vec::new(), leaving: Vec::new(), cache: TaskCache::new() }
+    }
+
+    /// Opens the task namespaces that are attached or being detached, skipping those that no longer
+    /// exist.
+    pub(super) fn open(&self) -> BTreeMap<NetnsId, Netns> {
+        let leases = self.leases.iter().chain(&self.leaving);
+        leases.filter_map(|lease| Some((lease.netns, open_netns(lease)?))).collect()
+    }
+
+    /// Returns the leases whose namespace is gone, meaning that it is not in `tasks`.
+    pub(super) fn gone(&self, tasks: &BTreeMap<NetnsId, Netns>) -> Vec<Lease> {
+        self.leases.iter().filter(|lease| !tasks.contains_key(&lease.netns)).cloned().collect()
+    }
+
+    /// What the desired state needs of the leases whose namespace is in `tasks`.
+    pub(super) fn attachments(&self, tasks: &BTreeMap<NetnsId, Netns>) -> Vec<Attachment> {
+        let live = self.leases.iter().filter(|lease| tasks.contains_key(&lease.netns));
+        let attachment = |lease: &Lease| Attachment {
+            netns: lease.netns,
+            interfaces: lease.interfaces.clone(),
+            closed: lease.closed,
+        };
+        live.map(attachment).collect()
+    }
+
+    fn check(&self, lease: &Lease) -> Result<(), AttachError> {
+        let invalid = |text: String| Err(AttachError::Invalid(text));
+        let mut names = BTreeSet::new();
+        for interface in &lease.interfaces {
+            let name = &interface.ifname;
+            let is_valid = !name.is_empty()
+                && name.len() < 16
+                && name != "lo"
+                && name.bytes().all(|b| b.is_ascii_graphic() && b != b'/' && b != b':');
+            if !is_valid {
+                return invalid(format!("`{name}` is not a valid network interface name"));
+            }
+            if !names.insert(name) {
+                return invalid(format!("two interfaces are named `{name}`"));
+            }
+            let conflict = self.leases.iter().find(|existing| {
+                existing.netns != lease.netns
+                    && existing.interfaces.iter().any(|i| i.endpoint == interface.endpoint)
+                    && open_netns(existing).is_some()
+            });
+            if let Some(existing) = conflict {
+                let (id, path) = (interface.endpoint, existing.path.display());
+                return invalid(format!("endpoint {id} is plugged into {path}: detach it first"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the cached state of the task namespaces that these operations change.
+    pub(super) fn forget_changed(&mut self, ops: &[Op]) {
+        let all = || self.leases.iter().chain(&self.leaving);
+        let netns_by_endpoint: BTreeMap<EndpointId, NetnsId> = match ops {
+            [] => BTreeMap::new(),
+            _ => all()
+                .flat_map(|lease| lease.interfaces.iter().map(|i| (i.endpoint, lease.netns)))
+                .collect(),
+        };
+        let task = |key: &Key| match (task_of(key), key.veth()) {
+            (None, Some(endpoint)) => netns_by_endpoint.get(&endpoint).copied(),
+            (task, _) => task,
+        };
+
+        let changed: BTreeSet<NetnsId> = ops.iter().filter_map(|op| task(op.key())).collect();
+        for netns in changed {
+            self.cache.forget(netns);
+        }
+    }
+}
+
 impl Engine {
+    /// Takes over the namespaces that an earlier daemon had attached, from their persisted leases.
+    pub fn restore(&mut self, leases: Vec<Lease>) {
+        self.tasks.leases = leases;
+    }
+
+    /// The attached task namespaces, each with its interfaces.
+    #[must_use]
+    pub fn leases(&self) -> &[Lease] {
+        &self.tasks.leases
+    }
+
     /// Creates a task's interfaces in its namespace. On return they are up, and have their BPF
     /// programs and map entries. Repeating the call changes nothing. The task should start once
     /// [`Engine::is_swept`].
@@ -103,7 +202,7 @@ impl Engine {
         &mut self,
         wanted: &[(PathBuf, Vec<InterfaceSpec>)],
     ) -> Vec<Result<Lease, AttachError>> {
-        let before = self.leases.clone();
+        let before = self.tasks.leases.clone();
         let leases: Vec<_> =
             wanted.iter().map(|(path, interfaces)| self.add_lease(path, interfaces)).collect();
         let report = self.round_now();
@@ -120,12 +219,12 @@ impl Engine {
             .collect();
         if !failed.is_empty() {
             let is_failed = |lease: &Lease| failed.contains(lease.path.as_path());
-            let all = std::mem::take(&mut self.leases);
-            (self.leaving, self.leases) = all.into_iter().partition(is_failed);
+            let all = std::mem::take(&mut self.tasks.leases);
+            (self.tasks.leaving, self.tasks.leases) = all.into_iter().partition(is_failed);
             // Roll the failed namespaces back to the interfaces that they had before this call.
-            self.leases.extend(before.into_iter().filter(is_failed));
+            self.tasks.leases.extend(before.into_iter().filter(is_failed));
             self.round_now();
-            self.leaving.clear();
+            self.tasks.leaving.clear();
         }
         let round_failed =
             report.applied.is_empty() && report.failures.iter().any(|f| f.key.is_none());
@@ -157,62 +256,34 @@ impl Engine {
         let endpoints: BTreeSet<EndpointId> = interfaces.iter().map(|i| i.endpoint).collect();
         // A restarted daemon attaches all tasks again. Copy `closed` from the task's existing
         // lease, or a task that is stopping would get new flows again.
-        let closed = self.leases.iter().any(|existing| {
+        let closed = self.tasks.leases.iter().any(|existing| {
             let same = |interface: &InterfaceSpec| endpoints.contains(&interface.endpoint);
             existing.closed && existing.netns == netns && existing.interfaces.iter().all(same)
         });
         let lease = Lease { path: path.to_owned(), netns, interfaces: interfaces.to_vec(), closed };
-        self.check(&lease)?;
+        self.tasks.check(&lease)?;
         for interface in interfaces {
-            let mut attached = self.leases.iter().flat_map(|it| &it.interfaces);
+            let mut attached = self.tasks.leases.iter().flat_map(|it| &it.interfaces);
             // A running container outlasts its parent, also across a restart of the daemon.
             if let Some(parent) = &interface.parent
                 && attached.all(|it| it.endpoint != interface.endpoint)
             {
-                self.host = None;
+                self.host.forget_tables();
                 self.check_parent(parent).map_err(AttachError::Invalid)?;
             }
         }
         // Drop any cached state for this id: it may describe a deleted namespace that had the same
         // inode number.
-        self.task_cache.forget(netns);
-        self.leases.retain(|existing| existing.netns != netns);
-        self.leases.push(lease.clone());
+        self.tasks.cache.forget(netns);
+        self.tasks.leases.retain(|existing| existing.netns != netns);
+        self.tasks.leases.push(lease.clone());
         Ok(lease)
-    }
-
-    fn check(&self, lease: &Lease) -> Result<(), AttachError> {
-        let invalid = |text: String| Err(AttachError::Invalid(text));
-        let mut names = BTreeSet::new();
-        for interface in &lease.interfaces {
-            let name = &interface.ifname;
-            let is_valid = !name.is_empty()
-                && name.len() < 16
-                && name != "lo"
-                && name.bytes().all(|b| b.is_ascii_graphic() && b != b'/' && b != b':');
-            if !is_valid {
-                return invalid(format!("`{name}` is not a valid network interface name"));
-            }
-            if !names.insert(name) {
-                return invalid(format!("two interfaces are named `{name}`"));
-            }
-            let conflict = self.leases.iter().find(|existing| {
-                existing.netns != lease.netns
-                    && existing.interfaces.iter().any(|i| i.endpoint == interface.endpoint)
-                    && open_netns(existing).is_some()
-            });
-            if let Some(existing) = conflict {
-                let (id, path) = (interface.endpoint, existing.path.display());
-                return invalid(format!("endpoint {id} is plugged into {path}: detach it first"));
-            }
-        }
-        Ok(())
     }
 
     /// Stops sending new flows to the endpoints in `lease`, wherever the client is. Existing flows
     /// continue. Use it for a task that is about to stop. An unknown lease changes nothing.
     pub async fn close(&mut self, lease: &Lease) -> Report {
-        for existing in self.leases.iter_mut().filter(|existing| same(existing, lease)) {
+        for existing in self.tasks.leases.iter_mut().filter(|existing| same(existing, lease)) {
             existing.closed = true;
         }
         self.follow().await
@@ -227,27 +298,11 @@ impl Engine {
     /// Like [`Engine::detach`] for several leases, in one reconciliation.
     pub async fn detach_all(&mut self, leases: &[Lease]) -> Report {
         let is_released = |existing: &Lease| leases.iter().any(|lease| same(existing, lease));
-        (self.leaving, self.leases) =
-            std::mem::take(&mut self.leases).into_iter().partition(is_released);
+        (self.tasks.leaving, self.tasks.leases) =
+            std::mem::take(&mut self.tasks.leases).into_iter().partition(is_released);
         let report = self.follow().await;
-        self.leaving.clear();
+        self.tasks.leaving.clear();
         report
-    }
-
-    /// Returns the task namespaces that these operations change.
-    pub(super) fn changed(&self, ops: &[Op]) -> BTreeSet<NetnsId> {
-        let all = || self.leases.iter().chain(&self.leaving);
-        let netns_by_endpoint: BTreeMap<EndpointId, NetnsId> = match ops {
-            [] => BTreeMap::new(),
-            _ => all()
-                .flat_map(|lease| lease.interfaces.iter().map(|i| (i.endpoint, lease.netns)))
-                .collect(),
-        };
-        let task = |key: &Key| match (task_of(key), key.veth()) {
-            (None, Some(endpoint)) => netns_by_endpoint.get(&endpoint).copied(),
-            (task, _) => task,
-        };
-        ops.iter().filter_map(|op| task(op.key())).collect()
     }
 }
 

@@ -63,7 +63,7 @@ impl Engine {
     #[must_use]
     pub fn is_audit_due(&self) -> bool {
         let count = self.record_count();
-        let pause = if self.settled { PAUSE_PER_RECORD } else { PAUSE_WHILE_FAILING };
+        let pause = if self.progress.settled { PAUSE_PER_RECORD } else { PAUSE_WHILE_FAILING };
         count < STEPWISE_FROM
             || self.audit.found_damage
             || self.audit.ended.elapsed() >= pause * count as u32
@@ -74,7 +74,7 @@ impl Engine {
     /// Successive calls cover all entries. After a difference, [`Engine::is_audit_due`] asks for a
     /// full reconciliation.
     pub fn check_maps(&mut self) {
-        if !self.settled || self.is_audit_due() {
+        if !self.progress.settled || self.is_audit_due() {
             return;
         }
         self.check_policies();
@@ -102,7 +102,7 @@ impl Engine {
 
     fn check_tables(&self, from: u32) -> (bool, Step) {
         let (slots, mut compared, mut is_equal) = (self.bpf.maglev.slots(), 0, true);
-        for (offset, table) in self.tables.placed_from(from) {
+        for (offset, table) in self.backends.tables.placed_from(from) {
             if compared >= SLOTS_PER_STEP {
                 return (is_equal, Step::Tables(offset));
             }

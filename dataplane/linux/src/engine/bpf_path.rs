@@ -3,13 +3,22 @@
 
 use std::os::fd::OwnedFd;
 
-use mesh_dataplane::EncryptedLinkKind;
+use mesh_dataplane::{EncryptedLink, EncryptedLinkKind};
 
 use super::{Engine, Report};
 use crate::{bpf::BpfPath, error::Failure};
 
 /// The name of the packet process's TAP.
 pub const TAP_NAME: &str = "mesh-vtep";
+
+/// The device that carries encrypted networks, and the keys that depend on it.
+#[derive(Debug, Default)]
+pub(super) struct Encryption {
+    pub(super) link: Option<EncryptedLink>,
+    /// Whether the ESP keys in the BPF maps have been erased. It is reset whenever the packet
+    /// process's TAP is in use, because that process may write new keys.
+    keys_erased: bool,
+}
 
 impl Engine {
     /// Whether the BPF programs encrypt and decrypt packets themselves, bypassing the packet
@@ -34,13 +43,13 @@ impl Engine {
     /// The process counts as gone once its TAP device no longer exists.
     pub(super) fn erase_orphaned_keys(&mut self, report: &mut Report) {
         if matches!(
-            self.encrypted_link.as_ref().map(|link| &link.kind),
+            self.encryption.link.as_ref().map(|link| &link.kind),
             Some(EncryptedLinkKind::Tap { .. })
         ) {
-            self.keys_erased = false;
+            self.encryption.keys_erased = false;
             return;
         }
-        if self.keys_erased {
+        if self.encryption.keys_erased {
             return;
         }
         // Keep the keys while the packet process's TAP device exists. The process may be running
@@ -54,7 +63,7 @@ impl Engine {
     pub(super) fn erase_keys(&mut self, report: &mut Report) {
         match self.bpf.erase_keys() {
             Ok(found) => {
-                self.keys_erased = true;
+                self.encryption.keys_erased = true;
                 report.applied.extend(found.then(|| "delete the keys of the BPF path".to_owned()));
             }
             Err(error) => {

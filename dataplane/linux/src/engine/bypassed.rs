@@ -57,7 +57,7 @@ impl Engine {
             return Vec::new();
         }
 
-        let known = std::mem::take(&mut self.passive_programs);
+        let known = std::mem::take(&mut self.host.passive_programs);
         let is_passive = |id: u32| match known.get(&id) {
             Some(is_passive) => *is_passive,
             None => bpf_sys::code_of(id).is_ok_and(|code| passive::is_passive(&code)),
@@ -69,7 +69,7 @@ impl Engine {
             let place = if is_task_link(link) { "the links of tasks (mv*)" } else { &link.name };
             let ahead = [TCX_INGRESS, TCX_EGRESS].map(|side| self.ahead(link, side));
             for id in ahead.concat() {
-                if *self.passive_programs.entry(id).or_insert_with(|| is_passive(id)) {
+                if *self.host.passive_programs.entry(id).or_insert_with(|| is_passive(id)) {
                     continue;
                 }
                 let Ok(name) = bpf_sys::name_of(id) else { continue };
@@ -95,13 +95,13 @@ impl Engine {
     /// on the link with this index before ours does.
     #[must_use]
     pub fn is_intercepted(&self, link: u32) -> bool {
-        if self.passive_programs.values().all(|is_passive| *is_passive) {
+        if self.host.passive_programs.values().all(|is_passive| *is_passive) {
             return false;
         }
 
         let programs = bpf_sys::attached(link, TCX_INGRESS).unwrap_or_default();
         let mut ahead = programs.iter().take_while(|(id, _)| !self.bpf.is_ours(*id));
-        ahead.any(|(id, _)| self.passive_programs.get(id) == Some(&false))
+        ahead.any(|(id, _)| self.host.passive_programs.get(id) == Some(&false))
     }
 
     /// The ids of the programs that precede ours on one side of a link.

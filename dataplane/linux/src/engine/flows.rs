@@ -4,7 +4,7 @@
 use mesh_ebpf_core::{balance, flow};
 
 use super::{Engine, Report};
-use crate::{codec, error::Failure};
+use crate::{bpf::Bpf, codec, error::Failure};
 
 /// One call of [`Engine::collect_flows`] visits up to this many entries, or 1/64 of the flow
 /// table's capacity if that is more.
@@ -15,7 +15,7 @@ impl Engine {
     /// complete scan by [`Engine::collect_flows`].
     #[must_use]
     pub fn flows(&self) -> (u64, u64) {
-        (self.flows, self.bpf.flow_capacity.into())
+        (self.flow_scan.live, self.bpf.flow_capacity.into())
     }
 
     /// Whether flows are still being migrated from an earlier release's flow tables. Each
@@ -53,28 +53,49 @@ impl Engine {
         if self.is_migrating() {
             return 0;
         }
-        let table = &self.bpf.flows;
-        let steps = FLOW_STEPS.max(self.bpf.flow_capacity as usize / 64);
+        self.flow_scan.advance(&self.bpf, now_ns)
+    }
+}
+
+/// A scan of the flow table, which starts again when it reaches the end.
+#[derive(Debug, Default)]
+pub(super) struct FlowScan {
+    /// The key at which the scan resumes.
+    cursor: Option<Vec<u8>>,
+    /// How many live entries the current scan has found so far.
+    seen: u64,
+    /// How many live entries the last complete scan found.
+    live: u64,
+}
+
+impl FlowScan {
+    /// Scans the next part of the table, and returns how many entries it removed.
+    fn advance(&mut self, bpf: &Bpf, now_ns: u64) -> usize {
+        let table = &bpf.flows;
+        let steps = FLOW_STEPS.max(bpf.flow_capacity as usize / 64);
         let mut removed = 0;
+
         for _ in 0..steps {
-            let Ok(next) = table.next(self.flow_cursor.as_deref()) else { break };
-            let previous = std::mem::replace(&mut self.flow_cursor, next);
+            let Ok(next) = table.next(self.cursor.as_deref()) else { break };
+            let previous = std::mem::replace(&mut self.cursor, next);
             if previous.is_none() {
-                self.flows_seen = 0;
+                self.seen = 0;
             }
-            if self.flow_cursor.is_none() {
+            if self.cursor.is_none() {
                 // The scan has reached the end of the flow table, so publish the number of live
                 // entries. The last entry has not been checked for expiry yet, so count it as live.
-                self.flows = self.flows_seen + u64::from(previous.is_some());
+                self.live = self.seen + u64::from(previous.is_some());
             }
+
             // Check the previous entry, not the one at the cursor. The check may delete the entry,
             // and the scan could not resume from a deleted key.
             let Some(key) = previous.as_deref().and_then(codec::flow_key) else {
-                if self.flow_cursor.is_none() {
+                if self.cursor.is_none() {
                     break;
                 }
                 continue;
             };
+
             let read = |key: &_| {
                 let value = table.get(&codec::flow_bytes(key)).ok()??;
                 Some(codec::flow(&value)?.base)
@@ -83,7 +104,7 @@ impl Engine {
             let partner = flow::partner(&key, &value);
             let other = partner.as_ref().and_then(read);
             if !flow::expired(now_ns, &key, &value, other.as_ref()) {
-                self.flows_seen += 1;
+                self.seen += 1;
             } else {
                 // Delete the entries of both directions. If that deletes the cursor's key, the scan
                 // restarts, which is harmless.
@@ -94,14 +115,14 @@ impl Engine {
                     let deleted = table.take(&bytes).unwrap_or(false);
                     removed += usize::from(deleted);
                     if deleted && balance::is_counted(key.kind, value.state) {
-                        self.bpf.count_expired(value.endpoint);
+                        bpf.count_expired(value.endpoint);
                     }
-                    if self.flow_cursor.as_deref() == Some(bytes.as_slice()) {
-                        self.flows_seen = 0;
+                    if self.cursor.as_deref() == Some(bytes.as_slice()) {
+                        self.seen = 0;
                     }
                 }
             }
-            if self.flow_cursor.is_none() {
+            if self.cursor.is_none() {
                 break;
             }
         }

@@ -45,7 +45,7 @@ impl Engine {
             let mut all: BTreeMap<NetworkId, Option<BTreeSet<Mac>>> = BTreeMap::new();
             // The oldest endpoint on each network, to which the other nodes address their copies.
             let mut oldest = BTreeMap::new();
-            for lease in &self.leases {
+            for lease in &self.tasks.leases {
                 for spec in &lease.interfaces {
                     let Some(id) = spec.vni.and_then(|vni| networks.get(&vni)) else { continue };
                     let Some(netns) = open_netns(lease) else { continue };
@@ -79,7 +79,7 @@ impl Engine {
             let mut known = before.iter().flat_map(|lease| &lease.interfaces);
             known.all(|known| known.endpoint != spec.endpoint)
         };
-        let all = self.leases.iter().flat_map(|lease| &lease.interfaces);
+        let all = self.tasks.leases.iter().flat_map(|lease| &lease.interfaces);
         let routers = all.filter(|spec| spec.is_local() && spec.link_use == LinkUse::Routing);
 
         for router in routers.filter(is_new) {
@@ -101,7 +101,7 @@ impl Engine {
     }
 
     pub(super) fn layer2(&mut self) -> Layer2 {
-        let all = self.leases.iter().flat_map(|lease| &lease.interfaces);
+        let all = self.tasks.leases.iter().flat_map(|lease| &lease.interfaces);
         let mut parents = Vec::from_iter(all.filter_map(|spec| spec.parent.clone()));
         parents.retain(|parent| self.check_parent(parent).is_ok());
         let parents = parents.into_iter().map(|parent| parent.link).collect();
@@ -112,10 +112,10 @@ impl Engine {
     /// The addresses in routing containers' subnets, as the last reconciliation saw them.
     pub(super) fn added_addresses(&self) -> BTreeMap<IpAddr, EndpointId> {
         let mut added = BTreeMap::new();
-        for lease in &self.leases {
+        for lease in &self.tasks.leases {
             let veths = lease.interfaces.iter().filter(|it| it.parent.is_none());
             for spec in veths.filter(|it| it.link_use == LinkUse::Routing) {
-                let Some(cached) = self.task_cache.get(lease.netns) else { continue };
+                let Some(cached) = self.tasks.cache.get(lease.netns) else { continue };
                 let link = cached.tables.links.iter().find(|link| link.name == spec.ifname);
                 let all = cached.tables.addresses.iter();
                 let own = all.filter(|(index, _)| link.is_some_and(|link| link.index == *index));

@@ -39,7 +39,7 @@ impl Engine {
     /// This works the same with the eBPF and the IPVS balancer.
     #[must_use]
     pub fn loads(&self, service: ServiceId) -> Vec<BackendLoad> {
-        let services = self.last.iter().flat_map(|desired| &desired.services);
+        let services = self.progress.last.iter().flat_map(|desired| &desired.services);
         let mut loads = BTreeMap::new();
         for entry in services.filter(|entry| entry.id == service) {
             for backend in &entry.backends {

@@ -19,14 +19,14 @@ impl Engine {
     /// tasks' IPv6 packets to destinations outside the cluster, until a new `Engine` is opened.
     #[must_use]
     pub fn without_nat6(&self) -> Option<&str> {
-        self.without_nat6.as_deref()
+        self.host.without_nat6.as_deref()
     }
 
     /// Whether the node masquerades IPv6 packets from this endpoint, as of the last reconciliation.
     #[must_use]
     pub fn masquerades_ipv6(&self, endpoint: EndpointId) -> bool {
         let key = Key::Port(LinkRef::Veth(endpoint));
-        let entry = self.last.as_ref().and_then(|desired| desired.objects.get(&key));
+        let entry = self.progress.last.as_ref().and_then(|desired| desired.objects.get(&key));
         matches!(entry, Some(Value::Port(port)) if port.egress6 == Egress6::Masqueraded)
     }
 
@@ -38,11 +38,11 @@ impl Engine {
     /// original failure had another cause, and is retried as usual.
     pub(super) fn detect_missing_nat6(&mut self, report: &Report) -> bool {
         let failed = report.failures.iter().any(|it| it.key == Some(Key::Nft(Family::V6)));
-        if !failed || self.without_nat6.is_some() {
+        if !failed || self.host.without_nat6.is_some() {
             return false;
         }
-        self.without_nat6 = probe_table_error(Family::V6, &table6(&HostIpv6::default()));
-        self.without_nat6.is_some()
+        self.host.without_nat6 = probe_table_error(Family::V6, &table6(&HostIpv6::default()));
+        self.host.without_nat6.is_some()
     }
 }
 

@@ -16,8 +16,8 @@ impl Engine {
     /// Whether [`Self::poll_outcomes`] has anything to do.
     #[must_use]
     pub fn watches_outcomes(&self) -> bool {
-        let mut services = self.last.iter().flat_map(|desired| &desired.services);
-        !self.ejector.backends().is_empty() || services.any(|service| service.is_watched())
+        let mut services = self.progress.last.iter().flat_map(|desired| &desired.services);
+        !self.backends.ejector.backends().is_empty() || services.any(|service| service.is_watched())
     }
 
     /// Reads the outcomes of the watched backends, and deletes those of others. Returns whether a
@@ -26,25 +26,29 @@ impl Engine {
     /// # Errors
     /// The map cannot be read or changed.
     pub fn poll_outcomes(&mut self) -> io::Result<bool> {
-        let Some(desired) = &self.last else { return Ok(false) };
+        let Some(desired) = &self.progress.last else { return Ok(false) };
         let entries = self.bpf.outcomes.dump(abi::OUTCOMES_CAPACITY as usize)?;
         let mut counts = BTreeMap::from_iter(entries.iter().filter_map(|(key, value)| {
             let (id, counts) = codec::outcomes(key, value)?;
             Some((EndpointId::new(id).ok()?, from_kernel(counts)))
         }));
-        let before = self.ejector.ejected();
-        self.ejector.poll(&desired.services, &mut counts, Duration::from_nanos(monotonic_ns()));
-        self.ejector.count_open(|endpoint| self.bpf.load_of(endpoint.get()).0);
+        let before = self.backends.ejector.ejected();
+        self.backends.ejector.poll(
+            &desired.services,
+            &mut counts,
+            Duration::from_nanos(monotonic_ns()),
+        );
+        self.backends.ejector.count_open(|endpoint| self.bpf.load_of(endpoint.get()).0);
         for id in counts.keys() {
             self.bpf.outcomes.delete(&id.get().to_ne_bytes())?;
         }
-        Ok(before != self.ejector.ejected())
+        Ok(before != self.backends.ejector.ejected())
     }
 
     /// The watched backends, as of the last poll.
     #[must_use]
     pub fn ejector(&self) -> &Ejector {
-        &self.ejector
+        &self.backends.ejector
     }
 }
 

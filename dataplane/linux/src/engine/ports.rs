@@ -1,17 +1,14 @@
-//! Resolves conflicts between published ports and the host's own processes.
+//! Tells the caller where published ports answer, and what is in their way.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
     net::IpAddr,
     sync::Arc,
-    time::Duration,
 };
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
-    Answers, Change, Desired, Family, Key, MapId, PortKey, PublishedPort, Reach, SlotKey, Underlay,
-    Value,
+    Answers, Family, Key, PortKey, PublishedPort, Reach, Value,
     floating::{
         Site,
         election::{Candidacy, DefaultRoute, Lease, Sites},
@@ -22,11 +19,8 @@ use mesh_types::{net::Protocol, record::NO_SERVICE};
 
 use super::Engine;
 use crate::{
-    bpf::Bpf,
-    codec,
     error::Missing,
     publish::{Places, PublishOn, default_route, has_default_route},
-    reserved_ports::ReserveOutcome,
     sockets,
 };
 
@@ -38,20 +32,20 @@ impl Engine {
     /// temporarily down. It would also lose its own ports to processes that bound them while the
     /// host booted.
     pub fn ports(&self) -> impl Iterator<Item = &PublishedPort> {
-        self.ports.iter()
+        self.ports.owners.iter()
     }
 
     /// The cluster's published ports that a container on this node occupies, each with the
     /// container's name. See [`mesh_dataplane::held_by_containers`].
     #[must_use]
     pub fn ports_held_by_containers(&self) -> &BTreeMap<PortKey, String> {
-        self.ports.held_by_containers()
+        self.ports.owners.held_by_containers()
     }
 
     /// The services and containers whose ports do not all fit into this node's maps.
     #[must_use]
     pub fn port_shortages(&self) -> &[Shortage] {
-        self.ports.shortages()
+        self.ports.owners.shortages()
     }
 
     /// Restores who owns each published port (a service or a host process), as an earlier daemon
@@ -64,8 +58,8 @@ impl Engine {
         saved: impl IntoIterator<Item = PublishedPort>,
         published_on: &PublishOn,
     ) {
-        self.ports_followed = None;
-        let ports = Arc::make_mut(&mut self.ports);
+        self.ports.followed = None;
+        let ports = Arc::make_mut(&mut self.ports.owners);
         let is_in_cluster = self.config.is_in_cluster();
         ports.restore(saved.into_iter().filter(|port| is_in_cluster || port.service == NO_SERVICE));
         if *published_on != self.config.publish_on {
@@ -84,7 +78,7 @@ impl Engine {
     /// before the first.
     #[must_use]
     pub fn floating_sites(&self) -> Option<&BTreeMap<IpAddr, Site>> {
-        self.wanted.as_ref().map(|(inputs, _)| &inputs.underlay.floating)
+        self.progress.wanted.as_ref().map(|(inputs, _)| &inputs.underlay.floating)
     }
 
     /// [`Self::floating_sites`], with all that the election must know of them.
@@ -103,7 +97,7 @@ impl Engine {
         for (&address, site) in self.floating_sites()? {
             let Some(&service) = ingress.floating.get(&address) else { continue };
             let record = self.records.services.get(&(ingress.id, service));
-            if record.is_some_and(|record| self.ports.lacks_room_at(record, address))
+            if record.is_some_and(|record| self.ports.owners.lacks_room_at(record, address))
                 || self.sweeper.leases.is_stale(&address)
             {
                 continue;
@@ -149,7 +143,7 @@ impl Engine {
     /// which ports are published. This returns `true` if there is no such address.
     #[must_use]
     pub fn lacks_ipv4_loopback(&self) -> bool {
-        let config = self.last.as_ref().and_then(|last| last.objects.get(&Key::Config));
+        let config = self.progress.last.as_ref().and_then(|last| last.objects.get(&Key::Config));
         matches!(config, Some(Value::Config(config)) if config.own.is_none())
     }
 
@@ -157,21 +151,21 @@ impl Engine {
     /// processes can bind a published port without getting "address in use".
     #[must_use]
     pub fn unguarded(&self) -> Option<&str> {
-        self.unguarded.as_deref()
+        self.ports.unguarded.as_deref()
     }
 
     /// The error from reserving the published ports, if that failed. The kernel may then assign
     /// them as ephemeral ports.
     #[must_use]
     pub fn unreserved(&self) -> Option<&str> {
-        self.unreserved.as_deref()
+        self.ports.unreserved.as_deref()
     }
 
     /// Returns the error if the engine could not check whether host processes listen on newly
     /// published ports. Those ports may not answer on this node until the check succeeds.
     #[must_use]
     pub fn port_check_error(&self) -> Option<&str> {
-        self.port_check_error.as_deref()
+        self.ports.check_error.as_deref()
     }
 
     /// Returns a closure that finds processes which listen on a published port and so receive no
@@ -191,7 +185,8 @@ impl Engine {
             reach.addresses.retain(|address, _| !address.is_loopback());
             ((port.protocol, port.port), reach)
         };
-        let ours: BTreeMap<PortKey, Reach> = self.ports.iter().filter(ours).map(reach).collect();
+        let ours: BTreeMap<PortKey, Reach> =
+            self.ports.owners.iter().filter(ours).map(reach).collect();
         let addresses = self.underlay().map(|underlay| underlay.addresses);
         move || {
             // Report nothing if the node's addresses are unknown, because we cannot tell then which
@@ -216,108 +211,5 @@ impl Engine {
             };
             shadowed.into_iter().map(describe).collect()
         }
-    }
-
-    /// Brings the ports up to date with the records, the underlay and the time.
-    pub(super) fn follow_ports(&mut self, underlay: &Underlay, now: Duration) {
-        if self.ports.keeps_room() && Arc::make_mut(&mut self.ports).age_kept_room(now) {
-            self.ports_followed = None;
-        }
-
-        if self.ports_followed.as_ref() != Some(underlay) {
-            Arc::make_mut(&mut self.ports).follow(self.config.node, &self.records, underlay);
-            self.ports_followed = Some(underlay.clone());
-        }
-    }
-
-    /// Checks whether a host process already listens on any published port whose owner is not
-    /// settled yet. Such a process keeps the port, and otherwise the service gets it. Returns
-    /// whether any port's owner changed.
-    pub(super) fn check_port_owners(&mut self, underlay: &Underlay) -> bool {
-        self.port_check_error = None;
-        if self.ports.pending().is_empty() {
-            return false;
-        }
-        let pending = self.ports.pending().iter().map(|(port, claim)| (*port, claim.reach.clone()));
-        let programs = sockets::programs_at(&pending.collect(), &underlay.addresses);
-        // Find the ports that are already in the BPF maps, so that binding them fails with "address
-        // in use". A host process could still bind any of the other ports, so those must be checked
-        // again later.
-        let guarded = answered_among(&self.bpf, self.ports.pending().keys().copied());
-        match programs.and_then(|programs| Ok((programs, guarded?))) {
-            Ok((programs, guarded)) => Arc::make_mut(&mut self.ports).settle(programs, &guarded),
-            Err(error) => {
-                self.port_check_error = Some(error.to_string());
-                false
-            }
-        }
-    }
-
-    /// Reserves the published ports in the kernel, so that it does not assign them as ephemeral
-    /// ports.
-    pub(super) fn reserve_ports(
-        &mut self,
-        desired: &Arc<Desired>,
-        change: Option<&Change>,
-    ) -> ReserveOutcome {
-        let are_same = match change {
-            Some(change) => answering(&change.before).eq(answering(&change.after)),
-            None => self.last.as_ref().is_some_and(|last| Arc::ptr_eq(last, desired)),
-        };
-        if !are_same {
-            self.reserved.publish(answering(desired).collect());
-        }
-        let outcome = self.reserved.reconcile();
-        self.unreserved = match &outcome {
-            Err(error) => Some(error.to_string()),
-            Ok(_) if self.reserved.is_incomplete() => Some(
-                "the host needs the rest of net.ipv4.ip_local_port_range itself: publish fewer \
-                 ports in that range, or widen it"
-                    .to_owned(),
-            ),
-            Ok(_) => None,
-        };
-        outcome.unwrap_or(ReserveOutcome::Unchanged)
-    }
-}
-
-/// The published port numbers at which the mesh should answer, according to `desired`.
-fn answering(desired: &Desired) -> impl Iterator<Item = u16> {
-    let keys = desired.services.iter().flat_map(|service| &service.keys);
-    keys.filter_map(|(key, target)| match key {
-        SlotKey::Published(_, port) if target.answers != Answers::Nowhere => Some(*port),
-        _ => None,
-    })
-}
-
-/// Reads from the pinned map which published ports the BPF programs answer on.
-pub(super) fn answered(bpf: &Bpf) -> io::Result<BTreeSet<PortKey>> {
-    let mut ours = BTreeSet::new();
-    bpf.map(MapId::Published).each(|key, value| ours.extend(answering_port(key, value)))?;
-    Ok(ours)
-}
-
-/// Returns those of `ports` at which the BPF programs answer. Unlike [`answered`], it looks up each
-/// port instead of reading the whole pinned map.
-fn answered_among(
-    bpf: &Bpf,
-    ports: impl Iterator<Item = PortKey>,
-) -> io::Result<BTreeSet<PortKey>> {
-    let (none, mut ours) = (codec::LinkTable::default(), BTreeSet::new());
-    let encode = |(protocol, port)| codec::encode_key(&Key::Published(protocol, port), &none);
-    for (map, key) in ports.filter_map(encode) {
-        ours.extend(bpf.map(map).get(&key)?.and_then(|value| answering_port(&key, &value)));
-    }
-    Ok(ours)
-}
-
-/// Decodes an entry of `PUBLISHED` into its protocol and port. Returns `None` if the BPF programs
-/// do not answer at that port.
-fn answering_port(key: &[u8], value: &[u8]) -> Option<PortKey> {
-    match codec::decode(MapId::Published, key, value, &codec::LinkTable::default()) {
-        (Key::Published(protocol, port), Value::Published { answers, .. }) => {
-            (answers != Answers::Nowhere).then_some((protocol, port))
-        }
-        _ => None,
     }
 }

@@ -11,7 +11,7 @@ use std::{
 use mesh_dataplane::{Change, Desired, Hook, Key, NetnsId, Op, plan};
 
 pub use super::report::Report;
-use super::{Engine, Inputs, Lease, audit::Audit, blocking};
+use super::{Engine, audit::Audit, blocking, inputs::Inputs};
 use crate::{
     apply::Apply,
     error::Failure,
@@ -28,9 +28,6 @@ const TASKS_PER_SECOND: usize = 50;
 const NODES_PER_TASK: usize = 4;
 /// The longest pause between periodic reconciliations, however many tasks there are.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// Planning is incremental only from this many records on. With fewer, recomputing the whole
-/// desired state is about as fast as finding what changed.
-const INCREMENTAL_FROM: usize = 500;
 
 impl Engine {
     /// Whether a periodic reconciliation should run now.
@@ -40,17 +37,17 @@ impl Engine {
     /// same for any number of tasks.
     #[must_use]
     pub fn is_round_due(&self) -> bool {
-        let tasks = self.leases.len() + self.records.nodes.len() / NODES_PER_TASK;
+        let tasks = self.tasks.leases.len() + self.records.nodes.len() / NODES_PER_TASK;
         let pause = Duration::from_secs((tasks / TASKS_PER_SECOND) as u64);
-        self.task_cache.age() >= pause.min(PAUSE_MAX)
-            || self.task_cache.has_notifications()
+        self.tasks.cache.age() >= pause.min(PAUSE_MAX)
+            || self.tasks.cache.has_notifications()
             || self.is_migrating()
             || self.sweeper.withholds_address
             || self.audit.found_damage
             || self.policy.has_unused()
-            || self.wanted.as_ref().is_some_and(|(inputs, _)| {
+            || self.progress.wanted.as_ref().is_some_and(|(inputs, _)| {
                 inputs.layer2.added != self.added_addresses()
-                    || inputs.last_resorts != self.due_last_resorts()
+                    || inputs.last_resorts != self.backends.due_last_resorts()
             })
     }
 
@@ -71,7 +68,9 @@ impl Engine {
     /// [flows migrate](Engine::is_migrating).
     pub async fn round(&mut self) -> Report {
         self.bpf.invalidate_cache();
-        (self.settled, self.ports_followed) = (false, None);
+        self.progress.settled = false;
+        self.ports.followed = None;
+
         let round = || {
             self.check_policies();
             let mut report = self.round_now();
@@ -99,9 +98,9 @@ impl Engine {
         // Newly published ports are now in the BPF maps, so host processes can no longer bind them.
         // But a process may have bound one since the last check. Such a process keeps its port, so
         // check again, and reconcile again if an owner has changed.
-        if !self.ports.pending().is_empty()
+        if !self.ports.owners.pending().is_empty()
             && let Ok(underlay) = self.underlay()
-            && self.check_port_owners(&underlay)
+            && self.ports.check_owners(&self.bpf, &underlay)
         {
             self.round_again(&mut report);
         }
@@ -123,34 +122,21 @@ impl Engine {
     }
 
     fn round_once(&mut self) -> Report {
-        self.host = None;
-        let tasks = self.tasks();
+        self.host.forget_tables();
+        let tasks = self.tasks.open();
         match self.inputs(&tasks) {
-            Ok(inputs) => match self.change_to(&inputs) {
+            Ok(inputs) => match self.progress.change_to(&inputs, self.record_count()) {
                 Some((change, full)) => self.reconcile_change(inputs, change, full, tasks),
                 None => {
-                    let desired = self.desired_from(inputs);
+                    let desired = self.progress.desired_from(inputs);
                     self.reconcile_now(desired, None, tasks)
                 }
             },
             Err(message) => {
                 let failures = vec![Failure { key: None, message }];
-                Report { failures, gone: self.dead_leases(&tasks), ..Report::default() }
+                Report { failures, gone: self.tasks.gone(&tasks), ..Report::default() }
             }
         }
-    }
-
-    /// Prepares an incremental plan. Returns what has changed since the last reconciliation,
-    /// together with the previous desired state. Returns `None` if a full plan is needed.
-    fn change_to(&self, inputs: &Inputs) -> Option<(Change, Arc<Desired>)> {
-        let (old, full) = self.wanted.as_ref()?;
-        let is_installed = self.settled && Arc::ptr_eq(self.last.as_ref()?, full);
-        if !is_installed || self.record_count() < INCREMENTAL_FROM {
-            return None;
-        }
-        let change =
-            Change::between(&old.borrowed(), &inputs.borrowed(), full, self.changed.as_ref())?;
-        Some((change, Arc::clone(full)))
     }
 
     fn reconcile_change(
@@ -160,25 +146,27 @@ impl Engine {
         mut full: Arc<Desired>,
         tasks: BTreeMap<NetnsId, Netns>,
     ) -> Report {
-        // `self.wanted` and `self.last` share the `Arc` in `full`. Clear both, or `make_mut` would
+        // `wanted` and `last` share the `Arc` in `full`. Clear both, or `make_mut` would
         // copy the whole desired state.
         //
-        // `self.wanted` also holds the previous input records, which may be slow to free. Binding
+        // `wanted` also holds the previous input records, which may be slow to free. Binding
         // them to `_old` delays that until the kernel has been updated.
-        let _old = self.wanted.take().map(|(old, _)| old);
-        (self.last, self.changed) = (None, Some(BTreeSet::new()));
+        let _old = self.progress.wanted.take().map(|(old, _)| old);
+        self.progress.last = None;
+        self.progress.changed = Some(BTreeSet::new());
+
         if !change.is_empty() {
-            change.apply(Arc::make_mut(&mut full), &mut self.tables);
-            self.patched = true;
+            change.apply(Arc::make_mut(&mut full), &mut self.backends.tables);
+            self.progress.patched = true;
         }
-        change.reassign_forms(&full, &mut self.tables);
-        // `reconcile_now` compares the desired state with `self.last` to tell repairs from intended
-        // changes. It will reconcile only the objects in `change`, so `self.last` must temporarily
+        change.reassign_forms(&full, &mut self.backends.tables);
+        // `reconcile_now` compares the desired state with `last` to tell repairs from intended
+        // changes. It will reconcile only the objects in `change`, so `last` must temporarily
         // hold the previous desired state of just those objects.
-        self.last = Some(Arc::new(change.before.clone()));
+        self.progress.last = Some(Arc::new(change.before.clone()));
         let report = self.reconcile_now(Arc::clone(&full), Some(&change), tasks);
-        self.last = Some(Arc::clone(&full));
-        self.wanted = Some((inputs, full));
+        self.progress.last = Some(Arc::clone(&full));
+        self.progress.wanted = Some((inputs, full));
         report
     }
 
@@ -187,9 +175,9 @@ impl Engine {
         let reconcile = || {
             self.check_policies();
             self.bpf.invalidate_cache();
-            self.host = None;
-            self.own_backends.follow_desired(desired);
-            self.reconcile_now(Arc::new(desired.clone()), None, self.tasks())
+            self.host.forget_tables();
+            self.backends.own.follow_desired(desired);
+            self.reconcile_now(Arc::new(desired.clone()), None, self.tasks.open())
         };
         blocking(reconcile).unwrap_or_else(Report::broken)
     }
@@ -203,8 +191,8 @@ impl Engine {
         tasks: BTreeMap<NetnsId, Netns>,
     ) -> Report {
         let desired = change.map_or(&*full, |change| &change.after);
-        self.settled = false;
-        let mut report = Report { gone: self.dead_leases(&tasks), ..Report::default() };
+        self.progress.settled = false;
+        let mut report = Report { gone: self.tasks.gone(&tasks), ..Report::default() };
         // Collects the kernel changes that are made outside the plan, such as pinning BPF maps
         // again. They are added to the report only if `observe` then succeeds in reading the
         // kernel's state.
@@ -234,24 +222,25 @@ impl Engine {
         // interfaces.
         if !desired.objects.is_empty() && self.config.publish_on != PublishOn::Uplink {
             let guarded = self.bpf.guard_ports();
-            self.unguarded = guarded.as_ref().err().map(ToString::to_string);
+            self.ports.unguarded = guarded.as_ref().err().map(ToString::to_string);
             let guards = guarded.unwrap_or_default();
-            let repairs = self.last.is_some() && !self.bpf.swapping;
+            let repairs = self.progress.last.is_some() && !self.bpf.swapping;
             report.healed += if repairs { guards.len() } else { 0 };
             changes.extend(guards);
         }
-        let reserved = self.reserve_ports(&full, change);
+        let reserved = self.ports.reserve(self.progress.last.as_ref(), &full, change);
         changes.extend(
             (reserved != ReserveOutcome::Unchanged).then(|| "change the reserved ports".to_owned()),
         );
-        report.healed += usize::from(reserved == ReserveOutcome::Repaired && self.last.is_some());
+        report.healed +=
+            usize::from(reserved == ReserveOutcome::Repaired && self.progress.last.is_some());
         let host = self.host();
         let kernel = Kernel {
             node_netns: &self.node_netns,
             socket: &mut self.socket,
             bpf: &self.bpf,
             nft: &mut self.nft,
-            task_cache: &mut self.task_cache,
+            task_cache: &mut self.tasks.cache,
         };
         let round = host.and_then(|host| observe(kernel, &host, tasks, desired, change));
         let mut round = match round {
@@ -265,17 +254,17 @@ impl Engine {
         report.applied = changes;
         let slots = self.bpf.maglev.slots();
         let slot = |at: usize| slots.get(at).map(|slot| slot.load(Ordering::Relaxed));
-        let was_cramped = self.tables.is_cramped();
+        let was_cramped = self.backends.tables.is_cramped();
         let plan = match change {
-            Some(change) => change.plan(&mut self.tables, &round.observed, slot),
-            None => plan(desired, &mut self.tables, &round.observed),
+            Some(change) => change.plan(&mut self.backends.tables, &round.observed, slot),
+            None => plan(desired, &mut self.backends.tables, &round.observed),
         };
         for refusal in &plan.refusals {
             report.failures.push(Failure { key: None, message: refusal.to_string() });
         }
         self.install_policies(&full, &mut report);
         self.sweeper.note(&plan.ops, &full);
-        report.failures.extend(self.own_backends.write(&self.bpf.own_backends));
+        report.failures.extend(self.backends.own.write(&self.bpf.own_backends));
         let mut apply = Apply {
             node_netns: &self.node_netns,
             socket: &mut self.socket,
@@ -285,7 +274,7 @@ impl Engine {
         };
         let done = apply.apply_all(&plan.ops, &mut report.failures);
         self.bpf.forget_loads(&plan.ops);
-        self.changed(&plan.ops).into_iter().for_each(|task| self.task_cache.forget(task));
+        self.tasks.forget_changed(&plan.ops);
         // An upgrade's migration of flows to the new tables must wait until no hook runs its old
         // BPF program. A hook still does if the operation to replace or remove that program failed.
         // A failure at a hook that had no program does not matter.
@@ -309,9 +298,9 @@ impl Engine {
         self.retire_policies(&plan.ops, &done, &mut report);
         let at_hook = |failure: &Failure| matches!(failure.key, Some(Key::Hook(_)));
         self.bpf.swapping &= report.failures.iter().any(at_hook);
-        self.healed = self.healed.saturating_add(report.healed as u64);
-        self.settled = report.is_converged();
-        self.last = Some(full);
+        self.progress.count_repairs(report.healed);
+        self.progress.settled = report.is_converged();
+        self.progress.last = Some(full);
         report
     }
 
@@ -330,7 +319,7 @@ impl Engine {
         report: &mut Report,
     ) {
         let done: BTreeSet<&Key> = done.iter().collect();
-        let last = self.last.as_deref();
+        let last = self.progress.last.as_deref();
         let only_grew = LazyCell::new(|| {
             let stays = |key: &Key| desired.objects.contains_key(key);
             last.is_some_and(|it| it.services == desired.services && it.objects.keys().all(stays))
@@ -355,10 +344,5 @@ impl Engine {
             let swapped = self.bpf.swapping && matches!(op.key(), Key::Hook(_));
             report.healed += usize::from(!swapped && was_wanted(op.key()));
         }
-    }
-
-    /// Returns the leases whose namespace is gone, meaning that it is not in `tasks`.
-    fn dead_leases(&self, tasks: &BTreeMap<NetnsId, Netns>) -> Vec<Lease> {
-        self.leases.iter().filter(|lease| !tasks.contains_key(&lease.netns)).cloned().collect()
     }
 }

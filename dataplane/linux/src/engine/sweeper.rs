@@ -51,7 +51,7 @@ impl Engine {
         if self.sweeper.of_tables.has_paused(ROUTINE_PAUSE_FACTOR) {
             let host_answers = self.bpf.counter(Counter::HostAnswer);
             self.sweeper.owners_changed |= host_answers != self.sweeper.host_answers
-                && self.ports.iter().any(|port| port.protocol == Protocol::Udp);
+                && self.ports.owners.iter().any(|port| port.protocol == Protocol::Udp);
             self.sweeper.host_answers = host_answers;
         }
 
@@ -69,7 +69,7 @@ impl Engine {
 
         // Clients wait for an address that has changed its service.
         let is_awaited = self.sweeper.leases.has_stale();
-        let Some(desired) = &self.last else { return };
+        let Some(desired) = &self.progress.last else { return };
         if !self.sweeper.of_tables.has_paused(if is_awaited { 0 } else { PAUSE_FACTOR }) {
             return;
         }

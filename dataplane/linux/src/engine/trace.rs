@@ -45,6 +45,6 @@ impl Engine {
     #[must_use]
     pub fn namespace_of(&self, endpoint: EndpointId) -> Option<Netns> {
         let has = |lease: &&Lease| lease.interfaces.iter().any(|one| one.endpoint == endpoint);
-        self.leases.iter().find(has).and_then(open_netns)
+        self.tasks.leases.iter().find(has).and_then(open_netns)
     }
 }
