@@ -23,8 +23,6 @@ pub(crate) fn check(meshd: &Path, layout: &Layout) -> Result<()> {
     if !meshd.exists() {
         missing.push(format!("{}: build it with `cargo build --release`", meshd.display()));
     }
-    // `cgroup.kill` needs no check: it came with Linux 5.14, and the data plane needs a newer
-    // kernel.
     missing.extend(host::cgroup_root().err().map(|e| e.to_string()));
     let filesystems = fs::read_to_string("/proc/filesystems").unwrap_or_default();
     if !filesystems.lines().any(|line| line.trim_end().ends_with("\tbpf")) {

@@ -40,6 +40,7 @@ use self::{
 pub(crate) use self::{
     hooks::hook_at,
     migration::Source,
+    object::verify_programs,
     pins::{list as list_pins, path as pin_path, remove_all as remove_pins},
 };
 use crate::{
@@ -688,7 +689,7 @@ fn failed(what: &'static str) -> impl FnOnce(io::Error) -> OpenError {
 }
 
 /// Finds the mount point of the cgroup v2 root.
-fn cgroup_root() -> io::Result<PathBuf> {
+pub(crate) fn cgroup_root() -> io::Result<PathBuf> {
     let mounts = procfs::process::Process::myself().and_then(|own| own.mountinfo());
     let mounts = mounts.map_err(io::Error::other)?;
     let root = mounts.into_iter().find(|mount| mount.fs_type == "cgroup2" && mount.root == "/");

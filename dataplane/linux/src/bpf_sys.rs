@@ -378,7 +378,11 @@ fn barrier_or_sleep(command: libc::c_int) {
 /// Loads a program that does nothing, to test whether the kernel allows loading and attaching.
 pub(crate) fn load_trivial() -> io::Result<OwnedFd> {
     // r0 = 0; exit
-    let code: [u64; 2] = [0xb7, 0x95];
+    load_classifier(&[0xb7, 0x95])
+}
+
+/// Loads these instructions as a tc program.
+pub(crate) fn load_classifier(code: &[u64]) -> io::Result<OwnedFd> {
     let attr = Attr::new()
         .u32(0, BPF_PROG_TYPE_SCHED_CLS)
         .u32(4, code.len() as u32)

@@ -203,13 +203,9 @@ impl Engine {
     /// # Errors
     /// See [`Engine::open`].
     pub fn open_anywhere(config: EngineConfig) -> Result<Self, OpenError> {
-        let missing = preflight::preflight(&config.pin_dir);
-        if !missing.is_empty() {
-            return Err(OpenError::Missing(missing));
-        }
-        let (mut features, _) =
-            preflight::probe().map_err(|missing| OpenError::Missing(vec![missing]))?;
+        let mut features = preflight::probe(&config.pin_dir).map_err(OpenError::Missing)?;
         features.tcx &= !config.force_clsact;
+
         let mut socket = Socket::route().map_err(failed("cannot open rtnetlink"))?;
         let host = Host::new(features, &mut socket);
         let nft = NftTables::open().map_err(failed("cannot open nfnetlink"))?;

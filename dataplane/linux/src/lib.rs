@@ -66,7 +66,7 @@ pub use firewall::{FirewallWatch, obstacles, rules_generation};
 pub use forwarding6::has_ipv6;
 pub use netlink::NetlinkError;
 pub use packet::PacketSocket;
-pub use preflight::{Features, ensure_bpffs, preflight};
+pub use preflight::{Features, ensure_bpffs, preflight, untested_kernel};
 pub use probing::never_fragment;
 pub use publish::PublishOn;
 pub use reserved_ports::leave_free_ports;

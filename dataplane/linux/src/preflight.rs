@@ -3,9 +3,15 @@
 //! Features are probed in a temporary network namespace. Version numbers are not enough, because
 //! distributions backport some features and omit others.
 
+mod backports;
+
 use std::{fs, io, os::fd::AsFd, path::Path, process::Command};
 
-use crate::{bpf_sys, error::Missing, netlink::Socket, netns, rtnl};
+use crate::{bpf, bpf_sys, error::Missing, netlink::Socket, netns, rtnl};
+
+/// The oldest Linux on which the tests run.
+const OLDEST_TESTED: (u32, u32) = (6, 1);
+const NEWER_KERNEL: &str = "boot Linux 6.1 or newer";
 
 /// The kernel's version-dependent features and quirks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,34 +24,48 @@ pub struct Features {
 }
 
 /// Lists all unmet requirements at once, each with its remedy. `pin_dir` is where objects will be
-/// pinned.
+/// pinned. On an [untested kernel](untested_kernel) this takes some seconds.
 #[must_use]
 pub fn preflight(pin_dir: &Path) -> Vec<Missing> {
-    match probe() {
-        Ok((_, mut missing)) => {
-            missing.extend(bpffs(pin_dir));
-            missing
-        }
-        Err(missing) => vec![missing],
+    if let Err(missing) = probe(pin_dir) {
+        return missing;
     }
+
+    // An engine loads most programs only when a task needs them, which is too late to refuse.
+    if kernel_version() < OLDEST_TESTED
+        && let Err(reason) = bpf::verify_programs()
+    {
+        let what = format!("a kernel that accepts mesh's BPF programs ({reason})");
+        return vec![missing(&what, NEWER_KERNEL)];
+    }
+    Vec::new()
 }
 
-/// Probes the kernel, and returns its features and the unmet requirements. Returns `Err` if an
-/// unmet requirement, such as being root, prevents the other checks.
-pub(crate) fn probe() -> Result<(Features, Vec<Missing>), Missing> {
+/// The warning for a kernel that is older than any on which mesh is tested.
+#[must_use]
+pub fn untested_kernel() -> Option<Missing> {
+    let (major, minor) = kernel_version();
+    if (major, minor) >= OLDEST_TESTED {
+        return None;
+    }
+
+    Some(Missing {
+        what: format!("mesh is untested on Linux {major}.{minor}, but found no feature missing"),
+        remedy: format!("if traffic or tasks fail, {NEWER_KERNEL}"),
+    })
+}
+
+/// Probes the kernel, and returns its features, or else the unmet requirements.
+pub(crate) fn probe(pin_dir: &Path) -> Result<Features, Vec<Missing>> {
     let privileged = has_capability(CAP_NET_ADMIN) && has_capability(CAP_SYS_ADMIN);
     if !privileged {
-        return Err(missing(
+        return Err(vec![missing(
             "root (CAP_NET_ADMIN and CAP_SYS_ADMIN)",
             "run it as root, or through sudo",
-        ));
+        )]);
     }
+
     let mut found = Vec::new();
-    let version = kernel_version();
-    if version < (6, 1) {
-        let what = format!("Linux 6.1 (this is {}.{})", version.0, version.1);
-        found.push(missing(&what, "boot a newer kernel"));
-    }
     if Command::new("nft").arg("--version").output().is_err() {
         found.push(missing("the program `nft`", "install the package nftables"));
     }
@@ -57,7 +77,13 @@ pub(crate) fn probe() -> Result<(Features, Vec<Missing>), Missing> {
         ));
         false
     });
-    Ok((Features { tcx, change_type: version < (6, 15) }, found))
+    found.extend(bpffs(pin_dir));
+    if !found.is_empty() {
+        return Err(found);
+    }
+
+    // The version may decide this, because the call does no harm where it is not needed.
+    Ok(Features { tcx, change_type: kernel_version() < (6, 15) })
 }
 
 fn missing(what: &str, remedy: &str) -> Missing {
@@ -100,6 +126,14 @@ fn probe_features(found: &mut Vec<Missing>) -> bool {
             return false;
         }
     };
+
+    if kernel_version() < OLDEST_TESTED {
+        let lacking = backports::lacking();
+        if !lacking.is_empty() {
+            found.push(missing(&lacking.join(", "), NEWER_KERNEL));
+        }
+    }
+
     let lo = mesh_dataplane::desired::LOOPBACK_IFINDEX;
     if bpf_sys::attach_tcx(program.as_fd(), lo, bpf_sys::TCX_INGRESS).is_ok() {
         return true;
@@ -124,8 +158,8 @@ fn has_capability(bit: u32) -> bool {
 }
 
 fn kernel_version() -> (u32, u32) {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    parse_release(&release)
+    let Ok(names) = nix::sys::utsname::uname() else { return (0, 0) };
+    parse_release(&names.release().to_string_lossy())
 }
 
 fn parse_release(release: &str) -> (u32, u32) {

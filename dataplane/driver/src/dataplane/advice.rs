@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{Answers, Family, PublishedPort};
-use mesh_linux::{Engine, Missing, PublishOn, obstacles};
+use mesh_linux::{Engine, Missing, PublishOn, obstacles, untested_kernel};
 use tokio::{
     sync::{oneshot, watch},
     time::Instant,
@@ -144,7 +144,7 @@ impl Adviser {
     pub(super) fn advise(&mut self, engine: &mut Engine, found: Vec<Missing>) {
         self.given = Some((found.clone(), Instant::now()));
 
-        let found = engine.link_conflicts().into_iter().chain(found);
+        let found = engine.link_conflicts().into_iter().chain(found).chain(untested_kernel());
         let found = found.map(|Missing { what: item, remedy }| format!("{item}: {remedy}"));
         let one_link = self.publish_on == PublishOn::Uplink && engine.could_publish_on_more();
         let unguarded = engine.unguarded().map(|why| format!("{UNGUARDED}: {why}"));

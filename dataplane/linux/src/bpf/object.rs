@@ -214,6 +214,26 @@ pub(super) fn load_all(
     load_each(ebpf, names).into_iter().map(|(name, id)| Ok((name, id?))).collect()
 }
 
+/// Passes every tc program through the verifier, and pins nothing. Returns the first refusal in one
+/// line. The cipher and the `bind` hooks are left out, because a node can do without them.
+pub(crate) fn verify_programs() -> Result<(), String> {
+    let mut loader = EbpfLoader::new();
+    for (name, _) in MapSizes::default().capacities(1) {
+        loader.map_max_entries(name, 1);
+    }
+    let mut ebpf = loader.load(OBJECT).map_err(|error| {
+        let text = with_sources(&error);
+        verdict(&text).unwrap_or(text)
+    })?;
+
+    for (name, program) in ebpf.programs_mut().filter(|(name, _)| *name != prog::CIPHER_TEST) {
+        if let Ok(program) = <&mut SchedClassifier>::try_from(program) {
+            program.load().map_err(|error| LoadError::of_program(name, &error).summary)?;
+        }
+    }
+    Ok(())
+}
+
 /// Lets the other programs jump to this one, if it is one of the TAP's two.
 fn add_shortcut(ebpf: &mut Ebpf, name: &str) -> Option<()> {
     let index = match name {

@@ -1,6 +1,6 @@
 //! Tests what the engine asks of a machine, and what it can do without.
 
-use mesh_linux::{Engine, EngineConfig};
+use mesh_linux::{Engine, EngineConfig, preflight, untested_kernel};
 
 use super::{assert_converged, run};
 use crate::host::{count, ping, sh};
@@ -45,5 +45,22 @@ fn a_missing_bpffs_is_reported() {
         let error = Engine::open(config).unwrap_err().to_string();
         assert!(error.contains("a bpffs at") && error.contains("mount -t bpf"), "{error}");
         assert!(!directory.exists());
+    });
+}
+
+/// Distributions backport features, and keep the old version number.
+#[test]
+#[allow(unsafe_code, reason = "personality(2)")]
+fn a_kernel_is_not_refused_for_its_number() {
+    run("number", async |net| {
+        // From here on, `uname` tells this thread and its children that they run on Linux 2.6.
+        // SAFETY: the call takes only a number.
+        unsafe { libc::personality(libc::UNAME26 as libc::c_ulong) };
+
+        assert_eq!(preflight(&net.config().pin_dir), []);
+        let warning = untested_kernel().unwrap().what;
+        assert!(warning.contains("untested on Linux 2.6"), "{warning}");
+
+        assert_converged(&net.engine().round().await);
     });
 }
