@@ -15,3 +15,10 @@ pub use crate::CipherError as SealError;
 pub fn carriage(bytes: usize) -> Duration {
     crate::transfer_time(bytes)
 }
+
+impl crate::CipherError {
+    #[doc(hidden)]
+    #[deprecated(note = "use `TooLong`")]
+    #[allow(non_upper_case_globals, reason = "it stands in for a variant")]
+    pub const Key: Self = Self::TooLong;
+}
