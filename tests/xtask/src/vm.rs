@@ -62,6 +62,7 @@ pub(crate) const THOROUGH: &[&str] = &[
     "wire::encrypted_kernel",
     "wire::via_device",
     "wire::over_tun",
+    "a_kernel_is_not_refused",
     "bpf_path::cipher",
     "bpf_path::exchange",
     "bpf_path::loading",
