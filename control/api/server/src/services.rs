@@ -321,7 +321,7 @@ pub(super) async fn update(
     // warnings are omitted.
     let updated = read(&node_api, |store| {
         let current = store.services.get(&id)?;
-        let opened = policy::of_update(store, &before, current, &enforced);
+        let opened = policy::of_change(store, &before, current, &enforced);
         let has_other_ports =
             current.ports != before.ports || current.bindings() != before.bindings();
         Some((has_other_ports, bindings::widened(&restricted, current), opened))

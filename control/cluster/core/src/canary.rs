@@ -3,6 +3,7 @@
 //! The verdict needs no memory. Tasks are in the store, and the nodes' kernels keep the outcomes of
 //! connections, so a new leader reaches the same one.
 
+mod deprecated;
 mod evidence;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -14,6 +15,8 @@ use mesh_types::{
     task::TaskState,
 };
 
+#[allow(deprecated, reason = "only its users should be warned")]
+pub use self::deprecated::compare;
 use self::evidence::Evidence;
 use crate::{
     autoscale::Readings,
@@ -117,7 +120,7 @@ pub struct Comparison {
 
 /// Compares the versions, given what the nodes have counted. Returns `None` without a canary.
 #[must_use]
-pub fn compare(
+pub fn compare_versions(
     store: &Store,
     service: &Service,
     loads: &Loads<'_>,
@@ -200,7 +203,7 @@ pub fn decide(store: &Store, readings: &Readings, now_ms: u64) -> Vec<Command> {
             .collect();
         // A node that has not answered may be the one whose connections fail.
         let may_promote = loads.len() == readings.len() && service.canary?.promotion.is_none();
-        let decision = match compare(store, service, &loads, now_ms)?.verdict {
+        let decision = match compare_versions(store, service, &loads, now_ms)?.verdict {
             Verdict::Bad(reason) => CanaryDecision::RollBack(reason),
             Verdict::Good if may_promote => CanaryDecision::Promote(Promotion::Rolling),
             Verdict::Good | Verdict::Open(_) => return None,

@@ -58,7 +58,7 @@ pub(crate) async fn show(
         // A reason may quote a task's error.
         let shown = |reason| if access.sees_all_of(store, id) { reason } else { HIDDEN.to_owned() };
         let (backends, by_backend) = of_backends(store, service, &loads);
-        let compared = canary::compare(store, service, &by_id, now_ms());
+        let compared = canary::compare_versions(store, service, &by_id, now_ms());
 
         let mut counted = api::ServiceAnswers { backends: by_backend, ..Default::default() };
         if let Some(compared) = &compared {

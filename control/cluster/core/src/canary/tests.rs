@@ -238,7 +238,9 @@ fn a_trial_needs_its_time_and_its_connections_but_ends_early_on_failures() {
 }
 
 fn verdict(bench: &Bench, loads: &Loads<'_>) -> Verdict {
-    compare(&bench.store, &bench.store.services[&web()], loads, bench.now_ms).unwrap().verdict
+    compare_versions(&bench.store, &bench.store.services[&web()], loads, bench.now_ms)
+        .unwrap()
+        .verdict
 }
 
 #[test]

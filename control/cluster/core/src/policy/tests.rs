@@ -304,7 +304,7 @@ fn an_update_that_opens_a_direction_gets_a_warning() {
         let before = enforced_directions(&bench.store, &old);
         relabel(bench, id, pairs).unwrap();
         let message =
-            warnings::policy::of_update(&bench.store, &old, &bench.store.services[&id], &before);
+            warnings::policy::of_change(&bench.store, &old, &bench.store.services[&id], &before);
         assert_eq!(message.is_some(), expected.is_some(), "{pairs:?}");
         assert!(message.unwrap_or_default().contains(expected.unwrap_or_default()), "{pairs:?}");
     }

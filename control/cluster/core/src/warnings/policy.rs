@@ -28,7 +28,7 @@ pub fn of_service(store: &Store, service: &Service) -> Vec<String> {
 /// or outbound connections. `before` lists the directions that the policy restricted before the
 /// change.
 #[must_use]
-pub fn of_update(
+pub fn of_change(
     store: &Store,
     old: &Service,
     service: &Service,
@@ -41,6 +41,13 @@ pub fn of_update(
          that is not intended, run `meshctl service {} {name}`",
         way_back(old, service)
     ))
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `of_change`")]
+#[must_use]
+pub fn of_update(store: &Store, service: &Service, before: &[Direction]) -> Option<String> {
+    of_change(store, service, service, before)
 }
 
 /// The verb and flags that restore the policy of `old`. A rollback is the last resort: it also
