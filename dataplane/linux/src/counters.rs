@@ -308,7 +308,7 @@ mod tests {
             connections(&mut sample);
             sample
         };
-        let run = || {
+        let run = |is_first_request: bool| {
             Netns::current()?.set_loopback_up()?;
             fs::write("/proc/sys/net/ipv4/ip_local_port_range", "40000 40001")?;
             let script = "ip link add eth0 up type veth peer name far && ip link set far up && \
@@ -318,12 +318,15 @@ mod tests {
             let (server, unread) =
                 (TcpListener::bind("127.0.0.1:0")?, UdpSocket::bind("127.0.0.1:7")?);
             let mut client = TcpStream::connect(server.local_addr()?)?;
-            // The request is not the connection's first exchange. The kernel's clock has to tick
-            // between the two.
-            let (mut accepted, _) = server.accept()?;
-            accepted.write_all(b"hello")?;
-            std::thread::sleep(std::time::Duration::from_millis(100));
+
+            let mut accepted = None;
+            if !is_first_request {
+                accepted.insert(server.accept()?.0).write_all(b"hello")?;
+                // The kernel's clock has to tick between the two exchanges.
+                std::thread::sleep(std::time::Duration::from_millis(100));
+            }
             client.write_all(b"?")?;
+
             let expected =
                 ["local_ports", "hiding_routes", "udp_drops", "slow_peers", "slow_answers"];
             loop {
@@ -335,9 +338,12 @@ mod tests {
                     assert_eq!(found[3].peer, server.local_addr().ok());
                     return Ok(());
                 }
-                assert!(began.elapsed().as_secs() < 30, "{found:?}");
+                assert!(began.elapsed().as_secs() < 30, "first: {is_first_request}, {found:?}");
             }
         };
-        crate::netns::scratch(run).unwrap();
+
+        for is_first_request in [true, false] {
+            crate::netns::scratch(move || run(is_first_request)).unwrap();
+        }
     }
 }

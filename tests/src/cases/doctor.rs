@@ -218,7 +218,8 @@ fn a_full_queue_is_the_only_row(c: &Cluster) -> Result<()> {
         .stdout
         .lines()
         .filter(|row| matches!(row.split_whitespace().nth(1), Some("failed" | "ok")))
-        .filter(|row| !row.contains(" note: "))
+        // Beside an overload, the doctor says where the load comes from.
+        .filter(|row| !(row.starts_with("load ") && row.contains(" note: ")))
         .collect();
     ensure!(matches!(rows[..], [row] if row.contains("queue of 5432/tcp is full")), "{result:?}");
     ensure!(result.status == 1 && result.stdout.contains("explained by the above"), "{result:?}");

@@ -1,6 +1,6 @@
 //! A node behind NAT: its peers send to the address and port that its packets come from.
 
-use std::thread;
+use std::{ops::Range, thread};
 
 use anyhow::{Context, Result, ensure};
 
@@ -14,6 +14,8 @@ use crate::cluster::{Cluster, SOON, Task, WHOAMI, eventually};
 group!("nat": packets_follow_a_translated_node);
 
 const NODE: &str = "m2";
+/// Where an Ethernet frame has its IPv6 source.
+const SOURCE_ADDRESS: Range<usize> = 22..38;
 
 /// Maps the node's ESP port to the external port `port`, replacing the previous mapping. Packets to
 /// the previous port, or to the ESP port itself, are lost. The rules use no conntrack, so they take
@@ -71,13 +73,23 @@ fn follow(
                 translate(c, port)?;
                 eventually(&format!("an answer from port {port}"), SOON, answers)?;
             }
-            // Each peer learns the port by itself, so one may still send to the previous port.
-            eventually("all peers to use the last port", SOON, || {
-                let frames = capture_frames(c, NODE, answers)?;
+
+            let check_ports = |frames: &[Vec<u8>]| {
                 let [.., before, last] = PORTS;
                 let to = |port| frames.iter().filter(|frame| is_udp6(frame, port)).count();
                 ensure!(to(last) > 0 && to(before) == 0, "{} and {}", to(last), to(before));
                 Ok(())
+            };
+
+            // The answer proves that this peer knows the last port, so it gets no second try.
+            let peer = c.lab.node(&from.node)?.address6.octets();
+            let mut frames = capture_frames(c, NODE, answers)?;
+            frames.retain(|frame| frame.get(SOURCE_ADDRESS) == Some(&peer[..]));
+            check_ports(&frames)?;
+
+            // The others learn the port only with the next packet that the node sends to them.
+            eventually("all peers to use the last port", SOON, || {
+                check_ports(&capture_frames(c, NODE, answers)?)
             })
         })?;
         // After each change of the NAT port, pings are lost until the peer learns the new port from
