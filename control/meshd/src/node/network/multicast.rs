@@ -25,10 +25,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{
-    rpc::{Route, RpcClient},
-    tls::Expect,
-};
+use crate::{rpc::RpcClient, tls::Expect};
 
 /// How often the tasks' groups are read. Older kernels send no notification of a join.
 const POLL: Duration = Duration::from_millis(250);
@@ -203,7 +200,7 @@ async fn send(
     groups: &Groups,
 ) -> (NodeNumber, Option<Groups>, Instant) {
     let (at, node) = (peer.gossip_address(), Expect::Node(peer.id));
-    let called = client.call(at, node, Route::Groups, groups, CALL_TIMEOUT).await;
+    let called = client.ask(at, node, groups, CALL_TIMEOUT).await;
     (peer.number, called.ok().map(|()| groups.clone()), Instant::now())
 }
 

@@ -8,7 +8,7 @@ use mesh_driver::{
 use mesh_types::path::{LinkRequest, LinkResponse};
 
 use crate::{
-    rpc::{CallError, Route, RpcClient},
+    rpc::{CallError, RpcClient},
     tls::Expect,
 };
 
@@ -20,7 +20,7 @@ pub(crate) struct RpcPeers(pub(crate) RpcClient);
 impl Peers for RpcPeers {
     async fn keys(&self, call: Call, request: Request) -> Result<Answer, Failure> {
         let peer = Expect::Node(call.id);
-        let answer = self.0.call(call.address, peer, Route::Keys, &request, call.timeout).await;
+        let answer = self.0.ask(call.address, peer, &request, call.timeout).await;
 
         if matches!(answer, Ok(Answer::Confirmed(_))) {
             // The next key exchange with this peer is usually hours away.
@@ -32,7 +32,7 @@ impl Peers for RpcPeers {
     async fn link(&self, call: Call, request: LinkRequest) -> Option<LinkResponse> {
         // A peer of release 1 refuses this call.
         let peer = Expect::Node(call.id);
-        self.0.call(call.address, peer, Route::Link, &request, call.timeout).await.ok()
+        self.0.ask(call.address, peer, &request, call.timeout).await.ok()
     }
 }
 

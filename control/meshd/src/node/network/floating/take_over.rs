@@ -15,7 +15,7 @@ use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 
 use crate::{
     rpc::{
-        Route, RpcClient,
+        RpcClient,
         messages::{TakeOverRequest, TakeOverResponse},
     },
     tls::Expect,
@@ -23,7 +23,7 @@ use crate::{
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Both sides of [`Route::TakeOver`].
+/// Both sides of a [`TakeOverRequest`].
 pub(crate) struct TakeOver {
     pub(crate) own: NodeNumber,
     pub(crate) records: watch::Receiver<Arc<RecordSet>>,
@@ -66,7 +66,7 @@ impl TakeOver {
         let (at, peer) = (node.gossip_address(), Expect::Node(node.id));
         let request = TakeOverRequest { addresses };
         let TakeOverResponse { mut connections } =
-            self.client.call(at, peer, Route::TakeOver, &request, CALL_TIMEOUT).await?;
+            self.client.ask(at, peer, &request, CALL_TIMEOUT).await?;
         {
             // A node may only draw connections to its own backends of the address's service.
             let records = self.records.borrow();
