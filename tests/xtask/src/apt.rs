@@ -1,16 +1,18 @@
 //! Installs missing Debian packages, and never removes an installed package to do so.
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Stdio},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
+use nix::unistd::{geteuid, setsid};
 
 use crate::{
     daemons,
-    shell::{on_path, output, require_root, visible},
+    shell::{on_path, output, visible},
 };
 
 /// The arguments of every installation. `--no-remove` makes apt fail rather than remove a package.
@@ -20,7 +22,7 @@ const INSTALL: &[&str] =
 /// the packages of Debian 12.
 const PINNED: &str = "bookworm bookworm-security";
 /// The keys of Debian's archive, which Ubuntu does not install by default.
-const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
+pub(crate) const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// Without these options, apt prefers a newer version that this machine has installed or pinned.
 const IGNORE_HOST: &[&str] = &[
     "--option=Dir::State::status=/dev/null",
@@ -28,21 +30,80 @@ const IGNORE_HOST: &[&str] = &[
     "--option=Dir::Etc::preferencesparts=/dev/null",
 ];
 
+/// The output of the last installation.
+const LOG: &str = "target/apt.log";
+
 fn apt_get() -> Command {
     let mut apt = Command::new("apt-get");
-    apt.env("DEBIAN_FRONTEND", "noninteractive");
-    // An interrupted test run must not kill an installation half way.
-    apt.env_remove(xtask::RUN_ID);
+    apt.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null());
+    // A new machine is often busy with its unattended upgrades.
+    apt.arg("--option=DPkg::Lock::Timeout=600");
     apt
+}
+
+/// Whether this machine can install and unpack Debian packages.
+pub(crate) fn exists() -> bool {
+    on_path("apt-get") && on_path("dpkg-deb")
+}
+
+pub(crate) fn require_apt() -> Result<()> {
+    ensure!(
+        exists(),
+        "this needs Debian packages, and this machine has no apt: use Debian or Ubuntu, or run \
+         `cargo xtask demo`, which shows what needs none"
+    );
+    Ok(())
 }
 
 /// Updates apt's package lists.
 pub(crate) fn update() -> Result<()> {
-    require_root("installing packages")?;
-    if !on_path("apt-get") {
-        bail!("apt-get is missing: install the packages that the set-up names by hand");
+    require_apt()?;
+    ensure!(geteuid().is_root(), "installing packages needs root: run this command once as root");
+
+    // One dead source of a third party fails the update, though the other lists are fresh.
+    if let Err(error) = visible(apt_get().args(["update", "--quiet=2"])) {
+        println!("set-up: going on with the package lists that apt has: {error:#}");
     }
-    visible(apt_get().args(["update", "--quiet=2"])).context("update the list of packages")
+    Ok(())
+}
+
+/// The libraries that these packages need, except those that every machine with apt has. Their
+/// names differ between releases.
+pub(crate) fn libraries(packages: &[&str]) -> Result<Vec<String>> {
+    let base = with_dependencies(&["apt"])?;
+    let needed = with_dependencies(&[&["apt"], packages].concat())?;
+    Ok(needed.difference(&base).filter(|name| name.starts_with("lib")).cloned().collect())
+}
+
+/// What apt would install for these packages on an empty machine.
+fn with_dependencies(packages: &[&str]) -> Result<BTreeSet<String>> {
+    let simulate =
+        ["install", "--simulate", "--no-install-recommends", "--option=Dir::Cache::pkgcache="];
+    let plan = output("apt-get", &[&simulate, IGNORE_HOST, packages].concat())?;
+
+    let names = plan.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+    Ok(names.map(str::to_owned).collect())
+}
+
+/// Unpacks the packages in `directory` into its subdirectory `package`, and deletes them.
+///
+/// Each version is written to `PACKAGE.version`, because some programs report an older version
+/// than their package has.
+pub(crate) fn extract(directory: &Path) -> Result<PathBuf> {
+    let to = directory.join("package");
+
+    for entry in fs::read_dir(directory)? {
+        let file = entry?.path();
+        if file.extension().is_none_or(|extension| extension != "deb") {
+            continue;
+        }
+
+        let field = |name| output("dpkg-deb", &["--field", &file.to_string_lossy(), name]);
+        fs::write(directory.join(format!("{}.version", field("Package")?)), field("Version")?)?;
+        visible(Command::new("dpkg-deb").arg("-x").arg(&file).arg(&to))?;
+        fs::remove_file(&file).with_context(|| format!("remove {}", file.display()))?;
+    }
+    Ok(to)
 }
 
 /// Downloads packages of this machine's release into a directory.
@@ -52,11 +113,34 @@ pub(crate) fn download(packages: &[&str], to: &Path) -> Result<()> {
     visible(apt.current_dir(to)).with_context(|| format!("download {}", packages.join(" ")))
 }
 
-/// Installs packages from this Debian release. Their daemons do not start, now or at boot.
+/// Installs packages from this machine's release. Their daemons do not start, now or at boot.
+///
+/// A detached process does the work. If this one is interrupted or killed, that one still leaves
+/// no package half installed and no daemon enabled.
 pub(crate) fn install(packages: &[&str]) -> Result<()> {
     // The policy against starts is one file for the whole machine.
-    let _lock = xtask::cache::lock("apt")?;
-    daemons::keep_idle(|| install_or_backport(packages))
+    let lock = xtask::cache::lock("apt")?;
+    fs::create_dir_all("target").context("create target")?;
+    let log = fs::File::create(LOG).with_context(|| format!("create {LOG}"))?;
+
+    let mut installer = Command::new("/proc/self/exe");
+    installer.arg("install").args(packages).env_remove(xtask::RUN_ID);
+    // The installer inherits the lock, and needs no terminal or pipe that ends with this process.
+    installer.stdin(lock).stdout(log.try_clone()?).stderr(log);
+
+    let installed = visible(&mut installer);
+    if installed.is_err() {
+        eprint!("{}", fs::read_to_string(LOG).unwrap_or_default());
+    }
+    installed.with_context(|| format!("apt did not install the packages: see {LOG}"))
+}
+
+/// The program of the process that [`install`] starts.
+pub(crate) fn serve_installation(packages: &[String]) -> Result<()> {
+    setsid().context("detach the installation")?;
+
+    let packages = Vec::from_iter(packages.iter().map(String::as_str));
+    daemons::keep_idle(|| install_or_backport(&packages))
 }
 
 /// If apt refuses a package, its backport is installed instead: the regular version may conflict
@@ -71,6 +155,9 @@ fn install_or_backport(packages: &[&str]) -> Result<()> {
         if plain(&[package]).is_ok() {
             continue;
         }
+        // Another distribution must not get packages from Debian's archive.
+        ensure!(about_host("ID")? == "debian", "apt refuses {package}: install it by hand");
+
         println!("set-up: {package} of this release is refused; trying its backports");
         backport(package).with_context(|| {
             format!("install {package}: neither this release nor its backports has one that fits")
@@ -87,11 +174,15 @@ fn backport(package: &str) -> Result<()> {
     suites.remove()
 }
 
-/// The codename of this Debian release.
+/// The codename of this machine's release. Only on Debian is that a suite of Debian's archive.
 pub(crate) fn release() -> Result<String> {
+    about_host("VERSION_CODENAME")
+}
+
+fn about_host(field: &str) -> Result<String> {
     let about = fs::read_to_string("/etc/os-release").context("read /etc/os-release")?;
-    let name = about.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="));
-    name.map(str::to_owned).context("/etc/os-release has no VERSION_CODENAME")
+    let value = about.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix('='));
+    Ok(value.unwrap_or_default().trim_matches('"').to_owned())
 }
 
 /// Debian suites that are not among this machine's sources. They get their own package lists and
@@ -104,6 +195,8 @@ impl Suites {
     /// Creates a private apt configuration in `directory` for the Debian suites in `names`, and
     /// downloads their package lists.
     pub(crate) fn new(directory: impl AsRef<Path>, names: &str) -> Result<Self> {
+        install_keyring()?;
+
         let directory = std::path::absolute(directory)?;
         for inside in ["etc", "lists/partial", "cache/archives/partial"] {
             fs::create_dir_all(directory.join(inside))
@@ -113,13 +206,17 @@ impl Suites {
         fs::write(directory.join("etc/own.sources"), sources)
             .context("write the list of suites")?;
         let suites = Self { directory };
-        suites.apt_get(&["update", "--quiet=2"], &[])?;
+        suites.apt_get(&["update", "--quiet=2"], &[]).with_context(|| {
+            format!(
+                "list the packages of Debian's {names}: apt says why above. If it misses a key, \
+                 install debian-archive-keyring 2023.3 or newer, from packages.debian.org"
+            )
+        })?;
         Ok(suites)
     }
 
     /// Like [`Self::new`], for the suites of images and kernels.
     pub(crate) fn pinned(directory: impl AsRef<Path>) -> Result<Self> {
-        install_keyring()?;
         Self::new(directory, PINNED)
     }
 
@@ -156,23 +253,10 @@ impl Suites {
         Ok(output("apt-cache", &arguments)?.lines().map(str::to_owned).collect())
     }
 
-    /// Downloads a package, unpacks it into a directory shared by all packages, and returns that
-    /// directory.
-    ///
-    /// The package's version is written to `PACKAGE.version` next to the directory, because some
-    /// programs report an older version than their package has.
+    /// Downloads and [extracts](extract) a package, and returns the directory with its files.
     pub(crate) fn unpack(&self, package: &str) -> Result<PathBuf> {
         self.download(&[package], &self.directory)?;
-        let file = fs::read_dir(&self.directory)?
-            .filter_map(|entry| Some(entry.ok()?.path()))
-            .find(|path| path.extension().is_some_and(|extension| extension == "deb"))
-            .context("apt-get download left no package")?;
-        let version = output("dpkg-deb", &["--field", &file.to_string_lossy(), "Version"])?;
-        fs::write(self.directory.join(format!("{package}.version")), version)?;
-        let to = self.directory.join("package");
-        visible(Command::new("dpkg-deb").arg("-x").arg(&file).arg(&to))?;
-        fs::remove_file(&file).with_context(|| format!("remove {}", file.display()))?;
-        Ok(to)
+        extract(&self.directory)
     }
 
     /// Deletes the directory with the package lists and caches.
@@ -192,6 +276,7 @@ fn source(suite: &str) -> String {
 }
 
 fn install_keyring() -> Result<()> {
+    require_apt()?;
     if Path::new(KEYRING).exists() {
         return Ok(());
     }
@@ -200,10 +285,12 @@ fn install_keyring() -> Result<()> {
     install(&["debian-archive-keyring"])
 }
 
-/// The first of these packages that this Debian release has.
+/// The first of these packages that this machine's release has.
 pub(crate) fn available<'a>(packages: &[&'a str]) -> Option<&'a str> {
     let has_candidate = |package: &str| {
-        let policy = output("apt-cache", &["policy", package]).unwrap_or_default();
+        // apt translates the names of the fields.
+        let policy =
+            output("env", &["LC_ALL=C", "apt-cache", "policy", package]).unwrap_or_default();
         let candidate = policy.lines().find_map(|line| line.trim().strip_prefix("Candidate:"));
         candidate.is_some_and(|version| version.trim() != "(none)")
     };

@@ -23,7 +23,7 @@ pub(crate) fn run(name: &str, arguments: &[String]) -> Result<()> {
 }
 
 fn install_peers(name: &str) -> Result<()> {
-    setup::install(setup::ALL)?;
+    setup::install(&[setup::ALL, setup::DOCKER].concat())?;
     let peers = if name == "stacks" { "containers" } else { name };
     setup::install_peers(peers)?;
     if peers == "containers" {

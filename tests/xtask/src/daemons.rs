@@ -74,8 +74,9 @@ fn triggers(etc: &Path) -> BTreeSet<Trigger> {
     });
     let units = targets.flat_map(|target| entries(target)).map(Trigger::Unit);
 
+    let levels = ["rcS.d", "rc2.d"].map(|level| entries(&etc.join(level)));
     // A link's name has the script's place in the boot order, which an installation may change.
-    let scripts = entries(&etc.join("rc2.d")).into_iter().filter_map(|link| {
+    let scripts = levels.iter().flatten().filter_map(|link| {
         let name = link.file_name()?.to_str()?.strip_prefix('S')?.get(2..)?;
         Some(Trigger::InitScript(name.to_owned()))
     });

@@ -12,9 +12,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    apt::Suites,
+    apt::{self, Suites},
     setup,
-    shell::{require_root, visible},
+    shell::visible,
 };
 
 /// The directory of the OCI layouts. Each holds one image, `NAME:latest`.
@@ -206,7 +206,7 @@ const DROPPED: &[&str] =
 
 /// Builds the images that are missing, or whose recipe has changed.
 pub(crate) fn make() -> Result<()> {
-    require_root("making images")?;
+    apt::require_apt()?;
     setup::install(setup::IMAGES)?;
     let _lock = xtask::cache::share(DIR)?;
 

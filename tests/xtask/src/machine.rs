@@ -15,7 +15,7 @@ use nix::sys::statvfs::statvfs;
 use xtask::cache;
 
 use crate::{
-    setup,
+    apt, setup,
     shell::{on_path, output, target_directory},
 };
 
@@ -89,7 +89,7 @@ pub(crate) fn check_labs() -> Result<()> {
 
     // Nothing is installed on a machine that is known to be unfit.
     if missing.is_empty() {
-        if on_path("apt-get") && !PROBES.iter().all(Probe::has_program) {
+        if apt::exists() && !PROBES.iter().all(Probe::has_program) {
             setup::install(setup::DEMO)?;
         }
 

@@ -18,6 +18,7 @@ mod peer;
 mod released;
 mod setup;
 mod shell;
+mod stand_ins;
 mod sudo;
 mod test;
 mod test_names;
@@ -156,7 +157,14 @@ enum Command {
     /// Build the labs' container images from Debian's packages
     Images,
     /// Install the system packages that demo, tests and benchmarks use
-    Setup,
+    Setup {
+        /// Also fetch the images, the kernel, the browser and the linters of the standard test run
+        #[arg(long)]
+        all: bool,
+    },
+    /// Install packages for another xtask, which holds the lock
+    #[command(hide = true)]
+    Install { packages: Vec<String> },
     /// Clean up after the test run with this process id, once standard input ends
     #[command(hide = true)]
     Janitor { run: u32 },
@@ -169,7 +177,7 @@ struct Selection {
     /// Run only the tests whose name contains this text, and no lints
     filter: Option<String>,
     /// Also run the slow parts: more labs, systemd, fuzzing, all kernels, arm64, IPVS clusters,
-    /// packages, cargo deny, the libraries' interfaces and the demo
+    /// packages, cargo deny, the libraries' interfaces, the demo and empty systems
     #[arg(long)]
     all: bool,
     /// Run only these parts
@@ -225,7 +233,7 @@ enum Part {
 impl Command {
     fn needs_root(&self) -> bool {
         match self {
-            Self::Demo { .. } | Self::Vm { .. } | Self::Images | Self::Setup => true,
+            Self::Demo { .. } | Self::Vm { .. } | Self::Images | Self::Setup { .. } => true,
             Self::Test { list, .. } => !list,
             Self::Bench { name, .. } => name != "docs",
             Self::Package { test, .. } => *test,
@@ -233,7 +241,7 @@ impl Command {
                 matches!(name.as_deref(), None | Some("upgrade" | "faults"))
             }
             Self::Fuzz { target, .. } => matches!(target.as_deref(), None | Some(fuzz::PROGRAMS)),
-            Self::Ebpf { .. } | Self::Janitor { .. } => false,
+            Self::Ebpf { .. } | Self::Install { .. } | Self::Janitor { .. } => false,
         }
     }
 }
@@ -306,7 +314,9 @@ fn run(command: Command, called_in: &Path) -> Result<()> {
         Command::Ebpf { check } => ebpf::run(check),
         Command::Package { test, arch } => package::run(arch, test).map(drop),
         Command::Images => images::make(),
-        Command::Setup => setup::install_all(),
+        Command::Setup { all: false } => setup::install_all(),
+        Command::Setup { all: true } => test::set_up(),
+        Command::Install { packages } => apt::serve_installation(&packages),
     }
 }
 

@@ -131,6 +131,7 @@ if commit=$(git log -1 --no-show-signature --format=%h); then
     [[ ${build%.dirty} = *.g$commit ]]
 fi
 . /etc/os-release
+[ "$ID" = debian ] || VERSION_CODENAME=trixie
 for release in $(printf '%s\n' "$VERSION_CODENAME" trixie | uniq); do
     mmdebstrap --quiet --variant=essential --include=systemd,nftables,passwd "$release" "$root"
     stage

@@ -6,12 +6,13 @@ use std::{
     process::Command,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use xtask::cargo;
 
 use crate::{
     apt,
     shell::{on_path, visible},
+    stand_ins,
 };
 
 /// A program, and the packages that can provide it, in order of preference.
@@ -21,13 +22,19 @@ pub(crate) struct Tool {
     packages: &'static [&'static str],
 }
 
+impl Tool {
+    fn line(&self) -> String {
+        format!("\n    {:<20} (in Debian: {})", self.program, self.packages.join(" or "))
+    }
+}
+
 const fn tool(program: &'static str, packages: &'static [&'static str]) -> Tool {
     Tool { program, packages }
 }
 
 /// The tools that the demo and the lab use: the first [`DEMO_TOOLS`] entries of [`ALL`].
 pub(crate) const DEMO: &[Tool] = ALL.split_at(DEMO_TOOLS).0;
-const DEMO_TOOLS: usize = 7;
+const DEMO_TOOLS: usize = 8;
 
 /// Everything that tests and benchmarks use.
 pub(crate) const ALL: &[Tool] = &[
@@ -38,17 +45,19 @@ pub(crate) const ALL: &[Tool] = &[
     tool("dig", &["bind9-dnsutils", "dnsutils"]),
     tool("curl", &["curl"]),
     tool("tcpdump", &["tcpdump"]),
+    tool("ps", &["procps"]),
     // Only the tests need the tools from here on.
+    tool("openssl", &["openssl"]),
+    tool("buildah", &["buildah"]),
     tool("ethtool", &["ethtool"]),
     tool("jq", &["jq"]),
     tool("shellcheck", &["shellcheck"]),
     tool("dnsmasq", &["dnsmasq-base"]),
     tool("faketime", &["faketime"]),
-    tool("bpftool", &["bpftool"]),
+    tool("bpftool", &["bpftool", "linux-tools-generic"]),
     tool("ipvsadm", &["ipvsadm"]),
     tool("cfssl", &["golang-cfssl"]),
     tool("tshark", &["tshark"]),
-    tool("docker", &["docker-cli", "docker.io"]),
     tool("qemu-system-x86_64", &["qemu-system-x86"]),
     tool("busybox", &["busybox-static"]),
     tool("cpio", &["cpio"]),
@@ -61,10 +70,11 @@ pub(crate) const ALL: &[Tool] = &[
 pub(crate) const IMAGES: &[Tool] = &[
     tool("umoci", &["umoci"]),
     tool("skopeo", &["skopeo"]),
-    tool("buildah", &["buildah", "runc"]),
     tool("docker-registry", &["docker-registry"]),
-    tool("busybox", &["busybox-static"]),
 ];
+
+/// The client that benchmarks run. Tests have a [stand-in](stand_ins).
+pub(crate) const DOCKER: &[Tool] = &[tool("docker", &["docker-cli", "docker.io"])];
 
 /// The tools for testing our CNI plugin: container runtimes that call it, and the reference plugins
 /// to chain and compare it with.
@@ -86,24 +96,10 @@ const FIREWALL_LIBRARIES: &[Tool] = &[
 const FIREWALLS: &str = "target/peers/firewalls";
 /// keepalived and Avahi are only unpacked too, with the libraries that a small Debian lacks.
 const MULTICAST: &str = "target/peers/multicast";
-const MULTICAST_PACKAGES: &[&str] = &[
-    "libavahi-common3",
-    "libavahi-core7",
-    "libdaemon0",
-    "libdbus-1-3",
-    "libexpat1",
-    "avahi-daemon",
-    "libnl-3-200",
-    "libnl-genl-3-200",
-    "libpci3",
-    "libsensors5",
-    "libsnmp40",
-    "libwrap0",
-    "keepalived",
-];
 
-/// The tool that creates the empty Debian system in which packages are tested.
-pub(crate) const PACKAGES: &[Tool] = &[tool("mmdebstrap", &["mmdebstrap"])];
+/// What creates an empty Debian system.
+pub(crate) const PACKAGES: &[Tool] =
+    &[tool("mmdebstrap", &["mmdebstrap"]), tool(apt::KEYRING, &["debian-archive-keyring"])];
 
 /// The tools that lint and test the dashboard's page.
 pub(crate) const NODE: &[Tool] = &[tool("node", &["nodejs"]), tool("npm", &["npm"])];
@@ -147,18 +143,17 @@ const COMPOSE: &str = "target/peers/compose";
 /// upstream versions, so this pins Compose to 2.26.1.
 const COMPOSE_SUITE: &str = "trixie";
 /// The Debian suite with the newest versions of the programs that mesh is compared with.
-const UNSTABLE: &str = "sid";
+pub(crate) const UNSTABLE: &str = "sid";
 
 /// Installs all that tests and benchmarks use, including Docker's engine, which one lab runs beside
 /// mesh.
 pub(crate) fn install_all() -> Result<()> {
-    install(ALL)?;
+    install(&[ALL, IMAGES, FIREWALL_LIBRARIES, CNI].concat())?;
+    stand_ins::provide()?;
+
     unpack(COMPOSE_SUITE, COMPOSE, &["docker-compose"])?;
-    install(FIREWALL_LIBRARIES)?;
-    let firewalls = ["ufw", "fail2ban", "python3-firewall", "firewalld"];
-    unpack(&apt::release()?, FIREWALLS, &firewalls)?;
-    install_peers("trust")?;
-    install_peers("cni")?;
+    unpack_firewalls()?;
+    unpack_multicast()?;
     install_peers("containers")
 }
 
@@ -171,7 +166,7 @@ pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
         "lb" => LB_PEERS,
         "encrypted" => ENCRYPTED_PEERS,
         "containers" => CONTAINER_PEERS,
-        "trust" => return unpack(&apt::release()?, MULTICAST, MULTICAST_PACKAGES),
+        "trust" => return unpack_multicast(),
         _ => return Ok(()),
     };
     if benchmark == "encrypted" {
@@ -234,17 +229,65 @@ pub(crate) fn cargo_tool(
 ///
 /// Does nothing if they are there already. Dependencies are not fetched, so the packages may need
 /// only a C library.
-fn unpack(suite: &str, directory: &str, packages: &[&str]) -> Result<()> {
+pub(crate) fn unpack(suite: &str, directory: &str, packages: &[&str]) -> Result<()> {
+    fill_once(suite, directory, packages, |directory| {
+        let suite = apt::Suites::new(directory, suite)?;
+        packages.iter().try_for_each(|package| suite.unpack(package).map(drop))
+    })
+}
+
+/// The firewalls run with this machine's Python, so they come from its own sources.
+fn unpack_firewalls() -> Result<()> {
+    let packages = ["ufw", "fail2ban", "python3-firewall", "firewalld"];
+
+    fill_once(&apt::release()?, FIREWALLS, &packages, |directory| {
+        apt::update()?;
+        apt::download(&packages, directory)?;
+        apt::extract(directory).map(drop)
+    })
+}
+
+/// These programs run with this machine's C library, so they come from its own sources.
+fn unpack_multicast() -> Result<()> {
+    let programs = ["avahi-daemon", "keepalived"];
+
+    fill_once(&apt::release()?, MULTICAST, &programs, |directory| {
+        apt::update()?;
+        let libraries = apt::libraries(&programs)?;
+        let packages = Vec::from_iter(libraries.iter().map(String::as_str).chain(programs));
+        apt::download(&packages, directory)?;
+
+        // Debian 12 has some libraries in `lib`, and the tests look in `usr/lib`.
+        let root = apt::extract(directory)?;
+        if root.join("lib").exists() {
+            visible(Command::new("cp").args(["-a", "lib", "usr"]).current_dir(root))?;
+        }
+        Ok(())
+    })
+}
+
+/// Fills a directory of the cache anew, unless it has these packages of this suite.
+fn fill_once(
+    suite: &str,
+    directory: &str,
+    packages: &[&str],
+    fill: impl FnOnce(&Path) -> Result<()>,
+) -> Result<()> {
     let _lock = xtask::cache::share(directory)?;
-    let recipe = Path::new(directory).join("recipe");
+    let directory = fs::canonicalize(directory)?;
+    let recipe = directory.join("recipe");
     let wanted = format!("{suite}: {}", packages.join(" "));
     if fs::read_to_string(&recipe).is_ok_and(|unpacked| unpacked == wanted) {
         return Ok(());
     }
 
+    // It may hold another release's files, or half a download.
+    fs::remove_dir_all(&directory)
+        .and_then(|()| fs::create_dir(&directory))
+        .with_context(|| format!("empty {}", directory.display()))?;
+
     println!("set-up: fetching {}", packages.join(", "));
-    let suite = apt::Suites::new(directory, suite)?;
-    packages.iter().try_for_each(|package| suite.unpack(package).map(drop))?;
+    fill(&directory)?;
     fs::write(&recipe, wanted).with_context(|| format!("write {}", recipe.display()))
 }
 
@@ -255,13 +298,19 @@ pub(crate) fn install(tools: &[Tool]) -> Result<()> {
         println!("set-up: all {} tools are here", tools.len());
         return Ok(());
     }
+    ensure!(
+        apt::exists(),
+        "this machine has no apt, so install these yourself, and run the command again:{}",
+        missing.iter().map(|tool| tool.line()).collect::<String>()
+    );
+
     let programs: Vec<_> = missing.iter().map(|tool| tool.program).collect();
     println!("set-up: installing {}", programs.join(", "));
     apt::update()?;
     let packages = missing.iter().map(|tool| {
         let package = apt::available(tool.packages);
         package.with_context(|| {
-            format!("no package has {}: tried {}", tool.program, tool.packages.join(", "))
+            format!("apt offers no package for this, so install it yourself:{}", tool.line())
         })
     });
     apt::install(&packages.collect::<Result<Vec<_>>>()?)

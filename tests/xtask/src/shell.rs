@@ -92,15 +92,6 @@ pub(crate) fn eventually<T>(within: Duration, mut attempt: impl FnMut() -> Resul
     }
 }
 
-/// Fails unless this process runs as root. The error says why `what` needs root.
-pub(crate) fn require_root(what: &str) -> Result<()> {
-    let status = std::fs::read_to_string("/proc/self/status").context("read /proc/self/status")?;
-    let uid = status.lines().find_map(|line| line.strip_prefix("Uid:"));
-    let root = uid.is_some_and(|ids| ids.split_whitespace().nth(1) == Some("0"));
-    ensure!(root, "{what} needs root: it creates network namespaces and loads BPF programs");
-    Ok(())
-}
-
 /// Whether a program is on the PATH.
 pub(crate) fn on_path(program: &str) -> bool {
     let path = env::var_os("PATH").unwrap_or_default();

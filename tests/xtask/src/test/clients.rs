@@ -50,7 +50,7 @@ pub(super) fn lint() -> Result<()> {
     Ok(())
 }
 
-fn install_python_clients() -> Result<()> {
+pub(super) fn install_python_clients() -> Result<()> {
     let _lock = cache::share(PYTHON)?;
     let wanted = fs::read(Path::new(SOURCES).join("requirements.txt"))?;
     let installed = Path::new(PYTHON).join("requirements.txt");

@@ -6,7 +6,7 @@ use std::{
     process::{self, Command},
 };
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use xtask::timeline::{Kind, Timeline};
 
 use crate::{setup, shell::visible};
@@ -24,7 +24,7 @@ fn npm(args: &[&str]) -> Command {
 pub(super) fn set_up(browser: bool) -> Result<()> {
     setup::install(setup::NODE)?;
     if browser && env::var_os("CHROMIUM").is_none() {
-        setup::install(setup::BROWSER)?;
+        setup::install(setup::BROWSER).context("install Chromium, or name it in CHROMIUM")?;
     }
     visible(&mut npm(&["ci", "--prefer-offline"]))
 }

@@ -23,19 +23,21 @@ use super::processes;
 use crate::{
     daemons,
     shell::{eventually, target_directory},
+    stand_ins,
     sudo::Borrowed,
 };
 
-/// Starts this program anew with [`RUN_ID`] set, unless that has happened. Setting the variable
-/// in place would be unsafe.
+/// Starts this program anew with [`RUN_ID`] and the tests' `PATH`, unless that has happened.
+/// Setting the variables in place would be unsafe.
 pub(crate) fn mark_this_run() -> Result<()> {
     let id = process::id().to_string();
     if env::var(RUN_ID).is_ok_and(|marked| marked == id) {
         return Ok(());
     }
 
-    let error =
-        Command::new(env::current_exe()?).args(env::args_os().skip(1)).env(RUN_ID, id).exec();
+    let mut again = Command::new(env::current_exe()?);
+    again.args(env::args_os().skip(1)).env(RUN_ID, id).env("PATH", stand_ins::path());
+    let error = again.exec();
     Err(error).context("start xtask again")
 }
 

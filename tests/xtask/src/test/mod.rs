@@ -34,7 +34,7 @@ use self::{
     run::Run,
     scope::{Part, Scope},
 };
-use crate::{ebpf, machine, setup, shell::output, vm};
+use crate::{apt, ebpf, images, machine, setup, shell::output, vm};
 
 /// Runs the lints and tests that `scope` selects, and prints a summary.
 pub(crate) fn run(scope: &Scope) -> Result<()> {
@@ -46,6 +46,7 @@ pub(crate) fn run(scope: &Scope) -> Result<()> {
     }
 
     if scope.needs_build() {
+        apt::require_apt()?;
         machine::TESTS.check()?;
     }
     if [Part::Units, Part::Labs, Part::LongLabs].into_iter().any(|part| scope.has(part)) {
@@ -71,6 +72,15 @@ pub(crate) fn run(scope: &Scope) -> Result<()> {
         report.part("table of groups", || run.inventory().check(&Table::read(xtask::root())?));
     }
     report.close()
+}
+
+/// Installs and fetches what the standard run needs, and compiles nothing.
+pub(crate) fn set_up() -> Result<()> {
+    setup::install_all()?;
+    images::make()?;
+    vm::fetch_oldest_kernel()?;
+    dashboard::set_up(true)?;
+    clients::install_python_clients()
 }
 
 /// Prints the rows of the groups that `scope` selects.

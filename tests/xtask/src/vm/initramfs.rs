@@ -97,7 +97,7 @@ pub(super) fn lay_out(root: &Path) -> Result<()> {
     for sub in ["bin", "dev", "proc", "sys", "run", "tmp", "modules", "var/lib", "etc"] {
         fs::create_dir_all(root.join(sub))?;
     }
-    copy(&which("busybox")?, &root.join("bin/busybox"))?;
+    copy_with_libraries(&which("busybox")?, Path::new("bin/busybox"), root)?;
     for tool in TOOLS {
         copy_with_libraries(&which(tool)?, &Path::new("usr/sbin").join(tool), root)?;
     }

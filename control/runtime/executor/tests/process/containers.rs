@@ -53,8 +53,9 @@ fn image() -> String {
         for path in others.iter().chain([&bin, &etc]) {
             fs::create_dir_all(path).unwrap();
         }
+        let path = std::env::var_os("PATH").unwrap();
         let busybox =
-            ["/usr/bin/busybox", "/bin/busybox"].iter().find(|path| fs::exists(path).unwrap());
+            std::env::split_paths(&path).map(|dir| dir.join("busybox")).find(|file| file.exists());
         fs::copy(busybox.expect("busybox is installed"), bin.join("busybox")).unwrap();
         let list = std::process::Command::new(bin.join("busybox")).arg("--list").output().unwrap();
         for name in String::from_utf8(list.stdout).unwrap().lines().filter(|n| *n != "busybox") {
