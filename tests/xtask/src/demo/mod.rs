@@ -21,13 +21,16 @@ use anyhow::{Result, ensure};
 use xtask::timeline::{Kind, Timeline};
 
 use crate::{
-    images, machine, setup,
+    apt, images, machine, setup,
     shell::{build_release, output, target_directory, visible},
     test::janitor,
 };
 use leftovers::Leftovers;
 
 pub(crate) const LAB: &str = "demo";
+/// The program that the demo needs beside the product.
+pub(crate) const TRUST: &str = "mesh-trust";
+const NO_IMAGES: &str = "images are made with apt, which this machine lacks";
 const NODES: [(&str, &str); 5] = [
     ("m1", "192.0.2.11"),
     ("m2", "192.0.2.12"),
@@ -56,12 +59,17 @@ pub(crate) fn run(keep: bool, timeline: &Timeline) -> Result<()> {
     machine::check_labs()?;
 
     setup::install(setup::DEMO)?;
-    images::make()?;
-    build_release("mesh-trust")?;
+    if apt::exists() {
+        images::make()?;
+    } else {
+        println!("set-up: {NO_IMAGES}, so the demo shows only what needs none");
+    }
+
+    build_release(TRUST)?;
     let dir = fs::canonicalize(target_directory().join("release"))?;
     let demo = Demo {
         meshctl: dir.join("meshctl"),
-        trust: dir.join("mesh-trust"),
+        trust: dir.join(TRUST),
         claim: RefCell::default(),
         failed: 0,
     };
@@ -85,7 +93,10 @@ impl Demo {
         let before = Leftovers::now()?;
         let begin = Instant::now();
         println!();
-        let up = ["lab", "up", "--registry", "--name", LAB];
+        let mut up = vec!["lab", "up", "--name", LAB];
+        if apt::exists() {
+            up.push("--registry");
+        }
         let up = visible(Command::new(&self.meshctl).args(up));
         if let Err(e) = up {
             println!(
@@ -97,7 +108,7 @@ impl Demo {
         println!();
         self.line("nodes Ready", |demo| demo.nodes_ready(took));
         self.line("network `app`, service `web`", Self::create);
-        self.line("nginx, from a registry", Self::containers);
+        self.line_with_image("nginx, from a registry", Self::containers);
         self.line("a name inside a task is a VIP", Self::name_resolves);
         self.line("requests to the VIP are spread", Self::spread);
         self.line("every node answers the client", Self::mesh);
@@ -107,7 +118,7 @@ impl Demo {
         for (event, claim) in trust::EVENTS {
             self.line(claim, |demo| demo.survives(event));
         }
-        self.line("a stack: database, secret, volume", Self::stack);
+        self.line_with_image("a stack: database, secret, volume", Self::stack);
         if keep {
             self.print_what_to_try();
         } else {
@@ -133,6 +144,14 @@ impl Demo {
                 self.failed += 1;
                 println!("{back}✗ {claim:<36} {e:#}");
             }
+        }
+    }
+
+    fn line_with_image(&mut self, claim: &str, prove: impl FnOnce(&Self) -> Result<String>) {
+        if apt::exists() {
+            self.line(claim, prove);
+        } else {
+            println!("- {claim:<36} not shown: {NO_IMAGES}");
         }
     }
 
@@ -179,9 +198,9 @@ impl Demo {
              alias meshctl={ctl}\n  \
              meshctl lab ps --name {LAB}\n  \
              eval $(meshctl lab env m1 --name {LAB})     # meshctl and docker speak to m1\n  \
-             meshctl service ls; docker service ps web\n  \
+             meshctl service ls; meshctl service ps web\n  \
              meshctl service scale web=8\n  \
-             docker service create --name site -p 81:80 nginx\n  \
+             meshctl service create --name site -p 81:80 nginx\n  \
              meshctl task exec web.1 -- dig tasks.web\n  \
              meshctl lab exec --name {LAB} client -- curl -s http://192.0.2.22:8080/\n  \
              meshctl lab node w1 crash --name {LAB}; meshctl node ls\n  \

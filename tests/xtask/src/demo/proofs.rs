@@ -67,7 +67,11 @@ impl Demo {
     pub(super) fn containers(&self) -> Result<String> {
         self.push("nginx")?;
         let begin = Instant::now();
-        let create = ["docker", "service", "create", "--detach", "--name", "nginx"];
+        // Debian 12 has Docker's client only with its engine, and podman may have taken its name.
+        let has_docker =
+            output("docker", &["--version"]).is_ok_and(|name| name.starts_with("Docker"));
+        let client = if has_docker { "docker" } else { "meshctl" };
+        let create = [client, "service", "create", "--detach", "--name", "nginx"];
         let replicas = REPLICAS.to_string();
         let what = ["--replicas", &replicas, "--publish", "80:80", "nginx"];
         self.on("m1", &[&create[..], &what].concat())?;
