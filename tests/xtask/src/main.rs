@@ -20,6 +20,7 @@ mod setup;
 mod shell;
 mod stand_ins;
 mod sudo;
+mod systems;
 mod test;
 mod test_names;
 mod vm;

@@ -22,6 +22,7 @@ use xtask::{
     LONG_PLANS, cargo, cost,
     groups::{self, Table},
     notes::{Notes, UNSTABLE_MAX},
+    timeline::Kind,
 };
 
 use super::{
@@ -39,7 +40,7 @@ use crate::{
     architecture::Architecture,
     demo, dependencies, fuzz, images, libraries, package, setup,
     shell::{executables, lower_priority, visible},
-    vm,
+    systems, vm,
 };
 
 /// The fuzzing settings of `cargo xtask test --all`.
@@ -85,11 +86,27 @@ impl<'a> Run<'a> {
         self.alone(steps::DENY, libraries::deny);
         self.alone(steps::SEMVER, libraries::semver);
         self.alone(steps::DEMO, || demo::run(false, &self.report.timeline));
+        self.in_empty_systems();
         self.alone(steps::PACKAGES, || package::run(Architecture::HOST, true).map(drop));
         self.alone(steps::ARM64, || vm::arm64::run(self.scope.patterns));
 
         if let Err(error) = self.scope.check_names(&self.inventory().tests) {
             self.report.part("choice of groups", || Err::<(), _>(error));
+        }
+    }
+
+    fn in_empty_systems(&self) {
+        for system in systems::ALL.iter().filter(|system| self.wants(system.group)) {
+            if system.is_too_old() {
+                let why = "programs that are built here need a newer C library";
+                self.report.notes().skipped.push(format!("{}: {why}", system.group));
+                continue;
+            }
+
+            self.alone(system.group, || {
+                let _lab = self.report.timeline.begin(Kind::Lab, demo::LAB);
+                system.prove()
+            });
         }
     }
 

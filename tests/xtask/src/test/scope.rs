@@ -45,6 +45,8 @@ pub(crate) enum Part {
     Semver,
     /// The README's demo, with optimised programs (--all)
     Demo,
+    /// The demo and the tests' set-up in an empty Debian 12, 13 and unstable (--all)
+    Systems,
 }
 
 impl Part {
@@ -247,7 +249,8 @@ impl Scope {
 
     /// Whether this run needs the unoptimised programs and the lab test.
     pub(super) fn needs_build(&self) -> bool {
-        let own_build = [Part::Packages, Part::Arm64, Part::Deny, Part::Semver, Part::Demo];
+        let own_build =
+            [Part::Packages, Part::Arm64, Part::Deny, Part::Semver, Part::Demo, Part::Systems];
         self.parts.iter().any(|part| !own_build.contains(part))
     }
 

@@ -1,6 +1,6 @@
 //! The groups that are one step of a run, unlike those of unit tests and lab cases.
 
-use crate::vm;
+use crate::{systems, vm};
 
 pub(super) const SET_UP: &str = "build/set-up";
 pub(super) const SET_UP_DASHBOARD: &str = "build/dashboard";
@@ -50,7 +50,8 @@ pub(super) fn all() -> impl Iterator<Item = String> {
         SYSTEMD,
     ];
     let long = [IPVS, NICS, FUZZ, DENY, SEMVER, DEMO, PACKAGES, ARM64];
+    let systems = systems::ALL.map(|system| system.group);
 
-    let named = [INCREMENTAL, &short, &long].concat();
+    let named = [INCREMENTAL, &short, &long, &systems].concat();
     named.into_iter().map(str::to_owned).chain((0..vm::SHARES).map(kernels))
 }
