@@ -12,8 +12,10 @@ use std::{
     cell::RefCell,
     fs,
     io::{IsTerminal, Write, stdout},
+    panic::resume_unwind,
     path::PathBuf,
     process::{self, Command},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -59,13 +61,8 @@ pub(crate) fn run(keep: bool, timeline: &Timeline) -> Result<()> {
     machine::check_labs()?;
 
     setup::install(setup::DEMO)?;
-    if apt::exists() {
-        images::make()?;
-    } else {
-        println!("set-up: {NO_IMAGES}, so the demo shows only what needs none");
-    }
+    build()?;
 
-    build_release(TRUST)?;
     let dir = fs::canonicalize(target_directory().join("release"))?;
     let demo = Demo {
         meshctl: dir.join("meshctl"),
@@ -76,6 +73,23 @@ pub(crate) fn run(keep: bool, timeline: &Timeline) -> Result<()> {
 
     let _lab = timeline.begin(Kind::Lab, LAB);
     demo.play(keep)
+}
+
+/// Builds the programs, and beside them the images, which mostly wait for downloads and the disk.
+fn build() -> Result<()> {
+    if !apt::exists() {
+        println!("set-up: {NO_IMAGES}, so the demo shows only what needs none");
+        return build_release(TRUST);
+    }
+
+    // The user can mend the cause of a failure while the build goes on.
+    let images = thread::spawn(|| {
+        images::make().inspect_err(|error| eprintln!("the demo will not run: {error:#}"))
+    });
+    let programs = build_release(TRUST);
+
+    images.join().unwrap_or_else(|panic| resume_unwind(panic))?;
+    programs
 }
 
 struct Demo {
