@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
-use mesh_api::{Node, Service, Task};
+use mesh_api::{InspectedService, Node, Task};
 use mesh_types::error_chain;
 use tokio::time::Instant;
 
@@ -137,8 +137,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             // All are read first, because one may be rolled back during the wait for another.
             let mut releases = Vec::new();
             for name in &args.services {
-                let service = release::fetch(client, name).await?;
-                releases.push(current_release(name, service, args.condition)?);
+                let found = release::inspect(client, name).await?;
+                releases.push(current_release(name, found, args.condition)?);
             }
 
             for (name, mut release) in args.services.iter().zip(releases) {
@@ -211,8 +211,12 @@ fn is_transient(err: &anyhow::Error) -> bool {
 }
 
 /// Chooses what to wait for. `converged` accepts a rollback that was asked for.
-fn current_release(name: &str, service: Service, condition: ServiceCondition) -> Result<Release> {
-    if let Some(reason) = release::failed_update(&service) {
+fn current_release(
+    name: &str,
+    found: InspectedService,
+    condition: ServiceCondition,
+) -> Result<Release> {
+    if let Some(reason) = release::failed_update(&found) {
         bail!(
             "the last update of service {name} was rolled back: {reason}; fix the cause and \
              update it again, or keep this version with `meshctl service update {name}`; `meshctl \
@@ -221,8 +225,8 @@ fn current_release(name: &str, service: Service, condition: ServiceCondition) ->
     }
 
     let is_accepted =
-        condition == ServiceCondition::Converged && release::is_rollback_requested(&service);
-    Ok(Release::of(service, if is_accepted { Goal::Rollback } else { Goal::Update }))
+        condition == ServiceCondition::Converged && release::is_rollback_requested(&found);
+    Ok(Release::of(found.service, if is_accepted { Goal::Rollback } else { Goal::Update }))
 }
 
 async fn service(

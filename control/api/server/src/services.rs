@@ -80,11 +80,19 @@ pub(super) async fn inspect(
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
-) -> Result<Json<api::Service>, ApiError> {
+) -> Result<Json<api::InspectedService>, ApiError> {
     let defaults = params.flag("insertDefaults");
     read(&node_api, |store| {
         let service = find::service(store, &id)?;
-        Ok(Json(for_client(redact::service(&access, store, service, defaults, false), &headers)))
+
+        // The reason may quote a task's error.
+        let is_shown = access.sees_all_of(store, service.id);
+        let reason =
+            service.update_failure().map(|why| if is_shown { why } else { redact::HIDDEN });
+
+        let service =
+            for_client(redact::service(&access, store, service, defaults, false), &headers);
+        Ok(Json(api::InspectedService { service, failed_update: reason.map(str::to_owned) }))
     })?
 }
 

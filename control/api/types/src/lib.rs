@@ -114,9 +114,9 @@ pub use secret::{
 };
 pub use service::{
     ContainerSpec, DiscreteResource, DnsConfig, Endpoint, EndpointSpec, GenericResource,
-    GlobalMode, Limit, NamedResource, NetworkTarget, PINNED_LABEL, Placement, PlacementPreference,
-    Port, ReplicatedMode, Reservation, ResourceRequirements, RestartPolicy, Service,
-    ServiceCreated, ServiceMode, ServiceSpec, ServiceStatus, SpreadOver, TaskTemplate,
+    GlobalMode, InspectedService, Limit, NamedResource, NetworkTarget, PINNED_LABEL, Placement,
+    PlacementPreference, Port, ReplicatedMode, Reservation, ResourceRequirements, RestartPolicy,
+    Service, ServiceCreated, ServiceMode, ServiceSpec, ServiceStatus, SpreadOver, TaskTemplate,
     UpdateConfig, UpdateStatus, VirtualIp,
 };
 pub use status::{Counter, GossipKey, NodeStats, Status, StatusManager, StatusNode};

@@ -30,10 +30,6 @@ pub struct Service {
     /// The status of the last update or rollback, if there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update_status: Option<UpdateStatus>,
-    /// A mesh extension: why the last update was rolled back, unless a user asked for that. A
-    /// change of scale keeps it, and any other update clears it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub failed_update: Option<String>,
     /// The task counts. Set only if the request has `status=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_status: Option<ServiceStatus>,
@@ -51,6 +47,19 @@ pub struct Service {
     /// them first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub port_warnings: Vec<String>,
+}
+
+/// The whole response to `GET /services/{id}`.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct InspectedService {
+    /// What the list of services has too.
+    #[serde(flatten)]
+    pub service: Service,
+    /// A mesh extension: why the last update was rolled back, unless a user asked for that. A
+    /// change of scale keeps it, and any other update clears it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failed_update: Option<String>,
 }
 
 /// The progress or result of an update.

@@ -242,10 +242,10 @@ async fn scale(client: &Client, wait: WaitArgs, pairs: &[String]) -> Result<()> 
 
     let mut releases = Vec::new();
     for (name, replicas) in targets {
-        let service = release::fetch(client, name).await?;
-        let (id, response, goal) = if release::has_failed_at_scale(&service, replicas) {
+        let found = release::inspect(client, name).await?;
+        let (id, response, goal) = if release::has_failed_at_scale(&found, replicas) {
             // A write that changes nothing would clear the failure.
-            (service.id, Value::Null, Goal::Rollback)
+            (found.service.id, Value::Null, Goal::Rollback)
         } else {
             let (id, response) = scale_one(client, name, replicas).await?;
             (id, response, Goal::Update)

@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 
 use anyhow::{Result, bail};
 use jiff::Timestamp;
-use mesh_api::{Service, UpdateStatus};
+use mesh_api::{InspectedService, Service, UpdateStatus};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -220,38 +220,39 @@ impl Restarts {
 }
 
 pub(crate) async fn fetch(client: &Client, service: &str) -> Result<Service> {
-    client.get(&format!("/services/{}?insertDefaults=false", escape(service))).await
+    Ok(inspect(client, service).await?.service)
 }
 
-/// Why the last update has failed, if the leader has begun to roll it back.
-fn update_failure(service: &Service) -> Option<&str> {
-    if let Some(reason) = &service.failed_update {
-        return Some(reason);
-    }
+pub(crate) async fn inspect(client: &Client, service: &str) -> Result<InspectedService> {
+    let path = format!("/services/{}?insertDefaults=false", escape(service));
+    let mut found: InspectedService = client.get(&path).await?;
 
-    // A daemon of 0.4 does not say so, but only an automatic rollback leaves no previous spec.
-    let status = service.update_status.as_ref()?;
-    (is_rollback(service) && service.previous_spec.is_none()).then_some(status.message.as_str())
+    // A daemon of 0.4 names no failure, but only an automatic rollback leaves no previous spec.
+    let service = &found.service;
+    if found.failed_update.is_none() && is_rollback(service) && service.previous_spec.is_none() {
+        found.failed_update = service.update_status.as_ref().map(|status| status.message.clone());
+    }
+    Ok(found)
 }
 
 /// Why the last update has failed, if the leader has finished rolling it back.
-pub(crate) fn failed_update(service: &Service) -> Option<&str> {
-    match &service.update_status {
+pub(crate) fn failed_update(found: &InspectedService) -> Option<&str> {
+    match &found.service.update_status {
         Some(status) if status.state != "rollback_completed" => None,
-        _ => update_failure(service),
+        _ => found.failed_update.as_deref(),
     }
 }
 
 /// Whether the last update has failed, and the service is set to this number of replicas.
-pub(super) fn has_failed_at_scale(service: &Service, count: u64) -> bool {
-    service.failed_update.is_some()
-        && service.autoscale_status.is_none()
-        && replicas(service) == Some(count)
+pub(super) fn has_failed_at_scale(found: &InspectedService, count: u64) -> bool {
+    found.failed_update.is_some()
+        && found.service.autoscale_status.is_none()
+        && replicas(&found.service) == Some(count)
 }
 
 /// Whether the last change is a rollback that a user has asked for, or has accepted by an update.
-pub(crate) fn is_rollback_requested(service: &Service) -> bool {
-    is_rollback(service) && update_failure(service).is_none()
+pub(crate) fn is_rollback_requested(found: &InspectedService) -> bool {
+    is_rollback(&found.service) && found.failed_update.is_none()
 }
 
 fn is_rollback(service: &Service) -> bool {

@@ -30,7 +30,7 @@ use crate::{
     secret::Kind,
     service::{
         progress,
-        release::{Goal, Release, Update, failed_update},
+        release::{Goal, Release, Update, failed_update, inspect},
         spec_of,
         view::{fetch_canary, fetch_view},
     },
@@ -376,7 +376,7 @@ async fn update(
     let state = service.update_status.as_ref().map_or("", |status| &status.state);
     // If an update or rollback is paused, send even an unchanged spec, to retry it. After a failed
     // update, that accepts the version that runs, so that later waits succeed.
-    let has_failed = failed_update(service).is_some();
+    let has_failed = failed_update(&inspect(client, &service.id).await?).is_some();
     let is_sound = !["paused", "rollback_paused"].contains(&state) && !has_failed;
     // Decide whether the spec must be sent even if it is unchanged. Normally it must with
     // `--with-registry-auth`, to deliver the credentials. But any update reruns a job that has no

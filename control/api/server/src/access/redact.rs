@@ -109,7 +109,6 @@ pub(crate) fn service(
             started_at: update.started_at,
             completed_at: update.completed_at,
         }),
-        failed_update: full.failed_update.map(|_| "the update failed".to_owned()),
         endpoint: full.endpoint,
         service_status: full.service_status,
         job_status: full.job_status,

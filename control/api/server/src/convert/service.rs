@@ -52,7 +52,6 @@ pub(crate) fn service(
         autoscale_status: mode::autoscale_status(service),
         plain_templates: !service.spec.task.container.templates
             && template::has_any(&service.spec.task),
-        failed_update: service.update_failure().map(str::to_owned),
         port_warnings: held_ports::known(store, service),
     }
 }
