@@ -26,7 +26,6 @@ pub mod keys;
 pub mod limits;
 mod node;
 pub mod path_mtu;
-pub mod ports;
 pub mod probe;
 pub mod records;
 

@@ -12,16 +12,13 @@ use anyhow::{Context, Result, bail};
 use mesh_dataplane::{EncryptedLink, EncryptedLinkKind, object::ENCRYPTED_LINK_NAME};
 use mesh_esp::{Queue, SaId, Tables, keys, wire};
 use mesh_linux::{Installed, KernelConfig, KernelEncryptor, PeerUsage};
-use mesh_types::{NodeNumber, error_chain, net::Mtu, path::SourcePort};
+use mesh_types::{NodeNumber, Protocol, error_chain, net::Mtu, path::SourcePort};
 use mesh_vtep::Vtep;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::{bpf, paths::Usage};
-use crate::{
-    BackendChoice, Config, Event,
-    ports::{self, Needed},
-};
+use crate::{BackendChoice, Config, Event};
 
 /// The TAP's name.
 const LINK: &str = mesh_linux::TAP_NAME;
@@ -363,8 +360,7 @@ fn user(config: &Config, mtu: Mtu, bpf: &bpf::Local) -> Result<Kind> {
             "cannot start the packet process (it needs /dev/net/tun, `modprobe tun`, and exclusive \
              use of UDP {}){}",
             config.esp(),
-            ports::taken([Needed::esp(config.engine.esp_port, Some(config.engine.vtep))])
-                .map_or_else(String::new, |taken| format!(". {taken}"))
+            port_conflict(config).unwrap_or_default()
         )
     });
     let vtep = opened?;
@@ -376,6 +372,16 @@ fn user(config: &Config, mtu: Mtu, bpf: &bpf::Local) -> Result<Kind> {
     // their BPF SAs until new keys are negotiated.
     bpf.hand_over(|maps| vtep.use_maps(maps));
     Ok(Kind::User(Arc::new(vtep)))
+}
+
+/// The end of an error that names the program that has the ESP port, if one does.
+fn port_conflict(config: &Config) -> Option<String> {
+    let port = config.engine.esp_port;
+    let holder = mesh_linux::port_holder((Protocol::Udp, port), Some(config.engine.vtep))?;
+    Some(format!(
+        ". Address already in use: {port}/udp by {holder} (choose another with `esp_port` in \
+         meshd.toml). See /usr/share/doc/mesh/docs/install.md#ports"
+    ))
 }
 
 fn kernel(config: &Config) -> Result<Kind> {
