@@ -104,7 +104,21 @@ pub(crate) fn check_labs() -> Result<()> {
         "this machine cannot run labs, so nothing was built. It lacks:{list}\n\
          As a user other than root, `cargo test --workspace` runs the tests that need none of this"
     );
+
+    let release = output("uname", &["-r"])?;
+    if is_untested(&release) {
+        println!(
+            "warning: labs need Linux 6.1, or its BPF features as backports, and this is \
+             {release}. Only the built programs can probe those. Without backports, as on Ubuntu's \
+             5.15, stop now and boot a newer kernel"
+        );
+    }
     Ok(())
+}
+
+fn is_untested(release: &str) -> bool {
+    let numbers = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
+    numbers.lt([6, 1])
 }
 
 impl Probe {
@@ -217,6 +231,12 @@ mod tests {
 
         assert_eq!(shortages(&[demand("a", 1), demand("b", 2)]), [""; 0]);
         assert_eq!(shortages(&[demand("a", 1), demand("b", 1)]), ["a, b: 6.0 GB needed, 5.0 free"]);
+    }
+
+    #[test]
+    fn kernels_below_6_1_are_untested() {
+        assert_eq!(["5.15.0-91-generic", "6.0.19"].map(is_untested), [true; 2]);
+        assert_eq!(["6.1.0-40-amd64", "6.12.9+", "7.0-rc1"].map(is_untested), [false; 3]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::{
     ffi::OsString,
     fs::{self, File},
     os::unix::process::CommandExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Command,
 };
 
@@ -39,11 +39,26 @@ const ESSENTIAL: &[&str] = &[
     "RUSTUP_TOOLCHAIN",
 ];
 
-/// Starts this program anew as root, unless it is root.
+/// Starts this program anew as root, with root's tools on the `PATH`, unless both hold.
 pub(crate) fn become_root() -> Result<()> {
-    if geteuid().is_root() {
+    let mut path = env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    let has_tools = env::split_paths(&path).any(|dir| dir == Path::new("/usr/sbin"));
+    let is_root = geteuid().is_root();
+    if is_root && has_tools {
         return Ok(());
     }
+
+    // A plain `su` makes a user root, but keeps that user's `PATH`.
+    let mut again = if is_root { Command::new("env") } else { sudo_env()? };
+    path.push(":/usr/local/sbin:/usr/sbin:/sbin");
+    again.arg(assignment("PATH", path));
+
+    let error = again.arg(env::current_exe()?).args(env::args_os().skip(1)).exec();
+    Err(error).context("start xtask again, as root")
+}
+
+/// Prepares and announces `sudo env`, with the variables of the user's run.
+fn sudo_env() -> Result<Command> {
     ensure!(
         on_path("sudo"),
         "{WHY}, but there is no `sudo`. Install it, or run the command as root. \
@@ -58,22 +73,21 @@ pub(crate) fn become_root() -> Result<()> {
     sudo.args(["-E", "-H", "env"]);
     for (name, value) in env::vars_os() {
         let name = name.to_string_lossy();
+        let is_proxy = name.to_lowercase().ends_with("_proxy");
+        let is_plain_proxy = is_proxy && !value.to_string_lossy().contains('@');
+
         if PERSONAL.iter().any(|prefix| name.starts_with(prefix)) {
             sudo.env_remove(&*name);
-        } else if ESSENTIAL.contains(&&*name) || name.starts_with("MESH_TESTS_") {
+        } else if ESSENTIAL.contains(&&*name) || name.starts_with("MESH_TESTS_") || is_plain_proxy {
             sudo.arg(assignment(&name, value));
         }
     }
 
-    let mut path = env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
-    path.push(":/usr/local/sbin:/usr/sbin:/sbin");
-    sudo.arg(assignment("PATH", path));
     sudo.arg(assignment(cache::VARIABLE, cache::dir()));
     sudo.arg(assignment(user::VARIABLE, user::describe()));
 
     eprintln!("{WHY}: calling sudo once. The build still runs as you");
-    let error = sudo.arg(env::current_exe()?).args(env::args_os().skip(1)).exec();
-    Err(error).context("run sudo")
+    Ok(sudo)
 }
 
 fn assignment(name: &str, value: impl Into<OsString>) -> OsString {
