@@ -12,7 +12,7 @@ use nix::unistd::{geteuid, setsid};
 
 use crate::{
     daemons,
-    shell::{on_path, output, visible},
+    shell::{on_path, output, output_of, visible},
 };
 
 /// The arguments of every installation. `--no-remove` makes apt fail rather than remove a package.
@@ -20,7 +20,7 @@ const INSTALL: &[&str] =
     &["install", "--yes", "--no-remove", "--quiet=2", "--no-install-recommends"];
 /// The suites that images and kernels come from, whatever this machine runs: their recipes name
 /// the packages of Debian 12.
-const PINNED: &str = "bookworm bookworm-security";
+pub(crate) const PINNED: &str = "bookworm bookworm-security";
 /// The keys of Debian's archive, which Ubuntu does not install by default.
 pub(crate) const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// Without these options, apt prefers a newer version that this machine has installed or pinned.
@@ -65,24 +65,6 @@ pub(crate) fn update() -> Result<()> {
         println!("set-up: going on with the package lists that apt has: {error:#}");
     }
     Ok(())
-}
-
-/// The libraries that these packages need, except those that every machine with apt has. Their
-/// names differ between releases.
-pub(crate) fn libraries(packages: &[&str]) -> Result<Vec<String>> {
-    let base = with_dependencies(&["apt"])?;
-    let needed = with_dependencies(&[&["apt"], packages].concat())?;
-    Ok(needed.difference(&base).filter(|name| name.starts_with("lib")).cloned().collect())
-}
-
-/// What apt would install for these packages on an empty machine.
-fn with_dependencies(packages: &[&str]) -> Result<BTreeSet<String>> {
-    let simulate =
-        ["install", "--simulate", "--no-install-recommends", "--option=Dir::Cache::pkgcache="];
-    let plan = output("apt-get", &[&simulate, IGNORE_HOST, packages].concat())?;
-
-    let names = plan.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
-    Ok(names.map(str::to_owned).collect())
 }
 
 /// Unpacks the packages in `directory` into its subdirectory `package`, and deletes them.
@@ -251,6 +233,23 @@ impl Suites {
         arguments.extend(IGNORE_HOST);
 
         Ok(output("apt-cache", &arguments)?.lines().map(str::to_owned).collect())
+    }
+
+    /// The libraries that these packages need, except those that every machine with apt has.
+    pub(crate) fn libraries(&self, packages: &[&str]) -> Result<Vec<String>> {
+        let base = self.with_dependencies(&["apt"])?;
+        let needed = self.with_dependencies(&[&["apt"], packages].concat())?;
+        Ok(needed.difference(&base).filter(|name| name.starts_with("lib")).cloned().collect())
+    }
+
+    /// What apt would install for these packages on an empty machine.
+    fn with_dependencies(&self, packages: &[&str]) -> Result<BTreeSet<String>> {
+        let mut apt = apt_get();
+        apt.args(["install", "--simulate", "--no-install-recommends"]).args(self.options());
+        let plan = output_of(apt.args(IGNORE_HOST).args(packages))?;
+
+        let names = plan.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+        Ok(names.map(str::to_owned).collect())
     }
 
     /// Downloads and [extracts](extract) a package, and returns the directory with its files.

@@ -247,22 +247,19 @@ fn unpack_firewalls() -> Result<()> {
     })
 }
 
-/// These programs run with this machine's C library, so they come from its own sources.
+/// Debian 12's programs also run on newer machines. Debian 13's keepalived runs only if installed.
 fn unpack_multicast() -> Result<()> {
     let programs = ["avahi-daemon", "keepalived"];
 
-    fill_once(&apt::release()?, MULTICAST, &programs, |directory| {
-        apt::update()?;
-        let libraries = apt::libraries(&programs)?;
+    fill_once(apt::PINNED, MULTICAST, &programs, |directory| {
+        let suites = apt::Suites::pinned(directory)?;
+        let libraries = suites.libraries(&programs)?;
         let packages = Vec::from_iter(libraries.iter().map(String::as_str).chain(programs));
-        apt::download(&packages, directory)?;
+        suites.download(&packages, directory)?;
 
         // Debian 12 has some libraries in `lib`, and the tests look in `usr/lib`.
         let root = apt::extract(directory)?;
-        if root.join("lib").exists() {
-            visible(Command::new("cp").args(["-a", "lib", "usr"]).current_dir(root))?;
-        }
-        Ok(())
+        visible(Command::new("cp").args(["-a", "lib", "usr"]).current_dir(root))
     })
 }
 
