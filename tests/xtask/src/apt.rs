@@ -36,8 +36,6 @@ const LOG: &str = "target/apt.log";
 fn apt_get() -> Command {
     let mut apt = Command::new("apt-get");
     apt.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null());
-    // A new machine is often busy with its unattended upgrades.
-    apt.arg("--option=DPkg::Lock::Timeout=600");
     apt
 }
 
@@ -105,6 +103,7 @@ pub(crate) fn install(packages: &[&str]) -> Result<()> {
     fs::create_dir_all("target").context("create target")?;
     let log = fs::File::create(LOG).with_context(|| format!("create {LOG}"))?;
 
+    println!("set-up: apt's output goes to {LOG}");
     let mut installer = Command::new("/proc/self/exe");
     installer.arg("install").args(packages).env_remove(xtask::RUN_ID);
     // The installer inherits the lock, and needs no terminal or pipe that ends with this process.
@@ -120,6 +119,10 @@ pub(crate) fn install(packages: &[&str]) -> Result<()> {
 /// The program of the process that [`install`] starts.
 pub(crate) fn serve_installation(packages: &[String]) -> Result<()> {
     setsid().context("detach the installation")?;
+
+    // A new machine is often busy with its own installations. This waits for them, so that their
+    // daemons are not taken for ours.
+    visible(apt_get().args(INSTALL).arg("--option=DPkg::Lock::Timeout=600"))?;
 
     let packages = Vec::from_iter(packages.iter().map(String::as_str));
     daemons::keep_idle(|| install_or_backport(&packages))
