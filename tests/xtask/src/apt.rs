@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
+    env, fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -30,6 +30,8 @@ const IGNORE_HOST: &[&str] = &[
     "--option=Dir::Etc::preferencesparts=/dev/null",
 ];
 
+/// The environment variable that names a server with `debian` and `debian-security`.
+const MIRROR: &str = "MESH_TESTS_MIRROR";
 /// The output of the last installation.
 const LOG: &str = "target/apt.log";
 
@@ -194,7 +196,8 @@ impl Suites {
         suites.apt_get(&["update", "--quiet=2"], &[]).with_context(|| {
             format!(
                 "list the packages of Debian's {names}: apt says why above. If it misses a key, \
-                 install debian-archive-keyring 2023.3 or newer, from packages.debian.org"
+                 install debian-archive-keyring 2023.3 or newer, from packages.debian.org. To use \
+                 another mirror, set {MIRROR}=http://HOST"
             )
         })?;
         Ok(suites)
@@ -270,9 +273,10 @@ impl Suites {
 
 /// A suite's paragraph in a list of sources (sources.list(5)).
 fn source(suite: &str) -> String {
+    let mirror = env::var(MIRROR).unwrap_or_else(|_| "http://deb.debian.org".to_owned());
     let archive = if suite.ends_with("-security") { "debian-security" } else { "debian" };
     format!(
-        "Types: deb\nURIs: http://deb.debian.org/{archive}\nSuites: {suite}\n\
+        "Types: deb\nURIs: {mirror}/{archive}\nSuites: {suite}\n\
          Components: main\nSigned-By: {KEYRING}\n\n"
     )
 }
