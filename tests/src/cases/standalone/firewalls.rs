@@ -64,7 +64,9 @@ fn with_programs(n: &Node<'_>, script: &str) -> Result<()> {
     let shell = format!("env REPOSITORY={REPOSITORY} MESHCTL={meshctl} bash -eu script");
     let outcome = n.sh_within("150", &format!("{exec} {private} {shell}"))?.ok();
     for table in ["ip filter", "ip6 filter", "inet firewalld"] {
-        n.c.on(NODE, &["nft", &format!("add table {table}; delete table {table}")])?.ok()?;
+        // A newer firewalld's table has flags, so adding it again would fail.
+        let delete = format!("if nft list table {table}; then nft delete table {table}; fi");
+        n.c.on(NODE, &["sh", "-c", &delete])?.ok()?;
     }
     outcome.map(drop)
 }
