@@ -7,12 +7,14 @@ mod backends;
 mod balancer;
 mod bpf_path;
 mod bypassed;
+mod flow_scan;
 mod flows;
 mod host;
 mod host_ports;
 mod inputs;
 mod layer2;
 mod lease;
+mod links;
 mod loads;
 mod nat6;
 mod outcomes;
@@ -45,17 +47,18 @@ use mesh_types::{
     ids::NodeNumber,
     ipv6::GATEWAY_RANGE,
     multicast::Groups,
+    net::Mtu,
     record::{RecordKey, RecordSet},
 };
 
 use crate::{
     bpf::{Bpf, MapSizes, remove_pins},
-    error::{Failure, OpenError},
+    error::{Failure, OpenError, failed},
     netlink::Socket,
     netns::{Netns, on_thread},
     netns_cache::Tables,
     nft::NftTables,
-    preflight,
+    preflight::{self, Features},
     publish::PublishOn,
     rtnl,
     sweep::Sweeper,
@@ -65,7 +68,7 @@ use crate::{
 
 use self::{
     attach::Tasks, audit::Audit, backends::Backends, balancer::Balancing, bpf_path::Encryption,
-    flows::FlowScan, host::Host, host_ports::HostPorts, inputs::Peers, progress::Progress,
+    flow_scan::FlowScan, host::Host, host_ports::HostPorts, inputs::Peers, progress::Progress,
 };
 pub use self::{
     attach::{AttachError, Lease},
@@ -240,6 +243,12 @@ impl Engine {
         })
     }
 
+    /// The kernel features that this engine uses.
+    #[must_use]
+    pub fn features(&self) -> Features {
+        self.host.features
+    }
+
     /// Sets the records from the revision stream. They take effect at the next reconciliation.
     pub fn set_records(&mut self, records: Arc<RecordSet>) {
         self.update_records(records, |_| None);
@@ -264,6 +273,29 @@ impl Engine {
         self.ports.follow_changes(self.config.node, both, keys.as_ref());
         self.progress.note_changed(keys, self.record_count());
         self.records = records;
+    }
+
+    /// Sets the nodes whose endpoints get no new flows, from the next reconciliation on.
+    pub fn set_withdrawn(&mut self, nodes: BTreeSet<NodeNumber>) {
+        self.peers.withdrawn = nodes;
+    }
+
+    /// Like [`Engine::set_withdrawn`], for endpoints on encrypted networks: sets the nodes that
+    /// encrypted packets do not reach.
+    pub fn set_withdrawn_encrypted(&mut self, nodes: BTreeSet<NodeNumber>) {
+        self.peers.withdrawn_encrypted = nodes;
+    }
+
+    /// Sets the path MTU to each node for encrypted traffic, as the size of the largest inner IP
+    /// packet. It takes effect at the next reconciliation. An unlisted node gets the encrypted
+    /// link's MTU.
+    pub fn set_path_mtu(&mut self, path_mtu: BTreeMap<NodeNumber, Mtu>) {
+        self.peers.path_mtu = path_mtu;
+    }
+
+    /// Like [`Engine::set_path_mtu`], for unencrypted traffic.
+    pub fn set_clear_path_mtu(&mut self, path_mtu: BTreeMap<NodeNumber, Mtu>) {
+        self.peers.clear_path_mtu = path_mtu;
     }
 
     /// Sets the device that carries encrypted networks, from the next reconciliation on. With
@@ -428,11 +460,6 @@ impl Engine {
         let _ = fs::remove_dir(&self.config.pin_dir);
         report
     }
-}
-
-fn failed(what: &str) -> impl FnOnce(io::Error) -> OpenError {
-    let what = what.to_owned();
-    move |source| OpenError::Io { what, source }
 }
 
 /// Runs `work` on a dedicated thread, which may enter other namespaces. On a multi-threaded

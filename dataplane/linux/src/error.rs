@@ -81,6 +81,11 @@ pub enum OpenError {
     },
 }
 
+pub(crate) fn failed(what: &str) -> impl FnOnce(io::Error) -> OpenError {
+    let what = what.to_owned();
+    move |source| OpenError::Io { what, source }
+}
+
 /// A requirement that the machine does not meet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Missing {

@@ -2,27 +2,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use ipnetwork::IpNetwork;
-use mesh_dataplane::{Family, Underlay};
+use mesh_dataplane::Family;
 
-use super::{Engine, EngineConfig};
 use crate::{
-    error::OpError,
-    netlink::Socket,
-    netns_cache::Tables,
-    preflight::Features,
-    publish::PublishOn,
-    rtnl::{self, rules},
-    underlay::{self, HostRoutes, PeerRoutes},
+    netlink::Socket, netns_cache::Tables, preflight::Features, rtnl::rules, underlay::PeerRoutes,
 };
-
-/// How long the links, addresses and routes of the node's namespace are cached.
-const HOST_CACHE_TTL: Duration = Duration::from_millis(500);
 
 /// Facts about the machine that are too costly to read at each use.
 #[derive(Debug)]
@@ -31,13 +19,13 @@ pub(super) struct Host {
     /// The address families in which the kernel supports routing rules. See
     /// [`mesh_dataplane::Options::policy_routing`].
     pub(super) policy_routing: BTreeSet<Family>,
-    /// Why the kernel cannot masquerade IPv6. See [`Engine::without_nat6`].
+    /// Why the kernel cannot masquerade IPv6. See [`super::Engine::without_nat6`].
     pub(super) without_nat6: Option<String>,
     /// For the id of each foreign program ahead of ours, whether it hands every packet on.
     pub(super) passive_programs: BTreeMap<u32, bool>,
-    peer_routes: PeerRoutes,
+    pub(super) peer_routes: PeerRoutes,
     /// The links, addresses and routes of the node's namespace, and when they were read.
-    tables: Option<(Instant, Arc<Tables>)>,
+    pub(super) tables: Option<(Instant, Arc<Tables>)>,
 }
 
 impl Host {
@@ -53,89 +41,8 @@ impl Host {
         }
     }
 
-    /// Makes the next [`Engine::host`] ask the kernel.
+    /// Makes the next [`super::Engine::host`] ask the kernel.
     pub(super) fn forget_tables(&mut self) {
         self.tables = None;
-    }
-}
-
-impl Engine {
-    /// The kernel features that this engine uses.
-    #[must_use]
-    pub fn features(&self) -> Features {
-        self.host.features
-    }
-
-    /// Returns the links, addresses and routes of the node's namespace, from the cache if that is
-    /// fresh.
-    pub(super) fn host(&mut self) -> Result<Arc<Tables>, OpError> {
-        let host = match self.host.tables.take() {
-            Some((read, host)) if read.elapsed() < HOST_CACHE_TTL => (read, host),
-            _ => (Instant::now(), Arc::new(Tables::read(&mut self.socket)?)),
-        };
-        Ok(Arc::clone(&self.host.tables.insert(host).1))
-    }
-
-    /// Reads the underlay. The result may be up to half a second old.
-    ///
-    /// # Errors
-    /// Returns a message if the uplink is gone or the kernel did not answer.
-    pub fn underlay(&mut self) -> Result<Underlay, String> {
-        let read_error =
-            |error: &dyn std::fmt::Display| format!("cannot read the underlay: {error}");
-        let host = self.host().map_err(|error| read_error(&error))?;
-        let reachable = self.records.nodes.values().filter(|node| !node.is_outbound_only());
-        let vteps = reachable.map(|node| node.vtep).filter(|vtep| *vtep != self.config.vtep);
-        let EngineConfig { publish_on, uplink, vtep, .. } = &self.config;
-        self.host.peer_routes.update((&mut self.socket, &host), *vtep, vteps);
-        let (uplink, peers) = (uplink.as_deref(), &self.host.peer_routes);
-        let floating = self.records.ingress().into_iter().flat_map(|it| it.floating.keys());
-        let floating: Vec<IpAddr> = floating.copied().collect();
-        let mut underlay =
-            underlay::read(&mut self.socket, &host, (publish_on, &floating), uplink, *vtep, peers)?;
-        let subnets = self.records.local_networks().flat_map(|network| network.subnets());
-        underlay.gateways =
-            subnets.map(|it| (it.gateway, publish_on.names_gateway(it.gateway))).collect();
-        if let Some(ipv6) = &mut underlay.ipv6 {
-            ipv6.lacks_nat = self.host.without_nat6.is_some();
-        }
-        if !self.bpf.tcx {
-            let one_way = rtnl::ingress_only(&mut self.socket);
-            underlay.one_way = one_way.map_err(|error| read_error(&error))?;
-        }
-        Ok(underlay)
-    }
-
-    /// Like [`Self::all_host_routes`], but returns only [`HostRoutes::main`].
-    ///
-    /// # Errors
-    /// Fails if the kernel did not answer.
-    pub fn host_routes(&mut self) -> Result<BTreeSet<IpNetwork>, OpError> {
-        Ok(self.all_host_routes()?.main)
-    }
-
-    /// Reads the node's own networks and routes. The result may be up to half a second old.
-    ///
-    /// # Errors
-    /// Fails if the kernel did not answer.
-    pub fn all_host_routes(&mut self) -> Result<HostRoutes, OpError> {
-        Ok(underlay::host_routes(&*self.host()?))
-    }
-
-    /// Whether any interface besides the uplink could serve published ports, regardless of the
-    /// current `publish_on` setting.
-    pub fn could_publish_on_more(&mut self) -> bool {
-        let Ok(host) = self.host() else { return false };
-        let EngineConfig { uplink, vtep, .. } = &self.config;
-        let (uplink, no_peers) = (uplink.as_deref(), &PeerRoutes::default());
-        let all = underlay::read(
-            &mut self.socket,
-            &host,
-            (&PublishOn::Assigned, &[]),
-            uplink,
-            *vtep,
-            no_peers,
-        );
-        all.is_ok_and(|underlay| !underlay.entrances.is_empty())
     }
 }

@@ -10,12 +10,11 @@ use mesh_types::{
     record::{RecordKey, RecordSet},
 };
 
-use super::failed;
 use crate::{
     bpf::Bpf,
     clock::monotonic_ns,
     codec,
-    error::OpenError,
+    error::{OpenError, failed},
     reserved_ports::{ReserveOutcome, ReservedPorts},
     sockets,
 };

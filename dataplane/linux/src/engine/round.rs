@@ -8,12 +8,13 @@ use std::{
     time::Duration,
 };
 
-use mesh_dataplane::{Change, Desired, Hook, Key, NetnsId, Op, plan};
+use mesh_dataplane::{Change, Desired, Hook, Key, NetnsId, Op, Options, plan};
 
 pub use super::report::Report;
 use super::{Engine, audit::Audit, blocking, inputs::Inputs};
 use crate::{
     apply::Apply,
+    bpf::BpfPath,
     error::Failure,
     netns::Netns,
     observe::{Kernel, observe},
@@ -137,6 +138,41 @@ impl Engine {
                 Report { failures, gone: self.tasks.gone(&tasks), ..Report::default() }
             }
         }
+    }
+
+    pub(super) fn inputs(&mut self, tasks: &BTreeMap<NetnsId, Netns>) -> Result<Inputs, String> {
+        let underlay = self.underlay()?;
+        self.ports.follow(self.config.node, &self.records, &underlay);
+        self.ports.check_owners(&self.bpf, &underlay);
+
+        Ok(Inputs {
+            node: self.config.node,
+            records: Arc::clone(&self.records),
+            underlay,
+            attachments: self.tasks.attachments(tasks),
+            peers: self.peers.clone(),
+            ejected: self.backends.ejector.ejected(),
+            last_resorts: self.backends.due_last_resorts(),
+            encrypted_link: self.encryption.link.clone(),
+            ports: Arc::clone(&self.ports.owners),
+            ipvs_link: self.balancing.ipvs_link,
+            layer2: self.layer2(),
+            options: Options {
+                vxlan_port: self.config.vxlan_port,
+                awaited_vxlan_port: self.awaited_vxlan_port,
+                esp_port: self.config.esp_port,
+                // During an upgrade, the BPF programs of releases 1 and 2 read the same `CONFIG`
+                // map until they are replaced. They would write IPv4 outer headers even on an IPv6
+                // underlay, so let the VXLAN device encapsulate meanwhile.
+                via_device: self.config.via_device
+                    || (self.config.vtep.is_ipv6() && self.is_migrating()),
+                copy_dscp: self.config.copy_dscp,
+                encrypt_in_bpf: *self.bpf.path() == BpfPath::On,
+                change_type: self.host.features.change_type,
+                policy_routing: self.host.policy_routing.clone(),
+                gateway_range: self.config.gateway_range,
+            },
+        })
     }
 
     fn reconcile_change(
