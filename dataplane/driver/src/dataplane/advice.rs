@@ -56,6 +56,7 @@ const NO_NAT6: &str = "tasks' IPv6 connections to the outside are refused, since
 pub(super) struct Adviser {
     publish_on: PublishOn,
     published: watch::Sender<Vec<String>>,
+    has_published: bool,
     /// The check that is in progress.
     running: Option<oneshot::Receiver<Vec<Missing>>>,
     /// When the last check began, and the generation of the nftables rules at that time.
@@ -78,6 +79,7 @@ impl Adviser {
         Self {
             publish_on,
             published,
+            has_published: false,
             running: None,
             last: None,
             given: None,
@@ -163,7 +165,17 @@ impl Adviser {
         for reason in advice.iter().filter(|item| !self.published.borrow().contains(item)) {
             tracing::warn!(reason, "this machine needs attention");
         }
-        update(&self.published, advice);
+        self.publish(advice);
+    }
+
+    /// A join waits for the first advice, so that one is sent even if it is empty.
+    fn publish(&mut self, advice: Vec<String>) {
+        if self.has_published {
+            update(&self.published, advice);
+        } else {
+            self.published.send_replace(advice);
+            self.has_published = true;
+        }
     }
 }
 
@@ -211,6 +223,17 @@ fn withheld(publish_on: &PublishOn, addresses: &BTreeSet<IpNetwork>) -> Option<S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_first_advice_wakes_its_readers_even_if_it_is_empty() {
+        let (sender, mut reader) = watch::channel(Vec::new());
+        let mut adviser = Adviser::new(PublishOn::Uplink, sender);
+
+        for is_first in [true, false] {
+            adviser.publish(Vec::new());
+            assert_eq!(reader.borrow_and_update().has_changed(), is_first);
+        }
+    }
 
     #[test]
     fn loopback_advice_is_only_for_ports_bound_to_ipv4_loopback() {
