@@ -32,7 +32,7 @@ pub(crate) struct Space {
 }
 
 pub(crate) const DEMO: Space = Space { profile: "release", build: 3, cache: 1 };
-pub(crate) const TESTS: Space = Space { profile: "debug", build: 8, cache: 3 };
+pub(crate) const TESTS: Space = Space { profile: "debug", build: 13, cache: 3 };
 
 /// The gigabytes that the nodes of labs fill below `/var/lib`, in every run.
 const LABS: u64 = 1;
