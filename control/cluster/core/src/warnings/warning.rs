@@ -83,6 +83,7 @@ kinds! {
     SharedImage "shared_image" "At most one node has a service's shared image.";
     Shim "shim" "The process that supervises a task does not answer.";
     Damaged "damaged" "A node cannot read one of its state files.";
+    Share "share" "A service or container takes most of a resource that a node is short of.";
 }
 
 /// A problem that a node detects itself.
