@@ -235,6 +235,20 @@ pub struct Options {
     /// The most that this node relays for one node behind NAT, in Mbit/s; 0: no limit.
     #[arg(long, env = "MESH_RELAY_RATE_LIMIT", default_value_t = 0, value_name = "MBITS")]
     pub relay_rate_limit: u32,
+    /// This node's traffic is paid for by the byte. It sends far less while idle, and its failure
+    /// is then noticed later.
+    #[arg(
+        long,
+        env = "MESH_METERED",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        default_value_t = false,
+        value_parser = BoolishValueParser::new(),
+        value_name = "BOOL"
+    )]
+    pub metered: bool,
     /// How to encrypt overlay traffic: in mesh's packet process (user), with the kernel's IPsec
     /// (kernel), or in the packet process if it can run and otherwise in the kernel (auto). Nodes
     /// with different backends interoperate.

@@ -64,6 +64,9 @@ pub struct Routes {
     pub neighbours: BTreeSet<NodeNumber>,
     /// The peers that may relay for this node, in the order in which they are tried.
     pub relays: Vec<NodeNumber>,
+    /// The peers whose link is metered, or all peers if this node's is.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub metered: BTreeSet<NodeNumber>,
 }
 
 impl Routes {

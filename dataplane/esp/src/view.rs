@@ -160,9 +160,12 @@ fn routes(own: NodeNumber, records: &RecordSet, wanted: &BTreeMap<NodeNumber, Wa
     let spread = |node: &NodeRecord| {
         (node.number.get() ^ own.get().rotate_left(20)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     };
-    relays.sort_by_key(|node| (!node.manager, spread(node)));
+    relays.sort_by_key(|node| (!node.manager, node.is_metered(), spread(node)));
     let outbound = peers().filter(|node| node.is_outbound_only());
+    let is_metered = records.nodes.get(&own).is_some_and(NodeRecord::is_metered);
+    let metered = peers().filter(|node| is_metered || node.is_metered());
     Routes {
+        metered: metered.map(|node| node.number).collect(),
         outbound_only,
         outbound_peers: outbound.map(|node| node.number).collect(),
         neighbours: records.neighbours.keys().copied().filter(|n| wanted.contains_key(n)).collect(),

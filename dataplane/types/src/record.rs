@@ -149,6 +149,15 @@ impl NodeRecord {
     pub const ESP_PORT: u16 = 4500;
     /// The default [`GossipPort`], which is also Swarm's.
     pub const GOSSIP_PORT: u16 = 7946;
+    /// The label that is `true` on a node whose traffic is paid for by the byte.
+    pub const METERED_LABEL: &str = "mesh.metered";
+
+    /// Whether the node's link is metered. Its answers count as its traffic, so both ends of an
+    /// idle pair slow down if either is metered.
+    #[must_use]
+    pub fn is_metered(&self) -> bool {
+        self.labels.get(Self::METERED_LABEL).is_some_and(|value| value == "true")
+    }
 
     /// Where the node receives gossip and RPCs.
     #[must_use]

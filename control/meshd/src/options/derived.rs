@@ -7,11 +7,22 @@ use std::{
 
 use mesh_control::model::ClusterSpec;
 use mesh_image::Proxies;
-use mesh_types::{container::LogDriver, host_access::AllowedAccess};
+use mesh_types::{
+    container::LogDriver, host_access::AllowedAccess, record::NodeRecord, spec::Labels,
+};
 
 use super::Options;
 
 impl Options {
+    /// The machine's labels, including the one that tells other nodes of a metered link.
+    pub(crate) fn labels(&self) -> Labels {
+        let mut labels = self.engine_labels.clone().unwrap_or_default();
+        if self.metered {
+            labels.insert(NodeRecord::METERED_LABEL.to_owned(), "true".to_owned());
+        }
+        labels
+    }
+
     /// The privileges and devices that the node grants to the tasks of services.
     pub(crate) fn allowed_access(&self) -> AllowedAccess {
         AllowedAccess { privileged: self.allow_privileged, devices: self.allow_devices.0.clone() }

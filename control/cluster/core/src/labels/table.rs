@@ -15,6 +15,7 @@ use mesh_types::{
     host_access::{DEVICES_LABEL, PRIVILEGED_LABEL},
     plain_text::quoted,
     policy::{ALLOW_FROM, ALLOW_TO, POLICY},
+    record::NodeRecord,
     routes::{ROUTES_LABEL, parse_routes},
     spec::{HOLD_LABEL, Labels, PINNED_LABEL, ServiceMode, ServiceSpec, VIP_LABEL},
     stop::{DRAIN_LABEL, drain_timeout, parse_drain_timeout},
@@ -310,6 +311,13 @@ pub(crate) static TABLE: &[Label] = &[
         on: "node",
         value: "addresses",
         meaning: "its addresses in the [DNS zone](zone.md)",
+        ..DEFAULT
+    },
+    Label {
+        key: NodeRecord::METERED_LABEL,
+        on: "node",
+        value: "`true`, **`false`**",
+        meaning: "whether its link is [metered](networks.md#metered-links)",
         ..DEFAULT
     },
     Label {

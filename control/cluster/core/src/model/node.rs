@@ -67,6 +67,15 @@ impl Node {
         self.description.is_outbound_only()
     }
 
+    /// Whether the node's link is metered. As in its record, a label of the spec overrides the
+    /// daemon's.
+    #[must_use]
+    pub fn is_metered(&self) -> bool {
+        let key = mesh_types::record::NodeRecord::METERED_LABEL;
+        let value = self.spec.labels.get(key).or_else(|| self.description.engine_labels.get(key));
+        value.is_some_and(|value| value == "true")
+    }
+
     /// Whether the node is unreachable or has left. The leader does not wait for reports from such
     /// a node.
     #[must_use]

@@ -36,7 +36,7 @@ pub(crate) fn read(options: &Options, version: &str) -> EngineFacts {
         has_cpusets: cgroups.has_cpusets(),
         cgroup_version: cgroups.version(),
         cluster: options.cluster(),
-        labels: options.engine_labels.clone().unwrap_or_default(),
+        labels: options.labels(),
         log_driver: options.log_driver.clone(),
         registry_mirrors: options.registry_mirrors.0.clone(),
         insecure_registries: options.insecure_registries.0.clone(),
