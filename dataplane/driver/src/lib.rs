@@ -28,6 +28,7 @@ mod node;
 pub mod path_mtu;
 pub mod probe;
 pub mod records;
+pub mod timer;
 
 pub use async_trait::async_trait;
 pub use cluster::{Accusations, Call, Cluster, KeySettings, Peers};

@@ -19,6 +19,7 @@ mod loads;
 mod nat6;
 mod outcomes;
 mod own_backends;
+mod pace;
 mod policy;
 mod ports;
 mod progress;
@@ -33,6 +34,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
     path::PathBuf,
     sync::Arc,
+    time::Instant,
 };
 
 use ipnetwork::IpNetwork;
@@ -68,7 +70,8 @@ use crate::{
 
 use self::{
     attach::Tasks, audit::Audit, backends::Backends, balancer::Balancing, bpf_path::Encryption,
-    flow_scan::FlowScan, host::Host, host_ports::HostPorts, inputs::Peers, progress::Progress,
+    flow_scan::FlowScan, host::Host, host_ports::HostPorts, inputs::Peers, pace::Pace,
+    progress::Progress,
 };
 pub use self::{
     attach::{AttachError, Lease},
@@ -171,6 +174,7 @@ pub struct Engine {
     progress: Progress,
     policy: Installer,
     audit: Audit,
+    pace: Pace,
     sweeper: Sweeper,
     flow_scan: FlowScan,
 }
@@ -232,6 +236,7 @@ impl Engine {
             progress: Progress::default(),
             policy: Installer::default(),
             audit: Audit::new(),
+            pace: Pace::new(Instant::now()),
             sweeper,
             flow_scan: FlowScan::default(),
             config,

@@ -31,6 +31,8 @@ use crate::{
 /// [`ROTATION_PERIOD`].
 const REREADS_PER_ROUND: usize = 4;
 const ROTATION_PERIOD: Duration = Duration::from_secs(30);
+/// The rare rounds of an idle node do not catch up with the rotation.
+const ROTATION_SHARE_MAX: f64 = 0.3;
 
 /// The links, addresses and routes of one namespace.
 #[derive(Debug, Default)]
@@ -173,7 +175,8 @@ impl TaskCache {
     fn rotation(&mut self) -> BTreeSet<NetnsId> {
         let share = mem::replace(&mut self.updated, Instant::now())
             .elapsed()
-            .div_duration_f64(ROTATION_PERIOD);
+            .div_duration_f64(ROTATION_PERIOD)
+            .min(ROTATION_SHARE_MAX);
         let count = REREADS_PER_ROUND.max((self.tasks.len() as f64 * share).ceil() as usize);
         let after = self.last_reread.map_or(Bound::Unbounded, Bound::Excluded);
         let later = self.tasks.range((after, Bound::Unbounded));

@@ -6,7 +6,8 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::Notify, time::sleep};
+use mesh_driver::timer::sleep_aligned;
+use tokio::sync::Notify;
 
 /// Silence is counted in ticks instead of by the clock, so that time in which meshd itself was
 /// suspended does not count.
@@ -46,7 +47,7 @@ impl Watchdog {
     pub(super) async fn hung(&self, limit: u32) {
         let mut silent = 0;
         while silent < limit {
-            sleep(TICK).await;
+            sleep_aligned(TICK).await;
             let is_fine = self.has_answered.swap(false, Ordering::Relaxed)
                 || self.is_exempt.load(Ordering::Relaxed);
             silent = if is_fine { 0 } else { silent + 1 };

@@ -28,7 +28,7 @@ use super::{
     outputs::Outputs,
     port_owners::PortOwners,
 };
-use crate::{Config, Event, channel::update};
+use crate::{Config, Event, channel::update, timer::aligned_after};
 
 /// How often the driver checks whether a periodic reconciliation round is due.
 ///
@@ -45,9 +45,9 @@ const EXPECTED_ATTACH_TIMEOUT: Duration = Duration::from_millis(10);
 /// wait for the next [`TICK`].
 const RETRIES_MAX: u32 = 5;
 
-/// How many times [`Engine::check_maps`] runs in one tick. The checks stop early if an input
-/// changes.
-const CHECKS_PER_TICK: usize = 8;
+/// How many times [`Engine::check_maps`] runs in one tick of a node that is in use. The checks stop
+/// early if an input changes.
+const CHECKS_PER_TICK: u32 = 8;
 
 const RECORDS_LOST: &str = "this node's records are lost, and no manager has sent them again yet";
 
@@ -227,7 +227,10 @@ impl Driver {
                 }
                 _ = tick.tick() => {
                     busy = false;
-                    self.check_maps();
+                    tick.reset_at(aligned_after(TICK));
+
+                    let slowdown = self.engine.sample_activity();
+                    self.check_maps(CHECKS_PER_TICK / slowdown);
                     let is_due = was_busy || self.failures.rounds > 0 || self.engine.is_round_due();
                     if is_due || self.engine.is_nft_damaged() {
                         self.round(Cause::Timer).await;
@@ -484,8 +487,8 @@ impl Driver {
 
     /// Compares the next few thousand entries of the large BPF maps with their expected values.
     /// Stops early if the records or the peers' reachability change.
-    fn check_maps(&mut self) {
-        for _ in 0..CHECKS_PER_TICK {
+    fn check_maps(&mut self, checks: u32) {
+        for _ in 0..checks {
             self.engine.check_maps();
             if self.inputs.is_urgent() {
                 break;

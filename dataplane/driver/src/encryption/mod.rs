@@ -545,7 +545,7 @@ async fn follow_path_mtus(
 async fn heal_link(backend: Arc<Backend>, links: Links) {
     let mut last_error = String::new();
     loop {
-        sleep(HEAL_INTERVAL).await;
+        crate::timer::sleep_aligned(HEAL_INTERVAL).await;
         match backend.heal().await {
             Ok(false) => {}
             Ok(true) => {

@@ -5,13 +5,14 @@ use std::{
     cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
-    time::Duration,
+    time::Instant,
 };
 
 use mesh_dataplane::{Change, Desired, Hook, Key, NetnsId, Op, Options, plan};
+use mesh_ebpf_abi::Counter;
 
 pub use super::report::Report;
-use super::{Engine, audit::Audit, blocking, inputs::Inputs};
+use super::{Engine, audit::Audit, blocking, inputs::Inputs, pace::Sample};
 use crate::{
     apply::Apply,
     bpf::BpfPath,
@@ -22,25 +23,16 @@ use crate::{
     reserved_ports::ReserveOutcome,
 };
 
-/// Every `TASKS_PER_SECOND` tasks on the node add one second to the pause between periodic
-/// reconciliations. See [`Engine::is_round_due`].
-const TASKS_PER_SECOND: usize = 50;
-/// So many nodes of the cluster cost a reconciliation as much as one task does.
-const NODES_PER_TASK: usize = 4;
-/// The longest pause between periodic reconciliations, however many tasks there are.
-const PAUSE_MAX: Duration = Duration::from_secs(8);
-
 impl Engine {
     /// Whether a periodic reconciliation should run now.
     ///
     /// One is due as soon as the kernel has sent a change notification. BPF maps and pins are
-    /// polled, with a pause of one second per 50 tasks. This keeps an idle node's CPU use about the
-    /// same for any number of tasks.
+    /// polled, with a pause of one second per 50 tasks, and a longer one while the node is
+    /// [idle](Engine::sample_activity).
     #[must_use]
     pub fn is_round_due(&self) -> bool {
-        let tasks = self.tasks.leases.len() + self.records.nodes.len() / NODES_PER_TASK;
-        let pause = Duration::from_secs((tasks / TASKS_PER_SECOND) as u64);
-        self.tasks.cache.age() >= pause.min(PAUSE_MAX)
+        let pause = self.pace.pause(self.tasks.leases.len(), self.records.nodes.len());
+        self.tasks.cache.age() >= pause
             || self.tasks.cache.has_notifications()
             || self.is_migrating()
             || self.sweeper.withholds_address
@@ -50,6 +42,22 @@ impl Engine {
                 inputs.layer2.added != self.added_addresses()
                     || inputs.last_resorts != self.backends.due_last_resorts()
             })
+    }
+
+    /// Notes whether tasks' packets have arrived or the host's firewall has changed. Returns by
+    /// what factor, from 1 to 8, periodic work may slow down.
+    ///
+    /// Call it every second to let [`Engine::is_round_due`] slow down on an idle node.
+    pub fn sample_activity(&mut self) -> u32 {
+        // Damage may drop every packet, which must not look like rest.
+        let (_, passed) = self.packets();
+        let drops = Counter::ALL.iter().filter(|counter| counter.is_drop());
+        let packets =
+            drops.map(|counter| self.bpf.counter(*counter)).fold(passed, u64::wrapping_add);
+        let sample = Sample { packets, rules_generation: self.rules_generation() };
+
+        self.pace.sample(Instant::now(), sample);
+        self.pace.slowdown()
     }
 
     /// Whether another program has changed our nft tables, which the next round repairs. They are
@@ -111,6 +119,10 @@ impl Engine {
         self.erase_orphaned_keys(&mut report);
         self.follow_floating_leases();
         self.sweep();
+
+        if !report.applied.is_empty() || !report.is_converged() {
+            self.pace.note_activity(Instant::now());
+        }
         report
     }
 

@@ -17,6 +17,7 @@ use std::{
 
 use anyhow::{Result, anyhow, bail};
 use mesh_control::{model::Role, warnings::private_only::is_private};
+use mesh_driver::timer::sleep_aligned;
 use mesh_types::record::RecordSet;
 use tokio::{net::TcpStream, time::timeout};
 
@@ -248,7 +249,7 @@ async fn source_towards_managers(settings: &Settings) -> Option<IpAddr> {
 pub(crate) async fn lost(member: Weak<Member>) -> Option<String> {
     let mut missing_for = Duration::ZERO;
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        sleep_aligned(POLL_INTERVAL).await;
         let member = member.upgrade()?;
         let settings = Arc::clone(&member.settings.borrow());
         // Peers send gossip to the public address that this daemon announced when it started. So

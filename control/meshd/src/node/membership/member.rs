@@ -15,7 +15,9 @@ use mesh_control::{
     model::{GossipKeys, NodeDescription, NodeKeys},
     warnings::NodeWarning,
 };
-use mesh_driver::{dataplane, encryption::Encryptor, path_mtu::MtuDiscovery, probe};
+use mesh_driver::{
+    dataplane, encryption::Encryptor, path_mtu::MtuDiscovery, probe, timer::sleep_aligned,
+};
 use mesh_gossip::{Expected, GossipKey, Keyring, Member as Peer, Timings};
 use mesh_raft::Raft;
 use mesh_types::{NodeNumber, record::RecordSet, zone::NodeAddresses};
@@ -477,7 +479,7 @@ impl Member {
 async fn poll_warnings(member: Weak<Member>, sinks: WarningSinks) {
     let mut checks = warnings::Checks::default();
     for poll in 1_u64.. {
-        tokio::time::sleep(warnings::POLL_INTERVAL).await;
+        sleep_aligned(warnings::POLL_INTERVAL).await;
         let Some(member) = member.upgrade() else { return };
         let sources = warnings::Sources {
             options: &member.options,

@@ -12,6 +12,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use mesh_control::model::Role;
+use mesh_driver::timer::sleep_aligned;
 use mesh_types::error_chain;
 use tokio::sync::watch;
 
@@ -54,7 +55,7 @@ pub(super) async fn supervise_store(member: Weak<Member>) {
     let (mut pause, mut last_attempt, mut logged) =
         (RESTART_DELAY.0, None::<Instant>, String::new());
     loop {
-        tokio::time::sleep(STORE_CHECK).await;
+        sleep_aligned(STORE_CHECK).await;
         let stopped = {
             let Some(member) = member.upgrade() else { return };
             // Recovering the cluster stops the raft store on purpose, while holding this lock. Take

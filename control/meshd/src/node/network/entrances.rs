@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use mesh_control::model::NodeDescription;
-use mesh_driver::dataplane::Entrances;
+use mesh_driver::{dataplane::Entrances, timer::sleep_aligned};
 use mesh_types::zone::NodeAddresses;
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tokio::{sync::watch, task::spawn_blocking};
 
 /// How often the links' carriers are read, while a service has a name in the zone.
 const CARRIER_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ pub(crate) async fn report(
 
         tokio::select! {
             changed = entrances.changed() => if changed.is_err() { return },
-            () = sleep(CARRIER_INTERVAL), if is_used => {}
+            () = sleep_aligned(CARRIER_INTERVAL), if is_used => {}
         }
     }
 }

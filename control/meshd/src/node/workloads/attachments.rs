@@ -30,7 +30,7 @@ use futures::{StreamExt as _, stream};
 use mesh_agent::{AgentHandle, Plumber};
 use mesh_api::{Attach, AttachmentKey};
 use mesh_control::model::{Attachment, AttachmentSpec, Interface};
-use mesh_driver::dataplane;
+use mesh_driver::{dataplane, timer::sleep_aligned};
 use mesh_types::{
     TaskId, error_chain,
     record::{RecordSet, Subnet},
@@ -39,7 +39,7 @@ use mesh_types::{
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
 
 use self::{
@@ -150,7 +150,7 @@ impl Attached {
             self.run_queued_detaches().await;
             let ended = |record: &Record| !record.is_alive(&self.boot);
             self.end_where("its namespace has ended", ended).await;
-            sleep(TICK).await;
+            sleep_aligned(TICK).await;
         }
     }
 
@@ -165,7 +165,7 @@ impl Attached {
                     self.needs_sync.store(true, Ordering::SeqCst);
                 }
             }
-            sleep(TICK).await;
+            sleep_aligned(TICK).await;
         }
     }
 
