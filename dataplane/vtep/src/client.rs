@@ -154,6 +154,7 @@ impl Vtep {
         let Resources { state, tables, maps, taps, sockets, reserved_ports } = found;
         let reserved_ports = reserved_ports.iter().chain(&config.reserved_ports).copied().collect();
         tap::heal(&config.link, config.mtu)?;
+        tap::take_whole_frames(&config.link)?;
         let mtu = AtomicU32::new(config.mtu.get());
         let ifindex = nix::net::if_::if_nametoindex(config.link.as_str())?;
         let queues = taps.len();

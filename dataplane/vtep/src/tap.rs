@@ -169,7 +169,7 @@ fn control() -> io::Result<OwnedFd> {
     Ok(socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?)
 }
 
-/// Sets the link's MTU, which limits inner IP packets, and the matching size limit of GSO frames.
+/// Sets the link's MTU, which limits inner IP packets.
 ///
 /// # Errors
 /// Fails if the link is gone, or if the kernel refuses the MTU.
@@ -177,9 +177,18 @@ pub(crate) fn set_mtu(name: &str, mtu: Mtu) -> io::Result<()> {
     let mut request = request(name)?;
     request.ifr_ifru.ifru_mtu = mtu.get() as libc::c_int;
     // SAFETY: the request outlives the call.
-    unsafe { libc_ok(libc::ioctl(control()?.as_raw_fd(), libc::SIOCSIFMTU, &raw const request))? };
-    // No ioctl sets the GSO size limit, so this uses netlink.
-    rtnl::set_gso_max_size(name, mtu.gso_inside_esp())
+    unsafe { libc_ok(libc::ioctl(control()?.as_raw_fd(), libc::SIOCSIFMTU, &raw const request)) }
+}
+
+/// Lets the link take GSO frames of any ordinary size, which a TAP of release 0.4 does not.
+///
+/// Tasks keep their frames smaller, but frames from outside and from GRO have up to 64 KiB. The
+/// kernel would cut those into packets, and the process would read each packet alone.
+///
+/// # Errors
+/// Fails if the link is gone.
+pub(crate) fn take_whole_frames(name: &str) -> io::Result<()> {
+    rtnl::set_gso_max_size(name, 64 << 10)
 }
 
 /// Brings the link up and sets its MTU, where needed. Returns whether anything was changed.

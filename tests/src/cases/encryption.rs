@@ -23,7 +23,7 @@ group!("encryption": traffic_is_unreadable_on_the_wire, unencrypted_packets_are_
     replayed_packets_are_dropped, keys_are_replaced_while_packets_pass,
     the_packet_process_is_replaced, the_encrypted_link_is_repaired,
     a_node_that_cannot_encrypt_gets_no_task, networks_may_be_clear,
-    commands_show_the_state_of_paths);
+    commands_show_the_state_of_paths, uploads_reach_the_packet_process_in_whole_frames);
 
 /// The UDP port on which nodes receive encrypted packets.
 const ESP_PORT: u16 = 4500;
@@ -444,5 +444,31 @@ fn commands_show_the_state_of_paths(c: &Cluster) -> Result<()> {
     ensure!(info.contains("aes-256-gcm"), "docker info lacks the cipher: {info}");
     let doctor = c.meshctl("m1", "doctor network")?.ok()?;
     ensure!(doctor.contains("1408"), "{doctor}");
+    Ok(())
+}
+
+/// The process pays for each frame that it reads, and a client's frames are larger than a task's.
+fn uploads_reach_the_packet_process_in_whole_frames(c: &Cluster) -> Result<()> {
+    c.web("--replicas 1 --constraint node.hostname==w1 --publish 8080:80 --publish 8007:7")?;
+    let entrance = c.lab.node("m1")?.address;
+    eventually("an answer", SOON, || c.fetch("client", &format!("http://{entrance}:8080/")))?;
+
+    let frames = || -> Result<u64> {
+        let link = c.on("m1", &["ip", "-json", "-stats", "link", "show", "mesh-vtep"])?.ok()?;
+        let link: Value = serde_json::from_str(&link)?;
+        link[0]["stats64"]["tx"]["packets"].as_u64().context("the TAP has no counter")
+    };
+    let before = frames()?;
+
+    let script = format!(
+        "exec 3<>/dev/tcp/{entrance}/8007; read -r -u3 who; \
+         dd if=/dev/zero bs=1MB count=50 status=none >&3 & head -c 50MB <&3 | wc -c"
+    );
+    let length = c.on("client", &["timeout", "60", "bash", "-c", &script])?.ok()?;
+    ensure!(length == "50000000", "{length} bytes came back");
+
+    // The upload has 37,000 packets. The acknowledgements of the echo may pass the TAP too.
+    let read = frames()? - before;
+    ensure!(read < 12_000, "the process read {read} frames");
     Ok(())
 }

@@ -81,8 +81,7 @@ impl EncryptedWire {
     /// Creates a node's TAP.
     pub(crate) fn plug(&mut self, netns: &str, number: u64) -> EncryptedLink {
         let tap = inside(netns, open_tap);
-        let size = Mtu::new(1408).unwrap().gso_inside_esp();
-        ip(&format!("-n {netns} link set {TAP} mtu 1408 gso_max_size {size} up"));
+        ip(&format!("-n {netns} link set {TAP} mtu 1408 up"));
         let ifindex = inside(netns, || nix::net::if_::if_nametoindex(TAP).unwrap());
         let reader = tap.try_clone().unwrap();
         self.shared.taps.lock().unwrap().insert(number, tap);
