@@ -1,9 +1,10 @@
-//! The client for calls to other nodes. It keeps one connection per address and expected identity.
+//! The client for calls to other nodes. It keeps one connection per address, identity and lane.
 //! A connection is opened on demand, shared by all calls, and reopened after it breaks. The
 //! [`Directory`] decides whether it goes to the peer's public address, to its private address, or
 //! through an RPC tunnel.
 
 mod connect;
+mod lane;
 mod tunnels;
 
 use std::{
@@ -33,6 +34,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
+use self::lane::Lane;
 use super::{
     Call, Route, RpcError,
     directory::{Directory, Path},
@@ -50,9 +52,9 @@ use super::{
 
 /// The maximum size of a response, in bytes.
 const RESPONSE_LIMIT: usize = 64 << 20;
-/// How often idle connections through RPC tunnels are closed. Unlike a direct connection, a tunnel
-/// uses resources on the manager that carries it.
-const TUNNEL_IDLE_CHECK: Duration = Duration::from_secs(15);
+/// How often idle connections of transient lanes and through RPC tunnels are closed. Unlike a
+/// direct connection, a tunnel uses resources on the manager that carries it.
+const IDLE_CHECK: Duration = Duration::from_secs(15);
 /// The initial and the maximum backoff. After a failed connection attempt, calls fail immediately
 /// until the backoff has passed.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -97,6 +99,7 @@ pub enum CallError {
 
 type Body = BoxBody<Bytes, std::convert::Infallible>;
 type Key = (SocketAddr, Expect);
+type SlotKey = (Key, Lane);
 type ResponseBody = BoxBody<Bytes, hyper::Error>;
 
 /// An open connection. Every call holds a clone until its response has been read.
@@ -119,17 +122,14 @@ struct Slot {
 #[derive(Clone)]
 pub struct RpcClient {
     shared: Arc<Shared>,
-    /// Whether its connections are tuned for one large download, and not for many small calls.
-    is_bulk: bool,
+    lane: Lane,
 }
 
 struct Shared {
     tls: RwLock<ClientTls>,
     directory: watch::Sender<Arc<Directory>>,
     distances: Distances,
-    slots: Mutex<HashMap<Key, Arc<tokio::sync::Mutex<Slot>>>>,
-    /// A second client, which gives [`RpcClient::task_api`] its own connections.
-    task_client: Mutex<Option<RpcClient>>,
+    slots: Mutex<HashMap<SlotKey, Arc<tokio::sync::Mutex<Slot>>>>,
 }
 
 impl std::fmt::Debug for RpcClient {
@@ -151,9 +151,12 @@ impl RpcClient {
             directory: watch::Sender::default(),
             distances: Distances::default(),
             slots: Mutex::default(),
-            task_client: Mutex::default(),
         };
-        Self { shared: Arc::new(shared), is_bulk: false }
+        Self { shared: Arc::new(shared), lane: Lane::Calls }
+    }
+
+    fn on(&self, lane: Lane) -> Self {
+        Self { lane, ..self.clone() }
     }
 
     /// Creates a client with the same certificate and [`Directory`] as this one, but with its own,
@@ -202,7 +205,11 @@ impl RpcClient {
         let (sender, _) = opened.map_err(|why| unreachable(key, why))?;
         let connection = Some(Connection { sender, users: Arc::default() });
         let (client, slot) = (self.unconnected(), Slot { connection, ..Slot::default() });
-        client.shared.slots.lock().insert(key, Arc::new(tokio::sync::Mutex::new(slot)));
+        client
+            .shared
+            .slots
+            .lock()
+            .insert((key, client.lane), Arc::new(tokio::sync::Mutex::new(slot)));
         client.ask(address, key.1, &request, timeout).await
     }
 
@@ -230,7 +237,6 @@ impl RpcClient {
     pub fn set_tls(&self, tls: ClientTls) {
         *self.shared.tls.write() = tls;
         self.shared.slots.lock().clear();
-        *self.shared.task_client.lock() = None;
     }
 
     /// Sets each node's distance, by address: how much longer its round-trip time is than on a LAN.
@@ -245,9 +251,12 @@ impl RpcClient {
         self.shared.distances.extend(address.ip(), lan_timeout)
     }
 
-    /// Drops the pooled connections to a peer that has left permanently.
+    /// Drops the pooled connections for calls to a peer.
     pub fn forget(&self, address: SocketAddr) {
-        self.shared.slots.lock().retain(|(at, _), _| *at != address);
+        self.shared
+            .slots
+            .lock()
+            .retain(|((at, _), lane), _| *at != address || *lane != Lane::Calls);
     }
 
     /// Sends a request to its route and waits for the answer.
@@ -342,7 +351,8 @@ impl RpcClient {
         request: &LogsRequest,
         timeout: Duration,
     ) -> Result<FrameReader<LogsOutput>, CallError> {
-        self.stream((address, expect), Route::Logs, request, timeout, FRAME_LIMIT).await
+        let client = self.on(Lane::Output);
+        client.stream((address, expect), Route::Logs, request, timeout, FRAME_LIMIT).await
     }
 
     /// Streams each new connection of a node's workloads, until either side drops the stream. The
@@ -357,7 +367,8 @@ impl RpcClient {
         request: &ConnectionsRequest,
         timeout: Duration,
     ) -> Result<FrameReader<ConnectionBatch>, CallError> {
-        self.stream((address, expect), Route::Connections, request, timeout, FRAME_LIMIT).await
+        let client = self.on(Lane::Output);
+        client.stream((address, expect), Route::Connections, request, timeout, FRAME_LIMIT).await
     }
 
     /// Forwards a task's request for the read-only API to a manager. The timeout applies only to
@@ -374,10 +385,8 @@ impl RpcClient {
         request: &TaskApiRequest,
         timeout: Duration,
     ) -> Result<FrameReader<TaskApiOutput>, CallError> {
-        let client =
-            self.shared.task_client.lock().get_or_insert_with(|| self.unconnected()).clone();
-        client.shared.directory.send_replace(self.directory());
-        let (key, timeout) = ((address, Expect::Manager), self.timeout(address, timeout));
+        let client = self.on(Lane::TaskApi);
+        let key = (address, Expect::Manager);
         client.stream(key, Route::TaskApi, request, timeout, FRAME_LIMIT).await
     }
 
@@ -397,7 +406,7 @@ impl RpcClient {
         self.unconnected().stream(key, Route::Image, request, timeout, FRAME_LIMIT).await
     }
 
-    /// Opens a [`Pipe`] over a connection of its own, so that it delays no other call. The timeout
+    /// Opens a [`Pipe`] over a connection for pipes, so that it delays no other call. The timeout
     /// applies only to opening it.
     ///
     /// # Errors
@@ -409,7 +418,7 @@ impl RpcClient {
         route: Route,
         timeout: Duration,
     ) -> Result<Pipe, CallError> {
-        let client = Self { is_bulk: true, ..self.unconnected() };
+        let client = self.on(Lane::Bulk);
         let key = (address, Expect::Node(node));
         let timeout = self.timeout(address, timeout);
 
@@ -454,7 +463,8 @@ impl RpcClient {
         let (writer, body) = frames::channel::<ExecRequest>();
         let sent = writer.send(request).await;
         sent.map_err(|e| CallError::Broken { route, address, why: e.to_string() })?;
-        let sent = self.send((address, expect), route, None, BoxBody::new(body), timeout);
+        let client = self.on(Lane::Commands);
+        let sent = client.send((address, expect), route, None, BoxBody::new(body), timeout);
         let response = sent.await?;
         Ok((writer.then(), FrameReader::new(response, FRAME_LIMIT)))
     }
@@ -476,6 +486,9 @@ impl RpcClient {
             Ok(connection) => connection?,
             Err(_) => return Err(unreachable(key, format!("no connection within {timeout:?}"))),
         };
+        // The pool and this call hold a reference each.
+        self.lane.admit(route, Arc::strong_count(&users).saturating_sub(2))?;
+
         let uri = format!("https://{address}{}", route.path());
         let mut request = Request::builder().method(Method::POST).uri(uri);
         if let Some(header) = header {
@@ -513,7 +526,8 @@ impl RpcClient {
 
     /// Returns the connection to the peer, and opens it if necessary.
     async fn connected(&self, key: Key) -> Result<Connection, CallError> {
-        let slot = Arc::clone(self.shared.slots.lock().entry(key).or_default());
+        let lane = self.lane;
+        let slot = Arc::clone(self.shared.slots.lock().entry((key, lane)).or_default());
         let mut slot = slot.lock_owned().await;
         if let Some(open) = slot.connection.as_ref().filter(|open| !open.sender.is_closed()) {
             return Ok(open.clone());
@@ -534,8 +548,9 @@ impl RpcClient {
             let why = match connect.await {
                 Ok((sender, path)) => {
                     let connection = Connection { sender, users: Arc::default() };
-                    if matches!(path, Path::Tunnel(..)) {
-                        tokio::spawn(close_when_idle(pool, key, Arc::downgrade(&connection.users)));
+                    if lane.is_transient() || matches!(path, Path::Tunnel(..)) {
+                        let users = Arc::downgrade(&connection.users);
+                        tokio::spawn(close_when_idle(pool, (key, lane), users));
                     }
                     *slot = Slot { connection: Some(connection.clone()), ..Slot::default() };
                     return Ok(connection);
@@ -555,9 +570,9 @@ impl RpcClient {
 const SESSION_LIMIT: usize = 256 << 20;
 
 /// Removes a connection from the pool once no call is using it.
-async fn close_when_idle(pool: Weak<Shared>, key: Key, users: Weak<()>) {
+async fn close_when_idle(pool: Weak<Shared>, key: SlotKey, users: Weak<()>) {
     while users.strong_count() > 0 {
-        sleep(TUNNEL_IDLE_CHECK).await;
+        sleep(IDLE_CHECK).await;
         let Some(shared) = pool.upgrade() else { return };
         let mut slots = shared.slots.lock();
         let is_idle = |open: &Connection| {

@@ -16,6 +16,10 @@ use tokio::sync::mpsc;
 /// The default maximum size of a message, in bytes.
 pub const FRAME_LIMIT: usize = 16 << 20;
 
+/// The flow control window of a connection. It exceeds the windows of all its streams together, so
+/// streams that nobody reads never stop the others (RFC 9113, section 5.2).
+pub(crate) const CONNECTION_WINDOW: u32 = 1 << 30;
+
 /// Why a stream broke.
 #[derive(Debug, Error)]
 pub enum FrameError {

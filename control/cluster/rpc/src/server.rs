@@ -20,6 +20,7 @@ use http::Response;
 use http_body_util::combinators::BoxBody;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use mesh_control::model::Role;
 use mesh_pki::{
     self as pki,
     tls::{Peer, ServerTls, TlsError},
@@ -45,7 +46,7 @@ pub use self::{
     quotas::source,
     refusals::Refusals,
 };
-use crate::{RpcError, RpcErrorKind};
+use crate::{RpcError, RpcErrorKind, frames::CONNECTION_WINDOW};
 
 /// A connection whose TLS handshake takes longer is closed.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -304,6 +305,11 @@ async fn connection(
         Peer::Joiner(_) => (JOINER_KIB, JOINER_STREAMS),
         Peer::Node(_) => (BODIES_KIB, STREAMS),
     };
+    // Only managers send what may stay unread, such as the input of a command.
+    let window = match &*peer {
+        Peer::Node(subject) if subject.role == Role::Manager => CONNECTION_WINDOW,
+        Peer::Node(_) | Peer::Joiner(_) => 4 << 20,
+    };
     let bodies = Arc::new(Semaphore::new(bodies as usize));
     let tunnels = Arc::clone(&shared.tunnels);
     let service = service_fn(move |request| {
@@ -321,7 +327,7 @@ async fn connection(
         .max_concurrent_streams(streams)
         .max_header_list_size(16 << 10)
         .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(4 << 20);
+        .initial_connection_window_size(window);
     let served = builder.serve_connection(TokioIo::new(stream), service);
     let deadline = async {
         match time_limit {

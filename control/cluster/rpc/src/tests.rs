@@ -4,6 +4,7 @@
 mod calls;
 mod echo;
 mod nat;
+mod paused;
 mod pipes;
 mod stats;
 
@@ -257,7 +258,8 @@ async fn a_connection_ends_with_the_certificate_that_opened_it() {
         server.set_tls(ServerTls::new(&renewed).unwrap())
     })
     .await;
-    echo.refused(3).await;
+    // The client had one connection for calls, and one for commands.
+    echo.refused(4).await;
 }
 
 /// Returns a node's identity in the four stages of a root rotation: it trusts only the old root, it

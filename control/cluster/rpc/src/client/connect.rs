@@ -20,8 +20,8 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use super::{Body, Key, RpcClient};
-use crate::{directory::Path, tunnel::TunnelCall};
+use super::{Body, Key, Lane, RpcClient};
+use crate::{directory::Path, frames::CONNECTION_WINDOW, tunnel::TunnelCall};
 
 /// The timeout of a connection attempt. Without it, an attempt would hang if packets to or from the
 /// peer are dropped silently.
@@ -35,8 +35,6 @@ const TCP_MSS: u32 = 1024;
 /// The interval of pings on a silent connection. They also keep the mappings of NAT routers open.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(4);
-/// The flow control window of a large download. It fills 1 Gbit/s at a round trip of 60 ms.
-const BULK_WINDOW: u32 = 8 << 20;
 /// Each frame wakes the receiver. A larger one could delay a ping too long on a slow link.
 const BULK_FRAME: u32 = 128 << 10;
 
@@ -136,13 +134,10 @@ impl RpcClient {
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
-            .initial_stream_window_size(1 << 20)
-            .initial_connection_window_size(4 << 20);
-        if self.is_bulk {
-            builder
-                .initial_stream_window_size(BULK_WINDOW)
-                .initial_connection_window_size(BULK_WINDOW)
-                .max_frame_size(BULK_FRAME);
+            .initial_stream_window_size(self.lane.window())
+            .initial_connection_window_size(CONNECTION_WINDOW);
+        if self.lane == Lane::Bulk {
+            builder.max_frame_size(BULK_FRAME);
         }
 
         let (sender, connection) =

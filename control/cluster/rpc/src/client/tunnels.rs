@@ -50,7 +50,9 @@ impl RpcClient {
     ) -> Result<DuplexStream, CallError> {
         let (outgoing, body) = frames::bytes();
         let (route, body) = (Route::Tunnel(call), BoxBody::new(body));
-        let incoming = self.send(key(manager), route, Some(header), body, CONNECT_TIMEOUT).await?;
+        let client = self.on(self.lane.of_tunnels());
+        let incoming =
+            client.send(key(manager), route, Some(header), body, CONNECT_TIMEOUT).await?;
         Ok(tunnel::join(outgoing, incoming))
     }
 

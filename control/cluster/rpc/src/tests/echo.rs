@@ -98,7 +98,7 @@ impl RpcHandler for Echo {
         loop {
             match input.next().await {
                 Ok(Some(ExecInput::Stdin(data))) => {
-                    output.send(&ExecOutput::Stdout(data)).await.unwrap();
+                    let Ok(()) = output.send(&ExecOutput::Stdout(data)).await else { return };
                 }
                 Ok(Some(ExecInput::StdinEnd) | None) => break,
                 Ok(Some(_)) => {}
@@ -107,7 +107,7 @@ impl RpcHandler for Echo {
             }
         }
         let code = i32::try_from(request.argv.len()).unwrap();
-        output.send(&ExecOutput::Exit(code)).await.unwrap();
+        let _ = output.send(&ExecOutput::Exit(code)).await;
     }
 
     async fn renew(&self, from: Subject, _: RenewRequest) -> Result<RenewResponse, RpcError> {

@@ -150,3 +150,13 @@ async fn a_private_address_must_lead_to_the_intended_manager() {
         assert_eq!(answer.is_ok(), should_succeed, "node {listener} as {role:?}: {answer:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paused_commands_do_not_stop_a_tunnel() {
+    let site = Site::start().await;
+    let manager = site.client(1, Role::Manager);
+    site.assert_echoes(&manager, Bytes::from_static(b"up")).await;
+
+    let expect = Expect::Node(id(OUTBOUND_ONLY));
+    paused::assert_only_readers_wait(&manager, site.public(), expect).await;
+}
