@@ -97,7 +97,8 @@ impl Starting {
         // The packet process needs the BPF maps before it gets any keys.
         let loaded = dataplane::load(&config).await?;
         let bpf = bpf::Local::new(&config, &loaded.engine);
-        let encryptor = Encryptor::start(&config, &cluster, bpf, probes.reached.clone()).await;
+        probes.in_use.follow(loaded.engine.sent_to());
+        let encryptor = Encryptor::start(&config, &cluster, bpf, &probes).await;
 
         Ok(Self { probes, encryptor: Arc::new(encryptor), loaded, config, cluster })
     }

@@ -1,5 +1,7 @@
 //! Drives [`mesh_paths::probe`]: probes the peers' data paths and publishes the results.
 
+mod in_use;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
@@ -21,6 +23,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+pub use self::in_use::InUse;
 use crate::{Accusations, Cluster, Config, Event, channel::update, clock};
 
 /// If no peer answers for this long, the socket is reopened at another port, in case something on
@@ -51,6 +54,8 @@ pub struct Handle {
     pub round_trips: watch::Receiver<BTreeMap<NodeNumber, Duration>>,
     /// Peers whose paths keep losing packets.
     pub lossy: watch::Receiver<BTreeSet<NodeNumber>>,
+    /// The peers that are probed closely because this node uses them.
+    pub in_use: InUse,
     has_verdicts: watch::Receiver<bool>,
     task: AbortHandle,
 }
@@ -87,6 +92,7 @@ pub fn start(config: &Config, cluster: &Cluster) -> Result<Handle> {
     let (lossy_tx, lossy) = watch::channel(BTreeSet::new());
     let (has_verdicts_tx, has_verdicts) = watch::channel(false);
     let probes = Probes::new(own, config.probe_limits);
+    let in_use = InUse::default();
     let driver = Driver {
         own,
         vtep,
@@ -96,6 +102,7 @@ pub fn start(config: &Config, cluster: &Cluster) -> Result<Handle> {
         answered: clock::monotonic(),
         records: cluster.nodes.clone(),
         accusations: cluster.accusations.clone(),
+        in_use: in_use.clone(),
         probes,
         withdrawn_tx,
         reached_tx,
@@ -106,7 +113,17 @@ pub fn start(config: &Config, cluster: &Cluster) -> Result<Handle> {
         has_verdicts_tx,
     };
     let task = tokio::spawn(driver.run()).abort_handle();
-    Ok(Handle { withdrawn, reached, silent, distances, round_trips, lossy, has_verdicts, task })
+    Ok(Handle {
+        withdrawn,
+        reached,
+        silent,
+        distances,
+        round_trips,
+        lossy,
+        in_use,
+        has_verdicts,
+        task,
+    })
 }
 
 /// Returns the nodes that take part in unencrypted probing, including this node (`own`).
@@ -143,6 +160,7 @@ struct Driver {
     answered: Duration,
     records: watch::Receiver<Arc<RecordSet>>,
     accusations: watch::Receiver<Accusations>,
+    in_use: InUse,
     probes: Probes,
     withdrawn_tx: watch::Sender<BTreeSet<NodeNumber>>,
     reached_tx: watch::Sender<BTreeSet<NodeNumber>>,
@@ -185,6 +203,7 @@ impl Driver {
                     let nodes: BTreeMap<_, _> =
                         clear_nodes(self.own, &records).map(|n| (n.number, n.vtep)).collect();
                     self.probes.set_nodes(&nodes);
+                    self.in_use.set_peers(records.nodes.keys().copied().filter(|n| *n != self.own));
                     self.apply_accusations();
                     is_stale = true;
                 }
@@ -237,6 +256,7 @@ impl Driver {
 
     fn tick(&mut self) {
         let now = clock::monotonic();
+        self.in_use.poll(now);
         let probes = self.probes.tick(now, &mut rand::random);
         if !probes.is_empty() && now.saturating_sub(self.answered) >= SOCKET_TIMEOUT {
             self.reopen();

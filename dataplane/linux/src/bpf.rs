@@ -50,6 +50,7 @@ use crate::{
     error::{OpError, OpenError},
     netlink::Socket,
     rtnl,
+    sent_to::SentTo,
     trace::{self, Traced},
     traffic::Traffic,
 };
@@ -63,6 +64,7 @@ pub(crate) struct Bpf {
     esp: Option<EspMaps>,
     maps: BTreeMap<MapId, CachedMap>,
     pub(crate) maglev: SharedArray,
+    pub(crate) sent_to: SentTo,
     /// All versions of the `COUNTERS` map, which are summed when a counter is read. An upgrade
     /// leaves these small maps pinned, because adding the old values to the current map would race
     /// with the BPF programs.
@@ -108,7 +110,8 @@ impl std::fmt::Debug for Bpf {
 
 /// The maps that are pinned in addition to those of [`MapId`], [`traffic::MAPS`] and
 /// [`policy::MAPS`].
-const OWN_MAPS: [&str; 11] = [
+const OWN_MAPS: [&str; 12] = [
+    map::SENT_TO,
     map::MAGLEV,
     map::COUNTERS,
     map::FLOWS,
@@ -219,6 +222,7 @@ impl Bpf {
         let (outcomes, _) = open(map::OUTCOMES, (8, size_of::<Outcomes>()))?;
         let (own_backends, _) = open(map::OWN_BACKENDS, (8, 8))?;
         let maglev = open_shared_array(&path_of(map::MAGLEV))?;
+        let sent_to = SentTo(open_shared_array(&path_of(map::SENT_TO))?.into());
         let traffic = open_traffic(pin_dir)?;
         let policy = PinnedPolicy::open(pin_dir)?;
         let mut in_use: Vec<_> = pinned_maps().map(|name| (name, path_of(name))).collect();
@@ -251,6 +255,7 @@ impl Bpf {
             esp,
             maps,
             maglev,
+            sent_to,
             port_capacity,
             counters,
             flows,

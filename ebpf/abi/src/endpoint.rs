@@ -198,6 +198,16 @@ pub mod list {
 /// The capacity of [`map::ENDPOINTS`] and [`map::ADDRESSES`].
 pub const ENDPOINTS_CAPACITY: u32 = 1 << 18;
 
+/// The entries of [`map::SENT_TO`].
+pub const SENT_TO_CAPACITY: u32 = 1024;
+
+/// A node's byte in [`map::SENT_TO`].
+#[must_use]
+#[inline(always)]
+pub const fn sent_to_mark(node: u64) -> u16 {
+    (node % (SENT_TO_CAPACITY as u64 * 8)) as u16
+}
+
 const _: () = {
     assert!(size_of::<AddrKey>() == 20);
     assert!(size_of::<AddrValue>() == 16);

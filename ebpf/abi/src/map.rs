@@ -7,7 +7,7 @@
 #[must_use]
 pub fn version(name: &str) -> u32 {
     match name {
-        OUTCOMES | OWN_BACKENDS => 5,
+        OUTCOMES | OWN_BACKENDS | SENT_TO => 5,
         ROUTES => 4,
         ADDRESSES | ENDPOINTS | PORTS | SERVICES | MAGLEV | LOADS | EXPIRED => 3,
         FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS | SHARED_PORTS => 3,
@@ -91,3 +91,6 @@ pub const OUTCOMES: &str = "OUTCOMES";
 /// LRU hash: endpoint id `u64` -> identity `u64`; the service of each backend of published ports
 /// that this node has or had. User space writes it, and removes nothing.
 pub const OWN_BACKENDS: &str = "OWN_BACKENDS";
+/// array, mmapable: a byte for each [mark](super::sent_to_mark), eight in an entry. The programs
+/// set it when they tunnel a packet to the node, and user space clears it.
+pub const SENT_TO: &str = "SENT_TO";

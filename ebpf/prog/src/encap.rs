@@ -29,7 +29,7 @@ use crate::{
     frame::Frame,
     ip::Family,
     ipv6::{Header, add_to_sum},
-    maps::{ENDPOINTS, NODES, count, get},
+    maps::{ENDPOINTS, NODES, SENT_TO, count, get},
     packet::{
         BY_FRAGMENTS, ENCRYPT, L3, L4, L4_V6, LOOPBACK, SPLIT, Verdict, header, ifindex, mark,
         segment, to_link, write,
@@ -63,9 +63,23 @@ pub fn fits(ctx: &TcContext, headers: u16, mtu: u32) -> bool {
         || segment == BY_FRAGMENTS
 }
 
+/// Tells the daemon that the destination node is in use, so that it probes the node closely.
+#[inline(always)]
+fn note_use(way: &Way) {
+    let Some(entry) = SENT_TO.get_ptr_mut(u32::from(way.mark / 8)) else { return };
+    // SAFETY: the byte is within the entry. Reading it first lets the CPUs share its cache line.
+    unsafe {
+        let byte = entry.cast::<u8>().add(usize::from(way.mark % 8));
+        if byte.read_volatile() == 0 {
+            byte.write_volatile(1);
+        }
+    }
+}
+
 /// Sends the packet through the tunnel to another node.
 #[inline(always)]
 pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
+    note_use(way);
     if way.encrypted != 0 && config.sealed_ifindex == 0 {
         return Err(Counter::DropNoSeal);
     }

@@ -14,8 +14,8 @@ use aya_ebpf::{
 use mesh_ebpf_abi::{
     AFFINITY_CAPACITY, Addr, AddrKey, AddrValue, Affinity, AffinityKey, BindingKey,
     COUNTERS_CAPACITY, Config, Counter, ENDPOINTS_CAPACITY, Endpoint, Load, Node, Port, Published,
-    PublishedKey, Route, SHARED_PORTS_CAPACITY, Service, TURNS_CAPACITY, VIP_CLIENTS_CAPACITY,
-    policy::POLICIES_CAPACITY,
+    PublishedKey, Route, SENT_TO_CAPACITY, SHARED_PORTS_CAPACITY, Service, TURNS_CAPACITY,
+    VIP_CLIENTS_CAPACITY, policy::POLICIES_CAPACITY,
 };
 
 /// The capacity of the maps that user space fills. Entries are allocated on demand.
@@ -75,6 +75,8 @@ pub static CONFIG: Array<Config> = Array::with_max_entries(1, 0);
 pub static COUNTERS: PerCpuArray<u64> = PerCpuArray::with_max_entries(COUNTERS_CAPACITY, 0);
 #[map]
 pub static VIP_CLIENTS: Array<u64> = Array::with_max_entries(VIP_CLIENTS_CAPACITY, 0);
+#[map]
+pub static SENT_TO: Array<[u8; 8]> = Array::with_max_entries(SENT_TO_CAPACITY, BPF_F_MMAPABLE);
 #[map]
 pub static TURNS: Array<u64> = Array::with_max_entries(TURNS_CAPACITY, 0);
 #[map]

@@ -1,7 +1,9 @@
 //! Describes where a packet is to be tunnelled. The step that decides fills in a [`Way`], and
 //! [`encap`](crate::encap) follows it.
 
-use mesh_ebpf_abi::{Addr, Config, ENCAP_LEN_V4, ENCAP_LEN_V6, EP_ENCRYPTED, Endpoint, Node};
+use mesh_ebpf_abi::{
+    Addr, Config, ENCAP_LEN_V4, ENCAP_LEN_V6, EP_ENCRYPTED, Endpoint, Node, sent_to_mark,
+};
 use mesh_ebpf_core::{
     addr,
     family::{Address, V6},
@@ -44,6 +46,8 @@ pub struct Way {
     pub tos: u8,
     /// Not 0 if only the VXLAN device can encapsulate the packet.
     pub by_device: u8,
+    /// The destination node's byte in `SENT_TO`.
+    pub mark: u16,
 }
 
 impl Way {
@@ -59,6 +63,7 @@ impl Way {
         mtu: u32,
     ) -> Verdict {
         self.encrypted = if endpoint.flags & EP_ENCRYPTED != 0 { endpoint.node } else { 0 };
+        self.mark = sent_to_mark(endpoint.node);
         (self.vtep, self.next_hop) = (v4(endpoint.vtep), u32::narrow(endpoint.next_hop));
         self.describe(vni, dst, src, ip, mtu)
     }
@@ -96,6 +101,7 @@ impl Way {
         let vni;
         (vni, self.encrypted) =
             if encrypted != 0 { (encrypted, number) } else { (config.ingress_vni, 0) };
+        self.mark = sent_to_mark(number);
         (self.vtep, self.next_hop) = (v4(node.vtep), u32::narrow(node.next_hop));
         self.describe(
             vni,

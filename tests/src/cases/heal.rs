@@ -275,6 +275,7 @@ const WAVES: &[Wave] = &[
         "rm $ANY/maps/EXPIRED",
         "rm $ANY/maps/OUTCOMES",
         "rm $ANY/maps/OWN_BACKENDS",
+        "rm $ANY/maps/SENT_TO",
         "rm $PINS/maps/IPVS",
         "rm $PINS/maps/FIXED_MACS",
         "rm $ANY/maps/ESP_PEERS",
@@ -299,7 +300,8 @@ const WAVES: &[Wave] = &[
 
 /// The maps with flow state, statistics or history. The daemon does not restore their entries.
 /// New flows must pass even if those entries are corrupt.
-const FLOW_STATE: [&str; 18] = [
+const FLOW_STATE: [&str; 19] = [
+    "SENT_TO",
     "AFFINITY",
     "TURNS",
     "LOADS",

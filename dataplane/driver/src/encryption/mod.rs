@@ -143,7 +143,7 @@ struct InstallRequest {
 
 impl Encryptor {
     /// Starts the encryption backend, or reconnects to a running one and keeps its installed
-    /// endpoints and keys. `reached` holds the peers that answer unencrypted probes.
+    /// endpoints and keys. `clear` are the unencrypted probes.
     ///
     /// If encryption is unavailable, the node keeps running but refuses tasks of encrypted
     /// networks. The start is then retried in the background.
@@ -151,7 +151,7 @@ impl Encryptor {
         config: &Config,
         cluster: &Cluster,
         bpf: bpf::Local,
-        reached: watch::Receiver<BTreeSet<NodeNumber>>,
+        clear: &crate::probe::Handle,
     ) -> Self {
         let node = config.engine.node;
         let mut tasks = Tasks::default();
@@ -198,6 +198,7 @@ impl Encryptor {
             view: peers_view.clone(),
             keyed: known.clone(),
             accusations: cluster.accusations.clone(),
+            in_use: clear.in_use.subscribe(),
             backend: backend_state.subscribe(),
             attached: bpf.attached.subscribe(),
         };
@@ -205,6 +206,7 @@ impl Encryptor {
 
         let (has_keys, keys) = watch::channel(None);
         let (view, silent) = (peers_view, probes.silent.clone());
+        let reached = clear.reached.clone();
         let local = Arc::clone(&bpf);
         let settings = cluster.settings.clone();
         let peers = Arc::clone(&cluster.peers);

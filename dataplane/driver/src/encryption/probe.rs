@@ -53,6 +53,7 @@ pub(super) struct Inputs {
     /// The peers for which this node has sending keys.
     pub(super) keyed: watch::Receiver<BTreeMap<NodeNumber, KeyInfo>>,
     pub(super) accusations: watch::Receiver<Accusations>,
+    pub(super) in_use: watch::Receiver<BTreeSet<NodeNumber>>,
     pub(super) backend: watch::Receiver<Opened>,
     /// Whether this daemon's BPF programs can encrypt, or `None` until they are attached.
     ///

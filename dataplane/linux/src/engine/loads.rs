@@ -35,6 +35,12 @@ pub struct BackendLoad {
 }
 
 impl Engine {
+    /// Says to which nodes packets are tunnelled.
+    #[must_use]
+    pub fn sent_to(&self) -> crate::SentTo {
+        self.bpf.sent_to.clone()
+    }
+
     /// Lists a service's backends as of the last reconciliation, each with its current flow counts.
     /// This works the same with the eBPF and the IPVS balancer.
     #[must_use]
