@@ -272,6 +272,7 @@ fn own_records() -> Result<Vec<Record>> {
             gossip_port: Default::default(),
             lost: false,
             drained: false,
+            shares_watching: false,
             in_zone: None,
             nat: None,
             ipv6: true,

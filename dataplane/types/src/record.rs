@@ -130,6 +130,10 @@ pub struct NodeRecord {
     /// Whether the operator has drained the node. It then hands its floating addresses over.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drained: bool,
+    /// Whether the node tells all others of a silent peer, and probes those that they name. While
+    /// all nodes do, only a few watch each idle peer. Release 0.4 does not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shares_watching: bool,
     /// How outside clients reach the node. It is set only while a service has a name in the zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_zone: Option<Box<ZoneNode>>,

@@ -359,6 +359,7 @@ fn node_record(node: &Node) -> Record {
         esp_port: node.description.esp_port.unwrap_or(NodeRecord::ESP_PORT),
         lost: node.status.lost,
         drained: node.spec.availability == Availability::Drain,
+        shares_watching: node.description.level.shares_watching(),
         in_zone: in_zone(node, &labels),
         nat: node.description.nat,
         ipv6: node.description.ipv6,

@@ -225,6 +225,7 @@ mod tests {
                 gossip_port: Default::default(),
                 lost: false,
                 drained: false,
+                shares_watching: false,
                 in_zone: None,
                 nat: Some(Nat { address, vtep: address, outbound_only: true }),
                 ipv6: true,

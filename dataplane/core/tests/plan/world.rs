@@ -55,6 +55,7 @@ impl World {
                 gossip_port: Default::default(),
                 lost: false,
                 drained: false,
+                shares_watching: false,
                 in_zone: None,
                 nat: None,
                 ipv6: true,

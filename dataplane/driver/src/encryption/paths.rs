@@ -233,6 +233,7 @@ mod tests {
             gossip_port: Default::default(),
             lost: false,
             drained: false,
+            shares_watching: false,
             in_zone: None,
             nat: None,
             ipv6: true,

@@ -192,6 +192,7 @@ impl Node {
                 gossip_port: Default::default(),
                 lost: false,
                 drained: false,
+                shares_watching: false,
                 in_zone: None,
                 nat: None,
                 ipv6: true,

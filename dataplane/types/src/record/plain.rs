@@ -26,6 +26,7 @@ impl NodeRecord {
             gossip_port: Default::default(),
             lost: false,
             drained: false,
+            shares_watching: false,
             in_zone: None,
             nat: None,
             ipv6: true,

@@ -94,6 +94,11 @@ impl Level {
         self >= Self(5)
     }
 
+    /// Whether a node takes part in the shared watching of idle peers.
+    pub(crate) fn shares_watching(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether a floating address is leased again only once its last holder has let go.
     pub(crate) fn awaits_address_release(self) -> bool {
         self >= Self(5)

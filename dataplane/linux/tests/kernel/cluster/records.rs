@@ -27,6 +27,7 @@ pub(super) fn initial(modes: &[Mode]) -> RecordSet {
             gossip_port: Default::default(),
             lost: false,
             drained: false,
+            shares_watching: false,
             in_zone: None,
             nat: None,
             ipv6: true,

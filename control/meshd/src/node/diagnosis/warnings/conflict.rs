@@ -62,6 +62,7 @@ mod tests {
             gossip_port: Default::default(),
             lost,
             drained: false,
+            shares_watching: false,
             in_zone: None,
             nat: None,
             ipv6: true,

@@ -112,6 +112,7 @@ impl Fixture {
                     gossip_port: Default::default(),
                     lost: false,
                     drained: false,
+                    shares_watching: false,
                     in_zone: None,
                     nat: None,
                     ipv6: true,
