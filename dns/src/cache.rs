@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_types::TaskId;
+use mesh_types::{TaskId, traffic::Identity};
 
 use crate::wire::{HEADER_LEN, PlainQuery, TYPE_OPT, TYPE_SOA};
 
@@ -37,7 +37,10 @@ const AD_CD_FLAGS: u8 = 0x30;
 /// The key of a cached reply. It holds everything that can affect the reply: whose upstream servers
 /// are asked, the transport, and the query's flags, OPT record and question.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct CacheKey(Arc<[u8]>);
+pub(crate) struct CacheKey {
+    owner: Option<TaskId>,
+    query: Arc<[u8]>,
+}
 
 impl CacheKey {
     /// Builds a query's key, or returns `None` if such a query is never cached.
@@ -49,16 +52,16 @@ impl CacheKey {
         let &[_, _, query_flags0, query_flags1, ..] = query else { return None };
         let opt = query.get(HEADER_LEN + plain.question.len()..)?;
         let mut key = vec![u8::from(over_tcp), query_flags0 & RD_FLAG, query_flags1 & AD_CD_FLAGS];
-        key.extend(owner.map_or([0; 16], |task| task.bits().to_be_bytes()));
-        key.push(u8::from(owner.is_some()));
         key.extend(opt);
         key.extend(plain.question.to_ascii_lowercase());
-        Some(Self(key.into()))
+        Some(Self { owner, query: key.into() })
     }
 }
 
 #[derive(Debug)]
 struct Entry {
+    /// The workload that asked first, in whose share the entry is.
+    asker: Identity,
     reply: Vec<u8>,
     /// The offsets of the TTL fields in `reply`.
     ttls: Vec<usize>,
@@ -68,15 +71,22 @@ struct Entry {
 
 impl Entry {
     fn bytes(&self, key: &CacheKey) -> usize {
-        ENTRY_BYTES + key.0.len() + self.reply.len() + self.ttls.len() * size_of::<usize>()
+        ENTRY_BYTES + key.query.len() + self.reply.len() + self.ttls.len() * size_of::<usize>()
     }
 }
 
-/// A bounded cache of replies. It evicts the oldest entry first.
+/// The entries of one workload.
+#[derive(Debug, Default)]
+struct Share {
+    oldest_first: VecDeque<CacheKey>,
+    bytes: usize,
+}
+
+/// A bounded cache of replies. It evicts the oldest entry of the workload that has the most.
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
     entries: HashMap<CacheKey, Entry>,
-    order: VecDeque<CacheKey>,
+    shares: HashMap<Identity, Share>,
     bytes: usize,
 }
 
@@ -100,43 +110,85 @@ impl Cache {
     }
 
     /// Stores a reply if it is cacheable.
-    pub(crate) fn insert(&mut self, key: CacheKey, query: &[u8], reply: &[u8], now: Instant) {
-        let Some(entry) = entry(query, reply, now) else { return };
+    pub(crate) fn insert(
+        &mut self,
+        asker: Identity,
+        key: CacheKey,
+        query: &[u8],
+        reply: &[u8],
+        now: Instant,
+    ) {
+        let Some(entry) = entry(asker, query, reply, now) else { return };
         self.store(key, entry);
     }
 
     /// Caches a negative reply for [`HOLD`], even one without a TTL, such as REFUSED (RFC 9520
     /// section 3.2). Use this for a query that a client is about to repeat, as glibc does when it
     /// tries the search domains that this resolver has just tried.
-    pub(crate) fn hold(&mut self, key: CacheKey, query: &[u8], reply: &[u8], now: Instant) {
+    pub(crate) fn hold(
+        &mut self,
+        asker: Identity,
+        key: CacheKey,
+        query: &[u8],
+        reply: &[u8],
+        now: Instant,
+    ) {
         let is_cached = self.entries.get(&key).is_some_and(|entry| now < entry.until);
         if !is_cached && repeats_question(query, reply) {
             let (reply, until) = (reply.to_vec(), now + HOLD);
-            self.store(key, Entry { reply, ttls: Vec::new(), since: now, until });
+            self.store(key, Entry { asker, reply, ttls: Vec::new(), since: now, until });
         }
     }
 
-    fn store(&mut self, key: CacheKey, entry: Entry) {
+    fn store(&mut self, key: CacheKey, mut entry: Entry) {
         let bytes = entry.bytes(&key);
         if bytes > BYTES_MAX / 4 {
             return;
         }
-        match self.entries.insert(key.clone(), entry) {
-            Some(old) => self.bytes -= old.bytes(&key),
-            None => self.order.push_back(key),
+
+        let old = self.entries.get(&key);
+        entry.asker = old.map_or(entry.asker, |old| old.asker);
+        let freed = old.map_or(0, |old| old.bytes(&key));
+
+        let share = self.shares.entry(entry.asker).or_default();
+        share.bytes = share.bytes + bytes - freed;
+        self.bytes = self.bytes + bytes - freed;
+        if self.entries.insert(key.clone(), entry).is_none() {
+            share.oldest_first.push_back(key);
         }
-        self.bytes += bytes;
-        while self.entries.len() > ENTRIES_MAX || self.bytes > BYTES_MAX {
-            let Some(oldest) = self.order.pop_front() else { break };
-            if let Some(entry) = self.entries.remove(&oldest) {
-                self.bytes -= entry.bytes(&oldest);
-            }
+
+        while self.bytes > BYTES_MAX && self.evict(|share| share.bytes).is_some() {}
+        if self.entries.len() > ENTRIES_MAX {
+            self.evict(|share| share.oldest_first.len());
         }
     }
 
-    /// Removes all entries. Call this when the upstream servers change.
-    pub(crate) fn clear(&mut self) {
-        *self = Self::default();
+    /// Removes the oldest entry of the share with the largest `size`.
+    fn evict(&mut self, size: fn(&Share) -> usize) -> Option<()> {
+        let share = self.shares.values_mut().max_by_key(|share| size(share))?;
+        let key = share.oldest_first.pop_front()?;
+        let entry = self.entries.remove(&key)?;
+
+        share.bytes -= entry.bytes(&key);
+        self.bytes -= entry.bytes(&key);
+        share.oldest_first.shrink_to(share.oldest_first.len().next_power_of_two() * 2);
+        if share.oldest_first.is_empty() {
+            self.shares.remove(&entry.asker);
+        }
+        Some(())
+    }
+
+    /// Removes the replies of servers that have changed. `has_changed` gets a key's owner.
+    pub(crate) fn forget(&mut self, has_changed: impl Fn(Option<TaskId>) -> bool) {
+        for (key, entry) in self.entries.extract_if(|key, _| has_changed(key.owner)) {
+            self.bytes -= entry.bytes(&key);
+            self.shares.entry(entry.asker).or_default().bytes -= entry.bytes(&key);
+        }
+
+        self.shares.retain(|_, share| {
+            share.oldest_first.retain(|key| !has_changed(key.owner));
+            !share.oldest_first.is_empty()
+        });
     }
 }
 
@@ -147,7 +199,7 @@ fn repeats_question(query: &[u8], reply: &[u8]) -> bool {
     })
 }
 
-fn entry(query: &[u8], reply: &[u8], now: Instant) -> Option<Entry> {
+fn entry(asker: Identity, query: &[u8], reply: &[u8], now: Instant) -> Option<Entry> {
     let question = PlainQuery::read(query)?.question;
     let header = reply.first_chunk::<HEADER_LEN>()?;
     let code = header[3] & 0x0f;
@@ -183,7 +235,7 @@ fn entry(query: &[u8], reply: &[u8], now: Instant) -> Option<Entry> {
         min_ttl = min_ttl.min(negative?);
     }
     let until = now + Duration::from_secs(u64::from(min_ttl));
-    (min_ttl > 0).then(|| Entry { reply: reply.to_vec(), ttls, since: now, until })
+    (min_ttl > 0).then(|| Entry { asker, reply: reply.to_vec(), ttls, since: now, until })
 }
 
 struct Record {

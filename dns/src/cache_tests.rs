@@ -55,7 +55,7 @@ fn cached_seconds(fill: impl Fn(&mut Message)) -> u64 {
     let (query, now) = (query("www.example.test.", 7), Instant::now());
     let key = CacheKey::new(None, false, &query).unwrap();
     let mut cache = Cache::default();
-    cache.insert(key.clone(), &query, &reply(&query, fill), now);
+    cache.insert(Identity::UNKNOWN, key.clone(), &query, &reply(&query, fill), now);
     let after =
         |seconds: &u64| cache.find(&key, &query, now + Duration::from_secs(*seconds)).is_none();
     (0..10_000).find(after).unwrap()
@@ -104,7 +104,7 @@ fn a_cached_reply_ages_and_has_the_clients_id_and_case() {
     let (first, now) = (query("www.example.test.", 7), Instant::now());
     let key = CacheKey::new(None, false, &first).unwrap();
     let mut cache = Cache::default();
-    cache.insert(key, &first, &reply(&first, with_address(60)), now);
+    cache.insert(Identity::UNKNOWN, key, &first, &reply(&first, with_address(60)), now);
     let second = query("WWW.example.TEST.", 9);
     let key = CacheKey::new(None, false, &second).unwrap();
     let found = cache.find(&key, &second, now + Duration::from_millis(21_900)).unwrap();
@@ -150,7 +150,7 @@ fn records_for_other_names_are_not_used_as_answers() {
     let key = CacheKey::new(None, false, &request).unwrap();
     let mut cache = Cache::default();
     let other = query("xxx.example.test.", 7);
-    cache.insert(key.clone(), &request, &reply(&other, with_address(60)), now);
+    cache.insert(Identity::UNKNOWN, key.clone(), &request, &reply(&other, with_address(60)), now);
     // The reply smuggles in an additional record for `bank.test`. The client gets the reply
     // unchanged, but a query for `bank.test` must miss the cache.
     let poisoned = reply(&request, |message| {
@@ -158,15 +158,45 @@ fn records_for_other_names_are_not_used_as_answers() {
         let data = RData::A(A(Ipv4Addr::new(192, 0, 2, 66)));
         message.additionals.push(Rr::from_rdata(name("bank.test."), 900, data));
     });
-    cache.insert(key.clone(), &request, &poisoned, now);
+    cache.insert(Identity::UNKNOWN, key.clone(), &request, &poisoned, now);
     assert_eq!(cache.find(&key, &request, now).unwrap()[2..], poisoned[2..]);
     let bank = query("bank.test.", 1);
     assert!(cache.find(&CacheKey::new(None, false, &bank).unwrap(), &bank, now).is_none());
     // A reply is not cached if a record extends past the end of the message.
     let complete = reply(&request, with_address(60));
     let mut cache = Cache::default();
-    cache.insert(key.clone(), &request, &complete[..complete.len() - 1], now);
+    cache.insert(Identity::UNKNOWN, key.clone(), &request, &complete[..complete.len() - 1], now);
     assert!(cache.find(&key, &request, now).is_none());
+}
+
+fn queued(cache: &Cache) -> usize {
+    cache.shares.values().map(|share| share.oldest_first.len()).sum()
+}
+
+#[test]
+fn neither_a_flood_nor_the_end_of_its_task_evicts_a_neighbours_reply() {
+    let now = Instant::now();
+    let mut cache = Cache::default();
+    let wanted = query("wanted.test.", 7);
+    let key = CacheKey::new(None, false, &wanted).unwrap();
+    cache.insert(
+        Identity::from_bits(1),
+        key.clone(),
+        &wanted,
+        &reply(&wanted, with_address(60)),
+        now,
+    );
+
+    let greedy = Some(TaskId::from_bits(2));
+    for number in 0..ENTRIES_MAX {
+        let query = query(&format!("n{number}.test."), 7);
+        let key = CacheKey::new(greedy, false, &query).unwrap();
+        cache.insert(Identity::from_bits(2), key, &query, &reply(&query, with_address(60)), now);
+    }
+    cache.forget(|owner| owner == greedy);
+
+    assert!(cache.find(&key, &wanted, now).is_some());
+    assert_eq!((queued(&cache), cache.bytes), (1, cache.entries[&key].bytes(&key)));
 }
 
 #[test]
@@ -177,19 +207,25 @@ fn the_cache_is_bounded() {
         let query = query(&format!("n{number}.example.test."), 7);
         let key = CacheKey::new(None, false, &query).unwrap();
         for _ in 0..2 {
-            cache.insert(key.clone(), &query, &reply(&query, with_address(60)), now);
+            cache.insert(
+                Identity::UNKNOWN,
+                key.clone(),
+                &query,
+                &reply(&query, with_address(60)),
+                now,
+            );
         }
     }
-    assert_eq!((cache.entries.len(), cache.order.len()), (ENTRIES_MAX, ENTRIES_MAX));
+    assert_eq!((cache.entries.len(), queued(&cache)), (ENTRIES_MAX, ENTRIES_MAX));
     let large = |message: &mut Message| (0..2000).for_each(|_| with_address(60)(message));
     for number in 0..200 {
         let query = query(&format!("large{number}.example.test."), 7);
         let key = CacheKey::new(None, true, &query).unwrap();
-        cache.insert(key, &query, &reply(&query, large), now);
+        cache.insert(Identity::UNKNOWN, key, &query, &reply(&query, large), now);
     }
     let bytes: usize = cache.entries.iter().map(|(key, entry)| entry.bytes(key)).sum();
-    assert!(bytes == cache.bytes && bytes <= BYTES_MAX && cache.entries.len() == cache.order.len());
-    cache.clear();
+    assert!(bytes == cache.bytes && bytes <= BYTES_MAX && cache.entries.len() == queued(&cache));
+    cache.forget(|_| true);
     assert_eq!((cache.entries.len(), cache.bytes), (0, 0));
 }
 
@@ -206,7 +242,7 @@ proptest! {
         (bytes[7], bytes[9], bytes[11]) = (counts[0] % 4, counts[1] % 4, counts[2] % 4);
         bytes.extend(garbage);
         let mut cache = Cache::default();
-        cache.insert(key.clone(), &request, &bytes, now);
+        cache.insert(Identity::UNKNOWN, key.clone(), &request, &bytes, now);
         let _ = cache.find(&key, &request, now + Duration::from_secs(1));
     }
 }

@@ -5,12 +5,12 @@
 //! change. Frames in both directions can carry sockets; see [`handover`](crate::handover).
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, SocketAddr},
 };
 
-use mesh_types::{Revision, TaskId, doctor::KnownName, usage::MissedName};
+use mesh_types::{Revision, TaskId, doctor::KnownName, traffic::Identity, usage::MissedName};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -63,6 +63,8 @@ pub struct Status {
     pub counts: Counts,
     /// For each task that exceeded its rate limit, the number of queries that were dropped.
     pub limited: BTreeMap<TaskId, u64>,
+    /// The workloads that are held to their share.
+    pub greedy: Greedy,
     /// The names that tasks have lately not found.
     pub missed: Vec<MissedName>,
     /// Set only in the answer to [`Request::NamesOf`].
@@ -87,6 +89,19 @@ pub struct Status {
     /// The tasks whose DNS sockets are attached to this message as file descriptors. The resolver
     /// sends each socket only once per connection from meshd.
     pub sockets: Vec<SocketsOf>,
+}
+
+/// The workloads that take a large part of something that the resolver is short of.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Greedy {
+    /// Of the forwarded queries in flight.
+    pub forwards: BTreeSet<Identity>,
+    /// Of the TCP connections.
+    pub connections: BTreeSet<Identity>,
+    /// Of the CPU time.
+    pub cpu: BTreeSet<Identity>,
 }
 
 /// An upstream DNS server that failed to answer a task's query, and then also failed a health

@@ -146,7 +146,7 @@ pub fn upstream(query: &[u8], reply: &[u8]) {
     let now = Instant::now();
     let Some(key) = CacheKey::new(None, false, query) else { return };
     let mut cache = Cache::default();
-    cache.insert(key.clone(), query, reply, now);
+    cache.insert(Default::default(), key.clone(), query, reply, now);
     if let Some(cached) = cache.find(&key, query, now) {
         assert_eq!(cached[..2], query[..2], "a cached reply has the query's id");
     }

@@ -24,8 +24,10 @@ use crate::{
     query_loop::{ServingState, Shared},
 };
 
-/// The maximum number of servers that are checked at the same time.
+/// While this many servers are being checked, a workload gets only [`SUSPECTS_ASSURED`] checks.
 const SUSPECTS_MAX: usize = 64;
+/// Enough for the servers of one task, so that each service's failing servers are named.
+const SUSPECTS_ASSURED: usize = 3;
 /// How long a check waits for its replies. The pause after a check is equally long.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Health checks of a server stop this long after it last failed to answer a task's query.
@@ -116,8 +118,14 @@ pub(crate) fn record_failure(
 ) {
     let mut health = shared.health.lock();
     let last_failed = Instant::now();
+    let is_assured = |task: TaskId| {
+        let serving = shared.serving();
+        let workload = serving.index.workload(task);
+        let owners = health.suspects.keys().filter_map(|(_, owner)| *owner);
+        owners.filter(|owner| serving.index.workload(*owner) == workload).count() < SUSPECTS_ASSURED
+    };
     // The tasks' own servers must not crowd out the few of the node.
-    let has_capacity = key.1.is_none() || health.suspects.len() < SUSPECTS_MAX;
+    let has_capacity = health.suspects.len() < SUSPECTS_MAX || key.1.is_none_or(is_assured);
 
     match health.suspects.entry(key) {
         Entry::Occupied(known) => {

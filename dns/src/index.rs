@@ -57,6 +57,7 @@ use ipnetwork::IpNetwork;
 use mesh_types::{
     NetworkId, Protocol, Revision, ServiceId, TaskId,
     record::{EndpointRecord, wide},
+    traffic::Identity,
 };
 
 use self::{
@@ -171,6 +172,12 @@ impl Index {
     /// Whether the snapshot lists this task as running on this node.
     pub(crate) fn has_task(&self, task: TaskId) -> bool {
         self.clients.contains_key(&task)
+    }
+
+    /// The service or container that a task's use of the resolver counts for.
+    pub(crate) fn workload(&self, task: TaskId) -> Identity {
+        let view = self.clients.get(&task).and_then(|(at, _)| self.node.tasks.get(*at));
+        view.map_or(Identity::UNKNOWN, |view| view.workload)
     }
 
     /// How long a client may cache an answer, in seconds.

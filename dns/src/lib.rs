@@ -35,6 +35,7 @@ pub mod netns;
 mod query_loop;
 mod reverse;
 pub mod server;
+mod shares;
 pub mod snapshot;
 mod wire;
 pub mod zone;

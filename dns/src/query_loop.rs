@@ -6,6 +6,7 @@ use std::{
     net::SocketAddr,
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
+    pin::pin,
     sync::{Arc, Once},
     time::{Duration, Instant},
 };
@@ -16,8 +17,8 @@ use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     io::Interest,
     net::{TcpListener, TcpStream, UdpSocket},
-    sync::{Notify, Semaphore},
-    task::{AbortHandle, JoinSet, yield_now},
+    sync::Notify,
+    task::{AbortHandle, JoinSet},
     time::{sleep, timeout},
 };
 
@@ -25,7 +26,7 @@ use crate::{
     answer::{Decision, Transport, answer, failure, keep_existing, search},
     batch::{BATCH, Batch, Outcome, QUERY_MAX},
     cache::{Cache, CacheKey},
-    control::Counts,
+    control::{Counts, Greedy},
     fast,
     forward::{RETRY_AFTER, forward_past, read_message, write_message},
     health::{self, Health},
@@ -34,11 +35,12 @@ use crate::{
     missed::Missed,
     netns::{RESOLVER_ADDRESS, TaskSockets},
     server::RETRY,
+    shares::{Account, Accounts, AtShare, Slots, cpu_time},
     wire::HEADER_LEN,
 };
 
-/// The maximum number of forwarded queries in flight, over all tasks. Further UDP queries are
-/// dropped, and their clients retry. Further TCP queries wait.
+/// The maximum number of forwarded queries in flight, over all tasks. A workload's UDP queries
+/// beyond its share are dropped, and their clients retry. Its TCP queries wait.
 const MAX_FORWARDS: usize = 1024;
 /// The maximum number of forwarded UDP queries in flight for one task.
 const MAX_FORWARDS_PER_TASK: usize = 256;
@@ -49,6 +51,11 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of TCP connections of one task. At the limit, the oldest connection is
 /// closed.
 const MAX_CONNECTIONS: usize = 64;
+/// The maximum number of TCP connections of all tasks.
+const MAX_NODE_CONNECTIONS: usize = 1024;
+/// What a step with system calls of its own costs an [`Account`]: forwarding a query, accepting a
+/// connection, or answering over TCP.
+const UNBATCHED_COST: usize = 8;
 /// How long a TCP connection may be idle (RFC 7766 section 6.2.3: a few seconds).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -58,7 +65,9 @@ pub(crate) struct Shared {
     /// Locked once per batch of queries. No mutex in this struct is ever contended, because one
     /// thread handles all queries.
     buffers: Mutex<Buffers>,
-    forwards: Arc<Semaphore>,
+    forwards: Arc<Slots>,
+    connections: Arc<Slots>,
+    accounts: Mutex<Accounts>,
     cache: Mutex<Cache>,
     counts: Mutex<Counts>,
     limited: Mutex<BTreeMap<TaskId, u64>>,
@@ -158,7 +167,9 @@ impl Shared {
                 unanswered_batch: None,
                 missed: Missed::default(),
             }),
-            forwards: Arc::new(Semaphore::new(MAX_FORWARDS)),
+            forwards: Slots::new(MAX_FORWARDS),
+            connections: Slots::new(MAX_NODE_CONNECTIONS),
+            accounts: Mutex::default(),
             cache: Mutex::default(),
             counts: Mutex::default(),
             limited: Mutex::default(),
@@ -182,11 +193,14 @@ impl Shared {
         });
         let own_servers: HashMap<_, _> = own_servers.collect();
         now.rate_limit = node.policy.rate_limit;
-        // Clear the cache if the upstream servers changed, because the new ones may answer
-        // differently.
+        // New servers may answer differently.
         if now.upstreams != upstreams || now.own_servers != own_servers {
-            (now.upstreams, now.own_servers) = (upstreams, own_servers);
-            self.cache.lock().clear();
+            self.cache.lock().forget(|owner| match owner {
+                Some(task) => now.own_servers.get(&task) != own_servers.get(&task),
+                None => now.upstreams != upstreams,
+            });
+            now.upstreams = upstreams;
+            now.own_servers = own_servers;
             self.health.lock().retain_in_use(&now);
         }
         self.limited.lock().retain(|task, _| now.index.has_task(*task));
@@ -196,6 +210,26 @@ impl Shared {
     /// Returns the counters, and the number of rate-limited queries of each task.
     pub(crate) fn counts(&self) -> (Counts, BTreeMap<TaskId, u64>) {
         (*self.counts.lock(), self.limited.lock().clone())
+    }
+
+    pub(crate) fn greedy(&self) -> Greedy {
+        let now = Instant::now();
+        let greedy = Greedy {
+            forwards: self.forwards.greedy(now),
+            connections: self.connections.greedy(now),
+            cpu: self.accounts.lock().greedy(now, cpu_time()),
+        };
+
+        // The end of a shortage must be reported even if no query follows.
+        if greedy != Greedy::default() {
+            self.status_changed.notify_one();
+        }
+        greedy
+    }
+
+    fn account(&self, task: TaskId) -> Arc<Account> {
+        let workload = self.serving().index.workload(task);
+        self.accounts.lock().of(workload)
     }
 
     pub(crate) fn missed(&self) -> Vec<MissedName> {
@@ -253,9 +287,7 @@ impl Shared {
 
     /// Waits until no forwarded query is in flight.
     pub(crate) async fn wait_for_forwards(&self) {
-        // Poll instead of acquiring all permits, which would cause new queries to be dropped during
-        // the wait.
-        while self.forwards.available_permits() < MAX_FORWARDS {
+        while !self.forwards.is_idle() {
             sleep(Duration::from_millis(1)).await;
         }
     }
@@ -312,8 +344,9 @@ impl Shared {
                 // Cache the reply briefly, even if it is a failure. If our search finds the name in
                 // no domain, the task's glibc tries the search domains itself, and so sends this
                 // same query again.
+                let asker = self.serving().index.workload(task);
                 if let Some(key) = self.serving().cache_key(task, query, transport) {
-                    self.cache.lock().hold(key, query, &reply, Instant::now());
+                    self.cache.lock().hold(asker, key, query, &reply, Instant::now());
                 }
             }
         };
@@ -368,7 +401,8 @@ impl Shared {
         if let Some(key) = key
             && self.serving().servers(task) == (from, servers)
         {
-            self.cache.lock().insert(key, query, &reply, Instant::now());
+            let asker = self.serving().index.workload(task);
+            self.cache.lock().insert(asker, key, query, &reply, Instant::now());
         }
         Some(reply)
     }
@@ -485,6 +519,8 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
     let mut forwards = JoinSet::new();
     let mut to_forward = Vec::new();
     let mut bucket = TokenBucket::new(Instant::now());
+    let account = shared.account(task);
+    let mut cost = 0;
     {
         let mut buffers = shared.buffers.lock();
         if let Some((_, batch)) = buffers.unanswered_batch.take_if(|(owner, _)| *owner == task) {
@@ -495,17 +531,27 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
     loop {
         while forwards.try_join_next().is_some() {}
         for (query, from, decision) in to_forward.drain(..) {
-            let permit = Arc::clone(&shared.forwards).try_acquire_owned();
-            let (Ok(permit), true) = (permit, forwards.len() < MAX_FORWARDS_PER_TASK) else {
+            let slot = if forwards.len() < MAX_FORWARDS_PER_TASK {
+                shared.forwards.take(account.workload, AtShare::Refuse)
+            } else {
+                None
+            };
+            let Some(slot) = slot else {
                 // Too many forwarded queries are in flight, so drop this one. The client will
                 // retry.
                 shared.counts.lock().crowded += 1;
                 continue;
             };
+            cost += UNBATCHED_COST;
+
             let (shared, open) = (Arc::clone(&shared), Arc::clone(&open));
             forwards.spawn(async move {
-                let _permit = permit;
-                let reply = shared.resolve_external(task, &query, Transport::Udp, &decision).await;
+                let resolved =
+                    pin!(shared.resolve_external(task, &query, Transport::Udp, &decision));
+                let Some(reply) = slot.run(resolved).await else {
+                    shared.counts.lock().crowded += 1;
+                    return;
+                };
                 if let Some(reply) = reply {
                     shared.buffers.lock().missed.note(task, &reply);
                     shared.status_changed.notify_one();
@@ -513,6 +559,8 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
                 }
             });
         }
+        account.spend(cost).await;
+
         let mut handled = BatchCounts::default();
         let received = match socket.readable().await {
             Ok(()) => socket.try_io(Interest::READABLE, || {
@@ -526,9 +574,9 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
             Err(error) => Err(error),
         };
         shared.count(task, &handled);
+        cost = handled.queries;
         match received {
-            // More queries may be queued, but other tasks get their turn first.
-            Ok(()) => yield_now().await,
+            Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {
                 tracing::debug!(%task, %error, "resolver socket: receive failed");
@@ -539,6 +587,7 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
 }
 
 async fn serve_tcp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
+    let account = shared.account(task);
     let mut connections = JoinSet::new();
     let mut oldest_first: VecDeque<AbortHandle> = VecDeque::new();
     loop {
@@ -555,11 +604,14 @@ async fn serve_tcp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
         }
         match open.tcp.accept().await {
             Ok((stream, _)) => {
-                oldest_first.push_back(connections.spawn(serve_stream(
-                    Arc::clone(&shared),
-                    task,
-                    stream,
-                )));
+                if let Some(slot) =
+                    shared.connections.take(account.workload, AtShare::ReplaceOldest)
+                {
+                    let served = Box::pin(serve_stream(Arc::clone(&shared), task, stream));
+                    oldest_first.push_back(connections.spawn(slot.run(served)));
+                }
+                shared.status_changed.notify_one();
+                account.spend(UNBATCHED_COST).await;
             }
             Err(error) => {
                 tracing::debug!(%task, %error, "resolver socket: accept failed");
@@ -570,7 +622,10 @@ async fn serve_tcp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
 }
 
 async fn serve_stream(shared: Arc<Shared>, task: TaskId, mut stream: TcpStream) {
+    let account = shared.account(task);
     while let Ok(Ok(Some(query))) = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await {
+        // Parsing takes longer for a long message.
+        account.spend(UNBATCHED_COST + query.len() / 64).await;
         shared.count(task, &BatchCounts { queries: 1, ..BatchCounts::default() });
         let decision = {
             let serving = shared.serving();
@@ -580,9 +635,16 @@ async fn serve_stream(shared: Arc<Shared>, task: TaskId, mut stream: TcpStream) 
             Decision::Reply(reply) => reply,
             Decision::Drop => return,
             outside @ (Decision::Forward | Decision::Search) => {
-                let Ok(_permit) = shared.forwards.acquire().await else { return };
-                let reply = shared.resolve_external(task, &query, Transport::Tcp, &outside).await;
-                let Some(reply) = reply else { return };
+                let slot = loop {
+                    if let Some(slot) = shared.forwards.take(account.workload, AtShare::Refuse) {
+                        break slot;
+                    }
+                    sleep(RETRY_AFTER).await;
+                };
+
+                let resolved =
+                    pin!(shared.resolve_external(task, &query, Transport::Tcp, &outside));
+                let Some(Some(reply)) = slot.run(resolved).await else { return };
                 reply
             }
         };
@@ -612,7 +674,7 @@ mod tests {
     #[tokio::test]
     async fn shutdown_waits_for_forwarded_queries() {
         let shared = Shared::new(None).unwrap();
-        let in_flight = shared.forwards.try_acquire().unwrap();
+        let in_flight = shared.forwards.take(Default::default(), AtShare::Refuse).unwrap();
         assert!(timeout(Duration::from_millis(20), shared.wait_for_forwards()).await.is_err());
         drop(in_flight);
         timeout(IDLE_TIMEOUT, shared.wait_for_forwards()).await.unwrap();

@@ -52,6 +52,8 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 const SAVE_PER_RECORD: Duration = Duration::from_micros(500);
 /// After SIGTERM, how long the resolver waits for the answers to forwarded queries before it exits.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// For how many tasks sockets are opened at once, each on a thread. Further tasks wait.
+const OPENINGS_MAX: usize = 16;
 
 /// The paths that the resolver uses.
 #[derive(Debug, Clone)]
@@ -166,8 +168,8 @@ struct Resolver {
     /// them are still needed.
     inherited: HashMap<TaskId, Sockets>,
     reported: watch::Sender<Report>,
-    opened: mpsc::UnboundedSender<Opened>,
-    openings: mpsc::UnboundedReceiver<Opened>,
+    opened: mpsc::Sender<Opened>,
+    openings: mpsc::Receiver<Opened>,
     state_file: PathBuf,
     /// When to save the changes that the state file lacks.
     unsaved: Option<Instant>,
@@ -233,7 +235,7 @@ async fn sleep_until_some(when: Option<Instant>) {
 impl Resolver {
     fn new(state_file: PathBuf, learner: Option<Learner>) -> io::Result<Self> {
         let learns_names = learner.is_some();
-        let (opened, openings) = mpsc::unbounded_channel();
+        let (opened, openings) = mpsc::channel(OPENINGS_MAX);
         Ok(Self {
             shared: Arc::new(Shared::new(learner)?),
             tasks: HashMap::new(),
@@ -423,8 +425,9 @@ impl Resolver {
         self.tasks.insert(task, TaskEntry { netns: netns.clone(), state: SocketState::InProgress });
         let opened = self.opened.clone();
         tokio::spawn(async move {
+            let Ok(place) = opened.reserve().await else { return };
             let result = netns::open(netns.clone()).await;
-            let _ = opened.send(Opened { task, netns, result });
+            place.send(Opened { task, netns, result });
         });
     }
 
@@ -522,6 +525,7 @@ impl Resolver {
             .collect();
         let (counts, limited) = self.shared.counts();
         let missed = self.shared.missed();
+        let greedy = self.shared.greedy();
         let failing = self.shared.health.lock().failing();
         let learning_failure = self.shared.learn(|learner| learner.failure()).flatten();
         self.reported.send_if_modified(|reported| {
@@ -530,11 +534,13 @@ impl Resolver {
                 || status.tasks != tasks
                 || status.failing != failing
                 || status.missed != missed
+                || status.greedy != greedy
                 || status.learning_failure != learning_failure
                 || (status.counts, &status.limited) != (counts, &limited);
             status.counts = counts;
             status.failing = failing;
             status.missed = missed;
+            status.greedy = greedy;
             status.learning_failure = learning_failure;
             status.limited = limited;
             status.revision = revision;

@@ -31,11 +31,12 @@ use mesh_types::{
     EndpointId, NetworkId, NodeNumber, Revision, ServiceId, TaskId, Vni,
     record::{EndpointRecord, EndpointState, NetworkRecord, ServiceRecord},
     spec::EndpointMode,
+    traffic::Identity,
 };
 use nix::{
     sched::{CloneFlags, setns},
     sys::{
-        resource::{UsageWho, getrusage},
+        resource::{Resource, UsageWho, getrlimit, getrusage, setrlimit},
         socket::{setsockopt, sockopt::Linger},
         time::{TimeVal, TimeValLike as _},
     },
@@ -568,5 +569,50 @@ async fn a_flood_is_limited_and_counted() {
     };
     tokio::time::timeout(TIMEOUT, counted).await.expect("the flood is not counted");
     fixture.control = Some(control);
+    fixture.end().await;
+}
+
+/// Five tasks of one service fill all forwarding slots with queries that no server answers.
+#[tokio::test]
+async fn a_service_with_a_silent_server_costs_a_neighbour_no_answer() {
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
+
+    let greedy = Identity::from_bits(7);
+    let mut fixture = Fixture::create("share", 6, |snapshot| {
+        for view in &mut snapshot.tasks[1..] {
+            view.servers = vec!["198.51.100.53".parse().unwrap()];
+            view.workload = greedy;
+        }
+    })
+    .await;
+    start_server(&fixture.names[0], UPSTREAM, [203, 0, 113, 1]);
+
+    let flood = || {
+        let silent = UdpSocket::bind(UPSTREAM).unwrap();
+        let socket = client();
+        for id in 0..256 {
+            socket.send(&query("www.test.", RecordType::A, id)).unwrap();
+            if id % 64 == 63 {
+                assert_served(&socket);
+            }
+        }
+        silent
+    };
+    let _servers = Vec::from_iter((1..6).map(|task| fixture.inside(task, flood)));
+
+    let reply = fixture.inside(0, || ask(&client(), &query("www.test.", RecordType::A, 5)));
+    assert_eq!(address_of(&reply).as_deref(), Some("203.0.113.1"));
+
+    let control = fixture.control.as_mut().unwrap();
+    let named = async {
+        loop {
+            let status: Status = read_frame(control).await.unwrap().unwrap();
+            if status.greedy.forwards.iter().eq([&greedy]) {
+                return;
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, named).await.expect("the service is not named");
     fixture.end().await;
 }

@@ -15,6 +15,7 @@ mod machine;
 mod paths;
 mod port_room;
 mod replication;
+mod resolver_shares;
 mod shims;
 mod slow_exits;
 mod sources;
@@ -140,6 +141,7 @@ impl Checks {
             found.extend(shims.poll(sources));
             slow_exits.report(sources, poll);
             found.extend(port_room::poll(sources));
+            found.extend(resolver_shares::poll(sources));
             found.extend(floating_failures(sources));
             found.extend(stuck_addresses(sources));
             found.extend(cpu_limits.poll(sources, poll).await);
