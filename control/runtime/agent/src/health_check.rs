@@ -4,7 +4,11 @@ use std::time::{Duration, Instant};
 
 use mesh_executor::{ExecSession, ExecSpec, Executor, ExecutorError};
 use mesh_types::TaskId;
-use tokio::{io::AsyncReadExt, net::unix::pipe, time::timeout};
+use tokio::{
+    io::AsyncReadExt,
+    net::unix::pipe,
+    time::{sleep, timeout},
+};
 
 use super::{
     core::{Check, CheckReport, HealthResult},
@@ -13,6 +17,10 @@ use super::{
 
 /// The most bytes of a check's output that are retained, as in Docker.
 const OUTPUT_BYTES_MAX: usize = 4096;
+/// After this many reads of a check's output the daemon pauses, or a check that writes without end
+/// would keep it busy.
+const READS_AT_ONCE: u64 = 64;
+const READ_PAUSE: Duration = Duration::from_millis(25);
 
 /// Runs a check to completion. On timeout, kills the check and every process that it started.
 pub(super) async fn run(executor: &dyn Executor, task: TaskId, check: Check) -> CheckReport {
@@ -45,8 +53,14 @@ async fn attempt(
     drop(stdin);
     let (mut stdout_buffer, mut stderr_buffer) = ([0; 4096], [0; 4096]);
     let (mut stdout_open, mut stderr_open) = (true, true);
+    let mut reads = 0_u64;
     let code = loop {
-        // Read all output, so that the check never blocks on a full pipe.
+        reads += 1;
+        if reads.is_multiple_of(READS_AT_ONCE) {
+            sleep(READ_PAUSE).await;
+        }
+
+        // Read all output, so that the check does not hang on a full pipe.
         tokio::select! {
             read = stdout.read(&mut stdout_buffer), if stdout_open => {
                 stdout_open = append(output, &stdout_buffer, read);

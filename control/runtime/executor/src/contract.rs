@@ -15,6 +15,7 @@
 //! | `exit.json.new` | shim | nothing yet; it reserves disk space for `exit.json` |
 //! | `interrupted` | shim, `meshd shutdown` | nothing; the task was stopped for a machine's shutdown |
 //! | `log.json`, `log.json.1` | shim | output: lines of `{"log","stream","time"}`, newest file first |
+//! | `output_waited` | shim | nothing; it is touched while output waits for the CPU limit |
 //! | `shim.log` | shim | the shim's own errors |
 //! | `root/` | shim | the container's root mount, visible only to the shim and the container |
 //! | `upper/`, `work/` | overlayfs | what a container writes |
@@ -141,6 +142,12 @@ impl TaskDir {
     #[must_use]
     pub fn is_standalone(&self) -> bool {
         self.standalone_marker().exists()
+    }
+
+    /// The file that the shim touches while the task's output waits for its CPU limit.
+    #[must_use]
+    pub fn output_waited(&self) -> PathBuf {
+        self.0.join("output_waited")
     }
 
     /// The shim's own error log.

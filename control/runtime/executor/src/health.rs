@@ -7,6 +7,9 @@ use mesh_types::container::Health;
 use serde::{Deserialize, Serialize};
 
 const SHELL: [&str; 2] = ["/bin/sh", "-c"];
+/// The shortest delay between two checks. Each costs the daemon and the shim work that the task's
+/// CPU limit does not cover.
+const INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// An image's health check settings.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -58,11 +61,12 @@ impl HealthCheck {
         let retries = |health: &Health| health.retries.filter(|retries| *retries > 0);
         (!argv.is_empty()).then(|| Self {
             argv,
-            interval: pick(|health| health.interval, Health::DEFAULT_INTERVAL),
+            interval: pick(|health| health.interval, Health::DEFAULT_INTERVAL).max(INTERVAL_MIN),
             timeout: pick(|health| health.timeout, Duration::from_secs(30)),
             retries: retries(service).or_else(|| retries(image)).unwrap_or(3),
             start_period: pick(|health| health.start_period, Duration::ZERO),
-            start_interval: pick(|health| health.start_interval, Duration::from_secs(5)),
+            start_interval: pick(|health| health.start_interval, Duration::from_secs(5))
+                .max(INTERVAL_MIN),
         })
     }
 }
@@ -99,6 +103,14 @@ mod tests {
         assert_eq!((timing(&check), check.retries), ((30, 30), 3));
         assert_eq!((check.start_period, check.start_interval.as_secs()), (Duration::ZERO, 5));
         assert_eq!(check.argv, ["true"]);
+    }
+
+    #[test]
+    fn checks_do_not_run_back_to_back() {
+        let interval = Some(Duration::from_millis(1));
+        let hasty = Health { interval, start_interval: interval, ..test(&["CMD", "true"]) };
+        let check = HealthCheck::of(None, &image(hasty)).unwrap();
+        assert_eq!([check.interval, check.start_interval], [INTERVAL_MIN; 2]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod view;
 
 use std::{
     fs, io,
+    num::NonZeroU32,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -80,6 +81,28 @@ impl Cgroup {
         let mut counters = counters.chain([self.task().join("memory.events")]);
         let kill_count = |path| field(&fs::read_to_string(path).ok()?, "oom_kill");
         counters.any(|path: PathBuf| kill_count(path).is_some_and(|count| count > 0))
+    }
+
+    /// The task's CPU limit in cores, from this cgroup or from its v1 cgroups (`twins`).
+    pub(crate) fn cpu_limit(&self, twins: &[PathBuf]) -> Option<f64> {
+        let read = |dir: &Path, name: &str| fs::read_to_string(dir.join(name)).ok();
+        let of_twin = |twin: &PathBuf| {
+            let quota = read(twin, "cpu.cfs_quota_us")?;
+            Some(format!("{quota} {}", read(twin, "cpu.cfs_period_us")?))
+        };
+        let text = read(&self.task(), "cpu.max").or_else(|| twins.iter().find_map(of_twin))?;
+
+        // Without a limit, the quota is `max` or -1.
+        let mut numbers = text.split_whitespace().map(str::parse::<NonZeroU32>);
+        let quota = numbers.next()?.ok()?;
+        let period = numbers.next()?.ok()?;
+        Some(f64::from(quota.get()) / f64::from(period.get()))
+    }
+
+    /// The CPU time of the shim and its helpers. The kernel counts it without any controller.
+    pub(crate) fn shim_cpu_time(&self) -> Option<Duration> {
+        let text = fs::read_to_string(self.shim().join("cpu.stat")).ok()?;
+        field(&text, "usage_usec").map(Duration::from_micros)
     }
 
     /// Sends SIGKILL to every process in `leaf` and below (`cgroup.kill`, since Linux 5.14).
@@ -201,6 +224,24 @@ mod tests {
         let text = "low 0\noom 3\noom_kill 1\noom_group_kill 0\n";
         assert_eq!(field(text, "oom_kill"), Some(1));
         assert_eq!(field(text, "absent"), None);
+    }
+
+    #[test]
+    fn the_cpu_limit_is_read_from_both_cgroup_versions() {
+        let dir = tempfile::tempdir().unwrap();
+        let cgroup = Cgroup::new(dir.path());
+        cgroup.create().unwrap();
+
+        for (file, text, cores) in [
+            ("cpu.cfs_period_us", "100000\n", None),
+            ("cpu.cfs_quota_us", "-1\n", None),
+            ("cpu.cfs_quota_us", "25000\n", Some(0.25)),
+            ("task/cpu.max", "max 100000\n", None),
+            ("task/cpu.max", "50000 100000\n", Some(0.5)),
+        ] {
+            fs::write(dir.path().join(file), text).unwrap();
+            assert_eq!(cgroup.cpu_limit(&[dir.path().to_owned()]), cores, "{file}: {text}");
+        }
     }
 
     #[test]

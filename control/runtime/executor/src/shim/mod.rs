@@ -12,6 +12,7 @@ mod conn;
 mod host_mounts;
 mod log;
 mod log_forwarder;
+mod pace;
 mod session;
 mod stop;
 
@@ -43,6 +44,7 @@ use self::{
     conn::{Conn, Input},
     log::{LogFile, Splitter},
     log_forwarder::LogForwarder,
+    pace::{Pace, READ_BYTES_MAX},
 };
 use crate::{
     cgroup::Cgroup,
@@ -165,6 +167,7 @@ struct Shim {
     sessions: usize,
     outputs: Vec<Output>,
     log: LogFile,
+    pace: Pace,
     kill_at: Option<Instant>,
 }
 
@@ -247,6 +250,7 @@ impl Shim {
             sessions: 0,
             outputs: Vec::new(),
             log,
+            pace: Pace::default(),
             kill_at: None,
         })
     }
@@ -306,7 +310,10 @@ impl Shim {
 
     /// One iteration of the loop: polls, then serves the ready descriptors.
     fn poll_once(&mut self) {
-        let next_step = self.log.compress_some().then(Instant::now);
+        let is_running = matches!(self.phase, Phase::Running(_));
+        let pause = if is_running { self.pace.pause(&self.spec, &self.dir) } else { None };
+        let next_step = pause.or_else(|| self.log.compress_some().then(Instant::now));
+
         let mut fds = vec![
             PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
@@ -314,7 +321,8 @@ impl Shim {
         let clients = || self.conns.iter().filter_map(|conn| conn.client.as_ref());
         let blocked: Vec<_> = clients().filter_map(AttachedClient::blocked).collect();
         // While an attached client is blocked, stop reading output, so that the program blocks too.
-        let reads = if blocked.is_empty() { PollFlags::POLLIN } else { PollFlags::empty() };
+        let may_read = blocked.is_empty() && pause.is_none();
+        let reads = if may_read { PollFlags::POLLIN } else { PollFlags::empty() };
         fds.extend(self.outputs.iter().map(|o| PollFd::new(o.pipe.as_fd(), reads)));
         fds.extend(self.conns.iter().map(|c| PollFd::new(c.as_fd(), PollFlags::POLLIN)));
         fds.extend(blocked.into_iter().map(|pipe| PollFd::new(pipe, PollFlags::POLLOUT)));
@@ -645,16 +653,19 @@ impl Shim {
 
     fn read_outputs(&mut self, ready: &[bool]) {
         let mut flags = ready.iter();
+        let bytes_max = self.pace.read_bytes();
         let (log, conns) = (&mut self.log, &mut self.conns);
         self.outputs.retain_mut(|output| {
-            !flags.next().is_some_and(|ready| *ready) || output.copy_once(log, conns) != Copied::End
+            !flags.next().is_some_and(|ready| *ready)
+                || output.copy_once(bytes_max, log, conns) != Copied::End
         });
     }
 
     /// Reads the remaining output from the pipes, whose writers are dead by now.
     fn drain_outputs(&mut self) {
         for mut output in self.outputs.drain(..) {
-            while output.copy_once(&mut self.log, &mut self.conns) == Copied::Some {}
+            while output.copy_once(READ_BYTES_MAX, &mut self.log, &mut self.conns) == Copied::Some {
+            }
             let Output { stream, splitter, .. } = &mut output;
             splitter.finish(|entry| self.log.write(stream, entry));
         }
@@ -670,9 +681,9 @@ enum Copied {
 }
 
 impl Output {
-    fn copy_once(&mut self, log: &mut LogFile, conns: &mut [Conn]) -> Copied {
-        let mut buffer = [0; 64 * 1024];
-        match self.pipe.read(&mut buffer) {
+    fn copy_once(&mut self, bytes_max: usize, log: &mut LogFile, conns: &mut [Conn]) -> Copied {
+        let mut buffer = [0; READ_BYTES_MAX];
+        match self.pipe.read(&mut buffer[..bytes_max]) {
             Ok(length) if length > 0 => {
                 let bytes = &buffer[..length];
                 self.splitter.push(bytes, |entry| log.write(self.stream, entry));

@@ -1,7 +1,7 @@
 //! Warnings about tasks that are throttled at their CPU limit. The usage of tasks without a limit
 //! is not read.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::SystemTime};
 
 use mesh_control::warnings::{Kind, throttling::Throttling};
 use mesh_types::{TaskId, task::TaskState, usage::UsageRequest};
@@ -12,12 +12,16 @@ use crate::node::{base::clock, workloads::containers::usage_of};
 /// The node polls for warnings regularly, but reads the tasks' CPU usage only once in this many
 /// polls.
 const READ_EVERY: u64 = 5;
+/// Output must have waited before each of three readings.
+const OUTPUT_POLLS: u64 = 2 * READ_EVERY + 1;
 
 /// Tracks how much the kernel has recently throttled each task that has a CPU limit, and caches the
 /// resulting warnings.
 #[derive(Debug, Default)]
 pub(super) struct CpuLimits {
     tasks: BTreeMap<TaskId, Throttling>,
+    /// When each task's output last waited for the limit.
+    output_waited: BTreeMap<TaskId, SystemTime>,
     found: Vec<Finding>,
 }
 
@@ -27,6 +31,13 @@ impl CpuLimits {
             self.read(sources).await;
         }
         self.found.clone()
+    }
+
+    /// Whether a task's output has waited since the last call.
+    fn has_output_waited(&mut self, sources: &Sources<'_>, task: TaskId) -> bool {
+        let Some(dir) = sources.agent.executor().files(task) else { return false };
+        let touched = dir.output_waited().metadata().and_then(|file| file.modified());
+        touched.is_ok_and(|at| self.output_waited.insert(task, at) != Some(at))
     }
 
     async fn read(&mut self, sources: &Sources<'_>) {
@@ -39,6 +50,7 @@ impl CpuLimits {
             }
         }
         self.tasks.retain(|id, _| limited.contains_key(id));
+        self.output_waited.retain(|id, _| limited.contains_key(id));
         self.found.clear();
         if limited.is_empty() {
             return;
@@ -46,6 +58,17 @@ impl CpuLimits {
         let request = UsageRequest::of(limited.keys().copied().collect());
         let used = usage_of(sources.agent, request).await;
         for (id, (task, nano_cpus)) in limited {
+            if self.has_output_waited(sources, id) {
+                let text = format!(
+                    "a task writes more output than can be logged within its CPU limit of {}, so \
+                     its writes wait; have it log less, or raise --limit-cpu",
+                    nano_cpus as f64 / 1e9
+                );
+                let service = Some((task.service, task.service_name.clone()));
+                let finding = Finding::new(Kind::Share, OUTPUT_POLLS, "output", &text);
+                self.found.push(finding.with_service(service));
+            }
+
             let Some(usage) = used.tasks.get(&id) else { continue };
             if self.tasks.entry(id).or_default().record(clock::monotonic(), usage) {
                 let text = format!(
