@@ -1,5 +1,7 @@
 //! Drives [`mesh_gossip`] with a UDP socket, RPCs and the clock.
 
+mod mailbox;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -23,7 +25,7 @@ use mesh_types::{ClusterId, NodeId, NodeNumber};
 use rand::RngExt;
 use tokio::{
     net::UdpSocket,
-    sync::{Semaphore, broadcast, mpsc, oneshot, watch},
+    sync::{Semaphore, broadcast, oneshot, watch},
     task::{JoinHandle, JoinSet},
     time::{Instant, sleep_until},
 };
@@ -77,7 +79,7 @@ pub struct GossipConfig {
 /// To announce a departure, call [`leave`](Self::leave).
 #[derive(Debug)]
 pub struct GossipHandle {
-    commands: mpsc::UnboundedSender<Command>,
+    commands: mailbox::Sender<Command>,
     members: watch::Receiver<BTreeMap<NodeNumber, MemberView>>,
     accusations: watch::Receiver<Accusations>,
     events: broadcast::Sender<Event>,
@@ -97,10 +99,26 @@ enum Command {
     Leave,
 }
 
+impl mailbox::Message for Command {
+    fn replaces(&self, older: &Self) -> bool {
+        match (self, older) {
+            // At most `SYNC_CALLS_MAX` callers still wait.
+            (_, Self::Sync { done, .. }) => done.is_closed(),
+            (Self::Announce(new), Self::Announce(old)) => new == old,
+            // Each of the other commands carries a whole value.
+            _ => std::mem::discriminant(self) == std::mem::discriminant(older),
+        }
+    }
+
+    fn goes_first(&self) -> bool {
+        matches!(self, Self::Topology(_))
+    }
+}
+
 /// Answers the anti-entropy calls of other members.
 #[derive(Debug, Clone)]
 pub struct Answers {
-    commands: mpsc::UnboundedSender<Command>,
+    commands: mailbox::Sender<Command>,
     permits: Arc<Semaphore>,
     sync_counters: Arc<SyncCounters>,
     members: watch::Receiver<BTreeMap<NodeNumber, MemberView>>,
@@ -143,7 +161,7 @@ impl Answers {
         let _permit = self.permits.try_acquire().map_err(full)?;
         let (done, answer) = oneshot::channel();
         let stopped = Unanswered::Busy("gossip has ended on this node");
-        self.commands.send(Command::Sync { from, request, done }).map_err(|_| stopped.clone())?;
+        self.commands.send(Command::Sync { from, request, done });
         let answer = answer.await.map_err(|_| stopped)?.map_err(Unanswered::Refused)?;
         self.sync_counters.answers.fetch_add(1, Ordering::Relaxed);
         Ok(answer.into())
@@ -214,7 +232,7 @@ impl GossipHandle {
             timings: config.timings,
         };
         let gossip = Gossip::new(core, Duration::ZERO, rand::rng().random());
-        let (commands, inbox) = mpsc::unbounded_channel();
+        let (commands, inbox) = mailbox::channel();
         let (publish, members) = watch::channel(BTreeMap::new());
         let (accuse, accusations) = watch::channel(Accusations::new());
         let events = broadcast::Sender::new(EVENT_CAPACITY);
@@ -309,8 +327,7 @@ impl GossipHandle {
     }
 
     fn command(&self, command: Command) {
-        // The send should never fail, because the driver task lives as long as this handle.
-        let _ = self.commands.send(command);
+        self.commands.send(command);
     }
 }
 
@@ -324,7 +341,7 @@ struct Driver {
     gossip: Gossip,
     socket: UdpSocket,
     start: Instant,
-    inbox: mpsc::UnboundedReceiver<Command>,
+    inbox: mailbox::Receiver<Command>,
     publish: watch::Sender<BTreeMap<NodeNumber, MemberView>>,
     accuse: watch::Sender<Accusations>,
     /// The members that were last published as suspect.

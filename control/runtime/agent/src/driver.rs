@@ -13,7 +13,7 @@ use mesh_metrics::list;
 use mesh_types::{TaskId, record::NO_SERVICE};
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Semaphore, mpsc, oneshot, watch},
+    sync::{Semaphore, oneshot, watch},
     time::{sleep, timeout_at},
 };
 
@@ -27,7 +27,10 @@ use super::{
     shutdown,
     state_file::{Change, StateFile},
 };
-use crate::{config::AgentConfig, input::Input};
+use crate::{
+    config::AgentConfig,
+    input::{self, Input},
+};
 
 /// How long the state file's fsync is deferred after a standalone container changes, so that
 /// container starts do not wait for the disk.
@@ -85,7 +88,7 @@ impl Agent {
         }
         let is_standalone = |task| executor.files(task).is_some_and(|dir| dir.is_standalone());
         let core = Core::restore_held(now_ms(), persisted, found, is_standalone);
-        let (inputs, receiver) = mpsc::unbounded_channel();
+        let (inputs, receiver) = input::channel();
         let (publisher, view) = watch::channel(Arc::default());
         let mut driver = Driver {
             runner: Arc::new(StepRunner {
@@ -139,12 +142,12 @@ struct Driver {
     is_leaving: bool,
     /// Signalled when a shutdown has stopped every task.
     shut_down: Option<oneshot::Sender<()>>,
-    inputs: mpsc::WeakUnboundedSender<Input>,
+    inputs: input::WeakSender,
     publisher: watch::Sender<Arc<AgentView>>,
 }
 
 impl Driver {
-    async fn run(mut self, mut receiver: mpsc::UnboundedReceiver<Input>) {
+    async fn run(mut self, mut receiver: input::Receiver) {
         loop {
             self.flush_changes().await;
             let mut waiting = Vec::new();
@@ -175,7 +178,7 @@ impl Driver {
             let Some(input) = received else { return };
             self.handle(input).await;
             // Handle all queued inputs now, so that one write to the state file covers them.
-            while let Ok(input) = receiver.try_recv() {
+            while let Some(input) = receiver.try_recv() {
                 self.handle(input).await;
             }
         }
@@ -268,7 +271,7 @@ impl Driver {
                 _ => {}
             }
             if let Some(inputs) = inputs.upgrade() {
-                let _ = inputs.send(Input::Outcome(action.task, outcome));
+                inputs.send(Input::Outcome(action.task, outcome));
             }
         });
     }

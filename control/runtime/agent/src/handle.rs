@@ -6,16 +6,19 @@ use anyhow::Context as _;
 use mesh_executor::{ExecSession, ExecSpec, Executor, ExecutorError};
 use mesh_types::{TaskId, task::TaskSet};
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{oneshot, watch},
     time::timeout,
 };
 
-use super::{AgentView, StatusFeed, input::Input};
+use super::{
+    AgentView, StatusFeed,
+    input::{self, Input},
+};
 
 /// A running agent. The agent stops when the last handle is dropped, but its tasks keep running.
 #[derive(Clone)]
 pub struct AgentHandle {
-    pub(super) inputs: mpsc::UnboundedSender<Input>,
+    pub(super) inputs: input::Sender,
     pub(super) view: watch::Receiver<Arc<AgentView>>,
     pub(super) executor: Arc<dyn Executor>,
     pub(super) managed: Arc<watch::Sender<bool>>,
@@ -32,7 +35,7 @@ impl std::fmt::Debug for AgentHandle {
 impl AgentHandle {
     /// Resumes the cluster's tasks, and accepts assignments again after [`Self::stop_all`].
     pub fn join(&self) {
-        let _ = self.inputs.send(Input::Join);
+        self.inputs.send(Input::Join);
         self.member.send_replace(true);
     }
 
@@ -47,7 +50,7 @@ impl AgentHandle {
     /// stopped and removed. The output of ended tasks is retained.
     pub fn assign(&self, set: TaskSet) {
         // The send cannot fail, since the driver lives as long as any handle does.
-        let _ = self.inputs.send(Input::Assign(set));
+        self.inputs.send(Input::Assign(set));
     }
 
     /// The statuses to report to a manager.
@@ -103,7 +106,7 @@ impl AgentHandle {
     /// # Errors
     /// When tasks remain after `limit`.
     pub async fn stop_all(&self, limit: Duration) -> anyhow::Result<()> {
-        let _ = self.inputs.send(Input::Leave);
+        self.inputs.send(Input::Leave);
         self.member.send_replace(false);
         self.set_managed(false);
         let mut view = self.view.clone();
@@ -115,7 +118,7 @@ impl AgentHandle {
         let remaining = self.view.borrow().leaving.len();
         anyhow::ensure!(in_time, "{remaining} tasks are still ending after {} s", limit.as_secs());
         let (waiter, purged) = oneshot::channel();
-        let _ = self.inputs.send(Input::Purge(waiter));
+        self.inputs.send(Input::Purge(waiter));
         purged.await.context("the agent has ended")
     }
 }

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use tokio::{
-    sync::{mpsc, watch},
-    time::timeout,
-};
+use tokio::{sync::watch, time::timeout};
 
-use super::{core::Managers, input::Input};
+use super::{
+    core::Managers,
+    input::{self, Input},
+};
 
 /// After this long without a session with a manager, the node restarts its ended tasks itself.
 pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
@@ -17,7 +17,7 @@ pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 pub(super) async fn report_while_member(
     mut member: watch::Receiver<bool>,
     managed: watch::Receiver<bool>,
-    inputs: mpsc::WeakUnboundedSender<Input>,
+    inputs: input::WeakSender,
 ) {
     while member.wait_for(|member| *member).await.is_ok() {
         tokio::select! {
@@ -32,12 +32,9 @@ pub(super) async fn report_while_member(
 /// It reports `Lost` as soon as the session ends, `Unreachable` if there is still none after
 /// `UNREACHABLE_AFTER`, and `Reachable` as soon as there is one. A node that has just joined starts
 /// with `Lost`.
-async fn report_reachability(
-    mut managed: watch::Receiver<bool>,
-    inputs: mpsc::WeakUnboundedSender<Input>,
-) {
+async fn report_reachability(mut managed: watch::Receiver<bool>, inputs: input::WeakSender) {
     let report = |managers| match inputs.upgrade() {
-        Some(inputs) => inputs.send(Input::Managers(managers)).is_ok(),
+        Some(inputs) => inputs.send(Input::Managers(managers)),
         None => false,
     };
     loop {

@@ -19,7 +19,7 @@ use mesh_types::{
 };
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Semaphore, mpsc, watch},
+    sync::{Semaphore, watch},
     time::{sleep, timeout},
 };
 
@@ -27,7 +27,7 @@ use super::{
     AgentView, Plumber,
     core::{Outcome, Step},
     health_check, host_network,
-    input::Input,
+    input::{self, Input},
     resolv,
     secrets::SecretCache,
     shutdown,
@@ -55,7 +55,7 @@ pub(super) struct StepRunner {
     pub(super) observers: Mutex<BTreeMap<TaskId, Observer>>,
     pub(super) removals: Semaphore,
     pub(super) view: watch::Receiver<Arc<AgentView>>,
-    pub(super) inputs: mpsc::WeakUnboundedSender<Input>,
+    pub(super) inputs: input::WeakSender,
 }
 
 impl StepRunner {
@@ -199,7 +199,7 @@ impl StepRunner {
     /// Sends the core an outcome that does not end a step.
     fn send(&self, task: TaskId, outcome: Outcome) {
         if let Some(inputs) = self.inputs.upgrade() {
-            let _ = inputs.send(Input::Outcome(task, outcome));
+            inputs.send(Input::Outcome(task, outcome));
         }
     }
 

@@ -50,7 +50,7 @@ impl AgentHandle {
             .map(|task| task.assignment.longest_stop());
         let limit = stop_times.max().unwrap_or_default().saturating_add(KILL_TIMEOUT);
         let (waiter, stopped) = oneshot::channel();
-        let _ = self.inputs.send(Input::ShutDown(waiter));
+        self.inputs.send(Input::ShutDown(waiter));
         let stopped = timeout(limit, stopped).await;
         stopped.context("a task still runs after SIGKILL")?.context("the agent has ended")?;
         // Wait until the managers know that the tasks have ended, and have withdrawn their

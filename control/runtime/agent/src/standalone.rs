@@ -25,7 +25,7 @@ impl AgentHandle {
     /// then changes to it. Until the first set the agent leaves them alone. A container that is no
     /// longer in the set is stopped and removed with its files.
     pub fn assign_local(&self, set: TaskSet) {
-        let _ = self.inputs.send(Input::AssignLocal(set));
+        self.inputs.send(Input::AssignLocal(set));
     }
 
     /// Waits until a running container has the interfaces for `leases`, or has ended. The caller
