@@ -66,11 +66,26 @@ pub struct Flow {
     /// The time of the flow's first packet (CLOCK_MONOTONIC, nanoseconds). It is 0 if unknown, as
     /// for a flow that began before the [migration] from an older version of the map had finished.
     pub started_ns: u64,
-    /// When the client's first data came, in the entry that sees the replies of a
-    /// [watched](FLOW_STATE_WATCHED) flow. A time before `started_ns` means that it is unknown.
-    pub asked_ns: u64,
+    /// Packets are not counted. The field holds [`Flow::asked_ns`].
+    pub packets: u64,
     /// Reserved for a count of the bytes in this direction. Always zero.
     pub bytes: u64,
+}
+
+impl Flow {
+    /// When the client's first data came, in the entry that sees the replies of a
+    /// [watched](FLOW_STATE_WATCHED) flow. A time before `started_ns` means that it is unknown.
+    #[inline(always)]
+    #[must_use]
+    pub const fn asked_ns(&self) -> u64 {
+        self.packets
+    }
+
+    /// Sets [`Flow::asked_ns`].
+    #[inline(always)]
+    pub const fn set_asked_ns(&mut self, asked_ns: u64) {
+        self.packets = asked_ns;
+    }
 }
 
 /// A flow's backend, address translation and state. The backend and translation together are called

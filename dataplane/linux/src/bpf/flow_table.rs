@@ -156,7 +156,7 @@ impl FlowTable {
                 state: FLOW_STATE_ALONE | FLOW_STATE_REPLIED,
                 pad: 0,
             };
-            let flow = Flow { base, started_ns: 0, asked_ns: 0, bytes: 0 };
+            let flow = Flow { base, started_ns: 0, packets: 0, bytes: 0 };
             self.current.insert(&flow_bytes(&key), &flow_value_bytes(&flow))?;
         }
         Ok(())

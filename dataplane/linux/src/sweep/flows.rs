@@ -322,7 +322,7 @@ mod tests {
                 state: 0,
                 pad: 0,
             };
-            let entry = Flow { base, started_ns, asked_ns: 0, bytes: 0 };
+            let entry = Flow { base, started_ns, packets: 0, bytes: 0 };
             assert_eq!(owners.is_misled(&key_of(FLOW_MESH, &tuple), &entry), is_misled, "{what}");
         }
     }

@@ -82,7 +82,7 @@ fn count_request(flow: &mut Flow) -> bool {
         return false;
     }
     flow.base.state |= FLOW_STATE_ASKED;
-    flow.asked_ns = now();
+    flow.set_asked_ns(now());
 
     if let Some(counts) = OUTCOMES.get_ptr_mut(&{ flow.base.endpoint }) {
         // SAFETY: RCU keeps the entry alive for the program's run.
@@ -116,7 +116,7 @@ fn count_answer(ctx: &TcContext, data: usize, flow: &mut Flow) -> bool {
         add(unsafe { &raw mut (*counts).requests }, 1);
     }
 
-    let delay_ns = now().saturating_sub(flow.asked_ns.max(flow.started_ns));
+    let delay_ns = now().saturating_sub(flow.asked_ns().max(flow.started_ns));
     let index = opaque(delay_class(delay_ns)) % DELAY_CLASSES;
     // SAFETY: RCU keeps the entry alive for the program's run.
     unsafe {
@@ -141,7 +141,7 @@ fn update_partner(key: &FlowKey, flow: &Flow) {
     {
         // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
         unsafe {
-            (*at).asked_ns = flow.asked_ns;
+            (*at).set_asked_ns(flow.asked_ns());
             (*at).base.state = (*at).base.state & !PROGRESS | flow.base.state & PROGRESS;
         }
     }
