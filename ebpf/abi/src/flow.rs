@@ -120,9 +120,19 @@ pub struct FlowValue {
     pub client_port_be: u16,
     /// A combination of the `FLOW_STATE_*` flags.
     pub state: u16,
-    /// Must be zero.
+    /// Holds [`FlowValue::account`]. Releases up to 0.4 write zero, and ignore it.
     pub pad: u16,
 }
+
+impl FlowValue {
+    /// The [account](crate::share::Account) that the flow is charged to.
+    #[inline(always)]
+    #[must_use]
+    pub const fn account(&self) -> u16 {
+        self.pad
+    }
+}
+
 /// A reply was seen. This is set on the reply entry, or on the forward entry if that is the flow's
 /// only entry.
 pub const FLOW_STATE_REPLIED: u16 = 1;

@@ -27,6 +27,7 @@ pub mod policy;
 pub mod prog;
 mod published;
 mod service;
+pub mod share;
 pub mod trace;
 pub mod traffic;
 

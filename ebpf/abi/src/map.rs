@@ -8,6 +8,7 @@
 pub fn version(name: &str) -> u32 {
     match name {
         OUTCOMES | OWN_BACKENDS | SENT_TO => 5,
+        super::share::SHARES | super::share::SURPLUS => 5,
         ROUTES => 4,
         ADDRESSES | ENDPOINTS | PORTS | SERVICES | MAGLEV | LOADS | EXPIRED => 3,
         FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS | SHARED_PORTS => 3,

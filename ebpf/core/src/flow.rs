@@ -282,7 +282,7 @@ pub const fn write_partner_value_of(
     if value.state & FLOW_STATE_HAIRPIN != 0 {
         out.state ^= FLOW_STATE_HAIRPIN_REPLY;
     }
-    out.pad = 0;
+    out.pad = value.pad;
 }
 
 /// Whether two values for the same key describe the same flow: the same backend and the same

@@ -43,6 +43,7 @@ pub mod path;
 pub mod policy;
 pub mod probe;
 pub mod reset;
+pub mod share;
 pub mod trace;
 pub mod traffic;
 pub mod tunnel;

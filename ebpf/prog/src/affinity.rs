@@ -1,13 +1,16 @@
 //! Affinity: a client's new flows go to the same backend as its previous flow.
 
 use mesh_ebpf_abi::{
-    Affinity, AffinityKey, EP_CLOSED, EP_DRAINING, EP_WITHDRAWN, FlowKey, Service,
+    Affinity, AffinityKey, EP_CLOSED, EP_DRAINING, EP_WITHDRAWN, FlowKey, Service, share::lru,
 };
 use mesh_ebpf_core::family::{Address, V6};
 
 use crate::{
     flows,
+    global::argument,
     maps::{AFFINITY, ENDPOINTS, get},
+    packet::opaque,
+    share::{self, Lru},
 };
 
 const SECOND: u64 = 1_000_000_000;
@@ -44,6 +47,38 @@ pub fn lookup(service: &Service, flow: &FlowKey) -> u64 {
 /// Records the client's backend. If the map is full, the least recently used entry is evicted.
 #[inline(always)]
 pub fn remember(service: &Service, flow: &FlowKey, endpoint: u64) {
+    let mut key = key_of(service, flow);
+    opaque(room_for_client(&raw mut key, service.identity) as usize);
+
     let entry = Affinity { endpoint, last_ns: flows::now(), timeout_ns: timeout_of(service) };
-    let _ = AFFINITY.insert(key_of(service, flow), entry, 0);
+    let _ = AFFINITY.insert(&key, entry, 0);
+}
+
+/// [`share::make_room`] in `AFFINITY`, as a [global](crate::global) function.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn room_for_client(key: *mut AffinityKey, identity: u64) -> u32 {
+    // SAFETY: the key is only read.
+    let Some(key) = (unsafe { argument(key) }) else { return 0 };
+    share::make_room::<Clients>(key, share::of(identity), flows::now())
+}
+
+struct Clients;
+
+impl Lru for Clients {
+    type Key = AffinityKey;
+    const INDEX: usize = lru::AFFINITY;
+
+    #[inline(always)]
+    fn last_ns(key: &AffinityKey) -> u64 {
+        get!(AFFINITY, key).map_or(0, |entry| entry.last_ns)
+    }
+
+    #[inline(always)]
+    fn evict(key: &AffinityKey, now_ns: u64) -> bool {
+        let Some(entry) = get!(AFFINITY, key) else { return false };
+        let is_valid = now_ns < entry.last_ns.wrapping_add(entry.timeout_ns);
+        let _ = AFFINITY.remove(key);
+        is_valid
+    }
 }

@@ -13,6 +13,7 @@ use mesh_ebpf_core::{
     balance::is_counted,
     family::{Address, V6},
     flow::{self, Step},
+    share::weight,
     wire::{PROTOCOL_SCTP, TCP_ACK, TCP_SYN},
 };
 
@@ -26,6 +27,7 @@ use crate::{
     outcomes,
     packet::{opaque, skb},
     scratch::{self, Slots},
+    share::{self, Lru},
 };
 
 const ANY: u64 = 0;
@@ -237,7 +239,7 @@ extern "C" fn flow_transition(
         }
         Step::Promote => {
             copy(value, &mut scratch.value.base);
-            if !establish(key, &scratch.value) {
+            if !share::has_room(value.account()) || !establish(key, &scratch.value) {
                 count(Counter::FlowTableFull);
             }
         }
@@ -294,8 +296,11 @@ fn mark(established: bool, key: &FlowKey, state: u16) {
 #[inline(always)]
 fn establish(key: &FlowKey, value: &Flow) -> bool {
     let entered = established::insert(key, value, NO_EXIST);
-    if entered.is_ok() && is_counted(key.kind, value.base.state) {
-        loads::opened(&value.base.endpoint);
+    if entered.is_ok() {
+        share::charge(value.base.account(), weight(key.kind, value.base.state));
+        if is_counted(key.kind, value.base.state) {
+            loads::opened(&value.base.endpoint);
+        }
     }
     matches!(entered, Ok(()) | Err(EXISTS))
 }
@@ -304,7 +309,12 @@ fn establish(key: &FlowKey, value: &Flow) -> bool {
 /// counted towards it. `value` is a copy of the entry.
 #[inline(always)]
 fn retire(key: &FlowKey, value: &FlowValue) {
-    if established::remove(key) && is_counted(key.kind, value.state) {
+    if !established::remove(key) {
+        return;
+    }
+
+    share::charge(value.account(), weight(key.kind, value.state).wrapping_neg());
+    if is_counted(key.kind, value.state) {
         loads::closed(&value.endpoint);
     }
 }
@@ -333,8 +343,10 @@ fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch)
     // Move the flow's two entries to the established table. The reply direction goes first, so that
     // the forward entry is never there without it.
     scratch.value.base.state |= FLOW_STATE_REPLIED;
-    if established::insert(&scratch.partner, &scratch.value, ANY).is_err() {
-        // The established table is full, so the flow stays in `FLOWS_NEW`, where it may be evicted.
+    if !share::has_room(value.account())
+        || established::insert(&scratch.partner, &scratch.value, ANY).is_err()
+    {
+        // The workload has no more room, so the flow stays in `FLOWS_NEW`, where it may be evicted.
         // The flag gives it the timeout of an established flow.
         entry.set(value.state | FLOW_STATE_REPLIED);
         count(Counter::FlowTableFull);
@@ -359,7 +371,46 @@ fn put(key: &FlowKey, value: &Flow) -> bool {
 /// before its reply arrives.
 #[inline(always)]
 fn insert(key: &FlowKey, value: &Flow) -> bool {
+    let at = core::ptr::from_ref(key).cast_mut();
+    opaque(room_for_flow(at, value.base.account().into(), value.base.last_ns) as usize);
+
     lru::insert(key, value, ANY).is_ok() && lru::get(key).is_some()
+}
+
+/// [`share::make_room`] in `FLOWS_NEW`, as a [global](crate::global) function.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn room_for_flow(key: *mut FlowKey, account: u32, last_ns: u64) -> u32 {
+    // SAFETY: the key is only read.
+    let Some(key) = (unsafe { argument(key) }) else { return 0 };
+    share::make_room::<NewFlows>(key, account as u16, last_ns)
+}
+
+struct NewFlows;
+
+impl Lru for NewFlows {
+    type Key = FlowKey;
+    const INDEX: usize = mesh_ebpf_abi::share::lru::FLOWS;
+
+    #[inline(always)]
+    fn last_ns(key: &FlowKey) -> u64 {
+        // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
+        lru::get(key).map_or(0, |at| unsafe { (*at).last_ns })
+    }
+
+    #[inline(always)]
+    fn evict(key: &FlowKey, now_ns: u64) -> bool {
+        let Some(at) = lru::get(key) else { return false };
+        // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
+        let value = unsafe { &*at };
+
+        let sees_replies = flow::is_reply(key.kind) || value.state & FLOW_STATE_ALONE != 0;
+        let awaits_reply = sees_replies
+            && !flow::is_answered(value.state)
+            && now_ns < value.last_ns.wrapping_add(flow::NEW_NS);
+        lru::remove(key);
+        awaits_reply
+    }
 }
 
 /// Updates the state and times of an entry in `FLOWS_NEW`, if it has the same backend and
@@ -456,9 +507,9 @@ pub fn remove(key: &FlowKey, value: &FlowValue, reply: &FlowKey) {
     lru::remove(reply);
 }
 
-/// Records a flow that has one entry and no translation.
+/// Records a flow that has one entry and no translation. Its first packet came by `link`.
 #[inline(always)]
-pub fn note(key: &FlowKey, now_ns: u64) {
+pub fn note(key: &FlowKey, now_ns: u64, link: u32) {
     let Some(mut claim) = scratch::claim(&SCRATCH) else { return };
     let own = &mut claim.own;
     // Use `key.pad`, which is always zero, in place of a literal 0. With a literal, LLVM would
@@ -475,6 +526,7 @@ pub fn note(key: &FlowKey, now_ns: u64) {
         state: FLOW_STATE_ALONE,
         pad: 0,
     };
+    own.base.pad = share::of_link(link);
     // Ignore a failure: the flow's next packet tries again. A full `FLOWS_NEW` is no obstacle,
     // because it evicts an old entry.
     insert(key, own);

@@ -25,7 +25,7 @@ use crate::{
     peer, published,
     refuse::{self, oversize},
     reply::leave,
-    routed, translate,
+    routed, share, translate,
     way::Way,
 };
 
@@ -104,6 +104,9 @@ pub fn from_gateway<A: Family>(
         return to_link(ifindex(ctx));
     }
     interface::sent(ctx, ip, port, peer::HOST, 0)?;
+    if !flow::may_answer(ip.tcp_flags) && share::is_refused_by_host(port.identity) != 0 {
+        return Err(Counter::DropFlowTable);
+    }
     count(Counter::ToHost);
     if !packet::is_to_host(ctx) {
         ctx.change_type(0).map_err(|_| Counter::DropHelper)?;
@@ -258,7 +261,7 @@ global! {
 }
 
 #[inline(always)]
-fn try_call_self<A: Family>(_: &TcContext, key: &FlowKey, caller: &Caller, hash: u32) -> u32 {
+fn try_call_self<A: Family>(ctx: &TcContext, key: &FlowKey, caller: &Caller, hash: u32) -> u32 {
     let (now, key, endpoint) = (flows::now(), &global::copy(key), caller.endpoint);
     let created = flows::create::<FLOW_SELF>(key, true, hash, |value| {
         *value = FlowValue {
@@ -271,6 +274,7 @@ fn try_call_self<A: Family>(_: &TcContext, key: &FlowKey, caller: &Caller, hash:
             state: 0,
             pad: 0,
         };
+        value.pad = share::of_link(ifindex(ctx));
     });
     created.map_or(0, u32::from)
 }

@@ -82,7 +82,7 @@ fn note(key: &mut FlowKey, group: u32, flags: u32, link: u32) {
                 if stays && get!(ENDPOINTS, &{ value.endpoint }).is_some() {
                     // The daemon finds the two entries, and gives the task another source port.
                     key.kind = FLOW_HOST;
-                    flows::note(key, now);
+                    flows::note(key, now, link);
                     count(Counter::PortCollision);
                     return;
                 }
@@ -93,7 +93,7 @@ fn note(key: &mut FlowKey, group: u32, flags: u32, link: u32) {
         }
         key.kind = FLOW_HOST;
     }
-    flows::note(key, now);
+    flows::note(key, now, link);
 }
 
 /// Handles a packet that is addressed to a published port but is really a reply, to this host or to

@@ -16,6 +16,7 @@ use crate::{
     global::global,
     ip::{Family, Ip, shape},
     maps::{ADDRESSES, ENDPOINTS, get},
+    packet::ifindex,
     packet::zero,
 };
 
@@ -36,7 +37,7 @@ global! {
 }
 
 #[inline(always)]
-fn try_expect_replies<A: Family>(_: &TcContext, ip: &Ip<A>, vni: u32, id: u64) -> u32 {
+fn try_expect_replies<A: Family>(ctx: &TcContext, ip: &Ip<A>, vni: u32, id: u64) -> u32 {
     if owner(vni, ip.tuple.src) != Some(id) {
         return 0;
     }
@@ -44,7 +45,7 @@ fn try_expect_replies<A: Family>(_: &TcContext, ip: &Ip<A>, vni: u32, id: u64) -
     let now = flows::now();
     let key = key(vni, ip.tuple.protocol, ip.tuple.src, ip.tuple.sport_be);
     if flows::find(&key, now).is_none_or(|entry| flow::is_stale(now, entry.value())) {
-        flows::note(&key, now);
+        flows::note(&key, now, ifindex(ctx));
     }
     1
 }

@@ -57,6 +57,7 @@ mod routed;
 mod routes;
 mod scope;
 mod scratch;
+mod share;
 mod source_ports;
 mod split;
 mod task_lo;

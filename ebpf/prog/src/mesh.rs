@@ -39,7 +39,7 @@ use crate::{
     published, quote,
     refuse::{self, oversize},
     reply::leave,
-    routed, scope, translate,
+    routed, scope, share, translate,
     way::{Way, mesh_mtu},
 };
 
@@ -349,6 +349,7 @@ fn try_admit<A: Family>(
             state: arrival.state as u16 | alone | scoped,
             pad: 0,
         };
+        value.pad = share::of(endpoint.identity);
     });
     match created {
         Ok(client_port_be) => {

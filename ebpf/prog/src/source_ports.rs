@@ -24,6 +24,7 @@ use crate::{
     ip::{Family, Ip},
     maps::{ENDPOINTS, VIP_CLIENTS, count, get, load},
     packet::{ifindex, settle, zero},
+    share,
 };
 
 /// The bits of an entry of `VIP_CLIENTS`. They spare a task the look-ups that it cannot need.
@@ -220,7 +221,7 @@ global! {
 }
 
 #[inline(always)]
-fn try_create<A: Family>(_: &TcContext, ip: &mut Ip<A>) -> u32 {
+fn try_create<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> u32 {
     let key = &global::copy(ip.last_key());
     let created = flows::create::<FLOW_VIP>(key, false, 0, |value| {
         *value = FlowValue {
@@ -233,6 +234,7 @@ fn try_create<A: Family>(_: &TcContext, ip: &mut Ip<A>) -> u32 {
             state: ip.target.state,
             pad: 0,
         };
+        value.pad = share::of_link(ifindex(ctx));
     });
     u32::from(created.is_ok())
 }

@@ -9,7 +9,10 @@ use aya_ebpf::{
     macros::map,
     maps::LruHashMap,
 };
-use mesh_ebpf_abi::policy::{Connection, ConnectionKey, DATAGRAMS_CAPACITY, STREAMS_CAPACITY};
+use mesh_ebpf_abi::{
+    policy::{Connection, ConnectionKey, DATAGRAMS_CAPACITY, STREAMS_CAPACITY},
+    share::lru,
+};
 use mesh_ebpf_core::{
     family::{Address, V6},
     hash::Tuple,
@@ -21,14 +24,21 @@ use mesh_ebpf_core::{
 
 use super::check::{Check, also};
 use crate::{
-    flows, host,
+    flows,
+    global::argument,
+    host,
     ip::{Family, Ip},
-    packet::{settle, zero},
+    maps::get,
+    packet::{opaque, settle, zero},
     peer,
+    share::{self, Lru},
 };
 
 /// Marks the [`Connection::name`] of a peer that is no workload. Every DNS name's id has this bit.
 const OUTSIDE: u32 = 1 << 31;
+
+/// A datagram that is younger than this may still be answered.
+const REPLY_NS: u64 = SECOND_NS;
 
 type Table = LruHashMap<ConnectionKey, Connection>;
 
@@ -161,7 +171,8 @@ fn tracks_violation<A: Family>(ip: &Ip<A>) -> bool {
 
 #[inline(never)]
 fn write_entry<A: Family>(ip: &Ip<A>) {
-    let (key, query) = (key(ip), &ip.check.query);
+    let mut key = key(ip);
+    let query = &ip.check.query;
     let name = owner_of_peer(&ip.check) | query.name;
     let value = Connection { last_ns: flows::now(), direction: query.direction, name };
     if let Some(entry) = lookup(&key) {
@@ -170,12 +181,57 @@ fn write_entry<A: Family>(ip: &Ip<A>) {
         unsafe { *entry = Connection { ..value } };
         return;
     }
+
+    opaque(room_for_peer(&raw mut key, ip.check.own, value.last_ns) as usize);
     let table = if key.protocol == PROTOCOL_TCP.into() { &POLICY_STREAMS } else { &POLICY_DGRAMS };
     // Ignore a failure, because the connection's next packet tries again.
     let _ = table.insert(&key, &value, 0);
     // Look the new entry up once, because a full LRU map first evicts the entries that were never
     // looked up.
     lookup(&key);
+}
+
+/// [`share::make_room`] in the connection's table, as a [global](crate::global) function.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn room_for_peer(key: *mut ConnectionKey, identity: u64, last_ns: u64) -> u32 {
+    // SAFETY: the key is only read.
+    let Some(key) = (unsafe { argument(key) }) else { return 0 };
+    let account = share::of(identity);
+
+    if key.protocol == PROTOCOL_TCP.into() {
+        share::make_room::<Tracked<{ lru::STREAMS }>>(key, account, last_ns)
+    } else {
+        share::make_room::<Tracked<{ lru::DATAGRAMS }>>(key, account, last_ns)
+    }
+}
+
+struct Tracked<const INDEX: usize>;
+
+impl<const INDEX: usize> Tracked<INDEX> {
+    #[inline(always)]
+    fn table() -> &'static Table {
+        if INDEX == lru::STREAMS { &POLICY_STREAMS } else { &POLICY_DGRAMS }
+    }
+}
+
+impl<const INDEX: usize> Lru for Tracked<INDEX> {
+    type Key = ConnectionKey;
+    const INDEX: usize = INDEX;
+
+    #[inline(always)]
+    fn last_ns(key: &ConnectionKey) -> u64 {
+        get!(Self::table(), key).map_or(0, |entry| entry.last_ns)
+    }
+
+    #[inline(always)]
+    fn evict(key: &ConnectionKey, now_ns: u64) -> bool {
+        // The task's socket stands in for the entry of a stream.
+        let is_needed =
+            INDEX == lru::DATAGRAMS && now_ns < Self::last_ns(key).wrapping_add(REPLY_NS);
+        let _ = Self::table().remove(key);
+        is_needed
+    }
 }
 
 #[inline(always)]
