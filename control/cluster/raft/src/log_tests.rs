@@ -158,6 +158,7 @@ async fn segments_are_created_and_purged() {
     assert_eq!(ids(&mut log).await.len(), 40);
     assert_eq!(log.limited_get_log_entries(0, 40).await.unwrap().len(), 40);
     log.purge(id(1, 37)).await.unwrap();
+    log.disk.log().ordered(|_| Ok(())).await.unwrap();
     assert!(count() <= 2, "{}", count());
     drop(log);
     assert_eq!(ids(&mut open(&dir)).await, [id(1, 38), id(1, 39)]);
