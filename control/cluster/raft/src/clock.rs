@@ -22,10 +22,10 @@ use thiserror::Error;
 use tokio::sync::watch;
 
 #[cfg(not(test))]
-use tokio::time::sleep;
+pub(crate) use tokio::time::sleep;
 
 #[cfg(test)]
-use crate::tests::time::{now, sleep};
+pub(crate) use crate::tests::time::{now, sleep};
 
 /// Returns the real time, which tests may simulate.
 #[cfg(not(test))]
@@ -100,14 +100,6 @@ impl Clock {
 
     pub(crate) fn is_slow(&self) -> bool {
         self.0.borrow().stretch > 1
-    }
-
-    /// Sleeps for `interval` of real time, and then waits until the clock runs slower than real
-    /// time. A loop around this call therefore ticks only while the clock is slowed.
-    pub(crate) async fn tick_while_slow(&self, interval: Duration) {
-        sleep(interval).await;
-        // This cannot fail, since `self` holds the sender.
-        let _ = self.0.subscribe().wait_for(|rate| rate.stretch > 1).await;
     }
 
     /// Makes openraft use this clock while `future` runs. Outside such a scope, openraft uses the

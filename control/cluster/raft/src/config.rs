@@ -26,7 +26,7 @@ pub struct RaftConfig {
     /// The heartbeat interval and the timeouts.
     pub timers: Timers,
     /// A snapshot is taken after this many entries, 5,000 by default. A larger value makes restarts
-    /// slower.
+    /// slower. A store of over 1 MiB also waits until the log is as large as its last snapshot.
     pub snapshot_entries: u64,
     /// A snapshot is also taken after this many bytes of log, 16 MiB by default.
     pub snapshot_bytes: u64,
@@ -103,6 +103,8 @@ pub(crate) fn openraft(config: &RaftConfig) -> Result<Arc<Config>, ConfigError> 
         // This must exceed the number of entries between snapshots. Otherwise a follower could
         // still count as lagging after it has installed the latest snapshot.
         replication_lag_threshold: config.snapshot_entries * 2,
+        // Raft's core stops while this queue is full. Each item is only a range of indexes.
+        state_machine_channel_size: Some(1 << 16),
         install_snapshot_timeout: 15_000,
         removed_leader_step_down: StepDownPolicy::After(150),
         // Cap the retry delay, so that an unreachable peer is contacted within half a second of its

@@ -11,7 +11,10 @@ use std::{
     io,
     os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use openraft::entry::RaftEntry;
@@ -38,6 +41,8 @@ const HAS_LOG: &str = "log";
 pub(crate) const LOG_DIR: &str = "log";
 /// The file of the commit index.
 pub(crate) const COMMITTED: &str = "committed";
+/// A snapshot of this size costs so little that it is never put off.
+const CHEAP_SNAPSHOT_BYTES: u64 = 1 << 20;
 
 /// Why the store on disk cannot be used.
 #[derive(Debug, Error)]
@@ -145,6 +150,8 @@ pub(crate) struct Disk {
     committed: File,
     /// The last entry of the newest snapshot that was saved since the disk was opened.
     newest_snapshot: Mutex<Option<LogId>>,
+    /// The size of the saved snapshot.
+    snapshot_bytes: AtomicU64,
     /// This field is dropped last, so that the database's file lock is held until the log's writer
     /// thread has exited.
     meta: Arc<Meta>,
@@ -191,7 +198,8 @@ impl Disk {
         // An empty transaction creates the table, so that reads always find it.
         meta.write(|_| Ok(()))?;
         let _: Option<Vote> = meta.get(VOTE)?;
-        let _: Option<StoredSnapshot> = meta.get(SNAPSHOT)?;
+        let snapshot: Option<StoredSnapshot> = meta.get(SNAPSHOT)?;
+        let snapshot_bytes = AtomicU64::new(snapshot.map_or(0, |saved| saved.data.len() as u64));
         let purged: Option<LogId> = meta.get(PURGED)?;
         let has_log = meta.get::<()>(HAS_LOG)?.is_some();
         let log = Log::open(&dir.join(LOG_DIR), cipher, purged, !has_log)?;
@@ -202,7 +210,7 @@ impl Disk {
         if !has_log {
             meta.put(HAS_LOG, &())?;
         }
-        Ok(Self { meta, log, committed, newest_snapshot: Mutex::default() })
+        Ok(Self { meta, log, committed, newest_snapshot: Mutex::default(), snapshot_bytes })
     }
 
     pub(crate) fn log(&self) -> &Log {
@@ -247,6 +255,7 @@ impl Disk {
         }
         self.meta.put(SNAPSHOT, snapshot)?;
         *newest = snapshot.meta.last_log_id;
+        self.snapshot_bytes.store(snapshot.data.len() as u64, Ordering::Relaxed);
         self.log.reset_snapshot_bytes();
         Ok(())
     }
@@ -258,6 +267,13 @@ impl Disk {
     /// Returns the error for a store that cannot be encoded as a snapshot.
     pub(crate) fn unusable_snapshot(&self, error: CodecError) -> DiskError {
         self.meta.malformed(SNAPSHOT, error)
+    }
+
+    /// Whether the log has grown by the size of the last snapshot. With snapshots at fixed
+    /// intervals, filling a store would cost the square of its size.
+    pub(crate) fn is_snapshot_worthwhile(&self) -> bool {
+        let cost = self.snapshot_bytes.load(Ordering::Relaxed);
+        cost <= self.bytes_since_snapshot().max(CHEAP_SNAPSHOT_BYTES)
     }
 
     /// Bytes appended since the last snapshot.

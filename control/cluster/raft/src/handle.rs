@@ -4,17 +4,18 @@ use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mesh_control::{command::Proposal, store::Store};
-use mesh_types::{NodeNumber, Revision};
+use mesh_types::{NodeId, NodeNumber, Revision};
 use openraft::{
     ConfigError, RaftMetrics, ServerState,
     async_runtime::watch::WatchReceiver as _,
     errors::{InitializeError, RaftError},
-    raft::{VoteRequest, VoteResponse},
+    raft::{AppendEntriesResponse, VoteRequest, VoteResponse},
 };
 use ring::rand::{SecureRandom, SystemRandom};
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 use tokio::{
+    runtime::Handle,
     sync::{Mutex, watch},
     task::JoinHandle,
     time::timeout,
@@ -29,11 +30,12 @@ use crate::{
     },
     leadership::{LastContact, Leadership, Progress, current_leadership, describe, stop_reason},
     log::LogStore,
-    network::{Envelope, Network, RpcKind, SnapshotRequest, Transport, call},
+    network::{Envelope, Network, RpcKind, SnapshotRequest, Transport, call, run_on},
     recovery,
     reverted::Followers,
     size,
     state_machine::{Machine, Shared},
+    ticks,
     types::{CodecError, Member, Snapshot, Types, Vote, Write, WriteId, decode, encode},
 };
 
@@ -152,6 +154,19 @@ impl Raft {
         config: RaftConfig,
         transport: Arc<dyn Transport>,
     ) -> Result<Self, StartError> {
+        Self::start_on(&Handle::current(), config, transport).await
+    }
+
+    /// Like [`Raft::start`], but runs elections and replication on `runtime`. Nothing there waits
+    /// for the store. Snapshots are sent from the caller's runtime.
+    ///
+    /// # Errors
+    /// As [`Raft::start`].
+    pub async fn start_on(
+        runtime: &Handle,
+        config: RaftConfig,
+        transport: Arc<dyn Transport>,
+    ) -> Result<Self, StartError> {
         let core_config = config::openraft(&config).map_err(Box::new)?;
         let (dir, key, resume) = (config.dir.clone(), config.data_key, config.resume);
         let observe = config.observe;
@@ -179,16 +194,19 @@ impl Raft {
         let followers = Arc::<Followers>::default();
         let network = Network {
             number,
+            bulk: Handle::current(),
             transport: Arc::clone(&transport),
             clock: clock.clone(),
             followers: Arc::clone(&followers),
         };
         let shared = machine.shared();
         let log = LogStore { disk: Arc::clone(&disk) };
-        let core = clock
-            .scope(Core::new(number, core_config, network, log, machine))
-            .await
-            .map_err(|e| StartError::Raft(e.to_string()))?;
+        let started = Core::new(number, core_config, network, log, machine.clone());
+        let core = run_on(runtime, clock.scope(started)).await.map_err(not_started)?;
+        let core = core.map_err(not_started)?;
+        // The store must have the committed entries before anybody reads it.
+        machine.ordered(|_| ()).await.map_err(not_started)?;
+
         let last_contact = Arc::new(LastContact::default());
         // The quorum counts as lost after this long without contact between the leader and its
         // followers. It is long enough for the old leader's lease to expire and for an election,
@@ -212,12 +230,10 @@ impl Raft {
             time_limit,
             snapshot_bytes: config.snapshot_bytes,
         };
-        let heartbeats = run_extra_heartbeats(core.clone(), clock.clone(), config.timers.heartbeat);
-        let watcher = tokio::spawn(async move {
-            tokio::select! {
-                () = watcher.run() => {}
-                () = heartbeats => {}
-            }
+        let ticks =
+            ticks::run(core.clone(), clock.clone(), Arc::clone(&last_contact), config.timers);
+        let watcher = runtime.spawn(async move {
+            tokio::join!(watcher.run(), ticks);
         });
         let raft = Self(Arc::new(Inner {
             config,
@@ -245,7 +261,7 @@ impl Raft {
         };
         if is_sole_voter {
             let elected = self.0.core.trigger().elect(false).await;
-            elected.map_err(|e| StartError::Raft(e.to_string()))?;
+            elected.map_err(not_started)?;
         }
         Ok(())
     }
@@ -292,7 +308,9 @@ impl Raft {
                     .append_entries(self.decode_request(&body)?)
                     .await
                     .map_err(stopped)?;
-                inner.last_contact.set(inner.clock.now());
+                if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+                    inner.last_contact.set(inner.clock.now());
+                }
                 encode(&answer)
             }
             RpcKind::Vote => {
@@ -540,6 +558,14 @@ impl Raft {
         metrics.membership_config.membership().get_node(&number.get()).is_some()
     }
 
+    /// Whether a node may make raft's calls. The store decides, so a demoted or removed node may
+    /// not. This never waits for the store's lock.
+    #[must_use]
+    pub fn admits(&self, caller: NodeId) -> bool {
+        let is_leader = self.0.leadership.borrow().me_leader;
+        self.0.shared.roster.read().admits(caller, is_leader, |voter| self.takes_part(voter))
+    }
+
     /// Whether a node has fully left the raft group: it is neither a voter nor a learner, and that
     /// membership change has been applied. From then on, no other node depends on its vote or its
     /// log.
@@ -650,29 +676,16 @@ fn stopped(error: impl Into<RaftError<Types>>) -> ServeError {
     }
 }
 
+fn not_started(error: impl std::fmt::Display) -> StartError {
+    StartError::Raft(error.to_string())
+}
+
 fn fresh_id() -> Result<WriteId, ProposeError> {
     let mut id = WriteId::default();
     SystemRandom::new()
         .fill(&mut id)
         .map_err(|_| ProposeError::Stopped("the system's random source failed".into()))?;
     Ok(id)
-}
-
-/// Sends extra heartbeats, so that the leader keeps to the LAN interval even when the managers are
-/// far apart.
-///
-/// For distant managers, openraft's clock is slowed, which stretches both its timeouts and its
-/// heartbeat interval. A follower's timeouts may be stretched less, if it measured a shorter round
-/// trip or runs an older release. Without the extra heartbeats, it would start elections.
-async fn run_extra_heartbeats(core: Core, clock: Clock, interval: Duration) {
-    loop {
-        clock.tick_while_slow(interval).await;
-        let is_leader = core.server_metrics().borrow_watched().state == ServerState::Leader;
-        if is_leader {
-            // Ignore the error: it means that raft has stopped, and `Watcher` reports that.
-            let _ = core.trigger().heartbeat().await;
-        }
-    }
 }
 
 /// Watches openraft's metrics, and sends changes of the leader or quorum to the `Leadership`
@@ -702,6 +715,7 @@ impl Watcher {
             // or new voters, and `tick` detects peers that stop answering.
             let settled = self.sender.borrow().has_quorum;
             if self.disk.bytes_since_snapshot() > self.snapshot_bytes
+                && self.disk.is_snapshot_worthwhile()
                 && let Err(error) = self.core.trigger().snapshot().await
             {
                 tracing::warn!(%error, "cannot trigger a snapshot");

@@ -112,7 +112,7 @@ impl LastContact {
         *self.0.lock() = Some(now);
     }
 
-    fn get(&self) -> Option<Instant> {
+    pub(crate) fn get(&self) -> Option<Instant> {
         *self.0.lock()
     }
 }

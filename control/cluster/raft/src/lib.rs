@@ -26,9 +26,11 @@ mod log;
 mod network;
 mod recovery;
 mod reverted;
+mod roster;
 mod segment;
 mod size;
 mod state_machine;
+mod ticks;
 mod types;
 
 pub use config::{Observe, RaftConfig, Timed};
@@ -40,7 +42,7 @@ pub use handle::{BootstrapError, Raft, ServeError, StartError};
 pub use leadership::{Leadership, Progress};
 pub use mesh_control::timing::Timers;
 pub use mesh_raft_codec::CodecError;
-pub use network::{RpcKind, Transport, TransportError, UnknownKind, transfer_time};
+pub use network::{RpcKind, Transport, TransportError, UnknownKind, run_on, transfer_time};
 pub use recovery::{salvage, stage};
 
 #[cfg(test)]

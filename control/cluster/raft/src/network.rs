@@ -16,6 +16,10 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use thiserror::Error;
+use tokio::{
+    runtime::Handle,
+    task::{AbortHandle, JoinError},
+};
 
 use crate::{
     clock::Clock,
@@ -178,15 +182,39 @@ pub(crate) async fn call<Req: Serialize, Resp: DeserializeOwned>(
     Ok(decode(&answer)?)
 }
 
+/// Runs `future` on another runtime. Unlike a spawned task, it ends when the caller stops waiting.
+///
+/// # Errors
+/// The future panicked, or its runtime has stopped.
+pub async fn run_on<T: Send + 'static>(
+    runtime: &Handle,
+    future: impl Future<Output = T> + Send + 'static,
+) -> Result<T, JoinError> {
+    let task = runtime.spawn(future);
+    let _abort = AbortOnDrop(task.abort_handle());
+    task.await
+}
+
+struct AbortOnDrop(AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) number: u64,
+    /// Where snapshots are encoded and sent, which would take too long between two heartbeats.
+    pub(crate) bulk: Handle,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) clock: Clock,
     pub(crate) followers: Arc<Followers>,
 }
 
 /// openraft's client for one peer.
+#[derive(Clone)]
 pub(crate) struct Peer {
     network: Network,
     target: u64,
@@ -298,8 +326,15 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let request = SnapshotRequest { vote, meta: snapshot.meta, data: snapshot.snapshot };
+        let peer = self.clone();
+        let timeout = option.hard_ttl();
+        let send = async move {
+            peer.call::<_, SnapshotResponse<Types>>(RpcKind::Snapshot, &request, timeout).await
+        };
+        let failed = |error: JoinError| RPCError::<Types>::Network(NetworkError::new(&error));
+
         tokio::select! {
-            answer = self.call(RpcKind::Snapshot, &request, option.hard_ttl()) => Ok(answer?),
+            answer = run_on(&self.network.bulk, send) => Ok(answer.map_err(failed)??),
             closed = cancel => Err(StreamingError::Closed(closed)),
         }
     }

@@ -1,6 +1,9 @@
 //! The state machine, which is the in-memory store. A snapshot saves the whole store to disk.
+//!
+//! One thread applies the entries, so that raft's own tasks never wait for the store's lock.
+//! openraft counts an entry as applied once it is queued. Proposers and readers wait for the store.
 
-use std::{collections::HashSet, io, sync::Arc, time::Instant};
+use std::{collections::HashSet, io, sync::Arc, thread, time::Instant};
 
 use futures::{Stream, TryStreamExt};
 use mesh_control::{command::Command, level::Level, store::Store};
@@ -10,11 +13,12 @@ use openraft::{
     storage::{EntryResponder, RaftStateMachine},
 };
 use parking_lot::RwLock;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
     config::{Observe, Timed},
     disk::{Disk, StoredSnapshot, blocking, log_id},
+    roster::Roster,
     types::{
         Answer, CodecError, Entry, Image, LogId, Membership, Reply, Snapshot, SnapshotMeta, Types,
         WriteId,
@@ -24,6 +28,10 @@ use crate::{
 /// How many recent writes are remembered, so that a retried write is not applied twice. A retry
 /// comes within seconds, and a leader commits far fewer writes than this in that time.
 const DEDUP_WINDOW: usize = 4096;
+/// The most entries that wait in memory to be applied. Later ones wait in the log.
+const UNAPPLIED_MAX: usize = 64;
+
+type Job = Box<dyn FnOnce(&Shared) + Send>;
 
 #[derive(Debug, Default)]
 struct State {
@@ -38,9 +46,7 @@ struct State {
 #[derive(Debug)]
 pub(crate) struct Shared {
     state: RwLock<State>,
-    /// Held while a snapshot copies the state, so that `apply` waits here instead of at `state`. A
-    /// waiting writer blocks its thread and all later readers, and so would stop the whole daemon.
-    copying: tokio::sync::Mutex<()>,
+    pub(crate) roster: RwLock<Roster>,
     revision: watch::Sender<Revision>,
 }
 
@@ -65,8 +71,18 @@ impl Shared {
         self.revision.subscribe()
     }
 
+    /// Brings the roster up to date, and then announces the store's revision.
     fn notify_watchers(&self) {
-        let revision = self.state.read().image.store.revision;
+        let before = *self.revision.borrow();
+        let revision = self.read(|store| {
+            let is_current = self.roster.read().is_current(store, before);
+            if !is_current {
+                let roster = Roster::of(store);
+                *self.roster.write() = roster;
+            }
+            store.revision
+        });
+
         self.revision.send_if_modified(|known| {
             let newer = *known != revision;
             *known = revision;
@@ -124,6 +140,10 @@ pub(crate) struct Machine {
     shared: Arc<Shared>,
     disk: Arc<Disk>,
     observe: Observe,
+    jobs: mpsc::Sender<Job>,
+    /// Whether a secret was removed since the last snapshot. The next is then not put off, since
+    /// only a snapshot takes the secret off the disk.
+    has_removed_secret: bool,
 }
 
 impl Machine {
@@ -134,9 +154,32 @@ impl Machine {
             None => State::default(),
         };
         let revision = watch::Sender::new(state.image.store.revision);
-        let shared =
-            Arc::new(Shared { state: RwLock::new(state), copying: Default::default(), revision });
-        Ok(Self { shared, disk, observe })
+        let roster = RwLock::new(Roster::of(&state.image.store));
+        let shared = Arc::new(Shared { state: RwLock::new(state), roster, revision });
+
+        let (jobs, mut queue) = mpsc::channel::<Job>(UNAPPLIED_MAX);
+        let applied_to = Arc::clone(&shared);
+        thread::Builder::new().name("raft-apply".into()).spawn(move || {
+            while let Some(job) = queue.blocking_recv() {
+                job(&applied_to);
+            }
+        })?;
+
+        Ok(Self { shared, disk, observe, jobs, has_removed_secret: false })
+    }
+
+    async fn enqueue(&self, job: impl FnOnce(&Shared) + Send + 'static) -> io::Result<()> {
+        self.jobs.send(Box::new(job)).await.map_err(|_| applier_stopped())
+    }
+
+    /// Runs `work` on the thread that applies entries, after all that are queued.
+    pub(crate) async fn ordered<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Shared) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let (done, result) = oneshot::channel();
+        self.enqueue(move |shared| drop(done.send(work(shared)))).await?;
+        result.await.map_err(|_| applier_stopped())
     }
 
     pub(crate) fn shared(&self) -> Arc<Shared> {
@@ -153,6 +196,10 @@ impl Machine {
         }
         Ok(std::mem::take(&mut state.image.store))
     }
+}
+
+fn applier_stopped() -> io::Error {
+    io::Error::other("applying an entry failed, which is a bug in meshd: see its log")
 }
 
 fn check_level(entry: &Entry) -> io::Result<()> {
@@ -218,19 +265,17 @@ impl RaftSnapshotBuilder<Types> for Machine {
     type SnapshotData = Vec<u8>;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let shared = self.shared();
         let began = Instant::now();
+
+        // Encode a copy, because encoding takes several times as long, and writes must go on.
+        let copy = self.ordered(|shared| {
+            let state = shared.state.read();
+            let last_membership = state.membership.clone();
+            (SnapshotMeta { last_log_id: state.applied, last_membership }, state.image.clone())
+        });
+        let (meta, image) = copy.await?;
+
         let stored = blocking(&self.disk, move |disk| {
-            // Encode a copy, because encoding takes several times as long, and writes must go on.
-            let (meta, image) = {
-                let _copying = shared.copying.blocking_lock();
-                let state = shared.state.read();
-                let meta = SnapshotMeta {
-                    last_log_id: state.applied,
-                    last_membership: state.membership.clone(),
-                };
-                (meta, state.image.clone())
-            };
             let data = encode(&image).map_err(|e| disk.unusable_snapshot(e))?;
             drop(image);
             let stored = StoredSnapshot { meta, data };
@@ -248,8 +293,11 @@ impl RaftStateMachine<Types> for Machine {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
-        let state = self.shared.state.read();
-        Ok((state.applied, state.membership.clone()))
+        self.ordered(|shared| {
+            let state = shared.state.read();
+            (state.applied, state.membership.clone())
+        })
+        .await
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
@@ -258,19 +306,33 @@ impl RaftStateMachine<Types> for Machine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             check_level(&entry)?;
-            let copying = self.shared.copying.lock().await;
-            let began = Instant::now();
-            let reply = self.shared.state.write().apply(entry);
-            drop(copying);
-            (self.observe)(Timed::Apply, began.elapsed());
-            // Publish the new revision before answering the proposer, because the proposer may read
-            // the store immediately.
-            self.shared.notify_watchers();
-            if let Some(responder) = responder {
-                responder.send(reply);
+            if let EntryPayload::Normal(write) = &entry.payload {
+                self.has_removed_secret |=
+                    matches!(write.proposal.command, Command::RemovePayload { .. });
             }
+
+            let observe = self.observe;
+            self.enqueue(move |shared| {
+                let began = Instant::now();
+                let reply = shared.state.write().apply(entry);
+                observe(Timed::Apply, began.elapsed());
+
+                // Publish the new revision before answering the proposer, because the proposer may
+                // read the store immediately.
+                shared.notify_watchers();
+                if let Some(responder) = responder {
+                    responder.send(reply);
+                }
+            })
+            .await?;
         }
         Ok(())
+    }
+
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
+        let has_removed_secret = std::mem::take(&mut self.has_removed_secret);
+        let is_due = force || has_removed_secret || self.disk.is_snapshot_worthwhile();
+        is_due.then(|| self.clone())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
@@ -279,12 +341,18 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Vec<u8>) -> io::Result<()> {
         let stored = StoredSnapshot { meta: meta.clone(), data };
-        let state = restore(&stored.meta, &stored.data)?;
-        blocking(&self.disk, move |disk| disk.save_snapshot(&stored)).await?;
-        let _copying = self.shared.copying.lock().await;
-        *self.shared.state.write() = state;
-        self.shared.notify_watchers();
-        Ok(())
+        let disk = Arc::clone(&self.disk);
+
+        self.ordered(move |shared| -> io::Result<()> {
+            let state = restore(&stored.meta, &stored.data)?;
+            disk.save_snapshot(&stored)?;
+
+            // The old store is freed after the lock is released.
+            let _old = std::mem::replace(&mut *shared.state.write(), state);
+            shared.notify_watchers();
+            Ok(())
+        })
+        .await?
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
