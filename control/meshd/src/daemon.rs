@@ -11,7 +11,7 @@ use crate::{
     installation, log, memory,
     node::{Node, RemoteApi, TaskApi, ZoneServer},
     options::Options,
-    service, shutdown,
+    service, shutdown, threads,
 };
 
 /// Runs the daemon until it is told to stop. `version` is what it reports as its own.
@@ -46,18 +46,7 @@ pub fn run(options: Options, version: &str) -> Result<()> {
         );
     }
     memory::configure_allocator();
-    tokio::runtime::Builder::new_multi_thread()
-        // One worker thread would be enough, and would use a fifth less CPU when idle. The second
-        // keeps probes and raft on time if the first stalls briefly.
-        .worker_threads(2)
-        // A busy thread looks at sockets and timers after this many tasks. In a large cluster a
-        // task can take milliseconds, and the default of 61 would delay raft's heartbeats.
-        .event_interval(8)
-        .thread_keep_alive(memory::THREAD_KEEP_ALIVE)
-        .enable_all()
-        .build()
-        .context("starting the runtime")?
-        .block_on(serve(options, version))
+    threads::start().context("starting the runtime")?.block_on(serve(options, version))
 }
 
 async fn serve(mut options: Options, version: &str) -> Result<()> {

@@ -30,6 +30,8 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
+use crate::threads;
+
 /// The default gossip port.
 pub const GOSSIP_PORT: u16 = mesh_types::record::NodeRecord::GOSSIP_PORT;
 
@@ -212,6 +214,9 @@ impl GossipHandle {
         };
         let socket = std::net::UdpSocket::bind(address).map_err(with_address)?;
         socket.set_nonblocking(true).map_err(with_address)?;
+
+        let runtime = threads::probes();
+        let _entered = runtime.enter();
         let socket = UdpSocket::from_std(socket).map_err(with_address)?;
 
         // `bump` lets other members tell a restarted daemon from its predecessor, so it must grow
@@ -454,10 +459,11 @@ impl Driver {
         while let Some(SyncCall { peer, request }) = self.gossip.poll_sync() {
             if self.calls.len() < SYNC_CALLS_MAX {
                 let caller = Arc::clone(&self.caller);
-                self.calls.spawn(async move {
+                let call = async move {
                     let answer = caller.compare(&peer, request.into()).await;
                     (peer, answer)
-                });
+                };
+                self.calls.spawn_on(call, &threads::workers());
             }
         }
         let (mut had_events, mut changed) = (false, BTreeSet::new());

@@ -15,7 +15,10 @@ use mesh_types::{
     path::{LinkRequest, LinkResponse},
     record::RecordSet,
 };
-use tokio::sync::watch;
+use tokio::{
+    runtime::{EnterGuard, Handle},
+    sync::watch,
+};
 
 use crate::records::{History, Versions};
 
@@ -84,6 +87,9 @@ pub struct Cluster {
     /// that exceeds the [`probe_limits`](crate::Config::probe_limits), where only a few nodes
     /// watch each peer.
     pub accusations: watch::Receiver<Accusations>,
+    /// Where the probes run, if not on the runtime that starts the node. A thread of their own
+    /// keeps them on time while the program is busy.
+    pub probe_runtime: Option<Handle>,
 }
 
 impl Cluster {
@@ -97,6 +103,12 @@ impl Cluster {
             nodes: records.subscribe(),
             settings: watch::Sender::default().subscribe(),
             accusations: watch::Sender::default().subscribe(),
+            probe_runtime: None,
         }
+    }
+
+    /// New sockets and tasks belong to the probes' runtime until the result is dropped.
+    pub(crate) fn enter_probe_runtime(&self) -> Option<EnterGuard<'_>> {
+        self.probe_runtime.as_ref().map(Handle::enter)
     }
 }

@@ -81,6 +81,8 @@ impl Drop for Handle {
 /// # Errors
 /// The host does not have that address.
 pub fn start(config: &Config, cluster: &Cluster) -> Result<Handle> {
+    let _entered = cluster.enter_probe_runtime();
+
     let own = config.engine.node;
     let vtep = config.engine.vtep;
     let socket = open(vtep)?;

@@ -155,6 +155,10 @@ impl RpcClient {
         Self { shared: Arc::new(shared), lane: Lane::Calls }
     }
 
+    pub(crate) fn for_raft(&self) -> Self {
+        self.on(Lane::Raft)
+    }
+
     fn on(&self, lane: Lane) -> Self {
         Self { lane, ..self.clone() }
     }

@@ -39,6 +39,10 @@ pub use raft::RaftTransport;
 pub use server::{Joiner, Refusals, RpcHandler, RpcServer};
 pub use tunnel::TunnelCall;
 
+/// Raft's connections offer this protocol beside HTTP/2 (ALPN, RFC 7301). No server selects it: it
+/// only tells the server, before any cryptography, on which thread the connection belongs.
+const RAFT_PROTOCOL: &[u8] = b"mesh-raft";
+
 /// The error response of a handler. It is sent to the caller unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[error("{message}")]

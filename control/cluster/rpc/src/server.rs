@@ -6,6 +6,7 @@ mod dispatch;
 mod handler;
 mod quotas;
 mod refusals;
+mod runtimes;
 mod tunnels;
 
 use std::{
@@ -30,15 +31,17 @@ use rustls_pki_types::CertificateDer;
 use tokio::{
     io::{AsyncRead, AsyncWrite, DuplexStream},
     net::TcpListener,
+    runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
     task::{JoinHandle, JoinSet},
-    time::timeout,
+    time::{Instant, timeout, timeout_at},
 };
 use tokio_rustls::TlsAcceptor;
 
 use self::{
     dispatch::serve,
     quotas::{QuotaSlot, Quotas},
+    runtimes::{Accepted, Runtimes},
     tunnels::Tunnels,
 };
 pub use self::{
@@ -46,7 +49,7 @@ pub use self::{
     quotas::source,
     refusals::Refusals,
 };
-use crate::{RpcError, RpcErrorKind, frames::CONNECTION_WINDOW};
+use crate::{Caller, RpcError, RpcErrorKind, frames::CONNECTION_WINDOW};
 
 /// A connection whose TLS handshake takes longer is closed.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -111,6 +114,7 @@ struct Shared {
     per_source: Arc<Quotas<IpAddr>>,
     members: Arc<Quotas<NodeId>>,
     tunnels: Arc<Tunnels>,
+    runtimes: Runtimes,
 }
 
 impl RpcServer {
@@ -119,6 +123,19 @@ impl RpcServer {
     /// # Errors
     /// If the address cannot be bound.
     pub async fn bind(
+        address: SocketAddr,
+        tls: ServerTls,
+        handler: Arc<dyn RpcHandler>,
+    ) -> std::io::Result<Self> {
+        Self::bind_with_raft(Handle::current(), address, tls, handler).await
+    }
+
+    /// Like [`RpcServer::bind`], but serves raft's own connections on the runtime `raft`.
+    ///
+    /// # Errors
+    /// If the address cannot be bound.
+    pub async fn bind_with_raft(
+        raft: Handle,
         address: SocketAddr,
         tls: ServerTls,
         handler: Arc<dyn RpcHandler>,
@@ -135,8 +152,12 @@ impl RpcServer {
             per_source: Quotas::new(),
             members: Quotas::new(),
             tunnels: Tunnels::new(),
+            runtimes: Runtimes::new(),
         });
         let (inlet, tunnelled) = mpsc::channel(1);
+
+        let _entered = raft.enter();
+        let listener = TcpListener::from_std(listener.into_std()?)?;
         let task = tokio::spawn(accept(listener, tunnelled, Arc::clone(&shared), handler));
         Ok(Self { address, task, shared, inlet: Inlet(inlet) })
     }
@@ -182,12 +203,12 @@ async fn accept(
                 // This fails only if the connection is already broken, and then the handshake fails
                 // too.
                 let _ = stream.set_nodelay(true);
-                (Box::new(stream) as Box<dyn Stream>, remote, handler.knows(remote.ip()))
+                (Accepted::Tcp(stream), remote, handler.knows(remote.ip()))
             }),
             // The manager that relays this tunnel has authenticated the caller, so the limits on
             // unauthenticated connections do not apply.
             Some((stream, remote)) = tunnelled.recv() => {
-                Ok((Box::new(stream) as Box<dyn Stream>, remote, true))
+                Ok((Accepted::Tunnel(stream), remote, true))
             }
             Some(_) = connections.join_next() => continue,
         };
@@ -212,7 +233,7 @@ async fn accept(
         };
         let (shared, handler) = (Arc::clone(&shared), Arc::clone(&handler));
         connections.spawn(async move {
-            let ended = connection(stream, remote, admission, &shared, Arc::clone(&handler)).await;
+            let ended = place(stream, remote, admission, shared, Arc::clone(&handler)).await;
             let refusals = handler.refusals();
             match ended {
                 Ok(()) => {}
@@ -250,6 +271,7 @@ struct Admission {
     /// from a known node's address, or through an RPC tunnel.
     _unauthenticated: Option<(OwnedSemaphorePermit, QuotaSlot<IpAddr>)>,
     connection: Option<OwnedSemaphorePermit>,
+    handshake_deadline: Instant,
 }
 
 impl Admission {
@@ -261,12 +283,36 @@ impl Admission {
             let slot = Arc::clone(&shared.unauthenticated).try_acquire_owned().ok()?;
             Some((slot, shared.per_source.take(source(ip), UNAUTHENTICATED_PER_SOURCE)?))
         };
-        Some(Self { _unauthenticated: slot, connection: Some(connection) })
+        Some(Self {
+            _unauthenticated: slot,
+            connection: Some(connection),
+            handshake_deadline: Instant::now() + HANDSHAKE_TIMEOUT,
+        })
     }
+}
+
+/// Serves a connection on the runtime where it belongs.
+async fn place(
+    stream: Accepted,
+    remote: SocketAddr,
+    admission: Admission,
+    shared: Arc<Shared>,
+    handler: Arc<dyn RpcHandler>,
+) -> Result<(), Ended> {
+    let raft_place = shared.runtimes.raft_place(&stream).await.map_err(broken)?;
+    let is_raft = raft_place.is_some();
+    let runtime = if is_raft { Handle::current() } else { shared.runtimes.ordinary.clone() };
+
+    let served = Box::pin(async move {
+        let stream = stream.adopt().map_err(broken)?;
+        connection(stream, is_raft, remote, admission, &shared, handler).await
+    });
+    mesh_raft::run_on(&runtime, served).await.map_err(broken)?
 }
 
 async fn connection(
     stream: Box<dyn Stream>,
+    is_raft: bool,
     remote: SocketAddr,
     mut admission: Admission,
     shared: &Shared,
@@ -275,7 +321,7 @@ async fn connection(
     let mut tls_updates = shared.tls.subscribe();
     let tls = tls_updates.borrow_and_update().clone();
     let acceptor = TlsAcceptor::from(tls.config.clone().ok_or_else(|| broken(TlsError::Locked))?);
-    let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
+    let stream = timeout_at(admission.handshake_deadline, acceptor.accept(stream))
         .await
         .map_err(|_| broken(format!("no handshake within {HANDSHAKE_TIMEOUT:?}")))?
         .map_err(|error| match error.kind() {
@@ -285,6 +331,10 @@ async fn connection(
     let certs = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let certs: Vec<_> = certs.iter().map(|cert| cert.clone().into_owned()).collect();
     let peer = tls.peer(Some(&certs)).map_err(refused)?;
+    if is_raft && !Caller::Manager.is(&peer) {
+        return Err(refused(format!("{peer} is no manager, and may not take part in raft")));
+    }
+
     // A member's connection stops counting as unauthenticated. A joining node's connection still
     // counts, so it is closed after `JOIN_TIMEOUT`.
     let (_slots, time_limit) = match &peer {

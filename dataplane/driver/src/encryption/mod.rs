@@ -202,7 +202,10 @@ impl Encryptor {
             backend: backend_state.subscribe(),
             attached: bpf.attached.subscribe(),
         };
-        let probes = Arc::new(probe::start(inputs));
+        let probes = {
+            let _entered = cluster.enter_probe_runtime();
+            Arc::new(probe::start(inputs))
+        };
 
         let (has_keys, keys) = watch::channel(None);
         let (view, silent) = (peers_view, probes.silent.clone());

@@ -3,6 +3,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
@@ -21,7 +22,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use super::{Body, Key, Lane, RpcClient};
-use crate::{directory::Path, frames::CONNECTION_WINDOW, tunnel::TunnelCall};
+use crate::{RAFT_PROTOCOL, directory::Path, frames::CONNECTION_WINDOW, tunnel::TunnelCall};
 
 /// The timeout of a connection attempt. Without it, an attempt would hang if packets to or from the
 /// peer are dropped silently.
@@ -118,7 +119,12 @@ impl RpcClient {
         node: Option<NodeId>,
     ) -> Result<SendRequest<Body>, String> {
         let config = self.tls().config(node.map_or(expect, Expect::Node));
-        let connector = TlsConnector::from(config.map_err(|e| e.to_string())?);
+        let mut config = config.map_err(|e| e.to_string())?;
+        if self.lane == Lane::Raft {
+            Arc::make_mut(&mut config).alpn_protocols.push(RAFT_PROTOCOL.to_vec());
+        }
+
+        let connector = TlsConnector::from(config);
         let stream = connector.connect(any_name(), stream).await.map_err(|e| e.to_string())?;
         if let (Some(node), Expect::Manager) = (node, expect) {
             let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);

@@ -10,6 +10,8 @@ use crate::{Route, RpcError, RpcErrorKind, frames::CONNECTION_WINDOW};
 pub(super) enum Lane {
     /// All that a daemon reads at once.
     Calls,
+    /// Raft's heartbeats, entries and votes.
+    Raft,
     /// Tasks' requests to the read-only API.
     TaskApi,
     /// Logs and flows.
@@ -30,7 +32,7 @@ impl Lane {
     /// How many bytes of one stream may wait for its reader.
     pub(super) const fn window(self) -> u32 {
         match self {
-            Self::Calls | Self::Commands => 1 << 20,
+            Self::Calls | Self::Raft | Self::Commands => 1 << 20,
             // One paused reader of a service's logs holds this much for each of its nodes.
             Self::TaskApi | Self::Output => 128 << 10,
             // This fills 1 Gbit/s at a round trip of 60 ms.
@@ -52,7 +54,7 @@ impl Lane {
     /// Refuses a further stream if too many are `open`.
     pub(super) fn admit(self, route: Route, open: usize) -> Result<(), RpcError> {
         let (max, what) = match (self, route) {
-            (Self::Calls | Self::TaskApi, _) | (_, Route::Tunnel(_)) => return Ok(()),
+            (Self::Calls | Self::Raft | Self::TaskApi, _) | (_, Route::Tunnel(_)) => return Ok(()),
             (Self::Output, _) => (STREAMS_MAX, "readers of logs or flows"),
             (Self::Commands, _) => (STREAMS_MAX, "commands in tasks"),
             (Self::Bulk, _) => (BULK_STREAMS_MAX, "operations on volumes"),

@@ -18,6 +18,7 @@ use crate::{
     identity::{Identity, Lock},
     node::manager::Manager,
     rpc::RpcServer,
+    threads,
     tls::ServerTls,
 };
 
@@ -33,7 +34,13 @@ impl Member {
         let settings = Arc::clone(&self.settings.borrow());
         let (address, handler) = (settings.address, Arc::clone(&self.handler));
         let listening = settings.listening(address.port());
-        let server = RpcServer::bind(listening, ServerTls::new(&identity)?, handler).await?;
+        let server = RpcServer::bind_with_raft(
+            threads::raft(),
+            listening,
+            ServerTls::new(&identity)?,
+            handler,
+        )
+        .await?;
         let raft = manager_parts::start_raft(&self.options, &identity, address, &self.client, true)
             .await?;
         *self.parts() = Some(manager_parts::start_manager(

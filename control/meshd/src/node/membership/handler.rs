@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream::BoxStream};
 use mesh_agent::AgentHandle;
 use mesh_control::{
-    model::{ImageFacts, Node, Role},
+    model::{ImageFacts, Role},
     store::Store,
 };
 use mesh_driver::{dataplane, encryption::Encryptor, path_mtu::MtuDiscovery};
@@ -225,23 +225,9 @@ impl Handler {
         Err(denied(format!("node {caller} is not a {kind} that this node knows")))
     }
 
-    /// Refuses a caller that may not take part in raft. The store decides, so a demoted or removed
-    /// node is refused.
-    ///
-    /// Only the leader also refuses a caller that is missing from its store. Other managers must
-    /// accept such a caller, because it may be their leader: a new manager's store is empty until
-    /// the leader contacts it, and a lagging store may not list the leader yet.
+    /// Refuses a caller that may not take part in raft. This runs on raft's thread.
     fn check_raft_peer(&self, caller: NodeId) -> Result<(), RpcError> {
-        let manager = self.manager()?;
-        let is_leader = manager.raft.leadership().borrow().me_leader;
-        let (is_allowed, number) = manager.raft.read(|store| {
-            let known = store.cluster.is_none() || store.nodes.contains_key(&caller);
-            let is_allowed = store.may_be_manager(caller) && (known || !is_leader);
-            (is_allowed, store.nodes.get(&caller).map(Node::voter))
-        });
-        // A manager that is being demoted may still make raft calls until the other managers no
-        // longer need its vote.
-        if is_allowed || number.is_some_and(|number| manager.raft.takes_part(number)) {
+        if self.manager()?.raft.admits(caller) {
             return Ok(());
         }
         Err(denied(format!("node {caller} is not a manager of this cluster")))

@@ -19,6 +19,7 @@ use crate::{
     },
     options::Options,
     rpc::{RaftTransport, RpcClient, RpcServer, messages::ReportRequest},
+    threads,
     tls::Expect,
 };
 
@@ -102,8 +103,8 @@ pub(crate) async fn start_raft(
         };
         metric.observe(&[], elapsed);
     };
-    let transport = Arc::new(RaftTransport::new(client.clone()));
-    Raft::start(config, transport).await.context("starting the store")
+    let transport = Arc::new(RaftTransport::new(client.clone()).on(threads::raft()));
+    Raft::start_on(&threads::raft(), config, transport).await.context("starting the store")
 }
 
 /// Removes a manager's raft directory, but not its identity.

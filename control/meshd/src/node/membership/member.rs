@@ -64,6 +64,7 @@ use crate::{
     },
     options::Options,
     rpc::{Route, RpcClient, RpcServer},
+    threads,
     tls::{ClientTls, Expect},
 };
 
@@ -292,7 +293,7 @@ impl Member {
             description: description.clone(),
             take_over: Arc::clone(&take_over),
         });
-        tasks.spawn(elections);
+        tasks.0.push(threads::probes().spawn(elections).abort_handle());
         let own = identity.borrow().number;
         tasks.spawn(multicast::report(
             own,

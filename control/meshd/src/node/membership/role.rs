@@ -24,6 +24,7 @@ use crate::{
     identity::{self, Identity, Lock},
     node::{base::persist::Settings, manager::Manager},
     rpc::RpcServer,
+    threads,
     tls::ServerTls,
 };
 
@@ -194,7 +195,9 @@ impl Member {
         // gone, so delete it.
         remove_store(&self.options)?;
         let handler = Arc::clone(&self.handler);
-        let server = RpcServer::bind(listening, ServerTls::new(&new)?, handler).await?;
+        let server =
+            RpcServer::bind_with_raft(threads::raft(), listening, ServerTls::new(&new)?, handler)
+                .await?;
         let client = self.client.clone();
         let raft = start_raft(&self.options, &new, address, &client, false).await?;
         // Save the identity only now that the store exists on disk, since a manager without a store

@@ -42,6 +42,7 @@ use crate::{
     },
     options::Options,
     rpc::{RpcClient, RpcServer},
+    threads,
     tls::ServerTls,
 };
 
@@ -67,23 +68,23 @@ impl Control {
         let handler = Arc::new(Handler::new(records, options.secret_drivers_dir.clone()));
         let tls = ServerTls::new(identity)?;
         let advertised = settings.address;
-        let listen = |port: Port| {
+        let listen = |port: Port, raft| {
             let address = settings.listening(port.number());
-            RpcServer::bind(address, tls.clone(), Arc::clone(&handler) as _).map_err(move |error| {
-                match ports::taken(settings.listen, &[port]) {
-                    Some(taken) => anyhow::anyhow!("{error}. {taken}"),
-                    None => error.into(),
-                }
+            let bound =
+                RpcServer::bind_with_raft(raft, address, tls.clone(), Arc::clone(&handler) as _);
+            bound.map_err(move |error| match ports::taken(settings.listen, &[port]) {
+                Some(taken) => anyhow::anyhow!("{error}. {taken}"),
+                None => error.into(),
             })
         };
         let gossip_port = settings.gossip_port.0;
         if options.gossip_port != gossip_port {
             tracing::warn!("gossip_port has no effect: this node's cluster has port {gossip_port}");
         }
-        let server = listen(Port::Gossip(gossip_port)).await?;
+        let server = listen(Port::Gossip(gossip_port), threads::workers()).await?;
         let managers_server = match identity.role {
             Role::Manager if identity.is_locked() => None,
-            Role::Manager => Some(listen(Port::Manager(advertised.port())).await?),
+            Role::Manager => Some(listen(Port::Manager(advertised.port()), threads::raft()).await?),
             Role::Worker => {
                 // A crash during a demotion may have left a store behind.
                 remove_store(options)?;
@@ -137,6 +138,7 @@ impl Network {
 
         let peers = Arc::new(RpcPeers(client.clone()));
         let mut cluster = mesh_driver::Cluster::new(source.versions(), peers);
+        cluster.probe_runtime = Some(threads::probes());
         cluster.nodes = source.nodes();
         cluster.accusations = gossip.accusations();
         cluster.settings = mapped(settings_rx.clone(), tasks, |settings| KeySettings {

@@ -18,6 +18,7 @@ use crate::{
         RpcClient,
         messages::{TakeOverRequest, TakeOverResponse},
     },
+    threads,
     tls::Expect,
 };
 
@@ -46,7 +47,7 @@ impl TakeOver {
         for node in nodes.into_iter().filter(|node| !silent.contains(&node.number)) {
             let is_awaited = !suspects.contains(&node.number);
             let (this, addresses) = (Arc::clone(&self), addresses.clone());
-            let call = tokio::spawn(async move {
+            let call = threads::workers().spawn(async move {
                 if let Err(error) = this.fetch_from(&node, addresses).await {
                     let error = error_chain(&error);
                     tracing::info!(node = %node.id, error, "cannot take over open connections");
