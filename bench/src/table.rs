@@ -79,7 +79,7 @@ impl Verdict {
     }
 
     fn new(path: &str, against: &str, ratio: f64, target: f64) -> Self {
-        let met = if target < 0.0 { ratio <= -target } else { ratio >= target };
+        let met = if target.is_sign_negative() { ratio <= -target } else { ratio >= target };
         let (path, against) = (path.to_owned(), against.to_owned());
         Self { path, against, ratio, target: target.abs(), met }
     }
@@ -214,6 +214,13 @@ mod tests {
             |paths, are_times| Verdict::of_speed(&figures, paths, 0.9, are_times).unwrap().met;
         assert!(met(("b", "a"), false) && !met(("a", "b"), false));
         assert!(met(("a", "b"), true) && !met(("b", "a"), true));
+    }
+
+    #[test]
+    fn a_ceiling_of_zero_can_be_missed() {
+        let figures = [Figure::new("a", vec![0.0], 0, 0), Figure::new("b", vec![1.0], 0, 0)];
+        assert!(Verdict::below(&figures, "a", 0.0, "tasks").unwrap().met);
+        assert!(!Verdict::below(&figures, "b", 0.0, "tasks").unwrap().met);
     }
 
     #[test]
