@@ -87,7 +87,7 @@ fn resident(pid: i32) -> Result<f64> {
 }
 
 pub(super) fn idle(testbed: &Testbed) -> Result<Vec<Figure>> {
-    testbed.settle_spread()?;
+    testbed.fall_idle()?;
     testbed.step(&format!("watching idle daemons for {WATCH:?}"));
     let mut watched = Vec::new();
     for row in testbed.lab().ps().into_iter().filter(|row| row.role.is_node()) {

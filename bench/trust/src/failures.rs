@@ -11,6 +11,7 @@ use mesh_harness::{
     load::{Outcome, Report},
     prober::{Probe, Prober},
 };
+use mesh_lab::DaemonSignal;
 use nix::{
     sys::signal::{Signal, kill as signal},
     unistd::Pid,
@@ -166,11 +167,7 @@ pub(super) fn daemon_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
         pause();
         Ok(())
     })?;
-    promptly("the daemon to be in the cluster again", TIMEOUT, || {
-        let info = testbed.lab().call(NODE, "GET", "/info", None)?;
-        ensure!(info["Swarm"]["LocalNodeState"] == "active", "{}", info["Swarm"]);
-        Ok(())
-    })?;
+    wait_until_active(testbed, NODE)?;
     // Let the restarted daemon reconcile a few times while the pings and DNS look-ups continue.
     // They would fail if it wrongly removed kernel state that its predecessor created.
     thread::sleep(Duration::from_secs(2));
@@ -182,6 +179,33 @@ pub(super) fn daemon_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
         failed(&report).at_most(0.0),
         Figure::count("look-ups failed", lookups.lost.len(), lookups.sent).at_most(0.0),
     ])
+}
+
+/// Measures the time from the start of a daemon's process until its API answers as a member's.
+pub(super) fn daemon_restarted(testbed: &Testbed) -> Result<Vec<Figure>> {
+    testbed.settle_spread()?;
+    let follower = other_manager(testbed, &testbed.leader()?)?;
+
+    let mut figures = Vec::new();
+    for (what, node) in [("a worker serves", "w1"), ("a manager serves", follower.as_str())] {
+        testbed.step(&format!("restarting the daemon of {node}"));
+        testbed.lab().end_daemon(node, DaemonSignal::Stop)?;
+
+        let began = Instant::now();
+        testbed.lab().start(node)?;
+        wait_until_active(testbed, node)?;
+        figures.push(Figure::time(what, began.elapsed()));
+        pause();
+    }
+    Ok(figures)
+}
+
+fn wait_until_active(testbed: &Testbed, node: &str) -> Result<()> {
+    promptly("the daemon to be in the cluster again", TIMEOUT, || {
+        let info = testbed.lab().call(node, "GET", "/info", None)?;
+        ensure!(info["Swarm"]["LocalNodeState"] == "active", "{}", info["Swarm"]);
+        Ok(())
+    })
 }
 
 pub(super) fn resolver_killed(testbed: &Testbed) -> Result<Vec<Figure>> {

@@ -3,13 +3,14 @@
 
 mod background;
 mod changes;
+mod crashes;
 mod failures;
 mod figure;
 mod testbed;
 
 use std::{fs, path::PathBuf, time::Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use mesh_lab::{Lab, LabName, Topology, UpOptions, down};
 use serde_json::json;
@@ -17,18 +18,20 @@ use serde_json::json;
 use figure::{Figure, Table};
 use testbed::{REPLICAS, Testbed};
 
-/// The lab's name.
-const LAB: &str = "trust";
-
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub struct Options {
     /// How many times each event happens.
     #[arg(long, default_value_t = 10)]
     pub rounds: usize,
-    /// Only events whose name contains this. `floating` selects the comparison with keepalived.
+    /// Only events whose name contains one of these, separated by commas. `floating` selects the
+    /// comparison with keepalived.
     #[arg(long)]
     pub only: Option<String>,
+    /// Measure an earlier release or another build instead, whose meshd and meshctl are in DIR. Its
+    /// lab and its result files have other names, so it can run beside this build.
+    #[arg(long, value_name = "DIR")]
+    pub against: Option<PathBuf>,
     /// The directory for the result files (Markdown and JSON).
     #[arg(long, default_value = "bench/results")]
     pub out: PathBuf,
@@ -48,7 +51,7 @@ const fn event(name: &'static str, run: fn(&Testbed) -> Result<Vec<Figure>>) -> 
 }
 
 /// All events, in the order in which they run. Some need a task on every node, and others move
-/// tasks. With this order, the tasks must be spread out again only twice per round.
+/// tasks. With this order, the tasks must seldom be spread out again.
 const EVENTS: &[Event] = &[
     event("leader killed", failures::leader_killed),
     event("leader cut off", failures::leader_cut_off),
@@ -60,7 +63,10 @@ const EVENTS: &[Event] = &[
     event("roll-out", changes::roll_out),
     event("scaled 5 → 8 → 2 → 5", changes::scale),
     event("node drained", changes::drain),
+    event("meshd stopped and started", failures::daemon_restarted),
+    event("node in use crashed", crashes::in_use),
     Event { name: "idle, 30 s", once: true, run: background::idle },
+    event("idle node crashed", crashes::idle),
 ];
 
 /// Runs the event `name` once in a running lab. It prints the result as JSON, and progress on
@@ -99,16 +105,25 @@ impl Drop for Guard {
 /// # Errors
 /// When the lab does not come up, or the results cannot be written.
 pub fn run(options: &Options, machine: &str) -> Result<()> {
-    let wanted = |event: &&Event| options.only.as_ref().is_none_or(|o| event.name.contains(o));
+    let only = options.only.as_deref().unwrap_or_default();
+    for part in only.split(',') {
+        ensure!(EVENTS.iter().any(|event| event.name.contains(part)), "no event has {part:?}");
+    }
+    let wanted = |event: &&Event| only.split(',').any(|part| event.name.contains(part));
     let events: Vec<_> = EVENTS.iter().filter(wanted).collect();
-    let name: LabName = LAB.parse()?;
+
+    let (lab, stem, meshctl) = match &options.against {
+        Some(dir) => ("baselinetrust", "trust-baseline", std::path::absolute(dir)?.join("meshctl")),
+        None => ("trust", "trust", std::env::current_exe()?.with_file_name("meshctl")),
+    };
+    let name: LabName = lab.parse()?;
     down(&name)?;
     let _guard = Guard(name.clone());
     let up = UpOptions {
         registry: false,
         topology: Topology::FIVE,
         cluster: true,
-        meshctl: std::env::current_exe()?.with_file_name("meshctl"),
+        meshctl,
         meshd_args: Vec::new(),
     };
     let testbed = Testbed::of(Lab::up(&name, up, &|step| eprintln!("{step}"))?);
@@ -141,7 +156,7 @@ pub fn run(options: &Options, machine: &str) -> Result<()> {
     let text = render(options.rounds, minutes, &conditions, &table, &broken);
     print!("{text}");
     fs::create_dir_all(&options.out).context("make the directory of results")?;
-    fs::write(options.out.join("trust.md"), text).context("write trust.md")?;
+    fs::write(options.out.join(format!("{stem}.md")), text).context("write the table")?;
     let record = json!({
         "conditions": conditions,
         "rounds": options.rounds,
@@ -149,7 +164,7 @@ pub fn run(options: &Options, machine: &str) -> Result<()> {
         "broken": broken,
     });
     let record = serde_json::to_string_pretty(&record)? + "\n";
-    fs::write(options.out.join("trust.json"), record).context("write trust.json")
+    fs::write(options.out.join(format!("{stem}.json")), record).context("write the results")
 }
 
 /// Returns the one-minute load average, since other work on the machine affects the figures.

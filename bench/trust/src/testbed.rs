@@ -7,6 +7,7 @@ use std::{
     net::Ipv4Addr,
     path::PathBuf,
     process::Command,
+    sync::atomic::{AtomicBool, Ordering},
     thread,
     time::{Duration, Instant},
 };
@@ -26,11 +27,14 @@ const PORT: u16 = 8080;
 /// How long to wait for a roll-out or for a restarted node to be ready. It allows for a busy
 /// machine and for draining the old tasks.
 const TIMEOUT: Duration = Duration::from_secs(90);
+/// Nodes watch a peer closely for 30 s after its last packet or failure.
+const IDLE_AFTER: Duration = Duration::from_secs(35);
 
 /// A cluster under test.
 #[derive(Debug)]
 pub(crate) struct Testbed {
     pub(crate) cluster: Cluster,
+    is_idle: AtomicBool,
 }
 
 /// A running task of the service under load.
@@ -45,7 +49,7 @@ pub(crate) struct Spot {
 impl Testbed {
     /// Wraps a running lab.
     pub(crate) fn of(lab: Lab) -> Self {
-        Self { cluster: Cluster::new(lab, Duration::ZERO, false) }
+        Self { cluster: Cluster::new(lab, Duration::ZERO, false), is_idle: AtomicBool::new(false) }
     }
 
     pub(crate) fn lab(&self) -> &Lab {
@@ -65,8 +69,27 @@ impl Testbed {
         eprintln!("{what}");
     }
 
+    /// Like [`Self::settle_spread`], and then leaves the cluster alone until it is idle.
+    pub(crate) fn fall_idle(&self) -> Result<()> {
+        if self.is_idle.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+
+        self.settle_spread()?;
+        self.step(&format!("sending nothing for {IDLE_AFTER:?}"));
+        thread::sleep(IDLE_AFTER);
+        self.is_idle.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Notes that the cluster is no longer idle.
+    pub(crate) fn disturb(&self) {
+        self.is_idle.store(false, Ordering::Relaxed);
+    }
+
     /// Waits until the cluster has fully recovered from earlier events.
     pub(crate) fn settle(&self) -> Result<()> {
+        self.disturb();
         self.step("waiting for a cluster at rest");
         eventually("all nodes to be ready and to follow one leader", TIMEOUT, || {
             let nodes = self.cluster.api("GET", "/nodes")?;

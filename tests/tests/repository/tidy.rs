@@ -126,7 +126,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-history", &[]),
     // The demo builds these two, so they must not pull in the tests or the other benchmarks.
     ("mesh-harness", &["mesh-esp", "mesh-lab", "xtask"]),
-    ("mesh-trust", &["mesh-harness", "mesh-lab"]),
+    ("mesh-trust", &["mesh-ebpf-abi", "mesh-harness", "mesh-lab"]),
     // `xtask` installs what the other crates need to compile, so it cannot depend on them.
     ("xtask", &[]),
 ];
