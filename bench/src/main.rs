@@ -84,7 +84,7 @@ fn main() -> Result<()> {
         Command::Containers(options) => containers::run(&options),
         Command::Stacks(options) => containers::stacks::run(&options),
         Command::Volumes(options) => parent::watch(volumes::clean, || volumes::run(&options)),
-        Command::Scale(options) => scale::run(&options),
+        Command::Scale(options) => parent::watch(scale::clean, || scale::run(&options)),
         Command::Record(options) => containers::record(&options),
         Command::Control(options) => control::run(&options),
         Command::ControlPart(part) => control::part(part),
@@ -92,6 +92,7 @@ fn main() -> Result<()> {
             let events = || mesh_trust::run(&options, &table::machine());
             let floating = || floating::run(options.rounds, &options.out);
             match options.only.as_deref() {
+                _ if options.against.is_some() => events(),
                 Some("floating") => floating(),
                 Some(_) => events(),
                 None => events().and_then(|()| floating()),

@@ -21,11 +21,8 @@ use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use mesh_lab::{Lab, LabName, Topology, UpOptions, down, registry};
 
+pub(crate) use self::record::{Record, record};
 use self::side::Side;
-pub(crate) use self::{
-    record::{Record, record},
-    watch::TIMEOUT,
-};
 use crate::table::{self, Figure, Row, Verdict};
 
 pub(crate) const MESH: &str = "mesh";

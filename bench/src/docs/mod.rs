@@ -70,6 +70,7 @@ fn block(results: &Path, name: &str) -> Result<String> {
         BACKENDS_STEM => part("lb --only backends,change"),
         standalone::STEM => part("containers --only standalone"),
         "scale-nodes" => part("scale --nodes SIZES"),
+        "scale-traffic" => part("scale --nodes SIZES --only traffic,metered"),
         floating::STEM => part("trust --only floating"),
         multicast::STEM => part("overlay --only multicast"),
         policy::LB_STEM => part("lb --only policy"),

@@ -53,7 +53,7 @@ impl Better {
             "Gbit/s" | "k/s" | "k queries/s" | "kpps received" | "per second" => Self::More,
             "s" | "ms" | "µs" | "µs p50" | "s/GB" | "MiB" | "%" | "% of a core" => Self::Less,
             // These count an idle process's wake-ups and traffic, needless moves, and failures.
-            "per s" | "kB/s" | "tasks" | "connections" => Self::Less,
+            "per s" | "kB/s" | "tasks" | "terms" | "connections" => Self::Less,
             _ => bail!("is more or less of the unit {unit:?} better? Add it to `Better::of`"),
         })
     }

@@ -2,148 +2,133 @@
 
 mod hollow;
 mod large;
+mod sheet;
+mod tasks;
+mod testbed;
+mod traffic;
 
 use std::{
-    fs,
-    path::PathBuf,
-    thread,
-    time::{Duration, Instant},
+    path::{Path, PathBuf},
+    time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
-use clap::Args;
-use mesh_lab::{Lab, LabName, Topology, UpOptions, down};
-use serde_json::{Value, json};
+use anyhow::{Result, ensure};
+use clap::{Args, ValueEnum};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use crate::{
-    containers::{Guard, MESH, TIMEOUT},
-    table::{self, Figure, Row, Verdict},
-};
-
-const HEADING: &str = "# Scale\n\nOne manager and two workers in namespaces of this machine. Tasks \
-    are `sleep` as a program of the host, on one encrypted network; each start is measured once. \
-    Idle: CPU time of each node's daemon over 30 s. Services: the 50 calls of `POST \
-    /services/create` up to that number, each with a VIP and no replicas.\n";
-/// How long the CPU use of idle daemons is sampled. Even a daemon's slowest timer fires within this
-/// time.
-const IDLE: Duration = Duration::from_secs(30);
+use self::{sheet::Sheet, testbed::Setup};
+use crate::selection::{RESULTS, programs};
 
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Scale {
-    /// Measure clusters of these sizes instead, such as `100,300,1000`. All but five nodes are
+    /// Measure clusters of these sizes instead, such as `5,100,1000`. All but five nodes are
     /// hollow.
     #[arg(long, value_delimiter = ',', value_name = "SIZES")]
-    #[arg(value_parser = clap::value_parser!(u16).range(i64::from(large::REAL_NODES) + 2..=4096))]
+    #[arg(value_parser = clap::value_parser!(u16).range(i64::from(testbed::REAL_NODES)..=4096))]
     nodes: Vec<u16>,
-    /// The directory for the result files (Markdown and JSON).
-    #[arg(long, default_value = "bench/results")]
-    out: PathBuf,
+    /// Run only these measurements.
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "MEASURE,...")]
+    only: Vec<Part>,
+    /// Also measure an earlier release or another build, whose meshd and meshctl are in DIR.
+    #[arg(long, value_name = "DIR", value_parser = programs)]
+    baseline: Option<PathBuf>,
+    /// For how many seconds a cluster is left alone before it counts as idle.
+    #[arg(long, default_value = "35", value_parser = seconds)]
+    settle: Duration,
+    /// For how many seconds an idle cluster is sampled.
+    #[arg(long, default_value = "30", value_parser = seconds)]
+    secs: Duration,
+    /// After how many seconds a wait fails.
+    #[arg(long, default_value = "300", value_parser = seconds)]
+    timeout: Duration,
+    /// The directory for the result files (Markdown and JSON). Without --out, a table that has all
+    /// its measurements is saved to bench/results, and any other is only printed.
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Part {
+    /// Starting 600 tasks, and an idle node with 200.
+    Tasks,
+    /// Creating 2,000 services.
+    Services,
+    /// With --nodes: what an idle worker sends.
+    Traffic,
+    /// With --nodes: the same on a metered link.
+    Metered,
+    /// With --nodes: 30 tasks for each node, one change, and the elections meanwhile.
+    Deploy,
+    /// With --nodes: that, and then the CPU time and memory of the idle daemons.
+    Idle,
+    /// With --nodes: that, and then the leader's death.
+    Failover,
+}
+
+/// One file of results.
+struct Table {
+    stem: &'static str,
+    heading: &'static str,
+    parts: &'static [Part],
+    measure: fn(&Scale, &mut Sheet),
+}
+
+impl Scale {
+    fn has(&self, part: Part) -> bool {
+        self.only.is_empty() || self.only.contains(&part)
+    }
+
+    /// This build, and the baseline if there is one.
+    fn builds(&self) -> impl Iterator<Item = Setup<'_>> {
+        std::iter::once(Setup::Mesh).chain(self.baseline.as_deref().map(Setup::Baseline))
+    }
+}
+
+fn seconds(text: &str) -> Result<Duration> {
+    let seconds: u16 = text.parse()?;
+    ensure!(seconds > 0, "use at least one second");
+    Ok(Duration::from_secs(seconds.into()))
+}
+
+/// Removes the benchmark's labs.
+pub(crate) fn clean() {
+    testbed::remove_labs();
 }
 
 pub(crate) fn run(options: &Scale) -> Result<()> {
-    let (stem, heading, rows) = if options.nodes.is_empty() {
-        let topology = Topology { managers: 1, ..Topology::FIVE };
-        let mut rows = in_a_lab(topology, tasks)?;
-        rows.push(in_a_lab(topology, services)?);
-        ("scale", HEADING, rows)
-    } else {
-        ("scale-nodes", large::HEADING, large::rows(&options.nodes)?)
-    };
-    let report = table::Report { stem, heading, details: &[], failures: "stalled / errors" };
-    report.write(Some(&options.out), rows)
-}
+    let tables: &[Table] =
+        if options.nodes.is_empty() { &[tasks::TABLE] } else { &[traffic::TABLE, large::TABLE] };
+    ensure!(
+        options.only.iter().all(|part| tables.iter().any(|table| table.parts.contains(part))),
+        "`tasks` and `services` run without --nodes, and all other measurements need it"
+    );
+    ensure!(options.nodes.is_sorted_by(|a, b| a < b), "list the sizes from the smallest up");
 
-fn in_a_lab<T>(topology: Topology, measure: impl FnOnce(&Lab) -> Result<T>) -> Result<T> {
-    let name: LabName = "benchscale".parse()?;
-    down(&name)?;
-    let _guard = Guard(name.clone());
-    let up = UpOptions {
-        registry: false,
-        topology,
-        cluster: true,
-        meshctl: std::env::current_exe()?.with_file_name("meshctl"),
-        meshd_args: Vec::new(),
-    };
-    measure(&Lab::up(&name, up, &|step| eprintln!("{step}"))?)
-}
+    // A hollow node has about ten sockets.
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
 
-fn tasks(lab: &Lab) -> Result<Vec<Row>> {
-    network(lab)?;
-    let row = |measure: &str, unit: &str, ceiling, rounds: Vec<f64>| {
-        eprintln!("{measure}: {rounds:.1?} {unit}");
-        let figures = vec![Figure::new(MESH, rounds, 0, 0)];
-        let verdicts = Verdict::below(&figures, MESH, ceiling, unit).into_iter().collect();
-        Row { measure: measure.to_owned(), unit: unit.to_owned(), figures, verdicts }
-    };
-    Ok(vec![
-        row("from 0 to 200 tasks", "s", 10.0, vec![start(lab, "first", 200)?]),
-        row("from 200 to 600 tasks", "s", 40.0, vec![start(lab, "more", 400)?]),
-        row("an idle node with 200 tasks", "% of a core", 1.5, idle(lab)?),
-    ])
-}
-
-fn services(lab: &Lab) -> Result<Row> {
-    network(lab)?;
-    let mut times = Vec::new();
-    for number in 0..2000 {
-        let spec = spec(&format!("s{number}"), 0, "app");
-        let begin = Instant::now();
-        lab.call("m1", "POST", "/services/create", Some(&spec))?;
-        times.push(begin.elapsed().as_secs_f64() * 1000.0);
-    }
-    let figure = |name, last: usize| Figure::new(name, times[last - 50..last].to_vec(), 0, 0);
-    let figures = vec![figure("the 200th", 200), figure("the 2,000th", 2000)];
-    let verdicts = Verdict::of(&figures, "the 2,000th", "the 200th", -2.0).into_iter().collect();
-    Ok(Row { measure: "creating a service".to_owned(), unit: "ms".to_owned(), figures, verdicts })
-}
-
-fn network(lab: &Lab) -> Result<Value> {
-    let ipam = json!({ "Config": [{ "Subnet": "10.99.0.0/20" }] });
-    let spec = json!({ "Name": "app", "Driver": "overlay", "IPAM": ipam });
-    lab.call("m1", "POST", "/networks/create", Some(&spec))
-}
-
-fn spec(name: &str, replicas: u64, network: &str) -> Value {
-    let labels = json!({ "mesh.runtime": "process" });
-    let container = json!({ "Image": "host", "Args": ["sleep", "1d"], "Labels": labels });
-    json!({
-        "Name": name,
-        "TaskTemplate": { "ContainerSpec": container, "Networks": [{ "Target": network }] },
-        "Mode": { "Replicated": { "Replicas": replicas } },
-    })
-}
-
-/// Creates a service and returns the seconds until all its tasks run.
-fn start(lab: &Lab, name: &str, replicas: u64) -> Result<f64> {
-    let spec = spec(name, replicas, "app");
-    let begin = Instant::now();
-    lab.call("m1", "POST", "/services/create", Some(&spec))?;
-    loop {
-        let all = lab.call("m1", "GET", "/services?status=true", None)?;
-        let own = all.as_array().into_iter().flatten().find(|one| one["Spec"]["Name"] == name);
-        if own.is_some_and(|own| own["ServiceStatus"]["RunningTasks"] == replicas) {
-            return Ok(begin.elapsed().as_secs_f64());
+    let mut has_failed = false;
+    for table in tables {
+        let selected = table.parts.iter().filter(|part| options.has(**part)).count();
+        if selected == 0 {
+            continue;
         }
-        ensure!(begin.elapsed() < TIMEOUT, "{name} does not run after {TIMEOUT:?}");
-        thread::sleep(Duration::from_millis(100));
+
+        let mut sheet = Sheet::default();
+        (table.measure)(options, &mut sheet);
+        has_failed |= sheet.has_failures();
+
+        let is_whole = selected == table.parts.len() && !sheet.has_failures();
+        let out = options.out.as_deref().or(is_whole.then_some(Path::new(RESULTS)));
+        let idle = format!(
+            "idle for {} s, then sampled for {} s",
+            options.settle.as_secs(),
+            options.secs.as_secs()
+        );
+        sheet.write(table, idle, out)?;
     }
-}
-
-/// A process's CPU time in hundredths of a second, so that ticks per second are a percentage.
-fn cpu_ticks(pid: i32) -> Result<f64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let (_, fields) = stat.rsplit_once(") ").context("no process's stat")?;
-    Ok(fields.split(' ').skip(11).take(2).map(str::parse::<f64>).sum::<Result<_, _>>()?)
-}
-
-/// Returns each idle daemon's CPU use in percent of a core.
-fn idle(lab: &Lab) -> Result<Vec<f64>> {
-    let nodes = || lab.ps().into_iter().filter(|row| lab.node(&row.name).is_ok());
-    let all = || nodes().filter_map(|row| row.pid).map(cpu_ticks).collect::<Result<Vec<_>>>();
-    // Wait for the daemons to finish the work that is left over from starting the tasks.
-    thread::sleep(Duration::from_secs(5));
-    let before = all()?;
-    thread::sleep(IDLE);
-    Ok(all()?.iter().zip(before).map(|(now, then)| (now - then) / IDLE.as_secs_f64()).collect())
+    ensure!(!has_failed, "some measurements failed: the text above each table lists them");
+    Ok(())
 }

@@ -1,106 +1,125 @@
-//! A hollow node's gossip.
-//!
-//! It starts once all nodes have joined, and knows the other hollow nodes from the start. The news
-//! of a thousand joins, passed on by a thousand members, is more than one machine can carry.
+//! A hollow node's gossip. The real core answers, but its timers never run, so it needs no list of
+//! all members. The node returns each ping, announcement and sync with one of its own.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use bytes::BufMut as _;
-use mesh_gossip::{Config, Expected, Gossip as Core, Member, SyncCall};
-use mesh_types::{NodeId, NodeNumber};
+use mesh_gossip::{
+    Config, Expected, Gossip as Core, Member,
+    encryption::{DatagramCipher, MAX_DATAGRAM},
+    wire::Message,
+};
+use mesh_types::NodeId;
 use meshd::{
     rpc::{Route, RpcClient},
     tls::Expect,
 };
-use parking_lot::Mutex;
-use tokio::{
-    net::UdpSocket,
-    runtime::Handle,
-    time::{Instant, timeout_at},
-};
+use tokio::{net::UdpSocket, sync::watch, time::Instant};
 
-use super::CALL_TIMEOUT;
+use super::{CALL_TIMEOUT, Tally};
 
+/// `mesh_gossip`'s module `sync` has the format of a sync.
+const SYNC_VERSION: u8 = 1;
+const NO_STATE: [u8; 1] = [0];
+type Digest = [u8; 16];
+
+#[derive(Clone)]
 pub(super) struct Gossip {
-    pub(super) identity: Member,
-    start: Instant,
-    core: Mutex<Core>,
+    /// It changes if the node is declared dead.
+    identity: watch::Receiver<Member>,
     client: RpcClient,
-}
-
-/// Encodes the response to a sync, in which `members` are alive. `mesh_gossip`'s modules `sync` and
-/// `wire` have the format.
-pub(super) fn all_alive(members: &[Member]) -> Vec<u8> {
-    let mut out = [&[1][..], &[0; 16], &[1]].concat();
-    out.put_u32(members.len() as u32);
-    for Member { number, id, bump, address } in members {
-        out.put_u64(number.get());
-        out.put_u128(id.bits());
-        out.put_u64(*bump);
-        out.put_u8(4);
-        out.put_slice(&mesh_types::record::wide(address.ip())[12..]);
-        out.put_u16(address.port());
-        out.put_slice(&[0; 3]);
-    }
-    out.put_u32(0);
-    out
+    tally: Arc<Tally>,
 }
 
 impl Gossip {
-    pub(super) fn new(config: Config, client: RpcClient) -> Arc<Self> {
-        let identity = config.identity;
-        let core = Mutex::new(Core::new(config, Duration::ZERO, rand::random()));
-        Arc::new(Self { identity, start: Instant::now(), core, client })
+    pub(super) async fn open(config: Config, client: RpcClient, tally: Arc<Tally>) -> Result<Self> {
+        let socket = UdpSocket::bind(config.identity.address).await?;
+        let (publish, identity) = watch::channel(config.identity);
+        tokio::spawn(serve(config, socket, publish));
+        Ok(Self { identity, client, tally })
     }
 
-    /// Sets the cluster's nodes, and the members that `peer` has described with [`all_alive`].
-    pub(super) fn learn(
-        &self,
-        nodes: BTreeMap<NodeNumber, Expected>,
-        (peer, alive): (&Member, &[u8]),
-    ) -> Result<()> {
-        let (now, mut core) = (self.start.elapsed(), self.core.lock());
-        core.set_members(now, nodes);
-        // Without distances, a member gets more time to answer, as this machine may be busy.
-        core.set_distances(BTreeMap::new());
-        core.handle_sync_response(now, peer, alive)?;
-        while core.poll_sync().is_some() || core.poll_event().is_some() {}
+    /// Tells a real node that all these members are alive. Hollow nodes pass no news on, so it
+    /// would need minutes to find them.
+    pub(super) async fn introduce(&self, peer: Expected, members: &[Self]) -> Result<()> {
+        let mut state = vec![1];
+        state.put_u32(members.len() as u32);
+        for member in members {
+            state.extend(member.encoded_identity());
+            state.put_slice(&[0; 3]);
+        }
+        state.put_u32(0);
+
+        self.sync(peer, Digest::default(), &state).await
+    }
+
+    /// Agrees with the caller's digest, as a member of a settled cluster does, and calls back.
+    pub(super) fn answer(&self, from: NodeId, request: &[u8]) -> Result<Vec<u8>> {
+        let rest = request.strip_suffix(&NO_STATE).context("the sync has a state")?;
+        let digest: Digest = *rest.last_chunk().context("the sync has no digest")?;
+        let peer = self.tally.real_node(|node| node.id == from)?;
+
+        let own = self.clone();
+        tokio::spawn(async move { own.sync(peer, digest, &NO_STATE).await });
+        Ok([&[SYNC_VERSION][..], &digest, &NO_STATE].concat())
+    }
+
+    async fn sync(&self, peer: Expected, digest: Digest, state: &[u8]) -> Result<()> {
+        let request = [&[SYNC_VERSION][..], &self.encoded_identity(), &digest, state].concat();
+        let expect = Expect::Node(peer.id);
+        let answer = self
+            .client
+            .call_bytes(peer.address, expect, Route::AntiEntropy, request.into(), CALL_TIMEOUT)
+            .await;
+
+        self.client.forget(peer.address);
+        answer?;
         Ok(())
     }
 
-    pub(super) fn answer(&self, from: NodeId, request: &[u8]) -> Option<Vec<u8>> {
-        self.core.lock().handle_sync(self.start.elapsed(), from, request).ok()
+    fn encoded_identity(&self) -> Vec<u8> {
+        Message::Hello(*self.identity.borrow()).encode().split_off(1)
     }
+}
 
-    /// Runs for ever. The syncs, which need a TLS handshake, run on the threads of `calls`.
-    pub(super) async fn run(self: Arc<Self>, socket: UdpSocket, calls: Handle) {
-        let mut buffer = vec![0; 2048];
-        loop {
-            let due = self.start + self.core.lock().next_timer().unwrap_or_default();
-            let received = timeout_at(due, socket.recv_from(&mut buffer)).await;
-            let (now, mut core) = (self.start.elapsed(), self.core.lock());
-            match received {
-                Ok(Ok((len, from))) => drop(core.handle_datagram_from(now, from, &buffer[..len])),
-                Ok(Err(_)) => {}
-                Err(_) => core.handle_timer(now),
-            }
-            while let Some((to, datagram)) = core.poll_transmit() {
-                let _ = socket.try_send_to(&datagram, to);
-            }
-            while let Some(call) = core.poll_sync() {
-                calls.spawn(Arc::clone(&self).sync(call));
-            }
-            while core.poll_event().is_some() {}
+async fn serve(config: Config, socket: UdpSocket, identity: watch::Sender<Member>) {
+    let start = Instant::now();
+    let mut cipher = DatagramCipher::new(config.cluster, config.keys.clone(), rand::random());
+    let mut core = Core::new(config, Duration::ZERO, rand::random());
+    let mut buffer = vec![0; MAX_DATAGRAM];
+
+    loop {
+        let Ok((len, from)) = socket.recv_from(&mut buffer).await else { continue };
+        let _ = core.handle_datagram_from(start.elapsed(), from, &buffer[..len]);
+        while core.poll_event().is_some() || core.poll_sync().is_some() {}
+        identity.send_replace(*core.identity());
+
+        while let Some((to, datagram)) = core.poll_transmit() {
+            let _ = socket.send_to(&datagram, to).await;
+        }
+        if let Some(datagram) = returned(&mut cipher, *core.identity(), from, &buffer[..len]) {
+            let _ = socket.send_to(&datagram, from).await;
         }
     }
+}
 
-    async fn sync(self: Arc<Self>, SyncCall { peer, request }: SyncCall) {
-        let (to, expect, route) = (peer.address, Expect::Node(peer.id), Route::AntiEntropy);
-        let answer = self.client.call_bytes(to, expect, route, request.into(), CALL_TIMEOUT).await;
-        self.client.forget(to);
-        if let Ok(answer) = answer {
-            let _ = self.core.lock().handle_sync_response(self.start.elapsed(), &peer, &answer);
-        }
+/// Turns a real node's request into the same request from `own`.
+fn returned(
+    cipher: &mut DatagramCipher,
+    own: Member,
+    from: SocketAddr,
+    datagram: &[u8],
+) -> Option<Vec<u8>> {
+    let payload = cipher.open(datagram).ok()?;
+    let Ok(Message::Swim(mut packet)) = Message::decode(&payload) else { return None };
+    let header = &mut packet.header;
+    let is_request = matches!(header.message, foca::Message::Ping(_) | foca::Message::Announce);
+    if !is_request || super::is_hollow(from.ip()) {
+        return None;
     }
+
+    header.dst = std::mem::replace(&mut header.src, own);
+    header.src_incarnation = 0;
+    cipher.seal(&Message::Swim(packet).encode())
 }

@@ -20,13 +20,13 @@ use super::{gossip::Gossip, tunnels::Tunnels};
 type Answer<T> = Result<T, RpcError>;
 
 pub(super) struct Handler {
-    gossip: Arc<Gossip>,
+    gossip: Gossip,
     tunnels: Arc<Tunnels>,
     refusals: Refusals,
 }
 
 impl Handler {
-    pub(super) fn new(gossip: Arc<Gossip>, tunnels: Arc<Tunnels>) -> Self {
+    pub(super) fn new(gossip: Gossip, tunnels: Arc<Tunnels>) -> Self {
         Self { gossip, tunnels, refusals: Refusals::default() }
     }
 }
@@ -54,7 +54,7 @@ impl RpcHandler for Handler {
     }
 
     async fn anti_entropy(&self, from: Subject, body: Bytes) -> Answer<Bytes> {
-        self.gossip.answer(from.node, &body).map(Bytes::from).ok_or_else(hollow)
+        self.gossip.answer(from.node, &body).map(Bytes::from).map_err(|_| hollow())
     }
 
     async fn join(&self, _: Joiner, _: JoinRequest) -> Answer<JoinResponse> {

@@ -1,8 +1,10 @@
 //! Hollow nodes: many workers in one process, without kernel state and without containers.
 //!
-//! Each joins with a token, and has its own certificate, address, session and gossip. It agrees on
-//! keys with the real nodes and answers their probes. Hollow nodes do neither with one another,
-//! since that would only measure this process.
+//! Each joins with a token, and has its own certificate, address, session and keys. It answers the
+//! real nodes' probes and gossip, and *returns* each request: it sends one of the same kind and
+//! size back. All nodes of a cluster follow one schedule, so on average a node gets as many requests
+//! as it sends. A real node therefore answers as much as it would among real ones, whatever its
+//! release, and no hollow node keeps any state about the others.
 
 mod gossip;
 mod handler;
@@ -11,14 +13,10 @@ mod tunnels;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     ops::Range,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
+    sync::Arc,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result};
@@ -38,11 +36,7 @@ use meshd::{
     tls::{ClientTls, ServerTls},
 };
 use parking_lot::Mutex;
-use tokio::{
-    net::UdpSocket,
-    runtime::{Builder, Handle, Runtime as Threads},
-    time::sleep,
-};
+use tokio::runtime::{Builder, Handle, Runtime as Threads};
 
 use self::{gossip::Gossip, handler::Handler, session::Session, tunnels::Tunnels};
 use crate::shell::sh;
@@ -51,8 +45,6 @@ use crate::shell::sh;
 pub(super) const RANGE: &str = "198.18.0.0/16";
 /// The timeout of a call, as in meshd.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The members start to gossip this far apart, so that their timers do not all fire together.
-const START_GAP: Duration = Duration::from_micros(300);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The address of the hollow node with this index.
@@ -64,6 +56,13 @@ fn is_hollow(address: IpAddr) -> bool {
     matches!(address, IpAddr::V4(v4) if v4.octets()[..2] == [198, 18])
 }
 
+/// The probes that hollow nodes have sent, and the answers that they got.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ProbeCounts {
+    pub(super) sent: u64,
+    pub(super) answered: u64,
+}
+
 /// What all hollow nodes have seen.
 #[derive(Default)]
 pub(super) struct Tally {
@@ -71,7 +70,9 @@ pub(super) struct Tally {
     managers: Mutex<HashMap<NodeId, IpAddr>>,
     /// How many nodes have received each network's record.
     networks: Mutex<HashMap<NetworkId, usize>>,
-    assigned: AtomicUsize,
+    /// When each task reached its node.
+    assigned: Mutex<Vec<Instant>>,
+    probes: Mutex<ProbeCounts>,
     /// The nodes that are not hollow.
     real: Mutex<BTreeMap<NodeNumber, Expected>>,
 }
@@ -88,7 +89,19 @@ impl Tally {
 
     /// The number of tasks that were ever assigned.
     pub(super) fn assigned(&self) -> usize {
-        self.assigned.load(Ordering::Relaxed)
+        self.assigned.lock().len()
+    }
+
+    pub(super) fn last_assigned(&self) -> Option<Instant> {
+        self.assigned.lock().last().copied()
+    }
+
+    pub(super) fn probes(&self) -> ProbeCounts {
+        *self.probes.lock()
+    }
+
+    fn real_node(&self, is_wanted: impl Fn(&Expected) -> bool) -> Result<Expected> {
+        self.real.lock().values().copied().find(is_wanted).context("no such node is known")
     }
 }
 
@@ -99,7 +112,7 @@ pub(super) struct Fleet {
     /// Answers probes and gossips. A real node does that at once, however busy the others are, so
     /// this thread goes before all others.
     urgent: Threads,
-    members: Mutex<Vec<Arc<Gossip>>>,
+    members: Mutex<Vec<Gossip>>,
 }
 
 impl Fleet {
@@ -113,29 +126,19 @@ impl Fleet {
         Ok(Self { tally: Arc::default(), sessions, urgent, members: Mutex::default() })
     }
 
-    /// Starts gossip, once all nodes have joined.
-    pub(super) fn gossip(&self) -> Result<()> {
-        let members = std::mem::take(&mut *self.members.lock());
-        let identities = Vec::from_iter(members.iter().map(|member| member.identity));
-        let mut nodes = self.tally.real.lock().clone();
-        let expected = |it: &Member| (it.number, Expected { id: it.id, address: it.address });
-        nodes.extend(identities.iter().map(expected));
-        let alive = gossip::all_alive(&identities);
-        for (member, peer) in members.iter().zip(identities.iter().cycle().skip(1)) {
-            member.learn(nodes.clone(), (peer, &alive))?;
-        }
-        // All must listen before the first one sends a probe.
-        let bind =
-            |it: &Member| self.urgent.block_on(self.urgent.spawn(UdpSocket::bind(it.address)))?;
-        let sockets = identities.iter().map(bind).collect::<io::Result<Vec<_>>>()?;
-        for (index, (member, socket)) in members.into_iter().zip(sockets).enumerate() {
-            let calls = self.sessions.handle().clone();
-            self.urgent.spawn(async move {
-                sleep(START_GAP * index as u32).await;
-                member.run(socket, calls).await;
-            });
-        }
-        Ok(())
+    pub(super) fn size(&self) -> u16 {
+        self.members.lock().len() as u16
+    }
+
+    /// Makes all hollow nodes known to the gossip of the real node at this address.
+    pub(super) fn introduce(&self, real: IpAddr) -> Result<()> {
+        let members = self.members.lock().clone();
+        let Some(first) = members.first().cloned() else { return Ok(()) };
+        let peer = self.tally.real_node(|node| node.address.ip() == real)?;
+
+        // The calling thread is not in the lab's network.
+        let call = self.sessions.spawn(async move { first.introduce(peer, &members).await });
+        self.sessions.block_on(call)?
     }
 
     /// Joins these nodes to the cluster of `manager` at once.
@@ -161,7 +164,7 @@ async fn join(
     (manager, token): (SocketAddr, String),
     tally: Arc<Tally>,
     urgent: Handle,
-) -> Result<Arc<Gossip>> {
+) -> Result<Gossip> {
     let ip = IpAddr::from(address(index));
     let description = NodeDescription {
         hostname: format!("h{index}"),
@@ -208,10 +211,10 @@ async fn join(
         keys: Keyring::new(GossipKey { epoch: keys.epoch, secret: keys.key }),
         timings: Timings::LAN,
     };
-    let gossip = Gossip::new(config, client.clone());
-    let tunnels = Tunnels::open(identity.number, ip, answer.data_path_port);
+    let gossip = urgent.spawn(Gossip::open(config, client.clone(), Arc::clone(&tally))).await??;
+    let tunnels = Tunnels::open(identity.number, ip, answer.data_path_port, Arc::clone(&tally));
     let tunnels = urgent.spawn(tunnels).await??;
-    let handler = Handler::new(Arc::clone(&gossip), Arc::clone(&tunnels));
+    let handler = Handler::new(gossip.clone(), Arc::clone(&tunnels));
     let server = RpcServer::bind(at, ServerTls::new(&identity)?, Arc::new(handler)).await?;
     let session = Session::new(identity.node, description, client, tunnels, tally);
     tokio::spawn(async move {

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -151,7 +151,10 @@ impl Session {
     fn advance(&mut self, task: &TaskAssignment) -> Option<(TaskId, TaskStatus)> {
         let state = task.desired.min(TaskState::Shutdown);
         let before = self.tasks.insert(task.id, state);
-        self.tally.assigned.fetch_add(before.is_none().into(), Ordering::Relaxed);
+        if before.is_none() {
+            self.tally.assigned.lock().push(Instant::now().into_std());
+        }
+
         let since_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         let status = TaskStatus { state, since_ms, message: "hollow".into(), ..Default::default() };
         (before != Some(state)).then_some((task.id, status))
