@@ -1,6 +1,8 @@
 //! The table of all API routes, with each route's role, requirements and body limit. The router is
 //! built from this table.
 
+use std::sync::Arc;
+
 use axum::{
     Router,
     extract::{Request, State},
@@ -19,7 +21,9 @@ use super::{
     balancing::outcomes,
     bench, containers, counters, distribution, doctor, dry_run,
     error::ApiError,
-    events, images, join_tokens, key_rotation, logs, metrics, networks, nodes, paths, rebalance,
+    events, images, join_tokens, key_rotation, logs, metrics, networks, nodes, paths,
+    readers::{Class, Readers},
+    rebalance,
     request::BodyLimit,
     secrets, services,
     shared::{Shared, read},
@@ -247,8 +251,9 @@ pub fn rules() -> impl Iterator<Item = Rule> {
 }
 
 pub(super) fn router(node_api: &Shared) -> Router<Shared> {
+    let unread = Arc::default();
     table().into_iter().fold(Router::new(), |router, Row { rule, handler }| {
-        let state = (node_api.clone(), rule);
+        let state = (node_api.clone(), rule, Readers::of(rule, &unread).map(Arc::new));
         router.route(rule.path, handler.route_layer(middleware::from_fn_with_state(state, guard)))
     })
 }
@@ -276,7 +281,7 @@ pub(super) fn escape_slashes_in_name(mut request: Request) -> Request {
 /// Runs the handler if the request meets its route's requirements. Both accepted and refused
 /// requests are passed to the audit trail.
 async fn guard(
-    State((node_api, rule)): State<(Shared, Rule)>,
+    State((node_api, rule, readers)): State<(Shared, Rule, Option<Arc<Readers>>)>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -284,7 +289,13 @@ async fn guard(
     let response = match check(&node_api, rule, &mut request).await {
         Ok(()) => {
             entry.admit().await;
-            next.run(request).await
+            match readers {
+                Some(readers) => {
+                    let class = Class::of(&request);
+                    readers.serve(class, next.run(request)).await.into_response()
+                }
+                None => next.run(request).await,
+            }
         }
         Err(error) => {
             if rule.path.ends_with("/archive") {

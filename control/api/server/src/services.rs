@@ -4,6 +4,7 @@ use axum::{
     Json,
     extract::{Path, State},
     http::{HeaderMap, StatusCode},
+    response::Response,
 };
 use mesh_api as api;
 use mesh_control::{
@@ -12,6 +13,7 @@ use mesh_control::{
     leader::{departure_warning, stop_first_warning},
     model::{CanaryDecision, Promotion, Service},
     policy::enforced_directions,
+    store::Store,
     warnings::{discovery, overlaps, policy},
 };
 use mesh_image::{Credentials, Reference};
@@ -28,7 +30,7 @@ use super::{
     balancing::advice,
     convert::{self, bindings, spec::service_spec},
     error::ApiError,
-    find, held_ports, json_case, pinned, random_names,
+    find, held_ports, json_case, long_list, pinned, random_names,
     request::{Body, Filters, Params, credentials, is_from_meshctl, typed},
     shared::{Shared, read},
     shared_images,
@@ -40,20 +42,20 @@ pub(super) async fn list(
     access: Access,
     params: Params,
     headers: HeaderMap,
-) -> Result<Json<Vec<api::Service>>, ApiError> {
+) -> Result<Response, ApiError> {
     let filters = params.filters(&["id", "name", "label", "mode", "runtime"])?;
     filters.only("mode", &["replicated", "global", "replicated-job", "global-job"])?;
     let (defaults, status) = (params.flag("insertDefaults"), params.flag("status"));
-    let services = read(&node_api, |store| {
-        store
-            .services
-            .values()
-            .filter(|service| matches(&filters, service))
-            .map(|service| redact::service(&access, store, service, defaults, status))
-            .map(|service| for_client(service, &headers))
-            .collect()
-    })?;
-    Ok(Json(services))
+
+    let select = |store: &Store| -> Result<Vec<_>, ApiError> {
+        let services = store.services.values().filter(|service| matches(&filters, service));
+        Ok(services.map(|service| (service.id, service.meta.version)).collect())
+    };
+
+    long_list::respond(&node_api, select, |store, id| {
+        let service = redact::service(&access, store, store.services.get(&id)?, defaults, status);
+        Some(for_client(service, &headers))
+    })
 }
 
 /// `meshctl` of 0.3 would take an added condition for a change of its stack, and run jobs again.
@@ -397,7 +399,6 @@ pub(super) async fn remove(
 
 #[cfg(test)]
 mod tests {
-    use mesh_control::store::Store;
 
     use super::*;
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use axum::{
     Json,
     extract::{Path, State},
+    response::Response,
 };
 use mesh_api as api;
 use mesh_control::{model::Task, store::Store};
@@ -14,7 +15,7 @@ use super::{
     access::{Access, redact},
     convert,
     error::ApiError,
-    find,
+    find, long_list,
     request::{Filters, Params},
     shared::{Shared, read},
 };
@@ -24,7 +25,7 @@ pub(super) async fn list(
     State(node_api): State<Shared>,
     access: Access,
     params: Params,
-) -> Result<Json<Vec<api::Task>>, ApiError> {
+) -> Result<Response, ApiError> {
     let filters = params.filters(&[
         "id",
         "name",
@@ -37,7 +38,8 @@ pub(super) async fn list(
     ])?;
     filters.only("desired-state", &TaskState::ALL.map(TaskState::name))?;
     filters.only("_up-to-date", &["true", "false", "1", "0"])?;
-    read(&node_api, |store| {
+
+    let select = |store: &Store| -> Result<Vec<_>, ApiError> {
         let services = resolve(&filters, "service", |name| {
             find::service(store, name).map(|service| service.id)
         })?;
@@ -53,8 +55,12 @@ pub(super) async fn list(
             nodes.as_ref().is_none_or(|ids| task.node.is_some_and(|id| ids.contains(&id)))
                 && matches(&filters, store, task)
         });
-        Ok(Json(tasks.map(|task| redact::task(&access, store, task)).collect()))
-    })?
+        Ok(tasks.map(|task| (task.id, task.meta.version)).collect())
+    };
+
+    long_list::respond(&node_api, select, |store, id| {
+        Some(redact::task(&access, store, store.tasks.get(&id)?))
+    })
 }
 
 /// Resolves the names in a filter to ids. An unknown name is an error, not an empty list.
