@@ -2,21 +2,26 @@
 
 use std::{
     io::{self, IsTerminal as _},
+    os::fd::{AsFd as _, BorrowedFd},
     process::ExitCode,
+    time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use mesh_api::{ExecRequest, Frame, FrameKind};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     signal::unix::{SignalKind, signal},
     sync::mpsc,
+    time::sleep,
 };
 
 use super::terminal;
 use crate::{
     client::{Client, escape},
+    interrupt::exit_status,
     output::print_error,
 };
 
@@ -46,6 +51,8 @@ pub(crate) struct ExecArgs {
 
 /// The maximum number of bytes of standard input per frame.
 const CHUNK: usize = 64 << 10;
+/// How many seconds the command has to end after a signal.
+const GRACE_SECS: u32 = 10;
 
 pub(super) async fn run(client: &Client, args: ExecArgs) -> Result<ExitCode> {
     let request = ExecRequest {
@@ -68,11 +75,14 @@ pub(super) async fn run(client: &Client, args: ExecArgs) -> Result<ExitCode> {
     let (send, frames) = mpsc::channel(8);
     tokio::spawn(write_frames(writer, frames));
     tokio::spawn(read_stdin(send.clone()));
+    let (signalled, first_signal) = mpsc::channel(1);
     for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
         let mut signals = signal(kind).context("cannot watch for signals")?;
         let send = send.clone();
+        let signalled = signalled.clone();
         tokio::spawn(async move {
             while signals.recv().await.is_some() {
+                let _ = signalled.try_send(kind);
                 let frame = Frame::number(FrameKind::Signal, kind.as_raw_value());
                 if send.send(frame).await.is_err() {
                     break;
@@ -96,9 +106,33 @@ pub(super) async fn run(client: &Client, args: ExecArgs) -> Result<ExitCode> {
     // Keep `send` alive until the command ends. Dropping the last sender would end the task that
     // writes to the connection, and the remote process lives only while the connection is open in
     // both directions.
-    let status = read_frames(&args.task, reader, tokio::io::stdout()).await;
+    let status = tokio::select! {
+        status = read_frames(&args.task, reader, tokio::io::stdout()) => status,
+        Some(kind) = give_up(first_signal, &send) => Ok(exit_status(kind)),
+    };
     drop(send);
     status.map(ExitCode::from).with_context(|| format!("task {}", args.task))
+}
+
+/// Returns a signal that was passed on in vain. The wait is short if the signal cannot reach the
+/// command behind unread input, or its exit status cannot arrive behind unread output.
+async fn give_up(
+    mut signals: mpsc::Receiver<SignalKind>,
+    input: &mpsc::Sender<Frame>,
+) -> Option<SignalKind> {
+    let kind = signals.recv().await?;
+
+    for _ in 0..GRACE_SECS {
+        sleep(Duration::from_secs(1)).await;
+        if input.capacity() == 0 || is_full(io::stdout().as_fd()) || is_full(io::stderr().as_fd()) {
+            break;
+        }
+    }
+    Some(kind)
+}
+
+fn is_full(output: BorrowedFd<'_>) -> bool {
+    poll(&mut [PollFd::new(output, PollFlags::POLLOUT)], PollTimeout::ZERO) == Ok(0)
 }
 
 async fn write_frames(mut writer: impl AsyncWrite + Unpin, mut frames: mpsc::Receiver<Frame>) {

@@ -24,7 +24,10 @@ use super::{
     operation::{OperationArgs, check_daemon},
     progress::Progress,
 };
-use crate::{client::Client, output::note, paths::size, private_file, usage::Usage};
+use crate::{
+    client::Client, interrupt::exit_soon_after, output::note, paths::size, private_file,
+    usage::Usage,
+};
 
 /// A refusal arrives within this time, so no wait is announced before it.
 const NOTE_DELAY: Duration = Duration::from_secs(1);
@@ -132,6 +135,8 @@ impl Download {
 /// Turns SIGINT and SIGTERM into an error, so that a temporary file is removed. They never get
 /// their default action back, so all later waits need this too.
 async fn until_signal<T>(work: impl Future<Output = Result<T>>, outcome: &str) -> Result<T> {
+    exit_soon_after(SignalKind::interrupt())?;
+    exit_soon_after(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
 
