@@ -12,7 +12,7 @@ use std::{
 use axum::{
     body::Body,
     extract::{Path, State},
-    http::{HeaderMap, header},
+    http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
 use bytes::{BufMut, Bytes, BytesMut};
@@ -283,6 +283,8 @@ struct Source {
     /// All existing lines have been received, or the stream has ended.
     caught_up: bool,
     failed: Option<String>,
+    /// The node has too many readers.
+    is_refused: bool,
 }
 
 impl Source {
@@ -344,7 +346,8 @@ impl Collector {
         let begun_ns = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(since_ns);
         let mut next = BTreeMap::new();
         self.send_backlog(&mut sources, &mut next).await?;
-        if self.options.follow {
+        // Following would try again in silence, which suits only a node that is away.
+        if self.options.follow && !sources.iter().any(|source| source.is_refused) {
             if self.options.tail.is_some() {
                 // When a task's log stream is reopened, it resumes at the time in `next`. If the
                 // task has sent no line yet, use the time of this request. Otherwise reopening
@@ -390,12 +393,22 @@ impl Collector {
             follow: self.options.follow,
             resumed,
         };
-        let (output, failed) = match self.node_api.task_logs(node, request).await {
+        let opened = self.node_api.task_logs(node, request).await;
+        let is_refused =
+            opened.as_ref().is_err_and(|error| error.status == StatusCode::TOO_MANY_REQUESTS);
+        let (output, failed) = match opened {
             Ok(output) => (output, None),
             Err(error) => (mpsc::channel(1).1, Some(error.message)),
         };
         let tasks = tasks.iter().map(|(task, _)| *task).collect();
-        Source { tasks, output, waiting: VecDeque::new(), caught_up: failed.is_some(), failed }
+        Source {
+            tasks,
+            output,
+            waiting: VecDeque::new(),
+            caught_up: failed.is_some(),
+            failed,
+            is_refused,
+        }
     }
 
     /// Sends the existing lines, merged by timestamp.

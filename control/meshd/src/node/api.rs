@@ -595,7 +595,7 @@ impl NodeApi for Node {
             )));
         }
         let opened = peer.client.exec(peer.address, peer.expect, &call, CALL_TIMEOUT).await;
-        let (writer, reader) = opened.map_err(|error| ask::call_failed(&peer, &error))?;
+        let (writer, reader) = opened.map_err(|error| ask::stream_failed(&peer, &error))?;
         Ok(exec::bridge(writer, reader))
     }
 

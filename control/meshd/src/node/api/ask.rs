@@ -17,7 +17,7 @@ use crate::{
         workloads::logs,
     },
     rpc::{
-        CallError,
+        CallError, RpcErrorKind,
         images::FactsRequest,
         messages::{LoadsRequest, StatsRequest, StatsResponse, VolumeRequest},
     },
@@ -80,7 +80,8 @@ async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(
     match question {
         Question::Logs(request, answer) => {
             let opened = peer.client.logs(peer.address, peer.expect, &request, CALL_TIMEOUT);
-            *answer = Some(logs::bridge(opened.await.map_err(failed)?));
+            *answer =
+                Some(logs::bridge(opened.await.map_err(|error| stream_failed(peer, &error))?));
         }
         Question::Usage(request, answer) => {
             *answer = Some(peer.ask(&request).await.map_err(failed)?);
@@ -150,10 +151,21 @@ fn trace_failed(error: anyhow::Error) -> ApiError {
 
 /// Converts an RPC error to an API error. If the peer refused the call, its message is passed on
 /// unchanged, so it reads the same as a refusal by this node.
-pub(super) fn call_failed(peer: &Peer, error: &CallError) -> ApiError {
+fn call_failed(peer: &Peer, error: &CallError) -> ApiError {
     match error {
         CallError::Refused(refusal) => ApiError::internal(refusal.message.clone()),
         other => unanswered(peer, other),
+    }
+}
+
+/// Like [`call_failed`], for a stream. The only invalid request for one is one too many.
+pub(super) fn stream_failed(peer: &Peer, error: &CallError) -> ApiError {
+    match error {
+        CallError::Refused(refusal) if refusal.kind == RpcErrorKind::Invalid => {
+            let message = format!("node {}: {refusal}", peer.name);
+            ApiError::new(http::StatusCode::TOO_MANY_REQUESTS, message)
+        }
+        other => call_failed(peer, other),
     }
 }
 
