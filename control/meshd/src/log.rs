@@ -4,10 +4,12 @@
 //! ids, `number` is a node's or a voter's number, `address` is a peer's address, and `error` and
 //! `reason` give the cause. `tests/tests/repository/tidy.rs` holds the list.
 
+mod queue;
+
 use std::{
     collections::HashMap,
     io::{self, IsTerminal as _},
-    sync::LazyLock,
+    sync::{Arc, LazyLock, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -18,9 +20,12 @@ use parking_lot::{Mutex, MutexGuard};
 use tracing::{Event, Level, Metadata, Subscriber, callsite};
 use tracing_subscriber::{
     EnvFilter,
+    fmt::writer::BoxMakeWriter,
     layer::{Context, Layer, SubscriberExt as _},
     util::SubscriberInitExt as _,
 };
+
+use self::queue::Queue;
 
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -49,14 +54,28 @@ const PARTS: [(&str, &str); 4] = [
 /// `meshd::node::session` covers `meshd::node::membership::session`.
 const GROUPS: [&str; 6] = ["base", "network", "manager", "workloads", "diagnosis", "membership"];
 
+static QUEUE: OnceLock<Arc<Queue>> = OnceLock::new();
+
 /// Starts logging to standard error. `filter` was validated with the other options.
 pub fn start(filter: &str, format: LogFormat) {
-    let lines = tracing_subscriber::fmt::layer().with_writer(io::stderr);
+    let writer = match Queue::start(io::stderr()) {
+        Ok(queue) => BoxMakeWriter::new(Arc::clone(QUEUE.get_or_init(|| queue))),
+        Err(_) => BoxMakeWriter::new(io::stderr),
+    };
+
+    let lines = tracing_subscriber::fmt::layer().with_writer(writer);
     let lines = match format {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).with_current_span(false).boxed(),
     };
     tracing_subscriber::registry().with(build_filter(filter)).with(lines).with(RateLimit).init();
+}
+
+/// Gives the last lines a moment to be written, before the process ends.
+pub fn flush() {
+    if let Some(queue) = QUEUE.get() {
+        queue.drain(Duration::from_secs(1));
+    }
 }
 
 /// Builds the log filter from the operator's setting. The audit log is always enabled.
@@ -224,7 +243,6 @@ mod tests {
     /// Runs `write` with the log filter and the rate limit in place, and returns the lines that
     /// were logged.
     fn logged(filter: &str, write: impl FnOnce()) -> Vec<serde_json::Value> {
-        use std::sync::Arc;
         #[derive(Clone, Default)]
         struct Sink(Arc<Mutex<Vec<u8>>>);
         impl io::Write for Sink {

@@ -31,6 +31,8 @@ fn main() -> ExitCode {
         }
         _ => run(),
     };
+    log::flush();
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -110,6 +110,7 @@ pub fn notify(state: &str) {
 /// Restarts the daemon. Under systemd it exits with a failure, so that systemd restarts it.
 /// Otherwise it replaces itself through `exec`.
 pub fn restart() -> ! {
+    crate::log::flush();
     if env::var_os("NOTIFY_SOCKET").is_none() {
         let exec = |program| Command::new(program).args(env::args_os().skip(1)).exec();
         let error = env::current_exe().map_or_else(|error| error, exec);
