@@ -1,6 +1,9 @@
-//! Replaces a file so that a reader finds the old or the new content, never a part.
+//! Replaces a file so that a reader finds the old or the new content, never a part, and notices
+//! writes that hang.
 
 #![forbid(unsafe_code)]
+
+pub mod stall;
 
 use std::{
     fs::{self, File, Permissions},
@@ -66,6 +69,8 @@ impl<'a> Replacement<'a> {
     }
 
     fn replace(self, fill: impl FnOnce(&File) -> io::Result<()>) -> io::Result<File> {
+        let _pending = stall::Pending::write(self.path);
+
         let mut options = File::options();
         // Truncating would free the space that is reserved for this write.
         options.read(true).write(true).create(true).truncate(false);

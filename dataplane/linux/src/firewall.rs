@@ -10,7 +10,6 @@ mod watch;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    process::Command,
 };
 
 use ipnetwork::IpNetwork;
@@ -82,7 +81,7 @@ fn family_of(range: &str) -> Family {
 
 /// Returns a program's standard output, or an empty string if it cannot be run.
 fn stdout_of(program: &str, args: &[&str]) -> String {
-    let output = Command::new(program).args(args).output();
+    let output = crate::program::output(program, args, "");
     output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
 

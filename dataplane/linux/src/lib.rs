@@ -42,6 +42,7 @@ mod observe;
 mod packet;
 mod preflight;
 mod probing;
+mod program;
 mod publish;
 mod reserved_ports;
 mod rtnl;

@@ -4,16 +4,15 @@
 //! its listing equals the listing taken right after we set it. The table is only listed when the
 //! namespace's ruleset generation (`NFT_MSG_GETGEN`) has changed, which every modification causes.
 
-use std::{
-    io::{self, Write},
-    process::{Command, Output, Stdio},
-};
+use std::{io, process::Output};
 
 use mesh_dataplane::{Family, nft::table_of};
+use mesh_files::stall::{Operation, Pending};
 
 use crate::{
     error::OpError,
     netlink::{Request, Socket, attrs},
+    program,
 };
 
 const GETTABLE: u16 = 10 << 8 | 1;
@@ -120,8 +119,7 @@ impl Nft {
         let (family, name) = self.table;
         // `-s` omits the counters' values, which keep changing. `-a` adds the handles, which show
         // that a firewall has removed the table and restored a copy, with a gap in between.
-        let output =
-            Command::new("nft").args(["-a", "-s", "list", "table", family, name]).output()?;
+        let output = nft(&["-a", "-s", "list", "table", family, name], "")?;
         if output.status.success() {
             return Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()));
         }
@@ -155,17 +153,13 @@ impl Nft {
 
 /// Feeds a script to `nft` in the calling thread's namespace.
 pub(crate) fn run(script: &str) -> Result<(), OpError> {
-    let mut child = Command::new("nft")
-        .args(["-f", "-"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()?;
-    if let Some(mut stdin) = child.stdin.take() {
-        stdin.write_all(script.as_bytes())?;
-    }
-    let output = child.wait_with_output()?;
+    let output = nft(&["-f", "-"], script)?;
     if output.status.success() { Ok(()) } else { Err(OpError::Nft(error_message(&output))) }
+}
+
+fn nft(args: &[&str], input: &str) -> io::Result<Output> {
+    let _pending = Pending::begin(Operation::Program("nft"));
+    program::output("nft", args, input)
 }
 
 /// Whether `nft list table` failed because there is no such table.

@@ -37,7 +37,9 @@ impl PortOwners {
 
     /// Writes the engine's ports to disk, if they have changed.
     pub(super) fn persist(&mut self, engine: &Engine) {
-        let is_saved = engine.ports().eq(&self.saved.ports)
+        // A write that hangs may still replace what was saved.
+        let is_saved = !self.file.is_stale
+            && engine.ports().eq(&self.saved.ports)
             && self.saved.has_settings(&self.publish_on, self.inherited_all);
         if is_saved || self.awaits_cluster {
             self.file.is_stale = false;

@@ -1,13 +1,13 @@
 //! The state files that the data plane's driver writes, so that a restarted daemon can continue
 //! from them.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use mesh_dataplane::PublishedPort;
-use mesh_files::Replacement;
+use mesh_files::{
+    Replacement,
+    stall::{SHORT_WAIT, Writer},
+};
 use mesh_linux::PublishOn;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -101,16 +101,18 @@ pub(super) fn read_persisted<T: DeserializeOwned + Default>(path: &Path) -> T {
 #[derive(Debug)]
 pub(super) struct StateFile {
     pub(super) path: PathBuf,
-    /// Whether the last write has failed. The next tick then writes again.
+    /// Whether the last write has failed or hangs. The next tick then writes again.
     pub(super) is_stale: bool,
     is_synced: bool,
+    writer: Writer,
     on_event: fn(Event<'_>),
 }
 
 impl StateFile {
     pub(super) fn new(config: &Config, name: &str) -> Self {
         let path = config.state_dir.join(name);
-        Self { path, is_stale: false, is_synced: true, on_event: config.on_event }
+        let writer = Writer::default();
+        Self { path, is_stale: false, is_synced: true, writer, on_event: config.on_event }
     }
 
     /// Lets writes return without waiting for the disk.
@@ -118,18 +120,24 @@ impl StateFile {
         Self { is_synced: false, ..self }
     }
 
+    /// Does not wait for a stalled disk, because the kernel must still follow the cluster.
     pub(super) fn write(&mut self, value: &impl Serialize) {
-        let result = self.replace(value);
-        self.is_stale = result.is_err();
-        (self.on_event)(Event::Write { path: &self.path, result: &result });
-    }
+        let bytes = serde_json::to_vec(value);
+        let path = self.path.clone();
+        let is_synced = self.is_synced;
 
-    fn replace(&self, value: &impl Serialize) -> io::Result<()> {
-        let mut replacement = Replacement::of(&self.path);
-        if !self.is_synced {
-            replacement = replacement.unsynced();
+        let result = self.writer.run(SHORT_WAIT, move || {
+            let mut replacement = Replacement::of(&path);
+            if !is_synced {
+                replacement = replacement.unsynced();
+            }
+            replacement.write(&bytes?)
+        });
+
+        self.is_stale = !matches!(result, Some(Ok(())));
+        if let Some(result) = &result {
+            (self.on_event)(Event::Write { path: &self.path, result });
         }
-        replacement.write(&serde_json::to_vec(value)?)
     }
 }
 

@@ -28,7 +28,10 @@ use mesh_dataplane::{
     object::{ENCRYPTED_LINK_NAME, ENCRYPTED_VXLAN_PORT},
 };
 use mesh_esp::{KeyMaterial, SaId, Suite, Tables, keys::LOST};
-use mesh_files::Replacement;
+use mesh_files::{
+    Replacement,
+    stall::{SHORT_WAIT, Writer},
+};
 use mesh_types::{NodeNumber, Spi};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
@@ -88,6 +91,7 @@ pub struct KernelEncryptor {
     /// The SAs that have been created. Creating one a second time would reuse its sequence numbers.
     created: BTreeSet<SaId>,
     state: State,
+    writer: Writer,
     /// The SAs that other software removed or changed, as last reported in [`Installed::lost`].
     lost: BTreeSet<SaId>,
 }
@@ -186,7 +190,8 @@ impl KernelEncryptor {
         state.tables = state.tables.map(|tables| with_keys(tables, local, &observed));
         state.sums.record(local.ip(), &observed);
         let created = state.tables.as_ref().map(ids).unwrap_or_default();
-        Ok(Self { config, socket, nft, holder, created, state, lost: BTreeSet::new() })
+        let writer = Writer::default();
+        Ok(Self { config, socket, nft, holder, created, state, writer, lost: BTreeSet::new() })
     }
 
     /// Whether an earlier daemon left an ESP socket open.
@@ -345,9 +350,11 @@ impl KernelEncryptor {
             }
         }
         let path = self.config.directory.join(STATE_FILE);
-        let written = serde_json::to_vec(&State { tables, sums })
-            .map_err(io::Error::other)
-            .and_then(|bytes| Replacement::of(&path).unsynced().write(&bytes));
+        let file = path.clone();
+        let bytes = serde_json::to_vec(&State { tables, sums });
+        let write = move || Replacement::of(&file).unsynced().write(&bytes?);
+
+        let written = self.writer.run(SHORT_WAIT, write).unwrap_or(Ok(()));
         written.map_err(|source| KernelError::File { path, source })
     }
 }
