@@ -34,6 +34,7 @@ use crate::{
     recovery,
     reverted::Followers,
     size,
+    stall::is_stalled,
     state_machine::{Machine, Shared},
     ticks,
     types::{CodecError, Member, Snapshot, Types, Vote, Write, WriteId, decode, encode},
@@ -308,7 +309,9 @@ impl Raft {
                     .append_entries(self.decode_request(&body)?)
                     .await
                     .map_err(stopped)?;
-                if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+                if !matches!(answer, AppendEntriesResponse::HigherVote(_))
+                    && !is_stalled(&inner.config.dir)
+                {
                     inner.last_contact.set(inner.clock.now());
                 }
                 encode(&answer)

@@ -29,6 +29,7 @@ mod reverted;
 mod roster;
 mod segment;
 mod size;
+mod stall;
 mod state_machine;
 mod ticks;
 mod types;

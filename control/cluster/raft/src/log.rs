@@ -32,6 +32,7 @@ use crate::{
     disk::{Disk, DiskError, blocking},
     encryption::RecordCipher,
     segment::{self, Damage},
+    stall::is_stalled,
     types::{Entry, LogId, Types, Vote, decode_entry, encode},
 };
 
@@ -600,7 +601,13 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        Ok(committed.map_or(Ok(()), |committed| self.disk.save_committed(&committed))?)
+        let Some(committed) = committed else { return Ok(()) };
+
+        // Raft sends no heartbeats while it waits here, so the others elect a new leader.
+        if is_stalled(&self.disk.log().shared.dir) {
+            self.disk.log().ordered(|_| Ok(())).await?;
+        }
+        blocking(&self.disk, move |disk| disk.save_committed(&committed)).await
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {

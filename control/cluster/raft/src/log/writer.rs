@@ -6,6 +6,8 @@ use std::{
     sync::{Arc, mpsc},
 };
 
+use mesh_files::stall::{Operation, Pending};
+
 use super::{
     BATCH_BYTES, FILE_BYTES, Job, PendingAppend, Segment, Writer, sync_directory, zero_tail,
 };
@@ -17,7 +19,9 @@ impl Writer {
         while let Some(job) = next {
             next = match job {
                 Job::Other(work) => {
+                    let pending = self.begin();
                     work(self);
+                    drop(pending);
                     queue.recv().ok()
                 }
                 Job::Append { first, mut ciphertext, done } => {
@@ -45,6 +49,10 @@ impl Writer {
         }
     }
 
+    fn begin(&self) -> Pending {
+        Pending::begin(Operation::Write(self.shared.dir.clone()))
+    }
+
     /// Writes and syncs a batch, then reports the result to each of its appends.
     fn append(&mut self, first: u64, ciphertext: &[Vec<u8>], done: Vec<PendingAppend>) {
         if self.broken.is_none()
@@ -59,6 +67,7 @@ impl Writer {
     }
 
     fn write(&self, first: u64, mut ciphertext: &[Vec<u8>]) -> Result<(), DiskError> {
+        let _pending = self.begin();
         self.begin_at(first)?;
         while let Some(first) = ciphertext.first() {
             let mut segment = match self.shared.state.lock().segments.back() {
@@ -107,14 +116,15 @@ impl Writer {
 
     /// If the log is empty, replaces its only segment file with one that starts at index `first`.
     fn begin_at(&self, first: u64) -> Result<(), DiskError> {
-        let mut state = self.shared.state.lock();
+        let state = self.shared.state.lock();
         let Some(segment) = state.segments.back() else { return Ok(()) };
         if segment.records.is_empty() && segment.first != first && state.segments.len() == 1 {
             let old = segment.path.clone();
+            drop(state);
+
             let segment = self.shared.create(first, FILE_BYTES)?;
             fs::remove_file(&old).map_err(self.shared.io_error(&old))?;
-            state.segments.clear();
-            state.segments.push_back(segment);
+            self.shared.state.lock().segments = [segment].into();
         }
         Ok(())
     }
@@ -128,13 +138,21 @@ impl Writer {
             state.last = last.or(state.purged);
         }
         // Remove the newest file first, so that a crash leaves no gap.
+        let mut removed = Vec::new();
         while state.segments.len() > 1
             && state.segments.back().is_some_and(|segment| segment.first >= new_next)
         {
-            let Some(segment) = state.segments.pop_back() else { break };
+            removed.extend(state.segments.pop_back());
+        }
+        // Async threads take this lock, so it is never held while waiting for the disk.
+        drop(state);
+
+        for segment in removed {
             fs::remove_file(&segment.path).map_err(self.shared.io_error(&segment.path))?;
         }
         sync_directory(&self.shared.dir).map_err(self.shared.io_error(&self.shared.dir))?;
+
+        let mut state = self.shared.state.lock();
         let Some(segment) = state.segments.back_mut() else { return Ok(()) };
         let retained = (new_next.saturating_sub(segment.first) as usize).min(segment.records.len());
         let end = match segment.records.get(retained) {
