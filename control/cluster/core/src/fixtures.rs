@@ -348,10 +348,10 @@ impl Bench {
         panic!("the cluster does not converge");
     }
 
-    /// Whether the task has no node, or its node's daemon is disconnected from the managers.
+    /// Whether the task has no node, or its node's daemon is disconnected or stalled.
     pub(crate) fn is_daemon_silent(&self, task: &Task) -> bool {
         let node = task.node.and_then(|id| self.store.nodes.get(&id));
-        node.is_none_or(|node| node.is_down() && !node.is_cut_off())
+        node.is_none_or(|node| (node.is_down() && !node.is_cut_off()) || node.is_stalled())
     }
 
     /// The tasks of a service that have not ended.

@@ -174,4 +174,6 @@ fn allocate(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {
 #[cfg(test)]
 mod shutdown_tests;
 #[cfg(test)]
+mod stall_tests;
+#[cfg(test)]
 mod tests;

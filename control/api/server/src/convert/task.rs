@@ -99,6 +99,9 @@ fn error(store: &Store, task: &Task) -> String {
         status.state == TaskState::Ready && status.err.is_empty() && store.tasks.waits(task);
     let awaited = mesh_control::leader::awaited_node(store, task).filter(|_| status.err.is_empty());
     let awaited = awaited.map(|node| {
+        if node.is_stalled() {
+            return format!("waits for the last task to end: {} is stalled", node.name());
+        }
         format!("waits for the last task to end: the daemon of {} does not answer", node.name())
     });
     let err = if let Some(awaited) = &awaited {
@@ -106,7 +109,10 @@ fn error(store: &Store, task: &Task) -> String {
     } else if waits {
         "waits for the last task to end"
     } else if mesh_control::leader::replacement_deferred(store, task) {
-        "not replaced until the daemon of its node answers"
+        match task.node.and_then(|node| store.nodes.get(&node)) {
+            Some(node) if node.is_stalled() => "not replaced while its node is stalled",
+            _ => "not replaced until the daemon of its node answers",
+        }
     } else {
         &status.err
     };

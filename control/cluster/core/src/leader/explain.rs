@@ -118,6 +118,9 @@ fn static_reasons(store: &Store, node: &Node, needs: Needs<'_>) -> Vec<String> {
     if node.spec.availability != Availability::Active {
         lacks.push(format!("its availability is {}", node.spec.availability.name()));
     }
+    if node.is_stalled() {
+        lacks.push("it is stalled: see `meshctl status`".to_owned());
+    }
     lacks.extend(needs.failing_constraints(store, node).map(|(constraint, text)| {
         format!("{text} fails: {}", describe_value(node, &constraint.key))
     }));

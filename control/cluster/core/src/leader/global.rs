@@ -34,7 +34,7 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
             continue;
         }
         let mut state = restart::reconcile(round, service, *place, tasks, task);
-        if state == PlaceState::Moving && round.is_daemon_silent(*node) {
+        if state == PlaceState::Moving && round.is_unresponsive(*node) {
             // The node's daemon is unreachable. Its task is updated when the daemon returns, and
             // the rest of the update does not wait for that.
             state = PlaceState::Settled;

@@ -24,13 +24,20 @@ const RECONNECT_TIMEOUT_MS: u64 = 7_000;
 impl Node {
     /// Whether the node accepts new tasks at all.
     pub(crate) fn accepts_tasks(&self) -> bool {
-        self.status.state == NodeState::Ready && self.spec.availability == Availability::Active
+        self.status.state == NodeState::Ready
+            && self.spec.availability == Availability::Active
+            && !self.is_stalled()
     }
 
     /// Whether the node's daemon has stopped sending heartbeats, and so cannot receive commands
     /// now.
     pub(crate) fn is_daemon_silent(&self) -> bool {
         self.is_down() && !self.is_cut_off()
+    }
+
+    /// Whether the node cannot be expected to start or stop a task now.
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        self.is_daemon_silent() || self.is_stalled()
     }
 
     /// Whether the node is presumed to run no tasks any more.

@@ -206,7 +206,7 @@ fn least_useful(round: &Round<'_>, slots: &BTreeMap<u64, &Task>, mut excess: usi
         }
     }
     while excess > 0 {
-        let is_responsive = |node: NodeId| !round.is_silent(node) && !round.is_daemon_silent(node);
+        let is_responsive = |node: NodeId| !round.is_silent(node) && !round.is_unresponsive(node);
         let fullest = (slots_by_node.iter_mut().filter(|(_, slots)| !slots.is_empty())).max_by_key(
             |(node, slots)| (is_responsive(**node), slots.len(), slots.last().copied()),
         );

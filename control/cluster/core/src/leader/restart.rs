@@ -250,7 +250,7 @@ pub(super) fn stopping(round: &Round<'_>, tasks: &[&Task]) -> bool {
     let ending = tasks.iter().filter(|task| task.desired > TaskState::Running);
     ending
         .filter_map(|task| assigned_node(task))
-        .any(|node| !round.lost(node) && !round.is_daemon_silent(node))
+        .any(|node| !round.lost(node) && !round.is_unresponsive(node))
 }
 
 /// Lets waiting tasks run once their delay has passed and their predecessors have ended.

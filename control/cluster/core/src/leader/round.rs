@@ -9,7 +9,7 @@ use super::{
     capacity::FreeCapacity,
     homes,
     memory::LeaderMemory,
-    placement::{Needs, assigned_node, reconnect_deadline_ms},
+    placement::{Needs, accepts, assigned_node, reconnect_deadline_ms},
     places::Places,
     succession::Successor,
     work_queue::FollowUps,
@@ -226,9 +226,9 @@ impl<'a> Round<'a> {
         *known.or_insert_with(|| homes::spreading_separates_writers(self.store, service))
     }
 
-    /// Whether a node was removed, or its daemon is disconnected and so cannot receive commands.
-    pub(super) fn is_daemon_silent(&self, node: NodeId) -> bool {
-        self.store.nodes.get(&node).is_none_or(Node::is_daemon_silent)
+    /// Whether a node was removed, or cannot be expected to start or stop a task now.
+    pub(super) fn is_unresponsive(&self, node: NodeId) -> bool {
+        self.store.nodes.get(&node).is_none_or(Node::is_unresponsive)
     }
 
     /// Whether a node has missed its latest heartbeats. Other nodes are then preferred for new
@@ -280,8 +280,20 @@ impl<'a> Round<'a> {
         };
         assigned_node.is_some_and(|node| {
             let is_absent = self.store.nodes.get(&node).is_none_or(is_absent);
-            self.lost(node) || (is_absent && task.status.state < TaskState::Running)
+            self.lost(node)
+                || (is_absent && task.status.state < TaskState::Running)
+                || self.gives_up_on_stalled(node, task)
         })
+    }
+
+    /// Whether an unstarted task should leave a stalled node. One with a persistent mount stays: it
+    /// may start at the moment when the stall ends, and would then be a second writer.
+    fn gives_up_on_stalled(&self, node: NodeId, task: &Task) -> bool {
+        task.status.state < TaskState::Running
+            && task.slot.is_some()
+            && self.store.nodes.get(&node).is_some_and(Node::is_stalled)
+            && !task.spec.container.has_persistent_mount()
+            && self.store.nodes.values().any(|other| accepts(self.store, other, task.into()))
     }
 
     /// Examines the current service again no later than `at_ms`.

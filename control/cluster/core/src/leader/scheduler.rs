@@ -356,7 +356,10 @@ fn homecoming(round: &mut Round<'_>, task: &Task, home: HomeNode<'_>, fits: bool
             _ => Homecoming::Never,
         };
     }
-    if home.node.status.state != NodeState::Ready || home.node.description.is_shutting_down() {
+    if home.node.status.state != NodeState::Ready
+        || home.node.description.is_shutting_down()
+        || home.node.is_stalled()
+    {
         return Homecoming::Later;
     }
 
@@ -411,6 +414,7 @@ fn refusal(
         (0, "paused"),
         (0, "full"),
         (0, "shutting down"),
+        (0, "stalled"),
     ];
     for node in candidates {
         let (spec, lacks) = (&task.spec, capacity.lacks(node.id, task));
@@ -429,6 +433,7 @@ fn refusal(
             (NodeState::Ready, Availability::Drain) => Err(3),
             (NodeState::Ready, Availability::Pause) => Err(4),
             _ if node.description.is_shutting_down() => Err(6),
+            _ if node.is_stalled() => Err(7),
             _ if !fails.is_empty() => {
                 fails.into_iter().for_each(|it| *failing.entry(it).or_default() += 1);
                 Ok((0, "scheduling constraints not satisfied".to_owned(), Cause::Constraints))

@@ -64,12 +64,12 @@ pub(super) fn blocks(
         return leave_deadline_ms(store, old).is_some_and(|deadline_ms| now_ms < deadline_ms);
     }
     let stop_first = update_order(store, old) == UpdateOrder::StopFirst;
-    if !node.is_daemon_silent() {
+    if !node.is_unresponsive() {
         // Wait for the old task, with one exception: a start-first service that scales up does not
         // wait for tasks that are still stopping after a scale-down.
         return stop_first || old.desired != TaskState::Remove;
     }
-    // The daemon on the old task's node is unreachable, so the old task cannot be stopped. The
+    // The old task's node is unreachable or stalled, so the old task cannot be stopped. The
     // successor waits in three cases:
     // - It is on that same node, where it could not start anyway.
     // - Both tasks would write the same files.
@@ -113,7 +113,7 @@ pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
     };
     let serves = task.status.state == TaskState::Running && task.desired <= TaskState::Running;
     let is_replica = task.slot.is_some() && service.job.is_none();
-    if !(serves && is_replica && node.is_daemon_silent()) || node.is_presumed_dead() {
+    if !(serves && is_replica && node.is_unresponsive()) || node.is_presumed_dead() {
         return false;
     }
     if node.spec.availability == Availability::Drain
@@ -148,7 +148,7 @@ pub fn awaited_node<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     // until a deadline. Passing `u64::MAX` as the current time makes that deadline count as
     // expired.
     let old = successor.blocker(store, &earlier, u64::MAX)?;
-    node_of(store, old).filter(|node| node.is_daemon_silent())
+    node_of(store, old).filter(|node| node.is_unresponsive())
 }
 
 /// Returns the node of a task that a scale-down removed, if the task may still be writing to its
@@ -159,7 +159,7 @@ pub fn awaited_node<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
 /// task has ended.
 pub(crate) fn node_of_unstopped_writer<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     let node =
-        node_of(store, task).filter(|node| node.is_daemon_silent() && !node.is_presumed_dead());
+        node_of(store, task).filter(|node| node.is_unresponsive() && !node.is_presumed_dead());
     node.filter(|_| task.desired == TaskState::Remove && is_exclusive(store, task))
 }
 

@@ -148,7 +148,7 @@ pub(super) fn plan(
             // A global service's new task must run on the same node as the old one. If that node's
             // daemon is unreachable, the new task cannot start and a start-first replacement would
             // never finish, so use stop-first.
-            Place::Node(node) if round.is_daemon_silent(*node) => UpdateOrder::StopFirst,
+            Place::Node(node) if round.is_unresponsive(*node) => UpdateOrder::StopFirst,
             _ => UpdateOrder::StartFirst,
         };
         match order {

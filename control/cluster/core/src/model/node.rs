@@ -20,7 +20,10 @@ use mesh_types::{
 use serde::{Deserialize, Serialize};
 
 use super::{GatewayRange, cluster::RootId, meta::Meta};
-use crate::{level::Level, warnings::NodeWarning};
+use crate::{
+    level::Level,
+    warnings::{Kind, NodeWarning},
+};
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,6 +96,14 @@ impl Node {
     /// Whether the node's daemon is connected, so that its description is current.
     pub(crate) fn is_reporting(&self) -> bool {
         !self.is_down() || self.is_cut_off()
+    }
+
+    /// Whether the node reports that an operation hangs, as on a stalled disk. Its tasks serve on,
+    /// but it may be unable to start or stop any.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        let mut warnings = self.description.warnings.iter();
+        self.is_reporting() && warnings.any(|warning| warning.kind == Kind::Stalled.name())
     }
 
     /// Whether the node's release reports which service it has at a floating address, and learns

@@ -173,6 +173,8 @@ fn unavailability(store: &Store, node: &Node) -> Option<String> {
         ))
     } else if node.description.is_shutting_down() {
         Some("it is shutting down: bring it back".to_owned())
+    } else if node.is_stalled() {
+        Some("it is stalled: see its own warning".to_owned())
     } else {
         None
     }

@@ -357,7 +357,7 @@ fn unserved<'a, 'b: 'a>(
 fn stopped_predecessor<'a>(store: &Store, tasks: &[&'a Task], now_ms: u64) -> Option<&'a Task> {
     let successor = tasks.iter().find(|task| is_wanted(task))?;
     let old = *tasks.iter().find(|task| task.running.is_some())?;
-    if is_wanted(old) || node_of(store, old)?.is_daemon_silent() {
+    if is_wanted(old) || node_of(store, old)?.is_unresponsive() {
         return None;
     }
 
@@ -428,9 +428,17 @@ fn waiting<'a>(
         }
     }
     counts.into_values().map(move |(node, count)| {
-        let (node, argument) = (node.name(), super::command_argument(store, node));
+        let is_stalled = node.is_stalled();
+        let argument = super::command_argument(store, node);
+        let node = node.name();
         let (tasks, old) =
             if count == 1 { ("task waits", "task") } else { ("tasks wait", "tasks") };
+        if is_stalled {
+            return format!(
+                "{count} new {tasks} for node {node} to stop the old {old}, but it is stalled; see \
+                 its own warning"
+            );
+        }
         format!(
             "{count} new {tasks} for node {node} to stop the old {old}, but its daemon does not \
              answer; start meshd there, or if no task runs there any more, `meshctl node rm -f \

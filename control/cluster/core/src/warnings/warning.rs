@@ -84,6 +84,7 @@ kinds! {
     Shim "shim" "The process that supervises a task does not answer.";
     Damaged "damaged" "A node cannot read one of its state files.";
     Share "share" "A service or container takes most of a resource that a node is short of.";
+    Stalled "stalled" "A write to a node's disk, or a program that meshd runs, hangs.";
 }
 
 /// A problem that a node detects itself.

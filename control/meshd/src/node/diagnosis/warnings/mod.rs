@@ -19,10 +19,11 @@ mod resolver_shares;
 mod shims;
 mod slow_exits;
 mod sources;
+mod stalls;
 mod symptoms;
 mod tasks;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use mesh_control::{
     events::Action,
@@ -31,7 +32,7 @@ use mesh_control::{
 };
 use mesh_server::events::LocalEvents;
 use mesh_types::{NodeId, ServiceId};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 
 use self::finding::Finding;
 pub(crate) use self::sources::Sources;
@@ -98,6 +99,41 @@ pub(crate) struct WarningSinks {
 /// The checks, with what they remember between polls.
 #[derive(Default)]
 pub(crate) struct Checks {
+    stalls: stalls::Stalls,
+    stalled: ActiveFindings,
+    others: OtherChecks,
+}
+
+impl Checks {
+    /// Polls for problems once. `poll` counts the polls, from 1.
+    pub(crate) async fn poll(&mut self, sources: &Sources<'_>, sinks: &WarningSinks, poll: u64) {
+        self.stalls.test_directories(sources.options, poll);
+
+        // The other checks may wait for the very operation that hangs. Their warnings then stay.
+        let before = self.others.active.warnings();
+        let mut others = pin!(self.others.poll(sources, sinks, poll));
+        loop {
+            let polled = timeout(POLL_INTERVAL, &mut others).await;
+            for (action, warning) in self.stalled.record(Vec::from_iter(stalls::poll())) {
+                sinks.publish(sources, action, warning);
+            }
+
+            // A stall goes first, so that the limit on reported warnings never drops it.
+            let mut warnings = self.stalled.warnings();
+            warnings.extend_from_slice(polled.as_ref().unwrap_or(&before));
+            sinks.description.send_if_modified(|it| report(&mut it.warnings, &warnings, poll));
+            update(&sinks.own, warnings);
+
+            if polled.is_ok() {
+                return;
+            }
+        }
+    }
+}
+
+/// All checks but that for stalls.
+#[derive(Default)]
+struct OtherChecks {
     active: ActiveFindings,
     managers: contact::Managers,
     machine: machine::Machine,
@@ -109,9 +145,13 @@ pub(crate) struct Checks {
     lans: lan_addresses::Lans,
 }
 
-impl Checks {
-    /// Polls for problems once. `poll` counts the polls, from 1.
-    pub(crate) async fn poll(&mut self, sources: &Sources<'_>, sinks: &WarningSinks, poll: u64) {
+impl OtherChecks {
+    async fn poll(
+        &mut self,
+        sources: &Sources<'_>,
+        sinks: &WarningSinks,
+        poll: u64,
+    ) -> Vec<NodeWarning> {
         let Self {
             active,
             managers,
@@ -162,9 +202,7 @@ impl Checks {
         for (action, warning) in active.record(found) {
             sinks.publish(sources, action, warning);
         }
-        let warnings = active.warnings();
-        sinks.description.send_if_modified(|it| report(&mut it.warnings, &warnings, poll));
-        update(&sinks.own, warnings);
+        active.warnings()
     }
 }
 
