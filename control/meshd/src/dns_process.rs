@@ -34,6 +34,7 @@ use mesh_dns::{
     server::RunConfig,
     snapshot::Snapshot,
 };
+use mesh_executor::persist::may_block;
 use mesh_metrics::list;
 use mesh_types::{
     ServiceId, TaskId,
@@ -355,7 +356,7 @@ impl Supervisor {
             } else if Instant::now() >= spawn_at && !self.is_child_running() {
                 spawn_at = Instant::now() + pause;
                 pause = (pause * 2).min(PAUSE_MAX);
-                match self.spawn() {
+                match may_block(|| self.spawn()) {
                     Ok(child) => self.child = Some(child),
                     Err(error) => tracing::error!(%error, "cannot start the resolver process"),
                 }

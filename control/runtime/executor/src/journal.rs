@@ -7,7 +7,7 @@ use std::{
     path::PathBuf,
 };
 
-use crate::persist::write_atomic;
+use crate::persist::{stall::Pending, write_atomic};
 
 /// The journal is compacted into a new snapshot only after at least this many bytes of changes have
 /// been appended.
@@ -43,6 +43,7 @@ impl Journal {
         if let Some((mut file, budget)) = self.open.take()
             && let Some(budget) = budget.checked_sub(change.len())
         {
+            let _pending = Pending::write(&self.path);
             file.write_all(change)?;
             self.open = Some((file, budget));
             return Ok(());
@@ -63,6 +64,7 @@ impl Journal {
     /// File system errors.
     pub fn sync(&mut self) -> io::Result<()> {
         if let Some((file, budget)) = self.open.take() {
+            let _pending = Pending::write(&self.path);
             file.sync_data()?;
             self.open = Some((file, budget));
         }

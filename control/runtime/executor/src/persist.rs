@@ -11,9 +11,13 @@ use std::{
 };
 
 use mesh_files::Replacement;
-pub use mesh_files::temporary;
+pub use mesh_files::{stall, temporary};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate};
+use tokio::{
+    runtime::{Handle, RuntimeFlavor},
+    task::block_in_place,
+};
 
 /// The delay before a failed write is tried again.
 pub const RETRY: Duration = Duration::from_secs(1);
@@ -29,7 +33,7 @@ static FAILING: Mutex<BTreeMap<PathBuf, (String, Instant)>> = Mutex::new(BTreeMa
 /// # Errors
 /// File system errors.
 pub fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    Replacement::of(path).write(bytes)
+    may_block(|| Replacement::of(path).write(bytes))
 }
 
 /// As [`write_atomic`], but without syncing, so that starting a task does not wait for the disk.
@@ -38,7 +42,16 @@ pub fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// # Errors
 /// File system errors.
 pub fn write_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    Replacement::of(path).unsynced().write(bytes)
+    may_block(|| Replacement::of(path).unsynced().write(bytes))
+}
+
+/// Runs `work`, which waits for a disk. If this thread has other async tasks, they first move to
+/// another, so that a stalled disk stops only the caller.
+pub fn may_block<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
+        _ => work(),
+    }
 }
 
 /// Sets space aside for the next time that `path` is replaced with up to `bytes` bytes.

@@ -39,7 +39,9 @@ use crate::{
     contract::{Request, Response, ShimSpec, ShimStatus, TaskDir},
     early_attach::PendingClients,
     error::ExecutorError,
-    log_links, mounts, portable,
+    log_links, mounts,
+    persist::may_block,
+    portable,
     reclaim::Reclaimer,
     remove_tree, rerun, secret_files, sys,
 };
@@ -378,7 +380,7 @@ impl Runtimes {
         let destroyed = destroyed.await.map_err(io::Error::other).flatten();
         destroyed.map_err(|error| ExecutorError::io("remove the cgroup", &path, error))?;
         if let Some(paths) = &self.config.docker_paths
-            && let Err(error) = log_links::remove(&paths.log_dir(task))
+            && let Err(error) = may_block(|| log_links::remove(&paths.log_dir(task)))
         {
             tracing::warn!(%task, %error, "cannot remove the links to a task's output");
         }

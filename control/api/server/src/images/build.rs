@@ -288,7 +288,7 @@ impl Build {
         }
 
         let path = self.workspace.dir.join("Dockerfile");
-        fs::write(&path, rewritten.text).map_err(failed)?;
+        tokio::fs::write(&path, rewritten.text).await.map_err(failed)?;
 
         let mut flags = vec![format!("--file={}", path.display())];
         for (name, value) in rewritten.build_args {

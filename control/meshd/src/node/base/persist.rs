@@ -268,11 +268,18 @@ impl PersistedRecords {
         if sets_rules(delta) || !delta.reset.is_empty() {
             result = result.and_then(|()| self.journal.sync());
         }
-        if result.is_err() && sets_rules(delta) && fs::remove_file(&self.path).is_ok() {
+        if result.is_err() && sets_rules(delta) {
+            self.discard();
+        }
+        result.context("writing the records")
+    }
+
+    /// Deletes the file, because it lacks rules that are in use.
+    pub(crate) fn discard(&self) {
+        if fs::remove_file(&self.path).is_ok() {
             // A power cut must not bring the file back.
             let _ = self.path.parent().map(|dir| fs::File::open(dir)?.sync_all());
         }
-        result.context("writing the records")
     }
 
     /// Replaces the file with a snapshot of `records`.

@@ -1,34 +1,43 @@
-//! Keeps the persisted records and settings in step with those in use, also after a failed write.
+//! Keeps the persisted records and settings in step with those in use, also after a write that
+//! failed or hung.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
-use mesh_executor::persist::{RETRY, note};
-use mesh_types::record::Delta;
-use parking_lot::Mutex;
-use tokio::{
-    sync::{Notify, watch},
-    task::block_in_place,
+use mesh_executor::persist::{
+    RETRY, may_block, note,
+    stall::{SHORT_WAIT, Writer},
 };
+use mesh_types::record::{Delta, RecordSet};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
 
 use crate::node::{
     base::persist::{self, PersistedRecords, Settings, sets_rules},
     network::records::Records,
 };
 
-/// Writes a member's records and settings. Each write first moves tokio's other tasks off its
-/// thread, because the runtime has few threads and raft's heartbeats must not wait for the disk.
+/// How long new rules and settings wait for the disk. After that it is safer to enforce the rules
+/// unwritten than to keep the earlier ones.
+const LONG_WAIT: Duration = Duration::from_secs(5);
+
+/// Writes a member's records and settings. A stalled disk delays the session only once.
 pub(super) struct Persister {
     dir: PathBuf,
     records: Arc<Records>,
     settings: watch::Receiver<Arc<Settings>>,
-    files: Mutex<Files>,
+    records_file: Arc<Mutex<PersistedRecords>>,
+    records_writer: Writer,
+    settings_writer: Writer,
+    unsaved: Mutex<Unsaved>,
     failed: Notify,
 }
 
-struct Files {
-    records: PersistedRecords,
-    records_failed: bool,
-    settings_failed: bool,
+/// What the files may lack.
+#[derive(Clone, Copy, Default)]
+struct Unsaved {
+    records: bool,
+    rules: bool,
+    settings: bool,
 }
 
 impl Persister {
@@ -37,9 +46,16 @@ impl Persister {
         records: Arc<Records>,
         settings: watch::Receiver<Arc<Settings>>,
     ) -> Self {
-        let file = PersistedRecords::new(&dir);
-        let files = Files { records: file, records_failed: false, settings_failed: false };
-        Self { dir, records, settings, files: Mutex::new(files), failed: Notify::new() }
+        Self {
+            records_file: Arc::new(Mutex::new(PersistedRecords::new(&dir))),
+            dir,
+            records,
+            settings,
+            records_writer: Writer::default(),
+            settings_writer: Writer::default(),
+            unsaved: Mutex::default(),
+            failed: Notify::new(),
+        }
     }
 
     /// Applies a delta to the records in use, and persists it.
@@ -48,24 +64,26 @@ impl Persister {
     /// put the earlier rules back into the kernel. Other changes do not wait for the disk.
     pub(super) fn apply(&self, delta: Delta) {
         if sets_rules(&delta) {
-            self.save_records(|file| {
-                file.append(&delta, || {
-                    let mut all = self.records.as_sent();
-                    Arc::make_mut(&mut all).apply(delta.clone());
-                    all
-                })
+            let mut all = self.records.as_sent();
+            let change = delta.clone();
+            self.save_records(Some(delta.clone()), move || {
+                Arc::make_mut(&mut all).apply(change);
+                all
             });
             self.records.apply(delta);
         } else {
             self.records.apply(delta.clone());
-            self.save_records(|file| file.append(&delta, || self.records.as_sent()));
+            self.save_records_in_use(Some(delta));
         }
     }
 
     pub(super) fn save_settings(&self) {
         let settings = Arc::clone(&self.settings.borrow());
-        let result = block_in_place(|| persist::save_settings(&self.dir, &settings));
-        self.files.lock().settings_failed = self.has_failed(persist::SETTINGS, result);
+        let dir = self.dir.clone();
+        let write = move || persist::save_settings(&dir, &settings).map_err(root_cause);
+
+        let result = may_block(|| self.settings_writer.run(LONG_WAIT, write));
+        self.unsaved.lock().settings = self.needs_retry(persist::SETTINGS, result);
     }
 
     /// Repeats the writes that failed, until they succeed. Never returns.
@@ -73,27 +91,66 @@ impl Persister {
         loop {
             self.failed.notified().await;
             tokio::time::sleep(RETRY).await;
-            if self.files.lock().records_failed {
-                self.save_records(|file| file.rewrite(&self.records.as_sent()));
+
+            let unsaved = *self.unsaved.lock();
+            if unsaved.records {
+                self.save_records_in_use(None);
             }
-            if self.files.lock().settings_failed {
+            if unsaved.settings {
                 self.save_settings();
             }
         }
     }
 
-    fn save_records(&self, write: impl FnOnce(&mut PersistedRecords) -> anyhow::Result<()>) {
-        let mut files = self.files.lock();
-        let result = block_in_place(|| write(&mut files.records));
-        files.records_failed = self.has_failed(persist::RECORDS, result);
+    fn save_records_in_use(&self, delta: Option<Delta>) {
+        let records = Arc::clone(&self.records);
+        self.save_records(delta, move || records.as_sent());
     }
 
-    fn has_failed(&self, file: &str, result: anyhow::Result<()>) -> bool {
-        let result = result.map_err(|error| error.root_cause().to_string());
-        let has_failed = note(&self.dir.join(file), result).is_none();
-        if has_failed {
+    /// Appends `delta`, or writes `all` records if the file may lack an earlier one.
+    fn save_records(
+        &self,
+        delta: Option<Delta>,
+        all: impl FnOnce() -> Arc<RecordSet> + Send + 'static,
+    ) {
+        let before = *self.unsaved.lock();
+        let has_rules = before.rules || delta.as_ref().is_some_and(sets_rules);
+        let file = Arc::clone(&self.records_file);
+        let write = move || {
+            let mut file = file.lock();
+            if let Some(delta) = delta
+                && !before.records
+            {
+                return file.append(&delta, all).map_err(root_cause);
+            }
+
+            let result = file.rewrite(&all());
+            if result.is_err() && has_rules {
+                file.discard();
+            }
+            result.map_err(root_cause)
+        };
+
+        // A disk that is merely slow must get the time to catch up, or each retry would cause
+        // another.
+        let limit = if has_rules || before.records { LONG_WAIT } else { SHORT_WAIT };
+        let result = may_block(|| self.records_writer.run(limit, write));
+
+        let mut unsaved = self.unsaved.lock();
+        unsaved.records = self.needs_retry(persist::RECORDS, result);
+        unsaved.rules = unsaved.records && has_rules;
+    }
+
+    /// A write that hangs has no result, and gets a warning of its own.
+    fn needs_retry(&self, file: &str, result: Option<io::Result<()>>) -> bool {
+        let needs_retry = result.and_then(|result| note(&self.dir.join(file), result)).is_none();
+        if needs_retry {
             self.failed.notify_one();
         }
-        has_failed
+        needs_retry
     }
+}
+
+fn root_cause(error: anyhow::Error) -> io::Error {
+    io::Error::other(error.root_cause().to_string())
 }

@@ -8,6 +8,7 @@ use std::{
 
 use anyhow::Result;
 use mesh_control::model::Role;
+use mesh_executor::persist::may_block;
 
 use super::member::Member;
 use crate::{
@@ -98,7 +99,7 @@ impl Member {
 
     /// Saves a new identity of the same role, and uses it for future connections.
     pub(super) fn save_identity(&self, new: Identity) -> Result<()> {
-        new.save(&self.options.state_dir)?;
+        may_block(|| new.save(&self.options.state_dir))?;
         self.use_identity(new)
     }
 

@@ -13,6 +13,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use mesh_control::model::Role;
 use mesh_driver::timer::sleep_aligned;
+use mesh_executor::persist::may_block;
 use mesh_types::error_chain;
 use tokio::sync::watch;
 
@@ -193,7 +194,7 @@ impl Member {
         };
         // A crash during an earlier demotion may have left a store on disk. Its encryption key is
         // gone, so delete it.
-        remove_store(&self.options)?;
+        may_block(|| remove_store(&self.options))?;
         let handler = Arc::clone(&self.handler);
         let server =
             RpcServer::bind_with_raft(threads::raft(), listening, ServerTls::new(&new)?, handler)
@@ -202,7 +203,7 @@ impl Member {
         let raft = start_raft(&self.options, &new, address, &client, false).await?;
         // Save the identity only now that the store exists on disk, since a manager without a store
         // refuses to start.
-        if let Err(error) = new.save(&self.options.state_dir) {
+        if let Err(error) = may_block(|| new.save(&self.options.state_dir)) {
             raft.shutdown().await;
             return Err(error).context("persisting the manager's identity");
         }
@@ -217,14 +218,14 @@ impl Member {
         // autolock. If a crash left the raft store on disk, anyone could otherwise read the old key
         // and decrypt the store.
         let new = Identity { data_key: identity::fresh_data_key()?, lock: Lock::Off, ..new };
-        new.save(&self.options.state_dir)?;
+        may_block(|| new.save(&self.options.state_dir))?;
         self.handler.set_manager(None);
         let parts = self.parts().take();
         self.use_identity(new)?;
         if let Some(parts) = parts {
             parts.manager.raft.shutdown().await;
         }
-        remove_store(&self.options)?;
+        may_block(|| remove_store(&self.options))?;
         tracing::info!(node = %self.identity().node, "this node is now a worker");
         Ok(())
     }

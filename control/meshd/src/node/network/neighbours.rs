@@ -12,7 +12,11 @@ use std::{
     time::Duration,
 };
 
-use mesh_executor::persist::write_atomic;
+use mesh_executor::persist::{
+    may_block,
+    stall::{SHORT_WAIT, Writer},
+    write_atomic,
+};
 use mesh_types::{NodeId, NodeNumber};
 use parking_lot::Mutex;
 use tokio::{
@@ -49,9 +53,10 @@ pub(crate) fn persisted(dir: &Path) -> Found {
     pairs.into_iter().collect()
 }
 
-fn persist(dir: &Path, found: &Found) -> anyhow::Result<()> {
+fn persist(writer: &Writer, dir: &Path, found: &Found) -> std::io::Result<()> {
     let bytes = serde_json::to_vec(&found.iter().collect::<Vec<_>>())?;
-    Ok(write_atomic(&dir.join(NEIGHBOURS), &bytes)?)
+    let file = dir.join(NEIGHBOURS);
+    may_block(|| writer.run(SHORT_WAIT, move || write_atomic(&file, &bytes))).unwrap_or(Ok(()))
 }
 
 /// Makes and answers the test calls (trials) that show whether two nodes behind NAT can reach each
@@ -154,6 +159,7 @@ impl Finder {
         let mut published = records.neighbours();
         nat.mark_changed();
         settings.mark_changed();
+        let writer = Writer::default();
         loop {
             let due = self.core.lock().next_timer().filter(|_| trials.len() < TRIALS_MAX);
             let wake = self.start + due.unwrap_or_default();
@@ -178,7 +184,7 @@ impl Finder {
             if found != published {
                 log(&published, &found);
                 records.set_neighbours(found.clone());
-                if let Err(error) = tokio::task::block_in_place(|| persist(&dir, &found)) {
+                if let Err(error) = persist(&writer, &dir, &found) {
                     tracing::warn!(%error, "cannot persist the neighbours for a restart");
                 }
                 published = found;

@@ -31,6 +31,7 @@ use mesh_agent::{AgentHandle, Plumber};
 use mesh_api::{Attach, AttachmentKey};
 use mesh_control::model::{Attachment, AttachmentSpec, Interface};
 use mesh_driver::{dataplane, timer::sleep_aligned};
+use mesh_executor::persist::may_block;
 use mesh_types::{
     TaskId, error_chain,
     record::{RecordSet, Subnet},
@@ -226,7 +227,7 @@ impl Attached {
                 None => Ok(()),
             };
             match result {
-                Ok(()) => drop(std::fs::remove_file(path)),
+                Ok(()) => drop(may_block(|| std::fs::remove_file(path))),
                 Err(error) => tracing::warn!(%error, "a queued detach failed, and will be retried"),
             }
         }

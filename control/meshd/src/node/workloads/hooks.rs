@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use futures::future::join_all;
-use mesh_executor::persist::write_atomic;
+use mesh_executor::persist::{may_block, write_atomic};
 use mesh_types::{TaskId, error_chain, task::InterfaceSpec};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -167,7 +167,7 @@ impl Hooks {
     fn forget(&self, attachment: &Attachment) {
         self.known.lock().remove(&attachment.task);
         if attachment.on_disk {
-            let _ = fs::remove_file(self.file(attachment.task));
+            let _ = may_block(|| fs::remove_file(self.file(attachment.task)));
         }
     }
 

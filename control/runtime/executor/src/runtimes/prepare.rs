@@ -20,6 +20,7 @@ use crate::{
     contract::{self, ShimLog, ShimSpec, StopPolicy, TaskDir},
     error::ExecutorError,
     grants, log_server, mounts,
+    persist::may_block,
     program::{self, Program},
     rerun, secret_files, shim,
 };
@@ -298,7 +299,7 @@ impl Runtimes {
             ExecutorError::io("pass secrets and configs to the shim in", dir.path(), error)
         })?;
         let program = format!("/proc/self/fd/{}", self.shim_program.as_raw_fd());
-        let log = fs::File::create(dir.shim_log())
+        let log = may_block(|| fs::File::create(dir.shim_log()))
             .map_err(|error| ExecutorError::io("create", &dir.shim_log(), error))?;
         // The kernel delays a move of a process between cgroups by an RCU grace period, unless
         // another move was recent. So the daemon now starts to move itself into its own cgroup

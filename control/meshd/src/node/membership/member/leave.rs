@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use mesh_driver::encryption;
+use mesh_executor::persist::may_block;
 use mesh_executor::remove_tree;
 use mesh_types::{NodeNumber, error_chain};
 
@@ -75,7 +76,7 @@ impl Member {
         if let Some(parts) = parts {
             parts.manager.raft.shutdown().await;
         }
-        note("forgetting the cluster", forget(&self.options));
+        note("forgetting the cluster", may_block(|| forget(&self.options)));
         first_error.map_or(Ok(()), Err)
     }
 

@@ -6,7 +6,7 @@ use std::{fs, io, path::PathBuf};
 use mesh_api::{Attach, Attached, AttachmentKey};
 use mesh_control::model::{Attachment, AttachmentSpec};
 use mesh_dataplane::NetnsId;
-use mesh_executor::persist::write_unsynced;
+use mesh_executor::persist::{may_block, write_unsynced};
 use mesh_types::{
     TaskId,
     record::NO_SERVICE,
@@ -161,8 +161,10 @@ impl Files {
         if self.is_used() {
             return Ok(());
         }
-        fs::create_dir_all(&self.0)?;
-        self.0.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
+        may_block(|| {
+            fs::create_dir_all(&self.0)?;
+            self.0.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
+        })
     }
 
     pub(super) fn save(&self, record: &Record) -> io::Result<()> {
@@ -172,7 +174,7 @@ impl Files {
     pub(super) fn remove(&self, id: TaskId) {
         // A failure is harmless. The next daemon loads the leftover file, and finds that the
         // attachment's namespace or its entry in the store is gone.
-        let _ = fs::remove_file(self.path_of(id));
+        let _ = may_block(|| fs::remove_file(self.path_of(id)));
     }
 
     fn path_of(&self, id: TaskId) -> PathBuf {

@@ -10,7 +10,11 @@ use std::{
     time::Duration,
 };
 
-use mesh_executor::persist::write_atomic;
+use mesh_executor::persist::{
+    may_block,
+    stall::{SHORT_WAIT, Writer},
+    write_atomic,
+};
 use mesh_types::error_chain;
 use tokio::{sync::watch, time::timeout};
 
@@ -32,6 +36,7 @@ pub(crate) struct AddressHooks {
     dir: PathBuf,
     limit: Duration,
     file: PathBuf,
+    writer: Writer,
     /// The first failure of the last attempt.
     pub(crate) failure: watch::Sender<Option<String>>,
 }
@@ -42,6 +47,7 @@ impl AddressHooks {
             dir: options.hooks_dir.join(DIR),
             limit: Duration::from_secs(options.hook_timeout.into()),
             file: options.state_dir.join(FLOATING),
+            writer: Writer::default(),
             failure: watch::Sender::default(),
         }
     }
@@ -92,8 +98,10 @@ impl AddressHooks {
         }
         if before.is_some() || result.is_ok() {
             let links = BTreeMap::from_iter(reported.iter().map(|(it, claim)| (it, &claim.link)));
-            // `write_atomic` reports a failure itself, which costs at most a repeated call.
-            let _ = write_atomic(&self.file, &serde_json::to_vec(&links).unwrap_or_default());
+            let bytes = serde_json::to_vec(&links);
+            let file = self.file.clone();
+            // A failure costs at most a repeated call.
+            may_block(|| self.writer.run(SHORT_WAIT, move || write_atomic(&file, &bytes?)));
         }
         result
     }
