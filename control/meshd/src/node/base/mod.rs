@@ -7,6 +7,7 @@ pub(super) mod damaged;
 pub(super) mod error;
 pub(super) mod persist;
 pub(super) mod program;
+pub(super) mod shares;
 
 /// Reads `MemTotal` of proc(5), which is in KiB, and returns bytes.
 pub(super) fn memory_bytes() -> Option<u64> {

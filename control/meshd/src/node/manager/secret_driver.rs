@@ -14,10 +14,10 @@ use std::{
 };
 
 use mesh_server::AUDIT;
-use mesh_types::{TaskId, secret::Sensitive};
+use mesh_types::{ServiceId, TaskId, secret::Sensitive};
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::watch,
     time::{Instant, sleep, timeout},
 };
 use zeroize::Zeroizing;
@@ -25,7 +25,10 @@ use zeroize::Zeroizing;
 pub(in crate::node) use self::protocol::DriverRequest;
 use self::protocol::{Answer, Scope};
 use crate::{
-    node::base::program::{self, Capture, OUTPUT_MAX, RunError},
+    node::base::{
+        program::{self, Capture, OUTPUT_MAX, RunError},
+        shares::Shares,
+    },
     rpc::messages::{SecretChunk, SecretResponse},
 };
 
@@ -69,14 +72,20 @@ enum Reuse {
 /// Runs secret drivers, and caches their answers.
 pub(crate) struct Drivers {
     dir: PathBuf,
-    runs: Semaphore,
+    runs: Shares<ServiceId>,
+    answer_places: Shares<ServiceId>,
     answers: Mutex<Answers>,
 }
 
 impl Drivers {
     /// Uses the drivers in `dir`.
     pub(crate) fn new(dir: PathBuf) -> Arc<Self> {
-        Arc::new(Self { dir, runs: Semaphore::new(RUNS_MAX), answers: Mutex::default() })
+        Arc::new(Self {
+            dir,
+            runs: Shares::new(RUNS_MAX),
+            answer_places: Shares::new(ANSWERS_MAX),
+            answers: Mutex::default(),
+        })
     }
 
     /// Answers a node's request for a secret that comes from a driver.
@@ -109,15 +118,13 @@ impl Drivers {
     /// Runs the secret driver for a task's request, unless its answer is already pending or cached.
     ///
     /// Returns the channel on which the answer arrives, and how long the caller should wait on it.
-    /// Returns `None` if [`ANSWERS_MAX`] other answers are already pending or cached.
+    /// Returns `None` if the service has used up its share of [`ANSWERS_MAX`].
     fn begin(self: &Arc<Self>, request: &DriverRequest) -> Option<(Outcome, Duration)> {
         let (mut answers, key) = (self.answers.lock(), (request.scope, request.task));
         if let Some((outcome, _)) = answers.get(&key) {
             return Some((outcome.clone(), Duration::ZERO));
         }
-        if answers.len() >= ANSWERS_MAX {
-            return None;
-        }
+        let place = self.answer_places.try_take(&request.scope.service)?;
         let sibling = answers.range((request.scope, TaskId::from_bits(0))..).next();
         let sibling = sibling.filter(|((scope, _), _)| *scope == request.scope);
         let shared = sibling.map(|(_, (_, shared))| Arc::clone(shared)).unwrap_or_default();
@@ -130,6 +137,7 @@ impl Drivers {
             sender.send_replace(Some(value.unwrap_or_else(timed_out)));
             sleep(CACHE_TTL).await;
             drivers.answers.lock().remove(&key);
+            drop(place);
         });
         Some((outcome, WAIT))
     }
@@ -144,7 +152,7 @@ impl Drivers {
                 None
             }
         };
-        let _run = self.runs.acquire().await;
+        let _run = self.runs.take(&request.scope.service).await;
         let path = self.dir.join(&request.driver);
         let Answer { value, reuse } = run(&path, request.json.as_bytes(), RUN_TIMEOUT).await?;
         if let Some(mut shared) = shared {

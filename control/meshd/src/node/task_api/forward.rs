@@ -13,15 +13,21 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame, Incoming};
 use mesh_api::ErrorBody;
 use mesh_server::ApiError;
-use mesh_types::TaskId;
+use mesh_types::{ServiceId, TaskId};
 use parking_lot::Mutex;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    sync::mpsc,
     time::{Instant, sleep, timeout},
 };
 
 use crate::{
-    node::{base::calls::candidates, state::Node},
+    node::{
+        base::{
+            calls::candidates,
+            shares::{Place, Shares},
+        },
+        state::Node,
+    },
     rpc::{
         CallError, Route, RpcClient, RpcErrorKind,
         frames::FrameReader,
@@ -48,14 +54,14 @@ type Opened = (response::Builder, FrameReader<TaskApiOutput>);
 /// Answers the requests of all tasks of this node.
 pub(super) struct Forwarder {
     node: Arc<Node>,
-    requests: Arc<Semaphore>,
+    requests: Shares<Option<ServiceId>>,
     /// The manager that answered last. It is tried first, since a dead manager costs a timeout.
     preferred: Mutex<Option<SocketAddr>>,
 }
 
 impl Forwarder {
     pub(super) fn new(node: Arc<Node>) -> Self {
-        Self { node, requests: Arc::new(Semaphore::new(REQUESTS_MAX)), preferred: Mutex::default() }
+        Self { node, requests: Shares::new(REQUESTS_MAX), preferred: Mutex::default() }
     }
 
     pub(super) async fn respond(&self, task: TaskId, request: Request<Incoming>) -> Response<Body> {
@@ -70,10 +76,10 @@ impl Forwarder {
     }
 
     async fn forward(&self, request: &TaskApiRequest) -> Result<Response<Body>, ApiError> {
-        let permit = Arc::clone(&self.requests).try_acquire_owned().map_err(|_| {
+        let permit = self.requests.try_take(&self.service_of(request.task)).ok_or_else(|| {
             ApiError::unavailable(format!(
-                "this node's tasks have {REQUESTS_MAX} requests open on their read-only sockets, \
-                 which is the limit: close some"
+                "this node's tasks may have {REQUESTS_MAX} requests open on their read-only \
+                 sockets, and this service has used up its share: close some"
             ))
         })?;
         let deadline = Instant::now() + RETRY_FOR;
@@ -88,6 +94,11 @@ impl Forwarder {
         };
         let invalid = |error| ApiError::internal(format!("a manager's answer is invalid: {error}"));
         head.body(body(read_ahead(parts, permit))).map_err(invalid)
+    }
+
+    fn service_of(&self, task: TaskId) -> Option<ServiceId> {
+        let view = self.node.member().ok()?.agent.snapshot();
+        Some(view.get(task)?.assignment.service)
     }
 
     async fn ask_managers(&self, request: &TaskApiRequest) -> Result<Opened, ApiError> {
@@ -139,7 +150,7 @@ async fn ask(
 /// requests.
 fn read_ahead(
     mut parts: FrameReader<TaskApiOutput>,
-    permit: OwnedSemaphorePermit,
+    permit: Place<Option<ServiceId>>,
 ) -> mpsc::Receiver<TaskApiOutput> {
     let (sender, receiver) = mpsc::channel(2);
     tokio::spawn(async move {

@@ -20,11 +20,13 @@ use futures::future::join_all;
 use mesh_executor::persist::{may_block, write_atomic};
 use mesh_types::{TaskId, error_chain, task::InterfaceSpec};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 pub(super) use self::protocol::Attachment;
 use self::protocol::{Interface, Stage};
-use crate::{node::base::damaged::read_all, options::Options};
+use crate::{
+    node::base::{damaged::read_all, shares::Shares},
+    options::Options,
+};
 
 /// A subdirectory of the state directory. It holds one file for each attached task whose hooks have
 /// been called.
@@ -38,7 +40,7 @@ pub(crate) struct Hooks {
     dir: PathBuf,
     limit: Duration,
     records_dir: PathBuf,
-    runs: Semaphore,
+    runs: Shares<String>,
     /// The current network attachment of each task. Attachments are tracked even while no hook is
     /// installed, so that a hook installed later is still called when they are detached.
     known: Mutex<BTreeMap<TaskId, Attachment>>,
@@ -59,7 +61,7 @@ impl Hooks {
                 .into_iter();
         let known =
             Mutex::new(known.map(|(_, attachment)| (attachment.task, attachment)).collect());
-        Self { dir, limit, records_dir, runs: Semaphore::new(RUNS_MAX), known }
+        Self { dir, limit, records_dir, runs: Shares::new(RUNS_MAX), known }
     }
 
     /// Runs `plug`, and calls the hooks for each interface that it adds or removes. `plug` must
@@ -180,7 +182,7 @@ impl Hooks {
     ) -> Result<()> {
         for hook in hooks {
             for request in attachment.requests(stage) {
-                let _run = self.runs.acquire().await;
+                let _run = self.runs.take(&attachment.service).await;
                 call::run(hook, &request, self.limit)
                     .await
                     .map_err(|failure| anyhow!(failure.why))?;
@@ -193,7 +195,7 @@ impl Hooks {
     async fn notify(&self, hooks: &[PathBuf], stage: Stage, attachment: &Attachment) {
         for hook in hooks {
             for request in attachment.requests(stage) {
-                let _run = self.runs.acquire().await;
+                let _run = self.runs.take(&attachment.service).await;
                 let Err(failure) = call::run(hook, &request, self.limit).await else { continue };
                 tracing::warn!(
                     task = %attachment.task, reason = failure.why,
