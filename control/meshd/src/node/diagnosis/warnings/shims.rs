@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, ops::Bound, sync::Arc};
 
+use mesh_agent::TaskView;
 use mesh_control::warnings::Kind;
 use mesh_types::{TaskId, task::TaskState};
 use tokio::task::JoinSet;
@@ -23,6 +24,19 @@ pub(super) struct Shims {
     hung: BTreeSet<TaskId>,
 }
 
+/// Whether a task's shim sleeps in poll(2). It would answer then, and need not be woken. If the
+/// kernel does not tell, the shim counts as busy.
+fn is_idle(task: &TaskView) -> bool {
+    // The namespace's path is the shim's `/proc/PID/ns/net`.
+    let process = task.netns.as_ref().and_then(|netns| netns.ancestors().nth(2));
+    let Some(process) = process else { return false };
+    std::fs::read_to_string(process.join("wchan")).is_ok_and(|function| {
+        ["do_poll", "do_sys_poll", "poll_schedule_timeout"]
+            .iter()
+            .any(|name| function.starts_with(name))
+    })
+}
+
 impl Shims {
     pub(super) fn poll(&mut self, sources: &Sources<'_>) -> Vec<Finding> {
         while let Some(Ok((task, answers))) = self.calls.try_join_next() {
@@ -41,7 +55,9 @@ impl Shims {
         let next = view.tasks.range((after, Bound::Unbounded)).map(|(id, _)| *id);
         let next: Vec<_> = next.filter(runs).take(ASKED_MAX).collect();
         self.turn = next.last().copied();
-        for task in next.into_iter().chain(self.hung.iter().copied()) {
+
+        let busy = next.into_iter().filter(|id| !view.get(*id).is_some_and(|task| is_idle(task)));
+        for task in busy.chain(self.hung.iter().copied()) {
             if self.asked.insert(task) {
                 let executor = Arc::clone(sources.agent.executor());
                 self.calls.spawn(async move { (task, executor.answers(task).await) });
