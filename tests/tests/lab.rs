@@ -109,6 +109,7 @@ fn main() -> ExitCode {
                 cases::path_mtu::GROUP,
                 cases::doctor::GROUP,
                 cases::dns::GROUP,
+                cases::shares::GROUP,
                 cases::zone::GROUP,
                 cases::gateway::GROUP,
                 cases::flows::GROUP,

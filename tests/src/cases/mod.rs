@@ -91,6 +91,7 @@ pub mod secrets;
 pub mod security;
 pub mod service;
 pub mod shapes;
+pub mod shares;
 pub mod shutdown;
 pub mod source_ports;
 pub mod stale_flows;

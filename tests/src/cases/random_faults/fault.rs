@@ -14,7 +14,9 @@ use super::{
     health::STEADY,
 };
 use crate::{
-    cases::{clocks, encryption::packet_process, out_of_memory, restart::resolver_of, roles},
+    cases::{
+        clocks, encryption::packet_process, out_of_memory, restart::resolver_of, roles, shares,
+    },
     cluster::{Cluster, SOON, eventually},
     released::{self, Release},
 };
@@ -35,6 +37,8 @@ enum Kind {
     FullDisk,
     /// Many small processes use up the node's memory for a few seconds.
     OutOfMemory,
+    /// A service floods the resolver and its logs.
+    GreedyService,
     /// The daemon's clock is off by this much.
     Clock(&'static str),
     RevertLog,
@@ -82,6 +86,7 @@ const ALL: &[(&str, Kind, &[&str])] = &[
     ("unwritable-records", Kind::UnwritableRecords, RESTARTABLE),
     ("full-disk", Kind::FullDisk, SMALL),
     ("out-of-memory", Kind::OutOfMemory, &["w1", "w2"]),
+    ("greedy-service", Kind::GreedyService, &["m2", "w1"]),
     ("clock-ahead", Kind::Clock("+80d"), RESTARTABLE),
     ("clock-behind", Kind::Clock("-50y"), RESTARTABLE),
     ("revert-log", Kind::RevertLog, &["m2", "m3"]),
@@ -146,7 +151,7 @@ impl Fault {
             let fits = |new: &Self| faults.iter().all(|it| it.allows(*new) && new.allows(*it));
             faults.extend(fault.filter(fits));
         }
-        faults.sort_by_key(|it| !matches!(it.0, Kind::Command(_)));
+        faults.sort_by_key(|it| !matches!(it.0, Kind::Command(_) | Kind::GreedyService));
         faults
     }
 
@@ -154,6 +159,7 @@ impl Fault {
     fn allows(self, other: Self) -> bool {
         match (self.0, other.0) {
             (Kind::Partition { .. }, Kind::Partition { .. }) => false,
+            (Kind::GreedyService, Kind::GreedyService) => false,
             // A certificate that is issued under a wrong clock needs a repair by hand.
             (Kind::Clock(_), kind) if kind == ROTATE_ROOT => false,
             // Raft loses writes if one manager forgets them while another is away.
@@ -181,7 +187,7 @@ impl Fault {
     /// The nodes that are to blame. In a partition, they are those without a quorum.
     pub(super) fn victims(self) -> Vec<String> {
         match self.0 {
-            Kind::Command(_) => Vec::new(),
+            Kind::Command(_) | Kind::GreedyService => Vec::new(),
             Kind::Partition { with_next, .. } => {
                 let [cut, rest] = self.sides(with_next);
                 let managers = cut.iter().filter(|name| name.starts_with('m')).count();
@@ -227,6 +233,7 @@ impl Fault {
             Kind::Clock(offset) => lab.replace_daemon(node, &clocks::wrapper(c, offset)?, &[]),
             Kind::FullDisk => sh(r#"! cat /dev/zero >"$0/filler""#, &lab.places().state_dir(node)),
             Kind::OutOfMemory => out_of_memory::exhaust(c, node),
+            Kind::GreedyService => shares::start_greedy(c, node),
             Kind::RevertLog => roles::copy_log(c, node),
             Kind::OldRelease => {
                 lab.replace_daemon(node, &released::program(Release::LAST, "meshd")?, &[])
@@ -269,6 +276,7 @@ impl Fault {
                 lab.replace_daemon(node, &lab.meshctl().with_file_name("meshd"), &[])
             }
             Kind::FullDisk => Ok(fs::remove_file(lab.places().state_dir(node).join("filler"))?),
+            Kind::GreedyService => shares::remove_greedy(c, &MANAGERS),
             Kind::RevertLog => roles::revert_log(c, node),
             Kind::LinkDown => lab.set_link(node, true),
             Kind::Loss => lab.clear(node),
