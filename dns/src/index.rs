@@ -40,6 +40,7 @@
 //! family comes from the first other network of the task on which the name stands for the same
 //! services or tasks.
 
+mod name_table;
 mod outside;
 mod roles;
 #[cfg(test)]

@@ -92,6 +92,7 @@ impl DnsArgs {
     /// # Errors
     /// As [`mesh_dns::server::run`].
     pub fn run(self) -> io::Result<()> {
+        crate::memory::configure_allocator();
         let config = RunConfig { control_socket: self.control_socket, state_file: self.state_file };
         mesh_dns::server::run_with(&config, Some(Box::new(PinnedMap::default())))
     }

@@ -4,9 +4,9 @@
 //! first query, and kept until one of those records changes.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::{Arc, OnceLock},
+    sync::Arc,
 };
 
 use mesh_types::{
@@ -15,60 +15,23 @@ use mesh_types::{
     spec::EndpointMode,
 };
 
-use super::roles::{self, Origin, Role, Table};
+use super::{
+    name_table::NameTable,
+    roles::{self, Origin, Role, Table},
+};
 use crate::{names::Addresses, wire::Key};
 
 /// A record that has a name or an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Claim {
-    Service(PackedId),
-    Endpoint(EndpointId),
+    Service(Packed<ServiceId>),
+    Endpoint(Packed<EndpointId>),
 }
 
-/// A service's id as bytes in the same order. The alignment of `u128` would enlarge every name.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct PackedId([u8; 16]);
-
-impl PackedId {
-    fn new(id: ServiceId) -> Self {
-        Self(id.bits().to_be_bytes())
-    }
-
-    fn id(self) -> ServiceId {
-        ServiceId::from_bits(u128::from_be_bytes(self.0))
-    }
-}
-
-/// The sorted claims on a name. Nearly all names have one, which needs no allocation.
-#[derive(Debug)]
-enum Claims {
-    One(Claim),
-    Many(Box<[Claim]>),
-}
-
-impl Claims {
-    fn new(claims: Vec<Claim>) -> Option<Self> {
-        match claims[..] {
-            [] => None,
-            [claim] => Some(Self::One(claim)),
-            _ => Some(Self::Many(claims.into())),
-        }
-    }
-
-    fn all(&self) -> &[Claim] {
-        match self {
-            Self::One(claim) => std::slice::from_ref(claim),
-            Self::Many(claims) => claims,
-        }
-    }
-
-    fn into_vec(self) -> Vec<Claim> {
-        match self {
-            Self::One(claim) => vec![claim],
-            Self::Many(claims) => claims.into(),
-        }
-    }
-}
+/// An id without its alignment, which would nearly double the size of a claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(C, packed)]
+struct Packed<T: Copy>(T);
 
 /// What a name stands for in one table.
 #[derive(Debug, Clone)]
@@ -87,13 +50,6 @@ impl Answer {
     }
 }
 
-#[derive(Debug)]
-struct Name {
-    claims: Claims,
-    /// Sorted by table.
-    answers: OnceLock<Box<[(Table, Answer)]>>,
-}
-
 /// One network's records, and their names. Services and endpoints may arrive before the network.
 #[derive(Debug, Default)]
 pub(super) struct Zone {
@@ -103,9 +59,10 @@ pub(super) struct Zone {
     pub(super) services: BTreeMap<ServiceId, Arc<ServiceRecord>>,
     pub(super) endpoints: BTreeMap<EndpointId, Arc<EndpointRecord>>,
     members: BTreeSet<(ServiceId, EndpointId)>,
-    names: HashMap<Box<[u8]>, Name>,
+    /// A name's answers are sorted by table.
+    names: NameTable<Claim, (Table, Answer)>,
     addresses: BTreeSet<(IpAddr, Claim)>,
-    /// How many of `names` begin with `*`.
+    /// How many roles have a name that begins with `*`.
     wildcards: usize,
 }
 
@@ -127,7 +84,7 @@ impl Zone {
         new: Option<ServiceRecord>,
     ) -> Option<Arc<ServiceRecord>> {
         let (old, new) = (self.services.remove(&id), new.map(Arc::new));
-        let claim = Claim::Service(PackedId::new(id));
+        let claim = Claim::Service(Packed(id));
         for (record, is_added) in [(&old, false), (&new, true)] {
             if let Some(it) = record {
                 self.claim(claim, roles::of_service(it), it.vips(), is_added);
@@ -148,7 +105,12 @@ impl Zone {
         let (old, new) = (self.endpoints.remove(&id), new.map(Arc::new));
         for (record, is_added) in [(&old, false), (&new, true)] {
             let Some(it) = record else { continue };
-            self.claim(Claim::Endpoint(id), roles::of_endpoint(it, None), it.addresses(), is_added);
+            self.claim(
+                Claim::Endpoint(Packed(id)),
+                roles::of_endpoint(it, None),
+                it.addresses(),
+                is_added,
+            );
             set(&mut self.members, (it.service, id), is_added);
             let roles =
                 self.services.get(&it.service).into_iter().flat_map(|it| roles::of_service(it));
@@ -167,39 +129,22 @@ impl Zone {
     ) {
         addresses.for_each(|address| set(&mut self.addresses, (address, claim), is_added));
         for key in roles.iter().map(|role| role.key.as_bytes()) {
-            let (key, mut claims) = match self.names.remove_entry(key) {
-                Some((key, name)) => (key, name.claims.into_vec()),
-                None => (key.into(), Vec::new()),
-            };
-            let is_wildcard = usize::from(key.starts_with(roles::WILDCARD));
-            self.wildcards -= is_wildcard * usize::from(!claims.is_empty());
-            match (claims.binary_search(&claim), is_added) {
-                (Ok(at), false) => _ = claims.remove(at),
-                (Err(at), true) => {
-                    claims.reserve_exact(1);
-                    claims.insert(at, claim);
-                }
-                (Ok(_), true) | (Err(_), false) => {}
-            }
-            if let Some(claims) = Claims::new(claims) {
-                self.wildcards += is_wildcard;
-                self.names.insert(key, Name { claims, answers: OnceLock::new() });
+            self.names.set(key, claim, is_added);
+            if key.starts_with(roles::WILDCARD) {
+                self.wildcards = if is_added { self.wildcards + 1 } else { self.wildcards - 1 };
             }
         }
     }
 
     fn forget(&mut self, keys: Vec<Key>) {
         for key in keys {
-            if let Some(name) = self.names.get_mut(key.as_bytes()) {
-                name.answers.take();
-            }
+            self.names.forget(key.as_bytes());
         }
     }
 
     /// Finds a name in a table. Answers get this TTL, which must be the same in every call.
     pub(super) fn find(&self, table: &Table, key: &[u8], ttl: u32) -> Option<&Answer> {
-        let name = self.names.get(key)?;
-        let answers = name.answers.get_or_init(|| self.answers(key, name.claims.all(), ttl));
+        let answers = self.names.answers(key, |claims| self.answers(key, claims, ttl));
         let at = answers.binary_search_by(|(other, _)| other.cmp(table)).ok()?;
         answers.get(at).map(|(_, answer)| answer)
     }
@@ -228,8 +173,8 @@ impl Zone {
 
     fn roles(&self, claim: Claim) -> Vec<Role> {
         match claim {
-            Claim::Service(id) => self.services.get(&id.id()).map(|it| roles::of_service(it)),
-            Claim::Endpoint(id) => self.endpoints.get(&id).map(|endpoint| {
+            Claim::Service(Packed(id)) => self.services.get(&id).map(|it| roles::of_service(it)),
+            Claim::Endpoint(Packed(id)) => self.endpoints.get(&id).map(|endpoint| {
                 let stack = self.services.get(&endpoint.service).and_then(|it| it.stack.as_deref());
                 roles::of_endpoint(endpoint, stack.map(Arc::from))
             }),
@@ -245,8 +190,7 @@ impl Zone {
         addresses: &mut Vec<IpAddr>,
     ) -> Option<u128> {
         match claim {
-            Claim::Service(id) => {
-                let id = id.id();
+            Claim::Service(Packed(id)) => {
                 let service = self.services.get(&id)?;
                 if lists_tasks || service.mode == EndpointMode::Dnsrr {
                     addresses.extend(self.ready(id).flat_map(EndpointRecord::addresses));
@@ -255,7 +199,7 @@ impl Zone {
                 }
                 Some(id.bits())
             }
-            Claim::Endpoint(id) => {
+            Claim::Endpoint(Packed(id)) => {
                 let endpoint = self.endpoints.get(&id)?;
                 addresses.extend(endpoint.addresses());
                 Some(endpoint.task.bits())
@@ -279,20 +223,21 @@ impl Zone {
 
     /// The service of a task or a container that has an endpoint here.
     pub(super) fn service_of(&self, task: TaskId) -> Option<&ServiceRecord> {
-        let name = self.names.get(Key::from_text(&task.to_string())?.as_bytes())?;
-        name.claims.all().iter().find_map(|claim| {
-            let Claim::Endpoint(id) = claim else { return None };
-            let endpoint = self.endpoints.get(id).filter(|it| it.task == task)?;
+        let claims = self.names.claims(Key::from_text(&task.to_string())?.as_bytes());
+        claims.into_iter().find_map(|claim| {
+            let Claim::Endpoint(Packed(id)) = claim else { return None };
+            let endpoint = self.endpoints.get(&id).filter(|it| it.task == task)?;
             self.services.get(&endpoint.service).map(Arc::as_ref)
         })
     }
 
     /// The name for a reverse lookup of an address.
     pub(super) fn name_of(&self, address: IpAddr, ttl: u32) -> Option<Key> {
-        let claims = self.addresses.range((address, Claim::Service(PackedId::default()))..);
-        claims.take_while(|(other, _)| *other == address).find_map(|(_, claim)| match claim {
-            Claim::Service(id) => Key::from_text(&self.services.get(&id.id())?.name),
-            Claim::Endpoint(id) => self.primary_name(self.endpoints.get(id)?, ttl),
+        let claims =
+            self.addresses.range((address, Claim::Service(Packed(ServiceId::from_bits(0))))..);
+        claims.take_while(|(other, _)| *other == address).find_map(|(_, claim)| match *claim {
+            Claim::Service(Packed(id)) => Key::from_text(&self.services.get(&id)?.name),
+            Claim::Endpoint(Packed(id)) => self.primary_name(self.endpoints.get(&id)?, ttl),
         })
     }
 
