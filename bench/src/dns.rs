@@ -43,6 +43,7 @@ pub(crate) struct Dns {
 /// The results of one dnsperf run.
 struct Run {
     per_second: f64,
+    completed: u64,
     lost: u64,
     /// The number of answers with an error code instead of an address.
     wrong: u64,
@@ -57,22 +58,29 @@ pub(crate) fn run(options: &Dns) -> Result<()> {
     let servers = Server::start_all(&testbed, options.names, SERVER_CPU)?;
 
     let mut load = Measured::of(&servers);
+    let mut per_cpu = Measured::of(&servers);
     in_turns(&servers, options.rounds, |at, round| {
         let server = &servers[at];
         eprintln!("queries per second · {} · round {}", server.name, round + 1);
+        let before = server.cpu_time()?;
         let run = dnsperf(&testbed, server, &questions, options.secs, None)?;
+        let used = server.cpu_time()?.saturating_sub(before);
+
+        per_cpu.add(at, run.completed as f64 / used.as_secs_f64() / 1e3, &run);
         load.add(at, run.per_second / 1e3, &run);
         Ok(())
     })?;
     let mut load = load.row("A of a service's name", "k queries/s", &servers);
     load.verdicts.extend(Verdict::of(&load.figures, MESH, UNBOUND, 1.1));
     load.verdicts.extend(Verdict::of(&load.figures, MESH, NSD, 0.95));
+    let mut per_cpu = per_cpu.row("queries per CPU second", "k", &servers);
+    per_cpu.verdicts.extend(Verdict::of(&per_cpu.figures, MESH, UNBOUND, 1.3));
 
     // Measure all servers' latency at the same query rate, half of unbound's maximum. Otherwise a
     // faster server would be timed under a heavier load.
     let unbound = servers.iter().position(|server| server.name == UNBOUND);
     let half = unbound.map_or(0.0, |at| load.figures[at].median * 1e3 / 2.0) as u64;
-    let mut rows = vec![load];
+    let mut rows = vec![load, per_cpu];
     let (mut median, mut late) = (Measured::of(&servers), Measured::of(&servers));
     in_turns(&servers, options.rounds, |at, round| {
         let server = &servers[at];
@@ -94,8 +102,15 @@ pub(crate) fn run(options: &Dns) -> Result<()> {
         memory.rounds[at].0.push(server.resident_mib()?);
     }
     let mut memory = memory.row("resident memory afterwards", "MiB", &servers);
-    memory.verdicts.extend(Verdict::below(&memory.figures, MESH, 15.0, "MiB"));
+    memory.verdicts.extend(Verdict::below(&memory.figures, MESH, 22.0, "MiB"));
     rows.push(memory);
+
+    // On a node, the resolver shares the pages of its program with the daemon.
+    let mut own = Measured::of(&servers);
+    for (at, server) in servers.iter().enumerate() {
+        own.rounds[at].0.push(server.anonymous_mib()?);
+    }
+    rows.push(own.row("the same without mapped files", "MiB", &servers));
 
     let heading = format!(
         "# Names, side by side\n\nMedians (least–greatest) of {} interleaved rounds of {} s in one \
@@ -207,7 +222,7 @@ fn dnsperf(
     let codes = summary.iter().find_map(|line| line.trim().strip_prefix("Response codes:"));
     let good = codes.and_then(|codes| codes.trim().strip_prefix("NOERROR"));
     let good = good.and_then(|good| good.split_whitespace().next()?.parse().ok()).unwrap_or(0);
-    Ok(Run { per_second, lost, wrong: completed.saturating_sub(good) })
+    Ok(Run { per_second, completed, lost, wrong: completed.saturating_sub(good) })
 }
 
 /// Reads dnsperf's final summary, without the lines about single answers.

@@ -162,6 +162,26 @@ impl Server {
         pids
     }
 
+    /// Returns the CPU time of the server's main threads, which answer the queries.
+    pub(crate) fn cpu_time(&self) -> Result<Duration> {
+        self.sum("schedstat", "").map(Duration::from_nanos)
+    }
+
+    pub(crate) fn anonymous_mib(&self) -> Result<f64> {
+        Ok(self.sum("status", "RssAnon:")? as f64 / 1024.0)
+    }
+
+    /// Adds up the number after `label` in a file of each process.
+    fn sum(&self, file: &str, label: &str) -> Result<u64> {
+        let mut total = 0;
+        for pid in self.pids() {
+            let text = fs::read_to_string(format!("/proc/{pid}/{file}"))?;
+            let word = text.split_once(label).and_then(|(_, rest)| rest.split_whitespace().next());
+            total += word.unwrap_or("0").parse::<u64>()?;
+        }
+        Ok(total)
+    }
+
     /// Returns the resident memory of all the server's processes, in MiB.
     pub(crate) fn resident_mib(&self) -> Result<f64> {
         let each = self.pids().into_iter().filter_map(|pid| resident_mib(pid).transpose());
