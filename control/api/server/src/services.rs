@@ -399,7 +399,6 @@ pub(super) async fn remove(
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

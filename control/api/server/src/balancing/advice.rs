@@ -98,6 +98,10 @@ pub(crate) fn warnings(store: &Store, service: &Service) -> Vec<String> {
 
 /// Returns the names in the service's weights label that match no node, attachment or task.
 fn unknown_names<'a>(store: &Store, service: &Service, weights: &'a Weights) -> Vec<&'a str> {
+    if *weights == Weights::default() {
+        return Vec::new();
+    }
+
     let attached = store.attachments.values();
     let attached = attached.filter(|it| it.services.values().any(|id| *id == service.id));
     let names: BTreeSet<&str> =

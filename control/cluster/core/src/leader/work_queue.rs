@@ -11,11 +11,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_types::{LockId, Revision, ServiceId};
+use mesh_types::{LockId, NodeId, Revision, ServiceId};
 
 use super::{capacity::NodeLoads, placement::reconnect_deadline_ms};
 use crate::{
     level::Level,
+    model::{Meta, Node, NodeKeys},
     store::{ObjectId, Store},
 };
 
@@ -35,6 +36,8 @@ pub(super) struct WorkQueue {
     /// The earliest deadline for a disconnected node to reconnect. When it passes, the leader
     /// examines all services, to move that node's unstarted tasks elsewhere.
     reconnect_wake_ms: Option<u64>,
+    /// The [`essence`] of each node at the last call.
+    nodes: BTreeMap<NodeId, Node>,
     pub(super) loads: NodeLoads,
 }
 
@@ -74,9 +77,8 @@ impl WorkQueue {
         let acked_decreased = acked.is_some_and(|acked| before.is_none_or(|before| acked < before));
         let changes = seen
             .filter(|_| !was_set_back)
-            .filter(|(_, before)| *before == settings && !acked_decreased && !reconnect_expired)
-            .and_then(|(revision, _)| store.changes(revision))
-            .filter(|changes| !matches!(changes.first(), Some(ObjectId::Node(_))));
+            .filter(|(_, before)| *before == settings)
+            .and_then(|(revision, _)| store.changes(revision));
         let Some(changes) = changes else {
             // The changes since the last call are unknown, or may affect any service. So reset the
             // queue and examine all services. The reset also drops the state of removed services.
@@ -85,11 +87,11 @@ impl WorkQueue {
                 acked,
                 now_ms,
                 reconnect_wake_ms: self.reconnect_wake_ms,
+                nodes: store.nodes.values().map(|node| (node.id, essence(node))).collect(),
                 ..Self::default()
             };
             store.tasks.values().for_each(|task| self.loads.update(task.id, Some(task)));
-            let with_tasks = store.tasks.values().map(|task| task.service);
-            return store.services.keys().copied().chain(with_tasks).collect();
+            return all_services(store);
         };
         let mut due = self.requeued.clone();
         let moving = store.rebalances.iter().filter(|(_, it)| !it.moves.is_empty());
@@ -99,6 +101,8 @@ impl WorkQueue {
                 .range(..(now_ms.saturating_add(1), ServiceId::from_bits(0)))
                 .map(|(_, id)| *id),
         );
+
+        let mut has_node_changed = false;
         for change in changes {
             match change {
                 ObjectId::Service(id) => due.extend([id]),
@@ -107,11 +111,17 @@ impl WorkQueue {
                     self.loads.update(id, task);
                     due.extend(task.map(|task| task.service));
                 }
-                ObjectId::Node(_)
-                | ObjectId::Network(_)
-                | ObjectId::Payload(_)
-                | ObjectId::Attachment(_) => {}
+                ObjectId::Node(id) => {
+                    let node = store.nodes.get(&id).map(essence);
+                    has_node_changed |= self.nodes.remove(&id) != node;
+                    self.nodes.extend(node.map(|node| (id, node)));
+                }
+                ObjectId::Network(_) | ObjectId::Payload(_) | ObjectId::Attachment(_) => {}
             }
+        }
+
+        if has_node_changed || acked_decreased || reconnect_expired {
+            due.extend(all_services(store));
         }
         due
     }
@@ -143,6 +153,22 @@ impl WorkQueue {
     }
 }
 
+fn all_services(store: &Store) -> BTreeSet<ServiceId> {
+    let mut all: BTreeSet<_> = store.services.keys().copied().collect();
+    all.extend(store.tasks.values().map(|task| task.service));
+    all
+}
+
+/// A node without what bears on no task, and what many nodes change at the same time.
+fn essence(node: &Node) -> Node {
+    let mut node = node.clone();
+    node.meta = Meta { version: Revision::MIN, created_ms: 0, updated_ms: 0 };
+    node.description.keys = NodeKeys::default();
+    node.description.advice.clear();
+    node.description.warnings.retain(|warning| warning.peer.is_none() && warning.service.is_none());
+    node
+}
+
 #[cfg(test)]
 mod tests {
     use mesh_types::task::TaskState;
@@ -168,6 +194,8 @@ mod tests {
         let failed = bench.live(all[7])[0].id;
         bench.report(failed, TaskState::Failed);
         assert_eq!(due(&mut bench), [all[7]]);
+        bench.describe(2, |node| node.advice.push("open a port".into()));
+        assert!(due(&mut bench).is_empty(), "advice moves no task");
         bench.node_state(2, NodeState::Down);
         assert_eq!(due(&mut bench).len(), 61, "a node's change affects all services");
     }

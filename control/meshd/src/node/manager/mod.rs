@@ -16,6 +16,7 @@ pub(super) mod feed;
 pub(super) mod join_check;
 pub(super) mod peer;
 pub(super) mod redirect;
+mod rest;
 pub(super) mod roots;
 pub(super) mod secret_driver;
 pub(super) mod signer;
@@ -44,6 +45,7 @@ use mesh_control::{
     timing::HEARTBEAT,
     warnings::Board,
 };
+use mesh_driver::timer::sleep_aligned;
 use mesh_metrics::list;
 use mesh_paths::distance::Distance;
 use mesh_raft::{ProposeError, Raft};
@@ -59,6 +61,7 @@ use tokio::{
     time::Instant,
 };
 
+use self::rest::Rest;
 use super::base::{calls::unavailable, clock};
 use crate::rpc::{RpcError, messages::ManagerAddress};
 
@@ -428,10 +431,17 @@ impl Manager {
 
     async fn publish_warnings(&self, feed_tx: &watch::Sender<Number>) {
         let (mut revisions, mut board) = (self.raft.watch(), Board::default());
+        let mut cost = Duration::ZERO;
         loop {
-            tokio::time::sleep(WARNINGS_EVERY).await;
+            sleep_aligned(WARNINGS_EVERY.max(rest::after(cost))).await;
             revisions.borrow_and_update();
-            let events = self.raft.read(|store| board.poll(store, clock::wall_ms()));
+
+            let events = self.raft.read(|store| {
+                let began = Instant::now();
+                let events = board.poll(store, clock::wall_ms());
+                cost = began.elapsed();
+                events
+            });
             let next = self.events.log.lock().append(events);
             feed_tx.send_if_modified(|known| std::mem::replace(known, next) != next);
             if board.is_empty() && revisions.changed().await.is_err() {
@@ -458,10 +468,9 @@ impl Manager {
     /// `Liveness` takes a gap between calls to mean that this machine was paused, and restarts
     /// every node's heartbeat timeout.
     async fn pulse_liveness(&self) {
-        let mut ticks = tokio::time::interval(TICK);
         loop {
-            ticks.tick().await;
             self.liveness.lock().pulse(clock::monotonic());
+            sleep_aligned(HEARTBEAT).await;
         }
     }
 
@@ -479,6 +488,7 @@ impl Manager {
         let mut revisions = self.raft.watch();
         let mut leadership = self.raft.leadership();
         let mut memory = LeaderMemory::default();
+        let mut rest = None;
         let mut led_term = None;
         let mut led_by = None;
         let mut wake = Instant::now();
@@ -533,7 +543,7 @@ impl Manager {
             // again.
             revisions.borrow_and_update();
             let began = std::time::Instant::now();
-            if let Some(at) = self.round(leading.term, &mut memory).await {
+            if let Some(at) = self.round(leading.term, &mut memory, &mut rest).await {
                 wake = wake.min(at);
             }
             list::RECONCILER_SECONDS.observe_since(&["leader"], began);
@@ -543,7 +553,12 @@ impl Manager {
 
     /// Runs each of the leader's control loops once. Returns the time by which they must run again,
     /// if any.
-    async fn round(&self, term: u64, memory: &mut LeaderMemory) -> Option<Instant> {
+    async fn round(
+        &self,
+        term: u64,
+        memory: &mut LeaderMemory,
+        rest: &mut Option<Rest>,
+    ) -> Option<Instant> {
         let reports = self.raft.read(|store| {
             let (now, now_ms) = (clock::monotonic(), clock::wall_ms());
             let mut liveness = self.liveness.lock();
@@ -574,8 +589,17 @@ impl Manager {
             let (now, liveness) = (clock::monotonic(), self.liveness.lock());
             (liveness.silent(store, now), liveness.listening(now))
         });
-        let decision =
-            self.raft.read(|store: &Store| decide(store, memory, now_ms, &mut rand::random));
+        let decision = self.raft.read(|store| {
+            let inputs = rest::Inputs::of(store.revision, memory);
+            if let Some(same) = rest.as_ref().and_then(|rest| rest.decision(&inputs, now_ms)) {
+                return same;
+            }
+
+            let began = Instant::now();
+            let decision = decide(store, memory, now_ms, &mut rand::random);
+            *rest = Rest::begin(inputs, &decision, now_ms, began.elapsed());
+            decision
+        });
         for command in decision.commands {
             self.propose_logged(term, command).await;
         }

@@ -7,10 +7,11 @@ use mesh_control::{
     model::{Node, NodeState, Role},
     timing::HEARTBEAT,
 };
+use mesh_driver::timer::sleep_aligned;
 use mesh_raft::Leadership;
 use mesh_types::{NodeId, NodeNumber};
 
-use super::{Manager, TICK};
+use super::{Manager, PAUSE_PER_NODE};
 use crate::node::base::clock;
 
 impl Manager {
@@ -21,10 +22,13 @@ impl Manager {
         let mut revisions = self.raft.watch();
         let mut leadership = self.raft.leadership();
         loop {
+            if let Some(pause) = self.pause(PAUSE_PER_NODE) {
+                tokio::time::sleep(pause).await;
+            }
             tokio::select! {
                 Ok(()) = revisions.changed() => {}
                 Ok(()) = leadership.changed() => {}
-                () = tokio::time::sleep(TICK) => {}
+                () = sleep_aligned(HEARTBEAT) => {}
             }
             revisions.borrow_and_update();
             let leading = leadership.borrow_and_update().clone();
