@@ -481,7 +481,7 @@ fn main() -> ExitCode {
             name: "five",
             topology: Topology { managers: 5, workers: 0, ..FIVE },
             alone: true,
-            groups: &[cases::raft::GROUP],
+            groups: &[cases::readers::GROUP, cases::raft::GROUP],
             ..DEFAULT
         },
         Plan {

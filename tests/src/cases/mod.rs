@@ -82,6 +82,7 @@ pub mod ports;
 pub mod raft;
 pub mod random_faults;
 pub mod readdress;
+pub mod readers;
 pub mod releases;
 pub mod resources;
 pub mod restart;

@@ -29,6 +29,7 @@ pub(crate) fn wait_end_ms(since_ms: u64, wait_ms: u64, now_ms: u64) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timers {
     /// The heartbeat interval, and the timeout of a heartbeat's response. The default is 200 ms.
+    /// An idle leader waits a fifth longer.
     pub heartbeat: Duration,
     /// The minimum time that a follower waits before it starts an election, counted from the end of
     /// the leader's lease. The default is 300 ms.

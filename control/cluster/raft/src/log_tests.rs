@@ -224,3 +224,17 @@ fn an_earlier_layout_is_refused() {
     let refused = Disk::open(dir.path(), &[1; 32]).unwrap_err().to_string();
     assert!(refused.contains("an earlier version"), "{refused}");
 }
+
+#[tokio::test]
+async fn a_large_snapshot_waits_for_as_much_log_also_after_a_restart() {
+    let dir = TempDir::new("log-snapshot");
+    let snapshot =
+        crate::disk::StoredSnapshot { meta: Default::default(), data: vec![0; 1_500_000] };
+    open(&dir).disk.save_snapshot(&snapshot).unwrap();
+
+    let mut log = open(&dir);
+    append(&mut log, vec![entry(1, 0, 1_400_000)]).await;
+    assert!(!log.disk.is_snapshot_worthwhile());
+    append(&mut log, vec![entry(1, 1, 100_000)]).await;
+    assert!(log.disk.is_snapshot_worthwhile());
+}

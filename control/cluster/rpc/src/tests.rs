@@ -6,6 +6,7 @@ mod echo;
 mod nat;
 mod paused;
 mod pipes;
+mod runtimes;
 mod stats;
 
 use std::{

@@ -398,3 +398,31 @@ async fn a_probe_misses_a_dead_voter_at_once() {
     }
     write(&net.node(living), 1).await.unwrap();
 }
+
+/// All three nodes share this test's one thread, which a wait for a store's lock would stop.
+#[tokio::test]
+async fn a_long_read_of_the_store_stops_no_replication() {
+    let net = Net::group("long-read", 3, 1000).await;
+    let (id, leader) = net.leader(0, TIMEOUT).await;
+    let follower = net.node(id % 3 + 1);
+
+    let (began, has_begun) = std::sync::mpsc::channel();
+    let (end, ended) = std::sync::mpsc::channel();
+    let reading = follower.clone();
+    let reader = std::thread::spawn(move || {
+        reading.read(|_| {
+            began.send(()).unwrap();
+            ended.recv_timeout(TIMEOUT)
+        })
+    });
+    has_begun.recv().unwrap();
+
+    for n in 0..5 {
+        write(&leader, n).await.unwrap();
+        assert!(follower.admits(mesh_types::NodeId::from_bits(1)));
+    }
+
+    end.send(()).unwrap();
+    reader.join().unwrap().unwrap();
+    assert_eq!(net.settled(&[1, 2, 3]).await.len(), 5);
+}
