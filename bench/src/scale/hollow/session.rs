@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use mesh_control::{level::Level, model::NodeDescription, timing::HEARTBEAT};
+use mesh_control::{level::Level, model::NodeDescription};
 use mesh_esp::keys::Wanted;
 use mesh_gossip::Expected;
 use mesh_types::{
@@ -21,10 +21,10 @@ use meshd::{
     rpc::{
         RpcClient,
         messages::{ManagerAddress, ReportRequest, SessionRequest},
+        session::{Heartbeats, candidates},
     },
     tls::Expect,
 };
-use rand::seq::IndexedRandom as _;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout, timeout_at},
@@ -34,13 +34,15 @@ use super::{CALL_TIMEOUT, Tally, is_hollow, tunnels::Tunnels};
 
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// How many peers a worker reports as reached.
-const REACHED: usize = 32;
+/// How many peers an idle worker reports as reached.
+const REACHED: usize = 6;
 
 /// What the node has to report.
 #[derive(Default)]
 struct Progress {
     revision: Revision,
+    /// The revision of the last update that must be acknowledged.
+    awaited: Revision,
     unreported: BTreeMap<TaskId, TaskStatus>,
     /// The hollow nodes, which are taken to answer probes.
     peers: Vec<NodeId>,
@@ -71,13 +73,13 @@ impl Session {
         Self { node, description, client, tunnels, tally, scopes, real, tasks, progress }
     }
 
-    pub(super) async fn run(mut self, mut managers: Vec<ManagerAddress>) {
-        managers.sort_by_key(|manager| manager.node.bits() ^ self.node.bits());
+    pub(super) async fn run(mut self, managers: Vec<ManagerAddress>) {
+        let managers = candidates(&managers, self.node);
         let mut pause = PAUSE.0;
         loop {
             for manager in &managers {
                 let began = Instant::now();
-                let _ = self.run_with(manager.address).await;
+                let _ = self.run_with(*manager).await;
                 self.tally.managers.lock().remove(&self.node);
                 if began.elapsed() > SILENCE_TIMEOUT {
                     pause = PAUSE.0;
@@ -97,6 +99,7 @@ impl Session {
         };
         let mut updates = self.client.session(manager, &request, CALL_TIMEOUT).await?;
         let reports = report(self.client.clone(), manager, self.progress.clone());
+        let heartbeats = beat(self.client.clone(), manager, self.progress.subscribe());
         let follow = async {
             let mut last_quorum = Instant::now();
             loop {
@@ -114,6 +117,7 @@ impl Session {
         };
         tokio::select! {
             ended = reports => ended,
+            ended = heartbeats => ended,
             ended = follow => ended,
         }
     }
@@ -134,16 +138,22 @@ impl Session {
                 Record::Service(_) | Record::Endpoint(_) | Record::Policy(_) => {}
             }
         }
-        self.scopes = delta.scopes;
+        let is_bare = delta.scopes.is_empty();
+        if !is_bare {
+            self.scopes = delta.scopes;
+        }
+
         let statuses: Vec<_> = tasks.iter().filter_map(|task| self.advance(task)).collect();
-        self.progress.send_if_modified(|progress| {
+        self.progress.send_modify(|progress| {
             progress.unreported.extend(statuses);
             if delta.reset.contains(&Scope::Cluster) {
                 progress.peers.clear();
             }
             progress.peers.extend(peers);
-            std::mem::replace(&mut progress.revision, delta.to) != delta.to
-                || !progress.unreported.is_empty()
+            progress.revision = delta.to;
+            if !is_bare {
+                progress.awaited = delta.to;
+            }
         });
     }
 
@@ -161,27 +171,46 @@ impl Session {
     }
 }
 
-/// Reports after every change, and at least once in a heartbeat interval.
+/// Sends heartbeats and acknowledgements.
+async fn beat(
+    client: RpcClient,
+    manager: SocketAddr,
+    mut watched: watch::Receiver<Progress>,
+) -> Result<()> {
+    let mut heartbeats = Heartbeats::new(Instant::now());
+    loop {
+        let _ = timeout_at(heartbeats.deadline(), watched.changed()).await;
+        let request = {
+            let progress = watched.borrow_and_update();
+            let whole = ReportRequest {
+                acked: progress.revision,
+                reached: progress.peers.iter().take(REACHED).copied().collect(),
+                missed: Some(Vec::new()),
+                daemon: Some(u64::MAX),
+                level: Level::OWN,
+                ..ReportRequest::default()
+            };
+            if !heartbeats.is_due(&whole, progress.awaited, Instant::now()) {
+                continue;
+            }
+            heartbeats.send(whole, Instant::now())
+        };
+
+        heartbeats.answered(&client.ask(manager, Expect::Manager, &request, CALL_TIMEOUT).await?);
+    }
+}
+
+/// Reports the tasks' statuses.
 async fn report(
     client: RpcClient,
     manager: SocketAddr,
     progress: watch::Sender<Progress>,
 ) -> Result<()> {
-    let (mut watched, mut sent) = (progress.subscribe(), Instant::now());
+    let mut watched = progress.subscribe();
     loop {
-        let _ = timeout_at(sent + HEARTBEAT, watched.changed()).await;
-        let request = {
-            let Progress { revision, unreported, peers } = &*watched.borrow_and_update();
-            ReportRequest {
-                statuses: unreported.clone().into_iter().collect(),
-                acked: *revision,
-                reached: peers.sample(&mut rand::rng(), REACHED).copied().collect(),
-                missed: Some(Vec::new()),
-                level: Level::OWN,
-                ..ReportRequest::default()
-            }
-        };
-        sent = Instant::now();
+        watched.wait_for(|progress| !progress.unreported.is_empty()).await.map(drop)?;
+        let statuses = watched.borrow().unreported.clone().into_iter().collect();
+        let request = ReportRequest { statuses, level: Level::OWN, ..ReportRequest::default() };
 
         client.ask(manager, Expect::Manager, &request, CALL_TIMEOUT).await?;
         progress.send_if_modified(|progress| {

@@ -116,6 +116,8 @@ pub enum Command {
         node: NodeId,
         statuses: Vec<(TaskId, TaskStatus)>,
     },
+    /// A [`Self::ReportTasks`] for each of these nodes.
+    ReportManyTasks(Vec<(NodeId, Vec<(TaskId, TaskStatus)>)>),
     /// The operator's changes to the cluster's settings.
     UpdateCluster {
         /// The cluster's version when the operator read it.

@@ -43,9 +43,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use mesh_types::spec::HOLD_LABEL;
 use mesh_types::{
-    NodeNumber, Protocol,
+    NodeNumber, Protocol, TaskId,
     image_id::ImageId,
     spec::{Constraint, ConstraintKey, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
+    task::TaskStatus,
 };
 
 pub use self::features::Level;
@@ -152,12 +153,10 @@ impl Command {
                 }
             }
             Self::ReportTasks { statuses, .. } => {
-                for (_, status) in statuses {
-                    status.unhealthy &= level >= Level(2);
-                    status.writes_volume = status.writes_volume.filter(|_| level.has_rebalancing());
-                    status.cause = status.cause.filter(|cause| level.has_cause(*cause));
-                    status.portable_sources.retain(|_| level.has_homes());
-                }
+                fit_statuses(statuses, level);
+            }
+            Self::ReportManyTasks(reports) => {
+                reports.iter_mut().for_each(|(_, statuses)| fit_statuses(statuses, level));
             }
             Self::ChangeTasks(changes) => {
                 for change in changes {
@@ -217,6 +216,7 @@ impl Command {
             Self::ChangeVolumes(_) => {
                 Some(Requirement(Level(5), "managing the volumes of services"))
             }
+            Self::ReportManyTasks(_) => Some(Requirement(Level(5), "a batch of reports")),
             Self::Rebalance { .. } => Some(Requirement(Level(3), "rebalancing")),
             Self::CreateJoinToken { .. }
             | Self::RedeemJoinToken { .. }
@@ -263,6 +263,15 @@ impl Command {
             | Self::UpdatePayload { .. }
             | Self::RemovePayload { .. } => None,
         }
+    }
+}
+
+fn fit_statuses(statuses: &mut [(TaskId, TaskStatus)], level: Level) {
+    for (_, status) in statuses {
+        status.unhealthy &= level >= Level(2);
+        status.writes_volume = status.writes_volume.filter(|_| level.has_rebalancing());
+        status.cause = status.cause.filter(|cause| level.has_cause(*cause));
+        status.portable_sources.retain(|_| level.has_homes());
     }
 }
 

@@ -118,6 +118,17 @@ impl Liveness {
         *at = (*at).max(now);
     }
 
+    /// Acts as if a node repeated its report, in which it `reached` these peers, `until` that time.
+    /// A follower keeps forwarding it, so the leader need not know which nodes report slowly.
+    pub fn prolong(&mut self, node: NodeId, reached: &[NodeId], until: Duration) {
+        let at = self.last_heartbeat.entry(node).or_default();
+        *at = (*at).max(until);
+
+        for peer in reached {
+            self.reached(*peer, until);
+        }
+    }
+
     /// Restarts all timeouts if no node sends heartbeats, not even the leader's own. The fault is
     /// then the leader's: it is still starting, or its clock makes it reject every certificate.
     /// Probe results arrive with heartbeats, so it knows nothing of the data paths either.

@@ -450,3 +450,17 @@ fn outbound_only_nodes_do_not_outvote_those_that_miss_a_clear_path() {
     let changes = watch(&mut liveness, &mut store, &all, 2..8);
     assert_eq!(changes, [(NODE, NodeState::Disconnected, Silent::DataPath)]);
 }
+
+#[test]
+fn a_slow_node_is_forwarded_until_its_next_heartbeat_is_late() {
+    let mut follower = Liveness::default();
+    follower.record_heartbeat(NODE, at(0));
+    follower.prolong(NODE, &OTHERS, at(4));
+    follower.record_heartbeat(NODE, at(1));
+
+    for second in 1..=6 {
+        assert_eq!(follower.recent(at(second), SILENT_AFTER), [NODE]);
+        assert_eq!(follower.recently_reached(at(second), SILENT_AFTER), OTHERS);
+    }
+    assert!(follower.recent(at(7), SILENT_AFTER).is_empty());
+}

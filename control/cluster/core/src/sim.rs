@@ -7,6 +7,7 @@ mod addresses;
 mod failures;
 mod jobs;
 mod policy;
+mod sessions;
 mod versions;
 
 use std::{
@@ -23,7 +24,7 @@ use mesh_types::{
         EndpointMode, FailureAction, RestartCondition, ServiceMode, ServiceSpec, UpdateOrder,
         UpdatePolicy,
     },
-    task::{InterfaceKind, TaskSet, TaskState},
+    task::{InterfaceKind, TaskState},
 };
 
 use crate::{
@@ -78,8 +79,7 @@ struct Sim {
 /// one of which lags.
 struct Followers {
     logs: [RecordLog; 2],
-    /// The tasks that were sent to each node.
-    sent: BTreeMap<NodeId, (NodeTasks, TaskSet)>,
+    subscribers: sessions::Subscribers,
     sets: Vec<RecordSet>,
     scopes: BTreeSet<Scope>,
 }
@@ -90,8 +90,9 @@ impl Sim {
         bench.manual_acks = true;
         let logs = [RecordLog::default(), RecordLog::with_tombstones(4)];
         let sets = vec![RecordSet::default(); 3];
-        let (sent, scopes) = (BTreeMap::new(), BTreeSet::from([Scope::Cluster]));
-        let followers = Followers { logs, sent, sets, scopes };
+        let subscribers = sessions::Subscribers::default();
+        let scopes = BTreeSet::from([Scope::Cluster]);
+        let followers = Followers { logs, subscribers, sets, scopes };
         let (rng, endpoints) = (SeededRng::new(seed), BTreeMap::new());
         Self { bench, rng, next_object: 1, next_node: 4, endpoints, followers }
     }
@@ -574,26 +575,10 @@ fn snapshot(log: &RecordLog, wanted: &BTreeSet<Scope>) -> RecordSet {
 }
 
 impl Followers {
-    /// Sends a node the changes to its tasks. Returns the groups of records (scopes) that the node
-    /// now needs.
-    fn send_tasks(&mut self, store: &Store, node: NodeId) -> BTreeSet<Scope> {
-        let (tasks, sent) =
-            self.sent.entry(node).or_insert_with(|| (NodeTasks::new(node), TaskSet::default()));
-        if let Some(TaskSet { assigned, ended, gone }) = tasks.update(store) {
-            let stays = |id: &TaskId| {
-                gone.as_ref().is_some_and(|gone| !gone.contains(id))
-                    && !ended.contains(id)
-                    && !assigned.iter().any(|task| task.id == *id)
-            };
-            sent.assigned.retain(|task| stays(&task.id));
-            sent.ended.retain(stays);
-            sent.assigned.extend(assigned);
-            sent.assigned.sort_by_key(|task| task.id);
-            sent.ended.extend(ended);
-        }
-        let mut uncached = NodeTasks::new(node);
-        assert_eq!(Some(&*sent), uncached.update(store).as_ref(), "a change was not sent");
-        assert_eq!(tasks.scopes(store), uncached.scopes(store));
+    /// The scopes that a node needs.
+    fn scopes_of(store: &Store, node: NodeId) -> BTreeSet<Scope> {
+        let mut tasks = NodeTasks::new(node);
+        tasks.update(store);
         tasks.scopes(store)
     }
 
@@ -611,13 +596,14 @@ impl Followers {
         }
         let mut truth = RecordLog::default();
         truth.update(store);
+        self.subscribers.step(store, &truth);
         let everything = self.scopes.clone();
         assert_eq!(snapshot(&self.logs[0], &everything), snapshot(&truth, &everything));
         let index = rng.below(self.sets.len() as u64) as usize;
         let manager = rng.below(2) as usize;
         let wanted: BTreeSet<Scope> = if rng.chance(50) {
             let nodes: Vec<NodeId> = store.nodes.keys().copied().collect();
-            rng.pick(&nodes).map(|node| self.send_tasks(store, node)).unwrap_or_default()
+            rng.pick(&nodes).map(|node| Self::scopes_of(store, node)).unwrap_or_default()
         } else {
             self.scopes.iter().filter(|_| rng.chance(60)).copied().collect()
         };

@@ -241,6 +241,12 @@ impl Store {
                 self.report_tasks(at, *node, statuses);
                 Ok(Outcome::Done)
             }
+            Command::ReportManyTasks(reports) => {
+                for (node, statuses) in reports {
+                    self.report_tasks(at, *node, statuses);
+                }
+                Ok(Outcome::Done)
+            }
             Command::UpdateCluster { version, spec } => self.update_cluster(at, *version, spec),
             Command::RotateToken { role, secret } => self.rotate_token(at, *role, *secret),
             Command::CreateJoinToken { id, token } => self.create_join_token(at, *id, *token),

@@ -3,17 +3,21 @@
 mod hostnames;
 #[cfg(test)]
 mod last_resort_tests;
+mod owners;
+mod sessions;
+#[cfg(test)]
+mod sessions_tests;
 mod shared_images;
+mod tasks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::Arc,
-    time::Duration,
+    sync::{Arc, OnceLock},
 };
 
 use mesh_types::{
-    NetworkId, NodeId, NodeNumber, Protocol, Revision, ServiceId, TaskId,
+    NetworkId, NodeId, NodeNumber, Revision, ServiceId, TaskId,
     balance::Balancing,
     binding::Bindings,
     canary::Split,
@@ -23,20 +27,23 @@ use mesh_types::{
         Delta, EndpointRecord, EndpointState, NO_SERVICE, NetworkRecord, NodeRecord, Record,
         RecordKey, Scope, ServiceRecord,
     },
-    spec::{Labels, PortSpec, ServiceMode, TaskSpec},
-    stop,
-    task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState},
+    spec::{Labels, PortSpec, ServiceMode},
+    task::{EndpointLease, InterfaceKind, TaskState},
     traffic::Identity,
     zone::{PUBLIC_ADDRESS_LABEL, ZoneNode},
 };
 
 use self::hostnames::HostnameInputs;
 pub(crate) use self::hostnames::{dotted_of_container, dotted_of_task, hostname};
-pub use self::shared_images::{NeededImages, NeededImagesFeed};
+pub(crate) use self::tasks::drain;
+pub use self::{
+    sessions::{SessionId, Sessions, Update},
+    shared_images::{NeededImages, NeededImagesFeed},
+    tasks::{NodeTasks, assignments},
+};
 use crate::{
-    access,
     level::Level,
-    model::{Attachment, Availability, Network, Node, Role, Service, Stop, Task},
+    model::{Attachment, Availability, Network, Node, Role, Service, Task},
     policy::PolicyIndex,
     store::{ObjectId, Store},
 };
@@ -45,6 +52,16 @@ use crate::{
 /// (`gaps`). Older ones are forgotten. A node that would need them receives all its records again,
 /// instead of only the changes.
 const TOMBSTONES_MAX: usize = 65_536;
+
+/// One version of a record.
+#[derive(Debug)]
+pub struct LoggedRecord {
+    revision: Revision,
+    /// The record.
+    pub record: Record,
+    /// Its bytes on the wire. The first session that sends it leaves them here for the others.
+    pub encoded: OnceLock<Box<[u8]>>,
+}
 
 /// The records derived from a store, each with the revision of its last change, plus tombstones of
 /// removed records.
@@ -70,8 +87,11 @@ pub struct RecordLog {
     level: Level,
     /// Whether the log has been updated at least once.
     is_initialized: bool,
-    records: BTreeMap<RecordKey, (Revision, Record)>,
-    changed: BTreeSet<(Revision, RecordKey)>,
+    records: BTreeMap<RecordKey, Arc<LoggedRecord>>,
+    /// The last change of each record, by scope. `None` is a removal.
+    changed: BTreeMap<(Scope, Revision, RecordKey), Option<Arc<LoggedRecord>>>,
+    /// The scopes that the last update changed.
+    changed_scopes: BTreeSet<Scope>,
     tombstones: BTreeMap<RecordKey, Revision>,
     tombstones_by_revision: BTreeSet<(Revision, RecordKey)>,
     /// The ranges of revisions that the log skipped because one update covered several raft
@@ -96,7 +116,8 @@ impl Default for RecordLog {
             level: Level::FIRST,
             is_initialized: false,
             records: BTreeMap::new(),
-            changed: BTreeSet::new(),
+            changed: BTreeMap::new(),
+            changed_scopes: BTreeSet::new(),
             tombstones: BTreeMap::new(),
             tombstones_by_revision: BTreeSet::new(),
             gaps: BTreeMap::new(),
@@ -116,6 +137,8 @@ impl RecordLog {
         if self.is_initialized && store.revision <= self.revision {
             return;
         }
+        self.changed_scopes.clear();
+
         // A higher level may change the records of objects that did not change.
         let is_incremental = self.is_initialized && self.level == store.level;
         let changes = store.changes(self.revision).filter(|_| is_incremental);
@@ -130,6 +153,7 @@ impl RecordLog {
         // all records again.
         if std::mem::replace(&mut self.level, store.level) < store.level {
             self.floor = store.revision;
+            self.changed_scopes.insert(Scope::Cluster);
         }
         self.revision = store.revision;
         for (workload, record) in self.policies.update(store, changes.as_ref()) {
@@ -183,11 +207,11 @@ impl RecordLog {
         self.compact();
     }
 
-    /// Derives the records of all nodes.
+    /// Derives the records of the changed nodes.
     ///
     /// If several nodes have the same tunnel address, as after a machine rejoined under a new id,
     /// only one of them gets a record: a live node wins over a node that is down, and otherwise the
-    /// newest node wins. A change to any node may change the winner, and nodes are few, so all are
+    /// newest node wins. A change to any node may change the winner, so all the winners are
     /// recomputed. Outbound-only nodes always get a record, because they may share the address of
     /// their NAT router.
     fn derive_nodes(&mut self, store: &Store, changes: &BTreeSet<ObjectId>) {
@@ -202,8 +226,11 @@ impl RecordLog {
         changes.iter().filter(is_removed).for_each(|id| self.derive(*id, Vec::new()));
         for node in store.nodes.values() {
             let current = node.is_outbound_only() || owners.get(&node.vtep) == Some(&claim(node));
-            let record = current.then(|| node_record(node));
-            self.derive(ObjectId::Node(node.id), record.into_iter().collect());
+            let id = ObjectId::Node(node.id);
+            if changes.contains(&id) || current != self.sources.contains_key(&id) {
+                let record = current.then(|| node_record(node));
+                self.derive(id, record.into_iter().collect());
+            }
         }
     }
 
@@ -215,9 +242,21 @@ impl RecordLog {
     /// their records would be older than the node's revision.
     #[must_use]
     pub fn delta(&self, from: Revision, held: &BTreeSet<Scope>, wanted: &BTreeSet<Scope>) -> Delta {
+        let (mut delta, upserts) = self.shared_delta(from, held, wanted);
+        delta.upserts = upserts.iter().map(|logged| logged.record.clone()).collect();
+        delta
+    }
+
+    /// Like [`Self::delta`], but the upserts come apart from it, and are not copied.
+    fn shared_delta(
+        &self,
+        from: Revision,
+        held: &BTreeSet<Scope>,
+        wanted: &BTreeSet<Scope>,
+    ) -> (Delta, Vec<Arc<LoggedRecord>>) {
         if from > self.revision {
             let scopes = held.intersection(wanted).copied().collect();
-            return Delta { to: from, scopes, ..Delta::default() };
+            return (Delta { to: from, scopes, ..Delta::default() }, Vec::new());
         }
         let skipped = self.gaps.range(..from).next_back().is_some_and(|(_, end)| from < *end);
         let reset: BTreeSet<Scope> = if from < self.floor || skipped {
@@ -225,30 +264,29 @@ impl RecordLog {
         } else {
             wanted.difference(held).copied().collect()
         };
-        let is_incremental =
-            |key: &RecordKey| wanted.contains(&key.scope()) && !reset.contains(&key.scope());
-        let after = from.next().map(|next| (next, FIRST_KEY));
-        let mut upserts: Vec<Record> = Vec::new();
+
+        let mut upserts = Vec::new();
         for scope in &reset {
             upserts.extend(self.of_scope(*scope).cloned());
         }
+
         let mut removals = Vec::new();
-        if let Some(after) = after {
-            let changed = self.changed.range(after..).map(|(_, key)| key);
-            upserts.extend(
-                changed
-                    .filter(|key| is_incremental(key))
-                    .filter_map(|key| self.records.get(key))
-                    .map(|(_, record)| record.clone()),
-            );
-            let tombstones_by_revision =
-                self.tombstones_by_revision.range(after..).map(|(_, key)| *key);
-            removals.extend(tombstones_by_revision.filter(|key| is_incremental(key)));
+        for scope in wanted.difference(&reset) {
+            let Some(next) = from.next() else { break };
+            let later = self.changed.range((*scope, next, FIRST_KEY)..);
+            for ((.., key), change) in later.take_while(|((other, ..), _)| other == scope) {
+                match change {
+                    Some(logged) => upserts.push(Arc::clone(logged)),
+                    None => removals.push(*key),
+                }
+            }
         }
-        Delta { to: self.revision, reset, scopes: wanted.clone(), upserts, removals }
+
+        let scopes = wanted.clone();
+        (Delta { to: self.revision, reset, scopes, upserts: Vec::new(), removals }, upserts)
     }
 
-    fn of_scope(&self, scope: Scope) -> impl Iterator<Item = &Record> {
+    fn of_scope(&self, scope: Scope) -> impl Iterator<Item = &Arc<LoggedRecord>> {
         use mesh_types::EndpointId;
         let all = u128::MAX;
         let ranges = match scope {
@@ -265,10 +303,7 @@ impl RecordLog {
                 RecordKey::Endpoint(id, EndpointId::MIN)..=RecordKey::Endpoint(id, EndpointId::MAX),
             ],
         };
-        ranges
-            .into_iter()
-            .flat_map(|range| self.records.range(range))
-            .map(|(_, (_, record))| record)
+        ranges.into_iter().flat_map(|range| self.records.range(range)).map(|(_, logged)| logged)
     }
 
     /// Replaces the records of one object.
@@ -288,22 +323,29 @@ impl RecordLog {
 
     fn insert(&mut self, record: Record) {
         let key = record.key();
-        if let Some((revision, known)) = self.records.get(&key) {
-            if *known == record {
+        if let Some(known) = self.records.get(&key) {
+            if known.record == record {
                 return;
             }
-            self.changed.remove(&(*revision, key));
+            self.changed.remove(&(key.scope(), known.revision, key));
         }
         if let Some(revision) = self.tombstones.remove(&key) {
             self.tombstones_by_revision.remove(&(revision, key));
+            self.changed.remove(&(key.scope(), revision, key));
         }
-        self.changed.insert((self.revision, key));
-        self.records.insert(key, (self.revision, record));
+
+        let revision = self.revision;
+        let logged = Arc::new(LoggedRecord { revision, record, encoded: OnceLock::new() });
+        self.changed.insert((key.scope(), revision, key), Some(Arc::clone(&logged)));
+        self.changed_scopes.insert(key.scope());
+        self.records.insert(key, logged);
     }
 
     fn remove(&mut self, key: RecordKey) {
-        let Some((revision, _)) = self.records.remove(&key) else { return };
-        self.changed.remove(&(revision, key));
+        let Some(known) = self.records.remove(&key) else { return };
+        self.changed.remove(&(key.scope(), known.revision, key));
+        self.changed.insert((key.scope(), self.revision, key), None);
+        self.changed_scopes.insert(key.scope());
         self.tombstones.insert(key, self.revision);
         self.tombstones_by_revision.insert((self.revision, key));
     }
@@ -312,6 +354,7 @@ impl RecordLog {
         while self.tombstones_by_revision.len() > self.limit {
             let Some((revision, key)) = self.tombstones_by_revision.pop_first() else { break };
             self.tombstones.remove(&key);
+            self.changed.remove(&(key.scope(), revision, key));
             self.floor = self.floor.max(revision);
         }
         while self.gaps.len() > self.limit {
@@ -554,187 +597,6 @@ pub fn backends(store: &Store, service: ServiceId) -> Vec<EndpointRecord> {
 fn assigned_node(task: &Task) -> Option<NodeId> {
     let is_live = task.status.state >= TaskState::Assigned && !task.status.state.is_final();
     task.node.filter(|_| is_live)
-}
-
-/// Tracks the tasks that were sent to one node. The cost of an update is proportional to the
-/// changes in the store.
-///
-/// `assigned` holds all tasks that the node should have, including those that it must stop. A task
-/// that has ended moves to `ended`, and the node keeps its output until the task is deleted.
-#[derive(Debug)]
-pub struct NodeTasks {
-    node: NodeId,
-    seen: Option<Revision>,
-    assigned: BTreeMap<TaskId, TaskAssignment>,
-    ended: BTreeSet<TaskId>,
-    /// How many interfaces of the node's tasks are on each network.
-    networks: BTreeMap<NetworkId, usize>,
-}
-
-impl NodeTasks {
-    /// Starts tracking a node that has not been sent any tasks yet.
-    #[must_use]
-    pub fn new(node: NodeId) -> Self {
-        let (assigned, ended, networks) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
-        Self { node, seen: None, assigned, ended, networks }
-    }
-
-    /// The next message for the node: all its tasks at first, and only the changes afterwards.
-    /// `None` if nothing changed.
-    pub fn update(&mut self, store: &Store) -> Option<TaskSet> {
-        let seen = self.seen.replace(store.revision);
-        let tasks = seen.and_then(|seen| self.touched(store, seen)).unwrap_or_else(|| {
-            let own = store.tasks.values().filter(|task| task.node == Some(self.node));
-            let known = self.assigned.keys().chain(&self.ended);
-            own.map(|task| task.id).chain(known.copied()).collect()
-        });
-        let mut gone = BTreeSet::new();
-        let mut set = TaskSet::default();
-        for id in tasks {
-            let task = store.tasks.get(&id).filter(|task| task.node == Some(self.node));
-            let assigned = task.and_then(|task| assignment(store, task));
-            let is_retained =
-                |task: &Task| task.status.state.is_final() && task.desired < TaskState::Remove;
-            let ended = task.is_some_and(is_retained);
-            let before = (self.assigned.get(&id), self.ended.contains(&id));
-            if before == (assigned.as_ref(), ended) {
-                continue;
-            }
-            self.count(id, assigned.as_ref());
-            match &assigned {
-                Some(assigned) => self.assigned.insert(id, assigned.clone()),
-                None => self.assigned.remove(&id),
-            };
-            set.assigned.extend(assigned);
-            if ended {
-                self.ended.insert(id);
-                set.ended.insert(id);
-            } else {
-                self.ended.remove(&id);
-                gone.extend((!self.assigned.contains_key(&id)).then_some(id));
-            }
-        }
-        let has_changes = !(set.assigned.is_empty() && set.ended.is_empty() && gone.is_empty());
-        set.gone = seen.map(|_| gone);
-        (has_changes || seen.is_none()).then_some(set)
-    }
-
-    /// The node's tasks whose assignments may have changed after `seen`. `None` if any may have.
-    fn touched(&self, store: &Store, seen: Revision) -> Option<BTreeSet<TaskId>> {
-        let (mut tasks, mut services) = (BTreeSet::new(), BTreeSet::new());
-        let is_known = |id| self.assigned.contains_key(&id) || self.ended.contains(&id);
-        for (id, node) in store.history(seen)? {
-            match id {
-                ObjectId::Node(id) if id == self.node => return None,
-                ObjectId::Task(id) if node.map_or_else(|| is_known(id), |it| it == self.node) => {
-                    tasks.insert(id);
-                }
-                ObjectId::Service(id) => _ = services.insert(id),
-                _ => {}
-            }
-        }
-        if !services.is_empty() {
-            // Assignments depend on the service's labels and ports, and on whether it exists.
-            let of_services = self.assigned.values().filter(|it| services.contains(&it.service));
-            tasks.extend(of_services.map(|task| task.id));
-        }
-        Some(tasks)
-    }
-
-    /// All of the node's tasks, for a node whose release does not support incremental updates.
-    #[must_use]
-    pub fn full_set(&self) -> TaskSet {
-        let assigned = self.assigned.values().cloned().collect();
-        TaskSet { assigned, ended: self.ended.clone(), gone: None }
-    }
-
-    /// Updates the interface counts per network for a task's new assignment.
-    fn count(&mut self, id: TaskId, new: Option<&TaskAssignment>) {
-        let networks = |task: &TaskAssignment| {
-            task.leases.iter().filter_map(|lease| lease.kind.network()).collect::<Vec<_>>()
-        };
-        for network in new.into_iter().flat_map(networks) {
-            *self.networks.entry(network).or_default() += 1;
-        }
-        for network in self.assigned.get(&id).into_iter().flat_map(networks) {
-            if let Some(count) = self.networks.get_mut(&network) {
-                *count -= 1;
-            }
-        }
-        self.networks.retain(|_, count| *count > 0);
-    }
-
-    /// The groups of records that the node needs: the cluster-wide records, and the records of the
-    /// ingress network and of each network that its tasks and attachments use.
-    #[must_use]
-    pub fn scopes(&self, store: &Store) -> BTreeSet<Scope> {
-        let ingress = store.ingress().map(|network| network.id);
-        let attached = store.attachments.on(self.node).flat_map(|attachment| &attachment.leases);
-        let attached = attached.filter_map(|lease| lease.kind.network());
-        let networks = self.networks.keys().copied().chain(ingress).chain(attached);
-        networks.map(Scope::Network).chain([Scope::Cluster]).collect()
-    }
-}
-
-/// A task's assignment. If the node's release is too old for the task, the assignment tells the
-/// node to end it.
-fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
-    let node = assigned_node(task)?;
-    let understood = store.nodes.get(&node).is_some_and(|node| node.understands(&task.spec));
-    let spec = || TaskSpec { host_ports: task.host_ports.clone(), ..task.spec.clone() };
-    let assignment = TaskAssignment {
-        id: task.id,
-        name: task.name(),
-        service: task.service,
-        service_name: task.service_name.clone(),
-        service_labels: labels(store, task),
-        slot: task.slot,
-        node,
-        spec: if understood { spec() } else { TaskSpec::default() },
-        leases: task.leases.clone(),
-        // A draining task keeps running until all nodes have stopped sending it new connections.
-        desired: match task.stop {
-            _ if !understood => task.desired.max(TaskState::Shutdown),
-            Stop::Draining { .. } => task.desired.min(TaskState::Running),
-            Stop::No | Stop::Released => task.desired,
-        },
-        drain: drain(store, task),
-        ports: target_ports(store, task),
-        generic: task.generic.clone(),
-        standalone: None,
-    };
-    Some(access::tasks::limit(store, task, assignment))
-}
-
-/// How long a task's open connections may take to end before it receives its stop signal.
-pub(crate) fn drain(store: &Store, task: &Task) -> Duration {
-    match store.services.get(&task.service) {
-        // A task in the host's network gets no time to drain, because its connections cannot be
-        // told apart from the host's own.
-        Some(service) if !task.spec.host_network => {
-            stop::drain_timeout(&service.spec.labels).unwrap_or(stop::DRAIN_DEFAULT)
-        }
-        Some(_) | None => Duration::ZERO,
-    }
-}
-
-/// The full set of tasks that a node should have. This scans all tasks.
-#[must_use]
-pub fn assignments(store: &Store, node: NodeId) -> Vec<TaskAssignment> {
-    NodeTasks::new(node).update(store).unwrap_or_default().assigned
-}
-
-/// The labels of a task's service, if the task's templates may refer to them.
-fn labels(store: &Store, task: &Task) -> Labels {
-    let service = store.services.get(&task.service).filter(|_| task.spec.container.templates);
-    service.map(|service| service.spec.labels.clone()).unwrap_or_default()
-}
-
-/// The target ports behind a task's published ports.
-fn target_ports(store: &Store, task: &Task) -> Vec<(Protocol, u16)> {
-    let ports = store.services.get(&task.service).map(|service| service.ports.as_slice());
-    let ports = ports.unwrap_or_default().iter().chain(&task.host_ports);
-    ports.map(|port| (port.protocol, port.target)).collect()
 }
 
 #[cfg(test)]

@@ -6,6 +6,9 @@ use std::time::Duration;
 /// How often an idle node reports to its manager.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
 
+/// The same for a worker on a metered link.
+pub const METERED_HEARTBEAT: Duration = Duration::from_secs(5);
+
 /// A snapshot is taken after this many entries, unless configured otherwise.
 pub const SNAPSHOT_ENTRIES: u64 = 5_000;
 

@@ -5,6 +5,7 @@
 //! - [`messages`] defines the bodies. [`frames`] streams messages inside a body.
 //! - [`server`] listens, authorizes the caller and passes typed requests to an [`RpcHandler`].
 //! - [`client`] pools one connection per peer. [`raft`] is raft's transport on top of it.
+//! - [`session`] has what both ends of a node's session agree on.
 //! - Across NAT, the [`directory`] picks the path to a peer: a [`tunnel`], or the private address
 //!   of one of the [`neighbours`].
 
@@ -24,6 +25,7 @@ pub mod pipe;
 pub mod policy;
 pub mod raft;
 pub mod server;
+pub mod session;
 pub mod task_api;
 pub mod tunnel;
 

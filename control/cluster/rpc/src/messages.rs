@@ -188,38 +188,51 @@ pub struct Place {
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeUpdate {
     /// The changed records. If none changed, this carries only the new revision, in `delta.to`.
+    /// See [`Self::is_bare`].
     pub delta: Delta,
     /// The node's tasks: see [`mesh_types::task::TaskSet`].
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub assignments: Option<Vec<TaskAssignment>>,
     /// The ended tasks whose output the receiving node must still keep. This is sent together with
     /// `assignments`.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ended: BTreeSet<TaskId>,
     /// The tasks that were removed from the node. If this is `Some`, `assignments` holds only the
     /// changed tasks. It is always `None` for a node of release 1, which would mistake the
     /// changes for its complete set of tasks.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gone: Option<BTreeSet<TaskId>>,
     /// The managers.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub managers: Option<Vec<ManagerAddress>>,
     /// The trusted roots and the gossip keys.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<ClusterKeys>,
     /// VXLAN's UDP port.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub data_path_port: Option<u16>,
     /// The cluster's settings for encrypted networks.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
     /// The manager knows no leader with a quorum, so no tasks are being scheduled or replaced.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undecided: bool,
     /// The names of all services. The DNS resolver uses them to explain why a name does not
     /// resolve.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services: Option<ServiceNames>,
     /// The shared images that the node must keep, if it has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub needed_images: Option<NeededImages>,
+}
+
+impl NodeUpdate {
+    /// Whether the node keeps its records and scopes, and need not acknowledge the revision. Nodes
+    /// of 0.4 and earlier get no such update.
+    #[must_use]
+    pub fn is_bare(&self) -> bool {
+        self.delta.scopes.is_empty()
+    }
 }
 
 /// The names of all services in the cluster. They are sent separately, because a node has records
@@ -289,53 +302,57 @@ pub struct ReportRequest {
     /// The revision up to which the node has applied all records to its kernel.
     pub acked: Revision,
     /// The node's description of itself, if it changed.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<NodeDescription>,
     /// From a manager to the leader: the nodes that recently reported to that manager.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub heard: Vec<NodeId>,
     /// The nodes whose data path recently answered a probe from the sending node. When a manager
     /// reports to the leader, this covers the probes of all nodes that report to that manager.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reached: Vec<NodeId>,
     /// The nodes whose data path does not answer the sending node's probes. `None` if the sender is
     /// a manager that forwards other nodes' reports, or runs a release without this field.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missed: Option<Vec<NodeId>>,
     /// From a manager to the leader: for each node that reports to that manager, the peers that do
     /// not answer the node's probes (its `missed`). Empty lists are omitted.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missed_by: Vec<(NodeId, Vec<NodeId>)>,
     /// The nodes whose data path answers the sending node's encrypted probes, but not its
     /// unencrypted ones.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sealed_only: Vec<NodeId>,
     /// From a manager to the leader: for each node that reports to that manager, the peers that
     /// answer only the node's encrypted probes (its `sealed_only`). Empty lists are omitted.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sealed_only_by: Vec<(NodeId, Vec<NodeId>)>,
     /// The nodes whose data path answers the sending node's unencrypted probes, but not its
     /// encrypted ones. They are also listed in `missed`.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clear_only: Vec<NodeId>,
     /// From a manager to the leader: for each node that reports to that manager, the peers that
     /// answer only the node's unencrypted probes (its `clear_only`). Empty lists are omitted.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clear_only_by: Vec<(NodeId, Vec<NodeId>)>,
     /// From a manager to the leader: for each node that reports to that manager, the revision that
     /// the node has applied to its kernel.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub acks: Vec<(NodeId, Revision)>,
     /// The extra round-trip time of heartbeats, compared with a LAN, in milliseconds. Zeros are
     /// omitted.
     ///
     /// A node reports its own value. A manager sends the leader a value for each node in `heard`,
     /// which covers both hops: node to manager, and manager to leader.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub distances_ms: Vec<(NodeId, u32)>,
     /// A random number that the sending daemon drew at its start. It reveals two machines that run
     /// as the same node: see [`mesh_control::clones`].
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub daemon: Option<u64>,
+    /// Set if this stands for the last whole heartbeat of the same `daemon`, but for `acked`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub same: bool,
     /// The feature level that the sending node's release supports. The leader needs it from every
     /// manager before it raises the cluster's level.
     #[serde(default)]
@@ -351,8 +368,17 @@ pub struct ReportResponse {
     /// description the store keeps.
     #[serde(default)]
     pub level: Level,
+    /// Whether the manager has kept this heartbeat: see [`ReportRequest::same`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub kept: bool,
+    /// Whether the next heartbeat may take [`mesh_control::timing::METERED_HEARTBEAT`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub slow: bool,
+    /// Whether the node should send its description again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub describe: bool,
     /// The manager's clock, ms since the epoch.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub now_ms: Option<u64>,
 }
 

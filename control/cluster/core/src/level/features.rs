@@ -74,6 +74,19 @@ impl Level {
         self >= Self(5)
     }
 
+    /// Whether a node takes a delta without scopes for a bare revision, sends its heartbeats apart
+    /// from what must be stored, and follows its manager's wishes about them.
+    #[must_use]
+    pub fn has_quiet_sessions(self) -> bool {
+        self >= Self(5)
+    }
+
+    /// Whether one log entry may hold the task reports of several nodes.
+    #[must_use]
+    pub fn batches_reports(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether a service records why the leader has rolled its update back.
     pub(crate) fn records_failed_updates(self) -> bool {
         self >= Self(5)

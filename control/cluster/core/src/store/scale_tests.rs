@@ -14,7 +14,7 @@ use crate::{
     fixtures::{Bench, network, node_id, port, service, service_id},
     leader::{LeaderMemory, decide},
     model::ClusterSpec,
-    stream::{NodeTasks, RecordLog},
+    stream::{SessionId, Sessions},
 };
 
 const REPLICAS: u64 = 10;
@@ -24,8 +24,8 @@ const REPLICAS: u64 = 10;
 struct Manager {
     store: Store,
     memory: LeaderMemory,
-    log: RecordLog,
-    session: NodeTasks,
+    sessions: Sessions,
+    session: SessionId,
     ids: u128,
 }
 
@@ -33,8 +33,8 @@ impl Manager {
     fn apply(&mut self, command: Command) {
         let revision = self.store.revision.next().unwrap();
         self.store.apply(revision, &Proposal { now_ms: 0, command }).unwrap();
-        self.log.update(&self.store);
-        self.session.update(&self.store);
+        self.sessions.advance(&self.store);
+        self.sessions.next_update(self.session, &self.store).unwrap();
     }
 
     fn settle(&mut self) {
@@ -75,9 +75,11 @@ impl Manager {
 fn start_services(count: u16) -> Vec<Duration> {
     let mut bench = Bench::with_ipv6_nodes(10, ClusterSpec::default());
     let app = bench.create_network(1, network("app", None));
-    let (memory, log) = (LeaderMemory::default(), RecordLog::default());
-    let session = NodeTasks::new(node_id(1));
-    let mut manager = Manager { store: bench.store, memory, log, session, ids: 0 };
+    let memory = LeaderMemory::default();
+    let mut sessions = Sessions::default();
+    let session =
+        sessions.open(node_id(1), bench.store.level, bench.store.revision, Default::default());
+    let mut manager = Manager { store: bench.store, memory, sessions, session, ids: 0 };
     let start = |number: u16| {
         let mut spec = service(&format!("s{number}"), REPLICAS, &[app]);
         spec.ports = vec![port(10_000 + number)];

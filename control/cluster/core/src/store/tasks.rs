@@ -289,22 +289,9 @@ impl Store {
         statuses: &[(TaskId, TaskStatus)],
     ) {
         for (id, status) in statuses {
+            let Some(status) = self.new_status(node, *id, status) else { continue };
             let Some(task) = self.tasks.get_mut(id) else { continue };
-            let known = task.status.state;
-            // Nodes may not report `Remove` or `Orphaned`.
-            let stale = task.node != Some(node)
-                || known.is_final()
-                || status.state < known
-                || status.state >= TaskState::Remove;
-            let mut status = status.clone();
-            if status.message.is_empty() {
-                status.message = describe(status.state).into();
-            }
-            legacy_causes::fill_in(&mut status);
-            if stale || status == task.status {
-                continue;
-            }
-            if status.state > known {
+            if status.state > task.status.state {
                 task.history.push((status.state, status.since_ms));
             }
             let ended = status.state.is_final();
@@ -329,6 +316,30 @@ impl Store {
                 self.release_leases(*id);
             }
         }
+    }
+
+    /// The status that a node's report would give a task. `None` if it would change nothing.
+    #[must_use]
+    pub fn new_status(
+        &self,
+        node: NodeId,
+        id: TaskId,
+        reported: &TaskStatus,
+    ) -> Option<TaskStatus> {
+        let task = self.tasks.get(&id)?;
+        let known = task.status.state;
+        // Nodes may not report `Remove` or `Orphaned`.
+        let is_stale = task.node != Some(node)
+            || known.is_final()
+            || reported.state < known
+            || reported.state >= TaskState::Remove;
+
+        let mut status = reported.clone();
+        if status.message.is_empty() {
+            status.message = describe(status.state).into();
+        }
+        legacy_causes::fill_in(&mut status);
+        (!is_stale && status != task.status).then_some(status)
     }
 
     /// Counts a task of the new spec as a failure of its service's update, if the task ended by

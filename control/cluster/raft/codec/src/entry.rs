@@ -65,7 +65,7 @@ impl fmt::Display for Write {
             Command::RollBackService { .. } => "roll-back-service",
             Command::RemoveService { .. } => "remove-service",
             Command::ChangeTasks(_) => "change-tasks",
-            Command::ReportTasks { .. } => "report-tasks",
+            Command::ReportTasks { .. } | Command::ReportManyTasks(_) => "report-tasks",
             Command::RotateToken { .. } => "rotate-token",
             Command::RaiseLevel(_) => "raise-level",
             Command::CreatePayload { .. } => "create-payload",

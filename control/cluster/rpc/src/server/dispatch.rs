@@ -18,6 +18,7 @@ use crate::{
     frames::{self, FRAME_LIMIT, FrameReader},
     messages::{ExecRequest, LeaveRequest, ManagersRequest, SessionRequest, StatsRequest},
     pipe,
+    session::UpdateBody,
 };
 
 /// A request body must arrive within this time.
@@ -151,7 +152,8 @@ async fn member_call(
         Route::Session => {
             let request = decode(&body.read().await?)?;
             let request = SessionRequest { seen: Some(remote.ip()), ..request };
-            Ok(streamed(handler.session(from, request).await?, from.node, route))
+            let updates = handler.session(from, request).await?;
+            Ok(Response::new(BoxBody::new(UpdateBody::new(updates))))
         }
         Route::TaskApi => {
             let request = decode(&body.read().await?)?;

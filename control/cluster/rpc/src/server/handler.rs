@@ -24,12 +24,13 @@ use crate::{
         AttachmentsRequest, AttachmentsResponse, DoctorRequest, DoctorResponse, ExecInput,
         ExecOutput, ExecRequest, JoinRequest, JoinResponse, KeysAnswer, KeysRequest, LinkRequest,
         LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest,
-        NeighbourResponse, NodeUpdate, PathsRequest, PathsResponse, RecoveryRequest,
-        RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
-        SecretRequest, SecretResponse, SessionRequest, StatsResponse, TakeOverRequest,
-        TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
+        NeighbourResponse, PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse,
+        RenewRequest, RenewResponse, ReportRequest, ReportResponse, SecretRequest, SecretResponse,
+        SessionRequest, StatsResponse, TakeOverRequest, TakeOverResponse, UsageRequest,
+        UsageResponse, VolumeRequest, VolumeResponse,
     },
     pipe::Pipe,
+    session::EncodedUpdate,
     task_api::{TaskApiOutput, TaskApiRequest},
 };
 
@@ -71,7 +72,7 @@ pub trait RpcHandler: Send + Sync + 'static {
         &self,
         from: Subject,
         request: SessionRequest,
-    ) -> Result<BoxStream<'static, NodeUpdate>, RpcError>;
+    ) -> Result<BoxStream<'static, EncodedUpdate>, RpcError>;
 
     /// Handles a node's report.
     async fn report(

@@ -1,11 +1,9 @@
 //! What all calls between nodes share: their errors, and the order in which managers are tried.
 
-use std::net::SocketAddr;
-
 use mesh_raft::ProposeError;
-use mesh_types::NodeId;
 
-use crate::rpc::{RpcError, RpcErrorKind, messages::ManagerAddress};
+pub(crate) use crate::rpc::session::candidates;
+use crate::rpc::{RpcError, RpcErrorKind};
 
 pub(crate) fn unavailable(message: impl std::fmt::Display) -> RpcError {
     RpcError::new(RpcErrorKind::Unavailable, message)
@@ -23,13 +21,4 @@ pub(crate) fn proposal_error(error: &ProposeError) -> RpcError {
         }
     };
     RpcError::new(kind, error)
-}
-
-/// Orders the managers to try. This node comes first if it is a manager. The order of the rest
-/// differs between nodes, which spreads the workers across the managers.
-pub(crate) fn candidates(managers: &[ManagerAddress], node: NodeId) -> Vec<SocketAddr> {
-    let mut managers = managers.to_vec();
-    let spread = |m: &ManagerAddress| m.node.bits() ^ node.bits();
-    managers.sort_by_key(|m| (m.node != node, spread(m)));
-    managers.into_iter().map(|m| m.address).collect()
 }

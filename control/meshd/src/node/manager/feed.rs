@@ -1,32 +1,168 @@
 //! The manager's end of a session: it sends a node the changes of the store that concern it.
+//!
+//! One loop follows the store, and wakes the sessions that [`Sessions`] names. The others send only
+//! a keepalive each second, which carries the revision and the names of new services.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use futures::{
+    FutureExt as _, StreamExt as _,
+    stream::{self, BoxStream},
+};
 use mesh_control::{
     level::Level,
-    model::{ClusterSpec, Role},
+    model::Role,
     store::{ObjectId, Store},
-    stream::{NeededImagesFeed, NodeTasks},
+    stream::{NeededImages, NeededImagesFeed, SessionId, Sessions, Update},
     timing::HEARTBEAT,
 };
+use mesh_driver::timer::aligned_after;
 use mesh_types::{Encryption, NodeId, Revision, record::Scope, task::TaskSet};
-use tokio::time::{sleep_until, timeout, timeout_at};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, sleep, sleep_until, timeout},
+};
 
-use super::{Manager, addresses};
-use crate::rpc::messages::{ClusterKeys, ManagerAddress, NodeUpdate, ServiceNames};
+use super::{Manager, address};
+use crate::rpc::{
+    messages::{ClusterKeys, ManagerAddress, NodeUpdate, ReportRequest, ServiceNames},
+    session::{EncodedUpdate, KeptHeartbeats},
+};
 
 /// Store changes that follow each other within this time are sent to a node as one session update.
 const BATCH_GAP: Duration = Duration::from_millis(1);
 /// The longest that a session update is delayed to batch further store changes.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
-/// Two updates of a session are this far apart for each node of the cluster. Every write costs each
-/// session an update and a report, so this limits all sessions together to 1,000 a second.
+/// Two changes of a session are this far apart for each node of the cluster. That limits the cost
+/// of a series of writes that concern all nodes, such as joins.
 const PAUSE_PER_NODE: Duration = Duration::from_millis(1);
+/// The same for the loop that follows the store.
+const FOLLOW_PAUSE_PER_NODE: Duration = Duration::from_micros(10);
+
+/// What the sessions of a manager share. It is locked after the store, never before.
+#[derive(Default)]
+pub(super) struct Feeds {
+    sessions: Sessions,
+    wakers: BTreeMap<SessionId, Arc<Notify>>,
+    seen: Option<Revision>,
+    common: Arc<Common>,
+    images: NeededImagesFeed,
+    heartbeats: KeptHeartbeats,
+    /// The revision that each node has acknowledged, directly or through a follower.
+    acked: BTreeMap<NodeId, Revision>,
+}
+
+/// What every node gets besides records.
+#[derive(Clone, Default, PartialEq, Eq)]
+struct Common {
+    managers: Option<Vec<ManagerAddress>>,
+    keys: Option<ClusterKeys>,
+    data_path_port: Option<u16>,
+    encryption: Option<Encryption>,
+    images: Option<Arc<NeededImages>>,
+    /// The revision, if the cluster has floating addresses or names in the zone. Without managers,
+    /// nodes compare revisions to decide about those, so none may seem to have missed a write.
+    compared_revision: Option<Revision>,
+}
+
+impl Feeds {
+    /// Follows the store, and wakes the sessions that have something to send.
+    fn advance(&mut self, store: &Store) {
+        let seen = self.seen.replace(store.revision);
+        if seen == self.seen {
+            return;
+        }
+
+        for id in self.sessions.advance(store) {
+            if let Some(waker) = self.wakers.get(&id) {
+                waker.notify_one();
+            }
+        }
+
+        let mut common = Common::clone(&self.common);
+        let history = seen.and_then(|seen| store.history(seen));
+        if history.is_none_or(|mut all| all.any(|(id, _)| matches!(id, ObjectId::Node(_)))) {
+            let managers = store.nodes.values().filter(|node| node.spec.role == Role::Manager);
+            common.managers = Some(managers.map(address).collect());
+            self.acked.retain(|node, _| store.nodes.contains_key(node));
+            self.heartbeats.retain(|node| store.nodes.contains_key(node));
+        }
+        if let Some(cluster) = &store.cluster {
+            common.keys = Some(ClusterKeys::of(cluster));
+            common.data_path_port = Some(cluster.spec.data_path_port);
+            common.encryption = Some(cluster.spec.encryption);
+        }
+        if let Some(images) = self.images.update(store) {
+            common.images = Some(Arc::new(images));
+        }
+        if let Some(ingress) = store.ingress()
+            && !(ingress.floating.is_empty() && ingress.dns_names.is_empty())
+        {
+            common.compared_revision = Some(store.revision);
+        }
+
+        if common != *self.common {
+            self.common = Arc::new(common);
+            self.wakers.values().for_each(|waker| waker.notify_one());
+        }
+    }
+}
+
+impl Manager {
+    /// Wakes the sessions that each write concerns, until raft stops.
+    pub(in crate::node) async fn run_feeds(&self) {
+        let mut revisions = self.raft.watch();
+        while revisions.changed().await.is_ok() {
+            self.raft.read(|store| self.feeds.lock().advance(store));
+            if let Some(pause) = self.pause(FOLLOW_PAUSE_PER_NODE) {
+                sleep(pause).await;
+            }
+        }
+    }
+
+    /// See [`KeptHeartbeats::restore`].
+    pub(crate) fn restore_heartbeat(
+        &self,
+        node: NodeId,
+        role: Role,
+        request: &mut ReportRequest,
+    ) -> bool {
+        self.feeds.lock().heartbeats.restore(node, role, request)
+    }
+
+    /// Records the revision that a node's kernel has applied. This is kept in memory, never stored.
+    pub(crate) fn record_ack(&self, node: NodeId, revision: Revision) {
+        let mut feeds = self.feeds.lock();
+        let is_awaited = feeds.sessions.acknowledge(node, revision);
+        if feeds.acked.insert(node, revision) != Some(revision) || is_awaited {
+            self.wakeup.notify_one();
+        }
+    }
+
+    /// The revision that each node has applied, with the later ones that do not concern it.
+    pub(in crate::node) fn acks(&self) -> BTreeMap<NodeId, Revision> {
+        self.raft.read(|store| self.feeds.lock().advance(store));
+
+        let feeds = self.feeds.lock();
+        let mut acks = feeds.acked.clone();
+        for (node, applied) in feeds.sessions.applied() {
+            acks.entry(node).and_modify(|acked| *acked = applied.max(*acked));
+        }
+        acks
+    }
+
+    /// The [`Self::acks`] to forward. That of a node which has moved would undo its newer one.
+    pub(super) fn acks_of_sessions(&self) -> BTreeMap<NodeId, Revision> {
+        let mut acks = self.acks();
+        let feeds = self.feeds.lock();
+        acks.retain(|node, _| feeds.sessions.serves(*node));
+        acks
+    }
+}
 
 /// Starts the updates for a node of this `level`, which has the scopes `held` at `revision`.
 pub(crate) fn start(
@@ -35,127 +171,145 @@ pub(crate) fn start(
     level: Level,
     revision: Revision,
     held: BTreeSet<Scope>,
-) -> ReceiverStream<NodeUpdate> {
-    let (tasks, managers) = (NodeTasks::new(node), Vec::new());
-    let mut feed = Feed {
-        node,
-        revision,
-        held,
-        tasks,
-        level,
-        managers,
-        keys: None,
+) -> BoxStream<'static, EncodedUpdate> {
+    let waker = Arc::new(Notify::new());
+    let mut feeds = manager.feeds.lock();
+    let id = feeds.sessions.open(node, level, revision, held);
+    feeds.wakers.insert(id, Arc::clone(&waker));
+    drop(feeds);
+
+    let feed = Feed {
+        revisions: manager.raft.watch(),
+        manager,
+        id,
+        waker,
+        common: Arc::default(),
         names_revision: None,
-        images: NeededImagesFeed::default(),
+        undecided: false,
+        keepalive_at: Instant::now(),
+        paused_until: Instant::now(),
     };
-    let (updates, stream) = tokio::sync::mpsc::channel(1);
-    tokio::spawn(async move {
-        let mut revisions = manager.raft.watch();
-        // An update is built only when there is room for it, so a slow node gets fewer of them.
-        while let Ok(room) = updates.reserve().await {
-            let turn = manager.feed_turn.lock().await;
-            // The lock alone would never make a session wait, because building does not await.
-            tokio::task::yield_now().await;
-            if updates.is_closed() {
-                return;
-            }
-            revisions.borrow_and_update();
-            let Some(update) = feed.next_update(&manager) else { return };
-            drop(turn);
-            room.send(update);
-            let sent = tokio::time::Instant::now();
-            if let Ok(Ok(())) = timeout_at(sent + HEARTBEAT, revisions.changed()).await {
-                let started = Instant::now();
-                if let Some(pause) = manager.pause(PAUSE_PER_NODE) {
-                    sleep_until(sent + pause).await;
-                }
-                while started.elapsed() < BATCH_DELAY
-                    && let Ok(Ok(())) = timeout(BATCH_GAP, revisions.changed()).await
-                {
-                }
-            }
-        }
-    });
-    ReceiverStream::new(stream)
+    stream::unfold(feed, Feed::next).boxed()
 }
 
-/// The state of one session: what the node has been sent so far.
+/// One session.
 struct Feed {
-    node: NodeId,
-    revision: Revision,
-    held: BTreeSet<Scope>,
-    tasks: NodeTasks,
-    /// The feature level of the node's release, as reported when it opened this session. The level
-    /// in the store may date from before an upgrade or downgrade.
-    level: Level,
-    managers: Vec<ManagerAddress>,
-    keys: Option<(ClusterKeys, SharedSpec)>,
-    /// The store revision up to which the session's node has been told the cluster's service names.
+    manager: Arc<Manager>,
+    id: SessionId,
+    waker: Arc<Notify>,
+    revisions: watch::Receiver<Revision>,
+    /// What the node was last sent.
+    common: Arc<Common>,
+    /// The store revision up to which the node has been told the cluster's service names.
     names_revision: Option<Revision>,
-    images: NeededImagesFeed,
-}
-
-/// The parts of the cluster's spec that all nodes apply.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct SharedSpec {
-    data_path_port: u16,
-    encryption: Encryption,
-}
-
-impl SharedSpec {
-    fn from_spec(spec: &ClusterSpec) -> Self {
-        Self { data_path_port: spec.data_path_port, encryption: spec.encryption }
-    }
+    /// Whether the node was last told that there is no quorum.
+    undecided: bool,
+    keepalive_at: Instant,
+    paused_until: Instant,
 }
 
 impl Feed {
-    /// Builds the session's next update, with everything that its node has not been sent yet.
-    /// Returns `None` if that node has left the cluster, or if the local node is no longer a
-    /// manager.
-    fn next_update(&mut self, manager: &Manager) -> Option<NodeUpdate> {
-        if manager.is_closed() {
-            return None;
+    /// Waits for the next update. Returns `None` if the node has left the cluster, or if the local
+    /// node is no longer a manager.
+    async fn next(mut self) -> Option<(EncodedUpdate, Self)> {
+        let manager = Arc::clone(&self.manager);
+        loop {
+            self.wait().await;
+            let _turn = manager.feed_turn.lock().await;
+            // The lock alone would never make a session wait, because building does not await.
+            tokio::task::yield_now().await;
+            if manager.is_closed() {
+                return None;
+            }
+
+            self.revisions.borrow_and_update();
+            let (update, common) = manager.raft.read(|store| {
+                let mut feeds = manager.feeds.lock();
+                feeds.advance(store);
+                // This update serves all wake-ups so far.
+                self.waker.notified().now_or_never();
+                let update = feeds.sessions.next_update(self.id, store)?;
+                Some((update, Arc::clone(&feeds.common)))
+            })?;
+            if update.is_excused {
+                manager.wakeup.notify_one();
+            }
+
+            let now = Instant::now();
+            if update.is_awaited || update.tasks.is_some() || common != self.common {
+                self.paused_until = now + manager.pause(PAUSE_PER_NODE).unwrap_or_default();
+            } else if now < self.keepalive_at && !self.undecided {
+                continue;
+            }
+
+            // All keepalives leave at the daemon's next whole second, so it wakes once for them.
+            self.keepalive_at = aligned_after(HEARTBEAT / 2);
+            let encoded = self.encode(update, common)?;
+            return Some((encoded, self));
         }
-        let view = manager.view(self.node, self.revision, &self.held, &mut self.tasks)?;
-        self.revision = view.delta.to;
-        self.held.clone_from(&view.delta.scopes);
-        let undecided = !manager.raft.leadership().borrow().has_quorum;
-        let delta = self.level.fit_delta(view.delta);
-        let mut update = NodeUpdate { delta, undecided, ..NodeUpdate::default() };
-        if let Some(changes) = view.tasks {
-            // Release 1 does not understand incremental updates of its tasks.
-            let set = if self.level > Level::FIRST { changes } else { self.tasks.full_set() };
-            let TaskSet { assigned, ended, gone } = set;
-            (update.assignments, update.ended, update.gone) = (Some(assigned), ended, gone);
-        }
-        let has_same_managers = manager.raft.read(|store: &Store| {
-            let history = self.names_revision.and_then(|seen| store.history(seen));
-            update.services = ServiceNames::since(store, &mut self.names_revision);
-            update.needed_images = self.images.update(store);
-            let is_or_was_manager = |id: NodeId| {
-                store.nodes.get(&id).is_some_and(|node| node.spec.role == Role::Manager)
-                    || self.managers.iter().any(|known| known.node == id)
-            };
-            history.is_some_and(|mut changes| {
-                !changes.any(|(id, _)| matches!(id, ObjectId::Node(id) if is_or_was_manager(id)))
-            })
-        });
-        let managers = (!has_same_managers).then(|| addresses(manager));
-        update.managers = managers.filter(|managers| *managers != self.managers);
-        if let Some(managers) = &update.managers {
-            self.managers.clone_from(managers);
-        }
-        let keys = manager.raft.read(|store| {
-            let cluster = store.cluster.as_ref()?;
-            Some((ClusterKeys::of(cluster), SharedSpec::from_spec(&cluster.spec)))
-        });
-        if self.keys != keys {
-            let (cluster_keys, spec) = keys.clone().unzip();
-            update.keys = cluster_keys;
-            update.data_path_port = spec.map(|spec: SharedSpec| spec.data_path_port);
-            update.encryption = spec.map(|spec| spec.encryption);
-            self.keys = keys;
-        }
-        Some(update)
     }
+
+    /// Waits until there may be something to send.
+    async fn wait(&mut self) {
+        let is_keepalive = tokio::select! {
+            () = sleep_until(self.keepalive_at) => true,
+            () = self.waker.notified() => false,
+            // A new leader's first entry shows that there is a quorum again.
+            Ok(()) = self.revisions.changed(), if self.undecided => false,
+        };
+
+        let began = Instant::now();
+        if began < self.paused_until {
+            return sleep_until(self.paused_until).await;
+        }
+
+        while !is_keepalive
+            && began.elapsed() < BATCH_DELAY
+            && let Ok(Ok(())) = timeout(BATCH_GAP, self.revisions.changed()).await
+        {}
+    }
+
+    fn encode(&mut self, update: Update, common: Arc<Common>) -> Option<EncodedUpdate> {
+        let raft = &self.manager.raft;
+        self.undecided = !raft.leadership().borrow().has_quorum;
+
+        let mut message = NodeUpdate {
+            delta: update.delta,
+            undecided: self.undecided,
+            services: raft.read(|store| ServiceNames::since(store, &mut self.names_revision)),
+            ..NodeUpdate::default()
+        };
+        if let Some(TaskSet { assigned, ended, gone }) = update.tasks {
+            message.assignments = Some(assigned);
+            message.ended = ended;
+            message.gone = gone;
+        }
+
+        let sent = std::mem::replace(&mut self.common, Arc::clone(&common));
+        message.managers = if_changed(&sent.managers, &common.managers);
+        message.keys = if_changed(&sent.keys, &common.keys);
+        message.data_path_port = if_changed(&sent.data_path_port, &common.data_path_port);
+        message.encryption = if_changed(&sent.encryption, &common.encryption);
+        message.needed_images = if_changed(&sent.images, &common.images).map(Arc::unwrap_or_clone);
+
+        let encoded = EncodedUpdate::new(&message, &update.upserts);
+        if let Err(error) = &encoded {
+            tracing::warn!(node = %self.id.node, %error, "a node's update cannot be sent");
+        }
+        encoded.ok()
+    }
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        let mut feeds = self.manager.feeds.lock();
+        feeds.wakers.remove(&self.id);
+        if let Some(applied) = feeds.sessions.close(self.id) {
+            feeds.acked.entry(self.id.node).and_modify(|acked| *acked = applied.max(*acked));
+        }
+    }
+}
+
+fn if_changed<T: Clone + PartialEq>(sent: &Option<T>, now: &Option<T>) -> Option<T> {
+    if sent == now { None } else { now.clone() }
 }

@@ -3,7 +3,7 @@
 //!
 //! - [`admit`] answers a join, [`join_check`] verifies the new node's addresses, and
 //!   [`address_change`] keeps them current in the store.
-//! - [`feed`] sends a node its session's updates.
+//! - [`feed`] sends a node its session's updates, and [`reports`] stores what it sends back.
 //! - [`redirect`] notifies the other nodes of a recovery.
 //! - [`autoscale`] measures the load of services for the leader.
 //! - [`voters`] keeps raft's voters in line with the managers.
@@ -16,6 +16,7 @@ pub(super) mod feed;
 pub(super) mod join_check;
 pub(super) mod peer;
 pub(super) mod redirect;
+mod reports;
 mod rest;
 pub(super) mod roots;
 pub(super) mod secret_driver;
@@ -41,7 +42,6 @@ use mesh_control::{
     liveness::Liveness,
     model::{Node, NodeDescription, NodeStatus, Role},
     store::Store,
-    stream::{NodeTasks, RecordLog},
     timing::HEARTBEAT,
     warnings::Board,
 };
@@ -50,11 +50,7 @@ use mesh_metrics::list;
 use mesh_paths::distance::Distance;
 use mesh_raft::{ProposeError, Raft};
 use mesh_server::events::Feed;
-use mesh_types::{
-    NodeId, NodeNumber, Revision, TaskId,
-    record::{Delta, Scope},
-    task::{TaskSet, TaskState, TaskStatus},
-};
+use mesh_types::{NodeId, NodeNumber, Revision};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
@@ -88,11 +84,11 @@ pub(crate) struct Manager {
     pub(crate) raft: Raft,
     liveness: Mutex<Liveness>,
     copies: Mutex<CloneDetector>,
-    log: Mutex<RecordLog>,
-    /// Sessions wait here for their turn to build an update. A write wakes them all, and in the
-    /// runtime's queue they would hold up raft's heartbeats until the followers call an election.
+    feeds: Mutex<feed::Feeds>,
+    /// Sessions wait here for their turn to build an update. A write may wake all, and in the
+    /// runtime's queue they would hold up the nodes' heartbeats and the API.
     feed_turn: tokio::sync::Mutex<()>,
-    acked: Mutex<BTreeMap<NodeId, Revision>>,
+    reports: Mutex<reports::Queue>,
     /// The feature level that each manager has reported since this manager became the leader.
     levels: Mutex<BTreeMap<NodeNumber, Level>>,
     /// Signals a new acknowledgement or report. A leader then runs its control loops, and a
@@ -115,16 +111,6 @@ impl std::fmt::Debug for Manager {
     }
 }
 
-/// The changes to send on a node's session, taken from one consistent read of the store.
-#[derive(Debug)]
-pub(crate) struct View {
-    /// The changes since the node's revision.
-    pub(crate) delta: Delta,
-    /// The changes to the node's tasks. `None` if there are none, or if this manager's store is
-    /// behind the node's revision.
-    pub(crate) tasks: Option<TaskSet>,
-}
-
 impl Manager {
     /// Wraps a started raft.
     #[must_use]
@@ -137,9 +123,9 @@ impl Manager {
             feed_tx: Mutex::new(Some(feed_tx)),
             liveness: Mutex::default(),
             copies: Mutex::default(),
-            log: Mutex::default(),
+            feeds: Mutex::default(),
             feed_turn: tokio::sync::Mutex::default(),
-            acked: Mutex::default(),
+            reports: Mutex::default(),
             levels: Mutex::default(),
             wakeup: Notify::new(),
             closed: AtomicBool::new(false),
@@ -262,13 +248,6 @@ impl Manager {
         self.propose(Command::ReportNodes(vec![report])).await.map(drop)
     }
 
-    /// Records the revision that a node's kernel has applied. This is kept in memory, never stored.
-    pub(crate) fn record_ack(&self, node: NodeId, revision: Revision) {
-        if self.acked.lock().insert(node, revision) != Some(revision) {
-            self.wakeup.notify_one();
-        }
-    }
-
     /// Records the feature level that a manager's release supports.
     pub(crate) fn record_level(&self, manager: NodeNumber, level: Level) {
         if self.levels.lock().insert(manager, level) == Some(level) {
@@ -328,30 +307,9 @@ impl Manager {
         let distances =
             reporters.iter().map(|it| (*it, liveness.distance(it) + distance)).collect();
         drop(liveness);
-        let acked = self.acked.lock();
+        let acked = self.acks_of_sessions();
         let acks = reporters.iter().filter_map(|node| Some((*node, *acked.get(node)?))).collect();
         FollowerReport { reporters, reached, missed, encrypted_only, clear_only, acks, distances }
-    }
-
-    /// Stores the task statuses that a node reports.
-    pub(crate) async fn tasks_reported(
-        &self,
-        node: NodeId,
-        statuses: Vec<(TaskId, TaskStatus)>,
-    ) -> Result<(), ProposeError> {
-        // The creation times of the tasks that are reported as running for the first time.
-        let created_times: Vec<u64> = self.raft.read(|store| {
-            let running = statuses.iter().filter(|(_, status)| status.state == TaskState::Running);
-            let tasks = running.filter_map(|(id, _)| store.tasks.get(id));
-            tasks.filter(|task| task.running.is_none()).map(|task| task.meta.created_ms).collect()
-        });
-        self.propose(Command::ReportTasks { node, statuses }).await?;
-        let now = clock::wall_ms();
-        for created in created_times {
-            let delay = Duration::from_millis(now.saturating_sub(created));
-            list::SWARM_SCHEDULING.observe(&[], delay);
-        }
-        Ok(())
     }
 
     /// Handles a node's announcement that it is leaving. The node is marked as down at once, so
@@ -365,32 +323,6 @@ impl Manager {
         }
         let report = NodeReport { id: node, status: Some(NodeStatus::left()), description: None };
         self.propose(Command::ReportNodes(vec![report])).await.map(drop)
-    }
-
-    /// Returns the changes to records and tasks that bring a node up to date, or `None` if the node
-    /// is not in this cluster. `sent` tracks which tasks the node has already been sent.
-    ///
-    /// If this manager's store is behind the node's revision `from`, the result has no changes. An
-    /// outdated task list would make the node stop its newer tasks.
-    pub(crate) fn view(
-        &self,
-        node: NodeId,
-        from: Revision,
-        held: &BTreeSet<Scope>,
-        sent: &mut NodeTasks,
-    ) -> Option<View> {
-        self.raft.read(|store| {
-            if store.revision < from {
-                let delta = Delta { to: from, scopes: held.clone(), ..Delta::default() };
-                return Some(View { delta, tasks: None });
-            }
-            store.nodes.get(&node)?;
-            let mut log = self.log.lock();
-            log.update(store);
-            let tasks = sent.update(store);
-            let delta = log.delta(from, held, &sent.scopes(store));
-            Some(View { delta, tasks })
-        })
     }
 
     /// Lists the managers that nodes can call, the leader first.
@@ -408,6 +340,7 @@ impl Manager {
         tokio::join!(
             self.pulse_liveness(),
             self.note_first_quorum(),
+            self.run_feeds(),
             self.lead_or_follow(forward),
             self.run_voters(),
             self.run_events()
@@ -584,7 +517,7 @@ impl Manager {
         let with_quorum_ms = u64::try_from(with_quorum.as_millis()).unwrap_or(u64::MAX);
         memory.first_quorum_ms = now_ms.checked_sub(with_quorum_ms);
 
-        memory.acked.clone_from(&self.acked.lock());
+        memory.acked = self.acks();
         (memory.silent, memory.listening) = self.raft.read(|store| {
             let (now, liveness) = (clock::monotonic(), self.liveness.lock());
             (liveness.silent(store, now), liveness.listening(now))

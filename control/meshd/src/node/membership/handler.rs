@@ -71,12 +71,13 @@ use crate::{
             AttachmentsRequest, AttachmentsResponse, CounterValue, DoctorRequest, DoctorResponse,
             ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LinkRequest,
             LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest,
-            NeighbourResponse, NodeUpdate, PathsRequest, PathsResponse, RecoveryRequest,
-            RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
-            SecretRequest, SecretResponse, SessionRequest, StatsResponse, TakeOverRequest,
-            TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
+            NeighbourResponse, PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse,
+            RenewRequest, RenewResponse, ReportRequest, ReportResponse, SecretRequest,
+            SecretResponse, SessionRequest, StatsResponse, TakeOverRequest, TakeOverResponse,
+            UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
         },
         pipe::Pipe,
+        session::EncodedUpdate,
         task_api::{TaskApiOutput, TaskApiRequest},
     },
 };
@@ -388,7 +389,7 @@ impl RpcHandler for Handler {
         &self,
         from: Subject,
         request: SessionRequest,
-    ) -> Result<BoxStream<'static, NodeUpdate>, RpcError> {
+    ) -> Result<BoxStream<'static, EncodedUpdate>, RpcError> {
         let manager = self.manager()?;
         // Catch up with the leader before opening the session. A lagging manager would send stale
         // tasks, and a partitioned manager would not know if it or the calling node had been
@@ -409,16 +410,19 @@ impl RpcHandler for Handler {
         // Count the node as alive only after every step that could refuse its session. A node
         // without a session cannot receive tasks.
         manager.record_heartbeats(&[from.node]);
-        Ok(feed::start(manager, from.node, level, request.revision, request.scopes).boxed())
+        Ok(feed::start(manager, from.node, level, request.revision, request.scopes))
     }
 
     async fn report(
         &self,
         from: Subject,
-        request: ReportRequest,
+        mut request: ReportRequest,
     ) -> Result<ReportResponse, RpcError> {
         let manager = self.manager_knowing(from.node).await?;
         manager.record_heartbeats(&[from.node]);
+        let kept = manager.restore_heartbeat(from.node, from.role, &mut request);
+        let slow = kept && manager.allow_slow_heartbeat(from.node, &request.reached);
+
         // The caller may have been demoted since its certificate was issued, so check its role in
         // the store too.
         let voter = manager.raft.read(|store| {
@@ -458,20 +462,27 @@ impl RpcHandler for Handler {
         // The node reports again when the level rises. So the answer must not name a higher level
         // than the one to which this report was reduced.
         let level = manager.raft.read(|store| store.level);
-        let outdated = request.daemon.and_then(|daemon| manager.reported_by(from.node, daemon));
+        let mut outdated = request.daemon.and_then(|daemon| manager.reported_by(from.node, daemon));
+        // A heartbeat must not wait for a write, so a node that can do so describes itself anew.
+        let describe = request.level.has_quiet_sessions() && outdated.take().is_some();
         if let Some(description) = request.description.or(outdated) {
-            let described = manager.update_description(from.node, description).await;
-            described.map_err(|error| proposal_error(&error))?;
+            let write = manager.update_description(from.node, description);
+            manager
+                .keeping_alive(from.node, write)
+                .await
+                .map_err(|error| proposal_error(&error))?;
         }
-        let statuses =
-            manager.raft.read(|store| sanitize_statuses(store, from.node, request.statuses));
-        if !statuses.is_empty() {
-            let reported = manager.tasks_reported(from.node, statuses).await;
-            reported.map_err(|error| proposal_error(&error))?;
+        if !request.statuses.is_empty() {
+            let statuses =
+                manager.raft.read(|store| sanitize_statuses(store, from.node, request.statuses));
+            manager.keeping_alive(from.node, manager.tasks_reported(from.node, statuses)).await?;
         }
         let answer = |store: &Store| ReportResponse {
             revision: store.revision,
             level,
+            kept,
+            slow,
+            describe,
             now_ms: Some(clock::wall_ms()),
         };
         Ok(manager.raft.read(answer))

@@ -8,6 +8,8 @@ use mesh_executor::remove_tree;
 use mesh_metrics::list;
 use mesh_raft::{Raft, RaftConfig, Timed};
 use mesh_types::NodeNumber;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::{handler::Handler, session::in_ms};
 use crate::{
@@ -18,7 +20,7 @@ use crate::{
         network::distance,
     },
     options::Options,
-    rpc::{RaftTransport, RpcClient, RpcServer, messages::ReportRequest},
+    rpc::{RaftTransport, RpcClient, RpcServer, messages::ReportRequest, session::Heartbeats},
     threads,
     tls::Expect,
 };
@@ -56,7 +58,11 @@ pub(super) fn spawn_loops(
     manager: &Arc<Manager>,
 ) -> tokio::task::AbortHandle {
     handler.set_manager(Some(Arc::clone(manager)));
-    let forward = Forward { client: client.clone(), contact: Arc::clone(&handler.contact) };
+    let forward = Forward {
+        client: client.clone(),
+        contact: Arc::clone(&handler.contact),
+        last: Mutex::default(),
+    };
     let (manager, client) = (Arc::clone(manager), client.clone());
     let distance = handler.managers_distance.subscribe();
     let run = async move {
@@ -116,10 +122,12 @@ pub(super) fn remove_store(options: &Options) -> Result<()> {
 struct Forward {
     client: RpcClient,
     contact: Arc<Contact>,
+    /// The leader that answered the last report, and what it was sent.
+    last: Mutex<Option<(NodeNumber, Heartbeats)>>,
 }
 
 impl ReportForwarder for Forward {
-    async fn forward(&self, _leader: NodeNumber, address: SocketAddr, report: FollowerReport) {
+    async fn forward(&self, leader: NodeNumber, address: SocketAddr, report: FollowerReport) {
         let FollowerReport {
             reporters,
             reached,
@@ -140,11 +148,22 @@ impl ReportForwarder for Forward {
             level: Level::OWN,
             ..ReportRequest::default()
         };
+
+        let mut heartbeats = match self.last.lock().take() {
+            Some((receiver, heartbeats)) if receiver == leader => heartbeats,
+            _ => Heartbeats::new(Instant::now()),
+        };
+        let request = heartbeats.send(request, Instant::now());
+
         let sent_ms = clock::wall_ms();
         let sent =
             self.client.ask(address, Expect::Manager, &request, Duration::from_secs(1)).await;
         match sent {
-            Ok(answer) => self.contact.compare(address, sent_ms, answer.now_ms),
+            Ok(answer) => {
+                self.contact.compare(address, sent_ms, answer.now_ms);
+                heartbeats.answered(&answer);
+                *self.last.lock() = Some((leader, heartbeats));
+            }
             Err(error) => tracing::debug!(%error, "could not forward the nodes' heartbeats"),
         }
     }

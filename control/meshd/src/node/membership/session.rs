@@ -10,12 +10,12 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use futures::future::BoxFuture;
 use mesh_agent::{AgentHandle, StatusFeed};
 use mesh_control::{
     level::Level,
     model::{NodeDescription, Role},
     rate_limit::{Allowance, Rate},
-    timing::HEARTBEAT,
 };
 use mesh_paths::distance::Distance;
 use mesh_types::{
@@ -24,7 +24,10 @@ use mesh_types::{
     task::TaskSet,
 };
 use rand::seq::IteratorRandom as _;
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 use super::persister::Persister;
 use crate::{
@@ -37,7 +40,9 @@ use crate::{
     },
     rpc::{
         CallError, RpcClient, RpcErrorKind,
+        frames::FrameReader,
         messages::{ClusterKeys, NodeUpdate, Place, ReportRequest, SessionRequest},
+        session::{Heartbeats, better_manager, move_pause},
     },
     tls::Expect,
 };
@@ -46,6 +51,12 @@ use crate::{
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for opening a session and for each report.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for opening a session with a better manager. Updates wait meanwhile, and the node
+/// must not seem to have lost its manager.
+const MOVE_TIMEOUT: Duration = Duration::from_millis(700);
+/// The last session's manager may still store an outdated report for this long. Then the node
+/// repeats everything, which costs no write if the store is right.
+const SETTLE_TIME: Duration = Duration::from_secs(15);
 /// The maximum number of statuses in one report.
 const STATUSES_MAX: usize = 512;
 /// The most peers that a worker reports as reached. It draws them anew for each report, so the
@@ -103,6 +114,14 @@ pub(crate) struct Session {
     pub(super) resolver: Arc<Resolver>,
 }
 
+/// A session that a manager has accepted.
+struct Opened {
+    manager: SocketAddr,
+    /// The certificate that this node presented.
+    cert_pem: String,
+    updates: FrameReader<NodeUpdate>,
+}
+
 impl Session {
     /// Maintains a session with a manager until aborted. Failed writes are retried in the same
     /// task, so that no retry runs between a delta's write and its use.
@@ -137,7 +156,7 @@ impl Session {
         let (mut pause, mut log_limit) = (PAUSE.0, Allowance::default());
         loop {
             let managers = candidates(&self.settings.borrow().managers, self.node);
-            for manager in managers {
+            for mut manager in managers {
                 // If this node is a manager that was removed from the cluster, it must not open a
                 // session with itself. Its own store never learns of the removal, so that session
                 // would wait in vain for a leader.
@@ -145,7 +164,7 @@ impl Session {
                     continue;
                 }
                 let began = clock::monotonic();
-                let ended = self.run_with(manager).await;
+                let ended = self.run_with(&mut manager).await;
                 self.agent.set_managed(false);
                 self.manager_tracker.managed_by(None);
                 match ended {
@@ -204,7 +223,17 @@ impl Session {
         self.agent.assign(TaskSet::default());
     }
 
-    async fn run_with(&mut self, manager: SocketAddr) -> Result<()> {
+    /// Runs a session with `manager`, and then with each better one that takes it over.
+    async fn run_with(&mut self, manager: &mut SocketAddr) -> Result<()> {
+        let mut opened = self.open(*manager, CALL_TIMEOUT).await?;
+        while let Some(better) = self.follow_updates(opened).await? {
+            *manager = better.manager;
+            opened = better;
+        }
+        Ok(())
+    }
+
+    async fn open(&mut self, manager: SocketAddr, timeout: Duration) -> Result<Opened> {
         let request = {
             let (records, settings) = (self.records.current(), self.settings.borrow());
             SessionRequest {
@@ -215,23 +244,72 @@ impl Session {
                 seen: None,
             }
         };
+        let cert_pem = self.identity.borrow().cert_pem.clone();
+        let updates = self.client.session(manager, &request, timeout).await?;
+        Ok(Opened { manager, cert_pem, updates })
+    }
+
+    /// Returns a manager that this node prefers to the `current` one, once one answers.
+    fn find_better(
+        &self,
+        current: SocketAddr,
+        mut attempts: u32,
+    ) -> BoxFuture<'static, SocketAddr> {
+        let node = self.node;
+        let client = self.client.clone();
+        let mut settings = self.settings.subscribe();
+
+        Box::pin(async move {
+            loop {
+                tokio::time::sleep(move_pause(node, attempts)).await;
+                let managers = candidates(&settings.borrow_and_update().managers, node);
+                if managers.first() == Some(&current) {
+                    let _ = settings.changed().await;
+                    continue;
+                }
+
+                if let Some(better) = better_manager(&client, managers, current).await {
+                    return better;
+                }
+                attempts = attempts.saturating_add(1);
+            }
+        })
+    }
+
+    /// Applies updates until the session ends, or until one with a better manager is open.
+    async fn follow_updates(&mut self, opened: Opened) -> Result<Option<Opened>> {
+        let Opened { manager, cert_pem, mut updates } = opened;
         let mut identity = self.identity.clone();
-        let opened_with = identity.borrow_and_update().cert_pem.clone();
-        let mut updates = self.client.session(manager, &request, CALL_TIMEOUT).await?;
+        let awaited = watch::Sender::new(Revision::MIN);
+        let resend = Arc::new(Resend::default());
+        let writer = Writer {
+            client: self.client.clone(),
+            manager,
+            statuses: self.agent.statuses(),
+            description: self.description.clone(),
+            resend: Arc::clone(&resend),
+        };
         let mut reporter = Reporter {
             node: self.node,
             identity: self.identity.clone(),
             client: self.client.clone(),
             manager,
             contact: Arc::clone(&self.contact),
-            statuses: self.agent.statuses(),
+            awaited: awaited.subscribe(),
             applied: self.applied.clone(),
             received: self.received.subscribe(),
             paths: self.paths.clone(),
             records: self.records.subscribe(),
-            description: self.description.clone(),
+            resend,
+            last_applied: Revision::MIN,
+            last_acked: Revision::MIN,
         };
-        let reports = tokio::spawn(async move { reporter.run().await });
+        let reports = tokio::spawn(async move {
+            tokio::select! {
+                ended = reporter.run() => ended,
+                ended = writer.run() => ended,
+            }
+        });
         let _abort = AbortOnDrop(reports.abort_handle());
         // This manager accepts the node, so clear the `removed` flag. A manager with an outdated
         // store may have wrongly reported the node as removed.
@@ -239,6 +317,8 @@ impl Session {
         self.contact.session(None);
         tracing::info!(address = %manager, "session");
         let mut last_quorum = clock::monotonic();
+        let mut failed_moves = 0;
+        let mut better = self.find_better(manager, failed_moves);
         loop {
             let silence = self.client.timeout(manager, SILENCE_TIMEOUT);
             let update = tokio::select! {
@@ -247,11 +327,22 @@ impl Session {
                 }
                 // Reconnect with the renewed certificate, since this connection would be closed
                 // when the old one expires.
-                () = renewed(&mut identity, &opened_with) => return Ok(()),
+                () = renewed(&mut identity, &cert_pem) => return Ok(None),
+                // Heartbeats go on until the new session is open.
+                address = &mut better => {
+                    if let Ok(opened) = self.open(address, MOVE_TIMEOUT).await {
+                        return Ok(Some(opened));
+                    }
+                    failed_moves += 1;
+                    better = self.find_better(manager, failed_moves);
+                    continue;
+                }
             };
-            let Some(update) = update else { return Ok(()) };
+            let Some(update) = update else { return Ok(None) };
             let undecided = update.undecided;
+            let revision = if update.is_bare() { *awaited.borrow() } else { update.delta.to };
             self.apply(update);
+            awaited.send_replace(revision);
             // Tell the agent whether the manager has a quorum. Without one, the manager cannot
             // replace tasks that end, so after a while the agent restarts them itself.
             self.agent.set_managed(!undecided);
@@ -265,7 +356,7 @@ impl Session {
             let others = self.settings.borrow().managers.len() > 1;
             anyhow::ensure!(!(timed_out && others), "the manager follows no leader");
             if reports.is_finished() {
-                return reports.await.context("reporting")?;
+                return reports.await.context("reporting")?.map(|()| None);
             }
         }
     }
@@ -273,6 +364,7 @@ impl Session {
     /// Applies an update from the manager. Records are applied before task assignments, because the
     /// agent cannot start a task until its networks are known.
     fn apply(&mut self, update: NodeUpdate) {
+        let is_bare = update.is_bare();
         let NodeUpdate {
             delta,
             assignments,
@@ -297,7 +389,7 @@ impl Session {
             Record::Node(own) if own.id == self.node && is_worker => Some(own.address),
             _ => None,
         });
-        self.apply_records(delta);
+        self.apply_records(delta, is_bare);
         if let Some(assigned) = assignments {
             self.agent.assign(TaskSet { assigned, ended, gone });
         }
@@ -335,11 +427,11 @@ impl Session {
 
     /// Applies a delta, and wakes the records' watchers only if the records change. Many deltas
     /// change only the revision, which advances with every entry of the raft log.
-    fn apply_records(&mut self, delta: Delta) {
+    fn apply_records(&mut self, delta: Delta, is_bare: bool) {
         let to = delta.to;
         let content =
             !(delta.upserts.is_empty() && delta.removals.is_empty() && delta.reset.is_empty());
-        if content || self.records.current().scopes != delta.scopes {
+        if content || !is_bare && self.records.current().scopes != delta.scopes {
             self.persister.apply(delta);
         }
         // Publish the revision last, so that a reader who sees it also sees its records.
@@ -395,18 +487,68 @@ pub(super) fn in_ms((node, distance): (NodeId, Duration)) -> Option<(NodeId, u32
     u32::try_from(distance.as_millis()).ok().filter(|ms| *ms > 0).map(|ms| (node, ms))
 }
 
+/// Tells the [`Writer`] what to send again.
+#[derive(Default)]
+struct Resend {
+    description: Notify,
+    statuses: Notify,
+}
+
+/// Sends the reports that wait for a write to the store.
+struct Writer {
+    client: RpcClient,
+    manager: SocketAddr,
+    statuses: StatusFeed,
+    description: watch::Receiver<NodeDescription>,
+    resend: Arc<Resend>,
+}
+
+impl Writer {
+    async fn run(mut self) -> Result<()> {
+        loop {
+            let mut request = ReportRequest { level: Level::OWN, ..ReportRequest::default() };
+            tokio::select! {
+                statuses = self.statuses.next() => {
+                    request.statuses = statuses.context("the agent ended")?;
+                    // Limit the report's size, since it becomes one raft log entry. The remaining
+                    // statuses follow at once in the next report.
+                    request.statuses.truncate(STATUSES_MAX);
+                }
+                changed = self.description.changed() => {
+                    changed.context("the node's description is no longer updated")?;
+                    request.description = Some(self.description.borrow().clone());
+                }
+                () = self.resend.description.notified() => {
+                    request.description = Some(self.description.borrow().clone());
+                }
+                () = self.resend.statuses.notified() => {
+                    self.statuses.restart();
+                    continue;
+                }
+            }
+
+            self.client.ask(self.manager, Expect::Manager, &request, CALL_TIMEOUT).await?;
+            self.statuses.confirm(request.statuses);
+        }
+    }
+}
+
+/// Sends the heartbeats, which the manager answers from memory.
 struct Reporter {
     node: NodeId,
     identity: watch::Receiver<Arc<Identity>>,
     client: RpcClient,
     manager: SocketAddr,
     contact: Arc<Contact>,
-    statuses: StatusFeed,
+    /// The revision of the last update that must be acknowledged. Every update signals it.
+    awaited: watch::Receiver<Revision>,
     applied: watch::Receiver<Revision>,
     received: watch::Receiver<Revision>,
     paths: watch::Receiver<DataPaths>,
     records: watch::Receiver<Arc<RecordSet>>,
-    description: watch::Receiver<NodeDescription>,
+    resend: Arc<Resend>,
+    last_applied: Revision,
+    last_acked: Revision,
 }
 
 impl Reporter {
@@ -425,44 +567,32 @@ impl Reporter {
         // between, and be acknowledged although the kernel has not applied it.
         let received = *self.received.borrow_and_update();
         let applied = *self.applied.borrow_and_update();
-        if applied >= self.records.borrow().revision { received.max(applied) } else { applied }
+        let before = std::mem::replace(&mut self.last_applied, applied);
+
+        self.last_acked = if applied >= self.records.borrow().revision {
+            received.max(applied)
+        } else if applied >= before {
+            // A lower number would make the leader look at every service again.
+            self.last_acked.max(applied)
+        } else {
+            applied
+        };
+        self.last_acked
     }
 
     async fn run(&mut self) -> Result<()> {
-        // Send the node's description and its task statuses again when the cluster's feature level
-        // rises. Until then, the managers may have discarded fields that not all of them
-        // understood.
-        let (mut level, mut level_rose) = (None, false);
-        let (mut sent, mut distance) = (Instant::now(), Distance::default());
+        let mut level = Level::FIRST;
+        let mut settles_at = Some(Instant::now() + SETTLE_TIME);
+        let mut heartbeats = Heartbeats::new(Instant::now());
+        let mut distance = Distance::default();
         loop {
-            let mut description = level_rose.then(|| self.description.borrow().clone());
-            let statuses = tokio::select! {
-                statuses = self.statuses.next() => {
-                    let mut statuses = statuses.context("the agent ended")?;
-                    // Limit the report's size, since it becomes one raft log entry. The remaining
-                    // statuses follow at once in the next report.
-                    statuses.truncate(STATUSES_MAX);
-                    statuses
-                }
-                changed = self.applied.changed() => {
-                    changed.context("the data plane ended")?;
-                    Vec::new()
-                }
-                changed = self.received.changed() => {
-                    changed.context("the session ended")?;
-                    Vec::new()
-                }
-                changed = self.description.changed() => {
-                    changed.context("the node's description is no longer updated")?;
-                    description = Some(self.description.borrow().clone());
-                    Vec::new()
-                }
-                changed = self.paths.changed() => {
-                    changed.context("the probes ended")?;
-                    Vec::new()
-                }
-                () = tokio::time::sleep_until(sent + HEARTBEAT) => Vec::new(),
-            };
+            tokio::select! {
+                changed = self.applied.changed() => changed.context("the data plane ended")?,
+                changed = self.awaited.changed() => changed.context("the session ended")?,
+                changed = self.paths.changed() => changed.context("the probes ended")?,
+                () = tokio::time::sleep_until(heartbeats.deadline()) => {}
+            }
+
             let DataPaths { mut reached, missed, encrypted_only, clear_only } =
                 self.paths.borrow_and_update().clone();
             if self.identity.borrow().role == Role::Worker {
@@ -470,13 +600,11 @@ impl Reporter {
                     reached.into_iter().sample(&mut rand::rng(), REACHED_MAX).into_iter().collect();
             }
             let request = ReportRequest {
-                statuses,
                 acked: self.acked(),
                 reached: self.ids(&reached),
                 missed: Some(self.ids(&missed)),
                 sealed_only: self.ids(&encrypted_only),
                 clear_only: self.ids(&clear_only),
-                description,
                 distances_ms: distance
                     .get()
                     .and_then(|it| in_ms((self.node, it)))
@@ -486,22 +614,29 @@ impl Reporter {
                 level: Level::OWN,
                 ..ReportRequest::default()
             };
+
+            let sent = Instant::now();
+            if !heartbeats.is_due(&request, *self.awaited.borrow(), sent) {
+                continue;
+            }
+
+            let request = heartbeats.send(request, sent);
             let sent_ms = clock::wall_ms();
-            sent = Instant::now();
             let answer =
                 self.client.ask(self.manager, Expect::Manager, &request, CALL_TIMEOUT).await?;
-            // Measure the round-trip time only if the report had no task statuses and no node
-            // description. The manager writes those to the store before it responds, which would
-            // inflate the measurement.
-            if request.statuses.is_empty() && request.description.is_none() {
-                distance.record(sent.elapsed());
-            }
+            heartbeats.answered(&answer);
+            distance.record(sent.elapsed());
             self.contact.compare(self.manager, sent_ms, answer.now_ms);
-            let before = level.replace(answer.level);
-            level_rose = answer.level > before.unwrap_or(Level::FIRST);
-            self.statuses.confirm(request.statuses);
-            if level_rose && before.is_some() {
-                self.statuses.restart();
+
+            // Before the cluster's level rose, the managers may have discarded fields that not all
+            // of them understood.
+            let level_rose = std::mem::replace(&mut level, answer.level) < answer.level;
+            let has_settled = settles_at.take_if(|at| answer.kept && *at <= sent).is_some();
+            if level_rose || has_settled {
+                self.resend.statuses.notify_one();
+            }
+            if level_rose || has_settled || answer.describe {
+                self.resend.description.notify_one();
             }
         }
     }

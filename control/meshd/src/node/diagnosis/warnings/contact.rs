@@ -18,8 +18,8 @@ const TRY_EVERY: u64 = 4;
 /// together. In a large cluster, each node tests less often to stay within this number.
 const ATTEMPTS_PER_POLL: u64 = 10;
 /// How long a comparison with a manager's clock stays valid. The node calls its current manager
-/// every second, which refreshes the comparison.
-const SKEW_TTL: Duration = Duration::from_secs(3);
+/// every second, or every five on a metered link, which refreshes the comparison.
+const SKEW_TTL: Duration = Duration::from_secs(7);
 
 /// Checks that this node can connect to every manager. The node's session does not show that, since
 /// it uses only one manager.

@@ -2,6 +2,8 @@
 //! based on its certificate and its current role in the store. The tests make real connections to
 //! one manager, with callers of every kind.
 
+mod sessions;
+
 use std::{net::SocketAddr, path::PathBuf, time::SystemTime};
 
 use mesh_control::{
@@ -61,6 +63,8 @@ impl Fixture {
         let raft = Raft::start(config, Arc::new(NoPeers)).await.unwrap();
         let manager = Manager::new(raft);
         handler.set_manager(Some(Arc::clone(&manager)));
+        let feeds = Arc::clone(&manager);
+        tokio::spawn(async move { feeds.run_feeds().await });
         Self { cluster, handler, records, manager, server, dir }
     }
 
