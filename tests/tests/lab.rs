@@ -508,6 +508,7 @@ fn main() -> ExitCode {
             topology: Topology { managers: 3, workers: 1, ..FIVE },
             registry: true,
             groups: &[
+                cases::sessions::GROUP,
                 cases::team::rebalance::LONG,
                 cases::team::autoscale::LONG,
                 cases::team::socket::LONG,

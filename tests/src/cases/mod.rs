@@ -91,6 +91,7 @@ pub mod rotation;
 pub mod secrets;
 pub mod security;
 pub mod service;
+pub mod sessions;
 pub mod shapes;
 pub mod shares;
 pub mod shutdown;
