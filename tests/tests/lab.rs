@@ -285,6 +285,7 @@ fn main() -> ExitCode {
             step_timeout: Duration::from_mins(15),
             ..DEFAULT
         },
+        Plan { name: "long-stalls", groups: &[cases::stalls::GROUP], ..DEFAULT },
         Plan {
             name: "long-stale",
             topology: Topology { managers: 1, workers: 1, ..FIVE },

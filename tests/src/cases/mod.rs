@@ -97,6 +97,7 @@ pub mod shares;
 pub mod shutdown;
 pub mod source_ports;
 pub mod stale_flows;
+pub mod stalls;
 pub mod standalone;
 pub mod swarm;
 pub mod team;

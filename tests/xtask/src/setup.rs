@@ -47,6 +47,7 @@ pub(crate) const ALL: &[Tool] = &[
     tool("tcpdump", &["tcpdump"]),
     tool("ps", &["procps"]),
     // Only the tests need the tools from here on.
+    tool("mkfs.ext4", &["e2fsprogs"]),
     tool("openssl", &["openssl"]),
     tool("buildah", &["buildah"]),
     tool("ethtool", &["ethtool"]),

@@ -12,6 +12,7 @@ use mesh_lab::{
 use super::{
     disks::{SMALL, sh},
     health::STEADY,
+    stalls::{self, FREEZABLE},
 };
 use crate::{
     cases::{
@@ -35,6 +36,8 @@ enum Kind {
     SignalHelpers(&'static str),
     UnwritableRecords,
     FullDisk,
+    StalledDisk,
+    PausedReaders,
     /// Many small processes use up the node's memory for a few seconds.
     OutOfMemory,
     /// A service floods the resolver and its logs.
@@ -85,6 +88,8 @@ const ALL: &[(&str, Kind, &[&str])] = &[
     ("freeze-helpers", Kind::SignalHelpers("-STOP"), NODES),
     ("unwritable-records", Kind::UnwritableRecords, RESTARTABLE),
     ("full-disk", Kind::FullDisk, SMALL),
+    ("stalled-disk", Kind::StalledDisk, FREEZABLE),
+    ("paused-readers", Kind::PausedReaders, &["w1", "w2"]),
     ("out-of-memory", Kind::OutOfMemory, &["w1", "w2"]),
     ("greedy-service", Kind::GreedyService, &["m2", "w1"]),
     ("clock-ahead", Kind::Clock("+80d"), RESTARTABLE),
@@ -152,6 +157,7 @@ impl Fault {
             faults.extend(fault.filter(fits));
         }
         faults.sort_by_key(|it| !matches!(it.0, Kind::Command(_) | Kind::GreedyService));
+        faults.sort_by_key(|fault| fault.0 != Kind::PausedReaders);
         faults
     }
 
@@ -187,7 +193,7 @@ impl Fault {
     /// The nodes that are to blame. In a partition, they are those without a quorum.
     pub(super) fn victims(self) -> Vec<String> {
         match self.0 {
-            Kind::Command(_) | Kind::GreedyService => Vec::new(),
+            Kind::Command(_) | Kind::GreedyService | Kind::PausedReaders => Vec::new(),
             Kind::Partition { with_next, .. } => {
                 let [cut, rest] = self.sides(with_next);
                 let managers = cut.iter().filter(|name| name.starts_with('m')).count();
@@ -234,6 +240,8 @@ impl Fault {
             Kind::FullDisk => sh(r#"! cat /dev/zero >"$0/filler""#, &lab.places().state_dir(node)),
             Kind::OutOfMemory => out_of_memory::exhaust(c, node),
             Kind::GreedyService => shares::start_greedy(c, node),
+            Kind::StalledDisk => stalls::freeze_disk(c, node),
+            Kind::PausedReaders => stalls::pause_readers(c, node),
             Kind::RevertLog => roles::copy_log(c, node),
             Kind::OldRelease => {
                 lab.replace_daemon(node, &released::program(Release::LAST, "meshd")?, &[])
@@ -277,6 +285,10 @@ impl Fault {
             }
             Kind::FullDisk => Ok(fs::remove_file(lab.places().state_dir(node).join("filler"))?),
             Kind::GreedyService => shares::remove_greedy(c, &MANAGERS),
+            Kind::StalledDisk | Kind::PausedReaders => {
+                stalls::end(node);
+                Ok(())
+            }
             Kind::RevertLog => roles::revert_log(c, node),
             Kind::LinkDown => lab.set_link(node, true),
             Kind::Loss => lab.clear(node),

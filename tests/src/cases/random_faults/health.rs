@@ -11,7 +11,7 @@ pub(super) const STEADY: &str = "m1";
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// An open choice between copies does not count. [`Database`] checks whether there may be one.
-pub(super) fn has_no_warnings(c: &Cluster) -> Result<()> {
+pub(in crate::cases) fn has_no_warnings(c: &Cluster) -> Result<()> {
     for node in c.lab.nodes() {
         let warnings = c.lab.call(&node.name, "GET", "/mesh/warnings", None)?;
         let is_quiet = list(&warnings).iter().all(|warning| warning["Kind"] == "volume_copies");

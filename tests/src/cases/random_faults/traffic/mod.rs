@@ -6,7 +6,7 @@
 mod client;
 mod paths;
 mod report;
-mod services;
+pub(super) mod services;
 mod status;
 mod verdict;
 mod zone;

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use crate::cluster::{Cluster, field, run};
 
 /// It has a task on each node, which also hosts that node's clients.
-pub(super) const EACH: &str = "each";
+pub(in crate::cases::random_faults) const EACH: &str = "each";
 pub(super) const GATEWAY: &str = "gateway";
 /// These two share a port, each at its own floating addresses.
 pub(super) const FLOATING: [(&str, [IpAddr; 2]); 2] =
