@@ -9,6 +9,7 @@
 mod esp_maps;
 mod flow_table;
 mod hooks;
+mod kept;
 mod migration;
 mod object;
 mod pins;
@@ -32,6 +33,7 @@ pub use self::{esp_maps::BpfPath, flow_table::FlowTable, resolved::ResolvedNames
 use self::{
     esp_maps::EspMaps,
     hooks::{hook_named, parent_of, pin_name, program_of, side_of},
+    kept::Kept,
     migration::Migration,
     object::{LoadError, ProgramIds, Variant, load_all, load_each, with_fallback},
     pins::Pins,
@@ -58,6 +60,8 @@ use crate::{
 pub(crate) struct Bpf {
     /// Keeps programs and maps open.
     ebpf: Ebpf,
+    /// Has the programs that an earlier daemon has loaded, and pins all for the next.
+    kept: Option<Kept>,
     ids: ProgramIds,
     path: BpfPath,
     /// The maps with the ESP keys. `None` unless encryption in the BPF programs is on.
@@ -97,6 +101,7 @@ pub(crate) struct Bpf {
 /// A newly loaded copy of the BPF programs that is about to replace the copy in use.
 struct Replacement {
     ebpf: Ebpf,
+    kept: Option<Kept>,
     ids: ProgramIds,
     guard_error: Option<String>,
     path: BpfPath,
@@ -175,6 +180,7 @@ impl Bpf {
             (false, _) => BpfPath::Off,
         };
         let mut bpf = with_fallback(path, |path| Self::load_with(pin_dir, sizes, tcx, path))?;
+        bpf.keep_programs();
         bpf.release_unused_keys()?;
         Ok(bpf)
     }
@@ -203,7 +209,7 @@ impl Bpf {
         let sizes = MapSizes { flows, ..*sizes };
         let mut variant = Variant::standard(pin_dir, sizes, &path);
         variant.migration.clone_from(&source);
-        let mut ebpf = variant.open()?;
+        let (mut ebpf, kept) = variant.open_kept()?;
         let open = |name, sizes| open_map(&path_of(name), sizes);
         let mut maps = BTreeMap::new();
         for id in MapId::ALL {
@@ -247,9 +253,10 @@ impl Bpf {
         let migration = migration.map_err(io("open the earlier flow tables in", pin_dir))?;
         // Load the programs only after checking the maps' layouts. The verifier would also reject a
         // mismatch, but with a less helpful message.
-        let (ids, guard_error) = variant.load_programs(&mut ebpf, [])?;
+        let (ids, guard_error) = variant.load_programs(&mut ebpf, kept.as_ref(), [])?;
         Ok(Self {
             ebpf,
+            kept,
             ids,
             path,
             esp,
@@ -317,23 +324,34 @@ impl Bpf {
     ) -> Result<Option<Replacement>, LoadError> {
         let mut variant = Variant::standard(&self.pins.directory, self.sizes, &path);
         variant.migration = migration;
-        let mut ebpf = variant.open()?;
+        let (mut ebpf, kept) = variant.open_kept()?;
         if !self.pins.restore().map_err(failed("cannot pin the maps"))?.is_empty() {
             return Ok(None);
         }
         let (ids, guard_error) = variant.load_programs(
             &mut ebpf,
+            kept.as_ref(),
             self.ids.keys().copied().filter(|name| *name != prog::TO_TAP),
         )?;
-        Ok(Some(Replacement { ebpf, ids, guard_error, path }))
+        Ok(Some(Replacement { ebpf, kept, ids, guard_error, path }))
     }
 
     /// Selects this copy of the BPF programs, so that the next reconciliation attaches it.
     fn replace_programs(&mut self, copy: Replacement) -> Result<(), OpenError> {
-        let Replacement { ebpf, ids, guard_error, path } = copy;
+        let Replacement { ebpf, kept, ids, guard_error, path } = copy;
         (self.ebpf, self.ids, self.guard_error, self.path) = (ebpf, ids, guard_error, path);
+        self.kept = kept;
         self.swapping = true;
+        self.keep_programs();
         self.release_unused_keys()
+    }
+
+    /// Pins the programs in use, and no others. A failure only slows down the next daemon's start.
+    fn keep_programs(&mut self) {
+        let _ = match &mut self.kept {
+            Some(kept) => kept.add(&self.ids),
+            None => kept::remove_all(&self.pins.directory),
+        };
     }
 
     /// Unpins the maps with the ESP keys, unless encryption in the BPF programs is on. The kernel
@@ -385,7 +403,7 @@ impl Bpf {
                 variant.cipher = path == BpfPath::On;
                 let mut ebpf = variant.open()?;
                 let names = names.iter().filter(|name| variant.cipher || **name != prog::TO_TAP);
-                let ids = load_all(&mut ebpf, &names.copied().collect())?;
+                let ids = load_all(&mut ebpf, None, &names.copied().collect())?;
                 Ok(Traced { ebpf, ids, source: variant.migration })
             })
         }
@@ -441,18 +459,20 @@ impl Bpf {
         }
         let names = BTreeSet::from_iter(hooks.iter().copied().map(program_of));
         let mut refusals = BTreeMap::new();
-        for (name, id) in load_each(&mut self.ebpf, &names) {
+        for (name, id) in load_each(&mut self.ebpf, self.kept.as_ref(), &names) {
             match id {
                 Ok(id) => drop(self.ids.insert(name, id)),
                 Err(refusal) => drop(refusals.insert(name, refusal)),
             }
         }
+        self.keep_programs();
+
         // The kernel may have rejected the cipher's code. All programs are then replaced by copies
         // that do not encrypt.
         if let Some(refusal) = refusals.get(prog::FROM_BARE).filter(|_| self.path == BpfPath::On)
             && let path = BpfPath::Refused(refusal.summary.clone())
             && let Ok(Some(mut copy)) = self.load_copy(self.migration_source(), path)
-            && let Ok(ids) = load_all(&mut copy.ebpf, &[prog::FROM_BARE].into())
+            && let Ok(ids) = load_all(&mut copy.ebpf, copy.kept.as_ref(), &[prog::FROM_BARE].into())
         {
             copy.ids.extend(ids);
             match self.replace_programs(copy) {
@@ -492,9 +512,9 @@ impl Bpf {
     }
 
     fn program_named(&self, name: &str) -> io::Result<BorrowedFd<'_>> {
-        let missing = || io::Error::other("the program is not loaded");
-        let program = self.copy_for(name).0.program(name).ok_or_else(missing)?;
-        Ok(program.fd().map_err(io::Error::other)?.as_fd())
+        let loaded = self.copy_for(name).0.program(name).and_then(|program| program.fd().ok());
+        let program = loaded.map(AsFd::as_fd).or_else(|| self.kept.as_ref()?.program(name));
+        program.ok_or_else(|| io::Error::other("the program is not loaded"))
     }
 
     /// Whether this is the id of the program that should be attached at the hook.
@@ -513,6 +533,8 @@ impl Bpf {
 
     /// Pins our maps again where a pin was removed or replaced. See [`Pins::restore`].
     pub(crate) fn restore_pins(&self) -> io::Result<Vec<&'static str>> {
+        // No packet depends on these pins.
+        let _ = self.kept.as_ref().map(Kept::pin);
         self.pins.restore()
     }
 

@@ -287,7 +287,7 @@ pub(crate) fn detach_tcx(ifindex: u32, attach: u32, program: u32, link: u32) -> 
     }
 }
 
-fn program_by_id(program: u32) -> io::Result<OwnedFd> {
+pub(crate) fn program_by_id(program: u32) -> io::Result<OwnedFd> {
     // SAFETY: the attribute contains no pointers.
     unsafe { Attr::new().u32(0, program).call_fd(BPF_PROG_GET_FD_BY_ID) }
 }
@@ -353,6 +353,12 @@ fn raw_map_info(map: BorrowedFd) -> io::Result<[u32; 32]> {
 /// Returns the kernel's id of a map.
 pub(crate) fn map_id(map: BorrowedFd) -> io::Result<u32> {
     Ok(raw_map_info(map)?[1])
+}
+
+/// Returns the type and the id of a map, a program or a link, whose infos all begin with these.
+pub(crate) fn kind_and_id(object: BorrowedFd) -> io::Result<(u32, u32)> {
+    let [kind, id, ..] = raw_map_info(object)?;
+    Ok((kind, id))
 }
 
 /// Returns a map's key size, value size and capacity.

@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    os::fd::AsFd,
     path::{Path, PathBuf},
     thread,
 };
@@ -19,7 +20,11 @@ use mesh_ebpf_abi::{
 use mesh_types::with_sources;
 use parking_lot::Mutex;
 
-use super::{BpfPath, GUARDS, MapSizes, Source, esp_maps, pinned_maps, pins};
+use super::{
+    BpfPath, GUARDS, MapSizes, Source, esp_maps,
+    kept::{Kept, digest},
+    pinned_maps, pins,
+};
 use crate::{bpf_sys, error::OpenError, trace};
 
 /// The BPF programs, prebuilt by `cargo xtask ebpf`.
@@ -113,12 +118,56 @@ impl Variant {
 
     /// Opens the pinned maps, and creates and pins those that are missing. Loads no program.
     pub(super) fn open(&self) -> Result<Ebpf, OpenError> {
+        self.open_with(None)
+    }
+
+    /// Like [`Self::open`], and also opens what an earlier daemon has kept of the same variant. If
+    /// nothing can be kept, the programs are only verified again.
+    pub(super) fn open_kept(&self) -> Result<(Ebpf, Option<Kept>), OpenError> {
+        let object = digest(OBJECT);
+        let ebpf = self.open_with(self.find_kept(object).as_ref())?;
+
+        // The loader may have made some of the pinned maps just now.
+        let kept = self.find_kept(object);
+        let kept = kept.and_then(|kept| kept.with_maps(&ebpf, &self.shared_maps()).ok());
+        Ok((ebpf, kept))
+    }
+
+    fn find_kept(&self, object: u64) -> Option<Kept> {
+        // Such programs are soon replaced, and would keep the old flow tables alive.
+        if self.migration.is_some() {
+            return None;
+        }
+
+        let mut maps = Vec::new();
+        for name in self.shared_maps() {
+            let map = bpf_sys::open_pin(&pins::path(&self.pin_dir, name)).ok()?;
+            maps.push(bpf_sys::map_id(map.as_fd()).ok()?);
+        }
+
+        // The text has every option, also one that is added later.
+        let inputs = (object, format!("{self:?}"), bpf_sys::netns_cookie().ok()?, maps);
+        Some(Kept::find(&self.pin_dir, digest(inputs)))
+    }
+
+    /// The maps that all copies of the programs use.
+    fn shared_maps(&self) -> Vec<&'static str> {
+        let mut names = Vec::from_iter(pinned_maps());
+        if self.shares_keys {
+            names.extend(esp_maps::NAMES);
+        }
+        names
+    }
+
+    fn open_with(&self, kept: Option<&Kept>) -> Result<Ebpf, OpenError> {
         let cookie = bpf_sys::netns_cookie().map_err(|source| OpenError::Io {
             what: "cannot read the cookie of this network namespace".to_owned(),
             source,
         })?;
         let Self { pin_dir, sizes, .. } = self;
         let mut loader = EbpfLoader::new();
+        // The programs use no type of the kernel.
+        loader.btf(None);
         loader.override_global(NETNS, &cookie, true);
         if self.traced {
             loader.override_global(TRACING, &1u64, true).map_max_entries(EVENTS, trace::EVENTS_MAX);
@@ -126,13 +175,14 @@ impl Variant {
         if self.cipher {
             loader.override_global(esp::ENABLED, &1u64, true);
         }
-        for name in pinned_maps() {
+        for (name, path) in kept.into_iter().flat_map(Kept::pins) {
+            loader.map_pin_path(name, path);
+        }
+        for name in self.shared_maps() {
             loader.map_pin_path(name, pins::path(pin_dir, name));
         }
-        for name in esp_maps::NAMES {
-            if self.shares_keys {
-                loader.map_pin_path(name, pins::path(pin_dir, name));
-            } else {
+        if !self.shares_keys {
+            for name in esp_maps::NAMES {
                 loader.map_max_entries(name, 1);
             }
         }
@@ -154,6 +204,7 @@ impl Variant {
     pub(super) fn load_programs(
         &self,
         ebpf: &mut Ebpf,
+        kept: Option<&Kept>,
         more: impl IntoIterator<Item = &'static str>,
     ) -> Result<(ProgramIds, Option<String>), LoadError> {
         let mut guard_error = None;
@@ -161,9 +212,10 @@ impl Variant {
         // announces to its peers that it can encrypt in BPF. So the node must already know that the
         // verifier accepts this program.
         let names = self.cipher.then_some(prog::TO_TAP).into_iter().chain(PROGRAMS);
-        let mut ids = load_all(ebpf, &names.chain(more).collect())?;
+        let mut ids = load_all(ebpf, kept, &names.chain(more).collect())?;
         for (name, _) in GUARDS {
-            match load_guard(ebpf, name) {
+            let id = kept.and_then(|kept| kept.id_of(name));
+            match id.map_or_else(|| load_guard(ebpf, name), Ok) {
                 Ok(id) => {
                     ids.insert(name, id);
                 }
@@ -177,15 +229,21 @@ impl Variant {
 }
 
 /// Loads those of these programs that are tc programs, and returns the id or the error of each. The
-/// verifier runs on the calling thread, so each program gets a thread.
+/// verifier runs on the calling thread, so each program that is not `kept` gets a thread.
 pub(super) fn load_each(
     ebpf: &mut Ebpf,
+    kept: Option<&Kept>,
     names: &BTreeSet<&'static str>,
 ) -> BTreeMap<&'static str, Result<u32, LoadError>> {
+    let found: BTreeMap<_, _> =
+        names.iter().filter_map(|name| Some((*name, Ok(kept?.id_of(name)?)))).collect();
+    let names = BTreeSet::from_iter(names.iter().copied().filter(|name| !found.contains_key(name)));
+
     let programs = ebpf.programs_mut().filter_map(|(name, program)| {
         Some((*names.get(name)?, <&mut SchedClassifier>::try_from(program).ok()?))
     });
-    let (queue, loaded) = (Mutex::new(Vec::from_iter(programs)), Mutex::new(BTreeMap::new()));
+    let queue = Mutex::new(Vec::from_iter(programs));
+    let loaded = Mutex::new(found);
     let next = || queue.lock().pop();
     let work = || {
         while let Some((name, program)) = next() {
@@ -209,9 +267,10 @@ pub(super) fn load_each(
 /// Like [`load_each`], but fails if any program does.
 pub(super) fn load_all(
     ebpf: &mut Ebpf,
+    kept: Option<&Kept>,
     names: &BTreeSet<&'static str>,
 ) -> Result<ProgramIds, LoadError> {
-    load_each(ebpf, names).into_iter().map(|(name, id)| Ok((name, id?))).collect()
+    load_each(ebpf, kept, names).into_iter().map(|(name, id)| Ok((name, id?))).collect()
 }
 
 /// Passes every tc program through the verifier, and pins nothing. Returns the first refusal in one

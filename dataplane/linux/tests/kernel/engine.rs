@@ -103,14 +103,10 @@ fn a_restart_cuts_nothing() {
         engine.set_records(net.records());
         let report = engine.round().await;
         assert_converged(&report);
-        // A restart may replace only the BPF programs and the nftables table. The engine detects
+        // A restart may replace only the nftables table. The engine detects
         // changes to that table by comparing it with an earlier listing. A new engine has no such
         // listing, so it rewrites the table.
-        let others: Vec<_> = report
-            .applied
-            .iter()
-            .filter(|op| !op.starts_with("change program") && !op.contains("nft"))
-            .collect();
+        let others: Vec<_> = report.applied.iter().filter(|op| !op.contains("nft")).collect();
         assert!(others.is_empty(), "{others:#?}");
         assert_eq!((net.dump("ENDPOINTS"), links()), before);
         let answers = requests.stop();

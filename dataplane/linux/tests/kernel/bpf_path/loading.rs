@@ -111,7 +111,7 @@ fn follow_the_setting(name: &str, clsact: bool) {
 
         drop(engine);
         let mut engine = start(net, true);
-        assert_eq!(changes(&mut engine, "to_tap").await, ["change"]);
+        assert_eq!(changes(&mut engine, "to_tap").await, [""; 0], "the program is kept");
         assert_eq!(engine.round().await.applied, [""; 0]);
         // Remove the encrypted link from the configuration, but leave its TAP device. The keys must
         // stay in the BPF maps, because a remaining TAP means that the packet process may still be
