@@ -15,6 +15,7 @@ mod object;
 mod pins;
 mod policy_maps;
 mod resolved;
+mod shares;
 mod sizes;
 
 use std::{
@@ -26,7 +27,7 @@ use std::{
 
 use aya::{Ebpf, maps::Array};
 use mesh_dataplane::{Hook, MapId, ports::Entries};
-use mesh_ebpf_abi::{Counter, Flow, FlowKey, Load, Outcomes, map, policy, prog, traffic};
+use mesh_ebpf_abi::{Counter, Flow, FlowKey, Load, Outcomes, map, policy, prog, share, traffic};
 
 pub use self::sizes::MapSizes;
 pub use self::{esp_maps::BpfPath, flow_table::FlowTable, resolved::ResolvedNames};
@@ -38,6 +39,7 @@ use self::{
     object::{LoadError, ProgramIds, Variant, load_all, load_each, with_fallback},
     pins::Pins,
     policy_maps::PinnedPolicy,
+    shares::Shares,
 };
 pub(crate) use self::{
     hooks::hook_at,
@@ -75,6 +77,7 @@ pub(crate) struct Bpf {
     counters: Vec<RawMap>,
     pub(crate) flows: RawMap,
     pub(crate) flow_capacity: u32,
+    pub(crate) shares: Shares,
     /// What the maps of ports hold. A map that was pinned already has kept its size.
     pub(crate) port_capacity: Entries,
     pub(crate) loads: RawMap,
@@ -115,7 +118,9 @@ impl std::fmt::Debug for Bpf {
 
 /// The maps that are pinned in addition to those of [`MapId`], [`traffic::MAPS`] and
 /// [`policy::MAPS`].
-const OWN_MAPS: [&str; 12] = [
+const OWN_MAPS: [&str; 14] = [
+    share::SHARES,
+    share::SURPLUS,
     map::SENT_TO,
     map::MAGLEV,
     map::COUNTERS,
@@ -222,6 +227,7 @@ impl Bpf {
             shared: capacity(MapId::SharedPorts)?,
         };
         let (flows, flow_capacity) = open(map::FLOWS, (size_of::<FlowKey>(), size_of::<Flow>()))?;
+        let shares = Shares::open(pin_dir, flow_capacity)?;
         let mut counters = vec![open(map::COUNTERS, (4, 8))?.0];
         let (loads, _) = open(map::LOADS, (8, size_of::<Load>()))?;
         let (expired, _) = open(map::EXPIRED, (8, 8))?;
@@ -267,6 +273,7 @@ impl Bpf {
             counters,
             flows,
             flow_capacity,
+            shares,
             loads,
             expired,
             outcomes,

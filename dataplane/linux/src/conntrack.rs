@@ -21,6 +21,7 @@ const DELETE: u16 = 1 << 8 | 2;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
+const CTA_PROTOINFO: u16 = 4;
 const CTA_TIMEOUT: u16 = 7;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
@@ -36,6 +37,13 @@ const CTA_IP_V6: [u16; 2] = [3, 4];
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
+
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+/// Values of `enum tcp_conntrack`.
+const TCP_SYN_RECV: u8 = 2;
+pub(crate) const TCP_ESTABLISHED: u8 = 3;
+const TCP_CLOSE_WAIT: u8 = 5;
 
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 
@@ -75,9 +83,15 @@ pub(crate) struct Connection {
     /// The replies, as they arrive.
     pub(crate) reply: Tuple,
     pub(crate) is_answered: bool,
+    pub(crate) tcp_state: Option<u8>,
 }
 
 impl Connection {
+    /// Whether it is a TCP connection on which one end at least may still send.
+    pub(crate) fn is_open(&self) -> bool {
+        self.is_answered && matches!(self.tcp_state, Some(TCP_SYN_RECV..=TCP_CLOSE_WAIT))
+    }
+
     pub(crate) fn has_source_nat(&self) -> bool {
         self.original.source != self.reply.destination
     }
@@ -201,11 +215,17 @@ fn parse_entry(body: &[u8]) -> Option<Entry> {
             original: parse_tuple(tuple)?,
             reply: parse_tuple(attribute(all, CTA_TUPLE_REPLY)?)?,
             is_answered: status & IPS_SEEN_REPLY != 0,
+            tcp_state: tcp_state(all),
         },
         tuple: tuple.to_vec(),
         id: u32_at(attribute(all, CTA_ID)?, 0)?,
         zone: attribute(all, CTA_ZONE).and_then(|zone| u16_at(zone, 0)),
     })
+}
+
+fn tcp_state(all: &[u8]) -> Option<u8> {
+    let tcp = attribute(attribute(all, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?;
+    attribute(tcp, CTA_PROTOINFO_TCP_STATE)?.first().copied()
 }
 
 fn parse_tuple(tuple: &[u8]) -> Option<Tuple> {

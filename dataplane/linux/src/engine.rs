@@ -25,6 +25,7 @@ mod ports;
 mod progress;
 mod report;
 mod round;
+mod shares;
 mod sweeper;
 mod trace;
 
@@ -79,6 +80,7 @@ pub use self::{
     bpf_path::TAP_NAME,
     loads::BackendLoad,
     round::Report,
+    shares::SharedTable,
 };
 pub use crate::clock::monotonic_ns;
 

@@ -16,8 +16,7 @@ use crate::{
     global::global,
     ip::{Family, Ip, shape},
     maps::{ADDRESSES, ENDPOINTS, get},
-    packet::ifindex,
-    packet::zero,
+    packet::{ifindex, zero},
 };
 
 /// The id of the endpoint that has this link-local address. The gateway's is 0.

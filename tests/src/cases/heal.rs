@@ -276,6 +276,8 @@ const WAVES: &[Wave] = &[
         "rm $ANY/maps/OUTCOMES",
         "rm $ANY/maps/OWN_BACKENDS",
         "rm $ANY/maps/SENT_TO",
+        "rm $ANY/maps/SHARES",
+        "rm $ANY/maps/SURPLUS",
         "rm $PINS/maps/IPVS",
         "rm $PINS/maps/FIXED_MACS",
         "rm $ANY/maps/ESP_PEERS",
@@ -300,7 +302,9 @@ const WAVES: &[Wave] = &[
 
 /// The maps with flow state, statistics or history. The daemon does not restore their entries.
 /// New flows must pass even if those entries are corrupt.
-const FLOW_STATE: [&str; 19] = [
+const FLOW_STATE: [&str; 21] = [
+    "SHARES",
+    "SURPLUS",
     "SENT_TO",
     "AFFINITY",
     "TURNS",

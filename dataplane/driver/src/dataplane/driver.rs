@@ -504,6 +504,8 @@ impl Driver {
     fn collect(&mut self) {
         self.engine.collect_flows(monotonic_ns());
         self.outputs.flows.send_replace(self.engine.flows());
+        let used_up = self.engine.used_up_shares();
+        self.outputs.activity.send_modify(|activity| activity.used_up_shares = used_up);
         self.watches_outcomes = self.engine.watches_outcomes();
         let (tunnelled, all) = self.engine.packets();
         self.outputs.activity.send_modify(|it| it.packets = all);

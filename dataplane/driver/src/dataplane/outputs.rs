@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_dataplane::{Family, eject::BackendKey, floating::election::Sites, ports::Shortage};
-use mesh_linux::{Balancer, Engine, HostRoutes, Report};
-use mesh_types::{Mtu, Revision, binding::NO_ROOM, load::Fault};
+use mesh_linux::{Balancer, Engine, HostRoutes, Report, SharedTable};
+use mesh_types::{Mtu, Revision, binding::NO_ROOM, load::Fault, traffic::Identity};
 use tokio::sync::watch;
 
 use super::{entrances::Entrances, held_ports};
@@ -26,6 +26,8 @@ pub struct Activity {
     pub ejected: Vec<(BackendKey, Fault)>,
     /// Whose ports do not fit into the maps. It is at least as new as the applied revision.
     pub port_shortages: Vec<Shortage>,
+    /// See [`Engine::used_up_shares`].
+    pub used_up_shares: Vec<(SharedTable, Identity)>,
 }
 
 pub(super) struct Outputs {

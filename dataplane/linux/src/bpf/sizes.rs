@@ -1,6 +1,8 @@
 //! How large the maps are.
 
-use mesh_ebpf_abi::{AFFINITY_CAPACITY, ENDPOINTS_CAPACITY, OUTCOMES_CAPACITY, map, policy};
+use mesh_ebpf_abi::{AFFINITY_CAPACITY, ENDPOINTS_CAPACITY, OUTCOMES_CAPACITY, map, policy, share};
+
+use super::shares::{LRU_TABLES, SURPLUS_DIVISOR};
 
 /// The map of fragmented datagrams and its usual capacity. It is not pinned.
 const FRAGMENTS: (&str, u32) = ("FRAGMENTS", 4096);
@@ -81,6 +83,8 @@ impl MapSizes {
         ];
         let lru = lru.map(|(name, full)| (name, full / divisor)).into_iter();
         let lru = lru.chain([FRAGMENTS, (map::FLOWS_NEW, self.flows_new)]);
+        let shared = lru.clone().filter(|(name, _)| LRU_TABLES.contains(name));
+        let surplus: u32 = shared.map(|(_, size)| size / SURPLUS_DIVISOR).sum();
         let lru = lru.map(move |(name, size)| (name, size.max(cpus * LRU_ENTRIES_PER_CPU)));
         lru.chain(records.map(|name| (name, (1 << 16) / divisor))).chain([
             (map::ADDRESSES, self.endpoints),
@@ -92,6 +96,7 @@ impl MapSizes {
             (map::PUBLISHED, self.services),
             (map::MAGLEV, self.maglev),
             (map::FLOWS, self.flows),
+            (share::SURPLUS, surplus),
             (policy::RULES, self.policy_rules),
         ])
     }

@@ -5,11 +5,11 @@ use super::{Engine, Report};
 use crate::error::Failure;
 
 impl Engine {
-    /// Returns the flow table's `(entries, capacity)`. The number of entries comes from the last
-    /// complete scan by [`Engine::collect_flows`].
+    /// Returns the flow table's `(entries, capacity)`. The programs count the entries, and
+    /// [`Engine::collect_flows`] corrects their count.
     #[must_use]
     pub fn flows(&self) -> (u64, u64) {
-        (self.flow_scan.live, self.bpf.flow_capacity.into())
+        (self.bpf.shares.total(), self.bpf.flow_capacity.into())
     }
 
     /// Whether flows are still being migrated from an earlier release's flow tables. Each
@@ -47,6 +47,6 @@ impl Engine {
         if self.is_migrating() {
             return 0;
         }
-        self.flow_scan.advance(&self.bpf, now_ns)
+        self.flow_scan.advance(&self.bpf, self.progress.last.as_deref(), now_ns)
     }
 }

@@ -312,6 +312,7 @@ impl Engine {
         }
         self.install_policies(&full, &mut report);
         self.sweeper.note(&plan.ops, &full);
+        self.flow_scan.note(&plan.ops, &full);
         report.failures.extend(self.backends.own.write(&self.bpf.own_backends));
         let mut apply = Apply {
             node_netns: &self.node_netns,

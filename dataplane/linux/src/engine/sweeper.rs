@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use mesh_ebpf_abi::Counter;
 use mesh_types::{net::Protocol, task::InterfaceSpec};
 
-use super::Engine;
+use super::{Engine, shares::REFUSAL_NS};
 use crate::{
     clock::monotonic_ns,
     error::OpError,
@@ -55,6 +55,11 @@ impl Engine {
             self.sweeper.host_answers = host_answers;
         }
 
+        // Only packets that tasks send to the host add to its tracking.
+        let to_host = self.bpf.counter(Counter::ToHost);
+        let is_sending = mem::replace(&mut self.sweeper.to_host, to_host) != to_host;
+        self.watch_conntrack(is_sending);
+
         self.sweep();
     }
 
@@ -75,7 +80,7 @@ impl Engine {
         }
         self.sweeper.owners_changed |= is_awaited;
 
-        let mut sweep = Sweep { ended: BTreeSet::new(), ranges: Vec::new(), owners: None };
+        let mut sweep = Sweep { crowd: self.sweeper.crowd.take(), ..Sweep::default() };
         if mem::take(&mut self.sweeper.table_changed) {
             sweep.ranges = self.masqueraded_ranges();
         }
@@ -88,7 +93,7 @@ impl Engine {
 
     fn sweep_addresses(&mut self) {
         let ended = self.sweeper.ended.begin_sweep();
-        let sweep = Sweep { ended, ranges: Vec::new(), owners: None };
+        let sweep = Sweep { ended, ..Sweep::default() };
         self.sweeper.of_addresses.start(&self.node_netns, sweep);
     }
 
@@ -111,8 +116,16 @@ impl Engine {
     }
 
     fn collect_sweep(&mut self) {
-        for endpoint in self.sweeper.collect() {
+        let progress = self.sweeper.collect();
+        for endpoint in progress.unloaded {
             self.bpf.count_expired(endpoint);
+        }
+
+        if let Some(largest) = progress.largest {
+            let now_ns = monotonic_ns();
+            let until_ns = if largest.is_refused { now_ns + REFUSAL_NS } else { 0 };
+            self.bpf.shares.refuse(largest.workload, until_ns);
+            self.sweeper.crowding = Some((largest.workload, now_ns));
         }
     }
 

@@ -72,7 +72,8 @@ impl Lane {
 
     /// Starts a sweep, unless it has nothing to look for. No other may be running.
     pub(crate) fn start(&mut self, netns: &Netns, sweep: Sweep) {
-        if sweep.ended.is_empty() && sweep.ranges.is_empty() && sweep.owners.is_none() {
+        let Sweep { ended, ranges, owners, crowd } = &sweep;
+        if ended.is_empty() && ranges.is_empty() && owners.is_none() && crowd.is_none() {
             return;
         }
 

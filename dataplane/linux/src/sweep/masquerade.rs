@@ -9,7 +9,7 @@ use mesh_dataplane::Family;
 use mesh_ebpf_core::wire::PROTOCOL_TCP;
 
 use crate::{
-    conntrack::{Connection, Conntrack, Entry, Scope},
+    conntrack::{Connection, Conntrack, Entry, Scope, TCP_ESTABLISHED},
     error::OpError,
     netlink::Socket,
     rtnl,
@@ -20,9 +20,10 @@ use crate::{
 const FILTERS_MAX: usize = 4;
 
 /// Whether a peer can keep the entry of an ended task alive. A TCP peer gives up, and without the
-/// entry the host would answer its last acknowledgements with a reset.
+/// entry the host would answer its last acknowledgements with a reset. But an entry that has seen
+/// no FIN would stay for five days.
 fn can_linger(connection: &Connection) -> bool {
-    connection.original.protocol != PROTOCOL_TCP
+    connection.original.protocol != PROTOCOL_TCP || connection.tcp_state == Some(TCP_ESTABLISHED)
 }
 
 /// Lists the entries that ended endpoints have left.
@@ -154,8 +155,12 @@ mod tests {
                 source: format!("{source}:9").parse().unwrap(),
                 destination: format!("{destination}:9").parse().unwrap(),
             };
-            let connection =
-                Connection { original: tuple(from, to), reply: tuple(to, seen_as), is_answered };
+            let connection = Connection {
+                original: tuple(from, to),
+                reply: tuple(to, seen_as),
+                is_answered,
+                tcp_state: None,
+            };
             assert_eq!(routes.is_stale(&connection), is_stale, "{connection:?}");
         }
     }

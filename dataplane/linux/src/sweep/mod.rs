@@ -3,6 +3,7 @@
 //! A timeout does not remove them, because a peer with a fixed port keeps its entry alive. A sweep
 //! walks tables that may have millions of entries, so it runs on a thread of its own.
 
+mod crowd;
 mod ended;
 mod flows;
 mod lane;
@@ -14,12 +15,12 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnetwork::IpNetwork;
 
-use self::flows::FlowTables;
-pub(crate) use self::{flows::Owners, sweeper::Sweeper};
+pub(crate) use self::{crowd::Crowd, flows::Owners, sweeper::Sweeper};
+use self::{crowd::Largest, flows::FlowTables};
 use crate::{conntrack::Conntrack, error::OpError};
 
 /// What one sweep looks for.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Sweep {
     /// The addresses whose endpoints have ended.
     pub(crate) ended: BTreeSet<IpAddr>,
@@ -27,13 +28,17 @@ pub(crate) struct Sweep {
     pub(crate) ranges: Vec<IpNetwork>,
     /// Where the published ports lead, if our own flow tables are to be checked.
     pub(crate) owners: Option<Owners>,
+    /// Set if the kernel's tracking is short.
+    pub(crate) crowd: Option<Crowd>,
 }
 
 /// What a sweep has done, even if it has failed afterwards.
 #[derive(Debug, Default)]
-struct Progress {
+pub(crate) struct Progress {
     /// The backend of each removed flow that counted as load.
-    unloaded: Vec<u64>,
+    pub(crate) unloaded: Vec<u64>,
+    /// The workload that has caused [`Sweep::crowd`].
+    pub(crate) largest: Option<Largest>,
     /// Whether all flows that [`Sweep::owners`] rule out are removed.
     has_removed_misled: bool,
 }
@@ -50,6 +55,12 @@ impl Sweep {
         let mut conntrack = Conntrack::open()?;
         let mut stale = masquerade::opened_by(&mut conntrack, &self.ended)?;
         stale.extend(masquerade::stale_in(&mut conntrack, &self.ranges)?);
+        if let Some(crowd) = &self.crowd
+            && let Some((largest, surplus)) = crowd.surplus(&mut conntrack)?
+        {
+            progress.largest = Some(largest);
+            stale.extend(surplus);
+        }
         for entry in &stale {
             // In the other order, the peer's next packet would reach the host, which refuses it.
             tables.remove_host_flow(&entry.connection.reply)?;

@@ -6,9 +6,9 @@
 use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc};
 
 use mesh_dataplane::{Desired, Egress6, Key, LinkRef, Op, PortEntry, Value};
-use mesh_types::{EndpointId, net::Protocol};
+use mesh_types::{EndpointId, net::Protocol, traffic::Identity};
 
-use super::{FlowTables, ended::Ended, lane::Lane, leases::SweptLeases};
+use super::{Crowd, FlowTables, Progress, ended::Ended, lane::Lane, leases::SweptLeases};
 
 /// The reasons for the next sweeps, and the sweeps that run.
 #[derive(Debug)]
@@ -33,6 +33,14 @@ pub(crate) struct Sweeper {
     pub(crate) host_answers: u64,
     /// The counter `port_collision` when last checked.
     pub(crate) collisions: u64,
+    /// The counter `to_host` when last checked.
+    pub(crate) to_host: u64,
+    /// Whether the kernel's tracking was short when last checked.
+    pub(crate) was_crowded: bool,
+    /// That shortage, until a sweep takes it.
+    pub(crate) crowd: Option<Crowd>,
+    /// The workload that last had more than its share there, and when.
+    pub(crate) crowding: Option<(Identity, u64)>,
 }
 
 impl Sweeper {
@@ -50,6 +58,10 @@ impl Sweeper {
             nodes: BTreeSet::new(),
             host_answers: 0,
             collisions: 0,
+            to_host: 0,
+            was_crowded: false,
+            crowd: None,
+            crowding: None,
         })
     }
 
@@ -79,9 +91,8 @@ impl Sweeper {
         self.release_heirs();
     }
 
-    /// Takes the outcomes of finished sweeps. Returns the backend of each removed flow that counted
-    /// as load.
-    pub(crate) fn collect(&mut self) -> Vec<u64> {
+    /// Takes the outcomes of finished sweeps. Returns what a sweep of the tables has done.
+    pub(crate) fn collect(&mut self) -> Progress {
         if let Some((sweep, _)) = self.of_addresses.collect() {
             if self.of_addresses.error().is_some() {
                 // The failure may last, and most tasks work without the sweep.
@@ -93,7 +104,7 @@ impl Sweeper {
             self.release_heirs();
         }
 
-        let Some((sweep, progress)) = self.of_tables.collect() else { return Vec::new() };
+        let Some((sweep, progress)) = self.of_tables.collect() else { return Progress::default() };
         if self.of_tables.error().is_some() {
             self.table_changed |= !sweep.ranges.is_empty();
             self.owners_changed = true;
@@ -101,7 +112,7 @@ impl Sweeper {
         if progress.has_removed_misled {
             self.leases.end_sweep();
         }
-        progress.unloaded
+        progress
     }
 
     /// Waits for the running sweeps, and drops their outcomes.
@@ -118,7 +129,7 @@ impl Sweeper {
 }
 
 /// The addresses from which an interface's packets pass the host's connection tracking.
-fn tracked_addresses(port: &PortEntry) -> Vec<IpAddr> {
+pub(super) fn tracked_addresses(port: &PortEntry) -> Vec<IpAddr> {
     let mut addresses = Vec::new();
     if port.gateway {
         addresses.extend(port.addresses.v4.map(IpAddr::V4));

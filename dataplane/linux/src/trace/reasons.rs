@@ -141,7 +141,7 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
         }
         Counter::DropFlowTable => (
             "connection tracking could not take a new flow",
-            "raise `conntrack_entries` in that node's meshd.toml",
+            "see `meshctl status`, or raise `conntrack_entries` in that node's meshd.toml",
         ),
         Counter::DropTtl => (
             "it has used up its hop limit",

@@ -21,6 +21,7 @@ mod slow_exits;
 mod sources;
 mod stalls;
 mod symptoms;
+mod table_shares;
 mod tasks;
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
@@ -181,6 +182,7 @@ impl OtherChecks {
             found.extend(shims.poll(sources));
             slow_exits.report(sources, poll);
             found.extend(port_room::poll(sources));
+            found.extend(table_shares::poll(sources));
             found.extend(resolver_shares::poll(sources));
             found.extend(floating_failures(sources));
             found.extend(stuck_addresses(sources));

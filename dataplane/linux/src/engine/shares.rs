@@ -1,0 +1,110 @@
+//! Says which workloads have used up their share of a table, and watches the host's connection
+//! tracking, whose entries the programs cannot count.
+
+use std::net::IpAddr;
+
+use mesh_dataplane::{Desired, Key, LinkRef, PortEntry, Value};
+use mesh_ebpf_abi::share::lru;
+use mesh_types::traffic::Identity;
+
+use super::Engine;
+use crate::{clock::monotonic_ns, sweep::Crowd};
+
+const SECOND: u64 = 1_000_000_000;
+/// A refusal ends by itself after this time, because the programs outlive the daemon.
+pub(super) const REFUSAL_NS: u64 = 10 * SECOND;
+/// A workload is named for so long after it has met a limit.
+const NAMED_NS: u64 = 10 * SECOND;
+
+/// A table in which workloads have shares.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SharedTable {
+    /// Established flows through VIPs and published ports.
+    Flows,
+    /// Such flows that are not established.
+    NewFlows,
+    /// The flows other than TCP of tasks with network policy.
+    PolicyFlows,
+    /// The clients of services with affinity.
+    Affinity,
+    /// The host's connection tracking, which has the tasks' outgoing connections.
+    Conntrack,
+}
+
+impl SharedTable {
+    /// What a message calls it.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Flows => "the flow table",
+            Self::NewFlows => "the table of unanswered flows",
+            Self::PolicyFlows => "network policy's table of UDP flows",
+            Self::Affinity => "the table of clients with affinity",
+            Self::Conntrack => "the host's conntrack table",
+        }
+    }
+}
+
+impl Engine {
+    /// The workloads that take most of a table which is short. It walks no table.
+    #[must_use]
+    pub fn used_up_shares(&self) -> Vec<(SharedTable, Identity)> {
+        let shares = &self.bpf.shares;
+        let mut found = Vec::new();
+
+        let (total, capacity) = self.flows();
+        if total * 10 >= capacity * 9 {
+            for (account, held) in shares.held().enumerate() {
+                if held >= (capacity / 4).cast_signed() {
+                    found.push((SharedTable::Flows, shares.owner(account)));
+                }
+            }
+        }
+
+        let overruns = [
+            (SharedTable::NewFlows, shares.overrun(lru::FLOWS)),
+            (SharedTable::PolicyFlows, shares.overrun(lru::DATAGRAMS)),
+            (SharedTable::Affinity, shares.overrun(lru::AFFINITY)),
+        ];
+        let crowding = self.sweeper.crowding.map(|crowding| (SharedTable::Conntrack, crowding));
+        let now_ns = monotonic_ns();
+        for (table, (workload, at_ns)) in overruns.into_iter().chain(crowding) {
+            if now_ns.abs_diff(at_ns) < NAMED_NS {
+                found.push((table, workload));
+            }
+        }
+
+        found.retain(|(_, workload)| *workload != Identity::UNKNOWN);
+        found
+    }
+
+    /// Asks for a sweep if the host's connection tracking is short.
+    pub(super) fn watch_conntrack(&mut self, is_sending: bool) {
+        let Some(desired) = &self.progress.last else { return };
+        if !is_sending && !self.sweeper.was_crowded {
+            return;
+        }
+
+        let crowd = Crowd::find(ports_in(desired));
+        self.sweeper.was_crowded = crowd.is_some();
+
+        // The count is not final while a sweep runs.
+        if self.sweeper.of_tables.is_free() {
+            self.sweeper.crowd = crowd;
+        }
+    }
+}
+
+/// The interfaces of this node's tasks.
+pub(super) fn ports_in(desired: &Desired) -> impl Iterator<Item = &PortEntry> {
+    let before = desired.objects.range(..Key::Port(LinkRef::Index(0))).rev();
+    before.map_while(|(_, value)| match value {
+        Value::Port(port) => Some(port),
+        _ => None,
+    })
+}
+
+pub(super) fn addresses_of(port: &PortEntry) -> impl Iterator<Item = IpAddr> {
+    port.addresses.v4.map(IpAddr::V4).into_iter().chain(port.addresses.v6.map(IpAddr::V6))
+}

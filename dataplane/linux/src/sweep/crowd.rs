@@ -1,0 +1,117 @@
+//! Makes room in the kernel's connection tracking when one workload takes most of it.
+//!
+//! A full table refuses the new connections of all tasks and of the host. Only the largest workload
+//! gives up entries, and never those of open TCP connections.
+
+use std::{collections::BTreeMap, fs, net::IpAddr};
+
+use mesh_dataplane::{Family, PortEntry};
+use mesh_ebpf_core::wire::PROTOCOL_TCP;
+use mesh_types::traffic::Identity;
+
+use super::sweeper::tracked_addresses;
+use crate::{
+    conntrack::{Connection, Conntrack, Entry, Scope},
+    error::OpError,
+};
+
+/// The table is short from this many percent on.
+const SHORT: usize = 90;
+/// A sweep brings it down to this many percent.
+const RELIEVED: usize = 80;
+/// Any workload may keep this many percent.
+const ASSURED: usize = 25;
+
+/// A table that is short.
+#[derive(Debug)]
+pub(crate) struct Crowd {
+    owners: BTreeMap<IpAddr, Identity>,
+    used: usize,
+    capacity: usize,
+}
+
+/// The workload that had more than its share.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Largest {
+    pub(crate) workload: Identity,
+    /// Whether its open TCP connections keep the table short, so that it must open no more.
+    pub(crate) is_refused: bool,
+}
+
+impl Crowd {
+    /// Returns `None` if the table of the calling thread's namespace has room.
+    pub(crate) fn find<'a>(ports: impl Iterator<Item = &'a PortEntry>) -> Option<Self> {
+        let read = |name: &str| -> Option<usize> {
+            let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
+            fs::read_to_string(path).ok()?.trim().parse().ok()
+        };
+        let used = read("count")?;
+        let capacity = read("max")?;
+        if capacity == 0 || used * 100 < capacity * SHORT {
+            return None;
+        }
+
+        let mut owners = BTreeMap::new();
+        for port in ports {
+            owners.extend(tracked_addresses(port).into_iter().map(|from| (from, port.identity)));
+        }
+        Some(Self { owners, used, capacity })
+    }
+
+    /// Finds the largest workload, and the entries that it must give up.
+    pub(super) fn surplus(
+        &self,
+        conntrack: &mut Conntrack,
+    ) -> Result<Option<(Largest, Vec<Entry>)>, OpError> {
+        let owner = |connection: &Connection| self.owners.get(&connection.original.source.ip());
+        let mut by_owner: BTreeMap<Identity, Vec<Entry>> = BTreeMap::new();
+        for family in [Family::V4, Family::V6] {
+            for entry in conntrack.list(Scope::All(family), |it| owner(it).is_some())? {
+                if let Some(workload) = owner(&entry.connection) {
+                    by_owner.entry(*workload).or_default().push(entry);
+                }
+            }
+        }
+
+        let largest = by_owner.into_iter().max_by_key(|(_, entries)| entries.len());
+        let Some((workload, mut entries)) = largest else { return Ok(None) };
+        let excess = self.excess(entries.len());
+        if excess == 0 {
+            return Ok(None);
+        }
+
+        entries.retain(|entry| !entry.connection.is_open());
+        entries.sort_by_key(|entry| worth(&entry.connection));
+        entries.truncate(excess);
+
+        let stays_short = (self.used - entries.len()) * 100 >= self.capacity * SHORT;
+        let is_refused = stays_short && entries.len() < excess;
+        Ok(Some((Largest { workload, is_refused }, entries)))
+    }
+
+    /// How many of its `held` entries the largest workload has too many.
+    fn excess(&self, held: usize) -> usize {
+        let wanted = self.used.saturating_sub(self.capacity * RELIEVED / 100);
+        wanted.min(held.saturating_sub(self.capacity * ASSURED / 100))
+    }
+}
+
+/// Closed TCP connections go first, and answered datagrams last.
+fn worth(connection: &Connection) -> u8 {
+    match (connection.is_answered, connection.original.protocol) {
+        (true, PROTOCOL_TCP) => 0,
+        (false, _) => 1,
+        (true, _) => 2,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_workload_does_not_pay_for_the_hosts_own_entries() {
+        let crowd = Crowd { owners: BTreeMap::new(), used: 1000, capacity: 1000 };
+        assert_eq!([990, 300, 250, 10].map(|held| crowd.excess(held)), [200, 50, 0, 0]);
+    }
+}
