@@ -14,6 +14,7 @@ mod migration;
 mod object;
 mod pins;
 mod policy_maps;
+mod programs;
 mod resolved;
 mod shares;
 mod sizes;
@@ -25,7 +26,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use aya::{Ebpf, maps::Array};
 use mesh_dataplane::{Hook, MapId, ports::Entries};
 use mesh_ebpf_abi::{Counter, Flow, FlowKey, Load, Outcomes, map, policy, prog, share, traffic};
 
@@ -34,11 +34,11 @@ pub use self::{esp_maps::BpfPath, flow_table::FlowTable, resolved::ResolvedNames
 use self::{
     esp_maps::EspMaps,
     hooks::{hook_named, parent_of, pin_name, program_of, side_of},
-    kept::Kept,
     migration::Migration,
-    object::{LoadError, ProgramIds, Variant, load_all, load_each, with_fallback},
+    object::{LoadError, Variant, load_all, with_fallback},
     pins::Pins,
     policy_maps::PinnedPolicy,
+    programs::Programs,
     shares::Shares,
 };
 pub(crate) use self::{
@@ -60,11 +60,7 @@ use crate::{
 };
 
 pub(crate) struct Bpf {
-    /// Keeps programs and maps open.
-    ebpf: Ebpf,
-    /// Has the programs that an earlier daemon has loaded, and pins all for the next.
-    kept: Option<Kept>,
-    ids: ProgramIds,
+    programs: Programs,
     path: BpfPath,
     /// The maps with the ESP keys. `None` unless encryption in the BPF programs is on.
     esp: Option<EspMaps>,
@@ -90,8 +86,6 @@ pub(crate) struct Bpf {
     links: PathBuf,
     pins: Pins,
     migration: Option<Migration>,
-    /// Why this kernel rejected the `bind` hooks in [`GUARDS`], if it did.
-    guard_error: Option<String>,
     pub(crate) tcx: bool,
     /// A copy of the BPF programs with tracing enabled. It is attached instead of the normal copy
     /// while a trace runs.
@@ -103,10 +97,7 @@ pub(crate) struct Bpf {
 
 /// A newly loaded copy of the BPF programs that is about to replace the copy in use.
 struct Replacement {
-    ebpf: Ebpf,
-    kept: Option<Kept>,
-    ids: ProgramIds,
-    guard_error: Option<String>,
+    programs: Programs,
     path: BpfPath,
 }
 
@@ -185,7 +176,7 @@ impl Bpf {
             (false, _) => BpfPath::Off,
         };
         let mut bpf = with_fallback(path, |path| Self::load_with(pin_dir, sizes, tcx, path))?;
-        bpf.keep_programs();
+        bpf.programs.keep();
         bpf.release_unused_keys()?;
         Ok(bpf)
     }
@@ -214,7 +205,7 @@ impl Bpf {
         let sizes = MapSizes { flows, ..*sizes };
         let mut variant = Variant::standard(pin_dir, sizes, &path);
         variant.migration.clone_from(&source);
-        let (mut ebpf, kept) = variant.open_kept()?;
+        let mut programs = Programs::open(variant)?;
         let open = |name, sizes| open_map(&path_of(name), sizes);
         let mut maps = BTreeMap::new();
         for id in MapId::ALL {
@@ -259,11 +250,9 @@ impl Bpf {
         let migration = migration.map_err(io("open the earlier flow tables in", pin_dir))?;
         // Load the programs only after checking the maps' layouts. The verifier would also reject a
         // mismatch, but with a less helpful message.
-        let (ids, guard_error) = variant.load_programs(&mut ebpf, kept.as_ref(), [])?;
+        programs.load_first([])?;
         Ok(Self {
-            ebpf,
-            kept,
-            ids,
+            programs,
             path,
             esp,
             maps,
@@ -284,7 +273,6 @@ impl Bpf {
             links,
             pins,
             migration,
-            guard_error,
             tcx,
             traced: None,
             swapping: false,
@@ -331,34 +319,23 @@ impl Bpf {
     ) -> Result<Option<Replacement>, LoadError> {
         let mut variant = Variant::standard(&self.pins.directory, self.sizes, &path);
         variant.migration = migration;
-        let (mut ebpf, kept) = variant.open_kept()?;
+        let mut programs = Programs::open(variant)?;
         if !self.pins.restore().map_err(failed("cannot pin the maps"))?.is_empty() {
             return Ok(None);
         }
-        let (ids, guard_error) = variant.load_programs(
-            &mut ebpf,
-            kept.as_ref(),
-            self.ids.keys().copied().filter(|name| *name != prog::TO_TAP),
-        )?;
-        Ok(Some(Replacement { ebpf, kept, ids, guard_error, path }))
+        let in_use = self.programs.ids.keys().copied();
+        programs.load_first(in_use.filter(|name| *name != prog::TO_TAP))?;
+        Ok(Some(Replacement { programs, path }))
     }
 
     /// Selects this copy of the BPF programs, so that the next reconciliation attaches it.
     fn replace_programs(&mut self, copy: Replacement) -> Result<(), OpenError> {
-        let Replacement { ebpf, kept, ids, guard_error, path } = copy;
-        (self.ebpf, self.ids, self.guard_error, self.path) = (ebpf, ids, guard_error, path);
-        self.kept = kept;
+        self.programs = copy.programs;
+        self.path = copy.path;
         self.swapping = true;
-        self.keep_programs();
-        self.release_unused_keys()
-    }
 
-    /// Pins the programs in use, and no others. A failure only slows down the next daemon's start.
-    fn keep_programs(&mut self) {
-        let _ = match &mut self.kept {
-            Some(kept) => kept.add(&self.ids),
-            None => kept::remove_all(&self.pins.directory),
-        };
+        self.programs.keep();
+        self.release_unused_keys()
     }
 
     /// Unpins the maps with the ESP keys, unless encryption in the BPF programs is on. The kernel
@@ -400,7 +377,8 @@ impl Bpf {
         let names = trace::PROGRAMS.iter().map(|(_, name, _)| *name);
         // The node may get its first task or port during the trace.
         let is_usual = |name| matches!(name, prog::FROM_TASK | prog::HOST_LO);
-        let names = Vec::from_iter(names.filter(|it| self.ids.contains_key(it) || is_usual(*it)));
+        let names =
+            Vec::from_iter(names.filter(|it| self.programs.ids.contains_key(it) || is_usual(*it)));
         let mut variant = Variant::standard(&self.pins.directory, self.sizes, &self.path);
         (variant.migration, variant.traced) = (self.migration_source(), true);
         let path = self.path.clone();
@@ -408,9 +386,9 @@ impl Bpf {
             with_fallback(path, |path| {
                 let mut variant = variant.clone();
                 variant.cipher = path == BpfPath::On;
-                let mut ebpf = variant.open()?;
+                let mut ebpf = variant.open(None)?;
                 let names = names.iter().filter(|name| variant.cipher || **name != prog::TO_TAP);
-                let ids = load_all(&mut ebpf, None, &names.copied().collect())?;
+                let ids = load_all(&mut ebpf, &names.copied().collect())?;
                 Ok(Traced { ebpf, ids, source: variant.migration })
             })
         }
@@ -435,7 +413,7 @@ impl Bpf {
         // would drop every packet.
         for (name, id) in traced.iter().flat_map(|traced| &traced.ids) {
             let untraced_maps =
-                self.ids.get(name).map_or(Ok(Vec::new()), |id| bpf_sys::maps_of(*id))?;
+                self.programs.ids.get(name).map_or(Ok(Vec::new()), |id| bpf_sys::maps_of(*id))?;
             let traced_maps = bpf_sys::maps_of(*id)?;
             if untraced_maps
                 .iter()
@@ -449,39 +427,37 @@ impl Bpf {
         Ok(())
     }
 
-    /// Returns the loaded BPF object from which to attach the program `name`, and the ids of that
-    /// object's programs. That is the copy with tracing enabled, if there is one and it has the
-    /// program, and otherwise the normal copy.
-    fn copy_for(&self, name: &str) -> (&Ebpf, &ProgramIds) {
-        let traced = self.traced.as_ref().filter(|traced| traced.ids.contains_key(name));
-        traced.map_or((&self.ebpf, &self.ids), |traced| (&traced.ebpf, &traced.ids))
+    /// The copy with tracing enabled, if the program `name` is to be attached from it.
+    fn traced_with(&self, name: &str) -> Option<&Traced> {
+        self.traced.as_ref().filter(|traced| traced.ids.contains_key(name))
     }
 
     /// Loads the programs of these hooks that are not loaded yet. Returns each hook whose program
     /// the kernel rejected, and why.
     pub(crate) fn load_for(&mut self, hooks: impl Iterator<Item = Hook>) -> Vec<(Hook, String)> {
-        let hooks = Vec::from_iter(hooks.filter(|hook| !self.ids.contains_key(program_of(*hook))));
+        let hooks =
+            Vec::from_iter(hooks.filter(|hook| !self.programs.ids.contains_key(program_of(*hook))));
         if hooks.is_empty() {
             return Vec::new();
         }
         let names = BTreeSet::from_iter(hooks.iter().copied().map(program_of));
-        let mut refusals = BTreeMap::new();
-        for (name, id) in load_each(&mut self.ebpf, self.kept.as_ref(), &names) {
-            match id {
-                Ok(id) => drop(self.ids.insert(name, id)),
-                Err(refusal) => drop(refusals.insert(name, refusal)),
+        let mut refusals = match self.programs.load(names) {
+            Ok(refusals) => refusals,
+            Err(error) => {
+                // The next attempt needs the right pins. A round reports it if this fails.
+                let _ = self.pins.restore();
+                return hooks.into_iter().map(|hook| (hook, error.to_string())).collect();
             }
-        }
-        self.keep_programs();
+        };
+        self.programs.keep();
 
         // The kernel may have rejected the cipher's code. All programs are then replaced by copies
         // that do not encrypt.
         if let Some(refusal) = refusals.get(prog::FROM_BARE).filter(|_| self.path == BpfPath::On)
             && let path = BpfPath::Refused(refusal.summary.clone())
             && let Ok(Some(mut copy)) = self.load_copy(self.migration_source(), path)
-            && let Ok(ids) = load_all(&mut copy.ebpf, copy.kept.as_ref(), &[prog::FROM_BARE].into())
+            && copy.programs.load([prog::FROM_BARE].into()).is_ok_and(|refused| refused.is_empty())
         {
-            copy.ids.extend(ids);
             match self.replace_programs(copy) {
                 Ok(()) => refusals.remove(prog::FROM_BARE),
                 Err(error) => refusals.insert(prog::FROM_BARE, error.into()),
@@ -494,13 +470,9 @@ impl Bpf {
     /// Writes [`map::GROUPS_UNTIL`] for each copy of the programs. A failure loses no packet: nodes
     /// then get groups for which they have no listener.
     pub(crate) fn set_groups_until(&mut self, deadline_ns: u64) {
-        let traced = self.traced.iter_mut().map(|traced| &mut traced.ebpf);
-        for ebpf in traced.chain([&mut self.ebpf]) {
-            if let Some(map) = ebpf.map_mut(map::GROUPS_UNTIL)
-                && let Ok(mut until) = Array::<_, u64>::try_from(map)
-            {
-                let _ = until.set(0, deadline_ns, 0);
-            }
+        self.programs.set_groups_until(deadline_ns);
+        if let Some(traced) = &mut self.traced {
+            programs::set_groups_until(&mut traced.ebpf, deadline_ns);
         }
     }
 
@@ -519,36 +491,38 @@ impl Bpf {
     }
 
     fn program_named(&self, name: &str) -> io::Result<BorrowedFd<'_>> {
-        let loaded = self.copy_for(name).0.program(name).and_then(|program| program.fd().ok());
-        let program = loaded.map(AsFd::as_fd).or_else(|| self.kept.as_ref()?.program(name));
+        let program = match self.traced_with(name) {
+            Some(traced) => programs::loaded_in(&traced.ebpf, name),
+            None => self.programs.get(name),
+        };
         program.ok_or_else(|| io::Error::other("the program is not loaded"))
     }
 
     /// Whether this is the id of the program that should be attached at the hook.
     pub(crate) fn is_current(&self, hook: Hook, program: u32) -> bool {
         let name = program_of(hook);
-        self.copy_for(name).1.get(name) == Some(&program)
+        let ids = self.traced_with(name).map_or(&self.programs.ids, |traced| &traced.ids);
+        ids.get(name) == Some(&program)
     }
 
     /// Whether a BPF program is ours: either this daemon loaded it, or it uses our maps. The second
     /// test recognises the programs of an earlier daemon.
     pub(crate) fn is_ours(&self, program: u32) -> bool {
         let is_our_map = |map: &u32| self.pins.contains(*map);
-        self.ids.values().any(|id| *id == program)
+        self.programs.ids.values().any(|id| *id == program)
             || bpf_sys::maps_of(program).is_ok_and(|maps| maps.iter().any(is_our_map))
     }
 
     /// Pins our maps again where a pin was removed or replaced. See [`Pins::restore`].
     pub(crate) fn restore_pins(&self) -> io::Result<Vec<&'static str>> {
-        // No packet depends on these pins.
-        let _ = self.kept.as_ref().map(Kept::pin);
+        self.programs.restore_pins();
         self.pins.restore()
     }
 
     /// Attaches our `bind` hooks at the root cgroup, so that processes on this host see published
     /// ports as in use. Returns a description of each change.
     pub(crate) fn guard_ports(&self) -> io::Result<Vec<String>> {
-        if let Some(reason) = &self.guard_error {
+        if let Some(reason) = &self.programs.guard_error {
             return Err(io::Error::other(reason.clone()));
         }
         let mut changes = Vec::new();
@@ -557,7 +531,7 @@ impl Bpf {
             if let Ok(link) = bpf_sys::open_pin(&path)
                 && let Ok(Some(attached)) = bpf_sys::program_at(link.as_fd())
             {
-                if self.ids.get(name) == Some(&attached) {
+                if self.programs.ids.get(name) == Some(&attached) {
                     continue;
                 }
                 if bpf_sys::update_link(link.as_fd(), program).is_ok() {

@@ -43,12 +43,21 @@ pub(super) fn digest(value: impl Hash) -> u64 {
 }
 
 impl Kept {
-    /// Opens the own maps that an earlier daemon has kept under this digest of its inputs.
+    /// Opens what an earlier daemon has kept under this digest of its inputs.
     pub(super) fn find(pin_dir: &Path, inputs: u64) -> Self {
         let directory = pin_dir.join(DIRECTORY).join(format!("{inputs:x}"));
         let mut kept = Self { directory, maps: 0, objects: BTreeMap::new() };
+
+        // The maps' seals fit first, and then those of the programs that use exactly these maps.
+        kept.open_sealed();
+        kept.digest_maps();
         kept.open_sealed();
         kept
+    }
+
+    /// All that went into the programs.
+    pub(super) fn inputs(&self) -> (&Path, u64) {
+        (&self.directory, self.maps)
     }
 
     /// The name and the pin of each object.
@@ -56,8 +65,7 @@ impl Kept {
         self.objects.iter().map(|(name, object)| (name.as_str(), object.path.as_path()))
     }
 
-    /// Takes the maps of `ebpf` that are not `shared`, and opens the programs that were loaded with
-    /// the same ones.
+    /// Begins again, with the maps of `ebpf` that are not `shared`.
     pub(super) fn with_maps(mut self, ebpf: &Ebpf, shared: &[&str]) -> io::Result<Self> {
         // The constants are in sections such as `.rodata`, of which each program may have a copy.
         let is_own = |name: &str| !name.starts_with('.') && !shared.contains(&name);
@@ -65,6 +73,7 @@ impl Kept {
         // A pin is the only way to the descriptor of a map of any type.
         let passing = self.directory.join("passing");
         self.objects.clear();
+        self.maps = 0;
         for (name, map) in ebpf.maps().filter(|(name, _)| is_own(name)) {
             bpf_sys::prepare_pin_path(&passing)?;
             map.pin(&passing).map_err(io::Error::other)?;
@@ -72,9 +81,12 @@ impl Kept {
             self.objects.insert(name.to_owned(), object);
         }
 
-        self.maps = digest(Vec::from_iter(self.objects.values().map(|map| map.id)));
-        self.open_sealed();
+        self.digest_maps();
         Ok(self)
+    }
+
+    fn digest_maps(&mut self) {
+        self.maps = digest(Vec::from_iter(self.objects.values().map(|map| map.id)));
     }
 
     /// Opens each pin that has the right seal. Whatever cannot be read is loaded anew.
@@ -96,7 +108,7 @@ impl Kept {
         Ok(Object { fd, id, path: self.directory.join(format!("{name}-{seal:x}")) })
     }
 
-    pub(super) fn program(&self, name: &str) -> Option<BorrowedFd<'_>> {
+    pub(super) fn get(&self, name: &str) -> Option<BorrowedFd<'_>> {
         Some(self.objects.get(name)?.fd.as_fd())
     }
 
@@ -108,12 +120,10 @@ impl Kept {
     pub(super) fn add(&mut self, ids: &ProgramIds) -> io::Result<()> {
         for (name, id) in ids {
             let object = self.seal(name, bpf_sys::program_by_id(*id)?)?;
-            if !self.objects.contains_key(*name) {
-                self.objects.insert((*name).to_owned(), object);
-            }
+            self.objects.insert((*name).to_owned(), object);
         }
 
-        // A foreign object may have taken the pin of one of the maps.
+        // A foreign object may have taken one of the pins.
         for Object { id, path, .. } in self.objects.values() {
             let pinned = bpf_sys::open_pin(path).and_then(|fd| bpf_sys::kind_and_id(fd.as_fd()));
             if !pinned.is_ok_and(|(_, pinned)| pinned == *id) {
@@ -126,7 +136,7 @@ impl Kept {
     /// Pins what is not pinned, and removes all else that any daemon has kept.
     pub(super) fn pin(&self) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
-        for other in pins::list(&self.directory.with_file_name(""))? {
+        for other in pins::list(self.directory.parent().unwrap_or(&self.directory))? {
             if other != self.directory {
                 remove(&other)?;
             }

@@ -21,7 +21,7 @@ use mesh_types::with_sources;
 use parking_lot::Mutex;
 
 use super::{
-    BpfPath, GUARDS, MapSizes, Source, esp_maps,
+    BpfPath, MapSizes, Source, esp_maps,
     kept::{Kept, digest},
     pinned_maps, pins,
 };
@@ -29,10 +29,6 @@ use crate::{bpf_sys, error::OpenError, trace};
 
 /// The BPF programs, prebuilt by `cargo xtask ebpf`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
-
-/// The programs that every node needs. The others are loaded when a task, a published port or an
-/// interface first needs them, because the verifier takes some 0.3 s for each large one.
-const PROGRAMS: [&str; 3] = [prog::FROM_UPLINK, prog::TO_UPLINK, prog::FROM_VXLAN];
 
 /// The maximum number of characters of the verifier's log that a [`BpfPath::Refused`] quotes.
 const QUOTE_MAX: usize = 160;
@@ -94,7 +90,7 @@ pub(super) fn with_fallback<T>(
 /// The options with which one copy of the BPF object is loaded.
 #[derive(Debug, Clone)]
 pub(super) struct Variant {
-    pin_dir: PathBuf,
+    pub(super) pin_dir: PathBuf,
     sizes: MapSizes,
     /// Set while an upgrade migrates flows to a new version of the flow maps. It identifies the old
     /// maps, which the BPF programs must also use until the migration ends.
@@ -116,24 +112,9 @@ impl Variant {
         Self { pin_dir, sizes, migration: None, traced: false, shares_keys: on, cipher: on }
     }
 
-    /// Opens the pinned maps, and creates and pins those that are missing. Loads no program.
-    pub(super) fn open(&self) -> Result<Ebpf, OpenError> {
-        self.open_with(None)
-    }
-
-    /// Like [`Self::open`], and also opens what an earlier daemon has kept of the same variant. If
-    /// nothing can be kept, the programs are only verified again.
-    pub(super) fn open_kept(&self) -> Result<(Ebpf, Option<Kept>), OpenError> {
-        let object = digest(OBJECT);
-        let ebpf = self.open_with(self.find_kept(object).as_ref())?;
-
-        // The loader may have made some of the pinned maps just now.
-        let kept = self.find_kept(object);
-        let kept = kept.and_then(|kept| kept.with_maps(&ebpf, &self.shared_maps()).ok());
-        Ok((ebpf, kept))
-    }
-
-    fn find_kept(&self, object: u64) -> Option<Kept> {
+    /// Opens what a daemon has kept of this variant with the maps that are pinned now. Returns
+    /// `None` if nothing can be kept.
+    pub(super) fn find_kept(&self) -> Option<Kept> {
         // Such programs are soon replaced, and would keep the old flow tables alive.
         if self.migration.is_some() {
             return None;
@@ -145,13 +126,14 @@ impl Variant {
             maps.push(bpf_sys::map_id(map.as_fd()).ok()?);
         }
 
-        // The text has every option, also one that is added later.
-        let inputs = (object, format!("{self:?}"), bpf_sys::netns_cookie().ok()?, maps);
+        // The text has every option, also one that is added later. A release may change the loader.
+        let settings = format!("{} {self:?}", env!("CARGO_PKG_VERSION"));
+        let inputs = (OBJECT, settings, bpf_sys::netns_cookie().ok()?, maps);
         Some(Kept::find(&self.pin_dir, digest(inputs)))
     }
 
     /// The maps that all copies of the programs use.
-    fn shared_maps(&self) -> Vec<&'static str> {
+    pub(super) fn shared_maps(&self) -> Vec<&'static str> {
         let mut names = Vec::from_iter(pinned_maps());
         if self.shares_keys {
             names.extend(esp_maps::NAMES);
@@ -159,15 +141,14 @@ impl Variant {
         names
     }
 
-    fn open_with(&self, kept: Option<&Kept>) -> Result<Ebpf, OpenError> {
+    /// Opens the pinned maps, and creates and pins those that are missing. Loads no program.
+    pub(super) fn open(&self, kept: Option<&Kept>) -> Result<Ebpf, OpenError> {
         let cookie = bpf_sys::netns_cookie().map_err(|source| OpenError::Io {
             what: "cannot read the cookie of this network namespace".to_owned(),
             source,
         })?;
         let Self { pin_dir, sizes, .. } = self;
         let mut loader = EbpfLoader::new();
-        // The programs use no type of the kernel.
-        loader.btf(None);
         loader.override_global(NETNS, &cookie, true);
         if self.traced {
             loader.override_global(TRACING, &1u64, true).map_max_entries(EVENTS, trace::EVENTS_MAX);
@@ -198,52 +179,18 @@ impl Variant {
         }
         loader.load(OBJECT).map_err(|error| OpenError::Load(with_sources(&error)))
     }
-
-    /// Loads [`PROGRAMS`], `more` and the `bind` hooks in [`GUARDS`]. Also returns why the kernel
-    /// rejected a `bind` hook, if it did.
-    pub(super) fn load_programs(
-        &self,
-        ebpf: &mut Ebpf,
-        kept: Option<&Kept>,
-        more: impl IntoIterator<Item = &'static str>,
-    ) -> Result<(ProgramIds, Option<String>), LoadError> {
-        let mut guard_error = None;
-        // Load `to_tap` now, although there is no TAP yet. Before the TAP exists, the node
-        // announces to its peers that it can encrypt in BPF. So the node must already know that the
-        // verifier accepts this program.
-        let names = self.cipher.then_some(prog::TO_TAP).into_iter().chain(PROGRAMS);
-        let mut ids = load_all(ebpf, kept, &names.chain(more).collect())?;
-        for (name, _) in GUARDS {
-            let id = kept.and_then(|kept| kept.id_of(name));
-            match id.map_or_else(|| load_guard(ebpf, name), Ok) {
-                Ok(id) => {
-                    ids.insert(name, id);
-                }
-                Err(error) => {
-                    guard_error = Some(format!("program {name}: {}", with_sources(&error)))
-                }
-            }
-        }
-        Ok((ids, guard_error))
-    }
 }
 
 /// Loads those of these programs that are tc programs, and returns the id or the error of each. The
-/// verifier runs on the calling thread, so each program that is not `kept` gets a thread.
+/// verifier runs on the calling thread, so each program gets a thread.
 pub(super) fn load_each(
     ebpf: &mut Ebpf,
-    kept: Option<&Kept>,
     names: &BTreeSet<&'static str>,
 ) -> BTreeMap<&'static str, Result<u32, LoadError>> {
-    let found: BTreeMap<_, _> =
-        names.iter().filter_map(|name| Some((*name, Ok(kept?.id_of(name)?)))).collect();
-    let names = BTreeSet::from_iter(names.iter().copied().filter(|name| !found.contains_key(name)));
-
     let programs = ebpf.programs_mut().filter_map(|(name, program)| {
         Some((*names.get(name)?, <&mut SchedClassifier>::try_from(program).ok()?))
     });
-    let queue = Mutex::new(Vec::from_iter(programs));
-    let loaded = Mutex::new(found);
+    let (queue, loaded) = (Mutex::new(Vec::from_iter(programs)), Mutex::new(BTreeMap::new()));
     let next = || queue.lock().pop();
     let work = || {
         while let Some((name, program)) = next() {
@@ -267,10 +214,9 @@ pub(super) fn load_each(
 /// Like [`load_each`], but fails if any program does.
 pub(super) fn load_all(
     ebpf: &mut Ebpf,
-    kept: Option<&Kept>,
     names: &BTreeSet<&'static str>,
 ) -> Result<ProgramIds, LoadError> {
-    load_each(ebpf, kept, names).into_iter().map(|(name, id)| Ok((name, id?))).collect()
+    load_each(ebpf, names).into_iter().map(|(name, id)| Ok((name, id?))).collect()
 }
 
 /// Passes every tc program through the verifier, and pins nothing. Returns the first refusal in one
@@ -304,7 +250,7 @@ fn add_shortcut(ebpf: &mut Ebpf, name: &str) -> Option<()> {
     ProgramArray::try_from(ebpf.map_mut(esp::SHORTCUTS)?).ok()?.set(index, &program, 0).ok()
 }
 
-fn load_guard(ebpf: &mut Ebpf, name: &str) -> Result<u32, ProgramError> {
+pub(super) fn load_guard(ebpf: &mut Ebpf, name: &str) -> Result<u32, ProgramError> {
     let missing = || ProgramError::InvalidName { name: name.to_owned() };
     let program: &mut CgroupSockAddr = ebpf.program_mut(name).ok_or_else(missing)?.try_into()?;
     program.load()?;
