@@ -32,10 +32,35 @@ pub type WorkloadNames = BTreeMap<Identity, WorkloadName>;
 /// services and containers of that name match too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selector {
-    /// The name.
+    /// The name, or the list that [`Selector::any_of`] makes.
     pub name: String,
     /// The service that has the name now.
     pub identity: Option<Identity>,
+}
+
+impl Selector {
+    /// With a list of this length, a request still fits into its 4 KiB.
+    const LIST_MAX: usize = 3500;
+
+    /// Selects several services. Returns `None` if they are too many. A node of 0.4 would take the
+    /// list for one name, so it must not be sent there.
+    #[must_use]
+    pub fn any_of<'a>(services: impl IntoIterator<Item = (&'a str, Identity)>) -> Option<Self> {
+        let mut list = String::new();
+        for (name, identity) in services {
+            list += &format!(",{name}={:x}", identity.bits());
+        }
+        (list.len() <= Self::LIST_MAX).then_some(Self { name: list, identity: None })
+    }
+
+    /// Each selected name, with the service that has it now.
+    pub fn entries(&self) -> impl Iterator<Item = (&str, Option<Identity>)> {
+        let listed = self.name.split(',').skip(1).filter_map(|entry| {
+            let (name, bits) = entry.split_once('=')?;
+            Some((name, u64::from_str_radix(bits, 16).ok().map(Identity::from_bits)))
+        });
+        listed.chain([(self.name.as_str(), self.identity)])
+    }
 }
 
 /// Lists the identities of the key's source and destination. An end that is a node or an external

@@ -17,6 +17,8 @@ pub(super) struct QueriedNode {
     pub(super) id: NodeId,
     pub(super) number: NodeNumber,
     pub(super) name: String,
+    /// Whether it reports the flows of a list of services.
+    pub(super) filters_flows: bool,
     /// Why the node is not called, if it is down.
     down_reason: Option<String>,
 }
@@ -40,7 +42,8 @@ impl QueriedNode {
         let name = node.name().to_owned();
         let down_reason =
             is_unavailable(node).then(|| format!("node {name} is {}", node.status.state.name()));
-        Self { id: node.id, number: node.number, name, down_reason }
+        let filters_flows = node.description.level.filters_flows();
+        Self { id: node.id, number: node.number, name, filters_flows, down_reason }
     }
 
     /// Awaits an RPC to the queried node, with a timeout. Fails at once if the node is down. `call`

@@ -60,7 +60,12 @@ pub(super) async fn suggest(
              services outside stacks"
         )));
     }
-    let query = flows::Query { since: params.text("since"), ..flows::Query::default() };
+    let own = read(&node_api, |store| {
+        let own = store.services.values().filter(|it| stack.is_some() && it.spec.stack() == stack);
+        Vec::from_iter(own.map(|service| service.id))
+    })?;
+    let query =
+        flows::Query { around: &own, since: params.text("since"), ..flows::Query::default() };
     let Flows { flows, window, nodes, uncounted, .. } =
         flows::collect(node_api.clone(), query).await?;
     let names = names(&node_api, &access, &flows, stack).await?;

@@ -112,9 +112,10 @@ impl Names {
     /// Without a selector, all traffic matches.
     #[must_use]
     pub fn selects(&self, selector: Option<&Selector>, key: &TrafficKey) -> bool {
-        let Some(Selector { name, identity }) = selector else { return true };
+        let Some(selector) = selector else { return true };
         workloads(key).any(|end| {
-            *identity == Some(end) || self.get(end).is_some_and(|known| known.name == *name)
+            let known = self.get(end).map(|known| known.name.as_str());
+            selector.entries().any(|(name, identity)| identity == Some(end) || known == Some(name))
         })
     }
 }

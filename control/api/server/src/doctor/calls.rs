@@ -15,7 +15,7 @@ use mesh_diagnosis::{
     },
 };
 use mesh_types::{
-    NodeId,
+    NodeId, ServiceId,
     doctor::DoctorRequest,
     output::{LogLine, LogsOutput, LogsRequest},
 };
@@ -100,9 +100,10 @@ pub(super) async fn inspect(node_api: &Shared, service: &Service) -> Result<Insp
     Ok(Inspection::new(states, run(node_api, plan, None).await))
 }
 
-/// Reads the totals of all flows. That needs a quorum, without which the doctor still works.
-pub(super) async fn flows(node_api: &Shared) -> Option<Flows> {
-    flows::collect(node_api.clone(), flows::Query::default()).await.ok()
+/// Reads the flows of these services, or of all if none is named. That needs a quorum, without
+/// which the doctor still works.
+pub(super) async fn flows(node_api: &Shared, around: &[ServiceId]) -> Option<Flows> {
+    flows::collect(node_api.clone(), flows::Query { around, ..flows::Query::default() }).await.ok()
 }
 
 /// Reads the tasks' output. Also returns the nodes that have not sent it in time.

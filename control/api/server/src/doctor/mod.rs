@@ -42,6 +42,8 @@ use super::{
 
 /// A flow with a packet in this time makes two services neighbours.
 const RECENT: SignedDuration = SignedDuration::from_mins(2);
+/// A chain of dependencies is followed for so many readings of the flows. The next reads them all.
+const READINGS_MAX: usize = 4;
 /// How many more samples a service gets if it has traffic, so that passing faults show too.
 const EXTRA_SAMPLES: usize = 3;
 
@@ -131,7 +133,7 @@ async fn services(node_api: &Shared, params: &Params) -> Result<Vec<Finding>, Ap
     let is_selected = |name: &str| services.iter().any(|service| service.spec.name == name);
     let mut findings = read_stale(node_api, |store| aliases::check(store, is_selected))?;
     findings.extend(service::skipped(name, services.len()));
-    let flows = calls::flows(node_api).await;
+    let flows = flows_around(node_api, &services, caller.as_ref()).await;
     let checks = services
         .iter()
         .take(SERVICES_MAX)
@@ -139,6 +141,37 @@ async fn services(node_api: &Shared, params: &Params) -> Result<Vec<Finding>, Ap
     let checks: Vec<_> = checks.collect();
     findings.extend(try_join_all(checks).await?.concat());
     Ok(findings)
+}
+
+/// Reads the flows of the services and of their dependencies, which only the flows reveal.
+async fn flows_around(
+    node_api: &Shared,
+    services: &[Service],
+    caller: Option<&Service>,
+) -> Option<Flows> {
+    let checked = Vec::from_iter(services.iter().take(SERVICES_MAX).map(|service| service.id));
+    let mut asked = checked.clone();
+    asked.extend(caller.map(|caller| caller.id));
+
+    for _ in 0..READINGS_MAX {
+        let flows = calls::flows(node_api, &asked).await?;
+        let recent = Vec::from_iter(flows.flows.iter().filter(|flow| is_recent(flow)));
+
+        let mut unasked = BTreeSet::new();
+        for service in &checked {
+            unasked.extend(Neighbourhood::new(*service, None, recent.clone()).servers());
+        }
+        unasked.retain(|service| !asked.contains(service));
+        if unasked.is_empty() {
+            return Some(flows);
+        }
+        // Each reading would wait for a silent node again.
+        if !flows.uncounted.is_empty() {
+            break;
+        }
+        asked.extend(unasked);
+    }
+    calls::flows(node_api, &[]).await
 }
 
 async fn check_service(
@@ -231,7 +264,7 @@ async fn surroundings(
         join_all(Vec::from_iter(dependencies)),
         calls::run(node_api, plan, None),
         calls::logs(node_api, requests),
-        async { near.is_in_use.then(|| calls::flows(node_api))?.await },
+        async { near.is_in_use.then(|| calls::flows(node_api, &services))?.await },
     )
     .await;
     let (mut delays, losses): (Vec<_>, Vec<_>) =

@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use mesh_api::{Flows, NoFlows, UncountedNode};
 use mesh_control::{policy, store::Store};
 use mesh_types::{
+    ServiceId,
     traffic::Identity,
     traffic_report::{Selector, TrafficReport, TrafficRequest},
 };
@@ -34,6 +35,8 @@ const NAME_MAX: usize = 255;
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Query<'a> {
     pub(crate) service: &'a str,
+    /// The services whose flows suffice, if any are named. An older node reports the others too.
+    pub(crate) around: &'a [ServiceId],
     /// The start of the reported period, in Unix seconds.
     pub(crate) since: &'a str,
     /// Selects only the flows that violate network policy, whether they were denied or let through
@@ -47,7 +50,9 @@ pub(super) async fn list(
     params: Params,
 ) -> Result<Json<Flows>, ApiError> {
     let (service, since) = (params.text("service"), params.text("since"));
-    collect(node_api, Query { service, since, denied: params.flag("denied") }).await.map(Json)
+    collect(node_api, Query { service, around: &[], since, denied: params.flag("denied") })
+        .await
+        .map(Json)
 }
 
 /// Asks all nodes, and sums their reports.
@@ -65,7 +70,9 @@ pub(crate) async fn collect(node_api: Shared, query: Query<'_>) -> Result<Flows,
         )
     })?;
     let Filter { selector, missing } = filter?;
+    let around = read(&node_api, |store| selector_of(store, query.around))?;
     let calls = stream::iter(nodes).map(move |node| {
+        let selector = if node.filters_flows && around.is_some() { &around } else { &selector };
         let request =
             TrafficRequest { window: window(Timestamp::now()), selector: selector.clone() };
         ask(node_api.clone(), node, request)
@@ -91,6 +98,15 @@ pub(crate) async fn collect(node_api: Shared, query: Query<'_>) -> Result<Flows,
         retain_violations(&mut answer, lacks_rules);
     }
     Ok(answer)
+}
+
+fn selector_of(store: &Store, ids: &[ServiceId]) -> Option<Selector> {
+    if ids.is_empty() {
+        return None;
+    }
+
+    let services = ids.iter().filter_map(|id| store.services.get(id));
+    Selector::any_of(services.map(|it| (it.spec.name.as_str(), Identity::of_service(it.id))))
 }
 
 /// Keeps only the flows that violate network policy.

@@ -107,6 +107,12 @@ impl Level {
         self >= Self(5)
     }
 
+    /// Whether a node reports the flows of a list of services.
+    #[must_use]
+    pub fn filters_flows(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether a node takes part in the shared watching of idle peers.
     pub(crate) fn shares_watching(self) -> bool {
         self >= Self(5)
