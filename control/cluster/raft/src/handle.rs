@@ -231,8 +231,14 @@ impl Raft {
             time_limit,
             snapshot_bytes: config.snapshot_bytes,
         };
-        let ticks =
-            ticks::run(core.clone(), clock.clone(), Arc::clone(&last_contact), config.timers);
+        let workers = ticks::Workers::new(Handle::current());
+        let ticks = ticks::run(
+            core.clone(),
+            clock.clone(),
+            Arc::clone(&last_contact),
+            config.timers,
+            workers,
+        );
         let watcher = runtime.spawn(async move {
             tokio::join!(watcher.run(), ticks);
         });

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use mesh_control::timing::Timers;
 use openraft::{ServerState, async_runtime::watch::WatchReceiver as _};
+use tokio::{runtime::Handle, task::JoinHandle};
 
 use crate::{
     clock::{Clock, sleep},
@@ -14,8 +15,47 @@ use crate::{
     leadership::LastContact,
 };
 
+/// The workers are tested once in this many steps of [`run`]. Steps are counted instead of time, so
+/// that a pause of the whole machine is no hang.
+const TEST_STEPS: u32 = 20;
+/// Workers hang if they run no task for this many steps, which take a leader 15 s.
+const HANG_STEPS: u32 = 62;
+
+/// The runtime that does a leader's work. Raft's own would keep a leader in office whose workers
+/// hang.
+pub(crate) struct Workers {
+    runtime: Handle,
+    test: JoinHandle<()>,
+    steps: u32,
+}
+
+impl Workers {
+    pub(crate) fn new(runtime: Handle) -> Self {
+        Self { test: runtime.spawn(async {}), runtime, steps: 0 }
+    }
+
+    /// Counts a step, and returns whether the workers still run.
+    fn step(&mut self) -> bool {
+        self.steps = self.steps.saturating_add(1);
+        if self.steps >= TEST_STEPS && self.test.is_finished() {
+            *self = Self::new(self.runtime.clone());
+        }
+
+        if self.steps == HANG_STEPS {
+            tracing::error!("this manager hangs, and lets others lead: restart meshd if it lasts");
+        }
+        self.steps < HANG_STEPS
+    }
+}
+
 /// Runs until raft stops.
-pub(crate) async fn run(core: Core, clock: Clock, contact: Arc<LastContact>, timers: Timers) {
+pub(crate) async fn run(
+    core: Core,
+    clock: Clock,
+    contact: Arc<LastContact>,
+    timers: Timers,
+    mut workers: Workers,
+) {
     // This is the longest interval of openraft's own heartbeats, which wait for a tick. A slow
     // clock does not stretch it, because a follower's timeouts may be stretched less.
     let interval = timers.heartbeat * 6 / 5;
@@ -32,8 +72,9 @@ pub(crate) async fn run(core: Core, clock: Clock, contact: Arc<LastContact>, tim
         let lease = lease_end.map(|end| end - clock.now()).unwrap_or_default();
 
         let is_leader = state == ServerState::Leader;
-        core.runtime_config().tick(!is_leader && lease.is_zero());
-        if is_leader && core.trigger().heartbeat().await.is_err() {
+        let may_lead = workers.step();
+        core.runtime_config().tick(may_lead && !is_leader && lease.is_zero());
+        if may_lead && is_leader && core.trigger().heartbeat().await.is_err() {
             return;
         }
 
@@ -47,5 +88,21 @@ pub(crate) async fn run(core: Core, clock: Clock, contact: Arc<LastContact>, tim
             changed = server.changed() => if changed.is_err() { return },
             () = sleep(pause) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn workers_hang_only_while_they_run_no_task() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let mut workers = Workers::new(runtime.handle().clone());
+        assert!((1..HANG_STEPS).all(|_| workers.step()));
+        assert!(!workers.step());
+
+        runtime.block_on(runtime.spawn(async {})).unwrap();
+        assert!(workers.step());
     }
 }
