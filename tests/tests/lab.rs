@@ -110,6 +110,7 @@ fn main() -> ExitCode {
                 cases::doctor::GROUP,
                 cases::dns::GROUP,
                 cases::shares::GROUP,
+                cases::flow_flood::GROUP,
                 cases::zone::GROUP,
                 cases::gateway::GROUP,
                 cases::flows::GROUP,

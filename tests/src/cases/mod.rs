@@ -31,6 +31,7 @@ pub mod events;
 pub mod external_ca;
 pub mod faults;
 pub mod floating;
+pub mod flow_flood;
 pub mod flows;
 pub mod foreign_programs;
 pub mod full_load;

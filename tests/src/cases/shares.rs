@@ -47,7 +47,7 @@ pub(super) fn remove_greedy(c: &Cluster, managers: &[&str]) -> Result<()> {
     })
 }
 
-fn wait_named(c: &Cluster, words: &str) -> Result<()> {
+pub(super) fn wait_named(c: &Cluster, words: &str) -> Result<()> {
     eventually("the greedy service alone to be named", NAMED_WITHIN, || {
         let warnings = c.api("GET", "/mesh/warnings")?;
         let named = list(&warnings).iter().filter(|warning| warning["Kind"] == "share");

@@ -16,7 +16,8 @@ use super::{
 };
 use crate::{
     cases::{
-        clocks, encryption::packet_process, out_of_memory, restart::resolver_of, roles, shares,
+        clocks, encryption::packet_process, flow_flood, out_of_memory, restart::resolver_of, roles,
+        shares,
     },
     cluster::{Cluster, SOON, eventually},
     released::{self, Release},
@@ -42,6 +43,8 @@ enum Kind {
     OutOfMemory,
     /// A service floods the resolver and its logs.
     GreedyService,
+    /// A service fills the flow table.
+    FlowFlood,
     /// The daemon's clock is off by this much.
     Clock(&'static str),
     RevertLog,
@@ -92,6 +95,7 @@ const ALL: &[(&str, Kind, &[&str])] = &[
     ("paused-readers", Kind::PausedReaders, &["w1", "w2"]),
     ("out-of-memory", Kind::OutOfMemory, &["w1", "w2"]),
     ("greedy-service", Kind::GreedyService, &["m2", "w1"]),
+    ("flow-flood", Kind::FlowFlood, &["m2", "w1"]),
     ("clock-ahead", Kind::Clock("+80d"), RESTARTABLE),
     ("clock-behind", Kind::Clock("-50y"), RESTARTABLE),
     ("revert-log", Kind::RevertLog, &["m2", "m3"]),
@@ -156,7 +160,9 @@ impl Fault {
             let fits = |new: &Self| faults.iter().all(|it| it.allows(*new) && new.allows(*it));
             faults.extend(fault.filter(fits));
         }
-        faults.sort_by_key(|it| !matches!(it.0, Kind::Command(_) | Kind::GreedyService));
+        faults.sort_by_key(|it| {
+            !matches!(it.0, Kind::Command(_) | Kind::GreedyService | Kind::FlowFlood)
+        });
         faults.sort_by_key(|fault| fault.0 != Kind::PausedReaders);
         faults
     }
@@ -166,6 +172,7 @@ impl Fault {
         match (self.0, other.0) {
             (Kind::Partition { .. }, Kind::Partition { .. }) => false,
             (Kind::GreedyService, Kind::GreedyService) => false,
+            (Kind::FlowFlood, Kind::FlowFlood | Kind::GreedyService) => false,
             // A certificate that is issued under a wrong clock needs a repair by hand.
             (Kind::Clock(_), kind) if kind == ROTATE_ROOT => false,
             // Raft loses writes if one manager forgets them while another is away.
@@ -193,7 +200,9 @@ impl Fault {
     /// The nodes that are to blame. In a partition, they are those without a quorum.
     pub(super) fn victims(self) -> Vec<String> {
         match self.0 {
-            Kind::Command(_) | Kind::GreedyService | Kind::PausedReaders => Vec::new(),
+            Kind::Command(_) | Kind::GreedyService | Kind::FlowFlood | Kind::PausedReaders => {
+                Vec::new()
+            }
             Kind::Partition { with_next, .. } => {
                 let [cut, rest] = self.sides(with_next);
                 let managers = cut.iter().filter(|name| name.starts_with('m')).count();
@@ -240,6 +249,7 @@ impl Fault {
             Kind::FullDisk => sh(r#"! cat /dev/zero >"$0/filler""#, &lab.places().state_dir(node)),
             Kind::OutOfMemory => out_of_memory::exhaust(c, node),
             Kind::GreedyService => shares::start_greedy(c, node),
+            Kind::FlowFlood => flow_flood::start(c, node),
             Kind::StalledDisk => stalls::freeze_disk(c, node),
             Kind::PausedReaders => stalls::pause_readers(c, node),
             Kind::RevertLog => roles::copy_log(c, node),
@@ -284,7 +294,7 @@ impl Fault {
                 lab.replace_daemon(node, &lab.meshctl().with_file_name("meshd"), &[])
             }
             Kind::FullDisk => Ok(fs::remove_file(lab.places().state_dir(node).join("filler"))?),
-            Kind::GreedyService => shares::remove_greedy(c, &MANAGERS),
+            Kind::GreedyService | Kind::FlowFlood => shares::remove_greedy(c, &MANAGERS),
             Kind::StalledDisk | Kind::PausedReaders => {
                 stalls::end(node);
                 Ok(())

@@ -247,3 +247,25 @@ async fn a_stream_reports_its_gaps_and_ends_with_its_client() {
     drop(lines);
     timeout(TIMEOUT, follower().unwrap().closed()).await.unwrap();
 }
+
+#[tokio::test]
+async fn only_a_node_that_understands_a_list_is_asked_for_one() {
+    let (server, _) = manager("flows-list").await;
+    let old_level = serde_json::from_value(json!(4)).unwrap();
+    let new = worker(&server, 1, NodeState::Ready, Level::OWN).await;
+    let old = worker(&server, 2, NodeState::Ready, old_level).await;
+    let web = create_web(&server).await;
+
+    for path in ["/mesh/policy/suggest?stack=shop", "/mesh/doctor?service=web"] {
+        for node in [new, old] {
+            server.fake.traffic_of(node, |traffic| traffic.request.selector = None);
+        }
+        let (_, answer) = server.get(path).await;
+
+        server.fake.traffic_of(old, |traffic| assert_eq!(traffic.request.selector, None));
+        server.fake.traffic_of(new, |traffic| {
+            let first = traffic.request.selector.as_ref().and_then(|list| list.entries().next());
+            assert_eq!(first, Some(("web", Some(web))), "{path}: {answer}");
+        });
+    }
+}
