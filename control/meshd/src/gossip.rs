@@ -94,6 +94,7 @@ enum Command {
     Members(BTreeMap<NodeNumber, Expected>),
     Topology(Topology),
     Silent(BTreeSet<NodeNumber>),
+    Metered(BTreeSet<NodeNumber>),
     Distances(Distances),
     Announce(SocketAddr),
     Keys(Keyring),
@@ -308,6 +309,11 @@ impl GossipHandle {
         self.command(Command::Silent(silent));
     }
 
+    /// Sets the nodes whose links are metered.
+    pub fn set_metered(&self, metered: BTreeSet<NodeNumber>) {
+        self.command(Command::Metered(metered));
+    }
+
     /// Sets the distance (the network's round-trip time without load) of each node that has been
     /// measured. Other nodes are assumed to be far.
     pub fn set_distances(&self, distances: Distances) {
@@ -407,6 +413,7 @@ impl Driver {
                 Input::Command(Some(Command::Topology(topology))) => {
                     self.gossip.set_topology(now, topology);
                 }
+                Input::Command(Some(Command::Metered(nodes))) => self.gossip.set_metered(nodes),
                 Input::Command(Some(Command::Silent(silent))) => {
                     self.gossip.set_silent(now, silent);
                 }

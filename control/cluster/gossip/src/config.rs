@@ -34,6 +34,7 @@ pub struct Config {
 }
 
 /// The protocol's intervals and timeouts. All nodes of a cluster should use the same values.
+/// Probes, hellos and syncs are rarer while nothing happens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timings {
     /// Each member probes one other member per period, in shuffled order. Must be more than twice
@@ -97,10 +98,8 @@ pub(crate) fn swim_config(timings: &Timings, nodes: usize) -> foca::Config {
         remove_down_after: Some(Duration::from_secs(600)),
         max_packet_size: non_zero(MAX_DATAGRAM - OVERHEAD - 1),
         notify_down_members: true,
-        periodic_announce: Some(PeriodicParams {
-            frequency: timings.sync,
-            num_members: non_zero(1),
-        }),
+        // Off, because syncs find missing members, and each answer would fill a datagram.
+        periodic_announce: None,
         // Off, because `send_hellos` already contacts dead members, and also nodes that were never
         // members.
         periodic_announce_to_down_members: None,

@@ -4,6 +4,7 @@
 mod anti_entropy;
 mod delivery;
 mod dissemination;
+mod pacing;
 
 use std::{
     cmp::Reverse,
@@ -26,6 +27,7 @@ use crate::{
     hint::{Hint, Hints},
     member::{Expected, Health, Member, MemberView},
     nat::Routes,
+    pace::Pace,
     suspicion::{Evidence, Suspicions, Verdict},
     sync::SyncCall,
     wire::{DecodeError, Message, Packet, WireCodec},
@@ -90,6 +92,7 @@ pub struct Gossip {
     routes: Routes,
     rng: StdRng,
     timings: Timings,
+    pace: Pace,
     timers: BinaryHeap<Reverse<Scheduled>>,
     scheduled: u64,
     suspicions: Suspicions,
@@ -170,6 +173,7 @@ impl Gossip {
             routes: Routes::default(),
             rng,
             timings,
+            pace: Pace::new(identity.number, now),
             timers: BinaryHeap::new(),
             scheduled: 0,
             suspicions: Suspicions::new(timings.suspicion, timings.ask_every),
@@ -228,7 +232,7 @@ impl Gossip {
         let fixed = [Some(self.next_hello), Some(self.next_sync), self.routes.next_keepalive];
         let extended = self.extended_probe.as_ref().map(ExtendedProbe::next_timer);
         let pending = [swim, extended, self.suspicions.next_timer(), self.hints.next_timer()];
-        pending.into_iter().chain(fixed).flatten().min()
+        pending.into_iter().chain(fixed).chain([self.pace.next_timer()]).flatten().min()
     }
 
     /// Adds a seed address. It is sent `Hello` for as long as this node knows no other member.
@@ -297,6 +301,7 @@ impl Gossip {
                 self.announce_to(now, from)
             }
             Message::Ask { from, suspect, incarnation } => {
+                self.alert(now);
                 if suspect == *self.swim.identity() {
                     self.apply(foca::Member::new(suspect, incarnation, State::Suspect))?;
                 }
@@ -344,6 +349,8 @@ impl Gossip {
             };
             self.run_swim_timers(now, timer);
         }
+        let rested = self.pace.take_rested(now);
+        self.run_swim_timers(now, rested);
         self.check_extended_probe(now);
         self.check_suspicions(now);
         self.send_keepalives(now);
@@ -351,23 +358,31 @@ impl Gossip {
             self.send_hellos();
             // Jitter keeps nodes that started together from staying synchronized.
             let jitter = self.rng.random_range(0.8..1.2);
-            self.next_hello = now + self.timings.hello.mul_f64(jitter);
+            self.next_hello = now + self.pace.hello(now, &self.timings).mul_f64(jitter);
         }
         if now >= self.next_sync {
             self.start_sync();
             let jitter = self.rng.random_range(0.8..1.2);
-            self.next_sync = now + self.timings.sync.mul_f64(jitter);
+            self.next_sync = now + self.pace.sync(now, &self.timings).mul_f64(jitter);
         }
         self.send_due_hints(now);
     }
 
     fn run_swim_timers(&mut self, now: Duration, timers: impl IntoIterator<Item = Timer<Member>>) {
         for timer in timers {
+            let has_updates = self.swim.updates_backlog() > 0;
+            let Some(timer) = self.pace.hold(now, timer, has_updates) else { continue };
+
             // Ignore the error. It only means that a SWIM probe cycle was interrupted, and foca
             // starts the next cycle by itself.
             let _ = self.swim.handle_timer(timer, &mut self.effects);
             self.drain(now, None);
         }
+    }
+
+    fn schedule(&mut self, at: Duration, timer: Timer<Member>) {
+        self.scheduled += 1;
+        self.timers.push(Reverse(Scheduled { at, timer, order: self.scheduled }));
     }
 
     fn direct_distance(&self, member: NodeNumber) -> Duration {
@@ -381,21 +396,26 @@ impl Gossip {
         known.values().copied().fold(direct, Duration::max)
     }
 
-    /// If `packet` is foca's ping to a distant member, extends the probe's timeout to allow for the
-    /// round-trip time.
-    fn track_ping(&mut self, now: Duration, packet: &[u8]) {
-        let Ok(header) = WireCodec.decode_header(packet) else { return };
-        let foca::Message::Ping(number) = header.message else { return };
-        let distance = self.distance(header.dst.number);
-        self.extended_probe = (!distance.is_zero()).then(|| {
-            ExtendedProbe::new(
-                now,
-                (header.dst, number),
-                Message::swim(packet),
-                distance,
-                &self.timings,
-            )
-        });
+    /// Sends one of foca's packets. A ping to a distant member gets more time for its answer.
+    fn send_swim(&mut self, now: Duration, to: Member, packet: &[u8]) {
+        let message = Message::swim(packet);
+        if let Ok(header) = WireCodec.decode_header(packet)
+            && let foca::Message::Ping(number) = header.message
+        {
+            self.extended_probe = None;
+            self.pace.pinged(now, to.number);
+            if self.saves_ping(&header) {
+                return self.pace.answered(to.number);
+            }
+
+            let distance = self.distance(to.number);
+            if !distance.is_zero() {
+                let ping = message.clone();
+                let probe = ExtendedProbe::new(now, (to, number), ping, distance, &self.timings);
+                self.extended_probe = Some(probe);
+            }
+        }
+        self.send(to.target(), &message);
     }
 
     fn check_extended_probe(&mut self, now: Duration) {
@@ -417,6 +437,9 @@ impl Gossip {
             let member = update.id();
             member.number == own || self.is_expected(member.number, member.id)
         });
+        if matches!(packet.header.message, foca::Message::Ack(_)) {
+            self.pace.answered(packet.header.src.number);
+        }
         let outcome = self.swim.handle_data(&packet.encode(), &mut self.effects);
         self.drain(now, None);
         if let Some(probe) =
@@ -523,6 +546,7 @@ impl Gossip {
     fn drain(&mut self, now: Duration, down_event: Option<fn(NodeNumber) -> Event>) {
         let mut rejoined = false;
         while let Some(notification) = self.effects.to_notify() {
+            self.alert_unless_metered(now);
             match notification {
                 OwnedNotification::MemberUp(member) => {
                     self.events.push_back(Event::Up(member.number));
@@ -543,13 +567,18 @@ impl Gossip {
             }
         }
         while let Some((to, packet)) = self.effects.to_send() {
-            self.track_ping(now, &packet);
-            self.send(to.target(), &Message::swim(&packet));
+            self.send_swim(now, to, &packet);
+        }
+        if self.swim.updates_backlog() > 0 {
+            for timer in self.pace.take_parked() {
+                self.schedule(now + self.timings.gossip / 2, timer);
+            }
         }
         while let Some((after, timer)) = self.effects.to_schedule() {
             if let Timer::ChangeSuspectToDown { member_id, .. } = &timer {
-                let distance = self.distance(member_id.number);
-                self.suspicions.open(now, timer, distance);
+                let grace = self.grace(member_id.number);
+                self.suspicions.open(now, timer, grace);
+                self.alert(now);
             } else {
                 // The probe period depends on the cluster's size, but foca does not allow changing
                 // it after the start. So override the delay of foca's probe timer here.
@@ -559,9 +588,7 @@ impl Gossip {
                     }
                     _ => after,
                 };
-                self.scheduled += 1;
-                let scheduled = Scheduled { at: now + after, timer, order: self.scheduled };
-                self.timers.push(Reverse(scheduled));
+                self.schedule(now + after, timer);
             }
         }
         if rejoined {

@@ -21,6 +21,7 @@ mod extended_probe;
 pub mod hint;
 mod member;
 mod nat;
+mod pace;
 mod suspicion;
 mod sync;
 pub mod wire;

@@ -22,9 +22,7 @@ use crate::member::Member;
 /// How many members forward gossip datagrams to each outbound-only member (one behind NAT that
 /// accepts no incoming connections).
 const FORWARDERS: usize = 3;
-/// How often an outbound-only member sends keep-alives. This is much shorter than the suspicion
-/// timeout. So if its NAT router forgets its mappings, the member reopens them before it is
-/// declared dead.
+/// How often an outbound-only member sends keep-alives while it is [alert](crate::pace).
 pub(crate) const KEEPALIVE: Duration = Duration::from_millis(250);
 /// How long the source address of an outbound-only member (one behind NAT) counts as fresh after
 /// its last datagram. While it is fresh, this node sends straight to that address, not through
@@ -67,6 +65,8 @@ pub(crate) struct Routes {
     pub(crate) reply_to: Option<(NodeNumber, SocketAddr)>,
     /// When the next keep-alives are due, if this node is outbound-only.
     pub(crate) next_keepalive: Option<Duration>,
+    /// The forwarder that got the latest keep-alive.
+    pub(crate) last_forwarder: Option<NodeNumber>,
 }
 
 impl Routes {

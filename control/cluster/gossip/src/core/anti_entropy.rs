@@ -96,11 +96,13 @@ impl Gossip {
     }
 
     /// Queues a sync request. It goes to the member that has just come up (`sync_with`), or else to
-    /// a random member.
+    /// a random member. Metered members are spared, since their own requests repair both sides.
     pub(super) fn start_sync(&mut self) {
         let preferred = self.sync_with.take();
         let active = || self.swim.iter_members().map(|member| *member.id());
         let peer = active().find(|member| Some(member.number) == preferred);
+        let unmetered = active().filter(|member| !self.pace.metered.contains(&member.number));
+        let peer = peer.or_else(|| unmetered.choose(&mut self.rng));
         let Some(peer) = peer.or_else(|| active().choose(&mut self.rng)) else { return };
         let request = self.sync_request(None);
         self.syncs.push_back(SyncCall { peer, request });

@@ -140,10 +140,21 @@ impl Gossip {
         if self.routes.next_keepalive.is_none_or(|due| now < due) {
             return;
         }
-        self.routes.next_keepalive = Some(now + KEEPALIVE);
+
         let from = *self.swim.identity();
         let active = self.swim.iter_members().map(|member| *member.id());
-        for to in self.routes.forwarders(from.number, active) {
+        let mut forwarders = self.routes.forwarders(from.number, active);
+        let mut pause = KEEPALIVE;
+        if !self.pace.is_alert(now) {
+            pause = self.pace.calm(from.number).keepalive;
+            let last = self.routes.last_forwarder;
+            forwarders.sort_by_key(|member| (Some(member.number) <= last, member.number));
+            forwarders.truncate(1);
+        }
+
+        self.routes.next_keepalive = Some(now + pause);
+        for to in forwarders {
+            self.routes.last_forwarder = Some(to.number);
             self.send(to.target(), &Message::Keepalive { from, to }.encode());
         }
     }

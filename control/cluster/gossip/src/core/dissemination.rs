@@ -25,7 +25,9 @@ impl Gossip {
     /// if the hint is not new.
     pub fn hint(&mut self, now: Duration, hint: Hint) {
         let transmissions = self.hint_transmissions();
-        self.hints.merge(now, hint, transmissions);
+        if self.hints.merge(now, hint, transmissions) {
+            self.alert(now);
+        }
     }
 
     /// Sets the peers whose data paths do not answer this node's probes. Changes are spread to all
@@ -70,6 +72,7 @@ impl Gossip {
             if !known || !self.hints.merge(now, hint, transmissions) {
                 continue;
             }
+            self.alert_unless_metered(now);
             match hint.subject {
                 // The hint says that this node reported on a peer's data path, but this node has no
                 // memory of it. So it was sent before a restart or rejoin, or is forged. If it

@@ -6,6 +6,7 @@
 
 mod distance;
 mod hostile;
+mod idle;
 mod nat;
 mod net;
 mod watch;

@@ -197,3 +197,18 @@ fn a_datagram_for_another_member_does_not_move_its_sender() {
     }
     assert!(!net.suspected);
 }
+
+#[test]
+fn metered_members_outlast_a_router_that_forgets_its_mappings() {
+    for all in CLUSTERS {
+        let mut net = Net::new(all, &[]);
+        for node in net.nodes.values_mut() {
+            node.set_metered([number(100), number(101)].into());
+        }
+        for _ in 0..5 {
+            net.run(13 * SEC);
+            net.mappings.clear();
+        }
+        assert!(net.has_converged() && net.deaths.is_empty(), "{all:?}: {:?}", net.deaths);
+    }
+}

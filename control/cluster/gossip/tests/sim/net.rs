@@ -48,6 +48,8 @@ pub(crate) struct Sim {
     pub(crate) sent: u64,
     /// All bytes sent, including the IP, UDP, TCP and TLS headers.
     pub(crate) bytes: u64,
+    /// The Ethernet bytes that each node has sent.
+    pub(crate) bytes_of: BTreeMap<u64, u64>,
     pub(crate) log: Vec<(Duration, u64, Event)>,
 }
 
@@ -97,6 +99,7 @@ impl Sim {
             wire: BinaryHeap::new(),
             sent: 0,
             bytes: 0,
+            bytes_of: BTreeMap::new(),
             log: Vec::new(),
         };
         for n in 1..=count {
@@ -125,6 +128,12 @@ impl Sim {
 
     pub(crate) fn post(&mut self, from: u64, to: u64, message: Transmission) {
         self.sent += 1;
+        *self.bytes_of.entry(from).or_default() += match &message {
+            Transmission::Datagram(bytes) => 14 + DATAGRAM_HEADERS + bytes.len() as u64,
+            Transmission::Request(_, bytes) | Transmission::Response(_, bytes) => {
+                STREAM_COST + bytes.len() as u64
+            }
+        };
         let (loss, delay) = match &message {
             Transmission::Datagram(bytes) => {
                 assert!(bytes.len() <= 1400);

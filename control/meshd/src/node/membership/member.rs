@@ -244,6 +244,7 @@ impl Member {
         // declare all known peers dead and spread that to other nodes.
         if !watched.borrow().nodes.is_empty() {
             gossip.update_members(expected(&watched.borrow()));
+            gossip.set_metered(metered(&watched.borrow()));
         }
         let identity = watch::Sender::new(Arc::new(identity));
         let held = watch::Sender::new(gossip_keys);
@@ -406,6 +407,7 @@ impl Member {
         member.follow(nodes, move |handle, records| {
             handle.set_topology(nat.borrow().topology());
             handle.update_members(expected(records));
+            handle.set_metered(metered(records));
         });
         member.follow(silent, |handle, silent| handle.set_silent(silent.clone()));
         member.follow(member.settings.clone(), move |handle, settings| {
@@ -551,6 +553,10 @@ fn keyring(keys: &GossipKeys) -> Keyring {
     } else {
         Keyring { primary: current, others: vec![new] }
     }
+}
+
+fn metered(records: &RecordSet) -> BTreeSet<NodeNumber> {
+    records.nodes.values().filter(|node| node.is_metered()).map(|node| node.number).collect()
 }
 
 /// Lists the nodes in the cluster's records, which are the only members that gossip may accept.
