@@ -1,5 +1,5 @@
 //! The client for calls to other nodes. It keeps one connection per address, identity and lane.
-//! A connection is opened on demand, shared by all calls, and reopened after it breaks. The
+//! A connection is opened on demand, shared by all calls, and closed when it is idle. The
 //! [`Directory`] decides whether it goes to the peer's public address, to its private address, or
 //! through an RPC tunnel.
 
@@ -10,7 +10,10 @@ mod tunnels;
 use std::{
     collections::HashMap,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -52,9 +55,9 @@ use super::{
 
 /// The maximum size of a response, in bytes.
 const RESPONSE_LIMIT: usize = 64 << 20;
-/// How often idle connections of transient lanes and through RPC tunnels are closed. Unlike a
-/// direct connection, a tunnel uses resources on the manager that carries it.
-const IDLE_CHECK: Duration = Duration::from_secs(15);
+/// A connection is closed after one or two such periods without a call. Otherwise a node would ping
+/// every peer with which it has ever agreed on keys.
+const IDLE_CHECK: Duration = Duration::from_secs(5);
 /// The initial and the maximum backoff. After a failed connection attempt, calls fail immediately
 /// until the backoff has passed.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -114,6 +117,8 @@ struct Connection {
 #[derive(Default)]
 struct Slot {
     connection: Option<Connection>,
+    /// Whether a call has begun since the last [`IDLE_CHECK`].
+    was_used: bool,
     failures: u32,
     failed: Option<(Instant, String)>,
 }
@@ -129,6 +134,7 @@ struct Shared {
     tls: RwLock<ClientTls>,
     directory: watch::Sender<Arc<Directory>>,
     distances: Distances,
+    is_metered: AtomicBool,
     slots: Mutex<HashMap<SlotKey, Arc<tokio::sync::Mutex<Slot>>>>,
 }
 
@@ -150,6 +156,7 @@ impl RpcClient {
             tls: RwLock::new(tls),
             directory: watch::Sender::default(),
             distances: Distances::default(),
+            is_metered: AtomicBool::new(false),
             slots: Mutex::default(),
         };
         Self { shared: Arc::new(shared), lane: Lane::Calls }
@@ -206,7 +213,7 @@ impl RpcClient {
     ) -> Result<NeighbourResponse, CallError> {
         let key = (address, Expect::Node(node));
         let opened = self.connect(key, vec![Path::Private(address, node)]).await;
-        let (sender, _) = opened.map_err(|why| unreachable(key, why))?;
+        let sender = opened.map_err(|why| unreachable(key, why))?;
         let connection = Some(Connection { sender, users: Arc::default() });
         let (client, slot) = (self.unconnected(), Slot { connection, ..Slot::default() });
         client
@@ -246,6 +253,11 @@ impl RpcClient {
     /// Sets each node's distance, by address: how much longer its round-trip time is than on a LAN.
     pub fn set_distances(&self, distances: HashMap<IpAddr, Duration>) {
         self.shared.distances.set(distances);
+    }
+
+    /// Sets whether this node's link is metered. New connections are then pinged less often.
+    pub fn set_metered(&self, is_metered: bool) {
+        self.shared.is_metered.store(is_metered, Ordering::Relaxed);
     }
 
     /// Extends a LAN timeout to allow for the round-trip time to `address`. Every call extends its
@@ -533,6 +545,7 @@ impl RpcClient {
         let lane = self.lane;
         let slot = Arc::clone(self.shared.slots.lock().entry((key, lane)).or_default());
         let mut slot = slot.lock_owned().await;
+        slot.was_used = true;
         if let Some(open) = slot.connection.as_ref().filter(|open| !open.sender.is_closed()) {
             return Ok(open.clone());
         }
@@ -550,9 +563,10 @@ impl RpcClient {
         // finds the connection open.
         let attempt = tokio::spawn(async move {
             let why = match connect.await {
-                Ok((sender, path)) => {
+                Ok(sender) => {
                     let connection = Connection { sender, users: Arc::default() };
-                    if lane.is_transient() || matches!(path, Path::Tunnel(..)) {
+                    // An election must not wait for a handshake.
+                    if lane != Lane::Raft {
                         let users = Arc::downgrade(&connection.users);
                         tokio::spawn(close_when_idle(pool, (key, lane), users));
                     }
@@ -583,7 +597,9 @@ async fn close_when_idle(pool: Weak<Shared>, key: SlotKey, users: Weak<()>) {
             Arc::as_ptr(&open.users) == users.as_ptr() && users.strong_count() == 1
         };
         let idle = slots.get(&key).is_some_and(|slot| {
-            slot.try_lock().is_ok_and(|slot| slot.connection.as_ref().is_some_and(is_idle))
+            let Ok(mut slot) = slot.try_lock() else { return false };
+            let was_used = std::mem::take(&mut slot.was_used);
+            !was_used && slot.connection.as_ref().is_some_and(is_idle)
         });
         if idle {
             slots.remove(&key);

@@ -20,8 +20,11 @@ pub const TRIALS_MAX: usize = 16;
 /// makes the pause four times as long.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 /// The longest pause between two tests of a peer's private address. The first value applies while
-/// the address is not known to work. The second applies once it works.
+/// the address is not known to work. The second applies to a neighbour whose trials fail.
 const LONGEST_PAUSE: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(10));
+/// The pause after a successful trial, for each neighbour. A trial takes two handshakes, and a
+/// silent data path brings one at once anyway.
+const SETTLED_PAUSE: Duration = Duration::from_secs(60);
 /// Above this many peers, `LONGEST_PAUSE` is scaled with the number of peers, so that a node does
 /// not make more test calls per second in a larger cluster.
 const SMALL_CLUSTER: u32 = 20;
@@ -170,6 +173,9 @@ impl Neighbours {
     /// node may have started the test.
     pub fn finished(&mut self, now: Duration, trial: Trial, verdict: Verdict) {
         let growth = u32::try_from(self.peers.len()).unwrap_or(u32::MAX).div_ceil(SMALL_CLUSTER);
+        let neighbours = self.peers.values().filter(|peer| peer.trial.neighbour).count();
+        let settled = SETTLED_PAUSE * u32::try_from(neighbours.max(1)).unwrap_or(u32::MAX);
+
         let peer = self.peers.get_mut(&trial.number);
         let Some(peer) = peer.filter(|peer| peer.trial.private == trial.private) else { return };
         match verdict {
@@ -179,7 +185,7 @@ impl Neighbours {
         }
         let longest = if peer.trial.neighbour { LONGEST_PAUSE.1 } else { LONGEST_PAUSE.0 } * growth;
         let backoff = peer.failures.checked_sub(1).map(|n| FIRST_PAUSE * 4u32.pow(n.min(10)));
-        peer.due = Some(now + backoff.map_or(longest, |backoff| backoff.min(longest)));
+        peer.due = Some(now + backoff.map_or(settled, |backoff| backoff.min(longest)));
     }
 }
 
@@ -276,7 +282,7 @@ mod tests {
 
     #[test]
     fn the_rate_of_trials_does_not_grow_with_the_cluster() {
-        for (verdict, max_per_hour) in [(Verdict::Near, 7200), (Verdict::Unknown, 240)] {
+        for (verdict, max_per_hour) in [(Verdict::Near, 80), (Verdict::Unknown, 240)] {
             for size in [20, 200] {
                 let mut node = Neighbours::new(number(1), Found::new());
                 node.set_nodes(START, &nodes((1..=size).map(|n| (n, n))));

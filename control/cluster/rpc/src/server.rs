@@ -372,7 +372,8 @@ async fn connection(
     let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
-        .keep_alive_interval(Duration::from_secs(5))
+        // A live client pings sooner, even on a metered link.
+        .keep_alive_interval(Duration::from_secs(12))
         .keep_alive_timeout(Duration::from_secs(10))
         .max_concurrent_streams(streams)
         .max_header_list_size(16 << 10)

@@ -4,6 +4,7 @@
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
+    sync::atomic::Ordering,
     time::Duration,
 };
 
@@ -35,12 +36,13 @@ const HEAD_START: Duration = Duration::from_millis(400);
 const TCP_MSS: u32 = 1024;
 /// The interval of pings on a silent connection. They also keep the mappings of NAT routers open.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
+const PING_INTERVAL_METERED: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(4);
 /// Each frame wakes the receiver. A larger one could delay a ping too long on a slow link.
 const BULK_FRAME: u32 = 128 << 10;
 
-/// An open connection, and the path that it takes.
-pub(super) type Opened = (SendRequest<Body>, Path);
+/// An open connection.
+pub(super) type Opened = SendRequest<Body>;
 
 impl RpcClient {
     /// Connects over one of `paths`. If all fail, returns the error of the preferred path.
@@ -85,7 +87,7 @@ impl RpcClient {
             }
             let Ok(finished) = timeout(HEAD_START, running.next()).await else { continue };
             match finished? {
-                (path, Ok(sender)) => return Some((sender, path)),
+                (_, Ok(sender)) => return Some(sender),
                 (path, Err(why)) if paths.first() == Some(&path) => *first_error = Some(why),
                 (_, Err(reason)) => {
                     tracing::debug!(peer = %expect, reason, "a fallback path failed")
@@ -134,10 +136,11 @@ impl RpcClient {
             }
         }
 
+        let is_metered = self.shared.is_metered.load(Ordering::Relaxed);
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
-            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_interval(if is_metered { PING_INTERVAL_METERED } else { PING_INTERVAL })
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(self.lane.window())

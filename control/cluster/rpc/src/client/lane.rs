@@ -40,11 +40,6 @@ impl Lane {
         }
     }
 
-    /// Whether the connection is closed after its last stream.
-    pub(super) fn is_transient(self) -> bool {
-        matches!(self, Self::Output | Self::Commands | Self::Bulk)
-    }
-
     /// The lane to a manager that carries this lane's RPC tunnels. A paused reader never stops a
     /// tunnel, since the connection inside it reads whatever its windows have allowed.
     pub(super) fn of_tunnels(self) -> Self {

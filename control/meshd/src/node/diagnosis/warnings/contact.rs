@@ -14,6 +14,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The number of polls (one each second) between tests of whether this node can connect to each
 /// manager. The manager with which the node has its session needs no test.
 const TRY_EVERY: u64 = 4;
+/// The same on a metered link.
+const TRY_EVERY_METERED: u64 = 120;
 /// About how many test connections a manager should get per poll (one second) from all nodes
 /// together. In a large cluster, each node tests less often to stay within this number.
 const ATTEMPTS_PER_POLL: u64 = 10;
@@ -55,7 +57,10 @@ impl Managers {
             let record = records.nodes.values().find(|record| record.id == id);
             Some((id, record.map_or_else(|| id.to_string(), |record| record.name.clone())))
         };
-        let every = TRY_EVERY.max(records.nodes.len() as u64 / ATTEMPTS_PER_POLL);
+        let record = records.nodes.get(&sources.identity().number);
+        let is_metered = record.is_some_and(|record| record.is_metered());
+        let least = if is_metered { TRY_EVERY_METERED } else { TRY_EVERY };
+        let every = least.max(records.nodes.len() as u64 / ATTEMPTS_PER_POLL);
         self.try_ports(sources.client, &spare, poll.is_multiple_of(every));
 
         let mut found = Vec::new();

@@ -65,6 +65,8 @@ impl Control {
         records: watch::Receiver<Arc<RecordSet>>,
         finder: Arc<Finder>,
     ) -> Result<Self> {
+        client.set_metered(options.metered);
+
         let handler = Arc::new(Handler::new(records, options.secret_drivers_dir.clone()));
         let tls = ServerTls::new(identity)?;
         let advertised = settings.address;
