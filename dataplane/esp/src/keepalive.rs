@@ -4,8 +4,14 @@
 //! A keepalive is an authenticated [echo](crate::echo) request, which the peer answers. The
 //! one-byte keepalive of RFC 3948 would not do. A peer learns this node's new address only from an
 //! authenticated packet, and only a reply proves that the mapping works.
+//!
+//! Peers in use and one relay get them at a short interval, so that a broken mapping is soon
+//! replaced. Idle peers get only as many as keep their mappings open.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use mesh_types::NodeNumber;
 
@@ -14,9 +20,18 @@ use crate::SaId;
 /// The shortest and the longest interval between keepalives to an idle peer. The longest must stay
 /// below 30 s, after which a Linux NAT router forgets an unanswered UDP mapping.
 const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
-/// The keepalive interval grows by this much with each peer, so that the node sends about 100
+/// The short interval grows by this much with each peer, so that the node sends at most about 100
 /// keepalives a second in total.
 const PER_PEER: Duration = Duration::from_millis(10);
+/// The same for the interval of idle peers.
+const PER_IDLE_PEER: Duration = Duration::from_secs(1);
+/// A peer is in use after traffic in this many short intervals in a row. An idle peer's probes are
+/// rarer.
+const STREAK: u8 = 3;
+/// How long a peer stays in use after that.
+const IN_USE_FOR: Duration = Duration::from_secs(30);
+/// How often a keepalive is sent for one answer. A single loss must not let a mapping expire.
+const TRIES: u8 = 3;
 /// The maximum number of keepalives in one tick. A router may limit the rate of new NAT mappings.
 const BURST_MAX: usize = 64;
 /// If nothing has arrived from any peer for two keepalive intervals plus this time, the node
@@ -54,6 +69,62 @@ struct Mapping {
     /// When the current keepalive interval ends. `None` forces a keepalive at the next tick, even
     /// if other traffic is flowing.
     until: Option<Duration>,
+    /// When a keepalive, or traffic in both directions, last used the mapping.
+    refreshed: Duration,
+    /// The keepalives since the last answer.
+    unanswered: u8,
+    /// The intervals in a row that had traffic.
+    streak: u8,
+    in_use_until: Duration,
+}
+
+impl Mapping {
+    fn new(now: Duration, traffic: Traffic) -> Self {
+        Self {
+            traffic,
+            received: traffic.received,
+            until: None,
+            refreshed: now,
+            unanswered: 0,
+            streak: 0,
+            in_use_until: now,
+        }
+    }
+
+    /// Begins the next `short` interval, and returns whether a keepalive is due. The mapping of an
+    /// idle peer may stay unused for `long`.
+    fn advance(
+        &mut self,
+        now: Duration,
+        traffic: Traffic,
+        short: Duration,
+        long: Duration,
+    ) -> bool {
+        let before = std::mem::replace(&mut self.traffic, traffic);
+        let has_sent = traffic.sent != before.sent;
+        let has_received = traffic.received != before.received;
+        self.streak = if has_sent || has_received { self.streak.saturating_add(1) } else { 0 };
+        if self.streak >= STREAK {
+            self.in_use_until = now + IN_USE_FOR;
+        }
+
+        let is_forced = self.until.replace(now + short).is_none();
+        if has_sent && has_received && !is_forced {
+            self.refreshed = now.saturating_sub(short);
+            self.unanswered = 0;
+            return false;
+        }
+
+        let is_due = is_forced
+            || now < self.in_use_until
+            || (1..TRIES).contains(&self.unanswered)
+            || now + short > self.refreshed + long;
+        if is_due {
+            self.refreshed = now;
+            self.unanswered = self.unanswered.saturating_add(1);
+        }
+        is_due
+    }
 }
 
 /// The keepalives of one node. Time is a [`Duration`] since any fixed moment.
@@ -62,12 +133,31 @@ pub struct Keepalives {
     mappings: BTreeMap<NodeNumber, Mapping>,
     /// When a packet last arrived from any peer, or when the wait for the first packet began.
     last_received: Duration,
+    /// When the first keepalive since then was sent.
+    unanswered_since: Option<Duration>,
+    metered: BTreeSet<NodeNumber>,
+    relay: Option<NodeNumber>,
 }
 
 impl Keepalives {
-    /// Records that a peer has answered a keepalive.
+    /// Sets the metered peers, and the relay that gets keepalives as if it were in use.
+    pub fn set_pace(&mut self, metered: BTreeSet<NodeNumber>, relay: Option<NodeNumber>) {
+        self.relay = relay.filter(|relay| !metered.contains(relay));
+        self.metered = metered;
+    }
+
+    /// Records that a packet has arrived from some peer.
     pub fn answered(&mut self, now: Duration) {
         self.last_received = now;
+        self.unanswered_since = None;
+    }
+
+    /// Records that `peer` has answered a keepalive.
+    pub fn answered_by(&mut self, now: Duration, peer: NodeNumber) {
+        self.answered(now);
+        if let Some(mapping) = self.mappings.get_mut(&peer) {
+            mapping.unanswered = 0;
+        }
     }
 
     /// Returns the keepalives to send now, and whether to change the source port. `peers` are the
@@ -79,19 +169,22 @@ impl Keepalives {
             peers.get(peer).is_some_and(|traffic| traffic.received != mapping.received)
         };
         if self.mappings.is_empty() || self.mappings.iter().any(has_received) {
-            self.last_received = now;
+            self.answered(now);
         }
+
         let count = u32::try_from(peers.len()).unwrap_or(u32::MAX);
         let interval = PER_PEER.saturating_mul(count).clamp(INTERVAL.0, INTERVAL.1);
-        let new_port = now.saturating_sub(self.last_received) >= 2 * interval + GRACE;
+        let idle = PER_IDLE_PEER.saturating_mul(count).min(INTERVAL.1);
+        let silence = now.saturating_sub(self.unanswered_since.unwrap_or(now));
+        let new_port = silence >= interval + GRACE
+            && now.saturating_sub(self.last_received) >= 2 * interval + GRACE;
         if new_port {
             self.last_received = now;
             self.mappings.clear();
         }
         let mut due = Vec::new();
         for (peer, &traffic) in peers {
-            let new = Mapping { traffic, received: traffic.received, until: None };
-            let mapping = self.mappings.entry(*peer).or_insert(new);
+            let mapping = self.mappings.entry(*peer).or_insert_with(|| Mapping::new(now, traffic));
             mapping.received = traffic.received;
             // A peer with new keys may have restarted and forgotten this node's public address, so
             // send it a keepalive at once.
@@ -99,9 +192,17 @@ impl Keepalives {
             if mapping.until.is_some_and(|until| now < until) || due.len() == BURST_MAX {
                 continue;
             }
-            let before = std::mem::replace(&mut mapping.traffic, traffic);
-            let in_use = traffic.sent != before.sent && traffic.received != before.received;
-            if mapping.until.replace(now + interval).is_none() || !in_use {
+
+            // One silent peer may be down, so all are asked before the port changes.
+            let long = if silence >= interval || self.relay == Some(*peer) {
+                interval
+            } else if self.metered.contains(peer) {
+                INTERVAL.1
+            } else {
+                idle
+            };
+            if mapping.advance(now, traffic, interval, long) {
+                self.unanswered_since.get_or_insert(now);
                 due.push(*peer);
             }
         }
@@ -128,8 +229,8 @@ mod tests {
             let now = Duration::from_millis(at);
             let peers = (1..=peers).map(|n| (NodeNumber::new(n).unwrap(), traffic(at)));
             let due = keepalives.tick(now, &peers.collect());
-            if !due.peers.is_empty() && answers(at) {
-                keepalives.answered(now);
+            if answers(at) {
+                due.peers.iter().for_each(|peer| keepalives.answered_by(now, *peer));
             }
             (at, due)
         };
@@ -168,5 +269,32 @@ mod tests {
         assert_eq!(times(&changes), [6000, 10_000]);
         assert!(changes.iter().all(|(_, due)| due.peers.len() == 3));
         assert_eq!(run(0, 30_000, |_| IDLE, |_| false), []);
+    }
+
+    #[test]
+    fn idle_peers_get_few_keepalives_and_a_lost_one_is_repeated() {
+        let due = run(20, 45_000, |_| IDLE, |at| at != 20_000);
+        assert_eq!(times(&due), [0, 20_000, 21_000, 41_000]);
+        assert!(due.iter().all(|(_, due)| !due.new_port));
+    }
+
+    #[test]
+    fn a_stream_that_stops_arriving_gets_its_mapping_back_within_a_second() {
+        let stream = |at: u64| Traffic { received: at.min(4000), ..IDLE };
+        assert_eq!(times(&run(20, 7000, stream, |_| true)), [0, 3000, 4000, 5000, 6000]);
+    }
+
+    #[test]
+    fn a_metered_mapping_stays_open() {
+        let peer = NodeNumber::MIN;
+        let mut keepalives = Keepalives::default();
+        keepalives.set_pace([peer].into(), Some(peer));
+
+        for second in 0..100 {
+            let now = Duration::from_secs(second);
+            let due = keepalives.tick(now, &[(peer, IDLE)].into());
+            assert_eq!((due.new_port, due.peers.len()), (false, usize::from(second % 20 == 0)));
+            due.peers.iter().for_each(|peer| keepalives.answered_by(now, *peer));
+        }
     }
 }

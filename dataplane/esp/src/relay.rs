@@ -17,8 +17,10 @@ use mesh_types::NodeNumber;
 pub const TICK: Duration = Duration::from_millis(100);
 /// How often the current relay is probed while it carries traffic, or while a probe is unanswered.
 const PERIOD: Duration = Duration::from_millis(200);
-/// The probe interval while nothing is sent to the peer.
+/// The probe interval while nothing is sent to the peer, for each peer that needs a relay.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
+/// The same on a metered link.
+const METERED_PERIOD: Duration = Duration::from_secs(60);
 /// A relay counts as failed once its probes have gone unanswered for this time plus its round-trip
 /// time. That amounts to three probes in a row.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -85,6 +87,7 @@ pub struct Choice {
     /// How many times the current relay has been probed. With every [`COMPARE_EVERY`]th probe,
     /// another relay is probed too.
     probes: u32,
+    idle_period: Duration,
 }
 
 impl Choice {
@@ -92,7 +95,20 @@ impl Choice {
     #[must_use]
     pub fn new(relay: Option<NodeNumber>) -> Self {
         let current = relay.map(|node| Current { node, round_trip: None, unanswered: None });
-        Self { candidates: Vec::new(), current, state: State::Working, probes: 0 }
+        Self {
+            candidates: Vec::new(),
+            current,
+            state: State::Working,
+            probes: 0,
+            idle_period: IDLE_PERIOD,
+        }
+    }
+
+    /// Slows the probes of an idle path, so that all `relayed` peers together cost as much as one.
+    /// The first packet to the peer still brings a probe at once.
+    pub fn set_pace(&mut self, relayed: usize, is_metered: bool) {
+        let period = if is_metered { METERED_PERIOD } else { IDLE_PERIOD };
+        self.idle_period = period * u32::try_from(relayed.max(1)).unwrap_or(u32::MAX);
     }
 
     /// Sets the relays among which to choose. If no relay works at present, all are probed at the
@@ -170,7 +186,7 @@ impl Choice {
         let probed = self.probed();
         let Some(current) = &self.current else { return Vec::new() };
         let busy = sent > probed || current.unanswered.is_some();
-        let period = if busy { PERIOD } else { IDLE_PERIOD };
+        let period = if busy { PERIOD } else { self.idle_period };
         if probed.is_some_and(|at| now.saturating_sub(at) < period) {
             return Vec::new();
         }

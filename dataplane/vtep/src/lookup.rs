@@ -2,7 +2,7 @@
 //! peer for an outgoing frame and the SA for an incoming packet.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     hash::{BuildHasherDefault, Hasher},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{
@@ -213,6 +213,8 @@ pub(crate) struct Lookup {
     pub(crate) outbound_only: bool,
     /// The peers that this node may use as relays, to reach peers that it cannot reach directly.
     pub(crate) relays: Vec<NodeNumber>,
+    /// The peers for which the link at either end is metered.
+    pub(crate) metered: BTreeSet<NodeNumber>,
     pub(crate) peers: Vec<PeerEntry>,
     nodes: Ids<usize>,
     endpoints: Ids<(u32, Place)>,
@@ -232,6 +234,7 @@ impl Lookup {
             ingress: 0,
             outbound_only: false,
             relays: Vec::new(),
+            metered: BTreeSet::new(),
             peers: Vec::new(),
             nodes: Ids::default(),
             endpoints: Ids::default(),
@@ -259,6 +262,7 @@ impl Lookup {
         new.ingress = tables.ingress.map_or(0, |vni| vni.get());
         new.outbound_only = tables.routes.outbound_only;
         new.relays.clone_from(&tables.routes.relays);
+        new.metered.clone_from(&tables.routes.metered);
         for (index, peer) in tables.peers.iter().enumerate() {
             let route = tables.routes.to(peer.node);
             let announced = match route {

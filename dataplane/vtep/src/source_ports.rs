@@ -2,7 +2,7 @@
 //! The packets of a peer's SA number `n` leave from the ESP port plus `n`, and go to its ESP port.
 //!
 //! A firewall may pass only the ESP port, so another port is used only while probes prove it. Each
-//! is probed once for new keys, and after that only while it has traffic to the peer. A port
+//! is probed while it has traffic to the peer, and in a small cluster also for new keys. A port
 //! that [loses packets](mesh_paths::port_loss) counts as unproven.
 
 use std::{
@@ -32,6 +32,9 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// The most trials that start at once, and the pause before the next ones. This bounds the probes
 /// of a large cluster, whose ports are then tested less often.
 const BATCH: (usize, Duration) = (32, Duration::from_millis(100));
+/// With more peers, or on a metered link, a port is first probed when it has traffic. Its flows
+/// take the ESP port until then.
+const EAGER_PEERS_MAX: usize = 16;
 /// The nonces from here on belong to the probes that measure loss, and the lower ones to trials.
 const LOSS_NONCES: u64 = 1 << 62;
 
@@ -104,7 +107,11 @@ impl Prover {
             all.extend(open.map(|port| ((node, port), keys)));
         }
         self.loss.retain(|port| all.contains_key(port));
-        self.unprobed.extend(self.proofs.set_peers(&all));
+
+        let rekeyed = self.proofs.set_peers(&all).into_iter();
+        if lookup.peers.len() <= EAGER_PEERS_MAX {
+            self.unprobed.extend(rekeyed.filter(|(node, _)| !lookup.metered.contains(node)));
+        }
         self.unprobed.sort_unstable();
         self.unprobed.dedup();
     }

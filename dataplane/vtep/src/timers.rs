@@ -126,6 +126,9 @@ impl<'a> Timers<'a> {
     fn tables_changed(&mut self, lookup: &Lookup) {
         self.outbox.tables_changed();
         self.ports.tables_changed(self.shared, lookup);
+        self.keepalives.set_pace(lookup.metered.clone(), lookup.relays.first().copied());
+
+        let count = lookup.peers.iter().filter(|peer| peer.route == Route::Relayed).count();
         let mut before = std::mem::take(&mut self.relayed);
         for peer in &lookup.peers {
             let counters = self.shared.state.peer(peer.node);
@@ -136,6 +139,7 @@ impl<'a> Timers<'a> {
             let new = || Relayed { choice: Choice::new(counters.relay()), sent: (0, None) };
             let mut relayed = before.remove(&peer.node).unwrap_or_else(new);
             relayed.choice.set_relays(&lookup.relays);
+            relayed.choice.set_pace(count, lookup.metered.contains(&peer.node));
             self.relayed.insert(peer.node, relayed);
         }
     }
@@ -193,7 +197,7 @@ impl<'a> Timers<'a> {
         let now = self.time(at);
         match (echo.relay, self.relayed.get_mut(&peer)) {
             (None, _) if echo.kind == Kind::PortReply => self.ports.answered(now, peer, echo),
-            (None, _) => self.keepalives.answered(now),
+            (None, _) => self.keepalives.answered_by(now, peer),
             (Some(relay), Some(Relayed { choice, .. })) => {
                 choice.answered(now, relay, echo.sent);
                 self.shared.state.peer(peer).set_relay(choice.relay(), choice.works());
