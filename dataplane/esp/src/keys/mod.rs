@@ -25,6 +25,7 @@
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub mod message;
+mod pace;
 mod pair;
 mod slots;
 #[cfg(test)]
@@ -44,7 +45,8 @@ use zeroize::Zeroize;
 #[doc(hidden)]
 pub use self::message::SealerKind;
 pub use self::message::{Abilities, Answer, BackendKind, Body, BpfAbility, EPOCH_MAX, Request};
-use self::{pair::Pair, slots::Slots};
+pub use self::pace::Urgency;
+use self::{pace::Pace, pair::Pair, slots::Slots};
 use crate::{Peer, Queue, RxSa, SaId, Slot, Tables, TxSa, suite::BPF_SUITE};
 
 /// An SA with which the BPF programs encrypt is replaced after this many packets, which is half of
@@ -210,6 +212,7 @@ struct LocalNode {
     /// concurrency limit.
     calls: BTreeMap<u64, (NodeNumber, bool)>,
     next_call: u64,
+    pace: Pace,
     outputs: VecDeque<Output>,
 }
 
@@ -354,7 +357,8 @@ pub struct Keyring {
     own: LocalNode,
     pairs: BTreeMap<NodeNumber, Pair>,
     /// The peer that got the latest key exchange request. Only a limited number of requests may be
-    /// in flight, so the next tick starts after this peer to give every peer a turn.
+    /// in flight, so the next tick starts after this peer to give every peer a turn. It begins
+    /// at this node, so that nodes that start together call different peers.
     cursor: NodeNumber,
     /// Whether [`Keyring::set_wanted`] has supplied the peers from the cluster's records. Until
     /// then, the keyring knows only the peers that [`Keyring::restore`] took over.
@@ -389,9 +393,10 @@ impl Keyring {
             revision: Revision::MIN,
             calls: BTreeMap::new(),
             next_call: 0,
+            pace: Pace::default(),
             outputs: VecDeque::new(),
         };
-        Self { own, pairs: BTreeMap::new(), cursor: NodeNumber::MIN, has_records: false }
+        Self { own, pairs: BTreeMap::new(), cursor: facts.node, has_records: false }
     }
 
     /// Creates a keyring from the SAs in `tables`, which a previous keyring installed and which
@@ -437,6 +442,7 @@ impl Keyring {
             pair.end(own, now);
         }
         let node = own.facts.node;
+        let known = self.pairs.len();
         for (node, wanted) in wanted.iter().filter(|(peer, _)| **peer != node) {
             if let Some(pair) = self.pairs.get_mut(node) {
                 if pair.address != wanted.address {
@@ -453,7 +459,8 @@ impl Keyring {
             let defers = self.has_records && own.facts.node > *node;
             let wait = if defers { Duration::from_millis(250) } else { Duration::ZERO };
             own.change();
-            let pair = Pair::new(own, wanted.address, wanted.rotated, now + wait);
+            let mut pair = Pair::new(own, wanted.address, wanted.rotated, now + wait);
+            pair.turn = now + pace::wait_for_newcomer(known, pair.jitter);
             self.pairs.insert(*node, pair);
         }
         if !std::mem::replace(&mut self.has_records, true) {
@@ -461,6 +468,23 @@ impl Keyring {
                 pair.check_suite(own);
             }
         }
+    }
+
+    /// Sets which peers go first while agreements are paced. All others are [`Urgency::Routine`].
+    pub fn set_urgencies(&mut self, urgencies: &BTreeMap<NodeNumber, Urgency>) {
+        for (node, pair) in &mut self.pairs {
+            pair.urgency = urgencies.get(node).copied().unwrap_or_default();
+        }
+    }
+
+    /// Whether agreements may be waiting for their turn. The urgencies matter only then.
+    #[must_use]
+    pub fn is_pacing(&self, now: Duration) -> bool {
+        let is_first_batch = self.own.next_call == 0 && self.pairs.len() > CALLS_UNREACHABLE_MAX;
+        is_first_batch
+            || self.own.calls.len() >= CALLS_UNREACHABLE_MAX
+            || now < self.own.pace.next()
+            || self.pairs.values().any(|pair| pair.tx.is_none() && now < pair.turn)
     }
 
     /// Applies the settings that the cluster's operator chose.
@@ -562,12 +586,15 @@ impl Keyring {
         for pair in self.pairs.values_mut() {
             pair.retire(own, now);
         }
-        let (before, after): (Vec<_>, Vec<_>) =
-            self.pairs.iter_mut().partition(|(node, _)| **node <= self.cursor);
-        for (node, pair) in after.into_iter().chain(before) {
+
+        let mut pairs: Vec<_> = self.pairs.iter_mut().collect();
+        pairs.sort_by_key(|(node, pair)| (pair.rank(), **node <= self.cursor));
+        for (node, pair) in pairs {
             let calls = own.next_call;
+            let is_paced = pair.is_paced(now);
             pair.drive(own, now, *node);
-            if own.next_call > calls {
+            if own.next_call > calls && is_paced {
+                own.pace.count(now);
                 self.cursor = *node;
             }
         }

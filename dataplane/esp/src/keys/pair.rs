@@ -33,7 +33,7 @@ use self::{
     schedule::Backoff,
 };
 use super::{
-    BPF_PACKETS, LocalNode, NO_SLOTS, RekeyReason,
+    BPF_PACKETS, LocalNode, NO_SLOTS, RekeyReason, Urgency,
     message::{Abilities, Accept, Answer, Body, BpfAbility, Confirm, Half, Offer},
 };
 use crate::{
@@ -130,7 +130,10 @@ pub(super) struct Pair {
     pub(super) since: Duration,
     /// A random value that shifts the next key rotation, so that keys that were created together
     /// are not all rotated together.
-    jitter: u8,
+    pub(super) jitter: u8,
+    pub(super) urgency: Urgency,
+    /// The earliest time for a routine offer of the first keys.
+    pub(super) turn: Duration,
     initiator: Initiator,
     responder: Responder,
     accepted: Option<Duration>,
@@ -172,6 +175,8 @@ impl Pair {
             highest: Epoch::MIN,
             since: Duration::ZERO,
             jitter: own.random::<1>()[0],
+            urgency: Urgency::Routine,
+            turn: Duration::ZERO,
             initiator: Initiator::Idle,
             responder: Responder::None,
             accepted: None,

@@ -1,6 +1,7 @@
 //! Tests that drive two keyrings step by step.
 
 mod bpf;
+mod pace;
 
 use super::{
     message::{Accept, Confirm, Half, Offer},

@@ -156,8 +156,13 @@ impl Pair {
         // Only one node of the pair needs to start a key rotation. The one with the lower node
         // number does so at 90 to 100 % of the rotation interval. If it has not, its peer does so
         // at 110 %.
-        let percent = if own.facts.node < node { 90 + u32::from(self.jitter) % 11 } else { 110 };
-        self.since.saturating_add((rotate / 100).saturating_mul(percent))
+        let tenth = rotate / 10;
+        let age = if own.facts.node < node {
+            rotate - tenth / 255 * u32::from(self.jitter)
+        } else {
+            rotate.saturating_add(tenth)
+        };
+        self.since.saturating_add(age)
     }
 
     /// Why new keys are needed, if they are.
@@ -203,9 +208,36 @@ impl Pair {
         }
     }
 
+    /// The peer's place among those that are due. Peers that are down must not starve the others.
+    pub(in crate::keys) fn rank(&self) -> Urgency {
+        match self.initiator {
+            _ if self.failures > 1 => Urgency::Routine,
+            Initiator::Confirming { .. } => self.urgency.min(Urgency::Soon),
+            _ => self.urgency,
+        }
+    }
+
+    /// Whether the next call waits for a batch. The second call of an agreement does not, nor does
+    /// the replacement of keys whose sequence numbers may repeat.
+    pub(in crate::keys) fn is_paced(&self, now: Duration) -> bool {
+        let is_under_way = matches!(self.initiator, Initiator::Confirming { .. })
+            && now < self.since.saturating_add(CONFIRM_TIMEOUT);
+        self.urgency != Urgency::Now && !is_under_way && self.rekey != Some(RekeyReason::Requested)
+    }
+
+    fn paced_until(&self, own: &LocalNode, now: Duration) -> Duration {
+        if !self.is_paced(now) {
+            Duration::ZERO
+        } else if self.tx.is_none() && self.urgency == Urgency::Routine {
+            own.pace.next().max(self.turn)
+        } else {
+            own.pace.next()
+        }
+    }
+
     /// Makes the next call to the peer, if one is due.
     pub(in crate::keys) fn drive(&mut self, own: &mut LocalNode, now: Duration, node: NodeNumber) {
-        if !own.may_call(self.reached) {
+        if now < self.paced_until(own, now) || !own.may_call(self.reached) {
             return;
         }
         let bpf = self.bpf_rx().map(|sa| sa.id);
@@ -259,6 +291,7 @@ impl Pair {
                 None
             }
         };
+        let call = call.map(|at| at.max(self.paced_until(own, now)));
         let call = call.filter(|at| own.may_call(self.reached) && *at < Duration::MAX);
         self.rx.iter().filter_map(|rx| rx.retire).chain(call).min()
     }
