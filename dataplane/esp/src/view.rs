@@ -24,6 +24,13 @@ pub struct Wanted {
     pub rotated: Option<Revision>,
 }
 
+impl Wanted {
+    fn new(node: &NodeRecord, rotated: Option<Revision>) -> Self {
+        let esp = SocketAddr::new(node.vtep, node.esp_port);
+        Self { id: node.id, rpc: node.gossip_address(), esp, rotated }
+    }
+}
+
 /// The state of the encrypted networks at one revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct View {
@@ -79,10 +86,7 @@ impl View {
         };
         let wanted =
             shared.iter().filter(|(number, _)| **number != own).filter_map(|(number, n)| {
-                let node = records.nodes.get(number)?;
-                let rpc = node.gossip_address();
-                let esp = SocketAddr::new(node.vtep, node.esp_port);
-                Some((*number, Wanted { id: node.id, rpc, esp, rotated: rotated(n) }))
+                Some((*number, Wanted::new(records.nodes.get(number)?, rotated(n))))
             });
         let wanted = wanted.collect();
         let routes = routes(own, records, &wanted);
@@ -117,6 +121,47 @@ impl View {
         }
         let mut view = Self { revision: records.revision, ..self.clone() };
         Endpoint::apply(&mut view.endpoints, endpoints);
+        Some(view)
+    }
+
+    /// Like [`Self::updated`], but also follows changed peers of node `own`, without reading the
+    /// records of all nodes and endpoints again.
+    pub fn updated_for(
+        &self,
+        own: NodeNumber,
+        records: &RecordSet,
+        changed: &BTreeSet<RecordKey>,
+    ) -> Option<Self> {
+        let others = changed.iter().filter(|key| !matches!(key, RecordKey::Node(_)));
+        let mut view = self.updated(records, &others.copied().collect())?;
+
+        let mut has_routes = false;
+        for key in changed {
+            let RecordKey::Node(number) = *key else { continue };
+            if number == own || self.ingress.is_none() || self.wanted.is_empty() {
+                return None;
+            }
+
+            has_routes |= self.routes != Routes::default();
+            let known = view.wanted.remove(&number);
+            let Some(node) = records.nodes.get(&number) else { continue };
+            has_routes |=
+                node.nat.is_some() || node.is_metered() || records.neighbours.contains_key(&number);
+
+            let rotated = match known {
+                Some(known) => known.rotated,
+                // The networks of a new node's endpoints decide about its keys too.
+                None if view.endpoints.iter().any(|endpoint| endpoint.node == number) => {
+                    return None;
+                }
+                None => records.ingress()?.rotated,
+            };
+            view.wanted.insert(number, Wanted::new(node, rotated));
+        }
+
+        if has_routes {
+            view.routes = routes(own, records, &view.wanted);
+        }
         Some(view)
     }
 
@@ -352,6 +397,33 @@ mod tests {
     }
 
     proptest::proptest! {
+        #[test]
+        fn a_view_follows_changed_nodes(
+            steps in proptest::collection::vec((1..7u8, 0..5u8), 1..30),
+        ) {
+            let networks = [network(1, true, true), network(3, true, false)];
+            let mut set = records(&networks, &[endpoint(9, 3, 2)]);
+            for (n, change) in steps {
+                let old = View::new(number(1), &set);
+                let mut record = NodeRecord { esp_port: change.into(), ..node(n) };
+                let NodeRecord { number: changed, address, vtep, .. } = record;
+                if change == 1 {
+                    record.nat = Some(Nat { address, vtep, outbound_only: true });
+                } else if change == 2 {
+                    record.labels.insert(NodeRecord::METERED_LABEL.into(), "true".into());
+                }
+                set.nodes.insert(changed, record);
+                if change == 0 {
+                    set.nodes.remove(&changed);
+                }
+
+                match old.updated_for(number(1), &set, &[RecordKey::Node(changed)].into()) {
+                    Some(updated) => assert_eq!(updated, View::new(number(1), &set)),
+                    None => assert!(n <= 2 || old.wanted.is_empty()),
+                }
+            }
+        }
+
         /// A step puts an endpoint on a node, or removes it if the node is 0.
         #[test]
         fn an_updated_view_equals_a_new_one(
