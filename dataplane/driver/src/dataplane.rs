@@ -103,9 +103,6 @@ pub struct Handle {
     /// Sends the discovered MTUs of unencrypted paths to the data plane. It lists only the peers
     /// whose path MTU is lower than expected.
     pub(crate) clear_path_mtu: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
-    /// A rough count of the packets sent to other nodes: the sum of the BPF counters `to_tunnel`
-    /// and `mesh_in`. It is updated only while an unencrypted overlay exists.
-    pub(crate) traffic: watch::Receiver<u64>,
     pub activity: watch::Receiver<Activity>,
     held_ports: watch::Receiver<BTreeMap<String, String>>,
     /// The floating addresses that this node can hold. `None` until it has the cluster's records.
@@ -136,7 +133,6 @@ impl Handle {
             host_routes: outputs.host_routes.subscribe(),
             underlay_mtu: outputs.underlay_mtu.subscribe(),
             flows: outputs.flows.subscribe(),
-            traffic: outputs.traffic.subscribe(),
             activity: outputs.activity.subscribe(),
             held_ports: outputs.held_ports.subscribe(),
             sites: outputs.sites.subscribe(),

@@ -1,6 +1,8 @@
 //! Negotiates pairwise keys with other nodes. This does the IO for [`mesh_esp::keys`]: it
 //! provides the clock, makes the calls, and installs the keys.
 
+mod urgency;
+
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
@@ -15,12 +17,12 @@ use mesh_esp::{
     keys::{BpfAbility, Facts, Keyring, Output, Settings, Status, Wanted},
     view::View,
 };
-use mesh_types::{Encryption, NodeNumber, Revision, error_chain};
+use mesh_types::{Encryption, NodeNumber, Revision, error_chain, record::RecordSet};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::{AbortHandle, JoinSet},
-    time::{Instant, MissedTickBehavior, interval, sleep_until},
+    time::{Instant, MissedTickBehavior, interval_at, sleep_until},
 };
 
 use crate::{Call, KeySettings, Peers, channel::update, clock};
@@ -50,6 +52,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// If the wall clock moves this far against the monotonic clock at once, the machine may
 /// have been resumed from a snapshot of its memory, whose sequence numbers have been used since.
 const CLOCK_JUMP_MS: u64 = 2000;
+/// How often the peers are ranked anew while agreements wait for their turn.
+const RANK_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of queued requests from other nodes.
 const REQUESTS_MAX: usize = 256;
 
@@ -82,6 +86,8 @@ impl Clock {
 pub(crate) struct Inputs {
     /// The peers that share an encrypted network with this node.
     pub(crate) view: watch::Receiver<Arc<View>>,
+    pub(crate) records: watch::Receiver<Arc<RecordSet>>,
+    pub(crate) in_use: watch::Receiver<BTreeSet<NodeNumber>>,
     /// Peers that have keys with this node, but do not answer encrypted probes.
     pub(crate) silent: watch::Receiver<BTreeSet<NodeNumber>>,
     /// Peers that answer unencrypted probes.
@@ -189,6 +195,8 @@ pub(crate) fn start(
     };
     let (publish, status) = watch::channel(Arc::new(keyring.status()));
     let driver = Driver {
+        own: facts.node,
+        next_ranking: Duration::ZERO,
         keyring,
         clock,
         view: Arc::default(),
@@ -221,6 +229,8 @@ enum JobResult {
 }
 
 struct Driver {
+    own: NodeNumber,
+    next_ranking: Duration,
     keyring: Keyring,
     clock: Clock,
     view: Arc<View>,
@@ -243,7 +253,8 @@ impl Driver {
     async fn run(mut self, mut inputs: Inputs, mut inbox: mpsc::Receiver<PeerRequest>) {
         inputs.view.mark_changed();
         inputs.reached.mark_changed();
-        let mut usage_poll = interval(POLL_INTERVAL);
+        let mut usage_poll =
+            interval_at(crate::timer::aligned_after(Duration::ZERO), POLL_INTERVAL);
         usage_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let offset_ms =
             || clock::wall().as_millis() as i128 - clock::monotonic().as_millis() as i128;
@@ -261,10 +272,15 @@ impl Driver {
                 self.keyring.set_bpf(ability);
             }
             let now = self.clock.now();
+            if now >= self.next_ranking && self.keyring.is_pacing(now) {
+                self.rank_peers(now, &inputs);
+            }
             self.keyring.tick(now);
             self.process_outputs(now);
             let wake = self.keyring.wake(self.clock.now()).map(|at| self.clock.instant(at));
-            let due = wake.into_iter().chain(self.retry_at).min();
+            let ranking =
+                self.keyring.is_pacing(now).then(|| self.clock.instant(self.next_ranking));
+            let due = wake.into_iter().chain(self.retry_at).chain(ranking).min();
             let due = async {
                 match due {
                     // Tokio's timers have millisecond resolution. Add 1 ms, so that the loop never
@@ -303,6 +319,13 @@ impl Driver {
                 () = due => {}
             }
         }
+    }
+
+    fn rank_peers(&mut self, now: Duration, inputs: &Inputs) {
+        let records = Arc::clone(&inputs.records.borrow());
+        let in_use = inputs.in_use.borrow().clone();
+        self.keyring.set_urgencies(&urgency::of_peers(self.own, &records, &self.view, &in_use));
+        self.next_ranking = now + RANK_INTERVAL;
     }
 
     /// Tells the keyring which peers need keys. If this node was `removed` from the cluster, it

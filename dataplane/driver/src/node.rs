@@ -131,7 +131,7 @@ impl Starting {
             reached: probes.reached.clone(),
             distances: probes.distances.clone(),
             mtu: dataplane.underlay(),
-            traffic: dataplane.traffic.clone(),
+            in_use: probes.in_use.with_packets(),
             encryptor: Arc::clone(&encryptor),
             limits: dataplane.clear_path_mtu.clone(),
         };

@@ -19,10 +19,11 @@
 //! Unlike in the RFC, the previous size stays in use during a search, because a sender that learned
 //! the base size would cache it for ten minutes.
 //!
-//! A path that carries traffic is confirmed every two seconds. Idle paths take turns, one per
-//! second, however many there are. These routine checks send at most about 20 probes a second, so
-//! with many paths each waits longer. A path whose result is uncertain does not wait. When one path
-//! changes, all paths are rechecked, because the cause may be this node's own link.
+//! A path that carries traffic is confirmed at once, and then every two seconds. Idle paths take
+//! turns, about one a minute, however many there are; metered ones take none. These routine checks
+//! send at most about 20 probes a second, so with many paths each waits longer. A path whose result
+//! is uncertain does not wait. When one path changes, all paths are rechecked, because the cause
+//! may be this node's own link.
 
 use std::{
     cmp::Reverse,
@@ -34,8 +35,12 @@ use mesh_types::{NodeNumber, net::Mtu};
 
 use crate::distance::Distances;
 
-/// In each such interval, the MTU of one idle path is rechecked. The idle paths take turns.
+/// How often [`PathMtus::tick`] is due while paths carry traffic.
 pub const TURN: Duration = Duration::from_secs(1);
+/// The bytes a second that the probes of idle paths may take together.
+const IDLE_RATE: u32 = 25;
+/// The probes that confirm a low MTU: one that passes, and two larger sizes that fail.
+const RAISE_PROBES: u8 = 1 + 2 * TRIES;
 /// Once a call to `tick` has produced this many probes, the remaining paths wait for the next call.
 /// A larger burst could overflow the socket buffer, which would be mistaken for loss on the path.
 const BURST_MAX: usize = 64;
@@ -62,8 +67,7 @@ const TRIES: u8 = 3;
 const PROOF_ANSWERS: u8 = 8;
 /// How often the MTU of a path that carries traffic is rechecked (RFC 8899, CONFIRMATION_TIMER).
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
-/// How often a path with a low MTU is probed for a larger size (RFC 8899, PMTU_RAISE_TIMER). The
-/// interval is short so that the operator's warning clears soon after the path is fixed.
+/// How often a busy path with a low MTU is probed for a larger size (RFC 8899, PMTU_RAISE_TIMER).
 const RAISE_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum average interval between the probes of periodic MTU checks, over all peers. Without
 /// it, the number of probes in a cluster would grow with the square of its size.
@@ -118,8 +122,10 @@ struct Path {
     /// When the last search ended. `None` if none has ended yet.
     at: Option<Duration>,
     search: Option<Search>,
-    /// Whether the path has carried traffic since the last search.
+    /// Whether the path has carried traffic since the last search, or has its turn.
     busy: bool,
+    /// Whether another path has changed since the last search.
+    doubted: bool,
     reached: bool,
     distance: Duration,
     /// The number of consecutive searches in which no probe of any size was answered.
@@ -144,8 +150,11 @@ struct Shared {
 pub struct PathMtus {
     shared: Shared,
     paths: BTreeMap<NodeNumber, Path>,
-    /// Idle paths are checked in rotation. This is the peer whose path was picked last, and when.
-    turn: (NodeNumber, Duration),
+    /// Idle paths are checked in rotation. This is the peer whose path was picked last.
+    turn: NodeNumber,
+    /// When the next one is picked. It is `None` before the first tick.
+    next_turn: Option<Duration>,
+    metered: BTreeSet<NodeNumber>,
     /// When all paths were last rechecked.
     rechecked: Option<Duration>,
     /// No periodic check starts before this time. Each check advances it by [`PACE`] per probe,
@@ -164,7 +173,9 @@ impl PathMtus {
         Self {
             shared: Shared { max_size: max_size.get(), step: 1, hint: None, changed: false },
             paths: BTreeMap::new(),
-            turn: (NodeNumber::MIN, Duration::ZERO),
+            turn: NodeNumber::MIN,
+            next_turn: None,
+            metered: BTreeSet::new(),
             rechecked: None,
             paced: Duration::ZERO,
             uncertain_since: None,
@@ -180,6 +191,19 @@ impl PathMtus {
     pub fn in_steps_of(mut self, step: u8) -> Self {
         self.shared.step = step.max(1).into();
         self
+    }
+
+    /// Begins the turns of idle paths after this node's number, so that the nodes of a cluster do
+    /// not all pick the same peer.
+    #[must_use]
+    pub fn of_node(mut self, own: NodeNumber) -> Self {
+        self.turn = own;
+        self
+    }
+
+    /// Sets the peers whose paths get no routine check while they are idle.
+    pub fn set_metered(&mut self, metered: BTreeSet<NodeNumber>) {
+        self.metered = metered;
     }
 
     /// Updates the largest size to probe after the underlay's MTU has changed, and measures all
@@ -236,7 +260,7 @@ impl PathMtus {
     /// called every [`PERIOD`](crate::probe::PERIOD). Otherwise once per [`TURN`] is enough.
     #[must_use]
     pub fn searching(&self) -> bool {
-        self.shared.changed || self.paths.keys().any(|peer| !self.settled(*peer))
+        self.shared.changed || self.paths.values().any(|path| path.reached && path.search.is_some())
     }
 
     /// Whether there is reason to think that a result of [`PathMtus::found`] is out of date.
@@ -289,13 +313,17 @@ impl PathMtus {
         let since = |at: Option<Duration>| at.map_or(Duration::MAX, |at| now.saturating_sub(at));
         let interval =
             RECHECK_INTERVAL.max(PACE * u32::try_from(self.paths.len()).unwrap_or(u32::MAX));
-        let all = std::mem::take(&mut self.shared.changed) && since(self.rechecked) >= interval;
+        let has_changed = std::mem::take(&mut self.shared.changed);
+        let all = has_changed && since(self.rechecked) >= interval;
         if all {
             self.rechecked = Some(now);
+        } else if has_changed {
+            // It is too soon for another recheck, but idle paths must not wait for their turns.
+            self.paths.values_mut().for_each(|path| path.doubted = true);
         }
-        let turn = self.take_turn(now);
+        self.take_turn(now);
         let mut due = Vec::new();
-        for (number, path) in self.paths.iter_mut().filter(|(_, path)| path.reached) {
+        for path in self.paths.values_mut().filter(|path| path.reached) {
             // Choose how long after its last search the path is due for another, and how many
             // probes that search is expected to send.
             let (validity, probes) = match path.found {
@@ -307,17 +335,16 @@ impl PathMtus {
                     path.recheck(&self.shared);
                     continue;
                 }
-                Some(found) if found < max_size => (RAISE_INTERVAL, 1 + 2 * TRIES),
-                Some(_) if turn == Some(*number) => (Duration::ZERO, 1),
-                Some(_) if path.busy => (CONFIRM_INTERVAL, 1),
-                Some(_) => continue,
+                Some(_) if !path.busy && !path.doubted => continue,
+                Some(found) if found < max_size => (RAISE_INTERVAL, RAISE_PROBES),
+                Some(_) => (CONFIRM_INTERVAL, 1),
             };
             if path.search.is_none() && since(path.at) >= validity {
                 due.push((since(path.at).saturating_sub(validity), probes, path));
             }
         }
-        // The longest overdue path goes first, so that no path starves.
-        due.sort_by_key(|(overdue, ..)| Reverse(*overdue));
+        // The longest overdue path goes first, so that no busy path starves.
+        due.sort_by_key(|(overdue, _, path)| (!path.busy, Reverse(*overdue)));
         self.paced = self.paced.max(now.saturating_sub(TURN));
         for (_, probes, path) in due {
             if self.paced > now {
@@ -328,18 +355,25 @@ impl PathMtus {
         }
     }
 
-    /// Picks the next path for a periodic MTU check, at most once per [`TURN`]. It rotates through
-    /// the reachable paths whose MTU is the largest possible (`max_size`).
-    fn take_turn(&mut self, now: Duration) -> Option<NodeNumber> {
-        let (last, at) = self.turn;
-        if now.saturating_sub(at) < TURN {
-            return None;
+    /// Marks the next idle path for a check, if [`IDLE_RATE`] allows one.
+    fn take_turn(&mut self, now: Duration) {
+        let max_size = self.shared.max_size;
+        let pause = Duration::from_secs((max_size / IDLE_RATE).into());
+        if now < *self.next_turn.get_or_insert(now + pause) {
+            return;
         }
-        let full_size = |path: &Path| path.reached && path.found == Some(self.shared.max_size);
-        let mut full_size = self.paths.iter().filter(|(_, path)| full_size(path)).map(|(n, _)| *n);
-        let next = full_size.clone().find(|number| *number > last).or_else(|| full_size.next());
-        self.turn = (next.unwrap_or(last), now);
-        next
+        self.next_turn = Some(now + pause);
+
+        let paths = self.paths.iter_mut();
+        let eligible = paths.filter(|(peer, path)| path.reached && !self.metered.contains(peer));
+        let next = eligible.min_by_key(|(peer, _)| (**peer <= self.turn, **peer));
+        let Some((peer, path)) = next else { return };
+
+        self.turn = *peer;
+        path.busy = true;
+        if path.found != Some(max_size) {
+            self.next_turn = Some(now + pause * u32::from(RAISE_PROBES));
+        }
     }
 
     /// Records the answer to a probe. Returns whether the nonce belongs to a pending MTU probe.
@@ -454,6 +488,7 @@ impl Path {
         }
         if over || rounds >= ROUNDS_MAX {
             (self.at, self.busy) = (Some(now), false);
+            self.doubted = false;
             self.failed_searches =
                 if passes.is_some() { 0 } else { self.failed_searches.saturating_add(1) };
             return;

@@ -22,6 +22,8 @@ struct World {
     /// state of the random generator.
     random_loss: (u64, u64),
     sent: u64,
+    /// The peer that gets traffic.
+    in_use: Option<u64>,
     round_trip: Duration,
     /// The answers in flight from distant peers, as arrival time, peer and nonce.
     in_flight: Vec<(Duration, NodeNumber, u64)>,
@@ -41,6 +43,7 @@ impl World {
             drop_every: 0,
             random_loss: (0, 0),
             sent: 0,
+            in_use: Some(1),
             round_trip,
             in_flight,
         }
@@ -55,6 +58,9 @@ impl World {
     }
 
     fn tick(&mut self) {
+        if let Some(peer) = self.in_use {
+            self.paths.busy(number(peer));
+        }
         let now = self.now;
         for (_, peer, nonce) in self.in_flight.extract_if(.., |(at, ..)| *at <= now) {
             self.paths.answered(now, peer, nonce);
@@ -122,10 +128,31 @@ fn a_full_size_path_takes_one_probe() {
 }
 
 #[test]
-fn an_idle_node_sends_one_probe_a_second_however_many_peers_it_has() {
-    for peers in [1, 4, 1000] {
-        assert_eq!(World::at_full_size(peers).wait(20), 20, "with {peers} peers");
+fn an_idle_node_sends_one_probe_a_minute_however_many_peers_it_has() {
+    for (peers, passes) in [(1, FULL_SIZE), (4, FULL_SIZE), (450, FULL_SIZE), (4, 1270)] {
+        let mut world = World { in_use: None, ..World::new(peers, FULL_SIZE, passes) };
+        world.wait(10);
+        assert_eq!(world.wait(420), 7, "with {peers} peers");
     }
+}
+
+#[test]
+fn a_limit_on_the_local_link_is_found_without_traffic() {
+    let mut world = World { in_use: None, ..World::new(4, FULL_SIZE, FULL_SIZE) };
+    world.wait(1);
+    world.passes.values_mut().for_each(|passes| *passes = 1270);
+    assert!(world.until_correct() < 65.0);
+}
+
+#[test]
+fn a_metered_path_is_measured_once_and_then_at_its_first_use() {
+    let mut world = World { in_use: None, ..World::new(1, FULL_SIZE, FULL_SIZE) };
+    world.paths.set_metered([number(1)].into());
+    assert_eq!(world.wait(600), 1);
+
+    world.passes.insert(number(1), 1270);
+    world.in_use = Some(1);
+    assert!(world.until_correct() < 3.5);
 }
 
 #[test]
@@ -134,7 +161,7 @@ fn a_path_that_shrinks_under_traffic_is_found_soon_and_grows_again() {
     world.passes.insert(number(150), 1270);
     world.wait(5);
     assert_eq!(world.found(150), Some(FULL_SIZE), "the idle path has not had its turn");
-    world.paths.busy(number(150));
+    world.in_use = Some(150);
     assert!(world.until_correct() < 3.5);
     world.wait(5);
     for size in [1300, 900, FULL_SIZE] {
@@ -144,7 +171,7 @@ fn a_path_that_shrinks_under_traffic_is_found_soon_and_grows_again() {
 }
 
 #[test]
-fn a_limit_on_the_local_link_is_found_without_traffic() {
+fn a_limit_on_the_local_link_is_found_from_traffic_to_one_peer() {
     for (peers, within) in [(4, 5.0), (100, 20.0)] {
         let mut world = World::at_full_size(peers);
         world.passes.values_mut().for_each(|passes| *passes = 1270);
@@ -258,7 +285,7 @@ fn a_far_path_is_measured_and_costs_no_more_probes() {
         let mut world = World { round_trip, ..World::new(1, FULL_SIZE, FULL_SIZE) };
         world.paths.set_distances(&[(number(1), round_trip)].into());
         world.wait(10);
-        assert_eq!(world.wait(20), 20);
+        assert!((7..=10).contains(&world.wait(20)), "one probe for each confirmation");
         world.random_loss = (4, 1);
         world.passes.insert(number(1), 1270);
         assert!(world.until_correct() < 15.0);

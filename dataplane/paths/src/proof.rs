@@ -8,7 +8,7 @@
 //! to the peer.
 //!
 //! Only the answer to an ordinary probe starts a trial. So trials need no schedule of their own,
-//! they follow the slower probe rate of a large cluster, and none is wasted on a peer that is down.
+//! and none is wasted on a peer that is down. An idle path is proven for new keys, and then rarely.
 //!
 //! No verdict is given until a probe has succeeded or failed. So a restarted daemon leaves the
 //! verdicts of the previous daemon in place.
@@ -24,6 +24,10 @@ use mesh_types::{Epoch, NodeNumber};
 
 /// The shortest time after which a verified BPF path is tested again.
 const TRIAL_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between repeated trials of idle paths, over all peers.
+const IDLE_PACE: Duration = Duration::from_secs(30);
+/// The shortest time after which one idle path is tested again.
+const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 /// How many probes must go unanswered before a test of a peer's BPF path fails. With 1 % loss each
 /// way, one test in 10^10 fails wrongly. The limit is a count and not a deadline, so that a stall
 /// of this node cannot fail the test.
@@ -75,11 +79,18 @@ pub struct Proofs<K = NodeNumber> {
     trials: BTreeMap<K, Trial>,
     /// The verdicts that [`Proofs::take_verdicts`] has not returned yet.
     verdicts: BTreeMap<K, Verdict>,
+    /// The end of the current [`IDLE_PACE`].
+    next_idle: Duration,
 }
 
 impl<K> Default for Proofs<K> {
     fn default() -> Self {
-        Self { peers: BTreeMap::new(), trials: BTreeMap::new(), verdicts: BTreeMap::new() }
+        Self {
+            peers: BTreeMap::new(),
+            trials: BTreeMap::new(),
+            verdicts: BTreeMap::new(),
+            next_idle: Duration::ZERO,
+        }
     }
 }
 
@@ -135,6 +146,25 @@ impl<K: Ord + Copy> Proofs<K> {
                 || Trial { nonce: nonce(), sent: 0, wait: PROBE_TIMEOUT + distance / 2, due: now };
             self.trials.entry(number).or_insert_with(trial);
         }
+    }
+
+    /// Like [`Proofs::reached`], for a peer that gets no traffic.
+    pub fn reached_idle(
+        &mut self,
+        now: Duration,
+        number: K,
+        distance: Duration,
+        nonce: &mut dyn FnMut() -> u64,
+    ) {
+        let Some(peer) = self.peers.get(&number) else { return };
+        let has_just_failed = (BACKOFF.0..BACKOFF.1).contains(&peer.backoff);
+        if !peer.next.is_zero() && !has_just_failed {
+            if now < self.next_idle.max(peer.next + IDLE_INTERVAL) {
+                return;
+            }
+            self.next_idle = now + IDLE_PACE;
+        }
+        self.reached(now, number, distance, nonce);
     }
 
     /// Records the answer to a probe. Returns whether that probe was testing the BPF path.

@@ -16,6 +16,7 @@ struct Path {
     proofs: Proofs,
     now: Duration,
     distance: Duration,
+    is_idle: bool,
     nonce: u64,
     /// The answers on their way, with their arrival times.
     answers: Vec<(Duration, u64)>,
@@ -38,7 +39,11 @@ impl Path {
     fn reach(&mut self) {
         self.nonce += 1;
         let nonce = self.nonce;
-        self.proofs.reached(self.now, PEER, self.distance, &mut || nonce);
+        if self.is_idle {
+            self.proofs.reached_idle(self.now, PEER, self.distance, &mut || nonce);
+        } else {
+            self.proofs.reached(self.now, PEER, self.distance, &mut || nonce);
+        }
     }
 
     /// Lets time pass. `passes` gets each probe's running number, and returns whether that probe is
@@ -149,4 +154,19 @@ fn failing_probes_and_the_loss_of_the_sa_end_the_verdict() {
     let before = path.sent;
     path.run(5 * SECOND, |_| true);
     assert_eq!((path.verdict(), path.sent), (Some(Unverified), before));
+}
+
+#[test]
+fn an_idle_path_is_proven_for_new_keys_and_again_at_its_first_use() {
+    let mut path = Path { is_idle: true, ..Path::new(Duration::ZERO) };
+    path.run(100 * SECOND, |_| true);
+    assert_eq!((path.sent, path.verdict()), (1, Some(Verified)));
+
+    path.rotate(2);
+    path.run(100 * SECOND, |_| true);
+    assert_eq!(path.sent, 2);
+
+    path.is_idle = false;
+    path.run(SECOND + ROUND, |_| false);
+    assert_eq!(path.verdict(), Some(Unverified));
 }

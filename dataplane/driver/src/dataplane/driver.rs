@@ -507,13 +507,8 @@ impl Driver {
         let used_up = self.engine.used_up_shares();
         self.outputs.activity.send_modify(|activity| activity.used_up_shares = used_up);
         self.watches_outcomes = self.engine.watches_outcomes();
-        let (tunnelled, all) = self.engine.packets();
+        let (_, all) = self.engine.packets();
         self.outputs.activity.send_modify(|it| it.packets = all);
-
-        let records = self.inputs.records.cluster().borrow();
-        if records.networks.values().any(|network| !network.encrypted) {
-            update(&self.outputs.traffic, tunnelled);
-        }
     }
 
     /// Ejects failing backends, and lets others return. Returns whether any did either.

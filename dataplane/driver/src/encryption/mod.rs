@@ -60,15 +60,6 @@ const HEAL_INTERVAL: Duration = Duration::from_secs(1);
 const USAGE_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a node that cannot encrypt tries again, in case the missing feature has appeared.
 const RETRY: Duration = Duration::from_secs(10);
-/// A peer counts as busy if this node sends it more than this many bytes between two polls. The
-/// path MTU to a busy peer is checked sooner. Probes alone stay below this limit.
-const BUSY_BYTES: u64 = 256 << 10;
-/// If this node sends a peer this many more bytes than it receives between two polls, the path MTU
-/// to that peer is checked sooner.
-///
-/// This catches an upload that has stalled because its packets are too large, and so stays below
-/// [`BUSY_BYTES`]. Probes do not trigger it, because their replies are as large as the requests.
-const UNANSWERED_BYTES: u64 = 512;
 
 /// The channels between encryption and the data plane driver. The driver writes `attached` and
 /// reads the others.
@@ -199,6 +190,7 @@ impl Encryptor {
             keyed: known.clone(),
             accusations: cluster.accusations.clone(),
             in_use: clear.in_use.subscribe(),
+            with_packets: clear.in_use.with_packets(),
             backend: backend_state.subscribe(),
             attached: bpf.attached.subscribe(),
         };
@@ -210,6 +202,8 @@ impl Encryptor {
         let (has_keys, keys) = watch::channel(None);
         let (view, silent) = (peers_view, probes.silent.clone());
         let reached = clear.reached.clone();
+        let records = cluster.records.clone();
+        let in_use = clear.in_use.subscribe();
         let local = Arc::clone(&bpf);
         let settings = cluster.settings.clone();
         let peers = Arc::clone(&cluster.peers);
@@ -218,7 +212,8 @@ impl Encryptor {
             let facts = esp::Facts { node, queues, backend: kind, aes: keys::has_aes() };
             let restored = backend.tables();
             let bpf = local.watch_ability(kind);
-            let inputs = keys::Inputs { view, silent, reached, settings, bpf, restored };
+            let inputs =
+                keys::Inputs { view, records, in_use, silent, reached, settings, bpf, restored };
             let installs = InstallerHandle { backend: Arc::clone(backend), requests: installs };
             has_keys.send_replace(Some(keys::start(facts, inputs, peers, Arc::new(installs))));
         };
@@ -575,25 +570,14 @@ async fn heal_link(backend: Arc<Backend>, links: Links) {
     }
 }
 
-/// Polls the traffic counters, and tells path MTU discovery which peers are busy, so that it checks
-/// them sooner.
+/// Polls the counters, which also reports a death of the packet process. Measures the path MTU
+/// again for each peer whose relay has changed.
 async fn poll_usage(backend: Arc<Backend>, probes: Arc<probe::Handle>) {
     let mut before: BTreeMap<NodeNumber, Usage> = BTreeMap::new();
     loop {
-        sleep(USAGE_INTERVAL).await;
+        crate::timer::sleep_aligned(USAGE_INTERVAL).await;
         let now = backend.usage().await;
-        let is_busy = |peer: &NodeNumber, usage: &Usage| {
-            let before = before.get(peer).copied().unwrap_or_default();
-            let sent = usage.tx_bytes.saturating_sub(before.tx_bytes);
-            let received = usage.rx_bytes.saturating_sub(before.rx_bytes);
-            sent > BUSY_BYTES || sent > received.saturating_add(UNANSWERED_BYTES)
-        };
-        let busy = now.iter().filter(|(peer, usage)| is_busy(peer, usage));
-        let busy: BTreeSet<_> = busy.map(|(peer, _)| *peer).collect();
-        if !busy.is_empty() {
-            probes.busy(busy);
-        }
-        // Measure the path MTU again for each peer whose relay node has changed.
+
         let relay_before = |peer: &NodeNumber| before.get(peer).and_then(|usage| usage.relay);
         let moved = now.iter().filter(|(peer, usage)| usage.relay != relay_before(peer));
         let moved: BTreeSet<_> = moved.map(|(peer, _)| *peer).collect();
@@ -618,10 +602,11 @@ pub async fn follow_records(
         let records = Arc::clone(&records.borrow_and_update());
         let old = Arc::clone(&view.borrow());
         let changed = history.since(old.revision);
-        let new =
-            Arc::new(changed.and_then(|keys| old.updated(&records, &keys)).unwrap_or_else(|| {
-                pass_over(records.endpoints.len(), || View::new(own, &records))
-            }));
+        let new = Arc::new(
+            changed
+                .and_then(|keys| old.updated_for(own, &records, &keys))
+                .unwrap_or_else(|| pass_over(records.endpoints.len(), || View::new(own, &records))),
+        );
         if old.revision == Revision::MIN || (&old.wanted, &old.routes) != (&new.wanted, &new.routes)
         {
             peers.send_replace(Arc::clone(&new));

@@ -54,6 +54,8 @@ pub(super) struct Inputs {
     pub(super) keyed: watch::Receiver<BTreeMap<NodeNumber, KeyInfo>>,
     pub(super) accusations: watch::Receiver<Accusations>,
     pub(super) in_use: watch::Receiver<BTreeSet<NodeNumber>>,
+    /// Those of them whose path MTU and BPF path matter.
+    pub(super) with_packets: watch::Receiver<BTreeSet<NodeNumber>>,
     pub(super) backend: watch::Receiver<Opened>,
     /// Whether this daemon's BPF programs can encrypt, or `None` until they are attached.
     ///
@@ -78,8 +80,6 @@ enum Request {
     Now(oneshot::Sender<BTreeMap<NodeNumber, Measurement>>),
     /// Runs a new path MTU search, and then replies with the measurements.
     Search(oneshot::Sender<BTreeMap<NodeNumber, Measurement>>),
-    /// Tasks are sending traffic to these peers, so check their path MTU sooner.
-    Busy(BTreeSet<NodeNumber>),
     /// The paths to these peers may have changed, so measure their path MTU at once.
     Suspect(BTreeSet<NodeNumber>),
 }
@@ -130,12 +130,6 @@ impl Handle {
         answer.ok().and_then(Result::ok).unwrap_or_default()
     }
 
-    /// Reports the peers to which traffic flows, so that their path MTU is checked sooner.
-    pub(super) fn busy(&self, peers: BTreeSet<NodeNumber>) {
-        // Drop the report if the queue is full, since the queue then holds a recent one already.
-        let _ = self.requests.try_send(Request::Busy(peers));
-    }
-
     /// Starts a path MTU search to these peers at once.
     pub(super) fn suspect(&self, peers: BTreeSet<NodeNumber>) {
         // Drop the request if the queue is full. The periodic path MTU check will still cover these
@@ -166,7 +160,8 @@ pub(super) fn start(inputs: Inputs) -> Handle {
         probes: Probes::new(inputs.own, inputs.limits),
         // Search in steps of four bytes, because ESP pads packets to a multiple of four (RFC 4303
         // section 2.4).
-        paths: PathMtus::new(Mtu::MIN).in_steps_of(4),
+        paths: PathMtus::new(Mtu::MIN).in_steps_of(4).of_node(inputs.own),
+        routed: Arc::default(),
         prover: Prover::new(inputs.own, inputs.backend.clone()),
         keyed: BTreeMap::new(),
         last_tick: Duration::ZERO,
@@ -209,6 +204,8 @@ struct Driver {
     /// relay's extra header, so that the search can use the same upper bound for all peers.
     /// `publish_mtus` subtracts that header.
     paths: PathMtus,
+    /// The view whose routes `paths` has measured.
+    routed: Arc<View>,
     prover: Prover,
     /// The peers for which this node has sending keys.
     keyed: BTreeMap<NodeNumber, KeyInfo>,
@@ -285,11 +282,24 @@ impl Driver {
     /// Updates which peers are probed, and which peers other nodes have reported as unreachable.
     fn apply_inputs(&mut self) {
         let view = Arc::clone(&self.inputs.view.borrow_and_update());
+        self.follow_routes(Arc::clone(&view));
         let numbers = view.wanted.keys().copied().chain([self.inputs.own]);
         self.probes.set_nodes(&numbers.map(|number| (number, NO_ADDRESS)).collect());
         self.probes.set_accused(&self.inputs.accusations.borrow_and_update());
         self.choose_bpf_peers();
         self.is_stale = true;
+    }
+
+    /// Measures the path MTU to each peer whose address or route has changed.
+    fn follow_routes(&mut self, view: Arc<View>) {
+        for (peer, wanted) in &view.wanted {
+            let before = self.routed.wanted.get(peer).map(|before| before.esp);
+            if before != Some(wanted.esp) || self.routed.routes.to(*peer) != view.routes.to(*peer) {
+                self.paths.search(*peer);
+            }
+        }
+        self.paths.set_metered(view.routes.metered.clone());
+        self.routed = view;
     }
 
     /// Selects the peers whose packets the BPF programs could encrypt. A probe must first prove
@@ -328,7 +338,12 @@ impl Driver {
         self.is_stale |=
             !self.reached_tx.borrow().contains(&peer) || self.withdrawn_tx.borrow().contains(&peer);
         if let Some(distance) = self.probes.healthy(now, peer) {
-            self.prover.proofs.reached(now, peer, distance, &mut rand::random);
+            if self.inputs.with_packets.borrow().contains(&peer) {
+                self.paths.busy(peer);
+                self.prover.proofs.reached(now, peer, distance, &mut rand::random);
+            } else {
+                self.prover.proofs.reached_idle(now, peer, distance, &mut rand::random);
+            }
         }
     }
 
@@ -343,7 +358,6 @@ impl Driver {
                 self.probes.probe_now(peers);
                 self.searching.push(done);
             }
-            Request::Busy(peers) => peers.into_iter().for_each(|peer| self.paths.busy(peer)),
             Request::Suspect(peers) => peers.into_iter().for_each(|peer| self.paths.search(peer)),
         }
     }

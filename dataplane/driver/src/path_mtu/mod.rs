@@ -24,7 +24,7 @@ use mesh_types::{
 use nix::{net::if_::InterfaceFlags, sys::socket::SockaddrStorage};
 use tokio::{
     sync::{mpsc, oneshot, watch},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 pub use self::blame::Measured;
@@ -38,9 +38,11 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long measurements must be stable before they are evaluated, since the results for
 /// unencrypted and encrypted paths arrive at different times.
 const SETTLE_TIME: Duration = Duration::from_millis(400);
-/// How often peers are asked for their link MTUs. The first interval applies while there is a
-/// warning. The second applies while a path MTU is low but causes no warning.
-const RECHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
+/// The shortest and the longest pause before a warning is checked again. The pause grows with the
+/// age of the measurements.
+const WARNING_RECHECK: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
+/// The same for a low path MTU that causes no warning, and for any on a metered link.
+const SLOW_RECHECK: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
 
 /// A request to search for the path MTU to some peers, with a channel that signals completion.
 type Search = (BTreeSet<NodeNumber>, oneshot::Sender<()>);
@@ -63,12 +65,12 @@ impl MtuDiscovery {
         let (measured_tx, measured) = watch::channel(Measured::empty(*inputs.mtu.borrow()));
         let (advice_tx, advice) = watch::channel(Vec::new());
         let (tunnel, records) = (inputs.tunnel, inputs.records.clone());
-        let advise =
-            explain((inputs.own, tunnel.ip()), measured.clone(), records, peers, advice_tx);
+        let discovery = Self { tunnel, searches, measured, advice };
+        let advise = explain(inputs.own, discovery.clone(), records, peers, advice_tx);
         let run = async move {
             tokio::join!(prober::run(inputs, requests, measured_tx), advise);
         };
-        (Self { tunnel, searches, measured, advice }, run)
+        (discovery, run)
     }
 
     /// Measures the path MTU to these peers again. Returns the latest measurements of all peers.
@@ -112,17 +114,22 @@ pub fn is_on_vpn(ip: IpAddr) -> bool {
 /// Keeps the MTU warnings up to date. To find the interface at fault, it asks peers for their MTUs.
 /// It repeats these calls periodically only while a path MTU is low.
 async fn explain(
-    (own, vtep): (NodeNumber, IpAddr),
-    mut measured: watch::Receiver<Measured>,
+    own: NodeNumber,
+    discovery: MtuDiscovery,
     records: watch::Receiver<Arc<RecordSet>>,
     peers: Arc<dyn Peers>,
     advice_tx: watch::Sender<Vec<String>>,
 ) {
+    let vtep = discovery.tunnel.ip();
+    let mut measured = discovery.measured.clone();
+    let mut changed_at = Instant::now();
     // The local MTU that was last compared with the peers' MTUs.
     let mut compared = None;
     let mut answers = BTreeMap::new();
     loop {
-        while let Ok(Ok(())) = timeout(SETTLE_TIME, measured.changed()).await {}
+        while let Ok(Ok(())) = timeout(SETTLE_TIME, measured.changed()).await {
+            changed_at = Instant::now();
+        }
         let now = measured.borrow_and_update().clone();
         let records = Arc::clone(&records.borrow());
         let compare = compared != Some(now.mtu) || !advice_tx.borrow().is_empty();
@@ -149,22 +156,28 @@ async fn explain(
             None => format!("node {number}"),
         };
         let advice = now.explain(own, &answers, name);
+        let is_metered = records.nodes.get(&own).is_some_and(|node| node.is_metered());
         drop(records);
         for reason in advice.iter().filter(|item| !advice_tx.borrow().contains(item)) {
             tracing::warn!(reason, "large packets do not pass");
         }
-        let recheck_after = match advice.is_empty() {
-            false => Some(RECHECK_INTERVALS.0),
-            true => now.low_mtu_paths().next().map(|_| RECHECK_INTERVALS.1),
-        };
+
+        let needs_recheck = !advice.is_empty() || now.low_mtu_paths().next().is_some();
+        let (least, most) =
+            if advice.is_empty() || is_metered { SLOW_RECHECK } else { WARNING_RECHECK };
+        let pause = (changed_at.elapsed() / 4).clamp(least, most);
         update(&advice_tx, advice);
         tokio::select! {
             changed = measured.changed() => {
                 if changed.is_err() {
                     return;
                 }
+                changed_at = Instant::now();
             }
-            () = sleep(recheck_after.unwrap_or_default()), if recheck_after.is_some() => {}
+            // An idle path is seldom measured, and a limit that has ended must cause no warning.
+            () = sleep(pause), if needs_recheck => {
+                discovery.measure(now.to_ask(false)).await;
+            }
         }
     }
 }

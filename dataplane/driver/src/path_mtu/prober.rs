@@ -15,7 +15,10 @@ use mesh_paths::{
     path_mtu::{PathMtus, TURN},
     probe::PERIOD,
 };
-use mesh_types::{Mtu, NodeNumber, record::RecordSet};
+use mesh_types::{
+    EndpointId, Mtu, NodeNumber,
+    record::{NodeRecord, RecordSet},
+};
 use tokio::{
     net::UdpSocket,
     sync::{mpsc, oneshot, watch},
@@ -24,6 +27,9 @@ use tokio::{
 
 use super::{Measured, Search};
 use crate::{channel::update, clock, encryption::Encryptor, probe::clear_nodes};
+
+/// The pause between ticks while no peer is in use and nothing changes.
+const IDLE_PAUSE: Duration = Duration::from_secs(10);
 
 /// The inputs of the prober.
 pub(crate) struct Inputs {
@@ -36,9 +42,7 @@ pub(crate) struct Inputs {
     pub(crate) distances: watch::Receiver<Distances>,
     /// The MTU of the underlay.
     pub(crate) mtu: watch::Receiver<Mtu>,
-    /// A packet count that serves as a sign of activity: when it changes, unencrypted networks may
-    /// be sending traffic to other nodes.
-    pub(crate) traffic: watch::Receiver<u64>,
+    pub(crate) in_use: watch::Receiver<BTreeSet<NodeNumber>>,
     pub(crate) encryptor: Arc<Encryptor>,
     /// Tells the data plane the MTU of the unencrypted path to each peer. A peer is listed only if
     /// its path MTU is below the MTU of this node's underlay interface.
@@ -65,7 +69,7 @@ pub(super) async fn run(
     measured: watch::Sender<Measured>,
 ) {
     let mut driver = Driver {
-        paths: PathMtus::new(Mtu::MIN),
+        paths: PathMtus::new(Mtu::MIN).of_node(inputs.own),
         socket: None,
         encrypted: inputs.encryptor.direct_mtu(),
         encrypted_before: BTreeMap::new(),
@@ -74,8 +78,17 @@ pub(super) async fn run(
         measured,
     };
     let (mut last_tick, mut head) = (Duration::ZERO, [0; LEN]);
+    let mut encrypted = driver.encrypted.clone();
+    let mut reached_encrypted = driver.inputs.encryptor.reached();
+    let mut has_news = false;
     loop {
-        let pause = if driver.paths.searching() { PERIOD } else { TURN };
+        let pause = if has_news || driver.paths.searching() {
+            PERIOD
+        } else if driver.inputs.in_use.borrow().is_empty() {
+            IDLE_PAUSE
+        } else {
+            TURN
+        };
         let due = (last_tick + pause).saturating_sub(clock::monotonic());
         tokio::select! {
             // Handle received replies before overdue timers.
@@ -90,7 +103,13 @@ pub(super) async fn run(
                 driver.waiting.push(done);
                 last_tick = Duration::ZERO;
             }
+            Ok(()) = driver.inputs.in_use.changed(), if !has_news => has_news = true,
+            Ok(()) = driver.inputs.reached.changed(), if !has_news => has_news = true,
+            Ok(()) = driver.inputs.mtu.changed(), if !has_news => has_news = true,
+            Ok(()) = encrypted.changed(), if !has_news => has_news = true,
+            Ok(()) = reached_encrypted.changed(), if !has_news => has_news = true,
             () = sleep(due) => {
+                has_news = false;
                 last_tick = clock::monotonic();
                 driver.tick(last_tick);
             }
@@ -131,10 +150,18 @@ impl Driver {
         self.paths.set_max_size(self.max_mtu());
         self.paths.set_peers(&peers, &self.inputs.reached.borrow());
         self.paths.set_distances(&self.inputs.distances.borrow());
-        if self.inputs.traffic.has_changed().unwrap_or(false) {
-            self.inputs.traffic.mark_unchanged();
-            clear_peers(&records).into_iter().for_each(|peer| self.paths.busy(peer));
+
+        // A warning about this node's link waits for the searches of both tunnels. So one path is
+        // checked even if all traffic is encrypted, and the two searches run side by side.
+        let checked = if has_clear_traffic(&records) { usize::MAX } else { 1 };
+        for peer in self.inputs.in_use.borrow().intersection(&peers).take(checked) {
+            self.paths.busy(*peer);
         }
+
+        let is_metered = records.nodes.get(&own).is_some_and(NodeRecord::is_metered);
+        let metered = records.nodes.values().filter(|node| is_metered || node.is_metered());
+        self.paths.set_metered(metered.map(|node| node.number).collect());
+
         // Unencrypted and encrypted packets mostly cross the same links. So when a peer's encrypted
         // path MTU changes, measure its unencrypted path again.
         if self.encrypted.has_changed().unwrap_or(false) {
@@ -205,12 +232,10 @@ fn open(vtep: IpAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket)
 }
 
-/// Returns the nodes to which packets of unencrypted networks can go.
-fn clear_peers(records: &RecordSet) -> BTreeSet<NodeNumber> {
-    if records.ingress().is_some_and(|network| !network.encrypted) {
-        return records.nodes.keys().copied().collect();
-    }
-    let is_clear = |network| records.networks.get(network).is_some_and(|it| !it.encrypted);
-    let endpoints = records.endpoints.values().filter(|endpoint| is_clear(&endpoint.network));
-    endpoints.map(|endpoint| endpoint.node).collect()
+/// Whether this node may send packets of unencrypted networks.
+fn has_clear_traffic(records: &RecordSet) -> bool {
+    records.networks.values().filter(|network| !network.encrypted).any(|network| {
+        let all = (network.id, EndpointId::MIN)..=(network.id, EndpointId::MAX);
+        network.ingress || records.endpoints.range(all).next().is_some()
+    })
 }

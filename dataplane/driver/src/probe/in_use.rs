@@ -24,6 +24,7 @@ const EXAMINATION: Duration = Duration::from_secs(5);
 pub struct InUse {
     reasons: Arc<Mutex<Reasons>>,
     peers: watch::Sender<BTreeSet<NodeNumber>>,
+    with_packets: watch::Sender<BTreeSet<NodeNumber>>,
 }
 
 #[derive(Debug, Default)]
@@ -41,6 +42,11 @@ impl InUse {
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<BTreeSet<NodeNumber>> {
         self.peers.subscribe()
+    }
+
+    /// Like [`Self::subscribe`], without the peers that are only [needed](Self::set_needed).
+    pub(crate) fn with_packets(&self) -> watch::Receiver<BTreeSet<NodeNumber>> {
+        self.with_packets.subscribe()
     }
 
     /// Sets the peers that are in use even without packets.
@@ -79,6 +85,7 @@ impl InUse {
         let marks = reasons.sent_to.as_ref().map(SentTo::take).unwrap_or_default();
 
         reasons.advance(now, &marks);
+        update(&self.with_packets, reasons.until.keys().copied().collect());
         update(&self.peers, reasons.peers());
     }
 }
