@@ -8,26 +8,49 @@ use std::{
 use axum::{
     body::{Body, BodyDataStream},
     extract::Request,
-    http::header,
+    http::{StatusCode, header},
     response::{IntoResponse as _, Response},
 };
 use bytes::{Buf as _, Bytes};
 use futures::StreamExt as _;
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit, mpsc},
+    time::timeout,
+};
 use tokio_stream::wrappers::ReceiverStream;
+
+use crate::error::ApiError;
 
 /// How many chunks are buffered for a slow reader.
 const BUFFERED_MAX: usize = 8;
 const CHUNK: usize = 256 << 10;
 /// How long a refused upload may pause, before its connection is closed.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// A paused transfer holds one of tokio's 512 blocking threads, which tasks need too.
+const TRANSFERS_MAX: usize = 128;
+
+static TRANSFERS: Semaphore = Semaphore::const_new(TRANSFERS_MAX);
+
+fn admit(transfers: &Semaphore) -> Result<SemaphorePermit<'_>, ApiError> {
+    transfers.try_acquire().map_err(|_| {
+        let message = format!(
+            "this node is sending or receiving {TRANSFERS_MAX} archives, which is the maximum: end \
+             a `cp`, `export`, `import`, `save` or `load`"
+        );
+        ApiError::new(StatusCode::TOO_MANY_REQUESTS, message)
+    })
+}
 
 /// Answers with the archive that `write` produces on a blocking thread.
 pub(crate) fn download(
     write: impl FnOnce(BufWriter<ChunkWriter>) -> io::Result<()> + Send + 'static,
-) -> Response {
-    let chunks = ReceiverStream::new(produce(write));
-    ([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(chunks)).into_response()
+) -> Result<Response, ApiError> {
+    let permit = admit(&TRANSFERS)?;
+    let chunks = ReceiverStream::new(produce(move |archive| {
+        let _permit = permit;
+        write(archive)
+    }));
+    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(chunks)).into_response())
 }
 
 /// The pieces of an archive. An error ends them.
@@ -62,10 +85,19 @@ pub fn produce(
 pub(crate) async fn upload<F: Future>(
     request: Request,
     read: impl FnOnce(Upload) -> F,
-) -> F::Output {
+) -> Result<F::Output, ApiError> {
+    let body = request.into_body().into_data_stream();
+    let _permit = match admit(&TRANSFERS) {
+        Ok(permit) => permit,
+        Err(refusal) => {
+            discard(body);
+            return Err(refusal);
+        }
+    };
+
     let (sender, chunks) = mpsc::channel(BUFFERED_MAX);
-    let feed = feed(request.into_body().into_data_stream(), sender);
-    tokio::join!(feed, read(chunks.into())).1
+    let feed = feed(body, sender);
+    Ok(tokio::join!(feed, read(chunks.into())).1)
 }
 
 /// Reads the rest of a refused upload in the background. Otherwise a client that is still sending
@@ -128,5 +160,20 @@ impl Read for Upload {
         let count = buffer.len().min(self.chunk.len());
         self.chunk.copy_to_slice(&mut buffer[..count]);
         Ok(count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transfer_beyond_the_maximum_is_refused_until_one_ends() {
+        let transfers = Semaphore::new(1);
+        let first = admit(&transfers).unwrap();
+        assert_eq!(admit(&transfers).unwrap_err().status, StatusCode::TOO_MANY_REQUESTS);
+
+        drop(first);
+        assert!(admit(&transfers).is_ok());
     }
 }

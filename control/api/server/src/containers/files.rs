@@ -64,7 +64,7 @@ pub(crate) async fn read(
         let packed = content.0.pack(archive);
         drop(content);
         packed
-    });
+    })?;
     Ok((stat, body).into_response())
 }
 
@@ -92,7 +92,7 @@ pub(crate) async fn write(
         record_event(&node_api, &task, "extract-to-dir", []);
         Ok(StatusCode::OK)
     };
-    tar_body::upload(request, extract).await
+    tar_body::upload(request, extract).await?
 }
 
 /// `GET /containers/{id}/export`: archives the container's root file system, without volumes and
@@ -103,7 +103,7 @@ pub(crate) async fn export(
 ) -> Result<Response, ApiError> {
     let (task, files) = open(&node_api, &id, false).await?;
     record_event(&node_api, &task, "export", []);
-    Ok(tar_body::download(move |archive| files.root().export(archive)))
+    tar_body::download(move |archive| files.root().export(archive))
 }
 
 /// `GET /containers/{id}/changes`.

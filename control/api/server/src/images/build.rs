@@ -183,7 +183,7 @@ pub(crate) async fn build(
         Ok((workspace, fs::read(path).map_err(failed)?))
     };
     let unpacked = tar_body::upload(request, |archive| spawn_blocking(move || unpack(archive)));
-    let (workspace, text) = unpacked.await.map_err(failed)??;
+    let (workspace, text) = unpacked.await?.map_err(failed)??;
     if workspace.dir.join(&own_ignore_file).is_file() {
         flags.push(format!("--ignorefile={own_ignore_file}"));
     }

@@ -96,7 +96,7 @@ pub(super) async fn import(
     let comment = params.all("message").last().unwrap_or("Imported from -");
     let config = config(empty, (&Value::Null, &Value::Null), params, comment)?;
     let add = |layer| node_api.images().derive(None, config, layer, name);
-    let image = tar_body::upload(request, add).await?;
+    let image = tar_body::upload(request, add).await??;
     let id = image.id.to_string();
     node_api.local_events().record("image", "import", id.clone(), [("name".to_owned(), id)].into());
     Ok(image)

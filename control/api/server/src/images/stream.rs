@@ -289,7 +289,7 @@ pub(super) async fn save(
     let source =
         Source { registry: node_api.registry(), credentials: &credentials, known_to: None };
     let saved = node_api.images().save(names, source).await?;
-    Ok(tar_body::download(move |archive| saved.write(archive)))
+    tar_body::download(move |archive| saved.write(archive))
 }
 
 /// `POST /images/load`: loads an archive of any size. A failed load also returns 200, with the
@@ -300,7 +300,7 @@ pub(in super::super) async fn load(
     request: Request,
 ) -> Result<Response, ApiError> {
     refuse_platform(&params)?;
-    let loaded = tar_body::upload(request, |archive| node_api.images().load(archive)).await;
+    let loaded = tar_body::upload(request, |archive| node_api.images().load(archive)).await?;
     let messages = match loaded {
         Ok(images) => {
             let names = images.iter().flat_map(|(image, names)| match &names[..] {
