@@ -70,7 +70,7 @@ pub struct Table {
     pub shared_until_ns: u64,
     /// When a workload last replaced an entry of its own that was still needed.
     pub overrun_ns: u64,
-    /// That workload's identity.
+    /// That workload's account.
     pub overrun_by: u64,
 }
 

@@ -17,7 +17,8 @@ const HELD_PER_FREE: i64 = 24;
 #[inline(always)]
 #[must_use]
 pub const fn account_of(identity: u64) -> u16 {
-    (identity % (ACCOUNTS as u64 - 1)) as u16 + 1
+    const KNOWN: u64 = ACCOUNTS as u64 - 1;
+    ((identity % KNOWN) as u16).wrapping_add(1)
 }
 
 /// How many entries of `FLOWS` this one stands for. The client's entry counts for the whole flow.

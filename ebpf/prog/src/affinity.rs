@@ -47,8 +47,9 @@ pub fn lookup(service: &Service, flow: &FlowKey) -> u64 {
 /// Records the client's backend. If the map is full, the least recently used entry is evicted.
 #[inline(always)]
 pub fn remember(service: &Service, flow: &FlowKey, endpoint: u64) {
+    let account = share::of(service.identity);
     let mut key = key_of(service, flow);
-    opaque(room_for_client(&raw mut key, service.identity) as usize);
+    opaque(room_for_client(&raw mut key, account.into()) as usize);
 
     let entry = Affinity { endpoint, last_ns: flows::now(), timeout_ns: timeout_of(service) };
     let _ = AFFINITY.insert(&key, entry, 0);
@@ -57,10 +58,10 @@ pub fn remember(service: &Service, flow: &FlowKey, endpoint: u64) {
 /// [`share::make_room`] in `AFFINITY`, as a [global](crate::global) function.
 #[inline(never)]
 #[unsafe(no_mangle)]
-extern "C" fn room_for_client(key: *mut AffinityKey, identity: u64) -> u32 {
+extern "C" fn room_for_client(key: *mut AffinityKey, account: u32) -> u32 {
     // SAFETY: the key is only read.
     let Some(key) = (unsafe { argument(key) }) else { return 0 };
-    share::make_room::<Clients>(key, share::of(identity), flows::now())
+    share::make_room::<Clients>(key, account as u16)
 }
 
 struct Clients;
@@ -75,9 +76,9 @@ impl Lru for Clients {
     }
 
     #[inline(always)]
-    fn evict(key: &AffinityKey, now_ns: u64) -> bool {
+    fn evict(key: &AffinityKey) -> bool {
         let Some(entry) = get!(AFFINITY, key) else { return false };
-        let is_valid = now_ns < entry.last_ns.wrapping_add(entry.timeout_ns);
+        let is_valid = flows::now() < entry.last_ns.wrapping_add(entry.timeout_ns);
         let _ = AFFINITY.remove(key);
         is_valid
     }

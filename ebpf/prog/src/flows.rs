@@ -35,7 +35,7 @@ const ANY: u64 = 0;
 const EXISTS: i32 = -17;
 
 #[map]
-static SCRATCH: PerCpuArray<Slots<Scratch>> = PerCpuArray::with_max_entries(1, 0);
+static SCRATCH: PerCpuArray<Slots<Keyed>> = PerCpuArray::with_max_entries(1, 0);
 
 /// A handle to an entry in one of the two flow tables.
 #[derive(Clone, Copy)]
@@ -168,7 +168,7 @@ extern "C" fn flow_reroute(key: *mut FlowKey, value: *mut FlowValue, node: u64) 
     let (Some(key), Some(value)) = (unsafe { (argument(key), argument(value)) }) else { return 0 };
     value.node = node;
     let Some(mut claim) = scratch::claim(&SCRATCH) else { return 0 };
-    let partner = &mut claim.partner;
+    let partner = &mut claim.scratch.partner;
     if flow::write_partner_of(FLOW_MESH, key, value, partner)
         && let Some(at) = established::get(partner).or_else(|| lru::get(partner))
     {
@@ -220,8 +220,9 @@ extern "C" fn flow_transition(
         _ => {}
     }
     let Some(mut claim) = scratch::claim(&SCRATCH) else { return 1 };
-    let scratch = &mut *claim;
-    let key = &global::copy(key);
+    let Keyed { key: own_key, scratch } = &mut *claim;
+    *own_key = global::copy(key);
+    let key = &*own_key;
     let paired = flow::write_partner(key, value, &mut scratch.partner);
     (scratch.own.started_ns, scratch.value.started_ns) = (started_ns, started_ns);
     match step {
@@ -372,7 +373,7 @@ fn put(key: &FlowKey, value: &Flow) -> bool {
 #[inline(always)]
 fn insert(key: &FlowKey, value: &Flow) -> bool {
     let at = core::ptr::from_ref(key).cast_mut();
-    opaque(room_for_flow(at, value.base.account().into(), value.base.last_ns) as usize);
+    opaque(room_for_flow(at, value.base.account().into()) as usize);
 
     lru::insert(key, value, ANY).is_ok() && lru::get(key).is_some()
 }
@@ -380,10 +381,10 @@ fn insert(key: &FlowKey, value: &Flow) -> bool {
 /// [`share::make_room`] in `FLOWS_NEW`, as a [global](crate::global) function.
 #[inline(never)]
 #[unsafe(no_mangle)]
-extern "C" fn room_for_flow(key: *mut FlowKey, account: u32, last_ns: u64) -> u32 {
+extern "C" fn room_for_flow(key: *mut FlowKey, account: u32) -> u32 {
     // SAFETY: the key is only read.
     let Some(key) = (unsafe { argument(key) }) else { return 0 };
-    share::make_room::<NewFlows>(key, account as u16, last_ns)
+    share::make_room::<NewFlows>(key, account as u16)
 }
 
 struct NewFlows;
@@ -399,7 +400,7 @@ impl Lru for NewFlows {
     }
 
     #[inline(always)]
-    fn evict(key: &FlowKey, now_ns: u64) -> bool {
+    fn evict(key: &FlowKey) -> bool {
         let Some(at) = lru::get(key) else { return false };
         // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
         let value = unsafe { &*at };
@@ -407,7 +408,7 @@ impl Lru for NewFlows {
         let sees_replies = flow::is_reply(key.kind) || value.state & FLOW_STATE_ALONE != 0;
         let awaits_reply = sees_replies
             && !flow::is_answered(value.state)
-            && now_ns < value.last_ns.wrapping_add(flow::NEW_NS);
+            && now() < value.last_ns.wrapping_add(flow::NEW_NS);
         lru::remove(key);
         awaits_reply
     }
@@ -443,8 +444,18 @@ pub fn create<const KIND: u8>(
     fill: impl FnOnce(&mut FlowValue),
 ) -> Result<u16, Counter> {
     let mut claim = scratch::claim(&SCRATCH).ok_or(Counter::DropFlowTable)?;
-    let Scratch { own, partner, value, no_load, no_outcomes, .. } = &mut *claim;
+    let Keyed { key: own_key, scratch } = &mut *claim;
+    let Scratch { own, partner, value, no_load, no_outcomes, .. } = scratch;
     fill(&mut own.base);
+
+    // A copy on the stack is faster, but the caller for published ports has no room there.
+    let key = if KIND == FLOW_MESH {
+        *own_key = global::copy(key);
+        &*own_key
+    } else {
+        &global::copy(key)
+    };
+
     (own.started_ns, value.started_ns) = (own.base.last_ns, own.base.last_ns);
     if KIND != FLOW_SELF && own.base.state & FLOW_STATE_WATCHED != 0 {
         outcomes::began(own, value, no_outcomes);
@@ -511,7 +522,7 @@ pub fn remove(key: &FlowKey, value: &FlowValue, reply: &FlowKey) {
 #[inline(always)]
 pub fn note(key: &FlowKey, now_ns: u64, link: u32) {
     let Some(mut claim) = scratch::claim(&SCRATCH) else { return };
-    let own = &mut claim.own;
+    let own = &mut claim.scratch.own;
     // Use `key.pad`, which is always zero, in place of a literal 0. With a literal, LLVM would
     // clear the fields with a call to `memset`.
     let none = u64::from(key.pad);
@@ -558,6 +569,13 @@ fn copy(from: &FlowValue, to: &mut FlowValue) {
 /// How many source ports a new flow tries if they collide with other flows. After that its packet
 /// is dropped, and the client will retry.
 pub const PORT_ATTEMPTS: u32 = 4;
+
+/// [`Scratch`], and the copy of its key that a global function needs. The stack has no room for it.
+#[repr(C)]
+struct Keyed {
+    key: FlowKey,
+    scratch: Scratch,
+}
 
 /// Scratch space in which a BPF program builds flow table entries before it inserts them.
 #[repr(C)]

@@ -15,7 +15,7 @@ use mesh_ebpf_core::{
 
 use crate::{
     errors, flows,
-    global::{self, global},
+    global::global,
     interface,
     ip::{End, Family, Ip, Refusal, shape},
     local,
@@ -262,7 +262,8 @@ global! {
 
 #[inline(always)]
 fn try_call_self<A: Family>(ctx: &TcContext, key: &FlowKey, caller: &Caller, hash: u32) -> u32 {
-    let (now, key, endpoint) = (flows::now(), &global::copy(key), caller.endpoint);
+    let now = flows::now();
+    let endpoint = caller.endpoint;
     let created = flows::create::<FLOW_SELF>(key, true, hash, |value| {
         *value = FlowValue {
             addr: caller.node.wide(),

@@ -28,7 +28,7 @@ use crate::{
     encap::strip,
     errors, flows,
     frame::{DIRECT, ENCRYPTED, Frame, sender},
-    global::{self, global},
+    global::global,
     host, interface,
     ip::{End, Family, Ip, Refusal, shape},
     ipvs, local,
@@ -316,7 +316,6 @@ fn try_admit<A: Family>(
     arrival: &mut Arrival,
     target: &mut Target,
 ) -> u32 {
-    let key = &global::copy(key);
     target.endpoint = 0;
     let id = if arrival.endpoint != 0 {
         arrival.endpoint

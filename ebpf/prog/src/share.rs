@@ -7,12 +7,14 @@ use mesh_ebpf_core::share;
 
 use crate::{
     flows,
-    maps::{PORTS, add, get},
+    maps::{PORTS, add, get, load},
 };
 
 const MINUTE_NS: u64 = 60_000_000_000;
 /// A table counts as shared for this long after a second workload has used it.
 const SHARED_NS: u64 = 24 * 60 * MINUTE_NS;
+/// An entry may have the exact time, which is ahead of the coarse clock by less than this.
+const TICKS_NS: u64 = 20_000_000;
 /// How many places of a ring one insertion looks at.
 const ATTEMPTS: u32 = 4;
 
@@ -88,19 +90,19 @@ pub trait Lru {
     /// When the entry was last used, or 0 if there is none.
     fn last_ns(key: &Self::Key) -> u64;
     /// Removes the entry. Returns whether its workload is likely to miss it.
-    fn evict(key: &Self::Key, now_ns: u64) -> bool;
+    fn evict(key: &Self::Key) -> bool;
 }
 
-/// Prepares the insertion of an entry whose time of last use is `last_ns`. Beyond the account's
-/// allowance this removes an earlier surplus entry, so that the kernel evicts none of a neighbour.
+/// Prepares the insertion of an entry. Beyond the account's allowance this removes an earlier
+/// surplus entry, so that the kernel evicts none of a neighbour.
 ///
 /// The result means nothing. Linux 6.1 requires one of the global functions that call this.
 #[inline(always)]
-pub fn make_room<T: Lru>(key: &T::Key, index: u16, last_ns: u64) -> u32 {
+pub fn make_room<T: Lru>(key: &T::Key, index: u16) -> u32 {
     let Some(Shares { accounts, tables, .. }) = shares() else { return 0 };
     let table = &mut tables[T::INDEX];
-    let own = account(accounts, index);
     let now = flows::now();
+    let own = account(accounts, index);
 
     let period_ns = share::period_ns(T::INDEX);
     if !is_shared(table, index, now)
@@ -109,12 +111,12 @@ pub fn make_room<T: Lru>(key: &T::Key, index: u16, last_ns: u64) -> u32 {
         return 0;
     }
 
+    // The loop reads the clock again, because the stack has no room to keep the time.
     for attempt in 1..=ATTEMPTS {
         let Some(place) = next_place(table) else { return 0 };
-        let is_own = place.account == u32::from(index);
         if place.last_ns != 0 {
             // A busy neighbour has surplus entries too, which outlast those of a flood this way.
-            if !is_own && attempt < ATTEMPTS {
+            if place.account != u32::from(index) && attempt < ATTEMPTS {
                 continue;
             }
 
@@ -125,15 +127,15 @@ pub fn make_room<T: Lru>(key: &T::Key, index: u16, last_ns: u64) -> u32 {
                 place.last_ns = used_ns;
                 continue;
             }
-            if T::evict(earlier, now) && is_own {
-                table.overrun_ns = now;
-                table.overrun_by = own.identity;
+            if T::evict(earlier) && load!(place.account) == u32::from(index) {
+                table.overrun_ns = flows::now();
+                table.overrun_by = index.into();
             }
         }
 
         write_key(place, key);
         place.account = index.into();
-        place.last_ns = last_ns;
+        place.last_ns = flows::now().wrapping_add(TICKS_NS);
         return 1;
     }
     0

@@ -222,7 +222,7 @@ global! {
 
 #[inline(always)]
 fn try_create<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> u32 {
-    let key = &global::copy(ip.last_key());
+    let key = ip.last_key();
     let created = flows::create::<FLOW_VIP>(key, false, 0, |value| {
         *value = FlowValue {
             addr: ip.target.addr.wide(),

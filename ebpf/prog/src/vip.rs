@@ -201,7 +201,6 @@ global! {
 
 #[inline(always)]
 fn try_balance<A: Family>(_: &TcContext, key: &FlowKey, choice: &mut Choice, basis: u64) -> u32 {
-    let key = &global::copy(key);
     let found = get!(ADDRESSES, &AddrKey { vni: key.vni, addr: A::narrow(key.dst).wide() });
     let Some(found) = found.filter(|found| found.kind == ADDR_VIP) else {
         // The service was removed, or has another VIP now.

@@ -110,7 +110,7 @@ impl Shares {
     pub(crate) fn overrun(&self, table: usize) -> (Identity, u64) {
         let by = self.of_table(table, offset_of!(Table, overrun_by)).load(Relaxed);
         let at_ns = self.of_table(table, offset_of!(Table, overrun_ns)).load(Relaxed);
-        (Identity::from_bits(by), at_ns)
+        (self.owner(by as usize), at_ns)
     }
 
     /// Until `until_ns`, the workload opens no TCP connection through the host.

@@ -182,7 +182,7 @@ fn write_entry<A: Family>(ip: &Ip<A>) {
         return;
     }
 
-    opaque(room_for_peer(&raw mut key, ip.check.own, value.last_ns) as usize);
+    opaque(room_for_peer(&raw mut key, ip.check.own) as usize);
     let table = if key.protocol == PROTOCOL_TCP.into() { &POLICY_STREAMS } else { &POLICY_DGRAMS };
     // Ignore a failure, because the connection's next packet tries again.
     let _ = table.insert(&key, &value, 0);
@@ -194,15 +194,15 @@ fn write_entry<A: Family>(ip: &Ip<A>) {
 /// [`share::make_room`] in the connection's table, as a [global](crate::global) function.
 #[inline(never)]
 #[unsafe(no_mangle)]
-extern "C" fn room_for_peer(key: *mut ConnectionKey, identity: u64, last_ns: u64) -> u32 {
+extern "C" fn room_for_peer(key: *mut ConnectionKey, identity: u64) -> u32 {
     // SAFETY: the key is only read.
     let Some(key) = (unsafe { argument(key) }) else { return 0 };
     let account = share::of(identity);
 
     if key.protocol == PROTOCOL_TCP.into() {
-        share::make_room::<Tracked<{ lru::STREAMS }>>(key, account, last_ns)
+        share::make_room::<Tracked<{ lru::STREAMS }>>(key, account)
     } else {
-        share::make_room::<Tracked<{ lru::DATAGRAMS }>>(key, account, last_ns)
+        share::make_room::<Tracked<{ lru::DATAGRAMS }>>(key, account)
     }
 }
 
@@ -225,10 +225,10 @@ impl<const INDEX: usize> Lru for Tracked<INDEX> {
     }
 
     #[inline(always)]
-    fn evict(key: &ConnectionKey, now_ns: u64) -> bool {
+    fn evict(key: &ConnectionKey) -> bool {
         // The task's socket stands in for the entry of a stream.
         let is_needed =
-            INDEX == lru::DATAGRAMS && now_ns < Self::last_ns(key).wrapping_add(REPLY_NS);
+            INDEX == lru::DATAGRAMS && flows::now() < Self::last_ns(key).wrapping_add(REPLY_NS);
         let _ = Self::table().remove(key);
         is_needed
     }
