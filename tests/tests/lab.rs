@@ -457,6 +457,7 @@ fn main() -> ExitCode {
             groups: &[cases::shapes::underlay::GROUP],
             ..DEFAULT
         },
+        Plan { name: "long-idle", groups: &[cases::idle::GROUP], ..DEFAULT },
         Plan {
             name: "jumbo",
             topology: Topology { managers: 1, workers: 1, mtu: 9000, ..FIVE },

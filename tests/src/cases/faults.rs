@@ -18,6 +18,7 @@ use serde_json::Value;
 
 use super::{
     containers::push,
+    encryption::{connected, tasks_on_each_node},
     group,
     metrics::{scrape, value},
 };
@@ -455,8 +456,8 @@ fn faults_of_machines_are_named(c: &Cluster) -> Result<()> {
 
 /// This fault has its own case, because a low MTU disrupts all other traffic to the node.
 fn a_low_mtu_link_is_named(c: &Cluster) -> Result<()> {
-    c.network("app")?;
-    c.service("--name each --mode global --network app", "sleep infinity")?;
+    // Only a path in use is measured within seconds.
+    connected(c, &tasks_on_each_node(c, "")?, "m1", "w2")?;
     let mut faults = Faults::new(c);
     // The kernel allows 4 bytes beyond the MTU for a VLAN tag, so a link with an MTU of 1316
     // carries 1320 bytes.

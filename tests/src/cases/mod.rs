@@ -43,6 +43,7 @@ pub mod heal;
 pub mod health;
 pub mod hooks;
 pub mod host;
+pub mod idle;
 pub mod images;
 pub mod import;
 pub mod invalid_frames;

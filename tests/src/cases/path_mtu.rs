@@ -38,8 +38,9 @@ fn senders_learn_the_path_mtu(c: &Cluster) -> Result<()> {
     let (link_mtu, path_mtu) = (c.lab.topology().mtu, c.mtu() - MTU_REDUCTION);
     link(link_mtu - MTU_REDUCTION - VLAN_TAG)?;
     let result = (|| {
-        // The warning must appear without any task traffic, and without running `doctor`.
+        // The warning must appear with only small packets to one peer, and without `doctor`.
         eventually("one warning that names the link", SOON, || {
+            ping(100)?;
             let output = warnings(c)?;
             let words = format!("the link of {NODE} carries {} bytes", link_mtu - MTU_REDUCTION);
             ensure!(matches!(&output[..], [only] if only.contains(&words)), "{output:?}");
