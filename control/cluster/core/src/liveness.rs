@@ -18,7 +18,8 @@ use std::{
 
 use mesh_types::{NodeId, record::NodeRecord};
 
-use self::reachability::Missed;
+pub use self::reachability::for_report;
+use self::reachability::{Coverage, Missed};
 use crate::{
     command::NodeReport,
     model::{Holder, Node, NodeState, NodeStatus, Silent},
@@ -316,10 +317,12 @@ impl Liveness {
     /// peer answers its unencrypted probes. That node's own firewall most likely drops its outgoing
     /// packets, so its peers are not to blame.
     fn credible_encrypted_only(&self, live: &BTreeSet<NodeId>) -> Missed {
+        let coverage = Coverage::of(&[&self.missed, &self.encrypted_only]);
         let answered = |reporter: &NodeId, encrypted_only: &BTreeSet<NodeId>| {
             let missed = self.missed.get(reporter);
             let is_missed = |peer| missed.is_some_and(|missed| missed.contains(peer));
             live.iter()
+                .filter(|peer| coverage.includes(*reporter, **peer))
                 .any(|peer| peer != reporter && !encrypted_only.contains(peer) && !is_missed(peer))
         };
         let credible =
@@ -345,7 +348,8 @@ impl Liveness {
         let evaluate_with = |more: &Missed| {
             let mut missed = merge_reports(&self.missed, more);
             missed.values_mut().for_each(|peers| peers.retain(has_clear));
-            let mut verdict = reachability::evaluate(&voters, &missed);
+            let mut verdict =
+                reachability::evaluate(&voters, &missed, &Coverage::of(&[&self.missed, more]));
             verdict.missed.extend(&encrypted.missed);
             verdict.is_outage |= encrypted.is_outage;
             verdict
@@ -357,7 +361,7 @@ impl Liveness {
     /// since when.
     fn evaluate_paths(&mut self, store: &Store, now: Duration) -> Paths {
         let live: BTreeSet<_> = self.recent(now, SILENT_AFTER).into_iter().collect();
-        let encrypted = reachability::evaluate(&live, &self.missed);
+        let encrypted = reachability::evaluate(&live, &self.missed, &Coverage::of(&[&self.missed]));
         let (all, blamed) = match !self.encrypted_only.is_empty() && clear_networks_are_used(store)
         {
             true => self.evaluate_with_clear(store, &live, &encrypted),

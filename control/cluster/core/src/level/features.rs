@@ -113,7 +113,8 @@ impl Level {
         self >= Self(5)
     }
 
-    /// Whether a node takes part in the shared watching of idle peers.
+    /// Whether a node takes part in the shared watching of idle peers, and a leader knows that
+    /// a full report leaves peers out.
     pub(crate) fn shares_watching(self) -> bool {
         self >= Self(5)
     }

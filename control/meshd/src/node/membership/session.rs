@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use mesh_agent::{AgentHandle, StatusFeed};
 use mesh_control::{
     level::Level,
+    liveness::for_report,
     model::{NodeDescription, Role},
     rate_limit::{Allowance, Rate},
 };
@@ -599,12 +600,14 @@ impl Reporter {
                 reached =
                     reached.into_iter().sample(&mut rand::rng(), REACHED_MAX).into_iter().collect();
             }
+            let acked = self.acked();
+            let bounded = |peers| for_report(self.node, self.ids(peers), level);
             let request = ReportRequest {
-                acked: self.acked(),
+                acked,
                 reached: self.ids(&reached),
-                missed: Some(self.ids(&missed)),
-                sealed_only: self.ids(&encrypted_only),
-                clear_only: self.ids(&clear_only),
+                missed: Some(bounded(&missed)),
+                sealed_only: bounded(&encrypted_only),
+                clear_only: bounded(&clear_only),
                 distances_ms: distance
                     .get()
                     .and_then(|it| in_ms((self.node, it)))
