@@ -490,8 +490,8 @@ pub struct Options {
     /// For tests of slow nodes: every change reaches the kernel this many milliseconds late.
     #[arg(long, hide = true, default_value_t = 0, value_name = "MS")]
     pub fault_apply_late: u64,
-    /// For tests of large clusters: only this many nodes probe each data path, even in a small
-    /// cluster.
+    /// For tests: watch data paths as a large cluster with nodes of 0.4 does, with this many
+    /// watchers for each.
     #[arg(long, hide = true, default_value_t = 0, value_name = "N")]
     pub fault_watchers: usize,
     /// For tests of wrong clocks: this node's clock runs this many seconds ahead.

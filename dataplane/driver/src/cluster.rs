@@ -83,10 +83,13 @@ pub struct Cluster {
     /// The records that the probes follow. A set with only the nodes wakes them less often.
     pub nodes: watch::Receiver<Arc<RecordSet>>,
     pub settings: watch::Receiver<KeySettings>,
-    /// What other nodes have in [`silent`](crate::probe::Handle::silent). It matters in a cluster
-    /// that exceeds the [`probe_limits`](crate::Config::probe_limits), where only a few nodes
-    /// watch each peer.
+    /// What other nodes have in [`silent`](crate::probe::Handle::silent) and in
+    /// [`reported`](crate::encryption::Encryptor::reported).
     pub accusations: watch::Receiver<Accusations>,
+    /// The peers whose accusations can reach this node now. With these, and `shares_watching` in
+    /// every node's record, only three nodes watch an idle peer. Otherwise the
+    /// [`probe_limits`](crate::Config::probe_limits) apply.
+    pub running: watch::Receiver<Option<BTreeSet<NodeNumber>>>,
     /// Where the probes run, if not on the runtime that starts the node. A thread of their own
     /// keeps them on time while the program is busy.
     pub probe_runtime: Option<Handle>,
@@ -103,6 +106,7 @@ impl Cluster {
             nodes: records.subscribe(),
             settings: watch::Sender::default().subscribe(),
             accusations: watch::Sender::default().subscribe(),
+            running: watch::Sender::default().subscribe(),
             probe_runtime: None,
         }
     }

@@ -1,6 +1,7 @@
 //! Drives [`mesh_paths::probe`]: probes the peers' data paths and publishes the results.
 
 mod in_use;
+mod sharing;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +12,10 @@ use std::{
 
 use anyhow::{Context, Result};
 use mesh_dataplane::probe::{decode_reply, encode_request};
-use mesh_paths::{distance::Distances, probe::Probes};
+use mesh_paths::{
+    distance::Distances,
+    probe::{PERIOD, Probes},
+};
 use mesh_types::{
     NodeNumber, error_chain,
     record::{NodeRecord, RecordSet},
@@ -24,6 +28,7 @@ use tokio::{
 };
 
 pub use self::in_use::InUse;
+pub(crate) use self::sharing::Sharing;
 use crate::{Accusations, Cluster, Config, Event, channel::update, clock};
 
 /// If no peer answers for this long, the socket is reopened at another port, in case something on
@@ -42,7 +47,7 @@ pub struct Handle {
     /// Peers that have failed their probes, so that the load balancers send no new flows to their
     /// endpoints.
     pub withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
-    /// Peers that answered recently.
+    /// Peers that have answered, and have not failed since.
     pub reached: watch::Receiver<BTreeSet<NodeNumber>>,
     /// Peers that this node monitors and that do not answer its probes. Gossip reports them to the
     /// other nodes.
@@ -56,6 +61,7 @@ pub struct Handle {
     pub lossy: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The peers that are probed closely because this node uses them.
     pub in_use: InUse,
+    pub(crate) sharing: watch::Receiver<Sharing>,
     has_verdicts: watch::Receiver<bool>,
     task: AbortHandle,
 }
@@ -94,6 +100,7 @@ pub fn start(config: &Config, cluster: &Cluster) -> Result<Handle> {
     let (lossy_tx, lossy) = watch::channel(BTreeSet::new());
     let (has_verdicts_tx, has_verdicts) = watch::channel(false);
     let probes = Probes::new(own, config.probe_limits);
+    let (sharing_tx, sharing) = watch::channel(Sharing::default());
     let in_use = InUse::default();
     let driver = Driver {
         own,
@@ -101,10 +108,15 @@ pub fn start(config: &Config, cluster: &Cluster) -> Result<Handle> {
         port: config.engine.vxlan_port,
         on_event: config.on_event,
         socket,
-        answered: clock::monotonic(),
+        unanswered_since: None,
+        polled: Duration::ZERO,
+        all_records: cluster.records.clone(),
+        running: cluster.running.clone(),
         records: cluster.nodes.clone(),
         accusations: cluster.accusations.clone(),
         in_use: in_use.clone(),
+        used: in_use.subscribe(),
+        sharing_tx,
         probes,
         withdrawn_tx,
         reached_tx,
@@ -123,6 +135,7 @@ pub fn start(config: &Config, cluster: &Cluster) -> Result<Handle> {
         round_trips,
         lossy,
         in_use,
+        sharing,
         has_verdicts,
         task,
     })
@@ -139,7 +152,7 @@ pub fn clear_nodes(own: NodeNumber, records: &RecordSet) -> impl Iterator<Item =
 
 /// Whether `node` is behind a NAT that admits no inbound connections. It counts as outbound-only
 /// even if the local node can reach it at its private address.
-pub fn is_outbound_only(records: &RecordSet, node: NodeNumber) -> bool {
+fn is_outbound_only(records: &RecordSet, node: NodeNumber) -> bool {
     records.nodes.get(&node).is_some_and(NodeRecord::is_outbound_only)
         || records.neighbours.get(&node).is_some_and(|nat| nat.outbound_only)
 }
@@ -158,11 +171,17 @@ struct Driver {
     port: u16,
     on_event: fn(Event<'_>),
     socket: UdpSocket,
-    /// When any peer last answered on this socket, or else when the socket was opened.
-    answered: Duration,
+    /// When the first probe was sent after the last answer on this socket.
+    unanswered_since: Option<Duration>,
+    /// When the inputs that do not wake the driver were last read.
+    polled: Duration,
+    all_records: watch::Receiver<Arc<RecordSet>>,
+    running: watch::Receiver<Option<BTreeSet<NodeNumber>>>,
     records: watch::Receiver<Arc<RecordSet>>,
     accusations: watch::Receiver<Accusations>,
     in_use: InUse,
+    used: watch::Receiver<BTreeSet<NodeNumber>>,
+    sharing_tx: watch::Sender<Sharing>,
     probes: Probes,
     withdrawn_tx: watch::Sender<BTreeSet<NodeNumber>>,
     reached_tx: watch::Sender<BTreeSet<NodeNumber>>,
@@ -177,10 +196,9 @@ impl Driver {
     async fn run(mut self) {
         let mut buffer = [0; 256];
         self.records.mark_changed();
-        // Whether the results may differ from those that the last tick has published.
-        let (mut is_stale, mut last_tick) = (false, Duration::ZERO);
+        let mut last_tick = Duration::ZERO;
         loop {
-            let wake = if is_stale { Duration::ZERO } else { self.probes.wake() };
+            let wake = if self.probes.has_changed() { Duration::ZERO } else { self.probes.wake() };
             let due = wake.max(last_tick + self.probes.pause()).saturating_sub(clock::monotonic());
             tokio::select! {
                 // Handle received replies before overdue timers.
@@ -190,7 +208,7 @@ impl Driver {
                     // already counts as a loss.
                     for batch in 1.. {
                         let Ok((length, from)) = received else { break };
-                        is_stale |= self.answered(&buffer[..length], from);
+                        self.answered(&buffer[..length], from);
                         if batch == REPLIES_MAX {
                             break;
                         }
@@ -201,24 +219,53 @@ impl Driver {
                     if changed.is_err() {
                         return;
                     }
-                    let records = Arc::clone(&self.records.borrow_and_update());
-                    let nodes: BTreeMap<_, _> =
-                        clear_nodes(self.own, &records).map(|n| (n.number, n.vtep)).collect();
-                    self.probes.set_nodes(&nodes);
-                    self.in_use.set_peers(records.nodes.keys().copied().filter(|n| *n != self.own));
-                    self.apply_accusations();
-                    is_stale = true;
+                    self.apply_nodes();
                 }
                 // The channel is closed if nobody passes on accusations.
-                Ok(()) = self.accusations.changed() => {
-                    self.apply_accusations();
-                    is_stale = true;
-                }
+                Ok(()) = self.accusations.changed() => self.apply_accusations(),
                 () = sleep(due) => {
                     self.tick();
-                    (is_stale, last_tick) = (false, clock::monotonic());
+                    last_tick = clock::monotonic();
                 }
             }
+        }
+    }
+
+    fn apply_nodes(&mut self) {
+        let own = self.own;
+        let records = Arc::clone(&self.records.borrow_and_update());
+        let nodes = clear_nodes(own, &records).map(|node| (node.number, node.vtep));
+        let nodes = BTreeMap::from_iter(nodes);
+        self.probes.set_nodes(&nodes);
+        self.in_use.set_peers(records.nodes.keys().copied().filter(|number| *number != own));
+
+        let is_encrypted = self.is_ingress_encrypted();
+        let sharing =
+            Sharing::new(own, &records, self.running.borrow_and_update().as_ref(), is_encrypted);
+        sharing.apply(&mut self.probes, false, nodes.into_keys());
+        update(&self.sharing_tx, sharing);
+        self.apply_accusations();
+    }
+
+    fn is_ingress_encrypted(&mut self) -> bool {
+        self.all_records.borrow_and_update().ingress().is_some_and(|network| network.encrypted)
+    }
+
+    /// Reads the inputs that can wait for a tick, and may change much more often.
+    fn poll(&mut self, now: Duration) {
+        if now < self.polled + PERIOD / 2 {
+            return;
+        }
+        self.polled = now;
+
+        self.in_use.poll(now);
+        self.probes.set_in_use(&self.used.borrow());
+
+        let was_encrypted = self.sharing_tx.borrow().is_ingress_encrypted;
+        let has_new_ingress = self.all_records.has_changed().unwrap_or(false)
+            && self.is_ingress_encrypted() != was_encrypted;
+        if has_new_ingress || self.running.has_changed().unwrap_or(false) {
+            self.apply_nodes();
         }
     }
 
@@ -227,25 +274,20 @@ impl Driver {
         self.probes.set_accused(&self.accusations.borrow_and_update());
     }
 
-    /// Records a reply. Returns whether there is news, as there is not from a healthy peer.
-    fn answered(&mut self, datagram: &[u8], from: SocketAddr) -> bool {
+    fn answered(&mut self, datagram: &[u8], from: SocketAddr) {
         let reply = decode_reply(datagram).filter(|_| from.port() == self.port);
-        let Some((peer, nonce)) = reply else { return false };
+        let Some((peer, nonce)) = reply else { return };
         (self.on_event)(Event::ProbeAnswered);
-        self.answered = clock::monotonic();
-        self.probes.answered(self.answered, peer, from.ip(), nonce);
-        !self.is_healthy(peer)
-    }
+        self.unanswered_since = None;
+        self.probes.answered(clock::monotonic(), peer, from.ip(), nonce);
 
-    /// Whether the last published results already show the peer as healthy: it answered recently,
-    /// is not reported as silent, and is not withdrawn from load balancing.
-    fn is_healthy(&self, peer: NodeNumber) -> bool {
-        let within = |set: &watch::Sender<BTreeSet<NodeNumber>>| set.borrow().contains(&peer);
-        within(&self.reached_tx) && !within(&self.withdrawn_tx) && !within(&self.silent_tx)
+        if let Some(round_trip) = self.probes.round_trip(peer) {
+            self.round_trips_tx.send_modify(|all| all.extend([(peer, round_trip)]));
+        }
     }
 
     fn reopen(&mut self) {
-        self.answered = clock::monotonic();
+        self.unanswered_since = None;
         match open(self.vtep) {
             Ok(socket) => self.socket = socket,
             // Keep the old socket. If the peers stay silent for another `SOCKET_TIMEOUT`, reopening
@@ -257,10 +299,11 @@ impl Driver {
     }
 
     fn tick(&mut self) {
+        self.poll(clock::monotonic());
+
         let now = clock::monotonic();
-        self.in_use.poll(now);
         let probes = self.probes.tick(now, &mut rand::random);
-        if !probes.is_empty() && now.saturating_sub(self.answered) >= SOCKET_TIMEOUT {
+        if !probes.is_empty() && now >= *self.unanswered_since.get_or_insert(now) + SOCKET_TIMEOUT {
             self.reopen();
         }
         for (number, vtep, nonce) in probes {
@@ -269,16 +312,20 @@ impl Driver {
             // Ignore send errors: a full queue or a missing route counts as a lost probe.
             let _ = self.socket.try_send_to(&datagram, SocketAddr::new(vtep, self.port));
         }
-        self.publish();
+
+        if self.probes.has_changed() {
+            self.probes.mark_unchanged();
+            self.publish(now);
+        }
     }
 
-    fn publish(&self) {
+    fn publish(&self, now: Duration) {
         let withdrawn = self.probes.withdrawn();
         let numbers: Vec<String> = withdrawn.iter().map(ToString::to_string).collect();
         if update(&self.withdrawn_tx, withdrawn) {
             tracing::info!(numbers = numbers.join(" "), "peers whose data path is silent");
         }
-        update(&self.reached_tx, self.probes.reached(clock::monotonic()));
+        update(&self.reached_tx, self.probes.reached(now));
         update(&self.silent_tx, self.probes.silent());
         update(&self.distances_tx, self.probes.distances());
         self.round_trips_tx.send_replace(self.probes.round_trips());

@@ -11,131 +11,72 @@
 //! Each peer's timeout follows its [distance](crate::distance). A far peer must miss more probes
 //! than a near one, because far paths lose packets without being broken.
 //!
-//! In a large cluster, only a few *watchers* probe each node that often. Rendezvous hashing chooses
-//! them, so every node knows who they are. Watchers report silent peers to all nodes
-//! (`Gossip::set_silent`). A report is a hint, never proof: once enough of a peer's watchers report
-//! it, every node probes the peer as often as a watcher does, and trusts only its own results. So a
-//! node that lies or measures badly, under its own name or another's, cannot remove a peer from
-//! load balancing on any other node.
+//! Only peers *in use* are probed that often by every node. An idle node has a few *watchers* on
+//! the [`Ring`]. They report it to all nodes when it falls silent (`Gossip::set_silent`). A
+//! report is a hint, never proof: every node then probes the peer, and trusts only its own results.
+//! So a node that lies or measures badly, under its own name or another's, cannot remove a peer
+//! from load balancing on any other node.
 //!
 //! A healthy node may still be unreachable from one other node, because a firewall or the keys of
-//! that pair may be wrong. So each node also probes the peers that it does not watch, a few in
-//! every round.
+//! that pair may be wrong. So each node also probes its idle peers in turn. Failures come together,
+//! so each one brings several turns forward: a node that is cut off hears no report, and yet soon
+//! knows whom it has lost.
+//!
+//! Without a ring, [`Limits`] decide who watches.
+
+mod peer;
+mod rendezvous;
+mod ring;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    ops::Bound::{Excluded, Unbounded},
+    sync::Arc,
     time::Duration,
 };
 
 use mesh_types::{NodeNumber, path::Loss};
 
-use crate::{
-    distance::{Distance, Distances},
-    loss::Meter,
+use self::{
+    peer::{Interest, Peer},
+    rendezvous::{affinity, watched, watchers},
 };
+pub use self::{
+    rendezvous::Limits,
+    ring::{Duty, Member, Ring},
+};
+use crate::distance::Distances;
 
 /// The probe interval for a peer whose answer is overdue.
 pub const PERIOD: Duration = Duration::from_millis(100);
-/// The probe interval for a healthy peer.
+/// The probe interval for a healthy peer that is watched or in use. Rounds begin at its multiples.
 pub const ROUND: Duration = Duration::from_millis(300);
-/// In a large cluster, a node monitors only some peers closely. It probes each of the others once
-/// in this many [`ROUND`]s, or less often if [`TURN_MAX`] is reached.
+/// The same for a watched peer if either end is metered.
+pub const METERED_ROUND: Duration = Duration::from_secs(5);
+/// One idle peer has its turn in this time. Without a ring all have, up to `TURN_MAX` a round.
+pub const TURN: Duration = ROUND.saturating_mul(ROUNDS as u32);
 const ROUNDS: usize = 10;
-/// Peers that this node does not monitor closely are probed in rotation. At most this many of them
-/// are probed per [`ROUND`].
 const TURN_MAX: usize = 32;
-/// A peer is withdrawn from load balancing when it is silent for this time plus its round-trip
-/// time. That is three unanswered probes in a row.
-const TIMEOUT: Duration = Duration::from_millis(300);
-/// A peer's probe timeout is extended by this multiple of its distance, which is its round-trip
-/// time beyond a LAN's. At a distance of 300 ms, the peer must miss nine probes in a row to time
-/// out.
-const DISTANCE_FACTOR: u32 = 3;
-/// A distant peer gets extra time to answer probes. This caps the extra time, so that the peer's
-/// crash is still noticed soon.
-const EXTENSION_MAX: Duration = Duration::from_millis(1200);
-/// The timeout for a peer that has never answered, and whose round-trip time is therefore unknown
-/// (RFC 6298 section 2).
-const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
+/// If either end is metered, a peer takes only one of this many turns.
+const METERED_TURNS: u64 = 10;
+/// When a peer fails, this many idle ones are probed at once. When one returns, as many dead ones.
+const SPREAD: usize = 8;
+/// The most peers that a node reports at a time. Others find a larger failure by [`SPREAD`].
+const REPORTS_MAX: usize = 8;
+/// A node that is no watcher reports a peer after one to three times this, if nobody else has.
+const PATIENCE: Duration = Duration::from_millis(500);
 /// If a tick is late by more than this, this node itself was stalled. Missing answers then do not
 /// count against the peers.
 const STALL: Duration = Duration::from_millis(150);
-/// Answers to probes older than this are ignored.
-const PROBE_AGE_MAX: Duration = Duration::from_secs(2);
-/// A peer counts as flapping if it times out again within this time.
-const FLAP_WINDOW: Duration = Duration::from_secs(30);
-/// How long a flapping peer must keep answering before it returns to load balancing. The time
-/// starts at the first value, and doubles with each further failure up to the second. A peer that
-/// does not flap returns with its first answer.
-const HOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
 /// When other nodes report a peer as silent, this node probes it every [`ROUND`]. It does so for at
 /// most this many peers, so that false reports cannot make every node probe every other at that
 /// rate.
 const ACCUSED_MAX: usize = 256;
-/// A peer that has been silent this long counts as dead. Its watchers (the nodes assigned to
-/// monitor it) then probe it every [`ROUND`]. Other nodes probe it every [`DEAD_PERIOD`], since the
-/// watchers report when it is back.
-const DEAD_AFTER: Duration = Duration::from_secs(5);
-const DEAD_PERIOD: Duration = Duration::from_secs(1);
 /// At most this many paths get extra probes to confirm their loss, for a bad link affects all.
 const SURVEYS_MAX: usize = 4;
 /// See [`Probes::pause`].
 const PAUSE_PER_PEER: Duration = Duration::from_micros(100);
-
-/// Determines how many *watchers* a node has: the nodes that monitor it by probing it every
-/// [`ROUND`]. All nodes of a cluster must use the same limits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// With up to this many peers, every node probes every other each [`ROUND`].
-    pub peers: usize,
-    /// In a larger cluster, only this many nodes probe a given node each [`ROUND`]. They are its
-    /// watchers.
-    pub watchers: usize,
-    /// If this many of the nodes that monitor a peer report it as silent, all other nodes start to
-    /// probe it every [`ROUND`] too.
-    pub quorum: usize,
-}
-
-impl Limits {
-    /// In clusters of more than 129 nodes, each node is monitored by 16 others. If three of them
-    /// report it as silent, all nodes probe it. Three are enough, because wrong reports only cause
-    /// extra probes.
-    pub const DEFAULT: Self = Self { peers: 128, watchers: 16, quorum: 3 };
-
-    /// Whether the cluster is too large for every node to probe every other each [`ROUND`].
-    fn is_sharded(&self, nodes: usize) -> bool {
-        nodes > self.peers + 1
-    }
-}
-
-#[derive(Debug)]
-struct Peer {
-    vtep: IpAddr,
-    /// Whether this node is one of the peer's watchers, the nodes assigned to probe it every
-    /// [`ROUND`].
-    watched: bool,
-    /// Whether enough of the nodes that monitor the peer report it as silent.
-    accused: bool,
-    /// The send times of the probes in flight, by nonce.
-    sent: BTreeMap<u64, Duration>,
-    /// When the peer was last probed.
-    probed: Duration,
-    /// When the peer's silence began: the send time of the first probe after the last answered one.
-    /// `None` if no such probe was sent.
-    silent: Option<Duration>,
-    /// The round-trip time, smoothed as in RFC 6298.
-    round_trip: Duration,
-    distance: Distance,
-    meter: Meter,
-    withdrawn: bool,
-    /// When the peer first answered after its latest timeout.
-    answers_since: Option<Duration>,
-    /// When the peer was last withdrawn from load balancing.
-    failed: Option<Duration>,
-    /// How long the peer must keep answering before it returns to load balancing.
-    hold: Duration,
-}
 
 /// The state of the peers' data paths. Time is a [`Duration`] since any fixed moment.
 #[derive(Debug)]
@@ -145,13 +86,54 @@ pub struct Probes {
     nodes: BTreeMap<NodeNumber, IpAddr>,
     /// All nodes but this one.
     peers: BTreeMap<NodeNumber, Peer>,
+    ring: Option<(Arc<Ring>, Duty)>,
+    watched: BTreeSet<NodeNumber>,
+    /// Whether `watched` must be chosen anew.
+    must_choose: bool,
+    in_use: BTreeSet<NodeNumber>,
+    /// The peers that a tick looks at. The others wait for their turns.
+    active: BTreeSet<NodeNumber>,
+    idle: Turns,
+    dead: Turns,
+    /// The dead peers whose daemons are silent too. They must not delay the others' return.
+    gone: Turns,
     /// The peers to probe at the next tick. A tick is due immediately while there are any.
     immediate: BTreeSet<NodeNumber>,
+    /// Those of them that may have failed or be back, by what other nodes say.
+    news: BTreeSet<NodeNumber>,
+    accusations: BTreeMap<NodeNumber, BTreeSet<NodeNumber>>,
+    /// The peers that this node reports on the ring.
+    reported: BTreeSet<NodeNumber>,
     /// When the last round of probes began.
     round: Duration,
-    /// Peers that are not probed every [`ROUND`] take turns. This is the last one that had its
-    /// turn.
-    turn: NodeNumber,
+    has_changed: bool,
+}
+
+/// Peers that are probed one after the other.
+#[derive(Debug)]
+struct Turns {
+    waiting: BTreeSet<NodeNumber>,
+    last: NodeNumber,
+    laps: u64,
+}
+
+impl Turns {
+    /// Each node begins after itself, so that not all probe the same peer.
+    fn new(own: NodeNumber) -> Self {
+        Self { waiting: BTreeSet::new(), last: own, laps: own.get() }
+    }
+
+    fn take(&mut self, count: usize) -> Vec<NodeNumber> {
+        let later = self.waiting.range((Excluded(self.last), Unbounded));
+        let taken =
+            Vec::from_iter(later.chain(self.waiting.range(..=self.last)).take(count).copied());
+
+        if let Some(last) = taken.last() {
+            self.laps += u64::from(*last <= self.last);
+            self.last = *last;
+        }
+        taken
+    }
 }
 
 impl Probes {
@@ -163,9 +145,20 @@ impl Probes {
             limits,
             nodes: BTreeMap::new(),
             peers: BTreeMap::new(),
+            ring: None,
+            watched: BTreeSet::new(),
+            must_choose: false,
+            in_use: BTreeSet::new(),
+            active: BTreeSet::new(),
+            idle: Turns::new(own),
+            dead: Turns::new(own),
+            gone: Turns::new(own),
             immediate: BTreeSet::new(),
+            news: BTreeSet::new(),
+            accusations: BTreeMap::new(),
+            reported: BTreeSet::new(),
             round: Duration::ZERO,
-            turn: NodeNumber::MIN,
+            has_changed: true,
         }
     }
 
@@ -177,20 +170,109 @@ impl Probes {
             return;
         }
         self.nodes.clone_from(nodes);
-        let watched = watched(self.own, nodes, &self.limits);
-        self.peers.retain(|number, peer| nodes.get(number) == Some(&peer.vtep));
-        for (number, vtep) in nodes.iter().filter(|(number, _)| **number != self.own) {
-            let peer = self.peers.entry(*number).or_insert_with(|| {
-                self.immediate.insert(*number);
-                Peer::new(*vtep)
-            });
-            peer.watched = watched.contains(number);
+
+        let is_gone = |number: &NodeNumber, peer: &mut Peer| nodes.get(number) != Some(&peer.vtep);
+        for (number, _) in self.peers.extract_if(.., is_gone) {
+            self.active.remove(&number);
+            self.idle.waiting.remove(&number);
+            self.dead.waiting.remove(&number);
+            self.gone.waiting.remove(&number);
+            self.watched.remove(&number);
+            self.reported.remove(&number);
         }
+
+        for (number, vtep) in nodes {
+            if *number != self.own && !self.peers.contains_key(number) {
+                let used = self.in_use.contains(number);
+                let interest = Interest { watched: false, used, metered: self.is_metered(*number) };
+                self.peers.insert(*number, Peer::new(*vtep, interest));
+                self.immediate.insert(*number);
+            }
+        }
+        self.must_choose = true;
+        self.has_changed = true;
     }
 
-    /// Sets the peers that are reported as silent, each with the nodes that report it. A report
-    /// counts only if its sender is assigned to monitor that peer.
+    /// Shares the watching of idle peers among the nodes of a ring, who must all do the same. A
+    /// peer whose daemon has stopped or started since the last call is probed at once.
+    pub fn share(&mut self, ring: Option<Arc<Ring>>, duty: Duty) {
+        let ring = ring.map(|ring| (ring, duty));
+        if self.ring == ring {
+            return;
+        }
+        let before = std::mem::replace(&mut self.ring, ring);
+
+        for number in Vec::from_iter(self.peers.keys().copied()) {
+            let is_running = |ring: &Option<(Arc<Ring>, Duty)>| {
+                Some(ring.as_ref()?.0.member(number)?.is_running)
+            };
+            let running = is_running(&before).zip(is_running(&self.ring));
+            let metered = self.is_metered(number);
+            let Some(peer) = self.peers.get_mut(&number) else { continue };
+
+            peer.interest.metered = metered;
+            if running.is_some_and(|(was, is)| was != is && is == peer.withdrawn) {
+                self.news.insert(number);
+                self.immediate.insert(number);
+            }
+        }
+        self.must_choose = true;
+        self.has_changed |= before.is_some() != self.ring.is_some();
+    }
+
+    fn is_metered(&self, peer: NodeNumber) -> bool {
+        let Some((ring, _)) = &self.ring else { return false };
+        [self.own, peer].iter().filter_map(|node| ring.member(*node)).any(|end| end.is_metered)
+    }
+
+    /// Sets the peers that this node uses. They are probed every [`ROUND`], and new ones at once.
+    pub fn set_in_use(&mut self, peers: &BTreeSet<NodeNumber>) {
+        if self.in_use == *peers {
+            return;
+        }
+
+        for number in self.in_use.symmetric_difference(peers) {
+            let Some(peer) = self.peers.get_mut(number) else { continue };
+            peer.interest.used = peers.contains(number);
+            if peer.interest.used {
+                self.immediate.insert(*number);
+            }
+        }
+        self.in_use.clone_from(peers);
+    }
+
+    /// Sets the peers that are reported as silent, each with the nodes that report it.
+    ///
+    /// On a ring, each change is checked by probes, and a report that stands costs nothing. Without
+    /// one, reports count only from enough of the peer's watchers.
     pub fn set_accused(&mut self, accusations: &BTreeMap<NodeNumber, BTreeSet<NodeNumber>>) {
+        if self.ring.is_none() {
+            self.set_accused_by_quorum(accusations);
+            return;
+        }
+        if self.accusations == *accusations {
+            return;
+        }
+
+        let nobody = BTreeSet::new();
+        for number in self.accusations.keys().chain(accusations.keys()) {
+            let Some(peer) = self.peers.get_mut(number) else { continue };
+            let before = self.accusations.get(number).unwrap_or(&nobody);
+            let after = accusations.get(number).unwrap_or(&nobody);
+
+            let is_accused = after.difference(before).any(|node| *node != self.own);
+            let may_be_back = peer.withdrawn && !before.is_subset(after);
+            if (is_accused || may_be_back) && self.news.len() < ACCUSED_MAX {
+                // A path in use keeps all its time, since one report may be of another path's loss.
+                peer.accused |= is_accused && !peer.interest.used;
+                self.news.insert(*number);
+                self.immediate.insert(*number);
+            }
+        }
+        self.accusations.clone_from(accusations);
+    }
+
+    fn set_accused_by_quorum(&mut self, accusations: &BTreeMap<NodeNumber, BTreeSet<NodeNumber>>) {
         let mut accused = BTreeSet::new();
         if self.limits.is_sharded(self.nodes.len()) {
             let enough = accusations.iter().filter(|(_, by)| by.len() >= self.limits.quorum);
@@ -200,8 +282,9 @@ impl Probes {
             });
             accused.extend(confirmed.map(|(peer, _)| *peer).take(ACCUSED_MAX));
         }
-        for (number, peer) in self.peers.iter_mut().filter(|(_, peer)| !peer.watched) {
-            let accused = accused.contains(number);
+
+        for (number, peer) in &mut self.peers {
+            let accused = !peer.interest.watched && accused.contains(number);
             if std::mem::replace(&mut peer.accused, accused) != accused {
                 self.immediate.insert(*number);
             }
@@ -219,8 +302,9 @@ impl Probes {
     pub fn start_over(&mut self, peers: impl IntoIterator<Item = NodeNumber>) {
         for number in peers {
             if let Some(peer) = self.peers.get_mut(&number).filter(|peer| !peer.is_known()) {
-                *peer =
-                    Peer { watched: peer.watched, accused: peer.accused, ..Peer::new(peer.vtep) };
+                self.must_choose |= peer.withdrawn && self.ring.is_some();
+                self.has_changed = true;
+                *peer = Peer::new(peer.vtep, peer.interest);
             }
             self.immediate.insert(number);
         }
@@ -233,15 +317,15 @@ impl Probes {
             return Duration::ZERO;
         }
 
-        let surveys = self.peers.values().filter_map(|peer| peer.meter.survey_wake());
+        let surveys = self.active().filter_map(|(_, peer)| peer.meter.survey_wake());
         surveys.fold(self.next(), Duration::min)
     }
 
-    /// The least time between two ticks. A tick and its results look at every peer, so without a
-    /// pause, many peers that answer late or for the first time would keep a core busy.
+    /// The least time between two ticks. A tick looks at every peer that is being probed, so without
+    /// a pause, many peers that answer late or for the first time would keep a core busy.
     #[must_use]
     pub fn pause(&self) -> Duration {
-        PAUSE_PER_PEER.saturating_mul(self.peers.len() as u32).min(PERIOD)
+        PAUSE_PER_PEER.saturating_mul(self.active.len() as u32).min(PERIOD)
     }
 
     /// A peer's distance, if the peer answers and is not withdrawn.
@@ -252,8 +336,32 @@ impl Probes {
         peer.distance.get()
     }
 
+    fn active(&self) -> impl Iterator<Item = (NodeNumber, &Peer)> {
+        self.active.iter().filter_map(|number| Some((*number, self.peers.get(number)?)))
+    }
+
     fn next(&self) -> Duration {
-        self.peers.values().filter_map(Peer::next).fold(self.round + ROUND, Duration::min)
+        let times =
+            self.active().flat_map(|(number, peer)| [peer.next(), self.report_at(number, peer)]);
+        times.flatten().fold(self.round + ROUND, Duration::min)
+    }
+
+    /// When to begin a report. A withdrawn peer needs no timer, since it is probed often enough.
+    fn report_at(&self, number: NodeNumber, peer: &Peer) -> Option<Duration> {
+        if self.ring.is_none() || peer.withdrawn || !self.has_room_to_report(number) {
+            return None;
+        }
+        peer.report_at(self.patience(number))
+    }
+
+    fn has_room_to_report(&self, number: NodeNumber) -> bool {
+        let limit = if self.watched.contains(&number) { REPORTS_MAX } else { REPORTS_MAX / 4 };
+        self.reported.len() < limit && !self.reported.contains(&number)
+    }
+
+    /// It differs among nodes, so that the first report spares most of the others.
+    fn patience(&self, peer: NodeNumber) -> Duration {
+        PATIENCE + PATIENCE * u32::from(affinity(self.own, peer) as u8) / 128
     }
 
     /// Returns the probes to send now, each as peer, address and nonce. Peers that have timed out
@@ -263,56 +371,142 @@ impl Probes {
         now: Duration,
         nonce: &mut dyn FnMut() -> u64,
     ) -> Vec<(NodeNumber, IpAddr, u64)> {
-        let (late, stall) = (now.saturating_sub(self.next()), STALL + self.pause());
-        let round = now.saturating_sub(self.round) >= ROUND;
-        let turn = if round { self.take_turn(now) } else { BTreeSet::new() };
+        let late = now.saturating_sub(self.next());
+        let has_stalled = late > STALL + self.pause();
+        let is_round = now >= self.round + ROUND;
+        if is_round {
+            self.begin_round(now);
+        }
+        self.choose_watched();
+
         let immediate = std::mem::take(&mut self.immediate);
+        let news = std::mem::take(&mut self.news);
         let mut probes = Vec::new();
-        for (number, peer) in &mut self.peers {
-            if late > stall {
+        let mut surveys = 0;
+        for number in &self.active | &immediate {
+            let Some(peer) = self.peers.get_mut(&number) else { continue };
+            if news.contains(&number) {
+                peer.receive_news(now);
+            }
+            if has_stalled {
                 peer.discount_stall(now, late);
             }
             peer.check_timeout(now);
-            peer.sent.retain(|_, at| now.saturating_sub(*at) < PROBE_AGE_MAX);
-            let due = match peer.silent {
-                Some(since) if now >= since + peer.grace() + PERIOD => {
-                    peer.next_probe_at(since) <= now
-                }
-                // No answer is overdue, so keep the normal schedule. This includes a far peer whose
-                // last answer is still on its way.
-                _ => round && peer.is_probed_every_round(now) || turn.contains(number),
-            };
-            if due || immediate.contains(number) {
+
+            if immediate.contains(&number) || peer.is_due(now, is_round) {
                 let nonce = nonce();
-                peer.sent.insert(nonce, now);
-                peer.meter.sent(now, nonce);
-                peer.probed = now;
-                peer.silent.get_or_insert(now);
-                probes.push((*number, peer.vtep, nonce));
+                peer.sent(now, nonce);
+                probes.push((number, peer.vtep, nonce));
             }
+
+            surveys += usize::from(peer.meter.survey_wake().is_some());
+            if surveys > SURVEYS_MAX {
+                peer.meter.end_survey();
+            }
+            if let Some(nonce) = peer.meter.survey(now, nonce) {
+                probes.push((number, peer.vtep, nonce));
+            }
+            self.follow(now, number);
         }
 
-        let mut surveyed =
-            self.peers.iter_mut().filter(|(_, peer)| peer.meter.survey_wake().is_some());
-        for (number, peer) in surveyed.by_ref().take(SURVEYS_MAX) {
-            if let Some(nonce) = peer.meter.survey(now, nonce) {
-                probes.push((*number, peer.vtep, nonce));
-            }
-        }
-        surveyed.for_each(|(_, peer)| peer.meter.end_survey());
+        self.choose_watched();
         probes
     }
 
-    /// Starts a round of probes. Peers that this node does not monitor closely are probed in
-    /// rotation, and this returns the ones whose turn it is.
-    fn take_turn(&mut self, now: Duration) -> BTreeSet<NodeNumber> {
-        self.round = now;
-        let rotating = self.peers.iter().filter(|(_, peer)| !peer.is_probed_every_round(now));
-        let rotating: Vec<_> = rotating.map(|(number, _)| *number).collect();
-        let first = rotating.partition_point(|number| *number <= self.turn);
-        let count = rotating.len().div_ceil(ROUNDS).min(TURN_MAX);
-        let turn = rotating.iter().cycle().skip(first).take(count).copied();
-        turn.inspect(|number| self.turn = *number).collect()
+    /// Gives idle and dead peers their turns.
+    fn begin_round(&mut self, now: Duration) {
+        let before = self.round;
+        self.round = now - Duration::from_nanos((now.as_nanos() % ROUND.as_nanos()) as u64);
+        let begins = |period: Duration| {
+            before.as_nanos() / period.as_nanos() != self.round.as_nanos() / period.as_nanos()
+        };
+
+        let idle = match self.ring {
+            Some(_) => usize::from(begins(TURN)),
+            None => self.idle.waiting.len().div_ceil(ROUNDS).min(TURN_MAX),
+        };
+        let dead = usize::from(!self.is_metered(self.own) || begins(METERED_ROUND));
+        let gone = usize::from(begins(METERED_ROUND));
+
+        for number in self.idle.take(idle) {
+            let is_rare_turn = (self.idle.laps + number.get()).is_multiple_of(METERED_TURNS);
+            if is_rare_turn || !self.is_metered(number) {
+                self.immediate.insert(number);
+            }
+        }
+        for number in self.dead.take(dead).into_iter().chain(self.gone.take(gone)) {
+            if self.peers.get(&number).is_some_and(|peer| peer.has_rested(now)) {
+                self.immediate.insert(number);
+            }
+        }
+    }
+
+    fn choose_watched(&mut self) {
+        if !std::mem::take(&mut self.must_choose) {
+            return;
+        }
+
+        let is_dead = |number| self.peers.get(&number).is_none_or(|peer| peer.withdrawn);
+        let chosen = match &self.ring {
+            Some((ring, duty)) => BTreeSet::from_iter(ring.watched(self.own, *duty, is_dead)),
+            None => watched(self.own, &self.nodes, &self.limits),
+        };
+
+        for number in self.watched.union(&chosen) {
+            let Some(peer) = self.peers.get_mut(number) else { continue };
+            let is_chosen = chosen.contains(number);
+            if is_chosen && !peer.interest.watched {
+                self.immediate.insert(*number);
+            }
+            peer.interest.watched = is_chosen;
+        }
+        self.watched = chosen;
+    }
+
+    /// Draws the consequences of a peer's new state.
+    fn follow(&mut self, now: Duration, number: NodeNumber) {
+        self.update_report(now, number);
+        let Some(peer) = self.peers.get_mut(&number) else { return };
+
+        let summary = peer.summary(now);
+        let before = std::mem::replace(&mut peer.told, summary);
+        self.has_changed |= before != summary;
+        self.must_choose |= before.withdrawn != summary.withdrawn && self.ring.is_some();
+
+        self.idle.waiting.remove(&number);
+        self.dead.waiting.remove(&number);
+        self.gone.waiting.remove(&number);
+        if summary.withdrawn && !before.withdrawn && peer.is_known() {
+            self.immediate.extend(self.idle.take(SPREAD));
+        } else if summary.answers && !before.answers && before.withdrawn {
+            self.immediate.extend(self.dead.take(SPREAD));
+            self.immediate.extend(self.gone.take(SPREAD));
+        }
+
+        if peer.is_resting(now) {
+            self.active.remove(&number);
+            let turns = match self.ring.as_ref().and_then(|(ring, _)| ring.member(number)) {
+                _ if !peer.withdrawn => &mut self.idle,
+                Some(Member { is_running: false, .. }) => &mut self.gone,
+                _ => &mut self.dead,
+            };
+            turns.waiting.insert(number);
+        } else {
+            self.active.insert(number);
+        }
+    }
+
+    /// Only watchers uphold the report of a dead peer. Its end tells all nodes of the return.
+    fn update_report(&mut self, now: Duration, number: NodeNumber) {
+        let Some(peer) = self.peers.get(&number) else { return };
+        let is_due = peer.report_at(self.patience(number)).is_some_and(|at| at <= now);
+        let stands = peer.withdrawn && (peer.interest.watched || !peer.is_dead());
+
+        if self.ring.is_none() || !(is_due || stands) {
+            self.has_changed |= self.reported.remove(&number);
+        } else if is_due && self.has_room_to_report(number) {
+            self.has_changed |= self.reported.insert(number);
+        }
     }
 
     /// Records the answer to a probe.
@@ -320,25 +514,22 @@ impl Probes {
         let Some(peer) = self.peers.get_mut(&number).filter(|peer| peer.vtep == from) else {
             return;
         };
-        // Tell the loss meter first: even an answer that comes after the timeout shows that its
-        // probe was not lost.
-        peer.meter.answered(nonce);
-        // Ignore the answer if its probe was never sent or has been answered already.
-        let Some(sent) = peer.sent.remove(&nonce) else { return };
-        // This answer shows that the peer is alive, so earlier unanswered probes must not cause a
-        // timeout.
-        peer.sent.retain(|_, at| *at > sent);
-        peer.silent = peer.sent.values().min().copied();
-        // Cap the sample, so that an answer that waited in the socket while this node was stalled
-        // does not inflate the smoothed round-trip time for long.
-        let elapsed = now.saturating_sub(sent).min(PROBE_AGE_MAX);
-        peer.round_trip =
-            if peer.is_known() { (peer.round_trip * 7 + elapsed) / 8 } else { elapsed };
-        peer.distance.record(elapsed);
-        let since = *peer.answers_since.get_or_insert(now);
-        if peer.withdrawn && now.saturating_sub(since) >= peer.hold {
-            peer.withdrawn = false;
+        if peer.answered(now, nonce) && self.ring.is_some() {
+            peer.accused = false;
         }
+        self.follow(now, number);
+    }
+
+    /// Whether any result may have changed since [`Probes::mark_unchanged`], round trips and the
+    /// figures of loss aside. Reading a result looks at every peer.
+    #[must_use]
+    pub fn has_changed(&self) -> bool {
+        self.has_changed
+    }
+
+    /// Notes that the caller has read the results.
+    pub fn mark_unchanged(&mut self) {
+        self.has_changed = false;
     }
 
     /// Whether every peer has either answered a probe or timed out. This is false right after the
@@ -355,15 +546,23 @@ impl Probes {
         self.peers.iter().filter(|(_, peer)| peer.withdrawn).map(|(number, _)| *number).collect()
     }
 
-    /// The peers to report to other nodes: those that this node is assigned to monitor and finds
-    /// silent. Empty in a small cluster, where every node monitors every other itself.
+    /// The silent peers to report to other nodes. Empty where every node watches every other.
     #[must_use]
     pub fn silent(&self) -> BTreeSet<NodeNumber> {
+        if self.ring.is_some() {
+            return self.reported.clone();
+        }
         if !self.limits.is_sharded(self.nodes.len()) {
             return BTreeSet::new();
         }
-        let silent = |peer: &Peer| peer.watched && peer.withdrawn;
+        let silent = |peer: &Peer| peer.interest.watched && peer.withdrawn;
         self.peers.iter().filter(|(_, peer)| silent(peer)).map(|(number, _)| *number).collect()
+    }
+
+    /// A peer's smoothed round-trip time, if it has ever answered.
+    #[must_use]
+    pub fn round_trip(&self, number: NodeNumber) -> Option<Duration> {
+        self.peers.get(&number).filter(|peer| peer.is_known()).map(|peer| peer.round_trip)
     }
 
     /// The smoothed round-trip time of each peer that has ever answered.
@@ -400,160 +599,6 @@ impl Probes {
         let answers = |peer: &Peer| peer.is_known() && !peer.is_silent(now);
         self.peers.iter().filter(|(_, peer)| answers(peer)).map(|(number, _)| *number).collect()
     }
-}
-
-impl Peer {
-    fn new(vtep: IpAddr) -> Self {
-        Self {
-            vtep,
-            watched: false,
-            accused: false,
-            sent: BTreeMap::new(),
-            probed: Duration::ZERO,
-            silent: None,
-            round_trip: Duration::ZERO,
-            distance: Distance::default(),
-            meter: Meter::default(),
-            withdrawn: false,
-            answers_since: None,
-            failed: None,
-            hold: Duration::ZERO,
-        }
-    }
-
-    /// Whether the peer has answered at least once.
-    fn is_known(&self) -> bool {
-        self.distance.is_known()
-    }
-
-    /// The extra time that a far peer gets to answer. It is normally the peer's distance: its
-    /// round-trip time beyond a LAN's.
-    ///
-    /// It is zero if the nodes that monitor the peer report it as silent, because they have already
-    /// waited that long. A second wait would keep a crashed node in load balancing for too long.
-    fn grace(&self) -> Duration {
-        self.distance.get().filter(|_| !self.accused).unwrap_or_default()
-    }
-
-    fn timeout(&self) -> Duration {
-        if !self.is_known() {
-            return FIRST_TIMEOUT;
-        }
-        TIMEOUT + self.round_trip + self.extension()
-    }
-
-    fn extension(&self) -> Duration {
-        (self.grace() * DISTANCE_FACTOR).min(EXTENSION_MAX)
-    }
-
-    /// Postpones the peer's timeout after this node itself was stalled, and so could not receive
-    /// answers.
-    ///
-    /// The timeout consists of a base and, for a distant peer, an extension. Only the base starts
-    /// again. If both did, a node that stalls often would take many seconds to withdraw a dead,
-    /// distant peer from load balancing.
-    fn discount_stall(&mut self, now: Duration, stall: Duration) {
-        if self.withdrawn || self.extension().is_zero() {
-            self.silent = self.silent.filter(|_| self.withdrawn);
-            self.sent.clear();
-            return;
-        }
-        let earliest = now.saturating_sub(self.extension());
-        self.silent = self.silent.map(|since| (since + stall).clamp(earliest, now));
-    }
-
-    fn is_silent(&self, now: Duration) -> bool {
-        self.silent.is_some_and(|since| now.saturating_sub(since) >= self.timeout())
-    }
-
-    /// Whether the peer is probed every [`ROUND`]. That includes any peer that timed out recently
-    /// or is still withdrawn from load balancing, because only continued probing shows whether it
-    /// is down or flapping.
-    fn is_probed_every_round(&self, now: Duration) -> bool {
-        let failed_recently = self.failed.is_some_and(|at| now.saturating_sub(at) < FLAP_WINDOW);
-        self.watched || self.accused || self.withdrawn || failed_recently
-    }
-
-    /// When to send the next probe to a peer that has been silent from `since` on.
-    fn next_probe_at(&self, since: Duration) -> Duration {
-        let dead = self.probed.saturating_sub(since) >= DEAD_AFTER;
-        self.probed.max(since + self.grace())
-            + match (dead, self.watched) {
-                (false, _) => PERIOD,
-                (true, true) => ROUND,
-                (true, false) => DEAD_PERIOD,
-            }
-    }
-
-    /// The next time at which this peer must be probed again or times out. `None` unless a probe is
-    /// waiting for an answer.
-    fn next(&self) -> Option<Duration> {
-        let since = self.silent?;
-        let deadline = if self.withdrawn { Duration::MAX } else { since + self.timeout() };
-        Some(self.next_probe_at(since).min(deadline))
-    }
-
-    fn check_timeout(&mut self, now: Duration) {
-        if !self.is_silent(now) {
-            return;
-        }
-        self.answers_since = None;
-        if self.withdrawn {
-            return;
-        }
-        self.withdrawn = true;
-        let flaps = self.failed.is_some_and(|at| now.saturating_sub(at) < FLAP_WINDOW);
-        self.hold = match flaps {
-            true => (self.hold * 2).clamp(HOLD.0, HOLD.1),
-            false => Duration::ZERO,
-        };
-        self.failed = Some(now);
-    }
-}
-
-/// The peers that node `own` is assigned to probe every [`ROUND`]: all of them, or a subset in a
-/// large cluster. Every node computes the same assignment, so each peer is monitored by enough
-/// nodes.
-fn watched(
-    own: NodeNumber,
-    nodes: &BTreeMap<NodeNumber, IpAddr>,
-    limits: &Limits,
-) -> BTreeSet<NodeNumber> {
-    let others = nodes.keys().copied().filter(|number| *number != own);
-    if !limits.is_sharded(nodes.len()) {
-        return others.collect();
-    }
-    // This agrees with `watchers`, but stops after a few dozen nodes for most peers.
-    let is_watched = |peer: &NodeNumber| {
-        let rank = |watcher: NodeNumber| (affinity(watcher, *peer), watcher);
-        let better = nodes.keys().filter(|other| *other != peer && rank(**other) < rank(own));
-        better.take(limits.watchers).count() < limits.watchers
-    };
-    others.filter(|peer| nodes.contains_key(&own) && is_watched(peer)).collect()
-}
-
-/// The nodes that are assigned to probe `peer` every [`ROUND`], in a large cluster.
-fn watchers(
-    peer: NodeNumber,
-    nodes: &BTreeMap<NodeNumber, IpAddr>,
-    limits: &Limits,
-) -> BTreeSet<NodeNumber> {
-    let others = nodes.keys().filter(|other| **other != peer);
-    let mut others: Vec<_> = others.map(|other| (affinity(*other, peer), *other)).collect();
-    if limits.watchers < others.len() {
-        others.select_nth_unstable(limits.watchers);
-        others.truncate(limits.watchers);
-    }
-    others.into_iter().map(|(_, other)| other).collect()
-}
-
-/// The rendezvous hash that decides which nodes monitor `peer`: the lowest values win. It uses the
-/// finaliser of splitmix64.
-fn affinity(watcher: NodeNumber, peer: NodeNumber) -> u64 {
-    let mut x = watcher.get().wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ peer.get().rotate_left(32);
-    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
 }
 
 #[cfg(test)]

@@ -13,6 +13,8 @@ use serde_json::Value;
 use super::{
     encryption::{epoch_via, path_via},
     group,
+    metrics::{scrape, value},
+    paths::cut,
 };
 use crate::{
     cluster::{Cluster, WHOAMI, eventually, promptly},
@@ -20,7 +22,7 @@ use crate::{
 };
 
 group!("one_way": a_blocked_path_is_avoided_until_it_recovers,
-    keys_that_fail_one_way_are_replaced_at_once);
+    keys_that_fail_one_way_are_replaced_at_once, probes_follow_use);
 
 /// The sending end of the broken path: the tests drop its tunnel packets to [`TO`].
 const FROM: &str = "m2";
@@ -238,4 +240,56 @@ fn keys_that_fail_one_way_are_replaced_at_once(c: &Cluster) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// How many peers a node probes in each round, on the clear path.
+fn probed_peers(c: &Cluster, node: &str) -> Result<f64> {
+    const SENT: &str = "mesh_probe_datagrams_total{direction=\"out\"}";
+    const ROUND: Duration = Duration::from_millis(300);
+
+    let before = value(&scrape(c, node)?, SENT);
+    let begin = Instant::now();
+    eventually("twelve probes", ROUND * 20, || {
+        let sent = value(&scrape(c, node)?, SENT) - before;
+        ensure!(sent >= 12.0, "{node} has sent {sent}");
+        Ok(sent / begin.elapsed().div_duration_f64(ROUND))
+    })
+}
+
+/// A node probes few idle peers, and all that it uses. Yet every node soon withdraws an idle peer
+/// that fails in one direction.
+fn probes_follow_use(c: &Cluster) -> Result<()> {
+    /// Use and failures in earlier cases count for 30 s.
+    const SETTLE_TIMEOUT: Duration = Duration::from_secs(45);
+
+    c.service("--name web --mode global --publish 8080:80", WHOAMI)?;
+    eventually("m2 to probe one idle peer", SETTLE_TIMEOUT, || {
+        let peers = probed_peers(c, "m2")?;
+        ensure!(peers < 1.5, "it probes {peers:.1}");
+        Ok(())
+    })?;
+
+    let load = Load::through(c, &[c.lab.node("m2")?.address], 8080, RATE / 2)?;
+    eventually("m2 to probe the four peers in use", SOON, || {
+        let peers = probed_peers(c, "m2")?;
+        ensure!(peers > 3.5, "it probes {peers:.1}");
+        Ok(())
+    })?;
+    load.stop()?.none_failed()?;
+
+    cut(c, "w2", true)?;
+    let begin = Instant::now();
+    let withdrawn = promptly("all to withdraw w2", WITHDRAW_TIMEOUT + SLACK, || {
+        for node in ["m1", "m2", "m3", "w1"] {
+            let count = value(&scrape(c, node)?, "mesh_probe_peers{state=\"withdrawn\"}");
+            ensure!(count >= 1.0, "{node} has not");
+        }
+        Ok(())
+    });
+    println!("    withdrawn after {:?}", begin.elapsed());
+
+    let named = withdrawn.and_then(|()| c.wait_disconnected("m1", "w2"));
+    c.lab.heal()?;
+    named?;
+    c.wait_node("m1", "w2", "Ready")
 }

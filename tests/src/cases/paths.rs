@@ -40,7 +40,7 @@ fn load_avoiding(c: &Cluster, cut: &str) -> Result<Load> {
 }
 
 /// Partitions a node from all other nodes. It stays reachable from outside the cluster.
-fn cut(c: &Cluster, name: &str, one_way: bool) -> Result<()> {
+pub(super) fn cut(c: &Cluster, name: &str, one_way: bool) -> Result<()> {
     let (alone, others): (Vec<_>, Vec<_>) =
         c.lab.nodes().iter().map(|node| node.name.clone()).partition(|node| node == name);
     c.lab.partition(&[alone, others], one_way)

@@ -228,7 +228,7 @@ impl RecordLog {
             let current = node.is_outbound_only() || owners.get(&node.vtep) == Some(&claim(node));
             let id = ObjectId::Node(node.id);
             if changes.contains(&id) || current != self.sources.contains_key(&id) {
-                let record = current.then(|| node_record(node));
+                let record = current.then(|| node_record(node, store.level));
                 self.derive(id, record.into_iter().collect());
             }
         }
@@ -387,7 +387,7 @@ fn split(store: &Store, service: &Service) -> Option<Box<Split>> {
     Some(Box::new(Split { percent, tasks }))
 }
 
-fn node_record(node: &Node) -> Record {
+fn node_record(node: &Node, level: Level) -> Record {
     // Labels in the node's spec override the labels that its daemon reports (`engine_labels`).
     let mut labels = node.description.engine_labels.clone();
     labels.extend(node.spec.labels.clone());
@@ -402,7 +402,8 @@ fn node_record(node: &Node) -> Record {
         esp_port: node.description.esp_port.unwrap_or(NodeRecord::ESP_PORT),
         lost: node.status.lost,
         drained: node.spec.availability == Availability::Drain,
-        shares_watching: node.description.level.shares_watching(),
+        // All nodes must agree, and only a rise of the level replaces an older manager's records.
+        shares_watching: node.description.level.min(level).shares_watching(),
         in_zone: in_zone(node, &labels),
         nat: node.description.nat,
         ipv6: node.description.ipv6,

@@ -180,6 +180,12 @@ impl Election {
         }
     }
 
+    /// The other nodes that have an address, or had it last. Their probes matter to
+    /// [`Self::suspect`].
+    pub fn owners(&self) -> impl Iterator<Item = NodeNumber> {
+        self.entries.values().filter_map(Entry::owner_node)
+    }
+
     /// Checks the addresses of a node now, because its data path has stopped answering.
     pub fn suspect(&mut self, now: Duration, node: NodeNumber) {
         self.entries.values_mut().for_each(|entry| entry.suspect(now, node));

@@ -189,6 +189,7 @@ impl Encryptor {
             view: peers_view.clone(),
             keyed: known.clone(),
             accusations: cluster.accusations.clone(),
+            sharing: clear.sharing.clone(),
             in_use: clear.in_use.subscribe(),
             with_packets: clear.in_use.with_packets(),
             backend: backend_state.subscribe(),
@@ -289,8 +290,8 @@ impl Encryptor {
         self.probes.distances.clone()
     }
 
-    /// The unresponsive peers that this node reports to other nodes. In a large cluster, only a few
-    /// nodes monitor each peer, on behalf of the rest.
+    /// The unresponsive peers that this node reports to other nodes. Only a few nodes watch each
+    /// idle peer, on behalf of the rest.
     pub fn reported(&self) -> watch::Receiver<BTreeSet<NodeNumber>> {
         self.probes.reported.clone()
     }

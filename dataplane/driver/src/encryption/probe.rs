@@ -31,7 +31,7 @@ use crate::{
     Accusations,
     channel::update,
     clock,
-    probe::{REPLIES_MAX, VERDICT_TIMEOUT},
+    probe::{REPLIES_MAX, Sharing, VERDICT_TIMEOUT},
 };
 
 /// The longest time that a full path MTU search to all responsive peers takes.
@@ -53,6 +53,7 @@ pub(super) struct Inputs {
     /// The peers for which this node has sending keys.
     pub(super) keyed: watch::Receiver<BTreeMap<NodeNumber, KeyInfo>>,
     pub(super) accusations: watch::Receiver<Accusations>,
+    pub(super) sharing: watch::Receiver<Sharing>,
     pub(super) in_use: watch::Receiver<BTreeSet<NodeNumber>>,
     /// Those of them whose path MTU and BPF path matter.
     pub(super) with_packets: watch::Receiver<BTreeSet<NodeNumber>>,
@@ -90,7 +91,7 @@ pub(super) struct Handle {
     /// Peers whose endpoints on encrypted networks get no new flows, because they do not answer or
     /// have no keys with this node.
     pub(super) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
-    /// Peers that answered recently.
+    /// Peers that have answered, and have not failed since.
     pub(super) reached: watch::Receiver<BTreeSet<NodeNumber>>,
     /// Peers that have agreed on keys with this node, but do not answer its encrypted probes. One
     /// possible cause is that the two nodes' keys no longer match.
@@ -99,9 +100,7 @@ pub(super) struct Handle {
     pub(super) path_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
     /// The distance (the network's round-trip time without load) of each peer that has answered.
     pub(super) distances: watch::Receiver<Distances>,
-    /// The `silent` peers that this node reports to other nodes as unreachable. This can be a
-    /// subset, because in a large cluster only a few nodes are responsible for monitoring each
-    /// peer.
+    /// The peers that this node reports to other nodes as silent.
     pub(super) reported: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The path MTU to each peer that is reached directly, not through a relay node.
     pub(super) direct_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
@@ -235,6 +234,7 @@ impl Driver {
         self.inputs.view.mark_changed();
         self.inputs.link.mark_changed();
         self.inputs.keyed.mark_changed();
+        self.inputs.in_use.mark_changed();
         loop {
             let due = self.wake().saturating_sub(clock::monotonic());
             tokio::select! {
@@ -261,6 +261,7 @@ impl Driver {
                     if let Some((_, mtu)) = &*self.inputs.link.borrow_and_update() {
                         self.paths.set_max_size(*mtu);
                     }
+                    self.is_stale = true;
                 }
                 Ok(()) = self.inputs.keyed.changed() => {
                     let keyed = self.inputs.keyed.borrow_and_update().clone();
@@ -271,7 +272,13 @@ impl Driver {
                     self.is_stale = true;
                 }
                 Ok(()) = self.inputs.attached.changed() => self.choose_bpf_peers(),
-                Ok(()) = self.inputs.accusations.changed() => self.apply_inputs(),
+                Ok(()) = self.inputs.accusations.changed() => {
+                    self.probes.set_accused(&self.inputs.accusations.borrow_and_update());
+                }
+                Ok(()) = self.inputs.sharing.changed() => self.apply_inputs(),
+                Ok(()) = self.inputs.in_use.changed() => {
+                    self.probes.set_in_use(&self.inputs.in_use.borrow_and_update());
+                }
                 Some(request) = requests.recv() => self.handle_request(request),
                 () = sleep(due) => self.tick(),
                 () = self.prover.due() => self.prover.poll(),
@@ -284,7 +291,8 @@ impl Driver {
         let view = Arc::clone(&self.inputs.view.borrow_and_update());
         self.follow_routes(Arc::clone(&view));
         let numbers = view.wanted.keys().copied().chain([self.inputs.own]);
-        self.probes.set_nodes(&numbers.map(|number| (number, NO_ADDRESS)).collect());
+        self.probes.set_nodes(&numbers.clone().map(|number| (number, NO_ADDRESS)).collect());
+        self.inputs.sharing.borrow_and_update().apply(&mut self.probes, true, numbers);
         self.probes.set_accused(&self.inputs.accusations.borrow_and_update());
         self.choose_bpf_peers();
         self.is_stale = true;
@@ -335,8 +343,7 @@ impl Driver {
             return;
         }
         self.probes.answered(now, peer, NO_ADDRESS, nonce);
-        self.is_stale |=
-            !self.reached_tx.borrow().contains(&peer) || self.withdrawn_tx.borrow().contains(&peer);
+        self.is_stale |= self.probes.has_changed();
         if let Some(distance) = self.probes.healthy(now, peer) {
             if self.inputs.with_packets.borrow().contains(&peer) {
                 self.paths.busy(peer);
@@ -398,12 +405,20 @@ impl Driver {
         // Read the clock only now. Opening the socket may block, and that delay must not count
         // towards a probe's round-trip time.
         let now = clock::monotonic();
-        (self.last_tick, self.is_stale) = (now, false);
+        self.last_tick = now;
         let small = self.probes.tick(now, &mut rand::random);
         let small = small.into_iter().map(|(peer, _, nonce)| (peer, 0, nonce));
-        let reached = self.probes.reached(now);
-        self.paths.set_peers(&self.inputs.view.borrow().wanted.keys().copied().collect(), &reached);
-        self.paths.set_distances(&self.distances_tx.borrow());
+
+        // The results cover every peer, so most ticks leave them alone.
+        let has_changed = std::mem::take(&mut self.is_stale) || self.probes.has_changed();
+        if has_changed {
+            self.probes.mark_unchanged();
+            let peers = self.inputs.view.borrow().wanted.keys().copied().collect();
+            self.paths.set_peers(&peers, &self.probes.reached(now));
+            self.paths.set_distances(&self.probes.distances());
+        }
+        let was_searching = self.paths.searching();
+
         // Answers bring ticks forward, but must not speed up the large probes.
         let mut large = Vec::new();
         if now >= self.last_search + PERIOD {
@@ -426,9 +441,15 @@ impl Driver {
                 Err(_) => {}
             }
         }
-        self.prover.proofs.set_failing(&self.probes.withdrawn());
+
+        if has_changed {
+            self.prover.proofs.set_failing(&self.probes.withdrawn());
+            self.publish(now);
+        } else if was_searching {
+            self.publish_mtus();
+        }
         self.prover.poll();
-        self.publish();
+
         if !self.searching.is_empty() && !self.paths.may_be_stale() {
             let found = self.measurements();
             for done in self.searching.drain(..) {
@@ -437,7 +458,7 @@ impl Driver {
         }
     }
 
-    fn publish(&self) {
+    fn publish(&self, now: Duration) {
         let (known, lost) = (self.probes.round_trips(), self.probes.withdrawn());
         let (keyed, view) = (&self.keyed, self.inputs.view.borrow());
         let is_healthy = |peer: &NodeNumber| {
@@ -452,12 +473,13 @@ impl Driver {
             set.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
         };
         let silent_list = numbers(&silent);
-        update(&self.reported_tx, &self.probes.silent() & &silent);
+        let reported = self.probes.silent().into_iter().filter(|peer| keyed.contains_key(peer));
+        update(&self.reported_tx, reported.collect());
         if update(&self.silent_tx, silent) {
             tracing::info!(numbers = silent_list, "peers that are silent inside the tunnel");
         }
         update(&self.withdrawn_tx, withdrawn);
-        update(&self.reached_tx, self.probes.reached(clock::monotonic()));
+        update(&self.reached_tx, self.probes.reached(now));
         update(&self.distances_tx, self.probes.distances());
         self.publish_mtus();
         update(&self.lossy_tx, self.probes.lossy());

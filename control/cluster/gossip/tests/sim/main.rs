@@ -9,6 +9,7 @@ mod hostile;
 mod idle;
 mod nat;
 mod net;
+mod ring;
 mod watch;
 
 use std::{collections::BTreeMap, time::Duration};

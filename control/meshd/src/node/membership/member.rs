@@ -216,7 +216,7 @@ impl Member {
             Managers::new(identity.node, control.client.clone(), settings_watched.clone());
         let (applied, paths) = network.reports(&mut tasks);
         tasks.spawn(finder.recheck_silent(paths.clone()));
-        let silent = network.silent(watched.clone(), &mut tasks);
+        let silent = network.silent(&mut tasks);
         let Control { client, handler, server, gossip, parts } = control;
         let Network { probes, encryptor, running, mtu_discovery, mut distances } = network;
         let (agent, dataplane) = (engine.agent().clone(), running.dataplane.clone());
@@ -290,6 +290,7 @@ impl Member {
             settings: settings_watched.clone(),
             received: received.subscribe(),
             sites: dataplane.sites.clone(),
+            in_use: probes.in_use.clone(),
             paths: paths.clone(),
             description: description.clone(),
             take_over: Arc::clone(&take_over),
@@ -337,6 +338,7 @@ impl Member {
                 dataplane: dataplane.clone(),
                 encryptor: Arc::clone(&encryptor),
                 resolver: Arc::clone(&resolver),
+                in_use: probes.in_use.clone(),
                 round_trips: probes.round_trips.clone(),
                 reached: probes.reached.clone(),
                 mtu_discovery: mtu_discovery.clone(),

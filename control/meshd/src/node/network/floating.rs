@@ -19,6 +19,7 @@ use mesh_dataplane::floating::{
     Site,
     election::{Election, Handicaps, Message, Role, Sites, frames},
 };
+use mesh_driver::probe::InUse;
 use mesh_linux::floating as kernel;
 use mesh_types::{
     ClusterId, NodeNumber, Revision, error_chain, floating::ADDRESSES_MAX, record::RecordSet,
@@ -77,6 +78,8 @@ pub(crate) struct Inputs {
     pub(crate) settings: watch::Receiver<Arc<Settings>>,
     pub(crate) sites: watch::Receiver<Option<Sites>>,
     pub(crate) paths: watch::Receiver<DataPaths>,
+    /// Gets the peers whose failure an election must know at once.
+    pub(crate) in_use: InUse,
     /// Has the ports that host programs hold, and gets the addresses that this node holds.
     pub(crate) description: watch::Sender<NodeDescription>,
     pub(crate) take_over: Arc<TakeOver>,
@@ -284,6 +287,9 @@ impl Driver {
             self.election.suspect(now, *node);
         }
         self.missed.clone_from(&paths.missed);
+
+        let needed = self.election.owners().chain(self.fitness.backend_nodes(self.node));
+        self.inputs.in_use.set_needed(needed.collect());
 
         let held_ports = &self.inputs.description.borrow().held_ports;
         self.fitness.evaluate(self.node, &records, &paths, held_ports);

@@ -227,6 +227,10 @@ impl Entry {
         }
     }
 
+    pub(super) fn owner_node(&self) -> Option<NodeNumber> {
+        self.owner?.node
+    }
+
     pub(super) fn suspect(&mut self, now: Duration, node: NodeNumber) {
         if let Some(owner) = &mut self.owner
             && owner.node.is_none_or(|known| known == node)

@@ -8,7 +8,7 @@ use std::{
 };
 
 use mesh_agent::AgentHandle;
-use mesh_driver::{dataplane, encryption::Encryptor, path_mtu::MtuDiscovery};
+use mesh_driver::{dataplane, encryption::Encryptor, path_mtu::MtuDiscovery, probe::InUse};
 use mesh_types::{NodeNumber, record::RecordSet};
 use tokio::sync::watch;
 
@@ -34,6 +34,7 @@ pub(crate) struct Sources {
     pub(crate) reached: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The round trips of those probes.
     pub(crate) round_trips: watch::Receiver<BTreeMap<NodeNumber, Duration>>,
+    pub(crate) in_use: InUse,
     pub(crate) resolver: Arc<Resolver>,
     pub(crate) mtu_discovery: MtuDiscovery,
     /// The upstream name servers to which the resolver forwards queries.
@@ -44,6 +45,10 @@ pub(crate) struct Sources {
 impl Sources {
     /// Reports the state of the encrypted paths from this node to its peers.
     pub(crate) async fn encrypted_paths(&self, request: PathsRequest) -> PathsResponse {
+        if request.probe {
+            self.in_use.examine_all();
+        }
+
         let records = Arc::clone(&self.records.borrow());
         let reached = self.reached.borrow().clone();
         let advice = self.dataplane.advice().borrow().clone();

@@ -143,6 +143,10 @@ impl Network {
         cluster.probe_runtime = Some(threads::probes());
         cluster.nodes = source.nodes();
         cluster.accusations = gossip.accusations();
+        if options.fault_watchers == 0 {
+            cluster.running =
+                mapped(gossip.members(), tasks, |members| Some(members.keys().copied().collect()));
+        }
         cluster.settings = mapped(settings_rx.clone(), tasks, |settings| KeySettings {
             encryption: settings.encryption,
             removed: settings.removed,
@@ -185,25 +189,9 @@ impl Network {
 
     /// Returns a watch of the peers that do not answer data path probes. This node reports that set
     /// to all other nodes.
-    ///
-    /// For most peers the unencrypted probes decide. A peer that accepts no connections
-    /// (outbound-only) gets only encrypted traffic, so for it the encrypted probes decide.
-    pub(super) fn silent(
-        &self,
-        records: watch::Receiver<Arc<RecordSet>>,
-        tasks: &mut Tasks,
-    ) -> watch::Receiver<BTreeSet<NodeNumber>> {
-        merged(
-            self.probes.silent.clone(),
-            self.encryptor.reported(),
-            tasks,
-            move |clear, encrypted| {
-                let records = records.borrow();
-                let encrypted =
-                    encrypted.iter().filter(|it| probe::is_outbound_only(&records, **it));
-                encrypted.chain(clear).copied().collect()
-            },
-        )
+    pub(super) fn silent(&self, tasks: &mut Tasks) -> watch::Receiver<BTreeSet<NodeNumber>> {
+        let clear = self.probes.silent.clone();
+        merged(clear, self.encryptor.reported(), tasks, |clear, encrypted| clear | encrypted)
     }
 
     /// Watches what the node reports to managers: its applied revision, and the peers it reaches.

@@ -19,6 +19,10 @@ const NO_ROUTER: &str = "the router of its default route does not answer on that
 const DRAINED: &str =
     "it is drained; another node needs a link in that subnet before this one stops";
 
+/// For each service, the most nodes with backends that are probed closely for the election's sake.
+/// The failure of one has others probed.
+const BACKEND_NODES_MAX: usize = 8;
+
 #[derive(Default)]
 pub(super) struct Fitness {
     addresses: BTreeMap<IpAddr, Address>,
@@ -92,6 +96,16 @@ impl Fitness {
 
             *handicaps = Handicaps { no_backend, port_held, cut_off, drained, ..*handicaps };
         }
+    }
+
+    /// Peers with backends. A standby sends them nothing, yet must know whether it reaches any.
+    pub(super) fn backend_nodes(&self, own: NodeNumber) -> impl Iterator<Item = NodeNumber> {
+        let backends =
+            self.addresses.values().filter_map(|known| self.backends.get(&known.service));
+        backends.flat_map(move |nodes| {
+            let following = nodes.range(own..).chain(nodes.range(..own)).copied();
+            following.filter(move |node| *node != own).take(BACKEND_NODES_MAX)
+        })
     }
 
     /// The addresses that this node can hold, each with its service's name.
