@@ -1,5 +1,7 @@
 //! The revision stream and the assignments, derived from the store.
 
+#[cfg(test)]
+mod five_thousand_tests;
 mod hostnames;
 #[cfg(test)]
 mod last_resort_tests;

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
 
 mod distance;
+mod five_thousand;
 mod hostile;
 mod idle;
 mod nat;

@@ -32,6 +32,8 @@ pub(crate) struct Sim {
     pub(crate) now: Duration,
     pub(crate) rng: StdRng,
     pub(crate) loss: f64,
+    /// Whether requests for syncs are sent.
+    pub(crate) has_syncs: bool,
     /// The distant nodes. Their messages to and from all others take 150 ± 30 ms longer, and suffer
     /// 2 % more packet loss.
     pub(crate) far: BTreeSet<u64>,
@@ -90,6 +92,7 @@ impl Sim {
             now: Duration::ZERO,
             rng: StdRng::seed_from_u64(seed),
             loss: 0.0,
+            has_syncs: true,
             far: BTreeSet::new(),
             nodes: BTreeMap::new(),
             wakes: BinaryHeap::new(),
@@ -187,6 +190,9 @@ impl Sim {
         }
         for (to, datagram) in datagrams {
             self.post(n, node_at(to), Transmission::Datagram(datagram));
+        }
+        if !self.has_syncs {
+            calls.clear();
         }
         for SyncCall { peer, request } in calls {
             self.post(n, peer.number.get(), Transmission::Request(n, request));
