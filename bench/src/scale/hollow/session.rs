@@ -44,7 +44,7 @@ struct Progress {
     /// The revision of the last update that must be acknowledged.
     awaited: Revision,
     unreported: BTreeMap<TaskId, TaskStatus>,
-    /// The hollow nodes, which are taken to answer probes.
+    /// A few hollow nodes, which are taken to answer probes.
     peers: Vec<NodeId>,
 }
 
@@ -149,7 +149,8 @@ impl Session {
             if delta.reset.contains(&Scope::Cluster) {
                 progress.peers.clear();
             }
-            progress.peers.extend(peers);
+            let room = REACHED - progress.peers.len();
+            progress.peers.extend(peers.into_iter().take(room));
             progress.revision = delta.to;
             if !is_bare {
                 progress.awaited = delta.to;
@@ -184,7 +185,7 @@ async fn beat(
             let progress = watched.borrow_and_update();
             let whole = ReportRequest {
                 acked: progress.revision,
-                reached: progress.peers.iter().take(REACHED).copied().collect(),
+                reached: progress.peers.clone(),
                 missed: Some(Vec::new()),
                 daemon: Some(u64::MAX),
                 level: Level::OWN,
