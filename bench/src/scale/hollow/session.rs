@@ -21,7 +21,7 @@ use meshd::{
     rpc::{
         RpcClient,
         messages::{ManagerAddress, ReportRequest, SessionRequest},
-        session::{Heartbeats, candidates},
+        session::{Heartbeats, REACHED_MAX, candidates},
     },
     tls::Expect,
 };
@@ -34,8 +34,6 @@ use super::{CALL_TIMEOUT, Tally, is_hollow, tunnels::Tunnels};
 
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// How many peers an idle worker reports as reached.
-const REACHED: usize = 6;
 
 /// What the node has to report.
 #[derive(Default)]
@@ -149,7 +147,7 @@ impl Session {
             if delta.reset.contains(&Scope::Cluster) {
                 progress.peers.clear();
             }
-            let room = REACHED - progress.peers.len();
+            let room = REACHED_MAX - progress.peers.len();
             progress.peers.extend(peers.into_iter().take(room));
             progress.revision = delta.to;
             if !is_bare {

@@ -6,10 +6,10 @@ mod heartbeats;
 mod tests;
 mod update;
 
-use std::{net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use mesh_pki::tls::Expect;
-use mesh_types::NodeId;
+use mesh_types::{NodeId, NodeNumber};
 
 pub(crate) use self::update::UpdateBody;
 pub use self::{
@@ -21,6 +21,9 @@ use crate::{
     messages::{ManagerAddress, ManagersRequest},
 };
 
+/// The most peers that a worker reports as reached. A manager reports all, because the workers'
+/// daemons may be down together.
+pub const REACHED_MAX: usize = 32;
 /// The shortest and the longest pause before a node looks for a better manager. Each node stretches
 /// them by up to their length, so that a manager that returns gets its share gradually.
 const MOVE_PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));
@@ -64,6 +67,13 @@ pub async fn better_manager(
         }
     }
     None
+}
+
+/// The peers that the worker `own` reports as reached: those with the next numbers. So each node is
+/// named equally often, and an idle worker's heartbeat stays the same.
+#[must_use]
+pub fn reached_to_report(own: NodeNumber, reached: &BTreeSet<NodeNumber>) -> BTreeSet<NodeNumber> {
+    reached.range(own..).chain(reached.range(..own)).take(REACHED_MAX).copied().collect()
 }
 
 /// Spreads each bit over all. The factor is the golden ratio's fraction, made odd.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use mesh_control::{level::Level, model::Role};
-use mesh_types::{NodeNumber, Revision};
+use mesh_types::Revision;
 use tokio::time::Instant;
 
 use super::*;
@@ -96,4 +96,14 @@ fn a_slow_node_sends_at_once_what_is_awaited() {
 fn a_keepalive_is_small() {
     let keepalive = EncodedUpdate::new(&NodeUpdate::default(), &[]).unwrap();
     assert!(keepalive.0.len() < 56);
+}
+
+#[test]
+fn workers_name_each_peer_equally_often() {
+    let all = BTreeSet::from_iter((1..=100).map(|number| NodeNumber::new(number).unwrap()));
+    let reports = Vec::from_iter(all.iter().map(|own| reached_to_report(*own, &all)));
+
+    for peer in &all {
+        assert_eq!(reports.iter().filter(|report| report.contains(peer)).count(), REACHED_MAX);
+    }
 }

@@ -24,7 +24,6 @@ use mesh_types::{
     record::{Delta, Record, RecordSet},
     task::TaskSet,
 };
-use rand::seq::IteratorRandom as _;
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -43,7 +42,7 @@ use crate::{
         CallError, RpcClient, RpcErrorKind,
         frames::FrameReader,
         messages::{ClusterKeys, NodeUpdate, Place, ReportRequest, SessionRequest},
-        session::{Heartbeats, better_manager, move_pause},
+        session::{Heartbeats, better_manager, move_pause, reached_to_report},
     },
     tls::Expect,
 };
@@ -60,10 +59,6 @@ const MOVE_TIMEOUT: Duration = Duration::from_millis(700);
 const SETTLE_TIME: Duration = Duration::from_secs(15);
 /// The maximum number of statuses in one report.
 const STATUSES_MAX: usize = 512;
-/// The most peers that a worker reports as reached. It draws them anew for each report, so the
-/// managers still hear of every node dozens of times a second. A manager reports all, because the
-/// workers' daemons may be down together.
-const REACHED_MAX: usize = 32;
 /// The rate limit for logging that the managers refuse this node.
 const LOG_RATE: Rate = Rate { burst: 1, every: Duration::from_secs(60) };
 const ROOT_MISMATCH: &str =
@@ -597,8 +592,7 @@ impl Reporter {
             let DataPaths { mut reached, missed, encrypted_only, clear_only } =
                 self.paths.borrow_and_update().clone();
             if self.identity.borrow().role == Role::Worker {
-                reached =
-                    reached.into_iter().sample(&mut rand::rng(), REACHED_MAX).into_iter().collect();
+                reached = reached_to_report(self.identity.borrow().number, &reached);
             }
             let acked = self.acked();
             let bounded = |peers| for_report(self.node, self.ids(peers), level);
