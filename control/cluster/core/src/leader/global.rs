@@ -6,7 +6,7 @@
 use mesh_types::task::TaskState;
 
 use super::{
-    placement::accepts,
+    placement::is_eligible,
     places::{Places, occupant},
     restart::{self, PlaceState},
     round::{Pause, Round},
@@ -44,7 +44,7 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
     for node in round.store.nodes.values() {
         let place = Place::Node(node.id);
         let tasks = places.get(&place).map_or(&[][..], Vec::as_slice);
-        if accepts(round.store, node, service.into()) && occupant(tasks).is_none() {
+        if is_eligible(round.store, node, service.into()) && occupant(tasks).is_none() {
             round.create(service, place, tasks, Pause::NONE, None);
             states.mark_moving(place);
         }

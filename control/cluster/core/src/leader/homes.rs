@@ -14,7 +14,7 @@ use mesh_types::{
     template::quoted,
 };
 
-use super::placement::{Needs, accepts, assigned_node};
+use super::placement::{Needs, assigned_node, is_eligible};
 use crate::{
     model::{
         Availability, Node, Service, Task,
@@ -209,7 +209,7 @@ pub fn departure_warning(store: &Store, service: &Service) -> Option<String> {
 /// If so, a task that [`stays_home`] stops first even in a start-first update. If not, as for a
 /// service that is constrained to one node, the operator has chosen two writers.
 pub(super) fn spreading_separates_writers(store: &Store, service: &Service) -> bool {
-    let candidates = store.nodes.values().filter(|node| accepts(store, node, service.into()));
+    let candidates = store.nodes.values().filter(|node| is_eligible(store, node, service.into()));
     let mut unused: BTreeSet<_> = candidates.map(|node| node.id).collect();
 
     // An update may also scale the service down, while its surplus tasks still run.

@@ -6,7 +6,7 @@
 use mesh_types::{spec::ServiceMode, task::TaskState};
 
 use super::{
-    placement::accepts,
+    placement::is_eligible,
     places::{Places, occupant, places},
     restart::{self, Verdict},
     round::{Pause, Round},
@@ -176,7 +176,7 @@ pub(super) fn global(round: &mut Round<'_>, service: &Service, places: &Places<'
         let place = Place::Node(node.id);
         let tasks = tasks_at(places, place);
         match Stage::classify(service, tasks, round.now_ms) {
-            Stage::Open if open && accepts(round.store, node, service.into()) => {
+            Stage::Open if open && is_eligible(round.store, node, service.into()) => {
                 round.create(service, place, tasks, Pause::NONE, None);
             }
             Stage::Active(task) | Stage::Retry(task, _) if round.leaves(task) => {
@@ -215,8 +215,8 @@ impl JobProgress {
         let slots = (0..slots).map(|slot| (Place::Slot(slot), true));
         let nodes = nodes.into_iter().flatten();
         let open = admits_more_nodes(store, service);
-        let nodes =
-            nodes.map(|node| (Place::Node(node.id), open && accepts(store, node, service.into())));
+        let nodes = nodes
+            .map(|node| (Place::Node(node.id), open && is_eligible(store, node, service.into())));
         let (places, mut progress) = (places(store, service.id), Self::default());
         for (place, eligible) in slots.chain(nodes) {
             // Pass 0 as the current time. It affects only the delay of a retry, which is not used

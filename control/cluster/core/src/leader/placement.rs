@@ -24,9 +24,11 @@ const RECONNECT_TIMEOUT_MS: u64 = 7_000;
 impl Node {
     /// Whether the node accepts new tasks at all.
     pub(crate) fn accepts_tasks(&self) -> bool {
-        self.status.state == NodeState::Ready
-            && self.spec.availability == Availability::Active
-            && !self.is_stalled()
+        self.is_active() && !self.is_stalled()
+    }
+
+    fn is_active(&self) -> bool {
+        self.status.state == NodeState::Ready && self.spec.availability == Availability::Active
     }
 
     /// Whether the node's daemon has stopped sending heartbeats, and so cannot receive commands
@@ -144,6 +146,12 @@ impl<'a> Needs<'a> {
 /// Whether a node accepts a new task with these needs.
 pub(super) fn accepts(store: &Store, node: &Node, needs: Needs<'_>) -> bool {
     node.accepts_tasks() && needs.are_met_by(store, node)
+}
+
+/// Like [`accepts`], but a stall does not count. It must neither let a global service seem complete
+/// without the node, nor let a start-first update put two writers on another.
+pub(super) fn is_eligible(store: &Store, node: &Node, needs: Needs<'_>) -> bool {
+    node.is_active() && needs.are_met_by(store, node)
 }
 
 /// Whether a task counts as a replica of this service on this node.

@@ -289,9 +289,14 @@ impl<'a> Round<'a> {
     /// Whether an unstarted task should leave a stalled node. One with a persistent mount stays: it
     /// may start at the moment when the stall ends, and would then be a second writer.
     fn gives_up_on_stalled(&self, node: NodeId, task: &Task) -> bool {
+        // A job must not run twice, so its task moves only while it is far from its start.
+        let is_job =
+            || self.store.services.get(&task.service).is_some_and(|service| service.job.is_some());
+
         task.status.state < TaskState::Running
             && task.slot.is_some()
             && self.store.nodes.get(&node).is_some_and(Node::is_stalled)
+            && (task.status.state < TaskState::Preparing || !is_job())
             && !task.spec.container.has_persistent_mount()
             && self.store.nodes.values().any(|other| accepts(self.store, other, task.into()))
     }

@@ -1,7 +1,12 @@
 //! What the leader does when a node reports that an operation hangs.
 
-use mesh_types::{ServiceId, spec::ServiceSpec, task::TaskState};
+use mesh_types::{
+    ServiceId,
+    spec::{ServiceMode, ServiceSpec},
+    task::TaskState,
+};
 
+use super::homes::spreading_separates_writers;
 use crate::{
     fixtures::{Bench, node_id, service, volume},
     warnings::{Kind, NodeWarning},
@@ -85,4 +90,28 @@ fn a_replica_waits_for_the_node_with_its_data() {
 
     recover(&mut bench, 2);
     assert_eq!(on_second_node(&bench, db), 1);
+}
+
+#[test]
+fn a_global_service_or_job_is_not_complete_without_the_node() {
+    for mode in [ServiceMode::Global, ServiceMode::GlobalJob] {
+        let mut bench = Bench::with_current_nodes(2);
+        stall(&mut bench, 2);
+        let each = bench.create_service(1, ServiceSpec { mode, ..service("each", 0, &[]) });
+        bench.run();
+        assert!(bench.live(each).iter().any(|task| task.status.err.contains("1 stalled")));
+
+        recover(&mut bench, 2);
+        assert_eq!(bench.running(each), 2);
+    }
+}
+
+#[test]
+fn a_stall_of_the_spare_node_allows_no_second_writer() {
+    let mut bench = Bench::with_current_nodes(2);
+    stall(&mut bench, 2);
+    let db = bench.create_service(1, database(1));
+    bench.run();
+
+    assert!(spreading_separates_writers(&bench.store, &bench.store.services[&db]));
 }
