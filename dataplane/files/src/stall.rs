@@ -7,7 +7,11 @@ use std::{
     collections::BTreeMap,
     fmt, io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+        mpsc,
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -17,6 +21,7 @@ pub const SHORT_WAIT: Duration = Duration::from_millis(500);
 
 /// This process's operations, oldest first.
 static PENDING: Mutex<BTreeMap<u64, (Operation, Instant)>> = Mutex::new(BTreeMap::new());
+static BUSY_WRITERS: AtomicUsize = AtomicUsize::new(0);
 
 /// Something that may hang.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,6 +100,7 @@ impl Writer {
             if let Err(error) = thread.spawn(move || work_off(&shared)) {
                 return Some(Err(error));
             }
+            BUSY_WRITERS.fetch_add(1, Ordering::SeqCst);
         }
 
         let (done, result) = mpsc::channel();
@@ -106,11 +112,19 @@ impl Writer {
     }
 }
 
+/// Blocks until no [`Writer`] has work, so that no late write brings back a file that is deleted.
+pub fn wait_for_writers() {
+    while BUSY_WRITERS.load(Ordering::SeqCst) > 0 {
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
 fn work_off(shared: &Mutex<Work>) {
     loop {
         let mut work = lock(shared);
         let Some(write) = work.next.take() else {
             work.busy_since = None;
+            BUSY_WRITERS.fetch_sub(1, Ordering::SeqCst);
             return;
         };
         work.busy_since = Some(Instant::now());

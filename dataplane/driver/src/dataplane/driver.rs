@@ -392,10 +392,10 @@ impl Driver {
     }
 
     fn retry_writes(&mut self) {
-        if self.leases.file.is_stale {
+        if self.leases.file.is_stale() {
             self.leases.persist();
         }
-        if self.ports.file.is_stale && !self.inputs.records.lack_cluster() {
+        if self.ports.file.is_stale() && !self.inputs.records.lack_cluster() {
             self.ports.persist(&self.engine);
         }
     }

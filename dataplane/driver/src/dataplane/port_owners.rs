@@ -8,7 +8,7 @@ use crate::Config;
 #[derive(Debug)]
 pub(super) struct PortOwners {
     pub(super) file: StateFile,
-    /// What the file has.
+    /// What the file has, unless it is stale.
     saved: PersistedPorts,
     /// The setting that is in effect.
     pub(super) publish_on: PublishOn,
@@ -37,21 +37,16 @@ impl PortOwners {
 
     /// Writes the engine's ports to disk, if they have changed.
     pub(super) fn persist(&mut self, engine: &Engine) {
-        // A write that hangs may still replace what was saved.
-        let is_saved = !self.file.is_stale
+        let is_saved = !self.file.is_stale()
             && engine.ports().eq(&self.saved.ports)
             && self.saved.has_settings(&self.publish_on, self.inherited_all);
         if is_saved || self.awaits_cluster {
-            self.file.is_stale = false;
             return;
         }
 
         let ports = engine.ports().cloned().collect();
         let ports = PersistedPorts::new(self.publish_on.clone(), self.inherited_all, ports);
         self.file.write(&ports);
-
-        if !self.file.is_stale {
-            self.saved = ports;
-        }
+        self.saved = ports;
     }
 }

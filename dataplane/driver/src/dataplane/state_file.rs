@@ -1,7 +1,14 @@
 //! The state files that the data plane's driver writes, so that a restarted daemon can continue
 //! from them.
 
-use std::path::{Path, PathBuf};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use mesh_dataplane::PublishedPort;
 use mesh_files::{
@@ -101,8 +108,7 @@ pub(super) fn read_persisted<T: DeserializeOwned + Default>(path: &Path) -> T {
 #[derive(Debug)]
 pub(super) struct StateFile {
     pub(super) path: PathBuf,
-    /// Whether the last write has failed or hangs. The next tick then writes again.
-    pub(super) is_stale: bool,
+    has_failed: Arc<AtomicBool>,
     is_synced: bool,
     writer: Writer,
     on_event: fn(Event<'_>),
@@ -112,7 +118,13 @@ impl StateFile {
     pub(super) fn new(config: &Config, name: &str) -> Self {
         let path = config.state_dir.join(name);
         let writer = Writer::default();
-        Self { path, is_stale: false, is_synced: true, writer, on_event: config.on_event }
+        Self {
+            path,
+            has_failed: Arc::default(),
+            is_synced: true,
+            writer,
+            on_event: config.on_event,
+        }
     }
 
     /// Lets writes return without waiting for the disk.
@@ -120,23 +132,41 @@ impl StateFile {
         Self { is_synced: false, ..self }
     }
 
+    /// Whether the last write that ended has failed. The next tick then writes again.
+    pub(super) fn is_stale(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
     /// Does not wait for a stalled disk, because the kernel must still follow the cluster.
     pub(super) fn write(&mut self, value: &impl Serialize) {
-        let bytes = serde_json::to_vec(value);
+        let bytes = serde_json::to_vec(value).map_err(io::Error::from);
         let path = self.path.clone();
         let is_synced = self.is_synced;
+        let report = self.reporter();
 
-        let result = self.writer.run(SHORT_WAIT, move || {
+        let started = self.writer.run(SHORT_WAIT, move || {
             let mut replacement = Replacement::of(&path);
             if !is_synced {
                 replacement = replacement.unsynced();
             }
-            replacement.write(&bytes?)
+            // The write reports its own result, since that may come after the wait.
+            report(bytes.and_then(|bytes| replacement.write(&bytes)));
+            Ok(())
         });
 
-        self.is_stale = !matches!(result, Some(Ok(())));
-        if let Some(result) = &result {
-            (self.on_event)(Event::Write { path: &self.path, result });
+        if let Some(Err(error)) = started {
+            self.reporter()(Err(error));
+        }
+    }
+
+    fn reporter(&self) -> impl FnOnce(io::Result<()>) + Send + use<> {
+        let path = self.path.clone();
+        let has_failed = Arc::clone(&self.has_failed);
+        let on_event = self.on_event;
+
+        move |result: io::Result<()>| {
+            has_failed.store(result.is_err(), Ordering::Relaxed);
+            on_event(Event::Write { path: &path, result: &result });
         }
     }
 }

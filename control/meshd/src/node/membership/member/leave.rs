@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use mesh_driver::encryption;
-use mesh_executor::persist::may_block;
+use mesh_executor::persist::{may_block, stall::wait_for_writers};
 use mesh_executor::remove_tree;
 use mesh_types::{NodeNumber, error_chain};
 
@@ -76,6 +76,7 @@ impl Member {
         if let Some(parts) = parts {
             parts.manager.raft.shutdown().await;
         }
+        may_block(wait_for_writers);
         note("forgetting the cluster", may_block(|| forget(&self.options)));
         first_error.map_or(Ok(()), Err)
     }
