@@ -54,7 +54,7 @@ pub const PERIOD: Duration = Duration::from_millis(100);
 pub const ROUND: Duration = Duration::from_millis(300);
 /// The same for a watched peer if either end is metered.
 pub const METERED_ROUND: Duration = Duration::from_secs(5);
-/// One idle peer has its turn in this time. Without a ring all have, up to `TURN_MAX` a round.
+/// One idle peer has its turn in this time. Without reports all have, up to `TURN_MAX` a round.
 pub const TURN: Duration = ROUND.saturating_mul(ROUNDS as u32);
 const ROUNDS: usize = 10;
 const TURN_MAX: usize = 32;
@@ -184,7 +184,8 @@ impl Probes {
         for (number, vtep) in nodes {
             if *number != self.own && !self.peers.contains_key(number) {
                 let used = self.in_use.contains(number);
-                let interest = Interest { watched: false, used, metered: self.is_metered(*number) };
+                let interest =
+                    Interest { used, metered: self.is_metered(*number), ..Interest::default() };
                 self.peers.insert(*number, Peer::new(*vtep, interest));
                 self.immediate.insert(*number);
             }
@@ -211,6 +212,7 @@ impl Probes {
             let Some(peer) = self.peers.get_mut(&number) else { continue };
 
             peer.interest.metered = metered;
+            peer.interest.ring_size = if self.ring.is_some() { self.nodes.len() } else { 0 };
             if running.is_some_and(|(was, is)| was != is && is == peer.withdrawn) {
                 self.news.insert(number);
                 self.immediate.insert(number);
@@ -252,6 +254,12 @@ impl Probes {
         }
         if self.accusations == *accusations {
             return;
+        }
+
+        // All nodes are about to probe this one. If its NAT mapping has changed, they reach it only
+        // after a packet from it.
+        if accusations.contains_key(&self.own) && !self.accusations.contains_key(&self.own) {
+            self.immediate.extend(self.peers.keys());
         }
 
         let nobody = BTreeSet::new();
@@ -321,8 +329,8 @@ impl Probes {
         surveys.fold(self.next(), Duration::min)
     }
 
-    /// The least time between two ticks. A tick looks at every peer that is being probed, so without
-    /// a pause, many peers that answer late or for the first time would keep a core busy.
+    /// The least time between two ticks. A tick looks at every peer that is being probed, so
+    /// without a pause, many peers that answer late or for the first time would keep a core busy.
     #[must_use]
     pub fn pause(&self) -> Duration {
         PAUSE_PER_PEER.saturating_mul(self.active.len() as u32).min(PERIOD)
@@ -421,9 +429,9 @@ impl Probes {
             before.as_nanos() / period.as_nanos() != self.round.as_nanos() / period.as_nanos()
         };
 
-        let idle = match self.ring {
-            Some(_) => usize::from(begins(TURN)),
-            None => self.idle.waiting.len().div_ceil(ROUNDS).min(TURN_MAX),
+        let idle = match &self.ring {
+            Some((ring, _)) if ring.carries_reports() => usize::from(begins(TURN)),
+            _ => self.idle.waiting.len().div_ceil(ROUNDS).min(TURN_MAX),
         };
         let dead = usize::from(!self.is_metered(self.own) || begins(METERED_ROUND));
         let gone = usize::from(begins(METERED_ROUND));

@@ -37,6 +37,10 @@ const REPORT_LEAD: Duration = Duration::from_millis(50);
 const ATTENTION: Duration = Duration::from_secs(3);
 /// An answer is unexpected if its round trip exceeds the peer's distance by this much.
 const SLOWER_BY: Duration = Duration::from_millis(60);
+/// On a larger ring, the probes of all nodes could congest a reported peer's link.
+const CROWD: usize = 32;
+/// The least grace of an idle peer over a metered link, whose radio may have to wake.
+const RADIO_GRACE: Duration = Duration::from_millis(300);
 
 /// Why a peer is probed more or less often.
 #[derive(Debug, Clone, Copy, Default)]
@@ -46,6 +50,8 @@ pub(super) struct Interest {
     pub(super) used: bool,
     /// Whether either end pays for its traffic.
     pub(super) metered: bool,
+    /// How many nodes share the watching, or zero without a ring.
+    pub(super) ring_size: usize,
 }
 
 /// What callers are told about a peer.
@@ -165,8 +171,13 @@ impl Peer {
         true
     }
 
+    /// Without a ring, turns come often enough.
+    ///
     /// A radio link that wakes for each probe answers late every time, and must not pay for that.
     fn may_remeasure(&self, now: Duration) -> bool {
+        if self.interest.ring_size == 0 || self.accused && self.is_one_of_many() {
+            return false;
+        }
         !self.is_slow() || !self.is_known() || self.has_failed_lately(now)
     }
 
@@ -186,7 +197,7 @@ impl Peer {
     /// Notes that the peer may have failed, or be back.
     pub(super) fn receive_news(&mut self, now: Duration) {
         self.news_at = Some(now);
-        if self.withdrawn || !self.is_slow() {
+        if self.withdrawn || !(self.is_slow() || self.is_one_of_many()) {
             self.attend(now + ATTENTION);
         }
     }
@@ -197,6 +208,11 @@ impl Peer {
 
     fn is_slow(&self) -> bool {
         self.interest.metered && !self.interest.used
+    }
+
+    /// Whether a crowd of nodes has as little reason to probe the peer as this one.
+    fn is_one_of_many(&self) -> bool {
+        self.interest.ring_size > CROWD && !self.interest.watched && !self.interest.used
     }
 
     pub(super) fn is_dead(&self) -> bool {
@@ -210,12 +226,13 @@ impl Peer {
     /// That includes a peer that has failed lately or loses packets, because only continued probing
     /// shows whether it flaps or has recovered.
     pub(super) fn is_probed_every_round(&self, now: Duration) -> bool {
-        let Interest { watched, used, metered } = self.interest;
+        let Interest { watched, used, metered, .. } = self.interest;
         if used || now < self.attended_until || watched && !metered {
             return true;
         }
 
-        let is_doubtful = self.accused || self.has_failed_lately(now) || self.meter.is_lossy();
+        let may_flap = self.has_failed_lately(now) && !self.is_one_of_many();
+        let is_doubtful = self.accused || may_flap || self.meter.is_lossy();
         !self.is_dead() && (self.withdrawn || is_doubtful && !metered)
     }
 
@@ -250,7 +267,8 @@ impl Peer {
 
     /// When to send the next probe to a peer that has been silent from `since` on.
     fn next_probe_at(&self, since: Duration) -> Duration {
-        let period = if self.withdrawn && self.is_slow() { DEAD_PERIOD } else { PERIOD };
+        let can_wait = self.is_slow() || self.is_one_of_many();
+        let period = if self.withdrawn && can_wait { DEAD_PERIOD } else { PERIOD };
         self.probed.max(since + self.grace()) + period
     }
 
@@ -291,7 +309,12 @@ impl Peer {
     /// It is zero if the nodes that monitor the peer report it as silent, because they have already
     /// waited that long. A second wait would keep a crashed node in load balancing for too long.
     fn grace(&self) -> Duration {
-        self.distance.get().filter(|_| !self.accused).unwrap_or_default()
+        if self.accused {
+            return Duration::ZERO;
+        }
+
+        let distance = self.distance.get().unwrap_or_default();
+        if self.is_slow() { distance.max(RADIO_GRACE) } else { distance }
     }
 
     fn timeout(&self) -> Duration {

@@ -34,16 +34,26 @@ pub enum Duty {
 
 /// The nodes in the order of a hash, which parts those that joined together and may fail together.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ring(BTreeMap<u64, (NodeNumber, Member)>);
+pub struct Ring {
+    places: BTreeMap<u64, (NodeNumber, Member)>,
+    running: usize,
+}
 
 impl Ring {
     /// Places these nodes, among which must be the one that watches.
     pub fn new(nodes: impl IntoIterator<Item = (NodeNumber, Member)>) -> Self {
-        Self(nodes.into_iter().map(|node| (mix(node.0.get()), node)).collect())
+        let places = BTreeMap::from_iter(nodes.into_iter().map(|node| (mix(node.0.get()), node)));
+        let running = places.values().filter(|(_, member)| member.is_running).count();
+        Self { places, running }
+    }
+
+    /// Whether this node hears enough of the others to rely on their reports.
+    pub(super) fn carries_reports(&self) -> bool {
+        self.running * 2 >= self.places.len()
     }
 
     pub(super) fn member(&self, node: NodeNumber) -> Option<Member> {
-        self.0.get(&mix(node.get())).map(|(_, member)| *member)
+        self.places.get(&mix(node.get())).map(|(_, member)| *member)
     }
 
     /// The peers that the node `own` watches. A dead one is watched only by its neighbours, who
@@ -56,7 +66,8 @@ impl Ring {
     ) -> Vec<NodeNumber> {
         let Some(this) = self.member(own) else { return Vec::new() };
         let place = mix(own.get());
-        let others = self.0.range((Excluded(place), Unbounded)).chain(self.0.range(..place));
+        let others =
+            self.places.range((Excluded(place), Unbounded)).chain(self.places.range(..place));
         let others = others.map(|(_, node)| *node);
 
         match duty {

@@ -275,6 +275,26 @@ fn each_side_of_a_partition_finds_the_whole_other_side() {
 }
 
 #[test]
+fn without_gossip_every_node_finds_a_crash_itself() {
+    let mut cluster = Cluster::new(60, []);
+    cluster.sim.cut = (1..=60).flat_map(|one| (1..=60).map(move |other| (one, other))).collect();
+    let is_alone = |c: &Cluster| c.sim.nodes.values().all(|node| node.members().count() < 30);
+    cluster.within(300 * SEC, "gossip fails", is_alone);
+
+    cluster.crash(vec![7]);
+    cluster.within(TURN + SEC, "without gossip", |c| c.all_miss(7));
+}
+
+#[test]
+fn a_false_report_costs_its_subject_two_packets_for_each_node_and_path() {
+    let mut cluster = Cluster::new(60, []);
+    cluster.sim.with_node(3, |gossip, now| gossip.set_silent(now, [number(7)].into()));
+
+    let once: u64 = PATHS.iter().map(|(_, size)| size * 60).sum();
+    assert!(cluster.rate([7], 6) <= BUDGET + 2 * once / 6);
+}
+
+#[test]
 fn a_broken_idle_pair_is_found_in_its_turn_or_at_its_first_use() {
     for is_used in [false, true] {
         let mut cluster = Cluster::new(5, []);
@@ -331,5 +351,5 @@ fn a_metered_node_pays_little_unless_it_is_in_use() {
 
     let mut cluster = Cluster::new(30, [2]);
     cluster.is_lost = Box::new(|_, _, to| to == 2);
-    cluster.within(METERED_ROUND + SEC, "metered, idle", |c| c.all_miss(2));
+    cluster.within(METERED_ROUND + 2 * SEC, "metered, idle", |c| c.all_miss(2));
 }

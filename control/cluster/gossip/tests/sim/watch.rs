@@ -8,7 +8,7 @@ use std::{
 };
 
 use mesh_gossip::{Hint, HintState, Subject};
-use mesh_paths::probe::{Limits, Probes, ROUND};
+use mesh_paths::probe::{Limits, Probes};
 use rand::RngExt;
 
 use crate::net::{SEC, Sim, expected, number};
@@ -33,6 +33,11 @@ fn vtep_of(n: u64) -> IpAddr {
     Ipv4Addr::from_bits(u32::try_from(n).unwrap()).into()
 }
 
+/// A node's own clock, which gives its rounds their phase.
+fn clock_of(n: u64, now: Duration) -> Duration {
+    now + STEP * u32::try_from(n).unwrap()
+}
+
 impl Watch {
     /// Starts a cluster whose nodes know each other.
     fn new(seed: u64, count: u64, limits: Limits) -> Self {
@@ -42,8 +47,6 @@ impl Watch {
         let mut probes = BTreeMap::new();
         for n in 1..=count {
             let mut own_probes = Probes::new(number(n), limits);
-            // Each node starts its probe rounds at a random time.
-            own_probes.tick(sim.now + ROUND.mul_f64(sim.rng.random_range(0.0..1.0)), &mut || 0);
             own_probes.set_nodes(&nodes);
             probes.insert(n, own_probes);
         }
@@ -59,7 +62,12 @@ impl Watch {
         while let Some((_, n, peer, nonce)) = self.answers.first().copied().filter(|it| it.0 <= now)
         {
             self.answers.pop_first();
-            self.probes.get_mut(&n).unwrap().answered(now, number(peer), vtep_of(peer), nonce);
+            self.probes.get_mut(&n).unwrap().answered(
+                clock_of(n, now),
+                number(peer),
+                vtep_of(peer),
+                nonce,
+            );
         }
         for (n, probes) in &mut self.probes {
             if !self.sim.nodes.contains_key(n) {
@@ -67,9 +75,10 @@ impl Watch {
             }
             let accusations = self.sim.with_node(*n, |node, _| node.accusations()).unwrap();
             probes.set_accused(&accusations);
-            if probes.wake() <= now {
+            let own_now = clock_of(*n, now);
+            if probes.wake() <= own_now {
                 let nonce = &mut self.nonce;
-                let sent = probes.tick(now, &mut || {
+                let sent = probes.tick(own_now, &mut || {
                     *nonce += 1;
                     *nonce
                 });
@@ -82,7 +91,7 @@ impl Watch {
                     }
                     let outbound = self.sim.cross(*n, peer.get(), true);
                     match outbound.zip(self.sim.cross(peer.get(), *n, true)).map(|(a, b)| a + b) {
-                        Some(Duration::ZERO) => probes.answered(now, peer, vtep, nonce),
+                        Some(Duration::ZERO) => probes.answered(own_now, peer, vtep, nonce),
                         Some(took) => self.answers.extend([(now + took, *n, peer.get(), nonce)]),
                         None => {}
                     }
