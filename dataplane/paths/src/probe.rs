@@ -102,6 +102,8 @@ pub struct Probes {
     /// Those of them that may have failed or be back, by what other nodes say.
     news: BTreeSet<NodeNumber>,
     accusations: BTreeMap<NodeNumber, BTreeSet<NodeNumber>>,
+    /// The nodes that report this one.
+    accusers: BTreeSet<NodeNumber>,
     /// The peers that this node reports on the ring.
     reported: BTreeSet<NodeNumber>,
     /// When the last round of probes began.
@@ -156,6 +158,7 @@ impl Probes {
             immediate: BTreeSet::new(),
             news: BTreeSet::new(),
             accusations: BTreeMap::new(),
+            accusers: BTreeSet::new(),
             reported: BTreeSet::new(),
             round: Duration::ZERO,
             has_changed: true,
@@ -248,18 +251,20 @@ impl Probes {
     /// On a ring, each change is checked by probes, and a report that stands costs nothing. Without
     /// one, reports count only from enough of the peer's watchers.
     pub fn set_accused(&mut self, accusations: &BTreeMap<NodeNumber, BTreeSet<NodeNumber>>) {
+        // All nodes are about to probe this one. If its NAT mapping has changed, they reach it only
+        // after a packet from it.
+        let accusers = accusations.get(&self.own).cloned().unwrap_or_default();
+        if !accusers.is_subset(&self.accusers) {
+            self.immediate.extend(self.peers.keys());
+        }
+        self.accusers = accusers;
+
         if self.ring.is_none() {
             self.set_accused_by_quorum(accusations);
             return;
         }
         if self.accusations == *accusations {
             return;
-        }
-
-        // All nodes are about to probe this one. If its NAT mapping has changed, they reach it only
-        // after a packet from it.
-        if accusations.contains_key(&self.own) && !self.accusations.contains_key(&self.own) {
-            self.immediate.extend(self.peers.keys());
         }
 
         let nobody = BTreeSet::new();

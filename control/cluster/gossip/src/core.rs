@@ -313,6 +313,8 @@ impl Gossip {
                 Ok(())
             }
             Message::Keepalive { from, to } => {
+                self.send_reports_about(from);
+
                 // If the keep-alive is addressed to an identity that this node no longer has, the
                 // sender has missed a restart. Announce the current identity to it.
                 let own = *self.swim.identity();

@@ -12,6 +12,7 @@ use rand::seq::IteratorRandom;
 use super::{Event, Gossip};
 use crate::{
     hint::{self, Hint, HintState, Subject},
+    member::Member,
     wire::Message,
 };
 
@@ -101,6 +102,21 @@ impl Gossip {
             false => HintState::Ready,
         };
         self.hint(now, Hint { subject, owner: own.number, generation, state });
+    }
+
+    /// Tells an outbound-only member who finds its data path silent. If its router has forgotten
+    /// its mappings, it has missed those hints, and only it can open new ones.
+    pub(super) fn send_reports_about(&mut self, member: Member) {
+        let subject = Subject::DataPath(member.number);
+        let reports = self
+            .hints
+            .iter()
+            .filter(|hint| hint.subject == subject && hint.state == HintState::Dead);
+        let hints: Vec<_> = reports.take(hint::PER_DATAGRAM).collect();
+        if !hints.is_empty() {
+            let from = *self.swim.identity();
+            self.send(member.target(), &Message::Hints { from, hints }.encode());
+        }
     }
 
     /// Returns how many times this node sends a hint. As in SWIM, the count grows with the

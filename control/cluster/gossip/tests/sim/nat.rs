@@ -212,3 +212,17 @@ fn metered_members_outlast_a_router_that_forgets_its_mappings() {
         assert!(net.has_converged() && net.deaths.is_empty(), "{all:?}: {:?}", net.deaths);
     }
 }
+
+#[test]
+fn a_member_learns_of_the_reports_that_its_router_has_dropped() {
+    let mut net = Net::new(CLUSTERS[0], &[]);
+    net.nodes.get_mut(&1).unwrap().set_silent(net.now, [number(100)].into());
+    for _ in 0..150 {
+        net.mappings.clear();
+        net.run(TICK);
+    }
+    assert!(net.nodes[&100].accusations().is_empty());
+
+    net.run(2 * SEC);
+    assert!(net.nodes[&100].accusations().contains_key(&number(100)));
+}
