@@ -28,7 +28,8 @@ pub fn link<A: Family>(published: &Published, ip: &Ip<A>) -> Option<u32> {
     {
         return None;
     }
-    get!(IPVS, &0).copied()
+    // A reference to a constant would get a map of its own, and a program may have only 64.
+    get!(IPVS, 0).copied()
 }
 
 /// Redirects the packet to IPVS.

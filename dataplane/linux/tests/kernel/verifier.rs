@@ -34,6 +34,9 @@ const BUDGETS: &[(&str, u32)] = &[
 const WITH_CIPHER: &[(&str, u32)] =
     &[(prog::FROM_UPLINK, 285_000), (prog::FROM_BARE, 265_000), (prog::TO_TAP, 130_000)];
 
+/// Most kernels refuse a program with more maps, and count those of its dead code too.
+const MAPS_MAX: usize = 64;
+
 #[test]
 fn each_program_is_within_its_budget() {
     let mut ebpf = small_loader().load(OBJECT).unwrap();
@@ -63,6 +66,8 @@ fn assert_within(ebpf: &mut Ebpf, budgets: &[(&str, u32)]) {
         loaded.unwrap_or_else(|error| panic!("{name}: {error}"));
         let verified = program.info().unwrap().verified_instruction_count().expect("a count");
         println!("{name}: {verified} of {budget} instructions");
+        let maps = program.info().unwrap().map_ids().unwrap().expect("a list").len();
+        assert!(maps <= MAPS_MAX, "{name} uses {maps} maps: merge two small arrays");
         if verified > budget {
             over.push(name);
         }
