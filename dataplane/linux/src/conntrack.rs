@@ -8,6 +8,7 @@ use std::{
 };
 
 use mesh_dataplane::Family;
+use mesh_ebpf_core::wire::PROTOCOL_SCTP;
 
 use crate::{
     error::OpError,
@@ -87,9 +88,10 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Whether it is a TCP connection on which one end at least may still send.
+    /// Whether it is an SCTP association, or a TCP connection on which an end may still send.
     pub(crate) fn is_open(&self) -> bool {
-        self.is_answered && matches!(self.tcp_state, Some(TCP_SYN_RECV..=TCP_CLOSE_WAIT))
+        let is_open_tcp = matches!(self.tcp_state, Some(TCP_SYN_RECV..=TCP_CLOSE_WAIT));
+        self.is_answered && (is_open_tcp || self.original.protocol == PROTOCOL_SCTP)
     }
 
     pub(crate) fn has_source_nat(&self) -> bool {

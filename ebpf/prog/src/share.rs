@@ -115,7 +115,7 @@ pub fn make_room<T: Lru>(key: &T::Key, index: u16) -> u32 {
     for attempt in 1..=ATTEMPTS {
         let Some(place) = next_place(table) else { return 0 };
         if place.last_ns != 0 {
-            // A busy neighbour has surplus entries too, which outlast those of a flood this way.
+            // A busy neighbour has surplus entries too, which this keeps longer than a flood's.
             if place.account != u32::from(index) && attempt < ATTEMPTS {
                 continue;
             }
