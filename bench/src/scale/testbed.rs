@@ -145,10 +145,7 @@ impl<'a> Testbed<'a> {
         let socket = self.lab.places().socket(node);
         let answer = http::send(&socket, "GET", "/metrics", b"", self.timeout)?;
         let text = String::from_utf8(answer.body)?;
-
-        let series = text.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
-        let values = series.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok());
-        values.reduce(|a, b| a + b).with_context(|| format!("{node} has no metric {name}"))
+        sum_of(&text, name).with_context(|| format!("{node} has no metric {name}"))
     }
 
     /// The daemons of the real nodes whose names begin with `prefix`.
@@ -224,6 +221,12 @@ impl<'a> Testbed<'a> {
     }
 }
 
+fn sum_of(metrics: &str, name: &str) -> Option<usize> {
+    let series = metrics.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
+    let values = series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+    values.reduce(|a, b| a + b).map(|sum| sum as usize)
+}
+
 /// A service whose tasks only sleep.
 pub(super) fn spec(name: &str, replicas: usize, network: &str) -> Value {
     let labels = json!({ "mesh.runtime": "process" });
@@ -280,4 +283,16 @@ fn cpu_ticks(pid: i32) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let (_, fields) = stat.rsplit_once(") ").context("no process's stat")?;
     Ok(fields.split(' ').skip(11).take(2).map(str::parse::<f64>).sum::<Result<_, _>>()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_metric_is_the_sum_of_its_own_series() {
+        let text = "# HELP up 9\nup{peer=\"a\"} 1.0\nup{peer=\"b\"} 1.0\nup_max 4.0\n";
+        let sums = ["up", "up_max", "down"].map(|name| sum_of(text, name));
+        assert_eq!(sums, [Some(2), Some(4), None]);
+    }
 }
