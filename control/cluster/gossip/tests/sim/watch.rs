@@ -155,15 +155,18 @@ fn a_dead_node_is_withdrawn_everywhere_in_about_a_second_with_few_watchers() {
         assert!(took_most <= Duration::from_millis(800), "99 % after {took_most:?}");
         assert!(all <= SEC, "all after {all:?}");
         assert!(back <= SEC, "back after {back:?}");
-        // All nodes keep probing the recovered node for a while. The assertion on the probe rate
-        // leaves room for those extra probes.
-        watch.run(SEC);
-        let before = watch.sent;
-        watch.run(SEC);
-        assert!((watch.sent - before) / NODES as u64 <= per_node + 11);
+        watch.run(2 * SEC);
         // A node that loses three probes in a row may briefly take a healthy peer out of its load
         // balancing. That mistake must not spread to a second node.
         assert!((1..=NODES as u64).all(|n| watch.withdrawn_by(n) <= 1));
+
+        // The surveys of loss had not begun at the first count, so they must end before the second.
+        // All nodes still probe the recovered node, for which the assertion leaves room.
+        watch.sim.loss = 0.0;
+        watch.run(8 * SEC);
+        let before = watch.sent;
+        watch.run(SEC);
+        assert!((watch.sent - before) / NODES as u64 <= per_node + 11);
     }
 }
 
