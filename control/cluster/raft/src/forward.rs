@@ -21,9 +21,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     config::Timed,
-    handle::{Core, Inner},
+    handle::Inner,
     leadership::{describe, stop_reason},
     network::{RpcKind, call},
+    state_machine::Core,
     types::{Answer, Member, Types, Write},
 };
 

@@ -35,12 +35,10 @@ use crate::{
     reverted::Followers,
     size,
     stall::is_stalled,
-    state_machine::{Machine, Shared},
+    state_machine::{Core, Machine, Shared},
     ticks,
     types::{CodecError, Member, Snapshot, Types, Vote, Write, WriteId, decode, encode},
 };
-
-pub(crate) type Core = openraft::Raft<Types, Machine>;
 
 /// Why a raft node did not start.
 #[derive(Debug, Error)]

@@ -10,7 +10,7 @@ use openraft::{async_runtime::watch::WatchReceiver as _, raft::AppendEntriesRequ
 use parking_lot::Mutex;
 
 use crate::{
-    handle::Core,
+    state_machine::Core,
     types::{Types, Vote},
 };
 

@@ -31,6 +31,8 @@ const DEDUP_WINDOW: usize = 4096;
 /// The most entries that wait in memory to be applied. Later ones wait in the log.
 const UNAPPLIED_MAX: usize = 64;
 
+pub(crate) type Core = openraft::Raft<Types, Machine>;
+
 type Job = Box<dyn FnOnce(&Shared) + Send>;
 
 #[derive(Debug, Default)]

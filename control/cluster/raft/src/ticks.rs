@@ -11,8 +11,8 @@ use tokio::{runtime::Handle, task::JoinHandle};
 
 use crate::{
     clock::{Clock, sleep},
-    handle::Core,
     leadership::LastContact,
+    state_machine::Core,
 };
 
 /// The workers are tested once in this many steps of [`run`]. Steps are counted instead of time, so
