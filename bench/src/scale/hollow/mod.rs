@@ -2,7 +2,7 @@
 //!
 //! Each joins with a token, and has its own certificate, address, session and keys. It answers the
 //! real nodes' probes and gossip, and *returns* each request: it sends one of the same kind and
-//! size back. All nodes of a cluster follow one schedule, so on average a node gets as many requests
+//! size back. A cluster's nodes follow one schedule, so on average a node gets as many requests
 //! as it sends. A real node therefore answers as much as it would among real ones, whatever its
 //! release, and no hollow node keeps any state about the others.
 
