@@ -18,7 +18,7 @@ use crate::node::{
 
 /// How long new rules and settings wait for the disk. After that it is safer to enforce the rules
 /// unwritten than to keep the earlier ones.
-const LONG_WAIT: Duration = Duration::from_secs(5);
+const LONG_WAIT: Duration = Duration::from_secs(3);
 
 /// Writes a member's records and settings. A stalled disk delays the session only once.
 pub(super) struct Persister {
