@@ -36,7 +36,7 @@ use self::{
     hooks::{hook_named, parent_of, pin_name, program_of, side_of},
     migration::Migration,
     object::{LoadError, Variant, load_all, with_fallback},
-    pins::Pins,
+    pins::{Pins, open_map},
     policy_maps::PinnedPolicy,
     programs::Programs,
     shares::Shares,
@@ -702,16 +702,6 @@ pub(crate) fn cgroup_root() -> io::Result<PathBuf> {
     let mounts = mounts.map_err(io::Error::other)?;
     let root = mounts.into_iter().find(|mount| mount.fs_type == "cgroup2" && mount.root == "/");
     root.map(|mount| mount.mount_point).ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
-}
-
-fn open_map(path: &Path, expected: (usize, usize)) -> Result<(RawMap, u32), OpenError> {
-    let failed = |source| OpenError::Io { what: format!("cannot open {}", path.display()), source };
-    let map = RawMap::open(path).map_err(failed)?;
-    let (key, value, entries) = bpf_sys::map_info(map.as_fd()).map_err(failed)?;
-    if (key, value) != expected {
-        return Err(OpenError::Layout { path: path.to_owned(), found: (key, value), expected });
-    }
-    Ok((map, entries))
 }
 
 fn open_traffic(pin_dir: &Path) -> Result<Traffic, OpenError> {

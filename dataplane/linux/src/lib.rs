@@ -61,7 +61,8 @@ pub use bpf_sys::RawMap;
 pub use deprecated::*;
 pub use echo::Echo;
 pub use engine::{
-    AttachError, BackendLoad, Balancer, Engine, EngineConfig, Lease, Report, SharedTable, TAP_NAME, monotonic_ns,
+    AttachError, BackendLoad, Balancer, Engine, EngineConfig, Lease, Report, SharedTable, TAP_NAME,
+    monotonic_ns,
 };
 pub use error::{Failure, Missing, OpError, OpenError};
 pub use firewall::{FirewallWatch, obstacles, rules_generation};

@@ -14,7 +14,7 @@ use std::{
 
 use mesh_ebpf_abi::esp;
 
-use super::{open_map, pins};
+use super::pins::{self, open_map};
 use crate::{
     bpf_sys::{self, RawMap, SharedArray},
     error::OpenError,

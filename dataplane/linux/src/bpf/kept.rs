@@ -16,7 +16,7 @@ use std::{
 
 use aya::Ebpf;
 
-use super::{object::ProgramIds, pins};
+use super::pins;
 use crate::bpf_sys;
 
 /// Releases up to 0.4 remove `v5`, and with it the programs that hold on to maps and keys.
@@ -117,7 +117,7 @@ impl Kept {
     }
 
     /// Keeps these programs too.
-    pub(super) fn add(&mut self, ids: &ProgramIds) -> io::Result<()> {
+    pub(super) fn add(&mut self, ids: &BTreeMap<&'static str, u32>) -> io::Result<()> {
         for (name, id) in ids {
             let object = self.seal(name, bpf_sys::program_by_id(*id)?)?;
             self.objects.insert((*name).to_owned(), object);

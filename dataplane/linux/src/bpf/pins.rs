@@ -12,7 +12,10 @@ use std::{
 
 use mesh_ebpf_abi::{SCHEMA, map};
 
-use crate::bpf_sys::{self, RawMap};
+use crate::{
+    bpf_sys::{self, RawMap},
+    error::OpenError,
+};
 
 /// The pin of one version of a map.
 pub(super) fn path_at(pin_dir: &Path, name: &str, version: u32) -> PathBuf {
@@ -39,6 +42,17 @@ const NEWER_LINKS: u32 = 3;
 /// directory but their own. That also frees the ESP keys that `to_tap` uses.
 pub(super) fn newer_links(pin_dir: &Path) -> PathBuf {
     pin_dir.join(format!("v{NEWER_LINKS}/links"))
+}
+
+/// Opens a pinned map whose key and value must have these sizes. Also returns its capacity.
+pub(super) fn open_map(path: &Path, expected: (usize, usize)) -> Result<(RawMap, u32), OpenError> {
+    let failed = |source| OpenError::Io { what: format!("cannot open {}", path.display()), source };
+    let map = RawMap::open(path).map_err(failed)?;
+    let (key, value, entries) = bpf_sys::map_info(map.as_fd()).map_err(failed)?;
+    if (key, value) != expected {
+        return Err(OpenError::Layout { path: path.to_owned(), found: (key, value), expected });
+    }
+    Ok((map, entries))
 }
 
 /// Opens the earlier versions of a map that are still pinned, the newest first.

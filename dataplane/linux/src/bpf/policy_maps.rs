@@ -7,7 +7,7 @@ use mesh_dataplane::policy::PolicyMaps;
 use mesh_ebpf_abi::policy::{POLICIES, Policy, RULES, RuleKey};
 use mesh_types::traffic::Identity;
 
-use super::{open_map, pins};
+use super::pins::{self, open_map};
 use crate::{
     bpf_sys,
     cached_map::{CachedMap, Position},

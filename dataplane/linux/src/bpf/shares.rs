@@ -13,10 +13,10 @@ use mesh_ebpf_abi::{
 use mesh_ebpf_core::share::{account_of, period_ns};
 use mesh_types::traffic::Identity;
 
-use super::{failed, open_map, pins};
+use super::pins::{self, open_map};
 use crate::{
     bpf_sys::{self, RawMap, SharedArray},
-    error::OpenError,
+    error::{OpenError, failed},
 };
 
 /// The shared LRU tables, in the order of [`lru`].

@@ -6,14 +6,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
+    net::IpAddr,
 };
 
-use mesh_dataplane::{Desired, Key, LinkRef, Op, Value};
+use mesh_dataplane::{Desired, Key, LinkRef, Op, PortEntry, Value};
 use mesh_ebpf_abi::{Addr, FLOW_MESH, FLOW_SELF, FLOW_VIP, FlowKey, FlowValue, share::ACCOUNTS};
 use mesh_ebpf_core::{balance, flow, share::weight};
 use mesh_types::{EndpointId, record::wide};
 
-use super::shares::{REFUSAL_NS, addresses_of, ports_in};
 use crate::{bpf::Bpf, bpf_sys::Cursor, clock::monotonic_ns, codec};
 
 /// One call of [`FlowScan::advance`] visits about this many entries, or 1/64 of the flow table's
@@ -21,6 +21,8 @@ use crate::{bpf::Bpf, bpf_sys::Cursor, clock::monotonic_ns, codec};
 const FLOW_STEPS: usize = 8192;
 /// The pause between two passes over a table that is less than half full.
 const PAUSE_NS: u64 = 30_000_000_000;
+/// The longest refusal of a workload's connections. The programs outlive the daemon.
+pub(super) const REFUSAL_NS: u64 = 10_000_000_000;
 
 /// A VNI, and an address on that network.
 type Client = (u32, Addr);
@@ -31,7 +33,7 @@ pub(super) struct FlowScan {
     pass: Option<Pass>,
     due_ns: u64,
     /// Whether an endpoint has ended since the last pass began.
-    has_news: bool,
+    has_endings: bool,
     /// When each address has lost its task since then. It may have another by now.
     vacated: BTreeMap<Client, u64>,
 }
@@ -63,13 +65,13 @@ impl FlowScan {
     /// Notes the endpoints that end by the operations that lead to `desired`.
     pub(super) fn note(&mut self, ops: &[Op], desired: &Desired) {
         for op in ops {
-            self.has_news |= matches!(op, Op::Delete { key: Key::Endpoint(_), .. });
+            self.has_endings |= matches!(op, Op::Delete { key: Key::Endpoint(_), .. });
 
             // An endpoint whose link is only made again keeps its connections.
             if let Op::Delete { old: Value::Port(port), .. } = op
                 && !desired.objects.contains_key(&Key::Port(LinkRef::Veth(port.endpoint)))
             {
-                self.has_news = true;
+                self.has_endings = true;
                 for address in addresses_of(port) {
                     self.vacated.insert((port.vni, wide(address)), monotonic_ns());
                 }
@@ -108,12 +110,12 @@ impl FlowScan {
     fn begin(&mut self, bpf: &Bpf, now_ns: u64) -> Option<Pass> {
         let total = bpf.shares.total();
         let is_short = total > u64::from(bpf.flow_capacity / 2);
-        let is_due = now_ns >= self.due_ns || is_short || (self.has_news && total > 0);
+        let is_due = now_ns >= self.due_ns || is_short || (self.has_endings && total > 0);
         if !is_due {
             return None;
         }
 
-        self.has_news = false;
+        self.has_endings = false;
         Some(Pass {
             cursor: Cursor::default(),
             vacated: mem::take(&mut self.vacated),
@@ -225,6 +227,19 @@ impl<'a> Living<'a> {
         }
         living
     }
+}
+
+/// The interfaces of this node's tasks.
+pub(super) fn ports_in(desired: &Desired) -> impl Iterator<Item = &PortEntry> {
+    let before = desired.objects.range(..Key::Port(LinkRef::Index(0))).rev();
+    before.map_while(|(_, value)| match value {
+        Value::Port(port) => Some(port),
+        _ => None,
+    })
+}
+
+fn addresses_of(port: &PortEntry) -> impl Iterator<Item = IpAddr> {
+    port.addresses.v4.map(IpAddr::V4).into_iter().chain(port.addresses.v6.map(IpAddr::V6))
 }
 
 #[cfg(test)]

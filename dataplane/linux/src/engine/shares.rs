@@ -1,18 +1,13 @@
 //! Says which workloads have used up their share of a table, and watches the host's connection
 //! tracking, whose entries the programs cannot count.
 
-use std::net::IpAddr;
-
-use mesh_dataplane::{Desired, Key, LinkRef, PortEntry, Value};
 use mesh_ebpf_abi::share::lru;
 use mesh_types::traffic::Identity;
 
-use super::Engine;
+use super::{Engine, flow_scan::ports_in};
 use crate::{clock::monotonic_ns, sweep::Crowd};
 
 const SECOND: u64 = 1_000_000_000;
-/// A refusal ends by itself after this time, because the programs outlive the daemon.
-pub(super) const REFUSAL_NS: u64 = 10 * SECOND;
 /// A workload is named for so long after it has met a limit.
 const NAMED_NS: u64 = 10 * SECOND;
 
@@ -94,17 +89,4 @@ impl Engine {
             self.sweeper.crowd = crowd;
         }
     }
-}
-
-/// The interfaces of this node's tasks.
-pub(super) fn ports_in(desired: &Desired) -> impl Iterator<Item = &PortEntry> {
-    let before = desired.objects.range(..Key::Port(LinkRef::Index(0))).rev();
-    before.map_while(|(_, value)| match value {
-        Value::Port(port) => Some(port),
-        _ => None,
-    })
-}
-
-pub(super) fn addresses_of(port: &PortEntry) -> impl Iterator<Item = IpAddr> {
-    port.addresses.v4.map(IpAddr::V4).into_iter().chain(port.addresses.v6.map(IpAddr::V6))
 }

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use mesh_ebpf_abi::Counter;
 use mesh_types::{net::Protocol, task::InterfaceSpec};
 
-use super::{Engine, shares::REFUSAL_NS};
+use super::{Engine, flow_scan::REFUSAL_NS};
 use crate::{
     clock::monotonic_ns,
     error::OpError,
