@@ -65,7 +65,7 @@ const SPREAD: usize = 8;
 /// The most peers that a node reports at a time. Others find a larger failure by [`SPREAD`].
 const REPORTS_MAX: usize = 8;
 /// A node that is no watcher reports a peer after one to three times this, if nobody else has.
-const PATIENCE: Duration = Duration::from_millis(500);
+const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// If a tick is late by more than this, this node itself was stalled. Missing answers then do not
 /// count against the peers.
 const STALL: Duration = Duration::from_millis(150);
@@ -100,7 +100,7 @@ pub struct Probes {
     /// The peers to probe at the next tick. A tick is due immediately while there are any.
     immediate: BTreeSet<NodeNumber>,
     /// Those of them that may have failed or be back, by what other nodes say.
-    news: BTreeSet<NodeNumber>,
+    notified: BTreeSet<NodeNumber>,
     accusations: BTreeMap<NodeNumber, BTreeSet<NodeNumber>>,
     /// The nodes that report this one.
     accusers: BTreeSet<NodeNumber>,
@@ -156,7 +156,7 @@ impl Probes {
             dead: Turns::new(own),
             gone: Turns::new(own),
             immediate: BTreeSet::new(),
-            news: BTreeSet::new(),
+            notified: BTreeSet::new(),
             accusations: BTreeMap::new(),
             accusers: BTreeSet::new(),
             reported: BTreeSet::new(),
@@ -217,7 +217,7 @@ impl Probes {
             peer.interest.metered = metered;
             peer.interest.ring_size = if self.ring.is_some() { self.nodes.len() } else { 0 };
             if running.is_some_and(|(was, is)| was != is && is == peer.withdrawn) {
-                self.news.insert(number);
+                self.notified.insert(number);
                 self.immediate.insert(number);
             }
         }
@@ -275,10 +275,10 @@ impl Probes {
 
             let is_accused = after.difference(before).any(|node| *node != self.own);
             let may_be_back = peer.withdrawn && !before.is_subset(after);
-            if (is_accused || may_be_back) && self.news.len() < ACCUSED_MAX {
+            if (is_accused || may_be_back) && self.notified.len() < ACCUSED_MAX {
                 // A path in use keeps all its time, since one report may be of another path's loss.
                 peer.accused |= is_accused && !peer.interest.used;
-                self.news.insert(*number);
+                self.notified.insert(*number);
                 self.immediate.insert(*number);
             }
         }
@@ -364,7 +364,7 @@ impl Probes {
         if self.ring.is_none() || peer.withdrawn || !self.has_room_to_report(number) {
             return None;
         }
-        peer.report_at(self.patience(number))
+        peer.report_at(self.report_delay(number))
     }
 
     fn has_room_to_report(&self, number: NodeNumber) -> bool {
@@ -373,8 +373,8 @@ impl Probes {
     }
 
     /// It differs among nodes, so that the first report spares most of the others.
-    fn patience(&self, peer: NodeNumber) -> Duration {
-        PATIENCE + PATIENCE * u32::from(affinity(self.own, peer) as u8) / 128
+    fn report_delay(&self, peer: NodeNumber) -> Duration {
+        REPORT_DELAY + REPORT_DELAY * u32::from(affinity(self.own, peer) as u8) / 128
     }
 
     /// Returns the probes to send now, each as peer, address and nonce. Peers that have timed out
@@ -393,13 +393,13 @@ impl Probes {
         self.choose_watched();
 
         let immediate = std::mem::take(&mut self.immediate);
-        let news = std::mem::take(&mut self.news);
+        let notified = std::mem::take(&mut self.notified);
         let mut probes = Vec::new();
         let mut surveys = 0;
         for number in &self.active | &immediate {
             let Some(peer) = self.peers.get_mut(&number) else { continue };
-            if news.contains(&number) {
-                peer.receive_news(now);
+            if notified.contains(&number) {
+                peer.notify(now);
             }
             if has_stalled {
                 peer.discount_stall(now, late);
@@ -512,7 +512,7 @@ impl Probes {
     /// Only watchers uphold the report of a dead peer. Its end tells all nodes of the return.
     fn update_report(&mut self, now: Duration, number: NodeNumber) {
         let Some(peer) = self.peers.get(&number) else { return };
-        let is_due = peer.report_at(self.patience(number)).is_some_and(|at| at <= now);
+        let is_due = peer.report_at(self.report_delay(number)).is_some_and(|at| at <= now);
         let stands = peer.withdrawn && (peer.interest.watched || !peer.is_dead());
 
         if self.ring.is_none() || !(is_due || stands) {

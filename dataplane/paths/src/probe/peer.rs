@@ -70,7 +70,7 @@ pub(super) struct Peer {
     /// Whether other nodes report the peer as silent.
     pub(super) accused: bool,
     /// When this node last learned of a change in those reports, or in the peer's daemon.
-    news_at: Option<Duration>,
+    notified_at: Option<Duration>,
     /// Until when the peer is probed in every round, even if it is idle.
     attended_until: Duration,
     /// The send times of the probes in flight, by nonce.
@@ -101,7 +101,7 @@ impl Peer {
             vtep,
             interest,
             accused: false,
-            news_at: None,
+            notified_at: None,
             attended_until: Duration::ZERO,
             sent: BTreeMap::new(),
             probed: Duration::ZERO,
@@ -195,8 +195,8 @@ impl Peer {
     }
 
     /// Notes that the peer may have failed, or be back.
-    pub(super) fn receive_news(&mut self, now: Duration) {
-        self.news_at = Some(now);
+    pub(super) fn notify(&mut self, now: Duration) {
+        self.notified_at = Some(now);
         if self.withdrawn || !(self.is_slow() || self.is_one_of_many()) {
             self.attend(now + ATTENTION);
         }
@@ -284,8 +284,8 @@ impl Peer {
     }
 
     /// When to tell all nodes of the peer's silence. A node that is no watcher leaves that to
-    /// others for the time of `patience`. A peer that has never answered is no news.
-    pub(super) fn report_at(&self, patience: Duration) -> Option<Duration> {
+    /// others for the time of `report_delay`. A peer that has never answered is left out.
+    pub(super) fn report_at(&self, report_delay: Duration) -> Option<Duration> {
         let since = self.silent?;
         if !self.is_known() || self.is_dead() {
             return None;
@@ -294,8 +294,8 @@ impl Peer {
             return Some(since + self.timeout() - REPORT_LEAD);
         }
 
-        let is_known_to_all = self.news_at.is_some_and(|at| at + ATTENTION > since);
-        (!is_known_to_all).then(|| since + self.timeout() + patience)
+        let is_known_to_all = self.notified_at.is_some_and(|at| at + ATTENTION > since);
+        (!is_known_to_all).then(|| since + self.timeout() + report_delay)
     }
 
     /// Whether the peer has answered at least once.
