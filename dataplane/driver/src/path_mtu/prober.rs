@@ -80,9 +80,9 @@ pub(super) async fn run(
     let (mut last_tick, mut head) = (Duration::ZERO, [0; LEN]);
     let mut encrypted = driver.encrypted.clone();
     let mut reached_encrypted = driver.inputs.encryptor.reached();
-    let mut has_news = false;
+    let mut has_changes = false;
     loop {
-        let pause = if has_news || driver.paths.searching() {
+        let pause = if has_changes || driver.paths.searching() {
             PERIOD
         } else if driver.inputs.in_use.borrow().is_empty() {
             IDLE_PAUSE
@@ -103,13 +103,13 @@ pub(super) async fn run(
                 driver.waiting.push(done);
                 last_tick = Duration::ZERO;
             }
-            Ok(()) = driver.inputs.in_use.changed(), if !has_news => has_news = true,
-            Ok(()) = driver.inputs.reached.changed(), if !has_news => has_news = true,
-            Ok(()) = driver.inputs.mtu.changed(), if !has_news => has_news = true,
-            Ok(()) = encrypted.changed(), if !has_news => has_news = true,
-            Ok(()) = reached_encrypted.changed(), if !has_news => has_news = true,
+            Ok(()) = driver.inputs.in_use.changed(), if !has_changes => has_changes = true,
+            Ok(()) = driver.inputs.reached.changed(), if !has_changes => has_changes = true,
+            Ok(()) = driver.inputs.mtu.changed(), if !has_changes => has_changes = true,
+            Ok(()) = encrypted.changed(), if !has_changes => has_changes = true,
+            Ok(()) = reached_encrypted.changed(), if !has_changes => has_changes = true,
             () = sleep(due) => {
-                has_news = false;
+                has_changes = false;
                 last_tick = clock::monotonic();
                 driver.tick(last_tick);
             }

@@ -58,7 +58,7 @@ fn sessions_share_one_copy_of_a_record() {
 }
 
 #[test]
-fn an_older_node_is_always_told_its_scopes() {
+fn an_older_node_always_receives_its_scopes() {
     let bench = Bench::with_current_nodes(5);
     for (level, is_omitted) in [(Level::from(4), false), (Level::OWN, true)] {
         let (mut sessions, ids) = start(&bench, level);
