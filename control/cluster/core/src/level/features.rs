@@ -81,6 +81,11 @@ impl Level {
         self >= Self(5)
     }
 
+    /// Whether the store itself refuses a join to a full cluster.
+    pub(crate) fn limits_joins(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether one log entry may hold the task reports of several nodes.
     #[must_use]
     pub fn batches_reports(self) -> bool {

@@ -35,6 +35,8 @@ const REMOVED_MAX: usize = 1024;
 /// How long a node that was admitted but never connected stays in the store after it is declared
 /// lost. The wait allows for a slow machine that is still starting.
 const JOIN_GRACE_MS: u64 = 60_000;
+/// The most nodes for which packet processes have room.
+const NODES_MAX: usize = 4096;
 
 impl Store {
     pub(super) fn add_node(
@@ -44,6 +46,9 @@ impl Store {
     ) -> Result<Outcome, Rejection> {
         if self.nodes.contains_key(&new.id) {
             return Err(Rejection::Exists(format!("node {} already exists", new.id)));
+        }
+        if new.description.joining && self.level.limits_joins() {
+            Self::check_room(self.nodes.len()).map_err(Rejection::Invalid)?;
         }
         self.check_manager_level(new.spec.role, &new.description)?;
         self.check_new_addresses(new)?;
@@ -62,6 +67,20 @@ impl Store {
         self.nodes.insert(new.id, node);
         self.search_new_node(new);
         Ok(Outcome::Node(number))
+    }
+
+    /// Checks that a cluster with this many `nodes` can take another.
+    ///
+    /// # Errors
+    /// The cluster is full.
+    pub fn check_room(nodes: usize) -> Result<(), String> {
+        if nodes < NODES_MAX {
+            return Ok(());
+        }
+        Err(format!(
+            "this cluster has {NODES_MAX} nodes, and a node cannot have keys with more: remove \
+             those that are gone with `meshctl node rm`, or create a second cluster"
+        ))
     }
 
     /// Refuses the manager role to a node whose release is too old to understand this cluster's
@@ -256,4 +275,34 @@ pub(super) fn not_found(id: NodeId) -> Rejection {
 
 fn no_number() -> Rejection {
     Rejection::Exhausted("no node number is left".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        command::Command,
+        fixtures::{Bench, new_node, node_id},
+    };
+
+    #[test]
+    fn only_one_join_gets_the_last_place() {
+        let mut bench = Bench::with_current_nodes(2);
+        let worker = bench.store.nodes.get(&node_id(2)).unwrap().clone();
+        for id in (1000..10_000).map(node_id).take(NODES_MAX - 3) {
+            bench.store.nodes.insert(id, Node { id, ..worker.clone() });
+        }
+        let join = |number| {
+            let mut node = new_node(number, Role::Worker);
+            node.description.joining = true;
+            Command::AddNode(Box::new(node))
+        };
+
+        bench.apply(join(3)).unwrap();
+        assert!(bench.apply(join(4)).unwrap_err().to_string().contains("meshctl node rm"));
+
+        // A manager of 0.4 applies this entry, so all must.
+        bench.store.level = Level::from(4);
+        bench.apply(join(4)).unwrap();
+    }
 }

@@ -180,7 +180,7 @@ impl Admission {
             self.validate_token(manager, from.remote, &request.token).await?;
         let invalid = |why| RpcError::new(RpcErrorKind::Invalid, why);
         request.description.check().map_err(invalid)?;
-        check_room(manager.raft.read(|store| store.nodes.len())).map_err(invalid)?;
+        Store::check_room(manager.raft.read(|store| store.nodes.len())).map_err(invalid)?;
         let loopback = manager.raft.read(|store| {
             // Refuse the join if the cluster's only node advertises a loopback address, since the
             // new node could not reach it there. Do not check larger clusters: an earlier release
@@ -224,12 +224,15 @@ impl Admission {
         let Outcome::Node(number) = outcome.map_err(|error| proposal_error(&error))? else {
             return Err(RpcError::new(RpcErrorKind::Internal, "the store gave the node no number"));
         };
-        // Concurrent joins may have taken the last places. The store forgets a node that never
-        // connects.
+        // Concurrent joins may have taken the last places, which a store below level 5 allows.
         let earlier = manager
             .raft
             .read(|store| store.nodes.values().filter(|node| node.number < number).count());
-        check_room(earlier).map_err(invalid)?;
+        if let Err(why) = Store::check_room(earlier) {
+            // If this fails, the leader removes the node later, because it never connects.
+            let _ = manager.propose(Command::RemoveNode { id: node, force: true }).await;
+            return Err(invalid(why));
+        }
 
         // Log the token's id, so that the operator can find the nodes that joined with a leaked
         // token.
@@ -295,25 +298,4 @@ async fn place(
     let mut answers = join_all(claim.ports_with(gossip).into_iter().map(call)).await;
     let failed = answers.iter().position(|(_, answer)| !matches!(answer, Answer::Joiner(_)));
     claim.place(applicant, answers.swap_remove(failed.unwrap_or(0))).map_err(invalid)
-}
-
-/// Refuses a join to a cluster that has `nodes` already, if packet processes have no room for more.
-fn check_room(nodes: usize) -> Result<(), String> {
-    const NODES_MAX: usize = 4096;
-    if nodes < NODES_MAX {
-        return Ok(());
-    }
-    Err(format!(
-        "this cluster has {NODES_MAX} nodes, and a node cannot have keys with more: remove those \
-         that are gone with `meshctl node rm`, or create a second cluster"
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn a_full_cluster_refuses_a_join() {
-        assert_eq!(super::check_room(4095), Ok(()));
-        assert!(super::check_room(4096).unwrap_err().contains("meshctl node rm"));
-    }
 }
