@@ -310,8 +310,9 @@ impl Shim {
 
     /// One iteration of the loop: polls, then serves the ready descriptors.
     fn poll_once(&mut self) {
-        let is_running = matches!(self.phase, Phase::Running(_));
-        let pause = if is_running { self.pace.pause(&self.spec, &self.dir) } else { None };
+        // A task that is told to stop must not spend its grace period on waiting for the shim.
+        let is_paced = matches!(self.phase, Phase::Running(_)) && self.kill_at.is_none();
+        let pause = if is_paced { self.pace.pause(&self.spec, &self.dir) } else { None };
         let next_step = pause.or_else(|| self.log.compress_some().then(Instant::now));
 
         let mut fds = vec![
