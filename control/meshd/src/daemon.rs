@@ -1,8 +1,9 @@
 //! The daemon's process: its runtime, its listening sockets, and the signals that stop it.
 
-use std::{fs, sync::Arc};
+use std::{fs, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
+use mesh_executor::persist::stall::wait_for_writers_within;
 use mesh_image::ProxyUrl;
 use mesh_server::{Limits, metrics};
 use tokio::signal::unix::{SignalKind, signal};
@@ -13,6 +14,9 @@ use crate::{
     options::Options,
     service, shutdown, threads,
 };
+
+/// How long a daemon that stops waits for the writes that a slow disk has delayed.
+const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the daemon until it is told to stop. `version` is what it reports as its own.
 ///
@@ -106,6 +110,7 @@ async fn serve(mut options: Options, version: &str) -> Result<()> {
         tracing::info!("stopping; tasks and traffic continue");
     }
     node.stop().await;
+    wait_for_writers_within(LAST_WRITES_TIMEOUT);
     let _ = fs::remove_file(&socket);
     if must_restart {
         service::restart();

@@ -334,6 +334,7 @@ fn bpffs(config: &EngineConfig) -> Result<()> {
 
 /// Finishes a teardown: deletes the state files, and fails if anything is left in the kernel.
 fn finish_teardown(report: Report, state_files: &[PathBuf]) -> Result<()> {
+    mesh_files::stall::wait_for_writers();
     for file in state_files {
         let _ = std::fs::remove_file(file);
     }

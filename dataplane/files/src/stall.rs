@@ -73,7 +73,8 @@ pub struct Writer(Arc<Mutex<Work>>);
 #[derive(Default)]
 struct Work {
     busy_since: Option<Instant>,
-    next: Option<Box<dyn FnOnce() + Send>>,
+    next: Option<Box<dyn FnOnce() -> bool + Send>>,
+    has_succeeded: bool,
 }
 
 impl fmt::Debug for Writer {
@@ -98,23 +99,42 @@ impl Writer {
             let shared = Arc::clone(&self.0);
             let thread = thread::Builder::new().name("write".into());
             if let Err(error) = thread.spawn(move || work_off(&shared)) {
+                work.has_succeeded = false;
                 return Some(Err(error));
             }
             BUSY_WRITERS.fetch_add(1, Ordering::SeqCst);
         }
 
         let (done, result) = mpsc::channel();
-        work.next = Some(Box::new(move || drop(done.send(write()))));
+        work.next = Some(Box::new(move || {
+            let written = write();
+            let has_succeeded = written.is_ok();
+            let _ = done.send(written);
+            has_succeeded
+        }));
         let taken = work.busy_since.get_or_insert_with(Instant::now).elapsed();
         drop(work);
 
         result.recv_timeout(limit.saturating_sub(taken)).ok()
     }
+
+    /// Whether the latest write has succeeded, however late. `None` until it has ended.
+    #[must_use]
+    pub fn has_succeeded(&self) -> Option<bool> {
+        let work = lock(&self.0);
+        work.busy_since.is_none().then_some(work.has_succeeded)
+    }
 }
 
 /// Blocks until no [`Writer`] has work, so that no late write brings back a file that is deleted.
 pub fn wait_for_writers() {
-    while BUSY_WRITERS.load(Ordering::SeqCst) > 0 {
+    wait_for_writers_within(Duration::MAX);
+}
+
+/// Like [`wait_for_writers`], but gives up after `limit`.
+pub fn wait_for_writers_within(limit: Duration) {
+    let began = Instant::now();
+    while BUSY_WRITERS.load(Ordering::SeqCst) > 0 && began.elapsed() < limit {
         thread::sleep(Duration::from_millis(10));
     }
 }
@@ -130,7 +150,8 @@ fn work_off(shared: &Mutex<Work>) {
         work.busy_since = Some(Instant::now());
         drop(work);
 
-        write();
+        let has_succeeded = write();
+        lock(shared).has_succeeded = has_succeeded;
     }
 }
 
@@ -175,8 +196,14 @@ mod tests {
             assert!(writer.run(Duration::from_millis(1), write).is_none());
         }
 
+        assert_eq!(writer.has_succeeded(), None);
         thaw.send(()).unwrap();
         assert_eq!(recorded.recv(), Ok(3));
+        wait_for_writers();
+        assert_eq!(writer.has_succeeded(), Some(true));
+
         assert!(matches!(writer.run(LONG, || Err(io::Error::other("full"))), Some(Err(_))));
+        wait_for_writers();
+        assert_eq!(writer.has_succeeded(), Some(false));
     }
 }

@@ -18,6 +18,7 @@ use std::{
 use anyhow::{Result, anyhow, bail};
 use mesh_control::{model::Role, warnings::private_only::is_private};
 use mesh_driver::timer::sleep_aligned;
+use mesh_executor::persist::{may_block, stall::wait_for_writers};
 use mesh_types::record::RecordSet;
 use tokio::{net::TcpStream, time::timeout};
 
@@ -281,6 +282,9 @@ pub(crate) async fn lost(member: Weak<Member>) -> Option<String> {
         }
         let from = source(&settings, &own, must_recover).await;
         if let Some(new) = replace_missing(&member.options, &settings, &own, from) {
+            // A late write of the settings would bring the old address back.
+            may_block(wait_for_writers);
+
             // Persist the new address before the restart, or the next start would wait for the old
             // address to return. A recovery must change the store too, and happens at that start.
             if !must_recover

@@ -83,10 +83,16 @@ impl Persister {
         let write = move || persist::save_settings(&dir, &settings).map_err(root_cause);
 
         let result = may_block(|| self.settings_writer.run(LONG_WAIT, write));
+        self.note_settings(result);
+    }
+
+    fn note_settings(&self, result: Option<io::Result<()>>) {
         self.unsaved.lock().settings = self.needs_retry(persist::SETTINGS, result);
     }
 
     /// Repeats the writes that failed, until they succeed. Never returns.
+    ///
+    /// A write that was only late is not repeated, or a slow disk would never come to rest.
     pub(super) async fn retry(&self) {
         loop {
             self.failed.notified().await;
@@ -94,10 +100,18 @@ impl Persister {
 
             let unsaved = *self.unsaved.lock();
             if unsaved.records {
-                self.save_records_in_use(None);
+                match self.records_writer.has_succeeded() {
+                    None => self.failed.notify_one(),
+                    Some(false) => self.save_records_in_use(None),
+                    Some(true) => self.note_records(Some(Ok(())), false),
+                }
             }
             if unsaved.settings {
-                self.save_settings();
+                match self.settings_writer.has_succeeded() {
+                    None => self.failed.notify_one(),
+                    Some(false) => self.save_settings(),
+                    Some(true) => self.note_settings(Some(Ok(()))),
+                }
             }
         }
     }
@@ -135,7 +149,10 @@ impl Persister {
         // another.
         let limit = if has_rules || before.records { LONG_WAIT } else { SHORT_WAIT };
         let result = may_block(|| self.records_writer.run(limit, write));
+        self.note_records(result, has_rules);
+    }
 
+    fn note_records(&self, result: Option<io::Result<()>>, has_rules: bool) {
         let mut unsaved = self.unsaved.lock();
         unsaved.records = self.needs_retry(persist::RECORDS, result);
         unsaved.rules = unsaved.records && has_rules;
