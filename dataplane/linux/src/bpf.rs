@@ -218,7 +218,8 @@ impl Bpf {
             shared: capacity(MapId::SharedPorts)?,
         };
         let (flows, flow_capacity) = open(map::FLOWS, (size_of::<FlowKey>(), size_of::<Flow>()))?;
-        let shares = Shares::open(pin_dir, flow_capacity)?;
+        let shares =
+            Shares::open(pin_dir, flow_capacity, |table, size| sizes.has_shares(table, size))?;
         let mut counters = vec![open(map::COUNTERS, (4, 8))?.0];
         let (loads, _) = open(map::LOADS, (8, size_of::<Load>()))?;
         let (expired, _) = open(map::EXPIRED, (8, 8))?;

@@ -33,10 +33,15 @@ pub(crate) struct Shares {
     flow_capacity: u64,
     lru_capacities: [u64; lru::COUNT],
     surplus_capacity: u64,
+    has_shares: [bool; lru::COUNT],
 }
 
 impl Shares {
-    pub(super) fn open(pin_dir: &Path, flow_capacity: u32) -> Result<Self, OpenError> {
+    pub(super) fn open(
+        pin_dir: &Path,
+        flow_capacity: u32,
+        has_shares: impl Fn(&str, u64) -> bool,
+    ) -> Result<Self, OpenError> {
         let size = size_of::<abi::Shares>();
         let (accounts, _) = open_map(&pins::path(pin_dir, abi::SHARES), (4, size))?;
         let words = SharedArray::map(accounts.as_fd(), size / 8);
@@ -55,6 +60,7 @@ impl Shares {
             flow_capacity: flow_capacity.into(),
             lru_capacities,
             surplus_capacity: places.into(),
+            has_shares: std::array::from_fn(|at| has_shares(LRU_TABLES[at], lru_capacities[at])),
         };
         shares.write_sizes();
         Ok(shares)
@@ -69,7 +75,9 @@ impl Shares {
         let mut start = 0;
         for (table, capacity) in self.lru_capacities.into_iter().enumerate() {
             let len = places * capacity / all;
-            let interval_ns = period_ns(table) * ALLOWANCE_DIVISOR / capacity;
+            // An allowance that is earned in no time limits nobody.
+            let earned_in_ns = if self.has_shares[table] { period_ns(table) } else { 0 };
+            let interval_ns = earned_in_ns * ALLOWANCE_DIVISOR / capacity;
             self.of_table(table, offset_of!(Table, ring_start)).store(start, Relaxed);
             self.of_table(table, offset_of!(Table, ring_len)).store(len, Relaxed);
             self.of_table(table, offset_of!(Table, interval_ns)).store(interval_ns, Relaxed);

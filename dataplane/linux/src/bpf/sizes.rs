@@ -10,6 +10,8 @@ const FRAGMENTS: (&str, u32) = ("FRAGMENTS", 4096);
 /// each CPU 128 free entries at a time, and evict live ones to find them. Newer ones keep half of a
 /// map out of those reserves, and so does this.
 const LRU_ENTRIES_PER_CPU: u32 = 256;
+/// The maps of the smallest machines are so many times smaller than the default.
+const DIVISOR_MAX: u32 = 16;
 
 /// The capacity of each map, in entries. Each one limits what the node can hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,16 +72,34 @@ impl MapSizes {
         }
     }
 
+    fn divisor(&self) -> u32 {
+        (ENDPOINTS_CAPACITY / self.endpoints.max(1)).clamp(1, DIVISOR_MAX)
+    }
+
+    /// Whether an LRU table of this capacity gets shares. They must not take from a workload the
+    /// long-lived entries that release 0.4 kept for it.
+    pub(super) fn has_shares(&self, table: &str, capacity: u64) -> bool {
+        let promised = match table {
+            map::AFFINITY => AFFINITY_CAPACITY,
+            policy::DATAGRAMS => policy::DATAGRAMS_CAPACITY,
+            _ => 0,
+        };
+        capacity >= u64::from(promised / self.divisor() * SURPLUS_DIVISOR)
+    }
+
     /// The capacity of each map that these sizes decide, on a machine with `cpus` possible CPUs. A
     /// map that is pinned already keeps its own.
     pub(super) fn capacities(&self, cpus: u32) -> impl Iterator<Item = (&'static str, u32)> {
-        let divisor = (ENDPOINTS_CAPACITY / self.endpoints.max(1)).clamp(1, 16);
+        let divisor = self.divisor();
+        // Shares keep a part of a table free. The smallest machines have no memory to add for it.
+        let with_room =
+            |full: u32, room: u32| if divisor < DIVISOR_MAX { full + room } else { full };
         let records = [map::PORTS, map::NODES, map::VTEPS, map::BINDINGS, map::LOCAL_ADDRS];
         let lru = [
-            (map::AFFINITY, AFFINITY_CAPACITY),
-            (policy::RESOLVED, policy::RESOLVED_CAPACITY),
+            (map::AFFINITY, with_room(AFFINITY_CAPACITY, AFFINITY_CAPACITY)),
+            (policy::RESOLVED, with_room(policy::RESOLVED_CAPACITY, policy::RESOLVED_CAPACITY / 4)),
             (policy::STREAMS, policy::STREAMS_CAPACITY),
-            (policy::DATAGRAMS, policy::DATAGRAMS_CAPACITY),
+            (policy::DATAGRAMS, with_room(policy::DATAGRAMS_CAPACITY, policy::DATAGRAMS_CAPACITY)),
         ];
         let lru = lru.map(|(name, full)| (name, full / divisor)).into_iter();
         let lru = lru.chain([FRAGMENTS, (map::FLOWS_NEW, self.flows_new)]);
@@ -116,6 +136,15 @@ mod tests {
         assert_eq!((grown(470, 4), grown(8000, 16)), (vec![], vec![]));
         assert_eq!(grown(470, 8), [(policy::RESOLVED, 2048)]);
         assert_eq!(grown(8000, 128), [(policy::RESOLVED, 32_768), (FRAGMENTS.0, 32_768)]);
+    }
+
+    #[test]
+    fn only_a_table_with_room_to_spare_has_shares() {
+        for mib in [900_u64, 8000] {
+            let sizes = MapSizes::for_memory(mib << 20);
+            assert!(sizes.capacities(1).all(|(name, size)| sizes.has_shares(name, size.into())));
+        }
+        assert!(!MapSizes::default().has_shares(map::AFFINITY, 32_768));
     }
 
     #[test]
