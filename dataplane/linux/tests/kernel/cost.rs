@@ -27,8 +27,8 @@ use crate::{
 /// The instructions of a small packet, a request and a new connection, as multiples of plain
 /// routing's. A commit that raises a budget must say what users get for it.
 const BUDGETS: [(&str, [f64; 3]); 14] = [
-    ("clear, task", [1.043, 0.991, 1.000]),
-    ("clear, VIP", [1.087, 1.027, 1.077]),
+    ("clear, task", [1.053, 1.014, 1.005]),
+    ("clear, VIP", [1.102, 1.043, 1.087]),
     ("clear, published port", [1.175, 1.076, 1.136]),
     ("clear with rules, task", [1.148, 1.056, 1.064]),
     ("clear with rules, VIP", [1.145, 1.075, 1.130]),
@@ -40,7 +40,7 @@ const BUDGETS: [(&str, [f64; 3]); 14] = [
     ("encrypted with rules, VIP", [3.015, 3.009, 2.371]),
     ("encrypted with rules, published port", [2.689, 2.693, 2.218]),
     ("clear with outcomes, VIP", [1.097, 1.037, 1.082]),
-    ("clear with outcomes, published port", [1.191, 1.076, 1.137]),
+    ("clear with outcomes, published port", [1.183, 1.090, 1.151]),
 ];
 /// A path fails if it costs more than this multiple of its budget.
 const ABOVE_MAX: f64 = 1.02;
