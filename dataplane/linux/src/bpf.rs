@@ -33,7 +33,7 @@ pub use self::sizes::MapSizes;
 pub use self::{esp_maps::BpfPath, flow_table::FlowTable, resolved::ResolvedNames};
 use self::{
     esp_maps::EspMaps,
-    hooks::{hook_named, parent_of, pin_name, program_of, side_of},
+    hooks::{hook_named, parent_of, pin_name, program_of, side_of, twin_of},
     migration::Migration,
     object::{LoadError, Variant, load_all, with_fallback},
     pins::{Pins, open_map},
@@ -618,15 +618,27 @@ impl Bpf {
     ) -> Result<(), OpError> {
         let program = self.program(hook)?;
         let path = self.pin_of(hook);
+        let link_at = |path: &Path| {
+            let link = bpf_sys::open_pin(path).ok()?;
+            let attached = bpf_sys::link_info(link.as_fd()).ok()??;
+            (attached.ifindex == ifindex).then_some(link)
+        };
+
         // If the hook already has a tcx link, swap the program into it, even if this release would
         // attach a tc filter there. Removing the link would be slow, because that waits for an RCU
         // grace period.
-        if let Ok(link) = bpf_sys::open_pin(&path) {
-            let attached = bpf_sys::link_info(link.as_fd()).ok().flatten();
-            if attached.is_some_and(|info| info.ifindex == ifindex) {
-                return Ok(bpf_sys::update_link(link.as_fd(), program)?);
-            }
+        if let Some(link) = link_at(&path) {
+            return Ok(bpf_sys::update_link(link.as_fd(), program)?);
         }
+
+        // tcx refuses a program that the interface has already, so the hook takes that link over.
+        if let Some(former) = twin_of(hook, ifindex).map(|twin| self.pin_of(twin))
+            && let Some(link) = link_at(&former)
+        {
+            bpf_sys::update_link(link.as_fd(), program)?;
+            return Ok(fs::rename(former, path)?);
+        }
+
         if !self.is_pinned(hook) {
             let (parent, name) = (parent_of(hook), program_of(hook));
             rtnl::add_clsact(socket, ifindex)?;

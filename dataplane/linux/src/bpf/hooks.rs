@@ -27,6 +27,17 @@ pub(super) fn program_of(hook: Hook) -> &'static str {
     }
 }
 
+/// The hook's other name: an interface keeps its programs when it becomes the uplink, or ceases to.
+pub(super) fn twin_of(hook: Hook, ifindex: u32) -> Option<Hook> {
+    match hook {
+        Hook::FromUplink => Some(Hook::FromLink(ifindex)),
+        Hook::ToUplink => Some(Hook::ToLink(ifindex)),
+        Hook::FromLink(_) => Some(Hook::FromUplink),
+        Hook::ToLink(_) => Some(Hook::ToUplink),
+        _ => None,
+    }
+}
+
 /// Whether the hook is on the interface's ingress or egress side, as a tc parent handle.
 pub(crate) fn parent_of(hook: Hook) -> u32 {
     match hook {
