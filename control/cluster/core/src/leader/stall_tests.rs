@@ -107,6 +107,32 @@ fn a_global_service_or_job_is_not_complete_without_the_node() {
 }
 
 #[test]
+fn a_global_update_waits_for_the_node_and_leaves_its_task_in_service() {
+    let mut bench = Bench::with_current_nodes(2);
+    let spec = ServiceSpec { mode: ServiceMode::Global, ..service("each", 0, &[]) };
+    let each = bench.create_service(1, spec);
+    bench.run();
+    stall(&mut bench, 2);
+
+    let is_open_later = |bench: &mut Bench| {
+        bench.run();
+        bench.now_ms += 60_000;
+        bench.run();
+        bench.store.services[&each].active_rollout().is_some()
+    };
+    bench.update_service(each, |spec| spec.task.env.push("A=1".to_owned())).unwrap();
+    assert!(is_open_later(&mut bench));
+    assert!(bench.warnings().contains("but it is stalled"), "{}", bench.warnings());
+
+    let old = Vec::from_iter(bench.live(each).into_iter().filter(|task| task.spec.env.is_empty()));
+    assert_eq!(old.len(), 1);
+    assert_eq!((old[0].node, old[0].desired), (Some(node_id(2)), TaskState::Running));
+
+    recover(&mut bench, 2);
+    assert!(!is_open_later(&mut bench));
+}
+
+#[test]
 fn a_stall_of_the_spare_node_allows_no_second_writer() {
     let mut bench = Bench::with_current_nodes(2);
     stall(&mut bench, 2);
