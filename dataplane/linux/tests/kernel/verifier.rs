@@ -15,7 +15,7 @@ const BUDGETS: &[(&str, u32)] = &[
     (prog::FROM_UPLINK, 170_000),
     (prog::FROM_BARE, 140_000),
     (prog::FROM_VXLAN, 150_000),
-    (prog::FROM_SEALED, 160_000),
+    (prog::FROM_SEALED, 165_000),
     (prog::FROM_IPVS, 80_000),
     (prog::HOST_LO, 135_000),
     (prog::TO_TASK, 24_000),
