@@ -84,6 +84,10 @@ pub(crate) fn command(
     let mut meshd = Command::new(record.other_meshds.get(&node.name).unwrap_or(&record.meshd));
     let path_dir = record.meshctl.parent().map(OsString::from).unwrap_or_default();
     let own: Vec<_> = record.node_args.get(&node.name).into_iter().flatten().chain(extra).collect();
+
+    let size = format!("--conntrack-entries={CONNTRACK_ENTRIES}");
+    let has_size = own.iter().copied().chain(&record.meshd_args).any(|arg| overrides(arg, &size));
+
     meshd
         // A lab must not read the configuration of a daemon that is installed on this host.
         .args(["--config", "/dev/null"])
@@ -98,7 +102,7 @@ pub(crate) fn command(
         .arg(places.cgroup_of(&node.name))
         .arg("--path-dir")
         .arg(path_dir)
-        .args(["--conntrack-entries", CONNTRACK_ENTRIES])
+        .args((!has_size).then_some(size))
         .args(record.meshd_args.iter().filter(|arg| !own.iter().any(|own| overrides(own, arg))))
         .args(own)
         // Keep the lab from running hooks that are installed on this host. Use an environment
