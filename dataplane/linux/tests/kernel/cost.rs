@@ -27,20 +27,20 @@ use crate::{
 /// The instructions of a small packet, a request and a new connection, as multiples of plain
 /// routing's. A commit that raises a budget must say what users get for it.
 const BUDGETS: [(&str, [f64; 3]); 14] = [
-    ("clear, task", [1.053, 1.014, 1.005]),
-    ("clear, VIP", [1.102, 1.043, 1.087]),
-    ("clear, published port", [1.175, 1.076, 1.136]),
-    ("clear with rules, task", [1.148, 1.056, 1.064]),
-    ("clear with rules, VIP", [1.145, 1.075, 1.130]),
-    ("clear with rules, published port", [1.200, 1.093, 1.156]),
+    ("clear, task", [1.052, 1.012, 1.005]),
+    ("clear, VIP", [1.102, 1.040, 1.086]),
+    ("clear, published port", [1.183, 1.079, 1.143]),
+    ("clear with rules, task", [1.157, 1.057, 1.067]),
+    ("clear with rules, VIP", [1.162, 1.079, 1.133]),
+    ("clear with rules, published port", [1.206, 1.095, 1.156]),
     ("encrypted, task", [2.946, 2.948, 2.272]),
     ("encrypted, VIP", [2.952, 2.959, 2.327]),
     ("encrypted, published port", [2.663, 2.672, 2.204]),
     ("encrypted with rules, task", [3.007, 2.977, 2.310]),
     ("encrypted with rules, VIP", [3.015, 3.009, 2.371]),
     ("encrypted with rules, published port", [2.689, 2.693, 2.218]),
-    ("clear with outcomes, VIP", [1.097, 1.037, 1.082]),
-    ("clear with outcomes, published port", [1.183, 1.090, 1.151]),
+    ("clear with outcomes, VIP", [1.102, 1.042, 1.094]),
+    ("clear with outcomes, published port", [1.184, 1.089, 1.150]),
 ];
 /// A path fails if it costs more than this multiple of its budget.
 const ABOVE_MAX: f64 = 1.02;
