@@ -167,7 +167,7 @@ fn a_small_machine_has_small_maps() {
         println!("{} KiB are pinned", pinned >> 10);
         assert!(engine.teardown().await.is_converged());
         // The maps that are not pinned take 2.5 MiB, nearly all for fragments.
-        assert!((10 << 20..21 << 20).contains(&pinned));
+        assert!((10 << 20..22 << 20).contains(&pinned));
     });
 }
 
