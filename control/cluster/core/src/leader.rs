@@ -92,6 +92,11 @@ pub fn decide(
     for (id, places) in &all {
         let Some(service) = store.services.get(id) else { continue };
         round.select_service(*id);
+        if places.is_empty() && round.is_full() {
+            round.requeue();
+            continue;
+        }
+
         job::follow_schedule(&mut round, service);
         match service.spec.mode {
             _ if service.job.is_some_and(|run| run.waits) => {

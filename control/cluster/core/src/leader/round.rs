@@ -111,6 +111,12 @@ impl<'a> Round<'a> {
         self.follow_ups.requeued.insert(self.service);
     }
 
+    /// Whether the new tasks and their assignments fill a transaction. Further new services then
+    /// wait, so that a large deployment never keeps the leader from a failure for long.
+    pub(super) fn is_full(&self) -> bool {
+        2 * self.created.len() >= CHANGES_MAX
+    }
+
     /// See [`timing::wait_end_ms`].
     pub(super) fn wait_end_ms(&self, since_ms: u64, wait_ms: u64) -> u64 {
         timing::wait_end_ms(since_ms, wait_ms, self.now_ms)

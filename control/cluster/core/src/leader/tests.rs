@@ -372,6 +372,26 @@ fn a_huge_service_is_created_in_several_transactions() {
     assert!(bench.live(huge).iter().all(|task| task.node.is_some()));
 }
 
+#[test]
+fn a_large_deployment_takes_several_rounds() {
+    let mut bench = Bench::with_nodes(3);
+    for number in 1..=12 {
+        bench.create_service(number, service(&format!("s{number}"), 128, &[]));
+    }
+
+    let mut ids = 1_000_000..;
+    let mut tasks_after_a_round = || {
+        let mut new_id = || ids.next().unwrap();
+        for command in decide(&bench.store, &mut bench.memory, bench.now_ms, &mut new_id).commands {
+            bench.apply(command).unwrap();
+        }
+        bench.store.tasks.len()
+    };
+
+    assert_eq!(tasks_after_a_round(), CHANGES_MAX / 2);
+    assert_eq!(tasks_after_a_round(), 12 * 128);
+}
+
 /// The service's tasks that have not ended and have not been asked to stop.
 fn wanted(bench: &Bench, id: ServiceId) -> Vec<&Task> {
     let live = bench.live(id).into_iter();
