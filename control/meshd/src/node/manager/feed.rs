@@ -23,7 +23,7 @@ use mesh_control::{
 use mesh_driver::timer::aligned_after;
 use mesh_types::{Encryption, NodeId, Revision, record::Scope, task::TaskSet};
 use tokio::{
-    sync::{Notify, watch},
+    sync::{Notify, SemaphorePermit, watch},
     time::{Instant, sleep, sleep_until, timeout},
 };
 
@@ -42,6 +42,9 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 const PAUSE_PER_NODE: Duration = Duration::from_millis(1);
 /// The same for the loop that follows the store.
 const FOLLOW_PAUSE_PER_NODE: Duration = Duration::from_micros(10);
+/// So many sessions build an update before the other tasks of the runtime have run again.
+pub(super) const TURNS: usize = 32;
+const TURN_TIMEOUT: Duration = HEARTBEAT;
 
 /// What the sessions of a manager share. It is locked after the store, never before.
 #[derive(Default)]
@@ -122,6 +125,16 @@ impl Manager {
                 sleep(pause).await;
             }
         }
+    }
+
+    /// Waits until a session may build an update. After [`TURN_TIMEOUT`] it may do so without a
+    /// turn, because its node would take a silent manager for dead, and a new session costs more.
+    async fn feed_turn(&self) -> Option<SemaphorePermit<'_>> {
+        let turn = timeout(TURN_TIMEOUT, self.feed_turns.acquire()).await.ok()?.ok()?;
+
+        // Building does not await, so without this no two sessions of a thread would ever meet.
+        tokio::task::yield_now().await;
+        Some(turn)
     }
 
     /// See [`KeptHeartbeats::restore`].
@@ -215,9 +228,7 @@ impl Feed {
         let manager = Arc::clone(&self.manager);
         loop {
             self.wait().await;
-            let _turn = manager.feed_turn.lock().await;
-            // The lock alone would never make a session wait, because building does not await.
-            tokio::task::yield_now().await;
+            let _turn = manager.feed_turn().await;
             if manager.is_closed() {
                 return None;
             }

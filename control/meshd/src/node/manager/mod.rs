@@ -53,7 +53,7 @@ use mesh_server::events::Feed;
 use mesh_types::{NodeId, NodeNumber, Revision};
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Notify, watch},
+    sync::{Notify, Semaphore, watch},
     time::Instant,
 };
 
@@ -87,7 +87,7 @@ pub(crate) struct Manager {
     feeds: Mutex<feed::Feeds>,
     /// Sessions wait here for their turn to build an update. A write may wake all, and in the
     /// runtime's queue they would hold up the nodes' heartbeats and the API.
-    feed_turn: tokio::sync::Mutex<()>,
+    feed_turns: Semaphore,
     reports: Mutex<reports::Queue>,
     /// The feature level that each manager has reported since this manager became the leader.
     levels: Mutex<BTreeMap<NodeNumber, Level>>,
@@ -124,7 +124,7 @@ impl Manager {
             liveness: Mutex::default(),
             copies: Mutex::default(),
             feeds: Mutex::default(),
-            feed_turn: tokio::sync::Mutex::default(),
+            feed_turns: Semaphore::new(feed::TURNS),
             reports: Mutex::default(),
             levels: Mutex::default(),
             wakeup: Notify::new(),
