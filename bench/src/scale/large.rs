@@ -76,6 +76,7 @@ impl Run<'_> {
         if let Ok(term) = &last_term {
             self.add(("elections", "terms", Some(0.0)), (term - first_term) as f64);
         }
+        self.count_broken_sessions();
         worked.and(last_term)?;
 
         if options.has(Part::Idle) {
@@ -89,6 +90,16 @@ impl Run<'_> {
 
     fn add(&mut self, measure: Measure<'_>, value: f64) {
         self.sheet.add(measure, self.testbed.setup, self.path, vec![value]);
+    }
+
+    fn count_broken_sessions(&mut self) {
+        let broken = self.testbed.fleet.tally.broken_sessions();
+        for (why, count) in &broken {
+            eprintln!("{count} sessions broke: {why}");
+        }
+
+        let count: usize = broken.values().sum();
+        self.add(("sessions that broke", "sessions", Some(0.0)), count as f64);
     }
 
     fn hollow(&self) -> usize {

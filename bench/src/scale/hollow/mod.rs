@@ -10,6 +10,7 @@ mod gossip;
 mod handler;
 mod session;
 mod tunnels;
+mod update;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -73,6 +74,8 @@ pub(super) struct Tally {
     /// When each task reached its node.
     assigned: Mutex<Vec<Instant>>,
     probes: Mutex<ProbeCounts>,
+    /// How many sessions have ended or failed to open, by reason.
+    broken: Mutex<BTreeMap<String, usize>>,
     /// The nodes that are not hollow.
     real: Mutex<BTreeMap<NodeNumber, Expected>>,
 }
@@ -94,6 +97,10 @@ impl Tally {
 
     pub(super) fn last_assigned(&self) -> Option<Instant> {
         self.assigned.lock().last().copied()
+    }
+
+    pub(super) fn broken_sessions(&self) -> BTreeMap<String, usize> {
+        self.broken.lock().clone()
     }
 
     pub(super) fn probes(&self) -> ProbeCounts {

@@ -13,8 +13,8 @@ use mesh_esp::keys::Wanted;
 use mesh_gossip::Expected;
 use mesh_types::{
     NodeId, NodeNumber, Revision, TaskId,
-    record::{Delta, NodeRecord, Record, Scope},
-    task::{TaskAssignment, TaskState, TaskStatus},
+    record::{NodeRecord, Scope},
+    task::{TaskState, TaskStatus},
 };
 use meshd::{
     gossip::GOSSIP_PORT,
@@ -30,7 +30,11 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-use super::{CALL_TIMEOUT, Tally, is_hollow, tunnels::Tunnels};
+use super::{
+    CALL_TIMEOUT, Tally, is_hollow,
+    tunnels::Tunnels,
+    update::{Assignment, Delta, Record, Update},
+};
 
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
@@ -77,7 +81,9 @@ impl Session {
         loop {
             for manager in &managers {
                 let began = Instant::now();
-                let _ = self.run_with(*manager).await;
+                if let Err(error) = self.run_with(*manager).await {
+                    *self.tally.broken.lock().entry(format!("{error:#}")).or_default() += 1;
+                }
                 self.tally.managers.lock().remove(&self.node);
                 if began.elapsed() > SILENCE_TIMEOUT {
                     pause = PAUSE.0;
@@ -95,7 +101,8 @@ impl Session {
             description: self.description.clone(),
             ..SessionRequest::default()
         };
-        let mut updates = self.client.session(manager, &request, CALL_TIMEOUT).await?;
+        let updates = self.client.session(manager, &request, CALL_TIMEOUT).await?;
+        let mut updates = updates.then::<Update>();
         let reports = report(self.client.clone(), manager, self.progress.clone());
         let heartbeats = beat(self.client.clone(), manager, self.progress.subscribe());
         let follow = async {
@@ -120,12 +127,13 @@ impl Session {
         }
     }
 
-    fn apply(&mut self, delta: Delta, tasks: Vec<TaskAssignment>) {
+    fn apply(&mut self, delta: Delta, tasks: Vec<Assignment>) {
         let mut peers = Vec::new();
         for record in delta.upserts {
             match record {
                 Record::Node(node) if is_hollow(node.address) => peers.push(node.id),
-                Record::Node(NodeRecord { number, id, address, esp_port, .. }) => {
+                Record::Node(node) => {
+                    let NodeRecord { number, id, address, esp_port, .. } = *node;
                     let wanted = Wanted { address: (address, esp_port).into(), rotated: None };
                     self.real.insert(number, wanted);
                     self.tunnels.set_peers(delta.to, &self.real);
@@ -157,7 +165,7 @@ impl Session {
     }
 
     /// Brings a task to its desired state. Returns its status if that is new.
-    fn advance(&mut self, task: &TaskAssignment) -> Option<(TaskId, TaskStatus)> {
+    fn advance(&mut self, task: &Assignment) -> Option<(TaskId, TaskStatus)> {
         let state = task.desired.min(TaskState::Shutdown);
         let before = self.tasks.insert(task.id, state);
         if before.is_none() {

@@ -116,7 +116,8 @@ impl<T: DeserializeOwned> FrameReader<T> {
     }
 
     /// Continues reading the stream with another message type.
-    pub(crate) fn then<U>(self) -> FrameReader<U> {
+    #[must_use]
+    pub fn then<U>(self) -> FrameReader<U> {
         let Self { body, splitter, limit, .. } = self;
         FrameReader { body, splitter, limit, message_type: PhantomData }
     }
