@@ -14,6 +14,7 @@
 //! - [`fragment`]: the IP fragments of a packet that exceeds the path MTU.
 //! - [`keys`]: key agreement and rotation for each pair of nodes.
 //! - [`routes`]: the route to each peer behind NAT; [`keepalive`]: keeping NAT mappings open.
+//! - [`reopen`]: replacing a mapping that a router has forgotten.
 //! - [`envelope`]: what a relay forwards; [`relay`]: the choice of a relay; [`echo`]: their probes.
 //! - [`tables`]: the packet process's configuration: peers, SAs and endpoints.
 //! - [`view`]: the encrypted endpoints and the peers that need keys, derived from a node's records.
@@ -37,6 +38,7 @@ pub mod keepalive;
 pub mod keys;
 mod packet;
 pub mod relay;
+pub mod reopen;
 pub mod replay;
 pub mod routes;
 pub mod suite;

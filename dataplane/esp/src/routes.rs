@@ -62,7 +62,8 @@ pub struct Routes {
     pub outbound_peers: BTreeSet<NodeNumber>,
     /// The peers that answer at their private addresses.
     pub neighbours: BTreeSet<NodeNumber>,
-    /// The peers that may relay for this node, in the order in which they are tried.
+    /// The peers that may relay for this node, in the order in which they are tried. A reachable
+    /// node needs them only to [reopen](crate::reopen) mappings.
     pub relays: Vec<NodeNumber>,
     /// The peers whose link is metered, or all peers if this node's is.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]

@@ -196,8 +196,11 @@ fn is_outbound_only(records: &RecordSet, node: &NodeRecord) -> bool {
 fn routes(own: NodeNumber, records: &RecordSet, wanted: &BTreeMap<NodeNumber, Wanted>) -> Routes {
     let peers = || wanted.keys().filter_map(|number| records.nodes.get(number));
     let outbound_only = records.nodes.get(&own).is_some_and(NodeRecord::is_outbound_only);
-    let may_relay =
-        |node: &&NodeRecord| outbound_only && !node.lost && !is_outbound_only(records, node);
+    let has_outbound_peers = peers().any(NodeRecord::is_outbound_only);
+    let may_relay = |node: &&NodeRecord| {
+        let is_needed = outbound_only || has_outbound_peers && node.manager;
+        is_needed && !node.lost && !is_outbound_only(records, node)
+    };
     let mut relays: Vec<_> = peers().filter(may_relay).collect();
     // The list is later cut to `RELAYS_MAX` relays. Managers come first, because they have keys
     // with every node that needs a relay. The other relays come in an order that differs from node
@@ -379,6 +382,7 @@ mod tests {
         let cloud = behind_nat(1, &[2], &ingress);
         assert_eq!(to(&cloud, [2, 3, 4, 5]), [Neighbour, Learned, Learned, Learned]);
         assert!(cloud.routes.relays.is_empty());
+        assert_eq!(behind_nat(2, &[], &ingress).routes.relays, [number(1)], "to reopen mappings");
     }
 
     #[test]

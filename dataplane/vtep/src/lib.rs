@@ -34,6 +34,7 @@ mod oversized;
 mod priority;
 pub mod process;
 mod relay;
+mod reopen;
 mod rtnl;
 mod running;
 mod rx;

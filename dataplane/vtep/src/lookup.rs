@@ -371,6 +371,17 @@ impl Lookup {
         self.endpoints.get(&id).copied()
     }
 
+    /// The packets sent to a peer and received from it, those of the BPF path included.
+    pub(crate) fn packets(&self, peer: &PeerEntry, state: &State) -> (u64, u64) {
+        let counters = state.peer(peer.node);
+        let [bpf_sent, _, bpf_received, ..] =
+            self.bpf_peer(peer).map(bpf::Peer::counts).unwrap_or_default();
+
+        let sent = counters.tx_packets.load(Ordering::Relaxed) + bpf_sent;
+        let received = counters.rx_packets.load(Ordering::Relaxed) + bpf_received;
+        (sent, received)
+    }
+
     /// Returns a node's index among the peers.
     pub(crate) fn node(&self, number: u64) -> Option<usize> {
         self.nodes.get(&number).copied()

@@ -9,6 +9,7 @@ use mesh_esp::{
     echo::{self, Echo},
     envelope,
     gso::Segmenter,
+    reopen::Reopen,
     vnet::VnetHdr,
     wire::{self, HEADROOM, SEQUENCE_MAX, TAILROOM},
 };
@@ -173,6 +174,11 @@ impl<'a> Outbox<'a> {
             relay => relay.flatten(),
         };
         self.add_echo(lookup, (peer, relay), &echo.encode(), 0, Outer::default());
+    }
+
+    /// Queues a request to reopen a NAT mapping, which goes to `peer` directly.
+    pub(crate) fn reopen(&mut self, lookup: &Lookup, peer: usize, request: Reopen) {
+        self.add_echo(lookup, (peer, None), &request.to_echo().encode(), 0, Outer::default());
     }
 
     /// Sends a probe for the source port `port`, from the port `from`. It takes the SA of `port`

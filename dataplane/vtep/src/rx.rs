@@ -14,6 +14,7 @@ use mesh_esp::{
     echo::{self, Echo},
     envelope,
     gro::{Coalescer, Limits, Place},
+    reopen::Reopen,
     wire::{self, Reason},
 };
 
@@ -225,6 +226,11 @@ impl Batch<'_> {
     /// Answers a peer's echo requests, and passes the peer's echo replies to the timer thread.
     fn handle_echoes(&mut self, lookup: &Lookup, peer: usize, source: Option<SocketAddr>) {
         for echo in self.echoes.drain(..) {
+            if let Some(request) = Reopen::from_echo(echo) {
+                crate::reopen::serve(lookup, peer, request, &mut self.outbox);
+                continue;
+            }
+
             match (echo.kind, lookup.peers.get(peer)) {
                 (echo::Kind::Request, _) => {
                     self.outbox.echo(lookup, peer, Echo { kind: echo::Kind::Reply, ..echo });

@@ -25,10 +25,10 @@ use mesh_esp::{
 use mesh_types::NodeNumber;
 
 use crate::{
-    bpf,
     lookup::{Lookup, PeerEntry},
     outbox::Outbox,
     priority::Priority,
+    reopen::Reopener,
     shared::{Event, Shared, View},
     socket::WhenFull,
     source_ports::Prover,
@@ -48,6 +48,7 @@ struct Timers<'a> {
     start: Instant,
     keepalives: Keepalives,
     ports: Prover,
+    reopener: Reopener,
     relayed: BTreeMap<NodeNumber, Relayed>,
 }
 
@@ -67,6 +68,7 @@ pub(crate) fn run<'a>(
         start: Instant::now(),
         keepalives: Keepalives::default(),
         ports: Prover::default(),
+        reopener: Reopener::default(),
         relayed: BTreeMap::new(),
     };
     let mut priority = Priority::new();
@@ -78,6 +80,7 @@ pub(crate) fn run<'a>(
         let now = timers.time(Instant::now());
         let due = timers.ports.run(now, (shared, &lookup), &mut timers.outbox);
         let mut pause = due.map_or(Duration::MAX, |due| due.saturating_sub(now));
+        pause = pause.min(timers.reopener.run(now, &lookup, &shared.state, &mut timers.outbox));
         if lookup.outbound_only {
             pause = pause.min(TICK);
             if let Some(socket) = timers.keep_alive(&lookup, now, local.ip())
@@ -126,6 +129,7 @@ impl<'a> Timers<'a> {
     fn tables_changed(&mut self, lookup: &Lookup) {
         self.outbox.tables_changed();
         self.ports.tables_changed(self.shared, lookup);
+        self.reopener.tables_changed(lookup);
         self.keepalives.set_pace(lookup.metered.clone(), lookup.relays.first().copied());
 
         let count = lookup.peers.iter().filter(|peer| peer.route == Route::Relayed).count();
@@ -150,13 +154,7 @@ impl<'a> Timers<'a> {
     fn keep_alive(&mut self, lookup: &Lookup, now: Duration, local: IpAddr) -> Option<&'a OwnedFd> {
         let shared = self.shared;
         let traffic = |peer: &PeerEntry| {
-            let counters = shared.state.peer(peer.node);
-            // Count the BPF path's packets too: they keep the same NAT mapping open, and may be the
-            // only traffic.
-            let [bpf_sent, _, bpf_received, ..] =
-                lookup.bpf_peer(peer).map(bpf::Peer::counts).unwrap_or_default();
-            let sent = counters.tx_packets.load(Ordering::Relaxed) + bpf_sent;
-            let received = counters.rx_packets.load(Ordering::Relaxed) + bpf_received;
+            let (sent, received) = lookup.packets(peer, &shared.state);
             Some((peer.node, Traffic { keys: peer.tx.first()?.id, sent, received }))
         };
         let peers = lookup.peers.iter().filter(|it| it.route == Route::Announced && it.echoes);

@@ -57,7 +57,7 @@ pub(crate) fn sa(from: u8, to: u8, queue: u8) -> TxSa {
     }
 }
 
-fn tables(own: u8) -> Tables {
+pub(crate) fn tables(own: u8) -> Tables {
     let others = || (1..=ACTOR).filter(move |node| *node != own);
     let peer = |node: u8| Peer {
         node: number(node),

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use homes::{A, ACTOR, B, Homes, RELAYS, ROUTER, address, number, sa, until};
+use homes::{A, ACTOR, B, Homes, RELAYS, ROUTER, address, number, sa, tables, until};
 use mesh_esp::{
     aead::SealingKey,
     envelope,
@@ -30,6 +30,7 @@ const CASES: &[(&str, fn())] = &[
     ("another_relay_takes_over", another_relay_takes_over),
     ("no_number_is_used_twice", no_number_is_used_twice),
     ("a_home_returns_at_a_new_address", a_home_returns_at_a_new_address),
+    ("a_packet_reopens_a_forgotten_mapping", a_packet_reopens_a_forgotten_mapping),
     ("only_valid_envelopes_are_forwarded", only_valid_envelopes_are_forwarded),
 ];
 
@@ -136,6 +137,32 @@ fn oversized_packets_pass_a_relay() {
     let socket = homes.inside(ROUTER, || UdpSocket::bind("0.0.0.0:0")).unwrap();
     socket.send_to(&wrap(relay, 1, B, &packet_of(1, 2000)), address(relay)).unwrap();
     until("the relay drops the packet", || homes.dropped(relay, "esp_too_big") == 1);
+}
+
+fn a_packet_reopens_a_forgotten_mapping() {
+    let homes = Homes::new();
+    let [manager, worker] = RELAYS;
+    homes.vtep(B).shutdown().unwrap();
+
+    // The worker gets a keepalive every 20 s, as in a large cluster, and no probe of a relay.
+    let mut home = tables(A);
+    home.routes.relays = vec![number(manager)];
+    home.routes.metered = [number(worker)].into();
+    homes.vtep(A).install(&home).unwrap();
+
+    let mut sender = tables(worker);
+    sender.routes.relays = vec![number(manager)];
+    homes.vtep(worker).install(&sender).unwrap();
+
+    homes.sh(ROUTER, "echo 2 | tee /proc/sys/net/netfilter/nf_conntrack_udp_timeout*");
+    until("the mapping is open", || homes.ping(worker, A, 100));
+    until("the router forgets the mapping", || {
+        thread::sleep(Duration::from_millis(2500));
+        !homes.ping(worker, A, 100)
+    });
+
+    let took = until("the mapping is open again", || homes.ping(worker, A, 100));
+    assert!(took < Duration::from_secs(3), "{took:?}");
 }
 
 fn another_relay_takes_over() {
