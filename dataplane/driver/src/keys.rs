@@ -25,7 +25,7 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval_at, sleep_until},
 };
 
-use crate::{Call, KeySettings, Peers, channel::update, clock};
+use crate::{Call, KeySettings, Peers, channel::update, clock, throttle::Throttle};
 
 /// The interface through which key negotiation installs peers and their keys in the encryption
 /// backend.
@@ -54,6 +54,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const CLOCK_JUMP_MS: u64 = 2000;
 /// How often the peers are ranked anew while agreements wait for their turn.
 const RANK_INTERVAL: Duration = Duration::from_millis(250);
+/// A tick of the keyring looks at every peer, and an installation passes on every peer's keys.
+const TICK_PAUSE_PER_PEER: Duration = Duration::from_micros(40);
+const INSTALL_PAUSE_PER_PEER: Duration = Duration::from_micros(500);
 /// The maximum number of queued requests from other nodes.
 const REQUESTS_MAX: usize = 256;
 
@@ -207,7 +210,9 @@ pub(crate) fn start(
         next_token: 0,
         work: JoinSet::new(),
         installing: false,
-        retry_at: None,
+        install_at: None,
+        ticks: Throttle::new(TICK_PAUSE_PER_PEER),
+        installs: Throttle::new(INSTALL_PAUSE_PER_PEER),
     };
     let task = tokio::spawn(driver.run(inputs, inbox)).abort_handle();
     Handle { requests, status, clock, _task: Arc::new(Task(task)) }
@@ -245,8 +250,10 @@ struct Driver {
     /// Whether keys are being installed in the encryption backend. Only one installation may run at
     /// a time.
     installing: bool,
-    /// The earliest time to retry a failed installation of keys.
-    retry_at: Option<Instant>,
+    /// The earliest time for the next installation of keys.
+    install_at: Option<Instant>,
+    ticks: Throttle,
+    installs: Throttle,
 }
 
 impl Driver {
@@ -271,16 +278,11 @@ impl Driver {
             if let Some(ability) = *inputs.bpf.borrow_and_update() {
                 self.keyring.set_bpf(ability);
             }
-            let now = self.clock.now();
-            if now >= self.next_ranking && self.keyring.is_pacing(now) {
-                self.rank_peers(now, &inputs);
-            }
-            self.keyring.tick(now);
-            self.process_outputs(now);
-            let wake = self.keyring.wake(self.clock.now()).map(|at| self.clock.instant(at));
-            let ranking =
-                self.keyring.is_pacing(now).then(|| self.clock.instant(self.next_ranking));
-            let due = wake.into_iter().chain(self.retry_at).chain(ranking).min();
+
+            let due = match self.ticks.paused_until() {
+                Some(end) => Some(end),
+                None => self.tick(&inputs),
+            };
             let due = async {
                 match due {
                     // Tokio's timers have millisecond resolution. Add 1 ms, so that the loop never
@@ -321,6 +323,22 @@ impl Driver {
         }
     }
 
+    /// Does all that is due with any peer, and returns when more will be.
+    fn tick(&mut self, inputs: &Inputs) -> Option<Instant> {
+        let now = self.clock.now();
+        if now >= self.next_ranking && self.keyring.is_pacing(now) {
+            self.rank_peers(now, inputs);
+        }
+
+        self.keyring.tick(now);
+        self.process_outputs(now);
+        self.ticks.count(self.view.wanted.len());
+
+        let wake = self.keyring.wake(self.clock.now()).map(|at| self.clock.instant(at));
+        let ranking = self.keyring.is_pacing(now).then(|| self.clock.instant(self.next_ranking));
+        wake.into_iter().chain(self.install_at).chain(ranking).min()
+    }
+
     fn rank_peers(&mut self, now: Duration, inputs: &Inputs) {
         let records = Arc::clone(&inputs.records.borrow());
         let in_use = inputs.in_use.borrow().clone();
@@ -358,11 +376,13 @@ impl Driver {
             JobResult::Installed(Ok(generation)) => {
                 self.installing = false;
                 self.keyring.installed(now, generation);
+                self.installs.count(self.view.wanted.len());
+                self.install_at = self.installs.paused_until();
             }
             JobResult::Installed(Err(error)) => {
                 self.installing = false;
                 self.keyring.not_installed();
-                self.retry_at = Some(Instant::now() + RETRY_DELAY);
+                self.install_at = Some(Instant::now() + RETRY_DELAY);
                 tracing::warn!(error, "keys are not installed yet");
             }
             JobResult::Sent(sent) => self.keyring.sent(&sent),
@@ -372,11 +392,11 @@ impl Driver {
     /// Performs the actions that the keyring requests: installing keys, answering peers and calling
     /// peers.
     fn process_outputs(&mut self, now: Duration) {
-        if self.retry_at.is_some_and(|at| at <= Instant::now()) {
-            self.retry_at = None;
+        if self.install_at.is_some_and(|at| at <= Instant::now()) {
+            self.install_at = None;
         }
         if !self.installing
-            && self.retry_at.is_none()
+            && self.install_at.is_none()
             && let Some((generation, peers)) = self.keyring.poll_peers()
         {
             self.installing = true;

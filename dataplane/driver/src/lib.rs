@@ -28,6 +28,7 @@ mod node;
 pub mod path_mtu;
 pub mod probe;
 pub mod records;
+mod throttle;
 pub mod timer;
 
 pub use async_trait::async_trait;

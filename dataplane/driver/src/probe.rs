@@ -29,8 +29,10 @@ use tokio::{
 
 pub use self::in_use::InUse;
 pub(crate) use self::sharing::Sharing;
-use crate::{Accusations, Cluster, Config, Event, channel::update, clock};
+use crate::{Accusations, Cluster, Config, Event, channel::update, clock, throttle::Throttle};
 
+/// A change of the members makes the probes of both tunnels choose all watchers anew.
+const PAUSE_PER_NODE: Duration = Duration::from_micros(250);
 /// If no peer answers for this long, the socket is reopened at another port, in case something on
 /// the path no longer delivers packets to the old port.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(3);
@@ -110,6 +112,7 @@ pub fn start(config: &Config, cluster: &Cluster) -> Result<Handle> {
         socket,
         unanswered_since: None,
         polled: Duration::ZERO,
+        node_changes: Throttle::new(PAUSE_PER_NODE),
         all_records: cluster.records.clone(),
         running: cluster.running.clone(),
         records: cluster.nodes.clone(),
@@ -175,6 +178,7 @@ struct Driver {
     unanswered_since: Option<Duration>,
     /// When the inputs that do not wake the driver were last read.
     polled: Duration,
+    node_changes: Throttle,
     all_records: watch::Receiver<Arc<RecordSet>>,
     running: watch::Receiver<Option<BTreeSet<NodeNumber>>>,
     records: watch::Receiver<Arc<RecordSet>>,
@@ -215,7 +219,7 @@ impl Driver {
                         received = self.socket.try_recv_from(&mut buffer);
                     }
                 }
-                changed = self.records.changed() => {
+                changed = self.node_changes.after_pause(self.records.changed()) => {
                     if changed.is_err() {
                         return;
                     }
@@ -236,6 +240,7 @@ impl Driver {
         let records = Arc::clone(&self.records.borrow_and_update());
         let nodes = clear_nodes(own, &records).map(|node| (node.number, node.vtep));
         let nodes = BTreeMap::from_iter(nodes);
+        self.node_changes.count(records.nodes.len());
         self.probes.set_nodes(&nodes);
         self.in_use.set_peers(records.nodes.keys().copied().filter(|number| *number != own));
 
@@ -264,7 +269,8 @@ impl Driver {
         let was_encrypted = self.sharing_tx.borrow().is_ingress_encrypted;
         let has_new_ingress = self.all_records.has_changed().unwrap_or(false)
             && self.is_ingress_encrypted() != was_encrypted;
-        if has_new_ingress || self.running.has_changed().unwrap_or(false) {
+        let is_paused = self.node_changes.paused_until().is_some();
+        if has_new_ingress || (!is_paused && self.running.has_changed().unwrap_or(false)) {
             self.apply_nodes();
         }
     }

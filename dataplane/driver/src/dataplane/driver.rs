@@ -28,7 +28,7 @@ use super::{
     outputs::Outputs,
     port_owners::PortOwners,
 };
-use crate::{Config, Event, channel::update, timer::aligned_after};
+use crate::{Config, Event, channel::update, throttle::Throttle, timer::aligned_after};
 
 /// How often the driver checks whether a periodic reconciliation round is due.
 ///
@@ -48,6 +48,11 @@ const RETRIES_MAX: u32 = 5;
 /// How many times [`Engine::check_maps`] runs in one tick of a node that is in use. The checks stop
 /// early if an input changes.
 const CHECKS_PER_TICK: u32 = 8;
+
+/// While changes keep coming, a round is followed by a pause of so many times its duration. A
+/// slow round over few records has only waited, so their number limits the pause too.
+const PAUSE_FACTOR: u32 = 20;
+const PAUSE_PER_RECORD: Duration = Duration::from_micros(500);
 
 const RECORDS_LOST: &str = "this node's records are lost, and no manager has sent them again yet";
 
@@ -127,6 +132,7 @@ struct Driver {
     ports: PortOwners,
     failures: Failures,
     adviser: Adviser,
+    throttle: Throttle,
     /// See [`Engine::watches_outcomes`]. It is asked once a tick.
     watches_outcomes: bool,
 }
@@ -153,6 +159,7 @@ impl Driver {
             ports,
             failures,
             adviser,
+            throttle: Throttle::new(PAUSE_PER_RECORD),
             watches_outcomes: false,
         }
     }
@@ -210,7 +217,7 @@ impl Driver {
                         self.serve(request).await;
                     }
                 },
-                change = self.inputs.changed() => {
+                change = self.inputs.changed(&self.throttle) => {
                     if change == Change::Records && next.is_none() && self.inputs.expects_attach() {
                         next = match timeout(EXPECTED_ATTACH_TIMEOUT, requests.recv()).await {
                             Ok(Some(Request::Attach(first))) => {
@@ -219,7 +226,7 @@ impl Driver {
                             other => other.ok().flatten(),
                         };
                     }
-                    self.round(Cause::Change).await;
+                    self.follow_change().await;
                 }
                 found = self.adviser.found() => self.adviser.advise(&mut self.engine, found),
                 _ = outcomes.tick(), if self.watches_outcomes => {
@@ -430,6 +437,15 @@ impl Driver {
     /// The kernel's state is then left alone until a manager sends the records.
     fn lacks_records(&self) -> bool {
         self.inputs.records.lack_cluster() && self.leases.need_cluster()
+    }
+
+    async fn follow_change(&mut self) {
+        let began = Instant::now();
+        self.round(Cause::Change).await;
+
+        let records = &self.inputs.engine_version.records;
+        let count = records.nodes.len() + records.endpoints.len();
+        self.throttle.count_at_most(count, began.elapsed() * PAUSE_FACTOR);
     }
 
     async fn round(&mut self, cause: Cause) {

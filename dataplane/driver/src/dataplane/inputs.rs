@@ -16,6 +16,7 @@ use super::{
 use crate::{
     encryption::ForEngine,
     records::{AllRecords, Version},
+    throttle::Throttle,
 };
 
 /// The multicast groups that each peer has reported, and when.
@@ -79,13 +80,19 @@ impl Inputs {
         }
     }
 
-    pub(super) async fn changed(&mut self) -> Change {
+    pub(super) async fn changed(&mut self, throttle: &Throttle) -> Change {
+        let routine = async {
+            tokio::select! {
+                () = self.records.changed() => Change::Records,
+                () = self.encryptor.changed() => Change::Peers,
+                Ok(()) = self.clear_path_mtu.1.changed() => Change::Peers,
+                Ok(()) = self.groups.1.changed() => Change::Peers,
+            }
+        };
+
         tokio::select! {
-            () = self.records.changed() => Change::Records,
+            change = throttle.after_pause(routine) => change,
             Ok(()) = self.withdrawn.changed() => Change::Peers,
-            () = self.encryptor.changed() => Change::Peers,
-            Ok(()) = self.clear_path_mtu.1.changed() => Change::Peers,
-            Ok(()) = self.groups.1.changed() => Change::Peers,
         }
     }
 

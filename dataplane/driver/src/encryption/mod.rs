@@ -47,12 +47,15 @@ use crate::{
     channel::update,
     keys::{self, Install},
     records::{History, pass_over},
+    throttle::Throttle,
 };
 
 /// The delay before retrying a failed update of the encryption backend's endpoints and keys.
 const INSTALL_RETRY: Duration = Duration::from_millis(500);
 /// How long changes to endpoints are batched, since they tend to come together.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
+/// An installation of endpoints copies and compares every peer's keys.
+const PAUSE_PER_PEER: Duration = Duration::from_micros(200);
 /// How often the encryption backend and its network device are checked for changes by other
 /// programs. The data plane checks its own devices at the same interval.
 const HEAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -662,6 +665,7 @@ impl Installer {
     ) {
         self.view.mark_changed();
         let mut retry_at = None;
+        let mut throttle = Throttle::new(PAUSE_PER_PEER);
         loop {
             let due = async {
                 match retry_at {
@@ -683,12 +687,12 @@ impl Installer {
                 }
                 Ok(()) = self.view.changed() => {
                     if !self.is_installed(&self.view.borrow()) {
-                        let soon = Instant::now() + BATCH_DELAY;
+                        let soon = throttle.paused_until().unwrap_or(Instant::now() + BATCH_DELAY);
                         retry_at = Some(retry_at.map_or(soon, |at: Instant| at.min(soon)));
                         continue;
                     }
                 }
-                () = due => {}
+                () = due => throttle.count(self.peers.len()),
             }
             retry_at = match self.install(None).await {
                 Ok(()) => None,
