@@ -11,6 +11,7 @@ mod docs;
 mod encrypted;
 mod failed;
 mod floating;
+mod instructions;
 mod lb;
 mod multicast;
 mod overlay;
@@ -67,6 +68,9 @@ enum Command {
     /// Builds the networks that mesh is compared with (plain routing and Docker's overlay), and
     /// checks that they carry packets.
     Peers,
+    /// Counts one path's instructions. `cargo xtask bench peers` starts this in an emulator.
+    #[command(hide = true)]
+    Instructions(instructions::Instructions),
     /// Writes the tables of docs/performance.md and README.md from the results.
     Docs(docs::Docs),
     /// Runs one traffic generator or its server. The benchmarks start this inside a namespace.
@@ -107,6 +111,7 @@ fn main() -> Result<()> {
             }
             Ok(())
         }
+        Command::Instructions(options) => instructions::run(&options),
         Command::Docs(options) => docs::run(&options),
         Command::Work(work) => work::run(work),
     }
