@@ -84,8 +84,8 @@ enum Command {
     ///
     /// `overlay`, `encrypted`, `lb`, `dns`, `cni`, `control`, `containers`, `stacks` and `volumes`
     /// compare mesh with other software. `trust` measures requests during failures, `scale` runs
-    /// many tasks, services or nodes, and `ipvs` runs in a virtual machine. `docs` copies the
-    /// results to the manual.
+    /// many tasks, services or nodes, and `ipvs` and `peers` count instructions in a virtual
+    /// machine. `docs` copies the results to the manual.
     Bench {
         /// The benchmark
         name: String,
@@ -297,6 +297,7 @@ fn run(command: Command, called_in: &Path) -> Result<()> {
             std::process::exit(vm::lab::script(&kernel, &called_in.join(script))?)
         }
         Command::Bench { name, arguments } if name == "ipvs" => vm::bench::run(&arguments),
+        Command::Bench { name, arguments } if name == "peers" => vm::peers::run(&arguments),
         Command::Bench { name, arguments } => bench::run(&name, &arguments),
         Command::Nightly { seeds, first, minutes, name } => {
             let name = name.as_deref();

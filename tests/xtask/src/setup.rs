@@ -121,7 +121,7 @@ const CONTROL_PEERS: &[Tool] = &[tool("etcd", &["etcd-server"])];
 /// The load balancers that `bench lb` compares mesh with.
 const LB_PEERS: &[Tool] = &[tool("haproxy", &["haproxy"]), tool("iptables-restore", &["iptables"])];
 /// WireGuard's configuration tool.
-const WG: Tool = tool("wg", &["wireguard-tools"]);
+pub(crate) const WG: Tool = tool("wg", &["wireguard-tools"]);
 /// WireGuard's tool, and the programs that `bench encrypted` runs over each tunnel.
 const ENCRYPTED_PEERS: &[Tool] = &[
     WG,

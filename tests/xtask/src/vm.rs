@@ -38,6 +38,7 @@ mod initramfs;
 mod kernel;
 pub(crate) mod lab;
 mod machine;
+pub(crate) mod peers;
 pub(crate) mod stock;
 mod systemd;
 /// The name of mesh-linux's integration test binary, which is run in virtual machines to cover

@@ -8,7 +8,47 @@ pub(super) struct Hardware {
     pub(super) memory_mib: u32,
     /// The value of QEMU's `-smp`. Without it, the machine's clock decides.
     pub(super) processors: Option<&'static str>,
+    pub(super) model: Model,
     pub(super) nics: &'static [Nic],
+}
+
+/// The processor of an amd64 machine.
+#[derive(Clone, Copy)]
+pub(super) enum Model {
+    /// It has no extensions, and is the fastest to emulate.
+    Basic,
+    /// It has AES-NI and AVX2, for comparing tunnels with the ciphers that real machines run.
+    Haswell,
+}
+
+impl Model {
+    /// The value of QEMU's `-cpu`.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Basic => "qemu64",
+            // With ERMS the guest would copy by `rep movsb`, which counts once for each byte. QEMU
+            // cannot emulate the other features.
+            Self::Haswell => "Haswell-noTSX,-erms,-pcid,-invpcid,-x2apic,-tsc-deadline",
+        }
+    }
+
+    /// The modules whose ciphers use this processor's extensions.
+    pub(super) fn modules(self) -> &'static [&'static str] {
+        match self {
+            Self::Basic => &[],
+            Self::Haswell => &["aesni_intel", "wireguard"],
+        }
+    }
+
+    /// What this processor adds to the kernel's command line.
+    pub(super) fn kernel_options(self) -> &'static str {
+        match self {
+            Self::Basic => "",
+            // Debian clears new pages, which is part of a tunnel's cost. The other options only
+            // shorten the set-up: at fixed addresses, QEMU translates each program once.
+            Self::Haswell => "init_on_alloc=1 cryptomgr.notests norandmaps",
+        }
+    }
 }
 
 /// A NIC that QEMU emulates.
@@ -25,7 +65,8 @@ const SWITCH: &str = "ip link add switch up type bridge mcast_snooping 0\n";
 
 impl Hardware {
     /// Enough memory for any test, and no NIC.
-    pub(super) const PLAIN: Self = Self { memory_mib: 3072, processors: None, nics: &[] };
+    pub(super) const PLAIN: Self =
+        Self { memory_mib: 3072, processors: None, model: Model::Basic, nics: &[] };
 
     /// The drivers of the NICs, and of the links that hosts put above NICs.
     pub(super) fn modules(&self) -> &'static [&'static str] {

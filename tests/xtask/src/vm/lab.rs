@@ -117,8 +117,8 @@ impl Script<'_> {
             fs::write(root.join(file), text)?;
         }
         fs::write(root.join("script"), self.text)?;
-        let modules =
-            load_modules(self.kernel, &[MODULES, self.hardware.modules()].concat(), &root)?;
+        let wanted = [MODULES, self.hardware.modules(), self.hardware.model.modules()].concat();
+        let modules = load_modules(self.kernel, &wanted, &root)?;
         fs::write(root.join("init"), init_script(&modules, WORK))?;
         quiet(Command::new("chmod").args(["-R", "a+rx"]).arg(&root))?;
         // Leave the initramfs uncompressed, because decompressing it would take the guest longer

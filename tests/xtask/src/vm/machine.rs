@@ -70,10 +70,11 @@ impl Machine<'_> {
         };
         let qemu = format!("qemu-system-{}", self.kernel.architecture.machine());
         let (board, processor, console) = match self.kernel.architecture {
-            Architecture::Amd64 => ("q35", "qemu64", "ttyS0"),
+            Architecture::Amd64 => ("q35", self.hardware.model.name(), "ttyS0"),
             // The processor of a Raspberry Pi 4.
             Architecture::Arm64 => ("virt", "cortex-a72", "ttyAMA0"),
         };
+        let options = [self.hardware.kernel_options(), self.hardware.model.kernel_options()];
         let mut child = self
             .hardware
             .command(&qemu)
@@ -86,7 +87,7 @@ impl Machine<'_> {
             .arg("-initrd")
             .arg(self.initrd)
             .arg("-append")
-            .arg(format!("console={console} {COMMAND_LINE} {}", self.hardware.kernel_options()))
+            .arg(format!("console={console} {COMMAND_LINE} {}", options.join(" ")))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::inherit())

@@ -29,13 +29,14 @@ const MACHINES: [(&str, Hardware, &str); 2] = [
             memory_mib: 1024,
             processors: Some("4"),
             nics: &[E1000e, E1000e, Virtio, Virtio, Virtio],
+            ..Hardware::PLAIN
         },
         include_str!("stock/nics.sh"),
     ),
     (
         "small",
         // The additional memory holds the files, which a real machine has on its disk.
-        Hardware { memory_mib: 512 + 192, processors: None, nics: &[Virtio] },
+        Hardware { memory_mib: 512 + 192, nics: &[Virtio], ..Hardware::PLAIN },
         include_str!("stock/small.sh"),
     ),
 ];
