@@ -58,21 +58,12 @@ impl<M: ValueEnum + PartialEq + Send + Sync + 'static> Selection<M> {
         self.baseline.as_deref()
     }
 
-    /// Returns the directory to which the results are saved, if any.
-    pub(crate) fn out(&self, rounds: u16) -> Option<&Path> {
-        self.out_if(self.only.is_empty(), rounds)
-    }
-
     /// Returns the directory in which to save the results of `measures`, or `None` if they are not
     /// to be saved.
     ///
-    /// Without `--out`, only complete runs are saved. [`Self::out`] requires every measurement for
-    /// that, whereas this method requires only those in `measures`.
+    /// Without `--out`, a run is saved only if it has all of `measures`, on all setups.
     pub(crate) fn out_of(&self, measures: &[M], rounds: u16) -> Option<&Path> {
-        self.out_if(measures.iter().all(|measure| self.has(measure)), rounds)
-    }
-
-    fn out_if(&self, has_all: bool, rounds: u16) -> Option<&Path> {
+        let has_all = measures.iter().all(|measure| self.has(measure));
         let whole = has_all && self.path.is_empty() && rounds >= ROUNDS_MIN;
         self.out.as_deref().or(whole.then_some(Path::new(RESULTS)))
     }
@@ -116,7 +107,8 @@ mod tests {
             ("bench --path mesh --out elsewhere", 1, Some("elsewhere")),
         ] {
             let Cli { selection } = Cli::try_parse_from(line.split(' ')).unwrap();
-            assert_eq!(selection.out(rounds), out.map(Path::new), "{line}");
+            let saved_in = selection.out_of(Subject::value_variants(), rounds);
+            assert_eq!(saved_in, out.map(Path::new), "{line}");
         }
         assert!(Cli::try_parse_from(["bench", "--path", "mesh,baseline"]).is_err());
     }

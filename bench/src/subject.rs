@@ -43,7 +43,7 @@ pub(crate) enum Subject {
     Nebula,
     /// nftables in front of wireguard-go (`encrypted` benchmark)
     NftablesWireguard,
-    /// nftables without encryption (`lb` benchmark)
+    /// nftables without encryption
     Nftables,
     /// iptables with kube-proxy's rules (`lb` benchmark)
     Iptables,

@@ -7,7 +7,7 @@ use super::{hosts::Hosts, nftables, tunnels};
 use crate::{
     cluster::{Cluster, Setup, Via},
     peers::Path,
-    shell::sh,
+    shell::{Netns, sh},
     subject::Subject,
 };
 
@@ -15,11 +15,12 @@ use crate::{
 const LAB: &str = "benche";
 /// The competing tunnels, each with a short name for its pair of hosts. nftables over WireGuard has
 /// a separate pair, so that its connection tracking does not slow plain wireguard-go.
-const PEERS: [(Subject, &str); 4] = [
+const PEERS: [(Subject, &str); 5] = [
     (Subject::KernelWireguard, "kw"),
     (Subject::Wireguard, "wg"),
     (Subject::Nebula, "ne"),
     (Subject::NftablesWireguard, "nw"),
+    (Subject::Nftables, "nf"),
 ];
 
 /// The running environment of one benchmarked setup: a mesh lab, or two hosts with a competing
@@ -29,7 +30,7 @@ pub(super) enum Carrier {
     Lab(Cluster),
     /// A tunnel from host to host.
     Tunnel(Hosts),
-    /// A tunnel with a task on each host, and nftables as the load balancer.
+    /// A task on each host and nftables as the load balancer, with or without a tunnel.
     Balanced(Hosts),
 }
 
@@ -48,13 +49,17 @@ impl Carrier {
         };
         let mut hosts = Hosts::up(short, mtu)?;
         match subject {
+            Subject::Nftables => {
+                nftables::add(&hosts, None)?;
+                return Ok(Self::Balanced(hosts));
+            }
             Subject::Nebula => tunnels::nebula(&mut hosts, mtu)?,
             _ => tunnels::wireguard(&mut hosts, mtu, subject == Subject::KernelWireguard)?,
         }
         if subject != Subject::NftablesWireguard {
             return Ok(Self::Tunnel(hosts));
         }
-        nftables::add(&hosts, mtu - tunnels::WIREGUARD)?;
+        nftables::add(&hosts, Some(mtu - tunnels::WIREGUARD))?;
         Ok(Self::Balanced(hosts))
     }
 
@@ -74,16 +79,29 @@ impl Carrier {
         }
     }
 
-    /// Sets whether the switch segments packets in software, and the hosts merge them with GRO.
-    pub(super) fn set_segmenting(&self, on: bool) -> Result<()> {
-        let (switch, ends) = match self {
+    /// Returns the switch, and its port to the client's and to the server's host with that host.
+    fn wiring(&self) -> (Netns, [(String, Netns); 2]) {
+        match self {
             Self::Lab(cluster) => {
                 (cluster.netns("router"), ["m1", "w1"].map(|it| (it.to_owned(), cluster.netns(it))))
             }
             Self::Tunnel(hosts) | Self::Balanced(hosts) => {
                 (hosts.netns("sw"), [1, 2].map(|it| (format!("h{it}"), hosts.host(it))))
             }
-        };
+        }
+    }
+
+    /// Limits the switch's port to the server's host to this many bits per second.
+    pub(super) fn shape(&self, rate: f64) -> Result<Shaper> {
+        let (switch, [_, (port, _)]) = self.wiring();
+        let limit = format!("rate {rate}bit burst 32768 latency 50ms");
+        switch.sh(&format!("tc qdisc add dev {port} root tbf {limit}"))?;
+        Ok(Shaper { switch, port })
+    }
+
+    /// Sets whether the switch segments packets in software, and the hosts merge them with GRO.
+    pub(super) fn set_segmenting(&self, on: bool) -> Result<()> {
+        let (switch, ends) = self.wiring();
         let (tx, gro) = if on { ("off", "on") } else { ("on", "off") };
         for (port, host) in ends {
             switch.sh(&format!("ethtool -K {port} tx {tx}"))?;
@@ -98,6 +116,18 @@ impl Carrier {
             Self::Lab(cluster) => cluster.packet_processes(),
             Self::Tunnel(hosts) | Self::Balanced(hosts) => Ok(hosts.daemons()),
         }
+    }
+}
+
+/// A limit on the rate of a switch's port, which ends when this is dropped.
+pub(super) struct Shaper {
+    switch: Netns,
+    port: String,
+}
+
+impl Drop for Shaper {
+    fn drop(&mut self) {
+        let _ = self.switch.sh(&format!("tc qdisc del dev {} root", self.port));
     }
 }
 

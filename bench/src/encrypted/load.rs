@@ -9,19 +9,22 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use super::carrier::Carrier;
+use super::{
+    carrier::{Carrier, Shaper},
+    postgres::Postgres,
+};
 use crate::{
     cluster::{HTTP_PORT, Via, published},
     peers::Path,
     shell::Server,
     subject::Subject,
-    work::DOWNLOAD_PORT,
+    work::{CONN_PORT, DOWNLOAD_PORT},
 };
 
 /// The directory of the servers' files.
 pub(super) const DIRECTORY: &str = "/run/mesh-bench-encrypted";
-const CLIENT_CPU: usize = 0;
-const SERVER_CPU: usize = 1;
+pub(super) const CLIENT_CPU: usize = 0;
+pub(super) const SERVER_CPU: usize = 1;
 /// The size of the page that nginx serves, in bytes. It matches nginx's default welcome page.
 const PAGE: usize = 615;
 /// The key that redis-benchmark reads.
@@ -31,6 +34,10 @@ const VALUE: usize = 100;
 /// The number of redis requests for each second that a sample should last. redis-benchmark accepts
 /// only a request count, not a duration.
 const REDIS_REQUESTS: f64 = 30_000.0;
+/// The bytes in each direction of [`Load::Transfers`], for each second that a sample should last.
+const TRANSFER_BYTES: f64 = 200e6;
+/// The rate of the shaper, in bits per second.
+const SHAPED_RATE: f64 = 500e6;
 
 /// The kind of traffic that the client and the server exchange.
 #[derive(Debug, Clone, Copy)]
@@ -44,6 +51,16 @@ pub(super) enum Load {
     Redis,
     /// A download through a published port.
     Download,
+    /// A download and then an upload of the same size, through a published port.
+    Transfers,
+    /// One stream to the server's address, behind a shaper.
+    Shaped,
+    /// Responses of one size from the server's address.
+    Responses { bytes: u32, connections: u32 },
+    /// New connections to a published port.
+    Connections,
+    /// pgbench against PostgreSQL, through a VIP.
+    Postgres,
     /// No traffic. A sample measures the CPU use of mesh's packet processes, or of the competing
     /// tunnel's daemons.
     Idle,
@@ -71,15 +88,19 @@ pub(super) struct Session<'a> {
     carrier: &'a Carrier,
     path: Path,
     _server: Option<Server>,
+    postgres: Option<Postgres>,
+    _shaper: Option<Shaper>,
 }
 
 impl<'a> Session<'a> {
     /// Starts the server. It may not be listening yet on return.
     pub(super) fn start(load: Load, carrier: &'a Carrier, subject: Subject) -> Result<Self> {
         let via = match load {
-            Load::Work(_) | Load::Idle => Via::Address,
-            Load::Http { .. } | Load::Download => Via::PublishedPort,
-            Load::Redis => Via::Vip,
+            Load::Work(_) | Load::Idle | Load::Shaped | Load::Responses { .. } => Via::Address,
+            Load::Http { .. } | Load::Download | Load::Transfers | Load::Connections => {
+                Via::PublishedPort
+            }
+            Load::Redis | Load::Postgres => Via::Vip,
         };
         let path = carrier.path(subject.name(), via)?;
         if matches!(load, Load::Http { keep_alive: false }) {
@@ -91,14 +112,25 @@ impl<'a> Session<'a> {
         let dir = format!("{DIRECTORY}/{subject:?}");
         fs::create_dir_all(&dir).with_context(|| format!("making {dir}"))?;
         let server = match load {
-            Load::Work(_) | Load::Download => {
-                Some(path.server.serve(SERVER_CPU, "--bind 0.0.0.0")?)
-            }
+            Load::Work(_)
+            | Load::Download
+            | Load::Transfers
+            | Load::Shaped
+            | Load::Responses { .. }
+            | Load::Connections => Some(path.server.serve(SERVER_CPU, "--bind 0.0.0.0")?),
             Load::Http { .. } => Some(path.server.start(SERVER_CPU, &nginx(&dir)?)?),
             Load::Redis => Some(path.server.start(SERVER_CPU, &redis(&dir)?)?),
-            Load::Idle => None,
+            Load::Idle | Load::Postgres => None,
         };
-        Ok(Self { load, carrier, path, _server: server })
+        let postgres = match load {
+            Load::Postgres => Some(Postgres::start(&path, &dir)?),
+            _ => None,
+        };
+        let shaper = match load {
+            Load::Shaped => Some(carrier.shape(SHAPED_RATE)?),
+            _ => None,
+        };
+        Ok(Self { load, carrier, path, _server: server, postgres, _shaper: shaper })
     }
 
     /// Runs the client once, and returns its figures as a JSON object.
@@ -111,6 +143,20 @@ impl<'a> Session<'a> {
                 let args = format!("download --to {to} --port {port} --bytes {download_bytes}");
                 client.work(CLIENT_CPU, &args)
             }
+            Load::Transfers => transfers(&self.path, secs),
+            Load::Shaped => {
+                let bytes = (secs * SHAPED_RATE / 8.0).ceil();
+                client.work(CLIENT_CPU, &format!("upload --to {to} --bytes {bytes}"))
+            }
+            Load::Responses { bytes, connections } => {
+                let load = format!("--bytes {bytes} --connections {connections}");
+                client.work(CLIENT_CPU, &format!("responses --to {to} --secs {secs} {load}"))
+            }
+            Load::Connections => {
+                let port = published(CONN_PORT);
+                client.work(CLIENT_CPU, &format!("conn --to {to} --port {port} --secs {secs}"))
+            }
+            Load::Postgres => self.postgres.as_ref().context("no server")?.sample(&self.path, secs),
             Load::Http { keep_alive } => {
                 let page = if keep_alive { "page" } else { "close" };
                 let url = format!("http://{to}:{}/{page}", published(HTTP_PORT));
@@ -130,6 +176,24 @@ impl<'a> Session<'a> {
             Load::Idle => idle(&self.carrier.processes()?, secs),
         }
     }
+}
+
+/// Measures both directions in one sample, so that the machine's changing speed affects both alike.
+fn transfers(Path { client, to, .. }: &Path, secs: f64) -> Result<Value> {
+    let bytes = (secs * TRANSFER_BYTES).ceil();
+    let args = format!("--to {to} --port {} --bytes {bytes}", published(DOWNLOAD_PORT));
+    let download = client.work(CLIENT_CPU, &format!("download {args}"))?;
+    let upload = client.work(CLIENT_CPU, &format!("upload {args}"))?;
+
+    let download_cpu = download["cpu_s_per_gb"].as_f64().context("no CPU time")?;
+    let upload_cpu = upload["cpu_s_per_gb"].as_f64().context("no CPU time")?;
+    Ok(json!({
+        "download": download["gbit_s"],
+        "upload": upload["gbit_s"],
+        "download_cpu": download_cpu,
+        "upload_cpu": upload_cpu,
+        "ratio": upload_cpu / download_cpu,
+    }))
 }
 
 /// Writes nginx's configuration and page, and returns the command line that runs nginx as a single

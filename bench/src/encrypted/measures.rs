@@ -8,7 +8,7 @@ use crate::{
     subject::{
         AS_BEFORE,
         Subject::{
-            self, Baseline, BaselineClear, Clear, Kernel, KernelWireguard, Mesh, Nebula,
+            self, Baseline, BaselineClear, Clear, Kernel, KernelWireguard, Mesh, Nebula, Nftables,
             NftablesWireguard, Process, Relay, Wireguard,
         },
     },
@@ -40,6 +40,30 @@ pub(super) enum Name {
     Segmented,
     /// One TCP stream with MTU 9000
     Jumbo,
+    /// Responses of 64 bytes to 64 kB, on 1 and on 32 connections
+    Responses,
+    /// An upload beside a download, through a published port
+    Upload,
+    /// One TCP stream behind a shaper of 500 Mbit/s
+    Shaped,
+    /// pgbench through a VIP
+    Pgbench,
+    /// New connections to a published port
+    Connections,
+}
+
+pub(crate) const RESPONSES_STEM: &str = "encrypted-responses";
+pub(crate) const TRAFFIC_STEM: &str = "encrypted-traffic";
+
+impl Name {
+    /// The name of the files that have this measurement's results.
+    pub(super) fn stem(self) -> &'static str {
+        match self {
+            Self::Responses => RESPONSES_STEM,
+            Self::Upload | Self::Shaped | Self::Pgbench | Self::Connections => TRAFFIC_STEM,
+            _ => "encrypted",
+        }
+    }
 }
 
 /// One measurement: the traffic to generate, the setups to run it on, and the figures to report.
@@ -96,6 +120,23 @@ const REQUESTS: (&str, &str, f64) = ("k/s", "per_s", 1e-3);
 /// twice the request rate of nftables over WireGuard (`TWICE`).
 const BALANCED: &[Subject] = &[Mesh, Process, Baseline, NftablesWireguard];
 const TWICE: &[Target] = &[Target::Ratio(Mesh, NftablesWireguard, 2.0)];
+/// The target for responses of the web's ordinary sizes, against release 0.4.
+const CHEAPER: &[Target] = &[Target::Ratio(Mesh, Baseline, 0.7)];
+
+macro_rules! responses {
+    ($size:literal, $bytes:literal, $connections:literal, $targets:expr) => {
+        Measure {
+            name: Name::Responses,
+            load: Load::Responses { bytes: $bytes, connections: $connections },
+            mtu: 1500,
+            subjects: &[Mesh, Kernel, Baseline, Clear, KernelWireguard, Wireguard, Nebula],
+            figures: &[
+                less(concat!($size, " x", $connections, ", CPU"), ("µs", "cpu_us"), $targets),
+                more(concat!($size, " x", $connections), REQUESTS, &[]),
+            ],
+        }
+    };
+}
 
 /// All measurements, in the order of the result table.
 pub(super) const MEASURES: &[Measure] = &[
@@ -207,7 +248,73 @@ pub(super) const MEASURES: &[Measure] = &[
         subjects: &[Mesh, Process, Kernel, Baseline, KernelWireguard, Wireguard],
         figures: &[more("TCP x1, MTU 9000", GBIT, &[Target::Ratio(Mesh, Wireguard, 1.9)])],
     },
+    responses!("64 B", 64, 1, &[]),
+    responses!("1.3 kB", 1300, 1, &[]),
+    responses!("1.4 kB", 1400, 1, CHEAPER),
+    responses!("4 kB", 4000, 1, CHEAPER),
+    responses!("16 kB", 16_000, 1, CHEAPER),
+    responses!("64 kB", 64_000, 1, &[]),
+    responses!("64 B", 64, 32, &[]),
+    responses!("1.3 kB", 1300, 32, &[]),
+    responses!("1.4 kB", 1400, 32, CHEAPER),
+    responses!("4 kB", 4000, 32, CHEAPER),
+    responses!("16 kB", 16_000, 32, CHEAPER),
+    responses!("64 kB", 64_000, 32, &[]),
+    Measure {
+        name: Name::Upload,
+        load: Load::Transfers,
+        mtu: 1500,
+        subjects: &[Mesh, Baseline, NftablesWireguard],
+        figures: &[
+            more("download, published port", ("Gbit/s", "download", 1.0), &[]),
+            more("upload, published port", ("Gbit/s", "upload", 1.0), &[]),
+            less("download, CPU", ("s/GB", "download_cpu"), &[]),
+            less("upload, CPU", ("s/GB", "upload_cpu"), &[]),
+            less("upload against download, CPU", ("times", "ratio"), &[Target::Absolute(1.15)]),
+        ],
+    },
+    Measure {
+        name: Name::Shaped,
+        load: Load::Shaped,
+        mtu: 1500,
+        subjects: &[Mesh, Baseline, Clear, NftablesWireguard],
+        figures: &[
+            more("shaped stream", ("Mbit/s", "gbit_s", 1e3), &[Target::Ratio(Mesh, Clear, 0.93)]),
+            less(
+                "shaped stream, CPU",
+                ("s/GB", "cpu_s_per_gb"),
+                &[Target::Ratio(Mesh, Baseline, 0.6)],
+            ),
+        ],
+    },
+    Measure {
+        name: Name::Pgbench,
+        load: Load::Postgres,
+        mtu: 1500,
+        subjects: &[Mesh, Baseline, NftablesWireguard],
+        figures: &[
+            more("pgbench, VIP", REQUESTS, &[]),
+            less("pgbench, CPU", ("µs", "cpu_us"), &[]),
+        ],
+    },
+    Measure {
+        name: Name::Connections,
+        load: Load::Connections,
+        mtu: 1500,
+        subjects: &[Mesh, Baseline, NftablesWireguard, Nftables],
+        figures: &[more("new connections, published port", REQUESTS, &[])],
+    },
 ];
+
+/// Each size of a response in bytes, with the row that has its CPU time on this many connections.
+pub(crate) fn response_costs(count: u32) -> impl Iterator<Item = (u32, &'static str)> {
+    MEASURES.iter().filter_map(move |measure| match measure.load {
+        Load::Responses { bytes, connections } if connections == count => {
+            Some((bytes, measure.figures[0].measure))
+        }
+        _ => None,
+    })
+}
 
 impl Metric {
     /// Builds the table row, with a verdict on each target. A target is skipped if a setup that it

@@ -9,6 +9,7 @@ mod hosts;
 mod load;
 mod measures;
 mod nftables;
+mod postgres;
 mod tunnels;
 
 use std::{collections::BTreeMap, fs, time::Duration};
@@ -26,6 +27,7 @@ use crate::{
 use carrier::Carrier;
 use load::{Session, Size};
 use measures::{MEASURES, Measure, Name};
+pub(crate) use measures::{RESPONSES_STEM, TRAFFIC_STEM, response_costs};
 
 /// How long the warm-up sample is retried after a lab or tunnel has been set up.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -36,7 +38,7 @@ pub(crate) struct Encrypted {
     /// The number of rounds. Every other round runs the compared setups in reverse order.
     #[arg(long, default_value_t = 7, value_parser = value_parser!(u16).range(1..=1000))]
     rounds: u16,
-    /// Seconds per sample. wrk rounds them up to whole seconds, and a download is always 1 GB.
+    /// Seconds per sample. wrk and pgbench round them up, and `download` is always 1 GB.
     #[arg(long, default_value_t = 1.0, value_parser = selection::seconds)]
     secs: f64,
     #[command(flatten)]
@@ -61,7 +63,8 @@ pub(crate) fn run(options: &Encrypted) -> Result<()> {
         .filter(|(_, subjects)| !subjects.is_empty())
         .collect();
     ensure!(!plan.is_empty(), "{}", selection::NOTHING);
-    let (mut rows, mut failed) = (Vec::new(), Failed::default());
+    let mut tables: BTreeMap<&str, Vec<Row>> = BTreeMap::new();
+    let mut failed = Failed::default();
     // A lab or tunnel that could not be set up is stored as `None`, and is not tried again.
     let mut up: BTreeMap<(Subject, u32), Option<Carrier>> = BTreeMap::new();
     for (index, (measure, subjects)) in plan.iter().enumerate() {
@@ -79,7 +82,8 @@ pub(crate) fn run(options: &Encrypted) -> Result<()> {
         }
         let carriers =
             subjects.iter().filter_map(|&it| Some((it, up.get(&(it, measure.mtu))?.as_ref()?)));
-        rows.extend(interleaved(measure, carriers, options, &mut failed));
+        let rows = interleaved(measure, carriers, options, &mut failed);
+        tables.entry(measure.name.stem()).or_default().extend(rows);
     }
     let mut details = vec![format!("samples of {} s", options.secs), tunnels::versions()];
     let mut heading = heading(options, &failed);
@@ -87,10 +91,14 @@ pub(crate) fn run(options: &Encrypted) -> Result<()> {
         details.push(format!("*{name}* not measured"));
         heading += &format!("\nNot measured, because this kernel lacks it: {name}.\n");
     }
-    let heading = &heading;
-    let report =
-        Report { stem: "encrypted", heading, details: &details, failures: "stalled / errors" };
-    report.write(selection.out(options.rounds), rows)?;
+
+    for (stem, rows) in tables {
+        let names = MEASURES.iter().map(|measure| measure.name);
+        let in_table: Vec<_> = names.filter(|name| name.stem() == stem).collect();
+        let report =
+            Report { stem, heading: &heading, details: &details, failures: "stalled / errors" };
+        report.write(selection.out_of(&in_table, options.rounds), rows)?;
+    }
     failed.result()
 }
 
@@ -101,6 +109,7 @@ struct Series<'a> {
     /// The measured values: one list for each entry of `Measure::figures`, with one value per
     /// sample.
     rounds: Vec<Vec<f64>>,
+    stalled: u64,
     errors: u64,
 }
 
@@ -111,6 +120,7 @@ impl Series<'_> {
             let value = out[metric.key].as_f64().with_context(|| format!("no {}", metric.key))?;
             rounds.push(value * metric.scale);
         }
+        self.stalled += out["stalled"].as_u64().unwrap_or(0);
         self.errors += out["errors"].as_u64().unwrap_or(0);
         Ok(())
     }
@@ -137,7 +147,13 @@ fn interleaved<'a>(
         });
         let rounds = vec![Vec::new(); measure.figures.len()];
         let session = failed.check(what, subject, session);
-        all.extend(session.map(|session| Series { subject, session, rounds, errors: 0 }));
+        all.extend(session.map(|session| Series {
+            subject,
+            session,
+            rounds,
+            stalled: 0,
+            errors: 0,
+        }));
     }
     for round in 1..=options.rounds {
         eprintln!("{what} · round {round}/{}", options.rounds);
@@ -150,7 +166,7 @@ fn interleaved<'a>(
     all.sort_by_key(|series| series.subject);
     let rows = measure.figures.iter().enumerate().map(|(index, metric)| {
         let figure = |it: &Series<'_>| {
-            Figure::new(it.subject.name(), it.rounds[index].clone(), 0, it.errors)
+            Figure::new(it.subject.name(), it.rounds[index].clone(), it.stalled, it.errors)
         };
         metric.row(all.iter().map(figure).collect())
     });

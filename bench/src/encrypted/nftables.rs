@@ -24,14 +24,19 @@ const INGRESS: &str = "192.0.2.1";
 const ROUTER: &str = "192.0.2.254";
 const FORWARD: &str = "sysctl -qw net.ipv4.ip_forward=1";
 
-/// Takes two hosts that are already connected by a tunnel. Adds a task to each, an external client,
-/// and the nftables rules.
-pub(super) fn add(hosts: &Hosts, tunnel_mtu: u32) -> Result<()> {
+/// Adds a task to each of two hosts, an external client, and the nftables rules. The tasks' packets
+/// take the hosts' tunnel if its MTU is given, and are otherwise routed in the clear.
+pub(super) fn add(hosts: &Hosts, tunnel_mtu: Option<u32>) -> Result<()> {
+    let mtu = tunnel_mtu.unwrap_or(1500);
     for (node, other) in [(1, 2), (2, 1)] {
         let (host, address) = (hosts.host(node), format!("10.90.{node}.2"));
-        let task = hosts.attach(&format!("t{node}"), &address, (&host, "t0"), tunnel_mtu)?;
+        let task = hosts.attach(&format!("t{node}"), &address, (&host, "t0"), mtu)?;
+        let next_hop = match tunnel_mtu {
+            Some(_) => format!("dev {}", hosts.tunnel_link(node)),
+            None => format!("via 192.0.2.{other}"),
+        };
         host.sh(&format!("ip addr add 10.90.{node}.1/24 dev t0"))?;
-        host.sh(&format!("ip route add 10.90.{other}.0/24 dev {}", hosts.tunnel_link(node)))?;
+        host.sh(&format!("ip route add 10.90.{other}.0/24 {next_hop}"))?;
         host.sh(&format!("ip route add default via {ROUTER}"))?;
         host.sh(FORWARD)?;
         task.sh(&format!("ip route add default via 10.90.{node}.1"))?;

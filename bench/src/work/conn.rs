@@ -85,7 +85,8 @@ pub(super) fn run(to: SocketAddr, time: Duration, slots: usize) -> Result<Value>
     let (mut done, mut errors, mut stalled) = (0u64, 0u64, 0u64);
     let mut times = Vec::with_capacity(1 << 18);
     let mut events = [EpollEvent::empty(); 128];
-    let (busy, start) = (busy_secs()?, Instant::now());
+    let stopwatch = Stopwatch::start()?;
+    let start = Instant::now();
     while start.elapsed() < time {
         let n = epoll.wait(&mut events, EpollTimeout::from(100u16))?;
         for event in &events[..n] {
@@ -118,7 +119,7 @@ pub(super) fn run(to: SocketAddr, time: Duration, slots: usize) -> Result<Value>
             }
         }
     }
-    let (elapsed, busy) = (start.elapsed().as_secs_f64(), busy_secs()? - busy);
+    let spent = stopwatch.read()?;
     // A short run ends before any connection can reach the `STALL` timeout. So a connection that
     // has been open for more than half the run also counts as stalled.
     stalled += open_slots.iter().filter(|slot| slot.begun.elapsed() > time / 2).count() as u64;
@@ -126,8 +127,8 @@ pub(super) fn run(to: SocketAddr, time: Duration, slots: usize) -> Result<Value>
     let at =
         |q: f64| times.get(((times.len().max(1) - 1) as f64 * q) as usize).map(|t| *t as f64 / 1e6);
     Ok(json!({
-        "per_s": done as f64 / elapsed,
-        "cpu_us": busy * 1e6 / done as f64,
+        "per_s": done as f64 / spent.secs,
+        "cpu_us": spent.cpu_secs * 1e6 / done as f64,
         "errors": errors,
         "stalled": stalled,
         "p50_ms": at(0.5),

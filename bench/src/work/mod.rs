@@ -4,11 +4,15 @@
 //! - *udp*: a 64-byte payload by `sendmmsg(32)` over 8 flows; counted where it is received.
 //! - *rr*: a 1-byte TCP ping-pong; percentiles of the round trip.
 //! - *bulk*: one or more TCP streams, optionally with a fixed window.
-//! - *download*: a given number of bytes from the server, on one new connection.
+//! - *download*, *upload*: a given number of bytes, on one new connection.
+//! - *responses*: responses of a given size, on open connections.
 //! - *conn*: connect, 1 byte, 1 byte back, reset; 64 at a time.
 #![allow(unsafe_code, reason = "sendmmsg, recvmmsg and SO_LINGER are system calls of libc")]
 
 mod conn;
+mod cpu;
+mod responses;
+mod transfer;
 
 use std::{
     ffi::OsString,
@@ -32,6 +36,8 @@ use nix::{
 };
 use serde_json::{Value, json};
 
+pub(crate) use cpu::Stopwatch;
+
 /// One workload.
 #[derive(Debug, Args)]
 pub(crate) struct Work {
@@ -45,7 +51,8 @@ pub(crate) struct Work {
 #[derive(Debug, Subcommand)]
 enum Kind {
     /// Runs the servers of all workloads until killed: `rr` on --port, `bulk` on port + 1, `conn`
-    /// on port + 2, `udp` on port + 3 and `download` on port + 5.
+    /// on port + 2, `udp` on port + 3, `download` and `upload` on port + 5, and `responses` on
+    /// port + 6.
     Serve {
         #[arg(long)]
         bind: IpAddr,
@@ -97,6 +104,29 @@ enum Kind {
         #[arg(long)]
         bytes: u64,
     },
+    /// Times one upload on a new connection.
+    Upload {
+        #[arg(long)]
+        to: IpAddr,
+        /// The exact port to connect to.
+        #[arg(long, default_value_t = DOWNLOAD_PORT)]
+        port: u16,
+        #[arg(long)]
+        bytes: u64,
+    },
+    /// Measures the rate and the CPU time of responses of one size.
+    Responses {
+        #[arg(long)]
+        to: IpAddr,
+        #[arg(long, default_value_t = 7000)]
+        port: u16,
+        #[arg(long, default_value_t = 2.0)]
+        secs: f64,
+        #[arg(long)]
+        bytes: u32,
+        #[arg(long, default_value_t = 1)]
+        connections: u64,
+    },
     /// Measures new connections per second.
     Conn {
         #[arg(long)]
@@ -133,7 +163,14 @@ pub(crate) fn run(work: Work) -> Result<()> {
         Kind::Bulk { to, port, secs, streams, window } => {
             bulk(to, port, Duration::from_secs_f64(secs), streams, window)?
         }
-        Kind::Download { to, port, bytes } => download(to, port, bytes)?,
+        Kind::Download { to, port, bytes } => transfer::download((to, port).into(), bytes)?,
+        Kind::Upload { to, port, bytes } => transfer::upload((to, port).into(), bytes)?,
+        Kind::Responses { to, port, secs, bytes, connections } => responses::run(
+            (to, port + 6).into(),
+            Duration::from_secs_f64(secs),
+            bytes,
+            connections,
+        )?,
         Kind::Conn { to, port, secs } => {
             conn::run(SocketAddr::new(to, port), Duration::from_secs_f64(secs), SLOTS)?
         }
@@ -155,21 +192,27 @@ fn serve(bind: IpAddr, port: u16, window: Option<usize>) -> Result<()> {
     setsockopt(&udp, sockopt::RcvBufForce, &(8 << 20))?;
     let counts = UdpSocket::bind((bind, port + 4))?;
     let downloads = TcpListener::bind((bind, port + 5))?;
+    let requests = TcpListener::bind((bind, port + 6))?;
     let received = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&received);
     std::thread::spawn(move || count_datagrams(&udp, &counter));
     std::thread::spawn(move || answer_counts(&counts, &received));
     std::thread::spawn(move || {
         for stream in sink.incoming().flatten() {
-            std::thread::spawn(move || drain(stream));
+            std::thread::spawn(move || drain(&stream));
         }
     });
     std::thread::spawn(move || {
         for stream in downloads.incoming().flatten() {
-            std::thread::spawn(move || send_download(stream));
+            std::thread::spawn(move || transfer::serve(stream));
         }
     });
     std::thread::spawn(move || conn::serve(&conns));
+    std::thread::spawn(move || {
+        if let Err(error) = responses::serve(&requests) {
+            eprintln!("response server: {error:#}");
+        }
+    });
     println!("{{\"ready\":true}}");
     std::io::stdout().flush()?;
     for stream in rr.incoming().flatten() {
@@ -179,7 +222,7 @@ fn serve(bind: IpAddr, port: u16, window: Option<usize>) -> Result<()> {
 }
 
 /// Reads until the end of the stream or an error, and returns the number of bytes.
-fn drain(mut stream: TcpStream) -> u64 {
+fn drain(mut stream: &TcpStream) -> u64 {
     let (mut buffer, mut total) = (vec![0u8; CHUNK], 0);
     while let Ok(n @ 1..) = stream.read(&mut buffer) {
         total += n as u64;
@@ -191,29 +234,6 @@ fn drain(mut stream: TcpStream) -> u64 {
 /// algorithms pace their packets with timers, which would affect the results.
 fn use_cubic(stream: &TcpStream) -> Result<()> {
     Ok(setsockopt(stream, sockopt::TcpCongestion, &OsString::from("cubic"))?)
-}
-
-/// Sends as many bytes as the client asks for.
-fn send_download(mut stream: TcpStream) -> Result<()> {
-    use_cubic(&stream)?;
-    let mut length = [0u8; 8];
-    stream.read_exact(&mut length)?;
-    let (mut left, chunk) = (u64::from_be_bytes(length), vec![0u8; CHUNK]);
-    while left > 0 {
-        let part = left.min(CHUNK as u64);
-        stream.write_all(&chunk[..part as usize])?;
-        left -= part;
-    }
-    Ok(())
-}
-
-fn download(to: IpAddr, port: u16, bytes: u64) -> Result<Value> {
-    let start = Instant::now();
-    let mut stream = TcpStream::connect((to, port)).with_context(|| format!("{to}:{port}"))?;
-    stream.write_all(&bytes.to_be_bytes())?;
-    let received = drain(stream);
-    ensure!(received == bytes, "the download ended after {received} of {bytes} bytes");
-    Ok(json!({ "secs": start.elapsed().as_secs_f64() }))
 }
 
 fn echo_bytes(mut stream: TcpStream) {
@@ -375,27 +395,17 @@ fn bulk(
     }
     // Do not measure the first 250 ms, while TCP is in slow start.
     std::thread::sleep(Duration::from_millis(250));
-    let (before, start, busy) = (total.load(Ordering::Relaxed), Instant::now(), busy_secs()?);
+    let before = total.load(Ordering::Relaxed);
+    let stopwatch = Stopwatch::start()?;
     std::thread::sleep(time);
     let bytes = total.load(Ordering::Relaxed) - before;
-    let (elapsed, busy) = (start.elapsed().as_secs_f64(), busy_secs()? - busy);
+    let spent = stopwatch.read()?;
     stop.store(true, Ordering::Relaxed);
     for thread in threads {
         let _ = thread.join();
     }
     Ok(json!({
-        "gbit_s": bytes as f64 * 8.0 / elapsed / 1e9,
-        "cpu_s_per_gb": busy * 1e9 / bytes as f64,
+        "gbit_s": bytes as f64 * 8.0 / spent.secs / 1e9,
+        "cpu_s_per_gb": spent.cpu_secs * 1e9 / bytes as f64,
     }))
-}
-
-/// Returns the busy time of all CPUs in seconds, including interrupts. The whole machine is
-/// measured, because part of a tunnel's work happens outside its own process.
-fn busy_secs() -> Result<f64> {
-    let stat = std::fs::read_to_string("/proc/stat").context("reading /proc/stat")?;
-    let line = stat.lines().next().context("/proc/stat is empty")?;
-    let ticks: Vec<f64> = line.split_whitespace().skip(1).filter_map(|n| n.parse().ok()).collect();
-    ensure!(ticks.len() >= 7, "/proc/stat has no line of all CPUs");
-    // Sum user, nice, system, irq and softirq, and skip idle and iowait.
-    Ok((ticks[..3].iter().sum::<f64>() + ticks[5] + ticks[6]) / 100.0)
 }

@@ -129,6 +129,7 @@ const ENCRYPTED_PEERS: &[Tool] = &[
     tool("nginx", &["nginx"]),
     tool("redis-server", &["redis-server"]),
     tool("redis-benchmark", &["redis-tools"]),
+    tool("pg_ctlcluster", &["postgresql"]),
 ];
 /// Where other tunnel programs, such as wireguard-go, are unpacked. `bench encrypted` compares mesh
 /// with them.
