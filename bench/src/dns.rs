@@ -12,6 +12,7 @@ use clap::Args;
 
 use crate::{
     dns_servers::{MESH, Server, Testbed, name},
+    selection,
     shell::sh,
     table::{self, Figure, Row, Verdict},
 };
@@ -30,8 +31,8 @@ pub(crate) struct Dns {
     #[arg(long, default_value_t = 7)]
     rounds: usize,
     /// Seconds per measurement.
-    #[arg(long, default_value_t = 3)]
-    secs: u64,
+    #[arg(long, default_value_t = 3.0, value_parser = selection::seconds)]
+    secs: f64,
     /// The number of names to serve.
     #[arg(long, default_value_t = 10_000)]
     names: usize,
@@ -51,7 +52,7 @@ struct Run {
 
 pub(crate) fn run(options: &Dns) -> Result<()> {
     ensure!((2..=30_000).contains(&options.names), "--names must be 2 to 30000");
-    ensure!(options.rounds > 0 && options.secs > 0, "--rounds and --secs must be at least 1");
+    ensure!(options.rounds > 0, "--rounds must be at least 1");
     let testbed = Testbed::make()?;
     let questions = testbed.path("questions");
     fs::write(&questions, shuffled_questions(options.names))?;
@@ -191,7 +192,7 @@ fn dnsperf(
     testbed: &Testbed,
     server: &Server,
     questions: &Path,
-    secs: u64,
+    secs: f64,
     timed: Option<(u64, &Path)>,
 ) -> Result<Run> {
     let (rate, to) = match timed {
