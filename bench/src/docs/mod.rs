@@ -1,8 +1,9 @@
-//! `mesh-bench docs`: writes the manual's tables of figures from the benchmarks' results.
+//! `mesh-bench docs`: writes the manual's tables and its plot from the benchmarks' results.
 //!
 //! A page marks the place of each table with `<!-- bench NAME -->` and `<!-- end -->`, each on a
 //! line of its own. The text between the two is replaced.
 
+mod plot;
 mod results;
 mod summary;
 mod tables;
@@ -16,11 +17,13 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use crate::{
-    containers::standalone, floating, lb::BACKENDS_STEM, multicast, policy, selection::RESULTS,
+    containers::standalone, encrypted, floating, lb::BACKENDS_STEM, multicast, policy,
+    selection::RESULTS,
 };
 
 /// The pages that contain generated result tables.
 const PAGES: [&str; 2] = ["README.md", "docs/performance.md"];
+const PLOT: &str = "docs/pictures/responses.svg";
 const BEGIN: &str = "<!-- bench ";
 const END: &str = "<!-- end -->";
 
@@ -35,19 +38,31 @@ pub(crate) struct Docs {
     root: PathBuf,
 }
 
-pub(crate) fn run(Docs { check, root }: &Docs) -> Result<()> {
-    let results = root.join(RESULTS);
+pub(crate) fn run(options: &Docs) -> Result<()> {
+    let results = options.root.join(RESULTS);
     for page in PAGES {
-        let file = root.join(page);
-        let old = read(&file)?;
+        let old = read(&options.root.join(page))?;
         ensure!(old.contains(BEGIN), "{page} has no line that begins with `{BEGIN}`");
         let new = fill(&old, |name| block(&results, name)).with_context(|| page.to_owned())?;
-        if new != old {
-            ensure!(!check, "{page} differs from {RESULTS}: run `cargo xtask bench docs`");
-            fs::write(&file, new).with_context(|| format!("writing {}", file.display()))?;
-            println!("wrote {page}");
-        }
+        update(options, page, &new)?;
     }
+
+    if !results::exist(&results, encrypted::RESPONSES_STEM) {
+        return Ok(());
+    }
+    let responses = results::load(&results, encrypted::RESPONSES_STEM)?;
+    update(options, PLOT, &plot::responses(&responses)?)
+}
+
+fn update(Docs { check, root }: &Docs, name: &str, new: &str) -> Result<()> {
+    let file = root.join(name);
+    if read(&file).is_ok_and(|old| old == new) {
+        return Ok(());
+    }
+
+    ensure!(!check, "{name} differs from {RESULTS}: run `cargo xtask bench docs`");
+    fs::write(&file, new).with_context(|| format!("writing {}", file.display()))?;
+    println!("wrote {name}");
     Ok(())
 }
 
@@ -59,18 +74,20 @@ fn read(file: &Path) -> Result<String> {
 fn block(results: &Path, name: &str) -> Result<String> {
     // Some `--only` parts of a benchmark write a separate result file, which is missing if that
     // part was never run.
-    let part = |command| match results.join(format!("{name}.json")).exists() {
+    let part = |command| match results::exist(results, name) {
         true => tables::side_by_side(command, &results::load(results, name)?),
         false => Ok("Not measured.".into()),
     };
     match name {
         "summary" => summary::table(results),
         "trust" => tables::trust(&serde_json::from_str(&read(&results.join("trust.json"))?)?),
-        "ipvs" => tables::ipvs(&read(&results.join("ipvs.md"))?),
+        "ipvs" | "peers" => tables::copied(name, &read(&results.join(format!("{name}.md")))?),
         BACKENDS_STEM => part("lb --only backends,change"),
         standalone::STEM => part("containers --only standalone"),
         "scale-nodes" => part("scale --nodes SIZES"),
         "scale-traffic" => part("scale --nodes SIZES --only traffic,metered"),
+        encrypted::RESPONSES_STEM => part("encrypted --only responses"),
+        encrypted::TRAFFIC_STEM => part("encrypted --only upload,shaped,pgbench,connections"),
         floating::STEM => part("trust --only floating"),
         multicast::STEM => part("overlay --only multicast"),
         policy::LB_STEM => part("lb --only policy"),

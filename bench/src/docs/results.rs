@@ -17,6 +17,11 @@ const RENAMED: [(&str, &str, &str); 3] = [
 /// `lb` benchmark measures the same thing.
 const DUPLICATE: &str = "new connections, from outside";
 
+/// Whether a benchmark, or a part with a file of its own, was ever run.
+pub(super) fn exist(dir: &Path, name: &str) -> bool {
+    dir.join(format!("{name}.json")).exists()
+}
+
 /// Reads a benchmark's results. A file from release 2 is a bare list of rows, and leaves
 /// `Results::conditions` empty.
 pub(super) fn load(dir: &Path, name: &str) -> Result<Results> {
@@ -51,6 +56,9 @@ impl Better {
     pub(super) fn of(unit: &str) -> Result<Self> {
         Ok(match unit {
             "Gbit/s" | "k/s" | "k queries/s" | "kpps received" | "per second" => Self::More,
+            "Mbit/s" | "k" => Self::More,
+            // This is one cost divided by another.
+            "times" => Self::Less,
             "s" | "ms" | "µs" | "µs p50" | "s/GB" | "MiB" | "%" | "% of a core" => Self::Less,
             // These count an idle process's wake-ups and traffic, needless moves, and failures.
             "per s" | "kB/s" | "tasks" | "terms" | "connections" => Self::Less,

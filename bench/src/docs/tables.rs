@@ -103,9 +103,8 @@ pub(super) fn trust(results: &Value) -> Result<String> {
     table().context("trust.json has an unknown format")
 }
 
-/// Formats the results of the `ipvs` benchmark. It writes only Markdown and no JSON, so this copies
-/// its text without the title.
-pub(super) fn ipvs(results: &str) -> Result<String> {
-    let (_title, rest) = results.split_once("\n\n").context("ipvs.md has no title")?;
-    Ok(format!("`cargo xtask bench ipvs`. {rest}"))
+/// Copies the results of a benchmark that writes only Markdown, without their title.
+pub(super) fn copied(name: &str, results: &str) -> Result<String> {
+    let (_title, rest) = results.split_once("\n\n").context("its results have no title")?;
+    Ok(format!("`cargo xtask bench {name}`. {rest}"))
 }
