@@ -593,6 +593,7 @@ fn main() -> ExitCode {
                 cases::availability::GROUP,
                 cases::paths::GROUP,
                 cases::one_way::GROUP,
+                cases::withdrawal::GROUP,
                 cases::restart::GROUP,
                 cases::churn::GROUP,
             ],

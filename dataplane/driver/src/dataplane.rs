@@ -15,6 +15,7 @@ mod name_gate;
 mod outputs;
 mod port_owners;
 mod state_file;
+mod withdrawals;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -75,7 +75,8 @@ impl Apply<'_> {
                 // already reported.
                 continue;
             }
-            match self.apply_op(op) {
+            let bpf = self.bpf;
+            match bpf.patches.keep_through(op, || self.apply_op(op)) {
                 Ok(()) => {
                     if let Op::Put { key: Key::Veth(endpoint), old: None, .. } = op {
                         created.push(*endpoint);

@@ -24,6 +24,7 @@ use std::{
     fs, io,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use mesh_dataplane::{Hook, MapId, ports::Entries};
@@ -57,6 +58,7 @@ use crate::{
     sent_to::SentTo,
     trace::{self, Traced},
     traffic::Traffic,
+    withdrawals::Patches,
 };
 
 pub(crate) struct Bpf {
@@ -65,7 +67,8 @@ pub(crate) struct Bpf {
     /// The maps with the ESP keys. `None` unless encryption in the BPF programs is on.
     esp: Option<EspMaps>,
     maps: BTreeMap<MapId, CachedMap>,
-    pub(crate) maglev: SharedArray,
+    pub(crate) maglev: Arc<SharedArray>,
+    pub(crate) patches: Arc<Patches>,
     pub(crate) sent_to: SentTo,
     /// All versions of the `COUNTERS` map, which are summed when a counter is read. An upgrade
     /// leaves these small maps pinned, because adding the old values to the current map would race
@@ -225,7 +228,14 @@ impl Bpf {
         let (expired, _) = open(map::EXPIRED, (8, 8))?;
         let (outcomes, _) = open(map::OUTCOMES, (8, size_of::<Outcomes>()))?;
         let (own_backends, _) = open(map::OWN_BACKENDS, (8, 8))?;
-        let maglev = open_shared_array(&path_of(map::MAGLEV))?;
+        let maglev = Arc::new(open_shared_array(&path_of(map::MAGLEV))?);
+        let uncached = |id: MapId| open(id.name(), codec::sizes(id)).map(|(map, _)| map);
+        let patches = Patches::new(
+            uncached(MapId::Endpoints)?,
+            uncached(MapId::Services)?,
+            uncached(MapId::Routes)?,
+            Arc::clone(&maglev),
+        );
         let sent_to = SentTo(open_shared_array(&path_of(map::SENT_TO))?.into());
         let traffic = open_traffic(pin_dir)?;
         let policy = PinnedPolicy::open(pin_dir)?;
@@ -258,6 +268,7 @@ impl Bpf {
             esp,
             maps,
             maglev,
+            patches,
             sent_to,
             port_capacity,
             counters,

@@ -67,6 +67,7 @@ use crate::{
     sweep::Sweeper,
     traffic::Traffic,
     underlay::{self, PeerRoutes},
+    withdrawals::{Withdrawals, Withdrawn},
 };
 
 use self::{
@@ -291,6 +292,30 @@ impl Engine {
     /// encrypted packets do not reach.
     pub fn set_withdrawn_encrypted(&mut self, nodes: BTreeSet<NodeNumber>) {
         self.peers.withdrawn_encrypted = nodes;
+    }
+
+    /// Returns a handle that withdraws nodes at once, even during a round.
+    #[must_use]
+    pub fn withdrawals(&self) -> Withdrawals {
+        self.bpf.patches.handle()
+    }
+
+    /// Sets the withdrawn nodes of all networks, and lets the next round replace what
+    /// [`Withdrawals`] has written. `read` must read the source that the handle's user follows. It
+    /// is called after the hand-over, so that no withdrawal falls between the two.
+    pub fn follow_withdrawn(&mut self, read: impl FnOnce() -> Withdrawn) {
+        let patched = self.bpf.patches.release();
+        let current = read();
+
+        // If a node is back before a round saw it withdrawn, only the maps show what to undo.
+        self.progress.replaces_patches = !patched.is_empty();
+        if !patched.without(&current).is_empty() {
+            self.bpf.invalidate_cache();
+            self.progress.settled = false;
+        }
+
+        self.set_withdrawn(current.clear);
+        self.set_withdrawn_encrypted(current.encrypted);
     }
 
     /// Sets the path MTU to each node for encrypted traffic, as the size of the largest inner IP

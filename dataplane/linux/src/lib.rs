@@ -54,6 +54,7 @@ mod trace;
 mod traffic;
 mod underlay;
 mod unlink;
+mod withdrawals;
 mod xfrm;
 
 pub use bpf::{BpfPath, MapSizes, ResolvedNames};
@@ -78,4 +79,5 @@ pub use sockets::{accept_queues, listeners, port_holder};
 pub use trace::{Sender, Tap, Traced};
 pub use traffic::{Subscription, Traffic, mark_as_probe};
 pub use underlay::{HostRoutes, has_carrier, read_host_routes, uplink_mtu};
+pub use withdrawals::{Withdrawals, Withdrawn};
 pub use xfrm::{Installed, KernelConfig, KernelEncryptor, KernelError, PeerUsage, Usage};

@@ -109,6 +109,7 @@ pub mod updates;
 pub mod upgrade;
 pub mod vip;
 pub mod wireguard;
+pub mod withdrawal;
 pub mod zone;
 
 /// Declares a group of cases from a module's functions. Each case is named after its function.

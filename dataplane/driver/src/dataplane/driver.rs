@@ -90,7 +90,9 @@ pub async fn load(config: &Config) -> Result<Loaded> {
 ///
 /// # Errors
 /// The engine's thread cannot be started.
-pub async fn start(loaded: Loaded, inputs: Inputs) -> Result<Handle> {
+pub async fn start(loaded: Loaded, mut inputs: Inputs) -> Result<Handle> {
+    inputs.start_withdrawals(&loaded.engine).context("starting the thread for withdrawals")?;
+
     let (requests, received) = mpsc::channel(64);
     let outputs = Outputs::new();
     let handle = Handle::new(requests, &inputs, &outputs);

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     sync::Arc,
 };
 
@@ -12,6 +13,7 @@ use tokio::{sync::watch, time::Instant};
 use super::{
     leases::Leases,
     name_gate::{NameGate, ResolverStatus},
+    withdrawals,
 };
 use crate::{
     encryption::ForEngine,
@@ -41,6 +43,8 @@ pub struct Inputs {
     /// Nodes that do not answer probes on the unencrypted data path.
     pub(super) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     pub(super) encryptor: ForEngine,
+    /// See [`withdrawals::start`].
+    patched: watch::Receiver<()>,
     pub(super) clear_path_mtu: Channel<BTreeMap<NodeNumber, Mtu>>,
     pub(super) groups: Channel<GroupReports>,
     /// Each announced attach holds a receiver of this channel.
@@ -74,16 +78,28 @@ impl Inputs {
             name_gate: NameGate::new(resolver),
             withdrawn,
             encryptor,
+            patched: watch::channel(()).1,
             clear_path_mtu: watch::channel(BTreeMap::new()),
             groups: watch::channel(BTreeMap::new()),
             expected: watch::Sender::new(()),
         }
     }
 
+    pub(super) fn start_withdrawals(&mut self, engine: &Engine) -> io::Result<()> {
+        self.patched = withdrawals::start(
+            engine.withdrawals(),
+            self.records.cluster().clone(),
+            self.withdrawn.clone(),
+            self.encryptor.withdrawn.clone(),
+        )?;
+        Ok(())
+    }
+
     pub(super) async fn changed(&mut self, throttle: &Throttle) -> Change {
         let routine = async {
             tokio::select! {
                 () = self.records.changed() => Change::Records,
+                Ok(()) = self.withdrawn.changed() => Change::Peers,
                 () = self.encryptor.changed() => Change::Peers,
                 Ok(()) = self.clear_path_mtu.1.changed() => Change::Peers,
                 Ok(()) = self.groups.1.changed() => Change::Peers,
@@ -92,7 +108,7 @@ impl Inputs {
 
         tokio::select! {
             change = throttle.after_pause(routine) => change,
-            Ok(()) = self.withdrawn.changed() => Change::Peers,
+            Ok(()) = self.patched.changed() => Change::Peers,
         }
     }
 
@@ -111,6 +127,7 @@ impl Inputs {
     pub(super) fn mark_unchanged(&mut self) {
         self.records.mark_unchanged();
         self.withdrawn.mark_unchanged();
+        self.patched.mark_unchanged();
         self.encryptor.mark_unchanged();
     }
 
@@ -123,9 +140,8 @@ impl Inputs {
         engine.update_records(records, |_| self.records.difference(&self.engine_version, &version));
         self.engine_version = version;
 
-        engine.set_withdrawn(self.withdrawn.borrow().clone());
+        engine.follow_withdrawn(|| withdrawals::read(&self.withdrawn, &self.encryptor.withdrawn));
         engine.set_encrypted_link(self.encryptor.link.borrow().clone());
-        engine.set_withdrawn_encrypted(self.encryptor.withdrawn.borrow().clone());
         engine.set_path_mtu(self.encryptor.path_mtu.borrow().clone());
         engine.set_clear_path_mtu(self.clear_path_mtu.1.borrow().clone());
 

@@ -87,7 +87,8 @@ impl Engine {
             Step::Map(index, position) => self.check_entries(*index, position),
             Step::Tables(offset) => self.check_tables(*offset),
         };
-        (self.audit.found_damage, self.audit.next) = (!is_equal, next);
+        self.audit.found_damage = !is_equal && !self.bpf.patches.are_pending();
+        self.audit.next = next;
     }
 
     fn check_entries(&self, index: usize, position: &Position) -> (bool, Step) {

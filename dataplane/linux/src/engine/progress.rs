@@ -27,6 +27,8 @@ pub(super) struct Progress {
     /// Whether the last reconciliation left the kernel in the desired state, so that the next one
     /// may plan incrementally.
     pub(super) settled: bool,
+    /// Whether the maps have [patches](crate::withdrawals) that this round overwrites.
+    pub(super) replaces_patches: bool,
     /// The number of kernel objects that reconciliation has repaired so far.
     pub(super) healed: u64,
 }

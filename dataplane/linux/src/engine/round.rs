@@ -21,6 +21,7 @@ use crate::{
     observe::{Kernel, observe},
     publish::PublishOn,
     reserved_ports::ReserveOutcome,
+    withdrawals::Patches,
 };
 
 impl Engine {
@@ -344,6 +345,7 @@ impl Engine {
             }
         }
         self.record_applied(&plan.ops, &done, desired, was_cramped, &mut report);
+        self.progress.replaces_patches = false;
         self.retire_policies(&plan.ops, &done, &mut report);
         let at_hook = |failure: &Failure| matches!(failure.key, Some(Key::Hook(_)));
         self.bpf.swapping &= report.failures.iter().any(at_hook);
@@ -388,10 +390,12 @@ impl Engine {
             (None, None) => !were_cramped && *only_grew,
             _ => false,
         };
+        let has_patches = self.progress.replaces_patches || self.bpf.patches.are_pending();
         for op in ops.iter().filter(|op| done.contains(op.key())) {
             report.applied.push(op.to_string());
             let swapped = self.bpf.swapping && matches!(op.key(), Key::Hook(_));
-            report.healed += usize::from(!swapped && was_wanted(op.key()));
+            let patched = has_patches && Patches::may_change(op.key());
+            report.healed += usize::from(!swapped && !patched && was_wanted(op.key()));
         }
     }
 }

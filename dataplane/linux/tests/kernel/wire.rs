@@ -170,6 +170,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("spoofing", forgeries::spoofing),
     ("tags", forgeries::tags),
     ("withdrawn", leaving::withdrawn),
+    ("patched", leaving::patched),
     ("draining", leaving::draining),
     ("lost", leaving::lost),
     ("unplugged", leaving::unplugged),

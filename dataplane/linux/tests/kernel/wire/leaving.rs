@@ -7,6 +7,7 @@ use std::{
 };
 
 use mesh_ebpf_abi::Counter;
+use mesh_linux::Withdrawn;
 use mesh_types::record::EndpointState;
 
 use super::bulk;
@@ -17,6 +18,7 @@ use crate::{
         Connection, LAST_ACK, Server, count_tcp, exchange_udp, forge_reset, forge_segment,
         receive_within, request_tcp, request_udp, resets, udp,
     },
+    node::node,
 };
 
 /// When a backend's node is withdrawn from load balancing, a flow that has had no reply moves to
@@ -61,6 +63,24 @@ pub(super) fn withdrawn(cluster: &mut Cluster) {
         assert_eq!(resets(&b), before, "`b` got packets of a connection to `a`");
         cluster.set_withdrawn(3, &[]);
     }
+}
+
+/// A withdrawal needs no round, outlasts one that does not know it, and ends with one that does.
+pub(super) fn patched(cluster: &mut Cluster) {
+    let client = cluster.netns("d");
+    let reaches_a = || (0..24).any(|_| request_tcp(&client, VIP, 80).server == "a");
+    let nodes = Withdrawn { clear: [node(1)].into(), encrypted: [node(1)].into() };
+
+    let withdrawals = cluster.engine(3).withdrawals();
+    assert!(withdrawals.add(cluster.records(), &nodes).unwrap());
+    assert!(!reaches_a());
+
+    assert_eq!(cluster.round(3).healed, 0);
+    assert!(!reaches_a());
+
+    cluster.engine(3).follow_withdrawn(Withdrawn::default);
+    assert_eq!(cluster.round(3).healed, 0);
+    assert!(reaches_a());
 }
 
 /// A backend that drains keeps its flows and gets no new ones.
