@@ -75,6 +75,7 @@ pub(crate) struct Bpf {
     /// with the BPF programs.
     counters: Vec<RawMap>,
     pub(crate) flows: RawMap,
+    /// The entries of `flows`, without the reserve.
     pub(crate) flow_capacity: u32,
     pub(crate) shares: Shares,
     /// What the maps of ports hold. A map that was pinned already has kept its size.
@@ -200,8 +201,7 @@ impl Bpf {
         for path in directories.chain([links.clone()]) {
             fs::create_dir_all(&path).map_err(io("create", &path))?;
         }
-        Source::set_aside(pin_dir, sizes.flows)
-            .map_err(io("resize the flow tables in", pin_dir))?;
+        Source::set_aside(pin_dir, sizes).map_err(io("resize the flow tables in", pin_dir))?;
         let source = Source::find(pin_dir);
         let upgraded = source.as_ref().filter(|old| !old.is_resized);
         let flows = upgraded.map_or(sizes.flows, |old| old.capacity.max(sizes.flows));
@@ -273,7 +273,7 @@ impl Bpf {
             port_capacity,
             counters,
             flows,
-            flow_capacity,
+            flow_capacity: flow_capacity.min(sizes.flows),
             shares,
             loads,
             expired,

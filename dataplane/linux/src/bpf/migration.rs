@@ -63,13 +63,13 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// Makes the current flow tables the source of a migration, if their capacity is not `flows`.
+    /// Makes the current flow tables the source of a migration, if `sizes` asks for others.
     /// A migration that has begun must end first.
-    pub(super) fn set_aside(pin_dir: &Path, flows: u32) -> io::Result<()> {
+    pub(super) fn set_aside(pin_dir: &Path, sizes: &MapSizes) -> io::Result<()> {
         let Ok(table) = RawMap::open(&pins::path(pin_dir, map::FLOWS)) else { return Ok(()) };
         let (key, value, capacity) = bpf_sys::map_info(table.as_fd())?;
         let is_ours = (key, value) == (size_of::<FlowKey>(), size_of::<Flow>());
-        if !is_ours || capacity == flows.max(1) || Self::find(pin_dir).is_some() {
+        if !is_ours || sizes.keeps_flow_table(capacity) || Self::find(pin_dir).is_some() {
             return Ok(());
         }
         // A crash at the end of the last migration may have left its flag.

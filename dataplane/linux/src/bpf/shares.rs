@@ -31,6 +31,7 @@ const ALLOWANCE_DIVISOR: u64 = 8;
 pub(crate) struct Shares {
     words: SharedArray,
     flow_capacity: u64,
+    has_flow_shares: bool,
     lru_capacities: [u64; lru::COUNT],
     surplus_capacity: u64,
     has_shares: [bool; lru::COUNT],
@@ -58,6 +59,7 @@ impl Shares {
         let shares = Self {
             words: words.map_err(failed("cannot map the workloads' shares"))?,
             flow_capacity: flow_capacity.into(),
+            has_flow_shares: has_shares(map::FLOWS, flow_capacity.into()),
             lru_capacities,
             surplus_capacity: places.into(),
             has_shares: std::array::from_fn(|at| has_shares(LRU_TABLES[at], lru_capacities[at])),
@@ -68,7 +70,9 @@ impl Shares {
 
     /// Tells the programs how much room there is.
     pub(crate) fn write_sizes(&self) {
-        self.word(offset_of!(abi::Shares, capacity)).store(self.flow_capacity, Relaxed);
+        // A capacity of 0 limits nobody.
+        let shared_flows = if self.has_flow_shares { self.flow_capacity } else { 0 };
+        self.word(offset_of!(abi::Shares, capacity)).store(shared_flows, Relaxed);
 
         let all: u64 = self.lru_capacities.iter().sum();
         let places = self.surplus_capacity.min(all / u64::from(SURPLUS_DIVISOR));

@@ -12,6 +12,8 @@ const FRAGMENTS: (&str, u32) = ("FRAGMENTS", 4096);
 const LRU_ENTRIES_PER_CPU: u32 = 256;
 /// The maps of the smallest machines are so many times smaller than the default.
 const DIVISOR_MAX: u32 = 16;
+/// `FLOWS` has one entry in reserve for so many, which `mesh_ebpf_core::share::has_room` needs.
+const FLOWS_PER_RESERVED: u32 = 24;
 
 /// The capacity of each map, in entries. Each one limits what the node can hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +31,7 @@ pub struct MapSizes {
     /// backend.
     pub maglev: u32,
     /// The capacity of the table of established flows. Each flow takes two entries, and a million
-    /// entries take 160 MiB.
+    /// entries take 160 MiB. A reserve for other workloads comes on top, also of `flows_new`.
     pub flows: u32,
     /// Half-open and closing flows.
     pub flows_new: u32,
@@ -76,35 +78,56 @@ impl MapSizes {
         (ENDPOINTS_CAPACITY / self.endpoints.max(1)).clamp(1, DIVISOR_MAX)
     }
 
-    /// Whether an LRU table of this capacity gets shares. They must not take from a workload the
-    /// long-lived entries that release 0.4 kept for it.
-    pub(super) fn has_shares(&self, table: &str, capacity: u64) -> bool {
-        let promised = match table {
-            map::AFFINITY => AFFINITY_CAPACITY,
-            policy::DATAGRAMS => policy::DATAGRAMS_CAPACITY,
-            _ => 0,
+    /// The entries of a shared table that one workload can count on, as in release 0.4.
+    fn assured(&self, table: &str) -> u32 {
+        match table {
+            map::FLOWS => self.flows,
+            map::FLOWS_NEW => self.flows_new,
+            map::AFFINITY => AFFINITY_CAPACITY / self.divisor(),
+            policy::STREAMS => policy::STREAMS_CAPACITY / self.divisor(),
+            policy::DATAGRAMS => policy::DATAGRAMS_CAPACITY / self.divisor(),
+            _ => policy::RESOLVED_CAPACITY / self.divisor(),
+        }
+    }
+
+    /// Those entries, and the ones that shares keep free for the workload's neighbours.
+    fn with_reserve(&self, table: &str) -> u32 {
+        let assured = self.assured(table);
+        let reserve = match table {
+            map::FLOWS => assured.div_ceil(FLOWS_PER_RESERVED),
+            policy::RESOLVED => assured / 4,
+            _ => assured * (SURPLUS_DIVISOR - 1),
         };
-        capacity >= u64::from(promised / self.divisor() * SURPLUS_DIVISOR)
+        assured.saturating_add(reserve)
+    }
+
+    /// Whether a table of this capacity gets shares. Without its reserve they would take entries
+    /// that a workload can count on.
+    pub(super) fn has_shares(&self, table: &str, capacity: u64) -> bool {
+        capacity >= u64::from(self.with_reserve(table))
+    }
+
+    /// Whether a pinned `FLOWS` of this capacity stays. The reserve alone is not worth a migration,
+    /// which needs the memory twice, and again at a downgrade.
+    pub(super) fn keeps_flow_table(&self, capacity: u32) -> bool {
+        capacity == self.flows.max(1) || capacity == self.with_reserve(map::FLOWS)
     }
 
     /// The capacity of each map that these sizes decide, on a machine with `cpus` possible CPUs. A
     /// map that is pinned already keeps its own.
     pub(super) fn capacities(&self, cpus: u32) -> impl Iterator<Item = (&'static str, u32)> {
         let divisor = self.divisor();
-        // Shares keep a part of a table free. The smallest machines have no memory to add for it.
-        let with_room =
-            |full: u32, room: u32| if divisor < DIVISOR_MAX { full + room } else { full };
         let records = [map::PORTS, map::NODES, map::VTEPS, map::BINDINGS, map::LOCAL_ADDRS];
-        let lru = [
-            (map::AFFINITY, with_room(AFFINITY_CAPACITY, AFFINITY_CAPACITY)),
-            (policy::RESOLVED, with_room(policy::RESOLVED_CAPACITY, policy::RESOLVED_CAPACITY / 4)),
-            (policy::STREAMS, policy::STREAMS_CAPACITY),
-            (policy::DATAGRAMS, with_room(policy::DATAGRAMS_CAPACITY, policy::DATAGRAMS_CAPACITY)),
-        ];
-        let lru = lru.map(|(name, full)| (name, full / divisor)).into_iter();
-        let lru = lru.chain([FRAGMENTS, (map::FLOWS_NEW, self.flows_new)]);
-        let shared = lru.clone().filter(|(name, _)| LRU_TABLES.contains(name));
-        let surplus: u32 = shared.map(|(_, size)| size / SURPLUS_DIVISOR).sum();
+
+        // The smallest machines have no memory for the reserves of the LRU tables.
+        let has_reserves = divisor < DIVISOR_MAX;
+        let sized = |name: &'static str| {
+            (name, if has_reserves { self.with_reserve(name) } else { self.assured(name) })
+        };
+        let rings = LRU_TABLES.map(|name| self.assured(name));
+        let surplus: u32 = if has_reserves { rings.iter().sum() } else { 0 };
+
+        let lru = LRU_TABLES.map(sized).into_iter().chain([sized(policy::RESOLVED), FRAGMENTS]);
         let lru = lru.map(move |(name, size)| (name, size.max(cpus * LRU_ENTRIES_PER_CPU)));
         lru.chain(records.map(|name| (name, (1 << 16) / divisor))).chain([
             (map::ADDRESSES, self.endpoints),
@@ -115,7 +138,7 @@ impl MapSizes {
             (map::SERVICES, self.services),
             (map::PUBLISHED, self.services),
             (map::MAGLEV, self.maglev),
-            (map::FLOWS, self.flows),
+            (map::FLOWS, self.with_reserve(map::FLOWS)),
             (share::SURPLUS, surplus),
             (policy::RULES, self.policy_rules),
         ])
@@ -142,9 +165,25 @@ mod tests {
     fn only_a_table_with_room_to_spare_has_shares() {
         for mib in [900_u64, 8000] {
             let sizes = MapSizes::for_memory(mib << 20);
-            assert!(sizes.capacities(1).all(|(name, size)| sizes.has_shares(name, size.into())));
+            for (name, size) in sizes.capacities(1) {
+                if name == map::FLOWS || LRU_TABLES.contains(&name) {
+                    assert!(sizes.has_shares(name, size.into()), "{name}");
+                    assert!(!sizes.has_shares(name, sizes.assured(name).into()), "{name}");
+                }
+            }
         }
-        assert!(!MapSizes::default().has_shares(map::AFFINITY, 32_768));
+    }
+
+    #[test]
+    fn one_workload_gets_all_configured_flows() {
+        for flows in [1024, 1 << 20, 1 << 24] {
+            let sizes = MapSizes { flows, ..MapSizes::default() };
+            let held = u64::from(flows - 1);
+            let capacity = sizes.with_reserve(map::FLOWS);
+
+            assert!(mesh_ebpf_core::share::has_room(held, held, capacity.into()));
+            assert!(sizes.keeps_flow_table(flows) && sizes.keeps_flow_table(capacity));
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use crate::error::Failure;
 
 impl Engine {
     /// Returns the flow table's `(entries, capacity)`. The programs count the entries, and
-    /// [`Engine::collect_flows`] corrects their count.
+    /// [`Engine::collect_flows`] corrects their count. Those in the reserve exceed the capacity.
     #[must_use]
     pub fn flows(&self) -> (u64, u64) {
         (self.bpf.shares.total(), self.bpf.flow_capacity.into())

@@ -356,7 +356,7 @@ fn a_changed_capacity_applies_at_a_restart() {
             cluster.round(1);
         }
         let table = aya::maps::MapInfo::from_pin(cluster.pin(1, map::FLOWS)).unwrap();
-        assert_eq!(table.max_entries(), capacity);
+        assert_eq!(table.max_entries(), capacity + capacity.div_ceil(24));
     }
     assert!(!cluster.pin_dir(1).join("v1").exists());
     flows.tcp.into_iter().for_each(|connection| connection.exchange(100).unwrap());

@@ -55,7 +55,9 @@ async fn start(net: &mut Node) -> Engine {
     }
 
     let mut config = net.config();
-    config.maps.flows_new = LRU.into();
+    // The smallest machines have no shares in the LRU tables. The others add a reserve.
+    config.maps.endpoints = 1 << 15;
+    config.maps.flows_new = (LRU / 2).into();
     config.encrypt_in_bpf = false;
     let mut engine = Engine::open(config).unwrap();
     engine.set_records(Arc::new(records));
@@ -105,15 +107,15 @@ fn a_full_table_has_room_for_a_neighbour_and_empties_with_its_task() {
     Node::new("share").inside(async |net| {
         let mut engine = start(net).await;
         connect(&engine, GREEDY, 1..1000);
-        assert_established(net, &engine, 984);
+        assert_established(net, &engine, 1026);
         connect(&engine, MODEST, 1..11);
-        assert_established(net, &engine, 1004);
+        assert_established(net, &engine, 1046);
         assert_eq!(engine.used_up_shares(), [(SharedTable::Flows, identity(GREEDY))]);
 
         call(&engine, GREEDY, 1..3, TCP_RST);
         answer(&engine, MODEST, 1..3, TCP_RST);
         assert_eq!(engine.collect_flows(monotonic_ns()), 0);
-        assert_established(net, &engine, 996);
+        assert_established(net, &engine, 1038);
 
         // Another task has the address before the collector runs.
         let is_greedy = |spec: &InterfaceSpec| spec.endpoint == endpoint(GREEDY.into());
@@ -158,6 +160,18 @@ fn a_flood_of_new_flows_evicts_only_its_own() {
         assert_eq!(answer(&engine, MODEST, 1..101, TCP_SYN | TCP_ACK), 100);
         assert_eq!(engine.used_up_shares(), [(SharedTable::NewFlows, identity(GREEDY))]);
         connect(&engine, GREEDY, 1..101);
+    });
+}
+
+#[test]
+fn beside_a_neighbour_a_workload_has_all_configured_new_flows() {
+    Node::new("assured").inside(async |net| {
+        let engine = start(net).await;
+        let ports = 1..LRU / 4 + 1;
+
+        call(&engine, MODEST, 1..2, TCP_SYN);
+        call(&engine, GREEDY, ports.clone(), TCP_SYN);
+        assert_eq!(answer(&engine, GREEDY, ports.clone(), TCP_SYN | TCP_ACK), ports.len());
     });
 }
 
