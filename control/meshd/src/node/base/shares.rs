@@ -1,7 +1,7 @@
 //! Places for work that cannot be taken back once it has begun, such as a run of a hook.
 //!
-//! A service gets one more only while it has fewer than three times as many as are free. So one
-//! service takes at most three quarters, and one that has none gets any that is free.
+//! A service that is alone leaves a reserve. Each further one leaves the same fraction of what it
+//! finds free, and one that has no place gets any that is free.
 
 use std::{
     collections::BTreeMap,
@@ -11,26 +11,31 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-const HELD_PER_FREE: usize = 3;
-
 /// A limited number of places. `K` tells the services apart.
 pub(crate) struct Shares<K> {
-    max: usize,
+    assured: usize,
+    reserve: usize,
     held: watch::Sender<BTreeMap<K, usize>>,
     /// Each service's waiters stand in line, so a freed place wakes only the first of each.
     lines: Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>,
 }
 
 impl<K: Ord + Clone> Shares<K> {
-    pub(crate) fn new(max: usize) -> Self {
-        Self { max, held: watch::Sender::default(), lines: Mutex::default() }
+    /// One service gets up to `assured` places, and a quarter more are in reserve.
+    pub(crate) fn new(assured: usize) -> Self {
+        Self::with_reserve(assured, assured.div_ceil(4))
+    }
+
+    pub(crate) fn with_reserve(assured: usize, reserve: usize) -> Self {
+        Self { assured, reserve, held: watch::Sender::default(), lines: Mutex::default() }
     }
 
     pub(crate) fn try_take(&self, service: &K) -> Option<Place<K>> {
         let mut has_room = false;
         self.held.send_if_modified(|held| {
-            let free = self.max - held.values().sum::<usize>();
-            has_room = held.get(service).copied().unwrap_or(0) < HELD_PER_FREE * free;
+            let free = self.assured + self.reserve - held.values().sum::<usize>();
+            let own = held.get(service).copied().unwrap_or(0);
+            has_room = own * self.reserve < free * self.assured;
             if has_room {
                 *held.entry(service.clone()).or_default() += 1;
             }
@@ -88,7 +93,7 @@ mod tests {
     fn a_service_at_its_share_waits_and_another_does_not() {
         let shares = Shares::new(16);
         let mut places = Vec::from_iter(std::iter::from_fn(|| shares.try_take(&"greedy")));
-        assert_eq!(places.len(), 12);
+        assert_eq!(places.len(), 16);
 
         let mut waiting = Box::pin(shares.take(&"greedy"));
         assert!(waiting.as_mut().now_or_never().is_none());

@@ -37,7 +37,7 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a task waits for a driver's answer. This includes the time in the queue, so that all
 /// tasks queued behind a hung driver fail together instead of one by one.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum number of drivers that run concurrently.
+/// The maximum number of drivers that run concurrently for one service.
 const RUNS_MAX: usize = 16;
 /// How long a node's first request for a task's secret waits for the driver, before the node gets
 /// `Pending` and must poll. The wait is short because a node fetches one secret at a time, so its
@@ -46,7 +46,7 @@ const WAIT: Duration = Duration::from_millis(500);
 /// How long a secret driver's answer is cached. During that time, other tasks with the same
 /// [`Scope`] get the same value if the driver allows reuse.
 const CACHE_TTL: Duration = Duration::from_secs(60);
-/// The maximum number of pending and cached answers.
+/// The maximum number of pending and cached answers of one service.
 const ANSWERS_MAX: usize = 4096;
 
 type Outcome = watch::Receiver<Option<Result<Sensitive, String>>>;

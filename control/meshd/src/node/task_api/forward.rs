@@ -35,9 +35,10 @@ use crate::{
     },
 };
 
-/// The maximum number of open requests across all tasks. It stays within the HTTP/2 stream limit of
-/// one connection to a manager.
+/// The maximum number of open requests of one service.
 const REQUESTS_MAX: usize = 240;
+/// What it leaves to the others. The sum is the HTTP/2 stream limit of a connection to a manager.
+const REQUESTS_RESERVE: usize = 16;
 /// How long a manager may take to accept a request before the next manager is tried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a request is retried. This outlasts an election.
@@ -61,7 +62,8 @@ pub(super) struct Forwarder {
 
 impl Forwarder {
     pub(super) fn new(node: Arc<Node>) -> Self {
-        Self { node, requests: Shares::new(REQUESTS_MAX), preferred: Mutex::default() }
+        let requests = Shares::with_reserve(REQUESTS_MAX, REQUESTS_RESERVE);
+        Self { node, requests, preferred: Mutex::default() }
     }
 
     pub(super) async fn respond(&self, task: TaskId, request: Request<Incoming>) -> Response<Body> {

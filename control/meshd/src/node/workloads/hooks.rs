@@ -31,7 +31,7 @@ use crate::{
 /// A subdirectory of the state directory. It holds one file for each attached task whose hooks have
 /// been called.
 pub(crate) const STATE_DIR: &str = "hooked";
-/// The maximum number of hooks that run concurrently.
+/// The maximum number of hooks that run concurrently for one service.
 const RUNS_MAX: usize = 64;
 
 /// Calls the operator's hook programs whenever a task is attached to its networks or detached from
