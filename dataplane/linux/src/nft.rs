@@ -103,7 +103,7 @@ impl Nft {
 
     /// Asks the kernel over netlink whether the table is missing. Most nodes have no IPv6 table,
     /// and running `nft` in every reconciliation round to learn that would be slow.
-    fn is_absent(&mut self) -> bool {
+    pub(crate) fn is_absent(&mut self) -> bool {
         let family = match self.table.0 {
             "ip" => libc::NFPROTO_IPV4,
             "ip6" => libc::NFPROTO_IPV6,

@@ -45,6 +45,9 @@ const OWNERS_UNKNOWN: &str = "new published ports may not answer on this node, s
 const UNSWEPT: &str = "UDP peers may stay cut off after a task, a port or a firewall changes, \
     since meshd keeps failing to remove stale flows: check that the kernel module \
     nf_conntrack_netlink is loaded";
+/// The advice when a flood cannot be throttled.
+const UNTHROTTLED: &str = "one service keeps filling the host's conntrack table, since meshd \
+    cannot throttle it: check that the kernel module nft_limit is loaded";
 /// The advice when IPVS is configured but not in use.
 const NO_IPVS: &str = "published ports are balanced by eBPF until IPVS is available";
 /// The advice when the kernel rejects the nftables table that masquerades IPv6.
@@ -104,7 +107,8 @@ impl Adviser {
         if engine.without_nat6() != self.without_nat6.as_deref() {
             (self.without_nat6, self.last) = (engine.without_nat6().map(str::to_owned), None);
         }
-        let unswept = engine.sweep_error().map(|why| format!("{UNSWEPT} ({why})"));
+        let unthrottled = engine.throttle_error().map(|why| format!("{UNTHROTTLED} ({why})"));
+        let unswept = engine.sweep_error().map(|why| format!("{UNSWEPT} ({why})")).or(unthrottled);
         if unswept != self.unswept {
             self.unswept = unswept;
             self.last = None;

@@ -5,7 +5,7 @@ use mesh_ebpf_abi::share::lru;
 use mesh_types::traffic::Identity;
 
 use super::{Engine, flow_scan::ports_in};
-use crate::{clock::monotonic_ns, sweep::Crowd};
+use crate::{clock::monotonic_ns, error::OpError, sweep::Crowd};
 
 const SECOND: u64 = 1_000_000_000;
 /// A workload is named for so long after it has met a limit.
@@ -74,14 +74,22 @@ impl Engine {
         found
     }
 
-    /// Asks for a sweep if the host's connection tracking is short.
+    /// Why a workload that crowds the host's connection tracking could not be throttled.
+    #[must_use]
+    pub fn throttle_error(&self) -> Option<&OpError> {
+        self.sweeper.throttle.error.as_ref()
+    }
+
+    /// Asks for a sweep if the host's connection tracking is short, and renews the throttle.
     pub(super) fn watch_conntrack(&mut self, is_sending: bool) {
         let Some(desired) = &self.progress.last else { return };
+        self.sweeper.throttle.renew(&self.node_netns, ports_in(desired), monotonic_ns());
+
         if !is_sending && !self.sweeper.was_crowded {
             return;
         }
 
-        let crowd = Crowd::find(ports_in(desired));
+        let crowd = Crowd::find(ports_in(desired), &self.sweeper.throttle);
         self.sweeper.was_crowded = crowd.is_some();
 
         // The count is not final while a sweep runs.

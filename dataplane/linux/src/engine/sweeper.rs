@@ -11,7 +11,7 @@ use crate::{
     clock::monotonic_ns,
     error::OpError,
     rtnl,
-    sweep::{Owners, Sweep},
+    sweep::{Owners, Sweep, throttle},
 };
 
 /// A sweep is followed by a pause of so many times its duration.
@@ -125,6 +125,7 @@ impl Engine {
             let now_ns = monotonic_ns();
             let until_ns = if largest.is_refused { now_ns + REFUSAL_NS } else { 0 };
             self.bpf.shares.refuse(largest.workload, until_ns);
+            self.sweeper.throttle.add(largest.workload, now_ns);
             self.sweeper.crowding = Some((largest.workload, now_ns));
         }
     }
@@ -134,6 +135,9 @@ impl Engine {
         self.sweeper.wait();
         self.sweep_addresses();
         self.sweeper.wait();
+
+        // A table that stays is harmless, since its addresses time out.
+        let _ = self.node_netns.run(|| Ok(throttle::restrict(&throttle::Throttled::new())));
     }
 
     fn live_nodes(&self) -> BTreeSet<u64> {

@@ -3,13 +3,16 @@
 //! A full table refuses the new connections of all tasks and of the host. Only the largest workload
 //! gives up entries, and never those of open TCP connections.
 
-use std::{collections::BTreeMap, fs, net::IpAddr};
+use std::{collections::BTreeMap, net::IpAddr};
 
 use mesh_dataplane::{Family, PortEntry};
 use mesh_ebpf_core::wire::PROTOCOL_TCP;
 use mesh_types::traffic::Identity;
 
-use super::sweeper::tracked_addresses;
+use super::{
+    throttle::{self, Throttle, Throttled},
+    usage::{Usage, tracked_addresses},
+};
 use crate::{
     conntrack::{Connection, Conntrack, Entry, Scope},
     error::OpError,
@@ -26,6 +29,7 @@ const ASSURED: usize = 25;
 #[derive(Debug)]
 pub(crate) struct Crowd {
     owners: BTreeMap<IpAddr, Identity>,
+    throttled: Throttled,
     used: usize,
     capacity: usize,
 }
@@ -40,22 +44,22 @@ pub(crate) struct Largest {
 
 impl Crowd {
     /// Returns `None` if the table of the calling thread's namespace has room.
-    pub(crate) fn find<'a>(ports: impl Iterator<Item = &'a PortEntry>) -> Option<Self> {
-        let read = |name: &str| -> Option<usize> {
-            let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
-            fs::read_to_string(path).ok()?.trim().parse().ok()
-        };
-        let used = read("count")?;
-        let capacity = read("max")?;
-        if capacity == 0 || used * 100 < capacity * SHORT {
+    pub(crate) fn find<'a>(
+        ports: impl Iterator<Item = &'a PortEntry>,
+        throttle: &Throttle,
+    ) -> Option<Self> {
+        let Usage { used, capacity } = Usage::read()?;
+        if used * 100 < capacity * SHORT {
             return None;
         }
 
+        let ports = Vec::from_iter(ports);
+        let throttled = throttle.addresses(ports.iter().copied());
         let mut owners = BTreeMap::new();
         for port in ports {
             owners.extend(tracked_addresses(port).into_iter().map(|from| (from, port.identity)));
         }
-        Some(Self { owners, used, capacity })
+        Some(Self { owners, throttled, used, capacity })
     }
 
     /// Finds the largest workload, and the entries that it must give up.
@@ -89,6 +93,20 @@ impl Crowd {
         Ok(Some((Largest { workload, is_refused }, entries)))
     }
 
+    /// Throttles a workload at once, or it would refill the table as fast as the sweep empties it.
+    pub(super) fn throttle(&self, workload: Identity) {
+        if self.throttled.contains_key(&workload) {
+            return;
+        }
+
+        let own = self.owners.iter().filter(|(_, owner)| **owner == workload);
+        let mut throttled = self.throttled.clone();
+        throttled.insert(workload, own.map(|(address, _)| *address).collect());
+
+        // The sweep helps without it, and `Throttle::renew` reports a failure that lasts.
+        let _ = throttle::restrict(&throttled);
+    }
+
     /// How many of its `held` entries the largest workload has too many.
     fn excess(&self, held: usize) -> usize {
         let wanted = self.used.saturating_sub(self.capacity * RELIEVED / 100);
@@ -111,7 +129,12 @@ mod tests {
 
     #[test]
     fn a_workload_does_not_pay_for_the_hosts_own_entries() {
-        let crowd = Crowd { owners: BTreeMap::new(), used: 1000, capacity: 1000 };
+        let crowd = Crowd {
+            owners: BTreeMap::new(),
+            throttled: Throttled::new(),
+            used: 1000,
+            capacity: 1000,
+        };
         assert_eq!([990, 300, 250, 10].map(|held| crowd.excess(held)), [200, 50, 0, 0]);
     }
 }

@@ -10,6 +10,8 @@ mod lane;
 mod leases;
 mod masquerade;
 mod sweeper;
+pub(crate) mod throttle;
+mod usage;
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -58,6 +60,7 @@ impl Sweep {
         if let Some(crowd) = &self.crowd
             && let Some((largest, surplus)) = crowd.surplus(&mut conntrack)?
         {
+            crowd.throttle(largest.workload);
             progress.largest = Some(largest);
             stale.extend(surplus);
         }

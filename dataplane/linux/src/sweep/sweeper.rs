@@ -5,10 +5,13 @@
 
 use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc};
 
-use mesh_dataplane::{Desired, Egress6, Key, LinkRef, Op, PortEntry, Value};
+use mesh_dataplane::{Desired, Key, LinkRef, Op, Value};
 use mesh_types::{EndpointId, net::Protocol, traffic::Identity};
 
-use super::{Crowd, FlowTables, Progress, ended::Ended, lane::Lane, leases::SweptLeases};
+use super::{
+    Crowd, FlowTables, Progress, ended::Ended, lane::Lane, leases::SweptLeases, throttle::Throttle,
+    usage::tracked_addresses,
+};
 
 /// The reasons for the next sweeps, and the sweeps that run.
 #[derive(Debug)]
@@ -41,6 +44,7 @@ pub(crate) struct Sweeper {
     pub(crate) crowd: Option<Crowd>,
     /// The workload that last had more than its share there, and when.
     pub(crate) crowding: Option<(Identity, u64)>,
+    pub(crate) throttle: Throttle,
 }
 
 impl Sweeper {
@@ -62,6 +66,7 @@ impl Sweeper {
             was_crowded: false,
             crowd: None,
             crowding: None,
+            throttle: Throttle::default(),
         })
     }
 
@@ -126,18 +131,6 @@ impl Sweeper {
             self.ended.is_waiting(address) || self.of_addresses.is_sweeping(address)
         });
     }
-}
-
-/// The addresses from which an interface's packets pass the host's connection tracking.
-pub(super) fn tracked_addresses(port: &PortEntry) -> Vec<IpAddr> {
-    let mut addresses = Vec::new();
-    if port.gateway {
-        addresses.extend(port.addresses.v4.map(IpAddr::V4));
-    }
-    if port.egress6 == Egress6::Masqueraded {
-        addresses.extend(port.addresses.v6.map(IpAddr::V6));
-    }
-    addresses
 }
 
 fn changes_owner(op: &Op) -> bool {

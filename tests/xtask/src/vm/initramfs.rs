@@ -27,6 +27,7 @@ const MODULES: &[&str] = &[
     "nft_chain_nat",
     "nft_masq",
     "nft_ct",
+    "nft_limit",
     "nf_conntrack_netlink",
     "nft_fib_inet",
     "nft_nat",
