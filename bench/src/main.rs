@@ -3,6 +3,7 @@
 
 mod cluster;
 mod cni;
+mod connections;
 mod containers;
 mod control;
 mod dns;
@@ -44,6 +45,8 @@ enum Command {
     Encrypted(encrypted::Encrypted),
     /// Compares load balancing with nftables, iptables and haproxy.
     Lb(lb::Lb),
+    /// Measures a node that holds a million connections through a published port.
+    Connections(connections::Connections),
     /// Compares the DNS resolver with unbound, nsd and dnsmasq.
     Dns(dns::Dns),
     /// Compares the CNI plugin with Debian's `bridge` plugin.
@@ -83,6 +86,9 @@ fn main() -> Result<()> {
         Command::Overlay(options) => overlay::run(&options),
         Command::Encrypted(options) => parent::watch(encrypted::clean, || encrypted::run(&options)),
         Command::Lb(options) => parent::watch(lb::clean, || lb::run(&options)),
+        Command::Connections(options) => {
+            parent::watch(connections::clean, || connections::run(&options))
+        }
         Command::Dns(options) => dns::run(&options),
         Command::Cni(options) => parent::watch(cni::clean, || cni::run(&options)),
         Command::Containers(options) => containers::run(&options),
