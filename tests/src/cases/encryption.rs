@@ -1,7 +1,8 @@
 //! Encrypted networks: what is visible on the wire, what is rejected, and what survives faults.
 
 use std::{
-    net::UdpSocket,
+    net::{SocketAddr, UdpSocket},
+    process::Command,
     thread,
     time::{Duration, Instant},
 };
@@ -12,9 +13,16 @@ use mesh_linux::PacketSocket;
 use nix::net::if_::if_nametoindex;
 use serde_json::Value;
 
-use super::{group, invalid_frames::Datagram, metrics, restart::netns};
+use super::{
+    group,
+    invalid_frames::Datagram,
+    layer2::{ROUTES, Site},
+    metrics,
+    restart::netns,
+};
 use crate::{
-    cluster::{Cluster, SOON, Task, WHOAMI, eventually, list, promptly},
+    cluster::{Cluster, SOON, Task, WHOAMI, eventually, list, promptly, run},
+    dialer::Dialer,
     prober::Prober,
     wire::MARKER,
 };
@@ -449,9 +457,21 @@ fn commands_show_the_state_of_paths(c: &Cluster) -> Result<()> {
 
 /// The process pays for each frame that it reads, and a client's frames are larger than a task's.
 fn uploads_reach_the_packet_process_in_whole_frames(c: &Cluster) -> Result<()> {
-    c.web("--replicas 1 --constraint node.hostname==w1 --publish 8080:80 --publish 8007:7")?;
-    let entrance = c.lab.node("m1")?.address;
-    eventually("an answer", SOON, || c.fetch("client", &format!("http://{entrance}:8080/")))?;
+    c.web("--replicas 1 --constraint node.hostname==w1 --publish 8007:7")?;
+    uploads_whole_frames(c, &Dialer::outside(c, c.lab.node("m1")?.address, 8007))?;
+
+    let gateway = "--name vpn --network app --constraint node.hostname==m1";
+    c.service(&format!("{gateway} --label mesh.routes={ROUTES}"), "sleep infinity")?;
+    let site = Site::behind(c, &c.wait_running("vpn", 1)?.remove(0))?;
+    for vip in c.vips("web", "app")? {
+        uploads_whole_frames(c, &Dialer { from: site.netns(), to: SocketAddr::new(vip, 7) })?;
+    }
+    Ok(())
+}
+
+/// Sends 50 MB to an echo server, on a path that enters the encrypted network at `m1`.
+fn uploads_whole_frames(c: &Cluster, dialer: &Dialer) -> Result<()> {
+    eventually(&format!("an answer {dialer}"), SOON, || dialer.connect())?;
 
     let frames = || -> Result<u64> {
         let link = c.on("m1", &["ip", "-json", "-stats", "link", "show", "mesh-vtep"])?.ok()?;
@@ -461,14 +481,19 @@ fn uploads_reach_the_packet_process_in_whole_frames(c: &Cluster) -> Result<()> {
     let before = frames()?;
 
     let script = format!(
-        "exec 3<>/dev/tcp/{entrance}/8007; read -r -u3 who; \
-         dd if=/dev/zero bs=1MB count=50 status=none >&3 & head -c 50MB <&3 | wc -c"
+        "exec 3<>/dev/tcp/{}/{}; read -r -u3 who; \
+         dd if=/dev/zero bs=1MB count=50 status=none >&3 & head -c 50MB <&3 | wc -c",
+        dialer.to.ip(),
+        dialer.to.port()
     );
-    let length = c.on("client", &["timeout", "60", "bash", "-c", &script])?.ok()?;
+    let mut client = Command::new("nsenter");
+    client.arg(format!("--net={}", dialer.from.display()));
+    client.args(["timeout", "60", "bash", "-c", &script]);
+    let length = run(client, b"")?.ok()?;
     ensure!(length == "50000000", "{length} bytes came back");
 
     // The upload has 37,000 packets. The acknowledgements of the echo may pass the TAP too.
     let read = frames()? - before;
-    ensure!(read < 12_000, "the process read {read} frames");
+    ensure!(read < 12_000, "the process read {read} frames {dialer}");
     Ok(())
 }

@@ -27,17 +27,17 @@ use crate::{
 group!("layer2": a_service_is_the_gateway_to_a_site, multicast_reaches_the_listeners,
     a_stream_outlives_other_tasks, a_new_listener_needs_no_daemon);
 
-const ROUTES: &str = "192.168.50.0/24,fd00:50::/64";
+pub(super) const ROUTES: &str = "192.168.50.0/24,fd00:50::/64";
 const SITE: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 168, 50, 2)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0x50, 0, 0, 0, 0, 0, 2)),
 ];
 
 /// A server behind a gateway task, in a network namespace that ends with this value.
-struct Site(Child);
+pub(super) struct Site(Child);
 
 impl Site {
-    fn behind(c: &Cluster, gateway: &Task) -> Result<Self> {
+    pub(super) fn behind(c: &Cluster, gateway: &Task) -> Result<Self> {
         let mut server = Command::new("unshare");
         server.arg("--net").arg(c.lab.meshctl()).args(["whoami", "--tcp", "7"]);
         let site = Self(server.spawn().context("start the site's server")?);
@@ -63,7 +63,7 @@ impl Site {
         Ok(site)
     }
 
-    fn netns(&self) -> PathBuf {
+    pub(super) fn netns(&self) -> PathBuf {
         format!("/proc/{}/ns/net", self.0.id()).into()
     }
 }

@@ -9,6 +9,7 @@ use mesh_types::{
     net::Mtu,
     record::NetworkRecord,
     task::{InterfaceSpec, LinkUse},
+    traffic::Identity,
 };
 
 use super::{Builder, LOOPBACK_IFINDEX, canonical};
@@ -69,6 +70,16 @@ impl Interface<'_> {
     /// lower.
     fn mtu(&self) -> Mtu {
         if self.has_ipv6() { self.tunnel_mtu.max(Mtu::MIN) } else { self.tunnel_mtu }
+    }
+
+    /// The largest GSO frame. On an encrypted network, TCP then makes frames that fit one send.
+    ///
+    /// A gateway forwards frames that others made, and the kernel would cut each larger one into
+    /// single packets.
+    fn gso_max(&self) -> u32 {
+        let mut gateways = self.network.into_iter().flat_map(|network| network.routes.values());
+        let is_gateway = gateways.any(|id| Identity::of_service(*id) == self.spec.identity);
+        if self.is_encrypted() && !is_gateway { self.mtu().gso_inside_esp() } else { GSO_MAX }
     }
 
     /// The default route through a task's gateway interface (`gw0`).
@@ -196,7 +207,7 @@ impl<'a> Builder<'a> {
                 up: true,
                 host_up: true,
                 alias: true,
-                gso_max: Some(if encrypted { mtu.gso_inside_esp() } else { GSO_MAX }),
+                gso_max: Some(interface.gso_max()),
                 gso_segments: if is_fragmented { 1 } else { GSO_SEGMENTS_MAX },
             }),
         );
