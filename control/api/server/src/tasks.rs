@@ -8,7 +8,7 @@ use axum::{
     response::Response,
 };
 use mesh_api as api;
-use mesh_control::{model::Task, store::Store};
+use mesh_control::{leader::replacement_deferred, model::Task, store::Store};
 use mesh_types::{spec::Labels, task::TaskState};
 
 use super::{
@@ -59,8 +59,24 @@ pub(super) async fn list(
     };
 
     long_list::respond(&node_api, select, |store, id| {
-        Some(redact::task(&access, store, store.tasks.get(&id)?))
+        let task = store.tasks.get(&id)?;
+        let mut shown = redact::task(&access, store, task);
+        if stands_for_successor(&filters, store, task) {
+            TaskState::Pending.name().clone_into(&mut shown.status.state);
+            shown.status.container_status = None;
+        }
+        Some(shown)
     })
+}
+
+/// Whether a client that follows an update gets this old task in place of the one that its node
+/// cannot start yet. Docker's CLI counts a global service's nodes by their up-to-date tasks, and
+/// would report success without this node.
+fn stands_for_successor(filters: &Filters, store: &Store, task: &Task) -> bool {
+    task.slot.is_none()
+        && filters.values("service").is_some()
+        && !filters.any("_up-to-date", |wanted| ["false", "0"].contains(&wanted))
+        && replacement_deferred(store, task)
 }
 
 /// Resolves the names in a filter to ids. An unknown name is an error, not an empty list.
@@ -89,6 +105,7 @@ fn matches(filters: &Filters, store: &Store, task: &Task) -> bool {
         })
         && filters.any("_up-to-date", |wanted| {
             convert::task::up_to_date(store, task) == ["true", "1"].contains(&wanted)
+                || stands_for_successor(filters, store, task)
         })
         && filters.any("runtime", |runtime| runtime == "container")
         && filters.labels("label", labels)

@@ -33,17 +33,12 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
             states.mark_moving(*place);
             continue;
         }
-        let mut state = restart::reconcile(round, service, *place, tasks, task);
-        if state != PlaceState::Settled && round.is_only_stalled(*node) {
+        let state = restart::reconcile(round, service, *place, tasks, task);
+        if state != PlaceState::Settled && round.is_unresponsive(*node) {
             // The old task keeps serving. The update stays open, so that it can still be rolled
-            // back if the new task fails there.
+            // back if the new task fails there. Once the node is lost, its task is evicted above.
             states.mark_deferred(*place);
             continue;
-        }
-        if state == PlaceState::Moving && round.is_unresponsive(*node) {
-            // The node's daemon is unreachable. Its task is updated when the daemon returns, and
-            // the rest of the update does not wait for that.
-            state = PlaceState::Settled;
         }
         states.record(*place, state);
     }

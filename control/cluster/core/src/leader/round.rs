@@ -237,11 +237,6 @@ impl<'a> Round<'a> {
         self.store.nodes.get(&node).is_none_or(Node::is_unresponsive)
     }
 
-    /// Whether a node's daemon answers, and reports that it cannot start or stop a task now.
-    pub(super) fn is_only_stalled(&self, node: NodeId) -> bool {
-        self.store.nodes.get(&node).is_some_and(|node| node.is_stalled() && !node.is_down())
-    }
-
     /// Whether a node has missed its latest heartbeats. Other nodes are then preferred for new
     /// tasks.
     pub(super) fn is_silent(&self, node: NodeId) -> bool {

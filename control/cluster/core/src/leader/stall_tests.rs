@@ -1,14 +1,17 @@
-//! What the leader does when a node reports that an operation hangs.
+//! What the leader does when a node reports that an operation hangs, or its daemon is silent.
+
+use std::time::Duration;
 
 use mesh_types::{
     ServiceId,
-    spec::{ServiceMode, ServiceSpec},
+    spec::{ServiceMode, ServiceSpec, UpdateOrder},
     task::TaskState,
 };
 
 use super::homes::spreading_separates_writers;
 use crate::{
     fixtures::{Bench, node_id, service, volume},
+    model::{NodeState, UpdateState},
     warnings::{Kind, NodeWarning},
 };
 
@@ -31,6 +34,13 @@ fn database(replicas: u64) -> ServiceSpec {
 fn on_second_node(bench: &Bench, id: ServiceId) -> usize {
     let wanted = bench.live(id).into_iter().filter(|task| task.desired <= TaskState::Running);
     wanted.filter(|task| task.node == Some(node_id(2))).count()
+}
+
+fn is_open_later(bench: &mut Bench, id: ServiceId) -> bool {
+    bench.run();
+    bench.now_ms += 60_000;
+    bench.run();
+    bench.store.services[&id].active_rollout().is_some()
 }
 
 #[test]
@@ -114,14 +124,8 @@ fn a_global_update_waits_for_the_node_and_leaves_its_task_in_service() {
     bench.run();
     stall(&mut bench, 2);
 
-    let is_open_later = |bench: &mut Bench| {
-        bench.run();
-        bench.now_ms += 60_000;
-        bench.run();
-        bench.store.services[&each].active_rollout().is_some()
-    };
     bench.update_service(each, |spec| spec.task.env.push("A=1".to_owned())).unwrap();
-    assert!(is_open_later(&mut bench));
+    assert!(is_open_later(&mut bench, each));
     assert!(bench.warnings().contains("but it is stalled"), "{}", bench.warnings());
 
     let old = Vec::from_iter(bench.live(each).into_iter().filter(|task| task.spec.env.is_empty()));
@@ -129,7 +133,7 @@ fn a_global_update_waits_for_the_node_and_leaves_its_task_in_service() {
     assert_eq!((old[0].node, old[0].desired), (Some(node_id(2)), TaskState::Running));
 
     recover(&mut bench, 2);
-    assert!(!is_open_later(&mut bench));
+    assert!(!is_open_later(&mut bench, each));
 }
 
 #[test]
@@ -140,4 +144,56 @@ fn a_stall_of_the_spare_node_allows_no_second_writer() {
     bench.run();
 
     assert!(spreading_separates_writers(&bench.store, &bench.store.services[&db]));
+}
+
+#[test]
+fn a_global_update_waits_for_a_silent_daemon_until_it_answers_or_its_node_is_down() {
+    for (order, has_begun, outcome, running) in [
+        (UpdateOrder::StopFirst, false, NodeState::Ready, 3),
+        (UpdateOrder::StartFirst, false, NodeState::Down, 2),
+        (UpdateOrder::StopFirst, true, NodeState::Down, 2),
+    ] {
+        let mut bench = Bench::with_current_nodes(3);
+        let mut spec = ServiceSpec { mode: ServiceMode::Global, ..service("each", 0, &[]) };
+        spec.update.order = order;
+        let each = bench.create_service(1, spec);
+        bench.run();
+
+        let updated = |bench: &Bench| {
+            let new = bench.live(each).into_iter().filter(|task| !task.spec.env.is_empty());
+            new.filter(|task| task.status.state == TaskState::Running).count()
+        };
+        bench.update_service(each, |spec| spec.task.env.push("A=1".to_owned())).unwrap();
+        if has_begun {
+            bench.settle();
+        }
+        bench.node_state(1, NodeState::Disconnected);
+        assert!(is_open_later(&mut bench, each));
+        assert_eq!(updated(&bench), 2);
+        assert!(bench.warnings().contains("waits for node n1"), "{}", bench.warnings());
+
+        bench.node_state(1, outcome);
+        assert!(!is_open_later(&mut bench, each));
+        assert_eq!(updated(&bench), running);
+
+        bench.node_state(1, NodeState::Ready);
+        bench.run();
+        assert_eq!((updated(&bench), bench.live(each).len()), (3, 3));
+    }
+}
+
+#[test]
+fn a_new_global_task_on_a_silent_node_misses_its_deadline() {
+    let mut bench = Bench::with_current_nodes(2);
+    let mut spec = ServiceSpec { mode: ServiceMode::Global, ..service("each", 0, &[]) };
+    spec.update.deadline = Some(Duration::from_secs(30));
+    let each = bench.create_service(1, spec);
+    bench.run();
+
+    bench.update_service(each, |spec| spec.task.env.push("A=1".to_owned())).unwrap();
+    bench.settle();
+    bench.node_state(1, NodeState::Disconnected);
+
+    assert!(!is_open_later(&mut bench, each));
+    assert_eq!(bench.store.services[&each].update.as_ref().unwrap().state, UpdateState::Paused);
 }

@@ -102,9 +102,9 @@ pub(super) fn leave_deadline_ms(store: &Store, task: &Task) -> Option<u64> {
     Some(since_ms.saturating_add(limit_ms.unwrap_or(u64::MAX)))
 }
 
-/// Whether the leader postpones replacing a replica of a stop-first service, because the daemon on
-/// its node is unreachable. The successor could not start until the replica has stopped, so the
-/// replica keeps serving until the daemon answers.
+/// Whether the leader postpones replacing a task of a stop-first or global service, because its
+/// node is stalled or its daemon is unreachable. The successor could not start, so the task keeps
+/// serving until the node responds.
 #[must_use]
 pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
     let (Some(service), Some(node)) = (store.services.get(&task.service), node_of(store, task))
@@ -112,9 +112,11 @@ pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
         return false;
     };
     let serves = task.status.state == TaskState::Running && task.desired <= TaskState::Running;
-    let is_replica = task.slot.is_some() && service.job.is_none();
-    if !(serves && is_replica && node.is_unresponsive()) || node.is_presumed_dead() {
+    if !serves || service.job.is_some() || !node.is_unresponsive() || node.is_presumed_dead() {
         return false;
+    }
+    if task.slot.is_none() {
+        return service.active_rollout().is_some() && service.outdates(task);
     }
     if node.spec.availability == Availability::Drain
         || !node.suits(&task.spec)

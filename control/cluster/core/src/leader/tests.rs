@@ -551,42 +551,35 @@ fn a_daemon_that_comes_back_soon_starts_its_tasks() {
 /// The update must complete without waiting for them.
 #[test]
 fn a_rollout_skips_a_node_whose_daemon_is_down() {
-    // A stop-first update of a replicated service does wait for a node whose daemon is down, so
-    // that combination is missing here. `succession_tests` covers it.
-    for (order, mode) in [
-        (UpdateOrder::StartFirst, replicas(3)),
-        (UpdateOrder::StartFirst, ServiceMode::Global),
-        (UpdateOrder::StopFirst, ServiceMode::Global),
-    ] {
-        let mut bench = Bench::with_nodes(3);
-        let web = bench.create_service(1, ServiceSpec { mode, ..service("web", 3, &[]) });
+    // Stop-first and global updates do wait: see `succession_tests` and `stall_tests`.
+    let mut bench = Bench::with_nodes(3);
+    let web = bench.create_service(1, service("web", 3, &[]));
+    bench.run();
+    bench.node_status(3, NodeState::Down, false);
+    bench
+        .update_service(web, |spec| {
+            spec.task.force_update += 1;
+            spec.update.order = UpdateOrder::StartFirst;
+        })
+        .unwrap();
+    let begin_ms = bench.now_ms;
+    bench.run();
+    while status(&bench, web).0 != UpdateState::Completed {
+        bench.now_ms = bench.settle().expect("an end of the update");
         bench.run();
-        bench.node_status(3, NodeState::Down, false);
-        bench
-            .update_service(web, |spec| {
-                spec.task.force_update += 1;
-                spec.update.order = order;
-            })
-            .unwrap();
-        let begin_ms = bench.now_ms;
-        bench.run();
-        while status(&bench, web).0 != UpdateState::Completed {
-            bench.now_ms = bench.settle().expect("an end of the update");
-            bench.run();
-        }
-        let took_ms = bench.now_ms - begin_ms;
-        assert!(took_ms < 10_000, "{order:?} {mode:?} took {took_ms} ms");
-        let old: Vec<_> = (bench.live(web).into_iter())
-            .filter(|task| bench.store.services[&web].outdates(task))
-            .map(|task| (task.status.state, target_state(task)))
-            .collect();
-        assert_eq!(old, [(TaskState::Running, TaskState::Shutdown)], "{order:?} {mode:?}");
-        bench.node_state(3, NodeState::Ready);
-        finish(&mut bench);
-        assert_eq!((bench.live(web).len(), bench.running(web)), (3, 3), "{order:?} {mode:?}");
-        let service = &bench.store.services[&web];
-        assert!(bench.live(web).iter().all(|task| !service.outdates(task)));
     }
+    let took_ms = bench.now_ms - begin_ms;
+    assert!(took_ms < 10_000, "took {took_ms} ms");
+    let old: Vec<_> = (bench.live(web).into_iter())
+        .filter(|task| bench.store.services[&web].outdates(task))
+        .map(|task| (task.status.state, target_state(task)))
+        .collect();
+    assert_eq!(old, [(TaskState::Running, TaskState::Shutdown)]);
+    bench.node_state(3, NodeState::Ready);
+    finish(&mut bench);
+    assert_eq!((bench.live(web).len(), bench.running(web)), (3, 3));
+    let service = &bench.store.services[&web];
+    assert!(bench.live(web).iter().all(|task| !service.outdates(task)));
 }
 
 #[test]

@@ -87,8 +87,10 @@ pub(super) fn plan(
     for failed in service.update_failures.iter().filter_map(failed_place) {
         states.moving.remove(&failed);
         states.outdated.remove(&failed);
+        states.deferred.remove(&failed);
     }
-    for task in states.moving.iter().filter_map(|place| occupant(places.get(place)?)) {
+    let unfinished = states.moving.union(&states.deferred);
+    for task in unfinished.filter_map(|place| occupant(places.get(place)?)) {
         match service.deadline_ms(task) {
             Some(at_ms) if at_ms <= round.now_ms => round.push(TaskChange::Overdue { id: task.id }),
             Some(at_ms) => round.wake(at_ms),
@@ -145,10 +147,6 @@ pub(super) fn plan(
         let order = match place {
             _ if policy.order == UpdateOrder::StopFirst => UpdateOrder::StopFirst,
             Place::Slot(_) if round.stops_first(service, task) => UpdateOrder::StopFirst,
-            // A global service's new task must run on the same node as the old one. If that node's
-            // daemon is unreachable, the new task cannot start and a start-first replacement would
-            // never finish, so use stop-first.
-            Place::Node(node) if round.is_unresponsive(*node) => UpdateOrder::StopFirst,
             _ => UpdateOrder::StartFirst,
         };
         match order {

@@ -417,12 +417,7 @@ fn waiting<'a>(
     let mut counts: BTreeMap<_, (&Node, usize)> = BTreeMap::new();
     for tasks in places {
         let node = tasks.iter().find_map(|task| {
-            let is_held_up = task.slot.is_none()
-                && is_wanted(task)
-                && service.active_rollout().is_some()
-                && service.outdates(task)
-                && node_of(store, task).is_some_and(Node::is_stalled);
-            if is_held_up || replacement_deferred(store, task) {
+            if replacement_deferred(store, task) {
                 return node_of(store, task);
             }
             let writer = node_of_unstopped_writer(store, task).filter(|_| is_short);
