@@ -110,6 +110,8 @@ fn a_global_service_or_job_is_not_complete_without_the_node() {
         let each = bench.create_service(1, ServiceSpec { mode, ..service("each", 0, &[]) });
         bench.run();
         assert!(bench.live(each).iter().any(|task| task.status.err.contains("1 stalled")));
+        let warnings = bench.warnings();
+        assert!(warnings.contains("is for node n2, but it is stalled"), "{warnings}");
 
         recover(&mut bench, 2);
         assert_eq!(bench.running(each), 2);

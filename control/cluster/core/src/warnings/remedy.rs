@@ -79,8 +79,20 @@ fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
         return return_home(store, task, home.node);
     }
 
+    // A global task can run only on its own node, so another would not help.
+    let own_node = if task.slot.is_none() { node_of(store, task) } else { None };
+    if is_about_placement(cause)
+        && let Some(node) = own_node
+        && let Some(problem) = unavailability(store, node)
+    {
+        return format!("the task is for node {}, but {problem}", node.name());
+    }
+
     let name = &task.service_name;
-    let capacity_advice = |first: &str| format!("{first}, run fewer replicas, or add a node");
+    let capacity_advice = |first: &str| match own_node {
+        Some(node) => format!("{first}, or leave node {} out by a constraint", node.name()),
+        None => format!("{first}, run fewer replicas, or add a node"),
+    };
     let mebibytes = task.spec.resources.reserved.memory_bytes >> 20;
     let ran = task.status.exit_code.is_some() || task.status.pid.is_some();
     match cause {
