@@ -512,11 +512,17 @@ impl NodeDescription {
             eligible_addresses.clear();
         }
         if !to.has_floating_addresses() {
-            (*held_addresses, *foreign_addresses) = Default::default();
+            *held_addresses = Default::default();
+            *foreign_addresses = Default::default();
         }
         if to < Level(2) {
-            (*level, *runtimes, *engine_labels) = Default::default();
-            (*held_ports, *generic, *unsealed, *advice) = Default::default();
+            *level = Default::default();
+            *runtimes = Default::default();
+            *engine_labels = Default::default();
+            *held_ports = Default::default();
+            *generic = Default::default();
+            *unsealed = Default::default();
+            *advice = Default::default();
             *ipvs_netns = None;
             warnings.clear();
         }
@@ -525,7 +531,11 @@ impl NodeDescription {
             dns_servers.clear();
             *allowed_access = Default::default();
             *gateway_range = Default::default();
-            (*nat, *ipv6, *joining, *conflict, *copied) = Default::default();
+            *nat = Default::default();
+            *ipv6 = Default::default();
+            *joining = Default::default();
+            *conflict = Default::default();
+            *copied = Default::default();
         }
     }
 
@@ -548,7 +558,8 @@ impl NodeStatus {
             if *state == NodeState::Disconnected {
                 *state = NodeState::Down;
             }
-            (*silent, *since_ms) = Default::default();
+            *silent = Default::default();
+            *since_ms = Default::default();
         }
     }
 

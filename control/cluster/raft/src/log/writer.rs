@@ -90,7 +90,8 @@ impl Writer {
                 state.segments.push_back(new);
             }
             let (file, begin, bytes, path) = segment;
-            let (mut out, mut records) = (Vec::new(), Vec::new());
+            let mut out = Vec::new();
+            let mut records = Vec::new();
             let fits = |out: &Vec<u8>, ciphertext: &Vec<u8>| {
                 out.len() + segment::size(ciphertext.len()) <= space_left(begin, bytes)
             };
@@ -162,7 +163,10 @@ impl Writer {
         };
         segment.records.truncate(retained);
         segment.end = end;
-        let (file, bytes, path) = (Arc::clone(&segment.file), segment.bytes, segment.path.clone());
+
+        let file = Arc::clone(&segment.file);
+        let bytes = segment.bytes;
+        let path = segment.path.clone();
         drop(state);
         zero_tail(&file, end.into(), bytes).map_err(self.shared.io_error(&path))
     }
