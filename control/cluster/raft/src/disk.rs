@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -152,6 +152,7 @@ pub(crate) struct Disk {
     newest_snapshot: Mutex<Option<LogId>>,
     /// The size of the saved snapshot.
     snapshot_bytes: AtomicU64,
+    has_retired_credential: AtomicBool,
     /// This field is dropped last, so that the database's file lock is held until the log's writer
     /// thread has exited.
     meta: Arc<Meta>,
@@ -210,7 +211,14 @@ impl Disk {
         if !has_log {
             meta.put(HAS_LOG, &())?;
         }
-        Ok(Self { meta, log, committed, newest_snapshot: Mutex::default(), snapshot_bytes })
+        Ok(Self {
+            meta,
+            log,
+            committed,
+            newest_snapshot: Mutex::default(),
+            snapshot_bytes,
+            has_retired_credential: AtomicBool::new(false),
+        })
     }
 
     pub(crate) fn log(&self) -> &Log {
@@ -274,6 +282,12 @@ impl Disk {
     pub(crate) fn is_snapshot_worthwhile(&self) -> bool {
         let cost = self.snapshot_bytes.load(Ordering::Relaxed);
         cost <= self.bytes_since_snapshot().max(CHEAP_SNAPSHOT_BYTES)
+            || self.has_retired_credential.load(Ordering::Relaxed)
+    }
+
+    /// Only a snapshot takes a credential out of the log, so any is worthwhile while this is set.
+    pub(crate) fn set_has_retired_credential(&self, has_one: bool) {
+        self.has_retired_credential.store(has_one, Ordering::Relaxed);
     }
 
     /// Bytes appended since the last snapshot.

@@ -235,6 +235,11 @@ async fn a_large_snapshot_waits_for_as_much_log_also_after_a_restart() {
     let mut log = open(&dir);
     append(&mut log, vec![entry(1, 0, 1_400_000)]).await;
     assert!(!log.disk.is_snapshot_worthwhile());
+
+    log.disk.set_has_retired_credential(true);
+    assert!(log.disk.is_snapshot_worthwhile());
+    log.disk.set_has_retired_credential(false);
+
     append(&mut log, vec![entry(1, 1, 100_000)]).await;
     assert!(log.disk.is_snapshot_worthwhile());
 }

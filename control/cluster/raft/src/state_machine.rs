@@ -143,9 +143,6 @@ pub(crate) struct Machine {
     disk: Arc<Disk>,
     observe: Observe,
     jobs: mpsc::Sender<Job>,
-    /// Whether a secret was removed since the last snapshot. The next is then not put off, since
-    /// only a snapshot takes the secret off the disk.
-    has_removed_secret: bool,
 }
 
 impl Machine {
@@ -167,7 +164,7 @@ impl Machine {
             }
         })?;
 
-        Ok(Self { shared, disk, observe, jobs, has_removed_secret: false })
+        Ok(Self { shared, disk, observe, jobs })
     }
 
     async fn enqueue(&self, job: impl FnOnce(&Shared) + Send + 'static) -> io::Result<()> {
@@ -202,6 +199,20 @@ impl Machine {
 
 fn applier_stopped() -> io::Error {
     io::Error::other("applying an entry failed, which is a bug in meshd: see its log")
+}
+
+/// Whether a command may remove or replace a secret, a key, a token or a registry login.
+fn retires_credential(command: &Command) -> bool {
+    match command {
+        Command::UpdateService { spec, .. } => spec.task.container.registry_auth.is_some(),
+        Command::RemovePayload { .. }
+        | Command::RotateToken { .. }
+        | Command::RevokeJoinToken { .. }
+        | Command::FinishCaRotation { .. }
+        | Command::AdvanceGossipKey { .. }
+        | Command::SetUnlockKey(_) => true,
+        _ => false,
+    }
 }
 
 fn check_level(entry: &Entry) -> io::Result<()> {
@@ -308,9 +319,10 @@ impl RaftStateMachine<Types> for Machine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             check_level(&entry)?;
-            if let EntryPayload::Normal(write) = &entry.payload {
-                self.has_removed_secret |=
-                    matches!(write.proposal.command, Command::RemovePayload { .. });
+            if let EntryPayload::Normal(write) = &entry.payload
+                && retires_credential(&write.proposal.command)
+            {
+                self.disk.set_has_retired_credential(true);
             }
 
             let observe = self.observe;
@@ -332,8 +344,8 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
-        let has_removed_secret = std::mem::take(&mut self.has_removed_secret);
-        let is_due = force || has_removed_secret || self.disk.is_snapshot_worthwhile();
+        let is_due = force || self.disk.is_snapshot_worthwhile();
+        self.disk.set_has_retired_credential(false);
         is_due.then(|| self.clone())
     }
 
