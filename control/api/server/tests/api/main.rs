@@ -29,7 +29,8 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use fake::Fake;
 use mesh_control::{
     command::{Command, NewNode, NodeReport},
-    model::{NodeState, NodeStatus, Role},
+    level::Level,
+    model::{NodeDescription, NodeState, NodeStatus, Role},
 };
 use mesh_server::NodeApi;
 use mesh_types::NodeId;
@@ -776,4 +777,33 @@ async fn an_unresponsive_node_does_not_stall_service_creation() {
     let create = server.post("/services/create", on_a_held_port());
     let (_, created) = tokio::time::timeout(Duration::from_millis(2900), create).await.unwrap();
     assert!(created["Warnings"][0].as_str().unwrap().contains("sshd"), "{created}");
+}
+
+#[tokio::test]
+async fn a_large_cluster_warns_of_a_conflict_on_a_node_that_is_not_asked() {
+    let server = Server::manager("large").await;
+    server.fake.propose(Command::RaiseLevel(Level::OWN)).await.unwrap();
+    for number in 1..=140 {
+        balancing::worker(&server, number, NodeState::Ready, Level::OWN).await;
+    }
+
+    let report = async {
+        let mut is_created = false;
+        while !is_created {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            server.fake.read(&mut |store| is_created = !store.services.is_empty()).unwrap();
+        }
+
+        let description = Some(NodeDescription {
+            hostname: "last".into(),
+            held_ports: [("8080/tcp".to_owned(), "nginx".to_owned())].into(),
+            ..NodeDescription::default()
+        });
+        let report = NodeReport { id: NodeId::from_bits(140), status: None, description };
+        server.fake.propose(Command::ReportNodes(vec![report])).await.unwrap();
+    };
+    let ((_, created), ()) =
+        tokio::join!(server.post("/services/create", on_a_held_port()), report);
+
+    assert!(created.to_string().contains("nginx had port 8080/tcp first on last"), "{created}");
 }
