@@ -15,3 +15,4 @@ pub(super) fn memory_bytes() -> Option<u64> {
     let value = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     Some(value.trim().trim_end_matches("kB").trim().parse::<u64>().ok()? * 1024)
 }
+pub(super) mod unsaved;

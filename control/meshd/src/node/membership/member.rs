@@ -39,7 +39,10 @@ use crate::{
     gossip::{Compare, GossipConfig, GossipHandle, update},
     identity::Identity,
     node::{
-        base::persist::{self, Settings},
+        base::{
+            persist::{self, Settings},
+            unsaved::UnsavedMark,
+        },
         diagnosis::{
             doctor,
             traffic::Sources,
@@ -162,9 +165,10 @@ impl Member {
         // Some peers behind NAT are reached at their private address. Load the saved list of them
         // before starting raft, whose very first call may go to such a peer.
         let found = neighbours::persisted(&options.state_dir);
+        let unsaved = UnsavedMark::new(&options.pin_dir);
         let records = Arc::new(Records::new(
             (identity.node, identity.number),
-            (persist::records(&options.state_dir), found.clone()),
+            (unsaved.unless_outdated(persist::records(&options.state_dir)), found.clone()),
             settings_watched.clone(),
             client.clone(),
         ));
@@ -365,6 +369,7 @@ impl Member {
             resolver: Arc::clone(&resolver),
             persister: Arc::new(Persister::new(
                 options.state_dir.clone(),
+                unsaved,
                 Arc::clone(&records),
                 settings_watched.clone(),
             )),

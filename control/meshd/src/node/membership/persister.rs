@@ -12,7 +12,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::node::{
-    base::persist::{self, PersistedRecords, Settings, sets_rules},
+    base::{
+        persist::{self, PersistedRecords, Settings, sets_rules},
+        unsaved::UnsavedMark,
+    },
     network::records::Records,
 };
 
@@ -23,6 +26,7 @@ const LONG_WAIT: Duration = Duration::from_secs(3);
 /// Writes a member's records and settings. A stalled disk delays the session only once.
 pub(super) struct Persister {
     dir: PathBuf,
+    mark: UnsavedMark,
     records: Arc<Records>,
     settings: watch::Receiver<Arc<Settings>>,
     records_file: Arc<Mutex<PersistedRecords>>,
@@ -43,12 +47,14 @@ struct Unsaved {
 impl Persister {
     pub(super) fn new(
         dir: PathBuf,
+        mark: UnsavedMark,
         records: Arc<Records>,
         settings: watch::Receiver<Arc<Settings>>,
     ) -> Self {
         Self {
             records_file: Arc::new(Mutex::new(PersistedRecords::new(&dir))),
             dir,
+            mark,
             records,
             settings,
             records_writer: Writer::default(),
@@ -60,8 +66,9 @@ impl Persister {
 
     /// Applies a delta to the records in use, and persists it.
     ///
-    /// Rules of network policy are persisted first. Otherwise a daemon that died in between would
-    /// put the earlier rules back into the kernel. Other changes do not wait for the disk.
+    /// Rules of network policy are first persisted, or marked as unsaved. Otherwise a daemon that
+    /// died in between would put the earlier rules back into the kernel. Other changes do not wait
+    /// for the disk.
     pub(super) fn apply(&self, delta: Delta) {
         if sets_rules(&delta) {
             let mut all = self.records.as_sent();
@@ -129,6 +136,8 @@ impl Persister {
     ) {
         let before = *self.unsaved.lock();
         let has_rules = before.rules || delta.as_ref().is_some_and(sets_rules);
+        let revision = delta.as_ref().map_or(self.records.current().revision, |delta| delta.to);
+
         let file = Arc::clone(&self.records_file);
         let write = move || {
             let mut file = file.lock();
@@ -149,6 +158,12 @@ impl Persister {
         // another.
         let limit = if has_rules || before.records { LONG_WAIT } else { SHORT_WAIT };
         let result = may_block(|| self.records_writer.run(limit, write));
+
+        // A disk may stay full for long. While its file has all rules, that serves a node without a
+        // manager better than no records.
+        if result.as_ref().is_none_or(|written| written.is_err() && has_rules) {
+            self.mark.set(revision);
+        }
         self.note_records(result, has_rules);
     }
 
@@ -156,6 +171,10 @@ impl Persister {
         let mut unsaved = self.unsaved.lock();
         unsaved.records = self.needs_retry(persist::RECORDS, result);
         unsaved.rules = unsaved.records && has_rules;
+
+        if !unsaved.records {
+            self.mark.clear();
+        }
     }
 
     /// A write that hangs has no result, and gets a warning of its own.

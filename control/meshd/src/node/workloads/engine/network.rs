@@ -35,7 +35,7 @@ use super::names::Names;
 use crate::{
     dns_process::Resolver,
     node::{
-        base::persist,
+        base::{persist, unsaved::UnsavedMark},
         network::{
             advertise::{host_addresses, is_own},
             config::{self, Facts},
@@ -228,6 +228,9 @@ impl Network {
         let dir = &self.options.state_dir;
         let (settings, records) = (persist::settings(dir).ok(), Arc::new(persist::records(dir)));
         let stranded = if dataplane::serves_cluster(&self.options.state_dir) {
+            if UnsavedMark::new(&self.options.pin_dir).outdates(&records) {
+                return;
+            }
             let facts = number.zip(settings.as_ref()).map(|(number, it)| Facts::new(number, it));
             let Some(facts) = facts.filter(|it| is_gone(it.vtep) && !records.nodes.is_empty())
             else {
