@@ -123,6 +123,12 @@ impl LogDriver {
         Options(&self.options).flag("compress") == Ok(true)
     }
 
+    /// Whether output is dropped when the node's disk does not take it. Otherwise the task waits.
+    #[must_use]
+    pub fn is_non_blocking(&self) -> bool {
+        Options(&self.options).text("mode") == Some("non-blocking")
+    }
+
     /// Validates the driver's name and all its options.
     ///
     /// # Errors

@@ -1,5 +1,5 @@
 //! Splits a task's output into lines, and writes them to two rotating files in Docker's json-file
-//! format. If the task has a log server, the lines also go to the process that forwards them.
+//! format.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use mesh_types::{container::LogDriver, spec::Labels};
 use serde::Serialize;
 
-use super::log_forwarder::{LogForwarder, PART_BYTES_MAX};
+use super::log_forwarder::PART_BYTES_MAX;
 use crate::{contract::ShimSpec, log_gzip::Compression, log_links, log_position};
 
 /// Cuts a stream of bytes into log entries. An entry is a line with its newline, or one part of a
@@ -85,7 +85,6 @@ pub(super) struct LogFile {
     /// The container labels and environment variables that are written to each line's `attrs`
     /// field.
     attributes: Option<Labels>,
-    forwarder: Option<LogForwarder>,
     /// Whether the files are left unwritten, because the log driver stores no output locally.
     disabled: bool,
     /// The directory that gets hard links to the log files. It has Docker's layout, which log
@@ -109,7 +108,6 @@ impl LogFile {
         while earlier.skip_until(b'\n')? > 0 {
             lines += 1;
         }
-        let (attributes, forwarder, disabled) = (None, None, false);
         Ok(Self {
             current,
             old,
@@ -117,22 +115,20 @@ impl LogFile {
             file: Some(file),
             bytes,
             lines,
-            attributes,
-            forwarder,
-            disabled,
+            attributes: None,
+            disabled: false,
             links: None,
             compresses: false,
             compression: None,
         })
     }
 
-    /// Applies the task's log settings: the hard links for log collectors, the forwarding to a log
-    /// server, and each line's attributes.
-    pub(super) fn configure(&mut self, spec: &ShimSpec, forwarder: Option<LogForwarder>) {
+    /// Applies the task's log settings: the hard links for log collectors, and each line's
+    /// attributes.
+    pub(super) fn configure(&mut self, spec: &ShimSpec) {
         self.links.clone_from(&spec.log_links);
         self.link();
         let Some(log) = &spec.log else { return };
-        self.forwarder = forwarder;
         self.compresses = log.driver.compresses();
         let attributes = &log.writer.attributes;
         let has_attributes = log.driver.name == "json-file" && !attributes.is_empty();
@@ -140,26 +136,35 @@ impl LogFile {
         if stores_nothing(&log.driver) {
             let name = &log.driver.name;
             let line = format!("[mesh: the log driver is {name}: no output is kept here]\n");
-            self.append("stderr", line.as_bytes(), Timestamp::now());
+            self.write("stderr", line.as_bytes());
             self.disabled = true;
         }
     }
 
-    /// Writes one entry.
-    pub(super) fn write(&mut self, stream: &str, bytes: &[u8]) {
-        let at = Timestamp::now();
-        let forwarder = self.forwarder.as_mut();
-        let notice = forwarder.and_then(|forwarder| forwarder.write(stream == "stderr", at, bytes));
-        if self.disabled {
-            return;
-        }
-        self.append(stream, bytes, at);
-        if let Some(notice) = notice {
-            self.append("stderr", notice.as_bytes(), at);
+    /// Leaves the files to another process. An open one would keep its space after its rotation.
+    pub(super) fn close(&mut self) {
+        self.file = None;
+    }
+
+    /// Continues where the other process has stopped.
+    pub(super) fn reopen(&mut self) {
+        if let Ok(found) = Self::open(self.current.clone(), self.old.clone(), self.bytes_max) {
+            self.file = found.file;
+            self.bytes = found.bytes;
+            self.lines = found.lines;
         }
     }
 
-    fn append(&mut self, stream: &str, bytes: &[u8], at: Timestamp) {
+    /// Writes one entry of the present time.
+    pub(super) fn write(&mut self, stream: &str, bytes: &[u8]) {
+        self.append(stream, bytes, Timestamp::now());
+    }
+
+    pub(super) fn append(&mut self, stream: &str, bytes: &[u8], at: Timestamp) {
+        if self.disabled {
+            return;
+        }
+
         let entry = Entry {
             log: &String::from_utf8_lossy(bytes),
             stream,

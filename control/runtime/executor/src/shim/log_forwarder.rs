@@ -6,7 +6,6 @@
 //! shim.
 
 use std::{
-    fs::File,
     io,
     os::fd::{AsFd, AsRawFd, OwnedFd},
     time::{Duration, Instant},
@@ -16,15 +15,13 @@ use jiff::Timestamp;
 use nix::{
     errno::Errno,
     poll::{PollFd, PollFlags, PollTimeout, poll},
-    sys::socket::{
-        AddressFamily, MsgFlags, SockFlag, SockType, recv, send, setsockopt, socketpair, sockopt,
-    },
+    sys::socket::{MsgFlags, recv, send},
 };
 
+use super::log_process;
 use crate::{
     contract::ShimLog,
     log_server::{Message, Part, Sink},
-    sys::{self, Fork},
 };
 
 /// A line longer than this is written in parts, as Docker's json-file driver does.
@@ -82,32 +79,10 @@ impl LogForwarder {
     pub(super) fn start(log: &ShimLog) -> io::Result<Option<Self>> {
         let checked = log.driver.check().map_err(io::Error::other)?;
         let Some(server) = checked.server else { return Ok(None) };
-        let (local, remote) =
-            socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
-        // Buffered data takes about twice its size in the kernel's accounting. The kernel doubles
-        // the requested buffer size to allow for that.
-        let bytes = usize::try_from(checked.buffer_bytes).unwrap_or(usize::MAX);
-        if setsockopt(&local, sockopt::SndBufForce, &bytes).is_err() {
-            setsockopt(&local, sockopt::SndBuf, &bytes)?;
-        }
-        match sys::fork_into(0)? {
-            Fork::Parent(_) => {
-                Ok(Some(Self { socket: local, dropped: 0, parts: Parts::default() }))
-            }
-            Fork::Child => {
-                drop(local);
-                sys::set_name(c"mesh-log");
-                // Replace the standard input and output that were inherited from the shim. The
-                // daemon reads the shim's output until EOF, and would hang while this process kept
-                // it open.
-                if let Ok(null) = File::open("/dev/null") {
-                    let _ = sys::install_fd(null.as_raw_fd(), 0);
-                    let _ = sys::install_fd(null.as_raw_fd(), 1);
-                }
-                serve(&remote, Sink::new(server, log.writer.clone()));
-                sys::exit_now(0)
-            }
-        }
+
+        let forward = |socket: &OwnedFd| serve(socket, Sink::new(server, log.writer.clone()));
+        let (_, socket) = log_process::start(c"mesh-log", checked.buffer_bytes, forward)?;
+        Ok(Some(Self { socket, dropped: 0, parts: Parts::default() }))
     }
 
     /// Passes an entry to the forwarding process, or drops it if the socket's buffer is full.

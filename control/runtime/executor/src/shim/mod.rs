@@ -12,6 +12,9 @@ mod conn;
 mod host_mounts;
 mod log;
 mod log_forwarder;
+mod log_process;
+mod log_sink;
+mod log_writer;
 mod pace;
 mod session;
 mod stop;
@@ -42,8 +45,9 @@ use self::{
     attached_client::AttachedClient,
     child::Program,
     conn::{Conn, Input},
-    log::{LogFile, Splitter},
+    log::Splitter,
     log_forwarder::LogForwarder,
+    log_sink::LogSink,
     pace::{Pace, READ_BYTES_MAX},
 };
 use crate::{
@@ -166,7 +170,7 @@ struct Shim {
     /// The number of connections for `exec` and attach.
     sessions: usize,
     outputs: Vec<Output>,
-    log: LogFile,
+    log: LogSink,
     pace: Pace,
     kill_at: Option<Instant>,
 }
@@ -225,9 +229,7 @@ impl Shim {
         }
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let signals = context("create a signalfd", SignalFd::with_flags(&mask, flags))?;
-        let log = LogFile::open(dir.log(), dir.log_old(), spec.log_bytes_max);
-        let mut log = context("open the log", log)?;
-        log.configure(&spec, forwarder);
+        let log = context("open the log", LogSink::open(&dir, &spec, forwarder))?;
         let (_dir_fd, socket) = context("open the directory", dir.socket())?;
         let listener = context("bind the socket", UnixListener::bind(socket))?;
         context("set up the socket", listener.set_nonblocking(true))?;
@@ -312,8 +314,9 @@ impl Shim {
     fn poll_once(&mut self) {
         // A task that is told to stop must not spend its grace period on waiting for the shim.
         let is_paced = matches!(self.phase, Phase::Running(_)) && self.kill_at.is_none();
-        let pause = if is_paced { self.pace.pause(&self.spec, &self.dir) } else { None };
-        let next_step = pause.or_else(|| self.log.compress_some().then(Instant::now));
+        let mark = || self.log.mark_waiting(&self.dir);
+        let pause = if is_paced { self.pace.pause(&self.spec, mark) } else { None };
+        let next_step = pause.or_else(|| self.log.step());
 
         let mut fds = vec![
             PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
@@ -341,6 +344,7 @@ impl Shim {
         let outputs = self.outputs.len();
         let (ready_outputs, ready_conns) = ready[2..].split_at(outputs);
         self.read_outputs(ready_outputs);
+        self.log.flush();
         let clients = self.conns.iter_mut().filter_map(|conn| conn.client.as_mut());
         clients.for_each(AttachedClient::flush);
         self.serve_conns(ready_conns);
@@ -670,7 +674,7 @@ impl Shim {
             let Output { stream, splitter, .. } = &mut output;
             splitter.finish(|entry| self.log.write(stream, entry));
         }
-        while self.log.compress_some() {}
+        self.log.finish();
     }
 }
 
@@ -682,7 +686,7 @@ enum Copied {
 }
 
 impl Output {
-    fn copy_once(&mut self, bytes_max: usize, log: &mut LogFile, conns: &mut [Conn]) -> Copied {
+    fn copy_once(&mut self, bytes_max: usize, log: &mut LogSink, conns: &mut [Conn]) -> Copied {
         let mut buffer = [0; READ_BYTES_MAX];
         match self.pipe.read(&mut buffer[..bytes_max]) {
             Ok(length) if length > 0 => {

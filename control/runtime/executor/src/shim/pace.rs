@@ -25,6 +25,8 @@ pub(super) const READ_BYTES_MAX: usize = 64 * 1024;
 const READ_BYTES_LIMITED: usize = 4096;
 /// The cgroups are read whenever the shim has used this much more CPU time.
 const STEP: Duration = Duration::from_millis(5);
+/// The same if another process writes the files, and so does nearly all of the work.
+const STEP_BESIDE_WRITER: Duration = Duration::from_micros(500);
 /// The CPU time that a quiet task saves up, so that a burst of output does not wait.
 const BURST: Duration = Duration::from_millis(200);
 /// The longest pause. Output moves on even if other work of the shim has used up the limit.
@@ -44,8 +46,8 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Returns until when output must wait, if it must.
-    pub(super) fn pause(&mut self, spec: &ShimSpec, dir: &TaskDir) -> Option<Instant> {
+    /// Returns until when output must wait, if it must. `mark` leads to [`mark_waiting`].
+    pub(super) fn pause(&mut self, spec: &ShimSpec, mark: impl FnOnce()) -> Option<Instant> {
         let now = Instant::now();
         if self.resumes_at.is_some_and(|at| now < at) {
             return self.resumes_at;
@@ -55,7 +57,8 @@ impl Pace {
         if own < self.next_step {
             return None;
         }
-        self.next_step = own + STEP;
+        let has_writer = spec.log.as_ref().is_some_and(|log| log.driver.is_non_blocking());
+        self.next_step = own + if has_writer { STEP_BESIDE_WRITER } else { STEP };
 
         // The limit is read each time, because `docker update` changes it.
         let cgroup = Cgroup::new(&spec.cgroup);
@@ -72,7 +75,7 @@ impl Pace {
 
         if self.marked_at.is_none_or(|at| now >= at + MARK_EVERY) {
             self.marked_at = Some(now);
-            let _ = fs::write(dir.output_waited(), "");
+            mark();
         }
         self.resumes_at = Some(now + pause);
         self.resumes_at
@@ -101,6 +104,11 @@ impl Budget {
         *self = Self { at: now, used, debt };
         debt.saturating_sub(BURST).div_f64(cores)
     }
+}
+
+/// Lets the daemon know that output waits. This needs the disk.
+pub(super) fn mark_waiting(dir: &TaskDir) {
+    let _ = fs::write(dir.output_waited(), "");
 }
 
 fn own_cpu_time() -> Duration {

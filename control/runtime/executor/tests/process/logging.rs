@@ -30,6 +30,13 @@ pub(super) async fn output_is_logged() {
     assert!(has("stdout", "out\n") && has("stderr", "err\n") && has("stdout", "no newline"));
     assert!(entries.iter().all(|entry| entry["time"].as_str().unwrap().ends_with('Z')));
     fixture.end().await;
+
+    // Another process writes these files. They must be complete when the task has ended.
+    let fixture = logged("seq 1 20000; printf end", "json-file", &[("mode", "non-blocking")]);
+    let output = fixture.run().await;
+    assert!(output.lines().count() == 20_001 && output.ends_with("20000\nend"));
+    fixture.end().await;
+
     // The task writes far more than its log files hold. It must not block, the files must stay
     // within their limit, and they must keep the last lines.
     let mut fixture = Fixture::sh("seq 1 200000");
