@@ -9,7 +9,7 @@ pub mod ports;
 mod restarts;
 mod steps;
 
-pub(super) use self::steps::{become_allowed, become_denied};
+pub(super) use self::steps::{are_denied, become_allowed, become_denied};
 use self::{
     adoption::suggested_rules_are_audited_and_enforced,
     labels::{mistakes_are_refused_or_flagged, rules_do_not_cut_the_cluster},

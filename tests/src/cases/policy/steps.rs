@@ -21,7 +21,7 @@ const DROP_TIMEOUT: Duration = Duration::from_millis(300);
 pub(super) const IDLE: &str = "sleep infinity";
 
 /// Checks that a new connection from each dialer is dropped silently.
-pub(super) fn are_denied(dialers: &[Dialer]) -> Result<()> {
+pub(crate) fn are_denied(dialers: &[Dialer]) -> Result<()> {
     let is_denied = |dialer: &Dialer| {
         let connect = || Ok(TcpStream::connect_timeout(&dialer.to, DROP_TIMEOUT));
         let outcome = Lab::inside_netns(&dialer.from, connect)?;

@@ -30,6 +30,19 @@ impl LoopDisk {
         c.lab.start(node)?;
         Ok(disk)
     }
+
+    /// Returns the node's state to the host's disk.
+    pub(super) fn move_back(self, c: &Cluster, node: &str) -> Result<()> {
+        const MOVE: &str = r#"cp -aT "$0" "$0.new"; umount --lazy "$0"; mv -T "$0.new" "$0""#;
+
+        let mut command = Command::new("sh");
+        command.args(["-ec", MOVE]).arg(&self.0);
+
+        c.lab.crash(node)?;
+        run(command, b"")?.ok()?;
+        drop(self);
+        c.lab.start(node)
+    }
 }
 
 impl Drop for LoopDisk {

@@ -1,22 +1,32 @@
 //! A reader that pauses and a disk that stalls hold up nothing else.
 
 pub(super) mod disk;
+mod output;
 pub(super) mod readers;
+mod rules;
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Result, ensure};
 use mesh_lab::DaemonSignal;
 
 use self::{
     disk::{Frozen, LoopDisk},
+    output::non_blocking_output_does_not_wait_for_the_disk,
     readers::PausedReaders,
+    rules::a_crash_during_a_stall_opens_nothing,
 };
 use super::{group, random_faults::health::has_no_warnings};
-use crate::cluster::{Cluster, SOON, WHOAMI, eventually};
+use crate::cluster::{Cluster, SOON, WHOAMI, eventually, run};
 
-// The disks go last, because their nodes are left without a state directory on the host.
-group!("stalls": only_a_paused_reader_waits, a_stalled_disk_is_named_and_avoided);
+// The last case leaves its nodes without a state directory on the host.
+group!("stalls":
+    only_a_paused_reader_waits,
+    a_global_update_waits_for_a_silent_daemon,
+    non_blocking_output_does_not_wait_for_the_disk,
+    a_crash_during_a_stall_opens_nothing,
+    a_stalled_disk_is_named_and_avoided,
+);
 
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -34,6 +44,31 @@ fn only_a_paused_reader_waits(c: &Cluster) -> Result<()> {
     }
     commands.terminate()?;
     logs.terminate()
+}
+
+fn a_global_update_waits_for_a_silent_daemon(c: &Cluster) -> Result<()> {
+    c.service("--name each --mode global --update-monitor 1s --update-parallelism 0", WHOAMI)?;
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    c.wait_disconnected("m1", "w1")?;
+
+    let update = |program: PathBuf| {
+        let mut command = c.host_command("timeout".into(), "m1");
+        command.arg("12").arg(program).args(["service", "update", "--force", "each"]);
+
+        let result = run(command, b"")?;
+        let shown = result.stdout.clone();
+        ensure!(result.ok().is_err() && shown.contains("not replaced until"), "{shown}");
+        Ok(())
+    };
+    let checked = update(c.lab.meshctl().into()).and_then(|()| update("docker".into()));
+    c.lab.start("w1")?;
+    checked?;
+
+    eventually("the update to complete", NOTICE_TIMEOUT, || {
+        let service = c.api("GET", "/services/each")?;
+        ensure!(service["UpdateStatus"]["State"] == "completed", "{service}");
+        Ok(())
+    })
 }
 
 fn a_stalled_disk_is_named_and_avoided(c: &Cluster) -> Result<()> {
@@ -88,7 +123,24 @@ fn stall(c: &Cluster, node: &str, port: u16) -> Result<()> {
 
     drop(frozen);
     wait_until_well(c)?;
-    c.service(&format!("--name back-{node} --constraint node.hostname=={node}"), WHOAMI)
+
+    // The scheduler must choose the node again of its own accord.
+    let name = format!("back-{node}");
+    let count = c.lab.nodes().len();
+    c.service(&format!("--name {name} --replicas {count}"), WHOAMI)?;
+    ensure!(c.wait_running(&name, count)?.iter().any(|task| task.node == node), "{node} got none");
+    Ok(())
+}
+
+/// Runs `check` while the state of `node` is on a disk that can be frozen.
+fn on_loop_disk(c: &Cluster, node: &str, check: impl FnOnce() -> Result<()>) -> Result<()> {
+    let disk = LoopDisk::mount(c, node)?;
+    let checked = wait_until_well(c).and_then(|()| check());
+
+    c.empty()?;
+    disk.move_back(c, node)?;
+    checked?;
+    wait_until_well(c)
 }
 
 fn wait_until_well(c: &Cluster) -> Result<()> {
