@@ -34,6 +34,9 @@ pub(crate) fn start() -> io::Result<Runtime> {
         // A busy thread looks at sockets and timers after this many tasks. In a large cluster a
         // task can take milliseconds, and the default of 61 would delay the nodes' heartbeats.
         .event_interval(8)
+        // When hundreds of sessions wake together, most overflow into the shared queue. By default
+        // a busy thread looks there so rarely that a heartbeat could wait for seconds.
+        .global_queue_interval(2)
         .thread_keep_alive(THREAD_KEEP_ALIVE)
         .enable_all()
         .build()?;

@@ -125,8 +125,11 @@ pub(super) struct Fleet {
 impl Fleet {
     /// Starts the threads in the calling thread's network namespace.
     pub(super) fn start() -> Result<Self> {
-        let start =
-            |threads| Builder::new_multi_thread().worker_threads(threads).enable_all().build();
+        // Without a short interval, the nodes that overflow a thread's own queue would starve.
+        let start = |threads| {
+            let mut builder = Builder::new_multi_thread();
+            builder.worker_threads(threads).global_queue_interval(2).enable_all().build()
+        };
         let (sessions, urgent) = (start(2)?, start(1)?);
         let thread = urgent.block_on(urgent.spawn(async { nix::unistd::gettid() }))?;
         sh(&format!("chrt --fifo --pid 1 {thread}"))?;

@@ -48,6 +48,11 @@ const DISTANCE_FACTOR: u32 = 10;
 /// The most that a long round-trip time can add to a node's timeout.
 const EXTENSION_MAX: Duration = Duration::from_secs(5);
 
+/// A manager's queues may take this long without any effect on the timeouts.
+const BACKLOG_ORDINARY: Duration = Duration::from_millis(250);
+/// For how long a longer backlog extends the timeouts.
+const BACKLOG_MEMORY: Duration = Duration::from_secs(5);
+
 /// A node that has sent no heartbeat yet is treated as if its last one were this old. That is too
 /// old for the node to become ready, and too recent for it to become disconnected.
 const INITIAL_SILENCE: Duration = Duration::from_millis(2100);
@@ -81,6 +86,9 @@ pub struct Liveness {
     /// such outage.
     outage_since: Option<Duration>,
     last_pulse: Option<Duration>,
+    /// By how much this manager's longest recent backlog exceeded an ordinary one.
+    backlog: Duration,
+    backlog_at: Duration,
     /// When a heartbeat of any node last arrived.
     last_received: Option<Duration>,
     /// When the nodes' timeouts last restarted, because this manager became the leader or resumed
@@ -93,6 +101,10 @@ impl Liveness {
     /// between calls means that the machine or the process was paused and could not receive
     /// heartbeats, so all nodes' timeouts restart.
     pub fn pulse(&mut self, now: Duration) {
+        if now.saturating_sub(self.backlog_at) > BACKLOG_MEMORY {
+            self.backlog = Duration::ZERO;
+        }
+
         let before = self.last_pulse.replace(now);
         if before.is_some_and(|before| now.saturating_sub(before) > STALL_THRESHOLD) {
             self.reset_at = Some(now);
@@ -149,10 +161,20 @@ impl Liveness {
         }
     }
 
-    /// The value last passed to [`Self::set_distance`].
+    /// Records how long some work has `waited` in this manager's queues. Heartbeats wait there too,
+    /// so a backlog counts like a longer path to every node, and is not held against the nodes.
+    pub fn record_backlog(&mut self, waited: Duration, now: Duration) {
+        let excess = waited.saturating_sub(BACKLOG_ORDINARY);
+        if 2 * excess > self.backlog {
+            self.backlog = self.backlog.max(excess);
+            self.backlog_at = now;
+        }
+    }
+
+    /// The value last passed to [`Self::set_distance`], plus this manager's backlog.
     #[must_use]
     pub fn distance(&self, node: &NodeId) -> Duration {
-        self.distances.get(node).copied().unwrap_or_default()
+        self.distances.get(node).copied().unwrap_or_default().saturating_add(self.backlog)
     }
 
     /// The extra time that a node's heartbeat timeouts get because of its long round-trip time.

@@ -464,3 +464,21 @@ fn a_slow_node_is_forwarded_until_its_next_heartbeat_is_late() {
     }
     assert!(follower.recent(at(7), SILENT_AFTER).is_empty());
 }
+
+#[test]
+fn a_backlog_of_the_manager_delays_a_verdict_but_does_not_prevent_it() {
+    let seconds_until_disconnected = |backlog_ms| {
+        let store = fixtures::Bench::with_nodes(1).store;
+        let start = Duration::from_secs(3600);
+        let mut liveness = Liveness::default();
+        liveness.record_heartbeat(fixtures::node_id(1), start);
+
+        (2..20).find(|second| {
+            let now = start + Duration::from_secs(*second);
+            liveness.record_backlog(Duration::from_millis(backlog_ms), now);
+            !liveness.verdicts(&store, now, 0).is_empty()
+        })
+    };
+
+    assert_eq!([0, 250, 450, 5000].map(seconds_until_disconnected), [3, 3, 5, 8].map(Some));
+}

@@ -38,8 +38,13 @@ impl NodeTasks {
     /// Starts tracking a node that has not been sent any tasks yet.
     #[must_use]
     pub fn new(node: NodeId) -> Self {
-        let (assigned, ended, networks) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
-        Self { node, is_first: true, assigned, ended, networks }
+        Self {
+            node,
+            is_first: true,
+            assigned: BTreeMap::new(),
+            ended: BTreeSet::new(),
+            networks: BTreeMap::new(),
+        }
     }
 
     /// The next message for the node: all its tasks at first, and only the changes afterwards.

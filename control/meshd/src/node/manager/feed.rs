@@ -27,7 +27,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use super::{Manager, address};
+use super::{Manager, address, clock};
 use crate::rpc::{
     messages::{ClusterKeys, ManagerAddress, NodeUpdate, ReportRequest, ServiceNames},
     session::{EncodedUpdate, KeptHeartbeats},
@@ -130,7 +130,10 @@ impl Manager {
     /// Waits until a session may build an update. After [`TURN_TIMEOUT`] it may do so without a
     /// turn, because its node would take a silent manager for dead, and a new session costs more.
     async fn feed_turn(&self) -> Option<SemaphorePermit<'_>> {
-        let turn = timeout(TURN_TIMEOUT, self.feed_turns.acquire()).await.ok()?.ok()?;
+        let began = Instant::now();
+        let turn = timeout(TURN_TIMEOUT, self.feed_turns.acquire()).await;
+        self.liveness.lock().record_backlog(began.elapsed(), clock::monotonic());
+        let turn = turn.ok()?.ok()?;
 
         // Building does not await, so without this no two sessions of a thread would ever meet.
         tokio::task::yield_now().await;

@@ -87,7 +87,7 @@ pub(crate) struct Manager {
     feeds: Mutex<feed::Feeds>,
     /// Sessions wait here for their turn to build an update. A write may wake all, and in the
     /// runtime's queue they would hold up the nodes' heartbeats and the API.
-    feed_turns: Semaphore,
+    pub(super) feed_turns: Semaphore,
     reports: Mutex<reports::Queue>,
     /// The feature level that each manager has reported since this manager became the leader.
     levels: Mutex<BTreeMap<NodeNumber, Level>>,

@@ -85,3 +85,17 @@ async fn reports_share_an_entry_and_a_repeated_one_takes_none() {
     assert_eq!(entries_for(TaskState::Running).await, 0);
     fixture.stop().await;
 }
+
+#[tokio::test]
+async fn a_session_that_gets_no_turn_is_still_served() {
+    let fixture = Fixture::start("turns").await;
+    let worker = fixture.add(2, Role::Worker).await;
+    fixture.manager.feed_turns.forget_permits(usize::MAX);
+
+    let request = SessionRequest::default();
+    let mut session = worker.session(fixture.server.address(), &request, TIMEOUT).await.unwrap();
+    let update = timeout(TIMEOUT, session.next()).await.expect("the node gives up");
+
+    assert!(!update.unwrap().unwrap().delta.upserts.is_empty());
+    fixture.stop().await;
+}
