@@ -4,6 +4,7 @@
 //! through an RPC tunnel.
 
 mod connect;
+mod cork;
 mod lane;
 mod tunnels;
 

@@ -22,7 +22,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use super::{Body, Key, Lane, RpcClient};
+use super::{Body, Key, Lane, RpcClient, cork::Cork};
 use crate::{RAFT_PROTOCOL, directory::Path, frames::CONNECTION_WINDOW, tunnel::TunnelCall};
 
 /// The timeout of a connection attempt. Without it, an attempt would hang if packets to or from the
@@ -149,6 +149,7 @@ impl RpcClient {
             builder.max_frame_size(BULK_FRAME);
         }
 
+        let stream = Cork::new(stream, self.lane == Lane::Raft);
         let (sender, connection) =
             builder.handshake(TokioIo::new(stream)).await.map_err(|e| with_sources(&e))?;
         tokio::spawn(async move {

@@ -57,6 +57,10 @@ impl Runtimes {
         // A node's ClientHello fits into one segment.
         let mut hello = [0; 512];
         let length = timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut hello)).await??;
+        if length == 0 {
+            // Nodes test the port like this, which need not wake another thread.
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
         if !hello[..length].windows(RAFT_PROTOCOL.len()).any(|part| part == RAFT_PROTOCOL) {
             return Ok(None);
         }
