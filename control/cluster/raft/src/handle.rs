@@ -207,6 +207,7 @@ impl Raft {
         machine.ordered(|_| ()).await.map_err(not_started)?;
 
         let last_contact = Arc::new(LastContact::default());
+        let stepped = Arc::new(tokio::sync::Notify::new());
         // The quorum counts as lost after this long without contact between the leader and its
         // followers. It is long enough for the old leader's lease to expire and for an election,
         // plus a margin, so a change of leader does not count as a loss.
@@ -223,6 +224,7 @@ impl Raft {
             shared: Arc::clone(&shared),
             followers: Arc::clone(&followers),
             last_contact: Arc::clone(&last_contact),
+            stepped: Arc::clone(&stepped),
             clock: clock.clone(),
             disk,
             sender,
@@ -234,6 +236,7 @@ impl Raft {
             core.clone(),
             clock.clone(),
             Arc::clone(&last_contact),
+            stepped,
             config.timers,
             workers,
         );
@@ -704,6 +707,7 @@ struct Watcher {
     last_contact: Arc<LastContact>,
     clock: Clock,
     disk: Arc<Disk>,
+    stepped: Arc<tokio::sync::Notify>,
     sender: watch::Sender<Leadership>,
     time_limit: Duration,
     snapshot_bytes: u64,
@@ -729,12 +733,13 @@ impl Watcher {
             }
             self.followers.resend_unless_removable(&self.core).await;
             // The quorum is also lost when peers stop answering. That changes no metric, so check
-            // on a timer.
+            // with each heartbeat, and on a timer if there is none.
             let tick = tokio::time::sleep(self.time_limit / 4);
             tokio::select! {
                 changed = metrics.changed(), if !settled => if changed.is_err() { break },
                 changed = server.changed() => if changed.is_err() { break },
                 _ = revision.changed() => {}
+                () = self.stepped.notified() => {}
                 () = tick => {}
             }
         }

@@ -10,6 +10,7 @@ use mesh_types::NodeNumber;
 use openraft::{RaftMetrics, ServerState, StorageError, errors::Fatal};
 use parking_lot::Mutex;
 use serde::Deserialize;
+use tokio::sync::Notify;
 
 use crate::{
     clock::Instant,
@@ -105,15 +106,24 @@ impl Progress {
 
 /// When this node last received a call from a leader.
 #[derive(Debug, Default)]
-pub(crate) struct LastContact(Mutex<Option<Instant>>);
+pub(crate) struct LastContact {
+    at: Mutex<Option<Instant>>,
+    /// Signalled by a call that follows a pause, as an idle leader's heartbeats do.
+    pub(crate) after_pause: Notify,
+}
 
 impl LastContact {
+    const PAUSE: Duration = Duration::from_millis(200);
+
     pub(crate) fn set(&self, now: Instant) {
-        *self.0.lock() = Some(now);
+        let before = self.at.lock().replace(now);
+        if before.is_some_and(|before| now >= before + Self::PAUSE) {
+            self.after_pause.notify_one();
+        }
     }
 
     pub(crate) fn get(&self) -> Option<Instant> {
-        *self.0.lock()
+        *self.at.lock()
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use mesh_control::timing::Timers;
 use openraft::{ServerState, async_runtime::watch::WatchReceiver as _};
-use tokio::{runtime::Handle, task::JoinHandle};
+use tokio::{runtime::Handle, sync::Notify, task::JoinHandle};
 
 use crate::{
     clock::{Clock, sleep},
@@ -48,11 +48,12 @@ impl Workers {
     }
 }
 
-/// Runs until raft stops.
+/// Runs until raft stops. Each step signals `stepped`, so that other checks can share its wake-up.
 pub(crate) async fn run(
     core: Core,
     clock: Clock,
     contact: Arc<LastContact>,
+    stepped: Arc<Notify>,
     timers: Timers,
     mut workers: Workers,
 ) {
@@ -78,6 +79,8 @@ pub(crate) async fn run(
             return;
         }
 
+        stepped.notify_one();
+
         let pause = if is_leader || lease.is_zero() {
             interval
         } else {
@@ -86,6 +89,8 @@ pub(crate) async fn run(
         };
         tokio::select! {
             changed = server.changed() => if changed.is_err() { return },
+            // The thread is awake now, and need not wake for a lease that has been renewed.
+            () = contact.after_pause.notified() => {}
             () = sleep(pause) => {}
         }
     }
