@@ -15,6 +15,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use mesh_driver::timer::Alarm;
 use mesh_gossip::{
     Config, Event, Expected, Gossip, Health, Keyring, MAX_SYNC, Member, MemberView, SyncCall,
     Timings, Topology,
@@ -27,7 +28,7 @@ use tokio::{
     net::UdpSocket,
     sync::{Semaphore, broadcast, oneshot, watch},
     task::{JoinHandle, JoinSet},
-    time::{Instant, sleep_until},
+    time::Instant,
 };
 
 use crate::threads;
@@ -373,6 +374,7 @@ enum Input {
 impl Driver {
     async fn run(mut self) {
         let mut buffer = [0; 2048];
+        let mut alarm = Alarm::default();
         loop {
             let timer = self.gossip.next_timer().map(|due| self.start + due);
             let input = tokio::select! {
@@ -385,7 +387,7 @@ impl Driver {
                 Some(Ok((peer, answer))) = self.calls.join_next() => Input::Called(peer, answer),
                 () = async {
                     match timer {
-                        Some(due) => sleep_until(due).await,
+                        Some(due) => alarm.sleep(due - Instant::now()).await,
                         None => std::future::pending().await,
                     }
                 } => Input::Timer,

@@ -20,16 +20,13 @@ use mesh_types::{
     NodeNumber, error_chain,
     record::{NodeRecord, RecordSet},
 };
-use tokio::{
-    net::UdpSocket,
-    sync::watch,
-    task::AbortHandle,
-    time::{sleep, timeout},
-};
+use tokio::{net::UdpSocket, sync::watch, task::AbortHandle, time::timeout};
 
 pub use self::in_use::InUse;
 pub(crate) use self::sharing::Sharing;
-use crate::{Accusations, Cluster, Config, Event, channel::update, clock, throttle::Throttle};
+use crate::{
+    Accusations, Cluster, Config, Event, channel::update, clock, throttle::Throttle, timer::Alarm,
+};
 
 /// A change of the members makes the probes of both tunnels choose all watchers anew.
 const PAUSE_PER_NODE: Duration = Duration::from_micros(250);
@@ -199,6 +196,7 @@ struct Driver {
 impl Driver {
     async fn run(mut self) {
         let mut buffer = [0; 256];
+        let mut alarm = Alarm::default();
         self.records.mark_changed();
         let mut last_tick = Duration::ZERO;
         loop {
@@ -227,7 +225,7 @@ impl Driver {
                 }
                 // The channel is closed if nobody passes on accusations.
                 Ok(()) = self.accusations.changed() => self.apply_accusations(),
-                () = sleep(due) => {
+                () = alarm.sleep(due) => {
                     self.tick();
                     last_tick = clock::monotonic();
                 }

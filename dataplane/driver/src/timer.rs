@@ -2,6 +2,7 @@
 
 use std::{sync::LazyLock, time::Duration};
 
+pub use mesh_linux::Alarm;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 const HALF_SECOND: Duration = Duration::from_millis(500);

@@ -15,6 +15,7 @@
 //! - the pins in our directory, and the ports that we reserved, which a pinned map lists;
 //! - with the IPVS balancer, its namespace and the interface `mesh-lb`.
 
+mod alarm;
 mod apply;
 mod bpf;
 mod bpf_sys;
@@ -57,6 +58,7 @@ mod unlink;
 mod withdrawals;
 mod xfrm;
 
+pub use alarm::Alarm;
 pub use bpf::{BpfPath, MapSizes, ResolvedNames};
 pub use bpf_sys::RawMap;
 pub use deprecated::*;

@@ -23,7 +23,7 @@ use tokio::{
     io::unix::AsyncFd,
     sync::{mpsc, oneshot, watch},
     task::AbortHandle,
-    time::{sleep, timeout},
+    time::timeout,
 };
 
 use super::{backend::Opened, paths::KeyInfo, proof::Prover};
@@ -32,6 +32,7 @@ use crate::{
     channel::update,
     clock,
     probe::{REPLIES_MAX, Sharing, VERDICT_TIMEOUT},
+    timer::Alarm,
 };
 
 /// The longest time that a full path MTU search to all responsive peers takes.
@@ -235,6 +236,8 @@ impl Driver {
         self.inputs.link.mark_changed();
         self.inputs.keyed.mark_changed();
         self.inputs.in_use.mark_changed();
+
+        let mut alarm = Alarm::default();
         loop {
             let due = self.wake().saturating_sub(clock::monotonic());
             tokio::select! {
@@ -280,7 +283,7 @@ impl Driver {
                     self.probes.set_in_use(&self.inputs.in_use.borrow_and_update());
                 }
                 Some(request) = requests.recv() => self.handle_request(request),
-                () = sleep(due) => self.tick(),
+                () = alarm.sleep(due) => self.tick(),
                 () = self.prover.due() => self.prover.poll(),
             }
         }
