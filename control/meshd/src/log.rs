@@ -111,9 +111,8 @@ fn with_parts(filter: &str) -> String {
 
 /// Periodically logs how many lines were suppressed. Runs until dropped.
 pub async fn report_suppressed() {
-    let mut ticks = tokio::time::interval(REPORT_EVERY);
     loop {
-        ticks.tick().await;
+        mesh_driver::timer::sleep_aligned(REPORT_EVERY).await;
         // Release the lock first, because logging a line takes it too.
         let suppressed: Vec<_> =
             lock().values_mut().filter_map(CallSite::take_suppressed).collect();

@@ -404,6 +404,13 @@ impl Vtep {
         self.0.share_mtus(&link);
     }
 
+    /// Whether [`Self::heal`] has nothing to do. Unlike a repair, this waits for no lock.
+    #[must_use]
+    pub fn is_intact(&self) -> bool {
+        let Ok(mtu) = Mtu::new(self.0.mtu.load(Ordering::Relaxed)) else { return false };
+        matches!(tap::check(&self.0.config.link, mtu), Ok((true, true)))
+    }
+
     /// Restores the TAP's settings if they were changed, and recreates the TAP if it was removed.
     /// Returns whether a repair was needed. Looks for the TAP in the calling thread's network
     /// namespace.

@@ -191,11 +191,8 @@ pub(crate) fn take_whole_frames(name: &str) -> io::Result<()> {
     rtnl::set_gso_max_size(name, 64 << 10)
 }
 
-/// Brings the link up and sets its MTU, where needed. Returns whether anything was changed.
-///
-/// # Errors
-/// Fails if the link is gone, or if the kernel refuses the change.
-pub(crate) fn heal(name: &str, mtu: Mtu) -> io::Result<bool> {
+/// Returns whether the link has this MTU, and whether it is up.
+pub(crate) fn check(name: &str, mtu: Mtu) -> io::Result<(bool, bool)> {
     let control = control()?;
     let (mut size, mut flags) = (request(name)?, request(name)?);
     // SAFETY: each ioctl fills in the union field that is read afterwards.
@@ -204,7 +201,15 @@ pub(crate) fn heal(name: &str, mtu: Mtu) -> io::Result<bool> {
         libc_ok(libc::ioctl(control.as_raw_fd(), libc::SIOCGIFFLAGS, &raw mut flags))?;
         (size.ifr_ifru.ifru_mtu, flags.ifr_ifru.ifru_flags)
     };
-    let (fits, is_up) = (size == mtu.get() as libc::c_int, flags & libc::IFF_UP as i16 != 0);
+    Ok((size == mtu.get() as libc::c_int, flags & libc::IFF_UP as i16 != 0))
+}
+
+/// Brings the link up and sets its MTU, where needed. Returns whether anything was changed.
+///
+/// # Errors
+/// Fails if the link is gone, or if the kernel refuses the change.
+pub(crate) fn heal(name: &str, mtu: Mtu) -> io::Result<bool> {
+    let (fits, is_up) = check(name, mtu)?;
     if !fits {
         set_mtu(name, mtu)?;
     }

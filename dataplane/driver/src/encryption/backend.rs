@@ -222,6 +222,11 @@ impl Backend {
         vtep.lossy_ports(peer)
     }
 
+    /// Whether the packet process has died since [`Self::usage`] last reported that.
+    pub(super) fn has_restarted(&self) -> bool {
+        matches!(&self.kind, Kind::User(vtep) if vtep.restarts() != self.logged.lock().restarts)
+    }
+
     /// Returns the traffic to and from each peer.
     pub(super) async fn usage(&self) -> BTreeMap<NodeNumber, Usage> {
         let kind = self.kind.clone();
@@ -308,6 +313,10 @@ impl Backend {
     /// The VXLAN device that XFRM uses is not checked here, because the data plane engine creates
     /// and repairs it.
     pub(super) async fn heal(&self) -> Result<bool> {
+        if matches!(&self.kind, Kind::User(vtep) if vtep.is_intact()) {
+            return Ok(false);
+        }
+
         let kind = self.kind.clone();
         let healed = blocking(move || match kind {
             Kind::User(vtep) => Ok(Installed { changed: vtep.heal()?, ..Installed::default() }),

@@ -222,10 +222,12 @@ impl Encryptor {
             has_keys.send_replace(Some(keys::start(facts, inputs, peers, Arc::new(installs))));
         };
 
-        let (task_links, task_probes) = (links.clone(), Arc::clone(&probes));
+        let task_links = links.clone();
+        let task_probes = Arc::clone(&probes);
+        let task_view = current_view.clone();
         if let Ok(backend) = opened {
             start_negotiation(&backend);
-            tasks.spawn(supervise(backend, task_links, task_probes));
+            tasks.spawn(supervise(backend, task_links, task_probes, task_view));
         } else {
             let config = config.clone();
             let backend_state = backend_state.clone();
@@ -234,7 +236,7 @@ impl Encryptor {
                 let backend = retry(&config, &bpf, &backend_state).await;
                 task_links.publish(&backend);
                 start_negotiation(&backend);
-                supervise(backend, task_links, task_probes).await;
+                supervise(backend, task_links, task_probes, task_view).await;
             });
         }
 
@@ -527,9 +529,15 @@ async fn retry(
 
 /// Runs the encryption backend's maintenance loops. They undo other programs' changes to its kernel
 /// state, pass it new path MTUs, and poll its traffic counters.
-async fn supervise(backend: Arc<Backend>, links: Links, probes: Arc<probe::Handle>) {
+async fn supervise(
+    backend: Arc<Backend>,
+    links: Links,
+    probes: Arc<probe::Handle>,
+    view: watch::Receiver<Arc<View>>,
+) {
     let follows = follow_path_mtus(Arc::clone(&backend), probes.path_mtu.clone());
-    tokio::join!(heal_link(Arc::clone(&backend), links), follows, poll_usage(backend, probes));
+    let heals = heal_link(Arc::clone(&backend), links);
+    tokio::join!(heals, follows, poll_usage(backend, probes, view));
 }
 
 /// Passes each change of the path MTUs to the encryption backend. The BPF programs leave frames
@@ -576,10 +584,18 @@ async fn heal_link(backend: Arc<Backend>, links: Links) {
 
 /// Polls the counters, which also reports a death of the packet process. Measures the path MTU
 /// again for each peer whose relay has changed.
-async fn poll_usage(backend: Arc<Backend>, probes: Arc<probe::Handle>) {
+async fn poll_usage(
+    backend: Arc<Backend>,
+    probes: Arc<probe::Handle>,
+    view: watch::Receiver<Arc<View>>,
+) {
     let mut before: BTreeMap<NodeNumber, Usage> = BTreeMap::new();
     loop {
         crate::timer::sleep_aligned(USAGE_INTERVAL).await;
+        let may_use_relays = view.borrow().routes.outbound_only;
+        if !may_use_relays && !backend.has_restarted() {
+            continue;
+        }
         let now = backend.usage().await;
 
         let relay_before = |peer: &NodeNumber| before.get(peer).and_then(|usage| usage.relay);

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use mesh_control::autoscale::{Autoscaler, INTERVAL, Probe, Reading, probes};
+use mesh_driver::timer::aligned_after;
 use mesh_types::{NodeId, load::LoadsRequest, usage::UsageRequest};
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval_at, timeout};
 
 use super::{Manager, peer::Peer};
 use crate::{node::base::clock, rpc::RpcClient};
@@ -23,7 +24,7 @@ const CALLS_MAX: usize = 16;
 /// Runs the autoscaler until aborted. It has its own async task, so that waiting for a slow node's
 /// measurements does not delay the leader's other work.
 pub(crate) async fn run(manager: &Manager, client: &RpcClient) {
-    let mut ticks = interval(INTERVAL);
+    let mut ticks = interval_at(aligned_after(INTERVAL / 2), INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut autoscaler, mut last_term) = (Autoscaler::default(), None);
     loop {

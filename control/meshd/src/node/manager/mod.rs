@@ -45,7 +45,7 @@ use mesh_control::{
     timing::HEARTBEAT,
     warnings::Board,
 };
-use mesh_driver::timer::sleep_aligned;
+use mesh_driver::timer::{aligned_after, sleep_aligned};
 use mesh_metrics::list;
 use mesh_paths::distance::Distance;
 use mesh_raft::{ProposeError, Raft};
@@ -63,6 +63,8 @@ use crate::rpc::{RpcError, messages::ManagerAddress};
 
 /// The interval at which the leader checks which nodes are alive.
 const TICK: Duration = Duration::from_millis(500);
+/// After this many ticks without an event, a follower reports only as often as nodes do.
+const IDLE_TICKS: u32 = 20;
 /// How long the leader waits after a node acknowledges a revision. Other nodes' acknowledgements
 /// tend to follow closely, and are then handled together.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
@@ -425,21 +427,30 @@ impl Manager {
         let mut led_term = None;
         let mut led_by = None;
         let mut wake = Instant::now();
+        let mut idle_ticks = 0_u32;
         let mut to_leader = Distance::default();
         loop {
             if let Some(pause) = self.pause(PAUSE_PER_NODE) {
                 tokio::time::sleep(pause).await;
             }
+
+            let ticks = std::mem::take(&mut idle_ticks);
             // Both channels close when raft stops, for example on a full disk. Match only `Ok`, or
             // this loop would spin from then on.
             tokio::select! {
                 Ok(()) = revisions.changed() => {}
                 Ok(()) = leadership.changed() => {}
                 () = self.wakeup.notified() => tokio::time::sleep(BATCH_DELAY).await,
-                () = tokio::time::sleep_until(wake) => {}
+                () = tokio::time::sleep_until(wake) => idle_ticks = ticks.saturating_add(1),
             }
-            wake = Instant::now() + TICK;
             let leading = leadership.borrow_and_update().clone();
+
+            // The daemon's other jobs wake it at the next whole second anyway.
+            wake = aligned_after(HEARTBEAT / 2);
+            if leading.me_leader || idle_ticks < IDLE_TICKS {
+                wake = wake.min(Instant::now() + TICK);
+            }
+
             if std::mem::replace(&mut led_by, leading.leader) != leading.leader {
                 list::RAFT_LEADER_CHANGES.count(&[]);
             }

@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, Result};
 use mesh_agent::AgentHandle;
 use mesh_dataplane::traffic::{History, Names, Pairs, RETENTION, SAMPLE_INTERVAL};
-use mesh_driver::{dataplane, records::AllRecords};
+use mesh_driver::{dataplane, records::AllRecords, timer::sleep_aligned};
 use mesh_executor::persist::write_atomic;
 use mesh_linux::{Traffic, monotonic_ns};
 use mesh_metrics::list;
@@ -176,7 +176,7 @@ impl Monitor {
                 written.with_context(|| format!("writing {}", path.display()))?;
                 *saved = used;
             }
-            sleep(SAMPLE_INTERVAL).await;
+            sleep_aligned(SAMPLE_INTERVAL).await;
         }
         Ok(())
     }

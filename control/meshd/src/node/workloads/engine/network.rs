@@ -22,13 +22,14 @@ use mesh_driver::{
     dataplane::{self, Inputs},
     encryption::Encryptor,
     records::{AllRecords, LocalRecords, Version},
+    timer::sleep_aligned,
 };
 use mesh_executor::remove_tree;
 use mesh_types::{NodeNumber, TaskId, error_chain, record::RecordSet};
 use parking_lot::Mutex;
 use tokio::{
     sync::{RwLock, RwLockReadGuard, watch},
-    time::{MissedTickBehavior, interval, timeout},
+    time::timeout,
 };
 
 use super::names::Names;
@@ -430,13 +431,11 @@ impl Network {
             }
         };
         let follow_upstreams = async {
-            let mut ticks = interval(UPSTREAMS_INTERVAL);
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
-                ticks.tick().await;
                 if self.names.read_upstreams() {
                     self.push_names();
                 }
+                sleep_aligned(UPSTREAMS_INTERVAL).await;
             }
         };
         tokio::select! {
