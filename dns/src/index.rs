@@ -43,6 +43,7 @@
 mod name_table;
 mod outside;
 mod roles;
+mod service;
 #[cfg(test)]
 mod tests;
 mod update;
@@ -212,7 +213,7 @@ impl Index {
             stack,
             forward,
             search: domains.map(|key| key.as_bytes().into()).collect(),
-            service: service.map(|service| service.name.clone()),
+            service: service.map(|service| service.name.to_string()),
         }
     }
 

@@ -44,8 +44,8 @@ impl Records<'_> {
 /// The owned form of [`Records`].
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Addresses {
-    a: Vec<u8>,
-    aaaa: Vec<u8>,
+    a: Box<[u8]>,
+    aaaa: Box<[u8]>,
 }
 
 impl Addresses {
@@ -53,19 +53,21 @@ impl Addresses {
     pub(crate) fn new(mut addresses: Vec<IpAddr>, ttl: u32) -> Self {
         addresses.sort_unstable();
         addresses.dedup();
-        let mut encoded = Self::default();
+
+        let mut a = Vec::new();
+        let mut aaaa = Vec::new();
         for address in addresses {
             match address {
-                IpAddr::V4(address) if encoded.a.len() < MAX_ADDRESSES * A_LEN => {
-                    encode(&mut encoded.a, TYPE_A, ttl, &address.octets());
+                IpAddr::V4(address) if a.len() < MAX_ADDRESSES * A_LEN => {
+                    encode(&mut a, TYPE_A, ttl, &address.octets());
                 }
-                IpAddr::V6(address) if encoded.aaaa.len() < MAX_ADDRESSES * AAAA_LEN => {
-                    encode(&mut encoded.aaaa, TYPE_AAAA, ttl, &address.octets());
+                IpAddr::V6(address) if aaaa.len() < MAX_ADDRESSES * AAAA_LEN => {
+                    encode(&mut aaaa, TYPE_AAAA, ttl, &address.octets());
                 }
                 IpAddr::V4(_) | IpAddr::V6(_) => {}
             }
         }
-        encoded
+        Self { a: a.into(), aaaa: aaaa.into() }
     }
 
     pub(crate) fn records(&self) -> Records<'_> {

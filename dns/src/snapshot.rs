@@ -154,7 +154,7 @@ impl Snapshot {
         let RecordSet { revision, networks, services, endpoints, .. } = records;
         Self { revision: *revision, ..self }.with(
             networks.values(),
-            services.values(),
+            services.values().cloned(),
             endpoints.values(),
         )
     }
@@ -162,10 +162,10 @@ impl Snapshot {
     pub(crate) fn with<'a>(
         self,
         networks: impl Iterator<Item = &'a NetworkRecord>,
-        services: impl Iterator<Item = &'a ServiceRecord>,
+        services: impl Iterator<Item = ServiceRecord>,
         endpoints: impl Iterator<Item = &'a EndpointRecord>,
     ) -> Self {
-        let mut services: Vec<_> = services.cloned().collect();
+        let mut services: Vec<_> = services.collect();
         let mut sctp_ports = Vec::new();
         for ServiceRecord { id, ports, .. } in &mut services {
             let sctp = ports.extract_if(.., |port| port.protocol == Protocol::Sctp);

@@ -140,7 +140,7 @@ impl Index {
             let all_services = names.iter().map(|key| crate::wire::text(key)).collect();
             Snapshot { all_services, ..node }.with(
                 networks.iter(),
-                services.iter().map(Arc::as_ref),
+                services.iter().map(|service| service.record()),
                 endpoints.iter().map(Arc::as_ref),
             )
         }

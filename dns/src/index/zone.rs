@@ -11,13 +11,14 @@ use std::{
 
 use mesh_types::{
     EndpointId, ServiceId, TaskId,
-    record::{EndpointRecord, EndpointState, NetworkRecord, ServiceRecord},
+    record::{EndpointRecord, EndpointState, NetworkRecord, ServiceRecord, wide},
     spec::EndpointMode,
 };
 
 use super::{
     name_table::NameTable,
     roles::{self, Origin, Role, Table},
+    service::Service,
 };
 use crate::{names::Addresses, wire::Key};
 
@@ -46,7 +47,7 @@ impl Answer {
     pub(super) fn new(origin: Origin, mut owners: Vec<u128>, addresses: Addresses) -> Self {
         owners.sort_unstable();
         owners.dedup();
-        Self { origin, owners: owners.into(), addresses }
+        Self { origin, owners: owners.as_slice().into(), addresses }
     }
 }
 
@@ -56,12 +57,13 @@ pub(super) struct Zone {
     pub(super) network: Option<NetworkRecord>,
     /// The network's name as a [`Key`], or empty if it is not a valid DNS name.
     pub(super) name: Box<[u8]>,
-    pub(super) services: BTreeMap<ServiceId, Arc<ServiceRecord>>,
+    pub(super) services: BTreeMap<ServiceId, Arc<Service>>,
     pub(super) endpoints: BTreeMap<EndpointId, Arc<EndpointRecord>>,
     members: BTreeSet<(ServiceId, EndpointId)>,
     /// A name's answers are sorted by table.
     names: NameTable<Claim, (Table, Answer)>,
-    addresses: BTreeSet<(IpAddr, Claim)>,
+    /// The claims on each address, in its [`wide`] form.
+    addresses: NameTable<Claim, ()>,
     /// How many roles have a name that begins with `*`.
     wildcards: usize,
 }
@@ -82,12 +84,13 @@ impl Zone {
         &mut self,
         id: ServiceId,
         new: Option<ServiceRecord>,
-    ) -> Option<Arc<ServiceRecord>> {
-        let (old, new) = (self.services.remove(&id), new.map(Arc::new));
+    ) -> Option<Arc<Service>> {
+        let old = self.services.remove(&id);
+        let new = new.map(Service::new).map(Arc::new);
         let claim = Claim::Service(Packed(id));
         for (record, is_added) in [(&old, false), (&new, true)] {
             if let Some(it) = record {
-                self.claim(claim, roles::of_service(it), it.vips(), is_added);
+                self.claim(claim, roles::of_service(&it.record()), it.vips(), is_added);
             }
         }
         self.services.extend(new.map(|record| (id, record)));
@@ -112,8 +115,11 @@ impl Zone {
                 is_added,
             );
             set(&mut self.members, (it.service, id), is_added);
-            let roles =
-                self.services.get(&it.service).into_iter().flat_map(|it| roles::of_service(it));
+            let roles = self
+                .services
+                .get(&it.service)
+                .into_iter()
+                .flat_map(|it| roles::of_service(&it.record()));
             self.forget(roles.filter(|it| !it.table.is_of_parents()).map(|it| it.key).collect());
         }
         self.endpoints.extend(new.map(|record| (id, record)));
@@ -127,7 +133,7 @@ impl Zone {
         addresses: impl Iterator<Item = IpAddr>,
         is_added: bool,
     ) {
-        addresses.for_each(|address| set(&mut self.addresses, (address, claim), is_added));
+        addresses.for_each(|address| self.addresses.set(&wide(address), claim, is_added));
         for key in roles.iter().map(|role| role.key.as_bytes()) {
             self.names.set(key, claim, is_added);
             if key.starts_with(roles::WILDCARD) {
@@ -168,12 +174,18 @@ impl Zone {
             }
             Some((table, Answer::new(origin, owners, Addresses::new(addresses, ttl))))
         };
-        tables.into_iter().filter_map(answer).collect()
+
+        // Shrinking a larger block would leave a gap in the heap after each name.
+        let mut answers = Vec::with_capacity(tables.len());
+        answers.extend(tables.into_iter().filter_map(answer));
+        answers.into()
     }
 
     fn roles(&self, claim: Claim) -> Vec<Role> {
         match claim {
-            Claim::Service(Packed(id)) => self.services.get(&id).map(|it| roles::of_service(it)),
+            Claim::Service(Packed(id)) => {
+                self.services.get(&id).map(|it| roles::of_service(&it.record()))
+            }
             Claim::Endpoint(Packed(id)) => self.endpoints.get(&id).map(|endpoint| {
                 let stack = self.services.get(&endpoint.service).and_then(|it| it.stack.as_deref());
                 roles::of_endpoint(endpoint, stack.map(Arc::from))
@@ -222,7 +234,7 @@ impl Zone {
     }
 
     /// The service of a task or a container that has an endpoint here.
-    pub(super) fn service_of(&self, task: TaskId) -> Option<&ServiceRecord> {
+    pub(super) fn service_of(&self, task: TaskId) -> Option<&Service> {
         let claims = self.names.claims(Key::from_text(&task.to_string())?.as_bytes());
         claims.into_iter().find_map(|claim| {
             let Claim::Endpoint(Packed(id)) = claim else { return None };
@@ -233,11 +245,18 @@ impl Zone {
 
     /// The name for a reverse lookup of an address.
     pub(super) fn name_of(&self, address: IpAddr, ttl: u32) -> Option<Key> {
-        let claims =
-            self.addresses.range((address, Claim::Service(Packed(ServiceId::from_bits(0))))..);
-        claims.take_while(|(other, _)| *other == address).find_map(|(_, claim)| match *claim {
-            Claim::Service(Packed(id)) => Key::from_text(&self.services.get(&id)?.name),
-            Claim::Endpoint(Packed(id)) => self.primary_name(self.endpoints.get(&id)?, ttl),
+        // A claim may be on another address with the same hash.
+        self.addresses.claims(&wide(address)).into_iter().find_map(|claim| match claim {
+            Claim::Service(Packed(id)) => {
+                let service = self.services.get(&id)?;
+                let is_owner = service.vips().any(|vip| vip == address);
+                if is_owner { Key::from_text(&service.name) } else { None }
+            }
+            Claim::Endpoint(Packed(id)) => {
+                let endpoint = self.endpoints.get(&id)?;
+                let is_owner = endpoint.addresses().any(|own| own == address);
+                if is_owner { self.primary_name(endpoint, ttl) } else { None }
+            }
         })
     }
 
