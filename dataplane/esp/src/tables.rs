@@ -1,5 +1,5 @@
 //! The configuration of a node's packet process: peers, SAs, endpoints and routes. An update
-//! replaces all of it, or some endpoints.
+//! replaces all of it, or some peers and endpoints.
 
 use std::{net::SocketAddr, time::Duration};
 

@@ -22,7 +22,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_esp::{Endpoint, Peer, Queue, SaId, Tables, tables::EndpointChange};
+use mesh_esp::{Peer, Queue, SaId, Tables};
 use mesh_types::{NodeNumber, net::Mtu, path::SourcePort};
 use parking_lot::{Condvar, Mutex};
 
@@ -31,14 +31,14 @@ use crate::{
         Maps,
         writer::{Programs, Writer},
     },
-    control::{CHANGES_MAX, Reply, Request, Setup, pack, unpack},
+    control::{Reply, Request, Setup, pack, unpack},
     lookup::ports_for,
     process::SOCKET,
     running::{Running, TIMEOUT, wait},
     socket as udp,
     source_ports::address,
     state::{Drop as Dropped, State},
-    tap,
+    tap, update,
     usage::{self, PeerStats},
 };
 
@@ -127,7 +127,7 @@ struct Link {
     /// has reached this number.
     requested: u64,
     acknowledged: u64,
-    /// Whether a process has failed on a change of endpoints. It may be of an earlier release, if
+    /// Whether a process has failed on a partial update. It may be of an earlier release, if
     /// the binary was replaced for a downgrade.
     needs_whole: bool,
     is_shut_down: bool,
@@ -286,9 +286,10 @@ impl Vtep {
     /// and no replacement started in time.
     pub fn install(&self, tables: &Tables) -> io::Result<()> {
         let mut link = self.0.link.lock();
-        let changes = link.tables.as_ref().and_then(|old| changed_endpoints(old, tables));
-        let changes = changes.filter(|_| link.acknowledged == link.requested && !link.needs_whole);
-        let memory = changes.is_none().then(|| pack(tables)).transpose()?;
+        let takes_changes = link.acknowledged == link.requested && !link.needs_whole;
+        let installed = if takes_changes { link.tables.as_deref() } else { None };
+        let (request, memory) = update::request(installed, tables)?;
+
         let nodes = |tables: &Tables| tables.peers.iter().map(|peer| peer.node).collect();
         let before = link.tables.as_deref().map(nodes).unwrap_or_default();
         self.0.state.set_peers(&nodes(tables), &before)?;
@@ -296,12 +297,11 @@ impl Vtep {
         self.0.share_mtus(&link);
         link.requested += 1;
         let requested = link.requested;
-        let request = changes.map_or(Request::Install, Request::Endpoints);
         let result = match &link.running {
             Some(running) => running.execute(&request, memory.as_ref().map(AsFd::as_fd).as_slice()),
             None => Err(io::ErrorKind::NotConnected.into()),
         };
-        link.needs_whole |= result.is_err() && memory.is_none();
+        link.needs_whole |= result.is_err() && !matches!(request, Request::Install);
         match result {
             Ok(()) => {
                 link.acknowledged = requested;
@@ -489,17 +489,6 @@ impl Link {
         let stats_of = |peer: &Peer| (peer.node, usage::stats(state, self.maps.as_deref(), peer));
         self.peers().iter().map(stats_of).collect()
     }
-}
-
-/// The endpoints that differ, if they are few and nothing else does.
-fn changed_endpoints(old: &Tables, new: &Tables) -> Option<Vec<EndpointChange>> {
-    let Tables { node, ingress, peers, endpoints, routes } = old;
-    let is_sorted = |list: &Vec<Endpoint>| list.is_sorted_by(|a, b| a.id < b.id);
-    let is_same =
-        (node, ingress, routes, peers) == (&new.node, &new.ingress, &new.routes, &new.peers);
-    (is_same && is_sorted(endpoints) && is_sorted(&new.endpoints))
-        .then(|| Endpoint::changes(endpoints, &new.endpoints))
-        .filter(|changes| (1..=CHANGES_MAX).contains(&changes.len()))
 }
 
 /// Erases BPF maps that no process uses any more.

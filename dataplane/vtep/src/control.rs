@@ -69,6 +69,8 @@ pub(crate) enum Request {
     UseMaps,
     /// Changes these endpoints, at most [`CHANGES_MAX`].
     Endpoints(Vec<EndpointChange>),
+    /// Like `Endpoints`, and adds or replaces the peers of the attached `Tables`.
+    Peers(Vec<EndpointChange>),
     /// Asks only for [`Reply::Done`].
     Ping,
 }

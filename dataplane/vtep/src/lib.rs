@@ -46,6 +46,7 @@ pub mod state;
 mod tap;
 mod timers;
 mod tx;
+mod update;
 mod usage;
 
 pub use client::{Config, Stats, Vtep};

@@ -123,6 +123,16 @@ impl Work {
         Ok(())
     }
 
+    fn change_peers(&mut self, changes: Vec<EndpointChange>, fds: &[OwnedFd]) -> io::Result<()> {
+        let changed = unpack(fds.first().ok_or_else(no_tables)?)?;
+        let tables = self.tables.as_mut().ok_or_else(no_tables)?;
+
+        tables.peers = crate::update::merged(&tables.peers, &changed.peers);
+        Endpoint::apply(&mut tables.endpoints, changes);
+        self.apply();
+        Ok(())
+    }
+
     /// Switches to the BPF maps in these descriptors, or stops using maps if `fds` is empty. meshd
     /// erases the previous maps.
     fn use_maps(&mut self, fds: Vec<OwnedFd>) -> io::Result<()> {
@@ -216,6 +226,9 @@ impl Process {
                 Request::Install => work.as_mut().ok_or_else(idle).and_then(|it| it.install(&fds)),
                 Request::Endpoints(changes) => {
                     work.as_mut().ok_or_else(idle).and_then(|it| it.change(changes))
+                }
+                Request::Peers(changes) => {
+                    work.as_mut().ok_or_else(idle).and_then(|work| work.change_peers(changes, &fds))
                 }
                 Request::UseMaps => work.as_mut().ok_or_else(idle).and_then(|it| it.use_maps(fds)),
             };
