@@ -1,7 +1,7 @@
 //! Restricts a reconciliation to the part of the desired state that a change affects.
 //!
 //! A *group* is a service on one network. Its BPF map entries depend only on the records of that
-//! service and of its endpoints. So [`desired`] runs on only the changed groups, once with the old
+//! service and of its endpoints. So `desired` runs on only the changed groups, once with the old
 //! input and once with the new. Both results also contain all objects of the node and of its tasks.
 //!
 //! Some differences, such as a change of this node or of the ingress network, may affect every
@@ -20,7 +20,7 @@ use mesh_types::{
 };
 
 use crate::{
-    desired::{Desired, desired},
+    desired::{Desired, without_nodes},
     index::{EndpointKey, Group},
     input::Input,
     object::{AddressUse, Key, MapId, Value},
@@ -62,6 +62,9 @@ impl Change {
         MapId::Bindings,
         MapId::SharedPorts,
     ];
+
+    /// Further maps of which [`Self::entries`] reads all that a plan needs.
+    pub const NODE_MAPS: [MapId; 2] = [MapId::Nodes, MapId::Vteps];
 
     /// Finds what differs between two inputs. Returns `None` if the caller must recompute the full
     /// state, for example because the difference is not limited to certain services.
@@ -127,15 +130,30 @@ impl Change {
 
         let mut records = excerpt(new, &groups, &endpoints, full);
         copy_local_policies(&mut records, new);
-        let after = desired(&Input { records: &records, ..*new });
+        let after = without_nodes(&Input { records: &records, ..*new });
         copy(&mut records.services, &old_records.services, &groups);
         copy(&mut records.endpoints, &old_records.endpoints, &endpoints);
         copy_local_policies(&mut records, old);
         copy(&mut records.nodes, &old_records.nodes, &peers);
         copy(&mut records.networks, &old_records.networks, &networks);
-        let before = desired(&Input { records: &records, ..*old });
-        let change = Self { before, after, forms: Vec::new() };
+        let before = without_nodes(&Input { records: &records, ..*old });
+
+        let mut change = Self { before, after, forms: Vec::new() };
+        if !peers.is_empty() {
+            change.add_nodes(old, new);
+        }
         change.is_independent_of(full).then_some(change)
+    }
+
+    /// Adds the nodes' entries that differ. One node can change another's, by claiming its address.
+    fn add_nodes(&mut self, old: &Input, new: &Input) {
+        let mut before = Peers::new(old).objects();
+        let mut after = Peers::new(new).objects();
+
+        for key in differing(&before, &after) {
+            self.before.objects.extend(before.remove_entry(&key));
+            self.after.objects.extend(after.remove_entry(&key));
+        }
     }
 
     /// Whether the change can be applied without recomputing the full desired state, `full`.
@@ -209,7 +227,7 @@ impl Change {
         self.before.services.sort_by_key(position);
     }
 
-    /// Reads the entries of [`Self::MAPS`] that the change concerns.
+    /// Reads the entries of [`Self::MAPS`] and [`Self::NODE_MAPS`] that the change concerns.
     ///
     /// # Errors
     /// Returns the first error of `read`.
@@ -218,7 +236,7 @@ impl Change {
         mut read: impl FnMut(&Key) -> Result<Option<Value>, E>,
     ) -> Result<BTreeMap<Key, Value>, E> {
         let is_entry = |key: &Key| {
-            matches!(key, Key::MapAddress(..) | Key::Endpoint(_))
+            matches!(key, Key::MapAddress(..) | Key::Endpoint(_) | Key::Node(_) | Key::Vtep(_))
                 || matches!(key, Key::Published(..) | Key::Binding(..) | Key::SharedPort(..))
         };
         let mut pending: BTreeSet<Key> =
@@ -258,6 +276,10 @@ impl Change {
                 .iter()
                 .zip(*offset as usize..)
                 .any(|(it, index)| slot(index) != Some(it.bits())),
+            // The caller may have listed the nodes that the change does not concern.
+            Op::Delete { key: key @ (Key::Node(_) | Key::Vtep(_)), .. } => {
+                self.before.objects.contains_key(key)
+            }
             _ => true,
         });
         Plan { ops, refusals }
@@ -379,7 +401,7 @@ fn groups_with_changed_reachability(old: &Input, new: &Input) -> Vec<Group> {
 }
 
 /// The keys at which two maps differ.
-fn differing<K: Ord + Copy, V: PartialEq>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<K> {
+fn differing<K: Ord + Clone, V: PartialEq>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<K> {
     if std::ptr::eq(old, new) {
         return Vec::new();
     }
@@ -394,7 +416,7 @@ fn differing<K: Ord + Copy, V: PartialEq>(old: &BTreeMap<K, V>, new: &BTreeMap<K
         };
         let (left, right) = (old.next_if(|_| order.is_le()), new.next_if(|_| order.is_ge()));
         if left != right {
-            keys.extend(left.or(right).map(|(key, _)| *key));
+            keys.extend(left.or(right).map(|(key, _)| key.clone()));
         }
     }
 }

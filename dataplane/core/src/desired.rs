@@ -80,12 +80,22 @@ pub struct Desired {
 #[must_use]
 pub fn desired(input: &Input) -> Desired {
     let peers = Peers::new(input);
+    let nodes = peers.objects();
+    build(input, peers, nodes)
+}
+
+/// Like [`desired`], without the entries of `NODES` and `VTEPS`.
+pub(crate) fn without_nodes(input: &Input) -> Desired {
+    build(input, Peers::new(input), BTreeMap::new())
+}
+
+fn build<'a>(input: &'a Input<'a>, peers: Peers<'a>, objects: BTreeMap<Key, Value>) -> Desired {
     let mut builder = Builder {
         input,
         has_low_path_mtu: peers.has_low_path_mtu(),
         peers,
         ingress_vni: input.records.ingress().map_or(0, |network| network.vni.get()),
-        objects: BTreeMap::new(),
+        objects,
         local: BTreeSet::new(),
         local_records: BTreeMap::new(),
         has_masquerade6: false,
@@ -96,7 +106,7 @@ pub fn desired(input: &Input) -> Desired {
         builder.namespace(attachment);
     }
     builder.lists();
-    builder.cluster();
+    builder.subnets();
     for endpoint in input.records.endpoints.values() {
         builder.endpoint(endpoint);
     }
@@ -310,14 +320,8 @@ impl<'a> Builder<'a> {
         mtu.inside_vxlan(vtep.is_ipv6())
     }
 
-    /// Adds the map entries for all nodes and gateways.
-    fn cluster(&mut self) {
-        for node in self.input.records.nodes.values() {
-            self.put(Key::Node(node.number), Value::Node(self.peers.entry(node)));
-        }
-        for (source, node) in self.peers.sources() {
-            self.put(Key::Vtep(source), Value::Vtep(node));
-        }
+    /// Adds the map entries for the subnets' gateways.
+    fn subnets(&mut self) {
         for network in self.input.records.networks.values() {
             for subnet in network.subnets() {
                 let key = Key::MapAddress(network.vni.get(), subnet.gateway);

@@ -103,7 +103,9 @@ impl Walk {
 
     fn step(&mut self, size: u64) -> usize {
         let slot = self.next;
-        self.next = (self.next + self.skip) % size;
+        // Both terms are below `size`, and a division would take most of a table's time.
+        let next = self.next + self.skip;
+        self.next = next.checked_sub(size).unwrap_or(next);
         slot as usize
     }
 }

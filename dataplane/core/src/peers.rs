@@ -10,7 +10,7 @@ use mesh_types::{NodeNumber, net::Mtu, record::NodeRecord};
 
 use crate::{
     input::Input,
-    object::{NO_ADDRESS, NodeEntry},
+    object::{Key, NO_ADDRESS, NodeEntry, Value},
 };
 
 /// The evidence for a node's claim to a tunnel address, from the weakest to the strongest.
@@ -34,13 +34,16 @@ pub(crate) struct Peers<'a> {
     input: &'a Input<'a>,
     /// The private addresses that are configured on more than one node.
     shared: BTreeSet<Ipv4Addr>,
+    is_ingress_encrypted: bool,
 }
 
 impl<'a> Peers<'a> {
     pub(crate) fn new(input: &'a Input<'a>) -> Self {
         let mut seen = BTreeSet::new();
         let bound = input.records.nodes.values().filter_map(bound_address);
-        Self { input, shared: bound.filter(|address| !seen.insert(*address)).collect() }
+        let shared = bound.filter(|address| !seen.insert(*address)).collect();
+        let is_ingress_encrypted = input.records.ingress().is_some_and(|network| network.encrypted);
+        Self { input, shared, is_ingress_encrypted }
     }
 
     fn own(&self) -> Option<&NodeRecord> {
@@ -72,7 +75,7 @@ impl<'a> Peers<'a> {
     /// The managers cannot make private addresses unique, so a node could report another node's
     /// address. The real owner's packets would then be dropped as forged. So the node with the
     /// strongest [`Claim`] gets the address. On a tie, the newest node wins.
-    pub(crate) fn sources(&self) -> BTreeMap<IpAddr, NodeNumber> {
+    fn sources(&self) -> BTreeMap<IpAddr, NodeNumber> {
         let claim = |node: &NodeRecord| match self.input.records.neighbours.get(&node.number) {
             _ if node.number == self.input.node => Claim::Own,
             _ if node.lost => Claim::Stale,
@@ -109,14 +112,21 @@ impl<'a> Peers<'a> {
         Some(NodeEntry { vtep, next_hop, mtu: 0, shared: None })
     }
 
+    /// The entries of `NODES` and `VTEPS`.
+    pub(crate) fn objects(&self) -> BTreeMap<Key, Value> {
+        let records = self.input.records.nodes.values();
+        let nodes = records.map(|node| (Key::Node(node.number), Value::Node(self.entry(node))));
+        let sources = self.sources().into_iter();
+        nodes.chain(sources.map(|(source, node)| (Key::Vtep(source), Value::Vtep(node)))).collect()
+    }
+
     /// Builds the value of `NODES` for `node`. Even a peer without an unencrypted tunnel needs an
     /// entry: when it forwards a client's connection to a task on this node, the replies must go
     /// back through that peer.
-    pub(crate) fn entry(&self, node: &NodeRecord) -> NodeEntry {
-        let encrypted = self.input.records.ingress().is_some_and(|network| network.encrypted);
+    fn entry(&self, node: &NodeRecord) -> NodeEntry {
         let none = NodeEntry { vtep: NO_ADDRESS, next_hop: NO_ADDRESS, mtu: 0, shared: None };
         NodeEntry {
-            mtu: self.path_mtu(node, encrypted),
+            mtu: self.path_mtu(node, self.is_ingress_encrypted),
             shared: bound_address(node).filter(|address| self.shared.contains(address)),
             ..self.clear(node).unwrap_or(none)
         }

@@ -481,7 +481,8 @@ impl Round {
             self.observed.objects.extend(entries);
         }
         for map in MapId::ALL {
-            if change.is_some() && Change::MAPS.contains(&map) {
+            if change.is_some() && (Change::MAPS.contains(&map) || Change::NODE_MAPS.contains(&map))
+            {
                 continue;
             }
             bpf.map(map).each(|key, value| {

@@ -36,7 +36,7 @@ const SLOTS_PER_STEP: usize = 1 << 17;
 /// engine wrote.
 #[derive(Debug)]
 enum Step {
-    /// One BPF map, from the given position on. The number is the map's index in [`Change::MAPS`].
+    /// One BPF map, from the given position on. The number is the map's index in [`large_maps`].
     Map(usize, Position),
     /// The backend selection tables in `MAGLEV`, from this slot on.
     Tables(u32),
@@ -54,6 +54,11 @@ impl Audit {
     pub(super) fn new() -> Self {
         Self { ended: Instant::now(), next: Step::Tables(0), found_damage: false }
     }
+}
+
+/// The maps that an incremental round does not list.
+fn large_maps() -> impl Iterator<Item = MapId> {
+    Change::MAPS.into_iter().chain(Change::NODE_MAPS)
 }
 
 impl Engine {
@@ -78,10 +83,10 @@ impl Engine {
             return;
         }
         self.check_policies();
-        // The BPF maps outside `Change::MAPS` are small enough to read whole. Drop their cached
+        // The other BPF maps are small enough to read whole. Drop their cached
         // copies, so that the next reconciliation reads them from the kernel and repairs any
         // damage.
-        let small = MapId::ALL.into_iter().filter(|map| !Change::MAPS.contains(map));
+        let small = MapId::ALL.into_iter().filter(|map| large_maps().all(|large| large != *map));
         small.for_each(|map| self.bpf.map(map).forget());
         let (is_equal, next) = match &self.audit.next {
             Step::Map(index, position) => self.check_entries(*index, position),
@@ -92,10 +97,10 @@ impl Engine {
     }
 
     fn check_entries(&self, index: usize, position: &Position) -> (bool, Step) {
-        let Some(map) = Change::MAPS.get(index) else { return self.check_tables(0) };
+        let Some(map) = large_maps().nth(index) else { return self.check_tables(0) };
         // An unreadable map counts as damaged. That triggers a full reconciliation, which reports
         // the error.
-        match self.bpf.map(*map).compare(position).unwrap_or((false, None)) {
+        match self.bpf.map(map).compare(position).unwrap_or((false, None)) {
             (is_equal, Some(next)) => (is_equal, Step::Map(index, next)),
             (is_equal, None) => (is_equal, Step::Map(index + 1, Position::default())),
         }

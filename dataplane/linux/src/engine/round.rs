@@ -24,6 +24,9 @@ use crate::{
     withdrawals::Patches,
 };
 
+/// A node has two map entries and a route, and so counts as several records.
+const RECORDS_PER_NODE: usize = 4;
+
 impl Engine {
     /// Whether a periodic reconciliation should run now.
     ///
@@ -68,7 +71,8 @@ impl Engine {
     }
 
     pub(super) fn record_count(&self) -> usize {
-        self.records.services.len() + self.records.endpoints.len()
+        let records = &self.records;
+        records.services.len() + records.endpoints.len() + RECORDS_PER_NODE * records.nodes.len()
     }
 
     /// Runs one full reconciliation: computes the desired state, observes the kernel and applies
