@@ -55,7 +55,7 @@ const CLOCK_JUMP_MS: u64 = 2000;
 /// How often the peers are ranked anew while agreements wait for their turn.
 const RANK_INTERVAL: Duration = Duration::from_millis(250);
 /// A tick of the keyring looks at every peer, and an installation passes on every peer's keys.
-const TICK_PAUSE_PER_PEER: Duration = Duration::from_micros(40);
+const TICK_PAUSE_PER_PEER: Duration = Duration::from_micros(60);
 const INSTALL_PAUSE_PER_PEER: Duration = Duration::from_micros(500);
 /// The maximum number of queued requests from other nodes.
 const REQUESTS_MAX: usize = 256;

@@ -28,8 +28,8 @@ use crate::{
     Accusations, Cluster, Config, Event, channel::update, clock, throttle::Throttle, timer::Alarm,
 };
 
-/// A change of the members makes the probes of both tunnels choose all watchers anew.
-const PAUSE_PER_NODE: Duration = Duration::from_micros(250);
+/// A change of the members, and each publication of the results, looks at every node several times.
+pub(crate) const PAUSE_PER_NODE: Duration = Duration::from_millis(1);
 /// If no peer answers for this long, the socket is reopened at another port, in case something on
 /// the path no longer delivers packets to the old port.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(3);
@@ -110,6 +110,7 @@ pub fn start(config: &Config, cluster: &Cluster) -> Result<Handle> {
         unanswered_since: None,
         polled: Duration::ZERO,
         node_changes: Throttle::new(PAUSE_PER_NODE),
+        publications: Throttle::new(PAUSE_PER_NODE),
         all_records: cluster.records.clone(),
         running: cluster.running.clone(),
         records: cluster.nodes.clone(),
@@ -176,6 +177,7 @@ struct Driver {
     /// When the inputs that do not wake the driver were last read.
     polled: Duration,
     node_changes: Throttle,
+    publications: Throttle,
     all_records: watch::Receiver<Arc<RecordSet>>,
     running: watch::Receiver<Option<BTreeSet<NodeNumber>>>,
     records: watch::Receiver<Arc<RecordSet>>,
@@ -200,7 +202,10 @@ impl Driver {
         self.records.mark_changed();
         let mut last_tick = Duration::ZERO;
         loop {
-            let wake = if self.probes.has_changed() { Duration::ZERO } else { self.probes.wake() };
+            let mut wake = self.probes.wake();
+            if self.probes.has_changed() {
+                wake = wake.min(clock::monotonic() + self.publications.remaining());
+            }
             let due = wake.max(last_tick + self.probes.pause()).saturating_sub(clock::monotonic());
             tokio::select! {
                 // Handle received replies before overdue timers.
@@ -317,8 +322,10 @@ impl Driver {
             let _ = self.socket.try_send_to(&datagram, SocketAddr::new(vtep, self.port));
         }
 
-        if self.probes.has_changed() {
+        let may_publish = self.probes.has_new_failure() || self.publications.remaining().is_zero();
+        if self.probes.has_changed() && may_publish {
             self.probes.mark_unchanged();
+            self.publications.count(self.records.borrow().nodes.len());
             self.publish(now);
         }
     }

@@ -47,6 +47,11 @@ impl Throttle {
         (self.owed_until > Instant::now() + BURST).then(|| self.owed_until - BURST)
     }
 
+    /// What is left of the current pause.
+    pub(crate) fn remaining(&self) -> Duration {
+        self.owed_until.duration_since(Instant::now() + BURST)
+    }
+
     /// Waits for the end of the pause, and then for `change`.
     pub(crate) async fn after_pause<T>(&self, change: impl Future<Output = T>) -> T {
         if let Some(end) = self.paused_until() {
@@ -65,7 +70,7 @@ mod tests {
         let pause_after = |passes, items| {
             let mut throttle = Throttle::new(Duration::from_micros(250));
             (0..passes).for_each(|_| throttle.count(items));
-            throttle.owed_until.duration_since(Instant::now() + BURST)
+            throttle.remaining()
         };
 
         assert_eq!(pause_after(8, 5000), Duration::ZERO);

@@ -109,6 +109,7 @@ pub struct Probes {
     /// When the last round of probes began.
     round: Duration,
     has_changed: bool,
+    has_new_failure: bool,
 }
 
 /// Peers that are probed one after the other.
@@ -162,6 +163,7 @@ impl Probes {
             reported: BTreeSet::new(),
             round: Duration::ZERO,
             has_changed: true,
+            has_new_failure: false,
         }
     }
 
@@ -490,6 +492,7 @@ impl Probes {
         self.dead.waiting.remove(&number);
         self.gone.waiting.remove(&number);
         if summary.withdrawn && !before.withdrawn && peer.is_known() {
+            self.has_new_failure = true;
             self.immediate.extend(self.idle.take(SPREAD));
         } else if summary.answers && !before.answers && before.withdrawn {
             self.immediate.extend(self.dead.take(SPREAD));
@@ -519,6 +522,7 @@ impl Probes {
             self.has_changed |= self.reported.remove(&number);
         } else if is_due && self.has_room_to_report(number) {
             self.has_changed |= self.reported.insert(number);
+            self.has_new_failure |= peer.is_known();
         }
     }
 
@@ -540,9 +544,17 @@ impl Probes {
         self.has_changed
     }
 
+    /// Whether one of those changes must not wait: a peer that used to answer has been withdrawn,
+    /// or is to be reported.
+    #[must_use]
+    pub fn has_new_failure(&self) -> bool {
+        self.has_new_failure
+    }
+
     /// Notes that the caller has read the results.
     pub fn mark_unchanged(&mut self) {
         self.has_changed = false;
+        self.has_new_failure = false;
     }
 
     /// Whether every peer has either answered a probe or timed out. This is false right after the

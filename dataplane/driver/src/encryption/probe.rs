@@ -31,7 +31,8 @@ use crate::{
     Accusations,
     channel::update,
     clock,
-    probe::{REPLIES_MAX, Sharing, VERDICT_TIMEOUT},
+    probe::{PAUSE_PER_NODE, REPLIES_MAX, Sharing, VERDICT_TIMEOUT},
+    throttle::Throttle,
     timer::Alarm,
 };
 
@@ -167,6 +168,7 @@ pub(super) fn start(inputs: Inputs) -> Handle {
         last_tick: Duration::ZERO,
         last_search: Duration::ZERO,
         is_stale: false,
+        publications: Throttle::new(PAUSE_PER_NODE),
         inputs,
         socket: None,
         opened: None,
@@ -214,6 +216,7 @@ struct Driver {
     last_search: Duration,
     /// Whether the results may differ from those that the last tick has published.
     is_stale: bool,
+    publications: Throttle,
     socket: Option<AsyncFd<PacketSocket>>,
     /// When opening the socket was last attempted.
     opened: Option<Duration>,
@@ -271,6 +274,7 @@ impl Driver {
                     let new = keyed.keys().filter(|peer| !self.keyed.contains_key(peer));
                     self.probes.start_over(new.copied());
                     self.keyed = keyed;
+                    self.withdraw_keyless_peers(&self.routed);
                     self.choose_bpf_peers();
                     self.is_stale = true;
                 }
@@ -289,9 +293,17 @@ impl Driver {
         }
     }
 
+    /// A peer without keys must get no flows, even before the next results are published.
+    fn withdraw_keyless_peers(&self, view: &View) {
+        let mut withdrawn = self.withdrawn_tx.borrow().clone();
+        withdrawn.extend(view.wanted.keys().filter(|peer| !self.keyed.contains_key(peer)));
+        update(&self.withdrawn_tx, withdrawn);
+    }
+
     /// Updates which peers are probed, and which peers other nodes have reported as unreachable.
     fn apply_inputs(&mut self) {
         let view = Arc::clone(&self.inputs.view.borrow_and_update());
+        self.withdraw_keyless_peers(&view);
         self.follow_routes(Arc::clone(&view));
         let numbers = view.wanted.keys().copied().chain([self.inputs.own]);
         self.probes.set_nodes(&numbers.clone().map(|number| (number, NO_ADDRESS)).collect());
@@ -332,7 +344,10 @@ impl Driver {
     /// Returns when the next reachability probe or path MTU probe is due.
     fn wake(&self) -> Duration {
         let search = if self.paths.searching() { self.last_search + PERIOD } else { Duration::MAX };
-        let wake = if self.is_stale { Duration::ZERO } else { self.probes.wake().min(search) };
+        let mut wake = self.probes.wake().min(search);
+        if self.is_stale {
+            wake = wake.min(clock::monotonic() + self.publications.remaining());
+        }
         wake.max(self.last_tick + self.probes.pause())
     }
 
@@ -413,8 +428,12 @@ impl Driver {
         let small = small.into_iter().map(|(peer, _, nonce)| (peer, 0, nonce));
 
         // The results cover every peer, so most ticks leave them alone.
-        let has_changed = std::mem::take(&mut self.is_stale) || self.probes.has_changed();
+        self.is_stale |= self.probes.has_changed();
+        let may_publish = self.probes.has_new_failure() || self.publications.remaining().is_zero();
+        let has_changed = self.is_stale && may_publish;
         if has_changed {
+            self.is_stale = false;
+            self.publications.count(self.routed.wanted.len());
             self.probes.mark_unchanged();
             let peers = self.inputs.view.borrow().wanted.keys().copied().collect();
             self.paths.set_peers(&peers, &self.probes.reached(now));
@@ -448,8 +467,10 @@ impl Driver {
         if has_changed {
             self.prover.proofs.set_failing(&self.probes.withdrawn());
             self.publish(now);
-        } else if was_searching {
+        } else if was_searching && may_publish {
             self.publish_mtus();
+        } else {
+            self.is_stale |= was_searching;
         }
         self.prover.poll();
 
