@@ -166,9 +166,14 @@ impl Member {
         // before starting raft, whose very first call may go to such a peer.
         let found = neighbours::persisted(&options.state_dir);
         let unsaved = UnsavedMark::new(&options.pin_dir);
+        let mut persisted = persist::records(&options.state_dir);
+        // A node without tasks has no rules to keep, and would stop forwarding without records.
+        if dataplane::serves_cluster(&options.state_dir) {
+            persisted = unsaved.unless_outdated(persisted);
+        }
         let records = Arc::new(Records::new(
             (identity.node, identity.number),
-            (unsaved.unless_outdated(persist::records(&options.state_dir)), found.clone()),
+            (persisted, found.clone()),
             settings_watched.clone(),
             client.clone(),
         ));

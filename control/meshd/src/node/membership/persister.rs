@@ -159,9 +159,13 @@ impl Persister {
         let limit = if has_rules || before.records { LONG_WAIT } else { SHORT_WAIT };
         let result = may_block(|| self.records_writer.run(limit, write));
 
-        // A disk may stay full for long. While its file has all rules, that serves a node without a
-        // manager better than no records.
-        if result.as_ref().is_none_or(|written| written.is_err() && has_rules) {
+        // Older records serve a node without a manager better than none, unless they loosen a rule.
+        // An old endpoint can do that too, since its address may have passed to another service.
+        let may_loosen = match &result {
+            Some(written) => written.is_err() && has_rules,
+            None => has_rules || !self.records.current().policies.is_empty(),
+        };
+        if may_loosen {
             self.mark.set(revision);
         }
         self.note_records(result, has_rules);
