@@ -5,10 +5,11 @@ use std::{
     net::SocketAddr,
     os::fd::OwnedFd,
     sync::atomic::Ordering,
+    thread,
     time::Instant,
 };
 
-use mesh_ebpf_core::ecn;
+use mesh_ebpf_core::{ecn, probe};
 use mesh_esp::{
     Route,
     echo::{self, Echo},
@@ -19,8 +20,11 @@ use mesh_esp::{
 };
 
 use crate::{
-    bpf, frame,
+    bpf,
+    flow::Flows,
+    frame,
     lookup::{Lookup, PeerEntry, RxEntry, WindowGuard},
+    moderation::{Moderation, PAUSE},
     outbox::Outbox,
     priority::{Priority, SMALL},
     relay,
@@ -51,6 +55,9 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usiz
         outbox: Outbox::new(shared, socket, worker, WhenFull::Drop),
         echoes: Vec::new(),
         frames: Coalescer::new(Limits { frames: FRAMES, udp, ..Limits::default() }),
+        flows: Flows::new(),
+        priority: Priority::new(),
+        moderation: Moderation::new(Instant::now()),
     };
     let mut view = View::new(shared, worker);
     let mut receiver = Receiver::new(socket, BUFFERS);
@@ -58,7 +65,6 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usiz
     // counter (`Address::changes`), which shows when the entry is stale.
     let mut addresses: Vec<(u32, Option<SocketAddr>)> = Vec::new();
     let mut unwritten = 0;
-    let mut priority = Priority::new();
     loop {
         let filled = match receiver.wait() {
             Ok(filled) => filled,
@@ -71,12 +77,14 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usiz
             addresses.resize(lookup.peers.len(), (0, None));
         }
         let mut small = 0;
+        let mut bytes = 0;
         for at in 0..filled {
             let received = receiver.received(at);
             if received.segment <= SMALL {
                 small += received.len / received.segment.max(1);
             }
             batch.open(&lookup, &mut receiver.buffers, at, received, &mut addresses);
+            bytes += received.len;
             unwritten += received.len;
             if unwritten >= FLUSH_BYTES || at + 1 == filled {
                 batch.outbox.flush();
@@ -85,7 +93,14 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usiz
             }
         }
         view.end();
-        priority.update(small);
+        batch.priority.update(small);
+
+        if batch.moderation.update(Instant::now(), filled, bytes) {
+            receiver.offer_all();
+            if filled < BUFFERS {
+                thread::sleep(PAUSE);
+            }
+        }
     }
 }
 
@@ -101,6 +116,9 @@ struct Batch<'a> {
     /// address is updated only after a whole batch of its packets is decrypted. The echoes wait for
     /// that, so that the replies go to the new address.
     echoes: Vec<Echo>,
+    flows: Flows,
+    priority: Priority,
+    moderation: Moderation,
 }
 
 /// Counters for a run of consecutive packets of one SA.
@@ -204,6 +222,8 @@ impl Batch<'_> {
                 Ok(sa) => {
                     let mut run = Run::default();
                     start = if wrapped {
+                        // A relay cannot see what it forwards.
+                        self.moderation.interrupt();
                         let (tables, datagrams) = ((lookup, self.state), (bytes, received.segment));
                         start + relay::run(tables, sa, datagrams, &mut self.outbox, &mut run)
                     } else {
@@ -312,6 +332,10 @@ impl Batch<'_> {
                 {
                     return Err(Drop::Congested);
                 }
+                // The programs soon decrypt this SA again, and would overtake waiting packets.
+                if sa.in_map.is_some() && opened.vni != probe::VNI {
+                    self.moderation.interrupt();
+                }
                 run.packets += 1;
                 run.bytes += opened.frame.len() as u64;
                 Ok(Some(Place {
@@ -341,7 +365,7 @@ impl Batch<'_> {
 
     /// Writes the coalesced frames to the TAP.
     fn write(&mut self, buffers: &[Box<[u8]>]) {
-        let Self { tap, state, frames, .. } = self;
+        let Self { tap, state, frames, flows, priority, moderation, .. } = self;
         frames.drain(|output| {
             let vnet = output.vnet.encode();
             let mut parts = [IoSlice::new(&[]); PARTS];
@@ -353,8 +377,14 @@ impl Batch<'_> {
                     count += 1;
                 }
             }
-            if tap.write(parts.get(..count).unwrap_or_default()).is_err() {
+            let parts = parts.get(..count).unwrap_or_default();
+            if tap.write(parts).is_err() {
                 state.count(Drop::NotDelivered, output.frames() as u64);
+            }
+
+            if let Some(flow) = parts.get(1).and_then(|headers| flows.classify(headers)) {
+                priority.record(flow, parts.iter().map(|part| part.len()).sum());
+                moderation.record(flow);
             }
         });
     }

@@ -585,6 +585,11 @@ impl Receiver {
         self.offered = offered.min(self.headers.len());
     }
 
+    /// Offers all buffers to the next call, because a batch is expected.
+    pub(crate) fn offer_all(&mut self) {
+        self.offered = self.headers.len();
+    }
+
     /// Describes the content of the buffer with this index.
     pub(crate) fn received(&self, at: usize) -> Received {
         let header = &self.headers[at];
