@@ -5,6 +5,8 @@
 
 use std::{fs, path::Path};
 
+use nix::sys::statfs::{PROC_SUPER_MAGIC, statfs};
+
 /// The least sizes of the neighbour tables, which Docker sets too. All namespaces share these
 /// tables, and 33 tasks that call one another exceed Linux's default of 1,024 entries.
 const NEIGHBOURS: [(&str, u64); 3] =
@@ -78,10 +80,19 @@ fn descriptors(proc: &Path) -> Option<Usage> {
     let (_, soft) = limits.split_once("Max open files")?;
     Some(Usage {
         table: "table of meshd's descriptors",
-        used: fs::read_dir(proc.join("self/fd")).ok()?.count() as u64,
+        used: count_descriptors(&proc.join("self/fd"))?,
         max: soft.split_whitespace().next()?.parse().ok()?,
         limit: "its hard limit (`ulimit -Hn`, or `LimitNOFILE`), and restart meshd".to_owned(),
     })
+}
+
+/// Since Linux 6.2 the count is the directory's size. Listing it takes a millisecond for 200 tasks.
+fn count_descriptors(dir: &Path) -> Option<u64> {
+    let size = fs::metadata(dir).ok()?.len();
+    if size > 0 && statfs(dir).ok()?.filesystem_type() == PROC_SUPER_MAGIC {
+        return Some(size);
+    }
+    Some(fs::read_dir(dir).ok()?.count() as u64)
 }
 
 #[cfg(test)]
