@@ -21,7 +21,7 @@ const POLL: Duration = Duration::from_millis(250);
 /// How long the removal of an ended task's cgroup is retried. A cgroup that is still in use by then
 /// stays until its task is removed.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The heap is trimmed once no task has ended or been removed for this long.
+/// The heap is trimmed once no task has started, ended or been removed for this long.
 const QUIET: Duration = Duration::from_secs(2);
 
 /// Removes ended tasks' cgroups and trims the heap, on a background thread that runs only while
@@ -34,7 +34,7 @@ struct State {
     /// Maps each ended task's cgroup to its counterparts in the cgroup v1 hierarchies, and to the
     /// time when the task ended.
     cgroups: BTreeMap<PathBuf, (Vec<PathBuf>, Instant)>,
-    /// When a task last ended or was removed. `None`: the thread is not running.
+    /// When a task last started, ended or was removed. `None`: the thread is not running.
     active: Option<Instant>,
 }
 

@@ -454,6 +454,8 @@ impl Executor for Runtimes {
     }
 
     async fn start(&self, task: TaskId) -> Result<u32, ExecutorError> {
+        self.reclaimer.wake();
+
         self.pending_clients.connect(task, &self.dir(task)).await;
         match self.call(task, &Request::Start, START_TIMEOUT).await? {
             Response::Status(ShimStatus::Running { pid, .. }) => Ok(pid),
