@@ -78,9 +78,15 @@ fn block(results: &Path, name: &str) -> Result<String> {
         true => tables::side_by_side(command, &results::load(results, name)?),
         false => Ok("Not measured.".into()),
     };
+    let trust = |command| -> Result<String> {
+        let text = read(&results.join(format!("{name}.json")))?;
+        tables::trust(command, &serde_json::from_str(&text)?)
+    };
     match name {
         "summary" => summary::table(results),
-        "trust" => tables::trust(&serde_json::from_str(&read(&results.join("trust.json"))?)?),
+        "trust" => trust("trust"),
+        "trust-daemons" => trust("trust --only 'stopped,30 s'"),
+        "trust-baseline-daemons" => trust("trust --only 'stopped,30 s' --against DIR"),
         "ipvs" | "peers" => tables::copied(name, &read(&results.join(format!("{name}.md")))?),
         BACKENDS_STEM => part("lb --only backends,change"),
         standalone::STEM => part("containers --only standalone"),

@@ -64,7 +64,7 @@ fn medians(rows: &[Row]) -> Result<String> {
 
 /// Formats the results of the `trust` benchmark. Each figure is a time, a resource cost or a count
 /// of failures.
-pub(super) fn trust(results: &Value) -> Result<String> {
+pub(super) fn trust(command: &str, results: &Value) -> Result<String> {
     let line = |row: &Value| {
         let format_value = |value: &Value| {
             let value = value.as_f64()?;
@@ -91,7 +91,7 @@ pub(super) fn trust(results: &Value) -> Result<String> {
             results["rows"]["rows"].as_array()?.iter().map(line).collect::<Option<_>>()?;
         let heads = ["event", "figure", "median", "worst"];
         let rounds = results["rounds"].as_u64()? as usize;
-        let mut text = source("trust", rounds, results["conditions"].as_str()?);
+        let mut text = source(command, rounds, results["conditions"].as_str()?);
         let broken = results["broken"].as_array()?.len();
         if broken > 0 {
             text.push_str(&format!(

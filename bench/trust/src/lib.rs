@@ -37,6 +37,9 @@ pub struct Options {
     pub out: PathBuf,
 }
 
+/// The value of `--only` that measures restarts and idle daemons, and has result files of its own.
+const DAEMON_EVENTS: &str = "stopped,30 s";
+
 /// A scenario that is run and measured, such as a killed leader or a rolling update.
 struct Event {
     name: &'static str,
@@ -116,6 +119,8 @@ pub fn run(options: &Options, machine: &str) -> Result<()> {
         Some(dir) => ("baselinetrust", "trust-baseline", std::path::absolute(dir)?.join("meshctl")),
         None => ("trust", "trust", std::env::current_exe()?.with_file_name("meshctl")),
     };
+    let stem = if only == DAEMON_EVENTS { format!("{stem}-daemons") } else { stem.to_owned() };
+
     let name: LabName = lab.parse()?;
     down(&name)?;
     let _guard = Guard(name.clone());
