@@ -231,6 +231,7 @@ impl Feed {
         let manager = Arc::clone(&self.manager);
         loop {
             self.wait().await;
+            let woken = Instant::now();
             let _turn = manager.feed_turn().await;
             if manager.is_closed() {
                 return None;
@@ -251,7 +252,10 @@ impl Feed {
 
             let now = Instant::now();
             if update.is_awaited || update.tasks.is_some() || common != self.common {
-                self.paused_until = now + manager.pause(PAUSE_PER_NODE).unwrap_or_default();
+                // An overloaded manager sends fewer and larger updates, which cost it less.
+                let backlog = (now - woken).min(TURN_TIMEOUT);
+                let pause = manager.pause(PAUSE_PER_NODE).map(|pause| pause + backlog);
+                self.paused_until = now + pause.unwrap_or_default();
             } else if now < self.keepalive_at && !self.undecided {
                 continue;
             }

@@ -42,14 +42,14 @@ use crate::{
         CallError, RpcClient, RpcErrorKind,
         frames::FrameReader,
         messages::{ClusterKeys, NodeUpdate, Place, ReportRequest, SessionRequest},
-        session::{Heartbeats, better_manager, move_pause, reached_to_report},
+        session::{Heartbeats, WRITE_TIMEOUT, better_manager, move_pause, reached_to_report},
     },
     tls::Expect,
 };
 
 /// A manager that sends nothing for this long is abandoned. It normally sends once a second.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for opening a session and for each report.
+/// The timeout for opening a session and for each heartbeat.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for opening a session with a better manager. Updates wait meanwhile, and the node
 /// must not seem to have lost its manager.
@@ -523,7 +523,7 @@ impl Writer {
                 }
             }
 
-            self.client.ask(self.manager, Expect::Manager, &request, CALL_TIMEOUT).await?;
+            self.client.ask(self.manager, Expect::Manager, &request, WRITE_TIMEOUT).await?;
             self.statuses.confirm(request.statuses);
         }
     }
