@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use axum::{
     Json,
     extract::{Path, State},
+    http::HeaderMap,
     response::Response,
 };
 use mesh_api as api;
@@ -16,7 +17,7 @@ use super::{
     convert,
     error::ApiError,
     find, long_list,
-    request::{Filters, Params},
+    request::{Filters, Params, is_from_meshctl},
     shared::{Shared, read},
 };
 
@@ -25,6 +26,7 @@ pub(super) async fn list(
     State(node_api): State<Shared>,
     access: Access,
     params: Params,
+    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let filters = params.filters(&[
         "id",
@@ -53,7 +55,7 @@ pub(super) async fn list(
         tasks.sort_by_key(|task| task.id);
         let tasks = tasks.into_iter().filter(|task| {
             nodes.as_ref().is_none_or(|ids| task.node.is_some_and(|id| ids.contains(&id)))
-                && matches(&filters, store, task)
+                && matches(&filters, &headers, store, task)
         });
         Ok(tasks.map(|task| (task.id, task.meta.version)).collect())
     };
@@ -61,7 +63,7 @@ pub(super) async fn list(
     long_list::respond(&node_api, select, |store, id| {
         let task = store.tasks.get(&id)?;
         let mut shown = redact::task(&access, store, task);
-        if stands_for_successor(&filters, store, task) {
+        if stands_for_successor(&filters, &headers, store, task) {
             TaskState::Pending.name().clone_into(&mut shown.status.state);
             shown.status.container_status = None;
         }
@@ -70,13 +72,31 @@ pub(super) async fn list(
 }
 
 /// Whether a client that follows an update gets this old task in place of the one that its node
-/// cannot start yet. Docker's CLI counts a global service's nodes by their up-to-date tasks, and
-/// would report success without this node.
-fn stands_for_successor(filters: &Filters, store: &Store, task: &Task) -> bool {
+/// has yet to start. Docker's CLI counts a global service's nodes by their up-to-date tasks, and
+/// would report success without this node. `meshctl` waits for the update's state, and needs only
+/// the tasks that hold it up.
+fn stands_for_successor(
+    filters: &Filters,
+    headers: &HeaderMap,
+    store: &Store,
+    task: &Task,
+) -> bool {
     task.slot.is_none()
         && filters.values("service").is_some()
         && !filters.any("_up-to-date", |wanted| ["false", "0"].contains(&wanted))
-        && replacement_deferred(store, task)
+        && (replacement_deferred(store, task)
+            || !is_from_meshctl(headers) && awaits_turn(store, task))
+}
+
+/// Whether a running update has yet to replace this task.
+fn awaits_turn(store: &Store, task: &Task) -> bool {
+    let Some(service) = store.services.get(&task.service) else { return false };
+    let is_wanted = task.desired <= TaskState::Running && !task.status.state.is_final();
+
+    is_wanted
+        && service.job.is_none()
+        && service.active_rollout().is_some()
+        && service.outdates(task)
 }
 
 /// Resolves the names in a filter to ids. An unknown name is an error, not an empty list.
@@ -88,7 +108,7 @@ fn resolve<T: Ord>(
     filters.values(key).map(|names| names.iter().map(|name| find(name)).collect()).transpose()
 }
 
-fn matches(filters: &Filters, store: &Store, task: &Task) -> bool {
+fn matches(filters: &Filters, headers: &HeaderMap, store: &Store, task: &Task) -> bool {
     // As in Docker, the label filter applies to the labels of the task's service.
     let none = Labels::new();
     let service = store.services.get(&task.service);
@@ -105,7 +125,7 @@ fn matches(filters: &Filters, store: &Store, task: &Task) -> bool {
         })
         && filters.any("_up-to-date", |wanted| {
             convert::task::up_to_date(store, task) == ["true", "1"].contains(&wanted)
-                || stands_for_successor(filters, store, task)
+                || stands_for_successor(filters, headers, store, task)
         })
         && filters.any("runtime", |runtime| runtime == "container")
         && filters.labels("label", labels)

@@ -68,7 +68,16 @@ fn a_global_update_waits_for_a_silent_daemon(c: &Cluster) -> Result<()> {
         let service = c.api("GET", "/services/each")?;
         ensure!(service["UpdateStatus"]["State"] == "completed", "{service}");
         Ok(())
-    })
+    })?;
+
+    // Nor is an update done while nodes only wait for their turn.
+    let mut command = c.host_command("timeout".into(), "m1");
+    command.args(["12", "docker", "service", "update", "--force", "--update-parallelism=1"]);
+    command.args(["--update-delay=1h", "each"]);
+    let result = run(command, b"")?;
+    let shown = result.stdout.clone();
+    ensure!(result.ok().is_err() && shown.contains("1 out of 5 tasks"), "{shown}");
+    Ok(())
 }
 
 fn a_stalled_disk_is_named_and_avoided(c: &Cluster) -> Result<()> {
