@@ -80,8 +80,9 @@ pub(crate) const DOCKER: &[Tool] = &[tool("docker", &["docker-cli", "docker.io"]
 /// The tools for testing our CNI plugin: container runtimes that call it, and the reference plugins
 /// to chain and compare it with.
 const CNI: &[Tool] = &[
-    tool("podman", &["podman"]),
+    // Without runc, podman brings crun and prefers it, which fails beside cgroup v1.
     tool("runc", &["runc"]),
+    tool("podman", &["podman"]),
     tool("/usr/lib/cni/bridge", &["containernetworking-plugins"]),
 ];
 
