@@ -61,7 +61,7 @@ impl Better {
             "times" => Self::Less,
             "s" | "ms" | "µs" | "µs p50" | "s/GB" | "MiB" | "%" | "% of a core" => Self::Less,
             // These count an idle process's wake-ups and traffic, needless moves, and failures.
-            "per s" | "kB/s" | "tasks" | "terms" | "connections" => Self::Less,
+            "per s" | "kB/s" | "tasks" | "terms" | "connections" | "sessions" => Self::Less,
             _ => bail!("is more or less of the unit {unit:?} better? Add it to `Better::of`"),
         })
     }
