@@ -83,7 +83,14 @@ impl Engine {
     /// Asks for a sweep if the host's connection tracking is short, and renews the throttle.
     pub(super) fn watch_conntrack(&mut self, is_sending: bool) {
         let Some(desired) = &self.progress.last else { return };
-        self.sweeper.throttle.renew(&self.node_netns, ports_in(desired), monotonic_ns());
+        let now_ns = monotonic_ns();
+
+        // On a busy node a sweep outlasts the throttle that it has set.
+        if let Some(workload) = self.sweeper.of_tables.crowding() {
+            self.sweeper.throttle.add(workload, now_ns);
+            self.sweeper.crowding = Some((workload, now_ns));
+        }
+        self.sweeper.throttle.renew(&self.node_netns, ports_in(desired), now_ns);
 
         if !is_sending && !self.sweeper.was_crowded {
             return;

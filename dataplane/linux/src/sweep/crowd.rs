@@ -3,7 +3,7 @@
 //! A full table refuses the new connections of all tasks and of the host. Only the largest workload
 //! gives up entries, and never those of open TCP connections.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{collections::BTreeMap, net::IpAddr, sync::OnceLock};
 
 use mesh_dataplane::{Family, PortEntry};
 use mesh_ebpf_core::wire::PROTOCOL_TCP;
@@ -30,6 +30,8 @@ const ASSURED: usize = 25;
 pub(crate) struct Crowd {
     owners: BTreeMap<IpAddr, Identity>,
     throttled: Throttled,
+    /// The largest workload, once the sweep has found it.
+    pub(super) chosen: OnceLock<Identity>,
     used: usize,
     capacity: usize,
 }
@@ -59,7 +61,7 @@ impl Crowd {
         for port in ports {
             owners.extend(tracked_addresses(port).into_iter().map(|from| (from, port.identity)));
         }
-        Some(Self { owners, throttled, used, capacity })
+        Some(Self { owners, throttled, chosen: OnceLock::new(), used, capacity })
     }
 
     /// Finds the largest workload, and the entries that it must give up.
@@ -95,6 +97,7 @@ impl Crowd {
 
     /// Throttles a workload at once, or it would refill the table as fast as the sweep empties it.
     pub(super) fn throttle(&self, workload: Identity) {
+        self.chosen.get_or_init(|| workload);
         if self.throttled.contains_key(&workload) {
             return;
         }
@@ -132,6 +135,7 @@ mod tests {
         let crowd = Crowd {
             owners: BTreeMap::new(),
             throttled: Throttled::new(),
+            chosen: OnceLock::new(),
             used: 1000,
             capacity: 1000,
         };

@@ -8,6 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use mesh_types::traffic::Identity;
+
 use super::{FlowTables, Progress, Sweep};
 use crate::{error::OpError, netns::Netns};
 
@@ -56,6 +58,12 @@ impl Lane {
 
     pub(super) fn is_sweeping(&self, address: &IpAddr) -> bool {
         self.running.as_ref().is_some_and(|(sweep, _)| sweep.ended.contains(address))
+    }
+
+    /// The workload whose surplus the running sweep is removing from conntrack.
+    pub(crate) fn crowding(&self) -> Option<Identity> {
+        let (sweep, _) = self.running.as_ref()?;
+        sweep.crowd.as_ref()?.chosen.get().copied()
     }
 
     /// Whether the last sweep ended at least `factor` times its duration ago.
