@@ -202,7 +202,14 @@ fn the_largest_workload_makes_room_in_the_hosts_tracking() {
             engine.collect_flows(monotonic_ns());
             engine.used_up_shares() == [(SharedTable::Conntrack, identity(GREEDY))]
         });
-        assert!((capacity * 79 / 100..capacity * 81 / 100).contains(&read("count")));
+
+        // The workload is named while the sweep still removes its entries.
+        let mut before = 0;
+        eventually("the end of the sweep", || {
+            let count = read("count");
+            std::mem::replace(&mut before, count) == count && count < capacity * 81 / 100
+        });
+        assert!(read("count") >= capacity * 79 / 100);
         exchange_udp(&modest, 1).unwrap();
     });
 }
