@@ -14,7 +14,7 @@ use self::{
     disk::{Frozen, LoopDisk},
     output::non_blocking_output_does_not_wait_for_the_disk,
     readers::PausedReaders,
-    rules::a_crash_during_a_stall_opens_nothing,
+    rules::{a_crash_during_a_stall_loses_no_records, a_crash_on_a_full_disk_loses_no_records},
 };
 use super::{group, random_faults::health::has_no_warnings};
 use crate::cluster::{Cluster, SOON, WHOAMI, eventually, run};
@@ -24,7 +24,8 @@ group!("stalls":
     only_a_paused_reader_waits,
     a_global_update_waits_for_a_silent_daemon,
     non_blocking_output_does_not_wait_for_the_disk,
-    a_crash_during_a_stall_opens_nothing,
+    a_crash_during_a_stall_loses_no_records,
+    a_crash_on_a_full_disk_loses_no_records,
     a_stalled_disk_is_named_and_avoided,
 );
 

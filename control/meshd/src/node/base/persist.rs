@@ -236,9 +236,8 @@ pub(crate) fn sets_rules(delta: &Delta) -> bool {
 
 /// Persists the records as a snapshot followed by deltas.
 ///
-/// If new rules cannot be written, the file is deleted, which needs no free space. A restarted
-/// daemon would trust it, and put the earlier rules back. Without records, it leaves the kernel
-/// alone until a manager sends them.
+/// If new rules cannot be written, the file is deleted, which needs no free space. After a reboot,
+/// the daemon would trust it, and run its tasks under the earlier rules.
 #[derive(Debug)]
 pub(crate) struct PersistedRecords {
     journal: Journal,
@@ -289,7 +288,7 @@ impl PersistedRecords {
     }
 }
 
-fn snapshot(records: &RecordSet) -> io::Result<Vec<u8>> {
+pub(super) fn snapshot(records: &RecordSet) -> io::Result<Vec<u8>> {
     rmp_serde::to_vec_named(records).map_err(io::Error::other)
 }
 

@@ -1,82 +1,70 @@
-//! Lets the next daemon know that the kernel has newer records than the disk.
+//! Keeps the records for the next daemon while the disk is full or stalled.
 //!
-//! The mark is an empty directory beside the pins, named after the revision. So it needs no disk,
-//! and lasts as long as the state that it describes.
+//! The copy is pinned beside the maps. So it lasts as long as the kernel's state, which older
+//! records would undo.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, io};
 
-use mesh_types::{Revision, record::RecordSet};
+use mesh_driver::dataplane;
+use mesh_linux::PinnedBytes;
+use mesh_types::record::RecordSet;
 
-/// The revision of the records in use, while their file may lack it.
+use super::persist;
+use crate::options::Options;
+
+/// The records in use, while their file may lack some.
 #[derive(Debug)]
-pub(crate) struct UnsavedMark(PathBuf);
+pub(crate) struct UnsavedRecords(PinnedBytes);
 
-impl UnsavedMark {
-    pub(crate) fn new(pin_dir: &Path) -> Self {
-        Self(pin_dir.join("unsaved"))
+impl UnsavedRecords {
+    pub(crate) fn new(options: &Options) -> Self {
+        Self(PinnedBytes::new(options.pin_dir.join("unsaved")))
     }
 
-    pub(crate) fn set(&self, revision: Revision) {
-        let path = |number: u64| self.0.join(number.to_string());
-        let result = match self.get() {
-            Some(before) => fs::rename(path(before), path(revision.get())),
-            None => fs::create_dir_all(path(revision.get())),
-        };
+    pub(crate) fn exist(&self) -> bool {
+        self.0.exists()
+    }
 
-        if let Err(error) = result {
-            tracing::error!(path = %self.0.display(), %error, "cannot mark the records as unsaved");
+    pub(crate) fn set(&self, records: &RecordSet) {
+        if let Err(error) = persist::snapshot(records).and_then(|bytes| self.0.write(&bytes)) {
+            tracing::error!(%error, "cannot keep the unsaved records in the kernel");
         }
     }
 
-    /// Also removes the directory of the pins, if the mark was the last thing in it.
     pub(crate) fn clear(&self) {
-        if fs::remove_dir_all(&self.0).is_ok() {
-            let _ = self.0.parent().map(fs::remove_dir);
-        }
+        self.0.remove();
     }
 
-    /// Whether these records would undo changes that the kernel has.
-    pub(crate) fn outdates(&self, persisted: &RecordSet) -> bool {
-        self.get().is_some_and(|marked| marked > persisted.revision.get())
-    }
-
-    /// Returns no records in place of outdated ones. The data plane then leaves the tasks' rules
-    /// alone until a manager answers.
-    pub(crate) fn unless_outdated(&self, persisted: RecordSet) -> RecordSet {
-        if self.outdates(&persisted) {
-            tracing::warn!("the persisted records are older than the kernel's, and are not used");
-            return RecordSet::default();
-        }
-        persisted
-    }
-
-    fn get(&self) -> Option<u64> {
-        let mut entries = fs::read_dir(&self.0).ok()?.flatten();
-        entries.find_map(|entry| entry.file_name().to_str()?.parse().ok())
+    fn get(&self) -> io::Result<RecordSet> {
+        rmp_serde::from_slice(&self.0.read()?).map_err(io::Error::other)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// The records that the previous daemon used last.
+pub(crate) fn latest_records(options: &Options) -> RecordSet {
+    let persisted = persist::records(&options.state_dir);
+    let unsaved = UnsavedRecords::new(options);
+    if !unsaved.exist() {
+        return persisted;
+    }
 
-    #[test]
-    fn records_count_once_their_late_write_has_ended() {
-        let dir = tempfile::tempdir().unwrap();
-        let mark = UnsavedMark::new(dir.path());
-        let at =
-            |number| RecordSet { revision: Revision::new(number).unwrap(), ..RecordSet::default() };
-
-        for number in [7, 9, 9] {
-            mark.set(at(number).revision);
+    match unsaved.get() {
+        Ok(records) if records.revision >= persisted.revision => records,
+        // Without records, the data plane leaves the tasks' rules alone until a manager answers. A
+        // node without tasks has no rules to keep, and would stop forwarding.
+        Err(error) if dataplane::serves_cluster(&options.state_dir) => {
+            tracing::warn!(%error, "the latest records are lost, and older ones are not used");
+            RecordSet::default()
         }
-        assert_eq!(mark.unless_outdated(at(7)), RecordSet::default());
-        assert_eq!(mark.unless_outdated(at(9)), at(9));
+        Ok(_) | Err(_) => persisted,
+    }
+}
 
-        mark.clear();
-        assert!(!mark.outdates(&at(7)));
+/// Deletes the copy, and the directory of the pins if that held nothing else.
+pub(crate) fn remove(options: &Options) {
+    let unsaved = UnsavedRecords::new(options);
+    if unsaved.exist() {
+        unsaved.clear();
+        let _ = fs::remove_dir(&options.pin_dir);
     }
 }

@@ -26,7 +26,10 @@ use super::member::Member;
 use crate::{
     identity::Lock,
     node::{
-        base::persist::{self, Settings},
+        base::{
+            persist::{self, Settings},
+            unsaved::latest_records,
+        },
         network::advertise::{self, is_local},
     },
     options::Options,
@@ -118,7 +121,7 @@ pub(crate) async fn current(
     let missing = missing_addresses(&settings, &own);
     let Some(first) = missing.first() else { return Ok(Resume::With(on_links(settings, &own))) };
     let must_recover = is_irreplaceable(role, &settings, &missing);
-    if must_recover && !is_alone(&settings, &persist::records(&options.state_dir)) {
+    if must_recover && !is_alone(&settings, &latest_records(options)) {
         let remedy = if settings.managers.len() > 1 {
             "If the other managers work, run `node rm --force` on one of them, then `swarm leave \
              --force` here, and join again. If they are gone for good, run `swarm init \

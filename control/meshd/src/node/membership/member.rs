@@ -40,8 +40,8 @@ use crate::{
     identity::Identity,
     node::{
         base::{
-            persist::{self, Settings},
-            unsaved::UnsavedMark,
+            persist::Settings,
+            unsaved::{UnsavedRecords, latest_records},
         },
         diagnosis::{
             doctor,
@@ -165,15 +165,9 @@ impl Member {
         // Some peers behind NAT are reached at their private address. Load the saved list of them
         // before starting raft, whose very first call may go to such a peer.
         let found = neighbours::persisted(&options.state_dir);
-        let unsaved = UnsavedMark::new(&options.pin_dir);
-        let mut persisted = persist::records(&options.state_dir);
-        // A node without tasks has no rules to keep, and would stop forwarding without records.
-        if dataplane::serves_cluster(&options.state_dir) {
-            persisted = unsaved.unless_outdated(persisted);
-        }
         let records = Arc::new(Records::new(
             (identity.node, identity.number),
-            (persisted, found.clone()),
+            (latest_records(options), found.clone()),
             settings_watched.clone(),
             client.clone(),
         ));
@@ -374,7 +368,7 @@ impl Member {
             resolver: Arc::clone(&resolver),
             persister: Arc::new(Persister::new(
                 options.state_dir.clone(),
-                unsaved,
+                UnsavedRecords::new(options),
                 Arc::clone(&records),
                 settings_watched.clone(),
             )),

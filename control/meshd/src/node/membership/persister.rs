@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 use crate::node::{
     base::{
         persist::{self, PersistedRecords, Settings, sets_rules},
-        unsaved::UnsavedMark,
+        unsaved::UnsavedRecords,
     },
     network::records::Records,
 };
@@ -26,7 +26,7 @@ const LONG_WAIT: Duration = Duration::from_secs(3);
 /// Writes a member's records and settings. A stalled disk delays the session only once.
 pub(super) struct Persister {
     dir: PathBuf,
-    mark: UnsavedMark,
+    pinned: UnsavedRecords,
     records: Arc<Records>,
     settings: watch::Receiver<Arc<Settings>>,
     records_file: Arc<Mutex<PersistedRecords>>,
@@ -47,35 +47,45 @@ struct Unsaved {
 impl Persister {
     pub(super) fn new(
         dir: PathBuf,
-        mark: UnsavedMark,
+        pinned: UnsavedRecords,
         records: Arc<Records>,
         settings: watch::Receiver<Arc<Settings>>,
     ) -> Self {
+        // What the previous daemon could not write must reach the disk even without a manager.
+        let mut unsaved = Unsaved::default();
+        let failed = Notify::new();
+        if pinned.exist() && !records.current().nodes.is_empty() {
+            unsaved.records = true;
+            unsaved.rules = persist::records(&dir).policies != records.current().policies;
+            failed.notify_one();
+        }
+
         Self {
             records_file: Arc::new(Mutex::new(PersistedRecords::new(&dir))),
             dir,
-            mark,
+            pinned,
             records,
             settings,
             records_writer: Writer::default(),
             settings_writer: Writer::default(),
-            unsaved: Mutex::default(),
-            failed: Notify::new(),
+            unsaved: Mutex::new(unsaved),
+            failed,
         }
     }
 
     /// Applies a delta to the records in use, and persists it.
     ///
-    /// Rules of network policy are first persisted, or marked as unsaved. Otherwise a daemon that
-    /// died in between would put the earlier rules back into the kernel. Other changes do not wait
-    /// for the disk.
+    /// Rules of network policy are first persisted, or else pinned. Otherwise a daemon that died in
+    /// between would put the earlier rules back into the kernel. Other changes do not wait for the
+    /// disk.
     pub(super) fn apply(&self, delta: Delta) {
         if sets_rules(&delta) {
-            let mut all = self.records.as_sent();
+            let before = self.records.as_sent();
             let change = delta.clone();
             self.save_records(Some(delta.clone()), move || {
-                Arc::make_mut(&mut all).apply(change);
-                all
+                let mut all = RecordSet::clone(&before);
+                all.apply(change.clone());
+                Arc::new(all)
             });
             self.records.apply(delta);
         } else {
@@ -132,11 +142,16 @@ impl Persister {
     fn save_records(
         &self,
         delta: Option<Delta>,
-        all: impl FnOnce() -> Arc<RecordSet> + Send + 'static,
+        all: impl Fn() -> Arc<RecordSet> + Clone + Send + 'static,
     ) {
         let before = *self.unsaved.lock();
         let has_rules = before.rules || delta.as_ref().is_some_and(sets_rules);
-        let revision = delta.as_ref().map_or(self.records.current().revision, |delta| delta.to);
+
+        let to_pin = all.clone();
+        let pin = || may_block(|| self.pinned.set(&to_pin()));
+        if before.records && delta.is_some() {
+            pin();
+        }
 
         let file = Arc::clone(&self.records_file);
         let write = move || {
@@ -159,14 +174,8 @@ impl Persister {
         let limit = if has_rules || before.records { LONG_WAIT } else { SHORT_WAIT };
         let result = may_block(|| self.records_writer.run(limit, write));
 
-        // Older records serve a node without a manager better than none, unless they loosen a rule.
-        // An old endpoint can do that too, since its address may have passed to another service.
-        let may_loosen = match &result {
-            Some(written) => written.is_err() && has_rules,
-            None => has_rules || !self.records.current().policies.is_empty(),
-        };
-        if may_loosen {
-            self.mark.set(revision);
+        if !before.records && !matches!(result, Some(Ok(()))) {
+            pin();
         }
         self.note_records(result, has_rules);
     }
@@ -177,7 +186,7 @@ impl Persister {
         unsaved.rules = unsaved.records && has_rules;
 
         if !unsaved.records {
-            self.mark.clear();
+            self.pinned.clear();
         }
     }
 

@@ -13,7 +13,7 @@ use super::Member;
 use crate::{
     identity::Identity,
     node::{
-        base::{persist, unsaved::UnsavedMark},
+        base::{persist, unsaved},
         membership::{machine::Machine, manager_parts::remove_store},
         network::{config::Facts, floating},
         workloads::{attachments, hooks},
@@ -147,7 +147,7 @@ pub(in crate::node) async fn sweep(machine: &Machine) -> Result<()> {
 pub(in crate::node) fn forget(options: &Options) -> Result<()> {
     Identity::remove(&options.state_dir)?;
     persist::remove(&options.state_dir)?;
-    UnsavedMark::new(&options.pin_dir).clear();
+    unsaved::remove(options);
     remove_store(options)?;
     for dir in [options.tasks_dir(), options.logs_dir(), options.state_dir.join(hooks::STATE_DIR)] {
         // Remove the directory only if it is empty, because standalone containers may still have

@@ -36,7 +36,7 @@ use super::names::Names;
 use crate::{
     dns_process::Resolver,
     node::{
-        base::{persist, unsaved::UnsavedMark},
+        base::{persist, unsaved::latest_records},
         network::{
             advertise::{host_addresses, is_own},
             config::{self, Facts},
@@ -226,12 +226,9 @@ impl Network {
         if !matches!(*self.state.borrow(), State::Held) {
             return;
         }
-        let dir = &self.options.state_dir;
-        let (settings, records) = (persist::settings(dir).ok(), Arc::new(persist::records(dir)));
+        let settings = persist::settings(&self.options.state_dir).ok();
+        let records = Arc::new(latest_records(&self.options));
         let stranded = if dataplane::serves_cluster(&self.options.state_dir) {
-            if UnsavedMark::new(&self.options.pin_dir).outdates(&records) {
-                return;
-            }
             let facts = number.zip(settings.as_ref()).map(|(number, it)| Facts::new(number, it));
             let Some(facts) = facts.filter(|it| is_gone(it.vtep) && !records.nodes.is_empty())
             else {
