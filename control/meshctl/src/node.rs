@@ -282,9 +282,23 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
 
     warnings::print(left_behind);
     if drains {
+        warnings::print(disconnected_warning(client, &args.node).await);
         warnings::print(addresses::after_drain(client, &args.node).await);
     }
     print_line(args.node)
+}
+
+/// Warns of a drain that the node may not learn of.
+async fn disconnected_warning(client: &Client, name: &str) -> Option<String> {
+    let node: Node = client.get(&format!("/nodes/{}", escape(name))).await.ok()?;
+    if node.status.state != "disconnected" {
+        return None;
+    }
+
+    Some(format!(
+        "node {name} is disconnected: until its meshd reaches a manager, its tasks keep running, \
+         and still answer at its own ports. Start meshd there, or send no clients to it."
+    ))
 }
 
 /// Applies the flags to a spec. Fields that meshctl does not know are preserved.

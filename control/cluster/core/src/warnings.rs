@@ -44,7 +44,7 @@ use self::{
     warning::one_line,
 };
 use crate::{
-    model::{Node, NodeState, Silent},
+    model::{Availability, Node, NodeState, Silent},
     store::Store,
 };
 
@@ -201,6 +201,11 @@ fn node_away(store: &Store, private_only: &PrivateOnly, node: &Node) -> Option<W
     let remedy = conflicts::superseded(store, node).unwrap_or_else(|| match status.silent {
         _ if status.has_left() => format!("; {} removes it", removal_command(store, node)),
         _ if status.state == NodeState::Ready => String::new(),
+        Silent::Daemon if node.spec.availability == Availability::Drain => {
+            "; a drain stops no task without meshd, and the node's ports still lead to the tasks \
+             that it last knew: start meshd there, or send no clients to it"
+                .to_owned()
+        }
         Silent::Daemon => "; start meshd there, or see `meshctl status` there".to_owned(),
         Silent::DataPath => {
             format!(

@@ -47,6 +47,20 @@ fn silent(bench: &mut Bench, number: u8, state: NodeState) {
 }
 
 #[test]
+fn a_drain_without_a_daemon_is_reported() {
+    let mut bench = Bench::with_current_nodes(2);
+    let state = NodeState::Disconnected;
+    bench.set_node_status(2, NodeStatus { state, silent: Silent::Daemon, ..NodeStatus::default() });
+    assert!(!texts(&bench).concat().contains("a drain stops no task"));
+
+    let node = bench.store.nodes[&node_id(2)].clone();
+    let mut spec = node.spec.clone();
+    spec.availability = Availability::Drain;
+    bench.apply(Command::UpdateNode { id: node.id, version: node.meta.version, spec }).unwrap();
+    assert!(texts(&bench).concat().contains("a drain stops no task"));
+}
+
+#[test]
 fn starting_tasks_cause_no_warning() {
     let mut bench = Bench::with_nodes(2);
     let web = bench.create_service(1, service("web", 3, &[]));

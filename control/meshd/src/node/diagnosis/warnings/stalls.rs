@@ -55,7 +55,8 @@ pub(super) fn poll() -> Option<Finding> {
         Operation::Write(dir) => format!(
             "a write in {} has hung for at least {seconds} s, so the node gets no new tasks, and \
              cannot stop or restart its own; check that disk with `dmesg`, or thaw it with \
-             `fsfreeze -u`, and do not restart meshd until this warning has ended",
+             `fsfreeze -u`, and do not restart meshd until this warning has ended; after a \
+             reboot, older network rules may apply until a manager answers",
             dir.display()
         ),
         Operation::Program(name) => format!(
