@@ -21,7 +21,7 @@ use meshd::{
     rpc::{
         RpcClient,
         messages::{ManagerAddress, ReportRequest, SessionRequest},
-        session::{Heartbeats, REACHED_MAX, WRITE_TIMEOUT, candidates},
+        session::{Heartbeats, REACHED_MAX, REPORT_TIMEOUT, candidates},
     },
     tls::Expect,
 };
@@ -203,7 +203,7 @@ async fn beat(
             heartbeats.send(whole, Instant::now())
         };
 
-        heartbeats.answered(&client.ask(manager, Expect::Manager, &request, CALL_TIMEOUT).await?);
+        heartbeats.answered(&client.ask(manager, Expect::Manager, &request, REPORT_TIMEOUT).await?);
     }
 }
 
@@ -219,7 +219,7 @@ async fn report(
         let statuses = watched.borrow().unreported.clone().into_iter().collect();
         let request = ReportRequest { statuses, level: Level::OWN, ..ReportRequest::default() };
 
-        client.ask(manager, Expect::Manager, &request, WRITE_TIMEOUT).await?;
+        client.ask(manager, Expect::Manager, &request, REPORT_TIMEOUT).await?;
         progress.send_if_modified(|progress| {
             let is_reported = |id: &TaskId, status: &TaskStatus| {
                 request.statuses.iter().any(|it| (&it.0, &it.1) == (id, status))

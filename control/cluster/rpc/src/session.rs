@@ -24,9 +24,9 @@ use crate::{
 /// The most peers that a worker reports as reached. A manager reports all, because the workers'
 /// daemons may be down together.
 pub const REACHED_MAX: usize = 32;
-/// The timeout of a report that waits for the store. A busy manager may need much longer for it
-/// than for a heartbeat. A dead one fails the heartbeats, and one that cannot write says so sooner.
-pub const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout of every report, heartbeats too. A dead manager shows sooner, by the silence of its
+/// updates. One that still sends them is only busy, and a new session would cost it more.
+pub const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The shortest and the longest pause before a node looks for a better manager. Each node stretches
 /// them by up to their length, so that a manager that returns gets its share gradually.
 const MOVE_PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));

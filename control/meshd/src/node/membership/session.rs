@@ -42,15 +42,15 @@ use crate::{
         CallError, RpcClient, RpcErrorKind,
         frames::FrameReader,
         messages::{ClusterKeys, NodeUpdate, Place, ReportRequest, SessionRequest},
-        session::{Heartbeats, WRITE_TIMEOUT, better_manager, move_pause, reached_to_report},
+        session::{Heartbeats, REPORT_TIMEOUT, better_manager, move_pause, reached_to_report},
     },
     tls::Expect,
 };
 
 /// A manager that sends nothing for this long is abandoned. It normally sends once a second.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for opening a session and for each heartbeat.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for opening a session.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for opening a session with a better manager. Updates wait meanwhile, and the node
 /// must not seem to have lost its manager.
 const MOVE_TIMEOUT: Duration = Duration::from_millis(700);
@@ -221,7 +221,7 @@ impl Session {
 
     /// Runs a session with `manager`, and then with each better one that takes it over.
     async fn run_with(&mut self, manager: &mut SocketAddr) -> Result<()> {
-        let mut opened = self.open(*manager, CALL_TIMEOUT).await?;
+        let mut opened = self.open(*manager, OPEN_TIMEOUT).await?;
         while let Some(better) = self.follow_updates(opened).await? {
             *manager = better.manager;
             opened = better;
@@ -523,7 +523,7 @@ impl Writer {
                 }
             }
 
-            self.client.ask(self.manager, Expect::Manager, &request, WRITE_TIMEOUT).await?;
+            self.client.ask(self.manager, Expect::Manager, &request, REPORT_TIMEOUT).await?;
             self.statuses.confirm(request.statuses);
         }
     }
@@ -620,7 +620,7 @@ impl Reporter {
             let request = heartbeats.send(request, sent);
             let sent_ms = clock::wall_ms();
             let answer =
-                self.client.ask(self.manager, Expect::Manager, &request, CALL_TIMEOUT).await?;
+                self.client.ask(self.manager, Expect::Manager, &request, REPORT_TIMEOUT).await?;
             heartbeats.answered(&answer);
             distance.record(sent.elapsed());
             self.contact.compare(self.manager, sent_ms, answer.now_ms);
