@@ -225,6 +225,11 @@ fn mesh(testbed: &Testbed, names: usize, cpu: usize) -> Result<Server> {
     }
 }
 
+/// Spreads ids as a cluster's random ones are. Consecutive ids would all have the same short form.
+fn id_bits(number: usize) -> u128 {
+    (number as u128 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
+}
+
 /// Builds a resolver snapshot with `names` services, each with a VIP and one task.
 fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
     let network = NetworkId::from_bits(1);
@@ -232,7 +237,7 @@ fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
         let (name, vip) = name(number);
         ServiceRecord {
             network,
-            id: ServiceId::from_bits(number as u128),
+            id: ServiceId::from_bits(id_bits(number)),
             name,
             aliases: Vec::new(),
             mode: EndpointMode::Vip,
@@ -247,7 +252,7 @@ fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
         }
     };
     let endpoint = |number: usize| {
-        let task = TaskId::from_bits(number as u128);
+        let task = TaskId::from_bits(id_bits(number));
         let (name, vip) = name(number);
         Some(EndpointRecord {
             id: EndpointId::new(number as u64 + 1).ok()?,
@@ -258,7 +263,7 @@ fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
             bindings: Default::default(),
             task,
             task_name: format!("{name}.1.{task}"),
-            service: ServiceId::from_bits(number as u128),
+            service: ServiceId::from_bits(id_bits(number)),
             state: EndpointState::Ready,
             host_ports: Vec::new(),
             aliases: Vec::new(),
@@ -300,7 +305,7 @@ fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
             workload: Default::default(),
             links: Vec::new(),
         }],
-        all_services: Vec::new(),
+        all_services: (0..names).map(|number| name(number).0).collect(),
         sctp_ports: Vec::new(),
         forward_domains: Vec::new(),
         gateway_range: None,
