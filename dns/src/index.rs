@@ -50,7 +50,7 @@ mod update;
 mod zone;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     net::IpAddr,
     sync::{Arc, OnceLock},
 };
@@ -67,6 +67,7 @@ use self::{
     zone::{Answer, Zone},
 };
 use crate::{
+    inline::Bytes,
     names::{Addresses, Records},
     snapshot::{Snapshot, TaskView},
     wire::{Key, labels, text},
@@ -157,9 +158,9 @@ pub struct Index {
     /// The records of services that list published ports. They are those for the ingress network.
     published: BTreeSet<(ServiceId, NetworkId)>,
     /// The names of the services in `zones`, as [`Key`]s, each with its number of records.
-    service_names: HashMap<Box<[u8]>, usize>,
-    /// The names of all services of the cluster, as [`Key`]s.
-    all_services: Arc<HashSet<Box<[u8]>>>,
+    service_names: HashMap<Bytes, usize>,
+    /// The names of all services of the cluster, as [`Key`]s, sorted.
+    all_services: Arc<[Bytes]>,
     /// [`Snapshot::forward_domains`], as [`Key`]s.
     forward_domains: Vec<Box<[u8]>>,
 }
@@ -286,7 +287,7 @@ impl Index {
         for &other in &client.networks {
             if self.zone(other).is_some_and(|zone| zone.complements(first))
                 && let Some((_, more)) = self.search_all(client, &[other], key)
-                && more.owners == answer.owners
+                && more.owners().eq(answer.owners())
             {
                 records = records.or(more.addresses.records());
             }
@@ -402,7 +403,7 @@ impl Index {
         // A host name that equals a service's full name would hide that service.
         let hosts = || in_table(Table::Hosts(client.stack.clone()));
         in_table(Table::Names(client.stack.clone()))
-            .or_else(|| hosts().filter(|_| !self.service_names.contains_key(key)))
+            .or_else(|| hosts().filter(|_| !self.service_names.contains_key(&Bytes::new(key))))
     }
 
     fn find<'a>(&self, zone: &'a Zone, table: &Table, key: &[u8]) -> Option<Found<'a>> {
@@ -473,9 +474,8 @@ impl Index {
             let records = records.filter_map(|(id, on)| self.zones.get(on)?.services.get(id));
             records.flat_map(|record| &record.ports)
         };
-        let owners = answer.owners.iter().take_while(|_| answer.origin <= Origin::Alias);
-        let service =
-            owners.map(|id| ServiceId::from_bits(*id)).find(|id| ports(*id).next().is_some())?;
+        let owners = answer.owners().take_while(|_| answer.origin <= Origin::Alias);
+        let service = owners.map(ServiceId::from_bits).find(|id| ports(*id).next().is_some())?;
         let is_published = ports(service).any(|it| (it.protocol, it.target) == (protocol, port));
         is_published.then_some((zone, service, port))
     }
@@ -505,7 +505,8 @@ impl Index {
         let caller = client.service.as_deref().unwrap_or("this task");
         let key = key.strip_prefix(b"\x05tasks").filter(|rest| !rest.is_empty()).unwrap_or(key);
         let unshared = |host: &[u8]| {
-            let exists = self.all_services.contains(host) || self.any_network_has(host);
+            let is_service = self.all_services.binary_search(&Bytes::new(host)).is_ok();
+            let exists = is_service || self.any_network_has(host);
             (exists && !self.zones(&client.networks).any(|zone| self.has(zone, host)))
                 .then(|| format!("{} exists, but shares no network with {caller}", text(host)))
         };

@@ -27,6 +27,7 @@ pub mod fuzz;
 pub mod handover;
 mod health;
 pub mod index;
+mod inline;
 pub mod learn;
 mod memory;
 mod missed;

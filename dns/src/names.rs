@@ -2,7 +2,10 @@
 
 use std::net::IpAddr;
 
-use crate::wire::{CLASS_IN, TYPE_A, TYPE_AAAA};
+use crate::{
+    inline::Bytes,
+    wire::{CLASS_IN, TYPE_A, TYPE_AAAA},
+};
 
 /// The length of an A record whose name is a compression pointer to the question (RFC 1035 section
 /// 4.1.4).
@@ -42,10 +45,11 @@ impl Records<'_> {
 }
 
 /// The owned form of [`Records`].
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct Addresses {
-    a: Box<[u8]>,
-    aaaa: Box<[u8]>,
+    /// The A records, and then the AAAA records.
+    records: Bytes,
+    aaaa_at: usize,
 }
 
 impl Addresses {
@@ -67,11 +71,12 @@ impl Addresses {
                 IpAddr::V4(_) | IpAddr::V6(_) => {}
             }
         }
-        Self { a: a.into(), aaaa: aaaa.into() }
+        Self { aaaa_at: a.len(), records: Bytes::new(&[a, aaaa].concat()) }
     }
 
     pub(crate) fn records(&self) -> Records<'_> {
-        Records { a: &self.a, aaaa: &self.aaaa }
+        let (a, aaaa) = self.records.split_at(self.aaaa_at);
+        Records { a, aaaa }
     }
 }
 

@@ -8,6 +8,8 @@ use std::{
     sync::OnceLock,
 };
 
+use crate::inline::{Bytes, List};
+
 /// The table doubles when its buckets have more claims than this on average.
 const CLAIMS_PER_BUCKET: usize = 8;
 
@@ -30,8 +32,8 @@ struct Bucket<C, A> {
 /// A link in a list that grows through a shared reference.
 #[derive(Debug)]
 struct Asked<A> {
-    key: Box<[u8]>,
-    answers: Box<[A]>,
+    key: Bytes,
+    answers: List<A>,
     next: OnceLock<Box<Self>>,
 }
 
@@ -82,7 +84,7 @@ impl<C: Copy + Ord, A> NameTable<C, A> {
     }
 
     /// The answers for a name. If none are kept, `decide` makes them from [`Self::claims`].
-    pub(super) fn answers(&self, key: &[u8], decide: impl Fn(&[C]) -> Box<[A]>) -> &[A] {
+    pub(super) fn answers(&self, key: &[u8], decide: impl Fn(&[C]) -> Vec<A>) -> &[A] {
         let (hash, place) = self.locate(key);
         let bucket = &self.buckets[place];
         if bucket.claims.binary_search_by_key(&hash, |(other, _)| *other).is_err() {
@@ -92,7 +94,7 @@ impl<C: Copy + Ord, A> NameTable<C, A> {
         let mut link = &bucket.asked;
         loop {
             match link.get() {
-                Some(asked) if *asked.key == *key => return &asked.answers,
+                Some(asked) if *asked.key == *key => return asked.answers.as_slice(),
                 Some(asked) => link = &asked.next,
                 None => {
                     let answers = decide(&self.claims(key));
@@ -100,7 +102,11 @@ impl<C: Copy + Ord, A> NameTable<C, A> {
                     if answers.is_empty() {
                         return &[];
                     }
-                    let asked = Asked { key: key.into(), answers, next: OnceLock::new() };
+                    let asked = Asked {
+                        key: Bytes::new(key),
+                        answers: List::new(answers),
+                        next: OnceLock::new(),
+                    };
                     let _ = link.set(Box::new(asked));
                 }
             }

@@ -13,6 +13,7 @@ use mesh_types::{
 
 use super::{Index, zone};
 use crate::{
+    inline::Bytes,
     snapshot::{Changes, Snapshot},
     wire::Key,
 };
@@ -58,7 +59,9 @@ impl Index {
         upserts.into_iter().for_each(|record| self.set(record.key(), Some(record)));
         if let Some(names) = all_services {
             let keys = names.iter().filter_map(|name| Key::from_text(name));
-            self.all_services = Arc::new(keys.map(|key| key.as_bytes().into()).collect());
+            let mut keys: Vec<_> = keys.map(|key| Bytes::new(key.as_bytes())).collect();
+            keys.sort_unstable();
+            self.all_services = keys.into();
         }
         if let Some(node) = node {
             let domains = node.forward_domains.iter().filter_map(|name| Key::from_text(name));
@@ -82,12 +85,12 @@ impl Index {
                 let has_ports = new.as_ref().is_some_and(|it| !it.ports.is_empty());
                 zone::set(&mut self.published, (service, id), has_ports);
                 if let Some(key) = new.as_ref().and_then(|it| Key::from_text(&it.name)) {
-                    *self.service_names.entry(key.as_bytes().into()).or_default() += 1;
+                    *self.service_names.entry(Bytes::new(key.as_bytes())).or_default() += 1;
                 }
                 if let Some(key) =
                     zone.set_service(service, new).and_then(|it| Key::from_text(&it.name))
                     && let Some((key, count @ 2..)) =
-                        self.service_names.remove_entry(key.as_bytes())
+                        self.service_names.remove_entry(&Bytes::new(key.as_bytes()))
                 {
                     self.service_names.insert(key, count - 1);
                 }

@@ -20,7 +20,7 @@ use super::{
     roles::{self, Origin, Role, Table},
     service::Service,
 };
-use crate::{names::Addresses, wire::Key};
+use crate::{inline::Bytes, names::Addresses, wire::Key};
 
 /// A record that has a name or an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,8 +38,7 @@ struct Packed<T: Copy>(T);
 #[derive(Debug, Clone)]
 pub(super) struct Answer {
     pub(super) origin: Origin,
-    /// The ids of the services or the tasks that have the name, in ascending order.
-    pub(super) owners: Box<[u128]>,
+    owners: Bytes,
     pub(super) addresses: Addresses,
 }
 
@@ -47,7 +46,15 @@ impl Answer {
     pub(super) fn new(origin: Origin, mut owners: Vec<u128>, addresses: Addresses) -> Self {
         owners.sort_unstable();
         owners.dedup();
-        Self { origin, owners: owners.as_slice().into(), addresses }
+
+        let owners: Vec<u8> = owners.into_iter().flat_map(u128::to_ne_bytes).collect();
+        Self { origin, owners: Bytes::new(&owners), addresses }
+    }
+
+    /// The ids of the services or the tasks that have the name, in ascending order.
+    pub(super) fn owners(&self) -> impl Iterator<Item = u128> {
+        let (ids, _) = self.owners.as_chunks::<16>();
+        ids.iter().copied().map(u128::from_ne_bytes)
     }
 }
 
@@ -156,7 +163,7 @@ impl Zone {
     }
 
     /// Decides what a name stands for in each table that has it. The claims of the best origin win.
-    fn answers(&self, key: &[u8], claims: &[Claim], ttl: u32) -> Box<[(Table, Answer)]> {
+    fn answers(&self, key: &[u8], claims: &[Claim], ttl: u32) -> Vec<(Table, Answer)> {
         let mut tables: BTreeMap<Table, Vec<(Origin, bool, Claim)>> = BTreeMap::new();
         for &claim in claims {
             for role in self.roles(claim).into_iter().filter(|role| role.key.as_bytes() == key) {
@@ -178,7 +185,7 @@ impl Zone {
         // Shrinking a larger block would leave a gap in the heap after each name.
         let mut answers = Vec::with_capacity(tables.len());
         answers.extend(tables.into_iter().filter_map(answer));
-        answers.into()
+        answers
     }
 
     fn roles(&self, claim: Claim) -> Vec<Role> {
@@ -264,7 +271,7 @@ impl Zone {
     pub(super) fn primary_name(&self, endpoint: &EndpointRecord, ttl: u32) -> Option<Key> {
         let key = Key::from_text(&endpoint.task_name)?;
         let answer = self.find(&Table::Names(None), key.as_bytes(), ttl)?;
-        (answer.origin > Origin::Alias && answer.owners.contains(&endpoint.task.bits()))
+        (answer.origin > Origin::Alias && answer.owners().any(|id| id == endpoint.task.bits()))
             .then_some(key)
     }
 
