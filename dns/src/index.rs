@@ -40,10 +40,13 @@
 //! family comes from the first other network of the task on which the name stands for the same
 //! services or tasks.
 
+mod endpoint;
 mod name_table;
 mod outside;
 mod roles;
+mod saved;
 mod service;
+mod slab;
 #[cfg(test)]
 mod tests;
 mod update;
@@ -57,12 +60,11 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    NetworkId, Protocol, Revision, ServiceId, TaskId,
-    record::{EndpointRecord, wide},
-    traffic::Identity,
+    NetworkId, Protocol, Revision, ServiceId, TaskId, record::wide, traffic::Identity,
 };
 
 use self::{
+    endpoint::Endpoint,
     roles::{Audience, Origin, Table},
     zone::{Answer, Zone},
 };
@@ -220,19 +222,20 @@ impl Index {
 
     /// The names that a container's `--link` options give on one network.
     fn links(&self, view: &TaskView, network: NetworkId) -> HashMap<Box<[u8]>, Answer> {
-        let mut names: HashMap<Box<[u8]>, Vec<&EndpointRecord>> = HashMap::new();
+        let mut names: HashMap<Box<[u8]>, Vec<&Endpoint>> = HashMap::new();
         for (_, link) in view.links.iter().filter(|(on, _)| *on == network) {
-            let peers = self.zone(network).into_iter().flat_map(|zone| zone.endpoints.values());
+            let peers =
+                self.zone(network).into_iter().flat_map(|zone| zone.endpoints.pages().iter());
             for peer in peers.filter(|peer| roles::is_linked_as(peer, &link.container)) {
                 // `--link` makes both the alias and the linked container's own name resolve. On the
                 // default bridge network, container names do not resolve otherwise.
-                let keys = [&link.alias, &peer.task_name].map(|name| Key::from_text(name));
+                let keys = [link.alias.as_str(), &*peer.task_name].map(Key::from_text);
                 for key in keys.iter().flatten() {
                     names.entry(key.as_bytes().into()).or_default().push(peer);
                 }
             }
         }
-        let answer = |peers: Vec<&EndpointRecord>| {
+        let answer = |peers: Vec<&Endpoint>| {
             let addresses = peers.iter().flat_map(|peer| peer.addresses()).collect();
             let owners = peers.iter().map(|peer| peer.task.bits()).collect();
             Answer::new(Origin::Container, owners, Addresses::new(addresses, self.ttl()))
@@ -439,12 +442,15 @@ impl Index {
     /// Returns the targets of an SRV name, or `None` if the name does not exist.
     pub(crate) fn targets(&self, client: &Client, key: &[u8]) -> Option<Vec<Target>> {
         let (zone, service, port) = self.srv_entry(client, key)?;
-        let target = |endpoint: &EndpointRecord| {
+        let target = |endpoint: &Endpoint| {
             let name = zone.primary_name(endpoint, self.ttl())?;
             let name = text(&[name.as_bytes(), &zone.name].concat());
             Some(Target { name, port, addresses: endpoint.addresses().collect() })
         };
-        Some(zone.ready(service).filter_map(target).collect())
+
+        let mut ready: Vec<_> = zone.ready(service).collect();
+        ready.sort_unstable_by_key(|endpoint| endpoint.id);
+        Some(ready.into_iter().filter_map(target).collect())
     }
 
     /// The service and the port that an SRV name stands for. If several services share an alias,
@@ -471,7 +477,7 @@ impl Index {
         let ports = |service| {
             let [first, last] = [0, u128::MAX].map(|bits| (service, NetworkId::from_bits(bits)));
             let records = self.published.range(first..=last);
-            let records = records.filter_map(|(id, on)| self.zones.get(on)?.services.get(id));
+            let records = records.filter_map(|(id, on)| self.zones.get(on)?.services.get(*id));
             records.flat_map(|record| &record.ports)
         };
         let owners = answer.owners().take_while(|_| answer.origin <= Origin::Alias);

@@ -22,6 +22,7 @@ use nix::{
     fcntl::{Flock, FlockArg},
     sys::resource::{Resource, getrlimit, setrlimit},
 };
+use serde::Serialize;
 use tokio::{
     net::{UnixListener, UnixStream, unix::OwnedWriteHalf},
     signal::unix::{SignalKind, signal},
@@ -48,7 +49,7 @@ pub(crate) const RETRY: Duration = Duration::from_millis(100);
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Snapshots are saved no more often than this.
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval is this much longer for each record, because a save copies and encodes them all.
+/// The interval is this much longer for each record, because a save encodes them all.
 const SAVE_PER_RECORD: Duration = Duration::from_micros(500);
 /// After SIGTERM, how long the resolver waits for the answers to forwarded queries before it exits.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -152,7 +153,7 @@ fn load(path: &Path) -> Option<Snapshot> {
 }
 
 /// Replaces the state file atomically: a reader sees the whole old file or the whole new file.
-fn save(path: &Path, snapshot: &Snapshot) -> io::Result<()> {
+fn save(path: &Path, snapshot: &impl Serialize) -> io::Result<()> {
     let written = Replacement::of(path).mode(0o600).unsynced().write_with(|file| {
         let mut file = io::BufWriter::new(file);
         serde_json::to_writer(&mut file, snapshot)?;
@@ -368,7 +369,10 @@ impl Resolver {
         // both. Meanwhile, queries are answered from the old index.
         let Ok(new) = spawn_blocking(move || Index::new(&snapshot)).await else { return };
         let old = self.shared.update(|index| std::mem::replace(index, new));
-        spawn_blocking(move || drop(old));
+        spawn_blocking(move || {
+            drop(old);
+            memory::trim();
+        });
         self.follow_index();
     }
 
@@ -485,10 +489,9 @@ impl Resolver {
     /// thread, so that a slow disk does not delay replies.
     fn save(&mut self) {
         let Some(_) = self.unsaved.take() else { return };
-        let snapshot = self.shared.serving().index.snapshot();
+        let snapshot = self.shared.serving().index.saved();
         let path = self.state_file.clone();
         self.saving.spawn_blocking(move || {
-            let snapshot = snapshot();
             if let Err(error) = save(&path, &snapshot) {
                 let path = path.display();
                 tracing::warn!(
@@ -496,7 +499,7 @@ impl Resolver {
                 );
             }
             drop(snapshot);
-            // The snapshot took up much of the heap, so return that memory to the kernel.
+            // A save follows every change, so it is the time to return what those have freed.
             memory::trim();
         });
     }

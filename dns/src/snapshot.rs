@@ -151,31 +151,11 @@ impl Snapshot {
     /// Replaces the snapshot's records.
     #[must_use]
     pub fn with_records(self, records: &RecordSet) -> Self {
-        let RecordSet { revision, networks, services, endpoints, .. } = records;
-        Self { revision: *revision, ..self }.with(
-            networks.values(),
-            services.values().cloned(),
-            endpoints.values(),
-        )
-    }
-
-    pub(crate) fn with<'a>(
-        self,
-        networks: impl Iterator<Item = &'a NetworkRecord>,
-        services: impl Iterator<Item = ServiceRecord>,
-        endpoints: impl Iterator<Item = &'a EndpointRecord>,
-    ) -> Self {
-        let mut services: Vec<_> = services.collect();
-        let mut sctp_ports = Vec::new();
-        for ServiceRecord { id, ports, .. } in &mut services {
-            let sctp = ports.extract_if(.., |port| port.protocol == Protocol::Sctp);
-            sctp_ports.extend(sctp.map(|port| (*id, port.target)));
-        }
-        let mut endpoints: Vec<_> = endpoints.cloned().collect();
-        for endpoint in &mut endpoints {
-            endpoint.host_ports.retain(|port| port.protocol != Protocol::Sctp);
-        }
-        Self { networks: networks.cloned().collect(), services, endpoints, sctp_ports, ..self }
+        let networks = records.networks.values().cloned().collect();
+        let mut services: Vec<ServiceRecord> = records.services.values().cloned().collect();
+        let sctp_ports = services.iter_mut().flat_map(take_sctp_ports).collect();
+        let endpoints = records.endpoints.values().cloned().map(without_sctp_ports).collect();
+        Self { revision: records.revision, networks, services, endpoints, sctp_ports, ..self }
     }
 
     /// Copies this node's tasks and settings.
@@ -190,6 +170,18 @@ impl Snapshot {
             ..Self::default()
         }
     }
+}
+
+/// Removes a service's SCTP ports, and returns them for [`Snapshot::sctp_ports`].
+pub(crate) fn take_sctp_ports(service: &mut ServiceRecord) -> Vec<(ServiceId, u16)> {
+    let id = service.id;
+    let sctp = service.ports.extract_if(.., |port| port.protocol == Protocol::Sctp);
+    sctp.map(|port| (id, port.target)).collect()
+}
+
+pub(crate) fn without_sctp_ports(mut endpoint: EndpointRecord) -> EndpointRecord {
+    endpoint.host_ports.retain(|port| port.protocol != Protocol::Sctp);
+    endpoint
 }
 
 /// What has changed since the last snapshot or changes on the same connection.

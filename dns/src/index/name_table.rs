@@ -4,18 +4,19 @@
 //! name. The records themselves tell whether they really have it.
 
 use std::{
-    hash::{BuildHasher as _, RandomState},
+    hash::{BuildHasher as _, Hash, RandomState},
     sync::OnceLock,
 };
 
 use crate::inline::{Bytes, List};
 
-/// The table doubles when its buckets have more claims than this on average.
-const CLAIMS_PER_BUCKET: usize = 8;
+/// A table without answers. Its buckets can be larger, because no query walks through them.
+pub(super) type Claims<C> = NameTable<C, (), 64>;
 
-/// Maps names to claims `C`, and to the answers `A` that follow from those.
+/// Maps names to claims `C`, and to the answers `A` that follow from those. It doubles when its
+/// buckets have more than `LOAD` claims on average.
 #[derive(Debug)]
-pub(super) struct NameTable<C, A> {
+pub(super) struct NameTable<C, A, const LOAD: usize = 8> {
     /// Their number is a power of two.
     buckets: Vec<Bucket<C, A>>,
     claims: usize,
@@ -37,16 +38,16 @@ struct Asked<A> {
     next: OnceLock<Box<Self>>,
 }
 
-impl<C, A> Default for NameTable<C, A> {
+impl<C, A, const LOAD: usize> Default for NameTable<C, A, LOAD> {
     fn default() -> Self {
         let bucket = Bucket { claims: Vec::new(), asked: OnceLock::new() };
         Self { buckets: vec![bucket], claims: 0, hasher: RandomState::new() }
     }
 }
 
-impl<C: Copy + Ord, A> NameTable<C, A> {
+impl<C: Copy + Ord, A, const LOAD: usize> NameTable<C, A, LOAD> {
     /// Adds or removes a claim on a name.
-    pub(super) fn set(&mut self, key: &[u8], claim: C, is_added: bool) {
+    pub(super) fn set(&mut self, key: impl Hash, claim: C, is_added: bool) {
         let (hash, place) = self.locate(key);
         let Bucket { claims, asked } = &mut self.buckets[place];
         asked.take();
@@ -65,7 +66,7 @@ impl<C: Copy + Ord, A> NameTable<C, A> {
             (Ok(_), true) | (Err(_), false) => {}
         }
 
-        if self.claims > self.buckets.len() * CLAIMS_PER_BUCKET {
+        if self.claims > self.buckets.len() * LOAD {
             self.double();
         }
     }
@@ -77,14 +78,15 @@ impl<C: Copy + Ord, A> NameTable<C, A> {
     }
 
     /// The claims on a name, and rarely some on another name.
-    pub(super) fn claims(&self, key: &[u8]) -> Vec<C> {
+    pub(super) fn claims(&self, key: impl Hash) -> impl Iterator<Item = C> {
         let (hash, place) = self.locate(key);
-        let claims = self.buckets[place].claims.iter();
-        claims.filter(|(other, _)| *other == hash).map(|(_, claim)| *claim).collect()
+        let claims = &self.buckets[place].claims;
+        let first = claims.partition_point(|(other, _)| *other < hash);
+        claims[first..].iter().take_while(move |(other, _)| *other == hash).map(|(_, claim)| *claim)
     }
 
     /// The answers for a name. If none are kept, `decide` makes them from [`Self::claims`].
-    pub(super) fn answers(&self, key: &[u8], decide: impl Fn(&[C]) -> Vec<A>) -> &[A] {
+    pub(super) fn answers(&self, key: &[u8], decide: impl Fn() -> Vec<A>) -> &[A] {
         let (hash, place) = self.locate(key);
         let bucket = &self.buckets[place];
         if bucket.claims.binary_search_by_key(&hash, |(other, _)| *other).is_err() {
@@ -97,7 +99,7 @@ impl<C: Copy + Ord, A> NameTable<C, A> {
                 Some(asked) if *asked.key == *key => return asked.answers.as_slice(),
                 Some(asked) => link = &asked.next,
                 None => {
-                    let answers = decide(&self.claims(key));
+                    let answers = decide();
                     // Names that only share a hash are not kept, since there is no end to them.
                     if answers.is_empty() {
                         return &[];
@@ -114,7 +116,7 @@ impl<C: Copy + Ord, A> NameTable<C, A> {
     }
 
     /// A name's hash, and the place of its bucket.
-    fn locate(&self, key: &[u8]) -> (u32, usize) {
+    fn locate(&self, key: impl Hash) -> (u32, usize) {
         let hash = self.hasher.hash_one(key) as u32;
         (hash, hash as usize & (self.buckets.len() - 1))
     }
@@ -125,7 +127,11 @@ impl<C: Copy + Ord, A> NameTable<C, A> {
 
         for bucket in &mut self.buckets {
             let moved = bucket.claims.extract_if(.., |(hash, _)| *hash as usize & new_bit != 0);
-            added.push(Bucket { claims: moved.collect(), asked: OnceLock::new() });
+            let mut claims: Vec<_> = moved.collect();
+            claims.shrink_to_fit();
+            added.push(Bucket { claims, asked: OnceLock::new() });
+
+            bucket.claims.shrink_to_fit();
             bucket.asked.take();
         }
         self.buckets.extend(added);
@@ -140,16 +146,17 @@ mod tests {
     fn answers_follow_the_claims_while_the_table_grows() {
         let mut table = NameTable::<u32, u32>::default();
         let has = |table: &NameTable<u32, u32>, number: u32| {
-            table.answers(&number.to_be_bytes(), |claims| claims.into()).contains(&number)
+            let key = number.to_be_bytes();
+            table.answers(&key, || table.claims(key).collect()).contains(&number)
         };
         for number in 0..1000_u32 {
             assert!(!has(&table, number));
-            table.set(&number.to_be_bytes(), number, true);
+            table.set(number.to_be_bytes(), number, true);
             assert!(has(&table, number) && has(&table, number / 2));
         }
 
         for number in 0..500_u32 {
-            table.set(&number.to_be_bytes(), number, false);
+            table.set(number.to_be_bytes(), number, false);
         }
         assert!((0..1000).all(|number| has(&table, number) == (number >= 500)));
     }

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use mesh_types::record::{EndpointRecord, EndpointState, ServiceRecord};
+use mesh_types::record::{EndpointState, ServiceRecord};
 
+use super::endpoint::Endpoint;
 use crate::wire::{Key, labels};
 
 /// The first label of a wildcard, in the form of a [`Key`].
@@ -106,14 +107,16 @@ pub(super) fn of_service(service: &ServiceRecord) -> Vec<Role> {
 }
 
 /// `stack` is that of the endpoint's service. It adds a table, but no name.
-pub(super) fn of_endpoint(endpoint: &EndpointRecord, stack: Audience) -> Vec<Role> {
+pub(super) fn of_endpoint(endpoint: &Endpoint, stack: Audience) -> Vec<Role> {
     let (task, all) = (endpoint.task, || Table::Names(None));
     let mut roles = Vec::new();
     if is_task(endpoint) {
-        let names = [&endpoint.task_name, &task.to_string(), &task.short(), &task.hostname()];
+        let names: [&str; 4] =
+            [&endpoint.task_name, &task.to_string(), &task.short(), &task.hostname()];
         roles.extend(names.into_iter().filter_map(|name| role(name, all(), Origin::Task)));
     } else {
-        let aliases = endpoint.aliases.iter().filter(|_| endpoint.state != EndpointState::Draining);
+        let aliases =
+            endpoint.aliases().iter().filter(|_| endpoint.state != EndpointState::Draining);
         roles.extend(aliases.filter_map(|name| role(name, all(), Origin::Container)));
         roles.extend(role(&task.to_string(), Table::Ids, Origin::Container));
     }
@@ -124,13 +127,13 @@ pub(super) fn of_endpoint(endpoint: &EndpointRecord, stack: Audience) -> Vec<Rol
         EndpointState::Draining => Origin::DrainingHost,
     };
     let everyone = || std::iter::once(None).chain(stack.clone().map(Some));
-    if let Some(name) = endpoint.hostname.as_ref().filter(|name| !name.contains('.')) {
+    if let Some(name) = endpoint.hostname().filter(|name| !name.contains('.')) {
         roles.extend(everyone().filter_map(|audience| role(name, Table::Hosts(audience), origin)));
     }
 
     // A container on a lost node loses all its names.
     let has_names = is_task(endpoint) || endpoint.state != EndpointState::Draining;
-    if has_names && let Some(host) = &endpoint.dotted_hostname {
+    if has_names && let Some(host) = endpoint.dotted_hostname() {
         let audiences: Vec<Audience> = match &host.stacks {
             Some(stacks) => stacks.iter().map(|name| Some(Arc::from(name.as_str()))).collect(),
             None => everyone().collect(),
@@ -144,13 +147,14 @@ pub(super) fn of_endpoint(endpoint: &EndpointRecord, stack: Audience) -> Vec<Rol
 
 /// A task's endpoint has no aliases. A standalone container on the default bridge network has none
 /// either, so endpoints on local networks never count as tasks.
-fn is_task(endpoint: &EndpointRecord) -> bool {
-    endpoint.aliases.is_empty() && !endpoint.id.is_local()
+fn is_task(endpoint: &Endpoint) -> bool {
+    endpoint.aliases().is_empty() && !endpoint.id.is_local()
 }
 
 /// Whether `--link` may give this name for a container: its name, an alias, or its id.
-pub(super) fn is_linked_as(endpoint: &EndpointRecord, name: &str) -> bool {
-    endpoint.aliases.iter().chain([&endpoint.task_name]).any(|it| it.eq_ignore_ascii_case(name))
+pub(super) fn is_linked_as(endpoint: &Endpoint, name: &str) -> bool {
+    endpoint.task_name.eq_ignore_ascii_case(name)
+        || endpoint.aliases().iter().any(|alias| alias.eq_ignore_ascii_case(name))
         || endpoint.task.hostname() == name
         || endpoint.task.container_id() == name
 }

@@ -10,11 +10,13 @@ use mesh_types::{
     spec::{EndpointMode, PortSpec},
 };
 
+use super::slab::Identified;
+
 /// The members of a [`ServiceRecord`].
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Service {
     network: NetworkId,
-    id: ServiceId,
+    pub(super) id: ServiceId,
     pub(super) name: Box<str>,
     pub(super) stack: Option<Box<str>>,
     aliases: Box<[String]>,
@@ -77,5 +79,13 @@ impl Service {
 
     pub(super) fn vips(&self) -> impl Iterator<Item = IpAddr> + use<> {
         self.vip.into_iter().chain(self.vip6.map(IpAddr::V6))
+    }
+}
+
+impl Identified for Service {
+    type Id = ServiceId;
+
+    fn id(&self) -> ServiceId {
+        self.id
     }
 }

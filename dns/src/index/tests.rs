@@ -317,7 +317,7 @@ proptest! {
             index.apply(Changes::new(&records, [key]));
             let whole = node.clone().with_records(&records);
             prop_assert_eq!(answers(&index, task), answers(&Index::new(&whole), task));
-            prop_assert_eq!(index.snapshot()(), whole);
+            prop_assert_eq!(serde_json::to_string(&index.saved())?, serde_json::to_string(&whole)?);
         }
     }
 }

@@ -1,9 +1,6 @@
-//! Fills the index from a snapshot, keeps it up to date, and turns it into a snapshot again.
+//! Fills the index from a snapshot, and keeps it up to date.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, OnceLock},
-};
+use std::{collections::HashMap, sync::OnceLock};
 
 use mesh_types::{
     NetworkId, Protocol,
@@ -11,7 +8,7 @@ use mesh_types::{
     spec::PortSpec,
 };
 
-use super::{Index, zone};
+use super::Index;
 use crate::{
     inline::Bytes,
     snapshot::{Changes, Snapshot},
@@ -83,7 +80,12 @@ impl Index {
             (RecordKey::Service(_, service), record) => {
                 let new = if let Some(Record::Service(it)) = record { Some(it) } else { None };
                 let has_ports = new.as_ref().is_some_and(|it| !it.ports.is_empty());
-                zone::set(&mut self.published, (service, id), has_ports);
+                if has_ports {
+                    self.published.insert((service, id));
+                } else {
+                    self.published.remove(&(service, id));
+                }
+
                 if let Some(key) = new.as_ref().and_then(|it| Key::from_text(&it.name)) {
                     *self.service_names.entry(Bytes::new(key.as_bytes())).or_default() += 1;
                 }
@@ -128,24 +130,5 @@ impl Index {
     /// How many services and endpoints there are.
     pub(crate) fn records(&self) -> usize {
         self.zones.values().map(|zone| zone.services.len() + zone.endpoints.len()).sum()
-    }
-
-    /// Returns a function that makes a snapshot, from which [`Self::new`] builds the same index.
-    /// That function copies the records, which is slow, so the caller can run it on another thread.
-    pub(crate) fn snapshot(&self) -> impl FnOnce() -> Snapshot + use<> {
-        let zones = || self.zones.values();
-        let networks: Vec<_> = zones().filter_map(|zone| zone.network.clone()).collect();
-        let services: Vec<_> = zones().flat_map(|zone| zone.services.values().cloned()).collect();
-        let endpoints: Vec<_> = zones().flat_map(|zone| zone.endpoints.values().cloned()).collect();
-        let names = Arc::clone(&self.all_services);
-        let node = Snapshot { revision: self.revision, ..self.node.clone() };
-        move || {
-            let all_services = names.iter().map(|key| crate::wire::text(key)).collect();
-            Snapshot { all_services, ..node }.with(
-                networks.iter(),
-                services.iter().map(|service| service.record()),
-                endpoints.iter().map(Arc::as_ref),
-            )
-        }
     }
 }
