@@ -5,8 +5,9 @@
 //! one-byte keepalive of RFC 3948 would not do. A peer learns this node's new address only from an
 //! authenticated packet, and only a reply proves that the mapping works.
 //!
-//! Peers in use and one relay get them at a short interval, so that a broken mapping is soon
-//! replaced. Idle peers get only as many as keep their mappings open.
+//! Peers in use, one relay and peers of release 0.4 get them at a short interval, so that a broken
+//! mapping is soon replaced. So do all peers while the daemon is down. Otherwise idle peers get
+//! only as many as keep their mappings open.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -137,6 +138,8 @@ pub struct Keepalives {
     unanswered_since: Option<Duration>,
     metered: BTreeSet<NodeNumber>,
     relay: Option<NodeNumber>,
+    legacy: BTreeSet<NodeNumber>,
+    is_daemon_down: bool,
 }
 
 impl Keepalives {
@@ -144,6 +147,16 @@ impl Keepalives {
     pub fn set_pace(&mut self, metered: BTreeSet<NodeNumber>, relay: Option<NodeNumber>) {
         self.relay = relay.filter(|relay| !metered.contains(relay));
         self.metered = metered;
+    }
+
+    /// Sets the peers that cannot [ask for](crate::reopen) a keepalive.
+    pub fn set_legacy(&mut self, legacy: BTreeSet<NodeNumber>) {
+        self.legacy = legacy;
+    }
+
+    /// Sets whether the daemon is down, whose probes would otherwise replace broken mappings.
+    pub fn set_daemon_down(&mut self, is_down: bool) {
+        self.is_daemon_down = is_down;
     }
 
     /// Records that a packet has arrived from some peer.
@@ -193,8 +206,10 @@ impl Keepalives {
                 continue;
             }
 
+            let is_urgent =
+                self.is_daemon_down || self.relay == Some(*peer) || self.legacy.contains(peer);
             // One silent peer may be down, so all are asked before the port changes.
-            let long = if silence >= interval || self.relay == Some(*peer) {
+            let long = if silence >= interval || is_urgent {
                 interval
             } else if self.metered.contains(peer) {
                 INTERVAL.1
@@ -282,6 +297,26 @@ mod tests {
     fn a_stream_that_stops_arriving_gets_its_mapping_back_within_a_second() {
         let stream = |at: u64| Traffic { received: at.min(4000), ..IDLE };
         assert_eq!(times(&run(20, 7000, stream, |_| true)), [0, 3000, 4000, 5000, 6000]);
+    }
+
+    #[test]
+    fn a_metered_peer_gets_one_each_second_while_in_use_or_without_the_daemon() {
+        let peer = NodeNumber::MIN;
+        let mut keepalives = Keepalives::default();
+        keepalives.set_pace([peer].into(), None);
+
+        let mut sent = Vec::new();
+        for second in 0..20 {
+            let now = Duration::from_secs(second);
+            let traffic = Traffic { received: second.clamp(14, 17), ..IDLE };
+            keepalives.set_daemon_down((5..8).contains(&second));
+
+            if !keepalives.tick(now, &[(peer, traffic)].into()).peers.is_empty() {
+                keepalives.answered_by(now, peer);
+                sent.push(second);
+            }
+        }
+        assert_eq!(sent, [0, 5, 6, 7, 17, 18, 19]);
     }
 
     #[test]

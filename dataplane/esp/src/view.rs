@@ -212,7 +212,10 @@ fn routes(own: NodeNumber, records: &RecordSet, wanted: &BTreeMap<NodeNumber, Wa
     let outbound = peers().filter(|node| node.is_outbound_only());
     let is_metered = records.nodes.get(&own).is_some_and(NodeRecord::is_metered);
     let metered = peers().filter(|node| is_metered || node.is_metered());
+    // A record has this flag only once its node and all managers are newer than 0.4.
+    let legacy = peers().filter(|node| outbound_only && !node.shares_watching);
     Routes {
+        legacy: legacy.map(|node| node.number).collect(),
         metered: metered.map(|node| node.number).collect(),
         outbound_only,
         outbound_peers: outbound.map(|node| node.number).collect(),
@@ -366,6 +369,7 @@ mod tests {
             let private = IpAddr::from([192, 168, 1, n.get() as u8]);
             let nat = Nat { address: private, vtep: private, outbound_only: n.get() > 2 };
             (node.manager, node.nat) = (n.get() == 1, Some(nat));
+            node.shares_watching = n.get() != 2;
         }
         set.localize(number(own), &neighbours.iter().copied().map(number).collect());
         View::new(number(own), &set)
@@ -383,6 +387,13 @@ mod tests {
         assert_eq!(to(&cloud, [2, 3, 4, 5]), [Neighbour, Learned, Learned, Learned]);
         assert!(cloud.routes.relays.is_empty());
         assert_eq!(behind_nat(2, &[], &ingress).routes.relays, [number(1)], "to reopen mappings");
+    }
+
+    #[test]
+    fn an_outbound_only_node_knows_its_older_peers() {
+        let ingress = [network(5, true, true)];
+        assert_eq!(behind_nat(3, &[], &ingress).routes.legacy, BTreeSet::from([number(2)]));
+        assert!(behind_nat(1, &[], &ingress).routes.legacy.is_empty());
     }
 
     #[test]

@@ -72,6 +72,10 @@ pub fn run(dir: &Path) -> io::Result<()> {
             {
                 tracing::warn!(%error, "a control connection broke");
             }
+
+            if let Some(work) = process.work.lock().as_ref() {
+                work.shared.daemon_left();
+            }
         })?;
     }
 }
@@ -190,6 +194,10 @@ impl Process {
         loop {
             let (request, fds) = receive::<Request>(connection)?;
             let mut work = self.work.lock();
+            if let Some(work) = work.as_ref() {
+                work.shared.daemon_called();
+            }
+
             let reply = match request {
                 Request::Hello => {
                     let setup = work.as_ref().map(|work| Setup {

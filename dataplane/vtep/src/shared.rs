@@ -8,7 +8,7 @@ use std::{
         atomic::{AtomicU16, AtomicU64, Ordering},
         mpsc::{Receiver, SyncSender, sync_channel},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use mesh_ebpf_abi::esp::Variation;
@@ -30,6 +30,8 @@ const EVENTS_MAX: usize = 4096;
 /// A thread stores this in place of a generation number while it waits for packets, to show that it
 /// is using no `Lookup`.
 const IDLE: u64 = 0;
+/// meshd calls every 2 s, so after this time it hangs.
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state that all threads share. It holds the current `Lookup`, and tracks which generation of
 /// it each thread is using.
@@ -45,6 +47,8 @@ pub(crate) struct Shared {
     /// port, until the kernel has assigned that port.
     bpf_port: AtomicU16,
     events: SyncSender<Event>,
+    /// When meshd last called, unless it has closed its connection since.
+    last_call: Mutex<Option<Instant>>,
     generation: AtomicU64,
     lookup: Mutex<Arc<Lookup>>,
     working: [AtomicU64; WORKERS_MAX],
@@ -67,6 +71,7 @@ impl Shared {
             source_ports,
             bpf_port: AtomicU16::new(esp_port),
             events,
+            last_call: Mutex::new(Some(Instant::now())),
             generation: AtomicU64::new(1),
             lookup: Mutex::new(Arc::new(Lookup::empty())),
             working: std::array::from_fn(|_| AtomicU64::new(IDLE)),
@@ -78,6 +83,19 @@ impl Shared {
     /// dropped, but the thread is then awake anyway.
     pub(crate) fn notify(&self, event: Event) {
         let _ = self.events.try_send(event);
+    }
+
+    pub(crate) fn daemon_called(&self) {
+        *self.last_call.lock() = Some(Instant::now());
+    }
+
+    pub(crate) fn daemon_left(&self) {
+        *self.last_call.lock() = None;
+    }
+
+    pub(crate) fn is_daemon_down(&self) -> bool {
+        let last_call = *self.last_call.lock();
+        last_call.is_none_or(|at| at.elapsed() > DAEMON_TIMEOUT)
     }
 
     pub(crate) fn queues(&self) -> usize {

@@ -131,6 +131,7 @@ impl<'a> Timers<'a> {
         self.ports.tables_changed(self.shared, lookup);
         self.reopener.tables_changed(lookup);
         self.keepalives.set_pace(lookup.metered.clone(), lookup.relays.first().copied());
+        self.keepalives.set_legacy(lookup.legacy.clone());
 
         let count = lookup.peers.iter().filter(|peer| peer.route == Route::Relayed).count();
         let mut before = std::mem::take(&mut self.relayed);
@@ -153,6 +154,8 @@ impl<'a> Timers<'a> {
     /// from it.
     fn keep_alive(&mut self, lookup: &Lookup, now: Duration, local: IpAddr) -> Option<&'a OwnedFd> {
         let shared = self.shared;
+        self.keepalives.set_daemon_down(shared.is_daemon_down());
+
         let traffic = |peer: &PeerEntry| {
             let (sent, received) = lookup.packets(peer, &shared.state);
             Some((peer.node, Traffic { keys: peer.tx.first()?.id, sent, received }))

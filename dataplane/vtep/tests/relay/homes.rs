@@ -240,6 +240,11 @@ impl Homes {
         self.vtep(node).stats().drops.iter().find(|(name, _)| *name == reason).unwrap().1
     }
 
+    /// Leaves the packet process of `B` alone, as the end of its meshd does.
+    pub(crate) fn end_daemon_of_b(&mut self) {
+        self.vteps.truncate(usize::from(B) - 1);
+    }
+
     /// Kills a node's packet process, and waits for its replacement.
     pub(crate) fn kill(&self, node: u8) {
         let restarts = self.vtep(node).restarts();
@@ -254,6 +259,7 @@ impl Drop for Homes {
             let _ = vtep.shutdown();
         }
         for node in ROUTER..=B {
+            let _ = Vtep::sweep(&self.dir(node));
             let _ = Command::new("ip").args(["netns", "del", &self.netns(node)]).status();
             let _ = fs::remove_dir_all(self.dir(node));
         }

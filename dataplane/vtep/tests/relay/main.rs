@@ -31,6 +31,8 @@ const CASES: &[(&str, fn())] = &[
     ("no_number_is_used_twice", no_number_is_used_twice),
     ("a_home_returns_at_a_new_address", a_home_returns_at_a_new_address),
     ("a_packet_reopens_a_forgotten_mapping", a_packet_reopens_a_forgotten_mapping),
+    ("a_home_returns_without_its_daemon", a_home_returns_without_its_daemon),
+    ("a_home_returns_to_an_older_peer", a_home_returns_to_an_older_peer),
     ("only_valid_envelopes_are_forwarded", only_valid_envelopes_are_forwarded),
 ];
 
@@ -163,6 +165,39 @@ fn a_packet_reopens_a_forgotten_mapping() {
 
     let took = until("the mapping is open again", || homes.ping(worker, A, 100));
     assert!(took < Duration::from_secs(3), "{took:?}");
+}
+
+fn a_home_returns_without_its_daemon() {
+    let mut homes = idle_metered_home(&[]);
+    homes.end_daemon_of_b();
+    assert_returns_soon(&homes);
+}
+
+fn a_home_returns_to_an_older_peer() {
+    assert_returns_soon(&idle_metered_home(&RELAYS[..1]));
+}
+
+/// Leaves `B` on a metered link with nothing to send but keepalives.
+fn idle_metered_home(legacy: &[u8]) -> Homes {
+    let homes = Homes::new();
+    homes.vtep(A).shutdown().unwrap();
+
+    let mut home = tables(B);
+    home.routes.relays.clear();
+    home.routes.metered = RELAYS.map(number).into();
+    home.routes.legacy = legacy.iter().copied().map(number).collect();
+    homes.vtep(B).install(&home).unwrap();
+
+    until("the mapping is open", || homes.ping(RELAYS[0], B, 100));
+    homes
+}
+
+/// Breaks the router's mappings. The next metered keepalive would be almost 20 s away.
+fn assert_returns_soon(homes: &Homes) {
+    homes.set_public_address(2);
+
+    let took = until("the home answers again", || homes.ping(RELAYS[0], B, 100));
+    assert!(took < Duration::from_secs(10), "{took:?}");
 }
 
 fn another_relay_takes_over() {
