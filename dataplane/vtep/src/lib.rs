@@ -27,7 +27,6 @@ mod backlog;
 mod bpf;
 mod client;
 mod control;
-mod exchanges;
 mod flow;
 mod frame;
 mod lookup;

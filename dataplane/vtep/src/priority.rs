@@ -1,12 +1,11 @@
 //! Gives packet threads real-time priority over tasks, as the kernel's interrupts have. Without it,
 //! a node whose tasks keep its CPUs busy delays every packet by a time slice.
 //!
-//! A thread drops to normal priority in three cases:
+//! A thread drops to normal priority in two cases:
 //! - It never runs out of packets. As with ksoftirqd, this keeps a flood from starving the machine.
 //! - It carries a stream of small packets. A real-time thread is woken by each packet, before the
 //!   sending task can send the next. That suits requests and GSO frames, but cuts the throughput of
 //!   small packets to a tenth. At normal priority they arrive in batches.
-//! - It carries many concurrent exchanges of ordinary size (`exchanges`).
 
 #![allow(unsafe_code, reason = "nix does not wrap the scheduling calls")]
 
@@ -14,8 +13,6 @@ use std::{
     io,
     time::{Duration, Instant},
 };
-
-use crate::{exchanges::Exchanges, flow::Flow};
 
 /// How long a thread may run without blocking before it loses real-time priority.
 const BURST: Duration = Duration::from_millis(10);
@@ -44,7 +41,6 @@ pub(crate) struct Priority {
     used: Usage,
     /// The number of small frames carried since `since`.
     small: u64,
-    exchanges: Exchanges,
 }
 
 impl Priority {
@@ -61,16 +57,6 @@ impl Priority {
             since: Instant::now(),
             used: Usage::now(),
             small: 0,
-            exchanges: Exchanges::new(Instant::now()),
-        }
-    }
-
-    /// Records a frame as it passes the TAP.
-    pub(crate) fn record(&mut self, flow: Flow, len: usize) {
-        // Small segments have their own rule, and a bulk transfer's ACKs must not count here.
-        let is_small_segment = len <= SMALL && flow != Flow::Other;
-        if self.realtime.is_some() && !is_small_segment {
-            self.exchanges.record(flow, len);
         }
     }
 
@@ -79,7 +65,6 @@ impl Priority {
     pub(crate) fn update(&mut self, small: usize) {
         let (Some(realtime), now) = (self.realtime, Instant::now()) else { return };
         self.small += small as u64;
-        self.exchanges.end_batch(now);
         let elapsed = now.duration_since(self.since);
         if elapsed < BURST {
             return;
@@ -88,8 +73,7 @@ impl Priority {
         let bursts = elapsed.as_micros() as u64 / BURST.as_micros() as u64;
         let busy = used.time.saturating_sub(self.used.time) > elapsed / 4;
         let stream = self.small > bursts * if busy { BUSY_STREAM } else { STREAM };
-        let exchanges = self.exchanges.end_period(now, elapsed);
-        let wants_realtime = used.waits != self.used.waits && !stream && !exchanges;
+        let wants_realtime = used.waits != self.used.waits && !stream;
         if wants_realtime != realtime && set(wants_realtime).is_ok() {
             self.realtime = Some(wants_realtime);
         }

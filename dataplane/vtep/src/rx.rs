@@ -56,9 +56,9 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usiz
         echoes: Vec::new(),
         frames: Coalescer::new(Limits { frames: FRAMES, udp, ..Limits::default() }),
         flows: Flows::new(),
-        priority: Priority::new(),
         moderation: Moderation::new(Instant::now()),
     };
+    let mut priority = Priority::new();
     let mut view = View::new(shared, worker);
     let mut receiver = Receiver::new(socket, BUFFERS);
     // This thread's cache of each peer's address. Each entry also holds the address's change
@@ -93,7 +93,7 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usiz
             }
         }
         view.end();
-        batch.priority.update(small);
+        priority.update(small);
 
         if batch.moderation.update(Instant::now(), filled, bytes) {
             receiver.offer_all();
@@ -117,7 +117,6 @@ struct Batch<'a> {
     /// that, so that the replies go to the new address.
     echoes: Vec<Echo>,
     flows: Flows,
-    priority: Priority,
     moderation: Moderation,
 }
 
@@ -365,7 +364,7 @@ impl Batch<'_> {
 
     /// Writes the coalesced frames to the TAP.
     fn write(&mut self, buffers: &[Box<[u8]>]) {
-        let Self { tap, state, frames, flows, priority, moderation, .. } = self;
+        let Self { tap, state, frames, flows, moderation, .. } = self;
         frames.drain(|output| {
             let vnet = output.vnet.encode();
             let mut parts = [IoSlice::new(&[]); PARTS];
@@ -383,7 +382,6 @@ impl Batch<'_> {
             }
 
             if let Some(flow) = parts.get(1).and_then(|headers| flows.classify(headers)) {
-                priority.record(flow, parts.iter().map(|part| part.len()).sum());
                 moderation.record(flow);
             }
         });

@@ -9,7 +9,6 @@ use std::{
 use mesh_esp::{Route, gso::Segmenter, vnet::VnetHdr};
 
 use crate::{
-    flow::Flows,
     frame,
     lookup::Lookup,
     outbox::{NO_FRAGMENTS, Outbox},
@@ -32,7 +31,6 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, queue: usize
     let mut view = View::new(shared, queue);
     let mut outbox = Outbox::new(shared, socket, queue, WhenFull::Wait);
     let mut frame = vec![0; FRAME_MAX];
-    let mut flows = Flows::new();
     let mut priority = Priority::new();
     // Set if the last batch had only one frame. The next batch will probably have only one too, so
     // its first frame is sent at once, before the TAP is polled for more.
@@ -48,11 +46,6 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, queue: usize
             frames += 1;
             small += usize::from(length <= SMALL);
             let frame_read = frame.get(..length).unwrap_or_default();
-            if let Some(flow) =
-                frame_read.get(VnetHdr::LEN..).and_then(|frame| flows.classify(frame))
-            {
-                priority.record(flow, length);
-            }
             if let Err(drop) = add(&shared.state, &lookup, &mut outbox, frame_read) {
                 shared.state.count(drop, 1);
             }
