@@ -27,7 +27,6 @@ mod backlog;
 mod bpf;
 mod client;
 mod control;
-mod flow;
 mod frame;
 mod lookup;
 mod moderation;
@@ -48,6 +47,7 @@ pub mod state;
 mod tap;
 mod timers;
 mod tx;
+mod unfinished;
 mod update;
 mod usage;
 

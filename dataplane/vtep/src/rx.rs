@@ -1,15 +1,15 @@
 //! The receive path, from the peers to the TAP. Each queue has one thread.
 
 use std::{
+    convert::Infallible,
     io::{self, IoSlice},
     net::SocketAddr,
     os::fd::OwnedFd,
     sync::atomic::Ordering,
-    thread,
     time::Instant,
 };
 
-use mesh_ebpf_core::{ecn, probe};
+use mesh_ebpf_core::ecn;
 use mesh_esp::{
     Route,
     echo::{self, Echo},
@@ -20,11 +20,9 @@ use mesh_esp::{
 };
 
 use crate::{
-    bpf,
-    flow::Flows,
-    frame,
+    bpf, frame,
     lookup::{Lookup, PeerEntry, RxEntry, WindowGuard},
-    moderation::{Moderation, PAUSE},
+    moderation::Moderation,
     outbox::Outbox,
     priority::{Priority, SMALL},
     relay,
@@ -33,6 +31,7 @@ use crate::{
     source_ports,
     state::{Drop, State},
     tap,
+    unfinished::{self, Deadline},
 };
 
 /// The maximum number of buffers for one `recvmmsg` call. Each holds one packet, or a GRO batch of
@@ -47,6 +46,16 @@ const FRAMES: usize = 2048;
 
 /// Forwards the packets that arrive at a socket to the TAP, until the socket fails.
 pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usize) -> io::Error {
+    let Err(error) = forward(shared, tap, socket, worker);
+    error
+}
+
+fn forward(
+    shared: &Shared,
+    tap: &OwnedFd,
+    socket: &OwnedFd,
+    worker: usize,
+) -> io::Result<Infallible> {
     let udp = tap::supports_udp_gso(tap);
     let mut batch = Batch {
         tap: tap::Queue::new(tap),
@@ -55,8 +64,8 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usiz
         outbox: Outbox::new(shared, socket, worker, WhenFull::Drop),
         echoes: Vec::new(),
         frames: Coalescer::new(Limits { frames: FRAMES, udp, ..Limits::default() }),
-        flows: Flows::new(),
-        moderation: Moderation::new(Instant::now()),
+        unwritten: 0,
+        may_wait: false,
     };
     let mut priority = Priority::new();
     let mut view = View::new(shared, worker);
@@ -64,43 +73,58 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usiz
     // This thread's cache of each peer's address. Each entry also holds the address's change
     // counter (`Address::changes`), which shows when the entry is stale.
     let mut addresses: Vec<(u32, Option<SocketAddr>)> = Vec::new();
-    let mut unwritten = 0;
+
+    let deadline = Deadline::new()?;
+    let mut moderation = Moderation::new(Instant::now());
+    let mut collects = false;
+    // This many receive buffers are taken by an unfinished frame.
+    let mut kept = 0;
     loop {
-        let filled = match receiver.wait() {
-            Ok(filled) => filled,
-            Err(error) => return error,
-        };
+        if kept > 0 && !deadline.wait_for_packet(socket) {
+            batch.write(&receiver.buffers);
+            kept = 0;
+        }
+
+        let filled = receiver.wait(kept)?;
         let (lookup, tables_changed) = view.begin();
         if tables_changed {
             batch.outbox.tables_changed();
             addresses.clear();
             addresses.resize(lookup.peers.len(), (0, None));
         }
+
+        batch.may_wait = collects;
         let mut small = 0;
         let mut bytes = 0;
-        for at in 0..filled {
+        for at in filled.clone() {
             let received = receiver.received(at);
             if received.segment <= SMALL {
                 small += received.len / received.segment.max(1);
             }
             batch.open(&lookup, &mut receiver.buffers, at, received, &mut addresses);
             bytes += received.len;
-            unwritten += received.len;
-            if unwritten >= FLUSH_BYTES || at + 1 == filled {
+            batch.unwritten += received.len;
+            if batch.unwritten >= FLUSH_BYTES {
                 batch.outbox.flush();
                 batch.write(&receiver.buffers);
-                unwritten = 0;
             }
         }
+        batch.outbox.flush();
+
+        // Only one frame may wait, so another flow's packet finds at most one write ahead of it.
+        if batch.may_wait && batch.frames.len() == 1 && filled.end < BUFFERS {
+            if kept == 0 {
+                deadline.start()?;
+            }
+            kept = filled.end;
+        } else {
+            batch.write(&receiver.buffers);
+            kept = 0;
+        }
+
         view.end();
         priority.update(small);
-
-        if batch.moderation.update(Instant::now(), filled, bytes) {
-            receiver.offer_all();
-            if filled < BUFFERS {
-                thread::sleep(PAUSE);
-            }
-        }
+        collects = moderation.update(Instant::now(), filled.len(), bytes);
     }
 }
 
@@ -116,8 +140,10 @@ struct Batch<'a> {
     /// address is updated only after a whole batch of its packets is decrypted. The echoes wait for
     /// that, so that the replies go to the new address.
     echoes: Vec<Echo>,
-    flows: Flows,
-    moderation: Moderation,
+    /// The bytes that have arrived since the last write to the TAP.
+    unwritten: usize,
+    /// Whether all that is in `frames` may wait for further packets.
+    may_wait: bool,
 }
 
 /// Counters for a run of consecutive packets of one SA.
@@ -221,8 +247,6 @@ impl Batch<'_> {
                 Ok(sa) => {
                     let mut run = Run::default();
                     start = if wrapped {
-                        // A relay cannot see what it forwards.
-                        self.moderation.interrupt();
                         let (tables, datagrams) = ((lookup, self.state), (bytes, received.segment));
                         start + relay::run(tables, sa, datagrams, &mut self.outbox, &mut run)
                     } else {
@@ -331,10 +355,8 @@ impl Batch<'_> {
                 {
                     return Err(Drop::Congested);
                 }
-                // The programs soon decrypt this SA again, and would overtake waiting packets.
-                if sa.in_map.is_some() && opened.vni != probe::VNI {
-                    self.moderation.interrupt();
-                }
+                // The programs soon decrypt their SA again, and would overtake a waiting packet.
+                self.may_wait = self.may_wait && sa.in_map.is_none() && unfinished::may_wait(frame);
                 run.packets += 1;
                 run.bytes += opened.frame.len() as u64;
                 Ok(Some(Place {
@@ -364,7 +386,10 @@ impl Batch<'_> {
 
     /// Writes the coalesced frames to the TAP.
     fn write(&mut self, buffers: &[Box<[u8]>]) {
-        let Self { tap, state, frames, flows, moderation, .. } = self;
+        self.unwritten = 0;
+        self.may_wait = false;
+
+        let Self { tap, state, frames, .. } = self;
         frames.drain(|output| {
             let vnet = output.vnet.encode();
             let mut parts = [IoSlice::new(&[]); PARTS];
@@ -379,10 +404,6 @@ impl Batch<'_> {
             let parts = parts.get(..count).unwrap_or_default();
             if tap.write(parts).is_err() {
                 state.count(Drop::NotDelivered, output.frames() as u64);
-            }
-
-            if let Some(flow) = parts.get(1).and_then(|headers| flows.classify(headers)) {
-                moderation.record(flow);
             }
         });
     }

@@ -379,6 +379,6 @@ fn a_paced_stream_is_collected() {
         packets > 3 * frames
     };
 
-    // A machine that stalls ends the pauses for a while.
+    // A machine that stalls ends the collecting for a while.
     assert!((0..10).any(is_collected));
 }
