@@ -4,6 +4,9 @@ use crate::checksum::{self, Sum};
 use crate::packet::{ETHERNET, Headers, Ip, Kind, TCP, flag, get16, get32, put16};
 use crate::vnet::{Gso, VnetHdr};
 
+/// The least payload of a shortened segment, which limits the packets of one frame.
+const SHORTENED_MIN: usize = 256;
+
 /// A frame that does not match its `virtio_net_hdr`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the frame does not match its virtio_net_hdr")]
@@ -65,6 +68,23 @@ impl<'a> Segmenter<'a> {
             gso => Mode::Segments(Plan::new(gso, hdr, frame)?),
         };
         Ok(Self { frame, mode })
+    }
+
+    /// Shortens the segments of a TCP GSO frame to inner frames of at most `len` bytes.
+    ///
+    /// Any other frame stays as it is: a datagram cannot be cut, and a single segment may be
+    /// signed. So does IPv4 without DF, because further segments take the next frame's ids.
+    pub fn shorten_to(&mut self, len: usize) {
+        let Mode::Segments(plan) = &mut self.mode else { return };
+        let size = len.saturating_sub(plan.headers.payload);
+        let needs_ids = plan.headers.ip == Ip::V4 && self.frame[ETHERNET + 6] & 0x40 == 0;
+        if plan.headers.protocol != TCP || needs_ids || !(SHORTENED_MIN..plan.size).contains(&size)
+        {
+            return;
+        }
+
+        plan.size = size;
+        plan.count = (self.frame.len() - plan.headers.payload).div_ceil(size).max(1);
     }
 
     /// The number of segments: at least 1, at most one for each byte of payload.

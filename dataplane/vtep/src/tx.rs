@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use mesh_esp::{Route, gso::Segmenter, vnet::VnetHdr};
+use mesh_esp::{Route, envelope, gso::Segmenter, vnet::VnetHdr, wire};
 
 use crate::{
     frame,
@@ -88,7 +88,7 @@ fn begin(view: &mut View<'_>, outbox: &mut Outbox<'_>) -> Arc<Lookup> {
 fn add(state: &State, lookup: &Lookup, outbox: &mut Outbox<'_>, read: &[u8]) -> Result<(), Drop> {
     let (header, frame) = read.split_at_checked(VnetHdr::LEN).ok_or(Drop::Malformed)?;
     let header = VnetHdr::parse(header).ok_or(Drop::Malformed)?;
-    let segments = Segmenter::new(&header, frame)?;
+    let mut segments = Segmenter::new(&header, frame)?;
     let (vni, peer) = frame::route(lookup, segments.ethernet())?;
     let entry = lookup.peers.get(peer).ok_or(Drop::NoPeer)?;
     let counters = state.peer(entry.node);
@@ -102,7 +102,7 @@ fn add(state: &State, lookup: &Lookup, outbox: &mut Outbox<'_>, read: &[u8]) -> 
     // Only probes may not be fragmented. They pass however long the queue is, and leave from the
     // ESP port, so that the peer follows this node's address.
     let is_task = frame::may_fragment(segments.ethernet());
-    let treatment @ (outer, _) = if is_task {
+    let treatment @ (outer, datagram_max) = if is_task {
         let outer = outbox.outer(entry, frame);
         if !outbox.admits(outer, frame.len()) {
             return Err(Drop::Backlog);
@@ -111,6 +111,11 @@ fn add(state: &State, lookup: &Lookup, outbox: &mut Outbox<'_>, read: &[u8]) -> 
     } else {
         (Outer::default(), NO_FRAGMENTS)
     };
+
+    // The host's own TCP never learns the path's MTU, and each of its packets would be fragmented.
+    let wrapping = if relay.is_some() { envelope::LEN } else { 0 };
+    segments.shorten_to(wire::inner_len(datagram_max.saturating_sub(wrapping)));
+
     let bytes = outbox.encrypt(lookup, (peer, relay), vni, &segments, treatment)?;
     if entry.ports > 1 && is_task {
         state.ports(entry.node).count(outer.port.into(), segments.count());

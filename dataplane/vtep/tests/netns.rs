@@ -145,8 +145,13 @@ fn oversized_packets_cross_a_path_with_a_low_mtu() {
         testbed.signal(0, "-CONT");
         assert_eq!(sizes.map(|_| receiver.recv(&mut buffer).unwrap()), sizes);
 
-        // Each full-sized segment of these GSO frames exceeds the path MTU, and must be fragmented.
+        // Each full-sized segment exceeds the path MTU. Those of GSO frames must be shortened.
         testbed.use_inner_ipv6();
+        testbed.iperf(&["-n", "2M", "-M", "1220"]);
+        assert!(reassembled(&testbed) < 100);
+
+        // Single segments must be fragmented.
+        testbed.sh(0, "ip link set mesh-vtep gso_max_segs 1");
         testbed.iperf(&["-n", "2M", "-M", "1220"]);
         assert!(reassembled(&testbed) > 100);
         testbed.assert_no_drops();

@@ -105,6 +105,11 @@ fn two_homes_talk_through_a_relay() {
     homes.sh(A, "ip route del 10.77.0.4");
     assert!(homes.ping(A, B, 1373));
     assert_eq!(reassembled(), 1);
+
+    // TCP that does not know the relay's MTU sends about 25,000 packets, nearly all in GSO frames.
+    homes.sh(B, "ip route del 10.77.0.3");
+    transfer(&homes, A, B);
+    assert!(reassembled() < 2500, "{} packets were fragmented", reassembled());
 }
 
 /// The uplink of node `B` has an MTU of 1,300, and drops larger packets silently. Larger packets
