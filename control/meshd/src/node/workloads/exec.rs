@@ -60,9 +60,21 @@ pub(crate) async fn start(
 
 /// Spawns a task that relays the session's streams through channels.
 pub(super) fn spawn_relay(session: ExecSession) -> node_api::ExecSession {
+    spawn_relay_until(session, async {})
+}
+
+/// Like [`spawn_relay`], but reports the exit only once `recorded` has completed.
+pub(super) fn spawn_relay_until(
+    session: ExecSession,
+    recorded: impl Future<Output = ()> + Send + 'static,
+) -> node_api::ExecSession {
     let ((input, inputs), (outputs, output)) = (mpsc::channel(8), mpsc::channel(8));
     tokio::spawn(async move {
         let last = run(session, inputs, &outputs).await;
+        if matches!(last, ExecOutput::Exit(_)) {
+            recorded.await;
+        }
+
         let _ = outputs.send(last).await;
     });
     node_api::ExecSession { input, output }

@@ -142,9 +142,18 @@ impl Containers for NodeContainers {
     fn logs(&self, request: LogsRequest) -> mpsc::Receiver<LogsOutput> {
         let (sender, receiver) = mpsc::channel(4);
         let agent = self.engine.agent().clone();
+        let recorded = match (&self.standalone, request.tasks.as_slice()) {
+            (Some(standalone), [(task, _)]) if request.follow => standalone.exit_recorded(*task),
+            _ => None,
+        };
+
         tokio::spawn(async move {
             if let Err(why) = logs::serve(&agent, &request, &sender).await {
                 let _ = sender.send(LogsOutput::Failed(why)).await;
+            } else if let Some(recorded) = recorded
+                && !sender.is_closed()
+            {
+                recorded.await;
             }
         });
         receiver

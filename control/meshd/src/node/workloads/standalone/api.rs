@@ -1,6 +1,6 @@
 //! Serves the API's requests for standalone containers, and gives their errors an HTTP status.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use mesh_executor::ExecutorError;
@@ -11,11 +11,32 @@ use mesh_server::{
     node_api::ExecSession,
 };
 use mesh_types::{Cause, TaskId};
+use tokio::time::timeout;
 
 use super::{Standalone, error::ContainerError};
 use crate::node::workloads::exec;
 
+/// How long the end of a container's output waits for the local store to record the exit.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
+
 impl Standalone {
+    /// Call this before a stream of a container's output begins, and await the result before it
+    /// ends. The store learns of an exit only when the container is detached from its networks,
+    /// but clients inspect it as soon as their stream ends.
+    pub(in crate::node) fn exit_recorded(
+        &self,
+        task: TaskId,
+    ) -> Option<impl Future<Output = ()> + Send + use<>> {
+        let slot = self.slot(task).ok()?;
+        let before = slot.get();
+
+        Some(async move {
+            let recorded = slot
+                .until(|now| now.state.exit != before.state.exit || !now.state.phase.is_active());
+            let _ = timeout(RECORD_TIMEOUT, recorded).await;
+        })
+    }
+
     /// Runs a change in its own tokio task, so that a client that hangs up cannot interrupt it.
     async fn detached<T, E, F>(&self, change: impl FnOnce(Arc<Self>) -> F) -> Result<T, ApiError>
     where
@@ -91,9 +112,9 @@ impl Lifecycle for Standalone {
     }
 
     async fn attach(&self, task: TaskId, stdin: bool) -> Result<ExecSession, ApiError> {
-        self.slot(task)?;
+        let recorded = self.exit_recorded(task).ok_or(ContainerError::NotFound(task))?;
         let session = self.executor().attach_standalone(task, stdin).await;
-        Ok(exec::spawn_relay(session.map_err(ContainerError::from)?))
+        Ok(exec::spawn_relay_until(session.map_err(ContainerError::from)?, recorded))
     }
 }
 
