@@ -40,7 +40,7 @@ pub struct Saved {
 
 impl Store {
     /// Prepares images for writing to an archive. An image that is given by id is saved without a
-    /// name.
+    /// name. A name without a tag stands for all tags of its repository.
     ///
     /// # Errors
     /// A [`ContentError`] that can be shown to the user.
@@ -48,14 +48,17 @@ impl Store {
         let mut images: Vec<(Hold, Content, Vec<Reference>)> = Vec::new();
         let claim = Claim::new(self.0.clone());
         claim.commit();
-        for name in names {
+
+        let names: Vec<String> = names.iter().flat_map(|name| self.expand_tags(name)).collect();
+        for name in &names {
             let missing = || ContentError::NotFound(format!("No such image: {name}"));
             let image = self.find(name).ok_or_else(missing)?;
             let tag = name.parse::<Reference>().ok().and_then(|name| name.tagged());
             let tag = tag.filter(|tag| image.repo_tags.contains(tag));
             if let Some((_, _, tags)) = images.iter_mut().find(|(hold, ..)| hold.key.0 == image.id)
             {
-                tags.extend(tag);
+                let new_tag = tag.filter(|tag| !tags.contains(tag));
+                tags.extend(new_tag);
                 continue;
             }
             let hold = self.hold(image.id, "a save").map_err(|_| missing())?;
@@ -67,6 +70,21 @@ impl Store {
             images.push((hold, content, tag.into_iter().collect()));
         }
         Ok(Saved { store: self.0.clone(), images, _claim: claim })
+    }
+
+    /// All tags of the repository `name`, or else `name` itself.
+    fn expand_tags(&self, name: &str) -> Vec<String> {
+        // A tag and a digest both have a colon. One before a slash introduces a port.
+        let is_repository = name.rsplit('/').next().is_some_and(|last| !last.contains(':'));
+
+        let mut tags = Vec::new();
+        if is_repository && let Ok(wanted) = name.parse::<Reference>() {
+            let repository = wanted.familiar_name();
+            let all = self.list().into_iter().flat_map(|image| image.repo_tags);
+            tags.extend(all.filter(|tag| tag.familiar_name() == repository).map(|tag| tag.full()));
+        }
+
+        if tags.is_empty() { vec![name.to_owned()] } else { tags }
     }
 
     /// Loads all images of an archive, which may be compressed. The archive is read on a blocking
