@@ -33,7 +33,7 @@ use super::{
     find,
     node_api::SwarmState,
     paths,
-    request::{Body, Filters, Params},
+    request::{Body, Filters, Params, is_true},
     shared::{Shared, manager, read, wait_while},
     time::until_ms,
 };
@@ -86,6 +86,7 @@ pub(super) async fn list(
     let known = ["id", "name", "driver", "label", "scope", "type", "dangling"];
     let filters = params.filters(&known)?;
     filters.only("type", &["custom", "builtin"])?;
+    filters.check_boolean("dangling", is_true)?;
     let ids = Patterns::new(&filters, "id", &access)?;
     let names = Patterns::new(&filters, "name", &access)?;
     let mut networks = node_local_view(&node_api);
@@ -123,7 +124,7 @@ fn matches(filters: &Filters, network: &api::Network, is_used: impl Fn() -> bool
         && filters.any("scope", |scope| network.scope == scope)
         && filters.any("type", |kind| (kind == "builtin") == is_predefined(network))
         && filters.labels("label", &network.labels)
-        && filters.any("dangling", |wanted| ["1", "true"].contains(&wanted) != *is_used)
+        && filters.any("dangling", |wanted| is_true(wanted) != *is_used)
 }
 
 /// `GET /networks/{id}`.

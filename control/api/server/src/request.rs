@@ -186,6 +186,11 @@ pub(super) fn like(wanted: &str, text: &str) -> bool {
     wanted == text || Regex::new(wanted).is_ok_and(|wanted| wanted.is_match(text))
 }
 
+/// Whether the value of a boolean filter means true.
+pub(super) fn is_true(value: &str) -> bool {
+    ["1", "true"].contains(&value)
+}
+
 /// The filters of a list request. An item must match every key, and any one value of each key.
 #[derive(Debug, Default)]
 pub(super) struct Filters(BTreeMap<String, BTreeSet<String>>);
@@ -260,6 +265,29 @@ impl Filters {
                 None => labels.contains_key(unwanted),
             })
         })
+    }
+
+    /// Fails with status 400 if the filter `key` has a value that `is_valid` rejects.
+    pub(super) fn check(&self, key: &str, is_valid: impl Fn(&str) -> bool) -> Result<(), ApiError> {
+        match self.values(key).into_iter().flatten().find(|value| !is_valid(value)) {
+            Some(bad) => Err(ApiError::bad_request(format!("invalid filter '{key}={bad}'"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails unless each value of the filter `key` is one that `is_true` accepts, or means false.
+    /// Docker knows fewer spellings of false, but release 0.4 answered these correctly.
+    pub(super) fn check_boolean(
+        &self,
+        key: &str,
+        is_true: impl Fn(&str) -> bool,
+    ) -> Result<(), ApiError> {
+        const FALSE: [&str; 6] = ["0", "f", "false", "n", "no", "off"];
+
+        let checked = self.check(key, |value| {
+            is_true(value) || FALSE.iter().any(|word| word.eq_ignore_ascii_case(value))
+        });
+        checked.map_err(|error| ApiError::bad_request(error.message + ": use true or false"))
     }
 
     /// Fails if the filter `key` has a value that is not in `allowed`. The status is 500, as in

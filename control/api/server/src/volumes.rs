@@ -10,11 +10,12 @@ use axum::{
 use mesh_api as api;
 use mesh_types::TaskId;
 use mesh_volume::{ANONYMOUS, NewVolume, Volume, VolumeError, Volumes};
+use regex::Regex;
 
 use super::{
     access::{Access, volumes::locate},
     error::ApiError,
-    request::{Body, Params},
+    request::{Body, Params, is_true},
     shared::{Shared, with_disk},
     volume_copies::records,
 };
@@ -76,18 +77,22 @@ pub(super) async fn list(
     params: Params,
 ) -> Result<Json<api::VolumeList>, ApiError> {
     let filters = params.filters(&["dangling", "driver", "label", "name"])?;
+    filters.check_boolean("dangling", is_true)?;
+
+    let names = filters.values("name").into_iter().flatten();
+    let patterns: Vec<Regex> = names.filter_map(|name| Regex::new(name).ok()).collect();
     let wanted = |volume: &Volume| {
-        filters.any("dangling", |text| ["1", "true"].contains(&text) == volume.users.is_empty())
+        let has_name = filters.any("name", |name| volume.name.contains(name))
+            || patterns.iter().any(|pattern| pattern.is_match(&volume.name));
+
+        has_name
+            && filters.any("dangling", |text| is_true(text) == volume.users.is_empty())
             && filters.any("driver", |driver| driver == "local")
-            && filters.any("name", |name| volume.name.contains(name))
             && filters.labels("label", &volume.labels)
     };
     let all = with_disk(&node_api, |volumes| Ok(volumes.list())).await?;
     let volumes = all.into_iter().filter(wanted).map(to_api).collect();
-    // Docker refuses such a filter, but release 0.3 accepted it.
-    let invalid = filters.only("dangling", &["true", "false", "1", "0"]).err();
-    let warnings = invalid.map(|it| vec![format!("{}, which counts as false", it.message)]);
-    Ok(Json(api::VolumeList { volumes, warnings }))
+    Ok(Json(api::VolumeList { volumes, warnings: None }))
 }
 
 /// `GET /volumes/{name}`.
@@ -169,9 +174,9 @@ pub(super) async fn prune(
     params: Params,
 ) -> Result<Json<api::VolumesPruned>, ApiError> {
     let filters = params.filters(&["all", "label", "label!"])?;
-    let all = filters.values("all").is_some_and(|values| {
-        values.iter().any(|value| ["1", "true"].contains(&value.to_ascii_lowercase().as_str()))
-    });
+    let means_all = |value: &str| is_true(&value.to_ascii_lowercase());
+    filters.check_boolean("all", means_all)?;
+    let all = filters.values("all").is_some() && filters.any("all", means_all);
 
     // As in Docker, a volume with mount options stays: its next user would get a local directory.
     let mut unused = with_disk(&node_api, |volumes| Ok(volumes.list())).await?;

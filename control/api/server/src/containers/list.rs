@@ -1,6 +1,6 @@
 //! `GET /containers/json`: lists and filters containers.
 
-use std::io;
+use std::{io, ops::RangeInclusive};
 
 use axum::{Json, extract::State};
 use mesh_api as api;
@@ -13,7 +13,7 @@ use crate::{
     disk::bytes,
     error::ApiError,
     node_api::containers::Container,
-    request::{Filters, Params, like},
+    request::{Filters, Params, is_true, like},
     shared::Shared,
     time::now_ms,
 };
@@ -94,16 +94,20 @@ pub(crate) async fn usage(node_api: &Shared) -> Result<Vec<api::ContainerSummary
 
 /// Rejects invalid filter values.
 fn check(filters: &Filters) -> Result<(), ApiError> {
-    let bad = |key: &str, is_valid: &dyn Fn(&str) -> bool| {
-        let bad = filters.values(key)?.iter().find(|value| !is_valid(value))?;
-        Some(ApiError::bad_request(format!("invalid filter '{key}={bad}'")))
-    };
-    let health = ["healthy", "none", "starting", "unhealthy"];
-    let error = bad("status", &|state| STATES.contains(&state))
-        .or_else(|| bad("exited", &|code| code.parse::<i32>().is_ok()))
-        .or_else(|| bad("health", &|word| health.contains(&word)))
-        .or_else(|| bad("is-task", &|word| ["1", "0", "true", "false"].contains(&word)));
-    error.map_or(Ok(()), Err)
+    filters.check("status", |state| STATES.contains(&state))?;
+    filters.check("exited", |code| code.parse::<i32>().is_ok())?;
+    filters.check("health", |word| ["healthy", "none", "starting", "unhealthy"].contains(&word))?;
+    filters.check("is-task", |word| ["1", "0", "true", "false"].contains(&word))?;
+    filters.check("expose", |ports| parse_ports(ports).is_some())?;
+    filters.check("publish", |ports| parse_ports(ports).is_some())
+}
+
+/// Parses `FIRST[-LAST][/PROTOCOL]`.
+fn parse_ports(text: &str) -> Option<(RangeInclusive<u16>, &str)> {
+    let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+
+    Some((first.parse().ok()?..=last.parse().ok()?, protocol))
 }
 
 /// Selects the containers that pass the filters. `all` must be sorted newest first.
@@ -138,13 +142,9 @@ fn matches(container: &Container, filters: &Filters) -> bool {
     let is_task = container.stored.is_none();
     let code = container.end.as_ref().filter(|_| !container.is_up()).map(|end| end.code);
     let port = |wanted: &str, number: fn(&api::ContainerPort) -> Option<u16>| {
-        let (range, protocol) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
-        let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let (Ok(first), Ok(last)) = (first.parse::<u16>(), last.parse::<u16>()) else {
-            return false;
-        };
+        let Some((range, protocol)) = parse_ports(wanted) else { return false };
         let in_range = |port: &api::ContainerPort| {
-            port.protocol == protocol && number(port).is_some_and(|at| (first..=last).contains(&at))
+            port.protocol == protocol && number(port).is_some_and(|at| range.contains(&at))
         };
         summary.ports.iter().any(in_range)
     };
@@ -163,11 +163,14 @@ fn matches(container: &Container, filters: &Filters) -> bool {
             })
         })
         && filters.any("volume", |wanted| {
-            summary.mounts.iter().any(|mount| mount.name == wanted || mount.destination == wanted)
+            summary.mounts.iter().any(|mount| {
+                let source = if mount.name.is_empty() { &mount.source } else { &mount.name };
+                source == wanted || mount.destination == wanted
+            })
         })
         && filters.any("expose", |wanted| port(wanted, |port| Some(port.private_port)))
         && filters.any("publish", |wanted| port(wanted, |port| port.public_port))
-        && filters.any("is-task", |wanted| ["1", "true"].contains(&wanted) == is_task)
+        && filters.any("is-task", |wanted| is_true(wanted) == is_task)
         && filters.any("health", |wanted| wanted == inspect::health(container))
 }
 
