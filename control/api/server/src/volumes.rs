@@ -224,6 +224,8 @@ async fn remove_unneeded(
         records::kept(node_api, REMOVE_TIMEOUT).await.unwrap_or_default()
     };
 
+    // One volume that cannot be removed fails the request, but does not keep the others.
+    let mut outcome = Ok(());
     for volume in unused {
         let name = volume.name.clone();
         let mut bytes = 0;
@@ -239,12 +241,25 @@ async fn remove_unneeded(
 
         if let Some(keep) = kept.remove(&name) {
             pruned.volumes_kept.insert(name, keep.reason);
-        } else if let Some(reason) = late_write(node_api, name.clone()).await? {
-            pruned.volumes_kept.insert(name, reason);
-        } else if remove_if_unused(node_api, name.clone()).await? {
-            pruned.volumes_deleted.push(name);
-            pruned.space_reclaimed += bytes;
+        } else {
+            let removed = prune_one(node_api, name, bytes, pruned).await;
+            outcome = outcome.and(removed);
         }
+    }
+    outcome
+}
+
+async fn prune_one(
+    node_api: &Shared,
+    name: String,
+    bytes: u64,
+    pruned: &mut api::VolumesPruned,
+) -> Result<(), ApiError> {
+    if let Some(reason) = late_write(node_api, name.clone()).await? {
+        pruned.volumes_kept.insert(name, reason);
+    } else if remove_if_unused(node_api, name.clone()).await? {
+        pruned.volumes_deleted.push(name);
+        pruned.space_reclaimed += bytes;
     }
     Ok(())
 }

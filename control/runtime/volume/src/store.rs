@@ -342,7 +342,7 @@ impl Volumes {
         for (name, entry) in self.0.entries.lock().iter_mut() {
             if entry.record.auto_remove && entry.record.users.contains(user) {
                 let record = Record { auto_remove: false, ..entry.record.clone() };
-                write_record(&self.0.directory.join(name), &record)?;
+                write_release(&self.0.directory.join(name), &record)?;
                 entry.record = record;
             }
         }
@@ -453,7 +453,7 @@ impl Inner {
             let mut record = entry.record.clone();
             record.users.retain(|user| exists(user));
             if record.users.len() < entry.record.users.len() {
-                write_record(&self.directory.join(name), &record)?;
+                write_release(&self.directory.join(name), &record)?;
                 let gone = entry.record.users.difference(&record.users);
                 let gone = gone.filter(|user| !entry.ended.contains(*user));
                 gone.for_each(|user| self.notify_use(name, "unmount", user));
@@ -539,8 +539,12 @@ impl Inner {
             let users = format!("what is mounted at {}", data.display());
             return Err(VolumeError::InUse { name: name.to_owned(), users });
         }
-        fs::rename(&dir, &staging).map_err(io_context("remove", &dir))?;
-        sync(&self.directory).map_err(io_context("remove", &dir))?;
+
+        if !is_gone(&dir) {
+            fs::rename(&dir, &staging).map_err(io_context("remove", &dir))?;
+            sync(&self.directory).map_err(io_context("remove", &dir))?;
+        }
+
         entries.remove(name);
         self.notify(name, "destroy");
         Ok(staging)
@@ -621,6 +625,17 @@ fn write_record(volume: &Path, record: &Record) -> Result<(), VolumeError> {
     let path = volume.join("volume.json");
     let write = || Replacement::of(&path).write(&serde_json::to_vec(record)?);
     write().map_err(io_context("write", &path))
+}
+
+/// Records that a user has given up a volume. One that was deleted by hand has no record to change,
+/// and must not keep its container from being removed.
+fn write_release(volume: &Path, record: &Record) -> Result<(), VolumeError> {
+    if is_gone(volume) { Ok(()) } else { write_record(volume, record) }
+}
+
+/// Whether nothing is at this path. A disk that fails does not count.
+fn is_gone(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 #[cfg(test)]

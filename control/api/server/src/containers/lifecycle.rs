@@ -317,6 +317,9 @@ pub(crate) async fn prune(
     let until_ms = until_ms(&filters)?;
     let mut pruned = api::ContainersPruned::default();
     let Some(containers) = node_api.containers() else { return Ok(Json(pruned)) };
+
+    // One container that cannot be removed fails the request, but does not keep the others.
+    let mut outcome: Result<(), ApiError> = Ok(());
     for container in all(&node_api).await? {
         let labels = inspect::labels(&container.assignment);
         let is_unused = container.state() == Status::Created && container.stored.is_some();
@@ -327,20 +330,25 @@ pub(crate) async fn prune(
         if !should_prune {
             continue;
         }
-        let (task, size) = (container.task(), inspect::size(&container).await?);
+
+        let task = container.task();
+        let size = inspect::size(&container).await.unwrap_or_default();
         let removed = match container.lifecycle(&*containers) {
             Some(lifecycle) => lifecycle.remove(task, false, false).await,
             None => containers.remove(task).await,
         };
         match removed {
             // Another client has started or removed the container since it was listed.
-            Err(error) if error.status.is_client_error() => continue,
-            other => other?,
+            Err(error) if error.status.is_client_error() => {}
+            Err(error) => outcome = outcome.and(Err(error)),
+            Ok(()) => {
+                pruned.space_reclaimed += size;
+                pruned.containers_deleted.push(task.container_id());
+            }
         }
-        pruned.space_reclaimed += size;
-        pruned.containers_deleted.push(task.container_id());
     }
+
     let reclaimed = [("reclaimed".to_owned(), pruned.space_reclaimed.to_string())];
     node_api.local_events().record("container", "prune", String::new(), reclaimed.into());
-    Ok(Json(pruned))
+    outcome.map(|()| Json(pruned))
 }

@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::Volumes;
+use super::{Volumes, is_gone};
 use crate::{VolumeError, io_context, tree};
 
 const MARKER: &str = "sent";
@@ -55,7 +55,12 @@ fn first_change(volume: &Path) -> io::Result<Option<PathBuf>> {
         marker => changed_at(&marker?),
     };
 
-    for node in tree::walk(&volume.join("_data")) {
+    let data = volume.join("_data");
+    if is_gone(&data) {
+        return Ok(None);
+    }
+
+    for node in tree::walk(&data) {
         let node = node?;
         if changed_at(&node.metadata) > sent_at {
             return Ok(Some(node.path));
