@@ -11,6 +11,7 @@ use mesh_types::{TaskId, container::DOCKER_SOCKETS};
 
 use crate::contract::TaskDir;
 
+const ROOT: &str = "/var/lib/docker";
 const LOGS: &str = "/var/lib/docker/containers";
 const VOLUMES: &str = "/var/lib/docker/volumes";
 
@@ -56,6 +57,14 @@ impl DockerPaths {
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(replacement);
         created.map_err(|error| format!("cannot create {}: {error}", replacement.display()))?;
         Ok(Some(replacement.iter().chain(subpath).collect()))
+    }
+
+    /// Whether a bind source lies above or within the engine's directories. Docker makes such a
+    /// mount `rslave`, so that it keeps no volume mounted. Monitors that mount `/` rely on that to
+    /// see the host's later mounts.
+    pub(crate) fn overlaps_engine(&self, source: &Path) -> bool {
+        let directories = [Path::new(ROOT), self.volumes.as_path()];
+        directories.into_iter().any(|dir| dir.starts_with(source) || source.starts_with(dir))
     }
 
     /// The directory of one task's output.

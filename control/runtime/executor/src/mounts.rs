@@ -289,9 +289,12 @@ fn prepare_mount(
                 Some(replacement) => replacement,
                 None => find_source(&path, *create).map(|()| path)?,
             };
+
+            let follows_host = docker.is_some_and(|(paths, _)| paths.overlaps_engine(&normalized));
+            let default_propagation = if follows_host { "rslave" } else { "" };
             ContainerMountSource::Bind {
                 path,
-                propagation: propagation.clone().unwrap_or_default(),
+                propagation: propagation.as_deref().unwrap_or(default_propagation).to_owned(),
                 non_recursive: *non_recursive,
                 writable_below: *writable_below,
                 within,
