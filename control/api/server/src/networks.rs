@@ -64,12 +64,22 @@ fn node_local_view(node_api: &Shared) -> Vec<api::Network> {
 /// name.
 async fn find_on_node(node_api: &Shared, needle: &str) -> Option<NetworkId> {
     let (id, name) = node_api.networks()?.find(needle).ok()?;
-    // If `needle` matched only as an id prefix, an overlay with exactly that name wins. Look for it
-    // in the store, because the revision stream may not have delivered a new overlay yet.
-    let is_prefix = name != needle && display_id(id) != needle;
-    let yields = is_prefix
+    if display_id(id) == needle {
+        return Some(id);
+    }
+
+    // An overlay's id comes before a name, and its name before a prefix of an id. Look for it in
+    // the store, because the revision stream may not have delivered a new overlay yet.
+    let overlay_id = needle.parse::<NetworkId>().ok();
+    let is_prefix = name != needle;
+    let has_better_match = |store: &Store| {
+        overlay_id.is_some_and(|id| store.networks.contains_key(&id))
+            || (is_prefix && store.networks.named(needle).is_some())
+    };
+
+    let yields = (is_prefix || overlay_id.is_some())
         && node_api.catch_up().await.is_ok()
-        && read(node_api, |store| store.networks.named(needle).is_some()).unwrap_or(false);
+        && read(node_api, has_better_match).unwrap_or(false);
     (!yields).then_some(id)
 }
 

@@ -115,8 +115,17 @@ pub enum RemoveError {
 impl State {
     /// Looks up an image by one of its names, its id, or a unique prefix of its id.
     pub(super) fn find(&self, name: &str) -> Option<Digest> {
-        let by_name = name.parse().ok().and_then(|reference| self.get(&reference));
-        by_name.or_else(|| self.by_id(name))
+        self.by_name(name).map(|(id, _)| id).or_else(|| self.by_id(name))
+    }
+
+    fn by_name(&self, name: &str) -> Option<(Digest, Reference)> {
+        // `sha256:…` is a valid tag too, which must not hide the image with that id.
+        if name.starts_with("sha256:") && self.by_id(name).is_some() {
+            return None;
+        }
+
+        let reference: Reference = name.parse().ok()?;
+        Some((self.get(&reference)?, reference))
     }
 
     fn by_id(&self, name: &str) -> Option<Digest> {
@@ -171,8 +180,7 @@ impl State {
         force: bool,
         holder: impl Fn(Digest) -> Option<Holder>,
     ) -> Result<Vec<Removed>, RemoveError> {
-        let reference = name.parse::<Reference>().ok();
-        let by_name = reference.and_then(|reference| Some((self.get(&reference)?, reference)));
+        let by_name = self.by_name(name);
         let id = by_name.as_ref().map(|(id, _)| *id).or_else(|| self.by_id(name));
         let display_name =
             || name.parse::<Reference>().map_or(name.to_owned(), |name| name.to_string());

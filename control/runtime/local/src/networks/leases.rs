@@ -46,7 +46,8 @@ impl Networks {
                 cluster.networks.values().map(|network| (network.id, network.name.as_str()));
             self.all().map(|network| (network.id, network.name())).chain(overlays)
         };
-        let exact = all().find(|(id, name)| *name == needle || display_id(*id) == needle);
+        let by_id = all().find(|(id, _)| display_id(*id) == needle);
+        let exact = by_id.or_else(|| all().find(|(_, name)| *name == needle));
         let mut prefixed = all().filter(|(id, _)| display_id(*id).starts_with(needle));
         match exact.or_else(|| prefixed.next()) {
             None => Err(NetworkError::NotFound(needle.to_owned())),
