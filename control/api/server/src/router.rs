@@ -24,9 +24,13 @@ use super::{
 
 pub(crate) fn router(node_api: Shared) -> Router {
     let routes = routes::router(&node_api);
-    let retry_router = routes.clone().fallback(not_found).with_state(node_api.clone());
+    let retry_router = routes
+        .clone()
+        .fallback(not_found)
+        .method_not_allowed_fallback(not_found)
+        .with_state(node_api.clone());
     routes
-        .fallback(move |request| retry_router.oneshot(routes::escape_slashes_in_name(request)))
+        .fallback(move |request| retry_router.oneshot(routes::rewrite_unmatched(request)))
         .method_not_allowed_fallback(not_found)
         .layer(Extension(Arc::<containers::Execs>::default()))
         .layer(middleware::from_fn_with_state(node_api.clone(), finish))

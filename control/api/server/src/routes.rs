@@ -258,9 +258,23 @@ pub(super) fn router(node_api: &Shared) -> Router<Shared> {
     })
 }
 
+/// Rewrites a request that matched no route, for a second attempt.
+pub(super) fn rewrite_unmatched(mut request: Request) -> Request {
+    // This is the only list that Docker also serves with a final slash.
+    if request.uri().path() != "/networks/" {
+        return escape_slashes_in_name(request);
+    }
+
+    let query = request.uri().query().unwrap_or_default();
+    if let Ok(uri) = format!("/networks?{query}").parse() {
+        *request.uri_mut() = uri;
+    }
+    request
+}
+
 /// Escapes the slashes in an object's name, such as `a/b` in `/containers/a/b/json`. Otherwise no
 /// route would match, and the client would not get the usual error for an unknown object.
-pub(super) fn escape_slashes_in_name(mut request: Request) -> Request {
+fn escape_slashes_in_name(mut request: Request) -> Request {
     let (method, uri) = (request.method().as_str(), request.uri());
     let escaped = |rule: Rule| {
         let (start, rest) = rule.path.split_once('{').filter(|_| rule.method == method)?;
