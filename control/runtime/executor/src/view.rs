@@ -75,15 +75,16 @@ pub(crate) async fn open(
     let (lock, shim) = locked.await.map_err(failed)?;
     let task_dir = dir.clone();
     let mount = move || {
-        let container = TaskDir::read_json::<ShimSpec>(&task_dir.spec())?.and_then(|s| s.container);
-        let container = container.ok_or(io::ErrorKind::NotFound)?;
+        let spec: ShimSpec =
+            TaskDir::read_json(&task_dir.spec())?.ok_or(io::ErrorKind::NotFound)?;
+        let container = spec.container.ok_or(io::ErrorKind::NotFound)?;
         let mounts = if with_mounts { stored_mounts(&task_dir, &container) } else { Vec::new() };
         let visits = mounts.iter().filter_map(|mount| visit(volumes.as_ref()?, mount));
         let visits = visits.collect::<io::Result<_>>()?;
         let devices = mounts.iter().filter_map(|mount| Device::hold(volumes.as_ref()?, mount));
         let devices = devices.collect::<io::Result<_>>()?;
-        let mounted =
-            mount_files(&task_dir, &container, &mounts, shim).map_err(io::Error::other)?;
+        let mounted = mount_files(&task_dir, &container, spec.dir.as_deref(), &mounts, shim)
+            .map_err(io::Error::other)?;
         Ok(View { mounted, _devices: devices, _visits: visits, _lock: lock })
     };
     tokio::task::spawn_blocking(mount).await.map_err(io::Error::other).flatten().map_err(failed)

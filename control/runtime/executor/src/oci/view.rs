@@ -69,9 +69,15 @@ pub(crate) fn stored_mounts(dir: &TaskDir, container: &ContainerSpec) -> Vec<Con
 pub(crate) fn mount_files(
     dir: &TaskDir,
     container: &ContainerSpec,
+    working_dir: Option<&Path>,
     mounts: &[ContainerMount],
     shim: Option<File>,
 ) -> Result<Mounted, String> {
+    // The first start creates the working directory, but in Docker it exists before that. A mere
+    // look at a container must not create directories of the host.
+    let was_started = dir.etc().exists();
+    let new_dir = working_dir.filter(|path| !was_started && !is_in_bind(path, mounts));
+
     let work = || {
         let mounts = Mounts::open(mounts, dir)?;
         enter(shim.as_ref())
@@ -83,7 +89,7 @@ pub(crate) fn mount_files(
             // like cp(1), does not wait for the disk.
             false => rootfs::mount_volatile_overlay(dir, &container.layers)?,
         };
-        let mounted = assemble(&files, container, &mounts);
+        let mounted = assemble(&files, container, new_dir, &mounts);
         // Unmount explicitly. Otherwise the overlay would last until the kernel removes this
         // thread's mount namespace, which happens only some time after the thread has been joined.
         let _ = umount2(&files.path, MntFlags::MNT_DETACH);
@@ -107,13 +113,28 @@ fn enter(shim: Option<&File>) -> nix::Result<()> {
     unshare_mounts()
 }
 
-fn assemble(files: &Rootfs, container: &ContainerSpec, mounts: &Mounts) -> Result<Mounted, String> {
+fn is_in_bind(path: &Path, mounts: &[ContainerMount]) -> bool {
+    let innermost = mounts.iter().rfind(|mount| path.starts_with(&mount.target));
+    innermost.is_some_and(|mount| matches!(mount.source, ContainerMountSource::Bind { .. }))
+}
+
+fn assemble(
+    files: &Rootfs,
+    container: &ContainerSpec,
+    new_dir: Option<&Path>,
+    mounts: &Mounts,
+) -> Result<Mounted, String> {
     let find_user = || {
         let (passwd, group) = (files.read_text("/etc/passwd")?, files.read_text("/etc/group")?);
         user::find(&container.user, &passwd, &group).map(|user| (user.uid, user.gid))
     };
     let user = (!container.user.is_empty()).then(find_user).transpose();
     mounts.attach_below(files)?;
+    if let Some(path) = new_dir {
+        // The start reports a directory that cannot be created. The other files stay accessible.
+        let _ = files.create_dir(path);
+    }
+
     if container.read_only {
         let none: Option<&str> = None;
         let flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
