@@ -70,8 +70,30 @@ pub(super) async fn inspect(
     let mut view = serde_json::json!(view);
     if let Some(stored) = &found.stored {
         inspect::stored::add_request(&mut view, &stored.spec.request);
+
+        let links = bridge_links(&node_api, stored).await;
+        if !links.is_empty() {
+            view["HostConfig"]["Links"] = links.into();
+        }
     }
     Ok(Json(view))
+}
+
+/// A container's links on the network `bridge`, in Docker's form `/TARGET:/OWNER/ALIAS`.
+async fn bridge_links(node_api: &Shared, owner: &mesh_local::Container) -> Vec<String> {
+    let bridge = owner.spec.networking.joins.iter().find(|join| join.network == "bridge");
+    let Some(bridge) = bridge else { return Vec::new() };
+
+    let mut links = Vec::new();
+    for link in &bridge.links {
+        // A link may name its target by id.
+        let target = match find(node_api, &link.container).await {
+            Ok((_, target)) => target.assignment.name,
+            Err(_) => link.container.clone(),
+        };
+        links.push(format!("/{target}:/{}/{}", owner.name, link.alias));
+    }
+    links
 }
 
 // Aliases for code written against earlier releases.
