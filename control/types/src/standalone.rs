@@ -18,6 +18,9 @@ pub struct Standalone {
     /// Counts the container's starts. Zero means that it was never started. Changing the number
     /// starts the container again, with its writable layer, output and volumes intact.
     pub run: u64,
+    /// The image as the user named it. The spec has its id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_name: Option<String>,
     /// Whether the program's standard input is closed when the first attached client closes its
     /// input.
     pub stdin_once: bool,

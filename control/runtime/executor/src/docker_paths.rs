@@ -12,7 +12,7 @@ use mesh_types::{TaskId, container::DOCKER_SOCKETS};
 use crate::contract::TaskDir;
 
 const ROOT: &str = "/var/lib/docker";
-const LOGS: &str = "/var/lib/docker/containers";
+pub(crate) const LOGS: &str = "/var/lib/docker/containers";
 const VOLUMES: &str = "/var/lib/docker/volumes";
 
 /// This node's counterparts of Docker's paths.

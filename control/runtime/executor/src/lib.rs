@@ -279,6 +279,9 @@ pub trait Executor: Send + Sync {
         Err(ExecutorError::Lost(task.id))
     }
 
+    /// Shows a container's new name to log collectors.
+    async fn renamed(&self, _task: &TaskAssignment) {}
+
     /// Makes a stopped container's anonymous volumes survive the container's removal.
     ///
     /// Call this only just before removing the container: if the disk is full, this call deletes

@@ -5,6 +5,7 @@
 //! The executor starts one shim per task (`meshd task-shim DIR`) and talks to it through the task's
 //! directory. It holds no task state itself, so a restarted meshd knows as much as its predecessor.
 
+mod log_config;
 mod prepare;
 mod standalone;
 
@@ -647,6 +648,10 @@ impl Executor for Runtimes {
 
     async fn update(&self, task: &TaskAssignment) -> Result<(), ExecutorError> {
         self.update_limits(task).await
+    }
+
+    async fn renamed(&self, task: &TaskAssignment) {
+        self.write_log_config(task).await;
     }
 
     async fn keep_volumes(&self, task: TaskId) -> Result<(), ExecutorError> {

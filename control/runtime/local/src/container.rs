@@ -251,6 +251,7 @@ impl Container {
             generic: Generic::default(),
             standalone: Some(Box::new(Standalone {
                 run,
+                image_name: Some(self.spec.image_name.clone()),
                 links: self.leased.links().collect(),
                 stdin_once,
                 auto_remove,

@@ -55,18 +55,7 @@ pub(crate) fn writer(
     let Origin { argv, env, image_id, image_labels } = origin;
     let id = task.id.container_id();
     let short: String = id.chars().take(12).collect();
-    // The labels that Swarm gives to its tasks' containers. Users sort their logs by them.
-    let swarm_labels = [
-        ("com.docker.swarm.node.id", task.node.to_string()),
-        ("com.docker.swarm.service.id", task.service.to_string()),
-        ("com.docker.swarm.service.name", task.service_name.clone()),
-        ("com.docker.swarm.task", String::new()),
-        ("com.docker.swarm.task.id", task.id.to_string()),
-        ("com.docker.swarm.task.name", task.name.clone()),
-    ];
-    let mut labels = image_labels;
-    labels.extend(task.spec.labels.clone());
-    labels.extend(swarm_labels.map(|(key, value)| (key.to_owned(), value)));
+    let labels = labels(task, image_labels);
     let variables: Labels = env
         .iter()
         .filter_map(|entry| entry.split_once('='))
@@ -82,7 +71,7 @@ pub(crate) fn writer(
         "ID" => Some(short.clone()),
         "FullID" => Some(id.clone()),
         "Name" => Some(task.name.clone()),
-        "ImageName" => Some(task.spec.image.clone()),
+        "ImageName" => Some(image_name(task).to_owned()),
         "DaemonName" => Some("mesh".to_owned()),
         "Hostname" => Some(context.hostname.clone()),
         _ => None,
@@ -98,13 +87,40 @@ pub(crate) fn writer(
     Ok(Writer {
         tag,
         name: task.name.clone(),
-        image: task.spec.image.clone(),
+        image: image_name(task).to_owned(),
         command: argv.join(" "),
         node: node.to_owned(),
         created_ms: u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default(),
         attributes,
         id,
     })
+}
+
+/// The labels of a task's container.
+pub(crate) fn labels(task: &TaskAssignment, image_labels: Labels) -> Labels {
+    let mut labels = image_labels;
+    labels.extend(task.spec.labels.clone());
+    if task.standalone.is_some() {
+        return labels;
+    }
+
+    // The labels that Swarm gives to its tasks' containers. Users sort their logs by them.
+    let swarm_labels = [
+        ("com.docker.swarm.node.id", task.node.to_string()),
+        ("com.docker.swarm.service.id", task.service.to_string()),
+        ("com.docker.swarm.service.name", task.service_name.clone()),
+        ("com.docker.swarm.task", String::new()),
+        ("com.docker.swarm.task.id", task.id.to_string()),
+        ("com.docker.swarm.task.name", task.name.clone()),
+    ];
+    labels.extend(swarm_labels.map(|(key, value)| (key.to_owned(), value)));
+    labels
+}
+
+/// A task's image, as the user named it.
+pub(crate) fn image_name(task: &TaskAssignment) -> &str {
+    let requested = task.standalone.as_ref().and_then(|own| own.image_name.as_deref());
+    requested.unwrap_or(&task.spec.image)
 }
 
 /// A log server and the current connection to it, if any.

@@ -193,7 +193,11 @@ impl Runtimes {
         };
         written
             .map_err(|error| ExecutorError::io("write", dir.path(), io::Error::other(error)))??;
-        self.start_shim(task.id, &context.files).await?;
+
+        let ((), started) =
+            tokio::join!(self.write_log_config(task), self.start_shim(task.id, &context.files));
+        started?;
+
         let netns =
             Self::netns(&dir).map_err(|error| ExecutorError::io("read", &dir.shim_pid(), error))?;
         Ok(Prepared { netns, health })

@@ -76,6 +76,7 @@ impl Runtimes {
             ref domain,
             ref runtime,
             run: _,
+            image_name: _,
             links: _,
             open_links: _,
         } = *requested;

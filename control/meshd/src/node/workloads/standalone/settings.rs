@@ -24,6 +24,8 @@ impl Standalone {
         let renamed = self.commit_with_leases(&mut edit).await;
         self.index.lock().names.release(if renamed.is_ok() { &old } else { &new }, id);
         renamed?;
+
+        self.executor().renamed(&edit.draft.assignment()).await;
         self.emit(&edit.draft, "rename", [("oldName", format!("/{old}"))]);
         Ok(())
     }
