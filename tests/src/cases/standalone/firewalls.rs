@@ -42,6 +42,12 @@ check() {
     [ $got = "$1" ] || { echo "$warned warnings, though $2 is $1" >&2; exit 1; }
     docker rm -f probe
 }
+# Hides the machine's own files from the package's script. /etc is a copy already.
+purge() {
+    unshare --mount sh -ec 'for dir in /run /var/lib /sys/fs/cgroup /opt/cni; do
+        [ ! -d $dir ] || mount -t tmpfs none $dir
+    done; sh -c "$0" postrm purge' "$(cat "$REPOSITORY"/dist/package/postrm)"
+}
 try() {
     check closed before
     meshctl firewall allow && meshctl firewall allow
@@ -49,6 +55,13 @@ try() {
     check open before && check open after
     "$@" && check open after
     meshctl firewall remove && meshctl firewall remove
+    check closed after
+    meshctl firewall allow
+    meshctl cni install --bin-dir "$PWD" purged
+    purge
+    test ! -e /etc/cni/net.d/mesh-purged.conflist
+    check closed after
+    "$@"
     check closed after
 }
 "#;
