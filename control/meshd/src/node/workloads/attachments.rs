@@ -18,7 +18,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     hash::{BuildHasher, RandomState},
     net::IpAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -49,6 +49,7 @@ use self::{
     namespace::NamespaceState,
     state_file::{Files, Record},
 };
+use super::plumbing::has_interfaces;
 use crate::{node::base::damaged::read_all, options::Options, rpc::messages::AttachmentsRequest};
 
 /// How often to check whether attached network namespaces still exist.
@@ -180,6 +181,12 @@ impl Attached {
         if self.files.is_used() {
             let _ = timeout(DETACH_TIMEOUT, self.compare()).await;
         }
+    }
+
+    /// Whether another runtime has attached the namespace at `path`.
+    pub(super) fn has_namespace(&self, path: &Path) -> bool {
+        let Ok(id) = namespace::identify(path) else { return false };
+        self.all.lock().values().any(|record| record.netns == id && record.boot == self.boot)
     }
 
     fn get(&self, container: &str) -> Option<Record> {
@@ -524,7 +531,8 @@ impl Attached {
     /// Returns the attachment of the request's container, or creates one without interfaces.
     ///
     /// Fails if the namespace belongs to another container or task, because plugging it in again
-    /// would remove that owner's interfaces.
+    /// would remove that owner's interfaces. A standalone container without networks has none:
+    /// Nomad starts one to hold the namespace that it then passes to CNI.
     fn claim(&self, request: &Attach, observed: &NamespaceState) -> Result<Record, AttachError> {
         let AttachmentKey { container, interface, .. } = &request.key;
         let conflict = |why: String| {
@@ -533,8 +541,9 @@ impl Attached {
         let tasks = self.agent.snapshot();
         let is_same_netns =
             |path: &PathBuf| namespace::identify(path).is_ok_and(|id| id == observed.id);
-        let mut tasks = tasks.tasks.values().chain(tasks.left.values());
-        if let Some(task) = tasks.find(|task| task.netns.as_ref().is_some_and(is_same_netns)) {
+        let tasks = tasks.tasks.values().chain(tasks.left.values());
+        let mut owners = tasks.filter(|task| has_interfaces(&task.assignment));
+        if let Some(task) = owners.find(|task| task.netns.as_ref().is_some_and(is_same_netns)) {
             let name = &task.assignment.name;
             return conflict(match task.assignment.standalone {
                 Some(_) => format!("it belongs to container {name}; use `docker network connect`"),

@@ -92,6 +92,22 @@ impl Networks {
         self.state().check(wanted, &self.engine.cluster_records())
     }
 
+    /// Fails if a container has interfaces from `mesh-cni`, which its own would replace.
+    fn check_not_attached(&self, task: TaskId) -> Result<(), NetworkError> {
+        let view = self.engine.agent().snapshot();
+        let netns = view.get(task).and_then(|task| task.netns.as_deref());
+
+        if let Some(netns) = netns
+            && self.attached().is_some_and(|attached| attached.has_namespace(netns))
+        {
+            return Err(NetworkError::Forbidden(format!(
+                "container {} has its networks from mesh-cni: add this one through CNI too",
+                task.hostname()
+            )));
+        }
+        Ok(())
+    }
+
     /// Leases the addresses and ports that a container wants, and frees those that it no longer
     /// wants. An error changes nothing. The caller must not run this concurrently with another
     /// lease or release for the same container.

@@ -45,6 +45,8 @@ impl server::Networks for Standalone {
     async fn connect(self: Arc<Self>, task: TaskId, join: Join) -> Result<(), ApiError> {
         let networks = Arc::clone(&self.networks);
         let connect = move |wanted: &mut NetworkRequest| {
+            networks.check_not_attached(task)?;
+
             let running = networks.state().held().get(&task).map(|held| held.name.clone());
             wanted.connect(join, running.as_deref())?;
             networks.check(wanted)
