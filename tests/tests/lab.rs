@@ -279,6 +279,7 @@ fn main() -> ExitCode {
             registry: true,
             groups: &[
                 cases::standalone::clients::long::GROUP,
+                cases::standalone::corners::GROUP,
                 cases::standalone::firewalls::GROUP,
                 cases::standalone::layer2::programs::GROUP,
                 cases::standalone::dockerfiles::GROUP,

@@ -6,7 +6,11 @@ use std::{env, fs, os::unix::fs::symlink, path::Path};
 use anyhow::{Context, Result, ensure};
 
 use super::{NODE, Node, cases};
-use crate::{cases::containers::push, cluster::run, runner::Skipped};
+use crate::{
+    cases::{containers::push, join},
+    cluster::run,
+    runner::Skipped,
+};
 
 cases!("clients": compose_runs_a_project);
 
@@ -14,13 +18,13 @@ cases!("clients": compose_runs_a_project);
 pub mod long {
     use super::{
         ansible_changes_only_what_differs, bollard_parses_every_answer, cases,
-        docker_py_manages_containers, opentofu_plans_nothing_twice, testcontainers_serves_tests,
-        the_newest_compose_runs_a_project,
+        docker_py_manages_containers, nomad_runs_a_job_on_an_overlay, opentofu_plans_nothing_twice,
+        testcontainers_serves_tests, the_newest_compose_runs_a_project,
     };
 
     cases!("clients": the_newest_compose_runs_a_project, docker_py_manages_containers,
         testcontainers_serves_tests, ansible_changes_only_what_differs,
-        bollard_parses_every_answer, opentofu_plans_nothing_twice);
+        bollard_parses_every_answer, opentofu_plans_nothing_twice, nomad_runs_a_job_on_an_overlay);
 }
 
 const INPUTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
@@ -90,6 +94,23 @@ fn opentofu_plans_nothing_twice(n: &Node<'_>) -> Result<()> {
         tofu(&format!("plan -detailed-exitcode -var release={release}"))?;
     }
     tofu("destroy -auto-approve -var release=2").map(drop)
+}
+
+fn nomad_runs_a_job_on_an_overlay(n: &Node<'_>) -> Result<()> {
+    let nomad = installed("nomad/bin")?;
+    let meshctl = n.c.lab.meshctl().to_string_lossy();
+    join::init(n.c, NODE)?;
+    n.ok("docker network create -d overlay --attachable app")?;
+    n.serve("peer", "--network app")?;
+    n.ok(r#"docker commit -c 'CMD ["sleep", "1d"]' peer pause:1"#)?;
+
+    let port = n.port(8080)?;
+    let private = ["unshare", "--mount-proc", "--pid", "--kill-child"];
+    let script = ["bash", "nomad/run.sh", &nomad, &meshctl, &port];
+    client(n, &[private.as_slice(), script.as_slice()].concat())?;
+
+    n.ok("docker rm -f peer; docker rmi pause:1")?;
+    n.soon_prints("docker network rm app", "app")
 }
 
 fn docker_py_manages_containers(n: &Node<'_>) -> Result<()> {

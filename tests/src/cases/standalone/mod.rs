@@ -6,6 +6,7 @@
 pub mod build;
 pub mod clients;
 pub mod cluster;
+pub mod corners;
 pub mod dockerfiles;
 pub mod faults;
 pub mod files;

@@ -31,6 +31,7 @@ pub(super) fn set_up() -> Result<()> {
     install_python_clients()?;
     let tofu = ["opentofu=1.11", "terraform-provider-docker=4.2"];
     from_conda_forge("target/clients/tofu", &tofu, "tofu")?;
+    from_conda_forge("target/clients/nomad", &["nomad=1.11"], "nomad")?;
     visible(&mut bollard(&["build", "--locked", "--quiet"])?)
 }
 
