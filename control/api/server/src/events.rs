@@ -10,7 +10,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use axum::{
     body::Body,
     extract::State,
-    http::header,
+    http::{HeaderMap, header},
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
@@ -25,9 +25,11 @@ use super::{
     access::{Access, redact},
     error::ApiError,
     image_fields::forms,
+    newer_api,
     request::{Filters, Params},
     shared::Shared,
     time::unix_ns,
+    version::Minor,
 };
 
 /// The filter keys that Docker accepts for events, and `task`.
@@ -49,6 +51,43 @@ const FILTERS: [&str; 15] = [
     "task",
 ];
 
+/// In this format, each record begins with [`RECORD_SEPARATOR`] (RFC 7464).
+const JSON_SEQUENCE: &str = "application/json-seq";
+const RECORD_SEPARATOR: u8 = 0x1e;
+const JSON_LINES: &str = "application/jsonl";
+const NDJSON: &str = "application/x-ndjson";
+
+/// Chooses the first format in the header `Accept` that the API version has.
+fn media_type(headers: &HeaderMap, minor: u32) -> &'static str {
+    let (default, offered): (_, &[&'static str]) = match minor {
+        ..52 => return "application/json",
+        52 => (NDJSON, &[NDJSON, JSON_SEQUENCE]),
+        _ => (JSON_LINES, &[JSON_LINES, NDJSON, JSON_SEQUENCE]),
+    };
+
+    let lists = headers.get_all(header::ACCEPT).iter().filter_map(|list| list.to_str().ok());
+    for entry in lists.flat_map(|list| list.split(',')) {
+        let name = entry.split(';').next().unwrap_or_default().trim();
+        if let Some(media) = offered.iter().copied().find(|media| *media == name) {
+            return media;
+        }
+    }
+    default
+}
+
+fn encode(mut event: api::Event, media: &str, minor: u32) -> Bytes {
+    if minor >= 52 {
+        newer_api::event(&mut event);
+    }
+
+    let mut line = serde_json::to_vec(&event).unwrap_or_default();
+    if media == JSON_SEQUENCE {
+        line.insert(0, RECORD_SEPARATOR);
+    }
+    line.push(b'\n');
+    line.into()
+}
+
 /// The filters and the time range of a `GET /events` request.
 struct Selection {
     filters: Filters,
@@ -60,6 +99,8 @@ struct Selection {
 pub(super) async fn stream(
     State(node_api): State<Shared>,
     access: Access,
+    Minor(minor): Minor,
+    headers: HeaderMap,
     params: Params,
 ) -> Result<Response, ApiError> {
     let filters = params.filters(&FILTERS)?;
@@ -92,8 +133,11 @@ pub(super) async fn stream(
         let _ =
             follow((feed, position), (&local, local_position), &selection, &access, &sender).await;
     });
-    let body = Body::from_stream(ReceiverStream::new(receiver).map(Ok::<_, Infallible>));
-    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+
+    let media = media_type(&headers, minor);
+    let lines = ReceiverStream::new(receiver).map(move |event| encode(event, media, minor));
+    let body = Body::from_stream(lines.map(Ok::<_, Infallible>));
+    Ok(([(header::CONTENT_TYPE, media)], body).into_response())
 }
 
 /// The client disconnected.
@@ -104,20 +148,16 @@ async fn follow(
     (local, mut local_position): (&LocalEvents, u64),
     selection: &Selection,
     access: &Access,
-    sender: &mpsc::Sender<Bytes>,
+    sender: &mpsc::Sender<api::Event>,
 ) -> Result<(), Disconnected> {
-    let send = async |event: &api::Event| {
-        let mut line = serde_json::to_vec(event).unwrap_or_default();
-        line.push(b'\n');
-        sender.send(line.into()).await.map_err(|_| Disconnected)
-    };
+    let send = async |event: api::Event| sender.send(event).await.map_err(|_| Disconnected);
     let mut local_next = local.watch();
     loop {
         let events =
             feed.as_ref().map_or(Ok(Vec::new()), |feed| feed.with_log(|log| log.from(position)));
         let (mut events, mut local_events) = match (events, local.since(local_position)) {
             (Ok(events), Ok(local_events)) => (events, local_events),
-            (Err(Forgotten(count)), _) | (_, Err(count)) => return send(&lost_event(count)).await,
+            (Err(Forgotten(count)), _) | (_, Err(count)) => return send(lost_event(count)).await,
         };
         position += events.len() as u64;
         local_position += local_events.len() as u64;
@@ -135,7 +175,7 @@ async fn follow(
             .map(|e| (**e).clone());
         let mut all: Vec<api::Event> = events.chain(local_events).collect();
         all.sort_by_key(|event| event.time_nano);
-        for event in &all {
+        for event in all {
             send(event).await?;
         }
         let now_ns = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
@@ -407,8 +447,8 @@ mod tests {
             tokio::task::yield_now().await;
         }
         let mut lines = Vec::new();
-        while let Some(line) = receiver.recv().await {
-            lines.push(String::from_utf8(line.to_vec()).unwrap());
+        while let Some(event) = receiver.recv().await {
+            lines.push(serde_json::to_string(&event).unwrap());
         }
         assert!(following.await.unwrap(), "the server ends the stream");
         assert!(lines.len() < 20, "{lines:?}");

@@ -36,6 +36,7 @@ use super::{
     request::{Body, Filters, Params, is_true},
     shared::{Shared, manager, read, wait_while},
     time::until_ms,
+    version::Minor,
 };
 
 /// How long the removal of a network waits for its tasks to end, on top of their grace period.
@@ -137,11 +138,17 @@ fn matches(filters: &Filters, network: &api::Network, is_used: impl Fn() -> bool
         && filters.any("dangling", |wanted| is_true(wanted) != *is_used)
 }
 
+fn local_status(node_api: &Shared, id: &str) -> Option<api::NetworkStatus> {
+    let all = node_api.networks()?.local();
+    all.iter().find(|local| display_id(local.network.id) == id).map(local_network::status)
+}
+
 /// `GET /networks/{id}`.
 pub(super) async fn inspect(
     State(node_api): State<Shared>,
     access: Access,
     Path(id): Path<String>,
+    Minor(minor): Minor,
     params: Params,
 ) -> Result<Json<api::Network>, ApiError> {
     let missing = || ApiError::not_found(format!("network {id} not found"));
@@ -155,7 +162,10 @@ pub(super) async fn inspect(
     let found = find_on_node(&node_api, &id).await.map(display_id);
     let found = node_local_view(&node_api).into_iter().find(|it| Some(&it.id) == found.as_ref());
     let is_on_node = found.is_some();
-    if let Some(found) = found.filter(|found| scope.is_empty() || found.scope == scope) {
+    if let Some(mut found) = found.filter(|found| scope.is_empty() || found.scope == scope) {
+        if minor >= 52 {
+            found.status = local_status(&node_api, &found.id);
+        }
         return Ok(Json(redact::node_network(&access, found)));
     }
     let Some(local_node) = manager(&node_api) else { return Err(missing()) };

@@ -1,5 +1,6 @@
 //! Gives clients of older API versions what Docker has since removed from its responses. Newer
-//! fields stay, since earlier releases sent them at every version.
+//! fields stay, since earlier releases sent them at every version. For versions after 1.51, it
+//! applies [`newer_api`].
 
 use axum::{
     body::to_bytes,
@@ -8,7 +9,7 @@ use axum::{
 };
 use serde_json::{Value, json};
 
-use crate::error::ApiError;
+use crate::{error::ApiError, newer_api};
 
 /// Adapts the response of a route to API version 1.`minor`.
 pub(crate) async fn adapt(route: &str, minor: u32, mut response: Response) -> Response {
@@ -23,6 +24,8 @@ pub(crate) async fn adapt(route: &str, minor: u32, mut response: Response) -> Re
         "/system/df" if minor < 44 => |usage, _| add_virtual_sizes(&mut usage["Images"]),
         "/images/{*image}" if minor < 50 => image,
         "/containers/{id}/json" if minor < 45 => |container, _| add_id_to_aliases(container),
+        "/images/{*image}" if minor >= 52 => |image, _| newer_api::image(image),
+        "/containers/{id}/json" if minor >= 52 => |container, _| newer_api::container(container),
         _ => return response,
     };
     // A push has the same route as an inspection, but streams its progress.

@@ -9,17 +9,17 @@ use axum::{
     middleware::{self, Next},
     response::Response,
 };
-use mesh_api::API_VERSION;
 use mesh_metrics::list;
 use tower::ServiceExt as _;
 
 use super::{
+    access::Caller,
     containers,
     error::ApiError,
     older_api, routes,
     shared::Shared,
     unread_body,
-    version::{RequestedVersion, refuse_version},
+    version::{Minor, RequestedVersion, advertised, refuse_version},
 };
 
 pub(crate) fn router(node_api: Shared) -> Router {
@@ -53,10 +53,8 @@ async fn finish(
         .extensions()
         .get::<RequestedVersion>()
         .and_then(|version| refuse_version(&version.0));
-    let minor = request
-        .extensions()
-        .get::<RequestedVersion>()
-        .and_then(|it| it.0.split('.').nth(1)?.parse().ok());
+    let Minor(minor) = Minor::of(request.extensions());
+    let is_task = matches!(request.extensions().get::<Caller>(), Some(Caller::Task(_)));
     let start = Instant::now();
     let method = method_name(request.method());
     // Label the metrics with the route's pattern. With the actual path, clients could create any
@@ -76,13 +74,13 @@ async fn finish(
         unread.discard().await;
     }
     let route = route.as_ref().map_or("none", MatchedPath::as_str);
-    if let Some(minor) = minor.filter(|_| method != "HEAD") {
+    if method != "HEAD" {
         response = older_api::adapt(route, minor, response).await;
     }
     list::API_REQUESTS.count(&[method, route, response.status().as_str()]);
     list::API_SECONDS.observe_since(&[method], start);
     let headers = response.headers_mut();
-    let (major, minor) = API_VERSION;
+    let (major, minor) = advertised(is_task);
     if let Ok(version) = HeaderValue::from_str(&format!("{major}.{minor}")) {
         headers.insert("api-version", version);
     }

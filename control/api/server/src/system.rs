@@ -9,8 +9,7 @@ use axum::{
 use ipnetwork::IpNetwork;
 use jiff::Timestamp;
 use mesh_api::{
-    API_VERSION, ComponentVersion, Info, MIN_API_VERSION, Map, RemoteManager, SwarmInfo,
-    VersionInfo,
+    ComponentVersion, Info, MIN_API_VERSION, Map, RemoteManager, SwarmInfo, VersionInfo,
 };
 use mesh_control::model::Role;
 use mesh_image::DOCKER_IO;
@@ -24,6 +23,7 @@ use super::{
     node_api::{EngineFacts, LocalState, Membership, SwarmState},
     paths,
     shared::{Shared, read},
+    version::advertised,
 };
 
 /// The build time in seconds since the Unix epoch. Only reproducible builds set this variable;
@@ -61,13 +61,13 @@ fn go_arch(machine: &str) -> &str {
 }
 
 /// `GET /version`.
-pub(super) async fn version(State(node_api): State<Shared>) -> Json<VersionInfo> {
+pub(super) async fn version(State(node_api): State<Shared>, access: Access) -> Json<VersionInfo> {
     let engine = node_api.local().engine;
     let dotted = |(major, minor): (u32, u32)| format!("{major}.{minor}");
     let info = VersionInfo {
         platform: Map::from([("Name".into(), "mesh".into())]),
         version: engine.version,
-        api_version: dotted(API_VERSION),
+        api_version: dotted(advertised(matches!(access, Access::Task))),
         min_api_version: dotted(MIN_API_VERSION),
         git_commit: "unknown".into(),
         go_version: "none (Rust)".into(),

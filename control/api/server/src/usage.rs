@@ -3,6 +3,8 @@
 use std::{fs, io, path::Path};
 
 use axum::{Json, extract::State};
+use mesh_api as api;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 pub use super::disk::bytes;
@@ -11,12 +13,18 @@ use super::{
     disk::entries,
     error::ApiError,
     images::{self, build::DIRECTORY},
+    request::Params,
     shared::Shared,
+    version::Minor,
     volumes,
 };
 
 /// `GET /system/df`.
-pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, ApiError> {
+pub(super) async fn disk(
+    State(node_api): State<Shared>,
+    Minor(minor): Minor,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
     let state_dir = node_api.local().engine.state_dir;
     let measured = tokio::task::spawn_blocking({
         let (state_dir, volumes) = (state_dir.clone(), node_api.volumes().clone());
@@ -53,12 +61,67 @@ pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, 
     let (images, layers) = images::summaries(&node_api);
     let cache = json!({"ID": "buildah", "Type": "regular", "Size": built});
     let cache = Vec::from_iter((built > 0).then_some(cache));
-    Ok(Json(json!({
-        "LayersSize": layers, "BuilderSize": built, "Images": images, "BuildCache": cache,
-        "Containers": containers::usage(&node_api).await?,
-        "Volumes": volumes,
-        "Daemon": [{"Name": "raft", "Size": raft}, {"Name": "state", "Size": rest}],
-    })))
+    let containers = containers::usage(&node_api).await?;
+
+    let mut answer = json!({});
+    // Docker has announced the end of these fields for 1.53, but still sends them.
+    if minor < 52 || !params.flag("verbose") {
+        answer = json!({
+            "LayersSize": layers, "BuilderSize": built, "Images": images, "BuildCache": cache,
+            "Containers": containers, "Volumes": volumes,
+        });
+    }
+    answer["Daemon"] = json!([{"Name": "raft", "Size": raft}, {"Name": "state", "Size": rest}]);
+
+    if minor >= 52 {
+        let verbose = params.flag("verbose");
+        answer["ImageUsage"] = totals(&images, verbose, image_use);
+        answer["ImageUsage"]["TotalSize"] = layers.into();
+        answer["ContainerUsage"] = totals(&containers, verbose, container_use);
+        answer["VolumeUsage"] = totals(&volumes, verbose, volume_use);
+        answer["BuildCacheUsage"] =
+            totals(&cache, verbose, |_| Use { bytes: built, is_active: false });
+    }
+    Ok(Json(answer))
+}
+
+/// What one object takes on the disk, apart from what it shares.
+struct Use {
+    bytes: u64,
+    is_active: bool,
+}
+
+fn image_use(image: &api::ImageSummary) -> Use {
+    let shared = u64::try_from(image.shared_size).unwrap_or(0);
+    Use { bytes: image.size.saturating_sub(shared), is_active: image.containers > 0 }
+}
+
+fn container_use(container: &api::ContainerSummary) -> Use {
+    let is_active = ["paused", "restarting", "running"].contains(&container.state.as_str());
+    Use { bytes: container.size_rw.unwrap_or(0), is_active }
+}
+
+fn volume_use(volume: &api::Volume) -> Use {
+    match &volume.usage_data {
+        Some(usage) => Use { bytes: usage.size, is_active: usage.ref_count > 0 },
+        None => Use { bytes: 0, is_active: true },
+    }
+}
+
+/// Sums up the objects of one kind, as API version 1.52 does.
+fn totals<T: Serialize>(items: &[T], verbose: bool, measure: impl Fn(&T) -> Use) -> Value {
+    let (active, idle): (Vec<Use>, Vec<Use>) =
+        items.iter().map(measure).partition(|item| item.is_active);
+    let size = |uses: &[Use]| uses.iter().map(|item| item.bytes).sum::<u64>();
+
+    let mut totals = json!({
+        "TotalCount": items.len(), "TotalSize": size(&active) + size(&idle),
+        "ActiveCount": active.len(), "Reclaimable": size(&idle),
+    });
+    if verbose {
+        totals["Items"] = json!(items);
+    }
+    totals
 }
 
 #[cfg(test)]

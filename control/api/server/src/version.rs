@@ -1,13 +1,45 @@
 //! The API version in a request's path, and which versions are supported.
 
+use std::convert::Infallible;
+
 use axum::{
-    extract::Request,
-    http::{StatusCode, Uri, uri::PathAndQuery},
+    extract::{FromRequestParts, Request},
+    http::{Extensions, StatusCode, Uri, request::Parts, uri::PathAndQuery},
     response::{IntoResponse as _, Response},
 };
 use mesh_api::{API_VERSION, MIN_API_VERSION};
 
 use super::error::ApiError;
+
+const MAX_API_VERSION: (u32, u32) = (1, 54);
+
+/// The newest version that a client is offered. A task keeps the version that it has negotiated,
+/// but its next request may reach a manager of an older release.
+pub(crate) fn advertised(is_task: bool) -> (u32, u32) {
+    if is_task { API_VERSION } else { MAX_API_VERSION }
+}
+
+/// The `NN` of a request's version `1.NN`. Without a version it is that of [`API_VERSION`], so that
+/// an upgrade takes no field from a script.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Minor(pub(crate) u32);
+
+impl Minor {
+    pub(crate) fn of(extensions: &Extensions) -> Self {
+        let version = extensions.get::<RequestedVersion>();
+        let minor = version.and_then(|version| version.0.split('.').nth(1)?.parse().ok());
+
+        Self(minor.unwrap_or(API_VERSION.1))
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Minor {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(Self::of(&parts.extensions))
+    }
+}
 
 /// The `/v1.NN` that a request's path began with.
 #[derive(Debug, Clone)]
@@ -49,8 +81,8 @@ pub(crate) fn refuse_version(version: &str) -> Option<Response> {
     };
     let requested: Vec<u32> = version.split('.').map(number).collect();
     let known = |(major, minor): (u32, u32)| [major, minor];
-    if requested[..] > known(API_VERSION)[..] {
-        let (major, minor) = API_VERSION;
+    if requested[..] > known(MAX_API_VERSION)[..] {
+        let (major, minor) = MAX_API_VERSION;
         return Some(
             ApiError::bad_request(format!(
                 "client version {version} is too new. Maximum supported API version is \
@@ -89,9 +121,9 @@ mod tests {
 
     #[test]
     fn only_known_versions_pass() {
-        assert!(refuse_version("1.24").is_none() && refuse_version("1.51").is_none());
-        assert!(refuse_version("1.12").is_some() && refuse_version("1.52").is_some());
-        for odd in ["1", "1.", ".", "1.51.1", "99999999999.1"] {
+        assert!(refuse_version("1.24").is_none() && refuse_version("1.54").is_none());
+        assert!(refuse_version("1.12").is_some() && refuse_version("1.55").is_some());
+        for odd in ["1", "1.", ".", "1.54.1", "99999999999.1"] {
             assert!(refuse_version(odd).is_some(), "{odd}");
         }
     }

@@ -1,6 +1,7 @@
 //! Versions and limits that the daemon and its clients share.
 
-/// The newest version of the Docker Engine API that the daemon supports.
+/// The version of the Docker Engine API that these types describe. Every release supports it, and
+/// uses it for paths without a version. `GET /version` names the newest that a daemon supports.
 pub const API_VERSION: (u32, u32) = (1, 51);
 /// The oldest version of the Docker Engine API that the daemon supports. A Docker client falls back
 /// to this version permanently if its first ping fails.

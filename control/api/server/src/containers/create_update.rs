@@ -16,24 +16,27 @@ use super::lookup::find;
 use crate::{
     convert::run::{self, Context},
     error::ApiError,
-    images,
+    images, newer_api,
     node_api::{
         containers::Container,
         standalone::{Change, Lifecycle},
     },
     request::{Body, Params},
     shared::Shared,
+    version::Minor,
 };
 
 /// `POST /containers/create`.
 pub(crate) async fn create(
     State(node_api): State<Shared>,
+    Minor(minor): Minor,
     params: Params,
     body: Body,
 ) -> Result<(StatusCode, Json<api::ContainerCreated>), ApiError> {
     let (body, mut context) = (body.value()?, Context::default());
     context.more = run::MoreSettings::parse(&body)?;
-    let input = run::parse(body)?;
+    let mut input = run::parse(body)?;
+    let unbound = newer_api::empty_bindings(&mut input, minor);
     let name = Some(params.text("name")).filter(|name| !name.is_empty()).map(str::to_owned);
     let image = image(&node_api, &input.image, params.text("platform"))?;
     if let Some(name) = input.host_config.ipc_mode.strip_prefix("container:") {
@@ -60,6 +63,7 @@ pub(crate) async fn create(
         context.inherit(find_referenced(&node_api, other).await?.mounts, mode)?;
     }
     let (spec, mut warnings) = run::container(input, &image, context)?;
+    warnings.extend(unbound);
     // Docker refuses such a link on this network, but release 0.3 accepted it.
     let on_bridge = spec.networking.joins.iter().find(|join| join.network == "bridge");
     for link in on_bridge.map_or(&[][..], |join| &join.links) {

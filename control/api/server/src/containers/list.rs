@@ -4,6 +4,8 @@ use std::{io, ops::RangeInclusive};
 
 use axum::{Json, extract::State};
 use mesh_api as api;
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::{
     inspect,
@@ -16,6 +18,7 @@ use crate::{
     request::{Filters, Params, is_true, like},
     shared::Shared,
     time::now_ms,
+    version::Minor,
 };
 
 /// The filter keys that Docker accepts for containers.
@@ -28,11 +31,27 @@ const FILTERS: [&str; 14] = [
 const STATES: [&str; 7] =
     ["created", "dead", "exited", "paused", "removing", "restarting", "running"];
 
+/// A container in the list.
+#[derive(Serialize)]
+pub(crate) struct Row {
+    #[serde(flatten)]
+    summary: api::ContainerSummary,
+    /// From API version 1.52.
+    #[serde(rename = "Health", skip_serializing_if = "Option::is_none")]
+    health: Option<Value>,
+}
+
+fn health(container: &Container) -> Value {
+    let failures = container.health.as_ref().map_or(0, |health| health.failing_streak);
+    json!({"Status": inspect::health(container), "FailingStreak": failures})
+}
+
 /// `GET /containers/json`.
 pub(crate) async fn list(
     State(node_api): State<Shared>,
+    Minor(minor): Minor,
     params: Params,
-) -> Result<Json<Vec<api::ContainerSummary>>, ApiError> {
+) -> Result<Json<Vec<Row>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     check(&filters)?;
     let limit = match params.text("limit") {
@@ -67,7 +86,7 @@ pub(crate) async fn list(
             summary.size_rw = Some(written);
             summary.size_root_fs = Some(inspect::root_size(container, written));
         }
-        summaries.push(summary);
+        summaries.push(Row { summary, health: (minor >= 52).then(|| health(container)) });
     }
     Ok(Json(summaries))
 }

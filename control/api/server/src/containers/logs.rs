@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{inspect, lookup::find, stream::media};
 use crate::{
     error::ApiError, frame::frame, node_api::containers::Container, request::Params,
-    shared::Shared, time::unix_ns,
+    shared::Shared, time::unix_ns, version::Minor,
 };
 
 /// The longest expected delay between a container writing a log line and its arrival here. The
@@ -39,8 +39,13 @@ struct LineFormat {
 pub(crate) async fn logs(
     State(node_api): State<Shared>,
     Path(id): Path<String>,
+    Minor(minor): Minor,
     params: Params,
 ) -> Result<Response, ApiError> {
+    if minor >= 54 && !params.text("format").is_empty() {
+        return Err(ApiError::not_implemented("a format for logs (format)"));
+    }
+
     let (stdout, stderr) = (params.flag("stdout"), params.flag("stderr"));
     if !stdout && !stderr {
         return Err(ApiError::bad_request("Bad parameters: you must choose at least one stream"));

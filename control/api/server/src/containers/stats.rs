@@ -79,7 +79,9 @@ async fn follow(
 
 fn stats_json(container: &Container, current: Option<&Usage>, previous: Option<&Usage>) -> Value {
     let (id, name) = (container.task().container_id(), format!("/{}", container.assignment.name));
-    let Some(current) = current else { return json!({ "id": id, "name": name }) };
+    let Some(current) = current else {
+        return json!({ "id": id, "name": name, "os_type": "linux" });
+    };
     let disk = |(read, written): (u64, u64)| {
         json!([
             { "major": 0, "minor": 0, "op": "read", "value": read },
@@ -91,6 +93,7 @@ fn stats_json(container: &Container, current: Option<&Usage>, previous: Option<&
     json!({
         "id": id,
         "name": name,
+        "os_type": "linux",
         "read": timestamp(current.at_ns),
         "preread": timestamp(previous.map_or(0, |previous| previous.at_ns)),
         "num_procs": 0,

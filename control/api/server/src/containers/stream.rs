@@ -29,7 +29,7 @@ use crate::{
     frame::frame,
     node_api::{ExecInput, ExecOutput, ExecSession},
     request::ConnectionPermit,
-    version::RequestedVersion,
+    version::Minor,
 };
 
 /// The size of a read buffer, in bytes.
@@ -137,9 +137,8 @@ impl Connection {
         let upgradable = request.headers().contains_key(header::UPGRADE);
         let upgrade = upgradable.then(|| hyper::upgrade::on(&mut *request));
         let permit = request.extensions().get::<ConnectionPermit>().cloned();
-        let version = request.extensions().get::<RequestedVersion>();
-        let minor = version.and_then(|RequestedVersion(text)| text.split_once('.')?.1.parse().ok());
-        Self { upgrade, permit, supports_frames: minor.is_none_or(|minor: u32| minor >= 42) }
+        let Minor(minor) = Minor::of(request.extensions());
+        Self { upgrade, permit, supports_frames: minor >= 42 }
     }
 
     /// Whether the client can send input.

@@ -213,21 +213,33 @@ fn ip_range(spec: &NetworkSpec, subnet: IpNetwork) -> Option<IpNetwork> {
 
 /// How full each subnet of a network is.
 pub(super) fn status(network: &Network) -> api::NetworkStatus {
+    let leased = |part: IpNetwork| network.leases.range(part.network()..=part.broadcast()).count();
+    status_of(&network.spec, network.subnets(), &leased)
+}
+
+/// Like [`status`]. `leased` counts the addresses that are taken in a range.
+pub(super) fn status_of(
+    spec: &NetworkSpec,
+    subnets: impl Iterator<Item = Subnet>,
+    leased: &dyn Fn(IpNetwork) -> usize,
+) -> api::NetworkStatus {
     let to_entry = |Subnet { range, .. }: Subnet| {
-        (range.to_string(), usage(network, range, ip_range(&network.spec, range).unwrap_or(range)))
+        (range.to_string(), usage(leased, range, ip_range(spec, range).unwrap_or(range)))
     };
-    api::NetworkStatus {
-        ipam: api::IpamStatus { subnets: network.subnets().map(to_entry).collect() },
-    }
+    api::NetworkStatus { ipam: api::IpamStatus { subnets: subnets.map(to_entry).collect() } }
 }
 
 /// Counts a subnet's used and free addresses. As in Docker, the network address and IPv4's
 /// broadcast address count as used.
-fn usage(network: &Network, subnet: IpNetwork, pool: IpNetwork) -> api::SubnetStatus {
+fn usage(
+    leased: &dyn Fn(IpNetwork) -> usize,
+    subnet: IpNetwork,
+    pool: IpNetwork,
+) -> api::SubnetStatus {
     let reserved = [Some(subnet.network()), subnet.is_ipv4().then(|| subnet.broadcast())];
     let in_use = |part: IpNetwork| {
-        let leased = network.leases.range(part.network()..=part.broadcast()).count();
-        (leased + reserved.iter().flatten().filter(|address| part.contains(**address)).count())
+        (leased(part)
+            + reserved.iter().flatten().filter(|address| part.contains(**address)).count())
             as u64
     };
     let host_bits = if pool.is_ipv4() { 32 } else { 128 } - u32::from(pool.prefix());

@@ -175,6 +175,20 @@ pub(crate) fn local(LocalNetwork { network, containers }: &LocalNetwork) -> api:
     }
 }
 
+/// How full each subnet of a local network is.
+pub(crate) fn status(LocalNetwork { network, containers }: &LocalNetwork) -> api::NetworkStatus {
+    let spec = &network.spec.common;
+    let leases = containers.iter().filter_map(|(_, _, lease)| lease.as_ref());
+
+    let mut taken = Vec::from_iter(leases.flat_map(ipam::leased).map(|address| address.ip()));
+    taken.extend(network.subnets.iter().map(|subnet| subnet.gateway));
+    taken.extend(spec.aux_addresses.values().copied());
+
+    ipam::status_of(spec, network.subnets.iter().copied(), &|part| {
+        taken.iter().filter(|address| part.contains(**address)).count()
+    })
+}
+
 /// Converts an overlay network as a worker knows it. The revision stream gives workers neither its
 /// labels nor its creation time.
 pub(crate) fn overlay(Overlay { network, endpoints }: &Overlay) -> api::Network {

@@ -29,6 +29,7 @@ use super::{
     request::{Body, Filters, Params},
     shared::Shared,
     time::until_ms,
+    version::Minor,
 };
 
 impl From<StoreError> for ApiError {
@@ -100,8 +101,13 @@ pub(super) fn find(node_api: &Shared, name: &str) -> Result<Image, ApiError> {
 /// `GET /images/json`.
 pub(super) async fn list(
     State(node_api): State<Shared>,
+    Minor(minor): Minor,
     params: Params,
 ) -> Result<Json<Vec<api::ImageSummary>>, ApiError> {
+    if minor >= 54 && params.flag("identity") {
+        return Err(ApiError::not_implemented("the verified origin of images (identity)"));
+    }
+
     let filters =
         params.filters(&["before", "since", "dangling", "label", "reference", "until"])?;
     filters.only("dangling", &["true", "false", "1", "0"])?;
@@ -135,6 +141,13 @@ pub(super) async fn list(
         let all: BTreeMap<_, _> =
             summaries(&node_api).0.into_iter().map(|image| (image.id, image.shared_size)).collect();
         rows.iter_mut().for_each(|i| i.shared_size = all.get(&i.id).copied().unwrap_or(-1));
+    }
+    if minor >= 52 {
+        let uses = node_api.images().uses();
+        let by_id = BTreeMap::from_iter(uses.iter().map(|(id, count)| (id.to_string(), *count)));
+        for row in &mut rows {
+            row.containers = by_id.get(&row.id).map_or(0, |count| *count as i64);
+        }
     }
     rows.sort_by_key(|image| std::cmp::Reverse(image.created));
     Ok(Json(rows))

@@ -125,7 +125,7 @@ async fn ping_names_versions_and_membership() {
     for method in ["GET", "HEAD"] {
         let answer = http::send(&server.dir, method, "/_ping", "", Vec::new()).await;
         assert_eq!(answer.status, 200);
-        assert_eq!(answer.header("api-version"), "1.51");
+        assert_eq!(answer.header("api-version"), "1.54");
         assert_eq!(answer.header("ostype"), "linux");
         assert_eq!(answer.header("swarm"), "inactive");
         assert_eq!(answer.header("docker-experimental"), "false");
@@ -144,7 +144,7 @@ async fn every_supported_version_prefix_works() {
         assert_eq!(server.get(path).await.0, 200, "{path}");
     }
     let (status, answer) = server.get("/v1.99/info").await;
-    let expected = "client version 1.99 is too new. Maximum supported API version is 1.51";
+    let expected = "client version 1.99 is too new. Maximum supported API version is 1.54";
     assert_eq!((status, message(&answer)), (400, expected));
     for path in ["/v1.12/info", "/v1/info"] {
         let old = http::send(&server.dir, "GET", path, "", Vec::new()).await;

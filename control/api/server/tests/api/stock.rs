@@ -92,7 +92,7 @@ async fn swarm_and_node_verbs() {
     assert!(docker.fails("node demote m1").await.contains("demote the last manager"));
     assert!(docker.ok("node promote m1").await.contains("is already a manager"));
     let version = docker.ok("version").await;
-    assert!(version.contains("1.51 (minimum version 1.24)"), "{version}");
+    assert!(version.contains("1.54 (minimum version 1.24)"), "{version}");
     assert!(!version.contains("1970"), "{version}");
     let info = docker.ok("info").await;
     for expected in ["Managers: 1", "Storage Driver: overlay2", "Volume: local", "null overlay"] {
