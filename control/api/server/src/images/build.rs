@@ -1,4 +1,4 @@
-//! `POST /build`, Docker's classic route. buildah builds, and never talks to a registry: it gets
+//! `POST /build`, in both versions. buildah builds, and never talks to a registry: it gets
 //! its base images from the node, so the node's mirrors, proxies and local images apply.
 
 use std::{
@@ -35,8 +35,9 @@ pub(crate) use super::buildah::DIRECTORY;
 use super::{
     buildah::{self, CACHE, Workspace, failed},
     derive,
-    dockerfile::{Base, Dockerfile},
+    dockerfile::{Base, Dockerfile, Rewritten},
     names,
+    session::Session,
     stream::{error_json, line, lines},
 };
 use crate::{disk, error::ApiError, request::Params, shared::Shared, tar_body, time::until_ms};
@@ -68,7 +69,7 @@ const REFUSED: [(&str, &str, &[&str]); 6] = [
     ("outputs", "--output", &["null", "[]"]),
     ("remote", "a build context at a URL", &[]),
     ("securityopt", "--security-opt", &[]),
-    ("version", "BuildKit in the daemon", &["1"]),
+    ("version", "a builder other than 1 and 2", &["1", "2"]),
 ];
 
 /// A parameter whose value is JSON.
@@ -82,6 +83,11 @@ fn decoded<T: DeserializeOwned + Default>(
 }
 
 fn flags(params: &Params) -> Result<Vec<String>, ApiError> {
+    if params.text("remote") == "client-session" {
+        let text = "a build context in the session is not implemented by mesh: send it as a tar \
+                    archive, or set DOCKER_BUILDKIT=0";
+        return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, text));
+    }
     for (name, feature, accepted) in REFUSED {
         if params.all(name).any(|value| !accepted.contains(&value)) {
             return Err(ApiError::not_implemented(format!("{feature} ({name})")));
@@ -132,6 +138,7 @@ struct Build {
     node_api: Shared,
     params: Params,
     headers: HeaderMap,
+    session: Option<Session>,
     workspace: Workspace,
     output: mpsc::Sender<io::Result<Bytes>>,
     stalled: Notify,
@@ -144,6 +151,12 @@ pub(crate) async fn build(
     headers: HeaderMap,
     request: Request,
 ) -> Result<Response, ApiError> {
+    // This comes first, so that every refusal closes the session.
+    let session = match (params.text("version"), params.text("session")) {
+        ("2", id) if !id.is_empty() => Some(Session::take(id).await?),
+        _ => None,
+    };
+
     if !buildah::is_installed() {
         let text = "docker build needs buildah on this node: run `apt install buildah crun` or \
                     `dnf install buildah`. See /usr/share/doc/mesh/docs/images.md#building";
@@ -189,10 +202,14 @@ pub(crate) async fn build(
     }
 
     dockerfile.text = text;
-    let bases = dockerfile.rewrite(&BTreeMap::new())?.bases;
+    let Rewritten { text: steps, bases, .. } = dockerfile.rewrite(&BTreeMap::new())?;
+    if let Some(session) = &session {
+        session.check_mounts(&steps)?;
+    }
 
     let (output, receiver) = mpsc::channel(8);
-    let build = Build { node_api, params, headers, workspace, output, stalled: Notify::new() };
+    let build =
+        Build { node_api, params, headers, session, workspace, output, stalled: Notify::new() };
     tokio::spawn(async move {
         let built = tokio::select! {
             () = build.output.closed() => return,
@@ -263,7 +280,11 @@ impl Build {
         self.workspace.output(&["push", "--quiet", id.trim(), "docker-archive:built.tar"]).await?;
         let archive = File::open(self.workspace.dir.join("built.tar")).map_err(failed)?;
         for (Image { id, .. }, _) in self.node_api.images().load(archive).await? {
-            self.send(json!({"aux": {"ID": id}})).await;
+            let mut result = json!({"aux": {"ID": id}});
+            if self.params.text("version") == "2" {
+                result["id"] = "moby.image.id".into();
+            }
+            self.send(result).await;
             self.say(format!("Successfully built {}\n", id.short())).await;
             for tag in tags {
                 self.node_api.images().tag(id, tag).await?;
@@ -313,6 +334,13 @@ impl Build {
         Ok(image["Docker"]["config"]["OnBuild"].get(0).is_some())
     }
 
+    async fn login(&self, registry: &str) -> Option<Credentials> {
+        match login(&self.headers, registry) {
+            Some(found) => Some(found),
+            None => self.session.as_ref()?.login(registry).await,
+        }
+    }
+
     /// Puts a base image into buildah's cache, and returns its id there.
     async fn provide(&self, base: &Base) -> Result<String, ApiError> {
         let (images, registry) = (self.node_api.images(), self.node_api.registry());
@@ -324,7 +352,7 @@ impl Build {
             _ => {
                 let name = names::reference(&base.name)?;
                 self.say(format!("Pulling {name}\n")).await;
-                let login = login(&self.headers, name.registry()).unwrap_or_default();
+                let login = self.login(name.registry()).await.unwrap_or_default();
                 images.pull(registry, &name, &login, &platform, &watch::Sender::default()).await?
             }
         };

@@ -6,7 +6,9 @@ mod buildah;
 mod changes;
 pub(crate) mod derive;
 mod dockerfile;
+mod grpc;
 mod names;
+pub(crate) mod session;
 mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
