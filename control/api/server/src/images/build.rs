@@ -259,6 +259,10 @@ impl Build {
         File::open(&self.workspace.cache)
             .and_then(|it| it.set_modified(SystemTime::now()))
             .map_err(failed)?;
+        if !self.params.flag("nocache") {
+            self.workspace.keep_cache_mounts().map_err(failed)?;
+        }
+
         // The target may not need a base that is missing, so the build is tried all the same.
         let mut missing = String::new();
         let mut ids = BTreeMap::new();

@@ -2,6 +2,7 @@
 
 use std::{
     env, fs, io,
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Stdio,
     thread,
@@ -107,6 +108,17 @@ impl Workspace {
         let dir = own.join(format!("{id:x}"));
         fs::create_dir_all(dir.join("context"))?;
         Ok(Self { cache, dir })
+    }
+
+    /// Makes `RUN --mount=type=cache` outlive this build. buildah has such mounts among its
+    /// temporary files, under a name that depends on its version.
+    pub(super) fn keep_cache_mounts(&self) -> io::Result<()> {
+        for name in ["buildah-cache", "buildah-cache-0"] {
+            let kept = self.cache.join(name);
+            fs::create_dir_all(&kept)?;
+            symlink(kept.canonicalize()?, self.dir.join(name))?;
+        }
+        Ok(())
     }
 
     /// buildah gets PID and mount namespaces that end with it and with the daemon. So a cancelled
