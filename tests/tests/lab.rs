@@ -283,6 +283,7 @@ fn main() -> ExitCode {
                 cases::standalone::firewalls::GROUP,
                 cases::standalone::layer2::programs::GROUP,
                 cases::standalone::dockerfiles::GROUP,
+                cases::standalone::newest::GROUP,
             ],
             step_timeout: Duration::from_mins(15),
             ..DEFAULT

@@ -126,7 +126,7 @@ fn unused_images_are_collected(c: &Cluster) -> Result<()> {
 }
 
 /// A second registry, which requires a login and has one user.
-struct PrivateRegistry {
+pub(super) struct PrivateRegistry {
     process: Child,
     address: String,
     /// The directory in which the clients store credentials.
@@ -135,7 +135,7 @@ struct PrivateRegistry {
 
 impl PrivateRegistry {
     /// Starts the registry. With a `name`, it serves only TLS, with a certificate for that name.
-    fn start(c: &Cluster, name: Option<&str>) -> Result<Self> {
+    pub(super) fn start(c: &Cluster, name: Option<&str>) -> Result<Self> {
         let dir = c.lab.places().state.join("closed");
         fs::create_dir_all(&dir)?;
         let tls = match name {

@@ -27,9 +27,9 @@ pub mod long {
         bollard_parses_every_answer, opentofu_plans_nothing_twice, nomad_runs_a_job_on_an_overlay);
 }
 
-const INPUTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
+pub(super) const INPUTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
 /// The directory below which `cargo xtask` installs the clients.
-const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
+pub(super) const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
 
 /// Runs a command on the node itself, because API clients expect published ports on the local host.
 /// The environment is cleared, because the user's settings could point the client at another Docker
@@ -44,7 +44,7 @@ fn client(n: &Node<'_>, command: &[&str]) -> Result<String> {
 
 /// Returns the path of a program that `cargo xtask` installs only for the long test run. Skips the
 /// case if the program is missing.
-fn installed(program: &str) -> Result<String> {
+pub(super) fn installed(program: &str) -> Result<String> {
     let path = format!("{TARGET}/clients/{program}");
     let remedy = "`cargo xtask test long-clients` installs it";
     ensure!(Path::new(&path).exists(), Skipped(format!("there is no {path}; {remedy}")));
@@ -68,12 +68,17 @@ fn compose_session(n: &Node<'_>, peer: &str) -> Result<()> {
     let settings = n.scratch().join(".docker");
     fs::create_dir(&settings)?;
     symlink(plugins, settings.join("cli-plugins"))?;
-    let session = fs::read_to_string(format!("{INPUTS}/compose/session.txt"))?;
+    replay(n, "compose/session.txt", "cd compose", "60")
+}
+
+/// Runs each command of a session after `prelude`, for at most `seconds`, and checks its output.
+pub(super) fn replay(n: &Node<'_>, file: &str, prelude: &str, seconds: &str) -> Result<()> {
+    let session = fs::read_to_string(format!("{INPUTS}/{file}"))?;
     for step in session.split("\n$ ").skip(1) {
         let mut lines = step.lines().filter(|line| !line.starts_with('#'));
-        let script = format!("cd compose; {}", lines.next().context("an empty command")?);
+        let script = format!("{prelude}; {}", lines.next().context("an empty command")?);
         let expected: Vec<_> = lines.flat_map(str::split_whitespace).collect();
-        let printed = client(n, &["timeout", "60", "bash", "-euo", "pipefail", "-c", &script])?;
+        let printed = client(n, &["timeout", seconds, "bash", "-euo", "pipefail", "-c", &script])?;
         let printed: Vec<_> = printed.split_whitespace().collect();
         ensure!(printed == expected, "{script}: printed {printed:?}, not {expected:?}");
     }

@@ -14,6 +14,7 @@ pub mod firewalls;
 pub mod layer2;
 pub mod lifecycle;
 pub mod networks;
+pub mod newest;
 pub mod options;
 
 use std::{fs, path::PathBuf};

@@ -14,7 +14,7 @@ use xtask::{cache, cargo, user};
 use crate::{
     apt,
     dependencies::BOLLARD,
-    setup::from_conda_forge,
+    setup::{self, from_conda_forge},
     shell::{output, visible},
 };
 
@@ -29,10 +29,27 @@ static IN_USE: Mutex<()> = Mutex::new(());
 pub(super) fn set_up() -> Result<()> {
     let _alone = IN_USE.lock();
     install_python_clients()?;
+    install_builders()?;
     let tofu = ["opentofu=1.11", "terraform-provider-docker=4.2"];
     from_conda_forge("target/clients/tofu", &tofu, "tofu")?;
     from_conda_forge("target/clients/nomad", &["nomad=1.11"], "nomad")?;
     visible(&mut bollard(&["build", "--locked", "--quiet"])?)
+}
+
+/// Installs what the group `newest` runs.
+fn install_builders() -> Result<()> {
+    let newest = ["docker-cli=29.5", "docker-compose=5.5", "buildah=1.43"];
+    from_conda_forge("target/clients/newest", &newest, "buildah")?;
+    // Compose refuses conda-forge's buildx, which does not report its version.
+    setup::unpack(setup::UNSTABLE, "target/clients/buildx", &["docker-buildx"])?;
+    // The new buildah needs netavark. Installing it would change podman's networks.
+    setup::unpack(apt::PINNED, "target/clients/netavark", &["netavark"])?;
+
+    setup::install(setup::NODE)?;
+    let directory = "target/clients/dockerode";
+    let sources = format!("{SOURCES}/dockerode");
+    visible(user::command("cp").args(["-rT", &sources, directory]))?;
+    visible(user::command("npm").args(["ci", "--prefer-offline"]).current_dir(directory))
 }
 
 pub(super) fn lint() -> Result<()> {

@@ -1,0 +1,4 @@
+name: built
+services:
+  app:
+    build: .

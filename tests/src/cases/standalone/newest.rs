@@ -1,0 +1,67 @@
+//! The newest packaged CLI, buildx, Compose and buildah, and dockerode. Each case replays a session
+//! from `tests/clients/newest`.
+
+use anyhow::Result;
+
+use super::{
+    NODE, Node, cases,
+    clients::{INPUTS, TARGET, installed, replay},
+};
+use crate::cases::images::PrivateRegistry;
+
+cases!("newest": the_cli_speaks_its_own_version, dockerode_builds_with_a_session,
+    buildx_leaves_the_image_on_the_node, buildah_builds_the_syntax_of_buildkit);
+
+fn the_cli_speaks_its_own_version(n: &Node<'_>) -> Result<()> {
+    session(n, "api")
+}
+
+fn dockerode_builds_with_a_session(n: &Node<'_>) -> Result<()> {
+    installed("dockerode/node_modules")?;
+    let _registry = PrivateRegistry::start(n.c, None)?;
+
+    session(n, "dockerode")
+}
+
+fn buildx_leaves_the_image_on_the_node(n: &Node<'_>) -> Result<()> {
+    session(n, "buildkit")
+}
+
+fn buildah_builds_the_syntax_of_buildkit(n: &Node<'_>) -> Result<()> {
+    let buildah = installed("newest/bin/buildah")?;
+    let helpers = installed("netavark/package/usr/lib/podman")?;
+
+    // The two versions of buildah must not share a cache.
+    let restart = format!(
+        "DOCKER_BUILDKIT=0 docker builder prune -f; {} lab node --name {} {NODE} restart",
+        n.c.lab.meshctl().display(),
+        n.c.lab.name()
+    );
+    n.ok(&format!(
+        "mkdir bin; ln -s {buildah} bin
+         export PATH=$PWD/bin:$PATH CONTAINERS_HELPER_BINARY_DIR={helpers}; {restart}"
+    ))?;
+
+    session(n, "buildah")?;
+    n.ok(&restart).map(drop)
+}
+
+fn session(n: &Node<'_>, name: &str) -> Result<()> {
+    let programs = installed("newest/bin")?;
+    let buildx = installed("buildx/package/usr/libexec/docker/cli-plugins/docker-buildx")?;
+    let address = n.c.lab.node(NODE)?.address;
+    n.ok(&format!(
+        "cp -r {INPUTS}/newest .; mkdir -p .docker/cli-plugins
+         ln -s {programs}/docker-compose {buildx} .docker/cli-plugins"
+    ))?;
+
+    let prelude = format!(
+        r#"cd ~/newest; PATH={programs}:$PATH ADDRESS={address}
+        ENGINE={TARGET}/peers/docker/package BUILDX={buildx}
+        export NODE_PATH={TARGET}/clients/dockerode/node_modules
+        DOCKERODE="node {INPUTS}/dockerode/build.cjs"
+        CURL="curl -sS --unix-socket ${{DOCKER_HOST#unix://}}"
+        RUN="docker run --rm --pull never --network none""#
+    );
+    replay(n, &format!("newest/{name}.txt"), &prelude, "180")
+}
