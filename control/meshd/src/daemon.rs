@@ -10,7 +10,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
     installation, log, memory,
-    node::{Node, RemoteApi, TaskApi, ZoneServer},
+    node::{LoginListener, Node, RemoteApi, TaskApi, ZoneServer},
     options::Options,
     service, shutdown, threads,
 };
@@ -67,10 +67,15 @@ async fn serve(mut options: Options, version: &str) -> Result<()> {
         Some(address) => Some(RemoteApi::bind(address).await?),
         None => None,
     };
+    let login = match options.login_addr {
+        Some(address) => Some(LoginListener::bind(address).await?),
+        None => None,
+    };
     let zone = ZoneServer::bind(&options)?;
     let node = Node::start(options, version).await?;
     zone.map_or(Ok(()), |server| server.start(Arc::downgrade(&node)))?;
     let remote = remote.map(|listener| tokio::spawn(listener.serve(Arc::clone(&node))));
+    let login = login.map(|listener| tokio::spawn(listener.serve(Arc::clone(&node))));
     if let Some(listener) = metrics {
         tokio::spawn(metrics::serve(listener, Arc::clone(&node) as _));
     }
@@ -99,7 +104,7 @@ async fn serve(mut options: Options, version: &str) -> Result<()> {
         _ = int.recv() => {}
     }
     service::notify("STOPPING=1");
-    if let Some(listener) = remote {
+    for listener in [remote, login].into_iter().flatten() {
         listener.abort();
     }
     if drained {

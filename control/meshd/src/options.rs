@@ -463,6 +463,9 @@ pub struct Options {
     /// On a manager, also serve the API to users at this address, with mutual TLS: 0.0.0.0:2376.
     #[arg(long, env = "MESH_API_ADDR", value_parser = fixed_port, value_name = "IP:PORT")]
     pub api_addr: Option<SocketAddr>,
+    /// On a manager with `api_addr`, serve `meshctl user login` at this address: 0.0.0.0:2374.
+    #[arg(long, env = "MESH_LOGIN_ADDR", value_parser = fixed_port, value_name = "IP:PORT")]
+    pub login_addr: Option<SocketAddr>,
     /// Additional DNS names and addresses for the certificate of the remote API (`api_addr`). New
     /// user bundles connect to the first one.
     #[arg(

@@ -43,7 +43,7 @@ pub enum Caller {
         /// The user id from the socket's peer credentials.
         uid: Option<u32>,
     },
-    /// A user with a certificate. Its rights are read from the store at each request.
+    /// A user or a login, with a certificate. Its rights are read from the store at each request.
     User(UserId),
     /// A task that calls through the read-only API socket in its container.
     Task(TaskId),
@@ -92,7 +92,7 @@ impl Access {
             Caller::Task(_) => Ok(Self::Task),
             Caller::User(id) => {
                 let mut user = None;
-                node_api.recall(&mut |store| user = store.users.get(&id).cloned())?;
+                node_api.recall(&mut |store| user = store.acting_user(id).cloned())?;
                 user.map(|user| Self::User(Arc::new(user))).ok_or_else(unknown_caller)
             }
         }

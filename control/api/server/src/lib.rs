@@ -36,6 +36,7 @@ mod join_tokens;
 mod json_case;
 mod key_rotation;
 mod listen;
+mod login;
 mod logs;
 mod long_list;
 mod measure;
@@ -86,6 +87,7 @@ use tokio::net::UnixListener;
 pub use access::Caller;
 pub use error::ApiError;
 pub use listen::{Api, Limits};
+pub use login::LoginApi;
 pub use node_api::{NodeApi, trail::AUDIT};
 
 /// Serves the API until the listener fails. Drop the future to stop.

@@ -91,6 +91,11 @@ pub trait NodeApi: Send + Sync + 'static {
         None
     }
 
+    /// The proxies through which this node reaches a login provider.
+    fn proxies(&self) -> mesh_image::Proxies {
+        mesh_image::Proxies::default()
+    }
+
     /// The audit trail of this node; `None` if it keeps none.
     fn audit(&self) -> Option<&Trail> {
         None

@@ -150,6 +150,11 @@ pub(super) async fn renew(
 ) -> Result<Json<api::IssuedCertificate>, ApiError> {
     let request: api::CertificateRenewal = body.parse()?;
     let user = caller(&access)?;
+    if user.group.is_some() {
+        let why = "a login's certificate is never renewed: run `meshctl user login` again";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, why));
+    }
+
     let (issuer, cluster) = issuer(&node_api)?;
     let (replaces, certificate) = issuer.renew(&cluster, user, &request.certificate)?;
     let answer = issued(issuer, &cluster, &certificate);
@@ -173,18 +178,22 @@ fn find(node_api: &Shared, id_or_name: &str) -> Result<User, ApiError> {
     found.ok_or_else(|| ApiError::not_found(format!("user {} not found", quoted(id_or_name))))
 }
 
-async fn change(node_api: &Shared, id: UserId, change: UserChange) -> Result<(), ApiError> {
+pub(super) async fn change(
+    node_api: &Shared,
+    id: UserId,
+    change: UserChange,
+) -> Result<(), ApiError> {
     let proposed = node_api.propose(Command::ChangeUser { id, change }).await;
     proposed.map(drop).map_err(ApiError::without_grpc)
 }
 
-fn issuer(node_api: &Shared) -> Result<(&dyn Issuer, Cluster), ApiError> {
+pub(super) fn issuer(node_api: &Shared) -> Result<(&dyn Issuer, Cluster), ApiError> {
     let issuer = node_api.issuer().ok_or_else(|| ApiError::not_implemented("the remote API"))?;
     let cluster = read(node_api, |store| store.cluster.clone())?;
     Ok((issuer, cluster.ok_or_else(ApiError::not_in_swarm)?))
 }
 
-fn rights(spec: &api::UserSpec) -> Result<Box<Rights>, ApiError> {
+pub(super) fn rights(spec: &api::UserSpec) -> Result<Box<Rights>, ApiError> {
     let invalid = |rejection| ApiError::from(rejection).without_grpc();
     let grants = spec.grants.iter().map(|grant| grant.parse().map_err(invalid));
     Ok(Box::new(Rights {
@@ -204,7 +213,7 @@ fn lifetime(request: &api::CertificateRequest) -> Result<Duration, ApiError> {
     Ok(lifetime)
 }
 
-fn issued(
+pub(super) fn issued(
     issuer: &dyn Issuer,
     cluster: &Cluster,
     certificate: &UserCertificate,
@@ -219,7 +228,7 @@ fn issued(
     })
 }
 
-fn to_api(user: &User) -> api::User {
+pub(super) fn to_api(user: &User) -> api::User {
     let Rights { role, stacks, grants } = &user.rights;
     let certificate = |certificate: &UserCertificate| api::UserCertificate {
         fingerprint: certificate.digest.map(|byte| format!("{byte:02x}")).concat(),

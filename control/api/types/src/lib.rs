@@ -32,6 +32,7 @@ mod image;
 mod job;
 mod join_token;
 mod limits;
+mod login;
 mod network;
 mod node;
 mod outcomes;
@@ -89,6 +90,10 @@ pub use join_token::{JoinTokenCreate, TemporaryToken};
 pub use limits::{
     API_VERSION, BACKUP_BYTES_MAX, BACKUP_STALE, BODY_BYTES_MAX, DEFAULT_SOCKET, MIN_API_VERSION,
     SOCKET_PATH_MAX,
+};
+pub use login::{
+    DeviceCode, DevicePoll, GroupUser, LOGIN_NAME_PREFIX, LOGIN_PATH, LOGIN_PORT, LoggedIn,
+    LoginProvider, LoginStep, UserLogin,
 };
 pub use network::{
     AttachedContainer, ConfigFrom, EndpointAddresses, EndpointConfig, HOST_NETWORK, Ipam,

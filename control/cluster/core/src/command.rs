@@ -20,9 +20,9 @@ pub use self::rejection::Rejection;
 use crate::{
     level::Level,
     model::{
-        AttachmentSpec, CaRotation, CanaryDecision, ClusterSpec, HomeKey, Moves, NodeDescription,
-        NodeSpec, NodeStatus, Rights, Role, RootId, ScalingStep, SecretSpec, TemporaryToken,
-        UnlockKey, UpdateState, UserCertificate, VolumeLock,
+        AttachmentSpec, CaRotation, CanaryDecision, ClusterSpec, HomeKey, Login, LoginProvider,
+        Moves, NodeDescription, NodeSpec, NodeStatus, Rights, Role, RootId, ScalingStep,
+        SecretSpec, TemporaryToken, UnlockKey, UpdateState, UsedToken, UserCertificate, VolumeLock,
     },
 };
 
@@ -218,6 +218,24 @@ pub enum Command {
     DecideCanary { id: ServiceId, version: Revision, decision: CanaryDecision },
     /// Changes the locks on volumes, or the record of where they are.
     ChangeVolumes(VolumeChange),
+    /// Changes the login provider, or who is logged in through it.
+    ChangeLogins(LoginChange),
+}
+
+/// See [`Command::ChangeLogins`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum LoginChange {
+    /// Replaces or removes the provider. All logins end unless its issuer, client and groups claim
+    /// stay the same.
+    SetProvider(Option<Box<LoginProvider>>),
+    /// Spends a token on a login under a fresh id. `version` is that of the provider for which the
+    /// token was verified.
+    Add { id: UserId, version: Revision, token: UsedToken, login: Box<Login> },
+    /// Ends all logins of a person.
+    End { subject: String },
+    /// Removes the logins that have expired.
+    Expire,
 }
 
 /// See [`Command::ChangeVolumes`].
@@ -271,6 +289,8 @@ pub enum UserChange {
     Confine(Box<crate::model::Confinement>),
     /// Removes the user. Its stacks keep running.
     Remove,
+    /// Creates the user of a login provider's group, under a fresh id.
+    CreateForGroup { name: String, rights: Box<Rights>, group: String },
 }
 
 /// See [`Command::Init`].

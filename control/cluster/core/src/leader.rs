@@ -142,12 +142,15 @@ pub fn decide(
     commands.extend(removals);
     let (unlocks, locks_wake_ms) = memory.lock_renewals.expire(store, now_ms);
     commands.extend(unlocks);
+    let (expiry, logins_wake_ms) = store.logins.expiry(now_ms);
+    commands.extend(expiry);
     let wakes = [
         locks_wake_ms,
         memory.work_queue.wake_at_ms(),
         keys_wake_ms,
         plans_wake_ms,
         tokens_wake_ms,
+        logins_wake_ms,
         benches_wake_ms,
     ];
     Decision { commands, wake_at_ms: wakes.into_iter().flatten().min() }

@@ -230,6 +230,10 @@ impl Command {
             Self::MoveNode { .. } => Some(Requirement(Level(2), "another address of a node")),
             Self::CreatePayload { kind, .. } => Some(Requirement(Level(2), kind.name())),
             Self::Attach { spec, .. } => attachment(spec),
+            Self::ChangeLogins(_)
+            | Self::ChangeUser { change: UserChange::CreateForGroup { .. }, .. } => {
+                Some(Requirement(Level(5), "a user's login through a provider"))
+            }
             Self::ChangeUser { change: UserChange::Confine(_), .. } => {
                 Some(Requirement(Level(4), "confining a deployer"))
             }

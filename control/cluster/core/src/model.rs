@@ -30,6 +30,7 @@ pub(crate) mod import_pin;
 mod job;
 mod job_run;
 pub(crate) mod local_data;
+mod login;
 mod managers;
 mod meta;
 mod node;
@@ -55,6 +56,7 @@ pub use grant::{Grant, GrantKind};
 pub use home::{Home, HomeKey, HomeRow, Homes};
 pub use job_run::JobRun;
 pub use local_data::{Source, VOLUMES_LABEL};
+pub use login::{Login, LoginProvider, Logins, UsedToken};
 pub use managers::{ExternalCa, InertSettings, Recovered, UnlockKey};
 pub use meta::Meta;
 pub use node::{

@@ -27,6 +27,7 @@ mod keys;
 mod last_good;
 pub mod leases;
 pub(crate) mod legacy_causes;
+mod logins;
 mod names;
 mod networks;
 mod nodes;
@@ -60,8 +61,9 @@ use crate::{
     command::{Command, Outcome, Proposal, Rejection},
     level::Level,
     model::{
-        Attachment, Cluster, HomeKey, Homes, Meta, Network, Node, Rebalance, RemovedService,
-        RetiredRoot, Secret, Service, SharedImage, Task, TemporaryToken, User, VolumeLock,
+        Attachment, Cluster, HomeKey, Homes, Logins, Meta, Network, Node, Rebalance,
+        RemovedService, RetiredRoot, Secret, Service, SharedImage, Task, TemporaryToken, User,
+        VolumeLock,
     },
 };
 
@@ -144,6 +146,9 @@ pub struct Store {
     /// The nodes that have yet to say whether they have files in a slot's volume.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub volume_searches: BTreeSet<(HomeKey, NodeId)>,
+    /// The login provider, and who is logged in through it.
+    #[serde(default, skip_serializing_if = "Logins::is_default")]
+    pub logins: Logins,
     /// See [`Store::changes`].
     #[serde(skip)]
     changes: changes::Changes,
@@ -276,6 +281,7 @@ impl Store {
                 self.follow_user(before.as_ref());
                 Ok(outcome)
             }
+            Command::ChangeLogins(change) => self.change_logins(at, change),
             Command::ShareImage(image) => self.share_image(image),
             Command::UnshareImage { name } => self.unshare_image(name),
             Command::ChangeVolumes(change) => self.change_volumes(at, change),

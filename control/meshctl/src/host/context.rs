@@ -68,7 +68,11 @@ impl Context {
         self.meta_dir.join(META).exists()
     }
 
-    fn meta(&self) -> Result<Value> {
+    pub(crate) fn credentials(&self) -> Result<Credentials> {
+        Credentials::read(&self.tls_dir)
+    }
+
+    pub(crate) fn meta(&self) -> Result<Value> {
         let (name, path) = (&self.name, self.meta_dir.join(META));
         ensure!(self.exists(), "there is no context `{name}`: `meshctl user import` creates one");
         let text =

@@ -43,6 +43,12 @@ pub(crate) enum Transport {
         dir: PathBuf,
     },
     Ssh(Ssh),
+    /// A manager's `login_addr`, verified by the root certificates in `ca`.
+    Login {
+        name: String,
+        port: u16,
+        ca: String,
+    },
 }
 
 impl Host {
@@ -61,6 +67,12 @@ impl Host {
         Ok(Self { transport, url: url.to_owned(), source: source.to_owned() })
     }
 
+    /// The address at which a person without a certificate logs in.
+    pub(crate) fn for_login(name: String, port: u16, ca: String) -> Self {
+        let url = tcp_url(&name, port);
+        Self { transport: Transport::Login { name, port, ca }, url, source: "--addr".to_owned() }
+    }
+
     /// Opens a connection.
     pub(crate) async fn connect(&self) -> Result<Box<dyn Stream>> {
         let stream: Result<Box<dyn Stream>> = match &self.transport {
@@ -72,6 +84,7 @@ impl Host {
                 .map(|stream| Box::new(stream) as _)
                 .context("is meshd running there? (--host or MESH_HOST names another socket)"),
             Transport::Tls { name, port, dir } => tls::connect(name, *port, dir).await,
+            Transport::Login { name, port, ca } => tls::connect_to_login(name, *port, ca).await,
             Transport::Ssh(ssh) => ssh.connect().context("cannot run ssh"),
         };
         stream.with_context(|| format!("cannot reach the daemon at {self} ({})", self.source))

@@ -4,7 +4,8 @@ use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
 use rustls::{
-    ClientConfig, RootCertStore,
+    ClientConfig, ConfigBuilder, RootCertStore,
+    client::WantsClientCert,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
 };
 use tokio::{net::TcpStream, time::timeout};
@@ -48,18 +49,24 @@ impl Credentials {
 
     /// Builds the TLS client configuration. Fails if the key does not match the certificate.
     pub(crate) fn config(&self) -> Result<ClientConfig> {
-        let mut roots = RootCertStore::empty();
-        for root in certificates(CA, &self.ca)? {
-            roots.add(root).with_context(|| format!("{CA} is damaged"))?;
-        }
+        let builder = trusting(&self.ca)?;
         let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes());
         let key = key.context("the key is not an unencrypted private key in PEM")?;
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_root_certificates(roots)
+        builder
             .with_client_auth_cert(certificates(CERT, &self.cert)?, key)
             .context("the key does not belong to the certificate")
     }
+}
+
+fn trusting(ca: &str) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
+    let mut roots = RootCertStore::empty();
+    for root in certificates(CA, ca)? {
+        roots.add(root).with_context(|| format!("{CA} is damaged"))?;
+    }
+
+    Ok(ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_root_certificates(roots))
 }
 
 fn certificates(name: &str, pem: &str) -> Result<Vec<CertificateDer<'static>>> {
@@ -71,9 +78,26 @@ fn certificates(name: &str, pem: &str) -> Result<Vec<CertificateDer<'static>>> {
 /// may have replaced them.
 pub(super) async fn connect(name: &str, port: u16, dir: &Path) -> Result<Box<dyn Stream>> {
     let config = Credentials::read(dir)?.config().with_context(|| dir.display().to_string())?;
+    dial(name, port, config, "api_addr").await
+}
+
+/// Connects to a manager without a client certificate.
+pub(super) async fn connect_to_login(name: &str, port: u16, ca: &str) -> Result<Box<dyn Stream>> {
+    let config = trusting(ca).context("--ca needs the output of `meshctl swarm ca`")?;
+    dial(name, port, config.with_no_client_auth(), "login_addr").await
+}
+
+/// `option` is the manager's setting that opens the port.
+async fn dial(
+    name: &str,
+    port: u16,
+    config: ClientConfig,
+    option: &str,
+) -> Result<Box<dyn Stream>> {
     let server = ServerName::try_from(name.to_owned())?;
     let connect = async {
-        let tcp = TcpStream::connect((name, port)).await.context("is `api_addr` set there?")?;
+        let tcp = TcpStream::connect((name, port)).await;
+        let tcp = tcp.with_context(|| format!("is `{option}` set there?"))?;
         tcp.set_nodelay(true)?;
         TlsConnector::from(Arc::new(config)).connect(server, tcp).await.context(
             "is it an unlocked manager of this cluster, with that name among its `api_names`?",

@@ -9,11 +9,11 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use jiff::Timestamp;
-use mesh_api::{CertificateRenewal, ErrorCause, IssuedCertificate};
+use mesh_api::{CertificateRenewal, ErrorCause, IssuedCertificate, LOGIN_NAME_PREFIX};
 use mesh_types::error_chain;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 
-use super::{bundle::Bundle, to_the_second};
+use super::{bundle::Bundle, login::LoginArgs, to_the_second};
 use crate::{
     client::{Client, cause_of},
     encoding,
@@ -28,9 +28,11 @@ use crate::{
 
 const PEM_BYTES_MAX: u64 = 64 << 10;
 
-// The subcommands of `meshctl user` that work without a daemon.
+// The subcommands of `meshctl user` that work without a daemon of `--host` or `--context`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Offline {
+    /// Log in through the cluster's provider, and store a context for meshctl and for docker
+    Login(LoginArgs),
     /// Generate a key that stays on this machine, and print a signing request for an admin's --csr
     Request {
         /// The key file, which is created if it does not exist
@@ -54,6 +56,7 @@ pub(crate) enum Offline {
 impl Offline {
     pub(crate) fn run(self) -> Result<()> {
         match self {
+            Self::Login(args) => args.run(),
             Self::Request { key } => request(&key),
             Self::Import { key, force, context: name, bundle } => {
                 let context = Context::named(&name)?;
@@ -152,6 +155,13 @@ pub(crate) async fn renew_if_due(client: &Client) {
 fn is_due(cert: &str, now: Timestamp) -> bool {
     let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(cert.as_bytes()) else { return false };
     let Ok(cert) = pem.parse_x509() else { return false };
+
+    // Managers renew no certificate that came from a login.
+    let name = cert.subject().iter_common_name().find_map(|name| name.as_str().ok());
+    if name.is_some_and(|name| name.starts_with(LOGIN_NAME_PREFIX)) {
+        return false;
+    }
+
     let [from, to] =
         [cert.validity().not_before, cert.validity().not_after].map(|it| it.timestamp());
     (from.midpoint(to)..to).contains(&now.as_second())

@@ -4,13 +4,15 @@ mod bundle;
 mod certificate;
 mod confine;
 mod issue;
+mod login;
+mod provider;
 
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
-use mesh_api::{ErrorCause, User, UserCreate, UserSpec};
+use mesh_api::{ErrorCause, GroupUser, User, UserCreate, UserSpec};
 use serde_json::Value;
 
 pub(crate) use self::certificate::renew_if_due;
@@ -25,6 +27,7 @@ use crate::{
 };
 
 const USERS: &str = "/mesh/users";
+const GROUPS: &str = "/mesh/groups";
 const ROLES: [&str; 3] = ["viewer", "deployer", "admin"];
 
 #[derive(Debug, Subcommand)]
@@ -40,13 +43,16 @@ pub(crate) enum Command {
         /// Grant a deployer a permission beyond its role (may be repeated)
         #[arg(long, value_name = "GRANT")]
         allow: Vec<String>,
+        /// Write no bundle: the members of this group at the provider log in as the user
+        #[arg(long, conflicts_with_all = ["output", "csr", "addr", "cert_expiry"])]
+        group: Option<String>,
         #[command(flatten)]
         bundle: BundleArgs,
         /// The name of the new user
         name: String,
     },
     /// List users
-    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, EXTRA_FIELDS]))]
+    #[command(alias = "list", after_help = fields(FILTERS, &[FIELDS]))]
     Ls(ListArgs),
     /// Show details of users
     Inspect {
@@ -80,6 +86,18 @@ pub(crate) enum Command {
     Offline(certificate::Offline),
     /// Renew your certificate, if half its lifetime is over or the cluster has a new root
     Renew,
+    /// Manage the OpenID Connect provider through which people log in
+    #[command(subcommand)]
+    Provider(provider::Command),
+    /// List the people who are logged in through the provider
+    #[command(after_help = fields(provider::LOGIN_FILTERS, &[provider::LOGIN_COLUMNS]))]
+    Logins(ListArgs),
+    /// End people's logins and their connections, as an admin
+    Logout {
+        /// Subjects or names, from `user logins`
+        #[arg(required = true)]
+        people: Vec<String>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -103,15 +121,16 @@ pub(crate) struct UpdateArgs {
     user: String,
 }
 
-const COLUMNS: &[(&str, &str)] = &[
+const FIELDS: &[(&str, &str)] = &[
     ("NAME", "Name"),
     ("ROLE", "Role"),
     ("STACKS", "Stacks"),
     ("OWNS", "OwnedStacks"),
     ("GRANTS", "Grants"),
     ("EXPIRES", "ExpiresAt"),
+    ("GROUP", "Group"),
+    ("ID", "ID"),
 ];
-const EXTRA_FIELDS: &[(&str, &str)] = &[("ID", "ID")];
 const FILTERS: &[&str] = &["name", "role"];
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
@@ -127,16 +146,20 @@ fn is_too_old<T>(result: &Result<T>) -> bool {
 async fn dispatch(client: &Client, command: Command) -> Result<()> {
     let path = |user: &str| format!("{USERS}/{}", escape(user));
     match command {
-        Command::Create { role, stack, allow, bundle, name } => {
+        Command::Create { role, stack, allow, group, bundle, name } => {
             let [stacks, grants] = [stack, allow].map(BTreeSet::from_iter);
             let is_deployer = role == "deployer";
             let spec = UserSpec { role, stacks, grants };
-            let create = async |certificate| {
-                client
-                    .post(USERS, Some(&UserCreate { name: name.clone(), spec, certificate }))
-                    .await
-            };
-            bundle.write(client, &name, create).await?;
+            if let Some(group) = group {
+                map_group(client, &name, group, spec).await?;
+            } else {
+                let create = async |certificate| {
+                    client
+                        .post(USERS, Some(&UserCreate { name: name.clone(), spec, certificate }))
+                        .await
+                };
+                bundle.write(client, &name, create).await?;
+            }
             if is_deployer {
                 note(
                     "Its tasks may run on managers, which hold all secrets. To prevent that, run:",
@@ -151,7 +174,7 @@ async fn dispatch(client: &Client, command: Command) -> Result<()> {
             if args.ids_only() {
                 return users.iter().try_for_each(|user| print_line(&user.name));
             }
-            table(users).print(&args.format)
+            table(client, users).await?.print(&args.format)
         }
         Command::Inspect { users, format } if users.is_empty() => {
             objects(&[client.get::<Value>("/mesh/self").await?], &format)
@@ -184,6 +207,9 @@ async fn dispatch(client: &Client, command: Command) -> Result<()> {
             })
             .await
         }
+        Command::Provider(command) => command.run(client).await,
+        Command::Logins(args) => provider::list_logins(client, args).await,
+        Command::Logout { people } => provider::log_out(client, &people).await,
         Command::Offline(command) => command.run(),
         Command::Renew => print_line(format!(
             "Your certificate is valid until {}.",
@@ -215,6 +241,16 @@ impl UpdateArgs {
     }
 }
 
+async fn map_group(client: &Client, name: &str, group: String, spec: UserSpec) -> Result<()> {
+    let mut user = GroupUser::default();
+    user.name = name.to_owned();
+    user.group = group;
+    user.spec = spec;
+
+    client.post_unit(GROUPS, Some(&user)).await?;
+    print_line(name)
+}
+
 async fn list(client: &Client, query: &str) -> Result<Vec<User>> {
     let mut users: Vec<User> = client.get(&format!("{USERS}?{query}")).await?;
     users.sort_by_key(|user| natural_key(&user.name));
@@ -228,20 +264,28 @@ pub(crate) async fn print_restored(client: &Client) -> Result<()> {
     if is_too_old(&users) || users.as_ref().is_ok_and(Vec::is_empty) {
         return Ok(());
     }
-    let table = table(users?);
+    let table = table(client, users?).await?;
     print_line("These users have access again, even if they were removed after the backup:")?;
     table.print(&Format::Table)
 }
 
-fn table(users: Vec<User>) -> Table {
-    let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
+async fn table(client: &Client, users: Vec<User>) -> Result<Table> {
+    let groups: Vec<GroupUser> = client.get_if_known(GROUPS).await?;
+
+    // The group's column appears only in a cluster that maps groups.
+    let hidden = if groups.is_empty() { 2 } else { 1 };
+    let (columns, extra) = FIELDS.split_at(FIELDS.len() - hidden);
+
+    let mut table = Table::with_extra(columns, extra);
     for User { id, name, spec, owned_stacks, certificates, .. } in users {
         let [stacks, owned, grants] =
             [spec.stacks, owned_stacks, spec.grants].map(|set| Vec::from_iter(set).join(","));
         let expires = certificates.iter().map(|it| to_the_second(&it.expires_at)).max();
-        table.row(vec![name, spec.role, stacks, owned, grants, expires.unwrap_or_default(), id]);
+        let group = groups.iter().find(|user| user.name == name).map(|user| user.group.clone());
+        let [expires, group] = [expires, group].map(Option::unwrap_or_default);
+        table.row(vec![name, spec.role, stacks, owned, grants, expires, group, id]);
     }
-    table
+    Ok(table)
 }
 
 fn to_the_second(time: &str) -> String {

@@ -503,6 +503,10 @@ impl NodeApi for Node {
         })
     }
 
+    fn proxies(&self) -> mesh_image::Proxies {
+        self.machine.options.proxies()
+    }
+
     fn fresh_id(&self) -> u128 {
         rand::random()
     }

@@ -35,4 +35,5 @@ mod unlock;
 mod workloads;
 mod zone;
 
+pub(crate) use self::remote_api::LoginListener;
 pub use self::{remote_api::RemoteApi, state::Node, task_api::TaskApi, zone::ZoneServer};

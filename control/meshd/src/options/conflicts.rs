@@ -34,6 +34,10 @@ impl Options {
         for (key, url) in [("http_proxy", http), ("https_proxy", https)] {
             conflicts.extend(url.check().err().map(|why| (key, why.to_owned())));
         }
+        if self.login_addr.is_some() && self.api_addr.is_none() {
+            let why = "a login gives access to the remote API: set `api_addr` too";
+            conflicts.push(("login_addr", why.to_owned()));
+        }
         let length = self.socket.as_os_str().len();
         if length > SOCKET_PATH_MAX {
             let why = format!("{length} bytes: a socket's path must not exceed {SOCKET_PATH_MAX}");

@@ -29,7 +29,8 @@ pub use self::{
     progress::{LayerProgress, LayerState, Progress, Retry},
     reference::{DOCKER_IO, Reference, ReferenceError},
     registry::{
-        ManifestError, Proxies, ProxyUrl, Registry, RegistryConfig, RegistryError, Resolved,
+        HttpsClient, ManifestError, Proxies, ProxyUrl, Registry, RegistryConfig, RegistryError,
+        Resolved,
     },
     store::{
         Action, Collected, ContentError, Event, Hold, LayerError, LoadError, PullError, Pushed,

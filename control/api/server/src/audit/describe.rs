@@ -59,6 +59,8 @@ pub(super) fn action(rule: &Rule, needle: &str) -> String {
         ("POST", "/build") => return "image build".to_owned(),
         ("POST", "/commit") => return "container commit".to_owned(),
         ("POST", "/mesh/rebalance") => return "service rebalance".to_owned(),
+        ("DELETE", "/mesh/logins/{id}") => return "user logout".to_owned(),
+        ("POST", "/mesh/provider") => "set",
         ("POST", "/mesh/users/{id}/confinement") => "confine",
         ("POST", "/images/create") => "pull",
         ("POST", "/images/{*image}") if needle.ends_with("/push") => "push",
@@ -125,7 +127,7 @@ pub(super) fn add_details(record: &mut AuditRecord, rule: &Rule, uri: &Uri, body
     }
     // Record no details of an invalid request: it may have a confidential value in the wrong field.
     if record.status != Some(400) {
-        record.details = details;
+        record.details.extend(details);
     }
 }
 
@@ -188,6 +190,20 @@ fn fields(action: &str, body: &Body) -> Option<Details> {
         "user create" => pick::<api::UserCreate>(
             body,
             &[NAME, ("role", "/Spec/Role"), ("stacks", "/Spec/Stacks"), ("grants", "/Spec/Grants")],
+        ),
+        "group create" => pick::<api::GroupUser>(
+            body,
+            &[
+                NAME,
+                ("group", "/Group"),
+                ("role", "/Spec/Role"),
+                ("stacks", "/Spec/Stacks"),
+                ("grants", "/Spec/Grants"),
+            ],
+        ),
+        "provider set" => pick::<api::LoginProvider>(
+            body,
+            &[("issuer", "/Issuer"), ("client-id", "/ClientID"), ("groups-claim", "/GroupsClaim")],
         ),
         "user update" => {
             pick::<api::UserSpec>(body, &[ROLE, ("stacks", "/Stacks"), ("grants", "/Grants")])

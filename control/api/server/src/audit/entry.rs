@@ -8,6 +8,7 @@ use axum::{
     http::{StatusCode, Uri},
     response::Response,
 };
+use mesh_api::LOGIN_NAME_PREFIX;
 use mesh_control::model::UserRole;
 use mesh_types::audit::{AuditRecord, AuditResult};
 
@@ -96,8 +97,14 @@ impl Entry {
         // the names from the request.
         let _ = node_api.recall(&mut |store| {
             if let Some(Caller::User(id)) = *caller {
-                let found = store.users.get(&id);
+                let found = store.acting_user(id);
                 (user, *role) = found.map(|it| (it.name.clone(), it.rights.role)).unzip();
+
+                if let Some(login) = store.logins.current.get(&id) {
+                    record.details.insert("subject".to_owned(), login.subject.clone());
+                    record.details.insert("as".to_owned(), user.take().unwrap_or_default());
+                    user = Some(format!("{LOGIN_NAME_PREFIX}{}", login.name));
+                }
             }
             object = describe::stored_name(store, rule, needle);
         });

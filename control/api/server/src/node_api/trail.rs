@@ -43,7 +43,7 @@ pub(crate) enum Class {
     Deployers,
     /// Requests that were refused or invalid.
     Rejected,
-    /// Refused connections, and users' requests to renew their certificates. Renewals belong here
+    /// Refused connections, logins, and requests to renew a certificate. The last two belong here
     /// because even a viewer can request them, and so could flood another category.
     Logins,
 }

@@ -285,9 +285,11 @@ impl<'a> Review<'a> {
 
     /// Requires a grant to publish port 2375, port 2376, or any port below 1024 except 80 and 443.
     /// On those ports a service could impersonate a node's SSH, DNS or API.
+    /// Port 2374 is among them in a cluster whose people log in there.
     fn ports(&mut self, ports: &[PortSpec]) {
         for PortSpec { protocol: _, target: _, published } in ports {
-            if !matches!(published, 0 | 80 | 443 | 1024..=2374 | 2377..) {
+            let is_for_login = *published == 2374 && self.store.logins.provider.is_some();
+            if is_for_login || !matches!(published, 0 | 80 | 443 | 1024..=2374 | 2377..) {
                 self.need(GrantKind::Port, &published.to_string());
             }
         }

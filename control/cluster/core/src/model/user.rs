@@ -28,6 +28,10 @@ pub struct User {
     /// The bounds of the user's stacks.
     #[serde(default, skip_serializing_if = "Confinement::is_default")]
     pub confinement: Confinement,
+    /// The login provider's group whose members act as this user. Such a user has
+    /// [logins](super::Logins) instead of certificates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
 }
 
 impl User {

@@ -10,17 +10,22 @@ use crate::model::RetiredRoot;
 /// The maximum number of former root certificates to keep. Each adds a certificate to every TLS
 /// handshake of the remote API.
 const RETIRED_ROOTS_MAX: usize = 8;
+/// How long a former root is kept for the people who log in. They trust it until their next login,
+/// which may be long after their certificate has expired.
+const LOGIN_GRACE_MS: u64 = 30 * 24 * 3600 * 1000;
 
 impl Store {
     pub(super) fn retire_root(&mut self, at: ApplyContext, cert_pem: String, key_pem: String) {
-        if let Some(until_ms) = self.user_expiries(at).max() {
+        let for_logins = self.logins.provider.as_ref().map(|_| at.now_ms + LOGIN_GRACE_MS);
+        if let Some(until_ms) = self.user_expiries(at).chain(for_logins).max() {
             self.retired_roots.insert(0, RetiredRoot { cert_pem, key_pem, until_ms });
         }
         self.prune_retired_roots(at);
     }
 
     pub(super) fn prune_retired_roots(&mut self, at: ApplyContext) {
-        let first = self.user_expiries(at).min();
+        let for_logins = self.logins.provider.as_ref().map(|_| at.now_ms);
+        let first = self.user_expiries(at).chain(for_logins).min();
         self.retired_roots.retain(|root| first.is_some_and(|first| first <= root.until_ms));
         self.retired_roots.truncate(RETIRED_ROOTS_MAX);
     }

@@ -14,6 +14,8 @@ use crate::{
 const USERS_MAX: usize = 1000;
 /// The maximum length of the name of a user or a stack.
 const NAME_MAX: usize = 63;
+/// The maximum length of a group's name, which may be a distinguished name from LDAP.
+const GROUP_MAX: usize = 512;
 /// The maximum length of each of these lists: a user's stacks, a user's grants, and the volumes of
 /// a stack that a user owns.
 const LIST_MAX: usize = 256;
@@ -38,16 +40,12 @@ impl Store {
         let existing = existing.ok_or_else(|| Rejection::NotFound(format!("user {id} not found")));
         let mut user = match change {
             UserChange::Create { name, rights, certificate } => {
-                self.check_new_user(id, name)?;
-                User {
-                    id,
-                    meta: at.new_meta(),
-                    name: name.clone(),
-                    rights: checked(rights)?,
-                    certificates: vec![certificate.clone()],
-                    owns: BTreeMap::new(),
-                    confinement: Confinement::default(),
-                }
+                let user = self.new_user(at, id, name, rights)?;
+                User { certificates: vec![certificate.clone()], ..user }
+            }
+            UserChange::CreateForGroup { name, rights, group } => {
+                check_group(group)?;
+                User { group: Some(group.clone()), ..self.new_user(at, id, name, rights)? }
             }
             UserChange::SetRights { version, rights } => {
                 let mut user = User { rights: checked(rights)?, ..existing? };
@@ -60,19 +58,20 @@ impl Store {
                 user
             }
             UserChange::AddCertificate { certificate, revoke_others } => {
-                with_certificate(existing?, at, certificate.clone(), *revoke_others)
+                with_certificate(existing?, at, certificate.clone(), *revoke_others)?
             }
             UserChange::Renew { replaces, certificate } => {
                 let user = existing?;
                 if !user.certificates.iter().any(|held| held.digest == *replaces) {
                     return Err(Rejection::OutOfSequence);
                 }
-                with_certificate(user, at, certificate.clone(), false)
+                with_certificate(user, at, certificate.clone(), false)?
             }
             UserChange::Claim { stack, volumes } => self.with_claim(existing?, stack, volumes)?,
             UserChange::Confine(confinement) => self.confined(existing?, confinement)?,
             UserChange::Remove => {
                 self.users.remove(&existing?.id);
+                self.logins.current.retain(|_, login| login.user != id);
                 return Ok(Outcome::Done);
             }
         };
@@ -81,12 +80,29 @@ impl Store {
         Ok(Outcome::Done)
     }
 
-    fn check_new_user(&self, id: UserId, name: &str) -> Result<(), Rejection> {
+    fn new_user(
+        &self,
+        at: ApplyContext,
+        id: UserId,
+        name: &str,
+        rights: &Rights,
+    ) -> Result<User, Rejection> {
         check_name("user", name, "-_.@")?;
         if self.users.contains_key(&id) || self.user_named(name).is_some() {
             return Err(Rejection::Exists(format!("user {name} already exists")));
         }
-        check_count("users", self.users.len() + 1, USERS_MAX)
+        check_count("users", self.users.len() + 1, USERS_MAX)?;
+
+        Ok(User {
+            id,
+            meta: at.new_meta(),
+            name: name.to_owned(),
+            rights: checked(rights)?,
+            certificates: Vec::new(),
+            owns: BTreeMap::new(),
+            confinement: Confinement::default(),
+            group: None,
+        })
     }
 
     fn confined(&self, user: User, confinement: &Confinement) -> Result<User, Rejection> {
@@ -128,13 +144,30 @@ fn with_certificate(
     at: ApplyContext,
     new: UserCertificate,
     revoke_others: bool,
-) -> User {
+) -> Result<User, Rejection> {
+    if user.group.is_some() {
+        return Err(Rejection::Invalid(format!(
+            "user {} stands for a group, whose members get certificates from `meshctl user login`",
+            user.name
+        )));
+    }
+
     user.certificates.retain(|old| !revoke_others && old.expires_ms > at.now_ms);
     if user.certificates.len() >= CERTIFICATES_MAX {
         user.certificates.remove(0);
     }
     user.certificates.push(new);
-    user
+    Ok(user)
+}
+
+fn check_group(group: &str) -> Result<(), Rejection> {
+    if group.is_empty() || group.len() > GROUP_MAX || group.contains(char::is_control) {
+        return Err(Rejection::Invalid(format!(
+            "invalid --group {}: use 1 to {GROUP_MAX} bytes without control characters",
+            quoted(group)
+        )));
+    }
+    Ok(())
 }
 
 fn checked(rights: &Rights) -> Result<Rights, Rejection> {

@@ -14,7 +14,7 @@ use rustls::{
     client::danger::HandshakeSignatureValid,
     crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature},
     server::{
-        NoServerSessionStorage,
+        NoClientAuth, NoServerSessionStorage,
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
@@ -40,10 +40,34 @@ pub const SERVER_LIFE: Duration = Duration::from_secs(48 * 3600);
 /// # Errors
 /// [`TlsError`] if a root or a name is unusable.
 pub fn server(
+    roots: (&Root, &[Root]),
+    cluster: ClusterId,
+    names: Vec<String>,
+    now: SystemTime,
+) -> Result<Arc<ServerConfig>, TlsError> {
+    let algorithms = provider().signature_verification_algorithms;
+    configure(roots, cluster, names, now, Arc::new(UserSubjectVerifier { cluster, algorithms }))
+}
+
+/// Like [`server`], but for people who log in, and so have no certificate yet.
+///
+/// # Errors
+/// [`TlsError`] if a root or a name is unusable.
+pub fn login_server(
+    roots: (&Root, &[Root]),
+    cluster: ClusterId,
+    names: Vec<String>,
+    now: SystemTime,
+) -> Result<Arc<ServerConfig>, TlsError> {
+    configure(roots, cluster, names, now, Arc::new(NoClientAuth))
+}
+
+fn configure(
     (root, former): (&Root, &[Root]),
     cluster: ClusterId,
     names: Vec<String>,
     now: SystemTime,
+    verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let failed = failed("the remote API");
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(&failed)?;
@@ -56,12 +80,9 @@ pub fn server(
         pem += &old.cross_sign(root, cluster, now)?;
     }
     let (certs, key) = chain(&[&pem], &Zeroizing::new(key.serialize_pem()))?;
-    let provider = provider();
-    let verifier =
-        UserSubjectVerifier { cluster, algorithms: provider.signature_verification_algorithms };
-    let mut config = ServerConfig::builder_with_provider(provider)
+    let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_client_cert_verifier(Arc::new(verifier))
+        .with_client_cert_verifier(verifier)
         .with_single_cert(certs, key)?;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

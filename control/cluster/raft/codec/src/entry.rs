@@ -48,6 +48,7 @@ impl fmt::Display for Write {
             Command::ShareImage(_) => "share-image",
             Command::UnshareImage { .. } => "unshare-image",
             Command::RevokeJoinToken { .. } => "revoke-join-token",
+            Command::ChangeLogins(_) => "change-logins",
             Command::ExpireJoinTokens => "expire-join-tokens",
             Command::RenumberVoter { .. } => "renumber-voter",
             Command::UpdateNode { .. } => "update-node",

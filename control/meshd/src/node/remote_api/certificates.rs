@@ -30,7 +30,11 @@ pub(super) fn own_root(cluster: &Cluster) -> Option<Root> {
 /// The listener's TLS configurations. Each address that clients dial gets its own certificate, so
 /// a new address works at once, and a certificate does not disclose the host's other networks.
 #[derive(Default)]
-pub(super) struct ServerConfigs(HashMap<Inputs, (SystemTime, Arc<ServerConfig>)>);
+pub(super) struct ServerConfigs {
+    /// Whether clients come to log in, and so need no certificate.
+    is_for_login: bool,
+    configs: HashMap<Inputs, (SystemTime, Arc<ServerConfig>)>,
+}
 
 /// What a configuration is made from.
 #[derive(PartialEq, Eq, Hash)]
@@ -40,6 +44,10 @@ struct Inputs {
 }
 
 impl ServerConfigs {
+    pub(super) fn for_login() -> Self {
+        Self { is_for_login: true, ..Self::default() }
+    }
+
     /// Returns the TLS configuration for a client that connected to this host's address `local`.
     pub(super) fn get(&mut self, node: &Node, local: IpAddr) -> Result<Arc<ServerConfig>> {
         let (member, manager) = node.manager()?;
@@ -48,8 +56,9 @@ impl ServerConfigs {
             addresses: [local, member.settings.borrow().address.ip()],
             roots: former.iter().chain([&root]).map(|root| root.cert_pem.clone()).collect(),
         };
-        self.0.retain(|_, (created, _)| created.elapsed().is_ok_and(|age| age < SERVER_LIFE / 2));
-        if let Some((_, config)) = self.0.get(&inputs) {
+        self.configs
+            .retain(|_, (created, _)| created.elapsed().is_ok_and(|age| age < SERVER_LIFE / 2));
+        if let Some((_, config)) = self.configs.get(&inputs) {
             return Ok(Arc::clone(config));
         }
         let mut names = node.machine.options.api_names.0.clone();
@@ -60,11 +69,13 @@ impl ServerConfigs {
         names.retain(|name| ServerName::try_from(name.as_str()).is_ok());
         names.dedup();
         let now = SystemTime::now();
-        let config = remote_api::server((&root, &former), member.identity().cluster, names, now)?;
-        if self.0.len() >= CONFIGS_MAX {
-            self.0.clear();
+        let configure =
+            if self.is_for_login { remote_api::login_server } else { remote_api::server };
+        let config = configure((&root, former.as_slice()), member.identity().cluster, names, now)?;
+        if self.configs.len() >= CONFIGS_MAX {
+            self.configs.clear();
         }
-        self.0.insert(inputs, (now, Arc::clone(&config)));
+        self.configs.insert(inputs, (now, Arc::clone(&config)));
         Ok(config)
     }
 }

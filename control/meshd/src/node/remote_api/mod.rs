@@ -7,6 +7,7 @@
 mod certificates;
 mod handshakes;
 mod issuer;
+mod login;
 mod session;
 
 use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
@@ -27,6 +28,7 @@ use tokio::{
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 pub(super) use self::certificates::NO_EXTERNAL_CA;
+pub(crate) use self::login::LoginListener;
 use self::{certificates::ServerConfigs, handshakes::PendingHandshakes, session::Login};
 use super::{base::clock, state::Node};
 use crate::pki;

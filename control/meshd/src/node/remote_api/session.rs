@@ -38,6 +38,7 @@ const LINGER: Duration = Duration::from_secs(2);
 /// The user, rights and certificate with which a connection was admitted.
 #[derive(Debug)]
 pub(super) struct Login {
+    /// The id of a user, or of a person's login through the provider.
     pub(super) user: UserId,
     rights: Rights,
     digest: [u8; 32],
@@ -46,6 +47,13 @@ pub(super) struct Login {
 impl Login {
     /// Finds the user of a certificate.
     pub(super) fn find(store: &Store, digest: [u8; 32], now_ms: u64) -> Result<Self, ApiError> {
+        if let Some((id, login)) = store.logins.current.iter().find(|(_, it)| it.digest == digest)
+            && let Some(user) = store.acting_user(*id)
+            && now_ms < login.expires_ms
+        {
+            return Ok(Self { user: *id, rights: user.rights.clone(), digest });
+        }
+
         let found = store.users.values().find_map(|user| Some((user, expiry(user, digest)?)));
         let why = match found {
             Some((user, expiry)) if now_ms < expiry => {
@@ -56,15 +64,20 @@ impl Login {
                  issue {name}`"
             ),
             None => "this certificate belongs to no user (it was revoked or replaced, or its user \
-                     was removed): ask an admin for a new bundle"
+                     was removed): ask an admin for a new bundle. If it came from `meshctl user \
+                     login`, that login has ended: log in again"
                 .to_owned(),
         };
         Err(ApiError::new(StatusCode::UNAUTHORIZED, why))
     }
 
     fn is_valid(&self, store: &Store, now_ms: u64) -> bool {
-        let user = store.users.get(&self.user).filter(|user| user.rights == self.rights);
-        user.and_then(|user| expiry(user, self.digest)).is_some_and(|expiry| now_ms < expiry)
+        let Some(user) = store.acting_user(self.user) else { return false };
+        let expires_ms = match store.logins.current.get(&self.user) {
+            Some(login) => Some(login.expires_ms),
+            None => expiry(user, self.digest),
+        };
+        user.rights == self.rights && expires_ms.is_some_and(|expires_ms| now_ms < expires_ms)
     }
 
     /// Returns once the login is no longer valid, or this node can no longer verify it.
@@ -175,6 +188,7 @@ mod tests {
             certificates: vec![UserCertificate { digest, expires_ms: 100, pem: String::new() }],
             owns: BTreeMap::new(),
             confinement: mesh_control::model::Confinement::default(),
+            group: None,
         };
         store.users.insert(id, ann.clone());
         assert!(Login::find(&store, digest, 100).is_err());

@@ -40,6 +40,14 @@ impl Certs {
         })
     }
 
+    /// Trusts the CAs in a PEM text, which may be empty.
+    pub(super) fn trusting(pem: &str) -> Self {
+        if pem.is_empty() {
+            return Self::default();
+        }
+        Self([("ca.crt".to_owned(), pem.as_bytes().to_vec())].into())
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -12,6 +12,7 @@ mod certs;
 mod connect;
 mod endpoint;
 mod error;
+mod https;
 mod manifest;
 mod proxy;
 mod push;
@@ -47,6 +48,7 @@ use self::{
 };
 pub use self::{
     error::RegistryError,
+    https::HttpsClient,
     manifest::ManifestError,
     proxy::{Proxies, ProxyUrl},
 };
