@@ -1,4 +1,4 @@
-// The lints of the dashboard's page and its test. Paths are relative to the repository's root.
+// The lints of the dashboard's page and of the tests' scripts. Paths are relative to the repository's root.
 
 import js from "@eslint/js";
 

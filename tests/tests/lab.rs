@@ -522,6 +522,14 @@ fn main() -> ExitCode {
             ..DEFAULT
         },
         Plan {
+            name: "long-login",
+            meshd_args: &["--api-addr=0.0.0.0:2376", "--login-addr=0.0.0.0:2374", "--no-proxy=*"],
+            topology: Topology { managers: 3, workers: 0, ..FIVE },
+            registry: true,
+            groups: &[cases::team::login::GROUP],
+            ..DEFAULT
+        },
+        Plan {
             name: "long-five",
             topology: Topology { managers: 5, workers: 0, ..FIVE },
             alone: true,

@@ -2,7 +2,9 @@
 
 pub mod audit;
 pub mod autoscale;
+pub mod login;
 pub mod neighbours;
+mod provider;
 pub mod rebalance;
 pub mod remote;
 pub mod roles;

@@ -39,6 +39,7 @@ const FEATURES: &[Feature] = &[
         ports: &[Port::Everywhere(8100), Port::Only(WORKER, 8101)],
     },
     Feature { name: "host names with a dot", check: a_host_name_names_the_old_worker, ports: &[] },
+    Feature { name: "login", check: a_group_is_mapped_beside_the_old_worker, ports: &[] },
     Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
     Feature {
         name: "volume move",
@@ -65,6 +66,8 @@ const NEED_NEW_MANAGERS: &[(&str, &str)] = &[
     ("service create --detach --label mesh.volumes=stay busybox", "mesh.volumes"),
     ("volume move shop_rows m2", "volume"),
     ("volume use shop_rows w1", "volume"),
+    ("user create bakers --role viewer --group bakers", "login"),
+    ("user provider set --issuer https://login.invalid --client-id mesh", "login"),
 ];
 
 /// The features to try beside a worker of `release`.
@@ -134,6 +137,15 @@ fn a_container_runs_on_the_old_worker(c: &Cluster) -> Result<()> {
     let volumes = cli.ok(WORKER, "volume ls -q")?;
     ensure!(volumes == "plain", "the worker has the volumes {volumes:?}");
     Ok(())
+}
+
+/// Only managers know of logins.
+fn a_group_is_mapped_beside_the_old_worker(c: &Cluster) -> Result<()> {
+    c.meshctl("m1", "user create bakers --role deployer --group /bakery")?.ok()?;
+    let users = c.meshctl("m1", "user ls")?.ok()?;
+    ensure!(users.contains("/bakery"), "{users}");
+
+    c.meshctl("m1", "user rm bakers")?.ok().map(drop)
 }
 
 fn sharing_names_the_old_worker(c: &Cluster) -> Result<()> {

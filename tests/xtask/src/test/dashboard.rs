@@ -1,4 +1,4 @@
-//! Lints and tests the dashboard's web page. No other tests need Node.js or Chromium.
+//! Lints and tests the dashboard's web page. No other tests need Chromium.
 
 use std::{
     env,

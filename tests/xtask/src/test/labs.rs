@@ -49,6 +49,11 @@ impl Labs {
         if has("long-images/diagnoses") {
             setup::install_peers("lb")?;
         }
+        if has("long-login/") {
+            setup::install(setup::NODE)?;
+            let mut npm = xtask::user::command("npm");
+            visible(npm.args(["ci", "--prefer-offline"]).current_dir("tests/login"))?;
+        }
         if has("long-clients/") {
             clients::set_up()?;
         }

@@ -20,7 +20,7 @@ const SLICES: &[&str] = &[
     "labs/long-trust labs/long-five",
     "systemd",
     "kernels/4",
-    "labs/long-team labs/long-clients labs/long-readdress labs/long-wireguard",
+    "labs/long-team labs/long-login labs/long-clients labs/long-readdress labs/long-wireguard",
     "arm64",
     "labs/long-few labs/long-ebpf labs/long-order",
     "deny",
