@@ -203,7 +203,7 @@ fn request(kind: u16, address: IpAddr) -> Request {
     Request::new(kind, 0, &[netlink::family(address), 0, 0, 0])
 }
 
-fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
+pub(crate) fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
     attrs(bytes).find(|(kind, _)| *kind == wanted).map(|(_, payload)| payload)
 }
 

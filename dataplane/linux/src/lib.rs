@@ -11,7 +11,8 @@
 //!
 //! - the interfaces `mesh-vxlan`, `mesh-esp` and `mv<10 hex digits>`, if they carry our alias;
 //! - the routes and addresses of protocol 109;
-//! - the nft tables `ip mesh` and `ip6 mesh`, and the tracked connections that tasks opened;
+//! - the nft tables `ip mesh`, `ip6 mesh` and `mesh-share`;
+//! - the tracked connections that tasks opened;
 //! - the pins in our directory, and the ports that we reserved, which a pinned map lists;
 //! - with the IPVS balancer, its namespace and the interface `mesh-lb`.
 

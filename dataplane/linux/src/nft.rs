@@ -104,14 +104,9 @@ impl Nft {
     /// Asks the kernel over netlink whether the table is missing. Most nodes have no IPv6 table,
     /// and running `nft` in every reconciliation round to learn that would be slow.
     pub(crate) fn is_absent(&mut self) -> bool {
-        let family = match self.table.0 {
-            "ip" => libc::NFPROTO_IPV4,
-            "ip6" => libc::NFPROTO_IPV6,
-            _ => libc::NFPROTO_INET,
-        };
-        let (_, name) = self.table;
-        let request =
-            Request::new(GETTABLE, 0, &[family as u8, 0, 0, 0]).text(NFTA_TABLE_NAME, name);
+        let (family, name) = self.table;
+        let request = Request::new(GETTABLE, 0, &[family_number(family), 0, 0, 0])
+            .text(NFTA_TABLE_NAME, name);
         self.socket.get(request).is_err_and(|error| error.is(libc::ENOENT))
     }
 
@@ -149,6 +144,16 @@ impl Nft {
         }
         Ok(())
     }
+}
+
+/// What netlink calls a table's family.
+pub(crate) fn family_number(family: &str) -> u8 {
+    let number = match family {
+        "ip" => libc::NFPROTO_IPV4,
+        "ip6" => libc::NFPROTO_IPV6,
+        _ => libc::NFPROTO_INET,
+    };
+    number as u8
 }
 
 /// Feeds a script to `nft` in the calling thread's namespace.

@@ -50,7 +50,8 @@ echo links; ip -br link | grep -oE '^(mv|mesh-)[0-9a-z]*' | sort
 echo namespaces; ip netns list-id | wc -l
 echo routes; ip -4 route show proto 109; ip -6 route show proto 109
 echo neighbours; ip neigh show nud permanent | grep mv
-echo nft; nft -s list ruleset
+# Traffic changes the samples and budgets of mesh-share.
+echo nft; nft -s list ruleset | sed '/^table .* mesh-share/,/^}/d'
 for m in ADDRESSES ENDPOINTS PORTS NODES VTEPS SERVICES PUBLISHED BINDINGS LOCAL_ADDRS; do
     echo $m
     # Omit each node's path MTU, which a new lab has not discovered yet.

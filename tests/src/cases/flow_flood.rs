@@ -2,7 +2,8 @@
 
 use std::{
     fs,
-    net::UdpSocket,
+    io::ErrorKind,
+    net::{SocketAddr, TcpStream, UdpSocket},
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
@@ -10,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use mesh_lab::Lab;
+use mesh_lab::{DaemonSignal, Lab};
 
 use super::{
     group,
@@ -20,7 +21,7 @@ use super::{
 use crate::cluster::{Cluster, SOON, eventually};
 
 group!("flow_flood": a_neighbour_keeps_room_and_the_entries_go_with_the_task,
-    a_flood_of_datagrams_leaves_room_in_conntrack);
+    a_flood_of_datagrams_leaves_room_in_conntrack, conntrack_is_shared_without_a_daemon);
 
 /// Establishes more UDP flows to the task's own VIP than a lab's table holds.
 const FLOOD: &str = r#"meshctl whoami $(printf -- '--udp %s ' {7000..7015}) >/dev/null &
@@ -71,28 +72,51 @@ fn a_neighbour_keeps_room_and_the_entries_go_with_the_task(c: &Cluster) -> Resul
 }
 
 fn a_flood_of_datagrams_leaves_room_in_conntrack(c: &Cluster) -> Result<()> {
-    let greedy = idle_task(c, "greedy")?;
-    let modest = idle_task(c, "modest")?;
+    with_two_tasks(c, |greedy, modest| {
+        let percent = flood_beside(c, greedy, modest, || {
+            wait_named(c, "conntrack")?;
+            thread::sleep(WATCHED);
+            Ok(())
+        })?;
+        ensure!(percent > 85, "the flood opens no flows, though only {percent} % are used");
+        Ok(())
+    })?;
 
+    eventually("the throttle to go", SOON, || {
+        let rules = c.on("w1", &["nft", "-t", "list ruleset"])?.ok()?;
+        ensure!(!rules.contains("packets drop"), "{rules}");
+        Ok(())
+    })
+}
+
+fn conntrack_is_shared_without_a_daemon(c: &Cluster) -> Result<()> {
+    with_two_tasks(c, |greedy, modest| {
+        c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+        let outcome = churn(c, modest).and_then(|()| flood_beside(c, greedy, modest, || Ok(())));
+        c.lab.start("w1")?;
+        c.wait_node("m1", "w1", "Ready")?;
+
+        let percent = outcome?;
+        ensure!(percent > 60, "the flood opens no flows, though only {percent} % are used");
+        Ok(())
+    })
+}
+
+/// Passes the namespaces of `greedy` and `modest` to `check`.
+fn with_two_tasks(c: &Cluster, check: impl FnOnce(&Path, &Path) -> Result<()>) -> Result<()> {
     // A slow machine would not fill the table before the first entries expire.
     let usual_timeout = conntrack(c, "udp_timeout")?;
     set_udp_timeout(c, 600)?;
 
-    let has_ended = AtomicBool::new(false);
-    let outcome = thread::scope(|scope| {
-        let flood = scope.spawn(|| flood_until(c, &greedy, &has_ended));
-        let outcome = room_is_left(c, &modest);
-
-        has_ended.store(true, Relaxed);
-        flood.join().map_err(|_| anyhow!("the flood panicked"))?.and(outcome)
-    });
+    let outcome =
+        idle_task(c, "greedy").and_then(|greedy| check(&greedy, &idle_task(c, "modest")?));
     set_udp_timeout(c, usual_timeout)?;
     outcome?;
 
     remove_greedy(c, &["m1"])?;
-    eventually("the throttle to go", SOON, || {
-        let tables = c.on("w1", &["nft", "list tables"])?.ok()?;
-        ensure!(!tables.contains("mesh-share"), "{tables}");
+    eventually("the task's entries to go", FLOODED_WITHIN, || {
+        let entries = conntrack(c, "count")?;
+        ensure!(entries < conntrack(c, "max")? / 10, "{entries} are left");
         Ok(())
     })
 }
@@ -113,14 +137,56 @@ fn set_udp_timeout(c: &Cluster, seconds: u64) -> Result<()> {
     c.lab.inside("w1", || Ok(fs::write(path, seconds.to_string())?))
 }
 
-/// Sends datagrams to the task's node, each of a new flow.
-fn flood_until(c: &Cluster, task: &Path, has_ended: &AtomicBool) -> Result<()> {
-    let node = c.lab.node("w1")?.address;
+/// Opens more flows than conntrack holds. Each ends at once, so none may be dropped.
+fn churn(c: &Cluster, task: &Path) -> Result<()> {
+    let closed = SocketAddr::from((c.lab.node("w1")?.address, 9));
+    let flows = conntrack(c, "max")?;
+
     Lab::inside_netns(task, || {
-        while !has_ended.load(Relaxed) {
+        for flow in 0..flows {
+            // A dropped SYN would be repeated after a second.
+            let outcome = TcpStream::connect_timeout(&closed, Duration::from_millis(900));
+            let error = outcome.err().map(|error| error.kind());
+            ensure!(error == Some(ErrorKind::ConnectionRefused), "flow {flow}: {error:?}");
+        }
+        Ok(())
+    })
+}
+
+/// Floods until `meanwhile` has returned, and with more flows than conntrack holds. Returns the
+/// highest percentage in use during the last [`WATCHED`].
+fn flood_beside(
+    c: &Cluster,
+    greedy: &Path,
+    neighbour: &Path,
+    meanwhile: impl FnOnce() -> Result<()>,
+) -> Result<u64> {
+    let may_end = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let flood = scope.spawn(|| flood_until(c, greedy, &may_end));
+        let watch = scope.spawn(move || {
+            let outcome = room_is_left(c, neighbour, || flood.is_finished());
+            flood.join().map_err(|_| anyhow!("the flood panicked"))?.and(outcome)
+        });
+
+        let waited = meanwhile();
+        may_end.store(true, Relaxed);
+        waited.and(watch.join().map_err(|_| anyhow!("the neighbour panicked"))?)
+    })
+}
+
+/// Sends datagrams to the task's node, each of a new flow.
+fn flood_until(c: &Cluster, task: &Path, may_end: &AtomicBool) -> Result<()> {
+    let node = c.lab.node("w1")?.address;
+    let flows_min = conntrack(c, "max")? * 3 / 2;
+
+    Lab::inside_netns(task, || {
+        let mut flows = 0;
+        while flows < flows_min || !may_end.load(Relaxed) {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             for port in 20_000..21_000 {
                 socket.send_to(b"?", (node, port))?;
+                flows += 1;
             }
         }
         Ok(())
@@ -128,23 +194,21 @@ fn flood_until(c: &Cluster, task: &Path, has_ended: &AtomicBool) -> Result<()> {
 }
 
 /// A full table would refuse the neighbour's flows, or evict them before their late replies.
-fn room_is_left(c: &Cluster, neighbour: &Path) -> Result<()> {
-    wait_named(c, "conntrack")?;
-
+fn room_is_left(c: &Cluster, neighbour: &Path, has_ended: impl Fn() -> bool) -> Result<u64> {
     let outside = c.lab.member("client")?.address;
     let server = c.lab.inside("client", || Ok(UdpSocket::bind((outside, 0))?))?;
     server.set_read_timeout(Some(SOON))?;
 
-    let began = Instant::now();
+    let capacity = conntrack(c, "max")?;
     let mut waiting = Vec::new();
-    let mut peak = 0;
-    while began.elapsed() < WATCHED {
+    let mut readings = Vec::new();
+    while !has_ended() {
         let socket = Lab::inside_netns(neighbour, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
         socket.send_to(b"?", server.local_addr()?)?;
         let (_, from) = server.recv_from(&mut [0]).context("a neighbour's request was lost")?;
         waiting.push((socket, from));
 
-        peak = peak.max(conntrack(c, "count")?);
+        readings.push((Instant::now(), conntrack(c, "count")? * 100 / capacity));
         thread::sleep(Duration::from_millis(100));
     }
 
@@ -154,8 +218,12 @@ fn room_is_left(c: &Cluster, neighbour: &Path) -> Result<()> {
         socket.recv(&mut [0]).context("a reply to a neighbour was lost")?;
     }
 
-    let percent = peak * 100 / conntrack(c, "max")?;
-    ensure!(percent < 98, "the flood filled {percent} % of the table");
-    ensure!(percent > 85, "the flood opens no flows, though only {percent} % are used");
-    Ok(())
+    let mut late_peak = 0;
+    for (read_at, percent) in readings {
+        ensure!(percent < 98, "the flood filled {percent} % of the table");
+        if read_at.elapsed() < WATCHED {
+            late_peak = percent.max(late_peak);
+        }
+    }
+    Ok(late_peak)
 }

@@ -176,7 +176,9 @@ fn losses(c: &Cluster) -> Result<()> {
         false => ["the answer left w1", "never reached m1", "UDP 4789"],
     };
     check_trace(&lost, "lost", "m1 w1 < w1", &words)?;
-    let ruleset = || c.on("m1", &["nft", "-s", "list", "ruleset"])?.ok();
+    // Traffic changes the samples and budgets of `mesh-share`.
+    let listing = "nft -s list ruleset | sed '/^table .* mesh-share/,/^}/d'";
+    let ruleset = || c.on("m1", &["sh", "-c", listing])?.ok();
     let before = ruleset()?;
     let filtered = with_rule(c, ("m1", "ip", "forward"), "tcp dport 80 drop", || {
         trace(c, "m1", "front.1 198.51.100.7:80 --timeout 300ms")

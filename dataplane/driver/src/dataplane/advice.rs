@@ -46,8 +46,9 @@ const UNSWEPT: &str = "UDP peers may stay cut off after a task, a port or a fire
     since meshd keeps failing to remove stale flows: check that the kernel module \
     nf_conntrack_netlink is loaded";
 /// The advice when a flood cannot be throttled.
-const UNTHROTTLED: &str = "one service keeps filling the host's conntrack table, since meshd \
-    cannot throttle it: check that the kernel module nft_limit is loaded";
+const UNTHROTTLED: &str = "one service could fill the host's conntrack table, since meshd \
+    cannot throttle it: check that the kernel modules nft_limit, nft_connlimit, nft_numgen and \
+    nft_hash are loaded";
 /// The advice when IPVS is configured but not in use.
 const NO_IPVS: &str = "published ports are balanced by eBPF until IPVS is available";
 /// The advice when the kernel rejects the nftables table that masquerades IPv6.

@@ -124,6 +124,7 @@ impl Engine {
         self.erase_orphaned_keys(&mut report);
         self.follow_floating_leases();
         self.sweep();
+        self.maintain_throttle();
 
         if !report.applied.is_empty() || !report.is_converged() {
             self.pace.note_activity(Instant::now());

@@ -74,10 +74,17 @@ impl Engine {
         found
     }
 
-    /// Why a workload that crowds the host's connection tracking could not be throttled.
+    /// Why a workload that floods the host's connection tracking would not be throttled.
     #[must_use]
     pub fn throttle_error(&self) -> Option<&OpError> {
         self.sweeper.throttle.error.as_ref()
+    }
+
+    /// Keeps the throttle in place, so that it precedes a task's first packet.
+    pub(super) fn maintain_throttle(&mut self) {
+        if let Some(desired) = &self.progress.last {
+            self.sweeper.throttle.maintain(&self.node_netns, desired, monotonic_ns());
+        }
     }
 
     /// Asks for a sweep if the host's connection tracking is short, and renews the throttle.
@@ -85,18 +92,20 @@ impl Engine {
         let Some(desired) = &self.progress.last else { return };
         let now_ns = monotonic_ns();
 
-        // On a busy node a sweep outlasts the throttle that it has set.
+        // Unthrottled, it could refill the table as fast as the sweep empties it.
         if let Some(workload) = self.sweeper.of_tables.crowding() {
             self.sweeper.throttle.add(workload, now_ns);
             self.sweeper.crowding = Some((workload, now_ns));
         }
-        self.sweeper.throttle.renew(&self.node_netns, ports_in(desired), now_ns);
+        self.sweeper.throttle.renew(&self.node_netns, desired, ports_in(desired), now_ns);
 
         if !is_sending && !self.sweeper.was_crowded {
             return;
         }
 
-        let crowd = Crowd::find(ports_in(desired), &self.sweeper.throttle);
+        self.sweeper.throttle.maintain(&self.node_netns, desired, now_ns);
+
+        let crowd = Crowd::find(ports_in(desired));
         self.sweeper.was_crowded = crowd.is_some();
 
         // The count is not final while a sweep runs.

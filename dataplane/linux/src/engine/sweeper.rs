@@ -136,8 +136,8 @@ impl Engine {
         self.sweep_addresses();
         self.sweeper.wait();
 
-        // A table that stays is harmless, since its addresses time out.
-        let _ = self.node_netns.run(|| Ok(throttle::restrict(&throttle::Throttled::new())));
+        // A table that stays is harmless, since it drops only what comes from tasks' links.
+        let _ = self.node_netns.run(|| Ok(throttle::remove_except(None)));
     }
 
     fn live_nodes(&self) -> BTreeSet<u64> {

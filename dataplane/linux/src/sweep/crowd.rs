@@ -9,10 +9,7 @@ use mesh_dataplane::{Family, PortEntry};
 use mesh_ebpf_core::wire::PROTOCOL_TCP;
 use mesh_types::traffic::Identity;
 
-use super::{
-    throttle::{self, Throttle, Throttled},
-    usage::{Usage, tracked_addresses},
-};
+use super::usage::{Usage, tracked_addresses};
 use crate::{
     conntrack::{Connection, Conntrack, Entry, Scope},
     error::OpError,
@@ -29,7 +26,6 @@ const ASSURED: usize = 25;
 #[derive(Debug)]
 pub(crate) struct Crowd {
     owners: BTreeMap<IpAddr, Identity>,
-    throttled: Throttled,
     /// The largest workload, once the sweep has found it.
     pub(super) chosen: OnceLock<Identity>,
     used: usize,
@@ -46,22 +42,17 @@ pub(crate) struct Largest {
 
 impl Crowd {
     /// Returns `None` if the table of the calling thread's namespace has room.
-    pub(crate) fn find<'a>(
-        ports: impl Iterator<Item = &'a PortEntry>,
-        throttle: &Throttle,
-    ) -> Option<Self> {
+    pub(crate) fn find<'a>(ports: impl Iterator<Item = &'a PortEntry>) -> Option<Self> {
         let Usage { used, capacity } = Usage::read()?;
-        if used * 100 < capacity * SHORT {
+        if capacity == 0 || used * 100 < capacity * SHORT {
             return None;
         }
 
-        let ports = Vec::from_iter(ports);
-        let throttled = throttle.addresses(ports.iter().copied());
         let mut owners = BTreeMap::new();
         for port in ports {
             owners.extend(tracked_addresses(port).into_iter().map(|from| (from, port.identity)));
         }
-        Some(Self { owners, throttled, chosen: OnceLock::new(), used, capacity })
+        Some(Self { owners, chosen: OnceLock::new(), used, capacity })
     }
 
     /// Finds the largest workload, and the entries that it must give up.
@@ -95,21 +86,6 @@ impl Crowd {
         Ok(Some((Largest { workload, is_refused }, entries)))
     }
 
-    /// Throttles a workload at once, or it would refill the table as fast as the sweep empties it.
-    pub(super) fn throttle(&self, workload: Identity) {
-        self.chosen.get_or_init(|| workload);
-        if self.throttled.contains_key(&workload) {
-            return;
-        }
-
-        let own = self.owners.iter().filter(|(_, owner)| **owner == workload);
-        let mut throttled = self.throttled.clone();
-        throttled.insert(workload, own.map(|(address, _)| *address).collect());
-
-        // The sweep helps without it, and `Throttle::renew` reports a failure that lasts.
-        let _ = throttle::restrict(&throttled);
-    }
-
     /// How many of its `held` entries the largest workload has too many.
     fn excess(&self, held: usize) -> usize {
         let wanted = self.used.saturating_sub(self.capacity * RELIEVED / 100);
@@ -132,13 +108,8 @@ mod tests {
 
     #[test]
     fn a_workload_does_not_pay_for_the_hosts_own_entries() {
-        let crowd = Crowd {
-            owners: BTreeMap::new(),
-            throttled: Throttled::new(),
-            chosen: OnceLock::new(),
-            used: 1000,
-            capacity: 1000,
-        };
+        let crowd =
+            Crowd { owners: BTreeMap::new(), chosen: OnceLock::new(), used: 1000, capacity: 1000 };
         assert_eq!([990, 300, 250, 10].map(|held| crowd.excess(held)), [200, 50, 0, 0]);
     }
 }

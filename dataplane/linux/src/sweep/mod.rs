@@ -60,7 +60,7 @@ impl Sweep {
         if let Some(crowd) = &self.crowd
             && let Some((largest, surplus)) = crowd.surplus(&mut conntrack)?
         {
-            crowd.throttle(largest.workload);
+            crowd.chosen.get_or_init(|| largest.workload);
             progress.largest = Some(largest);
             stale.extend(surplus);
         }

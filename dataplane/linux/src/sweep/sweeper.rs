@@ -66,7 +66,7 @@ impl Sweeper {
             was_crowded: false,
             crowd: None,
             crowding: None,
-            throttle: Throttle::default(),
+            throttle: Throttle::open()?,
         })
     }
 

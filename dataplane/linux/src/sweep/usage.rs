@@ -4,33 +4,42 @@ use std::{fs, net::IpAddr};
 
 use mesh_dataplane::{Egress6, PortEntry};
 
-/// Throttled workloads fill the table to this many percent at most.
-const CEILING: usize = 96;
-
 /// In entries.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Usage {
     pub(super) used: usize,
+    /// It is 0 if the table has no limit.
     pub(super) capacity: usize,
 }
 
 impl Usage {
-    /// Returns `None` if the table of the calling thread's namespace has no limit.
+    /// Reads the table of the calling thread's namespace.
     pub(super) fn read() -> Option<Self> {
-        let read = |name: &str| -> Option<usize> {
-            let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
-            fs::read_to_string(path).ok()?.trim().parse().ok()
-        };
-
-        let usage = Self { used: read("count")?, capacity: read("max")? };
-        (usage.capacity > 0).then_some(usage)
+        Some(Self { used: sysctl("count")?, capacity: sysctl("max")? })
     }
 
-    /// How many entries the throttled workloads may add. It is half of their room, because they
-    /// spend the last budget until this one applies.
-    pub(super) fn budget(self) -> usize {
-        (self.capacity * CEILING / 100).saturating_sub(self.used) / 2
+    /// How many more entries fill the table to so many percent.
+    pub(super) fn room_below(self, percent: usize) -> usize {
+        (self.capacity * percent / 100).saturating_sub(self.used)
     }
+}
+
+/// For how many seconds the entry of a short flow stays.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Timeouts {
+    pub(super) time_wait: usize,
+    pub(super) udp: usize,
+}
+
+impl Timeouts {
+    pub(super) fn read() -> Option<Self> {
+        Some(Self { time_wait: sysctl("tcp_timeout_time_wait")?, udp: sysctl("udp_timeout")? })
+    }
+}
+
+fn sysctl(name: &str) -> Option<usize> {
+    let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
+    fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
 /// The addresses from which an interface's packets pass the host's connection tracking.

@@ -1,0 +1,254 @@
+//! The nft table that bounds a flood of new flows without the daemon, as text for `nft -f`.
+//!
+//! No rule can read how full conntrack is. So a flow is dropped only if two measures agree:
+//!
+//! - The *budget* is the room that the daemon last saw, less each flow since. It is exact for a
+//!   flood, but flows that end give nothing back.
+//! - *Samples* of the flows estimate what is held now, and by which link. `ct count` follows the
+//!   open ones. It ignores `TIME_WAIT`, so a set also remembers the recent ones.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
+use crate::sweep::usage::Timeouts;
+
+pub(super) const NAME: &str = "mesh-share";
+/// The chain and the set for the workloads that a sweep has chosen.
+pub(super) const CHOSEN: &str = "chosen";
+
+/// When a link's new flows are dropped. All are percentages of conntrack's capacity.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Level {
+    /// The budget lasts until so much is used.
+    pub(super) ceiling: usize,
+    /// A sample must show so much in use. Each sample misses some kinds of entries.
+    total: usize,
+    /// The link must hold so much.
+    own: usize,
+}
+
+/// The first level stops one task and spares its busy neighbours. The second stops many tasks.
+pub(super) const LEVELS: [Level; 2] =
+    [Level { ceiling: 94, total: 80, own: 40 }, Level { ceiling: 97, total: 95, own: 1 }];
+
+/// How many more flows each level admits unchecked.
+pub(super) type Budgets = [usize; LEVELS.len()];
+
+/// The samples of a full conntrack table. `ct count` walks its whole list to add one.
+const OPEN_SAMPLES: usize = 512;
+const RECENT_SAMPLES: usize = 4096;
+/// The size of a set of links. The kernel walks its buckets each second, even if it is empty.
+const LINKS_MAX: usize = 1536;
+/// The kernel keeps a burst in nanoseconds, which must fit into 63 bits.
+pub(super) const BURST_MAX: usize = 100_000_000;
+/// The kernel forgets a choice that is not renewed, since its workload would get no further budget.
+const CHOSEN_SECONDS: u32 = 4;
+
+/// A flow that reuses its ports replaces its entry, and so keeps this key.
+const FLOW_KEY: &str = "symhash mod 2147483647";
+const FROM_TASK: &str = "iifname \"mv*\"";
+
+/// The table for one size of conntrack.
+#[derive(Debug)]
+pub(super) struct Table {
+    pub(super) family: &'static str,
+    /// The name and the declaration of each set.
+    sets: Vec<(String, String)>,
+    /// The name and the rules of each chain that never changes.
+    chains: Vec<(String, Vec<String>)>,
+    /// These names end in a hash of the levels, by which the next daemon knows a table to keep.
+    pub(super) budget_chains: [String; LEVELS.len()],
+}
+
+impl Table {
+    /// Together these hooks see each flow once, after the host's firewall has accepted it.
+    const HOOKS: [&str; 2] = ["input", "postrouting"];
+
+    pub(super) fn new(family: &'static str, capacity: usize, timeouts: Timeouts) -> Self {
+        let mut table = Self {
+            family,
+            sets: vec![(CHOSEN.to_owned(), "type ifname; flags timeout;".to_owned())],
+            chains: Vec::new(),
+            budget_chains: LEVELS.map(|_| String::new()),
+        };
+
+        let mut sampling = Vec::new();
+        for (index, level) in LEVELS.into_iter().enumerate() {
+            table.add_verdict(index);
+            sampling.push(table.add_open_sample(index, level, capacity));
+            sampling.push(table.add_recent_sample(index, level, capacity, timeouts));
+        }
+
+        let mut hasher = DefaultHasher::new();
+        (&table.sets, &table.chains, &sampling).hash(&mut hasher);
+        let hash = hasher.finish();
+        table.budget_chains = std::array::from_fn(|index| format!("budget{index}_{hash:x}"));
+
+        let mut first = vec![format!("iifname @{CHOSEN} jump {CHOSEN}")];
+        first.extend(table.budget_chains.iter().map(|chain| format!("jump {chain}")));
+        first.extend(sampling);
+        table.chains.push(("first".to_owned(), first));
+        table
+    }
+
+    /// How many rules an undamaged table has, apart from those of [`CHOSEN`].
+    pub(super) fn rule_count(&self) -> usize {
+        let fixed: usize = self.chains.iter().map(|(_, rules)| rules.len()).sum();
+        fixed + LEVELS.len() + Self::HOOKS.len()
+    }
+
+    /// The commands that replace the table. It then needs a [grant](Self::grant).
+    pub(super) fn create(&self) -> Vec<String> {
+        let table = format!("{} {NAME}", self.family);
+        let mut lines = Vec::new();
+        for verb in ["add", "delete", "add"] {
+            lines.push(format!("{verb} table {table}"));
+        }
+
+        for (set, declaration) in &self.sets {
+            lines.push(format!("add set {table} {set} {{ {declaration} }}"));
+        }
+        lines.push(format!("add chain {table} {CHOSEN}"));
+        for chain in self.chains.iter().map(|(name, _)| name).chain(&self.budget_chains) {
+            lines.push(format!("add chain {table} {chain}"));
+        }
+        for (chain, rules) in &self.chains {
+            lines.extend(rules.iter().map(|rule| format!("add rule {table} {chain} {rule}")));
+        }
+
+        // Only a flow's first packet enters NAT chains, and only until one of them translates it.
+        for hook in Self::HOOKS {
+            let kind = format!("type nat hook {hook} priority -190;");
+            lines.push(format!("add chain {table} {hook} {{ {kind} }}"));
+            lines.push(format!("add rule {table} {hook} jump first"));
+        }
+        lines
+    }
+
+    /// The commands that replace the budgets.
+    pub(super) fn grant(&self, budgets: Budgets) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (index, (name, budget)) in self.budget_chains.iter().zip(budgets).enumerate() {
+            let chain = format!("{} {NAME} {name}", self.family);
+            lines.push(format!("flush chain {chain}"));
+            lines.push(format!("add rule {chain} counter {} goto spent{index}", beyond(budget)));
+        }
+        lines
+    }
+
+    /// The commands that give the links of each chosen workload a budget, whatever the samples say.
+    /// With a common one, a flood would spend that of the others.
+    pub(super) fn choose(&self, workloads: &[Vec<String>], budget: usize) -> Vec<String> {
+        let chosen = format!("{} {NAME} {CHOSEN}", self.family);
+        let mut lines = vec![format!("flush chain {chosen}"), format!("flush set {chosen}")];
+
+        for links in workloads {
+            let quoted = Vec::from_iter(links.iter().map(|link| format!("\"{link}\"")));
+            let all = quoted.join(", ");
+            lines.push(format!("add rule {chosen} iifname {{ {all} }} {} drop", beyond(budget)));
+
+            for link in quoted {
+                lines.push(format!("add element {chosen} {{ {link} timeout {CHOSEN_SECONDS}s }}"));
+            }
+        }
+        lines
+    }
+
+    /// A sample that finds the table short throttles its link, if that is large. A throttled link
+    /// is checked again each second. A mere timeout would let a few flows pass each time.
+    fn add_verdict(&mut self, index: usize) {
+        let large = self.add_links("large", index, Some("3m"));
+        let throttled = self.add_links("throttled", index, Some("1h"));
+        let checked = self.add_links("checked", index, Some("1s"));
+
+        let throttle = format!("update {throttled} {{ iifname }} update {checked} {{ iifname }}");
+        self.chains.push((format!("short{index}"), vec![format!("iifname {large} {throttle}")]));
+
+        let rules = vec![
+            format!("iifname != {throttled} return"),
+            format!("iifname != {checked} jump open{index}"),
+            format!("iifname != {checked} jump recent{index}"),
+            format!("iifname {checked} drop"),
+            format!("delete {throttled} {{ iifname }}"),
+        ];
+        self.chains.push((format!("spent{index}"), rules));
+    }
+
+    /// Returns the rule that takes the sample.
+    fn add_open_sample(&mut self, index: usize, level: Level, capacity: usize) -> String {
+        // An even stride would see only one half of pairs such as a look-up and its connection.
+        let stride = (capacity / OPEN_SAMPLES) | 1;
+        let total = samples(capacity, level.total, stride);
+        let own = samples(capacity, level.own, stride);
+
+        let held = self.add_links("held", index, None);
+        let is_large = format!("add {held} {{ iifname ct count over {own} }}");
+        let rules = vec![
+            format!("{FROM_TASK} {is_large} update @large{index} {{ iifname }}"),
+            format!("ct count over {total} goto short{index}"),
+        ];
+        self.chains.push((format!("open{index}"), rules));
+
+        format!("numgen inc mod {stride} 0 jump open{index}")
+    }
+
+    /// Returns the rule that takes the sample. The table is short if the set has no room for it.
+    fn add_recent_sample(
+        &mut self,
+        index: usize,
+        level: Level,
+        capacity: usize,
+        timeouts: Timeouts,
+    ) -> String {
+        let stride = (capacity / RECENT_SAMPLES).max(2);
+        let total = samples(capacity, level.total, stride);
+        let own = samples(capacity, level.own, stride);
+
+        let recent = format!("recent{index}");
+        let declaration = format!("typeof {FLOW_KEY}; size {total}; flags dynamic,timeout;");
+        self.sets.push((recent.clone(), declaration));
+
+        // An expired entry takes room until the kernel comes across it.
+        let tcp_seconds = timeouts.time_wait * 5 / 4 + 1;
+        let other_seconds = timeouts.udp * 5 / 4 + 1;
+        let remember =
+            |seconds: usize| format!("update @{recent} {{ {FLOW_KEY} timeout {seconds}s }} return");
+
+        // The set cannot count by link, so a meter finds the links that add most to it.
+        let hourly = (own * 3600).div_ceil(tcp_seconds);
+        let limit = format!("limit rate over {hourly}/hour burst {own} packets");
+        let rates = self.add_links("rates", index, Some("3m"));
+        let is_large = format!("{FLOW_KEY} != @{recent} update {rates} {{ iifname {limit} }}");
+
+        let rules = vec![
+            format!("meta l4proto tcp {FROM_TASK} {is_large} update @large{index} {{ iifname }}"),
+            format!("meta l4proto tcp {}", remember(tcp_seconds)),
+            format!("meta l4proto != tcp {}", remember(other_seconds)),
+            format!("goto short{index}"),
+        ];
+        self.chains.push((recent.clone(), rules));
+
+        format!("symhash mod {stride} 0 jump {recent}")
+    }
+
+    /// Adds a set of links that the rules fill, and returns how they refer to it.
+    fn add_links(&mut self, name: &str, index: usize, timeout: Option<&str>) -> String {
+        let flags = match timeout {
+            Some(timeout) => format!("flags dynamic,timeout; timeout {timeout};"),
+            None => "flags dynamic;".to_owned(),
+        };
+
+        let declaration = format!("type ifname; size {LINKS_MAX}; {flags}");
+        self.sets.push((format!("{name}{index}"), declaration));
+        format!("@{name}{index}")
+    }
+}
+
+/// How many samples stand for so many percent of the capacity.
+fn samples(capacity: usize, percent: usize, stride: usize) -> usize {
+    (capacity * percent / 100 / stride).max(1)
+}
+
+/// Matches all packets but the first `budget`.
+fn beyond(budget: usize) -> String {
+    format!("limit rate over 1/minute burst {} packets", budget.clamp(1, BURST_MAX))
+}
