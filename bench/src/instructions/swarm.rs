@@ -123,7 +123,9 @@ fn encrypt(wiring: &Wiring, host: Host, peer: Host) -> Result<()> {
     }
 
     let outward = between(host, peer);
-    let selector = format!("{outward} proto udp dport {VXLAN_PORT} dir out mark {ENCRYPTION_MARK}");
+    // The guest has no /etc/protocols, so `ip` knows UDP only by its number.
+    let vxlan = format!("proto {} dport {VXLAN_PORT}", libc::IPPROTO_UDP);
+    let selector = format!("{outward} {vxlan} dir out mark {ENCRYPTION_MARK}");
     let template = format!("tmpl {outward} proto esp {transport}");
     wiring.ip(host.name, &format!("xfrm policy add {selector} {template}"))?;
 
