@@ -273,7 +273,9 @@ impl Command {
 fn fit_statuses(statuses: &mut [(TaskId, TaskStatus)], level: Level) {
     for (_, status) in statuses {
         status.unhealthy &= level >= Level(2);
-        status.writes_volume = status.writes_volume.filter(|_| level.has_rebalancing());
+        if !level.has_rebalancing() {
+            status.writes_volume = None;
+        }
         status.cause = status.cause.filter(|cause| level.has_cause(*cause));
         status.portable_sources.retain(|_| level.has_homes());
     }

@@ -340,7 +340,9 @@ impl Peer {
             if self.silent.is_some() && !self.withdrawn {
                 self.attend(now + ROUND * 2);
             }
-            self.silent = self.silent.filter(|_| self.withdrawn);
+            if !self.withdrawn {
+                self.silent = None;
+            }
             self.sent.clear();
             return;
         }

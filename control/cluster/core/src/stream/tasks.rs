@@ -90,7 +90,9 @@ impl NodeTasks {
                 set.ended.insert(id);
             } else {
                 self.ended.remove(&id);
-                gone.extend((!self.assigned.contains_key(&id)).then_some(id));
+                if !self.assigned.contains_key(&id) {
+                    gone.insert(id);
+                }
             }
         }
         let has_changes = !(set.assigned.is_empty() && set.ended.is_empty() && gone.is_empty());
