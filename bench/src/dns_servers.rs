@@ -283,6 +283,7 @@ fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
             more_subnets: Vec::new(),
             publish_ipv6: false,
             floating: Default::default(),
+            routed: Default::default(),
             dns_names: Default::default(),
             routes: Default::default(),
             multicast: None,

@@ -22,6 +22,7 @@ pub(crate) fn network(n: u128, name: &str, subnet: &str) -> NetworkRecord {
         more_subnets: Vec::new(),
         publish_ipv6: false,
         floating: Default::default(),
+        routed: Default::default(),
         dns_names: Default::default(),
         routes: Default::default(),
         multicast: None,

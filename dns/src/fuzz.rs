@@ -33,6 +33,7 @@ pub fn snapshot() -> Snapshot {
         more_subnets: Vec::new(),
         publish_ipv6: false,
         floating: Default::default(),
+        routed: Default::default(),
         dns_names: Default::default(),
         routes: Default::default(),
         multicast: None,

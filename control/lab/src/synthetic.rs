@@ -288,6 +288,7 @@ fn own_records() -> Result<Vec<Record>> {
         more_subnets: Vec::new(),
         publish_ipv6: false,
         floating: Default::default(),
+        routed: Default::default(),
         dns_names: Default::default(),
         routes: Default::default(),
         multicast: None,

@@ -52,7 +52,8 @@ pub(crate) struct UpdateArgs {
     #[arg(value_name = "BOOL")]
     hold_level: Option<bool>,
     /// The floating addresses that services may have: addresses, ranges such as
-    /// 192.0.2.100-192.0.2.120, and prefixes. Replaces the pool; '' empties it (may be repeated)
+    /// 192.0.2.100-192.0.2.120, and prefixes. With routed: before it, an entry is served by all
+    /// nodes, behind a BGP router. Replaces the pool; '' empties it (may be repeated)
     #[arg(long, value_name = "ADDRESSES")]
     address_pool: Vec<String>,
     /// A server that signs the nodes' certificates: protocol=cfssl,url=URL (may be repeated)

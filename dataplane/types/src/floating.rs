@@ -1,5 +1,5 @@
 //! Floating addresses: addresses of a LAN that one node holds at a time, and at which a service's
-//! published ports answer.
+//! published ports answer. A routed one is served by all fit nodes at once, behind a router.
 
 use std::{collections::BTreeSet, net::IpAddr, ops::RangeInclusive, str::FromStr};
 
@@ -14,6 +14,8 @@ pub const ADDRESS_LABEL: &str = "mesh.address";
 pub const POOL_LABEL: &str = "mesh.address-pool";
 /// The most floating addresses of a cluster, and the most entries of each label.
 pub const ADDRESSES_MAX: usize = 256;
+/// What precedes the routed entries of an [`AddressPool`]. Release 0.4 refuses such a pool.
+const ROUTED_MARK: &str = "routed:";
 
 fn entries(text: &str) -> Result<impl Iterator<Item = &str>, String> {
     if text.split(',').count() > ADDRESSES_MAX {
@@ -45,15 +47,30 @@ pub fn parse_addresses(text: &str) -> Result<BTreeSet<IpAddr>, String> {
 }
 
 /// The addresses that services may lease, written as a list of addresses, ranges and prefixes:
-/// `192.0.2.9,192.0.2.100-192.0.2.120,2001:db8::100/120`.
+/// `192.0.2.9,192.0.2.100-192.0.2.120,routed:2001:db8::100/120`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct AddressPool(Vec<RangeInclusive<IpAddr>>);
+pub struct AddressPool {
+    elected: Vec<RangeInclusive<IpAddr>>,
+    routed: Vec<RangeInclusive<IpAddr>>,
+}
 
 impl AddressPool {
     /// Whether the pool has this address.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        self.0.iter().any(|range| range.contains(&address))
+        self.elected.iter().chain(&self.routed).any(|range| range.contains(&address))
+    }
+
+    /// Whether the pool has this address as a routed one.
+    #[must_use]
+    pub fn is_routed(&self, address: IpAddr) -> bool {
+        self.routed.iter().any(|range| range.contains(&address))
+    }
+
+    /// Whether the pool has any routed address.
+    #[must_use]
+    pub fn has_routed(&self) -> bool {
+        !self.routed.is_empty()
     }
 }
 
@@ -78,7 +95,22 @@ impl FromStr for AddressPool {
             }
             Ok(first..=last)
         };
-        entries(text)?.map(range).collect::<Result<_, _>>().map(Self)
+
+        let mut pool = Self::default();
+        for entry in entries(text)? {
+            match entry.strip_prefix(ROUTED_MARK) {
+                Some(entry) => pool.routed.push(range(entry)?),
+                None => pool.elected.push(range(entry)?),
+            }
+        }
+
+        // Of two ranges that overlap, one has the other's first address.
+        for first in pool.elected.iter().chain(&pool.routed).map(RangeInclusive::start) {
+            if pool.is_routed(*first) && pool.elected.iter().any(|range| range.contains(first)) {
+                return Err(format!("it has {first} both with and without `{ROUTED_MARK}`"));
+            }
+        }
+        Ok(pool)
     }
 }
 
@@ -88,6 +120,18 @@ impl FromStr for AddressPool {
 /// floating address and its port, the protocol, and the backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connection(pub (IpAddr, u16), pub (IpAddr, u16), pub Protocol, pub EndpointId);
+
+/// A [`Connection`] whose backend is not known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Ends(pub (IpAddr, u16), pub (IpAddr, u16), pub Protocol);
+
+impl Connection {
+    /// What tells the connection from all others.
+    #[must_use]
+    pub fn ends(&self) -> Ends {
+        Ends(self.0, self.1, self.2)
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -217,6 +217,9 @@ pub struct NetworkRecord {
     /// The cluster's floating addresses, each with its service. Only the ingress network has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub floating: BTreeMap<IpAddr, ServiceId>,
+    /// Those of them that are routed: every fit node serves them, and none is elected.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub routed: BTreeSet<IpAddr>,
     /// The names in the zone. Only the ingress network has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub dns_names: Names,

@@ -171,6 +171,7 @@ pub(crate) fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
             more_subnets: Vec::new(),
             publish_ipv6: false,
             floating: Default::default(),
+            routed: Default::default(),
             dns_names: Default::default(),
             routes: Default::default(),
             multicast: None,

@@ -4,6 +4,7 @@
 //! them. The second writes, and cannot fail. So a rejected proposal leaves no trace. Each changed
 //! object gets the log index as its version: [`crate::stream`] relies on that.
 
+mod address_pool;
 mod addresses;
 mod attachments;
 mod autoscaling;

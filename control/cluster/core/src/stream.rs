@@ -438,6 +438,7 @@ fn network_record(store: &Store, network: &Network) -> Record {
         more_subnets: network.more_subnets.clone(),
         publish_ipv6: network.spec.ingress && store.publishes_ipv6(),
         floating: network.floating.clone(),
+        routed: store.routed_among(network.floating.keys()),
         dns_names: network.dns_names.clone(),
         routes: network.routes.clone(),
         multicast: multicast::rate(&network.spec.options).ok().flatten(),

@@ -7,8 +7,9 @@ use mesh_types::floating::ADDRESS_LABEL;
 
 #[derive(Debug, Default, Args)]
 pub(super) struct AddressArgs {
-    /// Publish the ports at this floating address, which one node holds at a time. It must be in
-    /// the pool of `swarm update --address-pool`. Replaces the label mesh.address (may be repeated)
+    /// Publish the ports at this floating address, which one node holds at a time, or all if it is
+    /// routed. It must be in the pool of `swarm update --address-pool`. Replaces the label
+    /// mesh.address (may be repeated)
     #[arg(long, value_name = "IP", value_delimiter = ',')]
     address: Vec<IpAddr>,
 }

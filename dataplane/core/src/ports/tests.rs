@@ -58,6 +58,7 @@ fn records(services: &[(u128, &[PortKey])]) -> RecordSet {
         more_subnets: Vec::new(),
         publish_ipv6: false,
         floating: Default::default(),
+        routed: Default::default(),
         dns_names: Default::default(),
         routes: Default::default(),
         multicast: None,

@@ -75,6 +75,7 @@ impl World {
                 })),
                 publish_ipv6: self.publish_ipv6 && ingress,
                 floating: Default::default(),
+                routed: Default::default(),
                 dns_names: Default::default(),
                 routes: Default::default(),
                 multicast: None,

@@ -57,6 +57,7 @@ fn network(number: u8) -> NetworkRecord {
         more_subnets: vec![Subnet { range, gateway: v6(number, 1).into() }],
         publish_ipv6: false,
         floating: Default::default(),
+        routed: Default::default(),
         dns_names: Default::default(),
         routes: Default::default(),
         multicast: None,

@@ -129,6 +129,11 @@ impl Level {
         self >= Self(5)
     }
 
+    /// Whether the address pool may have routed addresses.
+    pub(crate) fn has_routed_addresses(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether services may have floating addresses, and share a port at different addresses.
     pub(crate) fn has_floating_addresses(self) -> bool {
         self >= Self(4)

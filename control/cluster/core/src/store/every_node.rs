@@ -30,7 +30,7 @@ struct Feature {
 /// The features that every node must support. A message about an outdated node names only the first
 /// feature that is in use. Network policy comes first, because an unenforced policy has no other
 /// visible symptom.
-const FEATURES: [Feature; 9] = [
+const FEATURES: [Feature; 10] = [
     Feature { is_supported: Level::has_policy, name: "network policy", users: Store::policy_users },
     Feature { is_supported: Level::has_nat, name: "nodes behind NAT", users: behind_nat },
     Feature { is_supported: Level::grows_networks, name: "networks that have grown", users: grown },
@@ -48,6 +48,7 @@ const FEATURES: [Feature; 9] = [
     Feature { is_supported: Level::has_zone, name: "names in a zone", users: dns_names },
     Feature { is_supported: Level::has_layer2, name: "routes or multicast", users: with_layer2 },
     Feature { is_supported: Level::counts_outcomes, name: "canaries", users: with_canary },
+    Feature { is_supported: Level::has_routed_addresses, name: "routed addresses", users: routed },
 ];
 
 fn with_canary(store: &Store) -> BTreeSet<&str> {
@@ -91,6 +92,12 @@ fn with_own_addresses(store: &Store) -> BTreeSet<&str> {
     let all = store.services.values();
     let users = all.filter(|it| !it.floating.is_empty() || store.shares_a_port(it));
     users.map(|service| service.spec.name.as_str()).collect()
+}
+
+fn routed(store: &Store) -> BTreeSet<&str> {
+    let pool = store.address_pool();
+    let leases = store.floating_addresses().filter(|(address, _)| pool.is_routed(*address));
+    leases.map(|(_, service)| service.spec.name.as_str()).collect()
 }
 
 fn dns_names(store: &Store) -> BTreeSet<&str> {

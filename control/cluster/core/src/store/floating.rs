@@ -7,8 +7,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use mesh_types::{
     ServiceId,
-    binding::{Bindings, Place},
-    floating::{ADDRESS_LABEL, ADDRESSES_MAX, AddressPool, POOL_LABEL, parse_addresses},
+    balance::{Algorithm, Balancing},
+    floating::{ADDRESS_LABEL, ADDRESSES_MAX, POOL_LABEL, parse_addresses},
     net::Protocol,
     spec::ServiceSpec,
 };
@@ -18,7 +18,7 @@ use crate::{
     check::disabled_ipv6::sysctl_for_ports,
     command::{Command, Rejection},
     level::Level,
-    model::{ClusterSpec, Node, Service},
+    model::{Node, Service},
     warnings::removal_command,
 };
 
@@ -26,8 +26,11 @@ fn invalid(spec: &ServiceSpec, why: &str) -> Rejection {
     Rejection::Invalid(format!("service {}, label {ADDRESS_LABEL}: {why}", spec.name))
 }
 
-fn pool(spec: &ClusterSpec) -> Result<AddressPool, String> {
-    spec.labels.get(POOL_LABEL).map_or(Ok(AddressPool::default()), |label| label.parse())
+/// The narrowest of a node's routes that has its own address is taken for its subnet.
+fn is_in_subnet_of(node: &Node, address: IpAddr) -> bool {
+    let own = node.description.host_routes.iter().filter(|route| route.contains(node.vtep));
+    let subnet = own.max_by_key(|route| route.prefix());
+    node.description.nat.is_none() && subnet.is_some_and(|subnet| subnet.contains(address))
 }
 
 impl Store {
@@ -37,11 +40,19 @@ impl Store {
         leases.filter_map(|(address, id)| Some((*address, self.services.get(id)?)))
     }
 
+    /// Whether a connected node has taken an address from any silent one. Nobody can take a routed
+    /// address from another node.
+    fn has_moved(&self, address: IpAddr) -> bool {
+        let mut reporting = self.nodes.values().filter(|node| node.is_reporting());
+        reporting.any(|node| node.description.held_addresses.contains(&address))
+            && !self.address_pool().is_routed(address)
+    }
+
     /// The nodes that report holding a floating address, and that are not known to have failed.
     /// The last report of a silent daemon counts only if no other node holds the address.
     pub fn address_holders(&self, address: IpAddr) -> impl Iterator<Item = &Node> {
         let holds = move |node: &&Node| node.description.held_addresses.contains(&address);
-        let has_moved = self.nodes.values().filter(holds).any(Node::is_reporting);
+        let has_moved = self.has_moved(address);
 
         let holders = self.nodes.values().filter(holds);
         holders.filter(move |node| node.is_reporting() || (node.serves() && !has_moved))
@@ -52,7 +63,7 @@ impl Store {
     /// reach it.
     pub fn address_keepers(&self, address: IpAddr) -> impl Iterator<Item = &Node> {
         let holds = move |node: &&Node| node.description.held_addresses.contains(&address);
-        let has_moved = self.nodes.values().filter(holds).any(Node::is_reporting);
+        let has_moved = self.has_moved(address);
 
         self.nodes.values().filter(move |node| {
             if node.is_reporting() {
@@ -92,17 +103,6 @@ impl Store {
         let wanted = wanted.into_iter().flatten();
         let mut unleased = wanted.filter(|address| !ingress.floating.contains_key(address));
         unleased.any(|address| self.unreleased_by(address).any(Node::is_reporting))
-    }
-
-    /// The addresses of the pool that `bindings` name.
-    pub(crate) fn in_address_pool(&self, bindings: &Bindings) -> Vec<IpAddr> {
-        let cluster = self.cluster.as_ref().filter(|_| self.level.has_floating_addresses());
-        let pool = cluster.and_then(|it| pool(&it.spec).ok()).unwrap_or_default();
-        let addresses = bindings.0.iter().filter_map(|binding| match binding.place {
-            Place::Address(address) if pool.contains(address) => Some(address),
-            _ => None,
-        });
-        addresses.collect()
     }
 
     /// Refuses floating addresses while a node's release lacks them.
@@ -181,13 +181,44 @@ impl Store {
             self.check_nodes_float()?;
             self.obstacle(*address).map_or(Ok(()), |why| Err(invalid(&why)))?;
         }
+
+        self.check_routed(spec, &self.routed_among(&addresses), held)?;
         Ok(addresses)
+    }
+
+    /// Refuses `routed` addresses that the nodes could not serve together.
+    fn check_routed(
+        &self,
+        spec: &ServiceSpec,
+        routed: &BTreeSet<IpAddr>,
+        held: &BTreeSet<IpAddr>,
+    ) -> Result<(), Rejection> {
+        let algorithm = Balancing::in_effect(&spec.labels).algorithm;
+        if !routed.is_empty() && !matches!(algorithm, Algorithm::Maglev | Algorithm::SourceHash) {
+            let why = "a router moves connections to a routed address between nodes, so all must \
+                       choose the same backend: use --lb maglev or source-hash";
+            return Err(invalid(spec, why));
+        }
+
+        for address in routed.difference(held) {
+            self.check_nodes_announce()?;
+
+            if let Some(node) = self.nodes.values().find(|node| is_in_subnet_of(node, *address)) {
+                let why = format!(
+                    "{address} is routed, but lies in the subnet of node {}, whose hosts would not \
+                     ask a router for it: choose another, or remove `routed:` from the pool",
+                    node.name()
+                );
+                return Err(invalid(spec, &why));
+            }
+        }
+        Ok(())
     }
 
     /// Why an address cannot be leased, and what to do.
     fn obstacle(&self, address: IpAddr) -> Option<String> {
         let cluster = &self.cluster.as_ref()?.spec;
-        if !pool(cluster).is_ok_and(|pool| pool.contains(address)) {
+        if !self.address_pool().contains(address) {
             let pool = cluster.labels.get(POOL_LABEL).map_or("empty", String::as_str);
             return Some(format!(
                 "{address} is not in the cluster's address pool ({pool:.200}): an admin sets that \
@@ -332,7 +363,7 @@ impl Store {
     /// connected node holds. They would count again once that one has let go. The reports of nodes
     /// that do not answer at all stay, since these may hold the address beyond a partition.
     fn forget_former_holders(&mut self, at: ApplyContext, address: IpAddr) {
-        if !self.address_holders(address).any(Node::is_reporting) {
+        if !self.has_moved(address) {
             return;
         }
 
@@ -352,23 +383,6 @@ impl Store {
                 }
                 at.touch(&mut node.meta);
             }
-        }
-    }
-
-    /// Refuses a changed pool that is invalid, or that lacks a leased address.
-    pub(crate) fn check_address_pool(&self, spec: &ClusterSpec) -> Result<(), Rejection> {
-        let before = self.cluster.as_ref().and_then(|it| it.spec.labels.get(POOL_LABEL));
-        if before == spec.labels.get(POOL_LABEL) {
-            return Ok(());
-        }
-        let invalid = |why| Rejection::Invalid(format!("invalid address pool: {why}"));
-        let pool = pool(spec).map_err(invalid)?;
-        match self.floating_addresses().find(|(address, _)| !pool.contains(*address)) {
-            None => Ok(()),
-            Some((address, service)) => Err(invalid(format!(
-                "it lacks {address}, which service {} has: keep it, or change that service first",
-                service.spec.name
-            ))),
         }
     }
 }

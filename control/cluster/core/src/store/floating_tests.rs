@@ -76,6 +76,26 @@ fn an_address_is_leased_once_and_only_from_the_pool() {
 }
 
 #[test]
+fn a_routed_address_needs_a_hash_and_stays_routed() {
+    let mut bench = Bench::with_current_nodes(2);
+    assert!(set_pool(&mut bench, "routed:198.18.0.0/24,198.18.0.9").contains("both with"));
+    assert_eq!(set_pool(&mut bench, "routed:198.18.0.0/24,192.0.2.100"), "");
+    assert_eq!(float(&mut bench, 1, "198.18.0.1,192.0.2.100"), "");
+
+    let mut follower = Follower::default();
+    let records = follower.follow(&bench.store);
+    assert_eq!(records.ingress().unwrap().routed, [IpAddr::from([198, 18, 0, 1])].into());
+
+    let in_turn = [(ADDRESS_LABEL, "198.18.0.1,192.0.2.100"), ("mesh.lb", "round-robin")];
+    assert!(deploy(&mut bench, 1, &in_turn).contains("--lb maglev"));
+    assert!(set_pool(&mut bench, "198.18.0.0/24,192.0.2.100").contains("which service s1 has"));
+    assert!(bench.store.unsupported_feature_in_use(Level::from(4)).unwrap().contains("routed"));
+
+    bench.node_level(2, Level::from(4));
+    assert!(float(&mut bench, 2, "198.18.0.2").contains("upgrade meshd on n2"));
+}
+
+#[test]
 fn a_rollback_keeps_the_address_if_the_former_one_is_taken() {
     let (mut bench, id) = (with_pool(), service_id(1));
     for (service, address) in [(1, "192.0.2.100"), (1, "192.0.2.101"), (2, "192.0.2.100")] {

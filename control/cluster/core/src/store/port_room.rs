@@ -14,6 +14,7 @@ use ipnetwork::IpNetwork;
 use mesh_types::{
     NodeId, ServiceId, TaskId,
     binding::{Bindings, Place},
+    floating::AddressPool,
     port_ranges::{NODE_PAIRS_MAX, NODE_PORTS_MAX},
     spec::{PortSpec, ServiceMode, ServiceSpec, TaskSpec},
 };
@@ -88,6 +89,7 @@ struct Room<'a> {
     store: &'a Store,
     /// The leased floating addresses, and those that are about to be.
     floating: BTreeSet<IpAddr>,
+    pool: AddressPool,
     /// Whose stored ports are left out.
     owner: Option<Owner>,
 }
@@ -95,7 +97,7 @@ struct Room<'a> {
 impl<'a> Room<'a> {
     fn new(store: &'a Store, owner: Option<Owner>) -> Self {
         let floating = store.floating_addresses().map(|(address, _)| address).collect();
-        Self { store, floating, owner }
+        Self { store, floating, pool: store.address_pool(), owner }
     }
 
     /// The ports of the other services, which every node has.
@@ -145,9 +147,11 @@ impl<'a> Room<'a> {
             // Nodes list their links' addresses only for the zone.
             Place::Link(name) => own.filter(|(_, link)| link == name).count().max(1),
             Place::Address(address) if address.is_loopback() => 1,
-            // Every node on its link is prepared to hold the address.
+            // Every node on its link is prepared to hold the address, and any for a routed one.
             Place::Address(address) if self.floating.contains(address) => {
-                node.description.host_routes.iter().any(|route| route.contains(*address)).into()
+                let mut routes = node.description.host_routes.iter();
+                let is_on_link = routes.any(|route| route.contains(*address));
+                usize::from(is_on_link || self.pool.is_routed(*address))
             }
             Place::Address(address) => {
                 let mut known = own.map(|(own, _)| *own).chain(node.own_addresses());

@@ -1,8 +1,12 @@
-//! Warns of floating addresses that are not held by exactly one node, or that cannot move.
+//! Warns of floating addresses that are not held by exactly one node, or that cannot move, and of
+//! routed ones that no node announces.
 
 use std::net::IpAddr;
 
-use mesh_types::floating::{ADDRESS_LABEL, parse_addresses};
+use mesh_types::{
+    floating::{ADDRESS_LABEL, parse_addresses},
+    spec::ServiceMode,
+};
 
 use super::{
     Kind, Warning,
@@ -16,6 +20,7 @@ use crate::{
 /// How long after a change of the service the nodes may take to claim its addresses and report.
 pub(super) const CLAIM_MS: u64 = 10_000;
 const MANUAL: &str = "See /usr/share/doc/mesh/docs/addresses.md#when-it-does-not-answer";
+const ROUTED_MANUAL: &str = "See /usr/share/doc/mesh/docs/bgp.md#which-nodes-announce-it";
 
 /// One sentence for each problem with the service's floating addresses.
 pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
@@ -25,9 +30,14 @@ pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
     }
     let is_due = now_ms.abs_diff(service.meta.updated_ms) >= CLAIM_MS;
 
+    let routed = store.routed_among(&service.floating);
     let mut found = Vec::new();
     for &address in &service.floating {
-        found.extend(problem(store, address, is_due));
+        if !routed.contains(&address) {
+            found.extend(problem(store, address, is_due));
+        } else if is_due {
+            found.extend(routed_problem(store, service, address));
+        }
         found.extend(missed_move(store, service, address));
     }
     found
@@ -62,21 +72,48 @@ pub(super) fn of_silent_node(store: &Store, node: &Node) -> Option<Warning> {
 
     let is_kept = |address: &&IpAddr| store.address_keepers(**address).any(|it| it.id == node.id);
     let assigned = node.description.held_addresses.union(&node.description.lingering_addresses);
-    let kept = assigned.filter(is_kept);
-    let kept = Vec::from_iter(kept.map(IpAddr::to_string));
+    let kept = Vec::from_iter(assigned.filter(is_kept).copied());
     if kept.is_empty() {
         return None;
     }
 
     let name = node.name();
+    let is_routed = store.routed_among(&kept).len() == kept.len();
+    let kind = if is_routed { "routed" } else { "floating" };
+    let manual = if is_routed { ROUTED_MANUAL } else { MANUAL };
+
+    let kept = Vec::from_iter(kept.iter().map(IpAddr::to_string));
     let kept = listed(&kept);
     let text = format!(
-        "node {name} still has floating address {kept} by its last report, and follows no change \
+        "node {name} still has {kind} address {kept} by its last report, and follows no change \
          of services or tasks while its daemon is silent; start or reconnect meshd there, or \
-         switch that machine off and remove the node. {MANUAL}"
+         switch that machine off and remove the node. {manual}"
     );
     let nodes = vec![(node.id, name.to_owned())];
     Some(Warning { nodes, ..Warning::new(Kind::FloatingAddress, &text) })
+}
+
+fn routed_problem(store: &Store, service: &Service, address: IpAddr) -> Option<String> {
+    let holders = Vec::from_iter(store.address_holders(address));
+    let with_ipvs = holders.iter().filter(|node| node.description.ipvs_netns.is_some());
+    let with_ipvs = Vec::from_iter(with_ipvs.map(|node| node.name()));
+
+    let is_idle = service.spec.mode == ServiceMode::Replicated { replicas: 0 };
+    let problem = if holders.is_empty() && !is_idle {
+        format!(
+            "no node announces its routed address {address}; a node must reach a task, must not \
+             be drained, and its publish_on must allow the address"
+        )
+    } else if address.is_ipv4() && (1..holders.len()).contains(&with_ipvs.len()) {
+        format!(
+            "only some nodes with its routed address {address} use IPVS ({}), so connections \
+             break when the router moves them; give all of them the same balancer",
+            listed(&with_ipvs)
+        )
+    } else {
+        return None;
+    };
+    Some(format!("{problem}. {ROUTED_MANUAL}"))
 }
 
 fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<String> {

@@ -335,6 +335,7 @@ mod tests {
                 more_subnets: Vec::new(),
                 publish_ipv6: false,
                 floating: Default::default(),
+                routed: Default::default(),
                 dns_names: Default::default(),
                 routes: Default::default(),
                 multicast: None,

@@ -137,6 +137,7 @@ pub(crate) mod tests {
             more_subnets: subnets.collect(),
             publish_ipv6: false,
             floating: Default::default(),
+            routed: Default::default(),
             dns_names: Default::default(),
             routes: Default::default(),
             multicast: None,

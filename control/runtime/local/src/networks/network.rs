@@ -159,6 +159,7 @@ impl Network {
             more_subnets: more.to_vec(),
             publish_ipv6: false,
             floating: Default::default(),
+            routed: Default::default(),
             dns_names: Default::default(),
             routes: Default::default(),
             multicast: None,

@@ -47,6 +47,7 @@ pub(super) fn initial(modes: &[Mode]) -> RecordSet {
             more_subnets: Vec::new(),
             publish_ipv6: false,
             floating: Default::default(),
+            routed: Default::default(),
             dns_names: Default::default(),
             routes: Default::default(),
             multicast: None,
