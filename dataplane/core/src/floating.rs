@@ -1,8 +1,10 @@
-//! Floating addresses: where a node can hold one, and the [`election`] of its holder.
+//! Floating addresses: where a node can hold one, and the [`election`] of its holder. A
+//! [`routed`] one has no election.
 
 pub mod election;
 pub mod pings;
 mod release_0_4;
+pub mod routed;
 
 use std::net::IpAddr;
 

@@ -20,12 +20,13 @@ mod withdrawals;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow};
 use mesh_dataplane::{
-    floating::election::Sites,
+    floating::{election::Sites, routed::Offers},
     ports::{Publisher, Shortage},
 };
 use mesh_linux::{Engine, EngineConfig, HostRoutes, Lease, Report};
@@ -108,6 +109,8 @@ pub struct Handle {
     held_ports: watch::Receiver<BTreeMap<String, String>>,
     /// The floating addresses that this node can hold. `None` until it has the cluster's records.
     pub sites: watch::Receiver<Option<Sites>>,
+    /// The same for routed addresses.
+    pub offers: watch::Receiver<Option<Arc<Offers>>>,
     pub entrances: watch::Receiver<Entrances>,
     /// Sends the multicast groups of other nodes to the data plane.
     pub groups: watch::Sender<GroupReports>,
@@ -137,6 +140,7 @@ impl Handle {
             activity: outputs.activity.subscribe(),
             held_ports: outputs.held_ports.subscribe(),
             sites: outputs.sites.subscribe(),
+            offers: outputs.offers.subscribe(),
             entrances: outputs.entrances.subscribe(),
             advice: outputs.advice.subscribe(),
             ipvs: outputs.ipvs.subscribe(),

@@ -25,6 +25,7 @@ mod ports;
 mod progress;
 mod report;
 mod round;
+mod routed;
 mod shares;
 mod sweeper;
 mod trace;

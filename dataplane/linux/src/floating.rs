@@ -3,6 +3,9 @@
 //! All functions work in the calling thread's network namespace, which the async ones must share
 //! with the runtime's other threads.
 
+mod arp;
+pub mod too_big;
+
 use std::{
     collections::BTreeSet,
     io,
@@ -11,16 +14,17 @@ use std::{
 };
 
 use mesh_dataplane::floating::{Site, election::frames};
-use rtnetlink::{AddressHandle, sys::AsyncSocket as _};
+use rtnetlink::sys::AsyncSocket as _;
 use tokio::{runtime::Handle, task::spawn_blocking};
 
-pub use crate::bpf::FlowTable;
+pub use self::arp::ArpFilter;
 use crate::{
     OpError, PacketSocket,
     netlink::{NetlinkError, Socket},
     probing::attach_match_filter,
     rtnl,
 };
+pub use crate::{bpf::FlowTable, rtnl::Purpose};
 
 /// Opens a socket for the election's frames of one EtherType on a link.
 ///
@@ -42,8 +46,16 @@ pub fn assigned() -> Result<BTreeSet<(u32, IpAddr)>, OpError> {
     Ok(rtnl::floating_addresses(&mut Socket::route()?)?.into_iter().collect())
 }
 
-/// One rtnetlink connection for all changes of addresses. It opens with the first of them, so a
-/// node without floating addresses has none.
+/// The routes that the kernel has for routed addresses.
+///
+/// # Errors
+/// Fails if the kernel did not answer.
+pub fn routes() -> Result<BTreeSet<(Purpose, IpAddr)>, OpError> {
+    Ok(rtnl::routed_routes(&mut Socket::route()?)?.into_iter().collect())
+}
+
+/// One rtnetlink connection for all changes of addresses and their routes. It opens with the first
+/// of them, so a node without floating addresses has none.
 #[derive(Debug, Default)]
 pub struct Connection {
     open: Option<(rtnetlink::Handle, JoinHandle<()>)>,
@@ -64,7 +76,8 @@ impl Connection {
         }
 
         let message = rtnl::floating_address_message(site.link, address);
-        let mut request = self.addresses()?.add(site.link, address, message.header.prefix_len);
+        let mut request =
+            self.handle()?.address().add(site.link, address, message.header.prefix_len);
         *request.message_mut() = message;
         request.execute().await.map_err(NetlinkError::from)?;
         Ok(true)
@@ -75,20 +88,38 @@ impl Connection {
     /// # Errors
     /// Fails if the kernel refuses.
     pub async fn remove(&mut self, (link, address): (u32, IpAddr)) -> Result<(), OpError> {
-        let request = self.addresses()?.del(rtnl::address_message(link, address.into()));
+        let request = self.handle()?.address().del(rtnl::address_message(link, address.into()));
         Ok(request.execute().await.map_err(NetlinkError::from)?)
     }
 
-    fn addresses(&mut self) -> io::Result<AddressHandle> {
+    /// Adds a route of a routed address.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses, as it does if another program has the same route.
+    pub async fn add_route(&mut self, purpose: Purpose, address: IpAddr) -> Result<(), OpError> {
+        let request = self.handle()?.route().add(rtnl::routed_message(purpose, address));
+        Ok(request.execute().await.map_err(NetlinkError::from)?)
+    }
+
+    /// Removes a route of a routed address.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub async fn remove_route(&mut self, purpose: Purpose, address: IpAddr) -> Result<(), OpError> {
+        let request = self.handle()?.route().del(rtnl::routed_message(purpose, address));
+        Ok(request.execute().await.map_err(NetlinkError::from)?)
+    }
+
+    fn handle(&mut self) -> io::Result<rtnetlink::Handle> {
         // An error of the socket ends a connection for good.
         if let Some((handle, thread)) = &self.open
             && !thread.is_finished()
         {
-            return Ok(handle.address());
+            return Ok(handle.clone());
         }
 
         let (handle, _) = self.open.insert(connect()?);
-        Ok(handle.address())
+        Ok(handle.clone())
     }
 }
 

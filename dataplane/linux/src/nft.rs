@@ -151,6 +151,7 @@ pub(crate) fn family_number(family: &str) -> u8 {
     let number = match family {
         "ip" => libc::NFPROTO_IPV4,
         "ip6" => libc::NFPROTO_IPV6,
+        "arp" => libc::NFPROTO_ARP,
         _ => libc::NFPROTO_INET,
     };
     number as u8

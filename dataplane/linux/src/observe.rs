@@ -348,7 +348,7 @@ impl Round {
             let value = on.cloned().unwrap_or(value);
             self.put(key, value);
         }
-        for route in &host.routes {
+        for route in host.routes.iter().filter(|route| route.of_routed_address().is_none()) {
             if !route.is_main() || route.protocol != rtnl::ROUTE_PROTOCOL {
                 continue;
             }

@@ -42,7 +42,7 @@ pub(crate) fn attach_match_filter(
     set(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
 }
 
-fn set<T>(socket: &impl AsRawFd, level: i32, name: i32, value: &T) -> io::Result<()> {
+pub(crate) fn set<T>(socket: &impl AsRawFd, level: i32, name: i32, value: &T) -> io::Result<()> {
     let (value, length) = (std::ptr::from_ref(value).cast(), size_of::<T>() as libc::socklen_t);
     // SAFETY: the value lives through the call, and `length` is its size.
     let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, value, length) };

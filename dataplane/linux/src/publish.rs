@@ -58,9 +58,9 @@ impl PublishOn {
         }
     }
 
-    /// Whether published ports are reachable at `address`, which is the gateway of a node-local
-    /// network.
-    pub(crate) fn names_gateway(&self, address: IpAddr) -> bool {
+    /// Whether published ports are reachable at `address`, which is on none of the host's links:
+    /// the gateway of a node-local network, or a routed address.
+    pub(crate) fn names_address(&self, address: IpAddr) -> bool {
         self.is_inherited()
             || *self == Self::All
             || self.ranges().iter().any(|range| range.contains(address))
@@ -228,7 +228,8 @@ impl Places {
     ) {
         let routes = || host.routes.iter().filter(|route| route.v4);
         let mut open = Vec::new();
-        for route in routes().filter(|route| route.is_own()) {
+        let is_of_host = |route: &&Route| route.is_own() && route.protocol != rtnl::ROUTE_PROTOCOL;
+        for route in routes().filter(is_of_host) {
             let link = route.oif.and_then(|index| links.get(&index));
             let Some((to, link)) = destination(route).zip(link) else { continue };
             let single = to.prefix() == 32;

@@ -21,13 +21,13 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::{
     images::{FactsRequest, Permit, PermitRequest},
     messages::{
-        AttachmentsRequest, AttachmentsResponse, DoctorRequest, DoctorResponse, JoinRequest,
-        JoinResponse, KeysAnswer, KeysRequest, LeaveRequest, LinkRequest, LinkResponse,
-        LoadsRequest, LoadsResponse, ManagersRequest, NeighbourRequest, NeighbourResponse,
-        PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest,
-        RenewResponse, ReportRequest, ReportResponse, SecretRequest, SecretResponse, StatsRequest,
-        StatsResponse, TakeOverRequest, TakeOverResponse, UsageRequest, UsageResponse,
-        VolumeRequest, VolumeResponse,
+        AttachmentsRequest, AttachmentsResponse, CopyRequest, CoverRequest, CoverResponse,
+        DoctorRequest, DoctorResponse, JoinRequest, JoinResponse, KeysAnswer, KeysRequest,
+        LeaveRequest, LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, ManagersRequest,
+        NeighbourRequest, NeighbourResponse, PathsRequest, PathsResponse, RecoveryRequest,
+        RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
+        SecretRequest, SecretResponse, StatsRequest, StatsResponse, TakeOverRequest,
+        TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
     },
     policy::{JOINERS, MANAGERS, NODES, Policy, STORED_NODES, VOTERS},
     tunnel::TunnelCall,
@@ -172,6 +172,10 @@ calls! {
     Neighbour: "/neighbour", KIB, NODES, NeighbourRequest => NeighbourResponse;
     /// A node that has claimed floating addresses takes over their open connections.
     TakeOver: "/take-over", 16 * KIB, NODES, TakeOverRequest => TakeOverResponse;
+    /// A node that serves routed addresses copies their open connections.
+    RoutedCopy: "/routed/copy", 128 * KIB, NODES, CopyRequest => TakeOverResponse;
+    /// A node that may serve routed addresses badly asks whether a peer makes it unnecessary.
+    RoutedCover: "/routed/cover", 16 * KIB, NODES, CoverRequest => CoverResponse;
     /// A node reports the multicast groups for which it has listeners.
     Groups: "/groups", 128 * KIB, NODES, Groups => ();
     /// A manager asks which image has a name on a node.

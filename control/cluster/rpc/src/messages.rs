@@ -22,7 +22,7 @@ use mesh_control::{
 pub use mesh_esp::keys::{Answer as KeysAnswer, Request as KeysRequest};
 use mesh_types::{
     Encryption, NodeId, NodeNumber, Revision, SecretId, ServiceId, TaskId,
-    floating::Connection,
+    floating::{Connection, Ends},
     nat::Nat,
     record::{Delta, Scope},
     secret::Sensitive,
@@ -519,6 +519,36 @@ pub struct TakeOverRequest {
 pub struct TakeOverResponse {
     /// The connections to those addresses whose backends are on the called node.
     pub connections: Vec<Connection>,
+}
+
+/// The request of [`Route::RoutedCopy`](super::Route::RoutedCopy).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopyRequest {
+    /// Asks for all connections to some addresses.
+    All {
+        /// The routed addresses.
+        addresses: BTreeSet<IpAddr>,
+        /// The nodes that have failed or are about to go. Replies that would leave through one of
+        /// them go through the caller from now on, unless that is among them.
+        departing: BTreeSet<NodeNumber>,
+    },
+    /// Asks for single connections.
+    Only(Vec<Ends>),
+}
+
+/// The request of [`Route::RoutedCover`](super::Route::RoutedCover).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CoverRequest {
+    /// The routed addresses that the caller would rather not announce.
+    pub addresses: BTreeSet<IpAddr>,
+}
+
+/// The response of [`Route::RoutedCover`](super::Route::RoutedCover).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CoverResponse {
+    /// Those that the called node is fit for and announces, or knows to have no lease.
+    pub addresses: BTreeSet<IpAddr>,
 }
 
 /// The request of [`Route::Neighbour`](super::Route::Neighbour).

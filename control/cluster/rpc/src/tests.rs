@@ -119,6 +119,8 @@ async fn a_worker_cannot_call_manager_routes() {
                 | Route::Managers
                 | Route::Neighbour
                 | Route::TakeOver
+                | Route::RoutedCopy
+                | Route::RoutedCover
                 | Route::Groups
                 | Route::ImagePermit
                 | Route::VolumeFetch

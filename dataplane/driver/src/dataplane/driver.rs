@@ -496,6 +496,12 @@ impl Driver {
                 sites.as_mut().map(|sites| sites.remove(&own.ip()));
             }
             update(&self.outputs.sites, sites);
+
+            let is_attached = |task: TaskId| self.leases.held.contains_key(&task);
+            if let Some(offers) = self.engine.routed_offers(is_attached) {
+                update(&self.outputs.offers, Some(Arc::new(offers)));
+            }
+
             // This disk write comes after the revision was reported as applied, so it does not
             // delay anyone who waits for that revision.
             self.ports.persist(&self.engine);

@@ -1,8 +1,16 @@
 //! What the driver publishes. [`Handle`](super::Handle) explains each value.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use mesh_dataplane::{Family, eject::BackendKey, floating::election::Sites, ports::Shortage};
+use mesh_dataplane::{
+    Family,
+    eject::BackendKey,
+    floating::{election::Sites, routed::Offers},
+    ports::Shortage,
+};
 use mesh_linux::{Balancer, Engine, HostRoutes, Report, SharedTable};
 use mesh_types::{Mtu, Revision, binding::NO_ROOM, load::Fault, traffic::Identity};
 use tokio::sync::watch;
@@ -39,6 +47,7 @@ pub(super) struct Outputs {
     pub(super) activity: watch::Sender<Activity>,
     pub(super) held_ports: watch::Sender<BTreeMap<String, String>>,
     pub(super) sites: watch::Sender<Option<Sites>>,
+    pub(super) offers: watch::Sender<Option<Arc<Offers>>>,
     pub(super) entrances: watch::Sender<Entrances>,
     pub(super) advice: watch::Sender<Vec<String>>,
     pub(super) ipvs: watch::Sender<Option<String>>,
@@ -57,6 +66,7 @@ impl Outputs {
             activity: watch::Sender::default(),
             held_ports: watch::Sender::default(),
             sites: watch::Sender::default(),
+            offers: watch::Sender::default(),
             entrances: watch::Sender::default(),
             advice: watch::Sender::default(),
             ipvs: watch::Sender::default(),

@@ -1,4 +1,4 @@
-//! Moves open connections to the new holder of a floating address.
+//! Moves open connections to the new holder of a floating address, or copies them for a routed one.
 //!
 //! The old holder may be dead, but the backend's node tracks each connection too. It tells the new
 //! holder which backend has the connection, and sends the replies there from then on. A hash would
@@ -13,13 +13,13 @@ use mesh_ebpf_abi::{
 use mesh_ebpf_core::flow;
 use mesh_types::{
     EndpointId, NodeNumber,
-    floating::Connection,
+    floating::{Connection, Ends},
     record::{from_wide, wide},
 };
 
 use super::pins;
 use crate::{
-    bpf_sys::{Cursor, RawMap},
+    bpf_sys::{Cursor, RawMap, map_info},
     codec::{self, flow_bytes, flow_value_bytes},
     monotonic_ns,
 };
@@ -66,9 +66,35 @@ impl FlowTable {
         addresses: &BTreeSet<IpAddr>,
         holder: NodeNumber,
     ) -> io::Result<Vec<Connection>> {
+        self.hand_over_if(addresses, holder, |_| true)
+    }
+
+    /// Like [`Self::hand_over`], but redirects only the replies through nodes for which
+    /// `is_replaced` holds.
+    ///
+    /// # Errors
+    /// The kernel rejects a call.
+    pub fn hand_over_if(
+        &self,
+        addresses: &BTreeSet<IpAddr>,
+        holder: NodeNumber,
+        is_replaced: impl Fn(NodeNumber) -> bool,
+    ) -> io::Result<Vec<Connection>> {
         let mut connections = Vec::new();
         for table in self.tables() {
-            connections.extend(self.hand_over_from(table, addresses, holder)?);
+            walk(table, addresses, |key, flow| {
+                let Some(reply) = flow::partner(key, &flow.base) else { return Ok(()) };
+
+                // The programs check only the forward entry's node, so write that entry last.
+                let ingress = NodeNumber::new(flow.base.node);
+                if ingress.is_ok_and(|node| node != holder && is_replaced(node)) {
+                    self.reroute(&reply, holder)?;
+                    self.reroute(key, holder)?;
+                }
+
+                connections.extend(connection(key, &flow.base));
+                Ok(())
+            })?;
         }
 
         // A flow that has been copied is in both tables, and the later one knows its backend.
@@ -83,37 +109,53 @@ impl FlowTable {
         Ok(connections)
     }
 
-    fn hand_over_from(
-        &self,
-        table: &RawMap,
-        addresses: &BTreeSet<IpAddr>,
-        holder: NodeNumber,
-    ) -> io::Result<Vec<Connection>> {
+    /// Those of `wanted` whose backends are on this node.
+    ///
+    /// # Errors
+    /// The kernel rejects a call.
+    pub fn find(&self, wanted: &[Ends]) -> io::Result<Vec<Connection>> {
         let mut connections = Vec::new();
-        let mut cursor = Some(Cursor::default());
-        while let Some(at) = cursor {
-            let (entries, next) = table.batch(&at)?;
-            for (key, value) in entries {
-                let Some((key, Flow { base: value, .. })) =
-                    codec::flow_key(&key).zip(codec::flow(&value))
-                else {
-                    continue;
-                };
-                // A client on a node has the called address as its source, and stays with its node.
-                let is_outside = key.kind == FLOW_MESH && key.src != key.dst;
-                let is_wanted = is_outside && addresses.contains(&from_wide(key.dst));
-                let Some(reply) = flow::partner(&key, &value).filter(|_| is_wanted) else {
-                    continue;
-                };
-                // The programs check only the forward entry's node, so write that entry last.
-                if value.node != holder.get() {
-                    [reply, key].iter().try_for_each(|key| self.reroute(key, holder))?;
-                }
+        for key in wanted.iter().copied().map(key_of) {
+            let found = self.current.get(&flow_bytes(&key))?.and_then(|value| codec::flow(&value));
+            if let Some(Flow { base: value, .. }) = found
+                && flow::partner(&key, &value).is_some()
+            {
                 connections.extend(connection(&key, &value));
             }
-            cursor = next;
         }
         Ok(connections)
+    }
+
+    /// Removes the [adopted](Self::adopt) connections to `addresses` that have ended, and returns
+    /// how many are left. A node does not see the end of a connection that enters elsewhere.
+    ///
+    /// # Errors
+    /// The kernel rejects a call.
+    pub fn prune(
+        &self,
+        addresses: &BTreeSet<IpAddr>,
+        has_ended: impl Fn(&Connection) -> bool,
+    ) -> io::Result<usize> {
+        let mut left = 0;
+        walk(&self.current, addresses, |key, flow| {
+            let is_adopted = flow.started_ns == 0 && flow.base.state & FLOW_STATE_ALONE != 0;
+            match connection(key, &flow.base) {
+                _ if !is_adopted => {}
+                Some(adopted) if has_ended(&adopted) => self.current.delete(&flow_bytes(key))?,
+                _ => left += 1,
+            }
+            Ok(())
+        })?;
+        Ok(left)
+    }
+
+    /// How many entries the table has room for.
+    ///
+    /// # Errors
+    /// The kernel rejects a call.
+    pub fn capacity(&self) -> io::Result<usize> {
+        let (_, _, entries) = map_info(self.current.as_fd())?;
+        Ok(entries as usize)
     }
 
     fn reroute(&self, key: &FlowKey, node: NodeNumber) -> io::Result<()> {
@@ -133,18 +175,28 @@ impl FlowTable {
     /// # Errors
     /// The kernel rejects a call, as when the table is full.
     pub fn adopt(&self, own: NodeNumber, connections: &[Connection]) -> io::Result<()> {
+        self.adopt_at_most(own, connections, usize::MAX).map(drop)
+    }
+
+    /// Like [`Self::adopt`], but adds no more than `room` entries. Returns how many it has added.
+    ///
+    /// # Errors
+    /// The kernel rejects a call.
+    pub fn adopt_at_most(
+        &self,
+        own: NodeNumber,
+        connections: &[Connection],
+        room: usize,
+    ) -> io::Result<usize> {
         let last_ns = monotonic_ns();
-        for &Connection((client, sport), (called, dport), protocol, backend) in connections {
-            let key = FlowKey {
-                src: wide(client),
-                dst: wide(called),
-                vni: 0,
-                sport_be: sport.to_be(),
-                dport_be: dport.to_be(),
-                protocol: protocol.number(),
-                kind: FLOW_MESH,
-                pad: 0,
-            };
+        let mut added = 0;
+
+        for connection @ Connection(.., backend) in connections {
+            if added == room {
+                break;
+            }
+
+            let key = key_of(connection.ends());
             // Only the backend's node translates, so the entry needs no address or port.
             let base = FlowValue {
                 addr: [0; 16],
@@ -157,9 +209,47 @@ impl FlowTable {
                 pad: 0,
             };
             let flow = Flow { base, started_ns: 0, packets: 0, bytes: 0 };
-            self.current.insert(&flow_bytes(&key), &flow_value_bytes(&flow))?;
+            added += usize::from(self.current.insert(&flow_bytes(&key), &flow_value_bytes(&flow))?);
         }
-        Ok(())
+        Ok(added)
+    }
+}
+
+/// Visits the flows from outside clients to `addresses`.
+fn walk(
+    table: &RawMap,
+    addresses: &BTreeSet<IpAddr>,
+    mut visit: impl FnMut(&FlowKey, &Flow) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut cursor = Some(Cursor::default());
+    while let Some(at) = cursor {
+        let (entries, next) = table.batch(&at)?;
+        for (key, value) in entries {
+            let Some((key, flow)) = codec::flow_key(&key).zip(codec::flow(&value)) else {
+                continue;
+            };
+
+            // A client on a node has the called address as its source, and stays with its node.
+            let is_outside = key.kind == FLOW_MESH && key.src != key.dst;
+            if is_outside && addresses.contains(&from_wide(key.dst)) {
+                visit(&key, &flow)?;
+            }
+        }
+        cursor = next;
+    }
+    Ok(())
+}
+
+fn key_of(Ends((client, sport), (called, dport), protocol): Ends) -> FlowKey {
+    FlowKey {
+        src: wide(client),
+        dst: wide(called),
+        vni: 0,
+        sport_be: sport.to_be(),
+        dport_be: dport.to_be(),
+        protocol: protocol.number(),
+        kind: FLOW_MESH,
+        pad: 0,
     }
 }
 

@@ -46,13 +46,17 @@ impl Engine {
         let EngineConfig { publish_on, uplink, vtep, .. } = &self.config;
         self.host.peer_routes.update((&mut self.socket, &host), *vtep, vteps);
         let (uplink, peers) = (uplink.as_deref(), &self.host.peer_routes);
-        let floating = self.records.ingress().into_iter().flat_map(|it| it.floating.keys());
-        let floating: Vec<IpAddr> = floating.copied().collect();
+        let mut floating: Vec<IpAddr> = Vec::new();
+        if let Some(ingress) = self.records.ingress() {
+            floating.extend(ingress.floating.keys());
+            floating.retain(|address| !ingress.routed.contains(address));
+        }
         let mut underlay =
             underlay::read(&mut self.socket, &host, (publish_on, &floating), uplink, *vtep, peers)?;
         let subnets = self.records.local_networks().flat_map(|network| network.subnets());
         underlay.gateways =
-            subnets.map(|it| (it.gateway, publish_on.names_gateway(it.gateway))).collect();
+            subnets.map(|it| (it.gateway, publish_on.names_address(it.gateway))).collect();
+        self.open_routed(&host, &mut underlay);
         if let Some(ipv6) = &mut underlay.ipv6 {
             ipv6.lacks_nat = self.host.without_nat6.is_some();
         }

@@ -108,10 +108,19 @@ impl Engine {
             ports.any(|port| port.protocol == Protocol::Udp)
         });
 
-        let held = LazyCell::new(|| rtnl::floating_addresses(&mut self.socket).ok());
+        let held = LazyCell::new(|| {
+            let elected = rtnl::floating_addresses(&mut self.socket).ok()?;
+            let mut held = BTreeSet::from_iter(elected.into_iter().map(|(_, address)| address));
+            if !ingress.routed.is_empty() {
+                let mut routes = rtnl::routed_routes(&mut self.socket).ok()?;
+                routes.retain(|(purpose, _)| *purpose == rtnl::Purpose::Announce);
+                held.extend(routes.into_iter().map(|(_, address)| address));
+            }
+            Some(held)
+        });
         self.sweeper.leases.follow(current, |address| {
             // A failed read is no reason to move an address.
-            Option::as_ref(&held).is_none_or(|held| held.iter().any(|(_, own)| *own == address))
+            Option::as_ref(&held).is_none_or(|held| held.contains(&address))
         });
     }
 

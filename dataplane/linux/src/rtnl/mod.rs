@@ -30,8 +30,10 @@ pub(crate) use link_change::{
 };
 pub(crate) use neighbour::{add_neighbour, delete_neighbour, neighbours, speed_up_resolution};
 pub(crate) use nsid::peer_id;
+pub use route::Purpose;
 pub(crate) use route::{
-    MAIN_TABLE, Metrics, ROUTE_PROTOCOL, Route, add_route, delete_route, route_to, routes,
+    MAIN_TABLE, Metrics, ROUTE_PROTOCOL, Route, add_route, delete_route, route_to, routed_message,
+    routed_routes, routes,
 };
 pub(crate) use sysctl::{all_links, ipv6_forwarding};
 pub(crate) use tc::{

@@ -24,6 +24,9 @@ use crate::netlink::{NetlinkError, Socket};
 pub(crate) const ROUTE_PROTOCOL: u8 = 109;
 pub(crate) const MAIN_TABLE: u32 = libc::RT_TABLE_MAIN as u32;
 const LOCAL_TABLE: u32 = libc::RT_TABLE_LOCAL as u32;
+const LOOPBACK: u32 = 1;
+/// The metric of the routes of routed addresses. FRR can match that, but not a route's protocol.
+const ROUTED_METRIC: u32 = 109;
 
 /// The priority that the kernel gives an IPv6 route that has none (`IP6_RT_PRIO_USER`).
 const IPV6_PRIORITY: u32 = 1024;
@@ -137,6 +140,21 @@ impl Route {
         (self.table, self.kind) == (LOCAL_TABLE, RouteType::Local)
     }
 
+    /// The purpose and the address, if this is a route from [`routed_message`].
+    pub(crate) fn of_routed_address(&self) -> Option<(Purpose, IpAddr)> {
+        let marks = (self.protocol, self.metric, self.oif);
+        if marks != (ROUTE_PROTOCOL, ROUTED_METRIC, Some(LOOPBACK)) || self.is_cached {
+            return None;
+        }
+
+        let to = self.to.filter(|to| to.prefix() == host_prefix(to.ip()))?;
+        match self.table {
+            LOCAL_TABLE => Some((Purpose::Serve, to.ip())),
+            MAIN_TABLE => Some((Purpose::Announce, to.ip())),
+            _ => None,
+        }
+    }
+
     pub(crate) fn is_broadcast(&self) -> bool {
         self.kind == RouteType::Broadcast
     }
@@ -162,6 +180,37 @@ pub(crate) fn routes(socket: &mut Socket) -> Result<Vec<Route>, NetlinkError> {
     // so it could be mistaken for one of our routes.
     let parse = |body: &[u8]| parse_route(body).filter(|route| !route.is_cached);
     dump(socket, &RouteNetlinkMessage::GetRoute(RouteMessage::default()), parse)
+}
+
+/// What one of the two host routes of a routed address is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Purpose {
+    /// A `local` route, by which the programs accept clients. Unlike an address on a link, it never
+    /// becomes the source of a connection to another host, or a router id.
+    Serve,
+    /// A route to `lo`, which the routing daemon exports, and the local one hides from packets.
+    /// It is in the main table, because FRR 8 reads IPv6 routes from no other. Release 0.4
+    /// removes it as a stray, so a node that is downgraded attracts no clients.
+    Announce,
+}
+
+/// The routes that this node has added for routed addresses.
+pub(crate) fn routed_routes(socket: &mut Socket) -> Result<Vec<(Purpose, IpAddr)>, NetlinkError> {
+    let message = RouteNetlinkMessage::GetRoute(RouteMessage::default());
+    dump(socket, &message, |body| parse_route(body)?.of_routed_address())
+}
+
+/// Describes a route of a routed address.
+pub(crate) fn routed_message(purpose: Purpose, address: IpAddr) -> RouteMessage {
+    let table = if purpose == Purpose::Serve { LOCAL_TABLE } else { MAIN_TABLE };
+    let mut message = route_message(table, Some(address.into()), None, LOOPBACK);
+    message.attributes.push(RouteAttribute::Priority(ROUTED_METRIC));
+
+    if purpose == Purpose::Serve {
+        message.header.kind = RouteType::Local;
+        message.header.scope = RouteScope::Host;
+    }
+    message
 }
 
 /// The route that the kernel would take from one of the host's addresses to another address.

@@ -87,7 +87,8 @@ impl Routes {
             routes.all.extend(route.to);
             if route.is_own() {
                 routes.own.extend(route.to);
-            } else if route.protocol == rtnl::ROUTE_PROTOCOL {
+            } else if route.protocol == rtnl::ROUTE_PROTOCOL && route.of_routed_address().is_none()
+            {
                 routes.tasks.extend(route.to);
             }
         }

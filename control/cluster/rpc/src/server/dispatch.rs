@@ -109,6 +109,8 @@ async fn member_call(
         Route::Payloads => body.answer(|request| handler.payloads(from, request)).await,
         Route::Renew => body.answer(|request| handler.renew(from, request)).await,
         Route::Report => body.answer(|request| handler.report(from, request)).await,
+        Route::RoutedCopy => body.answer(|request| handler.routed_copy(from, request)).await,
+        Route::RoutedCover => body.answer(|request| handler.routed_cover(request)).await,
         Route::TakeOver => body.answer(|request| handler.take_over(from, request)).await,
         Route::Usage => body.answer(|request| handler.usage(from, request)).await,
         Route::Audit => body.answer(|request| handler.audit(request)).await,

@@ -21,13 +21,14 @@ use crate::{
     frames::{FrameReader, FrameWriter},
     images::{FactsRequest, ImagePart, ImageRequest, Permit, PermitRequest},
     messages::{
-        AttachmentsRequest, AttachmentsResponse, DoctorRequest, DoctorResponse, ExecInput,
-        ExecOutput, ExecRequest, JoinRequest, JoinResponse, KeysAnswer, KeysRequest, LinkRequest,
-        LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest,
-        NeighbourResponse, PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse,
-        RenewRequest, RenewResponse, ReportRequest, ReportResponse, SecretRequest, SecretResponse,
-        SessionRequest, StatsResponse, TakeOverRequest, TakeOverResponse, UsageRequest,
-        UsageResponse, VolumeRequest, VolumeResponse,
+        AttachmentsRequest, AttachmentsResponse, CopyRequest, CoverRequest, CoverResponse,
+        DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
+        JoinResponse, KeysAnswer, KeysRequest, LinkRequest, LinkResponse, LoadsRequest,
+        LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest, NeighbourResponse, PathsRequest,
+        PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
+        ReportRequest, ReportResponse, SecretRequest, SecretResponse, SessionRequest,
+        StatsResponse, TakeOverRequest, TakeOverResponse, UsageRequest, UsageResponse,
+        VolumeRequest, VolumeResponse,
     },
     pipe::Pipe,
     session::EncodedUpdate,
@@ -156,6 +157,16 @@ pub trait RpcHandler: Send + Sync + 'static {
         _: Subject,
         _: TakeOverRequest,
     ) -> Result<TakeOverResponse, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
+    /// Lists open connections to routed addresses.
+    async fn routed_copy(&self, _: Subject, _: CopyRequest) -> Result<TakeOverResponse, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
+    /// Says which routed addresses the caller need not announce.
+    async fn routed_cover(&self, _: CoverRequest) -> Result<CoverResponse, RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
     }
 

@@ -40,6 +40,8 @@ Raft(Vote) /raft/vote 16777216 Manager Voice
 Recovery /recovery 1048576 Manager RecordedManager
 Renew /renew 1048576 Node Stored
 Report /report 4194304 Node Stored
+RoutedCopy /routed/copy 131072 Node RecordedNode
+RoutedCover /routed/cover 16384 Node RecordedNode
 Session /session 1048576 Node Stored
 Stats /stats 1048576 Manager RecordedManager
 TakeOver /take-over 16384 Node RecordedNode

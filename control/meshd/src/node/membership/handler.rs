@@ -55,7 +55,11 @@ use crate::{
             signer::sign,
             task_requests::{self, ApiSlot},
         },
-        network::{floating::TakeOver, metrics, multicast, neighbours::Finder},
+        network::{
+            floating::{self, TakeOver},
+            metrics, multicast,
+            neighbours::Finder,
+        },
         workloads::{
             attachments, containers, exec, logs,
             secrets::{self, SecretLookup},
@@ -68,13 +72,14 @@ use crate::{
         frames::{FrameReader, FrameWriter},
         images::{FactsRequest, ImagePart, ImageRequest, Permit, PermitRequest},
         messages::{
-            AttachmentsRequest, AttachmentsResponse, CounterValue, DoctorRequest, DoctorResponse,
-            ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LinkRequest,
-            LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest,
-            NeighbourResponse, PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse,
-            RenewRequest, RenewResponse, ReportRequest, ReportResponse, SecretRequest,
-            SecretResponse, SessionRequest, StatsResponse, TakeOverRequest, TakeOverResponse,
-            UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
+            AttachmentsRequest, AttachmentsResponse, CopyRequest, CounterValue, CoverRequest,
+            CoverResponse, DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest,
+            JoinRequest, JoinResponse, LinkRequest, LinkResponse, LoadsRequest, LoadsResponse,
+            LogsOutput, LogsRequest, NeighbourRequest, NeighbourResponse, PathsRequest,
+            PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
+            ReportRequest, ReportResponse, SecretRequest, SecretResponse, SessionRequest,
+            StatsResponse, TakeOverRequest, TakeOverResponse, UsageRequest, UsageResponse,
+            VolumeRequest, VolumeResponse,
         },
         pipe::Pipe,
         session::EncodedUpdate,
@@ -103,6 +108,7 @@ pub(super) struct Parts {
     pub(super) doctor: doctor::Sources,
     pub(super) flows: traffic::Sources,
     pub(super) take_over: Arc<TakeOver>,
+    pub(super) floating: watch::Receiver<floating::Status>,
     pub(super) manager_tracker: Arc<ManagerTracker>,
     /// This node's identity, which it presents to external CAs.
     pub(super) identity: watch::Receiver<Arc<Identity>>,
@@ -591,6 +597,26 @@ impl RpcHandler for Handler {
     ) -> Result<TakeOverResponse, RpcError> {
         let connections = self.parts()?.take_over.hand_over(from.node, request.addresses).await;
         Ok(TakeOverResponse { connections: connections.map_err(unavailable)? })
+    }
+
+    async fn routed_copy(
+        &self,
+        from: Subject,
+        request: CopyRequest,
+    ) -> Result<TakeOverResponse, RpcError> {
+        let connections = self.parts()?.take_over.list(from.node, request).await;
+        Ok(TakeOverResponse { connections: connections.map_err(unavailable)? })
+    }
+
+    async fn routed_cover(&self, request: CoverRequest) -> Result<CoverResponse, RpcError> {
+        let parts = self.parts()?;
+        if parts.manager_tracker.manager().is_none() {
+            return Ok(CoverResponse { addresses: Default::default() });
+        }
+
+        let records = Arc::clone(&self.records.borrow());
+        let addresses = parts.floating.borrow().routed.covered(&records, request.addresses);
+        Ok(CoverResponse { addresses })
     }
 
     async fn groups(&self, from: Subject, groups: Groups) -> Result<(), RpcError> {

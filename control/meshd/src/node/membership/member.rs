@@ -276,6 +276,7 @@ impl Member {
             records: watched.clone(),
             client: client.clone(),
             pin_dir: options.pin_dir.clone(),
+            walking: Arc::default(),
         });
         let received = watch::Sender::new(complete_revision);
         let manager_tracker = Arc::new(ManagerTracker {
@@ -293,6 +294,8 @@ impl Member {
             settings: settings_watched.clone(),
             received: received.subscribe(),
             sites: dataplane.sites.clone(),
+            offers: dataplane.offers.clone(),
+            applied: dataplane.applied(),
             in_use: probes.in_use.clone(),
             paths: paths.clone(),
             description: description.clone(),
@@ -354,6 +357,7 @@ impl Member {
             },
             flows,
             take_over,
+            floating: floating.status.clone(),
             manager_tracker: Arc::clone(&manager_tracker),
             identity: identity.subscribe(),
         };

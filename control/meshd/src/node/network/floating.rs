@@ -1,9 +1,10 @@
 //! Drives [`mesh_dataplane::floating`]: takes part in the elections for floating addresses, and
-//! gives the kernel the addresses that this node wins.
+//! gives the kernel the addresses that this node wins. [`routed`] addresses need no election.
 
 mod fitness;
 mod links;
 mod pings;
+mod routed;
 mod take_over;
 
 use std::{
@@ -18,6 +19,7 @@ use mesh_control::model::NodeDescription;
 use mesh_dataplane::floating::{
     Site,
     election::{Election, Handicaps, Message, Role, Sites, frames},
+    routed::Offers,
 };
 use mesh_driver::probe::InUse;
 use mesh_linux::floating as kernel;
@@ -31,7 +33,7 @@ use tokio::{
 };
 
 pub(crate) use self::take_over::TakeOver;
-use self::{fitness::Fitness, links::Links, pings::Pings};
+use self::{fitness::Fitness, links::Links, pings::Pings, routed::Routed};
 use super::data_paths::DataPaths;
 use crate::{
     gossip::update,
@@ -56,6 +58,7 @@ pub(crate) struct Status {
     pub(crate) stuck: BTreeMap<&'static str, Vec<IpAddr>>,
     /// The routers that have stopped answering this node's pings.
     pub(crate) silent_routers: BTreeSet<IpAddr>,
+    pub(crate) routed: routed::Report,
 }
 
 /// This node's hold on an address.
@@ -77,6 +80,9 @@ pub(crate) struct Inputs {
     pub(crate) is_managed: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) settings: watch::Receiver<Arc<Settings>>,
     pub(crate) sites: watch::Receiver<Option<Sites>>,
+    pub(crate) offers: watch::Receiver<Option<Arc<Offers>>>,
+    /// The revision that the kernel has applied.
+    pub(crate) applied: watch::Receiver<Revision>,
     pub(crate) paths: watch::Receiver<DataPaths>,
     /// Gets the peers whose failure an election must know at once.
     pub(crate) in_use: InUse,
@@ -93,7 +99,7 @@ pub(crate) struct Handle {
 
 impl Handle {
     /// Offers this node's addresses to the others, and waits a little for them to go. An address
-    /// that no other node takes stays here.
+    /// that no other node takes stays here, unless it is routed.
     pub(crate) async fn hand_over(&self) {
         self.leaving.send_replace(true);
         let mut status = self.status.clone();
@@ -105,9 +111,11 @@ impl Handle {
 pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
     // The first report precedes the election, and must not tell the managers that the addresses of
     // the last daemon are free. If this read fails, so does the election's, which reports that.
-    let inherited = kernel::assigned().unwrap_or_default().into_iter().take(ADDRESSES_MAX);
+    let routed = Routed::start(&inputs.take_over);
+    let inherited = kernel::assigned().unwrap_or_default().into_iter().map(|(_, address)| address);
     inputs.description.send_modify(|description| {
-        description.held_addresses = inherited.map(|(_, address)| address).collect();
+        description.held_addresses =
+            inherited.chain(routed.announced()).take(ADDRESSES_MAX).collect();
     });
 
     let node = inputs.take_over.own;
@@ -120,6 +128,7 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
         fitness: Fitness::default(),
         links: Links::new(),
         pings: Pings::default(),
+        routed,
         netlink: kernel::Connection::default(),
         announcements: JoinSet::new(),
         assigned: BTreeSet::new(),
@@ -137,7 +146,7 @@ pub(crate) async fn remove_all() -> Result<()> {
     for address in kernel::assigned()? {
         netlink.remove(address).await.context("removing an address")?;
     }
-    Ok(())
+    routed::remove_all(&mut netlink).await
 }
 
 struct Driver {
@@ -147,6 +156,7 @@ struct Driver {
     fitness: Fitness,
     links: Links,
     pings: Pings,
+    routed: Routed,
     netlink: kernel::Connection,
     /// Each task takes over the connections to some addresses, and then returns those addresses.
     announcements: JoinSet<BTreeSet<IpAddr>>,
@@ -168,7 +178,9 @@ impl Driver {
             let stepped = self.step().await;
             self.publish(stepped.err().map(|error| error_chain(&error)));
             // A node without floating addresses sleeps until its data plane reports one.
-            let is_idle = self.election.wake().is_none() && self.status.borrow().failure.is_none();
+            let is_idle = self.election.wake().is_none()
+                && self.routed.is_idle()
+                && self.status.borrow().failure.is_none();
             let wake = self.election.wake().map_or(self.observe_at, |it| it.min(self.observe_at));
             loop {
                 let pause = self.until(wake);
@@ -198,6 +210,11 @@ impl Driver {
                         self.observe_at = Duration::ZERO;
                         break;
                     }
+                    Ok(()) = self.inputs.offers.changed() => {
+                        self.observe_at = Duration::ZERO;
+                        break;
+                    }
+                    () = self.routed.changed() => break,
                     Ok(()) = self.leaving.changed() => break,
                     Ok(()) = self.inputs.paths.changed(), if !is_idle => break,
                     () = sleep(pause), if !is_idle => break,
@@ -239,7 +256,21 @@ impl Driver {
             let take_over = Arc::clone(&self.inputs.take_over);
             self.announcements.spawn(take_over.fetch(announced, self.missed.clone(), suspects));
         }
-        observed.and(applied)
+
+        let surroundings = self.surroundings();
+        self.routed.decide(now, &surroundings, &self.fitness);
+        let routed = self.routed.apply(now, &mut self.netlink).await;
+        observed.and(applied).and(routed)
+    }
+
+    fn surroundings(&self) -> routed::Surroundings {
+        routed::Surroundings {
+            records: Arc::clone(&self.inputs.records.borrow()),
+            applied: *self.inputs.applied.borrow(),
+            paths: self.inputs.paths.clone(),
+            is_managed: (self.inputs.is_managed)(),
+            is_leaving: *self.leaving.borrow(),
+        }
     }
 
     /// Reads the kernel's addresses, and follows the addresses that this node can hold.
@@ -253,19 +284,24 @@ impl Driver {
         }
         self.assigned = assigned;
         let mut sites = self.inputs.sites.borrow_and_update().clone().unwrap_or_default();
+        let mut offers = self.inputs.offers.borrow_and_update().clone();
         if self.inputs.settings.borrow().removed {
             sites.clear();
+            offers = Some(Arc::default());
         }
+        let observed = self.routed.observe(offers).await;
         self.send_farewells();
 
         let held = self.election.held().map(|(address, ..)| address).collect();
         self.pings.poll(now, &mut sites, &held);
 
         let opened = self.links.open(&mut sites);
-        self.fitness.follow(&self.inputs.records.borrow(), &sites);
+        let leases = sites.iter().map(|(address, candidacy)| (*address, candidacy.lease.service));
+        let leases = leases.chain(self.routed.leases()).collect();
+        self.fitness.follow(&self.inputs.records.borrow(), &leases);
         self.election.set_members(self.inputs.records.borrow().nodes.keys().copied().collect());
         self.election.set_sites(now, &sites, |it, link| self.assigned.contains(&(link, it)));
-        opened
+        opened.and(observed)
     }
 
     /// Tells the link of ended leases, before their sockets close.
@@ -352,11 +388,14 @@ impl Driver {
         }
 
         let now = clock::monotonic();
+        let attracting = held.keys().copied().chain(self.routed.attracting());
+        let foreign = BTreeMap::from_iter(self.election.foreign(now));
+        let attracting = attracting.take(ADDRESSES_MAX.saturating_sub(foreign.len())).collect();
         self.inputs.description.send_if_modified(|description| {
-            replace(&mut description.held_addresses, held.keys().copied().collect())
+            replace(&mut description.held_addresses, attracting)
                 | replace(&mut description.lingering_addresses, lingering)
                 | replace(&mut description.eligible_addresses, eligible)
-                | replace(&mut description.foreign_addresses, self.election.foreign(now).collect())
+                | replace(&mut description.foreign_addresses, foreign)
         });
 
         let dispute = self.election.disputed(now).next().map(|(address, mac)| {
@@ -367,10 +406,12 @@ impl Driver {
         });
         let failure = failure.or(dispute);
 
-        let has_assigned = !self.assigned.is_empty();
+        let has_assigned = !self.assigned.is_empty() || !self.routed.attracting().is_empty();
         let stuck = self.fitness.stuck(&self.election);
         let silent_routers = self.pings.silent();
-        let status = Status { held: Some(held), has_assigned, failure, stuck, silent_routers };
+        let routed = self.routed.report();
+        let status =
+            Status { held: Some(held), has_assigned, failure, stuck, silent_routers, routed };
         update(&self.status, status);
     }
 }

@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use mesh_dataplane::floating::election::{Candidacy, Election, Handicaps, Sites};
+use mesh_dataplane::floating::election::{Election, Handicaps};
 use mesh_types::{
     NodeNumber, Revision, ServiceId,
     record::{EndpointState, RecordSet},
@@ -41,19 +41,18 @@ struct Address {
 
 impl Fitness {
     /// Follows the addresses that this node can hold, and their backends.
-    pub(super) fn follow(&mut self, records: &RecordSet, sites: &Sites) {
+    pub(super) fn follow(&mut self, records: &RecordSet, leases: &BTreeMap<IpAddr, ServiceId>) {
         let ingress = records.ingress();
 
         self.addresses.clear();
-        for (address, Candidacy { lease, .. }) in sites {
-            let service = lease.service;
+        for (address, &service) in leases {
             let record = ingress.and_then(|ingress| records.services.get(&(ingress.id, service)));
             let service_name = record.map(|record| record.name.clone()).unwrap_or_default();
             let known = Address { service, service_name, handicaps: Handicaps::default() };
             self.addresses.insert(*address, known);
         }
 
-        if sites.is_empty() || self.revision == Some(records.revision) {
+        if leases.is_empty() || self.revision == Some(records.revision) {
             return;
         }
         let Some(ingress) = ingress else { return };
@@ -135,7 +134,7 @@ impl Fitness {
 }
 
 /// Whether the probes miss a peer on the encrypted or on the clear path.
-fn is_missed(paths: &DataPaths, is_encrypted: bool, peer: &NodeNumber) -> bool {
+pub(super) fn is_missed(paths: &DataPaths, is_encrypted: bool, peer: &NodeNumber) -> bool {
     let is_missed = paths.missed.contains(peer);
     if is_encrypted {
         return is_missed;

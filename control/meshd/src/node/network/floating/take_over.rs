@@ -1,4 +1,5 @@
 //! Moves the open connections of floating addresses to their new holder: see [`FlowTable`].
+//! Nodes with routed addresses copy them in the same way.
 
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -8,15 +9,19 @@ use mesh_dataplane::floating::election::ANNOUNCE_DELAY_MAX;
 use mesh_linux::floating::FlowTable;
 use mesh_types::{
     NodeId, NodeNumber, error_chain,
-    floating::Connection,
+    floating::{Connection, Ends},
     record::{NodeRecord, RecordSet},
 };
-use tokio::{sync::watch, task::spawn_blocking, time::timeout};
+use tokio::{
+    sync::{Mutex, watch},
+    task::spawn_blocking,
+    time::timeout,
+};
 
 use crate::{
     rpc::{
         RpcClient,
-        messages::{TakeOverRequest, TakeOverResponse},
+        messages::{CopyRequest, TakeOverRequest, TakeOverResponse},
     },
     threads,
     tls::Expect,
@@ -24,12 +29,14 @@ use crate::{
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Both sides of a [`TakeOverRequest`].
+/// Both sides of a [`TakeOverRequest`] and of a [`CopyRequest`].
 pub(crate) struct TakeOver {
     pub(crate) own: NodeNumber,
     pub(crate) records: watch::Receiver<Arc<RecordSet>>,
     pub(crate) client: RpcClient,
     pub(crate) pin_dir: PathBuf,
+    /// Many nodes ask for copies at once, and must not get a thread each.
+    pub(crate) walking: Arc<Mutex<()>>,
 }
 
 impl TakeOver {
@@ -66,20 +73,78 @@ impl TakeOver {
         }
         let (at, peer) = (node.gossip_address(), Expect::Node(node.id));
         let request = TakeOverRequest { addresses };
-        let TakeOverResponse { mut connections } =
-            self.client.ask(at, peer, &request, CALL_TIMEOUT).await?;
-        {
-            // A node may only draw connections to its own backends of the address's service.
-            let records = self.records.borrow();
-            let ingress = records.ingress().context("there is no ingress network")?;
-            connections.retain(|Connection(_, (called, _), _, backend)| {
-                records.endpoints.get(&(ingress.id, *backend)).is_some_and(|it| {
-                    it.node == node.number && ingress.floating.get(called) == Some(&it.service)
-                })
-            });
-        }
+        let response = self.client.ask(at, peer, &request, CALL_TIMEOUT).await?;
+        let connections = self.verified(node, response)?;
+
         let (pin_dir, own) = (self.pin_dir.clone(), self.own);
         Ok(spawn_blocking(move || FlowTable::open(&pin_dir)?.adopt(own, &connections)).await??)
+    }
+
+    /// A node may only draw connections to its own backends of the address's service.
+    fn verified(&self, node: &NodeRecord, response: TakeOverResponse) -> Result<Vec<Connection>> {
+        let records = Arc::clone(&self.records.borrow());
+        let ingress = records.ingress().context("there is no ingress network")?;
+
+        let mut connections = response.connections;
+        connections.retain(|Connection(_, (called, _), _, backend)| {
+            records.endpoints.get(&(ingress.id, *backend)).is_some_and(|backend| {
+                backend.node == node.number
+                    && ingress.floating.get(called) == Some(&backend.service)
+            })
+        });
+        Ok(connections)
+    }
+
+    /// Asks a node, which may be this one, for its connections to routed addresses.
+    pub(super) async fn ask(
+        &self,
+        node: &NodeRecord,
+        request: &CopyRequest,
+    ) -> Result<Vec<Connection>> {
+        if node.number == self.own {
+            return self.list(node.id, request.clone()).await;
+        }
+
+        let peer = Expect::Node(node.id);
+        let response = self.client.ask(node.gossip_address(), peer, request, CALL_TIMEOUT).await?;
+        self.verified(node, response)
+    }
+
+    /// Lists connections to routed addresses for the node `caller`.
+    pub(crate) async fn list(
+        &self,
+        caller: NodeId,
+        request: CopyRequest,
+    ) -> Result<Vec<Connection>> {
+        let records = Arc::clone(&self.records.borrow());
+        let routed = records.ingress().context("there is no ingress network")?.routed.clone();
+        let caller = records.nodes.values().find(|node| node.id == caller);
+        let caller = caller.context("unknown node")?.number;
+
+        let own = self.own;
+        let pin_dir = self.pin_dir.clone();
+        let turn = Arc::clone(&self.walking).lock_owned().await;
+
+        let connections = spawn_blocking(move || {
+            let _turn = turn;
+            let table = FlowTable::open(&pin_dir)?;
+
+            match request {
+                CopyRequest::Only(mut wanted) => {
+                    wanted.retain(|Ends(_, (called, _), _)| routed.contains(called));
+                    table.find(&wanted)
+                }
+                CopyRequest::All { addresses, departing } => {
+                    let stays = |node: NodeNumber| {
+                        records.nodes.contains_key(&node) && !departing.contains(&node)
+                    };
+                    let is_replaced =
+                        |node: NodeNumber| node != own && !stays(node) && stays(caller);
+                    table.hand_over_if(&(&addresses & &routed), caller, is_replaced)
+                }
+            }
+        });
+        Ok(connections.await??)
     }
 
     /// Hands the connections to floating addresses over to the node `holder`.
@@ -100,7 +165,7 @@ impl TakeOver {
 }
 
 /// The nodes with backends of the services that have these addresses.
-fn backends_nodes(records: &RecordSet, addresses: &BTreeSet<IpAddr>) -> Vec<NodeRecord> {
+pub(super) fn backends_nodes(records: &RecordSet, addresses: &BTreeSet<IpAddr>) -> Vec<NodeRecord> {
     let Some(ingress) = records.ingress() else { return Vec::new() };
     let services: BTreeSet<_> =
         addresses.iter().filter_map(|it| ingress.floating.get(it)).collect();

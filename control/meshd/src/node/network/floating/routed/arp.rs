@@ -1,0 +1,48 @@
+//! Keeps the [`ArpFilter`] in step with the routed addresses that this node serves.
+
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+
+use anyhow::Result;
+use mesh_linux::floating::ArpFilter;
+use mesh_types::error_chain;
+use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+
+/// How often the table is checked, since a firewall may flush it.
+const CHECK: Duration = Duration::from_secs(5);
+
+/// The last daemon's table stays while `served` is `None`.
+pub(super) async fn run(
+    mut served: watch::Receiver<Option<BTreeSet<IpAddr>>>,
+    failure: watch::Sender<Option<String>>,
+) {
+    let mut filter = None;
+    let mut is_needed = false;
+
+    loop {
+        tokio::select! {
+            Ok(()) = served.changed() => {}
+            () = sleep(CHECK), if is_needed => {}
+            else => return,
+        }
+        let Some(addresses) = served.borrow_and_update().clone() else { continue };
+        is_needed = !addresses.is_empty();
+
+        let hidden = hide(filter.take(), addresses).await;
+        failure.send_replace(hidden.as_ref().err().map(error_chain));
+        if is_needed {
+            filter = hidden.ok();
+        }
+    }
+}
+
+pub(super) async fn hide(
+    filter: Option<ArpFilter>,
+    addresses: BTreeSet<IpAddr>,
+) -> Result<ArpFilter> {
+    let work = move || -> Result<ArpFilter> {
+        let mut filter = filter.map_or_else(ArpFilter::open, Ok)?;
+        filter.hide(&addresses)?;
+        Ok(filter)
+    };
+    spawn_blocking(work).await?
+}

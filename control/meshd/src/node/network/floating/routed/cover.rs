@@ -1,0 +1,76 @@
+//! Asks peers whether they make this node unnecessary for addresses that it may serve badly.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::future::join_all;
+use mesh_types::{NodeNumber, record::NodeRecord};
+use rand::seq::SliceRandom as _;
+use tokio::{sync::watch, time::sleep};
+
+use crate::{
+    gossip::update, node::network::floating::take_over::TakeOver, rpc::messages::CoverRequest,
+    tls::Expect,
+};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+const PAUSE: Duration = Duration::from_secs(1);
+/// Without a quorum all nodes keep asking, so each asks only so many at a time.
+const PEERS_MAX: usize = 6;
+
+pub(super) async fn run(
+    node: Arc<TakeOver>,
+    mut unwilling: watch::Receiver<BTreeSet<IpAddr>>,
+    answers: watch::Sender<BTreeMap<IpAddr, bool>>,
+) {
+    let mut covering = BTreeSet::new();
+
+    loop {
+        let request = CoverRequest { addresses: unwilling.borrow_and_update().clone() };
+        if request.addresses.is_empty() {
+            update(&answers, BTreeMap::new());
+            if unwilling.changed().await.is_err() {
+                return;
+            }
+            continue;
+        }
+
+        let peers = choose_peers(&node, &covering);
+        let mut calls = Vec::new();
+        for peer in &peers {
+            let expected = Expect::Node(peer.id);
+            calls.push(node.client.ask(peer.gossip_address(), expected, &request, CALL_TIMEOUT));
+        }
+        let responses = join_all(calls).await;
+
+        covering.clear();
+        let mut covered: BTreeSet<IpAddr> = BTreeSet::new();
+        for (peer, response) in peers.iter().zip(responses) {
+            if let Ok(response) = response
+                && !response.addresses.is_subset(&covered)
+            {
+                covering.insert(peer.number);
+                covered.extend(response.addresses);
+            }
+        }
+
+        let answer = |address: IpAddr| (address, covered.contains(&address));
+        update(&answers, request.addresses.into_iter().map(answer).collect());
+        sleep(PAUSE).await;
+    }
+}
+
+/// The peers that are `covering` come first, or the route would flap with each choice.
+fn choose_peers(node: &TakeOver, covering: &BTreeSet<NodeNumber>) -> Vec<NodeRecord> {
+    let records = Arc::clone(&node.records.borrow());
+    let is_peer = |peer: &&NodeRecord| peer.number != node.own && !peer.is_outbound_only();
+
+    let mut peers = Vec::from_iter(records.nodes.values().filter(is_peer));
+    peers.shuffle(&mut rand::rng());
+    peers.sort_by_key(|peer| (!covering.contains(&peer.number), peer.lost || peer.drained));
+    peers.into_iter().take(PEERS_MAX).cloned().collect()
+}
