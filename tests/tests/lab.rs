@@ -53,6 +53,16 @@ const IN_VMS: &[Plan] = &[Plan {
     ..DEFAULT
 }];
 
+fn bgp() -> Plan {
+    Plan {
+        name: "long-bgp",
+        topology: Topology { managers: 1, workers: 2, ..FIVE },
+        alone: true,
+        groups: &[cases::floating::routed::GROUP],
+        ..DEFAULT
+    }
+}
+
 fn main() -> ExitCode {
     let run = |plans| run(IN_VMS, plans);
     run(&[
@@ -536,6 +546,8 @@ fn main() -> ExitCode {
             groups: &[cases::raft::LONG],
             ..DEFAULT
         },
+        bgp(),
+        Plan { name: "long-bgp-clear", clear: true, ..bgp() },
         Plan {
             name: "long-ebpf",
             topology: Topology { managers: 1, workers: 2, ..FIVE },

@@ -1,7 +1,9 @@
 //! Floating addresses, and ports that services share.
 
+pub(super) mod bgp;
 pub mod faults;
 pub mod half_faults;
+pub mod routed;
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},

@@ -98,6 +98,8 @@ const FIREWALL_LIBRARIES: &[Tool] = &[
 const FIREWALLS: &str = "target/peers/firewalls";
 /// keepalived and Avahi are only unpacked too, with the libraries that a small Debian lacks.
 const MULTICAST: &str = "target/peers/multicast";
+/// So are BIRD and FRR, which would start to route.
+const ROUTING: &str = "target/peers/routing";
 
 /// What creates an empty Debian system.
 pub(crate) const PACKAGES: &[Tool] =
@@ -157,6 +159,7 @@ pub(crate) fn install_all() -> Result<()> {
     unpack(COMPOSE_SUITE, COMPOSE, &["docker-compose"])?;
     unpack_firewalls()?;
     unpack_multicast()?;
+    unpack_daemons(ROUTING, &["bird2", "frr"])?;
     install_peers("containers")
 }
 
@@ -252,12 +255,16 @@ fn unpack_firewalls() -> Result<()> {
 
 /// Debian 12's programs also run on newer machines. Debian 13's keepalived runs only if installed.
 fn unpack_multicast() -> Result<()> {
-    let programs = ["avahi-daemon", "keepalived"];
+    unpack_daemons(MULTICAST, &["avahi-daemon", "keepalived"])
+}
 
-    fill_once(apt::PINNED, MULTICAST, &programs, |directory| {
+/// Unpacks programs of Debian 12 with their libraries.
+fn unpack_daemons(directory: &str, programs: &[&str]) -> Result<()> {
+    fill_once(apt::PINNED, directory, programs, |directory| {
         let suites = apt::Suites::pinned(directory)?;
-        let libraries = suites.libraries(&programs)?;
-        let packages = Vec::from_iter(libraries.iter().map(String::as_str).chain(programs));
+        let libraries = suites.libraries(programs)?;
+        let packages =
+            Vec::from_iter(libraries.iter().map(String::as_str).chain(programs.iter().copied()));
         suites.download(&packages, directory)?;
 
         // Debian 12 has some libraries in `lib`, and the tests look in `usr/lib`.

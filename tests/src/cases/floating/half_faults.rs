@@ -31,7 +31,7 @@ const BOTH: [IpAddr; 2] = [IpAddr::V4(FIRST), IpAddr::V6(FIRST6)];
 const ON_M1: &str = "--constraint node.hostname==m1";
 
 /// A script that undoes a fault on a machine when the case ends.
-struct Repair<'a>(&'a Cluster, &'a str, String);
+pub(super) struct Repair<'a>(pub(super) &'a Cluster, pub(super) &'a str, pub(super) String);
 
 impl Drop for Repair<'_> {
     fn drop(&mut self) {
@@ -39,12 +39,12 @@ impl Drop for Repair<'_> {
     }
 }
 
-fn sh(c: &Cluster, machine: &str, script: &str) -> Result<String> {
+pub(super) fn sh(c: &Cluster, machine: &str, script: &str) -> Result<String> {
     c.on(machine, &["sh", "-ec", script])?.ok()
 }
 
 /// Applies nftables rules to the frames that pass the switch.
-fn on_switch<'a>(c: &'a Cluster, rules: &str) -> Result<Repair<'a>> {
+pub(super) fn on_switch<'a>(c: &'a Cluster, rules: &str) -> Result<Repair<'a>> {
     let chain = format!("chain pre {{ type filter hook prerouting priority 0; {rules}; }}");
     sh(c, "router", &format!("nft 'table bridge holders {{ {chain}; }}'"))?;
     Ok(Repair(c, "router", "nft delete table bridge holders".into()))

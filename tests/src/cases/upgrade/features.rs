@@ -40,6 +40,7 @@ const FEATURES: &[Feature] = &[
     },
     Feature { name: "host names with a dot", check: a_host_name_names_the_old_worker, ports: &[] },
     Feature { name: "login", check: a_group_is_mapped_beside_the_old_worker, ports: &[] },
+    Feature { name: "routed addresses", check: a_routed_pool_waits_for_the_old_worker, ports: &[] },
     Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
     Feature {
         name: "volume move",
@@ -169,6 +170,11 @@ fn addresses_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "swarm update --address-pool 192.0.2.100")?.ok()?;
     c.meshctl("m1", "service create --detach --address 192.0.2.100 --publish 8102:80 busybox")?
         .refused(&["a floating address", WORKER])
+}
+
+fn a_routed_pool_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
+    c.meshctl("m1", "swarm update --address-pool routed:198.18.0.1")?
+        .refused(&["a routed address", WORKER])
 }
 
 fn layer2_waits_for_the_old_worker(c: &Cluster) -> Result<()> {

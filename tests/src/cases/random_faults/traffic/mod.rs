@@ -30,10 +30,13 @@ use self::{
     verdict::{EXPLAINED_WITHIN, Event, History, Round, SERVED_WITHIN, Verdict},
 };
 use super::{
-    fault::{Fault, MANAGERS},
+    fault::{Fault, MANAGERS, NODES},
     health::RECOVERY_TIMEOUT,
 };
-use crate::cluster::{Cluster, SOON, eventually};
+use crate::{
+    cases::floating::bgp,
+    cluster::{Cluster, SOON, eventually},
+};
 
 /// The clients' clock advances by this much for each poll, however late that comes.
 const TICK: Duration = Duration::from_millis(250);
@@ -49,7 +52,19 @@ pub(super) fn prepare(c: &Cluster) -> Result<()> {
 }
 
 fn wait_for_services(c: &Cluster) -> Result<()> {
-    eventually("the clients' services", RECOVERY_TIMEOUT, || services::have_converged(c))
+    eventually("the clients' services", RECOVERY_TIMEOUT, || services::have_converged(c))?;
+    if services::routed(c)?.is_empty() {
+        return Ok(());
+    }
+
+    bgp::start_router(c)?;
+    start_routing(c)?;
+    bgp::wait_hops(c, NODES)
+}
+
+/// Starts BIRD where a crash has ended it, as a machine's boot would.
+fn start_routing(c: &Cluster) -> Result<()> {
+    NODES.iter().try_for_each(|node| bgp::start_bird(c, node))
 }
 
 /// Watches all paths during `round`, which injects the `faults`, heals them through
@@ -193,7 +208,8 @@ impl<'a> Traffic<'a> {
         let end = self.now();
 
         self.log.lock().round.heal = Some(start..end);
-        healed.into_iter().collect()
+        healed.into_iter().collect::<Result<()>>()?;
+        start_routing(self.c)
     }
 
     fn begin(&self) -> Result<()> {

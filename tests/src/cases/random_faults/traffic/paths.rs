@@ -14,8 +14,8 @@ use mesh_lab::{
 
 use super::{
     services::{
-        EACH, ECHO_PORT, FLOATING, FLOATING_PORT, GATEWAY, HOST_PORT, MOVING, Move, NETWORKS,
-        PUBLISHED_PORT, SITE,
+        self, EACH, ECHO_PORT, EDGE, FLOATING, FLOATING_PORT, GATEWAY, HOST_PORT, MOVING, Move,
+        NETWORKS, PUBLISHED_PORT, SITE,
     },
     verdict::{Nodes, Subject},
     zone,
@@ -137,6 +137,12 @@ fn from_outside(c: &Cluster, next_move: Move) -> Result<Vec<Path>> {
             origin.subject.floating = Some(address);
             paths.extend(origin.paths("floating address", &[address], FLOATING_PORT));
         }
+    }
+
+    for &address in services::routed(c)? {
+        let mut origin = client.calling(EDGE, backends(c, EDGE)?);
+        origin.subject.routed = Some(address);
+        paths.extend(origin.paths("routed address", &[address], FLOATING_PORT));
     }
     Ok(paths)
 }

@@ -4,11 +4,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Result, ensure};
 
-use crate::cluster::{Cluster, field, run};
+use crate::{
+    cases::floating::bgp,
+    cluster::{Cluster, field, run},
+};
 
 /// It has a task on each node, which also hosts that node's clients.
 pub(in crate::cases::random_faults) const EACH: &str = "each";
 pub(super) const GATEWAY: &str = "gateway";
+/// It has the [`routed`] addresses.
+pub(super) const EDGE: &str = "edge";
 /// These two share a port, each at its own floating addresses.
 pub(super) const FLOATING: [(&str, [IpAddr; 2]); 2] =
     [("cart", floating(0)), ("blog", floating(1))];
@@ -36,13 +41,24 @@ const fn floating(index: u8) -> [IpAddr; 2] {
     ]
 }
 
+/// The routed addresses. There are none in a run against release 0.4.
+pub(super) fn routed(c: &Cluster) -> Result<&'static [IpAddr]> {
+    let help = c.meshctl("m1", "swarm update --help")?.ok()?;
+    Ok(if help.contains("routed:") { &bgp::ROUTED } else { &[] })
+}
+
 pub(super) fn create(c: &Cluster) -> Result<()> {
     c.network("--opt multicast lan")?;
     // Release 0.4 would warn of the multicast that the gateway gets on `lan`.
     c.network("wan")?;
     c.network_via("meshctl", "--opt encrypted=false plain")?;
-    c.meshctl("m1", "swarm update --address-pool 192.0.2.100-192.0.2.102,2001:db8:1::100/126")?
-        .ok()?;
+
+    let routed = routed(c)?;
+    let mut pool = "192.0.2.100-192.0.2.102,2001:db8:1::100/126".to_owned();
+    if !routed.is_empty() {
+        pool = format!("{pool},{}", bgp::POOL);
+    }
+    c.meshctl("m1", &format!("swarm update --address-pool {pool}"))?.ok()?;
 
     let service = |name: &str, options: &str, script: &str| {
         let all =
@@ -59,6 +75,10 @@ pub(super) fn create(c: &Cluster) -> Result<()> {
     service(GATEWAY, options, include_str!("gateway.sh"))?;
 
     let ports = publish("ingress", FLOATING_PORT);
+    if !routed.is_empty() {
+        service(EDGE, &format!("--replicas 2 --address {} {ports}", joined(routed)), SERVER)?;
+    }
+
     let [(first, own), (second, other)] = FLOATING;
     let addresses = joined(&[own, MOVING].concat());
     service(first, &format!("--replicas 2 --address {addresses} {ports}"), SERVER)?;
@@ -76,7 +96,12 @@ fn joined(addresses: &[IpAddr]) -> String {
 
 /// Checks that all tasks run, and that no update is in progress.
 pub(super) fn have_converged(c: &Cluster) -> Result<()> {
-    for (name, count) in [(EACH, 5), (GATEWAY, 2), (FLOATING[0].0, 2), (FLOATING[1].0, 1)] {
+    let mut counts = vec![(EACH, 5), (GATEWAY, 2), (FLOATING[0].0, 2), (FLOATING[1].0, 1)];
+    if !routed(c)?.is_empty() {
+        counts.push((EDGE, 2));
+    }
+
+    for (name, count) in counts {
         let update = &c.api("GET", &format!("/services/{name}"))?["UpdateStatus"];
         ensure!(update["State"] != "updating", "{name}: {update}");
 

@@ -11,7 +11,10 @@ use super::{
     services::{FLOATING, MOVING},
     verdict::{Nodes, Status, Warning},
 };
-use crate::cluster::{Cluster, field, list, text};
+use crate::{
+    cases::floating::bgp,
+    cluster::{Cluster, field, list, text},
+};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -73,6 +76,10 @@ impl<'a> Reader<'a> {
             for address in own.into_iter().filter(|address| floating.contains(address)) {
                 holders.entry(address).or_default().insert(node.name.clone());
             }
+        }
+
+        for address in bgp::ROUTED {
+            holders.insert(address, bgp::next_hops(self.c, address).unwrap_or_default());
         }
         holders
     }

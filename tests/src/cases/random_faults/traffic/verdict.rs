@@ -51,6 +51,8 @@ pub(super) struct Subject {
     /// Whether requests stay with the node that has answered last.
     pub(super) is_sticky: bool,
     pub(super) floating: Option<IpAddr>,
+    /// A warning that only names this address is no excuse, since other nodes must serve it.
+    pub(super) routed: Option<IpAddr>,
 }
 
 /// What a client has done or seen. A refusal counts as silence.
@@ -102,7 +104,7 @@ pub(super) struct Status {
     pub(super) at: Duration,
     /// `None` if the manager has no quorum, or does not answer.
     pub(super) warnings: Option<Vec<Warning>>,
-    /// The nodes whose kernel has each floating address.
+    /// The nodes whose kernel has each floating address, and the next hops of each routed one.
     pub(super) holders: BTreeMap<IpAddr, Nodes>,
 }
 
@@ -304,6 +306,10 @@ impl Outage<'_> {
             && holders.is_subset(&round.faulty)
         {
             nodes.extend(holders.iter().cloned());
+        }
+
+        if let Some(hops) = subject.routed.and_then(|address| status.holders.get(&address)) {
+            nodes.extend(hops.iter().cloned());
         }
 
         &nodes & &round.faulty

@@ -1,0 +1,215 @@
+//! Routed addresses behind a BGP router. m1 and w1 run BIRD, and w2 runs FRR.
+
+use std::{net::Ipv4Addr, time::Duration};
+
+use anyhow::{Result, ensure};
+use mesh_lab::DaemonSignal;
+
+use super::{
+    bgp::{self, POOL, ROUTED, wait_hops},
+    half_faults::{Repair, on_switch, sh},
+    wait_service,
+};
+use crate::{
+    cases::{availability::pause, group, shutdown::shut_down},
+    cluster::{Cluster, SOON, WHOAMI, eventually, list},
+    dialer::{Connection, Dialer},
+    load::{Load, RATE},
+};
+
+group!("bgp": the_address_is_served_and_stays_out_of_arp, a_drain_fails_no_request,
+    too_big_reaches_the_backend_by_any_node, half_dead_nodes_withdraw_or_are_named,
+    connections_outlive_a_crash);
+
+const ALL: &[&str] = &["m1", "w1", "w2"];
+const ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+
+fn meshctl(c: &Cluster, line: &str) -> Result<String> {
+    c.meshctl("m1", line)?.ok()
+}
+
+fn start_web(c: &Cluster, options: &str) -> Result<()> {
+    meshctl(c, &format!("swarm update --address-pool {POOL}"))?;
+    bgp::start_router(c)?;
+    bgp::start_bird(c, "m1")?;
+    bgp::start_bird(c, "w1")?;
+    bgp::start_frr(c, "w2")?;
+    wait_hops(c, &[])?;
+
+    let ports = format!("-p 80:80 -p 7:7 --address {ADDRESS},{}", ROUTED[1]);
+    c.service(&format!("--name web --stop-grace-period 5s {ports} {options}"), WHOAMI)?;
+    wait_hops(c, ALL)
+}
+
+fn connect(c: &Cluster, count: usize) -> Result<Vec<Connection>> {
+    let mut open = Vec::new();
+    for address in ROUTED {
+        open.extend(Dialer::outside(c, address, 7).connect_many(count)?);
+    }
+    Ok(open)
+}
+
+fn wait_status(c: &Cluster, words: &str) -> Result<()> {
+    eventually(&format!("status to say `{words}`"), SOON, || {
+        let status = meshctl(c, "status")?;
+        let unwrapped = Vec::from_iter(status.split_whitespace()).join(" ");
+        ensure!(unwrapped.contains(words), "{status}");
+        Ok(())
+    })
+}
+
+fn the_address_is_served_and_stays_out_of_arp(c: &Cluster) -> Result<()> {
+    start_web(c, "--replicas 1")?;
+    ensure!(connect(c, 20)?.iter().all(|open| open.preserves_source), "a source has changed");
+    for address in ROUTED {
+        wait_service(&Dialer::on(c, "w1", address, 7), "web")?;
+    }
+
+    wait_status(c, "Addresses 2 of 2")?;
+    let trace = meshctl(c, &format!("trace w1 {ADDRESS}:7"))?;
+    ensure!(trace.contains("web.1"), "{trace}");
+    c.meshctl("m1", "service update --detach --lb round-robin web")?.refused(&["maglev"])?;
+
+    let on_link = Repair(c, "router", format!("ip route del {ADDRESS} dev underlay proto boot"));
+    sh(c, "router", &format!("ip route add {ADDRESS} dev underlay"))?;
+    ensure!(Dialer::outside(c, ADDRESS, 7).connect().is_err(), "a node has answered ARP");
+    drop(on_link);
+
+    sh(c, "w1", "for v in 4 6; do ip -$v route flush table all proto 109 dev lo; done")?;
+    eventually("w1 to repair its routes", SOON, || {
+        let routes = sh(c, "w1", "ip route show table all proto 109 dev lo")?;
+        ensure!(routes.lines().count() == 4, "{routes}");
+        Ok(())
+    })?;
+
+    meshctl(c, "service rm web")?;
+    eventually("nothing to be left", SOON, || {
+        let left = sh(c, "w1", "ip route show table all proto 109 dev lo; nft list tables arp")?;
+        ensure!(left.trim().is_empty(), "{left}");
+        Ok(())
+    })
+}
+
+fn a_drain_fails_no_request(c: &Cluster) -> Result<()> {
+    start_web(c, "--mode global")?;
+    let mut open = connect(c, 45)?;
+    open.retain(|connection| connection.node == "m1");
+    let load = Load::through(c, &[ADDRESS], 80, RATE)?;
+
+    for (drained, other) in [("w1", "w2"), ("w2", "w1")] {
+        meshctl(c, &format!("node update --availability drain {drained}"))?;
+        let hops = bgp::next_hops(c, ADDRESS.into())?;
+        wait_hops(c, &["m1", other])?;
+        open.iter().try_for_each(Connection::echo)?;
+
+        meshctl(c, &format!("node update --availability active {drained}"))?;
+        ensure!(!hops.contains(drained), "the drain returned before the withdrawal");
+        c.wait_running("web", 3)?;
+        wait_hops(c, ALL)?;
+    }
+
+    let report = load.stop()?;
+    println!("    {report}");
+    report.none_failed()?;
+    open.iter().try_for_each(Connection::echo)
+}
+
+/// The connections enter by w1, and the router's errors by w2.
+fn too_big_reaches_the_backend_by_any_node(c: &Cluster) -> Result<()> {
+    start_web(c, "--constraint node.hostname==m1")?;
+
+    let script = |verb: &str| {
+        format!(
+            "steer() {{
+                ip $1 route {verb} $2 via ${{3}}21 table 7
+                ip $1 rule {verb} iif client table 7
+                ip $1 route {verb} $2 via ${{3}}22 metric 1
+                ip $1 route {verb} $4 dev client mtu lock 1280
+            }}
+            steer -4 {ADDRESS} 192.0.2. 198.51.100.7
+            steer -6 {} 2001:db8:1:: 2001:db8:2::7",
+            ROUTED[1]
+        )
+    };
+    let _steered = Repair(c, "router", script("del"));
+    sh(c, "router", &script("add"))?;
+
+    for connection in connect(c, 1)? {
+        connection.send(&[b'x'; 8000])?;
+        connection.receives(&[b'x'; 8000], Duration::from_secs(5))?;
+    }
+    ensure!(c.counter("m1", "icmp_relayed")? >= 2, "no error was needed");
+    Ok(())
+}
+
+fn half_dead_nodes_withdraw_or_are_named(c: &Cluster) -> Result<()> {
+    start_web(c, "--constraint node.hostname==w2")?;
+
+    let no_backend = on_switch(c, "ip saddr 192.0.2.21 ip daddr 192.0.2.22 ip protocol udp drop")?;
+    wait_hops(c, &["m1", "w2"])?;
+    connect(c, 10)?;
+    wait_status(c, "does not announce routed address")?;
+    drop(no_backend);
+    wait_hops(c, ALL)?;
+
+    let no_manager = on_switch(c, "ip saddr 192.0.2.11 ip daddr 192.0.2.21 ip protocol tcp drop")?;
+    wait_hops(c, &["m1", "w2"])?;
+    drop(no_manager);
+    wait_hops(c, ALL)?;
+    c.wait_node("m1", "w1", "Ready")?;
+
+    let load = Load::through(c, &[ADDRESS], 80, RATE)?;
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    let named = wait_status(c, "w1 still has routed address");
+    c.lab.start("w1")?;
+    named?;
+    c.wait_node("m1", "w1", "Ready")?;
+
+    shut_down(c, "w1")?;
+    c.lab.crash("w1")?;
+
+    // Without a quorum, w2 keeps its routes, and w1 returns by itself.
+    c.lab.end_daemon("m1", DaemonSignal::Kill)?;
+    c.lab.start("w1")?;
+    bgp::start_bird(c, "w1")?;
+    let returned = wait_hops(c, ALL);
+    let report = load.stop()?;
+
+    c.lab.start("m1")?;
+    ALL.iter().try_for_each(|node| c.wait_node("m1", node, "Ready"))?;
+    returned.and(report.none_failed())
+}
+
+/// The service is scaled first, so that the hash no longer finds many connections' backends.
+fn connections_outlive_a_crash(c: &Cluster) -> Result<()> {
+    start_web(c, "--replicas 3")?;
+    let mut open = connect(c, 60)?;
+    open.retain(|connection| connection.node != "w2");
+    c.scale("web", 6)?;
+
+    // These requests are acknowledged before the crash and answered after it, so their clients send
+    // nothing that shows the replies a new way.
+    let tasks = c.api("GET", "/tasks")?;
+    let running = list(&tasks).iter().filter(|task| task["Status"]["State"] == "running");
+    let pids = running.map(|task| task["Status"]["ContainerStatus"]["PID"].to_string());
+    let pids = Vec::from_iter(pids).join(" ");
+
+    let frozen = Repair(c, "w1", format!("kill -CONT {pids}"));
+    sh(c, "w1", &format!("kill -STOP {pids}"))?;
+    open.iter().step_by(2).try_for_each(|connection| connection.send(b"late"))?;
+    pause();
+
+    c.lab.crash("w2")?;
+    drop(frozen);
+    wait_hops(c, &["m1", "w1"])?;
+    open.iter().step_by(2).try_for_each(|connection| connection.receives(b"late", SOON))?;
+    open.iter().try_for_each(Connection::echo)?;
+
+    c.lab.start("w2")?;
+    bgp::start_frr(c, "w2")?;
+    wait_hops(c, ALL)?;
+    open.iter().try_for_each(Connection::echo)?;
+
+    println!("    {} connections outlived the crash and the return", open.len());
+    Ok(())
+}
