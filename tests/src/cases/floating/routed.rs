@@ -11,7 +11,7 @@ use super::{
     wait_service,
 };
 use crate::{
-    cases::{availability::pause, group, shutdown::shut_down},
+    cases::{availability::pause, doctor, group, shutdown::shut_down},
     cluster::{Cluster, SOON, WHOAMI, eventually, list},
     dialer::{Connection, Dialer},
     load::{Load, RATE},
@@ -68,6 +68,8 @@ fn the_address_is_served_and_stays_out_of_arp(c: &Cluster) -> Result<()> {
     wait_status(c, "Addresses 2 of 2")?;
     let trace = meshctl(c, &format!("trace w1 {ADDRESS}:7"))?;
     ensure!(trace.contains("web.1"), "{trace}");
+    let (rows, _) = doctor::doctor(c, "m1", "service web")?;
+    doctor::check_rows(&rows, &[("port ok", "at 198.18.0.1")])?;
     c.meshctl("m1", "service update --detach --lb round-robin web")?.refused(&["maglev"])?;
 
     let on_link = Repair(c, "router", format!("ip route del {ADDRESS} dev underlay proto boot"));

@@ -18,6 +18,7 @@ use std::{
 use futures::{StreamExt as _, future::join_all, stream};
 use mesh_dns::forward::MAX_UPSTREAMS;
 use mesh_driver::dataplane;
+use mesh_linux::floating;
 use mesh_types::{
     EndpointId, NodeId,
     doctor::{
@@ -172,7 +173,7 @@ impl PublishAddresses {
         self.answers.get(&self.vtep) == Some(&false)
     }
 
-    /// Lists the addresses of the links that have a carrier.
+    /// Lists the addresses of the links that have a carrier, and then the announced routed ones.
     fn addresses(&self) -> Vec<NodeAddress> {
         let entries = getifaddrs().into_iter().flatten();
         let running = entries.filter(|entry| entry.flags.contains(InterfaceFlags::IFF_RUNNING));
@@ -188,6 +189,12 @@ impl PublishAddresses {
         found.sort_by_key(|it| {
             (!it.ip.is_loopback(), it.ip != self.vtep, Some(&it.link) != uplink.as_ref())
         });
+
+        for (purpose, ip) in floating::routes().unwrap_or_default() {
+            if purpose == floating::Purpose::Announce {
+                found.push(NodeAddress { ip, link: String::new(), publishes: true });
+            }
+        }
         found.truncate(ADDRESSES_MAX);
         found
     }
