@@ -21,10 +21,15 @@ use crate::wire::{Ipv4Header, TCP_FIN, TCP_RST, TCP_SYN, TcpHeader};
 /// return to BPF before its earlier data is acknowledged, which may reorder packets.
 pub const BUCKETS: u32 = 1024;
 
+/// How long a receiving packet process may sleep to collect a TCP stream. Each hold with which a
+/// flow enters the process includes this time. [`SMALL_HOLD_NS`] only prolongs such a hold, whose
+/// first frame has ended the sleeping.
+pub const PAUSE_NS: u64 = 350_000;
+
 /// How long a flow keeps using the packet process after a frame that is too large for BPF. The
 /// processes at both ends need about 100 µs for the largest frame, so this covers a queue of some
 /// twenty frames, or a thread that wakes late.
-pub const BULK_HOLD_NS: u64 = 2_000_000;
+pub const BULK_HOLD_NS: u64 = 2_000_000 + PAUSE_NS;
 /// The minimum time for which a flow keeps using the packet process after a small packet went
 /// there. This keeps a burst in order. It is less than a round trip through both nodes' packet
 /// processes, so a flow of requests and responses returns to the BPF path.
@@ -35,24 +40,25 @@ pub const SMALL_HOLD_NS: u64 = 50_000;
 /// packet processes stays above it.
 pub const DENSE_GAP_NS: u64 = 50_000;
 /// This many back-to-back packets make a burst, which is cheaper to encrypt in batches in the
-/// packet process. TCP's initial window of ten segments stays below this number.
-pub const BURST_RUN: u32 = 16;
+/// packet process. TCP's initial window of ten segments stays below this number. Quick requests
+/// over UDP look like bursts, and four in five of them must still fall between two holds.
+pub const BURST_RUN: u32 = 26;
 /// How long a flow keeps using the packet process after a burst of packets. The packet processes on
 /// both nodes need time to wake up, and a packet on the BPF path could otherwise overtake the
 /// burst.
-pub const BURST_HOLD_NS: u64 = 250_000;
+pub const BURST_HOLD_NS: u64 = 250_000 + PAUSE_NS;
 /// After this many back-to-back packets, a flow counts as a stream and stays with the packet
 /// process for [`STREAM_HOLD_NS`].
 ///
 /// Request-response traffic never reaches this count. It moves to the packet process after
 /// [`BURST_RUN`] packets, and its round trips are then too slow to count as back to back.
-pub const STREAM_RUN: u32 = 24;
+pub const STREAM_RUN: u32 = 31;
 /// How long a flow keeps using the packet process after [`STREAM_RUN`] back-to-back packets.
 ///
 /// The time must outlast the pauses that occur when the sender serves other flows or is preempted.
 /// If the flow returned to the BPF path at each pause, few of its packets would get the process's
 /// cheaper batch encryption.
-pub const STREAM_HOLD_NS: u64 = 10_000_000;
+pub const STREAM_HOLD_NS: u64 = 10_000_000 + PAUSE_NS;
 /// The extra time for which a TCP flow keeps using the packet process while its earlier segments
 /// may still be in flight. A segment on the BPF path could overtake them. The value is TCP's
 /// shortest retransmission timeout, after which reordering no longer matters.
@@ -227,7 +233,7 @@ mod tests {
         let mut bucket = Bucket::default();
         bucket.bulk(START, 0);
         let paths = paths(&mut bucket, START + 80 * US, 80 * US, 100);
-        assert_eq!((in_bpf(&paths[..24]), in_bpf(&paths[24..])), (0, 76));
+        assert_eq!((in_bpf(&paths[..29]), in_bpf(&paths[29..])), (0, 71));
     }
 
     #[test]
@@ -262,7 +268,7 @@ mod tests {
     fn a_flood_goes_to_the_process_and_stays_there_across_a_pause() {
         let mut bucket = Bucket::default();
         let flood = paths(&mut bucket, START, 5 * US, 1000);
-        assert_eq!((in_bpf(&flood[..16]), in_bpf(&flood[16..])), (16, 0));
+        assert_eq!((in_bpf(&flood[..26]), in_bpf(&flood[26..])), (26, 0));
         assert_eq!(in_bpf(&paths(&mut bucket, START + 6000 * US, 5 * US, 100)), 0);
         assert_eq!(small(&mut bucket, START + 6500 * US + STREAM_HOLD_NS, 100, 0), Path::Bpf);
     }
@@ -270,7 +276,7 @@ mod tests {
     #[test]
     fn a_flow_that_sends_in_turns_stays_in_the_process() {
         let mut bucket = Bucket::default();
-        assert_eq!(in_bpf(&paths(&mut bucket, START, 30 * US, 32)), 16);
+        assert_eq!(in_bpf(&paths(&mut bucket, START, 30 * US, 32)), 26);
         for turn in 1..10 {
             assert_eq!(in_bpf(&paths(&mut bucket, START + turn * 3000 * US, 10 * US, 32)), 0);
         }
@@ -290,7 +296,7 @@ mod tests {
     #[test]
     fn the_time_of_the_cipher_does_not_count_as_a_gap() {
         let mut bucket = Bucket::default();
-        let last = (0..20).map(|nth| small(&mut bucket, START + nth * 55 * US, 1400, 0)).last();
+        let last = (0..30).map(|nth| small(&mut bucket, START + nth * 55 * US, 1400, 0)).last();
         assert_eq!(last, Some(Path::Process));
     }
 
