@@ -168,12 +168,6 @@ impl Coalescer {
         self.groups.is_empty()
     }
 
-    /// How many frames [`Self::drain`] would write.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.groups.len()
-    }
-
     /// Adds an inner Ethernet frame, which is stored at `place`.
     ///
     /// # Errors

@@ -5,9 +5,9 @@
 //! one-byte keepalive of RFC 3948 would not do. A peer learns this node's new address only from an
 //! authenticated packet, and only a reply proves that the mapping works.
 //!
-//! Peers in use, one relay and peers of release 0.4 get them at a short interval, so that a broken
-//! mapping is soon replaced. So do all peers while the daemon is down. Otherwise idle peers get
-//! only as many as keep their mappings open.
+//! Peers in use and one relay get them at a short interval, so that a broken mapping is soon
+//! replaced. Idle peers get only as many as keep their mappings open, unless
+//! [all are urgent](Keepalives::set_all_urgent).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -138,8 +138,7 @@ pub struct Keepalives {
     unanswered_since: Option<Duration>,
     metered: BTreeSet<NodeNumber>,
     relay: Option<NodeNumber>,
-    legacy: BTreeSet<NodeNumber>,
-    is_daemon_down: bool,
+    are_all_urgent: bool,
 }
 
 impl Keepalives {
@@ -149,14 +148,10 @@ impl Keepalives {
         self.metered = metered;
     }
 
-    /// Sets the peers that cannot [ask for](crate::reopen) a keepalive.
-    pub fn set_legacy(&mut self, legacy: BTreeSet<NodeNumber>) {
-        self.legacy = legacy;
-    }
-
-    /// Sets whether the daemon is down, whose probes would otherwise replace broken mappings.
-    pub fn set_daemon_down(&mut self, is_down: bool) {
-        self.is_daemon_down = is_down;
+    /// Sets whether all peers count as in use, because neither a daemon's probes nor a peer's
+    /// [request](crate::reopen) can be relied on to replace a broken mapping.
+    pub fn set_all_urgent(&mut self, are_all_urgent: bool) {
+        self.are_all_urgent = are_all_urgent;
     }
 
     /// Records that a packet has arrived from some peer.
@@ -206,8 +201,7 @@ impl Keepalives {
                 continue;
             }
 
-            let is_urgent =
-                self.is_daemon_down || self.relay == Some(*peer) || self.legacy.contains(peer);
+            let is_urgent = self.are_all_urgent || self.relay == Some(*peer);
             // One silent peer may be down, so all are asked before the port changes.
             let long = if silence >= interval || is_urgent {
                 interval
@@ -309,7 +303,7 @@ mod tests {
         for second in 0..20 {
             let now = Duration::from_secs(second);
             let traffic = Traffic { received: second.clamp(14, 17), ..IDLE };
-            keepalives.set_daemon_down((5..8).contains(&second));
+            keepalives.set_all_urgent((5..8).contains(&second));
 
             if !keepalives.tick(now, &[(peer, traffic)].into()).peers.is_empty() {
                 keepalives.answered_by(now, peer);

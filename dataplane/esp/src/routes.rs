@@ -68,10 +68,10 @@ pub struct Routes {
     /// The peers whose link is metered, or all peers if this node's is.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub metered: BTreeSet<NodeNumber>,
-    /// The peers that cannot ask this outbound-only node to [reopen](crate::reopen) a mapping,
-    /// because they or the managers may run release 0.4.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub legacy: BTreeSet<NodeNumber>,
+    /// Whether a peer or a manager may run release 0.4, which cannot ask to
+    /// [reopen](crate::reopen) a mapping, and holds flows off the BPF path for a shorter time.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub beside_legacy: bool,
 }
 
 impl Routes {

@@ -147,6 +147,7 @@ impl View {
             let Some(node) = records.nodes.get(&number) else { continue };
             has_routes |=
                 node.nat.is_some() || node.is_metered() || records.neighbours.contains_key(&number);
+            has_routes |= !node.shares_watching;
 
             let rotated = match known {
                 Some(known) => known.rotated,
@@ -213,9 +214,9 @@ fn routes(own: NodeNumber, records: &RecordSet, wanted: &BTreeMap<NodeNumber, Wa
     let is_metered = records.nodes.get(&own).is_some_and(NodeRecord::is_metered);
     let metered = peers().filter(|node| is_metered || node.is_metered());
     // A record has this flag only once its node and all managers are newer than 0.4.
-    let legacy = peers().filter(|node| outbound_only && !node.shares_watching);
+    let beside_legacy = peers().any(|node| !node.shares_watching);
     Routes {
-        legacy: legacy.map(|node| node.number).collect(),
+        beside_legacy,
         metered: metered.map(|node| node.number).collect(),
         outbound_only,
         outbound_peers: outbound.map(|node| node.number).collect(),
@@ -276,7 +277,7 @@ mod tests {
             gossip_port: Default::default(),
             lost: false,
             drained: false,
-            shares_watching: false,
+            shares_watching: true,
             in_zone: None,
             nat: None,
             ipv6: true,
@@ -391,10 +392,10 @@ mod tests {
     }
 
     #[test]
-    fn an_outbound_only_node_knows_its_older_peers() {
+    fn a_node_knows_of_an_older_peer() {
         let ingress = [network(5, true, true)];
-        assert_eq!(behind_nat(3, &[], &ingress).routes.legacy, BTreeSet::from([number(2)]));
-        assert!(behind_nat(1, &[], &ingress).routes.legacy.is_empty());
+        assert!(behind_nat(3, &[], &ingress).routes.beside_legacy);
+        assert!(!behind_nat(2, &[], &ingress).routes.beside_legacy);
     }
 
     #[test]
@@ -423,6 +424,7 @@ mod tests {
                 let old = View::new(number(1), &set);
                 let mut record = NodeRecord { esp_port: change.into(), ..node(n) };
                 let NodeRecord { number: changed, address, vtep, .. } = record;
+                record.shares_watching = change != 3;
                 if change == 1 {
                     record.nat = Some(Nat { address, vtep, outbound_only: true });
                 } else if change == 2 {

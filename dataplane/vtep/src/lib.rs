@@ -27,6 +27,7 @@ mod backlog;
 mod bpf;
 mod client;
 mod control;
+mod flow;
 mod frame;
 mod lookup;
 mod moderation;
@@ -47,7 +48,6 @@ pub mod state;
 mod tap;
 mod timers;
 mod tx;
-mod unfinished;
 mod update;
 mod usage;
 

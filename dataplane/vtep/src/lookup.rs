@@ -215,8 +215,8 @@ pub(crate) struct Lookup {
     pub(crate) relays: Vec<NodeNumber>,
     /// The peers for which the link at either end is metered.
     pub(crate) metered: BTreeSet<NodeNumber>,
-    /// The peers that cannot ask for a keepalive.
-    pub(crate) legacy: BTreeSet<NodeNumber>,
+    /// Whether a peer or a manager may run release 0.4.
+    pub(crate) beside_legacy: bool,
     pub(crate) peers: Vec<PeerEntry>,
     nodes: Ids<usize>,
     endpoints: Ids<(u32, Place)>,
@@ -237,7 +237,7 @@ impl Lookup {
             outbound_only: false,
             relays: Vec::new(),
             metered: BTreeSet::new(),
-            legacy: BTreeSet::new(),
+            beside_legacy: false,
             peers: Vec::new(),
             nodes: Ids::default(),
             endpoints: Ids::default(),
@@ -266,7 +266,7 @@ impl Lookup {
         new.outbound_only = tables.routes.outbound_only;
         new.relays.clone_from(&tables.routes.relays);
         new.metered.clone_from(&tables.routes.metered);
-        new.legacy.clone_from(&tables.routes.legacy);
+        new.beside_legacy = tables.routes.beside_legacy;
         for (index, peer) in tables.peers.iter().enumerate() {
             let route = tables.routes.to(peer.node);
             let announced = match route {

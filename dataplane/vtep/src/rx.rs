@@ -1,15 +1,15 @@
 //! The receive path, from the peers to the TAP. Each queue has one thread.
 
 use std::{
-    convert::Infallible,
     io::{self, IoSlice},
     net::SocketAddr,
     os::fd::OwnedFd,
     sync::atomic::Ordering,
+    thread,
     time::Instant,
 };
 
-use mesh_ebpf_core::ecn;
+use mesh_ebpf_core::{ecn, probe};
 use mesh_esp::{
     Route,
     echo::{self, Echo},
@@ -20,9 +20,11 @@ use mesh_esp::{
 };
 
 use crate::{
-    bpf, frame,
+    bpf,
+    flow::{Flow, Flows},
+    frame,
     lookup::{Lookup, PeerEntry, RxEntry, WindowGuard},
-    moderation::Moderation,
+    moderation::{Moderation, PAUSE},
     outbox::Outbox,
     priority::{Priority, SMALL},
     relay,
@@ -31,7 +33,6 @@ use crate::{
     source_ports,
     state::{Drop, State},
     tap,
-    unfinished::{self, Deadline},
 };
 
 /// The maximum number of buffers for one `recvmmsg` call. Each holds one packet, or a GRO batch of
@@ -46,16 +47,6 @@ const FRAMES: usize = 2048;
 
 /// Forwards the packets that arrive at a socket to the TAP, until the socket fails.
 pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usize) -> io::Error {
-    let Err(error) = forward(shared, tap, socket, worker);
-    error
-}
-
-fn forward(
-    shared: &Shared,
-    tap: &OwnedFd,
-    socket: &OwnedFd,
-    worker: usize,
-) -> io::Result<Infallible> {
     let udp = tap::supports_udp_gso(tap);
     let mut batch = Batch {
         tap: tap::Queue::new(tap),
@@ -64,8 +55,8 @@ fn forward(
         outbox: Outbox::new(shared, socket, worker, WhenFull::Drop),
         echoes: Vec::new(),
         frames: Coalescer::new(Limits { frames: FRAMES, udp, ..Limits::default() }),
-        unwritten: 0,
-        may_wait: false,
+        flows: Flows::new(),
+        moderation: Moderation::new(Instant::now()),
     };
     let mut priority = Priority::new();
     let mut view = View::new(shared, worker);
@@ -73,58 +64,43 @@ fn forward(
     // This thread's cache of each peer's address. Each entry also holds the address's change
     // counter (`Address::changes`), which shows when the entry is stale.
     let mut addresses: Vec<(u32, Option<SocketAddr>)> = Vec::new();
-
-    let deadline = Deadline::new()?;
-    let mut moderation = Moderation::new(Instant::now());
-    let mut collects = false;
-    // This many receive buffers are taken by an unfinished frame.
-    let mut kept = 0;
+    let mut unwritten = 0;
     loop {
-        if kept > 0 && !deadline.wait_for_packet(socket) {
-            batch.write(&receiver.buffers);
-            kept = 0;
-        }
-
-        let filled = receiver.wait(kept)?;
+        let filled = match receiver.wait() {
+            Ok(filled) => filled,
+            Err(error) => return error,
+        };
         let (lookup, tables_changed) = view.begin();
         if tables_changed {
             batch.outbox.tables_changed();
             addresses.clear();
             addresses.resize(lookup.peers.len(), (0, None));
         }
-
-        batch.may_wait = collects;
         let mut small = 0;
         let mut bytes = 0;
-        for at in filled.clone() {
+        for at in 0..filled {
             let received = receiver.received(at);
             if received.segment <= SMALL {
                 small += received.len / received.segment.max(1);
             }
             batch.open(&lookup, &mut receiver.buffers, at, received, &mut addresses);
             bytes += received.len;
-            batch.unwritten += received.len;
-            if batch.unwritten >= FLUSH_BYTES {
+            unwritten += received.len;
+            if unwritten >= FLUSH_BYTES || at + 1 == filled {
                 batch.outbox.flush();
                 batch.write(&receiver.buffers);
+                unwritten = 0;
             }
         }
-        batch.outbox.flush();
-
-        // Only one frame may wait, so another flow's packet finds at most one write ahead of it.
-        if batch.may_wait && batch.frames.len() == 1 && filled.end < BUFFERS {
-            if kept == 0 {
-                deadline.start()?;
-            }
-            kept = filled.end;
-        } else {
-            batch.write(&receiver.buffers);
-            kept = 0;
-        }
-
         view.end();
         priority.update(small);
-        collects = moderation.update(Instant::now(), filled.len(), bytes);
+
+        if batch.moderation.update(Instant::now(), filled, bytes) {
+            receiver.offer_all();
+            if filled < BUFFERS {
+                thread::sleep(PAUSE);
+            }
+        }
     }
 }
 
@@ -140,10 +116,8 @@ struct Batch<'a> {
     /// address is updated only after a whole batch of its packets is decrypted. The echoes wait for
     /// that, so that the replies go to the new address.
     echoes: Vec<Echo>,
-    /// The bytes that have arrived since the last write to the TAP.
-    unwritten: usize,
-    /// Whether all that is in `frames` may wait for further packets.
-    may_wait: bool,
+    flows: Flows,
+    moderation: Moderation,
 }
 
 /// Counters for a run of consecutive packets of one SA.
@@ -247,6 +221,8 @@ impl Batch<'_> {
                 Ok(sa) => {
                     let mut run = Run::default();
                     start = if wrapped {
+                        // A relay cannot see what it forwards.
+                        self.moderation.record(Flow::Other);
                         let (tables, datagrams) = ((lookup, self.state), (bytes, received.segment));
                         start + relay::run(tables, sa, datagrams, &mut self.outbox, &mut run)
                     } else {
@@ -306,6 +282,7 @@ impl Batch<'_> {
         mut start: usize,
         run: &mut Run,
     ) -> usize {
+        let may_pause = may_pause(lookup, sa);
         let mut window = match lookup.bpf_inbound(sa) {
             Some(entry) => Window::Shared(entry),
             None => Window::Locked(sa.lock_window(self.state)),
@@ -355,8 +332,9 @@ impl Batch<'_> {
                 {
                     return Err(Drop::Congested);
                 }
-                // The programs soon decrypt their SA again, and would overtake a waiting packet.
-                self.may_wait = self.may_wait && sa.in_map.is_none() && unfinished::may_wait(frame);
+                if !may_pause && opened.vni != probe::VNI {
+                    self.moderation.record(Flow::Other);
+                }
                 run.packets += 1;
                 run.bytes += opened.frame.len() as u64;
                 Ok(Some(Place {
@@ -386,10 +364,7 @@ impl Batch<'_> {
 
     /// Writes the coalesced frames to the TAP.
     fn write(&mut self, buffers: &[Box<[u8]>]) {
-        self.unwritten = 0;
-        self.may_wait = false;
-
-        let Self { tap, state, frames, .. } = self;
+        let Self { tap, state, frames, flows, moderation, .. } = self;
         frames.drain(|output| {
             let vnet = output.vnet.encode();
             let mut parts = [IoSlice::new(&[]); PARTS];
@@ -404,6 +379,10 @@ impl Batch<'_> {
             let parts = parts.get(..count).unwrap_or_default();
             if tap.write(parts).is_err() {
                 state.count(Drop::NotDelivered, output.frames() as u64);
+            }
+
+            if let Some(flow) = parts.get(1).and_then(|headers| flows.classify(headers)) {
+                moderation.record(flow);
             }
         });
     }
@@ -432,6 +411,17 @@ const PARTS: usize = 2 + 128;
 fn part(buffers: &[Box<[u8]>], place: Place) -> &[u8] {
     let range = place.start as usize..place.end as usize;
     buffers.get(place.buffer as usize).and_then(|b| b.get(range)).unwrap_or_default()
+}
+
+/// Whether a stream on this SA may cause pauses.
+///
+/// Lone packets must be able to pass on the BPF path, and the holds of release 0.4 leave no time
+/// for a pause. The programs soon decrypt their own SA again, and would overtake waiting packets.
+fn may_pause(lookup: &Lookup, sa: &RxEntry) -> bool {
+    let peer = lookup.peers.get(sa.peer).and_then(|peer| lookup.bpf_peer(peer));
+    let has_bpf_path = peer.is_some_and(bpf::Peer::is_sending);
+
+    has_bpf_path && !lookup.beside_legacy && sa.in_map.is_none()
 }
 
 /// Whether a packet is a probe that the peer's BPF programs sent from a different address than the

@@ -7,7 +7,6 @@ use std::{
     io,
     mem::{MaybeUninit, size_of},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
-    ops::Range,
     os::fd::{AsRawFd, FromRawFd, OwnedFd},
     thread,
     time::{Duration, Instant},
@@ -524,13 +523,12 @@ impl Receiver {
     }
 
     /// Waits for a datagram, and also receives those that are already queued, up to the number of
-    /// offered buffers. Leaves the first `kept` buffers alone, and returns those that were filled.
+    /// offered buffers. Returns how many buffers were filled.
     ///
     /// # Errors
     /// Fails if the socket is broken. ICMP errors about peers are not reported here.
-    pub(crate) fn wait(&mut self, kept: usize) -> io::Result<Range<usize>> {
-        let end = if kept == 0 { self.offered } else { self.headers.len() };
-        for (at, header) in self.headers.iter_mut().enumerate().take(end).skip(kept) {
+    pub(crate) fn wait(&mut self) -> io::Result<usize> {
+        for (at, header) in self.headers.iter_mut().take(self.offered).enumerate() {
             self.parts[at].iov_base = self.buffers[at].as_mut_ptr().cast();
             self.parts[at].iov_len = self.buffers[at].len();
             let message = &mut header.msg_hdr;
@@ -543,22 +541,22 @@ impl Receiver {
             message.msg_flags = 0;
             header.msg_len = 0;
         }
-        let count = (end - kept) as libc::c_uint;
+        let count = self.offered as libc::c_uint;
         loop {
             // SAFETY: there are `count` headers, whose pointers were just set to memory that `self`
             // owns.
             let filled = unsafe {
                 libc::recvmmsg(
                     self.fd,
-                    self.headers[kept..end].as_mut_ptr(),
+                    self.headers.as_mut_ptr(),
                     count,
                     libc::MSG_WAITFORONE,
                     std::ptr::null_mut(),
                 )
             };
             if let Ok(filled) = usize::try_from(filled) {
-                self.offer_after(kept + filled);
-                return Ok(kept..kept + filled);
+                self.offer_after(filled);
+                return Ok(filled);
             }
             let error = io::Error::last_os_error();
             if error.raw_os_error() != Some(libc::EINTR) {
@@ -585,6 +583,11 @@ impl Receiver {
             1 + usize::from(self.single_calls == 0)
         };
         self.offered = offered.min(self.headers.len());
+    }
+
+    /// Offers all buffers to the next call, because a batch is expected.
+    pub(crate) fn offer_all(&mut self) {
+        self.offered = self.headers.len();
     }
 
     /// Describes the content of the buffer with this index.
@@ -632,19 +635,15 @@ mod tests {
         (0..200).for_each(|_| send());
         let mut batches = Vec::new();
         while batches.iter().sum::<usize>() < 200 {
-            batches.push(receiver.wait(0).expect("packets").len());
+            batches.push(receiver.wait().expect("packets"));
         }
         assert!(batches.contains(&32) && batches.len() < 25, "{batches:?}");
         let mut looked_ahead = 0;
         for _ in 0..80 {
             send();
-            assert_eq!(receiver.wait(0).expect("a packet"), 0..1);
+            assert_eq!(receiver.wait().expect("a packet"), 1);
             looked_ahead += receiver.offered - 1;
         }
         assert_eq!(looked_ahead, 10);
-
-        sender.send_to(&[7], local).expect("sent");
-        assert_eq!(receiver.wait(1).expect("a packet"), 1..2);
-        assert_eq!([receiver.buffers[0][0], receiver.buffers[1][0]], [0, 7]);
     }
 }

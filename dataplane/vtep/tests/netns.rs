@@ -32,7 +32,6 @@ const CASES: &[Case] = &[
     ("ecn_and_dscp_cross_the_tunnel", outer::ecn_and_dscp_cross_the_tunnel),
     ("a_link_without_checksum_offload", a_link_without_checksum_offload),
     ("a_slow_link_keeps_a_short_queue", a_slow_link_keeps_a_short_queue),
-    ("a_paced_stream_is_collected", a_paced_stream_is_collected),
     ("a_killed_process_is_replaced", a_killed_process_is_replaced),
     ("a_hung_process_is_replaced", a_hung_process_is_replaced),
     ("endpoints_change_alone", endpoints_change_alone),
@@ -359,31 +358,4 @@ fn a_slow_link_keeps_a_short_queue() {
         });
         assert!(testbed.nodes[0].vtep.stats().peers.values().all(|it| it.auth_drops == 0));
     }
-}
-
-/// The shaper releases each packet alone. The receiver must still merge them.
-fn a_paced_stream_is_collected() {
-    let testbed = Testbed::new(Family::V4);
-    testbed.install(1, Suite::Aes256Gcm);
-    testbed.sh(0, "ethtool -K up0 tx-udp-segmentation off");
-    testbed.sh(0, "tc qdisc add dev up0 root tbf rate 250mbit burst 4k limit 30m");
-
-    let counts = || {
-        let packets = testbed.nodes[1].vtep.stats().peers[&number(0)].rx_packets;
-        let frames = testbed.sh(1, "cat /sys/class/net/mesh-vtep/statistics/rx_packets");
-        [packets, frames.trim().parse().unwrap()]
-    };
-    let is_collected = |_| {
-        let before = counts();
-        testbed.iperf(&["-n", "10M", "-w", "200K", "-C", "cubic"]);
-        let after = counts();
-
-        let packets = after[0] - before[0];
-        let frames = after[1] - before[1];
-        println!("{frames} frames for {packets} packets");
-        packets > 3 * frames
-    };
-
-    // A machine that stalls ends the collecting for a while.
-    assert!((0..10).any(is_collected));
 }

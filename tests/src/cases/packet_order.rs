@@ -22,11 +22,11 @@ use super::{
     restart::netns,
 };
 use crate::{
-    cluster::{Cluster, SOON},
+    cluster::{Cluster, SOON, eventually},
     wire::MARKER,
 };
 
-group!("packet_order": a_small_write_waits_for_a_stalled_process,
+group!("packet_order": a_small_write_waits_for_a_stalled_process, a_paced_stream_is_collected,
     a_mixed_load_is_no_more_disordered_than_without_the_bpf_path);
 
 const CONNECTIONS: u16 = 4;
@@ -82,6 +82,45 @@ fn a_small_write_waits_for_a_stalled_process(c: &Cluster) -> Result<()> {
         server.read_exact(&mut [0; 100])
     })
     .context("the flow did not return to the BPF path")
+}
+
+/// The shaper releases each packet alone. The receiver must still merge them, and in order.
+fn a_paced_stream_is_collected(c: &Cluster) -> Result<()> {
+    let (from, to, address) = connected(c, &tasks_on_each_node(c, "")?, "m1", "w1")?;
+    wait_both_states(c, "on", "on")?;
+    let ends = [netns(c, &from)?, netns(c, &to)?];
+    let (client, server) = connect(&ends, &address, 8998)?;
+    client.set_write_timeout(Some(SOON))?;
+
+    let frames = || -> Result<u64> {
+        let links = c.on("w1", &["ip", "-s", "-j", "link", "show", "mesh-vtep"])?.ok()?;
+        let links: serde_json::Value = serde_json::from_str(&links)?;
+        links[0]["stats64"]["rx"]["packets"].as_u64().context("the TAP has no counter")
+    };
+    let shaper = "tc qdisc add dev eth0 root tbf rate 250mbit burst 4k limit 30m";
+    c.on("m1", &["sh", "-c", shaper])?.ok()?;
+
+    // A machine that stalls ends the pauses for a while.
+    let collected = eventually("a stream to be collected", SOON, || {
+        let frames_before = frames()?;
+        let late_before = counters(&ends[1])?["TCPOFOQueue"];
+        transfer(&client, &server, 7500 * 1356)?;
+
+        let written = frames()? - frames_before;
+        ensure!(written < 2500, "7500 packets took {written} writes");
+        ensure!(counters(&ends[1])?["TCPOFOQueue"] == late_before, "segments were reordered");
+        Ok(())
+    });
+
+    c.on("m1", &["tc", "qdisc", "del", "dev", "eth0", "root"])?.ok()?;
+    collected
+}
+
+fn transfer(mut from: &TcpStream, mut to: &TcpStream, len: usize) -> Result<()> {
+    thread::scope(|scope| {
+        scope.spawn(move || from.write_all(&vec![0; len]));
+        to.read_exact(&mut vec![0; len]).context("the stream did not arrive")
+    })
 }
 
 /// Opens a connection from the first namespace to the second, with `TCP_NODELAY` at both ends.
