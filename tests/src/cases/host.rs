@@ -103,6 +103,8 @@ fn dockers_socket_and_log_paths_lead_to_the_node(c: &Cluster) -> Result<()> {
     // Otherwise the request could reach a real Docker Engine on this machine.
     let source = c.docker("w1", &format!("inspect -f {{{{.Mounts}}}} {id}"))?.ok()?;
     ensure!(source.matches(&*state.to_string_lossy()).count() == 2, "{source}");
+    ensure!(source.matches("rprivate").count() == 2, "later mounts would be writable: {source}");
+
     let info = || sh(c, "agent.1", "curl -sfm5 --unix-socket /var/run/docker.sock localhost/info");
     ensure!(info()?.contains(r#""Name":"w1""#), "another node answers");
 

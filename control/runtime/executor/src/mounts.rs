@@ -290,7 +290,11 @@ fn prepare_mount(
                 None => find_source(&path, *create).map(|()| path)?,
             };
 
-            let follows_host = docker.is_some_and(|(paths, _)| paths.overlaps_engine(&normalized));
+            // Later mounts arrive writable, and a service may be that of a deployer who may only
+            // read this path.
+            let must_stay_read_only = is_service && mount.read_only;
+            let follows_host = !must_stay_read_only
+                && docker.is_some_and(|(paths, _)| paths.overlaps_engine(&normalized));
             let default_propagation = if follows_host { "rslave" } else { "" };
             ContainerMountSource::Bind {
                 path,
