@@ -449,8 +449,10 @@ impl<'a> Review<'a> {
                 writable_below,
                 create: _,
             } => {
-                let is_shared = matches!(propagation.as_deref(), Some("shared" | "rshared"));
-                let writes = !read_only || *writable_below || is_shared;
+                // A mount that propagates from the node is writable even below a read-only one.
+                let is_private =
+                    matches!(propagation.as_deref(), None | Some("private" | "rprivate"));
+                let writes = !read_only || *writable_below || !is_private;
                 self.need(if writes { GrantKind::Bind } else { GrantKind::BindReadOnly }, path);
             }
             MountSource::Volume { name, no_copy: _, subpath: _, driver, options, labels: _ } => {

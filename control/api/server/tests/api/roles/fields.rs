@@ -21,9 +21,14 @@ fn service_cases(secret: &Value, config: &Value) -> Vec<Case> {
     let secrets = json!([{"SecretID": secret, "SecretName": "blog_key", "File": {"Name": "a"}}]);
     let configs = json!([{"ConfigID": config, "ConfigName": "blog_key", "File": {"Name": "a"}}]);
     let alias = json!([{"Target": "shop_shared", "Aliases": ["mail.example.org"]}]);
+
+    let mut following = mount("bind", "/srv", ("ReadOnly", json!(true)));
+    following[0]["BindOptions"] = json!({"Propagation": "rslave"});
+
     vec![
         ("bind=/srv", "Mounts", writable("bind", "/srv")),
         ("bind=/srv", "mounts", writable("bind", "/srv")),
+        ("bind=/srv", "Mounts", following),
         ("bind=*", "Mounts", writable("bind", "/srv/{{.Service.Name}}")),
         ("bind-ro=/srv", "Mounts", mount("bind", "/srv", ("ReadOnly", json!(true)))),
         ("volume=blog_data", "Mounts", writable("volume", "blog_data")),
