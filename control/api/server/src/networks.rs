@@ -346,6 +346,9 @@ pub(super) async fn prune(
             && filters.labels("label", &spec.labels)
             && filters.no_labels("label!", &spec.labels)
     };
+
+    // One network that cannot be removed fails the request, but does not keep the others.
+    let mut outcome: Result<(), ApiError> = Ok(());
     let mut pruned = api::NetworksPruned::default();
     if let Some(networks) = node_api.networks() {
         for LocalNetwork { network, .. } in networks.local() {
@@ -355,13 +358,14 @@ pub(super) async fn prune(
             match networks.remove(network.id).await {
                 Ok(()) => pruned.networks_deleted.push(network.spec.common.name),
                 Err(NetworkError::Forbidden(_) | NetworkError::NotFound(_)) => {}
-                Err(error) => return Err(error.into()),
+                Err(error) => outcome = outcome.and(Err(error.into())),
             }
         }
     }
     if manager(&node_api).is_none() {
-        return Ok(Json(pruned));
+        return outcome.map(|()| Json(pruned));
     }
+
     let unused: Vec<(NetworkId, String)> = read(&node_api, |store| {
         let networks = store.networks.values().filter(|network| {
             !network.spec.ingress
@@ -376,10 +380,13 @@ pub(super) async fn prune(
             Ok(_) => pruned.networks_deleted.push(name),
             // Skip a network that came into use or was removed after it was listed.
             Err(err) if [403, 404].contains(&err.status.as_u16()) => {}
-            Err(err) => return Err(err),
+            // Without a leader, each further removal would only wait for its own timeout.
+            Err(err) if err.status == StatusCode::SERVICE_UNAVAILABLE => return Err(err),
+            Err(err) => outcome = outcome.and(Err(err)),
         }
     }
-    Ok(Json(pruned))
+
+    outcome.map(|()| Json(pruned))
 }
 
 // Aliases for code written against earlier releases.

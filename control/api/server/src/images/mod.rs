@@ -328,6 +328,9 @@ pub(super) async fn prune(
             && filters.labels("label", &labels(&image.config))
             && filters.no_labels("label!", &labels(&image.config))
     });
+
+    // One image that cannot be removed fails the request, but does not keep the others.
+    let mut outcome: Result<(), ApiError> = Ok(());
     for image in &before {
         // Removals are slow, so an image may have come into use since the prune began.
         if images.uses().contains_key(&image.id) {
@@ -337,14 +340,15 @@ pub(super) async fn prune(
             Ok(removed) => deletions.extend(removed.into_iter().map(deleted)),
             // Skip an image that came into use or was removed after it was listed.
             Err(StoreError::Remove(_)) => {}
-            Err(error) => return Err(error.into()),
+            Err(error) => outcome = outcome.and(Err(error.into())),
         }
     }
+
     let space_reclaimed = size.saturating_sub(unpacked_size(&images.list()));
     let attributes = api::Map::from([("reclaimed".to_owned(), space_reclaimed.to_string())]);
     node_api.local_events().record("image", "prune", String::new(), attributes);
     let images_deleted = (!deletions.is_empty()).then_some(deletions);
-    Ok(Json(api::ImagesPruned { images_deleted, space_reclaimed }))
+    outcome.map(|()| Json(api::ImagesPruned { images_deleted, space_reclaimed }))
 }
 
 /// `POST /auth`: checks credentials against a registry.
