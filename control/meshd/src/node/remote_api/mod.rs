@@ -16,7 +16,7 @@ use http::StatusCode;
 use mesh_api::ErrorBody;
 use mesh_control::rate_limit::{Allowance, Rate};
 use mesh_server::{Api, ApiError, NodeApi as _};
-use mesh_types::{UserId, error_chain};
+use mesh_types::error_chain;
 use nix::sys::socket::{setsockopt, sockopt};
 use rustls::ServerConfig;
 use tokio::{
@@ -29,7 +29,11 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 pub(super) use self::certificates::NO_EXTERNAL_CA;
 pub(crate) use self::login::LoginListener;
-use self::{certificates::ServerConfigs, handshakes::PendingHandshakes, session::Login};
+use self::{
+    certificates::ServerConfigs,
+    handshakes::PendingHandshakes,
+    session::{Holder, Login},
+};
 use super::{base::clock, state::Node};
 use crate::pki;
 
@@ -109,8 +113,8 @@ struct Server {
     configs: ServerConfigs,
     handshakes: PendingHandshakes<Outcome>,
     sessions: JoinSet<()>,
-    /// The user of each session.
-    users: HashMap<tokio::task::Id, UserId>,
+    /// The user or person of each session.
+    users: HashMap<tokio::task::Id, Holder>,
     logged: Allowance,
 }
 
@@ -146,16 +150,16 @@ impl Server {
             Outcome::Failed(error) => return self.log_refusal(address, &error.to_string()),
             Outcome::Closed => return,
         };
-        match login.and_then(|login| self.check_capacity(login.user).map(|()| login)) {
+        match login.and_then(|login| self.check_capacity(&login.holder).map(|()| login)) {
             Ok(login) => {
-                let user = login.user;
+                let holder = login.holder.clone();
                 let session = session::run(Arc::clone(&self.node), self.api.clone(), login, stream);
                 let task = self.sessions.spawn(async move {
                     if let Err(error) = session.await {
                         tracing::warn!(%address, %error, "cannot serve a user's connection");
                     }
                 });
-                self.users.insert(task.id(), user);
+                self.users.insert(task.id(), holder);
             }
             Err(error) => {
                 self.node.machine.audit.record_login(address.ip(), &error);
@@ -165,8 +169,8 @@ impl Server {
         }
     }
 
-    fn check_capacity(&self, user: UserId) -> Result<(), ApiError> {
-        let own = self.users.values().filter(|it| **it == user).count();
+    fn check_capacity(&self, holder: &Holder) -> Result<(), ApiError> {
+        let own = self.users.values().filter(|it| *it == holder).count();
         if own < SESSIONS_PER_USER && self.users.len() < SESSIONS_MAX {
             return Ok(());
         }

@@ -35,11 +35,19 @@ const FLUSH: Duration = Duration::from_millis(200);
 /// the connection.
 const LINGER: Duration = Duration::from_secs(2);
 
+/// Whose limit a connection counts against. All logins of a person share one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Holder {
+    User(UserId),
+    Person { subject: String },
+}
+
 /// The user, rights and certificate with which a connection was admitted.
 #[derive(Debug)]
 pub(super) struct Login {
     /// The id of a user, or of a person's login through the provider.
-    pub(super) user: UserId,
+    user: UserId,
+    pub(super) holder: Holder,
     rights: Rights,
     digest: [u8; 32],
 }
@@ -51,13 +59,15 @@ impl Login {
             && let Some(user) = store.acting_user(*id)
             && now_ms < login.expires_ms
         {
-            return Ok(Self { user: *id, rights: user.rights.clone(), digest });
+            let holder = Holder::Person { subject: login.subject.clone() };
+            return Ok(Self { user: *id, holder, rights: user.rights.clone(), digest });
         }
 
         let found = store.users.values().find_map(|user| Some((user, expiry(user, digest)?)));
         let why = match found {
             Some((user, expiry)) if now_ms < expiry => {
-                return Ok(Self { user: user.id, rights: user.rights.clone(), digest });
+                let holder = Holder::User(user.id);
+                return Ok(Self { user: user.id, holder, rights: user.rights.clone(), digest });
             }
             Some((User { name, .. }, _)) => format!(
                 "the certificate of user {name} has expired: ask an admin to run `meshctl user \
