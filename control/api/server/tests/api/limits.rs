@@ -140,7 +140,7 @@ async fn unsupported_docker_features_are_refused_by_name() {
 async fn a_refused_requests_body_is_drained() {
     let server = Server::start("large");
     for (method, path, status) in [
-        ("POST", "/build?version=2", 501),
+        ("POST", "/build?version=3", 501),
         ("PUT", "/containers/x/archive", 404),
         ("POST", "/services/create", 503),
         ("POST", "/swarm/init", 413),
