@@ -219,11 +219,13 @@ impl Table {
         let rates = self.add_links("rates", index, Some("3m"));
         let is_large = format!("{FLOW_KEY} != @{recent} update {rates} {{ iifname {limit} }}");
 
+        // A reset frees an entry long before its sample. So only the tasks' TCP counts, or a scan
+        // of the host's ports would cut them off beside an empty table.
         let rules = vec![
             format!("meta l4proto tcp {FROM_TASK} {is_large} update @large{index} {{ iifname }}"),
-            format!("meta l4proto tcp {}", remember(tcp_seconds)),
+            format!("meta l4proto tcp {FROM_TASK} {}", remember(tcp_seconds)),
             format!("meta l4proto != tcp {}", remember(other_seconds)),
-            format!("goto short{index}"),
+            format!("{FROM_TASK} goto short{index}"),
         ];
         self.chains.push((recent.clone(), rules));
 
