@@ -214,7 +214,7 @@ fn routes(own: NodeNumber, records: &RecordSet, wanted: &BTreeMap<NodeNumber, Wa
     let is_metered = records.nodes.get(&own).is_some_and(NodeRecord::is_metered);
     let metered = peers().filter(|node| is_metered || node.is_metered());
     // A record has this flag only once its node and all managers are newer than 0.4.
-    let beside_legacy = peers().any(|node| !node.shares_watching);
+    let beside_legacy = peers().any(|node| !node.shares_watching && !node.lost);
     Routes {
         beside_legacy,
         metered: metered.map(|node| node.number).collect(),
