@@ -137,13 +137,15 @@ fn set_udp_timeout(c: &Cluster, seconds: u64) -> Result<()> {
     c.lab.inside("w1", || Ok(fs::write(path, seconds.to_string())?))
 }
 
-/// Opens more flows than conntrack holds. Each ends at once, so none may be dropped.
+/// Opens more distinct flows than conntrack holds. Each ends at once, so none may be dropped.
 fn churn(c: &Cluster, task: &Path) -> Result<()> {
-    let closed = SocketAddr::from((c.lab.node("w1")?.address, 9));
+    let node = c.lab.node("w1")?.address;
     let flows = conntrack(c, "max")?;
 
     Lab::inside_netns(task, || {
-        for flow in 0..flows {
+        for (flow, port) in (0..flows).zip((20_000..21_000).cycle()) {
+            let closed = SocketAddr::from((node, port));
+
             // A dropped SYN would be repeated after a second.
             let outcome = TcpStream::connect_timeout(&closed, Duration::from_millis(900));
             let error = outcome.err().map(|error| error.kind());

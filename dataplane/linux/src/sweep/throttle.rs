@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, io};
 use mesh_dataplane::{Desired, Family, Key, PortEntry, host_name};
 use mesh_types::traffic::Identity;
 
-use self::table::{BURST_MAX, Budgets, LEVELS, NAME, Table};
+use self::table::{BURST_MAX, Budgets, CONFIRMED_SECONDS, LEVELS, NAME, Table};
 use super::usage::{Timeouts, Usage, tracked_addresses};
 use crate::{
     error::OpError,
@@ -25,6 +25,10 @@ use crate::{
 const THROTTLED_NS: u64 = 30_000_000_000;
 /// The pause after repeated failures, as on a kernel that lacks a module.
 const RETRY_NS: u64 = 10_000_000_000;
+/// The budgets are confirmed while so many percent are used. Below that the samples miss too little
+/// to matter, and most nodes never run `nft` for it.
+const CONFIRMED_FROM: usize = 10;
+const CONFIRM_INTERVAL_NS: u64 = CONFIRMED_SECONDS * 1_000_000_000 / 2;
 
 /// Maintains the table of the namespace in which it was opened.
 #[derive(Debug)]
@@ -33,6 +37,8 @@ pub(crate) struct Throttle {
     /// The workloads that sweeps have chosen.
     until_ns: BTreeMap<Identity, u64>,
     retry_ns: u64,
+    /// When the budgets are next confirmed.
+    confirm_ns: u64,
     /// Why the last update failed.
     pub(crate) error: Option<OpError>,
 }
@@ -40,7 +46,7 @@ pub(crate) struct Throttle {
 impl Throttle {
     pub(crate) fn open() -> io::Result<Self> {
         let socket = Socket::open(libc::NETLINK_NETFILTER)?;
-        Ok(Self { socket, until_ns: BTreeMap::new(), retry_ns: 0, error: None })
+        Ok(Self { socket, until_ns: BTreeMap::new(), retry_ns: 0, confirm_ns: 0, error: None })
     }
 
     pub(crate) fn add(&mut self, workload: Identity, now_ns: u64) {
@@ -87,7 +93,7 @@ impl Throttle {
             return;
         }
 
-        let outcome = netns.run(|| Ok(self.apply(desired, chosen)));
+        let outcome = netns.run(|| Ok(self.apply(desired, chosen, now_ns)));
         let error = outcome.unwrap_or_else(|error| Err(error.into())).err();
 
         if error.is_some() && self.error.is_some() {
@@ -96,7 +102,12 @@ impl Throttle {
         self.error = error;
     }
 
-    fn apply(&mut self, desired: &Desired, chosen: Option<&[Vec<String>]>) -> Result<(), OpError> {
+    fn apply(
+        &mut self,
+        desired: &Desired,
+        chosen: Option<&[Vec<String>]>,
+        now_ns: u64,
+    ) -> Result<(), OpError> {
         let Some((usage, timeouts)) = Usage::read().zip(Timeouts::read()) else { return Ok(()) };
         if usage.capacity == 0 {
             return remove_except(None);
@@ -114,9 +125,14 @@ impl Throttle {
         if remaining.is_none() {
             remove_except(Some(table.family))?;
             lines = table.create();
+            self.confirm_ns = 0;
         }
         if let Some(budgets) = refill(usage, remaining) {
             lines.extend(table.grant(budgets));
+        }
+        if usage.room_below(CONFIRMED_FROM) == 0 && now_ns >= self.confirm_ns {
+            lines.extend(table.confirm());
+            self.confirm_ns = now_ns + CONFIRM_INTERVAL_NS;
         }
         if let Some(workloads) = chosen {
             // They get half of the room, because they spend the last budget until this one applies.

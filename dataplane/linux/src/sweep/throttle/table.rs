@@ -1,11 +1,12 @@
 //! The nft table that bounds a flood of new flows without the daemon, as text for `nft -f`.
 //!
-//! No rule can read how full conntrack is. So a flow is dropped only if two measures agree:
+//! No rule can read how full conntrack is, so the table has two measures of its own:
 //!
 //! - The *budget* is the room that the daemon last saw, less each flow since. It is exact for a
-//!   flood, but flows that end give nothing back.
-//! - *Samples* of the flows estimate what is held now, and by which link. `ct count` follows the
-//!   open ones. It ignores `TIME_WAIT`, so a set also remembers the recent ones.
+//!   flood, but flows that end give nothing back. So it counts alone only for a few seconds after
+//!   the daemon has confirmed it.
+//! - *Samples* of the flows estimate what is held now, and by which link. They may miss entries,
+//!   but never find an empty table short.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
@@ -42,6 +43,10 @@ const LINKS_MAX: usize = 1536;
 pub(super) const BURST_MAX: usize = 100_000_000;
 /// The kernel forgets a choice that is not renewed, since its workload would get no further budget.
 const CHOSEN_SECONDS: u32 = 4;
+/// For how long a confirmed budget needs no sample to agree.
+pub(super) const CONFIRMED_SECONDS: u64 = 6;
+/// This set has one element at most, which matches every first packet.
+const CONFIRMED: &str = "confirmed";
 
 /// A flow that reuses its ports replaces its entry, and so keeps this key.
 const FLOW_KEY: &str = "symhash mod 2147483647";
@@ -66,7 +71,10 @@ impl Table {
     pub(super) fn new(family: &'static str, capacity: usize, timeouts: Timeouts) -> Self {
         let mut table = Self {
             family,
-            sets: vec![(CHOSEN.to_owned(), "type ifname; flags timeout;".to_owned())],
+            sets: vec![
+                (CHOSEN.to_owned(), "type ifname; flags timeout;".to_owned()),
+                (CONFIRMED.to_owned(), "type ct_dir; flags timeout;".to_owned()),
+            ],
             chains: Vec::new(),
             budget_chains: LEVELS.map(|_| String::new()),
         };
@@ -135,6 +143,14 @@ impl Table {
         lines
     }
 
+    /// The commands that confirm that the budgets match the room.
+    pub(super) fn confirm(&self) -> Vec<String> {
+        let set = format!("{} {NAME} {CONFIRMED}", self.family);
+        let element = format!("original timeout {CONFIRMED_SECONDS}s");
+
+        vec![format!("flush set {set}"), format!("add element {set} {{ {element} }}")]
+    }
+
     /// The commands that give the links of each chosen workload a budget, whatever the samples say.
     /// With a common one, a flood would spend that of the others.
     pub(super) fn choose(&self, workloads: &[Vec<String>], budget: usize) -> Vec<String> {
@@ -191,7 +207,8 @@ impl Table {
         format!("numgen inc mod {stride} 0 jump open{index}")
     }
 
-    /// Returns the rule that takes the sample. The table is short if the set has no room for it.
+    /// Returns the rule that takes the sample of what `ct count` misses: closed connections, and
+    /// expired entries, which take room until the kernel comes across them.
     fn add_recent_sample(
         &mut self,
         index: usize,
@@ -203,33 +220,46 @@ impl Table {
         let total = samples(capacity, level.total, stride);
         let own = samples(capacity, level.own, stride);
 
-        let recent = format!("recent{index}");
-        let declaration = format!("typeof {FLOW_KEY}; size {total}; flags dynamic,timeout;");
-        self.sets.push((recent.clone(), declaration));
+        let connections = self.add_flows("connections", index, None);
+        let datagrams = self.add_flows("datagrams", index, Some(total));
 
-        // An expired entry takes room until the kernel comes across it.
         let tcp_seconds = timeouts.time_wait * 5 / 4 + 1;
         let other_seconds = timeouts.udp * 5 / 4 + 1;
         let remember =
-            |seconds: usize| format!("update @{recent} {{ {FLOW_KEY} timeout {seconds}s }} return");
+            |set: &str, seconds: usize| format!("update {set} {{ {FLOW_KEY} timeout {seconds}s }}");
 
-        // The set cannot count by link, so a meter finds the links that add most to it.
+        // A set cannot count by link, so a meter finds the links that add most to it.
         let hourly = (own * 3600).div_ceil(tcp_seconds);
         let limit = format!("limit rate over {hourly}/hour burst {own} packets");
         let rates = self.add_links("rates", index, Some("3m"));
-        let is_large = format!("{FLOW_KEY} != @{recent} update {rates} {{ iifname {limit} }}");
+        let is_large = format!("{FLOW_KEY} != {connections} update {rates} {{ iifname {limit} }}");
 
-        // A reset frees an entry long before its sample. So only the tasks' TCP counts, or a scan
-        // of the host's ports would cut them off beside an empty table.
+        // A reset frees an entry long before its sample, so connections prove no shortage. A set of
+        // datagrams does, when it has no room for another.
+        let is_confirmed = format!("ct direction @{CONFIRMED}");
+        let is_connection = format!("{is_confirmed} meta l4proto tcp {FROM_TASK}");
         let rules = vec![
-            format!("meta l4proto tcp {FROM_TASK} {is_large} update @large{index} {{ iifname }}"),
-            format!("meta l4proto tcp {FROM_TASK} {}", remember(tcp_seconds)),
-            format!("meta l4proto != tcp {}", remember(other_seconds)),
-            format!("{FROM_TASK} goto short{index}"),
+            format!("{is_connection} {is_large} update @large{index} {{ iifname }}"),
+            format!("{is_connection} {}", remember(&connections, tcp_seconds)),
+            format!("{is_confirmed} jump short{index}"),
+            "meta l4proto tcp return".to_owned(),
+            format!("{} return", remember(&datagrams, other_seconds)),
+            format!("goto short{index}"),
         ];
+
+        let recent = format!("recent{index}");
         self.chains.push((recent.clone(), rules));
 
         format!("symhash mod {stride} 0 jump {recent}")
+    }
+
+    /// Adds a set of flows that the rules fill, and returns how they refer to it.
+    fn add_flows(&mut self, name: &str, index: usize, size: Option<usize>) -> String {
+        let size = size.map(|size| format!("size {size};")).unwrap_or_default();
+        let declaration = format!("typeof {FLOW_KEY}; {size} flags dynamic,timeout;");
+
+        self.sets.push((format!("{name}{index}"), declaration));
+        format!("@{name}{index}")
     }
 
     /// Adds a set of links that the rules fill, and returns how they refer to it.
