@@ -18,7 +18,7 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use mesh_dataplane::{Family, floating::routed::Offers};
 use mesh_linux::floating::{FlowTable, too_big};
 use mesh_types::{
-    NodeNumber, error_chain,
+    EndpointId, NodeNumber, error_chain,
     floating::{Connection, Ends},
 };
 use tokio::{
@@ -97,7 +97,13 @@ struct Copier {
 #[derive(Default)]
 struct Answers {
     nodes: BTreeSet<NodeNumber>,
-    open: BTreeSet<Ends>,
+    open: BTreeSet<(Ends, EndpointId)>,
+}
+
+/// A client may reuse its port for a connection to another backend, so the ends are not enough.
+fn identity(connection: &Connection) -> (Ends, EndpointId) {
+    let Connection(.., backend) = connection;
+    (connection.ends(), *backend)
 }
 
 impl Copier {
@@ -169,7 +175,7 @@ impl Copier {
                 Ok(_) if node.number == self.node.own => Ok(()),
                 Ok(connections) => {
                     answers.nodes.insert(node.number);
-                    answers.open.extend(connections.iter().map(Connection::ends));
+                    answers.open.extend(connections.iter().map(identity));
                     self.adopt(connections).await
                 }
                 Err(error) => Err(error),
@@ -205,7 +211,7 @@ impl Copier {
             let backend = offers.get(called).and_then(|offer| offer.backends.get(backend));
             asked.contains(called)
                 && backend.is_some_and(|(node, _)| answers.nodes.contains(node))
-                && !answers.open.contains(&copy.ends())
+                && !answers.open.contains(&identity(copy))
         };
 
         let left = spawn_blocking(move || table.prune(&all, has_ended)).await??;
