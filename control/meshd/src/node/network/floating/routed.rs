@@ -257,9 +257,14 @@ impl Routed {
         let silent = around.paths.borrow().missed.clone();
         let retired = around.records.nodes.values().filter(|node| node.lost || node.drained);
 
+        // A node that has yielded for lack of a default route would drop the replies that it takes.
+        let lacks_route = offers.iter().any(|(address, offer)| {
+            offer.unfit == Some(Unfit::NoDefaultRoute) && !self.is_announced(*address)
+        });
+
         let mut departing = silent.clone();
         departing.extend(retired.map(|node| node.number));
-        if around.is_leaving {
+        if around.is_leaving || lacks_route {
             departing.insert(self.own);
         }
         copies::Situation { offers: Arc::clone(offers), silent, departing }
