@@ -66,6 +66,11 @@ function sign({ alg = "RS256", ...changes }) {
   return new SignJWT(claims).setProtectedHeader({ alg, kid }).sign(key);
 }
 
+// With the file `basic`, the client's secret counts only in the header, as it does by default in Glewlwyd.
+function lacksBasicAuth({ path, headers }) {
+  return existsSync(`${directory}/basic`) && ["/device/auth", "/token"].includes(path) && !headers.authorization;
+}
+
 provider.use(async (context, next) => {
   if (context.path.startsWith("/interaction/")) {
     context.redirect(await signIn(context));
@@ -75,6 +80,9 @@ provider.use(async (context, next) => {
     rmSync(`${directory}/slow`);
     context.status = 400;
     context.body = { error: "slow_down" };
+  } else if (lacksBasicAuth(context)) {
+    context.status = 401;
+    context.body = { error: "invalid_client" };
   } else if (!existsSync(`${directory}/hung`)) {
     await next();
   } else {

@@ -20,7 +20,7 @@ use crate::{
 };
 
 group!("login": a_person_deploys_until_removed_and_expired, only_a_valid_token_works_and_only_once,
-    logins_follow_their_mapping, outages_refuse_only_new_logins,
+    logins_follow_their_mapping, outages_refuse_only_new_logins, a_client_may_need_basic_auth,
     the_port_has_one_route_and_a_rate_limit);
 
 const STACK: &str = "services: {web: {image: busybox, init: true, command: sleep 1000}}";
@@ -206,6 +206,14 @@ fn logins_follow_their_mapping(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "user provider rm")?.ok()?;
     company.is_logged_out()?;
     company.is_refused("ann", "", "no login provider")
+}
+
+fn a_client_may_need_basic_auth(c: &Cluster) -> Result<()> {
+    let company = Company::new(c)?;
+    fs::write(format!("{}/basic", company.provider.dir), "")?;
+
+    company.provider.configure("")?.ok()?;
+    company.log_in("ann", &company.via("m2")?)
 }
 
 fn outages_refuse_only_new_logins(c: &Cluster) -> Result<()> {

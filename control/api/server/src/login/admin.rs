@@ -53,16 +53,16 @@ pub(crate) async fn set_provider(
     body: Body,
 ) -> Result<(), ApiError> {
     let settings = checked_settings(body.parse()?)?;
-    let set = LoginChange::SetProvider(Some(Box::new(settings.clone())));
-    let fitted = read(&node_api, |store| Command::ChangeLogins(set.clone()).fit_store(store))?;
+    let untried = LoginChange::SetProvider(Some(Box::new(settings.clone())));
+    let fitted = read(&node_api, |store| Command::ChangeLogins(untried.clone()).fit_store(store))?;
     fitted.map_err(|rejection| ApiError::from(rejection).without_grpc())?;
 
-    // A login is begun and abandoned, so that the admin is the one who learns of a wrong setting.
     let provider = Provider::discover(settings, node_api.proxies()).await?;
     provider.keys().await?;
-    provider.start().await.map_err(|error| ApiError::bad_request(error.message))?;
+    let tried =
+        provider.try_client().await.map_err(|error| ApiError::bad_request(error.message))?;
 
-    change(&node_api, set).await
+    change(&node_api, LoginChange::SetProvider(Some(Box::new(tried)))).await
 }
 
 /// `DELETE /mesh/provider`.
@@ -177,6 +177,7 @@ fn checked_settings(given: api::LoginProvider) -> Result<LoginProvider, ApiError
         issuer: given.issuer,
         client_id: given.client_id,
         client_secret: given.client_secret,
+        secret_in_form: false,
         ca_pem: given.ca,
         scopes: given.scopes,
         groups_claim: given.groups_claim.unwrap_or_else(|| "groups".to_owned()),

@@ -104,6 +104,31 @@ impl Provider {
         Ok(set.keys.into_iter().filter_map(|key| serde_json::from_value(key).ok()).collect())
     }
 
+    /// Begins a login and abandons it, so that the admin is the one who learns of a wrong setting.
+    /// Returns the settings, with the place of the secret that the provider has accepted.
+    pub(super) async fn try_client(mut self) -> Result<LoginProvider, ApiError> {
+        // The form comes first, since Dex ignores the header and fails only later, in the browser.
+        let methods = &self.discovery.token_endpoint_auth_methods_supported;
+        self.settings.secret_in_form = !self.settings.client_secret.is_empty()
+            && methods.iter().any(|method| method == "client_secret_post");
+
+        let Err(error) = self.start().await else { return Ok(self.settings) };
+        if !self.settings.secret_in_form || error.status != StatusCode::UNAUTHORIZED {
+            return Err(error);
+        }
+
+        // A provider that offers both places may allow each client only one.
+        self.settings.secret_in_form = false;
+        match self.start().await {
+            Ok(_) => Ok(self.settings),
+            Err(second) if second.message == error.message => Err(error),
+            Err(second) => Err(ApiError::bad_request(format!(
+                "with client_secret_post, {}; with client_secret_basic, {}",
+                error.message, second.message
+            ))),
+        }
+    }
+
     pub(super) async fn start(&self) -> Result<DeviceCode, ApiError> {
         let Some(url) = &self.discovery.device_authorization_endpoint else {
             return Err(failed(&self.settings.issuer, "it offers no device flow: turn that on"));
@@ -167,10 +192,8 @@ impl Provider {
         let mut form = vec![format!("client_id={id}")];
         form.extend(fields.iter().map(|(name, value)| format!("{name}={}", escape(value))));
 
-        // The form is preferred, since Dex looks nowhere else when a device flow starts.
-        let methods = &self.discovery.token_endpoint_auth_methods_supported;
         if !secret.is_empty() {
-            if methods.iter().any(|method| method == "client_secret_post") {
+            if self.settings.secret_in_form {
                 form.push(format!("client_secret={secret}"));
             } else {
                 let credentials = STANDARD.encode(format!("{id}:{secret}"));

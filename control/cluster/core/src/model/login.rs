@@ -41,6 +41,8 @@ pub struct LoginProvider {
     pub client_id: String,
     /// Empty for a public client.
     pub client_secret: String,
+    /// Whether the secret is sent in the form, instead of the header `Authorization`.
+    pub secret_in_form: bool,
     /// The CAs that are trusted beside the system's, PEM.
     pub ca_pem: String,
     pub scopes: BTreeSet<String>,
