@@ -40,6 +40,14 @@ pub(crate) fn claims_user(cert: &CertificateDer<'_>, cluster: ClusterId) -> bool
         && name.iter_organization().map(|it| it.as_str().ok()).eq([Some(cluster.as_str())])
 }
 
+/// The name in a user's certificate. Anybody can claim any name, so it must grant nothing.
+#[must_use]
+pub fn claimed_name(cert: &CertificateDer<'_>) -> Option<String> {
+    let parsed = parse_der(cert).ok()?;
+    let name = parsed.subject().iter_common_name().next()?;
+    name.as_str().ok().map(str::to_owned)
+}
+
 /// Returns the parameters of a certificate for a user or for the remote API's server. `purpose` is
 /// its only extended key usage.
 pub(crate) fn leaf_params(

@@ -126,7 +126,7 @@ fn a_person_deploys_until_removed_and_expired(c: &Cluster) -> Result<()> {
     eventually("the expiry", 2 * SOON, || {
         company.run("meshctl", "service ls")?.refused(&["log in again"])
     })?;
-    company.deploy()?.refused(&["log in again"])?;
+    company.deploy()?.refused(&["login has expired", "log in again"])?;
     company.is_refused("ann", "", "access_denied")?;
 
     eventually("the login to leave the store", SOON, || {

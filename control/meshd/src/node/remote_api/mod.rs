@@ -13,7 +13,7 @@ mod session;
 use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use http::StatusCode;
-use mesh_api::ErrorBody;
+use mesh_api::{ErrorBody, LOGIN_NAME_PREFIX};
 use mesh_control::rate_limit::{Allowance, Rate};
 use mesh_server::{Api, ApiError, NodeApi as _};
 use mesh_types::error_chain;
@@ -39,6 +39,8 @@ use crate::pki;
 
 /// How long a connection may take to authenticate.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+const LOGIN_ENDED: &str =
+    "your login has expired, or an admin ended it: log in again with `meshctl user login CONTEXT`";
 const SESSIONS_MAX: usize = 2048;
 const SESSIONS_PER_USER: usize = 256;
 /// The idle time after which TCP sends keepalive probes, so that the sessions of a vanished client
@@ -194,11 +196,22 @@ async fn log_in(node: Arc<Node>, config: Arc<ServerConfig>, tcp: TcpStream) -> i
     setsockopt(&tcp, sockopt::TcpKeepIdle, &KEEPALIVE_SECS)?;
     let stream = TlsAcceptor::from(config).accept(tcp).await?;
     let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let digest = pki::digest(presented.ok_or(io::ErrorKind::InvalidData)?);
+    let certificate = presented.ok_or(io::ErrorKind::InvalidData)?;
+    let digest = pki::digest(certificate);
+
+    // The store forgets a login when it ends, so only the certificate shows which advice applies.
+    let name = pki::user::claimed_name(certificate).unwrap_or_default();
+    let is_from_login = name.starts_with(LOGIN_NAME_PREFIX);
+
     // Catch up with the leader first, since another manager may just have created or removed the
     // user.
     let login = node.catch_up().await.and_then(|()| {
-        node.manager()?.1.raft.read(|store| Login::find(store, digest, clock::wall_ms()))
+        let found =
+            node.manager()?.1.raft.read(|store| Login::find(store, digest, clock::wall_ms()));
+        match found {
+            Err(error) if is_from_login => Err(ApiError::new(error.status, LOGIN_ENDED)),
+            other => other,
+        }
     });
     Ok(Outcome::Checked(Box::new(stream), login))
 }

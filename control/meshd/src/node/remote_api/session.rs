@@ -74,8 +74,7 @@ impl Login {
                  issue {name}`"
             ),
             None => "this certificate belongs to no user (it was revoked or replaced, or its user \
-                     was removed): ask an admin for a new bundle. If it came from `meshctl user \
-                     login`, that login has ended: log in again"
+                     was removed): ask an admin for a new bundle"
                 .to_owned(),
         };
         Err(ApiError::new(StatusCode::UNAUTHORIZED, why))
