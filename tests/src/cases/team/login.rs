@@ -165,6 +165,10 @@ fn only_a_valid_token_works_and_only_once(c: &Cluster) -> Result<()> {
         company.present("m2", &token)?.ok()?;
     }
 
+    let named = company.provider.token(&json!({"name": "Ann Baker"}))?;
+    company.present("m2", &named)?.ok()?;
+    ensure!(c.meshctl("m1", "user logins")?.ok()?.contains("Ann Baker"));
+
     let audit = c.meshctl("m1", "audit --action login --result refused --format json")?.ok()?;
     ensure!(invalid.iter().all(|(_, words)| audit.contains(*words)), "{audit}");
 

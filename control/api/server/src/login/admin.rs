@@ -147,7 +147,11 @@ fn find_subject(store: &Store, person: &str) -> Result<String, ApiError> {
             "several people are named {person}: give a subject from `meshctl user logins`"
         )));
     }
-    subjects.pop_first().ok_or_else(|| ApiError::not_found(format!("{person} is not logged in")))
+    subjects.pop_first().ok_or_else(|| {
+        ApiError::not_found(format!(
+            "no login has the name or subject {person}: find the person in `meshctl user logins`"
+        ))
+    })
 }
 
 pub(super) fn stored_settings(store: &Store) -> Result<LoginProvider, ApiError> {

@@ -18,6 +18,8 @@ use crate::error::ApiError;
 const LEEWAY_SECS: u64 = 60;
 /// The standard's limit for a subject, which also applies to names here.
 const SUBJECT_MAX: usize = 255;
+/// The claims that may name a person, the best first. Dex often sends only the last.
+const NAME_CLAIMS: [&str; 3] = ["preferred_username", "email", "name"];
 /// The most keys that are tried for a token that names none.
 const KEYS_TRIED_MAX: usize = 8;
 
@@ -104,7 +106,7 @@ impl<'a> IdToken<'a> {
         }
 
         let subject = printable(&claims["sub"]).ok_or_else(|| InvalidToken::Claim("sub".into()))?;
-        let name = printable(&claims["preferred_username"]).or_else(|| printable(&claims["email"]));
+        let name = NAME_CLAIMS.iter().find_map(|claim| printable(&claims[*claim]));
         Ok(Person {
             subject: subject.to_owned(),
             name: name.unwrap_or(subject).to_owned(),
