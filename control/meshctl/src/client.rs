@@ -396,7 +396,11 @@ impl Client {
     }
 
     fn connection_error(&self) -> String {
-        format!("the connection to the daemon at {} broke", self.host)
+        let hint = match self.host.transport {
+            Transport::Login { .. } => " (is that its `login_addr`, and not its `api_addr`?)",
+            _ => "",
+        };
+        format!("the connection to the daemon at {} broke{hint}", self.host)
     }
 }
 
