@@ -190,7 +190,7 @@ pub enum Purpose {
     Serve,
     /// A route to `lo`, which the routing daemon exports, and the local one hides from packets.
     /// It is in the main table, because FRR 8 reads IPv6 routes from no other. Release 0.4
-    /// removes it as a stray, so a node that is downgraded attracts no clients.
+    /// takes it for a stray of its own, which it would not do with a `blackhole` route.
     Announce,
 }
 
