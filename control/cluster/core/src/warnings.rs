@@ -126,6 +126,7 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
     all.extend(nodes.iter().filter_map(|node| dns_names::of_silent_node(store, node)));
     all.extend(old_resolvers::warning(store));
     all.extend(old_nodes::all(store));
+    all.extend(nodes.iter().filter_map(|node| floating::of_old_node(store, node)));
     all.extend(full_subnets::all(store));
     all.extend(policy::of_networks(store));
     let has_encryption = store.networks.values().any(|network| network.spec.encrypted);

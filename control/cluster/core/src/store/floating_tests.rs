@@ -96,6 +96,20 @@ fn a_routed_address_needs_a_hash_and_stays_routed() {
 }
 
 #[test]
+fn a_downgraded_node_is_named_while_a_routed_address_is_leased() {
+    let mut bench = Bench::with_current_nodes(2);
+    assert_eq!(set_pool(&mut bench, "routed:198.18.0.0/24"), "");
+    assert_eq!(float(&mut bench, 1, "198.18.0.1"), "");
+    assert!(!bench.warnings().contains("too old"));
+
+    bench.node_level(2, Level::from(4));
+    assert!(bench.warnings().contains("n2 has a meshd that is too old for routed address"));
+
+    bench.apply(Command::RemoveService { id: service_id(1) }).unwrap();
+    assert!(!bench.warnings().contains("too old"));
+}
+
+#[test]
 fn a_rollback_keeps_the_address_if_the_former_one_is_taken() {
     let (mut bench, id) = (with_pool(), service_id(1));
     for (service, address) in [(1, "192.0.2.100"), (1, "192.0.2.101"), (2, "192.0.2.100")] {

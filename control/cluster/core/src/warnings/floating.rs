@@ -93,6 +93,29 @@ pub(super) fn of_silent_node(store: &Store, node: &Node) -> Option<Warning> {
     Some(Warning { nodes, ..Warning::new(Kind::FloatingAddress, &text) })
 }
 
+/// Names a node that was downgraded while routed addresses are in use. Its release reports no
+/// routes, so nobody knows whether it has kept those of its last daemon.
+pub(super) fn of_old_node(store: &Store, node: &Node) -> Option<Warning> {
+    if node.description.level.has_routed_addresses() || node.status.has_left() {
+        return None;
+    }
+
+    let routed = store.routed_among(store.ingress()?.floating.keys());
+    let routed = Vec::from_iter(routed.iter().map(IpAddr::to_string));
+    if routed.is_empty() {
+        return None;
+    }
+
+    let name = node.name();
+    let text = format!(
+        "node {name} has a meshd that is too old for routed address {}, but may still attract its \
+         clients; upgrade meshd there, and stop its routing daemon until then. {ROUTED_MANUAL}",
+        listed(&routed)
+    );
+    let nodes = vec![(node.id, name.to_owned())];
+    Some(Warning { nodes, ..Warning::new(Kind::OldNode, &text) })
+}
+
 fn routed_problem(store: &Store, service: &Service, address: IpAddr) -> Option<String> {
     let holders = Vec::from_iter(store.address_holders(address));
     let with_ipvs = holders.iter().filter(|node| node.description.ipvs_netns.is_some());
