@@ -54,7 +54,7 @@ pub(super) fn prepare(c: &Cluster) -> Result<()> {
 fn wait_for_services(c: &Cluster) -> Result<()> {
     eventually("the clients' services", RECOVERY_TIMEOUT, || services::have_converged(c))?;
     if services::routed(c)?.is_empty() {
-        return Ok(());
+        return bgp::wait_hops(c, &[]);
     }
 
     bgp::start_router(c)?;
@@ -158,7 +158,11 @@ impl Drop for StopOnDrop<'_> {
 
 impl<'a> Traffic<'a> {
     fn new(c: &'a Cluster, faults: &[Fault]) -> Result<Self> {
+        // Routed addresses need this release on all nodes, so an operator ends their use first.
+        let downgrades = faults.iter().any(|fault| NODES.iter().any(|node| fault.downgrades(node)));
+        eventually("the routed service", SOON, || services::use_routed(c, !downgrades))?;
         wait_for_services(c)?;
+
         let next_move = Move::plan(c)?;
         let paths = paths::all(c, next_move)?;
 

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use crate::{
     cases::floating::bgp,
-    cluster::{Cluster, field, run},
+    cluster::{Cluster, field, list, run},
 };
 
 /// It has a task on each node, which also hosts that node's clients.
@@ -41,10 +41,36 @@ const fn floating(index: u8) -> [IpAddr; 2] {
     ]
 }
 
-/// The routed addresses. There are none in a run against release 0.4.
+/// A run against release 0.4 has no routed addresses.
+fn supports_routed(c: &Cluster) -> Result<bool> {
+    Ok(c.meshctl("m1", "swarm update --help")?.ok()?.contains("routed:"))
+}
+
+/// The routed addresses that are in use.
 pub(super) fn routed(c: &Cluster) -> Result<&'static [IpAddr]> {
-    let help = c.meshctl("m1", "swarm update --help")?.ok()?;
-    Ok(if help.contains("routed:") { &bgp::ROUTED } else { &[] })
+    let services = c.api("GET", "/services")?;
+    let exists = list(&services).iter().any(|service| service["Spec"]["Name"] == EDGE);
+    Ok(if exists { &bgp::ROUTED } else { &[] })
+}
+
+/// Creates or removes the service with the routed addresses, if need be.
+pub(super) fn use_routed(c: &Cluster, is_wanted: bool) -> Result<()> {
+    let exists = !routed(c)?.is_empty();
+    if exists == is_wanted || !supports_routed(c)? {
+        return Ok(());
+    }
+    if exists {
+        return c.meshctl("m1", &format!("service rm {EDGE}"))?.ok().map(drop);
+    }
+
+    let ports = publish("ingress", FLOATING_PORT);
+    service(c, EDGE, &format!("--replicas 2 --address {} {ports}", joined(&bgp::ROUTED)), SERVER)
+}
+
+fn service(c: &Cluster, name: &str, options: &str, script: &str) -> Result<()> {
+    let all =
+        format!("--name {name} --restart-delay 1s --update-failure-action continue {options}");
+    c.create(&Vec::from_iter(all.split_whitespace()), &["sh", "-ec", script]).map(drop)
 }
 
 pub(super) fn create(c: &Cluster) -> Result<()> {
@@ -53,36 +79,27 @@ pub(super) fn create(c: &Cluster) -> Result<()> {
     c.network("wan")?;
     c.network_via("meshctl", "--opt encrypted=false plain")?;
 
-    let routed = routed(c)?;
     let mut pool = "192.0.2.100-192.0.2.102,2001:db8:1::100/126".to_owned();
-    if !routed.is_empty() {
+    if supports_routed(c)? {
         pool = format!("{pool},{}", bgp::POOL);
     }
     c.meshctl("m1", &format!("swarm update --address-pool {pool}"))?.ok()?;
 
-    let service = |name: &str, options: &str, script: &str| {
-        let all =
-            format!("--name {name} --restart-delay 1s --update-failure-action continue {options}");
-        c.create(&Vec::from_iter(all.split_whitespace()), &["sh", "-ec", script]).map(drop)
-    };
-
     let ports = publish("ingress", PUBLISHED_PORT) + &publish("host", HOST_PORT);
     let options =
         "--mode global --network lan --network plain --network wan --label mesh.dns-name=www";
-    service(EACH, &format!("{options} {ports}"), SERVER)?;
+    service(c, EACH, &format!("{options} {ports}"), SERVER)?;
 
     let options = "--replicas 2 --network wan --label mesh.routes=192.168.50.0/24,fd00:50::/64";
-    service(GATEWAY, options, include_str!("gateway.sh"))?;
+    service(c, GATEWAY, options, include_str!("gateway.sh"))?;
+
+    use_routed(c, true)?;
 
     let ports = publish("ingress", FLOATING_PORT);
-    if !routed.is_empty() {
-        service(EDGE, &format!("--replicas 2 --address {} {ports}", joined(routed)), SERVER)?;
-    }
-
     let [(first, own), (second, other)] = FLOATING;
     let addresses = joined(&[own, MOVING].concat());
-    service(first, &format!("--replicas 2 --address {addresses} {ports}"), SERVER)?;
-    service(second, &format!("--address {} {ports}", joined(&other)), SERVER)
+    service(c, first, &format!("--replicas 2 --address {addresses} {ports}"), SERVER)?;
+    service(c, second, &format!("--address {} {ports}", joined(&other)), SERVER)
 }
 
 fn publish(mode: &str, port: u16) -> String {
