@@ -51,7 +51,7 @@ impl PublishOn {
         matches!(self, Self::Assigned | Self::Uplink)
     }
 
-    fn names_link(&self, link: &Link) -> bool {
+    pub(crate) fn names_link(&self, link: &Link) -> bool {
         match self {
             Self::All | Self::Assigned | Self::Uplink => true,
             Self::Only(places) => places.contains(&link.name),
@@ -102,13 +102,17 @@ pub(crate) struct Places {
     pub(crate) withheld: BTreeSet<IpNetwork>,
 }
 
-/// Whether any table leads to the world in the family of `address`. VPNs split the default route
-/// into halves, and `2000::/3` is all of IPv6's global unicast.
+/// Whether a route leads to the world. VPNs split the default route into halves, and `2000::/3` is
+/// all of IPv6's global unicast.
+pub(crate) fn is_wide(route: &Route) -> bool {
+    route.destination().prefix() <= 3
+}
+
+/// Whether any table leads to the world in the family of `address`.
 pub(crate) fn has_default_route(host: &Tables, address: IpAddr) -> bool {
-    host.routes.iter().any(|route| {
-        let is_wide = route.destination().prefix() <= 3;
-        is_wide && route.is_unicast() && route.v4 == address.is_ipv4()
-    })
+    host.routes
+        .iter()
+        .any(|route| is_wide(route) && route.is_unicast() && route.v4 == address.is_ipv4())
 }
 
 /// Where the default route in the family of `address` leads, as seen from the link with this index.

@@ -67,6 +67,8 @@ pub enum Unfit {
     PortHeld,
     /// It has no default route in the address's family.
     NoDefaultRoute,
+    /// Its `publish_on` closes every link that leads to a router.
+    LinkClosed,
     /// It reaches no other node's data path.
     CutOff,
     /// Its kernel does not follow its records.

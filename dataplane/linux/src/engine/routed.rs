@@ -12,7 +12,7 @@ use super::Engine;
 use crate::{
     netns_cache::Tables,
     observe::is_ours,
-    publish::{PublishOn, has_default_route},
+    publish::{has_default_route, is_wide},
 };
 
 impl Engine {
@@ -22,12 +22,14 @@ impl Engine {
         addresses.retain(|address| !is_on_link(host, *address));
         underlay.addresses.extend(addresses.iter().map(|address| (*address, true)));
 
-        if addresses.is_empty() || self.config.publish_on != PublishOn::All {
+        let publish_on = &self.config.publish_on;
+        if addresses.is_empty() || publish_on.is_inherited() {
             return;
         }
 
         // With unnumbered BGP, clients arrive on links that have only a link-local address.
-        for link in host.links.iter().filter(|link| !is_ours(link) && link.master.is_none()) {
+        let named = host.links.iter().filter(|link| publish_on.names_link(link));
+        for link in named.filter(|link| !is_ours(link) && link.master.is_none()) {
             let has_address = host.addresses.iter().any(|(index, _)| *index == link.index);
             if !has_address || link.is_loopback() || link.index == underlay.ifindex {
                 continue;
@@ -86,6 +88,8 @@ impl Engine {
                 Some(Unfit::Preparing)
             } else if !has_default_route(&host, address) {
                 Some(Unfit::NoDefaultRoute)
+            } else if !is_open_to_router(&host, &inputs.underlay, address) {
+                Some(Unfit::LinkClosed)
             } else {
                 None
             };
@@ -101,6 +105,24 @@ impl Engine {
         }
         Some(offers)
     }
+}
+
+/// Whether clients can enter on some link that leads to a router in the family of `address`. Only
+/// the routing daemon knows which router sends them, so any counts.
+fn is_open_to_router(host: &Tables, underlay: &Underlay, address: IpAddr) -> bool {
+    let is_open = |link: u32| {
+        link == underlay.ifindex
+            || underlay.entrances.contains(&link)
+            || underlay.ipv6.as_ref().is_some_and(|ipv6| ipv6.entrances.contains(&link))
+    };
+
+    host.routes.iter().any(|route| {
+        let is_usable = route.is_unicast() && route.v4 == address.is_ipv4();
+        let has_router = route.gateway.is_some() || !route.is_plain || is_wide(route);
+
+        // The links of a multipath route are not known.
+        is_usable && has_router && route.oif.is_none_or(is_open)
+    })
 }
 
 /// Such an address may be a neighbour's, which this host could then no longer reach.

@@ -257,9 +257,10 @@ impl Routed {
         let silent = around.paths.borrow().missed.clone();
         let retired = around.records.nodes.values().filter(|node| node.lost || node.drained);
 
-        // A node that has yielded for lack of a default route would drop the replies that it takes.
+        // A node that has yielded for lack of a way out would drop the replies that it takes.
         let lacks_route = offers.iter().any(|(address, offer)| {
-            offer.unfit == Some(Unfit::NoDefaultRoute) && !self.is_announced(*address)
+            matches!(offer.unfit, Some(Unfit::NoDefaultRoute | Unfit::LinkClosed))
+                && !self.is_announced(*address)
         });
 
         let mut departing = silent.clone();

@@ -77,6 +77,7 @@ pub(super) fn explain(unfit: Unfit) -> &'static str {
         Unfit::NoTask => "the service has no task that is ready",
         Unfit::PortHeld => "another program has one of the service's ports; give it another",
         Unfit::NoDefaultRoute => "it has no default route in that family; add one",
+        Unfit::LinkClosed => "its publish_on closes the link to its router; add that link",
         Unfit::CutOff => "it reaches no other node; `meshctl doctor` checks each path",
         Unfit::Lagging => "its kernel does not follow the cluster's changes; see its log",
         Unfit::Unmanaged => "it has no manager",
