@@ -40,7 +40,7 @@ impl Node {
     /// then stops the tasks. The daemon must exit afterwards.
     pub async fn shut_down(&self) {
         let Some(engine) = self.machine.engine.get() else { return };
-        let member = match self.state() {
+        let mut member = match self.state() {
             State::Active(member) => Some(member),
             State::Inactive | State::Pending | State::Error(_) => None,
         };
@@ -48,7 +48,9 @@ impl Node {
         // The only node of a cluster does not ask for its tasks to be replaced. They stay assigned
         // to it, so they start after the reboot even while the manager still waits for its autolock
         // key.
-        let member = member.filter(|member| !is_only_node(member));
+        if let Some(only) = member.take_if(|member| is_only_node(member)) {
+            only.floating.withdraw().await;
+        }
         if let Some(member) = &member {
             member.description.send_modify(NodeDescription::shut_down);
             tokio::join!(member.floating.hand_over(), member.agent.wait_for_replacements());

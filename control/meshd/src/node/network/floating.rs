@@ -52,6 +52,8 @@ pub(crate) struct Status {
     pub(crate) held: Option<BTreeMap<IpAddr, Claim>>,
     /// Whether the kernel has any address, also one that another node has just taken over.
     has_assigned: bool,
+    /// Whether routers may send it the clients of a routed address.
+    is_attracting: bool,
     /// Why the node cannot take part in an election, or hold an address.
     pub(crate) failure: Option<String>,
     /// The addresses that the node holds although it should not, by the reason.
@@ -101,9 +103,18 @@ impl Handle {
     /// Offers this node's addresses to the others, and waits a little for them to go. An address
     /// that no other node takes stays here, unless it is routed.
     pub(crate) async fn hand_over(&self) {
+        self.retire(|status| !status.has_assigned && !status.is_attracting).await;
+    }
+
+    /// Withdraws the routed addresses, and does not wait for anybody to take the others.
+    pub(crate) async fn withdraw(&self) {
+        self.retire(|status| !status.is_attracting).await;
+    }
+
+    async fn retire(&self, is_done: fn(&Status) -> bool) {
         self.leaving.send_replace(true);
         let mut status = self.status.clone();
-        let _ = timeout(HAND_OVER_TIMEOUT, status.wait_for(|status| !status.has_assigned)).await;
+        let _ = timeout(HAND_OVER_TIMEOUT, status.wait_for(is_done)).await;
     }
 }
 
@@ -406,12 +417,20 @@ impl Driver {
         });
         let failure = failure.or(dispute);
 
-        let has_assigned = !self.assigned.is_empty() || !self.routed.attracting().is_empty();
+        let has_assigned = !self.assigned.is_empty();
+        let is_attracting = !self.routed.attracting().is_empty();
         let stuck = self.fitness.stuck(&self.election);
         let silent_routers = self.pings.silent();
         let routed = self.routed.report();
-        let status =
-            Status { held: Some(held), has_assigned, failure, stuck, silent_routers, routed };
+        let status = Status {
+            held: Some(held),
+            has_assigned,
+            is_attracting,
+            failure,
+            stuck,
+            silent_routers,
+            routed,
+        };
         update(&self.status, status);
     }
 }
