@@ -89,7 +89,8 @@ async fn every_guarded_field_needs_its_grant() {
     let admin = Client::user(&server, UserRole::Admin.into()).await;
     let deployer = Client::deployer(&server, "shop", &[]).await;
     let swarm = server.get("/swarm").await.1;
-    let pool = with_field(swarm["Spec"].clone(), "/Labels/mesh.address-pool", json!("192.0.2.100"));
+    let pool = json!("192.0.2.100,routed:198.18.0.0/28");
+    let pool = with_field(swarm["Spec"].clone(), "/Labels/mesh.address-pool", pool);
     let route = format!("POST /swarm/update?version={}", swarm["Version"]["Index"]);
     admin.expect(200, &route, &pool).await;
     let ports = json!([{"TargetPort": 80, "PublishedPort": 443}]);
@@ -100,6 +101,8 @@ async fn every_guarded_field_needs_its_grant() {
     let address_cases = vec![
         ("address=192.0.2.100", "/Labels/mesh.address", json!("192.0.2.100")),
         ("address=192.0.2.100", "/Labels/mesh.publish-on", json!("192.0.2.100")),
+        ("address=198.18.0.1", "/Labels/mesh.address", json!("198.18.0.1")),
+        ("address=198.18.0.1", "/Labels/mesh.publish-on", json!("198.18.0.1")),
         ("dns-name=*.shop", "/Labels/mesh.dns-name", json!("*.Shop")),
         ("route=192.168.50.0/24", "/Labels/mesh.routes", json!("192.168.50.0/24")),
     ];
