@@ -124,7 +124,10 @@ fn links_name_both_ends(n: &Node<'_>) -> Result<()> {
     n.ok("id=$(docker run -d --name db $SERVER)
         docker create --name app --link db:sql --link $id:other busybox")?;
 
-    n.prints("docker inspect -f {{.HostConfig.Links}} app", "[/db:/app/sql /db:/app/other]")
+    n.prints("docker inspect -f {{.HostConfig.Links}} app", "[/db:/app/sql /db:/app/other]")?;
+
+    n.ok("docker rename db pg")?;
+    n.prints("docker inspect -f {{.HostConfig.Links}} app", "[/pg:/app/sql /pg:/app/other]")
 }
 
 fn log_collectors_find_names_but_no_environment(n: &Node<'_>) -> Result<()> {

@@ -271,5 +271,8 @@ fn a_link_is_a_name_for_one_container(n: &Node<'_>) -> Result<()> {
     n.c.meshctl(NODE, "network connect own two")?.ok()?;
     all([n.reaches("one", "web", "two"), n.cannot_reach("two", "web")])?;
     n.c.meshctl(NODE, "network disconnect own one")?.ok()?;
-    n.cannot_reach("one", "web")
+    n.cannot_reach("one", "web")?;
+
+    n.ok("docker rename one first")?;
+    n.reaches("two", "db", "one")
 }

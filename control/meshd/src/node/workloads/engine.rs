@@ -144,6 +144,12 @@ impl Engine {
         Some(self.network.current()?.cluster.as_ref()?.facts.gateway_range.subnet())
     }
 
+    /// Gives the resolver a container's links, which have changed without its interfaces.
+    pub(crate) fn update_links(&self, container: &mesh_types::task::TaskAssignment) {
+        self.network.names.update_links(container);
+        self.network.push_names();
+    }
+
     /// Reads the host's own addresses and routes.
     pub(crate) fn host_routes(&self) -> HostRoutes {
         host_networks::routes()

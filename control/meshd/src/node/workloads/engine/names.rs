@@ -106,6 +106,15 @@ impl Names {
         self.plugged.lock().insert(task.id, Plugged { view, is_standalone, needs_cluster });
     }
 
+    /// Takes a container's current links, if it is included.
+    pub(in crate::node) fn update_links(&self, task: &TaskAssignment) {
+        if let Some(own) = &task.standalone
+            && let Some(plugged) = self.plugged.lock().get_mut(&task.id)
+        {
+            plugged.view.links.clone_from(&own.links);
+        }
+    }
+
     /// Leaves a task out of the resolver's snapshots from now on. Returns whether it was included.
     pub(super) fn remove(&self, task: TaskId) -> bool {
         self.plugged.lock().remove(&task).is_some()

@@ -11,6 +11,13 @@ use mesh_types::{TaskId, task::TaskState};
 
 use super::{Edit, Slot, Standalone, error::ContainerError};
 
+/// The position of `bridge` among a container's networks, if it has a link to `target` there.
+fn join_with_link(spec: &Spec, target: &str) -> Option<usize> {
+    spec.networking.joins.iter().position(|join| {
+        join.network == "bridge" && join.links.iter().any(|link| link.container == target)
+    })
+}
+
 impl Standalone {
     pub(super) async fn rename_container(
         &self,
@@ -27,6 +34,35 @@ impl Standalone {
 
         self.executor().renamed(&edit.draft.assignment()).await;
         self.emit(&edit.draft, "rename", [("oldName", format!("/{old}"))]);
+
+        // Two containers that link to each other may be renamed at once.
+        drop(edit);
+        let owners = Vec::from_iter(self.index.lock().slots.values().cloned());
+        for owner in owners {
+            if let Err(error) = self.rename_links(&owner, &old, &new).await {
+                tracing::warn!(task = %owner.get().id, %error, "cannot rename a link's target");
+            }
+        }
+        Ok(())
+    }
+
+    /// As in Docker, a link follows its target on the network `bridge`, and a name elsewhere.
+    async fn rename_links(&self, owner: &Slot, old: &str, new: &str) -> Result<(), ContainerError> {
+        if join_with_link(&owner.get().spec, old).is_none() {
+            return Ok(());
+        }
+
+        let mut edit = owner.edit_settled().await?;
+        let Some(index) = join_with_link(&edit.draft.spec, old) else { return Ok(()) };
+
+        for link in &mut Arc::make_mut(&mut edit.draft.spec).networking.joins[index].links {
+            if link.container == old {
+                new.clone_into(&mut link.container);
+            }
+        }
+        self.commit_with_leases(&mut edit).await?;
+
+        self.engine.update_links(&edit.draft.assignment());
         Ok(())
     }
 
