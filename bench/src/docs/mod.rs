@@ -47,9 +47,6 @@ pub(crate) fn run(options: &Docs) -> Result<()> {
         update(options, page, &new)?;
     }
 
-    if !results::exist(&results, encrypted::RESPONSES_STEM) {
-        return Ok(());
-    }
     let responses = results::load(&results, encrypted::RESPONSES_STEM)?;
     update(options, PLOT, &plot::responses(&responses)?)
 }

@@ -77,19 +77,17 @@ const ROWS: [Comparison; 8] = [
     },
 ];
 
-/// Builds the README's table from the result files in `dir`, without what was not measured.
+/// Builds the README's table from the result files in `dir`.
 pub(super) fn table(dir: &Path) -> Result<String> {
     let mut lines = Vec::new();
     for comparison in &ROWS {
         let (stem, measure) = comparison.source;
-        if !results::exist(dir, stem) {
-            continue;
-        }
-
         let rows = results::load(dir, stem)?.rows;
-        if let Some(row) = rows.iter().find(|row| row.measure == measure) {
-            lines.push(comparison.cells(row)?);
-        }
+        let row = rows.iter().find(|row| row.measure == measure);
+        let row =
+            row.with_context(|| format!("{stem}.json lacks {measure:?}: measure it again"))?;
+
+        lines.push(comparison.cells(row)?);
     }
     Ok(markdown(&["measure", "better is", "mesh", "compared with", "ratio"], &lines))
 }
