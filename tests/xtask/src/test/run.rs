@@ -86,6 +86,7 @@ impl<'a> Run<'a> {
         self.alone(steps::DENY, libraries::deny);
         self.alone(steps::SEMVER, libraries::semver);
         self.alone(steps::DEMO, || demo::run(false, &self.report.timeline));
+        self.alone(steps::PACKET_PROCESS, vm::peers::check_budgets);
         self.in_empty_systems();
         self.alone(steps::PACKAGES, || package::run(Architecture::HOST, true).map(drop));
         self.alone(steps::ARM64, || vm::arm64::run(self.scope.patterns));

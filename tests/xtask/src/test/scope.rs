@@ -35,6 +35,8 @@ pub(crate) enum Part {
     Ipvs,
     /// Nodes with emulated NICs, little memory and the kernel's default limits (--all)
     Nics,
+    /// The packet process's budgets of instructions, with optimised programs (--all)
+    PacketProcess,
     /// Installing the Debian package and the tarball on fresh Debian systems (--all)
     Packages,
     /// The unit tests and a lab of one packaged node in an arm64 virtual machine (--all)
@@ -66,6 +68,7 @@ impl Part {
                 | Self::Kernels
                 | Self::Ipvs
                 | Self::Nics
+                | Self::PacketProcess
                 | Self::Arm64
         )
     }
@@ -249,8 +252,15 @@ impl Scope {
 
     /// Whether this run needs the unoptimised programs and the lab test.
     pub(super) fn needs_build(&self) -> bool {
-        let own_build =
-            [Part::Packages, Part::Arm64, Part::Deny, Part::Semver, Part::Demo, Part::Systems];
+        let own_build = [
+            Part::Packages,
+            Part::Arm64,
+            Part::Deny,
+            Part::Semver,
+            Part::Demo,
+            Part::PacketProcess,
+            Part::Systems,
+        ];
         self.parts.iter().any(|part| !own_build.contains(part))
     }
 

@@ -19,6 +19,7 @@ pub(super) const BUDGETS: &str = "oldest-kernel/budgets";
 pub(super) const SYSTEMD: &str = "systemd";
 pub(super) const IPVS: &str = "ipvs";
 pub(super) const NICS: &str = "nics";
+pub(super) const PACKET_PROCESS: &str = "packet-process";
 pub(super) const FUZZ: &str = "fuzz";
 pub(super) const DENY: &str = "deny";
 pub(super) const SEMVER: &str = "semver";
@@ -49,7 +50,7 @@ pub(super) fn all() -> impl Iterator<Item = String> {
         BUDGETS,
         SYSTEMD,
     ];
-    let long = [IPVS, NICS, FUZZ, DENY, SEMVER, DEMO, PACKAGES, ARM64];
+    let long = [IPVS, NICS, PACKET_PROCESS, FUZZ, DENY, SEMVER, DEMO, PACKAGES, ARM64];
     let systems = systems::ALL.map(|system| system.group);
 
     let named = [INCREMENTAL, &short, &long, &systems].concat();

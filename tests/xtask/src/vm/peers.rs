@@ -1,6 +1,7 @@
 //! `cargo xtask bench peers`: counts the instructions that a whole machine executes for traffic
 //! through mesh and through the kernel's own tunnels. `mesh-bench instructions` runs in the guest.
 
+mod budgets;
 mod results;
 
 use std::path::{Path, PathBuf};
@@ -43,10 +44,11 @@ struct Options {
     out: PathBuf,
 }
 
-/// Runs the benchmark, and saves each path's counts.
+/// Runs the benchmark, saves each path's counts, and checks those of mesh against the budgets.
 pub(crate) fn run(arguments: &[String]) -> Result<()> {
     let options = Options::parse_from(arguments);
     let programs = prepare(options.programs)?;
+    let mut verdict = Ok(());
 
     for (path, _) in PATHS {
         if !options.path.is_empty() && !options.path.iter().any(|chosen| chosen == path) {
@@ -55,8 +57,18 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
 
         let counts = count(path, &programs)?;
         println!("\n{}", results::save(&options.out, path, &counts)?);
+
+        if path == results::MESH {
+            verdict = budgets::check(&counts);
+        }
     }
-    Ok(())
+    verdict
+}
+
+/// Holds the packet process to its budgets.
+pub(crate) fn check_budgets() -> Result<()> {
+    let programs = prepare(None)?;
+    budgets::check(&count(results::MESH, &programs)?)
 }
 
 /// Installs the tools, and returns the directory of the programs, which it builds unless given.

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, io::ErrorKind, path::Path};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Map, Value, json};
 
-const MESH: &str = "mesh";
+pub(super) const MESH: &str = "mesh";
 /// Each path's name on the command line, and in the table.
 pub(super) const PATHS: [(&str, &str); 4] = [
     (MESH, "mesh"),
@@ -36,7 +36,7 @@ impl Counts {
     }
 
     /// The median of a row, in thousands of instructions.
-    fn thousands(&self, name: &str) -> Option<f64> {
+    pub(super) fn thousands(&self, name: &str) -> Option<f64> {
         let row = self.rows().find(|row| row["row"] == name)?;
         let mut samples =
             Vec::from_iter(row["samples"].as_array()?.iter().filter_map(Value::as_f64));
