@@ -2,7 +2,7 @@
 //
 // The directory has its TLS files, and `people.json`, which maps names to groups. Each start makes new signing keys.
 
-import { generateKeyPairSync, randomUUID } from "node:crypto";
+import { createPrivateKey, generateKeyPairSync, randomUUID } from "node:crypto";
 import { existsSync, readFileSync, rmSync } from "node:fs";
 import { createServer } from "node:https";
 import { json } from "node:stream/consumers";
@@ -15,7 +15,13 @@ const [issuer, directory] = process.argv.slice(2);
 const read = (name) => readFileSync(`${directory}/${name}`);
 const groupsOf = (name) => JSON.parse(read("people.json"))[name];
 
-const newKey = (...kind) => ({ kid: randomUUID(), key: generateKeyPairSync(...kind).privateKey });
+// Node.js 20 can deadlock while it exports a generated key as a JWK, so the key is read anew from its text.
+function newKey(kind, options) {
+  const privateKeyEncoding = { type: "pkcs8", format: "pem" };
+  const { privateKey } = generateKeyPairSync(kind, { ...options, privateKeyEncoding });
+  return { kid: randomUUID(), key: createPrivateKey(privateKey) };
+}
+
 const rsa = newKey("rsa", { modulusLength: 2048 });
 const ec = newKey("ec", { namedCurve: "P-256" });
 

@@ -62,9 +62,9 @@ impl<'a> Provider<'a> {
         eventually("the provider", 3 * SOON, || self.curl("/jwks", &[]).map(drop))
     }
 
-    /// The script exits when its input ends, and `wait` closes that.
     pub(super) fn stop(&mut self) {
         if let Some(mut process) = self.process.take() {
+            let _ = process.kill();
             let _ = process.wait();
         }
     }
