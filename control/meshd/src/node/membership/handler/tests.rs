@@ -253,6 +253,8 @@ async fn access_follows_the_certificate_and_the_store() {
             Route::Managers,
             Route::Neighbour,
             Route::TakeOver,
+            Route::RoutedCopy,
+            Route::RoutedCover,
             Route::Groups,
             Route::ImagePermit,
             Route::VolumeFetch,
