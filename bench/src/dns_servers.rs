@@ -285,6 +285,7 @@ fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
             floating: Default::default(),
             routed: Default::default(),
             dns_names: Default::default(),
+            egress: Default::default(),
             routes: Default::default(),
             multicast: None,
             mtu: None,

@@ -24,6 +24,7 @@ pub(crate) fn network(n: u128, name: &str, subnet: &str) -> NetworkRecord {
         floating: Default::default(),
         routed: Default::default(),
         dns_names: Default::default(),
+        egress: Default::default(),
         routes: Default::default(),
         multicast: None,
         mtu: None,

@@ -35,6 +35,7 @@ pub fn snapshot() -> Snapshot {
         floating: Default::default(),
         routed: Default::default(),
         dns_names: Default::default(),
+        egress: Default::default(),
         routes: Default::default(),
         multicast: None,
         mtu: None,

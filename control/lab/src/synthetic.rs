@@ -290,6 +290,7 @@ fn own_records() -> Result<Vec<Record>> {
         floating: Default::default(),
         routed: Default::default(),
         dns_names: Default::default(),
+        egress: Default::default(),
         routes: Default::default(),
         multicast: None,
         mtu: None,

@@ -19,6 +19,7 @@ pub mod counters;
 mod deprecated;
 pub mod doctor;
 pub mod duration;
+pub mod egress;
 pub mod encryption;
 mod errors;
 pub mod floating;

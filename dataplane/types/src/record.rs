@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     balance::Balancing,
     binding::Bindings,
+    egress::Egress,
     ids::{EndpointId, NetworkId, NodeId, NodeNumber, Revision, ServiceId, TaskId, Vni},
     labels::Labels,
     lan::Parent,
@@ -223,6 +224,9 @@ pub struct NetworkRecord {
     /// The names in the zone. Only the ingress network has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub dns_names: Names,
+    /// The services with an outgoing address. Only the ingress network has any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub egress: BTreeMap<ServiceId, Egress>,
     /// The ranges that the network's tasks reach through a service's tasks, each with that service.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub routes: BTreeMap<IpNetwork, ServiceId>,

@@ -192,6 +192,7 @@ fn snapshot(names: &[String]) -> Snapshot {
             floating: Default::default(),
             routed: Default::default(),
             dns_names: Default::default(),
+            egress: Default::default(),
             routes: Default::default(),
             multicast: None,
             mtu: None,

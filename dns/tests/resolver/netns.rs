@@ -173,6 +173,7 @@ pub(crate) fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
             floating: Default::default(),
             routed: Default::default(),
             dns_names: Default::default(),
+            egress: Default::default(),
             routes: Default::default(),
             multicast: None,
             mtu: None,

@@ -440,6 +440,7 @@ fn network_record(store: &Store, network: &Network) -> Record {
         floating: network.floating.clone(),
         routed: store.routed_among(network.floating.keys()),
         dns_names: network.dns_names.clone(),
+        egress: Default::default(),
         routes: network.routes.clone(),
         multicast: multicast::rate(&network.spec.options).ok().flatten(),
         mtu: network.spec.mtu,

@@ -60,6 +60,7 @@ fn records(services: &[(u128, &[PortKey])]) -> RecordSet {
         floating: Default::default(),
         routed: Default::default(),
         dns_names: Default::default(),
+        egress: Default::default(),
         routes: Default::default(),
         multicast: None,
         mtu: None,

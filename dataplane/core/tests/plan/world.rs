@@ -77,6 +77,7 @@ impl World {
                 floating: Default::default(),
                 routed: Default::default(),
                 dns_names: Default::default(),
+                egress: Default::default(),
                 routes: Default::default(),
                 multicast: None,
                 mtu: None,

@@ -59,6 +59,7 @@ fn network(number: u8) -> NetworkRecord {
         floating: Default::default(),
         routed: Default::default(),
         dns_names: Default::default(),
+        egress: Default::default(),
         routes: Default::default(),
         multicast: None,
         mtu: None,

@@ -214,6 +214,7 @@ impl Node {
                 floating: Default::default(),
                 routed: Default::default(),
                 dns_names: Default::default(),
+                egress: Default::default(),
                 routes: Default::default(),
                 multicast: None,
                 mtu: None,

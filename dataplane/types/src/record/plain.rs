@@ -51,6 +51,7 @@ impl NetworkRecord {
             floating: Default::default(),
             routed: Default::default(),
             dns_names: Default::default(),
+            egress: Default::default(),
             routes: Default::default(),
             multicast: None,
             mtu: None,

@@ -139,6 +139,7 @@ pub(crate) mod tests {
             floating: Default::default(),
             routed: Default::default(),
             dns_names: Default::default(),
+            egress: Default::default(),
             routes: Default::default(),
             multicast: None,
             mtu: None,

@@ -161,6 +161,7 @@ impl Network {
             floating: Default::default(),
             routed: Default::default(),
             dns_names: Default::default(),
+            egress: Default::default(),
             routes: Default::default(),
             multicast: None,
             mtu: self.spec.common.mtu,

@@ -49,6 +49,7 @@ pub(super) fn initial(modes: &[Mode]) -> RecordSet {
             floating: Default::default(),
             routed: Default::default(),
             dns_names: Default::default(),
+            egress: Default::default(),
             routes: Default::default(),
             multicast: None,
             mtu: None,
