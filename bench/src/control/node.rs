@@ -28,9 +28,9 @@ use meshd::{
         messages::{
             DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
             JoinResponse, KeysAnswer, KeysRequest, LinkRequest, LinkResponse, LoadsRequest,
-            LoadsResponse, LogsOutput, LogsRequest, PathsRequest, PathsResponse, RenewRequest,
-            RenewResponse, ReportRequest, ReportResponse, SecretRequest, SecretResponse,
-            SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+            LoadsResponse, LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse,
+            RenewRequest, RenewResponse, ReportRequest, ReportResponse, SecretRequest,
+            SecretResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
         },
     },
     tls::{ClientTls, ServerTls},
@@ -201,7 +201,7 @@ impl RpcHandler for Handler {
         &self,
         _: Subject,
         _: SessionRequest,
-    ) -> Result<BoxStream<'static, meshd::rpc::session::EncodedUpdate>, RpcError> {
+    ) -> Result<BoxStream<'static, NodeUpdate>, RpcError> {
         nothing()
     }
 

@@ -69,7 +69,7 @@ impl RpcHandler for Handler {
         &self,
         _: Subject,
         _: SessionRequest,
-    ) -> Answer<BoxStream<'static, meshd::rpc::session::EncodedUpdate>> {
+    ) -> Answer<BoxStream<'static, NodeUpdate>> {
         Err(hollow())
     }
 

@@ -154,7 +154,7 @@ async fn member_call(
         Route::Session => {
             let request = decode(&body.read().await?)?;
             let request = SessionRequest { seen: Some(remote.ip()), ..request };
-            let updates = handler.session(from, request).await?;
+            let updates = handler.encoded_session(from, request).await?;
             Ok(Response::new(BoxBody::new(UpdateBody::new(updates))))
         }
         Route::TaskApi => {

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::stream::BoxStream;
+use futures::{StreamExt as _, future::ready, stream::BoxStream};
 use mesh_control::model::ImageFacts;
 use mesh_pki::{PublicKey, Subject};
 use mesh_raft::RpcKind;
@@ -24,11 +24,11 @@ use crate::{
         AttachmentsRequest, AttachmentsResponse, CopyRequest, CoverRequest, CoverResponse,
         DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
         JoinResponse, KeysAnswer, KeysRequest, LinkRequest, LinkResponse, LoadsRequest,
-        LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest, NeighbourResponse, PathsRequest,
-        PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
-        ReportRequest, ReportResponse, SecretRequest, SecretResponse, SessionRequest,
-        StatsResponse, TakeOverRequest, TakeOverResponse, UsageRequest, UsageResponse,
-        VolumeRequest, VolumeResponse,
+        LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest, NeighbourResponse, NodeUpdate,
+        PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest,
+        RenewResponse, ReportRequest, ReportResponse, SecretRequest, SecretResponse,
+        SessionRequest, StatsResponse, TakeOverRequest, TakeOverResponse, UsageRequest,
+        UsageResponse, VolumeRequest, VolumeResponse,
     },
     pipe::Pipe,
     session::EncodedUpdate,
@@ -71,9 +71,25 @@ pub trait RpcHandler: Send + Sync + 'static {
     /// when the node disconnects.
     async fn session(
         &self,
+        _: Subject,
+        _: SessionRequest,
+    ) -> Result<BoxStream<'static, NodeUpdate>, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node serves no sessions"))
+    }
+
+    /// The frames of [`Self::session`], which the server sends. A manager implements this method
+    /// instead, so that it encodes each record once for all nodes.
+    async fn encoded_session(
+        &self,
         from: Subject,
         request: SessionRequest,
-    ) -> Result<BoxStream<'static, EncodedUpdate>, RpcError>;
+    ) -> Result<BoxStream<'static, EncodedUpdate>, RpcError> {
+        let updates = self.session(from, request).await?;
+
+        // Each update builds on the one before, so the session ends where one cannot be encoded.
+        let frames = updates.map(|update| EncodedUpdate::new(&update, &[]).ok());
+        Ok(frames.scan((), |(), frame| ready(frame)).boxed())
+    }
 
     /// Handles a node's report.
     async fn report(

@@ -29,7 +29,7 @@ const ARRAY_32: u8 = 0xdd;
 pub struct EncodedUpdate(pub(super) Bytes);
 
 impl EncodedUpdate {
-    /// Encodes `update` as if its delta had these `upserts`. It must have none of its own.
+    /// Encodes `update` as if its delta had these `upserts`. Only one of the two may have any.
     ///
     /// # Errors
     /// [`FrameError`].

@@ -64,7 +64,7 @@ impl RpcHandler for Echo {
         &self,
         from: Subject,
         request: SessionRequest,
-    ) -> Result<BoxStream<'static, crate::session::EncodedUpdate>, RpcError> {
+    ) -> Result<BoxStream<'static, NodeUpdate>, RpcError> {
         self.count();
         let _ = from;
         let first = request.revision.get();
@@ -73,7 +73,6 @@ impl RpcHandler for Echo {
                 delta: Delta { to: Revision::new(n).unwrap(), ..Delta::default() },
                 ..NodeUpdate::default()
             })
-            .map(|update| crate::session::EncodedUpdate::new(&update, &[]).unwrap())
             .boxed())
     }
 

@@ -391,7 +391,7 @@ impl RpcHandler for Handler {
         self.manager()?.raft.serve(kind, body).await.map_err(unavailable)
     }
 
-    async fn session(
+    async fn encoded_session(
         &self,
         from: Subject,
         request: SessionRequest,
