@@ -14,7 +14,7 @@ mod tests;
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
-use mesh_api::{Volume, VolumeCreate, VolumeList, VolumesPruned};
+use mesh_api::{Volume, VolumeCreate, VolumeList, VolumePruneReport};
 
 use crate::{
     client::{Client, NO_BODY, escape, filter_query},
@@ -184,9 +184,11 @@ async fn prune(client: &Client, all: bool, mut filter: Vec<String>, force: bool)
     if !force && !confirm(&question)? {
         bail!("nothing was removed");
     }
-    let pruned: VolumesPruned = client.post(&format!("/volumes/prune?{query}"), NO_BODY).await?;
-    print_kept(&pruned);
+    let report: VolumePruneReport =
+        client.post(&format!("/volumes/prune?{query}"), NO_BODY).await?;
+    print_kept(&report);
 
+    let pruned = report.pruned;
     if pruned.volumes_deleted.is_empty() {
         return Ok(());
     }
@@ -196,8 +198,8 @@ async fn prune(client: &Client, all: bool, mut filter: Vec<String>, force: bool)
 }
 
 /// Says on standard error why a prune has kept unused volumes.
-pub(crate) fn print_kept(pruned: &VolumesPruned) {
-    for (name, reason) in &pruned.volumes_kept {
+pub(crate) fn print_kept(report: &VolumePruneReport) {
+    for (name, reason) in &report.volumes_kept {
         note(format!("Kept volume {name}: {reason}"));
     }
 }

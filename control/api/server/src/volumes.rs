@@ -172,7 +172,7 @@ pub(super) async fn update(State(_): State<Shared>, body: Body) -> Result<Status
 pub(super) async fn prune(
     State(node_api): State<Shared>,
     params: Params,
-) -> Result<Json<api::VolumesPruned>, ApiError> {
+) -> Result<Json<api::VolumePruneReport>, ApiError> {
     let filters = params.filters(&["all", "label", "label!"])?;
     let means_all = |value: &str| is_true(&value.to_ascii_lowercase());
     filters.check_boolean("all", means_all)?;
@@ -189,11 +189,11 @@ pub(super) async fn prune(
     });
 
     to_completion(async move {
-        let mut pruned = api::VolumesPruned::default();
-        let result = remove_unneeded(&node_api, unused, &mut pruned).await;
+        let mut report = api::VolumePruneReport::default();
+        let result = remove_unneeded(&node_api, unused, &mut report).await;
 
-        records::forget(&node_api, &pruned.volumes_deleted).await;
-        result.map(|()| Json(pruned))
+        records::forget(&node_api, &report.pruned.volumes_deleted).await;
+        result.map(|()| Json(report))
     })
     .await
 }
@@ -212,7 +212,7 @@ fn is_named(volume: &Volume) -> bool {
 async fn remove_unneeded(
     node_api: &Shared,
     unused: Vec<Volume>,
-    pruned: &mut api::VolumesPruned,
+    report: &mut api::VolumePruneReport,
 ) -> Result<(), ApiError> {
     if unused.is_empty() {
         return Ok(());
@@ -240,9 +240,9 @@ async fn remove_unneeded(
         }
 
         if let Some(keep) = kept.remove(&name) {
-            pruned.volumes_kept.insert(name, keep.reason);
+            report.volumes_kept.insert(name, keep.reason);
         } else {
-            let removed = prune_one(node_api, name, bytes, pruned).await;
+            let removed = prune_one(node_api, name, bytes, report).await;
             outcome = outcome.and(removed);
         }
     }
@@ -253,13 +253,13 @@ async fn prune_one(
     node_api: &Shared,
     name: String,
     bytes: u64,
-    pruned: &mut api::VolumesPruned,
+    report: &mut api::VolumePruneReport,
 ) -> Result<(), ApiError> {
     if let Some(reason) = late_write(node_api, name.clone()).await? {
-        pruned.volumes_kept.insert(name, reason);
+        report.volumes_kept.insert(name, reason);
     } else if remove_if_unused(node_api, name.clone()).await? {
-        pruned.volumes_deleted.push(name);
-        pruned.space_reclaimed += bytes;
+        report.pruned.volumes_deleted.push(name);
+        report.pruned.space_reclaimed += bytes;
     }
     Ok(())
 }

@@ -140,7 +140,8 @@ pub use user::{
     REMOTE_API_PORT, User, UserCertificate, UserCreate, UserSpec,
 };
 pub use volume::{
-    ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeNodes, VolumeUsage, VolumesPruned,
+    ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeNodes, VolumePruneReport, VolumeUsage,
+    VolumesPruned,
 };
 pub use volume_copies::{
     ServiceHomes, VolumeCopies, VolumeCopy, VolumeMove, VolumeProgress, VolumeResult, VolumeUse,

@@ -84,8 +84,17 @@ pub struct VolumesPruned {
     pub volumes_deleted: Vec<String>,
     /// Bytes.
     pub space_reclaimed: u64,
-    /// The unused volumes that the cluster still needs, each with the reason. Docker has no such
-    /// field.
+}
+
+/// `POST /volumes/prune`, with what mesh adds to Docker's response.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct VolumePruneReport {
+    /// Docker's members.
+    #[serde(flatten)]
+    pub pruned: VolumesPruned,
+    /// The unused volumes that the cluster still needs, each with the reason.
     #[serde(skip_serializing_if = "is_default")]
     pub volumes_kept: Map,
 }
