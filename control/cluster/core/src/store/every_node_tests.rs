@@ -1,5 +1,5 @@
-//! A cluster never has both an SCTP port and a node that is too old for SCTP, however the port is
-//! published.
+//! A cluster never admits both a feature and a node that is too old for it, and warns if a
+//! downgrade brings the two together.
 
 use mesh_types::{
     Protocol, TaskId,
@@ -72,4 +72,21 @@ fn old_nodes_wait_for_the_last_sctp_task_and_then_prevent_a_rollback() {
     join_old(&mut bench).unwrap();
     let version = bench.version(id);
     assert_refused(bench.apply(Command::RollBackService { id, version }), "upgrade meshd on n3");
+}
+
+#[test]
+fn a_downgraded_node_is_named_only_if_its_own_release_lacks_a_feature() {
+    let mut bench = Bench::with_current_nodes(3);
+    let mut spec = network("home", None);
+    spec.options.insert("multicast".to_owned(), "true".to_owned());
+    bench.create_network(1, spec);
+
+    bench.node_level(3, Level::from(4));
+    assert!(!bench.warnings().contains("too old"));
+
+    bench.node_level(2, Level::from(3));
+    let message = bench.warnings();
+    let expected = "node n2: meshd is from an earlier release, which is too old for a cluster \
+                    with routes or multicast (home)";
+    assert!(message.contains(expected), "{message}");
 }
