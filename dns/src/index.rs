@@ -203,19 +203,31 @@ impl Index {
         let own = view.networks.iter().filter_map(|id| self.zones.get(id));
         let service = own.chain(self.zones.values()).find_map(|zone| zone.service_of(view.task));
         let stack = service.and_then(|service| service.stack.as_deref()).map(Arc::from);
+
         // A task with its own DNS servers (`--dns`) may always resolve external names. Those
         // servers are queried from the task's namespace, so the queries reach only what the task
         // could reach itself.
         let forward = view.forward || !view.servers.is_empty();
-        let domains = view.search.iter().filter(|_| forward).take(SEARCH_MAX);
-        let domains = domains.filter_map(|it| Key::from_text(it.trim_end_matches('.')));
-        let linked = view.links.iter().map(|(network, _)| *network).filter(|_| stack.is_none());
+        let mut search: Vec<Box<[u8]>> = Vec::new();
+        if forward {
+            let domains = view.search.iter().take(SEARCH_MAX);
+            let keys = domains.filter_map(|domain| Key::from_text(domain.trim_end_matches('.')));
+            search = keys.map(|key| key.as_bytes().into()).collect();
+        }
+
+        let mut links = HashMap::new();
+        if stack.is_none() {
+            for (network, _) in &view.links {
+                links.insert(*network, self.links(view, *network));
+            }
+        }
+
         Client {
             networks: view.networks.iter().copied().filter(|id| self.zone(*id).is_some()).collect(),
-            links: linked.map(|network| (network, self.links(view, network))).collect(),
+            links,
             stack,
             forward,
-            search: domains.map(|key| key.as_bytes().into()).collect(),
+            search,
             service: service.map(|service| service.name.to_string()),
         }
     }
@@ -235,6 +247,7 @@ impl Index {
                 }
             }
         }
+
         let answer = |peers: Vec<&Endpoint>| {
             let addresses = peers.iter().flat_map(|peer| peer.addresses()).collect();
             let owners = peers.iter().map(|peer| peer.task.bits()).collect();
@@ -302,15 +315,15 @@ impl Index {
         if let Some(found) = self.search(client, &client.networks, key) {
             return Match::Name(found);
         }
+
         // Try the longest suffix first, because network names may contain dots.
         for (at, _) in labels(key) {
             let (host, suffix) = key.split_at(at);
-            let named =
-                |id: &NetworkId| Some((*id, self.zone(*id).filter(|it| *it.name == *suffix)?));
-            let Some((network, zone)) = client.networks.iter().find_map(named) else { continue };
+            let Some((network, zone)) = self.network_named(client, suffix) else { continue };
             if let Some(found) = self.search_all(client, &[network], host) {
                 return Match::Name(found);
             }
+
             // The name ends in a network's name, but was not found on that network. Report it as
             // nonexistent only if it has the form of an internal name, such as `web.NETWORK`.
             // Otherwise a network named `test` would hide the external name `www.example.test`.
@@ -320,7 +333,14 @@ impl Index {
                 return found.map_or(Match::Missing, Match::Name);
             }
         }
+
         self.search_dotted(client, &client.networks, key).map_or(Match::Unknown, Match::Name)
+    }
+
+    /// The task's network of this name.
+    fn network_named(&self, client: &Client, name: &[u8]) -> Option<(NetworkId, &Zone)> {
+        let mut zones = client.networks.iter().filter_map(|&id| Some((id, self.zone(id)?)));
+        zones.find(|(_, zone)| *zone.name == *name)
     }
 
     fn search_all<'a>(
@@ -344,7 +364,7 @@ impl Index {
             return None;
         }
 
-        let audiences = client.stack.clone().map(Some).into_iter().chain([None]);
+        let audiences = roles::audiences(client.stack.clone()).rev();
         audiences.map(Table::DottedHosts).find_map(|table| {
             // A container must not hide a task on a later network.
             let found = self.zones(networks).filter_map(|zone| self.find(zone, &table, key));
@@ -364,31 +384,49 @@ impl Index {
         if let Some(own) = self.search_own(client, networks, key) {
             return Some(own);
         }
-        let (zones, all) = (self.zones(networks), Table::Names(None));
-        for (at, zone) in zones.clone().enumerate() {
+
+        let all = Table::Names(None);
+        let mut remaining = self.zones(networks);
+        while let Some(zone) = remaining.next() {
+            // An alias must not hide a service on a later network: any stack can choose it.
             if let Some(found @ (_, answer)) = self.find(zone, &all, key) {
-                // An alias must not hide a service on a later network: any stack can choose it.
-                let later = zones.skip(at + 1).take_while(|_| answer.origin == Origin::Alias);
-                let mut later = later.filter_map(|zone| self.find(zone, &all, key));
-                return later.find(|(_, it)| it.origin == Origin::Service).or(Some(found));
+                if answer.origin != Origin::Alias {
+                    return Some(found);
+                }
+                return self.find_service(remaining, key).or(Some(found));
             }
+
             if let Some((wildcard, found)) = self.find_wildcard(zone, &all, key) {
-                let mut later = zones.skip(at + 1).filter_map(|zone| self.find(zone, &all, key));
+                if let Some(service) = self.find_service(remaining, key) {
+                    return Some(service);
+                }
                 // Several stacks may define the same wildcard alias on one network. The querying
                 // task's own stack then wins.
-                let own = || self.search_own(client, networks, wildcard.as_bytes());
-                return later
-                    .find(|(_, it)| it.origin == Origin::Service)
-                    .or_else(own)
-                    .or(Some(found));
+                return self.search_own(client, networks, wildcard.as_bytes()).or(Some(found));
             }
         }
+
         // A wildcard alias that is private is only in the tables of its stacks.
-        let own = client.stack.as_ref().and_then(|stack| {
-            let table = Table::Names(Some(Arc::clone(stack)));
-            zones.clone().find_map(|zone| Some(self.find_wildcard(zone, &table, key)?.1))
-        });
-        own.or_else(|| zones.clone().find_map(|zone| self.find(zone, &Table::Hosts(None), key)))
+        if client.stack.is_some() {
+            let own = Table::Names(client.stack.clone());
+            for zone in self.zones(networks) {
+                if let Some((_, found)) = self.find_wildcard(zone, &own, key) {
+                    return Some(found);
+                }
+            }
+        }
+
+        self.zones(networks).find_map(|zone| self.find(zone, &Table::Hosts(None), key))
+    }
+
+    /// Finds a service by its own name, not by an alias.
+    fn find_service<'a>(
+        &self,
+        zones: impl Iterator<Item = &'a Zone>,
+        key: &[u8],
+    ) -> Option<Found<'a>> {
+        let mut found = zones.filter_map(|zone| self.find(zone, &Table::Names(None), key));
+        found.find(|(_, answer)| answer.origin == Origin::Service)
     }
 
     /// Searches the names of the task's stack, or its `--link` aliases.
@@ -402,11 +440,15 @@ impl Index {
             let linked = |id| Some((client.links.get(id)?.get(key)?, self.zone(*id)?));
             return networks.iter().find_map(linked).map(|(answer, zone)| (zone, answer));
         }
+
         let in_table = |table| self.zones(networks).find_map(|zone| self.find(zone, &table, key));
+        if let Some(found) = in_table(Table::Names(client.stack.clone())) {
+            return Some(found);
+        }
+
         // A host name that equals a service's full name would hide that service.
-        let hosts = || in_table(Table::Hosts(client.stack.clone()));
-        in_table(Table::Names(client.stack.clone()))
-            .or_else(|| hosts().filter(|_| !self.service_names.contains_key(&Bytes::new(key))))
+        let host = in_table(Table::Hosts(client.stack.clone()))?;
+        if self.service_names.contains_key(&Bytes::new(key)) { None } else { Some(host) }
     }
 
     fn find<'a>(&self, zone: &'a Zone, table: &Table, key: &[u8]) -> Option<Found<'a>> {
@@ -420,11 +462,16 @@ impl Index {
         table: &Table,
         key: &[u8],
     ) -> Option<(Key, Found<'a>)> {
-        labels(key).skip(1).take_while(|_| zone.has_wildcards()).find_map(|(at, _)| {
+        if !zone.has_wildcards() {
+            return None;
+        }
+
+        labels(key).skip(1).find_map(|(at, _)| {
             let parents = labels(&key[at..]).map(|(_, label)| label);
             let wildcard = Key::from_labels(std::iter::once(&b"*"[..]).chain(parents))?;
-            let found = self.find(zone, table, wildcard.as_bytes());
-            Some((wildcard, found.filter(|(_, answer)| answer.origin == Origin::Alias)?))
+
+            let found @ (_, answer) = self.find(zone, table, wildcard.as_bytes())?;
+            (answer.origin == Origin::Alias).then_some((wildcard, found))
         })
     }
 
@@ -464,6 +511,7 @@ impl Index {
         let (_, port) = parts.next()?;
         let (_, protocol) = parts.next()?;
         let (host_at, _) = parts.next()?;
+
         let protocol = match protocol {
             b"_tcp" => Protocol::Tcp,
             b"_udp" => Protocol::Udp,
@@ -471,18 +519,26 @@ impl Index {
             _ => return None,
         };
         let port = port_of(port.strip_prefix(b"_")?)?;
+
         let Match::Name((zone, answer)) = self.find_match(client, &key[host_at..]) else {
             return None;
         };
+        if answer.origin > Origin::Alias {
+            return None;
+        }
+
         let ports = |service| {
-            let [first, last] = [0, u128::MAX].map(|bits| (service, NetworkId::from_bits(bits)));
+            let first = (service, NetworkId::from_bits(0));
+            let last = (service, NetworkId::from_bits(u128::MAX));
             let records = self.published.range(first..=last);
             let records = records.filter_map(|(id, on)| self.zones.get(on)?.services.get(*id));
             records.flat_map(|record| &record.ports)
         };
-        let owners = answer.owners().take_while(|_| answer.origin <= Origin::Alias);
-        let service = owners.map(ServiceId::from_bits).find(|id| ports(*id).next().is_some())?;
-        let is_published = ports(service).any(|it| (it.protocol, it.target) == (protocol, port));
+        let mut services = answer.owners().map(ServiceId::from_bits);
+        let service = services.find(|id| ports(*id).next().is_some())?;
+
+        let is_published =
+            ports(service).any(|spec| spec.protocol == protocol && spec.target == port);
         is_published.then_some((zone, service, port))
     }
 
@@ -496,7 +552,7 @@ impl Index {
     }
 
     fn is_parent_on(&self, client: &Client, zone: &Zone, key: &[u8]) -> bool {
-        let mut audiences = std::iter::once(None).chain(client.stack.clone().map(Some));
+        let mut audiences = roles::audiences(client.stack.clone());
         audiences.any(|audience| self.find(zone, &Table::Parents(audience), key).is_some())
     }
 
@@ -510,12 +566,16 @@ impl Index {
     pub(crate) fn explain_invisible(&self, client: &Client, key: &[u8]) -> Option<String> {
         let caller = client.service.as_deref().unwrap_or("this task");
         let key = key.strip_prefix(b"\x05tasks").filter(|rest| !rest.is_empty()).unwrap_or(key);
+
         let unshared = |host: &[u8]| {
             let is_service = self.all_services.binary_search(&Bytes::new(host)).is_ok();
             let exists = is_service || self.any_network_has(host);
-            (exists && !self.zones(&client.networks).any(|zone| self.has(zone, host)))
-                .then(|| format!("{} exists, but shares no network with {caller}", text(host)))
+            if !exists || self.zones(&client.networks).any(|zone| self.has(zone, host)) {
+                return None;
+            }
+            Some(format!("{} exists, but shares no network with {caller}", text(host)))
         };
+
         let on_network = |(network, zone): (&NetworkId, &Zone)| {
             let host = zone.strip(key)?;
             if client.networks.contains(network) {
@@ -525,6 +585,7 @@ impl Index {
                 format!("{} exists, but {caller} is not on network {}", text(key), text(&zone.name))
             })
         };
+
         unshared(key).or_else(|| self.all_zones().find_map(on_network))
     }
 
@@ -537,11 +598,14 @@ impl Index {
     /// name.
     pub(crate) fn reverse(&self, client: &Client, address: IpAddr) -> Reverse {
         let Some(network) = self.network_of(address) else { return Reverse::Outside };
-        let zone = self.zone(network).filter(|_| client.networks.contains(&network));
-        let name =
-            |it: &Zone| Some([it.name_of(address, self.ttl())?.as_bytes(), &it.name].concat());
-        let name = zone.and_then(name);
-        name.map_or(Reverse::NoSuchName, |name| Reverse::Name(text(&name)))
+
+        if client.networks.contains(&network)
+            && let Some(zone) = self.zone(network)
+            && let Some(host) = zone.name_of(address, self.ttl())
+        {
+            return Reverse::Name(text(&[host.as_bytes(), &zone.name].concat()));
+        }
+        Reverse::NoSuchName
     }
 
     fn network_of(&self, address: IpAddr) -> Option<NetworkId> {

@@ -75,49 +75,74 @@ fn role(name: &str, table: Table, origin: Origin) -> Option<Role> {
     Some(Role { key: Key::from_text(name)?, table, origin, lists_tasks: false })
 }
 
+/// All tasks, and then those of the stack if there is one.
+pub(super) fn audiences(stack: Audience) -> impl DoubleEndedIterator<Item = Audience> {
+    std::iter::once(None).chain(stack.map(Some))
+}
+
 pub(super) fn of_service(service: &ServiceRecord) -> Vec<Role> {
-    let mut roles = Vec::new();
-    let mut add = |name: &str, origin, stack: Option<&str>| {
-        let audience: Audience = stack.map(Arc::from);
-        let table = || Table::Names(audience.clone());
-        roles.extend(role(name, table(), origin));
-        let tasks = role(&format!("tasks.{name}"), table(), origin);
-        roles.extend(tasks.map(|it| Role { lists_tasks: true, ..it }));
-        let Some(key) = Key::from_text(name) else { return };
-        for (at, _) in labels(key.as_bytes()).skip(1) {
-            let parent = Key::from_labels(labels(&key.as_bytes()[at..]).map(|(_, label)| label));
-            let (table, origin) = (Table::Parents(audience.clone()), Origin::Parent);
-            roles.extend(parent.map(|key| Role { key, table, origin, lists_tasks: false }));
-        }
-    };
     let own = service.stack.as_deref();
-    for stack in std::iter::once(None).chain(own.map(Some)) {
-        add(&service.name, Origin::Service, stack);
-        for alias in service.aliases.iter().filter(|alias| service.shows_alias(alias, stack)) {
-            add(alias, Origin::Alias, stack);
+    let mut roles = Vec::new();
+
+    for audience in audiences(own.map(Arc::from)) {
+        add_service_name(&mut roles, &service.name, Origin::Service, audience.clone());
+
+        for alias in &service.aliases {
+            if service.shows_alias(alias, audience.as_deref()) {
+                add_service_name(&mut roles, alias, Origin::Alias, audience.clone());
+            }
         }
     }
+
     let others = service.private_aliases.iter().flat_map(|private| &private.stacks);
     for stack in others.filter(|stack| own != Some(stack.as_str())) {
         for alias in service.aliases.iter().filter(|alias| !service.shows_alias(alias, None)) {
-            add(alias, Origin::Alias, Some(stack));
+            add_service_name(&mut roles, alias, Origin::Alias, Some(Arc::from(stack.as_str())));
         }
     }
     roles
 }
 
+/// Adds a service's name or alias, with `tasks.NAME` and its parent names.
+fn add_service_name(roles: &mut Vec<Role>, name: &str, origin: Origin, audience: Audience) {
+    let parents = Table::Parents(audience.clone());
+    let names = Table::Names(audience);
+
+    roles.extend(role(name, names.clone(), origin));
+    if let Some(tasks) = role(&format!("tasks.{name}"), names, origin) {
+        roles.push(Role { lists_tasks: true, ..tasks });
+    }
+
+    let Some(whole) = Key::from_text(name) else { return };
+    for (at, _) in labels(whole.as_bytes()).skip(1) {
+        let suffix = labels(&whole.as_bytes()[at..]).map(|(_, label)| label);
+
+        if let Some(key) = Key::from_labels(suffix) {
+            let table = parents.clone();
+            roles.push(Role { key, table, origin: Origin::Parent, lists_tasks: false });
+        }
+    }
+}
+
 /// `stack` is that of the endpoint's service. It adds a table, but no name.
 pub(super) fn of_endpoint(endpoint: &Endpoint, stack: Audience) -> Vec<Role> {
-    let (task, all) = (endpoint.task, || Table::Names(None));
+    let task = endpoint.task;
+    // A container on a lost node loses all its names.
+    let has_names = is_task(endpoint) || endpoint.state != EndpointState::Draining;
     let mut roles = Vec::new();
+
     if is_task(endpoint) {
         let names: [&str; 4] =
             [&endpoint.task_name, &task.to_string(), &task.short(), &task.hostname()];
-        roles.extend(names.into_iter().filter_map(|name| role(name, all(), Origin::Task)));
+        for name in names {
+            roles.extend(role(name, Table::Names(None), Origin::Task));
+        }
     } else {
-        let aliases =
-            endpoint.aliases().iter().filter(|_| endpoint.state != EndpointState::Draining);
-        roles.extend(aliases.filter_map(|name| role(name, all(), Origin::Container)));
+        if has_names {
+            for alias in endpoint.aliases() {
+                roles.extend(role(alias, Table::Names(None), Origin::Container));
+            }
+        }
         roles.extend(role(&task.to_string(), Table::Ids, Origin::Container));
     }
 
@@ -126,21 +151,22 @@ pub(super) fn of_endpoint(endpoint: &Endpoint, stack: Audience) -> Vec<Role> {
         EndpointState::Starting => Origin::StartingHost,
         EndpointState::Draining => Origin::DrainingHost,
     };
-    let everyone = || std::iter::once(None).chain(stack.clone().map(Some));
     if let Some(name) = endpoint.hostname().filter(|name| !name.contains('.')) {
-        roles.extend(everyone().filter_map(|audience| role(name, Table::Hosts(audience), origin)));
+        for audience in audiences(stack.clone()) {
+            roles.extend(role(name, Table::Hosts(audience), origin));
+        }
     }
 
-    // A container on a lost node loses all its names.
-    let has_names = is_task(endpoint) || endpoint.state != EndpointState::Draining;
     if has_names && let Some(host) = endpoint.dotted_hostname() {
-        let audiences: Vec<Audience> = match &host.stacks {
+        let allowed: Vec<Audience> = match &host.stacks {
             Some(stacks) => stacks.iter().map(|name| Some(Arc::from(name.as_str()))).collect(),
-            None => everyone().collect(),
+            None => audiences(stack).collect(),
         };
         let origin = if is_task(endpoint) { origin } else { Origin::ContainerHost };
-        let tables = audiences.into_iter().map(Table::DottedHosts);
-        roles.extend(tables.filter_map(|table| role(&host.name, table, origin)));
+
+        for audience in allowed {
+            roles.extend(role(&host.name, Table::DottedHosts(audience), origin));
+        }
     }
     roles
 }
