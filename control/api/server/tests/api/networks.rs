@@ -1,5 +1,5 @@
-//! The removal of networks that tasks still use, subnets that overlap the nodes' own subnets, and
-//! the addresses of dual-stack networks.
+//! Creating and listing networks, the removal of those that tasks still use, subnets that overlap
+//! the nodes' own subnets, and the addresses of dual-stack networks.
 
 use std::time::Duration;
 
@@ -185,4 +185,78 @@ async fn a_prune_keeps_the_network_that_an_update_may_roll_back_to() {
 
     assert_eq!(server.post("/networks/prune", json!({})).await.0, 200);
     assert_eq!(server.get("/networks/app").await.0, 200);
+}
+
+#[tokio::test]
+async fn networks_are_leased_shown_and_protected() {
+    let server = Server::manager("networks").await;
+    let create = |body| server.post("/networks/create", body);
+    let (status, created) =
+        create(json!({"Name": "app", "Driver": "overlay", "CheckDuplicate": true, "IPAM": null}))
+            .await;
+    assert_eq!(status, 201, "{created}");
+    let (status, answer) = create(json!({"Name": "app", "Driver": "overlay"})).await;
+    assert_eq!((status, message(&answer)), (409, "network with name app already exists"));
+    let (_, found) = server.get("/networks/app").await;
+    let by_default = mesh_control::ENCRYPTED_BY_DEFAULT;
+    assert_eq!(found["Options"]["encrypted"].is_string(), by_default);
+    assert_eq!(found["Encryption"].is_object(), by_default);
+    for (name, value, encrypted) in [("s1", "", true), ("s2", "true", true), ("c", "false", false)]
+    {
+        let body = json!({"Name": name, "Driver": "overlay", "Options": {"encrypted": value}});
+        assert_eq!(create(body).await.0, 201);
+        let (_, found) = server.get(&format!("/networks/{name}")).await;
+        assert_eq!(found["Options"]["encrypted"], value);
+        assert_eq!(found["Encryption"].is_object(), encrypted, "{found}");
+        let rotate = format!("/mesh/network-keys/rotate?network={name}");
+        let (status, answer) = server.post(&rotate, json!({})).await;
+        assert_eq!(status == 200, encrypted, "{answer}");
+    }
+    let (_, encrypted_network) = server.get("/networks/s1").await;
+    let expected = json!({"Backend": "user", "Cipher": "auto", "Epoch": null, "MTU": 1408});
+    assert_eq!(encrypted_network["Encryption"], expected, "no task is on it");
+    assert_eq!(server.post("/mesh/network-keys/rotate", json!({})).await.0, 200);
+    let missing = server.post("/mesh/network-keys/rotate?network=nosuch", json!({})).await;
+    assert_eq!(missing.0, 404);
+    let odd = json!({"Name": "e", "Driver": "overlay", "Options": {"encrypted": "maybe"}});
+    assert_eq!(create(odd).await.0, 400);
+    let (status, answer) = create(json!({"Name": "x", "Driver": "weave"})).await;
+    assert_eq!((status, message(&answer)), (404, "plugin \"weave\" not found"));
+
+    for (filter, count) in [("name%22:%5B%22^a.p$", 1), ("name%22:%5B%22^pp", 0)] {
+        let path = format!("/networks?filters=%7B%22{filter}%22%5D%7D").replace('^', "%5E");
+        let (_, found) = server.get(&path).await;
+        assert_eq!(found.as_array().map(Vec::len), Some(count), "{filter}");
+    }
+    assert_eq!(server.get("/networks/APP").await.1["Id"], created["Id"]);
+    let (_, network) = server.get("/networks/app?verbose=true").await;
+    assert_eq!(network["Id"], created["Id"]);
+    assert_eq!(network["Scope"], "swarm");
+    let subnet = network["IPAM"]["Config"][0]["Subnet"].as_str().unwrap();
+    assert!(subnet.ends_with("/24"), "{subnet}");
+    let overlap =
+        json!({"Name": "o", "Driver": "overlay", "IPAM": {"Config": [{"Subnet": subnet}]}});
+    assert_eq!(create(overlap).await.0, 400);
+
+    let mut spec = web("web");
+    spec["TaskTemplate"]["Networks"] = json!([{"Target": "app", "Aliases": ["w"]}]);
+    assert_eq!(server.post("/services/create", spec).await.0, 201);
+    let (_, service) = server.get("/services/web").await;
+    assert_eq!(service["Spec"]["TaskTemplate"]["Networks"][0]["Target"], created["Id"]);
+    let vip = &service["Endpoint"]["VirtualIPs"][0];
+    assert_eq!(vip["NetworkID"], created["Id"]);
+    assert!(vip["Addr"].as_str().unwrap().ends_with("/24"));
+
+    let (status, answer) = server.json("DELETE", "/networks/app", None).await;
+    assert_eq!(status, 400);
+    assert!(message(&answer).contains("is in use by"), "{answer}");
+    let (status, answer) = server.json("DELETE", "/networks/bridge", None).await;
+    assert_eq!(status, 403);
+    assert_eq!(message(&answer), "bridge is a pre-defined network and cannot be removed");
+    let (status, answer) = server.get("/networks/nosuch").await;
+    assert_eq!((status, message(&answer)), (404, "network nosuch not found"));
+    assert_eq!(server.get("/networks/host").await.1["Driver"], "host");
+    let (status, answer) = server.get("/networks/none?scope=swarm").await;
+    let text = "--network none is not implemented by mesh: use a network";
+    assert!(status == 501 && message(&answer).starts_with(text), "{answer}");
 }
