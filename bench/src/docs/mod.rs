@@ -18,7 +18,7 @@ use clap::Args;
 
 use crate::{
     containers::standalone, encrypted, floating, lb::BACKENDS_STEM, multicast, policy,
-    selection::RESULTS,
+    selection::RESULTS, subject::Subject,
 };
 
 /// The pages that contain generated result tables.
@@ -26,6 +26,16 @@ const PAGES: [&str; 2] = ["README.md", "docs/performance.md"];
 const PLOT: &str = "docs/pictures/responses.svg";
 const BEGIN: &str = "<!-- bench ";
 const END: &str = "<!-- end -->";
+
+/// The release that each saved run had as `--baseline`. A run cannot find that out, because the
+/// programs of 0.1 to 0.3 all report the same version.
+const BASELINES: [(&str, &str); 5] = [
+    (encrypted::RESPONSES_STEM, "release 0.4"),
+    (encrypted::TRAFFIC_STEM, "release 0.4"),
+    ("encrypted", "release 0.3"),
+    ("lb", "release 0.3"),
+    ("overlay", "release 0.2"),
+];
 
 /// Options of the command.
 #[derive(Debug, Args)]
@@ -40,15 +50,30 @@ pub(crate) struct Docs {
 
 pub(crate) fn run(options: &Docs) -> Result<()> {
     let results = options.root.join(RESULTS);
+    let table = |name: &str| name_baseline(name, block(&results, name)?);
+
     for page in PAGES {
         let old = read(&options.root.join(page))?;
         ensure!(old.contains(BEGIN), "{page} has no line that begins with `{BEGIN}`");
-        let new = fill(&old, |name| block(&results, name)).with_context(|| page.to_owned())?;
+        let new = fill(&old, table).with_context(|| page.to_owned())?;
         update(options, page, &new)?;
     }
 
     let responses = results::load(&results, encrypted::RESPONSES_STEM)?;
-    update(options, PLOT, &plot::responses(&responses)?)
+    let picture = name_baseline(encrypted::RESPONSES_STEM, plot::responses(&responses)?)?;
+    update(options, PLOT, &picture)
+}
+
+/// Calls the baseline in a run's table or plot by its release's number.
+fn name_baseline(run: &str, text: String) -> Result<String> {
+    let unnamed = Subject::Baseline.name();
+    if !text.contains(unnamed) {
+        return Ok(text);
+    }
+
+    let known = BASELINES.iter().find(|(name, _)| *name == run);
+    let (_, release) = known.context("which release was its baseline? Add it to `BASELINES`")?;
+    Ok(text.replace(unnamed, release))
 }
 
 fn update(Docs { check, root }: &Docs, name: &str, new: &str) -> Result<()> {
