@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 use mesh_api::{Attach, AttachmentKey, DEFAULT_SOCKET};
 use mesh_types::{
     Protocol,
+    bandwidth::Bandwidth,
     binding::{Binding, Bindings, Place},
     mac::Mac,
     spec::PortSpec,
@@ -15,13 +16,16 @@ use mesh_types::{
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
-use crate::failure::{Code, Failure};
+use crate::{
+    bandwidth::Rates,
+    failure::{Code, Failure},
+};
 
 /// The supported versions of the CNI specification, oldest first.
 pub(crate) const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
 /// The configuration keys that the operator sets.
-const OPERATOR_KEYS: [&str; 4] = ["socket", "service", "dns", "capabilities"];
+const OPERATOR_KEYS: [&str; 5] = ["socket", "service", "dns", "bandwidth", "capabilities"];
 /// The configuration keys that container runtimes fill in. The last two hold the same list: libcni
 /// sends the valid attachments for the GC command under both names.
 const RUNTIME_KEYS: [&str; 9] = [
@@ -36,7 +40,7 @@ const RUNTIME_KEYS: [&str; 9] = [
     "cni.dev/attachments",
 ];
 const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
-const CAPABILITIES: [&str; 5] = ["portMappings", "ips", "mac", "aliases", "dns"];
+const CAPABILITIES: [&str; 6] = ["portMappings", "ips", "mac", "aliases", "dns", "bandwidth"];
 const ARGS: [&str; 5] = ["IgnoreUnknown", "IP", "MAC", "MESH_NAME", "MESH_SERVICE"];
 
 /// Looks up an environment variable. An empty variable counts as unset.
@@ -55,6 +59,7 @@ pub(crate) struct Call {
 pub(crate) enum Verb {
     Add {
         request: Box<Attach>,
+        limit: Bandwidth,
         dns: Dns,
         prev_result: Map<String, Value>,
     },
@@ -143,6 +148,7 @@ impl Call {
                 let (request, dns) = add(env, config)?;
                 Verb::Add {
                     request: Box::new(request),
+                    limit: bandwidth(config)?,
                     dns,
                     prev_result: prev_result()?.unwrap_or_default(),
                 }
@@ -159,7 +165,10 @@ impl Call {
                     prev_result: prev_result()?.ok_or_else(missing)?,
                 }
             }
-            "STATUS" => Verb::Status { network: network(config)?, service: service(config)? },
+            "STATUS" => {
+                bandwidth(config)?;
+                Verb::Status { network: network(config)?, service: service(config)? }
+            }
             _ => gc(config)?,
         };
         Ok(Self { version, socket, verb })
@@ -291,6 +300,14 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
         key,
     };
     Ok((request, dns))
+}
+
+/// The lower of the operator's limit and the runtime's.
+fn bandwidth(config: &Value) -> Result<Bandwidth, Failure> {
+    let of_operator: Rates = field(config, "bandwidth")?.unwrap_or_default();
+    let of_runtime: Rates = field(&config["runtimeConfig"], "bandwidth")?.unwrap_or_default();
+
+    Ok(Bandwidth::lowest([of_operator.limit()?, of_runtime.limit()?].into_iter()))
 }
 
 /// Returns up to two requested addresses, IPv4 before IPv6. Fails if two are of the same family.

@@ -6,6 +6,7 @@ use std::{fs, io, os::unix::fs::DirBuilderExt, path::PathBuf, time::Duration};
 use mesh_api::{Attach, Attached, AttachmentKey, ErrorBody, ErrorCause, Status, pending_detaches};
 use mesh_files::Replacement;
 use mesh_http::Client;
+use mesh_types::bandwidth::Bandwidth;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::failure::{Code, Failure};
@@ -25,9 +26,15 @@ const DETACH: &str = "/attachments/detach";
 pub(crate) struct Daemon(pub(crate) PathBuf);
 
 impl Daemon {
-    pub(crate) fn attach(&self, request: &Attach) -> Result<Attached, Failure> {
-        self.check_release(request)?;
-        let attached: Attached = self.call("POST", "/attachments", Some(request), Code::Config)?;
+    pub(crate) fn attach(&self, request: &Attach, limit: Bandwidth) -> Result<Attached, Failure> {
+        self.check_release(request, limit)?;
+
+        let mut path = "/attachments".to_owned();
+        if !limit.is_unlimited() {
+            path += &format!("?bandwidth={limit}");
+        }
+
+        let attached: Attached = self.call("POST", &path, Some(request), Code::Config)?;
         // Return the namespace path that the container runtime passed to the plugin. The daemon's
         // response may name the same namespace by another path.
         Ok(Attached { netns: request.netns.clone(), ..attached })
@@ -35,16 +42,18 @@ impl Daemon {
 
     /// Fails if the request needs a feature that the daemon's release lacks. Such a daemon would
     /// silently ignore the unknown fields.
-    fn check_release(&self, request: &Attach) -> Result<(), Failure> {
-        let feature = if request.bindings.needs_support() {
-            "\"hostIP\" in portMappings"
+    fn check_release(&self, request: &Attach, limit: Bandwidth) -> Result<(), Failure> {
+        let (feature, level) = if !limit.is_unlimited() {
+            ("\"bandwidth\"", 5)
+        } else if request.bindings.needs_support() {
+            ("\"hostIP\" in portMappings", 3)
         } else if request.address6.is_some() {
-            "an IPv6 address in \"ips\""
+            ("an IPv6 address in \"ips\"", 3)
         } else {
             return Ok(());
         };
         let status: Status = self.call("GET", "/status", None::<&()>, Code::Config)?;
-        if status.is_before_level_3() { Err(self.too_old(feature)) } else { Ok(()) }
+        if status.daemon_level < level { Err(self.too_old(feature)) } else { Ok(()) }
     }
 
     fn too_old(&self, feature: &str) -> Failure {

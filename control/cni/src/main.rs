@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod bandwidth;
 mod call;
 mod daemon;
 mod failure;
@@ -81,8 +82,8 @@ fn read(input: impl Read) -> Result<Value, Failure> {
 fn execute(call: Call) -> Result<Option<Value>, Failure> {
     let daemon = Daemon(call.socket);
     match call.verb {
-        Verb::Add { request, dns, prev_result } => {
-            let attached = daemon.attach(&request)?;
+        Verb::Add { request, limit, dns, prev_result } => {
+            let attached = daemon.attach(&request, limit)?;
             return Ok(Some(result::for_add(&call.version, prev_result, &attached, &dns)));
         }
         Verb::Del(Some(key)) => daemon.detach(&key)?,

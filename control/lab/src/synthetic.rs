@@ -169,6 +169,7 @@ impl SyntheticNode {
                 default_route: false,
                 owns_route: false,
                 loose_rp_filter: false,
+                bandwidth: Default::default(),
                 link_use: Default::default(),
                 parent: None,
                 mtu: Mtu::ETHERNET,

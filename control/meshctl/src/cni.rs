@@ -24,6 +24,9 @@ use crate::{
 
 /// The plugin's file name, which is also its `type` in configurations.
 const PLUGIN: &str = "mesh-cni";
+const CHAINED_BANDWIDTH: &str = "the plugin `bandwidth` fails for each container with a limit: \
+    remove it, and give mesh-cni the capability or the key `bandwidth`. \
+    See /usr/share/doc/mesh/docs/bandwidth.md#cni";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -94,12 +97,18 @@ fn install(client: &Client, args: &InstallArgs) -> Result<()> {
             plugin["service"] = service.as_str().into();
         }
         // podman 4 refuses 1.1.0 in `cniVersion`. Runtimes that support 1.1.0 read `cniVersions`.
-        let list = json!({"cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"],
+        let mut list = json!({"cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"],
             "name": network, "plugins": [plugin]});
+
+        // The file that release 0.4 wrote is replaced without `--force`.
+        let former = format!("{list:#}\n");
+        list["plugins"][0]["capabilities"]["bandwidth"] = true.into();
+
         let (file, text) =
             (conf_dir.join(format!("mesh-{network}.conflist")), format!("{list:#}\n"));
+        let is_ours = |old: Vec<u8>| old == text.as_bytes() || old == former.as_bytes();
         ensure!(
-            args.force || fs::read(&file).ok().is_none_or(|old| old == text.as_bytes()),
+            args.force || fs::read(&file).ok().is_none_or(is_ours),
             "{} exists and differs: use --force to replace it",
             file.display()
         );
@@ -134,9 +143,13 @@ async fn check(CheckArgs { places, format }: &CheckArgs) -> Result<()> {
     };
     let mut files: Vec<PathBuf> = files.map(|file| file.path()).filter(is_config).collect();
     files.sort();
+    let mut chained = Vec::new();
     for file in files {
         let text = fs::read_to_string(&file).unwrap_or_default();
         if text.contains(&format!("\"{PLUGIN}\"")) {
+            if chains_bandwidth(&text) {
+                chained.push(file.display().to_string());
+            }
             results.push((file, check_configuration(&text).await));
         }
     }
@@ -153,6 +166,10 @@ async fn check(CheckArgs { places, format }: &CheckArgs) -> Result<()> {
         };
         table.row(vec![path.display().to_string(), state.into(), message]);
     }
+    // Containers without a limit still attach.
+    for file in chained {
+        table.row(vec![file, "warning".into(), CHAINED_BANDWIDTH.into()]);
+    }
     // Missing podman settings do not fail the check. The operator may use another runtime, and one
     // of the settings matters only to containers that publish ports.
     for advice in podman::advice() {
@@ -162,6 +179,16 @@ async fn check(CheckArgs { places, format }: &CheckArgs) -> Result<()> {
     let failed = results.iter().filter(|(_, result)| result.is_err()).count();
     ensure!(failed == 0, "{failed} of {} checks failed", results.len());
     Ok(())
+}
+
+/// Whether a configuration has the reference plugin `bandwidth` after ours.
+fn chains_bandwidth(text: &str) -> bool {
+    let list: Value = serde_json::from_str(text).unwrap_or_default();
+    let plugins = list["plugins"].as_array().into_iter().flatten();
+
+    plugins
+        .skip_while(|plugin| plugin["type"] != PLUGIN)
+        .any(|plugin| plugin["type"] == "bandwidth")
 }
 
 fn check_plugin(plugin: &Path) -> Result<()> {

@@ -28,6 +28,7 @@ pub fn assignment(number: u128, spec: TaskSpec) -> TaskAssignment {
         drain: Duration::ZERO,
         ports: Vec::new(),
         generic: Generic::default(),
+        bandwidth: Default::default(),
         standalone: None,
     }
 }

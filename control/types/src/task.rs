@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::task_state::TaskState;
 use crate::{
+    bandwidth::Bandwidth,
     cause::{Cause, Failure},
     generic::Generic,
     ids::{NodeId, ServiceId, TaskId},
@@ -128,6 +129,9 @@ pub struct TaskAssignment {
     /// The generic resources that the task was assigned on its node.
     #[serde(default)]
     pub generic: Generic,
+    /// The task's bandwidth limit, which may change while it runs.
+    #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
+    pub bandwidth: Bandwidth,
     /// Set for a container that belongs to no service. Managers never set it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standalone: Option<Box<Standalone>>,

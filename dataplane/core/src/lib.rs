@@ -19,6 +19,7 @@
 //! Nothing here touches a kernel, reads a clock or draws randomness; `mesh-linux` observes and
 //! applies. Everything is ordered (`BTreeMap`), so equal inputs give equal bytes.
 
+pub mod bucket;
 mod canary;
 mod change;
 mod deprecated;

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use mesh_types::{
     Protocol,
+    bandwidth::{INBOUND_QUEUE, OUTBOUND_QUEUE},
     counters::{Counter, Sample},
 };
 use netlink_packet_route::tc::TcStats;
@@ -188,9 +189,33 @@ fn qdiscs() -> Vec<(u32, TcStats)> {
     Socket::route().ok().and_then(|mut it| rtnl::root_qdiscs(&mut it).ok()).unwrap_or_default()
 }
 
+/// Records the queues of a task's bandwidth limit, and removes them from `qdiscs`: that they delay
+/// packets is no symptom.
+fn take_bandwidth_queues(sample: &mut Sample, qdiscs: &mut Vec<(u32, TcStats)>) {
+    let Ok(mut socket) = Socket::route() else { return };
+    let mut queued = 0;
+
+    for (name, counter) in
+        [(INBOUND_QUEUE, Counter::BandwidthIn), (OUTBOUND_QUEUE, Counter::BandwidthOut)]
+    {
+        let Ok(Some(link)) = rtnl::link_named(&mut socket, name) else { continue };
+
+        for (_, qdisc) in qdiscs.extract_if(.., |(index, _)| *index == link.index) {
+            let drops = u64::from(qdisc.drops);
+            sample.set(counter, drops, drops + u64::from(qdisc.packets));
+
+            queued += u64::from(qdisc.backlog);
+            sample.set(Counter::BandwidthQueue, queued, 0);
+        }
+    }
+}
+
 /// Records the effects of qdiscs and routes that have been added to a task.
 fn additions(sample: &mut Sample) {
-    if let Some((_, qdisc)) = qdiscs().into_iter().max_by_key(|(_, it)| it.overlimits) {
+    let mut qdiscs = qdiscs();
+    take_bandwidth_queues(sample, &mut qdiscs);
+
+    if let Some((_, qdisc)) = qdiscs.into_iter().max_by_key(|(_, it)| it.overlimits) {
         sample.set(Counter::Shaped, qdisc.overlimits.into(), qdisc.packets.into());
     }
     let Ok(RouteEntries(routes)) = RouteEntries::from_file(format!("{NET}/route")) else { return };

@@ -5,6 +5,7 @@ mod attach;
 mod audit;
 mod backends;
 mod balancer;
+mod bandwidth;
 mod bpf_path;
 mod bypassed;
 mod flow_scan;

@@ -10,6 +10,7 @@
 //! program, and bpf(2) by way of `aya` (`bpf`, `bpf_sys`). Only our own objects are changed:
 //!
 //! - the interfaces `mesh-vxlan`, `mesh-esp` and `mv<10 hex digits>`, if they carry our alias;
+//! - the queues `mesh-in` and `mesh-out` in a task's namespace, and the filters that feed them;
 //! - the routes and addresses of protocol 109;
 //! - the nft tables `ip mesh`, `ip6 mesh` and `mesh-share`;
 //! - the tracked connections that tasks opened;
@@ -50,6 +51,7 @@ mod publish;
 mod reserved_ports;
 mod rtnl;
 mod sent_to;
+mod shaper;
 mod sockets;
 mod sweep;
 mod sysctl;

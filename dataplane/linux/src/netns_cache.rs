@@ -72,6 +72,8 @@ pub(crate) struct TaskTables {
     /// The ingress tc filters, by interface index. They are read only if one of the task's
     /// interfaces has a fixed MAC.
     pub(crate) ingress_filters: BTreeMap<u32, Vec<Filter>>,
+    /// Whether the queues were found to match the bandwidth limit since this was read.
+    pub(crate) is_shaped: bool,
 }
 
 /// The state of each task's namespace as last read.
@@ -113,6 +115,13 @@ impl TaskCache {
     /// notification.
     pub(crate) fn forget(&mut self, task: NetnsId) {
         self.tasks.remove(&task);
+    }
+
+    /// Sets [`TaskTables::is_shaped`].
+    pub(crate) fn mark_shaped(&mut self, task: NetnsId) {
+        if let Some(cached) = self.tasks.get_mut(&task) {
+            cached.is_shaped = true;
+        }
     }
 
     /// Returns a namespace's cached state, if it has been read.
@@ -161,6 +170,7 @@ impl TaskCache {
                 id: peer,
                 tables,
                 ingress_filters,
+                is_shaped: false,
                 all: rtnl::all_links(socket)?,
                 rules: rules::list(socket)?,
                 filters: rtnl::filters(socket, LOOPBACK_IFINDEX, rtnl::EGRESS)?,

@@ -112,6 +112,12 @@ counters! {
     CpuPressure "cpu_pressure" Time 1, 75
         "waits for a CPU"
         "raise --limit-cpu, or move work to other nodes";
+    BandwidthIn "bandwidth_in_drops" Events 10, 5
+        "is sent more than its bandwidth limit, so packets are dropped"
+        "raise `in` of the label mesh.bandwidth, or add replicas";
+    BandwidthOut "bandwidth_out_drops" Events 10, 5
+        "sends more than its bandwidth limit, so packets are dropped"
+        "raise `out` of the label mesh.bandwidth, or add replicas";
     Shaped "shaped" Events 10, 10
         "has a qdisc that limits the rate at which it sends"
         "see `tc -s qdisc` there, and raise or remove the limit";
@@ -154,6 +160,7 @@ counters! {
     Retransmissions "retransmissions" Events 10, 5
         "retransmits TCP segments, so its packets or their answers are lost"
         "look for loss or a smaller MTU on the way to its peers";
+    BandwidthQueue "bandwidth_queued_bytes" Level NEVER, 0 "waits at its bandwidth limit" "";
     Clients "clients" Peak NEVER, 0 "has accepted connections that are still open" "";
     Received "received_packets" Events NEVER, 0 "receives packets" "";
     SentBytes "sent_bytes" Events NEVER, 0 "sends bytes" "";

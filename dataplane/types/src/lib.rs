@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 pub mod balance;
+pub mod bandwidth;
 pub mod binding;
 pub mod canary;
 pub mod counters;

@@ -6,6 +6,7 @@ use ipnetwork::Ipv6Network;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    bandwidth::Bandwidth,
     ids::{EndpointId, NetworkId, Vni},
     lan::Parent,
     mac::Mac,
@@ -160,6 +161,9 @@ pub struct InterfaceSpec {
     /// Whether the task's sysctls ask for loose reverse-path filtering.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub loose_rp_filter: bool,
+    /// The task's bandwidth limit. All interfaces of a namespace share the lowest of theirs.
+    #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
+    pub bandwidth: Bandwidth,
     /// What a container may do with the interface, if that is on a local network.
     #[serde(default)]
     pub link_use: LinkUse,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::{Json, extract::State, http::StatusCode};
 use mesh_api::{Attach, Attached, AttachmentKey};
+use mesh_types::bandwidth::Bandwidth;
 
 use super::{
     error::ApiError,
@@ -21,9 +22,10 @@ fn attachments_if_member(node_api: &Shared) -> Result<Option<Arc<dyn Attachments
     }
 }
 
-/// `POST /mesh/attachments`.
+/// `POST /mesh/attachments?bandwidth=LIMIT`; the limit may be left out.
 pub(super) async fn attach(
     State(node_api): State<Shared>,
+    params: Params,
     body: Body,
 ) -> Result<Json<Attached>, ApiError> {
     let request: Attach = body.parse()?;
@@ -37,7 +39,16 @@ pub(super) async fn attach(
             return Err(ApiError::bad_request(format!("`{text}` is not a valid {field}")));
         }
     }
-    node_api.attachments()?.attach(request).await.map(Json)
+
+    let text = params.text("bandwidth");
+    if text.is_empty() {
+        return node_api.attachments()?.attach(request).await.map(Json);
+    }
+
+    let limit = text
+        .parse::<Bandwidth>()
+        .map_err(|why| ApiError::bad_request(format!("invalid bandwidth: {why}")))?;
+    node_api.attachments()?.attach_limited(request, limit).await.map(Json)
 }
 
 /// `POST /mesh/attachments/detach`.

@@ -8,6 +8,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use mesh_types::{
     EndpointId, NetworkId, NodeId, Revision, ServiceId, TaskId, Vni,
+    bandwidth::Bandwidth,
     binding::Bindings,
     generic::Generic,
     policy::Direction,
@@ -190,6 +191,9 @@ pub struct Service {
     /// The same for tasks with networks and `NET_ADMIN`. Their name for it is the next `ethN`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gateway_as_ethn: bool,
+    /// The limit of each task, if the label `mesh.bandwidth` is in effect.
+    #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
+    pub bandwidth: Bandwidth,
     /// Whether the label `mesh.publish-on` of `spec` is in effect. It is ignored if it was set
     /// under a release that did not know it. Any word parses as an interface name, so an upgrade
     /// could otherwise bind the service's ports to an interface that does not exist.

@@ -9,6 +9,7 @@ mod addresses;
 mod attachments;
 mod autoscaling;
 mod aux_addresses;
+mod bandwidth;
 mod bench_networks;
 mod bindings;
 mod canaries;

@@ -5,6 +5,7 @@
 //! with its cause. Everything that displays warnings takes the text from this module.
 
 mod abandoned;
+mod bandwidth;
 mod board;
 pub mod conflicts;
 mod copies;

@@ -13,6 +13,7 @@
 //!
 //! Tasks are independent of each other, with one exception: see `writers`.
 
+mod bandwidth;
 mod health;
 mod health_gate;
 mod interrupt;
@@ -119,6 +120,8 @@ struct Task {
     /// The last finished attempt to attach a standalone container's interfaces: the leases that it
     /// used, and its result.
     last_attach: Option<(Vec<EndpointLease>, Result<(), Failure>)>,
+    /// The assignment's bandwidth limit has changed since the last attach began.
+    has_new_limit: bool,
     /// The task may have files on disk.
     has_files: bool,
     /// The task restarts under the same id, so it has output and volumes from an earlier run.
@@ -168,6 +171,7 @@ impl Task {
             attached: Attached::No,
             attaching: None,
             last_attach: None,
+            has_new_limit: false,
             has_files: false,
             ran_before: false,
             busy: None,
@@ -357,6 +361,7 @@ impl Core {
                 let grace = |assignment: &TaskAssignment| assignment.spec.grace_period();
                 task.stop_sent &=
                     task.assignment.as_ref().is_none_or(|old| grace(old) <= grace(&assignment));
+                task.assign_limit(&mut assignment);
                 // Keep the old service labels. Once a service is removed, its tasks' assignments
                 // carry no labels, but the templates in their mounts may still need them.
                 if let Some(old) = task.assignment.take()
@@ -485,6 +490,7 @@ impl Core {
             return;
         }
         task.detect_lease_change();
+        task.detect_limit_change();
         if task.process == Process::Running && !task.watched {
             task.watched = true;
             self.actions.push_back(Action { task: id, step: Step::Watch, after: Duration::ZERO });

@@ -14,7 +14,7 @@ pub trait Plumber: Send + Sync {
     /// Attaches the interfaces of `task.leases` to `netns`, and returns once they carry traffic and
     /// names resolve. It is called again for a running task after a restart of meshd, and must then
     /// leave existing interfaces unchanged. It is also called when the leases of a standalone
-    /// container change, and then adds and removes interfaces.
+    /// container change, and then adds and removes interfaces, and when `task.bandwidth` changes.
     ///
     /// # Errors
     /// The error is shown to the user. A task that is not running yet is rejected with it.

@@ -11,7 +11,10 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use mesh_types::usage::{Traffic, Usage};
+use mesh_types::{
+    bandwidth::is_queue,
+    usage::{Traffic, Usage},
+};
 
 use crate::{
     cgroup::Cgroup,
@@ -159,8 +162,8 @@ fn disk(text: &str) -> (u64, u64) {
     (sum("rbytes="), sum("wbytes="))
 }
 
-/// Parses the traffic of each interface except the loopback from `/proc/net/dev`. A line has eight
-/// receive columns, followed by the transmit columns.
+/// Parses the traffic of each interface from `/proc/net/dev`, except the loopback and the queues of
+/// a bandwidth limit. A line has eight receive columns, followed by the transmit columns.
 fn interfaces(text: &str) -> BTreeMap<String, Traffic> {
     let parse_line = |line: &str| {
         let (name, numbers) = line.split_once(':')?;
@@ -169,7 +172,10 @@ fn interfaces(text: &str) -> BTreeMap<String, Traffic> {
         let first = |from: usize| numbers.get(from..from + 4)?.try_into().ok();
         Some((name.trim().to_owned(), Traffic { received: first(0)?, sent: first(8)? }))
     };
-    text.lines().filter_map(parse_line).filter(|(name, _)| name != "lo").collect()
+    text.lines()
+        .filter_map(parse_line)
+        .filter(|(name, _)| name != "lo" && !is_queue(name))
+        .collect()
 }
 
 #[cfg(test)]

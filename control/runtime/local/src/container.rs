@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use mesh_types::{
     NodeId, TaskId,
+    bandwidth::Bandwidth,
     generic::Generic,
     record::NO_SERVICE,
     spec::{Labels, TaskSpec},
@@ -59,6 +60,9 @@ pub struct Spec {
     /// Whether a host name with a dot resolves on overlays. It does not for a container of 0.4 or
     /// earlier, whose neighbours may rely on the outside host of that name.
     pub resolves_dotted_hostname: bool,
+    /// The limit of the label `mesh.bandwidth`. A container of 0.4 or earlier has none.
+    #[serde(skip_serializing_if = "Bandwidth::is_unlimited")]
+    pub bandwidth: Bandwidth,
     /// See [`Standalone::runtime`].
     #[serde(skip_serializing_if = "RuntimeOptions::is_default")]
     pub runtime: RuntimeOptions,
@@ -249,6 +253,7 @@ impl Container {
             drain: Duration::ZERO,
             ports: Vec::new(),
             generic: Generic::default(),
+            bandwidth: self.spec.bandwidth,
             standalone: Some(Box::new(Standalone {
                 run,
                 image_name: Some(self.spec.image_name.clone()),

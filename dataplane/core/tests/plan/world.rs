@@ -182,6 +182,7 @@ impl World {
                 default_route: ingress,
                 owns_route: false,
                 loose_rp_filter: false,
+                bandwidth: Default::default(),
                 link_use: Default::default(),
                 parent: None,
                 mtu: Mtu::ETHERNET,

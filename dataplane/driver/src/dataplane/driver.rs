@@ -472,7 +472,7 @@ impl Driver {
             Cause::Change | Cause::Timer => self.engine.follow().await,
         };
 
-        self.outputs.publish_failures(&report);
+        self.outputs.publish_failures(&report, &self.leases);
         let converged = self.failures.log_round(report);
         update(&self.inputs.encryptor.attached, Some(self.engine.bpf_path()));
         self.outputs.publish_held_ports(&self.engine);

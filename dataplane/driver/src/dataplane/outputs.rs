@@ -12,10 +12,10 @@ use mesh_dataplane::{
     ports::Shortage,
 };
 use mesh_linux::{Balancer, Engine, HostRoutes, Report, SharedTable};
-use mesh_types::{Mtu, Revision, binding::NO_ROOM, load::Fault, traffic::Identity};
+use mesh_types::{Mtu, Revision, TaskId, binding::NO_ROOM, load::Fault, traffic::Identity};
 use tokio::sync::watch;
 
-use super::{entrances::Entrances, held_ports};
+use super::{entrances::Entrances, held_ports, leases::Leases};
 use crate::{channel::update, records::Generation};
 
 /// How many network policy failures are reported as node warnings. The rest appear only in the log.
@@ -36,6 +36,8 @@ pub struct Activity {
     pub port_shortages: Vec<Shortage>,
     /// See [`Engine::used_up_shares`].
     pub used_up_shares: Vec<(SharedTable, Identity)>,
+    /// The tasks whose bandwidth limit is not in force, each with the reason.
+    pub bandwidth_failures: Vec<(TaskId, String)>,
 }
 
 pub(super) struct Outputs {
@@ -75,11 +77,19 @@ impl Outputs {
         }
     }
 
-    pub(super) fn publish_failures(&self, report: &Report) {
+    pub(super) fn publish_failures(&self, report: &Report, leases: &Leases) {
         self.failure.send_replace(report.failures.first().map(|first| first.message.clone()));
 
         let warnings = report.policy_failures.iter().take(POLICY_WARNINGS_MAX);
         self.policy_failures.send_replace(warnings.cloned().collect());
+
+        let mut unlimited = Vec::new();
+        for (task, lease) in &leases.held {
+            if let Some(why) = report.bandwidth_failures.get(&lease.netns) {
+                unlimited.push((*task, why.clone()));
+            }
+        }
+        self.activity.send_modify(|activity| activity.bandwidth_failures = unlimited);
     }
 
     /// Reports which published ports lack room, or were bound first by a local program. Logs each

@@ -8,10 +8,10 @@ use std::{
 };
 
 use mesh_dataplane::{Attachment, Hook, Key, NetnsId, Ns, Op, Stray};
-use mesh_types::{ids::EndpointId, task::InterfaceSpec};
+use mesh_types::{bandwidth::Bandwidth, ids::EndpointId, task::InterfaceSpec};
 
 pub use super::lease::Lease;
-use super::{Engine, Report, blocking};
+use super::{Engine, Report, bandwidth::limits, blocking};
 use crate::{
     error::Failure,
     netns::{Netns, NetnsPath},
@@ -45,7 +45,7 @@ pub enum AttachError {
 impl Report {
     /// Returns `lease` if its namespace was attached successfully. Otherwise returns the failures
     /// in this report that affect it.
-    fn result_for(&self, lease: Lease) -> Result<Lease, AttachError> {
+    fn result_for(&self, lease: Lease, before: &[Lease]) -> Result<Lease, AttachError> {
         let endpoints = lease.interfaces.iter().map(|i| i.endpoint).collect();
         let concerns_lease = |failure: &&Failure| match &failure.key {
             None => self.applied.is_empty(),
@@ -54,12 +54,23 @@ impl Report {
             }
             Some(key) => concerns(key, lease.netns, &endpoints),
         };
-        let reasons: Vec<String> = self
+        let mut reasons: Vec<String> = self
             .failures
             .iter()
             .filter(concerns_lease)
             .map(|failure| failure.message.clone())
             .collect();
+
+        // No interface is added without its limit. A running task keeps those that it has, and the
+        // rounds go on reporting the failure.
+        if let Some(failure) = self.bandwidth_failures.get(&lease.netns) {
+            let same_netns = before.iter().filter(|old| same(old, &lease));
+            let attached = same_netns.flat_map(|old| &old.interfaces).map(|spec| spec.endpoint);
+            if !BTreeSet::from_iter(attached).is_superset(&endpoints) {
+                reasons.push(failure.clone());
+            }
+        }
+
         if reasons.is_empty() {
             Ok(lease)
         } else {
@@ -76,11 +87,18 @@ pub(super) struct Tasks {
     leaving: Vec<Lease>,
     /// The cached state of the tasks' namespaces.
     pub(super) cache: TaskCache,
+    /// The bandwidth limits that the last round wanted.
+    pub(super) limits: BTreeMap<NetnsId, Bandwidth>,
 }
 
 impl Tasks {
     pub(super) fn new() -> Self {
-        Self { leases: Vec::new(), leaving: Vec::new(), cache: TaskCache::new() }
+        Self {
+            leases: Vec::new(),
+            leaving: Vec::new(),
+            cache: TaskCache::new(),
+            limits: BTreeMap::new(),
+        }
     }
 
     /// Opens the task namespaces that are attached or being detached, skipping those that no longer
@@ -158,6 +176,7 @@ impl Tasks {
 impl Engine {
     /// Takes over the namespaces that an earlier daemon had attached, from their persisted leases.
     pub fn restore(&mut self, leases: Vec<Lease>) {
+        self.tasks.limits = limits(&leases);
         self.tasks.leases = leases;
     }
 
@@ -209,7 +228,7 @@ impl Engine {
         self.introduce_routers(&before);
         let results: Vec<_> = leases
             .into_iter()
-            .map(|lease| lease.and_then(|lease| report.result_for(lease)))
+            .map(|lease| lease.and_then(|lease| report.result_for(lease, &before)))
             .collect();
         let failed: BTreeSet<&Path> = wanted
             .iter()

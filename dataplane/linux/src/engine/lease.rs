@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use mesh_dataplane::NetnsId;
-use mesh_types::{task::InterfaceSpec, traffic::Identity};
+use mesh_types::{bandwidth::Bandwidth, task::InterfaceSpec, traffic::Identity};
 use serde::{Deserialize, Serialize};
 
 /// A record of the interfaces attached to one namespace.
@@ -28,6 +28,10 @@ pub struct Lease {
 }
 
 impl Lease {
+    pub(super) fn bandwidth(&self) -> Bandwidth {
+        Bandwidth::lowest(self.interfaces.iter().map(|interface| interface.bandwidth))
+    }
+
     /// Whether exactly these interfaces are attached. Their `identity` fields are ignored, because
     /// leases saved by releases 1 and 2 lack them.
     #[must_use]

@@ -137,6 +137,7 @@ impl Engine {
         report.applied.extend(next.applied);
         report.healed += next.healed;
         report.policy_failures = next.policy_failures;
+        report.bandwidth_failures = next.bandwidth_failures;
         (report.failures, report.gone) = (next.failures, next.gone);
     }
 
@@ -330,6 +331,7 @@ impl Engine {
         let done = apply.apply_all(&plan.ops, &mut report.failures);
         self.bpf.forget_loads(&plan.ops);
         self.tasks.forget_changed(&plan.ops);
+        self.limit_bandwidth(&full, &round.tasks, &mut report);
         // An upgrade's migration of flows to the new tables must wait until no hook runs its old
         // BPF program. A hook still does if the operation to replace or remove that program failed.
         // A failure at a hook that had no program does not matter.

@@ -116,6 +116,14 @@ pub(crate) fn add_lan_link(
     create(socket, message, kind, data)
 }
 
+/// Creates an `ifb` link, which returns each packet to the link that redirected it.
+pub(crate) fn add_ifb(socket: &mut Socket, name: &str, mtu: u32) -> Result<(), NetlinkError> {
+    let mut message = brought_up(named(name));
+    message.attributes.push(LinkAttribute::Mtu(mtu));
+    message.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Ifb)]));
+    socket.change(request(&RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL))
+}
+
 fn create(
     socket: &mut Socket,
     mut message: LinkMessage,

@@ -14,6 +14,7 @@ mod neighbour;
 mod nsid;
 mod route;
 pub(crate) mod rules;
+pub(crate) mod shaping;
 mod sysctl;
 mod tc;
 #[cfg(test)]
@@ -25,8 +26,8 @@ pub(crate) use address::{
 };
 pub(crate) use link::{Link, link_named, links};
 pub(crate) use link_change::{
-    LinkChange, VethEnd, add_altname, add_lan_link, add_veth, add_veth_here, add_vlan, add_vxlan,
-    delete_link, deletion, is_deletion_of, set_link,
+    LinkChange, VethEnd, add_altname, add_ifb, add_lan_link, add_veth, add_veth_here, add_vlan,
+    add_vxlan, delete_link, deletion, is_deletion_of, set_link,
 };
 pub(crate) use neighbour::{add_neighbour, delete_neighbour, neighbours, speed_up_resolution};
 pub(crate) use nsid::peer_id;

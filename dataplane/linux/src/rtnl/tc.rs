@@ -26,9 +26,10 @@ pub(crate) const EGRESS: u32 = CLSACT_HANDLE | TcHandle::MIN_EGRESS as u32;
 /// The priority of our tc filters. Unlike BPF links, tc filters cannot be pinned, so a restarted
 /// daemon recognises ours by their priority and handle.
 const FILTER_PRIORITY: u32 = 0x6d65;
-const FILTER_HANDLE: u32 = 1;
+pub(super) const FILTER_HANDLE: u32 = 1;
 /// The `tcm_info` of our filters: their priority, and all protocols.
-const FILTER_INFO: u32 = (FILTER_PRIORITY << 16) | (libc::ETH_P_ALL as u16).to_be() as u32;
+pub(super) const FILTER_INFO: u32 =
+    (FILTER_PRIORITY << 16) | (libc::ETH_P_ALL as u16).to_be() as u32;
 
 /// Adds the clsact queueing discipline. Succeeds if it already exists.
 pub(crate) fn add_clsact(socket: &mut Socket, index: u32) -> Result<(), NetlinkError> {
@@ -147,13 +148,13 @@ fn parse_filter(body: &[u8]) -> Option<Filter> {
 }
 
 /// Returns the header of a queueing discipline or a filter, if it is of this kind.
-fn header_of_kind(body: &[u8], kind: &str) -> Option<TcHeader> {
+pub(super) fn header_of_kind(body: &[u8], kind: &str) -> Option<TcHeader> {
     let header = TcHeader::parse(body).ok()?;
     let found = attributes_after(&header, body).find(|found| found.kind() == libc::TCA_KIND)?;
     (text_of(found.value()) == kind).then_some(header)
 }
 
-fn tc_message(index: u32, handle: u32, parent: u32, info: u32) -> TcMessage {
+pub(super) fn tc_message(index: u32, handle: u32, parent: u32, info: u32) -> TcMessage {
     let mut message = TcMessage::with_index(index.cast_signed());
     message.header.handle = handle.into();
     message.header.parent = parent.into();
@@ -161,7 +162,7 @@ fn tc_message(index: u32, handle: u32, parent: u32, info: u32) -> TcMessage {
     message
 }
 
-fn filter_message(index: u32, handle: u32, parent: u32, info: u32) -> TcMessage {
+pub(super) fn filter_message(index: u32, handle: u32, parent: u32, info: u32) -> TcMessage {
     let mut message = tc_message(index, handle, parent, info);
     message.attributes.push(TcAttribute::Kind(TcFilterBpf::KIND.to_owned()));
     message

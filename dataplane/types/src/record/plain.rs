@@ -138,6 +138,7 @@ impl EndpointRecord {
             default_route: network.ingress,
             owns_route: false,
             loose_rp_filter: false,
+            bandwidth: Default::default(),
             link_use: Default::default(),
             parent: None,
             mtu: network.mtu.map_or(largest, |mtu| mtu.min(largest)),

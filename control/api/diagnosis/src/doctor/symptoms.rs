@@ -49,7 +49,8 @@ impl Symptom {
             (Owner::Task(id), AcceptOverflows, Outcome::Silent) => way.server == Some(id),
             (Owner::Task(id), Undelivered, Outcome::Refused) => way.server == Some(id),
             (Owner::Task(id), Counter::HidingRoutes, _)
-            | (Owner::Task(id), Undelivered | Shaped, Outcome::Silent) => {
+            | (Owner::Task(id), Undelivered | Shaped, Outcome::Silent)
+            | (Owner::Task(id), Counter::BandwidthIn | Counter::BandwidthOut, Outcome::Silent) => {
                 [way.client, way.server].contains(&Some(id))
             }
             (Owner::Node(id), Shaped | Backlog | UplinkDrops, Outcome::Silent) => {
@@ -117,7 +118,7 @@ fn collect(store: &Store, counters: &Counters, results: &PlanResults) -> Vec<Sym
 /// Whether a symptom only repeats another one of its task or node, with a misleading remedy.
 pub(super) fn is_repeat(counter: Counter, readings: &[CounterReading]) -> bool {
     let causes: &[_] = match counter {
-        Counter::Retransmissions => &[Counter::SilentPeers],
+        Counter::Retransmissions => &[Counter::SilentPeers, Counter::BandwidthOut],
         Counter::UplinkDrops => &[Counter::Shaped],
         Counter::SlowAnswers => &[Counter::SilentPeers, Counter::StuckPeers, Counter::SlowPeers],
         _ => &[],

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use mesh_api::{Attach, Attached, AttachmentKey};
+use mesh_types::bandwidth::Bandwidth;
 
 use crate::error::ApiError;
 
@@ -18,6 +19,19 @@ pub trait Attachments: Send + Sync {
     /// 503 if no manager responds, 507 if no address is free. A failed attempt leaves nothing
     /// behind.
     async fn attach(self: Arc<Self>, request: Attach) -> Result<Attached, ApiError>;
+
+    /// Like [`Attachments::attach`], and limits the namespace's bandwidth while it has the
+    /// interface.
+    ///
+    /// # Errors
+    /// Those of [`Attachments::attach`].
+    async fn attach_limited(
+        self: Arc<Self>,
+        _request: Attach,
+        _limit: Bandwidth,
+    ) -> Result<Attached, ApiError> {
+        Err(ApiError::bad_request("this node cannot limit bandwidth"))
+    }
 
     /// Removes an interface, even if no manager is reachable. A missing interface is not an error.
     ///

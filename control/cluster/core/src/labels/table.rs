@@ -8,6 +8,7 @@ use mesh_types::{
         AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Balancing, EJECT_LABEL,
         PREFER_LABEL, WEIGHT_LABEL,
     },
+    bandwidth::{BANDWIDTH_LABEL, Bandwidth},
     binding::{BINDINGS_LABEL, Bindings},
     canary::{CANARY_LABEL, TRIAL_LABEL},
     container::API_LABEL,
@@ -236,6 +237,16 @@ pub(crate) static TABLE: &[Label] = &[
         grant: Grants::None,
         ..DEFAULT
     },
+    Label {
+        key: BANDWIDTH_LABEL,
+        on: "service, standalone container",
+        value: "like `out=20mbit,in=50mbit`",
+        meaning: "the [bandwidth limit](bandwidth.md) of each task",
+        parser: Parser::Value(parse_bandwidth),
+        level: Needs::Store(Level::limits_bandwidth, Store::check_nodes_limit_bandwidth),
+        grant: Grants::None,
+        in_effect: Some(|_, service| !service.bandwidth.is_unlimited()),
+    },
     // `check::ports` parses this one, and compares it with the bindings that the service has.
     Label {
         key: BINDINGS_LABEL,
@@ -361,6 +372,10 @@ pub(crate) static TABLE: &[Label] = &[
 fn parse_balancing(key: &str, value: &str) -> Result<(), String> {
     let alone = Labels::from([(key.to_owned(), value.to_owned())]);
     Balancing::from_labels(&alone).map(drop).map_err(|error| error.to_string())
+}
+
+fn parse_bandwidth(value: &str) -> Result<(), String> {
+    value.parse::<Bandwidth>().map(drop).map_err(|error| error.to_string())
 }
 
 fn parse_volumes(value: &str) -> Result<(), String> {

@@ -44,6 +44,7 @@ fn a_label_is_refused_until_its_level() {
         ("mesh.routes", "192.0.2.0/24", 4),
         ("mesh.canary", "10%", 4),
         ("mesh.lb-eject", "true", 4),
+        ("mesh.bandwidth", "out=1mbit", 5),
         ("mesh.volumes", "stay", 5),
     ] {
         let propose = |level: u8| {

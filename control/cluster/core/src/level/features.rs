@@ -134,6 +134,11 @@ impl Level {
         self >= Self(5)
     }
 
+    /// Whether services may limit their tasks' bandwidth.
+    pub(crate) fn limits_bandwidth(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether services may have floating addresses, and share a port at different addresses.
     pub(crate) fn has_floating_addresses(self) -> bool {
         self >= Self(4)

@@ -30,7 +30,7 @@ struct Feature {
 /// The features that every node must support. A message about an outdated node names only the first
 /// feature that is in use. Network policy comes first, because an unenforced policy has no other
 /// visible symptom.
-const FEATURES: [Feature; 10] = [
+const FEATURES: &[Feature] = &[
     Feature { is_supported: Level::has_policy, name: "network policy", users: Store::policy_users },
     Feature { is_supported: Level::has_nat, name: "nodes behind NAT", users: behind_nat },
     Feature { is_supported: Level::grows_networks, name: "networks that have grown", users: grown },
@@ -49,7 +49,13 @@ const FEATURES: [Feature; 10] = [
     Feature { is_supported: Level::has_layer2, name: "routes or multicast", users: with_layer2 },
     Feature { is_supported: Level::counts_outcomes, name: "canaries", users: with_canary },
     Feature { is_supported: Level::has_routed_addresses, name: "routed addresses", users: routed },
+    Feature { is_supported: Level::limits_bandwidth, name: "bandwidth limits", users: limited },
 ];
+
+fn limited(store: &Store) -> BTreeSet<&str> {
+    let users = store.services.values().filter(|service| !service.bandwidth.is_unlimited());
+    users.map(|service| service.spec.name.as_str()).collect()
+}
 
 fn with_canary(store: &Store) -> BTreeSet<&str> {
     let users = store.services.values().filter(|service| service.canary.is_some());

@@ -5,13 +5,14 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use mesh_types::{
     NetworkId, Revision, ServiceId, TaskId,
+    bandwidth::Bandwidth,
     spec::{EndpointMode, ServiceMode, ServiceSpec, VIP_LABEL},
     task::TaskState,
 };
 
 use super::{
-    ApplyContext, MAX_REPLICAS, Store, bindings::bindings, every_node::publishes_sctp, names,
-    routes::Routes, vips::FixedVips,
+    ApplyContext, MAX_REPLICAS, Store, bandwidth::requested_bandwidth, bindings::bindings,
+    every_node::publishes_sctp, names, routes::Routes, vips::FixedVips,
 };
 use crate::{
     access::only_scales,
@@ -33,6 +34,7 @@ pub(crate) fn sets_label(key: &str, spec: &ServiceSpec, old: Option<&Service>) -
 struct InEffect {
     bindings: bool,
     policy: bool,
+    bandwidth: Bandwidth,
 }
 
 /// What the labels of a spec lease for its service.
@@ -45,7 +47,11 @@ struct Leases {
 
 impl Store {
     fn in_effect(&self, spec: &ServiceSpec, old: Option<&Service>) -> InEffect {
-        InEffect { bindings: self.will_bind(spec, old), policy: self.will_have_policy(spec, old) }
+        InEffect {
+            bindings: self.will_bind(spec, old),
+            policy: self.will_have_policy(spec, old),
+            bandwidth: self.choose_bandwidth(spec, old),
+        }
     }
 
     pub(super) fn create_service(
@@ -98,6 +104,7 @@ impl Store {
             job: JobRun::first(spec, at.now_ms),
             gateway_as_eth0: self.level.renames_gateways(),
             gateway_as_ethn: self.level.numbers_gateways(),
+            bandwidth: in_effect.bandwidth,
             binds: in_effect.bindings,
             previous_binds: false,
             has_policy: in_effect.policy,
@@ -219,6 +226,7 @@ impl Store {
                 service.previous_floating = std::mem::take(&mut service.floating);
             }
             (service.binds, service.has_policy) = (in_effect.bindings, in_effect.policy);
+            service.bandwidth = in_effect.bandwidth;
             (service.canary, service.failed_canary) = (canary.or(service.canary), None);
             service.failed_update = failed_update;
             service.cut_connections_ms = None;
@@ -369,13 +377,16 @@ impl Store {
                 service.spec.name
             ))
         })?;
-        let in_effect =
-            InEffect { bindings: service.previous_binds, policy: service.previous_has_policy };
+        let active = service.without_ignored_labels(&previous);
+        let in_effect = InEffect {
+            bindings: service.previous_binds,
+            policy: service.previous_has_policy,
+            bandwidth: requested_bandwidth(&active),
+        };
         // A lease that can no longer be had must not keep a bad release in place.
         let FixedVips { vips, mut unmet } = self.fixed_vips(&previous, Some(service));
         let (floating, lost) = self.restored_floating(&previous, service);
         unmet.extend(lost);
-        let active = service.without_ignored_labels(&previous);
         let dns_names = self.choose_dns_names(&active, Some(service)).unwrap_or_else(|why| {
             unmet.push(why);
             self.dns_names_of(id)
@@ -485,6 +496,7 @@ impl Store {
         if in_effect.policy {
             self.check_policy(spec, old)?;
         }
+        self.check_bandwidth(spec, in_effect.bandwidth, old)?;
         self.check_bindings(spec, in_effect.bindings, old)
     }
 }

@@ -141,6 +141,7 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
     let node = assigned_node(task)?;
     let understood = store.nodes.get(&node).is_some_and(|node| node.understands(&task.spec));
     let spec = || TaskSpec { host_ports: task.host_ports.clone(), ..task.spec.clone() };
+    let service = store.services.get(&task.service);
     let assignment = TaskAssignment {
         id: task.id,
         name: task.name(),
@@ -160,6 +161,7 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
         drain: drain(store, task),
         ports: target_ports(store, task),
         generic: task.generic.clone(),
+        bandwidth: service.map(|service| service.bandwidth).unwrap_or_default(),
         standalone: None,
     };
     Some(access::tasks::limit(store, task, assignment))

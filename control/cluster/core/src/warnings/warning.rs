@@ -64,6 +64,7 @@ kinds! {
     BindingsIgnored "bindings_ignored" "A `mesh.publish-on` label from an old release is ignored.";
     PolicyIgnored "policy_ignored" "A label that looks like network policy has no effect.";
     PolicyPeer "policy_peer" "A rule names a service that does not exist.";
+    Bandwidth "bandwidth" "A bandwidth limit is not in force.";
     PidsLimit "pids_limit" "A task has reached its process limit.";
     CpuLimit "cpu_limit" "A task keeps being throttled at its CPU limit.";
     Symptom "symptom" "A counter of a task or of a node's uplink keeps showing a problem.";

@@ -92,6 +92,7 @@ pub(crate) fn specs(
             default_route: default_route_lease == Some(lease),
             owns_route: task.standalone.is_some(),
             loose_rp_filter: task.spec.container.has_loose_rp_filter(),
+            bandwidth: task.bandwidth,
             link_use: link_use(task),
             parent: network.and_then(NetworkRecord::parent).cloned(),
             mtu: match (lease.kind, network.and_then(|n| n.mtu)) {

@@ -33,7 +33,9 @@ use mesh_control::model::{Attachment, AttachmentSpec, Interface};
 use mesh_driver::{dataplane, timer::sleep_aligned};
 use mesh_executor::persist::may_block;
 use mesh_types::{
-    TaskId, error_chain,
+    TaskId,
+    bandwidth::Bandwidth,
+    error_chain,
     record::{RecordSet, Subnet},
     task::{EndpointLease, TaskAssignment},
 };
@@ -403,7 +405,11 @@ impl Attached {
         Some((record, described))
     }
 
-    async fn add(&self, request: Attach) -> Result<mesh_api::Attached, AttachError> {
+    async fn add(
+        &self,
+        request: Attach,
+        limit: Bandwidth,
+    ) -> Result<mesh_api::Attached, AttachError> {
         let key = request.key.clone();
         let (address, address6) = addresses::requested(&request, &self.subnets(&key.network))?;
         let mac = request.mac.as_deref().map(str::parse).transpose();
@@ -436,7 +442,10 @@ impl Attached {
             // on `0.0.0.0`. The current plugin sends them, so ignore that difference.
             let is_earlier = existing.bindings.is_empty() && !request.bindings.needs_support();
             let bindings = if is_earlier { Default::default() } else { request.bindings };
-            if *existing != (Attach { netns: existing.netns.clone(), bindings, ..request }) {
+            let old_limit = before.limits.get(&key.interface).copied().unwrap_or_default();
+            if old_limit != limit
+                || *existing != (Attach { netns: existing.netns.clone(), bindings, ..request })
+            {
                 return Err(AttachError::Conflict(format!(
                     "container {} already has {} on network {}, with other settings: detach it \
                      first",
@@ -461,6 +470,9 @@ impl Attached {
             starting: request.service.is_some(),
         });
         wanted.requests.push(request);
+        if !limit.is_unlimited() {
+            wanted.limits.insert(key.interface.clone(), limit);
+        }
         let _expected = self.dataplane.expect_attach();
         let leased = match self.files.create_dir() {
             Ok(()) => self.lease(&wanted).await.map_err(AttachError::from),
@@ -593,6 +605,7 @@ impl Attached {
             netns: observed.id,
             boot: self.boot.clone(),
             requests: Vec::new(),
+            limits: BTreeMap::new(),
             unfinished: None,
             standalone: false,
         };

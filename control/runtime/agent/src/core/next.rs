@@ -215,6 +215,7 @@ impl Task {
         let assignment = Box::new(self.assignment.clone()?);
         let netns = self.netns.clone()?;
         self.attached = Attached::Maybe;
+        self.has_new_limit = false;
         self.attaching = self.is_standalone().then(|| assignment.leases.clone());
         Some((StepKind::Attach, Step::Attach(assignment, netns)))
     }

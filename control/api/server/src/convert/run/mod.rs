@@ -24,6 +24,7 @@ use mesh_image::{Image, files};
 use mesh_local::{RestartPolicy, Spec};
 use mesh_types::{
     TaskId,
+    bandwidth::{BANDWIDTH_LABEL, Bandwidth},
     container::Container,
     spec::{Runtime, TaskSpec},
     template::quoted,
@@ -89,6 +90,8 @@ pub(crate) fn container(
     // Collect the mounts before `apply_image` merges the image's volumes into the request. Those
     // volumes must stay out of the list, because the executor mounts them itself.
     let mounts = storage::mounts(&input, inherited)?;
+    // An image's label sets no limit.
+    let bandwidth = bandwidth(&input, network_of)?;
     defaults::apply_image(&mut input, image);
     defaults::apply_engine(&mut input.host_config);
     input.working_dir = cleaned(input.working_dir);
@@ -105,6 +108,7 @@ pub(crate) fn container(
         domain: domain(&input)?,
         open_links: true,
         resolves_dotted_hostname: true,
+        bandwidth,
         auto_remove: input.host_config.auto_remove,
         // As in Docker, a container with a terminal keeps its stdin open when a client detaches.
         stdin_once: input.stdin_once && !input.tty,
@@ -115,6 +119,24 @@ pub(crate) fn container(
     runtime::set(&mut spec, &input.host_config, ipc_of, more)?;
     set_updatable(&mut spec, &input.host_config)?;
     Ok((spec, warnings))
+}
+
+fn bandwidth(
+    input: &api::ContainerCreate,
+    network_of: Option<TaskId>,
+) -> Result<Bandwidth, ApiError> {
+    let Some(label) = input.labels.get(BANDWIDTH_LABEL) else { return Ok(Bandwidth::default()) };
+
+    if network_of.is_some() || input.host_config.network_mode == api::HOST_NETWORK {
+        return Err(ApiError::bad_request(format!(
+            "the label {BANDWIDTH_LABEL} cannot limit a container that shares the network of the \
+             host or of another container: remove the label, or use another network"
+        )));
+    }
+
+    label
+        .parse::<Bandwidth>()
+        .map_err(|why| ApiError::bad_request(format!("invalid label {BANDWIDTH_LABEL}: {why}")))
 }
 
 /// Applies the body of `POST /containers/{id}/update`, in which a zero value means no change.

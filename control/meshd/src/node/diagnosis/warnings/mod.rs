@@ -5,6 +5,7 @@
 //! last for several polls before it becomes a warning, and the numbers in a warning's text are
 //! refreshed only now and then.
 
+mod bandwidth;
 mod conflict;
 mod contact;
 mod cpu;
@@ -182,6 +183,7 @@ impl OtherChecks {
             found.extend(shims.poll(sources));
             slow_exits.report(sources, poll);
             found.extend(port_room::poll(sources));
+            found.extend(bandwidth::poll(sources));
             found.extend(table_shares::poll(sources));
             found.extend(resolver_shares::poll(sources));
             found.extend(floating_failures(sources));

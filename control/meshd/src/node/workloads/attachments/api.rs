@@ -7,6 +7,7 @@ use http::StatusCode;
 use mesh_api::{self as api, Attach, AttachmentKey};
 use mesh_control::command::Rejection;
 use mesh_server::{ApiError, attachments::Attachments};
+use mesh_types::bandwidth::Bandwidth;
 
 use super::{Attached, AttachmentsRequest, Record, error::AttachError, managers::ManagerError};
 
@@ -20,7 +21,15 @@ async fn run_to_completion<T: Send + 'static>(
 #[async_trait]
 impl Attachments for Attached {
     async fn attach(self: Arc<Self>, request: Attach) -> Result<api::Attached, ApiError> {
-        run_to_completion(async move { self.add(request).await }).await
+        self.attach_limited(request, Bandwidth::default()).await
+    }
+
+    async fn attach_limited(
+        self: Arc<Self>,
+        request: Attach,
+        limit: Bandwidth,
+    ) -> Result<api::Attached, ApiError> {
+        run_to_completion(async move { self.add(request, limit).await }).await
     }
 
     async fn detach(self: Arc<Self>, key: AttachmentKey) -> Result<(), ApiError> {

@@ -79,6 +79,7 @@ impl Attached {
             netns: NetnsId { dev: 0, ino: 0 },
             boot: self.boot.clone(),
             requests: Vec::new(),
+            limits: Default::default(),
             unfinished: None,
             standalone: true,
         };

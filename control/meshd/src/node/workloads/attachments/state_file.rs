@@ -1,7 +1,7 @@
 //! Persists each of this node's attachments in a file of its own, so that they survive a restart of
 //! the daemon.
 
-use std::{fs, io, path::PathBuf};
+use std::{collections::BTreeMap, fs, io, path::PathBuf};
 
 use mesh_api::{Attach, Attached, AttachmentKey};
 use mesh_control::model::{Attachment, AttachmentSpec};
@@ -9,6 +9,7 @@ use mesh_dataplane::NetnsId;
 use mesh_executor::persist::{may_block, write_unsynced};
 use mesh_types::{
     TaskId,
+    bandwidth::Bandwidth,
     record::NO_SERVICE,
     spec::TaskSpec,
     task::{TaskAssignment, TaskState},
@@ -33,6 +34,9 @@ pub(super) struct Record {
     /// The request that created each interface.
     #[serde(rename = "asked")]
     pub(super) requests: Vec<Attach>,
+    /// The bandwidth limits that came with these requests, by interface.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) limits: BTreeMap<String, Bandwidth>,
     /// The interface that is being plugged in. If this is set at startup, the previous daemon
     /// stopped during the attach. The container runtime saw a failure, so the attach is rolled
     /// back.
@@ -108,6 +112,7 @@ impl Record {
         spec.interfaces.retain(|interface| interface.ifname != ifname);
         leases.retain(|lease| lease.name.as_deref() != Some(ifname));
         services.remove(ifname);
+        self.limits.remove(ifname);
         self.requests.retain(|request| request.key.interface != ifname);
         self.unfinished.take_if(|key| key.interface == ifname);
         self
@@ -139,6 +144,7 @@ impl Record {
             drain: Default::default(),
             ports: Vec::new(),
             generic: Default::default(),
+            bandwidth: Bandwidth::lowest(self.limits.values().copied()),
             standalone: None,
         }
     }
@@ -206,6 +212,7 @@ mod tests {
             netns: NetnsId { dev: 0, ino: 0 },
             boot: String::new(),
             requests: vec![request],
+            limits: BTreeMap::new(),
             unfinished: None,
             standalone: false,
         };

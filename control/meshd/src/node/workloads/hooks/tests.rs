@@ -68,6 +68,7 @@ impl Fixture {
                 default_route: *ifname == "gw0",
                 owns_route: false,
                 loose_rp_filter: false,
+                bandwidth: Default::default(),
                 link_use: Default::default(),
                 parent: None,
                 mtu: Mtu::ETHERNET,

@@ -1,0 +1,36 @@
+//! Names the running tasks and containers whose bandwidth limit is not in force.
+
+use mesh_control::warnings::Kind;
+
+use super::{finding::Finding, sources::Sources};
+
+const POLLS: u64 = 2;
+/// A missing module affects every limited task, and the node's other warnings need room too.
+const WARNINGS_MAX: usize = 8;
+
+pub(super) fn poll(sources: &Sources<'_>) -> Vec<Finding> {
+    let failures = sources.dataplane.activity.borrow().bandwidth_failures.clone();
+
+    let mut found = Vec::new();
+    for (id, why) in failures.into_iter().take(WARNINGS_MAX) {
+        let view = sources.agent.snapshot();
+        let finding = match view.tasks.get(&id).map(|task| &task.assignment) {
+            Some(task) if task.standalone.is_none() => {
+                let service = (task.service, task.service_name.clone());
+                Finding::new(Kind::Bandwidth, POLLS, "", &why).with_service(Some(service))
+            }
+            container => {
+                let records = sources.records.borrow();
+                let attached = records.endpoints.values().find(|endpoint| endpoint.task == id);
+                let name = match (container, attached) {
+                    (Some(container), _) => container.name.clone(),
+                    (None, Some(endpoint)) => endpoint.task_name.clone(),
+                    (None, None) => id.to_string(),
+                };
+                Finding::new(Kind::Bandwidth, POLLS, id, &format!("container {name}: {why}"))
+            }
+        };
+        found.push(finding);
+    }
+    found
+}

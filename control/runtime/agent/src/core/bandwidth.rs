@@ -1,0 +1,25 @@
+//! Applies a new bandwidth limit to a running task, by attaching the task again.
+
+use super::*;
+
+impl Task {
+    /// Compares the limit of the task's next assignment with the current one.
+    pub(super) fn assign_limit(&mut self, next: &mut TaskAssignment) {
+        let Some(current) = &self.assignment else { return };
+
+        // The managers no longer know the limit of a removed service, whose tasks may still send.
+        if next.desired > TaskState::Running {
+            next.bandwidth = current.bandwidth;
+        }
+        self.has_new_limit |= next.bandwidth != current.bandwidth;
+    }
+
+    /// Schedules the attach. Its end reports the task as running, so the task's start comes first.
+    pub(super) fn detect_limit_change(&mut self) {
+        let is_steady = self.busy.is_none() && self.opening.is_none() && self.wanted().is_some();
+
+        if self.has_new_limit && is_steady && self.attached == Attached::Yes {
+            self.attached = Attached::Maybe;
+        }
+    }
+}

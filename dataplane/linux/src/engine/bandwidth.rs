@@ -1,0 +1,82 @@
+//! Reconciles the tasks' bandwidth limits, after the plan has created their interfaces. A namespace
+//! without a limit costs no system call, and one with a limit only when it was read again.
+
+use std::collections::BTreeMap;
+
+use mesh_dataplane::{Desired, Key, NetnsId};
+use mesh_types::{bandwidth::Bandwidth, lan::Mode};
+
+use super::{Engine, Lease, Report};
+use crate::{
+    netns_cache::TaskNs,
+    shaper::{ShapeError, is_queue, shape},
+};
+
+/// The limits of the namespaces that have any.
+pub(super) fn limits(leases: &[Lease]) -> BTreeMap<NetnsId, Bandwidth> {
+    let all = leases.iter().map(|lease| (lease.netns, lease.bandwidth()));
+    all.filter(|(_, limit)| !limit.is_unlimited()).collect()
+}
+
+impl Engine {
+    pub(super) fn limit_bandwidth(
+        &mut self,
+        full: &Desired,
+        tasks: &BTreeMap<NetnsId, TaskNs>,
+        report: &mut Report,
+    ) {
+        // A teardown keeps the leases, but wants nothing in their namespaces.
+        let mut wanted = limits(&self.tasks.leases);
+        wanted.retain(|netns, _| full.objects.contains_key(&Key::Loopback(*netns)));
+        let before = std::mem::replace(&mut self.tasks.limits, wanted);
+
+        for (&netns, task) in tasks {
+            let limit = self.tasks.limits.get(&netns).copied().unwrap_or_default();
+            let is_same = before.get(&netns).copied().unwrap_or_default() == limit;
+            if is_same && !self.may_differ(netns, limit) {
+                continue;
+            }
+
+            match self.shape_task(netns, task, limit) {
+                Ok(false) => self.tasks.cache.mark_shaped(netns),
+                Ok(true) => {
+                    // The cache forgets a namespace to which the plan has added an interface.
+                    let is_repair = is_same && self.tasks.cache.get(netns).is_some();
+                    report.healed += usize::from(is_repair);
+                    report.applied.push(format!("change the bandwidth limit in {netns}"));
+                }
+                Err(error) => {
+                    let message = format!("cannot set the bandwidth limit: {error}");
+                    report.bandwidth_failures.insert(netns, message);
+                    self.tasks.cache.forget(netns);
+                }
+            }
+        }
+    }
+
+    /// Whether a namespace must be compared with its unchanged limit.
+    fn may_differ(&self, netns: NetnsId, limit: Bandwidth) -> bool {
+        let cached = self.tasks.cache.get(netns);
+        if limit.is_unlimited() {
+            cached.is_some_and(|cached| cached.tables.links.iter().any(is_queue))
+        } else {
+            cached.is_none_or(|cached| !cached.is_shaped)
+        }
+    }
+
+    fn shape_task(
+        &self,
+        netns: NetnsId,
+        task: &TaskNs,
+        limit: Bandwidth,
+    ) -> Result<bool, ShapeError> {
+        let leases = self.tasks.leases.iter().filter(|lease| lease.netns == netns);
+        let mut parents = leases.flat_map(|lease| &lease.interfaces).flat_map(|spec| &spec.parent);
+        if limit.inbound.is_some() && parents.any(|parent| parent.mode == Mode::L3s) {
+            return Err(ShapeError::L3s);
+        }
+
+        let interfaces = Vec::from_iter(task.index_of.values().copied());
+        task.netns.visit(&self.node_netns, || Ok(shape(&interfaces, limit)))?
+    }
+}
