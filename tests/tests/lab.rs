@@ -594,6 +594,14 @@ fn main() -> ExitCode {
             ..DEFAULT
         },
         Plan {
+            name: "long-bandwidth",
+            topology: Topology { managers: 1, workers: 1, ..FIVE },
+            registry: true,
+            alone: true,
+            groups: &[cases::bandwidth::GROUP],
+            ..DEFAULT
+        },
+        Plan {
             name: "long-order",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             alone: true,

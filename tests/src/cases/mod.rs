@@ -4,6 +4,7 @@
 pub mod affinity;
 pub mod availability;
 pub mod balance;
+pub mod bandwidth;
 pub mod bench;
 pub mod bindings;
 pub mod bpf_path;

@@ -41,6 +41,7 @@ const FEATURES: &[Feature] = &[
     Feature { name: "host names with a dot", check: a_host_name_names_the_old_worker, ports: &[] },
     Feature { name: "login", check: a_group_is_mapped_beside_the_old_worker, ports: &[] },
     Feature { name: "routed addresses", check: a_routed_pool_waits_for_the_old_worker, ports: &[] },
+    Feature { name: "bandwidth limits", check: a_limit_waits_for_the_old_worker, ports: &[] },
     Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
     Feature {
         name: "volume move",
@@ -65,6 +66,7 @@ const SINCE_0_4: &[Feature] = &[
 /// refused with an error that has the word beside it.
 const NEED_NEW_MANAGERS: &[(&str, &str)] = &[
     ("service create --detach --label mesh.volumes=stay busybox", "mesh.volumes"),
+    ("service create --detach --label mesh.bandwidth=in=1mbit busybox", "mesh.bandwidth"),
     ("volume move shop_rows m2", "volume"),
     ("volume use shop_rows w1", "volume"),
     ("user create bakers --role viewer --group bakers", "login"),
@@ -138,6 +140,11 @@ fn a_container_runs_on_the_old_worker(c: &Cluster) -> Result<()> {
     let volumes = cli.ok(WORKER, "volume ls -q")?;
     ensure!(volumes == "plain", "the worker has the volumes {volumes:?}");
     Ok(())
+}
+
+fn a_limit_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
+    c.meshctl("m1", "service update --detach --label-add mesh.bandwidth=out=1mbit standing")?
+        .refused(&["mesh.bandwidth", WORKER])
 }
 
 /// Only managers know of logins.

@@ -22,7 +22,7 @@ const SLICES: &[&str] = &[
     "kernels/4",
     "labs/long-team labs/long-login labs/long-clients labs/long-readdress labs/long-wireguard",
     "arm64",
-    "labs/long-few labs/long-ebpf labs/long-order",
+    "labs/long-few labs/long-ebpf labs/long-order labs/long-bandwidth",
     "deny",
     "kernels/5",
     "labs/long-homes labs/long-distance labs/long-slow labs/long-releases",

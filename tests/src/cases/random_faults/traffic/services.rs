@@ -12,7 +12,7 @@ use crate::{
 /// It has a task on each node, which also hosts that node's clients.
 pub(in crate::cases::random_faults) const EACH: &str = "each";
 pub(super) const GATEWAY: &str = "gateway";
-/// It has the [`routed`] addresses.
+/// It has the [`routed`] addresses, and a bandwidth limit.
 pub(super) const EDGE: &str = "edge";
 /// These two share a port, each at its own floating addresses.
 pub(super) const FLOATING: [(&str, [IpAddr; 2]); 2] =
@@ -64,7 +64,8 @@ pub(super) fn use_routed(c: &Cluster, is_wanted: bool) -> Result<()> {
     }
 
     let ports = publish("ingress", FLOATING_PORT);
-    service(c, EDGE, &format!("--replicas 2 --address {} {ports}", joined(&bgp::ROUTED)), SERVER)
+    let options = "--replicas 2 --label mesh.bandwidth=out=5mbit,in=5mbit";
+    service(c, EDGE, &format!("{options} --address {} {ports}", joined(&bgp::ROUTED)), SERVER)
 }
 
 fn service(c: &Cluster, name: &str, options: &str, script: &str) -> Result<()> {

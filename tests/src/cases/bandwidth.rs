@@ -1,0 +1,351 @@
+//! Bandwidth limits of services, standalone containers and CNI, measured with iperf3.
+
+use std::{
+    io::Read as _,
+    net::{IpAddr, TcpListener, UdpSocket},
+    path::Path,
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use mesh_lab::{DaemonSignal, Lab};
+use serde_json::{Value, json};
+
+use super::{
+    cni::{Container, check_success, refused},
+    containers::push,
+    group,
+    restart::netns,
+};
+use crate::cluster::{Cluster, SOON, Task, WHOAMI, eventually};
+
+group!("bandwidth": one_limit_holds_on_every_path, a_limit_changes_and_is_repaired_in_place,
+    a_flood_is_counted_and_starves_no_lookup, a_limit_that_cannot_hold_says_why,
+    a_container_has_the_limit_of_its_label, cni_sets_and_removes_a_limit,
+    the_largest_datagram_passes_a_low_limit, a_job_sends_its_last_data_after_its_exit);
+
+const LABEL: &str = "mesh.bandwidth=out=20mbit,in=50mbit";
+const OUT: f64 = 20.0;
+const IN: f64 = 50.0;
+/// A rate that shows that neither limit is in force.
+const UNLIMITED: f64 = 2.0 * IN;
+const SERVERS: &str = "iperf3 -s -p 5202 & exec iperf3 -s";
+
+/// Runs a script in a network namespace, also while its node's daemon is down.
+fn sh(c: &Cluster, netns: &Path, script: &str) -> Result<String> {
+    c.on("m1", &["nsenter", &format!("--net={}", netns.display()), "sh", "-ec", script])?.ok()
+}
+
+/// BBR's start overshoots a queue, and a run of one second would mostly measure its recovery.
+fn iperf(target: &str) -> String {
+    format!("iperf3 --json --time 1 --congestion cubic --connect-timeout 2000 --client {target}")
+}
+
+/// The received Mbit/s in a report of iperf3.
+fn mbits(report: &str) -> Result<f64> {
+    let report: Value = serde_json::from_str(report)?;
+    let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
+    Ok(bits.with_context(|| format!("iperf3: {}", report["error"]))? / 1e6)
+}
+
+fn measure(c: &Cluster, from: &Path, target: &str) -> Result<f64> {
+    mbits(&sh(c, from, &iperf(target))?)
+}
+
+/// A busy machine can lower a rate, so a low one is measured again. A high one fails at once.
+fn check_rate(what: &str, limit: f64, measure: impl Fn() -> Result<f64>) -> Result<()> {
+    let rate = eventually(what, SOON, || {
+        let rate = measure()?;
+        ensure!(rate >= 0.9 * limit, "{rate:.1} of {limit} Mbit/s");
+        Ok(rate)
+    })?;
+
+    println!("    {what}: {rate:.1} of {limit} Mbit/s");
+    ensure!(rate <= 1.1 * limit, "{what}: {rate:.1} of {limit} Mbit/s");
+    Ok(())
+}
+
+/// Checks both directions of [`LABEL`], as the limited client of `server`.
+fn check_limits(c: &Cluster, limited: &Path, server: &str) -> Result<()> {
+    check_rate(&format!("to {server}"), OUT, || measure(c, limited, server))?;
+    check_rate(&format!("from {server}"), IN, || measure(c, limited, &format!("{server} -R")))
+}
+
+fn wait_unlimited(c: &Cluster, from: &Path, target: &str) -> Result<()> {
+    eventually("the limit to end", SOON, || {
+        let rate = measure(c, from, target)?;
+        ensure!(rate > UNLIMITED, "{rate:.1} Mbit/s");
+        Ok(())
+    })
+}
+
+fn wait_until(c: &Cluster, netns: &Path, script: &str) -> Result<()> {
+    eventually(script, SOON, || sh(c, netns, script).map(drop))
+}
+
+fn start(c: &Cluster, name: &str, node: &str, options: &str, script: &str) -> Result<Task> {
+    let all = format!("--name {name} --constraint node.hostname=={node} --network app {options}");
+    c.service_args(&Vec::from_iter(all.split_whitespace()), &["sh", "-c", script])?;
+    Ok(c.wait_running(name, 1)?.remove(0))
+}
+
+/// Creates the dual-stack network `app`, and an unlimited server on m1.
+fn start_peer(c: &Cluster) -> Result<Task> {
+    c.network("--attachable --ipv6 app")?;
+    start(c, "peer", "m1", "", SERVERS)
+}
+
+fn update(c: &Cluster, options: &str) -> Result<()> {
+    c.meshctl("m1", &format!("service update --detach {options} slow"))?.ok().map(drop)
+}
+
+fn one_limit_holds_on_every_path(c: &Cluster) -> Result<()> {
+    c.network("--ipv6 app")?;
+    c.network("--ipv6 --opt encrypted=false clear")?;
+    let far = start(c, "far", "m1", "--network clear", SERVERS)?;
+    let near = start(c, "near", "w1", "", SERVERS)?;
+
+    let options = format!("--network clear --publish 5201:5201 --label {LABEL}");
+    let slow = start(c, "slow", "w1", &options, &format!("tc qdisc; {SERVERS}"))?;
+    let inside = netns(c, &slow)?;
+
+    let at_start = c.meshctl("m1", "service logs --raw slow")?.ok()?;
+    ensure!(at_start.contains("rate 20Mbit"), "the task began without its limit: {at_start}");
+    let of_others = sh(c, &netns(c, &near)?, "ip link; tc qdisc show dev eth0")?;
+    ensure!(!of_others.contains("mesh-") && !of_others.contains("clsact"), "{of_others}");
+
+    for (server, network) in [(&near, "app"), (&far, "app"), (&far, "clear")] {
+        for address in server.addresses_on(network)? {
+            check_limits(c, &inside, &address.to_string())?;
+        }
+    }
+
+    for (target, limit) in [("192.0.2.11", IN), ("192.0.2.21 -R", OUT)] {
+        let script = iperf(target);
+        check_rate(target, limit, || mbits(&c.on("client", &["sh", "-c", &script])?.ok()?))?;
+    }
+
+    let mut outside = c.lab.exec("client", &["iperf3", "-s", "--logfile", "/dev/null"]).spawn()?;
+    let checked = check_limits(c, &inside, "198.51.100.7");
+    outside.kill()?;
+    outside.wait()?;
+    checked?;
+
+    // The runs do not begin at the same moment, which a longer time makes up for.
+    let first = format!("{} --time 3", far.addresses["app"]);
+    let second = format!("{} --time 3 --port 5202", far.addresses["clear"]);
+    check_rate("two networks at once", OUT, || {
+        thread::scope(|scope| {
+            let other = scope.spawn(|| measure(c, &inside, &first));
+            let own = measure(c, &inside, &second)?;
+            Ok(own + other.join().map_err(|_| anyhow!("a thread panicked"))??)
+        })
+    })
+}
+
+fn a_limit_changes_and_is_repaired_in_place(c: &Cluster) -> Result<()> {
+    let peer = start_peer(c)?;
+    let server = &peer.addresses["app"];
+    let slow = start(c, "slow", "w1", "", SERVERS)?;
+    let inside = netns(c, &slow)?;
+
+    update(c, "--label-add mesh.bandwidth=out=100mbit")?;
+    wait_until(c, &inside, "tc qdisc | grep 'rate 100Mbit'")?;
+
+    // The waiting GSO frames exceed the next burst, and must not block the queue.
+    thread::scope(|scope| {
+        scope.spawn(|| measure(c, &inside, &format!("{server} --time 3")));
+        wait_until(c, &inside, "tc -s qdisc | grep 'backlog [1-9]'")?;
+        update(c, &format!("--label-add {LABEL}"))
+    })?;
+    wait_until(c, &inside, "tc qdisc | grep 'rate 20Mbit'")?;
+    check_limits(c, &inside, server)?;
+
+    for damage in [
+        "ip link del mesh-out",
+        "ip link set mesh-out down",
+        "tc qdisc del dev mesh-out root",
+        "tc qdisc change dev mesh-out root tbf rate 1gbit burst 1m limit 1m",
+        "tc qdisc del dev eth0 clsact",
+        "ip link del eth0",
+    ] {
+        sh(c, &inside, damage)?;
+        let is_whole = "tc qdisc | grep 'rate 20Mbit'; ip link show up | grep mesh-out; \
+                        tc filter show dev eth0 egress | grep mesh-out";
+        wait_until(c, &inside, is_whole).context(damage)?;
+    }
+
+    let queues = "ip -o link show type ifb; tc qdisc | grep tbf";
+    let before = sh(c, &inside, queues)?;
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    let without_daemon = check_limits(c, &inside, server);
+    c.lab.restart_daemon_with("w1", &[])?;
+    without_daemon?;
+    check_limits(c, &inside, server)?;
+    ensure!(sh(c, &inside, queues)? == before, "the next daemon replaced the queues");
+
+    update(c, "--label-rm mesh.bandwidth")?;
+    wait_until(c, &inside, "! ip link | grep mesh-")?;
+    wait_unlimited(c, &inside, server)?;
+
+    update(c, "--rollback")?;
+    wait_until(c, &inside, "tc qdisc | grep 'rate 20Mbit'")?;
+
+    let tasks = c.tasks("slow")?;
+    ensure!(tasks.len() == 1 && tasks[0].state == "running", "{tasks:?}");
+    Ok(())
+}
+
+fn a_flood_is_counted_and_starves_no_lookup(c: &Cluster) -> Result<()> {
+    let peer = start_peer(c)?;
+    let slow = start(c, "slow", "w1", "--label mesh.bandwidth=out=100kbit", SERVERS)?;
+    let inside = netns(c, &slow)?;
+    let socket = Lab::inside_netns(&inside, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    let target: IpAddr = peer.addresses["app"].parse()?;
+
+    let check = || -> Result<()> {
+        eventually("the drops", SOON, || {
+            let stats = c.meshctl("m1", "task stats")?;
+            let text = stats.stdout + &stats.stderr;
+            ensure!(text.contains("sends more than its bandwidth limit"), "{text}");
+            Ok(())
+        })?;
+
+        // A packet that finds room in the queue waits there for a second.
+        for address in peer.addresses_on("app")? {
+            let script = format!(
+                "ip neigh flush all; ping -c 1 -W 0.2 {address} || true; \
+                 ip neigh show {address} | grep REACHABLE"
+            );
+            sh(c, &inside, &script)?;
+        }
+        sh(c, &inside, "dig +short +time=1 +tries=1 @127.0.0.11 peer | grep ^10").map(drop)
+    };
+
+    thread::scope(|scope| {
+        let checks = scope.spawn(check);
+        while !checks.is_finished() {
+            socket.send_to(&[0; 100], (target, 9))?;
+            thread::sleep(Duration::from_millis(1));
+        }
+        checks.join().map_err(|_| anyhow!("a thread panicked"))?
+    })
+}
+
+fn the_largest_datagram_passes_a_low_limit(c: &Cluster) -> Result<()> {
+    c.network("app")?;
+    start(c, "slow", "w1", "--publish 7007:7/udp --label mesh.bandwidth=in=1mbit", WHOAMI)?;
+
+    for machine in ["w1", "client"] {
+        let socket = c.lab.inside(machine, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+        socket.set_read_timeout(Some(Duration::from_secs(2)))?;
+
+        eventually(&format!("an answer to {machine}"), SOON, || {
+            socket.send_to(&[b'x'; 65_507], "192.0.2.21:7007")?;
+            Ok(socket.recv(&mut [0; 512])?)
+        })?;
+    }
+    Ok(())
+}
+
+fn a_job_sends_its_last_data_after_its_exit(c: &Cluster) -> Result<()> {
+    let listener = c.lab.inside("client", || Ok(TcpListener::bind("0.0.0.0:7100")?))?;
+    listener.set_nonblocking(true)?;
+
+    let options = ["--name=job", "--mode=replicated-job", "--label=mesh.bandwidth=out=1mbit"];
+    c.create(&options, &["bash", "-c", "head -c 300000 /dev/zero >/dev/tcp/198.51.100.7/7100"])?;
+
+    let (mut stream, _) = eventually("the job's connection", SOON, || Ok(listener.accept()?))?;
+    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    let mut received = Vec::new();
+    let end = stream.read_to_end(&mut received);
+    ensure!(end.is_ok() && received.len() == 300_000, "{} bytes, then {end:?}", received.len());
+
+    eventually("the job to complete", SOON, || {
+        let tasks = c.tasks("job")?;
+        ensure!(tasks.len() == 1 && tasks[0].state == "complete", "{tasks:?}");
+        Ok(())
+    })
+}
+
+fn a_limit_that_cannot_hold_says_why(c: &Cluster) -> Result<()> {
+    for (options, words) in [
+        ("--label mesh.bandwidth=out=20", "not a rate"),
+        ("--label mesh.bandwidth=out=1mbit --network host", "host's network"),
+    ] {
+        let line = format!("service create --detach --runtime process {options} -- sleep 9");
+        c.meshctl("m1", &line)?.refused(&["mesh.bandwidth", words])?;
+    }
+
+    let wait_warning = |is_wanted: bool| {
+        eventually("the warning to change", SOON, || {
+            let status = c.meshctl("m1", "status")?.stdout;
+            ensure!(status.contains("cannot set the bandwidth limit") == is_wanted, "{status}");
+            Ok(())
+        })
+    };
+
+    c.network("app")?;
+    let inside = netns(c, &start(c, "slow", "w1", "", SERVERS)?)?;
+    sh(c, &inside, "ip link add mesh-out type veth")?;
+    update(c, &format!("--label-add {LABEL}"))?;
+    wait_warning(true)?;
+
+    // The failure holds up no other service.
+    start(c, "other", "w1", "", SERVERS)?;
+
+    sh(c, &inside, "ip link del mesh-out")?;
+    wait_until(c, &inside, "tc qdisc | grep 'rate 20Mbit'")?;
+    wait_warning(false)
+}
+
+fn a_container_has_the_limit_of_its_label(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let peer = start_peer(c)?;
+    let run = |options: &str| {
+        let line = format!("run --detach --name slow --label {LABEL} {options} busybox sleep 600");
+        c.docker("w1", &line)
+    };
+
+    run("--network host")?.refused(&["mesh.bandwidth"])?;
+    run("")?.ok()?;
+
+    let check = || -> Result<()> {
+        c.docker("w1", "network connect app slow")?.ok()?;
+        let pid = c.docker("w1", "inspect --format {{.State.Pid}} slow")?.ok()?;
+        let inside = format!("/proc/{}/ns/net", pid.trim());
+        check_limits(c, Path::new(&inside), &peer.addresses["app"])
+    };
+    let checked = check();
+
+    c.docker("w1", "rm --force slow")?.ok()?;
+    checked
+}
+
+fn cni_sets_and_removes_a_limit(c: &Cluster) -> Result<()> {
+    let peer = start_peer(c)?;
+    let container = Container::new(c, "w1", "slow")?;
+    let path = container.netns();
+    let inside = Path::new(&path);
+
+    let limited = json!({
+        "bandwidth": {"ingressRate": 50_000_000, "egressRate": 90_000_000},
+        "runtimeConfig": {
+            "bandwidth": {"EgressRate": 20_000_000, "EgressBurst": u32::MAX, "IngressRate": 0},
+            "mac": "92:d0:c6:0a:29:33",
+        },
+    });
+
+    sh(c, inside, "ip link add mesh-out type veth")?;
+    refused(container.call("ADD", &limited, &[])?, 100, "bandwidth limit")?;
+    ensure!(!container.has("eth0")? && !container.has("mesh-in")?, "the failed ADD left links");
+    sh(c, inside, "ip link del mesh-out")?;
+
+    container.add(&limited, &[])?;
+    c.lab.restart_daemon_with("w1", &[])?;
+    check_limits(c, inside, &peer.addresses["app"])?;
+
+    check_success(container.call("DEL", &limited, &[])?)?;
+    wait_until(c, inside, "! ip link | grep mesh-")
+}
