@@ -46,6 +46,7 @@ mod role;
 mod secret;
 mod service;
 mod since;
+mod sockets;
 mod stack;
 mod status;
 mod swarm;
@@ -187,6 +188,8 @@ enum Command {
     /// Every node continuously counts the connections of its tasks. This command adds up the counts
     /// of all nodes.
     Flows(flows::FlowsArgs),
+    Forward(sockets::forward::ForwardArgs),
+    Capture(sockets::capture::CaptureArgs),
     /// List, check and suggest network policy rules
     #[command(subcommand)]
     Policy(policy::Command),
@@ -367,6 +370,8 @@ fn run(cli: Cli, argv: &[String], version: &str) -> Result<ExitCode> {
             Command::Task(command) => return task::run(&client, command).await,
             Command::Trace(args) => return trace::run(&client, args).await,
             Command::Flows(args) => flows::run(&client, args).await,
+            Command::Forward(args) => sockets::forward::run(&client, args).await,
+            Command::Capture(args) => sockets::capture::run(&client, args).await,
             Command::Policy(command) => return policy::run(&client, command).await,
             Command::Audit(args) => audit::run(&client, args).await,
             Command::Events(args) => events::run(&client, args).await,

@@ -30,6 +30,7 @@ pub mod spec;
 pub mod standalone;
 pub mod stop;
 pub mod task;
+pub mod task_socket;
 mod task_state;
 pub mod template;
 pub mod usage;

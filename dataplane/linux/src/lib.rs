@@ -22,6 +22,7 @@ mod apply;
 mod bpf;
 mod bpf_sys;
 mod cached_map;
+mod capture;
 mod clock;
 mod codec;
 mod conntrack;
@@ -65,6 +66,7 @@ mod xfrm;
 pub use alarm::Alarm;
 pub use bpf::{BpfPath, MapSizes, ResolvedNames};
 pub use bpf_sys::RawMap;
+pub use capture::Captured;
 pub use deprecated::*;
 pub use echo::Echo;
 pub use engine::{

@@ -29,6 +29,12 @@ impl PacketSocket {
         }
         // SAFETY: the descriptor was just opened, and nothing else owns it.
         let socket = Self(unsafe { OwnedFd::from_raw_fd(fd) });
+        socket.bind(ifindex, ethertype)?;
+        Ok(socket)
+    }
+
+    pub(crate) fn bind(&self, ifindex: u32, ethertype: u16) -> io::Result<()> {
+        let fd = self.0.as_raw_fd();
         // SAFETY: all zeros is a valid value of this plain C struct.
         let mut address: libc::sockaddr_ll = unsafe { mem::zeroed() };
         address.sll_family = libc::AF_PACKET as u16;
@@ -38,7 +44,7 @@ impl PacketSocket {
         let length = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
         // SAFETY: the address lives through the call, and `length` is its size.
         let bound = unsafe { libc::bind(fd, (&raw const address).cast(), length) };
-        if bound < 0 { Err(io::Error::last_os_error()) } else { Ok(socket) }
+        if bound < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
     /// Opens a socket that receives the start of each incoming frame that has `bytes` at offset

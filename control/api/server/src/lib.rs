@@ -66,6 +66,7 @@ mod swarm;
 mod system;
 pub mod tar_body;
 mod task_exec;
+mod task_sockets;
 mod task_stats;
 mod tasks;
 mod time;

@@ -36,6 +36,7 @@ use mesh_types::{
     path::{PathsRequest, PathsResponse},
     secret::Sensitive,
     spec::Labels,
+    task_socket::SocketRequest,
     trace::{TraceRequest, TraceResponse},
     traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
     usage::{UsageRequest, UsageResponse},
@@ -225,6 +226,18 @@ pub trait NodeApi: Send + Sync + 'static {
     /// 404 if there is no such task, 409 if it does not run, 400 if the command cannot be started,
     /// 503 if its node does not answer.
     async fn task_exec(&self, task: TaskId, request: ExecRequest) -> Result<ExecSession, ApiError>;
+
+    /// Opens a socket in a task of `node`. A failure on that node is reported through the session.
+    ///
+    /// # Errors
+    /// 409 if the node's release is too old, 429 if too many are open, 503 if it does not answer.
+    async fn task_socket(
+        &self,
+        _node: NodeId,
+        _request: SocketRequest,
+    ) -> Result<ExecSession, ApiError> {
+        Err(ApiError::not_implemented("a socket in a task"))
+    }
 
     /// The cluster's events.
     ///

@@ -27,8 +27,8 @@ use super::{
     request::BodyLimit,
     secrets, services,
     shared::{Shared, read},
-    shared_images, status, swarm, system, task_exec, task_stats, tasks, trace, unsupported, usage,
-    users, volume_copies, volumes, warnings,
+    shared_images, status, swarm, system, task_exec, task_sockets, task_stats, tasks, trace,
+    unsupported, usage, users, volume_copies, volumes, warnings,
 };
 
 struct Row {
@@ -213,6 +213,9 @@ fn table() -> Vec<Row> {
         row(POST, "/mesh/service/{id}/homes", Admin, (Manager, JSON), volume_copies::set_homes),
         row(GET, "/mesh/task/stats", Viewer, (Manager, 0), task_stats::list),
         row(POST, "/mesh/task/{id}/exec", Deployer, (Manager, JSON), task_exec::exec),
+        row(GET, "/mesh/service/{id}/forward", Deployer, (Manager, 0), task_sockets::check_forward),
+        row(POST, "/mesh/service/{id}/forward", Deployer, (Manager, JSON), task_sockets::forward),
+        row(POST, "/mesh/service/{id}/capture", Deployer, (Manager, JSON), task_sockets::capture),
         row(POST, "/mesh/gossip-key/rotate", Admin, (Manager, 0), key_rotation::rotate_gossip_key),
         row(GET, "/mesh/attachments", Admin, (Nothing, 0), attachments::list),
         row(POST, "/mesh/attachments", Admin, (Nothing, JSON), attachments::attach),

@@ -1,6 +1,6 @@
 //! Runs a command in a task on any node, and relays its streams.
 
-use std::io;
+use std::{future::pending, io, time::Duration};
 
 use axum::{
     extract::{Path, Request, State},
@@ -8,11 +8,13 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use mesh_api::{self as api, Frame, FrameKind};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::mpsc,
+    time::sleep,
 };
 
 use super::{
@@ -24,26 +26,22 @@ use super::{
     shared::{Shared, read},
 };
 
+/// The longest silence on a socket's stream. Each end thereby notices that the other is gone.
+const HEARTBEAT: Duration = Duration::from_secs(2);
+
 /// `POST /mesh/task/{id}/exec`: an upgraded connection that carries [`Frame`]s.
 pub(super) async fn exec(
     State(node_api): State<Shared>,
     access: Access,
     Path(id): Path<String>,
-    mut request: Request,
+    request: Request,
 ) -> Result<Response, ApiError> {
-    let upgradable = request.headers().contains_key(header::UPGRADE);
-    let upgrade = hyper::upgrade::on(&mut request);
-    let permit = request.extensions().get::<ConnectionPermit>().cloned();
-    let body = <Body as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
+    let (upgrade, body) = Upgrade::split(request).await?;
     let config: api::ExecRequest = body.parse()?;
     if config.cmd.first().is_none_or(String::is_empty) {
         return Err(ApiError::bad_request("no command given: Cmd is empty"));
     }
-    if !upgradable {
-        return Err(ApiError::bad_request(
-            "exec needs a dedicated connection: send `Connection: Upgrade` and `Upgrade: tcp`",
-        ));
-    }
+    upgrade.require("exec")?;
     let task = read(&node_api, |store| {
         let task = find::task(store, &id)?;
         access.check_exec(store, task).map(|()| task.id)
@@ -57,30 +55,86 @@ pub(super) async fn exec(
         tty: config.terminal.map(|[rows, columns]| TerminalSize { columns, rows }),
     };
     let session = node_api.task_exec(task, command).await?;
-    tokio::spawn(async move {
-        let _permit = permit;
-        match upgrade.await {
-            Ok(stream) => relay(TokioIo::new(stream), session).await,
-            Err(error) => {
-                tracing::debug!(%error, "exec: the client disconnected before the upgrade")
-            }
+    Ok(upgrade.serve(session, false, pending()))
+}
+
+/// A request's connection, which is to carry [`Frame`]s after the response.
+pub(crate) struct Upgrade {
+    is_requested: bool,
+    connection: OnUpgrade,
+    permit: Option<ConnectionPermit>,
+}
+
+impl Upgrade {
+    pub(crate) async fn split(mut request: Request) -> Result<(Self, Body), ApiError> {
+        let is_requested = request.headers().contains_key(header::UPGRADE);
+        let connection = hyper::upgrade::on(&mut request);
+        let permit = request.extensions().get::<ConnectionPermit>().cloned();
+
+        let body = <Body as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
+        Ok((Self { is_requested, connection, permit }, body))
+    }
+
+    pub(crate) fn require(&self, verb: &str) -> Result<(), ApiError> {
+        if self.is_requested {
+            return Ok(());
         }
-    });
-    let headers = [
-        (header::CONNECTION, "Upgrade"),
-        (header::UPGRADE, "tcp"),
-        (header::CONTENT_TYPE, "application/vnd.docker.multiplexed-stream"),
-    ];
-    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+        Err(ApiError::bad_request(format!(
+            "{verb} needs a dedicated connection: send `Connection: Upgrade` and `Upgrade: tcp`"
+        )))
+    }
+
+    /// Relays a socket in a task, and breaks the connection once `revoked` returns.
+    pub(crate) fn serve_socket(
+        self,
+        session: ExecSession,
+        revoked: impl Future<Output = ()> + Send + 'static,
+    ) -> Response {
+        self.serve(session, true, revoked)
+    }
+
+    fn serve(
+        self,
+        session: ExecSession,
+        has_heartbeat: bool,
+        revoked: impl Future<Output = ()> + Send + 'static,
+    ) -> Response {
+        let Self { connection, permit, .. } = self;
+        tokio::spawn(async move {
+            let _permit = permit;
+            match connection.await {
+                Ok(stream) => tokio::select! {
+                    () = relay(TokioIo::new(stream), session, has_heartbeat) => {}
+                    () = revoked => {}
+                },
+                Err(error) => {
+                    tracing::debug!(%error, "exec: the client disconnected before the upgrade")
+                }
+            }
+        });
+
+        let headers = [
+            (header::CONNECTION, "Upgrade"),
+            (header::UPGRADE, "tcp"),
+            (header::CONTENT_TYPE, "application/vnd.docker.multiplexed-stream"),
+        ];
+        (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
+    }
 }
 
 /// Relays an exec's streams until the process ends or the client disconnects. The session is then
 /// dropped, which kills the process if it still runs.
-async fn relay(stream: impl AsyncRead + AsyncWrite, session: ExecSession) {
+async fn relay(stream: impl AsyncRead + AsyncWrite, session: ExecSession, has_heartbeat: bool) {
     let (reader, mut writer) = tokio::io::split(stream);
     let ExecSession { input, mut output } = session;
     let forward_output = async {
-        while let Some(item) = output.recv().await {
+        loop {
+            let item = tokio::select! {
+                item = output.recv() => item,
+                () = sleep(HEARTBEAT), if has_heartbeat => Some(ExecOutput::Stderr(Bytes::new())),
+            };
+            let Some(item) = item else { break };
+
             let last = item.is_last();
             write_output(&mut writer, item).await?;
             if last {
@@ -108,6 +162,9 @@ async fn write_output(writer: &mut (impl AsyncWrite + Unpin), item: ExecOutput) 
         }
         ExecOutput::Exit(_) => (FrameKind::Exit, Bytes::new()),
     };
+    if bytes.is_empty() && matches!(kind, FrameKind::Stdout | FrameKind::Stderr) {
+        writer.write_all(&Frame { kind, payload: Vec::new() }.encode()).await?;
+    }
     for chunk in bytes.chunks(Frame::PAYLOAD_MAX as usize) {
         writer.write_all(&Frame { kind, payload: chunk.to_vec() }.encode()).await?;
     }
@@ -147,7 +204,7 @@ async fn read_input(
         };
         if input.send(item).await.is_err() {
             // The process takes no more input, but its output must still be relayed.
-            std::future::pending::<()>().await;
+            pending::<()>().await;
         }
     }
 }

@@ -45,6 +45,7 @@ mod status;
 mod swarm;
 mod system;
 mod task;
+mod task_socket;
 mod trace;
 mod user;
 mod volume;
@@ -133,6 +134,9 @@ pub use system::{ComponentVersion, Info, RemoteManager, SwarmInfo, VersionInfo};
 pub use task::{
     ContainerStatus, IpamOptions, NetworkAttachment, NetworkRef, NetworkRefSpec, PortStatus, Task,
     TaskStatus,
+};
+pub use task_socket::{
+    CaptureEnd, CaptureEvent, CaptureReport, CaptureRequest, CapturedTask, ForwardRequest,
 };
 pub use trace::{Trace, TraceHop, TraceProgress, TraceResult, Unwatched};
 pub use user::{

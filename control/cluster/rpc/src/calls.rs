@@ -116,6 +116,8 @@ calls! {
     Report: "/report", 4 * MIB, STORED_NODES, ReportRequest => ReportResponse;
     /// Runs a command in a task, on the task's node.
     Exec: "/exec", MIB, MANAGERS;
+    /// Connects to a task's port or captures its packets, with the streams of [`Route::Exec`].
+    TaskSocket: "/task-socket", 2 * MIB, MANAGERS;
     /// A node requests a certificate for a new key. The certificate gets the node's current role
     /// from the store.
     Renew: "/renew", MIB, STORED_NODES, RenewRequest => RenewResponse;

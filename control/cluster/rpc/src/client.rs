@@ -28,6 +28,7 @@ use mesh_pki::{
 };
 use mesh_types::{
     NodeId,
+    task_socket::SocketRequest,
     traffic_report::{ConnectionBatch, ConnectionsRequest},
 };
 use parking_lot::{Mutex, RwLock};
@@ -475,14 +476,38 @@ impl RpcClient {
         request: &ExecRequest,
         timeout: Duration,
     ) -> Result<(FrameWriter<ExecInput>, FrameReader<ExecOutput>), CallError> {
-        let route = Route::Exec;
+        self.on(Lane::Commands).duplex((address, expect), Route::Exec, request, timeout).await
+    }
+
+    /// Opens a socket in a task on its node. The timeout applies only to opening the streams.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn task_socket(
+        &self,
+        address: SocketAddr,
+        expect: Expect,
+        request: &SocketRequest,
+        timeout: Duration,
+    ) -> Result<(FrameWriter<ExecInput>, FrameReader<ExecOutput>), CallError> {
+        self.on(Lane::Sockets).duplex((address, expect), Route::TaskSocket, request, timeout).await
+    }
+
+    /// Sends a request as the first message of a stream in each direction.
+    async fn duplex<Req: Serialize>(
+        &self,
+        key: Key,
+        route: Route,
+        request: &Req,
+        timeout: Duration,
+    ) -> Result<(FrameWriter<ExecInput>, FrameReader<ExecOutput>), CallError> {
+        let address = key.0;
         let timeout = self.timeout(address, timeout);
-        let (writer, body) = frames::channel::<ExecRequest>();
+        let (writer, body) = frames::channel::<Req>();
         let sent = writer.send(request).await;
         sent.map_err(|e| CallError::Broken { route, address, why: e.to_string() })?;
-        let client = self.on(Lane::Commands);
-        let sent = client.send((address, expect), route, None, BoxBody::new(body), timeout);
-        let response = sent.await?;
+
+        let response = self.send(key, route, None, BoxBody::new(body), timeout).await?;
         Ok((writer.then(), FrameReader::new(response, FRAME_LIMIT)))
     }
 

@@ -21,7 +21,7 @@ pub(super) const FIRST_STEPS: Examples = &[
 pub(super) const GROUPS: Sections = &[
     ("Run applications", "stack service task wait"),
     ("What they use", "network volume secret config image login logout"),
-    ("Watch and diagnose", "status doctor dashboard trace flows events"),
+    ("Watch and diagnose", "status doctor dashboard trace flows events forward capture"),
     ("The cluster", "swarm node import"),
     ("Access", "user policy audit"),
     ("This machine", "info version system firewall cni"),

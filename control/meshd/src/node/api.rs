@@ -34,14 +34,16 @@ use mesh_server::{
         volumes::{Pipe, PipeTo},
     },
 };
-use mesh_types::{NodeId, NodeNumber, TaskId, error_chain, task::TaskState};
+use mesh_types::{
+    NodeId, NodeNumber, TaskId, error_chain, task::TaskState, task_socket::SocketRequest,
+};
 use mesh_volume::Volumes;
 
 use super::{
     base::error::{MembershipError, failed},
     manager::{
         Manager,
-        peer::{CALL_TIMEOUT, Peer},
+        peer::{CALL_TIMEOUT, Peer, unless_old},
         roots,
     },
     membership::{
@@ -601,6 +603,25 @@ impl NodeApi for Node {
         let opened = peer.client.exec(peer.address, peer.expect, &call, CALL_TIMEOUT).await;
         let (writer, reader) = opened.map_err(|error| ask::stream_failed(&peer, &error))?;
         Ok(exec::bridge(writer, reader))
+    }
+
+    async fn task_socket(
+        &self,
+        node: NodeId,
+        request: SocketRequest,
+    ) -> Result<ExecSession, ApiError> {
+        let peer = self.peer(node)?;
+        let opened = peer.client.task_socket(peer.address, peer.expect, &request, CALL_TIMEOUT);
+
+        match unless_old(opened.await) {
+            Ok(Some((writer, reader))) => Ok(exec::bridge(writer, reader)),
+            Ok(None) => Err(ApiError::conflict(format!(
+                "node {} runs an older version of meshd, which cannot forward or capture: \
+                 upgrade it",
+                peer.name
+            ))),
+            Err(error) => Err(ask::stream_failed(&peer, &error)),
+        }
     }
 
     async fn ask(&self, node: Option<NodeId>, question: Question<'_>) -> Result<(), ApiError> {

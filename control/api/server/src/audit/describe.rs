@@ -222,6 +222,11 @@ fn fields(action: &str, body: &Body) -> Option<Details> {
         "join-token create" => pick::<api::JoinTokenCreate>(body, &[ROLE, ("uses", "/Uses")]),
         "attachment create" => Some(attachment(body.parse::<api::Attach>().ok()?.key)),
         "attachment detach" => body.parse().ok().map(attachment),
+        "service forward" => pick::<api::ForwardRequest>(body, &[("port", "/Port")]),
+        "service capture" => pick::<api::CaptureRequest>(
+            body,
+            &[("port", "/Port"), ("host", "/Host"), ("seconds", "/Seconds")],
+        ),
         "task exec" => program(&body.parse::<api::ExecRequest>().ok()?.cmd),
         "container exec" => program(&body.parse::<api::ExecCreate>().ok()?.cmd),
         _ => None,

@@ -88,6 +88,9 @@ const DEPLOYER: &[&str] = &[
     "POST /mesh/rebalance",
     "GET /mesh/volume/{name}/nodes",
     "POST /mesh/task/{id}/exec",
+    "GET /mesh/service/{id}/forward",
+    "POST /mesh/service/{id}/forward",
+    "POST /mesh/service/{id}/capture",
     "GET /mesh/self/confinement",
 ];
 

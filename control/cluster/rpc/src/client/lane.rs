@@ -18,6 +18,8 @@ pub(super) enum Lane {
     Output,
     /// Commands in tasks.
     Commands,
+    /// Forwarded connections and captures.
+    Sockets,
     /// Volumes.
     Bulk,
 }
@@ -32,7 +34,7 @@ impl Lane {
     /// How many bytes of one stream may wait for its reader.
     pub(super) const fn window(self) -> u32 {
         match self {
-            Self::Calls | Self::Raft | Self::Commands => 1 << 20,
+            Self::Calls | Self::Raft | Self::Commands | Self::Sockets => 1 << 20,
             // One paused reader of a service's logs holds this much for each of its nodes.
             Self::TaskApi | Self::Output => 128 << 10,
             // This fills 1 Gbit/s at a round trip of 60 ms.
@@ -52,6 +54,7 @@ impl Lane {
             (Self::Calls | Self::Raft | Self::TaskApi, _) | (_, Route::Tunnel(_)) => return Ok(()),
             (Self::Output, _) => (STREAMS_MAX, "readers of logs or flows"),
             (Self::Commands, _) => (STREAMS_MAX, "commands in tasks"),
+            (Self::Sockets, _) => (STREAMS_MAX, "forwarded connections or captures"),
             (Self::Bulk, _) => (BULK_STREAMS_MAX, "operations on volumes"),
         };
         if open < max {

@@ -16,7 +16,7 @@ use super::{Answer, BODIES_KIB, Joiner, RpcHandler, invalid, tunnels::Tunnels};
 use crate::{
     Call, Route, RpcError, RpcErrorKind,
     frames::{self, FRAME_LIMIT, FrameReader},
-    messages::{ExecRequest, LeaveRequest, ManagersRequest, SessionRequest, StatsRequest},
+    messages::{ExecInput, LeaveRequest, ManagersRequest, SessionRequest, StatsRequest},
     pipe,
     session::UpdateBody,
 };
@@ -176,16 +176,15 @@ async fn member_call(
             Ok(Response::new(BoxBody::new(body)))
         }
         Route::Exec => {
-            let mut reader = FrameReader::<ExecRequest>::new(body.incoming, route.body_limit());
-            let request = timeout(BODY_TIMEOUT, reader.next()).await;
-            let request = request
-                .map_err(|_| invalid("timed out waiting for the request"))?
-                .map_err(invalid)?
-                .ok_or_else(|| invalid("the stream ended before the request"))?;
+            let (request, input) = body.first_message().await?;
             let (writer, body) = frames::channel();
-            tokio::spawn(async move {
-                handler.exec(from, request, reader.then(), writer).await;
-            });
+            tokio::spawn(async move { handler.exec(from, request, input, writer).await });
+            Ok(Response::new(BoxBody::new(body)))
+        }
+        Route::TaskSocket => {
+            let (request, input) = body.first_message().await?;
+            let (writer, body) = frames::channel();
+            handler.task_socket(request, input, writer)?;
             Ok(Response::new(BoxBody::new(body)))
         }
     }
@@ -232,6 +231,19 @@ impl UnreadBody<'_> {
         debug_assert_eq!(self.route, C::ROUTE);
         let request = decode(&self.read().await?)?;
         respond::<C>(&handle(request).await?)
+    }
+
+    /// Reads the request that precedes a stream of input.
+    async fn first_message<T: DeserializeOwned>(
+        self,
+    ) -> Result<(T, FrameReader<ExecInput>), RpcError> {
+        let mut reader = FrameReader::<T>::new(self.incoming, self.route.body_limit());
+        let request = timeout(BODY_TIMEOUT, reader.next()).await;
+        let request = request
+            .map_err(|_| invalid("timed out waiting for the request"))?
+            .map_err(invalid)?
+            .ok_or_else(|| invalid("the stream ended before the request"))?;
+        Ok((request, reader.then()))
     }
 
     async fn read(self) -> Result<Bytes, RpcError> {

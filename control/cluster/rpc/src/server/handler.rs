@@ -11,6 +11,7 @@ use mesh_raft::RpcKind;
 use mesh_types::{
     Revision,
     audit::{AuditPage, AuditRequest},
+    task_socket::SocketRequest,
     trace::{TraceRequest, TraceResponse},
     traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
 };
@@ -213,6 +214,16 @@ pub trait RpcHandler: Send + Sync + 'static {
     /// Whether the requested volume exists on this node.
     async fn volume(&self, _: VolumeRequest) -> Result<VolumeResponse, RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no volumes"))
+    }
+
+    /// Begins to serve a socket in a task on this node. The last message is `Exit` or `Failed`.
+    fn task_socket(
+        &self,
+        _: SocketRequest,
+        _: FrameReader<ExecInput>,
+        _: FrameWriter<ExecOutput>,
+    ) -> Result<(), RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node opens no sockets in tasks"))
     }
 
     /// Begins to serve a manager's requests about this node's volumes.

@@ -46,6 +46,7 @@ Session /session 1048576 Node Stored
 Stats /stats 1048576 Manager RecordedManager
 TakeOver /take-over 16384 Node RecordedNode
 TaskApi /task-api 131072 Node Stored
+TaskSocket /task-socket 2097152 Manager RecordedManager
 Trace /trace 16384 Manager RecordedManager
 Traffic /traffic 4096 Manager RecordedManager
 Tunnel(Accept) /tunnel/accept 0 Node Stored

@@ -26,6 +26,7 @@ use mesh_types::{
     multicast::Groups,
     record::{NodeRecord, RecordSet},
     task::TaskStatus,
+    task_socket::SocketRequest,
     trace::{TraceRequest, TraceResponse},
     traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
     usage::NodeCounters,
@@ -64,6 +65,7 @@ use crate::{
             attachments, containers, exec, logs,
             secrets::{self, SecretLookup},
             shared_images::{self, Sharing},
+            sockets,
         },
     },
     pki::{self, Subject},
@@ -507,6 +509,16 @@ impl RpcHandler for Handler {
                 let _ = output.send(&ExecOutput::Failed(STARTING.to_owned())).await;
             }
         }
+    }
+
+    fn task_socket(
+        &self,
+        request: SocketRequest,
+        input: FrameReader<ExecInput>,
+        output: FrameWriter<ExecOutput>,
+    ) -> Result<(), RpcError> {
+        tokio::spawn(sockets::serve(self.parts()?.agent.clone(), request, input, output));
+        Ok(())
     }
 
     async fn renew(&self, from: Subject, request: RenewRequest) -> Result<RenewResponse, RpcError> {

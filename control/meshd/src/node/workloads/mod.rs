@@ -17,4 +17,5 @@ mod plumbing;
 mod search_list;
 pub(super) mod secrets;
 pub(super) mod shared_images;
+pub(super) mod sockets;
 pub(super) mod standalone;

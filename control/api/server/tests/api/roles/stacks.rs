@@ -32,6 +32,10 @@ async fn another_stack_is_out_of_reach() {
         "POST /secrets/blog_a/update?version=1",
         "POST /services/blog_a/update?version=1&rollback=previous",
         "POST /mesh/task/blog_a.1/exec",
+        "GET /mesh/service/blog_a/forward",
+        "POST /mesh/service/blog_a/forward",
+        "POST /mesh/service/blog_a.1/forward",
+        "POST /mesh/service/blog_a/capture",
         "POST /networks/create",
     ] {
         deployer.expect(403, route, &body).await;
