@@ -532,6 +532,15 @@ fn main() -> ExitCode {
             ..DEFAULT
         },
         Plan {
+            name: "long-sockets",
+            meshd_args: &["--api-addr=0.0.0.0:2376"],
+            shapes: "w1=home",
+            topology: Topology { managers: 1, workers: 2, ..FIVE },
+            registry: true,
+            groups: &[cases::sockets::capture::GROUP, cases::sockets::forward::GROUP],
+            ..DEFAULT
+        },
+        Plan {
             name: "long-login",
             meshd_args: &["--api-addr=0.0.0.0:2376", "--login-addr=0.0.0.0:2374", "--no-proxy=*"],
             topology: Topology { managers: 3, workers: 0, ..FIVE },

@@ -98,6 +98,7 @@ pub mod sessions;
 pub mod shapes;
 pub mod shares;
 pub mod shutdown;
+pub mod sockets;
 pub mod source_ports;
 pub mod stale_flows;
 pub mod stalls;

@@ -59,6 +59,7 @@ pub(crate) const ALL: &[Tool] = &[
     tool("ipvsadm", &["ipvsadm"]),
     tool("cfssl", &["golang-cfssl"]),
     tool("tshark", &["tshark"]),
+    tool("psql", &["postgresql-client"]),
     tool("qemu-system-x86_64", &["qemu-system-x86"]),
     tool("busybox", &["busybox-static"]),
     tool("cpio", &["cpio"]),

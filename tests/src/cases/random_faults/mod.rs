@@ -6,6 +6,7 @@
 
 mod baseline;
 mod database;
+mod developer;
 mod disks;
 mod fault;
 pub(super) mod health;
@@ -28,6 +29,7 @@ pub use self::schedule::duration;
 use self::{
     baseline::Baseline,
     database::Database,
+    developer::Developer,
     disks::SmallDisks,
     fault::{Fault, NODES},
     health::{RECOVERY_TIMEOUT, has_no_warnings},
@@ -85,11 +87,14 @@ fn traffic_never_stops_in_silence(c: &Cluster) -> Result<()> {
     let mut broken = BrokenRounds::default();
     while let Some(Round { number, faults, name }) = schedule.draw(&mut rng) {
         let report = traffic::watch(c, number, &faults, |traffic| {
+            let developer = Developer::start(c, &faults)?;
             faults.iter().try_for_each(|fault| fault.inject(c))?;
+            let forwarded = developer.connect();
             traffic.run_for(LONG_HOLD);
             traffic.move_addresses();
             traffic.heal(&faults)?;
-            recover()
+            recover()?;
+            forwarded.and(developer.finish())
         })
         .with_context(|| format!("round {number}, {name}"))?;
 

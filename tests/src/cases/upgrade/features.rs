@@ -17,7 +17,10 @@ use anyhow::{Result, ensure};
 
 use super::{beside_0_2, cli::Cli, daemons::WORKER, ports::Port, volumes};
 use crate::{
-    cases::doctor::{check_rows, doctor},
+    cases::{
+        doctor::{check_rows, doctor},
+        sockets::commands::Forward,
+    },
     cluster::{Cluster, SOON, Task, eventually},
     released::Release,
 };
@@ -43,6 +46,7 @@ const FEATURES: &[Feature] = &[
     Feature { name: "routed addresses", check: a_routed_pool_waits_for_the_old_worker, ports: &[] },
     Feature { name: "bandwidth limits", check: a_limit_waits_for_the_old_worker, ports: &[] },
     Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
+    Feature { name: "forward, capture", check: sockets_name_the_old_worker, ports: &[] },
     Feature {
         name: "volume move",
         check: volumes::only_moves_with_the_old_worker_are_refused,
@@ -119,6 +123,17 @@ fn a_host_name_names_the_old_worker(c: &Cluster) -> Result<()> {
         ensure!(status.contains("--hostname") && status.contains("earlier release"), "{status}");
         Ok(())
     })
+}
+
+fn sockets_name_the_old_worker(c: &Cluster) -> Result<()> {
+    let cli = Cli::current(c);
+    let refusal = format!("node {WORKER} runs an older version");
+    cli.run("m1", "capture --duration 1s -w - standing", &[], "")?.refused(&[&refusal])?;
+
+    let meshctl = c.host_command(cli.program().to_owned(), "m1");
+    let forward = Forward::start(c, meshctl, "standing", 80)?;
+    ensure!(forward.greeted(c).is_err());
+    forward.process.wait_for(&refusal, 1)
 }
 
 /// A service that uses no new feature must still run on a worker of the last release, even if this

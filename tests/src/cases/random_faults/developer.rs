@@ -1,0 +1,58 @@
+//! A developer who forwards a port and captures packets through m1 during a round.
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::{
+    fault::{Fault, MANAGERS, NODES},
+    traffic::services::EACH,
+};
+use crate::{
+    cases::sockets::commands::{Capture, Forward, local},
+    cluster::{Cluster, SOON, eventually, list},
+};
+
+pub(super) struct Developer<'a> {
+    c: &'a Cluster,
+    /// Release 0.4 has neither command.
+    commands: Option<(Forward, Capture)>,
+    may_lose_quorum: bool,
+}
+
+impl<'a> Developer<'a> {
+    pub(super) fn start(c: &'a Cluster, faults: &[Fault]) -> Result<Self> {
+        let faulty = Vec::from_iter(faults.iter().flat_map(|fault| fault.victims()));
+        let may_lose_quorum = faulty.iter().any(|node| MANAGERS.contains(&node.as_str()));
+
+        let mut commands = None;
+        if c.meshctl("m1", "forward --help")?.status == 0 {
+            let flags = format!("--port 7 --snap-length 96 --duration 1h {EACH}");
+            let capture = Capture::start(c, local(c), &flags, NODES.len())?;
+            commands = Some((Forward::start(c, local(c), EACH, 7)?, capture));
+        }
+        Ok(Self { c, commands, may_lose_quorum })
+    }
+
+    /// No worker's fault may fail a new connection.
+    pub(super) fn connect(&self) -> Result<()> {
+        let Some((forward, _)) = &self.commands else { return Ok(()) };
+        if self.may_lose_quorum {
+            return Ok(());
+        }
+        forward.greeted(self.c).map(drop).context("a forwarded connection")
+    }
+
+    /// Both commands must have outlived the faults, and the file must match its report.
+    pub(super) fn finish(self) -> Result<()> {
+        let Some((forward, mut capture)) = self.commands else { return Ok(()) };
+        eventually("a forwarded connection", SOON, || forward.greeted(self.c))?;
+
+        let running = self.c.running(EACH)?;
+        let report = capture.interrupt().context("the capture")?;
+        for task in running {
+            let mut names = list(&report["Tasks"]).iter().filter_map(|part| part["Task"].as_str());
+            let is_listed = names.any(|name| name.ends_with(&task.id));
+            ensure!(is_listed, "the capture does not name task {}: {report}", task.id);
+        }
+        Ok(())
+    }
+}
