@@ -3,12 +3,18 @@
 //! The socket is inside the task's namespace, since `bpf_redirect_peer` skips the host's side of
 //! its links. A slow reader only fills the socket's buffer, and never delays the task.
 
-use std::{collections::BTreeSet, fs, io, pin::pin};
+use std::{collections::BTreeMap, fs, io, pin::pin};
 
 use anyhow::{Result, bail, ensure};
 use mesh_linux::PacketSocket;
-use mesh_types::task_socket::{Packet, SNAP_LENGTH_MAX, SocketNotice};
-use tokio::{sync::Semaphore, task::yield_now};
+use mesh_types::{
+    bandwidth::is_queue,
+    task_socket::{Packet, SNAP_LENGTH_MAX, SocketNotice},
+};
+use tokio::{
+    sync::Semaphore,
+    task::{coop::consume_budget, yield_now},
+};
 
 use super::namespace::Namespace;
 use crate::rpc::{
@@ -52,7 +58,7 @@ pub(super) async fn run(
         socket: socket.get_ref(),
         output,
         buffer: vec![0; snap_length.min(SNAP_LENGTH_MAX) as usize],
-        links: BTreeSet::new(),
+        links: BTreeMap::new(),
     };
     sender.notify(SocketNotice::Capturing { is_late }).await?;
     // libpcap refuses a file without an interface, even if it has no packets.
@@ -99,8 +105,8 @@ struct Sender<'a> {
     socket: &'a PacketSocket,
     output: &'a FrameWriter<ExecOutput>,
     buffer: Vec<u8>,
-    /// The links that the manager knows.
-    links: BTreeSet<u32>,
+    /// Whether each known link is captured.
+    links: BTreeMap<u32, bool>,
 }
 
 impl Sender<'_> {
@@ -125,7 +131,10 @@ impl Sender<'_> {
         let mut batch = Vec::new();
         while batch.len() < BATCH {
             let Some(captured) = self.socket.receive_captured(&mut self.buffer)? else { break };
-            self.describe(captured.link, captured.is_ethernet).await?;
+            if !self.describe(captured.link, captured.is_ethernet).await? {
+                consume_budget().await;
+                continue;
+            }
 
             let mut packet = Packet::default();
             packet.link = captured.link;
@@ -138,14 +147,22 @@ impl Sender<'_> {
         Ok(batch)
     }
 
-    async fn describe(&mut self, index: u32, is_ethernet: bool) -> Result<()> {
-        if !self.links.insert(index) {
-            return Ok(());
+    /// Reports a new link, and returns whether it is captured. The queues of a limit on bandwidth
+    /// are not, since they only repeat the packets of other links.
+    async fn describe(&mut self, index: u32, is_ethernet: bool) -> Result<bool> {
+        if let Some(is_captured) = self.links.get(&index) {
+            return Ok(*is_captured);
         }
-        ensure!(self.links.len() <= LINKS_MAX, "it has had more than {LINKS_MAX} links");
+        ensure!(self.links.len() < LINKS_MAX, "it has had more than {LINKS_MAX} links");
 
         let name = self.socket.link_name(index).unwrap_or_else(|| format!("if{index}"));
-        self.notify(SocketNotice::Link { index, name, is_ethernet }).await
+        let is_captured = !is_queue(&name);
+        self.links.insert(index, is_captured);
+
+        if is_captured {
+            self.notify(SocketNotice::Link { index, name, is_ethernet }).await?;
+        }
+        Ok(is_captured)
     }
 
     async fn notify(&self, notice: SocketNotice) -> Result<()> {
