@@ -93,6 +93,14 @@ impl DnsArgs {
     /// As [`mesh_dns::server::run`].
     pub fn run(self) -> io::Result<()> {
         crate::memory::configure_allocator();
+
+        // This is the one process that outlives the daemon on every node with tasks.
+        std::thread::Builder::new().name("conntrack".to_owned()).spawn::<_, ()>(|| {
+            mesh_linux::follow_conntrack(|error| {
+                tracing::warn!(%error, "cannot update the limit on floods of outgoing flows");
+            })
+        })?;
+
         let config = RunConfig { control_socket: self.control_socket, state_file: self.state_file };
         mesh_dns::server::run_with(&config, Some(Box::new(PinnedMap::default())))
     }

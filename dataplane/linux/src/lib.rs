@@ -85,6 +85,7 @@ pub use publish::PublishOn;
 pub use reserved_ports::leave_free_ports;
 pub use sent_to::SentTo;
 pub use sockets::{accept_queues, listeners, port_holder};
+pub use sweep::throttle::budget::follow_conntrack;
 pub use trace::{Sender, Tap, Traced};
 pub use traffic::{Subscription, Traffic, mark_as_probe};
 pub use underlay::{HostRoutes, has_carrier, read_host_routes, uplink_mtu};

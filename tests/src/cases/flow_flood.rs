@@ -2,8 +2,8 @@
 
 use std::{
     fs,
-    io::ErrorKind,
-    net::{SocketAddr, TcpStream, UdpSocket},
+    io::{ErrorKind, Read as _},
+    net::{SocketAddr, TcpListener, TcpStream, UdpSocket},
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
@@ -15,13 +15,14 @@ use mesh_lab::{DaemonSignal, Lab};
 
 use super::{
     group,
-    restart::netns,
+    restart::{netns, resolver_of},
     shares::{remove_greedy, wait_named},
 };
 use crate::cluster::{Cluster, SOON, eventually};
 
 group!("flow_flood": a_neighbour_keeps_room_and_the_entries_go_with_the_task,
-    a_flood_of_datagrams_leaves_room_in_conntrack, conntrack_is_shared_without_a_daemon);
+    a_flood_of_datagrams_leaves_room_in_conntrack, conntrack_is_shared_without_a_daemon,
+    closed_and_older_entries_count_without_a_daemon);
 
 /// Establishes more UDP flows to the task's own VIP than a lab's table holds.
 const FLOOD: &str = r#"meshctl whoami $(printf -- '--udp %s ' {7000..7015}) >/dev/null &
@@ -89,9 +90,12 @@ fn a_flood_of_datagrams_leaves_room_in_conntrack(c: &Cluster) -> Result<()> {
     })
 }
 
+/// The resolver process ends too, which leaves the kernel alone.
 fn conntrack_is_shared_without_a_daemon(c: &Cluster) -> Result<()> {
     with_two_tasks(c, |greedy, modest| {
         c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+        c.on("w1", &["kill", "-KILL", &resolver_of(c, "w1")?])?.ok()?;
+
         let outcome = churn(c, modest).and_then(|()| flood_beside(c, greedy, modest, || Ok(())));
         c.lab.start("w1")?;
         c.wait_node("m1", "w1", "Ready")?;
@@ -100,6 +104,53 @@ fn conntrack_is_shared_without_a_daemon(c: &Cluster) -> Result<()> {
         ensure!(percent > 60, "the flood opens no flows, though only {percent} % are used");
         Ok(())
     })
+}
+
+/// No sample of open flows sees these entries, which together take a quarter of the table.
+fn closed_and_older_entries_count_without_a_daemon(c: &Cluster) -> Result<()> {
+    with_two_tasks(c, |greedy, modest| {
+        let capacity = conntrack(c, "max")?;
+        flood_until(c, greedy, capacity / 5, &AtomicBool::new(true))?;
+
+        c.on("w1", &["sh", "-c", &for_share_table("delete")])?.ok()?;
+        c.lab.restart_daemon_with("w1", &[])?;
+        eventually("a new table", SOON, || {
+            c.on("w1", &["sh", "-c", &for_share_table("list")])?.ok()
+        })?;
+
+        c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+        let outcome = open_and_close(c, greedy, capacity / 15)
+            .and_then(|()| churn(c, modest))
+            .and_then(|()| flood_beside(c, greedy, modest, || Ok(())));
+        c.lab.start("w1")?;
+        c.wait_node("m1", "w1", "Ready")?;
+
+        let percent = outcome?;
+        ensure!(percent > 90, "the flood opens no flows, though only {percent} % are used");
+        Ok(())
+    })
+}
+
+fn for_share_table(verb: &str) -> String {
+    format!("nft {verb} table ip mesh-share || nft {verb} table inet mesh-share")
+}
+
+/// Leaves so many entries in the state TIME_WAIT.
+fn open_and_close(c: &Cluster, task: &Path, connections: u64) -> Result<()> {
+    let node = c.lab.node("w1")?.address;
+
+    for _ in 0..connections / 1000 {
+        let server = c.lab.inside("w1", || Ok(TcpListener::bind((node, 0))?))?;
+        Lab::inside_netns(task, || {
+            for _ in 0..1000 {
+                drop(TcpStream::connect_timeout(&server.local_addr()?, SOON)?);
+                let (mut accepted, _) = server.accept()?;
+                accepted.read_to_end(&mut Vec::new())?;
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 /// Passes the namespaces of `greedy` and `modest` to `check`.
@@ -163,9 +214,10 @@ fn flood_beside(
     neighbour: &Path,
     meanwhile: impl FnOnce() -> Result<()>,
 ) -> Result<u64> {
+    let flows_min = conntrack(c, "max")? * 3 / 2;
     let may_end = AtomicBool::new(false);
     thread::scope(|scope| {
-        let flood = scope.spawn(|| flood_until(c, greedy, &may_end));
+        let flood = scope.spawn(|| flood_until(c, greedy, flows_min, &may_end));
         let watch = scope.spawn(move || {
             let outcome = room_is_left(c, neighbour, || flood.is_finished());
             flood.join().map_err(|_| anyhow!("the flood panicked"))?.and(outcome)
@@ -178,9 +230,8 @@ fn flood_beside(
 }
 
 /// Sends datagrams to the task's node, each of a new flow.
-fn flood_until(c: &Cluster, task: &Path, may_end: &AtomicBool) -> Result<()> {
+fn flood_until(c: &Cluster, task: &Path, flows_min: u64, may_end: &AtomicBool) -> Result<()> {
     let node = c.lab.node("w1")?.address;
-    let flows_min = conntrack(c, "max")? * 3 / 2;
 
     Lab::inside_netns(task, || {
         let mut flows = 0;

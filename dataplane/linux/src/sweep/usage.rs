@@ -24,17 +24,9 @@ impl Usage {
     }
 }
 
-/// For how many seconds the entry of a short flow stays.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Timeouts {
-    pub(super) time_wait: usize,
-    pub(super) udp: usize,
-}
-
-impl Timeouts {
-    pub(super) fn read() -> Option<Self> {
-        Some(Self { time_wait: sysctl("tcp_timeout_time_wait")?, udp: sysctl("udp_timeout")? })
-    }
+/// For how long the entry of a closed connection stays.
+pub(super) fn time_wait_seconds() -> Option<usize> {
+    sysctl("tcp_timeout_time_wait")
 }
 
 fn sysctl(name: &str) -> Option<usize> {

@@ -2,17 +2,19 @@
 //!
 //! No rule can read how full conntrack is, so the table has two measures of its own:
 //!
-//! - The *budget* is the room that the daemon last saw, less each flow since. It is exact for a
-//!   flood, but flows that end give nothing back. So it counts alone only for a few seconds after
-//!   the daemon has confirmed it.
+//! - The *budget* is the room that a process last saw, less each flow since. It is exact for a
+//!   flood, but flows that end give nothing back. So it counts alone only for a few seconds after a
+//!   process has confirmed it.
 //! - *Samples* of the flows estimate what is held now, and by which link. They may miss entries,
 //!   but never find an empty table short.
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-
-use crate::sweep::usage::Timeouts;
+use std::{
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    time::Duration,
+};
 
 pub(super) const NAME: &str = "mesh-share";
+pub(super) const FAMILIES: [&str; 2] = ["ip", "inet"];
 /// The chain and the set for the workloads that a sweep has chosen.
 pub(super) const CHOSEN: &str = "chosen";
 
@@ -21,7 +23,7 @@ pub(super) const CHOSEN: &str = "chosen";
 pub(super) struct Level {
     /// The budget lasts until so much is used.
     pub(super) ceiling: usize,
-    /// A sample must show so much in use. Each sample misses some kinds of entries.
+    /// Unless the budget is confirmed, the sample of open flows must show so much in use.
     total: usize,
     /// The link must hold so much.
     own: usize,
@@ -44,9 +46,9 @@ pub(super) const BURST_MAX: usize = 100_000_000;
 /// The kernel forgets a choice that is not renewed, since its workload would get no further budget.
 const CHOSEN_SECONDS: u32 = 4;
 /// For how long a confirmed budget needs no sample to agree.
-pub(super) const CONFIRMED_SECONDS: u64 = 6;
+pub(super) const CONFIRMED_FOR: Duration = Duration::from_secs(6);
 /// This set has one element at most, which matches every first packet.
-const CONFIRMED: &str = "confirmed";
+pub(super) const CONFIRMED: &str = "confirmed";
 
 /// A flow that reuses its ports replaces its entry, and so keeps this key.
 const FLOW_KEY: &str = "symhash mod 2147483647";
@@ -68,7 +70,7 @@ impl Table {
     /// Together these hooks see each flow once, after the host's firewall has accepted it.
     const HOOKS: [&str; 2] = ["input", "postrouting"];
 
-    pub(super) fn new(family: &'static str, capacity: usize, timeouts: Timeouts) -> Self {
+    pub(super) fn new(family: &'static str, capacity: usize, time_wait: usize) -> Self {
         let mut table = Self {
             family,
             sets: vec![
@@ -83,13 +85,14 @@ impl Table {
         for (index, level) in LEVELS.into_iter().enumerate() {
             table.add_verdict(index);
             sampling.push(table.add_open_sample(index, level, capacity));
-            sampling.push(table.add_recent_sample(index, level, capacity, timeouts));
+            sampling.push(table.add_recent_sample(index, level, capacity, time_wait));
         }
 
         let mut hasher = DefaultHasher::new();
         (&table.sets, &table.chains, &sampling).hash(&mut hasher);
         let hash = hasher.finish();
-        table.budget_chains = std::array::from_fn(|index| format!("budget{index}_{hash:x}"));
+        table.budget_chains =
+            std::array::from_fn(|index| format!("{}{hash:x}", budget_prefix(index)));
 
         let mut first = vec![format!("iifname @{CHOSEN} jump {CHOSEN}")];
         first.extend(table.budget_chains.iter().map(|chain| format!("jump {chain}")));
@@ -104,7 +107,7 @@ impl Table {
         fixed + LEVELS.len() + Self::HOOKS.len()
     }
 
-    /// The commands that replace the table. It then needs a [grant](Self::grant).
+    /// The commands that replace the table. It then needs a [`grant`].
     pub(super) fn create(&self) -> Vec<String> {
         let table = format!("{} {NAME}", self.family);
         let mut lines = Vec::new();
@@ -130,25 +133,6 @@ impl Table {
             lines.push(format!("add rule {table} {hook} jump first"));
         }
         lines
-    }
-
-    /// The commands that replace the budgets.
-    pub(super) fn grant(&self, budgets: Budgets) -> Vec<String> {
-        let mut lines = Vec::new();
-        for (index, (name, budget)) in self.budget_chains.iter().zip(budgets).enumerate() {
-            let chain = format!("{} {NAME} {name}", self.family);
-            lines.push(format!("flush chain {chain}"));
-            lines.push(format!("add rule {chain} counter {} goto spent{index}", beyond(budget)));
-        }
-        lines
-    }
-
-    /// The commands that confirm that the budgets match the room.
-    pub(super) fn confirm(&self) -> Vec<String> {
-        let set = format!("{} {NAME} {CONFIRMED}", self.family);
-        let element = format!("original timeout {CONFIRMED_SECONDS}s");
-
-        vec![format!("flush set {set}"), format!("add element {set} {{ {element} }}")]
     }
 
     /// The commands that give the links of each chosen workload a budget, whatever the samples say.
@@ -207,43 +191,32 @@ impl Table {
         format!("numgen inc mod {stride} 0 jump open{index}")
     }
 
-    /// Returns the rule that takes the sample of what `ct count` misses: closed connections, and
-    /// expired entries, which take room until the kernel comes across them.
+    /// Returns the rule that takes the sample of recent connections, since `ct count` misses the
+    /// closed ones. A reset frees an entry long before its sample, so this one proves no shortage,
+    /// and counts only beside a confirmed budget.
     fn add_recent_sample(
         &mut self,
         index: usize,
         level: Level,
         capacity: usize,
-        timeouts: Timeouts,
+        time_wait: usize,
     ) -> String {
         let stride = (capacity / RECENT_SAMPLES).max(2);
-        let total = samples(capacity, level.total, stride);
         let own = samples(capacity, level.own, stride);
-
-        let connections = self.add_flows("connections", index, None);
-        let datagrams = self.add_flows("datagrams", index, Some(total));
-
-        let tcp_seconds = timeouts.time_wait * 5 / 4 + 1;
-        let other_seconds = timeouts.udp * 5 / 4 + 1;
-        let remember =
-            |set: &str, seconds: usize| format!("update {set} {{ {FLOW_KEY} timeout {seconds}s }}");
+        let seconds = time_wait * 5 / 4 + 1;
+        let connections = self.add_flows("connections", index);
 
         // A set cannot count by link, so a meter finds the links that add most to it.
-        let hourly = (own * 3600).div_ceil(tcp_seconds);
+        let hourly = (own * 3600).div_ceil(seconds);
         let limit = format!("limit rate over {hourly}/hour burst {own} packets");
         let rates = self.add_links("rates", index, Some("3m"));
         let is_large = format!("{FLOW_KEY} != {connections} update {rates} {{ iifname {limit} }}");
 
-        // A reset frees an entry long before its sample, so connections prove no shortage. A set of
-        // datagrams does, when it has no room for another.
-        let is_confirmed = format!("ct direction @{CONFIRMED}");
-        let is_connection = format!("{is_confirmed} meta l4proto tcp {FROM_TASK}");
+        let is_connection = format!("meta l4proto tcp {FROM_TASK}");
         let rules = vec![
+            format!("ct direction != @{CONFIRMED} return"),
             format!("{is_connection} {is_large} update @large{index} {{ iifname }}"),
-            format!("{is_connection} {}", remember(&connections, tcp_seconds)),
-            format!("{is_confirmed} jump short{index}"),
-            "meta l4proto tcp return".to_owned(),
-            format!("{} return", remember(&datagrams, other_seconds)),
+            format!("{is_connection} update {connections} {{ {FLOW_KEY} timeout {seconds}s }}"),
             format!("goto short{index}"),
         ];
 
@@ -254,9 +227,8 @@ impl Table {
     }
 
     /// Adds a set of flows that the rules fill, and returns how they refer to it.
-    fn add_flows(&mut self, name: &str, index: usize, size: Option<usize>) -> String {
-        let size = size.map(|size| format!("size {size};")).unwrap_or_default();
-        let declaration = format!("typeof {FLOW_KEY}; {size} flags dynamic,timeout;");
+    fn add_flows(&mut self, name: &str, index: usize) -> String {
+        let declaration = format!("typeof {FLOW_KEY}; flags dynamic,timeout;");
 
         self.sets.push((format!("{name}{index}"), declaration));
         format!("@{name}{index}")
@@ -273,6 +245,34 @@ impl Table {
         self.sets.push((format!("{name}{index}"), declaration));
         format!("@{name}{index}")
     }
+}
+
+/// How the name of a level's budget chain begins.
+pub(super) fn budget_prefix(index: usize) -> String {
+    format!("budget{index}_")
+}
+
+/// The commands that replace the budgets in these chains.
+pub(super) fn grant(family: &str, chains: &[String], budgets: Budgets) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (index, (name, budget)) in chains.iter().zip(budgets).enumerate() {
+        let chain = format!("{family} {NAME} {name}");
+        lines.push(format!("flush chain {chain}"));
+        lines.push(format!("add rule {chain} counter {} goto spent{index}", beyond(budget)));
+    }
+    lines
+}
+
+pub(super) fn delete_rule(family: &str, chain: &str, handle: u64) -> String {
+    format!("delete rule {family} {NAME} {chain} handle {handle}")
+}
+
+/// The commands that confirm that the budgets match the room.
+pub(super) fn confirm(family: &str) -> Vec<String> {
+    let set = format!("{family} {NAME} {CONFIRMED}");
+    let element = format!("original timeout {}s", CONFIRMED_FOR.as_secs());
+
+    vec![format!("flush set {set}"), format!("add element {set} {{ {element} }}")]
 }
 
 /// How many samples stand for so many percent of the capacity.

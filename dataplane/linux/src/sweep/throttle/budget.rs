@@ -1,0 +1,123 @@
+//! Keeps the table's budgets in step with the room in conntrack.
+//!
+//! All state is in the kernel, so the engine and a process that outlives it can both do this.
+
+use std::{thread, time::Duration};
+
+use super::{
+    observed::Observed,
+    table::{self, BURST_MAX, Budgets, CONFIRMED_FOR, FAMILIES, LEVELS},
+};
+use crate::{error::OpError, netlink::Socket, nft, sweep::usage::Usage};
+
+/// The budgets are confirmed while so many percent are used. Below that the samples miss too little
+/// to matter, and most nodes never run `nft` for it.
+const CONFIRMED_FROM: usize = 10;
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Flows that end at once must not spend a confirmed budget between two readings.
+const CONFIRMED_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Keeps the limit on [floods](crate::SharedTable::Conntrack) exact while no engine runs. Call it
+/// on a thread in the node's namespace, in a process that outlives the engine.
+///
+/// It creates nothing. `on_error` gets the first of each series of failures.
+pub fn follow_conntrack(on_error: impl Fn(&OpError)) -> ! {
+    let mut is_confirmed = false;
+    let mut has_failed = false;
+    loop {
+        thread::sleep(if is_confirmed { CONFIRMED_INTERVAL } else { INTERVAL });
+
+        // A confirmed budget must not run out, even if the table has emptied since.
+        if !is_confirmed && !Usage::read().is_some_and(needs_confirmation) {
+            continue;
+        }
+
+        // The first attempt fails if the engine has refilled the budgets meanwhile.
+        let outcome = update_any_family().or_else(|_| update_any_family());
+        match &outcome {
+            Ok(confirmed) => is_confirmed = *confirmed,
+            Err(error) if !has_failed => on_error(error),
+            Err(_) => {}
+        }
+        has_failed = outcome.is_err();
+    }
+}
+
+fn update_any_family() -> Result<bool, OpError> {
+    let mut socket = Socket::open(libc::NETLINK_NETFILTER)?;
+    for family in FAMILIES {
+        if let Some(observed) = Observed::read(&mut socket, family)? {
+            return update(family, &observed, Vec::new());
+        }
+    }
+    Ok(false)
+}
+
+/// Refills and confirms the budgets where that is due, in one run of `nft` with these `lines`.
+/// Returns whether the budgets are confirmed.
+pub(super) fn update(
+    family: &str,
+    observed: &Observed,
+    mut lines: Vec<String>,
+) -> Result<bool, OpError> {
+    // Were this read before the budgets, the flows in between would count in neither.
+    let Some(usage) = Usage::read() else { return Ok(false) };
+
+    if let Some(budgets) = refill(usage, observed.remaining) {
+        // If another process was faster, this fails the run, so no room is granted twice.
+        lines.push(table::delete_rule(family, &observed.chains[0], observed.handles[0]));
+        lines.extend(table::grant(family, &observed.chains, budgets));
+    }
+    if needs_confirmation(usage) && observed.confirmed_for <= CONFIRMED_FOR / 2 {
+        lines.extend(table::confirm(family));
+    }
+
+    if !lines.is_empty() {
+        nft::run(&(lines.join("\n") + "\n"))?;
+    }
+    Ok(needs_confirmation(usage) || !observed.confirmed_for.is_zero())
+}
+
+pub(super) fn needs_confirmation(usage: Usage) -> bool {
+    usage.capacity > 0 && usage.room_below(CONFIRMED_FROM) == 0
+}
+
+pub(super) fn rooms(usage: Usage) -> Budgets {
+    LEVELS.map(|level| usage.room_below(level.ceiling).min(BURST_MAX))
+}
+
+/// The next budgets, unless the remaining ones will do. The levels are refilled together, so that a
+/// flood which the first one stops leaves some of the second to its neighbours.
+fn refill(usage: Usage, remaining: Budgets) -> Option<Budgets> {
+    let rooms = rooms(usage);
+
+    // A budget outgrows its room by the entries that pass no rule, such as the host's IPv6.
+    let slack = usage.capacity.div_ceil(100);
+    let mut levels = rooms.into_iter().zip(remaining);
+    if levels.all(|(room, left)| (room / 3..=room + slack).contains(&left)) {
+        return None;
+    }
+
+    // A flood may spend the old budget before the new one applies.
+    let withheld = remaining[0].min(rooms[0] / 2);
+    Some(rooms.map(|room| room - withheld))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_old_and_the_new_budget_fit_into_the_room() {
+        for (used, remaining, next) in [
+            (100, [0, 0], Some([840, 870])),
+            (100, [400, 430], None),
+            (100, [200, 230], Some([640, 670])),
+            (940, [0, 30], None),
+            (950, [0, 2], Some([0, 20])),
+            (1000, [1, 1], None),
+        ] {
+            assert_eq!(refill(Usage { used, capacity: 1000 }, remaining), next, "{used}");
+        }
+    }
+}
