@@ -75,6 +75,13 @@ fn a_neighbour_keeps_room_and_the_entries_go_with_the_task(c: &Cluster) -> Resul
 fn a_flood_of_datagrams_leaves_room_in_conntrack(c: &Cluster) -> Result<()> {
     with_two_tasks(c, |greedy, modest| {
         let percent = flood_beside(c, greedy, modest, || {
+            // A busy machine needs over a minute for this, and until then there is nobody to name.
+            eventually("the flood to take most of the table", 2 * FLOODED_WITHIN, || {
+                let percent = conntrack(c, "count")? * 100 / conntrack(c, "max")?;
+                ensure!(percent >= 80, "{percent} % are used");
+                Ok(())
+            })?;
+
             wait_named(c, "conntrack")?;
             thread::sleep(WATCHED);
             Ok(())

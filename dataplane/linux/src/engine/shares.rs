@@ -108,6 +108,14 @@ impl Engine {
         let crowd = Crowd::find(ports_in(desired));
         self.sweeper.was_crowded = crowd.is_some();
 
+        // On a busy machine, the next sweep may be a minute away.
+        if crowd.is_some()
+            && let Some((_, at_ns)) = &mut self.sweeper.crowding
+            && now_ns.abs_diff(*at_ns) < NAMED_NS
+        {
+            *at_ns = now_ns;
+        }
+
         // The count is not final while a sweep runs.
         if self.sweeper.of_tables.is_free() {
             self.sweeper.crowd = crowd;

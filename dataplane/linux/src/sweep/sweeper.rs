@@ -114,6 +114,9 @@ impl Sweeper {
             self.table_changed |= !sweep.ranges.is_empty();
             self.owners_changed = true;
         }
+        if sweep.crowd.is_some() && progress.largest.is_none() {
+            self.crowding = None;
+        }
         if progress.has_removed_misled {
             self.leases.end_sweep();
         }
