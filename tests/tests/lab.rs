@@ -471,6 +471,13 @@ fn main() -> ExitCode {
         },
         Plan { name: "long-idle", groups: &[cases::idle::GROUP], ..DEFAULT },
         Plan {
+            name: "long-metered",
+            shapes: "w2=home",
+            topology: Topology { managers: 1, workers: 4, ..FIVE },
+            groups: &[cases::idle_home::GROUP],
+            ..DEFAULT
+        },
+        Plan {
             name: "jumbo",
             topology: Topology { managers: 1, workers: 1, mtu: 9000, ..FIVE },
             groups: &[cases::jumbo::GROUP],

@@ -26,6 +26,11 @@ const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_s
 const PER_PEER: Duration = Duration::from_millis(10);
 /// The same for the interval of idle peers.
 const PER_IDLE_PEER: Duration = Duration::from_secs(1);
+/// The longest interval for the relay over a metered link. It spans two short intervals, which may
+/// each end a tick late.
+const METERED_RELAY: Duration = Duration::from_millis(2500);
+/// After so many unanswered keepalives, a lost peer is taken to be down.
+const LOST_TRIES: u8 = 10;
 /// A peer is in use after traffic in this many short intervals in a row. An idle peer's probes are
 /// rarer.
 const STREAK: u8 = 3;
@@ -138,14 +143,21 @@ pub struct Keepalives {
     unanswered_since: Option<Duration>,
     metered: BTreeSet<NodeNumber>,
     relay: Option<NodeNumber>,
+    lost_legacy: BTreeSet<NodeNumber>,
     are_all_urgent: bool,
 }
 
 impl Keepalives {
-    /// Sets the metered peers, and the relay that gets keepalives as if it were in use.
+    /// Sets the metered peers, and the relay through which peers can always reach this node.
     pub fn set_pace(&mut self, metered: BTreeSet<NodeNumber>, relay: Option<NodeNumber>) {
-        self.relay = relay.filter(|relay| !metered.contains(relay));
+        self.relay = relay;
         self.metered = metered;
+    }
+
+    /// Sets the [lost peers of 0.4](crate::Routes::lost_legacy), which count as in use for as long
+    /// as they answer.
+    pub fn set_lost_legacy(&mut self, peers: BTreeSet<NodeNumber>) {
+        self.lost_legacy = peers;
     }
 
     /// Sets whether all peers count as in use, because neither a daemon's probes nor a peer's
@@ -201,12 +213,17 @@ impl Keepalives {
                 continue;
             }
 
-            let is_urgent = self.are_all_urgent || self.relay == Some(*peer);
+            let cannot_ask = self.lost_legacy.contains(peer) && mapping.unanswered < LOST_TRIES;
             // One silent peer may be down, so all are asked before the port changes.
-            let long = if silence >= interval || is_urgent {
+            let is_urgent = self.are_all_urgent || cannot_ask || silence >= interval;
+            let is_relay = self.relay == Some(*peer);
+
+            let long = if is_urgent {
                 interval
             } else if self.metered.contains(peer) {
-                INTERVAL.1
+                if is_relay { METERED_RELAY } else { INTERVAL.1 }
+            } else if is_relay {
+                interval
             } else {
                 idle
             };
@@ -313,17 +330,41 @@ mod tests {
         assert_eq!(sent, [0, 5, 6, 7, 17, 18, 19]);
     }
 
-    #[test]
-    fn a_metered_mapping_stays_open() {
-        let peer = NodeNumber::MIN;
+    /// The seconds at which an idle metered node sends to `peer`. Node 1 is its relay, and node 3
+    /// is a lost one of 0.4 that dies after 5 s.
+    fn metered_keepalives_to(peer: u64) -> Vec<u64> {
+        let peers = [1, 2, 3].map(|n| NodeNumber::new(n).unwrap());
         let mut keepalives = Keepalives::default();
-        keepalives.set_pace([peer].into(), Some(peer));
+        keepalives.set_pace(peers.into(), Some(peers[0]));
+        keepalives.set_lost_legacy([peers[2]].into());
 
-        for second in 0..100 {
+        let mut sent = Vec::new();
+        for second in 0..41 {
             let now = Duration::from_secs(second);
-            let due = keepalives.tick(now, &[(peer, IDLE)].into());
-            assert_eq!((due.new_port, due.peers.len()), (false, usize::from(second % 20 == 0)));
-            due.peers.iter().for_each(|peer| keepalives.answered_by(now, *peer));
+            let due = keepalives.tick(now, &peers.map(|peer| (peer, IDLE)).into());
+            assert!(!due.new_port);
+            keepalives.answered(now);
+
+            for to in due.peers {
+                if to != peers[2] || second < 5 {
+                    keepalives.answered_by(now, to);
+                }
+                if to.get() == peer {
+                    sent.push(second);
+                }
+            }
         }
+        sent
+    }
+
+    #[test]
+    fn metered_mappings_stay_open_and_that_of_the_relay_stays_fresh() {
+        assert_eq!(metered_keepalives_to(1), Vec::from_iter((0..41).step_by(2)));
+        assert_eq!(metered_keepalives_to(2), [0, 20, 40]);
+    }
+
+    #[test]
+    fn a_lost_older_peer_gets_one_each_second_while_it_answers() {
+        assert_eq!(metered_keepalives_to(3), Vec::from_iter((0..15).chain([34])));
     }
 }

@@ -1,7 +1,7 @@
 //! Asks a node behind NAT to reopen a mapping that its router may have forgotten.
 //!
 //! Such a node sends [keepalives](crate::keepalive) to idle peers only rarely, but to one manager
-//! every second. So a peer whose packets go unanswered asks through the managers for a keepalive.
+//! every second or two. So a peer whose packets go unanswered asks through the managers for one.
 //!
 //! A request travels as an [echo](crate::echo) reply with an impossible time, which release 0.4
 //! ignores without counting a drop.
@@ -14,7 +14,10 @@ use crate::echo::{Echo, Kind};
 
 /// How often [`Silence::tick`] must be called. Two ticks pass before TCP repeats a SYN.
 pub const TICK: Duration = Duration::from_millis(300);
-/// The pause between requests doubles within these bounds, since the peer may be down.
+/// So many requests follow each other at every tick. They outlast the interval of a metered node's
+/// keepalives to its manager, which can pass on none before the next of those.
+const PROMPT_REQUESTS: u32 = 8;
+/// The pause between later requests doubles within these bounds, since the peer may be down.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(600), Duration::from_secs(20));
 
 const TO_RELAY: Duration = Duration::from_micros(u64::MAX);
@@ -55,6 +58,7 @@ pub struct Silence {
     received: u64,
     /// Whether a packet has left since the last request, and none has arrived since.
     is_waiting: bool,
+    requests: u32,
     pause: Duration,
     paused_until: Duration,
 }
@@ -70,6 +74,9 @@ impl Silence {
         let is_due = self.is_waiting && now >= self.paused_until;
         if is_due {
             self.is_waiting = false;
+            self.requests = self.requests.saturating_add(1);
+        }
+        if is_due && self.requests >= PROMPT_REQUESTS {
             self.pause = (self.pause * 2).clamp(PAUSE.0, PAUSE.1);
             self.paused_until = now + self.pause;
         }
@@ -97,7 +104,7 @@ mod tests {
         assert!(requests(|_| 0, |_| 0).is_empty());
         assert!(requests(|tick| tick.min(1), |tick| u32::from(tick >= 2)).is_empty());
         assert_eq!(requests(|tick| tick.min(1), |_| 0), [2]);
-        assert_eq!(requests(|tick| tick, |_| 0), [2, 4, 8, 16, 32]);
+        assert_eq!(requests(|tick| tick, |_| 0), [2, 3, 4, 5, 6, 7, 8, 9, 11, 15, 23, 39]);
     }
 
     #[test]

@@ -215,8 +215,10 @@ fn routes(own: NodeNumber, records: &RecordSet, wanted: &BTreeMap<NodeNumber, Wa
     let metered = peers().filter(|node| is_metered || node.is_metered());
     // A record has this flag only once its node and all managers are newer than 0.4.
     let beside_legacy = peers().any(|node| !node.shares_watching && !node.lost);
+    let lost_legacy = peers().filter(|node| !node.shares_watching && node.lost);
     Routes {
         beside_legacy,
+        lost_legacy: lost_legacy.map(|node| node.number).collect(),
         metered: metered.map(|node| node.number).collect(),
         outbound_only,
         outbound_peers: outbound.map(|node| node.number).collect(),
@@ -397,6 +399,16 @@ mod tests {
         let ingress = [network(5, true, true)];
         assert!(behind_nat(3, &[], &ingress).routes.beside_legacy);
         assert!(!behind_nat(2, &[], &ingress).routes.beside_legacy);
+    }
+
+    #[test]
+    fn a_lost_older_peer_sets_only_its_own_pace() {
+        let mut set = records(&[network(5, true, true)], &[]);
+        set.nodes.insert(number(2), NodeRecord { lost: true, shares_watching: false, ..node(2) });
+
+        let routes = View::new(number(1), &set).routes;
+        assert!(!routes.beside_legacy);
+        assert_eq!(routes.lost_legacy, BTreeSet::from([number(2)]));
     }
 
     #[test]

@@ -217,6 +217,8 @@ pub(crate) struct Lookup {
     pub(crate) metered: BTreeSet<NodeNumber>,
     /// Whether a peer or a manager may run release 0.4.
     pub(crate) beside_legacy: bool,
+    /// The lost peers of that release.
+    pub(crate) lost_legacy: BTreeSet<NodeNumber>,
     pub(crate) peers: Vec<PeerEntry>,
     nodes: Ids<usize>,
     endpoints: Ids<(u32, Place)>,
@@ -238,6 +240,7 @@ impl Lookup {
             relays: Vec::new(),
             metered: BTreeSet::new(),
             beside_legacy: false,
+            lost_legacy: BTreeSet::new(),
             peers: Vec::new(),
             nodes: Ids::default(),
             endpoints: Ids::default(),
@@ -267,6 +270,7 @@ impl Lookup {
         new.relays.clone_from(&tables.routes.relays);
         new.metered.clone_from(&tables.routes.metered);
         new.beside_legacy = tables.routes.beside_legacy;
+        new.lost_legacy.clone_from(&tables.routes.lost_legacy);
         for (index, peer) in tables.peers.iter().enumerate() {
             let route = tables.routes.to(peer.node);
             let announced = match route {

@@ -131,6 +131,7 @@ impl<'a> Timers<'a> {
         self.ports.tables_changed(self.shared, lookup);
         self.reopener.tables_changed(lookup);
         self.keepalives.set_pace(lookup.metered.clone(), lookup.relays.first().copied());
+        self.keepalives.set_lost_legacy(lookup.lost_legacy.clone());
 
         let count = lookup.peers.iter().filter(|peer| peer.route == Route::Relayed).count();
         let mut before = std::mem::take(&mut self.relayed);

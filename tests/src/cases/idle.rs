@@ -14,15 +14,10 @@ group!("idle": a_worker_keeps_to_its_budget);
 
 /// The bytes a second that an ordinary and a metered worker may send.
 const BUDGETS: [(&str, u64); 2] = [("w1", 4000), ("w2", 500)];
-const WINDOW: Duration = Duration::from_secs(30);
+pub(super) const WINDOW: Duration = Duration::from_secs(30);
 
 fn a_worker_keeps_to_its_budget(c: &Cluster) -> Result<()> {
-    c.lab.restart_daemon_with("w2", &["--metered"])?;
-    eventually("the managers to know of the metered link", SOON, || {
-        let node = c.api("GET", "/nodes/w2")?;
-        ensure!(node["Description"]["Engine"]["Labels"]["mesh.metered"] == "true", "{node}");
-        Ok(())
-    })?;
+    make_w2_metered(c)?;
     let tasks = tasks_on_each_node(c, "")?;
 
     let mut samples = Vec::new();
@@ -48,6 +43,15 @@ fn a_worker_keeps_to_its_budget(c: &Cluster) -> Result<()> {
     connected(c, &tasks, "w1", "w2").map(drop)
 }
 
+pub(super) fn make_w2_metered(c: &Cluster) -> Result<()> {
+    c.lab.restart_daemon_with("w2", &["--metered"])?;
+    eventually("the managers to know of the metered link", SOON, || {
+        let node = c.api("GET", "/nodes/w2")?;
+        ensure!(node["Description"]["Engine"]["Labels"]["mesh.metered"] == "true", "{node}");
+        Ok(())
+    })
+}
+
 /// The bytes that each worker has sent so far.
 fn sent(c: &Cluster) -> Result<Vec<u64>> {
     let devices = c.on("router", &["cat", "/proc/net/dev"])?.ok()?;
@@ -62,7 +66,7 @@ fn sent(c: &Cluster) -> Result<Vec<u64>> {
 }
 
 /// The bytes a second during the last [`WINDOW`].
-fn latest_rates(samples: &[(Instant, Vec<u64>)]) -> Option<Vec<u64>> {
+pub(super) fn latest_rates(samples: &[(Instant, Vec<u64>)]) -> Option<Vec<u64>> {
     let (end, after) = samples.last()?;
     let (start, before) = samples.iter().rfind(|(at, _)| *at + WINDOW <= *end)?;
     let millis = end.duration_since(*start).as_millis() as u64;

@@ -45,6 +45,7 @@ pub mod health;
 pub mod hooks;
 pub mod host;
 pub mod idle;
+pub mod idle_home;
 pub mod images;
 pub mod import;
 pub mod invalid_frames;

@@ -62,7 +62,11 @@ impl Labs {
             Release::ALL
                 .into_iter()
                 .try_for_each(|release| released::provide(release).map(drop))?;
-        } else if has("upgrade/") || has("long-faults/") || has("long-traffic/") {
+        } else if has("upgrade/")
+            || has("long-faults/")
+            || has("long-traffic/")
+            || has("long-metered/")
+        {
             released::provide(Release::LAST)?;
         }
 
