@@ -25,7 +25,6 @@ use super::{
     access::{Access, redact},
     error::ApiError,
     image_fields::forms,
-    newer_api,
     request::{Filters, Params},
     shared::Shared,
     time::unix_ns,
@@ -75,12 +74,8 @@ fn media_type(headers: &HeaderMap, minor: u32) -> &'static str {
     default
 }
 
-fn encode(mut event: api::Event, media: &str, minor: u32) -> Bytes {
-    if minor >= 52 {
-        newer_api::event(&mut event);
-    }
-
-    let mut line = serde_json::to_vec(&event).unwrap_or_default();
+fn encode(event: &api::Event, media: &str) -> Bytes {
+    let mut line = serde_json::to_vec(event).unwrap_or_default();
     if media == JSON_SEQUENCE {
         line.insert(0, RECORD_SEPARATOR);
     }
@@ -135,7 +130,7 @@ pub(super) async fn stream(
     });
 
     let media = media_type(&headers, minor);
-    let lines = ReceiverStream::new(receiver).map(move |event| encode(event, media, minor));
+    let lines = ReceiverStream::new(receiver).map(move |event| encode(&event, media));
     let body = Body::from_stream(lines.map(Ok::<_, Infallible>));
     Ok(([(header::CONTENT_TYPE, media)], body).into_response())
 }

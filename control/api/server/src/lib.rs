@@ -42,7 +42,6 @@ mod long_list;
 mod measure;
 pub mod metrics;
 pub mod networks;
-mod newer_api;
 pub mod node_api;
 mod nodes;
 mod older_api;

@@ -1,6 +1,8 @@
 //! Gives clients of older API versions what Docker has since removed from its responses. Newer
-//! fields stay, since earlier releases sent them at every version. For versions after 1.51, it
-//! applies [`newer_api`].
+//! fields stay, since earlier releases sent them at every version.
+//!
+//! Nothing is taken out for versions after 1.51: a client that negotiates gets such a version by an
+//! upgrade of mesh alone, and its scripts must keep working.
 
 use axum::{
     body::to_bytes,
@@ -9,7 +11,7 @@ use axum::{
 };
 use serde_json::{Value, json};
 
-use crate::{error::ApiError, newer_api};
+use crate::error::ApiError;
 
 /// Adapts the response of a route to API version 1.`minor`.
 pub(crate) async fn adapt(route: &str, minor: u32, mut response: Response) -> Response {
@@ -24,8 +26,6 @@ pub(crate) async fn adapt(route: &str, minor: u32, mut response: Response) -> Re
         "/system/df" if minor < 44 => |usage, _| add_virtual_sizes(&mut usage["Images"]),
         "/images/{*image}" if minor < 50 => image,
         "/containers/{id}/json" if minor < 45 => |container, _| add_id_to_aliases(container),
-        "/images/{*image}" if minor >= 52 => |image, _| newer_api::image(image),
-        "/containers/{id}/json" if minor >= 52 => |container, _| newer_api::container(container),
         _ => return response,
     };
     // A push has the same route as an inspection, but streams its progress.

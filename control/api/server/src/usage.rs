@@ -63,14 +63,11 @@ pub(super) async fn disk(
     let cache = Vec::from_iter((built > 0).then_some(cache));
     let containers = containers::usage(&node_api).await?;
 
-    let mut answer = json!({});
-    // Docker has announced the end of these fields for 1.53, but still sends them.
-    if minor < 52 || !params.flag("verbose") {
-        answer = json!({
-            "LayersSize": layers, "BuilderSize": built, "Images": images, "BuildCache": cache,
-            "Containers": containers, "Volumes": volumes,
-        });
-    }
+    // Release 0.4 sent these fields to every client, so all versions have them.
+    let mut answer = json!({
+        "LayersSize": layers, "BuilderSize": built, "Images": images, "BuildCache": cache,
+        "Containers": containers, "Volumes": volumes,
+    });
     answer["Daemon"] = json!([{"Name": "raft", "Size": raft}, {"Name": "state", "Size": rest}]);
 
     if minor >= 52 {

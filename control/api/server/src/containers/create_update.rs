@@ -16,7 +16,7 @@ use super::lookup::find;
 use crate::{
     convert::run::{self, Context},
     error::ApiError,
-    images, newer_api,
+    images,
     node_api::{
         containers::Container,
         standalone::{Change, Lifecycle},
@@ -25,6 +25,21 @@ use crate::{
     shared::Shared,
     version::Minor,
 };
+
+/// From API version 1.53, Docker does not publish a port with an empty list of bindings. Release
+/// 0.4 published it for the same clients, so it stays published.
+fn empty_bindings_warning(input: &api::ContainerCreate, minor: u32) -> Option<String> {
+    let empty = input.host_config.port_bindings.iter().filter(|(_, list)| list.is_empty());
+    let ports = Vec::from_iter(empty.map(|(port, _)| port.as_str())).join(", ");
+    if minor < 52 || ports.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "{ports}: an empty list in PortBindings publishes on any free port. To publish nothing, \
+         leave the port out"
+    ))
+}
 
 /// `POST /containers/create`.
 pub(crate) async fn create(
@@ -35,8 +50,8 @@ pub(crate) async fn create(
 ) -> Result<(StatusCode, Json<api::ContainerCreated>), ApiError> {
     let (body, mut context) = (body.value()?, Context::default());
     context.more = run::MoreSettings::parse(&body)?;
-    let mut input = run::parse(body)?;
-    let unbound = newer_api::empty_bindings(&mut input, minor);
+    let input = run::parse(body)?;
+    let unbound = empty_bindings_warning(&input, minor);
     let name = Some(params.text("name")).filter(|name| !name.is_empty()).map(str::to_owned);
     let image = image(&node_api, &input.image, params.text("platform"))?;
     if let Some(name) = input.host_config.ipc_mode.strip_prefix("container:") {
