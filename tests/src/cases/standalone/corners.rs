@@ -140,6 +140,9 @@ fn log_collectors_find_names_but_no_environment(n: &Node<'_>) -> Result<()> {
     );
     n.prints(&read, r#""Image":"busybox" "tier":"web" "Name":"/app""#)?;
 
+    n.prints(&format!("docker exec collector cat /logs/{id}/config.v2.json | wc -l"), "1")?;
+    n.ok(&format!("docker exec collector cat /logs/{id}/config.v2.json | grep -w Env"))?;
+
     n.ok("docker rename app shop")?;
     n.prints(&read, r#""Image":"busybox" "tier":"web" "Name":"/shop""#)?;
 

@@ -16,8 +16,10 @@ impl Runtimes {
         let labels = log_server::labels(task, self.image_labels(task).await);
 
         // Scripts take the first match of `"Image":"`, so `Config` comes first, as in Docker.
+        // Some fail if there is no list `Env`.
         let mut config = json!({
             "Config": {
+                "Env": [],
                 "Image": log_server::image_name(task),
                 "Labels": labels,
                 "Tty": task.spec.container.tty,
@@ -38,7 +40,8 @@ impl Runtimes {
             config["State"] = json!({"StartedAt": prepared_at.unwrap_or_default().to_string()});
             config["Config"]["Hostname"] = json!(metadata.spec.hostname);
 
-            log_links::write_config(links, &config.to_string())
+            // Fluent Bit discards a line that has no end.
+            log_links::write_config(links, &format!("{config}\n"))
         });
 
         if let Err(error) = written.await {
