@@ -77,6 +77,9 @@ function lacksBasicAuth({ path, headers }) {
   return existsSync(`${directory}/basic`) && ["/device/auth", "/token"].includes(path) && !headers.authorization;
 }
 
+// Authentik lets one address begin 20 logins an hour.
+let startsLeft = 20;
+
 provider.use(async (context, next) => {
   if (context.path.startsWith("/interaction/")) {
     context.redirect(await signIn(context));
@@ -85,6 +88,9 @@ provider.use(async (context, next) => {
   } else if (context.path === "/token" && existsSync(`${directory}/slow`)) {
     rmSync(`${directory}/slow`);
     context.status = 400;
+    context.body = { error: "slow_down" };
+  } else if (context.path === "/device/auth" && startsLeft-- <= 0) {
+    context.status = 429;
     context.body = { error: "slow_down" };
   } else if (lacksBasicAuth(context)) {
     context.status = 401;

@@ -94,7 +94,7 @@ pub use limits::{
 };
 pub use login::{
     DeviceCode, DevicePoll, GroupUser, LOGIN_NAME_PREFIX, LOGIN_PATH, LOGIN_PORT, LoggedIn,
-    LoginProvider, LoginStep, UserLogin,
+    LoginProvider, LoginRequest, LoginStep, UserLogin,
 };
 pub use network::{
     AttachedContainer, ConfigFrom, EndpointAddresses, EndpointConfig, HOST_NETWORK, Ipam,

@@ -8,7 +8,7 @@ use crate::user::{IssuedCertificate, UserSpec};
 
 /// The conventional port of a manager's `login_addr`.
 pub const LOGIN_PORT: u16 = 2374;
-/// The only route on that port. It takes a [`LoginStep`] by `POST`.
+/// The only route on that port. It takes a [`LoginRequest`] by `POST`.
 pub const LOGIN_PATH: &str = "/mesh/login";
 /// Precedes a person's name in certificates and in the audit trail. No user's name has a colon.
 pub const LOGIN_NAME_PREFIX: &str = "oidc:";
@@ -34,6 +34,8 @@ pub struct LoginProvider {
     pub groups_claim: Option<String>,
     /// How long a login lasts, in nanoseconds. The default is 8 hours, and the maximum 24.
     pub expiry: Option<u64>,
+    /// What people must present to log in. The default is the current one, or else a random one.
+    pub invitation: Option<String>,
 }
 
 /// A user as whom the members of a provider's group act.
@@ -60,7 +62,27 @@ pub struct UserLogin {
     pub expires_at: String,
 }
 
-/// A request to [`LOGIN_PATH`]. Managers keep no state between the steps.
+/// A request to [`LOGIN_PATH`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+#[non_exhaustive]
+pub struct LoginRequest {
+    /// See [`LoginProvider::invitation`].
+    #[serde(default)]
+    pub invitation: String,
+    #[serde(flatten)]
+    pub step: LoginStep,
+}
+
+impl LoginRequest {
+    /// Creates the request for one step.
+    #[must_use]
+    pub fn new(invitation: &str, step: LoginStep) -> Self {
+        Self { invitation: invitation.to_owned(), step }
+    }
+}
+
+/// A step of a login. Managers keep no state between the steps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "Step", rename_all = "lowercase", rename_all_fields = "PascalCase")]
 #[non_exhaustive]

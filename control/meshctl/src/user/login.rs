@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use http::StatusCode;
-use mesh_api::{DeviceCode, DevicePoll, LOGIN_PATH, LOGIN_PORT, LoggedIn, LoginStep};
+use mesh_api::{DeviceCode, DevicePoll, LOGIN_PATH, LOGIN_PORT, LoggedIn, LoginRequest, LoginStep};
 use mesh_types::error_chain;
 use rcgen::KeyPair;
 use serde::de::DeserializeOwned;
@@ -28,9 +28,10 @@ use crate::{
     usage::Usage,
 };
 
-/// The fields of a context's metadata that keep `--addr` and `--as` for the next login.
+/// The fields of a context's metadata that keep the flags for the next login.
 const ADDR_FIELD: &str = "MeshLoginAddr";
 const AS_FIELD: &str = "MeshLoginAs";
+const INVITATION_FIELD: &str = "MeshLoginInvitation";
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// What RFC 8628 adds to the interval when the provider answers `slow_down`.
 const SLOW_DOWN: Duration = Duration::from_secs(5);
@@ -44,6 +45,9 @@ pub(crate) struct LoginArgs {
     /// The cluster's root certificate, from `meshctl swarm ca` [default: the context's]
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
+    /// The cluster's invitation, from `meshctl user provider inspect` [default: the context's]
+    #[arg(long, value_name = "TEXT")]
+    invitation: Option<String>,
     /// The user to act as, if several of your groups have one [default: your last choice, or else
     /// the one with the highest role]
     #[arg(long = "as", value_name = "USER")]
@@ -61,6 +65,8 @@ impl LoginArgs {
         let last = self.last_login(&context)?;
         let remembered = |field: &str| last[field].as_str().map(str::to_owned);
         let act_as = self.act_as.clone().or_else(|| remembered(AS_FIELD));
+        let invitation =
+            self.invitation.clone().or_else(|| remembered(INVITATION_FIELD)).unwrap_or_default();
 
         let first = || Usage("the first login to a context needs --addr and --ca".to_owned());
         let addr = self.addr.clone().or_else(|| remembered(ADDR_FIELD)).ok_or_else(first)?;
@@ -77,13 +83,14 @@ impl LoginArgs {
         let key = KeyPair::generate()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let LoggedIn { login, issued, .. } =
-            runtime.block_on(self.log_in(&client, &key, act_as.clone()))?;
+            runtime.block_on(self.log_in(&client, &invitation, &key, act_as.clone()))?;
 
         let api_port = host::split(&issued.addr).and_then(|(_, port)| port);
         let api_port = api_port.context("the manager did not name the port of its API")?;
         let mut meta = context::describe(&login.user, &host::tcp_url(&name, api_port));
         meta["Metadata"][ADDR_FIELD] = addr.into();
         meta["Metadata"][AS_FIELD] = act_as.into();
+        meta["Metadata"][INVITATION_FIELD] = invitation.into();
 
         let key = key.serialize_pem();
         context
@@ -113,28 +120,30 @@ impl LoginArgs {
     async fn log_in(
         &self,
         client: &Client,
+        invitation: &str,
         key: &KeyPair,
         user: Option<String>,
     ) -> Result<LoggedIn> {
         let csr = certificate::signing_request(key)?;
+        let finish = |token| LoginRequest::new(invitation, LoginStep::Finish { token, csr, user });
         if let Some(file) = &self.token_file {
             let token = read_secret(file)?;
-            return send(client, &LoginStep::Finish { token, csr, user }).await;
+            return send(client, &finish(token)).await;
         }
 
-        let token = device_flow(client).await?;
-        send_with_retries(client, &LoginStep::Finish { token, csr, user }, SLOW_DOWN).await
+        let token = device_flow(client, invitation).await?;
+        send_with_retries(client, &finish(token), SLOW_DOWN).await
     }
 }
 
 /// Sends the person to the provider, and returns the ID token.
-async fn device_flow(client: &Client) -> Result<String> {
-    let code: DeviceCode = send(client, &LoginStep::Start).await?;
+async fn device_flow(client: &Client, invitation: &str) -> Result<String> {
+    let code: DeviceCode = send(client, &LoginRequest::new(invitation, LoginStep::Start)).await?;
     note(format!("Open {} and confirm the code {}", code.url, code.user_code));
 
     let started = Instant::now();
     let mut interval = Duration::from_secs(code.interval_secs.clamp(1, 600));
-    let step = LoginStep::Poll { device_code: code.device_code };
+    let step = LoginRequest::new(invitation, LoginStep::Poll { device_code: code.device_code });
     while started.elapsed().as_secs() < code.lifetime_secs {
         sleep(interval).await;
 
@@ -152,7 +161,7 @@ async fn device_flow(client: &Client) -> Result<String> {
 /// An election or a brief outage of the provider must not send the person to the browser again.
 async fn send_with_retries<T: DeserializeOwned>(
     client: &Client,
-    step: &LoginStep,
+    step: &LoginRequest,
     interval: Duration,
 ) -> Result<T> {
     for attempt in 1..=RETRIES_MAX {
@@ -173,7 +182,7 @@ fn is_transient(error: &anyhow::Error) -> bool {
     })
 }
 
-async fn send<T: DeserializeOwned>(client: &Client, step: &LoginStep) -> Result<T> {
+async fn send<T: DeserializeOwned>(client: &Client, step: &LoginRequest) -> Result<T> {
     let answer = timeout(STEP_TIMEOUT, client.post(LOGIN_PATH, Some(step))).await.ok();
     answer.with_context(|| format!("{} does not answer: try another manager", client.host()))?
 }

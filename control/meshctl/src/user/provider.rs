@@ -15,7 +15,7 @@ use super::{certificate::read_pem, to_the_second};
 use crate::{
     client::{Client, escape},
     flags, input,
-    output::{InspectFormat, ListArgs, Table, for_each, natural_key, objects, print_line},
+    output::{InspectFormat, ListArgs, Table, for_each, natural_key, note, objects, print_line},
 };
 
 const PROVIDER: &str = "/mesh/provider";
@@ -61,6 +61,9 @@ pub(crate) struct SetArgs {
     /// How long a login lasts, at most 24h [default: 8h]
     #[arg(long, value_name = "DURATION", value_parser = flags::long_duration)]
     cert_expiry: Option<u64>,
+    /// What people must present to log in [default: the current one, or else a random one]
+    #[arg(long, value_name = "TEXT")]
+    invitation: Option<String>,
 }
 
 impl Command {
@@ -69,6 +72,11 @@ impl Command {
             Self::Set(args) => {
                 let settings = args.settings()?;
                 client.post_unit(PROVIDER, Some(&settings)).await?;
+
+                let stored: LoginProvider = client.get(PROVIDER).await?;
+                if let Some(invitation) = stored.invitation {
+                    note(format!("People log in with --invitation {invitation}"));
+                }
                 print_line(&settings.issuer)
             }
             Self::Inspect { format } => objects(&[client.get::<Value>(PROVIDER).await?], &format),
@@ -85,6 +93,7 @@ impl SetArgs {
         settings.scopes.extend(self.scope);
         settings.groups_claim = self.groups_claim;
         settings.expiry = self.cert_expiry;
+        settings.invitation = self.invitation;
 
         if let Some(file) = &self.client_secret_file {
             settings.client_secret = read_secret(file)?;

@@ -21,7 +21,7 @@ use crate::{
 
 group!("login": a_person_deploys_until_removed_and_expired, only_a_valid_token_works_and_only_once,
     logins_follow_their_mapping, outages_refuse_only_new_logins, a_client_may_need_basic_auth,
-    the_port_has_one_route_and_a_rate_limit);
+    only_the_invited_reach_the_provider, the_port_has_one_route_and_a_rate_limit);
 
 const STACK: &str = "services: {web: {image: busybox, init: true, command: sleep 1000}}";
 
@@ -31,21 +31,24 @@ struct Company<'a> {
     provider: Provider<'a>,
     /// The Docker configuration in which people log in.
     laptop: User<'a>,
+    invitation: String,
 }
 
 impl<'a> Company<'a> {
     fn new(c: &'a Cluster) -> Result<Self> {
         let provider = Provider::start(c, &json!({"ann": ["/bakery", "/all"], "bob": ["/all"]}))?;
         provider.configure("")?.ok()?;
+        let invitation = c.meshctl("m1", "user provider inspect --format {{.Invitation}}")?.ok()?;
 
         let laptop = User::unknown(c, "bakers")?;
         c.meshctl("m1", "user create bakers --role deployer --group /bakery")?.ok()?;
-        Ok(Self { c, provider, laptop })
+        Ok(Self { c, provider, laptop, invitation })
     }
 
     fn via(&self, manager: &str) -> Result<String> {
         let address = self.c.lab.node(manager)?.address;
-        Ok(format!("--addr {address} --ca {}/cluster.pem", self.provider.dir))
+        let dir = &self.provider.dir;
+        Ok(format!("--addr {address} --ca {dir}/cluster.pem --invitation {}", self.invitation))
     }
 
     /// Logs in with the device flow. A refusal is an error with the output of `meshctl`.
@@ -249,6 +252,28 @@ fn outages_refuse_only_new_logins(c: &Cluster) -> Result<()> {
 
     local.docker("node ls")?.ok()?;
     company.run("docker", "service ls")?.ok().map(drop)
+}
+
+fn only_the_invited_reach_the_provider(c: &Cluster) -> Result<()> {
+    let company = Company::new(c)?;
+    let urls = format!("https://{}:2374/mesh/login?n=[1-25]", c.lab.node("m2")?.address);
+
+    for step in [r#"{"Step": "start"}"#, r#"{"Step": "poll", "DeviceCode": "a"}"#] {
+        let curl = ["curl", "-sS", "--insecure", "--noproxy", "*", "-d", step, &urls];
+        let answers = c.on("client", &curl)?.ok()?;
+        ensure!(answers.matches("--invitation").count() == 25, "{answers}");
+    }
+    company.log_in("ann", &company.via("m2")?)?;
+
+    let audit = c.meshctl("m2", "audit --action login --format json")?.ok()?;
+    let audited = audit.lines().filter(|record| record.contains("--invitation")).count();
+    ensure!((1..10).contains(&audited), "{audit}");
+
+    company.provider.configure("--invitation short")?.refused(&["16 to 128"])?;
+    company.provider.configure("--invitation another-long-invitation")?.ok()?;
+    company.run("docker", "service ls")?.ok()?;
+    company.is_refused("ann", "", "--invitation")?;
+    company.log_in("ann", "--invitation another-long-invitation")
 }
 
 fn the_port_has_one_route_and_a_rate_limit(c: &Cluster) -> Result<()> {

@@ -28,6 +28,7 @@ use crate::{
 const NANOS_PER_SEC: u64 = 1_000_000_000;
 const DEFAULT_LIFETIME_SECS: u64 = 8 * 3600;
 const LIFETIME_SECS: RangeInclusive<u64> = 1..=24 * 3600;
+const INVITATION_LENGTH: RangeInclusive<usize> = 16..=128;
 /// The most bytes of all the provider's settings together.
 const SETTINGS_MAX: usize = 64 << 10;
 
@@ -44,6 +45,7 @@ pub(crate) async fn inspect_provider(
     shown.scopes = settings.scopes;
     shown.groups_claim = Some(settings.groups_claim);
     shown.expiry = Some(settings.lifetime_secs * NANOS_PER_SEC);
+    shown.invitation = Some(settings.invitation);
     Ok(Json(shown))
 }
 
@@ -52,7 +54,12 @@ pub(crate) async fn set_provider(
     State(node_api): State<Shared>,
     body: Body,
 ) -> Result<(), ApiError> {
-    let settings = checked_settings(body.parse()?)?;
+    let mut given: api::LoginProvider = body.parse()?;
+    if given.invitation.is_none() {
+        given.invitation = Some(default_invitation(&node_api)?);
+    }
+
+    let settings = checked_settings(given)?;
     let untried = LoginChange::SetProvider(Some(Box::new(settings.clone())));
     let fitted = read(&node_api, |store| Command::ChangeLogins(untried.clone()).fit_store(store))?;
     fitted.map_err(|rejection| ApiError::from(rejection).without_grpc())?;
@@ -63,6 +70,14 @@ pub(crate) async fn set_provider(
         provider.try_client().await.map_err(|error| ApiError::bad_request(error.message))?;
 
     change(&node_api, LoginChange::SetProvider(Some(Box::new(tried)))).await
+}
+
+/// People's contexts have the current invitation, so new settings keep it.
+fn default_invitation(node_api: &Shared) -> Result<String, ApiError> {
+    Ok(match read(node_api, stored_settings)? {
+        Ok(current) if !current.invitation.is_empty() => current.invitation,
+        _ => format!("{:032x}", node_api.fresh_id()),
+    })
 }
 
 /// `DELETE /mesh/provider`.
@@ -185,6 +200,7 @@ fn checked_settings(given: api::LoginProvider) -> Result<LoginProvider, ApiError
         ca_pem: given.ca,
         scopes: given.scopes,
         groups_claim: given.groups_claim.unwrap_or_else(|| "groups".to_owned()),
+        invitation: given.invitation.unwrap_or_default(),
         lifetime_secs: given.expiry.map_or(DEFAULT_LIFETIME_SECS, |nanos| nanos / NANOS_PER_SEC),
     };
     if settings.scopes.is_empty() {
@@ -201,6 +217,8 @@ fn checked_settings(given: api::LoginProvider) -> Result<LoginProvider, ApiError
         "--client-id and --groups-claim must not be empty"
     } else if !LIFETIME_SECS.contains(&settings.lifetime_secs) {
         "invalid --cert-expiry: must be from 1s to 24h"
+    } else if !INVITATION_LENGTH.contains(&settings.invitation.len()) {
+        "invalid --invitation: must have 16 to 128 bytes"
     } else if !ca_pem.is_empty() && !has_only_certificates(ca_pem) {
         "invalid --ca: give certificates in PEM, and no key"
     } else {

@@ -1,5 +1,8 @@
-//! Serves the one route of `login_addr`. Its callers are anonymous, so it is apart from the router,
-//! and each request counts against a rate limit.
+//! Serves the one route of `login_addr`. Its callers have no certificate, so it is apart from the
+//! router, and each request counts against a rate limit.
+//!
+//! A provider limits the calls from a manager, for all people together, and no rate for each
+//! address keeps many addresses below that. So only a caller with the invitation causes a call.
 
 use std::{
     convert::Infallible,
@@ -17,10 +20,14 @@ use axum::{
 use http::{Method, Request, StatusCode};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use mesh_api::{LOGIN_NAME_PREFIX, LOGIN_PATH, LoggedIn, LoginStep};
-use mesh_control::rate_limit::{Allowance, Allowances, Rate};
+use mesh_api::{LOGIN_NAME_PREFIX, LOGIN_PATH, LoggedIn, LoginRequest, LoginStep};
+use mesh_control::{
+    model::LoginProvider,
+    rate_limit::{Allowance, Allowances, Rate},
+};
 use mesh_types::audit::AuditRecord;
 use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{admin::stored_settings, exchange::Exchange, provider::Provider, token::IdToken};
@@ -35,7 +42,7 @@ const HEADERS_MAX: usize = 8 << 10;
 const BODY_MAX: usize = 128 << 10;
 const SOURCE_RATE: Rate = Rate { burst: 60, every: Duration::from_millis(500) };
 const TOTAL_RATE: Rate = Rate { burst: 200, every: Duration::from_millis(50) };
-/// How many of the requests beyond those rates are audited.
+/// How many of the requests beyond those rates are audited, and of those without the invitation.
 const EXCESS_RATE: Rate = Rate { burst: 5, every: Duration::from_secs(10) };
 /// How long the provider's discovery document is reused.
 const DISCOVERY_LIFETIME: Duration = Duration::from_secs(60);
@@ -44,8 +51,10 @@ const DISCOVERY_LIFETIME: Duration = Duration::from_secs(60);
 pub struct LoginApi {
     node_api: Shared,
     started: Instant,
-    requests: Mutex<Allowances<IpAddr>>,
+    invited: Mutex<Allowances<IpAddr>>,
+    uninvited: Mutex<Allowances<IpAddr>>,
     audited_excess: Mutex<Allowance>,
+    audited_uninvited: Mutex<Allowance>,
     discovered: Mutex<Option<(Instant, Arc<Provider>)>>,
 }
 
@@ -56,8 +65,10 @@ impl LoginApi {
         Self {
             node_api,
             started: Instant::now(),
-            requests: Mutex::new(Allowances::new(SOURCE_RATE, TOTAL_RATE)),
+            invited: Mutex::new(Allowances::new(SOURCE_RATE, TOTAL_RATE)),
+            uninvited: Mutex::new(Allowances::new(SOURCE_RATE, TOTAL_RATE)),
             audited_excess: Mutex::default(),
+            audited_uninvited: Mutex::default(),
             discovered: Mutex::default(),
         }
     }
@@ -97,8 +108,12 @@ impl LoginApi {
         address: IpAddr,
         source: IpAddr,
     ) -> Result<Response, ApiError> {
-        let step = read_step(request).await;
-        self.check_rate(address, source)?;
+        let request = read_request(request).await;
+        let has_invitation = match (&request, read_stale(&self.node_api, stored_settings)) {
+            (Ok(request), Ok(Ok(settings))) => is_invited(request, &settings),
+            _ => false,
+        };
+        self.check_rate(has_invitation, address, source)?;
 
         let mut record = AuditRecord {
             user: format!("address:{address}"),
@@ -106,9 +121,9 @@ impl LoginApi {
             details: [("address".to_owned(), address.to_string())].into(),
             ..AuditRecord::default()
         };
-        let is_last = matches!(step, Ok(LoginStep::Finish { .. }));
-        let answer = match step {
-            Ok(step) => self.run(step, &mut record).await,
+        let is_last = matches!(request, Ok(LoginRequest { step: LoginStep::Finish { .. }, .. }));
+        let answer = match request {
+            Ok(request) => self.run(request, &mut record).await,
             Err(error) => Err(error),
         };
 
@@ -120,15 +135,27 @@ impl LoginApi {
                 record.reason.clone_from(&error.message);
             }
         }
-        if let Some(trail) = self.node_api.audit() {
+
+        // Strangers must not push the real logins out of the trail.
+        let is_audited = has_invitation
+            || answer.is_ok()
+            || self.audited_uninvited.lock().take(EXCESS_RATE, self.started.elapsed());
+        if is_audited && let Some(trail) = self.node_api.audit() {
             trail.record(Class::Logins, record);
         }
         answer
     }
 
-    fn check_rate(&self, address: IpAddr, source: IpAddr) -> Result<(), ApiError> {
+    fn check_rate(
+        &self,
+        has_invitation: bool,
+        address: IpAddr,
+        source: IpAddr,
+    ) -> Result<(), ApiError> {
+        let allowances = if has_invitation { &self.invited } else { &self.uninvited };
+
         let now = self.started.elapsed();
-        if self.requests.lock().take(source, now).is_ok() {
+        if allowances.lock().take(source, now).is_ok() {
             return Ok(());
         }
 
@@ -142,12 +169,23 @@ impl LoginApi {
         Err(error)
     }
 
-    async fn run(&self, step: LoginStep, record: &mut AuditRecord) -> Result<Response, ApiError> {
+    async fn run(
+        &self,
+        request: LoginRequest,
+        record: &mut AuditRecord,
+    ) -> Result<Response, ApiError> {
         // Without a quorum the last step would fail, so nobody is sent to the browser first.
         self.node_api.catch_up().await?;
-        let provider = self.provider().await?;
 
-        Ok(match step {
+        let settings = read_stale(&self.node_api, stored_settings)??;
+        if !is_invited(&request, &settings) {
+            let why = "--invitation is missing or wrong: ask an admin for the one that `meshctl \
+                       user provider inspect` shows";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, why));
+        }
+
+        let provider = self.provider(settings).await?;
+        Ok(match request.step {
             LoginStep::Start => Json(provider.start().await?).into_response(),
             LoginStep::Poll { device_code } => {
                 Json(provider.poll(&device_code).await?).into_response()
@@ -177,8 +215,7 @@ impl LoginApi {
         Ok(logged_in)
     }
 
-    async fn provider(&self) -> Result<Arc<Provider>, ApiError> {
-        let settings = read_stale(&self.node_api, stored_settings)??;
+    async fn provider(&self, settings: LoginProvider) -> Result<Arc<Provider>, ApiError> {
         let discovered = self.discovered.lock().clone();
         if let Some((since, provider)) = discovered
             && since.elapsed() < DISCOVERY_LIFETIME
@@ -199,7 +236,15 @@ impl fmt::Debug for LoginApi {
     }
 }
 
-async fn read_step(request: Request<Body>) -> Result<LoginStep, ApiError> {
+/// Compares digests, so that the time taken reveals nothing about the invitation.
+fn is_invited(request: &LoginRequest, settings: &LoginProvider) -> bool {
+    let given = digest(&SHA256, request.invitation.as_bytes());
+    let expected = digest(&SHA256, settings.invitation.as_bytes());
+
+    !settings.invitation.is_empty() && given.as_ref() == expected.as_ref()
+}
+
+async fn read_request(request: Request<Body>) -> Result<LoginRequest, ApiError> {
     let (head, body) = strip_version(request).into_parts();
     if head.method != Method::POST || head.uri.path() != LOGIN_PATH {
         return Err(ApiError::not_found("this port serves only `meshctl user login`"));
@@ -207,6 +252,6 @@ async fn read_step(request: Request<Body>) -> Result<LoginStep, ApiError> {
 
     // The parser's error is left out, because it could quote a token into the audit trail.
     let body = to_bytes(body, BODY_MAX).await.ok();
-    let step: Option<LoginStep> = body.and_then(|body| serde_json::from_slice(&body).ok());
-    step.ok_or_else(|| ApiError::bad_request("the request is no step of a login, or too large"))
+    let parsed: Option<LoginRequest> = body.and_then(|body| serde_json::from_slice(&body).ok());
+    parsed.ok_or_else(|| ApiError::bad_request("the request is no step of a login, or too large"))
 }

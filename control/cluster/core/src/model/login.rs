@@ -47,6 +47,9 @@ pub struct LoginProvider {
     pub ca_pem: String,
     pub scopes: BTreeSet<String>,
     pub groups_claim: String,
+    /// What a caller must present before a manager calls the provider. Empty admits nobody.
+    #[serde(default)]
+    pub invitation: String,
     /// How long a login lasts.
     pub lifetime_secs: u64,
 }
