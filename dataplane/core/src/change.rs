@@ -113,6 +113,8 @@ impl Change {
         // `ROUTES` cannot be read entry by entry, so each change has all that decides its entries.
         for network in new_records.networks.values() {
             groups.extend(network.routes.values().map(|service| (network.id, *service)));
+            // The same goes for the host's routes to the tasks with an outgoing address.
+            groups.extend(network.egress.keys().map(|service| (network.id, *service)));
         }
         let ports = [old.ports.known(), new.ports.known()];
         for port in differing(ports[0], ports[1]) {
@@ -301,6 +303,7 @@ fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
         attachments: _,
         ports,
         layer2: _,
+        holders: _,
         withdrawn: _,
         ejected: _,
         last_resorts: _,

@@ -1,5 +1,6 @@
 //! Computes the kernel state that this node should have from records, attachments and the underlay.
 
+mod egress;
 mod identity;
 mod lan;
 mod local;
@@ -14,6 +15,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
+    egress::Egress,
     ids::{EndpointId, NodeNumber},
     ipv6,
     net::Mtu,
@@ -22,6 +24,7 @@ use mesh_types::{
 };
 
 use crate::{
+    egress::Translations,
     family::Family,
     index::EndpointIndex,
     nft,
@@ -90,6 +93,7 @@ pub(crate) fn without_nodes(input: &Input) -> Desired {
 }
 
 fn build<'a>(input: &'a Input<'a>, peers: Peers<'a>, objects: BTreeMap<Key, Value>) -> Desired {
+    let egress = input.records.ingress().into_iter().flat_map(|ingress| &ingress.egress);
     let mut builder = Builder {
         input,
         has_low_path_mtu: peers.has_low_path_mtu(),
@@ -98,6 +102,8 @@ fn build<'a>(input: &'a Input<'a>, peers: Peers<'a>, objects: BTreeMap<Key, Valu
         objects,
         local: BTreeSet::new(),
         local_records: BTreeMap::new(),
+        egress: egress.map(|(id, egress)| (Identity::of_service(*id), egress)).collect(),
+        remote_senders: BTreeMap::new(),
         has_masquerade6: false,
         has_routed: false,
         contested: false,
@@ -114,7 +120,8 @@ fn build<'a>(input: &'a Input<'a>, peers: Peers<'a>, objects: BTreeMap<Key, Valu
         builder.identify(attachment);
     }
     builder.gateways();
-    builder.node();
+    let translations = builder.outgoing_addresses();
+    builder.node(translations.as_ref());
     let (services, contested) = service::services(input, &builder.objects);
     builder.bindings(&services);
     let (contested, index) = (contested || builder.contested, EndpointIndex::new(input));
@@ -141,6 +148,10 @@ struct Builder<'a> {
     /// The records of the endpoints that are attached on this node. An endpoint is missing until
     /// its record has arrived.
     local_records: BTreeMap<EndpointId, &'a EndpointRecord>,
+    /// The services with an outgoing address.
+    egress: BTreeMap<Identity, &'a Egress>,
+    /// The `gw0`s of their tasks on other nodes.
+    remote_senders: BTreeMap<Identity, Vec<&'a EndpointRecord>>,
     /// Whether any task added to this builder so far needs the host to masquerade its IPv6 packets.
     has_masquerade6: bool,
     /// Whether any endpoint added to this builder so far has a routed address: an IPv6 address that
@@ -169,7 +180,7 @@ impl<'a> Builder<'a> {
     /// Adds the kernel objects that exist once per node, such as tunnel devices and nft tables. Add
     /// the endpoints first, because they determine whether IPv6 forwarding and masquerading are
     /// needed.
-    fn node(&mut self) {
+    fn node(&mut self, translations: Option<&Translations>) {
         let Input { underlay, options, records, .. } = self.input;
         for link in &underlay.unforwarded {
             let path = format!("net/ipv4/conf/{link}/forwarding");
@@ -181,12 +192,14 @@ impl<'a> Builder<'a> {
         };
         let encrypted_link = self.encrypted_link();
         let exceptions = nft::Exceptions::new(records, self.input.attachments);
-        let table = exceptions.table(&ranges, &underlay.unforwarded);
+        let egress = |family| translations.map(|all| all.chains(family)).unwrap_or_default();
+        let table = exceptions.table(&ranges, &underlay.unforwarded) + &egress(Family::V4);
         self.put(Key::Nft(Family::V4), Value::Nft(table));
         let mut entrances = underlay.entrances.clone();
         if let Some(host) = &underlay.ipv6 {
             if self.has_masquerade6 {
-                self.put(Key::Nft(Family::V6), Value::Nft(exceptions.table6(host)));
+                let table = exceptions.table6(host) + &egress(Family::V6);
+                self.put(Key::Nft(Family::V6), Value::Nft(table));
                 self.forwarding6(host, Forwarding6::All);
             }
             if self.has_routed || self.publishes_ipv6() || self.has_local_ports6() {
@@ -362,10 +375,18 @@ impl<'a> Builder<'a> {
         if clear.is_none() && !network.encrypted {
             return;
         }
+
+        let identity = Identity::of_endpoint(record);
+        let egress = network.ingress && self.egress.contains_key(&identity);
+        if egress {
+            self.remote_senders.entry(identity).or_default().push(record);
+        }
+
         // To serve published ports over IPv6, an ingress endpoint gets an address that is derived
         // from its id. An IPv6 address in the record takes precedence, because it is listed first
         // and the map entry keeps only one.
-        let derived = (network.ingress && network.publish_ipv6 && node.ipv6)
+        let needs_ipv6 = network.publish_ipv6 || self.has_outgoing_ipv6(identity);
+        let derived = (network.ingress && needs_ipv6 && node.ipv6)
             .then(|| IpAddr::V6(ipv6::gateway_address(record.id)));
         self.put(
             Key::Endpoint(record.id),
@@ -376,11 +397,12 @@ impl<'a> Builder<'a> {
                 vni: network.vni.get(),
                 link: None,
                 ingress: network.ingress,
+                egress,
                 draining,
                 withdrawn: withdrawn || ejected,
                 closed: false,
                 mtu: self.peers.path_mtu(node, network.encrypted),
-                identity: Identity::of_endpoint(record),
+                identity,
                 filtered: false,
             }),
         );

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
+    egress::Holders,
     ids::NodeNumber,
     net::Mtu,
     record::{NetworkRecord, RecordSet},
@@ -122,6 +123,8 @@ pub struct Input<'a> {
     pub ipvs: Option<u32>,
     /// What multicast and routing containers need.
     pub layer2: &'a Layer2,
+    /// The node that has each outgoing address.
+    pub holders: &'a Holders,
 }
 
 impl Input<'_> {

@@ -12,6 +12,7 @@
 //! - [`reach`]: the addresses at which a published port answers on this node.
 //! - [`ports`]: published ports that a host program already had.
 //! - [`floating`]: which node holds each floating address.
+//! - [`egress`]: the translation to outgoing addresses.
 //! - [`policy`]: the rule sets of network policy, and the order in which they are written.
 //! - [`probe`]: probes that a peer's BPF programs answer even if its daemon is down.
 //! - [`traffic`]: the history of the connections that the programs count.
@@ -24,6 +25,7 @@ mod canary;
 mod change;
 mod deprecated;
 pub mod desired;
+pub mod egress;
 pub mod eject;
 mod family;
 pub mod floating;

@@ -195,7 +195,7 @@ fn drop_unless_bridged(from: &str, bridges: &BTreeSet<String>) -> String {
 }
 
 /// Formats the ranges of one family as the comma-separated members of an nft set.
-fn format_ranges(family: Family, gateway_ranges: &[IpNetwork]) -> String {
+pub(crate) fn format_ranges(family: Family, gateway_ranges: &[IpNetwork]) -> String {
     let mut ranges: Vec<String> = gateway_ranges
         .iter()
         .filter(|range| Family::of(range.ip()) == family)

@@ -20,16 +20,20 @@ use mesh_types::{
     lan::Parent,
     mac::Mac,
     net::{Mtu, Protocol},
+    traffic::Identity,
 };
 use serde::{Deserialize, Serialize};
 
 use self::names::table_of;
 pub use self::{
     entries::{
-        AddressUse, Choice, Config, Egress6, EndpointEntry, GatewayEntry, NO_ADDRESS, NodeEntry,
-        PortEntry, ServiceEntry,
+        AddressUse, Choice, Config, Egress6, EndpointEntry, Exit, GatewayEntry, NO_ADDRESS,
+        NodeEntry, PortEntry, ServiceEntry,
     },
-    names::{ENCRYPTED_LINK_NAME, LINK_ALIAS, VXLAN_NAME, endpoint_of, host_name},
+    names::{
+        ENCRYPTED_LINK_NAME, LINK_ALIAS, VXLAN_NAME, egress_peer_name, endpoint_of, host_name,
+        is_egress_peer,
+    },
 };
 pub use crate::underlay::Forwarding6;
 use crate::{family::Family, ports::Answers, reach::Exposure, slot::Slot};
@@ -114,7 +118,7 @@ pub enum Hook {
     /// Ingress of a veth's host side.
     FromTask(EndpointId),
     /// Egress of a veth's host side. It is used only for an interface that has network policy rules
-    /// and exchanges packets with the host's stack, as a `gw0` does.
+    /// and exchanges packets with the host's stack, as a `gw0` does, and for an egress link.
     ToTask(EndpointId),
     /// Ingress of the uplink, the interface that carries the underlay. An uplink without Ethernet
     /// headers uses [`Hook::FromBare`] instead.
@@ -376,6 +380,8 @@ pub enum Key {
     MapAddress(u32, IpAddr),
     /// An entry of the `ROUTES` map: the gateway for a range, on the overlay with this VNI.
     Gateway(u32, IpNetwork),
+    /// An entry of the `ROUTES` map, in a [table for outgoing addresses](mesh_ebpf_abi::egress).
+    Exit(u32, IpNetwork),
     /// An entry of the `PUBLISHED` map: the service behind a published port.
     Published(Protocol, u16),
     /// An entry of the `BINDINGS` map: one of the addresses to which a published port is
@@ -445,6 +451,8 @@ pub enum Value {
     MapAddress(AddressUse),
     /// [`Key::Gateway`].
     Gateway(GatewayEntry),
+    /// [`Key::Exit`], with the service that owns the table.
+    Exit(Exit, Identity),
     /// [`Key::Published`] and [`Key::SharedPort`].
     Published {
         /// Index in `SERVICES`.
@@ -509,8 +517,7 @@ pub struct Vxlan {
 /// A veth pair: host side in the node's namespace, the other in the task's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Veth {
-    /// The task's namespace. `None` occurs only in observed state, if the veth's other end is not
-    /// in any task's namespace.
+    /// The task's namespace. `None` if the veth's other end is in none, as that of an egress link.
     pub netns: Option<NetnsId>,
     /// The task side's name.
     pub ifname: String,
@@ -621,7 +628,9 @@ impl Key {
             // address is never exposed.
             Self::LocalRange(range) if range.prefix() > 0 => 11,
             Self::Config | Self::LocalRange(_) => 12,
-            Self::Endpoint(_) => 13,
+            // The /0 range may let packets leave directly, so its exceptions come first too.
+            Self::Exit(_, range) if range.prefix() > 0 => 12,
+            Self::Endpoint(_) | Self::Exit(..) => 13,
             Self::Port(_) => 14,
             Self::Table(_) => 15,
             Self::Service(_) => 16,
@@ -704,7 +713,9 @@ impl fmt::Display for Key {
             Self::Table(offset) => write!(f, "MAGLEV[{offset}..]"),
             Self::Service(index) => write!(f, "SERVICES[{index}]"),
             Self::MapAddress(vni, address) => write!(f, "ADDRESSES[{vni}, {address}]"),
-            Self::Gateway(vni, range) => write!(f, "ROUTES[{vni}, {range}]"),
+            Self::Gateway(vni, range) | Self::Exit(vni, range) => {
+                write!(f, "ROUTES[{vni}, {range}]")
+            }
             Self::Published(protocol, port) => write!(f, "PUBLISHED[{port}/{protocol}]"),
             Self::Binding(protocol, port, address) => {
                 write!(f, "BINDINGS[{address}, {port}/{protocol}]")

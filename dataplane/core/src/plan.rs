@@ -204,15 +204,16 @@ fn overrules_task(op: &Op, seen: &BTreeMap<&Key, &Value>) -> bool {
 /// An object's position in the order of creation. This is normally [`Key::rank`], which attaches
 /// BPF programs last.
 ///
-/// The exception is a veth that has network policy rules and no programs yet. Its programs are
-/// attached right after the veth is created, because a process in its namespace could otherwise
+/// The exception is a veth that has policy rules or an outgoing address, and no programs yet. They
+/// are attached right after the veth is created, because a process in its namespace could otherwise
 /// send unfiltered packets. They drop all packets until `PORTS` has an entry for the veth.
 fn creation_rank(key: &Key, want: &BTreeMap<&Key, &Value>, seen: &BTreeMap<&Key, &Value>) -> u8 {
     let Key::Hook(Hook::FromTask(id) | Hook::ToTask(id)) = *key else { return key.rank() };
     let (veth, port) = (Key::Veth(id), Key::Port(LinkRef::Veth(id)));
-    let is_filtered = matches!(want.get(&port), Some(Value::Port(port)) if port.filtered);
+    let is_restricted =
+        matches!(want.get(&port), Some(Value::Port(port)) if port.filtered || port.egress);
     let is_first = !seen.contains_key(key) || !seen.contains_key(&veth);
-    if is_filtered && is_first { veth.rank() + 1 } else { key.rank() }
+    if is_restricted && is_first { veth.rank() + 1 } else { key.rank() }
 }
 
 /// Orders the entries of a [list](mesh_ebpf_abi::list) from its end to its beginning. An endpoint

@@ -8,6 +8,7 @@ mod driver;
 mod entrances;
 mod failures;
 mod held_ports;
+mod holders;
 mod inputs;
 mod leases;
 mod loads;
@@ -31,8 +32,8 @@ use mesh_dataplane::{
 };
 use mesh_linux::{Engine, EngineConfig, HostRoutes, Lease, Report};
 use mesh_types::{
-    NodeNumber, Revision, ServiceId, TaskId, load::LoadsResponse, net::Mtu, record::RecordSet,
-    task::InterfaceSpec,
+    NodeNumber, Revision, ServiceId, TaskId, egress::Holders, load::LoadsResponse, net::Mtu,
+    record::RecordSet, task::InterfaceSpec,
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -49,7 +50,7 @@ pub use self::{
 };
 use self::{
     outputs::Outputs,
-    state_file::{LEASES, PORTS, read_persisted},
+    state_file::{HOLDERS, LEASES, PORTS, read_persisted},
 };
 use crate::{Config, records::Generation};
 
@@ -114,6 +115,9 @@ pub struct Handle {
     pub entrances: watch::Receiver<Entrances>,
     /// Sends the multicast groups of other nodes to the data plane.
     pub groups: watch::Sender<GroupReports>,
+    /// Sends the holders of the outgoing addresses to the data plane. While this is `None`, those
+    /// of the previous driver apply.
+    pub egress_holders: watch::Sender<Option<Holders>>,
     /// The peers that the reports of this node's groups keep failing to reach.
     pub uninformed: watch::Sender<BTreeSet<NodeNumber>>,
     advice: watch::Receiver<Vec<String>>,
@@ -131,6 +135,7 @@ impl Handle {
             expected: inputs.expected.clone(),
             clear_path_mtu: inputs.clear_path_mtu.0.clone(),
             groups: inputs.groups.0.clone(),
+            egress_holders: inputs.holders.0.clone(),
             uninformed: watch::Sender::default(),
             applied: outputs.applied.subscribe(),
             applied_local: outputs.applied_local.subscribe(),
@@ -318,7 +323,7 @@ impl Handle {
 /// Removes all of mesh's state from the kernel when no driver is running. This works even if the
 /// node's own address is gone.
 pub async fn sweep(config: &Config) -> Result<()> {
-    let files = [LEASES, PORTS].map(|name| config.state_dir.join(name));
+    let files = [LEASES, PORTS, HOLDERS].map(|name| config.state_dir.join(name));
     let config = config.engine_to_load();
 
     let swept = tokio::task::spawn_blocking(move || {

@@ -8,7 +8,7 @@ use mesh_dataplane::{
     TaskRoute, Tunnel, Value, Veth,
     desired::{FORWARDING, LOOPBACK_IFINDEX},
     host_name,
-    object::{GSO_SEGMENTS_MAX, LINK_ALIAS, Vxlan},
+    object::{GSO_SEGMENTS_MAX, LINK_ALIAS, Vxlan, egress_peer_name},
 };
 use mesh_types::{ids::EndpointId, mac::Mac};
 
@@ -317,6 +317,11 @@ impl Apply<'_> {
 
     /// Returns a socket in the endpoint's namespace, and the index of its veth there.
     fn task_link(&mut self, endpoint: EndpointId) -> Result<(&mut Socket, u32), OpError> {
+        if endpoint.is_egress_link() {
+            let peer = rtnl::link_named(self.socket, &egress_peer_name(endpoint))?;
+            return Ok((&mut *self.socket, peer.ok_or(OpError::NoLink)?.index));
+        }
+
         let index_in = |task: &mut TaskNs| task.index_of.get(&endpoint).copied();
         let mut tasks = self.round.tasks.values_mut();
         let found = tasks.find_map(|task| index_in(task).map(|index| (task, index)));
@@ -373,9 +378,11 @@ impl Apply<'_> {
 
     /// Creates a veth pair. Its task end stays down until [`Self::bring_up`].
     fn add_veth(&mut self, endpoint: EndpointId, veth: &Veth) -> Result<(), OpError> {
-        let netns = veth.netns.ok_or(OpError::NoNetns)?;
         let name = host_name(endpoint);
-        let task = self.round.tasks.get_mut(&netns).ok_or(OpError::NoNetns)?;
+        let task = match veth.netns {
+            Some(netns) => Some(self.round.tasks.get_mut(&netns).ok_or(OpError::NoNetns)?),
+            None => None,
+        };
         let gso_max = veth.gso_max;
         let host = VethEnd {
             name: &name,
@@ -387,12 +394,15 @@ impl Apply<'_> {
         let gso_segments = (veth.gso_segments != GSO_SEGMENTS_MAX).then_some(veth.gso_segments);
         let peer =
             VethEnd { name: &veth.ifname, mac: veth.mac, mtu: veth.mtu, gso_max, gso_segments };
-        rtnl::add_veth(self.socket, &host, &peer, task.netns.file().as_fd())?;
+        let netns = task.as_ref().map_or(self.node_netns, |task| &task.netns);
+        rtnl::add_veth(self.socket, &host, &peer, netns.file().as_fd())?;
         let link = rtnl::link_named(self.socket, &name)?.ok_or(OpError::NoLink)?;
         self.round.links.insert_veth(endpoint, &link);
-        let peer = link.peer.ok_or(OpError::NoLink)?;
-        task.index_of.insert(endpoint, peer);
-        rtnl::speed_up_resolution(task.socket(self.node_netns)?, peer, Family::V4)?;
+        if let Some(task) = task {
+            let peer = link.peer.ok_or(OpError::NoLink)?;
+            task.index_of.insert(endpoint, peer);
+            rtnl::speed_up_resolution(task.socket(self.node_netns)?, peer, Family::V4)?;
+        }
         let change = LinkChange { alias: Some(LINK_ALIAS), ..LinkChange::default() };
         Ok(rtnl::set_link(self.socket, link.index, &change)?)
     }

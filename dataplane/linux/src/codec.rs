@@ -13,7 +13,7 @@ use ipnetwork::IpNetwork;
 use mesh_dataplane::{
     AddressUse, Addresses, Answers, Choice, Config, Egress6, EndpointEntry, Exposure, Key, LinkRef,
     MapId, NodeEntry, PortEntry, ServiceEntry, Slot, Tunnel, Value,
-    object::{ENCRYPTED_VXLAN_PORT, GatewayEntry},
+    object::{ENCRYPTED_VXLAN_PORT, Exit, GatewayEntry},
 };
 use mesh_ebpf_abi as abi;
 use mesh_types::{
@@ -177,7 +177,7 @@ pub(crate) fn encode_key(key: &Key, links: &LinkTable) -> Option<(MapId, Vec<u8>
         }
         Key::LocalAddr(address) => (MapId::LocalAddrs, bytes(&wide(*address))),
         Key::LocalRange(range) => (MapId::LocalRanges, bytes(&range_key(*range))),
-        Key::Gateway(vni, range) => {
+        Key::Gateway(vni, range) | Key::Exit(vni, range) => {
             let abi::RangeKey { bits, addr } = range_key(*range);
             (MapId::Routes, bytes(&abi::RouteKey { bits: u32::BITS + bits, vni: *vni, addr }))
         }
@@ -243,6 +243,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
             vni: entry.vni,
             ifindex: entry.link.map_or(Some(0), |link| links.index(link))?,
             flags: flag(entry.ingress, abi::EP_INGRESS)
+                | flag(entry.egress, abi::EP_EGRESS)
                 | flag(entry.draining, abi::EP_DRAINING)
                 | flag(entry.withdrawn, abi::EP_WITHDRAWN)
                 | flag(entry.closed, abi::EP_CLOSED)
@@ -260,6 +261,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
             flags: flag(port.gateway, abi::PORT_GATEWAY)
                 | flag(port.local, abi::PORT_LOCAL)
                 | flag(port.ingress, abi::PORT_INGRESS)
+                | flag(port.egress, abi::PORT_EGRESS)
                 | flag(port.filtered, abi::PORT_FILTERED)
                 | flag(port.egress6 == Egress6::Masqueraded, abi::PORT_MASQUERADED6)
                 | flag(port.egress6 == Egress6::Routed, abi::PORT_ROUTED)
@@ -273,6 +275,14 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
         Value::Gateway(entry) => bytes(&abi::Route {
             endpoint: entry.endpoint.map_or(0, EndpointId::get),
             identity: entry.identity.bits(),
+        }),
+        Value::Exit(exit, identity) => bytes(&abi::Route {
+            endpoint: match exit {
+                Exit::Holder(node) => node.map_or(abi::egress::NO_HOLDER, NodeNumber::get),
+                Exit::Direct => abi::egress::DIRECT,
+                Exit::Refused => abi::egress::REFUSED,
+            },
+            identity: identity.bits(),
         }),
         Value::NetnsBehind(link) => links.netns_of.get(link)?.0.to_ne_bytes().to_vec(),
         Value::Node(node) => bytes(&abi::Node {
@@ -398,6 +408,11 @@ pub(crate) fn protocol_of(number: u8) -> Option<Protocol> {
     all.into_iter().find(|protocol| protocol.number() == number)
 }
 
+/// Whether a key of `ROUTES` belongs to outgoing addresses, and not to an overlay.
+pub(crate) fn is_exit(key: &[u8]) -> bool {
+    parse::<abi::RouteKey>(key).is_some_and(|key| key.vni >= abi::egress::INSIDE)
+}
+
 fn decode_key(map: MapId, key: &[u8], links: &LinkTable) -> Option<Key> {
     Some(match map {
         MapId::Addresses => {
@@ -430,7 +445,8 @@ fn decode_key(map: MapId, key: &[u8], links: &LinkTable) -> Option<Key> {
         MapId::LocalRanges => Key::LocalRange(range_in(parse(key)?)?),
         MapId::Routes => {
             let abi::RouteKey { bits, vni, addr } = parse(key)?;
-            Key::Gateway(vni, range_in(abi::RangeKey { bits: bits.checked_sub(u32::BITS)?, addr })?)
+            let range = range_in(abi::RangeKey { bits: bits.checked_sub(u32::BITS)?, addr })?;
+            if is_exit(key) { Key::Exit(vni, range) } else { Key::Gateway(vni, range) }
         }
         MapId::FixedMacs => Key::FixedMac(EndpointId::new(parse(key)?).ok()?),
         MapId::Config => Key::Config,
@@ -463,6 +479,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 vni: value.vni,
                 link: (value.ifindex != 0).then(|| links.link(value.ifindex)),
                 ingress: value.flags & abi::EP_INGRESS != 0,
+                egress: value.flags & abi::EP_EGRESS != 0,
                 draining: value.flags & abi::EP_DRAINING != 0,
                 withdrawn: value.flags & abi::EP_WITHDRAWN != 0,
                 closed: value.flags & abi::EP_CLOSED != 0,
@@ -481,6 +498,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 gateway: value.flags & abi::PORT_GATEWAY != 0,
                 local: value.flags & abi::PORT_LOCAL != 0,
                 ingress: value.flags & abi::PORT_INGRESS != 0,
+                egress: value.flags & abi::PORT_EGRESS != 0,
                 filtered: value.flags & abi::PORT_FILTERED != 0,
                 open: value.flags & abi::PORT_OPEN != 0,
                 router: value.flags & abi::PORT_ROUTER != 0,
@@ -493,6 +511,15 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 },
                 identity: Identity::from_bits(value.identity),
             })
+        }
+        MapId::Routes if is_exit(key) => {
+            let route: abi::Route = parse(value)?;
+            let exit = match route.endpoint {
+                abi::egress::DIRECT => Exit::Direct,
+                abi::egress::REFUSED => Exit::Refused,
+                node => Exit::Holder(NodeNumber::new(node).ok()),
+            };
+            Value::Exit(exit, Identity::from_bits(route.identity))
         }
         MapId::Routes => {
             let abi::Route { endpoint, identity } = parse(value)?;
@@ -657,6 +684,7 @@ mod tests {
             vni: 0x1388,
             link: Some(LinkRef::Veth(EndpointId::new(5).unwrap())),
             ingress: true,
+            egress: false,
             draining: false,
             withdrawn: false,
             closed: true,

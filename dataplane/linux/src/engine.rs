@@ -8,6 +8,7 @@ mod balancer;
 mod bandwidth;
 mod bpf_path;
 mod bypassed;
+mod egress;
 mod flow_scan;
 mod flows;
 mod host;
@@ -276,6 +277,8 @@ impl Engine {
         if Arc::ptr_eq(&self.records, &records) {
             return;
         }
+
+        self.follow_egress(&records);
 
         let keys = changed(&self.records);
         let both = [&*self.records, &*records];

@@ -11,7 +11,7 @@ use mesh_dataplane::{
     Change, Desired, Family, Hook, Key, LinkRef, MapId, NetnsId, Ns, Observed, Program, RouteTable,
     Stray, TaskRoute, Tunnel, Value, Veth,
     desired::{LOOPBACK_IFINDEX, LOOPBACK_ON},
-    object::{LINK_ALIAS, Vxlan, endpoint_of},
+    object::{LINK_ALIAS, Vxlan, endpoint_of, is_egress_peer},
 };
 use mesh_types::{ids::EndpointId, mac::Mac, net::Mtu, task::GATEWAY_IFNAME};
 
@@ -72,7 +72,9 @@ pub(crate) fn observe(
     let fixed = with_fixed_macs(desired);
     task_cache.update(node_netns, socket, &mut round.tasks, &fixed.values().copied().collect())?;
     for (endpoint, link) in &veths {
-        round.put(Key::Veth(*endpoint), Value::Veth(unplugged(link)));
+        let peer = egress_peer(*endpoint, link, &host.links);
+        let veth = peer.map_or_else(|| unplugged(link), |peer| pair(link, peer));
+        round.put(Key::Veth(*endpoint), Value::Veth(veth));
     }
     let host_ends = veths.iter().map(|(endpoint, link)| (link.index, (*endpoint, link))).collect();
     let tasks: Vec<NetnsId> = round.tasks.keys().copied().collect();
@@ -125,6 +127,25 @@ fn unplugged(link: &Link) -> Veth {
         gso_max: Some(link.gso_max),
         gso_segments: 0,
     }
+}
+
+/// Describes a veth pair from both ends, without the namespace of the other end.
+fn pair(host: &Link, other: &Link) -> Veth {
+    Veth {
+        ifname: other.name.clone(),
+        mac: other.mac.unwrap_or(Mac([0; 6])),
+        mtu: other.mtu,
+        up: other.is_usable(),
+        gso_max: (other.gso_max == host.gso_max).then_some(other.gso_max),
+        gso_segments: other.gso_segments,
+        ..unplugged(host)
+    }
+}
+
+/// The other end of an egress link, among the node's links.
+fn egress_peer<'a>(endpoint: EndpointId, link: &Link, links: &'a [Link]) -> Option<&'a Link> {
+    let index = link.peer.filter(|_| endpoint.is_egress_link() && link.peer_netns.is_none())?;
+    links.iter().find(|peer| peer.index == index)
 }
 
 /// Returns the endpoint of a veth that mesh created, or `None` for any other link.
@@ -186,7 +207,10 @@ fn has_loopback(addresses: &[(u32, IpNetwork)], routes: &[Route]) -> bool {
 
 /// Whether a link is one of ours.
 pub(crate) fn is_ours(link: &Link) -> bool {
-    our_veth(link).is_some() || tunnel(link).is_some() || crate::ipvs::is_outer_end(link)
+    our_veth(link).is_some()
+        || tunnel(link).is_some()
+        || crate::ipvs::is_outer_end(link)
+        || is_egress_peer(&link.name)
 }
 
 impl Round {
@@ -244,16 +268,7 @@ impl Round {
                 continue;
             };
             task.index_of.insert(*endpoint, link.index);
-            let veth = Veth {
-                netns: Some(id),
-                ifname: link.name.clone(),
-                mac: link.mac.unwrap_or(Mac([0; 6])),
-                mtu: link.mtu,
-                up: link.is_usable(),
-                gso_max: (link.gso_max == host.gso_max).then_some(link.gso_max),
-                gso_segments: link.gso_segments,
-                ..unplugged(host)
-            };
+            let veth = Veth { netns: Some(id), ..pair(host, link) };
             self.put(Key::Veth(*endpoint), Value::Veth(veth));
             // Of the interface's alternative names, mesh manages only `GATEWAY_IFNAME`. Any other
             // was added by the task and is left alone.

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 
 use crate::{
     bpf_sys::{RawMap, SharedArray},
-    codec::{bytes, parse},
+    codec::{bytes, is_exit, parse},
     error::OpError,
 };
 
@@ -255,6 +255,7 @@ impl Patches {
     fn patch_routes(&self, pending: &Pending) -> io::Result<()> {
         for (key, value) in self.routes.dump(usize::MAX)? {
             if let Some(route) = parse::<abi::Route>(&value)
+                && !is_exit(&key)
                 && let Some(&endpoint) = self.substitutes(pending, route.endpoint).first()
             {
                 self.routes.put(&key, &bytes(&abi::Route { endpoint, ..route }))?;

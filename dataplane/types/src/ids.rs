@@ -344,6 +344,13 @@ impl EndpointId {
     pub const fn is_local(self) -> bool {
         self.0 >= Self::FIRST_LOCAL.0
     }
+
+    /// Whether this names an egress link, by which the holder of an outgoing address exchanges
+    /// packets with a service's remote tasks. Such ids are not leased.
+    #[must_use]
+    pub const fn is_egress_link(self) -> bool {
+        self.0 >> 32 == 0x70
+    }
 }
 
 #[doc(hidden)]

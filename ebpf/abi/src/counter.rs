@@ -186,6 +186,13 @@ counters! {
     DropMulticastRate = 70, "multicast_rate";
     /// The service that is the gateway for the packet's destination has no task.
     DropNoGateway = 71, "no_gateway";
+    /// No node holds the service's outgoing address, or the node that got the packet does not.
+    DropEgressNoHolder = 72, "egress_no_holder";
+    /// The service has an outgoing address, but none of the packet's family.
+    DropEgressFamily = 73, "egress_family";
+    /// The task cannot send this through the holder: it is not on the ingress network, or the
+    /// destination is the holder itself.
+    DropEgressSender = 74, "egress_sender";
 }
 
 impl Counter {

@@ -82,6 +82,8 @@ pub const EP_CLOSED: u32 = 8;
 pub const EP_ENCRYPTED: u32 = 16;
 /// The endpoint is on this node and has network policy rules. Its [`Port`] has [`PORT_FILTERED`].
 pub const EP_FILTERED: u32 = 32;
+/// The endpoint is a `gw0` whose service has an [outgoing address](crate::egress).
+pub const EP_EGRESS: u32 = 64;
 
 /// Value of [`map::PORTS`]: describes a task's veth, and the endpoint that may send on it. The key
 /// is the ifindex (u32) of the veth's host side.
@@ -133,6 +135,8 @@ pub const PORT_OPEN: u32 = 64;
 pub const PORT_ROUTER: u32 = 128;
 /// The veth's overlay has entries in [`map::ROUTES`].
 pub const PORT_ROUTES: u32 = 256;
+/// The veth is a `gw0` whose service has an [outgoing address](crate::egress).
+pub const PORT_EGRESS: u32 = 512;
 
 /// Key of [`map::ROUTES`]: `struct bpf_lpm_trie_key`.
 #[repr(C)]

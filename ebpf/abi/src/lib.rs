@@ -18,6 +18,7 @@
 mod config;
 mod counter;
 mod deprecated;
+pub mod egress;
 mod endpoint;
 pub mod esp;
 mod flow;

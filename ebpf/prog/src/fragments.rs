@@ -24,7 +24,7 @@ use aya_ebpf::{
     maps::{Array, LruHashMap},
     programs::TcContext,
 };
-use mesh_ebpf_abi::Counter;
+use mesh_ebpf_abi::{Counter, egress};
 use mesh_ebpf_core::mac::{self, Mac};
 
 use self::datagram::{Datagram, Entry, Key, Origin, exit, role};
@@ -227,6 +227,7 @@ fn try_follow<A: Family>(ctx: &TcContext, Work { way, datagram, ip, .. }: &mut W
         exit::TUNNEL => Ok(TUNNEL),
         _ if id == 0 => to_ingress(LOOPBACK),
         _ => match get!(ENDPOINTS, &id) {
+            Some(link) if egress::is_link(id) => to_ingress(link.ifindex),
             Some(endpoint) if endpoint.ifindex != 0 => to_peer(ctx, config()?, endpoint.ifindex),
             _ => Err(Counter::DropNoEndpoint),
         },

@@ -2,8 +2,8 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    Config, Counter, EP_ENCRYPTED, Endpoint, PORT_FILTERED, PORT_GATEWAY, PORT_LOCAL, PORT_OPEN,
-    PORT_ROUTES, Port,
+    Config, Counter, EP_ENCRYPTED, Endpoint, PORT_EGRESS, PORT_FILTERED, PORT_GATEWAY, PORT_LOCAL,
+    PORT_OPEN, PORT_ROUTES, Port, egress::is_link,
 };
 use mesh_ebpf_core::{
     guard,
@@ -12,7 +12,7 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    fixed_mac, flood, forwarders,
+    egress, fixed_mac, flood, forwarders,
     fragments::{
         self,
         datagram::{Origin, role},
@@ -46,6 +46,9 @@ pub fn run<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
     if let Err(reason) = guard::source_mac(port, Mac::from_words(eth.src))
         && fixed_mac::outward(ctx, port) == 0
     {
+        if is_link(port.endpoint) {
+            return egress::verdict(egress::cross(ctx, &mut work.ip, &mut work.way));
+        }
         return Err(reason);
     }
     if !A::IS_V6 && eth.ethertype_be == ETHERTYPE_ARP.to_be() {
@@ -90,6 +93,10 @@ pub fn run<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
         let is_open_gateway = port.flags & (PORT_GATEWAY | PORT_FILTERED) == PORT_GATEWAY;
         let later = if is_open_gateway { role::LATER_OR_HOSTS } else { role::LATER };
         if let Some(verdict) = fragments::arrive(ctx, L3, ip, datagram, origin, later) {
+            // The host gives a reassembled datagram the type of its first fragment.
+            if port.flags & PORT_EGRESS != 0 {
+                egress::require_nft(ctx)?;
+            }
             return verdict;
         }
     }

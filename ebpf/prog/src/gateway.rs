@@ -3,24 +3,23 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    CONFIG_BEHIND_NAT, Config, Counter, ENCRYPTED_VXLAN_PORT, FLOW_MESH_REPLY, FLOW_SELF, FlowKey,
-    FlowValue, NODE_PORTS, PORT_INGRESS, PORT_LOCAL, PORT_MASQUERADED6, PORT_ROUTED, Port,
-    Published,
+    Config, Counter, FLOW_MESH_REPLY, FLOW_SELF, FlowKey, FlowValue, PORT_EGRESS, PORT_INGRESS,
+    PORT_LOCAL, PORT_MASQUERADED6, PORT_ROUTED, Port, Published,
 };
 use mesh_ebpf_core::{
     family::{Address, V6},
     flow, guard,
-    wire::{PROTOCOL_TCP, PROTOCOL_UDP, is_extension},
 };
 
 use crate::{
-    errors, flows,
+    egress, errors, flows,
     global::global,
     interface,
-    ip::{End, Family, Ip, Refusal, shape},
+    ip::{End, Family, Ip, Refusal},
     local,
-    maps::{NODES, VTEPS, count, get},
+    maps::{NODES, count, get},
     mesh::{FROM_HERE, ingress},
+    node_ports::is_node_port,
     packet::{self, L3, PASS, ROUTE, Verdict, ifindex, to_link, zero},
     peer, published,
     refuse::{self, oversize},
@@ -92,6 +91,10 @@ pub fn from_gateway<A: Family>(
     if is_node_port(config, ip) {
         return Err(Counter::DropNodePort);
     }
+    if port.flags & PORT_EGRESS != 0 && egress::is_direct(ctx, ip, port.identity) == 0 {
+        interface::sent(ctx, ip, port, peer::HOST, 0)?;
+        return egress::verdict(egress::send(ctx, ip, way));
+    }
     if A::IS_V6 && port.flags & PORT_ROUTED != 0 && !local::is_own(ip.tuple.dst) {
         routed::pass_hop(ctx)?;
         interface::sent(ctx, ip, port, peer::ROUTED, 0)?;
@@ -112,36 +115,6 @@ pub fn from_gateway<A: Family>(
         ctx.change_type(0).map_err(|_| Counter::DropHelper)?;
     }
     Ok(PASS)
-}
-
-/// Whether a task's packet is for a port that is reserved for traffic between nodes. Such packets
-/// must be dropped. After masquerading they would appear to come from this node, so a task could
-/// forge tunnel frames from any other local task.
-#[inline(always)]
-fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
-    // A node that is not in a cluster has no VXLAN port, and reserves no ports.
-    if config.vxlan_port_be == 0 {
-        return false;
-    }
-    let (port, hidden) = (ip.tuple.dport_be, !ip.is(shape::TRANSPORT));
-    // Reserved ports are normally blocked only at the nodes' known addresses. But NAT makes a node
-    // reachable at addresses that the BPF maps do not list, so behind NAT block the VXLAN port for
-    // every destination.
-    let tunnel = ip.tuple.protocol == PROTOCOL_UDP && (hidden || port == config.vxlan_port_be);
-    if tunnel && config.flags & CONFIG_BEHIND_NAT != 0 {
-        return true;
-    }
-    let suspect = match ip.tuple.protocol {
-        // The ports of a packet with IP options are not parsed, so assume that it is for a reserved
-        // port. No legitimate packet to a node has options.
-        PROTOCOL_TCP | PROTOCOL_UDP if hidden => true,
-        PROTOCOL_UDP if port == config.vxlan_port_be || port == config.esp_port_be => true,
-        PROTOCOL_UDP if port == ENCRYPTED_VXLAN_PORT.to_be() => true,
-        PROTOCOL_TCP | PROTOCOL_UDP if port == config.gossip_port_be => port != 0,
-        PROTOCOL_TCP | PROTOCOL_UDP => NODE_PORTS.iter().any(|of| of.to_be() == port),
-        protocol => A::IS_V6 && is_extension(protocol),
-    };
-    suspect && (get!(VTEPS, &ip.tuple.dst.wide()).is_some() || local::is_own(ip.tuple.dst))
 }
 
 struct Reply<A> {

@@ -25,6 +25,7 @@ use mesh_ebpf_core::{
 
 use crate::{
     balance::{is_empty, is_unserved, pick},
+    egress,
     encap::strip,
     errors, flows,
     frame::{DIRECT, ENCRYPTED, Frame, sender},
@@ -420,7 +421,9 @@ pub fn forwarded<A: Family, const VIA: u8>(
     if VIA == DIRECT && here.is_some_and(|endpoint| needs_device(endpoint, ip)) {
         return Ok(PASS);
     }
-    if let Some(endpoint) = here.filter(|it| routed::is_of(config, it, ip.tuple.dst)) {
+    if let Some(endpoint) = here
+        && (routed::is_of(config, endpoint, ip.tuple.dst) || egress::is_of(endpoint, ip.tuple.dst))
+    {
         if VIA == DIRECT && !strip::<A>(ctx, frame)? {
             return Ok(PASS);
         }
@@ -583,10 +586,16 @@ pub fn returned<A: Family, const VIA: u8>(
     // Accept an unknown source endpoint: it may be newer than this node's records, which are not
     // updated while no manager is available. This is safe because a cluster node sent the frame,
     // and `check_source` allows only published ports as the source.
-    if let Some(source) = get!(ENDPOINTS, &src.id())
-        && (source.flags & EP_INGRESS == 0 || (node != 0 && source.node != node))
-    {
-        return Err(Counter::DropTunnelOwner);
+    if let Some(source) = get!(ENDPOINTS, &src.id()) {
+        if source.flags & EP_INGRESS == 0 || (node != 0 && source.node != node) {
+            return Err(Counter::DropTunnelOwner);
+        }
+        if egress::is_of(source, ip.tuple.src) {
+            return match VIA {
+                DIRECT => Ok(PASS),
+                _ => egress::to_egress_link(ctx, source.identity),
+            };
+        }
     }
     if !ip.has_ports() {
         if !ip.is_error() {

@@ -314,20 +314,8 @@ pub const LOOPBACK: u32 = 1;
 #[inline(always)]
 pub fn to_peer(ctx: &TcContext, config: &Config, to: u32) -> Verdict {
     if ifindex(ctx) == LOOPBACK {
-        // The host itself sent this packet, so the program is running at the egress hook of `lo`,
-        // where `bpf_redirect_peer` is not available.
-        if exceeds_mtu(skb(ctx), to) == 0 {
-            // The mark tells `to_task` that network policy has already been applied.
-            mark(ctx);
-            return to_link(to);
-        }
-        // The packet exceeds the veth's MTU, so the veth would drop it. `bpf_redirect_peer` would
-        // deliver it, but works only at an ingress hook. So detour through the ingress of the VXLAN
-        // device, or of the veth itself if the node is not in a cluster.
-        let eth: EthHeader = read(ctx, 0).ok_or(Counter::DropHelper)?;
-        let dst = Mac::new(mac::DETOUR, to.into()).words();
-        write(ctx, 0, EthHeader { dst, src: eth.dst, ..eth })?;
-        return to_ingress(if config.vxlan_ifindex == 0 { to } else { config.vxlan_ifindex });
+        let is_sent = to_peer_from_host(skb(ctx), to, config.vxlan_ifindex) != 0;
+        return if is_sent { Ok(REDIRECT) } else { Err(Counter::DropHelper) };
     }
     // Before Linux 6.15 the packet keeps its type. That is `PACKET_OTHERHOST` if the frame was not
     // addressed to the receiving link's MAC, and the peer's IP layer would drop it.
@@ -339,12 +327,33 @@ pub fn to_peer(ctx: &TcContext, config: &Config, to: u32) -> Verdict {
     Ok(REDIRECT)
 }
 
-/// Returns 1 if the packet is larger than this link's MTU, and the kernel will not segment it.
+/// [`to_peer`] at the egress hook of `lo`, where `bpf_redirect_peer` is not available. Returns 0 on
+/// failure. This is a [global](crate::global) function.
 #[inline(never)]
-fn exceeds_mtu(skb: *mut __sk_buff, ifindex: u32) -> u32 {
+#[unsafe(no_mangle)]
+extern "C" fn to_peer_from_host(skb: *mut __sk_buff, to: u32, vxlan: u32) -> u32 {
+    let ctx = &TcContext::new(skb);
+    if !exceeds_mtu(skb, to) {
+        // The mark tells `to_task` that network policy has already been applied.
+        mark(ctx);
+        return u32::from(to_link(to).is_ok());
+    }
+
+    // The packet exceeds the veth's MTU, so the veth would drop it. `bpf_redirect_peer` would
+    // deliver it, but works only at an ingress hook. So detour through the ingress of the VXLAN
+    // device, or of the veth itself if the node is not in a cluster.
+    let Some(eth) = read::<EthHeader>(ctx, 0) else { return 0 };
+    let dst = Mac::new(mac::DETOUR, to.into()).words();
+    let written = write(ctx, 0, EthHeader { dst, src: eth.dst, ..eth });
+    u32::from(written.and_then(|()| to_ingress(if vxlan == 0 { to } else { vxlan })).is_ok())
+}
+
+/// Whether the packet is larger than this link's MTU, and the kernel will not segment it.
+#[inline(always)]
+fn exceeds_mtu(skb: *mut __sk_buff, ifindex: u32) -> bool {
     let mut mtu = 0;
     // SAFETY: takes the context, plain numbers, and a word that outlives the call.
-    u32::from(unsafe { bpf::bpf_check_mtu(skb.cast(), ifindex, &raw mut mtu, 0, 0) } > 0)
+    unsafe { bpf::bpf_check_mtu(skb.cast(), ifindex, &raw mut mtu, 0, 0) > 0 }
 }
 
 /// Redirects the packet to a link's egress.

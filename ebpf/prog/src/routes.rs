@@ -26,7 +26,7 @@ use crate::{
 };
 
 #[inline(always)]
-fn find<A: Address>(vni: u32, address: A) -> Option<&'static Route> {
+pub fn find<A: Address>(vni: u32, address: A) -> Option<&'static Route> {
     let key = RouteKey { bits: 8 * size_of::<AddrKey>() as u32, vni, addr: address.wide() };
     // SAFETY: both types are a prefix length followed by an `AddrKey`, without padding.
     ROUTES.get(unsafe { &*(&raw const key).cast::<lpm_trie::Key<AddrKey>>() })

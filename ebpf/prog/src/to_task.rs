@@ -1,15 +1,16 @@
 //! `to_task`: applies network policy to the packets that the host's stack sends or routes to a
-//! task's default-route interface (`gw0`). It runs only for tasks that have rules.
+//! task's default-route interface (`gw0`). It runs only for tasks that have rules, and at
+//! [egress links](crate::egress).
 
 use aya_ebpf::programs::TcContext;
-use mesh_ebpf_abi::Counter;
+use mesh_ebpf_abi::{Counter, egress};
 use mesh_ebpf_core::wire::EthHeader;
 
 use crate::{
     flood, interface,
     ip::{Family, shape},
     maps::{PORTS, get},
-    packet::{L3, PASS, Verdict, arrived_by, carries, ifindex, is_marked, pull, read},
+    packet::{L3, PASS, Verdict, arrived_by, carries, ifindex, is_marked, pull, read, to_ingress},
     peer,
     work::Work,
 };
@@ -24,6 +25,11 @@ pub fn is_from_program(ctx: &TcContext) -> bool {
 #[inline(always)]
 pub fn run<A: Family>(ctx: &TcContext, Work { ip, .. }: &mut Work<A>) -> Verdict {
     let port = get!(PORTS, &ifindex(ctx)).ok_or(Counter::DropNoEndpoint)?;
+    if egress::is_link(port.endpoint) {
+        // `from_task` has the code for the tunnels.
+        return to_ingress(ifindex(ctx));
+    }
+
     pull(ctx, L3 + A::PARSED);
     let eth: EthHeader = read(ctx, 0).ok_or(Counter::DropMalformed)?;
     if !carries::<A>(&eth) {

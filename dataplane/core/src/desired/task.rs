@@ -146,10 +146,11 @@ impl<'a> Builder<'a> {
         } else if spec.default_route && spec.address6.is_some() {
             egress6 = Egress6::Routed;
         } else if spec.default_route && !spec.ipv6_disabled && underlay.ipv6.is_some() {
-            let has_egress = attachment.interfaces.iter().any(|it| {
+            let has_network = attachment.interfaces.iter().any(|it| {
                 it.addresses().any(|address| address.is_ipv6())
                     && self.network(it).is_some_and(|network| !network.internal)
             });
+            let has_egress = has_network || self.has_outgoing_ipv6(spec.identity);
             if has_egress || (ingress && self.publishes_ipv6()) {
                 addresses.push(IpNetwork::V6(ipv6::gateway_address(spec.endpoint).into()));
             }
@@ -175,14 +176,18 @@ impl<'a> Builder<'a> {
     /// replies from published ports are tunnelled back to the node that the client called.
     fn tunnel_mtu(&self, spec: &InterfaceSpec, network: Option<&NetworkRecord>) -> Mtu {
         let limits = [Some(spec.mtu), network.and_then(|network| network.mtu)];
+        let tunnel = if spec.is_local() { Mtu::MAX } else { self.network_mtu(network) };
+        limits.into_iter().flatten().fold(tunnel, Mtu::min)
+    }
+
+    /// The largest IP packet that fits an overlay's tunnel.
+    pub(super) fn network_mtu(&self, network: Option<&NetworkRecord>) -> Mtu {
         let Input { underlay, sealed: encrypted_link, .. } = self.input;
-        let tunnel = match encrypted_link {
-            _ if spec.is_local() => Mtu::MAX,
+        match encrypted_link {
             _ if network.is_none_or(|network| !network.encrypted) => self.clear_mtu(),
             Some(link) => link.mtu,
             None => underlay.mtu.inside_esp(underlay.vtep.is_ipv6()),
-        };
-        limits.into_iter().flatten().fold(tunnel, Mtu::min)
+        }
     }
 
     fn veth(&mut self, interface: &Interface) {
@@ -392,6 +397,7 @@ impl<'a> Builder<'a> {
                 gateway: spec.leads_to_host(),
                 local: spec.is_local(),
                 ingress: ingress || spec.is_local(),
+                egress: false,
                 egress6,
                 identity: spec.identity,
                 filtered: false,
@@ -417,6 +423,7 @@ impl<'a> Builder<'a> {
                 vni,
                 link: Some(LinkRef::Veth(id)),
                 ingress,
+                egress: false,
                 draining: false,
                 withdrawn: false,
                 closed: attachment.closed,

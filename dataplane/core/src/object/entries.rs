@@ -48,6 +48,8 @@ pub struct EndpointEntry {
     pub link: Option<LinkRef>,
     /// Whether the endpoint is a task's gateway interface (`gw0`) on the ingress network.
     pub ingress: bool,
+    /// Whether it is a `gw0` whose service has an outgoing address.
+    pub egress: bool,
     /// Whether the endpoint is draining, and so gets no new flows.
     pub draining: bool,
     /// Whether the endpoint's node is unreachable, or it is ejected. If so, the BPF programs choose
@@ -84,6 +86,8 @@ pub struct PortEntry {
     pub local: bool,
     /// Whether connections to published ports may be delivered to this interface.
     pub ingress: bool,
+    /// Whether it is a `gw0` whose service has an outgoing address.
+    pub egress: bool,
     /// How IPv6 packets leave the cluster through this interface.
     pub egress6: Egress6,
     /// The number by which the BPF programs know the endpoint's service or container.
@@ -107,6 +111,17 @@ pub struct GatewayEntry {
     pub endpoint: Option<EndpointId>,
     /// The service whose endpoints may use the range's addresses.
     pub identity: Identity,
+}
+
+/// How the packets of a service with an outgoing address leave for a range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exit {
+    /// Through the node that has the address. Without one they are dropped.
+    Holder(Option<NodeNumber>),
+    /// As those of any other service do.
+    Direct,
+    /// Not at all, because the service has no address of that family.
+    Refused,
 }
 
 /// How an interface's IPv6 packets leave the cluster. It does not apply to replies to the clients

@@ -31,6 +31,21 @@ pub fn endpoint_of(name: &str) -> Option<EndpointId> {
     (host_name(endpoint) == name).then_some(endpoint)
 }
 
+/// The name of an egress link's other end.
+#[must_use]
+pub fn egress_peer_name(endpoint: EndpointId) -> String {
+    format!("mesh-{:010x}", endpoint.get())
+}
+
+/// Whether a name is a result of [`egress_peer_name`].
+#[must_use]
+pub fn is_egress_peer(name: &str) -> bool {
+    let digits = name.strip_prefix("mesh-");
+    digits
+        .and_then(|digits| endpoint_of(&format!("mv{digits}")))
+        .is_some_and(EndpointId::is_egress_link)
+}
+
 /// The name of the VXLAN device of unencrypted networks.
 pub const VXLAN_NAME: &str = "mesh-vxlan";
 /// The name of the VXLAN device of encrypted networks.

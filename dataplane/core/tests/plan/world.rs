@@ -240,6 +240,7 @@ impl World {
             node: number(1),
             records,
             layer2: &Default::default(),
+            holders: &Default::default(),
             underlay,
             attachments,
             withdrawn: &self.withdrawn.iter().map(|id| number(*id)).collect(),

@@ -1,7 +1,7 @@
 //! Advice for the operator about this machine: firewalls that block traffic, and data plane
 //! features that are unavailable on it.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{Answers, Family, PublishedPort};
@@ -164,7 +164,8 @@ impl Adviser {
         let own = own.chain(on_loopback.filter_map(closed_on_loopback).take(LISTED_MAX));
         let own = own.chain(self.without_nat6.iter().map(|why| format!("{NO_NAT6} (nft: {why})")));
         let own = own.chain(no_ipvs).chain(unguarded).chain(unreserved).chain(unseen);
-        let own = own.chain(self.unswept.clone());
+        let own =
+            own.chain(self.unswept.clone()).chain(engine.exhausted_destination().map(exhausted));
         // The managers get only the first items, so those that may stop all traffic lead.
         let advice: Vec<_> = found.chain(own).chain(self.without_ipv6.iter().cloned()).collect();
         for reason in advice.iter().filter(|item| !self.published.borrow().contains(item)) {
@@ -182,6 +183,15 @@ impl Adviser {
             self.has_published = true;
         }
     }
+}
+
+/// The advice for the holder of an outgoing address that runs out of source ports.
+fn exhausted(destination: SocketAddr) -> String {
+    format!(
+        "new outgoing connections to {destination} may be dropped, since those from one address \
+         use nearly all source ports: have the clients reuse connections, or give their services \
+         different addresses in mesh.egress"
+    )
 }
 
 /// The advice about a published port that answers only on IPv4, because a host program had bound it

@@ -22,6 +22,7 @@ use super::{
     entrances,
     failures::Failures,
     finish_teardown, held_ports,
+    holders::SavedHolders,
     inputs::{Change, Inputs},
     leases::{Leases, need_cluster},
     loads, open_engine,
@@ -132,6 +133,7 @@ struct Driver {
     outputs: Outputs,
     leases: Leases,
     ports: PortOwners,
+    holders: SavedHolders,
     failures: Failures,
     adviser: Adviser,
     throttle: Throttle,
@@ -150,6 +152,9 @@ impl Driver {
         ports.restore(&mut engine);
         outputs.held_ports.send_replace(held_ports::of(&engine));
 
+        let holders = SavedHolders::read(&config);
+        engine.set_egress_holders(holders.holders.clone());
+
         let adviser = Adviser::new(ports.publish_on.clone(), outputs.advice.clone());
         let failures = Failures::default();
         Self {
@@ -159,6 +164,7 @@ impl Driver {
             outputs,
             leases,
             ports,
+            holders,
             failures,
             adviser,
             throttle: Throttle::new(PAUSE_PER_RECORD),
@@ -505,6 +511,10 @@ impl Driver {
             // This disk write comes after the revision was reported as applied, so it does not
             // delay anyone who waits for that revision.
             self.ports.persist(&self.engine);
+            let holders = self.inputs.holders.1.borrow().clone();
+            if let Some(holders) = holders {
+                self.holders.persist(holders);
+            }
             self.adviser.check(&mut self.engine);
         }
     }
@@ -551,6 +561,9 @@ impl Driver {
 
     async fn teardown(self) -> Result<()> {
         let report = self.engine.teardown().await;
-        finish_teardown(report, &[self.leases.file.path, self.ports.file.path])
+        finish_teardown(
+            report,
+            &[self.leases.file.path, self.ports.file.path, self.holders.file.path],
+        )
     }
 }

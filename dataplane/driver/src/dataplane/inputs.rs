@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesh_linux::Engine;
-use mesh_types::{Mtu, NodeNumber, multicast::Groups};
+use mesh_types::{Mtu, NodeNumber, egress::Holders, multicast::Groups};
 use tokio::{sync::watch, time::Instant};
 
 use super::{
@@ -47,6 +47,7 @@ pub struct Inputs {
     patched: watch::Receiver<()>,
     pub(super) clear_path_mtu: Channel<BTreeMap<NodeNumber, Mtu>>,
     pub(super) groups: Channel<GroupReports>,
+    pub(super) holders: Channel<Option<Holders>>,
     /// Each announced attach holds a receiver of this channel.
     pub(super) expected: watch::Sender<()>,
 }
@@ -81,6 +82,7 @@ impl Inputs {
             patched: watch::channel(()).1,
             clear_path_mtu: watch::channel(BTreeMap::new()),
             groups: watch::channel(BTreeMap::new()),
+            holders: watch::channel(None),
             expected: watch::Sender::new(()),
         }
     }
@@ -109,6 +111,7 @@ impl Inputs {
         tokio::select! {
             change = throttle.after_pause(routine) => change,
             Ok(()) = self.patched.changed() => Change::Peers,
+            Ok(()) = self.holders.1.changed() => Change::Peers,
         }
     }
 
@@ -120,6 +123,7 @@ impl Inputs {
     /// Whether the records or the peers' reachability have changed.
     pub(super) fn is_urgent(&self) -> bool {
         self.records.has_changed()
+            || self.holders.1.has_changed().unwrap_or(false)
             || self.withdrawn.has_changed().unwrap_or(false)
             || self.encryptor.withdrawn.has_changed().unwrap_or(false)
     }
@@ -144,6 +148,10 @@ impl Inputs {
         engine.set_encrypted_link(self.encryptor.link.borrow().clone());
         engine.set_path_mtu(self.encryptor.path_mtu.borrow().clone());
         engine.set_clear_path_mtu(self.clear_path_mtu.1.borrow().clone());
+
+        if let Some(holders) = self.holders.1.borrow().clone() {
+            engine.set_egress_holders(holders);
+        }
 
         let reports = self.groups.1.borrow().clone().into_iter();
         engine.set_groups(reports.map(|(peer, (groups, _))| (peer, groups)).collect());

@@ -25,6 +25,8 @@ pub(super) const LEASES: &str = "leases.json";
 /// The file that records which service or host program has each published port. It must survive a
 /// reboot.
 pub(super) const PORTS: &str = "ports.json";
+/// The file that has the holder of each outgoing address.
+pub(super) const HOLDERS: &str = "holders.json";
 
 /// The contents of [`PORTS`].
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use std::{
 use mesh_dataplane::{
     Attachment, EncryptedLink, Input, Options, Ports, Underlay, eject::BackendKey, layer2::Layer2,
 };
-use mesh_types::{ids::NodeNumber, net::Mtu, record::RecordSet};
+use mesh_types::{egress::Holders, ids::NodeNumber, net::Mtu, record::RecordSet};
 
 /// What the caller has learned about the paths to other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,6 +17,7 @@ pub(super) struct Peers {
     pub(super) withdrawn_encrypted: BTreeSet<NodeNumber>,
     pub(super) path_mtu: BTreeMap<NodeNumber, Mtu>,
     pub(super) clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
+    pub(super) holders: Holders,
 }
 
 /// All inputs of the desired state.
@@ -54,6 +55,7 @@ impl Inputs {
             options: &self.options,
             ipvs: self.ipvs_link,
             layer2: &self.layer2,
+            holders: &self.peers.holders,
         }
     }
 }

@@ -105,7 +105,7 @@ impl Engine {
 
         self.sweeper.throttle.maintain(&self.node_netns, desired, now_ns);
 
-        let crowd = Crowd::find(ports_in(desired));
+        let crowd = Crowd::find(ports_in(desired), desired);
         self.sweeper.was_crowded = crowd.is_some();
 
         // On a busy machine, the next sweep may be a minute away.

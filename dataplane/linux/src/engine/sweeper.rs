@@ -60,6 +60,9 @@ impl Engine {
         let is_sending = mem::replace(&mut self.sweeper.to_host, to_host) != to_host;
         self.watch_conntrack(is_sending);
 
+        let ports = self.source_port_count();
+        self.sweeper.exhaustion.watch(ports, monotonic_ns());
+
         self.sweep();
     }
 
@@ -80,7 +83,11 @@ impl Engine {
         }
         self.sweeper.owners_changed |= is_awaited;
 
-        let mut sweep = Sweep { crowd: self.sweeper.crowd.take(), ..Sweep::default() };
+        let mut sweep = Sweep {
+            crowd: self.sweeper.crowd.take(),
+            exhausted_from: self.sweeper.exhaustion.due.take(),
+            ..Sweep::default()
+        };
         if mem::take(&mut self.sweeper.table_changed) {
             sweep.ranges = self.masqueraded_ranges();
         }

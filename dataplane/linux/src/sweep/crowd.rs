@@ -5,11 +5,11 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::OnceLock};
 
-use mesh_dataplane::{Family, PortEntry};
+use mesh_dataplane::{Desired, Family, PortEntry};
 use mesh_ebpf_core::wire::PROTOCOL_TCP;
 use mesh_types::traffic::Identity;
 
-use super::usage::{Usage, tracked_addresses};
+use super::usage::{Usage, senders_on};
 use crate::{
     conntrack::{Connection, Conntrack, Entry, Scope},
     error::OpError,
@@ -42,7 +42,10 @@ pub(crate) struct Largest {
 
 impl Crowd {
     /// Returns `None` if the table of the calling thread's namespace has room.
-    pub(crate) fn find<'a>(ports: impl Iterator<Item = &'a PortEntry>) -> Option<Self> {
+    pub(crate) fn find<'a>(
+        ports: impl Iterator<Item = &'a PortEntry>,
+        desired: &Desired,
+    ) -> Option<Self> {
         let Usage { used, capacity } = Usage::read()?;
         if capacity == 0 || used * 100 < capacity * SHORT {
             return None;
@@ -50,7 +53,7 @@ impl Crowd {
 
         let mut owners = BTreeMap::new();
         for port in ports {
-            owners.extend(tracked_addresses(port).into_iter().map(|from| (from, port.identity)));
+            owners.extend(senders_on(port, desired).into_iter().map(|from| (from, port.identity)));
         }
         Some(Self { owners, chosen: OnceLock::new(), used, capacity })
     }

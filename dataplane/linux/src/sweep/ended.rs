@@ -31,7 +31,7 @@ impl Ended {
         Ok(Self { directory, waiting })
     }
 
-    pub(super) fn add(&mut self, address: IpAddr) {
+    pub(crate) fn add(&mut self, address: IpAddr) {
         // A failure matters only to the next daemon, and must not keep this one from sweeping.
         let _ = fs::create_dir_all(self.path_of(address));
         self.waiting.insert(address);

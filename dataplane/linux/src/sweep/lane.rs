@@ -80,8 +80,13 @@ impl Lane {
 
     /// Starts a sweep, unless it has nothing to look for. No other may be running.
     pub(crate) fn start(&mut self, netns: &Netns, sweep: Sweep) {
-        let Sweep { ended, ranges, owners, crowd } = &sweep;
-        if ended.is_empty() && ranges.is_empty() && owners.is_none() && crowd.is_none() {
+        let Sweep { ended, ranges, owners, crowd, exhausted_from } = &sweep;
+        if ended.is_empty()
+            && ranges.is_empty()
+            && owners.is_none()
+            && crowd.is_none()
+            && exhausted_from.is_none()
+        {
             return;
         }
 

@@ -5,6 +5,7 @@
 
 mod crowd;
 mod ended;
+mod exhaustion;
 mod flows;
 mod lane;
 mod leases;
@@ -13,11 +14,14 @@ mod sweeper;
 pub(crate) mod throttle;
 mod usage;
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
 
 use ipnetwork::IpNetwork;
 
-pub(crate) use self::{crowd::Crowd, flows::Owners, sweeper::Sweeper};
+pub(crate) use self::{crowd::Crowd, flows::Owners, sweeper::Sweeper, usage::senders_on};
 use self::{crowd::Largest, flows::FlowTables};
 use crate::{conntrack::Conntrack, error::OpError};
 
@@ -32,6 +36,8 @@ pub(crate) struct Sweep {
     pub(crate) owners: Option<Owners>,
     /// Set if the kernel's tracking is short.
     pub(crate) crowd: Option<Crowd>,
+    /// The threshold for [`exhaustion::busiest`], if source ports may be short.
+    pub(crate) exhausted_from: Option<usize>,
 }
 
 /// What a sweep has done, even if it has failed afterwards.
@@ -43,6 +49,8 @@ pub(crate) struct Progress {
     pub(crate) largest: Option<Largest>,
     /// Whether all flows that [`Sweep::owners`] rule out are removed.
     has_removed_misled: bool,
+    /// What [`Sweep::exhausted_from`] has found.
+    exhausted: Option<SocketAddr>,
 }
 
 impl Sweep {
@@ -68,6 +76,10 @@ impl Sweep {
             // In the other order, the peer's next packet would reach the host, which refuses it.
             tables.remove_host_flow(&entry.connection.reply)?;
             conntrack.delete(entry)?;
+        }
+
+        if let Some(threshold) = self.exhausted_from {
+            progress.exhausted = exhaustion::busiest(&mut conntrack, threshold)?;
         }
 
         tables.separate_colliding(&mut conntrack, &host_flows)?;

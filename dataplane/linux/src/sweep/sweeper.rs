@@ -9,8 +9,8 @@ use mesh_dataplane::{Desired, Key, LinkRef, Op, Value};
 use mesh_types::{EndpointId, net::Protocol, traffic::Identity};
 
 use super::{
-    Crowd, FlowTables, Progress, ended::Ended, lane::Lane, leases::SweptLeases, throttle::Throttle,
-    usage::tracked_addresses,
+    Crowd, FlowTables, Progress, ended::Ended, exhaustion::Exhaustion, lane::Lane,
+    leases::SweptLeases, throttle::Throttle, usage::tracked_addresses,
 };
 
 /// The reasons for the next sweeps, and the sweeps that run.
@@ -45,6 +45,7 @@ pub(crate) struct Sweeper {
     /// The workload that last had more than its share there, and when.
     pub(crate) crowding: Option<(Identity, u64)>,
     pub(crate) throttle: Throttle,
+    pub(crate) exhaustion: Exhaustion,
 }
 
 impl Sweeper {
@@ -67,6 +68,7 @@ impl Sweeper {
             crowd: None,
             crowding: None,
             throttle: Throttle::open()?,
+            exhaustion: Exhaustion::default(),
         })
     }
 
@@ -76,6 +78,14 @@ impl Sweeper {
         for op in ops {
             self.table_changed |= matches!(op, Op::Put { key: Key::Nft(_), .. });
             self.owners_changed |= changes_owner(op);
+
+            // A remote task with an outgoing address has ended, and another may have its address.
+            if let Key::Neighbour(link, address) = *op.key()
+                && link.is_egress_link()
+                && !matches!(op, Op::Put { old: None, .. })
+            {
+                self.ended.add(address);
+            }
 
             // An endpoint whose link is only made again keeps its connections.
             if let Op::Delete { old: Value::Port(port), .. } = op
@@ -116,6 +126,9 @@ impl Sweeper {
         }
         if sweep.crowd.is_some() && progress.largest.is_none() {
             self.crowding = None;
+        }
+        if sweep.exhausted_from.is_some() {
+            self.exhaustion.found = progress.exhausted;
         }
         if progress.has_removed_misled {
             self.leases.end_sweep();

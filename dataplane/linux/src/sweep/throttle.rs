@@ -17,7 +17,7 @@ use self::{
     observed::Observed,
     table::{FAMILIES, LEVELS, NAME, Table},
 };
-use super::usage::{Usage, time_wait_seconds, tracked_addresses};
+use super::usage::{Usage, senders_on, time_wait_seconds};
 use crate::{
     error::OpError,
     netlink::Socket,
@@ -71,7 +71,7 @@ impl Throttle {
 
         let mut links: BTreeMap<Identity, Vec<String>> = BTreeMap::new();
         for port in ports {
-            if self.until_ns.contains_key(&port.identity) && !tracked_addresses(port).is_empty() {
+            if self.until_ns.contains_key(&port.identity) && !senders_on(port, desired).is_empty() {
                 links.entry(port.identity).or_default().push(host_name(port.endpoint));
             }
         }

@@ -2,7 +2,7 @@
 
 use std::{fs, net::IpAddr};
 
-use mesh_dataplane::{Egress6, PortEntry};
+use mesh_dataplane::{Desired, Egress6, Family, Key, PortEntry};
 
 /// In entries.
 #[derive(Debug, Clone, Copy)]
@@ -32,6 +32,20 @@ pub(super) fn time_wait_seconds() -> Option<usize> {
 fn sysctl(name: &str) -> Option<usize> {
     let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
     fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
+/// Like [`tracked_addresses`], but for an egress link those of the remote tasks behind it.
+pub(crate) fn senders_on(port: &PortEntry, desired: &Desired) -> Vec<IpAddr> {
+    if !port.endpoint.is_egress_link() {
+        return tracked_addresses(port);
+    }
+
+    let first = Key::Neighbour(port.endpoint, Family::V4.unspecified());
+    let addresses = desired.objects.range(first..).map_while(|(key, _)| match *key {
+        Key::Neighbour(link, address) if link == port.endpoint => Some(address),
+        _ => None,
+    });
+    addresses.collect()
 }
 
 /// The addresses from which an interface's packets pass the host's connection tracking.

@@ -70,6 +70,18 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
             "the service whose label mesh.routes has its destination has no running task",
             "check that service's tasks: `meshctl service ps SERVICE`",
         ),
+        Counter::DropEgressNoHolder => (
+            "no node holds the address in its service's label mesh.egress, or it has just moved",
+            "check the address and its nodes: `meshctl status`",
+        ),
+        Counter::DropEgressFamily => (
+            "its service's label mesh.egress has no address of its family",
+            "add such an address, or leave the destination out of mesh.egress-to",
+        ),
+        Counter::DropEgressSender => (
+            "its task is older than the label mesh.egress, or it is for the holder itself",
+            "let the update replace the task, or call that node at its advertised address",
+        ),
         Counter::DropIpv6 => (
             "it is IPv6, and the sending or receiving task has no IPv6 address or no IPv6 \
              route out",

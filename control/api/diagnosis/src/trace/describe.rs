@@ -252,6 +252,7 @@ impl Evidence<'_> {
             Fate::Own => Some("delivered to the host".to_owned()),
             Fate::Host if after.tunnelled => Some("left to the host's VXLAN device".to_owned()),
             Fate::Host => Some("left to the host".to_owned()),
+            Fate::EgressLink => Some("outgoing address, given to its link".to_owned()),
             Fate::Ipvs => Some("published port, given to IPVS".to_owned()),
             Fate::Routed if answer => Some("routed to the client".to_owned()),
             Fate::Routed => Some("routed to the outside".to_owned()),

@@ -45,6 +45,8 @@ pub(super) enum Fate {
     Own,
     /// Passed the packet to IPVS, which chooses a backend.
     Ipvs,
+    /// Passed the packet to the ingress of an egress link, on the holder of an outgoing address.
+    EgressLink,
     /// Left the packet to the host's network stack.
     Host,
     /// The BPF program sent the packet to the interface that the host's routing table chose.
@@ -67,6 +69,8 @@ impl NodeEvent {
             (Action::Pass, Place::ToTask, Some(MacKind::Endpoint(id))) => Fate::Task(id),
             (Action::Pass, ..) => Fate::Host,
             _ if after.kind != before.kind => Fate::Reflected,
+            (_, Place::ToTask, _) => Fate::EgressLink,
+            (.., Some(MacKind::Endpoint(id))) if id.is_egress_link() => Fate::EgressLink,
             (.., Some(MacKind::Endpoint(id))) if !self.counted("to_tunnel") => Fate::Task(id),
             _ if self.counted("mesh_out") && after.to_mac == Mac([0; 6]) => Fate::Own,
             _ if self.counted("mesh_out") => Fate::Routed,
@@ -251,6 +255,7 @@ impl<'a> Journey<'a> {
             Fate::Out => find(false, &[Place::LinkIn], &plain),
             Fate::Host if sent.tunnelled => find(true, &[Place::Device], &in_tunnel),
             Fate::Host | Fate::Routed => find(true, &[Place::LinkOut, Place::ToTask], &plain),
+            Fate::EgressLink => find(true, &[Place::Task], &plain),
             Fate::Ipvs => find(true, &[Place::Device], &plain),
             Fate::Dropped | Fate::Reflected | Fate::Task(_) | Fate::Own => None,
         }

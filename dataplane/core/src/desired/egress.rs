@@ -1,0 +1,232 @@
+//! Outgoing addresses: where a task's node sends its packets, and what their holder needs.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use mesh_ebpf_abi::egress as abi;
+use mesh_types::{
+    EndpointId, egress::Egress, ipv6::gateway_address, mac::Mac, net::Mtu, record::RecordSet,
+    traffic::Identity,
+};
+
+use super::Builder;
+use crate::{
+    egress::{Senders, Translations, source_ports},
+    family::{Addresses, Family},
+    input::Input,
+    object::{
+        Egress6, EndpointEntry, Exit, GSO_MAX, GSO_SEGMENTS_MAX, Hook, Key, LinkRef, Ns, PortEntry,
+        Value, Veth, egress_peer_name, host_name,
+    },
+};
+
+/// Groups, link-local addresses and metadata servers. On the holder they would be someone else.
+const NODE_SCOPED: [&str; 6] =
+    ["169.254.0.0/16", "224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8", "fd00:ec2::/32"];
+
+impl Builder<'_> {
+    /// Adds the objects for outgoing addresses. It edits those of the tasks, so call it later.
+    /// Returns `None` if no packet with such an address can pass this node.
+    pub(super) fn outgoing_addresses(&mut self) -> Option<Translations> {
+        let mut senders = Vec::new();
+        for (identity, egress) in self.egress.clone() {
+            let mut links = self.mark_tasks(identity);
+            links.extend(self.egress_link(identity, egress));
+            if links.is_empty() {
+                continue;
+            }
+
+            self.exits(identity, egress);
+            senders.push(Senders {
+                links: links.into_iter().map(host_name).collect(),
+                sources: egress.addresses.iter().map(|address| self.source(*address)).collect(),
+                to: egress.to.iter().copied().collect(),
+            });
+        }
+        if senders.is_empty() {
+            return None;
+        }
+
+        let inside = inside(self.input.records);
+        for range in &inside {
+            self.put(Key::Exit(abi::INSIDE, *range), Value::Exit(Exit::Direct, Identity::UNKNOWN));
+        }
+
+        let ports = source_ports(self.input.ports, self.input.options);
+        Some(Translations { senders, inside, ports })
+    }
+
+    /// Whether a workload has an outgoing IPv6 address, for which its `gw0` needs IPv6.
+    pub(super) fn has_outgoing_ipv6(&self, identity: Identity) -> bool {
+        let egress = self.egress.get(&identity);
+        egress.is_some_and(|egress| egress.addresses.iter().any(IpAddr::is_ipv6))
+    }
+
+    /// Flags the `gw0` of each of a service's tasks on this node, and returns them.
+    fn mark_tasks(&mut self, identity: Identity) -> Vec<EndpointId> {
+        let interfaces = self.input.attachments.iter().flat_map(|task| &task.interfaces);
+        let mut marked = Vec::new();
+
+        for id in interfaces.filter(|spec| spec.is_gateway()).map(|spec| spec.endpoint) {
+            match self.objects.get_mut(&Key::Port(LinkRef::Veth(id))) {
+                Some(Value::Port(port)) if port.identity == identity => port.egress = true,
+                _ => continue,
+            }
+            if let Some(Value::Endpoint(entry)) = self.objects.get_mut(&Key::Endpoint(id)) {
+                entry.egress = true;
+            }
+            marked.push(id);
+        }
+        marked
+    }
+
+    fn exits(&mut self, identity: Identity, egress: &Egress) {
+        let everything = Family::ALL.map(Family::everything);
+
+        for range in everything.iter().chain(&egress.to) {
+            let applies = egress.to.is_empty() || egress.to.contains(range);
+            let exit = match egress.address_for(range.ip()) {
+                _ if !applies => Exit::Direct,
+                Some(address) => Exit::Holder(self.input.holders.get(&address).copied()),
+                None => Exit::Refused,
+            };
+            self.put(Key::Exit(abi::table(identity.bits()), *range), Value::Exit(exit, identity));
+        }
+    }
+
+    fn holds(&self, address: IpAddr) -> bool {
+        self.input.holders.get(&address) == Some(&self.input.node)
+    }
+
+    /// What the host translates to. Behind 1:1 NAT, the router does the rest.
+    fn source(&self, address: IpAddr) -> IpAddr {
+        let Input { records, underlay, node, .. } = self.input;
+        let is_public = self.holds(address)
+            && !underlay.addresses.contains_key(&address)
+            && records.ingress().is_some_and(|ingress| !ingress.floating.contains_key(&address));
+
+        match records.nodes.get(node).and_then(|own| own.nat) {
+            Some(nat) if is_public && nat.address.is_ipv4() == address.is_ipv4() => nat.address,
+            _ => address,
+        }
+    }
+
+    /// Adds the link by which the host exchanges packets with a service's remote tasks. Each node
+    /// that could hold the address has it, so that a failover changes only `ROUTES`.
+    fn egress_link(&mut self, identity: Identity, egress: &Egress) -> Option<EndpointId> {
+        let underlay = self.input.underlay;
+        let has_nat6 = underlay.ipv6.as_ref().is_some_and(|host| !host.lacks_nat);
+
+        let mut held = egress.addresses.clone();
+        held.retain(|address| self.holds(*address) || underlay.addresses.contains_key(address));
+        held.retain(|address| address.is_ipv4() || has_nat6);
+        if held.is_empty() {
+            return None;
+        }
+
+        let id = EndpointId::new(abi::link(identity.bits())).ok()?;
+        let has_ipv6 = held.iter().any(IpAddr::is_ipv6);
+        self.has_masquerade6 |= has_ipv6;
+        self.egress_veth(id, has_ipv6);
+        self.egress_link_entries(id, identity);
+
+        for task in self.remote_senders.remove(&identity).unwrap_or_default() {
+            let address6 = has_ipv6.then(|| IpAddr::V6(gateway_address(task.id)));
+            for address in [task.address].into_iter().chain(address6) {
+                self.put(Key::HostRoute(address), Value::HostRoute(LinkRef::Veth(id)));
+                self.put(Key::Neighbour(id, address), Value::Neighbour(task.id.into()));
+            }
+        }
+        Some(id)
+    }
+
+    /// No packet reaches the other end, which only gives the link its carrier. A dummy link would
+    /// need one more kernel module.
+    fn egress_veth(&mut self, id: EndpointId, has_ipv6: bool) {
+        let mtu = self.network_mtu(self.input.records.ingress()).max(Mtu::MIN).get();
+        let name = host_name(id);
+        let peer = egress_peer_name(id);
+
+        let mut settings = vec![(4, &name, "forwarding", "1")];
+        if self.input.underlay.ipv6.is_some() {
+            settings.push((6, &name, "accept_ra", "0"));
+            settings.push((6, &name, "addr_gen_mode", "1"));
+            settings.push((6, &name, "disable_ipv6", if has_ipv6 { "0" } else { "1" }));
+            settings.push((6, &peer, "disable_ipv6", "1"));
+        }
+        for (version, link, setting, value) in settings {
+            let path = format!("net/ipv{version}/conf/{link}/{setting}");
+            self.sysctl(Ns::Node, Some(id), path, value);
+        }
+
+        let veth = Veth {
+            netns: None,
+            ifname: peer,
+            mac: id.into(),
+            host_mac: Mac::GATEWAY,
+            mtu,
+            host_mtu: mtu,
+            up: true,
+            host_up: true,
+            alias: true,
+            gso_max: Some(GSO_MAX),
+            gso_segments: GSO_SEGMENTS_MAX,
+        };
+        self.put(Key::Veth(id), Value::Veth(veth));
+        self.hook(Hook::FromTask(id), LinkRef::Veth(id));
+        self.hook(Hook::ToTask(id), LinkRef::Veth(id));
+    }
+
+    /// The link is on no network and has no address, so no frame can be addressed to it.
+    fn egress_link_entries(&mut self, id: EndpointId, identity: Identity) {
+        let port = PortEntry {
+            addresses: Addresses::default(),
+            endpoint: id,
+            vni: 0,
+            mtu: 0,
+            gateway: false,
+            local: false,
+            ingress: false,
+            egress: false,
+            egress6: Egress6::Refused,
+            identity,
+            filtered: false,
+            open: false,
+            router: false,
+            routes: false,
+            multicast_ns: 0,
+        };
+        self.put(Key::Port(LinkRef::Veth(id)), Value::Port(port));
+
+        let endpoint = EndpointEntry {
+            addresses: Addresses::default(),
+            node: self.input.node,
+            clear: None,
+            vni: 0,
+            link: Some(LinkRef::Veth(id)),
+            ingress: false,
+            egress: false,
+            draining: false,
+            withdrawn: false,
+            closed: false,
+            mtu: 0,
+            identity,
+            filtered: false,
+        };
+        self.put(Key::Endpoint(id), Value::Endpoint(endpoint));
+    }
+}
+
+/// The destinations that are not outside the cluster.
+fn inside(records: &RecordSet) -> Vec<IpNetwork> {
+    // The public address of an outbound-only node is that of a router, which others share.
+    let nodes = records.nodes.values().filter(|node| !node.is_outbound_only());
+    let mut addresses: Vec<IpAddr> = nodes.flat_map(|node| [node.vtep, node.address]).collect();
+    if let Some(ingress) = records.ingress() {
+        addresses.extend(ingress.floating.keys());
+        addresses.extend(ingress.egress.values().flat_map(|egress| &egress.addresses));
+    }
+
+    let scoped = NODE_SCOPED.iter().filter_map(|range| range.parse().ok());
+    addresses.into_iter().map(IpNetwork::from).chain(scoped).collect()
+}

@@ -1,0 +1,166 @@
+//! The nft chains that translate packets to their service's outgoing address.
+//!
+//! The programs pass such a packet to the host as a broadcast, which it never forwards. So the
+//! packet takes three stages, and is lost if the table is missing:
+//!
+//! 1. `admit` gives it the ordinary type.
+//! 2. `translate` chooses the source for its connection, before any rule of the host's owner can.
+//! 3. `verify` drops it if it has another source, as that of an older connection may.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    ops::RangeInclusive,
+};
+
+use ipnetwork::IpNetwork;
+
+use crate::{
+    family::Family,
+    input::Options,
+    nft::{format_ranges, table_of},
+    object::ENCRYPTED_VXLAN_PORT,
+    ports::Ports,
+};
+
+/// The source ports of outgoing addresses: the longest run of unprivileged ports in which none is
+/// published or belongs to a tunnel.
+#[must_use]
+pub fn source_ports(published: &Ports, options: &Options) -> RangeInclusive<u16> {
+    let tunnels = [options.vxlan_port, options.esp_port, ENCRYPTED_VXLAN_PORT];
+    longest_run(&published.iter().map(|known| known.port).chain(tunnels).collect())
+}
+
+fn longest_run(taken: &BTreeSet<u16>) -> RangeInclusive<u16> {
+    const FIRST: u16 = 1024;
+    let taken = taken.range(FIRST..);
+
+    let starts = [FIRST].into_iter().chain(taken.clone().filter_map(|port| port.checked_add(1)));
+    let ends = taken.map(|port| port - 1).chain([u16::MAX]);
+    let runs = starts.zip(ends).map(|(start, end)| start..=end).filter(|run| !run.is_empty());
+
+    runs.max_by_key(ExactSizeIterator::len).unwrap_or(FIRST..=u16::MAX)
+}
+
+/// The links by which one service's packets enter the host.
+pub(crate) struct Senders {
+    pub(crate) links: Vec<String>,
+    /// At most one of each family.
+    pub(crate) sources: Vec<IpAddr>,
+    /// The destinations to which the sources apply. Empty for all.
+    pub(crate) to: Vec<IpNetwork>,
+}
+
+/// What this node's host translates.
+pub(crate) struct Translations {
+    pub(crate) senders: Vec<Senders>,
+    /// The destinations to which no source applies. It has some of each family.
+    pub(crate) inside: Vec<IpNetwork>,
+    pub(crate) ports: RangeInclusive<u16>,
+}
+
+#[derive(Clone, Copy)]
+enum Stage {
+    Admit,
+    Translate,
+    Verify,
+}
+
+impl Stage {
+    /// The name of the stage's base chain, and its type and hook.
+    fn base_chain(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Admit => ("egress_admit", "filter hook prerouting priority raw"),
+            Self::Translate => ("egress_translate", "nat hook postrouting priority 90"),
+            Self::Verify => ("egress_verify", "filter hook postrouting priority 200"),
+        }
+    }
+}
+
+impl Translations {
+    /// The part of a family's table.
+    pub(crate) fn chains(&self, family: Family) -> String {
+        let stages = [Stage::Admit, Stage::Translate, Stage::Verify];
+        let chains = stages.map(|stage| self.stage(stage, family)).concat();
+        if chains.is_empty() {
+            return chains;
+        }
+
+        let (ip, _) = table_of(family);
+        let elements = format!("elements = {{ {} }}", format_ranges(family, &self.inside));
+        let set = [format!("typeof {ip} daddr; flags interval; auto-merge;"), elements];
+        block("set inside", &set) + &chains
+    }
+
+    fn stage(&self, stage: Stage, family: Family) -> String {
+        let (name, hook) = stage.base_chain();
+        let mut text = String::new();
+        let mut jumps = Vec::new();
+
+        for (index, senders) in self.senders.iter().enumerate() {
+            let Some(rules) = self.rules(stage, family, senders) else { continue };
+            text += &block(&format!("chain {name}{index}"), &rules);
+            for link in &senders.links {
+                jumps.push(format!("\"{link}\" : jump {name}{index}"));
+            }
+        }
+        if jumps.is_empty() {
+            return text;
+        }
+
+        let dispatch = format!("iifname vmap {{ {} }}", jumps.join(", "));
+        text + &block(&format!("chain {name}"), &[format!("type {hook};"), dispatch])
+    }
+
+    fn rules(&self, stage: Stage, family: Family, senders: &Senders) -> Option<Vec<String>> {
+        let (ip, _) = table_of(family);
+        let mut rules = vec![format!("{ip} daddr @inside return")];
+        if !senders.to.is_empty() {
+            let ranges = format_ranges(family, &senders.to);
+            if ranges.is_empty() {
+                return None;
+            }
+            rules.push(format!("{ip} daddr != {{ {ranges} }} return"));
+        }
+
+        let source = senders.sources.iter().find(|source| Family::of(**source) == family);
+        match (stage, source) {
+            (Stage::Admit | Stage::Translate, None) => return None,
+            (Stage::Admit, Some(_)) => rules.push("meta pkttype set host".to_owned()),
+            (Stage::Translate, Some(source)) => {
+                let first = SocketAddr::new(*source, *self.ports.start());
+                let last = self.ports.end();
+                rules.push(format!("meta l4proto {{ tcp, udp, sctp }} snat to {first}-{last}"));
+                rules.push(format!("snat to {source}"));
+            }
+            (Stage::Verify, source) => {
+                // Nearly all packets match this rule, so it comes first.
+                rules.splice(..0, source.map(|source| format!("{ip} saddr {source} return")));
+                rules.push("counter drop".to_owned());
+            }
+        }
+        Some(rules)
+    }
+}
+
+fn block(head: &str, lines: &[String]) -> String {
+    format!("\t{head} {{\n\t\t{}\n\t}}\n", lines.join("\n\t\t"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_programs_and_the_records_agree_on_egress_links() {
+        let id = mesh_types::EndpointId::new(mesh_ebpf_abi::egress::link(u64::MAX)).unwrap();
+        assert!(id.is_egress_link() && !id.is_local());
+    }
+
+    #[test]
+    fn source_ports_avoid_those_that_are_taken() {
+        assert_eq!(longest_run(&[80].into()), 1024..=65535);
+        assert_eq!(longest_run(&[1024, 4789, 30000].into()), 30001..=65535);
+        assert_eq!(longest_run(&[4789, 51820, 65535].into()), 4790..=51819);
+    }
+}
