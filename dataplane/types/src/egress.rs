@@ -8,7 +8,22 @@ use std::{
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::NodeNumber;
+use crate::{NodeNumber, ServiceId, floating::parse_addresses, routes::parse_range};
+
+/// The label that lists a service's outgoing addresses, or the further ones that a node offers.
+pub const EGRESS_LABEL: &str = "mesh.egress";
+/// The service label that lists the destinations for which the outgoing addresses are.
+pub const EGRESS_TO_LABEL: &str = "mesh.egress-to";
+/// The most services with outgoing addresses in a cluster.
+pub const SERVICES_MAX: usize = 256;
+/// The most destination ranges of all those services together.
+pub const RANGES_MAX: usize = 2048;
+
+/// Stands for the service of a floating address at which no port is published. Any number of
+/// services may share such an address, so its election must not depend on one of them.
+pub const OUTGOING_ONLY: ServiceId = ServiceId::from_bits(u128::MAX);
+/// The name of [`OUTGOING_ONLY`] in nodes' reports. No service can have it.
+pub const OUTGOING_ONLY_NAME: &str = "(outgoing)";
 
 /// The node that has each outgoing address now. An address without a holder is left out.
 pub type Holders = BTreeMap<IpAddr, NodeNumber>;
@@ -22,13 +37,43 @@ pub struct Egress {
     /// The destinations to which this applies. Empty for all.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub to: BTreeSet<IpNetwork>,
+    /// The holders that the managers know, in records only. A floating address may have moved
+    /// since, so the data plane gets its holders separately.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub holders: Holders,
 }
 
 impl Egress {
     /// Gives the connections to the ranges `to`, or all if that is empty, one of `addresses`.
     #[must_use]
     pub fn new(addresses: BTreeSet<IpAddr>, to: BTreeSet<IpNetwork>) -> Self {
-        Self { addresses, to }
+        Self { addresses, to, holders: Holders::new() }
+    }
+
+    /// Parses the values of [`EGRESS_LABEL`] and [`EGRESS_TO_LABEL`].
+    ///
+    /// # Errors
+    /// The message names the entry, and says what to write.
+    pub fn parse(addresses: &str, to: Option<&str>) -> Result<Self, String> {
+        let mut egress = Self::new(parse_addresses(addresses)?, BTreeSet::new());
+        if egress.addresses.iter().any(|address| egress.address_for(*address) != Some(*address)) {
+            return Err("name at most one IPv4 and one IPv6 address".to_owned());
+        }
+
+        for entry in to.into_iter().flat_map(|to| to.split(',')).map(str::trim) {
+            let range = match entry.parse::<IpNetwork>() {
+                Ok(family) if matches!(entry, "0.0.0.0/0" | "::/0") => family,
+                _ => parse_range(entry).map_err(|why| format!("in {EGRESS_TO_LABEL}, {why}"))?,
+            };
+            if egress.address_for(range.ip()).is_none() {
+                return Err(format!(
+                    "no address has the IP version of {range}: add one, or remove that range from \
+                     {EGRESS_TO_LABEL}"
+                ));
+            }
+            egress.to.insert(range);
+        }
+        Ok(egress)
     }
 
     /// The source address in the family of `other`.

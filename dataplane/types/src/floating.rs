@@ -61,6 +61,12 @@ impl AddressPool {
         self.elected.iter().chain(&self.routed).any(|range| range.contains(&address))
     }
 
+    /// Whether the pool has this address as one whose holder the nodes elect.
+    #[must_use]
+    pub fn is_elected(&self, address: IpAddr) -> bool {
+        self.elected.iter().any(|range| range.contains(&address))
+    }
+
     /// Whether the pool has this address as a routed one.
     #[must_use]
     pub fn is_routed(&self, address: IpAddr) -> bool {

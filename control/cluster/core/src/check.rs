@@ -16,6 +16,7 @@ mod ports;
 mod secrets;
 
 use mesh_types::{
+    egress::EGRESS_LABEL,
     floating::parse_addresses,
     port_ranges::PORTS_MAX,
     resources::Limits,
@@ -76,11 +77,13 @@ impl Command {
             }
             Self::UpdateCluster { spec, .. } => store.check_address_pool(spec),
             Self::UpdateNode { id, spec, .. } => {
-                let old =
-                    store.nodes.get(id).and_then(|it| it.spec.labels.get(PUBLIC_ADDRESS_LABEL));
-                let new = spec.labels.get(PUBLIC_ADDRESS_LABEL).filter(|new| Some(*new) != old);
-                let error = new.and_then(|label| parse_addresses(label).err());
-                refuse(error.map(|why| format!("label {PUBLIC_ADDRESS_LABEL}: {why}")))
+                for key in [PUBLIC_ADDRESS_LABEL, EGRESS_LABEL] {
+                    let old = store.nodes.get(id).and_then(|node| node.spec.labels.get(key));
+                    let new = spec.labels.get(key).filter(|new| Some(*new) != old);
+                    let error = new.and_then(|label| parse_addresses(label).err());
+                    refuse(error.map(|why| format!("label {key}: {why}")))?;
+                }
+                Ok(())
             }
             Self::Attach { spec, .. }
                 if !store.level.has_bindings() && spec.bindings().needs_support() =>

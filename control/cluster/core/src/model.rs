@@ -10,6 +10,7 @@ use mesh_types::{
     EndpointId, NetworkId, NodeId, Revision, ServiceId, TaskId, Vni,
     bandwidth::Bandwidth,
     binding::Bindings,
+    egress::Egress,
     generic::Generic,
     policy::Direction,
     record::Subnet,
@@ -115,6 +116,10 @@ pub struct Network {
     /// The service that is the gateway for each range.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub routes: BTreeMap<IpNetwork, ServiceId>,
+    /// The outgoing addresses of each service, also of a removed one that still has tasks. Only the
+    /// ingress network has any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub egress: BTreeMap<ServiceId, Egress>,
 }
 
 impl Network {
@@ -174,6 +179,9 @@ pub struct Service {
     /// The same for all labels of later releases, by key. A new label needs no field of its own.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub previous_labels: BTreeSet<String>,
+    /// Whether a label needs the tasks on the ingress network, even without a published port.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub label_needs_ingress: bool,
     /// Marks a service that is being removed. This version never sets it: a removed service leaves
     /// the store at once.
     pub removing: bool,
@@ -307,7 +315,12 @@ impl Service {
         task.spec_version != self.spec_version
             && (!is_current(&task.spec)
                 || task.networks != self.spec.networks
-                || task.published == self.ports.is_empty())
+                || task.published != self.needs_ingress())
+    }
+
+    /// Whether the tasks must be on the ingress network, whatever their own spec says.
+    pub(crate) fn needs_ingress(&self) -> bool {
+        !self.ports.is_empty() || self.label_needs_ingress
     }
 
     /// Why the last update has failed, if the leader has begun to roll it back.
@@ -418,7 +431,7 @@ pub struct Task {
     pub spec: TaskSpec,
     /// The networks that the task joins.
     pub networks: Vec<NetworkAttachment>,
-    /// Whether the task's service publishes ports.
+    /// Whether the task's service publishes ports, or has another need of the ingress network.
     pub published: bool,
     /// The leases of the task's interfaces. Empty while the task is `New`, and after they are
     /// released.

@@ -17,6 +17,7 @@ mod changes;
 mod cluster;
 mod deployers;
 mod dns_names;
+mod egress;
 mod every_node;
 mod families;
 mod floating;

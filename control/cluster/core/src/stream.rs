@@ -1,5 +1,6 @@
 //! The revision stream and the assignments, derived from the store.
 
+mod egress;
 #[cfg(test)]
 mod five_thousand_tests;
 mod hostnames;
@@ -173,6 +174,11 @@ impl RecordLog {
         if matches!(changes.first(), Some(ObjectId::Node(_))) {
             self.derive_nodes(store, &changes);
             changes.extend(self.replaced.iter().copied().map(ObjectId::Task));
+
+            // The ingress network's record names the holders of outgoing addresses.
+            if let Some(ingress) = store.ingress().filter(|ingress| !ingress.egress.is_empty()) {
+                changes.insert(ObjectId::Network(ingress.id));
+            }
         }
         for id in changes {
             let records = match id {
@@ -437,10 +443,10 @@ fn network_record(store: &Store, network: &Network) -> Record {
         gateway: network.gateway,
         more_subnets: network.more_subnets.clone(),
         publish_ipv6: network.spec.ingress && store.publishes_ipv6(),
-        floating: network.floating.clone(),
+        floating: egress::floating(store, network),
         routed: store.routed_among(network.floating.keys()),
         dns_names: network.dns_names.clone(),
-        egress: Default::default(),
+        egress: egress::with_holders(store, network),
         routes: network.routes.clone(),
         multicast: multicast::rate(&network.spec.options).ok().flatten(),
         mtu: network.spec.mtu,

@@ -11,6 +11,7 @@ pub mod conflicts;
 mod copies;
 pub mod discovery;
 mod dns_names;
+mod egress;
 mod floating;
 mod full_subnets;
 pub mod held_ports;

@@ -12,6 +12,7 @@ use mesh_types::{
     binding::{BINDINGS_LABEL, Bindings},
     canary::{CANARY_LABEL, TRIAL_LABEL},
     container::API_LABEL,
+    egress::{EGRESS_LABEL, EGRESS_TO_LABEL},
     floating::{ADDRESS_LABEL, POOL_LABEL, parse_addresses},
     host_access::{DEVICES_LABEL, PRIVILEGED_LABEL},
     plain_text::quoted,
@@ -86,7 +87,7 @@ pub(crate) static TABLE: &[Label] = &[
         grant: Grants::None,
         ..DEFAULT
     },
-    // The store parses these four, in the transaction that leases their values.
+    // The store parses these six, in the transaction that leases their values.
     Label {
         key: VIP_LABEL,
         value: "addresses",
@@ -100,6 +101,23 @@ pub(crate) static TABLE: &[Label] = &[
         meaning: "its [floating addresses](addresses.md)",
         level: Needs::Store(Level::has_floating_addresses, Store::check_nodes_float),
         grant: Grants::Each(GrantKind::Address, |_, value| texts(parse_addresses(value))),
+        ..DEFAULT
+    },
+    Label {
+        key: EGRESS_LABEL,
+        value: "one address of each IP version",
+        meaning: "its [outgoing address](outgoing.md)",
+        level: Needs::Store(Level::has_outgoing_addresses, Store::check_nodes_translate),
+        grant: Grants::Each(GrantKind::Address, |_, value| texts(parse_addresses(value))),
+        in_effect: Some(|store, service| store.egress_of(service.id).is_some()),
+        ..DEFAULT
+    },
+    Label {
+        key: EGRESS_TO_LABEL,
+        value: "prefixes",
+        meaning: "the destinations that see its [outgoing address](outgoing.md)",
+        level: Needs::Store(Level::has_outgoing_addresses, Store::check_nodes_translate),
+        grant: Grants::None,
         ..DEFAULT
     },
     Label {
@@ -315,6 +333,13 @@ pub(crate) static TABLE: &[Label] = &[
         on: "cluster",
         value: "`true`, `false`",
         meaning: "whether the level is [held](upgrading.md#the-way-back)",
+        ..DEFAULT
+    },
+    Label {
+        key: EGRESS_LABEL,
+        on: "node",
+        value: "addresses",
+        meaning: "its further addresses that may be [outgoing ones](outgoing.md)",
         ..DEFAULT
     },
     Label {

@@ -46,6 +46,7 @@ fn a_label_is_refused_until_its_level() {
         ("mesh.lb-eject", "true", 4),
         ("mesh.bandwidth", "out=1mbit", 5),
         ("mesh.volumes", "stay", 5),
+        ("mesh.egress", "192.0.2.9", 5),
     ] {
         let propose = |level: u8| {
             let mut bench = Bench::with_nodes(1);

@@ -91,6 +91,9 @@ fn fits<'a>(
         if Needs::from(service).lacks_policy(store, node) {
             lacks.push("its meshd is too old for network policy".to_owned());
         }
+        if Needs::from(service).lacks_egress(store, node) {
+            lacks.push("its meshd is too old for an outgoing address".to_owned());
+        }
         // A node that already runs its task of a global service needs no room for another.
         if !(global && tasks > 0) {
             let reserved = node_tasks.iter().map(|task| &task.spec.resources.reserved);

@@ -108,6 +108,12 @@ impl<'a> Needs<'a> {
             && self.unreachable_network(store, node).is_none()
             && self.lacks_ipv6(store, node).is_none()
             && !self.lacks_policy(store, node)
+            && !self.lacks_egress(store, node)
+    }
+
+    /// Whether the task has an outgoing address, which a downgraded node would ignore.
+    pub(super) fn lacks_egress(self, store: &Store, node: &Node) -> bool {
+        !node.description.level.has_outgoing_addresses() && store.egress_of(self.service).is_some()
     }
 
     /// Whether the task has network policy rules that the node's release is too old to enforce.

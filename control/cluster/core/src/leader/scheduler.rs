@@ -447,6 +447,9 @@ fn refusal(
             _ if Needs::from(task).lacks_policy(round.store, node) => {
                 Ok((2, "meshd too old for network policy".to_owned(), Cause::NoNode))
             }
+            _ if Needs::from(task).lacks_egress(round.store, node) => {
+                Ok((2, "meshd too old for an outgoing address".to_owned(), Cause::NoNode))
+            }
             _ if !node.runs(spec) => {
                 Ok((3, format!("no runtime {}", spec.runtime.name()), Cause::NoNode))
             }

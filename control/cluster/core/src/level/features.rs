@@ -129,6 +129,11 @@ impl Level {
         self >= Self(5)
     }
 
+    /// Whether services may have outgoing addresses.
+    pub(crate) fn has_outgoing_addresses(self) -> bool {
+        self >= Self(5)
+    }
+
     /// Whether the address pool may have routed addresses.
     pub(crate) fn has_routed_addresses(self) -> bool {
         self >= Self(5)

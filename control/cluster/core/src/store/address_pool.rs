@@ -72,6 +72,18 @@ impl Store {
         }
 
         let before = self.address_pool();
+        for (address, services) in self.outgoing_addresses() {
+            if self.outgoing_obstacle(&before, address).is_none()
+                && self.outgoing_obstacle(&pool, address).is_some()
+                && let Some(service) = services.first()
+            {
+                return Err(invalid(format!(
+                    "it adds, removes or routes {address}, the outgoing address of service \
+                     {service}: leave that as it is, or change the service first"
+                )));
+            }
+        }
+
         for (address, service) in self.floating_addresses() {
             let change = if !pool.contains(address) {
                 "lacks"

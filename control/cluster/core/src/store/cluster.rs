@@ -122,9 +122,10 @@ impl Store {
             self.check_address_pool(spec)?;
         }
         // Nodes learn `publish_ipv6` from the ingress network's record, so mark that network as
-        // changed.
+        // changed. That record also says which outgoing addresses are in the pool.
         let ipv6_changed = cluster.spec.publish_ipv6 != spec.publish_ipv6;
-        let ingress = self.ingress().filter(|_| ipv6_changed).map(|network| network.id);
+        let ingress = self.ingress().filter(|ingress| ipv6_changed || !ingress.egress.is_empty());
+        let ingress = ingress.map(|network| network.id);
         if let Some(ingress) = ingress.and_then(|id| self.networks.get_mut(&id)) {
             at.touch(&mut ingress.meta);
         }

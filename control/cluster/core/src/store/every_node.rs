@@ -50,6 +50,11 @@ const FEATURES: &[Feature] = &[
     Feature { is_supported: Level::counts_outcomes, name: "canaries", users: with_canary },
     Feature { is_supported: Level::has_routed_addresses, name: "routed addresses", users: routed },
     Feature { is_supported: Level::limits_bandwidth, name: "bandwidth limits", users: limited },
+    Feature {
+        is_supported: Level::has_outgoing_addresses,
+        name: "outgoing addresses",
+        users: outgoing,
+    },
 ];
 
 fn limited(store: &Store) -> BTreeSet<&str> {
@@ -104,6 +109,10 @@ fn routed(store: &Store) -> BTreeSet<&str> {
     let pool = store.address_pool();
     let leases = store.floating_addresses().filter(|(address, _)| pool.is_routed(*address));
     leases.map(|(_, service)| service.spec.name.as_str()).collect()
+}
+
+fn outgoing(store: &Store) -> BTreeSet<&str> {
+    store.outgoing_addresses().into_values().flatten().collect()
 }
 
 fn dns_names(store: &Store) -> BTreeSet<&str> {

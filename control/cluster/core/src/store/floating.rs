@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use mesh_types::{
     ServiceId,
     balance::{Algorithm, Balancing},
+    egress::OUTGOING_ONLY_NAME,
     floating::{ADDRESS_LABEL, ADDRESSES_MAX, POOL_LABEL, parse_addresses},
     net::Protocol,
     spec::ServiceSpec,
@@ -83,7 +84,12 @@ impl Store {
                 && node.follows_leases()
                 && (node.is_reporting() || !node.serves())
         });
-        self.address_keepers(address).chain(standbys)
+
+        // Nothing answers at an address that a node knows only as an outgoing one.
+        self.address_keepers(address).chain(standbys).filter(move |node| {
+            let service = node.description.eligible_addresses.get(&address);
+            service.is_none_or(|name| name != OUTGOING_ONLY_NAME)
+        })
     }
 
     /// Whether a command needs a floating address that connected nodes are about to release.

@@ -15,7 +15,7 @@ pub(in crate::store) fn propose(bench: &mut Bench, command: Command) -> String {
     outcome.err().map(|refusal| refusal.to_string()).unwrap_or_default()
 }
 
-fn set_pool(bench: &mut Bench, pool: &str) -> String {
+pub(in crate::store) fn set_pool(bench: &mut Bench, pool: &str) -> String {
     let mut cluster = bench.store.cluster.clone().unwrap();
     cluster.spec.labels.insert(POOL_LABEL.into(), pool.into());
     let (version, spec) = (cluster.meta.version, Box::new(cluster.spec));

@@ -64,10 +64,9 @@ impl Task {
 }
 
 impl Service {
-    /// Whether the service's new tasks need an interface on the ingress network for their published
-    /// ports.
+    /// Whether the service's new tasks need an interface on the ingress network.
     pub(crate) fn is_on_ingress(&self) -> bool {
-        !self.ports.is_empty() || forwards_host_ports(&self.spec.task)
+        self.needs_ingress() || forwards_host_ports(&self.spec.task)
     }
 }
 

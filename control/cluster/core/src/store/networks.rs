@@ -111,6 +111,7 @@ impl Store {
             floating: Default::default(),
             dns_names: Default::default(),
             routes: Default::default(),
+            egress: Default::default(),
         };
         self.networks.insert(id, network);
         if let Some(cluster) = &mut self.cluster {

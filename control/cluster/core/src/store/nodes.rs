@@ -212,6 +212,10 @@ impl Store {
                  use `node rm --force`, which ends its tasks"
             )));
         }
+        if !force {
+            self.check_no_egress_through(node)?;
+        }
+
         let reason = format!("node {name} was removed from the cluster");
         let orphans: Vec<TaskId> = self
             .tasks

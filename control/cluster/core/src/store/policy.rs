@@ -136,6 +136,8 @@ impl Store {
                 confinements,
             };
             self.removed_services.insert(id, removed);
+        } else {
+            self.lease_egress(id, None);
         }
     }
 
@@ -144,6 +146,7 @@ impl Store {
         for id in ids {
             if self.removed_services.contains_key(&id) && !self.has_members(id) {
                 self.removed_services.remove(&id);
+                self.lease_egress(id, None);
             }
         }
     }

@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use mesh_types::{
     NetworkId, Revision, ServiceId, TaskId,
     bandwidth::Bandwidth,
+    egress::Egress,
     spec::{EndpointMode, ServiceMode, ServiceSpec, VIP_LABEL},
     task::TaskState,
 };
@@ -43,6 +44,7 @@ struct Leases {
     floating: BTreeSet<IpAddr>,
     dns_names: BTreeSet<String>,
     routes: Routes,
+    egress: Option<Egress>,
 }
 
 impl Store {
@@ -76,6 +78,8 @@ impl Store {
         let floating = self.choose_floating(spec, None)?;
         let dns_names = self.choose_dns_names(spec, None)?;
         let routes = self.choose_routes(spec, None)?;
+        let egress = self.choose_egress(spec, None)?;
+        self.check_egress(id, spec, egress.as_ref(), &floating)?;
         let bindings = bindings(spec, in_effect.bindings, &floating);
         let ports = self.choose_ports(id, (spec, &bindings), &[])?;
         let fixed = self.fixed_vips(spec, None).all()?.vips;
@@ -84,6 +88,7 @@ impl Store {
         self.lease_floating(at, id, &spec.name, &floating);
         self.lease_dns_names(at, id, dns_names);
         self.lease_routes(at, id, &Routes::new(), &routes);
+        self.lease_egress(id, egress.as_ref());
         let mut service = Service {
             id,
             meta: at.new_meta(),
@@ -98,6 +103,7 @@ impl Store {
             previous_has_dns_names: false,
             previous_has_routes: false,
             previous_labels: BTreeSet::new(),
+            label_needs_ingress: egress.is_some(),
             removing: false,
             update: None,
             update_failures: Vec::new(),
@@ -155,8 +161,12 @@ impl Store {
             floating: self.choose_floating(spec, Some(old))?,
             dns_names: self.choose_dns_names(spec, Some(old))?,
             routes: self.choose_routes(spec, Some(old))?,
+            egress: self.choose_egress(spec, Some(old))?,
         };
         let canary = self.next_canary(at, old, spec)?;
+        if canary.is_some() {
+            self.check_canary_egress(old, spec, leases.egress.as_ref())?;
+        }
         self.replace_spec(at, id, spec, in_effect, leases, canary)?;
         let released = self.services.get_mut(&id).filter(|_| ends_confinement).map(|service| {
             service.confinements.clear();
@@ -178,20 +188,21 @@ impl Store {
         id: ServiceId,
         spec: &ServiceSpec,
         in_effect: InEffect,
-        Leases { vips: fixed, floating, dns_names, routes }: Leases,
+        Leases { vips: fixed, floating, dns_names, routes, egress }: Leases,
         canary: Option<Canary>,
     ) -> Result<(), Rejection> {
         let old = self.services.get(&id).ok_or_else(|| not_found(id))?;
         self.check_spec(spec)?;
         self.check_nodes(spec, in_effect, Some(old))?;
+        self.check_egress(id, spec, egress.as_ref(), &floating)?;
         let bindings = bindings(spec, in_effect.bindings, &floating);
         let ports = self.choose_ports(id, (spec, &bindings), &old.ports)?;
         let vips = self.choose_vips(spec, &[&fixed[..], &old.vips].concat())?;
         // Tasks must be replaced if their task spec or their interfaces change. The interfaces
-        // depend on the networks, and on whether the service publishes any port.
+        // depend on the networks, and on whether the service needs the ingress network.
         let outdated = old.spec.task != spec.task
             || old.spec.networks != spec.networks
-            || old.ports.is_empty() != ports.is_empty();
+            || old.needs_ingress() != (!ports.is_empty() || egress.is_some());
         let run = old.job.map(|run| run.after_update((&old.spec, spec), outdated, at.now_ms));
         let new_run = run.zip(old.job).is_some_and(|(new, old)| new.iteration != old.iteration);
         let (held, private_aliases) = (old.vips.clone(), self.private_aliases(spec, Some(old)));
@@ -204,6 +215,7 @@ impl Store {
         let old_labels = self.labels_in_effect(old);
 
         self.lease_routes(at, id, &old_routes, &routes);
+        self.lease_egress(id, egress.as_ref());
         self.move_vips(at, id, &held, &vips, &fixed);
         self.lease_floating(at, id, &spec.name, &floating);
         self.lease_dns_names(at, id, dns_names);
@@ -237,6 +249,7 @@ impl Store {
             service.vips = vips;
             service.ports = ports;
             service.floating = floating;
+            service.label_needs_ingress = egress.is_some();
             service.job = run;
             if outdated || new_run {
                 service.spec_version = at.revision;
@@ -396,7 +409,9 @@ impl Store {
             let stays = |(on, _): &(_, _)| previous.networks.iter().any(|it| it.network == *on);
             self.routes_of(service).into_iter().filter(stays).collect()
         });
-        let leases = Leases { vips, floating, dns_names, routes };
+        let (egress, unavailable) = self.restored_egress(&active)?;
+        unmet.extend(unavailable);
+        let leases = Leases { vips, floating, dns_names, routes, egress };
         self.replace_spec(at, id, &previous, in_effect, leases, None)?;
         if let Some(service) = self.services.get_mut(&id) {
             service.begin(at, UpdateState::RollbackStarted, message.to_owned());

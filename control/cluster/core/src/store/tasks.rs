@@ -419,7 +419,7 @@ pub(crate) fn first_task(
         spec_version: service.spec_version,
         spec: service.task_spec(),
         networks: service.spec.networks.clone(),
-        published: !service.ports.is_empty(),
+        published: service.needs_ingress(),
         leases: Vec::new(),
         desired: TaskState::Running,
         status: TaskStatus {

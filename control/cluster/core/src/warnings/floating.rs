@@ -139,7 +139,7 @@ fn routed_problem(store: &Store, service: &Service, address: IpAddr) -> Option<S
     Some(format!("{problem}. {ROUTED_MANUAL}"))
 }
 
-fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<String> {
+pub(super) fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<String> {
     let holders: Vec<&str> = store.address_holders(address).map(Node::name).collect();
     let mut reporting = store.nodes.values().filter(|node| !node.is_down());
     let foreign = reporting.find_map(|node| node.description.foreign_addresses.get(&address));

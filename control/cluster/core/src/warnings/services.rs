@@ -83,6 +83,7 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     let copies = super::copies::of(store, service).into_iter();
     found.extend(copies.map(|text| (Kind::VolumeCopies, text.into())));
     let floating = super::floating::of(store, service, now_ms).into_iter();
+    let floating = floating.chain(super::egress::of(store, service, now_ms));
     found.extend(floating.map(|text| (Kind::FloatingAddress, text.into())));
     let unanswered = super::dns_names::of(store, service, now_ms);
     found.extend(unanswered.map(|text| (Kind::DnsName, text.into())));
@@ -328,7 +329,9 @@ fn unserved<'a, 'b: 'a>(
     now_ms: u64,
 ) -> Option<Diagnosis> {
     let is_missed = |old: &&Task| {
-        let has_clients = old.published || !old.networks.is_empty();
+        let service = store.services.get(&old.service);
+        let has_ports = old.published && service.is_some_and(|service| !service.ports.is_empty());
+        let has_clients = has_ports || !old.networks.is_empty();
         !old.spec.host_ports.is_empty() || (has_clients && !others_run)
     };
     let stopped = not_running.filter_map(|tasks| stopped_predecessor(store, tasks, now_ms));

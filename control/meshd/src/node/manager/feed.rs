@@ -103,7 +103,9 @@ impl Feeds {
             common.images = Some(Arc::new(images));
         }
         if let Some(ingress) = store.ingress()
-            && !(ingress.floating.is_empty() && ingress.dns_names.is_empty())
+            && !(ingress.floating.is_empty()
+                && ingress.egress.is_empty()
+                && ingress.dns_names.is_empty())
         {
             common.compared_revision = Some(store.revision);
         }

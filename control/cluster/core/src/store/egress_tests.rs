@@ -1,0 +1,78 @@
+//! Tests the leases of outgoing addresses.
+
+use super::*;
+use crate::{
+    command::Command,
+    fixtures::{Bench, Follower, service, service_id},
+    store::floating::tests::{deploy, propose, set_pool},
+};
+
+fn leave_by(bench: &mut Bench, address: &str) -> String {
+    deploy(bench, 1, &[(EGRESS_LABEL, address)])
+}
+
+fn roll_back(bench: &mut Bench) {
+    let id = service_id(1);
+    let version = bench.version(id);
+    assert_eq!(propose(bench, Command::RollBackService { id, version }), "");
+}
+
+#[test]
+fn unusable_values_are_refused() {
+    let mut bench = Bench::with_current_nodes(2);
+    assert_eq!(set_pool(&mut bench, "192.0.2.2-192.0.2.101,routed:198.18.0.1"), "");
+
+    for (address, to, words) in [
+        ("auto", "0.0.0.0/0", "not an address"),
+        ("192.0.2.100,192.0.2.101", "0.0.0.0/0", "at most one"),
+        ("198.18.0.1", "0.0.0.0/0", "is routed"),
+        ("192.0.2.2", "0.0.0.0/0", "belongs to node n2"),
+        ("203.0.113.1", "0.0.0.0/0", "neither"),
+        ("192.0.2.100", "", "not a range"),
+        ("192.0.2.100", "2001:db8::/32", "IP version"),
+    ] {
+        let refusal = deploy(&mut bench, 1, &[(EGRESS_LABEL, address), (EGRESS_TO_LABEL, to)]);
+        assert!(refusal.contains(words), "{address} to {to}: {refusal}");
+    }
+    assert!(deploy(&mut bench, 1, &[(EGRESS_TO_LABEL, "0.0.0.0/0")]).contains("set one too"));
+
+    bench.node_level(2, Level::from(4));
+    assert!(leave_by(&mut bench, "192.0.2.100").contains("upgrade meshd on n2"));
+}
+
+#[test]
+fn a_rollback_restores_an_address_that_has_left_the_pool() {
+    let mut bench = Bench::with_current_nodes(2);
+    let mut follower = Follower::default();
+    assert_eq!(set_pool(&mut bench, "192.0.2.100"), "");
+    assert_eq!(leave_by(&mut bench, "192.0.2.100"), "");
+    assert!(set_pool(&mut bench, "192.0.2.101").contains("service s1"));
+
+    assert_eq!(leave_by(&mut bench, "192.0.2.2"), "");
+    assert_eq!(set_pool(&mut bench, "192.0.2.101"), "");
+    roll_back(&mut bench);
+    assert!(bench.warnings().contains("192.0.2.100 is neither"));
+    assert!(follower.follow(&bench.store).ingress().unwrap().floating.is_empty());
+
+    assert_eq!(set_pool(&mut bench, "192.0.2.100"), "");
+    assert_eq!(follower.follow(&bench.store).ingress().unwrap().floating.len(), 1);
+}
+
+#[test]
+fn a_label_from_before_the_upgrade_stays_ignored() {
+    let mut bench = Bench::with_nodes(1);
+    bench.apply(Command::RaiseLevel(Level::from(4))).unwrap();
+    let mut spec = service("s1", 1, &[]);
+    spec.labels.insert(EGRESS_LABEL.into(), "yes".into());
+    let id = bench.create_service(1, spec);
+
+    bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+    bench.node_level(1, Level::OWN);
+    assert_eq!(leave_by(&mut bench, "yes"), "");
+    assert!(bench.warnings().contains("mesh.egress is ignored"));
+
+    assert_eq!(leave_by(&mut bench, "192.0.2.1"), "");
+    assert!(bench.store.egress_of(id).is_some());
+    roll_back(&mut bench);
+    assert_eq!(bench.store.egress_of(id), None);
+}

@@ -1,0 +1,43 @@
+//! What the ingress network's record says of outgoing addresses.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use mesh_types::{
+    ServiceId,
+    egress::{Egress, Holders, OUTGOING_ONLY},
+};
+
+use crate::{model::Network, store::Store};
+
+fn addresses(network: &Network) -> BTreeSet<IpAddr> {
+    network.egress.values().flat_map(|egress| &egress.addresses).copied().collect()
+}
+
+/// The floating addresses, with those at which no port is published.
+pub(super) fn floating(store: &Store, network: &Network) -> BTreeMap<IpAddr, ServiceId> {
+    let mut floating = network.floating.clone();
+    if network.egress.is_empty() {
+        return floating;
+    }
+
+    let pool = store.address_pool();
+    for address in addresses(network).into_iter().filter(|address| pool.is_elected(*address)) {
+        floating.entry(address).or_insert(OUTGOING_ONLY);
+    }
+    floating
+}
+
+pub(super) fn with_holders(store: &Store, network: &Network) -> BTreeMap<ServiceId, Egress> {
+    let holder = |address| Some((address, store.outgoing_holders(address).first()?.number));
+    let holders: Holders = addresses(network).into_iter().filter_map(holder).collect();
+
+    let mut leases = network.egress.clone();
+    for egress in leases.values_mut() {
+        let known = egress.addresses.iter().filter_map(|address| holders.get_key_value(address));
+        egress.holders = known.map(|(address, node)| (*address, *node)).collect();
+    }
+    leases
+}

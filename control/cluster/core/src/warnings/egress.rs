@@ -1,0 +1,85 @@
+//! Warns of a service whose connections cannot leave with its outgoing address.
+
+use std::net::IpAddr;
+
+use mesh_types::{
+    egress::EGRESS_LABEL,
+    task::{InterfaceKind, TaskState},
+};
+
+use super::{
+    floating::{self, CLAIM_MS},
+    text::{ignored_label, listed},
+};
+use crate::{
+    level::Level,
+    model::{Node, Service, Task},
+    store::Store,
+};
+
+const MANUAL: &str = "See /usr/share/doc/mesh/docs/outgoing.md#when-connections-fail";
+
+/// One sentence for each problem with the service's outgoing addresses.
+pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
+    if !service.spec.labels.contains_key(EGRESS_LABEL) {
+        return Vec::new();
+    }
+    let Some(egress) = store.egress_of(service.id) else {
+        return vec![ignored_label(EGRESS_LABEL)];
+    };
+    let is_due = now_ms.abs_diff(service.meta.updated_ms) >= CLAIM_MS;
+
+    let mut found = Vec::from_iter(old_nodes(store));
+    for &address in egress.addresses.difference(&service.floating) {
+        found.extend(problem(store, address, is_due));
+    }
+    found.extend(older_tasks(store, service));
+    found
+}
+
+fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<String> {
+    if let Some(why) = store.outgoing_obstacle(&store.address_pool(), address) {
+        return Some(format!("its outgoing address {why}. {MANUAL}"));
+    }
+
+    match store.address_owner(address) {
+        None => floating::problem(store, address, is_due),
+        Some(owner) if owner.is_reporting() => None,
+        Some(owner) => Some(format!(
+            "its outgoing address {address} cannot move from node {}, whose daemon is silent; \
+             start or reconnect meshd there, or choose another address. {MANUAL}",
+            owner.name()
+        )),
+    }
+}
+
+fn old_nodes(store: &Store) -> Option<String> {
+    let old = Vec::from_iter(store.older_nodes(Level::has_outgoing_addresses).map(Node::name));
+    if old.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "the meshd of {} is too old for its outgoing address, so its tasks there leave with \
+         another, and none gets out while such a node holds it; upgrade meshd there. {MANUAL}",
+        listed(&old)
+    ))
+}
+
+/// Counts the tasks from before the label, which cannot reach a holder.
+fn older_tasks(store: &Store, service: &Service) -> Option<String> {
+    let is_cut_off = |task: &&Task| {
+        task.desired <= TaskState::Running
+            && task.status.state == TaskState::Running
+            && task.leases.iter().any(|lease| lease.kind == InterfaceKind::LocalGateway)
+    };
+    let count = store.tasks.of(service.id).filter(is_cut_off).count();
+    if count == 0 {
+        return None;
+    }
+
+    Some(format!(
+        "{count} of its tasks began before its outgoing address, and cannot use it; let the update \
+         replace them, or roll it back. {MANUAL}"
+    ))
+}
