@@ -2,6 +2,7 @@
 //! [`routed`] one has no election.
 
 pub mod election;
+pub mod outgoing;
 pub mod pings;
 mod release_0_4;
 pub mod routed;

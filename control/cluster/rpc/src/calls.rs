@@ -24,10 +24,11 @@ use crate::{
         AttachmentsRequest, AttachmentsResponse, CopyRequest, CoverRequest, CoverResponse,
         DoctorRequest, DoctorResponse, JoinRequest, JoinResponse, KeysAnswer, KeysRequest,
         LeaveRequest, LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, ManagersRequest,
-        NeighbourRequest, NeighbourResponse, PathsRequest, PathsResponse, RecoveryRequest,
-        RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
-        SecretRequest, SecretResponse, StatsRequest, StatsResponse, TakeOverRequest,
-        TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
+        NeighbourRequest, NeighbourResponse, OutgoingClaim, PathsRequest, PathsResponse,
+        RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse, ReportRequest,
+        ReportResponse, SecretRequest, SecretResponse, StatsRequest, StatsResponse,
+        TakeOverRequest, TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest,
+        VolumeResponse,
     },
     policy::{JOINERS, MANAGERS, NODES, Policy, STORED_NODES, VOTERS},
     tunnel::TunnelCall,
@@ -178,6 +179,8 @@ calls! {
     RoutedCopy: "/routed/copy", 128 * KIB, NODES, CopyRequest => TakeOverResponse;
     /// A node that may serve routed addresses badly asks whether a peer makes it unnecessary.
     RoutedCover: "/routed/cover", 16 * KIB, NODES, CoverRequest => CoverResponse;
+    /// A node says which outgoing addresses it holds, to a node whose tasks use them.
+    Outgoing: "/outgoing", 16 * KIB, NODES, OutgoingClaim => ();
     /// A node reports the multicast groups for which it has listeners.
     Groups: "/groups", 128 * KIB, NODES, Groups => ();
     /// A manager asks which image has a name on a node.

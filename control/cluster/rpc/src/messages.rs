@@ -537,6 +537,13 @@ pub enum CopyRequest {
     Only(Vec<Ends>),
 }
 
+/// The request of [`Route::Outgoing`](super::Route::Outgoing).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutgoingClaim {
+    /// The floating addresses that the caller holds. They replace those of its last claim.
+    pub addresses: BTreeSet<IpAddr>,
+}
+
 /// The request of [`Route::RoutedCover`](super::Route::RoutedCover).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CoverRequest {

@@ -121,6 +121,7 @@ async fn a_worker_cannot_call_manager_routes() {
                 | Route::TakeOver
                 | Route::RoutedCopy
                 | Route::RoutedCover
+                | Route::Outgoing
                 | Route::Groups
                 | Route::ImagePermit
                 | Route::VolumeFetch

@@ -186,6 +186,12 @@ impl Election {
         self.entries.values().filter_map(Entry::owner_node)
     }
 
+    /// The other nodes that bid as holders, by address.
+    pub fn other_holders(&self, now: Duration) -> impl Iterator<Item = (IpAddr, NodeNumber)> {
+        let held = self.entries.values().filter(move |entry| entry.holder(now).is_some());
+        held.filter_map(|entry| Some((entry.address, entry.owner_node()?)))
+    }
+
     /// Checks the addresses of a node now, because its data path has stopped answering.
     pub fn suspect(&mut self, now: Duration, node: NodeNumber) {
         self.entries.values_mut().for_each(|entry| entry.suspect(now, node));

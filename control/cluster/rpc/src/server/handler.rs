@@ -26,8 +26,8 @@ use crate::{
         DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
         JoinResponse, KeysAnswer, KeysRequest, LinkRequest, LinkResponse, LoadsRequest,
         LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest, NeighbourResponse, NodeUpdate,
-        PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest,
-        RenewResponse, ReportRequest, ReportResponse, SecretRequest, SecretResponse,
+        OutgoingClaim, PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse,
+        RenewRequest, RenewResponse, ReportRequest, ReportResponse, SecretRequest, SecretResponse,
         SessionRequest, StatsResponse, TakeOverRequest, TakeOverResponse, UsageRequest,
         UsageResponse, VolumeRequest, VolumeResponse,
     },
@@ -184,6 +184,11 @@ pub trait RpcHandler: Send + Sync + 'static {
 
     /// Says which routed addresses the caller need not announce.
     async fn routed_cover(&self, _: CoverRequest) -> Result<CoverResponse, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
+    /// Notes that the caller holds these outgoing addresses.
+    async fn outgoing(&self, _: Subject, _: OutgoingClaim) -> Result<(), RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
     }
 

@@ -27,6 +27,7 @@ Loads /loads 4096 Manager RecordedManager
 Logs /logs 1048576 Manager RecordedManager
 Managers /managers 1024 Node RecordedNode
 Neighbour /neighbour 1024 Node RecordedNode
+Outgoing /outgoing 16384 Node RecordedNode
 Paths /paths 1048576 Manager RecordedManager
 Payloads /payloads 4096 Node Stored
 Raft(Append) /raft/append 16777216 Manager Voice

@@ -57,7 +57,7 @@ use crate::{
             task_requests::{self, ApiSlot},
         },
         network::{
-            floating::{self, TakeOver},
+            floating::{self, Outgoing, TakeOver},
             metrics, multicast,
             neighbours::Finder,
         },
@@ -77,11 +77,11 @@ use crate::{
             AttachmentsRequest, AttachmentsResponse, CopyRequest, CounterValue, CoverRequest,
             CoverResponse, DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest,
             JoinRequest, JoinResponse, LinkRequest, LinkResponse, LoadsRequest, LoadsResponse,
-            LogsOutput, LogsRequest, NeighbourRequest, NeighbourResponse, PathsRequest,
-            PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
-            ReportRequest, ReportResponse, SecretRequest, SecretResponse, SessionRequest,
-            StatsResponse, TakeOverRequest, TakeOverResponse, UsageRequest, UsageResponse,
-            VolumeRequest, VolumeResponse,
+            LogsOutput, LogsRequest, NeighbourRequest, NeighbourResponse, OutgoingClaim,
+            PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest,
+            RenewResponse, ReportRequest, ReportResponse, SecretRequest, SecretResponse,
+            SessionRequest, StatsResponse, TakeOverRequest, TakeOverResponse, UsageRequest,
+            UsageResponse, VolumeRequest, VolumeResponse,
         },
         pipe::Pipe,
         session::EncodedUpdate,
@@ -111,6 +111,7 @@ pub(super) struct Parts {
     pub(super) flows: traffic::Sources,
     pub(super) take_over: Arc<TakeOver>,
     pub(super) floating: watch::Receiver<floating::Status>,
+    pub(super) outgoing: Arc<Outgoing>,
     pub(super) manager_tracker: Arc<ManagerTracker>,
     /// This node's identity, which it presents to external CAs.
     pub(super) identity: watch::Receiver<Arc<Identity>>,
@@ -629,6 +630,10 @@ impl RpcHandler for Handler {
         let records = Arc::clone(&self.records.borrow());
         let addresses = parts.floating.borrow().routed.covered(&records, request.addresses);
         Ok(CoverResponse { addresses })
+    }
+
+    async fn outgoing(&self, from: Subject, claim: OutgoingClaim) -> Result<(), RpcError> {
+        self.parts()?.outgoing.receive(from.node, &claim.addresses).map_err(unavailable)
     }
 
     async fn groups(&self, from: Subject, groups: Groups) -> Result<(), RpcError> {

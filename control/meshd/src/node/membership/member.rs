@@ -302,6 +302,9 @@ impl Member {
             take_over: Arc::clone(&take_over),
         });
         tasks.0.push(threads::probes().spawn(elections).abort_handle());
+        tasks.spawn(
+            Arc::clone(&floating.outgoing).run(paths.clone(), dataplane.egress_holders.clone()),
+        );
         let own = identity.borrow().number;
         tasks.spawn(multicast::report(
             own,
@@ -358,6 +361,7 @@ impl Member {
             flows,
             take_over,
             floating: floating.status.clone(),
+            outgoing: Arc::clone(&floating.outgoing),
             manager_tracker: Arc::clone(&manager_tracker),
             identity: identity.subscribe(),
         };

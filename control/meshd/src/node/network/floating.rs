@@ -3,6 +3,7 @@
 
 mod fitness;
 mod links;
+mod outgoing;
 mod pings;
 mod routed;
 mod take_over;
@@ -32,8 +33,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-pub(crate) use self::take_over::TakeOver;
 use self::{fitness::Fitness, links::Links, pings::Pings, routed::Routed};
+pub(crate) use self::{outgoing::Outgoing, take_over::TakeOver};
 use super::data_paths::DataPaths;
 use crate::{
     gossip::update,
@@ -50,6 +51,8 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct Status {
     /// The addresses that the node holds. `None` until that is known.
     pub(crate) held: Option<BTreeMap<IpAddr, Claim>>,
+    /// The addresses that other nodes on this node's links hold.
+    held_nearby: BTreeMap<IpAddr, NodeNumber>,
     /// Whether the kernel has any address, also one that another node has just taken over.
     has_assigned: bool,
     /// Whether routers may send it the clients of a routed address.
@@ -96,6 +99,7 @@ pub(crate) struct Inputs {
 /// A handle to the running elections.
 pub(crate) struct Handle {
     pub(crate) status: watch::Receiver<Status>,
+    pub(crate) outgoing: Arc<Outgoing>,
     leaving: watch::Sender<bool>,
 }
 
@@ -132,6 +136,7 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
     let node = inputs.take_over.own;
     let status = watch::Sender::default();
     let leaving = watch::Sender::new(false);
+    let outgoing = Arc::new(Outgoing::new(Arc::clone(&inputs.take_over), status.subscribe()));
     let driver = Driver {
         node,
         inputs,
@@ -148,7 +153,7 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
         leaving: leaving.subscribe(),
         status,
     };
-    (Handle { status: driver.status.subscribe(), leaving }, driver.run())
+    (Handle { status: driver.status.subscribe(), outgoing, leaving }, driver.run())
 }
 
 /// Removes all floating addresses from the kernel.
@@ -424,6 +429,7 @@ impl Driver {
         let routed = self.routed.report();
         let status = Status {
             held: Some(held),
+            held_nearby: self.election.other_holders(now).collect(),
             has_assigned,
             is_attracting,
             failure,

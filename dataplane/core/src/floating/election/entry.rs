@@ -435,7 +435,7 @@ impl Entry {
     }
 
     /// The best other node that bids as the holder.
-    fn holder(&self, now: Duration) -> Option<(Cost, Mac)> {
+    pub(super) fn holder(&self, now: Duration) -> Option<(Cost, Mac)> {
         match self.owner? {
             Owner { mac, sign: Sign::Bid(cost), until, .. } if now < until => Some((cost, mac)),
             _ => None,

@@ -237,6 +237,10 @@ fn stuck_addresses(sources: &Sources<'_>) -> Vec<Finding> {
         found.push(Finding::new(Kind::FloatingAddress, POLLS, detail, &text));
     }
 
+    for (detail, text) in sources.floating.outgoing.problems() {
+        found.push(Finding::new(Kind::FloatingAddress, POLLS, detail, &text));
+    }
+
     for router in &sources.floating.status.borrow().silent_routers {
         let text = format!(
             "its router {router} has stopped answering its pings, so clients behind that router \

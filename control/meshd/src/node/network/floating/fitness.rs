@@ -8,6 +8,7 @@ use std::{
 use mesh_dataplane::floating::election::{Election, Handicaps};
 use mesh_types::{
     NodeNumber, Revision, ServiceId,
+    egress::{OUTGOING_ONLY, OUTGOING_ONLY_NAME},
     record::{EndpointState, RecordSet},
 };
 
@@ -23,11 +24,16 @@ const DRAINED: &str =
 /// The failure of one has others probed.
 const BACKEND_NODES_MAX: usize = 8;
 
+/// For each outgoing address, the nodes with tasks that use it.
+pub(super) type Senders = BTreeMap<IpAddr, BTreeSet<NodeNumber>>;
+
 #[derive(Default)]
 pub(super) struct Fitness {
     addresses: BTreeMap<IpAddr, Address>,
     /// The nodes with ready backends, for each service with a floating address.
     backends: BTreeMap<ServiceId, BTreeSet<NodeNumber>>,
+    /// For an outgoing address without backends, the nodes that send by it stand in for those.
+    senders: Senders,
     /// The revision of the records from which `backends` is.
     revision: Option<Revision>,
 }
@@ -47,7 +53,11 @@ impl Fitness {
         self.addresses.clear();
         for (address, &service) in leases {
             let record = ingress.and_then(|ingress| records.services.get(&(ingress.id, service)));
-            let service_name = record.map(|record| record.name.clone()).unwrap_or_default();
+            let service_name = match record {
+                Some(record) => record.name.clone(),
+                None if service == OUTGOING_ONLY => OUTGOING_ONLY_NAME.to_owned(),
+                None => String::new(),
+            };
             let known = Address { service, service_name, handicaps: Handicaps::default() };
             self.addresses.insert(*address, known);
         }
@@ -58,6 +68,7 @@ impl Fitness {
         let Some(ingress) = ingress else { return };
 
         self.revision = Some(records.revision);
+        self.senders = senders(records);
         self.backends = ingress.floating.values().map(|id| (*id, BTreeSet::new())).collect();
         for endpoint in records.endpoints_on(ingress.id) {
             if endpoint.state == EndpointState::Ready
@@ -80,8 +91,9 @@ impl Fitness {
         let cut_off = !paths.missed.is_empty() && paths.reached.is_subset(&paths.missed);
         let drained = records.nodes.get(&own).is_some_and(|node| node.drained);
 
-        for Address { service, handicaps, .. } in self.addresses.values_mut() {
-            let no_backend = match self.backends.get(service).filter(|nodes| !nodes.is_empty()) {
+        for (address, Address { service, handicaps, .. }) in &mut self.addresses {
+            let backends = self.backends.get(service).filter(|nodes| !nodes.is_empty());
+            let no_backend = match backends.or(self.senders.get(address)) {
                 Some(nodes) => nodes.iter().all(|node| is_missed(paths, ingress.encrypted, node)),
                 // Whichever backends the others know by now, this node would not reach them.
                 None => cut_off,
@@ -101,7 +113,8 @@ impl Fitness {
     pub(super) fn backend_nodes(&self, own: NodeNumber) -> impl Iterator<Item = NodeNumber> {
         let backends =
             self.addresses.values().filter_map(|known| self.backends.get(&known.service));
-        backends.flat_map(move |nodes| {
+        let senders = self.addresses.keys().filter_map(|address| self.senders.get(address));
+        backends.chain(senders).flat_map(move |nodes| {
             let following = nodes.range(own..).chain(nodes.range(..own)).copied();
             following.filter(move |node| *node != own).take(BACKEND_NODES_MAX)
         })
@@ -131,6 +144,21 @@ impl Fitness {
         }
         stuck
     }
+}
+
+pub(super) fn senders(records: &RecordSet) -> Senders {
+    let mut senders = Senders::new();
+    let Some(ingress) = records.ingress().filter(|ingress| !ingress.egress.is_empty()) else {
+        return senders;
+    };
+
+    for endpoint in records.endpoints_on(ingress.id) {
+        let Some(egress) = ingress.egress.get(&endpoint.service) else { continue };
+        for address in &egress.addresses {
+            senders.entry(*address).or_default().insert(endpoint.node);
+        }
+    }
+    senders
 }
 
 /// Whether the probes miss a peer on the encrypted or on the clear path.

@@ -1,0 +1,122 @@
+//! Decides to which node a sender tunnels the packets for a floating outgoing address.
+//!
+//! A node on the address's link sees the election. Others get the holder's claims, which need no
+//! quorum. The managers' records serve a node that no claim has reached.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
+
+use mesh_types::NodeNumber;
+
+/// How often a holder repeats its claim.
+pub const REPEAT: Duration = Duration::from_secs(2);
+/// An older claim counts only for lack of a fresh one. It never expires, since a holder's kernel
+/// goes on without its daemon.
+const FRESH: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Copy)]
+struct Claim {
+    since: Duration,
+    fresh_until: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Address {
+    claims: BTreeMap<NodeNumber, Claim>,
+    /// The holder in the records, and since when they name it.
+    recorded: Option<(NodeNumber, Duration)>,
+}
+
+/// What a node has learnt of the other nodes' hold on floating outgoing addresses.
+#[derive(Debug, Default)]
+pub struct Claims(BTreeMap<IpAddr, Address>);
+
+impl Claims {
+    /// Sets the addresses in use, each with the holder that the managers know.
+    pub fn follow(
+        &mut self,
+        now: Duration,
+        recorded: &BTreeMap<IpAddr, Option<NodeNumber>>,
+        is_member: impl Fn(NodeNumber) -> bool,
+    ) {
+        self.0.retain(|address, _| recorded.contains_key(address));
+
+        for (address, holder) in recorded {
+            let known = self.0.entry(*address).or_default();
+            known.claims.retain(|node, _| is_member(*node));
+            if known.recorded.map(|(node, _)| node) != *holder {
+                known.recorded = holder.map(|node| (node, now));
+            }
+        }
+    }
+
+    /// Notes that a node holds an address.
+    pub fn renew(&mut self, now: Duration, node: NodeNumber, address: IpAddr) {
+        let Some(known) = self.0.get_mut(&address) else { return };
+
+        let running = known.claims.get(&node).filter(|claim| now < claim.fresh_until);
+        let since = running.map_or(now, |claim| claim.since);
+        known.claims.insert(node, Claim { since, fresh_until: now + FRESH });
+    }
+
+    /// Notes that a node holds exactly these addresses.
+    pub fn replace(&mut self, now: Duration, node: NodeNumber, addresses: &BTreeSet<IpAddr>) {
+        for (address, known) in &mut self.0 {
+            if !addresses.contains(address) {
+                known.claims.remove(&node);
+            }
+        }
+        for address in addresses {
+            self.renew(now, node, *address);
+        }
+    }
+
+    /// Whether anything but the records has named a holder.
+    #[must_use]
+    pub fn has_claim(&self, address: IpAddr) -> bool {
+        self.0.get(&address).is_some_and(|known| !known.claims.is_empty())
+    }
+
+    /// The node that has taken an address last, among those that are reached.
+    pub fn holder(
+        &self,
+        now: Duration,
+        address: IpAddr,
+        is_reached: impl Fn(NodeNumber) -> bool,
+    ) -> Option<NodeNumber> {
+        let known = self.0.get(&address)?;
+        let claimed =
+            known.claims.iter().map(|(node, claim)| (now < claim.fresh_until, claim.since, *node));
+        let recorded = known.recorded.map(|(node, since)| (false, since, node));
+
+        let best = claimed.chain(recorded).filter(|(.., node)| is_reached(*node)).max();
+        best.map(|(.., node)| node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_claim_outlasts_its_daemon_and_older_records() {
+        let address = IpAddr::from([192, 0, 2, 100]);
+        let [first, second] = [NodeNumber::MIN, NodeNumber::MAX];
+        let at = Duration::from_secs;
+        let mut claims = Claims::default();
+
+        claims.follow(at(1), &[(address, Some(first))].into(), |_| true);
+        assert_eq!(claims.holder(at(1), address, |_| true), Some(first));
+        assert_eq!(claims.holder(at(1), address, |_| false), None);
+
+        claims.replace(at(2), second, &[address].into());
+        claims.follow(at(60), &[(address, Some(first))].into(), |_| true);
+        assert_eq!(claims.holder(at(60), address, |_| true), Some(second));
+
+        claims.replace(at(61), second, &BTreeSet::new());
+        assert_eq!(claims.holder(at(61), address, |_| true), Some(first));
+    }
+}
