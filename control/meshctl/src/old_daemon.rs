@@ -47,8 +47,10 @@ const LABELS_OF_LEVEL_4: [(&str, &str); 6] = [
     (VIP_LABEL, "for a fixed VIP (label mesh.vip)"),
 ];
 /// Like [`LABELS`], for the labels that release 0.4 ignores too.
-const LABELS_OF_LEVEL_5: [(&str, &str); 1] =
-    [("mesh.volumes", "to let tasks wait for their data (label mesh.volumes)")];
+const LABELS_OF_LEVEL_5: [(&str, &str); 2] = [
+    ("mesh.egress", "for an outgoing address (label mesh.egress)"),
+    ("mesh.volumes", "to let tasks wait for their data (label mesh.volumes)"),
+];
 
 /// A setting that not every release supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

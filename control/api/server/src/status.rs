@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::{Json, extract::State};
 use mesh_api as api;
-use mesh_control::{level::Level, model::Role};
+use mesh_control::{level::Level, model::Role, warnings::listed};
 
 use super::{
     error::ApiError,
@@ -89,12 +89,13 @@ pub(super) async fn status(State(node_api): State<Shared>) -> Result<Json<api::S
     }
 }
 
-/// `GET /mesh/addresses[?reported=1]`: the floating addresses, and the nodes that hold them.
+/// `GET /mesh/addresses[?reported=1][&outgoing=1]`: the floating addresses, and their holders.
 pub(super) async fn addresses(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<Json<Vec<api::FloatingAddress>>, ApiError> {
     let by_reports = params.flag("reported");
+    let with_outgoing = params.flag("outgoing");
     read(&node_api, |store| {
         let leases = store.floating_addresses();
         let mut services: BTreeMap<_, _> =
@@ -107,9 +108,18 @@ pub(super) async fn addresses(
             }
         }
 
+        let outgoing = if with_outgoing { store.outgoing_addresses() } else { BTreeMap::new() };
+        for (address, senders) in &outgoing {
+            let senders = listed(&Vec::from_iter(senders.iter().copied()));
+            let users = services.entry(*address).or_default();
+            let separator = if users.is_empty() { "" } else { "; " };
+            *users += &format!("{separator}outgoing for {senders}");
+        }
+
         let all = services.into_iter().map(|(address, service)| {
             let nodes = match by_reports {
                 true => Vec::from_iter(store.address_keepers(address)),
+                false if outgoing.contains_key(&address) => store.outgoing_holders(address),
                 false => Vec::from_iter(store.address_holders(address)),
             };
             let nodes = nodes.into_iter().map(|node| node.name().to_owned()).collect();

@@ -11,7 +11,7 @@ use mesh_api::{
     CanaryStatus, FloatingAddress, Info, Network, Node, Service, Status, StatusManager, Task,
     Warning,
 };
-use mesh_types::floating::ADDRESS_LABEL;
+use mesh_types::{egress::EGRESS_LABEL, floating::ADDRESS_LABEL};
 
 use crate::{
     client::{Client, Refused, is_missing},
@@ -36,8 +36,11 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
         overview.networks = network::overlays(client).await?;
         overview.tasks = client.get("/tasks").await?;
     }
-    if overview.services.iter().any(|it| it.spec["Labels"][ADDRESS_LABEL].is_string()) {
-        overview.addresses = match client.get("/mesh/addresses").await {
+    let has_address = |service: &Service| {
+        [ADDRESS_LABEL, EGRESS_LABEL].iter().any(|key| service.spec["Labels"][*key].is_string())
+    };
+    if overview.services.iter().any(has_address) {
+        overview.addresses = match client.get("/mesh/addresses?outgoing=1").await {
             Err(error) if is_missing(&error) => Vec::new(),
             addresses => addresses?,
         };

@@ -43,6 +43,8 @@ pub struct Directory {
     pub routes: BTreeMap<(NodeId, NodeId), PathRoute>,
     /// The services and attached containers, with their network policy rules.
     pub(super) workloads: Workloads,
+    /// For each service with outgoing addresses, the nodes that hold them.
+    pub(super) exits: BTreeMap<ServiceId, Vec<NodeId>>,
 }
 
 /// A node.
@@ -215,6 +217,7 @@ impl Directory {
             publish_ipv6: publishes_ipv6(store),
             routes: BTreeMap::new(),
             workloads: Workloads::from_store(store),
+            exits: exits(store),
         }
     }
 
@@ -291,6 +294,15 @@ impl Directory {
             MacKind::Gateway => None,
         }
     }
+}
+
+fn exits(store: &Store) -> BTreeMap<ServiceId, Vec<NodeId>> {
+    let mut exits = BTreeMap::new();
+    for (service, egress) in store.ingress().into_iter().flat_map(|ingress| &ingress.egress) {
+        let holders = egress.addresses.iter().flat_map(|address| store.outgoing_holders(*address));
+        exits.insert(*service, holders.map(|node| node.id).collect());
+    }
+    exits
 }
 
 fn party(store: &Store, task: &Task) -> Option<Party> {

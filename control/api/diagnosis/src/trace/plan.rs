@@ -217,6 +217,10 @@ impl Plan {
             }
             Destination::Outside(address) => {
                 plan.addresses.push(address);
+                if let Source::Task(task) = source {
+                    let exits = task.services.iter().filter_map(|id| directory.exits.get(id));
+                    plan.nodes.extend(exits.flatten());
+                }
                 // If the sender has an externally routed IPv6 address, watch all nodes: the answer
                 // may enter the cluster at any of them.
                 let is_routed = matches!(source, Source::Task(task) if task.routed().is_some());
