@@ -63,6 +63,17 @@ fn bgp() -> Plan {
     }
 }
 
+fn outgoing() -> Plan {
+    Plan {
+        name: "long-egress",
+        topology: Topology { managers: 1, workers: 3, ..FIVE },
+        shapes: "w3=routed",
+        alone: true,
+        groups: &[cases::floating::outgoing::GROUP],
+        ..DEFAULT
+    }
+}
+
 fn main() -> ExitCode {
     let run = |plans| run(IN_VMS, plans);
     run(&[
@@ -564,6 +575,8 @@ fn main() -> ExitCode {
         },
         bgp(),
         Plan { name: "long-bgp-clear", clear: true, ..bgp() },
+        outgoing(),
+        Plan { name: "long-egress-clear", clear: true, ..outgoing() },
         Plan {
             name: "long-ebpf",
             topology: Topology { managers: 1, workers: 2, ..FIVE },

@@ -3,6 +3,7 @@
 pub(super) mod bgp;
 pub mod faults;
 pub mod half_faults;
+pub mod outgoing;
 pub mod routed;
 
 use std::{

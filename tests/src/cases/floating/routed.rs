@@ -24,7 +24,7 @@ group!("bgp": the_address_is_served_and_stays_out_of_arp, a_drain_fails_no_reque
 const ALL: &[&str] = &["m1", "w1", "w2"];
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 
-fn meshctl(c: &Cluster, line: &str) -> Result<String> {
+pub(super) fn meshctl(c: &Cluster, line: &str) -> Result<String> {
     c.meshctl("m1", line)?.ok()
 }
 
@@ -49,7 +49,7 @@ fn connect(c: &Cluster, count: usize) -> Result<Vec<Connection>> {
     Ok(open)
 }
 
-fn wait_status(c: &Cluster, words: &str) -> Result<()> {
+pub(super) fn wait_status(c: &Cluster, words: &str) -> Result<()> {
     eventually(&format!("status to say `{words}`"), SOON, || {
         let status = meshctl(c, "status")?;
         let unwrapped = Vec::from_iter(status.split_whitespace()).join(" ");

@@ -45,6 +45,7 @@ const FEATURES: &[Feature] = &[
     Feature { name: "login", check: a_group_is_mapped_beside_the_old_worker, ports: &[] },
     Feature { name: "routed addresses", check: a_routed_pool_waits_for_the_old_worker, ports: &[] },
     Feature { name: "bandwidth limits", check: a_limit_waits_for_the_old_worker, ports: &[] },
+    Feature { name: "outgoing addresses", check: egress_waits_for_the_old_worker, ports: &[] },
     Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
     Feature { name: "forward, capture", check: sockets_name_the_old_worker, ports: &[] },
     Feature {
@@ -197,6 +198,11 @@ fn addresses_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
 fn a_routed_pool_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "swarm update --address-pool routed:198.18.0.1")?
         .refused(&["a routed address", WORKER])
+}
+
+fn egress_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
+    c.meshctl("m1", "service create --detach --label mesh.egress=192.0.2.11 busybox")?
+        .refused(&["an outgoing address", WORKER])
 }
 
 fn layer2_waits_for_the_old_worker(c: &Cluster) -> Result<()> {

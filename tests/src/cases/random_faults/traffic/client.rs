@@ -3,7 +3,7 @@
 use std::{
     fs::File,
     io::{ErrorKind, Read, Write},
-    net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
     os::fd::AsRawFd,
     time::Duration,
 };
@@ -32,6 +32,7 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_millis(2500);
 
 pub(super) struct Client {
     to: SocketAddr,
+    source: Option<IpAddr>,
     sockets: Sockets,
     request: Vec<u8>,
     next_request: Duration,
@@ -78,15 +79,17 @@ impl Client {
 
         // The clients take turns, so that their requests come in no bursts.
         let next_request = PAUSE / 4 * u32::from(port / 2 % 4);
-        Ok(Self { to, sockets, request, next_request, waiting_since: None })
+        let source = path.from.source;
+        Ok(Self { to, source, sockets, request, next_request, waiting_since: None })
     }
 
     /// Collects the answers, and asks if that is due. It changes the thread's network namespace.
     pub(super) fn poll(&mut self, now: Duration) -> Result<Vec<Event>> {
         let is_zone = self.to.port() == zone::PORT;
+        let source = self.source;
         let parse = |answer: &Vec<u8>| match is_zone {
             true => zone::parse(answer),
-            false => Some(parse_identity(answer)),
+            false => Some(parse_identity(answer, source)),
         };
         let mut events = Vec::from_iter(self.receive().iter().filter_map(parse));
         if !events.is_empty() {
@@ -234,17 +237,23 @@ fn join(group: SocketAddr) -> Result<UdpSocket> {
     Ok(socket)
 }
 
-fn parse_identity(answer: &[u8]) -> Event {
-    /// The server outside the cluster names neither.
+fn parse_identity(answer: &[u8], source: Option<IpAddr>) -> Event {
+    /// The server outside the cluster names no service and no node.
     #[derive(Default, Deserialize)]
     #[serde(default)]
     struct Identity {
         service: String,
         node: String,
+        client: Option<SocketAddr>,
     }
 
     match serde_json::from_slice(answer) {
-        Ok(Identity { service, node }) => Event::Answered { service, node },
+        Ok(Identity { client, .. })
+            if source.is_some() && client.map(|seen| seen.ip()) != source =>
+        {
+            Event::Invalid(format!("the server saw the source {client:?}"))
+        }
+        Ok(Identity { service, node, .. }) => Event::Answered { service, node },
         Err(_) => Event::Invalid(format!("{:?}", String::from_utf8_lossy(answer))),
     }
 }

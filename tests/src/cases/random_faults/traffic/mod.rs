@@ -158,9 +158,9 @@ impl Drop for StopOnDrop<'_> {
 
 impl<'a> Traffic<'a> {
     fn new(c: &'a Cluster, faults: &[Fault]) -> Result<Self> {
-        // Routed addresses need this release on all nodes, so an operator ends their use first.
+        // Routed and outgoing addresses need this release on all nodes, so their use ends first.
         let downgrades = faults.iter().any(|fault| NODES.iter().any(|node| fault.downgrades(node)));
-        eventually("the routed service", SOON, || services::use_routed(c, !downgrades))?;
+        eventually("the edge's services", SOON, || services::use_edge(c, !downgrades))?;
         wait_for_services(c)?;
 
         let next_move = Move::plan(c)?;
@@ -258,7 +258,9 @@ impl<'a> Traffic<'a> {
     }
 
     fn find_ended_tasks(&self) -> Result<()> {
-        let running = self.c.running(services::EACH)?;
+        let mut running = self.c.running(services::EACH)?;
+        running.extend(services::senders(self.c)?);
+
         let tasks = self.paths.iter().flat_map(|path| &path.from.tasks);
         let ended = tasks.filter(|id| running.iter().all(|task| task.id != **id));
         self.log.lock().ended = ended.cloned().collect();

@@ -15,7 +15,7 @@ use mesh_lab::{
 use super::{
     services::{
         self, EACH, ECHO_PORT, EDGE, FLOATING, FLOATING_PORT, GATEWAY, HOST_PORT, MOVING, Move,
-        NETWORKS, PUBLISHED_PORT, SITE,
+        NETWORKS, OUTGOING, PUBLISHED_PORT, SITE,
     },
     verdict::{Nodes, Subject},
     zone,
@@ -45,12 +45,14 @@ pub(super) struct Origin {
     /// The ids of the tasks with which the path ends.
     pub(super) tasks: Vec<String>,
     pub(super) subject: Subject,
+    /// The only source that the server may see.
+    pub(super) source: Option<IpAddr>,
 }
 
 impl Origin {
     fn new(name: &str, netns: PathBuf) -> Self {
         let subject = Subject { service: EACH, ..Subject::default() };
-        Self { name: name.to_owned(), netns, tasks: Vec::new(), subject }
+        Self { name: name.to_owned(), netns, tasks: Vec::new(), subject, source: None }
     }
 
     fn via(&self, node: &str) -> Self {
@@ -105,6 +107,7 @@ impl fmt::Display for Path {
 pub(super) fn all(c: &Cluster, next_move: Move) -> Result<Vec<Path>> {
     let mut paths = from_outside(c, next_move)?;
     paths.extend(from_tasks(c)?);
+    paths.extend(by_outgoing_address(c)?);
     Ok(paths)
 }
 
@@ -143,6 +146,23 @@ fn from_outside(c: &Cluster, next_move: Move) -> Result<Vec<Path>> {
         let mut origin = client.calling(EDGE, backends(c, EDGE)?);
         origin.subject.routed = Some(address);
         paths.extend(origin.paths("routed address", &[address], FLOATING_PORT));
+    }
+    Ok(paths)
+}
+
+fn by_outgoing_address(c: &Cluster) -> Result<Vec<Path>> {
+    let partner: [IpAddr; 2] = [CLIENT.into(), CLIENT6.into()];
+    let mut paths = Vec::new();
+
+    for task in services::senders(c)? {
+        let caller = Origin::new(&task.node, netns(c, &task)?).needing(&task);
+        let mut origin = caller.calling("", Nodes::new());
+
+        for (source, to) in OUTGOING.into_iter().zip(partner) {
+            origin.source = Some(source);
+            origin.subject.floating = Some(source);
+            paths.extend(origin.paths("outgoing address", &[to], ECHO_PORT));
+        }
     }
     Ok(paths)
 }

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use crate::{
     cases::floating::bgp,
-    cluster::{Cluster, field, list, run},
+    cluster::{Cluster, Task, field, list, run},
 };
 
 /// It has a task on each node, which also hosts that node's clients.
@@ -14,6 +14,9 @@ pub(in crate::cases::random_faults) const EACH: &str = "each";
 pub(super) const GATEWAY: &str = "gateway";
 /// It has the [`routed`] addresses, and a bandwidth limit.
 pub(super) const EDGE: &str = "edge";
+/// It has a task on each node, whose connections leave with the addresses [`OUTGOING`].
+const BILLING: &str = "billing";
+pub(super) const OUTGOING: [IpAddr; 2] = floating(3);
 /// These two share a port, each at its own floating addresses.
 pub(super) const FLOATING: [(&str, [IpAddr; 2]); 2] =
     [("cart", floating(0)), ("blog", floating(1))];
@@ -41,31 +44,45 @@ const fn floating(index: u8) -> [IpAddr; 2] {
     ]
 }
 
-/// A run against release 0.4 has no routed addresses.
+/// A run against release 0.4 has neither routed nor outgoing addresses.
 fn supports_routed(c: &Cluster) -> Result<bool> {
     Ok(c.meshctl("m1", "swarm update --help")?.ok()?.contains("routed:"))
 }
 
-/// The routed addresses that are in use.
-pub(super) fn routed(c: &Cluster) -> Result<&'static [IpAddr]> {
+fn exists(c: &Cluster, name: &str) -> Result<bool> {
     let services = c.api("GET", "/services")?;
-    let exists = list(&services).iter().any(|service| service["Spec"]["Name"] == EDGE);
-    Ok(if exists { &bgp::ROUTED } else { &[] })
+    Ok(list(&services).iter().any(|service| service["Spec"]["Name"] == name))
 }
 
-/// Creates or removes the service with the routed addresses, if need be.
-pub(super) fn use_routed(c: &Cluster, is_wanted: bool) -> Result<()> {
-    let exists = !routed(c)?.is_empty();
-    if exists == is_wanted || !supports_routed(c)? {
+/// The routed addresses that are in use.
+pub(super) fn routed(c: &Cluster) -> Result<&'static [IpAddr]> {
+    Ok(if exists(c, EDGE)? { &bgp::ROUTED } else { &[] })
+}
+
+/// The running tasks with an outgoing address.
+pub(super) fn senders(c: &Cluster) -> Result<Vec<Task>> {
+    if exists(c, BILLING)? { c.running(BILLING) } else { Ok(Vec::new()) }
+}
+
+/// Creates or removes the services with routed and outgoing addresses, if need be.
+pub(super) fn use_edge(c: &Cluster, is_wanted: bool) -> Result<()> {
+    if !supports_routed(c)? {
         return Ok(());
-    }
-    if exists {
-        return c.meshctl("m1", &format!("service rm {EDGE}"))?.ok().map(drop);
     }
 
     let ports = publish("ingress", FLOATING_PORT);
-    let options = "--replicas 2 --label mesh.bandwidth=out=5mbit,in=5mbit";
-    service(c, EDGE, &format!("{options} --address {} {ports}", joined(&bgp::ROUTED)), SERVER)
+    let limit = "--label mesh.bandwidth=out=5mbit,in=5mbit";
+    let routed = format!("--replicas 2 {limit} --address {} {ports}", joined(&bgp::ROUTED));
+    let outgoing = format!("--mode global --label mesh.egress={}", joined(&OUTGOING));
+
+    for (name, options) in [(EDGE, routed), (BILLING, outgoing)] {
+        match (exists(c, name)?, is_wanted) {
+            (false, true) => service(c, name, &options, SERVER)?,
+            (true, false) => c.meshctl("m1", &format!("service rm {name}"))?.ok().map(drop)?,
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 fn service(c: &Cluster, name: &str, options: &str, script: &str) -> Result<()> {
@@ -80,7 +97,7 @@ pub(super) fn create(c: &Cluster) -> Result<()> {
     c.network("wan")?;
     c.network_via("meshctl", "--opt encrypted=false plain")?;
 
-    let mut pool = "192.0.2.100-192.0.2.102,2001:db8:1::100/126".to_owned();
+    let mut pool = "192.0.2.100-192.0.2.103,2001:db8:1::100/126".to_owned();
     if supports_routed(c)? {
         pool = format!("{pool},{}", bgp::POOL);
     }
@@ -94,7 +111,7 @@ pub(super) fn create(c: &Cluster) -> Result<()> {
     let options = "--replicas 2 --network wan --label mesh.routes=192.168.50.0/24,fd00:50::/64";
     service(c, GATEWAY, options, include_str!("gateway.sh"))?;
 
-    use_routed(c, true)?;
+    use_edge(c, true)?;
 
     let ports = publish("ingress", FLOATING_PORT);
     let [(first, own), (second, other)] = FLOATING;
@@ -116,7 +133,7 @@ fn joined(addresses: &[IpAddr]) -> String {
 pub(super) fn have_converged(c: &Cluster) -> Result<()> {
     let mut counts = vec![(EACH, 5), (GATEWAY, 2), (FLOATING[0].0, 2), (FLOATING[1].0, 1)];
     if !routed(c)?.is_empty() {
-        counts.push((EDGE, 2));
+        counts.extend([(EDGE, 2), (BILLING, 5)]);
     }
 
     for (name, count) in counts {

@@ -8,7 +8,7 @@ use nix::ifaddrs::getifaddrs;
 use serde_json::Value;
 
 use super::{
-    services::{FLOATING, MOVING},
+    services::{FLOATING, MOVING, OUTGOING},
     verdict::{Nodes, Status, Warning},
 };
 use crate::{
@@ -67,7 +67,7 @@ impl<'a> Reader<'a> {
     }
 
     fn holders(&self) -> BTreeMap<IpAddr, Nodes> {
-        let floating = [FLOATING[0].1, FLOATING[1].1, MOVING].concat();
+        let floating = [FLOATING[0].1, FLOATING[1].1, MOVING, OUTGOING].concat();
         let mut holders: BTreeMap<IpAddr, Nodes> = BTreeMap::new();
 
         for node in self.c.lab.nodes() {

@@ -1,0 +1,242 @@
+//! Outgoing addresses. The lab's client is a partner that admits only those. m1, w1 and w2 share
+//! the link of the floating ones, and w3 is behind the router.
+
+use std::{
+    net::{IpAddr, SocketAddr, TcpStream},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::{
+    DaemonSignal, Lab,
+    topology::{CLIENT, CLIENT6},
+};
+
+use super::{
+    FIRST, FIRST6,
+    half_faults::{Repair, on_switch, sh},
+    holder, holders, nodes,
+    routed::{meshctl, wait_status},
+    set_pool, wait_service,
+};
+use crate::{
+    cases::{group, restart::netns},
+    cluster::{Cluster, SOON, WHOAMI, eventually, promptly},
+    dialer::{Connection, Dialer},
+};
+
+group!("outgoing": the_first_and_the_last_packet_have_the_address,
+    an_address_is_shared_with_a_published_port, a_nodes_own_address_serves_chosen_ranges,
+    the_address_leaves_a_drained_or_half_dead_holder, a_crash_fails_over_without_a_quorum);
+
+const PARTNER: [IpAddr; 2] = [IpAddr::V4(CLIENT), IpAddr::V6(CLIENT6)];
+const FLOATING: [IpAddr; 2] = [IpAddr::V4(FIRST), IpAddr::V6(FIRST6)];
+const ON_W3: &str = "--constraint node.hostname==w3";
+
+/// The firewall in front of the partner's echo port.
+struct Firewall<'a>(Repair<'a>);
+
+impl<'a> Firewall<'a> {
+    fn admit(c: &'a Cluster, [source, source6]: [IpAddr; 2]) -> Result<Self> {
+        let table = format!(
+            "table inet partner {{
+                counter others {{ }}
+                counter datagrams {{ }}
+                chain input {{
+                    type filter hook prerouting priority 0;
+                    meta l4proto != {{ tcp, udp }} accept
+                    th dport 7 ip saddr != {source} counter name others drop
+                    th dport 7 ip6 saddr != {source6} counter name others drop
+                    udp dport 7 counter name datagrams
+                }}
+            }}"
+        );
+        c.on("client", &["nft", &table])?.ok()?;
+        Ok(Self(Repair(c, "client", "nft delete table inet partner".into())))
+    }
+
+    fn has_counted(&self, counter: &str, packets: usize) -> Result<()> {
+        let listed = sh(self.0.0, "client", &format!("nft list counter inet partner {counter}"))?;
+        ensure!(listed.contains(&format!("packets {packets} ")), "not {packets}: {listed}");
+        Ok(())
+    }
+}
+
+fn label([source, source6]: [IpAddr; 2]) -> String {
+    format!("mesh.egress={source},{source6}")
+}
+
+/// Starts the service `billing` with the floating addresses.
+fn start<'a>(c: &'a Cluster, options: &str) -> Result<Firewall<'a>> {
+    set_pool(c)?;
+    let firewall = Firewall::admit(c, FLOATING)?;
+    c.service(&format!("--name billing --label {} {options}", label(FLOATING)), WHOAMI)?;
+    Ok(firewall)
+}
+
+/// The paths to the partner from a service's task on a node, IPv4 first.
+fn dialers(c: &Cluster, service: &str, node: &str) -> Result<[Dialer; 2]> {
+    let task = c.running(service)?.into_iter().find(|task| task.node == node);
+    let from = netns(c, &task.with_context(|| format!("no task on {node}"))?)?;
+    Ok(PARTNER.map(|partner| Dialer { from: from.clone(), to: SocketAddr::new(partner, 7) }))
+}
+
+fn wait_source(dialer: &Dialer, source: IpAddr) -> Result<Connection> {
+    eventually(&format!("the source {source} on {dialer:?}"), SOON, || {
+        let connection = dialer.connect()?;
+        ensure!(connection.seen == source, "{connection:?}");
+        Ok(connection)
+    })
+}
+
+fn wait_sources(dialers: &[Dialer; 2], sources: [IpAddr; 2]) -> Result<Vec<Connection>> {
+    dialers.iter().zip(sources).map(|(dialer, source)| wait_source(dialer, source)).collect()
+}
+
+fn the_first_and_the_last_packet_have_the_address(c: &Cluster) -> Result<()> {
+    set_pool(c)?;
+    let firewall = Firewall::admit(c, FLOATING)?;
+
+    let send = format!("echo >/dev/udp/{CLIENT}/7; echo >/dev/udp/{CLIENT6}/7");
+    let script = format!("{send}; trap 'sleep 1; {send}; exit' TERM; sleep infinity & wait");
+    let options =
+        format!("--name billing --mode global --stop-grace-period 9s --label {}", label(FLOATING));
+    c.create(&Vec::from_iter(options.split(' ')), &["bash", "-c", &script])?;
+    c.wait_running("billing", 4)?;
+
+    for node in nodes(c) {
+        for connection in wait_sources(&dialers(c, "billing", &node)?, FLOATING)? {
+            connection.send(&[b'x'; 8000])?;
+            connection.receives(&[b'x'; 8000], SOON)?;
+        }
+    }
+    firewall.has_counted("datagrams", 8)?;
+
+    let through = format!("tunnel to {}", holder(c, FIRST)?);
+    wait_status(c, "outgoing for billing")?;
+    let trace = meshctl(c, &format!("trace billing.w3 {CLIENT}:7"))?;
+    let has_steps = trace.contains(&through) && trace.contains("delivered to billing.w3");
+    ensure!(has_steps && trace.contains(&FIRST.to_string()), "{trace}");
+    c.meshctl("m1", "swarm update --address-pool 192.0.2.120")?.refused(&["billing"])?;
+
+    meshctl(c, "service rm billing")?;
+    eventually("the address to go", SOON, || {
+        let holders = holders(c, &nodes(c), FIRST.into())?;
+        ensure!(holders.is_empty(), "{holders:?} have it");
+        Ok(())
+    })?;
+    firewall.has_counted("others", 0)?;
+    firewall.has_counted("datagrams", 16)
+}
+
+fn an_address_is_shared_with_a_published_port(c: &Cluster) -> Result<()> {
+    let firewall = start(c, ON_W3)?;
+    let billing = dialers(c, "billing", "w3")?;
+    let open = wait_sources(&billing, FLOATING)?;
+
+    let both_ways = format!("-p 443:7 --address {FIRST},{FIRST6} --label {}", label(FLOATING));
+    c.service(&format!("--name shop {ON_W3} {both_ways}"), WHOAMI)?;
+    for address in FLOATING {
+        wait_service(&Dialer::outside(c, address, 443), "shop")?;
+    }
+    let shop = dialers(c, "shop", "w3")?;
+    wait_sources(&shop, FLOATING)?;
+    open.iter().try_for_each(Connection::echo)?;
+
+    meshctl(c, "service update --allow-to none shop")?;
+    eventually("the policy to apply", SOON, || {
+        ensure!(shop[0].connect().is_err(), "the partner answers");
+        Ok(())
+    })?;
+
+    meshctl(c, "service rm shop")?;
+    wait_sources(&billing, FLOATING)?;
+    firewall.has_counted("others", 0)
+}
+
+fn a_nodes_own_address_serves_chosen_ranges(c: &Cluster) -> Result<()> {
+    let own: [IpAddr; 2] = ["192.0.2.21".parse()?, "2001:db8:1::21".parse()?];
+    let update = |options: &str| c.meshctl("m1", &format!("service update {options} billing"));
+    c.service(&format!("--name billing --update-monitor 1s {ON_W3}"), WHOAMI)?;
+
+    let add_label = format!("--label-add {}", label(own));
+    update(&add_label)?.refused(&["2001:db8:1::21 is neither"])?;
+    meshctl(c, &format!("node update --label-add mesh.egress={} w1", own[1]))?;
+    update(&add_label)?.ok()?;
+    let billing = dialers(c, "billing", "w3")?;
+    wait_sources(&billing, own)?;
+
+    update("--detach --label-add mesh.egress-to=203.0.113.0/24,2001:db8:2::/64")?.ok()?;
+    wait_sources(&billing, [c.lab.node("w3")?.address.into(), own[1]])?;
+    meshctl(c, "service rollback --detach billing")?;
+    wait_sources(&billing, own)?;
+
+    let firewall = Firewall::admit(c, own)?;
+    c.lab.crash("w1")?;
+    wait_status(c, "cannot move from node w1")?;
+    ensure!(billing[0].connect().is_err(), "the partner answers");
+    ensure!(c.counter("w3", "egress_no_holder")? > 0, "the drop has another reason");
+    c.meshctl("m1", "node rm w1")?.refused(&["outgoing address", "billing"])?;
+
+    c.lab.start("w1")?;
+    wait_sources(&billing, own)?;
+    update(&format!("--detach --label-add mesh.egress={}", own[0]))?.ok()?;
+    eventually("IPv6 to be refused", SOON, || billing[1].is_closed())?;
+    firewall.has_counted("others", 0)
+}
+
+fn the_address_leaves_a_drained_or_half_dead_holder(c: &Cluster) -> Result<()> {
+    let firewall = start(c, ON_W3)?;
+    let billing = dialers(c, "billing", "w3")?;
+    let open = wait_sources(&billing, FLOATING)?;
+
+    let first = holder(c, FIRST)?;
+    for node in [first.as_str(), "w3"] {
+        c.lab.end_daemon(node, DaemonSignal::Kill)?;
+        billing[0].connect()?;
+        c.lab.start(node)?;
+        c.wait_node("m1", node, "Ready")?;
+        open.iter().try_for_each(Connection::echo)?;
+    }
+
+    meshctl(c, &format!("node update --availability drain {first}"))?;
+    let second = holder(c, FIRST)?;
+    ensure!(second != first, "the drained node has kept the address");
+    wait_sources(&billing, FLOATING)?;
+    meshctl(c, &format!("node update --availability active {first}"))?;
+
+    let cut = c.lab.node(&second)?.address;
+    let _cut = on_switch(c, &format!("ip saddr {cut} ip daddr 192.0.2.23 ip protocol udp drop"))?;
+    wait_sources(&billing, FLOATING)?;
+    firewall.has_counted("others", 0)
+}
+
+fn a_crash_fails_over_without_a_quorum(c: &Cluster) -> Result<()> {
+    meshctl(c, "node update --availability drain m1")?;
+    let firewall = start(c, "--mode global")?;
+    let victim = holder(c, FIRST)?;
+    let survivor = if victim == "w1" { "w2" } else { "w1" };
+
+    let paths = [dialers(c, "billing", survivor)?, dialers(c, "billing", "w3")?];
+    paths.iter().try_for_each(|pair| wait_sources(pair, FLOATING).map(drop))?;
+    c.lab.end_daemon("m1", DaemonSignal::Kill)?;
+
+    let began = Instant::now();
+    c.lab.crash(&victim)?;
+    for path in paths.iter().flatten() {
+        let connect = || Ok(TcpStream::connect_timeout(&path.to, Duration::from_millis(30))?);
+        promptly("a new connection", SOON, || Lab::inside_netns(&path.from, connect))?;
+    }
+    let outage = began.elapsed();
+    println!("    new connections worked {} ms after the crash", outage.as_millis());
+
+    for node in ["m1", victim.as_str()] {
+        c.lab.start(node)?;
+        c.wait_node("m1", node, "Ready")?;
+    }
+    meshctl(c, "node update --availability active m1")?;
+    paths.iter().try_for_each(|pair| wait_sources(pair, FLOATING).map(drop))?;
+
+    ensure!(outage < Duration::from_secs(1), "the failover took {outage:?}");
+    firewall.has_counted("others", 0)
+}
