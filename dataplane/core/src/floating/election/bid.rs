@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use mesh_types::{Mac, NodeNumber, Revision, ServiceId};
+use mesh_types::{Mac, NodeNumber, Revision, ServiceId, egress::OUTGOING_ONLY, record::NO_SERVICE};
 
 /// Why a node would serve an address badly. Each field outweighs all that follow it, so a handicap
 /// that all nodes share decides nothing.
@@ -42,6 +42,16 @@ pub struct Lease {
     pub service: ServiceId,
     /// The revision of those records.
     pub revision: Revision,
+}
+
+impl Lease {
+    /// Whether a holder with one of the two leases must let go for the other. An outgoing address
+    /// stays when it gains or loses its ports, since a move would end its connections.
+    pub(super) fn contradicts(self, other: Self) -> bool {
+        let services = [self.service, other.service];
+        let stays = services.contains(&OUTGOING_ONLY) && !services.contains(&NO_SERVICE);
+        self.service != other.service && !stays
+    }
 }
 
 /// A node's offer to hold an address.

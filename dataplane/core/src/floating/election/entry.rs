@@ -327,7 +327,7 @@ impl Entry {
             if self.is_outdated() && self.is_assigned() {
                 self.due = now;
             }
-            if lease.service != self.newest().service {
+            if lease.contradicts(self.newest()) {
                 if matches!(bid.role, Role::Standby | Role::Holder | Role::Leaver) {
                     self.reply = Some(Role::Bystander);
                     self.forget_owner(now, from);
@@ -449,7 +449,7 @@ impl Entry {
 
     /// Whether this node would answer with a service that no longer has the address.
     fn is_outdated(&self) -> bool {
-        self.newest().service != self.lease.service
+        self.newest().contradicts(self.lease)
     }
 
     /// Whether a claim could only take clients from a holder that this node cannot hear.
