@@ -47,7 +47,8 @@ const LABELS_OF_LEVEL_4: [(&str, &str); 6] = [
     (VIP_LABEL, "for a fixed VIP (label mesh.vip)"),
 ];
 /// Like [`LABELS`], for the labels that release 0.4 ignores too.
-const LABELS_OF_LEVEL_5: [(&str, &str); 2] = [
+const LABELS_OF_LEVEL_5: [(&str, &str); 3] = [
+    ("mesh.bandwidth", "for a bandwidth limit (label mesh.bandwidth)"),
     ("mesh.egress", "for an outgoing address (label mesh.egress)"),
     ("mesh.volumes", "to let tasks wait for their data (label mesh.volumes)"),
 ];

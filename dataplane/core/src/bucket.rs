@@ -2,7 +2,7 @@
 
 use mesh_types::{bandwidth::Rate, net::Mtu};
 
-/// A published port may deliver a jumbo frame, whatever the task's MTU.
+/// A jumbo frame passes, so a raised MTU need not wait for a new bucket.
 const BURST_MIN: u32 = 10 << 10;
 const ETHERNET_HEADER: u32 = 14;
 /// Room for the segments of the largest GSO frame, or the fragments of the largest datagram.

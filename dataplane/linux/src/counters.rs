@@ -192,6 +192,11 @@ fn qdiscs() -> Vec<(u32, TcStats)> {
 /// Records the queues of a task's bandwidth limit, and removes them from `qdiscs`: that they delay
 /// packets is no symptom.
 fn take_bandwidth_queues(sample: &mut Sample, qdiscs: &mut Vec<(u32, TcStats)>) {
+    // The links of a task without a limit have no queue that counts.
+    if qdiscs.iter().all(|(_, qdisc)| qdisc.bytes == 0) {
+        return;
+    }
+
     let Ok(mut socket) = Socket::route() else { return };
     let mut queued = 0;
 

@@ -72,8 +72,8 @@ pub(crate) struct TaskTables {
     /// The ingress tc filters, by interface index. They are read only if one of the task's
     /// interfaces has a fixed MAC.
     pub(crate) ingress_filters: BTreeMap<u32, Vec<Filter>>,
-    /// Whether the queues were found to match the bandwidth limit since this was read.
-    pub(crate) is_shaped: bool,
+    /// The result of setting the bandwidth limit, if that was tried since this was read.
+    pub(crate) shaped: Option<Result<(), String>>,
 }
 
 /// The state of each task's namespace as last read.
@@ -117,10 +117,10 @@ impl TaskCache {
         self.tasks.remove(&task);
     }
 
-    /// Sets [`TaskTables::is_shaped`].
-    pub(crate) fn mark_shaped(&mut self, task: NetnsId) {
+    /// Sets [`TaskTables::shaped`].
+    pub(crate) fn mark_shaped(&mut self, task: NetnsId, result: Result<(), String>) {
         if let Some(cached) = self.tasks.get_mut(&task) {
-            cached.is_shaped = true;
+            cached.shaped = Some(result);
         }
     }
 
@@ -170,7 +170,7 @@ impl TaskCache {
                 id: peer,
                 tables,
                 ingress_filters,
-                is_shaped: false,
+                shaped: None,
                 all: rtnl::all_links(socket)?,
                 rules: rules::list(socket)?,
                 filters: rtnl::filters(socket, LOOPBACK_IFINDEX, rtnl::EGRESS)?,

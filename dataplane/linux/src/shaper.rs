@@ -66,17 +66,21 @@ pub(crate) fn shape(interfaces: &[u32], limit: Bandwidth) -> Result<bool, ShapeE
 
     let mtu = links.iter().filter_map(|link| Mtu::new(link.mtu).ok()).fold(Mtu::ETHERNET, Mtu::max);
     let mut shaper = Shaper { socket, links, has_changed: false };
+    let mut result = Ok(());
 
-    for (name, parent, rate) in [
-        (INBOUND_QUEUE, rtnl::INGRESS, limit.inbound),
-        (OUTBOUND_QUEUE, rtnl::EGRESS, limit.outbound),
+    // A datagram from the node's loopback to a published port arrives whole, whatever the MTU, and
+    // a bucket drops a frame that exceeds its burst.
+    for (name, parent, rate, mtu) in [
+        (INBOUND_QUEUE, rtnl::INGRESS, limit.inbound, Mtu::MAX),
+        (OUTBOUND_QUEUE, rtnl::EGRESS, limit.outbound, mtu),
     ] {
-        match rate {
-            Some(rate) => shaper.limit(name, parent, Bucket::new(rate, mtu))?,
-            None => shaper.remove(name, parent)?,
-        }
+        let outcome = match rate {
+            Some(rate) => shaper.limit(name, parent, Bucket::new(rate, mtu)),
+            None => shaper.remove(name, parent),
+        };
+        result = result.and(outcome);
     }
-    Ok(shaper.has_changed)
+    result.map(|()| shaper.has_changed)
 }
 
 struct Shaper {

@@ -34,11 +34,15 @@ impl Engine {
             let limit = self.tasks.limits.get(&netns).copied().unwrap_or_default();
             let is_same = before.get(&netns).copied().unwrap_or_default() == limit;
             if is_same && !self.may_differ(netns, limit) {
+                let cached = self.tasks.cache.get(netns);
+                if let Some(Err(message)) = cached.and_then(|cached| cached.shaped.clone()) {
+                    report.bandwidth_failures.insert(netns, message);
+                }
                 continue;
             }
 
             match self.shape_task(netns, task, limit) {
-                Ok(false) => self.tasks.cache.mark_shaped(netns),
+                Ok(false) => self.tasks.cache.mark_shaped(netns, Ok(())),
                 Ok(true) => {
                     // The cache forgets a namespace to which the plan has added an interface.
                     let is_repair = is_same && self.tasks.cache.get(netns).is_some();
@@ -47,8 +51,8 @@ impl Engine {
                 }
                 Err(error) => {
                     let message = format!("cannot set the bandwidth limit: {error}");
-                    report.bandwidth_failures.insert(netns, message);
-                    self.tasks.cache.forget(netns);
+                    report.bandwidth_failures.insert(netns, message.clone());
+                    self.tasks.cache.mark_shaped(netns, Err(message));
                 }
             }
         }
@@ -60,7 +64,7 @@ impl Engine {
         if limit.is_unlimited() {
             cached.is_some_and(|cached| cached.tables.links.iter().any(is_queue))
         } else {
-            cached.is_none_or(|cached| !cached.is_shaped)
+            cached.is_none_or(|cached| cached.shaped.is_none())
         }
     }
 

@@ -261,7 +261,7 @@ pub(crate) static TABLE: &[Label] = &[
         value: "like `out=20mbit,in=50mbit`",
         meaning: "the [bandwidth limit](bandwidth.md) of each task",
         parser: Parser::Value(parse_bandwidth),
-        level: Needs::Store(Level::limits_bandwidth, Store::check_nodes_limit_bandwidth),
+        level: Needs::EveryNode(Level::limits_bandwidth),
         grant: Grants::None,
         in_effect: Some(|_, service| !service.bandwidth.is_unlimited()),
     },

@@ -6,7 +6,7 @@ use mesh_types::{
 };
 
 use super::{Store, sets_label};
-use crate::{command::Rejection, level::Level, model::Service};
+use crate::{command::Rejection, model::Service};
 
 /// The limit that a spec's label asks for. A bad value is refused before it is proposed.
 pub(super) fn requested_bandwidth(spec: &ServiceSpec) -> Bandwidth {
@@ -25,35 +25,18 @@ impl Store {
             Bandwidth::default()
         }
     }
+}
 
-    /// Refuses a limit that would not hold for some task.
-    pub(super) fn check_bandwidth(
-        &self,
-        spec: &ServiceSpec,
-        limit: Bandwidth,
-        old: Option<&Service>,
-    ) -> Result<(), Rejection> {
-        if limit.is_unlimited() {
-            return Ok(());
-        }
-
-        if spec.task.host_network {
-            return Err(Rejection::Invalid(format!(
-                "the label {BANDWIDTH_LABEL} cannot limit tasks on the host's network: remove the \
-                 label, or use another network"
-            )));
-        }
-
-        if old.is_none_or(|old| old.bandwidth != limit) {
-            self.check_nodes_limit_bandwidth()?;
-        }
-        Ok(())
+/// Refuses a limit that cannot hold. The label's row checks the nodes' releases, so that those keep
+/// no rollback from replacing a bad release.
+pub(super) fn check_bandwidth(spec: &ServiceSpec, limit: Bandwidth) -> Result<(), Rejection> {
+    if spec.task.host_network && !limit.is_unlimited() {
+        return Err(Rejection::Invalid(format!(
+            "the label {BANDWIDTH_LABEL} cannot limit tasks on the host's network: remove the \
+             label, or use another network"
+        )));
     }
-
-    /// Refuses a limit while a node's release would ignore it.
-    pub(crate) fn check_nodes_limit_bandwidth(&self) -> Result<(), Rejection> {
-        self.check_every_node(Level::limits_bandwidth, &format!("the label {BANDWIDTH_LABEL}"))
-    }
+    Ok(())
 }
 
 fn is_limited(service: Option<&Service>) -> bool {
@@ -66,6 +49,7 @@ mod tests {
     use crate::{
         command::Command,
         fixtures::{Bench, service},
+        level::Level,
     };
 
     #[test]

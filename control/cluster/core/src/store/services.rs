@@ -12,8 +12,13 @@ use mesh_types::{
 };
 
 use super::{
-    ApplyContext, MAX_REPLICAS, Store, bandwidth::requested_bandwidth, bindings::bindings,
-    every_node::publishes_sctp, names, routes::Routes, vips::FixedVips,
+    ApplyContext, MAX_REPLICAS, Store,
+    bandwidth::{check_bandwidth, requested_bandwidth},
+    bindings::bindings,
+    every_node::publishes_sctp,
+    names,
+    routes::Routes,
+    vips::FixedVips,
 };
 use crate::{
     access::only_scales,
@@ -511,7 +516,7 @@ impl Store {
         if in_effect.policy {
             self.check_policy(spec, old)?;
         }
-        self.check_bandwidth(spec, in_effect.bandwidth, old)?;
+        check_bandwidth(spec, in_effect.bandwidth)?;
         self.check_bindings(spec, in_effect.bindings, old)
     }
 }

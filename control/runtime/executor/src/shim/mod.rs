@@ -7,6 +7,7 @@
 mod api_relay;
 mod attach;
 mod attached_client;
+mod bandwidth;
 mod child;
 mod conn;
 mod host_mounts;
@@ -43,6 +44,7 @@ use nix::{
 
 use self::{
     attached_client::AttachedClient,
+    bandwidth::Flush,
     child::Program,
     conn::{Conn, Input},
     log::Splitter,
@@ -116,6 +118,8 @@ fn lower_descriptor_limit() {
 enum Phase {
     Created,
     Running(Pid),
+    /// The program has exited, and the task counts as running until its last data is sent.
+    Flushing(Pid, Exit, Flush),
     Ended(Exit),
     /// The shim exits without an exit record.
     Quit,
@@ -260,7 +264,7 @@ impl Shim {
     /// Serves until the task has ended, then cleans up and writes the exit record.
     fn run(&mut self) {
         self.prepare();
-        while matches!(self.phase, Phase::Created | Phase::Running(_)) {
+        while !matches!(self.phase, Phase::Ended(_) | Phase::Quit) {
             self.poll_once();
         }
         if let Err(error) = Cgroup::kill(&self.cgroup.task()) {
@@ -333,7 +337,8 @@ impl Shim {
         let starts = self.conns.iter().filter_map(|conn| conn.start.as_ref());
         fds.extend(starts.map(|start| PollFd::new(start.as_fd(), PollFlags::POLLIN)));
         let deadlines = clients().filter_map(AttachedClient::deadline);
-        let next = deadlines.chain(self.kill_at).chain(next_step).min();
+        let next =
+            deadlines.chain(self.kill_at).chain(next_step).chain(self.next_flush_poll()).min();
         let timeout = next.map_or(PollTimeout::NONE, timeout_until);
         if poll(&mut fds, timeout).is_err() {
             return;
@@ -365,6 +370,7 @@ impl Shim {
             self.kill_at = None;
             self.kill_task();
         }
+        self.poll_flush();
     }
 
     fn accept(&mut self) {
@@ -481,7 +487,7 @@ impl Shim {
     fn status(&self) -> Response {
         Response::Status(match &self.phase {
             Phase::Created | Phase::Quit => ShimStatus::Created,
-            Phase::Running(pid) => {
+            Phase::Running(pid) | Phase::Flushing(pid, ..) => {
                 ShimStatus::Running { pid: pid.as_raw().cast_unsigned(), exec: None }
             }
             Phase::Ended(exit) => ShimStatus::Exited { exit: exit.clone() },
@@ -632,7 +638,7 @@ impl Shim {
         while let Some((pid, code)) = sys::reap() {
             match self.phase {
                 Phase::Running(init) if init == pid => {
-                    self.phase = Phase::Ended(self.exit_record(code, None));
+                    self.phase = self.phase_after_exit(init, code);
                 }
                 _ => {
                     let status = self.status();

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Phase, Shim};
+use nix::unistd::Pid;
+
+use super::{Phase, Shim, bandwidth::Flush};
 use crate::{cgroup::Cgroup, sys};
 
 /// The cap on a stop's grace period, which keeps the deadline from overflowing an `Instant`. At 100
@@ -42,6 +44,7 @@ impl Shim {
     fn terminate(&mut self) {
         match self.phase {
             Phase::Created => self.phase = Phase::Quit,
+            Phase::Flushing(..) => self.end_flush(),
             Phase::Running(_) if self.kill_at.is_none() => {
                 if let Err(error) = self.dir.mark_interrupted() {
                     eprintln!("task shim: mark the task as interrupted: {error}");
@@ -68,10 +71,50 @@ impl Shim {
 
     /// Sends SIGKILL to the task's init, which ends its PID namespace. Also kills the task's
     /// cgroup, which may hold processes of an `exec`.
-    pub(super) fn kill_task(&self) {
+    pub(super) fn kill_task(&mut self) {
         if let Err(error) = Cgroup::kill(&self.cgroup.task()) {
             eprintln!("task shim: kill {}: {error}", self.spec.cgroup.display());
         }
         let _ = self.signal_task(libc::SIGKILL);
+        self.end_flush();
+    }
+
+    /// A failed or killed program gets no time to send, so that it is replaced at once.
+    pub(super) fn phase_after_exit(&self, init: Pid, code: i32) -> Phase {
+        let exit = self.exit_record(code, None);
+        let is_orderly = code == 0 || (self.kill_at.is_some() && code != 128 + libc::SIGKILL);
+        let is_guest = self.spec.standalone.as_ref().is_some_and(|run| run.netns.is_some());
+
+        if is_orderly
+            && !is_guest
+            && !self.spec.host_network
+            && let Some(flush) = Flush::begin()
+        {
+            return Phase::Flushing(init, exit, flush);
+        }
+        Phase::Ended(exit)
+    }
+
+    pub(super) fn next_flush_poll(&self) -> Option<Instant> {
+        let Phase::Flushing(_, _, flush) = &self.phase else { return None };
+        Some(flush.next_poll)
+    }
+
+    pub(super) fn poll_flush(&mut self) {
+        if let Phase::Flushing(_, _, flush) = &mut self.phase
+            && flush.poll()
+        {
+            self.end_flush();
+        }
+    }
+
+    fn end_flush(&mut self) {
+        let Phase::Flushing(_, exit, Flush { unsent, .. }) = &self.phase else { return };
+
+        if *unsent > 0 {
+            let line = format!("mesh: the task ended with {unsent} bytes unsent or unconfirmed\n");
+            self.log.write("stderr", line.as_bytes());
+        }
+        self.phase = Phase::Ended(exit.clone());
     }
 }

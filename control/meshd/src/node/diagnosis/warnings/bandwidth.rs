@@ -1,23 +1,38 @@
 //! Names the running tasks and containers whose bandwidth limit is not in force.
 
 use mesh_control::warnings::Kind;
+use mesh_types::{bandwidth::BANDWIDTH_LABEL, task::TaskState};
 
 use super::{finding::Finding, sources::Sources};
 
 const POLLS: u64 = 2;
 /// A missing module affects every limited task, and the node's other warnings need room too.
 const WARNINGS_MAX: usize = 8;
+const IGNORED: &str = "its label mesh.bandwidth comes from its image or from an earlier release, \
+    and is ignored; create the container again with --label";
 
 pub(super) fn poll(sources: &Sources<'_>) -> Vec<Finding> {
-    let failures = sources.dataplane.activity.borrow().bandwidth_failures.clone();
+    let view = sources.agent.snapshot();
+    let mut failures = sources.dataplane.activity.borrow().bandwidth_failures.clone();
+
+    for (id, task) in &view.tasks {
+        let assignment = &task.assignment;
+        if assignment.standalone.is_some()
+            && task.status.state == TaskState::Running
+            && assignment.bandwidth.is_unlimited()
+            && assignment.spec.labels.contains_key(BANDWIDTH_LABEL)
+        {
+            failures.push((*id, IGNORED.to_owned()));
+        }
+    }
 
     let mut found = Vec::new();
     for (id, why) in failures.into_iter().take(WARNINGS_MAX) {
-        let view = sources.agent.snapshot();
         let finding = match view.tasks.get(&id).map(|task| &task.assignment) {
             Some(task) if task.standalone.is_none() => {
                 let service = (task.service, task.service_name.clone());
-                Finding::new(Kind::Bandwidth, POLLS, "", &why).with_service(Some(service))
+                let text = format!("{why}; a new task is rejected if the same happens to it");
+                Finding::new(Kind::Bandwidth, POLLS, "", &text).with_service(Some(service))
             }
             container => {
                 let records = sources.records.borrow();
