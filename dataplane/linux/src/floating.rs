@@ -4,6 +4,7 @@
 //! with the runtime's other threads.
 
 mod arp;
+mod bgp;
 pub mod too_big;
 
 use std::{
@@ -17,7 +18,7 @@ use mesh_dataplane::floating::{Site, election::frames};
 use rtnetlink::sys::AsyncSocket as _;
 use tokio::{runtime::Handle, task::spawn_blocking};
 
-pub use self::arp::ArpFilter;
+pub use self::{arp::ArpFilter, bgp::BgpSession};
 use crate::{
     OpError, PacketSocket,
     netlink::{NetlinkError, Socket},

@@ -38,7 +38,8 @@ const UNCONNECTED: u32 = 1 << 7;
 /// The attribute that holds `struct tcp_info`.
 const INET_DIAG_INFO: u16 = 2;
 /// The offset of the inode in `struct inet_diag_msg`. The attributes follow it.
-const INODE_AT: usize = 68;
+pub(crate) const INODE_AT: usize = 68;
+pub(crate) const SOCK_DIAG_BY_FAMILY: u16 = 20;
 
 /// Finds the processes in the calling thread's namespace that listen on any of these published
 /// ports. For each conflict, it also returns at which addresses the published port can still answer
@@ -112,7 +113,6 @@ fn conflicts(
 /// Returns a `struct inet_diag_msg` for each socket that is in one of these states. The formats are
 /// in `include/uapi/linux/inet_diag.h`.
 fn dump_sockets(family: i32, protocol: Protocol, states: u32) -> Result<Vec<Reply>, NetlinkError> {
-    const SOCK_DIAG_BY_FAMILY: u16 = 20;
     // `struct inet_diag_req_v2`.
     let mut query = [0; 56];
     (query[0], query[1], query[2]) = (family as u8, protocol.number(), 1 << (INET_DIAG_INFO - 1));

@@ -73,6 +73,8 @@ pub enum Unfit {
     CutOff,
     /// Its kernel does not follow its records.
     Lagging,
+    /// No routing daemon has a BGP session there.
+    NoSession,
     /// It has no manager with a quorum.
     Unmanaged,
 }

@@ -206,6 +206,7 @@ fn operate(
 
 fn wait_for_recovery(c: &Cluster, workload: &Workload<'_>) -> Result<()> {
     eventually("the cluster to recover", RECOVERY_TIMEOUT, || {
+        traffic::start_routing(c)?;
         workload.has_converged()?;
         has_no_warnings(c)
     })

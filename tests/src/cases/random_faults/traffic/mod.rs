@@ -63,7 +63,7 @@ fn wait_for_services(c: &Cluster) -> Result<()> {
 }
 
 /// Starts BIRD where a crash has ended it, as a machine's boot would.
-fn start_routing(c: &Cluster) -> Result<()> {
+pub(super) fn start_routing(c: &Cluster) -> Result<()> {
     NODES.iter().try_for_each(|node| bgp::start_bird(c, node))
 }
 

@@ -7,6 +7,7 @@ mod arp;
 mod copies;
 mod cover;
 mod report;
+mod session;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,6 +67,7 @@ pub(super) struct Routed {
     arp: Worker<Option<BTreeSet<IpAddr>>, Option<String>>,
     copies: Worker<copies::Situation, copies::Outcome>,
     cover: Worker<BTreeSet<IpAddr>, BTreeMap<IpAddr, bool>>,
+    lacks_session: Worker<bool, bool>,
     _tasks: JoinSet<()>,
 }
 
@@ -122,6 +124,7 @@ impl Routed {
             arp: Worker::spawn(&mut tasks, arp::run),
             copies: Worker::spawn(&mut tasks, copy),
             cover: Worker::spawn(&mut tasks, cover),
+            lacks_session: Worker::spawn(&mut tasks, session::run),
             _tasks: tasks,
         }
     }
@@ -193,6 +196,9 @@ impl Routed {
         let is_settled = self.copies.output.borrow().copied == situation;
         update(&self.copies.input, situation);
 
+        update(&self.lacks_session.input, !offers.is_empty());
+        let lacks_session = *self.lacks_session.output.borrow();
+
         let mut unwilling = BTreeSet::new();
         for (&address, offer) in offers.iter() {
             let new = Address { offered_at: around.records.revision, ..Address::default() };
@@ -212,6 +218,7 @@ impl Routed {
                 handicaps.port_held.then_some(Unfit::PortHeld),
                 handicaps.cut_off.then_some(Unfit::CutOff),
                 is_lagging.then_some(Unfit::Lagging),
+                lacks_session.then_some(Unfit::NoSession),
                 (!around.is_managed).then_some(Unfit::Unmanaged),
             ];
             known.unfit = reasons.into_iter().flatten().min();

@@ -47,7 +47,7 @@ impl Report {
             let addresses = Vec::from_iter(addresses.iter().map(IpAddr::to_string));
             let addresses = listed(&addresses);
             let text = if is_announced {
-                format!("announces routed address {addresses} for lack of a fit node, but {reason}")
+                format!("keeps routed address {addresses} for lack of a fit node, but {reason}")
             } else {
                 format!("does not announce routed address {addresses}: {reason}")
             };
@@ -80,6 +80,7 @@ pub(super) fn explain(unfit: Unfit) -> &'static str {
         Unfit::LinkClosed => "its publish_on closes the link to its router; add that link",
         Unfit::CutOff => "it reaches no other node; `meshctl doctor` checks each path",
         Unfit::Lagging => "its kernel does not follow the cluster's changes; see its log",
+        Unfit::NoSession => "it has no BGP session; start BIRD or FRR there, or see their log",
         Unfit::Unmanaged => "it has no manager",
     }
 }
