@@ -63,6 +63,8 @@ pub enum Unfit {
     Retiring,
     /// The service has no backend anywhere.
     NoTask,
+    /// It is drained, but no fit peer is known to announce the address.
+    Drained,
     /// A host program has one of the service's ports.
     PortHeld,
     /// It has no default route in the address's family.
@@ -83,7 +85,7 @@ impl Unfit {
     /// Whether such a node is still better than none.
     #[must_use]
     pub fn is_mild(self) -> bool {
-        self >= Self::PortHeld
+        self >= Self::Drained
     }
 }
 

@@ -210,11 +210,18 @@ impl Routed {
                 around.records.ingress().and_then(|ingress| ingress.floating.get(&address));
             let handicaps = fitness.handicaps(address);
 
+            // A drain does not take the router's last route. But it is never undone either, since
+            // the machine may be switched off at any moment afterwards.
+            let is_covered = self.cover.output.borrow().get(&address).copied();
+            let may_be_last = is_announced && !lacks_session && is_covered != Some(true);
+            let is_retiring = around.is_leaving || (handicaps.drained && !may_be_last);
+
             let reasons = [
                 offer.unfit,
                 self.check_backends(offer, around, is_announced),
                 (!is_applied || lessee != Some(&offer.service)).then_some(Unfit::Preparing),
-                (handicaps.drained || around.is_leaving).then_some(Unfit::Retiring),
+                is_retiring.then_some(Unfit::Retiring),
+                handicaps.drained.then_some(Unfit::Drained),
                 handicaps.port_held.then_some(Unfit::PortHeld),
                 handicaps.cut_off.then_some(Unfit::CutOff),
                 is_lagging.then_some(Unfit::Lagging),
@@ -222,11 +229,10 @@ impl Routed {
                 (!around.is_managed).then_some(Unfit::Unmanaged),
             ];
             known.unfit = reasons.into_iter().flatten().min();
-            if known.unfit.is_some_and(Unfit::is_mild) {
+            if known.unfit.is_some_and(Unfit::is_mild) || (handicaps.drained && is_announced) {
                 unwilling.insert(address);
             }
 
-            let is_covered = self.cover.output.borrow().get(&address).copied();
             let facts = Facts { is_announced, unfit: known.unfit, is_covered, is_settled };
             known.is_wanted = known.announcement.decide(now, facts);
             self.addresses.insert(address, known);

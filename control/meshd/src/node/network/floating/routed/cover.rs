@@ -28,10 +28,12 @@ pub(super) async fn run(
     answers: watch::Sender<BTreeMap<IpAddr, bool>>,
 ) {
     let mut covering = BTreeSet::new();
+    let mut asked = BTreeSet::new();
 
     loop {
         let request = CoverRequest { addresses: unwilling.borrow_and_update().clone() };
         if request.addresses.is_empty() {
+            asked.clear();
             update(&answers, BTreeMap::new());
             if unwilling.changed().await.is_err() {
                 return;
@@ -39,7 +41,10 @@ pub(super) async fn run(
             continue;
         }
 
-        let peers = choose_peers(&node, &covering);
+        let peers = choose_peers(&node, &covering, &asked);
+        let has_new_peer = peers.iter().any(|peer| !asked.contains(&peer.number));
+        asked.extend(peers.iter().map(|peer| peer.number));
+
         let mut calls = Vec::new();
         for peer in &peers {
             let expected = Expect::Node(peer.id);
@@ -59,18 +64,30 @@ pub(super) async fn run(
         }
 
         let answer = |address: IpAddr| (address, covered.contains(&address));
-        update(&answers, request.addresses.into_iter().map(answer).collect());
-        sleep(PAUSE).await;
+        update(&answers, request.addresses.iter().copied().map(answer).collect());
+
+        // An operator waits for a drain, and few nodes of a large cluster may have the address.
+        let is_drained = node.records.borrow().nodes.get(&node.own).is_some_and(|own| own.drained);
+        let is_urgent = is_drained && has_new_peer && !request.addresses.is_subset(&covered);
+        if !is_urgent {
+            sleep(PAUSE).await;
+        }
     }
 }
 
 /// The peers that are `covering` come first, or the route would flap with each choice.
-fn choose_peers(node: &TakeOver, covering: &BTreeSet<NodeNumber>) -> Vec<NodeRecord> {
+fn choose_peers(
+    node: &TakeOver,
+    covering: &BTreeSet<NodeNumber>,
+    asked: &BTreeSet<NodeNumber>,
+) -> Vec<NodeRecord> {
     let records = Arc::clone(&node.records.borrow());
     let is_peer = |peer: &&NodeRecord| peer.number != node.own && !peer.is_outbound_only();
 
     let mut peers = Vec::from_iter(records.nodes.values().filter(is_peer));
     peers.shuffle(&mut rand::rng());
-    peers.sort_by_key(|peer| (!covering.contains(&peer.number), peer.lost || peer.drained));
+    peers.sort_by_key(|peer| {
+        (!covering.contains(&peer.number), peer.lost || peer.drained, asked.contains(&peer.number))
+    });
     peers.into_iter().take(PEERS_MAX).cloned().collect()
 }

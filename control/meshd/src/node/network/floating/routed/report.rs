@@ -75,6 +75,7 @@ pub(super) fn explain(unfit: Unfit) -> &'static str {
         Unfit::NoBackend => "it reaches none of the tasks; `meshctl doctor` checks each path",
         Unfit::Retiring => "it is drained, shuts down or leaves",
         Unfit::NoTask => "the service has no task that is ready",
+        Unfit::Drained => "it is drained; another node must announce it before this one stops",
         Unfit::PortHeld => "another program has one of the service's ports; give it another",
         Unfit::NoDefaultRoute => "it has no default route in that family; add one",
         Unfit::LinkClosed => "its publish_on closes the link to its router; add that link",
