@@ -578,6 +578,13 @@ fn main() -> ExitCode {
         outgoing(),
         Plan { name: "long-egress-clear", clear: true, ..outgoing() },
         Plan {
+            name: "long-bgp-alone",
+            topology: Topology { managers: 1, workers: 0, ..FIVE },
+            clear: true,
+            groups: &[cases::floating::routed_alone::GROUP],
+            ..DEFAULT
+        },
+        Plan {
             name: "long-ebpf",
             topology: Topology { managers: 1, workers: 2, ..FIVE },
             alone: true,

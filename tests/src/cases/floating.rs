@@ -5,6 +5,7 @@ pub mod faults;
 pub mod half_faults;
 pub mod outgoing;
 pub mod routed;
+pub mod routed_alone;
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},

@@ -6,11 +6,12 @@ use anyhow::{Context, Result, ensure};
 
 use super::{
     balance::{ALL, ECHO, balance_by, check_all_alive, dialer, open_at, web},
+    floating::{bgp::ROUTED, routed::connections_move_between_nodes},
     group,
 };
 use crate::cluster::{Cluster, SOON, Task, eventually, text};
 
-group!("ipvs": ipvsadm_shows_services_and_backends);
+group!("ipvs": ipvsadm_shows_services_and_backends, a_routed_address_is_balanced);
 
 /// Returns the command that a node reports for listing its IPVS table, or `None` if it uses eBPF.
 pub(super) fn ipvsadm(c: &Cluster, node: &str) -> Result<Option<String>> {
@@ -88,4 +89,16 @@ fn ipvsadm_shows_services_and_backends(c: &Cluster) -> Result<()> {
     run(c, "w1", "--clear")?;
     wait_listed("w1", MAGLEV, &one_drains).context("after a flush")?;
     check_all_alive(&connections)
+}
+
+fn a_routed_address_is_balanced(c: &Cluster) -> Result<()> {
+    connections_move_between_nodes(c)?;
+
+    let service = format!("{}:7", ROUTED[0]);
+    for node in ALL {
+        let table = run(c, node, "-Ln --stats")?;
+        let connections = table.split_whitespace().skip_while(|word| *word != service).nth(1);
+        ensure!(connections.is_some_and(|count| count != "0"), "{node} bypasses IPVS: {table}");
+    }
+    Ok(())
 }

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeSet,
     env::{self, consts::ARCH},
     fs,
+    io::Write as _,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
@@ -88,6 +89,18 @@ pub(in crate::cases) fn start_router(c: &Cluster) -> Result<()> {
 /// Starts BIRD on a node, unless it runs.
 pub(in crate::cases) fn start_bird(c: &Cluster, node: &str) -> Result<()> {
     run_bird(c, node, &adapted(c, &example("BIRD")?, node)?)
+}
+
+/// Ends BIRD on a node.
+pub(super) fn stop_bird(c: &Cluster, node: &str) -> Result<()> {
+    let socket = file(c, node, "ctl");
+    let mut control = UnixStream::connect(&socket)?;
+    control.write_all(b"down\n")?;
+
+    eventually("BIRD to end", SOON, || {
+        ensure!(!socket.exists(), "it still has its socket");
+        Ok(())
+    })
 }
 
 /// Starts FRR on a node, unless it runs.

@@ -1,6 +1,10 @@
 //! Routed addresses behind a BGP router. m1 and w1 run BIRD, and w2 runs FRR.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, SocketAddr, TcpStream},
+    time::Duration,
+};
 
 use anyhow::{Result, ensure};
 use mesh_lab::DaemonSignal;
@@ -11,15 +15,23 @@ use super::{
     wait_service,
 };
 use crate::{
-    cases::{availability::pause, doctor, group, shutdown::shut_down},
+    cases::{
+        availability::pause,
+        doctor, group,
+        shutdown::shut_down,
+        stalls::disk::{Frozen, LoopDisk},
+    },
     cluster::{Cluster, SOON, WHOAMI, eventually, list},
     dialer::{Connection, Dialer},
     load::{Load, RATE},
+    released::{self, Release},
 };
 
 group!("bgp": the_address_is_served_and_stays_out_of_arp, a_drain_fails_no_request,
     too_big_reaches_the_backend_by_any_node, half_dead_nodes_withdraw_or_are_named,
-    connections_outlive_a_crash);
+    connections_outlive_a_crash, connections_move_between_nodes, policy_and_flows_know_the_address,
+    the_last_node_with_a_session_outlasts_its_drain, a_node_with_a_closed_link_yields,
+    a_node_with_a_stalled_disk_follows_an_update, a_downgraded_node_withdraws);
 
 const ALL: &[&str] = &["m1", "w1", "w2"];
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
@@ -214,4 +226,153 @@ fn connections_outlive_a_crash(c: &Cluster) -> Result<()> {
 
     println!("    {} connections outlived the crash and the return", open.len());
     Ok(())
+}
+
+/// It routes by hand, so that it also runs in the virtual machine for IPVS, which has no BIRD.
+pub(in crate::cases) fn connections_move_between_nodes(c: &Cluster) -> Result<()> {
+    meshctl(c, &format!("swarm update --address-pool {POOL}"))?;
+    c.service(&format!("--name web --replicas 3 -p 7:7 --address {ADDRESS}"), WHOAMI)?;
+
+    let dialer = Dialer::outside(c, ADDRESS, 7);
+    let _routed = Repair(c, "router", format!("ip route del {ADDRESS} proto boot"));
+    let mut open: Vec<Connection> = Vec::new();
+
+    for node in ALL {
+        let hop = c.lab.node(node)?.address;
+        sh(c, "router", &format!("ip route replace {ADDRESS} via {hop}"))?;
+
+        let added = eventually(&format!("all tasks to answer through {node}"), SOON, || {
+            let added = dialer.connect_many(20)?;
+            let tasks = BTreeSet::from_iter(added.iter().map(|open| open.task.clone()));
+            ensure!(tasks.len() == 3, "only {tasks:?} answer");
+            Ok(added)
+        })?;
+        open.extend(added);
+        open.iter().try_for_each(Connection::echo)?;
+    }
+
+    ensure!(open.iter().all(|open| open.preserves_source), "a source has changed");
+    Ok(())
+}
+
+fn policy_and_flows_know_the_address(c: &Cluster) -> Result<()> {
+    let clients = ["198.51.100.7", "2001:db8:2::7"];
+    start_web(c, "--allow-from 198.51.100.7:7,[2001:db8:2::7]:7")?;
+    connect(c, 10)?;
+
+    for (client, address) in clients.into_iter().zip(ROUTED) {
+        for (port, verdict) in [(7, "allowed"), (80, "denied")] {
+            let called = SocketAddr::new(address, port);
+            let shown = c.meshctl("m1", &format!("policy check {client} {called}"))?.stdout;
+            ensure!(shown.starts_with(verdict), "{shown}");
+        }
+
+        let denied = SocketAddr::new(address, 80);
+        let dial = || Ok(TcpStream::connect_timeout(&denied, Duration::from_secs(1)).is_ok());
+        ensure!(!c.lab.inside("client", dial)?, "{denied} answers");
+
+        eventually(&format!("the flows of {client}"), SOON, || {
+            let flows = meshctl(c, "flows web")?;
+            let words = Vec::from_iter(flows.split_whitespace()).join(" ");
+
+            // The columns are the connections, and those that were refused and denied.
+            ensure!(words.contains(&format!("{client} web 7/tcp 10 0 0 ")), "{flows}");
+            ensure!(words.contains(&format!("{client} web 80/tcp 1 0 1 ")), "{flows}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+fn the_last_node_with_a_session_outlasts_its_drain(c: &Cluster) -> Result<()> {
+    start_web(c, "--constraint node.hostname==m1")?;
+    bgp::stop_bird(c, "m1")?;
+    bgp::stop_bird(c, "w1")?;
+    wait_status(c, "it has no BGP session")?;
+    wait_status(c, "198.18.0.1 web on w2")?;
+
+    let check = || -> Result<()> {
+        let warnings = c.meshctl("m1", "node update --availability drain w2")?.stderr;
+        ensure!(warnings.contains("w2 still has"), "the drain does not warn: {warnings}");
+        connect(c, 5)?;
+
+        let flap = on_switch(c, "udp dport 3784 drop")?;
+        wait_hops(c, &[])?;
+        pause();
+        drop(flap);
+        wait_hops(c, &["w2"])?;
+
+        let load = Load::through(c, &[ADDRESS], 80, RATE)?;
+        bgp::start_bird(c, "w1")?;
+        wait_hops(c, &["w1"])?;
+        load.stop()?.none_failed()
+    };
+    let checked = check();
+
+    meshctl(c, "node update --availability active w2")?;
+    checked
+}
+
+fn a_node_with_a_closed_link_yields(c: &Cluster) -> Result<()> {
+    start_web(c, "--constraint node.hostname==m1")?;
+    c.lab.restart_daemon_with("w1", &["--publish-on=eth0,198.18.0.0/28,2001:db8:18::/124"])?;
+
+    let check = || -> Result<()> {
+        let undo = "ip route replace default via 192.0.2.1; ip link del closed";
+        let rerouted = Repair(c, "w1", undo.to_owned());
+        let script = "ip link add closed up type veth peer name far
+            ip link set far up
+            ip address add 198.19.0.2/24 dev closed
+            ip route replace default via 198.19.0.1";
+        sh(c, "w1", script)?;
+
+        wait_status(c, "closes the link to its router")?;
+        let hops = bgp::next_hops(c, ADDRESS.into())?;
+        ensure!(!hops.contains("w1"), "{ADDRESS} goes through {hops:?}");
+        connect(c, 10)?;
+
+        drop(rerouted);
+        wait_hops(c, ALL)
+    };
+    let checked = check();
+
+    c.lab.restart_daemon_with("w1", &["--publish-on=all"])?;
+    checked
+}
+
+fn a_node_with_a_stalled_disk_follows_an_update(c: &Cluster) -> Result<()> {
+    let disk = LoopDisk::mount(c, "w1")?;
+
+    let check = || -> Result<()> {
+        start_web(c, "--constraint node.hostname==m1 --update-monitor 1s")?;
+        let _frozen = Frozen::freeze(c, "w1")?;
+
+        meshctl(c, "service update --force web")?;
+        wait_hops(c, ALL)?;
+        connect(c, 20)?;
+
+        meshctl(c, "service rm web")?;
+        wait_hops(c, &[])
+    };
+    let checked = check();
+
+    disk.move_back(c, "w1")?;
+    checked
+}
+
+fn a_downgraded_node_withdraws(c: &Cluster) -> Result<()> {
+    let old = released::program(Release::V0_4, "meshd")?;
+    start_web(c, "--constraint node.hostname==m1")?;
+
+    let check = || -> Result<()> {
+        c.lab.replace_daemon("w1", &old, &[])?;
+        wait_hops(c, &["m1", "w2"])?;
+        connect(c, 10)?;
+        wait_status(c, "too old for routed address")
+    };
+    let checked = check();
+
+    c.lab.replace_daemon("w1", &c.lab.meshctl().with_file_name("meshd"), &[])?;
+    checked?;
+    wait_hops(c, ALL)
 }

@@ -32,7 +32,7 @@ impl LoopDisk {
     }
 
     /// Returns the node's state to the host's disk.
-    pub(super) fn move_back(self, c: &Cluster, node: &str) -> Result<()> {
+    pub(in crate::cases) fn move_back(self, c: &Cluster, node: &str) -> Result<()> {
         const MOVE: &str = r#"cp -aT "$0" "$0.new"; umount --lazy "$0"; mv -T "$0.new" "$0""#;
 
         let mut command = Command::new("sh");
