@@ -180,6 +180,13 @@ impl Election {
         }
     }
 
+    /// Sets the addresses that do not move merely to be spread evenly.
+    pub fn set_sticky(&mut self, is_sticky: impl Fn(IpAddr) -> bool) {
+        for (address, entry) in &mut self.entries {
+            entry.is_sticky = is_sticky(*address);
+        }
+    }
+
     /// The other nodes that have an address, or had it last. Their probes matter to
     /// [`Self::suspect`].
     pub fn owners(&self) -> impl Iterator<Item = NodeNumber> {

@@ -186,7 +186,7 @@ fn a_nodes_own_address_serves_chosen_ranges(c: &Cluster) -> Result<()> {
 }
 
 fn the_address_leaves_a_drained_or_half_dead_holder(c: &Cluster) -> Result<()> {
-    let firewall = start(c, ON_W3)?;
+    let firewall = start(c, "--mode global")?;
     let billing = dialers(c, "billing", "w3")?;
     let open = wait_sources(&billing, FLOATING)?;
 

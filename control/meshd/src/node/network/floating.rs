@@ -310,6 +310,7 @@ impl Driver {
 
         let held = self.election.held().map(|(address, ..)| address).collect();
         self.pings.poll(now, &mut sites, &held);
+        self.fitness.obstruct(now, &mut sites, &held);
 
         let opened = self.links.open(&mut sites);
         let leases = sites.iter().map(|(address, candidacy)| (*address, candidacy.lease.service));
@@ -345,10 +346,12 @@ impl Driver {
 
         let held_ports = &self.inputs.description.borrow().held_ports;
         self.fitness.evaluate(self.node, &records, &paths, held_ports);
+        self.fitness.note_gaps(now, &records, &paths);
 
         let leaving = *self.leaving.borrow();
         let handicaps = |address| Handicaps { leaving, ..self.fitness.handicaps(address) };
         self.election.set_fitness(records.nodes.len(), handicaps);
+        self.election.set_sticky(|address| self.fitness.has_senders(address));
 
         let revision = records.revision.max(*self.inputs.received.borrow());
         self.election.set_revision(revision, (self.inputs.is_managed)());

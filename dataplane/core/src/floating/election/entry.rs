@@ -114,6 +114,8 @@ pub(super) struct Entry {
     pub(super) route: DefaultRoute,
     pub(super) has_had_route: bool,
     pub(super) is_obstructed: bool,
+    /// Whether a move would end connections, which no better spread is worth.
+    pub(super) is_sticky: bool,
     /// Whether the node hears neither another node nor its router.
     pub(super) is_deaf: bool,
     /// Whether the lease may have ended long ago without this node's knowledge.
@@ -176,6 +178,7 @@ impl Entry {
             route: DefaultRoute::Missing,
             has_had_route: false,
             is_obstructed: false,
+            is_sticky: false,
             due: now + stagger(address, site.mac),
             lease,
             newer: None,
@@ -569,6 +572,12 @@ impl Entry {
         if own >= cost || (own.handicaps == handicaps && now < self.settled_at) {
             return None;
         }
+
+        let relieves = cost.load >= OBSTRUCTED_LOAD && !self.is_obstructed;
+        if self.is_sticky && own.handicaps == handicaps && !relieves {
+            return None;
+        }
+
         let is_probed = (handicaps.no_backend || handicaps.cut_off) && !handicaps.alone;
         Some((if is_probed { PROBED_TAKE_OVER_ROUNDS } else { TAKE_OVER_ROUNDS }, 0))
     }

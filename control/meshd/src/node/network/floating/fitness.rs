@@ -3,9 +3,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    time::Duration,
 };
 
-use mesh_dataplane::floating::election::{Election, Handicaps};
+use mesh_dataplane::floating::election::{Election, Handicaps, Sites};
 use mesh_types::{
     NodeNumber, Revision, ServiceId,
     egress::{OUTGOING_ONLY, OUTGOING_ONLY_NAME},
@@ -23,6 +24,8 @@ const DRAINED: &str =
 /// For each service, the most nodes with backends that are probed closely for the election's sake.
 /// The failure of one has others probed.
 const BACKEND_NODES_MAX: usize = 8;
+/// All nodes notice a sender's crash or return within this time.
+const NOTICE: Duration = Duration::from_secs(3);
 
 /// For each outgoing address, the nodes with tasks that use it.
 pub(super) type Senders = BTreeMap<IpAddr, BTreeSet<NodeNumber>>;
@@ -34,6 +37,7 @@ pub(super) struct Fitness {
     backends: BTreeMap<ServiceId, BTreeSet<NodeNumber>>,
     /// For an outgoing address without backends, the nodes that send by it stand in for those.
     senders: Senders,
+    gaps: BTreeMap<IpAddr, Gap>,
     /// The revision of the records from which `backends` is.
     revision: Option<Revision>,
 }
@@ -43,6 +47,12 @@ struct Address {
     /// Empty if the service has just left the records.
     service_name: String,
     handicaps: Handicaps,
+}
+
+/// A time in which this node has missed a node that sends by an outgoing address.
+struct Gap {
+    since: Duration,
+    ended: Option<Duration>,
 }
 
 impl Fitness {
@@ -106,6 +116,40 @@ impl Fitness {
                 !held_ports.is_empty() && ports.any(|port| held_ports.contains_key(&port));
 
             *handicaps = Handicaps { no_backend, port_held, cut_off, drained, ..*handicaps };
+        }
+    }
+
+    pub(super) fn has_senders(&self, address: IpAddr) -> bool {
+        self.senders.contains_key(&address)
+    }
+
+    /// Notes for which outgoing addresses this node misses a sender.
+    pub(super) fn note_gaps(&mut self, now: Duration, records: &RecordSet, paths: &DataPaths) {
+        let is_encrypted = records.ingress().is_some_and(|ingress| ingress.encrypted);
+        let mut before = std::mem::take(&mut self.gaps);
+
+        for (address, nodes) in &self.senders {
+            let is_open = nodes.iter().any(|node| is_missed(paths, is_encrypted, node));
+            let gap = match before.remove(address) {
+                Some(gap) if is_open && gap.ended.is_none() => gap,
+                _ if is_open => Gap { since: now, ended: None },
+                Some(gap) => Gap { ended: gap.ended.or(Some(now)), ..gap },
+                None => continue,
+            };
+            self.gaps.insert(*address, gap);
+        }
+    }
+
+    /// Lets an outgoing address prefer a node that reaches all its senders. A gap counts later for
+    /// the holder and longer for a standby, so that a sender's crash and return move nothing.
+    pub(super) fn obstruct(&self, now: Duration, sites: &mut Sites, held: &BTreeSet<IpAddr>) {
+        for (address, candidacy) in sites {
+            let Some(gap) = self.gaps.get(address) else { continue };
+            candidacy.is_obstructed |= if held.contains(address) {
+                gap.ended.is_none() && now >= gap.since + NOTICE
+            } else {
+                gap.ended.is_none_or(|ended| now < ended + NOTICE)
+            };
         }
     }
 
