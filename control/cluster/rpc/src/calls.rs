@@ -24,9 +24,9 @@ use crate::{
         AttachmentsRequest, AttachmentsResponse, CopyRequest, CoverRequest, CoverResponse,
         DoctorRequest, DoctorResponse, JoinRequest, JoinResponse, KeysAnswer, KeysRequest,
         LeaveRequest, LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, ManagersRequest,
-        NeighbourRequest, NeighbourResponse, OutgoingClaim, PathsRequest, PathsResponse,
-        RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse, ReportRequest,
-        ReportResponse, SecretRequest, SecretResponse, StatsRequest, StatsResponse,
+        NeighbourRequest, NeighbourResponse, OutgoingClaim, OutgoingTask, PathsRequest,
+        PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
+        ReportRequest, ReportResponse, SecretRequest, SecretResponse, StatsRequest, StatsResponse,
         TakeOverRequest, TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest,
         VolumeResponse,
     },
@@ -181,6 +181,8 @@ calls! {
     RoutedCover: "/routed/cover", 16 * KIB, NODES, CoverRequest => CoverResponse;
     /// A node says which outgoing addresses it holds, to a node whose tasks use them.
     Outgoing: "/outgoing", 16 * KIB, NODES, OutgoingClaim => ();
+    /// A node waits until a holder would translate the packets of a task that is about to start.
+    OutgoingTask: "/outgoing/task", KIB, NODES, OutgoingTask => ();
     /// A node reports the multicast groups for which it has listeners.
     Groups: "/groups", 128 * KIB, NODES, Groups => ();
     /// A manager asks which image has a name on a node.

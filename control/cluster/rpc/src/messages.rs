@@ -21,7 +21,7 @@ use mesh_control::{
 };
 pub use mesh_esp::keys::{Answer as KeysAnswer, Request as KeysRequest};
 use mesh_types::{
-    Encryption, NodeId, NodeNumber, Revision, SecretId, ServiceId, TaskId,
+    Encryption, EndpointId, NodeId, NodeNumber, Revision, SecretId, ServiceId, TaskId,
     floating::{Connection, Ends},
     nat::Nat,
     record::{Delta, Scope},
@@ -542,6 +542,15 @@ pub enum CopyRequest {
 pub struct OutgoingClaim {
     /// The floating addresses that the caller holds. They replace those of its last claim.
     pub addresses: BTreeSet<IpAddr>,
+}
+
+/// The request of [`Route::OutgoingTask`](super::Route::OutgoingTask).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutgoingTask {
+    /// The outgoing address that the called node holds.
+    pub address: IpAddr,
+    /// The task's interface on the ingress network.
+    pub endpoint: EndpointId,
 }
 
 /// The request of [`Route::RoutedCover`](super::Route::RoutedCover).

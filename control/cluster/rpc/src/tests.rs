@@ -122,6 +122,7 @@ async fn a_worker_cannot_call_manager_routes() {
                 | Route::RoutedCopy
                 | Route::RoutedCover
                 | Route::Outgoing
+                | Route::OutgoingTask
                 | Route::Groups
                 | Route::ImagePermit
                 | Route::VolumeFetch

@@ -14,6 +14,12 @@ impl Engine {
         self.peers.holders = holders;
     }
 
+    /// The holders that were set last.
+    #[must_use]
+    pub fn egress_holders(&self) -> &Holders {
+        &self.peers.holders
+    }
+
     /// A destination for which an outgoing address on this node has nearly no source port left.
     #[must_use]
     pub fn exhausted_destination(&self) -> Option<SocketAddr> {

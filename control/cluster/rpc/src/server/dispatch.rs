@@ -112,6 +112,7 @@ async fn member_call(
         Route::RoutedCopy => body.answer(|request| handler.routed_copy(from, request)).await,
         Route::RoutedCover => body.answer(|request| handler.routed_cover(request)).await,
         Route::Outgoing => body.answer(|request| handler.outgoing(from, request)).await,
+        Route::OutgoingTask => body.answer(|request| handler.outgoing_task(request)).await,
         Route::TakeOver => body.answer(|request| handler.take_over(from, request)).await,
         Route::Usage => body.answer(|request| handler.usage(from, request)).await,
         Route::Audit => body.answer(|request| handler.audit(request)).await,

@@ -26,10 +26,10 @@ use crate::{
         DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
         JoinResponse, KeysAnswer, KeysRequest, LinkRequest, LinkResponse, LoadsRequest,
         LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest, NeighbourResponse, NodeUpdate,
-        OutgoingClaim, PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse,
-        RenewRequest, RenewResponse, ReportRequest, ReportResponse, SecretRequest, SecretResponse,
-        SessionRequest, StatsResponse, TakeOverRequest, TakeOverResponse, UsageRequest,
-        UsageResponse, VolumeRequest, VolumeResponse,
+        OutgoingClaim, OutgoingTask, PathsRequest, PathsResponse, RecoveryRequest,
+        RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
+        SecretRequest, SecretResponse, SessionRequest, StatsResponse, TakeOverRequest,
+        TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
     },
     pipe::Pipe,
     session::EncodedUpdate,
@@ -189,6 +189,11 @@ pub trait RpcHandler: Send + Sync + 'static {
 
     /// Notes that the caller holds these outgoing addresses.
     async fn outgoing(&self, _: Subject, _: OutgoingClaim) -> Result<(), RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
+    /// Returns once this node translates the task's packets.
+    async fn outgoing_task(&self, _: OutgoingTask) -> Result<(), RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
     }
 

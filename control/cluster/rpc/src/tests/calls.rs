@@ -28,6 +28,7 @@ Logs /logs 1048576 Manager RecordedManager
 Managers /managers 1024 Node RecordedNode
 Neighbour /neighbour 1024 Node RecordedNode
 Outgoing /outgoing 16384 Node RecordedNode
+OutgoingTask /outgoing/task 1024 Node RecordedNode
 Paths /paths 1048576 Manager RecordedManager
 Payloads /payloads 4096 Node Stored
 Raft(Append) /raft/append 16777216 Manager Voice

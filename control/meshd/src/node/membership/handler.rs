@@ -78,10 +78,10 @@ use crate::{
             CoverResponse, DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest,
             JoinRequest, JoinResponse, LinkRequest, LinkResponse, LoadsRequest, LoadsResponse,
             LogsOutput, LogsRequest, NeighbourRequest, NeighbourResponse, OutgoingClaim,
-            PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest,
-            RenewResponse, ReportRequest, ReportResponse, SecretRequest, SecretResponse,
-            SessionRequest, StatsResponse, TakeOverRequest, TakeOverResponse, UsageRequest,
-            UsageResponse, VolumeRequest, VolumeResponse,
+            OutgoingTask, PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse,
+            RenewRequest, RenewResponse, ReportRequest, ReportResponse, SecretRequest,
+            SecretResponse, SessionRequest, StatsResponse, TakeOverRequest, TakeOverResponse,
+            UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
         },
         pipe::Pipe,
         session::EncodedUpdate,
@@ -634,6 +634,12 @@ impl RpcHandler for Handler {
 
     async fn outgoing(&self, from: Subject, claim: OutgoingClaim) -> Result<(), RpcError> {
         self.parts()?.outgoing.receive(from.node, &claim.addresses).map_err(unavailable)
+    }
+
+    async fn outgoing_task(&self, task: OutgoingTask) -> Result<(), RpcError> {
+        let parts = self.parts()?;
+        let ready = floating::first_packet::answer(&parts.take_over, &parts.dataplane, task).await;
+        ready.map_err(unavailable)
     }
 
     async fn groups(&self, from: Subject, groups: Groups) -> Result<(), RpcError> {

@@ -17,7 +17,6 @@ use mesh_dataplane::ports::Publisher;
 use mesh_linux::netns::Netns;
 use mesh_types::{
     Protocol, TaskId,
-    egress::Holders,
     record::{NetworkRecord, RecordSet},
     task::{InterfaceKind, TaskAssignment},
 };
@@ -29,7 +28,7 @@ use super::{
     hooks::{Attachment, Hooks},
 };
 use crate::{
-    node::network::{advertise, interfaces},
+    node::network::{advertise, floating::first_packet, interfaces},
     options::Options,
 };
 
@@ -153,20 +152,6 @@ async fn records_for(running: &Running, task: &TaskAssignment) -> Result<Arc<Rec
     }
 }
 
-/// Waits a little for the election of a new outgoing address, so that the task's first packets are
-/// not dropped. A task must start without a holder too, since it may serve its clients.
-async fn wait_for_holders(running: &Running, task: &TaskAssignment, records: &RecordSet) {
-    const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
-
-    let egress = records.ingress().and_then(|ingress| ingress.egress.get(&task.service));
-    let Some(egress) = egress else { return };
-
-    let has_all = |known: &Holders| egress.addresses.iter().all(|own| known.contains_key(own));
-    let mut holders = running.dataplane.egress_holders.subscribe();
-    let elected = holders.wait_for(|known| known.as_ref().is_none_or(has_all));
-    let _ = timeout(ELECTION_TIMEOUT, elected).await;
-}
-
 /// The address at which a container reaches the host on its first local network that is not
 /// internal.
 fn local_gateway(task: &TaskAssignment, records: &RecordSet) -> Option<IpAddr> {
@@ -214,7 +199,6 @@ impl Plumber for Plumbing {
         let in_use = self.network.start_using().await?;
         let running @ Running { dataplane, resolver, cluster, .. } = &*in_use.running;
         let records = records_for(running, task).await?;
-        wait_for_holders(running, task, &records).await;
         let encrypted = encrypted(task, &records).zip(cluster.as_ref().map(|it| &it.encryptor));
         if let Some((network, encryptor)) = encrypted
             && let Some(why) = encryptor.missing()
@@ -249,6 +233,9 @@ impl Plumber for Plumbing {
         };
         let plug = async {
             tokio::try_join!(plugged, resolver_ready)?;
+            if let Some(cluster) = cluster {
+                first_packet::wait(&cluster.client, dataplane, &records, task).await;
+            }
             check_host_ports(running, task).await
         };
         let held = with_timeout(dataplane.held(task.id, netns));

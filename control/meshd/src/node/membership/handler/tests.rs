@@ -256,6 +256,7 @@ async fn access_follows_the_certificate_and_the_store() {
             Route::RoutedCopy,
             Route::RoutedCover,
             Route::Outgoing,
+            Route::OutgoingTask,
             Route::Groups,
             Route::ImagePermit,
             Route::VolumeFetch,

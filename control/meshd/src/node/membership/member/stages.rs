@@ -178,7 +178,12 @@ impl Network {
             }
         };
 
-        let cluster = Cluster { facts, encryptor, advertised: settings.local_address() };
+        let cluster = Cluster {
+            facts,
+            encryptor,
+            advertised: settings.local_address(),
+            client: client.clone(),
+        };
         let (started, running) =
             engine.network.start_member(starting, applied_from, all, cluster).await?;
         let Node { probes, encryptor, mtu_discovery, tasks: mut mtu_tasks, .. } = started;

@@ -43,6 +43,7 @@ use crate::{
         },
     },
     options::Options,
+    rpc::RpcClient,
 };
 
 /// How long plugging in a task waits for the node to finish joining a cluster or resuming its
@@ -115,6 +116,7 @@ pub(in crate::node) struct Cluster {
     pub(in crate::node) encryptor: Arc<Encryptor>,
     /// The node's advertised address, or its private one behind NAT.
     pub(in crate::node) advertised: IpAddr,
+    pub(in crate::node) client: RpcClient,
 }
 
 /// A guard that keeps the data plane driver from being replaced. Never hold two at once: it is a
