@@ -1,6 +1,6 @@
 //! Warns of a service whose connections cannot leave with its outgoing address.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use mesh_types::{
     egress::EGRESS_LABEL,
@@ -34,6 +34,7 @@ pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
         found.extend(problem(store, address, is_due));
     }
     found.extend(older_tasks(store, service));
+    found.extend(silent_senders(store, service));
     found
 }
 
@@ -71,7 +72,10 @@ fn older_tasks(store: &Store, service: &Service) -> Option<String> {
     let is_cut_off = |task: &&Task| {
         task.desired <= TaskState::Running
             && task.status.state == TaskState::Running
-            && task.leases.iter().any(|lease| lease.kind == InterfaceKind::LocalGateway)
+            && !task
+                .leases
+                .iter()
+                .any(|lease| matches!(lease.kind, InterfaceKind::IngressGateway { .. }))
     };
     let count = store.tasks.of(service.id).filter(is_cut_off).count();
     if count == 0 {
@@ -81,5 +85,23 @@ fn older_tasks(store: &Store, service: &Service) -> Option<String> {
     Some(format!(
         "{count} of its tasks began before its outgoing address, and cannot use it; let the update \
          replace them, or roll it back. {MANUAL}"
+    ))
+}
+
+/// Names the nodes whose tasks go on with the labels and the holder that they last knew.
+fn silent_senders(store: &Store, service: &Service) -> Option<String> {
+    let running = store.tasks.of(service.id).filter(|task| task.status.state == TaskState::Running);
+    let nodes = running.filter_map(|task| store.nodes.get(&task.node?));
+    let silent = nodes.filter(|node| !node.is_reporting() && node.serves());
+
+    let names = Vec::from_iter(BTreeSet::from_iter(silent.map(Node::name)));
+    if names.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "its tasks on {} follow no change of its outgoing address while their daemon is silent, \
+         and keep the source that they had; start or reconnect meshd there. {MANUAL}",
+        listed(&names)
     ))
 }
