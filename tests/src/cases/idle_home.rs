@@ -87,6 +87,13 @@ fn reset_when_quiet(c: &Cluster, senders: &[PathBuf], address: &str, budget: u64
         Ok(rate)
     })?;
 
+    // The wait is longest just after a keepalive.
+    let before = sent(c)?;
+    promptly("the node to send", WINDOW, || {
+        ensure!(sent(c)? >= before + ECHO, "it is silent");
+        Ok(())
+    })?;
+
     c.lab.forget_ports("w2")?;
     let waits = thread::scope(|scope| {
         let mut threads = Vec::new();
