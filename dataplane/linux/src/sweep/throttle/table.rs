@@ -27,11 +27,16 @@ pub(super) struct Level {
     total: usize,
     /// The link must hold so much.
     own: usize,
+    /// Whether each recent connection counts as held. Otherwise only those with a FIN do, which
+    /// spares a link whose connections are refused, but misses one that resets them.
+    counts_attempts: bool,
 }
 
 /// The first level stops one task and spares its busy neighbours. The second stops many tasks.
-pub(super) const LEVELS: [Level; 2] =
-    [Level { ceiling: 94, total: 80, own: 40 }, Level { ceiling: 97, total: 95, own: 1 }];
+pub(super) const LEVELS: [Level; 2] = [
+    Level { ceiling: 94, total: 80, own: 40, counts_attempts: false },
+    Level { ceiling: 97, total: 95, own: 1, counts_attempts: true },
+];
 
 /// How many more flows each level admits unchecked.
 pub(super) type Budgets = [usize; LEVELS.len()];
@@ -62,6 +67,8 @@ pub(super) struct Table {
     sets: Vec<(String, String)>,
     /// The name and the rules of each chain that never changes.
     chains: Vec<(String, Vec<String>)>,
+    /// The rules for a task's packets with a FIN.
+    closing: Vec<String>,
     /// These names end in a hash of the levels, by which the next daemon knows a table to keep.
     pub(super) budget_chains: [String; LEVELS.len()],
 }
@@ -78,6 +85,7 @@ impl Table {
                 (CONFIRMED.to_owned(), "type ct_dir; flags timeout;".to_owned()),
             ],
             chains: Vec::new(),
+            closing: Vec::new(),
             budget_chains: LEVELS.map(|_| String::new()),
         };
 
@@ -89,7 +97,7 @@ impl Table {
         }
 
         let mut hasher = DefaultHasher::new();
-        (&table.sets, &table.chains, &sampling).hash(&mut hasher);
+        (&table.sets, &table.chains, &table.closing, &sampling).hash(&mut hasher);
         let hash = hasher.finish();
         table.budget_chains =
             std::array::from_fn(|index| format!("{}{hash:x}", budget_prefix(index)));
@@ -104,7 +112,7 @@ impl Table {
     /// How many rules an undamaged table has, apart from those of [`CHOSEN`].
     pub(super) fn rule_count(&self) -> usize {
         let fixed: usize = self.chains.iter().map(|(_, rules)| rules.len()).sum();
-        fixed + LEVELS.len() + Self::HOOKS.len()
+        fixed + self.closing.len() + LEVELS.len() + Self::HOOKS.len()
     }
 
     /// The commands that replace the table. It then needs a [`grant`].
@@ -132,6 +140,10 @@ impl Table {
             lines.push(format!("add chain {table} {hook} {{ {kind} }}"));
             lines.push(format!("add rule {table} {hook} jump first"));
         }
+
+        let kind = "type filter hook prerouting priority 0;";
+        lines.push(format!("add chain {table} closing {{ {kind} }}"));
+        lines.extend(self.closing.iter().map(|rule| format!("add rule {table} closing {rule}")));
         lines
     }
 
@@ -192,8 +204,7 @@ impl Table {
     }
 
     /// Returns the rule that takes the sample of recent connections, since `ct count` misses the
-    /// closed ones. A reset frees an entry long before its sample, so this one proves no shortage,
-    /// and counts only beside a confirmed budget.
+    /// closed ones. It proves no shortage, so it throttles only beside a confirmed budget.
     fn add_recent_sample(
         &mut self,
         index: usize,
@@ -212,18 +223,26 @@ impl Table {
         let rates = self.add_links("rates", index, Some("3m"));
         let is_large = format!("{FLOW_KEY} != {connections} update {rates} {{ iifname {limit} }}");
 
-        let is_connection = format!("meta l4proto tcp {FROM_TASK}");
-        let rules = vec![
-            format!("ct direction != @{CONFIRMED} return"),
-            format!("{is_connection} {is_large} update @large{index} {{ iifname }}"),
-            format!("{is_connection} update {connections} {{ {FLOW_KEY} timeout {seconds}s }}"),
-            format!("goto short{index}"),
+        let meter = vec![
+            format!("{is_large} update @large{index} {{ iifname }}"),
+            format!("update {connections} {{ {FLOW_KEY} timeout {seconds}s }}"),
         ];
+        self.chains.push((format!("meter{index}"), meter));
+
+        let is_sampled = format!("symhash mod {stride} 0");
+        let mut rules = vec![format!("ct direction != @{CONFIRMED} return")];
+        if level.counts_attempts {
+            rules.push(format!("meta l4proto tcp {FROM_TASK} jump meter{index}"));
+        } else {
+            let is_closing = format!("tcp flags & fin == fin {FROM_TASK}");
+            self.closing.push(format!("{is_closing} {is_sampled} jump meter{index}"));
+        }
+        rules.push(format!("goto short{index}"));
 
         let recent = format!("recent{index}");
         self.chains.push((recent.clone(), rules));
 
-        format!("symhash mod {stride} 0 jump {recent}")
+        format!("{is_sampled} jump {recent}")
     }
 
     /// Adds a set of flows that the rules fill, and returns how they refer to it.
