@@ -21,6 +21,7 @@ use mesh_types::{
 
 use crate::{
     desired::{Desired, without_nodes},
+    egress::link_of,
     index::{EndpointKey, Group},
     input::Input,
     object::{AddressUse, Key, MapId, Value},
@@ -113,9 +114,12 @@ impl Change {
         // `ROUTES` cannot be read entry by entry, so each change has all that decides its entries.
         for network in new_records.networks.values() {
             groups.extend(network.routes.values().map(|service| (network.id, *service)));
-            // The same goes for the host's routes to the tasks with an outgoing address.
-            groups.extend(network.egress.keys().map(|service| (network.id, *service)));
         }
+        // Nor can the host's routes by egress links. Their services count as no change.
+        let changed_groups = groups.len();
+        groups.extend(groups_with_egress_links(new_records, full));
+        let unchanged_groups = groups.len() - changed_groups;
+
         let ports = [old.ports.known(), new.ports.known()];
         for port in differing(ports[0], ports[1]) {
             for known in ports.iter().filter_map(|known| known.get(&port)) {
@@ -125,7 +129,7 @@ impl Change {
         // The entries of a shared port depend on all its services.
         let is_changed = |service: &Service| groups.contains(&(service.network, service.id));
         if full.services.iter().filter(|it| it.shares_a_port()).any(is_changed)
-            || groups.len() > GROUPS_THRESHOLD.max(full.services.len() / 3)
+            || groups.len() - unchanged_groups > GROUPS_THRESHOLD.max(full.services.len() / 3)
         {
             return None;
         }
@@ -401,6 +405,16 @@ fn groups_with_changed_reachability(old: &Input, new: &Input) -> Vec<Group> {
     };
     let on_peers = new.records.endpoints.values().filter(|endpoint| peers.contains(&endpoint.node));
     on_peers.filter(differs).map(group).collect()
+}
+
+/// The services whose outgoing address this node could hold.
+fn groups_with_egress_links(records: &RecordSet, full: &Desired) -> Vec<Group> {
+    let Some(ingress) = records.ingress() else { return Vec::new() };
+    let has_link = |service: &&ServiceId| {
+        let link = link_of(Identity::of_service(**service));
+        link.is_some_and(|link| full.objects.contains_key(&Key::Veth(link)))
+    };
+    ingress.egress.keys().filter(has_link).map(|service| (ingress.id, *service)).collect()
 }
 
 /// The keys at which two maps differ.

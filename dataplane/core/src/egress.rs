@@ -14,6 +14,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
+use mesh_types::{EndpointId, record::RecordSet, traffic::Identity};
 
 use crate::{
     family::Family,
@@ -23,12 +24,42 @@ use crate::{
     ports::Ports,
 };
 
+/// Groups, link-local addresses and metadata servers. On the holder they would be someone else.
+const NODE_SCOPED: [&str; 6] =
+    ["169.254.0.0/16", "224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8", "fd00:ec2::/32"];
+
+/// Published ports never leave fewer source ports than these.
+const SOURCE_PORTS_MIN: usize = 16_384;
+
+/// The destinations that are not outside the cluster.
+#[must_use]
+pub fn inside(records: &RecordSet) -> Vec<IpNetwork> {
+    // The public address of an outbound-only node is that of a router, which others share.
+    let nodes = records.nodes.values().filter(|node| !node.is_outbound_only());
+    let mut addresses: Vec<IpAddr> = nodes.flat_map(|node| [node.vtep, node.address]).collect();
+    if let Some(ingress) = records.ingress() {
+        addresses.extend(ingress.floating.keys());
+        addresses.extend(ingress.egress.values().flat_map(|egress| &egress.addresses));
+    }
+
+    let scoped = NODE_SCOPED.iter().filter_map(|range| range.parse().ok());
+    addresses.into_iter().map(IpNetwork::from).chain(scoped).collect()
+}
+
+/// The endpoint id of a service's egress link.
+pub(crate) fn link_of(service: Identity) -> Option<EndpointId> {
+    EndpointId::new(mesh_ebpf_abi::egress::link(service.bits())).ok()
+}
+
 /// The source ports of outgoing addresses: the longest run of unprivileged ports in which none is
 /// published or belongs to a tunnel.
 #[must_use]
 pub fn source_ports(published: &Ports, options: &Options) -> RangeInclusive<u16> {
     let tunnels = [options.vxlan_port, options.esp_port, ENCRYPTED_VXLAN_PORT];
-    longest_run(&published.iter().map(|known| known.port).chain(tunnels).collect())
+    let free = longest_run(&published.iter().map(|known| known.port).chain(tunnels).collect());
+
+    // The programs tell a reply from a client of a published port, at the cost of a flow entry.
+    if free.len() < SOURCE_PORTS_MIN { longest_run(&tunnels.into()) } else { free }
 }
 
 fn longest_run(taken: &BTreeSet<u16>) -> RangeInclusive<u16> {
@@ -153,7 +184,7 @@ mod tests {
 
     #[test]
     fn the_programs_and_the_records_agree_on_egress_links() {
-        let id = mesh_types::EndpointId::new(mesh_ebpf_abi::egress::link(u64::MAX)).unwrap();
+        let id = link_of(Identity::from_bits(u64::MAX)).unwrap();
         assert!(id.is_egress_link() && !id.is_local());
     }
 

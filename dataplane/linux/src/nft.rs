@@ -37,6 +37,14 @@ impl NftTables {
         self.v4.is_damaged() || self.v6.is_damaged()
     }
 
+    /// Whether the last attempt to set a table has succeeded.
+    pub(crate) fn is_set(&self, family: Family) -> bool {
+        match family {
+            Family::V4 => self.v4.set.is_some(),
+            Family::V6 => self.v6.set.is_some(),
+        }
+    }
+
     pub(crate) fn table(&mut self, family: Family) -> &mut Nft {
         match family {
             Family::V4 => &mut self.v4,

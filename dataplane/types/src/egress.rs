@@ -41,13 +41,17 @@ pub struct Egress {
     /// since, so the data plane gets its holders separately.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub holders: Holders,
+    /// For the public address of a holder behind NAT, the private one that its router translates.
+    /// In records only.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub private: BTreeMap<IpAddr, IpAddr>,
 }
 
 impl Egress {
     /// Gives the connections to the ranges `to`, or all if that is empty, one of `addresses`.
     #[must_use]
     pub fn new(addresses: BTreeSet<IpAddr>, to: BTreeSet<IpNetwork>) -> Self {
-        Self { addresses, to, holders: Holders::new() }
+        Self { addresses, to, holders: Holders::new(), private: BTreeMap::new() }
     }
 
     /// Parses the values of [`EGRESS_LABEL`] and [`EGRESS_TO_LABEL`].

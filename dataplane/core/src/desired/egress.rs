@@ -2,27 +2,21 @@
 
 use std::net::IpAddr;
 
-use ipnetwork::IpNetwork;
 use mesh_ebpf_abi::egress as abi;
 use mesh_types::{
-    EndpointId, egress::Egress, ipv6::gateway_address, mac::Mac, net::Mtu, record::RecordSet,
+    EndpointId, NodeNumber, egress::Egress, ipv6::gateway_address, mac::Mac, net::Mtu,
     traffic::Identity,
 };
 
 use super::Builder;
 use crate::{
-    egress::{Senders, Translations, source_ports},
+    egress::{Senders, Translations, inside, link_of, source_ports},
     family::{Addresses, Family},
-    input::Input,
     object::{
         Egress6, EndpointEntry, Exit, GSO_MAX, GSO_SEGMENTS_MAX, Hook, Key, LinkRef, Ns, PortEntry,
         Value, Veth, egress_peer_name, host_name,
     },
 };
-
-/// Groups, link-local addresses and metadata servers. On the holder they would be someone else.
-const NODE_SCOPED: [&str; 6] =
-    ["169.254.0.0/16", "224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8", "fd00:ec2::/32"];
 
 impl Builder<'_> {
     /// Adds the objects for outgoing addresses. It edits those of the tasks, so call it later.
@@ -39,7 +33,11 @@ impl Builder<'_> {
             self.exits(identity, egress);
             senders.push(Senders {
                 links: links.into_iter().map(host_name).collect(),
-                sources: egress.addresses.iter().map(|address| self.source(*address)).collect(),
+                sources: egress
+                    .addresses
+                    .iter()
+                    .map(|address| self.source(egress, *address))
+                    .collect(),
                 to: egress.to.iter().copied().collect(),
             });
         }
@@ -87,44 +85,43 @@ impl Builder<'_> {
             let applies = egress.to.is_empty() || egress.to.contains(range);
             let exit = match egress.address_for(range.ip()) {
                 _ if !applies => Exit::Direct,
-                Some(address) => Exit::Holder(self.input.holders.get(&address).copied()),
+                Some(address) => Exit::Holder(self.holder(egress, address)),
                 None => Exit::Refused,
             };
             self.put(Key::Exit(abi::table(identity.bits()), *range), Value::Exit(exit, identity));
         }
     }
 
-    fn holds(&self, address: IpAddr) -> bool {
-        self.input.holders.get(&address) == Some(&self.input.node)
+    /// What the host translates to. Behind 1:1 NAT, the router does the rest.
+    fn source(&self, egress: &Egress, address: IpAddr) -> IpAddr {
+        let is_own = egress.holders.get(&address) == Some(&self.input.node);
+        egress.private.get(&address).copied().filter(|_| is_own).unwrap_or(address)
     }
 
-    /// What the host translates to. Behind 1:1 NAT, the router does the rest.
-    fn source(&self, address: IpAddr) -> IpAddr {
-        let Input { records, underlay, node, .. } = self.input;
-        let is_public = self.holds(address)
-            && !underlay.addresses.contains_key(&address)
-            && records.ingress().is_some_and(|ingress| !ingress.floating.contains_key(&address));
+    /// Whether the host can translate to an address, and would get the replies as its holder.
+    fn can_hold(&self, egress: &Egress, address: IpAddr) -> bool {
+        let underlay = self.input.underlay;
+        let has_nat6 = underlay.ipv6.as_ref().is_some_and(|host| !host.lacks_nat);
 
-        match records.nodes.get(node).and_then(|own| own.nat) {
-            Some(nat) if is_public && nat.address.is_ipv4() == address.is_ipv4() => nat.address,
-            _ => address,
-        }
+        underlay.addresses.contains_key(&self.source(egress, address))
+            && (address.is_ipv4() || has_nat6)
+    }
+
+    fn holder(&self, egress: &Egress, address: IpAddr) -> Option<NodeNumber> {
+        let holder = *self.input.holders.get(&address)?;
+        (holder != self.input.node || self.can_hold(egress, address)).then_some(holder)
     }
 
     /// Adds the link by which the host exchanges packets with a service's remote tasks. Each node
     /// that could hold the address has it, so that a failover changes only `ROUTES`.
     fn egress_link(&mut self, identity: Identity, egress: &Egress) -> Option<EndpointId> {
-        let underlay = self.input.underlay;
-        let has_nat6 = underlay.ipv6.as_ref().is_some_and(|host| !host.lacks_nat);
-
         let mut held = egress.addresses.clone();
-        held.retain(|address| self.holds(*address) || underlay.addresses.contains_key(address));
-        held.retain(|address| address.is_ipv4() || has_nat6);
+        held.retain(|address| self.can_hold(egress, *address));
         if held.is_empty() {
             return None;
         }
 
-        let id = EndpointId::new(abi::link(identity.bits())).ok()?;
+        let id = link_of(identity)?;
         let has_ipv6 = held.iter().any(IpAddr::is_ipv6);
         self.has_masquerade6 |= has_ipv6;
         self.egress_veth(id, has_ipv6);
@@ -215,18 +212,4 @@ impl Builder<'_> {
         };
         self.put(Key::Endpoint(id), Value::Endpoint(endpoint));
     }
-}
-
-/// The destinations that are not outside the cluster.
-fn inside(records: &RecordSet) -> Vec<IpNetwork> {
-    // The public address of an outbound-only node is that of a router, which others share.
-    let nodes = records.nodes.values().filter(|node| !node.is_outbound_only());
-    let mut addresses: Vec<IpAddr> = nodes.flat_map(|node| [node.vtep, node.address]).collect();
-    if let Some(ingress) = records.ingress() {
-        addresses.extend(ingress.floating.keys());
-        addresses.extend(ingress.egress.values().flat_map(|egress| &egress.addresses));
-    }
-
-    let scoped = NODE_SCOPED.iter().filter_map(|range| range.parse().ok());
-    addresses.into_iter().map(IpNetwork::from).chain(scoped).collect()
 }

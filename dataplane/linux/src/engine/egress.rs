@@ -1,12 +1,18 @@
 //! Outgoing addresses: takes their holders, and looks after their entries in the host's conntrack.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
-use mesh_dataplane::egress::source_ports;
-use mesh_types::{egress::Holders, record::RecordSet, traffic::Identity};
+use mesh_dataplane::{
+    Desired, Family,
+    egress::{inside, source_ports},
+};
+use mesh_types::{ServiceId, egress::Holders, record::RecordSet, traffic::Identity};
 
 use super::{Engine, flow_scan::ports_in};
-use crate::sweep::senders_on;
+use crate::sweep::{Sources, senders_on};
 
 impl Engine {
     /// Sets the holders of the outgoing addresses, from the next reconciliation on.
@@ -33,27 +39,45 @@ impl Engine {
         is_holder.then(|| source_ports(&inputs.ports, &inputs.options).len())
     }
 
-    /// Has the next round sweep the connections of services whose outgoing address changes. They
-    /// would keep their old source, and so be dropped for as long as their task sends.
+    /// Whether this is an outgoing address, and the nft table that translates to it has failed.
+    pub(super) fn cannot_translate_to(&self, address: IpAddr) -> bool {
+        let mut all =
+            self.records.ingress().into_iter().flat_map(|ingress| ingress.egress.values());
+        all.any(|egress| egress.addresses.contains(&address))
+            && !self.nft.is_set(Family::of(address))
+    }
+
+    pub(super) fn outgoing_sources(&self, desired: &Desired) -> Sources {
+        let mut sources = Sources::default();
+        let Some(ingress) = self.records.ingress() else { return sources };
+
+        for (service, egress) in &ingress.egress {
+            let egress = Arc::new(egress.clone());
+            let senders = senders_of(*service, desired).into_iter();
+            sources.senders.extend(senders.map(|sender| (sender, Arc::clone(&egress))));
+        }
+
+        sources.inside = inside(&self.records);
+        sources.floating.extend(ingress.floating.keys());
+        sources
+    }
+
+    /// Has the next round sweep the connections of services that give up their outgoing address.
+    /// No later state shows that they had one.
     pub(super) fn follow_egress(&mut self, next: &RecordSet) {
         let Some((old, new)) = self.records.ingress().zip(next.ingress()) else { return };
-        if old.egress == new.egress {
-            return;
-        }
         let Some(desired) = &self.progress.last else { return };
 
-        let services = old.egress.keys().chain(new.egress.keys());
-        let changed = services.filter(|id| {
-            let versions = [old, new].map(|ingress| ingress.egress.get(*id));
-            let [before, after] = versions.map(|egress| Some((&egress?.addresses, &egress?.to)));
-            before != after
-        });
-        let changed: BTreeSet<Identity> = changed.map(|id| Identity::of_service(*id)).collect();
-
-        for port in ports_in(desired).filter(|port| changed.contains(&port.identity)) {
-            for address in senders_on(port, desired) {
+        for service in old.egress.keys().filter(|service| !new.egress.contains_key(*service)) {
+            for address in senders_of(*service, desired) {
                 self.sweeper.ended.add(address);
             }
         }
     }
+}
+
+/// The addresses from which a service's packets enter this host.
+fn senders_of(service: ServiceId, desired: &Desired) -> Vec<IpAddr> {
+    let ports = ports_in(desired).filter(|port| port.identity == Identity::of_service(service));
+    ports.flat_map(|port| senders_on(port, desired)).collect()
 }

@@ -111,7 +111,7 @@ impl Engine {
             };
             let route = *routes.entry((site.link, address.is_ipv6())).or_insert_with(find_route);
 
-            let is_obstructed = self.is_intercepted(site.link);
+            let is_obstructed = self.is_intercepted(site.link) || self.cannot_translate_to(address);
             let site = site.clone();
             candidacies.insert(address, Candidacy { site, lease, route, is_obstructed });
         }

@@ -90,6 +90,7 @@ impl Engine {
         };
         if mem::take(&mut self.sweeper.table_changed) {
             sweep.ranges = self.masqueraded_ranges();
+            sweep.sources = self.outgoing_sources(desired);
         }
         if !self.is_migrating() && mem::take(&mut self.sweeper.owners_changed) {
             sweep.owners = Some(Owners::new(desired, self.live_nodes(), monotonic_ns()));

@@ -80,7 +80,7 @@ impl Lane {
 
     /// Starts a sweep, unless it has nothing to look for. No other may be running.
     pub(crate) fn start(&mut self, netns: &Netns, sweep: Sweep) {
-        let Sweep { ended, ranges, owners, crowd, exhausted_from } = &sweep;
+        let Sweep { ended, ranges, sources: _, owners, crowd, exhausted_from } = &sweep;
         if ended.is_empty()
             && ranges.is_empty()
             && owners.is_none()

@@ -10,6 +10,7 @@ mod flows;
 mod lane;
 mod leases;
 mod masquerade;
+mod sources;
 mod sweeper;
 pub(crate) mod throttle;
 mod usage;
@@ -21,7 +22,9 @@ use std::{
 
 use ipnetwork::IpNetwork;
 
-pub(crate) use self::{crowd::Crowd, flows::Owners, sweeper::Sweeper, usage::senders_on};
+pub(crate) use self::{
+    crowd::Crowd, flows::Owners, sources::Sources, sweeper::Sweeper, usage::senders_on,
+};
 use self::{crowd::Largest, flows::FlowTables};
 use crate::{conntrack::Conntrack, error::OpError};
 
@@ -32,6 +35,8 @@ pub(crate) struct Sweep {
     pub(crate) ended: BTreeSet<IpAddr>,
     /// The masqueraded ranges, if all their connections are to be checked.
     pub(crate) ranges: Vec<IpNetwork>,
+    /// The outgoing addresses, which are checked together with `ranges`.
+    pub(crate) sources: Sources,
     /// Where the published ports lead, if our own flow tables are to be checked.
     pub(crate) owners: Option<Owners>,
     /// Set if the kernel's tracking is short.
@@ -65,6 +70,7 @@ impl Sweep {
         let mut conntrack = Conntrack::open()?;
         let mut stale = masquerade::opened_by(&mut conntrack, &self.ended)?;
         stale.extend(masquerade::stale_in(&mut conntrack, &self.ranges)?);
+        stale.extend(self.sources.stale(&mut conntrack)?);
         if let Some(crowd) = &self.crowd
             && let Some((largest, surplus)) = crowd.surplus(&mut conntrack)?
         {

@@ -30,6 +30,15 @@ pub(super) fn floating(store: &Store, network: &Network) -> BTreeMap<IpAddr, Ser
     floating
 }
 
+/// The address that a node's router translates to `public`.
+fn private_side(store: &Store, public: IpAddr) -> Option<IpAddr> {
+    let node = store.address_owner(public)?;
+    let nat = node.description.nat?;
+
+    let sides = [(node.address.ip(), nat.address), (node.vtep, nat.vtep)];
+    sides.into_iter().find(|(outer, _)| *outer == public).map(|(_, inner)| inner)
+}
+
 pub(super) fn with_holders(store: &Store, network: &Network) -> BTreeMap<ServiceId, Egress> {
     let holder = |address| Some((address, store.outgoing_holders(address).first()?.number));
     let holders: Holders = addresses(network).into_iter().filter_map(holder).collect();
@@ -38,6 +47,9 @@ pub(super) fn with_holders(store: &Store, network: &Network) -> BTreeMap<Service
     for egress in leases.values_mut() {
         let known = egress.addresses.iter().filter_map(|address| holders.get_key_value(address));
         egress.holders = known.map(|(address, node)| (*address, *node)).collect();
+
+        let private = |public: &IpAddr| Some((*public, private_side(store, *public)?));
+        egress.private = egress.addresses.iter().filter_map(private).collect();
     }
     leases
 }
