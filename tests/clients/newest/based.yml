@@ -1,0 +1,6 @@
+services:
+  top:
+    build:
+      dockerfile_inline: FROM base
+      additional_contexts:
+        base: service:app
