@@ -210,6 +210,9 @@ fn check_complete(report: &CaptureReport) -> Result<()> {
     if dropped > 0 {
         gaps.push(format!("it dropped {dropped} packets (try --port, --host or --snap-length)"));
     }
+    if report.without_quorum {
+        gaps.push("the manager has no quorum, and may not know all tasks".to_owned());
+    }
     if report.ended_by == CaptureEnd::Tasks {
         gaps.push("too many tasks have started".to_owned());
     }

@@ -82,6 +82,9 @@ fn limits_leave_a_valid_file(c: &Cluster) -> Result<()> {
     c.web("")?;
     let task = c.wait_running("web", 1)?.remove(0);
 
+    let by_prefix = format!("capture --duration 1s -w - {}", &task.id[..2]);
+    c.meshctl("m1", &by_prefix)?.refused(&["not found"])?;
+
     let report = Capture::start(c, local(c), "--duration 1s web.1", 1)?.report()?;
     ensure!(report["EndedBy"] == "duration" && report["Complete"] == true, "{report}");
 

@@ -160,6 +160,11 @@ fn both_verbs_end_with_a_deployers_rights(c: &Cluster) -> Result<()> {
     }
     c.meshctl("m1", "capture -w - shop_host")?.refused(&["--port"])?;
 
+    let start = |_| Capture::start(c, remote(c, &deployer), "shop_web", 1);
+    let share = (0..8).map(start).collect::<Result<Vec<_>>>()?;
+    deployer.run("meshctl", "capture --duration 1s -w - shop_web", "")?.refused(&["8 captures"])?;
+    drop(share);
+
     let move_to = |stack| format!("service update --detach --label-add {STACK}={stack} shop_web");
     for change in [move_to("blog"), "user rm dan".to_owned()] {
         c.meshctl("m1", &move_to("shop"))?.ok()?;

@@ -133,6 +133,8 @@ impl Entry {
     fn class(&self) -> Class {
         if !self.is_admitted || self.status.is_some_and(|status| status.is_client_error()) {
             Class::Rejected
+        } else if self.rule.path == "/mesh/service/{id}/forward" {
+            Class::Forwards
         } else if matches!(self.caller, Some(Caller::Local { .. })) {
             Class::Local
         } else if self.rule.role == UserRole::Viewer {

@@ -41,6 +41,8 @@ pub(crate) enum Class {
     Admins,
     /// Deployers' requests, except refused or invalid ones.
     Deployers,
+    /// Forwarded connections, of which ordinary use makes many.
+    Forwards,
     /// Requests that were refused or invalid.
     Rejected,
     /// Refused connections, logins, and requests to renew a certificate. The last two belong here
@@ -49,14 +51,15 @@ pub(crate) enum Class {
 }
 
 impl Class {
-    const ALL: [Self; 5] =
-        [Self::Local, Self::Admins, Self::Deployers, Self::Rejected, Self::Logins];
+    const ALL: [Self; 6] =
+        [Self::Local, Self::Admins, Self::Deployers, Self::Forwards, Self::Rejected, Self::Logins];
 
     fn name(self) -> &'static str {
         match self {
             Self::Local => "local",
             Self::Admins => "admins",
             Self::Deployers => "deployers",
+            Self::Forwards => "forwards",
             Self::Rejected => "rejected",
             Self::Logins => "logins",
         }
@@ -193,7 +196,7 @@ impl Journal {
         let details = serde_json::to_string(details).ok().filter(|_| !details.is_empty());
         let (result, reason) = (result.name(), (!reason.is_empty()).then_some(reason));
         match self.class {
-            Class::Local | Class::Admins | Class::Deployers => {
+            Class::Local | Class::Admins | Class::Deployers | Class::Forwards => {
                 tracing::info!(target: AUDIT, user, object, details, result, status, "{action}");
             }
             Class::Rejected | Class::Logins => tracing::info!(

@@ -14,12 +14,13 @@ use mesh_types::{
 use tokio::{
     sync::{Semaphore, mpsc, watch},
     task::JoinSet,
-    time::{MissedTickBehavior, interval, sleep, timeout},
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 
 use super::{
     recording::Recording,
     scope::{Scope, Target},
+    shares::{CAPTURES_MAX, Resource, Share},
 };
 use crate::{
     access::Access,
@@ -32,7 +33,8 @@ use crate::{
 const SECONDS_MAX: u64 = 24 * 3600;
 const BYTES_MIN: u64 = 1 << 10;
 const BYTES_MAX: u64 = 64 << 30;
-const CAPTURES_MAX: usize = 16;
+/// A task whose stream takes longer to open lacks the beginning of the capture.
+const START_UP: Duration = Duration::from_secs(3);
 /// How often a task that was lost is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// After the end, a node that is silent for this long has not delivered all packets.
@@ -58,6 +60,7 @@ pub(crate) async fn capture(
 
     let recording =
         read(&node_api, |store| Recording::new(store, scope, access.clone(), &request))??;
+    let share = Share::take(&access, Resource::Capture)?;
     let Ok(permit) = CAPTURES.try_acquire() else {
         return Err(ApiError::unavailable(format!(
             "this manager already runs {CAPTURES_MAX} captures, which is the maximum: end one, or \
@@ -67,9 +70,15 @@ pub(crate) async fn capture(
 
     let (input, from_client) = mpsc::channel(1);
     let (to_client, output) = mpsc::channel(4);
-    let capture = Capture { node_api: node_api.clone(), request, end: watch::Sender::new(None) };
+    let capture = Capture {
+        node_api: node_api.clone(),
+        access: access.clone(),
+        request,
+        end: watch::Sender::new(None),
+    };
     tokio::spawn(async move {
         let _permit = permit;
+        let _share = share;
         tokio::select! {
             () = capture.run(recording, &to_client) => {}
             () = capture.limit_time(from_client) => {}
@@ -98,6 +107,7 @@ fn validate(request: &CaptureRequest) -> Result<(), ApiError> {
 #[derive(Clone)]
 struct Capture {
     node_api: Shared,
+    access: Access,
     request: CaptureRequest,
     end: watch::Sender<Option<CaptureEnd>>,
 }
@@ -141,12 +151,13 @@ impl Capture {
         let mut retries = interval(RETRY_INTERVAL);
         retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
+        let began = Instant::now();
         let mut end = None;
         while end.is_none() {
             flush(&mut recording, to_client).await;
             tokio::select! {
                 Some((task, item)) = items.recv() => {
-                    recording.receive(task, item);
+                    recording.receive(task, item, began.elapsed() < START_UP);
                     if recording.is_full() {
                         self.stop(CaptureEnd::Size);
                     }
@@ -172,14 +183,12 @@ impl Capture {
 
         drop(sender);
         while let Some((task, item)) = items.recv().await {
-            recording.receive(task, item);
+            recording.receive(task, item, false);
             flush(&mut recording, to_client).await;
         }
 
-        // A manager without a quorum does not know whether further tasks have started.
-        read(&self.node_api, |_| ())?;
-
-        recording.finish(end.unwrap_or_default());
+        let has_quorum = read(&self.node_api, |_| ()).is_ok();
+        recording.finish(end.unwrap_or_default(), has_quorum);
         flush(&mut recording, to_client).await;
         Ok(())
     }
@@ -187,12 +196,8 @@ impl Capture {
     /// Passes one task's stream on. Its last item is an exit only if the node has delivered all.
     async fn stream(self, target: Target, items: mpsc::Sender<(TaskId, ExecOutput)>) {
         let task = target.task;
-        let CaptureRequest { port, host, snap_length, .. } = self.request;
-        let request = SocketRequest::Capture { task, port, host, snap_length };
-
-        let opened = self.node_api.task_socket(target.node, request).await;
-        let ExecSession { input, mut output } = match opened {
-            Ok(session) => session,
+        let (ExecSession { input, mut output }, _share) = match self.open(&target).await {
+            Ok(opened) => opened,
             Err(error) => {
                 let _ = items.send((task, ExecOutput::Failed(error.message))).await;
                 return;
@@ -217,6 +222,15 @@ impl Capture {
             () = pass_stop => {}
             () = pass_items => {}
         }
+    }
+
+    async fn open(&self, target: &Target) -> Result<(ExecSession, Share), ApiError> {
+        let share = Share::take(&self.access, Resource::CapturedTask(target.node))?;
+
+        let CaptureRequest { port, host, snap_length, .. } = self.request;
+        let request = SocketRequest::Capture { task: target.task, port, host, snap_length };
+        let session = self.node_api.task_socket(target.node, request).await?;
+        Ok((session, share))
     }
 
     async fn next_item(&self, output: &mut mpsc::Receiver<ExecOutput>) -> ExecOutput {

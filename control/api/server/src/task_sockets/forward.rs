@@ -13,10 +13,13 @@ use mesh_control::{
     model::{NodeState, Task},
     store::Store,
 };
-use mesh_types::{task::TaskState, task_socket::SocketRequest};
+use mesh_types::{TaskId, task::TaskState, task_socket::SocketRequest};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::scope::{Scope, Target};
+use super::{
+    scope::{Scope, Target},
+    shares::{Resource, Share},
+};
 use crate::{
     access::Access,
     error::ApiError,
@@ -64,18 +67,32 @@ pub(crate) async fn forward(
 
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
-        let failures = match connect_to_any(&node_api, &choice.targets, port).await {
-            Ok((target, session)) => {
-                let scope = Scope { only: Some(target.task), ..choice.scope };
-                return Ok(upgrade.serve_socket(session, scope.revoked(node_api.clone(), access)));
+        let attempt = connect_to_any(&node_api, &access, &choice.targets, port).await;
+        let failures = match attempt {
+            Ok(Connection { task, session, share }) => {
+                let scope = Scope { only: Some(task), ..choice.scope };
+                let revoked = scope.revoked(node_api.clone(), access.clone());
+                return Ok(upgrade.serve_socket(session, async move {
+                    revoked.await;
+                    drop(share);
+                }));
             }
             Err(failures) => failures,
         };
 
         sleep(RETRY_INTERVAL).await;
-        let next = choose()?;
+        let is_overdue = Instant::now() >= deadline;
+        let next = match choose() {
+            // The managers may be electing a leader.
+            Err(error) if error.status.is_server_error() && !is_overdue => {
+                choice.targets.clear();
+                continue;
+            }
+            other => other?,
+        };
+
         let is_settled = !next.may_improve && next.targets == choice.targets;
-        if is_settled || Instant::now() >= deadline {
+        if is_settled || is_overdue {
             return Err(unreachable(&id, &failures));
         }
         choice = next;
@@ -136,26 +153,33 @@ fn is_ready(scope: Scope, task: &Task) -> bool {
     runs && task.desired <= TaskState::Complete && !task.status.unhealthy
 }
 
+struct Connection {
+    task: TaskId,
+    session: ExecSession,
+    share: Share,
+}
+
 /// Returns the first connection that a task accepts, or else a line about each task.
-async fn connect_to_any<'a>(
+async fn connect_to_any(
     node_api: &Shared,
-    targets: &'a [Target],
+    access: &Access,
+    targets: &[Target],
     port: u16,
-) -> Result<(&'a Target, ExecSession), Vec<String>> {
+) -> Result<Connection, Vec<String>> {
     let mut waiting = targets.iter();
     let mut running = FuturesUnordered::new();
     let mut failures = Vec::new();
 
     loop {
         if let Some(target) = waiting.next() {
-            let attempt = timeout(ATTEMPT_TIMEOUT, connect(node_api, target, port));
+            let attempt = timeout(ATTEMPT_TIMEOUT, connect(node_api, access, target, port));
             running.push(async move { (target, attempt.await) });
         }
 
         let Ok(finished) = timeout(HEAD_START, running.next()).await else { continue };
         let Some((target, result)) = finished else { return Err(failures) };
         let why = match result {
-            Ok(Ok(session)) => return Ok((target, session)),
+            Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(error)) => error.message,
             Err(_) => format!("no answer within {ATTEMPT_TIMEOUT:?}"),
         };
@@ -163,12 +187,20 @@ async fn connect_to_any<'a>(
     }
 }
 
-async fn connect(node_api: &Shared, target: &Target, port: u16) -> Result<ExecSession, ApiError> {
+async fn connect(
+    node_api: &Shared,
+    access: &Access,
+    target: &Target,
+    port: u16,
+) -> Result<Connection, ApiError> {
+    let share = Share::take(access, Resource::Connection(target.node))?;
     let request = SocketRequest::Connect { task: target.task, port };
     let mut session = node_api.task_socket(target.node, request).await?;
 
     match session.output.recv().await {
-        Some(ExecOutput::Stderr(_connected)) => Ok(session),
+        Some(ExecOutput::Stderr(_connected)) => {
+            Ok(Connection { task: target.task, session, share })
+        }
         Some(ExecOutput::Failed(why) | ExecOutput::NotFound(why)) => Err(ApiError::conflict(why)),
         _ => Err(ApiError::unavailable("the node ended the stream")),
     }

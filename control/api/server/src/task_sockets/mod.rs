@@ -5,6 +5,7 @@ mod forward;
 mod pcapng;
 mod recording;
 mod scope;
+mod shares;
 
 pub(crate) use self::{
     capture::capture,

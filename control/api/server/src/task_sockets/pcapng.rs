@@ -23,13 +23,14 @@ pub(super) struct Pcapng {
     snap_length: u32,
     max_bytes: u64,
     taken_bytes: u64,
+    newest_us: u64,
     is_full: bool,
 }
 
 impl Pcapng {
     pub(super) fn new(snap_length: u32, max_bytes: u64) -> Result<Self, PcapNgWriteError> {
         let writer = PcapNgWriter::new(Vec::new())?;
-        Ok(Self { writer, snap_length, max_bytes, taken_bytes: 0, is_full: false })
+        Ok(Self { writer, snap_length, max_bytes, taken_bytes: 0, newest_us: 0, is_full: false })
     }
 
     /// How many interfaces there are, which is also the id of the next.
@@ -65,7 +66,17 @@ impl Pcapng {
             original_len: packet.length,
             data: packet.data.into(),
             options: vec![EnhancedPacketOption::Flags(direction)],
-        }))
+        }))?;
+
+        if !self.is_full {
+            self.newest_us = self.newest_us.max(packet.time_us);
+        }
+        Ok(())
+    }
+
+    /// The time of the file's newest packet.
+    pub(super) fn newest_us(&self) -> u64 {
+        self.newest_us
     }
 
     /// Adds a block whole or not at all.

@@ -22,6 +22,8 @@ const TASKS_MAX: usize = 1024;
 const INTERFACES_MAX: u32 = 16_384;
 /// The longest reason and the longest name of a link. The report must fit into one frame.
 const TEXT_MAX: usize = 300;
+/// Streams never arrive quite in step, so the last moment of a full file may lack some packets.
+const LAG_MAX_US: u64 = 1_000_000;
 
 pub(super) struct Recording {
     scope: Scope,
@@ -134,7 +136,8 @@ impl Recording {
         }
     }
 
-    pub(super) fn receive(&mut self, task: TaskId, item: ExecOutput) {
+    /// `is_starting` says that the capture has only just begun.
+    pub(super) fn receive(&mut self, task: TaskId, item: ExecOutput, is_starting: bool) {
         let Some(part) = self.tasks.get_mut(&task) else { return };
         if item.is_last() {
             part.stream = Stream::Closed;
@@ -150,8 +153,9 @@ impl Recording {
             ExecOutput::Stderr(json) => match serde_json::from_slice(&json) {
                 Ok(SocketNotice::Capturing { is_late }) => {
                     self.events.push(CaptureEvent::Capturing(part.summary.clone()));
-                    if is_late && (part.was_captured || !self.earlier.contains(&task)) {
-                        self.events.extend(part.miss("it started before its capture did"));
+                    let is_expected = is_starting && self.earlier.contains(&task);
+                    if is_late && (part.was_captured || !is_expected) {
+                        self.events.extend(part.miss("its capture began late"));
                     }
                     part.was_captured = true;
                     true
@@ -185,7 +189,7 @@ impl Recording {
     }
 
     /// Adds the report, once all streams are closed.
-    pub(super) fn finish(&mut self, end: CaptureEnd) {
+    pub(super) fn finish(&mut self, end: CaptureEnd, has_quorum: bool) {
         let mut report = CaptureReport::default();
         for part in self.tasks.values_mut() {
             if part.has_started && !part.was_captured {
@@ -198,7 +202,9 @@ impl Recording {
         report.tasks.sort_by(|a, b| a.task.cmp(&b.task));
 
         let is_whole = |task: &CapturedTask| task.dropped == 0 && task.missed.is_empty();
-        report.complete = end != CaptureEnd::Tasks && report.tasks.iter().all(is_whole);
+        report.without_quorum = !has_quorum;
+        report.complete =
+            has_quorum && end != CaptureEnd::Tasks && report.tasks.iter().all(is_whole);
         report.ended_by = if self.is_full() { CaptureEnd::Size } else { end };
         report.bytes = self.file.size();
         self.events.push(CaptureEvent::Ended(report));
@@ -245,10 +251,11 @@ impl Part {
         while !batch.is_empty() {
             let packet = Packet::decode(&mut batch)?;
             file.add_packet(*self.interfaces.get(&packet.link)?, &packet).ok()?;
-            if file.is_full() {
-                break;
+            if !file.is_full() {
+                self.summary.packets += 1;
+            } else if file.newest_us().saturating_sub(packet.time_us) > LAG_MAX_US {
+                self.summary.dropped += 1;
             }
-            self.summary.packets += 1;
         }
         Some(())
     }

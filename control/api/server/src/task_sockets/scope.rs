@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use mesh_control::{
     model::{NodeState, Task},
     store::Store,
@@ -18,6 +17,8 @@ use crate::{
 };
 
 const RIGHTS_INTERVAL: Duration = Duration::from_secs(1);
+/// A shorter name, such as `db`, may happen to begin the id of something unrelated.
+const ID_PREFIX_MIN: usize = 12;
 
 /// A service's tasks, or one of them.
 #[derive(Debug, Clone, Copy)]
@@ -29,13 +30,17 @@ pub(super) struct Scope {
 impl Scope {
     /// Finds a service, or else a task, that the caller may reach into.
     pub(super) fn find(store: &Store, access: &Access, needle: &str) -> Result<Self, ApiError> {
-        let scope = match find::service(store, needle) {
-            Ok(service) => Self { service: service.id, only: None },
-            Err(error) if error.status == StatusCode::NOT_FOUND => {
-                let task = find::task(store, needle).map_err(|_| error)?;
-                Self { service: task.service, only: Some(task.id) }
-            }
-            Err(error) => return Err(error),
+        let may_be_id = needle.len() >= ID_PREFIX_MIN;
+        let scope = if let Ok(service) = find::service(store, needle)
+            && (may_be_id || service.spec.name.eq_ignore_ascii_case(needle))
+        {
+            Self { service: service.id, only: None }
+        } else if (may_be_id || needle.contains('.'))
+            && let Ok(task) = find::task(store, needle)
+        {
+            Self { service: task.service, only: Some(task.id) }
+        } else {
+            return Err(ApiError::not_found(format!("service or task {needle} not found")));
         };
 
         scope.check(store, access)?;
