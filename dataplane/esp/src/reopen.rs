@@ -56,7 +56,7 @@ impl Reopen {
 pub struct Silence {
     sent: u64,
     received: u64,
-    /// Whether a packet has left since the last request, and none has arrived since.
+    /// Whether a packet has left that still needs a request, and none has arrived since.
     is_waiting: bool,
     requests: u32,
     pause: Duration,
@@ -73,10 +73,10 @@ impl Silence {
 
         let is_due = self.is_waiting && now >= self.paused_until;
         if is_due {
-            self.is_waiting = false;
             self.requests = self.requests.saturating_add(1);
         }
         if is_due && self.requests >= PROMPT_REQUESTS {
+            self.is_waiting = false;
             self.pause = (self.pause * 2).clamp(PAUSE.0, PAUSE.1);
             self.paused_until = now + self.pause;
         }
@@ -103,7 +103,7 @@ mod tests {
     fn only_unanswered_packets_cause_requests_and_ever_fewer() {
         assert!(requests(|_| 0, |_| 0).is_empty());
         assert!(requests(|tick| tick.min(1), |tick| u32::from(tick >= 2)).is_empty());
-        assert_eq!(requests(|tick| tick.min(1), |_| 0), [2]);
+        assert_eq!(requests(|tick| tick.min(1), |_| 0), [2, 3, 4, 5, 6, 7, 8, 9]);
         assert_eq!(requests(|tick| tick, |_| 0), [2, 3, 4, 5, 6, 7, 8, 9, 11, 15, 23, 39]);
     }
 

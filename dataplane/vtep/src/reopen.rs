@@ -50,7 +50,10 @@ impl Reopener {
             let peer = lookup.node(node.get()).and_then(|index| lookup.peers.get(index));
             let Some(peer) = peer else { continue };
             let (sent, received) = lookup.packets(peer, state);
-            if !silence.tick(now, sent, received) {
+
+            // A new mapping answers the requests, even if the traffic flows only one way.
+            let answers = received + u64::from(peer.address.changes());
+            if !silence.tick(now, sent, answers) {
                 continue;
             }
 

@@ -2,13 +2,11 @@
 
 use std::{
     fs,
-    net::{SocketAddr, TcpStream},
-    path::PathBuf,
-    thread,
+    net::UdpSocket,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use mesh_lab::{DaemonSignal, Lab};
 
 use super::{
@@ -18,7 +16,7 @@ use super::{
     restart::netns,
 };
 use crate::{
-    cluster::{Cluster, Task, eventually, promptly},
+    cluster::{Cluster, eventually, promptly},
     released::{self, Release},
 };
 
@@ -30,17 +28,20 @@ const BUDGET: u64 = 500;
 const ECHO: u64 = 138;
 /// A keepalive after 2 s, a request after 0.3 s, and slack for a busy machine.
 const REACHED_WITHIN: Duration = Duration::from_millis(3500);
+const RESETS: u8 = 8;
 
 fn peers_reach_it_soon_after_its_routers_reset(c: &Cluster) -> Result<()> {
     make_w2_metered(c)?;
-    let tasks = tasks_on_each_node(c, "")?;
+    let pair = Pair::open(c)?;
+    wait_quiet(c, BUDGET)?;
 
-    let mut senders = Vec::new();
-    for task in tasks.iter().filter(|task| task.node != "w2") {
-        senders.push(netns(c, task)?);
-    }
+    // A daemon would report the silent node, which then probes all its peers.
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    let outcome = pair.survives_resets(c);
 
-    reset_when_quiet(c, &senders, address_on_w2(&tasks)?, BUDGET)
+    c.lab.start("w1")?;
+    c.wait_node("m1", "w1", "Ready")?;
+    outcome
 }
 
 /// Such a node cannot ask for a keepalive.
@@ -58,9 +59,7 @@ fn a_lost_node_of_0_4_reaches_it_too(c: &Cluster) -> Result<()> {
 }
 
 fn reset_beside_lost_w1(c: &Cluster) -> Result<()> {
-    let tasks = tasks_on_each_node(c, "")?;
-    let (task, _, address) = connected(c, &tasks, "w1", "w2")?;
-    let sender = netns(c, &task)?;
+    let pair = Pair::open(c)?;
 
     // It stays lost until its daemon returns.
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
@@ -68,58 +67,62 @@ fn reset_beside_lost_w1(c: &Cluster) -> Result<()> {
     eventually("w1 to be lost", 2 * WINDOW, || c.wait_node("m1", "w1", "Down"))?;
     c.lab.set_link("w1", true)?;
 
-    reset_when_quiet(c, &[sender], &address, BUDGET + ECHO)
+    wait_quiet(c, BUDGET + ECHO)?;
+    pair.survives_resets(c)
 }
 
-fn address_on_w2(tasks: &[Task]) -> Result<&str> {
-    let task = tasks.iter().find(|task| task.node == "w2").context("no task on w2")?;
-    task.addresses.get("app").map(String::as_str).context("a task without an address")
+/// Sockets in tasks on `w1` and `w2`. The second never answers, so its node stays idle.
+struct Pair {
+    sender: UdpSocket,
+    receiver: UdpSocket,
 }
 
-/// `senders` are the namespaces that must then reach `address`.
-fn reset_when_quiet(c: &Cluster, senders: &[PathBuf], address: &str, budget: u64) -> Result<()> {
+impl Pair {
+    fn open(c: &Cluster) -> Result<Self> {
+        let (from, to, address) = connected(c, &tasks_on_each_node(c, "")?, "w1", "w2")?;
+        let sender = Lab::inside_netns(&netns(c, &from)?, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+        let receiver =
+            Lab::inside_netns(&netns(c, &to)?, || Ok(UdpSocket::bind((address.as_str(), 0))?))?;
+
+        receiver.set_read_timeout(Some(Duration::from_millis(100)))?;
+        Ok(Self { sender, receiver })
+    }
+
+    /// Each reset follows the packet that has repaired the last one, which is the worst moment.
+    fn survives_resets(&self, c: &Cluster) -> Result<()> {
+        let mut waits = Vec::new();
+        for reset in 0..RESETS {
+            c.lab.forget_ports("w2")?;
+            let reset_at = Instant::now();
+
+            promptly("a datagram to arrive", WINDOW, || self.deliver(reset))?;
+            waits.push(reset_at.elapsed());
+            ensure!(reset_at.elapsed() < REACHED_WITHIN, "its peer waits for {waits:.1?}");
+        }
+
+        println!("    its peer waits for {waits:.1?}");
+        Ok(())
+    }
+
+    fn deliver(&self, mark: u8) -> Result<()> {
+        self.sender.send_to(&[mark], self.receiver.local_addr()?)?;
+
+        let mut received = [!mark];
+        while received != [mark] {
+            self.receiver.recv(&mut received)?;
+        }
+        Ok(())
+    }
+}
+
+fn wait_quiet(c: &Cluster, budget: u64) -> Result<()> {
     let mut samples = Vec::new();
-    let rate = eventually("the node to be quiet", 4 * WINDOW, || {
+    eventually("the node to be quiet", 4 * WINDOW, || {
         samples.push((Instant::now(), vec![sent(c)?]));
 
         let rate = latest_rates(&samples).context("the first window is not over")?[0];
         ensure!(rate <= budget, "it sends {rate} B/s");
-        Ok(rate)
-    })?;
-
-    // The wait is longest just after a keepalive.
-    let before = sent(c)?;
-    promptly("the node to send", WINDOW, || {
-        ensure!(sent(c)? >= before + ECHO, "it is silent");
         Ok(())
-    })?;
-
-    c.lab.forget_ports("w2")?;
-    let waits = thread::scope(|scope| {
-        let mut threads = Vec::new();
-        for sender in senders {
-            threads.push(scope.spawn(move || Lab::inside_netns(sender, || time_to_reach(address))));
-        }
-
-        let mut waits = Vec::new();
-        for thread in threads {
-            waits.push(thread.join().map_err(|_| anyhow!("a sender panicked"))??);
-        }
-        anyhow::Ok(waits)
-    })?;
-
-    println!("    it sends {rate} B/s, and its peers wait for {waits:.1?}");
-    ensure!(waits.iter().all(|wait| *wait < REACHED_WITHIN), "its peers wait for {waits:.1?}");
-    Ok(())
-}
-
-fn time_to_reach(address: &str) -> Result<Duration> {
-    let server = SocketAddr::new(address.parse()?, 80);
-    let started_at = Instant::now();
-
-    promptly("the task to answer", WINDOW, || {
-        TcpStream::connect_timeout(&server, Duration::from_millis(200))?;
-        Ok(started_at.elapsed())
     })
 }
 
