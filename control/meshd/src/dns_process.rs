@@ -95,11 +95,15 @@ impl DnsArgs {
         crate::memory::configure_allocator();
 
         // This is the one process that outlives the daemon on every node with tasks.
-        std::thread::Builder::new().name("conntrack".to_owned()).spawn::<_, ()>(|| {
-            mesh_linux::follow_conntrack(|error| {
-                tracing::warn!(%error, "cannot update the limit on floods of outgoing flows");
-            })
-        })?;
+        let started =
+            std::thread::Builder::new().name("conntrack".to_owned()).spawn::<_, ()>(|| {
+                mesh_linux::follow_conntrack(|error| {
+                    tracing::warn!(%error, "cannot update the limit on floods of outgoing flows");
+                })
+            });
+        if let Err(error) = started {
+            tracing::warn!(%error, "cannot start the thread that limits floods of outgoing flows");
+        }
 
         let config = RunConfig { control_socket: self.control_socket, state_file: self.state_file };
         mesh_dns::server::run_with(&config, Some(Box::new(PinnedMap::default())))

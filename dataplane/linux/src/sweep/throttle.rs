@@ -18,12 +18,7 @@ use self::{
     table::{FAMILIES, LEVELS, NAME, Table},
 };
 use super::usage::{Usage, senders_on, time_wait_seconds};
-use crate::{
-    error::OpError,
-    netlink::Socket,
-    netns::Netns,
-    nft::{self, Nft},
-};
+use crate::{error::OpError, netlink::Socket, netns::Netns, nft::Nft};
 
 /// A workload is throttled for so long after a sweep has found it too large.
 const THROTTLED_NS: u64 = 30_000_000_000;
@@ -91,9 +86,7 @@ impl Throttle {
             return;
         }
 
-        // The first attempt fails if another process has refilled the budgets meanwhile.
-        let apply = || Ok(self.apply(desired, chosen).or_else(|_| self.apply(desired, chosen)));
-        let outcome = netns.run(apply);
+        let outcome = netns.run(|| Ok(self.apply(desired, chosen)));
         let error = outcome.unwrap_or_else(|error| Err(error.into())).err();
 
         if error.is_some() && self.error.is_some() {
@@ -124,7 +117,8 @@ impl Throttle {
         if let Some(observed) = Observed::read(&mut self.socket, table.family)?
             && observed.matches(&table)
         {
-            return budget::update(table.family, &observed, choice).map(drop);
+            budget::update(&mut self.socket, table.family, &observed)?;
+            return if choice.is_empty() { Ok(()) } else { budget::run(&choice) };
         }
 
         remove_except(Some(table.family))?;
@@ -135,7 +129,7 @@ impl Throttle {
             lines.extend(table::confirm(table.family));
         }
         lines.extend(choice);
-        nft::run(&(lines.join("\n") + "\n"))
+        budget::run(&lines)
     }
 }
 

@@ -16,6 +16,8 @@ const CONFIRMED_FROM: usize = 10;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Flows that end at once must not spend a confirmed budget between two readings.
 const CONFIRMED_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause after repeated failures.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// Keeps the limit on [floods](crate::SharedTable::Conntrack) exact while no engine runs. Call it
 /// on a thread in the node's namespace, in a process that outlives the engine.
@@ -32,12 +34,11 @@ pub fn follow_conntrack(on_error: impl Fn(&OpError)) -> ! {
             continue;
         }
 
-        // The first attempt fails if the engine has refilled the budgets meanwhile.
-        let outcome = update_any_family().or_else(|_| update_any_family());
+        let outcome = update_any_family();
         match &outcome {
             Ok(confirmed) => is_confirmed = *confirmed,
             Err(error) if !has_failed => on_error(error),
-            Err(_) => {}
+            Err(_) => thread::sleep(RETRY_PAUSE),
         }
         has_failed = outcome.is_err();
     }
@@ -47,22 +48,22 @@ fn update_any_family() -> Result<bool, OpError> {
     let mut socket = Socket::open(libc::NETLINK_NETFILTER)?;
     for family in FAMILIES {
         if let Some(observed) = Observed::read(&mut socket, family)? {
-            return update(family, &observed, Vec::new());
+            return update(&mut socket, family, &observed);
         }
     }
     Ok(false)
 }
 
-/// Refills and confirms the budgets where that is due, in one run of `nft` with these `lines`.
-/// Returns whether the budgets are confirmed.
+/// Refills and confirms the budgets where that is due. Returns whether they are confirmed.
 pub(super) fn update(
+    socket: &mut Socket,
     family: &str,
     observed: &Observed,
-    mut lines: Vec<String>,
 ) -> Result<bool, OpError> {
     // Were this read before the budgets, the flows in between would count in neither.
     let Some(usage) = Usage::read() else { return Ok(false) };
 
+    let mut lines = Vec::new();
     if let Some(budgets) = refill(usage, observed.remaining) {
         // If another process was faster, this fails the run, so no room is granted twice.
         lines.push(table::delete_rule(family, &observed.chains[0], observed.handles[0]));
@@ -72,10 +73,19 @@ pub(super) fn update(
         lines.extend(table::confirm(family));
     }
 
-    if !lines.is_empty() {
-        nft::run(&(lines.join("\n") + "\n"))?;
+    if !lines.is_empty()
+        && let Err(error) = run(&lines)
+    {
+        let current = Observed::read(socket, family)?;
+        if current.is_some_and(|current| current.handles == observed.handles) {
+            return Err(error);
+        }
     }
     Ok(needs_confirmation(usage) || !observed.confirmed_for.is_zero())
+}
+
+pub(super) fn run(lines: &[String]) -> Result<(), OpError> {
+    nft::run(&(lines.join("\n") + "\n"))
 }
 
 pub(super) fn needs_confirmation(usage: Usage) -> bool {
