@@ -561,10 +561,13 @@ pub struct CoverRequest {
 }
 
 /// The response of [`Route::RoutedCover`](super::Route::RoutedCover).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CoverResponse {
     /// Those that the called node is fit for and announces, or knows to have no lease.
     pub addresses: BTreeSet<IpAddr>,
+    /// Its rank for the others that it announces and can serve. A lower one is fitter.
+    #[serde(default)]
+    pub ranks: BTreeMap<IpAddr, u8>,
 }
 
 /// The request of [`Route::Neighbour`](super::Route::Neighbour).

@@ -1,6 +1,6 @@
 //! Decides whether a node announces a routed address.
 //!
-//! A node that cannot serve withdraws at once. One that may serve badly withdraws only if a fit
+//! A node that cannot serve withdraws at once. One that may serve badly withdraws only if a fitter
 //! peer announces the address, because a fault that all nodes share must not take it off the
 //! network.
 
@@ -63,8 +63,6 @@ pub enum Unfit {
     Retiring,
     /// The service has no backend anywhere.
     NoTask,
-    /// It is drained, but no fit peer is known to announce the address.
-    Drained,
     /// A host program has one of the service's ports.
     PortHeld,
     /// It has no default route in the address's family.
@@ -77,6 +75,8 @@ pub enum Unfit {
     Lagging,
     /// No routing daemon has a BGP session there.
     NoSession,
+    /// It is drained, but no fitter peer is known to announce the address.
+    Drained,
     /// It has no manager with a quorum.
     Unmanaged,
 }
@@ -85,8 +85,15 @@ impl Unfit {
     /// Whether such a node is still better than none.
     #[must_use]
     pub fn is_mild(self) -> bool {
-        self >= Self::Drained
+        self >= Self::PortHeld
     }
+}
+
+/// Ranks a node that can serve an address. A fit one has rank 0. A node yields only to a lower
+/// rank, so two never yield to each other. Nodes exchange these numbers.
+#[must_use]
+pub fn rank(lacks_session: bool, has_mild_fault: bool, is_drained: bool) -> u8 {
+    4 * u8::from(lacks_session) + 2 * u8::from(has_mild_fault) + u8::from(is_drained)
 }
 
 /// What the decision about one address depends on.

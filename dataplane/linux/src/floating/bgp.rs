@@ -16,7 +16,7 @@ const TCP_ESTABLISHED: u8 = 1;
 type SocketId = [u8; 48];
 
 /// A connection from or to BGP's port, in the calling thread's namespace.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BgpSession {
     family: u8,
     id: SocketId,

@@ -624,12 +624,11 @@ impl RpcHandler for Handler {
     async fn routed_cover(&self, request: CoverRequest) -> Result<CoverResponse, RpcError> {
         let parts = self.parts()?;
         if parts.manager_tracker.manager().is_none() {
-            return Ok(CoverResponse { addresses: Default::default() });
+            return Ok(CoverResponse::default());
         }
 
         let records = Arc::clone(&self.records.borrow());
-        let addresses = parts.floating.borrow().routed.covered(&records, request.addresses);
-        Ok(CoverResponse { addresses })
+        Ok(parts.floating.borrow().routed.covered(&records, request.addresses))
     }
 
     async fn outgoing(&self, from: Subject, claim: OutgoingClaim) -> Result<(), RpcError> {

@@ -18,7 +18,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use mesh_dataplane::floating::routed::{Announcement, Facts, Offer, Offers, Unfit};
+use mesh_dataplane::floating::routed::{Announcement, Facts, Offer, Offers, Unfit, rank};
 use mesh_linux::floating::{self as kernel, Purpose};
 use mesh_types::{NodeNumber, Revision, ServiceId, record::RecordSet};
 use tokio::{
@@ -28,6 +28,7 @@ use tokio::{
 };
 
 pub(crate) use self::report::Report;
+use self::{cover::Ranks, session::Session};
 use super::{
     fitness::{Fitness, is_missed},
     take_over::TakeOver,
@@ -66,8 +67,8 @@ pub(super) struct Routed {
     awaited: (Revision, Duration),
     arp: Worker<Option<BTreeSet<IpAddr>>, Option<String>>,
     copies: Worker<copies::Situation, copies::Outcome>,
-    cover: Worker<BTreeSet<IpAddr>, BTreeMap<IpAddr, bool>>,
-    lacks_session: Worker<bool, bool>,
+    cover: Worker<Ranks, Ranks>,
+    session: Worker<bool, Session>,
     _tasks: JoinSet<()>,
 }
 
@@ -78,6 +79,10 @@ struct Address {
     unfit: Option<Unfit>,
     announcement: Announcement,
     is_wanted: bool,
+    /// The rank on which peers may rely.
+    proven_rank: u8,
+    /// Whether the node was drained as the last one, and no peer has taken over since.
+    is_last: bool,
 }
 
 /// The channels to and from a task.
@@ -124,7 +129,7 @@ impl Routed {
             arp: Worker::spawn(&mut tasks, arp::run),
             copies: Worker::spawn(&mut tasks, copy),
             cover: Worker::spawn(&mut tasks, cover),
-            lacks_session: Worker::spawn(&mut tasks, session::run),
+            session: Worker::spawn(&mut tasks, session::run),
             _tasks: tasks,
         }
     }
@@ -196,10 +201,11 @@ impl Routed {
         let is_settled = self.copies.output.borrow().copied == situation;
         update(&self.copies.input, situation);
 
-        update(&self.lacks_session.input, !offers.is_empty());
-        let lacks_session = *self.lacks_session.output.borrow();
+        update(&self.session.input, !offers.is_empty());
+        let session = *self.session.output.borrow();
+        let lacks_session = session == Session::Absent;
 
-        let mut unwilling = BTreeSet::new();
+        let mut unwilling = Ranks::new();
         for (&address, offer) in offers.iter() {
             let new = Address { offered_at: around.records.revision, ..Address::default() };
             let mut known = self.addresses.remove(&address).unwrap_or(new);
@@ -210,27 +216,39 @@ impl Routed {
                 around.records.ingress().and_then(|ingress| ingress.floating.get(&address));
             let handicaps = fitness.handicaps(address);
 
-            // A drain does not take the router's last route. But it is never undone either, since
-            // the machine may be switched off at any moment afterwards.
-            let is_covered = self.cover.output.borrow().get(&address).copied();
-            let may_be_last = is_announced && !lacks_session && is_covered != Some(true);
-            let is_retiring = around.is_leaving || (handicaps.drained && !may_be_last);
-
-            let reasons = [
+            let faults = [
                 offer.unfit,
                 self.check_backends(offer, around, is_announced),
                 (!is_applied || lessee != Some(&offer.service)).then_some(Unfit::Preparing),
-                is_retiring.then_some(Unfit::Retiring),
-                handicaps.drained.then_some(Unfit::Drained),
+                around.is_leaving.then_some(Unfit::Retiring),
                 handicaps.port_held.then_some(Unfit::PortHeld),
                 handicaps.cut_off.then_some(Unfit::CutOff),
                 is_lagging.then_some(Unfit::Lagging),
-                lacks_session.then_some(Unfit::NoSession),
                 (!around.is_managed).then_some(Unfit::Unmanaged),
             ];
-            known.unfit = reasons.into_iter().flatten().min();
-            if known.unfit.is_some_and(Unfit::is_mild) || (handicaps.drained && is_announced) {
-                unwilling.insert(address);
+            let has_fault = faults.into_iter().flatten().any(Unfit::is_mild);
+            let own_rank = rank(lacks_session, has_fault, handicaps.drained);
+            known.proven_rank = rank(session != Session::Stable, has_fault, handicaps.drained);
+
+            let best_peer = self.cover.output.borrow().get(&address).copied();
+            let is_covered = best_peer.map(|peer| peer < own_rank);
+
+            // A drain does not take the router's last route. But once a peer has taken over, the
+            // route never returns, since the machine may be switched off at any moment.
+            let is_in_use = is_announced && !lacks_session;
+            let is_relieved = best_peer.is_some_and(|peer| peer < rank(false, has_fault, true));
+            known.is_last |= is_in_use && is_covered == Some(false);
+            known.is_last &= handicaps.drained && !is_relieved;
+
+            let may_stay = known.is_last || (is_in_use && !is_relieved);
+            let drain = if may_stay { Unfit::Drained } else { Unfit::Retiring };
+            let states =
+                [handicaps.drained.then_some(drain), lacks_session.then_some(Unfit::NoSession)];
+            known.unfit = faults.into_iter().chain(states).flatten().min();
+
+            let awaits_relief = handicaps.drained && (is_announced || known.is_last);
+            if awaits_relief || known.unfit.is_some_and(Unfit::is_mild) {
+                unwilling.insert(address, own_rank);
             }
 
             let facts = Facts { is_announced, unfit: known.unfit, is_covered, is_settled };
@@ -364,6 +382,10 @@ impl Routed {
         }
 
         for (&address, known) in &self.addresses {
+            if self.is_announced(address) && known.unfit.is_none_or(Unfit::is_mild) {
+                report.ranks.insert(address, known.proven_rank);
+            }
+
             let state = (self.is_announced(address), known.unfit);
             report.addresses.entry(state).or_default().insert(address);
         }

@@ -22,16 +22,21 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Without a quorum all nodes keep asking, so each asks only so many at a time.
 const PEERS_MAX: usize = 6;
 
+/// A [rank](mesh_dataplane::floating::routed::rank) for each address.
+pub(super) type Ranks = BTreeMap<IpAddr, u8>;
+
+/// Takes this node's ranks, and answers with the best lower ones of peers, or else `u8::MAX`.
 pub(super) async fn run(
     node: Arc<TakeOver>,
-    mut unwilling: watch::Receiver<BTreeSet<IpAddr>>,
-    answers: watch::Sender<BTreeMap<IpAddr, bool>>,
+    mut unwilling: watch::Receiver<Ranks>,
+    answers: watch::Sender<Ranks>,
 ) {
     let mut covering = BTreeSet::new();
     let mut asked = BTreeSet::new();
 
     loop {
-        let request = CoverRequest { addresses: unwilling.borrow_and_update().clone() };
+        let own = unwilling.borrow_and_update().clone();
+        let request = CoverRequest { addresses: own.keys().copied().collect() };
         if request.addresses.is_empty() {
             asked.clear();
             update(&answers, BTreeMap::new());
@@ -53,22 +58,25 @@ pub(super) async fn run(
         let responses = join_all(calls).await;
 
         covering.clear();
-        let mut covered: BTreeSet<IpAddr> = BTreeSet::new();
+        let mut best = Ranks::from_iter(own.keys().map(|address| (*address, u8::MAX)));
         for (peer, response) in peers.iter().zip(responses) {
-            if let Ok(response) = response
-                && !response.addresses.is_subset(&covered)
-            {
-                covering.insert(peer.number);
-                covered.extend(response.addresses);
+            let Ok(response) = response else { continue };
+            let fit = response.addresses.into_iter().map(|address| (address, 0_u8));
+
+            for (address, rank) in fit.chain(response.ranks) {
+                if own.get(&address).is_some_and(|own| rank < *own) && rank < best[&address] {
+                    best.insert(address, rank);
+                    covering.insert(peer.number);
+                }
             }
         }
 
-        let answer = |address: IpAddr| (address, covered.contains(&address));
-        update(&answers, request.addresses.iter().copied().map(answer).collect());
+        let is_covered = best.values().all(|rank| *rank != u8::MAX);
+        update(&answers, best);
 
         // An operator waits for a drain, and few nodes of a large cluster may have the address.
         let is_drained = node.records.borrow().nodes.get(&node.own).is_some_and(|own| own.drained);
-        let is_urgent = is_drained && has_new_peer && !request.addresses.is_subset(&covered);
+        let is_urgent = is_drained && has_new_peer && !is_covered;
         if !is_urgent {
             sleep(PAUSE).await;
         }

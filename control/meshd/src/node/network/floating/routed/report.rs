@@ -9,29 +9,40 @@ use mesh_control::warnings::listed;
 use mesh_dataplane::floating::routed::Unfit;
 use mesh_types::record::RecordSet;
 
+use super::cover::Ranks;
+use crate::rpc::messages::CoverResponse;
+
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Report {
     /// The addresses, by whether the node announces them and what speaks against that.
     pub(super) addresses: BTreeMap<(bool, Option<Unfit>), BTreeSet<IpAddr>>,
+    /// For the addresses that it announces and can serve.
+    pub(super) ranks: Ranks,
     pub(super) arp_failure: Option<String>,
     /// Whether there are more open connections than this node copies.
     pub(super) lacks_room: bool,
 }
 
 impl Report {
-    /// Those of `addresses` that an unfit peer need not announce. `records` must be current.
+    /// Answers a peer that would rather not announce `addresses`. `records` must be current.
     pub(crate) fn covered(
         &self,
         records: &RecordSet,
-        mut addresses: BTreeSet<IpAddr>,
-    ) -> BTreeSet<IpAddr> {
-        let served_well = self.addresses.get(&(true, None));
-        addresses.retain(|address| {
+        addresses: BTreeSet<IpAddr>,
+    ) -> CoverResponse {
+        let mut response = CoverResponse::default();
+        for address in addresses {
             let has_ended =
-                records.ingress().is_some_and(|ingress| !ingress.routed.contains(address));
-            has_ended || served_well.is_some_and(|served| served.contains(address))
-        });
-        addresses
+                records.ingress().is_some_and(|ingress| !ingress.routed.contains(&address));
+            let rank = self.ranks.get(&address).copied();
+
+            if has_ended || rank == Some(0) {
+                response.addresses.insert(address);
+            } else if let Some(rank) = rank {
+                response.ranks.insert(address, rank);
+            }
+        }
+        response
     }
 
     /// The texts of the warnings, each after what tells it from the others.

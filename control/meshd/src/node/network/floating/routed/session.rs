@@ -15,19 +15,40 @@ const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// A search is slow on a host with many connections, so the pause is this many times as long.
 const PAUSE_FACTOR: u32 = 50;
+/// By then the router has either refused a new session, or received its routes.
+const PROBATION: Duration = Duration::from_secs(3);
 
-pub(super) async fn run(mut is_needed: watch::Receiver<bool>, lacks_session: watch::Sender<bool>) {
-    let mut last = None;
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Session {
+    Absent,
+    /// It is new, or has not been looked for yet. No peer may rely on it.
+    #[default]
+    Unproven,
+    Stable,
+}
+
+pub(super) async fn run(mut is_needed: watch::Receiver<bool>, session: watch::Sender<Session>) {
+    let mut last: Option<BgpSession> = None;
+    let mut stable_at = Instant::now();
+    let mut is_first = true;
 
     while is_needed.wait_for(|is_needed| *is_needed).await.is_ok() {
         let started = Instant::now();
         let Ok(found) = spawn_blocking(move || BgpSession::find(last)).await else { return };
 
         // A kernel that cannot list its sockets is no reason to withdraw anything.
-        update(&lacks_session, matches!(found, Ok(None)));
-        last = found.unwrap_or_default();
+        let is_absent = matches!(found, Ok(None));
+        let current = found.unwrap_or_default();
+        if current != last && !is_first {
+            stable_at = started + PROBATION;
+        }
+        last = current;
+        is_first = false;
 
-        let pause = if last.is_some() { PAUSE_MIN } else { started.elapsed() * PAUSE_FACTOR };
+        let present = if started < stable_at { Session::Unproven } else { Session::Stable };
+        update(&session, if is_absent { Session::Absent } else { present });
+
+        let pause = if is_absent { started.elapsed() * PAUSE_FACTOR } else { PAUSE_MIN };
         sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)).await;
     }
 }
