@@ -60,7 +60,13 @@ fn first_queue(name: &str) -> io::Result<OwnedFd> {
             // other interface makes this fail, and so is not deleted.
             drop(queue(name, 0)?);
             tracing::warn!("recreating the link {name}, which an unreachable packet process holds");
-            rtnl::delete_link(name)?;
+
+            match rtnl::delete_link(name) {
+                // That process has exited meanwhile, and its TAP went with it.
+                Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {}
+                outcome => outcome?,
+            }
+
             queue(name, libc::IFF_TUN_EXCL)
         }
         result => result,
