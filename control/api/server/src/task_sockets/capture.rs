@@ -52,9 +52,9 @@ pub(crate) async fn capture(
     request: Request,
 ) -> Result<Response, ApiError> {
     let (upgrade, body) = Upgrade::split(request).await?;
+    let request: CaptureRequest = body.parse()?;
     let scope = read(&node_api, |store| Scope::find(store, &access, &id))??;
 
-    let request: CaptureRequest = body.parse()?;
     validate(&request)?;
     upgrade.require("capture")?;
 

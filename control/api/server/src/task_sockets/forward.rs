@@ -56,10 +56,11 @@ pub(crate) async fn forward(
     request: Request,
 ) -> Result<Response, ApiError> {
     let (upgrade, body) = Upgrade::split(request).await?;
+    let port = body.parse::<ForwardRequest>()?.port;
+
     let choose = || read(&node_api, |store| Choice::make(store, &access, &id))?;
     let mut choice = choose()?;
 
-    let port = body.parse::<ForwardRequest>()?.port;
     if port == 0 {
         return Err(ApiError::bad_request("Port must be from 1 to 65535"));
     }
