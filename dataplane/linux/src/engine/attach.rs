@@ -11,7 +11,7 @@ use mesh_dataplane::{Attachment, Hook, Key, NetnsId, Ns, Op, Stray};
 use mesh_types::{bandwidth::Bandwidth, ids::EndpointId, task::InterfaceSpec};
 
 pub use super::lease::Lease;
-use super::{Engine, Report, bandwidth::limits, blocking};
+use super::{Engine, Report, blocking, lease::limits};
 use crate::{
     error::Failure,
     netns::{Netns, NetnsPath},

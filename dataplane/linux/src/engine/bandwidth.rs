@@ -6,17 +6,11 @@ use std::collections::BTreeMap;
 use mesh_dataplane::{Desired, Key, NetnsId};
 use mesh_types::{bandwidth::Bandwidth, lan::Mode};
 
-use super::{Engine, Lease, Report};
+use super::{Engine, Report, lease::limits};
 use crate::{
     netns_cache::TaskNs,
     shaper::{ShapeError, is_queue, shape},
 };
-
-/// The limits of the namespaces that have any.
-pub(super) fn limits(leases: &[Lease]) -> BTreeMap<NetnsId, Bandwidth> {
-    let all = leases.iter().map(|lease| (lease.netns, lease.bandwidth()));
-    all.filter(|(_, limit)| !limit.is_unlimited()).collect()
-}
 
 impl Engine {
     pub(super) fn limit_bandwidth(

@@ -1,6 +1,6 @@
 //! What the engine's caller persists about an attached namespace.
 
-use std::path::PathBuf;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use mesh_dataplane::NetnsId;
 use mesh_types::{bandwidth::Bandwidth, task::InterfaceSpec, traffic::Identity};
@@ -40,4 +40,10 @@ impl Lease {
             |it: &InterfaceSpec| InterfaceSpec { identity: Identity::UNKNOWN, ..it.clone() };
         self.interfaces.iter().map(without_identity).eq(interfaces.iter().map(without_identity))
     }
+}
+
+/// The bandwidth limits of the namespaces that have any.
+pub(super) fn limits(leases: &[Lease]) -> BTreeMap<NetnsId, Bandwidth> {
+    let all = leases.iter().map(|lease| (lease.netns, lease.bandwidth()));
+    all.filter(|(_, limit)| !limit.is_unlimited()).collect()
 }
