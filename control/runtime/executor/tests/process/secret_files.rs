@@ -16,8 +16,14 @@ fn file(path: &str, mode: u32, data: &str) -> TaskFile {
 
 /// The files below a directory that contain `text`.
 fn files_containing(dir: &Path, text: &str) -> Vec<PathBuf> {
+    let entries = match fs::read_dir(dir) {
+        // A temporary directory may have been removed since its parent was read.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Vec::new(),
+        entries => entries.unwrap(),
+    };
+
     let mut found = Vec::new();
-    for entry in fs::read_dir(dir).unwrap().flatten() {
+    for entry in entries.flatten() {
         let (path, kind) = (entry.path(), entry.file_type().unwrap());
         if kind.is_dir() {
             found.extend(files_containing(&path, text));
