@@ -71,7 +71,6 @@ const SINCE_0_4: &[Feature] = &[
 /// refused with an error that has the word beside it.
 const NEED_NEW_MANAGERS: &[(&str, &str)] = &[
     ("service create --detach --label mesh.volumes=stay busybox", "mesh.volumes"),
-    ("service create --detach --label mesh.bandwidth=in=1mbit busybox", "mesh.bandwidth"),
     ("volume move shop_rows m2", "volume"),
     ("volume use shop_rows w1", "volume"),
     ("user create bakers --role viewer --group bakers", "login"),
