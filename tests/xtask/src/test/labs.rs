@@ -76,6 +76,8 @@ impl Labs {
         let mut labs = Command::new(&self.test);
         labs.current_dir("tests").arg("--exact").args(cases);
         labs.env("MESH_BIN_DIR", &self.binaries).env(NOTES, &notes);
+        // Cases find files of the repository by this variable, which would name xtask here.
+        labs.env("CARGO_MANIFEST_DIR", path::absolute("tests")?);
         labs.envs(report.timeline.environment()).envs(scope.lab_variables.clone());
         // This variable lets `cargo test` skip the labs. Here it would make them pass unseen.
         labs.env_remove("MESH_TESTS_NO_LABS");
