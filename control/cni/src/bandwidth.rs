@@ -1,6 +1,6 @@
 //! Reads the capability `bandwidth`, and the configuration's key of that name.
 
-use mesh_types::bandwidth::{Bandwidth, Rate};
+use mesh_types::bandwidth::{Bandwidth, BandwidthError, Rate};
 use serde::Deserialize;
 
 use crate::failure::{Code, Failure};
@@ -29,8 +29,8 @@ impl Rates {
         check_burst("egressBurst", self.egress_burst)?;
 
         let mut limit = Bandwidth::default();
-        limit.inbound = rate("ingressRate", self.ingress)?;
-        limit.outbound = rate("egressRate", self.egress)?;
+        limit.inbound = rate("ingressRate", self.ingress, Rate::inbound_from_bits)?;
+        limit.outbound = rate("egressRate", self.egress, Rate::from_bits)?;
         Ok(limit)
     }
 }
@@ -47,12 +47,16 @@ fn check_burst(key: &str, bits: u64) -> Result<(), Failure> {
     )))
 }
 
-fn rate(key: &str, bits: u64) -> Result<Option<Rate>, Failure> {
+fn rate(
+    key: &str,
+    bits: u64,
+    convert: fn(u64) -> Result<Rate, BandwidthError>,
+) -> Result<Option<Rate>, Failure> {
     if bits == 0 {
         return Ok(None);
     }
 
-    match Rate::from_bits(bits) {
+    match convert(bits) {
         Ok(rate) => Ok(Some(rate)),
         Err(why) => Err(Code::Unsupported.error(format!("\"{key}\" in bandwidth: {why}"))),
     }

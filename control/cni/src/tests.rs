@@ -44,6 +44,7 @@ fn an_error_has_its_code_and_names_the_bad_input() {
         (add, json!({"bandwidth": {"ingressBurst": 80_000}}), 2, "ingressBurst"),
         (add, json!({"runtimeConfig": {"bandwidth": {"EgressBurst": 1}}}), 2, "egressBurst"),
         (add, json!({"bandwidth": {"egressBurst": i32::MAX}}), 11, "meshd does not answer"),
+        (add, json!({"bandwidth": {"ingressRate": 499_000}}), 2, "ingressRate"),
         (add, json!({"runtimeConfig": {"ips": ["10.0.0.2", "10.0.0.3"]}}), 2, "one address"),
         (add, mapping("protocol", "dccp"), 2, "dccp"),
         (add, mapping("protocol", "SCTP"), 11, "meshd does not answer"),

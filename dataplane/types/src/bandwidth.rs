@@ -15,6 +15,8 @@ pub const OUTBOUND_QUEUE: &str = "mesh-out";
 
 /// Below this range, a few packets queue for seconds. Above it, the bytes exceed 32 bits.
 const BITS_PER_SECOND: RangeInclusive<u64> = 100_000..=32_000_000_000;
+/// The inbound queue must hold a datagram of 64 KiB, which takes a second at this rate.
+const INBOUND_BITS_MIN: u64 = 500_000;
 /// The units of `tc`. `bit` comes last, because the others end with it.
 const UNITS: [(&str, f64); 4] = [("gbit", 1e9), ("mbit", 1e6), ("kbit", 1e3), ("bit", 1.0)];
 
@@ -35,7 +37,9 @@ pub enum BandwidthError {
     #[error("{} is not a rate: write a number with kbit, mbit or gbit, like 20mbit", quoted(.0))]
     Rate(String),
     /// A rate is too low or too high.
-    #[error("{0} bit/s is out of range: use 100kbit to 32gbit")]
+    #[error(
+        "{0} bit/s is out of range: use at least 100kbit out or 500kbit in, and at most 32gbit"
+    )]
     Range(u64),
 }
 
@@ -54,6 +58,21 @@ impl Rate {
             Some(bytes) if BITS_PER_SECOND.contains(&bits) => Ok(Self(bytes)),
             _ => Err(BandwidthError::Range(bits)),
         }
+    }
+
+    /// Like [`Self::from_bits`], for what a task receives.
+    ///
+    /// # Errors
+    /// The rate is out of range.
+    pub fn inbound_from_bits(bits: u64) -> Result<Self, BandwidthError> {
+        if bits < INBOUND_BITS_MIN {
+            return Err(BandwidthError::Range(bits));
+        }
+        Self::from_bits(bits)
+    }
+
+    fn bits(self) -> u64 {
+        u64::from(self.bytes()) * 8
     }
 
     /// The bytes per second.
@@ -118,7 +137,8 @@ impl FromStr for Bandwidth {
         for item in text.split(',') {
             match item.trim().split_once('=') {
                 Some(("in", rate)) if limit.inbound.is_none() => {
-                    limit.inbound = Some(rate.parse()?);
+                    let rate: Rate = rate.parse()?;
+                    limit.inbound = Some(Rate::inbound_from_bits(rate.bits())?);
                 }
                 Some(("out", rate)) if limit.outbound.is_none() => {
                     limit.outbound = Some(rate.parse()?);
@@ -136,7 +156,7 @@ impl fmt::Display for Bandwidth {
 
         for (direction, rate) in [("out", self.outbound), ("in", self.inbound)] {
             let Some(rate) = rate else { continue };
-            write!(f, "{separator}{direction}={}bit", u64::from(rate.bytes()) * 8)?;
+            write!(f, "{separator}{direction}={}bit", rate.bits())?;
             separator = ",";
         }
         Ok(())
@@ -162,9 +182,10 @@ mod tests {
     #[test]
     fn an_unclear_limit_is_refused() {
         let items = ["", "20mbit", "up=1mbit", "in=1mbit,", "in=1mbit,in=2mbit"];
-        let rates = ["in=20", "in=20mbps", "in=-1mbit", "in=nanbit", "in=99kbit", "in=33gbit"];
+        let rates = ["in=20", "in=20mbps", "in=-1mbit", "in=nanbit"];
+        let ranges = ["out=99kbit", "in=499kbit", "in=33gbit"];
 
-        for text in items.into_iter().chain(rates) {
+        for text in items.into_iter().chain(rates).chain(ranges) {
             assert!(text.parse::<Bandwidth>().is_err(), "{text}");
         }
     }
