@@ -1,8 +1,8 @@
 //! Bandwidth limits of services, standalone containers and CNI, measured with iperf3.
 
 use std::{
-    io::Read as _,
-    net::{IpAddr, TcpListener, UdpSocket},
+    io::{Read as _, Write as _},
+    net::{IpAddr, Shutdown, TcpListener, TcpStream, UdpSocket},
     path::Path,
     thread,
     time::Duration,
@@ -23,7 +23,8 @@ use crate::cluster::{Cluster, SOON, Task, WHOAMI, eventually};
 group!("bandwidth": one_limit_holds_on_every_path, a_limit_changes_and_is_repaired_in_place,
     a_flood_is_counted_and_starves_no_lookup, a_limit_that_cannot_hold_says_why,
     a_container_has_the_limit_of_its_label, cni_sets_and_removes_a_limit,
-    the_largest_datagram_passes_a_low_limit, a_job_sends_its_last_data_after_its_exit);
+    the_largest_datagram_passes_a_low_limit, a_job_sends_its_last_data_after_its_exit,
+    a_task_that_sends_its_last_data_is_not_checked_or_called);
 
 const LABEL: &str = "mesh.bandwidth=out=20mbit,in=50mbit";
 const OUT: f64 = 20.0;
@@ -256,14 +257,46 @@ fn a_job_sends_its_last_data_after_its_exit(c: &Cluster) -> Result<()> {
     let options = ["--name=job", "--mode=replicated-job", "--label=mesh.bandwidth=out=1mbit"];
     c.create(&options, &["bash", "-c", "head -c 300000 /dev/zero >/dev/tcp/198.51.100.7/7100"])?;
 
-    let (mut stream, _) = eventually("the job's connection", SOON, || Ok(listener.accept()?))?;
+    let (stream, _) = eventually("the job's connection", SOON, || Ok(listener.accept()?))?;
+    check_delivery(c, "job", stream, 300_000)
+}
+
+fn a_task_that_sends_its_last_data_is_not_checked_or_called(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let server = start_peer(c)?;
+    let peer = netns(c, &server)?;
+    let listener = Lab::inside_netns(&peer, || Ok(TcpListener::bind("0.0.0.0:7100")?))?;
+    listener.set_nonblocking(true)?;
+
+    // The program echoes its input and exits, and the echo takes seconds to leave.
+    let create = "service create --detach --name slow --network app --restart-condition none \
+        --label mesh.bandwidth=out=100kbit --constraint node.hostname==w1 --health-cmd true \
+        --health-interval 50ms --health-retries 1 --drain-timeout 0s --stop-grace-period 1s";
+    let echo = format!("busybox nc {} 7100 -e busybox cat", server.addresses["app"]);
+    c.meshctl("m1", &format!("{create} busybox {echo}"))?.ok()?;
+
+    let (mut stream, _) = eventually("the task's connection", SOON, || Ok(listener.accept()?))?;
+    let is_listed = "dig +short @127.0.0.11 tasks.slow | grep ^10";
+    wait_until(c, &peer, is_listed)?;
+    stream.write_all(&[0; 60_000])?;
+    stream.shutdown(Shutdown::Write)?;
+
+    wait_until(c, &peer, &format!("! {is_listed}"))?;
+    let tasks = c.tasks("slow")?;
+    ensure!(tasks[0].state == "running", "it was listed until its end: {tasks:?}");
+
+    check_delivery(c, "slow", stream, 60_000)
+}
+
+/// Checks that all of a task's data arrives, and that the task then completes.
+fn check_delivery(c: &Cluster, service: &str, mut stream: TcpStream, bytes: usize) -> Result<()> {
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
     let mut received = Vec::new();
     let end = stream.read_to_end(&mut received);
-    ensure!(end.is_ok() && received.len() == 300_000, "{} bytes, then {end:?}", received.len());
+    ensure!(end.is_ok() && received.len() == bytes, "{} bytes, then {end:?}", received.len());
 
-    eventually("the job to complete", SOON, || {
-        let tasks = c.tasks("job")?;
+    eventually("the task to complete", SOON, || {
+        let tasks = c.tasks(service)?;
         ensure!(tasks.len() == 1 && tasks[0].state == "complete", "{tasks:?}");
         Ok(())
     })

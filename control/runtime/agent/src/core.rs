@@ -122,6 +122,8 @@ struct Task {
     last_attach: Option<(Vec<EndpointLease>, Result<(), Failure>)>,
     /// The assignment's bandwidth limit has changed since the last attach began.
     has_new_limit: bool,
+    /// See [`Outcome::Flushing`].
+    is_flushing: bool,
     /// The task may have files on disk.
     has_files: bool,
     /// The task restarts under the same id, so it has output and volumes from an earlier run.
@@ -172,6 +174,7 @@ impl Task {
             attaching: None,
             last_attach: None,
             has_new_limit: false,
+            is_flushing: false,
             has_files: false,
             ran_before: false,
             busy: None,
@@ -237,7 +240,9 @@ impl Task {
             // A task that is stopping because the machine shuts down is reported as unhealthy too.
             // Even managers of older releases understand that flag, and take the task out of load
             // balancing.
-            unhealthy: self.has_health(HealthStatus::Unhealthy) || self.interrupted,
+            unhealthy: self.has_health(HealthStatus::Unhealthy)
+                || self.interrupted
+                || self.is_flushing,
             writes_volume: self.writes_volume,
             ..TaskStatus::default()
         }
@@ -447,6 +452,7 @@ impl Core {
                 }
                 return;
             }
+            Outcome::Flushing => task.report_flushing(now_ms),
             Outcome::Ended(exit) => task.ended(now_ms, &exit),
             Outcome::Terminated(exit) => task.terminated(now_ms, &exit),
             Outcome::Lost(reason) => task.lost(now_ms, reason),

@@ -25,7 +25,7 @@ use tokio::{
 
 use super::{
     AgentView, Plumber,
-    core::{Outcome, Step},
+    core::{Check, Outcome, Step},
     health_check, host_network,
     input::{self, Input},
     resolv,
@@ -44,6 +44,10 @@ const WATCH_RETRY: Duration = Duration::from_secs(1);
 pub(super) const REMOVALS_MAX: usize = 8;
 /// How often a due health check polls whether its container is still paused.
 const PAUSED_POLL: Duration = Duration::from_millis(250);
+/// The exit status of a health check that got SIGKILL.
+const KILLED: i32 = 128 + 9;
+/// A program's exit kills its health check, which the shim sees a moment before that exit.
+const EXIT_DELAY: Duration = Duration::from_millis(250);
 
 /// Runs the core's steps.
 pub(super) struct StepRunner {
@@ -73,14 +77,7 @@ impl StepRunner {
             return Outcome::Polled(sockets, Duration::ZERO);
         }
         if let Step::Check(check) = step {
-            // Wait while the container is paused. A check would be frozen with it, and would time
-            // out.
-            while self.is_standalone(task) && self.executor.is_paused(task) {
-                sleep(PAUSED_POLL).await;
-            }
-            return Outcome::Checked(Box::new(
-                health_check::run(&*self.executor, task, *check).await,
-            ));
+            return self.check(task, *check).await;
         }
         let name = step.name();
         tracing::debug!(%task, step = name, "task step");
@@ -286,14 +283,41 @@ impl StepRunner {
         }
     }
 
+    async fn check(&self, task: TaskId, check: Check) -> Outcome {
+        // Wait while the container is paused. A check would be frozen with it, and would time out.
+        while self.is_standalone(task) && self.executor.is_paused(task) {
+            sleep(PAUSED_POLL).await;
+        }
+
+        let report = health_check::run(&*self.executor, task, check).await;
+        if report.result.exit_code == KILLED {
+            sleep(EXIT_DELAY).await;
+        }
+
+        if report.result.exit_code != 0 && self.is_flushing(task) {
+            return Outcome::Flushing;
+        }
+        Outcome::Checked(Box::new(report))
+    }
+
+    fn is_flushing(&self, task: TaskId) -> bool {
+        self.executor.files(task).is_some_and(|dir| dir.is_flushing())
+    }
+
     async fn watch(&self, task: TaskId) -> Outcome {
         loop {
+            let was_flushing = self.is_flushing(task);
+            if was_flushing {
+                self.send(task, Outcome::Flushing);
+            }
+
             match self.executor.wait(task).await {
                 Ok(exit) if shutdown::is_interrupted(&*self.executor, task) => {
                     return Outcome::Terminated(exit);
                 }
                 Ok(exit) => return Outcome::Ended(exit),
                 Err(error @ ExecutorError::Lost(_)) => return Outcome::Lost(format!("{error}")),
+                Err(_) if !was_flushing && self.is_flushing(task) => {}
                 Err(error) => {
                     tracing::warn!(%task, %error, "cannot watch a task; trying again");
                     sleep(WATCH_RETRY).await;

@@ -14,6 +14,7 @@
 //! | `exit.json` | shim, by rename | [`Exit`]; once it is there, the task has ended |
 //! | `exit.json.new` | shim | nothing yet; it reserves disk space for `exit.json` |
 //! | `interrupted` | shim, `meshd shutdown` | nothing; the task was stopped for a machine's shutdown |
+//! | `flushing` | shim | nothing; the program has exited by itself, and its last data is being sent |
 //! | `log.json`, `log.json.1` | shim | output: lines of `{"log","stream","time"}`, newest file first |
 //! | `output_waited` | shim | nothing; it is touched while output waits for the CPU limit |
 //! | `shim.log` | shim | the shim's own errors |
@@ -132,6 +133,17 @@ impl TaskDir {
     #[must_use]
     pub fn is_interrupted(&self) -> bool {
         self.0.join("interrupted").exists()
+    }
+
+    pub(crate) fn mark_flushing(&self) -> io::Result<()> {
+        fs::write(self.0.join("flushing"), "")
+    }
+
+    /// Whether the program has exited by itself, with data that a bandwidth limit may hold back.
+    /// The shim announces that by closing the connections that wait for the task's end.
+    #[must_use]
+    pub fn is_flushing(&self) -> bool {
+        self.0.join("flushing").exists()
     }
 
     pub(crate) fn standalone_marker(&self) -> PathBuf {

@@ -1,4 +1,5 @@
-//! Applies a new bandwidth limit to a running task, by attaching the task again.
+//! Applies a new bandwidth limit to a running task, by attaching the task again, and reports the
+//! data that a limit holds back after the program's exit.
 
 use super::*;
 
@@ -12,6 +13,14 @@ impl Task {
             next.bandwidth = current.bandwidth;
         }
         self.has_new_limit |= next.bandwidth != current.bandwidth;
+    }
+
+    /// Takes a task whose program has exited out of load balancing, without stopping it.
+    pub(super) fn report_flushing(&mut self, now_ms: u64) {
+        if self.process == Process::Running && !self.is_standalone() {
+            self.is_flushing = true;
+            self.report_progress(now_ms, self.status.state, "exited; sending its last data");
+        }
     }
 
     /// Schedules the attach. Its end reports the task as running, so the task's start comes first.

@@ -14,6 +14,7 @@ impl Task {
                 self.netns = Some(netns);
                 self.health = check.map(Health::new);
                 self.checking = false;
+                self.is_flushing = false;
             }
             Outcome::Started(pid) => {
                 (self.process, self.interrupted) = (Process::Running, false);
@@ -27,6 +28,7 @@ impl Task {
             | Outcome::Mounted { .. }
             | Outcome::Portable(_)
             | Outcome::CutRequest
+            | Outcome::Flushing
             | Outcome::Ended(_)
             | Outcome::Terminated(_)
             | Outcome::Lost(_)

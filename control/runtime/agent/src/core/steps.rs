@@ -98,6 +98,9 @@ pub(crate) enum Outcome {
     Failed(Failure),
     /// The task has closed a connection instead of answering. This precedes [`Self::Ended`].
     CutRequest,
+    /// The program has exited, and [`Self::Ended`] follows once its last data is sent. A health
+    /// check ends with this too, and no further one is run.
+    Flushing,
     /// The watched task exited.
     Ended(Exit),
     /// The watched task exited because its shim received SIGTERM.

@@ -80,7 +80,7 @@ impl Shim {
     }
 
     /// A failed or killed program gets no time to send, so that it is replaced at once.
-    pub(super) fn phase_after_exit(&self, init: Pid, code: i32) -> Phase {
+    pub(super) fn phase_after_exit(&mut self, init: Pid, code: i32) -> Phase {
         let exit = self.exit_record(code, None);
         let is_orderly = code == 0 || (self.kill_at.is_some() && code != 128 + libc::SIGKILL);
         let is_guest = self.spec.standalone.as_ref().is_some_and(|run| run.netns.is_some());
@@ -90,9 +90,20 @@ impl Shim {
             && !self.spec.host_network
             && let Some(flush) = Flush::begin()
         {
+            if self.kill_at.is_none() {
+                self.announce_flush();
+            }
             return Phase::Flushing(init, exit, flush);
         }
         Phase::Ended(exit)
+    }
+
+    /// A daemon of any release waits again after its connection was closed.
+    fn announce_flush(&mut self) {
+        match self.dir.mark_flushing() {
+            Ok(()) => self.conns.retain(|conn| !conn.awaits_exit),
+            Err(error) => eprintln!("task shim: mark the task as flushing: {error}"),
+        }
     }
 
     pub(super) fn next_flush_poll(&self) -> Option<Instant> {
