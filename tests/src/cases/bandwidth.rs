@@ -24,7 +24,7 @@ group!("bandwidth": one_limit_holds_on_every_path, a_limit_changes_and_is_repair
     a_flood_is_counted_and_starves_no_lookup, a_limit_that_cannot_hold_says_why,
     a_container_has_the_limit_of_its_label, cni_sets_and_removes_a_limit,
     the_largest_datagram_passes_a_low_limit, a_job_sends_its_last_data_after_its_exit,
-    a_task_that_sends_its_last_data_is_not_checked_or_called);
+    a_task_that_sends_its_last_data_is_not_checked_or_called, a_limit_holds_on_a_macvlan_network);
 
 const LABEL: &str = "mesh.bandwidth=out=20mbit,in=50mbit";
 const OUT: f64 = 20.0;
@@ -71,6 +71,15 @@ fn check_rate(what: &str, limit: f64, measure: impl Fn() -> Result<f64>) -> Resu
 fn check_limits(c: &Cluster, limited: &Path, server: &str) -> Result<()> {
     check_rate(&format!("to {server}"), OUT, || measure(c, limited, server))?;
     check_rate(&format!("from {server}"), IN, || measure(c, limited, &format!("{server} -R")))
+}
+
+fn check_limits_to_outside(c: &Cluster, limited: &Path) -> Result<()> {
+    let mut outside = c.lab.exec("client", &["iperf3", "-s", "--logfile", "/dev/null"]).spawn()?;
+    let checked = check_limits(c, limited, "198.51.100.7");
+
+    outside.kill()?;
+    outside.wait()?;
+    checked
 }
 
 fn wait_unlimited(c: &Cluster, from: &Path, target: &str) -> Result<()> {
@@ -127,11 +136,7 @@ fn one_limit_holds_on_every_path(c: &Cluster) -> Result<()> {
         check_rate(target, limit, || mbits(&c.on("client", &["sh", "-c", &script])?.ok()?))?;
     }
 
-    let mut outside = c.lab.exec("client", &["iperf3", "-s", "--logfile", "/dev/null"]).spawn()?;
-    let checked = check_limits(c, &inside, "198.51.100.7");
-    outside.kill()?;
-    outside.wait()?;
-    checked?;
+    check_limits_to_outside(c, &inside)?;
 
     // The runs do not begin at the same moment, which a longer time makes up for.
     let first = format!("{} --time 3", far.addresses["app"]);
@@ -353,6 +358,25 @@ fn a_container_has_the_limit_of_its_label(c: &Cluster) -> Result<()> {
     let checked = check();
 
     c.docker("w1", "rm --force slow")?.ok()?;
+    checked
+}
+
+fn a_limit_holds_on_a_macvlan_network(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let create = "network create --driver macvlan --opt parent=eth0 --subnet 192.0.2.0/24 \
+                  --ip-range 192.0.2.128/28 lan";
+    c.docker("w1", create)?.ok()?;
+
+    let check = || -> Result<()> {
+        let run = format!("run -d --name slow --label {LABEL} --network lan busybox sleep 600");
+        c.docker("w1", &run)?.ok()?;
+        let pid = c.docker("w1", "inspect --format {{.State.Pid}} slow")?.ok()?;
+        check_limits_to_outside(c, Path::new(&format!("/proc/{}/ns/net", pid.trim())))
+    };
+    let checked = check();
+
+    c.docker("w1", "rm --force slow")?.ok()?;
+    c.docker("w1", "network rm lan")?.ok()?;
     checked
 }
 
