@@ -65,6 +65,8 @@ pub enum CaptureEvent {
 pub struct CaptureReport {
     /// Whether no task was missed and no packet dropped.
     pub complete: bool,
+    /// If a complete capture has filled its file, the time from which packets may be missing.
+    pub complete_before: Option<String>,
     /// Whether the manager had no quorum at the end, and so may not know all tasks.
     pub without_quorum: bool,
     /// What ended the capture.

@@ -82,6 +82,11 @@ pub(crate) async fn run(client: &Client, args: CaptureArgs) -> Result<()> {
         Some(format) => object(&report, format)?,
         None => summarize(&report),
     }
+    if let Some(time) = &report.complete_before {
+        note(format!(
+            "The file is full. It has all packets before {time}, and may lack later ones."
+        ));
+    }
     check_complete(&report)
 }
 

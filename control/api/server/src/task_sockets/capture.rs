@@ -6,6 +6,7 @@ use axum::{
     extract::{Path, Request, State},
     response::Response,
 };
+use jiff::Timestamp;
 use mesh_api::{CaptureEnd, CaptureRequest};
 use mesh_types::{
     TaskId,
@@ -159,6 +160,7 @@ impl Capture {
                 Some((task, item)) = items.recv() => {
                     recording.receive(task, item, began.elapsed() < START_UP);
                     if recording.is_full() {
+                        recording.cut_at(Timestamp::now().as_microsecond().unsigned_abs());
                         self.stop(CaptureEnd::Size);
                     }
                     continue;

@@ -2,6 +2,7 @@
 
 use std::{mem, time::Duration};
 
+use jiff::Timestamp;
 use mesh_types::task_socket::Packet;
 use pcap_file::{
     DataLink,
@@ -24,13 +25,22 @@ pub(super) struct Pcapng {
     max_bytes: u64,
     taken_bytes: u64,
     newest_us: u64,
+    cut_us: Option<u64>,
     is_full: bool,
 }
 
 impl Pcapng {
     pub(super) fn new(snap_length: u32, max_bytes: u64) -> Result<Self, PcapNgWriteError> {
         let writer = PcapNgWriter::new(Vec::new())?;
-        Ok(Self { writer, snap_length, max_bytes, taken_bytes: 0, newest_us: 0, is_full: false })
+        Ok(Self {
+            writer,
+            snap_length,
+            max_bytes,
+            taken_bytes: 0,
+            newest_us: 0,
+            cut_us: None,
+            is_full: false,
+        })
     }
 
     /// How many interfaces there are, which is also the id of the next.
@@ -77,6 +87,16 @@ impl Pcapng {
     /// The time of the file's newest packet.
     pub(super) fn newest_us(&self) -> u64 {
         self.newest_us
+    }
+
+    /// Notes that the file may lack packets from this time on.
+    pub(super) fn cut_at(&mut self, time_us: u64) {
+        self.cut_us = Some(self.cut_us.map_or(time_us, |cut_us| cut_us.min(time_us)));
+    }
+
+    /// The time before which no packet was left out for lack of room.
+    pub(super) fn cut_time(&self) -> Option<Timestamp> {
+        Timestamp::from_microsecond(i64::try_from(self.cut_us?).ok()?).ok()
     }
 
     /// Adds a block whole or not at all.

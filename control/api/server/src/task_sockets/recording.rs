@@ -22,7 +22,8 @@ const TASKS_MAX: usize = 1024;
 const INTERFACES_MAX: u32 = 16_384;
 /// The longest reason and the longest name of a link. The report must fit into one frame.
 const TEXT_MAX: usize = 300;
-/// Streams never arrive quite in step, so the last moment of a full file may lack some packets.
+/// Streams never arrive quite in step, so a full file is complete only up to a time before its
+/// newest packet. A packet that is missing from further back than this counts as dropped.
 const LAG_MAX_US: u64 = 1_000_000;
 
 pub(super) struct Recording {
@@ -43,6 +44,8 @@ struct Part {
     stream: Stream,
     has_started: bool,
     was_captured: bool,
+    /// The time of the first packet in the latest batch.
+    batch_start_us: u64,
     /// The file's interface for each link's index.
     interfaces: BTreeMap<u32, u32>,
 }
@@ -171,7 +174,10 @@ impl Recording {
                     self.file.add_interface(&name, &description, is_ethernet).is_ok()
                 }
                 Ok(SocketNotice::Dropped(packets)) => {
-                    if !self.file.is_full() {
+                    if self.file.is_full() {
+                        // The notice has no time, but the latest batch began before the loss.
+                        part.leave_out(&mut self.file, part.batch_start_us, packets);
+                    } else {
                         part.summary.dropped += u64::from(packets);
                     }
                     true
@@ -186,6 +192,11 @@ impl Recording {
 
     pub(super) fn is_full(&self) -> bool {
         self.file.is_full()
+    }
+
+    /// Notes when the capture stops because the file is full.
+    pub(super) fn cut_at(&mut self, time_us: u64) {
+        self.file.cut_at(time_us);
     }
 
     /// Adds the report, once all streams are closed.
@@ -205,6 +216,10 @@ impl Recording {
         report.without_quorum = !has_quorum;
         report.complete =
             has_quorum && end != CaptureEnd::Tasks && report.tasks.iter().all(is_whole);
+        if report.complete {
+            report.complete_before = self.file.cut_time().map(|time| format!("{time:.6}"));
+        }
+
         report.ended_by = if self.is_full() { CaptureEnd::Size } else { end };
         report.bytes = self.file.size();
         self.events.push(CaptureEvent::Ended(report));
@@ -248,16 +263,31 @@ impl Part {
 
     /// Returns `None` if the batch is invalid.
     fn add_packets(&mut self, file: &mut Pcapng, mut batch: &[u8]) -> Option<()> {
+        let mut start = batch;
+        if let Some(first) = Packet::decode(&mut start) {
+            self.batch_start_us = first.time_us;
+        }
+
         while !batch.is_empty() {
             let packet = Packet::decode(&mut batch)?;
             file.add_packet(*self.interfaces.get(&packet.link)?, &packet).ok()?;
-            if !file.is_full() {
+
+            if file.is_full() {
+                self.leave_out(file, packet.time_us, 1);
+            } else {
                 self.summary.packets += 1;
-            } else if file.newest_us().saturating_sub(packet.time_us) > LAG_MAX_US {
-                self.summary.dropped += 1;
             }
         }
         Some(())
+    }
+
+    /// Accounts for packets that the full file lacks, none of them older than `time_us`.
+    fn leave_out(&mut self, file: &mut Pcapng, time_us: u64, packets: u32) {
+        file.cut_at(time_us);
+
+        if file.newest_us().saturating_sub(time_us) > LAG_MAX_US {
+            self.summary.dropped += u64::from(packets);
+        }
     }
 }
 

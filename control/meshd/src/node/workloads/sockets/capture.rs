@@ -113,16 +113,20 @@ impl Sender<'_> {
     async fn send_waiting(&mut self) -> Result<()> {
         loop {
             let batch = self.receive_batch().await?;
-
             let dropped = self.socket.take_lost()?;
+            let is_drained = batch.is_empty();
+
+            // The manager dates a loss by the batch before its notice.
+            if !is_drained {
+                self.output.send(&ExecOutput::Stdout(batch.into())).await?;
+            }
             if dropped > 0 {
                 self.notify(SocketNotice::Dropped(dropped)).await?;
             }
-            if batch.is_empty() {
+
+            if is_drained {
                 return Ok(());
             }
-
-            self.output.send(&ExecOutput::Stdout(batch.into())).await?;
             yield_now().await;
         }
     }
