@@ -32,6 +32,8 @@ pub struct CaptureRequest {
     pub port: Option<u16>,
     /// Selects packets from or to this address.
     pub host: Option<IpAddr>,
+    /// The port to which a remote client has connected. It cannot be selected on a host's network.
+    pub via_port: Option<u16>,
 }
 
 impl Default for CaptureRequest {
@@ -42,6 +44,7 @@ impl Default for CaptureRequest {
             snap_length: SNAP_LENGTH_MAX,
             port: None,
             host: None,
+            via_port: None,
         }
     }
 }

@@ -73,6 +73,15 @@ impl Host {
         Self { transport: Transport::Login { name, port, ca }, url, source: "--addr".to_owned() }
     }
 
+    /// The TCP port of a remote host.
+    pub(crate) fn port(&self) -> Option<u16> {
+        match &self.transport {
+            Transport::Unix(_) => None,
+            Transport::Tls { port, .. } | Transport::Login { port, .. } => Some(*port),
+            Transport::Ssh(ssh) => Some(ssh.port),
+        }
+    }
+
     /// Opens a connection.
     pub(crate) async fn connect(&self) -> Result<Box<dyn Stream>> {
         let stream: Result<Box<dyn Stream>> = match &self.transport {

@@ -9,9 +9,15 @@ use tokio::process::Command;
 
 use super::{Stream, split};
 
-/// The arguments of `ssh` for one host.
+const DEFAULT_PORT: u16 = 22;
+
+/// How `ssh` reaches one host.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Ssh(Vec<String>);
+pub(crate) struct Ssh {
+    arguments: Vec<String>,
+    /// If the URL has no port, the user's configuration of `ssh` may choose another than this.
+    pub(super) port: u16,
+}
 
 impl Ssh {
     /// Parses `[USER@]HOST[:PORT][/SOCKET]`.
@@ -33,7 +39,7 @@ impl Ssh {
         }
         let flag = if socket.is_empty() { String::new() } else { format!(" -H unix:///{socket}") };
         arguments.extend(["--".to_owned(), host, format!("meshctl{flag} system dial-stdio")]);
-        Some(Self(arguments))
+        Some(Self { arguments, port: port.unwrap_or(DEFAULT_PORT) })
     }
 
     /// Starts `ssh`, which prints its own errors, and exits when the connection is closed.
@@ -41,7 +47,7 @@ impl Ssh {
         let (local, child_end) = UnixStream::pair()?;
         let child_end = OwnedFd::from(child_end);
         Command::new("ssh")
-            .args(&self.0)
+            .args(&self.arguments)
             .stdin(child_end.try_clone()?)
             .stdout(child_end)
             .spawn()?;
@@ -62,7 +68,7 @@ mod tests {
 
     #[test]
     fn a_url_becomes_arguments_and_never_code() {
-        let line = |text| Ssh::parse(text).map(|ssh| ssh.0[2..].join(" "));
+        let line = |text| Ssh::parse(text).map(|ssh| ssh.arguments[2..].join(" "));
         assert_eq!(line("m1").unwrap(), "-- m1 meshctl system dial-stdio");
         assert_eq!(
             line("ann@[2001:db8::1]:2222/run/m.sock").unwrap(),

@@ -130,6 +130,7 @@ async fn capture(
     request.snap_length = args.snap_length;
     request.port = args.port;
     request.host = args.host;
+    request.via_port = client.host().port();
 
     let path = format!("/mesh/service/{}/capture", escape(&args.service_or_task));
     let (reader, mut writer) = tokio::select! {

@@ -29,7 +29,7 @@ const LAG_MAX_US: u64 = 1_000_000;
 pub(super) struct Recording {
     scope: Scope,
     access: Access,
-    has_port: bool,
+    request: CaptureRequest,
     /// The tasks whose programs had started before the capture.
     earlier: BTreeSet<TaskId>,
     tasks: BTreeMap<TaskId, Part>,
@@ -65,8 +65,7 @@ impl Recording {
         access: Access,
         request: &CaptureRequest,
     ) -> Result<Self, ApiError> {
-        let has_port = request.port.is_some();
-        scope.live_tasks(store).try_for_each(|task| check_filter(task, has_port))?;
+        scope.live_tasks(store).try_for_each(|task| check_filter(store, task, request))?;
 
         let live = scope.live_tasks(store).count();
         if live == 0 && scope.only.is_some() {
@@ -80,7 +79,7 @@ impl Recording {
         Ok(Self {
             scope,
             access,
-            has_port,
+            request: *request,
             earlier: scope.tasks(store).filter(|it| has_started(it)).map(|it| it.id).collect(),
             tasks: BTreeMap::new(),
             file: file.map_err(|error| ApiError::internal(error.to_string()))?,
@@ -111,7 +110,7 @@ impl Recording {
             }
 
             let admitted = if open + wanted.len() < STREAMS_MAX {
-                check_task(store, &self.access, task).and(check_filter(task, self.has_port))
+                check_task(store, &self.access, task).and(check_filter(store, task, &self.request))
             } else {
                 Err(too_many_tasks())
             };
@@ -295,14 +294,29 @@ fn has_started(task: &Task) -> bool {
     task.running.is_some() || task.status.pid.is_some() || task.status.exit_code.is_some()
 }
 
-fn check_filter(task: &Task, has_port: bool) -> Result<(), ApiError> {
-    if task.spec.host_network && !has_port {
-        return Err(ApiError::bad_request(format!(
-            "task {} is on the host's network, where a capture would capture itself: add --port",
-            task.name()
-        )));
+/// A capture that selects its own stream would feed itself until the file is full.
+fn check_filter(store: &Store, task: &Task, request: &CaptureRequest) -> Result<(), ApiError> {
+    if !task.spec.host_network {
+        return Ok(());
     }
-    Ok(())
+
+    let remedy = match request.port {
+        None => "add --port".to_owned(),
+        Some(port) if request.via_port == Some(port) || is_rpc_port(store, port) => {
+            format!("port {port} carries its stream, so choose another --port")
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(ApiError::bad_request(format!(
+        "task {} is on the host's network, where a capture would capture itself: {remedy}",
+        task.name()
+    )))
+}
+
+/// The managers' ports count too, since they carry the tunnels to nodes behind NAT.
+fn is_rpc_port(store: &Store, port: u16) -> bool {
+    let mut addresses = store.nodes.values().flat_map(|node| [node.address, node.gossip_address()]);
+    addresses.any(|address| address.port() == port)
 }
 
 fn too_many_tasks() -> ApiError {
