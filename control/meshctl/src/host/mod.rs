@@ -2,7 +2,7 @@
 
 mod choose;
 pub(crate) mod context;
-mod ssh;
+pub(crate) mod ssh;
 pub(crate) mod tls;
 
 use std::{fmt, path::PathBuf};

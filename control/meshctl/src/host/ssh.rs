@@ -3,13 +3,26 @@
 use std::{
     io,
     os::{fd::OwnedFd, unix::net::UnixStream},
+    time::Duration,
 };
 
-use tokio::process::Command;
+use nix::{
+    sys::signal::{SigHandler, SigSet, Signal, kill, signal},
+    unistd::Pid,
+};
+use parking_lot::Mutex;
+use tokio::{
+    process::{Child, Command},
+    time::timeout,
+};
 
 use super::{Stream, split};
 
 const DEFAULT_PORT: u16 = 22;
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The processes that have started since [`shield_from_ctrl_c`], if that was called.
+static SHIELDED: Mutex<Option<Vec<Child>>> = Mutex::new(None);
 
 /// How `ssh` reaches one host.
 #[derive(Debug, PartialEq, Eq)]
@@ -46,14 +59,51 @@ impl Ssh {
     pub(super) fn connect(&self) -> io::Result<Box<dyn Stream>> {
         let (local, child_end) = UnixStream::pair()?;
         let child_end = OwnedFd::from(child_end);
-        Command::new("ssh")
-            .args(&self.arguments)
-            .stdin(child_end.try_clone()?)
-            .stdout(child_end)
-            .spawn()?;
+        let mut command = Command::new("ssh");
+        command.args(&self.arguments).stdin(child_end.try_clone()?).stdout(child_end);
+
+        if let Some(shielded) = SHIELDED.lock().as_mut() {
+            ignore_ctrl_c(&mut command);
+            shielded.push(command.spawn()?);
+        } else {
+            command.spawn()?;
+        }
+
         local.set_nonblocking(true)?;
         Ok(Box::new(tokio::net::UnixStream::from_std(local)?))
     }
+}
+
+/// Lets later connections outlive Ctrl-C, which a terminal sends to `ssh` too. In a process group
+/// of its own, `ssh` could not ask for a password.
+pub(crate) fn shield_from_ctrl_c() {
+    SHIELDED.lock().get_or_insert_default();
+}
+
+/// Ends the processes that Ctrl-C did not reach. One that asks for a password needs a moment to
+/// restore the terminal.
+pub(crate) async fn end_shielded() {
+    let shielded = SHIELDED.lock().take();
+
+    for mut child in shielded.unwrap_or_default() {
+        let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()) else { continue };
+        let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
+        let _ = timeout(EXIT_TIMEOUT, child.wait()).await;
+    }
+}
+
+/// The signal is both ignored and blocked: the client of a `ControlMaster` handles even an ignored
+/// signal, and the shell of a `ProxyCommand` may clear the mask.
+#[allow(unsafe_code, reason = "pre_exec")]
+fn ignore_ctrl_c(command: &mut Command) {
+    let ignore = || -> io::Result<()> {
+        // SAFETY: ignoring a signal installs no handler, and the previous one is not used.
+        unsafe { signal(Signal::SIGINT, SigHandler::SigIgn) }?;
+        Ok(SigSet::from(Signal::SIGINT).thread_block()?)
+    };
+
+    // SAFETY: the closure allocates nothing, and calls only async-signal-safe functions.
+    unsafe { command.pre_exec(ignore) };
 }
 
 /// Whether a word means nothing special to a shell or to an option parser.

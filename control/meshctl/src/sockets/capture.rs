@@ -24,6 +24,7 @@ use super::{
 use crate::{
     client::{Client, escape},
     flags::long_duration,
+    host::ssh,
     interrupt::Interrupted,
     output::{ObjectFormat, memory_size, note, object, outlive_reader, warning},
     service::resources::bytes,
@@ -73,7 +74,14 @@ pub(crate) async fn run(client: &Client, args: CaptureArgs) -> Result<()> {
 
     let signals = Signals::watch()?;
     let mut file = CaptureFile::create(&args.write)?;
+
+    // The last packets and the report arrive after Ctrl-C.
+    ssh::shield_from_ctrl_c();
     let captured = capture(client, &args, &mut file, signals).await;
+    if captured.is_err() {
+        ssh::end_shielded().await;
+    }
+
     let closed = file.close();
     let report = captured?;
     closed?;
