@@ -1,6 +1,6 @@
 //! Captures the packets of all links of a network namespace, also of those that come later.
 
-#![allow(unsafe_code, reason = "an ioctl names a link of the socket's namespace")]
+#![allow(unsafe_code, reason = "nix can neither name a socket's links nor read its filter")]
 
 mod filter;
 
@@ -11,8 +11,10 @@ use std::{
     os::fd::AsRawFd as _,
 };
 
+use mesh_types::bandwidth::is_queue;
 use nix::{
     errno::Errno,
+    net::if_::if_nameindex,
     sys::{
         socket::{ControlMessageOwned, LinkAddr, MsgFlags, recvmsg, setsockopt, sockopt},
         time::{TimeVal, TimeValLike as _},
@@ -23,6 +25,8 @@ use crate::{PacketSocket, probing::set};
 
 /// The kernel doubles this for its own bookkeeping.
 const RECEIVE_BUFFER: usize = 2 << 20;
+/// The kernel's `BPF_MAXINSNS`.
+const STEPS_MAX: libc::socklen_t = 4096;
 
 /// What the kernel knows about a captured packet.
 #[derive(Debug, Clone, Copy)]
@@ -41,7 +45,8 @@ pub struct Captured {
 }
 
 impl PacketSocket {
-    /// Captures the packets from or to `port` and `host` in the calling thread's namespace.
+    /// Captures the packets from or to `port` and `host` in the calling thread's namespace. The
+    /// queues of a limit on bandwidth are skipped, if they exist already.
     ///
     /// # Errors
     /// Fails if permission is denied.
@@ -50,6 +55,12 @@ impl PacketSocket {
         let socket = Self::open(0, 0)?;
         socket.set_filter(filter::selecting(port, host))?;
         setsockopt(&socket, sockopt::ReceiveTimestamp, &true)?;
+
+        for link in &if_nameindex()? {
+            if link.name().to_str().is_ok_and(is_queue) {
+                socket.skip_link(link.index())?;
+            }
+        }
 
         // In a user namespace, the host's maximum cannot be exceeded.
         if setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER).is_err() {
@@ -66,6 +77,37 @@ impl PacketSocket {
     /// See setsockopt(2).
     pub fn stop_capture(&self) -> io::Result<()> {
         self.set_filter(vec![filter::REJECT])
+    }
+
+    /// Captures no further packets of a link, so that they take no room and never count as lost.
+    /// A capture that has stopped stays so.
+    ///
+    /// # Errors
+    /// Fails if the filter has become too long for the kernel.
+    pub fn skip_link(&self, index: u32) -> io::Result<()> {
+        let mut steps = filter::skipping(index);
+        steps.extend(self.current_filter()?);
+        self.set_filter(steps)
+    }
+
+    fn current_filter(&self) -> io::Result<Vec<libc::sock_filter>> {
+        let mut steps = vec![filter::REJECT; STEPS_MAX as usize];
+        let mut count = STEPS_MAX;
+
+        // SAFETY: the length of this option counts steps, and `steps` has room for that many.
+        let result = unsafe {
+            libc::getsockopt(
+                self.as_raw_fd(),
+                libc::SOL_SOCKET,
+                libc::SO_GET_FILTER,
+                steps.as_mut_ptr().cast(),
+                &raw mut count,
+            )
+        };
+        Errno::result(result)?;
+
+        steps.truncate(count as usize);
+        Ok(steps)
     }
 
     fn set_filter(&self, mut steps: Vec<libc::sock_filter>) -> io::Result<()> {

@@ -46,6 +46,11 @@ pub(super) fn selecting(port: Option<u16>, host: Option<IpAddr>) -> Vec<Step> {
     steps
 }
 
+/// Steps that reject a link's packets, and leave the others to the steps that follow.
+pub(super) fn skipping(link: u32) -> Vec<Step> {
+    vec![metadata(libc::SKF_AD_IFINDEX), if_equal(link, 0, 1), REJECT]
+}
+
 fn ipv4(port: Option<u16>, host: Option<IpAddr>) -> Vec<Step> {
     let mut steps = match host {
         Some(IpAddr::V4(host)) => either_end(BPF_W, [12, 16], &[host.to_bits()]),

@@ -165,6 +165,8 @@ impl Sender<'_> {
 
         if is_captured {
             self.notify(SocketNotice::Link { index, name, is_ethernet }).await?;
+        } else {
+            self.socket.skip_link(index)?;
         }
         Ok(is_captured)
     }
