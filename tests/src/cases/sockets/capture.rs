@@ -3,21 +3,27 @@
 use std::{
     fs,
     net::{IpAddr, Ipv4Addr, UdpSocket},
-    os::unix::fs::PermissionsExt as _,
+    os::unix::{fs::PermissionsExt as _, process::CommandExt as _},
+    thread::sleep,
+    time::Duration,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use jiff::Timestamp;
 use mesh_lab::Lab;
 use nix::sys::signal::Signal;
 
-use super::commands::{Capture, frozen, local};
+use super::commands::{Capture, frozen, local, remote};
 use crate::{
-    cases::{group, restart::netns},
-    cluster::{Cluster, SOON, Task, WHOAMI, any_socket, eventually, list},
+    cases::{group, restart::netns, team::user::User},
+    cluster::{Cluster, SOON, Task, WHOAMI, any_socket, eventually, field, list},
 };
 
 group!("capture": all_tasks_are_captured_and_filtered, limits_leave_a_valid_file,
-    a_full_disk_leaves_a_valid_file, a_slow_reader_gets_a_count_of_drops, a_lost_task_is_named);
+    a_full_disk_leaves_a_valid_file, a_slow_reader_gets_a_count_of_drops, a_lost_task_is_named,
+    a_node_that_answers_after_the_end_is_named, a_full_file_says_until_when_it_is_complete,
+    a_limited_task_has_each_packet_counted_once, ctrl_c_over_ssh_gives_a_report,
+    a_capture_of_its_own_stream_is_refused);
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
@@ -156,5 +162,124 @@ fn a_lost_task_is_named(c: &Cluster) -> Result<()> {
         ensure!(report["Complete"] == false && !missed.is_empty(), "{report}");
         ensure!(missed.iter().all(|task| task["Node"] == "w1"), "{report}");
     }
+    Ok(())
+}
+
+fn a_node_that_answers_after_the_end_is_named(c: &Cluster) -> Result<()> {
+    c.web("--constraint node.hostname==w2")?;
+    let task = c.wait_running("web", 1)?.remove(0);
+
+    let mut capture = frozen(c, "w2", || {
+        let capture = Capture::start(c, local(c), "--duration 1s web", 0)?;
+        capture.wait_for_bytes(1)?;
+        flood(c, &task, 1)?;
+
+        // Nothing shows that the duration has passed while the manager waits for the node.
+        sleep(Duration::from_millis(1500));
+        Ok(capture)
+    })?;
+
+    let report = capture.report()?;
+    ensure!(report["Complete"] == false, "{report}");
+    capture.process.wait_for("on w2: its capture began late", 1)
+}
+
+fn a_full_file_says_until_when_it_is_complete(c: &Cluster) -> Result<()> {
+    c.web("--mode global")?;
+    let tasks = c.wait_running("web", 3)?;
+    let on = |node: &str| tasks.iter().find(|task| task.node == node).context("no task");
+
+    // The oldest packet waits on w2 while those of m1 fill the file.
+    let fill = |lag: Duration| -> Result<_> {
+        let mut capture = Capture::start(c, local(c), "--max-size 2k -s 99 --port 9 web", 3)?;
+        let sent = frozen(c, "w2", || {
+            let before = Timestamp::now();
+            flood(c, on("w2")?, 1)?;
+            let after = Timestamp::now();
+
+            sleep(lag);
+            flood(c, on("m1")?, 50)?;
+            capture.wait_for_bytes(1905)?;
+            Ok(before..=after)
+        })?;
+        Ok((capture.report()?, sent))
+    };
+
+    let (report, _) = fill(Duration::from_millis(1100))?;
+    let is_named =
+        list(&report["Tasks"]).iter().any(|task| task["Node"] == "w2" && task["Dropped"] == 1);
+    ensure!(report["Complete"] == false && is_named, "{report}");
+
+    let (report, sent) = fill(Duration::ZERO)?;
+    let stated: Timestamp = field(&report, "CompleteBefore")?.parse()?;
+    ensure!(sent.contains(&stated), "the missing packet is from {sent:?}: {report}");
+    Ok(())
+}
+
+fn a_limited_task_has_each_packet_counted_once(c: &Cluster) -> Result<()> {
+    const SENT: u64 = 15_000;
+    const DATAGRAM: [u8; 1200] = [0; 1200];
+    c.web("--replicas 2 --constraint node.hostname==m1")?;
+    let tasks = c.wait_running("web", 2)?;
+    let start = || Capture::start(c, local(c), &format!("--port 9 {}", tasks[0].id), 1);
+
+    let before_limit = start()?;
+    c.meshctl("m1", "service update --detach --label-add mesh.bandwidth=out=30gbit web")?.ok()?;
+    eventually("the queue", SOON, || {
+        let show = ["sh", "-c", "tc filter show dev eth0 egress | grep mesh-out"];
+        c.in_task(&tasks[0].id, &show)?.ok()
+    })?;
+    let captures = [before_limit, start()?];
+
+    let peer = tasks[1].addresses_on("app")?[0];
+    let socket = socket_in(c, &tasks[0], peer)?;
+    socket.send_to(&DATAGRAM, (peer, 9))?;
+    for capture in &captures {
+        capture.wait_for_bytes(DATAGRAM.len() as u64)?;
+        capture.signal(Signal::SIGSTOP)?;
+    }
+    for _ in 1..SENT {
+        socket.send_to(&DATAGRAM, (peer, 9))?;
+    }
+
+    for mut capture in captures {
+        capture.signal(Signal::SIGCONT)?;
+        let report = capture.interrupt()?;
+        let count = |key: &str| report["Tasks"][0][key].as_u64().unwrap_or(0);
+        ensure!(count("Dropped") > 0 && count("Packets") + count("Dropped") == SENT, "{report}");
+    }
+    Ok(())
+}
+
+fn ctrl_c_over_ssh_gives_a_report(c: &Cluster) -> Result<()> {
+    c.web("")?;
+    let task = c.wait_running("web", 1)?.remove(0);
+
+    let user = User::unknown(c, "sam")?;
+    let url = format!("ssh://m1.invalid{}", c.lab.places().socket("m1").display());
+    let mut meshctl = local(c);
+    meshctl.env("PATH", user.path_with_ssh()?).args(["-H", &url]).process_group(0);
+
+    let mut capture = Capture::start(c, meshctl, "--port 9 web", 1)?;
+    flood(c, &task, 5)?;
+    capture.press_ctrl_c()?;
+
+    let report = capture.report()?;
+    ensure!(report["Complete"] == true && report["Tasks"][0]["Packets"] == 5, "{report}");
+    Ok(())
+}
+
+fn a_capture_of_its_own_stream_is_refused(c: &Cluster) -> Result<()> {
+    c.service("--name agent --network host --mode global", "sleep 1d")?;
+    c.wait_running("agent", 3)?;
+    let admin = User::create(c, "eve", "--role admin")?;
+
+    for port in [2376, 2377, 7946] {
+        let line = format!("capture --duration 1s --max-size 1k -w - --port {port} agent");
+        admin.run("meshctl", &line, "")?.refused(&["carries its stream"])?;
+    }
+
+    let report = Capture::start(c, remote(c, &admin), "--port 9 agent", 3)?.interrupt()?;
+    ensure!(report["Complete"] == true, "{report}");
     Ok(())
 }

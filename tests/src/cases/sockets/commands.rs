@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use nix::{
-    sys::signal::{Signal, kill},
+    sys::signal::{Signal, kill, killpg},
     unistd::Pid,
 };
 use serde_json::Value;
@@ -145,6 +145,19 @@ impl Capture {
 
     pub(super) fn signal(&self, signal: Signal) -> Result<()> {
         Ok(kill(Pid::from_raw(i32::try_from(self.process.child.id())?), signal)?)
+    }
+
+    /// Signals the whole process group, as a terminal does. The command must lead one.
+    pub(super) fn press_ctrl_c(&self) -> Result<()> {
+        Ok(killpg(Pid::from_raw(i32::try_from(self.process.child.id())?), Signal::SIGINT)?)
+    }
+
+    pub(super) fn wait_for_bytes(&self, bytes: u64) -> Result<()> {
+        eventually("the file to grow", SOON, || {
+            let length = fs::metadata(self.file())?.len();
+            ensure!(length >= bytes, "it has {length} bytes");
+            Ok(())
+        })
     }
 
     pub(crate) fn interrupt(&mut self) -> Result<Value> {

@@ -11,13 +11,14 @@ use mesh_lab::Lab;
 
 use super::commands::{Capture, Forward, frozen, local, remote};
 use crate::{
-    cases::{containers::push, group, restart::netns, team::user::User},
+    cases::{containers::push, group, restart::netns, roles::wait_role, team::user::User},
     cluster::{Cluster, SOON, WHOAMI, eventually},
 };
 
 group!("forward": psql_reaches_a_database_behind_nat, half_closes_and_resets_are_passed_on,
     stalled_connections_delay_no_other, no_connection_fails_during_an_update,
-    both_verbs_end_with_a_deployers_rights, a_frozen_node_is_passed_over);
+    both_verbs_end_with_a_deployers_rights, a_frozen_node_is_passed_over,
+    both_verbs_outlast_a_lost_quorum);
 
 const ON_WORKER: &str = "--constraint node.hostname==w1";
 
@@ -195,4 +196,38 @@ fn a_frozen_node_is_passed_over(c: &Cluster) -> Result<()> {
         ensure!(began.elapsed() < Duration::from_secs(3), "it took {:?}", began.elapsed());
         expect_reset(open)
     })
+}
+
+fn both_verbs_outlast_a_lost_quorum(c: &Cluster) -> Result<()> {
+    c.meshctl("m1", "node promote w2")?.ok()?;
+    wait_role(c, "m1", "w2", true)?;
+
+    let result = lose_the_quorum_briefly(c);
+
+    eventually("a demotion", SOON, || c.meshctl("m1", "node demote w2")?.ok())?;
+    wait_role(c, "m1", "w2", false)?;
+    result
+}
+
+fn lose_the_quorum_briefly(c: &Cluster) -> Result<()> {
+    c.web("--constraint node.hostname==m1")?;
+    c.service("--name later --constraint node.hostname==m1", WHOAMI)?;
+    c.scale("later", 0)?;
+
+    let mut capture = Capture::start(c, local(c), "web", 1)?;
+    let forward = Forward::start(c, local(c), "later", 7)?;
+    let mut waiting = forward.connect(c)?;
+
+    let report = frozen(c, "w2", || {
+        eventually("the loss of the quorum", SOON, || {
+            c.meshctl("m1", "capture -w - nothing")?.refused(&["leader"])
+        })?;
+        capture.interrupt()
+    })?;
+    ensure!(report["Complete"] == false && report["WithoutQuorum"] == true, "{report}");
+
+    eventually("the quorum", SOON, || c.meshctl("m1", "service scale --detach later=1")?.ok())?;
+    let greeting = waiting.read_exact(&mut [0]);
+    ensure!(greeting.is_ok(), "{greeting:?}: {}", forward.process.stderr());
+    Ok(())
 }

@@ -1,9 +1,8 @@
 //! Tests the remote API with `docker` and `meshctl`, both run on a client machine.
 
 use std::{
-    env, fs,
+    fs,
     net::TcpStream,
-    os::unix::fs::{PermissionsExt as _, symlink},
     process::{Child, Stdio},
     time::Duration,
 };
@@ -177,25 +176,13 @@ fn idle_connections_lock_nobody_out(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "node ls")?.ok().map(drop)
 }
 
-/// A script stands in for `ssh` and runs the remote command locally. In that command's `PATH`,
-/// `docker` is a link to `meshctl`, as on a node without Docker's CLI.
 fn both_clients_work_through_ssh(c: &Cluster) -> Result<()> {
     let ann = User::unknown(c, "ann")?;
-    let home = &ann.home;
-    fs::create_dir(format!("{home}/node"))?;
-    for program in ["docker", "meshctl"] {
-        symlink(c.lab.meshctl(), format!("{home}/node/{program}"))?;
-    }
-    let script = format!(
-        "#!/bin/sh\nwhile [ \"$1\" != -- ]; do shift; done\nshift 2\n\
-         PATH={home}/node exec /bin/sh -c \"$*\"\n"
-    );
-    fs::write(format!("{home}/ssh"), script)?;
-    fs::set_permissions(format!("{home}/ssh"), fs::Permissions::from_mode(0o755))?;
+    let path = ann.path_with_ssh()?;
     let url = format!("ssh://ann@m2.invalid{}", c.lab.places().socket("m2").display());
     for program in ["docker".into(), c.lab.meshctl().to_owned()] {
         let mut command = c.host_command(program, "m1");
-        command.env("PATH", format!("{home}:{}", env::var("PATH")?));
+        command.env("PATH", &path);
         command.args(["-H", &url, "info", "--format", "{{.Name}}"]);
         let name = run(command, b"")?.ok()?;
         ensure!(name == "m2", "{name} answered");

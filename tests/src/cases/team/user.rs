@@ -1,6 +1,10 @@
 //! A user who works on the lab's client machine, with its own Docker configuration.
 
-use std::{fs, process::Command};
+use std::{
+    env, fs,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    process::Command,
+};
 
 use anyhow::Result;
 
@@ -44,6 +48,24 @@ impl<'a> User<'a> {
         command.args(line.split_whitespace()).env("DOCKER_CONFIG", &self.home);
         command.env_remove("DOCKER_CONTEXT").envs([("NO_PROXY", "*"), ("no_proxy", "*")]);
         command
+    }
+
+    /// Returns a `PATH` in which a script stands in for `ssh`, and runs the remote command locally.
+    /// For that command, `docker` is a link to `meshctl`, as on a node without Docker's CLI.
+    pub(crate) fn path_with_ssh(&self) -> Result<String> {
+        let home = &self.home;
+        fs::create_dir(format!("{home}/node"))?;
+        for program in ["docker", "meshctl"] {
+            symlink(self.c.lab.meshctl(), format!("{home}/node/{program}"))?;
+        }
+
+        let script = format!(
+            "#!/bin/sh\nwhile [ \"$1\" != -- ]; do shift; done\nshift 2\n\
+             PATH={home}/node exec /bin/sh -c \"$*\"\n"
+        );
+        fs::write(format!("{home}/ssh"), script)?;
+        fs::set_permissions(format!("{home}/ssh"), fs::Permissions::from_mode(0o755))?;
+        Ok(format!("{home}:{}", env::var("PATH")?))
     }
 
     pub(crate) fn run(
