@@ -20,6 +20,12 @@ pub trait Plumber: Send + Sync {
     /// The error is shown to the user. A task that is not running yet is rejected with it.
     async fn attach(&self, task: &TaskAssignment, netns: &Path) -> anyhow::Result<()>;
 
+    /// Why an attached task would lose its packets if it started now. The agent shows the reason,
+    /// and attaches the task again until there is none.
+    async fn obstacle(&self, _task: &TaskAssignment) -> Option<String> {
+        None
+    }
+
     /// Diverts new connections from a draining task to other tasks, whichever node the connections
     /// come from. Open connections continue.
     ///

@@ -251,7 +251,12 @@ impl StepRunner {
                 return Ok(Outcome::Prepared(prepared.netns, prepared.health));
             }
             Step::Start => return Ok(self.start(task).await?),
-            Step::Attach(assignment, netns) => self.plumber.attach(&assignment, &netns).await?,
+            Step::Attach(assignment, netns) => {
+                self.plumber.attach(&assignment, &netns).await?;
+                if let Some(reason) = self.plumber.obstacle(&assignment).await {
+                    return Ok(Outcome::Obstructed(reason));
+                }
+            }
             Step::Close => self.plumber.close(task).await?,
             Step::Detach => {
                 // A poll may have started an observer just after the task's exit.

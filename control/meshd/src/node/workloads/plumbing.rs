@@ -233,13 +233,18 @@ impl Plumber for Plumbing {
         };
         let plug = async {
             tokio::try_join!(plugged, resolver_ready)?;
-            if let Some(cluster) = cluster {
-                first_packet::wait(&cluster.client, dataplane, &records, task).await;
-            }
             check_host_ports(running, task).await
         };
         let held = with_timeout(dataplane.held(task.id, netns));
         self.hooks.attach(attachment, held, with_timeout(plug)).await
+    }
+
+    async fn obstacle(&self, task: &TaskAssignment) -> Option<String> {
+        let running = self.network.current()?;
+        let cluster = running.cluster.as_ref()?;
+        let records = running.records.current();
+
+        first_packet::obstacle(&cluster.client, &running.dataplane, &records, task).await
     }
 
     async fn close(&self, task: TaskId) -> Result<()> {

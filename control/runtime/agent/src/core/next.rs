@@ -108,7 +108,10 @@ impl Task {
             return Some((StepKind::Remove, Step::Remove));
         };
         if self.attached != Attached::Yes {
-            self.report_progress(now_ms, TaskState::Preparing, "preparing network");
+            // The reason for a repeated attach stays visible.
+            if self.failed.is_none() {
+                self.report_progress(now_ms, TaskState::Preparing, "preparing network");
+            }
             return self.attach();
         }
         if desired < TaskState::Running {

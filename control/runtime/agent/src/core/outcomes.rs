@@ -9,6 +9,10 @@ impl Task {
         let Some(busy) = self.busy.take() else { return };
         match outcome {
             Outcome::Failed(failure) => return self.step_failed(now_ms, busy, failure),
+            // A task that has run before was confirmed then, and has the same endpoints now.
+            Outcome::Obstructed(reason) if self.process == Process::Created && !self.ran_before => {
+                return self.record_failure(busy, Failure::new(Cause::Network, reason));
+            }
             Outcome::Prepared(netns, check) => {
                 self.process = Process::Created;
                 self.netns = Some(netns);
@@ -25,6 +29,7 @@ impl Task {
             Outcome::Done
             | Outcome::Fetching(_)
             | Outcome::Waiting(_)
+            | Outcome::Obstructed(_)
             | Outcome::Mounted { .. }
             | Outcome::Portable(_)
             | Outcome::CutRequest

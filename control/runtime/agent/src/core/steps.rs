@@ -85,6 +85,8 @@ pub(crate) enum Outcome {
     /// See [`TaskStatus::portable_sources`]. This is an interim outcome of the prepare step too,
     /// but for an adopted task it may arrive at any time.
     Portable(Vec<String>),
+    /// The task is attached, but other nodes are not ready for its packets.
+    Obstructed(String),
     Started(u32),
     /// A standalone container's program could not be run. The exit status says why.
     NotStarted(Exit),

@@ -3,7 +3,6 @@
 use std::{net::IpAddr, time::Duration};
 
 use anyhow::{Context, Result};
-use futures::future::join_all;
 use mesh_driver::dataplane::Handle;
 use mesh_types::{NodeNumber, record::RecordSet, task::TaskAssignment};
 use tokio::time::{sleep, timeout};
@@ -14,36 +13,46 @@ use crate::{
     tls::Expect,
 };
 
-/// After this time the task starts all the same, since it may still serve its clients.
+/// After this time the task shows why it waits, and the agent asks again.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(50);
+const MANUAL: &str = "See /usr/share/doc/mesh/docs/outgoing.md#when-connections-fail";
 
-/// The side of the task's node.
-pub(crate) async fn wait(
+/// The side of the task's node. Returns why the task must wait, unless all holders confirm it.
+pub(crate) async fn obstacle(
     client: &RpcClient,
     dataplane: &Handle,
     records: &RecordSet,
     task: &TaskAssignment,
-) {
-    let Some(ingress) = records.ingress() else { return };
-    let Some(egress) = ingress.egress.get(&task.service) else { return };
-    let Some(gateway) = task.leases.iter().find(|lease| lease.kind.network() == Some(ingress.id))
-    else {
-        return;
-    };
+) -> Option<String> {
+    let ingress = records.ingress()?;
+    let egress = ingress.egress.get(&task.service)?;
+    let gateway = task.leases.iter().find(|lease| lease.kind.network() == Some(ingress.id))?;
 
-    let mut calls = Vec::new();
     for &address in &egress.addresses {
-        let request = OutgoingTask { address, endpoint: gateway.endpoint };
-        calls.push(async move {
-            let number = applied_holder(dataplane, address, None).await.ok()?;
-            let holder = records.nodes.get(&number).filter(|node| node.id != task.node)?;
+        let waits = |why: &str| format!("waiting for outgoing address {address}: {why}. {MANUAL}");
 
-            let expected = Expect::Node(holder.id);
-            client.ask(holder.gossip_address(), expected, &request, TIMEOUT).await.ok()
-        });
+        let applied = timeout(TIMEOUT, applied_holder(dataplane, address, None)).await;
+        let number = applied.ok().and_then(Result::ok);
+        let Some(holder) = number.and_then(|number| records.nodes.get(&number)) else {
+            return Some(waits("this node reaches no holder"));
+        };
+        if holder.id == task.node {
+            continue;
+        }
+
+        let request = OutgoingTask { address, endpoint: gateway.endpoint };
+        let call = client.ask(holder.gossip_address(), Expect::Node(holder.id), &request, TIMEOUT);
+        if let Err(error) = call.await {
+            tracing::debug!(task = %task.id, %address, %error, "the holder did not confirm");
+            return Some(waits(&format!(
+                "its holder {} has not confirmed this task; meshd must run there, and reach the \
+                 managers",
+                holder.name
+            )));
+        }
     }
-    let _ = timeout(TIMEOUT, join_all(calls)).await;
+    None
 }
 
 /// The holder's side.
