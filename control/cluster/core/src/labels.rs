@@ -47,9 +47,16 @@ pub(crate) fn key_needs_grant(key: &str) -> bool {
 pub(crate) fn grants_for_values(store: &Store, labels: &Labels) -> Vec<(GrantKind, String)> {
     let mut grants = Vec::new();
     for (label, value) in rows_of(labels) {
-        if let Grants::Each(kind, requested) = label.grant {
-            grants.extend(requested(store, value).into_iter().map(|item| (kind, item)));
+        let (Grants::Each(kind, requested) | Grants::EachAndKey(kind, requested)) = label.grant
+        else {
+            continue;
+        };
+
+        let items = requested(store, value);
+        if matches!(label.grant, Grants::EachAndKey(..)) && !items.is_empty() {
+            grants.push((GrantKind::Label, label.key.to_owned()));
         }
+        grants.extend(items.into_iter().map(|item| (kind, item)));
     }
     grants
 }

@@ -60,4 +60,6 @@ pub(crate) enum Grants {
     Key,
     /// One of this kind for each thing that the label's value asks for.
     Each(GrantKind, fn(&Store, &str) -> Vec<String>),
+    /// The same, and one for the key, since older grants of this kind were given for less.
+    EachAndKey(GrantKind, fn(&Store, &str) -> Vec<String>),
 }

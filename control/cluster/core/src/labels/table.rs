@@ -108,7 +108,7 @@ pub(crate) static TABLE: &[Label] = &[
         value: "one address of each IP version",
         meaning: "its [outgoing address](outgoing.md)",
         level: Needs::Store(Level::has_outgoing_addresses, Store::check_nodes_translate),
-        grant: Grants::Each(GrantKind::Address, |_, value| texts(parse_addresses(value))),
+        grant: Grants::EachAndKey(GrantKind::Address, |_, value| texts(parse_addresses(value))),
         in_effect: Some(|store, service| store.egress_of(service.id).is_some()),
         ..DEFAULT
     },

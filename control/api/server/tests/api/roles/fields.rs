@@ -128,6 +128,16 @@ async fn every_guarded_field_needs_its_grant() {
         }
     }
     assert!(untried.is_empty(), "{untried:?}");
+
+    let sender = with_field(service("shop", "web"), "/Labels/mesh.egress", json!("192.0.2.100"));
+    for (grants, status) in [
+        (["address=*", "label=*"], 403),
+        (["address=192.0.2.101", "label=mesh.egress"], 403),
+        (["address=192.0.2.100", "label=mesh.egress"], 201),
+    ] {
+        let client = Client::deployer(&server, "shop", &grants).await;
+        client.expect(status, "POST /services/create", &sender).await;
+    }
 }
 
 #[tokio::test]
