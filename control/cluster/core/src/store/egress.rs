@@ -2,6 +2,8 @@
 //!
 //! An address of the pool [floats](super::floating), and any other must be a node's own.
 
+mod room;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -9,8 +11,8 @@ use std::{
 
 use mesh_types::{
     ServiceId,
-    egress::{EGRESS_LABEL, EGRESS_TO_LABEL, Egress, RANGES_MAX, SERVICES_MAX},
-    floating::{ADDRESSES_MAX, AddressPool, parse_addresses},
+    egress::{EGRESS_LABEL, EGRESS_TO_LABEL, Egress},
+    floating::{AddressPool, parse_addresses},
     spec::{NetworkAttachment, ServiceSpec},
 };
 
@@ -168,34 +170,11 @@ impl Store {
         egress: Option<&Egress>,
         floating: &BTreeSet<IpAddr>,
     ) -> Result<(), Rejection> {
-        if egress.is_none() && floating.is_empty() {
-            return Ok(());
-        }
         if let Some(why) = egress.and_then(|egress| self.egress_conflict(spec, egress)) {
             return Err(invalid(spec, why));
         }
 
-        let others = self.egress_leases().filter(|(other, _)| **other != id);
-        let all = Vec::from_iter(others.map(|(_, egress)| egress).chain(egress));
-        let ranges: usize = all.iter().map(|egress| egress.to.len()).sum();
-
-        let published = self.floating_addresses().filter(|(_, service)| service.id != id);
-        let mut addresses = floating.clone();
-        addresses.extend(published.map(|(address, _)| address));
-        addresses.extend(all.iter().flat_map(|egress| &egress.addresses));
-
-        let limits = [
-            (all.len(), SERVICES_MAX, "services with an outgoing address"),
-            (ranges, RANGES_MAX, "ranges for outgoing addresses"),
-            (addresses.len(), ADDRESSES_MAX, "floating and outgoing addresses"),
-        ];
-        for (count, max, what) in limits {
-            if count > max {
-                let message = format!("a cluster has at most {max} {what}: remove unused ones");
-                return Err(Rejection::Exhausted(message));
-            }
-        }
-        Ok(())
+        self.check_address_room(id, egress, floating)
     }
 
     fn egress_conflict(&self, spec: &ServiceSpec, egress: &Egress) -> Option<&'static str> {

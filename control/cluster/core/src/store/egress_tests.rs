@@ -1,5 +1,7 @@
 //! Tests the leases of outgoing addresses.
 
+use mesh_types::egress::RANGES_MAX;
+
 use super::*;
 use crate::{
     command::Command,
@@ -75,4 +77,18 @@ fn a_label_from_before_the_upgrade_stays_ignored() {
     assert!(bench.store.egress_of(id).is_some());
     roll_back(&mut bench);
     assert_eq!(bench.store.egress_of(id), None);
+}
+
+#[test]
+fn nobody_takes_the_room_that_a_rollback_needs() {
+    let mut bench = Bench::with_current_nodes(1);
+    let ranges =
+        Vec::from_iter((0..=RANGES_MAX / 2).map(|n| format!("11.{}.{}.0", n / 99, n % 99)));
+    let ranges = ranges.join(",");
+    let labels = [(EGRESS_LABEL, "192.0.2.1"), (EGRESS_TO_LABEL, ranges.as_str())];
+
+    assert_eq!(deploy(&mut bench, 1, &labels), "");
+    assert_eq!(deploy(&mut bench, 1, &[]), "");
+    assert!(deploy(&mut bench, 2, &labels).contains("that a rollback would restore"));
+    roll_back(&mut bench);
 }

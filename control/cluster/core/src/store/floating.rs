@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use mesh_types::{
     ServiceId,
     balance::{Algorithm, Balancing},
-    egress::OUTGOING_ONLY_NAME,
+    egress::{Egress, OUTGOING_ONLY_NAME},
     floating::{ADDRESS_LABEL, ADDRESSES_MAX, POOL_LABEL, parse_addresses},
     net::Protocol,
     spec::ServiceSpec,
@@ -142,12 +142,14 @@ impl Store {
         &self,
         previous: &ServiceSpec,
         service: &Service,
+        egress: Option<&Egress>,
     ) -> (BTreeSet<IpAddr>, Option<Rejection>) {
         let held = &service.floating;
 
         let restored = self.leasable(previous, service.previous_floating.clone(), held);
         let restored = restored.and_then(|addresses| {
             self.check_released(previous, addresses.difference(held))?;
+            self.check_address_room(service.id, egress, &addresses)?;
             Ok(addresses)
         });
         match restored {

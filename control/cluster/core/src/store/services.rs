@@ -403,7 +403,9 @@ impl Store {
         };
         // A lease that can no longer be had must not keep a bad release in place.
         let FixedVips { vips, mut unmet } = self.fixed_vips(&previous, Some(service));
-        let (floating, lost) = self.restored_floating(&previous, service);
+        let (egress, unavailable) = self.restored_egress(&active)?;
+        unmet.extend(unavailable);
+        let (floating, lost) = self.restored_floating(&previous, service, egress.as_ref());
         unmet.extend(lost);
         let dns_names = self.choose_dns_names(&active, Some(service)).unwrap_or_else(|why| {
             unmet.push(why);
@@ -414,8 +416,6 @@ impl Store {
             let stays = |(on, _): &(_, _)| previous.networks.iter().any(|it| it.network == *on);
             self.routes_of(service).into_iter().filter(stays).collect()
         });
-        let (egress, unavailable) = self.restored_egress(&active)?;
-        unmet.extend(unavailable);
         let leases = Leases { vips, floating, dns_names, routes, egress };
         self.replace_spec(at, id, &previous, in_effect, leases, None)?;
         if let Some(service) = self.services.get_mut(&id) {
