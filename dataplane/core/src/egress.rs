@@ -14,7 +14,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use mesh_types::{EndpointId, record::RecordSet, traffic::Identity};
+use mesh_types::{EndpointId, egress::NODE_SCOPED, record::RecordSet, traffic::Identity};
 
 use crate::{
     family::Family,
@@ -23,10 +23,6 @@ use crate::{
     object::ENCRYPTED_VXLAN_PORT,
     ports::Ports,
 };
-
-/// Groups, link-local addresses and metadata servers. On the holder they would be someone else.
-const NODE_SCOPED: [&str; 6] =
-    ["169.254.0.0/16", "224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8", "fd00:ec2::/32"];
 
 /// Published ports never leave fewer source ports than these.
 const SOURCE_PORTS_MIN: usize = 16_384;

@@ -19,6 +19,10 @@ pub const SERVICES_MAX: usize = 256;
 /// The most destination ranges of all those services together.
 pub const RANGES_MAX: usize = 2048;
 
+/// Groups, link-local addresses and metadata servers. On the holder they would be someone else.
+pub const NODE_SCOPED: [&str; 6] =
+    ["169.254.0.0/16", "224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8", "fd00:ec2::/32"];
+
 /// Stands for the service of a floating address at which no port is published. Any number of
 /// services may share such an address, so its election must not depend on one of them.
 pub const OUTGOING_ONLY: ServiceId = ServiceId::from_bits(u128::MAX);

@@ -2,6 +2,7 @@
 //!
 //! An address of the pool [floats](super::floating), and any other must be a node's own.
 
+mod inside;
 mod room;
 
 use std::{
@@ -101,6 +102,10 @@ impl Store {
         let egress = if is_in_effect { parse(spec)? } else { None };
         if egress.is_none() && sets_label(EGRESS_TO_LABEL, spec, old) {
             let why = format!("{EGRESS_TO_LABEL} narrows an outgoing address: set one too");
+            return Err(invalid(spec, &why));
+        }
+
+        if let Some(why) = egress.as_ref().and_then(|new| self.range_inside(spec, new, held)) {
             return Err(invalid(spec, &why));
         }
 

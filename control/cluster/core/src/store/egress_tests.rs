@@ -32,6 +32,8 @@ fn unusable_values_are_refused() {
         ("203.0.113.1", "0.0.0.0/0", "neither"),
         ("192.0.2.100", "", "not a range"),
         ("192.0.2.100", "2001:db8::/32", "IP version"),
+        ("192.0.2.100", "203.0.113.0/24,192.0.2.1", "inside the cluster"),
+        ("192.0.2.100", "10.0.0.8/30", "inside the cluster"),
     ] {
         let refusal = deploy(&mut bench, 1, &[(EGRESS_LABEL, address), (EGRESS_TO_LABEL, to)]);
         assert!(refusal.contains(words), "{address} to {to}: {refusal}");

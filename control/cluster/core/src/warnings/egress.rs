@@ -33,6 +33,7 @@ pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
     for &address in egress.addresses.difference(&service.floating) {
         found.extend(problem(store, address, is_due));
     }
+    found.extend(store.range_inside(&service.spec, egress, None));
     found.extend(older_tasks(store, service));
     found.extend(silent_senders(store, service));
     found
