@@ -116,7 +116,7 @@ pub struct Network {
     /// The service that is the gateway for each range.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub routes: BTreeMap<IpNetwork, ServiceId>,
-    /// The outgoing addresses of each service, also of a removed one that still has tasks. Only the
+    /// The outgoing addresses of each service, also while tasks outlive it or its label. Only the
     /// ingress network has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub egress: BTreeMap<ServiceId, Egress>,
@@ -179,9 +179,9 @@ pub struct Service {
     /// The same for all labels of later releases, by key. A new label needs no field of its own.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub previous_labels: BTreeSet<String>,
-    /// Whether a label needs the tasks on the ingress network, even without a published port.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub label_needs_ingress: bool,
+    /// The `spec_version` since which the spec has its outgoing addresses, if it has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress_since: Option<Revision>,
     /// Marks a service that is being removed. This version never sets it: a removed service leaves
     /// the store at once.
     pub removing: bool,
@@ -315,12 +315,13 @@ impl Service {
         task.spec_version != self.spec_version
             && (!is_current(&task.spec)
                 || task.networks != self.spec.networks
-                || task.published != self.needs_ingress())
+                || task.published != self.needs_ingress()
+                || self.egress_since.is_some_and(|since| task.spec_version < since))
     }
 
     /// Whether the tasks must be on the ingress network, whatever their own spec says.
     pub(crate) fn needs_ingress(&self) -> bool {
-        !self.ports.is_empty() || self.label_needs_ingress
+        !self.ports.is_empty() || self.egress_since.is_some()
     }
 
     /// Why the last update has failed, if the leader has begun to roll it back.

@@ -109,7 +109,7 @@ pub(crate) static TABLE: &[Label] = &[
         meaning: "its [outgoing address](outgoing.md)",
         level: Needs::Store(Level::has_outgoing_addresses, Store::check_nodes_translate),
         grant: Grants::EachAndKey(GrantKind::Address, |_, value| texts(parse_addresses(value))),
-        in_effect: Some(|store, service| store.egress_of(service.id).is_some()),
+        in_effect: Some(|_, service| service.egress_since.is_some()),
         ..DEFAULT
     },
     Label {

@@ -2,6 +2,7 @@
 //!
 //! An address of the pool [floats](super::floating), and any other must be a node's own.
 
+mod change;
 mod inside;
 mod room;
 
@@ -52,6 +53,11 @@ impl Store {
         self.ingress()?.egress.get(&service)
     }
 
+    /// The same, unless only tasks from before the removal of the label use them.
+    pub(crate) fn wanted_egress(&self, service: &Service) -> Option<&Egress> {
+        service.egress_since.and(self.egress_of(service.id))
+    }
+
     /// The outgoing addresses, each with the names of its services. Removed services do not count.
     #[must_use]
     pub fn outgoing_addresses(&self) -> BTreeMap<IpAddr, BTreeSet<&str>> {
@@ -97,7 +103,7 @@ impl Store {
             return Ok(None);
         }
 
-        let held = old.and_then(|old| self.egress_of(old.id));
+        let held = old.and_then(|old| self.wanted_egress(old));
         let is_in_effect = held.is_some() || sets_label(EGRESS_LABEL, spec, old);
         let egress = if is_in_effect { parse(spec)? } else { None };
         if egress.is_none() && sets_label(EGRESS_TO_LABEL, spec, old) {
@@ -207,7 +213,7 @@ impl Store {
         spec: &ServiceSpec,
         egress: Option<&Egress>,
     ) -> Result<(), Rejection> {
-        if self.egress_of(old.id) == egress {
+        if self.wanted_egress(old) == egress {
             return Ok(());
         }
 

@@ -94,3 +94,17 @@ fn nobody_takes_the_room_that_a_rollback_needs() {
     assert!(deploy(&mut bench, 2, &labels).contains("that a rollback would restore"));
     roll_back(&mut bench);
 }
+
+#[test]
+fn running_tasks_switch_only_to_an_address_that_can_work_and_are_replaced() {
+    let mut bench = Bench::with_current_nodes(2);
+    assert_eq!(set_pool(&mut bench, "203.0.113.1"), "");
+    assert_eq!(leave_by(&mut bench, "192.0.2.1"), "");
+    bench.run();
+    let first = bench.live(service_id(1))[0].id;
+
+    assert!(leave_by(&mut bench, "203.0.113.1").contains("no connected node is on its subnet"));
+    assert_eq!(leave_by(&mut bench, "192.0.2.2"), "");
+    bench.run();
+    assert_ne!(bench.live(service_id(1))[0].id, first);
+}

@@ -221,8 +221,10 @@ impl Store {
     pub(super) fn release_leases(&mut self, id: TaskId) {
         self.release_host_ports(id);
         let Some(task) = self.tasks.get_mut(&id) else { return };
+        let service = task.service;
         let (node, leases) = (task.node, std::mem::take(&mut task.leases));
         self.free_leases(node, leases);
+        self.end_unwanted_egress(service);
     }
 
     /// Frees the addresses of these leases. `node` is where their holder ran. It is needed for

@@ -108,7 +108,7 @@ impl Store {
             previous_has_dns_names: false,
             previous_has_routes: false,
             previous_labels: BTreeSet::new(),
-            label_needs_ingress: egress.is_some(),
+            egress_since: egress.is_some().then_some(at.revision),
             removing: false,
             update: None,
             update_failures: Vec::new(),
@@ -134,7 +134,7 @@ impl Store {
         };
         service.adopt_autoscaling(self.level, spec.mode);
         self.services.insert(id, service);
-        Ok(Outcome::Warnings(Vec::new()))
+        Ok(Outcome::Warnings(self.unprotected_addresses(egress.as_ref(), None)))
     }
 
     pub(super) fn update_service(
@@ -172,6 +172,8 @@ impl Store {
         if canary.is_some() {
             self.check_canary_egress(old, spec, leases.egress.as_ref())?;
         }
+        self.check_switch(old, spec, leases.egress.as_ref())?;
+        let unprotected = self.unprotected_addresses(leases.egress.as_ref(), Some(old));
         self.replace_spec(at, id, spec, in_effect, leases, canary)?;
         let released = self.services.get_mut(&id).filter(|_| ends_confinement).map(|service| {
             service.confinements.clear();
@@ -181,7 +183,7 @@ impl Store {
             )
         });
         let warning = requested.and_then(|mode| self.services.get(&id)?.override_warning(mode));
-        let unmet = fixed.unmet.iter().map(Rejection::to_string);
+        let unmet = fixed.unmet.iter().map(Rejection::to_string).chain(unprotected);
         Ok(Outcome::Warnings(warning.into_iter().chain(released).chain(unmet).collect()))
     }
 
@@ -203,9 +205,12 @@ impl Store {
         let bindings = bindings(spec, in_effect.bindings, &floating);
         let ports = self.choose_ports(id, (spec, &bindings), &old.ports)?;
         let vips = self.choose_vips(spec, &[&fixed[..], &old.vips].concat())?;
+        let egress_since = self.egress_since(at, old, egress.as_ref());
         // Tasks must be replaced if their task spec or their interfaces change. The interfaces
-        // depend on the networks, and on whether the service needs the ingress network.
+        // depend on the networks, and on whether the service needs the ingress network. With other
+        // outgoing addresses, only a new task shows that they work.
         let outdated = old.spec.task != spec.task
+            || egress_since > old.egress_since
             || old.spec.networks != spec.networks
             || old.needs_ingress() != (!ports.is_empty() || egress.is_some());
         let run = old.job.map(|run| run.after_update((&old.spec, spec), outdated, at.now_ms));
@@ -220,7 +225,9 @@ impl Store {
         let old_labels = self.labels_in_effect(old);
 
         self.lease_routes(at, id, &old_routes, &routes);
-        self.lease_egress(id, egress.as_ref());
+        if egress.is_some() {
+            self.lease_egress(id, egress.as_ref());
+        }
         self.move_vips(at, id, &held, &vips, &fixed);
         self.lease_floating(at, id, &spec.name, &floating);
         self.lease_dns_names(at, id, dns_names);
@@ -254,7 +261,7 @@ impl Store {
             service.vips = vips;
             service.ports = ports;
             service.floating = floating;
-            service.label_needs_ingress = egress.is_some();
+            service.egress_since = egress_since;
             service.job = run;
             if outdated || new_run {
                 service.spec_version = at.revision;
@@ -280,6 +287,7 @@ impl Store {
             at.touch(&mut service.meta);
             self.services.insert(id, service);
         }
+        self.end_unwanted_egress(id);
         if canary.is_none() {
             self.end_canary(at, id);
         }

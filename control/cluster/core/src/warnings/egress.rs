@@ -24,7 +24,7 @@ pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
     if !service.spec.labels.contains_key(EGRESS_LABEL) {
         return Vec::new();
     }
-    let Some(egress) = store.egress_of(service.id) else {
+    let Some(egress) = store.wanted_egress(service) else {
         return vec![ignored_label(EGRESS_LABEL)];
     };
     let is_due = now_ms.abs_diff(service.meta.updated_ms) >= CLAIM_MS;
@@ -68,9 +68,9 @@ fn old_nodes(store: &Store) -> Option<String> {
     ))
 }
 
-/// Counts the tasks from before the label, which cannot reach a holder.
+/// Counts the tasks from before the label, which leave with their node's address.
 fn older_tasks(store: &Store, service: &Service) -> Option<String> {
-    let is_cut_off = |task: &&Task| {
+    let is_older = |task: &&Task| {
         task.desired <= TaskState::Running
             && task.status.state == TaskState::Running
             && !task
@@ -78,14 +78,14 @@ fn older_tasks(store: &Store, service: &Service) -> Option<String> {
                 .iter()
                 .any(|lease| matches!(lease.kind, InterfaceKind::IngressGateway { .. }))
     };
-    let count = store.tasks.of(service.id).filter(is_cut_off).count();
+    let count = store.tasks.of(service.id).filter(is_older).count();
     if count == 0 {
         return None;
     }
 
     Some(format!(
-        "{count} of its tasks began before its outgoing address, and cannot use it; let the update \
-         replace them, or roll it back. {MANUAL}"
+        "{count} of its tasks began before its outgoing address, and still leave with their \
+         node's; let the update replace them, or roll it back. {MANUAL}"
     ))
 }
 
