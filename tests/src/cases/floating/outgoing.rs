@@ -27,6 +27,7 @@ use crate::{
 
 group!("outgoing": the_first_and_the_last_packet_have_the_address,
     an_address_is_shared_with_a_published_port, a_nodes_own_address_serves_chosen_ranges,
+    old_tasks_keep_their_source_until_they_are_replaced, an_update_waits_for_a_stopped_holder,
     the_address_leaves_a_drained_or_half_dead_holder, a_crash_fails_over_without_a_quorum);
 
 const PARTNER: [IpAddr; 2] = [IpAddr::V4(CLIENT), IpAddr::V6(CLIENT6)];
@@ -93,6 +94,14 @@ fn wait_sources(dialers: &[Dialer; 2], sources: [IpAddr; 2]) -> Result<Vec<Conne
     dialers.iter().zip(sources).map(|(dialer, source)| wait_source(dialer, source)).collect()
 }
 
+fn wait_released(c: &Cluster) -> Result<()> {
+    eventually("the address to go", SOON, || {
+        let holders = holders(c, &nodes(c), FIRST.into())?;
+        ensure!(holders.is_empty(), "{holders:?} have it");
+        Ok(())
+    })
+}
+
 fn the_first_and_the_last_packet_have_the_address(c: &Cluster) -> Result<()> {
     set_pool(c)?;
     let firewall = Firewall::admit(c, FLOATING)?;
@@ -120,11 +129,7 @@ fn the_first_and_the_last_packet_have_the_address(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "swarm update --address-pool 192.0.2.120")?.refused(&["billing"])?;
 
     meshctl(c, "service rm billing")?;
-    eventually("the address to go", SOON, || {
-        let holders = holders(c, &nodes(c), FIRST.into())?;
-        ensure!(holders.is_empty(), "{holders:?} have it");
-        Ok(())
-    })?;
+    wait_released(c)?;
     firewall.has_counted("others", 0)?;
     firewall.has_counted("datagrams", 16)
 }
@@ -180,8 +185,71 @@ fn a_nodes_own_address_serves_chosen_ranges(c: &Cluster) -> Result<()> {
 
     c.lab.start("w1")?;
     wait_sources(&billing, own)?;
-    update(&format!("--detach --label-add mesh.egress={}", own[0]))?.ok()?;
-    eventually("IPv6 to be refused", SOON, || billing[1].is_closed())?;
+    update(&format!("--label-add mesh.egress={}", own[0]))?.ok()?;
+    let replaced = dialers(c, "billing", "w3")?;
+    wait_source(&replaced[0], own[0])?;
+    eventually("IPv6 to be refused", SOON, || replaced[1].is_closed())?;
+    firewall.has_counted("others", 0)
+}
+
+fn old_tasks_keep_their_source_until_they_are_replaced(c: &Cluster) -> Result<()> {
+    set_pool(c)?;
+    c.service(&format!("--name billing --replicas 2 --update-monitor 1s {ON_W3}"), WHOAMI)?;
+    let own: IpAddr = c.lab.node("w3")?.address.into();
+    let add = format!("--label-add {}", label(FLOATING));
+    let changes = [(add.as_str(), own, FLOATING[0]), ("--label-rm mesh.egress", FLOATING[0], own)];
+
+    let dialer = |slot: &str| -> Result<Dialer> {
+        let task = c.running("billing")?.into_iter().find(|task| task.name == slot);
+        let from = netns(c, &task.context("the slot is empty")?)?;
+        Ok(Dialer { from, to: SocketAddr::new(PARTNER[0], 7) })
+    };
+
+    for (change, before, after) in changes {
+        let old = dialer("billing.2")?;
+        let open = wait_source(&old, before)?;
+
+        meshctl(c, &format!("service update --detach --update-delay 1h {change} billing"))?;
+        eventually("the first task to be replaced", SOON, || {
+            ensure!(dialer("billing.1")?.connect()?.seen == after, "it has its former source");
+            Ok(())
+        })?;
+        open.echo()?;
+        ensure!(old.connect()?.seen == before, "{change} has reached the old task");
+
+        // If it outlived its task, the node would reset it during a later case.
+        drop(open);
+        meshctl(c, "service update --update-delay 0s billing")?;
+        ensure!(dialer("billing.2")?.connect()?.seen == after, "{change} is not complete");
+    }
+    wait_released(c)
+}
+
+fn an_update_waits_for_a_stopped_holder(c: &Cluster) -> Result<()> {
+    meshctl(c, "node update --availability drain m1")?;
+    let firewall = start(c, &format!("--update-order start-first {ON_W3}"))?;
+    let open = wait_sources(&dialers(c, "billing", "w3")?, FLOATING)?;
+    let old = c.running("billing")?.into_iter().map(|task| task.id).collect();
+
+    let stopped = holder(c, FIRST)?;
+    c.lab.end_daemon(&stopped, DaemonSignal::Kill)?;
+    meshctl(c, "service update --detach --force billing")?;
+    let reason = format!("its holder {stopped} has not confirmed");
+    let waited = eventually("the new task to say why it waits", SOON, || {
+        let tasks = c.tasks("billing")?;
+        ensure!(tasks.iter().any(|task| task.error.contains(&reason)), "{tasks:?}");
+        Ok(())
+    });
+    let echoed = open.iter().try_for_each(Connection::echo);
+
+    c.lab.start(&stopped)?;
+    meshctl(c, "node update --availability active m1")?;
+    waited.and(echoed)?;
+
+    c.wait_replaced("billing", 1, &old, SOON)?;
+    for dialer in dialers(c, "billing", "w3")? {
+        dialer.connect()?;
+    }
     firewall.has_counted("others", 0)
 }
 
