@@ -22,7 +22,8 @@ use crate::cluster::{Cluster, SOON, eventually};
 
 group!("flow_flood": a_neighbour_keeps_room_and_the_entries_go_with_the_task,
     a_flood_of_datagrams_leaves_room_in_conntrack, conntrack_is_shared_without_a_daemon,
-    closed_and_older_entries_count_without_a_daemon);
+    closed_and_older_entries_count_without_a_daemon, closed_entries_count_without_any_process,
+    the_holder_of_an_outgoing_address_stops_a_remote_flood);
 
 /// Establishes more UDP flows to the task's own VIP than a lab's table holds.
 const FLOOD: &str = r#"meshctl whoami $(printf -- '--udp %s ' {7000..7015}) >/dev/null &
@@ -35,6 +36,10 @@ const FLOOD: &str = r#"meshctl whoami $(printf -- '--udp %s ' {7000..7015}) >/de
 const FLOODED_WITHIN: Duration = Duration::from_secs(120);
 /// Several sweeps happen in this time.
 const WATCHED: Duration = Duration::from_secs(12);
+const ON_W1: &str = "--constraint node.hostname==w1";
+
+/// The namespace that sends a flood, and the lab's member that receives it.
+type Route<'a> = (&'a Path, &'a str);
 
 /// Starts the service `greedy` on the network `app`.
 pub(super) fn start(c: &Cluster, node: &str) -> Result<()> {
@@ -74,7 +79,7 @@ fn a_neighbour_keeps_room_and_the_entries_go_with_the_task(c: &Cluster) -> Resul
 
 fn a_flood_of_datagrams_leaves_room_in_conntrack(c: &Cluster) -> Result<()> {
     with_two_tasks(c, |greedy, modest| {
-        let percent = flood_beside(c, greedy, modest, || {
+        let percent = flood_beside(c, (greedy, "w1"), modest, || {
             // A busy machine needs over a minute for this, and until then there is nobody to name.
             eventually("the flood to take most of the table", 2 * FLOODED_WITHIN, || {
                 let percent = conntrack(c, "count")? * 100 / conntrack(c, "max")?;
@@ -97,27 +102,57 @@ fn a_flood_of_datagrams_leaves_room_in_conntrack(c: &Cluster) -> Result<()> {
     })
 }
 
-/// The resolver process ends too, which leaves the kernel alone.
 fn conntrack_is_shared_without_a_daemon(c: &Cluster) -> Result<()> {
     with_two_tasks(c, |greedy, modest| {
-        c.lab.end_daemon("w1", DaemonSignal::Kill)?;
-        c.on("w1", &["kill", "-KILL", &resolver_of(c, "w1")?])?.ok()?;
-
-        let outcome = churn(c, modest).and_then(|()| flood_beside(c, greedy, modest, || Ok(())));
-        c.lab.start("w1")?;
-        c.wait_node("m1", "w1", "Ready")?;
-
-        let percent = outcome?;
-        ensure!(percent > 60, "the flood opens no flows, though only {percent} % are used");
-        Ok(())
+        flood_the_kernel_alone(c, || {
+            churn(c, modest)?;
+            flood_beside(c, (greedy, "w1"), modest, || Ok(()))
+        })
     })
+}
+
+/// The neighbour is busy too, so only the limit for one task may apply.
+fn closed_entries_count_without_any_process(c: &Cluster) -> Result<()> {
+    with_two_tasks(c, |greedy, modest| {
+        let capacity = conntrack(c, "max")?;
+
+        flood_the_kernel_alone(c, || {
+            open_and_close(c, modest, capacity / 30)?;
+            open_and_close(c, greedy, capacity / 5)?;
+            flood_beside(c, (greedy, "w1"), modest, || Ok(()))
+        })
+    })
+}
+
+fn the_holder_of_an_outgoing_address_stops_a_remote_flood(c: &Cluster) -> Result<()> {
+    let holder = c.lab.node("w1")?.address;
+    let options = format!("--constraint node.hostname==m1 --label mesh.egress={holder}");
+
+    with_greedy_as(c, &options, |greedy, modest| {
+        flood_the_kernel_alone(c, || flood_beside(c, (greedy, "client"), modest, || Ok(())))
+    })
+}
+
+/// Runs `flood`, which returns the percentage in use, without w1's daemon and resolver process.
+fn flood_the_kernel_alone(c: &Cluster, flood: impl FnOnce() -> Result<u64>) -> Result<()> {
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    c.on("w1", &["kill", "-KILL", &resolver_of(c, "w1")?])?.ok()?;
+
+    let outcome = flood();
+    c.lab.start("w1")?;
+    c.wait_node("m1", "w1", "Ready")?;
+
+    // The limit is 60 %, by a sample.
+    let percent = outcome?;
+    ensure!(percent > 55, "the flood opens no flows, though only {percent} % are used");
+    Ok(())
 }
 
 /// No sample of open flows sees these entries, which together take a quarter of the table.
 fn closed_and_older_entries_count_without_a_daemon(c: &Cluster) -> Result<()> {
     with_two_tasks(c, |greedy, modest| {
         let capacity = conntrack(c, "max")?;
-        flood_until(c, greedy, capacity / 5, &AtomicBool::new(true))?;
+        flood_until(c, (greedy, "w1"), capacity / 5, &AtomicBool::new(true))?;
 
         c.on("w1", &["sh", "-c", &for_share_table("delete")])?.ok()?;
         c.lab.restart_daemon_with("w1", &[])?;
@@ -128,7 +163,7 @@ fn closed_and_older_entries_count_without_a_daemon(c: &Cluster) -> Result<()> {
         c.lab.end_daemon("w1", DaemonSignal::Kill)?;
         let outcome = open_and_close(c, greedy, capacity / 15)
             .and_then(|()| churn(c, modest))
-            .and_then(|()| flood_beside(c, greedy, modest, || Ok(())));
+            .and_then(|()| flood_beside(c, (greedy, "w1"), modest, || Ok(())));
         c.lab.start("w1")?;
         c.wait_node("m1", "w1", "Ready")?;
 
@@ -162,12 +197,20 @@ fn open_and_close(c: &Cluster, task: &Path, connections: u64) -> Result<()> {
 
 /// Passes the namespaces of `greedy` and `modest` to `check`.
 fn with_two_tasks(c: &Cluster, check: impl FnOnce(&Path, &Path) -> Result<()>) -> Result<()> {
+    with_greedy_as(c, ON_W1, check)
+}
+
+fn with_greedy_as(
+    c: &Cluster,
+    options: &str,
+    check: impl FnOnce(&Path, &Path) -> Result<()>,
+) -> Result<()> {
     // A slow machine would not fill the table before the first entries expire.
     let usual_timeout = conntrack(c, "udp_timeout")?;
     set_udp_timeout(c, 600)?;
 
-    let outcome =
-        idle_task(c, "greedy").and_then(|greedy| check(&greedy, &idle_task(c, "modest")?));
+    let outcome = idle_task(c, "greedy", options)
+        .and_then(|greedy| check(&greedy, &idle_task(c, "modest", ON_W1)?));
     set_udp_timeout(c, usual_timeout)?;
     outcome?;
 
@@ -180,8 +223,8 @@ fn with_two_tasks(c: &Cluster, check: impl FnOnce(&Path, &Path) -> Result<()>) -
 }
 
 /// Starts a service, and returns the network namespace of its task.
-fn idle_task(c: &Cluster, name: &str) -> Result<PathBuf> {
-    c.service(&format!("--name {name} --constraint node.hostname==w1"), "sleep 1d")?;
+fn idle_task(c: &Cluster, name: &str, options: &str) -> Result<PathBuf> {
+    c.service(&format!("--name {name} {options}"), "sleep 1d")?;
     netns(c, c.wait_running(name, 1)?.first().context("no task")?)
 }
 
@@ -217,14 +260,14 @@ fn churn(c: &Cluster, task: &Path) -> Result<()> {
 /// highest percentage in use during the last [`WATCHED`].
 fn flood_beside(
     c: &Cluster,
-    greedy: &Path,
+    route: Route<'_>,
     neighbour: &Path,
     meanwhile: impl FnOnce() -> Result<()>,
 ) -> Result<u64> {
     let flows_min = conntrack(c, "max")? * 3 / 2;
     let may_end = AtomicBool::new(false);
     thread::scope(|scope| {
-        let flood = scope.spawn(|| flood_until(c, greedy, flows_min, &may_end));
+        let flood = scope.spawn(|| flood_until(c, route, flows_min, &may_end));
         let watch = scope.spawn(move || {
             let outcome = room_is_left(c, neighbour, || flood.is_finished());
             flood.join().map_err(|_| anyhow!("the flood panicked"))?.and(outcome)
@@ -236,16 +279,17 @@ fn flood_beside(
     })
 }
 
-/// Sends datagrams to the task's node, each of a new flow.
-fn flood_until(c: &Cluster, task: &Path, flows_min: u64, may_end: &AtomicBool) -> Result<()> {
-    let node = c.lab.node("w1")?.address;
+/// Sends datagrams, each of a new flow.
+fn flood_until(c: &Cluster, route: Route<'_>, flows_min: u64, may_end: &AtomicBool) -> Result<()> {
+    let (task, member) = route;
+    let receiver = c.lab.member(member)?.address;
 
     Lab::inside_netns(task, || {
         let mut flows = 0;
         while flows < flows_min || !may_end.load(Relaxed) {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             for port in 20_000..21_000 {
-                socket.send_to(b"?", (node, port))?;
+                socket.send_to(b"?", (receiver, port))?;
                 flows += 1;
             }
         }

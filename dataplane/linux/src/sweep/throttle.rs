@@ -6,6 +6,7 @@
 
 pub(crate) mod budget;
 mod observed;
+mod samples;
 mod table;
 
 use std::{collections::BTreeMap, io};
@@ -15,9 +16,10 @@ use mesh_types::traffic::Identity;
 
 use self::{
     observed::Observed,
-    table::{FAMILIES, LEVELS, NAME, Table},
+    samples::LEVELS,
+    table::{FAMILIES, NAME, Table},
 };
-use super::usage::{Usage, senders_on, time_wait_seconds};
+use super::usage::{ClosedTimeouts, Usage, senders_on};
 use crate::{error::OpError, netlink::Socket, netns::Netns, nft::Nft};
 
 /// A workload is throttled for so long after a sweep has found it too large.
@@ -96,7 +98,7 @@ impl Throttle {
     }
 
     fn apply(&mut self, desired: &Desired, chosen: Option<&[Vec<String>]>) -> Result<(), OpError> {
-        let Some((usage, time_wait)) = Usage::read().zip(time_wait_seconds()) else {
+        let Some((usage, timeouts)) = Usage::read().zip(ClosedTimeouts::read()) else {
             return Ok(());
         };
         if usage.capacity == 0 {
@@ -105,7 +107,7 @@ impl Throttle {
 
         // An `inet` table would turn on the tracking of IPv6, which most nodes do without.
         let has_ipv6 = desired.objects.contains_key(&Key::Nft(Family::V6));
-        let table = Table::new(if has_ipv6 { "inet" } else { "ip" }, usage.capacity, time_wait);
+        let table = Table::new(if has_ipv6 { "inet" } else { "ip" }, usage.capacity, timeouts);
 
         let mut choice = Vec::new();
         if let Some(workloads) = chosen {

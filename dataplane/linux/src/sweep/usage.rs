@@ -24,9 +24,18 @@ impl Usage {
     }
 }
 
-/// For how long the entry of a closed connection stays.
-pub(super) fn time_wait_seconds() -> Option<usize> {
-    sysctl("tcp_timeout_time_wait")
+/// For how many seconds the entry of a closed connection stays.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClosedTimeouts {
+    pub(super) time_wait: usize,
+    pub(super) reset: usize,
+}
+
+impl ClosedTimeouts {
+    pub(super) fn read() -> Option<Self> {
+        let time_wait = sysctl("tcp_timeout_time_wait")?;
+        Some(Self { time_wait, reset: sysctl("tcp_timeout_close")? })
+    }
 }
 
 fn sysctl(name: &str) -> Option<usize> {

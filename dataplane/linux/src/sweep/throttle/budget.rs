@@ -6,7 +6,8 @@ use std::{thread, time::Duration};
 
 use super::{
     observed::Observed,
-    table::{self, BURST_MAX, Budgets, CONFIRMED_FOR, FAMILIES, LEVELS},
+    samples::LEVELS,
+    table::{self, BURST_MAX, Budgets, CONFIRMED_FOR, FAMILIES},
 };
 use crate::{error::OpError, netlink::Socket, nft, sweep::usage::Usage};
 

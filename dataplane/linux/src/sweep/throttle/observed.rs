@@ -4,7 +4,10 @@
 
 use std::time::Duration;
 
-use super::table::{Budgets, CHOSEN, CONFIRMED, LEVELS, NAME, Table, budget_prefix};
+use super::{
+    samples::{CONFIRMED, LEVELS},
+    table::{Budgets, CHOSEN, NAME, Table, budget_prefix},
+};
 use crate::{
     conntrack::attribute,
     error::OpError,

@@ -1,0 +1,228 @@
+//! The rules by which the kernel alone estimates how full conntrack is, and which links hold much.
+//!
+//! `ct count` follows the open flows. It skips closed connections, so sets keep those for as long
+//! as conntrack does. A rule can compare either number with a constant, but cannot add them. So
+//! each number records the *marks* that it has passed, and each pair of marks has a rule.
+//!
+//! The table enters at the chains `opening` and `closing`, and at each level's `verdict`.
+
+use crate::sweep::usage::ClosedTimeouts;
+
+/// When a link's new flows are dropped. All are percentages of conntrack's capacity.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Level {
+    /// The budget lasts until so much is used.
+    pub(super) ceiling: usize,
+    /// Unless the budget is confirmed, the samples must show so much in use. No rule sees expired
+    /// entries, which take up to a quarter more before new flows remove them as fast as they come.
+    total: usize,
+    /// The link must hold so much.
+    own: usize,
+}
+
+/// The first level stops one task and spares its busy neighbours. The second stops many tasks.
+/// Their totals are two marks apart, since both terms of a sum are rounded.
+pub(super) const LEVELS: [Level; 2] =
+    [Level { ceiling: 94, total: 60, own: 40 }, Level { ceiling: 97, total: 70, own: 1 }];
+
+/// This set has one element at most, which matches every first packet.
+pub(super) const CONFIRMED: &str = "confirmed";
+
+/// The percentage between two marks.
+const MARK_STEP: usize = 5;
+/// The samples of a full conntrack table. `ct count` walks its whole list to add one.
+const OPEN_SAMPLES: usize = 512;
+const CLOSED_SAMPLES: usize = 2048;
+/// How often the marks are compared while so many flows begin as conntrack holds.
+const CHECKS: usize = 4096;
+/// The size of a set of links. The kernel walks its buckets each second, even if it is empty.
+const LINKS_MAX: usize = 1536;
+
+/// A flow that reuses its ports replaces its entry, and so keeps this key.
+const FLOW_KEY: &str = "symhash mod 2147483647";
+const TASK_LINKS: &str = "\"mv*\"";
+
+/// The sets and chains for one size of conntrack.
+#[derive(Debug)]
+pub(super) struct Samples {
+    /// The name and the declaration of each set.
+    pub(super) sets: Vec<(String, String)>,
+    /// The name and the rules of each chain.
+    pub(super) chains: Vec<(String, Vec<String>)>,
+    capacity: usize,
+}
+
+impl Samples {
+    pub(super) fn new(capacity: usize, timeouts: ClosedTimeouts) -> Self {
+        let mut samples = Self { sets: Vec::new(), chains: Vec::new(), capacity };
+        samples.add_set(CONFIRMED, "type ct_dir; flags timeout;".to_owned());
+
+        for (index, level) in LEVELS.into_iter().enumerate() {
+            samples.add_verdict(index);
+            samples.add_check(index, level);
+        }
+        samples.add_opening();
+        samples.add_closing(timeouts);
+        samples
+    }
+
+    /// A throttled link is checked again each second. A mere timeout would let a few flows pass
+    /// each time.
+    fn add_verdict(&mut self, index: usize) {
+        let throttled = self.add_links("throttled", index, Some("1h"));
+        let checked = self.add_links("checked", index, Some("1s"));
+
+        let throttle = format!("update {throttled} {{ iifname }} update {checked} {{ iifname }}");
+        self.chains.push((format!("short{index}"), vec![throttle]));
+
+        let rules = vec![
+            format!("iifname != {throttled} return"),
+            format!("iifname != {checked} jump open"),
+            format!("iifname {checked} drop"),
+            format!("delete {throttled} {{ iifname }}"),
+        ];
+        self.chains.push((format!("verdict{index}"), rules));
+    }
+
+    /// Throttles a large link if the table is short. A confirmed budget decides that by itself.
+    fn add_check(&mut self, index: usize, level: Level) {
+        let large = self.add_links("large", index, Some("3m"));
+        let mut rules = vec![
+            format!("iifname != {large} return"),
+            format!("ct direction @{CONFIRMED} goto short{index}"),
+            format!("{} @open_marks goto short{index}", constant(level.total)),
+        ];
+
+        for closed in marks().take_while(|mark| *mark <= level.total) {
+            let has_rest = match level.total - closed {
+                0 => String::new(),
+                open => format!("{} @open_marks", constant(open)),
+            };
+            for set in ["@fin_marks", "@rst_marks"] {
+                rules.push(format!("{} {set} {has_rest} goto short{index}", constant(closed)));
+            }
+        }
+        self.chains.push((format!("check{index}"), rules));
+    }
+
+    /// Adds the chain for the first packet of an admitted flow.
+    fn add_opening(&mut self) {
+        // An even stride would see only one half of pairs such as a look-up and its connection.
+        let stride = (self.capacity / OPEN_SAMPLES) | 1;
+        let counts = self.add_set("open", format!("typeof {}; flags dynamic;", constant(0)));
+        let passed = self.add_marks("open", 1);
+
+        let mut rules = Vec::new();
+        for mark in marks() {
+            let key = constant(mark);
+            let limit = format!("ct count over {}", self.count_for(mark, stride));
+            rules.push(format!("add {counts} {{ {key} {limit} }} update {passed} {{ {key} }}"));
+        }
+
+        let check_stride = (self.capacity / CHECKS).max(2);
+        let mut opening = vec![format!("numgen inc mod {stride} 0 goto open")];
+        for (index, level) in LEVELS.into_iter().enumerate() {
+            let held = self.add_links("held", index, None);
+            let limit = format!("ct count over {}", self.count_for(level.own, stride));
+            let is_large = format!("iifname {TASK_LINKS} add {held} {{ iifname {limit} }}");
+
+            rules.push(format!("{is_large} update @large{index} {{ iifname }}"));
+            rules.push(format!("jump check{index}"));
+            opening.push(format!("symhash mod {check_stride} 0 jump check{index}"));
+        }
+
+        self.chains.push(("open".to_owned(), rules));
+        self.chains.push(("opening".to_owned(), opening));
+    }
+
+    /// Adds the chain for a packet with a FIN or a reset.
+    fn add_closing(&mut self, timeouts: ClosedTimeouts) {
+        let stride = (self.capacity / CLOSED_SAMPLES).max(2);
+
+        let flows = format!("typeof {FLOW_KEY}; flags dynamic,timeout;");
+        for mark in marks() {
+            let size = self.count_for(mark, stride);
+            self.add_set(&format!("closed{mark}"), format!("{flows} size {size};"));
+        }
+        self.add_set("metered", flows);
+
+        // The reset that refuses a connection has already removed its entry.
+        let has_entry = "ct status & dying == 0";
+        let mut rules = vec![format!("symhash mod {stride} != 0 return")];
+        for (flag, seconds) in [("rst", timeouts.reset), ("fin", timeouts.time_wait)] {
+            self.add_meters(flag, seconds, stride);
+            self.add_closed_sample(flag, seconds.max(1));
+            rules.push(format!("tcp flags & {flag} == {flag} {has_entry} goto on_{flag}"));
+        }
+        self.chains.push(("closing".to_owned(), rules));
+    }
+
+    /// A mark is passed if its set has no room, and stays for as long as the entry that found none.
+    fn add_closed_sample(&mut self, flag: &str, seconds: usize) {
+        let passed = self.add_marks(flag, seconds);
+        let element = format!("{{ {FLOW_KEY} timeout {seconds}s }}");
+
+        let mut rules = vec![
+            format!("{FLOW_KEY} != @metered jump meter_{flag}"),
+            format!("update @metered {element}"),
+        ];
+        for mark in marks() {
+            let key = constant(mark);
+            rules.push(format!("update @closed{mark} {element}"));
+            rules.push(format!("{FLOW_KEY} != @closed{mark} update {passed} {{ {key} }}"));
+        }
+        self.chains.push((format!("on_{flag}"), rules));
+    }
+
+    /// A set cannot count by link, so meters find the links that add most to it.
+    fn add_meters(&mut self, flag: &str, seconds: usize, stride: usize) {
+        let mut rules = Vec::new();
+        for (index, level) in LEVELS.into_iter().enumerate() {
+            let own = self.count_for(level.own, stride);
+            let hourly = (own * 3600).div_ceil(seconds * 5 / 4 + 1);
+            let limit = format!("limit rate over {hourly}/hour burst {own} packets");
+            let rates = self.add_links(&format!("{flag}_rates"), index, Some("3m"));
+
+            for (direction, link) in [("original", "iifname"), ("reply", "oifname")] {
+                let is_of_task = format!("ct direction {direction} {link} {TASK_LINKS}");
+                let is_large = format!("update {rates} {{ {link} {limit} }}");
+                rules.push(format!("{is_of_task} {is_large} update @large{index} {{ {link} }}"));
+            }
+        }
+        self.chains.push((format!("meter_{flag}"), rules));
+    }
+
+    fn add_marks(&mut self, name: &str, seconds: usize) -> String {
+        let flags = format!("flags dynamic,timeout; timeout {seconds}s;");
+        self.add_set(&format!("{name}_marks"), format!("typeof {}; {flags}", constant(0)))
+    }
+
+    fn add_links(&mut self, name: &str, index: usize, timeout: Option<&str>) -> String {
+        let flags = match timeout {
+            Some(timeout) => format!("flags dynamic,timeout; timeout {timeout};"),
+            None => "flags dynamic;".to_owned(),
+        };
+        self.add_set(&format!("{name}{index}"), format!("type ifname; size {LINKS_MAX}; {flags}"))
+    }
+
+    /// Returns how the rules refer to the set.
+    fn add_set(&mut self, name: &str, declaration: String) -> String {
+        self.sets.push((name.to_owned(), declaration));
+        format!("@{name}")
+    }
+
+    /// How many samples stand for so many percent of the capacity.
+    fn count_for(&self, percent: usize, stride: usize) -> usize {
+        (self.capacity * percent / 100 / stride).max(1)
+    }
+}
+
+fn marks() -> impl Iterator<Item = usize> {
+    let [.., last] = LEVELS;
+    (MARK_STEP..=last.total).step_by(MARK_STEP)
+}
+
+/// An expression with this value, since nft looks up no literal in a set.
+fn constant(value: usize) -> String {
+    format!("numgen inc mod 1 offset {value}")
+}
