@@ -13,6 +13,7 @@
 mod affinity;
 mod balance;
 mod bind;
+mod btf;
 mod device;
 mod egress;
 mod encap;

@@ -18,7 +18,10 @@ pub fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
     if config.vxlan_port_be == 0 {
         return false;
     }
-    let (port, hidden) = (ip.tuple.dport_be, !ip.is(shape::TRANSPORT));
+
+    let port = ip.tuple.dport_be;
+    let hidden = !ip.is(shape::TRANSPORT);
+
     // Reserved ports are normally blocked only at the nodes' known addresses. But NAT makes a node
     // reachable at addresses that the BPF maps do not list, so behind NAT block the VXLAN port for
     // every destination.
@@ -26,6 +29,7 @@ pub fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
     if tunnel && config.flags & CONFIG_BEHIND_NAT != 0 {
         return true;
     }
+
     let suspect = match ip.tuple.protocol {
         // The ports of a packet with IP options are not parsed, so assume that it is for a reserved
         // port. No legitimate packet to a node has options.
