@@ -110,6 +110,13 @@ impl Config {
         if fields.get("os").is_none_or(|os| os == "") {
             fields.insert("os".to_owned(), "linux".into());
         }
+
+        // BuildKit writes `null` for an image without layers.
+        let listed = fields.get_mut("rootfs").and_then(|rootfs| rootfs.get_mut("diff_ids"));
+        if let Some(absent) = listed.filter(|list| list.is_null()) {
+            *absent = serde_json::Value::Array(Vec::new());
+        }
+
         let oci: ImageConfiguration = serde_json::from_value(fields.into())?;
         let extended: Extended = serde_json::from_str(&json)?;
         let diff_ids = oci.rootfs().diff_ids();

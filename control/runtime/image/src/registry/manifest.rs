@@ -102,6 +102,13 @@ impl Manifest {
                 Ok(Self::Image { config: blob(image.config())?, layers })
             }
             (false, false) => {
+                // BuildKit writes `null` for an image without layers.
+                let fields: serde_json::Value = serde_json::from_slice(json)?;
+                if fields.get("layers").is_some() {
+                    let config: Descriptor = serde_json::from_value(fields["config"].clone())?;
+                    return Ok(Self::Image { config: blob(&config)?, layers: Vec::new() });
+                }
+
                 let version = format!("schema version {}", shape.schema_version);
                 Err(ManifestError::Unknown(shape.media_type.unwrap_or(version)))
             }
