@@ -80,8 +80,7 @@ fn table() -> Vec<Row> {
         row(POST, "/build", Admin, (Nothing, 0), images::build::build),
         row(POST, "/build/cancel", Admin, (Nothing, 0), unsupported::refuse),
         row(POST, "/session", Admin, (Nothing, 0), images::session::open),
-        // This refusal makes buildx start BuildKit in a container.
-        row(POST, "/grpc", Admin, (Nothing, 0), unsupported::refuse),
+        row(POST, "/grpc", Admin, (Nothing, 0), images::buildkit::open),
         row(POST, "/swarm/init", Admin, (Nothing, JSON), swarm::init),
         row(POST, "/swarm/join", Admin, (Nothing, JSON), swarm::join),
         row(POST, "/swarm/leave", Admin, (Nothing, 0), swarm::leave),

@@ -23,8 +23,7 @@ fn reason(path: &str) -> (&'static str, &'static str) {
     match path.rsplit('/').next().unwrap_or_default() {
         "ws" => ("attaching over WebSocket", "use `docker attach`, which needs no WebSocket"),
         "search" => ("docker search", "search on the registry's website"),
-        "cancel" => ("cancelling a build by its id", "close the build's connection"),
-        _ => ("BuildKit in the daemon", "use buildx, or set DOCKER_BUILDKIT=0"),
+        _ => ("cancelling a build by its id", "close the build's connection"),
     }
 }
 

@@ -128,7 +128,7 @@ fn every_step_is_an_event(n: &Node<'_>) -> Result<()> {
 }
 
 fn unsupported_routes_answer_501(n: &Node<'_>) -> Result<()> {
-    all(["/grpc", "/plugins/pull", "/containers/box/checkpoints"].map(|path| {
+    all(["/build/cancel", "/plugins/pull", "/containers/box/checkpoints"].map(|path| {
         let answer = n.c.raw("POST", path, b"{}")?;
         ensure!(answer.status == 501, "{path}: {} {}", answer.status, answer.message());
         Ok(())

@@ -1,78 +1,177 @@
-//! Encodes and decodes gRPC messages whose fields are all strings, as those for a login are.
+//! Makes, serves and forwards gRPC calls on any byte stream.
 
-/// Protobuf's wire type of a string, which is in the low three bits of a field's tag.
-const STRING: usize = 2;
-/// In each byte of a number but the last.
-const CONTINUES: u8 = 0x80;
-/// Enough for any length that fits into an answer.
-const NUMBER_BYTES_MAX: usize = 4;
+use std::{convert::Infallible, future::ready};
 
-/// A message with `text` as its first field.
-pub(super) fn encode(text: &str) -> Vec<u8> {
-    let mut field = Vec::new();
-    put_number(&mut field, (1 << 3) | STRING);
-    put_number(&mut field, text.len());
-    field.extend(text.as_bytes());
+use axum::{
+    body::Body,
+    extract::Request,
+    http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header},
+    response::{IntoResponse as _, Response},
+};
+use bytes::{Bytes, BytesMut};
+use futures::{Stream, StreamExt as _, TryFutureExt as _, future::BoxFuture, stream};
+use http_body_util::{BodyExt as _, Limited};
+use hyper::{body::Incoming, client, rt, server, service::service_fn};
+use hyper_util::rt::TokioExecutor;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-    // The first byte says that the message is not compressed.
+use super::protobuf::Message;
+use crate::error::ApiError;
+
+const CONTENT_TYPE: &str = "application/grpc";
+const STATUS_HEADER: &str = "grpc-status";
+const OK: &str = "0";
+const UNKNOWN: &str = "2";
+
+/// A message begins with a flag for compression, and its length.
+const PREFIX_BYTES: usize = 5;
+/// BuildKit's own limit.
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// The trailers of a failed build contain its Dockerfile.
+const HEADER_BYTES_MAX: u32 = 16 << 20;
+/// Each target of a bake keeps a few calls open.
+const CALLS_MAX: u32 = 4096;
+/// This is many times a call's window, so that a slow transfer delays no health check.
+const CONNECTION_WINDOW: u32 = 32 << 20;
+
+pub(super) type Client = client::conn::http2::SendRequest<Body>;
+
+pub(super) fn client_builder() -> client::conn::http2::Builder<TokioExecutor> {
+    let mut builder = client::conn::http2::Builder::new(TokioExecutor::new());
+    builder.max_header_list_size(HEADER_BYTES_MAX);
+    builder.initial_connection_window_size(CONNECTION_WINDOW);
+    builder
+}
+
+/// Answers calls until the connection ends.
+pub(super) fn serve<F>(
+    connection: impl rt::Read + rt::Write + Unpin + Send + 'static,
+    answer: impl Fn(Request) -> F + Send + 'static,
+) -> BoxFuture<'static, ()>
+where
+    F: Future<Output = Result<Response, ApiError>> + Send + 'static,
+{
+    let service = service_fn(move |call: Request<Incoming>| settle(answer(call.map(Body::new))));
+
+    let mut builder = server::conn::http2::Builder::new(TokioExecutor::new());
+    builder.max_header_list_size(HEADER_BYTES_MAX);
+    builder.initial_connection_window_size(CONNECTION_WINDOW);
+    builder.max_concurrent_streams(CALLS_MAX);
+    builder.max_pending_accept_reset_streams(CALLS_MAX as usize);
+
+    let served = builder.serve_connection(connection, service);
+    Box::pin(served.unwrap_or_else(|error| tracing::debug!(%error, "a build's connection failed")))
+}
+
+/// Turns an error into the status of its call.
+async fn settle(
+    answer: impl Future<Output = Result<Response, ApiError>>,
+) -> Result<Response, Infallible> {
+    Ok(answer.await.unwrap_or_else(|error| {
+        let text = utf8_percent_encode(&error.message, NON_ALPHANUMERIC).to_string();
+        let headers = [("content-type", CONTENT_TYPE), (STATUS_HEADER, UNKNOWN)];
+        (headers, [("grpc-message", text)], Body::empty()).into_response()
+    }))
+}
+
+pub(super) fn asks_to_switch(headers: &HeaderMap) -> bool {
+    headers.get(header::UPGRADE).is_some_and(|protocol| protocol == "h2c")
+}
+
+/// After this response, a connection of the API carries gRPC.
+pub(super) fn switch() -> Response {
+    let headers = [(header::CONNECTION, "Upgrade"), (header::UPGRADE, "h2c")];
+    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
+}
+
+pub(super) fn call(url: &'static str, body: Body) -> Request {
+    let mut call = Request::new(body);
+    *call.method_mut() = Method::POST;
+    *call.uri_mut() = Uri::from_static(url);
+    call.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE));
+    call.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
+    call
+}
+
+pub(super) async fn send(mut client: Client, call: Request) -> Result<Response, ApiError> {
+    let response = client.send_request(call).await.map_err(broken)?;
+    Ok(response.map(Body::new))
+}
+
+/// The response of a call that has succeeded, with its message if it has one.
+pub(super) fn success(message: Option<&[u8]>) -> Response {
+    let mut trailers = HeaderMap::new();
+    trailers.insert(STATUS_HEADER, HeaderValue::from_static(OK));
+    response(message, trailers)
+}
+
+pub(super) fn response(message: Option<&[u8]>, trailers: HeaderMap) -> Response {
+    let frames = stream::iter(message.map(frame).map(Ok::<_, Infallible>));
+    let body = Body::from_stream(frames).with_trailers(ready(Some(Ok(trailers))));
+    ([(header::CONTENT_TYPE, CONTENT_TYPE)], Body::new(body)).into_response()
+}
+
+/// Whether a response has its status in its headers, and so has no body.
+pub(super) fn has_ended(response: &Response) -> bool {
+    response.headers().contains_key(STATUS_HEADER)
+}
+
+pub(super) fn frame(message: &[u8]) -> Vec<u8> {
     let mut frame = vec![0];
-    frame.extend(u32::try_from(field.len()).unwrap_or(u32::MAX).to_be_bytes());
-    frame.extend(field);
+    frame.extend(u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes());
+    frame.extend_from_slice(message);
     frame
 }
 
-/// The first two fields of a message. One that is missing is empty.
-pub(super) fn decode(frame: &[u8]) -> Option<[String; 2]> {
-    let (size, body) = frame.strip_prefix(&[0])?.split_first_chunk::<4>()?;
-    let mut rest = body.get(..usize::try_from(u32::from_be_bytes(*size)).ok()?)?;
-
-    let mut fields = [String::new(), String::new()];
-    while !rest.is_empty() {
-        let tag = take_number(&mut rest)?;
-        if tag & 7 != STRING {
-            return None;
-        }
-
-        let length = take_number(&mut rest)?;
-        let value = rest.split_off(..length)?;
-        if let Some(field) = fields.get_mut((tag >> 3).checked_sub(1)?) {
-            *field = String::from_utf8(value.to_vec()).ok()?;
-        }
-    }
-    Some(fields)
+/// Reads a body of at most one message, and its trailers.
+pub(super) async fn read(body: Body) -> Result<(Option<Bytes>, HeaderMap), ApiError> {
+    let limited = Body::new(Limited::new(body, PREFIX_BYTES + MESSAGE_BYTES_MAX));
+    let whole = limited.collect().await.map_err(broken)?;
+    let trailers = whole.trailers().cloned().unwrap_or_default();
+    let message = take_message(&mut BytesMut::from(whole.to_bytes()))?;
+    Ok((message, trailers))
 }
 
-fn put_number(bytes: &mut Vec<u8>, mut number: usize) {
-    while number >= usize::from(CONTINUES) {
-        bytes.push(number.to_le_bytes()[0] | CONTINUES);
-        number >>= 7;
-    }
-    bytes.push(number.to_le_bytes()[0]);
-}
+/// The bytes that a stream of messages carries, each in its first field.
+pub(super) fn chunks(body: Body) -> impl Stream<Item = Result<Bytes, ApiError>> + Send {
+    let start = (body.into_data_stream(), BytesMut::new());
+    stream::try_unfold(start, |(mut body, mut buffer)| async move {
+        loop {
+            if let Some(message) = take_message(&mut buffer)? {
+                let chunk = Message::parse(&message).ok_or_else(malformed)?.bytes(1);
+                return Ok(Some((message.slice_ref(chunk), (body, buffer))));
+            }
 
-fn take_number(bytes: &mut &[u8]) -> Option<usize> {
-    let mut number = 0;
-    for index in 0..NUMBER_BYTES_MAX {
-        let byte = *bytes.split_off_first()?;
-        number |= usize::from(byte & !CONTINUES) << (7 * index);
-        if byte < CONTINUES {
-            return Some(number);
+            match body.next().await {
+                Some(data) => buffer.extend_from_slice(&data.map_err(broken)?),
+                None if buffer.is_empty() => return Ok(None),
+                None => return Err(malformed()),
+            }
         }
-    }
-    None
+    })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Takes the first message, once it is whole.
+fn take_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, ApiError> {
+    let Some(&[compression, length @ ..]) = buffer.first_chunk::<PREFIX_BYTES>() else {
+        return Ok(None);
+    };
 
-    #[test]
-    fn a_long_field_is_read_only_if_it_is_whole() {
-        let text = "x".repeat(300);
-        let frame = encode(&text);
-
-        assert_eq!(frame[..8], [0, 0, 0, 1, 47, 0x0a, 0xac, 0x02]);
-        assert_eq!(decode(&frame), Some([text, String::new()]));
-        assert!((0..frame.len()).all(|length| decode(&frame[..length]).is_none()));
+    let length = u32::from_be_bytes(length) as usize;
+    if compression != 0 || length > MESSAGE_BYTES_MAX {
+        return Err(malformed());
     }
+    if buffer.len() < PREFIX_BYTES + length {
+        return Ok(None);
+    }
+
+    Ok(Some(buffer.split_to(PREFIX_BYTES + length).freeze().slice(PREFIX_BYTES..)))
+}
+
+pub(super) fn malformed() -> ApiError {
+    ApiError::bad_request("a gRPC message is malformed, compressed or too long")
+}
+
+pub(super) fn broken(error: impl std::fmt::Display) -> ApiError {
+    ApiError::unavailable(format!("a connection of the build broke: {error}"))
 }

@@ -3,11 +3,13 @@
 
 pub(crate) mod build;
 mod buildah;
+pub(crate) mod buildkit;
 mod changes;
 pub(crate) mod derive;
 mod dockerfile;
 mod grpc;
 mod names;
+mod protobuf;
 pub(crate) mod session;
 mod stream;
 

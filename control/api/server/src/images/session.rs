@@ -1,34 +1,35 @@
-//! `POST /session`, which BuildKit's clients call before `POST /build?version=2`. The connection
-//! turns around: the client serves gRPC on it, and the build asks it for logins.
+//! `POST /session`, which BuildKit's clients call for each build. The connection turns around: the
+//! client serves gRPC on it. A build with buildah asks it only for logins.
 
 use std::{collections::BTreeMap, pin::pin, sync::LazyLock, time::Duration};
 
 use axum::{
-    body::{Body, to_bytes},
     extract::Request,
-    http::{HeaderValue, StatusCode, header},
-    response::{IntoResponse as _, Response},
+    http::{HeaderMap, HeaderValue, StatusCode},
+    response::Response,
 };
-use hyper::{client::conn::http2, upgrade::OnUpgrade};
-use hyper_util::rt::TokioExecutor;
+use hyper::upgrade::OnUpgrade;
 use mesh_image::{Credentials, DOCKER_IO};
 use tokio::{
     sync::{Semaphore, watch},
     time::timeout,
 };
 
-use super::grpc;
+use super::{
+    grpc,
+    protobuf::{self, Message},
+};
 use crate::{error::ApiError, request::ConnectionPermit};
 
+const HEADER_PREFIX: &str = "x-docker-expose-session-";
 const ID_HEADER: &str = "x-docker-expose-session-uuid";
-const METHOD_HEADER: &str = "x-docker-expose-session-grpc-method";
+pub(super) const METHOD_HEADER: &str = "x-docker-expose-session-grpc-method";
 const CREDENTIALS_URL: &str = "http://session/moby.filesync.v1.Auth/Credentials";
 /// The services that buildah cannot use, each with the mount that needs it.
 const MOUNT_SERVICES: [(&str, &str); 2] =
     [("/moby.buildkit.secrets.", "type=secret"), ("/moby.sshforward.", "type=ssh")];
 
 const SESSIONS_MAX: usize = 256;
-const ANSWER_BYTES_MAX: usize = 64 << 10;
 /// Some clients open the session and begin the build at the same time.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,16 +43,16 @@ static UNUSED: LazyLock<watch::Sender<BTreeMap<String, Session>>> =
 
 /// Its connection closes on drop. dockerode would leave it open after a build that is refused.
 pub(super) struct Session {
-    client: http2::SendRequest<Body>,
-    /// The kinds of mounts for which the client offers content.
-    mounts: Vec<&'static str>,
+    pub(super) client: grpc::Client,
+    /// The headers that name the session and list its methods.
+    pub(super) description: HeaderMap,
 }
 
 /// `POST /session`.
 pub(crate) async fn open(mut request: Request) -> Result<Response, ApiError> {
     let headers = request.headers();
     let id = headers.get(ID_HEADER).and_then(|id| id.to_str().ok()).unwrap_or_default().to_owned();
-    if id.is_empty() || headers.get(header::UPGRADE).is_none_or(|protocol| protocol != "h2c") {
+    if id.is_empty() || !grpc::asks_to_switch(headers) {
         let text = format!("a session needs the headers `Upgrade: h2c` and {ID_HEADER}");
         return Err(ApiError::bad_request(text));
     }
@@ -59,11 +60,10 @@ pub(crate) async fn open(mut request: Request) -> Result<Response, ApiError> {
         return Err(ApiError::bad_request("another session has this id: choose a random one"));
     }
 
-    let mut mounts = Vec::new();
-    for (service, mount) in MOUNT_SERVICES {
-        let is_offered = |method: &HeaderValue| method.as_bytes().starts_with(service.as_bytes());
-        if headers.get_all(METHOD_HEADER).iter().any(is_offered) {
-            mounts.push(mount);
+    let mut description = HeaderMap::new();
+    for (name, value) in headers {
+        if name.as_str().starts_with(HEADER_PREFIX) {
+            description.append(name, value.clone());
         }
     }
 
@@ -74,20 +74,19 @@ pub(crate) async fn open(mut request: Request) -> Result<Response, ApiError> {
     let upgrade = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         let _held = (slot, permit);
-        if let Err(error) = serve(upgrade, id, mounts).await {
+        if let Err(error) = serve(upgrade, id, description).await {
             tracing::debug!(%error, "a build session failed");
         }
     });
 
-    let switched = [(header::CONNECTION, "Upgrade"), (header::UPGRADE, "h2c")];
-    Ok((StatusCode::SWITCHING_PROTOCOLS, switched).into_response())
+    Ok(grpc::switch())
 }
 
-async fn serve(upgrade: OnUpgrade, id: String, mounts: Vec<&'static str>) -> hyper::Result<()> {
+async fn serve(upgrade: OnUpgrade, id: String, description: HeaderMap) -> hyper::Result<()> {
     let stream = upgrade.await?;
-    let (client, connection) = http2::handshake::<_, _, Body>(TokioExecutor::new(), stream).await?;
+    let (client, connection) = grpc::client_builder().handshake(stream).await?;
     UNUSED.send_modify(|all| {
-        all.insert(id.clone(), Session { client, mounts });
+        all.insert(id.clone(), Session { client, description });
     });
 
     let mut connection = pin!(connection);
@@ -119,7 +118,8 @@ impl Session {
     /// Refuses a Dockerfile whose steps would run without a secret that the client offers.
     pub(super) fn check_mounts(&self, dockerfile: &[u8]) -> Result<(), ApiError> {
         let text = String::from_utf8_lossy(dockerfile);
-        let Some(mount) = self.mounts.iter().find(|mount| text.contains(**mount)) else {
+        let mut offered = MOUNT_SERVICES.into_iter().filter(|(service, _)| self.offers(service));
+        let Some((_, mount)) = offered.find(|(_, mount)| text.contains(*mount)) else {
             return Ok(());
         };
 
@@ -130,12 +130,19 @@ impl Session {
         Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, message))
     }
 
+    fn offers(&self, service: &str) -> bool {
+        let is_part = |method: &HeaderValue| method.as_bytes().starts_with(service.as_bytes());
+        self.description.get_all(METHOD_HEADER).iter().any(is_part)
+    }
+
     /// The client's login for a registry. A client need not serve this call.
     pub(super) async fn login(&self, registry: &str) -> Option<Credentials> {
         let host = if registry == DOCKER_IO { "registry-1.docker.io" } else { registry };
-        let call = self.call(CREDENTIALS_URL, grpc::encode(host));
+        let call = self.call(CREDENTIALS_URL, protobuf::field(1, host.as_bytes()));
         let answer = timeout(CALL_TIMEOUT, call).await.ok()??;
-        let [user, secret] = grpc::decode(&answer)?;
+        let fields = Message::parse(&answer)?;
+        let user = fields.text(1);
+        let secret = fields.text(2);
 
         if secret.is_empty() {
             None
@@ -146,16 +153,10 @@ impl Session {
         }
     }
 
-    /// A call that fails has an empty answer, or none.
-    async fn call(&self, url: &str, message: Vec<u8>) -> Option<bytes::Bytes> {
-        let request = http::Request::post(url)
-            .header(header::CONTENT_TYPE, "application/grpc")
-            .header(header::TE, "trailers")
-            .body(Body::from(message))
-            .ok()?;
-
-        let mut client = self.client.clone();
-        let response = client.send_request(request).await.ok()?;
-        to_bytes(Body::new(response.into_body()), ANSWER_BYTES_MAX).await.ok()
+    /// A call that fails has no answer.
+    async fn call(&self, url: &'static str, message: Vec<u8>) -> Option<bytes::Bytes> {
+        let call = grpc::call(url, grpc::frame(&message).into());
+        let response = grpc::send(self.client.clone(), call).await.ok()?;
+        grpc::read(response.into_body()).await.ok()?.0
     }
 }

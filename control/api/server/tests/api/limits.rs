@@ -112,7 +112,7 @@ async fn every_route_enforces_its_rule() {
 async fn unsupported_docker_features_are_refused_by_name() {
     let server = Server::manager("refused").await;
     for (method, path, command) in [
-        ("POST", "/grpc", "BuildKit in the daemon"),
+        ("POST", "/build/cancel", "cancelling a build by its id"),
         ("GET", "/images/search?term=x", "docker search"),
         ("GET", "/plugins/privileges?remote=a/b", "docker plugin"),
         ("POST", "/plugins/a/b:1/enable", "docker plugin"),

@@ -1,0 +1,160 @@
+//! Forwards one build. BuildKit calls the client's session for files and logins, and sends the
+//! outputs there. The node stands between them and takes the images that are meant for it, so a
+//! load that fails is a step of the build that fails.
+
+use std::{
+    future::pending,
+    io,
+    pin::pin,
+    sync::{Arc, OnceLock},
+};
+
+use axum::{
+    body::Body,
+    extract::Request,
+    http::{HeaderValue, header},
+    response::Response,
+};
+use bytes::BytesMut;
+use futures::{TryStreamExt as _, stream};
+use hyper_util::rt::TokioIo;
+use mesh_image::Digest;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, duplex, split};
+
+use super::exporters;
+use crate::{
+    error::ApiError,
+    images::{
+        grpc, protobuf,
+        session::{METHOD_HEADER, Session},
+    },
+    shared::Shared,
+    tar_body,
+};
+
+const SESSION_URL: &str = "http://buildkit/moby.buildkit.v1.Control/Session";
+const OUTPUT_METHOD: &str = "/moby.filesync.v1.FileSend/DiffCopy";
+const EXPORTER_HEADER: &str = "buildkit-attachable-exporter-id";
+/// Clients read the image's id from either of these keys of the response.
+const ID_KEYS: [&str; 2] = ["containerimage.digest", "containerimage.config.digest"];
+const CHUNK: usize = 32 << 10;
+
+struct Loader {
+    node_api: Shared,
+    /// The positions of the exporters whose archives are for the node.
+    exporters: Vec<usize>,
+    loaded: OnceLock<Digest>,
+}
+
+pub(super) async fn run(
+    node_api: &Shared,
+    buildkit: &grpc::Client,
+    call: Request,
+) -> Result<Response, ApiError> {
+    let (mut head, body) = call.into_parts();
+    let request = grpc::read(body).await?.0.ok_or_else(grpc::malformed)?;
+    let user_agent = head.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
+    let has_image = |name: &str| node_api.images().find(name).is_some();
+    let plan = exporters::plan(&request, user_agent.unwrap_or_default(), has_image)?;
+
+    head.headers.remove(header::CONTENT_LENGTH);
+    let call = Request::from_parts(head, Body::from(grpc::frame(&plan.request)));
+    let loader = Arc::new(Loader {
+        node_api: Arc::clone(node_api),
+        exporters: plan.loads,
+        loaded: OnceLock::new(),
+    });
+
+    // BuildKit fails the build if it misses the session, which the client may have opened there.
+    let session = async {
+        if let Err(error) = attach(buildkit, &plan.session, Arc::clone(&loader)).await {
+            tracing::debug!(%error, "a build session failed");
+        }
+        pending().await
+    };
+    let build = async {
+        let response = grpc::send(buildkit.clone(), call).await?;
+        if grpc::has_ended(&response) {
+            return Ok::<_, ApiError>(response);
+        }
+
+        let (message, trailers) = grpc::read(response.into_body()).await?;
+        let mut result = message.map(Vec::<u8>::from);
+        // After a push, clients need the registry's digest instead.
+        if let (Some(result), Some(id), false) = (&mut result, loader.loaded.get(), plan.pushes) {
+            for key in ID_KEYS {
+                result.extend(protobuf::entry(1, key, &id.to_string()));
+            }
+        }
+        Ok(grpc::response(result.as_deref(), trailers))
+    };
+
+    tokio::select! {
+        response = build => response,
+        never = session => never,
+    }
+}
+
+/// Serves a session to BuildKit. Its whole connection travels in the messages of one call.
+async fn attach(buildkit: &grpc::Client, id: &str, loader: Arc<Loader>) -> Result<(), ApiError> {
+    let Session { client, description } = Session::take(id).await?;
+    let (near, far) = duplex(CHUNK);
+    let (reader, mut writer) = split(far);
+
+    let mut tunnel = grpc::call(SESSION_URL, messages(reader));
+    tunnel.headers_mut().extend(description);
+    tunnel.headers_mut().append(METHOD_HEADER, HeaderValue::from_static(OUTPUT_METHOD));
+    let response = grpc::send(buildkit.clone(), tunnel).await?;
+
+    let answer = move |call| Arc::clone(&loader).answer(client.clone(), call);
+    let receive = async {
+        let mut chunks = pin!(grpc::chunks(response.into_body()));
+        while let Some(chunk) = chunks.try_next().await? {
+            writer.write_all(&chunk).await.map_err(grpc::broken)?;
+        }
+        Ok::<_, ApiError>(())
+    };
+
+    tokio::select! {
+        ended = receive => ended,
+        () = grpc::serve(TokioIo::new(near), answer) => Ok(()),
+    }
+}
+
+fn messages(reader: ReadHalf<DuplexStream>) -> Body {
+    Body::from_stream(stream::try_unfold(reader, |mut reader| async move {
+        let mut chunk = BytesMut::with_capacity(CHUNK);
+        if reader.read_buf(&mut chunk).await? == 0 {
+            return Ok::<_, io::Error>(None);
+        }
+
+        Ok(Some((grpc::frame(&protobuf::field(1, &chunk)), reader)))
+    }))
+}
+
+impl Loader {
+    async fn answer(
+        self: Arc<Self>,
+        client: grpc::Client,
+        call: Request,
+    ) -> Result<Response, ApiError> {
+        if !self.takes(&call) {
+            return grpc::send(client, call).await;
+        }
+
+        let upload = call.map(|body| Body::from_stream(grpc::chunks(body)));
+        let images =
+            tar_body::upload(upload, |archive| self.node_api.images().load(archive)).await??;
+        let (image, _) =
+            images.first().ok_or_else(|| ApiError::internal("the build has no image"))?;
+        self.loaded.get_or_init(|| image.id);
+        Ok(grpc::success(None))
+    }
+
+    fn takes(&self, call: &Request) -> bool {
+        let header = call.headers().get(EXPORTER_HEADER);
+        let position = header.and_then(|value| value.to_str().ok()?.parse::<usize>().ok());
+        call.uri().path() == OUTPUT_METHOD
+            && position.is_some_and(|position| self.exporters.contains(&position))
+    }
+}
