@@ -6,6 +6,7 @@
 
 mod abandoned;
 mod bandwidth;
+mod binds;
 mod board;
 pub mod conflicts;
 mod copies;

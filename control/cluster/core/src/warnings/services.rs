@@ -108,6 +108,7 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         found.push((Kind::BindingsIgnored, text.into()));
     }
     found.extend(super::bandwidth::of(service).map(|text| (Kind::Bandwidth, text.into())));
+    found.extend(super::binds::of(store, service).map(|text| (Kind::Update, text.into())));
     found.extend(discovery::of(&service.spec).map(|text| (Kind::Discovery, text.into())));
     found.extend(policy::opened_by_rollback(service).map(|text| (Kind::Update, text.into())));
     let ignored = policy::ignored_labels(store, service).into_iter();

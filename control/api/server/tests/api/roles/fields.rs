@@ -67,6 +67,20 @@ fn network(stack: &str, name: &str) -> Value {
 }
 
 #[tokio::test]
+async fn a_bind_that_is_writable_without_a_grant_gets_a_warning() {
+    let server = cluster("roles-following").await;
+    let mut following = mount("bind", "/srv", ("ReadOnly", json!(true)));
+    following[0]["BindOptions"] = json!({"Propagation": "rslave"});
+    create(&server, "services", with_field(service("shop", "web"), "Mounts", following)).await;
+
+    for (grant, warns) in [("bind-ro=/srv", true), ("bind=/srv", false)] {
+        Client::deployer(&server, "shop", &[grant]).await;
+        let warnings = server.get("/mesh/warnings").await.1.to_string();
+        assert_eq!(warnings.contains("rslave"), warns, "{warnings}");
+    }
+}
+
+#[tokio::test]
 async fn every_guarded_field_needs_its_grant() {
     let server = cluster("roles-fields").await;
     let key = json!({"Name": "blog_key", "Labels": {STACK: "blog"}, "Data": "YQ=="});
