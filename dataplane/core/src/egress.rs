@@ -14,11 +14,16 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use mesh_types::{EndpointId, egress::NODE_SCOPED, record::RecordSet, traffic::Identity};
+use mesh_types::{
+    EndpointId, NodeNumber,
+    egress::{Egress, NODE_SCOPED},
+    record::RecordSet,
+    traffic::Identity,
+};
 
 use crate::{
     family::Family,
-    input::Options,
+    input::{Input, Options},
     nft::{format_ranges, table_of},
     object::ENCRYPTED_VXLAN_PORT,
     ports::Ports,
@@ -40,6 +45,24 @@ pub fn inside(records: &RecordSet) -> Vec<IpNetwork> {
 
     let scoped = NODE_SCOPED.iter().filter_map(|range| range.parse().ok());
     addresses.into_iter().map(IpNetwork::from).chain(scoped).collect()
+}
+
+/// What the host of `node` translates to. Behind 1:1 NAT, the router does the rest.
+pub(crate) fn source(egress: &Egress, address: IpAddr, node: NodeNumber) -> IpAddr {
+    if egress.holders.get(&address) != Some(&node) {
+        return address;
+    }
+    egress.private.get(&address).copied().unwrap_or(address)
+}
+
+/// Whether the host can translate to an address, and would get the replies as its holder.
+#[must_use]
+pub fn can_hold(input: &Input, egress: &Egress, address: IpAddr) -> bool {
+    let underlay = input.underlay;
+    let has_nat6 = underlay.ipv6.as_ref().is_some_and(|host| !host.lacks_nat);
+    let has_source = underlay.addresses.contains_key(&source(egress, address, input.node));
+
+    has_source && (address.is_ipv4() || has_nat6)
 }
 
 /// The endpoint id of a service's egress link.

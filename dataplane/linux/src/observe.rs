@@ -72,8 +72,10 @@ pub(crate) fn observe(
     let fixed = with_fixed_macs(desired);
     task_cache.update(node_netns, socket, &mut round.tasks, &fixed.values().copied().collect())?;
     for (endpoint, link) in &veths {
-        let peer = egress_peer(*endpoint, link, &host.links);
-        let veth = peer.map_or_else(|| unplugged(link), |peer| pair(link, peer));
+        let veth = match egress_peer(*endpoint, link, &host.links) {
+            Some(peer) => pair(link, peer),
+            None => unplugged(link),
+        };
         round.put(Key::Veth(*endpoint), Value::Veth(veth));
     }
     let host_ends = veths.iter().map(|(endpoint, link)| (link.index, (*endpoint, link))).collect();
@@ -144,7 +146,11 @@ fn pair(host: &Link, other: &Link) -> Veth {
 
 /// The other end of an egress link, among the node's links.
 fn egress_peer<'a>(endpoint: EndpointId, link: &Link, links: &'a [Link]) -> Option<&'a Link> {
-    let index = link.peer.filter(|_| endpoint.is_egress_link() && link.peer_netns.is_none())?;
+    if !endpoint.is_egress_link() || link.peer_netns.is_some() {
+        return None;
+    }
+
+    let index = link.peer?;
     links.iter().find(|peer| peer.index == index)
 }
 

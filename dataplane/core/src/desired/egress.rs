@@ -10,7 +10,7 @@ use mesh_types::{
 
 use super::Builder;
 use crate::{
-    egress::{Senders, Translations, inside, link_of, source_ports},
+    egress::{Senders, Translations, can_hold, inside, link_of, source, source_ports},
     family::{Addresses, Family},
     object::{
         Egress6, EndpointEntry, Exit, GSO_MAX, GSO_SEGMENTS_MAX, Hook, Key, LinkRef, Ns, PortEntry,
@@ -25,19 +25,20 @@ impl Builder<'_> {
         let mut senders = Vec::new();
         for (identity, egress) in self.egress.clone() {
             let mut links = self.mark_tasks(identity);
-            links.extend(self.egress_link(identity, egress));
+            if let Some(link) = self.egress_link(identity, egress) {
+                links.push(link);
+            }
             if links.is_empty() {
                 continue;
             }
 
             self.exits(identity, egress);
+
+            let node = self.input.node;
+            let sources = egress.addresses.iter().map(|address| source(egress, *address, node));
             senders.push(Senders {
                 links: links.into_iter().map(host_name).collect(),
-                sources: egress
-                    .addresses
-                    .iter()
-                    .map(|address| self.source(egress, *address))
-                    .collect(),
+                sources: sources.collect(),
                 to: egress.to.iter().copied().collect(),
             });
         }
@@ -92,31 +93,19 @@ impl Builder<'_> {
         }
     }
 
-    /// What the host translates to. Behind 1:1 NAT, the router does the rest.
-    fn source(&self, egress: &Egress, address: IpAddr) -> IpAddr {
-        let is_own = egress.holders.get(&address) == Some(&self.input.node);
-        egress.private.get(&address).copied().filter(|_| is_own).unwrap_or(address)
-    }
-
-    /// Whether the host can translate to an address, and would get the replies as its holder.
-    fn can_hold(&self, egress: &Egress, address: IpAddr) -> bool {
-        let underlay = self.input.underlay;
-        let has_nat6 = underlay.ipv6.as_ref().is_some_and(|host| !host.lacks_nat);
-
-        underlay.addresses.contains_key(&self.source(egress, address))
-            && (address.is_ipv4() || has_nat6)
-    }
-
     fn holder(&self, egress: &Egress, address: IpAddr) -> Option<NodeNumber> {
         let holder = *self.input.holders.get(&address)?;
-        (holder != self.input.node || self.can_hold(egress, address)).then_some(holder)
+        if holder == self.input.node && !can_hold(self.input, egress, address) {
+            return None;
+        }
+        Some(holder)
     }
 
     /// Adds the link by which the host exchanges packets with a service's remote tasks. Each node
     /// that could hold the address has it, so that a failover changes only `ROUTES`.
     fn egress_link(&mut self, identity: Identity, egress: &Egress) -> Option<EndpointId> {
         let mut held = egress.addresses.clone();
-        held.retain(|address| self.can_hold(egress, *address));
+        held.retain(|address| can_hold(self.input, egress, *address));
         if held.is_empty() {
             return None;
         }
@@ -128,8 +117,12 @@ impl Builder<'_> {
         self.egress_link_entries(id, identity);
 
         for task in self.remote_senders.remove(&identity).unwrap_or_default() {
-            let address6 = has_ipv6.then(|| IpAddr::V6(gateway_address(task.id)));
-            for address in [task.address].into_iter().chain(address6) {
+            let mut addresses = vec![task.address];
+            if has_ipv6 {
+                addresses.push(IpAddr::V6(gateway_address(task.id)));
+            }
+
+            for address in addresses {
                 self.put(Key::HostRoute(address), Value::HostRoute(LinkRef::Veth(id)));
                 self.put(Key::Neighbour(id, address), Value::Neighbour(task.id.into()));
             }

@@ -36,6 +36,7 @@ fn golden_endpoint() {
         identity: Identity::from_bits(7),
         filtered: false,
     };
+
     let mut want = Vec::new();
     for address in [[10, 0, 0, 5], [192, 0, 2, 3], [192, 0, 2, 254]] {
         want.extend([0; 10]);
@@ -46,6 +47,7 @@ fn golden_endpoint() {
     want.extend([0xfd; 16]);
     want.extend(7_u64.to_le_bytes());
     assert_eq!(encode_value(&Value::Endpoint(entry), &links()), Some(want.clone()));
+
     // An endpoint on an encrypted network has no VTEP for unencrypted traffic.
     let encrypted = Value::Endpoint(EndpointEntry { clear: None, mtu: 1400, ..entry });
     want[16..48].fill(0);
@@ -75,6 +77,7 @@ fn a_bound_port_round_trips() {
         watched: false,
     };
     assert_eq!(encode_value(&port, &links()).unwrap()[6..], (2_u16 | 16 | 64).to_ne_bytes());
+
     let binding = Key::Binding(Protocol::Sctp, 9, "::1".parse().unwrap());
     for entry in [(Key::Published(Protocol::Sctp, 9), port), (binding, Value::Binding(3))] {
         let (map, key) = encode_key(&entry.0, &links()).unwrap();
@@ -121,6 +124,7 @@ fn config_round_trips() {
         routed: true,
         gateway_ranges: [Some("172.30.0.0/20".parse().unwrap()), None],
     };
+
     let device = LinkRef::Vxlan(Tunnel::Sealed);
     for encrypted in [None, Some((LinkRef::Index(10), 1408)), Some((device, 1388))] {
         for ingress_encrypted in [false, true] {
@@ -131,9 +135,11 @@ fn config_round_trips() {
             }));
             let bytes = encode_value(&value, &links()).unwrap();
             assert_eq!(bytes.len(), sizes(MapId::Config).1);
+
             let parsed: abi::Config = parse(&bytes).unwrap();
-            let vnis = (parsed.ingress_vni, parsed.sealed_ingress_vni);
-            assert_eq!(vnis, if ingress_encrypted { (0, 4096) } else { (4096, 0) });
+            assert_eq!(parsed.ingress_vni, if ingress_encrypted { 0 } else { 4096 });
+            assert_eq!(parsed.sealed_ingress_vni, if ingress_encrypted { 4096 } else { 0 });
+
             let by_key = parsed.flags & abi::CONFIG_ENCRYPTED_DEVICE != 0;
             assert_eq!(by_key, encrypted.is_some_and(|(link, _)| link == device));
             assert_eq!(decode(MapId::Config, &[0; 4], &bytes, &links()), (Key::Config, value));
@@ -147,13 +153,16 @@ proptest! {
     fn decoding_is_lossless(
         map in prop::sample::select(&MapId::ALL[..]), seed: [u8; 180], small: bool,
     ) {
-        let (key, value) = sizes(map);
+        let (key_size, value_size) = sizes(map);
         // With `small`, limit every byte to 0..=3. Fully random bytes would seldom be valid in
         // the entry's kind and flag fields.
         let bytes: Vec<u8> = seed.iter().map(|b| if small { b % 4 } else { *b }).collect();
-        let (key, value) = (&bytes[..key], &bytes[key..key + value]);
+        let key = &bytes[..key_size];
+        let value = &bytes[key_size..key_size + value_size];
+
         let (typed, decoded) = decode(map, key, value, &links());
         prop_assert_eq!(encode_key(&typed, &links()), Some((map, key.to_vec())));
+
         let again = encode_value(&decoded, &links());
         prop_assert!(again.as_deref() == Some(value), "{decoded:?}");
     }
