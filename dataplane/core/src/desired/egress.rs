@@ -67,10 +67,15 @@ impl Builder<'_> {
         let mut marked = Vec::new();
 
         for id in interfaces.filter(|spec| spec.is_gateway()).map(|spec| spec.endpoint) {
-            match self.objects.get_mut(&Key::Port(LinkRef::Veth(id))) {
-                Some(Value::Port(port)) if port.identity == identity => port.egress = true,
-                _ => continue,
+            let link = LinkRef::Veth(id);
+            let Some(Value::Port(port)) = self.objects.get_mut(&Key::Port(link)) else { continue };
+
+            // A task that is not on the ingress network is older than the label.
+            if port.identity != identity || !port.ingress {
+                continue;
             }
+
+            port.egress = true;
             if let Some(Value::Endpoint(entry)) = self.objects.get_mut(&Key::Endpoint(id)) {
                 entry.egress = true;
             }

@@ -150,7 +150,7 @@ impl<'a> Builder<'a> {
                 it.addresses().any(|address| address.is_ipv6())
                     && self.network(it).is_some_and(|network| !network.internal)
             });
-            let has_egress = has_network || self.has_outgoing_ipv6(spec.identity);
+            let has_egress = has_network || (ingress && self.has_outgoing_ipv6(spec.identity));
             if has_egress || (ingress && self.publishes_ipv6()) {
                 addresses.push(IpNetwork::V6(ipv6::gateway_address(spec.endpoint).into()));
             }

@@ -79,5 +79,6 @@ impl Engine {
 /// The addresses from which a service's packets enter this host.
 fn senders_of(service: ServiceId, desired: &Desired) -> Vec<IpAddr> {
     let ports = ports_in(desired).filter(|port| port.identity == Identity::of_service(service));
-    ports.flat_map(|port| senders_on(port, desired)).collect()
+    let sending = ports.filter(|port| port.egress || port.endpoint.is_egress_link());
+    sending.flat_map(|port| senders_on(port, desired)).collect()
 }
