@@ -79,6 +79,9 @@ impl Builder<'_> {
             if let Some(Value::Endpoint(entry)) = self.objects.get_mut(&Key::Endpoint(id)) {
                 entry.egress = true;
             }
+
+            // The holder's host delivers the replies, and a trace sees that only at this hook.
+            self.hook(Hook::ToTask(id), link);
             marked.push(id);
         }
         marked
