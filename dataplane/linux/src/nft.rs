@@ -45,6 +45,16 @@ impl NftTables {
         }
     }
 
+    /// The families whose table is missing from the kernel, because it could not be set.
+    pub(crate) fn missing(&mut self) -> Vec<Family> {
+        let mut families = Family::ALL.to_vec();
+        families.retain(|family| {
+            let table = self.table(*family);
+            table.has_failed && table.is_absent()
+        });
+        families
+    }
+
     pub(crate) fn table(&mut self, family: Family) -> &mut Nft {
         match family {
             Family::V4 => &mut self.v4,
@@ -66,12 +76,14 @@ pub(crate) struct Nft {
     /// The ruleset generation at which the table was last found unchanged. While the generation
     /// stays the same, the table need not be listed again.
     verified_at: Option<u32>,
+    /// Whether `nft` has refused the last change.
+    has_failed: bool,
 }
 
 impl Nft {
     pub(crate) fn open(table: (&'static str, &'static str)) -> io::Result<Self> {
         let socket = Socket::open(libc::NETLINK_NETFILTER)?;
-        Ok(Self { table, socket, set: None, verified_at: None })
+        Ok(Self { table, socket, set: None, verified_at: None, has_failed: false })
     }
 
     /// Returns a number that changes whenever any table in the namespace does.
@@ -142,7 +154,11 @@ impl Nft {
         }
         self.verified_at = None;
         self.set = None;
-        run(&script)?;
+
+        let result = run(&script);
+        self.has_failed = result.is_err();
+        result?;
+
         if let Some(body) = body {
             let generation = self.generation();
             if let Some(listing) = self.list()? {

@@ -44,14 +44,24 @@ pub enum AttachError {
 
 impl Report {
     /// Returns `lease` if its namespace was attached successfully. Otherwise returns the failures
-    /// in this report that affect it.
-    fn result_for(&self, lease: Lease, before: &[Lease]) -> Result<Lease, AttachError> {
+    /// in this report that affect it. `senders` are the interfaces with an outgoing address.
+    fn result_for(
+        &self,
+        lease: Lease,
+        before: &[Lease],
+        senders: &BTreeSet<EndpointId>,
+    ) -> Result<Lease, AttachError> {
         let endpoints = lease.interfaces.iter().map(|i| i.endpoint).collect();
+        let same_netns = before.iter().filter(|old| same(old, &lease));
+        let attached = same_netns.flat_map(|old| &old.interfaces).map(|spec| spec.endpoint);
+        let adds_interface = !BTreeSet::from_iter(attached).is_superset(&endpoints);
+
         let concerns_lease = |failure: &&Failure| match &failure.key {
             None => self.applied.is_empty(),
             Some(Key::Vlan(name)) => {
                 lease.interfaces.iter().flat_map(|it| &it.parent).any(|it| it.link == *name)
             }
+            Some(Key::Nft(_)) => adds_interface && !senders.is_disjoint(&endpoints),
             Some(key) => concerns(key, lease.netns, &endpoints),
         };
         let mut reasons: Vec<String> = self
@@ -63,12 +73,8 @@ impl Report {
 
         // No interface is added without its limit. A running task keeps those that it has, and the
         // rounds go on reporting the failure.
-        if let Some(failure) = self.bandwidth_failures.get(&lease.netns) {
-            let same_netns = before.iter().filter(|old| same(old, &lease));
-            let attached = same_netns.flat_map(|old| &old.interfaces).map(|spec| spec.endpoint);
-            if !BTreeSet::from_iter(attached).is_superset(&endpoints) {
-                reasons.push(failure.clone());
-            }
+        if adds_interface && let Some(failure) = self.bandwidth_failures.get(&lease.netns) {
+            reasons.push(failure.clone());
         }
 
         if reasons.is_empty() {
@@ -226,9 +232,11 @@ impl Engine {
             wanted.iter().map(|(path, interfaces)| self.add_lease(path, interfaces)).collect();
         let report = self.round_now();
         self.introduce_routers(&before);
+
+        let senders = self.local_senders();
         let results: Vec<_> = leases
             .into_iter()
-            .map(|lease| lease.and_then(|lease| report.result_for(lease, &before)))
+            .map(|lease| lease.and_then(|lease| report.result_for(lease, &before, &senders)))
             .collect();
         let failed: BTreeSet<&Path> = wanted
             .iter()

@@ -1,15 +1,18 @@
 //! Outgoing addresses: takes their holders, and looks after their entries in the host's conntrack.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
 use mesh_dataplane::{
     Desired, Family,
-    egress::{inside, source_ports},
+    egress::{can_hold, inside, source_ports},
 };
-use mesh_types::{ServiceId, egress::Holders, record::RecordSet, traffic::Identity};
+use mesh_types::{
+    EndpointId, NodeNumber, ServiceId, egress::Holders, record::RecordSet, traffic::Identity,
+};
 
 use super::{Engine, flow_scan::ports_in};
 use crate::sweep::{Sources, senders_on};
@@ -20,10 +23,40 @@ impl Engine {
         self.peers.holders = holders;
     }
 
-    /// The holders that were set last.
+    /// The holder of an address as of the last reconciliation. This node counts only while it can
+    /// translate to the address.
     #[must_use]
-    pub fn egress_holders(&self) -> &Holders {
-        &self.peers.holders
+    pub fn egress_holder(&self, address: IpAddr) -> Option<NodeNumber> {
+        let (inputs, _) = self.progress.wanted.as_ref()?;
+        let holder = *inputs.peers.holders.get(&address)?;
+        if holder != self.config.node {
+            return Some(holder);
+        }
+
+        let mut leases = inputs.records.ingress()?.egress.values();
+        let egress = leases.find(|egress| egress.addresses.contains(&address))?;
+        if !can_hold(&inputs.borrowed(), egress, address) || self.cannot_translate_to(address) {
+            return None;
+        }
+        Some(holder)
+    }
+
+    /// The holders, without this node where it lacks the nft table. The programs then drop the
+    /// packets with a reason, whereas the host would count none.
+    pub(super) fn working_holders(&mut self) -> Holders {
+        let missing = self.nft.missing();
+
+        let mut holders = self.peers.holders.clone();
+        holders.retain(|address, holder| {
+            *holder != self.config.node || !missing.contains(&Family::of(*address))
+        });
+        holders
+    }
+
+    /// The interfaces of this node's tasks that have an outgoing address.
+    pub(super) fn local_senders(&self) -> BTreeSet<EndpointId> {
+        let Some(desired) = &self.progress.last else { return BTreeSet::new() };
+        ports_in(desired).filter(|port| port.egress).map(|port| port.endpoint).collect()
     }
 
     /// A destination for which an outgoing address on this node has nearly no source port left.

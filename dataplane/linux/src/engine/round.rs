@@ -105,8 +105,9 @@ impl Engine {
     }
 
     pub(super) fn round_now(&mut self) -> Report {
+        let holders = self.working_holders();
         let mut report = self.round_once();
-        if self.detect_missing_nat6(&report) {
+        if self.detect_missing_nat6(&report) || self.working_holders() != holders {
             self.round_again(&mut report);
         }
         // Newly published ports are now in the BPF maps, so host processes can no longer bind them.
@@ -164,12 +165,15 @@ impl Engine {
         self.ports.follow(self.config.node, &self.records, &underlay);
         self.ports.check_owners(&self.bpf, &underlay);
 
+        let mut peers = self.peers.clone();
+        peers.holders = self.working_holders();
+
         Ok(Inputs {
             node: self.config.node,
             records: Arc::clone(&self.records),
             underlay,
             attachments: self.tasks.attachments(tasks),
-            peers: self.peers.clone(),
+            peers,
             ejected: self.backends.ejector.ejected(),
             last_resorts: self.backends.due_last_resorts(),
             encrypted_link: self.encryption.link.clone(),

@@ -77,8 +77,7 @@ async fn applied_holder(
     wanted: Option<NodeNumber>,
 ) -> Result<NodeNumber> {
     loop {
-        let read =
-            dataplane.with_engine(move |engine| engine.egress_holders().get(&address).copied());
+        let read = dataplane.with_engine(move |engine| engine.egress_holder(address));
         if let Some(holder) = read.await?
             && wanted.is_none_or(|wanted| wanted == holder)
         {
