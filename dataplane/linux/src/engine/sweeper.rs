@@ -4,7 +4,7 @@ use std::{cell::LazyCell, collections::BTreeSet, mem};
 
 use ipnetwork::IpNetwork;
 use mesh_ebpf_abi::Counter;
-use mesh_types::{net::Protocol, task::InterfaceSpec};
+use mesh_types::{EndpointId, net::Protocol, task::InterfaceSpec};
 
 use super::{Engine, flow_scan::REFUSAL_NS};
 use crate::{
@@ -34,6 +34,12 @@ impl Engine {
         self.sweep();
         let mut heirs = self.sweeper.heirs.iter();
         !heirs.any(|(heir, _)| interfaces.iter().any(|spec| spec.endpoint == *heir))
+    }
+
+    /// Like [`Self::is_swept`], for a remote task whose outgoing address this node holds.
+    pub fn is_sender_swept(&mut self, sender: EndpointId) -> bool {
+        self.sweep();
+        !self.sweeper.heirs.iter().any(|(heir, _)| *heir == sender)
     }
 
     /// Like [`Self::sweep`], but first looks for the reasons that no plan shows.

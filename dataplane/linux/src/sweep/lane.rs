@@ -57,7 +57,10 @@ impl Lane {
     }
 
     pub(super) fn is_sweeping(&self, address: &IpAddr) -> bool {
-        self.running.as_ref().is_some_and(|(sweep, _)| sweep.ended.contains(address))
+        let Some((sweep, _)) = &self.running else { return false };
+
+        // The sources may be those of the address's former owner.
+        sweep.ended.contains(address) || sweep.sources.senders.contains_key(address)
     }
 
     /// The workload whose surplus the running sweep is removing from conntrack.

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc};
 
 use mesh_dataplane::{Desired, Key, LinkRef, Op, Value};
-use mesh_types::{EndpointId, net::Protocol, traffic::Identity};
+use mesh_types::{EndpointId, mac::MacKind, net::Protocol, traffic::Identity};
 
 use super::{
     Crowd, FlowTables, Progress, ended::Ended, exhaustion::Exhaustion, lane::Lane,
@@ -102,6 +102,14 @@ impl Sweeper {
                 let addresses = tracked_addresses(port).into_iter();
                 self.heirs.extend(addresses.map(|address| (port.endpoint, address)));
             }
+
+            if let Op::Put { key: Key::Neighbour(link, address), value, .. } = op
+                && link.is_egress_link()
+                && let Value::Neighbour(mac) = value
+                && let Some(MacKind::Endpoint(sender)) = mac.kind()
+            {
+                self.heirs.insert((sender, *address));
+            }
         }
         self.release_heirs();
     }
@@ -120,6 +128,8 @@ impl Sweeper {
         }
 
         let Some((sweep, progress)) = self.of_tables.collect() else { return Progress::default() };
+        self.release_heirs();
+
         if self.of_tables.error().is_some() {
             self.table_changed |= !sweep.ranges.is_empty();
             self.owners_changed = true;
@@ -144,7 +154,9 @@ impl Sweeper {
 
     fn release_heirs(&mut self) {
         self.heirs.retain(|(_, address)| {
-            self.ended.is_waiting(address) || self.of_addresses.is_sweeping(address)
+            self.ended.is_waiting(address)
+                || self.of_addresses.is_sweeping(address)
+                || self.of_tables.is_sweeping(address)
         });
     }
 }

@@ -65,6 +65,12 @@ pub(crate) async fn answer(node: &TakeOver, dataplane: &Handle, task: OutgoingTa
     let ready = async {
         let revision = records.wait_for(|set| set.endpoints.contains_key(&key)).await?.revision;
         applied.wait_for(|applied| *applied >= revision).await.map(drop)?;
+
+        let sender = task.endpoint;
+        while !dataplane.with_engine(move |engine| engine.is_sender_swept(sender)).await? {
+            sleep(POLL).await;
+        }
+
         applied_holder(dataplane, task.address, Some(node.own)).await.map(drop)
     };
     timeout(TIMEOUT, ready).await.context("this node is not ready for the task")?
