@@ -41,6 +41,7 @@ pub fn inside(records: &RecordSet) -> Vec<IpNetwork> {
     if let Some(ingress) = records.ingress() {
         addresses.extend(ingress.floating.keys());
         addresses.extend(ingress.egress.values().flat_map(|egress| &egress.addresses));
+        addresses.extend(ingress.egress.values().flat_map(|egress| &egress.inside));
     }
 
     let scoped = NODE_SCOPED.iter().filter_map(|range| range.parse().ok());

@@ -49,13 +49,17 @@ pub struct Egress {
     /// In records only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub private: BTreeMap<IpAddr, IpAddr>,
+    /// The public addresses of the nodes behind NAT, which a node's localized records lack in part.
+    /// They are inside the cluster for all services, so only the first one's record lists them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub inside: BTreeSet<IpAddr>,
 }
 
 impl Egress {
     /// Gives the connections to the ranges `to`, or all if that is empty, one of `addresses`.
     #[must_use]
     pub fn new(addresses: BTreeSet<IpAddr>, to: BTreeSet<IpNetwork>) -> Self {
-        Self { addresses, to, holders: Holders::new(), private: BTreeMap::new() }
+        Self { addresses, to, ..Self::default() }
     }
 
     /// Parses the values of [`EGRESS_LABEL`] and [`EGRESS_TO_LABEL`].

@@ -39,6 +39,13 @@ fn private_side(store: &Store, public: IpAddr) -> Option<IpAddr> {
     sides.into_iter().find(|(outer, _)| *outer == public).map(|(_, inner)| inner)
 }
 
+/// The public addresses of the nodes behind 1:1 NAT.
+fn public_sides(store: &Store) -> BTreeSet<IpAddr> {
+    let nodes = store.nodes.values();
+    let mapped = nodes.filter(|node| node.description.nat.is_some_and(|nat| !nat.outbound_only));
+    mapped.flat_map(|node| [node.address.ip(), node.vtep]).collect()
+}
+
 pub(super) fn with_holders(store: &Store, network: &Network) -> BTreeMap<ServiceId, Egress> {
     let holder = |address| Some((address, store.outgoing_holders(address).first()?.number));
     let holders: Holders = addresses(network).into_iter().filter_map(holder).collect();
@@ -50,6 +57,10 @@ pub(super) fn with_holders(store: &Store, network: &Network) -> BTreeMap<Service
 
         let private = |public: &IpAddr| Some((*public, private_side(store, *public)?));
         egress.private = egress.addresses.iter().filter_map(private).collect();
+    }
+
+    if let Some(first) = leases.values_mut().next() {
+        first.inside = public_sides(store);
     }
     leases
 }
