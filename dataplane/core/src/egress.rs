@@ -29,8 +29,12 @@ use crate::{
     ports::Ports,
 };
 
-/// Published ports never leave fewer source ports than these.
-const SOURCE_PORTS_MIN: usize = 16_384;
+/// Further runs of source ports are used until they have so many ports together.
+const SOURCE_PORTS_WANTED: usize = 16_384;
+/// Each run costs a rule for each service.
+const RUNS_MAX: usize = 32;
+/// The bits of a task's own source port that choose a run. A hash would need another kernel module.
+const RUN_MASK: usize = 1023;
 
 /// The destinations that are not outside the cluster.
 #[must_use]
@@ -71,26 +75,41 @@ pub(crate) fn link_of(service: Identity) -> Option<EndpointId> {
     EndpointId::new(mesh_ebpf_abi::egress::link(service.bits())).ok()
 }
 
-/// The source ports of outgoing addresses: the longest run of unprivileged ports in which none is
+/// The source ports of outgoing addresses: the longest runs of unprivileged ports in which none is
 /// published or belongs to a tunnel.
 #[must_use]
-pub fn source_ports(published: &Ports, options: &Options) -> RangeInclusive<u16> {
+pub fn source_ports(published: &Ports, options: &Options) -> Vec<RangeInclusive<u16>> {
     let tunnels = [options.vxlan_port, options.esp_port, ENCRYPTED_VXLAN_PORT];
-    let free = longest_run(&published.iter().map(|known| known.port).chain(tunnels).collect());
+    let free = longest_runs(&published.iter().map(|known| known.port).chain(tunnels).collect());
 
-    // The programs tell a reply from a client of a published port, at the cost of a flow entry.
-    if free.len() < SOURCE_PORTS_MIN { longest_run(&tunnels.into()) } else { free }
+    // If every port is published, the programs tell replies from clients as for masquerading.
+    if free.is_empty() { longest_runs(&tunnels.into()) } else { free }
 }
 
-fn longest_run(taken: &BTreeSet<u16>) -> RangeInclusive<u16> {
+/// How many ports the runs have together.
+#[must_use]
+pub fn port_count(runs: &[RangeInclusive<u16>]) -> usize {
+    runs.iter().map(ExactSizeIterator::len).sum()
+}
+
+fn longest_runs(taken: &BTreeSet<u16>) -> Vec<RangeInclusive<u16>> {
     const FIRST: u16 = 1024;
     let taken = taken.range(FIRST..);
 
     let starts = [FIRST].into_iter().chain(taken.clone().filter_map(|port| port.checked_add(1)));
     let ends = taken.map(|port| port - 1).chain([u16::MAX]);
-    let runs = starts.zip(ends).map(|(start, end)| start..=end).filter(|run| !run.is_empty());
+    let mut runs: Vec<_> = starts.zip(ends).map(|(start, end)| start..=end).collect();
+    runs.retain(|run| !run.is_empty());
+    runs.sort_by_key(ExactSizeIterator::len);
 
-    runs.max_by_key(ExactSizeIterator::len).unwrap_or(FIRST..=u16::MAX)
+    let mut chosen = Vec::new();
+    while chosen.len() < RUNS_MAX
+        && port_count(&chosen) < SOURCE_PORTS_WANTED
+        && let Some(longest) = runs.pop()
+    {
+        chosen.push(longest);
+    }
+    chosen
 }
 
 /// The links by which one service's packets enter the host.
@@ -107,7 +126,7 @@ pub(crate) struct Translations {
     pub(crate) senders: Vec<Senders>,
     /// The destinations to which no source applies. It has some of each family.
     pub(crate) inside: Vec<IpNetwork>,
-    pub(crate) ports: RangeInclusive<u16>,
+    pub(crate) ports: Vec<RangeInclusive<u16>>,
 }
 
 #[derive(Clone, Copy)]
@@ -178,12 +197,7 @@ impl Translations {
         match (stage, source) {
             (Stage::Admit | Stage::Translate, None) => return None,
             (Stage::Admit, Some(_)) => rules.push("meta pkttype set host".to_owned()),
-            (Stage::Translate, Some(source)) => {
-                let first = SocketAddr::new(*source, *self.ports.start());
-                let last = self.ports.end();
-                rules.push(format!("meta l4proto {{ tcp, udp, sctp }} snat to {first}-{last}"));
-                rules.push(format!("snat to {source}"));
-            }
+            (Stage::Translate, Some(source)) => rules.extend(self.snat_rules(*source)),
             (Stage::Verify, source) => {
                 // Nearly all packets match this rule, so it comes first.
                 rules.splice(..0, source.map(|source| format!("{ip} saddr {source} return")));
@@ -191,6 +205,27 @@ impl Translations {
             }
         }
         Some(rules)
+    }
+
+    /// Gives each run of ports a share of the connections that fits its length.
+    fn snat_rules(&self, source: IpAddr) -> Vec<String> {
+        let total = port_count(&self.ports);
+        let mut covered = 0;
+        let mut rules = Vec::new();
+
+        for run in &self.ports {
+            covered += run.len();
+            let mut condition = "meta l4proto { tcp, udp, sctp }".to_owned();
+            if covered < total {
+                condition += &format!(" th sport & {RUN_MASK} <= {}", RUN_MASK * covered / total);
+            }
+
+            let first = SocketAddr::new(source, *run.start());
+            rules.push(format!("{condition} snat to {first}-{}", run.end()));
+        }
+
+        rules.push(format!("snat to {source}"));
+        rules
     }
 }
 
@@ -210,8 +245,12 @@ mod tests {
 
     #[test]
     fn source_ports_avoid_those_that_are_taken() {
-        assert_eq!(longest_run(&[80].into()), 1024..=65535);
-        assert_eq!(longest_run(&[1024, 4789, 30000].into()), 30001..=65535);
-        assert_eq!(longest_run(&[4789, 51820, 65535].into()), 4790..=51819);
+        assert_eq!(longest_runs(&[80].into()), [1024..=65535]);
+        assert_eq!(longest_runs(&[1024, 4789, 30000].into()), [30001..=65535]);
+        assert_eq!(longest_runs(&[4789, 51820, 65535].into()), [4790..=51819]);
+
+        let spread = [15000, 30000, 40000, 50000].into();
+        assert_eq!(longest_runs(&spread), [50001..=65535, 15001..=29999]);
+        assert_eq!(longest_runs(&(0..=u16::MAX).step_by(100).collect()).len(), RUNS_MAX);
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use mesh_dataplane::{
     Desired, Family,
-    egress::{can_hold, inside, source_ports},
+    egress::{can_hold, inside, port_count, source_ports},
 };
 use mesh_types::{
     EndpointId, NodeNumber, ServiceId, egress::Holders, record::RecordSet, traffic::Identity,
@@ -69,7 +69,7 @@ impl Engine {
     pub(super) fn source_port_count(&self) -> Option<usize> {
         let (inputs, _) = self.progress.wanted.as_ref()?;
         let is_holder = self.peers.holders.values().any(|holder| *holder == self.config.node);
-        is_holder.then(|| source_ports(&inputs.ports, &inputs.options).len())
+        is_holder.then(|| port_count(&source_ports(&inputs.ports, &inputs.options)))
     }
 
     /// Whether this is an outgoing address, and the nft table that translates to it has failed.
