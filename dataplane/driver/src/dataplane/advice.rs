@@ -189,7 +189,7 @@ impl Adviser {
 fn exhausted(destination: SocketAddr) -> String {
     format!(
         "new outgoing connections to {destination} may be dropped, since those from one address \
-         use nearly all source ports: have the clients reuse connections, or give their services \
+         run short of source ports: have the clients reuse connections, or give their services \
          different addresses in mesh.egress"
     )
 }

@@ -59,7 +59,7 @@ impl Engine {
         ports_in(desired).filter(|port| port.egress).map(|port| port.endpoint).collect()
     }
 
-    /// A destination for which an outgoing address on this node has nearly no source port left.
+    /// A destination for which an outgoing address on this node runs short of source ports.
     #[must_use]
     pub fn exhausted_destination(&self) -> Option<SocketAddr> {
         self.sweeper.exhaustion.found

@@ -11,17 +11,21 @@ use crate::{
     error::OpError,
 };
 
-/// The kernel tries only some ports for each connection, so it fails before all are taken.
-const EXHAUSTED_PERCENT: usize = 90;
+/// The kernel keeps a task's own port if it can, so the ephemeral ports fill first, which are under
+/// half of all. It then searches at five random places, and drops the packet if all are taken.
+const EXHAUSTED_PERCENT: usize = 40;
+/// A result outlasts the entries of a burst, which may expire before anybody has seen the warning.
+const KEPT_NS: u64 = 60_000_000_000;
 const INTERVAL_NS: u64 = 10_000_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Exhaustion {
-    /// The last result of [`busiest`].
+    /// The last destination that [`busiest`] has found.
     pub(crate) found: Option<SocketAddr>,
     /// The threshold for [`busiest`], until a sweep takes it.
     pub(crate) due: Option<usize>,
     next_ns: u64,
+    found_until_ns: u64,
 }
 
 impl Exhaustion {
@@ -30,12 +34,19 @@ impl Exhaustion {
         let threshold = ports.map(|ports| ports * EXHAUSTED_PERCENT / 100);
         let is_reached = |threshold| Usage::read().is_some_and(|usage| usage.used >= threshold);
 
-        if !threshold.is_some_and(is_reached) {
+        if now_ns >= self.found_until_ns {
             self.found = None;
-        } else if now_ns >= self.next_ns {
+        }
+
+        if now_ns >= self.next_ns && threshold.is_some_and(is_reached) {
             self.due = threshold;
             self.next_ns = now_ns + INTERVAL_NS;
         }
+    }
+
+    pub(super) fn note(&mut self, destination: SocketAddr, now_ns: u64) {
+        self.found = Some(destination);
+        self.found_until_ns = now_ns + KEPT_NS;
     }
 }
 

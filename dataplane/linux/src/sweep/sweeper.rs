@@ -12,6 +12,7 @@ use super::{
     Crowd, FlowTables, Progress, ended::Ended, exhaustion::Exhaustion, lane::Lane,
     leases::SweptLeases, throttle::Throttle, usage::tracked_addresses,
 };
+use crate::clock::monotonic_ns;
 
 /// The reasons for the next sweeps, and the sweeps that run.
 #[derive(Debug)]
@@ -137,8 +138,8 @@ impl Sweeper {
         if sweep.crowd.is_some() && progress.largest.is_none() {
             self.crowding = None;
         }
-        if sweep.exhausted_from.is_some() {
-            self.exhaustion.found = progress.exhausted;
+        if let Some(destination) = progress.exhausted {
+            self.exhaustion.note(destination, monotonic_ns());
         }
         if progress.has_removed_misled {
             self.leases.end_sweep();
