@@ -578,6 +578,19 @@ fn main() -> ExitCode {
         outgoing(),
         Plan { name: "long-egress-clear", clear: true, ..outgoing() },
         Plan {
+            name: "long-egress-nat",
+            topology: Topology { managers: 1, workers: 1, ..FIVE },
+            shapes: "nat",
+            groups: &[cases::floating::translation::GROUP],
+            ..DEFAULT
+        },
+        Plan {
+            name: "long-egress-six",
+            topology: Topology { managers: 1, workers: 1, underlay: Family::Ipv6, ..FIVE },
+            groups: &[cases::floating::translation::GROUP],
+            ..DEFAULT
+        },
+        Plan {
             name: "long-bgp-alone",
             topology: Topology { managers: 1, workers: 0, ..FIVE },
             clear: true,

@@ -6,6 +6,7 @@ pub mod half_faults;
 pub mod outgoing;
 pub mod routed;
 pub mod routed_alone;
+pub mod translation;
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
