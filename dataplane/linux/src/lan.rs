@@ -47,7 +47,8 @@ impl Round {
         let wanted = all.find(|(_, value)| {
             matches!(value, Value::LanLink(it) if it.netns == netns && it.ifname == link.name)
         });
-        let endpoint = endpoint_of(&link.alias);
+        // A link whose creation was cut short has only its provisional name.
+        let endpoint = endpoint_of(&link.alias).or_else(|| endpoint_of(&link.name));
         match wanted {
             Some((key, value)) if key.veth() == endpoint && link.is_up() => {
                 self.put(key.clone(), value.clone());
@@ -87,13 +88,20 @@ impl Apply<'_> {
     pub(crate) fn add_lan_link(&mut self, id: EndpointId, link: &LanLink) -> Result<(), OpError> {
         let parent = self.index_named(&link.parent.link)?;
         let task = self.round.tasks.get_mut(&link.netns).ok_or(OpError::NoNetns)?;
-        rtnl::add_lan_link(self.socket, link, parent, task.netns.file().as_fd())?;
+
+        // Linux 6.12 and older refuse a name that one of the node's links has, such as `eth0`,
+        // although the new link is in another namespace.
+        let alias = host_name(id);
+        rtnl::add_lan_link(self.socket, &alias, link, parent, task.netns.file().as_fd())?;
         let socket = task.socket(self.node_netns)?;
-        let index = rtnl::link_named(socket, &link.ifname)?.ok_or(OpError::NoLink)?.index;
+        let index = rtnl::link_named(socket, &alias)?.ok_or(OpError::NoLink)?.index;
+
         // An `ipvlan` link ignores the MTU in the request that creates it.
-        let (alias, mtu) = (host_name(id), link.mtu.map(|mtu| mtu.get()));
+        let mtu = link.mtu.map(|mtu| mtu.get());
         let marked = LinkChange { alias: Some(&alias), mtu, ..Default::default() };
-        if let Err(error) = rtnl::set_link(socket, index, &marked) {
+        let finished = rtnl::set_link(socket, index, &marked)
+            .and_then(|()| rtnl::bring_up_as(socket, index, &link.ifname));
+        if let Err(error) = finished {
             ignore_missing(rtnl::delete_link(socket, index))?;
             return Err(error.into());
         }

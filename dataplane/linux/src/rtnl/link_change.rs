@@ -93,13 +93,15 @@ pub(crate) fn add_vlan(
 }
 
 /// Creates a `macvlan` or `ipvlan` link in `netns`, on the link `parent` of the socket's namespace.
+/// It is down, and has the provisional `name`.
 pub(crate) fn add_lan_link(
     socket: &mut Socket,
+    name: &str,
     link: &LanLink,
     parent: u32,
     netns: BorrowedFd,
 ) -> Result<(), NetlinkError> {
-    let mut message = brought_up(named(&link.ifname));
+    let mut message = named(name);
     let attributes = &mut message.attributes;
     attributes.extend([LinkAttribute::Link(parent), LinkAttribute::NetNsFd(netns.as_raw_fd())]);
     attributes.extend(link.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
@@ -165,6 +167,13 @@ pub(crate) fn set_link(
     attributes.extend(change.alias.map(|alias| LinkAttribute::IfAlias(alias.to_owned())));
     attributes.extend(change.gso_max.map(LinkAttribute::GsoMaxSize));
     attributes.extend(change.gso_segments.map(LinkAttribute::GsoMaxSegs));
+    socket.change(request(&RouteNetlinkMessage::NewLink(message), 0))
+}
+
+/// Renames a link that is down, and then brings it up.
+pub(crate) fn bring_up_as(socket: &mut Socket, index: u32, name: &str) -> Result<(), NetlinkError> {
+    let mut message = brought_up(named(name));
+    message.header.index = index;
     socket.change(request(&RouteNetlinkMessage::NewLink(message), 0))
 }
 

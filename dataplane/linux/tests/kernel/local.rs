@@ -269,6 +269,8 @@ fn containers_share_a_parent() {
              [ {far} = wire0 ] || ip link add {far} link wire0 up type vlan id 10
              ip addr add {gateway}/24 dev {far}; ip addr add {gateway6}/64 dev {far} nodad'"
         ));
+        // The node has a link with the name of the containers' interface, as most hosts do.
+        ip("link add eth0 type bridge");
         let modes = [Mode::Bridge, Mode::L2, Mode::L3];
         for (host, mode) in (2..).step_by(2).zip(modes).take(if has_all { 3 } else { 1 }) {
             machine.parent = Some(Parent { link: link.to_owned(), mode });
