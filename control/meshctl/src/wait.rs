@@ -257,6 +257,7 @@ async fn service(
     }
 
     let view = fetch_view(client, &current, true).await?;
+    view.check_limit()?;
     if update == Update::InProgress {
         return Ok(Outcome::NotYet(format!("{}, {}", status.state, view.summary())));
     }

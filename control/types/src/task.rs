@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::task_state::TaskState;
 use crate::{
-    bandwidth::Bandwidth,
+    bandwidth::{Bandwidth, LimitStatus},
     cause::{Cause, Failure},
     generic::Generic,
     ids::{NodeId, ServiceId, TaskId},
@@ -59,6 +59,9 @@ pub struct TaskStatus {
     /// they are sockets, in memory or on a file server. Nodes before release 0.5 report none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub portable_sources: Vec<String>,
+    /// The bandwidth limit on the node. It is `None` if the task has no limit there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bandwidth: Option<Box<LimitStatus>>,
 }
 
 impl TaskStatus {
@@ -68,11 +71,23 @@ impl TaskStatus {
         Self { err: failure.text, cause: Some(failure.cause), ..self }
     }
 
+    /// Whether exactly this bandwidth limit is in force.
+    #[must_use]
+    pub fn has_limit(&self, limit: Bandwidth) -> bool {
+        match &self.bandwidth {
+            Some(status) => status.limit == limit && status.failure.is_none(),
+            None => limit.is_unlimited(),
+        }
+    }
+
     /// Sanitizes `message` and `err` into one plain line each. They quote untrusted text from
     /// health checks, images and registries, and every client prints them. Also limits the sources.
     pub fn clean(&mut self) {
         self.message = plain_line(&self.message);
         self.err = plain_line(&self.err);
+        if let Some(status) = &mut self.bandwidth {
+            status.failure = status.failure.as_deref().map(plain_line);
+        }
 
         self.portable_sources.retain(|source| source.len() <= SOURCE_LENGTH_MAX);
         self.portable_sources.truncate(SOURCES_MAX);

@@ -163,6 +163,17 @@ impl fmt::Display for Bandwidth {
     }
 }
 
+/// What a node has done about a task's limit.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct LimitStatus {
+    /// The limit that the node last tried to set.
+    pub limit: Bandwidth,
+    /// Why that limit is not in force.
+    pub failure: Option<String>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

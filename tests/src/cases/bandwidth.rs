@@ -24,7 +24,8 @@ group!("bandwidth": one_limit_holds_on_every_path, a_limit_changes_and_is_repair
     a_flood_is_counted_and_starves_no_lookup, a_limit_that_cannot_hold_says_why,
     a_container_has_the_limit_of_its_label, cni_sets_and_removes_a_limit,
     the_largest_datagram_passes_a_low_limit, a_job_sends_its_last_data_after_its_exit,
-    a_task_that_sends_its_last_data_is_not_checked_or_called, a_limit_holds_on_a_macvlan_network);
+    a_task_that_sends_its_last_data_is_not_checked_or_called, a_limit_holds_on_a_macvlan_network,
+    a_change_waits_for_a_stopped_daemon);
 
 const LABEL: &str = "mesh.bandwidth=out=20mbit,in=50mbit";
 const OUT: f64 = 20.0;
@@ -327,7 +328,10 @@ fn a_limit_that_cannot_hold_says_why(c: &Cluster) -> Result<()> {
     c.network("app")?;
     let inside = netns(c, &start(c, "slow", "w1", "", SERVERS)?)?;
     sh(c, &inside, "ip link add mesh-out type veth")?;
-    update(c, &format!("--label-add {LABEL}"))?;
+    let add = format!("service update --update-monitor 100ms --label-add {LABEL} slow");
+    for line in [add.as_str(), add.as_str(), "wait service slow"] {
+        c.meshctl("m1", line)?.refused(&["node w1 cannot set the bandwidth limit", "mesh-out"])?;
+    }
     wait_warning(true)?;
 
     // The failure holds up no other service.
@@ -335,7 +339,22 @@ fn a_limit_that_cannot_hold_says_why(c: &Cluster) -> Result<()> {
 
     sh(c, &inside, "ip link del mesh-out")?;
     wait_until(c, &inside, "tc qdisc | grep 'rate 20Mbit'")?;
-    wait_warning(false)
+    wait_warning(false)?;
+    eventually("the update to succeed", SOON, || c.meshctl("m1", &add)?.ok().map(drop))
+}
+
+fn a_change_waits_for_a_stopped_daemon(c: &Cluster) -> Result<()> {
+    c.network("app")?;
+    let options = format!("--update-monitor 100ms --label {LABEL}");
+    let inside = netns(c, &start(c, "slow", "w1", &options, SERVERS)?)?;
+
+    c.lab.end_daemon("w1", DaemonSignal::Stop)?;
+    let removal = c.meshctl("m1", "service update --label-rm mesh.bandwidth slow");
+    c.lab.restart_daemon_with("w1", &[])?;
+    removal?.refused(&["node w1 has not changed the bandwidth limit"])?;
+
+    c.meshctl("m1", "service update --label-add mesh.bandwidth=out=30mbit slow")?.ok()?;
+    sh(c, &inside, "tc qdisc | grep 'rate 30Mbit'").map(drop)
 }
 
 fn a_container_has_the_limit_of_its_label(c: &Cluster) -> Result<()> {

@@ -10,7 +10,7 @@ use axum::{
 };
 use mesh_api as api;
 use mesh_control::{leader::replacement_deferred, model::Task, store::Store};
-use mesh_types::{spec::Labels, task::TaskState};
+use mesh_types::{Cause, spec::Labels, task::TaskState};
 
 use super::{
     access::{Access, redact},
@@ -60,12 +60,21 @@ pub(super) async fn list(
         Ok(tasks.map(|task| (task.id, task.meta.version)).collect())
     };
 
+    let follows_update =
+        filters.values("service").is_some() && filters.values("_up-to-date").is_some();
     long_list::respond(&node_api, select, |store, id| {
         let task = store.tasks.get(&id)?;
         let mut shown = redact::task(&access, store, task);
         if stands_for_successor(&filters, &headers, store, task) {
             TaskState::Pending.name().clone_into(&mut shown.status.state);
             shown.status.container_status = None;
+        } else if follows_update
+            && let Some(missing) = convert::bandwidth::missing_limit(store, task)
+        {
+            // The client would take a running task for the success of its update.
+            TaskState::Pending.name().clone_into(&mut shown.status.state);
+            shown.status.cause = missing.has_failed.then_some(Cause::Network);
+            shown.status.err = missing.reason;
         }
         Some(shown)
     })

@@ -278,6 +278,9 @@ fn fit_statuses(statuses: &mut [(TaskId, TaskStatus)], level: Level) {
         }
         status.cause = status.cause.filter(|cause| level.has_cause(*cause));
         status.portable_sources.retain(|_| level.has_homes());
+        if !level.limits_bandwidth() {
+            status.bandwidth = None;
+        }
     }
 }
 

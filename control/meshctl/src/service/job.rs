@@ -7,7 +7,7 @@ use mesh_api::{JobStatus, Service, Task};
 
 use super::{
     release::Release,
-    task_state::{POLL_INTERVAL, preparation},
+    task_state::{POLL_INTERVAL, limit_failure, preparation},
 };
 use crate::client::{Client, filter_query};
 
@@ -60,6 +60,10 @@ pub(crate) async fn current_run(client: &Client, service: &Service) -> Result<Op
         return Ok(Some(Run::Complete));
     }
     let tasks = tasks(client, service).await?;
+    if let Some(why) = tasks.iter().find_map(limit_failure) {
+        return Ok(Some(Run::Failed(why)));
+    }
+
     let why = problem(run, tasks.iter()).or_else(|| tasks.iter().find_map(preparation));
     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
     if done + failed < total {

@@ -158,6 +158,7 @@ pub(crate) async fn wait_for_state(
         }
 
         reporter.view(&view)?;
+        view.check_limit()?;
         if let Some(failed) = view.failed {
             bail!(failed);
         }
@@ -195,6 +196,7 @@ async fn poll_until_stable(
         let view = fetch_view(client, &service, reporter.shows_old()).await?;
         reporter.update(service.update_status.as_ref())?;
         reporter.view(&view)?;
+        view.check_limit()?;
         if let Some(failed) = &view.failed {
             bail!(
                 "{failed}; it is not started again: see --restart-condition and \

@@ -22,3 +22,15 @@ pub(super) fn preparation(task: &Task) -> Option<String> {
 pub(super) fn abrupt_stop(task: &Task) -> Option<String> {
     (task.status.cause == Some(Cause::CutConnections)).then(|| task.status.message.clone())
 }
+
+/// Whether a task runs without its service's bandwidth limit. To a client that follows an update,
+/// the daemon shows it as pending, although it has a process.
+pub(super) fn lacks_limit(task: &Task) -> bool {
+    task.status.state == "pending" && task.status.container_status.is_some()
+}
+
+/// Returns why it is pointless to wait for a task's bandwidth limit, if it is.
+pub(super) fn limit_failure(task: &Task) -> Option<String> {
+    let has_failed = lacks_limit(task) && task.status.cause == Some(Cause::Network);
+    has_failed.then(|| format!("{}; the task runs on, and the change stays", task.status.err))
+}

@@ -8,7 +8,10 @@ use mesh_api::{CanaryStatus, Node, Service, ServiceOutcomes, Task};
 use mesh_types::{Cause, canary::CANARY_LABEL};
 use serde_json::Value;
 
-use super::task_state::preparation;
+use super::{
+    release::Stopped,
+    task_state::{lacks_limit, limit_failure, preparation},
+};
 use crate::{
     client::{Client, filter_query},
     output::natural_key,
@@ -52,12 +55,21 @@ pub(crate) struct View {
     pub(crate) is_unplaced: bool,
     /// The latest start of a running task whose slot or node has had one that ended by itself.
     pub(super) restarted: Option<Timestamp>,
+    /// Whether a stable task beside a canary lacks the service's bandwidth limit.
+    lacks_limit: bool,
+    /// Why a task that is to stay will not get that limit soon.
+    limit_failure: Option<String>,
 }
 
 impl View {
     /// Whether all the tasks that should run are running.
     pub(crate) fn converged(&self) -> bool {
-        self.running == self.desired
+        self.running == self.desired && !self.lacks_limit
+    }
+
+    /// Fails if a node cannot set the bandwidth limit, or has not in time.
+    pub(crate) fn check_limit(&self) -> Result<(), Stopped> {
+        self.limit_failure.clone().map_or(Ok(()), |why| Err(Stopped(why)))
     }
 
     /// Whether enough tasks run, if those that an unfinished update has yet to replace count too.
@@ -126,13 +138,18 @@ pub(crate) async fn fetch_view(client: &Client, service: &Service, with_old: boo
     }
 
     let replicas = service.spec.pointer("/Mode/Replicated/Replicas").and_then(Value::as_u64);
+    let failure = tasks.iter().find_map(limit_failure);
     let mut snapshot = view(tasks, &nodes, replicas);
+    snapshot.limit_failure = failure;
     snapshot.old = old.iter().filter(|task| is_running(task)).count();
     snapshot.is_unplaced = snapshot.desired == 0 && is_global(service);
 
     if let Some(status) = fetch_canary(client, service).await?.filter(|status| !status.promoted) {
         snapshot.desired = status.canary.desired.try_into()?;
         snapshot.canary = Some(status.percent);
+        snapshot.lacks_limit = old.iter().any(lacks_limit);
+        snapshot.limit_failure =
+            snapshot.limit_failure.or_else(|| old.iter().find_map(limit_failure));
         if status.percent < 100 {
             snapshot.stable_desired = status.stable.desired.try_into()?;
         }

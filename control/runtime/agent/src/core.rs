@@ -36,6 +36,7 @@ use std::{
 use mesh_executor::{Exit, FoundState, HealthCheck, contract::StopPolicy};
 use mesh_types::{
     Cause, Failure, Protocol, TaskId,
+    bandwidth::LimitStatus,
     resources::Bytes,
     spec::Runtime,
     task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
@@ -76,6 +77,7 @@ enum StepKind {
     Fetch,
     Prepare,
     Attach,
+    ReadLimit,
     Start,
     Poll,
     Close,
@@ -253,6 +255,7 @@ impl Task {
     fn report(&mut self, mut status: TaskStatus) {
         // The final status needs the sources too, or the managers would take them for local data.
         status.portable_sources.clone_from(&self.status.portable_sources);
+        status.bandwidth.clone_from(&self.status.bandwidth);
         status.clean();
 
         let unchanged =
@@ -420,7 +423,12 @@ impl Core {
     pub(super) fn handle_outcome(&mut self, now_ms: u64, id: TaskId, outcome: Outcome) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
         let progress = |task: &Task| (task.status.clone(), task.stop_sent);
-        let before_poll = matches!(outcome, Outcome::Polled(..)).then(|| progress(task));
+        let is_poll = match outcome {
+            Outcome::Polled(..) | Outcome::Limit(_) => true,
+            Outcome::Done => task.busy == Some(StepKind::ReadLimit),
+            _ => false,
+        };
+        let before_poll = is_poll.then(|| progress(task));
         match outcome {
             Outcome::Fetching(progress) => {
                 if task.busy == Some(StepKind::Fetch) {
@@ -452,6 +460,7 @@ impl Core {
                 }
                 return;
             }
+            Outcome::Limit(status) => task.report_limit(status),
             Outcome::Flushing => task.report_flushing(now_ms),
             Outcome::Ended(exit) => task.ended(now_ms, &exit),
             Outcome::Terminated(exit) => task.terminated(now_ms, &exit),
@@ -461,7 +470,7 @@ impl Core {
         }
         self.advance(now_ms, id);
         self.track_writers(now_ms, &[id]);
-        // Every outcome marks the task as changed, except a poll of the task's sockets. Those polls
+        // Every outcome marks the task as changed, except a poll of its sockets or limit. Polls
         // are frequent, so they count only if they changed the task's status or ended its drain.
         if before_poll.is_none() || before_poll != self.tasks.get(&id).map(progress) {
             self.changed.insert(id);

@@ -88,6 +88,7 @@ fn steps(core: &mut Core) -> Vec<&'static str> {
             Step::Poll { .. } => "poll",
             Step::Check(_) => "check",
             Step::Close => "close",
+            Step::ReadLimit(_) => "read limit",
             Step::Pause => "pause",
             Step::Stop { .. } => "stop",
             Step::Detach => "detach",

@@ -3,7 +3,7 @@
 use std::{os::fd::OwnedFd, path::Path};
 
 use async_trait::async_trait;
-use mesh_types::{TaskId, task::TaskAssignment};
+use mesh_types::{TaskId, bandwidth::LimitStatus, task::TaskAssignment};
 
 use super::Sockets;
 
@@ -24,6 +24,14 @@ pub trait Plumber: Send + Sync {
     /// and attaches the task again until there is none.
     async fn obstacle(&self, _task: &TaskAssignment) -> Option<String> {
         None
+    }
+
+    /// The bandwidth limit of an attached namespace. A running task's `attach` succeeds without it.
+    ///
+    /// # Errors
+    /// The agent asks again.
+    async fn limit_status(&self, _netns: &Path) -> anyhow::Result<LimitStatus> {
+        Ok(LimitStatus::default())
     }
 
     /// Diverts new connections from a draining task to other tasks, whichever node the connections

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -253,10 +253,14 @@ impl StepRunner {
             Step::Start => return Ok(self.start(task).await?),
             Step::Attach(assignment, netns) => {
                 self.plumber.attach(&assignment, &netns).await?;
+                if assignment.standalone.is_none() && !assignment.bandwidth.is_unlimited() {
+                    self.read_limit(task, &netns).await;
+                }
                 if let Some(reason) = self.plumber.obstacle(&assignment).await {
                     return Ok(Outcome::Obstructed(reason));
                 }
             }
+            Step::ReadLimit(netns) => self.read_limit(task, &netns).await,
             Step::Close => self.plumber.close(task).await?,
             Step::Detach => {
                 // A poll may have started an observer just after the task's exit.
@@ -285,6 +289,13 @@ impl StepRunner {
                 self.executor.wait(task).await.map(Outcome::NotStarted).map_err(|_| error)
             }
             started => started.map(Outcome::Started),
+        }
+    }
+
+    async fn read_limit(&self, task: TaskId, netns: &Path) {
+        match self.plumber.limit_status(netns).await {
+            Ok(status) => self.send(task, Outcome::Limit(status)),
+            Err(error) => tracing::debug!(%task, %error, "cannot read a task's bandwidth limit"),
         }
     }
 
@@ -338,6 +349,7 @@ impl Step {
             Self::Fetch(_) => "pulling",
             Self::Prepare(_) => "preparing",
             Self::Attach(..) => "attaching the network",
+            Self::ReadLimit(_) => "reading the bandwidth limit",
             Self::Start => "starting",
             Self::Watch => "watching",
             Self::Poll { .. } => "inspecting the sockets",

@@ -95,6 +95,8 @@ pub(super) struct Tasks {
     pub(super) cache: TaskCache,
     /// The bandwidth limits that the last round wanted.
     pub(super) limits: BTreeMap<NetnsId, Bandwidth>,
+    /// Why that round could not set some of them.
+    pub(super) limit_failures: BTreeMap<NetnsId, String>,
 }
 
 impl Tasks {
@@ -104,6 +106,7 @@ impl Tasks {
             leaving: Vec::new(),
             cache: TaskCache::new(),
             limits: BTreeMap::new(),
+            limit_failures: BTreeMap::new(),
         }
     }
 

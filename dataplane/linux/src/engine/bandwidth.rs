@@ -1,10 +1,13 @@
 //! Reconciles the tasks' bandwidth limits, after the plan has created their interfaces. A namespace
 //! without a limit costs no system call, and one with a limit only when it was read again.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
 use mesh_dataplane::{Desired, Key, NetnsId};
-use mesh_types::{bandwidth::Bandwidth, lan::Mode};
+use mesh_types::{
+    bandwidth::{Bandwidth, LimitStatus},
+    lan::Mode,
+};
 
 use super::{Engine, Report, lease::limits};
 use crate::{
@@ -13,6 +16,18 @@ use crate::{
 };
 
 impl Engine {
+    /// What the last round did about the limit of the namespace that is attached as `netns`.
+    #[must_use]
+    pub fn limit_status(&self, netns: &Path) -> LimitStatus {
+        let mut status = LimitStatus::default();
+
+        if let Some(lease) = self.tasks.leases.iter().rfind(|lease| lease.path == netns) {
+            status.limit = self.tasks.limits.get(&lease.netns).copied().unwrap_or_default();
+            status.failure = self.tasks.limit_failures.get(&lease.netns).cloned();
+        }
+        status
+    }
+
     pub(super) fn limit_bandwidth(
         &mut self,
         full: &Desired,
@@ -50,6 +65,8 @@ impl Engine {
                 }
             }
         }
+
+        self.tasks.limit_failures.clone_from(&report.bandwidth_failures);
     }
 
     /// Whether a namespace must be compared with its unchanged limit.

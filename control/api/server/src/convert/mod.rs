@@ -1,6 +1,7 @@
 //! Converts between the API's objects and the store's. They are separate types with explicit
 //! conversions, because the API and the store evolve at different rates.
 
+pub(super) mod bandwidth;
 pub(super) mod bindings;
 pub(crate) mod ca;
 pub(super) mod cluster;

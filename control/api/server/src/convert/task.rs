@@ -10,7 +10,9 @@ use mesh_types::{
     task::TaskState,
 };
 
-use super::{container, health, host, ipam, log_driver, resources, time, version};
+use super::{
+    bandwidth::missing_limit, container, health, host, ipam, log_driver, resources, time, version,
+};
 
 /// Whether a task matches its service's current spec. Clients that wait for an update count only
 /// such tasks. After a rollback, old tasks that the update never replaced match again.
@@ -104,6 +106,7 @@ fn error(store: &Store, task: &Task) -> String {
         }
         format!("waits for the last task to end: the daemon of {} does not answer", node.name())
     });
+    let missing = missing_limit(store, task);
     let err = if let Some(awaited) = &awaited {
         awaited.as_str()
     } else if waits {
@@ -113,6 +116,10 @@ fn error(store: &Store, task: &Task) -> String {
             Some(node) if node.is_stalled() => "not replaced while its node is stalled",
             _ => "not replaced until the daemon of its node answers",
         }
+    } else if let Some(missing) = &missing
+        && status.err.is_empty()
+    {
+        &missing.reason
     } else {
         &status.err
     };

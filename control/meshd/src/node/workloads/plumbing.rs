@@ -17,6 +17,7 @@ use mesh_dataplane::ports::Publisher;
 use mesh_linux::netns::Netns;
 use mesh_types::{
     Protocol, TaskId,
+    bandwidth::LimitStatus,
     record::{NetworkRecord, RecordSet},
     task::{InterfaceKind, TaskAssignment},
 };
@@ -245,6 +246,13 @@ impl Plumber for Plumbing {
         let records = running.records.current();
 
         first_packet::obstacle(&cluster.client, &running.dataplane, &records, task).await
+    }
+
+    async fn limit_status(&self, netns: &Path) -> Result<LimitStatus> {
+        let running = self.network.current().context("the data plane is not running")?;
+        let netns = netns.to_owned();
+
+        with_timeout(running.dataplane.with_engine(move |engine| engine.limit_status(&netns))).await
     }
 
     async fn close(&self, task: TaskId) -> Result<()> {

@@ -3,6 +3,9 @@
 
 use super::*;
 
+/// How often a limit that is not in force is read. The data plane retries it by itself.
+pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
+
 impl Task {
     /// Compares the limit of the task's next assignment with the current one.
     pub(super) fn assign_limit(&mut self, next: &mut TaskAssignment) {
@@ -13,6 +16,19 @@ impl Task {
             next.bandwidth = current.bandwidth;
         }
         self.has_new_limit |= next.bandwidth != current.bandwidth;
+    }
+
+    /// Lets the managers know which limit is in force, so that a change of it can be awaited.
+    pub(super) fn report_limit(&mut self, status: LimitStatus) {
+        self.status.bandwidth = (status != LimitStatus::default()).then(|| Box::new(status));
+        self.status.clean();
+    }
+
+    pub(super) fn read_limit(&self) -> Option<(StepKind, Step)> {
+        if self.is_standalone() || self.status.has_limit(self.assignment.as_ref()?.bandwidth) {
+            return None;
+        }
+        Some((StepKind::ReadLimit, Step::ReadLimit(self.netns.clone()?)))
     }
 
     /// Takes a task whose program has exited out of load balancing, without stopping it.

@@ -202,6 +202,7 @@ impl SimulatedTask {
                 Outcome::Started(1)
             }
             Step::Pause => Outcome::Done,
+            Step::ReadLimit(_) => unreachable!("no task of a history has a limit"),
             Step::Close => {
                 // Do not require the task to be running, since it may have exited by itself
                 // meanwhile.

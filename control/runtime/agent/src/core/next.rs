@@ -52,7 +52,9 @@ impl Task {
         if self.attached != Attached::Yes {
             return self.attach();
         }
-        self.opening.as_ref()?;
+        if self.opening.is_none() {
+            return self.read_limit();
+        }
         let netns = self.netns.clone()?;
         Some((StepKind::Poll, Step::Poll { netns, connections: false, observes: false }))
     }

@@ -21,6 +21,8 @@ pub(crate) enum Step {
     /// Attaches the task's interfaces. It is repeated after a restart of meshd, and may then change
     /// nothing.
     Attach(Box<TaskAssignment>, PathBuf),
+    /// Reads the bandwidth limit of the task's namespace again, while it is not the assigned one.
+    ReadLimit(PathBuf),
     Start,
     /// Waits for the task's exit, and answers with [`Outcome::Ended`], [`Outcome::Terminated`] or
     /// [`Outcome::Lost`]. It runs alongside the other steps.
@@ -87,6 +89,8 @@ pub(crate) enum Outcome {
     Portable(Vec<String>),
     /// The task is attached, but other nodes are not ready for its packets.
     Obstructed(String),
+    /// An interim outcome of [`Step::Attach`] and [`Step::ReadLimit`].
+    Limit(LimitStatus),
     Started(u32),
     /// A standalone container's program could not be run. The exit status says why.
     NotStarted(Exit),
