@@ -10,6 +10,8 @@ use crate::{cgroup::Cgroup, sys};
 /// The cap on a stop's grace period, which keeps the deadline from overflowing an `Instant`. At 100
 /// years, it has no other effect.
 const GRACE_MAX: Duration = Duration::from_secs(100 * 365 * 86400);
+/// The exit status in place of 0 if a bandwidth limit may have cost a task data: `EX_IOERR`.
+const DATA_UNSENT: i32 = 74;
 
 impl Shim {
     /// Sends `signal` now, and SIGKILL after `grace`. A second call can only shorten the wait. A
@@ -120,12 +122,18 @@ impl Shim {
     }
 
     fn end_flush(&mut self) {
-        let Phase::Flushing(_, exit, Flush { unsent, .. }) = &self.phase else { return };
+        let Phase::Flushing(_, exit, flush) = &self.phase else { return };
 
-        if *unsent > 0 {
+        let unsent = flush.unsent;
+        if unsent > 0 {
             let line = format!("mesh: the task ended with {unsent} bytes unsent or unconfirmed\n");
             self.log.write("stderr", line.as_bytes());
         }
-        self.phase = Phase::Ended(exit.clone());
+
+        let mut exit = exit.clone();
+        if exit.code == 0 && unsent > 0 {
+            exit.code = DATA_UNSENT;
+        }
+        self.phase = Phase::Ended(exit);
     }
 }
