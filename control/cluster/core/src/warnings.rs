@@ -124,7 +124,7 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
     let others = nodes.iter().filter(|node| !conflicting.contains(&node.id));
     let private_only = PrivateOnly::of(store);
     all.extend(others.filter_map(|node| node_away(store, &private_only, node)));
-    all.extend(nodes.iter().filter_map(|node| floating::of_silent_node(store, node)));
+    all.extend(nodes.iter().flat_map(|node| floating::of_silent_node(store, node)));
     all.extend(rotation(store, &nodes));
     all.extend(nodes.iter().filter_map(|node| dns_names::of_silent_node(store, node)));
     all.extend(old_resolvers::warning(store));

@@ -1,10 +1,11 @@
-//! Names the floating addresses that stay on a node that is drained or removed.
+//! Names the floating and routed addresses that stay on a node that is drained or removed.
 //!
 //! A failed request is no error here, because it must not keep the operator from either.
 
 use std::time::Duration;
 
-use mesh_api::{FloatingAddress, Node};
+use mesh_api::{FloatingAddress, Node, Swarm};
+use mesh_types::floating::{AddressPool, POOL_LABEL};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{Client, escape};
@@ -14,41 +15,89 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MANUAL: &str = "See /usr/share/doc/mesh/docs/addresses.md#when-it-cannot-move";
+const ROUTED_MANUAL: &str = "See /usr/share/doc/mesh/docs/bgp.md#which-nodes-announce-it";
+
+/// A node's addresses, also those whose lease has ended.
+#[derive(Default)]
+struct Held {
+    floating: Vec<String>,
+    routed: Vec<String>,
+}
 
 /// Waits for a drained node's addresses to move, and warns of those that do not.
-pub(super) async fn after_drain(client: &Client, node: &str) -> Option<String> {
+pub(super) async fn after_drain(client: &Client, node: &str) -> Vec<String> {
     let deadline = Instant::now() + HAND_OVER_TIMEOUT;
-    loop {
-        let held = timeout(LIST_TIMEOUT, held(client, node)).await.ok()??;
-        if Instant::now() >= deadline {
-            return Some(format!(
-                "node {node} still has floating address {held}: its meshd must run and reach the \
-                 managers, and another node must be able to serve there. {MANUAL}"
+    let mut held = Held::read(client, node).await;
+    while !held.is_empty() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+        held = Held::read(client, node).await;
+    }
+
+    let mut warnings = Vec::new();
+    if !held.floating.is_empty() {
+        warnings.push(format!(
+            "node {node} still has floating address {}: its meshd must run and reach the \
+             managers, and another node must be able to serve there. {MANUAL}",
+            held.floating.join(", ")
+        ));
+    }
+    if !held.routed.is_empty() {
+        warnings.push(format!(
+            "node {node} still has routed address {}: its meshd must run and reach the managers, \
+             and a fit node with a BGP session must announce the address. {ROUTED_MANUAL}",
+            held.routed.join(", ")
+        ));
+    }
+    warnings
+}
+
+/// The warnings for a removal. Fetch them first, because the node's reports go with it.
+pub(super) async fn before_removal(client: &Client, node: &str) -> Vec<String> {
+    let held = Held::read(client, node).await;
+    let kinds = [("floating", held.floating, MANUAL), ("routed", held.routed, ROUTED_MANUAL)];
+
+    let mut warnings = Vec::new();
+    for (kind, addresses, manual) in kinds {
+        if !addresses.is_empty() {
+            warnings.push(format!(
+                "node {node} keeps {kind} address {} until its meshd learns of the removal: if \
+                 that is stopped, start it or switch the machine off. {manual}",
+                addresses.join(", ")
             ));
         }
-        sleep(POLL_INTERVAL).await;
+    }
+    warnings
+}
+
+impl Held {
+    async fn read(client: &Client, node: &str) -> Self {
+        let held = timeout(LIST_TIMEOUT, Self::request(client, node)).await;
+        held.ok().flatten().unwrap_or_default()
+    }
+
+    async fn request(client: &Client, node: &str) -> Option<Self> {
+        let all: Vec<FloatingAddress> = client.get("/mesh/addresses?reported=1").await.ok()?;
+        if all.is_empty() {
+            return None;
+        }
+
+        let pool = address_pool(client).await.unwrap_or_default();
+        let node: Node = client.get(&format!("/nodes/{}", escape(node))).await.ok()?;
+        let name =
+            if node.spec.name.is_empty() { &node.description.hostname } else { &node.spec.name };
+
+        let own = all.into_iter().filter(|entry| entry.nodes.contains(name));
+        let is_routed = |text: &String| text.parse().is_ok_and(|address| pool.is_routed(address));
+        let (routed, floating) = own.map(|entry| entry.address).partition(is_routed);
+        Some(Self { floating, routed })
+    }
+
+    fn is_empty(&self) -> bool {
+        self.floating.is_empty() && self.routed.is_empty()
     }
 }
 
-/// The warning for a removal. Fetch it first, because the node's reports go with it.
-pub(super) async fn before_removal(client: &Client, node: &str) -> Option<String> {
-    let held = timeout(LIST_TIMEOUT, held(client, node)).await.ok()??;
-    Some(format!(
-        "node {node} keeps floating address {held} until its meshd learns of the removal: if that \
-         is stopped, start it or switch the machine off. {MANUAL}"
-    ))
-}
-
-/// Lists the node's addresses, if it has any, also those whose lease has ended.
-async fn held(client: &Client, node: &str) -> Option<String> {
-    let all: Vec<FloatingAddress> = client.get("/mesh/addresses?reported=1").await.ok()?;
-    if all.is_empty() {
-        return None;
-    }
-
-    let node: Node = client.get(&format!("/nodes/{}", escape(node))).await.ok()?;
-    let name = if node.spec.name.is_empty() { node.description.hostname } else { node.spec.name };
-    let held = all.into_iter().filter(|address| address.nodes.contains(&name));
-    let held = Vec::from_iter(held.map(|address| address.address));
-    (!held.is_empty()).then(|| held.join(", "))
+async fn address_pool(client: &Client) -> Option<AddressPool> {
+    let swarm: Swarm = client.get("/swarm").await.ok()?;
+    swarm.spec.labels.get(POOL_LABEL)?.parse().ok()
 }

@@ -293,7 +293,7 @@ fn the_last_node_with_a_session_outlasts_its_drain(c: &Cluster) -> Result<()> {
 
     let check = || -> Result<()> {
         let warnings = c.meshctl("m1", "node update --availability drain w2")?.stderr;
-        ensure!(warnings.contains("w2 still has"), "the drain does not warn: {warnings}");
+        ensure!(warnings.contains("w2 still has routed"), "the drain does not warn: {warnings}");
         connect(c, 5)?;
 
         let flap = on_switch(c, "udp dport 3784 drop")?;

@@ -1,7 +1,7 @@
 //! Warns of floating addresses that are not held by exactly one node, or that cannot move, and of
 //! routed ones that no node announces.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use mesh_types::{
     floating::{ADDRESS_LABEL, parse_addresses},
@@ -65,23 +65,29 @@ fn missed_move(store: &Store, service: &Service, address: IpAddr) -> Option<Stri
 }
 
 /// Names the addresses that a node keeps while its daemon is silent, even after their lease.
-pub(super) fn of_silent_node(store: &Store, node: &Node) -> Option<Warning> {
+pub(super) fn of_silent_node(store: &Store, node: &Node) -> Vec<Warning> {
     if node.is_reporting() {
-        return None;
+        return Vec::new();
     }
 
     let is_kept = |address: &&IpAddr| store.address_keepers(**address).any(|it| it.id == node.id);
     let assigned = node.description.held_addresses.union(&node.description.lingering_addresses);
-    let kept = Vec::from_iter(assigned.filter(is_kept).copied());
+    let kept = BTreeSet::from_iter(assigned.filter(is_kept).copied());
+    let routed = store.routed_among(&kept);
+    let floating = &kept - &routed;
+
+    let mut warnings = Vec::new();
+    warnings.extend(still_has(node, "floating", &floating, MANUAL));
+    warnings.extend(still_has(node, "routed", &routed, ROUTED_MANUAL));
+    warnings
+}
+
+fn still_has(node: &Node, kind: &str, kept: &BTreeSet<IpAddr>, manual: &str) -> Option<Warning> {
     if kept.is_empty() {
         return None;
     }
 
     let name = node.name();
-    let is_routed = store.routed_among(&kept).len() == kept.len();
-    let kind = if is_routed { "routed" } else { "floating" };
-    let manual = if is_routed { ROUTED_MANUAL } else { MANUAL };
-
     let kept = Vec::from_iter(kept.iter().map(IpAddr::to_string));
     let kept = listed(&kept);
     let text = format!(
