@@ -122,7 +122,8 @@ pub(super) async fn addresses(
                 false if outgoing.contains_key(&address) => store.outgoing_holders(address),
                 false => Vec::from_iter(store.address_holders(address)),
             };
-            let nodes = nodes.into_iter().map(|node| node.name().to_owned()).collect();
+            let mut nodes = Vec::from_iter(nodes.into_iter().map(|node| node.name().to_owned()));
+            nodes.sort();
             api::FloatingAddress { address: address.to_string(), service, nodes }
         });
         Json(all.collect())
