@@ -12,6 +12,8 @@ use crate::{EndpointId, net::Protocol, plain_text::quoted};
 pub const ADDRESS_LABEL: &str = "mesh.address";
 /// The cluster label that holds the [`AddressPool`].
 pub const POOL_LABEL: &str = "mesh.address-pool";
+/// The node label that is `false` if routers reach the node's routed addresses without BGP.
+pub const BGP_LABEL: &str = "mesh.bgp";
 /// The most floating addresses of a cluster, and the most entries of each label.
 pub const ADDRESSES_MAX: usize = 256;
 /// What precedes the routed entries of an [`AddressPool`]. Release 0.4 refuses such a pool.

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use mesh_api::{FloatingAddress, Node, Swarm};
-use mesh_types::floating::{AddressPool, POOL_LABEL};
+use mesh_types::floating::{AddressPool, BGP_LABEL, POOL_LABEL};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{Client, escape};
@@ -22,6 +22,8 @@ const ROUTED_MANUAL: &str = "See /usr/share/doc/mesh/docs/bgp.md#which-nodes-ann
 struct Held {
     floating: Vec<String>,
     routed: Vec<String>,
+    /// Whether a router may send it clients in a way that mesh does not see.
+    is_routed_without_bgp: bool,
 }
 
 /// Waits for a drained node's addresses to move, and warns of those that do not.
@@ -48,13 +50,14 @@ pub(super) async fn after_drain(client: &Client, node: &str) -> Vec<String> {
             held.routed.join(", ")
         ));
     }
+    warnings.extend(held.unseen_routes(node));
     warnings
 }
 
 /// The warnings for a removal. Fetch them first, because the node's reports go with it.
 pub(super) async fn before_removal(client: &Client, node: &str) -> Vec<String> {
     let held = Held::read(client, node).await;
-    let kinds = [("floating", held.floating, MANUAL), ("routed", held.routed, ROUTED_MANUAL)];
+    let kinds = [("floating", &held.floating, MANUAL), ("routed", &held.routed, ROUTED_MANUAL)];
 
     let mut warnings = Vec::new();
     for (kind, addresses, manual) in kinds {
@@ -66,6 +69,7 @@ pub(super) async fn before_removal(client: &Client, node: &str) -> Vec<String> {
             ));
         }
     }
+    warnings.extend(held.unseen_routes(node));
     warnings
 }
 
@@ -86,10 +90,26 @@ impl Held {
         let name =
             if node.spec.name.is_empty() { &node.description.hostname } else { &node.spec.name };
 
+        let engine = &node.description.engine;
+        let label = node.spec.labels.get(BGP_LABEL).or_else(|| engine.labels.get(BGP_LABEL));
+        let is_routed_without_bgp = pool.has_routed() && label.is_some_and(|bgp| bgp == "false");
+
         let own = all.into_iter().filter(|entry| entry.nodes.contains(name));
         let is_routed = |text: &String| text.parse().is_ok_and(|address| pool.is_routed(address));
         let (routed, floating) = own.map(|entry| entry.address).partition(is_routed);
-        Some(Self { floating, routed })
+        Some(Self { floating, routed, is_routed_without_bgp })
+    }
+
+    fn unseen_routes(&self, node: &str) -> Option<String> {
+        if !self.is_routed_without_bgp {
+            return None;
+        }
+
+        Some(format!(
+            "node {node} has {BGP_LABEL}=false, so the router may still send it the clients of \
+             routed addresses: check that its routes lead to other nodes. See \
+             /usr/share/doc/mesh/docs/bgp.md#without-bgp"
+        ))
     }
 
     fn is_empty(&self) -> bool {

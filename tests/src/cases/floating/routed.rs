@@ -31,7 +31,8 @@ group!("bgp": the_address_is_served_and_stays_out_of_arp, a_drain_fails_no_reque
     too_big_reaches_the_backend_by_any_node, half_dead_nodes_withdraw_or_are_named,
     connections_outlive_a_crash, connections_move_between_nodes, policy_and_flows_know_the_address,
     the_last_node_with_a_session_outlasts_its_drain, a_node_with_a_closed_link_yields,
-    a_node_with_a_stalled_disk_follows_an_update, a_downgraded_node_withdraws);
+    a_node_with_a_stalled_disk_follows_an_update, a_downgraded_node_withdraws,
+    a_labelled_node_needs_no_session);
 
 const ALL: &[&str] = &["m1", "w1", "w2"];
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
@@ -375,4 +376,28 @@ fn a_downgraded_node_withdraws(c: &Cluster) -> Result<()> {
     c.lab.replace_daemon("w1", &c.lab.meshctl().with_file_name("meshd"), &[])?;
     checked?;
     wait_hops(c, ALL)
+}
+
+fn a_labelled_node_needs_no_session(c: &Cluster) -> Result<()> {
+    start_web(c, "--constraint node.hostname==m1")?;
+    bgp::stop_bird(c, "w1")?;
+    wait_status(c, "it has no BGP session")?;
+    meshctl(c, "node update --label-add mesh.bgp=false w1")?;
+
+    let check = || -> Result<()> {
+        wait_status(c, "198.18.0.1 web on m1, w1, w2")?;
+        eventually("the warning to end", SOON, || {
+            let status = meshctl(c, "status")?;
+            ensure!(!status.contains("BGP"), "{status}");
+            Ok(())
+        })?;
+
+        let warnings = c.meshctl("m1", "node update --availability drain w1")?.stderr;
+        ensure!(warnings.contains("may still send it"), "the drain does not warn: {warnings}");
+        wait_status(c, "198.18.0.1 web on m1, w2")
+    };
+    let checked = check();
+
+    meshctl(c, "node update --availability active --label-rm mesh.bgp w1")?;
+    checked
 }

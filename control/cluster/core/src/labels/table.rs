@@ -13,7 +13,7 @@ use mesh_types::{
     canary::{CANARY_LABEL, TRIAL_LABEL},
     container::API_LABEL,
     egress::{EGRESS_LABEL, EGRESS_TO_LABEL},
-    floating::{ADDRESS_LABEL, POOL_LABEL, parse_addresses},
+    floating::{ADDRESS_LABEL, BGP_LABEL, POOL_LABEL, parse_addresses},
     host_access::{DEVICES_LABEL, PRIVILEGED_LABEL},
     plain_text::quoted,
     policy::{ALLOW_FROM, ALLOW_TO, POLICY},
@@ -347,6 +347,13 @@ pub(crate) static TABLE: &[Label] = &[
         on: "node",
         value: "addresses",
         meaning: "its addresses in the [DNS zone](zone.md)",
+        ..DEFAULT
+    },
+    Label {
+        key: BGP_LABEL,
+        on: "node",
+        value: "**`true`**, `false`",
+        meaning: "whether it [needs a BGP session](bgp.md#without-bgp) for routed addresses",
         ..DEFAULT
     },
     Label {

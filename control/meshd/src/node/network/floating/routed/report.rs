@@ -92,7 +92,10 @@ pub(super) fn explain(unfit: Unfit) -> &'static str {
         Unfit::LinkClosed => "its publish_on closes the link to its router; add that link",
         Unfit::CutOff => "it reaches no other node; `meshctl doctor` checks each path",
         Unfit::Lagging => "its kernel does not follow the cluster's changes; see its log",
-        Unfit::NoSession => "it has no BGP session; start BIRD or FRR there, or see their log",
+        Unfit::NoSession => {
+            "it has no BGP session; start BIRD or FRR there, or see their log. With OSPF or static \
+             routes, give the node the label mesh.bgp=false"
+        }
         Unfit::Unmanaged => "it has no manager",
     }
 }
