@@ -96,9 +96,13 @@ fn a_routed_address_is_balanced(c: &Cluster) -> Result<()> {
 
     let service = format!("{}:7", ROUTED[0]);
     for node in ALL {
-        let table = run(c, node, "-Ln --stats")?;
-        let connections = table.split_whitespace().skip_while(|word| *word != service).nth(1);
-        ensure!(connections.is_some_and(|count| count != "0"), "{node} bypasses IPVS: {table}");
+        // The kernel sums these counters only every two seconds.
+        eventually(&format!("IPVS on {node} to count connections"), SOON, || {
+            let table = run(c, node, "-Ln --stats")?;
+            let connections = table.split_whitespace().skip_while(|word| *word != service).nth(1);
+            ensure!(connections.is_some_and(|count| count != "0"), "{table}");
+            Ok(())
+        })?;
     }
     Ok(())
 }
