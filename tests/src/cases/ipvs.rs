@@ -6,12 +6,16 @@ use anyhow::{Context, Result, ensure};
 
 use super::{
     balance::{ALL, ECHO, balance_by, check_all_alive, dialer, open_at, web},
-    floating::{bgp::ROUTED, routed::connections_move_between_nodes},
+    floating::{
+        bgp::ROUTED, outgoing::a_limited_service_uses_its_address_both_ways,
+        routed::connections_move_between_nodes,
+    },
     group,
 };
 use crate::cluster::{Cluster, SOON, Task, eventually, text};
 
-group!("ipvs": ipvsadm_shows_services_and_backends, a_routed_address_is_balanced);
+group!("ipvs": ipvsadm_shows_services_and_backends, a_routed_address_is_balanced,
+    a_limited_service_uses_its_address_both_ways);
 
 /// Returns the command that a node reports for listing its IPVS table, or `None` if it uses eBPF.
 pub(super) fn ipvsadm(c: &Cluster, node: &str) -> Result<Option<String>> {

@@ -159,6 +159,33 @@ fn an_address_is_shared_with_a_published_port(c: &Cluster) -> Result<()> {
     firewall.has_counted("others", 0)
 }
 
+/// It needs only three nodes and no iperf3, so that it runs in the virtual machines.
+pub(in crate::cases) fn a_limited_service_uses_its_address_both_ways(c: &Cluster) -> Result<()> {
+    const DATA: &[u8] = &[b'x'; 50_000];
+
+    let limit = "--label mesh.bandwidth=out=1mbit,in=2mbit";
+    let firewall = start(c, &format!("--mode global -p 443:7 --address {FIRST} {limit}"))?;
+    wait_service(&Dialer::outside(c, FLOATING[0], 443), "billing")?;
+
+    for node in nodes(c) {
+        let dialers = dialers(c, "billing", &node)?;
+        for connection in wait_sources(&dialers, FLOATING)? {
+            connection.send(DATA)?;
+            connection.receives(DATA, SOON)?;
+        }
+
+        let show = format!("nsenter --net={} tc -s qdisc", dialers[0].from.display());
+        let queues = sh(c, "m1", &show)?;
+        let counters = queues.lines().skip_while(|line| !line.contains("rate 1Mbit")).nth(1);
+        let has_delayed = counters.is_some_and(|line| !line.contains("overlimits 0 "));
+        ensure!(has_delayed, "no packet waited on {node}: {queues}");
+    }
+
+    firewall.has_counted("others", 0)?;
+    meshctl(c, "service rm billing")?;
+    wait_released(c)
+}
+
 fn a_nodes_own_address_serves_chosen_ranges(c: &Cluster) -> Result<()> {
     let own: [IpAddr; 2] = ["192.0.2.21".parse()?, "2001:db8:1::21".parse()?];
     let update = |options: &str| c.meshctl("m1", &format!("service update {options} billing"));

@@ -30,6 +30,7 @@ const MODULES: &[&str] = &[
     "nft_limit",
     "nft_connlimit",
     "nft_numgen",
+    "nft_objref",
     "nft_hash",
     "nf_conntrack_netlink",
     "nft_fib_inet",

@@ -29,8 +29,9 @@ use crate::{
 
 /// Tools for inspecting a lab, in addition to those that every guest has.
 const TOOLS: &[&str] = &["bash", "curl", "jq", "nsenter", "ss", "tcpdump"];
-/// The kernel modules that `TOOLS` and containers need.
-const MODULES: &[&str] = &["inet_diag", "tcp_diag", "udp_diag", "overlay"];
+/// The kernel modules that `TOOLS`, containers and bandwidth limits need.
+const MODULES: &[&str] =
+    &["inet_diag", "tcp_diag", "udp_diag", "overlay", "ifb", "sch_tbf", "act_mirred"];
 /// Files that must exist in the guest. The C library reads some of them. The others are mount
 /// points, over which a lab mounts a separate copy for each of its machines.
 const FILES: &[(&str, &str)] = &[
