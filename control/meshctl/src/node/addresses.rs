@@ -1,14 +1,15 @@
 //! Names the floating and routed addresses that stay on a node that is drained or removed.
 //!
-//! A failed request is no error here, because it must not keep the operator from either.
+//! A failed request is only a warning here, because it must not keep the operator from either.
 
 use std::time::Duration;
 
+use anyhow::{Context, Error, Result};
 use mesh_api::{FloatingAddress, Node, Swarm};
 use mesh_types::floating::{AddressPool, BGP_LABEL, POOL_LABEL};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, is_missing};
 
 /// How long a drained node may take to hand its addresses over and report that.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,11 +30,14 @@ struct Held {
 /// Waits for a drained node's addresses to move, and warns of those that do not.
 pub(super) async fn after_drain(client: &Client, node: &str) -> Vec<String> {
     let deadline = Instant::now() + HAND_OVER_TIMEOUT;
-    let mut held = Held::read(client, node).await;
-    while !held.is_empty() && Instant::now() < deadline {
-        sleep(POLL_INTERVAL).await;
-        held = Held::read(client, node).await;
-    }
+    let held = loop {
+        let is_late = Instant::now() >= deadline;
+        match Held::read(client, node).await {
+            Ok(held) if is_late || held.is_empty() => break held,
+            Err(error) if is_late => return vec![unchecked(node, &error)],
+            _ => sleep(POLL_INTERVAL).await,
+        }
+    };
 
     let mut warnings = Vec::new();
     if !held.floating.is_empty() {
@@ -56,7 +60,10 @@ pub(super) async fn after_drain(client: &Client, node: &str) -> Vec<String> {
 
 /// The warnings for a removal. Fetch them first, because the node's reports go with it.
 pub(super) async fn before_removal(client: &Client, node: &str) -> Vec<String> {
-    let held = Held::read(client, node).await;
+    let held = match Held::read(client, node).await {
+        Ok(held) => held,
+        Err(error) => return vec![unchecked(node, &error)],
+    };
     let kinds = [("floating", &held.floating, MANUAL), ("routed", &held.routed, ROUTED_MANUAL)];
 
     let mut warnings = Vec::new();
@@ -73,20 +80,31 @@ pub(super) async fn before_removal(client: &Client, node: &str) -> Vec<String> {
     warnings
 }
 
+fn unchecked(node: &str, error: &Error) -> String {
+    format!(
+        "cannot check whether node {node} still has a floating or routed address: {error:#}; see \
+         `meshctl status` before you switch it off"
+    )
+}
+
 impl Held {
-    async fn read(client: &Client, node: &str) -> Self {
+    async fn read(client: &Client, node: &str) -> Result<Self> {
         let held = timeout(LIST_TIMEOUT, Self::request(client, node)).await;
-        held.ok().flatten().unwrap_or_default()
+        match held.context("the manager does not answer")? {
+            // A daemon without this route has no such addresses either.
+            Err(error) if is_missing(&error) => Ok(Self::default()),
+            held => held,
+        }
     }
 
-    async fn request(client: &Client, node: &str) -> Option<Self> {
-        let all: Vec<FloatingAddress> = client.get("/mesh/addresses?reported=1").await.ok()?;
+    async fn request(client: &Client, node: &str) -> Result<Self> {
+        let all: Vec<FloatingAddress> = client.get("/mesh/addresses?reported=1").await?;
         if all.is_empty() {
-            return None;
+            return Ok(Self::default());
         }
 
-        let pool = address_pool(client).await.unwrap_or_default();
-        let node: Node = client.get(&format!("/nodes/{}", escape(node))).await.ok()?;
+        let pool = address_pool(client).await?;
+        let node: Node = client.get(&format!("/nodes/{}", escape(node))).await?;
         let name =
             if node.spec.name.is_empty() { &node.description.hostname } else { &node.spec.name };
 
@@ -97,7 +115,7 @@ impl Held {
         let own = all.into_iter().filter(|entry| entry.nodes.contains(name));
         let is_routed = |text: &String| text.parse().is_ok_and(|address| pool.is_routed(address));
         let (routed, floating) = own.map(|entry| entry.address).partition(is_routed);
-        Some(Self { floating, routed, is_routed_without_bgp })
+        Ok(Self { floating, routed, is_routed_without_bgp })
     }
 
     fn unseen_routes(&self, node: &str) -> Option<String> {
@@ -117,7 +135,8 @@ impl Held {
     }
 }
 
-async fn address_pool(client: &Client) -> Option<AddressPool> {
-    let swarm: Swarm = client.get("/swarm").await.ok()?;
-    swarm.spec.labels.get(POOL_LABEL)?.parse().ok()
+async fn address_pool(client: &Client) -> Result<AddressPool> {
+    let swarm: Swarm = client.get("/swarm").await?;
+    let label = swarm.spec.labels.get(POOL_LABEL);
+    Ok(label.and_then(|pool| pool.parse().ok()).unwrap_or_default())
 }
