@@ -392,12 +392,22 @@ fn a_labelled_node_needs_no_session(c: &Cluster) -> Result<()> {
             Ok(())
         })?;
 
+        bgp::stop_bird(c, "m1")?;
+        wait_status(c, "198.18.0.1 web on w1, w2")?;
+        let warnings = c.meshctl("m1", "node update --availability drain w2")?.stderr;
+        ensure!(warnings.contains("w2 still has routed"), "w2 has yielded: {warnings}");
+        connect(c, 5)?;
+
+        let _routed = Repair(c, "router", format!("ip route del {ADDRESS} proto boot"));
+        sh(c, "router", &format!("ip route add {ADDRESS} via 192.0.2.21"))?;
         let warnings = c.meshctl("m1", "node update --availability drain w1")?.stderr;
+        ensure!(warnings.contains("w1 still has routed"), "w1 has yielded: {warnings}");
         ensure!(warnings.contains("may still send it"), "the drain does not warn: {warnings}");
-        wait_status(c, "198.18.0.1 web on m1, w2")
+        connect(c, 5).map(drop)
     };
     let checked = check();
 
     meshctl(c, "node update --availability active --label-rm mesh.bgp w1")?;
+    meshctl(c, "node update --availability active w2")?;
     checked
 }

@@ -20,7 +20,7 @@ use std::{
 use anyhow::{Context, Result};
 use mesh_dataplane::floating::routed::{Announcement, Facts, Offer, Offers, Unfit, rank};
 use mesh_linux::floating::{self as kernel, Purpose};
-use mesh_types::{NodeNumber, Revision, ServiceId, floating::BGP_LABEL, record::RecordSet};
+use mesh_types::{NodeNumber, Revision, ServiceId, record::RecordSet};
 use tokio::{
     sync::watch,
     task::{JoinSet, spawn_blocking},
@@ -201,7 +201,7 @@ impl Routed {
         let is_settled = self.copies.output.borrow().copied == situation;
         update(&self.copies.input, situation);
 
-        let uses_bgp = self.uses_bgp(&around.records);
+        let uses_bgp = session::uses_bgp(&around.records, self.own);
         update(&self.session.input, uses_bgp && !offers.is_empty());
         let session = if uses_bgp { *self.session.output.borrow() } else { Session::Stable };
         let lacks_session = session == Session::Absent;
@@ -257,12 +257,6 @@ impl Routed {
             self.addresses.insert(address, known);
         }
         update(&self.cover.input, unwilling);
-    }
-
-    /// Only the operator can tell a router with static routes from a routing daemon that is down.
-    fn uses_bgp(&self, records: &RecordSet) -> bool {
-        let label = records.nodes.get(&self.own).and_then(|node| node.labels.get(BGP_LABEL));
-        label.is_none_or(|value| value != "false")
     }
 
     /// A backend that no probe has tried yet keeps an announcement, but does not begin one.

@@ -12,6 +12,7 @@ use mesh_types::{NodeNumber, record::NodeRecord};
 use rand::seq::SliceRandom as _;
 use tokio::{sync::watch, time::sleep};
 
+use super::session::uses_bgp;
 use crate::{
     gossip::update, node::network::floating::take_over::TakeOver, rpc::messages::CoverRequest,
     tls::Expect,
@@ -93,6 +94,11 @@ fn choose_peers(
     let is_peer = |peer: &&NodeRecord| peer.number != node.own && !peer.is_outbound_only();
 
     let mut peers = Vec::from_iter(records.nodes.values().filter(is_peer));
+    if uses_bgp(&records, node.own) {
+        // Nothing shows that the router uses a peer without BGP, so a session never yields to it.
+        peers.retain(|peer| uses_bgp(&records, peer.number));
+    }
+
     peers.shuffle(&mut rand::rng());
     peers.sort_by_key(|peer| {
         (!covering.contains(&peer.number), peer.lost || peer.drained, asked.contains(&peer.number))

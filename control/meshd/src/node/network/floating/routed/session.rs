@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mesh_linux::floating::BgpSession;
+use mesh_types::{NodeNumber, floating::BGP_LABEL, record::RecordSet};
 use tokio::{
     sync::watch,
     task::spawn_blocking,
@@ -25,6 +26,12 @@ pub(super) enum Session {
     #[default]
     Unproven,
     Stable,
+}
+
+/// Only the operator can tell a router with static routes from a routing daemon that is down.
+pub(super) fn uses_bgp(records: &RecordSet, node: NodeNumber) -> bool {
+    let label = records.nodes.get(&node).and_then(|node| node.labels.get(BGP_LABEL));
+    label.is_none_or(|value| value != "false")
 }
 
 pub(super) async fn run(mut is_needed: watch::Receiver<bool>, session: watch::Sender<Session>) {
@@ -50,5 +57,9 @@ pub(super) async fn run(mut is_needed: watch::Receiver<bool>, session: watch::Se
 
         let pause = if is_absent { started.elapsed() * PAUSE_FACTOR } else { PAUSE_MIN };
         sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)).await;
+
+        if !*is_needed.borrow() {
+            update(&session, Session::Unproven);
+        }
     }
 }
