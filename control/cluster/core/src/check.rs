@@ -17,7 +17,7 @@ mod secrets;
 
 use mesh_types::{
     egress::EGRESS_LABEL,
-    floating::parse_addresses,
+    floating::{BGP_LABEL, parse_addresses},
     port_ranges::PORTS_MAX,
     resources::Limits,
     signal::parse_signal,
@@ -77,10 +77,16 @@ impl Command {
             }
             Self::UpdateCluster { spec, .. } => store.check_address_pool(spec),
             Self::UpdateNode { id, spec, .. } => {
-                for key in [PUBLIC_ADDRESS_LABEL, EGRESS_LABEL] {
+                let changed = |key: &str| {
                     let old = store.nodes.get(id).and_then(|node| node.spec.labels.get(key));
-                    let new = spec.labels.get(key).filter(|new| Some(*new) != old);
-                    let error = new.and_then(|label| parse_addresses(label).err());
+                    spec.labels.get(key).filter(|new| Some(*new) != old)
+                };
+
+                if changed(BGP_LABEL).is_some_and(|value| value.parse::<bool>().is_err()) {
+                    return refuse(Some(format!("label {BGP_LABEL} must be true or false")));
+                }
+                for key in [PUBLIC_ADDRESS_LABEL, EGRESS_LABEL] {
+                    let error = changed(key).and_then(|label| parse_addresses(label).err());
                     refuse(error.map(|why| format!("label {key}: {why}")))?;
                 }
                 Ok(())

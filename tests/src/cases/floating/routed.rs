@@ -382,6 +382,7 @@ fn a_labelled_node_needs_no_session(c: &Cluster) -> Result<()> {
     start_web(c, "--constraint node.hostname==m1")?;
     bgp::stop_bird(c, "w1")?;
     wait_status(c, "it has no BGP session")?;
+    c.meshctl("m1", "node update --label-add mesh.bgp=no w1")?.refused(&["true or false"])?;
     meshctl(c, "node update --label-add mesh.bgp=false w1")?;
 
     let check = || -> Result<()> {
