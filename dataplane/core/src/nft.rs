@@ -43,6 +43,10 @@ const LOCAL_LINKS: &str = "\"mv8*\"";
 /// first, and ours is recreated at each change.
 const NAT_PRIORITY: i32 = 120;
 
+/// The packet priority by which the table `mesh-share` asks these tables to drop a new flow.
+/// Release 0.4 replaces only these tables, so a downgrade ends the limit that it cannot maintain.
+pub const THROTTLED_CLASS: &str = "6d65:0";
+
 /// Builds the body of our nftables table for IPv4.
 ///
 /// `gateway_ranges` are the address ranges of tasks' `gw0` interfaces: the node-local range first,
@@ -230,6 +234,17 @@ fn drop_invalid(family: Family, unmasqueraded: &[IpNetwork]) -> String {
     format!("\t\tct state invalid iifname \"mv*\"{sources} drop\n")
 }
 
+/// A chain that directly follows that of `mesh-share`. Only a flow's first packet enters it.
+fn throttled_chain(hook: &str) -> String {
+    format!(
+        "\tchain throttled_{hook} {{
+\t\ttype nat hook {hook} priority -189; policy accept;
+\t\tmeta priority {THROTTLED_CLASS} drop
+\t}}
+"
+    )
+}
+
 fn body(
     exceptions: &Exceptions,
     family: Family,
@@ -254,6 +269,7 @@ fn body(
     }
     let invalid = drop_invalid(family, &exceptions.unmasqueraded);
     let routers = exceptions.router_chain(family, gateway_ranges);
+    let throttled = ["input", "postrouting"].map(throttled_chain).concat();
     let snat = |(range, source): &(IpNetwork, IpAddr)| {
         rule(&[*range], format!(" iifname {LOCAL_LINKS}{outbound} snat to {source}"))
     };
@@ -277,7 +293,7 @@ fn body(
 \t\t{dnat} accept
 \t\toifname \"mv*\" ct state != {{ established, related }} drop
 {invalid}{more_rules}\t}}
-{routers}"
+{throttled}{routers}"
     )
 }
 
@@ -305,6 +321,14 @@ mod tests {
 \t\tiifname \"eth0\" oifname \"eth0\" accept
 \t\tiifname \"eth1\" oifname \"eth1\" accept
 \t\tiifname { \"eth0\", \"eth1\" } oifname != \"mv*\" drop
+\t}
+\tchain throttled_input {
+\t\ttype nat hook input priority -189; policy accept;
+\t\tmeta priority 6d65:0 drop
+\t}
+\tchain throttled_postrouting {
+\t\ttype nat hook postrouting priority -189; policy accept;
+\t\tmeta priority 6d65:0 drop
 \t}
 "
         );

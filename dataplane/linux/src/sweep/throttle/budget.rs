@@ -2,7 +2,10 @@
 //!
 //! All state is in the kernel, so the engine and a process that outlives it can both do this.
 
-use std::{thread, time::Duration};
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
 
 use super::{
     observed::Observed,
@@ -17,6 +20,8 @@ const CONFIRMED_FROM: usize = 10;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Flows that end at once must not spend a confirmed budget between two readings.
 const CONFIRMED_INTERVAL: Duration = Duration::from_millis(200);
+/// Refused connections spend the budgets and leave conntrack's count as it is.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after repeated failures.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
@@ -27,13 +32,20 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 pub fn follow_conntrack(on_error: impl Fn(&OpError)) -> ! {
     let mut is_confirmed = false;
     let mut has_failed = false;
+    let mut last_used = 0;
+    let mut updated_at = Instant::now();
     loop {
         thread::sleep(if is_confirmed { CONFIRMED_INTERVAL } else { INTERVAL });
 
+        let Some(usage) = Usage::read() else { continue };
+
         // A confirmed budget must not run out, even if the table has emptied since.
-        if !is_confirmed && !Usage::read().is_some_and(needs_confirmation) {
+        let is_idle = !is_confirmed && usage.used == last_used;
+        if is_idle && updated_at.elapsed() < IDLE_INTERVAL {
             continue;
         }
+        last_used = usage.used;
+        updated_at = Instant::now();
 
         let outcome = update_any_family();
         match &outcome {
@@ -82,6 +94,15 @@ pub(super) fn update(
             return Err(error);
         }
     }
+
+    // A flood that began meanwhile may have spent more than an unconfirmed refill withholds.
+    if !lines.is_empty()
+        && !needs_confirmation(usage)
+        && Usage::read().is_some_and(needs_confirmation)
+        && let Some(current) = Observed::read(socket, family)?
+    {
+        return update(socket, family, &current);
+    }
     Ok(needs_confirmation(usage) || !observed.confirmed_for.is_zero())
 }
 
@@ -102,15 +123,19 @@ pub(super) fn rooms(usage: Usage) -> Budgets {
 fn refill(usage: Usage, remaining: Budgets) -> Option<Budgets> {
     let rooms = rooms(usage);
 
+    // An unconfirmed budget stays nearly whole, or a burst would meet the samples' lower limits.
+    let (percent_min, percent_withheld) =
+        if needs_confirmation(usage) { (33, 50) } else { (86, 10) };
+
     // A budget outgrows its room by the entries that pass no rule, such as the host's IPv6.
     let slack = usage.capacity.div_ceil(100);
     let mut levels = rooms.into_iter().zip(remaining);
-    if levels.all(|(room, left)| (room / 3..=room + slack).contains(&left)) {
+    if levels.all(|(room, left)| (room * percent_min / 100..=room + slack).contains(&left)) {
         return None;
     }
 
     // A flood may spend the old budget before the new one applies.
-    let withheld = remaining[0].min(rooms[0] / 2);
+    let withheld = remaining[0].min(rooms[0] * percent_withheld / 100);
     Some(rooms.map(|room| room - withheld))
 }
 
@@ -121,6 +146,8 @@ mod tests {
     #[test]
     fn the_old_and_the_new_budget_fit_into_the_room() {
         for (used, remaining, next) in [
+            (0, [820, 850], None),
+            (0, [800, 830], Some([846, 876])),
             (100, [0, 0], Some([840, 870])),
             (100, [400, 430], None),
             (100, [200, 230], Some([640, 670])),

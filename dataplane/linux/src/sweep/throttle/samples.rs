@@ -6,6 +6,8 @@
 //!
 //! The table enters at the chains `opening` and `closing`, and at each level's `verdict`.
 
+use mesh_dataplane::nft::THROTTLED_CLASS;
+
 use crate::sweep::usage::ClosedTimeouts;
 
 /// When a link's new flows are dropped. All are percentages of conntrack's capacity.
@@ -78,7 +80,7 @@ impl Samples {
         let rules = vec![
             format!("iifname != {throttled} return"),
             format!("iifname != {checked} jump open"),
-            format!("iifname {checked} drop"),
+            format!("iifname {checked} counter meta priority set {THROTTLED_CLASS} accept"),
             format!("delete {throttled} {{ iifname }}"),
         ];
         self.chains.push((format!("verdict{index}"), rules));

@@ -56,11 +56,7 @@ impl Table {
         let budget_chains: [String; LEVELS.len()] =
             std::array::from_fn(|index| format!("{}{hash:x}", budget_prefix(index)));
 
-        let mut first = vec![
-            format!("iifname @{CHOSEN} jump {CHOSEN}"),
-            // A leftover budget would carry one flood past the mark at which its neighbours stop.
-            format!("ct direction != @{CONFIRMED} jump verdict0"),
-        ];
+        let mut first = vec![format!("iifname @{CHOSEN} jump {CHOSEN}")];
         first.extend(budget_chains.iter().map(|chain| format!("jump {chain}")));
         first.push("goto opening".to_owned());
         chains.push(("first".to_owned(), first));
