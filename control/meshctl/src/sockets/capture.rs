@@ -201,7 +201,9 @@ fn place(task: &CapturedTask) -> String {
 
 fn summarize(report: &CaptureReport) {
     for task in &report.tasks {
-        note(format!("{}: {} captured, {} dropped", place(task), task.packets, task.dropped));
+        let CapturedTask { packets, dropped, missed, .. } = task;
+        let gap = if missed.is_empty() { "" } else { ", an unknown number missed" };
+        note(format!("{}: {packets} captured, {dropped} dropped{gap}", place(task)));
     }
 
     let reason = match report.ended_by {
