@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use mesh_types::{
     Revision, ServiceId,
     autoscale::AUTOSCALE_LABEL,
+    egress::EGRESS_LABEL,
     secret::SecretKind,
     spec::{Labels, ServiceSpec},
     template::quoted,
@@ -138,8 +139,15 @@ pub fn check_own(user: &User, kind: &str, name: &str, labels: &Labels) -> Result
 /// Why the user may not run a command in the task.
 pub fn check_exec(store: &Store, user: &User, task: &Task) -> Result<(), Denial> {
     let current = &own_service(store, user, task.service)?.spec;
-    let (task, networks) = (task.spec.clone(), task.networks.clone());
-    let started = ServiceSpec { task, networks, ..current.clone() };
+    let mut started =
+        ServiceSpec { task: task.spec.clone(), networks: task.networks.clone(), ..current.clone() };
+
+    // A task keeps its outgoing addresses after the removal of their label.
+    if let Some(egress) = store.egress_of(task.service).filter(|_| task.is_on_ingress()) {
+        let addresses = Vec::from_iter(egress.addresses.iter().map(ToString::to_string));
+        started.labels.insert(EGRESS_LABEL.to_owned(), addresses.join(","));
+    }
+
     Review::service(store, user, &started, Some(current))?;
     volumes::check(user, &started)
 }
