@@ -18,6 +18,7 @@
 
 mod canary;
 mod capacity;
+mod egress;
 mod explain;
 mod global;
 mod homes;

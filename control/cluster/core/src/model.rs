@@ -179,7 +179,7 @@ pub struct Service {
     /// The same for all labels of later releases, by key. A new label needs no field of its own.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub previous_labels: BTreeSet<String>,
-    /// The `spec_version` since which the spec has its outgoing addresses, if it has any.
+    /// The `spec_version` since which the spec has its outgoing addresses and ranges, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_since: Option<Revision>,
     /// Marks a service that is being removed. This version never sets it: a removed service leaves

@@ -198,9 +198,10 @@ fn a_nodes_own_address_serves_chosen_ranges(c: &Cluster) -> Result<()> {
     let billing = dialers(c, "billing", "w3")?;
     wait_sources(&billing, own)?;
 
-    update("--detach --label-add mesh.egress-to=203.0.113.0/24,2001:db8:2::/64")?.ok()?;
-    wait_sources(&billing, [c.lab.node("w3")?.address.into(), own[1]])?;
-    meshctl(c, "service rollback --detach billing")?;
+    update("--label-add mesh.egress-to=203.0.113.0/24,2001:db8:2::/64")?.ok()?;
+    wait_sources(&dialers(c, "billing", "w3")?, [c.lab.node("w3")?.address.into(), own[1]])?;
+    meshctl(c, "service rollback billing")?;
+    let billing = dialers(c, "billing", "w3")?;
     wait_sources(&billing, own)?;
 
     let firewall = Firewall::admit(c, own)?;
@@ -254,13 +255,14 @@ fn old_tasks_keep_their_source_until_they_are_replaced(c: &Cluster) -> Result<()
 
 fn an_update_waits_for_a_stopped_holder(c: &Cluster) -> Result<()> {
     meshctl(c, "node update --availability drain m1")?;
-    let firewall = start(c, &format!("--update-order start-first {ON_W3}"))?;
+    let firewall = start(c, &format!("--update-parallelism 0 {ON_W3}"))?;
     let open = wait_sources(&dialers(c, "billing", "w3")?, FLOATING)?;
     let old = c.running("billing")?.into_iter().map(|task| task.id).collect();
 
     let stopped = holder(c, FIRST)?;
     c.lab.end_daemon(&stopped, DaemonSignal::Kill)?;
-    meshctl(c, "service update --detach --force billing")?;
+    c.wait_disconnected("m1", &stopped)?;
+    meshctl(c, "service update --detach --force --replicas 2 billing")?;
     let reason = format!("its holder {stopped} has not confirmed");
     let waited = eventually("the new task to say why it waits", SOON, || {
         let tasks = c.tasks("billing")?;
@@ -273,7 +275,7 @@ fn an_update_waits_for_a_stopped_holder(c: &Cluster) -> Result<()> {
     meshctl(c, "node update --availability active m1")?;
     waited.and(echoed)?;
 
-    c.wait_replaced("billing", 1, &old, SOON)?;
+    c.wait_replaced("billing", 2, &old, SOON)?;
     for dialer in dialers(c, "billing", "w3")? {
         dialer.connect()?;
     }

@@ -16,6 +16,7 @@ use mesh_types::{
 };
 
 use super::{
+    egress,
     places::{Places, occupant},
     restart::{self, PlaceState},
     round::{Pause, Round},
@@ -136,6 +137,17 @@ pub(super) fn plan(
         round.push(change(service, state, reason.unwrap_or_else(|| message.to_owned())));
         return;
     }
+
+    if !states.outdated.is_empty()
+        && let Some(obstacle) = egress::obstacle(round, service)
+    {
+        match egress::failure(round, service, &obstacle) {
+            Some((state, message)) => round.push(change(service, state, message)),
+            None => round.requeue(),
+        }
+        return;
+    }
+
     let parallelism = match policy.parallelism {
         0 => usize::MAX,
         limit => usize::try_from(limit).unwrap_or(usize::MAX),

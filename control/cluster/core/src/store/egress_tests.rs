@@ -108,3 +108,22 @@ fn running_tasks_switch_only_to_an_address_that_can_work_and_are_replaced() {
     bench.run();
     assert_ne!(bench.live(service_id(1))[0].id, first);
 }
+
+#[test]
+fn an_update_stops_no_task_without_a_holder_and_then_pauses() {
+    let mut bench = Bench::with_current_nodes(2);
+    let id = service_id(1);
+    assert_eq!(set_pool(&mut bench, "192.0.2.100"), "");
+    assert_eq!(leave_by(&mut bench, "192.0.2.100"), "");
+    bench.run();
+    let first = bench.live(id)[0].id;
+
+    bench.update_service(id, |spec| spec.task.args = vec!["2".into()]).unwrap();
+    bench.run();
+    bench.now_ms += 31_000;
+    bench.run();
+
+    let update = bench.store.services[&id].update.as_ref().unwrap();
+    assert!(update.message.starts_with("update paused because its outgoing address"));
+    assert_eq!(bench.live(id)[0].id, first);
+}

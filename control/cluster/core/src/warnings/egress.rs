@@ -1,6 +1,6 @@
 //! Warns of a service whose connections cannot leave with its outgoing address.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::net::IpAddr;
 
 use mesh_types::{
     egress::EGRESS_LABEL,
@@ -91,11 +91,7 @@ fn older_tasks(store: &Store, service: &Service) -> Option<String> {
 
 /// Names the nodes whose tasks go on with the labels and the holder that they last knew.
 fn silent_senders(store: &Store, service: &Service) -> Option<String> {
-    let running = store.tasks.of(service.id).filter(|task| task.status.state == TaskState::Running);
-    let nodes = running.filter_map(|task| store.nodes.get(&task.node?));
-    let silent = nodes.filter(|node| !node.is_reporting() && node.serves());
-
-    let names = Vec::from_iter(BTreeSet::from_iter(silent.map(Node::name)));
+    let names = Vec::from_iter(store.silent_senders(service.id));
     if names.is_empty() {
         return None;
     }

@@ -4,15 +4,23 @@
 //! join or leave that network keep their source until they are replaced, and all others switch at
 //! once.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
-use mesh_types::{Revision, ServiceId, egress::Egress, spec::ServiceSpec};
+use mesh_types::{Revision, ServiceId, egress::Egress, spec::ServiceSpec, task::TaskState};
 
 use crate::{
     command::Rejection,
-    model::Service,
+    model::{Node, Service},
     store::{ApplyContext, Store},
 };
+
+/// Whether a node is known to lack an address of its label. Nodes report only those of IPv4.
+fn lacks(node: &Node, address: IpAddr) -> bool {
+    let is_main = [node.address.ip(), node.vtep].contains(&address);
+    let is_reported = node.description.extra_routes.iter().any(|range| range.contains(address));
+
+    address.is_ipv4() && !is_main && !is_reported
+}
 
 impl Store {
     /// The next value of [`Service::egress_since`].
@@ -22,9 +30,7 @@ impl Store {
         old: &Service,
         egress: Option<&Egress>,
     ) -> Option<Revision> {
-        let addresses = &egress?.addresses;
-        let is_same = self.wanted_egress(old).is_some_and(|held| held.addresses == *addresses);
-
+        let is_same = self.wanted_egress(old) == Some(egress?);
         if is_same { old.egress_since } else { Some(at.revision) }
     }
 
@@ -35,10 +41,24 @@ impl Store {
         spec: &ServiceSpec,
         egress: Option<&Egress>,
     ) -> Result<(), Rejection> {
-        for address in self.added_addresses(egress, Some(old)) {
-            if let Some(why) = self.holder_obstacle(address)
-                && self.has_tasks_on_ingress(old.id)
-            {
+        if self.wanted_egress(old) == egress || !self.has_tasks_on_ingress(old.id) {
+            return Ok(());
+        }
+
+        // This removal replaces no task, so no update would wait for the node.
+        if egress.is_none()
+            && !spec.ports.is_empty()
+            && let Some(node) = self.silent_senders(old.id).first()
+        {
+            return Err(Rejection::Precondition(format!(
+                "the tasks of service {} on {node} would be cut off without its outgoing address, \
+                 because their daemon is silent: start or reconnect it",
+                spec.name
+            )));
+        }
+
+        for &address in egress.into_iter().flat_map(|egress| &egress.addresses) {
+            if let Some(why) = self.holder_obstacle(address) {
                 return Err(Rejection::Precondition(format!(
                     "the running tasks of service {} would be cut off with the outgoing address \
                      {address}, because {why}, or choose another address",
@@ -62,7 +82,12 @@ impl Store {
                 self.address_owner(address)?.name()
             ))
         };
-        self.added_addresses(egress, old).into_iter().filter_map(warning).collect()
+
+        let held = old.and_then(|old| self.egress_of(old.id));
+        let is_added = |address: &IpAddr| held.is_none_or(|held| !held.addresses.contains(address));
+
+        let addresses = egress.into_iter().flat_map(|egress| &egress.addresses).copied();
+        addresses.filter(is_added).filter_map(warning).collect()
     }
 
     /// Ends the lease of a service without the label, once its last task has left the ingress
@@ -79,11 +104,12 @@ impl Store {
         }
     }
 
-    fn added_addresses(&self, egress: Option<&Egress>, old: Option<&Service>) -> Vec<IpAddr> {
-        let held = old.and_then(|old| self.egress_of(old.id));
-        let is_added = |address: &IpAddr| held.is_none_or(|held| !held.addresses.contains(address));
+    /// The names of the nodes whose tasks of a service run on, but follow no change.
+    pub(crate) fn silent_senders(&self, id: ServiceId) -> BTreeSet<&str> {
+        let running = self.tasks.of(id).filter(|task| task.status.state == TaskState::Running);
+        let nodes = running.filter_map(|task| self.nodes.get(&task.node?));
 
-        egress.into_iter().flat_map(|egress| &egress.addresses).copied().filter(is_added).collect()
+        nodes.filter(|node| !node.is_reporting() && node.serves()).map(Node::name).collect()
     }
 
     fn has_tasks_on_ingress(&self, id: ServiceId) -> bool {
@@ -91,9 +117,13 @@ impl Store {
     }
 
     /// Why no node would translate to an address for a further service, and what to do.
-    fn holder_obstacle(&self, address: IpAddr) -> Option<String> {
+    pub(crate) fn holder_obstacle(&self, address: IpAddr) -> Option<String> {
         if let Some(holder) = self.outgoing_holders(address).first() {
             let name = holder.name();
+            if !self.address_pool().contains(address) && lacks(holder, address) {
+                return Some(format!("node {name} has it on none of its links: add it there"));
+            }
+
             let why = format!("the daemon of its holder {name} is silent: start or reconnect it");
             return (!holder.is_reporting()).then_some(why);
         }
