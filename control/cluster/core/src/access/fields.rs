@@ -475,7 +475,9 @@ impl<'a> Review<'a> {
         let User { rights, owns, .. } = self.user;
         let is_assigned = rights.stacks.contains(self.stack);
         let is_owned = owns.get(self.stack).is_some_and(|volumes| volumes.contains(name));
-        if !self.has_name(name) || (!is_assigned && name.contains("{{")) {
+        // A node's privileged builder trusts its volume, which may not exist yet.
+        let is_builders = name.starts_with("buildx_buildkit_");
+        if is_builders || !self.has_name(name) || (!is_assigned && name.contains("{{")) {
             self.need(GrantKind::Volume, name);
         } else if !is_assigned && !is_owned && !rights.allow(&GrantKind::Volume.of(name)) {
             self.new_volumes.insert(name.to_owned());

@@ -67,6 +67,16 @@ fn network(stack: &str, name: &str) -> Value {
 }
 
 #[tokio::test]
+async fn no_stack_owns_a_builders_volume() {
+    let server = cluster("roles-builder").await;
+    let state = mount("volume", "buildx_buildkit_default_state", ("ReadOnly", json!(false)));
+    let spec = with_field(service("buildx", "web"), "Mounts", state);
+
+    let deployer = Client::deployer(&server, "buildx", &[]).await;
+    deployer.expect(403, "POST /services/create", &spec).await;
+}
+
+#[tokio::test]
 async fn a_bind_that_is_writable_without_a_grant_gets_a_warning() {
     let server = cluster("roles-following").await;
     let mut following = mount("bind", "/srv", ("ReadOnly", json!(true)));
