@@ -100,14 +100,22 @@ pub(super) async fn send(mut client: Client, call: Request) -> Result<Response, 
 
 /// The response of a call that has succeeded, with its message if it has one.
 pub(super) fn success(message: Option<&[u8]>) -> Response {
-    let mut trailers = HeaderMap::new();
-    trailers.insert(STATUS_HEADER, HeaderValue::from_static(OK));
-    response(message, trailers)
+    streamed(body_of(message))
 }
 
-pub(super) fn response(message: Option<&[u8]>, trailers: HeaderMap) -> Response {
-    let frames = stream::iter(message.map(frame).map(Ok::<_, Infallible>));
-    let body = Body::from_stream(frames).with_trailers(ready(Some(Ok(trailers))));
+/// The response of a call that succeeds after these messages.
+pub(super) fn streamed(frames: Body) -> Response {
+    let mut trailers = HeaderMap::new();
+    trailers.insert(STATUS_HEADER, HeaderValue::from_static(OK));
+    response(frames, trailers)
+}
+
+pub(super) fn body_of(message: Option<&[u8]>) -> Body {
+    Body::from_stream(stream::iter(message.map(frame).map(Ok::<_, Infallible>)))
+}
+
+pub(super) fn response(frames: Body, trailers: HeaderMap) -> Response {
+    let body = frames.with_trailers(ready(Some(Ok(trailers))));
     ([(header::CONTENT_TYPE, CONTENT_TYPE)], Body::new(body)).into_response()
 }
 

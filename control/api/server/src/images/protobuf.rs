@@ -1,4 +1,4 @@
-//! Reads and writes the strings and nested messages of Protobuf. It needs no schema, so a message
+//! Reads and writes Protobuf's fields by their numbers. It needs no schema, so a message
 //! can be changed without losing the fields that a newer program has added.
 
 use std::collections::BTreeMap;
@@ -58,6 +58,10 @@ impl<'a> Message<'a> {
         String::from_utf8_lossy(self.bytes(number)).into_owned()
     }
 
+    pub(super) fn integer(&self, number: u64) -> u64 {
+        take_number(&mut self.bytes(number)).unwrap_or_default()
+    }
+
     pub(super) fn map(&self, number: u64) -> Option<Map> {
         let mut map = Map::new();
         for encoded in self.repeated(number) {
@@ -79,6 +83,13 @@ pub(super) fn field(number: u64, value: &[u8]) -> Vec<u8> {
     put_number(&mut encoded, (number << 3) | BYTES);
     put_number(&mut encoded, value.len() as u64);
     encoded.extend_from_slice(value);
+    encoded
+}
+
+pub(super) fn integer(number: u64, value: u64) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    put_number(&mut encoded, (number << 3) | NUMBER);
+    put_number(&mut encoded, value);
     encoded
 }
 

@@ -27,7 +27,7 @@ use super::{
 use crate::{Digest, Hold, Image, Reference, registry::Blob, unpack::UnpackError};
 
 const LAYOUT: &str = "oci-layout";
-const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
+pub(super) const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 
 /// Images that [`Store::save`] has prepared for writing to an archive.
 #[derive(Debug)]

@@ -14,6 +14,7 @@ mod events;
 mod files;
 mod holds;
 mod layer;
+mod layout;
 mod pull;
 mod push;
 mod spool;

@@ -4,7 +4,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::watch;
 
 use super::{
-    Action, Store,
+    Action, Store, StoreError,
     content::{ContentError, Source},
     holds::Claim,
 };
@@ -86,17 +86,31 @@ impl Store {
         stream::iter(uploads).buffer_unordered(CONCURRENT_LAYERS).try_collect::<()>().await?;
         repository.put_manifest(content.manifest.clone(), content.media_type.clone()).await?;
 
-        let repo_digest = reference.at(content.digest);
+        self.record_push(image.id, reference, content.digest).await?;
+        Ok(Pushed { digest: content.digest, size: content.manifest.len() })
+    }
+
+    /// Records that the registry of `reference` now has the image `id` under `digest`.
+    ///
+    /// # Errors
+    /// If the store's state cannot be saved.
+    pub async fn record_push(
+        &self,
+        id: Digest,
+        reference: &Reference,
+        digest: Digest,
+    ) -> Result<(), StoreError> {
+        let repo_digest = reference.at(digest);
         self.blocking(move |inner| {
             inner.change(|snapshot| {
-                if let Some(record) = snapshot.state.images.get_mut(&image.id) {
+                if let Some(record) = snapshot.state.images.get_mut(&id) {
                     record.repo_digests.insert(repo_digest);
                 }
                 Ok(())
             })
         })
         .await?;
-        self.0.emit(Action::Push, image.id, Some(reference));
-        Ok(Pushed { digest: content.digest, size: content.manifest.len() })
+        self.0.emit(Action::Push, id, Some(reference));
+        Ok(())
     }
 }

@@ -1,6 +1,8 @@
 //! Replaces the exporter `moby` in a build's request. It stands for the engine's image store, and
 //! only the BuildKit inside Docker has it.
 
+use mesh_image::Platform;
+
 use crate::{
     error::ApiError,
     images::{
@@ -17,16 +19,20 @@ const SESSION: u64 = 5;
 const FRONTEND_OPTIONS: u64 = 7;
 const EXPORTERS: u64 = 13;
 
-/// No buildx that [pushes again](pushes_again) was released with this version of grpc-go.
+/// buildx has had at least this version of grpc-go since 0.25.
 const DIRECT_PUSH_GRPC_MINOR: u32 = 70;
 
 pub(super) struct Plan {
     /// The request for BuildKit.
     pub(super) request: Vec<u8>,
     pub(super) session: String,
+    pub(super) frontend: Map,
     /// The positions of the exporters whose archives the node loads.
     pub(super) loads: Vec<usize>,
     pub(super) pushes: bool,
+    /// The names that the last exporter pushes, if the node also loads them. The response has only
+    /// that exporter's digest.
+    pub(super) pushed_loads: Vec<String>,
 }
 
 struct Exporter {
@@ -75,7 +81,9 @@ pub(super) fn plan(
     let message = Message::parse(request).ok_or_else(malformed)?;
     let exporters = exporters(&message).ok_or_else(malformed)?;
     let frontend = message.map(FRONTEND_OPTIONS).ok_or_else(malformed)?;
-    let is_multi_platform = frontend.get("platform").is_some_and(|list| list.contains(','));
+    let platforms = frontend.get("platform");
+    let is_multi_platform = platforms.is_some_and(|list| list.contains(','));
+    let is_native = platforms.is_none_or(|list| list.split(',').any(runs_here));
 
     let pushes = exporters.iter().any(Exporter::pushes);
     let is_pushed_again = pushes && pushes_again(user_agent);
@@ -87,14 +95,21 @@ pub(super) fn plan(
     let mut request = message.without(&[SINGLE_EXPORTER, SINGLE_EXPORTER_OPTIONS, EXPORTERS]);
     let mut added = Vec::new();
     let mut loads = Vec::new();
+    let mut pushed_loads = Vec::new();
     for (position, exporter) in exporters.iter().enumerate() {
         if exporter.kind != "moby" {
             request.extend(exporter.encode_as(&exporter.kind));
             continue;
         }
 
-        // A push must not leave an older image under its name on the node.
-        if exporter.pushes() && !is_pushed_again && !exporter.names().any(&has_image) {
+        // An older image must not stay under the name, unless this is a push for other machines.
+        let replaces = exporter.names().any(&has_image);
+        let is_loaded = if exporter.pushes() {
+            is_pushed_again || (replaces && is_native)
+        } else {
+            replaces || is_native || !is_multi_platform
+        };
+        if !is_loaded {
             request.extend(exporter.encode_as("image"));
             continue;
         }
@@ -104,11 +119,18 @@ pub(super) fn plan(
         loads.push(position);
         if exporter.pushes() {
             added.extend(exporter.encode_as("image"));
+            pushed_loads = exporter.names().map(str::to_owned).collect();
         }
     }
 
     request.extend(added);
-    Ok(Plan { request, session: message.text(SESSION), loads, pushes })
+    Ok(Plan { request, session: message.text(SESSION), frontend, loads, pushes, pushed_loads })
+}
+
+fn runs_here(platform: &str) -> bool {
+    platform
+        .parse::<Platform>()
+        .is_ok_and(|built| Platform::of_this_machine().fit(&built).is_some())
 }
 
 fn exporters(request: &Message<'_>) -> Option<Vec<Exporter>> {
@@ -134,7 +156,9 @@ fn pushes_again(user_agent: &str) -> bool {
 }
 
 fn needs_named_builder(what: &str) -> ApiError {
-    ApiError::bad_request(format!("{what} needs a named builder: run `docker buildx create --use`"))
+    // `docker build` ignores a builder that `--use` has chosen.
+    let command = "export BUILDX_BUILDER=$(docker buildx create)";
+    ApiError::bad_request(format!("{what} needs a named builder: run `{command}`"))
 }
 
 #[cfg(test)]
@@ -155,9 +179,13 @@ mod tests {
 
     #[test]
     fn no_client_can_push_another_image_over_its_build() {
-        assert_eq!(kinds("amd64,arm64", "grpc-go/1.72.2", false).unwrap(), "image tar");
-        assert_eq!(kinds("amd64", "grpc-go/1.72.2", true).unwrap(), "oci tar image");
-        assert_eq!(kinds("amd64", "grpc-go/1.69.4", false).unwrap(), "oci tar image");
-        assert_eq!(kinds("amd64,arm64", "grpc-go/1.69.4", true), None);
+        let own = Platform::of_this_machine().to_string();
+        let both = format!("{own},linux/mips");
+
+        assert_eq!(kinds(&both, "grpc-go/1.72.2", false).unwrap(), "image tar");
+        assert_eq!(kinds("linux/mips", "grpc-go/1.72.2", true).unwrap(), "image tar");
+        assert_eq!(kinds(&own, "grpc-go/1.72.2", true).unwrap(), "oci tar image");
+        assert_eq!(kinds(&own, "grpc-go/1.69.4", false).unwrap(), "oci tar image");
+        assert_eq!(kinds(&both, "grpc-go/1.69.4", true), None);
     }
 }

@@ -3,6 +3,7 @@
 //! If this route were refused, buildx would start the same container itself. But it would send no
 //! tags then, and `docker build -t app .` would succeed without leaving an image.
 
+mod bases;
 mod container;
 mod exporters;
 mod solve;

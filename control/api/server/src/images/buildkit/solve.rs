@@ -21,11 +21,15 @@ use hyper_util::rt::TokioIo;
 use mesh_image::Digest;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, duplex, split};
 
-use super::exporters;
+use super::{
+    bases,
+    exporters::{self, Plan},
+};
 use crate::{
     error::ApiError,
     images::{
-        grpc, protobuf,
+        grpc, names,
+        protobuf::{self, Message},
         session::{METHOD_HEADER, Session},
     },
     shared::Shared,
@@ -35,8 +39,9 @@ use crate::{
 const SESSION_URL: &str = "http://buildkit/moby.buildkit.v1.Control/Session";
 const OUTPUT_METHOD: &str = "/moby.filesync.v1.FileSend/DiffCopy";
 const EXPORTER_HEADER: &str = "buildkit-attachable-exporter-id";
+const DIGEST_KEY: &str = "containerimage.digest";
 /// Clients read the image's id from either of these keys of the response.
-const ID_KEYS: [&str; 2] = ["containerimage.digest", "containerimage.config.digest"];
+const ID_KEYS: [&str; 2] = [DIGEST_KEY, "containerimage.config.digest"];
 const CHUNK: usize = 32 << 10;
 
 struct Loader {
@@ -55,13 +60,15 @@ pub(super) async fn run(
     let request = grpc::read(body).await?.0.ok_or_else(grpc::malformed)?;
     let user_agent = head.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
     let has_image = |name: &str| node_api.images().find(name).is_some();
-    let plan = exporters::plan(&request, user_agent.unwrap_or_default(), has_image)?;
+    let mut plan = exporters::plan(&request, user_agent.unwrap_or_default(), has_image)?;
+    let policy = bases::policy(node_api, &plan.frontend).await;
+    plan.request.extend(policy);
 
     head.headers.remove(header::CONTENT_LENGTH);
     let call = Request::from_parts(head, Body::from(grpc::frame(&plan.request)));
     let loader = Arc::new(Loader {
         node_api: Arc::clone(node_api),
-        exporters: plan.loads,
+        exporters: plan.loads.clone(),
         loaded: OnceLock::new(),
     });
 
@@ -80,13 +87,10 @@ pub(super) async fn run(
 
         let (message, trailers) = grpc::read(response.into_body()).await?;
         let mut result = message.map(Vec::<u8>::from);
-        // After a push, clients need the registry's digest instead.
-        if let (Some(result), Some(id), false) = (&mut result, loader.loaded.get(), plan.pushes) {
-            for key in ID_KEYS {
-                result.extend(protobuf::entry(1, key, &id.to_string()));
-            }
+        if let Some(result) = &mut result {
+            loader.finish(&plan, result).await?;
         }
-        Ok(grpc::response(result.as_deref(), trailers))
+        Ok(grpc::response(grpc::body_of(result.as_deref()), trailers))
     };
 
     tokio::select! {
@@ -138,6 +142,10 @@ impl Loader {
         client: grpc::Client,
         call: Request,
     ) -> Result<Response, ApiError> {
+        let base = bases::image_of(&call);
+        if let Some(id) = base {
+            return bases::answer(&self.node_api, id, call).await;
+        }
         if !self.takes(&call) {
             return grpc::send(client, call).await;
         }
@@ -149,6 +157,30 @@ impl Loader {
             images.first().ok_or_else(|| ApiError::internal("the build has no image"))?;
         self.loaded.get_or_init(|| image.id);
         Ok(grpc::success(None))
+    }
+
+    /// Makes the result of a successful build and the node's image agree on a digest.
+    async fn finish(&self, plan: &Plan, result: &mut Vec<u8>) -> Result<(), ApiError> {
+        if self.exporters.is_empty() {
+            return Ok(());
+        }
+
+        let missing = || ApiError::internal("BuildKit sent the node no image: upgrade BuildKit");
+        let id = *self.loaded.get().ok_or_else(missing)?;
+        if !plan.pushes {
+            for key in ID_KEYS {
+                result.extend(protobuf::entry(1, key, &id.to_string()));
+            }
+            return Ok(());
+        }
+
+        let reported = Message::parse(result).and_then(|fields| fields.map(1)?.remove(DIGEST_KEY));
+        let digest: Digest = reported.unwrap_or_default().parse().map_err(|_| grpc::malformed())?;
+        for name in &plan.pushed_loads {
+            let reference = names::reference(name)?;
+            self.node_api.images().record_push(id, &reference, digest).await?;
+        }
+        Ok(())
     }
 
     fn takes(&self, call: &Request) -> bool {
