@@ -6,7 +6,7 @@
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     CONFIG_ENCRYPTED_DEVICE, CONFIG_UPLINK_CLOSED, CONFIG_VIA_DEVICE, Config, Counter,
-    ENCRYPTED_VXLAN_PORT, FLOW_MESH,
+    ENCRYPTED_VXLAN_PORT, FLOW_MESH, PORT_EGRESS, PORT_ROUTED, egress,
 };
 use mesh_ebpf_core::{
     family::{Address, V6},
@@ -26,11 +26,11 @@ use crate::{
     host,
     ip::{Family, Head, shape},
     ipv6, local,
-    maps::{VTEPS, config, get},
+    maps::{PORTS, VTEPS, config, get},
     mesh,
     packet::{
-        L3, L3_DEVICE, PASS, Verdict, add_ethernet, carries, ifindex, is_ipv6, is_marked,
-        is_to_host, pull, pull_for_head, read, skb, vlan, zero,
+        L3, L3_DEVICE, PASS, Verdict, add_ethernet, arrived_by, carries, ifindex, is_ipv6,
+        is_marked, is_to_host, pull, pull_for_head, read, skb, vlan, zero,
     },
     published, routed,
     work::Work,
@@ -254,10 +254,21 @@ pub fn to_link<const AT: usize>(ctx: &TcContext) -> Verdict {
 #[inline(always)]
 fn leaves<A: Family, const AT: usize>(ctx: &TcContext) -> Verdict {
     pull_for_head::<A>(ctx, AT);
-    let head =
-        A::head(ctx, AT).filter(|it| is_of::<A, AT>(ctx) && it.shape & shape::TRANSPORT != 0);
-    let Some(Head { tuple, .. }) = head else { return Ok(PASS) };
+    let Some(head) = A::head(ctx, AT) else { return Ok(PASS) };
+    if !is_of::<A, AT>(ctx) {
+        return Ok(PASS);
+    }
+
+    // A flush of the host's rules can come between a packet's admission and its translation.
+    let tuple = head.tuple;
     let config = config()?;
+    if is_untranslated(ctx, config, tuple.src) {
+        return Err(Counter::DropEgressNoHolder);
+    }
+    if head.shape & shape::TRANSPORT == 0 {
+        return Ok(PASS);
+    }
+
     let encrypted =
         tuple.protocol == PROTOCOL_UDP && tuple.dport_be == ENCRYPTED_VXLAN_PORT.to_be();
     if config.flags & CONFIG_ENCRYPTED_DEVICE != 0
@@ -273,4 +284,20 @@ fn leaves<A: Family, const AT: usize>(ctx: &TcContext) -> Verdict {
     };
     host::leaves::<A, AT>(ctx, config, group, &tuple);
     Ok(PASS)
+}
+
+/// Whether a packet of a service with an outgoing address still has its task's own source.
+#[inline(always)]
+fn is_untranslated<A: Family>(ctx: &TcContext, config: &Config, source: A) -> bool {
+    let link = arrived_by(ctx);
+    if link == 0 {
+        return false;
+    }
+
+    let Some(port) = get!(PORTS, &link) else { return false };
+    if egress::is_link(port.endpoint) {
+        // A reply to the remote task leaves in a tunnel.
+        return !local::is_own(source) && !guard::is_vtep_any(config, source);
+    }
+    port.flags & (PORT_EGRESS | PORT_ROUTED) == PORT_EGRESS && A::of_port(port) == source
 }
