@@ -82,8 +82,9 @@ pub fn source_ports(published: &Ports, options: &Options) -> Vec<RangeInclusive<
     let tunnels = [options.vxlan_port, options.esp_port, ENCRYPTED_VXLAN_PORT];
     let free = longest_runs(&published.iter().map(|known| known.port).chain(tunnels).collect());
 
-    // If every port is published, the programs tell replies from clients as for masquerading.
-    if free.is_empty() { longest_runs(&tunnels.into()) } else { free }
+    // Any deployer can publish ports, and must not leave the others too few. The programs then
+    // tell replies from clients as they do for masquerading.
+    if port_count(&free) < SOURCE_PORTS_WANTED { longest_runs(&tunnels.into()) } else { free }
 }
 
 /// How many ports the runs have together.
