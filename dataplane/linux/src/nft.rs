@@ -45,16 +45,6 @@ impl NftTables {
         }
     }
 
-    /// The families whose table is missing from the kernel, because it could not be set.
-    pub(crate) fn missing(&mut self) -> Vec<Family> {
-        let mut families = Family::ALL.to_vec();
-        families.retain(|family| {
-            let table = self.table(*family);
-            table.has_failed && table.is_absent()
-        });
-        families
-    }
-
     pub(crate) fn table(&mut self, family: Family) -> &mut Nft {
         match family {
             Family::V4 => &mut self.v4,
@@ -91,6 +81,10 @@ impl Nft {
         let reply = self.socket.get(Request::new(GETGEN, 0, &[0; 4])).ok()??;
         let (_, id) = attrs(reply.body.get(4..)?).find(|(kind, _)| *kind == NFTA_GEN_ID)?;
         Some(u32::from_be_bytes(id.try_into().ok()?))
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed
     }
 
     fn is_damaged(&mut self) -> bool {

@@ -41,16 +41,37 @@ impl Engine {
         Some(holder)
     }
 
-    /// The holders, without this node where it lacks the nft table. The programs then drop the
-    /// packets with a reason, whereas the host would count none.
+    /// The holders, without this node where its nft table has failed and lacks the address. The
+    /// programs then drop the packets with a reason, whereas the host would count none.
     pub(super) fn working_holders(&mut self) -> Holders {
-        let missing = self.nft.missing();
-
         let mut holders = self.peers.holders.clone();
-        holders.retain(|address, holder| {
-            *holder != self.config.node || !missing.contains(&Family::of(*address))
-        });
         holders
+            .retain(|address, holder| *holder != self.config.node || !self.table_lacks(*address));
+        holders
+    }
+
+    fn table_lacks(&mut self, address: IpAddr) -> bool {
+        let family = Family::of(address);
+        let table = self.nft.table(family);
+        if !table.has_failed() {
+            return false;
+        }
+
+        // A refused change leaves the old table, which goes on working for its own addresses.
+        let translated = self.progress.translated.get(&family);
+        translated.is_some_and(|addresses| !addresses.contains(&address)) || table.is_absent()
+    }
+
+    /// Notes the outgoing addresses for each table that a round has left as desired.
+    pub(super) fn note_translated(&mut self) {
+        let Some(ingress) = self.records.ingress() else { return };
+
+        for family in Family::ALL {
+            if self.nft.is_set(family) {
+                let addresses = ingress.egress.values().flat_map(|egress| &egress.addresses);
+                self.progress.translated.insert(family, addresses.copied().collect());
+            }
+        }
     }
 
     /// The interfaces of this node's tasks that have an outgoing address.

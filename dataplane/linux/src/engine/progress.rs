@@ -1,8 +1,12 @@
 //! What one round leaves for the next, so that the cost of a round follows the change.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
-use mesh_dataplane::{Change, Desired, desired::desired};
+use mesh_dataplane::{Change, Desired, Family, desired::desired};
 use mesh_types::record::RecordKey;
 
 use super::inputs::Inputs;
@@ -29,6 +33,8 @@ pub(super) struct Progress {
     pub(super) settled: bool,
     /// Whether the maps have [patches](crate::withdrawals) that this round overwrites.
     pub(super) replaces_patches: bool,
+    /// The outgoing addresses that existed when each nft table was last as desired.
+    pub(super) translated: BTreeMap<Family, BTreeSet<IpAddr>>,
     /// The number of kernel objects that reconciliation has repaired so far.
     pub(super) healed: u64,
 }

@@ -123,6 +123,7 @@ impl Engine {
             self.round_again(&mut report);
         }
         self.erase_orphaned_keys(&mut report);
+        self.note_translated();
         self.follow_floating_leases();
         self.sweep();
         self.maintain_throttle();
