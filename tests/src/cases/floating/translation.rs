@@ -1,10 +1,14 @@
 //! What the holder of an outgoing address does with packets. m1 holds its own address, and both it
 //! and w1 run a task.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::{
+    net::{Ipv4Addr, SocketAddr, UdpSocket},
+    thread,
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
-use mesh_lab::{Lab, topology::CLIENT};
+use mesh_lab::{DaemonSignal, Lab, topology::CLIENT};
 
 use super::{
     half_faults::{Repair, sh},
@@ -17,7 +21,8 @@ use crate::{
 };
 
 group!("translation": a_trace_ends_at_the_task, a_call_to_the_own_node_avoids_the_holder,
-    a_holder_without_its_table_says_so, source_ports_are_unpublished_and_watched);
+    a_holder_without_its_table_says_so, no_packet_slips_through_a_flush,
+    source_ports_are_unpublished_and_watched);
 
 fn label(c: &Cluster) -> Result<String> {
     Ok(format!("mesh.egress={}", c.lab.node("m1")?.address))
@@ -47,6 +52,27 @@ fn wait_translated(c: &Cluster) -> Result<()> {
         connection.send(&[b'x'; 8000])?;
         connection.receives(&[b'x'; 8000], SOON)?;
     }
+    Ok(())
+}
+
+/// Has the partner discard the datagrams to port 9, and count those that meet a condition.
+fn count_datagrams<'a>(c: &'a Cluster, condition: &str) -> Result<Repair<'a>> {
+    let table = format!(
+        "table ip partner {{
+            chain input {{
+                type filter hook prerouting priority 0;
+                udp dport 9 {condition} counter
+                udp dport 9 drop
+            }}
+        }}"
+    );
+    c.on("client", &["nft", &table])?.ok()?;
+    Ok(Repair(c, "client", "nft delete table ip partner".into()))
+}
+
+fn none_was_counted(c: &Cluster) -> Result<()> {
+    let listed = sh(c, "client", "nft list table ip partner")?;
+    ensure!(listed.contains("packets 0 "), "a datagram had a wrong source: {listed}");
     Ok(())
 }
 
@@ -102,18 +128,46 @@ fn a_holder_without_its_table_says_so(c: &Cluster) -> Result<()> {
     wait_translated(c)
 }
 
+fn no_packet_slips_through_a_flush(c: &Cluster) -> Result<()> {
+    start(c, "")?;
+    let senders = [to_partner(c, "m1")?, to_partner(c, "w1")?];
+    let _partner = count_datagrams(c, &format!("ip saddr != {}", c.lab.node("m1")?.address))?;
+
+    // A slow firewall keeps each packet for long between its admission and its translation.
+    let ours = sh(c, "m1", "nft list table ip mesh")?;
+    let lookups = "fib daddr type local drop;".repeat(200);
+    let jumps = "jump lookups;".repeat(100);
+    let rules = format!(
+        "{ours}
+        table ip slow {{
+            chain lookups {{ {lookups} }}
+            chain forward {{ type filter hook forward priority 0; {jumps} }}
+        }}"
+    );
+    let reload = format!("for i in $(seq 30); do nft flush ruleset; nft '{rules}'; done");
+
+    c.lab.end_daemon("m1", DaemonSignal::Kill)?;
+    for sender in senders {
+        let bind = || Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?);
+        let socket = Lab::inside_netns(&sender.from, bind)?;
+
+        let mut reloads = c.lab.exec("m1", &["sh", "-ec", reload.as_str()]).spawn()?;
+        while reloads.try_wait()?.is_none() {
+            socket.send_to(b"x", (CLIENT, 9))?;
+            thread::sleep(Duration::from_millis(1));
+        }
+        ensure!(reloads.wait()?.success(), "the rules were refused");
+    }
+
+    sh(c, "m1", "nft delete table ip slow")?;
+    c.lab.start("m1")?;
+    c.wait_node("m1", "w1", "Ready")?;
+    none_was_counted(c)
+}
+
 fn source_ports_are_unpublished_and_watched(c: &Cluster) -> Result<()> {
     start(c, "-p 15000:7/udp -p 30000:7/udp -p 40000:7/udp -p 50000:7/udp")?;
-
-    let table = "table ip partner {
-        chain input {
-            type filter hook prerouting priority 0;
-            udp dport 9 udp sport { 15000, 30000, 40000, 50000 } counter
-            udp dport 9 drop
-        }
-    }";
-    c.on("client", &["nft", table])?.ok()?;
-    let _repair = Repair(c, "client", "nft delete table ip partner".into());
+    let _partner = count_datagrams(c, "udp sport { 15000, 30000, 40000, 50000 }")?;
 
     Lab::inside_netns(&to_partner(c, "m1")?.from, || {
         for port in 15_000..=30_000 {
@@ -122,7 +176,6 @@ fn source_ports_are_unpublished_and_watched(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
 
-    let listed = sh(c, "client", "nft list table ip partner")?;
-    ensure!(listed.contains("packets 0 "), "a published port was a source: {listed}");
+    none_was_counted(c)?;
     wait_status(c, "run short of source ports")
 }
