@@ -46,7 +46,7 @@ pub(super) async fn policy(node_api: &Shared, frontend: &Map) -> Vec<u8> {
     let mut rules = Vec::new();
     for image in node_api.images().list() {
         let mut tags = image.repo_tags.clone();
-        if !suits_all(&image, platforms) {
+        if !platforms.split(',').all(|platform| suits(&image, platform)) {
             // A registry may have the other platforms, but only if it has this image too.
             tags.retain(|tag| !is_published(&image, tag));
         }
@@ -66,10 +66,8 @@ pub(super) async fn policy(node_api: &Shared, frontend: &Map) -> Vec<u8> {
     field(SOURCE_POLICY, &rules)
 }
 
-fn suits_all(image: &Image, platforms: &str) -> bool {
-    platforms.split(',').all(|text| {
-        text.parse::<Platform>().is_ok_and(|wanted| wanted.fit(&image.config.platform).is_some())
-    })
+pub(super) fn suits(image: &Image, platform: &str) -> bool {
+    platform.parse::<Platform>().is_ok_and(|wanted| wanted.fit(&image.config.platform).is_some())
 }
 
 fn is_published(image: &Image, tag: &Reference) -> bool {

@@ -33,6 +33,8 @@ pub(super) struct Plan {
     /// The names that the last exporter pushes, if the node also loads them. The response has only
     /// that exporter's digest.
     pub(super) pushed_loads: Vec<String>,
+    /// The names that an exporter pushes without a load.
+    pub(super) pushed_only: Vec<String>,
 }
 
 struct Exporter {
@@ -62,6 +64,17 @@ impl Exporter {
 
         // A load would skip a name that the store cannot take.
         self.names().try_for_each(|name| names::reference(name).map(drop))
+    }
+
+    fn check_needs_no_load(&self) -> Result<(), ApiError> {
+        if self.pushes() || self.names().next().is_none() {
+            return Ok(());
+        }
+
+        Err(ApiError::bad_request(
+            "the node cannot keep an image for several platforms that lacks its own: build for \
+             one platform, or give only --push or --output type=cacheonly",
+        ))
     }
 
     fn encode_as(&self, kind: &str) -> Vec<u8> {
@@ -96,20 +109,23 @@ pub(super) fn plan(
     let mut added = Vec::new();
     let mut loads = Vec::new();
     let mut pushed_loads = Vec::new();
+    let mut pushed_only = Vec::new();
     for (position, exporter) in exporters.iter().enumerate() {
         if exporter.kind != "moby" {
             request.extend(exporter.encode_as(&exporter.kind));
             continue;
         }
 
-        // An older image must not stay under the name, unless this is a push for other machines.
+        // An older image must not stay under the name.
         let replaces = exporter.names().any(&has_image);
         let is_loaded = if exporter.pushes() {
             is_pushed_again || (replaces && is_native)
         } else {
-            replaces || is_native || !is_multi_platform
+            is_native || !is_multi_platform
         };
         if !is_loaded {
+            exporter.check_needs_no_load()?;
+            pushed_only.extend(exporter.names().map(str::to_owned));
             request.extend(exporter.encode_as("image"));
             continue;
         }
@@ -124,7 +140,8 @@ pub(super) fn plan(
     }
 
     request.extend(added);
-    Ok(Plan { request, session: message.text(SESSION), frontend, loads, pushes, pushed_loads })
+    let session = message.text(SESSION);
+    Ok(Plan { request, session, frontend, loads, pushes, pushed_loads, pushed_only })
 }
 
 fn runs_here(platform: &str) -> bool {

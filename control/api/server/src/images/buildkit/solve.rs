@@ -89,6 +89,7 @@ pub(super) async fn run(
         let mut result = message.map(Vec::<u8>::from);
         if let Some(result) = &mut result {
             loader.finish(&plan, result).await?;
+            loader.untag_outdated(&plan).await?;
         }
         Ok(grpc::response(grpc::body_of(result.as_deref()), trailers))
     };
@@ -179,6 +180,26 @@ impl Loader {
         for name in &plan.pushed_loads {
             let reference = names::reference(name)?;
             self.node_api.images().record_push(id, &reference, digest).await?;
+        }
+        Ok(())
+    }
+
+    /// After a push for other machines, an older image for one of them must lose its name. Later
+    /// builds would take it as their base.
+    async fn untag_outdated(&self, plan: &Plan) -> Result<(), ApiError> {
+        let Some(platforms) = plan.frontend.get("platform") else { return Ok(()) };
+        let images = self.node_api.images();
+        for name in &plan.pushed_only {
+            let Some(image) = images.find(name) else { continue };
+            let is_rebuilt = platforms.split(',').any(|platform| bases::suits(&image, platform));
+            if !is_rebuilt || self.loaded.get() == Some(&image.id) {
+                continue;
+            }
+
+            images.remove(name, false).await.map_err(|error| {
+                let text = format!("{name} was pushed, but the node keeps an older one: {error}");
+                ApiError::unavailable(text)
+            })?;
         }
         Ok(())
     }
