@@ -182,6 +182,9 @@ pub struct Service {
     /// The `spec_version` since which the spec has its outgoing addresses and ranges, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_since: Option<Revision>,
+    /// The last `spec_version` that removed the outgoing addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress_until: Option<Revision>,
     /// Marks a service that is being removed. This version never sets it: a removed service leaves
     /// the store at once.
     pub removing: bool,
@@ -316,6 +319,7 @@ impl Service {
             && (!is_current(&task.spec)
                 || task.networks != self.spec.networks
                 || task.published != self.needs_ingress()
+                || (task.is_on_ingress() && Some(task.spec_version) < self.egress_until)
                 || self.egress_since.is_some_and(|since| task.spec_version < since))
     }
 

@@ -1,6 +1,6 @@
 //! Tests the leases of outgoing addresses.
 
-use mesh_types::egress::RANGES_MAX;
+use mesh_types::{egress::RANGES_MAX, spec::ServiceMode};
 
 use super::*;
 use crate::{
@@ -126,4 +126,39 @@ fn an_update_stops_no_task_without_a_holder_and_then_pauses() {
     let update = bench.store.services[&id].update.as_ref().unwrap();
     assert!(update.message.starts_with("update paused because its outgoing address"));
     assert_eq!(bench.live(id)[0].id, first);
+}
+
+/// A service with a published port, whose task leaves by the address of node 1.
+fn running_sender() -> (Bench, ServiceId) {
+    let mut bench = Bench::with_current_nodes(2);
+    assert_eq!(leave_by(&mut bench, "192.0.2.1"), "");
+    bench.run();
+    (bench, service_id(1))
+}
+
+#[test]
+fn removing_the_label_replaces_tasks_with_a_published_port() {
+    let (mut bench, id) = running_sender();
+    let first = bench.live(id)[0].id;
+
+    assert_eq!(deploy(&mut bench, 1, &[]), "");
+    bench.run();
+    assert_ne!(bench.live(id)[0].id, first);
+}
+
+#[test]
+fn a_scheduled_job_keeps_its_run_when_the_ranges_change() {
+    let mut bench = Bench::with_current_nodes(1);
+    let mut spec = service("s1", 1, &[]);
+    spec.mode = ServiceMode::GlobalJob;
+    spec.labels.insert(crate::schedule::LABEL.into(), "@hourly".into());
+    spec.labels.insert(EGRESS_LABEL.into(), "192.0.2.1".into());
+    let id = bench.create_service(1, spec);
+    let first = bench.store.services[&id].job.unwrap().iteration;
+
+    let narrow = |spec: &mut ServiceSpec| {
+        spec.labels.insert(EGRESS_TO_LABEL.into(), "203.0.113.0/24".into());
+    };
+    bench.update_service(id, narrow).unwrap();
+    assert_eq!(bench.store.services[&id].job.unwrap().iteration, first);
 }

@@ -109,6 +109,7 @@ impl Store {
             previous_has_routes: false,
             previous_labels: BTreeSet::new(),
             egress_since: egress.is_some().then_some(at.revision),
+            egress_until: None,
             removing: false,
             update: None,
             update_failures: Vec::new(),
@@ -210,7 +211,7 @@ impl Store {
         // depend on the networks, and on whether the service needs the ingress network. With other
         // outgoing addresses, only a new task shows that they work.
         let outdated = old.spec.task != spec.task
-            || egress_since > old.egress_since
+            || self.egress_outdates(old, egress.as_ref())
             || old.spec.networks != spec.networks
             || old.needs_ingress() != (!ports.is_empty() || egress.is_some());
         let run = old.job.map(|run| run.after_update((&old.spec, spec), outdated, at.now_ms));
@@ -261,6 +262,9 @@ impl Store {
             service.vips = vips;
             service.ports = ports;
             service.floating = floating;
+            if service.egress_since.is_some() && egress_since.is_none() {
+                service.egress_until = Some(at.revision);
+            }
             service.egress_since = egress_since;
             service.job = run;
             if outdated || new_run {

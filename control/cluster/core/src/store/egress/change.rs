@@ -34,6 +34,15 @@ impl Store {
         if is_same { old.egress_since } else { Some(at.revision) }
     }
 
+    /// Whether a change to `egress` replaces the tasks. A job keeps its run if only the ranges
+    /// change, because the run's work would be lost.
+    pub(in crate::store) fn egress_outdates(&self, old: &Service, egress: Option<&Egress>) -> bool {
+        match (self.wanted_egress(old), egress) {
+            (Some(before), Some(after)) if old.job.is_some() => before.addresses != after.addresses,
+            (before, after) => before != after,
+        }
+    }
+
     /// Refuses to switch running tasks to an address that is known not to work.
     pub(in crate::store) fn check_switch(
         &self,
@@ -45,7 +54,7 @@ impl Store {
             return Ok(());
         }
 
-        // This removal replaces no task, so no update would wait for the node.
+        // This removal ends the lease at once, before any task is replaced.
         if egress.is_none()
             && !spec.ports.is_empty()
             && let Some(node) = self.silent_senders(old.id).first()
