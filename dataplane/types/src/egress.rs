@@ -8,7 +8,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeNumber, ServiceId, floating::parse_addresses, routes::parse_range};
+use crate::{NodeNumber, Revision, ServiceId, floating::parse_addresses, routes::parse_range};
 
 /// The label that lists a service's outgoing addresses, or the further ones that a node offers.
 pub const EGRESS_LABEL: &str = "mesh.egress";
@@ -53,6 +53,10 @@ pub struct Egress {
     /// They are inside the cluster for all services, so only the first one's record lists them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub inside: BTreeSet<IpAddr>,
+    /// The version of the service's spec, in records only. It makes each update change the record,
+    /// so that a holder must acknowledge the update before any task is stopped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spec_version: Option<Revision>,
 }
 
 impl Egress {

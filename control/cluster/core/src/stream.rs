@@ -174,12 +174,8 @@ impl RecordLog {
         if matches!(changes.first(), Some(ObjectId::Node(_))) {
             self.derive_nodes(store, &changes);
             changes.extend(self.replaced.iter().copied().map(ObjectId::Task));
-
-            // The ingress network's record names the holders of outgoing addresses.
-            if let Some(ingress) = store.ingress().filter(|ingress| !ingress.egress.is_empty()) {
-                changes.insert(ObjectId::Network(ingress.id));
-            }
         }
+        changes.extend(egress::affected_network(store, &changes));
         for id in changes {
             let records = match id {
                 ObjectId::Node(node) => {

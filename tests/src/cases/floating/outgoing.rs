@@ -261,8 +261,8 @@ fn an_update_waits_for_a_stopped_holder(c: &Cluster) -> Result<()> {
 
     let stopped = holder(c, FIRST)?;
     c.lab.end_daemon(&stopped, DaemonSignal::Kill)?;
-    c.wait_disconnected("m1", &stopped)?;
     meshctl(c, "service update --detach --force --replicas 2 billing")?;
+    c.wait_disconnected("m1", &stopped)?;
     let reason = format!("its holder {stopped} has not confirmed");
     let waited = eventually("the new task to say why it waits", SOON, || {
         let tasks = c.tasks("billing")?;

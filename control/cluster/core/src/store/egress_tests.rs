@@ -162,3 +162,13 @@ fn a_scheduled_job_keeps_its_run_when_the_ranges_change() {
     bench.update_service(id, narrow).unwrap();
     assert_eq!(bench.store.services[&id].job.unwrap().iteration, first);
 }
+
+#[test]
+fn each_update_changes_a_record_that_the_holder_must_acknowledge() {
+    let (mut bench, id) = running_sender();
+    let mut follower = Follower::default();
+    let before = follower.follow(&bench.store).ingress().unwrap().egress.clone();
+
+    bench.update_service(id, |spec| spec.task.args = vec!["2".into()]).unwrap();
+    assert_ne!(follower.follow(&bench.store).ingress().unwrap().egress, before);
+}

@@ -10,10 +10,20 @@ use mesh_types::{
     egress::{Egress, Holders, OUTGOING_ONLY},
 };
 
+use super::ObjectId;
 use crate::{model::Network, store::Store};
 
 fn addresses(network: &Network) -> BTreeSet<IpAddr> {
     network.egress.values().flat_map(|egress| &egress.addresses).copied().collect()
+}
+
+/// The ingress network, if `changes` may affect a holder or a spec version in its record.
+pub(super) fn affected_network(store: &Store, changes: &BTreeSet<ObjectId>) -> Option<ObjectId> {
+    let ingress = store.ingress()?;
+    let has_node = matches!(changes.first(), Some(ObjectId::Node(_)));
+    let is_affected = |id: &ServiceId| has_node || changes.contains(&ObjectId::Service(*id));
+
+    ingress.egress.keys().any(is_affected).then_some(ObjectId::Network(ingress.id))
 }
 
 /// The floating addresses, with those at which no port is published.
@@ -51,7 +61,9 @@ pub(super) fn with_holders(store: &Store, network: &Network) -> BTreeMap<Service
     let holders: Holders = addresses(network).into_iter().filter_map(holder).collect();
 
     let mut leases = network.egress.clone();
-    for egress in leases.values_mut() {
+    for (id, egress) in &mut leases {
+        egress.spec_version = store.services.get(id).map(|service| service.spec_version);
+
         let known = egress.addresses.iter().filter_map(|address| holders.get_key_value(address));
         egress.holders = known.map(|(address, node)| (*address, *node)).collect();
 
