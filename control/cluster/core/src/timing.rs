@@ -27,6 +27,10 @@ pub(crate) fn wait_end_ms(since_ms: u64, wait_ms: u64, now_ms: u64) -> u64 {
     if is_far_after(since_ms, now_ms) { 0 } else { since_ms.saturating_add(wait_ms) }
 }
 
+/// How long a step of an update may wait for the holder of an outgoing address. It outlasts an
+/// election, and a restart of a daemon.
+pub(crate) const HOLDER_TIMEOUT_MS: u64 = 30_000;
+
 /// Raft's timeouts on a LAN. All managers of a cluster should use the same values. Raft stretches
 /// them when the managers are far apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,11 +6,10 @@ use std::net::IpAddr;
 use mesh_types::spec::FailureAction;
 
 use super::round::Round;
-use crate::model::{Service, UpdateState};
-
-/// How long an update may wait for its first task's holders. It outlasts an election, and a
-/// restart of a daemon.
-const HOLDER_TIMEOUT_MS: u64 = 30_000;
+use crate::{
+    model::{Service, UpdateState},
+    timing::HOLDER_TIMEOUT_MS,
+};
 
 /// Why a new task of the service could not start now.
 pub(super) fn obstacle(round: &Round<'_>, service: &Service) -> Option<String> {
@@ -35,34 +34,27 @@ fn holder_obstacle(round: &Round<'_>, service: &Service, address: IpAddr) -> Opt
     Some(format!("its holder {} has not applied the update", holder.name()))
 }
 
-/// The next state and the message of an update that `obstacle` has kept from beginning in time.
-/// A rollback, or an update that is under way, goes on waiting.
+/// The next state and the message of a rollout whose next step, due since `due_ms`, `obstacle` has
+/// delayed for too long. One that is set to continue pauses too, since it could only stop tasks.
 pub(super) fn failure(
     round: &mut Round<'_>,
     service: &Service,
     obstacle: &str,
+    due_ms: u64,
 ) -> Option<(UpdateState, String)> {
-    let update = service.update.as_ref().filter(|update| update.state == UpdateState::Updating)?;
-    let store = round.store;
-    let mut tasks = store.tasks.of(service.id);
-    if tasks.any(|task| task.spec_version == service.spec_version && task.running.is_some()) {
-        return None;
-    }
-
-    let deadline_ms = round.wait_end_ms(update.started_ms, HOLDER_TIMEOUT_MS);
+    let deadline_ms = round.wait_end_ms(due_ms, HOLDER_TIMEOUT_MS);
     if round.now_ms < deadline_ms {
         round.wake(deadline_ms);
         return None;
     }
 
-    let (_, policy) = service.active_rollout()?;
-    match policy.on_failure {
-        FailureAction::Continue => None,
-        FailureAction::Rollback if service.previous_spec.is_some() => {
-            Some((UpdateState::RollbackStarted, format!("update rolled back because {obstacle}")))
+    let (state, policy) = service.active_rollout()?;
+    let (next, summary) = match (state, policy.on_failure) {
+        (UpdateState::RollbackStarted, _) => (UpdateState::RollbackPaused, "rollback paused"),
+        (_, FailureAction::Rollback) if service.previous_spec.is_some() => {
+            (UpdateState::RollbackStarted, "update rolled back")
         }
-        FailureAction::Pause | FailureAction::Rollback => {
-            Some((UpdateState::Paused, format!("update paused because {obstacle}")))
-        }
-    }
+        _ => (UpdateState::Paused, "update paused"),
+    };
+    Some((next, format!("{summary} because {obstacle}")))
 }

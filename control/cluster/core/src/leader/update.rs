@@ -114,8 +114,12 @@ pub(super) fn plan(
         let task = round.store.tasks.get(&failure.task)?;
         Some((failed_place(failure)?, task.running.map_or(task.status.since_ms, |(_, ms)| ms)))
     }));
+    let mut due_ms = service.update.as_ref().map_or(0, |update| update.started_ms);
     for (place, since_ms) in steps {
         let delay_end_ms = round.wait_end_ms(since_ms, delay_ms);
+        if delay_end_ms <= round.now_ms {
+            due_ms = due_ms.max(delay_end_ms);
+        }
         if delay_ms > 0 && round.now_ms < delay_end_ms && !states.outdated.is_empty() {
             busy.insert(place);
             round.wake(delay_end_ms);
@@ -138,21 +142,22 @@ pub(super) fn plan(
         return;
     }
 
-    if !states.outdated.is_empty()
+    let parallelism = match policy.parallelism {
+        0 => usize::MAX,
+        limit => usize::try_from(limit).unwrap_or(usize::MAX),
+    };
+    let free = parallelism.saturating_sub(busy.len());
+    if free > 0
+        && !states.outdated.is_empty()
         && let Some(obstacle) = egress::obstacle(round, service)
     {
-        match egress::failure(round, service, &obstacle) {
+        match egress::failure(round, service, &obstacle, due_ms) {
             Some((state, message)) => round.push(change(service, state, message)),
             None => round.requeue(),
         }
         return;
     }
 
-    let parallelism = match policy.parallelism {
-        0 => usize::MAX,
-        limit => usize::try_from(limit).unwrap_or(usize::MAX),
-    };
-    let free = parallelism.saturating_sub(busy.len());
     for place in states.outdated.iter().take(free) {
         let Some(tasks) = places.get(place) else { continue };
         let Some(task) = occupant(tasks) else { continue };

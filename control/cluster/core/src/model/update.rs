@@ -1,17 +1,28 @@
 //! An update's progress deadline, and the failed tasks that delay or pause the update.
 
-use mesh_types::task::TaskState;
+use mesh_types::{Cause, task::TaskState};
 
 use super::{Service, Task, UpdateFailure, UpdateState};
+use crate::timing::HOLDER_TIMEOUT_MS;
 
 impl Service {
     /// The progress deadline of an update's new task: the time by which it must be running, in ms
     /// since the epoch. Time spent in a restart delay does not count, and resuming the update
-    /// restarts the full timeout.
+    /// restarts the full timeout. If the service sets none, only the wait for an outgoing address
+    /// is limited, counted from the task's report of it.
     pub(crate) fn deadline_ms(&self, task: &Task) -> Option<u64> {
         let (_, policy) = self.active_rollout()?;
-        let limit_ms = u64::try_from(policy.deadline?.as_millis()).unwrap_or(u64::MAX);
-        let start_ms = task.start_at_ms.unwrap_or(task.meta.created_ms);
+        let (start_ms, limit_ms) = match policy.deadline {
+            Some(limit) => (
+                task.start_at_ms.unwrap_or(task.meta.created_ms),
+                u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
+            ),
+            None if self.egress_since.is_some() && task.status.cause == Some(Cause::Network) => {
+                (task.meta.updated_ms, HOLDER_TIMEOUT_MS)
+            }
+            None => return None,
+        };
+
         let since_ms = start_ms.max(self.update.as_ref()?.started_ms);
         let awaited = task.status.state < TaskState::Running
             && task.desired <= TaskState::Running

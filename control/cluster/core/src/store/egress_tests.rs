@@ -1,6 +1,11 @@
 //! Tests the leases of outgoing addresses.
 
-use mesh_types::{egress::RANGES_MAX, spec::ServiceMode};
+use mesh_types::{
+    Cause,
+    egress::RANGES_MAX,
+    spec::ServiceMode,
+    task::{TaskState, TaskStatus},
+};
 
 use super::*;
 use crate::{
@@ -171,4 +176,48 @@ fn each_update_changes_a_record_that_the_holder_must_acknowledge() {
 
     bench.update_service(id, |spec| spec.task.args = vec!["2".into()]).unwrap();
     assert_ne!(follower.follow(&bench.store).ingress().unwrap().egress, before);
+}
+
+#[test]
+fn a_rollback_that_the_holder_does_not_acknowledge_pauses() {
+    let (mut bench, id) = running_sender();
+    bench.update_service(id, |spec| spec.task.args = vec!["2".into()]).unwrap();
+    bench.run();
+
+    bench.manual_acks = true;
+    roll_back(&mut bench);
+    bench.now_ms += 31_000;
+    bench.run();
+
+    let update = bench.store.services[&id].update.as_ref().unwrap();
+    assert!(update.message.contains("rollback paused because"), "{}", update.message);
+}
+
+#[test]
+fn a_task_that_waits_for_its_address_fails_the_update_but_a_slow_pull_does_not() {
+    let (mut bench, id) = running_sender();
+    let first = bench.live(id)[0].id;
+    bench.update_service(id, |spec| spec.task.args = vec!["2".into()]).unwrap();
+    bench.settle();
+    bench.report(first, TaskState::Shutdown);
+    bench.settle();
+    bench.now_ms += 600_000;
+    bench.settle();
+
+    let task = bench.live(id)[0].id;
+    let node = bench.store.tasks.get(&task).unwrap().node.unwrap();
+    let status = TaskStatus {
+        state: TaskState::Preparing,
+        err: "waiting for outgoing address".into(),
+        cause: Some(Cause::Network),
+        ..TaskStatus::default()
+    };
+    bench.apply(Command::ReportTasks { node, statuses: vec![(task, status)] }).unwrap();
+    bench.settle();
+    assert!(bench.store.services[&id].active_rollout().is_some());
+
+    bench.now_ms += 31_000;
+    bench.settle();
+    let update = bench.store.services[&id].update.as_ref().unwrap();
+    assert!(update.message.starts_with("update paused"), "{}", update.message);
 }
