@@ -13,6 +13,8 @@ cp "$1"/usr/sbin/dockerd "$1"/usr/bin/containerd "$2" /usr/sbin/runc /bin/busybo
 
 cat >"$root/bin/buildkitd" <<'END'
 #!/bin/busybox sh
+# The pid files of a killed engine would keep the next one from starting.
+busybox rm -rf /var/run/docker*
 exec dockerd --data-root /var/lib/buildkit --feature containerd-snapshotter \
     --iptables=false --ip6tables=false --userland-proxy=false --insecure-registry 198.51.100.0/24
 END
