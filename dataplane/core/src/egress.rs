@@ -16,7 +16,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use mesh_types::{
     EndpointId, NodeNumber,
-    egress::{Egress, NODE_SCOPED},
+    egress::{Egress, Holders, NODE_SCOPED},
     record::RecordSet,
     traffic::Identity,
 };
@@ -35,6 +35,23 @@ const SOURCE_PORTS_WANTED: usize = 16_384;
 const RUNS_MAX: usize = 32;
 /// The bits of a task's own source port that choose a run. A hash would need another kernel module.
 const RUN_MASK: usize = 1023;
+
+/// Where the packets with outgoing addresses can leave.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Holding {
+    /// The node that has each address.
+    pub nodes: Holders,
+    /// The services' addresses for which this node's nft table may have other rules, or none.
+    pub stale: BTreeSet<(Identity, IpAddr)>,
+}
+
+/// Whether the rules that were made for the lease `old` serve an address of `new` too.
+#[must_use]
+pub fn has_same_rules(old: &Egress, new: &Egress, address: IpAddr) -> bool {
+    old.addresses.contains(&address)
+        && old.to == new.to
+        && old.private.get(&address) == new.private.get(&address)
+}
 
 /// The destinations that are not outside the cluster.
 #[must_use]
@@ -242,6 +259,19 @@ mod tests {
     fn the_programs_and_the_records_agree_on_egress_links() {
         let id = link_of(Identity::from_bits(u64::MAX)).unwrap();
         assert!(id.is_egress_link() && !id.is_local());
+    }
+
+    #[test]
+    fn rules_outlast_a_failover_but_no_change_of_the_labels() {
+        let address = IpAddr::from([192, 0, 2, 1]);
+        let lease = Egress::parse("192.0.2.1", None).unwrap();
+        let mut moved = lease.clone();
+        moved.holders.insert(address, NodeNumber::new(2).unwrap());
+        assert!(has_same_rules(&lease, &moved, address));
+
+        for (source, to) in [("192.0.2.2", None), ("192.0.2.1", Some("203.0.113.0/24"))] {
+            assert!(!has_same_rules(&Egress::parse(source, to).unwrap(), &lease, address));
+        }
     }
 
     #[test]

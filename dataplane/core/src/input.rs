@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    egress::Holders,
     ids::NodeNumber,
     net::Mtu,
     record::{NetworkRecord, RecordSet},
@@ -12,8 +11,8 @@ use mesh_types::{
 };
 
 use crate::{
-    eject::BackendKey, family::Family, layer2::Layer2, object::NetnsId, ports::Ports,
-    underlay::Underlay,
+    egress::Holding, eject::BackendKey, family::Family, layer2::Layer2, object::NetnsId,
+    ports::Ports, underlay::Underlay,
 };
 
 /// A network namespace and the interfaces that are attached to it.
@@ -124,7 +123,7 @@ pub struct Input<'a> {
     /// What multicast and routing containers need.
     pub layer2: &'a Layer2,
     /// The node that has each outgoing address.
-    pub holders: &'a Holders,
+    pub holders: &'a Holding,
 }
 
 impl Input<'_> {

@@ -93,17 +93,24 @@ impl Builder<'_> {
         for range in everything.iter().chain(&egress.to) {
             let applies = egress.to.is_empty() || egress.to.contains(range);
             let exit = match egress.address_for(range.ip()) {
+                // Stale rules could give these packets an address that no longer applies to them.
+                Some(address) if !applies && self.is_stale(identity, address) => Exit::Holder(None),
                 _ if !applies => Exit::Direct,
-                Some(address) => Exit::Holder(self.holder(egress, address)),
+                Some(address) => Exit::Holder(self.holder(identity, egress, address)),
                 None => Exit::Refused,
             };
             self.put(Key::Exit(abi::table(identity.bits()), *range), Value::Exit(exit, identity));
         }
     }
 
-    fn holder(&self, egress: &Egress, address: IpAddr) -> Option<NodeNumber> {
-        let holder = *self.input.holders.get(&address)?;
-        if holder == self.input.node && !can_hold(self.input, egress, address) {
+    fn is_stale(&self, identity: Identity, address: IpAddr) -> bool {
+        self.input.holders.stale.contains(&(identity, address))
+    }
+
+    fn holder(&self, identity: Identity, egress: &Egress, address: IpAddr) -> Option<NodeNumber> {
+        let holder = *self.input.holders.nodes.get(&address)?;
+        let translates = can_hold(self.input, egress, address) && !self.is_stale(identity, address);
+        if holder == self.input.node && !translates {
             return None;
         }
         Some(holder)

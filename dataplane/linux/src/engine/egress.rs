@@ -8,7 +8,7 @@ use std::{
 
 use mesh_dataplane::{
     Desired, Family,
-    egress::{can_hold, inside, port_count, source_ports},
+    egress::{can_hold, has_same_rules, inside, port_count, source_ports},
 };
 use mesh_types::{
     EndpointId, NodeNumber, ServiceId, egress::Holders, record::RecordSet, traffic::Identity,
@@ -20,7 +20,7 @@ use crate::sweep::{Sources, senders_on};
 impl Engine {
     /// Sets the holders of the outgoing addresses, from the next reconciliation on.
     pub fn set_egress_holders(&mut self, holders: Holders) {
-        self.peers.holders = holders;
+        self.peers.holders.nodes = holders;
     }
 
     /// The holder of an address as of the last reconciliation. This node counts only while it can
@@ -28,7 +28,7 @@ impl Engine {
     #[must_use]
     pub fn egress_holder(&self, address: IpAddr) -> Option<NodeNumber> {
         let (inputs, _) = self.progress.wanted.as_ref()?;
-        let holder = *inputs.peers.holders.get(&address)?;
+        let holder = *inputs.peers.holders.nodes.get(&address)?;
         if holder != self.config.node {
             return Some(holder);
         }
@@ -41,25 +41,31 @@ impl Engine {
         Some(holder)
     }
 
-    /// The holders, without this node where its nft table has failed and lacks the address. The
+    /// The services' addresses that a failed nft table is not known to translate as leased. The
     /// programs then drop the packets with a reason, whereas the host would count none.
-    pub(super) fn working_holders(&mut self) -> Holders {
-        let mut holders = self.peers.holders.clone();
-        holders
-            .retain(|address, holder| *holder != self.config.node || !self.table_lacks(*address));
-        holders
-    }
+    pub(super) fn stale_leases(&mut self) -> BTreeSet<(Identity, IpAddr)> {
+        let mut stale = BTreeSet::new();
+        let Some(ingress) = self.records.ingress() else { return stale };
 
-    fn table_lacks(&mut self, address: IpAddr) -> bool {
-        let family = Family::of(address);
-        let table = self.nft.table(family);
-        if !table.has_failed() {
-            return false;
+        for family in Family::ALL {
+            let table = self.nft.table(family);
+            if !table.has_failed() {
+                continue;
+            }
+
+            // A refused change leaves the old table, which goes on working for its own leases.
+            let known = self.progress.translated.get(&family).filter(|_| !table.is_absent());
+            for (service, egress) in &ingress.egress {
+                let old = known.and_then(|leases| leases.get(service));
+                for &address in &egress.addresses {
+                    let is_served = old.is_some_and(|old| has_same_rules(old, egress, address));
+                    if Family::of(address) == family && !is_served {
+                        stale.insert((Identity::of_service(*service), address));
+                    }
+                }
+            }
         }
-
-        // A refused change leaves the old table, which goes on working for its own addresses.
-        let translated = self.progress.translated.get(&family);
-        translated.is_some_and(|addresses| !addresses.contains(&address)) || table.is_absent()
+        stale
     }
 
     /// Notes the outgoing addresses for each table that a round has left as desired.
@@ -67,9 +73,9 @@ impl Engine {
         let Some(ingress) = self.records.ingress() else { return };
 
         for family in Family::ALL {
-            if self.nft.is_set(family) {
-                let addresses = ingress.egress.values().flat_map(|egress| &egress.addresses);
-                self.progress.translated.insert(family, addresses.copied().collect());
+            let is_noted = self.progress.translated.get(&family) == Some(&ingress.egress);
+            if self.nft.is_set(family) && !is_noted {
+                self.progress.translated.insert(family, ingress.egress.clone());
             }
         }
     }
@@ -89,7 +95,7 @@ impl Engine {
     /// How many source ports an outgoing address has, if this node holds any.
     pub(super) fn source_port_count(&self) -> Option<usize> {
         let (inputs, _) = self.progress.wanted.as_ref()?;
-        let is_holder = self.peers.holders.values().any(|holder| *holder == self.config.node);
+        let is_holder = self.peers.holders.nodes.values().any(|node| *node == self.config.node);
         is_holder.then(|| port_count(&source_ports(&inputs.ports, &inputs.options)))
     }
 

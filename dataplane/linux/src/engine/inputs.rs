@@ -6,9 +6,10 @@ use std::{
 };
 
 use mesh_dataplane::{
-    Attachment, EncryptedLink, Input, Options, Ports, Underlay, eject::BackendKey, layer2::Layer2,
+    Attachment, EncryptedLink, Input, Options, Ports, Underlay, egress::Holding, eject::BackendKey,
+    layer2::Layer2,
 };
-use mesh_types::{egress::Holders, ids::NodeNumber, net::Mtu, record::RecordSet};
+use mesh_types::{ids::NodeNumber, net::Mtu, record::RecordSet};
 
 /// What the caller has learned about the paths to other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,7 +18,7 @@ pub(super) struct Peers {
     pub(super) withdrawn_encrypted: BTreeSet<NodeNumber>,
     pub(super) path_mtu: BTreeMap<NodeNumber, Mtu>,
     pub(super) clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
-    pub(super) holders: Holders,
+    pub(super) holders: Holding,
 }
 
 /// All inputs of the desired state.

@@ -2,12 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     sync::Arc,
 };
 
 use mesh_dataplane::{Change, Desired, Family, desired::desired};
-use mesh_types::record::RecordKey;
+use mesh_types::{ServiceId, egress::Egress, record::RecordKey};
 
 use super::inputs::Inputs;
 
@@ -33,8 +32,8 @@ pub(super) struct Progress {
     pub(super) settled: bool,
     /// Whether the maps have [patches](crate::withdrawals) that this round overwrites.
     pub(super) replaces_patches: bool,
-    /// The outgoing addresses that existed when each nft table was last as desired.
-    pub(super) translated: BTreeMap<Family, BTreeSet<IpAddr>>,
+    /// The leases of outgoing addresses when each nft table was last as desired.
+    pub(super) translated: BTreeMap<Family, BTreeMap<ServiceId, Egress>>,
     /// The number of kernel objects that reconciliation has repaired so far.
     pub(super) healed: u64,
 }

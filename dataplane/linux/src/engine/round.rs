@@ -105,9 +105,9 @@ impl Engine {
     }
 
     pub(super) fn round_now(&mut self) -> Report {
-        let holders = self.working_holders();
+        let stale = self.stale_leases();
         let mut report = self.round_once();
-        if self.detect_missing_nat6(&report) || self.working_holders() != holders {
+        if self.detect_missing_nat6(&report) || self.stale_leases() != stale {
             self.round_again(&mut report);
         }
         // Newly published ports are now in the BPF maps, so host processes can no longer bind them.
@@ -167,7 +167,7 @@ impl Engine {
         self.ports.check_owners(&self.bpf, &underlay);
 
         let mut peers = self.peers.clone();
-        peers.holders = self.working_holders();
+        peers.holders.stale = self.stale_leases();
 
         Ok(Inputs {
             node: self.config.node,
