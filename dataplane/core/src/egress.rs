@@ -97,11 +97,7 @@ pub(crate) fn link_of(service: Identity) -> Option<EndpointId> {
 #[must_use]
 pub fn source_ports(published: &Ports, options: &Options) -> Vec<RangeInclusive<u16>> {
     let tunnels = [options.vxlan_port, options.esp_port, ENCRYPTED_VXLAN_PORT];
-    let free = longest_runs(&published.iter().map(|known| known.port).chain(tunnels).collect());
-
-    // Any deployer can publish ports, and must not leave the others too few. The programs then
-    // tell replies from clients as they do for masquerading.
-    if port_count(&free) < SOURCE_PORTS_WANTED { longest_runs(&tunnels.into()) } else { free }
+    longest_runs(&published.iter().map(|known| known.port).chain(tunnels).collect())
 }
 
 /// How many ports the runs have together.

@@ -189,8 +189,8 @@ impl Adviser {
 fn exhausted(destination: SocketAddr) -> String {
     format!(
         "new outgoing connections to {destination} may be dropped, since those from one address \
-         run short of source ports: have the clients reuse connections, or give their services \
-         different addresses in mesh.egress"
+         run short of source ports: have the clients reuse connections, publish fewer ports, or \
+         give their services different addresses in mesh.egress"
     )
 }
 
