@@ -251,7 +251,7 @@ impl PeerRoutes {
 pub struct HostRoutes {
     /// The subnets of the host's links, and the destinations in its main routing table.
     pub main: BTreeSet<IpNetwork>,
-    /// The host's IPv4 addresses and next hops, and the IPv4 destinations in routing tables other
+    /// The host's addresses and IPv4 next hops, and the IPv4 destinations in routing tables other
     /// than the main one.
     pub extra: BTreeSet<IpNetwork>,
 }
@@ -268,14 +268,14 @@ pub(crate) fn host_routes(Tables { links, addresses, routes, .. }: &Tables) -> H
     let ours: BTreeSet<u32> =
         links.iter().filter(|link| is_ours(link)).map(|link| link.index).collect();
     // Also report each address and next hop as a /32, so that new subnets can avoid them even if
-    // one of the host's routes covers the whole address pool. Skip IPv6: the pools are IPv4, and a
-    // host's IPv6 addresses change often.
+    // one of the host's routes covers the whole address pool. The pools are IPv4, but the managers
+    // need the IPv6 addresses too, to check an outgoing address.
     let single = |ip: IpAddr| (ip.is_ipv4() && !is_link_local(ip)).then(|| IpNetwork::from(ip));
     let mut found = HostRoutes::default();
     for (index, address) in addresses {
         if !ours.contains(index) && !is_link_local(address.ip()) {
             found.main.extend(IpNetwork::new(address.network(), address.prefix()));
-            found.extra.extend(single(address.ip()));
+            found.extra.insert(IpNetwork::from(address.ip()));
         }
     }
     // Read the other IPv4 routing tables too, because VPNs often keep their routes outside the main

@@ -14,12 +14,12 @@ use crate::{
     store::{ApplyContext, Store},
 };
 
-/// Whether a node is known to lack an address of its label. Nodes report only those of IPv4.
+/// Whether a node is known to lack an address of its label.
 fn lacks(node: &Node, address: IpAddr) -> bool {
     let is_main = [node.address.ip(), node.vtep].contains(&address);
     let is_reported = node.description.extra_routes.iter().any(|range| range.contains(address));
 
-    address.is_ipv4() && !is_main && !is_reported
+    !is_main && !is_reported
 }
 
 impl Store {
