@@ -185,26 +185,32 @@ fn failure_action(
     places: usize,
 ) -> Option<TaskChange> {
     let (_, policy) = service.active_rollout()?;
-    let last = service.update_failures.last()?;
+
+    // No policy tolerates a task without its outgoing address, since all further ones would wait.
+    let waiting = service.update_failures.iter().find(|failure| {
+        round.store.tasks.get(&failure.task).is_some_and(|task| service.awaits_address(task))
+    });
+
+    let last = waiting.or(service.update_failures.last())?;
     let failed = u64::try_from(service.update_failures.len()).unwrap_or(u64::MAX);
     let places = u64::try_from(places).unwrap_or(u64::MAX);
     let tolerated = places.saturating_mul(u64::from(policy.max_failure_ppm));
-    if failed.saturating_mul(1_000_000) <= tolerated {
+    if waiting.is_none() && failed.saturating_mul(1_000_000) <= tolerated {
         return None;
     }
     let is_rollback = state == UpdateState::RollbackStarted;
     let cause = reason(round, last);
     match policy.on_failure {
-        FailureAction::Continue => None,
+        FailureAction::Continue if waiting.is_none() => None,
         FailureAction::Rollback if !is_rollback && service.previous_spec.is_some() => Some(change(
             service,
             UpdateState::RollbackStarted,
             format!("update rolled back {cause}"),
         )),
-        FailureAction::Pause | FailureAction::Rollback if is_rollback => {
+        _ if is_rollback => {
             Some(change(service, UpdateState::RollbackPaused, format!("rollback paused {cause}")))
         }
-        FailureAction::Pause | FailureAction::Rollback => {
+        FailureAction::Continue | FailureAction::Pause | FailureAction::Rollback => {
             Some(change(service, UpdateState::Paused, format!("update paused {cause}")))
         }
     }

@@ -17,9 +17,7 @@ impl Service {
                 task.start_at_ms.unwrap_or(task.meta.created_ms),
                 u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
             ),
-            None if self.egress_since.is_some() && task.status.cause == Some(Cause::Network) => {
-                (task.meta.updated_ms, HOLDER_TIMEOUT_MS)
-            }
+            None if self.awaits_address(task) => (task.meta.updated_ms, HOLDER_TIMEOUT_MS),
             None => return None,
         };
 
@@ -28,6 +26,13 @@ impl Service {
             && task.desired <= TaskState::Running
             && !self.outdates(task);
         awaited.then(|| since_ms.saturating_add(limit_ms))
+    }
+
+    /// Whether a task waits for the service's outgoing address.
+    pub(crate) fn awaits_address(&self, task: &Task) -> bool {
+        self.egress_since.is_some()
+            && task.status.state < TaskState::Running
+            && task.status.cause == Some(Cause::Network)
     }
 
     /// Whether this task failed during the current update, and the update has a delay between

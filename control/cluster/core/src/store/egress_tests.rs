@@ -3,7 +3,7 @@
 use mesh_types::{
     Cause,
     egress::RANGES_MAX,
-    spec::ServiceMode,
+    spec::{FailureAction, ServiceMode},
     task::{TaskState, TaskStatus},
 };
 
@@ -195,9 +195,18 @@ fn a_rollback_that_the_holder_does_not_acknowledge_pauses() {
 
 #[test]
 fn a_task_that_waits_for_its_address_fails_the_update_but_a_slow_pull_does_not() {
+    assert_waiting_task_pauses(FailureAction::Pause);
+    assert_waiting_task_pauses(FailureAction::Continue);
+}
+
+fn assert_waiting_task_pauses(on_failure: FailureAction) {
     let (mut bench, id) = running_sender();
     let first = bench.live(id)[0].id;
-    bench.update_service(id, |spec| spec.task.args = vec!["2".into()]).unwrap();
+    let edit = |spec: &mut ServiceSpec| {
+        spec.task.args = vec!["2".into()];
+        spec.update.on_failure = on_failure;
+    };
+    bench.update_service(id, edit).unwrap();
     bench.settle();
     bench.report(first, TaskState::Shutdown);
     bench.settle();
