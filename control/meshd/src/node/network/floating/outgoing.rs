@@ -236,7 +236,7 @@ impl Outgoing {
         }
     }
 
-    /// The addresses of this node's label that a service uses.
+    /// The addresses of this node's label that a service uses, except those of its NAT router.
     fn labelled(&self, records: &RecordSet) -> BTreeSet<IpAddr> {
         let own = self.node.own;
         let label = records.nodes.get(&own).and_then(|node| node.labels.get(EGRESS_LABEL));
@@ -244,7 +244,9 @@ impl Outgoing {
 
         addresses.retain(|address| {
             let mut leases = records.ingress().into_iter().flat_map(|on| on.egress.values());
-            leases.any(|egress| egress.holders.get(address) == Some(&own))
+            leases.any(|egress| {
+                egress.holders.get(address) == Some(&own) && !egress.private.contains_key(address)
+            })
         });
         addresses
     }
