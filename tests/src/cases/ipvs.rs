@@ -14,8 +14,8 @@ use super::{
 };
 use crate::cluster::{Cluster, SOON, Task, eventually, text};
 
-group!("ipvs": ipvsadm_shows_services_and_backends, a_routed_address_is_balanced,
-    a_limited_service_uses_its_address_both_ways);
+group!("ipvs": a_first_task_starts_on_each_node, ipvsadm_shows_services_and_backends,
+    a_routed_address_is_balanced, a_limited_service_uses_its_address_both_ways);
 
 /// Returns the command that a node reports for listing its IPVS table, or `None` if it uses eBPF.
 pub(super) fn ipvsadm(c: &Cluster, node: &str) -> Result<Option<String>> {
@@ -50,6 +50,18 @@ fn virtual_service(c: &Cluster, node: &str) -> Result<VirtualService> {
         backends.insert(backend.to_owned(), (weight.parse()?, active.parse()?));
     }
     Ok(VirtualService { scheduler, backends })
+}
+
+/// A node loads the tasks' programs for its first task. On the one emulated processor that all
+/// nodes share, that takes about as long as the other cases wait for their tasks.
+fn a_first_task_starts_on_each_node(c: &Cluster) -> Result<()> {
+    c.create(&["--name", "first", "--mode", "global", "-p", "7:7"], &["sleep", "3600"])?;
+
+    eventually("a task on each node", 3 * SOON, || {
+        let running = c.running("first")?.len();
+        ensure!(running == ALL.len(), "{running} run");
+        Ok(())
+    })
 }
 
 fn ipvsadm_shows_services_and_backends(c: &Cluster) -> Result<()> {
