@@ -4,10 +4,11 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::{
     fault::{Fault, MANAGERS, NODES},
+    health::STEADY,
     traffic::services::EACH,
 };
 use crate::{
-    cases::sockets::commands::{Capture, Forward, local},
+    cases::sockets::commands::{Capture, Forward},
     cluster::{Cluster, SOON, eventually, list},
 };
 
@@ -23,11 +24,14 @@ impl<'a> Developer<'a> {
         let faulty = Vec::from_iter(faults.iter().flat_map(|fault| fault.victims()));
         let may_lose_quorum = faulty.iter().any(|node| MANAGERS.contains(&node.as_str()));
 
+        let manager = sound_manager(faults);
+        let meshctl = || c.host_command(c.lab.meshctl().to_owned(), manager);
+
         let mut commands = None;
         if c.meshctl("m1", "forward --help")?.status == 0 {
             let flags = format!("--port 7 --snap-length 96 --duration 1h {EACH}");
-            let capture = Capture::start(c, local(c), &flags, NODES.len())?;
-            commands = Some((Forward::start(c, local(c), EACH, 7)?, capture));
+            let capture = Capture::start(c, meshctl(), &flags, NODES.len())?;
+            commands = Some((Forward::start(c, meshctl(), EACH, 7)?, capture));
         }
         Ok(Self { c, commands, may_lose_quorum })
     }
@@ -55,4 +59,14 @@ impl<'a> Developer<'a> {
         }
         Ok(())
     }
+}
+
+/// The manager that the commands talk to. A capture rightly fails if that one's daemon is frozen.
+fn sound_manager(faults: &[Fault]) -> &'static str {
+    if !faults.iter().flat_map(|fault| fault.victims()).any(|node| node == STEADY) {
+        return STEADY;
+    }
+
+    let is_spared = |manager: &&str| faults.iter().all(|fault| fault.node() != *manager);
+    MANAGERS.into_iter().find(is_spared).unwrap_or(STEADY)
 }

@@ -212,6 +212,11 @@ impl Fault {
         }
     }
 
+    /// The node that it was drawn for.
+    pub(super) fn node(self) -> &'static str {
+        self.1
+    }
+
     /// Whether it parts two managers from all other nodes.
     pub(super) fn parts_quorum_from_rest(self) -> bool {
         self.victims().len() == NODES.len() - 2

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// A `meshctl` that uses m1's socket.
-pub(crate) fn local(c: &Cluster) -> Command {
+pub(super) fn local(c: &Cluster) -> Command {
     c.host_command(c.lab.meshctl().to_owned(), "m1")
 }
 
