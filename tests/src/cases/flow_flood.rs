@@ -215,7 +215,10 @@ fn with_greedy_as(
     outcome?;
 
     remove_greedy(c, &["m1"])?;
-    eventually("the task's entries to go", FLOODED_WITHIN, || {
+
+    // Closed connections are left to expire. The flood's datagrams would outlast this wait.
+    let closed_for = Duration::from_secs(conntrack(c, "tcp_timeout_time_wait")?);
+    eventually("the task's entries to go", closed_for + FLOODED_WITHIN, || {
         let entries = conntrack(c, "count")?;
         ensure!(entries < conntrack(c, "max")? / 10, "{entries} are left");
         Ok(())
