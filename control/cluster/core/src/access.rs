@@ -143,7 +143,9 @@ pub fn check_exec(store: &Store, user: &User, task: &Task) -> Result<(), Denial>
         ServiceSpec { task: task.spec.clone(), networks: task.networks.clone(), ..current.clone() };
 
     // A task keeps its outgoing addresses after the removal of their label.
-    if let Some(egress) = store.egress_of(task.service).filter(|_| task.is_on_ingress()) {
+    if let Some(egress) = store.egress_of(task.service)
+        && task.is_on_ingress()
+    {
         let addresses = Vec::from_iter(egress.addresses.iter().map(ToString::to_string));
         started.labels.insert(EGRESS_LABEL.to_owned(), addresses.join(","));
     }

@@ -54,7 +54,8 @@ impl Engine {
             }
 
             // A refused change leaves the old table, which goes on working for its own leases.
-            let known = self.progress.translated.get(&family).filter(|_| !table.is_absent());
+            let known =
+                if table.is_absent() { None } else { self.progress.translated.get(&family) };
             for (service, egress) in &ingress.egress {
                 let old = known.and_then(|leases| leases.get(service));
                 for &address in &egress.addresses {
