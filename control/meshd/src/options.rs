@@ -388,6 +388,11 @@ pub struct Options {
     /// variable NO_PROXY or no_proxy.
     #[arg(long, env = "MESH_NO_PROXY", value_name = "HOST,...")]
     pub no_proxy: Option<String>,
+    /// Whether the node runs BuildKit for buildx, so that `docker build` leaves its image. If not,
+    /// buildx starts a builder that needs `--load`. `auto` is `on`, unless the node was installed
+    /// with a release before 0.5.
+    #[arg(long, env = "MESH_BUILDKIT", default_value = "auto", value_name = "WHEN")]
+    pub buildkit: crate::installation::Switch,
     /// On managers: the directory of the programs that `secret create --driver` names.
     #[arg(
         long,

@@ -97,6 +97,11 @@ pub trait NodeApi: Send + Sync + 'static {
         mesh_image::Proxies::default()
     }
 
+    /// Whether this node runs BuildKit for buildx.
+    fn buildkit(&self) -> BuildKit {
+        BuildKit::On
+    }
+
     /// The audit trail of this node; `None` if it keeps none.
     fn audit(&self) -> Option<&Trail> {
         None
@@ -418,6 +423,18 @@ pub trait NodeApi: Send + Sync + 'static {
         self.ask(Some(node), Question::Doctor(request, &mut answer)).await?;
         Ok(answer)
     }
+}
+
+/// Whether a node runs BuildKit for buildx.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum BuildKit {
+    /// It does.
+    On,
+    /// The operator has turned it off.
+    Off,
+    /// The node was installed before 0.5, and the operator has not chosen.
+    OffSinceUpgrade,
 }
 
 /// The state of this node.

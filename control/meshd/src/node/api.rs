@@ -29,8 +29,9 @@ use mesh_server::{
     containers::Containers,
     events::{Feed, LocalEvents},
     node_api::{
-        ExecRequest, ExecSession, InitRequest, JoinRequest, JoinTokens, KnownManager, Leadership,
-        LocalState, Membership, NextRoot, NodeApi, Question, RestoreRequest, SwarmState,
+        BuildKit, ExecRequest, ExecSession, InitRequest, JoinRequest, JoinTokens, KnownManager,
+        Leadership, LocalState, Membership, NextRoot, NodeApi, Question, RestoreRequest,
+        SwarmState,
         volumes::{Pipe, PipeTo},
     },
 };
@@ -57,6 +58,7 @@ use super::{
 use crate::{
     backup::Backup,
     identity::Identity,
+    installation::Switch,
     pki,
     rpc::messages::{self, ManagerAddress},
 };
@@ -507,6 +509,14 @@ impl NodeApi for Node {
 
     fn proxies(&self) -> mesh_image::Proxies {
         self.machine.options.proxies()
+    }
+
+    fn buildkit(&self) -> BuildKit {
+        match self.machine.options.buildkit {
+            Switch::On => BuildKit::On,
+            Switch::Off => BuildKit::Off,
+            Switch::Auto => BuildKit::OffSinceUpgrade,
+        }
     }
 
     fn fresh_id(&self) -> u128 {

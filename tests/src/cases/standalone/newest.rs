@@ -1,16 +1,22 @@
 //! The newest packaged CLI, buildx, Compose and buildah, and dockerode. Each case replays a session
 //! from `tests/clients/newest`.
 
+use std::fs;
+
 use anyhow::Result;
 
 use super::{
     NODE, Node, cases,
     clients::{INPUTS, TARGET, installed, replay},
 };
-use crate::cases::images::PrivateRegistry;
+use crate::{
+    cases::images::PrivateRegistry,
+    released::{self, Release},
+};
 
 cases!("newest": the_cli_speaks_its_own_version, dockerode_builds_with_a_session,
-    buildx_leaves_the_image_on_the_node, buildah_builds_the_syntax_of_buildkit);
+    buildx_leaves_the_image_on_the_node, buildah_builds_the_syntax_of_buildkit,
+    an_upgrade_leaves_buildx_as_it_was);
 
 fn the_cli_speaks_its_own_version(n: &Node<'_>) -> Result<()> {
     session(n, "api")
@@ -46,22 +52,75 @@ fn buildah_builds_the_syntax_of_buildkit(n: &Node<'_>) -> Result<()> {
     n.ok(&restart).map(drop)
 }
 
+fn an_upgrade_leaves_buildx_as_it_was(n: &Node<'_>) -> Result<()> {
+    let lab = &n.c.lab;
+    let old = released::program(Release::V0_4, "meshd")?;
+    let current = lab.meshctl().with_file_name("meshd");
+    let prelude = install_clients(n)?;
+    let play = |name: &str| replay(n, &format!("newest/{name}.txt"), &prelude, "180");
+    let hints = "docker info -f '{{json .Warnings}}' | grep -c -e --load || true";
+
+    // A new node can refuse the route too.
+    lab.replace_daemon(NODE, &current, &["--buildkit=off"])?;
+    n.prints(
+        &format!("{prelude}; docker buildx inspect | grep Driver:"),
+        "Driver: docker-container",
+    )?;
+
+    let upgrade = || -> Result<()> {
+        lab.replace_daemon(NODE, &old, &[])?;
+        lab.crash(NODE)?;
+        fs::remove_dir_all(lab.places().state_dir(NODE))?;
+        lab.start(NODE)?;
+        play("own-builder-setup")?;
+        play("own-builder")?;
+
+        lab.replace_daemon(NODE, &current, &[])?;
+        play("own-builder")?;
+        n.prints(hints, "1")?;
+
+        // The node needs no trace of the builder to remember.
+        n.empty()?;
+        lab.replace_daemon(NODE, &current, &[])?;
+        n.prints(hints, "0")?;
+        play("own-builder")?;
+
+        lab.replace_daemon(NODE, &current, &["--buildkit=on"])?;
+        n.prints(hints, "0")?;
+        play("switched")?;
+
+        lab.replace_daemon(NODE, &old, &[])?;
+        play("own-builder")
+    };
+    let result = upgrade();
+
+    // The other cases need a new installation of this build.
+    let restored = lab.replace_daemon(NODE, &current, &[]).and_then(|()| n.reinstall());
+    result.and(restored)
+}
+
 fn session(n: &Node<'_>, name: &str) -> Result<()> {
+    let prelude = install_clients(n)?;
+    replay(n, &format!("newest/{name}.txt"), &prelude, "180")
+}
+
+/// Returns the prelude for the commands of a session.
+fn install_clients(n: &Node<'_>) -> Result<String> {
     let programs = installed("newest/bin")?;
     let buildx = installed("buildx/package/usr/libexec/docker/cli-plugins/docker-buildx")?;
+    let manager = n.c.lab.places().socket("m1").display().to_string();
     let address = n.c.lab.node(NODE)?.address;
     n.ok(&format!(
         "cp -r {INPUTS}/newest .; mkdir -p .docker/cli-plugins
          ln -s {programs}/docker-compose {buildx} .docker/cli-plugins"
     ))?;
 
-    let prelude = format!(
+    Ok(format!(
         r#"cd ~/newest; PATH={programs}:$PATH ADDRESS={address}
-        ENGINE={TARGET}/peers/docker/package BUILDX={buildx}
+        ENGINE={TARGET}/peers/docker/package BUILDX={buildx} MANAGER=unix://{manager}
         export NODE_PATH={TARGET}/clients/dockerode/node_modules
         DOCKERODE="node {INPUTS}/dockerode/build.cjs"
         CURL="curl -sS --unix-socket ${{DOCKER_HOST#unix://}}"
         RUN="docker run --rm --pull never --network none""#
-    );
-    replay(n, &format!("newest/{name}.txt"), &prelude, "180")
+    ))
 }

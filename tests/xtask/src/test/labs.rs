@@ -34,7 +34,7 @@ impl Labs {
 
     /// The cases that need no virtual machine.
     pub(super) fn on_host(&self) -> impl Iterator<Item = &str> {
-        self.cases.iter().map(String::as_str).filter(|case| !case.starts_with(vm::IPVS_PLAN))
+        self.cases.iter().map(String::as_str).filter(|case| !vm::is_needed_by(case))
     }
 
     pub(super) fn run(&self, cases: &[&str], scope: &Scope, report: &Report) -> Result<()> {
@@ -63,6 +63,7 @@ impl Labs {
                 .into_iter()
                 .try_for_each(|release| released::provide(release).map(drop))?;
         } else if has("upgrade/")
+            || has("long-clients/newest")
             || has("long-faults/")
             || has("long-traffic/")
             || has("long-metered/")

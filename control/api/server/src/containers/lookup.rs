@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// All containers of this node.
-pub(super) async fn all(node_api: &Shared) -> Result<Vec<Container>, ApiError> {
+pub(crate) async fn all(node_api: &Shared) -> Result<Vec<Container>, ApiError> {
     let Some(containers) = node_api.containers() else { return Ok(Vec::new()) };
     containers.list().await
 }

@@ -72,8 +72,8 @@ impl Exporter {
         }
 
         Err(ApiError::bad_request(
-            "the node cannot keep an image for several platforms that lacks its own: build for \
-             one platform, or give only --push or --output type=cacheonly",
+            "the node keeps only one platform of an image, so a later push would lack the others: \
+             build for one platform, or give only --push or --output type=cacheonly",
         ))
     }
 
@@ -121,7 +121,7 @@ pub(super) fn plan(
         let is_loaded = if exporter.pushes() {
             is_pushed_again || (replaces && is_native)
         } else {
-            is_native || !is_multi_platform
+            !is_multi_platform || (pushes && is_native)
         };
         if !is_loaded {
             exporter.check_needs_no_load()?;
@@ -175,7 +175,9 @@ fn pushes_again(user_agent: &str) -> bool {
 fn needs_named_builder(what: &str) -> ApiError {
     // `docker build` ignores a builder that `--use` has chosen.
     let command = "export BUILDX_BUILDER=$(docker buildx create)";
-    ApiError::bad_request(format!("{what} needs a named builder: run `{command}`"))
+    ApiError::bad_request(format!(
+        "{what} needs a named builder: run `{command}`, or set `buildkit = \"off\"` in meshd.toml"
+    ))
 }
 
 #[cfg(test)]
@@ -204,5 +206,25 @@ mod tests {
         assert_eq!(kinds(&own, "grpc-go/1.72.2", true).unwrap(), "oci tar image");
         assert_eq!(kinds(&own, "grpc-go/1.69.4", false).unwrap(), "oci tar image");
         assert_eq!(kinds(&both, "grpc-go/1.69.4", true), None);
+    }
+
+    #[test]
+    fn a_named_build_for_several_platforms_needs_a_push() {
+        let both = format!("{},linux/mips", Platform::of_this_machine());
+        let frontend = protobuf::entry(FRONTEND_OPTIONS, "platform", &both);
+        let exporter = |options: &[(&str, &str)]| {
+            let options = options.iter().map(|(key, value)| ((*key).into(), (*value).into()));
+            Exporter { kind: String::new(), options: options.collect() }.encode_as("moby")
+        };
+        let loads = |exporters: &[u8]| {
+            let request = [&frontend, exporters].concat();
+            plan(&request, "grpc-go/1.72.2", |_| false).ok().map(|planned| planned.loads)
+        };
+
+        let load = exporter(&[("name", "app")]);
+        let push = exporter(&[("name", "app"), ("push", "true")]);
+        assert_eq!(loads(&load), None);
+        assert_eq!(loads(&[push, load].concat()), Some(vec![1]));
+        assert_eq!(loads(&exporter(&[])), Some(Vec::new()));
     }
 }

@@ -1,7 +1,8 @@
 //! `POST /grpc`: BuildKit's API, which the node forwards to a [`container`].
 //!
-//! If this route were refused, buildx would start the same container itself. But it would send no
-//! tags then, and `docker build -t app .` would succeed without leaving an image.
+//! Where this route is refused, buildx starts the same container itself. It sends no tags then, so
+//! `docker build -t app .` leaves no image. But only then does it allow outputs such as
+//! `push-by-digest`. buildx probes the route before it reveals the build, so a setting must choose.
 
 mod bases;
 mod container;
@@ -12,14 +13,19 @@ use std::sync::Arc;
 
 use axum::{
     extract::{Request, State},
+    http::StatusCode,
     response::Response,
 };
 use tokio::sync::OnceCell;
 
 use super::grpc;
-use crate::{error::ApiError, request::ConnectionPermit, shared::Shared};
+use crate::{
+    containers::lookup, error::ApiError, node_api::BuildKit, request::ConnectionPermit,
+    shared::Shared,
+};
 
 const CONTROL_SERVICE: &str = "/moby.buildkit.v1.Control/";
+const MANUAL: &str = "/usr/share/doc/mesh/docs/images.md#buildkit";
 
 /// One client's connection.
 struct Proxy {
@@ -33,6 +39,13 @@ pub(crate) async fn open(
     State(node_api): State<Shared>,
     mut request: Request,
 ) -> Result<Response, ApiError> {
+    if node_api.buildkit() != BuildKit::On {
+        let text = format!(
+            "BuildKit in the daemon is off: set `buildkit = \"on\"` in meshd.toml, or set \
+             DOCKER_BUILDKIT=0. See {MANUAL}"
+        );
+        return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, text));
+    }
     if !grpc::asks_to_switch(request.headers()) {
         return Err(ApiError::bad_request("BuildKit's API needs the header `Upgrade: h2c`"));
     }
@@ -48,6 +61,25 @@ pub(crate) async fn open(
     });
 
     Ok(grpc::switch())
+}
+
+/// What `docker info` says on an upgraded node where buildx is in use. It is no warning of
+/// `meshctl status`, since an upgrade must not fail a healthy cluster's checks.
+pub(crate) async fn hint(node_api: &Shared) -> Option<String> {
+    if node_api.buildkit() != BuildKit::OffSinceUpgrade {
+        return None;
+    }
+
+    let containers = lookup::all(node_api).await.ok()?;
+    let mut names = containers.iter().map(|container| &container.assignment.name);
+    if !names.any(|name| name.starts_with("buildx_buildkit_")) {
+        return None;
+    }
+
+    Some(format!(
+        "buildx leaves an image only with --load, as before the upgrade: set `buildkit` in \
+         meshd.toml to \"on\" to change that, or to \"off\" to keep it. See {MANUAL}"
+    ))
 }
 
 impl Proxy {
