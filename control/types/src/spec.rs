@@ -22,6 +22,12 @@ pub const PINNED_LABEL: &str = "mesh.import-pinned";
 /// of 0.4 must store it, and they would drop a new field.
 pub const HOLD_LABEL: &str = "mesh.hold-level";
 
+/// Whether a cluster with these labels holds its level.
+#[must_use]
+pub fn holds_level(labels: &Labels) -> bool {
+    labels.get(HOLD_LABEL).is_some_and(|value| value != "false")
+}
+
 /// The user's settings for a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {

@@ -19,6 +19,12 @@ pub const ADDRESSES_MAX: usize = 256;
 /// What precedes the routed entries of an [`AddressPool`]. Release 0.4 refuses such a pool.
 const ROUTED_MARK: &str = "routed:";
 
+/// Whether a node with this value of [`BGP_LABEL`] needs a session for its routed addresses.
+#[must_use]
+pub fn needs_bgp(label: Option<&str>) -> bool {
+    label != Some("false")
+}
+
 fn entries(text: &str) -> Result<impl Iterator<Item = &str>, String> {
     if text.split(',').count() > ADDRESSES_MAX {
         return Err(format!("it has more than {ADDRESSES_MAX} entries"));

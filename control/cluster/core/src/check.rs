@@ -16,14 +16,11 @@ mod ports;
 mod secrets;
 
 use mesh_types::{
-    egress::EGRESS_LABEL,
-    floating::{BGP_LABEL, parse_addresses},
     port_ranges::PORTS_MAX,
     resources::Limits,
     signal::parse_signal,
     spec::{EndpointMode, Labels, Runtime, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy},
     template::{self, quoted},
-    zone::PUBLIC_ADDRESS_LABEL,
 };
 
 pub(crate) use self::ports::sctp_error;
@@ -77,19 +74,8 @@ impl Command {
             }
             Self::UpdateCluster { spec, .. } => store.check_address_pool(spec),
             Self::UpdateNode { id, spec, .. } => {
-                let changed = |key: &str| {
-                    let old = store.nodes.get(id).and_then(|node| node.spec.labels.get(key));
-                    spec.labels.get(key).filter(|new| Some(*new) != old)
-                };
-
-                if changed(BGP_LABEL).is_some_and(|value| value.parse::<bool>().is_err()) {
-                    return refuse(Some(format!("label {BGP_LABEL} must be true or false")));
-                }
-                for key in [PUBLIC_ADDRESS_LABEL, EGRESS_LABEL] {
-                    let error = changed(key).and_then(|label| parse_addresses(label).err());
-                    refuse(error.map(|why| format!("label {key}: {why}")))?;
-                }
-                Ok(())
+                let before = store.nodes.get(id).map(|node| &node.spec.labels);
+                refuse(labels::node_error(&spec.labels, before))
             }
             Self::Attach { spec, .. }
                 if !store.level.has_bindings() && spec.bindings().needs_support() =>

@@ -16,7 +16,10 @@ use self::{
     row::{Grants, Label, Parser},
     table::SET_BY_MESH,
 };
-use crate::{model::GrantKind, store::Store};
+use crate::{
+    model::{Grant, GrantKind},
+    store::Store,
+};
 
 /// The rows of the labels that are set, each with its value.
 fn rows_of(labels: &Labels) -> impl Iterator<Item = (&'static Label, &str)> {
@@ -26,7 +29,7 @@ fn rows_of(labels: &Labels) -> impl Iterator<Item = (&'static Label, &str)> {
 /// The errors in a service's labels, one sentence each.
 pub(crate) fn errors(spec: &ServiceSpec) -> impl Iterator<Item = String> {
     rows_of(&spec.labels).filter_map(|(label, value)| match label.parser {
-        Parser::Reader => None,
+        Parser::Reader | Parser::Node(_) => None,
         Parser::Value(parse) => {
             let reason = parse(value).err()?;
             Some(format!("invalid label {}: {reason}", label.key))
@@ -35,11 +38,39 @@ pub(crate) fn errors(spec: &ServiceSpec) -> impl Iterator<Item = String> {
     })
 }
 
+/// The first error in a node's labels. It may keep the values that it had `before`.
+pub(crate) fn node_error(labels: &Labels, before: Option<&Labels>) -> Option<String> {
+    rows_of(labels).find_map(|(label, value)| {
+        let Parser::Node(find_error) = label.parser else { return None };
+
+        let old = before.and_then(|before| before.get(label.key));
+        if old.is_some_and(|old| old == value) { None } else { find_error(value) }
+    })
+}
+
+/// Warns of the labels of a service's containers that work only as service labels.
+pub fn misplaced(container_labels: &Labels) -> impl Iterator<Item = String> {
+    let misplaced = rows_of(container_labels).filter(|(label, _)| label.warns_if_misplaced);
+    misplaced.map(|(Label { key, .. }, _)| {
+        format!("the container label {key} has no effect: set it with --label or deploy.labels")
+    })
+}
+
 /// Whether a deployer needs a grant to set a label of this key, on any object.
 pub(crate) fn key_needs_grant(key: &str) -> bool {
     match TABLE.iter().find(|label| label.key == key) {
-        Some(label) => matches!(label.grant, Grants::Key),
+        Some(label) => matches!(label.grant, Grants::Key | Grants::NamedKey),
         None => key.starts_with("mesh."),
+    }
+}
+
+impl Grant {
+    /// Whether this is the grant for a label that `label=*` does not cover, such as those that give
+    /// a task the API or a way through a partner's firewall.
+    pub(crate) fn must_be_named(&self) -> bool {
+        let mut rows = TABLE.iter().filter(|label| label.key == self.value);
+        self.kind == GrantKind::Label
+            && rows.any(|label| matches!(label.grant, Grants::NamedKey | Grants::EachAndKey(..)))
     }
 }
 

@@ -45,7 +45,10 @@ pub use mesh_types::spec::HOLD_LABEL;
 use mesh_types::{
     NodeNumber, Protocol, TaskId,
     image_id::ImageId,
-    spec::{Constraint, ConstraintKey, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
+    spec::{
+        Constraint, ConstraintKey, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec,
+        holds_level,
+    },
     task::TaskStatus,
 };
 
@@ -74,7 +77,7 @@ impl Store {
     /// [`Command::RaiseLevel`] above its level, so the leader keeps that entry out of the log.
     #[must_use]
     pub fn held_level(&self) -> Option<Level> {
-        let is_held = self.cluster.as_ref()?.spec.labels.get(HOLD_LABEL)? != "false";
+        let is_held = holds_level(&self.cluster.as_ref()?.spec.labels);
         is_held.then_some(self.level.max(LOWEST_HELD))
     }
 

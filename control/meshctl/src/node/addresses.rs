@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Error, Result};
 use mesh_api::{FloatingAddress, Node, Swarm};
-use mesh_types::floating::{AddressPool, BGP_LABEL, POOL_LABEL};
+use mesh_types::floating::{AddressPool, BGP_LABEL, POOL_LABEL, needs_bgp};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{Client, escape, is_missing};
@@ -110,7 +110,7 @@ impl Held {
 
         let engine = &node.description.engine;
         let label = node.spec.labels.get(BGP_LABEL).or_else(|| engine.labels.get(BGP_LABEL));
-        let is_routed_without_bgp = pool.has_routed() && label.is_some_and(|bgp| bgp == "false");
+        let is_routed_without_bgp = pool.has_routed() && !needs_bgp(label.map(String::as_str));
 
         let own = all.into_iter().filter(|entry| entry.nodes.contains(name));
         let is_routed = |text: &String| text.parse().is_ok_and(|address| pool.is_routed(address));

@@ -97,6 +97,7 @@ impl ChangeArgs {
         keys.extend(self.rules.labels()?.into_keys());
         keys.extend(self.autoscale.label().map(|(key, _)| key));
         keys.extend(self.addresses.label().map(|(key, _)| key));
+        keys.extend(self.restart.drain_label().map(|(key, _)| key));
         keys.extend(key_values(&self.label_add).map(|(key, _)| key));
         keys.extend(self.ports.adds_places().then(|| BINDINGS_LABEL.to_owned()));
         let mut access_labels = mesh_api::Map::new();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesh_api::{FloatingAddress, JobStatus, NatInfo, Node, Service, Task};
-use mesh_types::spec::HOLD_LABEL;
+use mesh_types::spec::holds_level;
 use serde::Serialize;
 
 use super::Overview;
@@ -232,8 +232,7 @@ pub(super) fn report(overview: &Overview) -> Report {
     let publish_ipv6 = swarm.cluster.as_ref().and_then(|cluster| cluster.spec.publish_ipv6);
     let publishes = overview.services.iter().any(|service| !service.endpoint.ports.is_empty());
     report.hints.extend((publish_ipv6 == Some(false) && publishes).then_some(IPV4_ONLY));
-    let hold = swarm.cluster.as_ref().and_then(|cluster| cluster.spec.labels.get(HOLD_LABEL));
-    if hold.is_some_and(|value| value != "false") {
+    if swarm.cluster.as_ref().is_some_and(|cluster| holds_level(&cluster.spec.labels)) {
         report.hints.push(LEVEL_HELD);
     }
     report.warnings.extend(report.quorum.iter().flat_map(quorum_warnings));

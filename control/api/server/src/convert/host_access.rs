@@ -3,16 +3,7 @@
 
 use mesh_api as api;
 use mesh_control::store::Store;
-use mesh_types::{
-    container::API_LABEL,
-    egress::{EGRESS_LABEL, EGRESS_TO_LABEL},
-    floating::ADDRESS_LABEL,
-    host_access::{DEVICES_LABEL, HostAccess, PRIVILEGED_LABEL},
-    routes::ROUTES_LABEL,
-    spec::{TaskSpec, VIP_LABEL},
-    template::quoted,
-    zone::NAME_LABEL,
-};
+use mesh_types::{container::API_LABEL, host_access::HostAccess, template::quoted};
 
 use crate::error::ApiError;
 
@@ -55,14 +46,4 @@ pub(super) fn reads_api(store: &Store, spec: &api::ServiceSpec) -> Result<bool, 
             quoted(value)
         ))),
     }
-}
-
-/// Warns of container labels that work only as service labels.
-pub(super) fn misplaced(task: &TaskSpec) -> impl Iterator<Item = String> {
-    let labels = [PRIVILEGED_LABEL, DEVICES_LABEL, API_LABEL].into_iter();
-    let labels = labels.chain([ADDRESS_LABEL, NAME_LABEL, ROUTES_LABEL, VIP_LABEL]);
-    let labels = labels.chain([EGRESS_LABEL, EGRESS_TO_LABEL]);
-    labels.filter(|label| task.labels.contains_key(*label)).map(|label| {
-        format!("the container label {label} has no effect: set it with --label or deploy.labels")
-    })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use mesh_api as api;
-use mesh_control::store::Store;
+use mesh_control::{labels, store::Store};
 use mesh_image::{Reference, ReferenceError};
 use mesh_types::{
     Protocol,
@@ -105,7 +105,7 @@ pub(crate) fn without_effect(spec: &ServiceSpec) -> Vec<String> {
     let input = typed::<api::ServiceSpec>(super::service::raw_spec(spec)).ok();
     let placement = input.and_then(|input| input.task_template.placement).unwrap_or_default();
     let mut warnings = resources::skipped(&placement.preferences);
-    warnings.extend(host_access::misplaced(&spec.task));
+    warnings.extend(labels::misplaced(&spec.task.labels));
     warnings
 }
 

@@ -9,7 +9,7 @@ use crate::{
     store::Store,
 };
 
-/// One `mesh.*` label. The functions of a row are called for services only.
+/// One `mesh.*` label. Except for [`Parser::Node`], its functions are called for services only.
 pub(crate) struct Label {
     pub(crate) key: &'static str,
     /// For the manual: the objects that take the label.
@@ -21,6 +21,8 @@ pub(crate) struct Label {
     pub(crate) parser: Parser,
     pub(crate) level: Needs,
     pub(crate) grant: Grants,
+    /// Whether the API warns if a service's containers have the label, where it does nothing.
+    pub(crate) warns_if_misplaced: bool,
     /// Whether a service's label acts, for one that stays ignored if an older release stored it.
     /// The store remembers the answer for a rollback, so it must be false below the label's level.
     pub(crate) in_effect: Option<fn(&Store, &Service) -> bool>,
@@ -34,6 +36,8 @@ pub(crate) enum Parser {
     Value(fn(&str) -> Result<(), String>),
     /// Checks the value against the rest of the spec, and returns the whole message of an error.
     Spec(fn(&ServiceSpec) -> Option<String>),
+    /// Checks the value of a node's label, and returns the whole message of an error.
+    Node(fn(&str) -> Option<String>),
 }
 
 /// Who must understand a label before a service may have it.
@@ -58,8 +62,10 @@ pub(crate) enum Grants {
     None,
     /// One for the label's key, as for a `mesh.*` label that has no row.
     Key,
+    /// The same, but `label=*` is not enough, since that is meant for the labels that rules select.
+    NamedKey,
     /// One of this kind for each thing that the label's value asks for.
     Each(GrantKind, fn(&Store, &str) -> Vec<String>),
-    /// The same, and one for the key, since older grants of this kind were given for less.
+    /// The same, and one that names the key, since older grants of this kind were given for less.
     EachAndKey(GrantKind, fn(&Store, &str) -> Vec<String>),
 }

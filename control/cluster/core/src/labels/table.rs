@@ -46,6 +46,7 @@ const DEFAULT: Label = Label {
     parser: Parser::Reader,
     level: Needs::Nobody,
     grant: Grants::Key,
+    warns_if_misplaced: false,
     in_effect: None,
 };
 
@@ -93,6 +94,7 @@ pub(crate) static TABLE: &[Label] = &[
         value: "addresses",
         meaning: "[fixed VIPs](networks.md)",
         level: Needs::Store(Level::fixes_vips, refuse_fixed_vips),
+        warns_if_misplaced: true,
         ..DEFAULT
     },
     Label {
@@ -101,6 +103,7 @@ pub(crate) static TABLE: &[Label] = &[
         meaning: "its [floating addresses](addresses.md)",
         level: Needs::Store(Level::has_floating_addresses, Store::check_nodes_float),
         grant: Grants::Each(GrantKind::Address, |_, value| texts(parse_addresses(value))),
+        warns_if_misplaced: true,
         ..DEFAULT
     },
     Label {
@@ -109,6 +112,7 @@ pub(crate) static TABLE: &[Label] = &[
         meaning: "its [outgoing address](outgoing.md)",
         level: Needs::Store(Level::has_outgoing_addresses, Store::check_nodes_translate),
         grant: Grants::EachAndKey(GrantKind::Address, |_, value| texts(parse_addresses(value))),
+        warns_if_misplaced: true,
         in_effect: Some(|_, service| service.egress_since.is_some()),
         ..DEFAULT
     },
@@ -118,6 +122,7 @@ pub(crate) static TABLE: &[Label] = &[
         meaning: "the destinations that see its [outgoing address](outgoing.md)",
         level: Needs::Store(Level::has_outgoing_addresses, Store::check_nodes_translate),
         grant: Grants::None,
+        warns_if_misplaced: true,
         ..DEFAULT
     },
     Label {
@@ -126,6 +131,7 @@ pub(crate) static TABLE: &[Label] = &[
         meaning: "its names in the [DNS zone](zone.md)",
         level: Needs::Store(Level::has_zone, Store::check_nodes_have_zone),
         grant: Grants::Each(GrantKind::DnsName, |_, value| texts(parse_names(value))),
+        warns_if_misplaced: true,
         in_effect: Some(|store, service| !store.dns_names_of(service.id).is_empty()),
         ..DEFAULT
     },
@@ -135,6 +141,7 @@ pub(crate) static TABLE: &[Label] = &[
         meaning: "the ranges whose [gateway](routes.md) it is",
         level: Needs::Store(Level::has_layer2, Store::check_nodes_route),
         grant: Grants::Each(GrantKind::Route, |_, value| texts(parse_routes(value))),
+        warns_if_misplaced: true,
         in_effect: Some(|store, service| !store.routes_of(service).is_empty()),
         ..DEFAULT
     },
@@ -264,6 +271,7 @@ pub(crate) static TABLE: &[Label] = &[
         level: Needs::EveryNode(Level::limits_bandwidth),
         grant: Grants::None,
         in_effect: Some(|_, service| !service.bandwidth.is_unlimited()),
+        ..DEFAULT
     },
     // `check::ports` parses this one, and compares it with the bindings that the service has.
     Label {
@@ -280,6 +288,8 @@ pub(crate) static TABLE: &[Label] = &[
         key: API_LABEL,
         value: "`read`",
         meaning: "a [read-only API socket](discovery.md) in its tasks",
+        grant: Grants::NamedKey,
+        warns_if_misplaced: true,
         ..DEFAULT
     },
     Label {
@@ -287,6 +297,7 @@ pub(crate) static TABLE: &[Label] = &[
         value: "like `/dev/dri,/dev/ttyUSB0:r`",
         meaning: "its [devices](devices.md)",
         grant: Grants::None,
+        warns_if_misplaced: true,
         ..DEFAULT
     },
     Label {
@@ -294,6 +305,7 @@ pub(crate) static TABLE: &[Label] = &[
         value: "`true`, **`false`**",
         meaning: "[privileged](devices.md) tasks",
         grant: Grants::None,
+        warns_if_misplaced: true,
         ..DEFAULT
     },
     Label {
@@ -336,10 +348,11 @@ pub(crate) static TABLE: &[Label] = &[
         ..DEFAULT
     },
     Label {
-        key: EGRESS_LABEL,
+        key: BGP_LABEL,
         on: "node",
-        value: "addresses",
-        meaning: "its further addresses that may be [outgoing ones](outgoing.md)",
+        value: "**`true`**, `false`",
+        meaning: "whether it [needs a BGP session](bgp.md#without-bgp) for routed addresses",
+        parser: Parser::Node(|value| flag_error(BGP_LABEL, value)),
         ..DEFAULT
     },
     Label {
@@ -347,13 +360,15 @@ pub(crate) static TABLE: &[Label] = &[
         on: "node",
         value: "addresses",
         meaning: "its addresses in the [DNS zone](zone.md)",
+        parser: Parser::Node(|value| addresses_error(PUBLIC_ADDRESS_LABEL, value)),
         ..DEFAULT
     },
     Label {
-        key: BGP_LABEL,
+        key: EGRESS_LABEL,
         on: "node",
-        value: "**`true`**, `false`",
-        meaning: "whether it [needs a BGP session](bgp.md#without-bgp) for routed addresses",
+        value: "addresses",
+        meaning: "its further addresses that may be [outgoing ones](outgoing.md)",
+        parser: Parser::Node(|value| addresses_error(EGRESS_LABEL, value)),
         ..DEFAULT
     },
     Label {
@@ -412,6 +427,15 @@ fn parse_bandwidth(value: &str) -> Result<(), String> {
 
 fn parse_volumes(value: &str) -> Result<(), String> {
     if value == "stay" { Ok(()) } else { Err(format!("use stay, not {}", quoted(value))) }
+}
+
+fn flag_error(key: &str, value: &str) -> Option<String> {
+    value.parse::<bool>().is_err().then(|| format!("label {key} must be true or false"))
+}
+
+fn addresses_error(key: &str, value: &str) -> Option<String> {
+    let reason = parse_addresses(value).err()?;
+    Some(format!("label {key}: {reason}"))
 }
 
 fn rebalance_error(spec: &ServiceSpec) -> Option<String> {

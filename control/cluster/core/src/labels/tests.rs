@@ -2,6 +2,8 @@
 
 use std::{fs, path::Path};
 
+use mesh_types::label_levels::first_level;
+
 use super::*;
 use crate::{
     command::{Command, Rejection},
@@ -25,6 +27,16 @@ fn unknown_labels_and_those_of_admins_need_a_grant() {
     }
     for key in ["mesh.lb", "mesh.policy", "mesh.routes", "mesh.version-of", "team"] {
         assert!(!key_needs_grant(key), "{key}");
+    }
+}
+
+#[test]
+fn a_node_may_keep_a_bad_value_but_not_get_one() {
+    for key in ["mesh.bgp", "mesh.dns-address", "mesh.egress"] {
+        let labels = Labels::from([(key.to_owned(), "no".to_owned())]);
+
+        assert!(node_error(&labels, None).unwrap().starts_with(&format!("label {key}")));
+        assert_eq!(node_error(&labels, Some(&labels)), None);
     }
 }
 
@@ -64,6 +76,22 @@ fn a_label_is_refused_until_its_level() {
 
         assert!(matches!(propose(needed - 1), Err(Rejection::Precondition(_))), "{key}");
         assert_eq!(propose(needed), Ok(()), "{key}");
+    }
+}
+
+#[test]
+fn clients_know_the_level_of_each_label() {
+    for label in TABLE {
+        let needed = match label.level {
+            Needs::Nobody => continue,
+            Needs::Managers { level, .. } => Some(level),
+            Needs::EveryNode(is_supported) | Needs::Store(is_supported, _) => {
+                (1..=Level::OWN.get()).find(|level| is_supported(Level::from(*level)))
+            }
+        };
+
+        let known = first_level(label.key).map(|(level, _)| level);
+        assert_eq!(known, needed, "list {} in control/types/src/label_levels.rs", label.key);
     }
 }
 

@@ -2,10 +2,7 @@
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
-use mesh_types::{
-    container::API_LABEL, egress::EGRESS_LABEL, routes::parse_range, subnets::within,
-    template::quoted, zone::service_name,
-};
+use mesh_types::{routes::parse_range, subnets::within, template::quoted, zone::service_name};
 use serde::{Deserialize, Serialize};
 
 use crate::command::Rejection;
@@ -156,12 +153,8 @@ impl Grant {
     #[must_use]
     pub fn covers(&self, needed: &Self) -> bool {
         let is_wider = (self.kind, needed.kind) == (GrantKind::Bind, GrantKind::BindReadOnly);
-        // The wildcard grant `label=*` is meant for network policy labels. It does not cover
-        // `mesh.api`, which gives tasks access to the API, or `mesh.egress`, which lets them pass
-        // partners' firewalls.
-        let must_be_named = needed.kind == GrantKind::Label
-            && [API_LABEL, EGRESS_LABEL].contains(&needed.value.as_str());
-        let has_value = self.value == needed.value || (self.value == ANY && !must_be_named);
+        let has_value =
+            self.value == needed.value || (self.value == ANY && !needed.must_be_named());
         let has_range = || match [needed, self].map(|it| parse_range(&it.value)) {
             [Ok(inner), Ok(outer)] => self.kind == GrantKind::Route && within(inner, outer),
             _ => false,
@@ -229,6 +222,8 @@ mod tests {
             ("config=*", "secret=a", false),
             ("label=*", "label=tier", true),
             ("label=*", "label=mesh.api", false),
+            ("label=*", "label=mesh.egress", false),
+            ("label=*", "label=mesh.vip", true),
             ("host-network", "host-network", true),
         ] {
             assert_eq!(grant(granted).covers(&grant(needed)), covers, "{granted}, {needed}");

@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use mesh_linux::floating::BgpSession;
-use mesh_types::{NodeNumber, floating::BGP_LABEL, record::RecordSet};
+use mesh_types::{
+    NodeNumber,
+    floating::{BGP_LABEL, needs_bgp},
+    record::RecordSet,
+};
 use tokio::{
     sync::watch,
     task::spawn_blocking,
@@ -31,7 +35,7 @@ pub(super) enum Session {
 /// Only the operator can tell a router with static routes from a routing daemon that is down.
 pub(super) fn uses_bgp(records: &RecordSet, node: NodeNumber) -> bool {
     let label = records.nodes.get(&node).and_then(|node| node.labels.get(BGP_LABEL));
-    label.is_none_or(|value| value != "false")
+    needs_bgp(label.map(String::as_str))
 }
 
 pub(super) async fn run(mut is_needed: watch::Receiver<bool>, session: watch::Sender<Session>) {
