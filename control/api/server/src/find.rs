@@ -61,7 +61,7 @@ pub(super) fn secret<'a>(
 }
 
 /// Finds a task. Its full name is `<service>.<slot>.<id>`, and `<service>.<slot>` finds the slot's
-/// newest task. For a global service, `<slot>` is the node's id, as in `service ps`.
+/// newest task. For a global service, `<slot>` is the node's id, as in `service ps`, or its name.
 pub(super) fn task<'a>(store: &'a Store, needle: &str) -> Result<&'a Task, ApiError> {
     if let Some(task) = needle.parse::<TaskId>().ok().and_then(|id| store.tasks.get(&id)) {
         return Ok(task);
@@ -72,15 +72,25 @@ pub(super) fn task<'a>(store: &'a Store, needle: &str) -> Result<&'a Task, ApiEr
         let newest = store
             .tasks
             .values()
-            .filter(|task| match (task.slot, task.node) {
-                (Some(slot), _) => format!("{}.{slot}", task.service_name) == needle,
-                (None, Some(node)) => format!("{}.{node}", task.service_name) == needle,
-                (None, None) => false,
-            })
+            .filter(|task| is_in_slot(store, task, needle))
             .max_by_key(|task| (!task.status.state.is_final(), task.meta.created_ms, task.id));
         return newest.ok_or_else(|| no_task(store, needle));
     }
     found
+}
+
+/// Whether `needle` is the task's `<service>.<slot>`. After a node's name, its id may follow.
+fn is_in_slot(store: &Store, task: &Task, needle: &str) -> bool {
+    let rest = needle.strip_prefix(task.service_name.as_str());
+    let Some(slot) = rest.and_then(|rest| rest.strip_prefix('.')) else { return false };
+
+    if let Some(number) = task.slot {
+        return number.to_string() == slot;
+    }
+
+    let Some(node) = task.node else { return false };
+    let name = slot.strip_suffix(&format!(".{}", task.id)).unwrap_or(slot);
+    node.to_string() == slot || store.nodes.get(&node).is_some_and(|node| node.name() == name)
 }
 
 /// The error for an unknown task. If `needle` names a service, the message suggests one of its

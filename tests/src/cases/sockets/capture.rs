@@ -23,7 +23,7 @@ group!("capture": all_tasks_are_captured_and_filtered, limits_leave_a_valid_file
     a_full_disk_leaves_a_valid_file, a_slow_reader_gets_a_count_of_drops, a_lost_task_is_named,
     a_node_that_answers_after_the_end_is_named, a_full_file_says_until_when_it_is_complete,
     a_limited_task_has_each_packet_counted_once, ctrl_c_over_ssh_gives_a_report,
-    a_capture_of_its_own_stream_is_refused);
+    a_capture_of_its_own_stream_is_refused, a_global_task_is_named_by_its_node);
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
@@ -80,6 +80,17 @@ fn all_tasks_are_captured_and_filtered(c: &Cluster) -> Result<()> {
     let links = all.tshark(inbound, "frame.interface_name")?;
     for (task, expected) in tasks.iter().zip([4, 2, 2]) {
         ensure!(links.matches(&format!("{}/eth", task.id)).count() == expected, "{links}");
+    }
+    Ok(())
+}
+
+fn a_global_task_is_named_by_its_node(c: &Cluster) -> Result<()> {
+    c.service("--name web --mode global --constraint node.hostname==m1", WHOAMI)?;
+    let name = format!("web.m1.{}", c.wait_running("web", 1)?[0].id);
+
+    for target in ["web", "web.m1", name.as_str()] {
+        let report = Capture::start(c, local(c), target, 1)?.interrupt()?;
+        ensure!(report["Tasks"][0]["Task"] == name.as_str(), "{report}");
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use crate::{
 group!("forward": psql_reaches_a_database_behind_nat, half_closes_and_resets_are_passed_on,
     stalled_connections_delay_no_other, no_connection_fails_during_an_update,
     both_verbs_end_with_a_deployers_rights, a_frozen_node_is_passed_over,
-    both_verbs_outlast_a_lost_quorum);
+    both_verbs_outlast_a_lost_quorum, the_task_of_a_named_node_is_followed);
 
 const ON_WORKER: &str = "--constraint node.hostname==w1";
 
@@ -125,8 +125,17 @@ fn stalled_connections_delay_no_other(c: &Cluster) -> Result<()> {
 
 fn no_connection_fails_during_an_update(c: &Cluster) -> Result<()> {
     c.web("--update-order stop-first")?;
+    forward_through_an_update(c, "web")
+}
+
+fn the_task_of_a_named_node_is_followed(c: &Cluster) -> Result<()> {
+    c.service(&format!("--name web --mode global {ON_WORKER}"), WHOAMI)?;
+    forward_through_an_update(c, "web.w1")
+}
+
+fn forward_through_an_update(c: &Cluster, target: &str) -> Result<()> {
     let old = c.wait_running("web", 1)?.remove(0);
-    let mut forward = Forward::start(c, local(c), "web", 7)?;
+    let mut forward = Forward::start(c, local(c), target, 7)?;
     c.meshctl("m1", "service update --detach --force web")?.ok()?;
 
     let began = Instant::now();

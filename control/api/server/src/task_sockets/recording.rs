@@ -12,7 +12,7 @@ use mesh_types::{
 
 use super::{
     pcapng::Pcapng,
-    scope::{Scope, Target, check_task, is_live},
+    scope::{Scope, Target, check_task, is_live, task_name},
 };
 use crate::{access::Access, error::ApiError, node_api::ExecOutput};
 
@@ -309,7 +309,7 @@ fn check_filter(store: &Store, task: &Task, request: &CaptureRequest) -> Result<
     };
     Err(ApiError::bad_request(format!(
         "task {} is on the host's network, where a capture would capture itself: {remedy}",
-        task.name()
+        task_name(store, task)
     )))
 }
 

@@ -84,6 +84,14 @@ impl Scope {
     }
 }
 
+/// A task's name as `service logs` has it: with its node's name if it has no slot.
+pub(super) fn task_name(store: &Store, task: &Task) -> String {
+    match (task.slot, task.node.and_then(|id| store.nodes.get(&id))) {
+        (None, Some(node)) => format!("{}.{}.{}", task.service_name, node.name(), task.id),
+        _ => task.name(),
+    }
+}
+
 pub(super) fn check_task(store: &Store, access: &Access, task: &Task) -> Result<(), ApiError> {
     if task.spec.host_network {
         access.check_admin("forward to or capture a task on the host's network")?;
@@ -113,6 +121,6 @@ impl Target {
     pub(super) fn of(store: &Store, task: &Task) -> Option<Self> {
         let node = store.nodes.get(&task.node?)?;
         let node_name = node.name().to_owned();
-        Some(Self { task: task.id, name: task.name(), node: node.id, node_name })
+        Some(Self { task: task.id, name: task_name(store, task), node: node.id, node_name })
     }
 }
