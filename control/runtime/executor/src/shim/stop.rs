@@ -122,16 +122,21 @@ impl Shim {
     }
 
     fn end_flush(&mut self) {
-        let Phase::Flushing(_, exit, flush) = &self.phase else { return };
+        let Phase::Flushing(_, exit, flush) = &mut self.phase else { return };
 
-        let unsent = flush.unsent;
-        if unsent > 0 {
-            let line = format!("mesh: the task ended with {unsent} bytes unsent or unconfirmed\n");
-            self.log.write("stderr", line.as_bytes());
+        let loss = flush.loss();
+        for (bytes, cause) in [
+            (loss.by_limit, "behind its bandwidth limit"),
+            (loss.by_peers, "for peers that had stopped receiving"),
+        ] {
+            if bytes > 0 {
+                let line = format!("mesh: the task ended with {bytes} unconfirmed bytes {cause}\n");
+                self.log.write("stderr", line.as_bytes());
+            }
         }
 
         let mut exit = exit.clone();
-        if exit.code == 0 && unsent > 0 {
+        if exit.code == 0 && loss.by_limit > 0 {
             exit.code = DATA_UNSENT;
         }
         self.phase = Phase::Ended(exit);
