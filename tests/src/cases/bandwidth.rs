@@ -25,7 +25,8 @@ group!("bandwidth": one_limit_holds_on_every_path, a_limit_changes_and_is_repair
     a_container_has_the_limit_of_its_label, cni_sets_and_removes_a_limit,
     the_largest_datagram_passes_a_low_limit, a_job_sends_its_last_data_after_its_exit,
     a_task_that_sends_its_last_data_is_not_checked_or_called, a_limit_holds_on_a_macvlan_network,
-    a_change_waits_for_a_stopped_daemon);
+    a_change_waits_for_a_stopped_daemon, a_dead_peer_fails_no_job,
+    a_job_fails_if_its_delayed_data_is_cut_off);
 
 const LABEL: &str = "mesh.bandwidth=out=20mbit,in=50mbit";
 const OUT: f64 = 20.0;
@@ -256,15 +257,59 @@ fn the_largest_datagram_passes_a_low_limit(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_job_sends_its_last_data_after_its_exit(c: &Cluster) -> Result<()> {
-    let listener = c.lab.inside("client", || Ok(TcpListener::bind("0.0.0.0:7100")?))?;
+/// Starts a limited job whose script has a connection to the client as its input and output.
+fn connect_job(c: &Cluster, port: u16, script: &str) -> Result<TcpStream> {
+    let listener = c.lab.inside("client", || Ok(TcpListener::bind(("0.0.0.0", port))?))?;
     listener.set_nonblocking(true)?;
 
-    let options = ["--name=job", "--mode=replicated-job", "--label=mesh.bandwidth=out=1mbit"];
-    c.create(&options, &["bash", "-c", "head -c 300000 /dev/zero >/dev/tcp/198.51.100.7/7100"])?;
+    let options = "--name=job --mode=replicated-job --restart-condition=none \
+                   --label=mesh.bandwidth=out=1mbit";
+    let connected = format!("exec <>/dev/tcp/198.51.100.7/{port} >&0; {script}");
+    c.create(&Vec::from_iter(options.split_whitespace()), &["bash", "-c", &connected])?;
 
     let (stream, _) = eventually("the job's connection", SOON, || Ok(listener.accept()?))?;
+    stream.set_read_timeout(Some(SOON))?;
+    Ok(stream)
+}
+
+fn check_job_end(c: &Cluster, state: &str, words: &str) -> Result<()> {
+    eventually("the job to end", Duration::from_secs(30), || {
+        let tasks = c.tasks("job")?;
+        ensure!(tasks.len() == 1 && tasks[0].state == state, "{tasks:?}");
+        Ok(())
+    })?;
+
+    let logs = c.meshctl("m1", "service logs --raw job")?;
+    let text = logs.stdout + &logs.stderr;
+    ensure!(text.contains(words), "{text}");
+    Ok(())
+}
+
+fn a_job_sends_its_last_data_after_its_exit(c: &Cluster) -> Result<()> {
+    let stream = connect_job(c, 7100, "head -c 300000 /dev/zero")?;
     check_delivery(c, "job", stream, 300_000)
+}
+
+fn a_dead_peer_fails_no_job(c: &Cluster) -> Result<()> {
+    let mut stream = connect_job(c, 7101, "read; echo goodbye")?;
+
+    let rules = "add table ip dead; add chain ip dead in { type filter hook input priority 0; }; \
+                 add rule ip dead in tcp dport 7101 drop";
+    c.on("client", &["nft", rules])?.ok()?;
+    stream.write_all(b"\n")?;
+    let checked = check_job_end(c, "complete", "8 unconfirmed bytes for peers");
+
+    c.on("client", &["nft", "delete table ip dead"])?.ok()?;
+    checked
+}
+
+fn a_job_fails_if_its_delayed_data_is_cut_off(c: &Cluster) -> Result<()> {
+    let mut stream = connect_job(c, 7102, "head -c 300000 /dev/zero")?;
+
+    // The rest fits into the job's socket, so its program has exited by then.
+    stream.read_exact(&mut vec![0; 260_000])?;
+    drop(stream);
+    check_job_end(c, "failed", "behind its bandwidth limit")
 }
 
 fn a_task_that_sends_its_last_data_is_not_checked_or_called(c: &Cluster) -> Result<()> {
@@ -340,7 +385,15 @@ fn a_limit_that_cannot_hold_says_why(c: &Cluster) -> Result<()> {
     sh(c, &inside, "ip link del mesh-out")?;
     wait_until(c, &inside, "tc qdisc | grep 'rate 20Mbit'")?;
     wait_warning(false)?;
-    eventually("the update to succeed", SOON, || c.meshctl("m1", &add)?.ok().map(drop))
+    eventually("the update to succeed", SOON, || c.meshctl("m1", &add)?.ok().map(drop))?;
+
+    // A limit that was in force is damaged beyond repair. The daemon may win the race for the name.
+    wait_until(c, &inside, "ip link del mesh-out; ip link add mesh-out type veth")?;
+    let wait = || c.meshctl("m1", "wait service slow");
+    eventually("the wait to fail", SOON, || wait()?.refused(&["cannot set the bandwidth limit"]))?;
+
+    sh(c, &inside, "ip link del mesh-out")?;
+    eventually("the wait to succeed", SOON, || wait()?.ok().map(drop))
 }
 
 fn a_change_waits_for_a_stopped_daemon(c: &Cluster) -> Result<()> {

@@ -77,7 +77,6 @@ enum StepKind {
     Fetch,
     Prepare,
     Attach,
-    ReadLimit,
     Start,
     Poll,
     Close,
@@ -124,6 +123,8 @@ struct Task {
     last_attach: Option<(Vec<EndpointLease>, Result<(), Failure>)>,
     /// The assignment's bandwidth limit has changed since the last attach began.
     has_new_limit: bool,
+    /// A [`Step::ReadLimit`] is under way.
+    is_reading_limit: bool,
     /// See [`Outcome::Flushing`].
     is_flushing: bool,
     /// The task may have files on disk.
@@ -176,6 +177,7 @@ impl Task {
             attaching: None,
             last_attach: None,
             has_new_limit: false,
+            is_reading_limit: false,
             is_flushing: false,
             has_files: false,
             ran_before: false,
@@ -423,11 +425,7 @@ impl Core {
     pub(super) fn handle_outcome(&mut self, now_ms: u64, id: TaskId, outcome: Outcome) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
         let progress = |task: &Task| (task.status.clone(), task.stop_sent);
-        let is_poll = match outcome {
-            Outcome::Polled(..) | Outcome::Limit(_) => true,
-            Outcome::Done => task.busy == Some(StepKind::ReadLimit),
-            _ => false,
-        };
+        let is_poll = matches!(outcome, Outcome::Polled(..) | Outcome::LimitRead(_));
         let before_poll = is_poll.then(|| progress(task));
         match outcome {
             Outcome::Fetching(progress) => {
@@ -461,6 +459,7 @@ impl Core {
                 return;
             }
             Outcome::Limit(status) => task.report_limit(status),
+            Outcome::LimitRead(status) => task.limit_read(status),
             Outcome::Flushing => task.report_flushing(now_ms),
             Outcome::Ended(exit) => task.ended(now_ms, &exit),
             Outcome::Terminated(exit) => task.terminated(now_ms, &exit),
@@ -516,6 +515,9 @@ impl Core {
         if let Some((check, after)) = task.next_check() {
             let step = Step::Check(Box::new(check));
             self.actions.push_back(Action { task: id, step, after });
+        }
+        if let Some(step) = task.next_limit_read() {
+            self.actions.push_back(Action { task: id, step, after: bandwidth::read_delay(now_ms) });
         }
         let may_be_assigned = !self.assigned && !task.is_standalone();
         if task.busy.is_some() || (task.assignment.is_none() && may_be_assigned) {

@@ -13,6 +13,7 @@ use mesh_executor::{Executor, ExecutorError, TaskContext, parse_signal};
 use mesh_metrics::list;
 use mesh_types::{
     Cause, Failure, Protocol, TaskId,
+    bandwidth::LimitStatus,
     container::HostEntry,
     task::{EndpointLease, TaskAssignment, TaskState},
     template,
@@ -78,6 +79,9 @@ impl StepRunner {
         }
         if let Step::Check(check) = step {
             return self.check(task, *check).await;
+        }
+        if let Step::ReadLimit(netns) = step {
+            return Outcome::LimitRead(self.read_limit(task, &netns).await);
         }
         let name = step.name();
         tracing::debug!(%task, step = name, "task step");
@@ -253,14 +257,16 @@ impl StepRunner {
             Step::Start => return Ok(self.start(task).await?),
             Step::Attach(assignment, netns) => {
                 self.plumber.attach(&assignment, &netns).await?;
-                if assignment.standalone.is_none() && !assignment.bandwidth.is_unlimited() {
-                    self.read_limit(task, &netns).await;
+                if assignment.standalone.is_none()
+                    && !assignment.bandwidth.is_unlimited()
+                    && let Some(status) = self.read_limit(task, &netns).await
+                {
+                    self.send(task, Outcome::Limit(status));
                 }
                 if let Some(reason) = self.plumber.obstacle(&assignment).await {
                     return Ok(Outcome::Obstructed(reason));
                 }
             }
-            Step::ReadLimit(netns) => self.read_limit(task, &netns).await,
             Step::Close => self.plumber.close(task).await?,
             Step::Detach => {
                 // A poll may have started an observer just after the task's exit.
@@ -274,7 +280,12 @@ impl StepRunner {
                 self.executor.stop(task, signal, grace).await?;
             }
             Step::Remove => self.executor.remove(task).await?,
-            Step::Fetch(_) | Step::Watch | Step::Poll { .. } | Step::Check(_) | Step::Pause => {}
+            Step::Fetch(_)
+            | Step::Watch
+            | Step::Poll { .. }
+            | Step::Check(_)
+            | Step::ReadLimit(_)
+            | Step::Pause => {}
         }
         Ok(Outcome::Done)
     }
@@ -292,11 +303,12 @@ impl StepRunner {
         }
     }
 
-    async fn read_limit(&self, task: TaskId, netns: &Path) {
-        match self.plumber.limit_status(netns).await {
-            Ok(status) => self.send(task, Outcome::Limit(status)),
-            Err(error) => tracing::debug!(%task, %error, "cannot read a task's bandwidth limit"),
+    async fn read_limit(&self, task: TaskId, netns: &Path) -> Option<LimitStatus> {
+        let status = self.plumber.limit_status(netns).await;
+        if let Err(error) = &status {
+            tracing::debug!(%task, %error, "cannot read a task's bandwidth limit");
         }
+        status.ok()
     }
 
     async fn check(&self, task: TaskId, check: Check) -> Outcome {

@@ -252,7 +252,7 @@ impl Plumber for Plumbing {
         let running = self.network.current().context("the data plane is not running")?;
         let netns = netns.to_owned();
 
-        with_timeout(running.dataplane.with_engine(move |engine| engine.limit_status(&netns))).await
+        with_timeout(running.dataplane.read(move |engine, _| engine.limit_status(&netns))).await
     }
 
     async fn close(&self, task: TaskId) -> Result<()> {

@@ -3,8 +3,13 @@
 
 use super::*;
 
-/// How often a limit that is not in force is read. The data plane retries it by itself.
-pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a limit is read. The data plane retries and repairs it by itself.
+const READ_INTERVAL_MS: u64 = 1000;
+
+/// The time until the next read. All tasks read at the same moment, so the daemon wakes only once.
+pub(super) fn read_delay(now_ms: u64) -> Duration {
+    Duration::from_millis(READ_INTERVAL_MS - now_ms % READ_INTERVAL_MS)
+}
 
 impl Task {
     /// Compares the limit of the task's next assignment with the current one.
@@ -24,11 +29,31 @@ impl Task {
         self.status.clean();
     }
 
-    pub(super) fn read_limit(&self) -> Option<(StepKind, Step)> {
-        if self.is_standalone() || self.status.has_limit(self.assignment.as_ref()?.bandwidth) {
+    /// A limit in force is read too, because it may be damaged beyond repair at any time.
+    pub(super) fn next_limit_read(&mut self) -> Option<Step> {
+        let is_assigned = !self.assignment.as_ref()?.bandwidth.is_unlimited();
+        let is_limited = is_assigned || self.status.bandwidth.is_some();
+        if !is_limited || self.is_reading_limit || self.is_standalone() || !self.runs_attached() {
             return None;
         }
-        Some((StepKind::ReadLimit, Step::ReadLimit(self.netns.clone()?)))
+
+        let netns = self.netns.clone()?;
+        self.is_reading_limit = true;
+        Some(Step::ReadLimit(netns))
+    }
+
+    pub(super) fn limit_read(&mut self, status: Option<LimitStatus>) {
+        self.is_reading_limit = false;
+
+        if let Some(status) = status
+            && self.runs_attached()
+        {
+            self.report_limit(status);
+        }
+    }
+
+    fn runs_attached(&self) -> bool {
+        self.process == Process::Running && self.attached == Attached::Yes
     }
 
     /// Takes a task whose program has exited out of load balancing, without stopping it.

@@ -52,11 +52,13 @@ impl Task {
         if self.attached != Attached::Yes {
             return self.attach();
         }
-        if self.opening.is_none() {
-            return self.read_limit();
+
+        if self.opening.is_some() {
+            let netns = self.netns.clone()?;
+            let poll = Step::Poll { netns, connections: false, observes: false };
+            return Some((StepKind::Poll, poll));
         }
-        let netns = self.netns.clone()?;
-        Some((StepKind::Poll, Step::Poll { netns, connections: false, observes: false }))
+        None
     }
 
     /// The next step before the stop signal: new connections are redirected, and open connections

@@ -35,6 +35,7 @@ impl Task {
             | Outcome::CutRequest
             | Outcome::Flushing
             | Outcome::Limit(_)
+            | Outcome::LimitRead(_)
             | Outcome::Ended(_)
             | Outcome::Terminated(_)
             | Outcome::Lost(_)
@@ -63,7 +64,6 @@ impl Task {
                 | StepKind::Prepare
                 | StepKind::Start
                 | StepKind::Poll
-                | StepKind::ReadLimit
                 | StepKind::Pause => {}
             },
         }
@@ -88,7 +88,7 @@ impl Task {
             StepKind::Start => {
                 self.end = Some(final_status(now_ms, TaskState::Failed, "starting", Some(failure)));
             }
-            StepKind::Pause | StepKind::ReadLimit => {}
+            StepKind::Pause => {}
             // This node failed to redirect the task's new connections to other tasks. Drain and
             // stop the task anyway. Few connections are affected, because only nodes whose daemon
             // is down still choose this task as a backend.
@@ -129,7 +129,6 @@ impl Task {
     pub(super) fn step_delay(&self, step: StepKind) -> Duration {
         match self.failed {
             _ if step == StepKind::Poll => self.poll_delay(),
-            _ if step == StepKind::ReadLimit => bandwidth::READ_INTERVAL,
             _ if step == StepKind::Pause => {
                 self.assignment.as_ref().map_or(Duration::ZERO, |a| a.spec.restart.delay)
             }

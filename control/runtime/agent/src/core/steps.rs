@@ -21,7 +21,7 @@ pub(crate) enum Step {
     /// Attaches the task's interfaces. It is repeated after a restart of meshd, and may then change
     /// nothing.
     Attach(Box<TaskAssignment>, PathBuf),
-    /// Reads the bandwidth limit of the task's namespace again, while it is not the assigned one.
+    /// Reads the bandwidth limit of the task's namespace. It runs alongside the other steps.
     ReadLimit(PathBuf),
     Start,
     /// Waits for the task's exit, and answers with [`Outcome::Ended`], [`Outcome::Terminated`] or
@@ -89,8 +89,10 @@ pub(crate) enum Outcome {
     Portable(Vec<String>),
     /// The task is attached, but other nodes are not ready for its packets.
     Obstructed(String),
-    /// An interim outcome of [`Step::Attach`] and [`Step::ReadLimit`].
+    /// An interim outcome of [`Step::Attach`].
     Limit(LimitStatus),
+    /// The end of [`Step::ReadLimit`]. It is `None` if the data plane did not answer.
+    LimitRead(Option<LimitStatus>),
     Started(u32),
     /// A standalone container's program could not be run. The exit status says why.
     NotStarted(Exit),
