@@ -1,4 +1,4 @@
-//! A task that fills its node's flow table, also as a random fault, or its conntrack table.
+//! A service that fills its node's flow table or its conntrack table, also as a random fault.
 
 use std::{
     fs,
@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result, anyhow, ensure};
-use mesh_lab::{DaemonSignal, Lab};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use mesh_lab::{DaemonSignal, Lab, host::netns_path};
 
 use super::{
     group,
@@ -20,7 +20,9 @@ use super::{
 };
 use crate::cluster::{Cluster, SOON, eventually};
 
+// The kernel remembers for minutes that tasks have held much, so the host floods first.
 group!("flow_flood": a_neighbour_keeps_room_and_the_entries_go_with_the_task,
+    no_task_pays_for_a_flood_of_the_host, flooding_replicas_spare_a_busy_neighbour,
     a_flood_of_datagrams_leaves_room_in_conntrack, conntrack_is_shared_without_a_daemon,
     closed_and_older_entries_count_without_a_daemon, closed_entries_count_without_any_process,
     the_holder_of_an_outgoing_address_stops_a_remote_flood);
@@ -33,18 +35,32 @@ const FLOOD: &str = r#"meshctl whoami $(printf -- '--udp %s ' {7000..7015}) >/de
         echo >&3 && read -r -n 1 -t 1 <&3 && echo >&3 && ((flow++))
     done
     echo flooded; wait"#;
+/// Opens more flows to the address in its argument than conntrack holds, and then keeps it full.
+const CONNTRACK_FLOOD: &str = r#"use Socket; my $to = inet_aton(shift);
+    for (my $thousands = 0; ; $thousands++) {
+        socket(my $socket, AF_INET, SOCK_DGRAM, 0) or die;
+        send($socket, "?", 0, sockaddr_in($_, $to)) for 20000..20999;
+        select(undef, undef, undef, 0.1) if $thousands > 400;
+    }"#;
 const FLOODED_WITHIN: Duration = Duration::from_secs(120);
 /// Several sweeps happen in this time.
 const WATCHED: Duration = Duration::from_secs(12);
 const ON_W1: &str = "--constraint node.hostname==w1";
 
-/// The namespace that sends a flood, and the lab's member that receives it.
-type Route<'a> = (&'a Path, &'a str);
+/// The namespaces that send a flood, and the lab's member that receives it.
+type Route<'a> = (&'a [&'a Path], &'a str);
 
 /// Starts the service `greedy` on the network `app`.
 pub(super) fn start(c: &Cluster, node: &str) -> Result<()> {
     let options = format!("--name greedy --network app --constraint node.hostname=={node}");
     c.service_args(&Vec::from_iter(options.split(' ')), &["bash", "-c", FLOOD])
+}
+
+/// Starts the service `greedy` with three replicas, which fill the node's conntrack table.
+pub(super) fn start_in_conntrack(c: &Cluster, node: &str) -> Result<()> {
+    let options = format!("--name greedy --replicas 3 --constraint node.hostname=={node}");
+    let address = c.lab.node(node)?.address.to_string();
+    c.service_args(&Vec::from_iter(options.split(' ')), &["perl", "-e", CONNTRACK_FLOOD, &address])
 }
 
 fn a_neighbour_keeps_room_and_the_entries_go_with_the_task(c: &Cluster) -> Result<()> {
@@ -79,13 +95,9 @@ fn a_neighbour_keeps_room_and_the_entries_go_with_the_task(c: &Cluster) -> Resul
 
 fn a_flood_of_datagrams_leaves_room_in_conntrack(c: &Cluster) -> Result<()> {
     with_two_tasks(c, |greedy, modest| {
-        let percent = flood_beside(c, (greedy, "w1"), modest, || {
-            // A busy machine needs over a minute for this, and until then there is nobody to name.
-            eventually("the flood to take most of the table", 2 * FLOODED_WITHIN, || {
-                let percent = conntrack(c, "count")? * 100 / conntrack(c, "max")?;
-                ensure!(percent >= 80, "{percent} % are used");
-                Ok(())
-            })?;
+        let percent = flood_beside(c, (&[greedy], "w1"), modest, || {
+            // Until then there is nobody to name.
+            wait_until_used(c, 80)?;
 
             wait_named(c, "conntrack")?;
             thread::sleep(WATCHED);
@@ -102,11 +114,50 @@ fn a_flood_of_datagrams_leaves_room_in_conntrack(c: &Cluster) -> Result<()> {
     })
 }
 
+/// The kernel makes room by evicting unanswered entries, as it does without mesh.
+fn no_task_pays_for_a_flood_of_the_host(c: &Cluster) -> Result<()> {
+    let busy = idle_task(c, "modest", ON_W1)?;
+    let host = netns_path(&c.lab.name().netns("w1"));
+    let capacity = conntrack(c, "max")?;
+    open_and_close(c, &busy, capacity / 30)?;
+
+    let may_end = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let flood = scope.spawn(|| flood_until(c, (&[&host], "client"), 0, &may_end));
+
+        let outcome = wait_until_used(c, 98).and_then(|()| open_and_close(c, &busy, 5000));
+        may_end.store(true, Relaxed);
+        outcome.and(flood.join().map_err(|_| anyhow!("the flood panicked"))?)
+    })?;
+
+    wait_until_free(c)
+}
+
+/// No replica holds enough for the first limit, and no daemon finds their service.
+fn flooding_replicas_spare_a_busy_neighbour(c: &Cluster) -> Result<()> {
+    with_two_tasks(c, |_, modest| {
+        c.meshctl("m1", "service scale --detach greedy=3")?.ok()?;
+        let tasks = c.wait_running("greedy", 3)?;
+        let replicas: Vec<_> = tasks.iter().map(|task| netns(c, task)).collect::<Result<_>>()?;
+        let senders = Vec::from_iter(replicas.iter().map(PathBuf::as_path));
+        open_and_close(c, modest, conntrack(c, "max")? / 30)?;
+
+        c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+        let outcome = flood_beside(c, (&senders, "w1"), modest, || Ok(()));
+        c.lab.start("w1")?;
+        c.wait_node("m1", "w1", "Ready")?;
+
+        let percent = outcome?;
+        ensure!(percent > 90, "the flood opens no flows, though only {percent} % are used");
+        Ok(())
+    })
+}
+
 fn conntrack_is_shared_without_a_daemon(c: &Cluster) -> Result<()> {
     with_two_tasks(c, |greedy, modest| {
         flood_the_kernel_alone(c, || {
             churn(c, modest)?;
-            flood_beside(c, (greedy, "w1"), modest, || Ok(()))
+            flood_beside(c, (&[greedy], "w1"), modest, || Ok(()))
         })
     })
 }
@@ -119,7 +170,7 @@ fn closed_entries_count_without_any_process(c: &Cluster) -> Result<()> {
         flood_the_kernel_alone(c, || {
             open_and_close(c, modest, capacity / 30)?;
             open_and_close(c, greedy, capacity / 5)?;
-            flood_beside(c, (greedy, "w1"), modest, || Ok(()))
+            flood_beside(c, (&[greedy], "w1"), modest, || Ok(()))
         })
     })
 }
@@ -129,7 +180,7 @@ fn the_holder_of_an_outgoing_address_stops_a_remote_flood(c: &Cluster) -> Result
     let options = format!("--constraint node.hostname==m1 --label mesh.egress={holder}");
 
     with_greedy_as(c, &options, |greedy, modest| {
-        flood_the_kernel_alone(c, || flood_beside(c, (greedy, "client"), modest, || Ok(())))
+        flood_the_kernel_alone(c, || flood_beside(c, (&[greedy], "client"), modest, || Ok(())))
     })
 }
 
@@ -152,7 +203,7 @@ fn flood_the_kernel_alone(c: &Cluster, flood: impl FnOnce() -> Result<u64>) -> R
 fn closed_and_older_entries_count_without_a_daemon(c: &Cluster) -> Result<()> {
     with_two_tasks(c, |greedy, modest| {
         let capacity = conntrack(c, "max")?;
-        flood_until(c, (greedy, "w1"), capacity / 5, &AtomicBool::new(true))?;
+        flood_until(c, (&[greedy], "w1"), capacity / 5, &AtomicBool::new(true))?;
 
         c.on("w1", &["sh", "-c", &for_share_table("delete")])?.ok()?;
         c.lab.restart_daemon_with("w1", &[])?;
@@ -163,7 +214,7 @@ fn closed_and_older_entries_count_without_a_daemon(c: &Cluster) -> Result<()> {
         c.lab.end_daemon("w1", DaemonSignal::Kill)?;
         let outcome = open_and_close(c, greedy, capacity / 15)
             .and_then(|()| churn(c, modest))
-            .and_then(|()| flood_beside(c, (greedy, "w1"), modest, || Ok(())));
+            .and_then(|()| flood_beside(c, (&[greedy], "w1"), modest, || Ok(())));
         c.lab.start("w1")?;
         c.wait_node("m1", "w1", "Ready")?;
 
@@ -214,11 +265,24 @@ fn with_greedy_as(
     set_udp_timeout(c, usual_timeout)?;
     outcome?;
 
+    // The flood's datagrams would outlast this wait, unless they go with their task.
     remove_greedy(c, &["m1"])?;
+    wait_until_free(c)
+}
 
-    // Closed connections are left to expire. The flood's datagrams would outlast this wait.
+/// A busy machine needs over a minute for this.
+fn wait_until_used(c: &Cluster, percent_min: u64) -> Result<()> {
+    eventually("the flood to take most of the table", 2 * FLOODED_WITHIN, || {
+        let percent = conntrack(c, "count")? * 100 / conntrack(c, "max")?;
+        ensure!(percent >= percent_min, "{percent} % are used");
+        Ok(())
+    })
+}
+
+/// Closed connections are left to expire.
+fn wait_until_free(c: &Cluster) -> Result<()> {
     let closed_for = Duration::from_secs(conntrack(c, "tcp_timeout_time_wait")?);
-    eventually("the task's entries to go", closed_for + FLOODED_WITHIN, || {
+    eventually("the flood's entries to go", closed_for + FLOODED_WITHIN, || {
         let entries = conntrack(c, "count")?;
         ensure!(entries < conntrack(c, "max")? / 10, "{entries} are left");
         Ok(())
@@ -284,20 +348,23 @@ fn flood_beside(
 
 /// Sends datagrams, each of a new flow.
 fn flood_until(c: &Cluster, route: Route<'_>, flows_min: u64, may_end: &AtomicBool) -> Result<()> {
-    let (task, member) = route;
+    let (senders, member) = route;
     let receiver = c.lab.member(member)?.address;
 
-    Lab::inside_netns(task, || {
-        let mut flows = 0;
-        while flows < flows_min || !may_end.load(Relaxed) {
-            let socket = UdpSocket::bind("0.0.0.0:0")?;
+    let mut flows = 0;
+    while flows < flows_min || !may_end.load(Relaxed) {
+        for sender in senders {
+            let socket = Lab::inside_netns(sender, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
             for port in 20_000..21_000 {
-                socket.send_to(b"?", (receiver, port))?;
-                flows += 1;
+                // A host's own packet fails like this if conntrack finds no entry to evict.
+                match socket.send_to(b"?", (receiver, port)) {
+                    Err(error) if error.kind() != ErrorKind::PermissionDenied => bail!(error),
+                    _ => flows += 1,
+                }
             }
         }
-        Ok(())
-    })
+    }
+    Ok(())
 }
 
 /// A full table would refuse the neighbour's flows, or evict them before their late replies.

@@ -1,6 +1,6 @@
-//! Many clients read a large store at once.
+//! Many clients read the store at once, also as a random fault.
 
-use std::{path::Path, thread};
+use std::{path::Path, sync::Arc, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use mesh_lab::http;
@@ -12,6 +12,30 @@ group!("readers": clients_that_list_tasks_cause_no_election);
 
 const TASKS: usize = 3000;
 const CLIENTS: usize = 30;
+
+/// Clients that list a manager's tasks without a pause, until this is dropped.
+pub(super) struct BusyReaders {
+    _running: Arc<()>,
+}
+
+impl BusyReaders {
+    pub(super) fn start(c: &Cluster, manager: &str) -> Self {
+        let running = Arc::new(());
+
+        for _ in 0..CLIENTS {
+            let socket = c.lab.places().socket(manager);
+            let owner = Arc::downgrade(&running);
+
+            // Another fault may take the quorum, so the answers do not count.
+            thread::spawn(move || {
+                while owner.strong_count() > 0 {
+                    let _ = http::send(&socket, "GET", "/tasks", &[], SOON);
+                }
+            });
+        }
+        Self { _running: running }
+    }
+}
 
 fn clients_that_list_tasks_cause_no_election(c: &Cluster) -> Result<()> {
     let leader = eventually("a leader", SOON, || c.leader("m1"))?;

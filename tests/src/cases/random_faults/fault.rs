@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{
     cases::{
-        clocks, encryption::packet_process, flow_flood, out_of_memory, restart::resolver_of, roles,
-        shares,
+        clocks, encryption::packet_process, flow_flood, out_of_memory, readers::BusyReaders,
+        restart::resolver_of, roles, shares,
     },
     cluster::{Cluster, SOON, eventually},
     released::{self, Release},
@@ -39,12 +39,16 @@ enum Kind {
     FullDisk,
     StalledDisk,
     PausedReaders,
+    /// Many clients list the tasks without a pause.
+    BusyReaders,
     /// Many small processes use up the node's memory for a few seconds.
     OutOfMemory,
     /// A service floods the resolver and its logs.
     GreedyService,
     /// A service fills the flow table.
     FlowFlood,
+    /// A service fills the host's conntrack table.
+    ConntrackFlood,
     /// The daemon's clock is off by this much.
     Clock(&'static str),
     RevertLog,
@@ -71,6 +75,13 @@ enum Kind {
     Command(&'static str),
 }
 
+impl Kind {
+    /// Whether it runs the service `greedy`.
+    fn is_greedy(self) -> bool {
+        matches!(self, Self::GreedyService | Self::FlowFlood | Self::ConntrackFlood)
+    }
+}
+
 /// As the node sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Direction {
@@ -93,9 +104,11 @@ const ALL: &[(&str, Kind, &[&str])] = &[
     ("full-disk", Kind::FullDisk, SMALL),
     ("stalled-disk", Kind::StalledDisk, FREEZABLE),
     ("paused-readers", Kind::PausedReaders, &["w1", "w2"]),
+    ("busy-readers", Kind::BusyReaders, &MANAGERS),
     ("out-of-memory", Kind::OutOfMemory, &["w1", "w2"]),
     ("greedy-service", Kind::GreedyService, &["m2", "w1"]),
     ("flow-flood", Kind::FlowFlood, &["m2", "w1"]),
+    ("conntrack-flood", Kind::ConntrackFlood, &["m2", "w1"]),
     ("clock-ahead", Kind::Clock("+80d"), RESTARTABLE),
     ("clock-behind", Kind::Clock("-50y"), RESTARTABLE),
     ("revert-log", Kind::RevertLog, &["m2", "m3"]),
@@ -160,9 +173,7 @@ impl Fault {
             let fits = |new: &Self| faults.iter().all(|it| it.allows(*new) && new.allows(*it));
             faults.extend(fault.filter(fits));
         }
-        faults.sort_by_key(|it| {
-            !matches!(it.0, Kind::Command(_) | Kind::GreedyService | Kind::FlowFlood)
-        });
+        faults.sort_by_key(|fault| !(matches!(fault.0, Kind::Command(_)) || fault.0.is_greedy()));
         faults.sort_by_key(|fault| fault.0 != Kind::PausedReaders);
         faults
     }
@@ -171,8 +182,7 @@ impl Fault {
     fn allows(self, other: Self) -> bool {
         match (self.0, other.0) {
             (Kind::Partition { .. }, Kind::Partition { .. }) => false,
-            (Kind::GreedyService, Kind::GreedyService) => false,
-            (Kind::FlowFlood, Kind::FlowFlood | Kind::GreedyService) => false,
+            (first, second) if first.is_greedy() && second.is_greedy() => false,
             // A certificate that is issued under a wrong clock needs a repair by hand.
             (Kind::Clock(_), kind) if kind == ROTATE_ROOT => false,
             // Raft loses writes if one manager forgets them while another is away.
@@ -200,9 +210,8 @@ impl Fault {
     /// The nodes that are to blame. In a partition, they are those without a quorum.
     pub(super) fn victims(self) -> Vec<String> {
         match self.0 {
-            Kind::Command(_) | Kind::GreedyService | Kind::FlowFlood | Kind::PausedReaders => {
-                Vec::new()
-            }
+            Kind::Command(_) | Kind::PausedReaders | Kind::BusyReaders => Vec::new(),
+            kind if kind.is_greedy() => Vec::new(),
             Kind::Partition { with_next, .. } => {
                 let [cut, rest] = self.sides(with_next);
                 let managers = cut.iter().filter(|name| name.starts_with('m')).count();
@@ -255,6 +264,11 @@ impl Fault {
             Kind::OutOfMemory => out_of_memory::exhaust(c, node),
             Kind::GreedyService => shares::start_greedy(c, node),
             Kind::FlowFlood => flow_flood::start(c, node),
+            Kind::ConntrackFlood => flow_flood::start_in_conntrack(c, node),
+            Kind::BusyReaders => {
+                stalls::keep(node, BusyReaders::start(c, node));
+                Ok(())
+            }
             Kind::StalledDisk => stalls::freeze_disk(c, node),
             Kind::PausedReaders => stalls::pause_readers(c, node),
             Kind::RevertLog => roles::copy_log(c, node),
@@ -299,8 +313,10 @@ impl Fault {
                 lab.replace_daemon(node, &lab.meshctl().with_file_name("meshd"), &[])
             }
             Kind::FullDisk => Ok(fs::remove_file(lab.places().state_dir(node).join("filler"))?),
-            Kind::GreedyService | Kind::FlowFlood => shares::remove_greedy(c, &MANAGERS),
-            Kind::StalledDisk | Kind::PausedReaders => {
+            Kind::GreedyService | Kind::FlowFlood | Kind::ConntrackFlood => {
+                shares::remove_greedy(c, &MANAGERS)
+            }
+            Kind::StalledDisk | Kind::PausedReaders | Kind::BusyReaders => {
                 stalls::end(node);
                 Ok(())
             }

@@ -1,4 +1,4 @@
-//! The faults in which something waits: readers that have paused, and a disk that has stalled.
+//! The faults in which something waits: readers that have paused or queue, and a disk that has stalled.
 
 use std::{any::Any, cell::RefCell, collections::BTreeMap};
 
@@ -19,8 +19,7 @@ thread_local! {
 }
 
 pub(super) fn freeze_disk(c: &Cluster, node: &'static str) -> Result<()> {
-    let frozen = Frozen::freeze(c, node)?;
-    ACTIVE.with_borrow_mut(|active| active.insert(node, Box::new(frozen)));
+    keep(node, Frozen::freeze(c, node)?);
     Ok(())
 }
 
@@ -29,9 +28,13 @@ pub(super) fn pause_readers(c: &Cluster, node: &'static str) -> Result<()> {
     let task = c.running(EACH)?.into_iter().find(|task| task.node == node);
     let line = format!("task exec {} -- yes", task.context("the node has no task")?.id);
 
-    let readers = PausedReaders::start(c, "m2", &line)?;
-    ACTIVE.with_borrow_mut(|active| active.insert(node, Box::new(readers)));
+    keep(node, PausedReaders::start(c, "m2", &line)?);
     Ok(())
+}
+
+/// Lets a node's fault last until [`end`].
+pub(super) fn keep(node: &'static str, fault: impl Any) {
+    ACTIVE.with_borrow_mut(|active| active.insert(node, Box::new(fault)));
 }
 
 pub(super) fn end(node: &str) {

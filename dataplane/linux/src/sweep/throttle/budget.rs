@@ -119,7 +119,7 @@ pub(super) fn rooms(usage: Usage) -> Budgets {
 }
 
 /// The next budgets, unless the remaining ones will do. The levels are refilled together, so that a
-/// flood which the first one stops leaves some of the second to its neighbours.
+/// flood which the first one stops leaves some of the others to its neighbours.
 fn refill(usage: Usage, remaining: Budgets) -> Option<Budgets> {
     let rooms = rooms(usage);
 
@@ -146,14 +146,14 @@ mod tests {
     #[test]
     fn the_old_and_the_new_budget_fit_into_the_room() {
         for (used, remaining, next) in [
-            (0, [820, 850], None),
-            (0, [800, 830], Some([846, 876])),
-            (100, [0, 0], Some([840, 870])),
-            (100, [400, 430], None),
-            (100, [200, 230], Some([640, 670])),
-            (940, [0, 30], None),
-            (950, [0, 2], Some([0, 20])),
-            (1000, [1, 1], None),
+            (0, [820, 840, 850], None),
+            (0, [800, 820, 830], Some([846, 866, 876])),
+            (100, [0, 0, 0], Some([840, 860, 870])),
+            (100, [400, 420, 430], None),
+            (100, [200, 220, 230], Some([640, 660, 670])),
+            (940, [0, 20, 30], None),
+            (950, [0, 0, 2], Some([0, 10, 20])),
+            (1000, [1, 1, 1], None),
         ] {
             assert_eq!(refill(Usage { used, capacity: 1000 }, remaining), next, "{used}");
         }

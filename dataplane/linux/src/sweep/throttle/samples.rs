@@ -22,10 +22,19 @@ pub(super) struct Level {
     own: usize,
 }
 
-/// The first level stops one task and spares its busy neighbours. The second stops many tasks.
-/// Their totals are two marks apart, since both terms of a sum are rounded.
-pub(super) const LEVELS: [Level; 2] =
-    [Level { ceiling: 94, total: 60, own: 40 }, Level { ceiling: 97, total: 70, own: 1 }];
+/// The first two levels stop one task, or a few replicas, and spare their busy neighbours. The last
+/// stops many tasks. Totals that differ are two marks apart, since both terms of a sum are rounded.
+pub(super) const LEVELS: [Level; 3] = [
+    Level { ceiling: 94, total: 60, own: 40 },
+    Level { ceiling: 96, total: 70, own: 10 },
+    Level { ceiling: 97, total: 70, own: 1 },
+];
+
+/// No level applies unless the tasks together hold so many percent. Otherwise the host fills the
+/// table, and would only take the room that the tasks give up.
+const ALL_TASKS: usize = 40;
+/// This set has the key 0 while they do.
+const CROWDED: &str = "crowded";
 
 /// This set has one element at most, which matches every first packet.
 pub(super) const CONFIRMED: &str = "confirmed";
@@ -43,6 +52,8 @@ const LINKS_MAX: usize = 1536;
 /// A flow that reuses its ports replaces its entry, and so keeps this key.
 const FLOW_KEY: &str = "symhash mod 2147483647";
 const TASK_LINKS: &str = "\"mv*\"";
+/// In each direction of a connection, the link of the task that opened it.
+const SENDER_LINKS: [(&str, &str); 2] = [("original", "iifname"), ("reply", "oifname")];
 
 /// The sets and chains for one size of conntrack.
 #[derive(Debug)]
@@ -58,6 +69,7 @@ impl Samples {
     pub(super) fn new(capacity: usize, timeouts: ClosedTimeouts) -> Self {
         let mut samples = Self { sets: Vec::new(), chains: Vec::new(), capacity };
         samples.add_set(CONFIRMED, "type ct_dir; flags timeout;".to_owned());
+        samples.add_set(CROWDED, numbers("flags dynamic,timeout; timeout 3m;"));
 
         for (index, level) in LEVELS.into_iter().enumerate() {
             samples.add_verdict(index);
@@ -91,6 +103,7 @@ impl Samples {
         let large = self.add_links("large", index, Some("3m"));
         let mut rules = vec![
             format!("iifname != {large} return"),
+            format!("{} != @{CROWDED} return", constant(0)),
             format!("ct direction @{CONFIRMED} goto short{index}"),
             format!("{} @open_marks goto short{index}", constant(level.total)),
         ];
@@ -111,7 +124,7 @@ impl Samples {
     fn add_opening(&mut self) {
         // An even stride would see only one half of pairs such as a look-up and its connection.
         let stride = (self.capacity / OPEN_SAMPLES) | 1;
-        let counts = self.add_set("open", format!("typeof {}; flags dynamic;", constant(0)));
+        let counts = self.add_set("open", numbers("flags dynamic;"));
         let passed = self.add_marks("open", 1);
 
         let mut rules = Vec::new();
@@ -120,6 +133,12 @@ impl Samples {
             let limit = format!("ct count over {}", self.count_for(mark, stride));
             rules.push(format!("add {counts} {{ {key} {limit} }} update {passed} {{ {key} }}"));
         }
+
+        // No mark has the key 0.
+        let key = constant(0);
+        let limit = format!("ct count over {}", self.count_for(ALL_TASKS, stride));
+        let is_crowded = format!("iifname {TASK_LINKS} add {counts} {{ {key} {limit} }}");
+        rules.push(format!("{is_crowded} update @{CROWDED} {{ {key} }}"));
 
         let check_stride = (self.capacity / CHECKS).max(2);
         let mut opening = vec![format!("numgen inc mod {stride} 0 goto open")];
@@ -180,23 +199,37 @@ impl Samples {
     fn add_meters(&mut self, flag: &str, seconds: usize, stride: usize) {
         let mut rules = Vec::new();
         for (index, level) in LEVELS.into_iter().enumerate() {
-            let own = self.count_for(level.own, stride);
-            let hourly = (own * 3600).div_ceil(seconds * 5 / 4 + 1);
-            let limit = format!("limit rate over {hourly}/hour burst {own} packets");
+            let limit = self.rate_for(level.own, seconds, stride);
             let rates = self.add_links(&format!("{flag}_rates"), index, Some("3m"));
 
-            for (direction, link) in [("original", "iifname"), ("reply", "oifname")] {
+            for (direction, link) in SENDER_LINKS {
                 let is_of_task = format!("ct direction {direction} {link} {TASK_LINKS}");
                 let is_large = format!("update {rates} {{ {link} {limit} }}");
                 rules.push(format!("{is_of_task} {is_large} update @large{index} {{ {link} }}"));
             }
         }
+
+        let limit = self.rate_for(ALL_TASKS, seconds, stride);
+        let of_tasks = format!("meter_tasks_{flag}");
+        for (direction, link) in SENDER_LINKS {
+            rules.push(format!("ct direction {direction} {link} {TASK_LINKS} goto {of_tasks}"));
+        }
+
+        let is_crowded = format!("{limit} update @{CROWDED} {{ {} }}", constant(0));
+        self.chains.push((of_tasks, vec![is_crowded]));
         self.chains.push((format!("meter_{flag}"), rules));
+    }
+
+    /// Matches once the samples of entries that last `seconds` stand for so many percent.
+    fn rate_for(&self, percent: usize, seconds: usize, stride: usize) -> String {
+        let count = self.count_for(percent, stride);
+        let hourly = (count * 3600).div_ceil(seconds * 5 / 4 + 1);
+        format!("limit rate over {hourly}/hour burst {count} packets")
     }
 
     fn add_marks(&mut self, name: &str, seconds: usize) -> String {
         let flags = format!("flags dynamic,timeout; timeout {seconds}s;");
-        self.add_set(&format!("{name}_marks"), format!("typeof {}; {flags}", constant(0)))
+        self.add_set(&format!("{name}_marks"), numbers(&flags))
     }
 
     fn add_links(&mut self, name: &str, index: usize, timeout: Option<&str>) -> String {
@@ -227,4 +260,9 @@ fn marks() -> impl Iterator<Item = usize> {
 /// An expression with this value, since nft looks up no literal in a set.
 fn constant(value: usize) -> String {
     format!("numgen inc mod 1 offset {value}")
+}
+
+/// The declaration of a set whose keys are [`constant`]s.
+fn numbers(flags: &str) -> String {
+    format!("typeof {}; {flags}", constant(0))
 }
