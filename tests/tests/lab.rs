@@ -33,25 +33,35 @@ const DEFAULT: Plan = Plan {
     groups: &[],
 };
 
-/// The plans that need a kernel with IPVS. `cargo xtask test vm` runs them in a virtual machine,
-/// where a lab takes two minutes to come up, so all cases share one lab.
-const IN_VMS: &[Plan] = &[Plan {
-    name: "ipvs",
-    topology: Topology { managers: 1, workers: 2, ..FIVE },
-    meshd_args: &["--balancer=ipvs"],
-    alone: true,
-    // `mixed_balancers` is last, because it leaves one node on the eBPF balancer.
-    groups: &[
-        cases::ipvs::GROUP,
-        cases::balance::GROUP,
-        cases::balance::LONG,
-        cases::affinity::GROUP,
-        cases::datagrams::GROUP,
-        cases::policy::ports::GROUP,
-        cases::mixed_balancers::GROUP,
-    ],
-    ..DEFAULT
-}];
+/// The plans that need a kernel with IPVS or ESP. `cargo xtask test vm` runs them in a virtual
+/// machine, where a lab takes two minutes to come up, so there are few.
+const IN_VMS: &[Plan] = &[
+    Plan {
+        name: "ipvs",
+        topology: Topology { managers: 1, workers: 2, ..FIVE },
+        meshd_args: &["--balancer=ipvs"],
+        alone: true,
+        // `mixed_balancers` is last, because it leaves one node on the eBPF balancer.
+        groups: &[
+            cases::ipvs::GROUP,
+            cases::balance::GROUP,
+            cases::balance::LONG,
+            cases::affinity::GROUP,
+            cases::datagrams::GROUP,
+            cases::policy::ports::GROUP,
+            cases::mixed_balancers::GROUP,
+        ],
+        ..DEFAULT
+    },
+    Plan {
+        name: "kernel-esp",
+        topology: Topology { managers: 1, workers: 1, ..FIVE },
+        meshd_args: &["--encryption-backend=kernel"],
+        alone: true,
+        groups: &[cases::floating::translation::TUNNEL],
+        ..DEFAULT
+    },
+];
 
 fn bgp() -> Plan {
     Plan {

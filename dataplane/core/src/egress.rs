@@ -1,11 +1,15 @@
 //! The nft chains that translate packets to their service's outgoing address.
 //!
 //! The programs pass such a packet to the host as a broadcast, which it never forwards. So the
-//! packet takes three stages, and is lost if the table is missing:
+//! packet takes four stages, and is lost if the table is missing:
 //!
-//! 1. `admit` gives it the ordinary type.
-//! 2. `translate` chooses the source for its connection, before any rule of the host's owner can.
-//! 3. `verify` drops it if it has another source, as that of an older connection may.
+//! 1. `hide` gives it a type that is not forwarded either, but passes rules against broadcasts.
+//! 2. `admit` gives it the ordinary type.
+//! 3. `translate` chooses the source for its connection, before any rule of the host's owner can.
+//! 4. `verify` drops it if it has another source, as that of an older connection may.
+//!
+//! If the table vanishes after `admit`, `to_uplink` drops a packet that nothing translates,
+//! and [`UNTRANSLATED_MARK`] stops one that the host's own rules translate.
 
 use std::{
     collections::BTreeSet,
@@ -23,34 +27,39 @@ use mesh_types::{
 
 use crate::{
     family::Family,
-    input::{Input, Options},
+    input::Input,
     nft::{format_ranges, table_of},
     object::ENCRYPTED_VXLAN_PORT,
-    ports::Ports,
 };
+
+/// The mark of a connection's first packet between `admit` and `translate`. An XFRM policy drops a
+/// packet that gets another source meanwhile. The bits avoid those that common routing rules test.
+pub const UNTRANSLATED_MARK: u32 = 0x1060;
 
 /// Further runs of source ports are used until they have so many ports together.
 const SOURCE_PORTS_WANTED: usize = 16_384;
-/// Each run costs a rule for each service.
-const RUNS_MAX: usize = 32;
-/// The bits of a task's own source port that choose a run. A hash would need another kernel module.
-const RUN_MASK: usize = 1023;
+/// Each run costs a rule for each outgoing address, so the addresses share this many.
+const RUNS_SHARED: usize = 4096;
+const RUNS_MIN: usize = 32;
+const RUNS_MAX: usize = 1024;
+/// A hash fills the runs unevenly, so this many ports of each cannot be relied on.
+const RUN_RESERVE: usize = 8;
 
 /// Where the packets with outgoing addresses can leave.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Holding {
     /// The node that has each address.
     pub nodes: Holders,
-    /// The services' addresses for which this node's nft table may have other rules, or none.
-    pub stale: BTreeSet<(Identity, IpAddr)>,
+    /// The families whose nft table has failed on this node, which then translates nothing.
+    pub failed: BTreeSet<Family>,
+    /// The kernel indexes of the host's links by which a packet could leave.
+    pub links: BTreeSet<u32>,
 }
 
-/// Whether the rules that were made for the lease `old` serve an address of `new` too.
+/// The names of the base chains, in the order in which a packet passes them.
 #[must_use]
-pub fn has_same_rules(old: &Egress, new: &Egress, address: IpAddr) -> bool {
-    old.addresses.contains(&address)
-        && old.to == new.to
-        && old.private.get(&address) == new.private.get(&address)
+pub fn base_chains() -> [&'static str; 4] {
+    Stage::ALL.map(|stage| stage.base_chain().0)
 }
 
 /// The destinations that are not outside the cluster.
@@ -94,19 +103,28 @@ pub(crate) fn link_of(service: Identity) -> Option<EndpointId> {
 
 /// The source ports of outgoing addresses: the longest runs of unprivileged ports in which none is
 /// published or belongs to a tunnel.
-#[must_use]
-pub fn source_ports(published: &Ports, options: &Options) -> Vec<RangeInclusive<u16>> {
-    let tunnels = [options.vxlan_port, options.esp_port, ENCRYPTED_VXLAN_PORT];
-    longest_runs(&published.iter().map(|known| known.port).chain(tunnels).collect())
+pub(crate) fn source_ports(input: &Input) -> Vec<RangeInclusive<u16>> {
+    let tunnels = [input.options.vxlan_port, input.options.esp_port, ENCRYPTED_VXLAN_PORT];
+    let taken = input.ports.iter().map(|known| known.port).chain(tunnels).collect();
+
+    let leases = input.records.ingress().into_iter().flat_map(|ingress| ingress.egress.values());
+    let addresses: BTreeSet<_> = leases.flat_map(|egress| &egress.addresses).collect();
+    let share = RUNS_SHARED / addresses.len().max(1);
+
+    longest_runs(&taken, share.clamp(RUNS_MIN, RUNS_MAX))
 }
 
-/// How many ports the runs have together.
+/// How many source ports the connections from an outgoing address to one destination can rely on.
 #[must_use]
-pub fn port_count(runs: &[RangeInclusive<u16>]) -> usize {
+pub fn usable_port_count(input: &Input) -> usize {
+    source_ports(input).iter().map(|run| run.len().saturating_sub(RUN_RESERVE)).sum()
+}
+
+fn port_count(runs: &[RangeInclusive<u16>]) -> usize {
     runs.iter().map(ExactSizeIterator::len).sum()
 }
 
-fn longest_runs(taken: &BTreeSet<u16>) -> Vec<RangeInclusive<u16>> {
+fn longest_runs(taken: &BTreeSet<u16>, limit: usize) -> Vec<RangeInclusive<u16>> {
     const FIRST: u16 = 1024;
     let taken = taken.range(FIRST..);
 
@@ -117,10 +135,12 @@ fn longest_runs(taken: &BTreeSet<u16>) -> Vec<RangeInclusive<u16>> {
     runs.sort_by_key(ExactSizeIterator::len);
 
     let mut chosen = Vec::new();
-    while chosen.len() < RUNS_MAX
-        && port_count(&chosen) < SOURCE_PORTS_WANTED
+    let mut count = 0;
+    while chosen.len() < limit
+        && count < SOURCE_PORTS_WANTED
         && let Some(longest) = runs.pop()
     {
+        count += longest.len();
         chosen.push(longest);
     }
     chosen
@@ -145,17 +165,23 @@ pub(crate) struct Translations {
 
 #[derive(Clone, Copy)]
 enum Stage {
+    Hide,
     Admit,
     Translate,
     Verify,
 }
 
 impl Stage {
+    const ALL: [Self; 4] = [Self::Hide, Self::Admit, Self::Translate, Self::Verify];
+
     /// The name of the stage's base chain, and its type and hook.
     fn base_chain(self) -> (&'static str, &'static str) {
         match self {
-            Self::Admit => ("egress_admit", "filter hook prerouting priority raw"),
-            Self::Translate => ("egress_translate", "nat hook postrouting priority 90"),
+            Self::Hide => ("egress_hide", "filter hook prerouting priority -310"),
+            // This follows conntrack and the host's own marking, and precedes DNAT.
+            Self::Admit => ("egress_admit", "filter hook prerouting priority -110"),
+            // The first NAT chain that translates wins. Only the throttle's chain must be earlier.
+            Self::Translate => ("egress_translate", "nat hook postrouting priority -180"),
             Self::Verify => ("egress_verify", "filter hook postrouting priority 200"),
         }
     }
@@ -164,8 +190,7 @@ impl Stage {
 impl Translations {
     /// The part of a family's table.
     pub(crate) fn chains(&self, family: Family) -> String {
-        let stages = [Stage::Admit, Stage::Translate, Stage::Verify];
-        let chains = stages.map(|stage| self.stage(stage, family)).concat();
+        let chains = Stage::ALL.map(|stage| self.stage(stage, family)).concat();
         if chains.is_empty() {
             return chains;
         }
@@ -173,7 +198,16 @@ impl Translations {
         let (ip, _) = table_of(family);
         let elements = format!("elements = {{ {} }}", format_ranges(family, &self.inside));
         let set = [format!("typeof {ip} daddr; flags interval; auto-merge;"), elements];
-        block("set inside", &set) + &chains
+        let mut text = block("set inside", &set);
+
+        let sources: BTreeSet<_> =
+            self.senders.iter().flat_map(|senders| &senders.sources).collect();
+        for &source in sources {
+            if Family::of(source) == family {
+                text += &block(&format!("chain {}", snat_chain(source)), &self.snat_rules(source));
+            }
+        }
+        text + &chains
     }
 
     fn stage(&self, stage: Stage, family: Family) -> String {
@@ -192,8 +226,15 @@ impl Translations {
             return text;
         }
 
-        let dispatch = format!("iifname vmap {{ {} }}", jumps.join(", "));
-        text + &block(&format!("chain {name}"), &[format!("type {hook};"), dispatch])
+        let mut lines = vec![format!("type {hook};")];
+        if matches!(stage, Stage::Translate) {
+            // The host's rules may have saved the mark, to restore it on later packets.
+            lines.push(format!("ct mark {UNTRANSLATED_MARK} ct mark set 0"));
+            lines.push(format!("meta mark {UNTRANSLATED_MARK} meta mark set 0"));
+        }
+
+        lines.push(format!("iifname vmap {{ {} }}", jumps.join(", ")));
+        text + &block(&format!("chain {name}"), &lines)
     }
 
     fn rules(&self, stage: Stage, family: Family, senders: &Senders) -> Option<Vec<String>> {
@@ -209,9 +250,16 @@ impl Translations {
 
         let source = senders.sources.iter().find(|source| Family::of(**source) == family);
         match (stage, source) {
-            (Stage::Admit | Stage::Translate, None) => return None,
-            (Stage::Admit, Some(_)) => rules.push("meta pkttype set host".to_owned()),
-            (Stage::Translate, Some(source)) => rules.extend(self.snat_rules(*source)),
+            (Stage::Hide | Stage::Admit | Stage::Translate, None) => return None,
+            (Stage::Hide, Some(_)) => rules.push("meta pkttype set other".to_owned()),
+            (Stage::Admit, Some(_)) => {
+                // Only a first packet enters NAT chains. One that the host has marked keeps that
+                // mark, because the host may choose its route by it.
+                let is_first = "ct state new ct status & confirmed == 0";
+                rules.push(format!("{is_first} meta mark 0 meta mark set {UNTRANSLATED_MARK}"));
+                rules.push("meta pkttype set host".to_owned());
+            }
+            (Stage::Translate, Some(source)) => rules.push(format!("goto {}", snat_chain(*source))),
             (Stage::Verify, source) => {
                 // Nearly all packets match this rule, so it comes first.
                 rules.splice(..0, source.map(|source| format!("{ip} saddr {source} return")));
@@ -224,6 +272,8 @@ impl Translations {
     /// Gives each run of ports a share of the connections that fits its length.
     fn snat_rules(&self, source: IpAddr) -> Vec<String> {
         let total = port_count(&self.ports);
+        let (ip, _) = table_of(Family::of(source));
+        let hash = format!("jhash {ip} saddr . th sport mod {total} seed 0x1");
         let mut covered = 0;
         let mut rules = Vec::new();
 
@@ -231,7 +281,7 @@ impl Translations {
             covered += run.len();
             let mut condition = "meta l4proto { tcp, udp, sctp }".to_owned();
             if covered < total {
-                condition += &format!(" th sport & {RUN_MASK} <= {}", RUN_MASK * covered / total);
+                condition += &format!(" {hash} < {covered}");
             }
 
             let first = SocketAddr::new(source, *run.start());
@@ -241,6 +291,10 @@ impl Translations {
         rules.push(format!("snat to {source}"));
         rules
     }
+}
+
+fn snat_chain(source: IpAddr) -> String {
+    format!("egress_as_{source}").replace(['.', ':'], "_")
 }
 
 fn block(head: &str, lines: &[String]) -> String {
@@ -258,26 +312,16 @@ mod tests {
     }
 
     #[test]
-    fn rules_outlast_a_failover_but_no_change_of_the_labels() {
-        let address = IpAddr::from([192, 0, 2, 1]);
-        let lease = Egress::parse("192.0.2.1", None).unwrap();
-        let mut moved = lease.clone();
-        moved.holders.insert(address, NodeNumber::new(2).unwrap());
-        assert!(has_same_rules(&lease, &moved, address));
-
-        for (source, to) in [("192.0.2.2", None), ("192.0.2.1", Some("203.0.113.0/24"))] {
-            assert!(!has_same_rules(&Egress::parse(source, to).unwrap(), &lease, address));
-        }
-    }
-
-    #[test]
     fn source_ports_avoid_those_that_are_taken() {
-        assert_eq!(longest_runs(&[80].into()), [1024..=65535]);
-        assert_eq!(longest_runs(&[1024, 4789, 30000].into()), [30001..=65535]);
-        assert_eq!(longest_runs(&[4789, 51820, 65535].into()), [4790..=51819]);
+        assert_eq!(longest_runs(&[80].into(), RUNS_MAX), [1024..=65535]);
+        assert_eq!(longest_runs(&[1024, 4789, 30000].into(), RUNS_MAX), [30001..=65535]);
+        assert_eq!(longest_runs(&[4789, 51820, 65535].into(), RUNS_MAX), [4790..=51819]);
 
         let spread = [15000, 30000, 40000, 50000].into();
-        assert_eq!(longest_runs(&spread), [50001..=65535, 15001..=29999]);
-        assert_eq!(longest_runs(&(0..=u16::MAX).step_by(100).collect()).len(), RUNS_MAX);
+        assert_eq!(longest_runs(&spread, RUNS_MAX), [50001..=65535, 15001..=29999]);
+
+        let scattered = (0..=u16::MAX).step_by(20).collect();
+        assert!(port_count(&longest_runs(&scattered, RUNS_MAX)) >= SOURCE_PORTS_WANTED);
+        assert_eq!(longest_runs(&scattered, RUNS_MIN).len(), RUNS_MIN);
     }
 }

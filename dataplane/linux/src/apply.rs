@@ -193,7 +193,7 @@ impl Apply<'_> {
                 let index = self.index(LinkRef::Veth(*endpoint))?;
                 Ok(rtnl::add_neighbour(self.socket, index, *address, *mac)?)
             }
-            (Key::Nft(family), Value::Nft(body)) => self.nft.table(*family).set(Some(body)),
+            (Key::Nft(family), Value::Nft(body)) => self.nft.set(*family, Some(body)),
             (Key::Forwarding6(setting), _) => Ok(forwarding6::set(*setting, true)?),
             (Key::Table(offset), Value::Table(table)) => {
                 let fits =
@@ -259,7 +259,7 @@ impl Apply<'_> {
                 let index = self.index(LinkRef::Veth(*endpoint))?;
                 ignore_missing(rtnl::delete_neighbour(self.socket, index, *address))
             }
-            Key::Nft(family) => self.nft.table(*family).set(None),
+            Key::Nft(family) => self.nft.set(*family, None),
             Key::Forwarding6(setting) => Ok(forwarding6::set(*setting, false)?),
             Key::Hook(hook) => self.detach(*hook, old),
             Key::Config => self.clear_config(),

@@ -4,19 +4,26 @@
 //! its listing equals the listing taken right after we set it. The table is only listed when the
 //! namespace's ruleset generation (`NFT_MSG_GETGEN`) has changed, which every modification causes.
 
-use std::{io, process::Output};
+use std::{collections::BTreeSet, io, process::Output};
 
-use mesh_dataplane::{Family, nft::table_of};
+use mesh_dataplane::{Family, egress::base_chains, nft::table_of};
 use mesh_files::stall::{Operation, Pending};
 
 use crate::{
     error::OpError,
-    netlink::{Request, Socket, attrs},
+    netlink::{Request, Socket, attrs, ignore_missing},
     program,
 };
 
 const GETTABLE: u16 = 10 << 8 | 1;
 const NFTA_TABLE_NAME: u16 = 1;
+const DELRULE: u16 = 10 << 8 | 8;
+const NFTA_RULE_TABLE: u16 = 1;
+const NFTA_RULE_CHAIN: u16 = 2;
+const BATCH_BEGIN: u16 = 16;
+const BATCH_END: u16 = 17;
+/// The `nfgenmsg` of a batch for nftables.
+const BATCH_HEADER: [u8; 4] = [0, 0, 0, 10];
 const GETGEN: u16 = 10 << 8 | 16;
 const NFTA_GEN_ID: u16 = 1;
 
@@ -45,6 +52,48 @@ impl NftTables {
         }
     }
 
+    /// The families for which `nft` has refused the last change.
+    pub(crate) fn failed(&mut self) -> BTreeSet<Family> {
+        Family::ALL.into_iter().filter(|family| self.table(*family).has_failed).collect()
+    }
+
+    /// Like [`Nft::observe`], but the round goes on if `nft` cannot list the table. One that we have
+    /// set then counts as unchanged, because a failed attempt to set it would end connections.
+    pub(crate) fn observe(&mut self, family: Family) -> Option<String> {
+        let table = self.table(family);
+        table.list_error = None;
+
+        let error = match table.observe() {
+            Ok(observed) => return observed,
+            Err(error) => error,
+        };
+        let Some((body, _)) = &table.set else { return Some(String::new()) };
+
+        table.list_error = Some(format!("cannot check the nft table: {error}"));
+        Some(body.clone())
+    }
+
+    /// Why a table was last taken for unchanged without a listing.
+    pub(crate) fn list_error(&self) -> Option<&str> {
+        self.v4.list_error.as_deref().or(self.v6.list_error.as_deref())
+    }
+
+    /// Like [`Nft::set`]. A refused change leaves the old table, whose rules for outgoing addresses
+    /// may choose a wrong source or port by now, so those are removed.
+    pub(crate) fn set(&mut self, family: Family, body: Option<&str>) -> Result<(), OpError> {
+        let table = self.table(family);
+        let Err(refusal) = table.set(body) else { return Ok(()) };
+
+        if table.has_failed {
+            for chain in base_chains() {
+                if let Err(error) = table.flush_chain(chain) {
+                    return Err(OpError::Nft(format!("{refusal}; cannot empty {chain}: {error}")));
+                }
+            }
+        }
+        Err(refusal)
+    }
+
     pub(crate) fn table(&mut self, family: Family) -> &mut Nft {
         match family {
             Family::V4 => &mut self.v4,
@@ -68,12 +117,20 @@ pub(crate) struct Nft {
     verified_at: Option<u32>,
     /// Whether `nft` has refused the last change.
     has_failed: bool,
+    list_error: Option<String>,
 }
 
 impl Nft {
     pub(crate) fn open(table: (&'static str, &'static str)) -> io::Result<Self> {
         let socket = Socket::open(libc::NETLINK_NETFILTER)?;
-        Ok(Self { table, socket, set: None, verified_at: None, has_failed: false })
+        Ok(Self {
+            table,
+            socket,
+            set: None,
+            verified_at: None,
+            has_failed: false,
+            list_error: None,
+        })
     }
 
     /// Returns a number that changes whenever any table in the namespace does.
@@ -81,10 +138,6 @@ impl Nft {
         let reply = self.socket.get(Request::new(GETGEN, 0, &[0; 4])).ok()??;
         let (_, id) = attrs(reply.body.get(4..)?).find(|(kind, _)| *kind == NFTA_GEN_ID)?;
         Some(u32::from_be_bytes(id.try_into().ok()?))
-    }
-
-    pub(crate) fn has_failed(&self) -> bool {
-        self.has_failed
     }
 
     fn is_damaged(&mut self) -> bool {
@@ -122,6 +175,19 @@ impl Nft {
         let request = Request::new(GETTABLE, 0, &[family_number(family), 0, 0, 0])
             .text(NFTA_TABLE_NAME, name);
         self.socket.get(request).is_err_and(|error| error.is(libc::ENOENT))
+    }
+
+    /// Removes a chain's rules over netlink, which works without the `nft` program.
+    fn flush_chain(&self, chain: &str) -> Result<(), OpError> {
+        let (family, name) = self.table;
+        let flush = Request::new(DELRULE, 0, &[family_number(family), 0, 0, 0])
+            .text(NFTA_RULE_TABLE, name)
+            .text(NFTA_RULE_CHAIN, chain);
+        let begin = Request::new(BATCH_BEGIN, 0, &BATCH_HEADER);
+        let end = Request::new(BATCH_END, 0, &BATCH_HEADER);
+
+        let mut socket = Socket::open(libc::NETLINK_NETFILTER)?;
+        ignore_missing(socket.change_all(vec![begin, flush, end]))
     }
 
     fn list(&self) -> Result<Option<String>, OpError> {

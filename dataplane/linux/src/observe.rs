@@ -409,7 +409,7 @@ impl Round {
             self.put(Key::Forwarding6(setting), Value::Present);
         }
         for family in Family::ALL {
-            if let Some(table) = nft.table(family).observe()? {
+            if let Some(table) = nft.observe(family) {
                 self.put(Key::Nft(family), Value::Nft(table));
             }
         }

@@ -99,11 +99,16 @@ pub(crate) const SHARES: usize = 8;
 /// The test that holds each path of a packet to its budget of instructions.
 pub(crate) const COSTS: &str = "cost::each_path_keeps_its_budget";
 /// How the names of the lab cases that run in virtual machines begin.
-pub(crate) const IPVS_PLAN: &str = "ipvs/";
+const LAB_PLANS: &[&str] = &["ipvs/", "kernel-esp/"];
 /// The end-to-end IPVS tests whose results depend on the kernel's version. The other IPVS tests are
 /// skipped on the oldest kernel, where each test takes twice as long as on the newest.
 pub(crate) const IPVS_ESSENTIAL: &[&str] =
     &["ipvs/ipvs/", "ipvs/balance/algorithms", "ipvs/balance/flows", "ipvs/balance/a_roll_out"];
+
+/// Whether a lab case runs only in a virtual machine.
+pub(crate) fn is_needed_by(case: &str) -> bool {
+    LAB_PLANS.iter().any(|plan| case.starts_with(*plan))
+}
 
 /// Downloads the oldest kernel in advance, while the processors are busy with the build.
 pub(crate) fn fetch_oldest_kernel() -> Result<()> {
@@ -175,7 +180,7 @@ pub(crate) fn ipvs_clusters(patterns: &[&str], binaries: &Path, notes: &mut Note
         lab::Cases::chosen(filters, Some(binaries))?
             .with_context(|| format!("no lab case matches {filters:?}"))
     };
-    let (essential, all) = (chosen(IPVS_ESSENTIAL)?, chosen(&[IPVS_PLAN])?);
+    let (essential, all) = (chosen(IPVS_ESSENTIAL)?, chosen(LAB_PLANS)?);
     let guests: Vec<Boot<'_>> =
         vec![Box::new(|| essential.run(&dir, &oldest)), Box::new(|| all.run(&dir, &newest))];
     all_at_once(guests, notes)

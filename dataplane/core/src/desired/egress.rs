@@ -51,7 +51,7 @@ impl Builder<'_> {
             self.put(Key::Exit(abi::INSIDE, *range), Value::Exit(Exit::Direct, Identity::UNKNOWN));
         }
 
-        let ports = source_ports(self.input.ports, self.input.options);
+        let ports = source_ports(self.input);
         Some(Translations { senders, inside, ports })
     }
 
@@ -93,23 +93,18 @@ impl Builder<'_> {
         for range in everything.iter().chain(&egress.to) {
             let applies = egress.to.is_empty() || egress.to.contains(range);
             let exit = match egress.address_for(range.ip()) {
-                // Stale rules could give these packets an address that no longer applies to them.
-                Some(address) if !applies && self.is_stale(identity, address) => Exit::Holder(None),
                 _ if !applies => Exit::Direct,
-                Some(address) => Exit::Holder(self.holder(identity, egress, address)),
+                Some(address) => Exit::Holder(self.holder(egress, address)),
                 None => Exit::Refused,
             };
             self.put(Key::Exit(abi::table(identity.bits()), *range), Value::Exit(exit, identity));
         }
     }
 
-    fn is_stale(&self, identity: Identity, address: IpAddr) -> bool {
-        self.input.holders.stale.contains(&(identity, address))
-    }
-
-    fn holder(&self, identity: Identity, egress: &Egress, address: IpAddr) -> Option<NodeNumber> {
+    fn holder(&self, egress: &Egress, address: IpAddr) -> Option<NodeNumber> {
         let holder = *self.input.holders.nodes.get(&address)?;
-        let translates = can_hold(self.input, egress, address) && !self.is_stale(identity, address);
+        let has_failed = self.input.holders.failed.contains(&Family::of(address));
+        let translates = can_hold(self.input, egress, address) && !has_failed;
         if holder == self.input.node && !translates {
             return None;
         }
@@ -130,6 +125,7 @@ impl Builder<'_> {
         self.has_masquerade6 |= has_ipv6;
         self.egress_veth(id, has_ipv6);
         self.egress_link_entries(id, identity);
+        self.guard_links();
 
         for task in self.remote_senders.remove(&identity).unwrap_or_default() {
             let mut addresses = vec![task.address];
@@ -143,6 +139,18 @@ impl Builder<'_> {
             }
         }
         Some(id)
+    }
+
+    /// Has each of the host's links drop untranslated packets, even if it serves no published port.
+    fn guard_links(&mut self) {
+        let input = self.input;
+        for &index in input.holders.links.difference(&input.underlay.one_way) {
+            if input.underlay.bare.contains(&index) {
+                self.hook(Hook::ToBare(index), LinkRef::Index(index));
+            } else if index != input.underlay.ifindex {
+                self.hook(Hook::ToLink(index), LinkRef::Index(index));
+            }
+        }
     }
 
     /// No packet reaches the other end, which only gives the link its carrier. A dummy link would

@@ -478,7 +478,10 @@ impl Driver {
             Cause::Change | Cause::Timer => self.engine.follow().await,
         };
 
-        self.outputs.publish_failures(&report, &self.leases);
+        self.outputs.publish_failures(&report, &self.engine, &self.leases);
+        for message in self.engine.limit_failures().values() {
+            self.failures.log(message.clone());
+        }
         let converged = self.failures.log_round(report);
         update(&self.inputs.encryptor.attached, Some(self.engine.bpf_path()));
         self.outputs.publish_held_ports(&self.engine);

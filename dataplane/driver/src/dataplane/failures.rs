@@ -31,7 +31,6 @@ impl Failures {
             self.log(failure.message);
         }
         report.policy_failures.into_iter().for_each(|message| self.log(message));
-        report.bandwidth_failures.into_values().for_each(|message| self.log(message));
         self.logged.retain(|_, since| since.elapsed() < Duration::from_secs(60));
         converged
     }

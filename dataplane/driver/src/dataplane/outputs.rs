@@ -77,7 +77,7 @@ impl Outputs {
         }
     }
 
-    pub(super) fn publish_failures(&self, report: &Report, leases: &Leases) {
+    pub(super) fn publish_failures(&self, report: &Report, engine: &Engine, leases: &Leases) {
         self.failure.send_replace(report.failures.first().map(|first| first.message.clone()));
 
         let warnings = report.policy_failures.iter().take(POLICY_WARNINGS_MAX);
@@ -85,7 +85,7 @@ impl Outputs {
 
         let mut unlimited = Vec::new();
         for (task, lease) in &leases.held {
-            if let Some(why) = report.bandwidth_failures.get(&lease.netns) {
+            if let Some(why) = engine.limit_failures().get(&lease.netns) {
                 unlimited.push((*task, why.clone()));
             }
         }

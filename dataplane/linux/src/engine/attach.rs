@@ -50,6 +50,7 @@ impl Report {
         lease: Lease,
         before: &[Lease],
         senders: &BTreeSet<EndpointId>,
+        limit_failures: &BTreeMap<NetnsId, String>,
     ) -> Result<Lease, AttachError> {
         let endpoints = lease.interfaces.iter().map(|i| i.endpoint).collect();
         let same_netns = before.iter().filter(|old| same(old, &lease));
@@ -73,7 +74,7 @@ impl Report {
 
         // No interface is added without its limit. A running task keeps those that it has, and the
         // rounds go on reporting the failure.
-        if adds_interface && let Some(failure) = self.bandwidth_failures.get(&lease.netns) {
+        if adds_interface && let Some(failure) = limit_failures.get(&lease.netns) {
             reasons.push(failure.clone());
         }
 
@@ -239,7 +240,7 @@ impl Engine {
         let senders = self.local_senders();
         let results: Vec<_> = leases
             .into_iter()
-            .map(|lease| lease.and_then(|lease| report.result_for(lease, &before, &senders)))
+            .map(|lease| report.result_for(lease?, &before, &senders, self.limit_failures()))
             .collect();
         let failed: BTreeSet<&Path> = wanted
             .iter()

@@ -28,6 +28,12 @@ impl Engine {
         status
     }
 
+    /// Why the limits of some namespaces are not in force. A round converges despite them.
+    #[must_use]
+    pub fn limit_failures(&self) -> &BTreeMap<NetnsId, String> {
+        &self.tasks.limit_failures
+    }
+
     pub(super) fn limit_bandwidth(
         &mut self,
         full: &Desired,
@@ -38,6 +44,7 @@ impl Engine {
         let mut wanted = limits(&self.tasks.leases);
         wanted.retain(|netns, _| full.objects.contains_key(&Key::Loopback(*netns)));
         let before = std::mem::replace(&mut self.tasks.limits, wanted);
+        self.tasks.limit_failures.clear();
 
         for (&netns, task) in tasks {
             let limit = self.tasks.limits.get(&netns).copied().unwrap_or_default();
@@ -45,7 +52,7 @@ impl Engine {
             if is_same && !self.may_differ(netns, limit) {
                 let cached = self.tasks.cache.get(netns);
                 if let Some(Err(message)) = cached.and_then(|cached| cached.shaped.clone()) {
-                    report.bandwidth_failures.insert(netns, message);
+                    self.tasks.limit_failures.insert(netns, message);
                 }
                 continue;
             }
@@ -60,13 +67,11 @@ impl Engine {
                 }
                 Err(error) => {
                     let message = format!("cannot set the bandwidth limit: {error}");
-                    report.bandwidth_failures.insert(netns, message.clone());
+                    self.tasks.limit_failures.insert(netns, message.clone());
                     self.tasks.cache.mark_shaped(netns, Err(message));
                 }
             }
         }
-
-        self.tasks.limit_failures.clone_from(&report.bandwidth_failures);
     }
 
     /// Whether a namespace must be compared with its unchanged limit.

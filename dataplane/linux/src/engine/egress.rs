@@ -7,15 +7,22 @@ use std::{
 };
 
 use mesh_dataplane::{
-    Desired, Family,
-    egress::{can_hold, has_same_rules, inside, port_count, source_ports},
+    Desired, Family, Key,
+    desired::gateway_ranges,
+    egress::{can_hold, inside, usable_port_count},
 };
 use mesh_types::{
-    EndpointId, NodeNumber, ServiceId, egress::Holders, record::RecordSet, traffic::Identity,
+    EndpointId, NodeNumber, ServiceId, egress::Holders, ipv6::GATEWAY_RANGE, record::RecordSet,
+    traffic::Identity,
 };
 
 use super::{Engine, flow_scan::ports_in};
-use crate::sweep::{Sources, senders_on};
+use crate::{
+    error::OpError,
+    observe::is_ours,
+    sweep::{Sources, senders_on},
+    underlay::is_link_local,
+};
 
 impl Engine {
     /// Sets the holders of the outgoing addresses, from the next reconciliation on.
@@ -41,44 +48,53 @@ impl Engine {
         Some(holder)
     }
 
-    /// The services' addresses that a failed nft table is not known to translate as leased. The
-    /// programs then drop the packets with a reason, whereas the host would count none.
-    pub(super) fn stale_leases(&mut self) -> BTreeSet<(Identity, IpAddr)> {
-        let mut stale = BTreeSet::new();
-        let Some(ingress) = self.records.ingress() else { return stale };
-
-        for family in Family::ALL {
-            let table = self.nft.table(family);
-            if !table.has_failed() {
-                continue;
-            }
-
-            // A refused change leaves the old table, which goes on working for its own leases.
-            let known =
-                if table.is_absent() { None } else { self.progress.translated.get(&family) };
-            for (service, egress) in &ingress.egress {
-                let old = known.and_then(|leases| leases.get(service));
-                for &address in &egress.addresses {
-                    let is_served = old.is_some_and(|old| has_same_rules(old, egress, address));
-                    if Family::of(address) == family && !is_served {
-                        stale.insert((Identity::of_service(*service), address));
-                    }
-                }
-            }
-        }
-        stale
+    fn has_outgoing_addresses(&self) -> bool {
+        self.records.ingress().is_some_and(|ingress| !ingress.egress.is_empty())
     }
 
-    /// Notes the outgoing addresses for each table that a round has left as desired.
-    pub(super) fn note_translated(&mut self) {
-        let Some(ingress) = self.records.ingress() else { return };
+    /// The host's links by which a packet with an outgoing address could leave. A multipath route
+    /// names no link, so an address counts too.
+    pub(super) fn exit_links(&mut self) -> Result<BTreeSet<u32>, OpError> {
+        if !self.has_outgoing_addresses() {
+            return Ok(BTreeSet::new());
+        }
 
-        for family in Family::ALL {
-            let is_noted = self.progress.translated.get(&family) == Some(&ingress.egress);
-            if self.nft.is_set(family) && !is_noted {
-                self.progress.translated.insert(family, ingress.egress.clone());
+        let host = self.host()?;
+        let routes = host.routes.iter().filter(|route| route.is_unicast());
+        let routed = routes.filter_map(|route| Some((route.oif?, route.destination())));
+
+        let mut used = BTreeSet::new();
+        for (link, range) in routed.chain(host.addresses.iter().copied()) {
+            if !is_link_local(range.ip()) && !range.ip().is_multicast() {
+                used.insert(link);
             }
         }
+
+        let foreign = host.links.iter().filter(|link| !is_ours(link) && !link.is_loopback());
+        Ok(foreign.map(|link| link.index).filter(|index| used.contains(index)).collect())
+    }
+
+    /// Keeps the guard of the sources in place while this node could hold an address.
+    pub(super) fn guard_sources(&mut self) {
+        let Some(desired) = &self.progress.last else { return };
+        let could_hold = self.has_outgoing_addresses()
+            && ports_in(desired).any(|port| port.endpoint.is_egress_link());
+        if !could_hold {
+            self.progress.source_guard.remove();
+            return;
+        }
+
+        let mut senders = gateway_ranges(self.config.gateway_range, &self.records);
+        if desired.objects.contains_key(&Key::Nft(Family::V6)) {
+            senders.push(GATEWAY_RANGE.into());
+        }
+        self.progress.source_guard.keep(&senders);
+    }
+
+    /// Why a firewall's reload could give a packet another source than its outgoing address.
+    #[must_use]
+    pub fn source_guard_error(&self) -> Option<&OpError> {
+        self.progress.source_guard.error.as_ref()
     }
 
     /// The interfaces of this node's tasks that have an outgoing address.
@@ -97,7 +113,7 @@ impl Engine {
     pub(super) fn source_port_count(&self) -> Option<usize> {
         let (inputs, _) = self.progress.wanted.as_ref()?;
         let is_holder = self.peers.holders.nodes.values().any(|node| *node == self.config.node);
-        is_holder.then(|| port_count(&source_ports(&inputs.ports, &inputs.options)))
+        is_holder.then(|| usable_port_count(&inputs.borrowed()))
     }
 
     /// Whether this is an outgoing address, and the nft table that translates to it has failed.

@@ -41,6 +41,12 @@ impl Engine {
         if !failed || self.host.without_nat6.is_some() {
             return false;
         }
+
+        // An `nft` that refuses everything says nothing about the kernel, and may recover.
+        if probe_table_error(Family::V4, "").is_some() {
+            return false;
+        }
+
         self.host.without_nat6 = probe_table_error(Family::V6, &table6(&HostIpv6::default()));
         self.host.without_nat6.is_some()
     }

@@ -1,14 +1,12 @@
 //! What one round leaves for the next, so that the cost of a round follows the change.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
-use mesh_dataplane::{Change, Desired, Family, desired::desired};
-use mesh_types::{ServiceId, egress::Egress, record::RecordKey};
+use mesh_dataplane::{Change, Desired, desired::desired};
+use mesh_types::record::RecordKey;
 
 use super::inputs::Inputs;
+use crate::xfrm::source_guard::SourceGuard;
 
 /// Planning is incremental only from this many records on. With fewer, recomputing the whole
 /// desired state is about as fast as finding what changed.
@@ -32,8 +30,7 @@ pub(super) struct Progress {
     pub(super) settled: bool,
     /// Whether the maps have [patches](crate::withdrawals) that this round overwrites.
     pub(super) replaces_patches: bool,
-    /// The leases of outgoing addresses when each nft table was last as desired.
-    pub(super) translated: BTreeMap<Family, BTreeMap<ServiceId, Egress>>,
+    pub(super) source_guard: SourceGuard,
     /// The number of kernel objects that reconciliation has repaired so far.
     pub(super) healed: u64,
 }

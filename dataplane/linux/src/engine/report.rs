@@ -1,8 +1,6 @@
 //! The result of a round.
 
-use std::{collections::BTreeMap, io};
-
-use mesh_dataplane::NetnsId;
+use std::io;
 
 use super::Lease;
 use crate::error::Failure;
@@ -21,9 +19,6 @@ pub struct Report {
     /// affect [`Self::is_converged`]. Otherwise one service's rules could stop the node from
     /// acknowledging a revision, and so hold up other services.
     pub policy_failures: Vec<String>,
-    /// Why the bandwidth limits of some namespaces are not in force. These do not affect
-    /// [`Self::is_converged`] either.
-    pub bandwidth_failures: BTreeMap<NetnsId, String>,
     /// The attached namespaces that no longer exist. Their interfaces are gone too, and the caller
     /// should detach them.
     pub gone: Vec<Lease>,

@@ -105,9 +105,9 @@ impl Engine {
     }
 
     pub(super) fn round_now(&mut self) -> Report {
-        let stale = self.stale_leases();
+        let failed = self.nft.failed();
         let mut report = self.round_once();
-        if self.detect_missing_nat6(&report) || self.stale_leases() != stale {
+        if self.detect_missing_nat6(&report) || self.nft.failed() != failed {
             self.round_again(&mut report);
         }
         // Newly published ports are now in the BPF maps, so host processes can no longer bind them.
@@ -123,7 +123,10 @@ impl Engine {
             self.round_again(&mut report);
         }
         self.erase_orphaned_keys(&mut report);
-        self.note_translated();
+        if let Some(message) = self.nft.list_error() {
+            report.failures.push(Failure { key: None, message: message.to_owned() });
+        }
+        self.guard_sources();
         self.follow_floating_leases();
         self.sweep();
         self.maintain_throttle();
@@ -139,7 +142,6 @@ impl Engine {
         report.applied.extend(next.applied);
         report.healed += next.healed;
         report.policy_failures = next.policy_failures;
-        report.bandwidth_failures = next.bandwidth_failures;
         (report.failures, report.gone) = (next.failures, next.gone);
     }
 
@@ -167,7 +169,8 @@ impl Engine {
         self.ports.check_owners(&self.bpf, &underlay);
 
         let mut peers = self.peers.clone();
-        peers.holders.stale = self.stale_leases();
+        peers.holders.failed = self.nft.failed();
+        peers.holders.links = self.exit_links().map_err(|error| error.to_string())?;
 
         Ok(Inputs {
             node: self.config.node,

@@ -13,6 +13,7 @@
 mod holder;
 mod message;
 mod plan;
+pub(crate) mod source_guard;
 mod usage;
 
 use std::{

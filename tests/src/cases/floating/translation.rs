@@ -2,6 +2,7 @@
 //! and w1 run a task.
 
 use std::{
+    fs,
     net::{Ipv4Addr, SocketAddr, UdpSocket},
     thread,
     time::Duration,
@@ -20,9 +21,13 @@ use crate::{
     dialer::Dialer,
 };
 
-group!("translation": a_trace_ends_at_the_task, a_call_to_the_own_node_avoids_the_holder,
-    a_holder_without_its_table_says_so, no_packet_slips_through_a_flush,
-    source_ports_are_unpublished_and_watched);
+group!("translation": a_call_to_the_own_node_avoids_the_holder,
+    a_holder_without_its_table_says_so, no_old_rule_outlasts_a_refused_change,
+    no_packet_slips_through_a_flush, no_packet_slips_by_another_link_or_the_hosts_nat,
+    scattered_ports_leave_enough_source_ports, source_ports_are_unpublished_and_watched,
+    the_hosts_early_rules_stop_no_packet, a_failed_listing_ends_no_connection,
+    the_next_daemon_removes_the_guard;
+    tunnel: a_trace_ends_at_the_task);
 
 fn label(c: &Cluster) -> Result<String> {
     Ok(format!("mesh.egress={}", c.lab.node("m1")?.address))
@@ -53,6 +58,24 @@ fn wait_translated(c: &Cluster) -> Result<()> {
         connection.receives(&[b'x'; 8000], SOON)?;
     }
     Ok(())
+}
+
+fn wait_dropped(c: &Cluster) -> Result<()> {
+    for node in ["m1", "w1"] {
+        let dialer = to_partner(c, node)?;
+        let dropped = c.counter("m1", "egress_no_holder")?;
+        eventually("a drop with a reason", SOON, || {
+            ensure!(dialer.connect().is_err(), "the partner answers");
+            ensure!(c.counter("m1", "egress_no_holder")? > dropped, "none is counted");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+fn break_nft<'a>(c: &'a Cluster, node: &'static str) -> Result<Repair<'a>> {
+    sh(c, node, "mount --bind /bin/false $(command -v nft)")?;
+    Ok(Repair(c, node, "umount -l $(command -v nft)".into()))
 }
 
 /// Has the partner discard the datagrams to port 9, and count those that meet a condition.
@@ -104,15 +127,7 @@ fn a_holder_without_its_table_says_so(c: &Cluster) -> Result<()> {
     let hide = "nft=$(command -v nft); exec 3<$nft; mount --bind /bin/false $nft";
     sh(c, "m1", &format!("{hide}; /proc/self/fd/3 flush ruleset"))?;
 
-    for node in ["m1", "w1"] {
-        let dialer = to_partner(c, node)?;
-        let dropped = c.counter("m1", "egress_no_holder")?;
-        eventually("a drop with a reason", SOON, || {
-            ensure!(dialer.connect().is_err(), "the partner answers");
-            ensure!(c.counter("m1", "egress_no_holder")? > dropped, "none is counted");
-            Ok(())
-        })?;
-    }
+    wait_dropped(c)?;
 
     let options = format!("--name late --constraint node.hostname==m1 --label {}", label(c)?);
     c.create(&Vec::from_iter(options.split(' ')), &["sleep", "infinity"])?;
@@ -128,10 +143,124 @@ fn a_holder_without_its_table_says_so(c: &Cluster) -> Result<()> {
     wait_translated(c)
 }
 
+fn no_old_rule_outlasts_a_refused_change(c: &Cluster) -> Result<()> {
+    start(c, "-p 8080:80")?;
+
+    // The old rules would go on using the new port as a source port.
+    let repair = break_nft(c, "m1")?;
+    c.create(&["--name", "late", "-p", "40000:7/udp"], &["sleep", "infinity"])?;
+    wait_dropped(c)?;
+    wait_status(c, "nft")?;
+    drop(repair);
+    wait_translated(c)?;
+
+    let _repair = break_nft(c, "w1")?;
+    meshctl(c, "service update --detach --label-rm mesh.egress --update-delay 1h billing")?;
+    let own = c.lab.node("w1")?.address;
+    eventually("the task to leave with its node's address", SOON, || {
+        let connection = to_partner(c, "w1")?.connect()?;
+        ensure!(connection.seen == own, "{connection:?}");
+        Ok(())
+    })
+}
+
+fn a_failed_listing_ends_no_connection(c: &Cluster) -> Result<()> {
+    start(c, "")?;
+
+    let _repair = Repair(c, "m1", "umount -l $(command -v nft); nft delete table ip other".into());
+    let hide = "nft=$(command -v nft); exec 3<$nft; mount --bind /bin/false $nft";
+    sh(c, "m1", &format!("{hide}; /proc/self/fd/3 add table ip other"))?;
+
+    wait_status(c, "cannot check the nft table")?;
+    wait_translated(c)
+}
+
+fn the_hosts_early_rules_stop_no_packet(c: &Cluster) -> Result<()> {
+    let table = "table ip early {
+        chain hardening {
+            type filter hook prerouting priority mangle
+            meta pkttype broadcast drop
+        }
+        chain sources {
+            type nat hook postrouting priority 0
+            tcp dport 7 masquerade
+        }
+    }";
+    c.on("m1", &["nft", table])?.ok()?;
+    let _table = Repair(c, "m1", "nft delete table ip early".into());
+
+    start(c, "")
+}
+
+fn the_next_daemon_removes_the_guard(c: &Cluster) -> Result<()> {
+    let has_guard = || Ok::<_, anyhow::Error>(sh(c, "w1", "ip xfrm policy")?.contains("0x1060"));
+    let label = format!("mesh.egress={}", c.lab.node("w1")?.address);
+    meshctl(c, &format!("node update --label-add {label} w1"))?;
+    c.service(&format!("--name billing --label {label} --constraint node.hostname==m1"), WHOAMI)?;
+    c.wait_running("billing", 1)?;
+    ensure!(has_guard()?, "the holder has no XFRM policy");
+
+    // Without its records, the next daemon never learns of the service.
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    fs::remove_file(c.lab.places().state_dir("w1").join("records.msgpack"))?;
+    meshctl(c, "service rm billing")?;
+    c.lab.start("w1")?;
+
+    eventually("the policies to go", SOON, || {
+        ensure!(!has_guard()?, "they are there");
+        Ok(())
+    })
+}
+
 fn no_packet_slips_through_a_flush(c: &Cluster) -> Result<()> {
     start(c, "")?;
-    let senders = [to_partner(c, "m1")?, to_partner(c, "w1")?];
     let _partner = count_datagrams(c, &format!("ip saddr != {}", c.lab.node("m1")?.address))?;
+
+    send_during_reloads(c, CLIENT, "")?;
+    none_was_counted(c)
+}
+
+/// The link has no address, so it serves no published port.
+fn no_packet_slips_by_another_link_or_the_hosts_nat(c: &Cluster) -> Result<()> {
+    let to = Ipv4Addr::new(198, 18, 7, 7);
+    let _link = Repair(c, "m1", "ip link del side0".into());
+    let link = format!(
+        "ip link add side0 arp off up type veth peer side1 && ip link set side1 up &&
+        ip route add {to} dev side0"
+    );
+    sh(c, "m1", &link)?;
+    start(c, "")?;
+
+    // The reloads spare this family.
+    let table = format!(
+        "table netdev side {{
+            chain sources {{
+                type filter hook ingress device side1 priority 0;
+                ip daddr {to} ip saddr {{ 10.0.0.0/24, 198.18.0.1 }} counter drop
+                ip daddr {to} counter accept
+            }}
+        }}"
+    );
+    c.on("m1", &["nft", &table])?.ok()?;
+    let _table = Repair(c, "m1", "nft delete table netdev side".into());
+
+    let nat = "table ip slow {
+        chain sources { type nat hook postrouting priority 100; udp dport 9 snat to 198.18.0.1; }
+    }";
+    for firewall in ["", nat] {
+        send_during_reloads(c, to, firewall)?;
+        wait_translated(c)?;
+    }
+
+    let listed = sh(c, "m1", "nft list table netdev side")?;
+    ensure!(listed.contains("bytes 0 drop"), "a datagram had a wrong source: {listed}");
+    ensure!(!listed.contains("bytes 0 accept"), "no datagram took the link: {listed}");
+    Ok(())
+}
+
+/// Has both tasks open flows while the holder's rules are replaced by `firewall` again and again.
+fn send_during_reloads(c: &Cluster, to: Ipv4Addr, firewall: &str) -> Result<()> {
+    let senders = [to_partner(c, "m1")?, to_partner(c, "w1")?];
 
     // A slow firewall keeps each packet for long between its admission and its translation.
     let ours = sh(c, "m1", "nft list table ip mesh")?;
@@ -144,16 +273,18 @@ fn no_packet_slips_through_a_flush(c: &Cluster) -> Result<()> {
             chain forward {{ type filter hook forward priority 0; {jumps} }}
         }}"
     );
-    let reload = format!("for i in $(seq 30); do nft flush ruleset; nft '{rules}'; done");
+    let flush = format!("nft 'flush ruleset ip; flush ruleset inet; {firewall}'");
+    let reload = format!("for i in $(seq 30); do {flush}; nft '{rules}'; done");
 
     c.lab.end_daemon("m1", DaemonSignal::Kill)?;
     for sender in senders {
         let bind = || Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?);
-        let socket = Lab::inside_netns(&sender.from, bind)?;
+        let lasting = Lab::inside_netns(&sender.from, bind)?;
 
         let mut reloads = c.lab.exec("m1", &["sh", "-ec", reload.as_str()]).spawn()?;
         while reloads.try_wait()?.is_none() {
-            socket.send_to(b"x", (CLIENT, 9))?;
+            lasting.send_to(b"x", (to, 9))?;
+            Lab::inside_netns(&sender.from, bind)?.send_to(b"x", (to, 9))?;
             thread::sleep(Duration::from_millis(1));
         }
         ensure!(reloads.wait()?.success(), "the rules were refused");
@@ -162,7 +293,7 @@ fn no_packet_slips_through_a_flush(c: &Cluster) -> Result<()> {
     sh(c, "m1", "nft delete table ip slow")?;
     c.lab.start("m1")?;
     c.wait_node("m1", "w1", "Ready")?;
-    none_was_counted(c)
+    Ok(())
 }
 
 fn source_ports_are_unpublished_and_watched(c: &Cluster) -> Result<()> {
@@ -178,4 +309,23 @@ fn source_ports_are_unpublished_and_watched(c: &Cluster) -> Result<()> {
 
     none_was_counted(c)?;
     wait_status(c, "run short of source ports")
+}
+
+fn scattered_ports_leave_enough_source_ports(c: &Cluster) -> Result<()> {
+    let ports = (1111..65_535).step_by(100).map(|port| format!("-p {port}:7/udp"));
+    start(c, &Vec::from_iter(ports).join(" "))?;
+    let _partner = count_datagrams(c, "")?;
+
+    Lab::inside_netns(&to_partner(c, "m1")?.from, || {
+        for port in 2000..8000 {
+            UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?.send_to(b"x", (CLIENT, 9))?;
+        }
+        Ok(())
+    })?;
+
+    eventually("each datagram to arrive", SOON, || {
+        let listed = sh(c, "client", "nft list table ip partner")?;
+        ensure!(listed.contains("packets 6000 "), "{listed}");
+        Ok(())
+    })
 }

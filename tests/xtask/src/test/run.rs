@@ -450,7 +450,7 @@ impl<'a> Run<'a> {
 
 /// The number of cases for IPVS clusters whose name contains `filter`.
 fn ipvs_cases(labs: &Labs, filter: &str) -> usize {
-    let cases = labs.cases.iter().filter(|case| case.starts_with(vm::IPVS_PLAN));
+    let cases = labs.cases.iter().filter(|case| vm::is_needed_by(case));
     cases.filter(|case| case.contains(filter)).count()
 }
 
