@@ -103,6 +103,29 @@ fn a_drained_node_holds_an_address_only_as_the_last_resort() {
 }
 
 #[test]
+fn a_node_that_nobody_hears_leaves_an_outgoing_address_to_the_other() {
+    for (mute, sound) in [(1, 2), (2, 1)] {
+        let mut link = Link::new([1, 2], 1);
+        for node in [1, 2] {
+            link.change(node, |host| host.is_sticky = true);
+        }
+        link.run(20_000);
+
+        // The probes take longer than the election.
+        link.cuts.insert((mute, sound));
+        link.run(1000);
+        link.suspect(mute);
+        link.change(mute, |host| host.handicaps.cut_off = true);
+        link.run(4000);
+
+        let moves = link.moves;
+        link.run(20_000);
+        assert_eq!((link.holder(), link.moves), (sound, moves));
+        assert!(link.host(mute).kernel.is_empty());
+    }
+}
+
+#[test]
 fn an_obstructed_node_yields_except_to_a_drained_one() {
     let mut link = Link::new([1, 2], 4);
     link.run(20_000);

@@ -445,6 +445,18 @@ impl Entry {
         }
     }
 
+    /// That holder, with the cost that this node compares with its own.
+    ///
+    /// A holder that hears no node on the link, but reaches others, is not deaf. If this node
+    /// reaches none, its own frames are lost, and no other node could send through it.
+    fn rival(&self, now: Duration) -> Option<(Cost, Mac)> {
+        let (mut cost, mac) = self.holder(now)?;
+        if self.is_sticky && self.handicaps.cut_off && !cost.handicaps.cut_off {
+            cost.handicaps.alone = false;
+        }
+        Some((cost, mac))
+    }
+
     fn beats(&self, one: (Cost, Mac), other: (Cost, Mac)) -> bool {
         let by_rank = || rank(self.address, one.1).cmp(&rank(self.address, other.1));
         one.0.cmp(&other.0).then_with(by_rank).is_lt()
@@ -463,7 +475,7 @@ impl Entry {
     pub(super) fn tick(&mut self, now: Duration, bid: Bid, segment: &mut Segment) -> Vec<Message> {
         self.due = next_beat(now);
         let mut messages = Vec::from_iter(self.take_reply(now, bid, segment).map(Message::Bid));
-        let holder = self.holder(now);
+        let holder = self.rival(now);
 
         match &self.state {
             _ if self.is_outdated() => self.state = State::Standby(Campaign::default()),
@@ -568,7 +580,7 @@ impl Entry {
             _ => return Some((rounds, ASKS)),
         }
 
-        let (cost @ Cost { handicaps, .. }, _) = self.holder(now)?;
+        let (cost @ Cost { handicaps, .. }, _) = self.rival(now)?;
         if own >= cost || (own.handicaps == handicaps && now < self.settled_at) {
             return None;
         }

@@ -79,6 +79,7 @@ pub(super) struct Host {
     pub(super) lease: Option<Lease>,
     pub(super) is_unmanaged: bool,
     pub(super) is_obstructed: bool,
+    pub(super) is_sticky: bool,
     /// How far its clock is ahead.
     clock: Duration,
     /// When its daemon is due by that clock. `None` if that may have changed.
@@ -187,6 +188,7 @@ impl Link {
                 );
                 election.set_revision(lease.revision, !host.is_unmanaged);
                 election.set_fitness(2, |_| host.handicaps);
+                election.set_sticky(|_| host.is_sticky);
             }
             Daemon::Old(election) => {
                 election.set_sites(now, &sites.collect(), is_assigned);
