@@ -270,10 +270,11 @@ fn an_update_waits_for_a_stopped_holder(c: &Cluster) -> Result<()> {
         Ok(())
     });
     let echoed = open.iter().try_for_each(Connection::echo);
+    let warned = wait_status(c, &format!("stays on node {stopped}"));
 
     c.lab.start(&stopped)?;
     meshctl(c, "node update --availability active m1")?;
-    waited.and(echoed)?;
+    waited.and(echoed).and(warned)?;
 
     c.wait_replaced("billing", 2, &old, SOON)?;
     for dialer in dialers(c, "billing", "w3")? {

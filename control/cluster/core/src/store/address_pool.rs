@@ -77,8 +77,15 @@ impl Store {
                 && self.outgoing_obstacle(&pool, address).is_some()
                 && let Some(service) = services.first()
             {
+                let verb = if pool.is_routed(address) {
+                    "routes"
+                } else if pool.contains(address) {
+                    "adds"
+                } else {
+                    "removes"
+                };
                 return Err(invalid(format!(
-                    "it adds, removes or routes {address}, the outgoing address of service \
+                    "it {verb} {address}, the outgoing address of service \
                      {service}: leave that as it is, or change the service first"
                 )));
             }

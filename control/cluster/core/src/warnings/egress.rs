@@ -33,6 +33,7 @@ pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
     for &address in egress.addresses.difference(&service.floating) {
         found.extend(problem(store, address, is_due));
     }
+    found.extend(egress.addresses.iter().filter_map(|address| silent_holder(store, *address)));
     found.extend(store.range_inside(&service.spec, egress, None));
     found.extend(older_tasks(store, service));
     found.extend(silent_senders(store, service));
@@ -53,6 +54,18 @@ fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<String> {
             owner.name()
         )),
     }
+}
+
+/// Its kernel keeps a floating address, so no other node can take over.
+fn silent_holder(store: &Store, address: IpAddr) -> Option<String> {
+    let holder = store.address_holders(address).find(|node| !node.is_reporting())?;
+
+    Some(format!(
+        "its outgoing address {address} stays on node {}, whose daemon is silent, so no connection \
+         gets out once a firewall's reload has removed mesh's rules there; start or reconnect \
+         meshd there, or switch that machine off. {MANUAL}",
+        holder.name()
+    ))
 }
 
 fn old_nodes(store: &Store) -> Option<String> {
