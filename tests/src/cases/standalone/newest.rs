@@ -63,7 +63,7 @@ fn an_upgrade_leaves_buildx_as_it_was(n: &Node<'_>) -> Result<()> {
     // A new node can refuse the route too.
     lab.replace_daemon(NODE, &current, &["--buildkit=off"])?;
     n.prints(
-        &format!("{prelude}; docker buildx inspect | grep Driver:"),
+        &format!("export HOME=$PWD; {prelude}; docker buildx inspect | grep Driver:"),
         "Driver: docker-container",
     )?;
 
