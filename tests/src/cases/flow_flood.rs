@@ -20,7 +20,6 @@ use super::{
 };
 use crate::cluster::{Cluster, SOON, eventually};
 
-// The kernel remembers for minutes that tasks have held much, so the host floods first.
 group!("flow_flood": a_neighbour_keeps_room_and_the_entries_go_with_the_task,
     no_task_pays_for_a_flood_of_the_host, flooding_replicas_spare_a_busy_neighbour,
     a_flood_of_datagrams_leaves_room_in_conntrack, conntrack_is_shared_without_a_daemon,

@@ -30,11 +30,11 @@ pub(super) const LEVELS: [Level; 3] = [
     Level { ceiling: 97, total: 70, own: 1 },
 ];
 
-/// No level applies unless the tasks together hold so many percent. Otherwise the host fills the
-/// table, and would only take the room that the tasks give up.
-const ALL_TASKS: usize = 40;
-/// This set has the key 0 while they do.
-const CROWDED: &str = "crowded";
+/// No level applies while the host's own flows hold so many percent and more of them come, because
+/// they would only take the room that the tasks give up.
+const HOST_FLOOD: usize = 50;
+/// This set has the key 0 during such a flood.
+const HOST_FLOODS: &str = "host_floods";
 
 /// This set has one element at most, which matches every first packet.
 pub(super) const CONFIRMED: &str = "confirmed";
@@ -69,7 +69,7 @@ impl Samples {
     pub(super) fn new(capacity: usize, timeouts: ClosedTimeouts) -> Self {
         let mut samples = Self { sets: Vec::new(), chains: Vec::new(), capacity };
         samples.add_set(CONFIRMED, "type ct_dir; flags timeout;".to_owned());
-        samples.add_set(CROWDED, numbers("flags dynamic,timeout; timeout 3m;"));
+        samples.add_set(HOST_FLOODS, numbers("flags dynamic,timeout; timeout 5s;"));
 
         for (index, level) in LEVELS.into_iter().enumerate() {
             samples.add_verdict(index);
@@ -103,7 +103,7 @@ impl Samples {
         let large = self.add_links("large", index, Some("3m"));
         let mut rules = vec![
             format!("iifname != {large} return"),
-            format!("{} != @{CROWDED} return", constant(0)),
+            format!("{} @{HOST_FLOODS} return", constant(0)),
             format!("ct direction @{CONFIRMED} goto short{index}"),
             format!("{} @open_marks goto short{index}", constant(level.total)),
         ];
@@ -136,9 +136,9 @@ impl Samples {
 
         // No mark has the key 0.
         let key = constant(0);
-        let limit = format!("ct count over {}", self.count_for(ALL_TASKS, stride));
-        let is_crowded = format!("iifname {TASK_LINKS} add {counts} {{ {key} {limit} }}");
-        rules.push(format!("{is_crowded} update @{CROWDED} {{ {key} }}"));
+        let limit = format!("ct count over {}", self.count_for(HOST_FLOOD, stride));
+        let is_flood = format!("iifname != {TASK_LINKS} add {counts} {{ {key} {limit} }}");
+        rules.push(format!("{is_flood} update @{HOST_FLOODS} {{ {key} }}"));
 
         let check_stride = (self.capacity / CHECKS).max(2);
         let mut opening = vec![format!("numgen inc mod {stride} 0 goto open")];
@@ -209,14 +209,14 @@ impl Samples {
             }
         }
 
-        let limit = self.rate_for(ALL_TASKS, seconds, stride);
-        let of_tasks = format!("meter_tasks_{flag}");
+        let limit = self.rate_for(HOST_FLOOD, seconds, stride);
+        let of_host = format!("meter_host_{flag}");
         for (direction, link) in SENDER_LINKS {
-            rules.push(format!("ct direction {direction} {link} {TASK_LINKS} goto {of_tasks}"));
+            rules.push(format!("ct direction {direction} {link} != {TASK_LINKS} goto {of_host}"));
         }
 
-        let is_crowded = format!("{limit} update @{CROWDED} {{ {} }}", constant(0));
-        self.chains.push((of_tasks, vec![is_crowded]));
+        let note_flood = format!("{limit} update @{HOST_FLOODS} {{ {} }}", constant(0));
+        self.chains.push((of_host, vec![note_flood]));
         self.chains.push((format!("meter_{flag}"), rules));
     }
 
