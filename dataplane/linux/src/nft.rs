@@ -220,11 +220,12 @@ impl Nft {
         result?;
 
         if let Some(body) = body {
+            // The table works even if it cannot be listed. It is set again once that succeeds.
             let generation = self.generation();
-            if let Some(listing) = self.list()? {
-                self.set = Some((body.to_owned(), listing));
-                self.verified_at = generation;
-            }
+            self.set = Some((body.to_owned(), String::new()));
+
+            self.set = self.list()?.map(|listing| (body.to_owned(), listing));
+            self.verified_at = generation;
         }
         Ok(())
     }
