@@ -18,7 +18,8 @@ use crate::cluster::{Cluster, CommandResult, SOON, Task, eventually, run};
 group!("images": the_stock_cli_handles_images, unused_images_are_collected,
     a_private_registry_requires_a_login, a_registrys_certificate_is_verified,
     a_node_recovers_from_a_crash_during_a_pull, an_image_removed_while_its_task_starts_comes_back,
-    a_task_waits_for_a_node_of_its_platform, a_shared_image_needs_no_registry);
+    a_task_waits_for_a_node_of_its_platform, a_shared_image_needs_no_registry,
+    a_build_that_was_not_shared_gets_a_warning);
 
 fn ids(c: &Cluster, node: &str, name: &str) -> Result<String> {
     c.docker(node, &format!("image ls --quiet {name}"))?.ok()
@@ -401,6 +402,32 @@ fn a_task_waits_for_a_node_of_its_platform(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
+fn a_build_that_was_not_shared_gets_a_warning(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    c.docker("m1", "create --name mould --network none busybox true")?.ok()?;
+    let build = |number: u8| {
+        c.client("docker", "m1", &["commit", "-c", &format!("ENV N={number}"), "mould", "app"])?
+            .ok()
+    };
+    let warns = |service: &str| -> Result<bool> {
+        let created =
+            c.docker("m1", &format!("service create -d --name {service} --replicas 0 app"))?;
+        ensure!(created.status == 0, "{created:?}");
+        Ok(created.stderr.contains("meshctl image share app"))
+    };
+
+    build(1)?;
+    c.meshctl("m1", "image share app")?.ok()?;
+    ensure!(!warns("current")?, "the shared image is the newest");
+
+    build(2)?;
+    ensure!(warns("outdated")?, "nothing says that the service gets the earlier build");
+
+    c.meshctl("m1", "service rm current outdated")?.ok()?;
+    c.meshctl("m1", "image unshare app")?.ok()?;
+    c.docker("m1", "rm mould")?.ok().map(drop)
+}
+
 fn a_shared_image_needs_no_registry(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     c.docker("w1", "create --name mould --network none --stop-signal KILL busybox sleep 1d")?
@@ -440,6 +467,7 @@ fn a_shared_image_needs_no_registry(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service rollback -d own")?.ok()?;
     all_run("1")?;
     c.meshctl("m1", "image unshare own")?.refused(&["in use"])?;
+
     c.meshctl("m1", "service create -d --name idle --replicas 0 own")?.ok()?;
     c.meshctl("m1", "service rm own")?.ok()?;
     eventually("a worker to keep the image of a service without tasks", SOON, || {

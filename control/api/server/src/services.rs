@@ -252,6 +252,7 @@ pub(super) async fn create(
     extra.extend(held_ports::query_warnings(&node_api, id).await);
     extra.extend(standing_warnings(&node_api, id, &[]));
     extra.extend(imported);
+    extra.extend(shared_images::unshared_build(&node_api, id));
 
     response["ID"] = json!(id.to_string());
     response["Warnings"] = json!(warnings(outcome, extra));
@@ -358,7 +359,9 @@ pub(super) async fn update(
         let hidden = read(&node_api, |store| {
             shared_images::hidden_releases(store, store.services.get(&id)?)
         });
-        extra.extend(hidden.ok().flatten());
+        if let Ok(Some(hidden)) = hidden {
+            extra.push(shared_images::unshared_build(&node_api, id).unwrap_or(hidden));
+        }
     }
     let current = standing_warnings(&node_api, id, &joined);
     extra.extend(current.into_iter().filter(|warning| !known.contains(warning)));

@@ -13,7 +13,7 @@ use mesh_control::{
     store::Store,
 };
 use mesh_image::{Credentials, Digest, Reference};
-use mesh_types::spec::TaskSpec;
+use mesh_types::{ServiceId, spec::TaskSpec};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -115,9 +115,30 @@ pub(super) fn hidden_releases(store: &Store, service: &Service) -> Option<String
         return None;
     }
 
-    let tag = spec.task.image.parse::<Reference>().ok()?.tagged()?;
-    let shared = lookup(store, &tag)?;
-    shared.is_used_by(&spec.task).then(|| api::SharedImage::notice(&shared.name))
+    used_by(store, &spec.task).map(|shared| api::SharedImage::notice(&shared.name))
+}
+
+/// Warns if a service runs an image that this node has shared, and the node has since given the name
+/// to another one, as by a new build.
+pub(super) fn unshared_build(node_api: &Shared, service: ServiceId) -> Option<String> {
+    let used = |store: &Store| used_by(store, &store.services.get(&service)?.spec.task).cloned();
+    let SharedImage { name, image, node, .. } = read(node_api, used).ok()??;
+
+    let own = node_api.images().find(&name)?;
+    if manager(node_api) != Some(node) || own.id.to_string() == image.id {
+        return None;
+    }
+
+    Some(format!(
+        "the service runs {name} as it was shared, but this node has another image of that name by \
+         now: to use that one, run `meshctl image share {name}`, and deploy again"
+    ))
+}
+
+/// The image that is shared under a task's tag, if the task runs that one.
+fn used_by<'a>(store: &'a Store, task: &TaskSpec) -> Option<&'a SharedImage> {
+    let tag = task.image.parse::<Reference>().ok()?.tagged()?;
+    lookup(store, &tag).filter(|shared| shared.is_used_by(task))
 }
 
 /// Whether a task runs a shared image under `tag`, which has no digest.

@@ -23,7 +23,10 @@ pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platf
     match client.get::<Value>(&path).await {
         Ok(distribution) => {
             if distribution["Shared"] == true && !image.contains('@') {
-                note(format!("Note: {}", SharedImage::notice(image)));
+                let notice = SharedImage::notice(image);
+                note(format!(
+                    "Note: {notice}. For a new build, run `meshctl image share {image}` again"
+                ));
             }
 
             let digest = distribution["Descriptor"]["digest"].as_str().unwrap_or_default();

@@ -69,7 +69,10 @@ struct Refusal {
 impl From<Refusal> for ApiError {
     fn from(Refusal { code, error_description }: Refusal) -> Self {
         let detail = error_description.map(|text| format!(" ({text})")).unwrap_or_default();
-        let message = format!("the login provider refused: {code}{detail}");
+        let mut message = format!("the login provider refused: {code}{detail}");
+        if code == "invalid_client" {
+            message += "; check --client-id and --client-secret-file of `user provider set`";
+        }
         Self::new(StatusCode::UNAUTHORIZED, message.replace(char::is_control, " "))
     }
 }
