@@ -57,8 +57,8 @@ impl NftTables {
         Family::ALL.into_iter().filter(|family| self.table(*family).has_failed).collect()
     }
 
-    /// Like [`Nft::observe`], but the round goes on if `nft` cannot list the table. One that we have
-    /// set then counts as unchanged, because a failed attempt to set it would end connections.
+    /// Like [`Nft::observe`], but the round goes on if `nft` cannot list the table. One that we
+    /// have set then counts as unchanged, because a failed attempt to set it would end connections.
     pub(crate) fn observe(&mut self, family: Family) -> Option<String> {
         let table = self.table(family);
         table.list_error = None;

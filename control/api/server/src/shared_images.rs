@@ -118,8 +118,8 @@ pub(super) fn hidden_releases(store: &Store, service: &Service) -> Option<String
     used_by(store, &spec.task).map(|shared| api::SharedImage::notice(&shared.name))
 }
 
-/// Warns if a service runs an image that this node has shared, and the node has since given the name
-/// to another one, as by a new build.
+/// Warns if a service runs an image that this node has shared, and the node has since given the
+/// name to another one, as by a new build.
 pub(super) fn unshared_build(node_api: &Shared, service: ServiceId) -> Option<String> {
     let used = |store: &Store| used_by(store, &store.services.get(&service)?.spec.task).cloned();
     let SharedImage { name, image, node, .. } = read(node_api, used).ok()??;

@@ -1,4 +1,4 @@
-//! The faults in which something waits: readers that have paused or queue, and a disk that has stalled.
+//! The faults in which something waits: paused or queuing readers, and a stalled disk.
 
 use std::{any::Any, cell::RefCell, collections::BTreeMap};
 
