@@ -180,7 +180,8 @@ pub(crate) fn ipvs_clusters(patterns: &[&str], binaries: &Path, notes: &mut Note
         lab::Cases::chosen(filters, Some(binaries))?
             .with_context(|| format!("no lab case matches {filters:?}"))
     };
-    let (essential, all) = (chosen(IPVS_ESSENTIAL)?, chosen(LAB_PLANS)?);
+    let essential = chosen(IPVS_ESSENTIAL)?;
+    let all = chosen(LAB_PLANS)?;
     let guests: Vec<Boot<'_>> =
         vec![Box::new(|| essential.run(&dir, &oldest)), Box::new(|| all.run(&dir, &newest))];
     all_at_once(guests, notes)
