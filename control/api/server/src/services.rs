@@ -289,7 +289,7 @@ pub(super) async fn update(
     }
     let mut still_pinned = None;
     let mut dropped_canary = None;
-    let (id, before, restricted, enforced, joined, command) = read(&node_api, |store| {
+    let (id, before, enforced, joined, command) = read(&node_api, |store| {
         let service = find::service(store, &id)?;
         access.check_service(service)?;
         let id = service.id;
@@ -315,9 +315,8 @@ pub(super) async fn update(
             }
         };
         let joined = Vec::from_iter(service.spec.networks.iter().map(|it| it.network));
-        let (restricted, enforced) =
-            (bindings::restricted(service), enforced_directions(store, service));
-        Ok::<_, ApiError>((id, service.clone(), restricted, enforced, joined, command))
+        let enforced = enforced_directions(store, service);
+        Ok::<_, ApiError>((id, service.clone(), enforced, joined, command))
     })??;
 
     let written = match &command {
@@ -335,7 +334,7 @@ pub(super) async fn update(
         let opened = policy::of_change(store, &before, current, &enforced);
         let has_other_ports =
             current.ports != before.ports || current.bindings() != before.bindings();
-        Some((has_other_ports, bindings::widened(&restricted, current), opened))
+        Some((has_other_ports, bindings::widened(&before, current), opened))
     });
     let (has_other_ports, widened, opened) = updated.ok().flatten().unwrap_or_default();
     let mut extra = Vec::from_iter(widened.into_iter().chain(opened).chain(still_pinned));

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use mesh_control::{model::Service, warnings::listed};
 use mesh_types::{
     binding::{BINDINGS_LABEL, Bindings},
+    floating::ADDRESS_LABEL,
     spec::PortSpec,
 };
 
@@ -19,7 +20,7 @@ pub(super) fn for_port(bindings: &Bindings, port: PortSpec) -> Vec<String> {
 }
 
 /// The ports of a service that are published only on certain addresses or interfaces.
-pub(crate) fn restricted(service: &Service) -> Vec<PortSpec> {
+fn restricted(service: &Service) -> Vec<PortSpec> {
     let bindings = service.bindings();
     ports(service).filter(|port| bindings.of(*port).next().is_some()).collect()
 }
@@ -31,8 +32,10 @@ fn ports(service: &Service) -> impl Iterator<Item = PortSpec> {
 /// Warns about ports that were [`restricted`] to some addresses before an update and are now
 /// published on all. This can happen by accident: Docker's CLI silently drops the label
 /// `mesh.publish-on` when it deploys a stack file that has addresses in `ports`.
-pub(crate) fn widened(before: &[PortSpec], service: &Service) -> Option<String> {
+pub(crate) fn widened(former: &Service, service: &Service) -> Option<String> {
+    let before = restricted(former);
     let bindings = service.bindings();
+
     // Match old and new ports by their published number, which is what clients connect to, even if
     // the target port has changed.
     let key = |port: &PortSpec| match port.published {
@@ -49,17 +52,22 @@ pub(crate) fn widened(before: &[PortSpec], service: &Service) -> Option<String> 
         bindings.of(*port).next().is_none()
             && before.iter().any(|old| key(old) == key(port) || is_renumbered(old, port))
     };
+
     let name = |port: PortSpec| match port.published {
         0 => format!("{}/{}", port.target, port.protocol),
         published => format!("{published}:{}/{}", port.target, port.protocol),
     };
     let widened: Vec<String> = ports(service).filter(is_widened).map(name).collect();
-    (!widened.is_empty()).then(|| {
-        format!(
-            "service {} now publishes {} on all addresses: if that is not intended, set the label \
-             {BINDINGS_LABEL} again",
-            service.spec.name,
-            listed(&widened)
-        )
-    })
+    if widened.is_empty() {
+        return None;
+    }
+
+    // A floating address restricts all of a service's ports.
+    let label = if former.floating.is_empty() { BINDINGS_LABEL } else { ADDRESS_LABEL };
+    Some(format!(
+        "service {} now publishes {} on all addresses: if that is not intended, set the label \
+         {label} again",
+        service.spec.name,
+        listed(&widened)
+    ))
 }
