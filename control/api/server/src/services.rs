@@ -92,9 +92,11 @@ pub(super) async fn inspect(
         let reason =
             service.update_failure().map(|why| if is_shown { why } else { redact::HIDDEN });
 
-        let service =
+        let mut inspected = api::InspectedService::default();
+        inspected.service =
             for_client(redact::service(&access, store, service, defaults, false), &headers);
-        Ok(Json(api::InspectedService { service, failed_update: reason.map(str::to_owned) }))
+        inspected.failed_update = reason.map(str::to_owned);
+        Ok(Json(inspected))
     })?
 }
 

@@ -10,6 +10,7 @@ use crate::UncountedNode;
 /// The whole response.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
 pub struct OutcomesReport {
     /// The connections, and the canary.
     #[serde(flatten)]
@@ -21,6 +22,7 @@ pub struct OutcomesReport {
 /// The answers of a service. Nodes of release 0.4 count none.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
 pub struct ServiceAnswers {
     /// Those of each backend, by its id.
     pub backends: BTreeMap<String, Answers>,
@@ -33,6 +35,7 @@ pub struct ServiceAnswers {
 /// What became of the first request of each TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
 pub struct Answers {
     /// The connections that carried a request.
     pub requests: u64,

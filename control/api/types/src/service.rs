@@ -52,6 +52,7 @@ pub struct Service {
 /// The whole response to `GET /services/{id}`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
 pub struct InspectedService {
     /// What the list of services has too.
     #[serde(flatten)]

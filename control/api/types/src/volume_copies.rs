@@ -9,6 +9,7 @@ use crate::{Map, UncountedNode};
 /// `GET /mesh/volumes[?node=NODE]`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
 pub struct VolumeCopies {
     /// The volumes that the nodes report, and all that the managers have recorded.
     pub copies: Vec<VolumeCopy>,
@@ -19,6 +20,7 @@ pub struct VolumeCopies {
 /// One node's copy of a volume, or of a host path that services write to.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
 pub struct VolumeCopy {
     /// The volume's name, or the absolute path.
     pub name: String,
@@ -46,6 +48,7 @@ pub struct VolumeCopy {
 /// `POST /mesh/volume/{name}/use`, which answers with lines of [`VolumeProgress`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct VolumeUse {
     /// The node with the chosen copy.
     pub node: String,
@@ -56,6 +59,7 @@ pub struct VolumeUse {
 /// `POST /mesh/volume/{name}/move`, which answers with lines of [`VolumeProgress`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct VolumeMove {
     /// The target. If it is empty, the manager picks a suitable node.
     pub node: String,
@@ -73,6 +77,7 @@ pub struct VolumeMove {
 /// either was cut off.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
 pub struct VolumeProgress {
     /// The current step, such as `waiting for db.1 to stop`.
     pub status: String,
@@ -91,6 +96,7 @@ pub struct VolumeProgress {
 /// What a move, a choice or a restore has done.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
 pub struct VolumeResult {
     /// The volume, and those that had to go with it.
     pub volumes: Vec<String>,
@@ -106,9 +112,18 @@ pub struct VolumeResult {
     pub warnings: Vec<String>,
 }
 
+impl VolumeResult {
+    /// The result for volumes that are now on `node`.
+    #[must_use]
+    pub fn new(volumes: Vec<String>, node: String) -> Self {
+        Self { volumes, node, ..Self::default() }
+    }
+}
+
 /// `POST /mesh/service/{id}/homes`: says where the data of a service without tasks is.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct ServiceHomes {
     /// The name or id of each slot's node.
     pub slots: BTreeMap<u64, String>,

@@ -48,7 +48,7 @@ pub(super) async fn show(client: &Client, args: CanaryArgs) -> Result<()> {
 }
 
 fn print(report: OutcomesReport, args: &CanaryArgs) -> Result<()> {
-    let OutcomesReport { outcomes: found, answers } = report;
+    let OutcomesReport { outcomes: found, answers, .. } = report;
     let name = &found.name;
     let status = verdict::running(&found)?;
     uncounted(&found.uncounted).into_iter().for_each(warning);

@@ -127,8 +127,10 @@ impl Download {
             progress.show(&step, bytes, total);
         }
 
-        let volumes = vec![volume.clone()];
-        Ok(VolumeResult { volumes, node, bytes, services, ..VolumeResult::default() })
+        let mut result = VolumeResult::new(vec![volume.clone()], node);
+        result.bytes = bytes;
+        result.services = services;
+        Ok(result)
     }
 }
 

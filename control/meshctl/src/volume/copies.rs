@@ -40,7 +40,7 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<()> {
     }
     check_daemon(client, "for `volume ls --cluster`").await?;
 
-    let VolumeCopies { mut copies, uncounted } = fetch(client, None).await?;
+    let VolumeCopies { mut copies, uncounted, .. } = fetch(client, None).await?;
     copies.retain(|copy| is_selected(copy, &filters));
     copies.sort_by_cached_key(|copy| {
         (natural_key(&copy.name), copy.name.clone(), natural_key(&copy.node))
@@ -123,13 +123,11 @@ mod tests {
 
     #[test]
     fn filters_select_copies_and_an_undecided_one_is_never_unused() {
-        let copy = VolumeCopy {
-            name: "shop_rows".into(),
-            node: "w1".into(),
-            labels: [("tier".to_owned(), "db".to_owned())].into(),
-            undecided: true,
-            ..VolumeCopy::default()
-        };
+        let mut copy = VolumeCopy::default();
+        copy.name = "shop_rows".into();
+        copy.node = "w1".into();
+        copy.labels.insert("tier".to_owned(), "db".to_owned());
+        copy.undecided = true;
 
         for (flags, expected) in [
             ("name=rows label=tier=db state=undecided", true),

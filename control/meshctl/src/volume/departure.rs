@@ -75,8 +75,11 @@ pub(crate) async fn move_all(client: &Client, node: &str, overwrite: bool) -> Re
     );
 
     let volumes = home_volumes(client, node).await?;
-    let mut request =
-        VolumeMove { from: node.to_owned(), overwrite, dry_run: true, ..VolumeMove::default() };
+
+    let mut request = VolumeMove::default();
+    node.clone_into(&mut request.from);
+    request.overwrite = overwrite;
+    request.dry_run = true;
     move_each(client, &volumes, &request).await?;
 
     request.dry_run = false;

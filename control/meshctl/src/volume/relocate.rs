@@ -51,7 +51,9 @@ pub(crate) struct MoveArgs {
 pub(super) async fn use_copy(client: &Client, args: UseArgs) -> Result<()> {
     check_daemon(client, "for `volume use`").await?;
 
-    let request = VolumeUse { node: args.node, from: args.from.unwrap_or_default() };
+    let mut request = VolumeUse::default();
+    request.node = args.node;
+    request.from = args.from.unwrap_or_default();
     let result = follow(client, &args.operation.path(&args.volume, "use", None), &request).await?;
 
     let summary = format!("Tasks now use {} on node {}", subject(&result), result.node);
@@ -61,13 +63,12 @@ pub(super) async fn use_copy(client: &Client, args: UseArgs) -> Result<()> {
 pub(super) async fn move_volume(client: &Client, args: MoveArgs) -> Result<()> {
     check_daemon(client, "for `volume move`").await?;
 
-    let request = VolumeMove {
-        node: args.node,
-        from: args.from.unwrap_or_default(),
-        overwrite: args.overwrite,
-        leave_behind: args.leave_behind,
-        dry_run: false,
-    };
+    let mut request = VolumeMove::default();
+    request.node = args.node;
+    request.from = args.from.unwrap_or_default();
+    request.overwrite = args.overwrite;
+    request.leave_behind = args.leave_behind;
+
     send_move(client, &args.volume, &request, &args.operation).await.map(drop)
 }
 

@@ -60,20 +60,21 @@ pub(crate) async fn show(
         let (backends, by_backend) = of_backends(store, service, &loads);
         let compared = canary::compare_versions(store, service, &by_id, now_ms());
 
-        let mut counted = api::ServiceAnswers { backends: by_backend, ..Default::default() };
+        let mut report = api::OutcomesReport::default();
+        report.answers.backends = by_backend;
         if let Some(compared) = &compared {
-            counted.stable = answers_to_api(compared.stable.outcomes.answers);
-            counted.canary = answers_to_api(compared.canary.outcomes.answers);
+            report.answers.stable = answers_to_api(compared.stable.outcomes.answers);
+            report.answers.canary = answers_to_api(compared.canary.outcomes.answers);
         }
 
-        let outcomes = api::ServiceOutcomes {
+        report.outcomes = api::ServiceOutcomes {
             name: service.spec.name.clone(),
             backends,
             canary: compared.and_then(|compared| of_canary(service, compared, shown)),
             failed_canary: service.failed_canary.clone().map(shown).unwrap_or_default(),
             uncounted: answers.iter().filter_map(|it| it.as_ref().err().cloned()).collect(),
         };
-        Ok(Json(api::OutcomesReport { outcomes, answers: counted }))
+        Ok(Json(report))
     })?
 }
 
@@ -90,13 +91,13 @@ fn to_api(outcomes: Outcomes) -> api::Outcomes {
 }
 
 fn answers_to_api(answers: Answers) -> api::Answers {
-    api::Answers {
-        requests: answers.requests,
-        answered: answers.answered(),
-        silent: answers.silent,
-        server_errors: answers.errors,
-        delay: answers.delays_ns / answers.answered().max(1),
-    }
+    let mut shown = api::Answers::default();
+    shown.requests = answers.requests;
+    shown.answered = answers.answered();
+    shown.silent = answers.silent;
+    shown.server_errors = answers.errors;
+    shown.delay = answers.delays_ns / answers.answered().max(1);
+    shown
 }
 
 fn of_backends(

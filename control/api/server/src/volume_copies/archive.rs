@@ -176,15 +176,11 @@ async fn replace(
         warnings.push(format!("the files are restored, but {error}"));
     }
 
-    let from = String::new();
-    Ok(Json(api::VolumeResult {
-        volumes: vec![name],
-        node: site.name,
-        from,
-        bytes,
-        services,
-        warnings,
-    }))
+    let mut result = api::VolumeResult::new(vec![name], site.name);
+    result.bytes = bytes;
+    result.services = services;
+    result.warnings = warnings;
+    Ok(Json(result))
 }
 
 async fn upload(chunks: &mut BodyDataStream, writer: &mut Writer) -> Result<(), ApiError> {

@@ -64,8 +64,10 @@ async fn run(
     let (held, _) = held.during(lock::wait_for_tasks(&node_api, &lock, &progress)).await?;
     held.commit().await?;
 
-    let volumes = lock::volumes_of(&lock);
-    Ok(api::VolumeResult { volumes, node: node_name, services, warnings, ..Default::default() })
+    let mut result = api::VolumeResult::new(lock::volumes_of(&lock), node_name);
+    result.services = services;
+    result.warnings = warnings;
+    Ok(result)
 }
 
 /// A node cannot be asked about a host path or a template. Its recorded copy counts even while it

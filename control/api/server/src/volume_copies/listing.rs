@@ -47,8 +47,10 @@ pub(crate) async fn list(
         }
     }
 
-    let copies = read(&node_api, |store| merge(store, only, reported))?;
-    Ok(Json(api::VolumeCopies { copies, uncounted }))
+    let mut list = api::VolumeCopies::default();
+    list.copies = read(&node_api, |store| merge(store, only, reported))?;
+    list.uncounted = uncounted;
+    Ok(Json(list))
 }
 
 async fn volumes_on(node_api: &Shared, node: NodeId) -> Result<Option<Vec<Facts>>, ApiError> {
@@ -83,12 +85,12 @@ fn merge(
         row.last_used = (copy.used_ms > 0).then(|| convert::time(copy.used_ms));
     }
 
-    let rows = rows.into_iter();
-    rows.map(|((name, node, id), row)| api::VolumeCopy {
-        name,
-        node,
-        node_id: id.to_string(),
-        ..row
-    })
-    .collect()
+    let mut merged = Vec::new();
+    for ((name, node, id), mut row) in rows {
+        row.name = name;
+        row.node = node;
+        row.node_id = id.to_string();
+        merged.push(row);
+    }
+    merged
 }

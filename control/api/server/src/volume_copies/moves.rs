@@ -82,9 +82,9 @@ impl Move {
 
         if let Some(home) = self.check_records(from, to)? {
             let node = read(&self.node_api, |store| store.node_name(home))?;
-            let volumes = vec![self.name.clone()];
-            let warnings = self.undecided_warnings(&volumes, home);
-            return Ok(api::VolumeResult { volumes, node, warnings, ..Default::default() });
+            let mut result = api::VolumeResult::new(vec![self.name.clone()], node);
+            result.warnings = self.undecided_warnings(&result.volumes, home);
+            return Ok(result);
         }
 
         let (mut origin, mut target) = match to {
@@ -97,14 +97,12 @@ impl Move {
             None => self.pick_target(from).await?,
         };
 
-        let mut result = api::VolumeResult {
-            volumes: lock::volumes_of(&target.lock),
-            node: target.site.name.clone(),
-            from: origin.site.name.clone(),
-            bytes: origin.bytes(),
-            services: read(&self.node_api, |store| lock::services_of(store, &target.lock))?,
-            warnings: origin.warnings.clone(),
-        };
+        let volumes = lock::volumes_of(&target.lock);
+        let mut result = api::VolumeResult::new(volumes, target.site.name.clone());
+        result.from.clone_from(&origin.site.name);
+        result.bytes = origin.bytes();
+        result.services = read(&self.node_api, |store| lock::services_of(store, &target.lock))?;
+        result.warnings.clone_from(&origin.warnings);
         if self.input.dry_run {
             return Ok(result);
         }

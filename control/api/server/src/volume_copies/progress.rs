@@ -63,7 +63,11 @@ impl Progress {
                 result = operation => result,
                 () = sender.closed() => return,
             };
-            let last = result.map(|done| VolumeProgress { done: Some(done), ..Default::default() });
+            let last = result.map(|done| {
+                let mut line = VolumeProgress::default();
+                line.done = Some(done);
+                line
+            });
             let _ = sender.send(last).await;
         });
 
@@ -78,8 +82,11 @@ impl Progress {
     /// A client that does not read loses lines, and cannot keep services stopped.
     pub(super) fn report(&self, status: &str, current: u64, total: u64) {
         let Some(lines) = &self.lines else { return };
-        let line =
-            VolumeProgress { status: status.to_owned(), current, total, error: None, done: None };
+
+        let mut line = VolumeProgress::default();
+        status.clone_into(&mut line.status);
+        line.current = current;
+        line.total = total;
         let _ = lines.try_send(Ok(line));
     }
 
@@ -90,9 +97,10 @@ impl Progress {
 }
 
 fn encode(line: Line) -> Result<Vec<u8>, serde_json::Error> {
-    let line = line.unwrap_or_else(|error| VolumeProgress {
-        error: Some(error.message),
-        ..Default::default()
+    let line = line.unwrap_or_else(|error| {
+        let mut line = VolumeProgress::default();
+        line.error = Some(error.message);
+        line
     });
 
     let mut json = serde_json::to_vec(&line)?;

@@ -82,7 +82,7 @@ pub(super) fn answers_most(answers: &api::Answers) -> bool {
 
 pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Backends> {
     let balancing: api::ServiceBalancing = client.get(&format!("/mesh/service/{id}/lb")).await?;
-    let api::OutcomesReport { outcomes: counted, answers } =
+    let api::OutcomesReport { outcomes: counted, answers, .. } =
         client.get_if_known(&format!("/mesh/service/{id}/outcomes")).await?;
     let expects_answers = answers.backends.values().any(answers_most);
     let backend = |backend: api::Backend| {
@@ -120,8 +120,12 @@ mod tests {
 
     #[test]
     fn silence_is_a_failure_only_beside_answers_and_without_a_reset() {
-        let mute = api::Answers { requests: 9, silent: 9, ..api::Answers::default() };
-        let sound = api::Answers { answered: 9, silent: 0, ..mute };
+        let mut mute = api::Answers::default();
+        mute.requests = 9;
+        let mut sound = mute;
+        mute.silent = 9;
+        sound.answered = 9;
+
         let shown = |reset, sibling| {
             let counts = api::Outcomes { reset, ..api::Outcomes::default() };
             let outcomes = Outcomes::new(&counts, mute, answers_most(&sibling));
