@@ -11,6 +11,7 @@ use crate::{
     egress::{EGRESS_LABEL, EGRESS_TO_LABEL},
     floating::ADDRESS_LABEL,
     host_access::{DEVICES_LABEL, PRIVILEGED_LABEL},
+    label_keys::{REBALANCE_LABEL, VOLUMES_LABEL},
     policy::{ALLOW_FROM, ALLOW_TO, POLICY},
     routes::ROUTES_LABEL,
     spec::VIP_LABEL,
@@ -21,7 +22,7 @@ use crate::{
 const LABELS: &[(&str, u8, &str)] = &[
     (API_LABEL, 3, "for the read-only socket (label mesh.api)"),
     (AUTOSCALE_LABEL, 3, "for --autoscale (label mesh.autoscale)"),
-    ("mesh.rebalance", 3, "for rebalancing (label mesh.rebalance)"),
+    (REBALANCE_LABEL, 3, "for rebalancing (label mesh.rebalance)"),
     (BINDINGS_LABEL, 3, "to publish a port on one address or link"),
     (AFFINITY_LABEL, 3, "for --lb-affinity (label mesh.lb-affinity)"),
     (AFFINITY_TIMEOUT_LABEL, 3, "for --lb-affinity-timeout (label mesh.lb-affinity-timeout)"),
@@ -41,7 +42,7 @@ const LABELS: &[(&str, u8, &str)] = &[
     (BANDWIDTH_LABEL, 5, "for a bandwidth limit (label mesh.bandwidth)"),
     (EGRESS_LABEL, 5, "for an outgoing address (label mesh.egress)"),
     (EGRESS_TO_LABEL, 5, "for an outgoing address (label mesh.egress-to)"),
-    ("mesh.volumes", 5, "to let tasks wait for their data (label mesh.volumes)"),
+    (VOLUMES_LABEL, 5, "to let tasks wait for their data (label mesh.volumes)"),
 ];
 
 /// The level of the first daemon that understands a label, and the words that complete the message

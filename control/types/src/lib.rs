@@ -19,6 +19,7 @@ pub mod fixtures;
 pub mod generic;
 pub mod host_access;
 pub mod image_id;
+pub mod label_keys;
 pub mod label_levels;
 pub mod logging;
 pub mod output;

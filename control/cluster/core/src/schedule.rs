@@ -6,9 +6,10 @@
 
 use chrono::DateTime;
 use croner::Cron;
+use mesh_types::label_keys::SCHEDULE_LABEL;
 
 /// The label that holds a job's schedule, as a cron expression in UTC.
-pub const LABEL: &str = "mesh.schedule";
+pub const LABEL: &str = SCHEDULE_LABEL;
 /// The maximum length of a cron expression. It is enough to list every minute and every hour.
 const BYTES_MAX: usize = 512;
 

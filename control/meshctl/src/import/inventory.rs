@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use mesh_types::label_keys::IMPORT_HELPER_LABEL;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -14,7 +15,7 @@ use super::slots::{self, Slots};
 use crate::client::{Client, escape, filter_query};
 
 /// The label of what an import needs only while it runs.
-pub(super) const TEMPORARY: &str = "mesh.import-helper";
+pub(super) const TEMPORARY: &str = IMPORT_HELPER_LABEL;
 
 /// Objects by name.
 pub(super) type Named = BTreeMap<String, Value>;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
 use jiff::Timestamp;
+use mesh_types::label_keys::IMPORT_LABEL;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -13,7 +14,7 @@ use super::{
 };
 
 /// The label of a service that the import has stopped. In the Swarm its value is a [`Before`].
-const STOPPED: &str = "mesh.import";
+const STOPPED: &str = IMPORT_LABEL;
 /// A global service cannot be scaled, so it gets a constraint that no node meets.
 const NOWHERE: &str = "node.labels.mesh.import==stopped";
 

@@ -3,10 +3,8 @@
 
 use anyhow::{Context, Result, bail};
 use mesh_api::{Network, Service, ServiceSpec, UpdateConfig, strip_nulls};
+pub(super) use mesh_types::label_keys::RUNTIME_LABEL;
 use serde_json::{Map, Value, json};
-
-/// The container label that decides whether tasks run as containers or as host programs.
-pub(super) const RUNTIME_LABEL: &str = "mesh.runtime";
 
 /// Deserializes the fields of a service's spec that meshctl knows.
 pub(crate) fn spec_of(service: &Service) -> Result<ServiceSpec> {

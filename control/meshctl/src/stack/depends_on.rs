@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use anyhow::{Result, anyhow, bail};
-use mesh_types::error_chain;
+use mesh_types::{error_chain, label_keys::SCHEDULE_LABEL};
 
 use super::yaml::Node;
 use crate::{
@@ -146,7 +146,7 @@ fn dependencies(name: &str, service: &Node, services: &Node) -> Result<Vec<Depen
 }
 
 fn schedule(service: &Node) -> Option<&Node> {
-    service.get("deploy")?.get("labels")?.get("mesh.schedule")
+    service.get("deploy")?.get("labels")?.get(SCHEDULE_LABEL)
 }
 
 /// Whether this service's tasks can complete, meaning that they are not restarted after they exit

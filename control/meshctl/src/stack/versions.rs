@@ -7,7 +7,7 @@ mod usage;
 
 use anyhow::{Result, bail};
 use mesh_api::{ErrorCause, Secret, SecretCreated, SecretSpec, Service, ServiceSpec};
-use mesh_types::error_chain;
+use mesh_types::{error_chain, label_keys::VERSION_OF_LABEL};
 
 pub(super) use self::usage::Usage;
 use self::usage::refers;
@@ -17,8 +17,6 @@ use crate::{
     output::{note, print_line, warning},
     secret::Kind,
 };
-
-const VERSION_OF: &str = "mesh.version-of";
 
 /// The stored versions of one definition.
 pub(super) struct Versions<'a> {
@@ -31,7 +29,7 @@ pub(super) struct Versions<'a> {
 impl<'a> Versions<'a> {
     pub(super) async fn of(client: &Client, kind: Kind, desired: &'a SecretSpec) -> Result<Self> {
         let name = &desired.name;
-        let filter = filter_query(&[format!("label={VERSION_OF}={name}")])?;
+        let filter = filter_query(&[format!("label={VERSION_OF_LABEL}={name}")])?;
         let later: Vec<Secret> = client.get(&format!("{}?{filter}", kind.path())).await?;
         let mut stored = Vec::from_iter(later.into_iter().filter_map(|it| {
             Some((it.spec.name.strip_prefix(name)?.strip_prefix(".v")?.parse().ok()?, it))
@@ -48,7 +46,7 @@ impl<'a> Versions<'a> {
     fn spec(&self, number: u32) -> SecretSpec {
         let mut spec = self.desired.clone();
         if number > 1 {
-            spec.labels.insert(VERSION_OF.into(), spec.name.clone());
+            spec.labels.insert(VERSION_OF_LABEL.into(), spec.name.clone());
             spec.name = format!("{}.v{number}", spec.name);
         }
         spec

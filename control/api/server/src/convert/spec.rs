@@ -12,6 +12,7 @@ use mesh_types::{
     Protocol,
     binding::BINDINGS_LABEL,
     container::Container,
+    label_keys::RUNTIME_LABEL,
     spec::{
         Constraint, EndpointMode, NetworkAttachment, Platform, PortSpec, RestartCondition,
         RestartPolicy, Runtime, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy,
@@ -24,9 +25,6 @@ use super::{
     container, dns, health, host, host_access, log_driver, mode, network, resources, update,
 };
 use crate::{error::ApiError, find, json_case, request::typed, shared_images::names::pin};
-
-/// The container label that chooses whether a task runs as a container or as a host process.
-const RUNTIME_LABEL: &str = "mesh.runtime";
 
 /// The JSON paths of features that are not implemented, and the flags that set them. A value at
 /// such a path is refused unless it is null, zero, empty, or listed in the third column.

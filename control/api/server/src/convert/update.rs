@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use mesh_api as api;
 use mesh_control::model::UpdateStatus;
-use mesh_types::spec::{FailureAction, ServiceMode, UpdateOrder, UpdatePolicy};
+use mesh_types::{
+    label_keys::PROGRESS_DEADLINE_LABEL,
+    spec::{FailureAction, ServiceMode, UpdateOrder, UpdatePolicy},
+};
 
 use super::time;
 use crate::error::ApiError;
@@ -67,9 +70,10 @@ pub(crate) fn policy(
 /// Reads the progress deadline of updates and rollbacks from the service's labels. It is a label
 /// and not a field, because Docker's clients drop fields that they do not know.
 pub(super) fn deadline(labels: &api::Map, mode: ServiceMode) -> Result<Option<Duration>, ApiError> {
-    const LABEL: &str = "mesh.progress-deadline";
-    let Some(text) = labels.get(LABEL) else { return Ok(None) };
-    let invalid = |reason| ApiError::bad_request(format!("invalid label {LABEL}={text}: {reason}"));
+    let key = PROGRESS_DEADLINE_LABEL;
+    let Some(text) = labels.get(key) else { return Ok(None) };
+    let invalid = |reason| ApiError::bad_request(format!("invalid label {key}={text}: {reason}"));
+
     if mode.is_job() {
         return Err(invalid("jobs have no rolling updates: leave it out"));
     }

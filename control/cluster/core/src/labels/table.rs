@@ -15,6 +15,10 @@ use mesh_types::{
     egress::{EGRESS_LABEL, EGRESS_TO_LABEL},
     floating::{ADDRESS_LABEL, BGP_LABEL, POOL_LABEL, parse_addresses},
     host_access::{DEVICES_LABEL, PRIVILEGED_LABEL},
+    label_keys::{
+        IMPORT_HELPER_LABEL, IMPORT_LABEL, PROGRESS_DEADLINE_LABEL, REBALANCE_LABEL, RUNTIME_LABEL,
+        SCHEDULE_LABEL, VERSION_OF_LABEL, VOLUMES_LABEL,
+    },
     plain_text::quoted,
     policy::{ALLOW_FROM, ALLOW_TO, POLICY},
     record::NodeRecord,
@@ -29,8 +33,7 @@ use crate::{
     check::{autoscale, canary},
     command::Rejection,
     level::Level,
-    model::{GrantKind, REBALANCE_LABEL, VOLUMES_LABEL, local_data::stays},
-    schedule,
+    model::{GrantKind, local_data::stays},
     store::{Store, auto_rebalances},
 };
 
@@ -309,14 +312,14 @@ pub(crate) static TABLE: &[Label] = &[
         ..DEFAULT
     },
     Label {
-        key: "mesh.progress-deadline",
+        key: PROGRESS_DEADLINE_LABEL,
         value: "a duration",
         meaning: "how long a task of an [update](services.md) may take to start",
         grant: Grants::None,
         ..DEFAULT
     },
     Label {
-        key: "mesh.runtime",
+        key: RUNTIME_LABEL,
         on: "service's containers (`--container-label`)",
         value: "**`oci`**, `process`",
         meaning: "whether tasks are [containers or host programs](containers.md)",
@@ -325,7 +328,7 @@ pub(crate) static TABLE: &[Label] = &[
     },
     // The API parses this one.
     Label {
-        key: schedule::LABEL,
+        key: SCHEDULE_LABEL,
         on: "job",
         value: "a cron expression, in UTC",
         meaning: "its [schedule](jobs.md)",
@@ -376,6 +379,7 @@ pub(crate) static TABLE: &[Label] = &[
         on: "node",
         value: "`true`, **`false`**",
         meaning: "whether its link is [metered](networks.md#metered-links)",
+        parser: Parser::Node(|value| flag_error(NodeRecord::METERED_LABEL, value)),
         ..DEFAULT
     },
     Label {
@@ -386,13 +390,13 @@ pub(crate) static TABLE: &[Label] = &[
         ..DEFAULT
     },
     Label {
-        key: "mesh.import",
+        key: IMPORT_LABEL,
         value: SET_BY_MESH,
         meaning: "that an [import](from-swarm.md) has stopped it",
         ..DEFAULT
     },
     Label {
-        key: "mesh.import-helper",
+        key: IMPORT_HELPER_LABEL,
         on: "service, network, image",
         value: SET_BY_MESH,
         meaning: "a temporary object of an [import](from-swarm.md)",
@@ -405,7 +409,7 @@ pub(crate) static TABLE: &[Label] = &[
         ..DEFAULT
     },
     Label {
-        key: "mesh.version-of",
+        key: VERSION_OF_LABEL,
         on: "secret, config",
         value: SET_BY_MESH,
         meaning: "the name behind a [rotated](stacks.md) version",

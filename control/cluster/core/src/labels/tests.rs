@@ -32,7 +32,7 @@ fn unknown_labels_and_those_of_admins_need_a_grant() {
 
 #[test]
 fn a_node_may_keep_a_bad_value_but_not_get_one() {
-    for key in ["mesh.bgp", "mesh.dns-address", "mesh.egress"] {
+    for key in ["mesh.bgp", "mesh.dns-address", "mesh.egress", "mesh.metered"] {
         let labels = Labels::from([(key.to_owned(), "no".to_owned())]);
 
         assert!(node_error(&labels, None).unwrap().starts_with(&format!("label {key}")));

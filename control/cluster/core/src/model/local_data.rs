@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+pub use mesh_types::label_keys::VOLUMES_LABEL;
 use mesh_types::{
     container::{Mount, MountSource},
     spec::{Labels, ServiceSpec, TaskSpec},
@@ -13,9 +14,6 @@ use mesh_types::{
 use serde::{Deserialize, Serialize};
 
 use super::node::Node;
-
-/// With the value `stay`, a service's tasks wait for their data instead of starting without it.
-pub const VOLUMES_LABEL: &str = "mesh.volumes";
 
 /// Paths that describe or control a host. Stacks often mount them without `readonly`, but no task
 /// keeps data there.

@@ -3,12 +3,9 @@
 
 use std::collections::BTreeMap;
 
+pub use mesh_types::label_keys::REBALANCE_LABEL;
 use mesh_types::{NodeId, Revision, TaskId};
 use serde::{Deserialize, Serialize};
-
-/// A service that sets this label to `auto` is rebalanced whenever a node joins or becomes
-/// available again.
-pub const REBALANCE_LABEL: &str = "mesh.rebalance";
 
 /// The planned moves of one service, keyed by the id of the task to move.
 pub type Moves = BTreeMap<TaskId, Move>;
