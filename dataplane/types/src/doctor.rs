@@ -35,6 +35,7 @@ pub struct DoctorRequest {
     /// out of its flow history.
     #[serde(default)]
     pub expect_probes: bool,
+    // Release 0.4 sends these two here. A new call gets a route of its own instead.
     /// A step of test traffic. A request with one runs no other checks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub measure: Option<MeasureRequest>,
