@@ -67,10 +67,10 @@ impl NftTables {
             Ok(observed) => return observed,
             Err(error) => error,
         };
-        let Some((body, _)) = &table.set else { return Some(String::new()) };
+        let Some((body, _)) = table.set.clone() else { return Some(String::new()) };
 
-        table.list_error = Some(format!("cannot check the nft table: {error}"));
-        Some(body.clone())
+        table.note_list_error(&error);
+        Some(body)
     }
 
     /// Why a table was last taken for unchanged without a listing.
@@ -138,6 +138,10 @@ impl Nft {
         let reply = self.socket.get(Request::new(GETGEN, 0, &[0; 4])).ok()??;
         let (_, id) = attrs(reply.body.get(4..)?).find(|(kind, _)| *kind == NFTA_GEN_ID)?;
         Some(u32::from_be_bytes(id.try_into().ok()?))
+    }
+
+    fn note_list_error(&mut self, error: &OpError) {
+        self.list_error = Some(format!("cannot check the nft table: {error}"));
     }
 
     fn is_damaged(&mut self) -> bool {
@@ -222,10 +226,16 @@ impl Nft {
         if let Some(body) = body {
             // The table works even if it cannot be listed. It is set again once that succeeds.
             let generation = self.generation();
-            self.set = Some((body.to_owned(), String::new()));
-
-            self.set = self.list()?.map(|listing| (body.to_owned(), listing));
-            self.verified_at = generation;
+            match self.list() {
+                Ok(listing) => {
+                    self.set = listing.map(|listing| (body.to_owned(), listing));
+                    self.verified_at = generation;
+                }
+                Err(error) => {
+                    self.set = Some((body.to_owned(), String::new()));
+                    self.note_list_error(&error);
+                }
+            }
         }
         Ok(())
     }
