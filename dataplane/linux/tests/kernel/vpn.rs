@@ -2,6 +2,7 @@
 //! headers. The `wire` module tests clusters in which the uplink itself is such an interface.
 
 use std::{
+    fs,
     net::{IpAddr, Ipv4Addr, UdpSocket},
     time::Duration,
 };
@@ -63,6 +64,15 @@ fn peers_are_routed_through_a_link_without_ethernet() {
         let route = ip(&format!("-n {from} route get {to}"));
         assert!(route.contains("mtu 1230"), "{route}");
     }
+
+    // The tunnel's packets pass the host's conntrack here, which a task must not fill.
+    let sender = inside(&c.netns, || UdpSocket::bind("0.0.0.0:0").unwrap());
+    for port in 20_000..22_000 {
+        sender.send_to(b"?", (a.address, port)).unwrap();
+    }
+    let count = inside(&n1, || fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count"));
+    let entries: usize = count.unwrap().trim().parse().unwrap();
+    assert!((100..600).contains(&entries), "2,000 flows have taken {entries} entries");
 }
 
 /// A client behind a VPN may announce a larger MSS than the VPN carries. The backend must learn the
