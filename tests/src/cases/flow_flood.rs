@@ -21,7 +21,8 @@ use super::{
 use crate::cluster::{Cluster, SOON, eventually};
 
 group!("flow_flood": a_neighbour_keeps_room_and_the_entries_go_with_the_task,
-    no_task_pays_for_a_flood_of_the_host, flooding_replicas_spare_a_busy_neighbour,
+    no_small_task_pays_for_a_flood_of_the_host, a_flood_beside_a_busy_host_is_stopped_and_named,
+    flooding_replicas_spare_a_busy_neighbour,
     a_flood_of_datagrams_leaves_room_in_conntrack, conntrack_is_shared_without_a_daemon,
     closed_and_older_entries_count_without_a_daemon, closed_entries_count_without_any_process,
     the_holder_of_an_outgoing_address_stops_a_remote_flood);
@@ -114,22 +115,67 @@ fn a_flood_of_datagrams_leaves_room_in_conntrack(c: &Cluster) -> Result<()> {
 }
 
 /// The kernel makes room by evicting unanswered entries, as it does without mesh.
-fn no_task_pays_for_a_flood_of_the_host(c: &Cluster) -> Result<()> {
-    let busy = idle_task(c, "modest", ON_W1)?;
+fn no_small_task_pays_for_a_flood_of_the_host(c: &Cluster) -> Result<()> {
     let host = netns_path(&c.lab.name().netns("w1"));
     let capacity = conntrack(c, "max")?;
-    open_and_close(c, &busy, capacity / 30)?;
 
-    let may_end = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let flood = scope.spawn(|| flood_until(c, (&[&host], "client"), 0, &may_end));
+    beside_the_host(c, |_, busy| {
+        open_and_close(c, busy, capacity / 30)?;
 
-        let outcome = wait_until_used(c, 98).and_then(|()| open_and_close(c, &busy, 5000));
-        may_end.store(true, Relaxed);
-        outcome.and(flood.join().map_err(|_| anyhow!("the flood panicked"))?)
+        let may_end = AtomicBool::new(false);
+        thread::scope(|scope| {
+            let flood = scope.spawn(|| flood_until(c, (&[&host], "client"), 0, &may_end));
+
+            let outcome = wait_until_used(c, 98).and_then(|()| open_and_close(c, busy, 5000));
+            may_end.store(true, Relaxed);
+            outcome.and(flood.join().map_err(|_| anyhow!("the flood panicked"))?)
+        })?;
+
+        // The flood's entries outlast it.
+        let ended = Instant::now();
+        while ended.elapsed() < WATCHED {
+            open_and_close(c, busy, 1000)?;
+            thread::sleep(Duration::from_secs(2));
+        }
+
+        // After a failed eviction, the kernel may empty the table to 95 %.
+        let percent = conntrack(c, "count")? * 100 / capacity;
+        ensure!(percent >= 94, "the table has room again: {percent} % are used");
+        Ok(())
+    })
+}
+
+/// The service gets under a quarter of the table, so no sweep takes entries from it.
+fn a_flood_beside_a_busy_host_is_stopped_and_named(c: &Cluster) -> Result<()> {
+    let host = netns_path(&c.lab.name().netns("w1"));
+    let capacity = conntrack(c, "max")?;
+
+    beside_the_host(c, |greedy, modest| {
+        // Sockets may get the same port, so the flows are not simply counted.
+        while conntrack(c, "count")? < capacity * 3 / 4 {
+            flood_until(c, (&[&host], "client"), 1000, &AtomicBool::new(true))?;
+        }
+
+        flood_beside(c, (&[greedy], "w1"), modest, || {
+            wait_until_used(c, 95)?;
+            wait_named(c, "conntrack")
+        })
+        .map(drop)
+    })
+}
+
+/// Like [`with_two_tasks`], but also removes what a flood of the host has left.
+fn beside_the_host(c: &Cluster, check: impl FnOnce(&Path, &Path) -> Result<()>) -> Result<()> {
+    let forget = "nft flush set ip mesh-share host_is_large || \
+                  nft flush set inet mesh-share host_is_large";
+
+    with_two_tasks(c, |greedy, modest| {
+        let outcome = check(greedy, modest);
+        c.on("w1", &["conntrack", "--flush"])?.ok()?;
+        outcome
     })?;
 
-    wait_until_free(c)
+    c.on("w1", &["sh", "-c", forget])?.ok().map(drop)
 }
 
 /// No replica holds enough for the first limit, and no daemon finds their service.

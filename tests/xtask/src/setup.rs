@@ -57,6 +57,7 @@ pub(crate) const ALL: &[Tool] = &[
     tool("faketime", &["faketime"]),
     tool("bpftool", &["bpftool", "linux-tools-generic"]),
     tool("ipvsadm", &["ipvsadm"]),
+    tool("conntrack", &["conntrack"]),
     tool("cfssl", &["golang-cfssl"]),
     tool("tshark", &["tshark"]),
     tool("psql", &["postgresql-client"]),

@@ -2,6 +2,9 @@
 //!
 //! A full table refuses the new connections of all tasks and of the host. Only the largest workload
 //! gives up entries, and never those of open TCP connections.
+//!
+//! The standing throttle counts by link, and from samples. A sweep knows whole workloads and exact
+//! counts, so it applies the same levels to the largest one.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::OnceLock};
 
@@ -9,7 +12,10 @@ use mesh_dataplane::{Desired, Family, PortEntry};
 use mesh_ebpf_core::wire::PROTOCOL_TCP;
 use mesh_types::traffic::Identity;
 
-use super::usage::{Usage, senders_on};
+use super::{
+    throttle::{HOST_MUCH, is_throttled},
+    usage::{Usage, senders_on},
+};
 use crate::{
     conntrack::{Connection, Conntrack, Entry, Scope},
     error::OpError,
@@ -40,6 +46,16 @@ pub(crate) struct Largest {
     pub(crate) is_refused: bool,
 }
 
+/// What a sweep has found in a table that is short.
+#[derive(Debug, Default)]
+pub(super) struct Census {
+    pub(super) largest: Option<Largest>,
+    /// The entries that the largest workload must give up.
+    pub(super) surplus: Vec<Entry>,
+    /// Whether the host holds so much that small tasks are not to blame.
+    pub(super) host_is_large: bool,
+}
+
 impl Crowd {
     /// Returns `None` if the table of the calling thread's namespace has room.
     pub(crate) fn find<'a>(
@@ -58,11 +74,7 @@ impl Crowd {
         Some(Self { owners, chosen: OnceLock::new(), used, capacity })
     }
 
-    /// Finds the largest workload, and the entries that it must give up.
-    pub(super) fn surplus(
-        &self,
-        conntrack: &mut Conntrack,
-    ) -> Result<Option<(Largest, Vec<Entry>)>, OpError> {
+    pub(super) fn census(&self, conntrack: &mut Conntrack) -> Result<Census, OpError> {
         let owner = |connection: &Connection| self.owners.get(&connection.original.source.ip());
         let mut by_owner: BTreeMap<Identity, Vec<Entry>> = BTreeMap::new();
         for family in [Family::V4, Family::V6] {
@@ -73,11 +85,19 @@ impl Crowd {
             }
         }
 
+        let of_workloads: usize = by_owner.values().map(Vec::len).sum();
+        let of_host = self.used.saturating_sub(of_workloads);
+        let host_is_large = self.percent(of_host) >= HOST_MUCH;
+        let nobody = Census { host_is_large, ..Census::default() };
+
         let largest = by_owner.into_iter().max_by_key(|(_, entries)| entries.len());
-        let Some((workload, mut entries)) = largest else { return Ok(None) };
+        let Some((workload, mut entries)) = largest else { return Ok(nobody) };
+
         let excess = self.excess(entries.len());
-        if excess == 0 {
-            return Ok(None);
+        let must_wait =
+            is_throttled(self.percent(entries.len()), self.percent(self.used), host_is_large);
+        if excess == 0 && !must_wait {
+            return Ok(nobody);
         }
 
         entries.retain(|entry| !entry.connection.is_open());
@@ -86,7 +106,12 @@ impl Crowd {
 
         let stays_short = (self.used - entries.len()) * 100 >= self.capacity * SHORT;
         let is_refused = stays_short && entries.len() < excess;
-        Ok(Some((Largest { workload, is_refused }, entries)))
+        let largest = Some(Largest { workload, is_refused });
+        Ok(Census { largest, surplus: entries, host_is_large })
+    }
+
+    fn percent(&self, entries: usize) -> usize {
+        entries * 100 / self.capacity
     }
 
     /// How many of its `held` entries the largest workload has too many.

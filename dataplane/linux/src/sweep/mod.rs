@@ -52,6 +52,8 @@ pub(crate) struct Progress {
     pub(crate) unloaded: Vec<u64>,
     /// The workload that has caused [`Sweep::crowd`].
     pub(crate) largest: Option<Largest>,
+    /// Whether the host has caused much of it.
+    host_is_large: bool,
     /// Whether all flows that [`Sweep::owners`] rule out are removed.
     has_removed_misled: bool,
     /// What [`Sweep::exhausted_from`] has found.
@@ -71,13 +73,18 @@ impl Sweep {
         let mut stale = masquerade::opened_by(&mut conntrack, &self.ended)?;
         stale.extend(masquerade::stale_in(&mut conntrack, &self.ranges)?);
         stale.extend(self.sources.stale(&mut conntrack)?);
-        if let Some(crowd) = &self.crowd
-            && let Some((largest, surplus)) = crowd.surplus(&mut conntrack)?
-        {
-            crowd.chosen.get_or_init(|| largest.workload);
-            progress.largest = Some(largest);
-            stale.extend(surplus);
+
+        if let Some(crowd) = &self.crowd {
+            let census = crowd.census(&mut conntrack)?;
+            if let Some(largest) = census.largest {
+                crowd.chosen.get_or_init(|| largest.workload);
+            }
+
+            progress.largest = census.largest;
+            progress.host_is_large = census.host_is_large;
+            stale.extend(census.surplus);
         }
+
         for entry in &stale {
             // In the other order, the peer's next packet would reach the host, which refuses it.
             tables.remove_host_flow(&entry.connection.reply)?;

@@ -138,6 +138,9 @@ impl Sweeper {
         if sweep.crowd.is_some() && progress.largest.is_none() {
             self.crowding = None;
         }
+        if progress.host_is_large {
+            self.throttle.note_large_host();
+        }
         if let Some(destination) = progress.exhausted {
             self.exhaustion.note(destination, monotonic_ns());
         }

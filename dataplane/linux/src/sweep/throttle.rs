@@ -9,11 +9,12 @@ mod observed;
 mod samples;
 mod table;
 
-use std::{collections::BTreeMap, io};
+use std::{collections::BTreeMap, io, mem};
 
 use mesh_dataplane::{Desired, Family, Key, PortEntry, host_name};
 use mesh_types::traffic::Identity;
 
+pub(super) use self::samples::{HOST_MUCH, is_throttled};
 use self::{
     observed::Observed,
     samples::LEVELS,
@@ -33,6 +34,8 @@ pub(crate) struct Throttle {
     socket: Socket,
     /// The workloads that sweeps have chosen.
     until_ns: BTreeMap<Identity, u64>,
+    /// Whether a sweep has found the host large since the last update.
+    host_is_large: bool,
     retry_ns: u64,
     /// Why the last update failed.
     pub(crate) error: Option<OpError>,
@@ -41,11 +44,22 @@ pub(crate) struct Throttle {
 impl Throttle {
     pub(crate) fn open() -> io::Result<Self> {
         let socket = Socket::open(libc::NETLINK_NETFILTER)?;
-        Ok(Self { socket, until_ns: BTreeMap::new(), retry_ns: 0, error: None })
+        Ok(Self {
+            socket,
+            until_ns: BTreeMap::new(),
+            host_is_large: false,
+            retry_ns: 0,
+            error: None,
+        })
     }
 
     pub(crate) fn add(&mut self, workload: Identity, now_ns: u64) {
         self.until_ns.insert(workload, now_ns + THROTTLED_NS);
+    }
+
+    /// The samples miss a host whose connections are old, or partly open and partly closed.
+    pub(super) fn note_large_host(&mut self) {
+        self.host_is_large = true;
     }
 
     /// Creates or repairs the table, and refills budgets that run low. Mostly it only reads.
@@ -114,6 +128,9 @@ impl Throttle {
             // They get half of the room, because they spend the last budget until this one applies.
             let budget = usage.room_below(LEVELS[0].ceiling) / 2 / workloads.len().max(1);
             choice = table.choose(workloads, budget);
+        }
+        if mem::take(&mut self.host_is_large) {
+            choice.extend(table.note_large_host());
         }
 
         if let Some(observed) = Observed::read(&mut self.socket, table.family)?

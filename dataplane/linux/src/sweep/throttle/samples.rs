@@ -20,21 +20,36 @@ pub(super) struct Level {
     total: usize,
     /// The link must hold so much.
     own: usize,
+    /// Whether the level is off while the host holds [`HOST_MUCH`]. Only the last one may be, or
+    /// one task could fill the room that a busy host leaves.
+    spares_for_host: bool,
 }
 
 /// The first two levels stop one task, or a few replicas, and spare their busy neighbours. The last
 /// stops many tasks. Totals that differ are two marks apart, since both terms of a sum are rounded.
 pub(super) const LEVELS: [Level; 3] = [
-    Level { ceiling: 94, total: 60, own: 40 },
-    Level { ceiling: 96, total: 70, own: 10 },
-    Level { ceiling: 97, total: 70, own: 1 },
+    Level { ceiling: 94, total: 60, own: 40, spares_for_host: false },
+    Level { ceiling: 96, total: 70, own: 10, spares_for_host: false },
+    Level { ceiling: 97, total: 70, own: 1, spares_for_host: true },
 ];
 
-/// No level applies while the host's own flows hold so many percent and more of them come, because
-/// they would only take the room that the tasks give up.
-const HOST_FLOOD: usize = 50;
-/// This set has the key 0 during such a flood.
-const HOST_FLOODS: &str = "host_floods";
+/// Small tasks are not to blame while the host's own flows hold so many percent.
+pub(crate) const HOST_MUCH: usize = 50;
+/// This set has the key 0 if they have held that much lately.
+pub(super) const HOST_IS_LARGE: &str = "host_is_large";
+/// For how long a link or the host counts as large. Unanswered and closed entries go in that time.
+const LARGE_FOR: &str = "3m";
+
+/// Whether a level drops the new flows of a sender that holds `own` percent, while `used` percent
+/// are in use.
+pub(crate) fn is_throttled(own: usize, used: usize, host_is_large: bool) -> bool {
+    LEVELS.into_iter().any(|level| {
+        let is_off = level.spares_for_host && host_is_large;
+
+        // Entries expire between two budgets, so the count stays just below the ceiling.
+        used + 1 >= level.ceiling && own >= level.own && !is_off
+    })
+}
 
 /// This set has one element at most, which matches every first packet.
 pub(super) const CONFIRMED: &str = "confirmed";
@@ -69,7 +84,8 @@ impl Samples {
     pub(super) fn new(capacity: usize, timeouts: ClosedTimeouts) -> Self {
         let mut samples = Self { sets: Vec::new(), chains: Vec::new(), capacity };
         samples.add_set(CONFIRMED, "type ct_dir; flags timeout;".to_owned());
-        samples.add_set(HOST_FLOODS, numbers("flags dynamic,timeout; timeout 5s;"));
+        let flags = format!("flags dynamic,timeout; timeout {LARGE_FOR};");
+        samples.add_set(HOST_IS_LARGE, numbers(&flags));
 
         for (index, level) in LEVELS.into_iter().enumerate() {
             samples.add_verdict(index);
@@ -100,14 +116,14 @@ impl Samples {
 
     /// Throttles a large link if the table is short. A confirmed budget decides that by itself.
     fn add_check(&mut self, index: usize, level: Level) {
-        let large = self.add_links("large", index, Some("3m"));
-        let mut rules = vec![
-            format!("iifname != {large} return"),
-            format!("{} @{HOST_FLOODS} return", constant(0)),
-            format!("ct direction @{CONFIRMED} goto short{index}"),
-            format!("{} @open_marks goto short{index}", constant(level.total)),
-        ];
+        let large = self.add_links("large", index, Some(LARGE_FOR));
+        let mut rules = vec![format!("iifname != {large} return")];
+        if level.spares_for_host {
+            rules.push(format!("{} @{HOST_IS_LARGE} return", constant(0)));
+        }
 
+        rules.push(format!("ct direction @{CONFIRMED} goto short{index}"));
+        rules.push(format!("{} @open_marks goto short{index}", constant(level.total)));
         for closed in marks().take_while(|mark| *mark <= level.total) {
             let has_rest = match level.total - closed {
                 0 => String::new(),
@@ -136,9 +152,9 @@ impl Samples {
 
         // No mark has the key 0.
         let key = constant(0);
-        let limit = format!("ct count over {}", self.count_for(HOST_FLOOD, stride));
-        let is_flood = format!("iifname != {TASK_LINKS} add {counts} {{ {key} {limit} }}");
-        rules.push(format!("{is_flood} update @{HOST_FLOODS} {{ {key} }}"));
+        let limit = format!("ct count over {}", self.count_for(HOST_MUCH, stride));
+        let is_large = format!("iifname != {TASK_LINKS} add {counts} {{ {key} {limit} }}");
+        rules.push(format!("{is_large} update @{HOST_IS_LARGE} {{ {key} }}"));
 
         let check_stride = (self.capacity / CHECKS).max(2);
         let mut opening = vec![format!("numgen inc mod {stride} 0 goto open")];
@@ -209,14 +225,14 @@ impl Samples {
             }
         }
 
-        let limit = self.rate_for(HOST_FLOOD, seconds, stride);
+        let limit = self.rate_for(HOST_MUCH, seconds, stride);
         let of_host = format!("meter_host_{flag}");
         for (direction, link) in SENDER_LINKS {
             rules.push(format!("ct direction {direction} {link} != {TASK_LINKS} goto {of_host}"));
         }
 
-        let note_flood = format!("{limit} update @{HOST_FLOODS} {{ {} }}", constant(0));
-        self.chains.push((of_host, vec![note_flood]));
+        let note_large = format!("{limit} update @{HOST_IS_LARGE} {{ {} }}", constant(0));
+        self.chains.push((of_host, vec![note_large]));
         self.chains.push((format!("meter_{flag}"), rules));
     }
 
@@ -265,4 +281,23 @@ fn constant(value: usize) -> String {
 /// The declaration of a set whose keys are [`constant`]s.
 fn numbers(flags: &str) -> String {
     format!("typeof {}; {flags}", constant(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_small_sender_is_spared_for_a_large_host() {
+        for (own, used, host_is_large, expected) in [
+            (19, 92, false, false),
+            (19, 95, false, true),
+            (22, 97, true, true),
+            (3, 97, false, true),
+            (3, 100, true, false),
+            (0, 100, false, false),
+        ] {
+            assert_eq!(is_throttled(own, used, host_is_large), expected, "{own} % of {used} %");
+        }
+    }
 }

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use super::samples::{CONFIRMED, LEVELS, Samples};
+use super::samples::{CONFIRMED, HOST_IS_LARGE, LEVELS, Samples};
 use crate::sweep::usage::ClosedTimeouts;
 
 pub(super) const NAME: &str = "mesh-share";
@@ -121,6 +121,12 @@ impl Table {
             }
         }
         lines
+    }
+
+    /// The commands that make the host count as large, for as long as a sample would.
+    pub(super) fn note_large_host(&self) -> [String; 2] {
+        let set = format!("{} {NAME} {HOST_IS_LARGE}", self.family);
+        [format!("flush set {set}"), format!("add element {set} {{ 0 }}")]
     }
 }
 
