@@ -28,7 +28,8 @@ use crate::{
 group!("outgoing": the_first_and_the_last_packet_have_the_address,
     an_address_is_shared_with_a_published_port, a_nodes_own_address_serves_chosen_ranges,
     old_tasks_keep_their_source_until_they_are_replaced, an_update_waits_for_a_stopped_holder,
-    the_address_leaves_a_drained_or_half_dead_holder, a_crash_fails_over_without_a_quorum);
+    the_address_leaves_a_drained_or_half_dead_holder,
+    of_two_nodes_the_one_that_is_heard_has_the_address, a_crash_fails_over_without_a_quorum);
 
 const PARTNER: [IpAddr; 2] = [IpAddr::V4(CLIENT), IpAddr::V6(CLIENT6)];
 const FLOATING: [IpAddr; 2] = [IpAddr::V4(FIRST), IpAddr::V6(FIRST6)];
@@ -306,6 +307,39 @@ fn the_address_leaves_a_drained_or_half_dead_holder(c: &Cluster) -> Result<()> {
     let cut = c.lab.node(&second)?.address;
     let _cut = on_switch(c, &format!("ip saddr {cut} ip daddr 192.0.2.23 ip protocol udp drop"))?;
     wait_sources(&billing, FLOATING)?;
+    firewall.has_counted("others", 0)
+}
+
+/// The node whose frames are lost still hears the other, which seems deaf to it.
+fn of_two_nodes_the_one_that_is_heard_has_the_address(c: &Cluster) -> Result<()> {
+    const WATCH: Duration = Duration::from_secs(5);
+
+    let firewall = start(c, "--mode global")?;
+    let billing = dialers(c, "billing", "w3")?;
+    c.lab.crash("w2")?;
+    wait_sources(&billing, FLOATING)?;
+
+    let heard = ["m1".to_owned(), "w3".to_owned()];
+    c.lab.partition(&[vec!["w1".to_owned()], heard.to_vec()], true)?;
+    let on_link = ["m1".to_owned(), "w1".to_owned()];
+    let mut held_since = Instant::now();
+    let settled = eventually("m1 to keep the address", SOON + WATCH, || {
+        let holders = holders(c, &on_link, FIRST.into())?;
+        let works = holders == ["m1"] && billing[0].connect().is_ok();
+        if !works {
+            held_since = Instant::now();
+        }
+
+        ensure!(held_since.elapsed() > WATCH, "{holders:?} have it");
+        Ok(())
+    });
+
+    c.lab.heal()?;
+    c.lab.start("w2")?;
+    for node in ["w1", "w2"] {
+        c.wait_node("m1", node, "Ready")?;
+    }
+    settled?;
     firewall.has_counted("others", 0)
 }
 
