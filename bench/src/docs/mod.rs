@@ -107,6 +107,7 @@ fn block(results: &Path, name: &str) -> Result<String> {
     match name {
         "summary" => summary::table(results),
         "trust" => trust("trust"),
+        "trust-crashes" => trust("trust --only 'in use,idle node'"),
         "trust-daemons" => trust("trust --only 'stopped,30 s'"),
         "trust-baseline-daemons" => trust("trust --only 'stopped,30 s' --against DIR"),
         "ipvs" | "peers" => tables::copied(name, &read(&results.join(format!("{name}.md")))?),

@@ -37,8 +37,8 @@ pub struct Options {
     pub out: PathBuf,
 }
 
-/// The value of `--only` that measures restarts and idle daemons, and has result files of its own.
-const DAEMON_EVENTS: &str = "stopped,30 s";
+/// The values of `--only` that have result files of their own, each with the end of their names.
+const PARTS: [(&str, &str); 2] = [("stopped,30 s", "-daemons"), ("in use,idle node", "-crashes")];
 
 /// A scenario that is run and measured, such as a killed leader or a rolling update.
 struct Event {
@@ -119,7 +119,8 @@ pub fn run(options: &Options, machine: &str) -> Result<()> {
         Some(dir) => ("baselinetrust", "trust-baseline", std::path::absolute(dir)?.join("meshctl")),
         None => ("trust", "trust", std::env::current_exe()?.with_file_name("meshctl")),
     };
-    let stem = if only == DAEMON_EVENTS { format!("{stem}-daemons") } else { stem.to_owned() };
+    let part = PARTS.iter().find(|(events, _)| *events == only);
+    let stem = format!("{stem}{}", part.map_or("", |(_, suffix)| suffix));
 
     let name: LabName = lab.parse()?;
     down(&name)?;

@@ -107,6 +107,7 @@ impl Engine {
 
         let crowd = Crowd::find(ports_in(desired), desired);
         self.sweeper.was_crowded = crowd.is_some();
+        self.sweeper.is_crowd_counted &= crowd.is_some();
 
         // On a busy machine, the next sweep may be a minute away.
         if crowd.is_some()

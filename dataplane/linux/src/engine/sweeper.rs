@@ -16,6 +16,8 @@ use crate::{
 
 /// A sweep is followed by a pause of so many times its duration.
 const PAUSE_FACTOR: u32 = 3;
+/// The same before the first sweep of a shortage in conntrack, which finds out whom to name.
+const SHORTAGE_PAUSE_FACTOR: u32 = 1;
 /// The same before a sweep whose only reason is that the host's flows are in use.
 const ROUTINE_PAUSE_FACTOR: u32 = 20;
 
@@ -83,11 +85,20 @@ impl Engine {
 
         // Clients wait for an address that has changed its service.
         let is_awaited = self.sweeper.leases.has_stale();
+        let pause_factor = if is_awaited {
+            0
+        } else if self.sweeper.crowd.is_some() && !self.sweeper.is_crowd_counted {
+            SHORTAGE_PAUSE_FACTOR
+        } else {
+            PAUSE_FACTOR
+        };
+
         let Some(desired) = &self.progress.last else { return };
-        if !self.sweeper.of_tables.has_paused(if is_awaited { 0 } else { PAUSE_FACTOR }) {
+        if !self.sweeper.of_tables.has_paused(pause_factor) {
             return;
         }
         self.sweeper.owners_changed |= is_awaited;
+        self.sweeper.is_crowd_counted |= self.sweeper.crowd.is_some();
 
         let mut sweep = Sweep {
             crowd: self.sweeper.crowd.take(),

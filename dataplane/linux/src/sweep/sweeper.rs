@@ -43,6 +43,8 @@ pub(crate) struct Sweeper {
     pub(crate) was_crowded: bool,
     /// That shortage, until a sweep takes it.
     pub(crate) crowd: Option<Crowd>,
+    /// Whether a sweep has begun since the table last had room.
+    pub(crate) is_crowd_counted: bool,
     /// The workload that last had more than its share there, and when.
     pub(crate) crowding: Option<(Identity, u64)>,
     pub(crate) throttle: Throttle,
@@ -67,6 +69,7 @@ impl Sweeper {
             to_host: 0,
             was_crowded: false,
             crowd: None,
+            is_crowd_counted: false,
             crowding: None,
             throttle: Throttle::open()?,
             exhaustion: Exhaustion::default(),

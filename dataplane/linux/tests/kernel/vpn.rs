@@ -73,6 +73,9 @@ fn peers_are_routed_through_a_link_without_ethernet() {
     let count = inside(&n1, || fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count"));
     let entries: usize = count.unwrap().trim().parse().unwrap();
     assert!((100..600).contains(&entries), "2,000 flows have taken {entries} entries");
+
+    let refusal = cluster.engine(1).throttle_error();
+    assert!(refusal.is_none(), "the kernel has refused the limit on floods: {refusal:?}");
 }
 
 /// A client behind a VPN may announce a larger MSS than the VPN carries. The backend must learn the
