@@ -4,7 +4,7 @@
 //! are then sent as they arrive, including lines of tasks that are created later.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     convert::Infallible,
     time::Duration,
 };
@@ -18,7 +18,10 @@ use axum::{
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::{StreamExt, future::join_all};
 use jiff::Timestamp;
-use mesh_control::{model::Task, store::Store};
+use mesh_control::{
+    model::{Node, Task},
+    store::Store,
+};
 use mesh_types::{
     NodeId, ServiceId, TaskId,
     output::{LOGS_TASKS_MAX, LogLine, LogsOutput, LogsRequest},
@@ -358,13 +361,29 @@ impl Collector {
             }
             return self.follow(sources, next).await;
         }
-        let missing: Vec<String> = sources.into_iter().filter_map(|source| source.failed).collect();
+
+        let mut missing = Vec::from_iter(sources.into_iter().filter_map(|source| source.failed));
+        missing.extend(self.stalled_nodes(&tasks));
         if missing.is_empty() {
             return Ok(());
         }
         let text = "warning: incomplete log stream. some logs could not be retrieved for the \
                     following reasons: ";
         self.out.warning(&format!("{text}{}", missing.join(", "))).await
+    }
+
+    /// Such a node answers, but only with the lines that had reached its disk.
+    fn stalled_nodes(&self, tasks: &[PlacedTask]) -> Vec<String> {
+        let running = tasks.iter().filter(|task| !task.ended);
+        let nodes = BTreeSet::from_iter(running.map(|task| task.node));
+
+        let reasons = read(&self.node_api, |store| {
+            let known = nodes.iter().filter_map(|id| store.nodes.get(id));
+            let names = known.filter(|node| node.is_stalled()).map(Node::name);
+            let reason = |name| format!("node {name} is stalled, and may lack the newest lines");
+            names.map(reason).collect()
+        });
+        reasons.unwrap_or_default()
     }
 
     /// Opens one log stream per node, or several if the node has more than [`LOGS_TASKS_MAX`]

@@ -21,6 +21,7 @@ use mesh_control::{
     store::Store,
     token::JoinToken,
 };
+use mesh_executor::persist::stall::{self, Operation};
 use mesh_image::{Registry, Store as Images};
 use mesh_raft::{ProposeError, ReadError};
 use mesh_server::{
@@ -176,12 +177,33 @@ fn no_quorum_error(member: &Member, stopped: Option<&str>) -> ApiError {
         return ApiError::worker();
     }
     match stopped {
-        None => ApiError::no_leader(),
+        None => stalled_error().unwrap_or_else(ApiError::no_leader),
         Some(why) => ApiError::unavailable(format!(
             "the store of this manager stopped: {why}. It restarts automatically; until then, use \
              another manager"
         )),
     }
+}
+
+/// A manager whose disk hangs drops out of raft, while the others may well have a leader.
+fn stalled_error() -> Option<ApiError> {
+    // Raft gives up on a manager long before `status` calls its disk stalled.
+    let mut hung = stall::pending(Duration::from_secs(2)).into_iter();
+    let (dir, age) = hung.find_map(|(operation, age)| match operation {
+        Operation::Write(dir) => Some((dir, age)),
+        Operation::Program(_) => None,
+    })?;
+
+    // It keeps its cause, by which clients wait or ask another manager.
+    let mut error = ApiError::no_leader();
+    error.message = format!(
+        "this manager cannot take part in the cluster, because a write in {} has hung for {} s: \
+         use another manager, or check that disk. \
+         See /usr/share/doc/mesh/docs/operation.md#a-stalled-disk",
+        dir.display(),
+        age.as_secs()
+    );
+    Some(error)
 }
 
 /// Fails with the reason if the manager has no quorum.

@@ -555,6 +555,17 @@ impl Executor for Runtimes {
         if let Ok(Err(reason)) = tokio::task::spawn_blocking(load).await {
             return Err(ExecutorError::Exec(reason));
         }
+
+        // A shim that is blocked accepts the request, and the caller would wait without a word.
+        // Any other failure shows below.
+        let status = self.call(task, &Request::Status, Duration::MAX);
+        if timeout(START_TIMEOUT, status).await.is_err() {
+            return Err(ExecutorError::Exec(format!(
+                "the shim of task {task} does not answer, as on a stalled disk: \
+                 see `meshctl status`"
+            )));
+        }
+
         let session = client::exec(task, &dir, spec).await;
         session.map_err(|error| session_error(task, &dir, error))
     }

@@ -125,6 +125,13 @@ fn stall(c: &Cluster, node: &str, port: u16) -> Result<()> {
         })?;
     }
     ensure!(c.leader("m1")? != node, "{node} still leads");
+
+    if node.starts_with('m') {
+        c.meshctl(node, "service ls")?.refused(&["has hung for", "use another manager"])?;
+    }
+    let logs = c.meshctl("m1", "service logs --tail 1 web")?;
+    ensure!(logs.stderr.contains(&format!("node {node} is stalled")), "{}", logs.stderr);
+
     ensure!(c.wait_running(&name, 5)?.iter().all(|task| task.node != node));
 
     // Its task serves on, and its data plane learns of the new port and its backends.
