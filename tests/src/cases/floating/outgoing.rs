@@ -29,7 +29,7 @@ group!("outgoing": the_first_and_the_last_packet_have_the_address,
     an_address_is_shared_with_a_published_port, a_nodes_own_address_serves_chosen_ranges,
     old_tasks_keep_their_source_until_they_are_replaced, an_update_waits_for_a_stopped_holder,
     the_address_leaves_a_drained_or_half_dead_holder,
-    of_two_nodes_the_one_that_is_heard_has_the_address, a_crash_fails_over_without_a_quorum);
+    of_two_nodes_the_one_that_can_send_has_the_address, a_crash_fails_over_without_a_quorum);
 
 const PARTNER: [IpAddr; 2] = [IpAddr::V4(CLIENT), IpAddr::V6(CLIENT6)];
 const FLOATING: [IpAddr; 2] = [IpAddr::V4(FIRST), IpAddr::V6(FIRST6)];
@@ -311,7 +311,7 @@ fn the_address_leaves_a_drained_or_half_dead_holder(c: &Cluster) -> Result<()> {
 }
 
 /// The node whose frames are lost still hears the other, which seems deaf to it.
-fn of_two_nodes_the_one_that_is_heard_has_the_address(c: &Cluster) -> Result<()> {
+fn of_two_nodes_the_one_that_can_send_has_the_address(c: &Cluster) -> Result<()> {
     const WATCH: Duration = Duration::from_secs(5);
 
     let firewall = start(c, "--mode global")?;
@@ -319,8 +319,8 @@ fn of_two_nodes_the_one_that_is_heard_has_the_address(c: &Cluster) -> Result<()>
     c.lab.crash("w2")?;
     wait_sources(&billing, FLOATING)?;
 
-    let heard = ["m1".to_owned(), "w3".to_owned()];
-    c.lab.partition(&[vec!["w1".to_owned()], heard.to_vec()], true)?;
+    let others = ["m1".to_owned(), "w3".to_owned()];
+    c.lab.partition(&[vec!["w1".to_owned()], others.to_vec()], true)?;
     let on_link = ["m1".to_owned(), "w1".to_owned()];
     let mut held_since = Instant::now();
     let settled = eventually("m1 to keep the address", SOON + WATCH, || {
