@@ -1,6 +1,10 @@
 //! Runs one health check: a program in the container, with a timeout and a limit on its output.
 
-use std::time::{Duration, Instant};
+use std::{
+    fs::File,
+    io::Read as _,
+    time::{Duration, Instant},
+};
 
 use mesh_executor::{ExecSession, ExecSpec, Executor, ExecutorError};
 use mesh_types::TaskId;
@@ -72,7 +76,7 @@ async fn attempt(
         }
     };
     // Do not wait for EOF: background processes of the check may hold the pipes open indefinitely.
-    for pipe in [&stdout, &stderr] {
+    for pipe in [stdout, stderr] {
         read_remaining(output, pipe);
     }
     Ok(code)
@@ -86,12 +90,33 @@ fn append(output: &mut Vec<u8>, buffer: &[u8], read: std::io::Result<usize>) -> 
     read > 0
 }
 
-fn read_remaining(output: &mut Vec<u8>, pipe: &pipe::Receiver) {
+fn read_remaining(output: &mut Vec<u8>, pipe: pipe::Receiver) {
+    // Tokio reads nothing until it has seen the pipe become ready, which may be after the exit.
+    let Ok(mut pipe) = pipe.into_nonblocking_fd().map(File::from) else { return };
+
     let mut buffer = [0; 4096];
     while output.len() < OUTPUT_BYTES_MAX {
-        let read = pipe.try_read(&mut buffer);
+        let read = pipe.read(&mut buffer);
         if !append(output, &buffer, read) {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn output_is_read_before_the_runtime_has_noticed_it() {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        let reader = pipe::Receiver::from_owned_fd(reader.into()).unwrap();
+        writer.write_all(b"I am ill").unwrap();
+
+        let mut output = Vec::new();
+        read_remaining(&mut output, reader);
+        assert_eq!(output, b"I am ill");
     }
 }
