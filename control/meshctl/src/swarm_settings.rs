@@ -109,6 +109,7 @@ pub(crate) async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
     old_daemon::check(client, pool).await?;
     if args.hold_level == Some(true) {
         old_daemon::check(client, Some(old_daemon::level_4("for --hold-level"))).await?;
+        hold::check(client).await?;
     }
     if !edit(&mut spec, &args) {
         bail!(crate::usage::Usage(

@@ -71,8 +71,13 @@ pub(super) fn a_held_level_keeps_the_way_back(c: &Cluster) -> Result<()> {
     new.ok("m1", "swarm update --hold-level=false")?;
     daemons::wait_own_level(c)?;
 
-    // A hold that comes too late promises no way back to the old release.
-    hold(&new, daemons::store_level(c)?)
+    let late = c.meshctl("m1", "swarm update --hold-level")?;
+    ensure!(late.stderr.contains("too late"), "it printed {:?}", late.stdout);
+    ensure!(late.ok().is_err(), "a hold that keeps no way back has succeeded");
+
+    let status = c.meshctl("m1", "status")?.stdout;
+    ensure!(!status.contains("--hold-level"), "the refused hold is set: {status}");
+    Ok(())
 }
 
 fn nodes() -> impl Iterator<Item = &'static str> {
