@@ -14,7 +14,7 @@ use mesh_control::{
     model::{CanaryDecision, Promotion, Service},
     policy::enforced_directions,
     store::Store,
-    warnings::{discovery, overlaps, policy},
+    warnings::{discovery, hostnames, overlaps, policy},
 };
 use mesh_image::{Credentials, Reference};
 use mesh_types::{
@@ -111,7 +111,10 @@ fn standing_warnings(node_api: &Shared, id: ServiceId, joined: &[NetworkId]) -> 
         let overlaps = overlaps::of_service(store, service, joined);
         let policy = policy::of_service(store, service);
         let discovery = discovery::of(&service.spec).collect();
-        Some([advice::warnings(store, service), overlaps, ineffective, policy, discovery].concat())
+        let hostname = Vec::from_iter(hostnames::of_service(store, service));
+        let balancing = advice::warnings(store, service);
+
+        Some([balancing, overlaps, ineffective, policy, discovery, hostname].concat())
     });
     found.ok().flatten().unwrap_or_default()
 }

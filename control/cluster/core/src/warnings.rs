@@ -16,6 +16,7 @@ mod egress;
 mod floating;
 mod full_subnets;
 pub mod held_ports;
+pub mod hostnames;
 mod lossy_paths;
 mod old_nodes;
 mod old_resolvers;

@@ -44,6 +44,10 @@ pub(super) fn a_held_level_keeps_the_way_back(c: &Cluster) -> Result<()> {
     new.ok("m1", &format!("service create --detach --name box {options} busybox sleep 1d"))?;
     c.wait_running("box", 1)?;
 
+    let dotted = "--name mq --hostname mq1.mq.test --network app --replicas 0 busybox";
+    let printed = c.meshctl("m1", &format!("service create --detach {dotted}"))?.stderr;
+    ensure!(printed.contains("cannot resolve the host name"), "it printed {printed:?}");
+
     // An update without labels releases nothing.
     let version = &c.api("GET", "/swarm")?["Version"]["Index"];
     c.lab.call("m1", "POST", &format!("/swarm/update?version={version}"), Some(&json!({})))?;

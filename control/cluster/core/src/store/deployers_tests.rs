@@ -236,6 +236,10 @@ fn a_host_name_with_a_dot_resolves_only_for_a_new_service() {
     let new = bench.create_service(2, with_hostname("new", app, ALIAS));
     bench.settle();
     assert_eq!([old, new].map(|id| audience(&bench, id)), ["nobody", "all"]);
+
+    let store = &bench.store;
+    let warning = |id| crate::warnings::hostnames::of_service(store, &store.services[&id]);
+    assert_eq!([old, new].map(|id| warning(id).is_some()), [true, false]);
 }
 
 #[test]
