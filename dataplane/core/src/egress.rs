@@ -8,8 +8,7 @@
 //! 3. `translate` chooses the source for its connection, before any rule of the host's owner can.
 //! 4. `verify` drops it if it has another source, as that of an older connection may.
 //!
-//! If the table vanishes after `admit`, `to_uplink` drops a packet that nothing translates,
-//! and [`UNTRANSLATED_MARK`] stops one that the host's own rules translate.
+//! If the table vanishes after `admit`, `to_uplink` drops a packet that has another source.
 
 use std::{
     collections::BTreeSet,
@@ -31,10 +30,6 @@ use crate::{
     nft::{format_ranges, table_of},
     object::ENCRYPTED_VXLAN_PORT,
 };
-
-/// The mark of a connection's first packet between `admit` and `translate`. An XFRM policy drops a
-/// packet that gets another source meanwhile. The bits avoid those that common routing rules test.
-pub const UNTRANSLATED_MARK: u32 = 0x1060;
 
 /// Further runs of source ports are used until they have so many ports together.
 const SOURCE_PORTS_WANTED: usize = 16_384;
@@ -226,14 +221,7 @@ impl Translations {
             return text;
         }
 
-        let mut lines = vec![format!("type {hook};")];
-        if matches!(stage, Stage::Translate) {
-            // The host's rules may have saved the mark, to restore it on later packets.
-            lines.push(format!("ct mark {UNTRANSLATED_MARK} ct mark set 0"));
-            lines.push(format!("meta mark {UNTRANSLATED_MARK} meta mark set 0"));
-        }
-
-        lines.push(format!("iifname vmap {{ {} }}", jumps.join(", ")));
+        let lines = [format!("type {hook};"), format!("iifname vmap {{ {} }}", jumps.join(", "))];
         text + &block(&format!("chain {name}"), &lines)
     }
 
@@ -252,13 +240,7 @@ impl Translations {
         match (stage, source) {
             (Stage::Hide | Stage::Admit | Stage::Translate, None) => return None,
             (Stage::Hide, Some(_)) => rules.push("meta pkttype set other".to_owned()),
-            (Stage::Admit, Some(_)) => {
-                // Only a first packet enters NAT chains. One that the host has marked keeps that
-                // mark, because the host may choose its route by it.
-                let is_first = "ct state new ct status & confirmed == 0";
-                rules.push(format!("{is_first} meta mark 0 meta mark set {UNTRANSLATED_MARK}"));
-                rules.push("meta pkttype set host".to_owned());
-            }
+            (Stage::Admit, Some(_)) => rules.push("meta pkttype set host".to_owned()),
             (Stage::Translate, Some(source)) => rules.push(format!("goto {}", snat_chain(*source))),
             (Stage::Verify, source) => {
                 // Nearly all packets match this rule, so it comes first.

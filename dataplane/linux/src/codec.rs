@@ -281,6 +281,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
                 Exit::Holder(node) => node.map_or(abi::egress::NO_HOLDER, NodeNumber::get),
                 Exit::Direct => abi::egress::DIRECT,
                 Exit::Refused => abi::egress::REFUSED,
+                Exit::Source => abi::egress::SOURCE,
             },
             identity: identity.bits(),
         }),
@@ -517,6 +518,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
             let exit = match route.endpoint {
                 abi::egress::DIRECT => Exit::Direct,
                 abi::egress::REFUSED => Exit::Refused,
+                abi::egress::SOURCE => Exit::Source,
                 node => Exit::Holder(NodeNumber::new(node).ok()),
             };
             Value::Exit(exit, Identity::from_bits(route.identity))

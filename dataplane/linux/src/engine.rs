@@ -484,7 +484,6 @@ impl Engine {
         // destroy them, because a map lives on while another process has it open.
         self.erase_keys(&mut report);
         self.remove_ipvs(&mut report);
-        self.progress.source_guard.remove();
         if let Err(error) = self.ports.release() {
             let message = format!("cannot release the reserved ports: {error}");
             report.failures.push(Failure { key: None, message });

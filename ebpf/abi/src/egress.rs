@@ -13,6 +13,8 @@ pub const NO_HOLDER: u64 = 0;
 pub const DIRECT: u64 = 1 << 40;
 /// The service has no address of this family.
 pub const REFUSED: u64 = 2 << 40;
+/// The entry is no destination, but the source to which this node's host translates.
+pub const SOURCE: u64 = 3 << 40;
 
 /// The upper bits of the endpoint id of an egress link. Leases would take 15 years to get here.
 const LINKS: u64 = 0x70;

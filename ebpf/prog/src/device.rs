@@ -100,9 +100,28 @@ fn dscp(ctx: &TcContext) -> u8 {
     ecn::outer(tos(ctx), false, true)
 }
 
+/// Reduces the packet's hash, by which the device picks its source port, to 256 values.
+///
+/// Each port takes an entry in the host's conntrack for each peer, so one task's flows could
+/// otherwise fill that table. The kernel cannot narrow the port range of an existing device.
+#[inline(always)]
+fn limit_source_ports(ctx: &TcContext) {
+    /// Spreads the values over all bits, since queues and bonds use the hash too.
+    const SPREAD: u32 = 0x9e37_79b1;
+
+    // SAFETY: the context is this program's own.
+    let hash = unsafe { bpf::bpf_get_hash_recalc(skb(ctx)) };
+    // The kernel takes 0 for a missing hash.
+    let reduced = (hash.wrapping_mul(SPREAD) >> 24) + 1;
+    // SAFETY: as above.
+    unsafe { bpf::bpf_set_hash(skb(ctx), reduced.wrapping_mul(SPREAD)) };
+}
+
 /// Sets the tunnel key for a VXLAN device over IPv4. Returns 0 on failure.
 #[inline(never)]
 pub fn set_tunnel_key(ctx: &TcContext, vni: u32, vtep: u32, local: u32, flags: u64) -> u32 {
+    limit_source_ports(ctx);
+
     let mut key = MaybeUninit::<TunnelKey>::uninit();
     let at: *mut u32 = key.as_mut_ptr().cast();
     let ttl = u32::from_ne_bytes([dscp(ctx), 64, 0, 0]);
@@ -133,6 +152,8 @@ pub fn set_tunnel_key(ctx: &TcContext, vni: u32, vtep: u32, local: u32, flags: u
 /// [`set_tunnel_key`] over IPv6.
 #[inline(never)]
 fn set_tunnel_key_v6(ctx: &TcContext, vni: u32, vtep: &Addr, local: &Addr) -> u32 {
+    limit_source_ports(ctx);
+
     let mut key = MaybeUninit::<TunnelKey>::uninit();
     let at: *mut u32 = key.as_mut_ptr().cast();
     let ttl = u32::from_ne_bytes([dscp(ctx), 64, 0, 0]);

@@ -4,6 +4,8 @@
 //! The packets travel as the routing mesh's frames do, with the roles reversed. They enter and
 //! leave the holder's stack by the service's [egress link](egress::link).
 
+pub mod source_check;
+
 use aya_ebpf::{
     bindings::{__sk_buff, TC_ACT_SHOT},
     programs::TcContext,
@@ -79,7 +81,12 @@ pub fn require_nft(ctx: &TcContext) -> Result<(), Counter> {
 /// The holder for a service's packet, or a constant of [`egress`].
 #[inline(never)]
 fn exit<A: Family>(identity: u64, ip: &Ip<A>) -> u64 {
-    match routes::find(egress::table(identity), ip.tuple.dst) {
+    route_of(identity, ip.tuple.dst)
+}
+
+#[inline(always)]
+fn route_of<A: Family>(identity: u64, address: A) -> u64 {
+    match routes::find(egress::table(identity), address) {
         Some(route) if route.identity == identity => route.endpoint,
         _ => egress::NO_HOLDER,
     }
@@ -87,7 +94,12 @@ fn exit<A: Family>(identity: u64, ip: &Ip<A>) -> u64 {
 
 #[inline(never)]
 fn is_inside<A: Family>(ip: &Ip<A>) -> u32 {
-    u32::from(local::is_own(ip.tuple.dst) || routes::find(egress::INSIDE, ip.tuple.dst).is_some())
+    u32::from(is_inside_address(ip.tuple.dst))
+}
+
+#[inline(always)]
+fn is_inside_address<A: Family>(address: A) -> bool {
+    local::is_own(address) || routes::find(egress::INSIDE, address).is_some()
 }
 
 global! {
@@ -176,6 +188,7 @@ fn to_host<A: Family>(ctx: &TcContext, port: &Port, ip: &Ip<A>) -> Verdict {
     }
 
     require_nft(ctx)?;
+    source_check::tag::<A>(ctx);
     count(Counter::ToHost);
     Ok(PASS)
 }

@@ -6,7 +6,7 @@
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     CONFIG_ENCRYPTED_DEVICE, CONFIG_UPLINK_CLOSED, CONFIG_VIA_DEVICE, Config, Counter,
-    ENCRYPTED_VXLAN_PORT, FLOW_MESH, PORT_EGRESS, PORT_ROUTED, egress,
+    ENCRYPTED_VXLAN_PORT, FLOW_MESH,
 };
 use mesh_ebpf_core::{
     family::{Address, V6},
@@ -17,6 +17,7 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
+    egress::source_check,
     errors, esp, flows,
     fragments::{
         self,
@@ -26,11 +27,11 @@ use crate::{
     host,
     ip::{Family, Head, shape},
     ipv6, local,
-    maps::{PORTS, VTEPS, config, get},
+    maps::{VTEPS, config, get},
     mesh,
     packet::{
-        L3, L3_DEVICE, PASS, Verdict, add_ethernet, arrived_by, carries, ifindex, is_ipv6,
-        is_marked, is_to_host, pull, pull_for_head, read, skb, vlan, zero,
+        L3, L3_DEVICE, PASS, Verdict, add_ethernet, carries, ifindex, is_ipv6, is_marked,
+        is_to_host, pull, pull_for_head, read, skb, vlan, zero,
     },
     published, routed,
     work::Work,
@@ -259,10 +260,9 @@ fn leaves<A: Family, const AT: usize>(ctx: &TcContext) -> Verdict {
         return Ok(PASS);
     }
 
-    // A flush of the host's rules can come between a packet's admission and its translation.
     let tuple = head.tuple;
     let config = config()?;
-    if is_untranslated(ctx, config, tuple.src) {
+    if source_check::fails(ctx, config, AT, tuple.src, tuple.dst) {
         return Err(Counter::DropEgressNoHolder);
     }
     if head.shape & shape::TRANSPORT == 0 {
@@ -284,20 +284,4 @@ fn leaves<A: Family, const AT: usize>(ctx: &TcContext) -> Verdict {
     };
     host::leaves::<A, AT>(ctx, config, group, &tuple);
     Ok(PASS)
-}
-
-/// Whether a packet of a service with an outgoing address still has its task's own source.
-#[inline(always)]
-fn is_untranslated<A: Family>(ctx: &TcContext, config: &Config, source: A) -> bool {
-    let link = arrived_by(ctx);
-    if link == 0 {
-        return false;
-    }
-
-    let Some(port) = get!(PORTS, &link) else { return false };
-    if egress::is_link(port.endpoint) {
-        // A reply to the remote task leaves in a tunnel.
-        return !local::is_own(source) && !guard::is_vtep_any(config, source);
-    }
-    port.flags & (PORT_EGRESS | PORT_ROUTED) == PORT_EGRESS && A::of_port(port) == source
 }

@@ -88,6 +88,7 @@ impl Builder<'_> {
     }
 
     fn exits(&mut self, identity: Identity, egress: &Egress) {
+        let table = abi::table(identity.bits());
         let everything = Family::ALL.map(Family::everything);
 
         for range in everything.iter().chain(&egress.to) {
@@ -97,7 +98,14 @@ impl Builder<'_> {
                 Some(address) => Exit::Holder(self.holder(egress, address)),
                 None => Exit::Refused,
             };
-            self.put(Key::Exit(abi::table(identity.bits()), *range), Value::Exit(exit, identity));
+            self.put(Key::Exit(table, *range), Value::Exit(exit, identity));
+        }
+
+        for &address in &egress.addresses {
+            if can_hold(self.input, egress, address) {
+                let own = source(egress, address, self.input.node);
+                self.put(Key::Exit(table, own.into()), Value::Exit(Exit::Source, identity));
+            }
         }
     }
 

@@ -122,6 +122,8 @@ pub enum Exit {
     Direct,
     /// Not at all, because the service has no address of that family.
     Refused,
+    /// The range is no destination, but the source with which the packets leave this node.
+    Source,
 }
 
 /// How an interface's IPv6 packets leave the cluster. It does not apply to replies to the clients

@@ -49,10 +49,6 @@ const UNSWEPT: &str = "UDP peers may stay cut off after a task, a port or a fire
 const UNTHROTTLED: &str = "one service could fill the host's conntrack table, since meshd \
     cannot throttle it: check that the kernel modules nft_limit, nft_connlimit, nft_numgen and \
     nft_hash are loaded";
-/// The advice when the XFRM policies for outgoing addresses cannot be set.
-const SOURCES_UNGUARDED: &str = "during a reload of this node's firewall, a packet could leave \
-    without its outgoing address, since meshd cannot set XFRM policies: check that the kernel \
-    module xfrm_user is loaded";
 /// The advice when IPVS is configured but not in use.
 const NO_IPVS: &str = "published ports are balanced by eBPF until IPVS is available";
 /// The advice when the kernel rejects the nftables table that masquerades IPv6.
@@ -80,8 +76,6 @@ pub(super) struct Adviser {
     without_nat6: Option<String>,
     /// The advice about stale connections, as of the last reconciliation round.
     unswept: Option<String>,
-    /// The advice about outgoing addresses, as of the last reconciliation round.
-    unguarded_sources: Option<String>,
 }
 
 impl Adviser {
@@ -97,7 +91,6 @@ impl Adviser {
             without_ipv6: Vec::new(),
             without_nat6: None,
             unswept: None,
-            unguarded_sources: None,
         }
     }
 
@@ -119,12 +112,6 @@ impl Adviser {
         let unswept = engine.sweep_error().map(|why| format!("{UNSWEPT} ({why})")).or(unthrottled);
         if unswept != self.unswept {
             self.unswept = unswept;
-            self.last = None;
-        }
-        let unguarded =
-            engine.source_guard_error().map(|why| format!("{SOURCES_UNGUARDED} ({why})"));
-        if unguarded != self.unguarded_sources {
-            self.unguarded_sources = unguarded;
             self.last = None;
         }
 
@@ -179,7 +166,6 @@ impl Adviser {
         let own = own.chain(no_ipvs).chain(unguarded).chain(unreserved).chain(unseen);
         let own =
             own.chain(self.unswept.clone()).chain(engine.exhausted_destination().map(exhausted));
-        let own = own.chain(self.unguarded_sources.clone());
         // The managers get only the first items, so those that may stop all traffic lead.
         let advice: Vec<_> = found.chain(own).chain(self.without_ipv6.iter().cloned()).collect();
         for reason in advice.iter().filter(|item| !self.published.borrow().contains(item)) {

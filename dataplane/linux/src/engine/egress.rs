@@ -7,13 +7,11 @@ use std::{
 };
 
 use mesh_dataplane::{
-    Desired, Family, Key,
-    desired::gateway_ranges,
+    Desired, Family,
     egress::{can_hold, inside, usable_port_count},
 };
 use mesh_types::{
-    EndpointId, NodeNumber, ServiceId, egress::Holders, ipv6::GATEWAY_RANGE, record::RecordSet,
-    traffic::Identity,
+    EndpointId, NodeNumber, ServiceId, egress::Holders, record::RecordSet, traffic::Identity,
 };
 
 use super::{Engine, flow_scan::ports_in};
@@ -72,29 +70,6 @@ impl Engine {
 
         let foreign = host.links.iter().filter(|link| !is_ours(link) && !link.is_loopback());
         Ok(foreign.map(|link| link.index).filter(|index| used.contains(index)).collect())
-    }
-
-    /// Keeps the guard of the sources in place while this node could hold an address.
-    pub(super) fn guard_sources(&mut self) {
-        let Some(desired) = &self.progress.last else { return };
-        let could_hold = self.has_outgoing_addresses()
-            && ports_in(desired).any(|port| port.endpoint.is_egress_link());
-        if !could_hold {
-            self.progress.source_guard.remove();
-            return;
-        }
-
-        let mut senders = gateway_ranges(self.config.gateway_range, &self.records);
-        if desired.objects.contains_key(&Key::Nft(Family::V6)) {
-            senders.push(GATEWAY_RANGE.into());
-        }
-        self.progress.source_guard.keep(&senders);
-    }
-
-    /// Why a firewall's reload could give a packet another source than its outgoing address.
-    #[must_use]
-    pub fn source_guard_error(&self) -> Option<&OpError> {
-        self.progress.source_guard.error.as_ref()
     }
 
     /// The interfaces of this node's tasks that have an outgoing address.

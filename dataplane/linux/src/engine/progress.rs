@@ -6,7 +6,6 @@ use mesh_dataplane::{Change, Desired, desired::desired};
 use mesh_types::record::RecordKey;
 
 use super::inputs::Inputs;
-use crate::xfrm::source_guard::SourceGuard;
 
 /// Planning is incremental only from this many records on. With fewer, recomputing the whole
 /// desired state is about as fast as finding what changed.
@@ -30,7 +29,6 @@ pub(super) struct Progress {
     pub(super) settled: bool,
     /// Whether the maps have [patches](crate::withdrawals) that this round overwrites.
     pub(super) replaces_patches: bool,
-    pub(super) source_guard: SourceGuard,
     /// The number of kernel objects that reconciliation has repaired so far.
     pub(super) healed: u64,
 }

@@ -126,7 +126,6 @@ impl Engine {
         if let Some(message) = self.nft.list_error() {
             report.failures.push(Failure { key: None, message: message.to_owned() });
         }
-        self.guard_sources();
         self.follow_floating_leases();
         self.sweep();
         self.maintain_throttle();

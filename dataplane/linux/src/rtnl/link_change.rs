@@ -66,13 +66,8 @@ pub(crate) fn add_vxlan(
     port: u16,
     mtu: u32,
 ) -> Result<(), NetlinkError> {
-    // Each source port takes an entry in the host's conntrack for each peer. With the default
-    // range, one task's flows to ten peers could fill that table in the host's name.
-    const SOURCE_PORTS: (u16, u16) = (49_152, 49_152 + 256);
-
     let mut message = brought_up(named(name));
     message.attributes.push(LinkAttribute::Mtu(mtu));
-
     let options = vec![
         InfoVxlan::CollectMetadata(true),
         InfoVxlan::Learning(false),
@@ -81,7 +76,6 @@ pub(crate) fn add_vxlan(
         // Accept a zero UDP checksum over IPv6 (RFC 6935), because the BPF programs send tunnel
         // packets without one.
         InfoVxlan::UDPZeroCsumRX(true),
-        InfoVxlan::PortRange(SOURCE_PORTS),
     ];
     create(socket, message, InfoKind::Vxlan, InfoData::Vxlan(options))
 }

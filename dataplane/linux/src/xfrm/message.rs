@@ -5,7 +5,6 @@
 
 use std::net::IpAddr;
 
-use ipnetwork::IpNetwork;
 use mesh_esp::{KeyMaterial, Suite};
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use serde::{Deserialize, Serialize};
@@ -23,7 +22,6 @@ const XFRM_MSG_UPDPOLICY: u16 = 0x19;
 const XFRMA_ENCAP: u16 = 4;
 const XFRMA_TMPL: u16 = 5;
 const XFRMA_ALG_AEAD: u16 = 18;
-const XFRMA_MARK: u16 = 21;
 const XFRMA_REPLAY_ESN_VAL: u16 = 23;
 
 const XFRM_MODE_TRANSPORT: u8 = 0;
@@ -378,6 +376,7 @@ impl Policy {
     /// Whether a policy of any kind demands IPsec for the host's own packets. Those of a socket, an
     /// XFRM interface or a mark apply only to what is sent through that.
     pub(crate) fn demands_ipsec(body: &[u8]) -> bool {
+        const XFRMA_MARK: u16 = 21;
         const XFRMA_IF_ID: u16 = 31;
         let Some((info, rest)) = body.split_at_checked(POLICY) else { return false };
         let has = |wanted| attrs(rest).any(|(kind, _)| kind == wanted);
@@ -414,67 +413,6 @@ impl Policy {
             policy.action = Action::Other;
         }
         Some(policy)
-    }
-}
-
-/// An outbound policy without IPsec, for the packets with a mark and a source. One that allows
-/// wins over one that blocks, and sorts first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct MarkPolicy {
-    pub(crate) blocks: bool,
-    pub(crate) source: IpNetwork,
-    pub(crate) mark: u32,
-}
-
-const SELECTOR_FAMILY: usize = 40;
-const SELECTOR_SOURCE_PREFIX: usize = 43;
-
-impl MarkPolicy {
-    fn selector(&self) -> [u8; SELECTOR] {
-        let mut bytes = [0; SELECTOR];
-        put(&mut bytes, ADDRESS, &octets(self.source.ip()));
-        put(&mut bytes, SELECTOR_FAMILY, &u16::from(family(self.source.ip())).to_ne_bytes());
-        bytes[SELECTOR_SOURCE_PREFIX] = self.source.prefix();
-        bytes
-    }
-
-    fn with_mark(&self, request: Request) -> Request {
-        request.attr(XFRMA_MARK, &[self.mark, u32::MAX].map(u32::to_ne_bytes).concat())
-    }
-
-    pub(crate) fn set(&self) -> Request {
-        let mut info = [0; POLICY];
-        put(&mut info, 0, &self.selector());
-        put(&mut info, SELECTOR, &unlimited());
-        put(&mut info, POLICY_PRIORITY, &u32::from(self.blocks).to_ne_bytes());
-        info[POLICY_DIRECTION] = Direction::Out as u8;
-        info[POLICY_ACTION] = if self.blocks { XFRM_POLICY_BLOCK } else { XFRM_POLICY_ALLOW };
-        self.with_mark(Request::new(XFRM_MSG_UPDPOLICY, NLM_F_CREATE, &info))
-    }
-
-    pub(crate) fn delete(&self) -> Request {
-        let mut id = [0; SELECTOR + 8];
-        put(&mut id, 0, &self.selector());
-        id[SELECTOR + 4] = Direction::Out as u8;
-        self.with_mark(Request::new(XFRM_MSG_DELPOLICY, 0, &id))
-    }
-
-    /// Returns `None` for any other kind of policy.
-    pub(crate) fn parse(body: &[u8]) -> Option<Self> {
-        let (info, rest) = body.split_at_checked(POLICY)?;
-        let (_, mark) = attrs(rest).find(|(kind, _)| *kind == XFRMA_MARK)?;
-        let source = address_at(u16_at(info, SELECTOR_FAMILY)?, info, ADDRESS)?;
-        let policy = Self {
-            blocks: info[POLICY_ACTION] == XFRM_POLICY_BLOCK,
-            source: IpNetwork::new(source, info[SELECTOR_SOURCE_PREFIX]).ok()?,
-            mark: u32_at(mark, 0)?,
-        };
-
-        let is_such = info[POLICY_DIRECTION] == Direction::Out as u8
-            && info.starts_with(&policy.selector())
-            && u32_at(mark, 4) == Some(u32::MAX)
-            && attrs(rest).all(|(kind, _)| kind != XFRMA_TMPL);
-        is_such.then_some(policy)
     }
 }
 

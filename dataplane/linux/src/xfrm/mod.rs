@@ -13,7 +13,6 @@
 mod holder;
 mod message;
 mod plan;
-pub(crate) mod source_guard;
 mod usage;
 
 use std::{

@@ -2,7 +2,6 @@
 //! and w1 run a task.
 
 use std::{
-    fs,
     net::{Ipv4Addr, SocketAddr, UdpSocket},
     thread,
     time::Duration,
@@ -25,8 +24,7 @@ group!("translation": a_call_to_the_own_node_avoids_the_holder,
     a_holder_without_its_table_says_so, no_old_rule_outlasts_a_refused_change,
     no_packet_slips_through_a_flush, no_packet_slips_by_another_link_or_the_hosts_nat,
     scattered_ports_leave_enough_source_ports, source_ports_are_unpublished_and_watched,
-    the_hosts_early_rules_stop_no_packet, a_failed_listing_ends_no_connection,
-    the_next_daemon_removes_the_guard;
+    the_hosts_early_rules_stop_no_packet, a_failed_listing_ends_no_connection;
     tunnel: a_trace_ends_at_the_task);
 
 fn label(c: &Cluster) -> Result<String> {
@@ -192,26 +190,6 @@ fn the_hosts_early_rules_stop_no_packet(c: &Cluster) -> Result<()> {
     start(c, "")
 }
 
-fn the_next_daemon_removes_the_guard(c: &Cluster) -> Result<()> {
-    let has_guard = || Ok::<_, anyhow::Error>(sh(c, "w1", "ip xfrm policy")?.contains("0x1060"));
-    let label = format!("mesh.egress={}", c.lab.node("w1")?.address);
-    meshctl(c, &format!("node update --label-add {label} w1"))?;
-    c.service(&format!("--name billing --label {label} --constraint node.hostname==m1"), WHOAMI)?;
-    c.wait_running("billing", 1)?;
-    ensure!(has_guard()?, "the holder has no XFRM policy");
-
-    // Without its records, the next daemon never learns of the service.
-    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
-    fs::remove_file(c.lab.places().state_dir("w1").join("records.msgpack"))?;
-    meshctl(c, "service rm billing")?;
-    c.lab.start("w1")?;
-
-    eventually("the policies to go", SOON, || {
-        ensure!(!has_guard()?, "they are there");
-        Ok(())
-    })
-}
-
 fn no_packet_slips_through_a_flush(c: &Cluster) -> Result<()> {
     start(c, "")?;
     let _partner = count_datagrams(c, &format!("ip saddr != {}", c.lab.node("m1")?.address))?;
@@ -245,6 +223,7 @@ fn no_packet_slips_by_another_link_or_the_hosts_nat(c: &Cluster) -> Result<()> {
     let _table = Repair(c, "m1", "nft delete table netdev side".into());
 
     let nat = "table ip slow {
+        chain marks { type filter hook postrouting priority mangle; meta mark set 7; }
         chain sources { type nat hook postrouting priority 100; udp dport 9 snat to 198.18.0.1; }
     }";
     for firewall in ["", nat] {

@@ -73,8 +73,7 @@ fn a_veth_pair_is_one_message() {
 #[test]
 fn a_vxlan_device_collects_metadata() {
     let port = attr(15, &4789_u16.to_be_bytes());
-    let sources = attr(10, &[0xc0, 0, 0xc1, 0]);
-    let options = [attr(25, &[1]), attr(7, &[0]), port, attr(18, &[0]), attr(20, &[1]), sources];
+    let options = [attr(25, &[1]), attr(7, &[0]), port, attr(18, &[0]), attr(20, &[1])];
     let info = nest(18, &[text(1, "vxlan"), nest(2, &options)]);
     let body = [ifinfo(0, 1, 1), text(3, "vx"), number(4, 1450), info];
     check(|s| rtnl::add_vxlan(s, "vx", 4789, 1450), 16, CREATE, &body);
