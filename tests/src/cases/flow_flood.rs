@@ -22,7 +22,7 @@ use crate::cluster::{Cluster, SOON, eventually};
 
 group!("flow_flood": a_neighbour_keeps_room_and_the_entries_go_with_the_task,
     no_small_task_pays_for_a_flood_of_the_host, a_flood_beside_a_busy_host_is_stopped_and_named,
-    flooding_replicas_spare_a_busy_neighbour,
+    flooding_replicas_spare_a_busy_neighbour, small_replicas_beside_a_busy_host_are_stopped,
     a_flood_of_datagrams_leaves_room_in_conntrack, conntrack_is_shared_without_a_daemon,
     closed_and_older_entries_count_without_a_daemon, closed_entries_count_without_any_process,
     the_holder_of_an_outgoing_address_stops_a_remote_flood);
@@ -147,14 +147,8 @@ fn no_small_task_pays_for_a_flood_of_the_host(c: &Cluster) -> Result<()> {
 
 /// The service gets under a quarter of the table, so no sweep takes entries from it.
 fn a_flood_beside_a_busy_host_is_stopped_and_named(c: &Cluster) -> Result<()> {
-    let host = netns_path(&c.lab.name().netns("w1"));
-    let capacity = conntrack(c, "max")?;
-
     beside_the_host(c, |greedy, modest| {
-        // Sockets may get the same port, so the flows are not simply counted.
-        while conntrack(c, "count")? < capacity * 3 / 4 {
-            flood_until(c, (&[&host], "client"), 1000, &AtomicBool::new(true))?;
-        }
+        give_the_host_three_quarters(c)?;
 
         flood_beside(c, (&[greedy], "w1"), modest, || {
             wait_until_used(c, 95)?;
@@ -162,6 +156,25 @@ fn a_flood_beside_a_busy_host_is_stopped_and_named(c: &Cluster) -> Result<()> {
         })
         .map(drop)
     })
+}
+
+/// Each replica alone would be spared for the host.
+fn small_replicas_beside_a_busy_host_are_stopped(c: &Cluster) -> Result<()> {
+    beside_the_host(c, |_, modest| {
+        give_the_host_three_quarters(c)?;
+        flood_from_replicas(c, 12, modest)
+    })
+}
+
+fn give_the_host_three_quarters(c: &Cluster) -> Result<()> {
+    let host = netns_path(&c.lab.name().netns("w1"));
+    let capacity = conntrack(c, "max")?;
+
+    // Sockets may get the same port, so the flows are not simply counted.
+    while conntrack(c, "count")? < capacity * 3 / 4 {
+        flood_until(c, (&[&host], "client"), 1000, &AtomicBool::new(true))?;
+    }
+    Ok(())
 }
 
 /// Like [`with_two_tasks`], but also removes what a flood of the host has left.
@@ -178,24 +191,28 @@ fn beside_the_host(c: &Cluster, check: impl FnOnce(&Path, &Path) -> Result<()>) 
     c.on("w1", &["sh", "-c", forget])?.ok().map(drop)
 }
 
-/// No replica holds enough for the first limit, and no daemon finds their service.
 fn flooding_replicas_spare_a_busy_neighbour(c: &Cluster) -> Result<()> {
     with_two_tasks(c, |_, modest| {
-        c.meshctl("m1", "service scale --detach greedy=3")?.ok()?;
-        let tasks = c.wait_running("greedy", 3)?;
-        let replicas: Vec<_> = tasks.iter().map(|task| netns(c, task)).collect::<Result<_>>()?;
-        let senders = Vec::from_iter(replicas.iter().map(PathBuf::as_path));
         open_and_close(c, modest, conntrack(c, "max")? / 30)?;
-
-        c.lab.end_daemon("w1", DaemonSignal::Kill)?;
-        let outcome = flood_beside(c, (&senders, "w1"), modest, || Ok(()));
-        c.lab.start("w1")?;
-        c.wait_node("m1", "w1", "Ready")?;
-
-        let percent = outcome?;
-        ensure!(percent > 90, "the flood opens no flows, though only {percent} % are used");
-        Ok(())
+        flood_from_replicas(c, 3, modest)
     })
+}
+
+/// Floods while no daemon could find the replicas' service.
+fn flood_from_replicas(c: &Cluster, count: usize, neighbour: &Path) -> Result<()> {
+    c.meshctl("m1", &format!("service scale --detach greedy={count}"))?.ok()?;
+    let tasks = c.wait_running("greedy", count)?;
+    let replicas: Vec<_> = tasks.iter().map(|task| netns(c, task)).collect::<Result<_>>()?;
+    let senders = Vec::from_iter(replicas.iter().map(PathBuf::as_path));
+
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    let outcome = flood_beside(c, (&senders, "w1"), neighbour, || Ok(()));
+    c.lab.start("w1")?;
+    c.wait_node("m1", "w1", "Ready")?;
+
+    let percent = outcome?;
+    ensure!(percent > 90, "the flood opens no flows, though only {percent} % are used");
+    Ok(())
 }
 
 fn conntrack_is_shared_without_a_daemon(c: &Cluster) -> Result<()> {

@@ -1,11 +1,17 @@
 //! Says which workloads have used up their share of a table, and watches the host's connection
 //! tracking, whose entries the programs cannot count.
 
+use mesh_dataplane::{Desired, LinkRef};
 use mesh_ebpf_abi::share::lru;
 use mesh_types::traffic::Identity;
 
-use super::{Engine, flow_scan::ports_in};
-use crate::{clock::monotonic_ns, error::OpError, sweep::Crowd};
+use super::{Engine, Report, flow_scan::ports_in};
+use crate::{
+    clock::monotonic_ns,
+    error::{Failure, OpError},
+    observe::Round,
+    sweep::{Crowd, throttle::groups},
+};
 
 const SECOND: u64 = 1_000_000_000;
 /// A workload is named for so long after it has met a limit.
@@ -78,6 +84,19 @@ impl Engine {
     #[must_use]
     pub fn throttle_error(&self) -> Option<&OpError> {
         self.sweeper.throttle.error.as_ref()
+    }
+
+    /// Tells the throttle whose each link is.
+    pub(super) fn group_links(&mut self, full: &Desired, round: &Round, report: &mut Report) {
+        let ports = ports_in(full)
+            .filter_map(|port| Some((round.links.index(LinkRef::Veth(port.endpoint))?, port)));
+
+        let outcome =
+            self.host().and_then(|host| groups::assign(&mut self.socket, ports, &host.links));
+        if let Err(error) = outcome {
+            let message = format!("cannot set the device group of a task's link: {error}");
+            report.failures.push(Failure { key: None, message });
+        }
     }
 
     /// Keeps the throttle in place, so that it precedes a task's first packet.

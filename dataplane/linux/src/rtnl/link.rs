@@ -30,6 +30,8 @@ pub(crate) struct Link {
     pub(crate) gso_max: u32,
     /// The maximum number of segments in a GSO packet (`gso_max_segs`).
     pub(crate) gso_segments: u32,
+    /// The number that nft matches as `iifgroup`.
+    pub(crate) group: u32,
     pub(super) flags: LinkFlags,
     /// The interface index of a veth's peer or a macvlan's parent. The index may belong to another
     /// namespace: see `peer_netns`.
@@ -115,6 +117,7 @@ fn parse_link(body: &[u8]) -> Option<Link> {
             | libc::IFLA_MTU
             | libc::IFLA_GSO_MAX_SIZE
             | libc::IFLA_GSO_MAX_SEGS
+            | libc::IFLA_GROUP
             | libc::IFLA_LINK
             | libc::IFLA_LINK_NETNSID
             | libc::IFLA_MASTER => parse_field(&attribute, &mut link),
@@ -130,6 +133,7 @@ fn parse_field(attribute: &NlaBuffer<&[u8]>, link: &mut Link) {
         Ok(LinkAttribute::Mtu(mtu)) => link.mtu = mtu,
         Ok(LinkAttribute::GsoMaxSize(bytes)) => link.gso_max = bytes,
         Ok(LinkAttribute::GsoMaxSegs(count)) => link.gso_segments = count,
+        Ok(LinkAttribute::Group(group)) => link.group = group,
         Ok(LinkAttribute::Link(index)) => link.peer = Some(index),
         Ok(LinkAttribute::LinkNetNsId(id)) => link.peer_netns = Some(PeerId(id)),
         Ok(LinkAttribute::Controller(index)) if index != 0 => link.master = Some(index),

@@ -170,6 +170,12 @@ pub(crate) fn set_link(
     socket.change(request(&RouteNetlinkMessage::NewLink(message), 0))
 }
 
+pub(crate) fn set_group(socket: &mut Socket, index: u32, group: u32) -> Result<(), NetlinkError> {
+    let mut message = with_index(index);
+    message.attributes.push(LinkAttribute::Group(group));
+    socket.change(request(&RouteNetlinkMessage::NewLink(message), 0))
+}
+
 /// Renames a link that is down, and then brings it up.
 pub(crate) fn bring_up_as(socket: &mut Socket, index: u32, name: &str) -> Result<(), NetlinkError> {
     let mut message = brought_up(named(name));

@@ -27,7 +27,7 @@ pub(crate) use address::{
 pub(crate) use link::{Link, link_named, links};
 pub(crate) use link_change::{
     LinkChange, VethEnd, add_altname, add_ifb, add_lan_link, add_veth, add_veth_here, add_vlan,
-    add_vxlan, bring_up_as, delete_link, deletion, is_deletion_of, set_link,
+    add_vxlan, bring_up_as, delete_link, deletion, is_deletion_of, set_group, set_link,
 };
 pub(crate) use neighbour::{add_neighbour, delete_neighbour, neighbours, speed_up_resolution};
 pub(crate) use nsid::peer_id;

@@ -3,8 +3,8 @@
 //! A full table refuses the new connections of all tasks and of the host. Only the largest workload
 //! gives up entries, and never those of open TCP connections.
 //!
-//! The standing throttle counts by link, and from samples. A sweep knows whole workloads and exact
-//! counts, so it applies the same levels to the largest one.
+//! The standing throttle counts from samples. A sweep knows exact counts, so it applies the same
+//! levels to the largest workload.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::OnceLock};
 

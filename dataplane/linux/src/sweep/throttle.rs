@@ -5,13 +5,17 @@
 //! table's [`budget`]s, and adds the workloads that a sweep has chosen.
 
 pub(crate) mod budget;
+pub(crate) mod groups;
 mod observed;
 mod samples;
 mod table;
 
-use std::{collections::BTreeMap, io, mem};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io, mem,
+};
 
-use mesh_dataplane::{Desired, Family, Key, PortEntry, host_name};
+use mesh_dataplane::{Desired, Family, Key, PortEntry};
 use mesh_types::traffic::Identity;
 
 pub(super) use self::samples::{HOST_MUCH, is_throttled};
@@ -20,7 +24,7 @@ use self::{
     samples::LEVELS,
     table::{FAMILIES, NAME, Table},
 };
-use super::usage::{ClosedTimeouts, Usage, senders_on};
+use super::usage::{ClosedTimeouts, Usage};
 use crate::{error::OpError, netlink::Socket, netns::Netns, nft::Nft};
 
 /// A workload is throttled for so long after a sweep has found it too large.
@@ -80,22 +84,16 @@ impl Throttle {
         }
         self.until_ns.retain(|_, until_ns| *until_ns > now_ns);
 
-        let mut links: BTreeMap<Identity, Vec<String>> = BTreeMap::new();
-        for port in ports {
-            if self.until_ns.contains_key(&port.identity) && !senders_on(port, desired).is_empty() {
-                links.entry(port.identity).or_default().push(host_name(port.endpoint));
-            }
-        }
-
-        let chosen = Vec::from_iter(links.into_values());
-        self.update(netns, desired, Some(chosen.as_slice()), now_ns);
+        let throttled = ports.filter(|port| self.until_ns.contains_key(&port.identity));
+        let chosen = throttled.filter_map(groups::group_of).collect();
+        self.update(netns, desired, Some(&chosen), now_ns);
     }
 
     fn update(
         &mut self,
         netns: &Netns,
         desired: &Desired,
-        chosen: Option<&[Vec<String>]>,
+        chosen: Option<&BTreeSet<u32>>,
         now_ns: u64,
     ) {
         if now_ns < self.retry_ns {
@@ -111,7 +109,7 @@ impl Throttle {
         self.error = error;
     }
 
-    fn apply(&mut self, desired: &Desired, chosen: Option<&[Vec<String>]>) -> Result<(), OpError> {
+    fn apply(&mut self, desired: &Desired, chosen: Option<&BTreeSet<u32>>) -> Result<(), OpError> {
         let Some((usage, timeouts)) = Usage::read().zip(ClosedTimeouts::read()) else {
             return Ok(());
         };

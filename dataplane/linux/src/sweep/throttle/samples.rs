@@ -1,4 +1,4 @@
-//! The rules by which the kernel alone estimates how full conntrack is, and which links hold much.
+//! The rules by which the kernel alone estimates how full conntrack is, and who holds much.
 //!
 //! `ct count` follows the open flows. It skips closed connections, so sets keep those for as long
 //! as conntrack does. A rule can compare either number with a constant, but cannot add them. So
@@ -10,7 +10,7 @@ use mesh_dataplane::nft::THROTTLED_CLASS;
 
 use crate::sweep::usage::ClosedTimeouts;
 
-/// When a link's new flows are dropped. All are percentages of conntrack's capacity.
+/// When a workload's new flows are dropped. All are percentages of conntrack's capacity.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Level {
     /// The budget lasts until so much is used.
@@ -18,26 +18,26 @@ pub(super) struct Level {
     /// Unless the budget is confirmed, the samples must show so much in use. No rule sees expired
     /// entries, which take up to a quarter more before new flows remove them as fast as they come.
     total: usize,
-    /// The link must hold so much.
+    /// The workload must hold so much.
     own: usize,
     /// Whether the level is off while the host holds [`HOST_MUCH`]. Only the last one may be, or
-    /// one task could fill the room that a busy host leaves.
+    /// one workload could fill the room that a busy host leaves.
     spares_for_host: bool,
 }
 
-/// The first two levels stop one task, or a few replicas, and spare their busy neighbours. The last
-/// stops many tasks. Totals that differ are two marks apart, since both terms of a sum are rounded.
+/// The first two levels stop one workload, or a few, and spare their busy neighbours. The last
+/// stops many. Totals that differ are two marks apart, since both terms of a sum are rounded.
 pub(super) const LEVELS: [Level; 3] = [
     Level { ceiling: 94, total: 60, own: 40, spares_for_host: false },
     Level { ceiling: 96, total: 70, own: 10, spares_for_host: false },
     Level { ceiling: 97, total: 70, own: 1, spares_for_host: true },
 ];
 
-/// Small tasks are not to blame while the host's own flows hold so many percent.
+/// Small workloads are not to blame while the host's own flows hold so many percent.
 pub(crate) const HOST_MUCH: usize = 50;
 /// This set has the key 0 if they have held that much lately.
 pub(super) const HOST_IS_LARGE: &str = "host_is_large";
-/// For how long a link or the host counts as large. Unanswered and closed entries go in that time.
+/// For how long a workload or the host counts as large. Unanswered and closed entries go by then.
 const LARGE_FOR: &str = "3m";
 
 /// Whether a level drops the new flows of a sender that holds `own` percent, while `used` percent
@@ -61,14 +61,14 @@ const OPEN_SAMPLES: usize = 512;
 const CLOSED_SAMPLES: usize = 2048;
 /// How often the marks are compared while so many flows begin as conntrack holds.
 const CHECKS: usize = 4096;
-/// The size of a set of links. The kernel walks its buckets each second, even if it is empty.
-const LINKS_MAX: usize = 1536;
+/// The size of a set of groups. The kernel walks its buckets each second, even if it is empty.
+const GROUPS_MAX: usize = 1536;
 
 /// A flow that reuses its ports replaces its entry, and so keeps this key.
 const FLOW_KEY: &str = "symhash mod 2147483647";
 const TASK_LINKS: &str = "\"mv*\"";
 /// In each direction of a connection, the link of the task that opened it.
-const SENDER_LINKS: [(&str, &str); 2] = [("original", "iifname"), ("reply", "oifname")];
+const SENDER_LINKS: [(&str, &str); 2] = [("original", "iif"), ("reply", "oif")];
 
 /// The sets and chains for one size of conntrack.
 #[derive(Debug)]
@@ -96,28 +96,29 @@ impl Samples {
         samples
     }
 
-    /// A throttled link is checked again each second. A mere timeout would let a few flows pass
+    /// A throttled group is checked again each second. A mere timeout would let a few flows pass
     /// each time.
     fn add_verdict(&mut self, index: usize) {
-        let throttled = self.add_links("throttled", index, Some("1h"));
-        let checked = self.add_links("checked", index, Some("1s"));
+        let throttled = self.add_groups("throttled", index, Some("1h"));
+        let checked = self.add_groups("checked", index, Some("1s"));
 
-        let throttle = format!("update {throttled} {{ iifname }} update {checked} {{ iifname }}");
+        let throttle = format!("update {throttled} {{ iifgroup }} update {checked} {{ iifgroup }}");
         self.chains.push((format!("short{index}"), vec![throttle]));
 
         let rules = vec![
-            format!("iifname != {throttled} return"),
-            format!("iifname != {checked} jump open"),
-            format!("iifname {checked} counter meta priority set {THROTTLED_CLASS} accept"),
-            format!("delete {throttled} {{ iifname }}"),
+            skip_host(),
+            format!("iifgroup != {throttled} return"),
+            format!("iifgroup != {checked} jump open"),
+            format!("iifgroup {checked} counter meta priority set {THROTTLED_CLASS} accept"),
+            format!("delete {throttled} {{ iifgroup }}"),
         ];
         self.chains.push((format!("verdict{index}"), rules));
     }
 
-    /// Throttles a large link if the table is short. A confirmed budget decides that by itself.
+    /// Throttles a large group if the table is short. A confirmed budget decides that by itself.
     fn add_check(&mut self, index: usize, level: Level) {
-        let large = self.add_links("large", index, Some(LARGE_FOR));
-        let mut rules = vec![format!("iifname != {large} return")];
+        let large = self.add_groups("large", index, Some(LARGE_FOR));
+        let mut rules = vec![skip_host(), format!("iifgroup != {large} return")];
         if level.spares_for_host {
             rules.push(format!("{} @{HOST_IS_LARGE} return", constant(0)));
         }
@@ -159,11 +160,11 @@ impl Samples {
         let check_stride = (self.capacity / CHECKS).max(2);
         let mut opening = vec![format!("numgen inc mod {stride} 0 goto open")];
         for (index, level) in LEVELS.into_iter().enumerate() {
-            let held = self.add_links("held", index, None);
+            let held = self.add_groups("held", index, None);
             let limit = format!("ct count over {}", self.count_for(level.own, stride));
-            let is_large = format!("iifname {TASK_LINKS} add {held} {{ iifname {limit} }}");
+            let is_large = format!("iifname {TASK_LINKS} add {held} {{ iifgroup {limit} }}");
 
-            rules.push(format!("{is_large} update @large{index} {{ iifname }}"));
+            rules.push(format!("{is_large} update @large{index} {{ iifgroup }}"));
             rules.push(format!("jump check{index}"));
             opening.push(format!("symhash mod {check_stride} 0 jump check{index}"));
         }
@@ -211,24 +212,27 @@ impl Samples {
         self.chains.push((format!("on_{flag}"), rules));
     }
 
-    /// A set cannot count by link, so meters find the links that add most to it.
+    /// A set cannot count by group, so meters find the groups that add most to it.
     fn add_meters(&mut self, flag: &str, seconds: usize, stride: usize) {
         let mut rules = Vec::new();
         for (index, level) in LEVELS.into_iter().enumerate() {
             let limit = self.rate_for(level.own, seconds, stride);
-            let rates = self.add_links(&format!("{flag}_rates"), index, Some("3m"));
+            let rates = self.add_groups(&format!("{flag}_rates"), index, Some("3m"));
 
             for (direction, link) in SENDER_LINKS {
-                let is_of_task = format!("ct direction {direction} {link} {TASK_LINKS}");
-                let is_large = format!("update {rates} {{ {link} {limit} }}");
-                rules.push(format!("{is_of_task} {is_large} update @large{index} {{ {link} }}"));
+                let is_of_task = format!("ct direction {direction} {link}name {TASK_LINKS}");
+                let group = format!("{link}group");
+                let is_large = format!("update {rates} {{ {group} {limit} }}");
+                rules.push(format!("{is_of_task} {is_large} update @large{index} {{ {group} }}"));
             }
         }
 
         let limit = self.rate_for(HOST_MUCH, seconds, stride);
         let of_host = format!("meter_host_{flag}");
         for (direction, link) in SENDER_LINKS {
-            rules.push(format!("ct direction {direction} {link} != {TASK_LINKS} goto {of_host}"));
+            rules.push(format!(
+                "ct direction {direction} {link}name != {TASK_LINKS} goto {of_host}"
+            ));
         }
 
         let note_large = format!("{limit} update @{HOST_IS_LARGE} {{ {} }}", constant(0));
@@ -248,12 +252,15 @@ impl Samples {
         self.add_set(&format!("{name}_marks"), numbers(&flags))
     }
 
-    fn add_links(&mut self, name: &str, index: usize, timeout: Option<&str>) -> String {
+    fn add_groups(&mut self, name: &str, index: usize, timeout: Option<&str>) -> String {
         let flags = match timeout {
             Some(timeout) => format!("flags dynamic,timeout; timeout {timeout};"),
             None => "flags dynamic;".to_owned(),
         };
-        self.add_set(&format!("{name}{index}"), format!("type ifname; size {LINKS_MAX}; {flags}"))
+        self.add_set(
+            &format!("{name}{index}"),
+            format!("type devgroup; size {GROUPS_MAX}; {flags}"),
+        )
     }
 
     /// Returns how the rules refer to the set.
@@ -266,6 +273,11 @@ impl Samples {
     fn count_for(&self, percent: usize, stride: usize) -> usize {
         (self.capacity * percent / 100 / stride).max(1)
     }
+}
+
+/// The host's own packets have no incoming link, so no rule about its group would match them.
+fn skip_host() -> String {
+    format!("iifname != {TASK_LINKS} return")
 }
 
 fn marks() -> impl Iterator<Item = usize> {

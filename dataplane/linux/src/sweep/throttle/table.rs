@@ -5,9 +5,11 @@
 //! - The *budget* is the room that a process last saw, less each flow since. It is exact for a
 //!   flood, but flows that end give nothing back. So it counts alone only for a few seconds after a
 //!   process has confirmed it.
-//! - [`Samples`] of the flows estimate what is held now, and by which link. They need no process.
+//! - [`Samples`] of the flows estimate what is held now, and by which workload. They need no
+//!   process.
 
 use std::{
+    collections::BTreeSet,
     hash::{DefaultHasher, Hash as _, Hasher as _},
     time::Duration,
 };
@@ -48,7 +50,7 @@ impl Table {
 
     pub(super) fn new(family: &'static str, capacity: usize, timeouts: ClosedTimeouts) -> Self {
         let Samples { mut sets, mut chains, .. } = Samples::new(capacity, timeouts);
-        sets.push((CHOSEN.to_owned(), "type ifname; flags timeout;".to_owned()));
+        sets.push((CHOSEN.to_owned(), "type devgroup; flags timeout;".to_owned()));
 
         let mut hasher = DefaultHasher::new();
         (&sets, &chains).hash(&mut hasher);
@@ -56,7 +58,7 @@ impl Table {
         let budget_chains: [String; LEVELS.len()] =
             std::array::from_fn(|index| format!("{}{hash:x}", budget_prefix(index)));
 
-        let mut first = vec![format!("iifname @{CHOSEN} jump {CHOSEN}")];
+        let mut first = vec![format!("iifgroup @{CHOSEN} jump {CHOSEN}")];
         first.extend(budget_chains.iter().map(|chain| format!("jump {chain}")));
         first.push("goto opening".to_owned());
         chains.push(("first".to_owned(), first));
@@ -105,20 +107,15 @@ impl Table {
         lines
     }
 
-    /// The commands that give the links of each chosen workload a budget, whatever the samples say.
+    /// The commands that give the group of each chosen workload a budget, whatever the samples say.
     /// With a common one, a flood would spend that of the others.
-    pub(super) fn choose(&self, workloads: &[Vec<String>], budget: usize) -> Vec<String> {
+    pub(super) fn choose(&self, groups: &BTreeSet<u32>, budget: usize) -> Vec<String> {
         let chosen = format!("{} {NAME} {CHOSEN}", self.family);
         let mut lines = vec![format!("flush chain {chosen}"), format!("flush set {chosen}")];
 
-        for links in workloads {
-            let quoted = Vec::from_iter(links.iter().map(|link| format!("\"{link}\"")));
-            let all = quoted.join(", ");
-            lines.push(format!("add rule {chosen} iifname {{ {all} }} {} drop", beyond(budget)));
-
-            for link in quoted {
-                lines.push(format!("add element {chosen} {{ {link} timeout {CHOSEN_SECONDS}s }}"));
-            }
+        for group in groups {
+            lines.push(format!("add rule {chosen} iifgroup {group} {} drop", beyond(budget)));
+            lines.push(format!("add element {chosen} {{ {group} timeout {CHOSEN_SECONDS}s }}"));
         }
         lines
     }
