@@ -17,7 +17,7 @@ mod watchdog;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    env, fs, io,
     net::IpAddr,
     os::fd::{AsFd as _, OwnedFd},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
@@ -62,6 +62,9 @@ use self::{
     watchdog::{SILENCE, Watchdog},
 };
 
+/// Tells the resolver process where the node's pins are.
+const PIN_DIR_VARIABLE: &str = "MESH_PIN_DIR";
+
 /// The first delay before a dead resolver is restarted; it doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// The longest delay between restarts of a resolver that keeps dying.
@@ -94,19 +97,20 @@ impl DnsArgs {
     pub fn run(self) -> io::Result<()> {
         crate::memory::configure_allocator();
 
-        // This is the one process that outlives the daemon on every node with tasks.
-        let started =
-            std::thread::Builder::new().name("conntrack".to_owned()).spawn::<_, ()>(|| {
-                mesh_linux::follow_conntrack(|error| {
-                    tracing::warn!(%error, "cannot update the limit on floods of outgoing flows");
-                })
-            });
-        if let Err(error) = started {
-            tracing::warn!(%error, "cannot start the thread that limits floods of outgoing flows");
+        if let Some(pin_dir) = env::var_os(PIN_DIR_VARIABLE) {
+            start_keeper(pin_dir.into());
         }
 
         let config = RunConfig { control_socket: self.control_socket, state_file: self.state_file };
         mesh_dns::server::run_with(&config, Some(Box::new(PinnedMap::default())))
+    }
+}
+
+/// The resolver is the one process that outlives the daemon on every node.
+fn start_keeper(pin_dir: PathBuf) {
+    let thread = std::thread::Builder::new().name("nft".to_owned());
+    if let Err(error) = thread.spawn::<_, ()>(move || mesh_linux::keep_tables(&pin_dir)) {
+        tracing::warn!(%error, "cannot start the thread that keeps the nft tables");
     }
 }
 
@@ -147,6 +151,7 @@ struct Paths {
     socket: PathBuf,
     state: PathBuf,
     log: PathBuf,
+    pins: Option<PathBuf>,
 }
 
 impl Resolver {
@@ -156,6 +161,11 @@ impl Resolver {
     /// # Errors
     /// If `dir` cannot be created.
     pub fn start(exe: &Path, dir: &Path) -> io::Result<Self> {
+        Self::start_with(exe, dir, None)
+    }
+
+    /// Like [`Self::start`]. With a `pin_dir`, the process also keeps the node's nft tables.
+    pub(crate) fn start_with(exe: &Path, dir: &Path, pin_dir: Option<&Path>) -> io::Result<Self> {
         fs::create_dir_all(dir).map_err(|error| {
             io::Error::new(error.kind(), format!("cannot create {}: {error}", dir.display()))
         })?;
@@ -164,6 +174,7 @@ impl Resolver {
             socket: dir.join("control.sock"),
             state: dir.join("last.json"),
             log: dir.join("log"),
+            pins: pin_dir.map(std::path::absolute).transpose()?,
         };
         let (snapshots, services) = (watch::Sender::new(None), watch::Sender::default());
         let (publish, status) = watch::channel(None);
@@ -398,7 +409,7 @@ impl Supervisor {
     }
 
     fn spawn(&self) -> io::Result<Child> {
-        let Paths { exe, socket, state, log } = &self.paths;
+        let Paths { exe, socket, state, log, pins } = &self.paths;
         let log = fs::OpenOptions::new().create(true).append(true).mode(0o600).open(log)?;
         // The resolver starts its own session, so signals to meshd's process group do not reach it.
         Command::new(exe)
@@ -407,6 +418,7 @@ impl Supervisor {
             .arg(socket)
             .arg("--state-file")
             .arg(state)
+            .envs(pins.iter().map(|pins| (PIN_DIR_VARIABLE, pins)))
             .current_dir("/")
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -630,7 +642,7 @@ mod tests {
     #[test]
     fn child() {
         let (Ok(control_socket), Ok(state_file)) =
-            (std::env::var("MESH_TEST_SOCKET"), std::env::var("MESH_TEST_STATE"))
+            (env::var("MESH_TEST_SOCKET"), env::var("MESH_TEST_STATE"))
         else {
             return;
         };
@@ -641,7 +653,7 @@ mod tests {
     /// Writes a script that behaves like `meshd dns --control-socket S --state-file F`.
     fn stand_in(dir: &Path) -> PathBuf {
         let path = dir.join("meshd");
-        let exe = std::env::current_exe().unwrap();
+        let exe = env::current_exe().unwrap();
         let script = format!(
             "#!/bin/sh\nMESH_TEST_SOCKET=$3 MESH_TEST_STATE=$5 exec {} --exact \
              dns_process::tests::child --nocapture\n",
@@ -693,7 +705,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_resolver_is_started_replaced_reconnected_and_stopped() {
-        let dir = std::env::temp_dir().join(format!("h5-process-{}", process::id()));
+        let dir = env::temp_dir().join(format!("h5-process-{}", process::id()));
         let _cleanup = Cleanup(dir.clone());
         fs::create_dir_all(&dir).unwrap();
         Cleanup::ip(&format!("netns del {NETNS}"));
@@ -766,7 +778,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_resolver_that_cannot_start_is_reported_as_missing() {
-        let dir = std::env::temp_dir().join(format!("h5-missing-{}", process::id()));
+        let dir = env::temp_dir().join(format!("h5-missing-{}", process::id()));
         let resolver = Resolver::start(Path::new("/nonexistent/meshd"), &dir).unwrap();
         let error =
             resolver.wait_ready(TaskId::from_bits(1), Duration::from_millis(50)).await.unwrap_err();

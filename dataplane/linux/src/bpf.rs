@@ -46,7 +46,7 @@ pub(crate) use self::{
     hooks::hook_at,
     migration::Source,
     object::verify_programs,
-    pins::{list as list_pins, path as pin_path, remove_all as remove_pins},
+    pins::{list as list_pins, nft as nft_pins, path as pin_path, remove_all as remove_pins},
 };
 use crate::{
     bpf_sys::{self, RawMap, SharedArray, TcxInfo},

@@ -221,7 +221,7 @@ impl Engine {
 
         let mut socket = Socket::route().map_err(failed("cannot open rtnetlink"))?;
         let host = Host::new(features, &mut socket);
-        let nft = NftTables::open().map_err(failed("cannot open nfnetlink"))?;
+        let nft = NftTables::open(&config.pin_dir).map_err(failed("cannot open nfnetlink"))?;
         let bpf = Bpf::load(&config.pin_dir, &config.maps, features.tcx, config.encrypt_in_bpf)?;
         let node_netns =
             Netns::current().map_err(failed("cannot open the node's network namespace"))?;

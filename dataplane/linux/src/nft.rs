@@ -4,11 +4,14 @@
 //! its listing equals the listing taken right after we set it. The table is only listed when the
 //! namespace's ruleset generation (`NFT_MSG_GETGEN`) has changed, which every modification causes.
 
-use std::{collections::BTreeSet, io, process::Output};
+mod backup;
+
+use std::{collections::BTreeSet, io, path::Path, process::Output};
 
 use mesh_dataplane::{Family, egress::base_chains, nft::table_of};
 use mesh_files::stall::{Operation, Pending};
 
+pub(crate) use self::backup::Backup;
 use crate::{
     error::OpError,
     netlink::{Request, Socket, attrs, ignore_missing},
@@ -35,8 +38,9 @@ pub(crate) struct NftTables {
 }
 
 impl NftTables {
-    pub(crate) fn open() -> io::Result<Self> {
-        Ok(Self { v4: Nft::open(table_of(Family::V4))?, v6: Nft::open(table_of(Family::V6))? })
+    pub(crate) fn open(pin_dir: &Path) -> io::Result<Self> {
+        let open = |family| Nft::with_backup(pin_dir, table_of(family));
+        Ok(Self { v4: open(Family::V4)?, v6: open(Family::V6)? })
     }
 
     /// Whether a table that we have set is no longer as we left it.
@@ -118,6 +122,7 @@ pub(crate) struct Nft {
     /// Whether `nft` has refused the last change.
     has_failed: bool,
     list_error: Option<String>,
+    backup: Option<Backup>,
 }
 
 impl Nft {
@@ -130,7 +135,25 @@ impl Nft {
             verified_at: None,
             has_failed: false,
             list_error: None,
+            backup: None,
         })
+    }
+
+    /// Opens a table that [`keep_tables`](crate::keep_tables) restores.
+    pub(crate) fn with_backup(
+        pin_dir: &Path,
+        table: (&'static str, &'static str),
+    ) -> io::Result<Self> {
+        Ok(Self { backup: Some(Backup::new(pin_dir, table)), ..Self::open(table)? })
+    }
+
+    /// Makes the backup follow the table that we have set.
+    fn update_backup(&self) {
+        let Some(backup) = &self.backup else { return };
+        match &self.set {
+            Some((body, _)) => backup.ensure(|| self.script(Some(body))),
+            None => backup.remove(),
+        }
     }
 
     /// Returns a number that changes whenever any table in the namespace does.
@@ -155,11 +178,14 @@ impl Nft {
         if let (Some((body, _)), Some(now)) = (&self.set, generation)
             && self.verified_at == Some(now)
         {
+            self.update_backup();
             return Ok(Some(body.clone()));
         }
         self.verified_at = None;
         if self.is_absent() {
+            // The caller now sets the table, or no longer wants it.
             self.set = None;
+            self.update_backup();
             return Ok(None);
         }
         let Some(listing) = self.list()? else { return Ok(None) };
@@ -208,18 +234,24 @@ impl Nft {
         Err(OpError::Nft(error_message(&output)))
     }
 
-    /// Replaces the table in one transaction, or removes it if `body` is `None`.
-    pub(crate) fn set(&mut self, body: Option<&str>) -> Result<(), OpError> {
+    fn script(&self, body: Option<&str>) -> String {
         let (family, name) = self.table;
+
         // Declaring the table first lets the deletion succeed even if it did not exist.
         let mut script = format!("table {family} {name}\ndelete table {family} {name}\n");
         if let Some(body) = body {
             script += &format!("table {family} {name} {{\n{body}}}\n");
         }
+        script
+    }
+
+    /// Replaces the table in one transaction, or removes it if `body` is `None`.
+    pub(crate) fn set(&mut self, body: Option<&str>) -> Result<(), OpError> {
         self.verified_at = None;
         self.set = None;
+        self.update_backup();
 
-        let result = run(&script);
+        let result = run(&self.script(body));
         self.has_failed = result.is_err();
         result?;
 
@@ -237,6 +269,8 @@ impl Nft {
                 }
             }
         }
+
+        self.update_backup();
         Ok(())
     }
 }

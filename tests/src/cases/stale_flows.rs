@@ -19,7 +19,7 @@ group!("stale_flows": a_peer_follows_an_ingress_port, a_peer_follows_a_host_port
     a_peer_of_an_ended_host_program_reaches_the_port, a_client_follows_a_port_to_another_service,
     a_restarted_container_reaches_its_nodes_port, a_restarted_container_reaches_a_vip,
     a_reused_address_inherits_no_connection, a_flow_from_a_firewall_reload_recovers,
-    a_late_segment_does_not_leave_untranslated);
+    such_a_flow_recovers_without_a_daemon, a_late_segment_does_not_leave_untranslated);
 
 const NODE: &str = "w1";
 const IDLE: &str = "sleep 86400";
@@ -266,6 +266,20 @@ fn a_reused_address_inherits_no_connection(c: &Cluster) -> Result<()> {
 }
 
 fn a_flow_from_a_firewall_reload_recovers(c: &Cluster) -> Result<()> {
+    send_in_a_reload(c, Repairer::Daemon)
+}
+
+fn such_a_flow_recovers_without_a_daemon(c: &Cluster) -> Result<()> {
+    send_in_a_reload(c, Repairer::Resolver)
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Repairer {
+    Daemon,
+    Resolver,
+}
+
+fn send_in_a_reload(c: &Cluster, repairer: Repairer) -> Result<()> {
     with_bridge(c, || {
         let peer = bind(&machine(c, "client"), 8308)?;
         let outside = port_of(c, "client", 8308)?;
@@ -277,12 +291,22 @@ fn a_flow_from_a_firewall_reload_recovers(c: &Cluster) -> Result<()> {
         let rules = "table inet own { chain in { type filter hook input priority 0; \
                      ct state established accept; }; }";
         c.lab.end_daemon(NODE, DaemonSignal::Kill)?;
+        if repairer == Repairer::Daemon {
+            c.on(NODE, &["kill", "-KILL", &super::restart::resolver_of(c, NODE)?])?.ok()?;
+        }
+
         c.on(NODE, &["nft", &format!("flush ruleset; {rules}")])?.ok()?;
         let socket = bind(&own, 5004)?;
         for address in &outside {
             socket.send_to(b"?", address)?;
         }
+
+        let without_daemon = match repairer {
+            Repairer::Resolver => converse(&socket, &outside, &peer),
+            Repairer::Daemon => Ok(()),
+        };
         c.lab.start(NODE)?;
+        without_daemon?;
 
         converse(&socket, &outside, &peer)?;
         converse(&peer, &port_of(c, NODE, 5003)?, &older)

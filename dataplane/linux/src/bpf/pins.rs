@@ -32,6 +32,11 @@ pub(super) fn links(pin_dir: &Path) -> PathBuf {
     pin_dir.join(format!("v{SCHEMA}/links"))
 }
 
+/// The directory of the nft tables' backups. The teardown of every release removes it.
+pub(crate) fn nft(pin_dir: &Path) -> PathBuf {
+    pin_dir.join(format!("v{SCHEMA}/nft"))
+}
+
 /// The version number in the path of the [`newer_links`] directory.
 const NEWER_LINKS: u32 = 3;
 

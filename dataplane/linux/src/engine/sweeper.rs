@@ -171,7 +171,8 @@ impl Engine {
         self.sweeper.wait();
 
         // A table that stays is harmless, since it drops only what comes from tasks' links.
-        let _ = self.node_netns.run(|| Ok(throttle::remove_except(None)));
+        let pin_dir = &self.config.pin_dir;
+        let _ = self.node_netns.run(|| Ok(throttle::remove_except(pin_dir, None)));
     }
 
     fn live_nodes(&self) -> BTreeSet<u64> {

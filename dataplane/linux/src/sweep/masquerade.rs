@@ -72,6 +72,22 @@ pub(super) fn stale_in(
     Ok(entries)
 }
 
+/// Removes the entries of the tasks' flows that began while our table was missing. It needs no
+/// records, and so also takes the unanswered flows of a network that is not masqueraded.
+pub(crate) fn remove_untranslated() -> Result<(), OpError> {
+    let routes = Routes::read()?;
+    let is_untranslated =
+        |connection: &Connection| !connection.has_source_nat() && routes.is_stale(connection);
+
+    let mut conntrack = Conntrack::open()?;
+    for family in Family::ALL {
+        for entry in conntrack.list(Scope::All(family), is_untranslated)? {
+            conntrack.delete(&entry)?;
+        }
+    }
+    Ok(())
+}
+
 /// The destinations of the host's routes, which tell whose an address is.
 #[derive(Debug, Default)]
 struct Routes {

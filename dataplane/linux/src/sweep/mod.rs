@@ -23,7 +23,8 @@ use std::{
 use ipnetwork::IpNetwork;
 
 pub(crate) use self::{
-    crowd::Crowd, flows::Owners, sources::Sources, sweeper::Sweeper, usage::senders_on,
+    crowd::Crowd, flows::Owners, masquerade::remove_untranslated, sources::Sources,
+    sweeper::Sweeper, usage::senders_on,
 };
 use self::{crowd::Largest, flows::FlowTables};
 use crate::{conntrack::Conntrack, error::OpError};

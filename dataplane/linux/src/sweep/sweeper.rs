@@ -71,7 +71,7 @@ impl Sweeper {
             crowd: None,
             is_crowd_counted: false,
             crowding: None,
-            throttle: Throttle::open()?,
+            throttle: Throttle::open(pin_dir)?,
             exhaustion: Exhaustion::default(),
         })
     }

@@ -13,6 +13,7 @@ mod table;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io, mem,
+    path::{Path, PathBuf},
 };
 
 use mesh_dataplane::{Desired, Family, Key, PortEntry};
@@ -25,7 +26,12 @@ use self::{
     table::{FAMILIES, NAME, Table},
 };
 use super::usage::{ClosedTimeouts, Usage};
-use crate::{error::OpError, netlink::Socket, netns::Netns, nft::Nft};
+use crate::{
+    error::OpError,
+    netlink::Socket,
+    netns::Netns,
+    nft::{Backup, Nft},
+};
 
 /// A workload is throttled for so long after a sweep has found it too large.
 const THROTTLED_NS: u64 = 30_000_000_000;
@@ -36,6 +42,7 @@ const RETRY_NS: u64 = 10_000_000_000;
 #[derive(Debug)]
 pub(crate) struct Throttle {
     socket: Socket,
+    pin_dir: PathBuf,
     /// The workloads that sweeps have chosen.
     until_ns: BTreeMap<Identity, u64>,
     /// Whether a sweep has found the host large since the last update.
@@ -46,10 +53,11 @@ pub(crate) struct Throttle {
 }
 
 impl Throttle {
-    pub(crate) fn open() -> io::Result<Self> {
+    pub(crate) fn open(pin_dir: &Path) -> io::Result<Self> {
         let socket = Socket::open(libc::NETLINK_NETFILTER)?;
         Ok(Self {
             socket,
+            pin_dir: pin_dir.to_owned(),
             until_ns: BTreeMap::new(),
             host_is_large: false,
             retry_ns: 0,
@@ -114,7 +122,7 @@ impl Throttle {
             return Ok(());
         };
         if usage.capacity == 0 {
-            return remove_except(None);
+            return remove_except(&self.pin_dir, None);
         }
 
         // An `inet` table would turn on the tracking of IPv6, which most nodes do without.
@@ -131,14 +139,16 @@ impl Throttle {
             choice.extend(table.note_large_host());
         }
 
+        let backup = Backup::new(&self.pin_dir, (table.family, NAME));
         if let Some(observed) = Observed::read(&mut self.socket, table.family)?
             && observed.matches(&table)
         {
+            backup.ensure(|| table.script());
             budget::update(&mut self.socket, table.family, &observed)?;
             return if choice.is_empty() { Ok(()) } else { budget::run(&choice) };
         }
 
-        remove_except(Some(table.family))?;
+        remove_except(&self.pin_dir, Some(table.family))?;
 
         let mut lines = table.create();
         lines.extend(table::grant(table.family, &table.budget_chains, budget::rooms(usage)));
@@ -146,13 +156,24 @@ impl Throttle {
             lines.extend(table::confirm(table.family));
         }
         lines.extend(choice);
-        budget::run(&lines)
+        budget::run(&lines)?;
+
+        backup.ensure(|| table.script());
+        Ok(())
     }
 }
 
-/// Removes the table from the calling thread's namespace, unless it has the family `kept`.
-pub(crate) fn remove_except(kept: Option<&str>) -> Result<(), OpError> {
+/// The forms that the table can have.
+pub(crate) fn tables() -> [(&'static str, &'static str); 2] {
+    FAMILIES.map(|family| (family, NAME))
+}
+
+/// Removes the backups, and also the table of the calling thread's namespace unless it has the
+/// family `kept`.
+pub(crate) fn remove_except(pin_dir: &Path, kept: Option<&str>) -> Result<(), OpError> {
     for family in FAMILIES {
+        Backup::new(pin_dir, (family, NAME)).remove();
+
         let mut table = Nft::open((family, NAME))?;
         if kept != Some(family) && !table.is_absent() {
             table.set(None)?;

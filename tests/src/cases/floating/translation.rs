@@ -24,7 +24,8 @@ group!("translation": a_call_to_the_own_node_avoids_the_holder,
     a_holder_without_its_table_says_so, no_old_rule_outlasts_a_refused_change,
     no_packet_slips_through_a_flush, no_packet_slips_by_another_link_or_the_hosts_nat,
     scattered_ports_leave_enough_source_ports, source_ports_are_unpublished_and_watched,
-    the_hosts_early_rules_stop_no_packet, a_failed_listing_ends_no_connection;
+    the_hosts_early_rules_stop_no_packet, a_failed_listing_ends_no_connection,
+    a_reload_on_a_holder_without_a_daemon_is_undone;
     tunnel: a_trace_ends_at_the_task);
 
 fn label(c: &Cluster) -> Result<String> {
@@ -188,6 +189,37 @@ fn the_hosts_early_rules_stop_no_packet(c: &Cluster) -> Result<()> {
     let _table = Repair(c, "m1", "nft delete table ip early".into());
 
     start(c, "")
+}
+
+/// The holder runs no task.
+fn a_reload_on_a_holder_without_a_daemon_is_undone(c: &Cluster) -> Result<()> {
+    let address = c.lab.node("w1")?.address;
+    let label = format!("mesh.egress={address}");
+    meshctl(c, &format!("node update --label-add {label} w1"))?;
+    c.service(&format!("--name billing --label {label} --constraint node.hostname==m1"), WHOAMI)?;
+    c.wait_running("billing", 1)?;
+
+    let dialer = to_partner(c, "m1")?;
+    let older = eventually("the partner to answer", SOON, || dialer.connect())?;
+    let list_tables = || sh(c, "w1", "nft list tables | grep -v mesh-esp | sort");
+    let tables = list_tables()?;
+
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    sh(c, "w1", "nft flush ruleset")?;
+    let outcome = eventually("the tables to return", SOON, || {
+        let restored = list_tables()?;
+        ensure!(restored == tables, "the node has only {restored:?}");
+
+        let connection = dialer.connect()?;
+        ensure!(connection.seen == address, "{connection:?}");
+
+        older.send(b"x")?;
+        older.receives(b"x", SOON)
+    });
+
+    c.lab.start("w1")?;
+    c.wait_node("m1", "w1", "Ready")?;
+    outcome
 }
 
 fn no_packet_slips_through_a_flush(c: &Cluster) -> Result<()> {

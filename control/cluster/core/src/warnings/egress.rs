@@ -61,9 +61,8 @@ fn silent_holder(store: &Store, address: IpAddr) -> Option<String> {
     let holder = store.address_holders(address).find(|node| !node.is_reporting())?;
 
     Some(format!(
-        "its outgoing address {address} stays on node {}, whose daemon is silent, so no connection \
-         gets out once a firewall's reload has removed mesh's rules there; start or reconnect \
-         meshd there, or switch that machine off. {MANUAL}",
+        "its outgoing address {address} stays on node {}, whose daemon is silent, so no new task \
+         can use it; start or reconnect meshd there, or switch that machine off. {MANUAL}",
         holder.name()
     ))
 }

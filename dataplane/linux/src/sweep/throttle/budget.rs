@@ -2,10 +2,7 @@
 //!
 //! All state is in the kernel, so the engine and a process that outlives it can both do this.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use super::{
     observed::Observed,
@@ -22,38 +19,37 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRMED_INTERVAL: Duration = Duration::from_millis(200);
 /// Refused connections spend the budgets and leave conntrack's count as it is.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-/// The pause after repeated failures.
-const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// Keeps the limit on [floods](crate::SharedTable::Conntrack) exact while no engine runs. Call it
-/// on a thread in the node's namespace, in a process that outlives the engine.
-///
-/// It creates nothing. `on_error` gets the first of each series of failures.
-pub fn follow_conntrack(on_error: impl Fn(&OpError)) -> ! {
-    let mut is_confirmed = false;
-    let mut has_failed = false;
-    let mut last_used = 0;
-    let mut updated_at = Instant::now();
-    loop {
-        thread::sleep(if is_confirmed { CONFIRMED_INTERVAL } else { INTERVAL });
+/// Updates the budgets of a table that an engine has made.
+pub(crate) struct Follower {
+    is_confirmed: bool,
+    last_used: usize,
+    updated_at: Instant,
+}
 
-        let Some(usage) = Usage::read() else { continue };
+impl Follower {
+    pub(crate) fn new() -> Self {
+        Self { is_confirmed: false, last_used: 0, updated_at: Instant::now() }
+    }
+
+    /// The time until the next step.
+    pub(crate) fn interval(&self) -> Duration {
+        if self.is_confirmed { CONFIRMED_INTERVAL } else { INTERVAL }
+    }
+
+    pub(crate) fn step(&mut self) -> Result<(), OpError> {
+        let Some(usage) = Usage::read() else { return Ok(()) };
 
         // A confirmed budget must not run out, even if the table has emptied since.
-        let is_idle = !is_confirmed && usage.used == last_used;
-        if is_idle && updated_at.elapsed() < IDLE_INTERVAL {
-            continue;
+        let is_idle = !self.is_confirmed && usage.used == self.last_used;
+        if is_idle && self.updated_at.elapsed() < IDLE_INTERVAL {
+            return Ok(());
         }
-        last_used = usage.used;
-        updated_at = Instant::now();
 
-        let outcome = update_any_family();
-        match &outcome {
-            Ok(confirmed) => is_confirmed = *confirmed,
-            Err(error) if !has_failed => on_error(error),
-            Err(_) => thread::sleep(RETRY_PAUSE),
-        }
-        has_failed = outcome.is_err();
+        self.is_confirmed = update_any_family()?;
+        self.last_used = usage.used;
+        self.updated_at = Instant::now();
+        Ok(())
     }
 }
 

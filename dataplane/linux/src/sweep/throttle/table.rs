@@ -107,6 +107,13 @@ impl Table {
         lines
     }
 
+    /// A script that creates the table with empty budgets, which the next refill replaces.
+    pub(super) fn script(&self) -> String {
+        let mut lines = self.create();
+        lines.extend(grant(self.family, &self.budget_chains, Budgets::default()));
+        lines.join("\n") + "\n"
+    }
+
     /// The commands that give the group of each chosen workload a budget, whatever the samples say.
     /// With a common one, a flood would spend that of the others.
     pub(super) fn choose(&self, groups: &BTreeSet<u32>, budget: usize) -> Vec<String> {

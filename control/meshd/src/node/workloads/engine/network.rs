@@ -385,9 +385,10 @@ impl Network {
     /// Returns the resolver. On first use, starts it or connects to the resolver that an earlier
     /// daemon left running.
     fn resolver(&self, slot: &mut ResolverSlot) -> Result<Arc<Resolver>> {
+        let pin_dir = Some(self.options.pin_dir.as_path());
         let resolver = match slot.take() {
             Some(resolver) => resolver,
-            None => Arc::new(Resolver::start(&self.meshd, &self.resolver_dir())?),
+            None => Arc::new(Resolver::start_with(&self.meshd, &self.resolver_dir(), pin_dir)?),
         };
         Ok(Arc::clone(slot.insert(resolver)))
     }

@@ -1,0 +1,121 @@
+//! Looks after our nft tables while no engine runs: restores them after a firewall's flush, and
+//! keeps the limit on floods exact.
+//!
+//! All state is in the kernel, so this can run beside an engine too.
+
+use std::{
+    mem,
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
+
+use mesh_dataplane::{Family, nft::table_of};
+
+use crate::{
+    error::OpError,
+    nft::{Backup, Nft},
+    sweep::{
+        remove_untranslated,
+        throttle::{self, budget::Follower},
+    },
+};
+
+/// The pause of a job that fails repeatedly.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// Keeps the nft tables of the engine with this `pin_dir` working while that engine is down. Call
+/// it on a thread in the node's namespace, in a process that outlives the engine. It logs its
+/// repairs, and the first of each series of failures.
+pub fn keep_tables(pin_dir: &Path) -> ! {
+    let mut restorer = Restorer::new(pin_dir);
+    let mut restoring = Job::new("restore the nft tables");
+    let mut follower = Follower::new();
+    let mut following = Job::new("update the limit on floods of outgoing flows");
+
+    loop {
+        thread::sleep(follower.interval());
+
+        restoring.run(|| restorer.step());
+        following.run(|| follower.step());
+    }
+}
+
+/// Paces and reports the failures of a periodic step.
+struct Job {
+    purpose: &'static str,
+    /// This is set while the step fails.
+    retry_at: Option<Instant>,
+}
+
+impl Job {
+    fn new(purpose: &'static str) -> Self {
+        Self { purpose, retry_at: None }
+    }
+
+    fn run(&mut self, step: impl FnOnce() -> Result<(), OpError>) {
+        if self.retry_at.is_some_and(|at| Instant::now() < at) {
+            return;
+        }
+
+        self.retry_at = match step() {
+            Ok(()) => None,
+            Err(_) if self.retry_at.is_some() => Some(Instant::now() + RETRY_PAUSE),
+            Err(error) => {
+                tracing::warn!(%error, "cannot {}", self.purpose);
+                Some(Instant::now())
+            }
+        };
+    }
+}
+
+struct Restorer {
+    backups: Vec<Backup>,
+    /// Any table gives the generation of the whole rule set.
+    rules: Option<Nft>,
+    /// The generation at which no table was missing.
+    complete_at: Option<u32>,
+    /// Whether one was missing at the last step. A running engine repairs it before the next.
+    was_missing: bool,
+}
+
+impl Restorer {
+    fn new(pin_dir: &Path) -> Self {
+        let tables = [Family::ALL.map(table_of), throttle::tables()].concat();
+        let backups = tables.into_iter().map(|table| Backup::new(pin_dir, table)).collect();
+
+        let rules = Nft::open(table_of(Family::V4)).ok();
+        Self { backups, rules, complete_at: None, was_missing: false }
+    }
+
+    fn step(&mut self) -> Result<(), OpError> {
+        let generation = self.rules.as_mut().and_then(Nft::generation);
+        if generation.is_some() && generation == self.complete_at {
+            return Ok(());
+        }
+
+        let mut is_missing = false;
+        for backup in &self.backups {
+            is_missing |= backup.is_needed()?;
+        }
+
+        let was_missing = mem::replace(&mut self.was_missing, is_missing);
+        if !is_missing {
+            self.complete_at = generation;
+        } else if was_missing {
+            self.restore()?;
+        }
+        Ok(())
+    }
+
+    /// One table that fails must not keep the others away.
+    fn restore(&self) -> Result<(), OpError> {
+        let outcomes = Vec::from_iter(self.backups.iter().map(Backup::restore));
+
+        if outcomes.iter().any(|outcome| matches!(outcome, Ok(true))) {
+            tracing::warn!("restored the nft tables that another program had removed");
+            remove_untranslated()?;
+        }
+        outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))
+    }
+}
