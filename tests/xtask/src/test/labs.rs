@@ -1,7 +1,7 @@
 //! Builds and runs the program that has the lab cases.
 
 use std::{
-    fs,
+    env, fs,
     path::{self, PathBuf},
     process::{self, Command},
 };
@@ -10,7 +10,12 @@ use anyhow::Result;
 use xtask::{notes::NOTES, release::Release};
 
 use super::{clients, programs::lab_programs, report::Report, scope::Scope};
-use crate::{released, setup, shell::visible, test_names::listed, vm};
+use crate::{
+    released, setup,
+    shell::{PROGRAMS, visible},
+    test_names::listed,
+    vm,
+};
 
 /// A pattern that the name of every lab case contains. Without a pattern, the lab test leaves the
 /// long plans out.
@@ -74,14 +79,39 @@ impl Labs {
         let notes = path::absolute(format!("target/lab-notes.{}", process::id()))?;
         let _ = fs::remove_file(&notes);
 
+        let programs = self.link_programs()?;
         let mut labs = Command::new(&self.test);
         labs.current_dir("tests").arg("--exact").args(cases);
-        labs.env("MESH_BIN_DIR", &self.binaries).env(NOTES, &notes);
+        labs.env("MESH_BIN_DIR", &programs).env(NOTES, &notes);
         // Cases find files of the repository by this variable, which would name xtask here.
         labs.env("CARGO_MANIFEST_DIR", path::absolute("tests")?);
         labs.envs(report.timeline.environment()).envs(scope.lab_variables.clone());
         // This variable lets `cargo test` skip the labs. Here it would make them pass unseen.
         labs.env_remove("MESH_TESTS_NO_LABS");
-        visible(&mut labs).and(report.notes().take(&notes))
+        let outcome = visible(&mut labs).and(report.notes().take(&notes));
+
+        // A lab that is kept for inspection still needs its programs.
+        if env::var_os("MESH_TESTS_KEEP").is_none() {
+            let _ = fs::remove_dir_all(programs);
+        }
+        outcome
+    }
+
+    /// Gives the run programs of its own, so that a build meanwhile does not upgrade its nodes.
+    fn link_programs(&self) -> Result<PathBuf> {
+        let directory = path::absolute(format!("target/lab-programs.{}", process::id()))?;
+        let _ = fs::remove_dir_all(&directory);
+        fs::create_dir_all(&directory)?;
+
+        for program in PROGRAMS {
+            let built = self.binaries.join(program);
+            let own = directory.join(program);
+
+            // Early releases lack `mesh-cni`, and the cache may be on another file system.
+            if built.exists() && fs::hard_link(&built, &own).is_err() {
+                fs::copy(&built, &own)?;
+            }
+        }
+        Ok(directory)
     }
 }
