@@ -13,7 +13,8 @@
 //! - A bid names the address's service. A node that hears of a newer [`Lease`] to another service
 //!   lets go at once, and stays out until its records have caught up.
 //!
-//! Bids and asks are counted instead of timed, so a node that was stalled blames nobody.
+//! Bids and asks are counted instead of timed, and the time for which a daemon is late is no
+//! other node's silence. So a node that was stalled blames nobody.
 
 mod bid;
 mod entry;
@@ -41,7 +42,7 @@ use self::{
     entry::Entry,
     hold::Hold,
     segment::Segment,
-    timing::{BEHIND_AFTER, IN_TOUCH, STRAY_AFTER},
+    timing::{BEHIND_AFTER, IN_TOUCH, JITTER, STRAY_AFTER},
 };
 use super::Site;
 
@@ -85,6 +86,8 @@ pub struct Election {
     revision: Revision,
     is_managed: bool,
     in_touch_until: Duration,
+    /// When the daemon last showed that it runs.
+    ran_at: Duration,
     /// When this node first and last heard of a later revision than its own.
     behind: Option<(Duration, Duration)>,
     entries: BTreeMap<IpAddr, Entry>,
@@ -102,6 +105,7 @@ impl Election {
             revision: Revision::MIN,
             is_managed: false,
             in_touch_until: Duration::ZERO,
+            ran_at: Duration::ZERO,
             behind: None,
             entries: BTreeMap::new(),
             segments: BTreeMap::new(),
@@ -116,6 +120,7 @@ impl Election {
         sites: &Sites,
         is_assigned: impl Fn(IpAddr, u32) -> bool,
     ) {
+        self.skip_stall(now);
         let mut before = std::mem::take(&mut self.entries);
 
         for (&address, Candidacy { site, lease, route, is_obstructed }) in sites {
@@ -201,6 +206,7 @@ impl Election {
 
     /// Checks the addresses of a node now, because its data path has stopped answering.
     pub fn suspect(&mut self, now: Duration, node: NodeNumber) {
+        self.skip_stall(now);
         self.entries.values_mut().for_each(|entry| entry.suspect(now, node));
         self.segments.values_mut().for_each(|segment| segment.suspect(node));
     }
@@ -268,6 +274,8 @@ impl Election {
     /// Advances the elections. The caller must make the kernel match [`Self::assigned`], and then
     /// send the messages.
     pub fn tick(&mut self, now: Duration) -> Vec<(IpAddr, Message)> {
+        self.skip_stall(now);
+
         let is_current = self.is_managed || !self.has_peers;
         if is_current {
             self.in_touch_until = now + IN_TOUCH;
@@ -361,6 +369,8 @@ impl Election {
         link: u32,
         (address, from, received): (IpAddr, Mac, Heard),
     ) {
+        self.skip_stall(now);
+
         if received == Heard::Answer
             && let Some(segment) = self.segments.get_mut(&(link, address.is_ipv6()))
         {
@@ -386,5 +396,19 @@ impl Election {
             segment.receive(now, entry.site.mac, from, received);
         }
         entry.receive(now, from, received, &self.members);
+    }
+
+    /// Extends the other nodes' timeouts by the time for which this daemon is late, since their
+    /// frames may still wait in its sockets.
+    fn skip_stall(&mut self, now: Duration) {
+        let ran_at = std::mem::replace(&mut self.ran_at, now);
+        let Some(wake) = self.wake() else { return };
+
+        let since = wake.max(ran_at);
+        let stall = now.saturating_sub(since);
+        if stall > JITTER {
+            self.entries.values_mut().for_each(|entry| entry.skip_stall(since, stall));
+            self.segments.values_mut().for_each(|segment| segment.skip_stall(since, stall));
+        }
     }
 }

@@ -132,6 +132,8 @@ pub(super) struct Entry {
     contender: Option<Contender>,
     /// Until when the owner's last beat may be relayed, once.
     relay_until: Duration,
+    /// Until when another node may bid as alone merely because this one has stalled.
+    unheard_until: Duration,
     /// What this node must tell the others at the next tick.
     reply: Option<Role>,
 }
@@ -189,6 +191,7 @@ impl Entry {
             owner: None,
             contender: None,
             relay_until: Duration::ZERO,
+            unheard_until: Duration::ZERO,
             reply: None,
         }
     }
@@ -241,6 +244,26 @@ impl Entry {
             owner.until = owner.until.min(now);
             owner.is_suspect = owner.node.is_some();
             self.join(now);
+        }
+    }
+
+    pub(super) fn skip_stall(&mut self, since: Duration, stall: Duration) {
+        if let Some(owner) = &mut self.owner
+            && since < owner.until
+        {
+            owner.until += stall;
+        }
+
+        if stall >= BEAT {
+            self.unheard_until = since + stall + SILENCE;
+        }
+
+        // If the whole machine was paused, the address may have moved on.
+        if let State::Holding(hold) = &mut self.state
+            && stall >= SILENCE
+            && !hold.is_new()
+        {
+            hold.keep_quiet(since + stall);
         }
     }
 
@@ -310,6 +333,14 @@ impl Entry {
                 self.receive_answer(now, from);
                 self.reply = Some(Role::Witness(from));
                 self.due = now;
+            }
+            (State::Lingering(_), Heard::Answer) => {
+                if let Some(owner) = &mut self.owner
+                    && owner.mac == from
+                    && now < owner.until
+                {
+                    owner.until = owner.until.max(now + SILENCE + BEAT);
+                }
             }
             _ => {}
         }
@@ -448,10 +479,12 @@ impl Entry {
     /// That holder, with the cost that this node compares with its own.
     ///
     /// A holder that hears no node on the link, but reaches others, is not deaf. If this node
-    /// reaches none, its own frames are lost, and no other node could send through it.
+    /// reaches none, its own frames are lost, and no other node could send through it. Nor is a
+    /// holder deaf that had nothing to hear while this node stalled.
     fn rival(&self, now: Duration) -> Option<(Cost, Mac)> {
         let (mut cost, mac) = self.holder(now)?;
-        if self.is_sticky && self.handicaps.cut_off && !cost.handicaps.cut_off {
+        let is_mute = self.is_sticky && self.handicaps.cut_off && !cost.handicaps.cut_off;
+        if is_mute || now < self.unheard_until {
             cost.handicaps.alone = false;
         }
         Some((cost, mac))
@@ -511,7 +544,13 @@ impl Entry {
             State::Lingering(until) if now >= *until + LINGER => {
                 self.state = State::Standby(Campaign::default());
             }
-            State::Lingering(_) => {}
+            // A successor that has missed a beat may only have a slow daemon.
+            State::Lingering(_) => {
+                let is_late = holder.is_some_and(|(_, mac)| !self.has_fresh_bid(now, mac));
+                if is_late && segment.has_room(1) {
+                    messages.push(segment.spend(now, Message::Ask));
+                }
+            }
         }
 
         let role = match self.state {

@@ -74,6 +74,12 @@ impl Segment {
         self.greeters.retain(|_, heard_at| now < *heard_at + SILENCE);
     }
 
+    pub(super) fn skip_stall(&mut self, since: Duration, stall: Duration) {
+        if since < self.silent_at {
+            self.silent_at += stall;
+        }
+    }
+
     pub(super) fn receive(&mut self, now: Duration, own: Mac, from: Mac, received: Heard) {
         self.inquiries.refute(from);
         if let Heard::Bid(bid) = received {

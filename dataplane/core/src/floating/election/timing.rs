@@ -6,7 +6,9 @@ use std::time::Duration;
 pub(super) const BEAT: Duration = Duration::from_millis(200);
 /// A node counts as silent after two lost beats.
 pub(super) const SILENCE: Duration = Duration::from_millis(430);
-/// The same for a host without a beat. A holder of release 0.4 bids only every two seconds.
+/// A daemon that is later than this has stalled. A shorter delay cannot make a node seem silent.
+pub(super) const JITTER: Duration = Duration::from_millis(30);
+/// The same as [`SILENCE`] for a host without a beat. A holder of 0.4 bids only every two seconds.
 pub(super) const LONG_SILENCE: Duration = Duration::from_millis(2500);
 /// How long a node's records may stand still while another node has newer ones.
 pub(super) const BEHIND_AFTER: Duration = Duration::from_secs(5);

@@ -71,6 +71,14 @@ pub(super) enum Daemon {
     Old(release_0_4::Election),
 }
 
+/// Where a daemon stands still in each turn of its loop, while its frames queue.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Stall {
+    /// Between reading its frames and its tick, as when the kernel is slow to list its addresses.
+    BeforeTick(Duration),
+    AfterTick(Duration),
+}
+
 #[derive(Default)]
 pub(super) struct Host {
     pub(super) daemon: Daemon,
@@ -80,12 +88,41 @@ pub(super) struct Host {
     pub(super) is_unmanaged: bool,
     pub(super) is_obstructed: bool,
     pub(super) is_sticky: bool,
+    pub(super) stall: Option<Stall>,
+    stalled_until: Option<Duration>,
+    unread: Vec<(IpAddr, Mac, Heard)>,
     /// How far its clock is ahead.
     clock: Duration,
     /// When its daemon is due by that clock. `None` if that may have changed.
     wake: Option<Duration>,
     /// When it sent its ARP packets of the last second.
     packets: VecDeque<Duration>,
+}
+
+impl Host {
+    /// Advances a slow daemon's loop, and returns whether it stands still.
+    fn is_stalled(&mut self, now: Duration) -> bool {
+        let Some(stall) = self.stall else { return false };
+        let Daemon::Current(election) = &mut self.daemon else { return false };
+        if self.stalled_until.is_some_and(|until| now < until) {
+            return true;
+        }
+
+        self.wake = None;
+        if self.stalled_until.take().is_some() && matches!(stall, Stall::BeforeTick(_)) {
+            return false;
+        }
+
+        for frame in self.unread.drain(..) {
+            election.hear(now, INDEX, frame);
+        }
+        let (Stall::BeforeTick(time) | Stall::AfterTick(time)) = stall;
+        // The daemon lists the addresses every second, so a slower listing leaves it no pause.
+        if time >= SECOND || now >= election.wake().unwrap() {
+            self.stalled_until = Some(now + time);
+        }
+        matches!(stall, Stall::BeforeTick(_))
+    }
 }
 
 struct Frame {
@@ -232,6 +269,10 @@ impl Link {
 
         for (&from, host) in &mut self.hosts {
             let now = self.now + host.clock;
+            if host.is_stalled(now) {
+                continue;
+            }
+
             let wake = host.wake.get_or_insert_with(|| match &host.daemon {
                 Daemon::None => Duration::MAX,
                 Daemon::Current(election) => election.wake().unwrap(),
@@ -305,6 +346,9 @@ impl Link {
             let now = self.now + host.clock;
             host.wake = None;
             match (&mut host.daemon, decoded) {
+                (Daemon::Current(_), Some(decoded)) if host.stall.is_some() => {
+                    host.unread.push(decoded);
+                }
                 (Daemon::Current(election), Some(decoded)) => election.hear(now, INDEX, decoded),
                 (Daemon::Old(election), _) => {
                     if let Some(received) = release_0_4::frames::decode(CLUSTER, bytes) {
