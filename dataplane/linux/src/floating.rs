@@ -3,7 +3,7 @@
 //! All functions work in the calling thread's network namespace, which the async ones must share
 //! with the runtime's other threads.
 
-mod arp;
+pub(crate) mod arp;
 mod bgp;
 pub mod too_big;
 

@@ -1,4 +1,4 @@
-//! Looks after our nft tables while no engine runs: restores them after a firewall's flush, and
+//! Looks after our nft tables while no engine runs: restores them after a firewall's reload, and
 //! keeps the limit on floods exact.
 //!
 //! All state is in the kernel, so this can run beside an engine too.
@@ -14,6 +14,7 @@ use mesh_dataplane::{Family, nft::table_of};
 
 use crate::{
     error::OpError,
+    floating::arp,
     nft::{Backup, Nft},
     sweep::{
         remove_untranslated,
@@ -81,8 +82,14 @@ struct Restorer {
 
 impl Restorer {
     fn new(pin_dir: &Path) -> Self {
-        let tables = [Family::ALL.map(table_of), throttle::tables()].concat();
-        let backups = tables.into_iter().map(|table| Backup::new(pin_dir, table)).collect();
+        let tables = Family::ALL.map(table_of).into_iter().chain(throttle::tables());
+        let mut backups = Vec::new();
+        for table in tables.chain([arp::TABLE]) {
+            // Release 0.4 may have made the present table since the backup.
+            let mut backup = Backup::new(pin_dir, table);
+            let _ = backup.accept();
+            backups.push(backup);
+        }
 
         let rules = Nft::open(table_of(Family::V4)).ok();
         Self { backups, rules, complete_at: None, was_missing: false }
@@ -109,8 +116,8 @@ impl Restorer {
     }
 
     /// One table that fails must not keep the others away.
-    fn restore(&self) -> Result<(), OpError> {
-        let outcomes = Vec::from_iter(self.backups.iter().map(Backup::restore));
+    fn restore(&mut self) -> Result<(), OpError> {
+        let outcomes = Vec::from_iter(self.backups.iter_mut().map(Backup::restore));
 
         if outcomes.iter().any(|outcome| matches!(outcome, Ok(true))) {
             tracing::warn!("restored the nft tables that another program had removed");

@@ -13,6 +13,7 @@ use mesh_files::stall::{Operation, Pending};
 
 pub(crate) use self::backup::Backup;
 use crate::{
+    conntrack::attribute,
     error::OpError,
     netlink::{Request, Socket, attrs, ignore_missing},
     program,
@@ -20,6 +21,7 @@ use crate::{
 
 const GETTABLE: u16 = 10 << 8 | 1;
 const NFTA_TABLE_NAME: u16 = 1;
+const NFTA_TABLE_HANDLE: u16 = 4;
 const DELRULE: u16 = 10 << 8 | 8;
 const NFTA_RULE_TABLE: u16 = 1;
 const NFTA_RULE_CHAIN: u16 = 2;
@@ -147,12 +149,10 @@ impl Nft {
         Ok(Self { backup: Some(Backup::new(pin_dir, table)), ..Self::open(table)? })
     }
 
-    /// Makes the backup follow the table that we have set.
-    fn update_backup(&self) {
-        let Some(backup) = &self.backup else { return };
-        match &self.set {
-            Some((body, _)) => backup.ensure(|| self.script(Some(body))),
-            None => backup.remove(),
+    /// Keeps a table that is absent from being restored.
+    pub(crate) fn remove_backup(&self) {
+        if let Some(backup) = &self.backup {
+            backup.remove();
         }
     }
 
@@ -178,14 +178,14 @@ impl Nft {
         if let (Some((body, _)), Some(now)) = (&self.set, generation)
             && self.verified_at == Some(now)
         {
-            self.update_backup();
+            if let Some(backup) = &self.backup {
+                backup.ensure(|| self.script(Some(body)));
+            }
             return Ok(Some(body.clone()));
         }
         self.verified_at = None;
         if self.is_absent() {
-            // The caller now sets the table, or no longer wants it.
             self.set = None;
-            self.update_backup();
             return Ok(None);
         }
         let Some(listing) = self.list()? else { return Ok(None) };
@@ -201,10 +201,21 @@ impl Nft {
     /// Asks the kernel over netlink whether the table is missing. Most nodes have no IPv6 table,
     /// and running `nft` in every reconciliation round to learn that would be slow.
     pub(crate) fn is_absent(&mut self) -> bool {
+        matches!(self.handle(), Ok(None))
+    }
+
+    /// The kernel's number for the table, which it never uses again.
+    fn handle(&mut self) -> Result<Option<u64>, OpError> {
         let (family, name) = self.table;
         let request = Request::new(GETTABLE, 0, &[family_number(family), 0, 0, 0])
             .text(NFTA_TABLE_NAME, name);
-        self.socket.get(request).is_err_and(|error| error.is(libc::ENOENT))
+
+        let reply = match self.socket.get(request) {
+            Err(error) if error.is(libc::ENOENT) => return Ok(None),
+            other => other?,
+        };
+        let handle = reply.and_then(|reply| number(reply.body.get(4..)?, NFTA_TABLE_HANDLE));
+        handle.map(Some).ok_or_else(|| OpError::Nft(format!("table {name} has no handle")))
     }
 
     /// Removes a chain's rules over netlink, which works without the `nft` program.
@@ -249,13 +260,21 @@ impl Nft {
     pub(crate) fn set(&mut self, body: Option<&str>) -> Result<(), OpError> {
         self.verified_at = None;
         self.set = None;
-        self.update_backup();
 
-        let result = run(&self.script(body));
+        let script = self.script(body);
+        if let Some(backup) = &self.backup {
+            backup.remove_unless(&script);
+        }
+
+        let result = run(&script);
         self.has_failed = result.is_err();
         result?;
 
         if let Some(body) = body {
+            if let Some(backup) = &self.backup {
+                backup.save(&script);
+            }
+
             // The table works even if it cannot be listed. It is set again once that succeeds.
             let generation = self.generation();
             match self.list() {
@@ -269,10 +288,13 @@ impl Nft {
                 }
             }
         }
-
-        self.update_backup();
         Ok(())
     }
+}
+
+/// Reads an attribute of 64 bits.
+pub(crate) fn number(bytes: &[u8], kind: u16) -> Option<u64> {
+    attribute(bytes, kind)?.try_into().ok().map(u64::from_be_bytes)
 }
 
 /// What netlink calls a table's family.

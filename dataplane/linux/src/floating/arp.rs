@@ -4,11 +4,11 @@
 //! waits. Many routers ignore a request from outside the link's subnet. The sysctls against both
 //! would also affect the host's own addresses, so an nft table does it.
 
-use std::{collections::BTreeSet, io, net::IpAddr};
+use std::{collections::BTreeSet, io, net::IpAddr, path::Path};
 
 use crate::{OpError, netlink::Socket, nft::Nft, observe::is_ours, rtnl};
 
-const TABLE: (&str, &str) = ("arp", "mesh-routed");
+pub(crate) const TABLE: (&str, &str) = ("arp", "mesh-routed");
 /// The most addresses of the host that get a rule.
 const SOURCES_MAX: usize = 256;
 
@@ -17,12 +17,12 @@ const SOURCES_MAX: usize = 256;
 pub struct ArpFilter(Nft);
 
 impl ArpFilter {
-    /// Opens the filter of the calling thread's namespace.
+    /// Opens the filter of the calling thread's namespace. Its backup is pinned in `pin_dir`.
     ///
     /// # Errors
     /// Fails if there is no netlink socket.
-    pub fn open() -> io::Result<Self> {
-        Nft::open(TABLE).map(Self)
+    pub fn open(pin_dir: &Path) -> io::Result<Self> {
+        Nft::with_backup(pin_dir, TABLE).map(Self)
     }
 
     /// Hides these addresses and no others. It runs `nft` only if something has changed.
@@ -33,6 +33,9 @@ impl ArpFilter {
         let hidden = addresses.iter().filter(|address| address.is_ipv4());
         let hidden = Vec::from_iter(hidden.map(IpAddr::to_string)).join(", ");
         let wanted = if hidden.is_empty() { None } else { Some(body(&hidden)?) };
+        if wanted.is_none() {
+            self.0.remove_backup();
+        }
 
         if self.0.observe()? == wanted { Ok(()) } else { self.0.set(wanted.as_deref()) }
     }

@@ -158,7 +158,7 @@ impl Throttle {
         lines.extend(choice);
         budget::run(&lines)?;
 
-        backup.ensure(|| table.script());
+        backup.save(&table.script());
         Ok(())
     }
 }

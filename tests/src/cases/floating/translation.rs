@@ -193,6 +193,8 @@ fn the_hosts_early_rules_stop_no_packet(c: &Cluster) -> Result<()> {
 
 /// The holder runs no task.
 fn a_reload_on_a_holder_without_a_daemon_is_undone(c: &Cluster) -> Result<()> {
+    let outdated = sh(c, "w1", "nft list table ip mesh")?;
+
     let address = c.lab.node("w1")?.address;
     let label = format!("mesh.egress={address}");
     meshctl(c, &format!("node update --label-add {label} w1"))?;
@@ -200,21 +202,25 @@ fn a_reload_on_a_holder_without_a_daemon_is_undone(c: &Cluster) -> Result<()> {
     c.wait_running("billing", 1)?;
 
     let dialer = to_partner(c, "m1")?;
-    let older = eventually("the partner to answer", SOON, || dialer.connect())?;
-    let list_tables = || sh(c, "w1", "nft list tables | grep -v mesh-esp | sort");
+    let idle = eventually("the partner to answer", SOON, || dialer.connect())?;
+    let list_tables = || sh(c, "w1", "nft list tables | sort");
     let tables = list_tables()?;
-
-    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
-    sh(c, "w1", "nft flush ruleset")?;
-    let outcome = eventually("the tables to return", SOON, || {
+    let is_restored = || {
         let restored = list_tables()?;
         ensure!(restored == tables, "the node has only {restored:?}");
 
         let connection = dialer.connect()?;
         ensure!(connection.seen == address, "{connection:?}");
 
-        older.send(b"x")?;
-        older.receives(b"x", SOON)
+        idle.send(b"x")?;
+        idle.receives(b"x", SOON)
+    };
+
+    // The second firewall has saved the table before the service existed.
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    let outcome = ["", &outdated].into_iter().try_for_each(|rules| {
+        c.on("w1", &["nft", &format!("flush ruleset; {rules}")])?.ok()?;
+        eventually("the tables to return", SOON, is_restored)
     });
 
     c.lab.start("w1")?;

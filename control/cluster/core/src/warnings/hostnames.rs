@@ -17,6 +17,8 @@ pub fn of_service(store: &Store, service: &Service) -> Option<String> {
         return None;
     }
 
+    // No alias can give each replica its own name.
+    let alias = if name.contains("{{") { "" } else { "add a network alias, or " };
     let when = if store.level.has_dotted_hostnames() {
         ""
     } else {
@@ -24,7 +26,7 @@ pub fn of_service(store: &Store, service: &Service) -> Option<String> {
     };
     Some(format!(
         "other tasks cannot resolve the host name {name} of service {}, because it has a dot and \
-         the service was created below level 5: add a network alias, or remove the service and \
+         the service was created below level 5: {alias}remove the service and \
          create it again{when}. See /usr/share/doc/mesh/docs/names.md#host-names",
         spec.name
     ))

@@ -12,6 +12,7 @@ mod take_over;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -158,12 +159,12 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
 }
 
 /// Removes all floating addresses from the kernel.
-pub(crate) async fn remove_all() -> Result<()> {
+pub(crate) async fn remove_all(pin_dir: &Path) -> Result<()> {
     let mut netlink = kernel::Connection::default();
     for address in kernel::assigned()? {
         netlink.remove(address).await.context("removing an address")?;
     }
-    routed::remove_all(&mut netlink).await
+    routed::remove_all(&mut netlink, pin_dir).await
 }
 
 struct Driver {

@@ -12,7 +12,7 @@ use crate::{
     conntrack::attribute,
     error::OpError,
     netlink::{Request, Socket, attrs, text_of},
-    nft::family_number,
+    nft::{family_number, number},
 };
 
 const GETRULE: u16 = 10 << 8 | 7;
@@ -94,10 +94,6 @@ fn chain_of(rule: &[u8]) -> String {
 fn expiration(reply: &[u8]) -> Option<u64> {
     let elements = attribute(reply.get(4..)?, NFTA_SET_ELEM_LIST_ELEMENTS)?;
     number(attribute(elements, NFTA_LIST_ELEM)?, NFTA_SET_ELEM_EXPIRATION)
-}
-
-fn number(bytes: &[u8], kind: u16) -> Option<u64> {
-    attribute(bytes, kind)?.try_into().ok().map(u64::from_be_bytes)
 }
 
 fn unspent(rule: &[u8]) -> Option<usize> {

@@ -69,7 +69,7 @@ impl Member {
             gossip.leave().await;
         }
         let facts = Facts::new(self.identity().number, &self.settings.borrow());
-        note("removing the floating addresses", floating::remove_all().await);
+        note("removing the floating addresses", floating::remove_all(&self.options.pin_dir).await);
         note("taking down the data plane", self.engine.leave(facts).await);
         note("stopping the encryption backend", self.encryptor.shutdown().await);
         let parts = self.parts().take();
@@ -138,7 +138,7 @@ pub(in crate::node) async fn sweep(machine: &Machine) -> Result<()> {
     let node = identity.map_or(NodeNumber::MIN, |identity| identity.number);
     engine.sweep(settings.map_or_else(Facts::unknown, |it| Facts::new(node, &it))).await?;
     encryption::sweep(&options.state_dir).await?;
-    floating::remove_all().await?;
+    floating::remove_all(&options.pin_dir).await?;
     forget(options)
 }
 

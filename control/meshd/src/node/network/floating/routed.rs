@@ -13,6 +13,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     future::pending,
     net::IpAddr,
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -104,16 +105,17 @@ impl<I: Default, O: Default> Worker<I, O> {
 }
 
 /// Removes all that the kernel has for routed addresses.
-pub(super) async fn remove_all(netlink: &mut kernel::Connection) -> Result<()> {
+pub(super) async fn remove_all(netlink: &mut kernel::Connection, pin_dir: &Path) -> Result<()> {
     for (purpose, address) in kernel::routes()?.into_iter().rev() {
         netlink.remove_route(purpose, address).await.context("removing a route")?;
     }
-    arp::hide(None, BTreeSet::new()).await.map(drop)
+    arp::hide(pin_dir, None, BTreeSet::new()).await.map(drop)
 }
 
 impl Routed {
     pub(super) fn start(take_over: &Arc<TakeOver>) -> Self {
         let mut tasks = JoinSet::new();
+        let arp = |input, output| arp::run(take_over.pin_dir.clone(), input, output);
         let copy = |input, output| copies::run(Arc::clone(take_over), input, output);
         let cover = |input, output| cover::run(Arc::clone(take_over), input, output);
         let inherited = kernel::routes();
@@ -126,7 +128,7 @@ impl Routed {
             routes: inherited.unwrap_or_default(),
             withdrawals: BTreeMap::new(),
             awaited: (Revision::MIN, Duration::ZERO),
-            arp: Worker::spawn(&mut tasks, arp::run),
+            arp: Worker::spawn(&mut tasks, arp),
             copies: Worker::spawn(&mut tasks, copy),
             cover: Worker::spawn(&mut tasks, cover),
             session: Worker::spawn(&mut tasks, session::run),

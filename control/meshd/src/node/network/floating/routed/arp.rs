@@ -1,6 +1,11 @@
 //! Keeps the [`ArpFilter`] in step with the routed addresses that this node serves.
 
-use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::Result;
 use mesh_linux::floating::ArpFilter;
@@ -12,6 +17,7 @@ const CHECK: Duration = Duration::from_secs(5);
 
 /// The last daemon's table stays while `served` is `None`.
 pub(super) async fn run(
+    pin_dir: PathBuf,
     mut served: watch::Receiver<Option<BTreeSet<IpAddr>>>,
     failure: watch::Sender<Option<String>>,
 ) {
@@ -27,7 +33,7 @@ pub(super) async fn run(
         let Some(addresses) = served.borrow_and_update().clone() else { continue };
         is_needed = !addresses.is_empty();
 
-        let hidden = hide(filter.take(), addresses).await;
+        let hidden = hide(&pin_dir, filter.take(), addresses).await;
         failure.send_replace(hidden.as_ref().err().map(error_chain));
         if is_needed {
             filter = hidden.ok();
@@ -36,11 +42,13 @@ pub(super) async fn run(
 }
 
 pub(super) async fn hide(
+    pin_dir: &Path,
     filter: Option<ArpFilter>,
     addresses: BTreeSet<IpAddr>,
 ) -> Result<ArpFilter> {
+    let pin_dir = pin_dir.to_owned();
     let work = move || -> Result<ArpFilter> {
-        let mut filter = filter.map_or_else(ArpFilter::open, Ok)?;
+        let mut filter = filter.map_or_else(|| ArpFilter::open(&pin_dir), Ok)?;
         filter.hide(&addresses)?;
         Ok(filter)
     };
