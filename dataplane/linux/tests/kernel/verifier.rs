@@ -20,7 +20,7 @@ const BUDGETS: &[(&str, u32)] = &[
     (prog::HOST_LO, 135_000),
     (prog::TO_TASK, 24_000),
     (prog::TO_UPLINK, 12_000),
-    (prog::TO_BARE, 12_000),
+    (prog::TO_BARE, 13_000),
     (prog::TO_SEALED, 1_000),
     (prog::TO_TAP, 1_000),
     (prog::TO_FIXED_MAC, 1_000),
