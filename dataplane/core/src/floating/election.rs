@@ -402,6 +402,9 @@ impl Election {
     /// frames may still wait in its sockets.
     fn skip_stall(&mut self, now: Duration) {
         let ran_at = std::mem::replace(&mut self.ran_at, now);
+        if now <= ran_at + JITTER {
+            return;
+        }
         let Some(wake) = self.wake() else { return };
 
         let since = wake.max(ran_at);
