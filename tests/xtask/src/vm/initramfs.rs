@@ -130,7 +130,8 @@ pub(super) fn initramfs(
         quiet(Command::new("strip").arg("--strip-debug").arg(root.join(&inside)))?;
     }
     let each = format!("$test {arguments} 2>&1; echo \"VM-RESULT $test $?\"");
-    let work = format!("for test in /tests/*; do {each}; done");
+    // The engines of two tests share one process, and need more than 1,024 descriptors.
+    let work = format!("ulimit -n 4096; for test in /tests/*; do {each}; done");
     fs::write(root.join("init"), init_script(&order, &work))?;
     quiet(Command::new("chmod").arg("-R").arg("a+rx").arg(&root))?;
     pack(&root, &dir.join(format!("initramfs-{}.cpio.gz", kernel.release)))
