@@ -171,9 +171,10 @@ fn a_stale_holder_lets_go(c: &Cluster) -> Result<()> {
     let to_blog = format!("--label-add mesh.address={FIRST},{FIRST6} blog");
     c.meshctl("m1", &format!("service update --detach {to_blog}"))?.refused(&["node w1"])?;
 
+    // After a short cut the node is still Ready, before its next report arrives.
     drop(cut);
     c.wait_node("m1", "w1", "Ready")?;
-    update(&to_blog)?;
+    eventually("the managers to learn of the release", SOON, || update(&to_blog))?;
     wait_both(c, "blog")
 }
 
