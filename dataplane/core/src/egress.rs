@@ -175,8 +175,9 @@ impl Stage {
             Self::Hide => ("egress_hide", "filter hook prerouting priority -310"),
             // This follows conntrack and the host's own marking, and precedes DNAT.
             Self::Admit => ("egress_admit", "filter hook prerouting priority -110"),
-            // The first NAT chain that translates wins. Only the throttle's chain must be earlier.
-            Self::Translate => ("egress_translate", "nat hook postrouting priority -180"),
+            // The first NAT chain that translates wins. Only the throttle's chains are earlier,
+            // and the kernel allows none before those.
+            Self::Translate => ("egress_translate", "nat hook postrouting priority -197"),
             Self::Verify => ("egress_verify", "filter hook postrouting priority 200"),
         }
     }

@@ -238,7 +238,7 @@ fn drop_invalid(family: Family, unmasqueraded: &[IpNetwork]) -> String {
 fn throttled_chain(hook: &str) -> String {
     format!(
         "\tchain throttled_{hook} {{
-\t\ttype nat hook {hook} priority -189; policy accept;
+\t\ttype nat hook {hook} priority -198; policy accept;
 \t\tmeta priority {THROTTLED_CLASS} drop
 \t}}
 "
@@ -323,11 +323,11 @@ mod tests {
 \t\tiifname { \"eth0\", \"eth1\" } oifname != \"mv*\" drop
 \t}
 \tchain throttled_input {
-\t\ttype nat hook input priority -189; policy accept;
+\t\ttype nat hook input priority -198; policy accept;
 \t\tmeta priority 6d65:0 drop
 \t}
 \tchain throttled_postrouting {
-\t\ttype nat hook postrouting priority -189; policy accept;
+\t\ttype nat hook postrouting priority -198; policy accept;
 \t\tmeta priority 6d65:0 drop
 \t}
 "

@@ -181,7 +181,7 @@ fn the_hosts_early_rules_stop_no_packet(c: &Cluster) -> Result<()> {
             meta pkttype broadcast drop
         }
         chain sources {
-            type nat hook postrouting priority 0
+            type nat hook postrouting priority -195
             tcp dport 7 masquerade
         }
     }";

@@ -93,7 +93,7 @@ impl Table {
 
         // Only a flow's first packet enters NAT chains, and only until one of them translates it.
         for hook in Self::HOOKS {
-            let kind = format!("type nat hook {hook} priority -190;");
+            let kind = format!("type nat hook {hook} priority -199;");
             lines.push(format!("add chain {table} {hook} {{ {kind} }}"));
             lines.push(format!("add rule {table} {hook} jump first"));
         }
