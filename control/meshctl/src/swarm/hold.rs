@@ -38,8 +38,8 @@ pub(crate) fn edit(spec: &mut Value, is_held: bool) {
 pub(crate) async fn show(client: &Client, is_held: bool) -> Result<()> {
     if !is_held {
         return print_line(
-            "The level is not held. It rises once all managers are upgraded, which closes the way \
-             back.",
+            "The level is not held. With all managers upgraded, there is no way back to the \
+             earlier release.",
         );
     }
 

@@ -40,6 +40,11 @@ impl From<String> for Diagnosis {
     }
 }
 
+fn has_outgoing_address(store: &Store, task: &Task) -> bool {
+    let service = store.services.get(&task.service);
+    service.is_some_and(|service| store.wanted_egress(service).is_some())
+}
+
 /// Describes a task's problem, its node, and the remedy.
 pub(super) fn diagnose(store: &Store, task: &Task) -> Diagnosis {
     let (status, state) = (&task.status, task.status.state.name());
@@ -133,6 +138,9 @@ fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
             "it starts when that `meshctl volume` command ends or is interrupted".to_owned()
         }
         Cause::MountInUse => "wait: that task is killed when its grace period is over".to_owned(),
+        Cause::Network if has_outgoing_address(store, task) => {
+            "see the warnings of that node, and of the outgoing address's holder".to_owned()
+        }
         Cause::Network => "see the warnings of that node, and meshd's log there".to_owned(),
         Cause::NotHealthyYet | Cause::Unhealthy => format!("check --health-cmd; {}", logs(task)),
         Cause::OutOfMemory => "raise --limit-memory, or reduce the task's memory use".to_owned(),
