@@ -139,6 +139,9 @@ impl Throttle {
             choice.extend(table.note_large_host());
         }
 
+        // A firewall may have saved the table when it had the other family.
+        remove_except(&self.pin_dir, Some(table.family))?;
+
         let backup = Backup::new(&self.pin_dir, (table.family, NAME));
         if let Some(observed) = Observed::read(&mut self.socket, table.family)?
             && observed.matches(&table)
@@ -148,7 +151,7 @@ impl Throttle {
             return if choice.is_empty() { Ok(()) } else { budget::run(&choice) };
         }
 
-        remove_except(&self.pin_dir, Some(table.family))?;
+        backup.remove();
 
         let mut lines = table.create();
         lines.extend(table::grant(table.family, &table.budget_chains, budget::rooms(usage)));
@@ -168,14 +171,13 @@ pub(crate) fn tables() -> [(&'static str, &'static str); 2] {
     FAMILIES.map(|family| (family, NAME))
 }
 
-/// Removes the backups, and also the table of the calling thread's namespace unless it has the
-/// family `kept`.
+/// Removes the table from the calling thread's namespace, unless it has the family `kept`.
 pub(crate) fn remove_except(pin_dir: &Path, kept: Option<&str>) -> Result<(), OpError> {
-    for family in FAMILIES {
+    for family in FAMILIES.into_iter().filter(|family| kept != Some(family)) {
         Backup::new(pin_dir, (family, NAME)).remove();
 
         let mut table = Nft::open((family, NAME))?;
-        if kept != Some(family) && !table.is_absent() {
+        if !table.is_absent() {
             table.set(None)?;
         }
     }

@@ -25,7 +25,7 @@ group!("translation": a_call_to_the_own_node_avoids_the_holder,
     no_packet_slips_through_a_flush, no_packet_slips_by_another_link_or_the_hosts_nat,
     scattered_ports_leave_enough_source_ports, source_ports_are_unpublished_and_watched,
     the_hosts_early_rules_stop_no_packet, a_failed_listing_ends_no_connection,
-    a_reload_on_a_holder_without_a_daemon_is_undone;
+    a_reload_on_a_holder_without_a_daemon_is_undone, saved_tables_without_a_use_go;
     tunnel: a_trace_ends_at_the_task);
 
 fn label(c: &Cluster) -> Result<String> {
@@ -226,6 +226,18 @@ fn a_reload_on_a_holder_without_a_daemon_is_undone(c: &Cluster) -> Result<()> {
     c.lab.start("w1")?;
     c.wait_node("m1", "w1", "Ready")?;
     outcome
+}
+
+fn saved_tables_without_a_use_go(c: &Cluster) -> Result<()> {
+    for table in ["ip mesh-share", "inet mesh-share", "arp mesh-routed"] {
+        sh(c, "w1", &format!("nft add table {table}"))?;
+    }
+
+    eventually("only one of them to stay", Duration::from_secs(90), || {
+        let tables = sh(c, "w1", "nft list tables")?;
+        ensure!(tables.matches("mesh-").count() == 1, "{tables}");
+        Ok(())
+    })
 }
 
 fn no_packet_slips_through_a_flush(c: &Cluster) -> Result<()> {

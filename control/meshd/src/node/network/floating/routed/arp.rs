@@ -10,10 +10,12 @@ use std::{
 use anyhow::Result;
 use mesh_linux::floating::ArpFilter;
 use mesh_types::error_chain;
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 
 /// How often the table is checked, since a firewall may flush it.
 const CHECK: Duration = Duration::from_secs(5);
+/// The same without addresses, since a firewall may bring back a copy that it has saved.
+const IDLE_CHECK: Duration = Duration::from_secs(60);
 
 /// The last daemon's table stays while `served` is `None`.
 pub(super) async fn run(
@@ -25,11 +27,11 @@ pub(super) async fn run(
     let mut is_needed = false;
 
     loop {
-        tokio::select! {
-            Ok(()) = served.changed() => {}
-            () = sleep(CHECK), if is_needed => {}
-            else => return,
+        let pause = if is_needed { CHECK } else { IDLE_CHECK };
+        if let Ok(Err(_closed)) = timeout(pause, served.changed()).await {
+            return;
         }
+
         let Some(addresses) = served.borrow_and_update().clone() else { continue };
         is_needed = !addresses.is_empty();
 
