@@ -8,10 +8,10 @@ use mesh_ebpf_abi::{esp, prog};
 use crate::{migration::small_loader, stack::OBJECT};
 
 /// For each program, the most instructions that the verifier of any supported kernel may process.
-/// The budgets of the large programs are 5 to 15 % above the counts on Linux 6.1, which needs
-/// the most.
+/// Linux 6.12 needs the most for `from_task`, `to_uplink` and `to_bare`, and 6.1 for the other
+/// large programs.
 const BUDGETS: &[(&str, u32)] = &[
-    (prog::FROM_TASK, 230_000),
+    (prog::FROM_TASK, 250_000),
     (prog::FROM_UPLINK, 170_000),
     (prog::FROM_BARE, 140_000),
     (prog::FROM_VXLAN, 150_000),
