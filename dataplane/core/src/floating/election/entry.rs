@@ -1,7 +1,7 @@
 //! One node's part in the election for one address. Frames update what it knows of the others, and
 //! each tick decides from that.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, ops::Range, time::Duration};
 
 use mesh_types::{Mac, NodeNumber, record::wide};
 
@@ -132,8 +132,10 @@ pub(super) struct Entry {
     contender: Option<Contender>,
     /// Until when the owner's last beat may be relayed, once.
     relay_until: Duration,
-    /// Until when another node may bid as alone merely because this one has stalled.
-    unheard_until: Duration,
+    /// The time around this node's last stall, in which a lone peer had nothing to hear.
+    unheard: Range<Duration>,
+    /// The holder that last bid without being alone, and when.
+    hearing_holder: Option<(Mac, Duration)>,
     /// What this node must tell the others at the next tick.
     reply: Option<Role>,
 }
@@ -191,7 +193,8 @@ impl Entry {
             owner: None,
             contender: None,
             relay_until: Duration::ZERO,
-            unheard_until: Duration::ZERO,
+            unheard: Range::default(),
+            hearing_holder: None,
             reply: None,
         }
     }
@@ -255,7 +258,7 @@ impl Entry {
         }
 
         if stall >= BEAT {
-            self.unheard_until = since + stall + SILENCE;
+            self.unheard = since.saturating_sub(SILENCE)..since + stall + SILENCE;
         }
 
         // If the whole machine was paused, the address may have moved on.
@@ -263,7 +266,7 @@ impl Entry {
             && stall >= SILENCE
             && !hold.is_new()
         {
-            hold.keep_quiet(since + stall);
+            hold.listen_after_stall(since + stall);
         }
     }
 
@@ -399,6 +402,8 @@ impl Entry {
                 self.receive_holder(now, mac, bid);
             }
             Role::Witness(mac) if mac != self.site.mac => self.receive_answer(now, mac),
+            // The standbys have given up, because this node's kernel has answered.
+            Role::Witness(_) if self.hold().is_some() => self.contender = None,
             Role::Relay(_) | Role::Witness(_) | Role::Bystander => {}
         }
     }
@@ -418,6 +423,10 @@ impl Entry {
         }
         if known != Some((bid.cost, mac)) {
             self.join(now);
+        }
+
+        if !bid.cost.handicaps.alone {
+            self.hearing_holder = Some((mac, now));
         }
 
         let until = now + if bid.lease.is_some() { SILENCE } else { LONG_SILENCE };
@@ -484,10 +493,16 @@ impl Entry {
     fn rival(&self, now: Duration) -> Option<(Cost, Mac)> {
         let (mut cost, mac) = self.holder(now)?;
         let is_mute = self.is_sticky && self.handicaps.cut_off && !cost.handicaps.cut_off;
-        if is_mute || now < self.unheard_until {
+        if is_mute || self.is_alone_by_stall(now, mac) {
             cost.handicaps.alone = false;
         }
         Some((cost, mac))
+    }
+
+    /// A deaf holder is alone in each of its bids, and not only between those of this node.
+    fn is_alone_by_stall(&self, now: Duration, holder: Mac) -> bool {
+        let Some((mac, heard_at)) = self.hearing_holder else { return false };
+        mac == holder && self.unheard.contains(&heard_at) && self.unheard.contains(&now)
     }
 
     fn beats(&self, one: (Cost, Mac), other: (Cost, Mac)) -> bool {

@@ -29,6 +29,8 @@ pub(super) struct Hold {
     failed: Option<NodeNumber>,
     announced: u8,
     announce_at: Duration,
+    /// Whether a stall has delayed the next reminder.
+    is_postponed: bool,
     pub(super) defend_at: Option<Duration>,
     no_defence_until: Duration,
     ask_at: Duration,
@@ -64,6 +66,13 @@ impl Hold {
     /// Holds the announcements back, also for a while after the last call.
     pub(super) fn keep_quiet(&mut self, now: Duration) {
         self.announce_at = now + ANNOUNCEMENT_PAUSE;
+    }
+
+    /// Delays each reminder only once, or a daemon that keeps stalling would send none.
+    pub(super) fn listen_after_stall(&mut self, now: Duration) {
+        if !std::mem::replace(&mut self.is_postponed, true) {
+            self.keep_quiet(now);
+        }
     }
 
     /// Plans an announcement, because another host has drawn the clients to itself.
@@ -128,6 +137,7 @@ impl Hold {
         }
 
         self.announce_at = now + REMIND;
+        self.is_postponed = false;
         Some(Message::Remind)
     }
 

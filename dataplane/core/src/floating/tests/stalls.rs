@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::link::{Link, Stall};
+use super::link::{Link, STRANGER, Stall};
 
 /// A link with one outgoing address, which has a holder.
 fn settled(nodes: u8, seed: u64) -> Link {
@@ -90,4 +90,34 @@ fn a_machine_that_was_paused_listens_before_it_announces() {
     link.hosts.insert(paused, host);
     link.run(400);
     assert_eq!(link.moves, moves);
+}
+
+#[test]
+fn a_slow_holder_does_not_yield_to_a_deaf_node() {
+    for deaf in 1..=3 {
+        let mut link = settled(3, 0);
+        link.cuts.extend((1..=3).map(|from| (from, deaf)));
+        link.run(15_000);
+
+        let claims = link.claims;
+        let sound = (1..=3).find(|node| *node != deaf && !link.hosts[node].kernel.is_empty());
+        let holder = sound.unwrap();
+        link.host(holder).stall = Some(Stall::AfterTick(Duration::from_millis(420)));
+        link.run(15_000);
+
+        assert!(!link.host(holder).kernel.is_empty(), "it has yielded to {deaf}");
+        assert_eq!(link.claims, claims, "beside {deaf}");
+    }
+}
+
+#[test]
+fn a_slow_holder_still_reminds_the_router() {
+    let mut link = settled(3, 0);
+    let holder = link.holder();
+    link.host(holder).stall = Some(Stall::AfterTick(Duration::from_millis(1130)));
+    link.run(5000);
+
+    link.router.values_mut().for_each(|entry| *entry = STRANGER);
+    link.run(15_000);
+    assert!(link.router.values().all(|entry| *entry == holder));
 }
