@@ -76,7 +76,7 @@ struct Restorer {
     rules: Option<Nft>,
     /// The generation at which no table was missing.
     complete_at: Option<u32>,
-    /// Whether one was missing at the last step. A running engine repairs it before the next.
+    /// Whether one was missing at the last step. The wait lets a running engine go first.
     was_missing: bool,
 }
 
@@ -117,12 +117,22 @@ impl Restorer {
 
     /// One table that fails must not keep the others away.
     fn restore(&mut self) -> Result<(), OpError> {
-        let outcomes = Vec::from_iter(self.backups.iter_mut().map(Backup::restore));
+        let mut outcome = Ok(());
+        let mut has_restored_nat = false;
+        for backup in &mut self.backups {
+            match backup.restore() {
+                Ok(true) => {
+                    tracing::warn!(table = ?backup.table, "restored an nft table");
+                    has_restored_nat |= Family::ALL.map(table_of).contains(&backup.table);
+                }
+                Ok(false) => {}
+                Err(error) => outcome = Err(error),
+            }
+        }
 
-        if outcomes.iter().any(|outcome| matches!(outcome, Ok(true))) {
-            tracing::warn!("restored the nft tables that another program had removed");
+        if has_restored_nat {
             remove_untranslated()?;
         }
-        outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))
+        outcome
     }
 }

@@ -8,7 +8,7 @@ mod backup;
 
 use std::{collections::BTreeSet, io, path::Path, process::Output};
 
-use mesh_dataplane::{Family, egress::base_chains, nft::table_of};
+use mesh_dataplane::{Desired, Family, Key, egress::base_chains, nft::table_of};
 use mesh_files::stall::{Operation, Pending};
 
 pub(crate) use self::backup::Backup;
@@ -98,6 +98,15 @@ impl NftTables {
             }
         }
         Err(refusal)
+    }
+
+    /// No plan removes a table that is absent, so its backup would stay.
+    pub(crate) fn remove_unwanted_backups(&mut self, desired: &Desired) {
+        for family in Family::ALL {
+            if !desired.objects.contains_key(&Key::Nft(family)) {
+                self.table(family).remove_backup();
+            }
+        }
     }
 
     pub(crate) fn table(&mut self, family: Family) -> &mut Nft {

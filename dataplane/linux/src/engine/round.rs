@@ -338,6 +338,7 @@ impl Engine {
         let done = apply.apply_all(&plan.ops, &mut report.failures);
         self.bpf.forget_loads(&plan.ops);
         self.tasks.forget_changed(&plan.ops);
+        self.nft.remove_unwanted_backups(&full);
         self.group_links(&full, &round, &mut report);
         self.limit_bandwidth(&full, &round.tasks, &mut report);
         // An upgrade's migration of flows to the new tables must wait until no hook runs its old

@@ -13,7 +13,7 @@ use crate::{PinnedBytes, bpf::nft_pins, error::OpError};
 /// from the table's namespace.
 #[derive(Debug)]
 pub(crate) struct Backup {
-    table: (&'static str, &'static str),
+    pub(crate) table: (&'static str, &'static str),
     pin: PinnedBytes,
     /// The handle of a table that needs no repair either: the one found first, or made by
     /// [`Self::restore`].

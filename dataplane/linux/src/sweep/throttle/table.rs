@@ -47,13 +47,15 @@ pub(super) struct Table {
 impl Table {
     /// Together these hooks see each flow once, after the host's firewall has accepted it.
     const HOOKS: [&str; 2] = ["input", "postrouting"];
+    /// The earliest that the kernel allows for a NAT chain.
+    const PRIORITY: i32 = -199;
 
     pub(super) fn new(family: &'static str, capacity: usize, timeouts: ClosedTimeouts) -> Self {
         let Samples { mut sets, mut chains, .. } = Samples::new(capacity, timeouts);
         sets.push((CHOSEN.to_owned(), "type devgroup; flags timeout;".to_owned()));
 
         let mut hasher = DefaultHasher::new();
-        (&sets, &chains).hash(&mut hasher);
+        (&sets, &chains, Self::PRIORITY).hash(&mut hasher);
         let hash = hasher.finish();
         let budget_chains: [String; LEVELS.len()] =
             std::array::from_fn(|index| format!("{}{hash:x}", budget_prefix(index)));
@@ -93,7 +95,7 @@ impl Table {
 
         // Only a flow's first packet enters NAT chains, and only until one of them translates it.
         for hook in Self::HOOKS {
-            let kind = format!("type nat hook {hook} priority -199;");
+            let kind = format!("type nat hook {hook} priority {};", Self::PRIORITY);
             lines.push(format!("add chain {table} {hook} {{ {kind} }}"));
             lines.push(format!("add rule {table} {hook} jump first"));
         }
