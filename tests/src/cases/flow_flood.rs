@@ -179,16 +179,15 @@ fn give_the_host_three_quarters(c: &Cluster) -> Result<()> {
 
 /// Like [`with_two_tasks`], but also removes what a flood of the host has left.
 fn beside_the_host(c: &Cluster, check: impl FnOnce(&Path, &Path) -> Result<()>) -> Result<()> {
-    let forget = "nft flush set ip mesh-share host_is_large || \
-                  nft flush set inet mesh-share host_is_large";
-
     with_two_tasks(c, |greedy, modest| {
         let outcome = check(greedy, modest);
         c.on("w1", &["conntrack", "--flush"])?.ok()?;
         outcome
     })?;
 
-    c.on("w1", &["sh", "-c", forget])?.ok().map(drop)
+    // The samples would count the flushed entries for minutes.
+    c.on("w1", &["sh", "-c", &for_share_table("delete")])?.ok()?;
+    wait_for_share_table(c)
 }
 
 fn flooding_replicas_spare_a_busy_neighbour(c: &Cluster) -> Result<()> {
@@ -269,9 +268,7 @@ fn closed_and_older_entries_count_without_a_daemon(c: &Cluster) -> Result<()> {
 
         c.on("w1", &["sh", "-c", &for_share_table("delete")])?.ok()?;
         c.lab.restart_daemon_with("w1", &[])?;
-        eventually("a new table", SOON, || {
-            c.on("w1", &["sh", "-c", &for_share_table("list")])?.ok()
-        })?;
+        wait_for_share_table(c)?;
 
         c.lab.end_daemon("w1", DaemonSignal::Kill)?;
         let outcome = open_and_close(c, greedy, capacity / 15)
@@ -284,6 +281,11 @@ fn closed_and_older_entries_count_without_a_daemon(c: &Cluster) -> Result<()> {
         ensure!(percent > 90, "the flood opens no flows, though only {percent} % are used");
         Ok(())
     })
+}
+
+fn wait_for_share_table(c: &Cluster) -> Result<()> {
+    let list = for_share_table("list");
+    eventually("a new table", SOON, || c.on("w1", &["sh", "-c", &list])?.ok().map(drop))
 }
 
 fn for_share_table(verb: &str) -> String {
