@@ -93,9 +93,13 @@ impl Crowd {
         let largest = by_owner.into_iter().max_by_key(|(_, entries)| entries.len());
         let Some((workload, mut entries)) = largest else { return Ok(nobody) };
 
+        // A flood reaches its limit while the table is listed, and on a busy node the next sweep
+        // is a minute away.
+        let peak = Usage::read().map_or(self.used, |now| now.used.max(self.used));
+
         let excess = self.excess(entries.len());
         let must_wait =
-            is_throttled(self.percent(entries.len()), self.percent(self.used), host_is_large);
+            is_throttled(self.percent(entries.len()), self.percent(peak), host_is_large);
         if excess == 0 && !must_wait {
             return Ok(nobody);
         }
