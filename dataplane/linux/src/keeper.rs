@@ -122,7 +122,8 @@ impl Restorer {
         for backup in &mut self.backups {
             match backup.restore() {
                 Ok(true) => {
-                    tracing::warn!(table = ?backup.table, "restored an nft table");
+                    let (family, name) = backup.table;
+                    tracing::warn!("restored the nft table {family} {name}");
                     has_restored_nat |= Family::ALL.map(table_of).contains(&backup.table);
                 }
                 Ok(false) => {}

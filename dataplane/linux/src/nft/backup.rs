@@ -31,7 +31,8 @@ impl Backup {
     /// logged, and [`Self::ensure`] tries again.
     pub(crate) fn save(&self, script: &str) {
         if let Err(error) = self.write(script) {
-            tracing::warn!(%error, table = ?self.table, "cannot back up an nft table");
+            let (family, name) = self.table;
+            tracing::warn!(%error, "cannot back up the nft table {family} {name}");
             self.remove();
         }
     }
