@@ -6,7 +6,7 @@
 //! The standing throttle counts from samples. A sweep knows exact counts, so it applies the same
 //! levels to the largest workload.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::OnceLock};
+use std::{cell::Cell, collections::BTreeMap, net::IpAddr, sync::OnceLock};
 
 use mesh_dataplane::{Desired, Family, PortEntry};
 use mesh_ebpf_core::wire::PROTOCOL_TCP;
@@ -77,17 +77,22 @@ impl Crowd {
     pub(super) fn census(&self, conntrack: &mut Conntrack) -> Result<Census, OpError> {
         let owner = |connection: &Connection| self.owners.get(&connection.original.source.ip());
         let mut by_owner: BTreeMap<Identity, Vec<Entry>> = BTreeMap::new();
+        let of_host = Cell::new(0);
+        let is_of_workload = |connection: &Connection| {
+            let has_owner = owner(connection).is_some();
+            of_host.set(of_host.get() + usize::from(!has_owner));
+            has_owner
+        };
+
         for family in [Family::V4, Family::V6] {
-            for entry in conntrack.list(Scope::All(family), |it| owner(it).is_some())? {
+            for entry in conntrack.list(Scope::All(family), is_of_workload)? {
                 if let Some(workload) = owner(&entry.connection) {
                     by_owner.entry(*workload).or_default().push(entry);
                 }
             }
         }
 
-        let of_workloads: usize = by_owner.values().map(Vec::len).sum();
-        let of_host = self.used.saturating_sub(of_workloads);
-        let host_is_large = self.percent(of_host) >= HOST_MUCH;
+        let host_is_large = self.percent(of_host.get()) >= HOST_MUCH;
         let nobody = Census { host_is_large, ..Census::default() };
 
         let largest = by_owner.into_iter().max_by_key(|(_, entries)| entries.len());
