@@ -10,6 +10,7 @@
 //! - A standby that is clearly better takes over, and of two holders the worse one lets go. That
 //!   one rule drains a node, relieves one that cannot serve, spreads the addresses, and ends the
 //!   duplicates that a partition leaves.
+//! - Two holders that cannot hear each other leave the router to the one that has a quorum.
 //! - A bid names the address's service. A node that hears of a newer [`Lease`] to another service
 //!   lets go at once, and stays out until its records have caught up.
 //!
@@ -21,6 +22,7 @@ mod entry;
 pub mod frames;
 mod hold;
 mod inquiry;
+mod partition;
 mod router;
 mod segment;
 mod timing;
@@ -41,6 +43,7 @@ pub use self::{
 use self::{
     entry::Entry,
     hold::Hold,
+    partition::Losses,
     segment::Segment,
     timing::{BEHIND_AFTER, IN_TOUCH, JITTER, STRAY_AFTER},
 };
@@ -85,6 +88,7 @@ pub struct Election {
     has_peers: bool,
     revision: Revision,
     is_managed: bool,
+    losses: Losses,
     in_touch_until: Duration,
     /// When the daemon last showed that it runs.
     ran_at: Duration,
@@ -104,6 +108,7 @@ impl Election {
             has_peers: true,
             revision: Revision::MIN,
             is_managed: false,
+            losses: Losses::default(),
             in_touch_until: Duration::ZERO,
             ran_at: Duration::ZERO,
             behind: None,
@@ -204,6 +209,11 @@ impl Election {
         held.filter_map(|entry| Some((entry.address, entry.owner_node()?)))
     }
 
+    /// Sets the nodes that answer no probes at all, and so may be beyond a partition.
+    pub fn set_missed(&mut self, now: Duration, missed: impl Iterator<Item = NodeNumber>) {
+        self.losses.follow(now, missed);
+    }
+
     /// Checks the addresses of a node now, because its data path has stopped answering.
     pub fn suspect(&mut self, now: Duration, node: NodeNumber) {
         self.skip_stall(now);
@@ -284,6 +294,7 @@ impl Election {
         self.entries.values_mut().for_each(|entry| entry.forget_stray_lease(now, is_current));
 
         let behind = self.behind.is_some_and(|(since, _)| now >= since + BEHIND_AFTER);
+        let side = self.losses.side(self.is_managed);
         let mut messages = Vec::new();
         let mut held = self.held().count();
         let mut winning = 0;
@@ -296,6 +307,7 @@ impl Election {
             let Some(segment) = self.segments.get_mut(&key) else { continue };
             segment.used_elsewhere = used_elsewhere;
             segment.is_managed = self.is_managed;
+            segment.side = side;
 
             let alone = self.has_peers && segment.is_silent(now);
             let entries = self.entries.values_mut().filter(|entry| entry.segment() == key);

@@ -2,6 +2,7 @@
 
 mod histories;
 mod link;
+mod partitions;
 mod stalls;
 
 use std::{collections::BTreeSet, time::Duration};

@@ -51,7 +51,7 @@ pub(super) fn on_switch<'a>(c: &'a Cluster, rules: &str) -> Result<Repair<'a>> {
 }
 
 /// Makes the router keep a wrong entry for an hour, as real ones do.
-fn patient_router(c: &Cluster) -> Result<Repair<'_>> {
+pub(super) fn patient_router(c: &Cluster) -> Result<Repair<'_>> {
     let files = "/proc/sys/net/ipv[46]/neigh/*/delay_first_probe_time";
     sh(c, "router", &format!("echo 3600 | tee {files}"))?;
     Ok(Repair(c, "router", format!("echo 5 | tee {files}; ip neigh flush all")))

@@ -14,7 +14,7 @@ use mesh_lab::{
 
 use super::{
     FIRST, FIRST6,
-    half_faults::{Repair, on_switch, sh},
+    half_faults::{Repair, on_switch, patient_router, sh},
     holder, holders, nodes,
     routed::{meshctl, wait_status},
     set_pool, wait_service,
@@ -29,7 +29,8 @@ group!("outgoing": the_first_and_the_last_packet_have_the_address,
     an_address_is_shared_with_a_published_port, a_nodes_own_address_serves_chosen_ranges,
     old_tasks_keep_their_source_until_they_are_replaced, an_update_waits_for_a_stopped_holder,
     the_address_leaves_a_drained_or_half_dead_holder,
-    of_two_nodes_the_one_that_can_send_has_the_address, a_crash_fails_over_without_a_quorum);
+    of_two_nodes_the_one_that_can_send_has_the_address, the_side_with_the_quorum_keeps_the_router,
+    a_crash_fails_over_without_a_quorum);
 
 const PARTNER: [IpAddr; 2] = [IpAddr::V4(CLIENT), IpAddr::V6(CLIENT6)];
 const FLOATING: [IpAddr; 2] = [IpAddr::V4(FIRST), IpAddr::V6(FIRST6)];
@@ -340,6 +341,41 @@ fn of_two_nodes_the_one_that_can_send_has_the_address(c: &Cluster) -> Result<()>
         c.wait_node("m1", node, "Ready")?;
     }
     settled?;
+    firewall.has_counted("others", 0)
+}
+
+/// Each side of the partition has a holder, and the router hears both.
+fn the_side_with_the_quorum_keeps_the_router(c: &Cluster) -> Result<()> {
+    // Each holder would remind the router three times.
+    const WATCH: Duration = Duration::from_secs(10);
+
+    let _router = patient_router(c)?;
+    let firewall = start(c, "--mode global")?;
+    let billing = dialers(c, "billing", "w3")?;
+    wait_sources(&billing, FLOATING)?;
+
+    let sides = [["m1", "w3"], ["w1", "w2"]].map(|side| side.map(String::from).to_vec());
+    c.lab.partition(&sides, false)?;
+    let settled = eventually("connections that last", SOON + WATCH, || {
+        let holders = holders(c, &nodes(c), FIRST.into())?;
+        ensure!(holders.len() == 2, "{holders:?} have it");
+
+        let open = [billing[0].connect()?, billing[1].connect()?];
+        let opened_at = Instant::now();
+        while opened_at.elapsed() < WATCH {
+            open.iter().try_for_each(Connection::echo)?;
+        }
+        Ok(())
+    });
+
+    c.lab.heal()?;
+    for node in ["w1", "w2"] {
+        c.wait_node("m1", node, "Ready")?;
+    }
+    settled?;
+
+    holder(c, FIRST)?;
+    wait_sources(&dialers(c, "billing", "w3")?, FLOATING)?;
     firewall.has_counted("others", 0)
 }
 

@@ -342,6 +342,7 @@ impl Driver {
             self.election.suspect(now, *node);
         }
         self.missed.clone_from(&paths.missed);
+        self.election.set_missed(now, paths.missed.difference(&paths.clear_only).copied());
 
         let needed = self.election.owners().chain(self.fitness.backend_nodes(self.node));
         self.inputs.in_use.set_needed(needed.collect());

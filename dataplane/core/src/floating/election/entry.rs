@@ -593,7 +593,10 @@ impl Entry {
         // A reminder that crossed a successor's announcement would draw the clients back.
         let is_contested = self.contender.is_some_and(|best| now < best.until);
         let must_wait = is_contested && !hold.is_new() && hold.defend_at.is_none_or(|at| now < at);
-        let packet = if must_wait { None } else { hold.next_packet(now, self.handicaps, segment) };
+        let packet = match must_wait {
+            true => None,
+            false => hold.next_packet(now, self.handicaps, self.is_sticky, segment),
+        };
         if matches!(packet, Some(Message::Announce { .. } | Message::Remind)) {
             self.drew_clients_at = Some(now);
         }

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use mesh_types::NodeNumber;
 
-use super::{Handicaps, Message, segment::Segment, timing::SILENCE};
+use super::{
+    Handicaps, Message,
+    segment::Segment,
+    timing::{SILENCE, next_beat},
+};
 
 /// How often a new holder announces. It pauses until a lingering holder has stopped answering.
 const ANNOUNCEMENTS: u8 = 3;
 const ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(1200);
-/// How often it announces after that. A router may keep a wrong entry for hours, and the holder
-/// need not have heard the packet that caused it.
-const REMIND: Duration = Duration::from_secs(3);
 /// The least time between two defences, so that two hosts cannot flood the link. RFC 5227 section
 /// 2.4 has ten seconds, for which clients would stay with a node that announces three times.
 const DEFENCE_PAUSE: Duration = Duration::from_secs(1);
@@ -28,7 +29,10 @@ pub(super) struct Hold {
     pub(super) claimed: Option<Duration>,
     failed: Option<NodeNumber>,
     announced: u8,
+    /// The earliest time of the next announcement or reminder.
     announce_at: Duration,
+    /// When the last reminder was sent. `None` before the first one.
+    reminded_at: Option<Duration>,
     /// Whether a stall has delayed the next reminder.
     is_postponed: bool,
     pub(super) defend_at: Option<Duration>,
@@ -66,12 +70,14 @@ impl Hold {
     /// Holds the announcements back, also for a while after the last call.
     pub(super) fn keep_quiet(&mut self, now: Duration) {
         self.announce_at = now + ANNOUNCEMENT_PAUSE;
+        self.is_postponed = false;
     }
 
     /// Delays each reminder only once, or a daemon that keeps stalling would send none.
     pub(super) fn listen_after_stall(&mut self, now: Duration) {
-        if !std::mem::replace(&mut self.is_postponed, true) {
+        if !self.is_postponed {
             self.keep_quiet(now);
+            self.is_postponed = true;
         }
     }
 
@@ -98,10 +104,23 @@ impl Hold {
         &mut self,
         now: Duration,
         handicaps: Handicaps,
+        is_outgoing: bool,
         segment: &mut Segment,
     ) -> Option<Message> {
+        self.plan_reminder(now, is_outgoing, segment);
+
         let message = self.announce(now, handicaps, segment).or_else(|| self.ask(now, segment))?;
         Some(segment.spend(now, message))
+    }
+
+    /// Postpones a reminder that is not due yet. That is decided anew at each beat, since the
+    /// node's side of a partition shows only after a while.
+    fn plan_reminder(&mut self, now: Duration, is_outgoing: bool, segment: &Segment) {
+        let Some(previous) = self.reminded_at else { return };
+
+        if now < segment.side.next_reminder(previous, is_outgoing) {
+            self.announce_at = self.announce_at.max(next_beat(now));
+        }
     }
 
     fn announce(
@@ -117,7 +136,11 @@ impl Hold {
         }
 
         // Wherever the clients are, they are no worse off than here.
-        if handicaps.no_backend || !segment.has_room(1) {
+        if handicaps.no_backend {
+            self.is_postponed = false;
+            return None;
+        }
+        if !segment.has_room(1) {
             return None;
         }
 
@@ -136,7 +159,7 @@ impl Hold {
             return Some(Message::Announce { failed: self.failed.take() });
         }
 
-        self.announce_at = now + REMIND;
+        self.reminded_at = Some(now);
         self.is_postponed = false;
         Some(Message::Remind)
     }

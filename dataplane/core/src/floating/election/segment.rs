@@ -8,6 +8,7 @@ use mesh_types::{Mac, NodeNumber};
 use super::{
     Bid, Handicaps, Heard, Message, Role,
     inquiry::Inquiries,
+    partition::Side,
     router::Router,
     timing::{BEAT, LONG_SILENCE, SILENCE, next_beat},
 };
@@ -45,6 +46,7 @@ pub(super) struct Segment {
     /// What the other links use of that allowance.
     pub(super) used_elsewhere: usize,
     pub(super) is_managed: bool,
+    pub(super) side: Side,
     /// The node that last bid here, and whether its data path has fallen silent since.
     last_bidder: Option<(NodeNumber, bool)>,
     old_nodes_until: Duration,

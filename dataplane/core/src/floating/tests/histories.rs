@@ -89,6 +89,7 @@ fn repair(link: &mut Link) {
             host.handicaps = Handicaps::default();
             host.lease = None;
             host.is_unmanaged = false;
+            host.missed.clear();
         });
     }
 }

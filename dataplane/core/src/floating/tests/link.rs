@@ -86,6 +86,8 @@ pub(super) struct Host {
     pub(super) handicaps: Handicaps,
     pub(super) lease: Option<Lease>,
     pub(super) is_unmanaged: bool,
+    /// The nodes that its probes miss.
+    pub(super) missed: BTreeSet<u8>,
     pub(super) is_obstructed: bool,
     pub(super) is_sticky: bool,
     pub(super) stall: Option<Stall>,
@@ -224,6 +226,7 @@ impl Link {
                     (1..NEWCOMER).filter(|number| *number != STRANGER).map(node).collect(),
                 );
                 election.set_revision(lease.revision, !host.is_unmanaged);
+                election.set_missed(now, host.missed.iter().copied().map(node));
                 election.set_fitness(2, |_| host.handicaps);
                 election.set_sticky(|_| host.is_sticky);
             }
@@ -236,13 +239,25 @@ impl Link {
 
     /// Makes all probes miss a node.
     pub(super) fn suspect(&mut self, number: u8) {
-        for host in self.hosts.values_mut() {
-            host.wake = None;
-            match &mut host.daemon {
-                Daemon::None => {}
-                Daemon::Current(election) => election.suspect(self.now + host.clock, node(number)),
-                Daemon::Old(election) => election.suspect(self.now + host.clock),
+        for prober in Vec::from_iter(self.hosts.keys().copied()) {
+            self.suspect_at(prober, number);
+        }
+    }
+
+    /// Makes one host's probes miss a node.
+    pub(super) fn suspect_at(&mut self, prober: u8, missed: u8) {
+        let Some(host) = self.hosts.get_mut(&prober) else { return };
+        let now = self.now + host.clock;
+        host.wake = None;
+        host.missed.insert(missed);
+
+        match &mut host.daemon {
+            Daemon::None => {}
+            Daemon::Current(election) => {
+                election.suspect(now, node(missed));
+                election.set_missed(now, host.missed.iter().copied().map(node));
             }
+            Daemon::Old(election) => election.suspect(now),
         }
     }
 

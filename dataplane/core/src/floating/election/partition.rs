@@ -1,0 +1,87 @@
+//! Decides how often a holder reminds the router while it misses other nodes.
+//!
+//! Those nodes may be beyond a partition, with a second holder that the router hears too. If both
+//! holders kept reminding it, each would end the other's connections every few seconds. So a holder
+//! without a quorum soon leaves the router to the other side, which may have one.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use mesh_types::NodeNumber;
+
+/// How often a holder repeats its announcement. A router may keep a wrong entry for hours, and the
+/// holder need not have heard the packet that caused it.
+const REMIND: Duration = Duration::from_secs(3);
+/// The same for an outgoing address on the side with the quorum. While the other holder has the
+/// router, no reply reaches this side's tasks at all.
+const REMIND_SOON: Duration = Duration::from_secs(1);
+/// A holder without a quorum goes on reminding for this long after it has lost a node. If no side
+/// has a quorum, it thus outlasts the three announcements of a node that is cut off alone.
+const CONTEST: Duration = Duration::from_secs(6);
+/// It then reminds only in case the other side has failed, at intervals that double between these.
+const REMIND_RARELY_MIN: Duration = Duration::from_secs(60);
+const REMIND_RARELY_MAX: Duration = Duration::from_secs(600);
+/// A node that is missed again within this time has a lossy link, and is no new loss.
+const FLAP: Duration = Duration::from_secs(60);
+
+/// The nodes that answer no probes.
+#[derive(Debug, Default)]
+pub(super) struct Losses {
+    /// When each node was last missed.
+    missed_at: BTreeMap<NodeNumber, Duration>,
+    /// When the last new loss began. `None` while no node is missed.
+    lost_at: Option<Duration>,
+}
+
+impl Losses {
+    pub(super) fn follow(&mut self, now: Duration, missed: impl Iterator<Item = NodeNumber>) {
+        let mut misses_any = false;
+        let mut has_new_loss = false;
+        for node in missed {
+            misses_any = true;
+            has_new_loss |= self.missed_at.insert(node, now).is_none();
+        }
+        self.missed_at.retain(|_, missed_at| now < *missed_at + FLAP);
+
+        if !misses_any {
+            self.lost_at = None;
+        } else if has_new_loss || self.lost_at.is_none() {
+            self.lost_at = Some(now);
+        }
+    }
+
+    pub(super) fn side(&self, is_managed: bool) -> Side {
+        match self.lost_at {
+            None => Side::Whole,
+            Some(_) if is_managed => Side::WithQuorum,
+            Some(lost_at) => Side::WithoutQuorum { lost_at },
+        }
+    }
+}
+
+/// Where a node is, if the nodes that it misses are beyond a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Side {
+    /// It misses no node.
+    #[default]
+    Whole,
+    WithQuorum,
+    WithoutQuorum {
+        lost_at: Duration,
+    },
+}
+
+impl Side {
+    /// When the reminder after the one at `previous` is due.
+    pub(super) fn next_reminder(self, previous: Duration, is_outgoing: bool) -> Duration {
+        match self {
+            Self::WithQuorum if is_outgoing => previous + REMIND_SOON,
+            Self::Whole | Self::WithQuorum => previous + REMIND,
+            Self::WithoutQuorum { lost_at } if previous < lost_at + CONTEST => {
+                Duration::min(previous + REMIND, lost_at + CONTEST)
+            }
+            Self::WithoutQuorum { lost_at } => {
+                previous + (previous - lost_at).clamp(REMIND_RARELY_MIN, REMIND_RARELY_MAX)
+            }
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Partitions between the nodes, in which the router hears the holders of both sides.
+
+use std::time::Duration;
+
+use super::link::{Link, SECOND};
+
+const NODES: [u8; 5] = [1, 2, 3, 4, 5];
+
+/// A link with four outgoing addresses, which have holders.
+fn settled(seed: u64) -> Link {
+    settled_with(seed, 4, true)
+}
+
+fn settled_with(seed: u64, addresses: u8, is_outgoing: bool) -> Link {
+    let mut link = Link::new([], addresses);
+    link.random.0 = seed;
+    for node in NODES {
+        link.host(node).is_sticky = is_outgoing;
+        link.start(node);
+    }
+
+    let phase = link.random.below(3000);
+    link.run(15_000 + phase);
+    link
+}
+
+/// Parts `side` from the other nodes. Their probes notice that first, and then the `unmanaged`
+/// nodes that they have no quorum. Calls `run` for the time in between.
+fn part(link: &mut Link, side: &[u8], unmanaged: &[u8], mut run: impl FnMut(&mut Link, u64)) {
+    for &node in side {
+        for other in NODES.into_iter().filter(|other| !side.contains(other)) {
+            link.cuts.extend([(node, other), (other, node)]);
+        }
+    }
+    run(link, 500);
+
+    for (missed, prober) in link.cuts.clone() {
+        link.suspect_at(prober, missed);
+    }
+    if let [lone] = side {
+        link.change(*lone, |host| host.handicaps.cut_off = true);
+    }
+    run(link, 1500);
+
+    for &node in unmanaged {
+        link.change(node, |host| host.is_unmanaged = true);
+    }
+}
+
+fn is_at(link: &Link, side: &[u8]) -> bool {
+    link.router.values().all(|holder| side.contains(holder))
+}
+
+#[track_caller]
+fn assert_stays_at(link: &mut Link, side: &[u8], seed: u64) {
+    let moves = link.moves;
+    assert!(is_at(link, side), "seed {seed}: the router has {:?}", link.router);
+    assert_eq!(link.run(30_000), Duration::ZERO, "seed {seed}");
+    assert_eq!(link.moves, moves, "seed {seed}: the router's entries flap");
+}
+
+#[test]
+fn the_side_with_the_quorum_keeps_the_router() {
+    for seed in 0..12 {
+        let (cut, rest) = NODES.split_at(2 + seed as usize % 2);
+        let (addresses, contest_ms) = if seed < 8 { (4, 9000) } else { (16, 20_000) };
+        let mut link = settled_with(seed, addresses, seed % 4 < 2);
+
+        part(&mut link, cut, cut, |link, ms| _ = link.run(ms));
+        link.run(contest_ms);
+        assert_stays_at(&mut link, rest, seed);
+
+        link.cuts.clear();
+        for node in NODES {
+            link.change(node, |host| {
+                host.is_unmanaged = false;
+                host.missed.clear();
+            });
+        }
+        assert!(link.run(20_000) < 2 * SECOND, "seed {seed}");
+        let assigned: usize = link.hosts.values().map(|host| host.kernel.len()).sum();
+        assert_eq!(assigned, link.addresses.len());
+    }
+}
+
+#[test]
+fn the_tasks_with_a_quorum_soon_get_their_replies_again() {
+    const STEP_MS: u64 = 50;
+
+    for seed in 0..24 {
+        let (cut, rest) = NODES.split_at(2);
+        let mut link = settled(seed);
+
+        let mut served_at = vec![link.now; link.addresses.len()];
+        let mut watch = |link: &mut Link, ms: u64| {
+            for _ in 0..ms / STEP_MS {
+                link.run(STEP_MS);
+                for (address, served_at) in link.addresses.iter().zip(&mut served_at) {
+                    if rest.contains(&link.router[address]) {
+                        *served_at = link.now;
+                    }
+                    assert!(link.now < *served_at + 3 * SECOND, "seed {seed}: {address}");
+                }
+            }
+        };
+
+        part(&mut link, cut, cut, &mut watch);
+        watch(&mut link, 12_000);
+    }
+}
+
+#[test]
+fn without_any_quorum_a_lone_node_does_not_keep_the_router() {
+    for seed in 0..10 {
+        let lone = NODES[seed as usize % NODES.len()];
+        let rest = Vec::from_iter(NODES.into_iter().filter(|node| *node != lone));
+        let mut link = settled(seed);
+
+        part(&mut link, &[lone], &NODES, |link, ms| _ = link.run(ms));
+        link.run(9000);
+        assert_stays_at(&mut link, &rest, seed);
+    }
+}
+
+#[test]
+fn a_lossy_node_on_the_side_without_a_quorum_prolongs_no_contest() {
+    let (cut, rest) = NODES.split_at(3);
+    let mut link = settled(0);
+    part(&mut link, cut, cut, |link, ms| _ = link.run(ms));
+
+    let flap = |link: &mut Link| {
+        for prober in &cut[1..] {
+            link.suspect_at(*prober, cut[0]);
+        }
+        link.run(1000);
+
+        for prober in &cut[1..] {
+            link.change(*prober, |host| _ = host.missed.remove(&cut[0]));
+        }
+        link.run(3000);
+    };
+    (0..3).for_each(|_| flap(&mut link));
+
+    let moves = link.moves;
+    (0..8).for_each(|_| flap(&mut link));
+    assert!(is_at(&link, rest) && link.moves == moves, "the router has {:?}", link.router);
+}
+
+#[test]
+fn the_side_without_a_quorum_gets_the_router_once_the_other_has_failed() {
+    let (cut, rest) = NODES.split_at(2);
+    let mut link = settled(0);
+    part(&mut link, cut, cut, |link, ms| _ = link.run(ms));
+    link.run(20_000);
+    assert!(is_at(&link, rest));
+
+    link.hosts.retain(|node, _| cut.contains(node));
+    link.run(60_000);
+    assert_stays_at(&mut link, cut, 0);
+}
