@@ -57,18 +57,24 @@ fn take_tag<A: Family>(ctx: &TcContext, at: usize) -> bool {
     index == tag_after::<A>(ctx, at, 0)
 }
 
+#[inline(always)]
+fn is_of_host<A: Family>(config: &Config, address: A) -> bool {
+    local::is_own(address) || guard::is_vtep_any(config, address)
+}
+
 /// Whether the packet is about to leave without its service's outgoing address.
 #[inline(always)]
 pub fn fails<A: Family>(ctx: &TcContext, config: &Config, at: usize, from: A, to: A) -> bool {
     let link = arrived_by(ctx);
     if link == 0 {
-        return false;
+        // The host may fragment an IPv6 packet anew, and those fragments keep only the tag.
+        return A::IS_V6 && take_tag::<A>(ctx, at) && !is_of_host(config, from);
     }
     let Some(port) = get!(PORTS, &link) else { return false };
 
     let is_untranslated = if egress::is_link(port.endpoint) {
         // A reply to the remote task leaves in a tunnel.
-        !local::is_own(from) && !guard::is_vtep_any(config, from)
+        !is_of_host(config, from)
     } else if port.flags & (PORT_EGRESS | PORT_ROUTED) == PORT_EGRESS {
         A::of_port(port) == from
     } else {

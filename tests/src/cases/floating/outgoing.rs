@@ -2,14 +2,14 @@
 //! the link of the floating ones, and w3 is behind the router.
 
 use std::{
-    net::{IpAddr, SocketAddr, TcpStream},
+    net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::{
     DaemonSignal, Lab,
-    topology::{CLIENT, CLIENT6},
+    topology::{CLIENT, CLIENT6, ROUTER6},
 };
 
 use super::{
@@ -26,7 +26,8 @@ use crate::{
 };
 
 group!("outgoing": the_first_and_the_last_packet_have_the_address,
-    an_address_is_shared_with_a_published_port, a_nodes_own_address_serves_chosen_ranges,
+    no_fragment_leaves_untranslated, an_address_is_shared_with_a_published_port,
+    a_nodes_own_address_serves_chosen_ranges,
     old_tasks_keep_their_source_until_they_are_replaced, an_update_waits_for_a_stopped_holder,
     the_address_leaves_a_drained_or_half_dead_holder,
     of_two_nodes_the_one_that_can_send_has_the_address, the_side_with_the_quorum_keeps_the_router,
@@ -134,6 +135,48 @@ fn the_first_and_the_last_packet_have_the_address(c: &Cluster) -> Result<()> {
     wait_released(c)?;
     firewall.has_counted("others", 0)?;
     firewall.has_counted("datagrams", 16)
+}
+
+/// The holder's conntrack reassembles a large IPv6 datagram, and its kernel makes new fragments.
+fn no_fragment_leaves_untranslated(c: &Cluster) -> Result<()> {
+    let firewall = start(c, "--mode global")?;
+    let holder = holder(c, FIRST6)?;
+    let senders = [dialers(c, "billing", &holder)?, dialers(c, "billing", "w3")?];
+
+    let send_datagrams = || {
+        senders.iter().try_for_each(|[_, dialer]| {
+            let bind = || Ok(UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?);
+            Lab::inside_netns(&dialer.from, bind)?.send_to(&[b'x'; 4000], dialer.to)?;
+            anyhow::Ok(())
+        })
+    };
+    let wait_translated =
+        || senders.iter().try_for_each(|pair| wait_sources(pair, FLOATING).map(drop));
+
+    wait_translated()?;
+    send_datagrams()?;
+    eventually("both datagrams to arrive", SOON, || firewall.has_counted("datagrams", 2))?;
+
+    let dropped = c.counter(&holder, "egress_no_holder")?;
+
+    // A flush does this to a packet that has passed the chains before these.
+    c.lab.end_daemon(&holder, DaemonSignal::Kill)?;
+    for chain in ["egress_translate", "postrouting", "egress_verify"] {
+        sh(c, &holder, &format!("nft flush chain ip6 mesh {chain}"))?;
+    }
+
+    // The kernel reuses the fragments that it has received, except for a copy.
+    let rule = format!("type filter hook forward priority 0; udp dport 7 dup to {ROUTER6};");
+    sh(c, &holder, &format!("nft 'table ip6 mirror {{ chain copy {{ {rule} }}; }}'"))?;
+    let _mirror = Repair(c, &holder, "nft delete table ip6 mirror".into());
+    send_datagrams()?;
+
+    c.lab.start(&holder)?;
+    c.wait_node("m1", &holder, "Ready")?;
+    wait_translated()?;
+    firewall.has_counted("others", 0)?;
+    ensure!(c.counter(&holder, "egress_no_holder")? > dropped, "no drop is counted");
+    Ok(())
 }
 
 fn an_address_is_shared_with_a_published_port(c: &Cluster) -> Result<()> {
