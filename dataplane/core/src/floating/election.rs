@@ -209,9 +209,15 @@ impl Election {
         held.filter_map(|entry| Some((entry.address, entry.owner_node()?)))
     }
 
-    /// Sets the nodes that answer no probes at all, and so may be beyond a partition.
-    pub fn set_missed(&mut self, now: Duration, missed: impl Iterator<Item = NodeNumber>) {
-        self.losses.follow(now, missed);
+    /// Sets the nodes that answer no probes at all, and so may be beyond a partition. This node
+    /// `is_outnumbered` if they are most of the cluster.
+    pub fn set_missed(
+        &mut self,
+        now: Duration,
+        missed: impl Iterator<Item = NodeNumber>,
+        is_outnumbered: bool,
+    ) {
+        self.losses.follow(now, missed, is_outnumbered);
     }
 
     /// Checks the addresses of a node now, because its data path has stopped answering.

@@ -342,7 +342,10 @@ impl Driver {
             self.election.suspect(now, *node);
         }
         self.missed.clone_from(&paths.missed);
-        self.election.set_missed(now, paths.missed.difference(&paths.clear_only).copied());
+
+        let unreached = &paths.missed - &paths.clear_only;
+        let is_outnumbered = fitness::are_most_nodes(&unreached, &records);
+        self.election.set_missed(now, unreached.into_iter(), is_outnumbered);
 
         let needed = self.election.owners().chain(self.fitness.backend_nodes(self.node));
         self.inputs.in_use.set_needed(needed.collect());

@@ -31,8 +31,8 @@ pub(super) struct Hold {
     announced: u8,
     /// The earliest time of the next announcement or reminder.
     announce_at: Duration,
-    /// When the last reminder was sent. `None` before the first one.
-    reminded_at: Option<Duration>,
+    /// When the last one was sent.
+    announced_at: Duration,
     /// Whether a stall has delayed the next reminder.
     is_postponed: bool,
     pub(super) defend_at: Option<Duration>,
@@ -116,9 +116,7 @@ impl Hold {
     /// Postpones a reminder that is not due yet. That is decided anew at each beat, since the
     /// node's side of a partition shows only after a while.
     fn plan_reminder(&mut self, now: Duration, is_outgoing: bool, segment: &Segment) {
-        let Some(previous) = self.reminded_at else { return };
-
-        if now < segment.side.next_reminder(previous, is_outgoing) {
+        if !self.is_new() && now < segment.side.next_reminder(self.announced_at, is_outgoing) {
             self.announce_at = self.announce_at.max(next_beat(now));
         }
     }
@@ -153,13 +151,14 @@ impl Hold {
         if now < self.announce_at || !(is_urgent || segment.take_spare_room(now)) {
             return None;
         }
+
+        self.announced_at = now;
         if self.is_new() {
             self.announced += 1;
             self.announce_at = now + ANNOUNCEMENT_PAUSE;
             return Some(Message::Announce { failed: self.failed.take() });
         }
 
-        self.reminded_at = Some(now);
         self.is_postponed = false;
         Some(Message::Remind)
     }

@@ -15,8 +15,11 @@ const REMIND: Duration = Duration::from_secs(3);
 /// router, no reply reaches this side's tasks at all.
 const REMIND_SOON: Duration = Duration::from_secs(1);
 /// A holder without a quorum goes on reminding for this long after it has lost a node. If no side
-/// has a quorum, it thus outlasts the three announcements of a node that is cut off alone.
+/// has a quorum, it thus outlasts the holder of a smaller side.
 const CONTEST: Duration = Duration::from_secs(6);
+/// The same if it misses most nodes. It still outlasts the one announcement of a node that claims
+/// the address before it notices that it reaches no task.
+const SHORT_CONTEST: Duration = Duration::from_secs(2);
 /// It then reminds only in case the other side has failed, at intervals that double between these.
 const REMIND_RARELY_MIN: Duration = Duration::from_secs(60);
 const REMIND_RARELY_MAX: Duration = Duration::from_secs(600);
@@ -30,10 +33,18 @@ pub(super) struct Losses {
     missed_at: BTreeMap<NodeNumber, Duration>,
     /// When the last new loss began. `None` while no node is missed.
     lost_at: Option<Duration>,
+    is_outnumbered: bool,
 }
 
 impl Losses {
-    pub(super) fn follow(&mut self, now: Duration, missed: impl Iterator<Item = NodeNumber>) {
+    pub(super) fn follow(
+        &mut self,
+        now: Duration,
+        missed: impl Iterator<Item = NodeNumber>,
+        is_outnumbered: bool,
+    ) {
+        self.is_outnumbered = is_outnumbered;
+
         let mut misses_any = false;
         let mut has_new_loss = false;
         for node in missed {
@@ -53,7 +64,10 @@ impl Losses {
         match self.lost_at {
             None => Side::Whole,
             Some(_) if is_managed => Side::WithQuorum,
-            Some(lost_at) => Side::WithoutQuorum { lost_at },
+            Some(lost_at) if self.is_outnumbered => {
+                Side::WithoutQuorum { contest_end: lost_at + SHORT_CONTEST }
+            }
+            Some(lost_at) => Side::WithoutQuorum { contest_end: lost_at + CONTEST },
         }
     }
 }
@@ -66,21 +80,22 @@ pub(super) enum Side {
     Whole,
     WithQuorum,
     WithoutQuorum {
-        lost_at: Duration,
+        /// When it sends the last of its regular reminders.
+        contest_end: Duration,
     },
 }
 
 impl Side {
-    /// When the reminder after the one at `previous` is due.
+    /// When a reminder is due, if the holder has last announced its address at `previous`.
     pub(super) fn next_reminder(self, previous: Duration, is_outgoing: bool) -> Duration {
         match self {
             Self::WithQuorum if is_outgoing => previous + REMIND_SOON,
             Self::Whole | Self::WithQuorum => previous + REMIND,
-            Self::WithoutQuorum { lost_at } if previous < lost_at + CONTEST => {
-                Duration::min(previous + REMIND, lost_at + CONTEST)
+            Self::WithoutQuorum { contest_end } if previous < contest_end => {
+                contest_end.min(previous + REMIND)
             }
-            Self::WithoutQuorum { lost_at } => {
-                previous + (previous - lost_at).clamp(REMIND_RARELY_MIN, REMIND_RARELY_MAX)
+            Self::WithoutQuorum { contest_end } => {
+                previous + (previous - contest_end).clamp(REMIND_RARELY_MIN, REMIND_RARELY_MAX)
             }
         }
     }

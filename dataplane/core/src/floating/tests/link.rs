@@ -202,6 +202,7 @@ impl Link {
 
     /// Changes what a node knows of itself, and tells its election.
     pub(super) fn change(&mut self, number: u8, edit: impl FnOnce(&mut Host)) {
+        let nodes = self.hosts.len();
         let host = self.hosts.get_mut(&number).unwrap();
         edit(host);
         host.wake = Some(Duration::ZERO);
@@ -226,7 +227,7 @@ impl Link {
                     (1..NEWCOMER).filter(|number| *number != STRANGER).map(node).collect(),
                 );
                 election.set_revision(lease.revision, !host.is_unmanaged);
-                election.set_missed(now, host.missed.iter().copied().map(node));
+                set_missed(election, now, &host.missed, nodes);
                 election.set_fitness(2, |_| host.handicaps);
                 election.set_sticky(|_| host.is_sticky);
             }
@@ -246,6 +247,7 @@ impl Link {
 
     /// Makes one host's probes miss a node.
     pub(super) fn suspect_at(&mut self, prober: u8, missed: u8) {
+        let nodes = self.hosts.len();
         let Some(host) = self.hosts.get_mut(&prober) else { return };
         let now = self.now + host.clock;
         host.wake = None;
@@ -255,7 +257,7 @@ impl Link {
             Daemon::None => {}
             Daemon::Current(election) => {
                 election.suspect(now, node(missed));
-                election.set_missed(now, host.missed.iter().copied().map(node));
+                set_missed(election, now, &host.missed, nodes);
             }
             Daemon::Old(election) => election.suspect(now),
         }
@@ -434,6 +436,11 @@ impl Link {
         assert_eq!(loads.iter().sum::<usize>(), self.addresses.len(), "{loads:?}");
         assert!(loads.iter().max().unwrap() - loads.iter().min().unwrap() <= 1, "{loads:?}");
     }
+}
+
+fn set_missed(election: &mut Election, now: Duration, missed: &BTreeSet<u8>, nodes: usize) {
+    let is_outnumbered = 2 * missed.len() > nodes;
+    election.set_missed(now, missed.iter().copied().map(node), is_outnumbered);
 }
 
 /// A kernel's ARP reply or solicited advertisement.

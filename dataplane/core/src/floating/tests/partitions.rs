@@ -110,15 +110,16 @@ fn the_tasks_with_a_quorum_soon_get_their_replies_again() {
 }
 
 #[test]
-fn without_any_quorum_a_lone_node_does_not_keep_the_router() {
-    for seed in 0..10 {
-        let lone = NODES[seed as usize % NODES.len()];
-        let rest = Vec::from_iter(NODES.into_iter().filter(|node| *node != lone));
+fn without_any_quorum_the_larger_side_keeps_the_router() {
+    for seed in 0..20 {
+        let mut nodes = NODES;
+        nodes.rotate_left(seed as usize % NODES.len());
+        let (cut, rest) = nodes.split_at(1 + seed as usize % 2);
         let mut link = settled(seed);
 
-        part(&mut link, &[lone], &NODES, |link, ms| _ = link.run(ms));
+        part(&mut link, cut, &NODES, |link, ms| _ = link.run(ms));
         link.run(9000);
-        assert_stays_at(&mut link, &rest, seed);
+        assert_stays_at(&mut link, rest, seed);
     }
 }
 
