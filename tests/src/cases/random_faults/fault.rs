@@ -226,9 +226,11 @@ impl Fault {
         self.1
     }
 
-    /// Whether it parts two managers from all other nodes.
+    /// Whether it parts its victims from nothing but managers.
     pub(super) fn parts_quorum_from_rest(self) -> bool {
-        self.victims().len() == NODES.len() - 2
+        let victims = self.victims();
+        let mut others = NODES.iter().filter(|node| !victims.iter().any(|victim| victim == *node));
+        others.all(|node| MANAGERS.contains(node))
     }
 
     /// Whether `node` runs the last release.

@@ -171,7 +171,15 @@ impl<'a> Traffic<'a> {
         let lossy = faults.iter().filter(|fault| fault.is_lossy());
         let lossy = lossy.flat_map(|fault| fault.victims()).collect();
         let hides_quorum = faults.iter().any(|fault| fault.parts_quorum_from_rest());
-        let round = Round { faulty, lossy, may_lose_quorum, hides_quorum, ..Round::default() };
+        let is_mostly_faulty = 2 * faulty.len() > NODES.len();
+        let round = Round {
+            faulty,
+            lossy,
+            may_lose_quorum,
+            hides_quorum,
+            is_mostly_faulty,
+            ..Round::default()
+        };
         let log = Log { round, histories: vec![History::new(); paths.len()], ..Log::default() };
 
         Ok(Self { c, paths, next_move, reader: Reader::new(c)?, log: Mutex::new(log) })

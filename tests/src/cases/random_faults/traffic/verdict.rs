@@ -117,9 +117,12 @@ pub(super) struct Round {
     /// Those of them whose link loses a share of the packets. They may stay in use as backends.
     pub(super) lossy: Nodes,
     pub(super) may_lose_quorum: bool,
-    /// Whether the faulty nodes miss only two managers. That looks to them like a lost quorum,
+    /// Whether the faulty nodes miss only managers. That looks to them like a lost quorum,
     /// through which their zone must keep listing the nodes that they reach.
     pub(super) hides_quorum: bool,
+    /// Whether most nodes have a fault. Without a quorum, the sound ones then have no better right
+    /// to the router than the others.
+    pub(super) is_mostly_faulty: bool,
     /// When the faults were being healed.
     pub(super) heal: Option<Range<Duration>>,
     pub(super) statuses: Vec<Status>,
@@ -302,8 +305,9 @@ impl Outage<'_> {
         }
 
         // Beside a sound holder, a faulty one has no business taking the clients.
+        let is_undecided = round.is_mostly_faulty && status.warnings.is_none();
         if let Some(holders) = subject.floating.and_then(|address| status.holders.get(&address))
-            && holders.is_subset(&round.faulty)
+            && (holders.is_subset(&round.faulty) || is_undecided)
         {
             nodes.extend(holders.iter().cloned());
         }

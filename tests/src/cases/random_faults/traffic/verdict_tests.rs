@@ -150,6 +150,24 @@ fn a_lost_quorum_excuses_only_if_the_faults_account_for_it() {
 }
 
 #[test]
+fn a_second_holder_excuses_only_if_nothing_decides_between_them() {
+    let subject = Subject { floating: Some(ADDRESS), ..through("m1") };
+    let mut round = Round { may_lose_quorum: true, is_mostly_faulty: true, ..away(0..60) };
+    for status in &mut round.statuses {
+        status.holders.insert(ADDRESS, nodes("m1 w1"));
+    }
+    assert!(!is_excused(&subject, &round));
+
+    for status in &mut round.statuses {
+        status.warnings = None;
+    }
+    assert!(is_excused(&subject, &round));
+
+    round.is_mostly_faulty = false;
+    assert!(!is_excused(&subject, &round));
+}
+
+#[test]
 fn a_client_may_wait_already_when_its_window_begins() {
     let history = [(Duration::from_secs(5), Event::Asked), (Duration::from_secs(7), Event::Lost)];
     let verdict = |window| evaluate(&through("m1"), &history, &window, &away(0..0));
