@@ -170,14 +170,18 @@ impl<'a> Traffic<'a> {
         let may_lose_quorum = MANAGERS.iter().filter(|name| faulty.contains(**name)).count() > 1;
         let lossy = faults.iter().filter(|fault| fault.is_lossy());
         let lossy = lossy.flat_map(|fault| fault.victims()).collect();
-        let hides_quorum = faults.iter().any(|fault| fault.parts_quorum_from_rest());
-        let is_mostly_faulty = 2 * faulty.len() > NODES.len();
+
+        let parting = faults.iter().filter(|fault| fault.parts_quorum_from_rest());
+        let parted_from_quorum = parting.flat_map(|fault| fault.victims()).collect();
+        let missed = NODES.iter().filter(|node| faults.iter().any(|fault| fault.may_lose(node)));
+        let is_outnumbered = 2 * missed.count() > NODES.len();
+
         let round = Round {
             faulty,
             lossy,
             may_lose_quorum,
-            hides_quorum,
-            is_mostly_faulty,
+            parted_from_quorum,
+            is_outnumbered,
             ..Round::default()
         };
         let log = Log { round, histories: vec![History::new(); paths.len()], ..Log::default() };

@@ -117,12 +117,12 @@ pub(super) struct Round {
     /// Those of them whose link loses a share of the packets. They may stay in use as backends.
     pub(super) lossy: Nodes,
     pub(super) may_lose_quorum: bool,
-    /// Whether the faulty nodes miss only managers. That looks to them like a lost quorum,
-    /// through which their zone must keep listing the nodes that they reach.
-    pub(super) hides_quorum: bool,
-    /// Whether most nodes have a fault. Without a quorum, the sound ones then have no better right
-    /// to the router than the others.
-    pub(super) is_mostly_faulty: bool,
+    /// The faulty nodes that miss only managers. That looks to them like a lost quorum, through
+    /// which their zone must keep listing the nodes that they reach.
+    pub(super) parted_from_quorum: Nodes,
+    /// Whether the sound side misses most nodes. Without a quorum it then has no better right to
+    /// the router than the other side.
+    pub(super) is_outnumbered: bool,
     /// When the faults were being healed.
     pub(super) heal: Option<Range<Duration>>,
     pub(super) statuses: Vec<Status>,
@@ -292,7 +292,8 @@ impl Outage<'_> {
     fn culprits(&self, subject: &Subject, status: &Status, round: &Round) -> Nodes {
         // A node's trouble explains silence, but no answers that keep misleading the client.
         let misleads = |span: &Range<Duration>| span.end > span.start + SERVED_WITHIN;
-        if self.outdated.as_ref().is_some_and(misleads) && !round.hides_quorum {
+        let can_know = subject.ends.is_disjoint(&round.parted_from_quorum);
+        if self.outdated.as_ref().is_some_and(misleads) && can_know {
             return Nodes::new();
         }
 
@@ -305,7 +306,7 @@ impl Outage<'_> {
         }
 
         // Beside a sound holder, a faulty one has no business taking the clients.
-        let is_undecided = round.is_mostly_faulty && status.warnings.is_none();
+        let is_undecided = round.is_outnumbered && status.warnings.is_none();
         if let Some(holders) = subject.floating.and_then(|address| status.holders.get(&address))
             && (holders.is_subset(&round.faulty) || is_undecided)
         {

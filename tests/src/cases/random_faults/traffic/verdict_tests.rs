@@ -152,7 +152,7 @@ fn a_lost_quorum_excuses_only_if_the_faults_account_for_it() {
 #[test]
 fn a_second_holder_excuses_only_if_nothing_decides_between_them() {
     let subject = Subject { floating: Some(ADDRESS), ..through("m1") };
-    let mut round = Round { may_lose_quorum: true, is_mostly_faulty: true, ..away(0..60) };
+    let mut round = Round { may_lose_quorum: true, is_outnumbered: true, ..away(0..60) };
     for status in &mut round.statuses {
         status.holders.insert(ADDRESS, nodes("m1 w1"));
     }
@@ -163,7 +163,7 @@ fn a_second_holder_excuses_only_if_nothing_decides_between_them() {
     }
     assert!(is_excused(&subject, &round));
 
-    round.is_mostly_faulty = false;
+    round.is_outnumbered = false;
     assert!(!is_excused(&subject, &round));
 }
 
@@ -212,7 +212,7 @@ fn a_faulty_node_excuses_no_wrong_answer() {
 #[test]
 fn a_zone_that_cannot_know_of_its_cut_still_needs_a_warning() {
     let verdict = |shown| {
-        let round = Round { hides_quorum: true, ..away(shown) };
+        let round = Round { parted_from_quorum: nodes("w1"), ..away(shown) };
         seeing(&Event::Listed(nodes("w1")), 0..30, &through("w1"), &round)
     };
 
