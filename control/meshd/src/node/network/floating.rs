@@ -343,8 +343,13 @@ impl Driver {
         }
         self.missed.clone_from(&paths.missed);
 
-        let unreached = &paths.missed - &paths.clear_only;
-        let is_outnumbered = fitness::are_most_nodes(&unreached, &records);
+        // A node that the managers have given up must not count as a partition for months.
+        let is_alive = |node: &NodeNumber| records.nodes.get(node).is_some_and(|node| !node.lost);
+        let mut unreached = &paths.missed - &paths.clear_only;
+        unreached.retain(is_alive);
+
+        let alive = records.nodes.values().filter(|node| !node.lost);
+        let is_outnumbered = !unreached.is_empty() && 2 * unreached.len() > alive.count();
         self.election.set_missed(now, unreached.into_iter(), is_outnumbered);
 
         let needed = self.election.owners().chain(self.fitness.backend_nodes(self.node));

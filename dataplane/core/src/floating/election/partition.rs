@@ -20,7 +20,7 @@ const CONTEST: Duration = Duration::from_secs(6);
 /// The same if it misses most nodes. It still outlasts the one announcement of a node that claims
 /// the address before it notices that it reaches no task.
 const SHORT_CONTEST: Duration = Duration::from_secs(2);
-/// It then reminds only in case the other side has failed, at intervals that double between these.
+/// It then reminds only in case the other side has failed, at intervals that grow between these.
 const REMIND_RARELY_MIN: Duration = Duration::from_secs(60);
 const REMIND_RARELY_MAX: Duration = Duration::from_secs(600);
 /// A node that is missed again within this time has a lossy link, and is no new loss.
@@ -95,7 +95,12 @@ impl Side {
                 contest_end.min(previous + REMIND)
             }
             Self::WithoutQuorum { contest_end } => {
-                previous + (previous - contest_end).clamp(REMIND_RARELY_MIN, REMIND_RARELY_MAX)
+                // The times count from the contest, so that the larger side stays the last.
+                let mut due = contest_end;
+                while due <= previous {
+                    due += (due - contest_end).clamp(REMIND_RARELY_MIN, REMIND_RARELY_MAX);
+                }
+                due
             }
         }
     }

@@ -124,6 +124,24 @@ fn without_any_quorum_the_larger_side_keeps_the_router() {
 }
 
 #[test]
+fn the_larger_side_keeps_the_router_after_it_has_lost_its_quorum() {
+    let (cut, rest) = NODES.split_at(2);
+    let mut link = settled(0);
+    part(&mut link, cut, cut, |link, ms| _ = link.run(ms));
+    link.run(40_000);
+    for node in rest {
+        link.change(*node, |host| host.is_unmanaged = true);
+    }
+
+    let mut seconds_away = 0;
+    for _ in 0..260 {
+        link.run(1000);
+        seconds_away += u32::from(!is_at(&link, rest));
+    }
+    assert!(seconds_away < 20, "the smaller side has had the router for {seconds_away} s");
+}
+
+#[test]
 fn a_lossy_node_on_the_side_without_a_quorum_prolongs_no_contest() {
     let (cut, rest) = NODES.split_at(3);
     let mut link = settled(0);

@@ -205,17 +205,6 @@ pub(super) fn senders(records: &RecordSet) -> Senders {
     senders
 }
 
-/// Whether `nodes` are over half of those that the managers have not given up.
-pub(super) fn are_most_nodes(nodes: &BTreeSet<NodeNumber>, records: &RecordSet) -> bool {
-    if nodes.is_empty() {
-        return false;
-    }
-
-    let alive = records.nodes.values().filter(|node| !node.lost);
-    let among = alive.clone().filter(|node| nodes.contains(&node.number)).count();
-    2 * among > alive.count()
-}
-
 /// Whether the probes miss a peer on the encrypted or on the clear path.
 pub(super) fn is_missed(paths: &DataPaths, is_encrypted: bool, peer: &NodeNumber) -> bool {
     let is_missed = paths.missed.contains(peer);
