@@ -15,6 +15,7 @@ mod floating;
 mod instructions;
 mod lb;
 mod multicast;
+mod outgoing;
 mod overlay;
 mod parent;
 mod peers;
@@ -45,6 +46,8 @@ enum Command {
     Encrypted(encrypted::Encrypted),
     /// Compares load balancing with nftables, iptables and haproxy.
     Lb(lb::Lb),
+    /// Compares the throughput of an outgoing address with that of a published port.
+    Outgoing(outgoing::Outgoing),
     /// Measures a node that holds a million connections through a published port.
     Connections(connections::Connections),
     /// Compares the DNS resolver with unbound, nsd and dnsmasq.
@@ -89,6 +92,7 @@ fn main() -> Result<()> {
         Command::Connections(options) => {
             parent::watch(connections::clean, || connections::run(&options))
         }
+        Command::Outgoing(options) => parent::watch(outgoing::clean, || outgoing::run(&options)),
         Command::Dns(options) => dns::run(&options),
         Command::Cni(options) => parent::watch(cni::clean, || cni::run(&options)),
         Command::Containers(options) => containers::run(&options),

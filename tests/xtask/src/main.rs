@@ -84,8 +84,8 @@ enum Command {
     ///
     /// `overlay`, `encrypted`, `lb`, `dns`, `cni`, `control`, `containers`, `stacks` and `volumes`
     /// compare mesh with other software. `trust` measures requests during failures, `scale` runs
-    /// many tasks, services or nodes, and `ipvs` and `peers` count instructions in a virtual
-    /// machine. `docs` copies the results to the manual.
+    /// many tasks, services or nodes, `outgoing` times an outgoing address, and `ipvs` and `peers`
+    /// count instructions in a virtual machine. `docs` copies the results to the manual.
     Bench {
         /// The benchmark
         name: String,
