@@ -10,7 +10,8 @@
 //! - A standby that is clearly better takes over, and of two holders the worse one lets go. That
 //!   one rule drains a node, relieves one that cannot serve, spreads the addresses, and ends the
 //!   duplicates that a partition leaves.
-//! - Two holders that cannot hear each other leave the router to the one that has a quorum.
+//! - Two holders that cannot hear each other leave the router to the one that has a quorum, and
+//!   after the repair that one stays.
 //! - A bid names the address's service. A node that hears of a newer [`Lease`] to another service
 //!   lets go at once, and stays out until its records have caught up.
 //!
@@ -37,7 +38,7 @@ use mesh_types::{Mac, NodeNumber, Revision, record::NO_SERVICE};
 
 pub(super) use self::entry::rank;
 pub use self::{
-    bid::{Bid, Cost, Handicaps, Heard, Lease, Message, Role},
+    bid::{Bid, Cost, Handicaps, Heard, Lease, Message, Role, Standing},
     segment::ANNOUNCE_DELAY_MAX,
 };
 use self::{
@@ -300,7 +301,7 @@ impl Election {
         self.entries.values_mut().for_each(|entry| entry.forget_stray_lease(now, is_current));
 
         let behind = self.behind.is_some_and(|(since, _)| now >= since + BEHIND_AFTER);
-        let side = self.losses.side(self.is_managed);
+        let side = self.losses.update_side(now, self.is_managed);
         let mut messages = Vec::new();
         let mut held = self.held().count();
         let mut winning = 0;
@@ -320,6 +321,12 @@ impl Election {
             let mut entries = Vec::from_iter(entries);
             segment.reserved = entries.iter().map(|entry| entry.reserved()).sum();
 
+            // Release 0.4 ignores the standing, so both of two holders might stay, or both go.
+            let standing = match segment.has_old_nodes(now) {
+                true => Standing::Sound,
+                false => side.standing(),
+            };
+
             for entry in &mut entries {
                 let (lacks_route, has_had_route) = match entry.route {
                     DefaultRoute::Missing => (true, entry.has_had_route),
@@ -328,6 +335,7 @@ impl Election {
                 // Release 0.4 does not bid this, so on a LAN without a router it would always win.
                 let no_route = lacks_route && (has_had_route || !segment.has_old_nodes(now));
 
+                entry.standing = standing;
                 entry.is_deaf = alone && segment.router.is_lost();
                 entry.is_out_of_touch = now >= self.in_touch_until;
                 entry.set_handicaps(now, Handicaps { alone, no_route, behind, ..entry.given });

@@ -158,7 +158,11 @@ fn an_election_among_many_nodes_takes_few_broadcasts() {
 fn the_bid_of_another_cluster_is_ignored() {
     let bid = Bid {
         node: NodeNumber::MIN,
-        cost: Cost { handicaps: Handicaps { alone: true, ..Handicaps::default() }, load: 200 },
+        cost: Cost {
+            handicaps: Handicaps { alone: true, ..Handicaps::default() },
+            standing: Standing::Sound,
+            load: 200,
+        },
         lease: Some(lease(3, 4)),
         role: Role::Leaver,
     };

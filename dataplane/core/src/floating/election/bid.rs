@@ -26,11 +26,26 @@ pub struct Handicaps {
     pub drained: bool,
 }
 
+/// A holder's chance to have the router, if a partition has left a holder on each side. Less is
+/// better. After the repair, the holder that has the router and its connections thus stays.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Standing {
+    /// It has a quorum, or misses no node.
+    #[default]
+    Sound,
+    /// It misses some nodes, and has no quorum.
+    WithoutQuorum,
+    /// It misses most nodes, and has no quorum.
+    Outnumbered,
+}
+
 /// How well a node suits an address. Less is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cost {
     /// Why the node should hold the address only if no better one can.
     pub handicaps: Handicaps,
+    /// This decides only between two holders, and is no reason to take an address over.
+    pub standing: Standing,
     /// How many other addresses the node has, or is about to win. An obstructed node counts more.
     pub load: u8,
 }

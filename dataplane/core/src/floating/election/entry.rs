@@ -6,7 +6,7 @@ use std::{net::IpAddr, ops::Range, time::Duration};
 use mesh_types::{Mac, NodeNumber, record::wide};
 
 use super::{
-    Bid, Cost, DefaultRoute, Handicaps, Heard, Lease, Members, Message, Role, Site,
+    Bid, Cost, DefaultRoute, Handicaps, Heard, Lease, Members, Message, Role, Site, Standing,
     hold::Hold,
     inquiry::Inquiry,
     segment::{self, Segment},
@@ -110,6 +110,7 @@ pub(super) struct Entry {
     pub(super) site: Site,
     /// The handicaps that the caller knows.
     pub(super) given: Handicaps,
+    pub(super) standing: Standing,
     pub(super) has_heard: bool,
     pub(super) route: DefaultRoute,
     pub(super) has_had_route: bool,
@@ -176,6 +177,7 @@ impl Entry {
             address,
             site: site.clone(),
             given: Handicaps::default(),
+            standing: Standing::Sound,
             has_heard: false,
             is_deaf: false,
             is_out_of_touch: false,
@@ -313,7 +315,7 @@ impl Entry {
             false => load.min(OBSTRUCTED_LOAD - 1),
         };
 
-        let cost = Cost { handicaps, load };
+        let cost = Cost { handicaps, standing: self.standing, load };
         Bid { node, cost, role: Role::Standby, lease: Some(self.lease) }
     }
 
@@ -638,7 +640,8 @@ impl Entry {
         }
 
         let (cost @ Cost { handicaps, .. }, _) = self.rival(now)?;
-        if own >= cost || (own.handicaps == handicaps && now < self.settled_at) {
+        let spreads = own.load < cost.load && now >= self.settled_at;
+        if own >= cost || (own.handicaps == handicaps && !spreads) {
             return None;
         }
 
@@ -672,6 +675,9 @@ impl Entry {
             self.due = self.due.min(campaign.next_round);
             return State::Standby(campaign);
         }
+
+        // The standbys notice a lost quorum one after the other, which must not change the winner.
+        bid.cost.standing = Standing::Sound;
 
         // A holder has appeared, so the rounds for a free address do not count against it.
         if asks == 0 && (campaign.asks > 0 || campaign.reserved > 1) {

@@ -16,9 +16,10 @@
 //! | 6 | the MAC that a relay or a witness names |
 //! | 16 | the lease's service |
 //! | 8 | the lease's revision |
+//! | 1 | its standing: 0 sound, 1 without a quorum, 2 outnumbered |
 //!
-//! The bids of release 0.4 end after the role. It reads the handicaps as the load's high byte, so
-//! both releases order all bids alike.
+//! The bids of release 0.4 end after the role. It reads the handicaps as the load's high byte, and
+//! beside it every standing is 0. So both releases order all bids alike.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -27,7 +28,7 @@ use mesh_types::{
     record::{from_wide, wide},
 };
 
-use super::{Bid, Cost, Handicaps, Heard, Lease, Message, Role, Site};
+use super::{Bid, Cost, Handicaps, Heard, Lease, Message, Role, Site, Standing};
 
 /// The EtherType of bids: "local experimental 2" of IEEE 802.
 pub const BID: u16 = 0x88b6;
@@ -119,6 +120,12 @@ fn encode_bid(cluster: ClusterId, address: IpAddr, bid: Bid) -> Vec<u8> {
         Role::Witness(mac) => (5, mac.0),
     };
 
+    let standing = match bid.cost.standing {
+        Standing::Sound => 0,
+        Standing::WithoutQuorum => 1,
+        Standing::Outnumbered => 2,
+    };
+
     let mut payload = cluster.bits().to_be_bytes().to_vec();
     payload.extend(wide(address));
     payload.extend(bid.node.get().to_be_bytes());
@@ -128,6 +135,7 @@ fn encode_bid(cluster: ClusterId, address: IpAddr, bid: Bid) -> Vec<u8> {
     if let Some(lease) = bid.lease {
         payload.extend(lease.service.bits().to_be_bytes());
         payload.extend(lease.revision.get().to_be_bytes());
+        payload.push(standing);
     }
     payload
 }
@@ -216,7 +224,12 @@ fn decode_bid(frame: &[u8]) -> Option<Bid> {
         5 => Role::Witness(Mac(at(frame, 58)?)),
         _ => return None,
     };
-    Some(Bid { node, cost: Cost { handicaps, load }, role, lease: decode_lease(frame) })
+    let standing = match at(frame, 88) {
+        None | Some([0]) => Standing::Sound,
+        Some([1]) => Standing::WithoutQuorum,
+        Some(_) => Standing::Outnumbered,
+    };
+    Some(Bid { node, cost: Cost { handicaps, standing, load }, role, lease: decode_lease(frame) })
 }
 
 fn decode_lease(frame: &[u8]) -> Option<Lease> {

@@ -2,11 +2,14 @@
 //!
 //! Those nodes may be beyond a partition, with a second holder that the router hears too. If both
 //! holders kept reminding it, each would end the other's connections every few seconds. So a holder
-//! without a quorum soon leaves the router to the other side, which may have one.
+//! without a quorum soon leaves the router to the other side, which may have one. After the repair
+//! it also leaves the address to that side, whose connections then go on.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::NodeNumber;
+
+use super::Standing;
 
 /// How often a holder repeats its announcement. A router may keep a wrong entry for hours, and the
 /// holder need not have heard the packet that caused it.
@@ -25,6 +28,9 @@ const REMIND_RARELY_MIN: Duration = Duration::from_secs(60);
 const REMIND_RARELY_MAX: Duration = Duration::from_secs(600);
 /// A node that is missed again within this time has a lossy link, and is no new loss.
 const FLAP: Duration = Duration::from_secs(60);
+/// A node's standing improves only after this time. At a repair its probes may be answered before
+/// it hears the other holder, and one reminder would already end that holder's connections.
+const AFTERMATH: Duration = Duration::from_secs(2);
 
 /// The nodes that answer no probes.
 #[derive(Debug, Default)]
@@ -34,6 +40,9 @@ pub(super) struct Losses {
     /// When the last new loss began. `None` while no node is missed.
     lost_at: Option<Duration>,
     is_outnumbered: bool,
+    side: Side,
+    /// When the node last found itself on that side.
+    side_seen_at: Duration,
 }
 
 impl Losses {
@@ -60,15 +69,20 @@ impl Losses {
         }
     }
 
-    pub(super) fn side(&self, is_managed: bool) -> Side {
-        match self.lost_at {
+    /// Decides which side the node is on.
+    pub(super) fn update_side(&mut self, now: Duration, is_managed: bool) -> Side {
+        let current = match self.lost_at {
             None => Side::Whole,
             Some(_) if is_managed => Side::WithQuorum,
-            Some(lost_at) if self.is_outnumbered => {
-                Side::WithoutQuorum { contest_end: lost_at + SHORT_CONTEST }
-            }
-            Some(lost_at) => Side::WithoutQuorum { contest_end: lost_at + CONTEST },
+            Some(lost_at) => Side::WithoutQuorum { lost_at, is_outnumbered: self.is_outnumbered },
+        };
+
+        let improves = current.standing() < self.side.standing();
+        if !improves || now >= self.side_seen_at + AFTERMATH {
+            self.side = current;
+            self.side_seen_at = now;
         }
+        self.side
     }
 }
 
@@ -80,28 +94,37 @@ pub(super) enum Side {
     Whole,
     WithQuorum,
     WithoutQuorum {
-        /// When it sends the last of its regular reminders.
-        contest_end: Duration,
+        lost_at: Duration,
+        is_outnumbered: bool,
     },
 }
 
 impl Side {
+    pub(super) fn standing(self) -> Standing {
+        match self {
+            Self::Whole | Self::WithQuorum => Standing::Sound,
+            Self::WithoutQuorum { is_outnumbered: false, .. } => Standing::WithoutQuorum,
+            Self::WithoutQuorum { is_outnumbered: true, .. } => Standing::Outnumbered,
+        }
+    }
+
     /// When a reminder is due, if the holder has last announced its address at `previous`.
     pub(super) fn next_reminder(self, previous: Duration, is_outgoing: bool) -> Duration {
-        match self {
-            Self::WithQuorum if is_outgoing => previous + REMIND_SOON,
-            Self::Whole | Self::WithQuorum => previous + REMIND,
-            Self::WithoutQuorum { contest_end } if previous < contest_end => {
-                contest_end.min(previous + REMIND)
-            }
-            Self::WithoutQuorum { contest_end } => {
-                // The times count from the contest, so that the larger side stays the last.
-                let mut due = contest_end;
-                while due <= previous {
-                    due += (due - contest_end).clamp(REMIND_RARELY_MIN, REMIND_RARELY_MAX);
-                }
-                due
-            }
+        let contest_end = match self {
+            Self::WithQuorum if is_outgoing => return previous + REMIND_SOON,
+            Self::Whole | Self::WithQuorum => return previous + REMIND,
+            Self::WithoutQuorum { lost_at, is_outnumbered: true } => lost_at + SHORT_CONTEST,
+            Self::WithoutQuorum { lost_at, is_outnumbered: false } => lost_at + CONTEST,
+        };
+        if previous < contest_end {
+            return contest_end.min(previous + REMIND);
         }
+
+        // The times count from the contest, so that the larger side stays the last.
+        let mut due = contest_end;
+        while due <= previous {
+            due += (due - contest_end).clamp(REMIND_RARELY_MIN, REMIND_RARELY_MAX);
+        }
+        due
     }
 }

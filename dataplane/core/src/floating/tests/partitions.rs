@@ -47,6 +47,18 @@ fn part(link: &mut Link, side: &[u8], unmanaged: &[u8], mut run: impl FnMut(&mut
     }
 }
 
+/// Ends the partition. The probes notice that at once, before the holders hear each other.
+fn repair(link: &mut Link) {
+    link.cuts.clear();
+    for node in NODES {
+        link.change(node, |host| {
+            host.is_unmanaged = false;
+            host.handicaps.cut_off = false;
+            host.missed.clear();
+        });
+    }
+}
+
 fn is_at(link: &Link, side: &[u8]) -> bool {
     link.router.values().all(|holder| side.contains(holder))
 }
@@ -70,16 +82,41 @@ fn the_side_with_the_quorum_keeps_the_router() {
         link.run(contest_ms);
         assert_stays_at(&mut link, rest, seed);
 
-        link.cuts.clear();
-        for node in NODES {
-            link.change(node, |host| {
-                host.is_unmanaged = false;
-                host.missed.clear();
-            });
-        }
+        repair(&mut link);
         assert!(link.run(20_000) < 2 * SECOND, "seed {seed}");
         let assigned: usize = link.hosts.values().map(|host| host.kernel.len()).sum();
         assert_eq!(assigned, link.addresses.len());
+    }
+}
+
+#[test]
+fn a_repair_moves_no_outgoing_address_from_the_side_that_has_the_router() {
+    for seed in 0..20 {
+        let mut nodes = NODES;
+        nodes.rotate_left(seed as usize % NODES.len());
+        let has_quorum = seed % 2 == 0;
+        let (cut, rest) = nodes.split_at(if has_quorum { 2 + seed as usize % 3 } else { 2 });
+        let mut link = settled(seed);
+
+        part(&mut link, cut, if has_quorum { cut } else { &NODES }, |link, ms| _ = link.run(ms));
+        link.run(12_000 + seed * 35);
+
+        repair(&mut link);
+        assert_stays_at(&mut link, rest, seed);
+        let assigned: usize = link.hosts.values().map(|host| host.kernel.len()).sum();
+        assert_eq!(assigned, link.addresses.len(), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_holder_that_loses_its_quorum_keeps_its_address() {
+    for is_outgoing in [false, true] {
+        let mut link = settled_with(0, 1, is_outgoing);
+        let holder = link.holder();
+
+        link.suspect_at(holder, holder % 5 + 1);
+        link.change(holder, |host| host.is_unmanaged = true);
+        assert_stays_at(&mut link, &[holder], 0);
     }
 }
 
