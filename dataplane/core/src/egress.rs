@@ -6,9 +6,10 @@
 //! 1. `hide` gives it a type that is not forwarded either, but passes rules against broadcasts.
 //! 2. `admit` gives it the ordinary type.
 //! 3. `translate` chooses the source for its connection, before any rule of the host's owner can.
-//! 4. `verify` drops it if it has another source, as that of an older connection may.
+//! 4. `verify` drops it if it has another source, as that of an older connection may. Otherwise it
+//!    gives it the [`STAMP`].
 //!
-//! If the table vanishes after `admit`, `to_uplink` drops a packet that has another source.
+//! If the table vanishes after `admit`, `to_uplink` drops a packet that may have another source.
 
 use std::{
     collections::BTreeSet,
@@ -17,6 +18,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
+use mesh_ebpf_abi::egress::STAMP;
 use mesh_types::{
     EndpointId, NodeNumber,
     egress::{Egress, Holders, NODE_SCOPED},
@@ -178,7 +180,8 @@ impl Stage {
             // The first NAT chain that translates wins. Only the throttle's chains are earlier,
             // and the kernel allows none before those.
             Self::Translate => ("egress_translate", "nat hook postrouting priority -197"),
-            Self::Verify => ("egress_verify", "filter hook postrouting priority 200"),
+            // The host's rules at this hook must not follow, since they could erase the stamp.
+            Self::Verify => ("egress_verify", "filter hook postrouting priority 2147483646"),
         }
     }
 }
@@ -244,9 +247,12 @@ impl Translations {
             (Stage::Admit, Some(_)) => rules.push("meta pkttype set host".to_owned()),
             (Stage::Translate, Some(source)) => rules.push(format!("goto {}", snat_chain(*source))),
             (Stage::Verify, source) => {
-                // Nearly all packets match this rule, so it comes first.
+                // Nearly all packets match this rule, so it precedes the look-ups.
                 rules.splice(..0, source.map(|source| format!("{ip} saddr {source} return")));
                 rules.push("counter drop".to_owned());
+
+                // The stamp comes first, so that a packet has it at each `return`.
+                rules.insert(0, format!("meta priority set meta priority | {STAMP:#x}"));
             }
         }
         Some(rules)

@@ -193,6 +193,8 @@ counters! {
     /// The task cannot send this through the holder: it is not on the ingress network, or the
     /// destination is the holder itself.
     DropEgressSender = 74, "egress_sender";
+    /// The packet needs an outgoing address, and the holder's last nft chain has not stamped it.
+    DropEgressUnchecked = 75, "egress_unchecked";
 }
 
 impl Counter {

@@ -94,12 +94,8 @@ fn route_of<A: Family>(identity: u64, address: A) -> u64 {
 
 #[inline(never)]
 fn is_inside<A: Family>(ip: &Ip<A>) -> u32 {
-    u32::from(is_inside_address(ip.tuple.dst))
-}
-
-#[inline(always)]
-fn is_inside_address<A: Family>(address: A) -> bool {
-    local::is_own(address) || routes::find(egress::INSIDE, address).is_some()
+    let address = ip.tuple.dst;
+    u32::from(local::is_own(address) || routes::find(egress::INSIDE, address).is_some())
 }
 
 global! {
@@ -188,7 +184,7 @@ fn to_host<A: Family>(ctx: &TcContext, port: &Port, ip: &Ip<A>) -> Verdict {
     }
 
     require_nft(ctx)?;
-    source_check::tag::<A>(ctx);
+    source_check::tag(ctx);
     count(Counter::ToHost);
     Ok(PASS)
 }

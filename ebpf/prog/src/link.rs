@@ -262,8 +262,8 @@ fn leaves<A: Family, const AT: usize>(ctx: &TcContext) -> Verdict {
 
     let tuple = head.tuple;
     let config = config()?;
-    if source_check::fails(ctx, config, AT, tuple.src, tuple.dst) {
-        return Err(Counter::DropEgressNoHolder);
+    if source_check::fails(ctx, config, tuple.src) {
+        return Err(Counter::DropEgressUnchecked);
     }
     if head.shape & shape::TRANSPORT == 0 {
         return Ok(PASS);

@@ -74,6 +74,11 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
             "no node holds the address in its service's label mesh.egress, or it has just moved",
             "check the address and its nodes: `meshctl status`",
         ),
+        Counter::DropEgressUnchecked => (
+            "the holder of its outgoing address cannot prove that it has that source: a firewall \
+             has just flushed the rules there, or sets its priority too late",
+            "if that lasts, let that firewall set priorities in postrouting, before any IPsec",
+        ),
         Counter::DropEgressFamily => (
             "its service's label mesh.egress has no address of its family",
             "add such an address, or leave the destination out of mesh.egress-to",

@@ -1,41 +1,34 @@
-//! Checks the source of a packet that needs an outgoing address, as it leaves the holder.
+//! Checks a packet that needs an outgoing address, as it leaves the holder.
 //!
 //! A firewall's reload can remove our nft table while a packet is between two of its chains. Then
 //! nothing translates the packet, or the host's own masquerade does. So the packet has a *tag* in
-//! `tc_index`, which no firewall can change.
+//! `tc_index`, which no firewall can change. It leaves only if it shows the right source, or has
+//! the [stamp](egress::STAMP) of our last chain. The host's IPsec and its fragments keep both.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{Config, PORT_EGRESS, PORT_ROUTED, egress};
 use mesh_ebpf_core::guard;
 
-use super::{is_inside_address, route_of};
+use super::route_of;
 use crate::{
     ip::Family,
     local,
     maps::{PORTS, get},
-    packet::{L3, arrived_by, read, skb},
+    packet::{arrived_by, skb},
 };
 
-/// No other `tc_index` of ours has this bit.
-const TAGGED: u32 = 0x8000;
+/// The `tc_index` of a packet that the host is to translate.
+const TAG: u32 = 0x6d71;
 
-/// Tags a packet that the host is to translate.
 #[inline(always)]
-pub fn tag<A: Family>(ctx: &TcContext) {
-    set_index(ctx, tag_after::<A>(ctx, L3, 1));
+pub fn tag(ctx: &TcContext) {
+    set_index(ctx, TAG);
 }
 
-/// The tag of the packet whose IP header is at `at`, once it has passed so many hops.
-///
-/// The host's IPsec keeps `tc_index` when it adds an outer header, whose source is rightly another.
-/// The protocol and the TTL tell that header from the packet's own.
 #[inline(always)]
-fn tag_after<A: Family>(ctx: &TcContext, at: usize, hops: u8) -> u32 {
-    let (protocol_at, ttl_at) = if A::IS_V6 { (6, 7) } else { (9, 8) };
-    let protocol: u8 = read(ctx, at + protocol_at).unwrap_or(0);
-    let ttl: u8 = read(ctx, at + ttl_at).unwrap_or(0);
-
-    TAGGED | u32::from(protocol) << 8 | u32::from(ttl.wrapping_sub(hops))
+fn is_tagged(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the program's run.
+    unsafe { (*skb(ctx)).tc_index == TAG }
 }
 
 #[inline(always)]
@@ -44,37 +37,43 @@ fn set_index(ctx: &TcContext, index: u32) {
     unsafe { (*skb(ctx)).tc_index = index };
 }
 
-/// Removes the packet's tag, so that only the first link checks it. Returns whether it had one.
+/// Gives the packet its own priority again, before a qdisc reads it. Returns whether it had the
+/// stamp.
 #[inline(always)]
-fn take_tag<A: Family>(ctx: &TcContext, at: usize) -> bool {
+fn take_stamp(ctx: &TcContext) -> bool {
     // SAFETY: the context is valid for the program's run.
-    let index = unsafe { (*skb(ctx)).tc_index };
-    if index & TAGGED == 0 {
+    let priority = unsafe { (*skb(ctx)).priority };
+
+    // SAFETY: as above.
+    unsafe { (*skb(ctx)).priority = priority & !egress::STAMP };
+    priority & egress::STAMP != 0
+}
+
+/// Also removes the tag, so that only the first link checks the packet.
+#[inline(always)]
+fn lacks_stamp(ctx: &TcContext) -> bool {
+    let is_stamped = take_stamp(ctx);
+    if !is_tagged(ctx) {
         return false;
     }
 
     set_index(ctx, 0);
-    index == tag_after::<A>(ctx, at, 0)
+    !is_stamped
 }
 
+/// Whether the packet may be about to leave without its service's outgoing address.
 #[inline(always)]
-fn is_of_host<A: Family>(config: &Config, address: A) -> bool {
-    local::is_own(address) || guard::is_vtep_any(config, address)
-}
-
-/// Whether the packet is about to leave without its service's outgoing address.
-#[inline(always)]
-pub fn fails<A: Family>(ctx: &TcContext, config: &Config, at: usize, from: A, to: A) -> bool {
+pub fn fails<A: Family>(ctx: &TcContext, config: &Config, from: A) -> bool {
     let link = arrived_by(ctx);
     if link == 0 {
-        // The host may fragment an IPv6 packet anew, and those fragments keep only the tag.
-        return A::IS_V6 && take_tag::<A>(ctx, at) && !is_of_host(config, from);
+        // The fragments that the host makes of an IPv6 packet have lost its link.
+        return is_tagged(ctx) && lacks_stamp(ctx);
     }
     let Some(port) = get!(PORTS, &link) else { return false };
 
     let is_untranslated = if egress::is_link(port.endpoint) {
         // A reply to the remote task leaves in a tunnel.
-        !is_of_host(config, from)
+        !local::is_own(from) && !guard::is_vtep_any(config, from)
     } else if port.flags & (PORT_EGRESS | PORT_ROUTED) == PORT_EGRESS {
         A::of_port(port) == from
     } else {
@@ -84,10 +83,6 @@ pub fn fails<A: Family>(ctx: &TcContext, config: &Config, at: usize, from: A, to
         return true;
     }
 
-    if !take_tag::<A>(ctx, at) || route_of(port.identity, from) == egress::SOURCE {
-        return false;
-    }
-
-    // The host's DNAT may have chosen a destination to which the address does not apply.
-    !is_inside_address(to) && route_of(port.identity, to) != egress::DIRECT
+    // A host's chain on the link itself may have set the priority, and so erased the stamp.
+    lacks_stamp(ctx) && route_of(port.identity, from) != egress::SOURCE
 }

@@ -157,7 +157,7 @@ fn no_fragment_leaves_untranslated(c: &Cluster) -> Result<()> {
     send_datagrams()?;
     eventually("both datagrams to arrive", SOON, || firewall.has_counted("datagrams", 2))?;
 
-    let dropped = c.counter(&holder, "egress_no_holder")?;
+    let dropped = c.counter(&holder, "egress_unchecked")?;
 
     // A flush does this to a packet that has passed the chains before these.
     c.lab.end_daemon(&holder, DaemonSignal::Kill)?;
@@ -175,7 +175,7 @@ fn no_fragment_leaves_untranslated(c: &Cluster) -> Result<()> {
     c.wait_node("m1", &holder, "Ready")?;
     wait_translated()?;
     firewall.has_counted("others", 0)?;
-    ensure!(c.counter(&holder, "egress_no_holder")? > dropped, "no drop is counted");
+    ensure!(c.counter(&holder, "egress_unchecked")? > dropped, "no drop is counted");
     Ok(())
 }
 
@@ -404,22 +404,28 @@ fn the_side_with_the_quorum_keeps_the_router(c: &Cluster) -> Result<()> {
         ensure!(holders.len() == 2, "{holders:?} have it");
 
         let open = [billing[0].connect()?, billing[1].connect()?];
-        let opened_at = Instant::now();
-        while opened_at.elapsed() < WATCH {
-            open.iter().try_for_each(Connection::echo)?;
-        }
-        Ok(())
+        keep_busy(&open, WATCH)?;
+        Ok(open)
     });
 
     c.lab.heal()?;
+    let repaired = settled.and_then(|open| keep_busy(&open, WATCH / 2).context("after the repair"));
     for node in ["w1", "w2"] {
         c.wait_node("m1", node, "Ready")?;
     }
-    settled?;
+    repaired?;
 
-    holder(c, FIRST)?;
+    ensure!(holder(c, FIRST)? == "m1", "the side without the quorum has kept the address");
     wait_sources(&dialers(c, "billing", "w3")?, FLOATING)?;
     firewall.has_counted("others", 0)
+}
+
+fn keep_busy(connections: &[Connection], duration: Duration) -> Result<()> {
+    let began = Instant::now();
+    while began.elapsed() < duration {
+        connections.iter().try_for_each(Connection::echo)?;
+    }
+    Ok(())
 }
 
 fn a_crash_fails_over_without_a_quorum(c: &Cluster) -> Result<()> {

@@ -23,8 +23,9 @@ use crate::{
 group!("translation": a_call_to_the_own_node_avoids_the_holder,
     a_holder_without_its_table_says_so, no_old_rule_outlasts_a_refused_change,
     no_packet_slips_through_a_flush, no_packet_slips_by_another_link_or_the_hosts_nat,
+    a_packet_that_the_host_rewrites_needs_the_last_chain_too,
     scattered_ports_leave_enough_source_ports, source_ports_are_unpublished_and_watched,
-    the_hosts_early_rules_stop_no_packet, a_failed_listing_ends_no_connection,
+    the_hosts_early_and_late_rules_stop_no_packet, a_failed_listing_ends_no_connection,
     a_reload_on_a_holder_without_a_daemon_is_undone, saved_tables_without_a_use_go;
     tunnel: a_trace_ends_at_the_task);
 
@@ -174,7 +175,7 @@ fn a_failed_listing_ends_no_connection(c: &Cluster) -> Result<()> {
     wait_translated(c)
 }
 
-fn the_hosts_early_rules_stop_no_packet(c: &Cluster) -> Result<()> {
+fn the_hosts_early_and_late_rules_stop_no_packet(c: &Cluster) -> Result<()> {
     let table = "table ip early {
         chain hardening {
             type filter hook prerouting priority mangle
@@ -187,6 +188,12 @@ fn the_hosts_early_rules_stop_no_packet(c: &Cluster) -> Result<()> {
     }";
     c.on("m1", &["nft", table])?.ok()?;
     let _table = Repair(c, "m1", "nft delete table ip early".into());
+
+    let table = "table netdev late {
+        chain classes { type filter hook egress device eth0 priority 0; meta priority set 1:6 ; }
+    }";
+    c.on("m1", &["nft", table])?.ok()?;
+    let _late = Repair(c, "m1", "nft delete table netdev late".into());
 
     start(c, "")
 }
@@ -284,6 +291,53 @@ fn no_packet_slips_by_another_link_or_the_hosts_nat(c: &Cluster) -> Result<()> {
     let listed = sh(c, "m1", "nft list table netdev side")?;
     ensure!(listed.contains("bytes 0 drop"), "a datagram had a wrong source: {listed}");
     ensure!(!listed.contains("bytes 0 accept"), "no datagram took the link: {listed}");
+    Ok(())
+}
+
+/// The host also gives the packets a class, which must reach its qdisc unchanged.
+fn a_packet_that_the_host_rewrites_needs_the_last_chain_too(c: &Cluster) -> Result<()> {
+    let table = "table ip host {
+        chain rewrite {
+            type filter hook postrouting priority 300
+            udp dport 9 ip ttl set 99 meta priority set 1:9
+        }
+        chain sources { type nat hook postrouting priority 99; udp dport 9 snat to 198.18.0.1; }
+    }";
+    c.on("m1", &["nft", table])?.ok()?;
+    let _table = Repair(c, "m1", "nft delete table ip host".into());
+
+    let _qdisc = Repair(c, "m1", "tc qdisc del dev eth0 root".into());
+    sh(c, "m1", "tc qdisc add dev eth0 root handle 1: htb")?;
+    sh(c, "m1", "tc class add dev eth0 parent 1: classid 1:9 htb rate 1gbit quantum 9000")?;
+
+    start(c, "")?;
+    let _partner = count_datagrams(c, &format!("ip saddr != {}", c.lab.node("m1")?.address))?;
+    let senders = [to_partner(c, "m1")?, to_partner(c, "w1")?];
+    let send_datagrams = || {
+        senders.iter().try_for_each(|sender| {
+            let bind = || Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?);
+            Lab::inside_netns(&sender.from, bind)?.send_to(b"x", (CLIENT, 9))?;
+            anyhow::Ok(())
+        })
+    };
+
+    send_datagrams()?;
+    eventually("both datagrams to pass the class", SOON, || {
+        let class = sh(c, "m1", "tc -s class show dev eth0")?;
+        ensure!(class.contains("bytes 2 pkt"), "{class}");
+        Ok(())
+    })?;
+
+    // A flush does this to a packet that has passed the chains before these.
+    c.lab.end_daemon("m1", DaemonSignal::Kill)?;
+    sh(c, "m1", "nft 'flush chain ip mesh egress_translate; flush chain ip mesh egress_verify'")?;
+    send_datagrams()?;
+
+    c.lab.start("m1")?;
+    c.wait_node("m1", "w1", "Ready")?;
+    wait_translated(c)?;
+    none_was_counted(c)?;
+    ensure!(c.counter("m1", "egress_unchecked")? >= 2, "the drops are not counted");
     Ok(())
 }
 

@@ -26,8 +26,8 @@ pub struct Handicaps {
     pub drained: bool,
 }
 
-/// A holder's chance to have the router, if a partition has left a holder on each side. Less is
-/// better. After the repair, the holder that has the router and its connections thus stays.
+/// Orders the holders on the two sides of a partition. The router follows the lesser one, so that
+/// one has the working connections, and stays after the repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Standing {
     /// It has a quorum, or misses no node.
@@ -44,7 +44,7 @@ pub enum Standing {
 pub struct Cost {
     /// Why the node should hold the address only if no better one can.
     pub handicaps: Handicaps,
-    /// This decides only between two holders, and is no reason to take an address over.
+    /// A better one is no reason to take an address over. With a worse one, that would not last.
     pub standing: Standing,
     /// How many other addresses the node has, or is about to win. An obstructed node counts more.
     pub load: u8,

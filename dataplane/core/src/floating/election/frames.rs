@@ -19,7 +19,7 @@
 //! | 1 | its standing: 0 sound, 1 without a quorum, 2 outnumbered |
 //!
 //! The bids of release 0.4 end after the role. It reads the handicaps as the load's high byte, and
-//! beside it every standing is 0. So both releases order all bids alike.
+//! while it is on the link all nodes send the standing 0. So both releases order all bids alike.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
