@@ -151,6 +151,15 @@ impl Conntrack {
         Ok(entries)
     }
 
+    /// Lists the kernel's id of each entry.
+    pub(crate) fn ids(&mut self, family: Family) -> Result<Vec<u32>, OpError> {
+        let id_of = |body: &[u8]| u32_at(attribute(body.get(4..)?, CTA_ID)?, 0);
+
+        let mut ids = Vec::new();
+        self.0.dump_each(request(GET, family.unspecified()), |body| ids.extend(id_of(body)))?;
+        Ok(ids)
+    }
+
     /// Looks up the connection that a packet belongs to, in either direction.
     pub(crate) fn find(&mut self, packet: &Tuple) -> Result<Option<Connection>, OpError> {
         let query = request(GET, packet.source.ip())

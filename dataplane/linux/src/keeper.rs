@@ -18,12 +18,15 @@ use crate::{
     nft::{Backup, Nft},
     sweep::{
         remove_untranslated,
-        throttle::{self, budget::Follower},
+        throttle::{self, budget::Follower, unseen::Census},
     },
 };
 
 /// The pause of a job that fails repeatedly.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// How soon the census notices a new table.
+const CENSUS_PAUSE: Duration = Duration::from_secs(1);
+const COUNTING: &str = "count the conntrack entries that the limit on floods cannot see";
 
 /// Keeps the nft tables of the engine with this `pin_dir` working while that engine is down. Call
 /// it on a thread in the node's namespace, in a process that outlives the engine. It logs its
@@ -34,11 +37,27 @@ pub fn keep_tables(pin_dir: &Path) -> ! {
     let mut follower = Follower::new();
     let mut following = Job::new("update the limit on floods of outgoing flows");
 
+    // A listing of conntrack can take seconds, for which the other jobs must not wait.
+    let thread = thread::Builder::new().name("census".to_owned());
+    if let Err(error) = thread.spawn::<_, ()>(|| keep_counting()) {
+        tracing::warn!(%error, "cannot {COUNTING}");
+    }
+
     loop {
         thread::sleep(follower.interval());
 
         restoring.run(|| restorer.step());
         following.run(|| follower.step());
+    }
+}
+
+fn keep_counting() -> ! {
+    let mut census = Census::default();
+    let mut counting = Job::new(COUNTING);
+
+    loop {
+        thread::sleep(CENSUS_PAUSE);
+        counting.run(|| census.step());
     }
 }
 

@@ -214,7 +214,7 @@ impl Nft {
     }
 
     /// The kernel's number for the table, which it never uses again.
-    fn handle(&mut self) -> Result<Option<u64>, OpError> {
+    pub(crate) fn handle(&mut self) -> Result<Option<u64>, OpError> {
         let (family, name) = self.table;
         let request = Request::new(GETTABLE, 0, &[family_number(family), 0, 0, 0])
             .text(NFTA_TABLE_NAME, name);

@@ -25,6 +25,7 @@ group!("flow_flood": a_neighbour_keeps_room_and_the_entries_go_with_the_task,
     flooding_replicas_spare_a_busy_neighbour, small_replicas_beside_a_busy_host_are_stopped,
     a_flood_of_datagrams_leaves_room_in_conntrack, conntrack_is_shared_without_a_daemon,
     closed_and_older_entries_count_without_a_daemon, closed_entries_count_without_any_process,
+    older_entries_count_without_any_process, the_limit_rises_when_older_entries_end,
     the_holder_of_an_outgoing_address_stops_a_remote_flood);
 
 /// Establishes more UDP flows to the task's own VIP than a lab's table holds.
@@ -148,7 +149,7 @@ fn no_small_task_pays_for_a_flood_of_the_host(c: &Cluster) -> Result<()> {
 /// The service gets under a quarter of the table, so no sweep takes entries from it.
 fn a_flood_beside_a_busy_host_is_stopped_and_named(c: &Cluster) -> Result<()> {
     beside_the_host(c, |greedy, modest| {
-        give_the_host_three_quarters(c)?;
+        give_the_host(c, 75)?;
 
         flood_beside(c, (&[greedy], "w1"), modest, || {
             wait_until_used(c, 95)?;
@@ -161,17 +162,17 @@ fn a_flood_beside_a_busy_host_is_stopped_and_named(c: &Cluster) -> Result<()> {
 /// Each replica alone would be spared for the host.
 fn small_replicas_beside_a_busy_host_are_stopped(c: &Cluster) -> Result<()> {
     beside_the_host(c, |_, modest| {
-        give_the_host_three_quarters(c)?;
+        give_the_host(c, 75)?;
         flood_from_replicas(c, 12, modest)
     })
 }
 
-fn give_the_host_three_quarters(c: &Cluster) -> Result<()> {
+fn give_the_host(c: &Cluster, percent: u64) -> Result<()> {
     let host = netns_path(&c.lab.name().netns("w1"));
     let capacity = conntrack(c, "max")?;
 
     // Sockets may get the same port, so the flows are not simply counted.
-    while conntrack(c, "count")? < capacity * 3 / 4 {
+    while conntrack(c, "count")? < capacity * percent / 100 {
         flood_until(c, (&[&host], "client"), 1000, &AtomicBool::new(true))?;
     }
     Ok(())
@@ -186,6 +187,10 @@ fn beside_the_host(c: &Cluster, check: impl FnOnce(&Path, &Path) -> Result<()>) 
     })?;
 
     // The samples would count the flushed entries for minutes.
+    renew_share_table(c)
+}
+
+fn renew_share_table(c: &Cluster) -> Result<()> {
     c.on("w1", &["sh", "-c", &for_share_table("delete")])?.ok()?;
     wait_for_share_table(c)
 }
@@ -233,6 +238,43 @@ fn closed_entries_count_without_any_process(c: &Cluster) -> Result<()> {
             open_and_close(c, greedy, capacity / 5)?;
             flood_beside(c, (&[greedy], "w1"), modest, || Ok(()))
         })
+    })
+}
+
+/// The churn spends the budgets, and must itself pass.
+fn older_entries_count_without_any_process(c: &Cluster) -> Result<()> {
+    beside_the_host(c, |greedy, modest| {
+        give_the_host(c, 42)?;
+        renew_share_table(c)?;
+        wait_unseen(c, 40)?;
+
+        flood_the_kernel_alone(c, || {
+            churn(c, modest)?;
+            flood_beside(c, (&[greedy], "w1"), modest, || Ok(()))
+        })
+    })
+}
+
+/// Younger entries keep conntrack's count above what it was.
+fn the_limit_rises_when_older_entries_end(c: &Cluster) -> Result<()> {
+    beside_the_host(c, |_, modest| {
+        give_the_host(c, 12)?;
+        renew_share_table(c)?;
+        wait_unseen(c, 10)?;
+
+        open_and_close(c, modest, conntrack(c, "max")? / 8)?;
+        c.on("w1", &["sh", "-c", "conntrack --delete --proto udp >/dev/null"])?.ok()?;
+        wait_unseen(c, 0)
+    })
+}
+
+/// Waits until the table allows for so many percent that its samples cannot see.
+fn wait_unseen(c: &Cluster, percent: u32) -> Result<()> {
+    let list = "nft list set ip mesh-share unseen || nft list set inet mesh-share unseen";
+    eventually(&format!("{percent} % to count as unseen"), FLOODED_WITHIN / 2, || {
+        let set = c.on("w1", &["sh", "-c", list])?.ok()?;
+        ensure!(set.contains(&format!("{{ {percent:#010x} }}")), "{set}");
+        Ok(())
     })
 }
 

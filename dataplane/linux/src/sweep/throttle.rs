@@ -9,6 +9,7 @@ pub(crate) mod groups;
 mod observed;
 mod samples;
 mod table;
+pub(crate) mod unseen;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +23,7 @@ use mesh_types::traffic::Identity;
 pub(super) use self::samples::{HOST_MUCH, is_throttled};
 use self::{
     observed::Observed,
-    samples::LEVELS,
+    samples::{LEVELS, Unseen},
     table::{FAMILIES, NAME, Table},
 };
 use super::usage::{ClosedTimeouts, Usage};
@@ -153,7 +154,7 @@ impl Throttle {
 
         backup.remove();
 
-        let mut lines = table.create();
+        let mut lines = table.create(Unseen::all(usage));
         lines.extend(table::grant(table.family, &table.budget_chains, budget::rooms(usage)));
         if budget::needs_confirmation(usage) {
             lines.extend(table::confirm(table.family));

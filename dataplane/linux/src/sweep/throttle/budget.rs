@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::{
     observed::Observed,
-    samples::LEVELS,
+    samples::{LEVELS, Unseen},
     table::{self, BURST_MAX, Budgets, CONFIRMED_FOR, FAMILIES},
 };
 use crate::{error::OpError, netlink::Socket, nft, sweep::usage::Usage};
@@ -80,6 +80,9 @@ pub(super) fn update(
     }
     if needs_confirmation(usage) && observed.confirmed_for <= CONFIRMED_FOR / 2 {
         lines.extend(table::confirm(family));
+    }
+    if observed.unseen > Unseen::all(usage) {
+        lines.extend(table::allow_for(family, Unseen::all(usage)));
     }
 
     if !lines.is_empty()

@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use super::{
-    samples::{CONFIRMED, LEVELS},
-    table::{Budgets, CHOSEN, NAME, Table, budget_prefix},
+    samples::{CONFIRMED, LEVELS, Unseen},
+    table::{Budgets, CHOSEN, NAME, Table, UNSEEN, budget_prefix},
 };
 use crate::{
     conntrack::attribute,
     error::OpError,
-    netlink::{Request, Socket, attrs, text_of},
+    netlink::{Request, Socket, attrs, text_of, u32_at},
     nft::{family_number, number},
 };
 
@@ -30,6 +30,8 @@ const NFTA_SET_ELEM_LIST_TABLE: u16 = 1;
 const NFTA_SET_ELEM_LIST_SET: u16 = 2;
 const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
 const NFTA_LIST_ELEM: u16 = 1;
+const NFTA_SET_ELEM_KEY: u16 = 1;
+const NFTA_DATA_VALUE: u16 = 1;
 const NFTA_SET_ELEM_EXPIRATION: u16 = 5;
 
 /// The kernel's table.
@@ -41,11 +43,12 @@ pub(super) struct Observed {
     pub(super) handles: [u64; LEVELS.len()],
     pub(super) remaining: Budgets,
     pub(super) confirmed_for: Duration,
+    pub(super) unseen: Unseen,
     rule_count: usize,
 }
 
 impl Observed {
-    /// Returns `None` if the table or one of its budgets is missing.
+    /// Returns `None` if the table, one of its budgets or its unseen share is missing.
     pub(super) fn read(socket: &mut Socket, family: &str) -> Result<Option<Self>, OpError> {
         let header = [family_number(family), 0, 0, 0];
         let query = Request::new(GETRULE, 0, &header).text(NFTA_RULE_TABLE, NAME);
@@ -55,16 +58,11 @@ impl Observed {
         rules.retain(|rule| chain_of(rule) != CHOSEN);
         let Some(mut observed) = Self::from_rules(&rules) else { return Ok(None) };
 
-        let query = Request::new(GETSETELEM, 0, &header)
-            .text(NFTA_SET_ELEM_LIST_TABLE, NAME)
-            .text(NFTA_SET_ELEM_LIST_SET, CONFIRMED);
-        let elements = match socket.dump(&query) {
-            Err(error) if error.is(libc::ENOENT) => return Ok(None),
-            other => other?,
-        };
-
-        let millis = elements.iter().find_map(|reply| expiration(&reply.body));
+        let millis = read_element(socket, &header, CONFIRMED, expiration)?;
         observed.confirmed_for = Duration::from_millis(millis.unwrap_or(0));
+
+        let Some(percent) = read_element(socket, &header, UNSEEN, key)? else { return Ok(None) };
+        observed.unseen = Unseen(percent as usize);
         Ok(Some(observed))
     }
 
@@ -91,9 +89,33 @@ fn chain_of(rule: &[u8]) -> String {
     attribute(rule, NFTA_RULE_CHAIN).map(text_of).unwrap_or_default()
 }
 
-fn expiration(reply: &[u8]) -> Option<u64> {
-    let elements = attribute(reply.get(4..)?, NFTA_SET_ELEM_LIST_ELEMENTS)?;
-    number(attribute(elements, NFTA_LIST_ELEM)?, NFTA_SET_ELEM_EXPIRATION)
+/// Reads a field of a set's only element.
+fn read_element<T>(
+    socket: &mut Socket,
+    header: &[u8],
+    set: &str,
+    field: fn(&[u8]) -> Option<T>,
+) -> Result<Option<T>, OpError> {
+    let query = Request::new(GETSETELEM, 0, header)
+        .text(NFTA_SET_ELEM_LIST_TABLE, NAME)
+        .text(NFTA_SET_ELEM_LIST_SET, set);
+    let replies = match socket.dump(&query) {
+        Err(error) if error.is(libc::ENOENT) => return Ok(None),
+        other => other?,
+    };
+
+    Ok(replies.iter().find_map(|reply| {
+        let elements = attribute(reply.body.get(4..)?, NFTA_SET_ELEM_LIST_ELEMENTS)?;
+        field(attribute(elements, NFTA_LIST_ELEM)?)
+    }))
+}
+
+fn expiration(element: &[u8]) -> Option<u64> {
+    number(element, NFTA_SET_ELEM_EXPIRATION)
+}
+
+fn key(element: &[u8]) -> Option<u32> {
+    u32_at(attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?, 0)
 }
 
 fn unspent(rule: &[u8]) -> Option<usize> {

@@ -4,11 +4,12 @@
 //! as conntrack does. A rule can compare either number with a constant, but cannot add them. So
 //! each number records the *marks* that it has passed, and each pair of marks has a rule.
 //!
-//! The table enters at the chains `opening` and `closing`, and at each level's `verdict`.
+//! The table enters at the chains `opening` and `closing`, and at each level's `verdict`. It must
+//! also have the chains of [`checks`].
 
 use mesh_dataplane::nft::THROTTLED_CLASS;
 
-use crate::sweep::usage::ClosedTimeouts;
+use crate::sweep::usage::{ClosedTimeouts, Usage};
 
 /// When a workload's new flows are dropped. All are percentages of conntrack's capacity.
 #[derive(Debug, Clone, Copy)]
@@ -70,6 +71,34 @@ const TASK_LINKS: &str = "\"mv*\"";
 /// In each direction of a connection, the link of the task that opened it.
 const SENDER_LINKS: [(&str, &str); 2] = [("original", "iif"), ("reply", "oif")];
 
+/// The percentage of conntrack that [no sample can see](super::unseen), in whole marks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(super) struct Unseen(pub(super) usize);
+
+impl Unseen {
+    pub(super) const NONE: Self = Self(0);
+    /// What a table assumes until a process has read conntrack's count.
+    pub(super) const UNKNOWN: Self = Self(100);
+
+    pub(super) fn of(entries: usize, usage: Usage) -> Self {
+        let percent = (entries * 100).checked_div(usage.capacity).unwrap_or(0).min(100);
+        Self(percent - percent % MARK_STEP)
+    }
+
+    /// The share of all present entries.
+    pub(super) fn all(usage: Usage) -> Self {
+        Self::of(usage.used, usage)
+    }
+
+    /// The most entries that have this share. Less than a mark counts as none.
+    pub(super) fn count_max(self, usage: Usage) -> usize {
+        match self {
+            Self::NONE => 0,
+            Self(percent) => (usage.capacity * (percent + MARK_STEP) / 100).saturating_sub(1),
+        }
+    }
+}
+
 /// The sets and chains for one size of conntrack.
 #[derive(Debug)]
 pub(super) struct Samples {
@@ -87,9 +116,9 @@ impl Samples {
         let flags = format!("flags dynamic,timeout; timeout {LARGE_FOR};");
         samples.add_set(HOST_IS_LARGE, numbers(&flags));
 
-        for (index, level) in LEVELS.into_iter().enumerate() {
+        for index in 0..LEVELS.len() {
             samples.add_verdict(index);
-            samples.add_check(index, level);
+            samples.add_groups("large", index, Some(LARGE_FOR));
         }
         samples.add_opening();
         samples.add_closing(timeouts);
@@ -113,28 +142,6 @@ impl Samples {
             format!("delete {throttled} {{ iifgroup }}"),
         ];
         self.chains.push((format!("verdict{index}"), rules));
-    }
-
-    /// Throttles a large group if the table is short. A confirmed budget decides that by itself.
-    fn add_check(&mut self, index: usize, level: Level) {
-        let large = self.add_groups("large", index, Some(LARGE_FOR));
-        let mut rules = vec![skip_host(), format!("iifgroup != {large} return")];
-        if level.spares_for_host {
-            rules.push(format!("{} @{HOST_IS_LARGE} return", constant(0)));
-        }
-
-        rules.push(format!("ct direction @{CONFIRMED} goto short{index}"));
-        rules.push(format!("{} @open_marks goto short{index}", constant(level.total)));
-        for closed in marks().take_while(|mark| *mark <= level.total) {
-            let has_rest = match level.total - closed {
-                0 => String::new(),
-                open => format!("{} @open_marks", constant(open)),
-            };
-            for set in ["@fin_marks", "@rst_marks"] {
-                rules.push(format!("{} {set} {has_rest} goto short{index}", constant(closed)));
-            }
-        }
-        self.chains.push((format!("check{index}"), rules));
     }
 
     /// Adds the chain for the first packet of an admitted flow.
@@ -273,6 +280,35 @@ impl Samples {
     fn count_for(&self, percent: usize, stride: usize) -> usize {
         (self.capacity * percent / 100 / stride).max(1)
     }
+}
+
+/// The name and the rules of each level's check. Their number does not depend on `unseen`.
+pub(super) fn checks(unseen: Unseen) -> impl Iterator<Item = (String, Vec<String>)> {
+    let levels = LEVELS.into_iter().enumerate();
+    levels.map(move |(index, level)| (format!("check{index}"), check(index, level, unseen)))
+}
+
+/// Throttles a large group if the table is short. A confirmed budget decides that by itself.
+fn check(index: usize, level: Level, unseen: Unseen) -> Vec<String> {
+    let mut rules = vec![skip_host(), format!("iifgroup != @large{index} return")];
+    if level.spares_for_host {
+        rules.push(format!("{} @{HOST_IS_LARGE} return", constant(0)));
+    }
+
+    let has_rest = |closed: usize| match level.total.saturating_sub(unseen.0 + closed) {
+        0 => String::new(),
+        open => format!("{} @open_marks", constant(open)),
+    };
+    rules.push(format!("ct direction @{CONFIRMED} goto short{index}"));
+    rules.push(format!("{} goto short{index}", has_rest(0)));
+
+    for closed in marks().take_while(|mark| *mark <= level.total) {
+        let has_rest = has_rest(closed);
+        for set in ["@fin_marks", "@rst_marks"] {
+            rules.push(format!("{} {set} {has_rest} goto short{index}", constant(closed)));
+        }
+    }
+    rules
 }
 
 /// The host's own packets have no incoming link, so no rule about its group would match them.

@@ -14,13 +14,15 @@ use std::{
     time::Duration,
 };
 
-use super::samples::{CONFIRMED, HOST_IS_LARGE, LEVELS, Samples};
+use super::samples::{CONFIRMED, HOST_IS_LARGE, LEVELS, Samples, Unseen, checks};
 use crate::sweep::usage::ClosedTimeouts;
 
 pub(super) const NAME: &str = "mesh-share";
 pub(super) const FAMILIES: [&str; 2] = ["ip", "inet"];
 /// The chain and the set for the workloads that a sweep has chosen.
 pub(super) const CHOSEN: &str = "chosen";
+/// The one element of this set is the [`Unseen`] share that the checks allow for. No rule reads it.
+pub(super) const UNSEEN: &str = "unseen";
 
 /// How many more flows each level admits unchecked.
 pub(super) type Budgets = [usize; LEVELS.len()];
@@ -38,7 +40,7 @@ pub(super) struct Table {
     pub(super) family: &'static str,
     /// The name and the declaration of each set.
     sets: Vec<(String, String)>,
-    /// The name and the rules of each chain that never changes.
+    /// The name and the rules of each chain whose length never changes.
     chains: Vec<(String, Vec<String>)>,
     /// These names end in a hash of the levels, by which the next daemon knows a table to keep.
     pub(super) budget_chains: [String; LEVELS.len()],
@@ -53,6 +55,8 @@ impl Table {
     pub(super) fn new(family: &'static str, capacity: usize, timeouts: ClosedTimeouts) -> Self {
         let Samples { mut sets, mut chains, .. } = Samples::new(capacity, timeouts);
         sets.push((CHOSEN.to_owned(), "type devgroup; flags timeout;".to_owned()));
+        sets.push((UNSEEN.to_owned(), "type mark;".to_owned()));
+        chains.extend(checks(Unseen::NONE));
 
         let mut hasher = DefaultHasher::new();
         (&sets, &chains, Self::PRIORITY).hash(&mut hasher);
@@ -75,7 +79,7 @@ impl Table {
     }
 
     /// The commands that replace the table. It then needs a [`grant`].
-    pub(super) fn create(&self) -> Vec<String> {
+    pub(super) fn create(&self, unseen: Unseen) -> Vec<String> {
         let table = format!("{} {NAME}", self.family);
         let mut lines = Vec::new();
         for verb in ["add", "delete", "add"] {
@@ -106,12 +110,14 @@ impl Table {
             lines.push(format!("add chain {chain} {{ type filter hook {hook} priority 0; }}"));
             lines.push(format!("add rule {chain} tcp flags & (fin | rst) != 0 goto closing"));
         }
+
+        lines.extend(allow_for(self.family, unseen));
         lines
     }
 
     /// A script that creates the table with empty budgets, which the next refill replaces.
     pub(super) fn script(&self) -> String {
-        let mut lines = self.create();
+        let mut lines = self.create(Unseen::UNKNOWN);
         lines.extend(grant(self.family, &self.budget_chains, Budgets::default()));
         lines.join("\n") + "\n"
     }
@@ -148,6 +154,20 @@ pub(super) fn grant(family: &str, chains: &[String], budgets: Budgets) -> Vec<St
         let chain = format!("{family} {NAME} {name}");
         lines.push(format!("flush chain {chain}"));
         lines.push(format!("add rule {chain} counter {} goto verdict{index}", beyond(budget)));
+    }
+    lines
+}
+
+/// The commands that lower the samples' limits by the share that they cannot see.
+pub(super) fn allow_for(family: &str, unseen: Unseen) -> Vec<String> {
+    let set = format!("{family} {NAME} {UNSEEN}");
+    let mut lines =
+        vec![format!("flush set {set}"), format!("add element {set} {{ {} }}", unseen.0)];
+
+    for (name, rules) in checks(unseen) {
+        let chain = format!("{family} {NAME} {name}");
+        lines.push(format!("flush chain {chain}"));
+        lines.extend(rules.iter().map(|rule| format!("add rule {chain} {rule}")));
     }
     lines
 }
