@@ -18,7 +18,7 @@ use super::{
     claims::{Claims, Rivals},
     entries::{Entries, Lack},
     shortage::{Publisher, Refused},
-    vacated::Shares,
+    vacated::{Holdings, Shares},
 };
 
 /// How a port's entries in `PUBLISHED` and `SHARED_PORTS` differ from what the records ask for.
@@ -72,23 +72,13 @@ impl Room<'_> {
         }
     }
 
-    /// The room that tasks had, and the part of it that they still claim.
-    pub(super) fn of_tasks(&self, claims: &Claims) -> (Shares, Shares) {
-        let add = |shares: &mut Shares, service: ServiceId, entries: Entries| {
-            let share = shares.entry(service).or_default();
-            *share = *share + entries;
-        };
-
-        let mut before = Shares::new();
-        let mut used = Shares::new();
+    /// The room that tasks have had so far.
+    pub(super) fn of_tasks(&self) -> Holdings {
+        let mut holdings = Holdings::new();
         for (port, known) in self.known.iter().filter(|(_, known)| known.room.is_of_task) {
-            let entries = known.room.entries();
-            add(&mut before, known.service, entries);
-            if let Some(claim) = claims.first.get(port) {
-                add(&mut used, known.service, claim.room.entries().at_most(entries));
-            }
+            holdings.entry(known.service).or_default().insert(*port, known.room.entries());
         }
-        (before, used)
+        holdings
     }
 
     /// Reduces all claims of the node to what fits. `kept` is only for those services' tasks.

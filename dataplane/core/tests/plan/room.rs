@@ -217,6 +217,22 @@ fn the_room_of_an_ended_task_waits_a_while_for_its_successor() {
 }
 
 #[test]
+fn the_room_of_an_ended_task_goes_along_with_its_ports() {
+    for network in [BRIDGE, INGRESS] {
+        let mut node = Node::new();
+        node.task(50, network, 100..107);
+        node.records.endpoints.remove(&(network, endpoint(50)));
+        node.follow();
+
+        node.service(1, 100..106, "0.0.0.0");
+        assert_eq!(node.answer(1, 105), Some(1));
+
+        node.service(2, 10..14, "0.0.0.0");
+        assert!(node.ports.shortages()[0].to_string().contains("1 that are kept"));
+    }
+}
+
+#[test]
 fn a_container_keeps_ports_that_it_cannot_share() {
     let mut node = Node::new();
     node.task(50, BRIDGE, 10..14);
