@@ -139,7 +139,7 @@ impl Restorer {
         let mut outcome = Ok(());
         let mut has_restored_nat = false;
         for backup in &mut self.backups {
-            match backup.restore() {
+            match backup.restore(&throttle::script_ending(backup.table)) {
                 Ok(true) => {
                     let (family, name) = backup.table;
                     tracing::warn!("restored the nft table {family} {name}");

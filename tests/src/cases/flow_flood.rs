@@ -26,6 +26,7 @@ group!("flow_flood": a_neighbour_keeps_room_and_the_entries_go_with_the_task,
     a_flood_of_datagrams_leaves_room_in_conntrack, conntrack_is_shared_without_a_daemon,
     closed_and_older_entries_count_without_a_daemon, closed_entries_count_without_any_process,
     older_entries_count_without_any_process, the_limit_rises_when_older_entries_end,
+    a_restored_table_allows_only_for_the_entries_that_there_are,
     the_holder_of_an_outgoing_address_stops_a_remote_flood);
 
 /// Establishes more UDP flows to the task's own VIP than a lab's table holds.
@@ -255,6 +256,28 @@ fn older_entries_count_without_any_process(c: &Cluster) -> Result<()> {
     })
 }
 
+/// The resolver process dies right after it has restored the table.
+fn a_restored_table_allows_only_for_the_entries_that_there_are(c: &Cluster) -> Result<()> {
+    beside_the_host(c, |greedy, modest| {
+        give_the_host(c, 42)?;
+
+        c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+        let outcome = renew_share_table(c)
+            .and_then(|()| kill_resolver(c))
+            .and_then(|()| flood_beside(c, (&[greedy], "w1"), modest, || Ok(())));
+        c.lab.start("w1")?;
+        c.wait_node("m1", "w1", "Ready")?;
+
+        let percent = outcome?;
+        ensure!(percent > 55, "the flood opens no flows, though only {percent} % are used");
+        Ok(())
+    })
+}
+
+fn kill_resolver(c: &Cluster) -> Result<()> {
+    c.on("w1", &["kill", "-KILL", &resolver_of(c, "w1")?])?.ok().map(drop)
+}
+
 /// Younger entries keep conntrack's count above what it was.
 fn the_limit_rises_when_older_entries_end(c: &Cluster) -> Result<()> {
     beside_the_host(c, |_, modest| {
@@ -290,7 +313,7 @@ fn the_holder_of_an_outgoing_address_stops_a_remote_flood(c: &Cluster) -> Result
 /// Runs `flood`, which returns the percentage in use, without w1's daemon and resolver process.
 fn flood_the_kernel_alone(c: &Cluster, flood: impl FnOnce() -> Result<u64>) -> Result<()> {
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
-    c.on("w1", &["kill", "-KILL", &resolver_of(c, "w1")?])?.ok()?;
+    kill_resolver(c)?;
 
     let outcome = flood();
     c.lab.start("w1")?;

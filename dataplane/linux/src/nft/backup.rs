@@ -66,11 +66,12 @@ impl Backup {
         Ok(self.repair()?.is_some())
     }
 
-    /// Loads the script if it is needed. Returns whether it did.
-    pub(crate) fn restore(&mut self) -> Result<bool, OpError> {
+    /// Loads the script if it is needed, with `ending` in the same transaction. Returns whether it
+    /// did.
+    pub(crate) fn restore(&mut self, ending: &str) -> Result<bool, OpError> {
         let Some(script) = self.repair()? else { return Ok(false) };
 
-        match super::run(&script) {
+        match super::run(&(script + ending)) {
             Ok(()) => self.accept().map(|()| true),
             Err(error) if self.is_needed()? => Err(error),
             Err(_) => Ok(false),

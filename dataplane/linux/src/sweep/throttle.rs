@@ -172,6 +172,17 @@ pub(crate) fn tables() -> [(&'static str, &'static str); 2] {
     FAMILIES.map(|family| (family, NAME))
 }
 
+/// The commands that complete the saved script of an nft table, if that is this module's. The new
+/// table has seen none of conntrack's present entries.
+pub(crate) fn script_ending((family, name): (&str, &str)) -> String {
+    match Usage::read() {
+        Some(usage) if name == NAME => {
+            table::allow_for(family, Unseen::all(usage)).join("\n") + "\n"
+        }
+        _ => String::new(),
+    }
+}
+
 /// Removes the table from the calling thread's namespace, unless it has the family `kept`.
 pub(crate) fn remove_except(pin_dir: &Path, kept: Option<&str>) -> Result<(), OpError> {
     for family in FAMILIES.into_iter().filter(|family| kept != Some(family)) {

@@ -77,8 +77,6 @@ pub(super) struct Unseen(pub(super) usize);
 
 impl Unseen {
     pub(super) const NONE: Self = Self(0);
-    /// What a table assumes until a process has read conntrack's count.
-    pub(super) const UNKNOWN: Self = Self(100);
 
     pub(super) fn of(entries: usize, usage: Usage) -> Self {
         let percent = (entries * 100).checked_div(usage.capacity).unwrap_or(0).min(100);

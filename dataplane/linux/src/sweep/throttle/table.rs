@@ -115,9 +115,10 @@ impl Table {
         lines
     }
 
-    /// A script that creates the table with empty budgets, which the next refill replaces.
+    /// A script that creates the table with empty budgets, which the next refill replaces. It must
+    /// run with its [`script_ending`](super::script_ending).
     pub(super) fn script(&self) -> String {
-        let mut lines = self.create(Unseen::UNKNOWN);
+        let mut lines = self.create(Unseen::NONE);
         lines.extend(grant(self.family, &self.budget_chains, Budgets::default()));
         lines.join("\n") + "\n"
     }
