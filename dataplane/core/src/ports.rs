@@ -213,8 +213,8 @@ impl Ports {
         claims.count_entries();
         self.room().reserve(&mut claims);
 
-        let before = self.room().of_tasks();
-        let kept = self.vacated.follow(before, &claims.first);
+        let holdings = self.room().of_tasks(&claims);
+        let kept = self.vacated.follow(&holdings);
         let excess = self.room().fit(&mut claims, &kept);
         self.shortages = Shortage::all(&excess.refused, records);
         self.cuts = Arc::new(excess.cuts);

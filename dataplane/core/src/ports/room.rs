@@ -18,7 +18,7 @@ use super::{
     claims::{Claims, Rivals},
     entries::{Entries, Lack},
     shortage::{Publisher, Refused},
-    vacated::{Holdings, Shares},
+    vacated::{Holding, Share, Shares},
 };
 
 /// How a port's entries in `PUBLISHED` and `SHARED_PORTS` differ from what the records ask for.
@@ -72,20 +72,28 @@ impl Room<'_> {
         }
     }
 
-    /// The room that tasks have had so far.
-    pub(super) fn of_tasks(&self) -> Holdings {
-        let mut holdings = Holdings::new();
+    /// The room that tasks had, and the part of it that they still claim.
+    pub(super) fn of_tasks(&self, claims: &Claims) -> BTreeMap<ServiceId, Holding> {
+        let mut holdings: BTreeMap<ServiceId, Holding> = BTreeMap::new();
         for (port, known) in self.known.iter().filter(|(_, known)| known.room.is_of_task) {
-            holdings.entry(known.service).or_default().insert(*port, known.room.entries());
+            let holding = holdings.entry(known.service).or_default();
+            let entries = known.room.entries();
+            holding.before = holding.before + entries;
+
+            if let Some(claim) = claims.first.get(port) {
+                holding.used = holding.used + claim.room.entries().at_most(entries);
+            } else {
+                holding.left.insert(*port);
+            }
         }
         holdings
     }
 
-    /// Reduces all claims of the node to what fits. `kept` is only for those services' tasks.
+    /// Reduces all claims of the node to what fits. Only some of them may use `kept`.
     pub(super) fn fit(&self, claims: &mut Claims, kept: &Shares) -> Excess {
         let mut excess = Excess::default();
         let wanted = claims.first.values().map(|claim| claim.room.entries());
-        if !self.capacity.holds(wanted.chain(kept.values().copied()).sum()) {
+        if !self.capacity.holds(wanted.chain(kept.values().map(|share| share.entries)).sum()) {
             self.fit_ports(claims, kept, &mut excess);
             self.fit_pairs(claims, kept, &mut excess);
         }
@@ -195,12 +203,13 @@ impl Room<'_> {
         for mut group in groups {
             group.retain(|request| request.wanted != request.held);
             let needed = group.iter().map(|request| request.wanted.without(request.held)).sum();
-            let Some(first) = group.first() else { continue };
+            if group.is_empty() {
+                continue;
+            }
 
-            let all_kept: Entries = kept.values().copied().sum();
-            let is_task = first.publishers.iter().all(|one| matches!(one, Publisher::Task(_)));
-            let share = if is_task { kept.get_mut(&first.service) } else { None };
-            let own = share.as_deref().copied().unwrap_or_default();
+            let all_kept: Entries = kept.values().map(|share| share.entries).sum();
+            let own =
+                kept.iter().map(|(service, share)| usable_part(&group, *service, share)).sum();
             let usable = (free.without(all_kept) + own).at_most(free);
 
             if let Some(lack) = Lack::of(needed, usable, free.without(usable), self.capacity) {
@@ -209,12 +218,28 @@ impl Room<'_> {
             }
 
             free = free.without(needed);
-            if let Some(share) = share {
-                *share = own.without(needed);
+            for (service, share) in &mut kept {
+                let taken = usable_part(&group, *service, share).at_most(needed);
+                share.entries = share.entries.without(taken);
             }
         }
         refused
     }
+}
+
+/// How much of the room that is kept for a service's tasks one publisher's requests may use.
+fn usable_part(requests: &[Request], service: ServiceId, share: &Share) -> Entries {
+    let is_successor = requests.first().is_some_and(|first| {
+        let is_task = first.publishers.iter().all(|one| matches!(one, Publisher::Task(_)));
+        is_task && first.service == service
+    });
+    if is_successor {
+        return share.entries;
+    }
+
+    let heirs = requests.iter().filter(|request| share.ports.contains(&request.port));
+    let needed: Entries = heirs.map(|request| request.wanted.without(request.held)).sum();
+    needed.at_most(share.entries)
 }
 
 /// Those of a port's rivals that would add entries. `first` has the first claim to the port.

@@ -218,18 +218,16 @@ fn the_room_of_an_ended_task_waits_a_while_for_its_successor() {
 
 #[test]
 fn the_room_of_an_ended_task_goes_along_with_its_ports() {
-    for network in [BRIDGE, INGRESS] {
-        let mut node = Node::new();
-        node.task(50, network, 100..107);
-        node.records.endpoints.remove(&(network, endpoint(50)));
-        node.follow();
+    let mut node = Node::new();
+    node.task(50, BRIDGE, 100..107);
+    node.service(1, 10..14, "0.0.0.0");
+    node.task(50, BRIDGE, 0..0);
 
-        node.service(1, 100..106, "0.0.0.0");
-        assert_eq!(node.answer(1, 105), Some(1));
+    node.service(2, 100..120, "0.0.0.0");
+    assert_eq!(node.named(), ["s1", "s2"], "a refused service has freed the room");
 
-        node.service(2, 10..14, "0.0.0.0");
-        assert!(node.ports.shortages()[0].to_string().contains("1 that are kept"));
-    }
+    node.service(2, 100..107, "0.0.0.0");
+    assert_eq!([10, 106].map(|port| node.answer(1, port)), [None, Some(2)]);
 }
 
 #[test]
