@@ -209,15 +209,20 @@ pub mod programs {
         crate::cases::standalone::cluster::form(n)?;
         n.c.network("--attachable voice")?;
         n.ok(&format!(
-            "docker run -d --name two -h two --network voice -p {range} ${{SERVER/80/32768}}"
+            "docker run -d --name two --network voice -p {range}/udp {} \
+             -v {}:/meshctl:ro busybox /meshctl whoami --udp 32768",
+            mounts()?,
+            n.c.lab.meshctl().display()
         ))?;
-        n.answers("client", &n.port(32768)?, "two")?;
+        let last = Dialer::outside(n.c, n.c.lab.node(NODE)?.address, 32768);
+        eventually("the container's answer", SOON, || last.request_udp())?;
         n.ok("docker rm -f two")?;
+
+        // The node cannot hold the range twice, so each gets the room of the one before.
         for mode in ["host", "ingress"] {
             let ports = "published=16384-32768,target=16384-32768,protocol=udp";
             let options = format!("--name rtp --mode global --publish mode={mode},{ports}");
             n.c.service(&options, "meshctl whoami --udp 32768")?;
-            let last = Dialer::outside(n.c, n.c.lab.node(NODE)?.address, 32768);
             eventually(&format!("an answer with mode={mode}"), SOON, || last.request_udp())?;
             n.c.meshctl("m1", "service rm rtp")?.ok()?;
         }

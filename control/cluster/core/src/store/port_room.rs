@@ -118,7 +118,11 @@ impl<'a> Room<'a> {
         let mut seen = BTreeSet::new();
         let holders = self.store.host_ports.get(&node.id).into_iter().flatten();
         for task in holders.filter_map(|id| self.store.tasks.get(id)) {
-            if self.owner != Some(Owner::Service(task.service)) && !task.spec.host_network {
+            // The tasks of a removed service are about to end, and its ports are free for others.
+            let stays = self.store.services.contains_key(&task.service);
+            let is_other = self.owner != Some(Owner::Service(task.service));
+
+            if stays && is_other && !task.spec.host_network {
                 let ports = task.host_ports.iter().copied().filter(|port| seen.insert(port.key()));
                 demand.include(&Vec::from_iter(ports), &self.store.bindings_of(task));
             }

@@ -111,9 +111,12 @@ fn published_ports_host_ports_and_containers_share_the_room() {
         spec.task.host_ports = vec![port(number)];
         spec
     };
-    bench.create_service(3, on_host(80));
+    let first = bench.create_service(3, on_host(80));
     bench.settle();
     assert_eq!(create(&bench, on_host(81)), "", "the other node has room");
     assert_ne!(create(&bench, ServiceSpec { mode: ServiceMode::Global, ..on_host(81) }), "");
     assert_ne!(create(&bench, publishing(81..82)), "");
+
+    bench.apply(Command::RemoveService { id: first }).unwrap();
+    assert_eq!(create(&bench, publishing(80..81)), "", "the task is still stopping");
 }
