@@ -338,6 +338,10 @@ async fn add(core: &Core, id: u64, member: Member, time_limit: Duration) -> Verd
             return done;
         }
     }
+    if is_removed(core) {
+        return Verdict::Again;
+    }
+
     let deadline = Instant::now() + time_limit;
     let learner = match timeout(time_limit, core.add_learner(id, member, false)).await {
         Ok(Ok(added)) => added.log_id.index,
@@ -381,11 +385,23 @@ async fn change(
     change: ChangeMembers<u64, Member>,
     time_limit: Duration,
 ) -> Verdict<u64> {
+    if is_removed(core) {
+        return Verdict::Again;
+    }
+
     match timeout(time_limit, core.change_membership(change, false)).await {
         Ok(Ok(done)) => Verdict::Done(done.log_id.index),
         Ok(Err(error)) => classify_error(error),
         Err(_) => Verdict::Again,
     }
+}
+
+/// A leader that has removed itself still leads for a moment. openraft does not expect a further
+/// change of the members from it, so that is left to the next leader.
+fn is_removed(core: &Core) -> bool {
+    let metrics = core.metrics();
+    let metrics = metrics.borrow_watched();
+    metrics.membership_config.get_node(&metrics.id).is_none()
 }
 
 fn classify_error<T>(error: RaftError<Types, ClientWriteError<Types>>) -> Verdict<T> {

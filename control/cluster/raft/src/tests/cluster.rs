@@ -236,6 +236,20 @@ async fn voters_are_removed_and_added() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_has_removed_itself_leaves_the_next_change_to_its_successor() {
+    let net = Net::group("removed", 3, 1000).await;
+    let (id, leader) = net.leader(0, TIMEOUT).await;
+    net.start(4).await;
+
+    // The second change waits for the first. The removed node then finds no leader to ask.
+    let add = tokio::time::timeout(Duration::from_secs(1), leader.add_voter(number(4), address(4)));
+    let (removed, _) = tokio::join!(biased; leader.remove_voter(number(id)), add);
+    removed.unwrap();
+
+    leader.is_initialized().await.expect("the former leader still runs");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_request_to_a_stopped_leader_is_retried_on_its_successor() {
     let net = Net::group("ended", 3, 1000).await;
     let (id, leader) = net.leader(0, TIMEOUT).await;
