@@ -214,7 +214,10 @@ impl Ports {
         self.room().reserve(&mut claims);
 
         let holdings = self.room().of_tasks(&claims);
-        let kept = self.vacated.follow(&holdings);
+        self.vacated.follow(&holdings);
+        let inherited = |service, ports: &_| self.room().inherited(&claims, service, ports);
+        let kept = self.vacated.kept(&holdings, inherited);
+
         let excess = self.room().fit(&mut claims, &kept);
         self.shortages = Shortage::all(&excess.refused, records);
         self.cuts = Arc::new(excess.cuts);

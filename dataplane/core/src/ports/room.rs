@@ -80,13 +80,32 @@ impl Room<'_> {
             let entries = known.room.entries();
             holding.before = holding.before + entries;
 
-            if let Some(claim) = claims.first.get(port) {
+            let claim = claims.first.get(port);
+            if let Some(claim) = claim {
                 holding.used = holding.used + claim.room.entries().at_most(entries);
-            } else {
+            }
+            if !claim.is_some_and(|claim| claim.room.is_of_task && claim.service == known.service) {
                 holding.left.insert(*port);
             }
         }
         holdings
+    }
+
+    /// The room that others than the tasks of `service` have with `ports`, and still claim.
+    pub(super) fn inherited(
+        &self,
+        claims: &Claims,
+        service: ServiceId,
+        ports: &BTreeSet<PortKey>,
+    ) -> Entries {
+        let held = ports.iter().filter_map(|port| {
+            let known = self.known.get(port)?;
+            let claim = claims.first.get(port)?;
+
+            let is_own = known.room.is_of_task && known.service == service;
+            (!is_own).then(|| claim.room.entries().at_most(known.room.entries()))
+        });
+        held.sum()
     }
 
     /// Reduces all claims of the node to what fits. Only some of them may use `kept`.

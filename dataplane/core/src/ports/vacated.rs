@@ -33,7 +33,7 @@ pub(super) struct Holding {
     pub(super) before: Entries,
     /// The part that is still claimed.
     pub(super) used: Entries,
-    /// The ports that nobody claims any more.
+    /// The ports that the service's tasks no longer claim.
     pub(super) left: BTreeSet<PortKey>,
 }
 
@@ -56,8 +56,8 @@ impl Vacated {
         self.0.is_empty()
     }
 
-    /// Notes which part of their room the tasks still use. Returns what is kept beyond that.
-    pub(super) fn follow(&mut self, holdings: &BTreeMap<ServiceId, Holding>) -> Shares {
+    /// Notes which part of their room the tasks still use.
+    pub(super) fn follow(&mut self, holdings: &BTreeMap<ServiceId, Holding>) {
         for (&service, Holding { before, used, left }) in holdings {
             self.0.retain(|peak| peak.service != service || !before.holds(peak.entries));
             if !used.holds(*before) {
@@ -65,12 +65,22 @@ impl Vacated {
                 self.0.push(Peak { service, entries: *before, left, since: None });
             }
         }
+    }
 
+    /// The room that is kept beyond what is in use. `inherited` tells how much others use with the
+    /// ports that a service's tasks have left.
+    pub(super) fn kept(
+        &self,
+        holdings: &BTreeMap<ServiceId, Holding>,
+        inherited: impl Fn(ServiceId, &BTreeSet<PortKey>) -> Entries,
+    ) -> Shares {
         let mut kept = Shares::new();
         for peak in &self.0 {
             let used = holdings.get(&peak.service).map_or(Entries::NONE, |holding| holding.used);
+            let vacant = peak.entries.without(used + inherited(peak.service, &peak.left));
+
             let share = kept.entry(peak.service).or_default();
-            share.entries = share.entries.at_least(peak.entries.without(used));
+            share.entries = share.entries.at_least(vacant);
             share.ports.extend(peak.left.iter());
         }
         kept

@@ -228,6 +228,22 @@ fn the_room_of_an_ended_task_goes_along_with_its_ports() {
 
     node.service(2, 100..107, "0.0.0.0");
     assert_eq!([10, 106].map(|port| node.answer(1, port)), [None, Some(2)]);
+
+    node.service(3, 20..23, "0.0.0.0");
+    assert_eq!(node.answer(1, 22), Some(3), "the room is kept although it is in use");
+}
+
+#[test]
+fn only_the_ports_that_nobody_takes_over_keep_their_room() {
+    let mut node = Node::new();
+    node.task(50, BRIDGE, 100..107);
+    node.service(1, 100..104, "0.0.0.0");
+    node.task(50, BRIDGE, 0..0);
+
+    node.service(2, 20..23, "0.0.0.0");
+    node.service(3, 30..31, "0.0.0.0");
+    assert_eq!([103, 22, 30].map(|port| node.answer(1, port)), [Some(1), Some(2), None]);
+    assert!(node.ports.shortages()[0].to_string().contains("3 that are kept"));
 }
 
 #[test]
