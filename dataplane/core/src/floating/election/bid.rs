@@ -1,8 +1,11 @@
 //! What the nodes of an election tell each other.
 
-use std::net::IpAddr;
+use std::{cmp::Ordering, net::IpAddr};
 
 use mesh_types::{Mac, NodeNumber, Revision, ServiceId, egress::OUTGOING_ONLY, record::NO_SERVICE};
+
+/// An obstructed node adds this to its load, so that release 0.4 too prefers the other nodes.
+pub(super) const OBSTRUCTED_LOAD: u8 = 192;
 
 /// Why a node would serve an address badly. Each field outweighs all that follow it, so a handicap
 /// that all nodes share decides nothing.
@@ -40,7 +43,7 @@ pub enum Standing {
 }
 
 /// How well a node suits an address. Less is better.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cost {
     /// Why the node should hold the address only if no better one can.
     pub handicaps: Handicaps,
@@ -48,6 +51,26 @@ pub struct Cost {
     pub standing: Standing,
     /// How many other addresses the node has, or is about to win. An obstructed node counts more.
     pub load: u8,
+}
+
+impl Cost {
+    pub(super) fn is_obstructed(self) -> bool {
+        self.load >= OBSTRUCTED_LOAD
+    }
+}
+
+/// An obstruction outweighs the standing, since clients need no quorum to be served.
+impl Ord for Cost {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let rank = |cost: &Self| (cost.handicaps, cost.is_obstructed(), cost.standing, cost.load);
+        rank(self).cmp(&rank(other))
+    }
+}
+
+impl PartialOrd for Cost {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 /// The service that has an address, by one node's records.

@@ -7,6 +7,7 @@ use mesh_types::{Mac, NodeNumber, record::wide};
 
 use super::{
     Bid, Cost, DefaultRoute, Handicaps, Heard, Lease, Members, Message, Role, Site, Standing,
+    bid::OBSTRUCTED_LOAD,
     hold::Hold,
     inquiry::Inquiry,
     segment::{self, Segment},
@@ -40,8 +41,6 @@ const PAUSE: Duration = Duration::from_secs(2);
 const FOREIGN_AFTER: Duration = Duration::from_secs(5);
 /// How long a node's handicaps must be unchanged before it takes addresses merely to spread them.
 const SETTLE: Duration = Duration::from_secs(10);
-/// An obstructed node adds this to its load, so that release 0.4 too prefers the other nodes.
-const OBSTRUCTED_LOAD: u8 = 192;
 
 #[derive(Debug)]
 enum State {
@@ -645,7 +644,7 @@ impl Entry {
             return None;
         }
 
-        let relieves = cost.load >= OBSTRUCTED_LOAD && !self.is_obstructed;
+        let relieves = cost.is_obstructed() && !self.is_obstructed;
         if self.is_sticky && own.handicaps == handicaps && !relieves {
             return None;
         }

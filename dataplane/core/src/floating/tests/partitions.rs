@@ -121,6 +121,24 @@ fn a_holder_that_loses_its_quorum_keeps_its_address() {
 }
 
 #[test]
+fn a_node_without_a_quorum_relieves_an_obstructed_holder() {
+    let mut link = settled_with(0, 1, false);
+    let holder = link.holder();
+
+    let standbys = Vec::from_iter(NODES.into_iter().filter(|node| *node != holder));
+    for (at, &node) in standbys.iter().enumerate() {
+        link.suspect_at(node, standbys[(at + 1) % standbys.len()]);
+        link.change(node, |host| host.is_unmanaged = true);
+    }
+    link.run(4000);
+    assert_eq!(link.holder(), holder);
+
+    link.change(holder, |host| host.is_obstructed = true);
+    link.run(4000);
+    assert_ne!(link.holder(), holder);
+}
+
+#[test]
 fn the_tasks_with_a_quorum_soon_get_their_replies_again() {
     const STEP_MS: u64 = 50;
 
