@@ -17,7 +17,7 @@ use openraft::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::{
     config::Timed,
@@ -389,11 +389,22 @@ async fn change(
         return Verdict::Again;
     }
 
-    match timeout(time_limit, core.change_membership(change, false)).await {
-        Ok(Ok(done)) => Verdict::Done(done.log_id.index),
-        Ok(Err(error)) => classify_error(error),
-        Err(_) => Verdict::Again,
-    }
+    let deadline = Instant::now() + time_limit;
+    let index = match timeout_at(deadline, core.change_membership(change, false)).await {
+        Ok(Ok(done)) => done.log_id.index,
+        Ok(Err(error)) => return classify_error(error),
+        Err(_) => return Verdict::Again,
+    };
+
+    // The next change reads the members from the metrics, which openraft may update after it has
+    // answered. The change is committed whether or not this wait succeeds.
+    let mut metrics = core.metrics();
+    let is_shown = metrics.wait_until(|current| {
+        current.membership_config.log_id().is_some_and(|id| id.index >= index)
+    });
+    let _ = timeout_at(deadline, is_shown).await;
+
+    Verdict::Done(index)
 }
 
 /// A leader that has removed itself still leads for a moment. openraft does not expect a further
