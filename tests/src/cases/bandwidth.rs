@@ -308,7 +308,14 @@ fn a_job_fails_if_its_delayed_data_is_cut_off(c: &Cluster) -> Result<()> {
 
     // The rest fits into the job's socket, so its program has exited by then.
     stream.read_exact(&mut vec![0; 260_000])?;
+    let mut rest = vec![0; 40_000];
+    let has_all_arrived = stream.peek(&mut rest)? == rest.len();
     drop(stream);
+
+    // In one run of twenty, a retransmission completes the whole stream at once.
+    if has_all_arrived {
+        return check_job_end(c, "complete", "");
+    }
     check_job_end(c, "failed", "behind its bandwidth limit")
 }
 
