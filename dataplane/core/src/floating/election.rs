@@ -136,7 +136,7 @@ impl Election {
                 Entry::new(now, address, site, *lease, is_assigned(address, site.link))
             });
             entry.follow(site, *lease, *route);
-            entry.is_obstructed = *is_obstructed;
+            entry.seems_obstructed = *is_obstructed;
 
             let new_segment = || Segment::new(now, address.is_ipv6());
             self.segments.entry(entry.segment()).or_insert_with(new_segment).router.follow(*route);
@@ -335,7 +335,7 @@ impl Election {
                 // Release 0.4 does not bid this, so on a LAN without a router it would always win.
                 let no_route = lacks_route && (has_had_route || !segment.has_old_nodes(now));
 
-                entry.standing = standing;
+                entry.set_standing(now, standing);
                 entry.is_deaf = alone && segment.router.is_lost();
                 entry.is_out_of_touch = now >= self.in_touch_until;
                 entry.set_handicaps(now, Handicaps { alone, no_route, behind, ..entry.given });

@@ -10,6 +10,7 @@ use super::{
     bid::OBSTRUCTED_LOAD,
     hold::Hold,
     inquiry::Inquiry,
+    partition::AFTERMATH,
     segment::{self, Segment},
     timing::{BEAT, LONG_SILENCE, SILENCE, STRAY_AFTER, next_beat},
 };
@@ -109,11 +110,11 @@ pub(super) struct Entry {
     pub(super) site: Site,
     /// The handicaps that the caller knows.
     pub(super) given: Handicaps,
-    pub(super) standing: Standing,
+    /// Whether the caller finds the node obstructed.
+    pub(super) seems_obstructed: bool,
     pub(super) has_heard: bool,
     pub(super) route: DefaultRoute,
     pub(super) has_had_route: bool,
-    pub(super) is_obstructed: bool,
     /// Whether a move would end connections, which no better spread is worth.
     pub(super) is_sticky: bool,
     /// Whether the node hears neither another node nor its router.
@@ -124,6 +125,10 @@ pub(super) struct Entry {
     lease: Lease,
     newer: Option<NewerLease>,
     handicaps: Handicaps,
+    standing: Standing,
+    /// Until when an obstruction that has ended still counts for a node without a quorum.
+    obstructed_until: Duration,
+    is_obstructed: bool,
     settled_at: Duration,
     state: State,
     /// When this node announced the address, unless another host has done so since.
@@ -176,18 +181,20 @@ impl Entry {
             address,
             site: site.clone(),
             given: Handicaps::default(),
-            standing: Standing::Sound,
+            seems_obstructed: false,
             has_heard: false,
             is_deaf: false,
             is_out_of_touch: false,
             route: DefaultRoute::Missing,
             has_had_route: false,
-            is_obstructed: false,
             is_sticky: false,
             due: now + stagger(address, site.mac),
             lease,
             newer: None,
             handicaps: Handicaps::default(),
+            standing: Standing::Sound,
+            obstructed_until: Duration::ZERO,
+            is_obstructed: false,
             settled_at: now + SETTLE,
             state,
             drew_clients_at: None,
@@ -235,6 +242,18 @@ impl Entry {
             self.settled_at = now + SETTLE;
             self.join(now);
         }
+    }
+
+    /// A partition between an address's tasks obstructs the holders of both sides. The one without
+    /// a quorum must not win merely because it is the first to notice the repair.
+    pub(super) fn set_standing(&mut self, now: Duration, standing: Standing) {
+        if self.seems_obstructed {
+            self.obstructed_until = now + AFTERMATH;
+        }
+
+        let is_prolonged = standing != Standing::Sound && now < self.obstructed_until;
+        self.is_obstructed = self.seems_obstructed || is_prolonged;
+        self.standing = standing;
     }
 
     pub(super) fn owner_node(&self) -> Option<NodeNumber> {

@@ -30,7 +30,7 @@ const REMIND_RARELY_MAX: Duration = Duration::from_secs(600);
 const FLAP: Duration = Duration::from_secs(60);
 /// A node's standing improves only after this time. At a repair its probes may be answered before
 /// it hears the other holder, and one reminder would already end that holder's connections.
-const AFTERMATH: Duration = Duration::from_secs(2);
+pub(super) const AFTERMATH: Duration = Duration::from_secs(2);
 
 /// The nodes that answer no probes.
 #[derive(Debug, Default)]

@@ -109,6 +109,33 @@ fn a_repair_moves_no_outgoing_address_from_the_side_that_has_the_router() {
 }
 
 #[test]
+fn the_side_that_notices_the_repair_first_gains_nothing() {
+    let (cut, rest) = NODES.split_at(2);
+    let obstruct = |link: &mut Link, nodes: &[u8], is_obstructed| {
+        for &node in nodes {
+            link.change(node, |host| host.is_obstructed = is_obstructed);
+        }
+    };
+
+    for seed in 0..6 {
+        let mut link = settled(seed);
+        part(&mut link, cut, cut, |link, ms| _ = link.run(ms));
+        // Each side misses the tasks of the other.
+        obstruct(&mut link, &NODES, true);
+        link.run(12_000);
+
+        let moves = link.moves;
+        repair(&mut link);
+        obstruct(&mut link, cut, false);
+        link.run(1000);
+
+        obstruct(&mut link, rest, false);
+        assert_eq!(link.moves, moves, "seed {seed}: the router has {:?}", link.router);
+        assert_stays_at(&mut link, rest, seed);
+    }
+}
+
+#[test]
 fn a_holder_that_loses_its_quorum_keeps_its_address() {
     for is_outgoing in [false, true] {
         let mut link = settled_with(0, 1, is_outgoing);
