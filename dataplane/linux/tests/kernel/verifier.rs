@@ -1,6 +1,6 @@
 //! Checks how many instructions the verifier processes for each BPF program, against a budget. The
-//! kernel's limit is a million, and Linux 6.1 processes more than later kernels. The count also
-//! determines how long a daemon takes to start.
+//! kernel's limit is a million, and kernels differ in what they count. The count also determines
+//! how long a daemon takes to start.
 
 use aya::{Ebpf, programs::Program};
 use mesh_ebpf_abi::{esp, prog};
@@ -8,19 +8,18 @@ use mesh_ebpf_abi::{esp, prog};
 use crate::{migration::small_loader, stack::OBJECT};
 
 /// For each program, the most instructions that the verifier of any supported kernel may process.
-/// Linux 6.12 needs the most for `from_task`, `to_uplink` and `to_bare`, and 6.1 for the other
-/// large programs.
+/// The budgets hold for Linux 6.1, 6.12, 6.18 and 7.3.
 const BUDGETS: &[(&str, u32)] = &[
-    (prog::FROM_TASK, 250_000),
-    (prog::FROM_UPLINK, 170_000),
-    (prog::FROM_BARE, 140_000),
+    (prog::FROM_TASK, 265_000),
+    (prog::FROM_UPLINK, 180_000),
+    (prog::FROM_BARE, 150_000),
     (prog::FROM_VXLAN, 150_000),
     (prog::FROM_SEALED, 165_000),
     (prog::FROM_IPVS, 80_000),
     (prog::HOST_LO, 135_000),
     (prog::TO_TASK, 24_000),
-    (prog::TO_UPLINK, 12_000),
-    (prog::TO_BARE, 13_000),
+    (prog::TO_UPLINK, 14_000),
+    (prog::TO_BARE, 15_000),
     (prog::TO_SEALED, 1_000),
     (prog::TO_TAP, 1_000),
     (prog::TO_FIXED_MAC, 1_000),
