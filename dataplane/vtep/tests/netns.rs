@@ -71,8 +71,8 @@ fn packets_pass_both_ways() {
         for suite in [Suite::Aes256Gcm, Suite::Chacha20Poly1305] {
             let testbed = Testbed::new(family);
             testbed.install(1, suite);
-            testbed.ping(0, &["-c", "3", "-i", "0.01", "-W", "2"]);
-            testbed.ping(1, &["-c", "3", "-i", "0.01", "-W", "2", "-s", "1300", "-M", "do"]);
+            testbed.ping(0, 3, &["-W", "2"]);
+            testbed.ping(1, 3, &["-W", "2", "-s", "1300", "-M", "do"]);
             let bits = testbed.iperf(&["-t", "1"]);
             println!("{family:?} {suite}: {:.2} Gbit/s", bits / 1e9);
             assert!(bits > 1e6, "{bits} bit/s");
@@ -90,7 +90,7 @@ fn ipv6_is_segmented_and_coalesced() {
     testbed.use_inner_ipv6();
     // This ping exceeds the TAP's MTU, so the request and the reply cross the tunnel as IPv6
     // fragments.
-    testbed.ping(0, &["-c", "1", "-W", "2", "-s", "5000"]);
+    testbed.ping(0, 1, &["-W", "2", "-s", "5000"]);
     testbed.iperf(&["-n", "20M"]);
     let packets: u64 = testbed.nodes[1].vtep.stats().peers.values().map(|it| it.rx_packets).sum();
     for (node, counter) in [(0, "tx_packets"), (1, "rx_packets")] {
@@ -119,7 +119,7 @@ fn oversized_packets_cross_a_path_with_a_low_mtu() {
             testbed.sh(node, "ip link set mesh-vtep mtu 65500");
         }
         let ping = |size: usize| {
-            testbed.ping(0, &["-c", "1", "-W", "2", "-M", "do", "-s", &(size - 28).to_string()]);
+            testbed.ping(0, 1, &["-W", "2", "-M", "do", "-s", &(size - 28).to_string()]);
         };
         let reassembled = |testbed: &Testbed| {
             let counters = testbed.sh(1, "nstat -asz IpReasmOKs Ip6ReasmOKs");
@@ -230,10 +230,10 @@ fn a_hung_process_is_replaced() {
 
     testbed.install(2, Suite::Aes256Gcm);
     assert_ne!(testbed.pid(1), before);
-    testbed.ping(0, &["-c", "3", "-i", "0.01", "-W", "2"]);
+    testbed.ping(0, 3, &["-W", "2"]);
     // It is also replaced if nothing is installed.
     testbed.signal(1, "-STOP");
-    testbed.ping(0, &["-c", "1", "-W", "20"]);
+    testbed.ping(0, 1, &["-W", "20"]);
 }
 
 /// Such a change travels without the tables, and a daemon that starts later must find it too.
@@ -248,7 +248,7 @@ fn endpoints_change_alone() {
     testbed.reopen(0, std::env::current_exe().unwrap());
     assert_eq!(testbed.nodes[0].vtep.tables(), Some(without_peer));
     testbed.nodes[0].vtep.install(&whole).unwrap();
-    testbed.ping(0, &["-c", "1", "-W", "5"]);
+    testbed.ping(0, 1, &["-W", "5"]);
     assert_eq!(testbed.pid(0), pid);
 }
 
@@ -286,8 +286,8 @@ fn an_unreachable_process_is_replaced() {
     assert_ne!(testbed.pid(1), before);
     testbed.address(1);
     testbed.install(2, Suite::Aes256Gcm);
-    testbed.ping(0, &["-c", "20", "-i", "0.01", "-W", "2"]);
-    testbed.ping(1, &["-c", "20", "-i", "0.01", "-W", "2"]);
+    testbed.ping(0, 20, &["-W", "2"]);
+    testbed.ping(1, 20, &["-W", "2"]);
 }
 
 fn rotation_loses_nothing() {
@@ -331,7 +331,7 @@ fn numbers_end() {
     let drops: Vec<_> = from.drops.into_iter().filter(|(_, count)| *count > 0).collect();
     assert!(drops.iter().all(exhausted) && lost == 200 - encrypted, "{lost} lost: {drops:?}");
     testbed.install(2, Suite::Aes256Gcm);
-    testbed.ping(0, &["-c", "20", "-i", "0.01", "-W", "2"]);
+    testbed.ping(0, 20, &["-W", "2"]);
 }
 
 /// The link's FIFO could hold seconds of packets. A ping outside the tunnel shows how much it does.

@@ -102,7 +102,7 @@ pub(crate) fn flows_spread_over_proven_ports() {
         assert!(ports.iter().all(|port| port.packets > 0), "{ports:?}");
         assert!(counted(&testbed).iter().all(|packets| *packets > 1));
         // These ports receive nothing, so a peer that followed one of them would not be heard.
-        testbed.ping(1, &["-c", "1", "-W", "5"]);
+        testbed.ping(1, 1, &["-W", "5"]);
         testbed.iperf(&["-P", "8", "-n", "20M"]);
         assert_eq!(testbed.nodes[1].vtep.stats().peers[&number(0)].replay_drops, 0);
 
@@ -128,7 +128,7 @@ pub(crate) fn ecn_and_dscp_cross_the_tunnel() {
         // Returns the outer packets with the DSCP, and the inner ones with a congestion mark.
         let send = || {
             filter(&testbed, &congest);
-            testbed.ping(0, &["-c", "1", "-W", "5", "-Q", "0xba"]);
+            testbed.ping(0, 1, &["-W", "5", "-Q", "0xba"]);
             counted(&testbed)
         };
         assert_eq!(send(), [0, 0], "an older peer would lose the mark");

@@ -279,12 +279,18 @@ impl Testbed {
         command
     }
 
-    pub(crate) fn ping(&self, from: usize, args: &[&str]) {
-        let output =
-            self.inside(from, "ping").args(args).arg(inner(self.inner, 1 - from)).output().unwrap();
-        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-        let stats = [0, 1].map(|node| self.nodes[node].vtep.stats());
-        assert!(printed.contains(" 0% packet loss"), "{printed}\n{stats:#?}");
+    /// Asserts that `count` echoes are answered. Each has a `ping` of its own, because after its
+    /// first reply that program ignores `-W` and waits only two round trips for the last one.
+    pub(crate) fn ping(&self, from: usize, count: usize, args: &[&str]) {
+        let mut ping = self.inside(from, "ping");
+        ping.args(["-c", "1"]).args(args).arg(inner(self.inner, 1 - from));
+
+        for _ in 0..count {
+            let output = ping.output().unwrap();
+            let printed = String::from_utf8_lossy(&output.stdout);
+            let stats = [0, 1].map(|node| self.nodes[node].vtep.stats());
+            assert!(printed.contains(" 0% packet loss"), "{printed}\n{stats:#?}");
+        }
     }
 
     pub(crate) fn ping_in_background(&self, from: usize, args: &[&str]) -> Pings {
