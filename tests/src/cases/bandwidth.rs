@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use mesh_lab::{DaemonSignal, Lab};
 use serde_json::{Value, json};
 
@@ -304,19 +304,24 @@ fn a_dead_peer_fails_no_job(c: &Cluster) -> Result<()> {
 }
 
 fn a_job_fails_if_its_delayed_data_is_cut_off(c: &Cluster) -> Result<()> {
-    let mut stream = connect_job(c, 7102, "head -c 300000 /dev/zero")?;
+    // In one attempt of twenty, a retransmission completes the whole stream at once.
+    for port in 7110..7114 {
+        let mut stream = connect_job(c, port, "head -c 300000 /dev/zero")?;
 
-    // The rest fits into the job's socket, so its program has exited by then.
-    stream.read_exact(&mut vec![0; 260_000])?;
-    let mut rest = vec![0; 40_000];
-    let has_all_arrived = stream.peek(&mut rest)? == rest.len();
-    drop(stream);
+        // The rest fits into the job's socket, so its program has exited by then.
+        stream.read_exact(&mut vec![0; 260_000])?;
+        let mut rest = vec![0; 40_000];
+        let has_all_arrived = stream.peek(&mut rest)? == rest.len();
+        drop(stream);
 
-    // In one run of twenty, a retransmission completes the whole stream at once.
-    if has_all_arrived {
-        return check_job_end(c, "complete", "");
+        if !has_all_arrived {
+            return check_job_end(c, "failed", "behind its bandwidth limit");
+        }
+
+        check_job_end(c, "complete", "")?;
+        c.meshctl("m1", "service rm job")?.ok()?;
     }
-    check_job_end(c, "failed", "behind its bandwidth limit")
+    bail!("the limit has delayed no data in any attempt")
 }
 
 fn a_task_that_sends_its_last_data_is_not_checked_or_called(c: &Cluster) -> Result<()> {
