@@ -31,7 +31,7 @@ group!("outgoing": the_first_and_the_last_packet_have_the_address,
     old_tasks_keep_their_source_until_they_are_replaced, an_update_waits_for_a_stopped_holder,
     the_address_leaves_a_drained_or_half_dead_holder,
     of_two_nodes_the_one_that_can_send_has_the_address, the_side_with_the_quorum_keeps_the_router,
-    a_crash_fails_over_without_a_quorum);
+    a_replaced_task_keeps_its_connections_after_the_repair, a_crash_fails_over_without_a_quorum);
 
 const PARTNER: [IpAddr; 2] = [IpAddr::V4(CLIENT), IpAddr::V6(CLIENT6)];
 const FLOATING: [IpAddr; 2] = [IpAddr::V4(FIRST), IpAddr::V6(FIRST6)];
@@ -387,19 +387,37 @@ fn of_two_nodes_the_one_that_can_send_has_the_address(c: &Cluster) -> Result<()>
     firewall.has_counted("others", 0)
 }
 
-/// Each side of the partition has a holder, and the router hears both.
 fn the_side_with_the_quorum_keeps_the_router(c: &Cluster) -> Result<()> {
+    let _router = patient_router(c)?;
+    let firewall = start(c, "--mode global")?;
+    wait_sources(&dialers(c, "billing", "w3")?, FLOATING)?;
+
+    check_partition(c)?;
+    firewall.has_counted("others", 0)
+}
+
+/// The holder without a quorum reaches every task that it knows of, and the other one does not.
+fn a_replaced_task_keeps_its_connections_after_the_repair(c: &Cluster) -> Result<()> {
+    let _router = patient_router(c)?;
+    meshctl(c, "node update --availability pause w3")?;
+    let firewall = start(c, "--constraint node.hostname!=m1 --constraint node.hostname!=w2")?;
+    meshctl(c, "node update --availability active w3")?;
+    wait_sources(&dialers(c, "billing", "w1")?, FLOATING)?;
+
+    check_partition(c)?;
+    firewall.has_counted("others", 0)
+}
+
+/// Parts w1 and w2 from the quorum, so that each side has a holder and the router hears both.
+/// Checks that the connections of the task on w3 last, also across the repair.
+fn check_partition(c: &Cluster) -> Result<()> {
     // Each holder would remind the router three times.
     const WATCH: Duration = Duration::from_secs(10);
 
-    let _router = patient_router(c)?;
-    let firewall = start(c, "--mode global")?;
-    let billing = dialers(c, "billing", "w3")?;
-    wait_sources(&billing, FLOATING)?;
-
     let sides = [["m1", "w3"], ["w1", "w2"]].map(|side| side.map(String::from).to_vec());
     c.lab.partition(&sides, false)?;
-    let settled = eventually("connections that last", SOON + WATCH, || {
+    let settled = eventually("connections that last", 2 * SOON + WATCH, || {
+        let billing = dialers(c, "billing", "w3")?;
         let holders = holders(c, &nodes(c), FIRST.into())?;
         ensure!(holders.len() == 2, "{holders:?} have it");
 
@@ -416,8 +434,7 @@ fn the_side_with_the_quorum_keeps_the_router(c: &Cluster) -> Result<()> {
     repaired?;
 
     ensure!(holder(c, FIRST)? == "m1", "the side without the quorum has kept the address");
-    wait_sources(&dialers(c, "billing", "w3")?, FLOATING)?;
-    firewall.has_counted("others", 0)
+    wait_sources(&dialers(c, "billing", "w3")?, FLOATING).map(drop)
 }
 
 fn keep_busy(connections: &[Connection], duration: Duration) -> Result<()> {

@@ -123,13 +123,16 @@ impl Fitness {
         self.senders.contains_key(&address)
     }
 
-    /// Notes for which outgoing addresses this node misses a sender.
+    /// Notes for which outgoing addresses this node misses a sender. A lost node does not count:
+    /// its tasks have been replaced, yet they stay in the records for a day.
     pub(super) fn note_gaps(&mut self, now: Duration, records: &RecordSet, paths: &DataPaths) {
         let is_encrypted = records.ingress().is_some_and(|ingress| ingress.encrypted);
+        let is_lost = |node| records.nodes.get(node).is_some_and(|node| node.lost);
         let mut before = std::mem::take(&mut self.gaps);
 
         for (address, nodes) in &self.senders {
-            let is_open = nodes.iter().any(|node| is_missed(paths, is_encrypted, node));
+            let mut alive = nodes.iter().filter(|node| !is_lost(node));
+            let is_open = alive.any(|node| is_missed(paths, is_encrypted, node));
             let gap = match before.remove(address) {
                 Some(gap) if is_open && gap.ended.is_none() => gap,
                 _ if is_open => Gap { since: now, ended: None },
