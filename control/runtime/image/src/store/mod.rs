@@ -85,7 +85,7 @@ struct Snapshot {
 #[derive(Debug, Error)]
 pub enum StoreError {
     /// A file system operation failed.
-    #[error("cannot {action} {path}: {source}")]
+    #[error("cannot {action} {path}: {source}{}", advice(.source))]
     Io {
         /// The operation.
         action: &'static str,
@@ -127,6 +127,16 @@ pub enum StoreError {
     /// The image cannot be removed.
     #[error(transparent)]
     Remove(#[from] RemoveError),
+}
+
+/// Any write may be the first to fail, since two layers are unpacked at a time.
+fn advice(error: &io::Error) -> &'static str {
+    if error.kind() == io::ErrorKind::StorageFull {
+        "; the disk is almost full: remove unused images (`docker image prune --all`), or give it \
+         more space"
+    } else {
+        ""
+    }
 }
 
 impl Store {
