@@ -282,7 +282,14 @@ impl<'a> Traffic<'a> {
     fn report(&self) -> Report {
         let verdicts = self.paths.iter().cloned().zip(self.settle()).collect();
         let log = self.log.lock();
-        Report { verdicts, round: log.round.clone(), moved: log.moved, starved: log.starved }
+
+        Report {
+            verdicts,
+            histories: log.histories.clone(),
+            round: log.round.clone(),
+            moved: log.moved,
+            starved: log.starved,
+        }
     }
 
     /// Waits until no verdict is pending. It gives up if new outages keep coming.

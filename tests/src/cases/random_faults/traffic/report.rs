@@ -4,12 +4,14 @@ use std::{collections::BTreeMap, fmt, ops::Range, time::Duration};
 
 use super::{
     paths::Path,
-    verdict::{Round, Verdict},
+    verdict::{Event, History, Round, Verdict},
 };
 
 /// The verdict on each path. If one is broken, the text also has all that `status` has shown.
 pub(crate) struct Report {
     pub(super) verdicts: Vec<(Path, Verdict)>,
+    /// One for each verdict.
+    pub(super) histories: Vec<History>,
     pub(super) round: Round,
     pub(super) moved: Option<Duration>,
     /// How far the clients' clock has fallen behind.
@@ -42,6 +44,20 @@ impl Report {
     }
 }
 
+/// The nodes that have answered in turn, each with its first and last answer.
+fn backends(history: &History) -> String {
+    let answers = Vec::from_iter(history.iter().filter_map(|(at, event)| match event {
+        Event::Answered { node, .. } => Some((*at, node)),
+        _ => None,
+    }));
+
+    let turns = answers.chunk_by(|(_, earlier), (_, later)| earlier == later).filter_map(|turn| {
+        let ((first, node), (last, _)) = turn.first().zip(turn.last())?;
+        Some(format!("{node} {first:.1?}..{last:.1?}"))
+    });
+    Vec::from_iter(turns).join(", ")
+}
+
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let excused = self.verdicts.iter().filter(|(_, verdict)| *verdict == Verdict::Excused);
@@ -58,9 +74,9 @@ impl fmt::Display for Report {
             return Ok(());
         }
 
-        for (path, verdict) in &self.verdicts {
+        for ((path, verdict), history) in self.verdicts.iter().zip(&self.histories) {
             match verdict {
-                Verdict::Served | Verdict::Excused => {}
+                Verdict::Served | Verdict::Excused => continue,
                 Verdict::Pending => writeln!(f, "        UNSETTLED {path}")?,
                 Verdict::Lossy(from, to) => {
                     writeln!(f, "        LOSSY {from:.1?}..{to:.1?} {path}")?;
@@ -69,6 +85,10 @@ impl fmt::Display for Report {
                     writeln!(f, "        SILENT {from:.1?}..{to:.1?} {path}")?
                 }
                 Verdict::Wrong(at, what) => writeln!(f, "        WRONG {at:.1?} {path}: {what}")?,
+            }
+
+            if path.from.subject.is_sticky {
+                writeln!(f, "          answered by {}", backends(history))?;
             }
         }
         for (line, span) in self.timeline() {
