@@ -295,6 +295,12 @@ impl Bpf {
         self.migration.is_some()
     }
 
+    /// The pins of `FLOWS` and `FLOWS_NEW` from which flows migrate.
+    pub(crate) fn earlier_flow_tables(&self) -> Option<[&Path; 2]> {
+        let [(_, established), (_, new), _] = self.migration.as_ref()?.source.pins();
+        Some([established, new])
+    }
+
     /// Tells a running flow migration that no hook runs an earlier daemon's BPF program any more,
     /// so that it can proceed.
     pub(crate) fn note_hooks_replaced(&mut self) {

@@ -226,7 +226,7 @@ impl Engine {
         let node_netns =
             Netns::current().map_err(failed("cannot open the node's network namespace"))?;
         let ports = HostPorts::open(&bpf, &config.pin_dir)?;
-        let sweeper = Sweeper::open(&config.pin_dir);
+        let sweeper = Sweeper::open(&config.pin_dir, bpf.earlier_flow_tables());
         let sweeper = sweeper.map_err(failed("cannot open the flow tables"))?;
 
         Ok(Self {

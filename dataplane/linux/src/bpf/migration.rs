@@ -229,7 +229,10 @@ impl Migration {
     }
 
     fn copy_part(&mut self, mut table: Table, mut cursor: Cursor) -> io::Result<Stage> {
-        let budget = (self.source.capacity / STEPS).clamp(1, STEP_MAX) as usize;
+        // The LRU table fills with ended flows, and may be far larger than the other.
+        let (_, _, capacity) = bpf_sys::map_info(self.old.get(table).as_fd())?;
+        let budget = (capacity.max(self.source.capacity) / STEPS).clamp(1, STEP_MAX) as usize;
+
         let (now_ns, mut copied) = (monotonic_ns(), 0);
         while copied < budget {
             let (entries, next) = self.old.get(table).batch(&cursor)?;

@@ -21,7 +21,12 @@ impl Engine {
 
     /// Advances the migration from an earlier release's flow tables by one step, if one is running.
     pub(super) fn migrate(&mut self, report: &mut Report) {
-        match self.bpf.migrate() {
+        let migrated = self.bpf.migrate();
+        if !self.is_migrating() {
+            self.sweeper.tables.end_migration();
+        }
+
+        match migrated {
             Ok(false) => {}
             Ok(true) => {
                 report.applied.push("migrate the flow tables".to_owned());

@@ -109,17 +109,17 @@ impl Engine {
             sweep.ranges = self.masqueraded_ranges();
             sweep.sources = self.outgoing_sources(desired);
         }
-        if !self.is_migrating() && mem::take(&mut self.sweeper.owners_changed) {
+        if mem::take(&mut self.sweeper.owners_changed) {
             sweep.owners = Some(Owners::new(desired, self.live_nodes(), monotonic_ns()));
             self.sweeper.leases.begin_sweep();
         }
-        self.sweeper.of_tables.start(&self.node_netns, sweep);
+        self.sweeper.of_tables.start(&self.node_netns, &self.sweeper.tables, sweep);
     }
 
     fn sweep_addresses(&mut self) {
         let ended = self.sweeper.ended.begin_sweep();
         let sweep = Sweep { ended, ..Sweep::default() };
-        self.sweeper.of_addresses.start(&self.node_netns, sweep);
+        self.sweeper.of_addresses.start(&self.node_netns, &self.sweeper.tables, sweep);
     }
 
     /// Notes the floating addresses with UDP ports, once a round has applied the records.

@@ -8,6 +8,7 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     path::Path,
+    ptr,
     sync::Arc,
 };
 
@@ -71,6 +72,7 @@ impl Owners {
 
     /// Whether a client's flow leads where its port no longer does, or replies through a lost node.
     fn is_misled(&self, key: &FlowKey, Flow { base: value, started_ns, .. }: &Flow) -> bool {
+        // A flow that begins during a migration has no start. At worst it is balanced once more.
         if *started_ns > self.now_ns {
             return false;
         }
@@ -107,19 +109,59 @@ fn endpoints_of(service: &Service, desired: &Desired) -> BTreeSet<u64> {
     endpoints
 }
 
-/// `FLOWS` and `FLOWS_NEW`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Table {
+    New,
+    Established,
+}
+
+/// One version of `FLOWS` and `FLOWS_NEW`.
 #[derive(Debug)]
-pub(crate) struct FlowTables {
+struct Version {
     established: RawMap,
     new: RawMap,
 }
 
+impl Version {
+    fn open([established, new]: [&Path; 2]) -> io::Result<Arc<Self>> {
+        Ok(Arc::new(Self { established: RawMap::open(established)?, new: RawMap::open(new)? }))
+    }
+
+    fn table(&self, table: Table) -> &RawMap {
+        match table {
+            Table::New => &self.new,
+            Table::Established => &self.established,
+        }
+    }
+}
+
+/// All tables in which the programs look for flows.
+#[derive(Debug, Clone)]
+pub(crate) struct FlowTables {
+    /// The tables from which flows migrate. That can take a minute, and clients wait for sweeps.
+    earlier: Option<Arc<Version>>,
+    current: Arc<Version>,
+}
+
 impl FlowTables {
-    pub(crate) fn open(pin_dir: &Path) -> io::Result<Self> {
+    /// `earlier` has the pins of the two tables from which flows migrate.
+    pub(crate) fn open(pin_dir: &Path, earlier: Option<[&Path; 2]>) -> io::Result<Self> {
+        let [established, new] = [map::FLOWS, map::FLOWS_NEW].map(|name| pin_path(pin_dir, name));
+
         Ok(Self {
-            established: RawMap::open(&pin_path(pin_dir, map::FLOWS))?,
-            new: RawMap::open(&pin_path(pin_dir, map::FLOWS_NEW))?,
+            earlier: earlier.map(Version::open).transpose()?,
+            current: Version::open([&established, &new])?,
         })
+    }
+
+    /// Lets the kernel free the earlier tables.
+    pub(crate) fn end_migration(&mut self) {
+        self.earlier = None;
+    }
+
+    /// The versions in the order in which flows move, so that a walk misses none.
+    fn versions(&self) -> impl Iterator<Item = &Version> {
+        self.earlier.as_deref().into_iter().chain([&*self.current])
     }
 
     /// Removes the clients' flows that `owners` rule out. Returns the host's flows that the walk
@@ -130,9 +172,15 @@ impl FlowTables {
         unloaded: &mut Vec<u64>,
     ) -> io::Result<Vec<Tuple>> {
         let mut host_flows = Vec::new();
+
         // A flow's copy in `FLOWS_NEW` goes first, or the programs would fall back to it.
-        for (table, is_established) in [(&self.new, false), (&self.established, true)] {
-            each_udp_flow(table, |key, entry| {
+        let tables = self
+            .versions()
+            .flat_map(|version| [Table::New, Table::Established].map(|table| (version, table)));
+        for (version, table) in tables {
+            let is_established = table == Table::Established;
+
+            each_udp_flow(version.table(table), |key, entry| {
                 let value = &entry.base;
                 if !is_established && flow::is_forgotten(owners.now_ns, key.protocol, value) {
                     return Ok(());
@@ -141,10 +189,13 @@ impl FlowTables {
                 // The entry of a broadcast has no addresses, and replies do not prolong it.
                 if key.kind == FLOW_HOST && !from_wide(key.dst).is_unspecified() {
                     host_flows.push(tuple_of(key));
-                } else if key.kind == FLOW_MESH && owners.is_misled(key, entry) {
-                    let was_present = table.take(&codec::flow_bytes(key))?;
+                } else if key.kind == FLOW_MESH
+                    && owners.is_misled(key, entry)
+                    && !self.is_superseded(version, table, key)?
+                {
+                    let was_present = self.take(table, key)?;
                     if let Some(partner) = flow::partner(key, value) {
-                        table.delete(&codec::flow_bytes(&partner))?;
+                        self.take(table, &partner)?;
                     }
                     if was_present && is_established && balance::is_counted(key.kind, value.state) {
                         unloaded.push(value.endpoint);
@@ -154,6 +205,26 @@ impl FlowTables {
             })?;
         }
         Ok(host_flows)
+    }
+
+    /// Whether an entry of `version` has migrated. The programs then update only its copy.
+    fn is_superseded(&self, version: &Version, table: Table, key: &FlowKey) -> io::Result<bool> {
+        if ptr::eq(version, &*self.current) {
+            return Ok(false);
+        }
+        Ok(self.current.table(table).get(&codec::flow_bytes(key))?.is_some())
+    }
+
+    /// Removes an entry from all versions, since a flow's two entries migrate at different times.
+    /// Returns whether any had it.
+    fn take(&self, table: Table, key: &FlowKey) -> io::Result<bool> {
+        let key = codec::flow_bytes(key);
+        let mut was_present = false;
+
+        for version in self.versions() {
+            was_present |= version.table(table).take(&key)?;
+        }
+        Ok(was_present)
     }
 
     /// Gives another source port to each task whose replies a client's flow takes to its backend.
@@ -180,12 +251,15 @@ impl FlowTables {
 
     fn has_client(&self, packet: &Tuple) -> io::Result<bool> {
         let key = codec::flow_bytes(&key_of(FLOW_MESH, packet));
-        if self.established.get(&key)?.is_some() {
-            return Ok(true);
-        }
+        let is_known = |new: Flow| !flow::is_forgotten(monotonic_ns(), packet.protocol, &new.base);
 
-        let new = self.new.get(&key)?.and_then(|value| codec::flow(&value));
-        Ok(new.is_some_and(|new| !flow::is_forgotten(monotonic_ns(), packet.protocol, &new.base)))
+        for version in self.versions() {
+            let new = version.new.get(&key)?.and_then(|value| codec::flow(&value));
+            if new.is_some_and(is_known) || version.established.get(&key)?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Removes the host's flows whose replies neither a socket nor a translation would take. Their
@@ -220,9 +294,9 @@ impl FlowTables {
 
     /// Stops taking these packets for replies to the host.
     pub(super) fn remove_host_flow(&self, reply: &Tuple) -> io::Result<()> {
-        let key = codec::flow_bytes(&key_of(FLOW_HOST, reply));
-        self.new.delete(&key)?;
-        self.established.delete(&key)
+        let key = key_of(FLOW_HOST, reply);
+        self.take(Table::New, &key)?;
+        self.take(Table::Established, &key).map(drop)
     }
 }
 

@@ -19,9 +19,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_FACTOR: u32 = 20;
 
 /// The sweep that runs, and how the last one ended.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Lane {
-    tables: Arc<FlowTables>,
     running: Option<(Arc<Sweep>, io::Result<JoinHandle<Outcome>>)>,
     last: Option<Outcome>,
 }
@@ -47,10 +46,6 @@ impl Outcome {
 }
 
 impl Lane {
-    pub(super) fn new(tables: Arc<FlowTables>) -> Self {
-        Self { tables, running: None, last: None }
-    }
-
     /// Whether no sweep runs, and the last one's outcome is collected.
     pub(crate) fn is_free(&self) -> bool {
         self.running.is_none()
@@ -82,7 +77,7 @@ impl Lane {
     }
 
     /// Starts a sweep, unless it has nothing to look for. No other may be running.
-    pub(crate) fn start(&mut self, netns: &Netns, sweep: Sweep) {
+    pub(crate) fn start(&mut self, netns: &Netns, tables: &FlowTables, sweep: Sweep) {
         let Sweep { ended, ranges, sources: _, owners, crowd, exhausted_from } = &sweep;
         if ended.is_empty()
             && ranges.is_empty()
@@ -95,7 +90,7 @@ impl Lane {
 
         let sweep = Arc::new(sweep);
         let shared = Arc::clone(&sweep);
-        let tables = Arc::clone(&self.tables);
+        let tables = tables.clone();
         let work = move || {
             let started_at = Instant::now();
             let mut progress = Progress::default();

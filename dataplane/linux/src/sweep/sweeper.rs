@@ -3,7 +3,7 @@
 //! The reasons come from the plans, and so from the pinned maps: they include what ended while no
 //! daemon ran. A daemon's first sweep checks everything, in case the last one died before its own.
 
-use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc};
+use std::{collections::BTreeSet, io, net::IpAddr, path::Path};
 
 use mesh_dataplane::{Desired, Key, LinkRef, Op, Value};
 use mesh_types::{EndpointId, mac::MacKind, net::Protocol, traffic::Identity};
@@ -17,6 +17,7 @@ use crate::clock::monotonic_ns;
 /// The reasons for the next sweeps, and the sweeps that run.
 #[derive(Debug)]
 pub(crate) struct Sweeper {
+    pub(crate) tables: FlowTables,
     /// Sweeps for `ended`. A task's start may wait for them, so no other sweep must be ahead.
     pub(crate) of_addresses: Lane,
     /// Sweeps for all other reasons.
@@ -52,11 +53,12 @@ pub(crate) struct Sweeper {
 }
 
 impl Sweeper {
-    pub(crate) fn open(pin_dir: &Path) -> io::Result<Self> {
-        let tables = Arc::new(FlowTables::open(pin_dir)?);
+    /// `earlier` has the pins of the two tables from which flows migrate.
+    pub(crate) fn open(pin_dir: &Path, earlier: Option<[&Path; 2]>) -> io::Result<Self> {
         Ok(Self {
-            of_addresses: Lane::new(Arc::clone(&tables)),
-            of_tables: Lane::new(tables),
+            tables: FlowTables::open(pin_dir, earlier)?,
+            of_addresses: Lane::default(),
+            of_tables: Lane::default(),
             ended: Ended::open(pin_dir)?,
             heirs: BTreeSet::new(),
             table_changed: true,

@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use mesh_ebpf_abi::{FLOW_MESH, FLOW_VIP, Flow, FlowKey, map};
+use mesh_ebpf_abi::{FLOW_MESH, FLOW_MESH_REPLY, FLOW_VIP, Flow, FlowKey, map};
 use mesh_linux::Engine;
 use mesh_types::task::InterfaceSpec;
 
@@ -26,6 +26,13 @@ fn flow_key(kind: u8, number: u32) -> [u8; size_of::<FlowKey>()] {
     key[..4].copy_from_slice(&number.to_ne_bytes());
     key[offset_of!(FlowKey, protocol)] = libc::IPPROTO_UDP as u8;
     key[offset_of!(FlowKey, kind)] = kind;
+    key
+}
+
+/// The key of the replies to `flow_key(FLOW_MESH, number)`, if that entry's value is all zeros.
+fn reply_key(number: u32) -> [u8; size_of::<FlowKey>()] {
+    let mut key = flow_key(FLOW_MESH_REPLY, 0);
+    key[offset_of!(FlowKey, dst)..][..4].copy_from_slice(&number.to_ne_bytes());
     key
 }
 
@@ -54,6 +61,12 @@ fn no_round_waits_for_a_sweep() {
             socket.send_to(b"?", (to, 9)).unwrap();
         }
 
+        // A walk alone may end before the round does. Each of these needs a request to delete it.
+        let task = udp_from(&net.name("old"), 5000, [192, 0, 2, 1], 9);
+        for port in 10_000..40_000 {
+            task.send_to(b"?", ("192.0.2.1", port)).unwrap();
+        }
+
         // One round ends the old owner and plugs in the new one.
         let heir = [InterfaceSpec { address: old.interfaces[0].address, ..net.gw0(2) }];
         engine.restore(Vec::new());
@@ -65,6 +78,37 @@ fn no_round_waits_for_a_sweep() {
         eventually("a sweep", || engine.is_swept(&heir));
         println!("the kernel's table: {:?}", started_at.elapsed());
         assert!(engine.sweep_error().is_none());
+    });
+}
+
+/// A node takes no new address with UDP ports before a sweep, and a migration can take a minute.
+#[test]
+fn no_sweep_waits_for_a_migration() {
+    Node::new("sweep-migration").inside(async |net| {
+        drop(net.engine());
+        let old = net.map(map::FLOWS);
+
+        let mut config = net.config();
+        config.maps.flows *= 2;
+        let mut engine = Engine::open(config).unwrap();
+        let new = net.map(map::FLOWS);
+
+        // The two entries of a flow migrate at different times.
+        let mut stale = Vec::new();
+        for (number, client_in, reply_in) in [(1, &old, &old), (2, &old, &new), (3, &new, &old)] {
+            let client = flow_key(FLOW_MESH, number);
+            stale.extend([(&old, client), (client_in, client), (reply_in, reply_key(number))]);
+        }
+        for (table, key) in &stale {
+            table.put(key, &[0; size_of::<Flow>()]).unwrap();
+        }
+
+        engine.set_records(net.records());
+        engine.attach(&net.task("task"), &[net.gw0(1)]).await.unwrap();
+        eventually("a sweep", || {
+            stale.iter().all(|(table, key)| table.get(key).unwrap().is_none())
+        });
+        assert!(engine.is_migrating());
     });
 }
 
