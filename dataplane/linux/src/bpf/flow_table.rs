@@ -5,15 +5,21 @@
 //! not do: the table changes as the dead node's backends leave it, and a client that waits for a
 //! reply sends nothing from which the backend's node could learn the new way.
 
-use std::{collections::BTreeSet, io, net::IpAddr, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+    path::Path,
+};
 
 use mesh_ebpf_abi::{
     FLOW_MESH, FLOW_STATE_ALONE, FLOW_STATE_REPLIED, Flow, FlowKey, FlowValue, map,
 };
-use mesh_ebpf_core::flow;
+use mesh_ebpf_core::{balance, flow, wire::PROTOCOL_UDP};
 use mesh_types::{
     EndpointId, NodeNumber,
     floating::{Connection, Ends},
+    net::Protocol,
     record::{from_wide, wide},
 };
 
@@ -26,6 +32,8 @@ use crate::{
 
 /// The most connections that a node lists at once. Their message must stay below 64 MiB.
 const CONNECTIONS_MAX: usize = 500_000;
+/// A UDP flow is in use if it has had a packet within this time.
+const IN_USE_NS: u64 = 5_000_000_000;
 
 /// The table of established flows. It is opened by its pin, so that no reconciliation delays it.
 #[derive(Debug)]
@@ -33,6 +41,8 @@ pub struct FlowTable {
     current: RawMap,
     /// The table of another size, while its flows migrate.
     resized: Option<RawMap>,
+    /// `FLOWS_NEW`, which has a flow until its client sends again after a reply.
+    new: RawMap,
 }
 
 impl FlowTable {
@@ -48,7 +58,8 @@ impl FlowTable {
 
         let mut earlier = pins::earlier(pin_dir, map::FLOWS).map(|(_, table)| table);
         let resized = earlier.find(|table| table.sizes() == map.sizes());
-        Ok(Self { current: map, resized })
+        let new = RawMap::open(&pins::path(pin_dir, map::FLOWS_NEW))?;
+        Ok(Self { current: map, resized, new })
     }
 
     /// The tables in the order in which flows move, so that a walk misses none.
@@ -109,21 +120,114 @@ impl FlowTable {
         Ok(connections)
     }
 
-    /// Those of `wanted` whose backends are on this node.
+    /// Those of `wanted` whose backends are on this node. A UDP flow need not be established, but
+    /// must be in use: its entry stays for minutes after it has gone to another backend.
     ///
     /// # Errors
     /// The kernel rejects a call.
     pub fn find(&self, wanted: &[Ends]) -> io::Result<Vec<Connection>> {
+        let recent_ns = monotonic_ns().saturating_sub(IN_USE_NS);
+        let is_recent = |value: FlowValue| value.last_ns >= recent_ns;
         let mut connections = Vec::new();
+
         for key in wanted.iter().copied().map(key_of) {
-            let found = self.current.get(&flow_bytes(&key))?.and_then(|value| codec::flow(&value));
-            if let Some(Flow { base: value, .. }) = found
-                && flow::partner(&key, &value).is_some()
+            let Some(value) = self.look_up(&key)? else { continue };
+            let Some(reply) = flow::partner(&key, &value) else { continue };
+
+            if key.protocol != PROTOCOL_UDP
+                || is_recent(value)
+                || self.look_up(&reply)?.is_some_and(is_recent)
             {
                 connections.extend(connection(&key, &value));
             }
         }
         Ok(connections)
+    }
+
+    /// Those of `connections` that this node still sends to the same backends.
+    ///
+    /// # Errors
+    /// The kernel rejects a call.
+    pub fn unchanged(&self, connections: Vec<Connection>) -> io::Result<Vec<Connection>> {
+        let mut unchanged = Vec::new();
+
+        for known in connections {
+            let key = key_of(known.ends());
+            let found = self.look_up(&key)?.and_then(|value| connection(&key, &value));
+            unchanged.extend(found.filter(|found| *found == known));
+        }
+        Ok(unchanged)
+    }
+
+    /// The entry of an established connection, or of any UDP flow.
+    fn look_up(&self, key: &FlowKey) -> io::Result<Option<FlowValue>> {
+        for table in [&self.current].into_iter().chain(&self.resized) {
+            if let Some(value) = read(table, key)? {
+                return Ok(Some(value));
+            }
+        }
+        if key.protocol != PROTOCOL_UDP {
+            return Ok(None);
+        }
+
+        let new = read(&self.new, key)?;
+        Ok(new.filter(|value| !flow::is_forgotten(monotonic_ns(), key.protocol, value)))
+    }
+
+    /// The answered UDP flows to `addresses` that this node sends on to one of `backends`.
+    ///
+    /// # Errors
+    /// The kernel rejects a call.
+    pub fn datagrams_to(
+        &self,
+        addresses: &BTreeSet<IpAddr>,
+        backends: &BTreeSet<EndpointId>,
+    ) -> io::Result<Vec<Connection>> {
+        let is_wanted = |Connection(.., protocol, backend): &Connection| {
+            *protocol == Protocol::Udp && backends.contains(backend)
+        };
+
+        let now_ns = monotonic_ns();
+        let mut flows = BTreeMap::new();
+
+        for table in [&self.new].into_iter().chain(self.tables()) {
+            walk(table, addresses, |key, Flow { base: value, .. }| {
+                // The programs move an unanswered flow by themselves.
+                if flow::is_answered(value.state)
+                    && !flow::is_forgotten(now_ns, key.protocol, value)
+                {
+                    let found = connection(key, value).filter(is_wanted);
+                    flows.extend(found.map(|flow| (flow.ends(), flow)));
+                }
+                Ok(())
+            })?;
+        }
+        Ok(flows.into_values().collect())
+    }
+
+    /// Removes a connection if it still leads to that backend on another node. Returns whether it
+    /// counted as the backend's load.
+    pub(crate) fn remove(&self, connection: &Connection) -> io::Result<bool> {
+        let Connection(.., backend) = connection;
+        let key = key_of(connection.ends());
+        let leads_there = |value: &FlowValue| {
+            value.endpoint == backend.get() && value.state & FLOW_STATE_ALONE != 0
+        };
+
+        // The programs would fall back to an entry that was left here.
+        if read(&self.new, &key)?.is_some_and(|value| leads_there(&value)) {
+            self.new.delete(&flow_bytes(&key))?;
+        }
+
+        let mut was_load = false;
+        for table in self.tables() {
+            if let Some(value) = read(table, &key)?.filter(leads_there)
+                && table.take(&flow_bytes(&key))?
+            {
+                was_load |= balance::is_counted(FLOW_MESH, value.state);
+            }
+        }
+        Ok(was_load)
     }
 
     /// Removes the [adopted](Self::adopt) connections to `addresses` that have ended, and returns
@@ -238,6 +342,11 @@ fn walk(
         cursor = next;
     }
     Ok(())
+}
+
+fn read(table: &RawMap, key: &FlowKey) -> io::Result<Option<FlowValue>> {
+    let value = table.get(&flow_bytes(key))?;
+    Ok(value.and_then(|value| codec::flow(&value)).map(|flow| flow.base))
 }
 
 fn key_of(Ends((client, sport), (called, dport), protocol): Ends) -> FlowKey {

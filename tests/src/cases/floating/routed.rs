@@ -2,12 +2,13 @@
 
 use std::{
     collections::BTreeSet,
-    net::{Ipv4Addr, SocketAddr, TcpStream},
+    net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
     time::Duration,
 };
 
 use anyhow::{Result, ensure};
 use mesh_lab::DaemonSignal;
+use serde_json::Value;
 
 use super::{
     bgp::{self, POOL, ROUTED, wait_hops},
@@ -32,7 +33,7 @@ group!("bgp": the_address_is_served_and_stays_out_of_arp, a_drain_fails_no_reque
     connections_outlive_a_crash, connections_move_between_nodes, policy_and_flows_know_the_address,
     the_last_node_with_a_session_outlasts_its_drain, a_node_with_a_closed_link_yields,
     a_node_with_a_stalled_disk_follows_an_update, a_downgraded_node_withdraws,
-    a_labelled_node_needs_no_session);
+    a_labelled_node_needs_no_session, a_flow_that_has_left_a_silent_backend_does_not_return);
 
 const ALL: &[&str] = &["m1", "w1", "w2"];
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
@@ -254,6 +255,55 @@ pub(in crate::cases) fn connections_move_between_nodes(c: &Cluster) -> Result<()
 
     ensure!(open.iter().all(|open| open.preserves_source), "a source has changed");
     Ok(())
+}
+
+/// The router moves flows among the sound nodes whenever another node's route comes or goes.
+fn a_flow_that_has_left_a_silent_backend_does_not_return(c: &Cluster) -> Result<()> {
+    start_web(c, "-p 7:7/udp --mode global --constraint node.hostname!=w1")?;
+    let _routed = Repair(c, "router", format!("ip route del {ADDRESS} proto boot"));
+    let route_via = |hop: &str| sh(c, "router", &format!("ip route replace {ADDRESS} via {hop}"));
+
+    route_via("192.0.2.21")?;
+    let mut flows = Vec::new();
+    eventually("flows to the backend on w2", SOON, || {
+        for is_established in [false, true].repeat(5) {
+            let flow = Dialer::outside(c, ADDRESS, 7).udp()?;
+            if is_established {
+                answering_node(&flow)?;
+            }
+
+            if answering_node(&flow)? == "w2" {
+                flows.push(flow);
+            }
+        }
+        ensure!(flows.len() >= 10, "there are {}", flows.len());
+        Ok(())
+    })?;
+
+    let _silent = on_switch(c, "ip saddr 192.0.2.22 ip daddr != 192.0.2.1 ip protocol udp drop")?;
+    route_via("192.0.2.11")?;
+
+    // The other flows wait for w2 here too, since m1 has happened to copy them.
+    let moved = eventually("m1 to take flows", SOON, || {
+        let is_moved = |flow: &&UdpSocket| answering_node(flow).is_ok_and(|node| node == "m1");
+        let moved = Vec::from_iter(flows.iter().rev().take(10).filter(is_moved));
+        ensure!(!moved.is_empty(), "none is answered");
+        Ok(moved)
+    })?;
+
+    route_via("192.0.2.21")?;
+    eventually("the flows to keep their new backend", Duration::from_secs(5), || {
+        moved.iter().try_for_each(|flow| answering_node(flow).map(drop))
+    })
+}
+
+fn answering_node(flow: &UdpSocket) -> Result<String> {
+    let mut buffer = [0; 4096];
+    flow.send(b"?")?;
+    let length = flow.recv(&mut buffer)?;
+
+    let answer: Value = serde_json::from_slice(&buffer[..length])?;
+    Ok(answer["node"].as_str().unwrap_or_default().to_owned())
 }
 
 fn policy_and_flows_know_the_address(c: &Cluster) -> Result<()> {

@@ -276,6 +276,7 @@ impl Member {
             records: watched.clone(),
             client: client.clone(),
             pin_dir: options.pin_dir.clone(),
+            dataplane: dataplane.clone(),
             walking: Arc::default(),
         });
         let received = watch::Sender::new(complete_revision);

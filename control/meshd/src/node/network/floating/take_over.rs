@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, sync::Arc, time::Du
 use anyhow::{Context, Result};
 use futures::future::join_all;
 use mesh_dataplane::floating::election::ANNOUNCE_DELAY_MAX;
+use mesh_driver::dataplane;
 use mesh_linux::floating::FlowTable;
 use mesh_types::{
     NodeId, NodeNumber, error_chain,
@@ -35,6 +36,7 @@ pub(crate) struct TakeOver {
     pub(crate) records: watch::Receiver<Arc<RecordSet>>,
     pub(crate) client: RpcClient,
     pub(crate) pin_dir: PathBuf,
+    pub(crate) dataplane: dataplane::Handle,
     /// Many nodes ask for copies at once, and must not get a thread each.
     pub(crate) walking: Arc<Mutex<()>>,
 }

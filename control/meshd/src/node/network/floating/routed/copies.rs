@@ -3,6 +3,8 @@
 //! The hash finds the backend of a connection that began under the current backends. So copies are
 //! fetched only when those change, or a node departs.
 
+mod stranded;
+
 use std::{
     collections::BTreeSet,
     net::IpAddr,
@@ -80,6 +82,7 @@ pub(super) async fn run(
     let copier = Copier { node, situation, count: AtomicUsize::new(0), lacks_room: false.into() };
     tokio::join!(
         copier.follow_changes(outcome),
+        copier.follow_stranded(),
         copier.follow_errors(Family::V4),
         copier.follow_errors(Family::V6)
     );
