@@ -118,6 +118,7 @@ impl MapSizes {
     pub(super) fn capacities(&self, cpus: u32) -> impl Iterator<Item = (&'static str, u32)> {
         let divisor = self.divisor();
         let records = [map::PORTS, map::NODES, map::VTEPS, map::BINDINGS, map::LOCAL_ADDRS];
+        let record_capacity = (1 << 16) / divisor;
 
         // The smallest machines have no memory for the reserves of the LRU tables.
         let has_reserves = divisor < DIVISOR_MAX;
@@ -129,7 +130,7 @@ impl MapSizes {
 
         let lru = LRU_TABLES.map(sized).into_iter().chain([sized(policy::RESOLVED), FRAGMENTS]);
         let lru = lru.map(move |(name, size)| (name, size.max(cpus * LRU_ENTRIES_PER_CPU)));
-        lru.chain(records.map(|name| (name, (1 << 16) / divisor))).chain([
+        lru.chain(records.map(|name| (name, record_capacity))).chain([
             (map::ADDRESSES, self.endpoints),
             (map::ENDPOINTS, self.endpoints),
             (map::LOADS, self.endpoints / 2),
@@ -141,6 +142,8 @@ impl MapSizes {
             (map::FLOWS, self.with_reserve(map::FLOWS)),
             (share::SURPLUS, surplus),
             (policy::RULES, self.policy_rules),
+            // Each entry belongs to an interface in `PORTS`.
+            (policy::NAMESPACES, policy::POLICIES_CAPACITY.min(record_capacity)),
         ])
     }
 }
