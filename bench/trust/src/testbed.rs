@@ -6,7 +6,6 @@ use std::{
     fs,
     net::Ipv4Addr,
     path::PathBuf,
-    process::Command,
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::{Duration, Instant},
@@ -18,6 +17,7 @@ use mesh_harness::{
     load::{Load, Outcome, RATE, Report, Request},
 };
 use mesh_lab::{DaemonSignal, Lab};
+use rustix::process::{Pid, setpriority_process};
 
 /// The service under load.
 pub(crate) const SERVICE: &str = "web";
@@ -216,10 +216,8 @@ pub(crate) fn put_first(name: &str) -> Result<()> {
     for thread in fs::read_dir("/proc/self/task").context("list threads")?.filter_map(Result::ok) {
         let is = fs::read_to_string(thread.path().join("comm")).unwrap_or_default();
         if is.trim() == name {
-            let id = thread.file_name();
-            let renice = Command::new("renice").args(["-n", "-5", "-p"]).arg(id).output();
-            let done = renice.context("run renice")?;
-            ensure!(done.status.success(), "renice: {}", String::from_utf8_lossy(&done.stderr));
+            let id = thread.file_name().to_string_lossy().parse()?;
+            setpriority_process(Pid::from_raw(id), -5).context("raise a thread's priority")?;
         }
     }
     Ok(())

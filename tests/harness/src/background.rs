@@ -5,7 +5,6 @@ use std::{
     io::{Read, Write},
     net::{SocketAddrV4, TcpListener, TcpStream},
     path::Path,
-    process::Command,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -15,6 +14,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use mesh_lab::Lab;
+use rustix::process::setpriority_process;
 
 use crate::{cluster::SOON, wire::MARKER};
 
@@ -52,12 +52,8 @@ impl<T> Drop for Background<T> {
 
 /// Gives the calling thread the lowest scheduling priority.
 fn lower_priority() -> Result<()> {
-    let thread = std::fs::read_link("/proc/thread-self").context("find this thread")?;
-    let thread = thread.file_name().context("the thread has no id")?;
-    let renice = Command::new("renice").args(["-n", "19"]).arg(thread).output();
-    let renice = renice.context("start renice")?;
-    ensure!(renice.status.success(), "renice: {}", String::from_utf8_lossy(&renice.stderr));
-    Ok(())
+    // On Linux, each thread has a priority of its own.
+    setpriority_process(None, 19).context("lower the thread's priority")
 }
 
 /// A TCP connection that sends the text `MARKER` repeatedly, as fast as idle CPU time allows. The

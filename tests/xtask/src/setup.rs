@@ -66,6 +66,7 @@ pub(crate) const ALL: &[Tool] = &[
     tool("cpio", &["cpio"]),
     tool("modprobe", &["kmod"]),
     tool("xz", &["xz-utils"]),
+    tool("renice", &["bsdutils"]),
     tool("strip", &["binutils"]),
 ];
 
