@@ -17,6 +17,9 @@ use mesh_types::{EndpointId, NodeNumber, ServiceId, balance::Balancing, record::
 const SETTLE_MAX: Duration = Duration::from_millis(1500);
 /// The restart of a task and the election of a leader are too short to involve the routers.
 const GRACE: Duration = Duration::from_secs(5);
+/// A node whose packet process waits for a processor misses all peers for a moment. Its route must
+/// not flap for that, and its own backends serve new clients meanwhile.
+const STALL_MAX: Duration = Duration::from_millis(500);
 
 /// The routed addresses that a node's `publish_on` allows.
 pub type Offers = BTreeMap<IpAddr, Offer>;
@@ -134,6 +137,7 @@ impl Announcement {
             _ if is_wanted => settling,
             Some(Unfit::Retiring) => settling,
             Some(Unfit::NoTask | Unfit::Unmanaged) => GRACE,
+            Some(Unfit::CutOff) => STALL_MAX,
             _ => Duration::ZERO,
         };
         if now < *self.differs_since.get_or_insert(now) + delay {
@@ -161,6 +165,11 @@ mod tests {
         assert_eq!(change(true, Unfit::NoBackend, Some(false)), Some(0));
         assert_eq!(change(true, Unfit::Retiring, Some(false)), Some(2));
         assert_eq!(change(true, Unfit::NoTask, Some(false)), Some(5));
+    }
+
+    #[test]
+    fn a_node_that_misses_all_peers_for_a_moment_keeps_its_route() {
+        assert_eq!(change(true, Unfit::CutOff, Some(true)), Some(1));
     }
 
     #[test]
