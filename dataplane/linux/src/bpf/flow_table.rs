@@ -7,7 +7,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    io, mem,
     net::IpAddr,
     path::Path,
 };
@@ -32,7 +32,8 @@ use crate::{
 
 /// The most connections that a node lists at once. Their message must stay below 64 MiB.
 const CONNECTIONS_MAX: usize = 500_000;
-/// A UDP flow is in use if it has had a packet within this time.
+/// A UDP flow is in use if its client has sent within this time. Replies prove nothing, since a
+/// former backend may keep sending.
 const IN_USE_NS: u64 = 5_000_000_000;
 
 /// The table of established flows. It is opened by its pin, so that no reconciliation delays it.
@@ -127,17 +128,13 @@ impl FlowTable {
     /// The kernel rejects a call.
     pub fn find(&self, wanted: &[Ends]) -> io::Result<Vec<Connection>> {
         let recent_ns = monotonic_ns().saturating_sub(IN_USE_NS);
-        let is_recent = |value: FlowValue| value.last_ns >= recent_ns;
         let mut connections = Vec::new();
 
         for key in wanted.iter().copied().map(key_of) {
             let Some(value) = self.look_up(&key)? else { continue };
-            let Some(reply) = flow::partner(&key, &value) else { continue };
 
-            if key.protocol != PROTOCOL_UDP
-                || is_recent(value)
-                || self.look_up(&reply)?.is_some_and(is_recent)
-            {
+            let is_in_use = key.protocol != PROTOCOL_UDP || value.last_ns >= recent_ns;
+            if is_in_use && flow::partner(&key, &value).is_some() {
                 connections.extend(connection(&key, &value));
             }
         }
@@ -157,6 +154,40 @@ impl FlowTable {
             unchanged.extend(found.filter(|found| *found == known));
         }
         Ok(unchanged)
+    }
+
+    /// Removes from `listed` the UDP flows that another backend has answered through this node, and
+    /// returns them with that backend.
+    ///
+    /// # Errors
+    /// The kernel rejects a call.
+    pub fn take_rivals(&self, listed: &mut Vec<Connection>) -> io::Result<Vec<Connection>> {
+        let mut rivals = Vec::new();
+
+        for connection in mem::take(listed) {
+            match self.rival_of(&connection)? {
+                Some(rival) => rivals.push(rival),
+                None => listed.push(connection),
+            }
+        }
+        Ok(rivals)
+    }
+
+    fn rival_of(&self, listed: &Connection) -> io::Result<Option<Connection>> {
+        let Connection(.., protocol, backend) = listed;
+        if *protocol != Protocol::Udp {
+            return Ok(None);
+        }
+
+        let key = key_of(listed.ends());
+        let found = self.look_up(&key)?.filter(|value| value.endpoint != backend.get());
+        let Some(value) = found else { return Ok(None) };
+
+        // The client's entry learns of a local backend's reply only when the client sends again.
+        let reply = flow::partner(&key, &value).map(|reply| self.look_up(&reply)).transpose()?;
+        let mut entries = [value].into_iter().chain(reply.flatten());
+        let is_answered = entries.any(|entry| flow::is_answered(entry.state));
+        Ok(connection(&key, &value).filter(|_| is_answered))
     }
 
     /// The entry of an established connection, or of any UDP flow.
@@ -205,26 +236,38 @@ impl FlowTable {
         Ok(flows.into_values().collect())
     }
 
-    /// Removes a connection if it still leads to that backend on another node. Returns whether it
-    /// counted as the backend's load.
+    /// Removes a connection if it still leads to that backend. Returns whether it counted as the
+    /// backend's load.
     pub(crate) fn remove(&self, connection: &Connection) -> io::Result<bool> {
         let Connection(.., backend) = connection;
         let key = key_of(connection.ends());
-        let leads_there = |value: &FlowValue| {
-            value.endpoint == backend.get() && value.state & FLOW_STATE_ALONE != 0
+        let take = |table: &RawMap| -> io::Result<Option<FlowValue>> {
+            let found = read(table, &key)?.filter(|value| value.endpoint == backend.get());
+            let Some(value) = found else { return Ok(None) };
+
+            let was_present = table.take(&flow_bytes(&key))?;
+            Ok(was_present.then_some(value))
         };
 
-        // The programs would fall back to an entry that was left here.
-        if read(&self.new, &key)?.is_some_and(|value| leads_there(&value)) {
-            self.new.delete(&flow_bytes(&key))?;
-        }
-
+        // The programs would fall back to an entry that was left in `FLOWS_NEW`.
+        let mut removed = Vec::from_iter(take(&self.new)?);
         let mut was_load = false;
         for table in self.tables() {
-            if let Some(value) = read(table, &key)?.filter(leads_there)
-                && table.take(&flow_bytes(&key))?
-            {
+            if let Some(value) = take(table)? {
                 was_load |= balance::is_counted(FLOW_MESH, value.state);
+                removed.push(value);
+            }
+        }
+
+        for value in &removed {
+            let Some(reply) = flow::partner(&key, value) else { continue };
+
+            // Another flow may have taken the other entry over.
+            let expected = flow::partner_value(&key, value);
+            for table in [&self.new].into_iter().chain(self.tables()) {
+                if read(table, &reply)?.is_some_and(|found| flow::is_same(&found, &expected)) {
+                    table.delete(&flow_bytes(&reply))?;
+                }
             }
         }
         Ok(was_load)
@@ -300,7 +343,14 @@ impl FlowTable {
                 break;
             }
 
+            // A copy would hide the entry that is yet to migrate, and its load would never end.
             let key = key_of(connection.ends());
+            if let Some(resized) = &self.resized
+                && read(resized, &key)?.is_some()
+            {
+                continue;
+            }
+
             // Only the backend's node translates, so the entry needs no address or port.
             let base = FlowValue {
                 addr: [0; 16],

@@ -47,7 +47,7 @@ impl Engine {
         }
     }
 
-    /// Forgets that these connections lead to their backends on other nodes.
+    /// Forgets that these connections lead to their backends.
     ///
     /// # Errors
     /// The kernel rejects a call.

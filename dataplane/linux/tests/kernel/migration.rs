@@ -338,6 +338,12 @@ fn a_changed_capacity_applies_at_a_restart() {
 
         let old = RawMap::open(&pins.join("v1/maps").join(map::FLOWS)).unwrap();
         let new = RawMap::open(&cluster.pin(1, map::FLOWS)).unwrap();
+        let table = FlowTable::open(&pins).unwrap();
+        let tracked = table.hand_over(&[vtep(1).into()].into(), node(1)).unwrap();
+        let added = table.adopt_at_most(node(1), &tracked, usize::MAX).unwrap();
+        assert_eq!(added, 0, "a copy hides a flow that is yet to migrate");
+        drop(table);
+
         let entries = old.dump(usize::MAX).unwrap();
         for (key, value) in &entries {
             new.put(key, value).unwrap();

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
@@ -280,7 +280,7 @@ fn a_flow_that_has_left_a_silent_backend_does_not_return(c: &Cluster) -> Result<
         Ok(())
     })?;
 
-    let _silent = on_switch(c, "ip saddr 192.0.2.22 ip daddr != 192.0.2.1 ip protocol udp drop")?;
+    let silent = on_switch(c, "ip saddr 192.0.2.22 ip daddr != 192.0.2.1 ip protocol udp drop")?;
     route_via("192.0.2.11")?;
 
     // The other flows wait for w2 here too, since m1 has happened to copy them.
@@ -292,9 +292,26 @@ fn a_flow_that_has_left_a_silent_backend_does_not_return(c: &Cluster) -> Result<
     })?;
 
     route_via("192.0.2.21")?;
-    eventually("the flows to keep their new backend", Duration::from_secs(5), || {
-        moved.iter().try_for_each(|flow| answering_node(flow).map(drop))
-    })
+    let have_new_backend = || {
+        for flow in &moved {
+            let node = answering_node(flow)?;
+            ensure!(node == "m1", "{node} answers");
+        }
+        Ok(())
+    };
+    eventually("the flows to keep their new backend", Duration::from_secs(5), have_new_backend)?;
+
+    // A flow counts as in use at its former backend for 5 s.
+    drop(silent);
+    wait_hops(c, ALL)?;
+    let repaired_at = Instant::now();
+    while repaired_at.elapsed() < Duration::from_secs(7) {
+        have_new_backend()?;
+        pause();
+    }
+
+    route_via("192.0.2.22")?;
+    have_new_backend()
 }
 
 fn answering_node(flow: &UdpSocket) -> Result<String> {

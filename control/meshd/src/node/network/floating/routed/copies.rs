@@ -3,7 +3,7 @@
 //! The hash finds the backend of a connection that began under the current backends. So copies are
 //! fetched only when those change, or a node departs.
 
-mod stranded;
+mod doubts;
 
 use std::{
     collections::BTreeSet,
@@ -30,6 +30,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use self::doubts::Doubts;
 use crate::{
     node::network::floating::take_over::{TakeOver, backends_nodes},
     rpc::messages::CopyRequest,
@@ -79,10 +80,18 @@ pub(super) async fn run(
     situation: watch::Receiver<Situation>,
     outcome: watch::Sender<Outcome>,
 ) {
-    let copier = Copier { node, situation, count: AtomicUsize::new(0), lacks_room: false.into() };
+    let copier = Copier {
+        node,
+        situation,
+        count: AtomicUsize::new(0),
+        lacks_room: false.into(),
+        doubts: watch::Sender::default(),
+    };
+
     tokio::join!(
         copier.follow_changes(outcome),
-        copier.follow_stranded(),
+        copier.follow_silence(),
+        copier.follow_doubts(),
         copier.follow_errors(Family::V4),
         copier.follow_errors(Family::V6)
     );
@@ -94,6 +103,7 @@ struct Copier {
     /// About how many copies the flow table has.
     count: AtomicUsize,
     lacks_room: AtomicBool,
+    doubts: watch::Sender<Doubts>,
 }
 
 /// The nodes that have answered a request, and the connections that they have listed.
@@ -175,11 +185,12 @@ impl Copier {
         let mut answers = Answers::default();
         while let Some((node, listed)) = calls.next().await {
             let copied = match listed {
-                Ok(_) if node.number == self.node.own => Ok(()),
                 Ok(connections) => {
                     answers.nodes.insert(node.number);
                     answers.open.extend(connections.iter().map(identity));
-                    self.adopt(connections).await
+
+                    let is_own = node.number == self.node.own;
+                    if is_own { Ok(()) } else { self.adopt(connections).await }
                 }
                 Err(error) => Err(error),
             };
@@ -192,12 +203,18 @@ impl Copier {
         answers
     }
 
-    async fn adopt(&self, connections: Vec<Connection>) -> Result<()> {
+    async fn adopt(&self, mut connections: Vec<Connection>) -> Result<()> {
         let table = FlowTable::open(&self.node.pin_dir)?;
         let room = (table.capacity()? / TABLE_PARTS).saturating_sub(self.count.load(Relaxed));
         let own = self.node.own;
 
-        let added = spawn_blocking(move || table.adopt_at_most(own, &connections, room)).await??;
+        let adopt = move || -> Result<_> {
+            let rivals = table.take_rivals(&mut connections)?;
+            Ok((table.adopt_at_most(own, &connections, room)?, rivals))
+        };
+        let (added, rivals) = spawn_blocking(adopt).await??;
+
+        self.doubt(rivals);
         self.count.fetch_add(added, Relaxed);
         self.lacks_room.store(added == room, Relaxed);
         Ok(())

@@ -1,0 +1,157 @@
+//! Follows the UDP flows that have found another backend while theirs was out of reach.
+//!
+//! If the router moves such a flow to a node without its entry, it gets another backend there. It
+//! must keep that backend at the nodes that remember the former one. No node sees the router's
+//! moves, so a flow is *in doubt* here while its backend is silent, or once another backend has
+//! listed it. This node then keeps asking at which backend the flow is in use.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use anyhow::Result;
+use mesh_linux::{Engine, floating::FlowTable};
+use mesh_types::{
+    EndpointId, NodeNumber, error_chain,
+    floating::{Connection, Ends},
+};
+use tokio::{task::spawn_blocking, time::sleep};
+
+use super::{Copier, Situation, identity};
+use crate::rpc::messages::CopyRequest;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+/// The most flows in one request, which must stay below 128 KiB also with IPv6 addresses.
+const FLOWS_MAX: usize = 1000;
+
+/// The flows in doubt, as this node's entries have them.
+pub(super) type Doubts = BTreeMap<Ends, Connection>;
+
+impl Situation {
+    fn silent_backends(&self) -> BTreeSet<EndpointId> {
+        let backends = self.offers.values().flat_map(|offer| &offer.backends);
+        let silent = backends.filter(|(_, (node, _))| self.silent.contains(node));
+        silent.map(|(backend, _)| *backend).collect()
+    }
+}
+
+impl Copier {
+    pub(super) fn doubt(&self, flows: Vec<Connection>) {
+        if !flows.is_empty() {
+            let flows = flows.into_iter().map(|flow| (flow.ends(), flow));
+            self.doubts.send_modify(|doubts| doubts.extend(flows));
+        }
+    }
+
+    /// Doubts the flows of each backend that falls silent.
+    pub(super) async fn follow_silence(&self) {
+        let mut situations = self.situation.clone();
+        let mut known = BTreeSet::new();
+
+        while situations.wait_for(|now| now.silent_backends() != known).await.is_ok() {
+            // A shorter silence is not worth a walk of the tables.
+            sleep(INTERVAL).await;
+            let silent = situations.borrow().silent_backends();
+
+            match self.flows_to(&silent - &known).await {
+                Ok(flows) => {
+                    self.doubt(flows);
+                    known = silent;
+                }
+                Err(error) => {
+                    tracing::info!(error = error_chain(&error), "cannot list UDP flows");
+                    sleep(10 * INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    async fn flows_to(&self, backends: BTreeSet<EndpointId>) -> Result<Vec<Connection>> {
+        if backends.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let table = FlowTable::open(&self.node.pin_dir)?;
+        let addresses = self.situation.borrow().offers.keys().copied().collect();
+        Ok(spawn_blocking(move || table.datagrams_to(&addresses, &backends)).await??)
+    }
+
+    pub(super) async fn follow_doubts(&self) {
+        let mut doubts = self.doubts.subscribe();
+
+        while doubts.wait_for(|doubts| !doubts.is_empty()).await.is_ok() {
+            let flows = Vec::from_iter(self.doubts.send_replace(Doubts::new()).into_values());
+
+            if let Err(error) = self.settle_all(flows.clone()).await {
+                tracing::info!(error = error_chain(&error), "cannot follow UDP flows");
+                self.doubt(flows);
+                sleep(10 * INTERVAL).await;
+            }
+        }
+    }
+
+    async fn settle_all(&self, flows: Vec<Connection>) -> Result<()> {
+        let table = FlowTable::open(&self.node.pin_dir)?;
+        let flows = spawn_blocking(move || table.unchanged(flows)).await??;
+
+        for batch in flows.chunks(FLOWS_MAX) {
+            self.settle(batch).await?;
+            sleep(INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Gives each flow to the backend that alone has it in use. The others stay in doubt.
+    async fn settle(&self, flows: &[Connection]) -> Result<()> {
+        let addresses = flows.iter().map(|Connection(_, (called, _), ..)| *called).collect();
+        let request = CopyRequest::Only(flows.iter().map(Connection::ends).collect());
+        let answers = self.copy(&addresses, &request).await;
+        let backends = BTreeMap::from_iter(answers.open.iter().copied());
+
+        let mut former = Vec::new();
+        let mut moved = Vec::new();
+        let mut unsettled = Vec::new();
+        for flow @ Connection(client, called, protocol, _) in flows.iter().copied() {
+            // If another backend has listed such a flow too, `copy` has doubted it again.
+            if answers.open.contains(&identity(&flow)) {
+                continue;
+            }
+
+            // A backend still serves while only its daemon does not answer.
+            let has_lost_it = self.node_of(&flow).is_some_and(|node| {
+                answers.nodes.contains(&node) || self.situation.borrow().silent.contains(&node)
+            });
+            if has_lost_it && let Some(other) = backends.get(&flow.ends()) {
+                former.push(flow);
+                moved.push(Connection(client, called, protocol, *other));
+            } else {
+                unsettled.push(flow);
+            }
+        }
+        self.doubt(unsettled);
+
+        if former.is_empty() { Ok(()) } else { self.replace(former, moved).await }
+    }
+
+    /// It needs no room for copies, since each takes the place of an entry.
+    async fn replace(&self, former: Vec<Connection>, mut moved: Vec<Connection>) -> Result<()> {
+        let table = FlowTable::open(&self.node.pin_dir)?;
+        let own = self.node.own;
+
+        // Only the programs can make the entries for this node's backends, which translate.
+        moved.retain(|flow| self.node_of(flow).is_some_and(|node| node != own));
+
+        let replace = move |engine: &mut Engine| {
+            engine.forget_connections(&former)?;
+            table.adopt(own, &moved)
+        };
+        Ok(self.node.dataplane.with_engine(replace).await??)
+    }
+
+    fn node_of(&self, Connection(_, (called, _), _, backend): &Connection) -> Option<NodeNumber> {
+        let situation = self.situation.borrow();
+        let (node, _) = situation.offers.get(called)?.backends.get(backend)?;
+        Some(*node)
+    }
+}
