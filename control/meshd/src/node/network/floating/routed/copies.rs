@@ -3,7 +3,7 @@
 //! The hash finds the backend of a connection that began under the current backends. So copies are
 //! fetched only when those change, or a node departs.
 
-mod doubts;
+mod rechecks;
 
 use std::{
     collections::BTreeSet,
@@ -30,7 +30,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::doubts::Doubts;
+use self::rechecks::Rechecks;
 use crate::{
     node::network::floating::take_over::{TakeOver, backends_nodes},
     rpc::messages::CopyRequest,
@@ -85,13 +85,13 @@ pub(super) async fn run(
         situation,
         count: AtomicUsize::new(0),
         lacks_room: false.into(),
-        doubts: watch::Sender::default(),
+        rechecks: watch::Sender::default(),
     };
 
     tokio::join!(
         copier.follow_changes(outcome),
         copier.follow_silence(),
-        copier.follow_doubts(),
+        copier.follow_rechecks(),
         copier.follow_errors(Family::V4),
         copier.follow_errors(Family::V6)
     );
@@ -103,7 +103,7 @@ struct Copier {
     /// About how many copies the flow table has.
     count: AtomicUsize,
     lacks_room: AtomicBool,
-    doubts: watch::Sender<Doubts>,
+    rechecks: watch::Sender<Rechecks>,
 }
 
 /// The nodes that have answered a request, and the connections that they have listed.
@@ -214,7 +214,7 @@ impl Copier {
         };
         let (added, rivals) = spawn_blocking(adopt).await??;
 
-        self.doubt(rivals);
+        self.recheck(rivals);
         self.count.fetch_add(added, Relaxed);
         self.lacks_room.store(added == room, Relaxed);
         Ok(())

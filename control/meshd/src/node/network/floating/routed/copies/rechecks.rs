@@ -2,8 +2,8 @@
 //!
 //! If the router moves such a flow to a node without its entry, it gets another backend there. It
 //! must keep that backend at the nodes that remember the former one. No node sees the router's
-//! moves, so a flow is *in doubt* here while its backend is silent, or once another backend has
-//! listed it. This node then keeps asking at which backend the flow is in use.
+//! moves, so this node *rechecks* a flow while its backend is silent, or once another backend has
+//! listed it: it keeps asking at which backend the flow is in use.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,8 +25,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The most flows in one request, which must stay below 128 KiB also with IPv6 addresses.
 const FLOWS_MAX: usize = 1000;
 
-/// The flows in doubt, as this node's entries have them.
-pub(super) type Doubts = BTreeMap<Ends, Connection>;
+/// The flows to recheck, as this node's entries have them.
+pub(super) type Rechecks = BTreeMap<Ends, Connection>;
 
 impl Situation {
     fn silent_backends(&self) -> BTreeSet<EndpointId> {
@@ -37,14 +37,14 @@ impl Situation {
 }
 
 impl Copier {
-    pub(super) fn doubt(&self, flows: Vec<Connection>) {
+    pub(super) fn recheck(&self, flows: Vec<Connection>) {
         if !flows.is_empty() {
             let flows = flows.into_iter().map(|flow| (flow.ends(), flow));
-            self.doubts.send_modify(|doubts| doubts.extend(flows));
+            self.rechecks.send_modify(|rechecks| rechecks.extend(flows));
         }
     }
 
-    /// Doubts the flows of each backend that falls silent.
+    /// Rechecks the flows of each backend that falls silent.
     pub(super) async fn follow_silence(&self) {
         let mut situations = self.situation.clone();
         let mut known = BTreeSet::new();
@@ -56,7 +56,7 @@ impl Copier {
 
             match self.flows_to(&silent - &known).await {
                 Ok(flows) => {
-                    self.doubt(flows);
+                    self.recheck(flows);
                     known = silent;
                 }
                 Err(error) => {
@@ -77,15 +77,15 @@ impl Copier {
         Ok(spawn_blocking(move || table.datagrams_to(&addresses, &backends)).await??)
     }
 
-    pub(super) async fn follow_doubts(&self) {
-        let mut doubts = self.doubts.subscribe();
+    pub(super) async fn follow_rechecks(&self) {
+        let mut rechecks = self.rechecks.subscribe();
 
-        while doubts.wait_for(|doubts| !doubts.is_empty()).await.is_ok() {
-            let flows = Vec::from_iter(self.doubts.send_replace(Doubts::new()).into_values());
+        while rechecks.wait_for(|rechecks| !rechecks.is_empty()).await.is_ok() {
+            let flows = Vec::from_iter(self.rechecks.send_replace(Rechecks::new()).into_values());
 
             if let Err(error) = self.settle_all(flows.clone()).await {
                 tracing::info!(error = error_chain(&error), "cannot follow UDP flows");
-                self.doubt(flows);
+                self.recheck(flows);
                 sleep(10 * INTERVAL).await;
             }
         }
@@ -102,7 +102,7 @@ impl Copier {
         Ok(())
     }
 
-    /// Gives each flow to the backend that alone has it in use. The others stay in doubt.
+    /// Gives each flow to the backend that alone has it in use. The others are rechecked later.
     async fn settle(&self, flows: &[Connection]) -> Result<()> {
         let addresses = flows.iter().map(|Connection(_, (called, _), ..)| *called).collect();
         let request = CopyRequest::Only(flows.iter().map(Connection::ends).collect());
@@ -113,7 +113,7 @@ impl Copier {
         let mut moved = Vec::new();
         let mut unsettled = Vec::new();
         for flow @ Connection(client, called, protocol, _) in flows.iter().copied() {
-            // If another backend has listed such a flow too, `copy` has doubted it again.
+            // If another backend has listed such a flow too, `copy` has queued it again.
             if answers.open.contains(&identity(&flow)) {
                 continue;
             }
@@ -129,7 +129,7 @@ impl Copier {
                 unsettled.push(flow);
             }
         }
-        self.doubt(unsettled);
+        self.recheck(unsettled);
 
         if former.is_empty() { Ok(()) } else { self.replace(former, moved).await }
     }
