@@ -184,8 +184,12 @@ impl FlowTable {
         let Some(value) = found else { return Ok(None) };
 
         // The client's entry learns of a local backend's reply only when the client sends again.
-        let reply = flow::partner(&key, &value).map(|reply| self.look_up(&reply)).transpose()?;
-        let mut entries = [value].into_iter().chain(reply.flatten());
+        let reply = match flow::partner(&key, &value) {
+            Some(reply_key) => self.look_up(&reply_key)?,
+            None => None,
+        };
+
+        let mut entries = [value].into_iter().chain(reply);
         let is_answered = entries.any(|entry| flow::is_answered(entry.state));
         Ok(connection(&key, &value).filter(|_| is_answered))
     }
