@@ -10,6 +10,7 @@ use std::{
     io, mem,
     net::IpAddr,
     path::Path,
+    time::Duration,
 };
 
 use mesh_ebpf_abi::{
@@ -141,17 +142,26 @@ impl FlowTable {
         Ok(connections)
     }
 
-    /// Those of `connections` that this node still sends to the same backends.
+    /// Those of `connections` that this node still sends to the same backends, each with the time
+    /// since its client's last packet entered here.
     ///
     /// # Errors
     /// The kernel rejects a call.
-    pub fn unchanged(&self, connections: Vec<Connection>) -> io::Result<Vec<Connection>> {
+    pub fn unchanged(
+        &self,
+        connections: Vec<Connection>,
+    ) -> io::Result<Vec<(Connection, Duration)>> {
+        let now_ns = monotonic_ns();
         let mut unchanged = Vec::new();
 
         for known in connections {
             let key = key_of(known.ends());
-            let found = self.look_up(&key)?.and_then(|value| connection(&key, &value));
-            unchanged.extend(found.filter(|found| *found == known));
+            let Some(value) = self.look_up(&key)? else { continue };
+
+            if connection(&key, &value) == Some(known) {
+                let idle = Duration::from_nanos(now_ns.saturating_sub(value.last_ns));
+                unchanged.push((known, idle));
+            }
         }
         Ok(unchanged)
     }

@@ -280,6 +280,9 @@ fn a_flow_that_has_left_a_silent_backend_does_not_return(c: &Cluster) -> Result<
         Ok(())
     })?;
 
+    // The flows that are in use must not wait behind those that have ended.
+    c.lab.inside("client", || (0..ENDED_FLOWS).try_for_each(exchange_once))?;
+
     let silent = on_switch(c, "ip saddr 192.0.2.22 ip daddr != 192.0.2.1 ip protocol udp drop")?;
     route_via("192.0.2.11")?;
 
@@ -312,6 +315,17 @@ fn a_flow_that_has_left_a_silent_backend_does_not_return(c: &Cluster) -> Result<
 
     route_via("192.0.2.22")?;
     have_new_backend()
+}
+
+/// As many as a name server with 200 queries a second leaves in the tables.
+const ENDED_FLOWS: u16 = 30_000;
+
+/// The source ports are below the ephemeral ones.
+fn exchange_once(index: u16) -> Result<()> {
+    let flow = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 2000 + index))?;
+    flow.connect((ADDRESS, 7))?;
+    flow.set_read_timeout(Some(SOON))?;
+    answering_node(&flow).map(drop)
 }
 
 fn answering_node(flow: &UdpSocket) -> Result<String> {

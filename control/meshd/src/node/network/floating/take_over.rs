@@ -29,6 +29,9 @@ use crate::{
 };
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// For single connections, which need no walk of a table. A node that hangs delays the others'
+/// answers by this much, and a UDP flow counts as in use for only 5 s.
+const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Both sides of a [`TakeOverRequest`] and of a [`CopyRequest`].
 pub(crate) struct TakeOver {
@@ -107,8 +110,12 @@ impl TakeOver {
             return self.list(node.id, request.clone()).await;
         }
 
+        let limit = match request {
+            CopyRequest::All { .. } => CALL_TIMEOUT,
+            CopyRequest::Only(_) => LOOK_UP_TIMEOUT,
+        };
         let peer = Expect::Node(node.id);
-        let response = self.client.ask(node.gossip_address(), peer, request, CALL_TIMEOUT).await?;
+        let response = self.client.ask(node.gossip_address(), peer, request, limit).await?;
         self.verified(node, response)
     }
 

@@ -4,6 +4,7 @@
 //! fetched only when those change, or a node departs.
 
 mod rechecks;
+mod turns;
 
 use std::{
     collections::BTreeSet,
@@ -22,6 +23,7 @@ use mesh_linux::floating::{FlowTable, too_big};
 use mesh_types::{
     EndpointId, NodeNumber, error_chain,
     floating::{Connection, Ends},
+    record::NodeRecord,
 };
 use tokio::{
     net::UdpSocket,
@@ -171,9 +173,16 @@ impl Copier {
 
     /// Asks the nodes with backends of `addresses`, and uses each answer as it arrives.
     async fn copy(&self, addresses: &BTreeSet<IpAddr>, request: &CopyRequest) -> Answers {
+        self.copy_from(self.nodes_to_ask(addresses), request).await
+    }
+
+    fn nodes_to_ask(&self, addresses: &BTreeSet<IpAddr>) -> Vec<NodeRecord> {
         let mut nodes = backends_nodes(&self.node.records.borrow(), addresses);
         nodes.retain(|node| !self.situation.borrow().silent.contains(&node.number));
+        nodes
+    }
 
+    async fn copy_from(&self, nodes: Vec<NodeRecord>, request: &CopyRequest) -> Answers {
         let mut calls = FuturesUnordered::new();
         for node in nodes {
             calls.push(async move {

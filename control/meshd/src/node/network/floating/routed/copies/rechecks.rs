@@ -18,12 +18,13 @@ use mesh_types::{
 };
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{Copier, Situation, identity};
+use super::{
+    Answers, Copier, Situation, identity,
+    turns::{FLOWS_MAX, Round, Turns},
+};
 use crate::rpc::messages::CopyRequest;
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The most flows in one request, which must stay below 128 KiB also with IPv6 addresses.
-const FLOWS_MAX: usize = 1000;
 
 /// The flows to recheck, as this node's entries have them.
 pub(super) type Rechecks = BTreeMap<Ends, Connection>;
@@ -79,41 +80,58 @@ impl Copier {
 
     pub(super) async fn follow_rechecks(&self) {
         let mut rechecks = self.rechecks.subscribe();
+        let mut turns = Turns::default();
 
         while rechecks.wait_for(|rechecks| !rechecks.is_empty()).await.is_ok() {
             let flows = Vec::from_iter(self.rechecks.send_replace(Rechecks::new()).into_values());
 
-            if let Err(error) = self.settle_all(flows.clone()).await {
+            if let Err(error) = self.run_round(flows.clone(), &mut turns).await {
                 tracing::info!(error = error_chain(&error), "cannot follow UDP flows");
                 self.recheck(flows);
                 sleep(10 * INTERVAL).await;
             }
+
+            if self.rechecks.borrow().is_empty() {
+                turns = Turns::default();
+            }
+            sleep(INTERVAL).await;
         }
     }
 
-    async fn settle_all(&self, flows: Vec<Connection>) -> Result<()> {
+    async fn run_round(&self, flows: Vec<Connection>, turns: &mut Turns) -> Result<()> {
         let table = FlowTable::open(&self.node.pin_dir)?;
         let flows = spawn_blocking(move || table.unchanged(flows)).await??;
 
-        for batch in flows.chunks(FLOWS_MAX) {
-            self.settle(batch).await?;
-            sleep(INTERVAL).await;
+        let Round { due, later } = turns.next_round(flows);
+        self.recheck(later);
+
+        // A node that hangs costs one timeout in a round, however many requests that has.
+        let mut failed = BTreeSet::new();
+
+        for batch in due.chunks(FLOWS_MAX) {
+            let addresses = batch.iter().map(|Connection(_, (called, _), ..)| *called).collect();
+            let mut nodes = self.nodes_to_ask(&addresses);
+            nodes.retain(|node| !failed.contains(&node.number));
+            let asked = BTreeSet::from_iter(nodes.iter().map(|node| node.number));
+
+            let request = CopyRequest::Only(batch.iter().map(Connection::ends).collect());
+            let answers = self.copy_from(nodes, &request).await;
+            failed.extend(&asked - &answers.nodes);
+
+            self.settle(batch, &answers).await?;
         }
         Ok(())
     }
 
     /// Gives each flow to the backend that alone has it in use. The others are rechecked later.
-    async fn settle(&self, flows: &[Connection]) -> Result<()> {
-        let addresses = flows.iter().map(|Connection(_, (called, _), ..)| *called).collect();
-        let request = CopyRequest::Only(flows.iter().map(Connection::ends).collect());
-        let answers = self.copy(&addresses, &request).await;
+    async fn settle(&self, flows: &[Connection], answers: &Answers) -> Result<()> {
         let backends = BTreeMap::from_iter(answers.open.iter().copied());
 
         let mut former = Vec::new();
         let mut moved = Vec::new();
         let mut unsettled = Vec::new();
         for flow @ Connection(client, called, protocol, _) in flows.iter().copied() {
-            // If another backend has listed such a flow too, `copy` has queued it again.
+            // If another backend has listed such a flow too, `adopt` has queued it again.
             if answers.open.contains(&identity(&flow)) {
                 continue;
             }
