@@ -675,6 +675,15 @@ impl Bpf {
         hook: Hook,
         ifindex: Option<u32>,
     ) -> Result<(), OpError> {
+        // The kernel frees an unpinned link later. Until then its program runs, and cannot be
+        // attached there again. Waiting takes an RCU grace period, which is too long for each task.
+        if self.is_pinned(hook)
+            && !matches!(hook, Hook::ToTask(_))
+            && let Ok(link) = bpf_sys::open_pin(&self.pin_of(hook))
+        {
+            bpf_sys::detach_link(link.as_fd())?;
+        }
+
         self.unpin(hook)?;
         if self.is_pinned(hook) {
             return Ok(());

@@ -194,6 +194,12 @@ pub(crate) fn update_link(link: BorrowedFd, program: BorrowedFd) -> io::Result<(
     unsafe { Attr::new().fd(0, link).fd(4, program).call(BPF_LINK_UPDATE) }.map(|_| ())
 }
 
+/// Returns when a BPF link's program no longer runs.
+pub(crate) fn detach_link(link: BorrowedFd) -> io::Result<()> {
+    // SAFETY: the attribute contains no pointers.
+    unsafe { Attr::new().fd(0, link).call(BPF_LINK_DETACH) }.map(|_| ())
+}
+
 /// How many map entries one system call reads.
 const BATCH: usize = 1024;
 
@@ -271,13 +277,12 @@ pub(crate) fn detach_tcx(ifindex: u32, attach: u32, program: u32, link: u32) -> 
         if link != 0 {
             // SAFETY: the attribute contains no pointers.
             let link = unsafe { Attr::new().u32(0, link).call_fd(BPF_LINK_GET_FD_BY_ID)? };
-            // SAFETY: the attribute contains no pointers.
-            return unsafe { Attr::new().fd(0, link.as_fd()).call(BPF_LINK_DETACH) };
+            return detach_link(link.as_fd());
         }
         let program = program_by_id(program)?;
         let attr = Attr::new().u32(0, ifindex).fd(4, program.as_fd()).u32(8, attach);
         // SAFETY: the attribute contains no pointers.
-        unsafe { attr.call(BPF_PROG_DETACH) }
+        unsafe { attr.call(BPF_PROG_DETACH) }.map(|_| ())
     };
     match detach() {
         Err(error) if ![libc::ENOENT, libc::ENODEV].map(Some).contains(&error.raw_os_error()) => {
