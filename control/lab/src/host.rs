@@ -270,10 +270,7 @@ pub(crate) fn prepare_mounts() -> Result<()> {
     if !mounts()?.iter().any(|m| m.point == netns_dir) {
         // Make the directory a shared mount, as `ip netns` does. Unmounting a network namespace
         // then propagates to all mount namespaces, whose copies would otherwise keep it alive.
-        if !netns_dir.exists() {
-            fs::write(marker("netns"), "").context("record the netns directory")?;
-            fs::create_dir_all(netns_dir).with_context(|| format!("create {NETNS_DIR}"))?;
-        }
+        fs::create_dir_all(netns_dir).with_context(|| format!("create {NETNS_DIR}"))?;
         let none = None::<&str>;
         mount(Some(NETNS_DIR), NETNS_DIR, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)
             .with_context(|| format!("bind {NETNS_DIR}"))?;
@@ -285,7 +282,8 @@ pub(crate) fn prepare_mounts() -> Result<()> {
 }
 
 /// Removes the mounts that labs created on the host, once the last lab is gone. A mount that other
-/// programs have started to use stays.
+/// programs have started to use stays. So does the directory `/run/netns`, whose removal would
+/// detach what other mount namespaces have mounted there.
 pub(crate) fn release_mounts() -> Result<()> {
     let run = Path::new(RUN_DIR);
     let _lock = DirLock::wait(run)?;
@@ -305,9 +303,6 @@ pub(crate) fn release_mounts() -> Result<()> {
             if mounted {
                 umount2(mount_point, MntFlags::MNT_DETACH)
                     .with_context(|| format!("unmount {mount_point}"))?;
-            }
-            if kind == "netns" {
-                let _ = fs::remove_dir(mount_point);
             }
         }
         fs::remove_file(&marker).with_context(|| format!("remove {}", marker.display()))?;
