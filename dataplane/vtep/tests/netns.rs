@@ -294,11 +294,32 @@ fn rotation_loses_nothing() {
     let testbed = Testbed::new(Family::V4);
     testbed.install(1, Suite::Aes256Gcm);
     let flood = testbed.ping_in_background(0, &["-c", "1500", "-i", "0.002", "-W", "1"]);
+
+    // A rotation retires the last keys but one, so their packets must have arrived by then.
     for generation in 2..30 {
         testbed.install(generation, Suite::Aes256Gcm);
-        std::thread::sleep(Duration::from_millis(100));
+        wait_for_replies(&testbed, 50 * generation);
     }
-    assert_eq!(flood.lost(), 0);
+
+    // `ping` gives its last replies only two round trips, and the kernel counts late ones too.
+    flood.lost();
+    wait_for_replies(&testbed, 1500);
+}
+
+/// Waits until node 0 has so many replies, and those to all requests that it has sent by now.
+fn wait_for_replies(testbed: &Testbed, at_least: u64) {
+    let count = |name: &str| -> u64 {
+        let script = format!("nstat -asz {name} | awk '$1 == \"{name}\" {{ print $2 }}'");
+        testbed.sh(0, &script).trim().parse().unwrap()
+    };
+    let expected = count("IcmpOutEchos").max(at_least);
+    let deadline = Instant::now() + Duration::from_secs(20);
+
+    while count("IcmpInEchoReps") < expected {
+        let stats = [0, 1].map(|node| testbed.nodes[node].vtep.stats());
+        assert!(Instant::now() < deadline, "fewer than {expected} replies: {stats:#?}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }
 
 /// Packets carry only the low 32 bits of their sequence number. Traffic must continue when those
