@@ -233,6 +233,7 @@ impl<'a> Builder<'a> {
                 shared_addresses: self.peers.share_addresses()
                     || self.input.records.ingress().is_some_and(|it| !it.floating.is_empty()),
                 routed: self.has_routed && underlay.ipv6.is_some(),
+                nft6: self.has_masquerade6 && underlay.ipv6.is_some(),
             })),
         );
         for setting in LOOPBACK_SETTINGS {

@@ -14,6 +14,8 @@
 //!   a DNAT rule of the host's owner sends to a container on a local network.
 //! - On links where we enabled forwarding and the host did not, only those replies are forwarded,
 //!   so the host does not become a router between its links.
+//! - The host's resets for unknown connections get a stamp, without which the BPF programs drop
+//!   them. While the table is missing, the host would reset the connections that it masquerades.
 //!
 //! An interface on a local network counts as a `gw0`. The rules match it by its link's name and not
 //! by its subnet, so that starting an ordinary container does not run `nft`.
@@ -24,6 +26,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
+use mesh_ebpf_abi::egress::STAMP;
 use mesh_types::{ipv6::GATEWAY_RANGE, record::RecordSet, task::LinkUse};
 
 pub use crate::object::names::{TABLE, table_of};
@@ -245,6 +248,19 @@ fn throttled_chain(hook: &str) -> String {
     )
 }
 
+/// The chain follows the host's rules at this hook, which could erase the stamp. A forwarded packet
+/// must not get the stamp here, since it would then vouch for an outgoing address.
+fn resets_chain() -> String {
+    let class = STAMP >> 16;
+    format!(
+        "\tchain resets {{
+\t\ttype filter hook postrouting priority 2147483646; policy accept;
+\t\ttcp flags == rst iif 0 meta priority set {class:x}:0
+\t}}
+"
+    )
+}
+
 fn body(
     exceptions: &Exceptions,
     family: Family,
@@ -270,6 +286,7 @@ fn body(
     let invalid = drop_invalid(family, &exceptions.unmasqueraded);
     let routers = exceptions.router_chain(family, gateway_ranges);
     let throttled = ["input", "postrouting"].map(throttled_chain).concat();
+    let resets = resets_chain();
     let snat = |(range, source): &(IpNetwork, IpAddr)| {
         rule(&[*range], format!(" iifname {LOCAL_LINKS}{outbound} snat to {source}"))
     };
@@ -293,7 +310,7 @@ fn body(
 \t\t{dnat} accept
 \t\toifname \"mv*\" ct state != {{ established, related }} drop
 {invalid}{more_rules}\t}}
-{throttled}{routers}"
+{throttled}{resets}{routers}"
     )
 }
 
@@ -329,6 +346,10 @@ mod tests {
 \tchain throttled_postrouting {
 \t\ttype nat hook postrouting priority -198; policy accept;
 \t\tmeta priority 6d65:0 drop
+\t}
+\tchain resets {
+\t\ttype filter hook postrouting priority 2147483646; policy accept;
+\t\ttcp flags == rst iif 0 meta priority set 8000:0
 \t}
 "
         );

@@ -364,7 +364,8 @@ fn encode_config(config: &Config, links: &LinkTable) -> Option<abi::Config> {
             | flag(config.uplink_closed, abi::CONFIG_UPLINK_CLOSED)
             | flag(config.behind_nat, abi::CONFIG_BEHIND_NAT)
             | flag(config.shared_addresses, abi::CONFIG_SHARED_ADDRESSES)
-            | flag(config.routed, abi::CONFIG_ROUTED),
+            | flag(config.routed, abi::CONFIG_ROUTED)
+            | flag(config.nft6, abi::CONFIG_NFT6),
         sealed_ifindex: encrypted.map_or(0, |(_, index, _)| index),
         gateway_subnets: config.gateway_ranges.map(|range| range.map(subnet).unwrap_or_default()),
         sealed_ingress_vni: vni(true),
@@ -618,6 +619,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 behind_nat: value.flags & abi::CONFIG_BEHIND_NAT != 0,
                 shared_addresses: value.flags & abi::CONFIG_SHARED_ADDRESSES != 0,
                 routed: value.flags & abi::CONFIG_ROUTED != 0,
+                nft6: value.flags & abi::CONFIG_NFT6 != 0,
             }))
         }
     })

@@ -77,5 +77,7 @@ pub const CONFIG_SHARED_ADDRESSES: u32 = 32;
 pub const CONFIG_ROUTED: u32 = 64;
 /// Copy a packet's DSCP to the tunnel's outer header.
 pub const CONFIG_COPY_DSCP: u32 = 128;
+/// Set if the node should have our nft table for IPv6. That for IPv4 exists on every node.
+pub const CONFIG_NFT6: u32 = 256;
 
 const _: () = assert!(size_of::<Config>() == 136);

@@ -195,6 +195,8 @@ counters! {
     DropEgressSender = 74, "egress_sender";
     /// The packet needs an outgoing address, and the holder's last nft chain has not stamped it.
     DropEgressUnchecked = 75, "egress_unchecked";
+    /// The host resets a connection that it does not know, and our nft table has not stamped that.
+    DropResetUnchecked = 76, "reset_unchecked";
 }
 
 impl Counter {

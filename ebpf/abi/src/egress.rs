@@ -16,8 +16,8 @@ pub const REFUSED: u64 = 2 << 40;
 /// The entry is no destination, but the source to which this node's host translates.
 pub const SOURCE: u64 = 3 << 40;
 
-/// The bit of a packet's priority by which the last nft chain says that the source is right. The
-/// kernel assigns the tc handles from `8000:` up by itself, so firewalls rarely name them.
+/// The bit of a packet's priority by which the last nft chains say that the packet has passed them.
+/// The kernel assigns the tc handles from `8000:` up by itself, so firewalls rarely name them.
 pub const STAMP: u32 = 1 << 31;
 
 /// The upper bits of the endpoint id of an egress link. Leases would take 15 years to get here.

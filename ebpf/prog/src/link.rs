@@ -33,7 +33,7 @@ use crate::{
         L3, L3_DEVICE, PASS, Verdict, add_ethernet, carries, ifindex, is_ipv6, is_marked,
         is_to_host, pull, pull_for_head, read, skb, vlan, zero,
     },
-    published, routed,
+    published, resets, routed,
     work::Work,
 };
 
@@ -268,6 +268,7 @@ fn leaves<A: Family, const AT: usize>(ctx: &TcContext) -> Verdict {
     if head.shape & shape::TRANSPORT == 0 {
         return Ok(PASS);
     }
+    resets::check::<A, AT>(ctx, config, &head)?;
 
     let encrypted =
         tuple.protocol == PROTOCOL_UDP && tuple.dport_be == ENCRYPTED_VXLAN_PORT.to_be();

@@ -54,6 +54,7 @@ mod published;
 mod quote;
 mod refuse;
 mod reply;
+mod resets;
 mod route;
 mod route_cache;
 mod routed;

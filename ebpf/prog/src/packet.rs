@@ -8,7 +8,7 @@ use aya_ebpf::{
     helpers::generated as bpf,
     programs::TcContext,
 };
-use mesh_ebpf_abi::{CONFIG_CHANGE_TYPE, Config, Counter};
+use mesh_ebpf_abi::{CONFIG_CHANGE_TYPE, Config, Counter, egress::STAMP};
 use mesh_ebpf_core::{
     ecn,
     family::Address,
@@ -305,6 +305,18 @@ pub fn unmark(ctx: &TcContext) {
 pub fn is_marked(ctx: &TcContext) -> bool {
     // SAFETY: the context is valid for the program's run.
     unsafe { (*ctx.skb.skb).tc_index == MESH_INDEX }
+}
+
+/// Gives the packet its own priority again, before a qdisc reads it. Returns whether it had the
+/// [`STAMP`] of our nft table.
+#[inline(always)]
+pub fn take_stamp(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the program's run.
+    let priority = unsafe { (*skb(ctx)).priority };
+
+    // SAFETY: as above.
+    unsafe { (*skb(ctx)).priority = priority & !STAMP };
+    priority & STAMP != 0
 }
 
 /// The kernel's index of `lo` in every namespace.

@@ -3,6 +3,7 @@
 //! The cases open the sockets of tasks and containers themselves, to control who sends first.
 
 use std::{
+    io::{ErrorKind, Read as _, Write as _},
     net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -19,7 +20,8 @@ group!("stale_flows": a_peer_follows_an_ingress_port, a_peer_follows_a_host_port
     a_peer_of_an_ended_host_program_reaches_the_port, a_client_follows_a_port_to_another_service,
     a_restarted_container_reaches_its_nodes_port, a_restarted_container_reaches_a_vip,
     a_reused_address_inherits_no_connection, a_flow_from_a_firewall_reload_recovers,
-    such_a_flow_recovers_without_a_daemon, a_late_segment_does_not_leave_untranslated);
+    such_a_flow_recovers_without_a_daemon, a_connection_outlasts_a_firewall_reload,
+    a_late_segment_does_not_leave_untranslated);
 
 const NODE: &str = "w1";
 const IDLE: &str = "sleep 86400";
@@ -310,6 +312,48 @@ fn send_in_a_reload(c: &Cluster, repairer: Repairer) -> Result<()> {
 
         converse(&socket, &outside, &peer)?;
         converse(&peer, &port_of(c, NODE, 5003)?, &older)
+    })
+}
+
+/// Without a NAT chain, the peer's segments go to the host itself, which has no socket for them.
+fn a_connection_outlasts_a_firewall_reload(c: &Cluster) -> Result<()> {
+    with_bridge(c, || {
+        let own = container(c, "one", FIXED)?;
+        let listen = || Ok(TcpListener::bind((Ipv6Addr::UNSPECIFIED, 8310))?);
+        let listener = c.lab.inside("client", listen)?;
+
+        let mut connections = Vec::new();
+        for address in port_of(c, "client", 8310)? {
+            let near = Lab::inside_netns(&own, || Ok(TcpStream::connect_timeout(&address, SOON)?))?;
+            let (far, _) = listener.accept()?;
+            connections.push((near, far));
+        }
+
+        // Nothing restores the tables until the daemon starts again.
+        c.lab.end_daemon(NODE, DaemonSignal::Kill)?;
+        c.on(NODE, &["kill", "-KILL", &super::restart::resolver_of(c, NODE)?])?.ok()?;
+        sh(c, "nft flush ruleset")?;
+        for (_, far) in &mut connections {
+            far.write_all(b"x")?;
+        }
+
+        c.lab.start(NODE)?;
+        for (near, far) in &mut connections {
+            near.set_read_timeout(Some(SOON))?;
+            let received = near.read_exact(&mut [0]);
+            ensure!(received.is_ok(), "{received:?}, and the peer has {:?}", far.take_error()?);
+        }
+
+        // With the tables, a peer learns of a connection that the host has forgotten.
+        sh(c, "conntrack -F")?;
+        for (_, far) in &mut connections {
+            far.write_all(b"x")?;
+            far.set_read_timeout(Some(SOON))?;
+
+            let ended = far.read(&mut [0]).map_err(|error| error.kind());
+            ensure!(ended == Err(ErrorKind::ConnectionReset), "the peer reads {ended:?}");
+        }
+        Ok(())
     })
 }
 

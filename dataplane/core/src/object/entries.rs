@@ -245,4 +245,6 @@ pub struct Config {
     pub shared_addresses: bool,
     /// Whether any task has an IPv6 address that is routed from outside the cluster.
     pub routed: bool,
+    /// Whether the node has our nft table for IPv6.
+    pub nft6: bool,
 }

@@ -122,6 +122,7 @@ fn config_round_trips() {
         behind_nat: false,
         shared_addresses: true,
         routed: true,
+        nft6: true,
         gateway_ranges: [Some("172.30.0.0/20".parse().unwrap()), None],
     };
 

@@ -79,6 +79,12 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
              has just flushed the rules there, or sets its priority too late",
             "if that lasts, let that firewall set priorities in postrouting, before any IPsec",
         ),
+        Counter::DropResetUnchecked => (
+            "it is the host's reset for an unknown connection, which may be a task's: a firewall \
+             has just flushed mesh's NAT rules, or sets the packet's priority too late",
+            "if that lasts, check `meshctl status`, and let that firewall set priorities in \
+             postrouting",
+        ),
         Counter::DropEgressFamily => (
             "its service's label mesh.egress has no address of its family",
             "add such an address, or leave the destination out of mesh.egress-to",

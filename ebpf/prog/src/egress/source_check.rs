@@ -14,7 +14,7 @@ use crate::{
     ip::Family,
     local,
     maps::{PORTS, get},
-    packet::{arrived_by, skb},
+    packet::{arrived_by, skb, take_stamp},
 };
 
 /// The `tc_index` of a packet that the host is to translate.
@@ -35,18 +35,6 @@ fn is_tagged(ctx: &TcContext) -> bool {
 fn set_index(ctx: &TcContext, index: u32) {
     // SAFETY: the context is valid for the program's run.
     unsafe { (*skb(ctx)).tc_index = index };
-}
-
-/// Gives the packet its own priority again, before a qdisc reads it. Returns whether it had the
-/// stamp.
-#[inline(always)]
-fn take_stamp(ctx: &TcContext) -> bool {
-    // SAFETY: the context is valid for the program's run.
-    let priority = unsafe { (*skb(ctx)).priority };
-
-    // SAFETY: as above.
-    unsafe { (*skb(ctx)).priority = priority & !egress::STAMP };
-    priority & egress::STAMP != 0
 }
 
 /// Also removes the tag, so that only the first link checks the packet.
