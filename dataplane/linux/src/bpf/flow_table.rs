@@ -143,7 +143,7 @@ impl FlowTable {
     }
 
     /// Those of `connections` that this node still sends to the same backends, each with the time
-    /// since its client's last packet entered here.
+    /// since its client's last packet entered here, or since it was adopted.
     ///
     /// # Errors
     /// The kernel rejects a call.

@@ -278,6 +278,7 @@ impl Member {
             pin_dir: options.pin_dir.clone(),
             dataplane: dataplane.clone(),
             walking: Arc::default(),
+            looking_up: Arc::default(),
         });
         let received = watch::Sender::new(complete_revision);
         let manager_tracker = Arc::new(ManagerTracker {

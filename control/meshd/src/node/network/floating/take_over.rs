@@ -42,6 +42,8 @@ pub(crate) struct TakeOver {
     pub(crate) dataplane: dataplane::Handle,
     /// Many nodes ask for copies at once, and must not get a thread each.
     pub(crate) walking: Arc<Mutex<()>>,
+    /// Likewise for single connections, which must not wait for the walks.
+    pub(crate) looking_up: Arc<Mutex<()>>,
 }
 
 impl TakeOver {
@@ -132,7 +134,11 @@ impl TakeOver {
 
         let own = self.own;
         let pin_dir = self.pin_dir.clone();
-        let turn = Arc::clone(&self.walking).lock_owned().await;
+        let queue = match request {
+            CopyRequest::All { .. } => &self.walking,
+            CopyRequest::Only(_) => &self.looking_up,
+        };
+        let turn = Arc::clone(queue).lock_owned().await;
 
         let connections = spawn_blocking(move || {
             let _turn = turn;

@@ -7,7 +7,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::Duration,
+    mem,
+    time::{Duration, Instant},
 };
 
 use anyhow::Result;
@@ -25,6 +26,8 @@ use super::{
 use crate::rpc::messages::CopyRequest;
 
 const INTERVAL: Duration = Duration::from_millis(500);
+/// A round looks up all waiting flows, and then pauses for at least so many times as long.
+const SCAN_PAUSES: u32 = 3;
 
 /// The flows to recheck, as this node's entries have them.
 pub(super) type Rechecks = BTreeMap<Ends, Connection>;
@@ -80,31 +83,54 @@ impl Copier {
 
     pub(super) async fn follow_rechecks(&self) {
         let mut rechecks = self.rechecks.subscribe();
-        let mut turns = Turns::default();
 
         while rechecks.wait_for(|rechecks| !rechecks.is_empty()).await.is_ok() {
-            let flows = Vec::from_iter(self.rechecks.send_replace(Rechecks::new()).into_values());
+            let mut turns = Turns::default();
 
-            if let Err(error) = self.run_round(flows.clone(), &mut turns).await {
-                tracing::info!(error = error_chain(&error), "cannot follow UDP flows");
-                self.recheck(flows);
-                sleep(10 * INTERVAL).await;
+            while !self.rechecks.borrow().is_empty() {
+                let pause = self.run_round(&mut turns).await;
+                sleep(pause).await;
             }
-
-            if self.rechecks.borrow().is_empty() {
-                turns = Turns::default();
-            }
-            sleep(INTERVAL).await;
         }
     }
 
-    async fn run_round(&self, flows: Vec<Connection>, turns: &mut Turns) -> Result<()> {
+    /// Returns the time until the next round.
+    async fn run_round(&self, turns: &mut Turns) -> Duration {
+        let flows = Vec::from_iter(self.rechecks.send_replace(Rechecks::new()).into_values());
+
+        let round = async {
+            let began = Instant::now();
+            let due = self.choose(flows.clone(), turns).await?;
+            let scan = began.elapsed();
+
+            self.ask_about(&due).await?;
+            anyhow::Ok(INTERVAL.max(SCAN_PAUSES * scan))
+        };
+
+        round.await.unwrap_or_else(|error| {
+            tracing::info!(error = error_chain(&error), "cannot follow UDP flows");
+            self.recheck(flows);
+            10 * INTERVAL
+        })
+    }
+
+    /// Returns the flows that are due, and queues the others again.
+    async fn choose(&self, flows: Vec<Connection>, turns: &mut Turns) -> Result<Vec<Connection>> {
         let table = FlowTable::open(&self.node.pin_dir)?;
-        let flows = spawn_blocking(move || table.unchanged(flows)).await??;
+        let mut taken = mem::take(turns);
 
-        let Round { due, later } = turns.next_round(flows);
+        let choose = move || -> Result<_> {
+            let round = taken.next_round(table.unchanged(flows)?);
+            Ok((taken, round))
+        };
+        let (taken, Round { due, later }) = spawn_blocking(choose).await??;
+
+        *turns = taken;
         self.recheck(later);
+        Ok(due)
+    }
 
+    async fn ask_about(&self, due: &[Connection]) -> Result<()> {
         // A node that hangs costs one timeout in a round, however many requests that has.
         let mut failed = BTreeSet::new();
 

@@ -1,8 +1,8 @@
 //! Chooses the flows of each round of [rechecks](super::rechecks).
 //!
-//! A flow whose packets enter by this node is losing them now, and no other node has it in use. So
-//! those come first, and may be many. Every node may have a copy of an idle flow, and most of them
-//! have ended, so they share one request.
+//! A flow whose packets enter by this node may be losing them now. Those flows come first, and may
+//! be many, since each enters by only one node. Most idle flows have ended, and every node may ask
+//! about its copies of them, so they share one request.
 
 use std::{collections::BTreeMap, time::Duration};
 
