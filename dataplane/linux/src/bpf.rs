@@ -680,6 +680,8 @@ impl Bpf {
         if self.is_pinned(hook)
             && !matches!(hook, Hook::ToTask(_))
             && let Ok(link) = bpf_sys::open_pin(&self.pin_of(hook))
+            && let Ok(Some(attached)) = bpf_sys::link_info(link.as_fd())
+            && Some(attached.ifindex) == ifindex
         {
             bpf_sys::detach_link(link.as_fd())?;
         }
