@@ -248,14 +248,13 @@ fn throttled_chain(hook: &str) -> String {
     )
 }
 
-/// The chain follows the host's rules at this hook, which could erase the stamp. A forwarded packet
+/// The chain follows the host's rules at this hook, which could erase the stamp. A task's packet
 /// must not get the stamp here, since it would then vouch for an outgoing address.
 fn resets_chain() -> String {
-    let class = STAMP >> 16;
     format!(
         "\tchain resets {{
 \t\ttype filter hook postrouting priority 2147483646; policy accept;
-\t\ttcp flags == rst iif 0 meta priority set {class:x}:0
+\t\ttcp flags == rst iif 0 meta priority set meta priority | {STAMP:#x}
 \t}}
 "
     )
@@ -349,7 +348,7 @@ mod tests {
 \t}
 \tchain resets {
 \t\ttype filter hook postrouting priority 2147483646; policy accept;
-\t\ttcp flags == rst iif 0 meta priority set 8000:0
+\t\ttcp flags == rst iif 0 meta priority set meta priority | 0x80000000
 \t}
 "
         );

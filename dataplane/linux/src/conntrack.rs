@@ -1,4 +1,4 @@
-//! Reads, deletes and adds entries of the kernel's connection tracking, over nfnetlink.
+//! Reads, changes, deletes and adds entries of the kernel's connection tracking, over nfnetlink.
 //!
 //! The formats are in `include/uapi/linux/netfilter/nfnetlink_conntrack.h`.
 
@@ -41,6 +41,9 @@ const CTA_PROTO_DST_PORT: u16 = 3;
 
 const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+/// The flags of the original direction and of the replies, each with a mask.
+const CTA_PROTOINFO_TCP_FLAGS: [u16; 2] = [4, 5];
+const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 /// Values of `enum tcp_conntrack`.
 const TCP_SYN_RECV: u8 = 2;
 pub(crate) const TCP_ESTABLISHED: u8 = 3;
@@ -112,6 +115,19 @@ pub(crate) struct Entry {
     zone: Option<u16>,
 }
 
+impl Entry {
+    /// Begins a request about this entry. Without a tuple, a deletion would empty the whole table.
+    fn request(&self, kind: u16) -> Request {
+        let request = request(kind, self.connection.original.source.ip());
+        let request = request.nest(CTA_TUPLE_ORIG, &self.tuple, |tuple| tuple);
+
+        match self.zone {
+            Some(zone) => request.attr(CTA_ZONE, &zone.to_ne_bytes()),
+            None => request,
+        }
+    }
+}
+
 /// The entries that the kernel lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Scope {
@@ -174,15 +190,21 @@ impl Conntrack {
 
     /// Deletes an entry. Its id protects a later connection with the same addresses and ports.
     pub(crate) fn delete(&mut self, entry: &Entry) -> Result<(), OpError> {
-        // Without a tuple, this request would empty the whole table.
-        let mut deletion = request(DELETE, entry.connection.original.source.ip())
-            .nest(CTA_TUPLE_ORIG, &entry.tuple, |tuple| tuple)
-            .u32(CTA_ID, entry.id);
-        if let Some(zone) = entry.zone {
-            deletion = deletion.attr(CTA_ZONE, &zone.to_ne_bytes());
-        }
-
+        let deletion = entry.request(DELETE).u32(CTA_ID, entry.id);
         ignore_missing(self.0.change(deletion))
+    }
+
+    /// Lets a TCP connection's segments pass even if they are outside the window that the kernel
+    /// has seen. The ends still check that themselves.
+    pub(crate) fn ignore_window(&mut self, entry: &Entry) -> Result<(), OpError> {
+        let [original, reply] = CTA_PROTOINFO_TCP_FLAGS;
+        let liberal = [IP_CT_TCP_FLAG_BE_LIBERAL; 2];
+        let flags = |tcp: Request| tcp.attr(original, &liberal).attr(reply, &liberal);
+
+        let change = entry
+            .request(NEW)
+            .nest(CTA_PROTOINFO, &[], |info| info.nest(CTA_PROTOINFO_TCP, &[], flags));
+        ignore_missing(self.0.change(change))
     }
 
     /// Replaces a masqueraded entry by one that its peer seems to have opened. For so many seconds

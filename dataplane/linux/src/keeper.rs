@@ -17,7 +17,7 @@ use crate::{
     floating::arp,
     nft::{Backup, Nft},
     sweep::{
-        remove_untranslated,
+        repair_after_reload,
         throttle::{self, budget::Follower, unseen::Census},
     },
 };
@@ -151,7 +151,7 @@ impl Restorer {
         }
 
         if has_restored_nat {
-            remove_untranslated()?;
+            repair_after_reload()?;
         }
         outcome
     }

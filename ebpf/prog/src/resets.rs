@@ -26,7 +26,7 @@ pub fn check<A: Family, const AT: usize>(
         return Ok(());
     }
 
-    // A reset from a socket, or for a closed port, also has the flag ACK.
+    // An abort, or the refusal of a SYN, also has the flag ACK.
     let flags = read::<TcpHeader>(ctx, AT + A::HEADER).map(|tcp| tcp.flags);
     if flags != Some(TCP_RST) {
         return Ok(());

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use mesh_lab::{DaemonSignal, Lab, host::netns_path};
 
 use super::{containers::push, group, ipv6::start, restart::netns};
@@ -276,7 +276,7 @@ fn such_a_flow_recovers_without_a_daemon(c: &Cluster) -> Result<()> {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Repairer {
+pub(super) enum Repairer {
     Daemon,
     Resolver,
 }
@@ -315,46 +315,93 @@ fn send_in_a_reload(c: &Cluster, repairer: Repairer) -> Result<()> {
     })
 }
 
-/// Without a NAT chain, the peer's segments go to the host itself, which has no socket for them.
 fn a_connection_outlasts_a_firewall_reload(c: &Cluster) -> Result<()> {
     with_bridge(c, || {
         let own = container(c, "one", FIXED)?;
-        let listen = || Ok(TcpListener::bind((Ipv6Addr::UNSPECIFIED, 8310))?);
-        let listener = c.lab.inside("client", listen)?;
+        let client = c.lab.addresses(&c.lab.member("client")?);
 
-        let mut connections = Vec::new();
-        for address in port_of(c, "client", 8310)? {
-            let near = Lab::inside_netns(&own, || Ok(TcpStream::connect_timeout(&address, SOON)?))?;
-            let (far, _) = listener.accept()?;
-            connections.push((near, far));
-        }
-
-        // Nothing restores the tables until the daemon starts again.
-        c.lab.end_daemon(NODE, DaemonSignal::Kill)?;
-        c.on(NODE, &["kill", "-KILL", &super::restart::resolver_of(c, NODE)?])?.ok()?;
-        sh(c, "nft flush ruleset")?;
-        for (_, far) in &mut connections {
-            far.write_all(b"x")?;
-        }
-
-        c.lab.start(NODE)?;
-        for (near, far) in &mut connections {
-            near.set_read_timeout(Some(SOON))?;
-            let received = near.read_exact(&mut [0]);
-            ensure!(received.is_ok(), "{received:?}, and the peer has {:?}", far.take_error()?);
-        }
-
-        // With the tables, a peer learns of a connection that the host has forgotten.
-        sh(c, "conntrack -F")?;
-        for (_, far) in &mut connections {
-            far.write_all(b"x")?;
-            far.set_read_timeout(Some(SOON))?;
-
-            let ended = far.read(&mut [0]).map_err(|error| error.kind());
-            ensure!(ended == Err(ErrorKind::ConnectionReset), "the peer reads {ended:?}");
-        }
-        Ok(())
+        check_connections_outlast_a_flush(c, &own, &client, NODE, Repairer::Resolver)?;
+        check_connections_outlast_a_flush(c, &own, &client, NODE, Repairer::Daemon)
     })
+}
+
+/// Connects from the namespace `from` to the lab's client, through the NAT of `node`. Without a NAT
+/// chain, the client's segments go to that host itself, which has no socket for them.
+pub(super) fn check_connections_outlast_a_flush(
+    c: &Cluster,
+    from: &Path,
+    to: &[IpAddr],
+    node: &str,
+    repairer: Repairer,
+) -> Result<()> {
+    let mut connections = connect_to_client(c, from, to, 8310)?;
+    let mut downloads = connect_to_client(c, from, to, 8311)?;
+
+    // These acknowledgements are lost, as those are that the flush meets on their way.
+    let lose = "table inet late { chain in { type filter hook input priority 0; \
+                tcp dport 8311 drop; }; }";
+    c.on("client", &["nft", lose])?.ok()?;
+    for (near, far) in &mut downloads {
+        far.write_all(&[0; 8000])?;
+        near.read_exact(&mut [0; 8000])?;
+    }
+    connections.append(&mut downloads);
+
+    c.lab.end_daemon(node, DaemonSignal::Kill)?;
+    if repairer == Repairer::Daemon {
+        c.on(node, &["kill", "-KILL", &super::restart::resolver_of(c, node)?])?.ok()?;
+    }
+
+    c.on(node, &["nft", "flush ruleset"])?.ok()?;
+    c.on("client", &["nft", "delete table inet late"])?.ok()?;
+    for (_, far) in &mut connections {
+        far.write_all(b"x")?;
+    }
+
+    if repairer == Repairer::Daemon {
+        c.lab.start(node)?;
+    }
+    for (near, far) in &mut connections {
+        let received = near.read_exact(&mut [0]);
+        ensure!(received.is_ok(), "{received:?}, and the peer has {:?}", far.take_error()?);
+
+        near.write_all(b"x")?;
+        far.read_exact(&mut [0]).with_context(|| format!("read the answer on {far:?}"))?;
+    }
+
+    // With the tables, a peer learns of a connection that the host has forgotten.
+    c.on(node, &["conntrack", "--flush"])?.ok()?;
+    for (_, far) in &mut connections {
+        far.write_all(b"x")?;
+
+        let ended = far.read(&mut [0]).map_err(|error| error.kind());
+        ensure!(ended == Err(ErrorKind::ConnectionReset), "the peer reads {ended:?}");
+    }
+
+    c.lab.start(node)?;
+    c.wait_node("m1", node, "Ready")
+}
+
+/// Returns the near and the far end of a connection to each address.
+fn connect_to_client(
+    c: &Cluster,
+    from: &Path,
+    to: &[IpAddr],
+    port: u16,
+) -> Result<Vec<(TcpStream, TcpStream)>> {
+    let listen = || Ok(TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))?);
+    let listener = c.lab.inside("client", listen)?;
+
+    let mut connections = Vec::new();
+    for address in to.iter().map(|address| SocketAddr::new(*address, port)) {
+        let near = Lab::inside_netns(from, || Ok(TcpStream::connect_timeout(&address, SOON)?))?;
+        let (far, _) = listener.accept()?;
+
+        near.set_read_timeout(Some(SOON))?;
+        far.set_read_timeout(Some(SOON))?;
+        connections.push((near, far));
+    }
+    Ok(connections)
 }
 
 /// A zone of their own hides the connection from its FINs, as if its entry had expired.

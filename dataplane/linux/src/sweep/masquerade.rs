@@ -72,9 +72,9 @@ pub(super) fn stale_in(
     Ok(entries)
 }
 
-/// Removes the entries of the tasks' flows that began while our table was missing. It needs no
-/// records, and so also takes the unanswered flows of a network that is not masqueraded.
-pub(crate) fn remove_untranslated() -> Result<(), OpError> {
+/// Repairs the entries of the tasks' flows after a time without our table. It needs no records, and
+/// so also removes the unanswered flows of a network that is not masqueraded.
+pub(crate) fn repair_after_reload() -> Result<(), OpError> {
     let routes = Routes::read()?;
     let is_untranslated =
         |connection: &Connection| !connection.has_source_nat() && routes.is_stale(connection);
@@ -83,6 +83,25 @@ pub(crate) fn remove_untranslated() -> Result<(), OpError> {
     for family in Family::ALL {
         for entry in conntrack.list(Scope::All(family), is_untranslated)? {
             conntrack.delete(&entry)?;
+        }
+    }
+    ignore_windows(&mut conntrack)
+}
+
+/// Keeps the tasks' open TCP connections going after a time without our table.
+///
+/// Without any rule the kernel stops tracking, and afterwards learns each window from the first
+/// segment that it sees. If that is a retransmission, it finds all later acknowledgements invalid.
+pub(super) fn ignore_windows(conntrack: &mut Conntrack) -> Result<(), OpError> {
+    let routes = Routes::read()?;
+    let is_affected = |connection: &Connection| {
+        connection.tcp_state == Some(TCP_ESTABLISHED)
+            && covers(&routes.tasks, connection.original.source.ip())
+    };
+
+    for family in Family::ALL {
+        for entry in conntrack.list(Scope::All(family), is_affected)? {
+            conntrack.ignore_window(&entry)?;
         }
     }
     Ok(())

@@ -23,7 +23,7 @@ use std::{
 use ipnetwork::IpNetwork;
 
 pub(crate) use self::{
-    crowd::Crowd, flows::Owners, masquerade::remove_untranslated, sources::Sources,
+    crowd::Crowd, flows::Owners, masquerade::repair_after_reload, sources::Sources,
     sweeper::Sweeper, usage::senders_on,
 };
 use self::{crowd::Largest, flows::FlowTables};
@@ -92,6 +92,9 @@ impl Sweep {
             conntrack.delete(entry)?;
         }
 
+        if !self.ranges.is_empty() {
+            masquerade::ignore_windows(&mut conntrack)?;
+        }
         if let Some(threshold) = self.exhausted_from {
             progress.exhausted = exhaustion::busiest(&mut conntrack, threshold)?;
         }

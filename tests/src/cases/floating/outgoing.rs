@@ -20,14 +20,18 @@ use super::{
     set_pool, wait_service,
 };
 use crate::{
-    cases::{group, restart::netns},
+    cases::{
+        group,
+        restart::netns,
+        stale_flows::{Repairer, check_connections_outlast_a_flush},
+    },
     cluster::{Cluster, SOON, WHOAMI, eventually, promptly},
     dialer::{Connection, Dialer},
 };
 
 group!("outgoing": the_first_and_the_last_packet_have_the_address,
     no_fragment_leaves_untranslated, an_address_is_shared_with_a_published_port,
-    a_nodes_own_address_serves_chosen_ranges,
+    a_nodes_own_address_serves_chosen_ranges, connections_outlast_a_reload_on_the_holder,
     old_tasks_keep_their_source_until_they_are_replaced, an_update_waits_for_a_stopped_holder,
     the_address_leaves_a_drained_or_half_dead_holder,
     of_two_nodes_the_one_that_can_send_has_the_address, the_side_with_the_quorum_keeps_the_router,
@@ -135,6 +139,19 @@ fn the_first_and_the_last_packet_have_the_address(c: &Cluster) -> Result<()> {
     wait_released(c)?;
     firewall.has_counted("others", 0)?;
     firewall.has_counted("datagrams", 16)
+}
+
+fn connections_outlast_a_reload_on_the_holder(c: &Cluster) -> Result<()> {
+    let _firewall = start(c, ON_W3)?;
+    c.wait_running("billing", 1)?;
+    let dialers = dialers(c, "billing", "w3")?;
+    wait_sources(&dialers, FLOATING)?;
+
+    for (Dialer { from, to }, source) in dialers.iter().zip(FLOATING) {
+        let holder = holder(c, source)?;
+        check_connections_outlast_a_flush(c, from, &[to.ip()], &holder, Repairer::Daemon)?;
+    }
+    Ok(())
 }
 
 /// The holder's conntrack reassembles a large IPv6 datagram, and its kernel makes new fragments.
