@@ -223,9 +223,10 @@ fn lose_the_quorum_briefly(c: &Cluster) -> Result<()> {
     c.service("--name later --constraint node.hostname==m1", WHOAMI)?;
     c.scale("later", 0)?;
 
-    let mut capture = Capture::start(c, local(c), "web", 1)?;
+    // A request that arrives without a quorum is refused, so the capture's start must follow it.
     let forward = Forward::start(c, local(c), "later", 7)?;
     let mut waiting = forward.connect(c)?;
+    let mut capture = Capture::start(c, local(c), "web", 1)?;
 
     let report = frozen(c, "w2", || {
         eventually("the loss of the quorum", SOON, || {
