@@ -27,6 +27,7 @@ use crate::{
         self, LinkChange, MAIN_TABLE, Metrics, VethEnd,
         rules::{self, RECEIPT_TABLE, REPLY_TABLE},
     },
+    sweep::ignore_windows,
     sysctl::{sysctl_path, write_sysctl},
     unlink::unlink,
 };
@@ -193,7 +194,13 @@ impl Apply<'_> {
                 let index = self.index(LinkRef::Veth(*endpoint))?;
                 Ok(rtnl::add_neighbour(self.socket, index, *address, *mac)?)
             }
-            (Key::Nft(family), Value::Nft(body)) => self.nft.set(*family, Some(body)),
+            (Key::Nft(family), Value::Nft(body)) => {
+                if self.nft.is_removed(*family) {
+                    // The sweep that follows tries again, and reports a failure.
+                    let _ = ignore_windows(*family);
+                }
+                self.nft.set(*family, Some(body))
+            }
             (Key::Forwarding6(setting), _) => Ok(forwarding6::set(*setting, true)?),
             (Key::Table(offset), Value::Table(table)) => {
                 let fits =

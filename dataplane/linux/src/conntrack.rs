@@ -48,6 +48,7 @@ const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 const TCP_SYN_RECV: u8 = 2;
 pub(crate) const TCP_ESTABLISHED: u8 = 3;
 const TCP_CLOSE_WAIT: u8 = 5;
+const TCP_LAST_ACK: u8 = 6;
 
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 
@@ -88,6 +89,8 @@ pub(crate) struct Connection {
     pub(crate) reply: Tuple,
     pub(crate) is_answered: bool,
     pub(crate) tcp_state: Option<u8>,
+    /// See [`Conntrack::ignore_window`].
+    pub(crate) ignores_window: bool,
 }
 
 impl Connection {
@@ -95,6 +98,11 @@ impl Connection {
     pub(crate) fn is_open(&self) -> bool {
         let is_open_tcp = matches!(self.tcp_state, Some(TCP_SYN_RECV..=TCP_CLOSE_WAIT));
         self.is_answered && (is_open_tcp || self.original.protocol == PROTOCOL_SCTP)
+    }
+
+    /// Whether it is a TCP connection past its handshake, whose segments must fit a window.
+    pub(crate) fn checks_window(&self) -> bool {
+        matches!(self.tcp_state, Some(TCP_ESTABLISHED..=TCP_LAST_ACK)) && !self.ignores_window
     }
 
     pub(crate) fn has_source_nat(&self) -> bool {
@@ -242,13 +250,16 @@ fn parse_entry(body: &[u8]) -> Option<Entry> {
     let all = body.get(4..)?;
     let tuple = attribute(all, CTA_TUPLE_ORIG)?;
     let status = u32::from_be(u32_at(attribute(all, CTA_STATUS)?, 0)?);
+    let is_liberal =
+        |side| tcp_byte(all, side).is_some_and(|flags| flags & IP_CT_TCP_FLAG_BE_LIBERAL != 0);
 
     Some(Entry {
         connection: Connection {
             original: parse_tuple(tuple)?,
             reply: parse_tuple(attribute(all, CTA_TUPLE_REPLY)?)?,
             is_answered: status & IPS_SEEN_REPLY != 0,
-            tcp_state: tcp_state(all),
+            tcp_state: tcp_byte(all, CTA_PROTOINFO_TCP_STATE),
+            ignores_window: CTA_PROTOINFO_TCP_FLAGS.into_iter().all(is_liberal),
         },
         tuple: tuple.to_vec(),
         id: u32_at(attribute(all, CTA_ID)?, 0)?,
@@ -256,9 +267,10 @@ fn parse_entry(body: &[u8]) -> Option<Entry> {
     })
 }
 
-fn tcp_state(all: &[u8]) -> Option<u8> {
+/// The first byte of one of the TCP attributes.
+fn tcp_byte(all: &[u8], wanted: u16) -> Option<u8> {
     let tcp = attribute(attribute(all, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?;
-    attribute(tcp, CTA_PROTOINFO_TCP_STATE)?.first().copied()
+    attribute(tcp, wanted)?.first().copied()
 }
 
 fn parse_tuple(tuple: &[u8]) -> Option<Tuple> {
@@ -279,7 +291,7 @@ fn parse_tuple(tuple: &[u8]) -> Option<Tuple> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::UdpSocket;
+    use std::net::{TcpListener, TcpStream, UdpSocket};
 
     use super::*;
     use crate::netns::{self, Netns};
@@ -312,6 +324,29 @@ mod tests {
             }
 
             assert_eq!(table.list(Scope::All(Family::V4), |_| true).unwrap().len(), 2);
+            Ok(())
+        };
+        netns::scratch(work).unwrap();
+    }
+
+    #[test]
+    fn the_listing_shows_whose_window_is_ignored() {
+        let work = || {
+            Netns::current()?.set_loopback_up()?;
+            let rules = "table ip own { chain c { type filter hook output priority raw; \
+                         ct zone set 7; ct state new accept; }; }";
+            crate::nft::run(rules).unwrap();
+
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+            let address = listener.local_addr()?;
+            let _connections = [TcpStream::connect(address)?, TcpStream::connect(address)?];
+
+            let mut table = Conntrack::open()?;
+            for left in [2, 1] {
+                let listed = table.list(Scope::All(Family::V4), Connection::checks_window).unwrap();
+                assert_eq!(listed.len(), left, "{listed:?}");
+                table.ignore_window(&listed[0]).unwrap();
+            }
             Ok(())
         };
         netns::scratch(work).unwrap();

@@ -17,7 +17,7 @@ use crate::{
     floating::arp,
     nft::{Backup, Nft},
     sweep::{
-        repair_after_reload,
+        ignore_windows, repair_after_reload,
         throttle::{self, budget::Follower, unseen::Census},
     },
 };
@@ -97,6 +97,8 @@ struct Restorer {
     complete_at: Option<u32>,
     /// Whether one was missing at the last step. The wait lets a running engine go first.
     was_missing: bool,
+    /// Whether a table is back, and the entries of the tasks' flows are yet to be repaired.
+    is_repair_due: bool,
 }
 
 impl Restorer {
@@ -111,10 +113,20 @@ impl Restorer {
         }
 
         let rules = Nft::open(table_of(Family::V4)).ok();
-        Self { backups, rules, complete_at: None, was_missing: false }
+        Self { backups, rules, complete_at: None, was_missing: false, is_repair_due: false }
     }
 
     fn step(&mut self) -> Result<(), OpError> {
+        let outcome = self.follow_tables();
+
+        if self.is_repair_due {
+            repair_after_reload()?;
+            self.is_repair_due = false;
+        }
+        outcome
+    }
+
+    fn follow_tables(&mut self) -> Result<(), OpError> {
         let generation = self.rules.as_mut().and_then(Nft::generation);
         if generation.is_some() && generation == self.complete_at {
             return Ok(());
@@ -137,21 +149,22 @@ impl Restorer {
     /// One table that fails must not keep the others away.
     fn restore(&mut self) -> Result<(), OpError> {
         let mut outcome = Ok(());
-        let mut has_restored_nat = false;
         for backup in &mut self.backups {
+            let nat = Family::ALL.into_iter().find(|family| table_of(*family) == backup.table);
+            if let Some(family) = nat {
+                // The repair that follows tries again, and reports a failure.
+                let _ = ignore_windows(family);
+            }
+
             match backup.restore(&throttle::script_ending(backup.table)) {
                 Ok(true) => {
                     let (family, name) = backup.table;
                     tracing::warn!("restored the nft table {family} {name}");
-                    has_restored_nat |= Family::ALL.map(table_of).contains(&backup.table);
+                    self.is_repair_due |= nat.is_some();
                 }
                 Ok(false) => {}
                 Err(error) => outcome = Err(error),
             }
-        }
-
-        if has_restored_nat {
-            repair_after_reload()?;
         }
         outcome
     }

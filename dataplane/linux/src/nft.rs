@@ -58,6 +58,12 @@ impl NftTables {
         }
     }
 
+    /// Whether a table is missing for another reason than that `nft` has refused it.
+    pub(crate) fn is_removed(&mut self, family: Family) -> bool {
+        let table = self.table(family);
+        !table.has_failed && table.is_absent()
+    }
+
     /// The families for which `nft` has refused the last change.
     pub(crate) fn failed(&mut self) -> BTreeSet<Family> {
         Family::ALL.into_iter().filter(|family| self.table(*family).has_failed).collect()

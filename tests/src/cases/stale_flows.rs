@@ -6,6 +6,7 @@ use std::{
     io::{ErrorKind, Read as _, Write as _},
     net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     path::{Path, PathBuf},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -336,14 +337,23 @@ pub(super) fn check_connections_outlast_a_flush(
 ) -> Result<()> {
     let mut connections = connect_to_client(c, from, to, 8310)?;
     let mut downloads = connect_to_client(c, from, to, 8311)?;
+    let mut uploads = connect_to_client(c, from, &to.repeat(160 / to.len()), 8312)?;
 
     // These acknowledgements are lost, as those are that the flush meets on their way.
-    let lose = "table inet late { chain in { type filter hook input priority 0; \
-                tcp dport 8311 drop; }; }";
+    let lose = "table inet late { \
+                chain in { type filter hook input priority 0; tcp dport 8311 drop; }; \
+                chain out { type filter hook output priority 0; tcp sport 8312 drop; }; }";
     c.on("client", &["nft", lose])?.ok()?;
     for (near, far) in &mut downloads {
         far.write_all(&[0; 8000])?;
         near.read_exact(&mut [0; 8000])?;
+    }
+
+    // They are spread in time, so that some retransmit just when the table is back.
+    for (near, far) in &mut uploads {
+        near.write_all(&[0; 8000])?;
+        far.read_exact(&mut [0; 8000])?;
+        thread::sleep(Duration::from_millis(10));
     }
     connections.append(&mut downloads);
 
@@ -360,6 +370,10 @@ pub(super) fn check_connections_outlast_a_flush(
 
     if repairer == Repairer::Daemon {
         c.lab.start(node)?;
+    }
+    for (near, far) in &mut uploads {
+        let sent = near.write_all(b"x").and_then(|()| far.read_exact(&mut [0]));
+        ensure!(sent.is_ok(), "an upload on {far:?}: {sent:?}");
     }
     for (near, far) in &mut connections {
         let received = near.read_exact(&mut [0]);

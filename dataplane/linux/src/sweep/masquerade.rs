@@ -85,24 +85,30 @@ pub(crate) fn repair_after_reload() -> Result<(), OpError> {
             conntrack.delete(&entry)?;
         }
     }
-    ignore_windows(&mut conntrack)
+    Family::ALL.into_iter().try_for_each(ignore_windows)
 }
 
 /// Keeps the tasks' open TCP connections going after a time without our table.
 ///
-/// Without any rule the kernel stops tracking, and afterwards learns each window from the first
+/// The kernel stops tracking while no rule needs that, and then learns each window from the first
 /// segment that it sees. If that is a retransmission, it finds all later acknowledgements invalid.
-pub(super) fn ignore_windows(conntrack: &mut Conntrack) -> Result<(), OpError> {
+///
+/// Call it before a missing table returns, since the host would reset such a connection from then
+/// on. A call afterwards reports any failure, and covers a copy that a firewall has loaded.
+pub(crate) fn ignore_windows(family: Family) -> Result<(), OpError> {
     let routes = Routes::read()?;
+    if routes.tasks.is_empty() {
+        return Ok(());
+    }
+
     let is_affected = |connection: &Connection| {
-        connection.tcp_state == Some(TCP_ESTABLISHED)
-            && covers(&routes.tasks, connection.original.source.ip())
+        let ends = [connection.original.source, connection.reply.source];
+        connection.checks_window() && ends.iter().any(|end| covers(&routes.tasks, end.ip()))
     };
 
-    for family in Family::ALL {
-        for entry in conntrack.list(Scope::All(family), is_affected)? {
-            conntrack.ignore_window(&entry)?;
-        }
+    let mut conntrack = Conntrack::open()?;
+    for entry in conntrack.list(Scope::All(family), is_affected)? {
+        conntrack.ignore_window(&entry)?;
     }
     Ok(())
 }
@@ -196,6 +202,7 @@ mod tests {
                 reply: tuple(to, seen_as),
                 is_answered,
                 tcp_state: None,
+                ignores_window: false,
             };
             assert_eq!(routes.is_stale(&connection), is_stale, "{connection:?}");
         }

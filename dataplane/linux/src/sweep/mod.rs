@@ -21,10 +21,15 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
+use mesh_dataplane::Family;
 
 pub(crate) use self::{
-    crowd::Crowd, flows::Owners, masquerade::repair_after_reload, sources::Sources,
-    sweeper::Sweeper, usage::senders_on,
+    crowd::Crowd,
+    flows::Owners,
+    masquerade::{ignore_windows, repair_after_reload},
+    sources::Sources,
+    sweeper::Sweeper,
+    usage::senders_on,
 };
 use self::{crowd::Largest, flows::FlowTables};
 use crate::{conntrack::Conntrack, error::OpError};
@@ -93,7 +98,7 @@ impl Sweep {
         }
 
         if !self.ranges.is_empty() {
-            masquerade::ignore_windows(&mut conntrack)?;
+            Family::ALL.into_iter().try_for_each(ignore_windows)?;
         }
         if let Some(threshold) = self.exhausted_from {
             progress.exhausted = exhaustion::busiest(&mut conntrack, threshold)?;
