@@ -195,7 +195,7 @@ impl Apply<'_> {
                 Ok(rtnl::add_neighbour(self.socket, index, *address, *mac)?)
             }
             (Key::Nft(family), Value::Nft(body)) => {
-                if self.nft.is_removed(*family) {
+                if self.nft.is_about_to_appear(*family) {
                     // The sweep that follows tries again, and reports a failure.
                     let _ = ignore_windows(*family);
                 }

@@ -34,6 +34,7 @@ const COUNTING: &str = "count the conntrack entries that the limit on floods can
 pub fn keep_tables(pin_dir: &Path) -> ! {
     let mut restorer = Restorer::new(pin_dir);
     let mut restoring = Job::new("restore the nft tables");
+    let mut repairing = Job::new("repair the tasks' conntrack entries after a firewall's reload");
     let mut follower = Follower::new();
     let mut following = Job::new("update the limit on floods of outgoing flows");
 
@@ -47,6 +48,7 @@ pub fn keep_tables(pin_dir: &Path) -> ! {
         thread::sleep(follower.interval());
 
         restoring.run(|| restorer.step());
+        repairing.run(|| restorer.repair());
         following.run(|| follower.step());
     }
 }
@@ -116,17 +118,15 @@ impl Restorer {
         Self { backups, rules, complete_at: None, was_missing: false, is_repair_due: false }
     }
 
-    fn step(&mut self) -> Result<(), OpError> {
-        let outcome = self.follow_tables();
-
+    fn repair(&mut self) -> Result<(), OpError> {
         if self.is_repair_due {
             repair_after_reload()?;
             self.is_repair_due = false;
         }
-        outcome
+        Ok(())
     }
 
-    fn follow_tables(&mut self) -> Result<(), OpError> {
+    fn step(&mut self) -> Result<(), OpError> {
         let generation = self.rules.as_mut().and_then(Nft::generation);
         if generation.is_some() && generation == self.complete_at {
             return Ok(());
@@ -151,7 +151,9 @@ impl Restorer {
         let mut outcome = Ok(());
         for backup in &mut self.backups {
             let nat = Family::ALL.into_iter().find(|family| table_of(*family) == backup.table);
-            if let Some(family) = nat {
+            if let Some(family) = nat
+                && matches!(backup.is_needed(), Ok(true))
+            {
                 // The repair that follows tries again, and reports a failure.
                 let _ = ignore_windows(family);
             }

@@ -97,7 +97,7 @@ pub(crate) fn repair_after_reload() -> Result<(), OpError> {
 /// on. A call afterwards reports any failure, and covers a copy that a firewall has loaded.
 pub(crate) fn ignore_windows(family: Family) -> Result<(), OpError> {
     let routes = Routes::read()?;
-    if routes.tasks.is_empty() {
+    if !routes.tasks.iter().any(|task| Family::of(task.ip()) == family) {
         return Ok(());
     }
 
