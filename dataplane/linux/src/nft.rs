@@ -58,8 +58,8 @@ impl NftTables {
         }
     }
 
-    /// Whether a table is missing, and will likely be accepted. One that `nft` refuses is missing in
-    /// each round.
+    /// Whether a table is missing, and will likely be accepted. One that `nft` refuses is missing
+    /// in each round.
     pub(crate) fn is_about_to_appear(&mut self, family: Family) -> bool {
         let table = self.table(family);
         !table.has_failed && table.is_absent()
