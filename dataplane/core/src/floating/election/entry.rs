@@ -348,9 +348,11 @@ impl Entry {
             (_, Heard::Bid(bid)) => self.receive_bid(now, from, bid, members),
             (State::Holding(hold), Heard::Answer) => hold.receive_answer(now),
             (State::Holding(hold), Heard::Announcement) => {
-                // The bid of a node that takes over may be read after its announcement.
-                hold.defend(now + ROUND);
-                self.due = self.due.min(now + ROUND);
+                // The bid of a node that takes over may be read after its announcement. After a
+                // partition, the other side's holder may also need some beats to bid well.
+                let delay = if self.standing == Standing::Sound { ROUND } else { AFTERMATH };
+                hold.defend(now + delay);
+                self.due = self.due.min(now + delay);
             }
             (State::Standby(campaign), Heard::Answer) if campaign.asks > 0 => {
                 self.receive_answer(now, from);

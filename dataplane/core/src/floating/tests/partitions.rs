@@ -135,6 +135,29 @@ fn the_side_that_notices_the_repair_first_gains_nothing() {
     }
 }
 
+/// The quorum's other nodes are on another link. Until its holder hears the other side, it bids as
+/// a node that is alone, and its reminder may be the first frame to cross.
+#[test]
+fn a_repair_takes_the_router_from_no_holder_that_was_alone_on_the_link() {
+    let (rest, cut) = NODES.split_at(1);
+
+    for seed in 0..50 {
+        let mut link = settled_with(seed, 1, true);
+        part(&mut link, cut, cut, |link, ms| _ = link.run(ms));
+        link.run(12_000 + seed * 20);
+        assert!(is_at(&link, rest), "seed {seed}: the router has {:?}", link.router);
+
+        // The probes notice the repair a second later.
+        let moves = link.moves;
+        link.cuts.clear();
+        link.run(1000);
+
+        repair(&mut link);
+        link.run(5000);
+        assert_eq!(link.moves, moves, "seed {seed}: the router has {:?}", link.router);
+    }
+}
+
 #[test]
 fn a_holder_that_loses_its_quorum_keeps_its_address() {
     for is_outgoing in [false, true] {
