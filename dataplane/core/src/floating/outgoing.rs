@@ -16,6 +16,10 @@ pub const REPEAT: Duration = Duration::from_secs(2);
 /// An older claim counts only for lack of a fresh one. It never expires, since a holder's kernel
 /// goes on without its daemon.
 const FRESH: Duration = Duration::from_secs(5);
+/// After a partition's repair, the holder that is about to yield may still claim the address. So a
+/// node that was missed displaces no other holder for this long. A packet through it would be
+/// missing in that holder's conntrack, whose host would then reset the connection.
+const RETURN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy)]
 struct Claim {
@@ -32,7 +36,13 @@ struct Address {
 
 /// What a node has learnt of the other nodes' hold on floating outgoing addresses.
 #[derive(Debug, Default)]
-pub struct Claims(BTreeMap<IpAddr, Address>);
+pub struct Claims {
+    addresses: BTreeMap<IpAddr, Address>,
+    /// The nodes that answer no probes.
+    missed: BTreeSet<NodeNumber>,
+    /// When the others have begun to answer again, for [`RETURN`].
+    returned_at: BTreeMap<NodeNumber, Duration>,
+}
 
 impl Claims {
     /// Sets the addresses in use, each with the holder that the managers know.
@@ -42,10 +52,10 @@ impl Claims {
         recorded: &BTreeMap<IpAddr, Option<NodeNumber>>,
         is_member: impl Fn(NodeNumber) -> bool,
     ) {
-        self.0.retain(|address, _| recorded.contains_key(address));
+        self.addresses.retain(|address, _| recorded.contains_key(address));
 
         for (address, holder) in recorded {
-            let known = self.0.entry(*address).or_default();
+            let known = self.addresses.entry(*address).or_default();
             known.claims.retain(|node, _| is_member(*node));
             if known.recorded.map(|(node, _)| node) != *holder {
                 known.recorded = holder.map(|node| (node, now));
@@ -53,9 +63,16 @@ impl Claims {
         }
     }
 
+    /// Sets the nodes that answer no probes.
+    pub fn follow_probes(&mut self, now: Duration, missed: BTreeSet<NodeNumber>) {
+        self.returned_at.retain(|_, at| now < *at + RETURN);
+        self.returned_at.extend(self.missed.difference(&missed).map(|node| (*node, now)));
+        self.missed = missed;
+    }
+
     /// Notes that a node holds an address.
     pub fn renew(&mut self, now: Duration, node: NodeNumber, address: IpAddr) {
-        let Some(known) = self.0.get_mut(&address) else { return };
+        let Some(known) = self.addresses.get_mut(&address) else { return };
 
         let running = known.claims.get(&node).filter(|claim| now < claim.fresh_until);
         let since = running.map_or(now, |claim| claim.since);
@@ -64,7 +81,7 @@ impl Claims {
 
     /// Notes that a node holds exactly these addresses.
     pub fn replace(&mut self, now: Duration, node: NodeNumber, addresses: &BTreeSet<IpAddr>) {
-        for (address, known) in &mut self.0 {
+        for (address, known) in &mut self.addresses {
             if !addresses.contains(address) {
                 known.claims.remove(&node);
             }
@@ -77,7 +94,7 @@ impl Claims {
     /// Whether anything but the records has named a holder.
     #[must_use]
     pub fn has_claim(&self, address: IpAddr) -> bool {
-        self.0.get(&address).is_some_and(|known| !known.claims.is_empty())
+        self.addresses.get(&address).is_some_and(|known| !known.claims.is_empty())
     }
 
     /// The node that has taken an address last, among those that are reached.
@@ -87,13 +104,18 @@ impl Claims {
         address: IpAddr,
         is_reached: impl Fn(NodeNumber) -> bool,
     ) -> Option<NodeNumber> {
-        let known = self.0.get(&address)?;
+        let known = self.addresses.get(&address)?;
         let claimed =
             known.claims.iter().map(|(node, claim)| (now < claim.fresh_until, claim.since, *node));
         let recorded = known.recorded.map(|(node, since)| (false, since, node));
 
-        let best = claimed.chain(recorded).filter(|(.., node)| is_reached(*node)).max();
-        best.map(|(.., node)| node)
+        let reached = claimed.chain(recorded).filter(|(.., node)| is_reached(*node));
+
+        let is_steady = |node| self.returned_at.get(&node).is_none_or(|at| now >= *at + RETURN);
+        let rank = |&(is_fresh, since, node): &(bool, Duration, NodeNumber)| {
+            (is_fresh, is_steady(node), since, node)
+        };
+        reached.max_by_key(rank).map(|(.., node)| node)
     }
 }
 
@@ -118,5 +140,23 @@ mod tests {
 
         claims.replace(at(61), second, &BTreeSet::new());
         assert_eq!(claims.holder(at(61), address, |_| true), Some(first));
+    }
+
+    #[test]
+    fn a_node_that_returns_displaces_no_holder_at_once() {
+        let address = IpAddr::from([192, 0, 2, 100]);
+        let [steady, returning] = [NodeNumber::MIN, NodeNumber::MAX];
+        let at = Duration::from_secs;
+        let mut claims = Claims::default();
+
+        claims.follow(at(1), &[(address, None)].into(), |_| true);
+        claims.follow_probes(at(1), [returning].into());
+        claims.renew(at(9), steady, address);
+
+        claims.follow_probes(at(10), BTreeSet::new());
+        claims.renew(at(10), returning, address);
+        assert_eq!(claims.holder(at(10), address, |_| true), Some(steady));
+        assert_eq!(claims.holder(at(10), address, |node| node != steady), Some(returning));
+        assert_eq!(claims.holder(at(12), address, |_| true), Some(returning));
     }
 }

@@ -138,8 +138,9 @@ impl Outgoing {
             let held = BTreeSet::from_iter(status.held.iter().flat_map(BTreeMap::keys).copied());
             announcer.follow(&held, &leases.senders);
 
-            self.note(&leases, &status.held_nearby);
-            let holders = self.choose(&leases, &held, &status.held_nearby, &paths.borrow());
+            let probed = paths.borrow().clone();
+            self.note(&leases, &status.held_nearby, &probed);
+            let holders = self.choose(&leases, &held, &status.held_nearby, &probed);
 
             let is_confirmed = |address: IpAddr| {
                 !leases.floating.contains_key(&address)
@@ -172,12 +173,16 @@ impl Outgoing {
         }
     }
 
-    /// Adds what the records and the elections say to the claims, without waking their reader.
-    fn note(&self, leases: &Leases, nearby: &Holders) {
+    /// Adds what the records, elections and probes say to the claims, without waking their reader.
+    fn note(&self, leases: &Leases, nearby: &Holders, paths: &DataPaths) {
         let records = Arc::clone(&self.node.records.borrow());
         let now = clock::monotonic();
 
+        let mut missed = &paths.missed | &paths.encrypted_only;
+        missed.retain(|node| is_missed(paths, leases.is_encrypted, node));
+
         self.claims.send_if_modified(|claims| {
+            claims.follow_probes(now, missed);
             claims.follow(now, &leases.floating, |node| records.nodes.contains_key(&node));
             for (address, node) in nearby {
                 claims.renew(now, *node, *address);
