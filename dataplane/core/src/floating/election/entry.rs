@@ -348,9 +348,13 @@ impl Entry {
             (_, Heard::Bid(bid)) => self.receive_bid(now, from, bid, members),
             (State::Holding(hold), Heard::Answer) => hold.receive_answer(now),
             (State::Holding(hold), Heard::Announcement) => {
-                // The bid of a node that takes over may be read after its announcement. After a
-                // partition, the other side's holder may also need some beats to bid well.
-                let delay = if self.standing == Standing::Sound { ROUND } else { AFTERMATH };
+                // After a partition, the other side's holder may need some beats to bid well, and
+                // a defence would end its outgoing connections. A failover must not wait for that.
+                let may_soon_yield =
+                    self.is_sticky && self.standing != Standing::Sound && !hold.is_new();
+
+                // The bid of a node that takes over may be read after its announcement.
+                let delay = if may_soon_yield { AFTERMATH } else { ROUND };
                 hold.defend(now + delay);
                 self.due = self.due.min(now + delay);
             }

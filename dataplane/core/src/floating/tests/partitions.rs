@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::link::{Link, SECOND};
+use super::link::{Link, SECOND, STRANGER};
 
 const NODES: [u8; 5] = [1, 2, 3, 4, 5];
 
@@ -156,6 +156,42 @@ fn a_repair_takes_the_router_from_no_holder_that_was_alone_on_the_link() {
         link.run(5000);
         assert_eq!(link.moves, moves, "seed {seed}: the router has {:?}", link.router);
     }
+}
+
+/// Crashes the holder, after which no node has a quorum. Returns once another node has the router.
+fn fail_over_without_a_quorum(link: &mut Link) {
+    let failed = link.holder();
+    let rest = Vec::from_iter(NODES.into_iter().filter(|node| *node != failed));
+
+    link.hosts.remove(&failed);
+    link.suspect(failed);
+    for &node in &rest {
+        link.change(node, |host| host.is_unmanaged = true);
+    }
+
+    link.run(1000);
+    assert!(is_at(link, &rest), "the router has {:?}", link.router);
+}
+
+#[test]
+fn a_new_holder_without_a_quorum_defends_an_outgoing_address_at_once() {
+    let mut link = settled_with(0, 1, true);
+    fail_over_without_a_quorum(&mut link);
+
+    link.announce(STRANGER, link.addresses[0]);
+    let outage = link.run(3000);
+    assert!(outage < SECOND / 5, "{outage:?}");
+}
+
+#[test]
+fn a_holder_without_a_quorum_defends_an_inbound_address_at_once() {
+    let mut link = settled_with(0, 1, false);
+    fail_over_without_a_quorum(&mut link);
+    link.run(10_000);
+
+    link.announce(STRANGER, link.addresses[0]);
+    let outage = link.run(3000);
+    assert!(outage < SECOND / 5, "{outage:?}");
 }
 
 #[test]
