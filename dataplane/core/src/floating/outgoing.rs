@@ -15,7 +15,7 @@ use mesh_types::NodeNumber;
 pub const REPEAT: Duration = Duration::from_secs(2);
 /// An older claim counts only for lack of a fresh one. It never expires, since a holder's kernel
 /// goes on without its daemon.
-const FRESH: Duration = Duration::from_secs(5);
+pub const FRESH: Duration = Duration::from_secs(5);
 /// After a partition's repair, the holder that is about to yield may still claim the address. So a
 /// node that was missed displaces no other holder for this long. A packet through it would be
 /// missing in that holder's conntrack, whose host would then reset the connection.
@@ -70,6 +70,12 @@ impl Claims {
         self.missed = missed;
     }
 
+    /// When the next node that has returned may displace a holder.
+    #[must_use]
+    pub fn next_steady_at(&self) -> Option<Duration> {
+        self.returned_at.values().min().map(|at| *at + RETURN)
+    }
+
     /// Notes that a node holds an address.
     pub fn renew(&mut self, now: Duration, node: NodeNumber, address: IpAddr) {
         let Some(known) = self.addresses.get_mut(&address) else { return };
@@ -111,9 +117,10 @@ impl Claims {
 
         let reached = claimed.chain(recorded).filter(|(.., node)| is_reached(*node));
 
+        // Among old claims only the order counts, since a node that has crashed withdraws none.
         let is_steady = |node| self.returned_at.get(&node).is_none_or(|at| now >= *at + RETURN);
         let rank = |&(is_fresh, since, node): &(bool, Duration, NodeNumber)| {
-            (is_fresh, is_steady(node), since, node)
+            (is_fresh, is_fresh && is_steady(node), since, node)
         };
         reached.max_by_key(rank).map(|(.., node)| node)
     }
@@ -157,6 +164,27 @@ mod tests {
         claims.renew(at(10), returning, address);
         assert_eq!(claims.holder(at(10), address, |_| true), Some(steady));
         assert_eq!(claims.holder(at(10), address, |node| node != steady), Some(returning));
+
+        assert_eq!(claims.next_steady_at(), Some(at(12)));
         assert_eq!(claims.holder(at(12), address, |_| true), Some(returning));
+
+        claims.follow_probes(at(12), BTreeSet::new());
+        assert_eq!(claims.next_steady_at(), None);
+    }
+
+    #[test]
+    fn a_holder_without_a_daemon_is_used_again_as_soon_as_it_returns() {
+        let address = IpAddr::from([192, 0, 2, 100]);
+        let [former, holder] = [NodeNumber::MAX, NodeNumber::MIN];
+        let at = Duration::from_secs;
+        let mut claims = Claims::default();
+
+        claims.follow(at(1), &[(address, None)].into(), |_| true);
+        claims.renew(at(1), former, address);
+        claims.renew(at(10), holder, address);
+
+        claims.follow_probes(at(60), [holder].into());
+        claims.follow_probes(at(61), BTreeSet::new());
+        assert_eq!(claims.holder(at(61), address, |_| true), Some(holder));
     }
 }

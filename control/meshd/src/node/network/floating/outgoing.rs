@@ -157,6 +157,9 @@ impl Outgoing {
                 update(&output, Some(holders));
             }
 
+            let steady_at = self.claims.borrow().next_steady_at();
+            let pause = steady_at.map_or(REPEAT, |at| at.saturating_sub(clock::monotonic()));
+
             let is_used = !(leases.floating.is_empty() && leases.fixed.is_empty());
             tokio::select! {
                 changed = updates.changed() => {
@@ -168,7 +171,7 @@ impl Outgoing {
                 Ok(()) = claims.changed(), if is_used => {}
                 Ok(()) = elections.changed(), if is_used => {}
                 Ok(()) = paths.changed(), if is_used => {}
-                () = sleep(REPEAT), if is_used => {}
+                () = sleep(pause), if is_used => {}
             }
         }
     }

@@ -9,9 +9,13 @@ use std::{
     time::Duration,
 };
 
-use mesh_dataplane::floating::outgoing::REPEAT;
+use mesh_dataplane::floating::outgoing::{FRESH, REPEAT};
 use mesh_types::NodeNumber;
-use tokio::{sync::watch, task::JoinSet, time::timeout};
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, timeout},
+};
 
 use crate::{
     gossip::update,
@@ -45,8 +49,14 @@ impl Announcer {
         }
         wanted.remove(&self.node.own);
 
-        self.peers.retain(|peer, _| wanted.contains_key(peer));
+        let records = Arc::clone(&self.node.records.borrow());
+        self.peers.retain(|peer, _| records.nodes.contains_key(peer));
         while self.tasks.try_join_next().is_some() {}
+
+        // The same task sends the withdrawal, so that it cannot overtake a later claim.
+        for peer in self.peers.keys() {
+            wanted.entry(*peer).or_default();
+        }
 
         for (peer, addresses) in wanted {
             if let Some(channel) = self.peers.get(&peer) {
@@ -60,25 +70,33 @@ impl Announcer {
     }
 }
 
-/// Repeats the claim until its channel closes, and then withdraws it.
+/// Tells a peer what this node holds, until the channel closes.
 async fn announce(
     node: Arc<TakeOver>,
     peer: NodeNumber,
     mut held: watch::Receiver<BTreeSet<IpAddr>>,
 ) {
     let mut backoff = RETRY;
+    let mut changed_at = Instant::now();
 
     loop {
         let addresses = held.borrow_and_update().clone();
+        let is_withdrawal = addresses.is_empty();
         let has_arrived = send(&node, peer, addresses).await;
 
         let pause = if has_arrived { REPEAT } else { backoff };
         backoff = if has_arrived { RETRY } else { REPEAT.min(backoff * 2) };
-        if let Ok(Err(_)) = timeout(pause, held.changed()).await {
-            break;
+
+        // A claim that is no longer fresh displaces no other, so its withdrawal may be lost.
+        let is_done = is_withdrawal && (has_arrived || changed_at.elapsed() >= FRESH);
+        let pause = if is_done { Duration::MAX } else { pause };
+
+        match timeout(pause, held.changed()).await {
+            Ok(Ok(())) => (backoff, changed_at) = (RETRY, Instant::now()),
+            Ok(Err(_)) => return,
+            Err(_) => {}
         }
     }
-    send(&node, peer, BTreeSet::new()).await;
 }
 
 /// Returns whether the claim has arrived.
