@@ -250,11 +250,14 @@ fn throttled_chain(hook: &str) -> String {
 
 /// The chain follows the host's rules at this hook, which could erase the stamp. A task's packet
 /// must not get the stamp here, since it would then vouch for an outgoing address.
+///
+/// A peer's segment that conntrack finds invalid misses its translation, and goes to the host too.
+/// The reset for it is invalid as well, and must not end a task's connection.
 fn resets_chain() -> String {
     format!(
         "\tchain resets {{
 \t\ttype filter hook postrouting priority 2147483646; policy accept;
-\t\ttcp flags == rst iif 0 meta priority set meta priority | {STAMP:#x}
+\t\ttcp flags == rst iif 0 ct state != invalid meta priority set meta priority | {STAMP:#x}
 \t}}
 "
     )
@@ -348,7 +351,7 @@ mod tests {
 \t}
 \tchain resets {
 \t\ttype filter hook postrouting priority 2147483646; policy accept;
-\t\ttcp flags == rst iif 0 meta priority set meta priority | 0x80000000
+\t\ttcp flags == rst iif 0 ct state != invalid meta priority set meta priority | 0x80000000
 \t}
 "
         );

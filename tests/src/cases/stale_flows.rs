@@ -26,6 +26,9 @@ group!("stale_flows": a_peer_follows_an_ingress_port, a_peer_follows_a_host_port
 
 const NODE: &str = "w1";
 const IDLE: &str = "sleep 86400";
+pub(super) const FLUSH: &str = "nft flush ruleset";
+/// Conntrack starts anew between the two commands, before mesh has prepared its entries.
+const LOAD_A_COPY: &str = r#"saved=$(nft list ruleset); nft flush ruleset; nft "$saved""#;
 /// The options of a container that always gets the same addresses.
 const FIXED: &str = "--network own --ip 172.29.0.9 --ip6 fd00:29::9";
 
@@ -321,18 +324,26 @@ fn a_connection_outlasts_a_firewall_reload(c: &Cluster) -> Result<()> {
         let own = container(c, "one", FIXED)?;
         let client = c.lab.addresses(&c.lab.member("client")?);
 
-        check_connections_outlast_a_flush(c, &own, &client, NODE, Repairer::Resolver)?;
-        check_connections_outlast_a_flush(c, &own, &client, NODE, Repairer::Daemon)
+        for (reload, repairer) in [
+            (FLUSH, Repairer::Resolver),
+            (FLUSH, Repairer::Daemon),
+            (LOAD_A_COPY, Repairer::Daemon),
+        ] {
+            check_connections_outlast_a_reload(c, &own, &client, NODE, reload, repairer)
+                .with_context(|| format!("after `{reload}`"))?;
+        }
+        Ok(())
     })
 }
 
 /// Connects from the namespace `from` to the lab's client, through the NAT of `node`. Without a NAT
 /// chain, the client's segments go to that host itself, which has no socket for them.
-pub(super) fn check_connections_outlast_a_flush(
+pub(super) fn check_connections_outlast_a_reload(
     c: &Cluster,
     from: &Path,
     to: &[IpAddr],
     node: &str,
+    reload: &str,
     repairer: Repairer,
 ) -> Result<()> {
     let mut connections = connect_to_client(c, from, to, 8310)?;
@@ -362,7 +373,7 @@ pub(super) fn check_connections_outlast_a_flush(
         c.on(node, &["kill", "-KILL", &super::restart::resolver_of(c, node)?])?.ok()?;
     }
 
-    c.on(node, &["nft", "flush ruleset"])?.ok()?;
+    c.on(node, &["sh", "-ec", reload])?.ok()?;
     c.on("client", &["nft", "delete table inet late"])?.ok()?;
     for (_, far) in &mut connections {
         far.write_all(b"x")?;

@@ -80,8 +80,9 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
             "if that lasts, let that firewall set priorities in postrouting, before any IPsec",
         ),
         Counter::DropResetUnchecked => (
-            "it is the host's reset for an unknown connection, which may be a task's: a firewall \
-             has just flushed mesh's NAT rules, or sets the packet's priority too late",
+            "it is the host's reset for an unknown connection, which may be a task's: the peer's \
+             segment was invalid, or a firewall has just flushed mesh's NAT rules, or sets the \
+             packet's priority too late",
             "if that lasts, check `meshctl status`, and let that firewall set priorities in \
              postrouting",
         ),

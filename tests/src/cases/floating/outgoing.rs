@@ -23,7 +23,7 @@ use crate::{
     cases::{
         group,
         restart::netns,
-        stale_flows::{Repairer, check_connections_outlast_a_flush},
+        stale_flows::{FLUSH, Repairer, check_connections_outlast_a_reload},
     },
     cluster::{Cluster, SOON, WHOAMI, eventually, promptly},
     dialer::{Connection, Dialer},
@@ -149,7 +149,7 @@ fn connections_outlast_a_reload_on_the_holder(c: &Cluster) -> Result<()> {
 
     for (Dialer { from, to }, source) in dialers.iter().zip(FLOATING) {
         let holder = holder(c, source)?;
-        check_connections_outlast_a_flush(c, from, &[to.ip()], &holder, Repairer::Daemon)?;
+        check_connections_outlast_a_reload(c, from, &[to.ip()], &holder, FLUSH, Repairer::Daemon)?;
     }
     Ok(())
 }
