@@ -24,7 +24,29 @@ const RETURN: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy)]
 struct Claim {
     since: Duration,
-    fresh_until: Duration,
+    heard_at: Duration,
+}
+
+impl Claim {
+    fn is_fresh(self, now: Duration) -> bool {
+        now < self.heard_at + FRESH
+    }
+}
+
+/// What speaks for a node as the holder. More is better.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Evidence {
+    /// The records, or a claim that is no longer repeated. A node that has crashed withdraws none.
+    Old {
+        heard_at: Duration,
+    },
+    /// A fresh claim of a node that has just returned.
+    Doubtful {
+        since: Duration,
+    },
+    Fresh {
+        since: Duration,
+    },
 }
 
 #[derive(Debug, Default)]
@@ -80,9 +102,9 @@ impl Claims {
     pub fn renew(&mut self, now: Duration, node: NodeNumber, address: IpAddr) {
         let Some(known) = self.addresses.get_mut(&address) else { return };
 
-        let running = known.claims.get(&node).filter(|claim| now < claim.fresh_until);
+        let running = known.claims.get(&node).filter(|claim| claim.is_fresh(now));
         let since = running.map_or(now, |claim| claim.since);
-        known.claims.insert(node, Claim { since, fresh_until: now + FRESH });
+        known.claims.insert(node, Claim { since, heard_at: now });
     }
 
     /// Notes that a node holds exactly these addresses.
@@ -112,17 +134,23 @@ impl Claims {
     ) -> Option<NodeNumber> {
         let known = self.addresses.get(&address)?;
         let claimed =
-            known.claims.iter().map(|(node, claim)| (now < claim.fresh_until, claim.since, *node));
-        let recorded = known.recorded.map(|(node, since)| (false, since, node));
+            known.claims.iter().map(|(node, claim)| (self.weigh(now, *node, *claim), *node));
+        let recorded = known.recorded.map(|(node, heard_at)| (Evidence::Old { heard_at }, node));
 
-        let reached = claimed.chain(recorded).filter(|(.., node)| is_reached(*node));
+        let best = claimed.chain(recorded).filter(|(_, node)| is_reached(*node)).max();
+        best.map(|(_, node)| node)
+    }
 
-        // Among old claims only the order counts, since a node that has crashed withdraws none.
-        let is_steady = |node| self.returned_at.get(&node).is_none_or(|at| now >= *at + RETURN);
-        let rank = |&(is_fresh, since, node): &(bool, Duration, NodeNumber)| {
-            (is_fresh, is_fresh && is_steady(node), since, node)
-        };
-        reached.max_by_key(rank).map(|(.., node)| node)
+    fn weigh(&self, now: Duration, node: NodeNumber, claim: Claim) -> Evidence {
+        let has_just_returned = self.returned_at.get(&node).is_some_and(|at| now < *at + RETURN);
+
+        if !claim.is_fresh(now) {
+            Evidence::Old { heard_at: claim.heard_at }
+        } else if has_just_returned {
+            Evidence::Doubtful { since: claim.since }
+        } else {
+            Evidence::Fresh { since: claim.since }
+        }
     }
 }
 
@@ -186,5 +214,21 @@ mod tests {
         claims.follow_probes(at(60), [holder].into());
         claims.follow_probes(at(61), BTreeSet::new());
         assert_eq!(claims.holder(at(61), address, |_| true), Some(holder));
+    }
+
+    #[test]
+    fn a_lost_withdrawal_does_not_outlast_the_holders_claims() {
+        let address = IpAddr::from([192, 0, 2, 100]);
+        let [brief, holder] = [NodeNumber::MAX, NodeNumber::MIN];
+        let at = Duration::from_secs;
+        let mut claims = Claims::default();
+
+        claims.follow(at(1), &[(address, None)].into(), |_| true);
+        claims.renew(at(10), brief, address);
+        for second in 1..20 {
+            claims.renew(at(second), holder, address);
+        }
+
+        assert_eq!(claims.holder(at(60), address, |_| true), Some(holder));
     }
 }

@@ -34,8 +34,6 @@ const WAITING_ROUNDS: u8 = 2;
 const LAST_ROUNDS: u8 = 2;
 /// How long a former holder keeps the address, for clients that have not heard the announcement.
 const LINGER: Duration = Duration::from_secs(1);
-/// A node takes back a claim if it learns within this time that it should not have made it.
-const PROBATION: Duration = Duration::from_secs(2);
 /// How long a node that has resigned leaves the address to others.
 const PAUSE: Duration = Duration::from_secs(2);
 /// A host that answers for so long without bidding is foreign.
@@ -350,8 +348,9 @@ impl Entry {
             (State::Holding(hold), Heard::Announcement) => {
                 // After a partition, the other side's holder may need some beats to bid well, and
                 // a defence would end its outgoing connections. A failover must not wait for that.
-                let may_soon_yield =
-                    self.is_sticky && self.standing != Standing::Sound && !hold.is_new();
+                let may_soon_yield = self.is_sticky
+                    && self.standing != Standing::Sound
+                    && !hold.is_on_probation(now);
 
                 // The bid of a node that takes over may be read after its announcement.
                 let delay = if may_soon_yield { AFTERMATH } else { ROUND };
@@ -560,11 +559,10 @@ impl Entry {
                 }
             }
             State::Holding(hold) => {
-                let is_on_probation = hold.claimed.is_some_and(|at| now < at + PROBATION);
                 // Its answers to ARP would draw new clients from a holder on the other side.
                 let is_stranded =
                     self.handicaps.alone && self.handicaps.cut_off && !segment.is_managed;
-                let is_in_the_way = self.is_useless() && (is_on_probation || is_stranded);
+                let is_in_the_way = self.is_useless() && (hold.is_on_probation(now) || is_stranded);
 
                 if holder.is_some_and(|holder| self.beats(holder, (bid.cost, self.site.mac))) {
                     self.state = State::Lingering(now + LINGER);

@@ -10,6 +10,8 @@ use super::{
     timing::{SILENCE, next_beat},
 };
 
+/// A node takes back a claim if it learns within this time that it should not have made it.
+const PROBATION: Duration = Duration::from_secs(2);
 /// How often a new holder announces. It pauses until a lingering holder has stopped answering.
 const ANNOUNCEMENTS: u8 = 3;
 const ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(1200);
@@ -57,6 +59,11 @@ impl Hold {
     /// Whether the first announcements are not over yet.
     pub(super) fn is_new(&self) -> bool {
         self.announced < ANNOUNCEMENTS
+    }
+
+    /// Whether the node has only just claimed the address.
+    pub(super) fn is_on_probation(&self, now: Duration) -> bool {
+        self.claimed.is_some_and(|at| now < at + PROBATION)
     }
 
     pub(super) fn must_give_way(&self) -> bool {

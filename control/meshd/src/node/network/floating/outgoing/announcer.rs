@@ -87,7 +87,7 @@ async fn announce(
         let pause = if has_arrived { REPEAT } else { backoff };
         backoff = if has_arrived { RETRY } else { REPEAT.min(backoff * 2) };
 
-        // A claim that is no longer fresh displaces no other, so its withdrawal may be lost.
+        // A claim that is no longer fresh loses to each later one, so it needs no withdrawal.
         let is_done = is_withdrawal && (has_arrived || changed_at.elapsed() >= FRESH);
         let pause = if is_done { Duration::MAX } else { pause };
 
