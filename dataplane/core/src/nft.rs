@@ -16,6 +16,7 @@
 //!   so the host does not become a router between its links.
 //! - The host's resets for unknown connections get a stamp, without which the BPF programs drop
 //!   them. While the table is missing, the host would reset the connections that it masquerades.
+//!   It would also do so for a segment that conntrack finds invalid, so such a reset gets no stamp.
 //!
 //! An interface on a local network counts as a `gw0`. The rules match it by its link's name and not
 //! by its subnet, so that starting an ordinary container does not run `nft`.
@@ -251,8 +252,7 @@ fn throttled_chain(hook: &str) -> String {
 /// The chain follows the host's rules at this hook, which could erase the stamp. A task's packet
 /// must not get the stamp here, since it would then vouch for an outgoing address.
 ///
-/// A peer's segment that conntrack finds invalid misses its translation, and goes to the host too.
-/// The reset for it is invalid as well, and must not end a task's connection.
+/// Conntrack leaves an invalid segment untranslated, and finds the host's reset for it invalid too.
 fn resets_chain() -> String {
     format!(
         "\tchain resets {{

@@ -83,8 +83,8 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
             "it is the host's reset for an unknown connection, which may be a task's: the peer's \
              segment was invalid, or a firewall has just flushed mesh's NAT rules, or sets the \
              packet's priority too late",
-            "if that lasts, check `meshctl status`, and let that firewall set priorities in \
-             postrouting",
+            "a few are normal; if peers hang, check `meshctl status`, and let that firewall set \
+             priorities in postrouting",
         ),
         Counter::DropEgressFamily => (
             "its service's label mesh.egress has no address of its family",
