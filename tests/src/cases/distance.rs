@@ -25,7 +25,7 @@ const SILENT_CLEAR: &str = "peers whose data path is silent";
 const SILENT_ENCRYPTED: &str = "peers that are silent inside the tunnel";
 /// The log messages of a daemon that suspects a peer, or sees the leader change.
 const SUSPICIONS: [&str; 5] =
-    [SILENT_CLEAR, SILENT_ENCRYPTED, "membership", "node state", "leading"];
+    [SILENT_CLEAR, SILENT_ENCRYPTED, "gossip: membership", "node state", "leading"];
 
 /// A bookmark in each daemon's log: its length in bytes when this value was created.
 struct Logs<'a>(&'a Cluster, BTreeMap<String, usize>);
