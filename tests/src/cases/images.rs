@@ -99,9 +99,14 @@ fn unused_images_are_collected(c: &Cluster) -> Result<()> {
     }
     c.wait_running("use-busybox", 1)?;
     c.wait_running("use-redis", 1)?;
+
+    // The refusal names one task, which may be an earlier case's until its grace period is over.
     let in_use = "image is being used by task use-busybox.1";
     let used = ids(c, "w1", "busybox")?;
-    c.docker("w1", &format!("rmi --force {used}"))?.refused(&["conflict", in_use])?;
+    eventually("the refusal to name the task", SOON, || {
+        c.docker("w1", &format!("rmi --force {used}"))?.refused(&["conflict", in_use])
+    })?;
+
     c.meshctl("m1", "service rm use-redis")?.ok()?;
     push(c, "nginx")?;
     c.docker("w1", "pull nginx")?.ok()?;
