@@ -11,7 +11,7 @@ use super::{
 };
 use crate::cluster::{Cluster, CommandResult, SOON, WHOAMI, eventually, list, run};
 
-group!("managers": a_locked_manager_keeps_its_tasks,
+group!("managers": a_restarted_manager_takes_a_write_at_once, a_locked_manager_keeps_its_tasks,
     one_manager_forces_a_new_cluster_and_the_others_follow,
     a_backup_and_a_copied_directory_restore_elsewhere);
 
@@ -49,6 +49,17 @@ fn wait_encrypted(c: &Cluster, encrypted: bool) -> Result<()> {
         }
         Ok(())
     })
+}
+
+/// A script does this after a restart of the daemon. A former leader finds its quorum last.
+fn a_restarted_manager_takes_a_write_at_once(c: &Cluster) -> Result<()> {
+    for _ in 0..5 {
+        let leader = c.leader("m1")?;
+        c.lab.end_daemon(&leader, DaemonSignal::Kill)?;
+        c.lab.start(&leader)?;
+        c.docker(&leader, "node update --availability active w1")?.ok()?;
+    }
+    Ok(())
 }
 
 fn a_locked_manager_keeps_its_tasks(c: &Cluster) -> Result<()> {

@@ -66,6 +66,9 @@ use crate::{
 
 /// A manager that does not answer within this time does not count towards the quorum.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A manager that has just started knows no leader yet. Calls wait until it is this old, since
+/// their refusal would blame the other managers.
+const START_TIMEOUT: Duration = Duration::from_secs(3);
 const BUSY: &str = "this node is already joining or leaving";
 const REMOVED: &str = "this node was removed from the cluster, and its tasks ended: `meshctl \
     swarm leave` cleans up, and the node can then join again. \
@@ -441,7 +444,12 @@ impl NodeApi for Node {
         // A node that is not a manager has no store to catch up. Return `Ok`, and let the caller's
         // next store read report the error.
         let Ok((member, manager)) = self.manager() else { return Ok(()) };
+
+        if let Some(limit) = START_TIMEOUT.checked_sub(manager.started_at.elapsed()) {
+            member.await_quorum(limit).await;
+        }
         quorum(&member, &manager)?;
+
         manager.raft.read_barrier().await.map(drop).map_err(|error| match error {
             ReadError::NoLeader => no_quorum_error(&member, None),
             ReadError::Stopped(why) => no_quorum_error(&member, Some(&why)),

@@ -100,6 +100,7 @@ pub(crate) struct Manager {
     /// The sender of the event feed, until the task that publishes events takes it.
     feed_tx: Mutex<Option<watch::Sender<Number>>>,
     closed: AtomicBool,
+    pub(crate) started_at: Instant,
     /// See [`LeaderMemory::first_quorum_ms`]. The wall clock is often corrected just after a boot.
     first_quorum: OnceLock<Instant>,
     /// The nodes that have reported a higher revision than this store's. See
@@ -131,6 +132,7 @@ impl Manager {
             levels: Mutex::default(),
             wakeup: Notify::new(),
             closed: AtomicBool::new(false),
+            started_at: Instant::now(),
             first_quorum: OnceLock::new(),
             ahead: Mutex::default(),
         })
