@@ -91,15 +91,19 @@ fn events_are_streamed_live(c: &Cluster) -> Result<()> {
     }
     c.service("--name web --replicas 1", "sleep infinity")?;
     c.scale("web", 2)?;
+
+    // Two changes of one object within 20 ms would make a single event.
     c.meshctl("m1", "node update --availability pause w1")?.ok()?;
+    let paused = stock.wait_for_line(&["node update", "name=w1", "availability.new=pause"]);
     c.meshctl("m1", "node update --availability active w1")?.ok()?;
+    paused?;
+
     c.meshctl("m1", "service rm web")?.ok()?;
     for watch in [&stock, &own] {
         watch.wait_for_line(&["service create", "name=web"])?;
         watch.wait_for_line(&["service update", "replicas.old=1", "replicas.new=2"])?;
         watch.wait_for_line(&["service remove", "name=web"])?;
     }
-    stock.wait_for_line(&["node update", "name=w1", "availability.new=pause"])?;
     ensure!(!own.printed().iter().any(|line| line.contains(" node ")), "{:?}", own.printed());
     ensure!(!stock.printed().iter().any(|line| line.contains(" task ")), "{:?}", stock.printed());
     tasks.wait_for_line(&[r#""Type":"task""#, r#""state.new":"running""#, r#""name":"web.2."#])?;
