@@ -285,6 +285,10 @@ fn the_limit_rises_when_older_entries_end(c: &Cluster) -> Result<()> {
         renew_share_table(c)?;
         wait_unseen(c, 10)?;
 
+        // Entries count as older until the resolver process has first listed them. Nothing shows
+        // that listing, for which it checks once a second.
+        thread::sleep(Duration::from_secs(3));
+
         open_and_close(c, modest, conntrack(c, "max")? / 8)?;
         c.on("w1", &["sh", "-c", "conntrack --delete --proto udp >/dev/null"])?.ok()?;
         wait_unseen(c, 0)
