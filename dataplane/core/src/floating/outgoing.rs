@@ -31,6 +31,12 @@ impl Claim {
     fn is_fresh(self, now: Duration) -> bool {
         now < self.heard_at + FRESH
     }
+
+    /// The latest time at which the node was surely the holder. Its last repeat proves nothing,
+    /// since it may have been sent after another node had taken over.
+    fn held_at(self) -> Duration {
+        self.heard_at.saturating_sub(REPEAT).max(self.since)
+    }
 }
 
 /// What speaks for a node as the holder. More is better.
@@ -38,7 +44,7 @@ impl Claim {
 enum Evidence {
     /// The records, or a claim that is no longer repeated. A node that has crashed withdraws none.
     Old {
-        heard_at: Duration,
+        held_at: Duration,
     },
     /// A fresh claim of a node that has just returned.
     Doubtful {
@@ -135,7 +141,7 @@ impl Claims {
         let known = self.addresses.get(&address)?;
         let claimed =
             known.claims.iter().map(|(node, claim)| (self.weigh(now, *node, *claim), *node));
-        let recorded = known.recorded.map(|(node, heard_at)| (Evidence::Old { heard_at }, node));
+        let recorded = known.recorded.map(|(node, held_at)| (Evidence::Old { held_at }, node));
 
         let best = claimed.chain(recorded).filter(|(_, node)| is_reached(*node)).max();
         best.map(|(_, node)| node)
@@ -145,7 +151,7 @@ impl Claims {
         let has_just_returned = self.returned_at.get(&node).is_some_and(|at| now < *at + RETURN);
 
         if !claim.is_fresh(now) {
-            Evidence::Old { heard_at: claim.heard_at }
+            Evidence::Old { held_at: claim.held_at() }
         } else if has_just_returned {
             Evidence::Doubtful { since: claim.since }
         } else {
@@ -214,6 +220,27 @@ mod tests {
         claims.follow_probes(at(60), [holder].into());
         claims.follow_probes(at(61), BTreeSet::new());
         assert_eq!(claims.holder(at(61), address, |_| true), Some(holder));
+    }
+
+    #[test]
+    fn the_last_repeat_of_a_former_holder_does_not_outlast_the_records() {
+        let address = IpAddr::from([192, 0, 2, 100]);
+        let [former, holder] = [NodeNumber::MAX, NodeNumber::MIN];
+        let at = Duration::from_secs;
+        let mut claims = Claims::default();
+
+        claims.follow(at(1), &[(address, Some(former))].into(), |_| true);
+        for second in [1, 3, 5, 7, 9] {
+            claims.renew(at(second), former, address);
+        }
+
+        claims.follow(at(10), &[(address, Some(holder))].into(), |_| true);
+        claims.renew(at(11), former, address);
+        assert_eq!(claims.holder(at(60), address, |_| true), Some(holder));
+
+        // A node that goes on claiming the address has kept it, whatever the records say.
+        claims.renew(at(13), former, address);
+        assert_eq!(claims.holder(at(60), address, |_| true), Some(former));
     }
 
     #[test]
