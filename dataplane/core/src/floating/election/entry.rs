@@ -610,7 +610,12 @@ impl Entry {
     /// The ARP or NDP packet that a holder sends now.
     pub(super) fn maintain(&mut self, now: Duration, segment: &mut Segment) -> Option<Message> {
         let State::Holding(hold) = &mut self.state else { return None };
-        if self.is_out_of_touch {
+
+        // At a repair the node may reach the managers before it hears the other side's holder, and
+        // one announcement would end that holder's outgoing connections.
+        if self.is_out_of_touch && self.is_sticky {
+            hold.keep_quiet_until(now + AFTERMATH);
+        } else if self.is_out_of_touch {
             hold.keep_quiet(now);
         }
 

@@ -76,7 +76,11 @@ impl Hold {
 
     /// Holds the announcements back, also for a while after the last call.
     pub(super) fn keep_quiet(&mut self, now: Duration) {
-        self.announce_at = now + ANNOUNCEMENT_PAUSE;
+        self.keep_quiet_until(now + ANNOUNCEMENT_PAUSE);
+    }
+
+    pub(super) fn keep_quiet_until(&mut self, end: Duration) {
+        self.announce_at = self.announce_at.max(end);
         self.is_postponed = false;
     }
 

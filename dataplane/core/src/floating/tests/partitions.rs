@@ -158,6 +158,44 @@ fn a_repair_takes_the_router_from_no_holder_that_was_alone_on_the_link() {
     }
 }
 
+/// The quorum's other nodes are on another link, and the two holders are the only nodes on theirs.
+#[test]
+fn a_holder_that_restarts_in_a_partition_leaves_the_router_to_the_only_other_node() {
+    for seed in 0..50 {
+        let mut link = settled_with(seed, 1, true);
+        let lone = link.holder();
+        let other = lone % 5 + 1;
+        link.hosts.retain(|node, _| [lone, other].contains(node));
+
+        link.cuts.extend([(lone, other), (other, lone)]);
+        link.suspect_at(other, lone);
+        link.suspect_at(lone, other);
+        link.change(lone, |host| {
+            host.handicaps.cut_off = true;
+            host.is_unmanaged = true;
+        });
+        link.run(12_000);
+
+        link.start(lone);
+        link.run(12_000 + seed * 20);
+        assert_eq!(link.holder(), other, "seed {seed}");
+
+        // The restarted node reaches the managers again some time before it hears the link.
+        let moves = link.moves;
+        link.change(lone, |host| {
+            host.handicaps.cut_off = false;
+            host.is_unmanaged = false;
+            host.missed.clear();
+        });
+        link.run(1500);
+
+        link.cuts.clear();
+        link.change(other, |host| host.missed.clear());
+        link.run(5000);
+        assert_eq!(link.moves, moves, "seed {seed}: the router has {:?}", link.router);
+    }
+}
+
 /// Crashes the holder, after which no node has a quorum. Returns once another node has the router.
 fn fail_over_without_a_quorum(link: &mut Link) {
     let failed = link.holder();
