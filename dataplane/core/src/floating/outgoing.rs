@@ -31,12 +31,6 @@ impl Claim {
     fn is_fresh(self, now: Duration) -> bool {
         now < self.heard_at + FRESH
     }
-
-    /// The latest time at which the node was surely the holder. Its last repeat proves nothing,
-    /// since it may have been sent after another node had taken over.
-    fn held_at(self) -> Duration {
-        self.heard_at.saturating_sub(REPEAT).max(self.since)
-    }
 }
 
 /// What speaks for a node as the holder. More is better.
@@ -44,7 +38,7 @@ impl Claim {
 enum Evidence {
     /// The records, or a claim that is no longer repeated. A node that has crashed withdraws none.
     Old {
-        held_at: Duration,
+        heard_at: Duration,
     },
     /// A fresh claim of a node that has just returned.
     Doubtful {
@@ -55,11 +49,34 @@ enum Evidence {
     },
 }
 
+/// The holder in the records.
+#[derive(Debug, Clone, Copy)]
+struct Recorded {
+    node: NodeNumber,
+    /// Since when the records name the node.
+    since: Duration,
+    /// Whether the sender saw the records change. Its first records may be of any age.
+    is_news: bool,
+}
+
 #[derive(Debug, Default)]
 struct Address {
     claims: BTreeMap<NodeNumber, Claim>,
-    /// The holder in the records, and since when they name it.
-    recorded: Option<(NodeNumber, Duration)>,
+    /// The nodes that have withdrawn their last claim.
+    withdrawn: BTreeSet<NodeNumber>,
+    recorded: Option<Recorded>,
+}
+
+impl Address {
+    /// The former holder may repeat its claim once more after the records have named its successor.
+    /// The records outrank that repeat, unless the successor has withdrawn too.
+    fn weigh_records(&self) -> Option<(Evidence, NodeNumber)> {
+        let Recorded { node, since, is_news } = self.recorded?;
+        let is_ahead = is_news && !self.withdrawn.contains(&node);
+
+        let heard_at = if is_ahead { since + REPEAT } else { since };
+        Some((Evidence::Old { heard_at }, node))
+    }
 }
 
 /// What a node has learnt of the other nodes' hold on floating outgoing addresses.
@@ -83,10 +100,13 @@ impl Claims {
         self.addresses.retain(|address, _| recorded.contains_key(address));
 
         for (address, holder) in recorded {
+            let is_news = self.addresses.contains_key(address);
             let known = self.addresses.entry(*address).or_default();
             known.claims.retain(|node, _| is_member(*node));
-            if known.recorded.map(|(node, _)| node) != *holder {
-                known.recorded = holder.map(|node| (node, now));
+            known.withdrawn.retain(|node| is_member(*node));
+
+            if known.recorded.map(|recorded| recorded.node) != *holder {
+                known.recorded = holder.map(|node| Recorded { node, since: now, is_news });
             }
         }
     }
@@ -111,13 +131,14 @@ impl Claims {
         let running = known.claims.get(&node).filter(|claim| claim.is_fresh(now));
         let since = running.map_or(now, |claim| claim.since);
         known.claims.insert(node, Claim { since, heard_at: now });
+        known.withdrawn.remove(&node);
     }
 
     /// Notes that a node holds exactly these addresses.
     pub fn replace(&mut self, now: Duration, node: NodeNumber, addresses: &BTreeSet<IpAddr>) {
         for (address, known) in &mut self.addresses {
-            if !addresses.contains(address) {
-                known.claims.remove(&node);
+            if !addresses.contains(address) && known.claims.remove(&node).is_some() {
+                known.withdrawn.insert(node);
             }
         }
         for address in addresses {
@@ -141,7 +162,7 @@ impl Claims {
         let known = self.addresses.get(&address)?;
         let claimed =
             known.claims.iter().map(|(node, claim)| (self.weigh(now, *node, *claim), *node));
-        let recorded = known.recorded.map(|(node, held_at)| (Evidence::Old { held_at }, node));
+        let recorded = known.weigh_records();
 
         let best = claimed.chain(recorded).filter(|(_, node)| is_reached(*node)).max();
         best.map(|(_, node)| node)
@@ -151,7 +172,7 @@ impl Claims {
         let has_just_returned = self.returned_at.get(&node).is_some_and(|at| now < *at + RETURN);
 
         if !claim.is_fresh(now) {
-            Evidence::Old { held_at: claim.held_at() }
+            Evidence::Old { heard_at: claim.heard_at }
         } else if has_just_returned {
             Evidence::Doubtful { since: claim.since }
         } else {
@@ -230,9 +251,7 @@ mod tests {
         let mut claims = Claims::default();
 
         claims.follow(at(1), &[(address, Some(former))].into(), |_| true);
-        for second in [1, 3, 5, 7, 9] {
-            claims.renew(at(second), former, address);
-        }
+        claims.renew(at(1), former, address);
 
         claims.follow(at(10), &[(address, Some(holder))].into(), |_| true);
         claims.renew(at(11), former, address);
@@ -244,6 +263,23 @@ mod tests {
     }
 
     #[test]
+    fn late_records_of_a_brief_holder_do_not_outlast_the_holders_claim() {
+        let address = IpAddr::from([192, 0, 2, 100]);
+        let [brief, holder] = [NodeNumber::MAX, NodeNumber::MIN];
+        let at = Duration::from_secs;
+        let mut claims = Claims::default();
+
+        claims.follow(at(1), &[(address, Some(holder))].into(), |_| true);
+        claims.renew(at(8), holder, address);
+        claims.replace(at(9), brief, &[address].into());
+        claims.replace(at(10), brief, &BTreeSet::new());
+
+        claims.follow(at(10), &[(address, Some(brief))].into(), |_| true);
+        claims.renew(at(11), holder, address);
+        assert_eq!(claims.holder(at(60), address, |_| true), Some(holder));
+    }
+
+    #[test]
     fn a_lost_withdrawal_does_not_outlast_the_holders_claims() {
         let address = IpAddr::from([192, 0, 2, 100]);
         let [brief, holder] = [NodeNumber::MAX, NodeNumber::MIN];
@@ -252,7 +288,7 @@ mod tests {
 
         claims.follow(at(1), &[(address, None)].into(), |_| true);
         claims.renew(at(10), brief, address);
-        for second in 1..20 {
+        for second in 1..12 {
             claims.renew(at(second), holder, address);
         }
 
