@@ -417,7 +417,8 @@ impl Entry {
             Role::Leaver => {
                 self.forget_owner(now, from);
                 // The address had two holders, so clients and hooks may believe in the other one.
-                if self.hold().is_some_and(|hold| !hold.is_new()) {
+                // Only a node that has just claimed the address announces it anyway.
+                if self.hold().is_some_and(|hold| !hold.is_new() || hold.claimed.is_none()) {
                     self.state = State::Holding(Hold::claimed(now, None));
                     self.due = now;
                 }

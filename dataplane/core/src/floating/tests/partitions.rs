@@ -196,6 +196,27 @@ fn a_holder_that_restarts_in_a_partition_leaves_the_router_to_the_only_other_nod
     }
 }
 
+#[test]
+fn a_holder_that_restarts_in_a_partition_and_wins_at_the_repair_gets_the_router_at_once() {
+    for seed in 0..10 {
+        let mut link = settled_with(seed, 1, true);
+        let lone = link.holder();
+
+        part(&mut link, &[lone], &[lone], |link, ms| _ = link.run(ms));
+        link.run(12_000);
+        link.start(lone);
+        for node in NODES.into_iter().filter(|node| *node != lone) {
+            link.change(node, |host| host.handicaps.drained = true);
+        }
+        link.run(12_000 + seed * 20);
+        assert_ne!(link.holder(), lone, "seed {seed}");
+
+        repair(&mut link);
+        link.run(1000);
+        assert_stays_at(&mut link, &[lone], seed);
+    }
+}
+
 /// Crashes the holder, after which no node has a quorum. Returns once another node has the router.
 fn fail_over_without_a_quorum(link: &mut Link) {
     let failed = link.holder();
