@@ -62,17 +62,18 @@ struct Recorded {
 #[derive(Debug, Default)]
 struct Address {
     claims: BTreeMap<NodeNumber, Claim>,
-    /// The nodes that have withdrawn their last claim.
-    withdrawn: BTreeSet<NodeNumber>,
+    /// When each node last said that it does not hold the address.
+    withdrawn_at: BTreeMap<NodeNumber, Duration>,
     recorded: Option<Recorded>,
 }
 
 impl Address {
     /// The former holder may repeat its claim once more after the records have named its successor.
-    /// The records outrank that repeat, unless the successor has withdrawn too.
+    /// The records outrank that repeat, unless the successor withdrew shortly before, or since.
     fn weigh_records(&self) -> Option<(Evidence, NodeNumber)> {
         let Recorded { node, since, is_news } = self.recorded?;
-        let is_ahead = is_news && !self.withdrawn.contains(&node);
+        let has_withdrawn = self.withdrawn_at.get(&node).is_some_and(|at| since < *at + FRESH);
+        let is_ahead = is_news && !has_withdrawn;
 
         let heard_at = if is_ahead { since + REPEAT } else { since };
         Some((Evidence::Old { heard_at }, node))
@@ -103,7 +104,7 @@ impl Claims {
             let is_news = self.addresses.contains_key(address);
             let known = self.addresses.entry(*address).or_default();
             known.claims.retain(|node, _| is_member(*node));
-            known.withdrawn.retain(|node| is_member(*node));
+            known.withdrawn_at.retain(|node, _| is_member(*node));
 
             if known.recorded.map(|recorded| recorded.node) != *holder {
                 known.recorded = holder.map(|node| Recorded { node, since: now, is_news });
@@ -131,14 +132,15 @@ impl Claims {
         let running = known.claims.get(&node).filter(|claim| claim.is_fresh(now));
         let since = running.map_or(now, |claim| claim.since);
         known.claims.insert(node, Claim { since, heard_at: now });
-        known.withdrawn.remove(&node);
+        known.withdrawn_at.remove(&node);
     }
 
     /// Notes that a node holds exactly these addresses.
     pub fn replace(&mut self, now: Duration, node: NodeNumber, addresses: &BTreeSet<IpAddr>) {
         for (address, known) in &mut self.addresses {
-            if !addresses.contains(address) && known.claims.remove(&node).is_some() {
-                known.withdrawn.insert(node);
+            if !addresses.contains(address) {
+                known.claims.remove(&node);
+                known.withdrawn_at.insert(node, now);
             }
         }
         for address in addresses {
@@ -251,7 +253,10 @@ mod tests {
         let mut claims = Claims::default();
 
         claims.follow(at(1), &[(address, Some(former))].into(), |_| true);
-        claims.renew(at(1), former, address);
+        // A withdrawal of long ago says nothing about a later hold.
+        claims.renew(at(1), holder, address);
+        claims.replace(at(2), holder, &BTreeSet::new());
+        claims.renew(at(2), former, address);
 
         claims.follow(at(10), &[(address, Some(holder))].into(), |_| true);
         claims.renew(at(11), former, address);
@@ -271,7 +276,7 @@ mod tests {
 
         claims.follow(at(1), &[(address, Some(holder))].into(), |_| true);
         claims.renew(at(8), holder, address);
-        claims.replace(at(9), brief, &[address].into());
+        // The brief holder's claim was lost.
         claims.replace(at(10), brief, &BTreeSet::new());
 
         claims.follow(at(10), &[(address, Some(brief))].into(), |_| true);
