@@ -416,11 +416,8 @@ impl Entry {
             }
             Role::Leaver => {
                 self.forget_owner(now, from);
-                // The address had two holders, so clients and hooks may believe in the other one.
-                // Only a node that has just claimed the address announces it anyway.
-                if self.hold().is_some_and(|hold| !hold.is_new() || hold.claimed.is_none()) {
-                    self.state = State::Holding(Hold::claimed(now, None));
-                    self.due = now;
+                if let State::Holding(hold) = &mut self.state {
+                    hold.receive_leaver(now);
                 }
             }
             // A relayed bid is older than one that this node has just heard itself.
@@ -569,6 +566,8 @@ impl Entry {
                     self.state = State::Lingering(now + LINGER);
                 } else if hold.must_give_way() || is_in_the_way {
                     self.state = State::Standby(Campaign::default());
+                } else if hold.must_claim_again(now) {
+                    self.state = State::Holding(Hold::claimed(now, None));
                 }
             }
             // The successor has failed, or has yielded to this node at the same time.

@@ -7,7 +7,7 @@ use mesh_types::NodeNumber;
 use super::{
     Handicaps, Message,
     segment::Segment,
-    timing::{SILENCE, next_beat},
+    timing::{BEAT, SILENCE, next_beat},
 };
 
 /// A node takes back a claim if it learns within this time that it should not have made it.
@@ -29,6 +29,8 @@ const RIVAL_ANSWERS: u8 = 5;
 pub(super) struct Hold {
     /// See [`super::Election::held`].
     pub(super) claimed: Option<Duration>,
+    /// See [`Self::receive_leaver`].
+    claim_again_at: Option<Duration>,
     failed: Option<NodeNumber>,
     announced: u8,
     /// The earliest time of the next announcement or reminder.
@@ -108,6 +110,20 @@ impl Hold {
     pub(super) fn receive_holder(&mut self, now: Duration) {
         self.rival_answers = 0;
         self.ask_at = now + CHECK;
+    }
+
+    /// Notes that another holder lets go. Clients and hooks may believe in that one, so this node
+    /// claims the address again. It first listens for a beat, since a third node may be the winner.
+    pub(super) fn receive_leaver(&mut self, now: Duration) {
+        // A node that takes over hears its predecessor leave, and is announcing already.
+        let is_announcing = self.claimed.is_some() && self.announced > 0 && self.is_new();
+        if !is_announcing && !self.is_on_probation(now) {
+            self.claim_again_at.get_or_insert(now + BEAT);
+        }
+    }
+
+    pub(super) fn must_claim_again(&self, now: Duration) -> bool {
+        self.claim_again_at.is_some_and(|at| at <= now)
     }
 
     /// The packet that is due, if the allowance has room for it.

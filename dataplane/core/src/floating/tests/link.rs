@@ -418,6 +418,12 @@ impl Link {
         self.router[&self.addresses[0]]
     }
 
+    /// When a node last claimed the first address, by its own clock, if it holds that address.
+    pub(super) fn claimed_at(&self, number: u8) -> Option<Duration> {
+        let Daemon::Current(election) = &self.hosts[&number].daemon else { return None };
+        election.held().next().and_then(|(.., claimed_at)| claimed_at)
+    }
+
     /// The MACs that the nodes report as foreign.
     pub(super) fn foreign(&self) -> Vec<Mac> {
         let mut macs = Vec::new();

@@ -201,9 +201,13 @@ fn a_holder_that_restarts_in_a_partition_and_wins_at_the_repair_gets_the_router_
     for seed in 0..10 {
         let mut link = settled_with(seed, 1, true);
         let lone = link.holder();
+        let has_rebooted = seed % 2 == 0;
 
         part(&mut link, &[lone], &[lone], |link, ms| _ = link.run(ms));
         link.run(12_000);
+        if has_rebooted {
+            link.host(lone).kernel.clear();
+        }
         link.start(lone);
         for node in NODES.into_iter().filter(|node| *node != lone) {
             link.change(node, |host| host.handicaps.drained = true);
@@ -214,6 +218,39 @@ fn a_holder_that_restarts_in_a_partition_and_wins_at_the_repair_gets_the_router_
         repair(&mut link);
         link.run(1000);
         assert_stays_at(&mut link, &[lone], seed);
+    }
+}
+
+/// A claim runs the hook, whose provider would then stay with a node that has let go.
+#[test]
+fn a_holder_that_is_about_to_yield_does_not_claim_when_a_third_node_leaves() {
+    for seed in 0..10 {
+        let mut link = settled_with(seed, 1, false);
+        let lone = link.holder();
+
+        part(&mut link, &[lone], &[lone], |link, ms| _ = link.run(ms));
+        link.change(lone, |host| host.handicaps.drained = true);
+        link.run(12_000);
+
+        // The repair comes during a hand-over on the other side, whose successor is heard last.
+        let leaver = link.holder();
+        link.change(leaver, |host| host.handicaps.drained = true);
+        while link.holder() == leaver {
+            link.run(5);
+        }
+        link.run(100);
+
+        let claimed_at = link.claimed_at(lone);
+        let deadline = link.now + SECOND / 5;
+        link.cuts.remove(&(leaver, lone));
+        while link.now < deadline {
+            link.run(5);
+            assert_eq!(link.claimed_at(lone), claimed_at, "seed {seed}");
+        }
+
+        repair(&mut link);
+        link.run(5000);
+        assert_ne!(link.holder(), lone, "seed {seed}");
     }
 }
 
