@@ -62,7 +62,7 @@ struct Recorded {
 #[derive(Debug, Default)]
 struct Address {
     claims: BTreeMap<NodeNumber, Claim>,
-    /// When each node last said that it does not hold the address.
+    /// When each node last withdrew.
     withdrawn_at: BTreeMap<NodeNumber, Duration>,
     recorded: Option<Recorded>,
 }
@@ -138,8 +138,12 @@ impl Claims {
     /// Notes that a node holds exactly these addresses.
     pub fn replace(&mut self, now: Duration, node: NodeNumber, addresses: &BTreeSet<IpAddr>) {
         for (address, known) in &mut self.addresses {
-            if !addresses.contains(address) {
-                known.claims.remove(&node);
+            if addresses.contains(address) {
+                continue;
+            }
+
+            // A node that only repeats its claim to another address withdraws nothing.
+            if known.claims.remove(&node).is_some() || addresses.is_empty() {
                 known.withdrawn_at.insert(node, now);
             }
         }
@@ -257,6 +261,8 @@ mod tests {
         claims.renew(at(1), holder, address);
         claims.replace(at(2), holder, &BTreeSet::new());
         claims.renew(at(2), former, address);
+        // Nor does a claim to another address.
+        claims.replace(at(9), holder, &[IpAddr::from([192, 0, 2, 101])].into());
 
         claims.follow(at(10), &[(address, Some(holder))].into(), |_| true);
         claims.renew(at(11), former, address);
