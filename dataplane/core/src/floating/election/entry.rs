@@ -630,7 +630,8 @@ impl Entry {
             self.drew_clients_at = Some(now);
         }
 
-        if let Some(at) = hold.defend_at.filter(|at| *at > now) {
+        for at in [hold.defend_at, hold.claim_again_at].into_iter().flatten().filter(|at| *at > now)
+        {
             self.due = self.due.min(at);
         }
         packet

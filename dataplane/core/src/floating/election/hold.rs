@@ -15,6 +15,8 @@ const PROBATION: Duration = Duration::from_secs(2);
 /// How often a new holder announces. It pauses until a lingering holder has stopped answering.
 const ANNOUNCEMENTS: u8 = 3;
 const ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(1200);
+/// After a claim, the former holder has left within this time.
+const TAKE_OVER: Duration = Duration::from_secs(3);
 /// The least time between two defences, so that two hosts cannot flood the link. RFC 5227 section
 /// 2.4 has ten seconds, for which clients would stay with a node that announces three times.
 const DEFENCE_PAUSE: Duration = Duration::from_secs(1);
@@ -30,7 +32,7 @@ pub(super) struct Hold {
     /// See [`super::Election::held`].
     pub(super) claimed: Option<Duration>,
     /// See [`Self::receive_leaver`].
-    claim_again_at: Option<Duration>,
+    pub(super) claim_again_at: Option<Duration>,
     failed: Option<NodeNumber>,
     announced: u8,
     /// The earliest time of the next announcement or reminder.
@@ -116,8 +118,8 @@ impl Hold {
     /// claims the address again. It first listens for a beat, since a third node may be the winner.
     pub(super) fn receive_leaver(&mut self, now: Duration) {
         // A node that takes over hears its predecessor leave, and is announcing already.
-        let is_announcing = self.claimed.is_some() && self.announced > 0 && self.is_new();
-        if !is_announcing && !self.is_on_probation(now) {
+        let is_announcing = self.is_new() && self.claimed.is_some_and(|at| now < at + TAKE_OVER);
+        if !is_announcing {
             self.claim_again_at.get_or_insert(now + BEAT);
         }
     }

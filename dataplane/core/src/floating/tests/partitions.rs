@@ -221,6 +221,41 @@ fn a_holder_that_restarts_in_a_partition_and_wins_at_the_repair_gets_the_router_
     }
 }
 
+#[test]
+fn a_holder_whose_announcements_were_cut_short_claims_again_at_the_repair() {
+    for seed in 0..10 {
+        let mut link = settled_with(seed, 1, true);
+        let failed = link.holder();
+        link.hosts.remove(&failed);
+        link.suspect(failed);
+        while link.holder() == failed {
+            link.run(5);
+        }
+
+        // The new holder reaches no task, and so stops before its last announcement.
+        link.run(2100);
+        let lone = link.holder();
+        let rest = Vec::from_iter(link.hosts.keys().copied().filter(|node| *node != lone));
+        link.change(lone, |host| {
+            host.handicaps.no_backend = true;
+            host.is_unmanaged = true;
+        });
+        for &node in &rest {
+            link.cuts.extend([(lone, node), (node, lone)]);
+            link.change(node, |host| host.handicaps.drained = true);
+        }
+        link.run(20_000);
+
+        let claimed_at = link.claimed_at(lone);
+        assert!(claimed_at.is_some(), "seed {seed}");
+
+        link.cuts.clear();
+        link.change(lone, |host| host.handicaps.no_backend = false);
+        link.run(3000);
+        assert!(link.claimed_at(lone) > claimed_at, "seed {seed}");
+    }
+}
+
 /// A claim runs the hook, whose provider would then stay with a node that has let go.
 #[test]
 fn a_holder_that_is_about_to_yield_does_not_claim_when_a_third_node_leaves() {
