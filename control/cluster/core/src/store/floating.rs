@@ -77,12 +77,10 @@ impl Store {
     /// The nodes that have not confirmed that the lease of an address has ended, and so may answer
     /// there with its former service.
     fn unreleased_by(&self, address: IpAddr) -> impl Iterator<Item = &Node> {
-        // A standby whose daemon alone is silent is either stopped, or told by the other nodes.
-        // One of release 0.4 may not even be on the link, so it causes only a warning.
+        // A silent standby may have claimed the address after its last report. One of release 0.4
+        // may not even be on the link, so it causes only a warning.
         let standbys = self.nodes.values().filter(move |node| {
-            node.description.eligible_addresses.contains_key(&address)
-                && node.follows_leases()
-                && (node.is_reporting() || !node.serves())
+            node.description.eligible_addresses.contains_key(&address) && node.follows_leases()
         });
 
         // Nothing answers at an address that a node knows only as an outgoing one.
@@ -343,7 +341,6 @@ impl Store {
             return;
         }
         for (address, _) in before.into_iter().filter(|(address, _)| !addresses.contains(address)) {
-            self.forget_former_holders(at, address);
             self.note_former_service(at, address, name);
         }
     }
@@ -362,33 +359,6 @@ impl Store {
         for id in Vec::from_iter(unaware.map(|node| node.id)) {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.description.eligible_addresses.insert(address, name.to_owned());
-                at.touch(&mut node.meta);
-            }
-        }
-    }
-
-    /// Corrects the reports of nodes whose daemon alone is silent, about an address that a
-    /// connected node holds. They would count again once that one has let go. The reports of nodes
-    /// that do not answer at all stay, since these may hold the address beyond a partition.
-    fn forget_former_holders(&mut self, at: ApplyContext, address: IpAddr) {
-        if !self.has_moved(address) {
-            return;
-        }
-
-        let silent = self.nodes.values().filter(|node| !node.is_reporting() && node.serves());
-        let former = silent.filter(|node| {
-            let report = &node.description;
-            // The successor of a stopped daemon needs some seconds to notice that it still answers.
-            !report.lingering_addresses.contains(&address)
-                && (report.held_addresses.contains(&address)
-                    || report.eligible_addresses.contains_key(&address))
-        });
-        for id in Vec::from_iter(former.map(|node| node.id)) {
-            if let Some(node) = self.nodes.get_mut(&id) {
-                node.description.held_addresses.remove(&address);
-                if node.follows_leases() {
-                    node.description.eligible_addresses.remove(&address);
-                }
                 at.touch(&mut node.meta);
             }
         }

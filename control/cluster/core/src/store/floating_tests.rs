@@ -185,7 +185,10 @@ fn silence(bench: &mut Bench, number: u8, silent: Silent) {
 fn with_silent_holder() -> Bench {
     let mut bench = with_pool();
     assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
-    bench.describe(2, |it| it.held_addresses = [[192, 0, 2, 100].into()].into());
+    bench.describe(2, |it| {
+        it.held_addresses = [[192, 0, 2, 100].into()].into();
+        it.eligible_addresses = [([192, 0, 2, 100].into(), "s1".into())].into();
+    });
     silence(&mut bench, 2, Silent::Daemon);
     bench
 }
@@ -340,10 +343,33 @@ fn a_silent_node_is_not_blamed_for_an_address_that_has_moved() {
     let mut bench = with_silent_holder();
     bench.describe(1, |it| it.held_addresses = [[192, 0, 2, 100].into()].into());
     assert!(!bench.warnings().contains("192.0.2.100"));
+}
+
+/// A node with a lossy link may miss the answers of the silent holder's kernel, and claim too.
+#[test]
+fn another_nodes_claim_does_not_release_a_silent_holder() {
+    let mut bench = with_silent_holder();
+    bench.describe(1, |it| it.held_addresses = [[192, 0, 2, 100].into()].into());
 
     assert_eq!(float(&mut bench, 1, "192.0.2.101"), "");
     bench.describe(1, |it| it.held_addresses.clear());
-    assert_eq!(float(&mut bench, 2, "192.0.2.100"), "");
+
+    assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 still has 192.0.2.100"));
+    assert!(bench.warnings().contains("node n2 still has floating address 192.0.2.100"));
+    assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+}
+
+/// The standby may have claimed the address after its last report.
+#[test]
+fn an_address_goes_to_no_other_service_while_a_standbys_daemon_is_stopped() {
+    let mut bench = with_standby();
+    silence(&mut bench, 2, Silent::Daemon);
+
+    assert_eq!(float(&mut bench, 1, "192.0.2.101"), "");
+    bench.describe(1, |it| it.held_addresses.clear());
+
+    assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 can still claim"));
+    assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
 }
 
 #[test]
