@@ -142,8 +142,10 @@ impl Claims {
                 continue;
             }
 
-            // A node that only repeats its claim to another address withdraws nothing.
-            if known.claims.remove(&node).is_some() || addresses.is_empty() {
+            // A node that nothing names as the holder only repeats its claim to another address.
+            let has_claimed = known.claims.remove(&node).is_some();
+            let is_recorded = known.recorded.is_some_and(|recorded| recorded.node == node);
+            if has_claimed || is_recorded || addresses.is_empty() {
                 known.withdrawn_at.insert(node, now);
             }
         }
@@ -287,6 +289,21 @@ mod tests {
 
         claims.follow(at(10), &[(address, Some(brief))].into(), |_| true);
         claims.renew(at(11), holder, address);
+        assert_eq!(claims.holder(at(60), address, |_| true), Some(holder));
+    }
+
+    #[test]
+    fn a_recorded_holder_withdraws_by_claiming_only_another_address() {
+        let address = IpAddr::from([192, 0, 2, 100]);
+        let [brief, holder] = [NodeNumber::MAX, NodeNumber::MIN];
+        let at = Duration::from_secs;
+        let mut claims = Claims::default();
+
+        claims.follow(at(1), &[(address, Some(holder))].into(), |_| true);
+        claims.follow(at(10), &[(address, Some(brief))].into(), |_| true);
+        claims.renew(at(11), holder, address);
+
+        claims.replace(at(12), brief, &[IpAddr::from([192, 0, 2, 101])].into());
         assert_eq!(claims.holder(at(60), address, |_| true), Some(holder));
     }
 
