@@ -307,6 +307,9 @@ impl Store {
         if !before.has_homes() && level.has_homes() {
             self.learn_homes(at);
         }
+        if !before.awaits_address_release() && level.awaits_address_release() {
+            self.note_silent_standbys(at);
+        }
     }
 
     /// The ingress network.

@@ -313,6 +313,23 @@ fn a_standby_of_0_4_that_has_missed_a_move_is_named() {
     }
 }
 
+/// At level 4, the store drops a node's report of the addresses that it can claim.
+#[test]
+fn a_standby_that_is_silent_since_the_upgrade_keeps_an_address_for_its_service() {
+    let mut bench = Bench::with_nodes(2);
+    bench.apply(Command::RaiseLevel(Level::from(4))).unwrap();
+    (1..=2).for_each(|node| bench.node_level(node, Level::OWN));
+    assert_eq!(set_pool(&mut bench, "192.0.2.0/24"), "");
+    assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+
+    silence(&mut bench, 2, Silent::Both);
+    bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+
+    assert_eq!(float(&mut bench, 1, "192.0.2.101"), "");
+    assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 can still claim"));
+    assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+}
+
 #[test]
 fn a_daemon_that_stops_during_a_hand_over_keeps_the_address() {
     let mut bench = with_standby();
