@@ -16,7 +16,7 @@ use mesh_types::{ClusterId, Mac};
 
 use super::{FIRST, FIRST6, SECOND, SECOND6, holder, holders, nodes, set_pool, wait_service};
 use crate::{
-    cases::{foreign_programs::intercept_uplink, group},
+    cases::{foreign_programs::intercept_uplink, group, shutdown::shut_down},
     cluster::{Cluster, SOON, WHOAMI, eventually},
     dialer::Dialer,
 };
@@ -25,7 +25,8 @@ group!("holders": a_stray_announcement_is_corrected, a_standby_that_is_cut_off_t
     a_holder_that_cannot_serve_yields, a_stale_holder_lets_go,
     a_stopped_holder_is_named, sixteen_addresses_pass_arp_inspection,
     a_holder_cut_from_the_router_yields, an_address_is_leased_again_only_after_its_release,
-    a_holder_behind_a_foreign_program_yields, a_holder_whose_router_passes_only_arp_yields);
+    a_holder_behind_a_foreign_program_yields, a_holder_whose_router_passes_only_arp_yields,
+    an_address_returns_to_its_service_after_the_last_holders_shutdown);
 
 const BOTH: [IpAddr; 2] = [IpAddr::V4(FIRST), IpAddr::V6(FIRST6)];
 const ON_M1: &str = "--constraint node.hostname==m1";
@@ -285,6 +286,32 @@ fn an_address_is_leased_again_only_after_its_release(c: &Cluster) -> Result<()> 
     c.meshctl("m1", "service rm blog")?.ok()?;
     c.service(&blog.replace("blog", "wiki"), WHOAMI)?;
     wait_both(c, "wiki")
+}
+
+fn an_address_returns_to_its_service_after_the_last_holders_shutdown(c: &Cluster) -> Result<()> {
+    let address = Ipv4Addr::new(198, 18, 7, 100);
+    sh(c, "w1", "ip address add 198.18.7.1/24 dev eth0")?;
+    let _subnet = Repair(c, "w1", "ip address del 198.18.7.1/24 dev eth0".into());
+
+    c.meshctl("m1", &format!("swarm update --address-pool {address}"))?.ok()?;
+    let shop = format!("--name shop {ON_M1} -p 443:7 --address {address}");
+    c.service(&shop, WHOAMI)?;
+    eventually("w1 to hold the address", SOON, || {
+        ensure!(holder(c, address)? == "w1", "another node has it");
+        Ok(())
+    })?;
+
+    shut_down(c, "w1")?;
+    c.lab.crash("w1")?;
+    let deployed = (|| {
+        c.wait_node("m1", "w1", "Down")?;
+        c.meshctl("m1", "service rm shop")?.ok()?;
+        c.meshctl("m1", &format!("service create -d --runtime process {shop} -- sleep 1d"))?.ok()
+    })();
+
+    c.lab.start("w1")?;
+    c.wait_node("m1", "w1", "Ready")?;
+    deployed.map(drop)
 }
 
 fn a_stopped_holder_is_named(c: &Cluster) -> Result<()> {

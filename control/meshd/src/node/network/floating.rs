@@ -407,20 +407,24 @@ impl Driver {
         let held = self.election.held().map(|(address, site, at)| (address, claim(site, at)));
         let held: BTreeMap<IpAddr, Claim> = held.collect();
 
-        // A machine that is shut down in good order must not keep addresses from other services.
-        let mut eligible = BTreeMap::new();
-        let mut lingering = BTreeSet::new();
-        if !*self.leaving.borrow() {
-            eligible.extend(self.fitness.services());
+        let now = clock::monotonic();
+        let attracting = held.keys().copied().chain(self.routed.attracting());
+        let foreign = BTreeMap::from_iter(self.election.foreign(now));
+        let room = ADDRESSES_MAX.saturating_sub(foreign.len());
+        let attracting: BTreeSet<IpAddr> = attracting.take(room).collect();
 
+        // A machine that is shut down in good order must not keep addresses from other services.
+        // It still names the service of each address that nobody has taken, so that this service
+        // can get the address again.
+        let mut eligible = BTreeMap::from_iter(self.fitness.services());
+        let mut lingering = BTreeSet::new();
+        if *self.leaving.borrow() {
+            eligible.retain(|address, _| attracting.contains(address));
+        } else {
             let assigned = self.election.assigned().map(|(address, _)| address);
             lingering.extend(assigned.filter(|address| !held.contains_key(address)));
         }
 
-        let now = clock::monotonic();
-        let attracting = held.keys().copied().chain(self.routed.attracting());
-        let foreign = BTreeMap::from_iter(self.election.foreign(now));
-        let attracting = attracting.take(ADDRESSES_MAX.saturating_sub(foreign.len())).collect();
         self.inputs.description.send_if_modified(|description| {
             replace(&mut description.held_addresses, attracting)
                 | replace(&mut description.lingering_addresses, lingering)
