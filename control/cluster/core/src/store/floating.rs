@@ -358,15 +358,18 @@ impl Store {
             return;
         }
 
-        let silent = self.nodes.values().filter(|node| {
-            let is_gone = node.status.has_left() || node.description.is_shutting_down();
-            node.follows_leases() && !node.is_reporting() && !is_gone
-        });
+        let silent = self.nodes.values().filter(|it| it.follows_leases() && !it.is_reporting());
         for id in Vec::from_iter(silent.map(|node| node.id)) {
-            if let Some(node) = self.nodes.get_mut(&id) {
-                node.description.eligible_addresses.clone_from(&leases);
-                at.touch(&mut node.meta);
+            let Some(node) = self.nodes.get_mut(&id) else { continue };
+
+            // A node that went in good order claims nothing, but may have kept an address.
+            let mut eligible = leases.clone();
+            if node.status.has_left() || node.description.is_shutting_down() {
+                eligible.retain(|address, _| node.description.held_addresses.contains(address));
             }
+
+            node.description.eligible_addresses = eligible;
+            at.touch(&mut node.meta);
         }
     }
 

@@ -313,21 +313,44 @@ fn a_standby_of_0_4_that_has_missed_a_move_is_named() {
     }
 }
 
-/// At level 4, the store drops a node's report of the addresses that it can claim.
-#[test]
-fn a_standby_that_is_silent_since_the_upgrade_keeps_an_address_for_its_service() {
+/// Service 1 has 192.0.2.100. All nodes are upgraded, but the store is still at level 4, where it
+/// drops a node's report of the addresses that it can claim.
+fn with_held_level() -> Bench {
     let mut bench = Bench::with_nodes(2);
     bench.apply(Command::RaiseLevel(Level::from(4))).unwrap();
     (1..=2).for_each(|node| bench.node_level(node, Level::OWN));
     assert_eq!(set_pool(&mut bench, "192.0.2.0/24"), "");
     assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+    bench
+}
 
+#[test]
+fn a_standby_that_is_silent_since_the_upgrade_keeps_an_address_for_its_service() {
+    let mut bench = with_held_level();
     silence(&mut bench, 2, Silent::Both);
     bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
 
     assert_eq!(float(&mut bench, 1, "192.0.2.101"), "");
     assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 can still claim"));
     assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+}
+
+#[test]
+fn a_node_that_is_off_since_the_upgrade_keeps_only_what_it_held() {
+    let mut bench = with_held_level();
+    assert_eq!(float(&mut bench, 2, "192.0.2.102"), "");
+    bench.describe(2, |node| {
+        node.held_addresses = [[192, 0, 2, 100].into()].into();
+        node.shut_down();
+    });
+    silence(&mut bench, 2, Silent::Both);
+    bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+
+    assert_eq!(float(&mut bench, 1, "192.0.2.101"), "");
+    assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
+
+    assert_eq!(float(&mut bench, 2, "192.0.2.103"), "");
+    assert_eq!(float(&mut bench, 3, "192.0.2.102"), "");
 }
 
 #[test]
