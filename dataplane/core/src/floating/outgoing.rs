@@ -24,12 +24,12 @@ const RETURN: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy)]
 struct Claim {
     since: Duration,
-    heard_at: Duration,
+    received_at: Duration,
 }
 
 impl Claim {
     fn is_fresh(self, now: Duration) -> bool {
-        now < self.heard_at + FRESH
+        now < self.received_at + FRESH
     }
 }
 
@@ -38,7 +38,7 @@ impl Claim {
 enum Evidence {
     /// The records, or a claim that is no longer repeated. A node that has crashed withdraws none.
     Old {
-        heard_at: Duration,
+        received_at: Duration,
     },
     /// A fresh claim of a node that has just returned.
     Doubtful {
@@ -75,8 +75,8 @@ impl Address {
         let has_withdrawn = self.withdrawn_at.get(&node).is_some_and(|at| since < *at + FRESH);
         let is_ahead = is_news && !has_withdrawn;
 
-        let heard_at = if is_ahead { since + REPEAT } else { since };
-        Some((Evidence::Old { heard_at }, node))
+        let received_at = if is_ahead { since + REPEAT } else { since };
+        Some((Evidence::Old { received_at }, node))
     }
 }
 
@@ -131,7 +131,7 @@ impl Claims {
 
         let running = known.claims.get(&node).filter(|claim| claim.is_fresh(now));
         let since = running.map_or(now, |claim| claim.since);
-        known.claims.insert(node, Claim { since, heard_at: now });
+        known.claims.insert(node, Claim { since, received_at: now });
         known.withdrawn_at.remove(&node);
     }
 
@@ -180,7 +180,7 @@ impl Claims {
         let has_just_returned = self.returned_at.get(&node).is_some_and(|at| now < *at + RETURN);
 
         if !claim.is_fresh(now) {
-            Evidence::Old { heard_at: claim.heard_at }
+            Evidence::Old { received_at: claim.received_at }
         } else if has_just_returned {
             Evidence::Doubtful { since: claim.since }
         } else {
