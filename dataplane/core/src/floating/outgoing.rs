@@ -56,7 +56,7 @@ struct Recorded {
     /// Since when the records name the node.
     since: Duration,
     /// Whether the sender saw the records change. Its first records may be of any age.
-    is_news: bool,
+    has_changed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -71,9 +71,9 @@ impl Address {
     /// The former holder may repeat its claim once more after the records have named its successor.
     /// The records outrank that repeat, unless the successor withdrew shortly before, or since.
     fn weigh_records(&self) -> Option<(Evidence, NodeNumber)> {
-        let Recorded { node, since, is_news } = self.recorded?;
+        let Recorded { node, since, has_changed } = self.recorded?;
         let has_withdrawn = self.withdrawn_at.get(&node).is_some_and(|at| since < *at + FRESH);
-        let is_ahead = is_news && !has_withdrawn;
+        let is_ahead = has_changed && !has_withdrawn;
 
         let received_at = if is_ahead { since + REPEAT } else { since };
         Some((Evidence::Old { received_at }, node))
@@ -101,13 +101,13 @@ impl Claims {
         self.addresses.retain(|address, _| recorded.contains_key(address));
 
         for (address, holder) in recorded {
-            let is_news = self.addresses.contains_key(address);
+            let has_changed = self.addresses.contains_key(address);
             let known = self.addresses.entry(*address).or_default();
             known.claims.retain(|node, _| is_member(*node));
             known.withdrawn_at.retain(|node, _| is_member(*node));
 
             if known.recorded.map(|recorded| recorded.node) != *holder {
-                known.recorded = holder.map(|node| Recorded { node, since: now, is_news });
+                known.recorded = holder.map(|node| Recorded { node, since: now, has_changed });
             }
         }
     }
