@@ -121,11 +121,12 @@ fn from_outside(c: &Cluster, next_move: Move) -> Result<Vec<Path>> {
 
     for node in c.lab.nodes() {
         let addresses = c.lab.addresses(&node);
-        let origin = client.via(&node.name);
+        let mut origin = client.via(&node.name);
         paths.extend(origin.paths("published port", &addresses, PUBLISHED_PORT));
         paths.extend(origin.paths("host port", &addresses, HOST_PORT));
 
         if zone::SERVERS.contains(&node.name.as_str()) {
+            origin.subject.needs_most_nodes = true;
             paths.extend(origin.paths("zone", &[node.address.into()], zone::PORT));
         }
     }

@@ -50,6 +50,9 @@ pub(super) struct Subject {
     pub(super) backends: Nodes,
     /// Whether requests stay with the node that has answered last.
     pub(super) is_sticky: bool,
+    /// Whether the server refuses to answer while it has no manager and misses most nodes. A server
+    /// of the zone does, since the others may have changed a name without it.
+    pub(super) needs_most_nodes: bool,
     pub(super) floating: Option<IpAddr>,
     /// A warning that only names this address is no excuse, since other nodes must serve it.
     pub(super) routed: Option<IpAddr>,
@@ -305,8 +308,12 @@ impl Outage<'_> {
             nodes.extend(subject.backends.iter().cloned());
         }
 
-        // Beside a sound holder, a faulty one has no business taking the clients.
         let is_undecided = round.is_outnumbered && status.warnings.is_none();
+        if subject.needs_most_nodes && is_undecided {
+            nodes.extend(round.faulty.iter().cloned());
+        }
+
+        // Beside a sound holder, a faulty one has no business taking the clients.
         if let Some(holders) = subject.floating.and_then(|address| status.holders.get(&address))
             && (holders.is_subset(&round.faulty) || is_undecided)
         {

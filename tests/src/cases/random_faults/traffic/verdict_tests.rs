@@ -168,6 +168,22 @@ fn a_second_holder_excuses_only_if_nothing_decides_between_them() {
 }
 
 #[test]
+fn a_sound_server_of_the_zone_may_refuse_only_if_it_is_outnumbered_without_a_quorum() {
+    let subject = Subject { needs_most_nodes: true, ..through("m1") };
+    let mut round = Round { may_lose_quorum: true, is_outnumbered: true, ..away(0..60) };
+    assert!(!is_excused(&subject, &round));
+
+    for status in &mut round.statuses {
+        status.warnings = None;
+    }
+    assert!(is_excused(&subject, &round));
+    assert_eq!(seeing(&Event::Listed(nodes("w1")), 0..30, &subject, &round), silent(0..30));
+
+    round.is_outnumbered = false;
+    assert!(!is_excused(&subject, &round));
+}
+
+#[test]
 fn a_client_may_wait_already_when_its_window_begins() {
     let history = [(Duration::from_secs(5), Event::Asked), (Duration::from_secs(7), Event::Lost)];
     let verdict = |window| evaluate(&through("m1"), &history, &window, &away(0..0));
