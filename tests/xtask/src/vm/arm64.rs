@@ -30,7 +30,8 @@ use crate::{
 pub(super) const NAME: &str = "arm64";
 /// The guest's Debian packages: the kernel, and the tools that tests and scripts call.
 const PACKAGES: &str = "linux-image-arm64,bash,busybox-static,coreutils,curl,dash,gzip,iproute2,\
-                        iputils-ping,ipvsadm,jq,libgcc-s1,nftables,tar,tcpdump,util-linux";
+                        iputils-ping,ipvsadm,jq,libgcc-s1,nftables,python3,sed,tar,tcpdump,\
+                        util-linux";
 /// The parts of the unpacked Debian system that are left out of the guest's image. The kernel
 /// modules that the guest loads are added separately.
 const UNUSED: [&str; 6] =
@@ -77,8 +78,11 @@ pub(super) fn fetch(dir: &Path) -> Result<Kernel> {
     Arm64.install_toolchain()?;
     setup::install(&[setup::PACKAGES, setup::ARM64].concat())?;
     let root = dir.join("arm64-system");
+
+    // The marker lists the packages, so that a system in the cache is replaced when they change.
     let done = root.join("boot/done");
-    if !done.exists() {
+    let is_current = fs::read_to_string(&done).is_ok_and(|unpacked| unpacked == PACKAGES);
+    if !is_current {
         println!("vm {NAME}: downloading its system");
         let _ = fs::remove_dir_all(&root);
         // `--variant=extract` only unpacks the packages, so no arm64 program has to run on the
@@ -89,9 +93,9 @@ pub(super) fn fetch(dir: &Path) -> Result<Kernel> {
     let mut modules = fs::read_dir(root.join("lib/modules"))?;
     let release = modules.next().context("the arm64 system has no kernel")??.file_name();
     let release = release.to_string_lossy().into_owned();
-    if !done.exists() {
+    if !is_current {
         quiet(Command::new("depmod").arg("-b").arg(&root).arg(&release))?;
-        fs::write(done, "")?;
+        fs::write(done, PACKAGES)?;
     }
     Ok(Kernel { series: NAME, architecture: Arm64, release, root })
 }
