@@ -15,6 +15,7 @@ pub mod autoscale;
 pub mod cause;
 pub mod container;
 mod deprecated;
+pub mod doctor;
 pub mod fixtures;
 pub mod generic;
 pub mod host_access;
