@@ -6,6 +6,7 @@ use mesh_ebpf_abi::{
 use mesh_ebpf_core::family::{Address, V6};
 
 use crate::{
+    balance::is_foreign,
     flows,
     global::argument,
     maps::{AFFINITY, ENDPOINTS, get},
@@ -26,7 +27,7 @@ fn timeout_of(service: &Service) -> u64 {
 }
 
 /// The backend recorded for the client, or 0 if there is none, the record has expired, or the
-/// backend takes no new flows.
+/// backend takes no new flows of this service.
 #[inline(always)]
 pub fn lookup(service: &Service, flow: &FlowKey) -> u64 {
     let Some(entry) = AFFINITY.get_ptr_mut(key_of(service, flow)) else { return 0 };
@@ -34,7 +35,9 @@ pub fn lookup(service: &Service, flow: &FlowKey) -> u64 {
     let Affinity { endpoint, last_ns, timeout_ns } = unsafe { entry.read() };
     let now = flows::now();
     let serves = get!(ENDPOINTS, &endpoint).is_some_and(|it| {
-        it.vni == service.vni && it.flags & (EP_DRAINING | EP_WITHDRAWN | EP_CLOSED) == 0
+        it.vni == service.vni
+            && it.flags & (EP_DRAINING | EP_WITHDRAWN | EP_CLOSED) == 0
+            && !is_foreign(it, service)
     });
     if !serves || now.saturating_sub(last_ns) >= timeout_ns.min(timeout_of(service)) {
         return 0;

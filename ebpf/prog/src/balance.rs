@@ -2,8 +2,8 @@
 
 use aya_ebpf::{macros::map, maps::Array};
 use mesh_ebpf_abi::{
-    FlowKey, Load, SERVICE_ALGORITHM, SERVICE_BY_SOURCE, SERVICE_DRAINING, SERVICE_IN_TURN,
-    SERVICE_LEAST_LOADED, Service, TURNS_CAPACITY,
+    Endpoint, FlowKey, Load, SERVICE_ALGORITHM, SERVICE_BY_SOURCE, SERVICE_DRAINING,
+    SERVICE_IN_TURN, SERVICE_LEAST_LOADED, Service, TURNS_CAPACITY,
 };
 use mesh_ebpf_core::{balance, family::Address, hash};
 
@@ -99,6 +99,13 @@ pub fn backend_in(slot: u32) -> Option<u64> {
 #[inline(always)]
 pub fn is_empty(index: u32) -> bool {
     get!(SERVICES, &index).is_some_and(|it| it.maglev_len == 0 && it.flags & SERVICE_DRAINING == 0)
+}
+
+/// Whether a backend is known to belong to another service.
+#[inline(always)]
+pub fn is_foreign(backend: &Endpoint, service: &Service) -> bool {
+    // The identity 0 is an unknown one.
+    backend.identity != service.identity && backend.identity != 0 && service.identity != 0
 }
 
 /// Whether a service has no backend for a new flow.

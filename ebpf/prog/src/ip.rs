@@ -79,6 +79,8 @@ pub mod shape {
     pub const MORE: u16 = 4;
     /// The packet is a fragment other than the first.
     pub const LATER: u16 = 8;
+    /// The packet is an SCTP INIT, which alone has the verification tag 0 (RFC 9260 section 8.5.1).
+    pub const INIT: u16 = 16;
 }
 
 impl<A: Family> Ip<A> {
@@ -109,6 +111,13 @@ impl<A: Family> Ip<A> {
         unsafe { self.slot.assume_init_ref() }
     }
 
+    /// Like [`Self::last_key`], for a global function that takes the key.
+    #[inline(always)]
+    pub fn last_key_mut(&mut self) -> &mut FlowKey {
+        // SAFETY: the slot is in a map, whose memory is initialised, and a key holds only integers.
+        unsafe { self.slot.assume_init_mut() }
+    }
+
     /// Swaps the parsed source and destination, for a packet that is being turned into a reply.
     #[inline(always)]
     pub fn reverse(&mut self) {
@@ -131,6 +140,12 @@ impl<A: Family> Ip<A> {
     #[inline(always)]
     pub fn has_ports(&self) -> bool {
         self.is(shape::TRANSPORT) && has_ports(self.tuple.protocol)
+    }
+
+    /// Whether the packet asks for a new TCP connection or SCTP association.
+    #[inline(always)]
+    pub fn opens(&self) -> bool {
+        !flow::may_answer(self.tcp_flags) || self.is(shape::INIT)
     }
 
     /// The kind of [`peer`] from which an endpoint gets this packet of another endpoint.
@@ -165,9 +180,14 @@ impl<A: Family> Ip<A> {
             self.tcp_flags = tcp.flags;
             self.headers += u16::from(tcp.data_offset >> 4) * 4;
         } else if has_ports(protocol) {
-            let (ports, _): (Ports, [u16; 2]) = read(ctx, offset).ok_or(Counter::DropMalformed)?;
+            let (ports, tag): (Ports, [u16; 2]) =
+                read(ctx, offset).ok_or(Counter::DropMalformed)?;
             (self.tuple.sport_be, self.tuple.dport_be) = (ports.sport_be, ports.dport_be);
-            self.headers += if protocol == PROTOCOL_UDP { UdpHeader::LEN as u16 } else { 0 };
+            if protocol == PROTOCOL_UDP {
+                self.headers += UdpHeader::LEN as u16;
+            } else if tag[0] | tag[1] == 0 {
+                self.shape |= shape::INIT;
+            }
         } else if protocol == A::ICMP {
             [self.icmp, ..] = read::<[[u8; 2]; 4]>(ctx, offset).ok_or(Counter::DropMalformed)?;
         } else {

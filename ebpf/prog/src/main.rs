@@ -52,6 +52,7 @@ mod policy;
 mod probe;
 mod published;
 mod quote;
+mod reassigned;
 mod refuse;
 mod reply;
 mod resets;

@@ -11,11 +11,10 @@ use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     Config, Counter, EP_CLOSED, EP_ENCRYPTED, EP_INGRESS, EP_WITHDRAWN, Endpoint, FLOW_MESH,
     FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_SCOPED, FLOW_STATE_WATCHED, FlowKey,
-    FlowValue, PUBLISHED_BOUND6, PUBLISHED_IPV6, PUBLISHED_SHARED, PUBLISHED_WATCHED, Published,
-    PublishedKey, SERVICE_WATCHED,
+    FlowValue, PUBLISHED_BOUND6, PUBLISHED_IPV6, PUBLISHED_WATCHED, Published, PublishedKey,
+    SERVICE_WATCHED,
 };
 use mesh_ebpf_core::{
-    family::{Address, V6},
     flow,
     hash::Tuple,
     mac::{self, Mac},
@@ -37,7 +36,7 @@ use crate::{
     packet::{L3, PASS, ROUTE, Verdict, to_peer, zero},
     peer,
     policy::deny::{needs_device, reply_needs_device},
-    published, quote,
+    published, quote, reassigned,
     refuse::{self, oversize},
     reply::leave,
     routed, scope, share, translate,
@@ -115,6 +114,12 @@ pub fn ingress<A: Family, const FROM: u8>(
     // or if the node switches between IPVS and BPF balancing.
     let (request, key) = PortRequest::of(config, ip, config.node);
     let mut target = follow::<false>(ctx, &request, key, config.node, 0);
+    if target.endpoint != 0
+        && ip.opens()
+        && reassigned::forget(ip.last_key(), owner::<A, FROM>(ip, published))
+    {
+        target.endpoint = 0;
+    }
     let known = target.endpoint != 0;
     if FROM == FROM_LINK
         && !known
@@ -135,12 +140,7 @@ pub fn ingress<A: Family, const FROM: u8>(
         let holds = FROM == FROM_IPVS && get!(ENDPOINTS, &chosen).is_some_and(serves);
         let mut arrival = request.arrival(published, config.node, if holds { chosen } else { 0 });
         (arrival.state, arrival.tcp_flags) = (FLOW_STATE_COUNTED.into(), ip.tcp_flags.into());
-        let called = if FROM == FROM_HERE { ip.called } else { ip.tuple.dst };
-        if FROM != FROM_IPVS
-            && let Some(owner) = published::owner(ip.tuple.protocol, ip.tuple.dport_be, called)
-        {
-            arrival.published = owner;
-        }
+        arrival.published = owner::<A, FROM>(ip, published);
         admit::<A>(
             ctx,
             scope::apply(config, ip.key(FLOW_MESH, 0), config.node),
@@ -190,6 +190,17 @@ pub fn ingress<A: Family, const FROM: u8>(
     way.forward(config, target.endpoint, config.node, endpoint, ip)
 }
 
+/// The service and the target that a new flow of this packet would get at its ingress node.
+#[inline(always)]
+fn owner<A: Family, const FROM: u8>(ip: &Ip<A>, port: &Published) -> Published {
+    if FROM == FROM_IPVS {
+        return *port;
+    }
+
+    let called = if FROM == FROM_HERE { ip.called } else { ip.tuple.dst };
+    published::owner(ip.tuple.protocol, ip.tuple.dport_be, called).unwrap_or(*port)
+}
+
 /// Describes a packet to a published port. Flow tracking needs these fields in addition to the
 /// `FlowKey`.
 struct PortRequest {
@@ -227,13 +238,7 @@ impl PortRequest {
     /// Like [`Self::arrival`], for a packet that another node received.
     #[inline(always)]
     fn forwarded(&self, port: &Published, key: &FlowKey, node: u64, id: u64) -> Arrival {
-        let mut arrival = self.arrival(port, node, id);
-        if port.flags & PUBLISHED_SHARED != 0
-            && let Some(owner) = published::owner(key.protocol, key.dport_be, V6::narrow(key.dst))
-        {
-            arrival.published = owner;
-        }
-        arrival
+        self.arrival(&published::forwarded_owner(key, port), node, id)
     }
 }
 
@@ -475,7 +480,8 @@ pub fn forwarded<A: Family, const VIA: u8>(
             }
         }
     }
-    if target.endpoint == 0 {
+    if target.endpoint == 0 || ip.opens() && reassigned::forget_forwarded(ip.last_key()) {
+        let key = ip.last_key_mut();
         let published = get!(PUBLISHED, &request.port).ok_or(Counter::DropMesh)?;
         let mut arrival = request.forwarded(published, key, node, id);
         admit::<A>(ctx, key, &mut arrival, &mut target);
@@ -526,7 +532,8 @@ fn relay<A: Family>(
     }
     let (request, key) = PortRequest::of(config, ip, ingress.id());
     let mut target = follow::<true>(ctx, &request, key, ingress.id(), gone);
-    if target.endpoint == 0 {
+    if target.endpoint == 0 || ip.opens() && reassigned::forget_forwarded(ip.last_key()) {
+        let key = ip.last_key_mut();
         // An IPv6 packet can also get here because it was sent straight to the address of a task
         // that has since been removed. The ingress node then did not treat it as traffic to a
         // published port, and did not check on which addresses that port is published. So accept

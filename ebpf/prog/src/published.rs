@@ -1,8 +1,8 @@
 //! Which ports are published, and at which addresses.
 
 use mesh_ebpf_abi::{
-    BindingKey, PUBLISHED_BOUND4, PUBLISHED_BOUND6, PUBLISHED_HELD, PUBLISHED_IDLE, PUBLISHED_IPV6,
-    Published, PublishedKey,
+    BindingKey, FlowKey, PUBLISHED_BOUND4, PUBLISHED_BOUND6, PUBLISHED_HELD, PUBLISHED_IDLE,
+    PUBLISHED_IPV6, PUBLISHED_SHARED, Published, PublishedKey,
 };
 use mesh_ebpf_core::{
     addr::MAPPED,
@@ -65,6 +65,16 @@ pub fn owner<A: Address>(protocol: u8, port_be: u16, address: A) -> Option<Publi
     let found = port_owner(prefix_be, interface_be, protocol.into(), port_be.into());
     let (service, target_be) = (found as u32, (found >> 32) as u16);
     (found != 0).then_some(Published { service, target_be, flags: 0 })
+}
+
+/// Like [`owner`], for a flow that entered at another node. A container of this node may have the
+/// port here, so only a port that services share is looked up by its address.
+#[inline(always)]
+pub fn forwarded_owner(key: &FlowKey, port: &Published) -> Published {
+    if port.flags & PUBLISHED_SHARED == 0 {
+        return *port;
+    }
+    owner(key.protocol, key.dport_be, V6::narrow(key.dst)).unwrap_or(*port)
 }
 
 /// Implements [`owner`] as a [global](crate::global) function, with the result packed into one

@@ -15,7 +15,7 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    balance::{backend_in, is_empty, pick, slot_avoiding},
+    balance::{backend_in, is_empty, is_foreign, pick, slot_avoiding},
     flows,
     global::{self, global},
     interface,
@@ -56,6 +56,7 @@ pub fn from_client<A: Family>(
     // The flow's hash shares a word with the result of `after_silence`, because the stack is
     // scarce.
     let (flags, mut basis) = (ip.tcp_flags, u64::from(ip.tuple.hash()));
+    let opens = ip.opens();
     let key = ip.key(FLOW_VIP, port.vni);
     if let Some(entry) = flows::find(key, now) {
         entry.watch(ctx, key, flow::is_hairpin_reply(entry.value().state));
@@ -66,11 +67,12 @@ pub fn from_client<A: Family>(
             // The backend is gone, so balance the packet again. The new backend will accept a
             // datagram, or reset a TCP connection.
             None => entry.forget(key),
-            // A UDP client with a fixed port never begins a new flow, so check once a second.
-            Some(endpoint)
-                if key.protocol == PROTOCOL_UDP
-                    && flow::is_stale(now, value)
-                    && is_reassigned::<A>(ctx, key, endpoint.identity) != 0 =>
+            // A UDP client with a fixed port never begins a new flow, so check once a second. An
+            // open connection stays with its backend, but the next one from that port must not.
+            Some(_)
+                if (key.protocol == PROTOCOL_UDP && flow::is_stale(now, value)
+                    || opens && !flow::restarts(value.state, flags))
+                    && is_reassigned::<A>(ctx, key, id) != 0 =>
             {
                 entry.forget(key);
             }
@@ -161,20 +163,22 @@ fn try_after_silence<A: Family>(_: &TcContext, key: &FlowKey, hash: u32) -> u32 
 }
 
 global! {
-    /// Returns 1 if the flow's VIP has passed from the service with this identity to a new owner.
-    fn is_reassigned(ctx, key: &mut FlowKey; identity: u64)
+    /// Returns 1 if the flow's VIP has passed from the service of the backend `id` to a new owner.
+    fn is_reassigned(ctx, key: &mut FlowKey; id: u64)
     = try_is_reassigned as vip_is_reassigned4, vip_is_reassigned6
 }
 
 #[inline(always)]
-fn try_is_reassigned<A: Family>(_: &TcContext, key: &FlowKey, identity: u64) -> u32 {
-    match get!(ADDRESSES, &AddrKey { vni: key.vni, addr: A::narrow(key.dst).wide() }) {
+fn try_is_reassigned<A: Family>(_: &TcContext, key: &FlowKey, id: u64) -> u32 {
+    let Some(backend) = get!(ENDPOINTS, &id) else { return 0 };
+    let called = A::narrow(key.dst);
+
+    match get!(ADDRESSES, &AddrKey { vni: key.vni, addr: called.wide() }) {
         Some(found) if found.kind == ADDR_VIP => {
-            // The identity 0 is an unknown one.
-            let owner = get!(SERVICES, &found.service).map_or(0, |service| service.identity);
-            u32::from(identity != 0 && owner != 0 && owner != identity)
+            get!(SERVICES, &found.service).is_some_and(|owner| is_foreign(backend, owner)).into()
         }
-        Some(_) => 1,
+        // A direct connection with another source port has the backend's own address as its VIP.
+        Some(_) => u32::from(called != A::of_endpoint(backend)),
         None => 0,
     }
 }

@@ -10,6 +10,7 @@ use std::{
     io, mem,
     net::IpAddr,
     path::Path,
+    slice,
     time::Duration,
 };
 
@@ -337,6 +338,42 @@ impl FlowTable {
     /// The kernel rejects a call, as when the table is full.
     pub fn adopt(&self, own: NodeNumber, connections: &[Connection]) -> io::Result<()> {
         self.adopt_at_most(own, connections, usize::MAX).map(drop)
+    }
+
+    /// Like [`Self::adopt`], for an address that this node has held since `began_ns`.
+    /// Returns the entries that are in the way, each with the connection that has its ports now.
+    ///
+    /// Such an entry is from an earlier time as the holder, and its connection ended through
+    /// another node.
+    ///
+    /// # Errors
+    /// The kernel rejects a call.
+    pub fn take_over(
+        &self,
+        own: NodeNumber,
+        connections: &[Connection],
+        began_ns: u64,
+    ) -> io::Result<Vec<(Connection, Connection)>> {
+        let mut obstacles = Vec::new();
+
+        for listed @ Connection(.., protocol, backend) in connections {
+            let is_added = self.adopt_at_most(own, slice::from_ref(listed), 1)? == 1;
+
+            // A backend's node also lists a UDP flow that has long gone to another backend.
+            if is_added || *protocol == Protocol::Udp {
+                continue;
+            }
+
+            let key = key_of(listed.ends());
+            let left_behind = self.look_up(&key)?.filter(|value| {
+                value.state & FLOW_STATE_ALONE != 0
+                    && value.endpoint != backend.get()
+                    && value.last_ns < began_ns
+            });
+            let former = left_behind.and_then(|value| connection(&key, &value));
+            obstacles.extend(former.map(|former| (former, *listed)));
+        }
+        Ok(obstacles)
     }
 
     /// Like [`Self::adopt`], but adds no more than `room` entries. Returns how many it has added.

@@ -1,7 +1,8 @@
 //! Removes stale UDP flows of published ports from our own flow tables.
 //!
 //! The programs notice by themselves that a flow's endpoint is gone. To notice the other reasons,
-//! they would need more look-ups for every packet.
+//! they would need more look-ups for every packet. They make those only for a packet that opens
+//! a TCP connection or an SCTP association.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

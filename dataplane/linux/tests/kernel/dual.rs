@@ -11,6 +11,7 @@ mod ipv6;
 mod neighbours;
 mod networks;
 pub(crate) mod policy;
+mod reassigned;
 mod sctp;
 mod source_ports;
 mod traffic;

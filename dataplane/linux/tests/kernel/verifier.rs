@@ -10,14 +10,14 @@ use crate::{migration::small_loader, stack::OBJECT};
 /// For each program, the most instructions that the verifier of any supported kernel may process.
 /// The budgets hold for Linux 6.1, 6.12, 6.18 and 7.3.
 const BUDGETS: &[(&str, u32)] = &[
-    (prog::FROM_TASK, 265_000),
-    (prog::FROM_UPLINK, 180_000),
-    (prog::FROM_BARE, 150_000),
-    (prog::FROM_VXLAN, 150_000),
-    (prog::FROM_SEALED, 165_000),
-    (prog::FROM_IPVS, 80_000),
-    (prog::HOST_LO, 135_000),
-    (prog::TO_TASK, 24_000),
+    (prog::FROM_TASK, 275_000),
+    (prog::FROM_UPLINK, 187_000),
+    (prog::FROM_BARE, 156_000),
+    (prog::FROM_VXLAN, 156_000),
+    (prog::FROM_SEALED, 172_000),
+    (prog::FROM_IPVS, 83_000),
+    (prog::HOST_LO, 141_000),
+    (prog::TO_TASK, 25_000),
     (prog::TO_UPLINK, 14_000),
     (prog::TO_BARE, 15_000),
     (prog::TO_SEALED, 1_000),
@@ -31,7 +31,7 @@ const BUDGETS: &[(&str, u32)] = &[
 /// The budgets that apply when encryption in BPF is enabled, for the programs that then include the
 /// cipher.
 const WITH_CIPHER: &[(&str, u32)] =
-    &[(prog::FROM_UPLINK, 285_000), (prog::FROM_BARE, 265_000), (prog::TO_TAP, 130_000)];
+    &[(prog::FROM_UPLINK, 292_000), (prog::FROM_BARE, 271_000), (prog::TO_TAP, 130_000)];
 
 /// Most kernels refuse a program with more maps, and count those of its dead code too.
 const MAPS_MAX: usize = 64;

@@ -9,10 +9,10 @@ use std::{
 
 use mesh_types::{
     balance::{AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, PREFER_LABEL},
-    record::EndpointState,
+    record::{EndpointState, Record},
 };
 
-use super::{Fixture, request_both};
+use super::{Fixture, reassigned::BLOG, request_both};
 use crate::{
     cluster::{Cluster, Overlay},
     family::Family::{self, V4, V6},
@@ -125,5 +125,28 @@ fn backends_near_the_caller_come_first() {
     cluster.settle();
     for call in calls(V4) {
         assert_eq!(backends(cluster, call), "a", "{call:?}, while no near backend is ready");
+    }
+}
+
+#[test]
+fn a_client_leaves_a_container_that_has_moved_to_another_service() {
+    let Fixture { cluster, .. } = &mut Fixture::new("moved", Overlay::DualStack);
+    cluster.label(&[AFFINITY]);
+    cluster.settle();
+    for call in calls(V4) {
+        assert_eq!(backends(cluster, call), "a", "{call:?}");
+    }
+
+    let _b = add_backend(cluster, "b", 2, 2);
+    for (_, mut endpoint) in cluster.records().endpoints.clone() {
+        if endpoint.task_name == "a" {
+            endpoint.service = BLOG;
+            cluster.records_mut().insert(Record::Endpoint(endpoint));
+        }
+    }
+    cluster.settle();
+
+    for call in calls(V4) {
+        assert_eq!(backends(cluster, call), "b", "{call:?}");
     }
 }

@@ -3,10 +3,14 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 
 use mesh_ebpf_abi::Counter;
-use mesh_types::{Mac, ServiceId, policy::Mode, record::Record, task::InterfaceSpec};
+use mesh_types::{Mac, policy::Mode, task::InterfaceSpec};
 use nix::net::if_::if_nametoindex;
 
-use super::{A, C, D, Fixture, assert_carries_bulk, assert_pings, policy, request_both};
+use super::{
+    A, C, D, Fixture, assert_carries_bulk, assert_pings, policy,
+    reassigned::{BLOG, pass_to_blog},
+    request_both,
+};
 use crate::{
     cluster::{Cluster, Encryption, OTHER, Overlay},
     family::{Family, on_overlay},
@@ -117,7 +121,7 @@ fn another_workload_inherits_no_way_past_the_rules() {
 
     drop(old);
     remove(cluster, "old");
-    cluster.plug_as("new", 1, interfaces_at(cluster, 8, REUSED), ServiceId::from_bits(77));
+    cluster.plug_as("new", 1, interfaces_at(cluster, 8, REUSED), BLOG);
     cluster.settle();
 
     cluster.step("the new owner continues the old one's flows");
@@ -192,18 +196,13 @@ fn a_vip_passes_to_a_task() {
 
 #[test]
 fn datagrams_follow_a_vip_to_another_service() {
-    const BLOG: ServiceId = ServiceId::from_bits(77);
     let Fixture { cluster, .. } = &mut Fixture::new("reassigned", Overlay::DualStack);
     cluster.plug_as("blog", 1, cluster.interfaces(8, true), BLOG);
     let _blog = Server::start_dual("blog", &cluster.netns("blog"), 80);
     let sockets = Family::BOTH.map(|family| udp(&cluster.netns("d"), family.vip(), 80));
     await_server(&sockets, "a");
 
-    for mut service in std::mem::take(&mut cluster.records_mut().services).into_values() {
-        service.id = BLOG;
-        cluster.records_mut().insert(Record::Service(service));
-    }
-    cluster.settle();
+    pass_to_blog(cluster);
     await_server(&sockets, "blog");
 }
 

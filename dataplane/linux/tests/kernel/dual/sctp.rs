@@ -7,11 +7,18 @@ use std::{
 };
 
 use mesh_types::{net::Protocol, spec::PortSpec};
-use nix::sys::socket::{
-    Backlog, SockFlag, SockProtocol, SockType, SockaddrStorage, bind, listen, socket,
+use nix::{
+    libc::linger,
+    sys::socket::{
+        Backlog, SockFlag, SockProtocol, SockType, SockaddrStorage, bind, listen, setsockopt,
+        socket, sockopt::Linger,
+    },
 };
 
-use super::{A, C, D, Fixture};
+use super::{
+    A, C, D, Fixture,
+    reassigned::{BLOG, pass_to_blog},
+};
 use crate::{
     cluster::{Cluster, Encryption, Overlay},
     family::Family,
@@ -37,8 +44,8 @@ fn bound(netns: &str, address: IpAddr, port: u16) -> OwnedFd {
 }
 
 /// One-to-one SCTP sockets use the same calls as TCP, so the standard library's TCP types work.
-fn listener(cluster: &Cluster, at: IpAddr) -> TcpListener {
-    let socket = bound(&cluster.netns("a"), at, PORT);
+fn listener(cluster: &Cluster, task: &str, at: IpAddr) -> TcpListener {
+    let socket = bound(&cluster.netns(task), at, PORT);
     listen(&socket, Backlog::MAXCONN).unwrap();
     TcpListener::from(socket)
 }
@@ -86,10 +93,51 @@ fn encrypted_by_the_kernel() {
     through_a_vip_and_a_published_port("sctp-xfrm", encryption);
 }
 
+fn is_supported() -> bool {
+    let Err(error) = open(Family::V4) else { return true };
+
+    assert!(!in_vm(), "the virtual machine has not loaded the module sctp: {error}");
+    println!("skipped, because this kernel has no SCTP: {error}");
+    false
+}
+
+#[test]
+fn a_client_with_a_fixed_port_follows_to_another_service() {
+    const BLOG_TASK: u8 = 8;
+    const OWN_PORT: u16 = 3868;
+    if !is_supported() {
+        return;
+    }
+
+    let Fixture { cluster, .. } = &mut Fixture::new("sctp-owner", Overlay::DualStack);
+    cluster.plug_as("blog", 1, cluster.interfaces(BLOG_TASK.into(), true), BLOG);
+    let port = PortSpec { protocol: Protocol::Sctp, target: PORT, published: PORT };
+    cluster.published().ports.push(port);
+    cluster.settle();
+
+    let v4 = Family::V4;
+    let assert_reached = |cluster: &Cluster, (task, id): (&str, u8)| {
+        let through_vip = ("d", v4.task(D), v4.vip(), v4.task(id));
+        let through_port = ("client", v4.client(), v4.node(2), v4.gw0(id));
+
+        for (from, own, to, backend) in [through_vip, through_port] {
+            cluster.step(format!("an association from {from} to {task} at {to}"));
+            let _listener = listener(cluster, task, backend);
+            let socket = bound(&cluster.netns(from), own, OWN_PORT);
+            connect_in_time(&socket, SocketAddr::new(to, PORT)).unwrap();
+
+            // An abort frees the client's port at once.
+            setsockopt(&socket, Linger, &linger { l_onoff: 1, l_linger: 0 }).unwrap();
+        }
+    };
+
+    assert_reached(cluster, ("a", A));
+    pass_to_blog(cluster);
+    assert_reached(cluster, ("blog", BLOG_TASK));
+}
+
 fn through_a_vip_and_a_published_port(name: &str, encryption: Encryption) {
-    if let Err(error) = open(Family::V4) {
-        assert!(!in_vm(), "the virtual machine has not loaded the module sctp: {error}");
-        println!("skipped, because this kernel has no SCTP: {error}");
+    if !is_supported() {
         return;
     }
     let Fixture { cluster, .. } =
@@ -98,11 +146,11 @@ fn through_a_vip_and_a_published_port(name: &str, encryption: Encryption) {
     cluster.published().ports.push(port);
     cluster.settle();
     for family in Family::BOTH {
-        let on_overlay = listener(cluster, family.task(A));
+        let on_overlay = listener(cluster, "a", family.task(A));
         for (from, id) in [("c", C), ("d", D)] {
             assert_served(cluster, &on_overlay, (from, family.task(id)), family.vip());
         }
-        let on_gw0 = listener(cluster, family.gw0(A));
+        let on_gw0 = listener(cluster, "a", family.gw0(A));
         for number in [1, 2] {
             assert_served(cluster, &on_gw0, ("client", family.client()), family.node(number));
         }
