@@ -271,8 +271,13 @@ impl Driver {
             }
         }
         if !announced.is_empty() {
+            let holds = self.election.held().filter(|(address, ..)| announced.contains(address));
+            let first_claim = holds.map(|(.., claimed)| claimed).min().flatten();
+            let held_for = first_claim.map_or(Duration::MAX, |at| now.saturating_sub(at));
+
             let take_over = Arc::clone(&self.inputs.take_over);
-            self.announcements.spawn(take_over.fetch(announced, self.missed.clone(), suspects));
+            let fetch = take_over.fetch(announced, self.missed.clone(), suspects, held_for);
+            self.announcements.spawn(fetch);
         }
 
         let surroundings = self.surroundings();

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use futures::future::join_all;
 use mesh_dataplane::floating::election::ANNOUNCE_DELAY_MAX;
 use mesh_driver::dataplane;
-use mesh_linux::floating::FlowTable;
+use mesh_linux::{Engine, floating::FlowTable, monotonic_ns};
 use mesh_types::{
     NodeId, NodeNumber, error_chain,
     floating::{Connection, Ends},
@@ -50,19 +50,26 @@ impl TakeOver {
     /// Takes over the connections to `addresses` from their backends' nodes, except the `silent`
     /// ones. Returns the addresses when it is time to announce them, and does not wait for the
     /// `suspects` to answer.
+    ///
+    /// This node has held none of the addresses for longer than `held_for`. A holder also announces
+    /// again later, and must then keep the flows that it has used meanwhile.
     pub(super) async fn fetch(
         self: Arc<Self>,
         addresses: BTreeSet<IpAddr>,
         silent: BTreeSet<NodeNumber>,
         suspects: BTreeSet<NodeNumber>,
+        held_for: Duration,
     ) -> BTreeSet<IpAddr> {
         let nodes = backends_nodes(&self.records.borrow(), &addresses);
+        let age_ns = u64::try_from(held_for.as_nanos()).unwrap_or(u64::MAX);
+        let began_ns = monotonic_ns().saturating_sub(age_ns);
+
         let mut calls = Vec::new();
         for node in nodes.into_iter().filter(|node| !silent.contains(&node.number)) {
             let is_awaited = !suspects.contains(&node.number);
             let (this, addresses) = (Arc::clone(&self), addresses.clone());
             let call = threads::workers().spawn(async move {
-                if let Err(error) = this.fetch_from(&node, addresses).await {
+                if let Err(error) = this.fetch_from(&node, addresses, began_ns).await {
                     let error = error_chain(&error);
                     tracing::info!(node = %node.id, error, "cannot take over open connections");
                 }
@@ -74,7 +81,12 @@ impl TakeOver {
         addresses
     }
 
-    async fn fetch_from(&self, node: &NodeRecord, addresses: BTreeSet<IpAddr>) -> Result<()> {
+    async fn fetch_from(
+        &self,
+        node: &NodeRecord,
+        addresses: BTreeSet<IpAddr>,
+        began_ns: u64,
+    ) -> Result<()> {
         if node.number == self.own {
             return self.hand_over(node.id, addresses).await.map(drop);
         }
@@ -84,7 +96,27 @@ impl TakeOver {
         let connections = self.verified(node, response)?;
 
         let (pin_dir, own) = (self.pin_dir.clone(), self.own);
-        Ok(spawn_blocking(move || FlowTable::open(&pin_dir)?.adopt(own, &connections)).await??)
+        let adopt = move || FlowTable::open(&pin_dir)?.take_over(own, &connections, began_ns);
+        let (former, current): (Vec<_>, Vec<_>) = spawn_blocking(adopt).await??.into_iter().unzip();
+
+        if former.is_empty() { Ok(()) } else { self.replace(former, current).await }
+    }
+
+    /// Replaces the entries of the `former` connections by those of the `current` ones, whose
+    /// backends are on other nodes. It goes through the engine, which corrects the backends' loads.
+    pub(super) async fn replace(
+        &self,
+        former: Vec<Connection>,
+        current: Vec<Connection>,
+    ) -> Result<()> {
+        let table = FlowTable::open(&self.pin_dir)?;
+        let own = self.own;
+
+        let replace = move |engine: &mut Engine| {
+            engine.forget_connections(&former)?;
+            table.adopt(own, &current)
+        };
+        Ok(self.dataplane.with_engine(replace).await??)
     }
 
     /// A node may only draw connections to its own backends of the address's service.

@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::Result;
-use mesh_linux::{Engine, floating::FlowTable};
+use mesh_linux::floating::FlowTable;
 use mesh_types::{
     EndpointId, NodeNumber, error_chain,
     floating::{Connection, Ends},
@@ -180,17 +180,10 @@ impl Copier {
 
     /// It needs no room for copies, since each takes the place of an entry.
     async fn replace(&self, former: Vec<Connection>, mut moved: Vec<Connection>) -> Result<()> {
-        let table = FlowTable::open(&self.node.pin_dir)?;
-        let own = self.node.own;
-
         // Only the programs can make the entries for this node's backends, which translate.
-        moved.retain(|flow| self.node_of(flow).is_some_and(|node| node != own));
+        moved.retain(|flow| self.node_of(flow).is_some_and(|node| node != self.node.own));
 
-        let replace = move |engine: &mut Engine| {
-            engine.forget_connections(&former)?;
-            table.adopt(own, &moved)
-        };
-        Ok(self.node.dataplane.with_engine(replace).await??)
+        self.node.replace(former, moved).await
     }
 
     fn node_of(&self, Connection(_, (called, _), _, backend): &Connection) -> Option<NodeNumber> {
