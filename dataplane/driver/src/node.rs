@@ -66,7 +66,8 @@ impl Node {
         keys.answer(from, request).await.map_err(anyhow::Error::msg)
     }
 
-    /// Removes the node's state from the kernel, and ends its packet process.
+    /// Removes the node's state from the kernel, and ends its packet process. If the node has
+    /// mounted a BPF file system at its `pin_dir`, that stays, without the node's pins.
     ///
     /// # Errors
     /// Something is left.

@@ -97,7 +97,6 @@ struct Inner {
     config: Config,
     state: State,
     queues: usize,
-    sockets: Vec<OwnedFd>,
     /// The MTU that the TAP should have.
     mtu: AtomicU32,
     /// The TAP's interface index.
@@ -112,6 +111,7 @@ struct Inner {
 #[derive(Debug, Default)]
 struct Link {
     taps: Vec<OwnedFd>,
+    sockets: Vec<OwnedFd>,
     /// The connection to the most recent packet process, which may have exited since.
     running: Option<Running>,
     tables: Option<Arc<Tables>>,
@@ -158,12 +158,11 @@ impl Vtep {
         let mtu = AtomicU32::new(config.mtu.get());
         let ifindex = nix::net::if_::if_nametoindex(config.link.as_str())?;
         let queues = taps.len();
-        let link = Link { taps, running, tables, maps, reserved_ports, ..Link::default() };
+        let link = Link { taps, sockets, running, tables, maps, reserved_ports, ..Link::default() };
         let inner = Arc::new(Inner {
             config,
             state,
             queues,
-            sockets,
             mtu,
             ifindex: AtomicU32::new(ifindex),
             link: Mutex::new(link),
@@ -418,6 +417,11 @@ impl Vtep {
     /// # Errors
     /// Fails if the kernel refuses to create or configure the link.
     pub fn heal(&self) -> io::Result<bool> {
+        // A link of that name may be a later node's by now.
+        if self.0.link.lock().is_shut_down {
+            return Ok(false);
+        }
+
         let mtu = Mtu::new(self.0.mtu.load(Ordering::Relaxed)).map_err(io::Error::other)?;
         match tap::heal(&self.0.config.link, mtu) {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {
@@ -449,7 +453,7 @@ impl Vtep {
         // Packets that the kernel dropped from full queues because the process fell behind.
         let full = [
             ("esp_tx_full", tap::dropped(self.link()).unwrap_or(0)),
-            ("esp_rx_full", self.0.sockets.iter().map(udp::dropped).sum()),
+            ("esp_rx_full", self.0.link.lock().sockets.iter().map(udp::dropped).sum()),
         ];
         Stats { peers, drops: drops.chain(full).collect(), restarts: self.restarts() }
     }
@@ -461,8 +465,8 @@ impl Vtep {
         &self.0.state
     }
 
-    /// Kills the packet process, stops restarting it, and erases its keys from the BPF maps. The
-    /// TAP remains until this handle is dropped, because the handle holds descriptors of it.
+    /// Kills the packet process, stops restarting it, and erases its keys from the BPF maps. That
+    /// also removes the TAP, and frees the UDP port.
     ///
     /// # Errors
     /// Fails if the process could not be killed.
@@ -473,6 +477,8 @@ impl Vtep {
             running.end()?;
         }
         erase(link.maps.take());
+        link.taps.clear();
+        link.sockets.clear();
         drop(link);
         self.0.tables_installed.notify_all();
         let _ = fs::remove_file(self.0.config.dir.join(SOCKET));
@@ -634,7 +640,7 @@ impl Inner {
         let state = self.state.fd();
         let mut fds = vec![state.as_fd()];
         fds.extend(tables.iter().map(AsFd::as_fd));
-        fds.extend(link.taps.iter().chain(&self.sockets).map(AsFd::as_fd));
+        fds.extend(link.taps.iter().chain(&link.sockets).map(AsFd::as_fd));
         fds.extend(link.maps.iter().flat_map(|maps| maps.fds()));
         next.execute(&Request::Adopt(setup), &fds)
     }

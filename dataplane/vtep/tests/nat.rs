@@ -23,6 +23,7 @@ use mesh_esp::{
 use mesh_types::{EndpointId, Epoch, NodeNumber, Spi, Vni, net::Mtu};
 use mesh_vtep::{Config, Vtep};
 use nix::{
+    net::if_::if_nametoindex,
     sched::{CloneFlags, unshare},
     sys::signal::Signal,
 };
@@ -55,6 +56,16 @@ fn packets_follow_the_peer() {
         follow(v6);
         println!("test packets_follow_the_peer over {name} ... ok");
     }
+    a_shutdown_frees_the_link_and_the_port();
+}
+
+fn a_shutdown_frees_the_link_and_the_port() {
+    let test = Test::new(false);
+    test.vtep.shutdown().unwrap();
+
+    assert!(!test.vtep.heal().unwrap(), "there is nothing to repair");
+    assert!(if_nametoindex(LINK).is_err(), "the link is left");
+    UdpSocket::bind(test.node).expect("the port is free");
 }
 
 /// Returns a loopback address that ends in `host`. The packet process uses host 2. The other hosts
