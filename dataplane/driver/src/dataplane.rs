@@ -265,8 +265,11 @@ impl Handle {
         self.ask(|done| Request::Held { task, netns: netns.to_owned(), done }).await
     }
 
-    /// Takes a task out of load balancing, so that new flows go to its service's other tasks. A
-    /// task that is not plugged in is not an error.
+    /// Makes this node give a task no new flows until it is detached. The clients of published
+    /// ports, and this node's callers of the VIP, then reach the service's other tasks. Other nodes
+    /// balance their own callers of the VIP, so also set the task's endpoint records to `Draining`.
+    ///
+    /// A task that is not plugged in is not an error.
     pub async fn close(&self, task: TaskId) -> Result<()> {
         self.ask(|done| Request::Close { task, done }).await?
     }

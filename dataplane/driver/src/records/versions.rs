@@ -136,7 +136,8 @@ impl Versions {
         self.history.clone()
     }
 
-    /// Publishes the version that a delta leads to.
+    /// Publishes the version that a delta leads to. Deltas take effect in the order of the calls,
+    /// so the caller must discard one that arrives after a newer one.
     pub fn apply(&self, delta: Delta) {
         self.modify(Some(delta.clone()), |records| records.apply(delta));
     }
