@@ -340,11 +340,10 @@ impl FlowTable {
         self.adopt_at_most(own, connections, usize::MAX).map(drop)
     }
 
-    /// Like [`Self::adopt`], for an address that this node has held since `began_ns`.
-    /// Returns the entries that are in the way, each with the connection that has its ports now.
+    /// Like [`Self::adopt`], for connections that were asked for at `began_ns`. Returns the older
+    /// flows that are in the way, each with the listed connection that has its ports.
     ///
-    /// Such an entry is from an earlier time as the holder, and its connection ended through
-    /// another node.
+    /// Such a flow may be from an earlier time as the holder, and have ended through another node.
     ///
     /// # Errors
     /// The kernel rejects a call.
@@ -365,12 +364,12 @@ impl FlowTable {
             }
 
             let key = key_of(listed.ends());
-            let left_behind = self.look_up(&key)?.filter(|value| {
+            let in_the_way = self.look_up(&key)?.filter(|value| {
                 value.state & FLOW_STATE_ALONE != 0
                     && value.endpoint != backend.get()
                     && value.last_ns < began_ns
             });
-            let former = left_behind.and_then(|value| connection(&key, &value));
+            let former = in_the_way.and_then(|value| connection(&key, &value));
             obstacles.extend(former.map(|former| (former, *listed)));
         }
         Ok(obstacles)

@@ -3,6 +3,7 @@
 
 pub(crate) mod first_packet;
 mod fitness;
+mod left_behind;
 mod links;
 mod outgoing;
 mod pings;
@@ -271,13 +272,8 @@ impl Driver {
             }
         }
         if !announced.is_empty() {
-            let holds = self.election.held().filter(|(address, ..)| announced.contains(address));
-            let first_claim = holds.map(|(.., claimed)| claimed).min().flatten();
-            let held_for = first_claim.map_or(Duration::MAX, |at| now.saturating_sub(at));
-
             let take_over = Arc::clone(&self.inputs.take_over);
-            let fetch = take_over.fetch(announced, self.missed.clone(), suspects, held_for);
-            self.announcements.spawn(fetch);
+            self.announcements.spawn(take_over.fetch(announced, self.missed.clone(), suspects));
         }
 
         let surroundings = self.surroundings();

@@ -19,6 +19,7 @@ use tokio::{
     time::timeout,
 };
 
+use super::left_behind::{Listing, left_behind};
 use crate::{
     rpc::{
         RpcClient,
@@ -50,34 +51,41 @@ impl TakeOver {
     /// Takes over the connections to `addresses` from their backends' nodes, except the `silent`
     /// ones. Returns the addresses when it is time to announce them, and does not wait for the
     /// `suspects` to answer.
-    ///
-    /// This node has held none of the addresses for longer than `held_for`. A holder also announces
-    /// again later, and must then keep the flows that it has used meanwhile.
     pub(super) async fn fetch(
         self: Arc<Self>,
         addresses: BTreeSet<IpAddr>,
         silent: BTreeSet<NodeNumber>,
         suspects: BTreeSet<NodeNumber>,
-        held_for: Duration,
     ) -> BTreeSet<IpAddr> {
         let nodes = backends_nodes(&self.records.borrow(), &addresses);
-        let age_ns = u64::try_from(held_for.as_nanos()).unwrap_or(u64::MAX);
-        let began_ns = monotonic_ns().saturating_sub(age_ns);
+        let began_ns = monotonic_ns();
 
         let mut calls = Vec::new();
         for node in nodes.into_iter().filter(|node| !silent.contains(&node.number)) {
             let is_awaited = !suspects.contains(&node.number);
             let (this, addresses) = (Arc::clone(&self), addresses.clone());
             let call = threads::workers().spawn(async move {
-                if let Err(error) = this.fetch_from(&node, addresses, began_ns).await {
-                    let error = error_chain(&error);
+                let listing = this.fetch_from(&node, addresses, began_ns).await;
+                if let Err(error) = &listing {
+                    let error = error_chain(error);
                     tracing::info!(node = %node.id, error, "cannot take over open connections");
                 }
+                listing.ok()
             });
             calls.extend(is_awaited.then_some(call));
         }
+
+        let finish = async {
+            let answers = join_all(calls).await.into_iter().filter_map(Result::ok);
+            let listings = Vec::from_iter(answers.flatten());
+
+            if listings.iter().any(|listing| !listing.obstacles.is_empty()) {
+                let _ = threads::workers().spawn(self.replace_left_behind(listings)).await;
+            }
+        };
+
         // The answer of a slower node is still used when it arrives.
-        let _ = timeout(ANNOUNCE_DELAY_MAX, join_all(calls)).await;
+        let _ = timeout(ANNOUNCE_DELAY_MAX, finish).await;
         addresses
     }
 
@@ -86,20 +94,35 @@ impl TakeOver {
         node: &NodeRecord,
         addresses: BTreeSet<IpAddr>,
         began_ns: u64,
-    ) -> Result<()> {
+    ) -> Result<Listing> {
         if node.number == self.own {
-            return self.hand_over(node.id, addresses).await.map(drop);
+            let connections = self.hand_over(node.id, addresses).await?;
+            return Ok(Listing { node: node.number, connections, obstacles: Vec::new() });
         }
         let (at, peer) = (node.gossip_address(), Expect::Node(node.id));
         let request = TakeOverRequest { addresses };
         let response = self.client.ask(at, peer, &request, CALL_TIMEOUT).await?;
         let connections = self.verified(node, response)?;
 
-        let (pin_dir, own) = (self.pin_dir.clone(), self.own);
-        let adopt = move || FlowTable::open(&pin_dir)?.take_over(own, &connections, began_ns);
-        let (former, current): (Vec<_>, Vec<_>) = spawn_blocking(adopt).await??.into_iter().unzip();
+        let (pin_dir, own, node) = (self.pin_dir.clone(), self.own, node.number);
+        let adopt = move || {
+            let obstacles = FlowTable::open(&pin_dir)?.take_over(own, &connections, began_ns)?;
+            Ok(Listing { node, connections, obstacles })
+        };
+        spawn_blocking(adopt).await?
+    }
 
-        if former.is_empty() { Ok(()) } else { self.replace(former, current).await }
+    async fn replace_left_behind(self: Arc<Self>, listings: Vec<Listing>) {
+        let records = Arc::clone(&self.records.borrow());
+        let replaceable = left_behind(&listings, |flow| serving_node(&records, flow));
+        if replaceable.is_empty() {
+            return;
+        }
+
+        let (former, current) = replaceable.into_iter().unzip();
+        if let Err(error) = self.replace(former, current).await {
+            tracing::info!(error = error_chain(&error), "cannot replace outdated flows");
+        }
     }
 
     /// Replaces the entries of the `former` connections by those of the `current` ones, whose
@@ -122,15 +145,10 @@ impl TakeOver {
     /// A node may only draw connections to its own backends of the address's service.
     fn verified(&self, node: &NodeRecord, response: TakeOverResponse) -> Result<Vec<Connection>> {
         let records = Arc::clone(&self.records.borrow());
-        let ingress = records.ingress().context("there is no ingress network")?;
+        records.ingress().context("there is no ingress network")?;
 
         let mut connections = response.connections;
-        connections.retain(|Connection(_, (called, _), _, backend)| {
-            records.endpoints.get(&(ingress.id, *backend)).is_some_and(|backend| {
-                backend.node == node.number
-                    && ingress.floating.get(called) == Some(&backend.service)
-            })
-        });
+        connections.retain(|connection| serving_node(&records, connection) == Some(node.number));
         Ok(connections)
     }
 
@@ -209,6 +227,15 @@ impl TakeOver {
         Ok(spawn_blocking(move || FlowTable::open(&pin_dir)?.hand_over(&addresses, holder))
             .await??)
     }
+}
+
+/// The node of a connection's backend, if that belongs to the service of the called address.
+fn serving_node(records: &RecordSet, connection: &Connection) -> Option<NodeNumber> {
+    let Connection(_, (called, _), _, backend) = connection;
+    let ingress = records.ingress()?;
+    let backend = records.endpoints.get(&(ingress.id, *backend))?;
+
+    (ingress.floating.get(called) == Some(&backend.service)).then_some(backend.node)
 }
 
 /// The nodes with backends of the services that have these addresses.
