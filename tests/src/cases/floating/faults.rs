@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     fs,
-    net::{IpAddr, Ipv4Addr, TcpListener},
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
     time::{Duration, Instant},
 };
 
@@ -19,7 +19,8 @@ use crate::{
 };
 
 group!("floating": a_restart_moves_nothing_and_a_drain_fails_no_request,
-    connections_outlive_the_holder_without_a_quorum);
+    connections_outlive_the_holder_without_a_quorum,
+    a_returning_holder_keeps_connections_from_reused_ports);
 
 /// Starts `web` on every node.
 fn web(c: &Cluster, addresses: &str, algorithm: &str) -> Result<()> {
@@ -122,4 +123,50 @@ fn connections_outlive_the_holder_without_a_quorum(c: &Cluster) -> Result<()> {
     c.lab.set_link("m1", true)?;
     workers.iter().try_for_each(|node| c.wait_node("m1", node, "Ready"))?;
     survived
+}
+
+/// The first holder misses the end of some connections, and so still has their flows when the
+/// address returns. By then their ports lead to the other backend.
+fn a_returning_holder_keeps_connections_from_reused_ports(c: &Cluster) -> Result<()> {
+    // The backends' node must not hold the address, so a host program takes one of its ports.
+    let _listener = c.lab.inside("m1", || Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 9))?))?;
+    set_pool(c)?;
+    let placement = "--replicas 2 --constraint node.hostname==m1";
+    c.service(&format!("--name web {placement} -p 7:7 -p 9:7 --address {FIRST} --lb rr"), WHOAMI)?;
+
+    let dialer = Dialer::outside(c, FIRST, 7);
+    let first = eventually("a worker to serve with both tasks", SOON, || {
+        ensure!(BTreeSet::from_iter(dialer.answers(4)?).len() == 2, "one task is missing");
+        Some(holder(c, FIRST)?).filter(|node| node != "m1").context("m1 holds it")
+    })?;
+    let second = if first == "w1" { "w2" } else { "w1" };
+
+    let move_address = |from: &str, to: &str| {
+        drain(c, from, "drain")?;
+        let moved = eventually("the address to move", SOON, || {
+            ensure!(holder(c, FIRST)? == to, "it is not on {to}");
+            dialer.connect().map(drop)
+        });
+        drain(c, from, "active").and(moved)
+    };
+
+    let sources = Vec::from_iter((20_000..20_004).map(|port| SocketAddr::from(([0; 4], port))));
+    let former: Vec<_> =
+        sources.iter().map(|it| dialer.connect_from(*it)).collect::<Result<_>>()?;
+    move_address(&first, second)?;
+
+    let mut open = Vec::new();
+    for (source, former) in sources.into_iter().zip(former) {
+        let task = former.task.clone();
+        drop(former);
+
+        open.push(eventually("the other task to answer", SOON, || {
+            Some(dialer.connect_from(source)?)
+                .filter(|it| it.task != task)
+                .context("it is the same")
+        })?);
+    }
+
+    move_address(second, &first)?;
+    open.iter().try_for_each(Connection::echo)
 }
