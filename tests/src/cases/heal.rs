@@ -381,8 +381,9 @@ impl FaultInjector {
             link() {{ n ip -o link show $1 | grep -oE 'if[0-9]+' | cut -c3- | \
                 xargs -I% sh -c 'ip -o link | grep \"^%: \"' | grep -oE 'mv[0-9a-f]+'; }}
             hex() {{ tr -d ',[]\"' | sed 's/0x/ 0x/g'; }}
-            key() {{ bpftool -j map dump pinned $ANY/maps/$1 | grep -oE '\"key\":[^]]*' | \
-                head -1 | cut -c7- | hex; }}
+            keys() {{ bpftool -j map dump pinned $ANY/maps/$1 | grep -oE '\"key\":[^]]*' | \
+                cut -c7- | hex; }}
+            key() {{ keys $1 | head -1; }}
             slot() {{ bpftool -j map dump pinned $ANY/maps/SERVICES | \
                 grep -oE '\"value\":(.\"0x..\"){{4}}' | head -1 | cut -c9- | hex; }}
             erase() {{ bpftool map delete pinned $ANY/maps/$1 key $(key $1); }}
@@ -559,7 +560,7 @@ fn corrupt_flow_state_blocks_no_new_flow(c: &Cluster) -> Result<()> {
     let w1 = FaultInjector::new(c, &pair.0)?;
     let faults = "
         for m in FLOWS FLOWS_NEW; do
-            while k=$(key $m); [ \"$k\" ]; do bpftool map delete pinned $ANY/maps/$m key $k; done
+            keys $m | while read k; do bpftool map delete pinned $ANY/maps/$m key $k || true; done
             invent $m
         done
         invent TRAFFIC; invent TRAFFIC_QUOTAS

@@ -129,10 +129,10 @@ fn connections_outlive_the_holder_without_a_quorum(c: &Cluster) -> Result<()> {
 /// address returns. By then their ports lead to the other backend.
 fn a_returning_holder_keeps_connections_from_reused_ports(c: &Cluster) -> Result<()> {
     // The backends' node must not hold the address, so a host program takes one of its ports.
-    let _listener = c.lab.inside("m1", || Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 9))?))?;
+    let _listener = c.lab.inside("m1", || Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 19))?))?;
     set_pool(c)?;
     let placement = "--replicas 2 --constraint node.hostname==m1";
-    c.service(&format!("--name web {placement} -p 7:7 -p 9:7 --address {FIRST} --lb rr"), WHOAMI)?;
+    c.service(&format!("--name web {placement} -p 7:7 -p 19:7 --address {FIRST} --lb rr"), WHOAMI)?;
 
     let dialer = Dialer::outside(c, FIRST, 7);
     let first = eventually("a worker to serve with both tasks", SOON, || {
