@@ -237,19 +237,27 @@ pub(in crate::cases) fn connections_move_between_nodes(c: &Cluster) -> Result<()
 
     let dialer = Dialer::outside(c, ADDRESS, 7);
     let _routed = Repair(c, "router", format!("ip route del {ADDRESS} proto boot"));
-    let mut open: Vec<Connection> = Vec::new();
 
-    for node in ALL {
+    let connect_through = |node: &str| {
         let hop = c.lab.node(node)?.address;
         sh(c, "router", &format!("ip route replace {ADDRESS} via {hop}"))?;
 
-        let added = eventually(&format!("all tasks to answer through {node}"), SOON, || {
+        eventually(&format!("all tasks to answer through {node}"), SOON, || {
             let added = dialer.connect_many(20)?;
             let tasks = BTreeSet::from_iter(added.iter().map(|open| open.task.clone()));
             ensure!(tasks.len() == 3, "only {tasks:?} answer");
             Ok(added)
-        })?;
-        open.extend(added);
+        })
+    };
+
+    // A connection that begins while the nodes still learn of the backends is copied only later.
+    for node in ALL {
+        connect_through(node)?;
+    }
+
+    let mut open: Vec<Connection> = Vec::new();
+    for node in ALL {
+        open.extend(connect_through(node)?);
         open.iter().try_for_each(Connection::echo)?;
     }
 
