@@ -164,10 +164,13 @@ fn a_new_holder_finds_its_own_old_flow_in_the_way_of_a_connection() {
 
     let to_task = |id: u8| {
         let [_, gw0] = cluster.interfaces(id.into(), true);
-        let (from, to) = ((Family::V4.client(), client.port), (client.to.ip(), PUBLISHED));
+        let from = (Family::V4.client(), client.port);
+        let to = (client.to.ip(), PUBLISHED);
         floating::Connection(from, to, Protocol::Tcp, gw0.endpoint)
     };
-    let (former, current) = (to_task(A), to_task(8));
+    let former = to_task(A);
+    let current = to_task(8);
+
     let table = FlowTable::open(&cluster.pin_dir(2)).unwrap();
     let obstacles = |listed, began_ns| table.take_over(node(2), &[listed], began_ns).unwrap();
 

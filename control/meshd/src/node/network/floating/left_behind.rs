@@ -47,15 +47,17 @@ mod tests {
 
     /// One client's connection to the backend with this id, which runs on the node of that number.
     fn to_backend(id: u64) -> Connection {
-        let (client, called) = ([198, 51, 100, 7].into(), [192, 0, 2, 100].into());
-        Connection((client, 40_000), (called, 80), Protocol::Tcp, EndpointId::new(id).unwrap())
+        let client = ([198, 51, 100, 7].into(), 40_000);
+        let called = ([192, 0, 2, 100].into(), 80);
+        Connection(client, called, Protocol::Tcp, EndpointId::new(id).unwrap())
     }
 
     #[test]
     fn a_flow_gives_way_only_if_its_backend_is_known_to_lack_the_connection() {
         let node = |number| NodeNumber::new(number).unwrap();
         let serves = |Connection(.., backend): &Connection| Some(node(backend.get()));
-        let (flow, listed) = (to_backend(1), to_backend(2));
+        let flow = to_backend(1);
+        let listed = to_backend(2);
 
         let rival = || Listing {
             node: node(2),
