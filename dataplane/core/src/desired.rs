@@ -120,6 +120,7 @@ fn build<'a>(input: &'a Input<'a>, peers: Peers<'a>, objects: BTreeMap<Key, Valu
         builder.identify(attachment);
     }
     builder.gateways();
+    builder.routed_addresses();
     let translations = builder.outgoing_addresses();
     builder.node(translations.as_ref());
     let (services, contested) = service::services(input, &builder.objects);
@@ -426,6 +427,17 @@ impl<'a> Builder<'a> {
         self.has_routed |= is_routed;
         let key = Key::MapAddress(if is_routed { 0 } else { vni }, address);
         self.put(key, Value::MapAddress(AddressUse::Endpoint(id)));
+    }
+
+    /// Lists the services' routed addresses, whose connections a router may move between nodes. A
+    /// node that takes no clients there may still have backends, and withholds their resets.
+    fn routed_addresses(&mut self) {
+        let Some(ingress) = self.input.records.ingress() else { return };
+
+        for address in &ingress.routed {
+            let key = Key::MapAddress(0, *address);
+            self.objects.entry(key).or_insert(Value::MapAddress(AddressUse::Gateway));
+        }
     }
 
     /// Adds the `BINDINGS` entries of the published ports that answer only at certain addresses.

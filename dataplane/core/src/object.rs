@@ -376,7 +376,7 @@ pub enum Key {
     /// An entry of the `SERVICES` map, by index.
     Service(u32),
     /// An entry of `ADDRESSES`, by VNI and address. VNI 0 holds the node-local `gw0` range, and the
-    /// IPv6 addresses that are routed from outside the cluster.
+    /// addresses of tasks and services that are routed from outside the cluster.
     MapAddress(u32, IpAddr),
     /// An entry of the `ROUTES` map: the gateway for a range, on the overlay with this VNI.
     Gateway(u32, IpNetwork),

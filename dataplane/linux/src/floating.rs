@@ -5,6 +5,7 @@
 
 pub(crate) mod arp;
 mod bgp;
+pub mod resets;
 pub mod too_big;
 
 use std::{

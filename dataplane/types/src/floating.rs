@@ -147,6 +147,15 @@ impl Connection {
     }
 }
 
+/// A backend's reset for a connection to a routed address, which the client has not received.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WithheldReset {
+    /// The connection, with the backend that does not know it.
+    pub connection: Connection,
+    /// The reset's sequence number.
+    pub sequence: u32,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -144,10 +144,16 @@ impl Entry {
         self.transition(key, FORGET);
     }
 
+    /// When the flow's first packet arrived, or 0 if that is not known.
+    #[inline(always)]
+    pub fn started_ns(&self) -> u64 {
+        // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
+        whole(self.at).map_or(0, |at| unsafe { (*at).started_ns })
+    }
+
     #[inline(always)]
     fn transition(&self, key: &FlowKey, event: u32) -> u32 {
-        // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
-        let started_ns = whole(self.at).map_or(0, |at| unsafe { (*at).started_ns });
+        let started_ns = self.started_ns();
         let event = event | if self.established { ESTABLISHED } else { 0 };
         flow_transition(core::ptr::from_ref(key).cast_mut(), self.at, event, started_ns)
     }
@@ -174,6 +180,14 @@ extern "C" fn flow_reroute(key: *mut FlowKey, value: *mut FlowValue, node: u64) 
     {
         // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
         unsafe { (*at).node = node };
+
+        // The new ingress node has made its own guess, so resets are [withheld](crate::withheld) anew.
+        if let Some(flow) = whole(at)
+            && value.state & FLOW_STATE_RESET != 0
+        {
+            // SAFETY: as above.
+            unsafe { (*flow).started_ns = now() };
+        }
     }
     1
 }

@@ -26,6 +26,7 @@ use crate::{
     reply::leave,
     routed, share, translate,
     way::Way,
+    withheld,
 };
 
 /// Handles a packet from a task's gateway interface (`gw0`): a reply from a published port, a
@@ -149,6 +150,10 @@ fn reply_out<A: Family>(
     }
     translate::end(ctx, ip, End::Source, reply.addr, reply.port_be)?;
     translate::port(ctx, ip, End::Destination, reply.client_port_be)?;
+
+    if withheld::is_due(ip.last_key(), ip.tcp_flags) {
+        return withheld::divert(ctx, reply.node, port.endpoint);
+    }
     send_out(ctx, config, port, ip, way, reply.node)
 }
 

@@ -73,6 +73,7 @@ mod translate;
 mod tunnel;
 mod vip;
 mod way;
+mod withheld;
 mod work;
 
 use aya_ebpf::{

@@ -435,7 +435,7 @@ pub fn forwarded<A: Family, const VIA: u8>(
         count(Counter::FromTunnel);
         return routed::to_local(ctx, config, ip, id, endpoint);
     }
-    let endpoint = match here {
+    let mut endpoint = match here {
         Some(endpoint)
             if endpoint.flags & EP_CLOSED == 0 || !first || keeps(config, ip, node, id) =>
         {
@@ -468,16 +468,23 @@ pub fn forwarded<A: Family, const VIA: u8>(
     let mut target = Target::none();
     if let Some(entry) = flows::find(key, request.now) {
         target = Target::of(entry.value());
-        if target.endpoint != id {
-            // The flow entry names a different backend than the frame does. The node that received
-            // the client's packet chooses the backend, so follow the frame and replace the entry.
-            entry.forget(key);
-            target.endpoint = 0;
+        let own = if target.endpoint == id {
+            Some(endpoint)
         } else {
+            continuing_backend(entry.value(), request.flags)
+        };
+
+        if let Some(own) = own {
+            endpoint = own;
             entry.comes_by(key, node);
             if !entry.advance(key, false, request.flags, request.now) {
                 target.endpoint = 0;
             }
+        } else {
+            // The flow entry names a different backend than the frame does. The node that received
+            // the client's packet chooses the backend, so follow the frame and replace the entry.
+            entry.forget(key);
+            target.endpoint = 0;
         }
     }
     if target.endpoint == 0 || ip.opens() && reassigned::forget_forwarded(ip.last_key()) {
@@ -494,6 +501,16 @@ pub fn forwarded<A: Family, const VIA: u8>(
     }
     count(Counter::FromTunnel);
     deliver(ctx, config, ip, &target, endpoint)
+}
+
+/// The flow's backend, if it is on this node and the segment continues its open connection. An
+/// ingress node that has no entry for a moved connection may name another of this node's backends.
+#[inline(always)]
+fn continuing_backend(flow: &FlowValue, flags: u8) -> Option<&'static Endpoint> {
+    if !is_midstream(flags) || flow::has_ended(flow.state) {
+        return None;
+    }
+    get!(ENDPOINTS, &{ flow.endpoint }).filter(|backend| backend.ifindex != 0)
 }
 
 /// Whether a backend that takes no new flows (`EP_CLOSED`) still gets this packet. It does if the

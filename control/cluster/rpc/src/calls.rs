@@ -28,7 +28,7 @@ use crate::{
         PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
         ReportRequest, ReportResponse, SecretRequest, SecretResponse, StatsRequest, StatsResponse,
         TakeOverRequest, TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest,
-        VolumeResponse,
+        VolumeResponse, WithheldResets,
     },
     policy::{JOINERS, MANAGERS, NODES, Policy, STORED_NODES, VOTERS},
     tunnel::TunnelCall,
@@ -179,6 +179,8 @@ calls! {
     RoutedCopy: "/routed/copy", 128 * KIB, NODES, CopyRequest => TakeOverResponse;
     /// A node that may serve routed addresses badly asks whether a peer makes it unnecessary.
     RoutedCover: "/routed/cover", 16 * KIB, NODES, CoverRequest => CoverResponse;
+    /// A node reports connections to routed addresses that the called node sends to a wrong backend.
+    RoutedResets: "/routed/resets", 256 * KIB, NODES, WithheldResets => ();
     /// A node says which outgoing addresses it holds, to a node whose tasks use them.
     Outgoing: "/outgoing", 16 * KIB, NODES, OutgoingClaim => ();
     /// A node waits until a holder would translate the packets of a task that is about to start.

@@ -22,7 +22,7 @@ use mesh_control::{
 pub use mesh_esp::keys::{Answer as KeysAnswer, Request as KeysRequest};
 use mesh_types::{
     Encryption, EndpointId, NodeId, NodeNumber, Revision, SecretId, ServiceId, TaskId,
-    floating::{Connection, Ends},
+    floating::{Connection, Ends, WithheldReset},
     nat::Nat,
     record::{Delta, Scope},
     secret::Sensitive,
@@ -535,6 +535,13 @@ pub enum CopyRequest {
     },
     /// Asks for single connections.
     Only(Vec<Ends>),
+}
+
+/// The request of [`Route::RoutedResets`](super::Route::RoutedResets).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WithheldResets {
+    /// The resets of the caller's backends, for clients that enter by the called node.
+    pub resets: Vec<WithheldReset>,
 }
 
 /// The request of [`Route::Outgoing`](super::Route::Outgoing).

@@ -120,6 +120,7 @@ async fn a_worker_cannot_call_manager_routes() {
                 | Route::Neighbour
                 | Route::TakeOver
                 | Route::RoutedCopy
+                | Route::RoutedResets
                 | Route::RoutedCover
                 | Route::Outgoing
                 | Route::OutgoingTask

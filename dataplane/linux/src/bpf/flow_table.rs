@@ -124,7 +124,8 @@ impl FlowTable {
     }
 
     /// Those of `wanted` whose backends are on this node. A UDP flow need not be established, but
-    /// must be in use: its entry stays for minutes after it has gone to another backend.
+    /// must be in use: its entry stays for minutes after it has gone to another backend. A TCP
+    /// connection counts once its backend has accepted it.
     ///
     /// # Errors
     /// The kernel rejects a call.
@@ -133,7 +134,11 @@ impl FlowTable {
         let mut connections = Vec::new();
 
         for key in wanted.iter().copied().map(key_of) {
-            let Some(value) = self.look_up(&key)? else { continue };
+            let found = match self.look_up(&key)? {
+                None => self.accepted(&key)?,
+                found => found,
+            };
+            let Some(value) = found else { continue };
 
             let is_in_use = key.protocol != PROTOCOL_UDP || value.last_ns >= recent_ns;
             if is_in_use && flow::partner(&key, &value).is_some() {
@@ -141,6 +146,23 @@ impl FlowTable {
             }
         }
         Ok(connections)
+    }
+
+    /// The entry of an open connection that a backend here has answered, and that is not
+    /// established. A router may have moved it during its handshake, or the table may be full.
+    fn accepted(&self, key: &FlowKey) -> io::Result<Option<FlowValue>> {
+        let Some(value) = read(&self.new, key)? else { return Ok(None) };
+        if flow::has_ended(value.state) || flow::is_forgotten(monotonic_ns(), key.protocol, &value)
+        {
+            return Ok(None);
+        }
+
+        let Some(reply_key) = flow::partner(key, &value) else { return Ok(None) };
+        let reply = read(&self.new, &reply_key)?;
+
+        let mut entries = [value].into_iter().chain(reply);
+        let is_answered = entries.any(|entry| entry.state & FLOW_STATE_REPLIED != 0);
+        Ok(is_answered.then_some(value))
     }
 
     /// Those of `connections` that this node still sends to the same backends, each with the time

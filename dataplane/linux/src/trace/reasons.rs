@@ -86,6 +86,10 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
             "a few are normal; if peers hang, check `meshctl status`, and let that firewall set \
              priorities in postrouting",
         ),
+        Counter::DropResetWithheld => (
+            "it is a task's reset for a connection to a routed address that another task may have",
+            "nothing: the connection goes on with that task, or the client gets the reset later",
+        ),
         Counter::DropEgressFamily => (
             "its service's label mesh.egress has no address of its family",
             "add such an address, or leave the destination out of mesh.egress-to",

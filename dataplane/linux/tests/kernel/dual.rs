@@ -8,6 +8,7 @@ mod bindings;
 mod fragments;
 mod host;
 mod ipv6;
+mod moved;
 mod neighbours;
 mod networks;
 pub(crate) mod policy;

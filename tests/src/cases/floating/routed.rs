@@ -2,12 +2,17 @@
 
 use std::{
     collections::BTreeSet,
-    net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
+    io::ErrorKind,
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
+    os::fd::AsRawFd,
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
 use mesh_lab::DaemonSignal;
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockType, SockaddrStorage, setsockopt, socket, sockopt::TcpRepair,
+};
 use serde_json::Value;
 
 use super::{
@@ -33,7 +38,8 @@ group!("bgp": the_address_is_served_and_stays_out_of_arp, a_drain_fails_no_reque
     connections_outlive_a_crash, connections_move_between_nodes, policy_and_flows_know_the_address,
     the_last_node_with_a_session_outlasts_its_drain, a_node_with_a_closed_link_yields,
     a_node_with_a_stalled_disk_follows_an_update, a_downgraded_node_withdraws,
-    a_labelled_node_needs_no_session, a_flow_that_has_left_a_silent_backend_does_not_return);
+    a_labelled_node_needs_no_session, a_flow_that_has_left_a_silent_backend_does_not_return,
+    connections_move_between_nodes_that_choose_differently);
 
 const ALL: &[&str] = &["m1", "w1", "w2"];
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
@@ -237,31 +243,76 @@ pub(in crate::cases) fn connections_move_between_nodes(c: &Cluster) -> Result<()
 
     let dialer = Dialer::outside(c, ADDRESS, 7);
     let _routed = Repair(c, "router", format!("ip route del {ADDRESS} proto boot"));
+    let mut open: Vec<Connection> = Vec::new();
 
-    let connect_through = |node: &str| {
+    for node in ALL {
         let hop = c.lab.node(node)?.address;
         sh(c, "router", &format!("ip route replace {ADDRESS} via {hop}"))?;
 
-        eventually(&format!("all tasks to answer through {node}"), SOON, || {
+        let added = eventually(&format!("all tasks to answer through {node}"), SOON, || {
             let added = dialer.connect_many(20)?;
             let tasks = BTreeSet::from_iter(added.iter().map(|open| open.task.clone()));
             ensure!(tasks.len() == 3, "only {tasks:?} answer");
             Ok(added)
-        })
-    };
-
-    // A connection that begins while the nodes still learn of the backends is copied only later.
-    for node in ALL {
-        connect_through(node)?;
-    }
-
-    let mut open: Vec<Connection> = Vec::new();
-    for node in ALL {
-        open.extend(connect_through(node)?);
+        })?;
+        open.extend(added);
         open.iter().try_for_each(Connection::echo)?;
     }
 
     ensure!(open.iter().all(|open| open.preserves_source), "a source has changed");
+    Ok(())
+}
+
+/// m1 and w1 each prefer their own two tasks, and w2 chooses among all four. So a moved connection
+/// reaches a wrong task on its new node, on a third node, or beside its own task.
+fn connections_move_between_nodes_that_choose_differently(c: &Cluster) -> Result<()> {
+    let placement = "--replicas 4 --constraint node.hostname!=w2 --lb-prefer node";
+    let policy = "--allow-from 198.51.100.7:7,[2001:db8:2::7]:7 --allow-to 198.51.100.7:9";
+    start_web(c, &format!("{placement} {policy}"))?;
+
+    let [v4, v6] = ROUTED;
+    let undo = format!("ip route del {v4} proto boot; ip route del {v6} proto boot metric 1");
+    let _routed = Repair(c, "router", undo);
+    let route_via = |host: u8| {
+        sh(c, "router", &format!("ip route replace {v4} via 192.0.2.{host}"))?;
+        sh(c, "router", &format!("ip route replace {v6} via 2001:db8:1::{host} metric 1"))
+    };
+
+    for hosts in [[11, 22, 21], [21, 11, 22], [22, 21, 11]] {
+        route_via(hosts[0])?;
+        let open = connect(c, 8)?;
+
+        for host in hosts.into_iter().skip(1) {
+            route_via(host)?;
+            open.iter().try_for_each(|connection| connection.send(b"moved"))?;
+            open.iter().try_for_each(|connection| connection.receives(b"moved", SOON))?;
+        }
+    }
+    ensure!(c.counter("m1", "reset_withheld")? > 0, "every connection had been copied");
+
+    for host in [11, 22] {
+        route_via(host)?;
+        for address in ROUTED {
+            c.lab.inside("client", || unknown_connection_is_reset(address))?;
+        }
+    }
+    Ok(())
+}
+
+/// The connection sends one segment, and never repeats it, as for a keepalive.
+fn unknown_connection_is_reset(address: IpAddr) -> Result<()> {
+    let family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    let stream = TcpStream::from(socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?);
+    let called = SockaddrStorage::from(SocketAddr::new(address, 7));
+
+    // In repair mode a socket connects without a handshake. It sends a probe when it leaves it.
+    setsockopt(&stream, TcpRepair, &1)?;
+    nix::sys::socket::connect(stream.as_raw_fd(), &called)?;
+    setsockopt(&stream, TcpRepair, &0)?;
+
+    stream.set_read_timeout(Some(SOON))?;
+    let read = stream.peek(&mut [0]).map_err(|error| error.kind());
+    ensure!(read == Err(ErrorKind::ConnectionReset), "{address} has answered with {read:?}");
     Ok(())
 }
 

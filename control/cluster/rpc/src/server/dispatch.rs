@@ -111,6 +111,7 @@ async fn member_call(
         Route::Report => body.answer(|request| handler.report(from, request)).await,
         Route::RoutedCopy => body.answer(|request| handler.routed_copy(from, request)).await,
         Route::RoutedCover => body.answer(|request| handler.routed_cover(request)).await,
+        Route::RoutedResets => body.answer(|request| handler.routed_resets(from, request)).await,
         Route::Outgoing => body.answer(|request| handler.outgoing(from, request)).await,
         Route::OutgoingTask => body.answer(|request| handler.outgoing_task(request)).await,
         Route::TakeOver => body.answer(|request| handler.take_over(from, request)).await,

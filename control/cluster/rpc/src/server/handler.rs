@@ -30,6 +30,7 @@ use crate::{
         RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
         SecretRequest, SecretResponse, SessionRequest, StatsResponse, TakeOverRequest,
         TakeOverResponse, UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
+        WithheldResets,
     },
     pipe::Pipe,
     session::EncodedUpdate,
@@ -184,6 +185,11 @@ pub trait RpcHandler: Send + Sync + 'static {
 
     /// Says which routed addresses the caller need not announce.
     async fn routed_cover(&self, _: CoverRequest) -> Result<CoverResponse, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
+    /// Looks for the backends of connections whose resets the caller withholds.
+    async fn routed_resets(&self, _: Subject, _: WithheldResets) -> Result<(), RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
     }
 

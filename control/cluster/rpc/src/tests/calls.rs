@@ -44,6 +44,7 @@ Renew /renew 1048576 Node Stored
 Report /report 4194304 Node Stored
 RoutedCopy /routed/copy 131072 Node RecordedNode
 RoutedCover /routed/cover 16384 Node RecordedNode
+RoutedResets /routed/resets 262144 Node RecordedNode
 Session /session 1048576 Node Stored
 Stats /stats 1048576 Manager RecordedManager
 TakeOver /take-over 16384 Node RecordedNode

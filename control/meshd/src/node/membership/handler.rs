@@ -81,7 +81,7 @@ use crate::{
             OutgoingTask, PathsRequest, PathsResponse, RecoveryRequest, RecoveryResponse,
             RenewRequest, RenewResponse, ReportRequest, ReportResponse, SecretRequest,
             SecretResponse, SessionRequest, StatsResponse, TakeOverRequest, TakeOverResponse,
-            UsageRequest, UsageResponse, VolumeRequest, VolumeResponse,
+            UsageRequest, UsageResponse, VolumeRequest, VolumeResponse, WithheldResets,
         },
         pipe::Pipe,
         session::EncodedUpdate,
@@ -629,6 +629,10 @@ impl RpcHandler for Handler {
 
         let records = Arc::clone(&self.records.borrow());
         Ok(parts.floating.borrow().routed.covered(&records, request.addresses))
+    }
+
+    async fn routed_resets(&self, from: Subject, report: WithheldResets) -> Result<(), RpcError> {
+        self.parts()?.take_over.receive_resets(from.node, report.resets).map_err(unavailable)
     }
 
     async fn outgoing(&self, from: Subject, claim: OutgoingClaim) -> Result<(), RpcError> {

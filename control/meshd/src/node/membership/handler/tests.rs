@@ -255,6 +255,7 @@ async fn access_follows_the_certificate_and_the_store() {
             Route::TakeOver,
             Route::RoutedCopy,
             Route::RoutedCover,
+            Route::RoutedResets,
             Route::Outgoing,
             Route::OutgoingTask,
             Route::Groups,

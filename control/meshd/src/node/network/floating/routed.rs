@@ -8,6 +8,7 @@ mod copies;
 mod cover;
 mod report;
 mod session;
+mod withheld;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -119,6 +120,8 @@ impl Routed {
         let copy = |input, output| copies::run(Arc::clone(take_over), input, output);
         let cover = |input, output| cover::run(Arc::clone(take_over), input, output);
         let inherited = kernel::routes();
+
+        tasks.spawn_on(withheld::run(Arc::clone(take_over)), &threads::workers());
 
         Self {
             own: take_over.own,

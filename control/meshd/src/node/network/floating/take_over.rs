@@ -1,7 +1,13 @@
 //! Moves the open connections of floating addresses to their new holder: see [`FlowTable`].
 //! Nodes with routed addresses copy them in the same way.
 
-use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    net::IpAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
 use futures::future::join_all;
@@ -10,7 +16,7 @@ use mesh_driver::dataplane;
 use mesh_linux::{Engine, floating::FlowTable, monotonic_ns};
 use mesh_types::{
     NodeId, NodeNumber, error_chain,
-    floating::{Connection, Ends},
+    floating::{Connection, Ends, WithheldReset},
     record::{NodeRecord, RecordSet},
 };
 use tokio::{
@@ -33,6 +39,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// For single connections, which need no walk of a table. A node that hangs delays the others'
 /// answers by this much, and a UDP flow counts as in use for only 5 s.
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most withheld resets that wait. A client's retransmission causes another report.
+const WITHHELD_MAX: usize = 8000;
 
 /// Both sides of a [`TakeOverRequest`] and of a [`CopyRequest`].
 pub(crate) struct TakeOver {
@@ -45,6 +53,8 @@ pub(crate) struct TakeOver {
     pub(crate) walking: Arc<Mutex<()>>,
     /// Likewise for single connections, which must not wait for the walks.
     pub(crate) looking_up: Arc<Mutex<()>>,
+    /// The resets for this node's clients whose connections are yet to be looked for.
+    pub(crate) withheld: watch::Sender<VecDeque<WithheldReset>>,
 }
 
 impl TakeOver {
@@ -63,7 +73,9 @@ impl TakeOver {
         let mut calls = Vec::new();
         for node in nodes.into_iter().filter(|node| !silent.contains(&node.number)) {
             let is_awaited = !suspects.contains(&node.number);
-            let (this, addresses) = (Arc::clone(&self), addresses.clone());
+            let this = Arc::clone(&self);
+            let addresses = addresses.clone();
+
             let call = threads::workers().spawn(async move {
                 let listing = this.fetch_from(&node, addresses, began_ns).await;
                 if let Err(error) = &listing {
@@ -99,14 +111,18 @@ impl TakeOver {
             let connections = self.hand_over(node.id, addresses).await?;
             return Ok(Listing { node: node.number, connections, obstacles: Vec::new() });
         }
-        let (at, peer) = (node.gossip_address(), Expect::Node(node.id));
+
         let request = TakeOverRequest { addresses };
-        let response = self.client.ask(at, peer, &request, CALL_TIMEOUT).await?;
+        let peer = Expect::Node(node.id);
+        let response = self.client.ask(node.gossip_address(), peer, &request, CALL_TIMEOUT).await?;
         let connections = self.verified(node, response)?;
 
-        let (pin_dir, own, node) = (self.pin_dir.clone(), self.own, node.number);
+        let table = FlowTable::open(&self.pin_dir)?;
+        let own = self.own;
+        let node = node.number;
+
         let adopt = move || {
-            let obstacles = FlowTable::open(&pin_dir)?.take_over(own, &connections, began_ns)?;
+            let obstacles = table.take_over(own, &connections, began_ns)?;
             Ok(Listing { node, connections, obstacles })
         };
         spawn_blocking(adopt).await?
@@ -210,6 +226,28 @@ impl TakeOver {
             }
         });
         Ok(connections.await??)
+    }
+
+    /// Takes the report of the node `caller`, which may only speak for its own backends.
+    pub(crate) fn receive_resets(
+        &self,
+        caller: NodeId,
+        mut resets: Vec<WithheldReset>,
+    ) -> Result<()> {
+        let records = Arc::clone(&self.records.borrow());
+        let caller = records.nodes.values().find(|node| node.id == caller);
+        let caller = caller.context("unknown node")?.number;
+
+        resets.retain(|reset| serving_node(&records, &reset.connection) == Some(caller));
+        self.queue_resets(resets);
+        Ok(())
+    }
+
+    pub(super) fn queue_resets(&self, resets: Vec<WithheldReset>) {
+        self.withheld.send_modify(|waiting| {
+            let room = WITHHELD_MAX.saturating_sub(waiting.len());
+            waiting.extend(resets.into_iter().take(room));
+        });
     }
 
     /// Hands the connections to floating addresses over to the node `holder`.

@@ -1,9 +1,11 @@
 //! Copies the open connections of routed addresses, which a router may move here at any time.
 //!
 //! The hash finds the backend of a connection that began under the current backends. So copies are
-//! fetched only when those change, or a node departs.
+//! fetched only when those change, or a node departs. A connection that is missed nevertheless is
+//! looked for when a wrong backend [resets] it.
 
 mod rechecks;
+mod resets;
 mod turns;
 
 use std::{
@@ -94,6 +96,7 @@ pub(super) async fn run(
         copier.follow_changes(outcome),
         copier.follow_silence(),
         copier.follow_rechecks(),
+        copier.follow_resets(),
         copier.follow_errors(Family::V4),
         copier.follow_errors(Family::V6)
     );
@@ -227,6 +230,20 @@ impl Copier {
         self.count.fetch_add(added, Relaxed);
         self.lacks_room.store(added == room, Relaxed);
         Ok(())
+    }
+
+    /// It needs no room for copies, since each takes the place of an entry.
+    async fn replace(&self, former: Vec<Connection>, mut moved: Vec<Connection>) -> Result<()> {
+        // Only the programs can make the entries for this node's backends, which translate.
+        moved.retain(|flow| self.node_of(flow).is_some_and(|node| node != self.node.own));
+
+        self.node.replace(former, moved).await
+    }
+
+    fn node_of(&self, Connection(_, (called, _), _, backend): &Connection) -> Option<NodeNumber> {
+        let situation = self.situation.borrow();
+        let (node, _) = situation.offers.get(called)?.backends.get(backend)?;
+        Some(*node)
     }
 
     /// Removes the copies for the `asked` addresses that their backends' nodes no longer list.

@@ -14,7 +14,7 @@ use std::{
 use anyhow::Result;
 use mesh_linux::floating::FlowTable;
 use mesh_types::{
-    EndpointId, NodeNumber, error_chain,
+    EndpointId, error_chain,
     floating::{Connection, Ends},
 };
 use tokio::{task::spawn_blocking, time::sleep};
@@ -176,19 +176,5 @@ impl Copier {
         self.recheck(unsettled);
 
         if former.is_empty() { Ok(()) } else { self.replace(former, moved).await }
-    }
-
-    /// It needs no room for copies, since each takes the place of an entry.
-    async fn replace(&self, former: Vec<Connection>, mut moved: Vec<Connection>) -> Result<()> {
-        // Only the programs can make the entries for this node's backends, which translate.
-        moved.retain(|flow| self.node_of(flow).is_some_and(|node| node != self.node.own));
-
-        self.node.replace(former, moved).await
-    }
-
-    fn node_of(&self, Connection(_, (called, _), _, backend): &Connection) -> Option<NodeNumber> {
-        let situation = self.situation.borrow();
-        let (node, _) = situation.offers.get(called)?.backends.get(backend)?;
-        Some(*node)
     }
 }
