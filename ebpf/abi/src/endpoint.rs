@@ -30,7 +30,7 @@ pub struct AddrValue {
 pub const ADDR_ENDPOINT: u32 = 1;
 /// A service's virtual address.
 pub const ADDR_VIP: u32 = 2;
-/// The network's gateway. Under VNI 0 also a routed address, at which every node takes clients.
+/// The network's gateway. Under VNI 0 this kind also marks a service's routed address.
 pub const ADDR_GATEWAY: u32 = 3;
 
 /// Value of [`map::ENDPOINTS`], keyed by endpoint id (u64).

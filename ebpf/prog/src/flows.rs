@@ -144,7 +144,7 @@ impl Entry {
         self.transition(key, FORGET);
     }
 
-    /// When the flow's first packet arrived, or 0 if that is not known.
+    /// When the flow began, or came by a new ingress node after a reset. A migration makes it 0.
     #[inline(always)]
     pub fn started_ns(&self) -> u64 {
         // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
@@ -181,7 +181,7 @@ extern "C" fn flow_reroute(key: *mut FlowKey, value: *mut FlowValue, node: u64) 
         // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
         unsafe { (*at).node = node };
 
-        // The new ingress node has made its own guess, so resets are [withheld](crate::withheld) anew.
+        // The new ingress node has chosen the backend anew, so its resets are withheld again.
         if let Some(flow) = whole(at)
             && value.state & FLOW_STATE_RESET != 0
         {

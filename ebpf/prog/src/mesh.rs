@@ -19,7 +19,7 @@ use mesh_ebpf_core::{
     hash::Tuple,
     mac::{self, Mac},
     reset::is_midstream,
-    wire::{PROTOCOL_TCP, TCP_FIN, TCP_RST, TCP_SYN},
+    wire::{PROTOCOL_TCP, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN},
 };
 
 use crate::{
@@ -421,8 +421,7 @@ pub fn forwarded<A: Family, const VIA: u8>(
         return Err(Counter::DropTunnelVni);
     }
     let id = dst.id();
-    let here = get!(ENDPOINTS, &id)
-        .filter(|endpoint| endpoint.ifindex != 0 && endpoint.flags & EP_INGRESS != 0);
+    let here = local_backend(id);
     if VIA == DIRECT && here.is_some_and(|endpoint| needs_device(endpoint, ip)) {
         return Ok(PASS);
     }
@@ -495,6 +494,8 @@ pub fn forwarded<A: Family, const VIA: u8>(
         if target.endpoint == 0 {
             return Err(target.error);
         }
+    } else if VIA == DIRECT && target.endpoint != id && needs_device(endpoint, ip) {
+        return Ok(PASS);
     }
     if VIA == DIRECT && !strip::<A>(ctx, frame)? {
         return Ok(PASS);
@@ -503,14 +504,21 @@ pub fn forwarded<A: Family, const VIA: u8>(
     deliver(ctx, config, ip, &target, endpoint)
 }
 
+/// The endpoint with this id, if it is on this node and takes traffic from the routing mesh.
+#[inline(always)]
+fn local_backend(id: u64) -> Option<&'static Endpoint> {
+    get!(ENDPOINTS, &id).filter(|it| it.ifindex != 0 && it.flags & EP_INGRESS != 0)
+}
+
 /// The flow's backend, if it is on this node and the segment continues its open connection. An
 /// ingress node that has no entry for a moved connection may name another of this node's backends.
 #[inline(always)]
 fn continuing_backend(flow: &FlowValue, flags: u8) -> Option<&'static Endpoint> {
-    if !is_midstream(flags) || flow::has_ended(flow.state) {
+    let continues = flags & TCP_SYN == 0 && flags & (TCP_ACK | TCP_RST) != 0;
+    if !continues || flow::has_ended(flow.state) {
         return None;
     }
-    get!(ENDPOINTS, &{ flow.endpoint }).filter(|backend| backend.ifindex != 0)
+    local_backend(flow.endpoint)
 }
 
 /// Whether a backend that takes no new flows (`EP_CLOSED`) still gets this packet. It does if the

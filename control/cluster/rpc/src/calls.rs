@@ -179,7 +179,7 @@ calls! {
     RoutedCopy: "/routed/copy", 128 * KIB, NODES, CopyRequest => TakeOverResponse;
     /// A node that may serve routed addresses badly asks whether a peer makes it unnecessary.
     RoutedCover: "/routed/cover", 16 * KIB, NODES, CoverRequest => CoverResponse;
-    /// A node reports connections to routed addresses that the called node sends to a wrong backend.
+    /// A node reports connections to routed addresses that have reached a wrong backend.
     RoutedResets: "/routed/resets", 256 * KIB, NODES, WithheldResets => ();
     /// A node says which outgoing addresses it holds, to a node whose tasks use them.
     Outgoing: "/outgoing", 16 * KIB, NODES, OutgoingClaim => ();

@@ -6,6 +6,7 @@
 
 mod rechecks;
 mod resets;
+mod searches;
 mod turns;
 
 use std::{
@@ -202,7 +203,11 @@ impl Copier {
                     answers.open.extend(connections.iter().map(identity));
 
                     let is_own = node.number == self.node.own;
-                    if is_own { Ok(()) } else { self.adopt(connections).await }
+                    if is_own || connections.is_empty() {
+                        Ok(())
+                    } else {
+                        self.adopt(connections).await
+                    }
                 }
                 Err(error) => Err(error),
             };
@@ -232,7 +237,7 @@ impl Copier {
         Ok(())
     }
 
-    /// It needs no room for copies, since each takes the place of an entry.
+    /// It ignores the limit on copies, since it only corrects connections that enter by this node.
     async fn replace(&self, former: Vec<Connection>, mut moved: Vec<Connection>) -> Result<()> {
         // Only the programs can make the entries for this node's backends, which translate.
         moved.retain(|flow| self.node_of(flow).is_some_and(|node| node != self.node.own));

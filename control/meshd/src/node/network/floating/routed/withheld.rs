@@ -3,20 +3,29 @@
 use std::{collections::BTreeMap, convert::Infallible, io, sync::Arc, time::Duration};
 
 use mesh_linux::{PacketSocket, floating::resets};
-use mesh_types::{NodeNumber, error_chain, floating::WithheldReset, record::RecordSet};
+use mesh_types::{
+    NodeNumber, error_chain,
+    floating::{Ends, WithheldReset},
+    record::RecordSet,
+};
 use tokio::{task::JoinSet, time::sleep};
 
 use crate::{
     node::network::floating::take_over::TakeOver, rpc::messages::WithheldResets, tls::Expect,
 };
 
-/// The most resets that are reported at once. Their message must stay below 256 KiB.
+/// The most resets in one report, whose message must stay below 256 KiB.
 const BATCH_MAX: usize = 1000;
+/// The most frames that are read at once. Each segment of an upload draws a reset.
+const FRAMES_MAX: usize = 4 * BATCH_MAX;
 /// The least time between reports. TCP retransmits after 200 ms.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The programs withhold a connection's resets for no longer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_secs(10);
+
+/// Each connection's newest reset, by its ingress node.
+type Batch = BTreeMap<NodeNumber, BTreeMap<Ends, WithheldReset>>;
 
 pub(super) async fn run(node: Arc<TakeOver>) {
     let mut records = node.records.clone();
@@ -39,37 +48,39 @@ async fn follow(node: &Arc<TakeOver>) -> io::Result<Infallible> {
 
     loop {
         let mut ready = socket.readable().await?;
-        let (by_node, is_drained) = receive(socket.get_ref());
-        if is_drained {
+        let mut batch = Batch::new();
+        if receive(socket.get_ref(), &mut batch) {
             ready.clear_ready();
         }
 
         while calls.try_join_next().is_some() {}
-        for (ingress, resets) in by_node {
-            calls.spawn(report(Arc::clone(node), ingress, resets));
+        for (ingress, resets) in batch {
+            calls.spawn(report(Arc::clone(node), ingress, resets.into_values().collect()));
         }
         sleep(PAUSE).await;
     }
 }
 
-/// Returns the waiting resets by their ingress nodes, and whether those are all.
-fn receive(socket: &PacketSocket) -> (BTreeMap<NodeNumber, Vec<WithheldReset>>, bool) {
-    let mut by_node = BTreeMap::<_, Vec<_>>::new();
+/// Adds the waiting resets to a batch. Returns whether the socket has no more.
+fn receive(socket: &PacketSocket, batch: &mut Batch) -> bool {
     let mut frame = [0; 128];
 
-    for _ in 0..BATCH_MAX {
+    for _ in 0..FRAMES_MAX {
         let length = match socket.receive(&mut frame) {
             Ok(length) => length,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return (by_node, true),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return true,
             // An error says once that the link went down.
             Err(_) => continue,
         };
+        let Some((ingress, reset)) = resets::parse(&frame[..length]) else { continue };
 
-        if let Some((ingress, reset)) = resets::parse(&frame[..length]) {
-            by_node.entry(ingress).or_default().push(reset);
+        let resets = batch.entry(ingress).or_default();
+        resets.insert(reset.connection.ends(), reset);
+        if resets.len() == BATCH_MAX {
+            break;
         }
     }
-    (by_node, false)
+    false
 }
 
 async fn report(node: Arc<TakeOver>, ingress: NodeNumber, resets: Vec<WithheldReset>) {

@@ -7,50 +7,54 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    iter,
     net::IpAddr,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use mesh_linux::floating::resets;
 use mesh_types::{
     error_chain,
-    floating::{Connection, WithheldReset},
+    floating::{Connection, Ends, WithheldReset},
 };
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{Copier, PAUSE, turns::FLOWS_MAX};
+use super::{
+    Copier, PAUSE,
+    searches::{Search, Searches},
+    turns::FLOWS_MAX,
+};
 use crate::rpc::messages::CopyRequest;
 
-/// This node may not know a new backend yet. So the search is repeated after this long.
-const SECOND_SEARCH: Duration = Duration::from_millis(500);
-/// The most connections that are looked for at a time. Anybody can cause resets by a scan.
-const SOUGHT_MAX: usize = 4 * FLOWS_MAX;
-
 impl Copier {
+    /// Anybody can cause resets by a scan, so all searches of one pause share a request.
     pub(super) async fn follow_resets(&self) {
         let mut reported = self.node.withheld.subscribe();
-        let mut searches = FuturesUnordered::new();
-        let mut sought = 0;
+        let mut searches = Searches::default();
+
+        // A node that hangs must not delay the next search.
+        let mut running = FuturesUnordered::new();
 
         let pause = sleep(Duration::ZERO);
         tokio::pin!(pause);
 
         loop {
-            let has_reports = async {
+            let is_idle = searches.is_idle();
+            let next_round = async {
                 pause.as_mut().await;
-                reported.wait_for(|resets| !resets.is_empty()).await.map(drop)
+                if is_idle {
+                    let _ = reported.wait_for(|resets| !resets.is_empty()).await;
+                }
             };
 
             tokio::select! {
-                Some(ended) = searches.next() => sought -= ended,
-                Ok(()) = has_reports, if sought < SOUGHT_MAX => {
-                    let resets = self.take_reports();
-                    sought += resets.len();
-                    searches.push(self.settle_resets(resets));
-                    pause.set(sleep(PAUSE / 4));
+                Some(found) = running.next() => searches.end(found),
+                () = next_round => {
+                    let search = searches.next(Instant::now(), self.take_reports());
+                    running.extend(search.map(|search| self.run_search(search)));
+                    pause.set(sleep(PAUSE));
                 }
-                else => return,
             }
         }
     }
@@ -59,7 +63,8 @@ impl Copier {
     fn take_reports(&self) -> Vec<WithheldReset> {
         let mut taken = Vec::new();
         self.node.withheld.send_modify(|resets| {
-            taken.extend(resets.drain(..resets.len().min(FLOWS_MAX)));
+            let first = iter::from_fn(|| resets.pop_first()).take(FLOWS_MAX);
+            taken.extend(first.map(|(_, reset)| reset));
         });
 
         let situation = self.situation.borrow();
@@ -67,59 +72,48 @@ impl Copier {
         taken
     }
 
-    /// Returns how many resets it has settled.
-    async fn settle_resets(&self, resets: Vec<WithheldReset>) -> usize {
-        let count = resets.len();
-
-        let mut missing = self.search(resets).await;
-        if !missing.is_empty() {
-            sleep(SECOND_SEARCH).await;
-            missing = self.search(missing).await;
-        }
-
-        if !missing.is_empty()
-            && let Ok(Err(error)) = spawn_blocking(move || resets::send(&missing)).await
-        {
-            // The client's next segments get another reset, which is no longer withheld.
-            tracing::debug!(%error, "cannot send a withheld reset");
-        }
-        count
-    }
-
-    /// Leads the connections to their backends, and returns the resets of those that have none.
-    async fn search(&self, resets: Vec<WithheldReset>) -> Vec<WithheldReset> {
-        let addresses = BTreeSet::from_iter(resets.iter().map(called));
-        let wanted = BTreeSet::from_iter(resets.iter().map(|reset| reset.connection.ends()));
+    /// Returns the connections that a backend has.
+    async fn run_search(&self, search: Search) -> Vec<Ends> {
+        let sought = Vec::from_iter(search.reported.iter().chain(&search.overdue).copied());
+        let addresses = BTreeSet::from_iter(sought.iter().map(called));
+        let wanted = BTreeSet::from_iter(sought.iter().map(|reset| reset.connection.ends()));
 
         let request = CopyRequest::Only(Vec::from_iter(wanted));
         let backends = BTreeMap::from_iter(self.copy(&addresses, &request).await.open);
 
-        let mut mistaken = Vec::new();
-        let mut found = Vec::new();
-        let mut missing = Vec::new();
-        for reset in resets {
-            let tried @ Connection(client, called, protocol, tried_backend) = reset.connection;
+        let mut missing = search.overdue;
+        missing.retain(|reset| !backends.contains_key(&reset.connection.ends()));
+        send(missing).await;
 
-            match backends.get(&tried.ends()) {
-                None => missing.push(reset),
-                Some(backend) if *backend == tried_backend => {}
-                Some(backend) => {
-                    mistaken.push(tried);
-                    found.push(Connection(client, called, protocol, *backend));
-                }
+        let mut mistaken = Vec::new();
+        let mut right = Vec::new();
+        for WithheldReset { connection, .. } in sought {
+            let Connection(client, called, protocol, tried) = connection;
+
+            if let Some(backend) = backends.get(&connection.ends()).filter(|it| **it != tried) {
+                mistaken.push(connection);
+                right.push(Connection(client, called, protocol, *backend));
             }
         }
 
         // The copy of an earlier connection from the same port may be in the way, or room is short.
-        if !found.is_empty()
-            && let Err(error) = self.replace(mistaken, found).await
+        if !right.is_empty()
+            && let Err(error) = self.replace(mistaken, right).await
         {
-            tracing::info!(
-                error = error_chain(&error),
-                "cannot lead connections to their backends"
-            );
+            tracing::info!(error = error_chain(&error), "cannot correct moved connections");
         }
-        missing
+        backends.into_keys().collect()
+    }
+}
+
+async fn send(resets: Vec<WithheldReset>) {
+    if resets.is_empty() {
+        return;
+    }
+
+    if let Ok(Err(error)) = spawn_blocking(move || resets::send(&resets)).await {
+        // A later segment of the client gets another reset, which is no longer withheld.
+        tracing::debug!(%error, "cannot send a withheld reset");
     }
 }
 

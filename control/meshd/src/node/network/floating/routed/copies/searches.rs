@@ -1,0 +1,114 @@
+//! Decides when the connections of withheld [resets](super::resets) are looked for.
+//!
+//! Each report leads to a search, so each retransmission does. A last one precedes the reset.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use mesh_types::floating::{Ends, WithheldReset};
+
+use super::turns::FLOWS_MAX;
+
+/// This node may not know a new backend yet, or the backend's daemon may be restarting. The
+/// programs withhold resets a little longer.
+const PATIENCE: Duration = Duration::from_millis(1500);
+/// The most resets that wait. A further one is lost, and a retransmission draws another.
+const WAITING_MAX: usize = 16 * FLOWS_MAX;
+
+/// The resets that have not been sent, each with the time of its last search.
+#[derive(Default)]
+pub(super) struct Searches(BTreeMap<Ends, (WithheldReset, Instant)>);
+
+/// What one request asks for.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Search {
+    pub(super) reported: Vec<WithheldReset>,
+    /// These resets are sent unless this search finds their connections.
+    pub(super) overdue: Vec<WithheldReset>,
+}
+
+impl Searches {
+    pub(super) fn is_idle(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// New reports come first, since the connections that are overdue have most likely ended.
+    pub(super) fn next(&mut self, now: Instant, reported: Vec<WithheldReset>) -> Option<Search> {
+        for reset in &reported {
+            let ends = reset.connection.ends();
+
+            if let Some((waiting, _)) = self.0.get_mut(&ends) {
+                *waiting = *reset;
+            } else if self.0.len() < WAITING_MAX {
+                self.0.insert(ends, (*reset, now + PATIENCE));
+            }
+        }
+
+        let room = FLOWS_MAX.saturating_sub(reported.len());
+        let due = self.0.extract_if(.., |_, (_, last_search)| *last_search <= now);
+        let overdue = Vec::from_iter(due.take(room).map(|(_, (reset, _))| reset));
+
+        let is_empty = reported.is_empty() && overdue.is_empty();
+        (!is_empty).then_some(Search { reported, overdue })
+    }
+
+    /// Discards the resets of the connections that a search has found.
+    pub(super) fn end(&mut self, found: Vec<Ends>) {
+        for ends in found {
+            self.0.remove(&ends);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::{EndpointId, Protocol, floating::Connection};
+
+    use super::*;
+
+    fn reset(client_port: u16, sequence: u32) -> WithheldReset {
+        let client = ([198, 51, 100, 7].into(), client_port);
+        let called = ([198, 18, 0, 1].into(), 80);
+        let connection = Connection(client, called, Protocol::Tcp, EndpointId::new(1).unwrap());
+        WithheldReset { connection, sequence }
+    }
+
+    #[test]
+    fn only_the_newest_reset_of_a_missing_connection_becomes_overdue() {
+        let mut searches = Searches::default();
+        let began = Instant::now();
+
+        let first = searches.next(began, vec![reset(1, 10), reset(2, 20)]).unwrap();
+        assert_eq!(first.overdue, []);
+        searches.end(vec![reset(1, 10).connection.ends()]);
+
+        let repeated = searches.next(began + PATIENCE / 2, vec![reset(2, 21)]);
+        assert_eq!(repeated, Some(Search { reported: vec![reset(2, 21)], overdue: vec![] }));
+        assert_eq!(searches.next(began + PATIENCE / 2, vec![]), None);
+
+        let last = searches.next(began + PATIENCE, vec![]);
+        assert_eq!(last, Some(Search { reported: vec![], overdue: vec![reset(2, 21)] }));
+        assert!(searches.is_idle());
+    }
+
+    #[test]
+    fn a_scan_fills_neither_a_request_nor_the_memory_beyond_their_limits() {
+        let mut searches = Searches::default();
+        let mut now = Instant::now();
+        let mut ports = 0..;
+
+        for _ in 0..40 {
+            let reported = ports.by_ref().take(FLOWS_MAX).map(|port| reset(port, 0)).collect();
+            let search = searches.next(now, reported).unwrap();
+
+            assert_eq!((search.reported.len(), search.overdue.len()), (FLOWS_MAX, 0));
+            now += PATIENCE;
+        }
+        assert_eq!(searches.0.len(), WAITING_MAX);
+
+        assert_eq!(searches.next(now, vec![]).unwrap().overdue.len(), FLOWS_MAX);
+        assert_eq!(searches.0.len(), WAITING_MAX - FLOWS_MAX);
+    }
+}
