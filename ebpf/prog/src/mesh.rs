@@ -10,7 +10,7 @@
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     Config, Counter, EP_CLOSED, EP_ENCRYPTED, EP_INGRESS, EP_WITHDRAWN, Endpoint, FLOW_MESH,
-    FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_SCOPED, FLOW_STATE_WATCHED, FlowKey,
+    FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_RESET, FLOW_STATE_SCOPED, FLOW_STATE_WATCHED, FlowKey,
     FlowValue, PUBLISHED_BOUND6, PUBLISHED_IPV6, PUBLISHED_WATCHED, Published, PublishedKey,
     SERVICE_WATCHED,
 };
@@ -19,7 +19,7 @@ use mesh_ebpf_core::{
     hash::Tuple,
     mac::{self, Mac},
     reset::is_midstream,
-    wire::{PROTOCOL_TCP, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN},
+    wire::{PROTOCOL_TCP, TCP_FIN, TCP_RST, TCP_SYN},
 };
 
 use crate::{
@@ -507,18 +507,19 @@ pub fn forwarded<A: Family, const VIA: u8>(
 /// The endpoint with this id, if it is on this node and takes traffic from the routing mesh.
 #[inline(always)]
 fn local_backend(id: u64) -> Option<&'static Endpoint> {
-    get!(ENDPOINTS, &id).filter(|it| it.ifindex != 0 && it.flags & EP_INGRESS != 0)
+    get!(ENDPOINTS, &id).filter(|endpoint| endpoint.ifindex != 0 && endpoint.flags & EP_INGRESS != 0)
 }
 
 /// The flow's backend, if it is on this node and the segment continues its open connection. An
 /// ingress node that has no entry for a moved connection may name another of this node's backends.
 #[inline(always)]
 fn continuing_backend(flow: &FlowValue, flags: u8) -> Option<&'static Endpoint> {
-    let continues = flags & TCP_SYN == 0 && flags & (TCP_ACK | TCP_RST) != 0;
-    if !continues || flow::has_ended(flow.state) {
-        return None;
-    }
-    local_backend(flow.endpoint)
+    // A flow that has been reset may itself lead to a wrong backend. But a client's reset can pass
+    // here twice, and has marked the flow the first time.
+    let is_open = is_midstream(flags) && flow.state & FLOW_STATE_RESET == 0;
+    let is_reset = flags & (TCP_SYN | TCP_RST) == TCP_RST;
+
+    if is_open || is_reset { local_backend(flow.endpoint) } else { None }
 }
 
 /// Whether a backend that takes no new flows (`EP_CLOSED`) still gets this packet. It does if the

@@ -19,7 +19,7 @@ use super::{A, Fixture};
 use crate::{
     cluster::{Cluster, Overlay},
     family::Family,
-    host::{inside, sh, timeout},
+    host::{eventually, inside, sh, timeout},
     net::{Connection, Server, connect_in_time, connected, unique_port},
     node::node,
 };
@@ -104,6 +104,10 @@ fn a_connection_stays_with_its_backend_if_the_ingress_node_chooses_the_one_besid
     cluster.engine(2).forget_connections(&[known]).unwrap();
 
     open.unwrap().exchange(3).unwrap();
+
+    // The server sends the second FIN, and keeps its socket until the last ACK has arrived.
+    let sockets = format!("ip netns exec {} ss -Htn state last-ack", cluster.netns("a"));
+    eventually("the backend to close its socket", || sh(&sockets).trim().is_empty());
 }
 
 #[test]

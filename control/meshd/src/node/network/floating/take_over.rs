@@ -2,7 +2,7 @@
 //! Nodes with routed addresses copy them in the same way.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, VecDeque},
     net::IpAddr,
     path::PathBuf,
     sync::Arc,
@@ -54,7 +54,7 @@ pub(crate) struct TakeOver {
     /// Likewise for single connections, which must not wait for the walks.
     pub(crate) looking_up: Arc<Mutex<()>>,
     /// The resets for this node's clients whose connections are yet to be looked for.
-    pub(crate) withheld: watch::Sender<BTreeMap<Ends, WithheldReset>>,
+    pub(crate) withheld: watch::Sender<VecDeque<WithheldReset>>,
 }
 
 impl TakeOver {
@@ -246,8 +246,7 @@ impl TakeOver {
     pub(super) fn queue_resets(&self, resets: Vec<WithheldReset>) {
         self.withheld.send_modify(|waiting| {
             let room = WITHHELD_MAX.saturating_sub(waiting.len());
-            let resets = resets.into_iter().map(|reset| (reset.connection.ends(), reset));
-            waiting.extend(resets.take(room));
+            waiting.extend(resets.into_iter().take(room));
         });
     }
 

@@ -203,11 +203,10 @@ impl Copier {
                     answers.open.extend(connections.iter().map(identity));
 
                     let is_own = node.number == self.node.own;
-                    if is_own || connections.is_empty() {
-                        Ok(())
-                    } else {
-                        self.adopt(connections).await
-                    }
+
+                    // A full listing also shows that there is room again, so it counts when empty.
+                    let is_miss = connections.is_empty() && matches!(request, CopyRequest::Only(_));
+                    if is_own || is_miss { Ok(()) } else { self.adopt(connections).await }
                 }
                 Err(error) => Err(error),
             };

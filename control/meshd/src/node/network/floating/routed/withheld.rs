@@ -49,7 +49,8 @@ async fn follow(node: &Arc<TakeOver>) -> io::Result<Infallible> {
     loop {
         let mut ready = socket.readable().await?;
         let mut batch = Batch::new();
-        if receive(socket.get_ref(), &mut batch) {
+        let is_drained = receive(socket.get_ref(), &mut batch);
+        if is_drained {
             ready.clear_ready();
         }
 

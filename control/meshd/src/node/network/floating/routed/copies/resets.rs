@@ -7,25 +7,27 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    iter,
     net::IpAddr,
     time::{Duration, Instant},
 };
 
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use mesh_linux::floating::resets;
 use mesh_types::{
     error_chain,
     floating::{Connection, Ends, WithheldReset},
+    record::NodeRecord,
 };
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{
     Copier, PAUSE,
-    searches::{Search, Searches},
-    turns::FLOWS_MAX,
+    searches::{REPORTS_MAX, Search, Searches},
 };
 use crate::rpc::messages::CopyRequest;
+
+/// The most searches at a time. That leaves room for those that wait for a node that hangs.
+const RUNNING_MAX: usize = 32;
 
 impl Copier {
     /// Anybody can cause resets by a scan, so all searches of one pause share a request.
@@ -50,9 +52,10 @@ impl Copier {
 
             tokio::select! {
                 Some(found) = running.next() => searches.end(found),
-                () = next_round => {
-                    let search = searches.next(Instant::now(), self.take_reports());
-                    running.extend(search.map(|search| self.run_search(search)));
+                () = next_round, if running.len() < RUNNING_MAX => {
+                    if let Some(search) = searches.next(Instant::now(), self.take_reports()) {
+                        running.push(self.run_search(search));
+                    }
                     pause.set(sleep(PAUSE));
                 }
             }
@@ -63,8 +66,8 @@ impl Copier {
     fn take_reports(&self) -> Vec<WithheldReset> {
         let mut taken = Vec::new();
         self.node.withheld.send_modify(|resets| {
-            let first = iter::from_fn(|| resets.pop_first()).take(FLOWS_MAX);
-            taken.extend(first.map(|(_, reset)| reset));
+            let count = resets.len().min(REPORTS_MAX);
+            taken.extend(resets.drain(..count));
         });
 
         let situation = self.situation.borrow();
@@ -73,26 +76,42 @@ impl Copier {
     }
 
     /// Returns the connections that a backend has.
-    async fn run_search(&self, search: Search) -> Vec<Ends> {
+    async fn run_search(&self, search: Search) -> BTreeSet<Ends> {
         let sought = Vec::from_iter(search.reported.iter().chain(&search.overdue).copied());
         let addresses = BTreeSet::from_iter(sought.iter().map(called));
         let wanted = BTreeSet::from_iter(sought.iter().map(|reset| reset.connection.ends()));
-
         let request = CopyRequest::Only(Vec::from_iter(wanted));
-        let backends = BTreeMap::from_iter(self.copy(&addresses, &request).await.open);
+
+        let nodes = self.nodes_to_ask(&addresses);
+        let calls = nodes.into_iter().map(|node| self.search_at(node, &request, &sought));
+        let found = BTreeSet::from_iter(join_all(calls).await.into_iter().flatten());
 
         let mut missing = search.overdue;
-        missing.retain(|reset| !backends.contains_key(&reset.connection.ends()));
+        missing.retain(|reset| !found.contains(&reset.connection.ends()));
         send(missing).await;
+
+        found
+    }
+
+    /// Leads the connections that one node has to their backends there, and returns them.
+    async fn search_at(
+        &self,
+        node: NodeRecord,
+        request: &CopyRequest,
+        sought: &[WithheldReset],
+    ) -> Vec<Ends> {
+        let backends = BTreeMap::from_iter(self.copy_from(vec![node], request).await.open);
 
         let mut mistaken = Vec::new();
         let mut right = Vec::new();
-        for WithheldReset { connection, .. } in sought {
-            let Connection(client, called, protocol, tried) = connection;
+        for reset in sought {
+            let Connection(client, called, protocol, tried) = reset.connection;
 
-            if let Some(backend) = backends.get(&connection.ends()).filter(|it| **it != tried) {
-                mistaken.push(connection);
-                right.push(Connection(client, called, protocol, *backend));
+            if let Some(&backend) = backends.get(&reset.connection.ends())
+                && backend != tried
+            {
+                mistaken.push(reset.connection);
+                right.push(Connection(client, called, protocol, backend));
             }
         }
 

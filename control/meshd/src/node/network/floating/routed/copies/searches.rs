@@ -3,7 +3,7 @@
 //! Each report leads to a search, so each retransmission does. A last one precedes the reset.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -16,10 +16,17 @@ use super::turns::FLOWS_MAX;
 const PATIENCE: Duration = Duration::from_millis(1500);
 /// The most resets that wait. A further one is lost, and a retransmission draws another.
 const WAITING_MAX: usize = 16 * FLOWS_MAX;
+/// The most new reports in a request. The rest is left for the overdue resets.
+pub(super) const REPORTS_MAX: usize = FLOWS_MAX * 3 / 4;
 
-/// The resets that have not been sent, each with the time of its last search.
+/// The resets that have not been sent.
 #[derive(Default)]
-pub(super) struct Searches(BTreeMap<Ends, (WithheldReset, Instant)>);
+pub(super) struct Searches(BTreeMap<Ends, Waiting>);
+
+struct Waiting {
+    reset: WithheldReset,
+    due: Instant,
+}
 
 /// What one request asks for.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,23 +46,23 @@ impl Searches {
         for reset in &reported {
             let ends = reset.connection.ends();
 
-            if let Some((waiting, _)) = self.0.get_mut(&ends) {
-                *waiting = *reset;
+            if let Some(waiting) = self.0.get_mut(&ends) {
+                waiting.reset = *reset;
             } else if self.0.len() < WAITING_MAX {
-                self.0.insert(ends, (*reset, now + PATIENCE));
+                self.0.insert(ends, Waiting { reset: *reset, due: now + PATIENCE });
             }
         }
 
         let room = FLOWS_MAX.saturating_sub(reported.len());
-        let due = self.0.extract_if(.., |_, (_, last_search)| *last_search <= now);
-        let overdue = Vec::from_iter(due.take(room).map(|(_, (reset, _))| reset));
+        let due = self.0.extract_if(.., |_, waiting| waiting.due <= now);
+        let overdue = Vec::from_iter(due.take(room).map(|(_, waiting)| waiting.reset));
 
         let is_empty = reported.is_empty() && overdue.is_empty();
         (!is_empty).then_some(Search { reported, overdue })
     }
 
     /// Discards the resets of the connections that a search has found.
-    pub(super) fn end(&mut self, found: Vec<Ends>) {
+    pub(super) fn end(&mut self, found: BTreeSet<Ends>) {
         for ends in found {
             self.0.remove(&ends);
         }
@@ -82,7 +89,7 @@ mod tests {
 
         let first = searches.next(began, vec![reset(1, 10), reset(2, 20)]).unwrap();
         assert_eq!(first.overdue, []);
-        searches.end(vec![reset(1, 10).connection.ends()]);
+        searches.end([reset(1, 10).connection.ends()].into());
 
         let repeated = searches.next(began + PATIENCE / 2, vec![reset(2, 21)]);
         assert_eq!(repeated, Some(Search { reported: vec![reset(2, 21)], overdue: vec![] }));
@@ -98,17 +105,16 @@ mod tests {
         let mut searches = Searches::default();
         let mut now = Instant::now();
         let mut ports = 0..;
+        let mut report = || Vec::from_iter(ports.by_ref().take(REPORTS_MAX).map(|it| reset(it, 0)));
 
         for _ in 0..40 {
-            let reported = ports.by_ref().take(FLOWS_MAX).map(|port| reset(port, 0)).collect();
-            let search = searches.next(now, reported).unwrap();
-
-            assert_eq!((search.reported.len(), search.overdue.len()), (FLOWS_MAX, 0));
-            now += PATIENCE;
+            searches.next(now, report());
         }
         assert_eq!(searches.0.len(), WAITING_MAX);
 
+        now += PATIENCE;
+        let search = searches.next(now, report()).unwrap();
+        assert_eq!(search.overdue.len(), FLOWS_MAX - REPORTS_MAX);
         assert_eq!(searches.next(now, vec![]).unwrap().overdue.len(), FLOWS_MAX);
-        assert_eq!(searches.0.len(), WAITING_MAX - FLOWS_MAX);
     }
 }
