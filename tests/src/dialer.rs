@@ -68,9 +68,8 @@ impl Dialer {
         (0..count).map(|_| self.connect()).collect()
     }
 
-    /// Opens a connection from `source`. If its address or port is zero, the kernel chooses that
-    /// part.
-    pub(crate) fn connect_from(&self, source: SocketAddr) -> Result<Connection> {
+    /// Like [`Self::connect_from`], for any port, since it waits for no answer.
+    pub(crate) fn open_from(&self, source: SocketAddr) -> Result<TcpStream> {
         let family = if self.to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
         let stream = Lab::inside_netns(&self.from, || {
             let fd = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
@@ -85,7 +84,14 @@ impl Dialer {
             connect(stream.as_raw_fd(), &SockaddrStorage::from(self.to))?;
             Ok(stream)
         });
-        let stream = stream.with_context(|| format!("connect {self}"))?;
+        stream.with_context(|| format!("connect {self}"))
+    }
+
+    /// Opens a connection from `source`. If its address or port is zero, the kernel chooses that
+    /// part.
+    pub(crate) fn connect_from(&self, source: SocketAddr) -> Result<Connection> {
+        let stream = self.open_from(source)?;
+
         let mut line = String::new();
         BufReader::new(&stream)
             .read_line(&mut line)

@@ -152,8 +152,9 @@ impl Connection {
 pub struct WithheldReset {
     /// The connection, with the backend that does not know it.
     pub connection: Connection,
-    /// The reset's sequence number.
-    pub sequence: u32,
+    /// The reset's sequence number. `None` if the backend has sent an ACK instead, for an earlier
+    /// connection with the same ports. The client then gets no reset.
+    pub sequence: Option<u32>,
 }
 
 #[cfg(test)]

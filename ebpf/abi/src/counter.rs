@@ -197,7 +197,7 @@ counters! {
     DropEgressUnchecked = 75, "egress_unchecked";
     /// The host resets a connection that it does not know, and our nft table has not stamped that.
     DropResetUnchecked = 76, "reset_unchecked";
-    /// A backend resets a connection to a routed address that another backend may have.
+    /// A backend does not know a connection to a routed address, which another backend may have.
     DropResetWithheld = 77, "reset_withheld";
 }
 

@@ -164,6 +164,9 @@ pub const FLOW_STATE_WATCHED: u16 = 512;
 pub const FLOW_STATE_AWAITS_ANSWER: u16 = 1024;
 /// The client has sent data while the flow [awaited an answer](FLOW_STATE_AWAITS_ANSWER).
 pub const FLOW_STATE_ASKED: u16 = 2048;
+/// A client of a routed address has sent a segment well after the flow's end. It may belong to a
+/// later connection from the same port, which another backend has.
+pub const FLOW_STATE_REVIVED: u16 = 4096;
 
 const _: () = {
     assert!(size_of::<FlowKey>() == 44);

@@ -48,3 +48,4 @@ pub mod trace;
 pub mod traffic;
 pub mod tunnel;
 pub mod wire;
+pub mod withheld;

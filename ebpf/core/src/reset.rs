@@ -1,7 +1,5 @@
 //! The TCP reset that refuses a connection, or ends a connection whose backend is gone.
 
-use mesh_ebpf_abi::{FLOW_STATE_FIN_REPLY, FLOW_STATE_REPLIED};
-
 use crate::{
     checksum::{self, fold, sum32},
     family::Address,
@@ -18,21 +16,6 @@ pub const LEN: u16 = 20 + 20;
 #[must_use]
 pub const fn is_midstream(flags: u8) -> bool {
     flags & (TCP_SYN | TCP_ACK | TCP_RST) == TCP_ACK
-}
-
-/// The EtherType of the frames on `lo` that hand withheld resets to the daemon. It is reserved for
-/// local experiments (IEEE 802).
-pub const ETHERTYPE_WITHHELD: u16 = 0x88b5;
-/// How long a flow's resets are withheld. That covers three retransmissions, and ends even if no
-/// daemon looks for the connection.
-const WITHHELD_NS: u64 = 2_000_000_000;
-
-/// Whether a backend's reset may answer another backend's connection, because it has sent nothing
-/// else in this young flow. `state` is that of the reply entry.
-#[inline(always)]
-#[must_use]
-pub const fn may_be_mistaken(state: u16, age_ns: u64) -> bool {
-    state & (FLOW_STATE_REPLIED | FLOW_STATE_FIN_REPLY) == 0 && age_ns < WITHHELD_NS
 }
 
 /// The IP header of a reset.

@@ -6,8 +6,8 @@ use aya_ebpf::{
 };
 use mesh_ebpf_abi::{
     Counter, FLOW_MESH, FLOW_SELF, FLOW_STATE_ALONE, FLOW_STATE_AWAITS_ANSWER, FLOW_STATE_COUNTED,
-    FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY, FLOW_STATE_REPLIED, FLOW_STATE_RESET, FLOW_STATE_WATCHED,
-    Flow, FlowKey, FlowValue, Load, Outcomes,
+    FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY, FLOW_STATE_REPLIED, FLOW_STATE_RESET, FLOW_STATE_REVIVED,
+    FLOW_STATE_WATCHED, Flow, FlowKey, FlowValue, Load, Outcomes,
 };
 use mesh_ebpf_core::{
     balance::is_counted,
@@ -144,7 +144,20 @@ impl Entry {
         self.transition(key, FORGET);
     }
 
-    /// When the flow began, or came by a new ingress node after a reset. A migration makes it 0.
+    /// Marks an ended flow as [revived](FLOW_STATE_REVIVED). It is not established again before its
+    /// backend has answered.
+    #[inline(always)]
+    pub fn revive(&self, now_ns: u64) {
+        self.set(self.value().state & !FLOW_STATE_REPLIED | FLOW_STATE_REVIVED);
+
+        if let Some(flow) = whole(self.at) {
+            // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
+            unsafe { ((*flow).base.last_ns, (*flow).started_ns) = (now_ns, now_ns) };
+        }
+    }
+
+    /// When the flow began, or when its resets were last [withheld](crate::withheld) anew. A
+    /// migration makes it 0.
     #[inline(always)]
     pub fn started_ns(&self) -> u64 {
         // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
@@ -183,7 +196,7 @@ extern "C" fn flow_reroute(key: *mut FlowKey, value: *mut FlowValue, node: u64) 
 
         // The new ingress node has chosen the backend anew, so its resets are withheld again.
         if let Some(flow) = whole(at)
-            && value.state & FLOW_STATE_RESET != 0
+            && value.state & (FLOW_STATE_RESET | FLOW_STATE_REVIVED) != 0
         {
             // SAFETY: as above.
             unsafe { (*flow).started_ns = now() };

@@ -57,6 +57,7 @@ pub fn from_gateway<A: Family>(
                     addr: A::narrow(value.addr),
                     port_be: value.port_be,
                     client_port_be: value.client_port_be,
+                    state: value.state,
                     // On a local (single-node) network, the ingress node is always this node.
                     // Ignore the node number in the flow entry, which is stale if the node has
                     // since joined a cluster.
@@ -122,6 +123,7 @@ struct Reply<A> {
     addr: A,
     port_be: u16,
     client_port_be: u16,
+    state: u16,
     node: u64,
 }
 
@@ -151,7 +153,7 @@ fn reply_out<A: Family>(
     translate::end(ctx, ip, End::Source, reply.addr, reply.port_be)?;
     translate::port(ctx, ip, End::Destination, reply.client_port_be)?;
 
-    if withheld::is_due(ip.last_key(), ip.tcp_flags) {
+    if withheld::is_due(ip.last_key(), reply.state, ip.tcp_flags) {
         return withheld::divert(ctx, reply.node, port.endpoint);
     }
     send_out(ctx, config, port, ip, way, reply.node)

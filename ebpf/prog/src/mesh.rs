@@ -10,9 +10,9 @@
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     Config, Counter, EP_CLOSED, EP_ENCRYPTED, EP_INGRESS, EP_WITHDRAWN, Endpoint, FLOW_MESH,
-    FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_RESET, FLOW_STATE_SCOPED, FLOW_STATE_WATCHED, FlowKey,
-    FlowValue, PUBLISHED_BOUND6, PUBLISHED_IPV6, PUBLISHED_WATCHED, Published, PublishedKey,
-    SERVICE_WATCHED,
+    FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_RESET, FLOW_STATE_SCOPED, FLOW_STATE_WATCHED,
+    FlowKey, FlowValue, PUBLISHED_BOUND6, PUBLISHED_IPV6, PUBLISHED_WATCHED, Published,
+    PublishedKey, SERVICE_WATCHED,
 };
 use mesh_ebpf_core::{
     flow,
@@ -41,6 +41,7 @@ use crate::{
     reply::leave,
     routed, scope, share, translate,
     way::{Way, mesh_mtu},
+    withheld,
 };
 
 /// The backend that a flow goes to, and the flow's translated ports.
@@ -272,6 +273,8 @@ fn follow<const RELAYED: bool>(
         return Target::none();
     }
     entry.comes_by(key, node);
+    withheld::note_segment(key, value, request.flags, request.now);
+
     let holds = if alone {
         entry.relay(request.flags, request.now)
     } else {
@@ -476,6 +479,8 @@ pub fn forwarded<A: Family, const VIA: u8>(
         if let Some(own) = own {
             endpoint = own;
             entry.comes_by(key, node);
+            withheld::note_segment(key, entry.value(), request.flags, request.now);
+
             if !entry.advance(key, false, request.flags, request.now) {
                 target.endpoint = 0;
             }
@@ -507,10 +512,11 @@ pub fn forwarded<A: Family, const VIA: u8>(
 /// The endpoint with this id, if it is on this node and takes traffic from the routing mesh.
 #[inline(always)]
 fn local_backend(id: u64) -> Option<&'static Endpoint> {
-    get!(ENDPOINTS, &id).filter(|endpoint| endpoint.ifindex != 0 && endpoint.flags & EP_INGRESS != 0)
+    get!(ENDPOINTS, &id)
+        .filter(|endpoint| endpoint.ifindex != 0 && endpoint.flags & EP_INGRESS != 0)
 }
 
-/// The flow's backend, if it is on this node and the segment continues its open connection. An
+/// The flow's backend, if it is on this node and the segment continues its connection. An
 /// ingress node that has no entry for a moved connection may name another of this node's backends.
 #[inline(always)]
 fn continuing_backend(flow: &FlowValue, flags: u8) -> Option<&'static Endpoint> {

@@ -5,54 +5,97 @@
 //! client, and the daemons look for the right backend before the client's retransmission arrives.
 
 use aya_ebpf::programs::TcContext;
-use mesh_ebpf_abi::{ADDR_GATEWAY, AddrKey, Counter, FlowKey};
+use mesh_ebpf_abi::{
+    ADDR_GATEWAY, AddrKey, Counter, FLOW_MESH, FLOW_STATE_REVIVED, FlowKey, FlowValue,
+};
 use mesh_ebpf_core::{
     family::{Address, V6},
+    flow,
     mac::{self, Mac},
-    reset,
     wire::{EthHeader, TCP_RST},
+    withheld::{ETHERTYPE, is_withheld, revives},
 };
 
 use crate::{
     flows,
     global::{self, argument},
     maps::{ADDRESSES, count, get},
-    packet::{LOOPBACK, Verdict, header, to_ingress},
+    packet::{LOOPBACK, Verdict, header, opaque, to_ingress},
     translate,
 };
 
-/// Whether a backend's segment must be [diverted](divert). `key` is that of its flow's reply entry.
+/// Whether a router may move the connections between these addresses.
 #[inline(always)]
-pub fn is_due(key: &FlowKey, flags: u8) -> bool {
-    // An abort, or the refusal of a SYN, also has the flag ACK.
-    flags == TCP_RST && reset_is_withheld(core::ptr::from_ref(key).cast_mut()) != 0
+fn is_routed(client: V6, called: V6) -> bool {
+    // A client on a node has the called address as its source.
+    let key = AddrKey { vni: 0, addr: called.wide() };
+    client != called && get!(ADDRESSES, &key).is_some_and(|found| found.kind == ADDR_GATEWAY)
 }
 
-/// Implements [`is_due`] as a [global](crate::global) function.
+/// Revives an ended flow if a client's segment may belong to a later connection. Call this before
+/// [`flows::Entry::advance`].
+#[inline(always)]
+pub fn note_segment(key: &FlowKey, value: &FlowValue, flags: u8, now_ns: u64) {
+    if revives(value, flags, now_ns) {
+        // Linux 6.1 requires a result, which the compiler drops if it is unused.
+        opaque(revive_flow(core::ptr::from_ref(key).cast_mut()) as usize);
+    }
+}
+
+/// The rare part of [`note_segment`], as a [global](crate::global) function.
 #[inline(never)]
 #[unsafe(no_mangle)]
-extern "C" fn reset_is_withheld(key: *mut FlowKey) -> u32 {
+extern "C" fn revive_flow(key: *mut FlowKey) -> u32 {
+    // SAFETY: the key is only read.
+    let Some(key) = (unsafe { argument(key) }) else { return 0 };
+    let key = &global::copy(key);
+    let called = V6::narrow(key.dst);
+    if !is_routed(V6::narrow(key.src), called) {
+        return 0;
+    }
+
+    let now = flows::now();
+    let Some(entry) = flows::find(key, now) else { return 0 };
+    entry.revive(now);
+
+    let mut reply_key = global::copy(key);
+    let _ = flow::write_partner_of(FLOW_MESH, key, entry.value(), &mut reply_key);
+
+    // At the time 0 no entry has timed out. Another flow may have taken this one over.
+    if let Some(reply) = flows::find(&reply_key, 0)
+        && V6::narrow(reply.value().addr) == called
+    {
+        reply.revive(now);
+    }
+    1
+}
+
+/// Whether a backend's segment must be [diverted](divert). `key` and `state` are those of its
+/// flow's reply entry.
+#[inline(always)]
+pub fn is_due(key: &FlowKey, state: u16, flags: u8) -> bool {
+    let is_candidate = flags == TCP_RST || state & FLOW_STATE_REVIVED != 0;
+    is_candidate && segment_is_withheld(core::ptr::from_ref(key).cast_mut(), flags.into()) != 0
+}
+
+/// The rare part of [`is_due`], as a [global](crate::global) function.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn segment_is_withheld(key: *mut FlowKey, flags: u32) -> u32 {
     // SAFETY: the key is only read.
     let Some(key) = (unsafe { argument(key) }) else { return 0 };
     let now = flows::now();
     let Some(entry) = flows::find(&global::copy(key), now) else { return 0 };
 
     let value = entry.value();
-    if !reset::may_be_mistaken(value.state, now.saturating_sub(entry.started_ns())) {
+    let age_ns = now.saturating_sub(entry.started_ns());
+    if !is_withheld(value.state, flags as u8, age_ns) {
         return 0;
     }
-
-    // A client on a node has the called address as its source, and no router moves it.
-    let called = V6::narrow(value.addr);
-    if called == V6::narrow(key.dst) {
-        return 0;
-    }
-
-    let routed = get!(ADDRESSES, &AddrKey { vni: 0, addr: called.wide() });
-    routed.is_some_and(|found| found.kind == ADDR_GATEWAY).into()
+    is_routed(V6::narrow(key.dst), V6::narrow(value.addr)).into()
 }
 
-/// Hands a reset to the daemon, in a frame that names the flow's ingress node and its backend.
+/// Hands a segment to the daemon, in a frame that names the flow's ingress node and its backend.
 #[inline(always)]
 pub fn divert(ctx: &TcContext, node: u64, backend: u64) -> Verdict {
     let (to, from) = (Mac::new(mac::MESH_RETURN, node), Mac::new(mac::MESH_FORWARD, backend));
@@ -60,7 +103,7 @@ pub fn divert(ctx: &TcContext, node: u64, backend: u64) -> Verdict {
 
     let ethernet = header::<EthHeader>(ctx, 0).ok_or(Counter::DropHelper)?;
     // SAFETY: `header` has checked the packet's bounds. See `packet::read` about alignment.
-    unsafe { (*ethernet).ethertype_be = reset::ETHERTYPE_WITHHELD.to_be() };
+    unsafe { (*ethernet).ethertype_be = ETHERTYPE.to_be() };
 
     count(Counter::DropResetWithheld);
     to_ingress(LOOPBACK)

@@ -13,8 +13,9 @@ use mesh_ebpf_core::{
     checksum::fold,
     family::{Address, V6},
     mac::Mac,
-    reset::{ETHERTYPE_WITHHELD, sums_between},
+    reset::sums_between,
     wire::{EthHeader, Ipv4Header, Ipv6Header, PROTOCOL_TCP, TCP_ACK, TCP_RST, TcpHeader},
+    withheld,
 };
 use mesh_types::{
     EndpointId, NodeNumber,
@@ -36,7 +37,7 @@ const BUFFER: usize = 2 << 20;
 /// # Errors
 /// Fails if permission is denied.
 pub fn socket() -> io::Result<PacketSocket> {
-    let socket = PacketSocket::open(LOOPBACK_IFINDEX, ETHERTYPE_WITHHELD)?;
+    let socket = PacketSocket::open(LOOPBACK_IFINDEX, withheld::ETHERTYPE)?;
 
     // A user namespace allows no larger buffer, and the default one serves too.
     let _ = socket::setsockopt(&socket, RcvBufForce, &BUFFER);
@@ -56,7 +57,8 @@ pub fn parse(frame: &[u8]) -> Option<(NodeNumber, WithheldReset)> {
     let client = (client, u16::from_be(tcp.dport_be));
     let called = (called, u16::from_be(tcp.sport_be));
     let connection = Connection(client, called, Protocol::Tcp, backend);
-    Some((node, WithheldReset { connection, sequence: u32::from_be(tcp.seq_be) }))
+    let sequence = (tcp.flags == TCP_RST).then_some(u32::from_be(tcp.seq_be));
+    Some((node, WithheldReset { connection, sequence }))
 }
 
 /// The source, the destination and the TCP segment of a packet without options.
@@ -84,12 +86,14 @@ pub fn send(resets: &[WithheldReset]) -> io::Result<()> {
     let mut sockets = BTreeMap::new();
 
     let mut send_one = |reset: &WithheldReset| {
+        let Some(sequence) = reset.sequence else { return Ok(()) };
         let Connection((client, _), (called, _), ..) = reset.connection;
+
         let socket = match sockets.entry(called) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(socket_at(called)?),
         };
-        socket.send_to(&segment(reset).to_bytes(), (client, 0)).map(drop)
+        socket.send_to(&segment(reset.connection, sequence).to_bytes(), (client, 0)).map(drop)
     };
 
     let mut result = Ok(());
@@ -113,12 +117,12 @@ fn socket_at(address: IpAddr) -> io::Result<UdpSocket> {
     Ok(raw.into())
 }
 
-fn segment(reset: &WithheldReset) -> TcpHeader {
-    let Connection((client, client_port), (called, called_port), ..) = reset.connection;
+fn segment(connection: Connection, sequence: u32) -> TcpHeader {
+    let Connection((client, client_port), (called, called_port), ..) = connection;
     let mut tcp = TcpHeader {
         sport_be: called_port.to_be(),
         dport_be: client_port.to_be(),
-        seq_be: reset.sequence.to_be(),
+        seq_be: sequence.to_be(),
         ack_be: 0,
         data_offset: 5 << 4,
         // The programs drop the host's resets without ACK for connections that conntrack lacks.

@@ -2,13 +2,13 @@
 
 use std::{
     collections::BTreeSet,
-    io::ErrorKind,
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
+    io::{ErrorKind, Read, Write},
+    net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket},
     os::fd::AsRawFd,
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, setsockopt, socket, sockopt::TcpRepair,
@@ -39,7 +39,8 @@ group!("bgp": the_address_is_served_and_stays_out_of_arp, a_drain_fails_no_reque
     the_last_node_with_a_session_outlasts_its_drain, a_node_with_a_closed_link_yields,
     a_node_with_a_stalled_disk_follows_an_update, a_downgraded_node_withdraws,
     a_labelled_node_needs_no_session, a_flow_that_has_left_a_silent_backend_does_not_return,
-    connections_move_between_nodes_that_choose_differently);
+    connections_move_between_nodes_that_choose_differently,
+    a_moved_connection_is_not_taken_for_an_earlier_one_from_its_port);
 
 const ALL: &[&str] = &["m1", "w1", "w2"];
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
@@ -297,6 +298,57 @@ fn connections_move_between_nodes_that_choose_differently(c: &Cluster) -> Result
         }
     }
     Ok(())
+}
+
+/// The earlier connections end at m1's task, in each way. The later ones have w1's task.
+fn a_moved_connection_is_not_taken_for_an_earlier_one_from_its_port(c: &Cluster) -> Result<()> {
+    start_web(c, "--mode global --constraint node.hostname!=w2 --lb-prefer node")?;
+    let _routed = Repair(c, "router", format!("ip route del {ADDRESS} proto boot"));
+    let route_via = |hop: &str| sh(c, "router", &format!("ip route replace {ADDRESS} via {hop}"));
+
+    let open = |port: u16| Dialer::outside(c, ADDRESS, 80).open_from(any_address(port));
+    let endings: [(&str, fn(TcpStream) -> Result<()>); 2] =
+        [("the server closes", request_and_close), ("the client aborts", request_and_abort)];
+
+    for (port, (ending, end)) in (20_000..).zip(endings) {
+        route_via("192.0.2.11")?;
+        end(open(port)?)?;
+        let ended_at = Instant::now();
+
+        route_via("192.0.2.21")?;
+        let later = eventually("the port to be free", SOON, || open(port))?;
+
+        // The nodes take the segments of the first 2 s for stragglers.
+        while ended_at.elapsed() < Duration::from_millis(2100) {
+            pause();
+        }
+
+        route_via("192.0.2.11")?;
+        request_and_close(later).with_context(|| format!("after {ending}"))?;
+    }
+    Ok(())
+}
+
+fn any_address(port: u16) -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))
+}
+
+/// The server closes first, so it keeps a socket in TIME-WAIT.
+fn request_and_close(mut stream: TcpStream) -> Result<()> {
+    stream.set_read_timeout(Some(SOON))?;
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n")?;
+
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
+
+    Ok(stream.shutdown(Shutdown::Write)?)
+}
+
+/// A dialer's socket sends a reset when it is dropped.
+fn request_and_abort(mut stream: TcpStream) -> Result<()> {
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n")?;
+    Ok(stream.read_exact(&mut [0])?)
 }
 
 /// The connection sends one segment, and never repeats it, as for a keepalive.

@@ -2,7 +2,7 @@
 
 use std::{
     io::{ErrorKind, Write},
-    net::{SocketAddr, TcpStream},
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream},
     time::{Duration, Instant},
 };
 
@@ -13,19 +13,21 @@ use mesh_types::{
     net::Protocol,
     record::EndpointState,
 };
-use nix::sys::socket::{SockFlag, SockType, setsockopt, socket, sockopt::TcpRepair};
+use nix::sys::socket::{SockType, setsockopt, sockopt::TcpRepair};
 
 use super::{A, Fixture};
 use crate::{
     cluster::{Cluster, Overlay},
     family::Family,
     host::{eventually, inside, sh, timeout},
-    net::{Connection, Server, connect_in_time, connected, unique_port},
+    net::{Connection, Server, connected, unique_port},
     node::node,
 };
 
 /// The fixture publishes this port, and the task `a` serves it.
 const PUBLISHED: u16 = 8080;
+/// This one leads to the port 81, where the fixture has no server.
+const UNSERVED: u16 = 8081;
 /// The programs' time, less a tick of their coarse clock.
 const WITHHELD: Duration = Duration::from_millis(1900);
 
@@ -39,22 +41,24 @@ fn from_port(cluster: &Cluster, port: u16, to: SocketAddr) -> floating::Connecti
     floating::Connection(client, (to.ip(), to.port()), Protocol::Tcp, backend(cluster))
 }
 
-/// Sends data on a connection that has had no handshake. Returns its port, and how long the reset
-/// has taken.
-fn send_until_reset(cluster: &Cluster, to: SocketAddr) -> (u16, Duration) {
-    let domain = Family::of(to.ip()).domain();
-    let open = || socket(domain, SockType::Stream, SockFlag::SOCK_CLOEXEC, None);
-    let socket = inside(&cluster.netns("client"), open).unwrap();
+/// Sends data on a connection that the task `a` and its node have forgotten. Returns the client's
+/// port, and how long the reset has taken.
+fn send_until_reset(cluster: &mut Cluster, node: IpAddr) -> (u16, Duration) {
+    let called = SocketAddr::new(node, UNSERVED);
+    let listener = inside(&cluster.netns("a"), || TcpListener::bind(("::", 81))).unwrap();
 
-    setsockopt(&socket, TcpRepair, &1).unwrap();
-    connect_in_time(&socket, to).unwrap();
-
-    // This value leaves the repair mode without a probe.
-    setsockopt(&socket, TcpRepair, &u32::MAX).unwrap();
-
-    let mut stream = TcpStream::from(socket);
-    let port = stream.local_addr().unwrap().port();
+    let port = unique_port();
+    let near = inside(&cluster.netns("client"), || connected(SockType::Stream, port, called));
+    let mut stream = TcpStream::from(near.unwrap());
     stream.set_read_timeout(Some(timeout() + 5 * WITHHELD)).unwrap();
+
+    // A socket in repair mode closes silently.
+    let (far, _) = listener.accept().unwrap();
+    setsockopt(&far, TcpRepair, &1).unwrap();
+    drop(far);
+
+    let known = from_port(cluster, port, called);
+    cluster.engine(1).forget_connections(&[known]).unwrap();
 
     let began = Instant::now();
     stream.write_all(b"?").unwrap();
@@ -69,17 +73,17 @@ fn a_reset_is_withheld_only_at_a_routed_address_and_passes_without_a_daemon() {
     let mut frame = [0; 128];
 
     for family in Family::BOTH {
-        let called = SocketAddr::new(family.node(2), PUBLISHED);
+        let called = SocketAddr::new(family.node(2), UNSERVED);
         while withheld.receive(&mut frame).is_ok() {}
 
-        send_until_reset(cluster, called);
+        send_until_reset(cluster, called.ip());
         assert!(withheld.receive(&mut frame).is_err(), "{called} is not routed");
 
         let mut networks = cluster.records_mut().networks.values_mut();
         networks.find(|network| network.ingress).unwrap().routed.insert(called.ip());
         cluster.round(1);
 
-        let (port, waited) = send_until_reset(cluster, called);
+        let (port, waited) = send_until_reset(cluster, called.ip());
         assert!(waited >= WITHHELD, "{called} has reset after {waited:?}");
 
         let length = withheld.receive(&mut frame).unwrap();
@@ -117,8 +121,8 @@ fn a_connection_is_found_during_its_handshake() {
     let client = cluster.netns("client");
 
     // The node has an entry for this one too, but the backend has not accepted it.
-    let (port, _) = send_until_reset(cluster, called);
-    let unknown = from_port(cluster, port, called);
+    let (port, _) = send_until_reset(cluster, called.ip());
+    let unknown = from_port(cluster, port, (called.ip(), UNSERVED).into());
 
     let nft = format!("ip netns exec {client} nft");
     sh(&format!("{nft} add table ip lossy"));

@@ -13,7 +13,7 @@ use super::turns::FLOWS_MAX;
 
 /// This node may not know a new backend yet, or the backend's daemon may be restarting. The
 /// programs withhold resets a little longer.
-const PATIENCE: Duration = Duration::from_millis(1500);
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The most resets that wait. A further one is lost, and a retransmission draws another.
 const WAITING_MAX: usize = 16 * FLOWS_MAX;
 /// The most new reports in a request. The rest is left for the overdue resets.
@@ -49,7 +49,7 @@ impl Searches {
             if let Some(waiting) = self.0.get_mut(&ends) {
                 waiting.reset = *reset;
             } else if self.0.len() < WAITING_MAX {
-                self.0.insert(ends, Waiting { reset: *reset, due: now + PATIENCE });
+                self.0.insert(ends, Waiting { reset: *reset, due: now + SEARCH_TIMEOUT });
             }
         }
 
@@ -79,7 +79,7 @@ mod tests {
         let client = ([198, 51, 100, 7].into(), client_port);
         let called = ([198, 18, 0, 1].into(), 80);
         let connection = Connection(client, called, Protocol::Tcp, EndpointId::new(1).unwrap());
-        WithheldReset { connection, sequence }
+        WithheldReset { connection, sequence: Some(sequence) }
     }
 
     #[test]
@@ -91,11 +91,11 @@ mod tests {
         assert_eq!(first.overdue, []);
         searches.end([reset(1, 10).connection.ends()].into());
 
-        let repeated = searches.next(began + PATIENCE / 2, vec![reset(2, 21)]);
+        let repeated = searches.next(began + SEARCH_TIMEOUT / 2, vec![reset(2, 21)]);
         assert_eq!(repeated, Some(Search { reported: vec![reset(2, 21)], overdue: vec![] }));
-        assert_eq!(searches.next(began + PATIENCE / 2, vec![]), None);
+        assert_eq!(searches.next(began + SEARCH_TIMEOUT / 2, vec![]), None);
 
-        let last = searches.next(began + PATIENCE, vec![]);
+        let last = searches.next(began + SEARCH_TIMEOUT, vec![]);
         assert_eq!(last, Some(Search { reported: vec![], overdue: vec![reset(2, 21)] }));
         assert!(searches.is_idle());
     }
@@ -112,7 +112,7 @@ mod tests {
         }
         assert_eq!(searches.0.len(), WAITING_MAX);
 
-        now += PATIENCE;
+        now += SEARCH_TIMEOUT;
         let search = searches.next(now, report()).unwrap();
         assert_eq!(search.overdue.len(), FLOWS_MAX - REPORTS_MAX);
         assert_eq!(searches.next(now, vec![]).unwrap().overdue.len(), FLOWS_MAX);
