@@ -65,6 +65,7 @@ pub struct Flow {
     pub base: FlowValue,
     /// The time of the flow's first packet (CLOCK_MONOTONIC, nanoseconds). It is 0 if unknown, as
     /// for a flow that began before the [migration] from an older version of the map had finished.
+    /// A [revival](FLOW_STATE_REVIVED) sets it anew.
     pub started_ns: u64,
     /// Packets are not counted. The field holds [`Flow::asked_ns`].
     pub packets: u64,

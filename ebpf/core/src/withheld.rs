@@ -16,7 +16,7 @@ pub const ETHERTYPE: u16 = 0x88b5;
 /// How long a flow's segments are withheld. That covers three retransmissions, and ends even if no
 /// daemon looks for the connection.
 const WITHHELD_NS: u64 = 2_000_000_000;
-/// Until then, a segment after a flow's end is taken for a straggler of the same connection.
+/// Until an ended flow has been idle for this long, a segment is taken for one of its own.
 const STRAGGLERS_NS: u64 = 2_000_000_000;
 
 /// Whether a client's segment [revives](FLOW_STATE_REVIVED) a flow whose backend is on this node.
@@ -29,8 +29,8 @@ pub const fn revives(value: &FlowValue, flags: u8, now_ns: u64) -> bool {
         && now_ns.saturating_sub(value.last_ns) >= STRAGGLERS_NS
 }
 
-/// Whether a backend's segment is withheld. `state` is that of the reply entry, and `age_ns` counts
-/// from the flow's beginning or revival.
+/// Whether a backend's segment without data is withheld. `state` is that of the reply entry, and
+/// `age_ns` counts from the flow's beginning or revival.
 #[inline(always)]
 #[must_use]
 pub const fn is_withheld(state: u16, flags: u8, age_ns: u64) -> bool {

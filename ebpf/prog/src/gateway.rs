@@ -153,7 +153,7 @@ fn reply_out<A: Family>(
     translate::end(ctx, ip, End::Source, reply.addr, reply.port_be)?;
     translate::port(ctx, ip, End::Destination, reply.client_port_be)?;
 
-    if withheld::is_due(ip.last_key(), reply.state, ip.tcp_flags) {
+    if withheld::is_due(ctx, ip, reply.state) {
         return withheld::divert(ctx, reply.node, port.endpoint);
     }
     send_out(ctx, config, port, ip, way, reply.node)

@@ -19,8 +19,9 @@ use mesh_ebpf_core::{
 use crate::{
     flows,
     global::{self, argument},
+    ip::{Family, Ip},
     maps::{ADDRESSES, count, get},
-    packet::{LOOPBACK, Verdict, header, opaque, to_ingress},
+    packet::{L3, LOOPBACK, Verdict, header, opaque, to_ingress},
     translate,
 };
 
@@ -64,18 +65,26 @@ extern "C" fn revive_flow(key: *mut FlowKey) -> u32 {
     // At the time 0 no entry has timed out. Another flow may have taken this one over.
     if let Some(reply) = flows::find(&reply_key, 0)
         && V6::narrow(reply.value().addr) == called
+        && reply.value().port_be == key.dport_be
+        && reply.value().client_port_be == key.sport_be
     {
         reply.revive(now);
     }
     1
 }
 
-/// Whether a backend's segment must be [diverted](divert). `key` and `state` are those of its
-/// flow's reply entry.
+/// Whether a backend's segment must be [diverted](divert). The last key of `ip`, and `state`, are
+/// those of its flow's reply entry.
 #[inline(always)]
-pub fn is_due(key: &FlowKey, state: u16, flags: u8) -> bool {
-    let is_candidate = flags == TCP_RST || state & FLOW_STATE_REVIVED != 0;
-    is_candidate && segment_is_withheld(core::ptr::from_ref(key).cast_mut(), flags.into()) != 0
+pub fn is_due<A: Family>(ctx: &TcContext, ip: &Ip<A>, state: u16) -> bool {
+    if ip.tcp_flags != TCP_RST && state & FLOW_STATE_REVIVED == 0 {
+        return false;
+    }
+
+    // A backend that retransmits data knows the connection.
+    let has_data = ctx.len() as usize > L3 + usize::from(ip.headers);
+    let key = core::ptr::from_ref(ip.last_key()).cast_mut();
+    !has_data && segment_is_withheld(key, ip.tcp_flags.into()) != 0
 }
 
 /// The rare part of [`is_due`], as a [global](crate::global) function.

@@ -88,9 +88,28 @@ impl Copier {
 
         let mut missing = search.overdue;
         missing.retain(|reset| !found.contains(&reset.connection.ends()));
-        send(missing).await;
-
+        if !missing.is_empty() {
+            self.end_connections(missing).await;
+        }
         found
+    }
+
+    /// Sends the resets, and does what they would have done to this node's flows.
+    async fn end_connections(&self, resets: Vec<WithheldReset>) {
+        // The programs have seen the resets of this node's own backends.
+        let mut flows = Vec::from_iter(resets.iter().map(|reset| reset.connection));
+        flows.retain(|flow| self.node_of(flow) != Some(self.node.own));
+
+        if let Ok(Err(error)) = spawn_blocking(move || resets::send(&resets)).await {
+            // A later segment of the client gets another reset, which is no longer withheld.
+            tracing::debug!(%error, "cannot send a withheld reset");
+        }
+
+        if !flows.is_empty()
+            && let Err(error) = self.replace(flows, Vec::new()).await
+        {
+            tracing::info!(error = error_chain(&error), "cannot forget ended connections");
+        }
     }
 
     /// Leads the connections that one node has to their backends there, and returns them.
@@ -122,17 +141,6 @@ impl Copier {
             tracing::info!(error = error_chain(&error), "cannot correct moved connections");
         }
         backends.into_keys().collect()
-    }
-}
-
-async fn send(resets: Vec<WithheldReset>) {
-    if resets.is_empty() {
-        return;
-    }
-
-    if let Ok(Err(error)) = spawn_blocking(move || resets::send(&resets)).await {
-        // A later segment of the client gets another reset, which is no longer withheld.
-        tracing::debug!(%error, "cannot send a withheld reset");
     }
 }
 
