@@ -201,7 +201,10 @@ pub fn ask(socket: &Path) -> Result<Value> {
         let answer = events(filters).with_context(|| (*name).to_owned())?;
         // The body is a sequence of JSON objects, in the order of the events.
         let lines = serde_json::Deserializer::from_slice(&answer.body).into_iter();
-        let lines = lines.collect::<Result<Vec<Value>, _>>().context("events")?;
+        let mut lines = lines.collect::<Result<Vec<Value>, _>>().context("events")?;
+
+        // Docker has no warnings, and mesh raises one when a busy machine pulls slowly.
+        lines.retain(|event| event["Type"] != "warning");
         record(name, answer.status, &Value::Array(lines))?;
     }
     for (name, ended) in updates::ask(socket, node)? {
