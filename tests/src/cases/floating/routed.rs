@@ -307,7 +307,7 @@ fn a_moved_connection_is_not_taken_for_an_earlier_one_from_its_port(c: &Cluster)
     let route_via = |hop: &str| sh(c, "router", &format!("ip route replace {ADDRESS} via {hop}"));
 
     let open = |port: u16| Dialer::outside(c, ADDRESS, 80).open_from(any_address(port));
-    let endings: [(&str, fn(TcpStream) -> Result<()>); 2] =
+    let endings: [(&str, Ending); 2] =
         [("the server closes", request_and_close), ("the client aborts", request_and_abort)];
 
     for (port, (ending, end)) in (20_000..).zip(endings) {
@@ -328,6 +328,8 @@ fn a_moved_connection_is_not_taken_for_an_earlier_one_from_its_port(c: &Cluster)
     }
     Ok(())
 }
+
+type Ending = fn(TcpStream) -> Result<()>;
 
 fn any_address(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))
