@@ -34,7 +34,7 @@ pub use self::sizes::MapSizes;
 pub use self::{esp_maps::BpfPath, flow_table::FlowTable, resolved::ResolvedNames};
 use self::{
     esp_maps::EspMaps,
-    hooks::{hook_named, parent_of, pin_name, program_of, side_of, twin_of},
+    hooks::{attach_tcx, hook_named, parent_of, pin_name, program_of, twin_of},
     migration::Migration,
     object::{LoadError, Variant, load_all, with_fallback},
     pins::{Pins, open_map},
@@ -663,7 +663,7 @@ impl Bpf {
             return Ok(self.unpin(hook)?);
         }
         bpf_sys::prepare_pin_path(&path)?;
-        let link = bpf_sys::attach_tcx(program, ifindex, side_of(hook))?;
+        let link = attach_tcx(hook, program, ifindex)?;
         Ok(bpf_sys::pin(link.as_fd(), &path)?)
     }
 

@@ -1,12 +1,23 @@
 //! For each hook: its program, where the kernel attaches it, and the name of its pin.
 
+use std::{
+    io,
+    os::fd::{BorrowedFd, OwnedFd},
+    thread,
+    time::{Duration, Instant},
+};
+
 use mesh_dataplane::{Hook, LinkRef, Tunnel, desired::LOOPBACK_IFINDEX, object::endpoint_of};
 use mesh_ebpf_abi::prog;
 
 use crate::{
-    bpf_sys::{TCX_EGRESS, TCX_INGRESS},
+    bpf_sys::{self, TCX_EGRESS, TCX_INGRESS},
     rtnl,
 };
+
+/// How long a task's new tcx link waits for the kernel to free the former one.
+const FORMER_LINK_TIMEOUT: Duration = Duration::from_secs(2);
+const FORMER_LINK_POLL: Duration = Duration::from_millis(5);
 
 pub(super) fn program_of(hook: Hook) -> &'static str {
     match hook {
@@ -55,8 +66,26 @@ pub(crate) fn parent_of(hook: Hook) -> u32 {
 }
 
 /// Like [`parent_of`], but as a tcx attach type.
-pub(super) fn side_of(hook: Hook) -> u32 {
+fn side_of(hook: Hook) -> u32 {
     if parent_of(hook) == rtnl::EGRESS { TCX_EGRESS } else { TCX_INGRESS }
+}
+
+/// Creates the hook's tcx link.
+///
+/// A task's hook is detached by removing its pin, and the kernel frees that link later. Until then
+/// it refuses the same program, and nothing announces the end.
+pub(super) fn attach_tcx(hook: Hook, program: BorrowedFd, ifindex: u32) -> io::Result<OwnedFd> {
+    let deadline = Instant::now() + FORMER_LINK_TIMEOUT;
+    let may_wait = || matches!(hook, Hook::ToTask(_)) && Instant::now() < deadline;
+
+    loop {
+        match bpf_sys::attach_tcx(program, ifindex, side_of(hook)) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && may_wait() => {
+                thread::sleep(FORMER_LINK_POLL);
+            }
+            result => return result,
+        }
+    }
 }
 
 /// Identifies the [`Hook`] that one of our tc filters implements.

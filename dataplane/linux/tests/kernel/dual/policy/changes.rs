@@ -8,16 +8,18 @@ use std::{
 use mesh_ebpf_abi::policy::{self as abi, Name, Resolved};
 use mesh_linux::{ResolvedNames, monotonic_ns};
 use mesh_types::policy::{Mode, NamePattern};
+use nix::{sched::sched_getcpu, unistd::gettid};
 
 use super::{
     HIGH, ISOLATED, OPEN, SPARE, Site, all,
     connections::{End, Streams, assert_receives, udp_client, udp_server},
     identity, named,
     paths::{Path, Target, each_kind, paths},
+    record,
 };
 use crate::{
     family::Family,
-    host::{inside, timeout},
+    host::{block_on, in_vm, inside, sh, timeout},
 };
 
 #[test]
@@ -32,6 +34,40 @@ fn open_connections_follow_the_rules() {
         an_audited_reply_does_not_reverse_its_flow,
         a_connection_to_a_name_outlives_the_answer,
     ]);
+}
+
+/// A kernel worker frees a task's tcx link after its last rule is removed. Until then the kernel
+/// refuses the same program, but a rule that returns must still be applied by its first round.
+#[test]
+fn rules_that_return_at_once_are_applied() {
+    let mut site = Site::new("policy-return");
+    let isolated = ISOLATED.map(|labels| record(labels, Mode::Enforce));
+
+    let repetitions = if in_vm() { 2 } else { 20 };
+    if !in_vm() {
+        delay_kernel_workers();
+    }
+
+    for _ in 0..repetitions {
+        for records in [&[][..], &isolated] {
+            site.stage(records.iter().cloned());
+            let report = site.cluster.drive(1, |engine| block_on(engine.follow()));
+            assert!(report.is_converged() && report.policy_failures.is_empty(), "{report:#?}");
+        }
+    }
+
+    site.cluster.round(2);
+    assert_eq!(site.check(&each_kind()), 0);
+}
+
+/// Binds this thread and its later children to one processor, at real-time priority. The kernel's
+/// workers there then run only while these threads wait, as they would on a busy host.
+fn delay_kernel_workers() {
+    let (thread, processor) = (gettid(), sched_getcpu().unwrap());
+    sh(&format!("taskset --cpu-list --pid {processor} {thread}"));
+
+    // A cgroup without a real-time budget refuses the priority. The race is then only rarer.
+    sh(&format!("chrt --fifo --pid 1 {thread} || true"));
 }
 
 /// When a service gets its first network policy, only the open connections that the policy forbids
