@@ -42,7 +42,7 @@ fn a_stalled_round_does_not_keep_a_dead_node(c: &Cluster) -> Result<()> {
     eventually("the node to get requests", SOON, is_balanced)?;
     let repairs = value(&scrape(c, BALANCER)?, REPAIRS);
 
-    while_stopped(driver_thread(c)?, || {
+    without_rounds(c, BALANCER, || {
         let load = Load::through(c, &[address], 8080, RATE)?;
         pause();
         cut(c, DEAD, false)?;
@@ -74,8 +74,8 @@ fn a_stalled_round_does_not_keep_a_dead_node(c: &Cluster) -> Result<()> {
 }
 
 /// The threads that the driver starts inherit its name, and are listed after it.
-fn driver_thread(c: &Cluster) -> Result<i32> {
-    let row = c.lab.ps().into_iter().find(|row| row.name == BALANCER);
+fn driver_thread(c: &Cluster, node: &str) -> Result<i32> {
+    let row = c.lab.ps().into_iter().find(|row| row.name == node);
     let pid = row.and_then(|row| row.pid).context("the node has no daemon")?;
 
     let mut threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
@@ -85,8 +85,14 @@ fn driver_thread(c: &Cluster) -> Result<i32> {
     Ok(driver.context("the daemon has no driver")?.file_name().to_string_lossy().parse()?)
 }
 
-/// Runs `work` while a thread is stopped. It goes on when the thread that traces it has ended.
-fn while_stopped(id: i32, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+/// Runs `work` while a node's driver is stopped. It goes on when its tracing thread has ended.
+pub(super) fn without_rounds(
+    c: &Cluster,
+    node: &str,
+    work: impl FnOnce() -> Result<()> + Send,
+) -> Result<()> {
+    let id = driver_thread(c, node)?;
+
     let trace = || {
         for request in [libc::PTRACE_SEIZE, libc::PTRACE_INTERRUPT] {
             // SAFETY: neither request reads or writes this process's memory.

@@ -273,9 +273,25 @@ impl FlowTable {
         Ok(flows.into_values().collect())
     }
 
+    /// Forgets that these connections lead to their backends. Returns the backend of each that
+    /// counted as load, for [`Engine::count_ended`](crate::Engine::count_ended).
+    ///
+    /// # Errors
+    /// The kernel rejects a call.
+    pub fn forget(&self, connections: &[Connection]) -> io::Result<Vec<EndpointId>> {
+        let mut unloaded = Vec::new();
+
+        for connection @ Connection(.., backend) in connections {
+            if self.remove(connection)? {
+                unloaded.push(*backend);
+            }
+        }
+        Ok(unloaded)
+    }
+
     /// Removes a connection if it still leads to that backend. Returns whether it counted as the
     /// backend's load.
-    pub(crate) fn remove(&self, connection: &Connection) -> io::Result<bool> {
+    fn remove(&self, connection: &Connection) -> io::Result<bool> {
         let Connection(.., backend) = connection;
         let key = key_of(connection.ends());
         let take = |table: &RawMap| -> io::Result<Option<FlowValue>> {

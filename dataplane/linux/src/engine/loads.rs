@@ -35,6 +35,14 @@ pub struct BackendLoad {
 }
 
 impl Engine {
+    /// Lowers each backend's load by one, for the flows that
+    /// [`FlowTable::forget`](crate::floating::FlowTable::forget) has removed.
+    pub fn count_ended(&mut self, backends: &[EndpointId]) {
+        for backend in backends {
+            self.bpf.count_expired(backend.get());
+        }
+    }
+
     /// Says to which nodes packets are tunnelled.
     #[must_use]
     pub fn sent_to(&self) -> crate::SentTo {

@@ -1,16 +1,15 @@
 //! Prepares the maps for routed addresses, and tells the caller what is behind each.
 
-use std::{io, net::IpAddr};
+use std::net::IpAddr;
 
 use mesh_dataplane::{
     Underlay,
     floating::routed::{Offer, Offers, Unfit},
 };
-use mesh_types::{TaskId, floating::Connection};
+use mesh_types::TaskId;
 
 use super::Engine;
 use crate::{
-    bpf::FlowTable,
     netns_cache::Tables,
     observe::is_ours,
     publish::{has_default_route, is_wide},
@@ -45,21 +44,6 @@ impl Engine {
                 ipv6.entrances.insert(link.index);
             }
         }
-    }
-
-    /// Forgets that these connections lead to their backends.
-    ///
-    /// # Errors
-    /// The kernel rejects a call.
-    pub fn forget_connections(&mut self, connections: &[Connection]) -> io::Result<()> {
-        let table = FlowTable::open(&self.config.pin_dir)?;
-
-        for connection @ Connection(.., backend) in connections {
-            if table.remove(connection)? {
-                self.bpf.count_expired(backend.get());
-            }
-        }
-        Ok(())
     }
 
     /// The routed addresses at which this node is meant to take clients.

@@ -5,6 +5,7 @@ use std::{
     io::{ErrorKind, Read, Write},
     net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket},
     os::fd::AsRawFd,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -26,6 +27,7 @@ use crate::{
         doctor, group,
         shutdown::shut_down,
         stalls::disk::{Frozen, LoopDisk},
+        withdrawal::without_rounds,
     },
     cluster::{Cluster, SOON, WHOAMI, eventually, list},
     dialer::{Connection, Dialer},
@@ -40,7 +42,8 @@ group!("bgp": the_address_is_served_and_stays_out_of_arp, a_drain_fails_no_reque
     a_node_with_a_stalled_disk_follows_an_update, a_downgraded_node_withdraws,
     a_labelled_node_needs_no_session, a_flow_that_has_left_a_silent_backend_does_not_return,
     connections_move_between_nodes_that_choose_differently,
-    a_moved_connection_is_not_taken_for_an_earlier_one_from_its_port);
+    a_moved_connection_is_not_taken_for_an_earlier_one_from_its_port,
+    connections_move_to_a_scanned_node_whose_round_is_stalled);
 
 const ALL: &[&str] = &["m1", "w1", "w2"];
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
@@ -298,6 +301,41 @@ fn connections_move_between_nodes_that_choose_differently(c: &Cluster) -> Result
         }
     }
     Ok(())
+}
+
+/// Each probe of the scan leads to a search of its own, and there are more than can run at a time.
+fn connections_move_to_a_scanned_node_whose_round_is_stalled(c: &Cluster) -> Result<()> {
+    const PROBES: usize = 60;
+    const PROBE_INTERVAL: Duration = Duration::from_millis(120);
+
+    start_web(c, "--replicas 4 --constraint node.hostname!=w2 --lb-prefer node")?;
+    let _routed = Repair(c, "router", format!("ip route del {ADDRESS} proto boot"));
+    let route_via = |hop: &str| sh(c, "router", &format!("ip route replace {ADDRESS} via {hop}"));
+
+    let scan = || {
+        thread::scope(|scope| {
+            let probe = || c.lab.inside("client", || unknown_connection_is_reset(ADDRESS.into()));
+
+            let mut probes = Vec::new();
+            for _ in 0..PROBES {
+                probes.push(scope.spawn(probe));
+                thread::sleep(PROBE_INTERVAL);
+            }
+            probes.into_iter().try_for_each(|it| it.join().ok().context("a probe panicked")?)
+        })
+    };
+
+    without_rounds(c, "w2", || {
+        route_via("192.0.2.11")?;
+        let open = Dialer::outside(c, ADDRESS, 7).connect_many(16)?;
+
+        route_via("192.0.2.22")?;
+        let scanned = scan();
+
+        open.iter().try_for_each(|connection| connection.send(b"moved"))?;
+        open.iter().try_for_each(|connection| connection.receives(b"moved", SOON))?;
+        scanned
+    })
 }
 
 /// The earlier connections end at m1's task, in each way. The later ones have w1's task.

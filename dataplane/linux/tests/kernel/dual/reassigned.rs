@@ -178,7 +178,7 @@ fn a_new_holder_finds_its_own_old_flow_in_the_way_of_a_connection() {
     assert_eq!(obstacles(current, before_ns), [], "the flow is newer than the take-over");
     assert_eq!(obstacles(current, monotonic_ns()), [(former, current)]);
 
-    cluster.engine(2).forget_connections(&[former]).unwrap();
+    table.forget(&[former]).unwrap();
     assert_eq!(obstacles(current, monotonic_ns()), []);
     assert_eq!(table.unchanged(vec![current]).unwrap().len(), 1);
 }

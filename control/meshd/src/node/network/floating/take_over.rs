@@ -142,7 +142,7 @@ impl TakeOver {
     }
 
     /// Replaces the entries of the `former` connections by those of the `current` ones, whose
-    /// backends are on other nodes. It goes through the engine, which corrects the backends' loads.
+    /// backends are on other nodes.
     pub(super) async fn replace(
         &self,
         former: Vec<Connection>,
@@ -150,12 +150,23 @@ impl TakeOver {
     ) -> Result<()> {
         let table = FlowTable::open(&self.pin_dir)?;
         let own = self.own;
+        let dataplane = self.dataplane.clone();
+        let turn = Arc::clone(&self.looking_up).lock_owned().await;
 
-        let replace = move |engine: &mut Engine| {
-            engine.forget_connections(&former)?;
+        let replace = move || {
+            let _turn = turn;
+            let unloaded = table.forget(&former)?;
+
+            // Only the engine can lower the backends' loads. A round may keep it busy for longer
+            // than a connection can wait.
+            if !unloaded.is_empty() {
+                let count = move |engine: &mut Engine| engine.count_ended(&unloaded);
+                threads::workers().spawn(async move { dataplane.with_engine(count).await });
+            }
+
             table.adopt(own, &current)
         };
-        Ok(self.dataplane.with_engine(replace).await??)
+        Ok(spawn_blocking(replace).await??)
     }
 
     /// A node may only draw connections to its own backends of the address's service.

@@ -94,21 +94,22 @@ impl Copier {
         found
     }
 
-    /// Sends the resets, and does what they would have done to this node's flows.
+    /// Does what the resets would have done to this node's flows, and sends them. In the other
+    /// order, a client could connect again from the same port, and lose that flow.
     async fn end_connections(&self, resets: Vec<WithheldReset>) {
         // The programs have seen the resets of this node's own backends.
         let mut flows = Vec::from_iter(resets.iter().map(|reset| reset.connection));
         flows.retain(|flow| self.node_of(flow) != Some(self.node.own));
 
-        if let Ok(Err(error)) = spawn_blocking(move || resets::send(&resets)).await {
-            // A later segment of the client gets another reset, which is no longer withheld.
-            tracing::debug!(%error, "cannot send a withheld reset");
-        }
-
         if !flows.is_empty()
             && let Err(error) = self.replace(flows, Vec::new()).await
         {
             tracing::info!(error = error_chain(&error), "cannot forget ended connections");
+        }
+
+        if let Ok(Err(error)) = spawn_blocking(move || resets::send(&resets)).await {
+            // A later segment of the client gets another reset, which is no longer withheld.
+            tracing::debug!(%error, "cannot send a withheld reset");
         }
     }
 
