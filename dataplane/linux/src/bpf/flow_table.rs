@@ -273,20 +273,22 @@ impl FlowTable {
         Ok(flows.into_values().collect())
     }
 
-    /// Forgets that these connections lead to their backends. Returns the backend of each that
-    /// counted as load, for [`Engine::count_ended`](crate::Engine::count_ended).
+    /// Forgets that these connections lead to their backends. Adds the backend of each that
+    /// counted as load to `unloaded`, for [`Engine::count_ended`](crate::Engine::count_ended).
     ///
     /// # Errors
     /// The kernel rejects a call.
-    pub fn forget(&self, connections: &[Connection]) -> io::Result<Vec<EndpointId>> {
-        let mut unloaded = Vec::new();
-
+    pub fn forget(
+        &self,
+        connections: &[Connection],
+        unloaded: &mut Vec<EndpointId>,
+    ) -> io::Result<()> {
         for connection @ Connection(.., backend) in connections {
             if self.remove(connection)? {
                 unloaded.push(*backend);
             }
         }
-        Ok(unloaded)
+        Ok(())
     }
 
     /// Removes a connection if it still leads to that backend. Returns whether it counted as the

@@ -35,11 +35,13 @@ pub struct BackendLoad {
 }
 
 impl Engine {
-    /// Lowers each backend's load by one, for the flows that
+    /// Lowers each backend's load by the number of its flows that
     /// [`FlowTable::forget`](crate::floating::FlowTable::forget) has removed.
-    pub fn count_ended(&mut self, backends: &[EndpointId]) {
-        for backend in backends {
-            self.bpf.count_expired(backend.get());
+    pub fn count_ended(&mut self, ended: BTreeMap<EndpointId, u64>) {
+        for (backend, flows) in ended {
+            for _ in 0..flows {
+                self.bpf.count_expired(backend.get());
+            }
         }
     }
 
@@ -89,7 +91,7 @@ impl Bpf {
         count.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_ne_bytes)
     }
 
-    /// Records that [`Engine::collect_flows`] removed an established flow to this endpoint.
+    /// Records that user space has removed an established flow to this endpoint.
     pub(super) fn count_expired(&self, endpoint: u64) {
         if self.load_of(endpoint).0 > 0 {
             let count = self.expired_of(endpoint) + 1;

@@ -304,6 +304,7 @@ fn connections_move_between_nodes_that_choose_differently(c: &Cluster) -> Result
 }
 
 /// Each probe of the scan leads to a search of its own, and there are more than can run at a time.
+/// If the searches waited for the round, none would be free when the connections send afterwards.
 fn connections_move_to_a_scanned_node_whose_round_is_stalled(c: &Cluster) -> Result<()> {
     const PROBES: usize = 60;
     const PROBE_INTERVAL: Duration = Duration::from_millis(120);

@@ -279,6 +279,7 @@ impl Member {
             dataplane: dataplane.clone(),
             walking: Arc::default(),
             looking_up: Arc::default(),
+            ended: Arc::default(),
             withheld: watch::Sender::default(),
         });
         let received = watch::Sender::new(complete_revision);

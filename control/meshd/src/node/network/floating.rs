@@ -1,6 +1,7 @@
 //! Drives [`mesh_dataplane::floating`]: takes part in the elections for floating addresses, and
 //! gives the kernel the addresses that this node wins. [`routed`] addresses need no election.
 
+mod ended_flows;
 pub(crate) mod first_packet;
 mod fitness;
 mod left_behind;

@@ -58,7 +58,7 @@ fn send_until_reset(cluster: &mut Cluster, node: IpAddr) -> (u16, Duration) {
     drop(far);
 
     let known = from_port(cluster, port, called);
-    FlowTable::open(&cluster.pin_dir(1)).unwrap().forget(&[known]).unwrap();
+    FlowTable::open(&cluster.pin_dir(1)).unwrap().forget(&[known], &mut Vec::new()).unwrap();
 
     let began = Instant::now();
     stream.write_all(b"?").unwrap();
@@ -105,7 +105,7 @@ fn a_connection_stays_with_its_backend_if_the_ingress_node_chooses_the_one_besid
     let _server = Server::start_dual("b", &cluster.netns("b"), 80);
 
     let known = from_port(cluster, port, called);
-    FlowTable::open(&cluster.pin_dir(2)).unwrap().forget(&[known]).unwrap();
+    FlowTable::open(&cluster.pin_dir(2)).unwrap().forget(&[known], &mut Vec::new()).unwrap();
 
     open.unwrap().exchange(3).unwrap();
 

@@ -8,7 +8,7 @@ use std::{
 
 use mesh_ebpf_abi::Counter;
 use mesh_ebpf_core::wire::TCP_SYN;
-use mesh_linux::{floating::FlowTable, monotonic_ns};
+use mesh_linux::{Engine, floating::FlowTable, monotonic_ns};
 use mesh_types::{ServiceId, floating, net::Protocol, record::Record};
 use nix::sys::socket::{SockType, setsockopt, sockopt::TcpRepair};
 
@@ -18,7 +18,7 @@ use crate::{
     family::Family,
     host::inside,
     net::{Connection, Server, connected, forge_segment, unique_port},
-    node::node,
+    node::{WEB, node},
 };
 
 /// The fixture publishes this port, and has no server behind it.
@@ -178,7 +178,17 @@ fn a_new_holder_finds_its_own_old_flow_in_the_way_of_a_connection() {
     assert_eq!(obstacles(current, before_ns), [], "the flow is newer than the take-over");
     assert_eq!(obstacles(current, monotonic_ns()), [(former, current)]);
 
-    table.forget(&[former]).unwrap();
+    let mut unloaded = Vec::new();
+    table.forget(&[former, former], &mut unloaded).unwrap();
     assert_eq!(obstacles(current, monotonic_ns()), []);
     assert_eq!(table.unchanged(vec![current]).unwrap().len(), 1);
+
+    let floating::Connection(.., backend) = former;
+    assert_eq!(unloaded, [backend], "the flow was there only once");
+
+    let engine = cluster.engine(2);
+    let load = |engine: &Engine| engine.loads(WEB).iter().map(|it| it.flows).sum::<u64>();
+    assert_eq!(load(engine), 1);
+    engine.count_ended([(backend, 1)].into());
+    assert_eq!(load(engine), 0);
 }

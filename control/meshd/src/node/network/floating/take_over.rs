@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use futures::future::join_all;
 use mesh_dataplane::floating::election::ANNOUNCE_DELAY_MAX;
 use mesh_driver::dataplane;
-use mesh_linux::{Engine, floating::FlowTable, monotonic_ns};
+use mesh_linux::{floating::FlowTable, monotonic_ns};
 use mesh_types::{
     NodeId, NodeNumber, error_chain,
     floating::{Connection, Ends, WithheldReset},
@@ -25,7 +25,10 @@ use tokio::{
     time::timeout,
 };
 
-use super::left_behind::{Listing, left_behind};
+use super::{
+    ended_flows::EndedFlows,
+    left_behind::{Listing, left_behind},
+};
 use crate::{
     rpc::{
         RpcClient,
@@ -51,8 +54,10 @@ pub(crate) struct TakeOver {
     pub(crate) dataplane: dataplane::Handle,
     /// Many nodes ask for copies at once, and must not get a thread each.
     pub(crate) walking: Arc<Mutex<()>>,
-    /// Likewise for single connections, which must not wait for the walks.
+    /// Likewise for single connections, which must not wait for the walks. It also keeps two
+    /// replacements of one flow from interleaving.
     pub(crate) looking_up: Arc<Mutex<()>>,
+    pub(crate) ended: Arc<EndedFlows>,
     /// The resets for this node's clients whose connections are yet to be looked for.
     pub(crate) withheld: watch::Sender<VecDeque<WithheldReset>>,
 }
@@ -151,18 +156,17 @@ impl TakeOver {
         let table = FlowTable::open(&self.pin_dir)?;
         let own = self.own;
         let dataplane = self.dataplane.clone();
+        let ended = Arc::clone(&self.ended);
         let turn = Arc::clone(&self.looking_up).lock_owned().await;
 
         let replace = move || {
             let _turn = turn;
-            let unloaded = table.forget(&former)?;
 
-            // Only the engine can lower the backends' loads. A round may keep it busy for longer
-            // than a connection can wait.
-            if !unloaded.is_empty() {
-                let count = move |engine: &mut Engine| engine.count_ended(&unloaded);
-                threads::workers().spawn(async move { dataplane.with_engine(count).await });
-            }
+            // The flows that were removed before an error have ended too.
+            let mut unloaded = Vec::new();
+            let result = table.forget(&former, &mut unloaded);
+            ended.count(&unloaded, dataplane);
+            result?;
 
             table.adopt(own, &current)
         };
