@@ -252,7 +252,10 @@ impl Outage<'_> {
             return Verdict::Served;
         }
 
-        let explaining = round.statuses.iter().filter(|it| self.is_explained(subject, it, round));
+        let explaining = round.statuses.iter().filter(|status| {
+            self.is_explained(subject, status, round)
+                || self.is_explained_later(subject, status, round)
+        });
         let mut excuses = Vec::from_iter(explaining.map(|status| status.at..status.at));
         excuses.extend(round.heal.iter().filter(|heal| heal.start <= end).cloned());
         excuses.sort_by_key(|excuse| excuse.start);
@@ -288,6 +291,23 @@ impl Outage<'_> {
             let fits_service = warning.service.as_ref().is_none_or(|name| name == subject.service);
             let names_culprit = fits_service && warning.names_any(&culprits);
             names_culprit || subject.floating.is_some_and(|address| warning.names(address))
+        })
+    }
+
+    /// Whether only lossy nodes had the address at the time of `status`, and a later warning names
+    /// them in time. Their loss may cost them the address before it has been measured.
+    fn is_explained_later(&self, subject: &Subject, status: &Status, round: &Round) -> bool {
+        let holders = subject.floating.and_then(|address| status.holders.get(&address));
+        if !holders.is_some_and(|holders| holders.is_subset(&round.lossy)) {
+            return false;
+        }
+
+        let in_time = status.at..=self.span.start + EXPLAINED_WITHIN;
+        let mut later = round.statuses.iter().filter(|later| in_time.contains(&later.at));
+
+        later.any(|later| {
+            let with_former_holders = Status { holders: status.holders.clone(), ..later.clone() };
+            self.is_explained(subject, &with_former_holders, round)
         })
     }
 
