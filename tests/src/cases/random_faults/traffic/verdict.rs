@@ -294,11 +294,17 @@ impl Outage<'_> {
         })
     }
 
-    /// Whether only lossy nodes had the address at the time of `status`, and a later warning names
-    /// them in time. Their loss may cost them the address before it has been measured.
+    /// Whether only lossy nodes have had the address from the outage's start until `status`, and a
+    /// later warning names them in time. They may lose the address before their loss is measured.
     fn is_explained_later(&self, subject: &Subject, status: &Status, round: &Round) -> bool {
-        let holders = subject.floating.and_then(|address| status.holders.get(&address));
-        if !holders.is_some_and(|holders| holders.is_subset(&round.lossy)) {
+        let has_lossy_holder = |status: &Status| {
+            let holders = subject.floating.and_then(|address| status.holders.get(&address));
+            holders.is_some_and(|holders| holders.is_subset(&round.lossy))
+        };
+
+        let so_far = self.span.start..status.at;
+        let mut earlier = round.statuses.iter().filter(|earlier| so_far.contains(&earlier.at));
+        if !(has_lossy_holder(status) && earlier.all(has_lossy_holder)) {
             return false;
         }
 

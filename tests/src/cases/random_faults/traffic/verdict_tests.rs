@@ -137,12 +137,12 @@ fn a_floating_address_is_excused_by_its_name_or_its_only_holder() {
 fn a_lossy_holder_that_is_named_after_the_move_excuses_the_time_before_it() {
     let subject = Subject { floating: Some(ADDRESS), ..through("m2") };
 
-    let verdict = |lossy: &str, named_from: u64, outage: Range<u64>| {
+    let verdict = |lossy: &str, held_from: u64, named_from: u64, outage: Range<u64>| {
         let mut round = showing(&warning("path_loss", "w1"), 0..60);
         round.lossy = nodes(lossy);
 
         for (second, status) in (0..).zip(&mut round.statuses) {
-            let holder = if second <= 15 { "w1" } else { "w2" };
+            let holder = if (held_from..=15).contains(&second) { "w1" } else { "w2" };
             status.holders.insert(ADDRESS, nodes(holder));
 
             if second < named_from {
@@ -152,10 +152,11 @@ fn a_lossy_holder_that_is_named_after_the_move_excuses_the_time_before_it() {
         seeing(&Event::Asked, outage, &subject, &round)
     };
 
-    assert_eq!(verdict("w1", 25, 10..20), Verdict::Excused);
-    assert_eq!(verdict("w1", 25, 10..21), silent(15..21), "the new holder must serve");
-    assert_eq!(verdict("w1", 26, 10..20), silent(10..20), "the warning is too late");
-    assert_eq!(verdict("", 25, 10..20), silent(10..20), "another fault must move it sooner");
+    assert_eq!(verdict("w1", 0, 25, 10..20), Verdict::Excused);
+    assert_eq!(verdict("w1", 0, 25, 10..21), silent(15..21), "the new holder must serve");
+    assert_eq!(verdict("w1", 0, 26, 10..20), silent(10..20), "the warning is too late");
+    assert_eq!(verdict("", 0, 25, 10..20), silent(10..20), "another fault must move it sooner");
+    assert_eq!(verdict("w1", 15, 25, 10..20), silent(10..20), "it began with a sound holder");
 }
 
 #[test]
