@@ -148,6 +148,8 @@ pub(super) struct Link {
     pub(super) cuts: BTreeSet<(u8, u8)>,
     /// The percentage of the other frames that each receiver loses.
     pub(super) loss: u64,
+    /// If set, only the frames from and to this host are lost.
+    pub(super) lossy: Option<u8>,
     /// How often a kernel has gained an address.
     pub(super) claims: usize,
     /// How often an entry of the router has changed.
@@ -174,6 +176,7 @@ impl Link {
             router: BTreeMap::new(),
             cuts: BTreeSet::new(),
             loss: 0,
+            lossy: None,
             claims: 0,
             moves: 0,
             broadcasts: 0,
@@ -343,9 +346,11 @@ impl Link {
         }
 
         let mut reaches = |to| {
+            let is_spared = self.lossy.is_some_and(|lossy| lossy != from && lossy != to);
+
             (to != from && (is_broadcast || to == bytes[5]))
                 && !self.cuts.contains(&(from, to))
-                && (self.loss == 0 || self.random.below(100) >= self.loss)
+                && (self.loss == 0 || is_spared || self.random.below(100) >= self.loss)
         };
         if address == router(address) && reaches(ROUTER) {
             let bytes = answer(ROUTER, from, address);
