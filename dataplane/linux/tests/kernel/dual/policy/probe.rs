@@ -179,6 +179,9 @@ impl Prober {
         for probe in probes {
             if matches!(probe.outcome, Outcome::Silent | Outcome::OneWay) {
                 probe.outcome = match recv(probe.socket.as_raw_fd(), &mut id, MsgFlags::empty()) {
+                    // On a slow host, a silent connection may time out before the batch ends.
+                    // Later reads then return no bytes.
+                    Err(Errno::ETIMEDOUT) | Ok(0) => probe.outcome,
                     Ok(_) => Outcome::Answered,
                     Err(Errno::EAGAIN) if arrived.contains(&probe.id) => Outcome::OneWay,
                     Err(Errno::EAGAIN) => probe.outcome,
