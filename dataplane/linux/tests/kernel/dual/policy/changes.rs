@@ -63,7 +63,8 @@ fn rules_that_return_at_once_are_applied() {
 /// Binds this thread and its later children to one processor, at real-time priority. The kernel's
 /// workers there then run only while these threads wait, as they would on a busy host.
 fn delay_kernel_workers() {
-    let (thread, processor) = (gettid(), sched_getcpu().unwrap());
+    let thread = gettid();
+    let processor = sched_getcpu().unwrap();
     sh(&format!("taskset --cpu-list --pid {processor} {thread}"));
 
     // A cgroup without a real-time budget refuses the priority. The race is then only rarer.
