@@ -399,13 +399,18 @@ pub(crate) fn receive_within(socket: &UdpSocket, limit: Duration) -> Option<Vec<
     socket.recv(&mut buffer).ok().map(|len| buffer[..len].to_vec())
 }
 
-/// The TCP state (`include/net/tcp_states.h`) after both sides closed, before the final ACK.
+/// The TCP state (`include/net/tcp_states.h`) of an open connection.
+pub(crate) const ESTABLISHED: &str = "01";
+/// The state after both sides closed, before the final ACK.
 pub(crate) const LAST_ACK: &str = "09";
 
-/// How many TCP sockets of a namespace are in a state.
+/// How many TCP sockets of a namespace are in a state, in both families.
 pub(crate) fn count_tcp(netns: &str, state: &str) -> usize {
-    let table = inside(netns, || fs::read_to_string("/proc/thread-self/net/tcp")).unwrap();
-    table.lines().filter(|line| line.split_whitespace().nth(3) == Some(state)).count()
+    let paths = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"];
+    let tables = paths.map(|path| inside(netns, || fs::read_to_string(path)).unwrap());
+
+    let sockets = tables.iter().flat_map(|table| table.lines());
+    sockets.filter(|line| line.split_whitespace().nth(3) == Some(state)).count()
 }
 
 /// Whether a socket in the namespace listens on the port.

@@ -20,7 +20,7 @@ use crate::{
     cluster::{Cluster, Overlay},
     family::Family,
     host::{eventually, inside, sh, timeout},
-    net::{Connection, Server, connected, unique_port},
+    net::{Connection, ESTABLISHED, LAST_ACK, Server, connected, count_tcp, unique_port},
     node::node,
 };
 
@@ -107,11 +107,13 @@ fn a_connection_stays_with_its_backend_if_the_ingress_node_chooses_the_one_besid
     let known = from_port(cluster, port, called);
     FlowTable::open(&cluster.pin_dir(2)).unwrap().forget(&[known], &mut Vec::new()).unwrap();
 
+    let backend = cluster.netns("a");
+    assert_eq!(count_tcp(&backend, ESTABLISHED), 1);
+
     open.unwrap().exchange(3).unwrap();
 
     // The server sends the second FIN, and keeps its socket until the last ACK has arrived.
-    let sockets = format!("ip netns exec {} ss -Htn state last-ack", cluster.netns("a"));
-    eventually("the backend to close its socket", || sh(&sockets).trim().is_empty());
+    eventually("the backend to close its socket", || count_tcp(&backend, LAST_ACK) == 0);
 }
 
 #[test]
