@@ -70,6 +70,18 @@ fn script(address: &str, keys: &Keys, settings: &str, then: &str) -> String {
     )
 }
 
+/// Each node's counters, which show whether mesh has dropped a lost packet, and why.
+fn stats(c: &Cluster) -> Result<String> {
+    let mut reports = Vec::new();
+
+    for node in c.lab.nodes() {
+        let name = node.name;
+        let counters = c.meshctl("m1", &format!("node stats {name}"))?.ok()?;
+        reports.push(format!("{name}:\n{counters}"));
+    }
+    Ok(reports.join("\n"))
+}
+
 fn a_task_terminates_a_tunnel(c: &Cluster) -> Result<()> {
     if !Path::new(PROGRAM).exists() {
         let remedy = "`cargo xtask test --only long-labs` fetches it";
@@ -95,7 +107,7 @@ fn a_task_terminates_a_tunnel(c: &Cluster) -> Result<()> {
             c.on("client", &ping("1"))?.ok()
         })?;
         let pings = c.on("client", &ping("20"))?.ok()?;
-        ensure!(pings.contains(" 20 received"), "through {endpoint}: {pings}");
+        ensure!(pings.contains(" 20 received"), "through {endpoint}: {pings}\n{}", stats(c)?);
         let answer = c.fetch("client", &format!("http://{SERVER}/"))?;
         ensure!(host_of(&field(&answer, "client")?)? == CLIENT, "{answer}");
     }
