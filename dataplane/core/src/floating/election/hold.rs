@@ -183,7 +183,11 @@ impl Hold {
 
         self.announced_at = now;
         if self.is_new() {
-            self.announced += 1;
+            // The allowance may delay a second repeat until the larger side has fallen quiet too.
+            let has_contest_ended = segment.side.contest_end().is_some_and(|end| now >= end);
+            let is_last = has_contest_ended && self.announced > 0;
+
+            self.announced = if is_last { ANNOUNCEMENTS } else { self.announced + 1 };
             self.announce_at = now + ANNOUNCEMENT_PAUSE;
             return Some(Message::Announce { failed: self.failed.take() });
         }

@@ -108,14 +108,22 @@ impl Side {
         }
     }
 
+    /// When a holder without a quorum leaves the router to the other side.
+    pub(super) fn contest_end(self) -> Option<Duration> {
+        match self {
+            Self::Whole | Self::WithQuorum => None,
+            Self::WithoutQuorum { lost_at, is_outnumbered: true } => Some(lost_at + SHORT_CONTEST),
+            Self::WithoutQuorum { lost_at, is_outnumbered: false } => Some(lost_at + CONTEST),
+        }
+    }
+
     /// When a reminder is due, if the holder has last announced its address at `previous`.
     pub(super) fn next_reminder(self, previous: Duration, is_outgoing: bool) -> Duration {
-        let contest_end = match self {
-            Self::WithQuorum if is_outgoing => return previous + REMIND_SOON,
-            Self::Whole | Self::WithQuorum => return previous + REMIND,
-            Self::WithoutQuorum { lost_at, is_outnumbered: true } => lost_at + SHORT_CONTEST,
-            Self::WithoutQuorum { lost_at, is_outnumbered: false } => lost_at + CONTEST,
-        };
+        if self == Self::WithQuorum && is_outgoing {
+            return previous + REMIND_SOON;
+        }
+
+        let Some(contest_end) = self.contest_end() else { return previous + REMIND };
         if previous < contest_end {
             return contest_end.min(previous + REMIND);
         }
