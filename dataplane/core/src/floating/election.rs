@@ -7,6 +7,8 @@
 //!   daemon is down. It keeps repeating its *bid*, which says how well it serves.
 //! - Every other node is a *standby*. When the holder falls silent, the standbys bid. The best one
 //!   asks for the address by ARP or NDP, and claims and announces it if no host answers.
+//! - A claim ends the connections of an outgoing address. So a standby first has its router prove
+//!   its own link, and waits the longer the more frames it has lost.
 //! - A standby that is clearly better takes over, and of two holders the worse one lets go. That
 //!   one rule drains a node, relieves one that cannot serve, spreads the addresses, and ends the
 //!   duplicates that a partition leaves.
@@ -24,6 +26,7 @@ pub mod frames;
 mod hold;
 mod inquiry;
 mod partition;
+mod reception;
 mod router;
 mod segment;
 mod timing;
@@ -369,12 +372,15 @@ impl Election {
             // Beside release 0.4 a router's silence counts only after an answer.
             let needs_answer = segment.has_old_nodes(now) && !segment.router.has_answered();
             let is_holding = entries.iter().any(|entry| entry.hold().is_some());
-            let keeps_checking = (is_holding || needs_answer) && !segment.expects_failover;
+            // A standby must not forget its losses while they go on.
+            let measures_loss =
+                segment.reception.is_lossy() && entries.iter().any(|entry| entry.is_sticky);
+            let keeps_checking =
+                (is_holding || needs_answer || measures_loss) && !segment.expects_failover;
             if let Some(first) = entries.first()
-                && segment.has_room(1)
-                && let Some(router) = segment.router.take_ask(now, keeps_checking)
+                && let Some(ask) = segment.ask_router(now, keeps_checking)
             {
-                messages.push((first.address, segment.spend(now, Message::AskRouter(router))));
+                messages.push((first.address, ask));
             }
 
             // The address that has waited longest goes first, since the allowance may run out.
@@ -420,6 +426,9 @@ impl Election {
         }
         if let Some(segment) = self.segments.get_mut(&entry.segment()) {
             segment.receive(now, entry.site.mac, from, received);
+            if entry.has_missed(now, received) {
+                segment.reception.note_loss(now);
+            }
         }
         entry.receive(now, from, received, &self.members);
     }

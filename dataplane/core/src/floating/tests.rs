@@ -2,6 +2,7 @@
 
 mod histories;
 mod link;
+mod loss;
 mod partitions;
 mod stalls;
 

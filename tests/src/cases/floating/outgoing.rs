@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::{
-    DaemonSignal, Lab,
+    DaemonSignal, Impairment, Lab,
     topology::{CLIENT, CLIENT6, ROUTER6},
 };
 
@@ -33,7 +33,7 @@ group!("outgoing": the_first_and_the_last_packet_have_the_address,
     no_fragment_leaves_untranslated, an_address_is_shared_with_a_published_port,
     a_nodes_own_address_serves_chosen_ranges, connections_outlast_a_reload_on_the_holder,
     old_tasks_keep_their_source_until_they_are_replaced, an_update_waits_for_a_stopped_holder,
-    the_address_leaves_a_drained_or_half_dead_holder,
+    the_address_leaves_a_drained_or_half_dead_holder, a_lossy_standby_ends_no_connection,
     of_two_nodes_the_one_that_can_send_has_the_address, the_side_with_the_quorum_keeps_the_router,
     a_replaced_task_keeps_its_connections_after_the_repair, a_crash_fails_over_without_a_quorum);
 
@@ -368,6 +368,37 @@ fn the_address_leaves_a_drained_or_half_dead_holder(c: &Cluster) -> Result<()> {
     let cut = c.lab.node(&second)?.address;
     let _cut = on_switch(c, &format!("ip saddr {cut} ip daddr 192.0.2.23 ip protocol udp drop"))?;
     wait_sources(&billing, FLOATING)?;
+    firewall.has_counted("others", 0)
+}
+
+fn a_lossy_standby_ends_no_connection(c: &Cluster) -> Result<()> {
+    const LOSSES: [(&str, Duration); 3] = [
+        ("100%", Duration::from_secs(2)),
+        ("0%", Duration::from_secs(2)),
+        ("60%", Duration::from_secs(10)),
+    ];
+
+    let firewall = start(c, "--mode global")?;
+    let open = wait_sources(&dialers(c, "billing", "w3")?, FLOATING)?;
+
+    let holders = [holder(c, FIRST)?, holder(c, FIRST6)?];
+    let standby = if holders[0] == "w1" { "w2" } else { "w1" };
+    let elsewhere = open.into_iter().zip(&holders).filter(|(_, holder)| *holder != standby);
+    let open: Vec<Connection> = elsewhere.map(|(connection, _)| connection).collect();
+
+    let lasted = LOSSES.into_iter().try_for_each(|(share, duration)| {
+        let loss = share.parse().map_err(anyhow::Error::msg)?;
+        c.lab.impair(standby, Impairment { loss: Some(loss), ..Impairment::default() })?;
+
+        keep_busy(&open, duration).with_context(|| format!("with {share} loss on {standby}"))
+    });
+
+    c.lab.clear(standby)?;
+    c.wait_node("m1", standby, "Ready")?;
+    lasted?;
+
+    keep_busy(&open, Duration::from_secs(2)).context("after the repair")?;
+    ensure!(holder(c, FIRST)? == holders[0], "the address has moved");
     firewall.has_counted("others", 0)
 }
 

@@ -52,6 +52,8 @@ enum State {
 /// A standby's progress towards the address.
 #[derive(Debug, Default, Clone, Copy)]
 struct Campaign {
+    /// Since when the standby has had a reason to bid, without a break.
+    began: Option<Duration>,
     rounds: u8,
     asks: u8,
     /// The ARP or NDP packets that it still needs. Zero while the standby does not bid.
@@ -60,6 +62,26 @@ struct Campaign {
     /// so would the winners, and the elections for many addresses would end one after the other.
     load: Option<u8>,
     next_round: Duration,
+}
+
+impl Campaign {
+    /// Passes a round without a bid, so that a standby on a sound link can win. The asks go on,
+    /// since a holder without its daemon shows itself only by its answers.
+    fn wait(
+        self,
+        now: Duration,
+        is_holder_silent: bool,
+        segment: &mut Segment,
+        messages: &mut Vec<Message>,
+    ) -> Self {
+        let mut asks = self.asks.min(1);
+        if is_holder_silent && segment.take_spare_room(now) {
+            messages.push(segment.spend(now, Message::Ask));
+            asks = 1;
+        }
+
+        Self { began: self.began, asks, next_round: now + ROUND, ..Self::default() }
+    }
 }
 
 /// Another host that has the address, or had it last.
@@ -431,6 +453,12 @@ impl Entry {
         }
     }
 
+    /// Whether a frame shows that the bids of a seemingly silent holder have reached other nodes.
+    pub(super) fn has_missed(&self, now: Duration, received: Heard) -> bool {
+        let Heard::Bid(Bid { role: Role::Relay(holder), .. }) = received else { return false };
+        self.owner.is_some_and(|owner| owner.mac == holder && now >= owner.until)
+    }
+
     fn has_fresh_bid(&self, now: Duration, mac: Mac) -> bool {
         self.holder(now + SILENCE - BEAT).is_some_and(|(_, known)| known == mac)
     }
@@ -650,7 +678,9 @@ impl Entry {
 
     /// How many rounds and unanswered asks win the address. `None` if this node must not bid.
     fn terms(&self, now: Duration, own: Cost) -> Option<(u8, u8)> {
-        if self.is_useless() {
+        // A node whose link is dead would only take its own tasks from their holder.
+        let is_link_dead = self.is_deaf && self.is_wary() && self.owner.is_some();
+        if self.is_useless() || is_link_dead {
             return None;
         }
 
@@ -680,6 +710,17 @@ impl Entry {
 
         let is_probed = (handicaps.no_backend || handicaps.cut_off) && !handicaps.alone;
         Some((if is_probed { PROBED_TAKE_OVER_ROUNDS } else { TAKE_OVER_ROUNDS }, 0))
+    }
+
+    /// Whether this node's own losses could make it end a sound holder's connections.
+    fn is_wary(&self) -> bool {
+        let is_sound = match self.owner {
+            Some(Owner { sign: Sign::Bid(Cost { handicaps, .. }), .. }) => {
+                !handicaps.leaving && !handicaps.no_route
+            }
+            _ => true,
+        };
+        self.is_sticky && is_sound
     }
 
     /// Plays a standby's round, and returns the next state.
@@ -714,6 +755,11 @@ impl Entry {
         let next_round = now + ROUND;
         self.due = next_round;
 
+        let began = *campaign.began.get_or_insert(now);
+        if self.is_wary() && now < began + segment.reception.wait() {
+            return State::Standby(campaign.wait(now, asks > 0, segment, messages));
+        }
+
         let silent = self.owner.filter(|owner| now >= owner.until && owner.node.is_some());
         if silent.is_some() {
             bid.cost.load = *campaign.load.get_or_insert(bid.cost.load);
@@ -732,6 +778,7 @@ impl Entry {
         let is_outbid = self.contender.is_some_and(|best| {
             now < best.until && self.beats((best.cost, best.mac), (bid.cost, self.site.mac))
         });
+        let is_link_proven = !is_outbid && (!self.is_wary() || segment.router.prove_link(began));
         let is_take_over = asks == 0;
         // Take-overs leave room for the ask for the router, which they wait for.
         let packets = asks_left + 1 + u8::from(is_take_over && campaign.reserved == 0);
@@ -749,7 +796,7 @@ impl Entry {
         }
 
         let has_won = campaign.rounds >= rounds && asks_left == 0 && !awaits_inquiry;
-        if has_won && (!is_take_over || segment.router.verify(now)) {
+        if has_won && is_link_proven && (!is_take_over || segment.router.verify(now)) {
             if let Some(owner) = silent {
                 segment.inquiries.conclude(now, owner.mac, self.address);
             }

@@ -9,6 +9,7 @@ use super::{
     Bid, Handicaps, Heard, Message, Role,
     inquiry::Inquiries,
     partition::Side,
+    reception::Reception,
     router::Router,
     timing::{BEAT, LONG_SILENCE, SILENCE, next_beat},
 };
@@ -35,6 +36,7 @@ pub(super) type Key = (u32, bool);
 #[derive(Debug, Default)]
 pub(super) struct Segment {
     pub(super) router: Router,
+    pub(super) reception: Reception,
     pub(super) inquiries: Inquiries,
     /// ARP inspection does not count neighbour discovery, so IPv6 needs no allowance.
     is_ipv6: bool,
@@ -72,6 +74,7 @@ impl Segment {
 
     pub(super) fn expire(&mut self, now: Duration) {
         self.inquiries.expire(now);
+        self.reception.expire(now);
         self.spent.retain(|until| now <= *until);
         self.greeters.retain(|_, heard_at| now < *heard_at + SILENCE);
     }
@@ -153,6 +156,19 @@ impl Segment {
             self.beat(now);
         }
         is_due
+    }
+
+    /// The ask for the router, if one is due and has room. `keeps_checking` adds the regular asks.
+    pub(super) fn ask_router(&mut self, now: Duration, keeps_checking: bool) -> Option<Message> {
+        if !self.has_room(1) {
+            return None;
+        }
+
+        let router = self.router.take_ask(now, keeps_checking)?;
+        if self.router.is_repeating() {
+            self.reception.note_loss(now);
+        }
+        Some(self.spend(now, Message::AskRouter(router)))
     }
 
     fn allowance(&self) -> usize {

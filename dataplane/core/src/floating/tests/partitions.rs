@@ -449,25 +449,3 @@ fn the_side_without_a_quorum_gets_the_router_once_the_other_has_failed() {
     link.run(60_000);
     assert_stays_at(&mut link, cut, 0);
 }
-
-/// A move would end the connections of a sound holder. Under loss the standby's probes fail too.
-#[test]
-fn a_lossy_standby_takes_no_outgoing_address() {
-    for seed in 0..3 {
-        let mut link = settled(seed);
-        let standby = NODES.into_iter().find(|node| link.hosts[node].kernel.is_empty()).unwrap();
-        let claims = link.claims;
-
-        link.lossy = Some(standby);
-        link.loss = 30;
-        for _ in 0..12 {
-            link.suspect_at(standby, link.holder());
-            link.run(1000);
-
-            link.change(standby, |host| host.missed.clear());
-            link.run(4000);
-        }
-
-        assert_eq!(link.claims, claims, "seed {seed}");
-    }
-}

@@ -1,0 +1,140 @@
+//! Standbys on lossy or dead links, whose claims would end an outgoing address's connections.
+
+use std::time::Duration;
+
+use super::link::{Daemon, Link, ROUTER, SECOND};
+
+/// A link on which one of `nodes` holds an outgoing address, and one of its standbys.
+fn settled(seed: u64, nodes: u8) -> (Link, u8) {
+    let mut link = Link::new([], 1);
+    link.random.0 = seed;
+    for node in 1..=nodes {
+        link.host(node).is_sticky = true;
+        link.start(node);
+    }
+
+    let phase = link.random.below(3000);
+    link.run(12_000 + phase);
+
+    let standby = link.holder() % nodes + 1;
+    (link, standby)
+}
+
+/// Lets a standby lose frames for 20 s. Its probes of the holder fail now and then too.
+fn run_with_loss(link: &mut Link, standby: u8, percent: u64) {
+    let holder = link.holder();
+    link.lossy = Some(standby);
+    link.loss = percent;
+
+    for _ in 0..4 {
+        link.run(400);
+        link.suspect_at(standby, holder);
+        link.run(1000);
+
+        link.change(standby, |host| host.missed.clear());
+        link.run(3600);
+    }
+}
+
+/// Crashes the holder, and returns the outage.
+fn crash(link: &mut Link) -> Duration {
+    let holder = link.holder();
+    link.hosts.remove(&holder);
+
+    link.run(15_000)
+}
+
+#[test]
+fn a_lossy_standby_takes_no_outgoing_address() {
+    for nodes in [2, 3, 5] {
+        for percent in [20, 40, 60, 80, 95] {
+            for seed in 0..3 {
+                let (mut link, standby) = settled(seed, nodes);
+                let claims = link.claims;
+
+                run_with_loss(&mut link, standby, percent);
+                assert_eq!(link.claims, claims, "{nodes} nodes, {percent} % loss, seed {seed}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_lossy_standby_takes_no_outgoing_address_from_a_holder_without_its_daemon() {
+    for seed in 0..6 {
+        let (mut link, standby) = settled(seed, 2);
+        let claims = link.claims;
+        run_with_loss(&mut link, standby, 40);
+
+        link.host(link.holder()).daemon = Daemon::None;
+        run_with_loss(&mut link, standby, 40);
+        assert_eq!(link.claims, claims, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_standby_whose_link_fails_for_a_while_takes_no_outgoing_address() {
+    for (seed, ms) in (0..).zip([500, 800, 1200, 2000, 3000, 6000, 30_000]) {
+        let (mut link, standby) = settled(seed, 3);
+        let claims = link.claims;
+        link.lossy = Some(standby);
+
+        link.loss = 100;
+        link.run(ms);
+        link.loss = 0;
+        link.run(10_000);
+
+        assert_eq!(link.claims, claims, "after {ms} ms");
+    }
+}
+
+#[test]
+fn a_lossy_standby_does_not_delay_a_sound_one() {
+    for seed in 0..10 {
+        let (mut link, standby) = settled(seed, 3);
+        run_with_loss(&mut link, standby, 40);
+
+        let outage = crash(&mut link);
+        assert!(outage < SECOND, "seed {seed}: {outage:?}");
+        assert_ne!(link.holder(), standby, "seed {seed}");
+    }
+}
+
+#[test]
+fn the_only_standby_replaces_a_crashed_holder_although_it_is_lossy() {
+    for seed in 0..10 {
+        let (mut link, standby) = settled(seed, 2);
+        run_with_loss(&mut link, standby, 20);
+
+        let outage = crash(&mut link);
+        assert!(outage < 8 * SECOND, "seed {seed}: {outage:?}");
+    }
+}
+
+#[test]
+fn a_standby_is_fast_again_a_minute_after_its_losses() {
+    let (mut link, standby) = settled(0, 2);
+    run_with_loss(&mut link, standby, 40);
+
+    link.loss = 0;
+    link.run(63_000);
+
+    let outage = crash(&mut link);
+    assert!(outage < SECOND, "{outage:?}");
+}
+
+/// The partners of such an address are on the link itself.
+#[test]
+fn a_router_that_answers_nobody_does_not_prevent_a_failover() {
+    let (mut link, standby) = settled(0, 2);
+    let holder = link.holder();
+    link.cuts.extend([(ROUTER, holder), (ROUTER, standby)]);
+    link.run(20_000);
+
+    let holder = link.hosts.iter().find(|(_, host)| !host.kernel.is_empty());
+    let holder = *holder.unwrap().0;
+    link.hosts.remove(&holder);
+    link.run(1000);
+
+    assert!(link.hosts.values().all(|host| host.kernel.len() == 1));
+}
