@@ -40,16 +40,18 @@ use std::{
 use mesh_types::{Mac, NodeNumber, Revision, record::NO_SERVICE};
 
 pub(super) use self::entry::rank;
-pub use self::{
-    bid::{Bid, Cost, Handicaps, Heard, Lease, Message, Role, Standing},
-    segment::ANNOUNCE_DELAY_MAX,
-};
 use self::{
+    bid::UNPROVEN_LOAD,
     entry::Entry,
     hold::Hold,
     partition::Losses,
+    reception::Sender,
     segment::Segment,
     timing::{BEHIND_AFTER, IN_TOUCH, JITTER, STRAY_AFTER},
+};
+pub use self::{
+    bid::{Bid, Cost, Handicaps, Heard, Lease, Message, Role, Standing},
+    segment::ANNOUNCE_DELAY_MAX,
 };
 use super::Site;
 
@@ -351,7 +353,8 @@ impl Election {
                     // the same time have different winners. A holder does not, or one lost frame
                     // would make it look busy.
                     let load = if entry.is_assigned() { held } else { held + winning };
-                    let bid = entry.bid(self.node, load);
+                    let is_unproven = entry.hold().is_some_and(|hold| hold.is_unproven(now));
+                    let bid = entry.bid(self.node, if is_unproven { UNPROVEN_LOAD } else { load });
                     let sent = entry.tick(now, bid, segment);
                     messages.extend(sent.into_iter().map(|message| (entry.address, message)));
 
@@ -372,6 +375,10 @@ impl Election {
             // Beside release 0.4 a router's silence counts only after an answer.
             let needs_answer = segment.has_old_nodes(now) && !segment.router.has_answered();
             let is_holding = entries.iter().any(|entry| entry.hold().is_some());
+            if entries.iter().any(|entry| entry.hold().is_some() && entry.is_contested(now)) {
+                segment.router.hurry();
+            }
+
             // A standby must not forget its losses while they go on.
             let measures_loss =
                 segment.reception.is_lossy() && entries.iter().any(|entry| entry.is_sticky);
@@ -426,8 +433,8 @@ impl Election {
         }
         if let Some(segment) = self.segments.get_mut(&entry.segment()) {
             segment.receive(now, entry.site.mac, from, received);
-            if entry.has_missed(now, received) {
-                segment.reception.note_loss(now);
+            if entry.has_missed(now, from, received, segment) {
+                segment.reception.note_loss(now, Sender::Holder);
             }
         }
         entry.receive(now, from, received, &self.members);

@@ -381,10 +381,10 @@ fn a_lossy_standby_ends_no_connection(c: &Cluster) -> Result<()> {
     let firewall = start(c, "--mode global")?;
     let open = wait_sources(&dialers(c, "billing", "w3")?, FLOATING)?;
 
-    let holders = [holder(c, FIRST)?, holder(c, FIRST6)?];
-    let standby = if holders[0] == "w1" { "w2" } else { "w1" };
-    let elsewhere = open.into_iter().zip(&holders).filter(|(_, holder)| *holder != standby);
-    let open: Vec<Connection> = elsewhere.map(|(connection, _)| connection).collect();
+    let both_holders = || anyhow::Ok([holder(c, FIRST)?, holder(c, FIRST6)?]);
+    let holders = both_holders()?;
+    let is_standby = |node: &&str| holders.iter().all(|holder| holder != node);
+    let standby = ["w1", "w2", "m1"].into_iter().find(is_standby).context("no standby")?;
 
     let lasted = LOSSES.into_iter().try_for_each(|(share, duration)| {
         let loss = share.parse().map_err(anyhow::Error::msg)?;
@@ -398,7 +398,7 @@ fn a_lossy_standby_ends_no_connection(c: &Cluster) -> Result<()> {
     lasted?;
 
     keep_busy(&open, Duration::from_secs(2)).context("after the repair")?;
-    ensure!(holder(c, FIRST)? == holders[0], "the address has moved");
+    ensure!(both_holders()? == holders, "an address has left {holders:?}");
     firewall.has_counted("others", 0)
 }
 

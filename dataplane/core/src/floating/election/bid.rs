@@ -6,6 +6,9 @@ use mesh_types::{Mac, NodeNumber, Revision, ServiceId, egress::OUTGOING_ONLY, re
 
 /// An obstructed node adds this to its load, so that release 0.4 too prefers the other nodes.
 pub(super) const OBSTRUCTED_LOAD: u8 = 192;
+/// A holder whose link may have been dead at its claim bids this load. The former holder then keeps
+/// an outgoing address, and its connections.
+pub(super) const UNPROVEN_LOAD: usize = OBSTRUCTED_LOAD as usize - 1;
 
 /// Why a node would serve an address badly. Each field outweighs all that follow it, so a handicap
 /// that all nodes share decides nothing.

@@ -1,6 +1,8 @@
 //! One node's part in the election for one address. Frames update what it knows of the others, and
 //! each tick decides from that.
 
+mod caution;
+
 use std::{net::IpAddr, ops::Range, time::Duration};
 
 use mesh_types::{Mac, NodeNumber, record::wide};
@@ -11,6 +13,7 @@ use super::{
     hold::Hold,
     inquiry::Inquiry,
     partition::AFTERMATH,
+    router::Proof,
     segment::{self, Segment},
     timing::{BEAT, LONG_SILENCE, SILENCE, STRAY_AFTER, next_beat},
 };
@@ -62,26 +65,6 @@ struct Campaign {
     /// so would the winners, and the elections for many addresses would end one after the other.
     load: Option<u8>,
     next_round: Duration,
-}
-
-impl Campaign {
-    /// Passes a round without a bid, so that a standby on a sound link can win. The asks go on,
-    /// since a holder without its daemon shows itself only by its answers.
-    fn wait(
-        self,
-        now: Duration,
-        is_holder_silent: bool,
-        segment: &mut Segment,
-        messages: &mut Vec<Message>,
-    ) -> Self {
-        let mut asks = self.asks.min(1);
-        if is_holder_silent && segment.take_spare_room(now) {
-            messages.push(segment.spend(now, Message::Ask));
-            asks = 1;
-        }
-
-        Self { began: self.began, asks, next_round: now + ROUND, ..Self::default() }
-    }
 }
 
 /// Another host that has the address, or had it last.
@@ -159,6 +142,8 @@ pub(super) struct Entry {
     relay_until: Duration,
     /// The time around this node's last stall, in which a lone peer had nothing to hear.
     unheard: Range<Duration>,
+    /// The holder that last bid, and when.
+    last_bid: Option<(Mac, Duration)>,
     /// The holder that last bid without being alone, and when.
     hearing_holder: Option<(Mac, Duration)>,
     /// What this node must tell the others at the next tick.
@@ -222,6 +207,7 @@ impl Entry {
             contender: None,
             relay_until: Duration::ZERO,
             unheard: Range::default(),
+            last_bid: None,
             hearing_holder: None,
             reply: None,
         }
@@ -257,6 +243,14 @@ impl Entry {
     }
 
     pub(super) fn set_handicaps(&mut self, now: Duration, handicaps: Handicaps) {
+        // A silence counts only from the router's return, as this node's link may have been dead.
+        if self.handicaps.no_route
+            && !handicaps.no_route
+            && let State::Standby(campaign) = &mut self.state
+        {
+            campaign.began = None;
+        }
+
         if self.handicaps != handicaps {
             self.handicaps = handicaps;
             self.settled_at = now + SETTLE;
@@ -453,10 +447,8 @@ impl Entry {
         }
     }
 
-    /// Whether a frame shows that the bids of a seemingly silent holder have reached other nodes.
-    pub(super) fn has_missed(&self, now: Duration, received: Heard) -> bool {
-        let Heard::Bid(Bid { role: Role::Relay(holder), .. }) = received else { return false };
-        self.owner.is_some_and(|owner| owner.mac == holder && now >= owner.until)
+    pub(super) fn is_contested(&self, now: Duration) -> bool {
+        self.contender.is_some_and(|best| now < best.until)
     }
 
     fn has_fresh_bid(&self, now: Duration, mac: Mac) -> bool {
@@ -476,6 +468,7 @@ impl Entry {
             self.join(now);
         }
 
+        self.last_bid = Some((mac, now));
         if !bid.cost.handicaps.alone {
             self.hearing_holder = Some((mac, now));
         }
@@ -637,6 +630,7 @@ impl Entry {
 
     /// The ARP or NDP packet that a holder sends now.
     pub(super) fn maintain(&mut self, now: Duration, segment: &mut Segment) -> Option<Message> {
+        let is_contested = self.is_contested(now);
         let State::Holding(hold) = &mut self.state else { return None };
 
         // At a repair the node may reach the managers before it hears the other side's holder, and
@@ -648,7 +642,6 @@ impl Entry {
         }
 
         // A reminder that crossed a successor's announcement would draw the clients back.
-        let is_contested = self.contender.is_some_and(|best| now < best.until);
         let must_wait = is_contested && !hold.is_new() && hold.defend_at.is_none_or(|at| now < at);
         let packet = match must_wait {
             true => None,
@@ -678,9 +671,7 @@ impl Entry {
 
     /// How many rounds and unanswered asks win the address. `None` if this node must not bid.
     fn terms(&self, now: Duration, own: Cost) -> Option<(u8, u8)> {
-        // A node whose link is dead would only take its own tasks from their holder.
-        let is_link_dead = self.is_deaf && self.is_wary() && self.owner.is_some();
-        if self.is_useless() || is_link_dead {
+        if self.is_useless() {
             return None;
         }
 
@@ -710,17 +701,6 @@ impl Entry {
 
         let is_probed = (handicaps.no_backend || handicaps.cut_off) && !handicaps.alone;
         Some((if is_probed { PROBED_TAKE_OVER_ROUNDS } else { TAKE_OVER_ROUNDS }, 0))
-    }
-
-    /// Whether this node's own losses could make it end a sound holder's connections.
-    fn is_wary(&self) -> bool {
-        let is_sound = match self.owner {
-            Some(Owner { sign: Sign::Bid(Cost { handicaps, .. }), .. }) => {
-                !handicaps.leaving && !handicaps.no_route
-            }
-            _ => true,
-        };
-        self.is_sticky && is_sound
     }
 
     /// Plays a standby's round, and returns the next state.
@@ -756,7 +736,7 @@ impl Entry {
         self.due = next_round;
 
         let began = *campaign.began.get_or_insert(now);
-        if self.is_wary() && now < began + segment.reception.wait() {
+        if self.must_wait(now, began, segment) {
             return State::Standby(campaign.wait(now, asks > 0, segment, messages));
         }
 
@@ -778,7 +758,8 @@ impl Entry {
         let is_outbid = self.contender.is_some_and(|best| {
             now < best.until && self.beats((best.cost, best.mac), (bid.cost, self.site.mac))
         });
-        let is_link_proven = !is_outbid && (!self.is_wary() || segment.router.prove_link(began));
+        let proof = if is_outbid { Proof::Pending } else { self.prove_link(began, segment) };
+
         let is_take_over = asks == 0;
         // Take-overs leave room for the ask for the router, which they wait for.
         let packets = asks_left + 1 + u8::from(is_take_over && campaign.reserved == 0);
@@ -796,12 +777,16 @@ impl Entry {
         }
 
         let has_won = campaign.rounds >= rounds && asks_left == 0 && !awaits_inquiry;
-        if has_won && is_link_proven && (!is_take_over || segment.router.verify(now)) {
+        if has_won && proof != Proof::Pending && (!is_take_over || self.may_take_over(now, segment))
+        {
             if let Some(owner) = silent {
                 segment.inquiries.conclude(now, owner.mac, self.address);
             }
+
+            let mut hold = Hold::claimed(now, silent.and_then(|owner| owner.node));
+            hold.was_unproven = self.is_wary() && self.handicaps.alone && proof != Proof::Given;
             self.owner = None;
-            return State::Holding(Hold::claimed(now, silent.and_then(|owner| owner.node)));
+            return State::Holding(hold);
         }
 
         if let Some(owner) = silent {

@@ -12,6 +12,8 @@ use super::{
 
 /// A node takes back a claim if it learns within this time that it should not have made it.
 const PROBATION: Duration = Duration::from_secs(2);
+/// For so long, a claim that may come from a dead link loses against an equally fit holder.
+const UNPROVEN: Duration = Duration::from_secs(60);
 /// How often a new holder announces. It pauses until a lingering holder has stopped answering.
 const ANNOUNCEMENTS: u8 = 3;
 const ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(1200);
@@ -33,6 +35,8 @@ pub(super) struct Hold {
     pub(super) claimed: Option<Duration>,
     /// See [`Self::receive_leaver`].
     pub(super) claim_again_at: Option<Duration>,
+    /// Whether the node received nothing that showed its link to work when it claimed.
+    pub(super) was_unproven: bool,
     failed: Option<NodeNumber>,
     announced: u8,
     /// The earliest time of the next announcement or reminder.
@@ -68,6 +72,10 @@ impl Hold {
     /// Whether the node has only just claimed the address.
     pub(super) fn is_on_probation(&self, now: Duration) -> bool {
         self.claimed.is_some_and(|at| now < at + PROBATION)
+    }
+
+    pub(super) fn is_unproven(&self, now: Duration) -> bool {
+        self.was_unproven && self.claimed.is_some_and(|at| now < at + UNPROVEN)
     }
 
     pub(super) fn must_give_way(&self) -> bool {

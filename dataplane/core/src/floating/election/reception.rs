@@ -6,29 +6,58 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-/// What each loss adds to the wait. An unanswered ask is repeated sooner, so the wait of a node
-/// that receives nothing grows faster than it passes.
+use super::timing::BEAT;
+
+/// What each loss adds to the wait. It is longer than the interval between unanswered asks.
 const WAIT_PER_LOSS: Duration = Duration::from_millis(400);
 const LOSSES_MAX: usize = 12;
 /// How long a loss counts.
 const MEMORY: Duration = Duration::from_secs(60);
 
+/// Whose frame a node has missed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sender {
+    Holder,
+    Router,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Reception {
     /// When the last losses were noticed, oldest first.
-    losses: VecDeque<Duration>,
+    losses: VecDeque<(Duration, Sender)>,
+    /// Whether the holder that bid last has no router either.
+    is_router_down: bool,
 }
 
 impl Reception {
     pub(super) fn expire(&mut self, now: Duration) {
-        self.losses.retain(|at| now < *at + MEMORY);
+        self.losses.retain(|(at, _)| now < *at + MEMORY);
     }
 
-    pub(super) fn note_loss(&mut self, now: Duration) {
+    /// Notes whether a holder reaches its router. If it does not, the router's silence says nothing
+    /// about this node's link.
+    pub(super) fn follow_holder(&mut self, has_no_route: bool) {
+        self.is_router_down = has_no_route;
+        if has_no_route {
+            self.losses.retain(|(_, sender)| *sender != Sender::Router);
+        }
+    }
+
+    pub(super) fn is_router_down(&self) -> bool {
+        self.is_router_down
+    }
+
+    pub(super) fn note_loss(&mut self, now: Duration, sender: Sender) {
+        // Each address of a holder shows the same gap.
+        let is_known = self.losses.back().is_some_and(|(at, _)| now < *at + BEAT / 4);
+        if is_known || (sender == Sender::Router && self.is_router_down) {
+            return;
+        }
+
         if self.losses.len() == LOSSES_MAX {
             self.losses.pop_front();
         }
-        self.losses.push_back(now);
+        self.losses.push_back((now, sender));
     }
 
     pub(super) fn is_lossy(&self) -> bool {

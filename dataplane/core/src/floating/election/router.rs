@@ -19,8 +19,19 @@ const MISSES: u8 = 6;
 /// How long an answer lets a node take over. It is less than those asks take, so a router that
 /// fails for all nodes moves no address.
 const FRESH: Duration = Duration::from_millis(900);
+/// Within this time a contested holder asks its router again, and bids by the answer.
+const NOTICE: Duration = Duration::from_millis(600);
 /// So many answers show that a standby's own link works.
 const PROOFS: usize = 3;
+
+/// Whether the router's answers show that a node's own link works.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Proof {
+    Pending,
+    Given,
+    /// There is no router, or it does not answer.
+    Unavailable,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Router {
@@ -32,6 +43,9 @@ pub(super) struct Router {
     /// When the last answers arrived, oldest first.
     answered_at: [Option<Duration>; PROOFS],
     is_awaited: bool,
+    asked_at: Duration,
+    /// Since when the router has answered each ask.
+    answering_since: Duration,
 }
 
 impl Router {
@@ -44,6 +58,11 @@ impl Router {
 
     pub(super) fn receive_answer(&mut self, now: Duration, address: IpAddr, mac: Mac) {
         if self.address == Some(address) {
+            let is_steady = self.last_answer().is_some_and(|at| now < at + 2 * CHECK);
+            if self.asks > 1 || !is_steady {
+                self.answering_since = now;
+            }
+
             self.mac = Some(mac);
             self.asks = 0;
             self.ask_at = now + CHECK;
@@ -61,9 +80,25 @@ impl Router {
         self.last_answer().is_some()
     }
 
-    /// Whether the ask that was just taken repeats an unanswered one.
+    /// Whether the last ask repeats an unanswered one, and the router is not lost yet.
     pub(super) fn is_repeating(&self) -> bool {
-        self.asks > 1
+        self.asks > 1 && !self.is_lost()
+    }
+
+    pub(super) fn is_known(&self) -> bool {
+        self.address.is_some()
+    }
+
+    /// Whether the router has only just begun to answer, which a holder may not have noticed yet.
+    pub(super) fn is_new(&self, now: Duration) -> bool {
+        self.has_answered() && now < self.answering_since + NOTICE
+    }
+
+    /// Asks a lost router at each beat. If it is back for all nodes, no address needs to move.
+    pub(super) fn hurry(&mut self) {
+        if self.is_lost() {
+            self.ask_at = self.ask_at.min(self.asked_at + BEAT);
+        }
     }
 
     fn last_answer(&self) -> Option<Duration> {
@@ -76,11 +111,13 @@ impl Router {
         is_fresh || !self.await_answer()
     }
 
-    /// Whether the router has answered often enough since a time to prove this node's link, or
-    /// cannot prove anything. Otherwise it is asked again.
-    pub(super) fn prove_link(&mut self, since: Duration) -> bool {
-        let is_proven = self.answered_at[0].is_some_and(|at| at >= since);
-        is_proven || !self.await_answer()
+    /// Counts the answers since a time. While the proof is pending, the router is asked again.
+    pub(super) fn prove_link(&mut self, since: Duration) -> Proof {
+        if self.answered_at[0].is_some_and(|at| at >= since) {
+            return Proof::Given;
+        }
+
+        if self.await_answer() { Proof::Pending } else { Proof::Unavailable }
     }
 
     /// Plans an ask, and returns whether an answer can be expected.
@@ -101,6 +138,8 @@ impl Router {
         }
 
         self.asks = self.asks.saturating_add(1);
+        self.asked_at = now;
+
         // An ask just before a beat must not count as lost at that beat.
         let repeat_at = next_beat(now + BEAT / 2);
         self.ask_at = if self.is_lost() { now + CHECK } else { repeat_at };

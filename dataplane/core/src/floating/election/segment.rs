@@ -9,7 +9,7 @@ use super::{
     Bid, Handicaps, Heard, Message, Role,
     inquiry::Inquiries,
     partition::Side,
-    reception::Reception,
+    reception::{Reception, Sender},
     router::Router,
     timing::{BEAT, LONG_SILENCE, SILENCE, next_beat},
 };
@@ -63,6 +63,8 @@ pub(super) struct Segment {
     silent_at: Duration,
     /// Nodes with lower MACs than this one's, each with the time of its last bid.
     greeters: BTreeMap<Mac, Duration>,
+    /// When a standby that waits may next ask for an address.
+    waiting_ask_at: Duration,
     /// The beat after the last at which this node held an address or greeted.
     greet_at: Duration,
 }
@@ -90,6 +92,10 @@ impl Segment {
         if let Heard::Bid(bid) = received {
             if let Role::Relay(holder) | Role::Witness(holder) = bid.role {
                 self.inquiries.refute(holder);
+            }
+
+            if bid.role == Role::Holder {
+                self.reception.follow_holder(bid.cost.handicaps.no_route);
             }
 
             self.last_bidder = Some((bid.node, false));
@@ -158,6 +164,20 @@ impl Segment {
         is_due
     }
 
+    /// Whether the router's answers can show this node's losses.
+    pub(super) fn has_router(&self) -> bool {
+        self.router.is_known() && !self.reception.is_router_down()
+    }
+
+    /// Whether a standby that waits may ask now. The link's addresses share one ask at each beat.
+    pub(super) fn take_waiting_ask(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.waiting_ask_at && self.has_room(1);
+        if is_due {
+            self.waiting_ask_at = next_beat(now);
+        }
+        is_due
+    }
+
     /// The ask for the router, if one is due and has room. `keeps_checking` adds the regular asks.
     pub(super) fn ask_router(&mut self, now: Duration, keeps_checking: bool) -> Option<Message> {
         if !self.has_room(1) {
@@ -166,7 +186,7 @@ impl Segment {
 
         let router = self.router.take_ask(now, keeps_checking)?;
         if self.router.is_repeating() {
-            self.reception.note_loss(now);
+            self.reception.note_loss(now, Sender::Router);
         }
         Some(self.spend(now, Message::AskRouter(router)))
     }

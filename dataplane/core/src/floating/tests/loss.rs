@@ -64,9 +64,9 @@ fn a_lossy_standby_takes_no_outgoing_address_from_a_holder_without_its_daemon() 
     for seed in 0..6 {
         let (mut link, standby) = settled(seed, 2);
         let claims = link.claims;
-        run_with_loss(&mut link, standby, 40);
-
         link.host(link.holder()).daemon = Daemon::None;
+        link.run(5000);
+
         run_with_loss(&mut link, standby, 40);
         assert_eq!(link.claims, claims, "seed {seed}");
     }
@@ -74,7 +74,7 @@ fn a_lossy_standby_takes_no_outgoing_address_from_a_holder_without_its_daemon() 
 
 #[test]
 fn a_standby_whose_link_fails_for_a_while_takes_no_outgoing_address() {
-    for (seed, ms) in (0..).zip([500, 800, 1200, 2000, 3000, 6000, 30_000]) {
+    for (seed, ms) in (0..).zip([500, 800, 1200, 2000, 3000, 6000, 18_000]) {
         let (mut link, standby) = settled(seed, 3);
         let claims = link.claims;
         link.lossy = Some(standby);
@@ -137,4 +137,70 @@ fn a_router_that_answers_nobody_does_not_prevent_a_failover() {
     link.run(1000);
 
     assert!(link.hosts.values().all(|host| host.kernel.len() == 1));
+}
+
+#[test]
+fn a_claim_from_a_dead_link_gives_way_after_the_repair() {
+    for (seed, nodes) in (0..12).zip([2, 3].into_iter().cycle()) {
+        let (mut link, standby) = settled(seed, nodes);
+        let holder = link.holder();
+        let has_router = seed < 4;
+        for node in 1..=nodes {
+            link.change(node, |host| host.handicaps.no_route = !has_router);
+        }
+        link.run(1000);
+
+        let moves = link.moves;
+        link.lossy = Some(standby);
+        link.loss = 100;
+        link.run(if has_router { 30_000 } else { 3000 });
+        assert_eq!(link.hosts[&standby].kernel.len(), 1, "seed {seed}: there is no claim");
+
+        link.loss = 0;
+        link.run(10_000);
+        assert!(link.hosts[&standby].kernel.is_empty(), "seed {seed}");
+        assert_eq!((link.holder(), link.moves), (holder, moves), "seed {seed}");
+    }
+}
+
+#[test]
+fn the_last_node_claims_although_the_router_has_failed_with_the_holder() {
+    let (mut link, standby) = settled(0, 2);
+    link.cuts.insert((ROUTER, standby));
+    link.hosts.remove(&link.holder());
+
+    link.run(22_000);
+    assert_eq!(link.hosts[&standby].kernel.len(), 1);
+}
+
+#[test]
+fn a_routers_outage_moves_no_outgoing_address() {
+    for (seed, nodes) in (0..20).zip([2, 3].into_iter().cycle()) {
+        let (mut link, _) = settled(seed, nodes);
+        let claims = link.claims;
+
+        link.cuts.extend((1..=nodes).map(|node| (ROUTER, node)));
+        link.run(3000 + 330 * seed);
+        link.cuts.clear();
+        link.run(10_000);
+        assert_eq!(link.claims, claims, "seed {seed}");
+
+        let outage = crash(&mut link);
+        assert!(outage < SECOND, "seed {seed}: the next failover takes {outage:?}");
+    }
+}
+
+#[test]
+fn without_a_router_the_gaps_in_the_bids_show_a_standby_its_losses() {
+    for seed in 0..6 {
+        let (mut link, standby) = settled(seed, 2);
+        for node in [1, 2] {
+            link.change(node, |host| host.handicaps.no_route = true);
+        }
+        link.run(1000);
+
+        let claims = link.claims;
+        run_with_loss(&mut link, standby, 40);
+        assert_eq!(link.claims, claims, "seed {seed}");
+    }
 }

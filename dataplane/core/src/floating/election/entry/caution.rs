@@ -1,0 +1,113 @@
+//! Holds a standby back from an outgoing address while the fault may be its own.
+//!
+//! A claim ends that address's connections, and to a standby on a bad link a sound holder seems to
+//! have failed. No timeout below a second tells the two apart, so the standby looks for evidence
+//! about its own link.
+
+use std::time::Duration;
+
+use mesh_types::Mac;
+
+use super::{Campaign, Entry, Owner, ROUND, Sign, State};
+use crate::floating::election::{
+    Bid, Heard, Message, Role,
+    router::Proof,
+    segment::Segment,
+    timing::{BEAT, SILENCE},
+};
+
+/// How long a node that has lost its router leaves an outgoing address to a silent holder. Its own
+/// link is far more likely to have failed than the holder and the router together.
+const DEAD_LINK_WAIT: Duration = Duration::from_secs(20);
+/// How long a standby asks before it bids for the outgoing address of a holder without a daemon,
+/// unless the probes miss that holder too. Only its answers show such a holder.
+const ANSWER_WAIT: Duration = Duration::from_secs(1);
+
+impl Entry {
+    /// Whether a frame shows that this node has lost an earlier one of the holder.
+    pub(in crate::floating::election) fn has_missed(
+        &self,
+        now: Duration,
+        from: Mac,
+        received: Heard,
+        segment: &Segment,
+    ) -> bool {
+        let has_gap = |holder: Mac, gap: Duration| {
+            let last = self.last_bid.filter(|(mac, _)| *mac == holder);
+            last.is_some_and(|(_, at)| now >= at + gap) && !self.unheard.contains(&now)
+        };
+
+        match (received, &self.state) {
+            (Heard::Bid(Bid { role: Role::Relay(holder), .. }), _) => has_gap(holder, SILENCE),
+            // A slow holder leaves gaps too, so they count only for lack of a router to ask.
+            (Heard::Bid(Bid { role: Role::Holder, .. }), _) => {
+                !segment.has_router() && has_gap(from, BEAT + BEAT / 2)
+            }
+            // A kernel answers the first ask that reaches it.
+            (Heard::Answer, State::Standby(campaign)) => campaign.asks > 1,
+            _ => false,
+        }
+    }
+
+    /// Whether a claim could end connections that would otherwise go on.
+    pub(super) fn is_wary(&self) -> bool {
+        let Some(Owner { sign: Sign::Bid(cost), .. }) = self.owner else { return self.is_sticky };
+        self.is_sticky && !cost.handicaps.leaving
+    }
+
+    /// Whether the fault may be this node's own, so that it must not bid yet.
+    /// It has had a reason to bid since `began`.
+    pub(super) fn must_wait(&self, now: Duration, began: Duration, segment: &Segment) -> bool {
+        if !self.is_wary() {
+            return false;
+        }
+
+        let may_have_dead_link = segment.router.is_lost() && !segment.reception.is_router_down();
+        let for_losses = segment.reception.wait();
+        let wait = match self.owner {
+            Some(_) if may_have_dead_link => DEAD_LINK_WAIT,
+            // An answer needs two frames to arrive, and a bid only one.
+            Some(Owner { sign: Sign::Answer(_), is_suspect: true, .. }) => 2 * for_losses,
+            Some(Owner { sign: Sign::Answer(_), .. }) => 2 * for_losses + ANSWER_WAIT,
+            _ => for_losses,
+        };
+        now < began + wait
+    }
+
+    /// Whether this node's router answers, and a holder without one has had time to ask it too.
+    pub(super) fn may_take_over(&self, now: Duration, segment: &mut Segment) -> bool {
+        let is_verified = segment.router.verify(now);
+        let may_be_back = segment.reception.is_router_down() && segment.router.is_new(now);
+
+        is_verified && !(self.is_wary() && may_be_back)
+    }
+
+    pub(super) fn prove_link(&self, began: Duration, segment: &mut Segment) -> Proof {
+        if !self.is_wary() || segment.reception.is_router_down() {
+            return Proof::Unavailable;
+        }
+
+        segment.router.prove_link(began)
+    }
+}
+
+impl Campaign {
+    /// Passes a round without a bid, so that a standby on a sound link can win. It still asks,
+    /// since a holder without its daemon only answers.
+    pub(super) fn wait(
+        self,
+        now: Duration,
+        is_holder_silent: bool,
+        segment: &mut Segment,
+        messages: &mut Vec<Message>,
+    ) -> Self {
+        // An answer counts only after an ask, but these asks must not replace those of the bids.
+        let mut asks = self.asks.min(1);
+        if is_holder_silent && segment.take_waiting_ask(now) {
+            messages.push(segment.spend(now, Message::Ask));
+            asks = 1;
+        }
+
+        Self { began: self.began, asks, next_round: now + ROUND, ..Self::default() }
+    }
+}
