@@ -74,7 +74,7 @@ fn a_lossy_standby_takes_no_outgoing_address_from_a_holder_without_its_daemon() 
 
 #[test]
 fn a_standby_whose_link_fails_for_a_while_takes_no_outgoing_address() {
-    for (seed, ms) in (0..).zip([500, 800, 1200, 2000, 3000, 6000, 18_000]) {
+    for (seed, ms) in (0..).zip([500, 800, 1200, 2000, 3000, 6000, 90_000]) {
         let (mut link, standby) = settled(seed, 3);
         let claims = link.claims;
         link.lossy = Some(standby);
@@ -140,20 +140,19 @@ fn a_router_that_answers_nobody_does_not_prevent_a_failover() {
 }
 
 #[test]
-fn a_claim_from_a_dead_link_gives_way_after_the_repair() {
+fn without_a_router_a_claim_from_a_dead_link_gives_way_after_the_repair() {
     for (seed, nodes) in (0..12).zip([2, 3].into_iter().cycle()) {
         let (mut link, standby) = settled(seed, nodes);
         let holder = link.holder();
-        let has_router = seed < 4;
         for node in 1..=nodes {
-            link.change(node, |host| host.handicaps.no_route = !has_router);
+            link.change(node, |host| host.handicaps.no_route = true);
         }
         link.run(1000);
 
         let moves = link.moves;
         link.lossy = Some(standby);
         link.loss = 100;
-        link.run(if has_router { 30_000 } else { 3000 });
+        link.run(3000);
         assert_eq!(link.hosts[&standby].kernel.len(), 1, "seed {seed}: there is no claim");
 
         link.loss = 0;
@@ -164,13 +163,25 @@ fn a_claim_from_a_dead_link_gives_way_after_the_repair() {
 }
 
 #[test]
-fn the_last_node_claims_although_the_router_has_failed_with_the_holder() {
+fn a_standby_claims_although_the_router_has_failed_with_the_holder() {
+    let (mut link, _) = settled(0, 3);
+    link.cuts.extend((1..=3).map(|node| (ROUTER, node)));
+    link.hosts.remove(&link.holder());
+
+    link.run(25_000);
+    assert_eq!(link.hosts.values().map(|host| host.kernel.len()).sum::<usize>(), 1);
+}
+
+#[test]
+fn the_last_node_claims_once_the_router_is_back() {
     let (mut link, standby) = settled(0, 2);
     link.cuts.insert((ROUTER, standby));
     link.hosts.remove(&link.holder());
+    link.run(30_000);
 
-    link.run(22_000);
-    assert_eq!(link.hosts[&standby].kernel.len(), 1);
+    link.cuts.clear();
+    let outage = link.run(15_000);
+    assert!(outage < 6 * SECOND, "{outage:?}");
 }
 
 #[test]

@@ -16,9 +16,9 @@ use crate::floating::election::{
     timing::{BEAT, SILENCE},
 };
 
-/// How long a node that has lost its router leaves an outgoing address to a silent holder. Its own
-/// link is far more likely to have failed than the holder and the router together.
-const DEAD_LINK_WAIT: Duration = Duration::from_secs(20);
+/// How long a node that has lost its router, but not the other nodes, leaves an outgoing address to
+/// a silent holder. Its own link has more likely failed than the holder and the router together.
+const NO_ROUTER_WAIT: Duration = Duration::from_secs(20);
 /// How long a standby asks before it bids for the outgoing address of a holder without a daemon,
 /// unless the probes miss that holder too. Only its answers show such a holder.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
@@ -62,10 +62,12 @@ impl Entry {
             return false;
         }
 
-        let may_have_dead_link = segment.router.is_lost() && !segment.reception.is_router_down();
+        let lacks_router = segment.router.is_lost() && !segment.reception.is_router_down();
         let for_losses = segment.reception.wait();
         let wait = match self.owner {
-            Some(_) if may_have_dead_link => DEAD_LINK_WAIT,
+            // At the repair of a dead link, a claim would draw the router from the sound holder.
+            Some(_) if lacks_router && self.is_deaf => return true,
+            Some(_) if lacks_router => NO_ROUTER_WAIT,
             // An answer needs two frames to arrive, and a bid only one.
             Some(Owner { sign: Sign::Answer(_), is_suspect: true, .. }) => 2 * for_losses,
             Some(Owner { sign: Sign::Answer(_), .. }) => 2 * for_losses + ANSWER_WAIT,
