@@ -108,8 +108,6 @@ const ROUTING: &str = "target/peers/routing";
 pub(crate) const PACKAGES: &[Tool] =
     &[tool("mmdebstrap", &["mmdebstrap"]), tool(apt::KEYRING, &["debian-archive-keyring"])];
 
-/// The tools that lint and test the dashboard's page.
-pub(crate) const NODE: &[Tool] = &[tool("node", &["nodejs"]), tool("npm", &["npm"])];
 /// The browser in which the dashboard's page is tested.
 pub(crate) const BROWSER: &[Tool] = &[tool("chromium", &["chromium"])];
 

@@ -11,6 +11,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use xtask::{cache, cargo, user};
 
+use super::npm;
 use crate::{
     apt,
     dependencies::BOLLARD,
@@ -45,11 +46,10 @@ fn install_builders() -> Result<()> {
     // The new buildah needs netavark. Installing it would change podman's networks.
     setup::unpack(apt::PINNED, "target/clients/netavark", &["netavark"])?;
 
-    setup::install(setup::NODE)?;
     let directory = "target/clients/dockerode";
     let sources = format!("{SOURCES}/dockerode");
     visible(user::command("cp").args(["-rT", &sources, directory]))?;
-    visible(user::command("npm").args(["ci", "--prefer-offline"]).current_dir(directory))
+    npm::install(directory)
 }
 
 pub(super) fn lint() -> Result<()> {

@@ -9,28 +9,34 @@ use std::{
 use anyhow::{Context as _, Result};
 use xtask::timeline::{Kind, Timeline};
 
+use super::npm;
 use crate::{setup, shell::visible};
 
 const DIR: &str = "tests/dashboard";
 
-fn npm(args: &[&str]) -> Command {
-    let mut npm = xtask::user::command("npm");
-    npm.args(args).current_dir(DIR);
-    npm
-}
-
 /// Installs the npm packages at their locked versions. With `browser`, it also installs Chromium
 /// for the browser test.
 pub(super) fn set_up(browser: bool) -> Result<()> {
-    setup::install(setup::NODE)?;
-    if browser && env::var_os("CHROMIUM").is_none() {
-        setup::install(setup::BROWSER).context("install Chromium, or name it in CHROMIUM")?;
+    npm::install(DIR)?;
+
+    if browser {
+        install_browser()?;
     }
-    visible(&mut npm(&["ci", "--prefer-offline"]))
+    Ok(())
+}
+
+pub(super) fn install_browser() -> Result<()> {
+    if env::var_os("CHROMIUM").is_some() {
+        return Ok(());
+    }
+
+    setup::install(setup::BROWSER).context("install Chromium, or name it in CHROMIUM")
 }
 
 pub(super) fn lint() -> Result<()> {
-    visible(&mut npm(&["run", "--silent", "lint"]))
+    let mut lint = xtask::user::command("npm");
+    lint.args(["run", "--silent", "lint"]).current_dir(DIR);
+    visible(&mut lint)
 }
 
 /// Tests the dashboard in a browser, served by the `meshctl` in `binaries`.

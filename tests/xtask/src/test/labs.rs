@@ -9,7 +9,7 @@ use std::{
 use anyhow::Result;
 use xtask::{notes::NOTES, release::Release};
 
-use super::{clients, programs::lab_programs, report::Report, scope::Scope};
+use super::{clients, npm, programs::lab_programs, report::Report, scope::Scope};
 use crate::{
     released, setup,
     shell::{PROGRAMS, visible},
@@ -55,9 +55,7 @@ impl Labs {
             setup::install_peers("lb")?;
         }
         if has("long-login/") {
-            setup::install(setup::NODE)?;
-            let mut npm = xtask::user::command("npm");
-            visible(npm.args(["ci", "--prefer-offline"]).current_dir("tests/login"))?;
+            npm::install("tests/login")?;
         }
         if has("long-clients/") {
             clients::set_up()?;

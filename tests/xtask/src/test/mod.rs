@@ -6,6 +6,7 @@ mod dashboard;
 mod inventory;
 pub(crate) mod janitor;
 mod labs;
+mod npm;
 pub(crate) mod oldest;
 mod patterns;
 mod processes;
@@ -79,7 +80,7 @@ pub(crate) fn set_up() -> Result<()> {
     setup::install_all()?;
     images::make()?;
     vm::fetch_oldest_kernel()?;
-    dashboard::set_up(true)?;
+    dashboard::install_browser()?;
     clients::install_python_clients()
 }
 

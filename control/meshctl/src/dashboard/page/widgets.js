@@ -13,7 +13,7 @@ const ICONS = {
   box: "M8 1.5l6 3v7l-6 3-6-3v-7zM2 4.5l6 3 6-3M8 7.5v7",
 };
 
-/** @param {keyof ICONS} name */
+/** @param {keyof typeof ICONS} name */
 export const icon = (name) => svg("svg", { viewBox: "0 0 16 16" }, svg("path", { d: ICONS[name] }));
 
 /** @param {Tone} tone @param {string} text */
@@ -34,7 +34,7 @@ export function notice(tone, text, action) {
 
 /**
  * Fills a page that has nothing else to show.
- * @param {Tone} tone @param {keyof ICONS} symbol @param {string} title @param {string[]} texts
+ * @param {Tone} tone @param {keyof typeof ICONS} symbol @param {string} title @param {string[]} texts
  */
 export function placeholder(tone, symbol, title, ...texts) {
   return html("div", { class: `placeholder ${tone}` }, icon(symbol), html("h2", {}, title), texts.map(hint));
