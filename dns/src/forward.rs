@@ -324,7 +324,7 @@ mod tests {
         let address = socket.local_addr().unwrap();
         tokio::spawn(async move {
             let mut buffer = [0; 512];
-            for number in 1.. {
+            for number in 1..=usize::MAX {
                 let (length, from) = socket.recv_from(&mut buffer).await.unwrap();
                 if number == answers {
                     tokio::time::sleep(after).await;

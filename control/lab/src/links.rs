@@ -120,7 +120,7 @@ pub(crate) fn connect(
             .build();
         far_end.attributes.extend_from_slice(queues);
         let mut link = LinkVeth::new(&member.name, UPLINK)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(far_end)))
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(far_end)]))
             .mtu(mtu)
             .up();
         if !client {
@@ -160,8 +160,8 @@ fn connect_second(router: &File, member: &Member, netns: &File, families: Famili
             .address(mac_of(member.second_address()).to_vec())
             .setns_by_fd(netns.as_raw_fd())
             .build();
-        let link = LinkVeth::new(&second_port(&member.name), SECOND)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(far_end)))
+        let link = LinkVeth::new(second_port(&member.name), SECOND)
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(far_end)]))
             .up()
             .controller(index_of(&handle, SECOND_SWITCH).await?);
         let created = handle.link().add(link.build()).execute().await;
@@ -204,7 +204,7 @@ pub(crate) fn remove_port(far_end: &File, node: &str, flat: bool) -> Result<()> 
     inside(far_end, async |handle| {
         for name in std::iter::once(node).chain(second.as_deref()) {
             let port = LinkUnspec::new_with_name(name).build();
-            let removed = handle.link().del_with_message(port).execute().await;
+            let removed = handle.link().del(port).execute().await;
             removed.with_context(|| format!("remove the link {name}"))?;
         }
         Ok(())
@@ -216,7 +216,7 @@ pub(crate) fn remove_port(far_end: &File, node: &str, flat: bool) -> Result<()> 
 /// would look as if the lab had leaked them.
 pub(crate) fn remove_links(netns: &File) -> Result<()> {
     inside(netns, async |handle| {
-        let mut links = handle.link().get().execute();
+        let mut links = handle.link().dump().execute();
         let mut indices = Vec::new();
         while let Some(link) = links.try_next().await.context("list links")? {
             indices.push(link.header.index);
@@ -224,7 +224,7 @@ pub(crate) fn remove_links(netns: &File) -> Result<()> {
         for index in indices {
             // Errors are expected: deleting a veth deletes its peer, and lo and sit0 cannot be
             // deleted.
-            let _ = handle.link().del(index).execute().await;
+            let _ = handle.link().del_ifindex(index).execute().await;
         }
         Ok(())
     })
@@ -247,7 +247,7 @@ async fn set_link(handle: &Handle, name: &str, up: bool) -> Result<()> {
 }
 
 async fn index_of(handle: &Handle, name: &str) -> Result<u32> {
-    let mut found = handle.link().get().match_name(name.to_owned()).execute();
+    let mut found = handle.link().dump().match_name(name.to_owned()).execute();
     let link = found.try_next().await.with_context(|| format!("find link {name}"))?;
     Ok(link.with_context(|| format!("there is no link {name}"))?.header.index)
 }
@@ -262,7 +262,7 @@ async fn add_addresses(
     let index = index_of(handle, link).await?;
     for address in families.select(addresses) {
         let prefix = if address.is_ipv4() { PREFIX } else { PREFIX6 };
-        let added = handle.address().add(index, address, prefix).execute().await;
+        let added = handle.address().add_ip(index, address, prefix).execute().await;
         added.with_context(|| format!("add address {address}/{prefix} to {link}"))?;
     }
     Ok(())

@@ -64,7 +64,8 @@ fn print(event: &Event, format: Option<&ObjectFormat>) -> Result<()> {
 /// Formats an event: `2026-01-02T15:04:05.000000000Z service update ID (name=web, …)`.
 fn line(event: &Event, zone: &TimeZone) -> String {
     let time = Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or_default();
-    let time = time.to_zoned(zone.clone()).strftime("%Y-%m-%dT%H:%M:%S.%9f%:z").to_string();
+    let time =
+        time.to_zoned_datetime(zone.clone()).strftime("%Y-%m-%dT%H:%M:%S.%9f%:z").to_string();
     let time = time.replace("+00:00", "Z");
     let attributes: Vec<String> =
         event.actor.attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();

@@ -36,7 +36,7 @@ fn parse(text: &str, now: Timestamp) -> Option<Timestamp> {
     }
     // A time without a zone is in the user's local zone.
     let local: civil::DateTime = text.parse().ok()?;
-    Some(local.to_zoned(TimeZone::system()).ok()?.timestamp())
+    Some(local.to_zoned_datetime(TimeZone::system()).ok()?.timestamp())
 }
 
 #[cfg(test)]

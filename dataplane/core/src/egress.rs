@@ -301,6 +301,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::single_range_in_vec_init, reason = "the results are lists of ranges")]
     fn source_ports_avoid_those_that_are_taken() {
         assert_eq!(longest_runs(&[80].into(), RUNS_MAX), [1024..=65535]);
         assert_eq!(longest_runs(&[1024, 4789, 30000].into(), RUNS_MAX), [30001..=65535]);

@@ -258,10 +258,12 @@ impl Coalescer {
 /// Hashes a frame's flow to an index into `Coalescer::flows`. A collision is harmless: fewer frames
 /// are merged.
 fn slot(headers: &Headers, frame: &[u8]) -> usize {
-    let words =
-        headers.addresses(frame).chunks_exact(4).chain([&frame[headers.l4..headers.l4 + 4]]);
+    let (addresses, _) = headers.addresses(frame).as_chunks::<4>();
+    let ports = get32(frame, headers.l4);
+
+    let words = addresses.iter().map(|word| get32(word, 0)).chain([ports]);
     let hash = words.fold(u64::from(headers.protocol), |hash, word| {
-        (hash ^ u64::from(get32(word, 0))).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
+        (hash ^ u64::from(word)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
     });
     (hash >> 32) as usize % FLOWS
 }

@@ -82,8 +82,10 @@ impl VnetHdr {
         } | if self.ecn { GSO_ECN } else { 0 };
         let mut bytes = [flags, gso, 0, 0, 0, 0, 0, 0, 0, 0];
         let words = [self.hdr_len, self.gso_size, self.csum_start, self.csum_offset];
-        for (place, word) in bytes[2..].chunks_exact_mut(2).zip(words) {
-            place.copy_from_slice(&word.to_ne_bytes());
+
+        let (places, _) = bytes[2..].as_chunks_mut();
+        for (place, word) in places.iter_mut().zip(words) {
+            *place = word.to_ne_bytes();
         }
         bytes
     }

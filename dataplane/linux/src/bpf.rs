@@ -725,11 +725,10 @@ impl Bpf {
     pub(crate) fn counter(&self, counter: Counter) -> u64 {
         let key = (counter as u32).to_ne_bytes();
         let values = self.counters.iter().filter_map(|map| map.get(&key).ok().flatten());
-        let words: Vec<u8> = values.flatten().collect();
-        words
-            .chunks_exact(8)
-            .filter_map(|word| word.try_into().ok().map(u64::from_ne_bytes))
-            .fold(0, u64::wrapping_add)
+        let bytes: Vec<u8> = values.flatten().collect();
+
+        let (words, _) = bytes.as_chunks();
+        words.iter().copied().map(u64::from_ne_bytes).fold(0, u64::wrapping_add)
     }
 }
 

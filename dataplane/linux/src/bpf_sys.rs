@@ -462,7 +462,8 @@ impl RawMap {
         let [kind, _, key, value, ..] = raw_map_info(fd.as_fd())?;
         let (key, mut value) = (key as usize, value as usize);
         if PER_CPU_TYPES.contains(&kind) {
-            value = value.next_multiple_of(8) * aya::util::nr_cpus().map_err(|(_, error)| error)?;
+            let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
+            value = value.next_multiple_of(8) * cpus.get() as usize;
         }
         Ok(Self { fd, key, value })
     }

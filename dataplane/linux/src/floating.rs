@@ -16,7 +16,6 @@ use std::{
 };
 
 use mesh_dataplane::floating::{Site, election::frames};
-use rtnetlink::sys::AsyncSocket as _;
 use tokio::{runtime::Handle, task::spawn_blocking};
 
 pub use self::{arp::ArpFilter, bgp::BgpSession};
@@ -78,9 +77,7 @@ impl Connection {
         }
 
         let message = rtnl::floating_address_message(site.link, address);
-        let mut request =
-            self.handle()?.address().add(site.link, address, message.header.prefix_len);
-        *request.message_mut() = message;
+        let request = self.handle()?.address().add(message);
         request.execute().await.map_err(NetlinkError::from)?;
         Ok(true)
     }
@@ -127,16 +124,19 @@ impl Connection {
 
 /// Opens a connection that lasts as long as the handle or one of its requests.
 fn connect() -> io::Result<(rtnetlink::Handle, JoinHandle<()>)> {
-    let (mut connection, handle, _) = rtnetlink::new_connection()?;
-    let socket = connection.socket_mut().socket_mut();
-    socket.set_ext_ack(true)?;
-    socket.set_cap_ack(true)?;
+    let (connection, handle, _) = rtnetlink::new_connection()?;
 
     // Sending waits for the kernel's RTNL lock even on a non-blocking socket, so it must not happen
     // on one of the runtime's workers.
     let runtime = Handle::current();
-    let thread = thread::Builder::new().name("rtnetlink".into());
-    Ok((handle, thread.spawn(move || runtime.block_on(connection))?))
+    let serve = move || {
+        if let Err(error) = runtime.block_on(connection) {
+            tracing::warn!(%error, "the rtnetlink connection broke, and will be opened again");
+        }
+    };
+
+    let thread = thread::Builder::new().name("rtnetlink".into()).spawn(serve)?;
+    Ok((handle, thread))
 }
 
 #[doc(hidden)]

@@ -18,14 +18,16 @@ use std::{
 };
 
 use netlink_packet_core::{
-    NLA_F_NESTED, NLA_TYPE_MASK, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NLMSG_DONE,
-    NLMSG_ERROR, NetlinkBuffer,
+    NLA_F_NESTED, NLA_TYPE_MASK, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST,
+    NetlinkBuffer,
 };
 use nix::sys::socket::{MsgFlags, NetlinkAddr, bind, recv, send};
 use zeroize::Zeroize as _;
 
 use crate::error::OpError;
 
+pub(crate) const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
+pub(crate) const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
 const NLMSG_MIN_TYPE: u16 = libc::NLMSG_MIN_TYPE as u16;
 const NLMSGERR_ATTR_MSG: u16 = 1;
 const HEADER: usize = 16;
@@ -55,8 +57,9 @@ impl From<rtnetlink::Error> for NetlinkError {
         let rtnetlink::Error::NetlinkError(reply) = error else {
             return io::Error::other(error).into();
         };
-        let body = [&reply.raw_code().to_ne_bytes()[..], &reply.header].concat();
-        error_of(&body).unwrap_or_else(|| reply.to_io().into())
+
+        let message = reply.extended_ack_message().unwrap_or_default().to_owned();
+        Self { source: reply.to_io(), message }
     }
 }
 
@@ -73,6 +76,9 @@ const REQUEST_CAPACITY: usize = 1024;
 /// A request under construction.
 #[derive(Debug, Clone)]
 pub(crate) struct Request {
+    kind: u16,
+    flags: u16,
+    /// Begins with room for the header, which [`Request::finish`] fills.
     buffer: Vec<u8>,
 }
 
@@ -80,11 +86,9 @@ impl Request {
     pub(crate) fn new(kind: u16, flags: u16, fixed: &[u8]) -> Self {
         let mut buffer = Vec::with_capacity(REQUEST_CAPACITY);
         buffer.resize(HEADER, 0);
-        let mut header = NetlinkBuffer::new(buffer.as_mut_slice());
-        header.set_message_type(kind);
-        header.set_flags(flags | NLM_F_REQUEST);
         buffer.extend_from_slice(fixed);
-        let mut request = Self { buffer };
+
+        let mut request = Self { kind, flags: flags | NLM_F_REQUEST, buffer };
         request.align();
         request
     }
@@ -143,11 +147,13 @@ impl Request {
 
     fn finish(&mut self, sequence: u32, flags: u16) -> &[u8] {
         let len = self.buffer.len() as u32;
-        let mut header = NetlinkBuffer::new(self.buffer.as_mut_slice());
-        let flags = header.flags() | flags;
-        header.set_length(len);
-        header.set_flags(flags);
-        header.set_sequence_number(sequence);
+        let flags = self.flags | flags;
+
+        // These are the fields of `struct nlmsghdr`. The last one, the port id, stays zero.
+        self.buffer[0..4].copy_from_slice(&len.to_ne_bytes());
+        self.buffer[4..6].copy_from_slice(&self.kind.to_ne_bytes());
+        self.buffer[6..8].copy_from_slice(&flags.to_ne_bytes());
+        self.buffer[8..12].copy_from_slice(&sequence.to_ne_bytes());
         &self.buffer
     }
 }
@@ -408,15 +414,12 @@ type Parts<'a> = (u16, u16, u32, &'a [u8], &'a [u8]);
 /// Splits off the first message: its type, flags, sequence number and body, and the remaining
 /// bytes.
 fn split_message(bytes: &[u8]) -> Option<Parts<'_>> {
-    let message = NetlinkBuffer::new_checked(bytes).ok()?;
-    let next = bytes.get((message.length() as usize).next_multiple_of(4)..).unwrap_or_default();
-    Some((
-        message.message_type(),
-        message.flags(),
-        message.sequence_number(),
-        message.payload(),
-        next,
-    ))
+    let message = NetlinkBuffer::new(bytes).ok()?;
+    let length = message.length() as usize;
+
+    let body = bytes.get(HEADER..length)?;
+    let next = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+    Some((message.message_type(), message.flags(), message.sequence_number(), body, next))
 }
 
 /// The error in an `NLMSG_ERROR`, or `None` for an acknowledgement.

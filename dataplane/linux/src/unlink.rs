@@ -27,7 +27,7 @@ struct Permit;
 impl Permit {
     fn take() -> Option<Self> {
         let one_more = |waiting| (waiting < WAITING_MAX).then_some(waiting + 1);
-        WAITING.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok().map(|_| Self)
+        WAITING.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok().map(|_| Self)
     }
 }
 
@@ -56,8 +56,9 @@ fn delete_in_background(index: u32) -> Result<(), NetlinkError> {
     // Send on a clone of the receiving socket, so that `receiver` gets the kernel's error reply if
     // the deletion fails.
     let mut sender = receiver.try_clone()?;
+    let deletion = rtnl::deletion(index)?;
     thread::Builder::new().name("unlink".to_owned()).spawn(move || {
-        let _ = sender.post(rtnl::deletion(index));
+        let _ = sender.post(deletion);
         drop(permit);
     })?;
     receiver.wait_for(|kind, body| rtnl::is_deletion_of(index, kind, body))

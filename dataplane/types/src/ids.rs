@@ -282,14 +282,22 @@ small_id!(
     /// store, is unique in the cluster and is never reused. So the MAC derived from it identifies
     /// one network and one node for ever. Zero is not an endpoint: it is reserved for the gateway's
     /// MAC on every node.
-    EndpointId, u64, "endpoint id", 1, MAX_40
+    EndpointId,
+    u64,
+    "endpoint id",
+    1,
+    MAX_40
 );
 small_id!(
     /// A node's number: 40 bits, leased by the store and never reused.
     ///
     /// It is the node's raft id and its index in BPF maps. It also forms the low bytes of the
     /// destination MAC in routing mesh replies to this node.
-    NodeNumber, u64, "node number", 1, MAX_40
+    NodeNumber,
+    u64,
+    "node number",
+    1,
+    MAX_40
 );
 small_id!(
     /// A VXLAN network identifier, 24 bits (RFC 7348 section 5). Values below 4096 are not used,
@@ -298,16 +306,28 @@ small_id!(
 );
 small_id!(
     /// An ESP security parameters index (RFC 4303 section 2.1). Values below 256 are reserved.
-    Spi, u32, "SPI", 256, u32::MAX
+    Spi,
+    u32,
+    "SPI",
+    256,
+    u32::MAX
 );
 small_id!(
     /// The generation of a key.
-    Epoch, u64, "epoch", 0, u64::MAX
+    Epoch,
+    u64,
+    "epoch",
+    0,
+    u64::MAX
 );
 small_id!(
     /// A revision of the store: the raft log index of the last entry applied. This single number
     /// measures how up to date a node is.
-    Revision, u64, "revision", 0, u64::MAX
+    Revision,
+    u64,
+    "revision",
+    0,
+    u64::MAX
 );
 
 impl Vni {

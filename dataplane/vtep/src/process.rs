@@ -4,7 +4,7 @@
 use std::{
     fs, io,
     os::{
-        fd::{AsFd, AsRawFd, FromRawFd as _, OwnedFd},
+        fd::{AsFd, AsRawFd, OwnedFd},
         unix::fs::PermissionsExt as _,
     },
     panic,
@@ -59,12 +59,11 @@ pub fn run(dir: &Path) -> io::Result<()> {
     let eraser = Arc::clone(&process);
     thread::Builder::new().name("eraser".into()).spawn(move || eraser.erase_retired_keys())?;
     loop {
-        let fd = match accept4(listener.as_raw_fd(), SockFlag::SOCK_CLOEXEC) {
-            Ok(fd) => fd,
+        let connection = match accept4(&listener, SockFlag::SOCK_CLOEXEC) {
+            Ok(connection) => connection,
             Err(nix::errno::Errno::EINTR | nix::errno::Errno::ECONNABORTED) => continue,
             Err(error) => return Err(error.into()),
         };
-        let connection = owned(fd);
         let process = Arc::clone(&process);
         thread::Builder::new().name("control".into()).spawn(move || {
             if let Err(error) = process.serve(&connection)
@@ -78,12 +77,6 @@ pub fn run(dir: &Path) -> io::Result<()> {
             }
         })?;
     }
-}
-
-#[allow(unsafe_code, reason = "nix returns a raw descriptor")]
-fn owned(fd: i32) -> OwnedFd {
-    // SAFETY: `accept4` has just created the descriptor, and nothing else owns it.
-    unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
 /// The configuration and resources that meshd passed with `Request::Adopt`.

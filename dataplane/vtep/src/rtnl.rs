@@ -5,7 +5,7 @@
 use std::io;
 
 use netlink_packet_core::{
-    Emitable, NLM_F_ACK, NLM_F_REQUEST, NLMSG_ERROR, NetlinkBuffer, NetlinkMessage, NetlinkPayload,
+    Emitable, NLM_F_ACK, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NetlinkPayload,
     NlasIterator, ParseableParametrized,
 };
 use netlink_packet_route::{
@@ -16,6 +16,7 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 
 /// The size of the reply buffer, which is enough for the kernel's description of a TAP device.
 const REPLY_MAX: usize = 8192;
+const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
 
 pub(crate) fn delete_link(name: &str) -> io::Result<()> {
     exchange(RouteNetlinkMessage::DelLink(link_message(name)?)).map(drop)
@@ -38,9 +39,9 @@ pub(crate) fn tx_dropped(name: &str) -> Option<u64> {
 /// netlink crate rejects a whole message if it cannot parse any one attribute.
 fn parse_tx_dropped(body: &[u8]) -> Option<u64> {
     let header = LinkHeader::parse(body).ok()?;
-    let statistics = NlasIterator::new(body.get(header.buffer_len()..)?)
-        .map_while(Result::ok)
-        .find(|attribute| attribute.kind() == libc::IFLA_STATS64)?;
+    let mut attributes = NlasIterator::new(body.get(size_of::<libc::ifinfomsg>()..)?).ok()?;
+
+    let statistics = attributes.find(|attribute| attribute.kind_bare() == libc::IFLA_STATS64)?;
     match LinkAttribute::parse_with_param(&statistics, header.interface_family) {
         Ok(LinkAttribute::Stats64(statistics)) => Some(statistics.tx_dropped),
         _ => None,
@@ -57,9 +58,9 @@ fn link_message(name: &str) -> io::Result<LinkMessage> {
 fn exchange(message: RouteNetlinkMessage) -> io::Result<Vec<u8>> {
     let mut request: NetlinkMessage<RouteNetlinkMessage> = message.into();
     request.header.flags = NLM_F_REQUEST | NLM_F_ACK;
-    request.finalize();
-    let mut bytes = vec![0; request.buffer_len()];
-    request.serialize(&mut bytes);
+    let mut bytes = Vec::new();
+    request.emit(&mut bytes).map_err(io::Error::other)?;
+
     let (kind, protocol) = (SockType::Raw, SockProtocol::NetlinkRoute);
     let netlink = socket(AddressFamily::Netlink, kind, SockFlag::SOCK_CLOEXEC, protocol)?;
     nix::unistd::write(&netlink, &bytes)?;
@@ -70,11 +71,11 @@ fn exchange(message: RouteNetlinkMessage) -> io::Result<Vec<u8>> {
 
 /// Returns the body of a reply, or the error that it reports.
 fn body_of(reply: &[u8]) -> io::Result<Vec<u8>> {
-    let message = NetlinkBuffer::new_checked(reply).map_err(io::Error::other)?;
+    let message = NetlinkBuffer::new(reply).map_err(io::Error::other)?;
     if message.message_type() == NLMSG_ERROR {
         let parsed = NetlinkMessage::<RouteNetlinkMessage>::deserialize(reply);
         if let NetlinkPayload::Error(error) = parsed.map_err(io::Error::other)?.payload
-            && error.code.is_some()
+            && !error.is_ack()
         {
             return Err(error.to_io());
         }

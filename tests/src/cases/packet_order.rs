@@ -207,6 +207,7 @@ fn counters(netns: &Path) -> Result<BTreeMap<String, u64>> {
         Ok([read("snmp")?, read("netstat")?].concat())
     })?;
     let lines: Vec<_> = text.lines().filter(|line| line.starts_with("Tcp")).collect();
-    let pairs = lines.chunks_exact(2).flat_map(|two| two[0].split(' ').zip(two[1].split(' ')));
+    let (tables, _) = lines.as_chunks();
+    let pairs = tables.iter().flat_map(|[names, values]| names.split(' ').zip(values.split(' ')));
     Ok(pairs.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())
 }

@@ -102,7 +102,6 @@ pub fn in_vm() -> bool {
 /// Runs the cases that the command line selects, and returns a failure code if any fails. The plans
 /// in `in_vms` need a virtual machine's kernel, and run only there. Those in `plans` run only on
 /// the host.
-#[must_use]
 pub fn run(in_vms: &[Plan], plans: &[Plan]) -> ExitCode {
     let (plans, elsewhere) = if in_vm() { (in_vms, &[][..]) } else { (plans, in_vms) };
     match run_plans(plans, elsewhere) {

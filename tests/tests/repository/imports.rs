@@ -4,7 +4,6 @@
 //! A file imports another if it names an item that the other defines, in a `use` tree or in an
 //! inline path, directly or through re-exports. Declaring a module is not an import, and neither is
 //! re-exporting an item that the file does not use. Names that a glob re-exports are not followed.
-#![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},

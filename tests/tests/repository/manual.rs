@@ -1,6 +1,5 @@
 //! Checks the manual without a cluster: its commands parse, its links resolve, the Debian package
 //! contains the link targets, and every page and command that a message names exists.
-#![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{fs, path::Path};
 

@@ -1,6 +1,5 @@
 //! Checks `docs/openapi.json` against the source: the routes under `/mesh/` with their roles and
 //! parameters, and the fields and values of the schemas. A schema has the name of its Rust type.
-#![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{collections::BTreeSet, fs};
 

@@ -1,7 +1,6 @@
 //! Checks `tests/surface.txt`, which lists the Docker CLI's commands and flags, against the
 //! `--help` output of the real `docker`. A test in meshctl checks that meshctl follows the same
 //! list.
-#![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,6 +1,5 @@
 //! Checks the workspace rules that the compiler cannot, such as line and file lengths, dependencies
 //! between crates, and the names of log fields.
-#![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},

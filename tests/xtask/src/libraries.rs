@@ -25,7 +25,7 @@ pub(crate) fn semver() -> Result<()> {
         println!("removed since the last release, from {export}");
     }
 
-    let mut check = user::command(setup::cargo_tool("cargo-semver-checks", "0.51.0", |_| ())?);
+    let mut check = user::command(setup::cargo_tool("cargo-semver-checks", "0.52.0", |_| ())?);
     // Below 1.0, the numbers alone would allow any change between two minor versions.
     check.args(["semver-checks", "--release-type", "minor", "--default-features"]);
     check.args(["--baseline-rev", Release::LAST.commit]);

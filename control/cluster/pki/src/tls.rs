@@ -116,6 +116,7 @@ fn refused(why: impl fmt::Display) -> Error {
     Error::General(why.to_string())
 }
 
+#[expect(deprecated, reason = "`ring` is our only crypto provider: see deny.toml")]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

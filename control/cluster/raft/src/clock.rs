@@ -98,6 +98,20 @@ impl Clock {
         duration.saturating_mul(self.0.borrow().stretch)
     }
 
+    /// Waits until the clock shows `deadline`. The clock speeds up when a distant leader is lost,
+    /// and the election that is then due must not wait at the old rate.
+    async fn sleep_until(self, deadline: Instant) {
+        let mut rate = self.0.subscribe();
+
+        loop {
+            let remaining = self.real(deadline - self.now());
+            tokio::select! {
+                () = sleep(remaining) => return,
+                _ = rate.changed() => {}
+            }
+        }
+    }
+
     pub(crate) fn is_slow(&self) -> bool {
         self.0.borrow().stretch > 1
     }
@@ -116,6 +130,14 @@ pub(crate) struct Instant(std::time::Instant);
 impl openraft::Instant for Instant {
     fn now() -> Self {
         CLOCK.try_with(Clock::now).unwrap_or_else(|_| Self(now()))
+    }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration).map(Self)
     }
 }
 
@@ -209,7 +231,8 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep_until(deadline: Instant) -> Self::Sleep {
-        Self::sleep(deadline - <Instant as openraft::Instant>::now())
+        let clock = CLOCK.try_with(Clock::clone).unwrap_or_else(|_| Clock::new());
+        Box::pin(clock.sleep_until(deadline))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(

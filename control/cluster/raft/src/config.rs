@@ -94,9 +94,11 @@ pub(crate) fn openraft(config: &RaftConfig) -> Result<Arc<Config>, ConfigError> 
         heartbeat_interval: millis(timers.heartbeat),
         election_timeout_min: millis(timers.election_min),
         election_timeout_max: millis(timers.election_max),
+        // `ticks` sends the heartbeats.
+        enable_tick: false,
         enable_pre_vote: Some(true),
-        // Turn off openraft's option that lets a restarted leader resume its leadership. It must
-        // win a new election, as in standard raft, so that raft's safety proof applies.
+        // A restarted leader waits for the election timeout like any follower. An election at once
+        // would skip the pre-vote, and so unseat the leader that has replaced it.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries),
         max_in_snapshot_log_to_keep: TRAILING_ENTRIES.min(config.snapshot_entries),
@@ -109,7 +111,7 @@ pub(crate) fn openraft(config: &RaftConfig) -> Result<Arc<Config>, ConfigError> 
         removed_leader_step_down: StepDownPolicy::After(150),
         // Cap the retry delay, so that an unreachable peer is contacted within half a second of its
         // return.
-        backoff: "100ms 200ms ...500ms".into(),
+        backoff: Some("100ms 200ms ...500ms".into()),
         ..Config::default()
     };
     Ok(Arc::new(config.validate()?))

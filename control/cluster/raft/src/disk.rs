@@ -19,7 +19,10 @@ use std::{
 
 use openraft::entry::RaftEntry;
 use parking_lot::Mutex;
-use redb::{Database, Durability, ReadableDatabase, TableDefinition, TableHandle};
+use redb::{
+    Database, Durability, ReadableDatabase, ReadableTable as _, TableDefinition, TableHandle,
+    backends::FileBackend,
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
@@ -191,7 +194,7 @@ impl Disk {
         let path = dir.join(FILE);
         let db = redb::Builder::new()
             .set_cache_size(4 << 20)
-            .create_file(open_private(&path)?)
+            .create_with_backend(FileBackend::new(open_private(&path)?))
             .map_err(|error| cannot_open(&path, error))?;
         let cipher = Arc::new(RecordCipher::new(key));
         let meta = Arc::new(Meta { path, db, cipher: Arc::clone(&cipher) });

@@ -1,12 +1,13 @@
 //! Entry points for `cargo xtask fuzz`.
 
 use mesh_control::command::Proposal;
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     network::{Envelope, SnapshotRequest},
     types::{Types, Write, decode, encode},
+    wire::Ballot,
 };
 
 /// Decodes the body of a call from another manager, or a snapshot. A body that decodes must survive
@@ -15,7 +16,7 @@ pub fn call(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
     match kind % 6 {
         0 => round_trip::<AppendEntriesRequest<Types>>(body),
-        1 => round_trip::<VoteRequest<Types>>(body),
+        1 => round_trip::<Ballot>(body),
         2 => round_trip::<TransferLeaderRequest<Types>>(body),
         3 => round_trip::<Write>(body),
         4 => round_trip::<SnapshotRequest>(body),

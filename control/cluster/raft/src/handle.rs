@@ -9,7 +9,7 @@ use openraft::{
     ConfigError, RaftMetrics, ServerState,
     async_runtime::watch::WatchReceiver as _,
     errors::{InitializeError, RaftError},
-    raft::{AppendEntriesResponse, VoteRequest, VoteResponse},
+    raft::{AppendEntriesRequest, VoteRequest, VoteResponse},
 };
 use ring::rand::{SecureRandom, SystemRandom};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ use tokio::{
 use crate::{
     clock::Clock,
     config::{self, RaftConfig},
-    disk::{Disk, DiskError},
+    disk::{Disk, DiskError, LOG_DIR},
     forward::{
         Applied, ForwardError, ProposeError, ReadError, Refusal, Verdict, VoterChange, VoterError,
     },
@@ -38,6 +38,7 @@ use crate::{
     state_machine::{Core, Machine, Shared},
     ticks,
     types::{CodecError, Member, Snapshot, Types, Vote, Write, WriteId, decode, encode},
+    wire::{AppendResponse, Ballot},
 };
 
 /// Why a raft node did not start.
@@ -98,6 +99,7 @@ pub(crate) struct Inner {
     pub(crate) shared: Arc<Shared>,
     followers: Arc<Followers>,
     last_contact: Arc<LastContact>,
+    electable: watch::Sender<bool>,
     leadership: watch::Receiver<Leadership>,
     watcher: JoinHandle<()>,
 }
@@ -130,6 +132,28 @@ impl Inner {
     /// The timeout of a write or a read barrier.
     fn propose_timeout(&self) -> Duration {
         self.extended(self.config.timers.propose)
+    }
+
+    /// Stores a leader's entries, or answers its heartbeat.
+    async fn serve_append(
+        &self,
+        request: AppendEntriesRequest<Types>,
+    ) -> Result<AppendResponse, ServeError> {
+        let result = self.core.append_entries(request).await.map_err(stopped)?;
+
+        let response = AppendResponse::from(result);
+        if matches!(response, AppendResponse::HigherVote(_)) {
+            return Ok(response);
+        }
+
+        if !is_stalled(&self.config.dir) {
+            self.last_contact.set(self.clock.now());
+        } else if is_stalled(&self.config.dir.join(LOG_DIR)) {
+            // openraft answers a heartbeat without the disk. The leader would count this manager
+            // towards its quorum, although it stores nothing.
+            return Err(ServeError::Stopped("a write to its log hangs".to_owned()));
+        }
+        Ok(response)
     }
 }
 
@@ -231,10 +255,11 @@ impl Raft {
             time_limit,
             snapshot_bytes: config.snapshot_bytes,
         };
+        let electable = watch::Sender::new(true);
         let workers = ticks::Workers::new(Handle::current());
         let ticks = ticks::run(
             core.clone(),
-            clock.clone(),
+            electable.subscribe(),
             Arc::clone(&last_contact),
             stepped,
             config.timers,
@@ -253,6 +278,7 @@ impl Raft {
             shared,
             followers,
             last_contact,
+            electable,
             leadership,
             watcher,
         }));
@@ -310,24 +336,12 @@ impl Raft {
     pub async fn serve(&self, kind: RpcKind, body: Bytes) -> Result<Bytes, ServeError> {
         let inner = &*self.0;
         let answer = match kind {
-            RpcKind::Append => {
-                let answer = inner
-                    .core
-                    .append_entries(self.decode_request(&body)?)
-                    .await
-                    .map_err(stopped)?;
-                if !matches!(answer, AppendEntriesResponse::HigherVote(_))
-                    && !is_stalled(&inner.config.dir)
-                {
-                    inner.last_contact.set(inner.clock.now());
-                }
-                encode(&answer)
-            }
+            RpcKind::Append => encode(&inner.serve_append(self.decode_request(&body)?).await?),
             RpcKind::Vote => {
-                encode(&inner.core.vote(self.decode_request(&body)?).await.map_err(stopped)?)
+                encode(&inner.core.vote(self.decode_ballot(&body)?).await.map_err(stopped)?)
             }
             RpcKind::PreVote => {
-                encode(&inner.core.pre_vote(self.decode_request(&body)?).await.map_err(stopped)?)
+                encode(&inner.core.pre_vote(self.decode_ballot(&body)?).await.map_err(stopped)?)
             }
             RpcKind::Snapshot => {
                 let SnapshotRequest { vote, meta, data } = self.decode_request(&body)?;
@@ -357,6 +371,13 @@ impl Raft {
             }
         };
         Ok(answer?.into())
+    }
+
+    fn decode_ballot(&self, body: &[u8]) -> Result<VoteRequest<Types>, ServeError> {
+        let ballot: Ballot = self.decode_request(body)?;
+        let own_vote = self.0.core.metrics().borrow_watched().vote;
+
+        Ok(ballot.into_request(own_vote))
     }
 
     fn decode_request<T: serde::de::DeserializeOwned>(&self, body: &[u8]) -> Result<T, ServeError> {
@@ -510,7 +531,7 @@ impl Raft {
         let voters = self.0.leadership.borrow().voters.clone();
         // Use a pre-vote request as the ping: every release answers it, and it changes nothing on
         // the voter. With term 0 and an empty log it is never granted.
-        let request = &VoteRequest::<Types>::new(Vote::new(0, me.get()), None);
+        let request = &Ballot::from(VoteRequest::new(Vote::new(0, me.get()), None));
         let probes = voters.into_iter().map(|(number, address)| async move {
             if number == me {
                 return Some(me);
@@ -649,7 +670,7 @@ impl Raft {
     /// Turn this off for a node that was removed while offline: it is still a voter in its own log,
     /// and would request votes forever.
     pub fn set_electable(&self, electable: bool) {
-        self.0.core.runtime_config().elect(electable);
+        self.0.electable.send_replace(electable);
     }
 
     /// Scales the heartbeat and election [timeouts](crate::Timers) for distant managers.

@@ -141,7 +141,8 @@ pub(crate) fn current_leadership(
     let membership = metrics.membership_config.membership();
     let member = |id: u64| Some((NodeNumber::new(id).ok()?, membership.get_node(&id)?.address));
     let voters: BTreeMap<_, _> = membership.voter_ids().filter_map(member).collect();
-    let learners = membership.learner_ids().filter_map(|id| NodeNumber::new(id).ok()).collect();
+    let learners =
+        membership.non_write_voter_ids().filter_map(|id| NodeNumber::new(id).ok()).collect();
     let leading = metrics.state == ServerState::Leader && metrics.running_state.is_ok();
     let stopped = metrics.running_state.is_err().then(|| stop_reason(metrics));
     let has_quorum = if stopped.is_some() {

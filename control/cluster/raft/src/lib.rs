@@ -33,6 +33,7 @@ mod stall;
 mod state_machine;
 mod ticks;
 mod types;
+mod wire;
 
 pub use config::{Observe, RaftConfig, Timed};
 pub use deprecated::*;

@@ -10,7 +10,7 @@ use openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
     network::{RPCOption, RPCTypes},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
         TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
@@ -26,6 +26,7 @@ use crate::{
     disk::bytes_field,
     reverted::Followers,
     types::{CodecError, Member, Snapshot, SnapshotMeta, Types, Vote, decode, encode},
+    wire::{AppendResponse, Ballot},
 };
 
 /// The kinds of calls between raft nodes. Only managers may make them.
@@ -268,7 +269,7 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         // openraft's own timeout is long enough only for an empty append, such as a heartbeat, on a
         // LAN. An append with entries needs longer, because it waits for the peer's disk. An empty
         // append to a distant manager needs time for a TCP retransmission, because it may announce
@@ -287,19 +288,22 @@ impl RaftNetworkV2<Types> for Peer {
             // A bare heartbeat keeps the follower from standing for election with its old log.
             let (prev_log_id, entries, leader_commit) = (None, Vec::new(), None);
             let bare = AppendEntriesRequest { prev_log_id, entries, leader_commit, ..request };
-            let _: AppendEntriesResponse<Types> =
-                self.call(RpcKind::Append, &bare, timeout).await?;
+            let _: AppendResponse = self.call(RpcKind::Append, &bare, timeout).await?;
             return Err(reverted());
         };
         let response = self.call(RpcKind::Append, &request, timeout).await?;
         match response {
-            AppendEntriesResponse::Success => followers.stored(id, &append),
-            AppendEntriesResponse::Conflict if followers.conflicted(id, &append) => {
+            AppendResponse::Success => followers.stored(id, &append),
+            AppendResponse::Conflict if followers.conflicted(id, &append) => {
                 return Err(reverted());
             }
             _ => {}
         }
-        Ok(response)
+
+        response.result_of(&request).ok_or_else(|| {
+            let error = TransportError::Failed("it reported a conflict before the log".to_owned());
+            RPCError::Network(NetworkError::new(&error))
+        })
     }
 
     async fn vote(
@@ -307,7 +311,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.call(RpcKind::Vote, &request, option.hard_ttl()).await
+        self.call(RpcKind::Vote, &Ballot::from(request), option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -315,7 +319,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.call(RpcKind::PreVote, &request, option.hard_ttl()).await
+        self.call(RpcKind::PreVote, &Ballot::from(request), option.hard_ttl()).await
     }
 
     async fn full_snapshot(

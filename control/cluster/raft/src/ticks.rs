@@ -1,19 +1,18 @@
-//! Sends the leader's heartbeats, and lets openraft tick only when an election may be near.
+//! Sends the leader's heartbeats, and decides whether this manager stands for election.
 //!
-//! openraft looks at its timers five times in each heartbeat interval, which would be most of an
-//! idle manager's wake-ups.
+//! openraft's own heartbeats would slow down with its clock, and go on while the workers hang.
 
 use std::sync::Arc;
 
 use mesh_control::timing::Timers;
 use openraft::{ServerState, async_runtime::watch::WatchReceiver as _};
-use tokio::{runtime::Handle, sync::Notify, task::JoinHandle};
-
-use crate::{
-    clock::{Clock, sleep},
-    leadership::LastContact,
-    state_machine::Core,
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, watch},
+    task::JoinHandle,
 };
+
+use crate::{clock::sleep, leadership::LastContact, state_machine::Core};
 
 /// The workers are tested once in this many steps of [`run`]. Steps are counted instead of time, so
 /// that a pause of the whole machine is no hang.
@@ -51,16 +50,16 @@ impl Workers {
 /// Runs until raft stops. Each step signals `stepped`, so that other checks can share its wake-up.
 pub(crate) async fn run(
     core: Core,
-    clock: Clock,
+    mut electable: watch::Receiver<bool>,
     contact: Arc<LastContact>,
     stepped: Arc<Notify>,
     timers: Timers,
     mut workers: Workers,
 ) {
-    // This is the longest interval of openraft's own heartbeats, which wait for a tick. A slow
-    // clock does not stretch it, because a follower's timeouts may be stretched less.
+    // A slow clock does not stretch this, because a follower's timeouts may be stretched less.
     let interval = timers.heartbeat * 6 / 5;
     let mut server = core.server_metrics();
+    let mut stood = true;
 
     loop {
         let (state, leader) = {
@@ -68,28 +67,27 @@ pub(crate) async fn run(
             (server.state, server.current_leader)
         };
 
-        // No follower stands for election during its leader's lease.
-        let lease_end = leader.and(contact.get()).map(|heard| heard + timers.election_max);
-        let lease = lease_end.map(|end| end - clock.now()).unwrap_or_default();
+        let may_lead = workers.step();
+        let stands = may_lead && *electable.borrow_and_update();
+        // Each call wakes openraft.
+        if stands != stood {
+            core.runtime_config().elect(stands);
+            stood = stands;
+        }
 
         let is_leader = state == ServerState::Leader;
-        let may_lead = workers.step();
-        core.runtime_config().tick(may_lead && !is_leader && lease.is_zero());
         if may_lead && is_leader && core.trigger().heartbeat().await.is_err() {
             return;
         }
 
         stepped.notify_one();
 
-        let pause = if is_leader || lease.is_zero() {
-            interval
-        } else {
-            // The clock may speed up meanwhile.
-            clock.real(lease).min(timers.election_max)
-        };
+        let is_follower = !is_leader && leader.is_some();
+        let pause = if is_follower { timers.election_max } else { interval };
         tokio::select! {
             changed = server.changed() => if changed.is_err() { return },
-            // The thread is awake now, and need not wake for a lease that has been renewed.
+            changed = electable.changed() => if changed.is_err() { return },
+            // The thread is awake now, and need not wake again for this step.
             () = contact.after_pause.notified() => {}
             () = sleep(pause) => {}
         }

@@ -423,12 +423,12 @@ async fn tls_1_2_and_no_certificate_are_refused() {
     roots.add(pki::parse_pem(&caller.ca_pem).unwrap()).unwrap();
     let key = rustls_pki_types::PrivateKeyDer::from_pem_slice(caller.key_pem.as_bytes()).unwrap();
     let builder = |version| {
-        rustls::ClientConfig::builder_with_provider(Arc::new(
-            rustls::crypto::ring::default_provider(),
-        ))
-        .with_protocol_versions(&[version])
-        .unwrap()
-        .with_root_certificates(roots.clone())
+        #[expect(deprecated, reason = "`ring` is our only crypto provider: see deny.toml")]
+        let provider = rustls::crypto::ring::default_provider();
+        rustls::ClientConfig::builder_with_provider(Arc::new(provider))
+            .with_protocol_versions(&[version])
+            .unwrap()
+            .with_root_certificates(roots.clone())
     };
     let certs = vec![pki::parse_pem(&caller.cert_pem).unwrap()];
     let old = builder(&rustls::version::TLS12).with_client_auth_cert(certs, key).unwrap();

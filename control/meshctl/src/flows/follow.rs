@@ -94,7 +94,7 @@ impl Printer<'_> {
     ) -> [String; FIELDS.len()] {
         let time = connection.time.parse::<Timestamp>().unwrap_or_default();
         [
-            time.to_zoned(self.zone.clone()).strftime("%H:%M:%S.%3f").to_string(),
+            time.to_zoned_datetime(self.zone.clone()).strftime("%H:%M:%S.%3f").to_string(),
             connection.node.clone(),
             peer(&connection.source),
             peer(&connection.destination),

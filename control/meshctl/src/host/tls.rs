@@ -64,7 +64,9 @@ fn trusting(ca: &str) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
         roots.add(root).with_context(|| format!("{CA} is damaged"))?;
     }
 
-    Ok(ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    #[expect(deprecated, reason = "`ring` is our only crypto provider: see deny.toml")]
+    let provider = rustls::crypto::ring::default_provider();
+    Ok(ClientConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(roots))
 }

@@ -135,7 +135,7 @@ async fn ensure_idle(daemon: &Client, volume: &str, services: &BTreeSet<String>)
 
 /// Returns the volume with the name of `original`, and first creates it if `daemon` has none.
 async fn counterpart(daemon: &Client, original: &Value) -> Result<Value> {
-    let options = Some(&original["Options"]).filter(|_| is_mounted(original));
+    let options = is_mounted(original).then(|| &original["Options"]);
     let request = json!({"Name": original["Name"], "Driver": original["Driver"],
         "Labels": original["Labels"], "DriverOpts": options});
     let volume: Value = daemon.post("/volumes/create", Some(&request)).await?;

@@ -424,6 +424,13 @@ mod tests {
         }
     }
 
+    /// Neither the standard nor Docker allows these, but releases of mesh have deployed them.
+    #[test]
+    fn control_characters_and_bare_indicators_stay_text() {
+        assert_eq!(read("a: \"\x1b[0m\""), read(r#"a: "\e[0m""#));
+        assert_eq!(read("a: [cat, |, wc, >x]"), "{a=[cat | wc >x]}");
+    }
+
     #[test]
     fn rewriting_one_value_leaves_the_others_alone() {
         let others = "a: |\n  x: [\n\n  \"y\"#z\t\\'\nb:\n  - it's [\n    \"x#y\n  - >\n   '\n    z\n\

@@ -51,8 +51,10 @@ impl Digest {
         if hex.len() != 64 {
             return None;
         }
-        for (byte, pair) in bytes.iter_mut().zip(hex.as_bytes().chunks_exact(2)) {
-            *byte = digit(pair[0])? << 4 | digit(pair[1])?;
+
+        let (pairs, _) = hex.as_bytes().as_chunks();
+        for (byte, &[high, low]) in bytes.iter_mut().zip(pairs) {
+            *byte = digit(high)? << 4 | digit(low)?;
         }
         Some(Self(bytes))
     }

@@ -151,5 +151,5 @@ pub(super) fn loaded_in<'a>(ebpf: &'a Ebpf, name: &str) -> Option<BorrowedFd<'a>
 
 pub(super) fn set_groups_until(ebpf: &mut Ebpf, deadline_ns: u64) -> Option<()> {
     let mut until = Array::<_, u64>::try_from(ebpf.map_mut(map::GROUPS_UNTIL)?).ok()?;
-    until.set(0, deadline_ns, 0).ok()
+    until.set(0, &deadline_ns, 0).ok()
 }

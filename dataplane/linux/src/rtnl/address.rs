@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE, Parseable};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE, ParseableParametrized};
 use netlink_packet_route::{
     RouteNetlinkMessage,
     address::{
-        AddressAttribute, AddressFlags, AddressHeader, AddressHeaderFlags, AddressMessage,
-        AddressScope, CacheInfo,
+        AddressAttribute, AddressCacheInfo, AddressFlags, AddressHeader, AddressHeaderFlags,
+        AddressMessage, AddressScope,
     },
 };
 
@@ -46,14 +46,14 @@ pub(crate) fn floating_addresses(socket: &mut Socket) -> Result<Vec<(u32, IpAddr
 fn parse_address(body: &[u8], floating: bool) -> Option<(u32, IpNetwork, bool)> {
     let header = AddressHeader::parse(body).ok()?;
     let mut all = attributes_after(&header, body);
-    if all.any(|it| it.kind() == IFA_PROTO && it.value() == [ROUTE_PROTOCOL]) != floating {
+    if all.any(|it| it.kind_bare() == IFA_PROTO && it.value() == [ROUTE_PROTOCOL]) != floating {
         return None;
     }
     let (mut local, mut address) = (None, None);
     let needed = attributes_after(&header, body)
-        .filter(|attribute| matches!(attribute.kind(), libc::IFA_LOCAL | libc::IFA_ADDRESS));
+        .filter(|attribute| matches!(attribute.kind_bare(), libc::IFA_LOCAL | libc::IFA_ADDRESS));
     for attribute in needed {
-        match AddressAttribute::parse(&attribute) {
+        match AddressAttribute::parse_with_param(&attribute, header.family) {
             Ok(AddressAttribute::Local(ip)) => local = Some(ip),
             Ok(AddressAttribute::Address(ip)) => address = Some(ip),
             _ => {}
@@ -62,7 +62,7 @@ fn parse_address(body: &[u8], floating: bool) -> Option<(u32, IpNetwork, bool)> 
     // Prefer `IFA_LOCAL`, because on a point-to-point link `IFA_ADDRESS` is the peer's address. On
     // other links, IPv6 reports only `IFA_ADDRESS`.
     let address = IpNetwork::new(local.or(address)?, header.prefix_len).ok()?;
-    let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
+    let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::DadFailed;
     Some((header.index, address, header.flags.intersects(unusable)))
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn add_address(
 ) -> Result<(), NetlinkError> {
     let mut message = address_message(index, address);
     message.attributes.push(AddressAttribute::Address(address.ip()));
-    message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+    message.attributes.push(AddressAttribute::Flags(AddressFlags::NoDad));
     // Set the subnet's broadcast address too: applications and scripts expect one on an Ethernet
     // link.
     if let IpNetwork::V4(subnet) = address
@@ -82,7 +82,7 @@ pub(crate) fn add_address(
     {
         message.attributes.push(AddressAttribute::Broadcast(subnet.broadcast()));
     }
-    socket.change(request(&RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE))
+    socket.change(request(&RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)?)
 }
 
 /// Describes a floating address, which the host never chooses as the source of its own connections:
@@ -92,9 +92,9 @@ pub(crate) fn floating_address_message(index: u32, address: IpAddr) -> AddressMe
     message.attributes.push(AddressAttribute::Address(address));
     message.attributes.push(AddressAttribute::Protocol(ROUTE_PROTOCOL.into()));
     if address.is_ipv6() {
-        let mut lifetimes = CacheInfo::default();
+        let mut lifetimes = AddressCacheInfo::default();
         lifetimes.ifa_valid = u32::MAX;
-        let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
+        let flags = AddressFlags::NoDad | AddressFlags::NoPrefixRoute;
         message.attributes.push(AddressAttribute::Flags(flags));
         message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
     }
@@ -106,7 +106,7 @@ pub(crate) fn delete_address(
     index: u32,
     address: IpNetwork,
 ) -> Result<(), NetlinkError> {
-    socket.change(request(&RouteNetlinkMessage::DelAddress(address_message(index, address)), 0))
+    socket.change(request(&RouteNetlinkMessage::DelAddress(address_message(index, address)), 0)?)
 }
 
 pub(crate) fn address_message(index: u32, address: IpNetwork) -> AddressMessage {

@@ -4,7 +4,7 @@ use mesh_types::mac::Mac;
 use netlink_packet_core::{Nla, NlaBuffer, Parseable, ParseableParametrized};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
-    link::{InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkHeader, LinkMessage},
+    link::{InfoVxlan, LinkAttribute, LinkExtMask, LinkFlags, LinkHeader, LinkMessage},
 };
 
 use super::{
@@ -50,7 +50,7 @@ impl Link {
     /// Whether the link is configured as ours must be: up, with ARP enabled, and without a master.
     pub(crate) fn is_usable(&self) -> bool {
         self.flags.contains(LinkFlags::Up)
-            && !self.flags.contains(LinkFlags::Noarp)
+            && !self.flags.contains(LinkFlags::NoArp)
             && self.master.is_none()
     }
 
@@ -65,7 +65,7 @@ impl Link {
 
     /// Whether hosts on the link find each other by ARP and neighbour discovery.
     pub(crate) fn is_ethernet(&self) -> bool {
-        let flags = self.flags & (LinkFlags::Broadcast | LinkFlags::Noarp);
+        let flags = self.flags & (LinkFlags::Broadcast | LinkFlags::NoArp);
         self.mac.is_some() && flags == LinkFlags::Broadcast
     }
 
@@ -82,7 +82,7 @@ impl Link {
 /// All links of the socket's namespace.
 pub(crate) fn links(socket: &mut Socket) -> Result<Vec<Link>, NetlinkError> {
     let mut message = LinkMessage::default();
-    message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    message.attributes.push(LinkAttribute::ExtMask(LinkExtMask::SkipStats));
     dump(socket, &RouteNetlinkMessage::GetLink(message), parse_link)
 }
 
@@ -90,7 +90,7 @@ pub(crate) fn links(socket: &mut Socket) -> Result<Vec<Link>, NetlinkError> {
 pub(crate) fn link_named(socket: &mut Socket, name: &str) -> Result<Option<Link>, NetlinkError> {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::IfName(name.to_owned()));
-    match socket.get(request(&RouteNetlinkMessage::GetLink(message), 0)) {
+    match socket.get(request(&RouteNetlinkMessage::GetLink(message), 0)?) {
         Ok(reply) => Ok(reply.and_then(|reply| parse_link(&reply.body))),
         Err(error) if error.is(libc::ENODEV) => Ok(None),
         Err(error) => Err(error),
@@ -102,13 +102,14 @@ fn parse_link(body: &[u8]) -> Option<Link> {
     let mut link = Link { index: header.index, flags: header.flags, ..Link::default() };
     for attribute in attributes_after(&header, body) {
         let value = attribute.value();
-        match attribute.kind() {
+        match attribute.kind_bare() {
             // Decode these ourselves: the kernel allows names and aliases that are not UTF-8, which
             // `netlink-packet-route` rejects.
             libc::IFLA_IFNAME => link.name = text_of(value),
             libc::IFLA_IFALIAS => link.alias = text_of(value),
             libc::IFLA_PROP_LIST => {
-                let names = attributes(value).filter(|name| name.kind() == libc::IFLA_ALT_IFNAME);
+                let names =
+                    attributes(value).filter(|name| name.kind_bare() == libc::IFLA_ALT_IFNAME);
                 link.altnames = names.map(|name| text_of(name.value())).collect();
             }
             libc::IFLA_LINKINFO => parse_info(value, &mut link),
@@ -127,7 +128,7 @@ fn parse_link(body: &[u8]) -> Option<Link> {
     Some(link)
 }
 
-fn parse_field(attribute: &NlaBuffer<&[u8]>, link: &mut Link) {
+fn parse_field(attribute: &NlaBuffer<'_>, link: &mut Link) {
     match LinkAttribute::parse_with_param(attribute, AddressFamily::Unspec) {
         Ok(LinkAttribute::Address(bytes)) => link.mac = bytes.try_into().ok().map(Mac),
         Ok(LinkAttribute::Mtu(mtu)) => link.mtu = mtu,
@@ -144,7 +145,7 @@ fn parse_field(attribute: &NlaBuffer<&[u8]>, link: &mut Link) {
 /// Reads the link's kind, and the options if the kind is VXLAN.
 fn parse_info(info: &[u8], link: &mut Link) {
     for attribute in attributes(info) {
-        match attribute.kind() {
+        match attribute.kind_bare() {
             libc::IFLA_INFO_KIND => link.kind = text_of(attribute.value()),
             libc::IFLA_INFO_DATA if link.kind == "vxlan" => parse_vxlan(attribute.value(), link),
             _ => {}
@@ -160,7 +161,7 @@ fn parse_vxlan(options: &[u8], link: &mut Link) {
             Ok(InfoVxlan::CollectMetadata(on)) => link.vxlan_metadata = on,
             // `netlink-packet-route` parses this option only if it has a one-byte value. It may
             // also come as a flag without a value, which means that it is on.
-            Err(_) if option.kind() == InfoVxlan::CollectMetadata(true).kind() => {
+            Err(_) if option.kind_bare() == InfoVxlan::CollectMetadata(true).kind_bare() => {
                 link.vxlan_metadata = option.value().is_empty();
             }
             _ => {}

@@ -1,6 +1,9 @@
 //! Creates, changes and deletes links.
 
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::{
+    io,
+    os::fd::{AsRawFd, BorrowedFd},
+};
 
 use mesh_dataplane::object::LanLink;
 use mesh_types::{lan::Mode, mac::Mac};
@@ -51,12 +54,14 @@ pub(crate) fn add_veth(
 ) -> Result<(), NetlinkError> {
     let mut peer = task.message();
     peer.attributes.push(LinkAttribute::NetNsFd(netns.as_raw_fd()));
-    create(socket, brought_up(host.message()), InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(peer)))
+
+    let data = InfoData::Veth(vec![InfoVeth::Peer(peer)]);
+    create(socket, brought_up(host.message()), InfoKind::Veth, data)
 }
 
 /// Creates a veth pair with both ends in the socket's namespace, to probe for veth support.
 pub(crate) fn add_veth_here(socket: &mut Socket, a: &str, b: &str) -> Result<(), NetlinkError> {
-    create(socket, named(a), InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(named(b))))
+    create(socket, named(a), InfoKind::Veth, InfoData::Veth(vec![InfoVeth::Peer(named(b))]))
 }
 
 /// Creates a VXLAN device that takes the VNI and the remote address from each packet's metadata.
@@ -72,10 +77,10 @@ pub(crate) fn add_vxlan(
         InfoVxlan::CollectMetadata(true),
         InfoVxlan::Learning(false),
         InfoVxlan::Port(port),
-        InfoVxlan::UDPCsum(false),
+        InfoVxlan::UdpCsum(false),
         // Accept a zero UDP checksum over IPv6 (RFC 6935), because the BPF programs send tunnel
         // packets without one.
-        InfoVxlan::UDPZeroCsumRX(true),
+        InfoVxlan::UdpZeroCsumRx(true),
     ];
     create(socket, message, InfoKind::Vxlan, InfoData::Vxlan(options))
 }
@@ -123,7 +128,7 @@ pub(crate) fn add_ifb(socket: &mut Socket, name: &str, mtu: u32) -> Result<(), N
     let mut message = brought_up(named(name));
     message.attributes.push(LinkAttribute::Mtu(mtu));
     message.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Ifb)]));
-    socket.change(request(&RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL))
+    socket.change(request(&RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL)?)
 }
 
 fn create(
@@ -134,7 +139,7 @@ fn create(
 ) -> Result<(), NetlinkError> {
     let info = vec![LinkInfo::Kind(kind), LinkInfo::Data(data)];
     message.attributes.push(LinkAttribute::LinkInfo(info));
-    socket.change(request(&RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL))
+    socket.change(request(&RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL)?)
 }
 
 /// What to change on a link.
@@ -158,7 +163,7 @@ pub(crate) fn set_link(
     let mut message = with_index(index);
     if let Some(up) = change.up {
         message.header.flags.set(LinkFlags::Up, up);
-        message.header.change_mask = LinkFlags::Up | LinkFlags::Noarp;
+        message.header.change_mask = LinkFlags::Up | LinkFlags::NoArp;
         message.attributes.push(LinkAttribute::Controller(0));
     }
     let attributes = &mut message.attributes;
@@ -167,35 +172,35 @@ pub(crate) fn set_link(
     attributes.extend(change.alias.map(|alias| LinkAttribute::IfAlias(alias.to_owned())));
     attributes.extend(change.gso_max.map(LinkAttribute::GsoMaxSize));
     attributes.extend(change.gso_segments.map(LinkAttribute::GsoMaxSegs));
-    socket.change(request(&RouteNetlinkMessage::NewLink(message), 0))
+    socket.change(request(&RouteNetlinkMessage::NewLink(message), 0)?)
 }
 
 pub(crate) fn set_group(socket: &mut Socket, index: u32, group: u32) -> Result<(), NetlinkError> {
     let mut message = with_index(index);
     message.attributes.push(LinkAttribute::Group(group));
-    socket.change(request(&RouteNetlinkMessage::NewLink(message), 0))
+    socket.change(request(&RouteNetlinkMessage::NewLink(message), 0)?)
 }
 
 /// Renames a link that is down, and then brings it up.
 pub(crate) fn bring_up_as(socket: &mut Socket, index: u32, name: &str) -> Result<(), NetlinkError> {
     let mut message = brought_up(named(name));
     message.header.index = index;
-    socket.change(request(&RouteNetlinkMessage::NewLink(message), 0))
+    socket.change(request(&RouteNetlinkMessage::NewLink(message), 0)?)
 }
 
 /// Adds an alternative name to a link.
 pub(crate) fn add_altname(socket: &mut Socket, index: u32, name: &str) -> Result<(), NetlinkError> {
     let mut message = with_index(index);
     message.attributes.push(LinkAttribute::PropList(vec![Prop::AltIfName(name.to_owned())]));
-    socket.change(request(&RouteNetlinkMessage::NewLinkProp(message), NLM_F_CREATE | NLM_F_EXCL))
+    socket.change(request(&RouteNetlinkMessage::NewLinkProp(message), NLM_F_CREATE | NLM_F_EXCL)?)
 }
 
 pub(crate) fn delete_link(socket: &mut Socket, index: u32) -> Result<(), NetlinkError> {
-    socket.change(deletion(index))
+    socket.change(deletion(index)?)
 }
 
 /// The request that removes a link.
-pub(crate) fn deletion(index: u32) -> Request {
+pub(crate) fn deletion(index: u32) -> io::Result<Request> {
     request(&RouteNetlinkMessage::DelLink(with_index(index)), 0)
 }
 

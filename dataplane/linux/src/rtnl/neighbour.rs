@@ -61,7 +61,7 @@ pub(crate) fn add_neighbour(
     let mut message = neighbour_message(index, address);
     message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
     let flags = NLM_F_CREATE | NLM_F_REPLACE;
-    socket.change(request(&RouteNetlinkMessage::NewNeighbour(message), flags))
+    socket.change(request(&RouteNetlinkMessage::NewNeighbour(message), flags)?)
 }
 
 pub(crate) fn delete_neighbour(
@@ -69,7 +69,8 @@ pub(crate) fn delete_neighbour(
     index: u32,
     address: IpAddr,
 ) -> Result<(), NetlinkError> {
-    socket.change(request(&RouteNetlinkMessage::DelNeighbour(neighbour_message(index, address)), 0))
+    socket
+        .change(request(&RouteNetlinkMessage::DelNeighbour(neighbour_message(index, address)), 0)?)
 }
 
 fn neighbour_message(index: u32, address: IpAddr) -> NeighbourMessage {
@@ -92,11 +93,11 @@ pub(crate) fn speed_up_resolution(
     message.header.family = family_of(family.unspecified());
     message.attributes = vec![
         NeighbourTableAttribute::Name(table.to_owned()),
-        NeighbourTableAttribute::Parms(vec![
-            NeighbourTableParameter::Ifindex(index),
+        NeighbourTableAttribute::Params(vec![
+            NeighbourTableParameter::IfIndex(index),
             NeighbourTableParameter::RetransTime(PROBE_INTERVAL),
             NeighbourTableParameter::McastProbes(PROBES),
         ]),
     ];
-    socket.change(request(&RouteNetlinkMessage::SetNeighbourTable(message), 0))
+    socket.change(request(&RouteNetlinkMessage::SetNeighbourTable(message), 0)?)
 }

@@ -8,7 +8,7 @@ use std::{
 use netlink_packet_core::Parseable;
 use netlink_packet_route::{
     RouteNetlinkMessage,
-    nsid::{NsidAttribute, NsidHeader, NsidMessage},
+    nsid::{NsIdAttribute, NsIdHeader, NsIdMessage},
 };
 
 use super::message::{attributes_after, request};
@@ -26,8 +26,8 @@ pub(crate) fn peer_id(socket: &mut Socket, netns: BorrowedFd) -> Result<PeerId, 
         return Ok(id);
     }
     let mut message = nsid_message(netns);
-    message.attributes.push(NsidAttribute::Id(NO_PEER_ID));
-    match socket.change(request(&RouteNetlinkMessage::NewNsId(message), 0)) {
+    message.attributes.push(NsIdAttribute::Id(NO_PEER_ID));
+    match socket.change(request(&RouteNetlinkMessage::NewNsId(message), 0)?) {
         // `EEXIST` means that the kernel assigned an id in the meantime.
         Err(error) if !error.is(libc::EEXIST) => return Err(error),
         _ => {}
@@ -37,20 +37,20 @@ pub(crate) fn peer_id(socket: &mut Socket, netns: BorrowedFd) -> Result<PeerId, 
 }
 
 fn assigned_id(socket: &mut Socket, netns: BorrowedFd) -> Result<Option<PeerId>, NetlinkError> {
-    let reply = socket.get(request(&RouteNetlinkMessage::GetNsId(nsid_message(netns)), 0))?;
+    let reply = socket.get(request(&RouteNetlinkMessage::GetNsId(nsid_message(netns)), 0)?)?;
     Ok(reply.and_then(|reply| parse_id(&reply.body)))
 }
 
 fn parse_id(body: &[u8]) -> Option<PeerId> {
-    let header = NsidHeader::parse(body).ok()?;
-    attributes_after(&header, body).find_map(|attribute| match NsidAttribute::parse(&attribute) {
-        Ok(NsidAttribute::Id(id)) if id != NO_PEER_ID => Some(PeerId(id)),
+    let header = NsIdHeader::parse(body).ok()?;
+    attributes_after(&header, body).find_map(|attribute| match NsIdAttribute::parse(&attribute) {
+        Ok(NsIdAttribute::Id(id)) if id != NO_PEER_ID => Some(PeerId(id)),
         _ => None,
     })
 }
 
-fn nsid_message(netns: BorrowedFd) -> NsidMessage {
-    let mut message = NsidMessage::default();
-    message.attributes.push(NsidAttribute::Fd(netns.as_raw_fd().cast_unsigned()));
+fn nsid_message(netns: BorrowedFd) -> NsIdMessage {
+    let mut message = NsIdMessage::default();
+    message.attributes.push(NsIdAttribute::Fd(netns.as_raw_fd().cast_unsigned()));
     message
 }

@@ -11,7 +11,7 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE, ParseableParametrized};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{
-        RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteLwEnCapType, RouteMessage,
+        RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteLwEncapType, RouteMessage,
         RouteMetric, RouteProtocol, RouteScope, RouteType,
     },
 };
@@ -71,7 +71,7 @@ impl Metrics {
         for metric in metrics {
             match metric {
                 RouteMetric::Mtu(mtu) => found.mtu = *mtu,
-                RouteMetric::Advmss(mss) => found.advmss = *mss,
+                RouteMetric::AdvMss(mss) => found.advmss = *mss,
                 _ => {}
             }
         }
@@ -80,7 +80,7 @@ impl Metrics {
 
     fn attribute(self) -> Option<RouteAttribute> {
         let mtu = (self.mtu != 0).then_some(RouteMetric::Mtu(self.mtu));
-        let advmss = (self.advmss != 0).then_some(RouteMetric::Advmss(self.advmss));
+        let advmss = (self.advmss != 0).then_some(RouteMetric::AdvMss(self.advmss));
         let set: Vec<RouteMetric> = mtu.into_iter().chain(advmss).collect();
         (!set.is_empty()).then_some(RouteAttribute::Metrics(set))
     }
@@ -225,7 +225,7 @@ pub(crate) fn route_to(
     message.header.source_prefix_length = host_prefix(to);
     message.attributes.push(RouteAttribute::Destination(to.into()));
     message.attributes.push(RouteAttribute::Source(from.into()));
-    let reply = socket.get(request(&RouteNetlinkMessage::GetRoute(message), 0))?;
+    let reply = socket.get(request(&RouteNetlinkMessage::GetRoute(message), 0)?)?;
     Ok(reply.and_then(|reply| parse_route(&reply.body)).filter(Route::is_unicast))
 }
 
@@ -248,13 +248,14 @@ fn parse_route(body: &[u8]) -> Option<Route> {
         v4: family == AddressFamily::Inet,
         is_cached: header.flags.contains(RouteFlags::Cloned),
         is_plain: attributes_after(&header, body)
-            .all(|it| NEEDED.contains(&it.kind()) || HARMLESS.contains(&it.kind())),
+            .all(|it| NEEDED.contains(&it.kind_bare()) || HARMLESS.contains(&it.kind_bare())),
         hops: attributes_after(&header, body)
-            .find(|it| it.kind() == libc::RTA_MULTIPATH)
+            .find(|it| it.kind_bare() == libc::RTA_MULTIPATH)
             .map_or(0, |it| BuildHasherDefault::<DefaultHasher>::new().hash_one(it.value())),
     };
-    let context = (family, header.kind, RouteLwEnCapType::None);
-    let needed = attributes_after(&header, body).filter(|found| NEEDED.contains(&found.kind()));
+    let context = (family, RouteLwEncapType::None);
+    let needed =
+        attributes_after(&header, body).filter(|found| NEEDED.contains(&found.kind_bare()));
     for attribute in needed {
         match RouteAttribute::parse_with_param(&attribute, context) {
             Ok(RouteAttribute::Destination(to)) => {
@@ -293,7 +294,7 @@ pub(crate) fn add_route(
 ) -> Result<(), NetlinkError> {
     let mut message = route_message(table, to, gateway, oif);
     message.attributes.extend(metrics.attribute());
-    socket.change(request(&RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE))
+    socket.change(request(&RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE)?)
 }
 
 pub(crate) fn delete_route(
@@ -306,7 +307,7 @@ pub(crate) fn delete_route(
 ) -> Result<(), NetlinkError> {
     let mut message = route_message(table, to, gateway, oif);
     message.attributes.push(RouteAttribute::Priority(metric));
-    socket.change(request(&RouteNetlinkMessage::DelRoute(message), 0))
+    socket.change(request(&RouteNetlinkMessage::DelRoute(message), 0)?)
 }
 
 fn route_message(

@@ -33,7 +33,7 @@ const PRIORITY: u32 = 32_765;
 /// main table.
 pub(crate) fn are_supported(socket: &mut Socket, family: Family) -> bool {
     // A kernel that supports rules lists at least one: the rule for the main table.
-    let listed = socket.dump(&request(&listing(family_of(family.unspecified())), 0));
+    let listed = dump(socket, &listing(family_of(family.unspecified())), |_| Some(()));
     listed.map_or_else(|error| !is_unsupported(&error), |all| !all.is_empty())
 }
 
@@ -47,11 +47,11 @@ pub(crate) fn list(socket: &mut Socket) -> Result<Vec<(IpAddr, IpNetwork)>, Netl
 
 pub(crate) fn add(socket: &mut Socket, from: IpAddr, to: IpNetwork) -> Result<(), NetlinkError> {
     let message = RouteNetlinkMessage::NewRule(rule_message(from, to));
-    socket.change(request(&message, NLM_F_CREATE | NLM_F_EXCL))
+    socket.change(request(&message, NLM_F_CREATE | NLM_F_EXCL)?)
 }
 
 pub(crate) fn delete(socket: &mut Socket, from: IpAddr, to: IpNetwork) -> Result<(), NetlinkError> {
-    socket.change(request(&RouteNetlinkMessage::DelRule(rule_message(from, to)), 0))
+    socket.change(request(&RouteNetlinkMessage::DelRule(rule_message(from, to)), 0)?)
 }
 
 fn is_unsupported(error: &NetlinkError) -> bool {

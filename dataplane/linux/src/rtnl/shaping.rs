@@ -1,14 +1,14 @@
 //! Traffic control for bandwidth limits: token buckets, and the filters that redirect to them.
 
 use mesh_dataplane::bucket::Bucket;
-use netlink_packet_core::{Emitable as _, NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::{
     RouteNetlinkMessage,
-    tc::{TcHandle, TcMessage},
+    tc::{TcHandle, TcHeader, TcMessage},
 };
 
 use super::{
-    message::{dump, request},
+    message::{Header as _, dump, request},
     tc::{
         FILTER_HANDLE, FILTER_INFO, delete_filter_at, filter_message, header_of_kind, tc_message,
     },
@@ -73,14 +73,14 @@ pub(crate) struct Tbf {
 }
 
 pub(crate) fn tbf(socket: &mut Socket, link: u32) -> Result<Option<Tbf>, NetlinkError> {
-    let message = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let message = RouteNetlinkMessage::GetQdisc(TcMessage::default());
     let all = dump(socket, &message, parse_tbf)?;
     Ok(all.into_iter().find(|found| found.link == link))
 }
 
 fn parse_tbf(body: &[u8]) -> Option<Tbf> {
     let header = header_of_kind(body, "tbf").filter(|header| header.parent == TcHandle::ROOT)?;
-    let options = nested(body.get(header.buffer_len()..)?, &[libc::TCA_OPTIONS, TCA_TBF_PARMS])?;
+    let options = nested(body.get(TcHeader::SIZE..)?, &[libc::TCA_OPTIONS, TCA_TBF_PARMS])?;
     let rate = u32_at(options, TBF_RATE)?;
     let queue = u32_at(options, TBF_LIMIT)?;
 
@@ -113,8 +113,8 @@ pub(crate) fn set_tbf(
         |options: Request| options.attr(TCA_TBF_PARMS, &settings).u32(TCA_TBF_BURST, bucket.burst);
 
     let message = tc_message(link, handle, TcHandle::ROOT.into(), 0);
-    let message = RouteNetlinkMessage::NewQueueDiscipline(message);
-    let change = request(&message, NLM_F_CREATE | NLM_F_REPLACE).text(libc::TCA_KIND, "tbf");
+    let message = RouteNetlinkMessage::NewQdisc(message);
+    let change = request(&message, NLM_F_CREATE | NLM_F_REPLACE)?.text(libc::TCA_KIND, "tbf");
     socket.change(change.nest(libc::TCA_OPTIONS, &[], options))
 }
 
@@ -124,7 +124,7 @@ pub(crate) fn redirect(
     link: u32,
     parent: u32,
 ) -> Result<Option<u32>, NetlinkError> {
-    let message = RouteNetlinkMessage::GetTrafficFilter(tc_message(link, 0, parent, 0));
+    let message = RouteNetlinkMessage::GetFilter(tc_message(link, 0, parent, 0));
     match dump(socket, &message, parse_redirect) {
         // The link has no clsact queueing discipline.
         Err(error) if error.is(libc::EINVAL) || error.is(libc::ENOENT) => Ok(None),
@@ -139,7 +139,7 @@ fn parse_redirect(body: &[u8]) -> Option<u32> {
     }
 
     let path = [libc::TCA_OPTIONS, TCA_BPF_ACT, FIRST_ACTION, TCA_ACT_OPTIONS, TCA_MIRRED_PARMS];
-    u32_at(nested(body.get(header.buffer_len()..)?, &path)?, MIRRED_IFINDEX)
+    u32_at(nested(body.get(TcHeader::SIZE..)?, &path)?, MIRRED_IFINDEX)
 }
 
 /// Adds or replaces the filter that redirects a link's packets to the link `target`.
@@ -172,8 +172,8 @@ pub(crate) fn set_redirect(
     };
 
     let message = filter_message(link, FILTER_HANDLE, parent, REDIRECT_INFO);
-    let message = RouteNetlinkMessage::NewTrafficFilter(message);
-    let change = request(&message, NLM_F_CREATE | NLM_F_REPLACE);
+    let message = RouteNetlinkMessage::NewFilter(message);
+    let change = request(&message, NLM_F_CREATE | NLM_F_REPLACE)?;
     socket.change(change.nest(libc::TCA_OPTIONS, &[], options))
 }
 

@@ -36,7 +36,7 @@ impl Sysctls {
     pub(super) fn parse(spec: &[u8]) -> Self {
         let mut sysctls = Self::default();
         for family in attributes(spec) {
-            match i32::from(family.kind()) {
+            match i32::from(family.kind_bare()) {
                 libc::AF_INET => sysctls.parse_ipv4(family.value()),
                 libc::AF_INET6 => sysctls.parse_ipv6(family.value()),
                 _ => {}
@@ -113,6 +113,6 @@ fn of_all_links(
         .attr(NETCONFA_IFINDEX, &NETCONFA_IFINDEX_ALL.to_ne_bytes());
     let reply = socket.get(request)?;
     let body = reply.as_ref().and_then(|reply| reply.body.get(4..)).unwrap_or_default();
-    let found = attributes(body).find(|attribute| attribute.kind() == setting);
+    let found = attributes(body).find(|attribute| attribute.kind_bare() == setting);
     Ok(found.and_then(|attribute| parse_i32(attribute.value()).ok()))
 }

@@ -35,8 +35,8 @@ pub(super) const FILTER_INFO: u32 =
 pub(crate) fn add_clsact(socket: &mut Socket, index: u32) -> Result<(), NetlinkError> {
     let mut message = tc_message(index, CLSACT_HANDLE, TcHandle::CLSACT.into(), 0);
     message.attributes.push(TcAttribute::Kind("clsact".to_owned()));
-    let message = RouteNetlinkMessage::NewQueueDiscipline(message);
-    match socket.change(request(&message, NLM_F_CREATE | NLM_F_EXCL)) {
+    let message = RouteNetlinkMessage::NewQdisc(message);
+    match socket.change(request(&message, NLM_F_CREATE | NLM_F_EXCL)?) {
         Err(error) if error.is(libc::EEXIST) => Ok(()),
         other => other,
     }
@@ -45,7 +45,7 @@ pub(crate) fn add_clsact(socket: &mut Socket, index: u32) -> Result<(), NetlinkE
 /// Lists the links that have the older `ingress` queueing discipline instead of clsact. On such a
 /// link, the kernel silently attaches an egress filter to the ingress side.
 pub(crate) fn ingress_only(socket: &mut Socket) -> Result<BTreeSet<u32>, NetlinkError> {
-    let message = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let message = RouteNetlinkMessage::GetQdisc(TcMessage::default());
     let links = dump(socket, &message, |body| {
         header_of_kind(body, "ingress").map(|header| header.index.cast_unsigned())
     })?;
@@ -54,10 +54,10 @@ pub(crate) fn ingress_only(socket: &mut Socket) -> Result<BTreeSet<u32>, Netlink
 
 /// The counters of each link's root queueing discipline, which include those of its children.
 pub(crate) fn root_qdiscs(socket: &mut Socket) -> Result<Vec<(u32, TcStats)>, NetlinkError> {
-    let message = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let message = RouteNetlinkMessage::GetQdisc(TcMessage::default());
     dump(socket, &message, |body| {
         let header = TcHeader::parse(body).ok().filter(|it| it.parent == TcHandle::ROOT)?;
-        let stats = attributes_after(&header, body).find(|it| it.kind() == libc::TCA_STATS)?;
+        let stats = attributes_after(&header, body).find(|it| it.kind_bare() == libc::TCA_STATS)?;
         Some((header.index.cast_unsigned(), TcStats::parse(stats.value()).ok()?))
     })
 }
@@ -77,7 +77,7 @@ pub(crate) fn set_filter(
         TcOption::Bpf(TcFilterBpfOption::Flags(TcBpfFlags::DirectAction)),
     ]));
     let flags = NLM_F_CREATE | NLM_F_REPLACE;
-    socket.change(request(&RouteNetlinkMessage::NewTrafficFilter(message), flags))
+    socket.change(request(&RouteNetlinkMessage::NewFilter(message), flags)?)
 }
 
 pub(crate) fn delete_filter(
@@ -97,7 +97,7 @@ pub(crate) fn delete_filter_at(
     handle: u32,
 ) -> Result<(), NetlinkError> {
     let message = filter_message(index, handle, parent, info);
-    socket.change(request(&RouteNetlinkMessage::DelTrafficFilter(message), 0))
+    socket.change(request(&RouteNetlinkMessage::DelFilter(message), 0)?)
 }
 
 /// A BPF filter.
@@ -120,7 +120,7 @@ pub(crate) fn filters(
     index: u32,
     parent: u32,
 ) -> Result<Vec<Filter>, NetlinkError> {
-    let message = RouteNetlinkMessage::GetTrafficFilter(tc_message(index, 0, parent, 0));
+    let message = RouteNetlinkMessage::GetFilter(tc_message(index, 0, parent, 0));
     match dump(socket, &message, parse_filter) {
         // The link has no clsact queueing discipline.
         Err(error) if error.is(libc::EINVAL) || error.is(libc::ENOENT) => Ok(Vec::new()),
@@ -133,7 +133,7 @@ fn parse_filter(body: &[u8]) -> Option<Filter> {
     // Skip messages without options. The kernel sends one for each priority in use, and it
     // describes no filter.
     let options =
-        attributes_after(&header, body).find(|found| found.kind() == libc::TCA_OPTIONS)?;
+        attributes_after(&header, body).find(|found| found.kind_bare() == libc::TCA_OPTIONS)?;
     let (info, handle) = (header.info, u32::from(header.handle));
     let ours = info >> 16 == FILTER_PRIORITY && handle == FILTER_HANDLE;
     let mut filter = Filter { ours, info, handle, program: None, name: String::new() };
@@ -150,7 +150,8 @@ fn parse_filter(body: &[u8]) -> Option<Filter> {
 /// Returns the header of a queueing discipline or a filter, if it is of this kind.
 pub(super) fn header_of_kind(body: &[u8], kind: &str) -> Option<TcHeader> {
     let header = TcHeader::parse(body).ok()?;
-    let found = attributes_after(&header, body).find(|found| found.kind() == libc::TCA_KIND)?;
+    let found =
+        attributes_after(&header, body).find(|found| found.kind_bare() == libc::TCA_KIND)?;
     (text_of(found.value()) == kind).then_some(header)
 }
 

@@ -131,7 +131,7 @@ impl Tap {
             protocol: protocol_of(filter).into(),
             version: if filter.is_ipv6() { 6 } else { 4 },
         };
-        self.filter.set(0, Plain(filter), 0).map_err(io::Error::other)
+        self.filter.set(0, &Plain(filter), 0).map_err(io::Error::other)
     }
 
     /// Returns the events since the last call, and whether the queue may have overflowed. Call it

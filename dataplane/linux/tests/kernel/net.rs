@@ -254,7 +254,7 @@ impl Connection {
         stream.set_read_timeout(Some(timeout()))?;
         let mut line = Vec::new();
         let mut byte = [0];
-        while byte != [b'\n'] {
+        while byte != *b"\n" {
             stream.read_exact(&mut byte)?;
             line.push(byte[0]);
         }

@@ -46,7 +46,7 @@ fn functions(elf: &ElfFile64) -> BTreeMap<Location, Function> {
         let code = section.data_range(symbol.address(), symbol.size()).unwrap().unwrap();
         let mut function = Function { name: symbol.name().unwrap().into(), ..Function::default() };
         let mut copies_frame_pointer = [false; 16];
-        for (at, bytes) in (symbol.address()..).step_by(8).zip(code.chunks_exact(8)) {
+        for (at, bytes) in (symbol.address()..).step_by(8).zip(code.as_chunks::<8>().0) {
             let (operation, dst, src) = (bytes[0], bytes[1] & 15, bytes[1] >> 4);
             let offset = i64::from(i16::from_le_bytes([bytes[2], bytes[3]]));
             let constant = i64::from(i32::from_le_bytes(bytes[4..].try_into().unwrap()));

@@ -159,7 +159,7 @@ impl Inbound {
     /// [`Self::check`].
     pub(crate) fn accept(&self, sequence: u32) -> bool {
         let record = |word| Some(window::record(word, sequence)).filter(|word| *word != 0);
-        self.word(sequence).fetch_update(Ordering::Relaxed, Ordering::Relaxed, record).is_ok()
+        self.word(sequence).try_update(Ordering::Relaxed, Ordering::Relaxed, record).is_ok()
     }
 
     /// Whether this is the highest sequence number that the BPF programs or the packet process have

@@ -71,8 +71,8 @@ pub(crate) fn raw_spec(spec: &ServiceSpec) -> Value {
         labels: spec.labels.clone(),
         task_template: task_template(&spec.task, &spec.networks),
         mode: mode::to_api(spec.mode),
-        update_config: Some(update::config(&spec.update)).filter(|_| !spec.mode.is_job()),
-        rollback_config: Some(update::config(&spec.rollback)).filter(|_| !spec.mode.is_job()),
+        update_config: (!spec.mode.is_job()).then(|| update::config(&spec.update)),
+        rollback_config: (!spec.mode.is_job()).then(|| update::config(&spec.rollback)),
         networks: Vec::new(),
         endpoint_spec: Some(endpoint_spec(spec)),
     };

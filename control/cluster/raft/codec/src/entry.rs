@@ -3,7 +3,7 @@
 use std::{fmt, net::SocketAddr};
 
 use mesh_control::command::{Command, Outcome, Proposal, Rejection};
-use openraft::{EntryPayload, vote::RaftLeaderId};
+use openraft::{EntryPayload, Membership, vote::RaftLeaderId};
 use serde::{Deserialize, Serialize};
 
 use crate::{CodecError, decode};
@@ -13,8 +13,10 @@ use crate::{CodecError, decode};
 pub type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
 
 /// An entry of the log.
-pub type Entry =
-    openraft::Entry<<LeaderId as RaftLeaderId>::Committed, EntryPayload<Write, u64, Member>>;
+pub type Entry = openraft::Entry<
+    <LeaderId as RaftLeaderId>::Committed,
+    EntryPayload<Write, Membership<u64, Member>>,
+>;
 
 /// Decodes an entry of the log.
 ///

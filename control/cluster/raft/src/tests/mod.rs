@@ -2,6 +2,7 @@
 
 mod cluster;
 mod distance;
+mod elections;
 mod histories;
 mod levels;
 pub(crate) mod net;

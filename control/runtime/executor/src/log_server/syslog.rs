@@ -18,7 +18,7 @@ pub(super) fn line(
     let Writer { tag, node, .. } = writer;
     let priority = u16::from(facility) << 3 | u16::from(message.severity());
     let pid = std::process::id();
-    let at = message.at.to_zoned(TimeZone::system());
+    let at = message.at.to_zoned_datetime(TimeZone::system());
     // The day is padded with a space, not a zero.
     let plain = || at.strftime("%b %e %H:%M:%S");
     let zone =

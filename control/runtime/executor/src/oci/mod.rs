@@ -233,7 +233,11 @@ fn build_container(dir: &TaskDir, entry: FirstProcess, stdio: Stdio) -> Result<C
     // which the daemon finds the network namespace. Undoing it is safe: a container sees the shim
     // only if it shares the node's PID namespace, and even then needs CAP_SYS_PTRACE to inspect it.
     let _ = set_dumpable(true);
-    created.map_err(|error| describe("cannot create the container", &error))
+
+    // There is no terminal to return, because the shim makes its own.
+    let (container, _) =
+        created.map_err(|error| describe("cannot create the container", &error))?;
+    Ok(container)
 }
 
 /// If standard input is `/dev/null`, reopens it for reading and writing, as it is in Docker.

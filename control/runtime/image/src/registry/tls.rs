@@ -12,10 +12,7 @@ use rustls::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor, verify_server_name,
     },
-    crypto::{
-        WebPkiSupportedAlgorithms, ring::default_provider, verify_tls12_signature,
-        verify_tls13_signature,
-    },
+    crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature},
     server::ParsedCertificate,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
@@ -53,7 +50,8 @@ pub(super) fn unverified() -> Result<ClientConfig, RegistryError> {
 fn builder_with(
     trust: Trust,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, RegistryError> {
-    let provider = default_provider();
+    #[expect(deprecated, reason = "`ring` is our only crypto provider: see deny.toml")]
+    let provider = rustls::crypto::ring::default_provider();
     let verifier = Verifier { trust, algorithms: provider.signature_verification_algorithms };
     let builder = ClientConfig::builder_with_provider(Arc::new(provider));
     let builder =

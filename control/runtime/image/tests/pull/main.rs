@@ -75,6 +75,7 @@ impl Node {
         }
     }
 
+    #[expect(clippy::result_large_err, reason = "it is the error of the function under test")]
     async fn pull(&self, server: &Server, name: &str) -> Result<Image, PullError> {
         let name = named(server, name);
         let native = Platform::of_this_machine();

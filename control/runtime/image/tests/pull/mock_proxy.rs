@@ -7,7 +7,7 @@ use std::{
 };
 
 use rcgen::{CertificateParams, KeyPair};
-use rustls::{ServerConfig, crypto::ring::default_provider};
+use rustls::ServerConfig;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional},
@@ -41,7 +41,9 @@ impl Proxy {
         let key = KeyPair::generate().unwrap();
         let certificate = certificate.self_signed(&key).unwrap();
         let key = PrivatePkcs8KeyDer::from(key.serialize_der());
-        let tls = ServerConfig::builder_with_provider(Arc::new(default_provider()));
+        #[expect(deprecated, reason = "`ring` is our only crypto provider: see deny.toml")]
+        let provider = rustls::crypto::ring::default_provider();
+        let tls = ServerConfig::builder_with_provider(Arc::new(provider));
         let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let tls = tls.with_single_cert(vec![certificate.der().clone()], key.into()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
