@@ -33,6 +33,7 @@ use crate::{
     network::{Envelope, Network, RpcKind, SnapshotRequest, Transport, call, run_on},
     recovery,
     reverted::Followers,
+    roles::Roles,
     size,
     stall::is_stalled,
     state_machine::{Core, Machine, Shared},
@@ -512,6 +513,11 @@ impl Raft {
     }
 
     #[cfg(test)]
+    pub(crate) fn roles(&self) -> Roles {
+        Roles::watch(&self.0.core)
+    }
+
+    #[cfg(test)]
     pub(crate) fn writes(&self) -> Vec<WriteId> {
         self.0.shared.writes()
     }
@@ -611,7 +617,7 @@ impl Raft {
     }
 
     /// Transfers the leadership to the most up-to-date reachable voter in `among`. Returns once
-    /// this node is no longer the leader, or immediately if it is not the leader.
+    /// another node leads, or immediately if this node is not the leader.
     ///
     /// # Errors
     /// [`VoterError::NoLeader`] if no voter could take over in time.
@@ -643,10 +649,12 @@ impl Raft {
         tracing::info!(number = next, "handing the leadership over");
         let requested = core.trigger().transfer_leader(next).await;
         requested.map_err(|error| VoterError::Stopped(error.to_string()))?;
+
+        // If the transfer fails, this node steps down too, but only to stand for election again.
         let mut metrics = core.metrics();
-        let stepped_down = metrics.wait_until(|current| current.state != ServerState::Leader);
-        match timeout(self.0.clock.real(self.0.config.timers.election_max * 4), stepped_down).await
-        {
+        let replaced = metrics.wait_until(|now| now.current_leader.is_some_and(|id| id != now.id));
+
+        match timeout(self.0.clock.real(self.0.config.timers.election_max * 4), replaced).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(VoterError::NoLeader),
         }
@@ -737,13 +745,12 @@ struct Watcher {
 impl Watcher {
     async fn run(self) {
         let mut metrics = self.core.metrics();
-        let mut server = self.core.server_metrics();
+        let mut roles = Roles::watch(&self.core);
         let mut revision = self.shared.watch();
         loop {
             self.publish(&metrics.borrow_and_update());
-            server.borrow_and_update();
             // `metrics` changes with every heartbeat response, so wake on it only while there is no
-            // quorum. With a quorum, two cheaper signals are enough: `server` reports a new leader
+            // quorum. With a quorum, two cheaper signals are enough: `roles` reports a new leader
             // or new voters, and `tick` detects peers that stop answering.
             let settled = self.sender.borrow().has_quorum;
             if self.disk.bytes_since_snapshot() > self.snapshot_bytes
@@ -758,7 +765,7 @@ impl Watcher {
             let tick = tokio::time::sleep(self.time_limit / 4);
             tokio::select! {
                 changed = metrics.changed(), if !settled => if changed.is_err() { break },
-                changed = server.changed() => if changed.is_err() { break },
+                changed = roles.changed() => if changed.is_err() { break },
                 _ = revision.changed() => {}
                 () = self.stepped.notified() => {}
                 () = tick => {}

@@ -26,6 +26,7 @@ mod log;
 mod network;
 mod recovery;
 mod reverted;
+mod roles;
 mod roster;
 mod segment;
 mod size;

@@ -5,14 +5,14 @@
 use std::sync::Arc;
 
 use mesh_control::timing::Timers;
-use openraft::{ServerState, async_runtime::watch::WatchReceiver as _};
+use openraft::ServerState;
 use tokio::{
     runtime::Handle,
     sync::{Notify, watch},
     task::JoinHandle,
 };
 
-use crate::{clock::sleep, leadership::LastContact, state_machine::Core};
+use crate::{clock::sleep, leadership::LastContact, roles::Roles, state_machine::Core};
 
 /// The workers are tested once in this many steps of [`run`]. Steps are counted instead of time, so
 /// that a pause of the whole machine is no hang.
@@ -58,15 +58,10 @@ pub(crate) async fn run(
 ) {
     // A slow clock does not stretch this, because a follower's timeouts may be stretched less.
     let interval = timers.heartbeat * 6 / 5;
-    let mut server = core.server_metrics();
+    let mut roles = Roles::watch(&core);
     let mut stood = true;
 
     loop {
-        let (state, leader) = {
-            let server = server.borrow_and_update();
-            (server.state, server.current_leader)
-        };
-
         let may_lead = workers.step();
         let stands = may_lead && *electable.borrow_and_update();
         // Each call wakes openraft.
@@ -75,17 +70,17 @@ pub(crate) async fn run(
             stood = stands;
         }
 
-        let is_leader = state == ServerState::Leader;
+        let is_leader = roles.seen().state == ServerState::Leader;
         if may_lead && is_leader && core.trigger().heartbeat().await.is_err() {
             return;
         }
 
         stepped.notify_one();
 
-        let is_follower = !is_leader && leader.is_some();
+        let is_follower = !is_leader && roles.seen().current_leader.is_some();
         let pause = if is_follower { timers.election_max } else { interval };
         tokio::select! {
-            changed = server.changed() => if changed.is_err() { return },
+            changed = roles.changed() => if changed.is_err() { return },
             changed = electable.changed() => if changed.is_err() { return },
             // The thread is awake now, and need not wake again for this step.
             () = contact.after_pause.notified() => {}

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use mesh_files::stall::{Operation, Pending};
 use tokio::time::timeout;
 
 use super::{
-    net::{Net, number, until},
+    net::{Net, number, until, write},
     time::{Simulated, now},
 };
 use crate::{Timers, disk::LOG_DIR};
@@ -69,12 +70,42 @@ async fn a_follower_whose_log_hangs_is_not_reachable() {
     let leader = net.node(leader);
     until(&leader, "all voters", |it| it.reachable.len() == 3).await;
 
-    let write = Pending::begin(Operation::Write(net.config(stalled).dir.join(LOG_DIR)));
+    let hanging = Pending::begin(Operation::Write(net.config(stalled).dir.join(LOG_DIR)));
     let mut leadership = leader.leadership();
     let noticed = leadership.wait_for(|it| !it.reachable.contains(&number(stalled)));
     let reachable = timeout(TIMEOUT, noticed).await.unwrap().unwrap().reachable.clone();
     assert!(reachable.contains(&number(sound)));
 
-    drop(write);
+    drop(hanging);
     until(&leader, "its return", |it| it.reachable.len() == 3).await;
+}
+
+#[tokio::test]
+async fn a_transfer_that_nobody_receives_is_no_success() {
+    let _time = Simulated::start();
+    let (net, id, [target, other]) = group("transfer").await;
+    let leader = net.node(id);
+    net.node(other).set_electable(false);
+    until(&leader, "all voters", |it| it.reachable.len() == 3).await;
+
+    net.isolate(target);
+    leader.hand_over(&[number(target)].into()).await.unwrap_err();
+
+    write(&leader, 1).await.unwrap();
+}
+
+/// Each change is a step of `ticks`, and a few dozen quick steps would look like a hang.
+#[tokio::test]
+async fn appends_change_no_roles() {
+    let _time = Simulated::start();
+    let (net, leader, [follower, _]) = group("roles").await;
+    let follower = net.node(follower);
+    write(&follower, 1).await.unwrap();
+
+    let mut roles = follower.roles();
+    write(&follower, 2).await.unwrap();
+    assert!(roles.changed().now_or_never().is_none());
+
+    net.isolate(leader);
+    timeout(TIMEOUT, roles.changed()).await.unwrap().unwrap();
 }
