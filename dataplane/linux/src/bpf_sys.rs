@@ -463,7 +463,7 @@ impl RawMap {
         let (key, mut value) = (key as usize, value as usize);
         if PER_CPU_TYPES.contains(&kind) {
             let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
-            value = value.next_multiple_of(8) * cpus.get() as usize;
+            value = value.next_multiple_of(8) * cpus;
         }
         Ok(Self { fd, key, value })
     }

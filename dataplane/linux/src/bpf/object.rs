@@ -174,7 +174,7 @@ impl Variant {
             what: format!("cannot read {what}"),
             source,
         })?;
-        for (name, size) in sizes.capacities(cpus.get()) {
+        for (name, size) in sizes.capacities(cpus as u32) {
             loader.map_max_entries(name, size.max(1));
         }
         loader.load(OBJECT).map_err(|error| OpenError::Load(with_sources(&error)))
