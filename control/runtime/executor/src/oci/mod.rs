@@ -27,7 +27,7 @@ pub(crate) mod view;
 
 use std::{
     fs, io,
-    os::fd::{AsFd, AsRawFd as _, OwnedFd},
+    os::fd::{AsFd, OwnedFd},
     path::{Path, PathBuf},
     rc::Rc,
 };
@@ -42,7 +42,7 @@ use nix::{
     fcntl::OFlag,
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, unshare},
-    sys::{prctl::set_dumpable, stat::fstat},
+    sys::prctl::set_dumpable,
     unistd::{Pid, pipe2},
 };
 
@@ -229,26 +229,15 @@ fn build_container(dir: &TaskDir, entry: FirstProcess, stdio: Stdio) -> Result<C
         .with_stderr(stdio.stderr)
         .with_root_path(dir.path())
         .and_then(|builder| builder.as_init(dir.path()).with_systemd(false).build());
-    // libcontainer makes the shim non-dumpable. That hides the shim's entries in `/proc`, through
-    // which the daemon finds the network namespace. Undoing it is safe: a container sees the shim
-    // only if it shares the node's PID namespace, and even then needs CAP_SYS_PTRACE to inspect it.
+    // libcontainer may make the shim non-dumpable. That hides its entries in `/proc`, through which
+    // the daemon finds the network namespace. Undoing it is safe: a container sees the shim only
+    // if it shares the node's PID namespace, and even then needs CAP_SYS_PTRACE to inspect it.
     let _ = set_dumpable(true);
 
     // There is no terminal to return, because the shim makes its own.
     let (container, _) =
         created.map_err(|error| describe("cannot create the container", &error))?;
     Ok(container)
-}
-
-/// If standard input is `/dev/null`, reopens it for reading and writing, as it is in Docker.
-/// libcontainer leaves it read-only, which breaks programs that duplicate it onto their output
-/// streams.
-fn reopen_null_input() -> io::Result<()> {
-    let null = fs::File::options().read(true).write(true).open("/dev/null")?;
-    if fstat(io::stdin())?.st_rdev == fstat(&null)?.st_rdev {
-        sys::install_fd(null.as_raw_fd(), 0)?;
-    }
-    Ok(())
 }
 
 /// Mounts the calling process's terminal at `/dev/console`, where init systems write their output.
@@ -295,7 +284,6 @@ impl Executor for FirstProcess {
         } = &*self.0;
         let privileged = self.0.privileged;
         let prepare = || {
-            reopen_null_input().map_err(|error| format!("cannot open /dev/null: {error}"))?;
             if let Some(terminal) = terminal {
                 terminal.install()?;
                 mount_console().map_err(|error| format!("cannot create /dev/console: {error}"))?;
