@@ -3,7 +3,7 @@
 # needs.txt asks for. Rust's harness cannot do that: it shows a test that returns early as passed.
 set -eu
 
-if [[ $1 != */deps/* || " $* " == *" --list "* ]]; then
+if [[ $1 != */build/*/*/out/* || " $* " == *" --list "* ]]; then
     exec "$@"
 fi
 

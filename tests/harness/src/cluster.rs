@@ -169,9 +169,8 @@ pub fn binaries() -> Result<PathBuf> {
     if let Some(dir) = env::var_os("MESH_BIN_DIR") {
         return Ok(PathBuf::from(dir).join("meshctl"));
     }
-    // The test binary is target/PROFILE/deps/lab-….
     let exe = env::current_exe().context("find this test")?;
-    let dir = exe.ancestors().nth(2).context("this test is not in a target directory")?;
+    let dir = xtask::programs_beside(&exe)?;
     let binaries = ["--bin", "meshd", "--bin", "meshctl", "--bin", "mesh-cni"];
     let mut build = cargo(&["build", "--quiet", "--workspace"]);
     build.args(binaries);

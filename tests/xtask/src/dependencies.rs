@@ -6,8 +6,10 @@
 
 use std::{
     collections::BTreeSet,
+    ffi::OsStr,
     fs,
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    io,
     path::{Path, PathBuf},
     process,
 };
@@ -62,28 +64,22 @@ impl Workspace<'_> {
 
     fn restore_from(&self, cache: &Path) -> Result<bool> {
         let (archive, own) = (self.archive(cache)?, self.own_packages()?);
-        let units: Vec<_> = self.entries(".fingerprint").collect();
-        let is_built =
-            |unit: &PathBuf| split(unit).is_some_and(|(package, _)| own.contains(package));
+        let is_built = self.packages().any(|package| is_among(&package, &own));
         let is_exact = archive.exists();
         // The archive of another lock file still has most crates, and cargo compiles the rest.
         let saved = archive.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
         let is_small = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.len() < STALE_BYTES_MAX);
         let saved = saved.filter(|it| it.path() == archive || is_small(it));
         let saved = saved.map(|it| it.path()).find(|it| it.extension() == archive.extension());
-        let Some(archive) = saved.filter(|_| !units.iter().any(is_built)) else { return Ok(false) };
+        let Some(archive) = saved.filter(|_| !is_built) else { return Ok(false) };
         println!("dependencies: from {}", archive.display());
         // The archive may replace dependencies of an interrupted build, so all of them start anew.
-        let forget = |units: Vec<PathBuf>| {
-            units.iter().try_for_each(|unit| fs::remove_dir_all(Path::new(self.target).join(unit)))
-        };
-        forget(units)?;
+        self.remove_packages()?;
         user::create_dir_all(self.target.as_ref())?;
         let unpacked =
             output_of(user::command("tar").arg("-xzf").arg(&archive).args(["-C", self.target]));
         if unpacked.is_err() {
-            // Without their fingerprints, cargo trusts none of the files that were unpacked.
-            forget(self.entries(".fingerprint").collect())?;
+            self.remove_packages()?;
             let _ = fs::remove_file(&archive);
         }
         unpacked.map(|_| is_exact)
@@ -94,12 +90,7 @@ impl Workspace<'_> {
         if archive.exists() {
             return Ok(());
         }
-        let units: Vec<_> = self.entries(".fingerprint").collect();
-        let foreign = units.iter().filter_map(|unit| split(unit));
-        let hashes: BTreeSet<_> =
-            foreign.filter(|(package, _)| !own.contains(*package)).map(|(_, hash)| hash).collect();
-        let files = [".fingerprint", "build", "deps"].into_iter().flat_map(|dir| self.entries(dir));
-        let files = files.filter(|file| split(file).is_some_and(|(_, hash)| hashes.contains(hash)));
+        let files = self.packages().filter(|package| !is_among(package, &own));
         let list = format!("{}/cached-files", self.target);
         fs::write(&list, files.map(|file| format!("{}\n", file.display())).collect::<String>())?;
         // The cache keeps one archive of each workspace.
@@ -134,18 +125,23 @@ impl Workspace<'_> {
         fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
     }
 
-    /// Lists the directory `dir` of each profile, with paths relative to the target directory.
-    fn entries(&self, dir: &str) -> impl Iterator<Item = PathBuf> {
-        self.profiles.iter().map(move |profile| Path::new(profile).join(dir)).flat_map(|dir| {
+    /// Lists the directories `PROFILE/build/PACKAGE`, in which cargo keeps all that it has made of
+    /// a package. The paths are relative to the target directory.
+    fn packages(&self) -> impl Iterator<Item = PathBuf> {
+        self.profiles.iter().map(|profile| Path::new(profile).join("build")).flat_map(|dir| {
             let entries = fs::read_dir(Path::new(self.target).join(&dir)).into_iter().flatten();
             entries.flatten().map(move |entry| dir.join(entry.file_name()))
         })
     }
+
+    fn remove_packages(&self) -> io::Result<()> {
+        let target = Path::new(self.target);
+        self.packages().try_for_each(|package| fs::remove_dir_all(target.join(package)))
+    }
 }
 
-/// Splits the name of one of cargo's files, `NAME-HASH` or `NAME-HASH.EXTENSION`.
-fn split(path: &Path) -> Option<(&str, &str)> {
-    path.file_stem()?.to_str()?.rsplit_once('-')
+fn is_among(package: &Path, names: &BTreeSet<String>) -> bool {
+    package.file_name().and_then(OsStr::to_str).is_some_and(|name| names.contains(name))
 }
 
 #[cfg(test)]
@@ -154,9 +150,10 @@ mod tests {
 
     const LOCK: &str = "version = 4\n\n[[package]]\nname = \"our-crate\"\n\n\
                         [[package]]\nname = \"their-crate\"\nsource = \"registry\"\n";
-    const THEIRS: [&str; 3] =
-        [".fingerprint/their-crate-1/lib", "build/their-crate-1/output", "deps/libtheirs-1.rlib"];
-    const OURS: [&str; 2] = [".fingerprint/our-crate-2/lib", "deps/libours-2.rlib"];
+    const THEIRS: [&str; 2] =
+        ["build/their-crate/1/fingerprint/lib", "build/their-crate/1/out/libtheirs-1.rlib"];
+    const OURS: [&str; 2] =
+        ["build/our-crate/2/fingerprint/lib", "build/our-crate/2/out/libours-2.rlib"];
 
     #[test]
     fn a_fresh_clone_gets_the_dependencies_and_none_of_our_crates() {
@@ -179,7 +176,7 @@ mod tests {
         let archive = workspace(&first).archive(&cache).unwrap();
         write("Cargo.toml", "# changed");
         workspace(&fresh).restore_from(&cache).unwrap();
-        assert_eq!(THEIRS.map(|file| has(&fresh, file)), [true; 3]);
+        assert_eq!(THEIRS.map(|file| has(&fresh, file)), [true; 2]);
         assert_eq!(OURS.map(|file| has(&fresh, file)), [false; 2]);
 
         write(&format!("used/debug/{}", OURS[0]), "used");

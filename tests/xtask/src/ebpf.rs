@@ -75,6 +75,10 @@ fn build(toolchain: &str, linker: &Path) -> Result<PathBuf> {
     let mut cargo = Command::new("rustup");
     cargo
         .args(["run", toolchain, "cargo", "build", "--release", "--locked", "--quiet"])
+        // The crates that the object shares with the product name the product's newer compiler.
+        .arg("--ignore-rust-version")
+        // The cache of dependencies knows only the layout of the product's cargo.
+        .arg("-Zbuild-dir-new-layout")
         .args(["--target=bpfel-unknown-none", "-Zbuild-std=core"])
         .arg(format!("--manifest-path={SOURCE}/Cargo.toml"))
         .arg("--target-dir")

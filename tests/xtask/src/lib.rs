@@ -3,6 +3,8 @@
 
 use std::{env, path::Path, process::Command};
 
+use anyhow::{Context as _, Result};
+
 pub mod cache;
 pub mod cost;
 pub mod covers;
@@ -37,6 +39,18 @@ const ABOUT_A_PACKAGE: &[&str] = &[
 #[must_use]
 pub fn root() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+}
+
+/// The directory in which cargo puts the programs that it builds together with a test.
+///
+/// # Errors
+/// When `test` is not `target/PROFILE/build/PACKAGE/HASH/out/NAME`.
+pub fn programs_beside(test: &Path) -> Result<&Path> {
+    let build = test.ancestors().nth(4).filter(|dir| dir.ends_with("build"));
+
+    build
+        .and_then(Path::parent)
+        .with_context(|| format!("{} is not in cargo's target directory", test.display()))
 }
 
 /// The lines of a text that are neither blank nor a comment, with their numbers.

@@ -65,7 +65,7 @@ pub(crate) fn executables(test: &str) -> Result<Vec<PathBuf>> {
         .context("running cargo")?;
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(output.status.success(), "the tests do not build:\n{text}");
-    // Parse lines such as `Executable tests/engine.rs (target/debug/deps/engine-0123456789abcdef)`.
+    // Parse lines such as `Executable tests/engine.rs (target/debug/…/engine-0123456789abcdef)`.
     Ok(text
         .lines()
         .filter(|line| line.trim_start().starts_with("Executable"))

@@ -149,10 +149,9 @@ pub(crate) fn lab_programs() -> Result<(PathBuf, PathBuf)> {
     let binaries = PROGRAMS.into_iter().flat_map(|program| ["--bin", program]);
     visible(cargo(&["build", "--workspace", "--test", LAB_TEST]).args(binaries))?;
     let lab = executables(LAB_TEST)?.pop().context("the labs' test is not built")?;
-    // The test is target/debug/deps/lab-…, so the programs are two levels up.
     let lab = fs::canonicalize(lab)?;
-    let built = lab.ancestors().nth(2).context("the labs' test is not in a target directory")?;
-    Ok((lab.clone(), built.to_owned()))
+    let built = xtask::programs_beside(&lab)?.to_owned();
+    Ok((lab, built))
 }
 
 /// The packages that are linted and tested.
