@@ -182,8 +182,8 @@ async fn set_up_end(handle: &Handle, member: &Member, families: Families) -> Res
     let Some(gateways) = member.gateway() else { return Ok(()) };
     for gateway in families.select(gateways) {
         let route = match gateway {
-            IpAddr::V4(v4) => RouteMessageBuilder::<Ipv4Addr>::new().gateway(v4).build(),
-            IpAddr::V6(v6) => RouteMessageBuilder::<Ipv6Addr>::new().gateway(v6).build(),
+            IpAddr::V4(v4) => RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(v4).build(),
+            IpAddr::V6(v6) => RouteMessageBuilder::<Ipv6Addr>::new_static().gateway(v6).build(),
         };
         let added = handle.route().add(route).execute().await;
         added.with_context(|| format!("add the default route via {gateway}"))?;
