@@ -102,7 +102,7 @@ async fn read_the_node(docker: &Docker) -> Result<()> {
     assert_eq!(docker.info().await.context("info")?.containers_running, Some(1));
     docker.df(None).await.context("df")?;
     docker.list_images(None::<ListImagesOptions>).await.context("list the images")?;
-    docker.inspect_image("busybox").await.context("inspect the image")?;
+    docker.inspect_image("busybox", None).await.context("inspect the image")?;
     docker.list_volumes(None::<ListVolumesOptions>).await.context("list the volumes")?;
     docker.list_networks(None).await.context("list the networks")?;
     let network = docker.inspect_network(NETWORK, None).await.context("inspect the network")?;
