@@ -11,7 +11,7 @@ use clap::Subcommand;
 use jiff::Timestamp;
 use mesh_api::{CertificateRenewal, ErrorCause, IssuedCertificate, LOGIN_NAME_PREFIX};
 use mesh_types::error_chain;
-use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 
 use super::{bundle::Bundle, login::LoginArgs, to_the_second};
 use crate::{
@@ -81,6 +81,11 @@ pub(super) fn read_pem(file: &Path) -> Result<String> {
     read().with_context(|| format!("cannot read {}", file.display()))
 }
 
+/// Generates a key of the only kind that managers sign.
+pub(super) fn generate_key() -> Result<KeyPair> {
+    Ok(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
+}
+
 /// Creates a certificate signing request for `key`. Its subject is empty, because the manager
 /// chooses the names in the certificate.
 pub(super) fn signing_request(key: &KeyPair) -> Result<String> {
@@ -91,7 +96,7 @@ pub(super) fn signing_request(key: &KeyPair) -> Result<String> {
 
 fn request(file: &Path) -> Result<()> {
     if !file.exists() {
-        let pem = KeyPair::generate()?.serialize_pem();
+        let pem = generate_key()?.serialize_pem();
         let written = private_file::create(file).and_then(|mut it| it.write_all(pem.as_bytes()));
         written.with_context(|| format!("cannot write {}", file.display()))?;
     }

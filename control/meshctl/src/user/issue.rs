@@ -10,7 +10,6 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use mesh_api::{CertificateRequest, IssuedCertificate, REMOTE_API_PORT};
-use rcgen::KeyPair;
 
 use super::{bundle::Bundle, certificate, to_the_second};
 use crate::{
@@ -94,7 +93,7 @@ impl BundleArgs {
         let (csr, key) = if let Some(file) = &self.csr {
             (certificate::read_pem(file)?, String::new())
         } else {
-            let key = KeyPair::generate()?;
+            let key = certificate::generate_key()?;
             (certificate::signing_request(&key)?, key.serialize_pem())
         };
         ensure!(!csr.contains("PRIVATE KEY"), "--csr holds a private key: give only the request");

@@ -80,7 +80,7 @@ impl LoginArgs {
         };
 
         let client = Client::from(Host::for_login(name.clone(), port.unwrap_or(LOGIN_PORT), ca));
-        let key = KeyPair::generate()?;
+        let key = certificate::generate_key()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let LoggedIn { login, issued, .. } =
             runtime.block_on(self.log_in(&client, &invitation, &key, act_as.clone()))?;
