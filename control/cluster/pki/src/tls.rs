@@ -19,7 +19,7 @@ use rustls::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor,
     },
-    crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature},
+    crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring::kx_group, verify_tls13_signature},
     server::{
         NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier,
         danger::{ClientCertVerified, ClientCertVerifier},
@@ -116,9 +116,16 @@ fn refused(why: impl fmt::Display) -> Error {
     Error::General(why.to_string())
 }
 
-#[expect(deprecated, reason = "`ring` is our only crypto provider: see deny.toml")]
+/// The provider for connections between nodes. It lacks P-384, which a server would choose over the
+/// much faster X25519, even at the cost of another round trip.
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
+    Arc::new(CryptoProvider { kx_groups, ..whole_provider() })
+}
+
+#[expect(deprecated, reason = "`ring` is our only crypto provider: see deny.toml")]
+fn whole_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }
 
 type Chain = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
@@ -175,7 +182,7 @@ pub fn accepts(root: &str, chain: &str, cluster: ClusterId) -> Result<(), TlsErr
 /// Builds a client configuration for an HTTPS server that is not a node. The server needs a
 /// certificate for its host name, issued by `root`.
 pub fn web_client(root: &str, caller: Option<&Identity>) -> Result<Arc<ClientConfig>, TlsError> {
-    let config = ClientConfig::builder_with_provider(provider())
+    let config = ClientConfig::builder_with_provider(Arc::new(whole_provider()))
         .with_safe_default_protocol_versions()?
         .with_root_certificates(store(pki::parse_pems(root)?)?);
     let Some(caller) = caller else { return Ok(Arc::new(config.with_no_client_auth())) };

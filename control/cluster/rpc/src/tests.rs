@@ -415,6 +415,34 @@ async fn a_client_connects_only_to_the_expected_identity() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_released_node_needs_no_second_hello() {
+    use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
+
+    let cluster = Cluster::new(1);
+    let node = cluster.node(35, Role::Manager);
+    let (server, _) = listen(&node).await;
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(pki::parse_pem(&node.ca_pem).unwrap()).unwrap();
+
+    #[expect(deprecated, reason = "`ring` is our only crypto provider: see deny.toml")]
+    let mut provider = rustls::crypto::ring::default_provider();
+    provider.kx_groups = vec![X25519, SECP256R1, SECP384R1];
+    let config = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+
+    let stream = TcpStream::connect(server.address()).await.unwrap();
+    let name = NodeId::from_bits(35).to_string().try_into().unwrap();
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+    let stream = connector.connect(name, stream).await.unwrap();
+
+    let (_, connection) = stream.get_ref();
+    assert_eq!(connection.handshake_kind(), Some(rustls::HandshakeKind::Full));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tls_1_2_and_no_certificate_are_refused() {
     let cluster = Cluster::new(1);
     let (server, echo) = listen(&cluster.node(35, Role::Manager)).await;

@@ -80,7 +80,7 @@ fn configure(
         pem += &old.cross_sign(root, cluster, now)?;
     }
     let (certs, key) = chain(&[&pem], &Zeroizing::new(key.serialize_pem()))?;
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(Arc::new(super::whole_provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(certs, key)?;
