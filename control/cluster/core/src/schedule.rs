@@ -51,4 +51,11 @@ mod tests {
             assert!(next(bad, 0).is_err(), "{bad}");
         }
     }
+
+    /// A stored job must fire under a leader of any release.
+    #[test]
+    fn unusual_weekdays_mean_what_they_meant_in_the_releases() {
+        assert_eq!(next("0 0 * * 5#2L", 0), next("0 0 * * 5L", 0));
+        assert!(next("0 0 * * 5-6L", 0).is_err());
+    }
 }
