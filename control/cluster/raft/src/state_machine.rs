@@ -12,7 +12,7 @@ use openraft::{
     EntryPayload, RaftSnapshotBuilder,
     storage::{EntryResponder, RaftStateMachine},
 };
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockWriteGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
@@ -44,6 +44,10 @@ struct State {
     membership: Membership,
 }
 
+/// After this many entries, the store's lock passes to the waiting readers. During a backlog, the
+/// next entry would otherwise take it again before they wake.
+const READERS_TURN: u64 = 8;
+
 /// The store, shared between its readers and the state machine.
 #[derive(Debug)]
 pub(crate) struct Shared {
@@ -55,6 +59,18 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn read<R>(&self, f: impl FnOnce(&Store) -> R) -> R {
         f(&self.state.read().image.store)
+    }
+
+    fn apply(&self, entry: Entry) -> Reply {
+        let is_readers_turn = entry.log_id.index.is_multiple_of(READERS_TURN);
+
+        let mut state = self.state.write();
+        let reply = state.apply(entry);
+
+        if is_readers_turn {
+            RwLockWriteGuard::unlock_fair(state);
+        }
+        reply
     }
 
     /// The ids of the writes applied, oldest first.
@@ -328,7 +344,7 @@ impl RaftStateMachine<Types> for Machine {
             let observe = self.observe;
             self.enqueue(move |shared| {
                 let began = Instant::now();
-                let reply = shared.state.write().apply(entry);
+                let reply = shared.apply(entry);
                 observe(Timed::Apply, began.elapsed());
 
                 // Publish the new revision before answering the proposer, because the proposer may
