@@ -91,7 +91,7 @@ fn headers(node: &str, size: u64, services: &[String]) -> HeaderMap {
         ("mesh-volume-size", size.to_string()),
         ("mesh-volume-services", services.join(",")),
     ] {
-        if let Ok(value) = HeaderValue::from_str(&text) {
+        if let Ok(value) = HeaderValue::from_bytes(text.as_bytes()) {
             headers.insert(key, value);
         }
     }
