@@ -558,9 +558,12 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
 fn corrupt_flow_state_blocks_no_new_flow(c: &Cluster) -> Result<()> {
     let pair = set_up(c)?;
     let w1 = FaultInjector::new(c, &pair.0)?;
+    // An earlier case's flood may have left too many entries for a process each. A batch fails at
+    // an entry that has expired meanwhile, and is then repeated with the rest.
     let faults = "
+        deletions() { keys $1 | sed \"s|^|map delete pinned $(echo $ANY/maps/$1) key |\"; }
         for m in FLOWS FLOWS_NEW; do
-            keys $m | while read k; do bpftool map delete pinned $ANY/maps/$m key $k || true; done
+            until deletions $m | bpftool batch file -; do :; done
             invent $m
         done
         invent TRAFFIC; invent TRAFFIC_QUOTAS
