@@ -447,12 +447,17 @@ fn a_flow_that_has_left_a_silent_backend_does_not_return(c: &Cluster) -> Result<
     })?;
 
     route_via("192.0.2.21")?;
+    // All flows send at once. One that waited for another's answer would not be in use.
     let have_new_backend = || {
-        for flow in &moved {
-            let node = answering_node(flow)?;
-            ensure!(node == "m1", "{node} answers");
-        }
-        Ok(())
+        thread::scope(|scope| {
+            let queries = moved.iter().map(|flow| scope.spawn(|| answering_node(flow)));
+
+            for query in Vec::from_iter(queries) {
+                let node = query.join().expect("a query does not panic")?;
+                ensure!(node == "m1", "{node} answers");
+            }
+            Ok(())
+        })
     };
     eventually("the flows to keep their new backend", Duration::from_secs(5), have_new_backend)?;
 
