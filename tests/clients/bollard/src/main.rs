@@ -13,8 +13,8 @@ use bollard::{
         HostConfig, NetworkCreateRequest,
     },
     query_parameters::{
-        CreateContainerOptions, CreateImageOptions, EventsOptions, ListContainersOptions,
-        ListImagesOptions, ListVolumesOptions, LogsOptions,
+        CreateContainerOptions, CreateImageOptions, EventsOptions, InspectImageOptions,
+        ListContainersOptions, ListImagesOptions, ListVolumesOptions, LogsOptions,
     },
 };
 use futures_util::TryStreamExt as _;
@@ -102,7 +102,8 @@ async fn read_the_node(docker: &Docker) -> Result<()> {
     assert_eq!(docker.info().await.context("info")?.containers_running, Some(1));
     docker.df(None).await.context("df")?;
     docker.list_images(None::<ListImagesOptions>).await.context("list the images")?;
-    docker.inspect_image("busybox", None).await.context("inspect the image")?;
+    let image = docker.inspect_image("busybox", None::<InspectImageOptions>);
+    image.await.context("inspect the image")?;
     docker.list_volumes(None::<ListVolumesOptions>).await.context("list the volumes")?;
     docker.list_networks(None).await.context("list the networks")?;
     let network = docker.inspect_network(NETWORK, None).await.context("inspect the network")?;
