@@ -141,7 +141,9 @@ impl Workspace<'_> {
 }
 
 fn is_among(package: &Path, names: &BTreeSet<String>) -> bool {
-    package.file_name().and_then(OsStr::to_str).is_some_and(|name| names.contains(name))
+    let name = package.file_name().and_then(OsStr::to_str);
+
+    name.is_some_and(|name| names.contains(name))
 }
 
 #[cfg(test)]
