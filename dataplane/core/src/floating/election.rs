@@ -8,7 +8,8 @@
 //! - Every other node is a *standby*. When the holder falls silent, the standbys bid. The best one
 //!   asks for the address by ARP or NDP, and claims and announces it if no host answers.
 //! - A claim ends the connections of an outgoing address. So a standby first has its router prove
-//!   its own link, and waits the longer the more frames it has lost.
+//!   its own link, or another standby second its bid. It waits the longer the more frames it has
+//!   lost, and also if it has neither witness.
 //! - A standby that is clearly better takes over, and of two holders the worse one lets go. That
 //!   one rule drains a node, relieves one that cannot serve, spreads the addresses, and ends the
 //!   duplicates that a partition leaves.
@@ -203,10 +204,17 @@ impl Election {
         }
     }
 
+    /// Sets the holder that the node's records name for each outgoing address.
+    pub fn set_recorded(&mut self, holder: impl Fn(IpAddr) -> Option<NodeNumber>) {
+        for (address, entry) in &mut self.entries {
+            entry.recorded = holder(*address).filter(|holder| *holder != self.node);
+        }
+    }
+
     /// The other nodes that have an address, or had it last. Their probes matter to
     /// [`Self::suspect`].
     pub fn owners(&self) -> impl Iterator<Item = NodeNumber> {
-        self.entries.values().filter_map(Entry::owner_node)
+        self.entries.values().filter_map(|entry| entry.owner_node().or(entry.recorded))
     }
 
     /// The other nodes that bid as holders, by address.
@@ -285,6 +293,15 @@ impl Election {
         entries.filter_map(move |(address, entry)| Some((*address, entry.disputed_by(now)?)))
     }
 
+    /// The outgoing addresses that this node leaves to a holder that it cannot hear, since either
+    /// node's link may be the dead one.
+    pub fn unheard_holders(&self, now: Duration) -> impl Iterator<Item = (IpAddr, NodeNumber)> {
+        self.entries.values().filter_map(move |entry| {
+            let segment = self.segments.get(&entry.segment())?;
+            Some((entry.address, entry.unheard_holder(now, segment)?))
+        })
+    }
+
     /// Whether the node's router on the link of an address does not answer.
     #[must_use]
     pub fn lacks_router(&self, address: IpAddr) -> bool {
@@ -342,6 +359,8 @@ impl Election {
 
                 entry.set_standing(now, standing);
                 entry.is_deaf = alone && segment.router.is_lost();
+                entry.is_recorded_alive =
+                    self.is_managed && entry.recorded.is_some_and(|node| !self.losses.misses(node));
                 entry.is_out_of_touch = now >= self.in_touch_until;
                 entry.set_handicaps(now, Handicaps { alone, no_route, behind, ..entry.given });
 

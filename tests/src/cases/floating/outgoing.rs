@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use mesh_lab::{
     DaemonSignal, Impairment, Lab,
-    topology::{CLIENT, CLIENT6, ROUTER6},
+    topology::{CLIENT, CLIENT6, ROUTER, ROUTER6},
 };
 
 use super::{
@@ -34,6 +34,7 @@ group!("outgoing": the_first_and_the_last_packet_have_the_address,
     a_nodes_own_address_serves_chosen_ranges, connections_outlast_a_reload_on_the_holder,
     old_tasks_keep_their_source_until_they_are_replaced, an_update_waits_for_a_stopped_holder,
     the_address_leaves_a_drained_or_half_dead_holder, a_lossy_standby_ends_no_connection,
+    without_a_router_a_deaf_standby_ends_no_connection,
     of_two_nodes_the_one_that_can_send_has_the_address, the_side_with_the_quorum_keeps_the_router,
     a_replaced_task_keeps_its_connections_after_the_repair, a_crash_fails_over_without_a_quorum);
 
@@ -400,6 +401,52 @@ fn a_lossy_standby_ends_no_connection(c: &Cluster) -> Result<()> {
     keep_busy(&open, Duration::from_secs(2)).context("after the repair")?;
     ensure!(both_holders()? == holders, "an address has left {holders:?}");
     firewall.has_counted("others", 0)
+}
+
+/// The standby misses the frames about the address, but still reaches the holder and the managers,
+/// as it would by a second link.
+fn without_a_router_a_deaf_standby_ends_no_connection(c: &Cluster) -> Result<()> {
+    const ON_LINK: [&str; 3] = ["m1", "w1", "w2"];
+    // Without a witness, a standby would claim after 4 s.
+    const WATCH: Duration = Duration::from_secs(6);
+
+    let _routes =
+        ON_LINK.map(|node| hide_router(c, node)).into_iter().collect::<Result<Vec<_>>>()?;
+    let firewall = start(c, "--mode global")?;
+    let [billing, _] = dialers(c, "billing", "w3")?;
+    let open = [wait_source(&billing, FLOATING[0])?];
+
+    let first = holder(c, FIRST)?;
+    let standby = if first == "w1" { "w2" } else { "w1" };
+    let chain = format!(
+        "chain in {{ type filter hook ingress device eth0 priority 0; \
+         ether type 0x88b6 drop; arp saddr ip {FIRST} drop; }}"
+    );
+    sh(c, standby, &format!("nft 'table netdev deaf {{ {chain}; }}'"))?;
+    let deafness = Repair(c, standby, "nft delete table netdev deaf".into());
+
+    wait_status(c, &format!("{FIRST} (held by {first})"))?;
+    keep_busy(&open, WATCH)?;
+
+    c.lab.end_daemon(standby, DaemonSignal::Kill)?;
+    c.lab.start(standby)?;
+    c.wait_node("m1", standby, "Ready")?;
+    keep_busy(&open, WATCH).context("after the standby's restart")?;
+
+    drop(deafness);
+    keep_busy(&open, WATCH / 2).context("after the repair")?;
+    ensure!(holder(c, FIRST)? == first, "the address has left {first}");
+    firewall.has_counted("others", 0)
+}
+
+/// Replaces a node's IPv4 default route with two halves, so that it has no router to ask.
+fn hide_router<'a>(c: &'a Cluster, node: &'a str) -> Result<Repair<'a>> {
+    let halves = |verb: &str| {
+        format!("for half in 0 128; do ip route {verb} $half.0.0.0/1 via {ROUTER}; done")
+    };
+
+    sh(c, node, &format!("{}; ip route delete default", halves("add")))?;
+    Ok(Repair(c, node, format!("ip route add default via {ROUTER}; {}", halves("delete"))))
 }
 
 /// The node whose frames are lost still hears the other, which seems deaf to it.

@@ -57,6 +57,8 @@ pub(crate) struct Status {
     pub(crate) held: Option<BTreeMap<IpAddr, Claim>>,
     /// The addresses that other nodes on this node's links hold.
     held_nearby: BTreeMap<IpAddr, NodeNumber>,
+    /// See [`Election::unheard_holders`].
+    unheard_holders: BTreeMap<IpAddr, NodeNumber>,
     /// Whether the kernel has any address, also one that another node has just taken over.
     has_assigned: bool,
     /// Whether routers may send it the clients of a routed address.
@@ -365,6 +367,7 @@ impl Driver {
         let handicaps = |address| Handicaps { leaving, ..self.fitness.handicaps(address) };
         self.election.set_fitness(records.nodes.len(), handicaps);
         self.election.set_sticky(|address| self.fitness.has_senders(address));
+        self.election.set_recorded(|address| self.fitness.recorded_holder(address));
 
         let revision = records.revision.max(*self.inputs.received.borrow());
         self.election.set_revision(revision, (self.inputs.is_managed)());
@@ -450,6 +453,7 @@ impl Driver {
         let status = Status {
             held: Some(held),
             held_nearby: self.election.other_holders(now).collect(),
+            unheard_holders: self.election.unheard_holders(now).collect(),
             has_assigned,
             is_attracting,
             failure,

@@ -29,8 +29,9 @@ const ASKS: u8 = 3;
 const LONE_CLAIM_ROUNDS: u8 = 8;
 /// The rounds before a standby takes over from a worse holder.
 const TAKE_OVER_ROUNDS: u8 = 4;
-/// The same if the holder's probes are the reason. The standby's may be about to fail too.
-const PROBED_TAKE_OVER_ROUNDS: u8 = 16;
+/// The same if the standby's own link may be the cause. Its probes may be about to fail like the
+/// holder's, or a holder may be alone only because the standby's frames are lost.
+const SLOW_TAKE_OVER_ROUNDS: u8 = 16;
 /// So many rounds count although the standby could not bid in them.
 const WAITING_ROUNDS: u8 = 2;
 /// A standby that only lacked room for its announcement still bids in so many rounds.
@@ -122,6 +123,10 @@ pub(super) struct Entry {
     pub(super) is_sticky: bool,
     /// Whether the node hears neither another node nor its router.
     pub(super) is_deaf: bool,
+    /// The holder in the node's records, if that is another node.
+    pub(super) recorded: Option<NodeNumber>,
+    /// Whether those records are current, and the probes reach that holder.
+    pub(super) is_recorded_alive: bool,
     /// Whether the lease may have ended long ago without this node's knowledge.
     pub(super) is_out_of_touch: bool,
     pub(super) due: Duration,
@@ -189,6 +194,8 @@ impl Entry {
             seems_obstructed: false,
             has_heard: false,
             is_deaf: false,
+            recorded: None,
+            is_recorded_alive: false,
             is_out_of_touch: false,
             route: DefaultRoute::Missing,
             has_had_route: false,
@@ -700,7 +707,8 @@ impl Entry {
         }
 
         let is_probed = (handicaps.no_backend || handicaps.cut_off) && !handicaps.alone;
-        Some((if is_probed { PROBED_TAKE_OVER_ROUNDS } else { TAKE_OVER_ROUNDS }, 0))
+        let is_slow = is_probed || (handicaps.alone && self.is_wary());
+        Some((if is_slow { SLOW_TAKE_OVER_ROUNDS } else { TAKE_OVER_ROUNDS }, 0))
     }
 
     /// Plays a standby's round, and returns the next state.
@@ -758,7 +766,10 @@ impl Entry {
         let is_outbid = self.contender.is_some_and(|best| {
             now < best.until && self.beats((best.cost, best.mac), (bid.cost, self.site.mac))
         });
-        let proof = if is_outbid { Proof::Pending } else { self.prove_link(began, segment) };
+        let proof = if is_outbid { Proof::Pending } else { self.prove_link(now, began, segment) };
+        if is_outbid && self.must_second(now, segment) {
+            messages.push(Message::Bid(bid));
+        }
 
         let is_take_over = asks == 0;
         // Take-overs leave room for the ask for the router, which they wait for.
@@ -777,12 +788,12 @@ impl Entry {
         }
 
         let has_won = campaign.rounds >= rounds && asks_left == 0 && !awaits_inquiry;
+        if has_won && let Some(owner) = silent {
+            segment.inquiries.conclude(now, owner.mac, self.address);
+        }
+
         if has_won && proof != Proof::Pending && (!is_take_over || self.may_take_over(now, segment))
         {
-            if let Some(owner) = silent {
-                segment.inquiries.conclude(now, owner.mac, self.address);
-            }
-
             let mut hold = Hold::claimed(now, silent.and_then(|owner| owner.node));
             hold.was_unproven = self.is_wary() && self.handicaps.alone && proof != Proof::Given;
             self.owner = None;

@@ -169,6 +169,16 @@ impl Segment {
         self.router.is_known() && !self.reception.is_router_down()
     }
 
+    /// Whether this node misses a router that has answered the holder.
+    pub(super) fn has_lost_own_router(&self) -> bool {
+        self.router.is_lost() && !self.reception.is_router_down()
+    }
+
+    /// Whether this node has no router on the link, or one that answers the holder neither.
+    pub(super) fn is_routerless(&self) -> bool {
+        !self.router.is_known() || (self.router.is_lost() && self.reception.is_router_down())
+    }
+
     /// Whether a standby that waits may ask now. The link's addresses share one ask at each beat.
     pub(super) fn take_waiting_ask(&mut self, now: Duration) -> bool {
         let is_due = now >= self.waiting_ask_at && self.has_room(1);

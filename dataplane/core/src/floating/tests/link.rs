@@ -90,6 +90,8 @@ pub(super) struct Host {
     pub(super) missed: BTreeSet<u8>,
     pub(super) is_obstructed: bool,
     pub(super) is_sticky: bool,
+    /// The holder that its records name.
+    pub(super) recorded: Option<u8>,
     pub(super) stall: Option<Stall>,
     stalled_until: Option<Duration>,
     unread: Vec<(IpAddr, Mac, Heard)>,
@@ -144,6 +146,8 @@ pub(super) struct Link {
     pub(super) lease: Lease,
     /// The router's entries. They never expire, so only announcements change them.
     pub(super) router: BTreeMap<IpAddr, u8>,
+    /// Whether the hosts' default routes lead to another link, so that they ask no router here.
+    pub(super) routes_elsewhere: bool,
     /// The senders and receivers between which no frame passes.
     pub(super) cuts: BTreeSet<(u8, u8)>,
     /// The percentage of the other frames that each receiver loses.
@@ -174,6 +178,7 @@ impl Link {
             old: BTreeSet::new(),
             lease: lease(1, 1),
             router: BTreeMap::new(),
+            routes_elsewhere: false,
             cuts: BTreeSet::new(),
             loss: 0,
             lossy: None,
@@ -214,6 +219,7 @@ impl Link {
         let lease = *host.lease.get_or_insert(self.lease);
         let route = match host.handicaps.no_route {
             true => DefaultRoute::Missing,
+            false if self.routes_elsewhere => DefaultRoute::Elsewhere,
             false => DefaultRoute::Via(router(self.addresses[0])),
         };
         let sites = self.addresses.iter().map(|address| (*address, site(number)));
@@ -233,6 +239,7 @@ impl Link {
                 set_missed(election, now, &host.missed, nodes);
                 election.set_fitness(2, |_| host.handicaps);
                 election.set_sticky(|_| host.is_sticky);
+                election.set_recorded(|_| host.recorded.map(node));
             }
             Daemon::Old(election) => {
                 election.set_sites(now, &sites.collect(), is_assigned);
@@ -438,6 +445,18 @@ impl Link {
             }
         }
         macs
+    }
+
+    /// The standbys that report a holder which they cannot hear, each with that holder.
+    pub(super) fn unheard_holders(&self) -> Vec<(u8, u8)> {
+        let mut pairs = Vec::new();
+        for (number, host) in &self.hosts {
+            if let Daemon::Current(election) = &host.daemon {
+                let holders = election.unheard_holders(self.now + host.clock);
+                pairs.extend(holders.map(|(_, holder)| (*number, holder.get() as u8)));
+            }
+        }
+        pairs
     }
 
     /// Checks that each address is on one host, and that the hosts' shares differ by one at most.

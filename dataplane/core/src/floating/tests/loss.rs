@@ -6,7 +6,18 @@ use super::link::{Daemon, Link, ROUTER, SECOND};
 
 /// A link on which one of `nodes` holds an outgoing address, and one of its standbys.
 fn settled(seed: u64, nodes: u8) -> (Link, u8) {
+    settle(Link::new([], 1), seed, nodes)
+}
+
+/// The same without a router to ask.
+fn routerless(seed: u64, nodes: u8) -> (Link, u8) {
     let mut link = Link::new([], 1);
+    link.routes_elsewhere = true;
+
+    settle(link, seed, nodes)
+}
+
+fn settle(mut link: Link, seed: u64, nodes: u8) -> (Link, u8) {
     link.random.0 = seed;
     for node in 1..=nodes {
         link.host(node).is_sticky = true;
@@ -134,7 +145,7 @@ fn a_router_that_answers_nobody_does_not_prevent_a_failover() {
     let holder = link.hosts.iter().find(|(_, host)| !host.kernel.is_empty());
     let holder = *holder.unwrap().0;
     link.hosts.remove(&holder);
-    link.run(1000);
+    link.run(4000);
 
     assert!(link.hosts.values().all(|host| host.kernel.len() == 1));
 }
@@ -152,7 +163,7 @@ fn without_a_router_a_claim_from_a_dead_link_gives_way_after_the_repair() {
         let moves = link.moves;
         link.lossy = Some(standby);
         link.loss = 100;
-        link.run(3000);
+        link.run(8000);
         assert_eq!(link.hosts[&standby].kernel.len(), 1, "seed {seed}: there is no claim");
 
         link.loss = 0;
@@ -201,17 +212,109 @@ fn a_routers_outage_moves_no_outgoing_address() {
     }
 }
 
+/// The holder is alone whenever two of the standby's frames are lost.
 #[test]
-fn without_a_router_the_gaps_in_the_bids_show_a_standby_its_losses() {
-    for seed in 0..6 {
+fn the_only_standby_takes_no_address_from_a_holder_that_misses_its_frames() {
+    for seed in 0..4 {
         let (mut link, standby) = settled(seed, 2);
-        for node in [1, 2] {
-            link.change(node, |host| host.handicaps.no_route = true);
-        }
-        link.run(1000);
-
         let claims = link.claims;
-        run_with_loss(&mut link, standby, 40);
+
+        link.cuts.insert((standby, link.holder()));
+        link.run(900);
+        link.cuts.clear();
+        link.run(3000);
+
         assert_eq!(link.claims, claims, "seed {seed}");
     }
+}
+
+#[test]
+fn without_a_router_a_lossy_standby_takes_no_outgoing_address() {
+    for (seed, nodes) in (0..24).zip([2, 3].into_iter().cycle()) {
+        let (mut link, standby) = routerless(seed, nodes);
+        let claims = link.claims;
+
+        run_with_loss(&mut link, standby, 60);
+        assert_eq!(link.claims, claims, "seed {seed}");
+    }
+}
+
+#[test]
+fn without_a_router_a_standby_is_fast_if_another_seconds_it() {
+    for (seed, nodes) in (0..12).zip([2, 3, 6].into_iter().cycle()) {
+        let (mut link, _) = routerless(seed, nodes);
+        let limit = if nodes == 2 { 4 * SECOND } else { SECOND };
+
+        let outage = crash(&mut link);
+        assert!(outage < limit, "seed {seed}, {nodes} nodes: {outage:?}");
+    }
+}
+
+/// Gives all nodes records that name the holder.
+fn record(link: &mut Link, holder: Option<u8>) {
+    for node in Vec::from_iter(link.hosts.keys().copied()) {
+        link.change(node, |host| host.recorded = holder);
+    }
+}
+
+/// Here the nodes reach each other and the managers by another link.
+#[test]
+fn without_a_router_a_dead_link_leaves_the_address_to_a_holder_that_is_alive() {
+    for (seed, nodes) in (0..4).zip([2, 3].into_iter().cycle()) {
+        let (mut link, standby) = routerless(seed, nodes);
+        let (holder, claims) = (link.holder(), link.claims);
+        record(&mut link, Some(holder));
+
+        link.lossy = Some(standby);
+        link.loss = 100;
+        link.run(30_000);
+        assert_eq!(link.unheard_holders(), [(standby, holder)], "seed {seed}");
+
+        link.start(standby);
+        link.run(30_000);
+        link.loss = 0;
+        link.run(10_000);
+
+        assert_eq!(link.claims, claims, "seed {seed}");
+        assert_eq!(link.unheard_holders(), [], "seed {seed}");
+    }
+}
+
+#[test]
+fn without_a_router_the_last_node_claims_once_the_holder_may_be_gone() {
+    let signs: [fn(&mut Link, u8, u8); 3] = [
+        |link, _, holder| link.suspect(holder),
+        |link, _, _| record(link, None),
+        |link, standby, _| link.change(standby, |host| host.is_unmanaged = true),
+    ];
+
+    for (seed, show) in (0..).zip(signs) {
+        let (mut link, standby) = routerless(seed, 2);
+        let holder = link.holder();
+        record(&mut link, Some(holder));
+
+        link.hosts.remove(&holder);
+        link.run(300);
+        show(&mut link, standby, holder);
+
+        let outage = link.run(10_000);
+        assert!(outage < 4 * SECOND, "sign {seed}: {outage:?}");
+    }
+}
+
+#[test]
+fn a_daemon_that_restarts_on_a_dead_link_takes_no_outgoing_address() {
+    let (mut link, standby) = settled(0, 3);
+    let (holder, claims) = (link.holder(), link.claims);
+    record(&mut link, Some(holder));
+
+    link.lossy = Some(standby);
+    link.loss = 100;
+    link.host(standby).is_unmanaged = true;
+    link.start(standby);
+    link.run(30_000);
+
+    link.loss = 0;
+    link.run(10_000);
+    assert_eq!(link.claims, claims);
 }

@@ -9,7 +9,7 @@ use std::{
 use mesh_dataplane::floating::election::{Election, Handicaps, Sites};
 use mesh_types::{
     NodeNumber, Revision, ServiceId,
-    egress::{OUTGOING_ONLY, OUTGOING_ONLY_NAME},
+    egress::{Holders, OUTGOING_ONLY, OUTGOING_ONLY_NAME},
     record::{EndpointState, RecordSet},
 };
 
@@ -37,6 +37,8 @@ pub(super) struct Fitness {
     backends: BTreeMap<ServiceId, BTreeSet<NodeNumber>>,
     /// For an outgoing address without backends, the nodes that send by it stand in for those.
     senders: Senders,
+    /// The holders of the outgoing addresses, as the managers know them.
+    recorded: Holders,
     gaps: BTreeMap<IpAddr, Gap>,
     /// The revision of the records from which `backends` is.
     revision: Option<Revision>,
@@ -79,6 +81,7 @@ impl Fitness {
 
         self.revision = Some(records.revision);
         self.senders = senders(records);
+        self.recorded = ingress.egress.values().flat_map(|egress| egress.holders.clone()).collect();
         self.backends = ingress.floating.values().map(|id| (*id, BTreeSet::new())).collect();
         for endpoint in records.endpoints_on(ingress.id) {
             if endpoint.state == EndpointState::Ready
@@ -121,6 +124,10 @@ impl Fitness {
 
     pub(super) fn has_senders(&self, address: IpAddr) -> bool {
         self.senders.contains_key(&address)
+    }
+
+    pub(super) fn recorded_holder(&self, address: IpAddr) -> Option<NodeNumber> {
+        self.recorded.get(&address).copied()
     }
 
     /// Notes for which outgoing addresses this node misses a sender. A lost node does not count:

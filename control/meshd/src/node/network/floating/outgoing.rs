@@ -259,6 +259,16 @@ impl Outgoing {
         addresses
     }
 
+    /// The addresses whose holders this node does not hear on their link, each with that holder.
+    fn unheard(&self) -> Vec<String> {
+        let records = Arc::clone(&self.node.records.borrow());
+        let describe = |(address, holder): (&IpAddr, &NodeNumber)| {
+            Some(format!("{address} (held by {})", records.nodes.get(holder)?.name))
+        };
+
+        self.elections.borrow().unheard_holders.iter().filter_map(describe).collect()
+    }
+
     /// The key and the text of each warning.
     pub(crate) fn problems(&self) -> Vec<(&'static str, String)> {
         let mut problems = Vec::new();
@@ -281,6 +291,17 @@ impl Outgoing {
                 listed(&absent)
             );
             problems.push(("no link", text));
+        }
+
+        let unheard = self.unheard();
+        if !unheard.is_empty() {
+            let text = format!(
+                "receives nothing on the link of outgoing address {}, and so does not take it \
+                 over; check both nodes' ports on the switch, and that it passes broadcasts. \
+                 {MANUAL}",
+                listed(&unheard)
+            );
+            problems.push(("unheard", text));
         }
         problems
     }

@@ -1,12 +1,12 @@
 //! Holds a standby back from an outgoing address while the fault may be its own.
 //!
 //! A claim ends that address's connections, and to a standby on a bad link a sound holder seems to
-//! have failed. No timeout below a second tells the two apart, so the standby looks for evidence
-//! about its own link.
+//! have failed. No timeout below a second tells the two apart, so the standby looks for a witness:
+//! its router, whose answers prove its own link, or else another standby that bids too.
 
 use std::time::Duration;
 
-use mesh_types::Mac;
+use mesh_types::{Mac, NodeNumber};
 
 use super::{Campaign, Entry, Owner, ROUND, Sign, State};
 use crate::floating::election::{
@@ -22,6 +22,10 @@ const NO_ROUTER_WAIT: Duration = Duration::from_secs(20);
 /// How long a standby asks before it bids for the outgoing address of a holder without a daemon,
 /// unless the probes miss that holder too. Only its answers show such a holder.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
+/// How long a standby without a witness waits for a sign of the holder.
+const NO_WITNESS_WAIT: Duration = Duration::from_secs(3);
+/// For so long at the start of that wait it bids, so that another standby can second it.
+const SECONDING: Duration = Duration::from_millis(500);
 
 impl Entry {
     /// Whether a frame shows that this node has lost an earlier one of the holder.
@@ -55,25 +59,73 @@ impl Entry {
         self.is_sticky && !cost.handicaps.leaving
     }
 
+    /// Whether another node has the address, or had it last.
+    fn has_predecessor(&self) -> bool {
+        self.owner.is_some() || self.recorded.is_some()
+    }
+
     /// Whether the fault may be this node's own, so that it must not bid yet.
     /// It has had a reason to bid since `began`.
     pub(super) fn must_wait(&self, now: Duration, began: Duration, segment: &Segment) -> bool {
         if !self.is_wary() {
             return false;
         }
+        if self.may_be_on_dead_link(segment) {
+            return true;
+        }
 
-        let lacks_router = segment.router.is_lost() && !segment.reception.is_router_down();
+        let bids_from = began + self.wait(segment);
+        let is_seconding_over = now >= bids_from + SECONDING;
+        now < bids_from || (is_seconding_over && self.awaits_witness(now, began, segment))
+    }
+
+    /// How long the holder must seem to have failed before this node bids.
+    fn wait(&self, segment: &Segment) -> Duration {
         let for_losses = segment.reception.wait();
-        let wait = match self.owner {
-            // At the repair of a dead link, a claim would draw the router from the sound holder.
-            Some(_) if lacks_router && self.is_deaf => return true,
-            Some(_) if lacks_router => NO_ROUTER_WAIT,
+        match self.owner {
+            Some(_) if segment.has_lost_own_router() => NO_ROUTER_WAIT,
             // An answer needs two frames to arrive, and a bid only one.
             Some(Owner { sign: Sign::Answer(_), is_suspect: true, .. }) => 2 * for_losses,
             Some(Owner { sign: Sign::Answer(_), .. }) => 2 * for_losses + ANSWER_WAIT,
             _ => for_losses,
-        };
-        now < began + wait
+        }
+    }
+
+    /// Whether this node receives nothing on the link, and the holder may well be serving. A claim
+    /// would then draw the senders to a dead link, or the router from the holder at the repair.
+    fn may_be_on_dead_link(&self, segment: &Segment) -> bool {
+        if segment.has_lost_own_router() {
+            return self.is_deaf && self.has_predecessor();
+        }
+
+        segment.is_routerless() && self.handicaps.alone && self.is_recorded_alive
+    }
+
+    /// The holder to which this node has long left the address only because its link may be dead.
+    pub(in crate::floating::election) fn unheard_holder(
+        &self,
+        now: Duration,
+        segment: &Segment,
+    ) -> Option<NodeNumber> {
+        let State::Standby(Campaign { began: Some(began), .. }) = self.state else { return None };
+
+        let is_held_back = self.is_wary() && self.may_be_on_dead_link(segment);
+        self.recorded.filter(|_| is_held_back && now >= began + NO_WITNESS_WAIT)
+    }
+
+    /// Whether no router can prove this node's link, no standby seconds it, and it has not yet
+    /// waited long enough to do without.
+    fn awaits_witness(&self, now: Duration, began: Duration, segment: &Segment) -> bool {
+        let needs_witness = self.has_predecessor() && segment.is_routerless();
+        let has_waited = now >= began + self.wait(segment) + NO_WITNESS_WAIT;
+
+        needs_witness && !self.is_contested(now) && !has_waited
+    }
+
+    /// Whether this node bids although it is outbid, as the winner's witness. On a large link, only
+    /// the few nodes that send at each beat do.
+    pub(super) fn must_second(&self, now: Duration, segment: &Segment) -> bool {
+        self.is_wary() && self.has_predecessor() && segment.is_beating(now)
     }
 
     /// Whether this node's router answers, and a holder without one has had time to ask it too.
@@ -84,8 +136,19 @@ impl Entry {
         is_verified && !(self.is_wary() && may_be_back)
     }
 
-    pub(super) fn prove_link(&self, began: Duration, segment: &mut Segment) -> Proof {
-        if !self.is_wary() || segment.reception.is_router_down() {
+    pub(super) fn prove_link(
+        &self,
+        now: Duration,
+        began: Duration,
+        segment: &mut Segment,
+    ) -> Proof {
+        if !self.is_wary() {
+            return Proof::Unavailable;
+        }
+        if self.awaits_witness(now, began, segment) {
+            return Proof::Pending;
+        }
+        if segment.reception.is_router_down() {
             return Proof::Unavailable;
         }
 
