@@ -204,10 +204,16 @@ impl Election {
         }
     }
 
-    /// Sets the holder that the node's records name for each outgoing address.
-    pub fn set_recorded(&mut self, holder: impl Fn(IpAddr) -> Option<NodeNumber>) {
+    /// Sets the holder that the node's records name for each outgoing address, and whether the
+    /// probes reach that holder.
+    pub fn set_recorded(
+        &mut self,
+        holder: impl Fn(IpAddr) -> Option<NodeNumber>,
+        is_reached: impl Fn(NodeNumber) -> bool,
+    ) {
         for (address, entry) in &mut self.entries {
             entry.recorded = holder(*address).filter(|holder| *holder != self.node);
+            entry.reaches_recorded = entry.recorded.is_some_and(&is_reached);
         }
     }
 
@@ -296,10 +302,8 @@ impl Election {
     /// The outgoing addresses that this node leaves to a holder that it cannot hear, since either
     /// node's link may be the dead one.
     pub fn unheard_holders(&self, now: Duration) -> impl Iterator<Item = (IpAddr, NodeNumber)> {
-        self.entries.values().filter_map(move |entry| {
-            let segment = self.segments.get(&entry.segment())?;
-            Some((entry.address, entry.unheard_holder(now, segment)?))
-        })
+        let entries = self.entries.iter();
+        entries.filter_map(move |(address, entry)| Some((*address, entry.unheard_holder(now)?)))
     }
 
     /// Whether the node's router on the link of an address does not answer.
@@ -359,8 +363,6 @@ impl Election {
 
                 entry.set_standing(now, standing);
                 entry.is_deaf = alone && segment.router.is_lost();
-                entry.is_recorded_alive =
-                    self.is_managed && entry.recorded.is_some_and(|node| !self.losses.misses(node));
                 entry.is_out_of_touch = now >= self.in_touch_until;
                 entry.set_handicaps(now, Handicaps { alone, no_route, behind, ..entry.given });
 
@@ -454,6 +456,9 @@ impl Election {
             segment.receive(now, entry.site.mac, from, received);
             if entry.has_missed(now, from, received, segment) {
                 segment.reception.note_loss(now, Sender::Holder);
+            }
+            if let Some(holder) = entry.bid_against(received) {
+                segment.inquiries.second(now, holder);
             }
         }
         entry.receive(now, from, received, &self.members);

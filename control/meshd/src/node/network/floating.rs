@@ -37,7 +37,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::{fitness::Fitness, links::Links, pings::Pings, routed::Routed};
+use self::{
+    fitness::{Fitness, is_missed},
+    links::Links,
+    pings::Pings,
+    routed::Routed,
+};
 pub(crate) use self::{outgoing::Outgoing, take_over::TakeOver};
 use super::data_paths::DataPaths;
 use crate::{
@@ -367,7 +372,10 @@ impl Driver {
         let handicaps = |address| Handicaps { leaving, ..self.fitness.handicaps(address) };
         self.election.set_fitness(records.nodes.len(), handicaps);
         self.election.set_sticky(|address| self.fitness.has_senders(address));
-        self.election.set_recorded(|address| self.fitness.recorded_holder(address));
+
+        let is_encrypted = records.ingress().is_some_and(|ingress| ingress.encrypted);
+        let is_reached = |node| is_alive(&node) && !is_missed(&paths, is_encrypted, &node);
+        self.election.set_recorded(|address| self.fitness.recorded_holder(address), is_reached);
 
         let revision = records.revision.max(*self.inputs.received.borrow());
         self.election.set_revision(revision, (self.inputs.is_managed)());

@@ -58,6 +58,8 @@ enum State {
 struct Campaign {
     /// Since when the standby has had a reason to bid, without a break.
     began: Option<Duration>,
+    /// Since when it has not bid because its link may be dead.
+    held_back_since: Option<Duration>,
     rounds: u8,
     asks: u8,
     /// The ARP or NDP packets that it still needs. Zero while the standby does not bid.
@@ -125,8 +127,8 @@ pub(super) struct Entry {
     pub(super) is_deaf: bool,
     /// The holder in the node's records, if that is another node.
     pub(super) recorded: Option<NodeNumber>,
-    /// Whether those records are current, and the probes reach that holder.
-    pub(super) is_recorded_alive: bool,
+    /// Whether the probes reach that holder.
+    pub(super) reaches_recorded: bool,
     /// Whether the lease may have ended long ago without this node's knowledge.
     pub(super) is_out_of_touch: bool,
     pub(super) due: Duration,
@@ -195,7 +197,7 @@ impl Entry {
             has_heard: false,
             is_deaf: false,
             recorded: None,
-            is_recorded_alive: false,
+            reaches_recorded: false,
             is_out_of_touch: false,
             route: DefaultRoute::Missing,
             has_had_route: false,
@@ -743,6 +745,14 @@ impl Entry {
         let next_round = now + ROUND;
         self.due = next_round;
 
+        // The waits begin only afterwards, or the first frame on a bad link would end them all.
+        if self.may_be_on_dead_link(segment) {
+            let held_back_since = campaign.held_back_since.or(Some(now));
+            let waiting = campaign.wait(now, asks > 0, segment, messages);
+            return State::Standby(Campaign { began: None, held_back_since, ..waiting });
+        }
+        campaign.held_back_since = None;
+
         let began = *campaign.began.get_or_insert(now);
         if self.must_wait(now, began, segment) {
             return State::Standby(campaign.wait(now, asks > 0, segment, messages));
@@ -767,7 +777,7 @@ impl Entry {
             now < best.until && self.beats((best.cost, best.mac), (bid.cost, self.site.mac))
         });
         let proof = if is_outbid { Proof::Pending } else { self.prove_link(now, began, segment) };
-        if is_outbid && self.must_second(now, segment) {
+        if is_outbid && self.must_second(now, began, segment) {
             messages.push(Message::Bid(bid));
         }
 

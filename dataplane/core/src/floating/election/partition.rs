@@ -37,8 +37,6 @@ pub(super) const AFTERMATH: Duration = Duration::from_secs(2);
 pub(super) struct Losses {
     /// When each node was last missed.
     missed_at: BTreeMap<NodeNumber, Duration>,
-    /// When the probes were last read.
-    followed_at: Duration,
     /// When the last new loss began. `None` while no node is missed.
     lost_at: Option<Duration>,
     is_outnumbered: bool,
@@ -55,7 +53,6 @@ impl Losses {
         is_outnumbered: bool,
     ) {
         self.is_outnumbered = is_outnumbered;
-        self.followed_at = now;
 
         let mut misses_any = false;
         let mut has_new_loss = false;
@@ -70,10 +67,6 @@ impl Losses {
         } else if has_new_loss || self.lost_at.is_none() {
             self.lost_at = Some(now);
         }
-    }
-
-    pub(super) fn misses(&self, node: NodeNumber) -> bool {
-        self.missed_at.get(&node) == Some(&self.followed_at)
     }
 
     /// Decides which side the node is on.

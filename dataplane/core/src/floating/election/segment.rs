@@ -49,6 +49,8 @@ pub(super) struct Segment {
     pub(super) used_elsewhere: usize,
     pub(super) is_managed: bool,
     pub(super) side: Side,
+    /// Whether a kernel has answered for an address since the last bid of any holder.
+    pub(super) has_only_answers: bool,
     /// The node that last bid here, and whether its data path has fallen silent since.
     last_bidder: Option<(NodeNumber, bool)>,
     old_nodes_until: Duration,
@@ -89,12 +91,15 @@ impl Segment {
 
     pub(super) fn receive(&mut self, now: Duration, own: Mac, from: Mac, received: Heard) {
         self.inquiries.refute(from);
+        self.has_only_answers |= received == Heard::Answer;
+
         if let Heard::Bid(bid) = received {
             if let Role::Relay(holder) | Role::Witness(holder) = bid.role {
                 self.inquiries.refute(holder);
             }
 
             if bid.role == Role::Holder {
+                self.has_only_answers = false;
                 self.reception.follow_holder(bid.cost.handicaps.no_route);
             }
 

@@ -239,7 +239,7 @@ impl Link {
                 set_missed(election, now, &host.missed, nodes);
                 election.set_fitness(2, |_| host.handicaps);
                 election.set_sticky(|_| host.is_sticky);
-                election.set_recorded(|_| host.recorded.map(node));
+                set_recorded(election, host.recorded, &host.missed);
             }
             Daemon::Old(election) => {
                 election.set_sites(now, &sites.collect(), is_assigned);
@@ -267,6 +267,7 @@ impl Link {
             Daemon::None => {}
             Daemon::Current(election) => {
                 election.suspect(now, node(missed));
+                set_recorded(election, host.recorded, &host.missed);
                 set_missed(election, now, &host.missed, nodes);
             }
             Daemon::Old(election) => election.suspect(now),
@@ -471,6 +472,11 @@ impl Link {
 fn set_missed(election: &mut Election, now: Duration, missed: &BTreeSet<u8>, nodes: usize) {
     let is_outnumbered = 2 * missed.len() > nodes;
     election.set_missed(now, missed.iter().copied().map(node), is_outnumbered);
+}
+
+fn set_recorded(election: &mut Election, holder: Option<u8>, missed: &BTreeSet<u8>) {
+    let is_reached = holder.is_some_and(|holder| !missed.contains(&holder));
+    election.set_recorded(|_| holder.map(node), |_| is_reached);
 }
 
 /// A kernel's ARP reply or solicited advertisement.

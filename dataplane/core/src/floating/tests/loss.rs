@@ -270,6 +270,11 @@ fn without_a_router_a_dead_link_leaves_the_address_to_a_holder_that_is_alive() {
         link.run(30_000);
         assert_eq!(link.unheard_holders(), [(standby, holder)], "seed {seed}");
 
+        // A short gap in the session leaves the standby's whole wait.
+        link.change(standby, |host| host.is_unmanaged = true);
+        link.run(2000);
+        link.change(standby, |host| host.is_unmanaged = false);
+
         link.start(standby);
         link.run(30_000);
         link.loss = 0;
@@ -300,6 +305,43 @@ fn without_a_router_the_last_node_claims_once_the_holder_may_be_gone() {
         let outage = link.run(10_000);
         assert!(outage < 4 * SECOND, "sign {seed}: {outage:?}");
     }
+}
+
+/// The records name such a holder for as long as it answers probes.
+#[test]
+fn without_a_router_an_address_is_claimed_that_a_holder_without_its_daemon_has_lost() {
+    let (mut link, _) = routerless(0, 2);
+    let holder = link.holder();
+    record(&mut link, Some(holder));
+
+    link.host(holder).daemon = Daemon::None;
+    link.run(10_000);
+    assert_eq!(link.unheard_holders(), []);
+
+    link.host(holder).kernel.clear();
+    let outage = link.run(15_000);
+    assert!(outage < 8 * SECOND, "{outage:?}");
+}
+
+/// The allowance of ARP packets delays some claims until the standbys have stopped bidding.
+#[test]
+fn without_a_router_one_agreement_serves_all_addresses_of_a_holder() {
+    let mut link = Link::new([], 16);
+    link.routes_elsewhere = true;
+    link.host(1).is_sticky = true;
+    link.start(1);
+    link.run(10_000);
+
+    for (node, is_drained) in [(2, false), (3, true)] {
+        link.host(node).is_sticky = true;
+        link.host(node).handicaps.drained = is_drained;
+        link.start(node);
+    }
+    link.run(15_000);
+    assert_eq!(link.hosts[&1].kernel.len(), 16);
+
+    let outage = crash(&mut link);
+    assert!(outage < 3 * SECOND, "{outage:?}");
 }
 
 #[test]

@@ -297,7 +297,7 @@ impl Outgoing {
         if !unheard.is_empty() {
             let text = format!(
                 "receives nothing on the link of outgoing address {}, and so does not take it \
-                 over; check both nodes' ports on the switch, and that it passes broadcasts. \
+                 over; check both nodes' ports on the switch, and that meshd runs on the holder. \
                  {MANUAL}",
                 listed(&unheard)
             );

@@ -26,6 +26,8 @@ const ANSWER_WAIT: Duration = Duration::from_secs(1);
 const NO_WITNESS_WAIT: Duration = Duration::from_secs(3);
 /// For so long at the start of that wait it bids, so that another standby can second it.
 const SECONDING: Duration = Duration::from_millis(500);
+/// A winner that some standby has seconded has claimed the address by then.
+const CLAIM_DUE: Duration = Duration::from_millis(380);
 
 impl Entry {
     /// Whether a frame shows that this node has lost an earlier one of the holder.
@@ -70,9 +72,6 @@ impl Entry {
         if !self.is_wary() {
             return false;
         }
-        if self.may_be_on_dead_link(segment) {
-            return true;
-        }
 
         let bids_from = began + self.wait(segment);
         let is_seconding_over = now >= bids_from + SECONDING;
@@ -93,39 +92,54 @@ impl Entry {
 
     /// Whether this node receives nothing on the link, and the holder may well be serving. A claim
     /// would then draw the senders to a dead link, or the router from the holder at the repair.
-    fn may_be_on_dead_link(&self, segment: &Segment) -> bool {
+    pub(super) fn may_be_on_dead_link(&self, segment: &Segment) -> bool {
+        if !self.is_wary() {
+            return false;
+        }
         if segment.has_lost_own_router() {
             return self.is_deaf && self.has_predecessor();
         }
 
-        segment.is_routerless() && self.handicaps.alone && self.is_recorded_alive
+        // A holder without its daemon cannot tell the managers that it has lost the address.
+        let are_records_current = segment.is_managed && !segment.has_only_answers;
+        let is_holder_alive = are_records_current && self.reaches_recorded;
+
+        segment.is_routerless() && self.handicaps.alone && is_holder_alive
     }
 
     /// The holder to which this node has long left the address only because its link may be dead.
     pub(in crate::floating::election) fn unheard_holder(
         &self,
         now: Duration,
-        segment: &Segment,
     ) -> Option<NodeNumber> {
-        let State::Standby(Campaign { began: Some(began), .. }) = self.state else { return None };
+        let State::Standby(campaign) = self.state else { return None };
 
-        let is_held_back = self.is_wary() && self.may_be_on_dead_link(segment);
-        self.recorded.filter(|_| is_held_back && now >= began + NO_WITNESS_WAIT)
+        let since = campaign.held_back_since?;
+        self.recorded.filter(|_| now >= since + NO_WITNESS_WAIT)
+    }
+
+    /// The holder that a frame's sender wants to replace.
+    pub(in crate::floating::election) fn bid_against(&self, received: Heard) -> Option<Mac> {
+        let Heard::Bid(Bid { role: Role::Standby, .. }) = received else { return None };
+        Some(self.owner?.mac)
     }
 
     /// Whether no router can prove this node's link, no standby seconds it, and it has not yet
     /// waited long enough to do without.
     fn awaits_witness(&self, now: Duration, began: Duration, segment: &Segment) -> bool {
         let needs_witness = self.has_predecessor() && segment.is_routerless();
+        let is_seconded = self.is_contested(now)
+            || self.owner.is_some_and(|owner| segment.inquiries.is_seconded(owner.mac));
         let has_waited = now >= began + self.wait(segment) + NO_WITNESS_WAIT;
 
-        needs_witness && !self.is_contested(now) && !has_waited
+        needs_witness && !is_seconded && !has_waited
     }
 
-    /// Whether this node bids although it is outbid, as the winner's witness. On a large link, only
-    /// the few nodes that send at each beat do.
-    pub(super) fn must_second(&self, now: Duration, segment: &Segment) -> bool {
-        self.is_wary() && self.has_predecessor() && segment.is_beating(now)
+    /// Whether this node bids although it is outbid, as the winner's witness. On a large link, the
+    /// few nodes that send at each beat go first.
+    pub(super) fn must_second(&self, now: Duration, began: Duration, segment: &Segment) -> bool {
+        let is_overdue = segment.is_routerless() && now >= began + CLAIM_DUE;
+        self.is_wary() && self.has_predecessor() && (segment.is_beating(now) || is_overdue)
     }
 
     /// Whether this node's router answers, and a holder without one has had time to ask it too.
