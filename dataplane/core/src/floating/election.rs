@@ -299,11 +299,11 @@ impl Election {
         entries.filter_map(move |(address, entry)| Some((*address, entry.disputed_by(now)?)))
     }
 
-    /// The outgoing addresses that this node leaves to a holder that it cannot hear, since either
-    /// node's link may be the dead one.
-    pub fn unheard_holders(&self, now: Duration) -> impl Iterator<Item = (IpAddr, NodeNumber)> {
-        let entries = self.entries.iter();
-        entries.filter_map(move |(address, entry)| Some((*address, entry.unheard_holder(now)?)))
+    /// The outgoing addresses that this node does not claim because its link may be dead, each with
+    /// the holder in its records.
+    pub fn held_back(&self, now: Duration) -> impl Iterator<Item = (IpAddr, Option<NodeNumber>)> {
+        let entries = self.entries.values().filter(move |entry| entry.is_long_held_back(now));
+        entries.map(|entry| (entry.address, entry.recorded))
     }
 
     /// Whether the node's router on the link of an address does not answer.

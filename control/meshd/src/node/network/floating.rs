@@ -62,8 +62,8 @@ pub(crate) struct Status {
     pub(crate) held: Option<BTreeMap<IpAddr, Claim>>,
     /// The addresses that other nodes on this node's links hold.
     held_nearby: BTreeMap<IpAddr, NodeNumber>,
-    /// See [`Election::unheard_holders`].
-    unheard_holders: BTreeMap<IpAddr, NodeNumber>,
+    /// See [`Election::held_back`].
+    held_back: BTreeMap<IpAddr, Option<NodeNumber>>,
     /// Whether the kernel has any address, also one that another node has just taken over.
     has_assigned: bool,
     /// Whether routers may send it the clients of a routed address.
@@ -461,7 +461,7 @@ impl Driver {
         let status = Status {
             held: Some(held),
             held_nearby: self.election.other_holders(now).collect(),
-            unheard_holders: self.election.unheard_holders(now).collect(),
+            held_back: self.election.held_back(now).collect(),
             has_assigned,
             is_attracting,
             failure,

@@ -448,13 +448,14 @@ impl Link {
         macs
     }
 
-    /// The standbys that report a holder which they cannot hear, each with that holder.
-    pub(super) fn unheard_holders(&self) -> Vec<(u8, u8)> {
+    /// The standbys that report a link that may be dead, each with the holder that it names.
+    pub(super) fn held_back(&self) -> Vec<(u8, Option<u8>)> {
         let mut pairs = Vec::new();
-        for (number, host) in &self.hosts {
-            if let Daemon::Current(election) = &host.daemon {
-                let holders = election.unheard_holders(self.now + host.clock);
-                pairs.extend(holders.map(|(_, holder)| (*number, holder.get() as u8)));
+        for (standby, host) in &self.hosts {
+            let Daemon::Current(election) = &host.daemon else { continue };
+
+            for (_, holder) in election.held_back(self.now + host.clock) {
+                pairs.push((*standby, holder.map(|holder| holder.get() as u8)));
             }
         }
         pairs

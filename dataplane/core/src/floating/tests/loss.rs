@@ -189,6 +189,7 @@ fn the_last_node_claims_once_the_router_is_back() {
     link.cuts.insert((ROUTER, standby));
     link.hosts.remove(&link.holder());
     link.run(30_000);
+    assert_eq!(link.held_back(), [(standby, None)]);
 
     link.cuts.clear();
     let outage = link.run(15_000);
@@ -268,7 +269,7 @@ fn without_a_router_a_dead_link_leaves_the_address_to_a_holder_that_is_alive() {
         link.lossy = Some(standby);
         link.loss = 100;
         link.run(30_000);
-        assert_eq!(link.unheard_holders(), [(standby, holder)], "seed {seed}");
+        assert_eq!(link.held_back(), [(standby, Some(holder))], "seed {seed}");
 
         // A short gap in the session leaves the standby's whole wait.
         link.change(standby, |host| host.is_unmanaged = true);
@@ -281,7 +282,7 @@ fn without_a_router_a_dead_link_leaves_the_address_to_a_holder_that_is_alive() {
         link.run(10_000);
 
         assert_eq!(link.claims, claims, "seed {seed}");
-        assert_eq!(link.unheard_holders(), [], "seed {seed}");
+        assert_eq!(link.held_back(), [], "seed {seed}");
     }
 }
 
@@ -316,7 +317,7 @@ fn without_a_router_an_address_is_claimed_that_a_holder_without_its_daemon_has_l
 
     link.host(holder).daemon = Daemon::None;
     link.run(10_000);
-    assert_eq!(link.unheard_holders(), []);
+    assert_eq!(link.held_back(), []);
 
     link.host(holder).kernel.clear();
     let outage = link.run(15_000);

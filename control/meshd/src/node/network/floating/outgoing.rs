@@ -259,14 +259,16 @@ impl Outgoing {
         addresses
     }
 
-    /// The addresses whose holders this node does not hear on their link, each with that holder.
-    fn unheard(&self) -> Vec<String> {
+    /// The addresses that this node does not claim because its link may be dead.
+    fn held_back(&self) -> Vec<String> {
         let records = Arc::clone(&self.node.records.borrow());
-        let describe = |(address, holder): (&IpAddr, &NodeNumber)| {
-            Some(format!("{address} (held by {})", records.nodes.get(holder)?.name))
+        let describe = |(address, holder): (&IpAddr, &Option<NodeNumber>)| {
+            let holder = holder.and_then(|number| records.nodes.get(&number));
+            let name = holder.map_or("no node", |node| &node.name);
+            format!("{address} (held by {name})")
         };
 
-        self.elections.borrow().unheard_holders.iter().filter_map(describe).collect()
+        self.elections.borrow().held_back.iter().map(describe).collect()
     }
 
     /// The key and the text of each warning.
@@ -293,15 +295,15 @@ impl Outgoing {
             problems.push(("no link", text));
         }
 
-        let unheard = self.unheard();
-        if !unheard.is_empty() {
+        let held_back = self.held_back();
+        if !held_back.is_empty() {
             let text = format!(
-                "receives nothing on the link of outgoing address {}, and so does not take it \
-                 over; check both nodes' ports on the switch, and that meshd runs on the holder. \
-                 {MANUAL}",
-                listed(&unheard)
+                "hears no router and no other node on the link of outgoing address {}, and so does \
+                 not take it over; check that the router answers its ARP or neighbour discovery, \
+                 the nodes' ports on the switch, and that meshd runs on the holder. {MANUAL}",
+                listed(&held_back)
             );
-            problems.push(("unheard", text));
+            problems.push(("held back", text));
         }
         problems
     }

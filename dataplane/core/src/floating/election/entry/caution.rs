@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mesh_types::{Mac, NodeNumber};
+use mesh_types::Mac;
 
 use super::{Campaign, Entry, Owner, ROUND, Sign, State};
 use crate::floating::election::{
@@ -107,15 +107,10 @@ impl Entry {
         segment.is_routerless() && self.handicaps.alone && is_holder_alive
     }
 
-    /// The holder to which this node has long left the address only because its link may be dead.
-    pub(in crate::floating::election) fn unheard_holder(
-        &self,
-        now: Duration,
-    ) -> Option<NodeNumber> {
-        let State::Standby(campaign) = self.state else { return None };
-
-        let since = campaign.held_back_since?;
-        self.recorded.filter(|_| now >= since + NO_WITNESS_WAIT)
+    /// Whether this node would have claimed the address by now, had its link not seemed dead.
+    pub(in crate::floating::election) fn is_long_held_back(&self, now: Duration) -> bool {
+        let State::Standby(campaign) = self.state else { return false };
+        campaign.held_back_since.is_some_and(|since| now >= since + NO_WITNESS_WAIT)
     }
 
     /// The holder that a frame's sender wants to replace.
