@@ -25,8 +25,12 @@ const QUALIFIERS: &[&str] = &["pub(crate)", "pub(super)", "async", "mut"];
 fn declared_name(line: &str) -> Option<&str> {
     let mut tokens = line.split_whitespace().filter(|token| !QUALIFIERS.contains(token));
     tokens.next().filter(|token| KEYWORDS.contains(token))?;
-    let name = tokens.find(|token| !KEYWORDS.contains(token))?;
-    name.split(|c: char| !c.is_alphanumeric() && c != '_').next()
+    let token = tokens.find(|token| !KEYWORDS.contains(token))?;
+    let name = token.split(|c: char| !c.is_alphanumeric() && c != '_').next()?;
+
+    // A pattern that begins with a path only uses that name.
+    let is_path = token[name.len()..].starts_with("::");
+    (!is_path).then_some(name)
 }
 
 /// Returns the better term if the line declares a name with an avoided word.
@@ -45,6 +49,7 @@ fn avoided_words_are_found_in_each_case_style() {
     for line in ["struct SaId(u64);", "fn heartbeat() {", "pub fn patience() {", "// let news"] {
         assert_eq!(advice(line), None, "{line}");
     }
+    assert_eq!(advice("let Heard::Bid(bid) = frame else { return };"), None);
 }
 
 #[test]
