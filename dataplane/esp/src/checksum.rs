@@ -4,10 +4,10 @@
 //! as long as the order is consistent, and converting once at the end is cheaper than converting
 //! every word.
 
-/// The number of words that are summed in parallel: a multiple of every vector unit's width.
-const LANES: usize = 16;
-/// The bytes in [`LANES`] words of 32 bits.
-const BLOCK: usize = 4 * LANES;
+/// A multiple of the bytes that one turn of the vectorised loop sums.
+const BLOCK: usize = 64;
+/// The 16-bit halves of so many bytes' words sum to less than 2³².
+const PART: usize = 4 << 16;
 /// Inputs of at least this length are summed with vector operations. For shorter inputs, adding up
 /// the lanes at the end costs more than vectorising saves.
 const LONG: usize = 4 * BLOCK;
@@ -24,8 +24,8 @@ impl Sum {
         if bytes.len() < LONG {
             return Self(words(bytes));
         }
-        // The chunks are short enough that no lane's sum of 16-bit halves overflows 32 bits.
-        bytes.chunks(BLOCK * 0x1_0000).fold(Self(0), |sum, part| sum.plus(Self(lanes(part))))
+
+        bytes.chunks(PART).fold(Self(0), |sum, part| sum.plus(Self(vectorised(part))))
     }
 
     /// The sum of a 16-bit number in network byte order.
@@ -73,26 +73,23 @@ impl Sum {
     }
 }
 
-/// Sums at most `BLOCK << 16` bytes, in a loop that vectorises. One accumulator adds whole 32-bit
-/// words, and another adds their high halves. The sum of the low halves is recovered at the end by
-/// subtraction. That takes three vector operations per word, whereas widening the words would take
-/// four.
-fn lanes(bytes: &[u8]) -> u64 {
-    let mut whole = [0u32; LANES];
-    let mut high = [0u32; LANES];
+/// Sums at most [`PART`] bytes, in a plain reduction that the compiler vectorises. One accumulator
+/// adds whole 32-bit words, and another adds their high halves. The sum of the low halves is
+/// recovered at the end by subtraction. That takes three vector operations per word, whereas
+/// widening the words would take four.
+fn vectorised(bytes: &[u8]) -> u64 {
     let (blocks, rest) = bytes.as_chunks::<BLOCK>();
-    for block in blocks {
-        for (lane, word) in block.as_chunks::<4>().0.iter().enumerate() {
-            let word = u32::from_ne_bytes(*word);
-            whole[lane] = whole[lane].wrapping_add(word);
-            high[lane] = high[lane].wrapping_add(word >> 16);
-        }
+    let mut whole = 0u32;
+    let mut high = 0u32;
+
+    for word in blocks.as_flattened().as_chunks::<4>().0 {
+        let word = u32::from_ne_bytes(*word);
+        whole = whole.wrapping_add(word);
+        high = high.wrapping_add(word >> 16);
     }
-    let lanes = whole
-        .iter()
-        .zip(&high)
-        .map(|(whole, high)| u64::from(whole.wrapping_sub(high << 16)) + u64::from(*high));
-    lanes.sum::<u64>() + u64::from(Sum(words(rest)).fold32())
+
+    let low = whole.wrapping_sub(high << 16);
+    u64::from(low) + u64::from(high) + u64::from(Sum(words(rest)).fold32())
 }
 
 /// Sums 64-bit words with end-around carry. Once folded, the result equals the ones' complement sum
@@ -178,7 +175,7 @@ pub(crate) mod tests {
     fn long_inputs_of_all_ones_do_not_overflow() {
         // All-ones bytes bring the 32-bit accumulators closest to overflow. Test exactly one full
         // chunk, and inputs that need several chunks.
-        for len in [BLOCK * 0x1_0000, BLOCK * 0x1_0000 + 77, 9 << 20] {
+        for len in [PART, PART + 77, 9 << 20] {
             let bytes = vec![0xff; len];
             assert_eq!(u16::from_be_bytes(Sum::of(&bytes).folded()), naive(&bytes), "{len}");
         }
