@@ -263,7 +263,8 @@ fn record(link: &mut Link, holder: Option<u8>) {
 fn without_a_router_a_dead_link_leaves_the_address_to_a_holder_that_is_alive() {
     for (seed, nodes) in (0..4).zip([2, 3].into_iter().cycle()) {
         let (mut link, standby) = routerless(seed, nodes);
-        let (holder, claims) = (link.holder(), link.claims);
+        let holder = link.holder();
+        let claims = link.claims;
         record(&mut link, Some(holder));
 
         link.lossy = Some(standby);
@@ -348,7 +349,8 @@ fn without_a_router_one_agreement_serves_all_addresses_of_a_holder() {
 #[test]
 fn a_daemon_that_restarts_on_a_dead_link_takes_no_outgoing_address() {
     let (mut link, standby) = settled(0, 3);
-    let (holder, claims) = (link.holder(), link.claims);
+    let holder = link.holder();
+    let claims = link.claims;
     record(&mut link, Some(holder));
 
     link.lossy = Some(standby);
