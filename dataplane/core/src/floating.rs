@@ -6,6 +6,7 @@ pub mod outgoing;
 pub mod pings;
 mod release_0_4;
 pub mod routed;
+pub mod silent_link;
 
 use std::net::IpAddr;
 

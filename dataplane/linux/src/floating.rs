@@ -15,7 +15,10 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use mesh_dataplane::floating::{Site, election::frames};
+use mesh_dataplane::{
+    Family,
+    floating::{Site, election::frames, silent_link::Neighbour},
+};
 use tokio::{runtime::Handle, task::spawn_blocking};
 
 pub use self::{arp::ArpFilter, bgp::BgpSession};
@@ -45,6 +48,14 @@ pub fn socket(link: u32, ethertype: u16) -> io::Result<PacketSocket> {
 /// Fails if the kernel did not answer.
 pub fn assigned() -> Result<BTreeSet<(u32, IpAddr)>, OpError> {
     Ok(rtnl::floating_addresses(&mut Socket::route()?)?.into_iter().collect())
+}
+
+/// The hosts on a link for which the kernel has asked by ARP or NDP.
+///
+/// # Errors
+/// Fails if the kernel did not answer.
+pub fn neighbours(link: u32, family: Family) -> Result<Vec<Neighbour>, OpError> {
+    Ok(rtnl::asked_neighbours(&mut Socket::route()?, link, family)?)
 }
 
 /// The routes that the kernel has for routed addresses.

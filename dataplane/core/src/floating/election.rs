@@ -54,7 +54,7 @@ pub use self::{
     bid::{Bid, Cost, Handicaps, Heard, Lease, Message, Role, Standing},
     segment::ANNOUNCE_DELAY_MAX,
 };
-use super::Site;
+use super::{Site, silent_link::SilentLink};
 
 /// Where a node's default route leads, in the family of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -306,6 +306,21 @@ impl Election {
         entries.map(|entry| (entry.address, entry.recorded))
     }
 
+    /// The outgoing addresses that this node holds on links without a router and without another
+    /// node. Nothing in the election shows whether those links work.
+    pub fn silent_links(&self, now: Duration) -> impl Iterator<Item = (IpAddr, &Site, SilentLink)> {
+        let held = self.entries.values().filter(|entry| entry.is_sticky && entry.hold().is_some());
+
+        held.filter_map(move |entry| {
+            let segment = self.segments.get(&entry.segment())?;
+            let is_unchecked = segment.is_silent(now) && !segment.router.is_known();
+
+            let bid_at = segment.last_bid_except(None);
+            let link = SilentLink { bid_at, held_back_at: entry.held_back_at };
+            is_unchecked.then_some((entry.address, &entry.site, link))
+        })
+    }
+
     /// Whether the node's router on the link of an address does not answer.
     #[must_use]
     pub fn lacks_router(&self, address: IpAddr) -> bool {
@@ -456,6 +471,9 @@ impl Election {
             segment.receive(now, entry.site.mac, from, received);
             if entry.has_missed(now, from, received, segment) {
                 segment.reception.note_loss(now, Sender::Holder);
+            }
+            if entry.is_return(now, from, received) {
+                segment.reception.note_return(now, from);
             }
             if let Some(holder) = entry.bid_against(received) {
                 segment.inquiries.second(now, holder);

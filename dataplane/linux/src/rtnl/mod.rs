@@ -29,7 +29,9 @@ pub(crate) use link_change::{
     LinkChange, VethEnd, add_altname, add_ifb, add_lan_link, add_veth, add_veth_here, add_vlan,
     add_vxlan, bring_up_as, delete_link, deletion, is_deletion_of, set_group, set_link,
 };
-pub(crate) use neighbour::{add_neighbour, delete_neighbour, neighbours, speed_up_resolution};
+pub(crate) use neighbour::{
+    add_neighbour, asked_neighbours, delete_neighbour, neighbours, speed_up_resolution,
+};
 pub(crate) use nsid::peer_id;
 pub use route::Purpose;
 pub(crate) use route::{

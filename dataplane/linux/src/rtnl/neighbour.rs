@@ -1,14 +1,18 @@
-//! Reads, adds and deletes permanent neighbour entries, and tunes address resolution.
+//! Reads neighbour entries, adds and deletes permanent ones, and tunes address resolution.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
 
-use mesh_dataplane::Family;
+use mesh_dataplane::{
+    Family,
+    floating::silent_link::{Neighbour, Reachability},
+};
 use mesh_types::mac::Mac;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE, ParseableParametrized};
 use netlink_packet_route::{
     RouteNetlinkMessage,
     neighbour::{
-        NeighbourAddress, NeighbourAttribute, NeighbourHeader, NeighbourMessage, NeighbourState,
+        NeighbourAddress, NeighbourAttribute, NeighbourCacheInfo, NeighbourHeader,
+        NeighbourMessage, NeighbourState,
     },
     neighbour_table::{NeighbourTableAttribute, NeighbourTableMessage, NeighbourTableParameter},
 };
@@ -25,6 +29,8 @@ const PROBE_INTERVAL: u64 = 100;
 /// The number of requests before address resolution fails. They span three seconds, as with the
 /// kernel's defaults.
 const PROBES: u32 = 30;
+/// The unit of an entry's ages: `USER_HZ` is 100 on all supported architectures.
+const TICK: Duration = Duration::from_millis(10);
 
 /// Permanent neighbour entries: link, address, MAC.
 pub(crate) fn neighbours(socket: &mut Socket) -> Result<Vec<(u32, IpAddr, Mac)>, NetlinkError> {
@@ -33,23 +39,72 @@ pub(crate) fn neighbours(socket: &mut Socket) -> Result<Vec<(u32, IpAddr, Mac)>,
 
 fn parse_permanent(body: &[u8]) -> Option<(u32, IpAddr, Mac)> {
     let header = NeighbourHeader::parse(body).ok()?;
-    if u16::from(header.state) & libc::NUD_PERMANENT == 0 {
+    if !header.state.contains(NeighbourState::Permanent) {
         return None;
     }
-    let (mut address, mut mac) = (None, None);
-    for attribute in attributes_after(&header, body) {
-        match NeighbourAttribute::parse_with_param(&attribute, header.family) {
-            Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet(v4))) => {
-                address = Some(IpAddr::V4(v4));
-            }
-            Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6))) => {
-                address = Some(IpAddr::V6(v6));
-            }
-            Ok(NeighbourAttribute::LinkLayerAddress(bytes)) => mac = bytes.try_into().ok().map(Mac),
-            _ => {}
+
+    let entry = Attributes::parse(&header, body);
+    Some((header.ifindex, entry.address?, entry.mac?))
+}
+
+/// The neighbours on one link for which the kernel has asked.
+pub(crate) fn asked_neighbours(
+    socket: &mut Socket,
+    index: u32,
+    family: Family,
+) -> Result<Vec<Neighbour>, NetlinkError> {
+    let mut message = NeighbourMessage::default();
+    message.header.family = family_of(family.unspecified());
+    message.attributes.push(NeighbourAttribute::IfIndex(index));
+
+    dump(socket, &RouteNetlinkMessage::GetNeighbour(message), parse_asked)
+}
+
+fn parse_asked(body: &[u8]) -> Option<Neighbour> {
+    let header = NeighbourHeader::parse(body).ok()?;
+    let entry = Attributes::parse(&header, body);
+    let ages = entry.ages?;
+
+    let reachability = match u16::from(header.state) {
+        libc::NUD_REACHABLE | libc::NUD_DELAY | libc::NUD_PROBE => {
+            Reachability::InUse(TICK * ages.confirmed)
         }
+        libc::NUD_STALE => Reachability::Idle(TICK * ages.confirmed),
+        libc::NUD_INCOMPLETE => Reachability::Asked(TICK * ages.updated),
+        libc::NUD_FAILED => Reachability::Failed(TICK * ages.updated),
+        _ => return None,
+    };
+    Some(Neighbour { address: entry.address?, reachability })
+}
+
+#[derive(Default)]
+struct Attributes {
+    address: Option<IpAddr>,
+    mac: Option<Mac>,
+    ages: Option<NeighbourCacheInfo>,
+}
+
+impl Attributes {
+    fn parse(header: &NeighbourHeader, body: &[u8]) -> Self {
+        let mut found = Self::default();
+
+        for attribute in attributes_after(header, body) {
+            match NeighbourAttribute::parse_with_param(&attribute, header.family) {
+                Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet(v4))) => {
+                    found.address = Some(IpAddr::V4(v4));
+                }
+                Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6))) => {
+                    found.address = Some(IpAddr::V6(v6));
+                }
+                Ok(NeighbourAttribute::LinkLayerAddress(bytes)) => {
+                    found.mac = bytes.try_into().ok().map(Mac);
+                }
+                Ok(NeighbourAttribute::CacheInfo(ages)) => found.ages = Some(ages),
+                _ => {}
+            }
+        }
+        found
     }
-    Some((header.ifindex, address?, mac?))
 }
 
 pub(crate) fn add_neighbour(

@@ -34,7 +34,7 @@ group!("outgoing": the_first_and_the_last_packet_have_the_address,
     a_nodes_own_address_serves_chosen_ranges, connections_outlast_a_reload_on_the_holder,
     old_tasks_keep_their_source_until_they_are_replaced, an_update_waits_for_a_stopped_holder,
     the_address_leaves_a_drained_or_half_dead_holder, a_lossy_standby_ends_no_connection,
-    without_a_router_a_deaf_standby_ends_no_connection,
+    without_a_router_a_deaf_standby_ends_no_connection, the_only_node_on_a_dead_link_reports_it,
     of_two_nodes_the_one_that_can_send_has_the_address, the_side_with_the_quorum_keeps_the_router,
     a_replaced_task_keeps_its_connections_after_the_repair, a_crash_fails_over_without_a_quorum);
 
@@ -437,6 +437,55 @@ fn without_a_router_a_deaf_standby_ends_no_connection(c: &Cluster) -> Result<()>
     keep_busy(&open, WATCH / 2).context("after the repair")?;
     ensure!(holder(c, FIRST)? == first, "the address has left {first}");
     firewall.has_counted("others", 0)
+}
+
+/// The partner is on a second link of w1, which has no router.
+fn the_only_node_on_a_dead_link_reports_it(c: &Cluster) -> Result<()> {
+    const WARNING: &str = "which may be dead";
+
+    let on_site = |host: u8| -> [IpAddr; 2] {
+        [[192, 168, 50, host].into(), [0xfd00, 0x50, 0, 0, 0, 0, 0, host.into()].into()]
+    };
+    let partners = on_site(2);
+    let sources = on_site(100);
+
+    let far_end = c.lab.name().netns("client");
+    sh(c, "w1", &format!("ip link add site type veth peer name site netns {far_end}"))?;
+    let _link = Repair(c, "w1", "ip link delete site".into());
+    for (machine, [own, own6]) in [("w1", on_site(1)), ("client", partners)] {
+        let add =
+            format!("ip address add {own}/24 dev site; ip address add {own6}/64 dev site nodad");
+        sh(c, machine, &format!("{add}; ip link set site up"))?;
+    }
+
+    meshctl(c, &format!("swarm update --address-pool {},{}", sources[0], sources[1]))?;
+    c.service(&format!("--name billing --label {} {ON_W3}", label(sources)), WHOAMI)?;
+    let mut billing = dialers(c, "billing", "w3")?;
+    for (dialer, partner) in billing.iter_mut().zip(partners) {
+        dialer.to.set_ip(partner);
+    }
+    wait_sources(&billing, sources)?;
+
+    let chain = "chain in { type filter hook ingress device site priority 0; policy drop; }";
+    sh(c, "client", &format!("nft 'table netdev dead {{ {chain}; }}'"))?;
+    let fault = Repair(c, "client", "nft delete table netdev dead".into());
+
+    // The kernel would trust its entries for up to a minute.
+    sh(c, "w1", "ip neighbour flush dev site")?;
+    for dialer in &billing {
+        ensure!(dialer.connect().is_err(), "the link still works");
+    }
+    for partner in partners {
+        wait_status(c, &format!("on site, {WARNING}: {partner} has not answered"))?;
+    }
+
+    drop(fault);
+    wait_sources(&billing, sources)?;
+    eventually("the warning to end", SOON, || {
+        let status = meshctl(c, "status")?;
+        ensure!(!Vec::from_iter(status.split_whitespace()).join(" ").contains(WARNING), "{status}");
+        Ok(())
+    })
 }
 
 /// Replaces a node's IPv4 default route with two halves, so that it has no router to ask.

@@ -9,6 +9,7 @@ mod links;
 mod outgoing;
 mod pings;
 mod routed;
+mod silent_links;
 mod take_over;
 
 use std::{
@@ -42,6 +43,7 @@ use self::{
     links::Links,
     pings::Pings,
     routed::Routed,
+    silent_links::{SilentLinks, Suspect},
 };
 pub(crate) use self::{outgoing::Outgoing, take_over::TakeOver};
 use super::data_paths::DataPaths;
@@ -64,6 +66,8 @@ pub(crate) struct Status {
     held_nearby: BTreeMap<IpAddr, NodeNumber>,
     /// See [`Election::held_back`].
     held_back: BTreeMap<IpAddr, Option<NodeNumber>>,
+    /// The links of its outgoing addresses that may be dead.
+    suspect_links: Vec<Suspect>,
     /// Whether the kernel has any address, also one that another node has just taken over.
     has_assigned: bool,
     /// Whether routers may send it the clients of a routed address.
@@ -155,6 +159,7 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
         fitness: Fitness::default(),
         links: Links::new(),
         pings: Pings::default(),
+        silent_links: SilentLinks::default(),
         routed,
         netlink: kernel::Connection::default(),
         announcements: JoinSet::new(),
@@ -183,6 +188,7 @@ struct Driver {
     fitness: Fitness,
     links: Links,
     pings: Pings,
+    silent_links: SilentLinks,
     routed: Routed,
     netlink: kernel::Connection,
     /// Each task takes over the connections to some addresses, and then returns those addresses.
@@ -329,7 +335,12 @@ impl Driver {
         self.fitness.follow(&self.inputs.records.borrow(), &leases);
         self.election.set_members(self.inputs.records.borrow().nodes.keys().copied().collect());
         self.election.set_sites(now, &sites, |it, link| self.assigned.contains(&(link, it)));
-        opened.and(observed)
+
+        let records = Arc::clone(&self.inputs.records.borrow());
+        self.silent_links.follow(&self.election);
+        let polled = self.silent_links.poll(&records).await;
+
+        opened.and(observed).and(polled)
     }
 
     /// Tells the link of ended leases, before their sockets close.
@@ -462,6 +473,7 @@ impl Driver {
             held: Some(held),
             held_nearby: self.election.other_holders(now).collect(),
             held_back: self.election.held_back(now).collect(),
+            suspect_links: self.silent_links.suspects(),
             has_assigned,
             is_attracting,
             failure,

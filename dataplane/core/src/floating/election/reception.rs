@@ -6,6 +6,8 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use mesh_types::Mac;
+
 use super::timing::BEAT;
 
 /// What each loss adds to the wait. It is longer than the interval between unanswered asks.
@@ -27,6 +29,8 @@ pub(super) struct Reception {
     losses: VecDeque<(Duration, Sender)>,
     /// Whether the holder that bid last has no router either.
     is_router_down: bool,
+    /// The holder that last bid again after a silence, and when.
+    returned: Option<(Mac, Duration)>,
 }
 
 impl Reception {
@@ -58,6 +62,15 @@ impl Reception {
             self.losses.pop_front();
         }
         self.losses.push_back((now, sender));
+    }
+
+    pub(super) fn note_return(&mut self, now: Duration, holder: Mac) {
+        self.returned = Some((holder, now));
+    }
+
+    pub(super) fn returned_at(&self, holder: Mac) -> Option<Duration> {
+        let (mac, at) = self.returned?;
+        (mac == holder).then_some(at)
     }
 
     pub(super) fn is_lossy(&self) -> bool {

@@ -11,7 +11,7 @@ use super::{
     partition::Side,
     reception::{Reception, Sender},
     router::Router,
-    timing::{BEAT, LONG_SILENCE, SILENCE, next_beat},
+    timing::{BEAT, DOUBLE_FAULT_WAIT, LONG_SILENCE, SILENCE, next_beat},
 };
 
 /// The packets that a node may send in any second. A switch with ARP inspection shuts a port above
@@ -26,6 +26,10 @@ pub const ANNOUNCE_DELAY_MAX: Duration = Duration::from_millis(300);
 /// So many nodes with the lowest MACs send at each beat even if they hold nothing. Silence then
 /// tells a node that it is deaf or alone.
 const GREETERS: usize = 3;
+/// The interval between a holder's bids, for all addresses together, while they may be lost.
+const HURRIED_BEAT: Duration = Duration::from_millis(10);
+/// How long a holder keeps that interval after a standby's bid. It outlasts the standby's wait.
+const HURRY_AFTER_BID: Duration = Duration::from_secs(4);
 
 /// How long a bid of release 0.4 shows that the link has such a node.
 const OLD_NODE_MEMORY: Duration = Duration::from_secs(600);
@@ -53,6 +57,10 @@ pub(super) struct Segment {
     pub(super) has_only_answers: bool,
     /// The node that last bid here, and whether its data path has fallen silent since.
     last_bidder: Option<(NodeNumber, bool)>,
+    /// The two hosts that bid last, the latest first, each with the time of its last bid.
+    last_bids: [Option<(Mac, Duration)>; 2],
+    /// Until when a standby that has bid may be waiting for a sign of the holder.
+    contested_until: Duration,
     old_nodes_until: Duration,
     /// The packets that the node's running bids will need if they win.
     pub(super) reserved: usize,
@@ -103,6 +111,15 @@ impl Segment {
                 self.reception.follow_holder(bid.cost.handicaps.no_route);
             }
 
+            if bid.role == Role::Standby {
+                self.contested_until = now + HURRY_AFTER_BID;
+            }
+
+            if self.last_bids[0].is_some_and(|(mac, _)| mac != from) {
+                self.last_bids.swap(0, 1);
+            }
+            self.last_bids[0] = Some((from, now));
+
             self.last_bidder = Some((bid.node, false));
             if bid.lease.is_none() {
                 self.old_nodes_until = now + OLD_NODE_MEMORY;
@@ -148,6 +165,29 @@ impl Segment {
 
     pub(super) fn is_silent(&self, now: Duration) -> bool {
         now >= self.silent_at
+    }
+
+    /// When the last bid arrived that was not from `holder`.
+    pub(super) fn last_bid_except(&self, holder: Option<Mac>) -> Option<Duration> {
+        let mut bids = self.last_bids.into_iter().flatten();
+        bids.find(|(mac, _)| Some(*mac) != holder).map(|(_, at)| at)
+    }
+
+    /// When the holder of an outgoing address bids again. Without a router, only its bids keep a
+    /// standby from a claim, so it hurries while a standby may be losing most of them.
+    pub(super) fn next_outgoing_beat(&self, now: Duration) -> Duration {
+        let has_router = self.router.is_known() && !self.router.is_lost();
+        if has_router || self.has_old_nodes(now) {
+            return next_beat(now);
+        }
+
+        let is_recent_silence = |at| (at + SILENCE..at + DOUBLE_FAULT_WAIT).contains(&now);
+        let has_lost_others = self.last_bid_except(None).is_some_and(is_recent_silence);
+        if !has_lost_others && now >= self.contested_until {
+            return next_beat(now);
+        }
+
+        next_beat(now).min(now + HURRIED_BEAT * self.addresses_here as u32)
     }
 
     /// Notes that the others hear this node at this beat.

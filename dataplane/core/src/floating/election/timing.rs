@@ -10,6 +10,9 @@ pub(super) const SILENCE: Duration = Duration::from_millis(430);
 pub(super) const JITTER: Duration = Duration::from_millis(30);
 /// The same as [`SILENCE`] for a host without a beat. A holder of 0.4 bids only every two seconds.
 pub(super) const LONG_SILENCE: Duration = Duration::from_millis(2500);
+/// How long a standby leaves an outgoing address to a silent holder if its router or another node
+/// has fallen silent too. Its own link has more likely failed than both of those.
+pub(super) const DOUBLE_FAULT_WAIT: Duration = Duration::from_secs(20);
 /// How long a node's records may stand still while another node has newer ones.
 pub(super) const BEHIND_AFTER: Duration = Duration::from_secs(5);
 /// A bid was stray if the managers have not borne it out in this time. A node notices sooner that

@@ -9,7 +9,11 @@ use std::{
 use mesh_types::{Mac, NodeNumber, Revision, ServiceId};
 
 use super::CLUSTER;
-use crate::floating::{self as release_0_4, Site, election::*};
+use crate::floating::{
+    self as release_0_4, Site,
+    election::*,
+    silent_link::{LinkHistory, Symptom},
+};
 
 const STEP: Duration = Duration::from_millis(5);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -154,6 +158,8 @@ pub(super) struct Link {
     pub(super) loss: u64,
     /// If set, only the frames from and to this host are lost.
     pub(super) lossy: Option<u8>,
+    /// Whether that host loses only the frames to it.
+    pub(super) is_loss_inbound: bool,
     /// How often a kernel has gained an address.
     pub(super) claims: usize,
     /// How often an entry of the router has changed.
@@ -182,6 +188,7 @@ impl Link {
             cuts: BTreeSet::new(),
             loss: 0,
             lossy: None,
+            is_loss_inbound: false,
             claims: 0,
             moves: 0,
             broadcasts: 0,
@@ -354,7 +361,9 @@ impl Link {
         }
 
         let mut reaches = |to| {
-            let is_spared = self.lossy.is_some_and(|lossy| lossy != from && lossy != to);
+            let is_spared = self
+                .lossy
+                .is_some_and(|lossy| lossy != to && (lossy != from || self.is_loss_inbound));
 
             (to != from && (is_broadcast || to == bytes[5]))
                 && !self.cuts.contains(&(from, to))
@@ -459,6 +468,20 @@ impl Link {
             }
         }
         pairs
+    }
+
+    /// For each silent link of a node, why it may be dead. The kernel knows no neighbour there.
+    pub(super) fn link_symptoms(&self, number: u8) -> Vec<Option<Symptom>> {
+        let host = &self.hosts[&number];
+        let Daemon::Current(election) = &host.daemon else { return Vec::new() };
+        let now = self.now + host.clock;
+
+        let judge = |(_, _, link)| {
+            let mut history = LinkHistory::default();
+            history.record(now, link, &[]);
+            history.symptom()
+        };
+        election.silent_links(now).map(judge).collect()
     }
 
     /// Checks that each address is on one host, and that the hosts' shares differ by one at most.

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::link::{Daemon, Link, ROUTER, SECOND};
+use super::link::{Daemon, Link, ROUTER, SECOND, Stall};
+use crate::floating::silent_link::Symptom;
 
 /// A link on which one of `nodes` holds an outgoing address, and one of its standbys.
 fn settled(seed: u64, nodes: u8) -> (Link, u8) {
@@ -163,7 +164,7 @@ fn without_a_router_a_claim_from_a_dead_link_gives_way_after_the_repair() {
         let moves = link.moves;
         link.lossy = Some(standby);
         link.loss = 100;
-        link.run(8000);
+        link.run(if nodes == 2 { 8000 } else { 25_000 });
         assert_eq!(link.hosts[&standby].kernel.len(), 1, "seed {seed}: there is no claim");
 
         link.loss = 0;
@@ -240,6 +241,95 @@ fn without_a_router_a_lossy_standby_takes_no_outgoing_address() {
     }
 }
 
+/// A third node is a witness by its silence. With two nodes, only the holder's bids can help.
+#[test]
+fn without_a_router_a_nearly_dead_link_causes_no_claim() {
+    for (seed, nodes) in (0..12).zip([2, 2, 3].into_iter().cycle()) {
+        let (mut link, standby) = routerless(seed, nodes);
+        let claims = link.claims;
+
+        run_with_loss(&mut link, standby, 95);
+        assert_eq!(link.claims, claims, "seed {seed}, {nodes} nodes");
+    }
+}
+
+/// These share the holder's faster bids, so each address alone gets too few of them.
+#[test]
+fn without_a_router_a_nearly_dead_link_causes_no_claim_of_many_addresses() {
+    let mut link = Link::new([], 16);
+    link.routes_elsewhere = true;
+    let (mut link, standby) = settle(link, 0, 2);
+    let claims = link.claims;
+
+    run_with_loss(&mut link, standby, 95);
+    assert_eq!(link.claims, claims);
+}
+
+/// With these seeds, all of the standby's usual frames are lost for its whole wait.
+#[test]
+fn without_a_router_a_standby_shows_itself_to_a_holder_that_misses_it() {
+    for seed in [93, 122] {
+        let (mut link, standby) = routerless(seed, 2);
+        let claims = link.claims;
+
+        run_with_loss(&mut link, standby, 90);
+        assert_eq!(link.claims, claims, "seed {seed}");
+    }
+}
+
+#[test]
+fn without_a_router_the_last_node_claims_after_two_others_have_crashed() {
+    let (mut link, standby) = routerless(0, 3);
+    link.hosts.retain(|node, _| *node == standby);
+
+    let outage = link.run(25_000);
+    assert!(outage < 21 * SECOND, "{outage:?}");
+}
+
+/// Runs for 10 s, and returns the broadcasts in a second.
+fn broadcast_rate(link: &mut Link) -> usize {
+    let before = link.broadcasts;
+    link.run(10_000);
+
+    (link.broadcasts - before) / 10
+}
+
+#[test]
+fn a_lone_holder_hurries_only_without_a_router_and_for_a_while() {
+    for ((mut link, standby), expected) in [(routerless(0, 2), 90..110), (settled(0, 2), 5..8)] {
+        link.hosts.remove(&standby);
+        let rate = broadcast_rate(&mut link);
+        assert!(expected.contains(&rate), "{rate} frames a second at first");
+
+        link.run(10_000);
+        let rate = broadcast_rate(&mut link);
+        assert!(rate < 8, "{rate} frames a second later");
+    }
+}
+
+/// The holder still hears the standby, so only that one's bids show the loss.
+#[test]
+fn without_a_router_a_standby_that_receives_little_causes_no_claim() {
+    for seed in 0..6 {
+        let (mut link, standby) = routerless(seed, 2);
+        let claims = link.claims;
+        link.is_loss_inbound = true;
+
+        run_with_loss(&mut link, standby, 95);
+        assert_eq!(link.claims, claims, "seed {seed}");
+    }
+}
+
+#[test]
+fn without_a_router_a_standby_that_keeps_stalling_relieves_a_drained_holder() {
+    let (mut link, standby) = routerless(0, 2);
+    link.host(standby).stall = Some(Stall::AfterTick(SECOND / 2));
+    link.change(link.holder(), |host| host.handicaps.drained = true);
+
+    link.run(30_000);
+    assert_eq!(link.holder(), standby);
+}
+
 #[test]
 fn without_a_router_a_standby_is_fast_if_another_seconds_it() {
     for (seed, nodes) in (0..12).zip([2, 3, 6].into_iter().cycle()) {
@@ -285,6 +375,44 @@ fn without_a_router_a_dead_link_leaves_the_address_to_a_holder_that_is_alive() {
         assert_eq!(link.claims, claims, "seed {seed}");
         assert_eq!(link.held_back(), [], "seed {seed}");
     }
+}
+
+#[test]
+fn a_claim_on_a_link_that_seemed_dead_is_reported() {
+    for (was_dead, symptom) in [(true, Some(Symptom::MissedHolder)), (false, None)] {
+        let (mut link, standby) = routerless(0, 2);
+        let holder = link.holder();
+        record(&mut link, Some(holder));
+
+        link.lossy = Some(standby);
+        link.loss = 100;
+        link.run(10_000);
+        link.loss = if was_dead { 100 } else { 0 };
+        link.run(1000);
+
+        link.hosts.remove(&holder);
+        link.suspect(holder);
+        link.run(10_000);
+        assert_eq!(link.link_symptoms(standby), [symptom]);
+    }
+}
+
+#[test]
+fn a_holder_that_misses_another_holder_does_not_blame_its_own_link() {
+    let mut link = Link::new([1, 2], 2);
+    link.routes_elsewhere = true;
+    link.run(15_000);
+    link.assert_spread();
+
+    for (node, other) in [(1, 2), (2, 1)] {
+        link.change(node, |host| host.is_sticky = true);
+        link.change(node, |host| host.recorded = Some(other));
+    }
+    link.loss = 100;
+    link.run(10_000);
+
+    assert_eq!(link.held_back().len(), 2);
+    assert_eq!(link.link_symptoms(1), [None]);
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! Tests replies with attributes that `netlink-packet-route` cannot parse. Such an attribute must
 //! neither hide its object nor fail the dump.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
-use mesh_dataplane::Family;
+use mesh_dataplane::{Family, floating::silent_link::Reachability};
 use proptest::prelude::*;
 
 use super::*;
@@ -171,6 +171,29 @@ fn only_permanent_neighbours_are_listed() {
         [ndmsg(INET, 7, state), odd_attributes(&[]), address, mac].concat()
     };
     assert_eq!(listed(&[entry(0x02), entry(0x80)], rtnl::neighbours), [(7, ip("10.0.0.1"), MAC)]);
+}
+
+#[test]
+fn a_neighbours_age_is_that_of_its_last_answer_or_of_its_failure() {
+    let entry = |state| {
+        let ages = [300_u32, 0, 100, 0].map(u32::to_ne_bytes).concat();
+        [ndmsg(INET, 7, state), odd_attributes(&[]), attr(1, &[10, 0, 0, 1]), attr(3, &ages)]
+            .concat()
+    };
+    let states = [0x01, 0x02, 0x04, 0x08, 0x10, 0x20, 0x40, 0x80];
+    let found = listed(&states.map(entry), |s| rtnl::asked_neighbours(s, 7, Family::V4));
+
+    let confirmed = Duration::from_secs(3);
+    let updated = Duration::from_secs(1);
+    let expected = [
+        Reachability::Asked(updated),
+        Reachability::InUse(confirmed),
+        Reachability::Idle(confirmed),
+        Reachability::InUse(confirmed),
+        Reachability::InUse(confirmed),
+        Reachability::Failed(updated),
+    ];
+    assert_eq!(Vec::from_iter(found.iter().map(|it| it.reachability)), expected);
 }
 
 #[test]

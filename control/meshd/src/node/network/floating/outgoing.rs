@@ -272,7 +272,7 @@ impl Outgoing {
     }
 
     /// The key and the text of each warning.
-    pub(crate) fn problems(&self) -> Vec<(&'static str, String)> {
+    pub(crate) fn problems(&self) -> Vec<(String, String)> {
         let mut problems = Vec::new();
 
         let unserved = self.unserved.borrow().clone();
@@ -282,7 +282,7 @@ impl Outgoing {
                  doctor` checks each path. {MANUAL}",
                 listed(&unserved)
             );
-            problems.push(("no holder", text));
+            problems.push(("no holder".to_owned(), text));
         }
 
         let absent = self.absent.borrow().clone();
@@ -292,7 +292,7 @@ impl Outgoing {
                  node's label {EGRESS_LABEL}. {MANUAL}",
                 listed(&absent)
             );
-            problems.push(("no link", text));
+            problems.push(("no link".to_owned(), text));
         }
 
         let held_back = self.held_back();
@@ -303,7 +303,11 @@ impl Outgoing {
                  the nodes' ports on the switch, and that meshd runs on the holder. {MANUAL}",
                 listed(&held_back)
             );
-            problems.push(("held back", text));
+            problems.push(("held back".to_owned(), text));
+        }
+
+        for suspect in &self.elections.borrow().suspect_links {
+            problems.push((suspect.key(), format!("{}. {MANUAL}", suspect.describe())));
         }
         problems
     }

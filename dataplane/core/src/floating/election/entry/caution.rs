@@ -13,12 +13,9 @@ use crate::floating::election::{
     Bid, Heard, Message, Role,
     router::Proof,
     segment::Segment,
-    timing::{BEAT, SILENCE},
+    timing::{BEAT, DOUBLE_FAULT_WAIT, SILENCE},
 };
 
-/// How long a node that has lost its router, but not the other nodes, leaves an outgoing address to
-/// a silent holder. Its own link has more likely failed than the holder and the router together.
-const NO_ROUTER_WAIT: Duration = Duration::from_secs(20);
 /// How long a standby asks before it bids for the outgoing address of a holder without a daemon,
 /// unless the probes miss that holder too. Only its answers show such a holder.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
@@ -38,21 +35,42 @@ impl Entry {
         received: Heard,
         segment: &Segment,
     ) -> bool {
-        let has_gap = |holder: Mac, gap: Duration| {
-            let last = self.last_bid.filter(|(mac, _)| *mac == holder);
-            last.is_some_and(|(_, at)| now >= at + gap) && !self.unheard.contains(&now)
-        };
-
         match (received, &self.state) {
-            (Heard::Bid(Bid { role: Role::Relay(holder), .. }), _) => has_gap(holder, SILENCE),
+            (Heard::Bid(Bid { role: Role::Relay(holder), .. }), _) => {
+                self.has_gap(now, holder, SILENCE)
+            }
             // A slow holder leaves gaps too, so they count only for lack of a router to ask.
             (Heard::Bid(Bid { role: Role::Holder, .. }), _) => {
-                !segment.has_router() && has_gap(from, BEAT + BEAT / 2)
+                !segment.has_router() && self.has_gap(now, from, BEAT + BEAT / 2)
             }
             // A kernel answers the first ask that reaches it.
             (Heard::Answer, State::Standby(campaign)) => campaign.asks > 1,
             _ => false,
         }
+    }
+
+    /// Whether a frame ends a silence of the holder.
+    pub(in crate::floating::election) fn is_return(
+        &self,
+        now: Duration,
+        from: Mac,
+        received: Heard,
+    ) -> bool {
+        // A holder of release 0.4 has no beat.
+        let is_beat =
+            matches!(received, Heard::Bid(Bid { role: Role::Holder, lease: Some(_), .. }));
+        is_beat && self.has_gap(now, from, SILENCE)
+    }
+
+    /// Whether the holder's last bid is so long ago, and no stall of this node explains that.
+    fn has_gap(&self, now: Duration, holder: Mac, gap: Duration) -> bool {
+        let last = self.last_bid.filter(|(mac, _)| *mac == holder);
+        last.is_some_and(|(_, at)| now >= at + gap) && !self.unheard.contains(&now)
+    }
+
+    /// Whether the holder hears nobody, and only this node's frames can show whether it is deaf.
+    pub(super) fn is_missed_by_holder(&self, now: Duration, segment: &Segment) -> bool {
+        segment.is_routerless() && self.holder(now).is_some_and(|(cost, _)| cost.handicaps.alone)
     }
 
     /// Whether a claim could end connections that would otherwise go on.
@@ -82,7 +100,7 @@ impl Entry {
     fn wait(&self, segment: &Segment) -> Duration {
         let for_losses = segment.reception.wait();
         match self.owner {
-            Some(_) if segment.has_lost_own_router() => NO_ROUTER_WAIT,
+            Some(_) if segment.has_lost_own_router() => DOUBLE_FAULT_WAIT,
             // An answer needs two frames to arrive, and a bid only one.
             Some(Owner { sign: Sign::Answer(_), is_suspect: true, .. }) => 2 * for_losses,
             Some(Owner { sign: Sign::Answer(_), .. }) => 2 * for_losses + ANSWER_WAIT,
@@ -125,9 +143,27 @@ impl Entry {
         let needs_witness = self.has_predecessor() && segment.is_routerless();
         let is_seconded = self.is_contested(now)
             || self.owner.is_some_and(|owner| segment.inquiries.is_seconded(owner.mac));
-        let has_waited = now >= began + self.wait(segment) + NO_WITNESS_WAIT;
 
-        needs_witness && !is_seconded && !has_waited
+        needs_witness && !is_seconded && now < self.unwitnessed_claim_at(now, began, segment)
+    }
+
+    /// When this node may claim the address although it has no witness.
+    fn unwitnessed_claim_at(&self, now: Duration, began: Duration, segment: &Segment) -> Duration {
+        let holder = self.owner.map(|owner| owner.mac);
+
+        // On a lossy link the holder seems silent and deaf by turns. Both are reasons to bid, so
+        // `began` alone would never restart the wait.
+        let returned_at = holder.and_then(|holder| segment.reception.returned_at(holder));
+        let since = began.max(returned_at.unwrap_or_default());
+        let claim_at = since + self.wait(segment) + NO_WITNESS_WAIT;
+
+        // A third node would have seconded this one, had the holder really fallen silent.
+        match segment.last_bid_except(holder) {
+            Some(at) if self.holder(now).is_none() => {
+                claim_at.max(at.min(since) + DOUBLE_FAULT_WAIT)
+            }
+            _ => claim_at,
+        }
     }
 
     /// Whether this node bids although it is outbid, as the winner's witness. On a large link, the
