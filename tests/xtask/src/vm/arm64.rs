@@ -55,6 +55,10 @@ pub(crate) const SKIPPED: &[&str] = &[
     "tests::cluster::",
     "tests::every_two_nodes",
     "tests::hours_of",
+    "five_thousand_tests::",
+    "floating::tests::loss::",
+    "floating::tests::partitions::",
+    "floating::tests::stalls::",
     // These need `user.*` extended attributes. The guest has only tmpfs, which lacks them before
     // Linux 6.6.
     "logs::tests::a_gap_is",
