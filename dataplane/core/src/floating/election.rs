@@ -52,20 +52,10 @@ use self::{
 };
 pub use self::{
     bid::{Bid, Cost, Handicaps, Heard, Lease, Message, Role, Standing},
+    router::DefaultRoute,
     segment::ANNOUNCE_DELAY_MAX,
 };
 use super::{Site, silent_link::SilentLink};
-
-/// Where a node's default route leads, in the family of an address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DefaultRoute {
-    /// There is none.
-    Missing,
-    /// To this router on the address's link.
-    Via(IpAddr),
-    /// To another link, or to several routers.
-    Elsewhere,
-}
 
 /// How a node would hold an address.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -143,7 +143,7 @@ mod tests {
     }
 
     /// Records the states of the hosts 0, 1 and so on, and returns the verdict.
-    fn judge(
+    fn evaluate(
         history: &mut LinkHistory,
         now: Duration,
         link: SilentLink,
@@ -173,7 +173,7 @@ mod tests {
         ];
 
         for (states, expected) in cases {
-            let symptom = judge(&mut LinkHistory::default(), NOW, SilentLink::default(), states);
+            let symptom = evaluate(&mut LinkHistory::default(), NOW, SilentLink::default(), states);
             assert_eq!(symptom, expected, "{states:?}");
         }
     }
@@ -181,8 +181,9 @@ mod tests {
     #[test]
     fn a_failure_outlasts_the_next_attempt_and_ends_with_an_answer() {
         let mut history = LinkHistory::default();
-        let mut after =
-            |seconds, state| judge(&mut history, NOW + SECOND * seconds, <_>::default(), &[state]);
+        let mut after = |seconds, state| {
+            evaluate(&mut history, NOW + SECOND * seconds, <_>::default(), &[state])
+        };
 
         assert!(after(0, Failed(Duration::ZERO)).is_some());
         assert!(after(1, Asked(Duration::ZERO)).is_some());
@@ -194,10 +195,10 @@ mod tests {
         let mut history = LinkHistory::default();
         let link = SilentLink::default();
 
-        let first = judge(&mut history, NOW, link, &[Failed(SECOND)]);
+        let first = evaluate(&mut history, NOW, link, &[Failed(SECOND)]);
         for later in [MEMORY / 2, MEMORY] {
             let states = [Failed(SECOND + later), Failed(Duration::ZERO)];
-            assert_eq!(judge(&mut history, NOW + later, link, &states), first);
+            assert_eq!(evaluate(&mut history, NOW + later, link, &states), first);
         }
     }
 
@@ -217,7 +218,7 @@ mod tests {
     #[test]
     fn a_missed_holder_counts_until_a_node_or_a_neighbour_answers() {
         let link = SilentLink { bid_at: Some(NOW - 30 * SECOND), held_back_at: Some(NOW - SECOND) };
-        let verdict = |link, states: &[_]| judge(&mut LinkHistory::default(), NOW, link, states);
+        let verdict = |link, states: &[_]| evaluate(&mut LinkHistory::default(), NOW, link, states);
 
         assert_eq!(verdict(link, &[Idle(60 * SECOND)]), Some(Symptom::MissedHolder));
         assert_eq!(verdict(link, &[InUse(20 * SECOND)]), None);

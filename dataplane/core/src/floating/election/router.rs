@@ -7,10 +7,7 @@ use std::{net::IpAddr, time::Duration};
 
 use mesh_types::Mac;
 
-use super::{
-    DefaultRoute,
-    timing::{BEAT, next_beat},
-};
+use super::timing::{BEAT, next_beat};
 
 /// The interval between asks. An unanswered one is repeated at each beat.
 const CHECK: Duration = Duration::from_secs(2);
@@ -23,6 +20,17 @@ const FRESH: Duration = Duration::from_millis(900);
 const NOTICE: Duration = Duration::from_millis(600);
 /// So many answers show that a standby's own link works.
 const PROOFS: usize = 3;
+
+/// Where a node's default route leads, in the family of an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DefaultRoute {
+    /// There is none.
+    Missing,
+    /// To this router on the address's link.
+    Via(IpAddr),
+    /// To another link, or to several routers.
+    Elsewhere,
+}
 
 /// Whether the router's answers show that a node's own link works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

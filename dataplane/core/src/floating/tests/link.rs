@@ -476,12 +476,12 @@ impl Link {
         let Daemon::Current(election) = &host.daemon else { return Vec::new() };
         let now = self.now + host.clock;
 
-        let judge = |(_, _, link)| {
+        let evaluate = |(_, _, link)| {
             let mut history = LinkHistory::default();
             history.record(now, link, &[]);
             history.symptom()
         };
-        election.silent_links(now).map(judge).collect()
+        election.silent_links(now).map(evaluate).collect()
     }
 
     /// Checks that each address is on one host, and that the hosts' shares differ by one at most.
