@@ -61,7 +61,14 @@ pub(super) fn path_mtu(cluster: &mut Cluster) {
     assert_eq!(cluster.counted(3, Counter::TooBigSent), before + 1);
     let route = ip(&format!("-n {client} route get {}", vtep(3)));
     let mtu = cluster.mtu();
-    assert!(route.contains(&format!("mtu {mtu}")), "{route}");
+
+    // Linux 7.3 learns no MTU below 1280. It clears the DF bit instead, so the node must fragment.
+    if mtu < 1280 && route.contains("mtu lock 1280") {
+        exchange_udp(&socket, 1280 - 28).expect("an answer to the repeated packet");
+    } else {
+        assert!(route.contains(&format!("mtu {mtu}")), "{route}");
+    }
+
     let answer = exchange_udp(&socket, mtu - 28).unwrap();
     assert_eq!(answer.client, answer.own);
     ip(&format!("-n {client} route flush cache"));
