@@ -31,6 +31,7 @@ mod reception;
 mod router;
 mod segment;
 mod timing;
+mod unconfirmed;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -49,6 +50,7 @@ use self::{
     reception::Sender,
     segment::Segment,
     timing::{BEHIND_AFTER, IN_TOUCH, JITTER, STRAY_AFTER},
+    unconfirmed::UnconfirmedLinks,
 };
 pub use self::{
     bid::{Bid, Cost, Handicaps, Heard, Lease, Message, Role, Standing},
@@ -91,6 +93,7 @@ pub struct Election {
     ran_at: Duration,
     /// When this node first and last heard of a later revision than its own.
     behind: Option<(Duration, Duration)>,
+    unconfirmed_links: UnconfirmedLinks,
     entries: BTreeMap<IpAddr, Entry>,
     segments: BTreeMap<segment::Key, Segment>,
 }
@@ -109,6 +112,7 @@ impl Election {
             in_touch_until: Duration::ZERO,
             ran_at: Duration::ZERO,
             behind: None,
+            unconfirmed_links: UnconfirmedLinks::default(),
             entries: BTreeMap::new(),
             segments: BTreeMap::new(),
         }
@@ -124,6 +128,7 @@ impl Election {
     ) {
         self.skip_stall(now);
         let mut before = std::mem::take(&mut self.entries);
+        self.unconfirmed_links.expire(now, |name| before.values().any(|it| it.site.name == name));
 
         for (&address, Candidacy { site, lease, route, is_obstructed }) in sites {
             let is_same =
@@ -303,12 +308,44 @@ impl Election {
 
         held.filter_map(move |entry| {
             let segment = self.segments.get(&entry.segment())?;
-            let is_unchecked = segment.is_silent(now) && !segment.router.is_known();
+            if !segment.is_unchecked(now) {
+                return None;
+            }
 
-            let bid_at = segment.last_bid_except(None);
-            let link = SilentLink { bid_at, held_back_at: entry.held_back_at };
-            is_unchecked.then_some((entry.address, &entry.site, link))
+            // While a holder is still missed, its link is as likely the dead one.
+            let mut on_link = self.entries.values().filter(|it| it.site.link == entry.site.link);
+            let is_undecided = on_link.any(|other| other.misses_holder(now));
+            let missed_at = self.unconfirmed_links.missed_at(&entry.site.name);
+
+            let link = SilentLink {
+                bid_at: segment.last_bid_except(None),
+                missed_at: missed_at.filter(|_| !is_undecided),
+            };
+            Some((entry.address, &entry.site, link))
         })
+    }
+
+    /// The names of the links without a router on which this node has missed the holder of an
+    /// outgoing address, and nothing has answered since. A restart repairs no link, so the caller
+    /// persists them for [`Self::set_unconfirmed_links`].
+    pub fn unconfirmed_links(&self) -> impl Iterator<Item = &str> {
+        self.unconfirmed_links.names()
+    }
+
+    /// Continues with the unconfirmed links of an earlier daemon.
+    pub fn set_unconfirmed_links(
+        &mut self,
+        now: Duration,
+        links: impl IntoIterator<Item = String>,
+    ) {
+        for name in links {
+            self.unconfirmed_links.insert(now, name);
+        }
+    }
+
+    /// Notes that a host answered the kernel on the named link at that time.
+    pub fn confirm_link(&mut self, name: &str, answered_at: Duration) {
+        self.unconfirmed_links.confirm(name, answered_at);
     }
 
     /// Whether the node's router on the link of an address does not answer.
@@ -351,6 +388,8 @@ impl Election {
             let entries = self.entries.values_mut().filter(|entry| entry.segment() == key);
             let mut entries = Vec::from_iter(entries);
             segment.reserved = entries.iter().map(|entry| entry.reserved()).sum();
+            segment.outgoing_assigned =
+                entries.iter().filter(|entry| entry.is_sticky && entry.is_assigned()).count();
 
             // Release 0.4 ignores the standing, so both of two holders might stay, or both go.
             let standing = match segment.has_old_nodes(now) {
@@ -388,6 +427,10 @@ impl Election {
                     segment.reserved += entry.reserved();
                 }
                 winning += usize::from(entry.reserved() > 0);
+
+                if segment.is_unchecked(now) && entry.misses_holder(now) {
+                    self.unconfirmed_links.insert(now, entry.site.name.clone());
+                }
             }
 
             if let Some(first) = entries.first()
@@ -446,6 +489,9 @@ impl Election {
         if entry.site.link != link || entry.site.mac == from {
             return;
         }
+
+        // Frames about other addresses do not count, as a port in the wrong VLAN gets some too.
+        self.unconfirmed_links.confirm(&entry.site.name, now);
 
         // Clients ask too, so that shows no other node.
         if received != Heard::Ask {

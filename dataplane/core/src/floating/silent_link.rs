@@ -3,7 +3,7 @@
 
 use std::{net::IpAddr, time::Duration};
 
-/// For so long, a sign of a dead link counts. Connections that keep failing keep renewing it.
+/// For so long, a neighbour's failure counts. Connections that keep failing keep renewing it.
 const MEMORY: Duration = Duration::from_secs(600);
 /// A neighbour that has not answered within this time has missed a request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -13,8 +13,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct SilentLink {
     /// When another node's last bid arrived there.
     pub bid_at: Option<Duration>,
-    /// When the node last missed the address's holder there, but reached it by another link.
-    pub held_back_at: Option<Duration>,
+    /// When the node last missed a holder there that seemed to be alive.
+    pub missed_at: Option<Duration>,
 }
 
 /// A host for which the kernel has asked by ARP or NDP.
@@ -65,28 +65,19 @@ pub enum Reachability {
 /// Why a link may be dead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Symptom {
-    /// Nothing has answered since the node missed a holder that was alive.
+    /// Nothing has answered since the node missed a holder that seemed to be alive.
     MissedHolder,
     /// This neighbour does not answer, and no other has since.
     Unanswered(IpAddr),
-}
-
-impl Symptom {
-    /// Operators know a partner by its configured address, and not by its link-local one.
-    fn usefulness(self) -> u8 {
-        match self {
-            Self::MissedHolder => 0,
-            Self::Unanswered(IpAddr::V6(address)) if address.is_unicast_link_local() => 1,
-            Self::Unanswered(_) => 2,
-        }
-    }
 }
 
 /// The latest evidence for and against one link. The kernel forgets its own with each new attempt.
 #[derive(Debug, Default)]
 pub struct LinkHistory {
     worked_at: Option<Duration>,
-    symptom: Option<(Symptom, Duration)>,
+    has_missed_holder: bool,
+    /// A neighbour that has not answered, and when any last failed to.
+    unanswered: Option<(IpAddr, Duration)>,
 }
 
 impl LinkHistory {
@@ -96,37 +87,51 @@ impl LinkHistory {
         self.worked_at = answers.fold(self.worked_at.max(link.bid_at), Ord::max);
 
         let worked_at = self.worked_at;
+        let is_unconfirmed = link.missed_at > worked_at;
         let counts = |at: Duration| Some(at) > worked_at && now < at + MEMORY;
-        self.symptom.take_if(|(_, at)| !counts(*at));
+
+        // A symptom ends at any time, but begins only while no neighbour is in use.
+        self.has_missed_holder &= is_unconfirmed;
+        self.unanswered.take_if(|(_, at)| !counts(*at));
 
         // While one partner is served, another that does not answer is no sign of a dead link.
         if neighbours.iter().any(|it| matches!(it.reachability, Reachability::InUse(_))) {
             return;
         }
 
-        let missed = link.held_back_at.map(|at| (Symptom::MissedHolder, at));
-        let unanswered = neighbours.iter().filter_map(|neighbour| {
-            Some((Symptom::Unanswered(neighbour.address), neighbour.failed_at(now)?))
-        });
-        for (symptom, at) in unanswered.chain(missed).filter(|(_, at)| counts(*at)) {
-            self.note(symptom, at);
+        self.has_missed_holder = is_unconfirmed;
+        for neighbour in neighbours {
+            if let Some(at) = neighbour.failed_at(now).filter(|at| counts(*at)) {
+                self.note_failure(neighbour.address, at);
+            }
         }
+    }
+
+    /// When a host last answered on the link.
+    #[must_use]
+    pub fn worked_at(&self) -> Option<Duration> {
+        self.worked_at
     }
 
     /// A sign that the link is dead, unless it has worked since.
     #[must_use]
     pub fn symptom(&self) -> Option<Symptom> {
-        self.symptom.map(|(symptom, _)| symptom)
+        match self.unanswered {
+            Some((neighbour, _)) => Some(Symptom::Unanswered(neighbour)),
+            None => self.has_missed_holder.then_some(Symptom::MissedHolder),
+        }
     }
 
-    /// Keeps the first of equally useful symptoms, because each change of a warning's text is
-    /// written to the managers' log.
-    fn note(&mut self, symptom: Symptom, at: Duration) {
-        let (known, known_at) = self.symptom.get_or_insert((symptom, at));
+    /// Keeps naming the first neighbour, because each change of a warning's text is written to the
+    /// managers' log. But operators do not know a partner by its link-local address.
+    fn note_failure(&mut self, neighbour: IpAddr, at: Duration) {
+        let is_link_local =
+            |address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+        let (known, known_at) = self.unanswered.get_or_insert((neighbour, at));
 
         *known_at = at.max(*known_at);
-        if symptom.usefulness() > known.usefulness() {
-            *known = symptom;
+        if is_link_local(*known) && !is_link_local(neighbour) {
+            *known = neighbour;
         }
     }
 }
@@ -217,12 +222,15 @@ mod tests {
 
     #[test]
     fn a_missed_holder_counts_until_a_node_or_a_neighbour_answers() {
-        let link = SilentLink { bid_at: Some(NOW - 30 * SECOND), held_back_at: Some(NOW - SECOND) };
+        let link = SilentLink { bid_at: Some(NOW - 30 * SECOND), missed_at: Some(NOW - SECOND) };
         let verdict = |link, states: &[_]| evaluate(&mut LinkHistory::default(), NOW, link, states);
 
         assert_eq!(verdict(link, &[Idle(60 * SECOND)]), Some(Symptom::MissedHolder));
         assert_eq!(verdict(link, &[InUse(20 * SECOND)]), None);
         assert_eq!(verdict(link, &[Idle(Duration::ZERO)]), None);
         assert_eq!(verdict(SilentLink { bid_at: Some(NOW), ..link }, &[]), None);
+
+        let much_later = evaluate(&mut LinkHistory::default(), NOW + 2 * MEMORY, link, &[]);
+        assert_eq!(much_later, Some(Symptom::MissedHolder));
     }
 }

@@ -35,6 +35,7 @@ group!("outgoing": the_first_and_the_last_packet_have_the_address,
     old_tasks_keep_their_source_until_they_are_replaced, an_update_waits_for_a_stopped_holder,
     the_address_leaves_a_drained_or_half_dead_holder, a_lossy_standby_ends_no_connection,
     without_a_router_a_deaf_standby_ends_no_connection, the_only_node_on_a_dead_link_reports_it,
+    a_claim_on_a_dead_idle_link_is_reported_across_restarts,
     of_two_nodes_the_one_that_can_send_has_the_address, the_side_with_the_quorum_keeps_the_router,
     a_replaced_task_keeps_its_connections_after_the_repair, a_crash_fails_over_without_a_quorum);
 
@@ -439,53 +440,135 @@ fn without_a_router_a_deaf_standby_ends_no_connection(c: &Cluster) -> Result<()>
     firewall.has_counted("others", 0)
 }
 
-/// The partner is on a second link of w1, which has no router.
-fn the_only_node_on_a_dead_link_reports_it(c: &Cluster) -> Result<()> {
-    const WARNING: &str = "which may be dead";
+const DEAD_LINK: &str = "on site, which may be dead";
 
-    let on_site = |host: u8| -> [IpAddr; 2] {
-        [[192, 168, 50, host].into(), [0xfd00, 0x50, 0, 0, 0, 0, 0, host.into()].into()]
-    };
-    let partners = on_site(2);
-    let sources = on_site(100);
+/// A host's addresses on the link `site`.
+fn on_site(host: u8) -> [IpAddr; 2] {
+    [[192, 168, 50, host].into(), [0xfd00, 0x50, 0, 0, 0, 0, 0, host.into()].into()]
+}
+
+fn set_up_site(c: &Cluster, machine: &str, host: u8) -> Result<()> {
+    let [own, own6] = on_site(host);
+    let add = format!("ip address add {own}/24 dev site; ip address add {own6}/64 dev site nodad");
+
+    sh(c, machine, &format!("{add}; ip link set site up")).map(drop)
+}
+
+/// Gives the partner, as host 2, a bridge `site` without a router. Its ports have the names of the
+/// nodes.
+fn add_site<'a>(c: &'a Cluster, nodes: &[&'a str]) -> Result<Vec<Repair<'a>>> {
+    sh(c, "client", "ip link add site type bridge mcast_snooping 0")?;
+    let mut repairs = vec![Repair(c, "client", "ip link delete site".into())];
+    set_up_site(c, "client", 2)?;
 
     let far_end = c.lab.name().netns("client");
-    sh(c, "w1", &format!("ip link add site type veth peer name site netns {far_end}"))?;
-    let _link = Repair(c, "w1", "ip link delete site".into());
-    for (machine, [own, own6]) in [("w1", on_site(1)), ("client", partners)] {
-        let add =
-            format!("ip address add {own}/24 dev site; ip address add {own6}/64 dev site nodad");
-        sh(c, machine, &format!("{add}; ip link set site up"))?;
-    }
+    for (host, node) in (11..).zip(nodes) {
+        sh(c, node, &format!("ip link add site type veth peer name {node} netns {far_end}"))?;
+        repairs.push(Repair(c, "client", format!("ip link delete {node}")));
 
+        // A port that has left the bridge must not answer ARP for the partner's address.
+        sh(c, "client", &format!("echo 1 >/proc/sys/net/ipv4/conf/{node}/arp_ignore"))?;
+        sh(c, "client", &format!("ip link set {node} master site up"))?;
+        set_up_site(c, node, host)?;
+    }
+    Ok(repairs)
+}
+
+/// Starts `billing` with outgoing addresses on `site`, and returns its paths to the partner there.
+fn start_on_site(c: &Cluster) -> Result<[Dialer; 2]> {
+    let sources = on_site(100);
     meshctl(c, &format!("swarm update --address-pool {},{}", sources[0], sources[1]))?;
     c.service(&format!("--name billing --label {} {ON_W3}", label(sources)), WHOAMI)?;
+
     let mut billing = dialers(c, "billing", "w3")?;
-    for (dialer, partner) in billing.iter_mut().zip(partners) {
+    for (dialer, partner) in billing.iter_mut().zip(on_site(2)) {
         dialer.to.set_ip(partner);
     }
-    wait_sources(&billing, sources)?;
+    Ok(billing)
+}
 
-    let chain = "chain in { type filter hook ingress device site priority 0; policy drop; }";
-    sh(c, "client", &format!("nft 'table netdev dead {{ {chain}; }}'"))?;
-    let fault = Repair(c, "client", "nft delete table netdev dead".into());
+fn warns_of_dead_link(c: &Cluster) -> Result<bool> {
+    let status = meshctl(c, "status")?;
+    Ok(Vec::from_iter(status.split_whitespace()).join(" ").contains(DEAD_LINK))
+}
+
+fn wait_repaired(c: &Cluster, billing: &[Dialer; 2]) -> Result<()> {
+    wait_sources(billing, on_site(100))?;
+
+    eventually("the warning to end", SOON, || {
+        ensure!(!warns_of_dead_link(c)?, "status still has it");
+        Ok(())
+    })
+}
+
+fn the_only_node_on_a_dead_link_reports_it(c: &Cluster) -> Result<()> {
+    let _site = add_site(c, &["w1"])?;
+    let billing = start_on_site(c)?;
+    wait_sources(&billing, on_site(100))?;
+
+    sh(c, "client", "ip link set w1 nomaster")?;
 
     // The kernel would trust its entries for up to a minute.
     sh(c, "w1", "ip neighbour flush dev site")?;
     for dialer in &billing {
         ensure!(dialer.connect().is_err(), "the link still works");
     }
-    for partner in partners {
-        wait_status(c, &format!("on site, {WARNING}: {partner} has not answered"))?;
+    for partner in on_site(2) {
+        wait_status(c, &format!("{DEAD_LINK}: {partner} has not answered"))?;
     }
 
-    drop(fault);
-    wait_sources(&billing, sources)?;
-    eventually("the warning to end", SOON, || {
-        let status = meshctl(c, "status")?;
-        ensure!(!Vec::from_iter(status.split_whitespace()).join(" ").contains(WARNING), "{status}");
+    sh(c, "client", "ip link set w1 master site")?;
+    wait_repaired(c, &billing)
+}
+
+/// No task connects, so only the missed holder shows that the standby's link is dead.
+fn a_claim_on_a_dead_idle_link_is_reported_across_restarts(c: &Cluster) -> Result<()> {
+    // The managers show the former daemon's warnings until the new one has reported.
+    const WATCH: Duration = Duration::from_secs(12);
+
+    let _site = add_site(c, &["w1", "w2"])?;
+    meshctl(c, "node update --availability drain w1")?;
+    let billing = start_on_site(c)?;
+    eventually("w2 to hold both addresses", SOON, || {
+        for source in on_site(100) {
+            ensure!(holder(c, source)? == "w2", "w1 has {source}");
+        }
         Ok(())
-    })
+    })?;
+    meshctl(c, "node update --availability active w1")?;
+
+    let restart = || {
+        c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+        c.lab.start("w1")
+    };
+    sh(c, "client", "ip link set w1 nomaster")?;
+    restart()?;
+
+    let file = c.lab.places().state_dir("w1").join("unconfirmed-links.json");
+    eventually("w1 to miss the holder", SOON, || Ok(std::fs::metadata(&file)?))?;
+    c.lab.crash("w2")?;
+
+    let reported = (|| {
+        wait_status(c, &format!("{DEAD_LINK}: it did not hear the former holder"))?;
+        restart()?;
+
+        let mut warned_since = Instant::now();
+        eventually("the warning to outlast the restart", SOON + WATCH, || {
+            if !warns_of_dead_link(c)? {
+                warned_since = Instant::now();
+            }
+
+            ensure!(warned_since.elapsed() > WATCH, "it has not lasted");
+            Ok(())
+        })?;
+
+        sh(c, "client", "ip link set w1 master site")?;
+        wait_repaired(c, &billing)
+    })();
+
+    c.lab.start("w2")?;
+    c.wait_node("m1", "w2", "Ready")?;
+    reported
 }
 
 /// Replaces a node's IPv4 default route with two halves, so that it has no router to ask.

@@ -157,6 +157,8 @@ pub(crate) const NEIGHBOURS: &str = "neighbours.json";
 pub(crate) const FLOW_NAMES: &str = "flow-names.json";
 /// The floating addresses that the node's hooks know it to hold.
 pub(crate) const FLOATING: &str = "floating.json";
+/// The links of outgoing addresses that may be dead.
+pub(crate) const UNCONFIRMED_LINKS: &str = "unconfirmed-links.json";
 
 /// Reads the settings.
 pub(crate) fn settings(dir: &Path) -> Result<Settings> {
@@ -294,7 +296,7 @@ pub(super) fn snapshot(records: &RecordSet) -> io::Result<Vec<u8>> {
 
 /// Deletes the settings and the records.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
-    for file in [SETTINGS, STAGED, RECORDS, NEIGHBOURS, FLOW_NAMES, FLOATING] {
+    for file in [SETTINGS, STAGED, RECORDS, NEIGHBOURS, FLOW_NAMES, FLOATING, UNCONFIRMED_LINKS] {
         match fs::remove_file(dir.join(file)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}

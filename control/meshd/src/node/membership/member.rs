@@ -304,6 +304,7 @@ impl Member {
             paths: paths.clone(),
             description: description.clone(),
             take_over: Arc::clone(&take_over),
+            state_dir: options.state_dir.clone(),
         });
         tasks.0.push(threads::probes().spawn(elections).abort_handle());
         tasks.spawn(

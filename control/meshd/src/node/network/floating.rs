@@ -11,11 +11,12 @@ mod pings;
 mod routed;
 mod silent_links;
 mod take_over;
+mod unconfirmed_links;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -44,6 +45,7 @@ use self::{
     pings::Pings,
     routed::Routed,
     silent_links::{SilentLinks, Suspect},
+    unconfirmed_links::UnconfirmedLinks,
 };
 pub(crate) use self::{outgoing::Outgoing, take_over::TakeOver};
 use super::data_paths::DataPaths;
@@ -68,6 +70,8 @@ pub(crate) struct Status {
     held_back: BTreeMap<IpAddr, Option<NodeNumber>>,
     /// The links of its outgoing addresses that may be dead.
     suspect_links: Vec<Suspect>,
+    /// The file of those links, if it cannot be written.
+    unwritable: Option<PathBuf>,
     /// Whether the kernel has any address, also one that another node has just taken over.
     has_assigned: bool,
     /// Whether routers may send it the clients of a routed address.
@@ -109,6 +113,7 @@ pub(crate) struct Inputs {
     /// Has the ports that host programs hold, and gets the addresses that this node holds.
     pub(crate) description: watch::Sender<NodeDescription>,
     pub(crate) take_over: Arc<TakeOver>,
+    pub(crate) state_dir: PathBuf,
 }
 
 /// A handle to the running elections.
@@ -149,22 +154,28 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
     });
 
     let node = inputs.take_over.own;
+    let unconfirmed_links = UnconfirmedLinks::read(&inputs.state_dir);
+    let mut election = Election::new(node);
+    election.set_unconfirmed_links(clock::monotonic(), unconfirmed_links.names());
+
     let status = watch::Sender::default();
     let leaving = watch::Sender::new(false);
     let outgoing = Arc::new(Outgoing::new(Arc::clone(&inputs.take_over), status.subscribe()));
     let driver = Driver {
         node,
         inputs,
-        election: Election::new(node),
+        election,
         fitness: Fitness::default(),
         links: Links::new(),
         pings: Pings::default(),
         silent_links: SilentLinks::default(),
+        unconfirmed_links,
         routed,
         netlink: kernel::Connection::default(),
         announcements: JoinSet::new(),
         assigned: BTreeSet::new(),
         observe_at: Duration::ZERO,
+        observe_failure: None,
         missed: BTreeSet::new(),
         leaving: leaving.subscribe(),
         status,
@@ -189,6 +200,7 @@ struct Driver {
     links: Links,
     pings: Pings,
     silent_links: SilentLinks,
+    unconfirmed_links: UnconfirmedLinks,
     routed: Routed,
     netlink: kernel::Connection,
     /// Each task takes over the connections to some addresses, and then returns those addresses.
@@ -196,6 +208,8 @@ struct Driver {
     /// The addresses that the kernel has, each with its link.
     assigned: BTreeSet<(u32, IpAddr)>,
     observe_at: Duration,
+    /// Why the last observation failed. It is reported until the next, through many steps.
+    observe_failure: Option<String>,
     /// The peers whose data paths were silent at the last step.
     missed: BTreeSet<NodeNumber>,
     leaving: watch::Receiver<bool>,
@@ -208,11 +222,13 @@ impl Driver {
             return;
         }
         loop {
-            let stepped = self.step().await;
-            self.publish(stepped.err().map(|error| error_chain(&error)));
+            let failure = self.step().await.err().map(|error| error_chain(&error));
+            self.publish(self.observe_failure.clone().or(failure));
+
             // A node without floating addresses sleeps until its data plane reports one.
             let is_idle = self.election.wake().is_none()
                 && self.routed.is_idle()
+                && self.unconfirmed_links.is_written()
                 && self.status.borrow().failure.is_none();
             let wake = self.election.wake().map_or(self.observe_at, |it| it.min(self.observe_at));
             loop {
@@ -262,10 +278,10 @@ impl Driver {
     }
 
     async fn step(&mut self) -> Result<()> {
-        let observed = match clock::monotonic() >= self.observe_at {
-            true => self.observe().await,
-            false => Ok(()),
-        };
+        if clock::monotonic() >= self.observe_at {
+            self.observe_failure = self.observe().await.err().map(|error| error_chain(&error));
+        }
+
         let now = clock::monotonic();
         self.evaluate_fitness(now);
         let messages = self.election.tick(now);
@@ -293,7 +309,7 @@ impl Driver {
         let surroundings = self.surroundings();
         self.routed.decide(now, &surroundings, &self.fitness);
         let routed = self.routed.apply(now, &mut self.netlink).await;
-        observed.and(applied).and(routed)
+        applied.and(routed)
     }
 
     fn surroundings(&self) -> routed::Surroundings {
@@ -338,7 +354,8 @@ impl Driver {
 
         let records = Arc::clone(&self.inputs.records.borrow());
         self.silent_links.follow(&self.election);
-        let polled = self.silent_links.poll(&records).await;
+        let polled = self.silent_links.poll(&records, &mut self.election).await;
+        self.unconfirmed_links.persist(self.election.unconfirmed_links());
 
         opened.and(observed).and(polled)
     }
@@ -474,6 +491,7 @@ impl Driver {
             held_nearby: self.election.other_holders(now).collect(),
             held_back: self.election.held_back(now).collect(),
             suspect_links: self.silent_links.suspects(),
+            unwritable: self.unconfirmed_links.unwritable().map(Path::to_owned),
             has_assigned,
             is_attracting,
             failure,

@@ -98,8 +98,6 @@ pub(super) struct Entry {
     pub(super) recorded: Option<NodeNumber>,
     /// Whether the probes reach that holder.
     pub(super) reaches_recorded: bool,
-    /// When a link that seemed dead last kept the node from a claim, unless a frame came since.
-    pub(super) held_back_at: Option<Duration>,
     /// Whether the lease may have ended long ago without this node's knowledge.
     pub(super) is_out_of_touch: bool,
     pub(super) due: Duration,
@@ -169,7 +167,6 @@ impl Entry {
             is_deaf: false,
             recorded: None,
             reaches_recorded: false,
-            held_back_at: None,
             is_out_of_touch: false,
             route: DefaultRoute::Missing,
             has_had_route: false,
@@ -334,7 +331,6 @@ impl Entry {
 
     pub(super) fn receive(&mut self, now: Duration, from: Mac, received: Heard, members: &Members) {
         self.has_heard = true;
-        self.held_back_at = None;
         if received == Heard::Announcement {
             // Two announcements that cross may reach the clients in either order.
             self.drew_clients_at.take_if(|at| now >= *at + ROUND);

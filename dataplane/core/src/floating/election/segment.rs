@@ -26,9 +26,13 @@ pub const ANNOUNCE_DELAY_MAX: Duration = Duration::from_millis(300);
 /// So many nodes with the lowest MACs send at each beat even if they hold nothing. Silence then
 /// tells a node that it is deaf or alone.
 const GREETERS: usize = 3;
-/// The interval between a holder's bids, for all addresses together, while they may be lost.
+/// The interval between a holder's bids, for all its addresses together, while they may be lost.
 const HURRIED_BEAT: Duration = Duration::from_millis(10);
-/// How long a holder keeps that interval after a standby's bid. It outlasts the standby's wait.
+/// The shortest interval between such bids of all holders on a link together.
+const HURRIED_LINK_BEAT: Duration = Duration::from_millis(5);
+/// The interval at which a standby that waits shows itself, for all addresses together.
+const SHOW_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a holder keeps that interval after a sign of loss. It outlasts a standby's wait.
 const HURRY_AFTER_BID: Duration = Duration::from_secs(4);
 
 /// How long a bid of release 0.4 shows that the link has such a node.
@@ -49,6 +53,8 @@ pub(super) struct Segment {
     pub(super) addresses: usize,
     /// Those of them that are on this link.
     pub(super) addresses_here: usize,
+    /// The outgoing addresses that the node's kernel has on this link.
+    pub(super) outgoing_assigned: usize,
     /// What the other links use of that allowance.
     pub(super) used_elsewhere: usize,
     pub(super) is_managed: bool,
@@ -59,7 +65,7 @@ pub(super) struct Segment {
     last_bidder: Option<(NodeNumber, bool)>,
     /// The two hosts that bid last, the latest first, each with the time of its last bid.
     last_bids: [Option<(Mac, Duration)>; 2],
-    /// Until when a standby that has bid may be waiting for a sign of the holder.
+    /// Until when a node that has bid, or hears nobody, may be waiting for a sign of the holder.
     contested_until: Duration,
     old_nodes_until: Duration,
     /// The packets that the node's running bids will need if they win.
@@ -75,6 +81,8 @@ pub(super) struct Segment {
     greeters: BTreeMap<Mac, Duration>,
     /// When a standby that waits may next ask for an address.
     waiting_ask_at: Duration,
+    /// When it may next show itself.
+    show_at: Duration,
     /// The beat after the last at which this node held an address or greeted.
     greet_at: Duration,
 }
@@ -111,7 +119,9 @@ impl Segment {
                 self.reception.follow_holder(bid.cost.handicaps.no_route);
             }
 
-            if bid.role == Role::Standby {
+            // A relayed bid has the holder's handicaps, and not those of its sender.
+            let is_sender_alone = bid.cost.handicaps.alone && !matches!(bid.role, Role::Relay(_));
+            if bid.role == Role::Standby || is_sender_alone {
                 self.contested_until = now + HURRY_AFTER_BID;
             }
 
@@ -167,6 +177,11 @@ impl Segment {
         now >= self.silent_at
     }
 
+    /// Whether neither a router nor another node can show that the link works.
+    pub(super) fn is_unchecked(&self, now: Duration) -> bool {
+        self.is_silent(now) && !self.router.is_known()
+    }
+
     /// When the last bid arrived that was not from `holder`.
     pub(super) fn last_bid_except(&self, holder: Option<Mac>) -> Option<Duration> {
         let mut bids = self.last_bids.into_iter().flatten();
@@ -187,7 +202,9 @@ impl Segment {
             return next_beat(now);
         }
 
-        next_beat(now).min(now + HURRIED_BEAT * self.addresses_here as u32)
+        let own_share = HURRIED_BEAT * self.outgoing_assigned.max(1) as u32;
+        let link_share = HURRIED_LINK_BEAT * self.addresses_here as u32;
+        next_beat(now).min(now + own_share.max(link_share))
     }
 
     /// Notes that the others hear this node at this beat.
@@ -229,6 +246,15 @@ impl Segment {
         let is_due = now >= self.waiting_ask_at && self.has_room(1);
         if is_due {
             self.waiting_ask_at = next_beat(now);
+        }
+        is_due
+    }
+
+    /// Whether a standby that waits may show itself now.
+    pub(super) fn take_showing(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.show_at;
+        if is_due {
+            self.show_at = now + SHOW_INTERVAL;
         }
         is_due
     }

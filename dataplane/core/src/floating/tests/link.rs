@@ -71,7 +71,7 @@ pub(super) enum Daemon {
     /// The daemon is down, or the host is foreign.
     #[default]
     None,
-    Current(Election),
+    Current(Box<Election>),
     Old(release_0_4::Election),
 }
 
@@ -207,11 +207,19 @@ impl Link {
 
     #[expect(deprecated, reason = "nodes of that release share the link")]
     pub(super) fn start(&mut self, number: u8) {
+        let clock = Duration::from_millis(self.random.below(1000));
+        let now = self.now + clock;
+
+        let mut election = Election::new(node(number));
+        if let Daemon::Current(earlier) = &self.host(number).daemon {
+            election.set_unconfirmed_links(now, earlier.unconfirmed_links().map(str::to_owned));
+        }
+
         self.host(number).daemon = match self.old.contains(&number) {
             true => Daemon::Old(release_0_4::Election::new(node(number))),
-            false => Daemon::Current(Election::new(node(number))),
+            false => Daemon::Current(Box::new(election)),
         };
-        self.host(number).clock = Duration::from_millis(self.random.below(1000));
+        self.host(number).clock = clock;
         self.change(number, |_| {});
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::link::{Daemon, Link, ROUTER, SECOND, Stall};
+use super::link::{Daemon, Link, ROUTER, SECOND, STRANGER, Stall, address};
 use crate::floating::silent_link::Symptom;
 
 /// A link on which one of `nodes` holds an outgoing address, and one of its standbys.
@@ -253,6 +253,55 @@ fn without_a_router_a_nearly_dead_link_causes_no_claim() {
     }
 }
 
+/// The holder still hears a third node, so only the standby's own frames show it the loss.
+#[test]
+fn without_a_router_a_standby_that_hears_nobody_makes_the_holder_hurry() {
+    let (mut link, _) = routerless(0, 4);
+    link.host(5).is_sticky = true;
+    link.start(5);
+    link.run(2000);
+
+    link.cuts.extend((1..=4).map(|node| (node, 5)));
+    link.run(6000);
+
+    let rate = broadcast_rate(&mut link);
+    assert!((100..160).contains(&rate), "{rate} frames a second");
+}
+
+#[test]
+fn the_frames_for_a_deaf_standby_do_not_grow_with_the_holders_or_the_addresses() {
+    let mut link = Link::new(1..=6, 12);
+    link.routes_elsewhere = true;
+    for node in 1..=6 {
+        link.change(node, |_| {});
+    }
+    link.run(30_000);
+    link.assert_spread();
+
+    for node in 1..=6 {
+        link.change(node, |host| host.is_sticky = true);
+    }
+    link.cuts.extend((1..=5).map(|node| (node, 6)));
+    link.run(4000);
+
+    // The usual bids, the relays and the standby's asks come on top of the faster bids.
+    let rate = broadcast_rate(&mut link);
+    assert!(rate < 500, "{rate} frames a second");
+}
+
+/// Only the addresses that the holder has share its faster bids.
+#[test]
+fn a_lone_holder_hurries_as_much_beside_addresses_that_it_does_not_hold() {
+    let mut link = Link::new([], 2);
+    link.routes_elsewhere = true;
+    link.host(STRANGER).kernel = [link.addresses[1]].into();
+    let (mut link, standby) = settle(link, 0, 2);
+
+    link.hosts.remove(&standby);
+    let rate = broadcast_rate(&mut link);
+    assert!((90..120).contains(&rate), "{rate} frames a second");
+}
+
 /// These share the holder's faster bids, so each address alone gets too few of them.
 #[test]
 fn without_a_router_a_nearly_dead_link_causes_no_claim_of_many_addresses() {
@@ -395,6 +444,55 @@ fn a_claim_on_a_link_that_seemed_dead_is_reported() {
         link.run(10_000);
         assert_eq!(link.link_symptoms(standby), [symptom]);
     }
+}
+
+/// The standby restarts on its dead link, and the holder crashes before it has been held back.
+#[test]
+fn a_claim_just_after_a_restart_is_reported_until_the_link_works() {
+    let (mut link, standby) = routerless(0, 2);
+    let holder = link.holder();
+    record(&mut link, Some(holder));
+
+    link.loss = 100;
+    link.start(standby);
+    link.run(1000);
+
+    link.hosts.remove(&holder);
+    link.suspect(holder);
+    link.run(5000);
+    assert_eq!(link.link_symptoms(standby), [Some(Symptom::MissedHolder)]);
+
+    record(&mut link, None);
+    link.start(standby);
+    link.run(2000);
+    assert_eq!(link.link_symptoms(standby), [Some(Symptom::MissedHolder)], "after a restart");
+
+    link.loss = 0;
+    link.announce(STRANGER, address(STRANGER));
+    link.run(100);
+    assert_eq!(link.link_symptoms(standby), [Some(Symptom::MissedHolder)], "after a stray frame");
+
+    link.start(holder);
+    link.run(100);
+    link.hosts.remove(&holder);
+    link.run(5000);
+    assert_eq!(link.link_symptoms(standby), [None], "after another node's bid");
+}
+
+#[test]
+fn a_restart_on_a_sound_link_causes_no_report_of_a_later_claim() {
+    let (mut link, standby) = routerless(0, 2);
+    let holder = link.holder();
+    record(&mut link, Some(holder));
+
+    link.start(standby);
+    link.run(1000);
+
+    link.hosts.remove(&holder);
+    link.run(300);
+    link.suspect(holder);
+    link.run(5000);
+    assert_eq!(link.link_symptoms(standby), [None]);
 }
 
 #[test]

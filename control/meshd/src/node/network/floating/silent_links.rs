@@ -74,15 +74,18 @@ impl SilentLinks {
             let watched = self.0.entry((site.link, Family::of(address))).or_default();
             watched.name.clone_from(&site.name);
             watched.addresses.push(address);
-
-            let held_back_at = watched.known.held_back_at.max(known.held_back_at);
-            watched.known = SilentLink { held_back_at, ..known };
+            watched.known = known;
         }
 
         self.0.retain(|_, watched| !watched.addresses.is_empty());
     }
 
-    pub(super) async fn poll(&mut self, records: &RecordSet) -> Result<()> {
+    /// Reads the neighbours, and tells the election which links have worked.
+    pub(super) async fn poll(
+        &mut self,
+        records: &RecordSet,
+        election: &mut Election,
+    ) -> Result<()> {
         for (&(link, family), watched) in &mut self.0 {
             let read = spawn_blocking(move || kernel::neighbours(link, family)).await?;
             let mut neighbours =
@@ -94,6 +97,9 @@ impl SilentLinks {
             neighbours.retain(|it| it.has_answered() || !nodes.contains(&it.address));
 
             watched.history.record(clock::monotonic(), watched.known, &neighbours);
+            if let Some(at) = watched.history.worked_at() {
+                election.confirm_link(&watched.name, at);
+            }
         }
         Ok(())
     }

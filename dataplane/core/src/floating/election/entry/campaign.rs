@@ -110,10 +110,6 @@ impl Entry {
 
         // The waits begin only afterwards, or the first frame on a bad link would end them all.
         if self.may_be_on_dead_link(segment) {
-            if self.is_long_held_back(now) {
-                self.held_back_at = Some(now);
-            }
-
             let held_back_since = campaign.held_back_since.or(Some(now));
             let waiting = campaign.wait(now, asks > 0, segment, messages);
             return State::Standby(Campaign { began: None, held_back_since, ..waiting });
@@ -122,7 +118,7 @@ impl Entry {
 
         let began = *campaign.began.get_or_insert(now);
         if self.must_wait(now, began, segment) {
-            if self.is_missed_by_holder(now, segment) {
+            if self.must_show_itself(now, segment) && segment.take_showing(now) {
                 messages.push(Message::Bid(Bid { role: Role::Bystander, ..bid }));
             }
             return State::Standby(campaign.wait(now, asks > 0, segment, messages));

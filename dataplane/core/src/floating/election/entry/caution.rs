@@ -68,9 +68,12 @@ impl Entry {
         last.is_some_and(|(_, at)| now >= at + gap) && !self.unheard.contains(&now)
     }
 
-    /// Whether the holder hears nobody, and only this node's frames can show whether it is deaf.
-    pub(super) fn is_missed_by_holder(&self, now: Duration, segment: &Segment) -> bool {
-        segment.is_routerless() && self.holder(now).is_some_and(|(cost, _)| cost.handicaps.alone)
+    /// Whether this node or the holder hears nobody, and no router can show whose link loses
+    /// frames. Any frame that arrives then clears up a holder's deafness, or makes it bid faster.
+    pub(super) fn must_show_itself(&self, now: Duration, segment: &Segment) -> bool {
+        let is_holder_alone = self.holder(now).is_some_and(|(cost, _)| cost.handicaps.alone);
+
+        segment.is_routerless() && (is_holder_alone || self.handicaps.alone)
     }
 
     /// Whether a claim could end connections that would otherwise go on.
@@ -129,6 +132,14 @@ impl Entry {
     pub(in crate::floating::election) fn is_long_held_back(&self, now: Duration) -> bool {
         let State::Standby(campaign) = self.state else { return false };
         campaign.held_back_since.is_some_and(|since| now >= since + NO_WITNESS_WAIT)
+    }
+
+    /// Whether another node seems to hold this outgoing address, but nothing of it arrives.
+    pub(in crate::floating::election) fn misses_holder(&self, now: Duration) -> bool {
+        // A daemon that has just started is not held back until it has reached the managers.
+        let has_only_records = self.reaches_recorded && !self.has_heard && !self.is_assigned();
+
+        self.is_long_held_back(now) || (self.is_sticky && has_only_records)
     }
 
     /// The holder that a frame's sender wants to replace.
