@@ -58,7 +58,8 @@ impl Suspect {
 
         format!(
             "holds outgoing address {} on {}, which may be dead: {evidence} there, and no other \
-             host has answered since; check this node's cable and its port on the switch",
+             host has answered since; check this node's cable and its port on the switch, and \
+             then let a task connect to a host there",
             listed(&addresses),
             self.link
         )
