@@ -96,7 +96,7 @@ fn build<'a>(input: &'a Input<'a>, peers: Peers<'a>, objects: BTreeMap<Key, Valu
     let egress = input.records.ingress().into_iter().flat_map(|ingress| &ingress.egress);
     let mut builder = Builder {
         input,
-        has_low_path_mtu: peers.has_low_path_mtu(),
+        splits_below_ipv6_mtu: peers.splits_below_ipv6_mtu(),
         peers,
         ingress_vni: input.records.ingress().map_or(0, |network| network.vni.get()),
         objects,
@@ -141,7 +141,7 @@ struct Builder<'a> {
     input: &'a Input<'a>,
     peers: Peers<'a>,
     /// Whether the unencrypted tunnel to some node has a path MTU below IPv6's minimum.
-    has_low_path_mtu: bool,
+    splits_below_ipv6_mtu: bool,
     ingress_vni: u32,
     objects: BTreeMap<Key, Value>,
     /// Endpoints that are attached on this node.

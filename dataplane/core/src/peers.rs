@@ -144,10 +144,20 @@ impl<'a> Peers<'a> {
         probed.into_iter().chain(link.map(inside)).min().map_or(0, Mtu::get)
     }
 
-    /// Whether the unencrypted tunnel to some node has a path MTU below IPv6's minimum.
-    pub(crate) fn has_low_path_mtu(&self) -> bool {
+    /// Whether the BPF programs must fragment for an unencrypted path whose MTU is below IPv6's
+    /// minimum. Over IPv4, they do so only where they send on the uplink themselves.
+    pub(crate) fn splits_below_ipv6_mtu(&self) -> bool {
+        let is_direct = |node| {
+            let has_next_hop = self.clear(node).is_some_and(|it| it.next_hop != NO_ADDRESS);
+            has_next_hop && !self.input.options.via_device
+        };
+        let is_over_v6 = self.input.underlay.vtep.is_ipv6();
+
         let mut nodes = self.input.records.nodes.values();
-        nodes.any(|node| (1..Mtu::MIN.get()).contains(&self.path_mtu(node, false)))
+        nodes.any(|node| {
+            let is_low = (1..Mtu::MIN.get()).contains(&self.path_mtu(node, false));
+            is_low && (is_over_v6 || is_direct(node))
+        })
     }
 }
 

@@ -29,8 +29,8 @@ pub const MESH_RELAYED: u8 = 0x0e;
 /// the wire.
 pub const REPLAY: u8 = 0x12;
 /// The first MAC byte of a frame that holds an oversized tunnel packet while it is being
-/// fragmented. A BPF program sends one fragment per run, and loops this frame back to its own node
-/// to send the next. The frame never appears on the wire.
+/// fragmented. A BPF program loops one such frame for each fragment back to its own node, and the
+/// rest of the MAC names the fragment. The frame never appears on the wire.
 pub const REMAINDER: u8 = 0x16;
 /// The first MAC byte of a frame that carries an oversized packet from the host to a task: one that
 /// exceeds the MTU of the task's veth. The rest of the MAC holds the veth's ifindex, and the

@@ -109,6 +109,10 @@ pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
         // exists to carry it.
         return Err(Counter::DropClear);
     }
+    if oversized && must_split_v4(config, way) {
+        return Ok(SPLIT);
+    }
+
     let inner_len = (ctx.len() as u16).wrapping_sub(L3 as u16);
     let flags = BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 as u64 | UDP_TUNNEL;
     if oversized
@@ -116,14 +120,44 @@ pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
         || would_stray(ctx, config, way.vtep)
         || !make_room(ctx, config, way, ENCAP, flags)
     {
-        write(ctx, 0, way.ethernet())?;
-        if device::set_tunnel_key(ctx, way.vni, way.vtep, local, device::flags(oversized)) == 0 {
-            return Err(Counter::DropHelper);
-        }
-        return to_link(config.vxlan_ifindex);
+        return to_device_v4(ctx, config, way, oversized);
     }
+
+    write_v4(ctx, config, way, inner_len)?;
+    to_neighbour(ctx, config, way.next_hop)
+}
+
+/// Whether the kernel's fragments would be too large for the path, and the programs may send their
+/// own on the uplink.
+#[inline(always)]
+fn must_split_v4(config: &Config, way: &Way) -> bool {
+    way.mtu < config.uplink_mtu.saturating_sub(ENCAP_LEN_V4)
+        && way.next_hop != 0
+        && may_encapsulate(config, way)
+}
+
+/// Sends the frame to the VXLAN device of an IPv4 underlay, which adds the outer headers.
+#[inline(always)]
+pub fn to_device_v4(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict {
+    write(ctx, 0, way.ethernet())?;
+
+    let local = u32::narrow(config.vtep);
+    if device::set_tunnel_key(ctx, way.vni, way.vtep, local, device::flags(oversized)) == 0 {
+        return Err(Counter::DropHelper);
+    }
+    to_link(config.vxlan_ifindex)
+}
+
+/// Writes the outer IPv4, UDP and VXLAN headers, and the inner Ethernet header.
+#[inline(always)]
+pub fn write_v4(
+    ctx: &TcContext,
+    config: &Config,
+    way: &Way,
+    inner_len: u16,
+) -> Result<(), Counter> {
     let (outer, udp, vxlan) = tunnel::outer(&Encap {
-        src: local,
+        src: u32::narrow(config.vtep),
         dst: way.vtep,
         vni: way.vni,
         port_be: config.vxlan_port_be,
@@ -134,8 +168,7 @@ pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
     write(ctx, ENCAP, way.ethernet())?;
     write(ctx, L3, outer)?;
     write(ctx, L4, udp)?;
-    write(ctx, L4 + UdpHeader::LEN, vxlan)?;
-    to_neighbour(ctx, config, way.next_hop)
+    write(ctx, L4 + UdpHeader::LEN, vxlan)
 }
 
 #[inline(always)]
@@ -163,9 +196,13 @@ fn is_resolved<A: Family>(skb: *mut __sk_buff, config: &Config, vtep: A) -> u32 
 /// [forwarded](crate::forwarders) one may.
 #[inline(always)]
 fn make_room(ctx: &TcContext, config: &Config, way: &Way, len: usize, flags: u64) -> bool {
-    config.flags & CONFIG_VIA_DEVICE == 0
-        && way.by_device == 0
-        && ctx.adjust_room(len as i32, BPF_ADJ_ROOM_MAC, flags).is_ok()
+    may_encapsulate(config, way) && ctx.adjust_room(len as i32, BPF_ADJ_ROOM_MAC, flags).is_ok()
+}
+
+/// Whether neither the operator nor the packet's protocol asks for the VXLAN device.
+#[inline(always)]
+fn may_encapsulate(config: &Config, way: &Way) -> bool {
+    config.flags & CONFIG_VIA_DEVICE == 0 && way.by_device == 0
 }
 
 /// Sends an encapsulated packet by the uplink.

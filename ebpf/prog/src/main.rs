@@ -193,7 +193,7 @@ fn with_work(ctx: &TcContext, steps: impl FnOnce(*mut __sk_buff, &mut Work<V6>) 
             SPLIT => split::begin(skb, &work.way),
             code => code,
         },
-        REMAINDER => split::resume(skb),
+        REMAINDER => split::send_fragment(skb),
         code => code,
     }
 }

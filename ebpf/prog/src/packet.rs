@@ -47,10 +47,10 @@ pub const FOLLOW: i32 = 0x103;
 /// a stored fragment, which arrived before the first fragment of its datagram.
 pub const REPLAY: i32 = 0x104;
 /// A verdict that asks the program's next step to [fragment](crate::split) the packet, for an
-/// unencrypted tunnel over IPv6.
+/// unencrypted tunnel.
 pub const SPLIT: i32 = 0x105;
-/// A verdict that asks the program's next step to send one more fragment of a packet that [`SPLIT`]
-/// has begun to fragment.
+/// A verdict that asks the program's next step to send one fragment of a packet that [`SPLIT`] has
+/// queued.
 pub const REMAINDER: i32 = 0x106;
 /// A verdict for a frame that is redirected to the TAP, but may [jump](crate::esp::shortcut) to
 /// `to_tap` instead.

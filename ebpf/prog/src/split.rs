@@ -1,207 +1,190 @@
-//! Fragments the packets of an unencrypted tunnel over IPv6, because the kernel's VXLAN device
-//! refuses to.
+//! Fragments the packets of an unencrypted tunnel where the kernel's VXLAN device does not. Over
+//! IPv6 that device refuses to, and over IPv4 it knows only the link's MTU and not the path's.
 //!
-//! Each run of a BPF program sends one fragment, and loops a copy of the packet back to this node's
-//! VXLAN device. The program on that device strips the bytes that were already sent. It then sends
-//! the next fragment in the same way, until nothing is left.
+//! A BPF program can send only one packet in a run. So the first run encapsulates the packet, and
+//! loops one copy for each fragment back to this node's VXLAN device. The program on that device
+//! cuts each copy down to its fragment.
+//!
+//! All copies are queued at once, so the fragments leave together. Linux discards an IPv4 datagram
+//! if 64 other fragments of its sender arrive in between (`ipfrag_max_dist`).
+
+mod checksum;
+mod over_v4;
+mod over_v6;
 
 use aya_ebpf::{
-    bindings::{
-        __sk_buff,
-        bpf_adj_room_mode::{BPF_ADJ_ROOM_MAC, BPF_ADJ_ROOM_NET},
-    },
+    bindings::{__sk_buff, bpf_adj_room_mode::BPF_ADJ_ROOM_NET},
     helpers::generated as bpf,
     programs::TcContext,
 };
 use mesh_ebpf_abi::{Config, Counter};
 use mesh_ebpf_core::{
-    checksum,
-    family::{Address, V6},
-    icmp6,
+    guard,
     mac::{self, Mac},
-    wire::{FragmentHeader, IPV6_MORE, PROTOCOL_FRAGMENT, PROTOCOL_TCP, PROTOCOL_UDP},
 };
 
 use crate::{
-    encap::{self, ENCAP_V6},
-    esp::offload,
-    fib,
-    ip::Family,
-    ipv6::ip_header,
+    encap,
     maps::config,
     packet::{
-        L3, L4_V6, REDIRECT, Verdict, encode, is_ipv6, mark, opaque, pull, read, resize, retype,
-        segment, send_to_self, write,
+        INGRESS, REDIRECT, SPLIT, Verdict, encode, is_ipv6, mark, pull, read, resize, segment,
+        send_to_self, write,
     },
-    translate::{TCP_CHECKSUM, UDP_CHECKSUM},
     way::Way,
 };
 
-/// The offset of a fragment's payload.
-const PAYLOAD: usize = L4_V6 + FragmentHeader::LEN;
-/// The length of a fragment's payload. Fragments have IPv6's minimum MTU, so they fit every path.
-const CHUNK: usize = icmp6::MTU_MIN as usize - V6::HEADER - FragmentHeader::LEN;
-/// How many bytes each `bpf_csum_diff` call sums when an offloaded checksum is computed.
-const BLOCK: usize = 256;
-/// The largest packet whose checksum this code can compute, in units of `BLOCK` bytes. It is enough
-/// for a jumbo frame.
-const BLOCKS: usize = 36;
+/// The payload of a fragment of 576 bytes, which every IPv4 path carries.
+const CHUNK_MIN: u32 = 552;
+const FRAGMENTS_MAX: u32 = 65_535_u32.div_ceil(CHUNK_MIN);
+/// The most bytes that `bpf_skb_adjust_room` removes at once.
+const REMOVAL_MAX: u32 = 0xfff;
+const REMOVALS_MAX: u32 = 65_535_u32.div_ceil(REMOVAL_MAX);
 
-/// Encapsulates an oversized frame, and sends the first fragment of the result. Returns an encoded
-/// verdict.
-#[inline(always)]
-pub fn begin(skb: *mut __sk_buff, way: &Way) -> i32 {
-    if segment(&TcContext::new(skb)) != 0 || finish_checksum(skb) == 0 {
-        return encode(Err(Counter::DropTooBig));
+/// The part of the outer packet's payload that a fragment carries. A copy has it in its MAC.
+#[derive(Clone, Copy)]
+struct Part {
+    offset: u16,
+    /// The last fragment may be shorter.
+    len: u16,
+}
+
+impl Part {
+    #[inline(always)]
+    fn mac(self) -> Mac {
+        Mac::new(mac::REMAINDER, u64::from(self.offset) << 16 | u64::from(self.len))
     }
-    match wrap(skb, way) {
-        0 => send(skb),
+
+    #[inline(always)]
+    fn of(mac: Mac) -> Self {
+        Self { offset: (mac.id() >> 16) as u16, len: mac.id() as u16 }
+    }
+
+    /// The length of a frame that ends with this part, if its payload begins at `payload`.
+    #[inline(always)]
+    fn end(self, payload: u32) -> u32 {
+        payload.wrapping_add(self.offset.into()).wrapping_add(self.len.into())
+    }
+}
+
+/// Encapsulates an oversized frame, and queues its fragments. Returns an encoded verdict.
+#[inline(never)]
+pub fn begin(skb: *mut __sk_buff, way: &Way) -> i32 {
+    let can_split = is_resizable(skb) != 0 && checksum::finish(skb) != 0;
+
+    if config().is_ok_and(guard::is_over_v6) {
+        if !can_split {
+            return encode(Err(Counter::DropTooBig));
+        }
+        return match over_v6::wrap(skb, way) {
+            0 => queue_fragments(skb, over_v6::PAYLOAD as u32, over_v6::CHUNK),
+            code => code,
+        };
+    }
+
+    if !can_split || over_v4::make_room(skb) == 0 {
+        return leave_to_device(skb, way);
+    }
+    match over_v4::wrap(skb, way) {
+        0 => queue_fragments(skb, over_v4::PAYLOAD as u32, over_v4::chunk(way).max(CHUNK_MIN)),
         code => code,
     }
 }
 
-/// Sends the next fragment. `skb` is the copy that was queued when the previous fragment was sent.
-/// Returns an encoded verdict.
-#[inline(always)]
-pub fn resume(skb: *mut __sk_buff) -> i32 {
-    if advance(skb) == 0 { encode(Err(Counter::DropHelper)) } else { send(skb) }
-}
-
-/// Computes an offloaded checksum now, because a device cannot do so once the packet is fragmented.
-/// Returns 0 on failure.
+/// Returns 0 for a GSO packet, one above about 16 KiB, and one that is marked as encapsulated.
 #[inline(never)]
-fn finish_checksum(skb: *mut __sk_buff) -> u32 {
+fn is_resizable(skb: *mut __sk_buff) -> u32 {
     let ctx = &TcContext::new(skb);
-    let finish = || {
-        let (start, protocol, past) = if is_ipv6(ctx) {
-            (L3 + V6::HEADER, V6::head(ctx, L3)?.tuple.protocol, V6::PAST_CHECKSUM)
-        } else {
-            let head = u32::head(ctx, L3).filter(|head| head.shape != 0)?;
-            (L3 + u32::HEADER, head.tuple.protocol, u32::PAST_CHECKSUM)
-        };
-        let field = match protocol {
-            PROTOCOL_TCP => start + TCP_CHECKSUM,
-            PROTOCOL_UDP => start + UDP_CHECKSUM,
-            _ => return None,
-        };
-        let checksum = finished(skb, start as u32) as u16;
-        if checksum == 0 {
-            return None;
-        }
-        ctx.store(field, &checksum, 0).ok()?;
-        (cancel(skb, past) != 0).then_some(())
-    };
-    u32::from(offload::is_pending(skb) == 0 || finish().is_some())
+    u32::from(segment(ctx) == 0 && resize(ctx, ctx.len()).is_ok())
 }
 
-/// Cancels the packet's checksum offload. [`offload::cancel`] destroys the start of the IP packet,
-/// so this saves those bytes and restores them. Returns 0 on failure.
+/// Sends a frame that cannot be split over IPv4. The routers on the path may still fragment it.
 #[inline(never)]
-fn cancel(skb: *mut __sk_buff, past: u32) -> u32 {
-    let ctx = TcContext::new(skb);
-    let Ok(first) = ctx.load::<[u64; V6::PAST_CHECKSUM as usize / 8]>(L3) else { return 0 };
-    u32::from(offload::cancel(skb, past) != 0 && ctx.store(L3, &first, 0).is_ok())
+fn leave_to_device(skb: *mut __sk_buff, way: &Way) -> i32 {
+    let ctx = &TcContext::new(skb);
+    encode(config().and_then(|config| encap::to_device_v4(ctx, config, way, true)))
 }
 
-/// Computes the checksum of the packet from offset `start` to its end. A valid result is never 0,
-/// so 0 means failure.
+/// Loops a copy back for each `chunk` bytes from the offset `payload` on. Returns an encoded
+/// verdict.
 #[inline(never)]
-fn finished(skb: *mut __sk_buff, start: u32) -> u32 {
-    let mut block = core::mem::MaybeUninit::<[u64; BLOCK / 8]>::uninit();
-    let (block, mut sum, mut at) = (block.as_mut_ptr().cast::<u64>(), 0, start);
-    // One extra iteration is needed to notice the end of the packet after the last block.
-    for _ in 0..BLOCKS + 1 {
-        let rest = opaque(TcContext::new(skb).len().saturating_sub(at) as usize);
-        if rest == 0 {
-            // In UDP, zero would mean that there is no checksum (RFC 768).
-            return match !checksum::fold(sum) {
-                0 => u16::MAX,
-                checksum => checksum,
-            }
-            .into();
+#[unsafe(no_mangle)]
+extern "C" fn queue_fragments(skb: *mut __sk_buff, payload: u32, chunk: u32) -> i32 {
+    for index in 0..FRAGMENTS_MAX {
+        let code = queue_fragment(skb, payload, chunk, index);
+        if code != SPLIT {
+            return code;
         }
-        let len = opaque(opaque(rest.min(BLOCK) - 1) & (BLOCK - 1)) + 1;
-        // SAFETY: all words are within the block. The writes are volatile so that LLVM does not
-        // call `memset`.
-        unsafe {
-            (0..BLOCK / 8).for_each(|word| block.add(word).write_volatile(0));
-            if bpf::bpf_skb_load_bytes(skb.cast(), at, block.cast(), len as u32) != 0 {
-                return 0;
-            }
-            sum = bpf::bpf_csum_diff(core::ptr::null_mut(), 0, block.cast(), BLOCK as u32, sum)
-                as u32;
-        }
-        at += BLOCK as u32;
     }
-    0
+    encode(Err(Counter::DropTooBig))
 }
 
-/// Adds the outer headers, including an IPv6 fragment header, but does not split the packet yet.
-/// Returns 0 on success, or a drop reason packed by `encode`.
+/// Loops one copy back, and returns [`SPLIT`] if more must follow. The packet itself is the last
+/// copy. This function is global, so that the verifier does not walk it for each fragment.
 #[inline(never)]
-fn wrap(skb: *mut __sk_buff, way: &Way) -> i32 {
+#[unsafe(no_mangle)]
+extern "C" fn queue_fragment(skb: *mut __sk_buff, payload: u32, chunk: u32, index: u32) -> i32 {
     let ctx = &TcContext::new(skb);
-    let wrap = || {
-        let config = config()?;
-        let (_, vtep, _) = encap::receiver_v6(config, way)?;
-        // Pass no encapsulation flags, because the kernel would then refuse to resize the packet
-        // into fragments.
-        let room = (ENCAP_V6 + FragmentHeader::LEN) as i32;
-        ctx.adjust_room(room, BPF_ADJ_ROOM_MAC, 0).map_err(|_| Counter::DropTooBig)?;
-        if retype(skb, V6::ETHERTYPE.to_be().into()) == 0 {
-            return Err(Counter::DropHelper);
+    let part = Part { offset: chunk.wrapping_mul(index) as u16, len: chunk as u16 };
+
+    let queue = |config: &Config| {
+        if part.end(payload) < ctx.len() {
+            send_to_self(ctx, config, part.mac()).ok_or(Counter::DropHelper)?;
+            return Ok(SPLIT);
         }
-        encap::write_v6(ctx, config, way, vtep, PAYLOAD)?;
-        // SAFETY: the helper takes no arguments.
-        let id = unsafe { bpf::bpf_get_prandom_u32() };
-        write(
-            ctx,
-            L4_V6,
-            FragmentHeader { next_header: PROTOCOL_UDP, reserved: 0, offset_be: 0, id },
-        )?;
-        Ok(0)
+
+        write(ctx, 0, part.mac().words())?;
+        // SAFETY: the helper takes only integers.
+        unsafe { bpf::bpf_redirect(config.vxlan_ifindex, INGRESS) };
+        Ok(REDIRECT)
     };
-    encode(wrap())
+    encode(config().and_then(queue))
 }
 
-/// Removes the bytes that the previous fragment carried, and advances the fragment offset. Returns
-/// 0 on failure.
+/// Sends the fragment for which [`begin`] has queued this copy. Returns an encoded verdict.
 #[inline(never)]
-fn advance(skb: *mut __sk_buff) -> u32 {
-    let ctx = &TcContext::new(skb);
-    let advance = || {
-        pull(ctx, PAYLOAD);
-        let fragment: FragmentHeader = read(ctx, L4_V6)?;
-        ctx.adjust_room(-(CHUNK as i32), BPF_ADJ_ROOM_NET, 0).ok()?;
-        pull(ctx, PAYLOAD);
-        let offset_be = fragment.offset().checked_add(CHUNK as u16)?.to_be();
-        write(ctx, L4_V6, FragmentHeader { offset_be, ..fragment }).ok()
-    };
-    u32::from(advance().is_some())
-}
-
-/// Sends one fragment. If more payload remains, it also loops a copy of the packet back to this
-/// node, where `resume` continues. Returns a verdict packed by `encode`.
-#[inline(never)]
-fn send(skb: *mut __sk_buff) -> i32 {
-    encode(config().and_then(|config| send_fragment(&TcContext::new(skb), config)))
+#[unsafe(no_mangle)]
+pub extern "C" fn send_fragment(skb: *mut __sk_buff) -> i32 {
+    encode(config().and_then(|config| send(&TcContext::new(skb), config)))
 }
 
 #[inline(always)]
-fn send_fragment(ctx: &TcContext, config: &Config) -> Verdict {
-    if ctx.len() as usize > PAYLOAD + CHUNK {
-        send_to_self(ctx, config, Mac::new(mac::REMAINDER, 0)).ok_or(Counter::DropHelper)?;
-        resize(ctx, (PAYLOAD + CHUNK) as u32)?;
-        let fragment: FragmentHeader = read(ctx, L4_V6).ok_or(Counter::DropHelper)?;
-        let offset_be = fragment.offset_be | IPV6_MORE.to_be();
-        write(ctx, L4_V6, FragmentHeader { offset_be, ..fragment })?;
-    }
-    let len = ctx.len().wrapping_sub(L4_V6 as u32) as u16;
-    let ip = ip_header(ctx, L3).ok_or(Counter::DropHelper)?;
-    (ip.next_header, ip.payload_len_be) = (PROTOCOL_FRAGMENT, len.to_be());
-    let link = fib::lookup(ctx.skb.skb, config.uplink_ifindex, ip.src, ip.dst, 0).link;
+fn send(ctx: &TcContext, config: &Config) -> Verdict {
+    let part = Part::of(Mac::from_words(read(ctx, 0).ok_or(Counter::DropHelper)?));
+    let link = match is_ipv6(ctx) {
+        true => over_v6::cut(ctx, config, part)?,
+        false => over_v4::cut(ctx, config, part)?,
+    };
+
     mark(ctx);
     // SAFETY: the helper accepts a null next hop, and then looks it up itself.
     unsafe { bpf::bpf_redirect_neigh(link, core::ptr::null_mut(), 0, 0) };
     Ok(REDIRECT)
+}
+
+/// Leaves only `part` of the payload that begins at the offset `payload`, and returns whether more
+/// had followed. An IPv6 fragment header is overwritten.
+///
+/// The end goes first, because early releases of Linux 6.1 cannot cut it off after a removal.
+#[inline(always)]
+fn keep(ctx: &TcContext, payload: usize, part: Part) -> Result<bool, Counter> {
+    let end = part.end(payload as u32);
+    let has_more = ctx.len() > end;
+    if has_more {
+        resize(ctx, end)?;
+    }
+
+    let mut left = u32::from(part.offset);
+    for _ in 0..REMOVALS_MAX {
+        if left == 0 {
+            break;
+        }
+
+        let step = left.min(REMOVAL_MAX);
+        let by = (step as i32).wrapping_neg();
+        ctx.adjust_room(by, BPF_ADJ_ROOM_NET, 0).map_err(|_| Counter::DropHelper)?;
+        left = left.wrapping_sub(step);
+    }
+
+    pull(ctx, payload);
+    Ok(has_more)
 }

@@ -49,7 +49,7 @@ pub fn from_vxlan<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
                 to_peer(ctx, config, dst.id() as u32)
             }
             mac::REPLAY if source == Source::Program => Ok(REPLAY),
-            mac::REMAINDER if source == Source::Program && A::IS_V6 => Ok(REMAINDER),
+            mac::REMAINDER if source == Source::Program => Ok(REMAINDER),
             _ => Err(Counter::DropTunnelSource),
         };
     }

@@ -193,13 +193,15 @@ impl<'a> Builder<'a> {
     fn veth(&mut self, interface: &Interface) {
         let Interface { attachment, spec, tunnel_mtu, .. } = *interface;
         let (mtu, encrypted) = (interface.mtu(), interface.is_encrypted());
-        // Over an IPv6 underlay, the BPF programs fragment tunnel packets that exceed the path MTU.
-        // They cannot fragment GSO packets, so GSO is turned off where fragments may be needed.
+
+        // The BPF programs fragment the tunnel packets that the kernel does not. They cannot do so
+        // with GSO packets, so GSO is turned off where such fragments may be needed.
+        let has_low_link_mtu = self.input.underlay.vtep.is_ipv6() && tunnel_mtu < Mtu::MIN;
         let is_fragmented = interface.has_ipv6()
             && !encrypted
             && !spec.is_local()
-            && self.input.underlay.vtep.is_ipv6()
-            && (tunnel_mtu < Mtu::MIN || self.has_low_path_mtu);
+            && (has_low_link_mtu || self.splits_below_ipv6_mtu);
+
         self.put(
             Key::Veth(spec.endpoint),
             Value::Veth(Veth {

@@ -187,6 +187,10 @@ fn ipv6_keeps_its_minimum_mtu_over_a_low_mtu_underlay() {
     assert_eq!(segments(&World { encrypted: (true, true), ..world }), 65_535);
     assert_eq!(segments(&dual_stack()), 65_535);
     assert_eq!(segments(&World { path_mtu: [(2, 1200)].into(), ..dual_stack() }), 1);
+
+    // Over IPv4, only the path's MTU is unknown to the kernel.
+    let low_path = World { path_mtu: [(2, 1200)].into(), ..dual_stack() };
+    assert_eq!(veth(&low_path.desired(), 1).gso_segments, 1);
 }
 
 #[test]

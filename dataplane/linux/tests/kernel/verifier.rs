@@ -17,7 +17,7 @@ const BUDGETS: &[(&str, u32)] = &[
     (prog::FROM_SEALED, 172_000),
     (prog::FROM_IPVS, 83_000),
     (prog::HOST_LO, 141_000),
-    (prog::TO_TASK, 25_000),
+    (prog::TO_TASK, 40_000),
     (prog::TO_UPLINK, 14_000),
     (prog::TO_BARE, 15_000),
     (prog::TO_SEALED, 1_000),

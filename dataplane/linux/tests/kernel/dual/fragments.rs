@@ -3,13 +3,15 @@
 use std::net::IpAddr;
 
 use mesh_ebpf_abi::Counter;
+use mesh_types::net::Mtu;
 
 use super::{A, BACKEND, D, Fixture, PUBLISHED, assert_carries_bulk};
 use crate::{
     cluster::{Cluster, Encryption, Overlay},
     family::Family,
-    host::{count, eventually},
+    host::{count, eventually, ip},
     net::{exchange_udp, send_packets, udp},
+    node::node,
     packet::{Packet, Transport},
     udp_pair::{DATAGRAM_MAX, Order, PIECE, Pair, forget_path_mtus},
     uplink::Uplink,
@@ -194,4 +196,49 @@ fn cross_a_low_mtu_underlay(name: &str, encryption: Encryption) {
     }
     // An IPv4 sender learns that the path MTU is below its interface's MTU.
     assert_carries_bulk(cluster, "d", Family::V4.task(A), 80);
+}
+
+/// Makes the switch drop larger frames from and to node 1 in silence, and tells the engines what
+/// their probes would find.
+fn narrow_the_path(cluster: &mut Cluster, mtu: u32) {
+    // A bridge follows its lowest port until its own MTU has been changed.
+    for (link, mtu) in [("switch", 1499), ("switch", 1500), ("p1", mtu)] {
+        ip(&format!("-n {} link set {link} mtu {mtu}", cluster.netns("router")));
+    }
+
+    for (own, other) in [(1, 2), (2, 1)] {
+        let inside = Mtu::new(mtu - 50).unwrap();
+        cluster.engine(own).set_clear_path_mtu([(node(other), inside)].into());
+    }
+    cluster.settle();
+}
+
+/// The senders of these packets cannot be told the path MTU.
+#[test]
+fn oversized_packets_cross_an_ipv4_path_with_a_low_mtu() {
+    let Fixture { cluster, .. } = &mut Fixture::new("lowpath", Overlay::DualStack);
+    narrow_the_path(cluster, 1200);
+
+    for family in Family::BOTH {
+        let paths = [
+            ("d", family.task(A), BACKEND.1),
+            ("d", family.vip(), BACKEND.1),
+            ("client", family.node(2), PUBLISHED),
+        ];
+
+        for (from, to, port) in paths {
+            let pair = Pair::open(cluster, from, (to, port), BACKEND);
+
+            // Over IPv6, this datagram is whole and has an offloaded checksum.
+            pair.exchange(1280 - 48, Order::Stack);
+            pair.exchange(9000, Order::Stack);
+            pair.exchange(9000, Order::Shuffled);
+        }
+
+        // `lo` does not fragment, so this is one packet, and eight fragments in the tunnel.
+        let own = Pair::open(cluster, "n2", (family.localhost(), PUBLISHED), BACKEND);
+        own.exchange(9000, Order::Stack);
+
+        assert_carries_bulk(cluster, "d", family.task(A), 80);
+    }
 }
