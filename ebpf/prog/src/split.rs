@@ -69,19 +69,22 @@ impl Part {
 /// Encapsulates an oversized frame, and queues its fragments. Returns an encoded verdict.
 #[inline(never)]
 pub fn begin(skb: *mut __sk_buff, way: &Way) -> i32 {
-    let can_split = is_resizable(skb) != 0 && checksum::finish(skb) != 0;
+    let can_split = segment(&TcContext::new(skb)) == 0 && checksum::finish(skb) != 0;
 
+    // Over IPv6 there is no fallback, so the resize is tried only with the outer headers. Without
+    // them, early releases of Linux 6.1 refuse it for a fragment from the VXLAN device.
     if config().is_ok_and(guard::is_over_v6) {
         if !can_split {
             return encode(Err(Counter::DropTooBig));
         }
         return match over_v6::wrap(skb, way) {
+            0 if is_resizable(skb) == 0 => encode(Err(Counter::DropTooBig)),
             0 => queue_fragments(skb, over_v6::PAYLOAD as u32, over_v6::CHUNK),
             code => code,
         };
     }
 
-    if !can_split || over_v4::make_room(skb) == 0 {
+    if !can_split || is_resizable(skb) == 0 || over_v4::make_room(skb) == 0 {
         return leave_to_device(skb, way);
     }
     match over_v4::wrap(skb, way) {
@@ -90,11 +93,11 @@ pub fn begin(skb: *mut __sk_buff, way: &Way) -> i32 {
     }
 }
 
-/// Returns 0 for a GSO packet, one above about 16 KiB, and one that is marked as encapsulated.
+/// Returns 0 for a packet above about 16 KiB, and for one that is marked as encapsulated.
 #[inline(never)]
 fn is_resizable(skb: *mut __sk_buff) -> u32 {
     let ctx = &TcContext::new(skb);
-    u32::from(segment(ctx) == 0 && resize(ctx, ctx.len()).is_ok())
+    u32::from(resize(ctx, ctx.len()).is_ok())
 }
 
 /// Sends a frame that cannot be split over IPv4. The routers on the path may still fragment it.
