@@ -30,10 +30,12 @@ const GREETERS: usize = 3;
 const HURRIED_BEAT: Duration = Duration::from_millis(10);
 /// The shortest interval between such bids of all holders on a link together.
 const HURRIED_LINK_BEAT: Duration = Duration::from_millis(5);
-/// The interval at which a standby that waits shows itself, for all addresses together.
+/// The interval at which a standby shows itself, for all addresses together.
 const SHOW_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a holder keeps that interval after a sign of loss. It outlasts a standby's wait.
 const HURRY_AFTER_BID: Duration = Duration::from_secs(4);
+/// The same with a router, where only a standby's bid is such a sign. It outlasts the rounds.
+const HURRY_WITH_ROUTER: Duration = Duration::from_millis(400);
 
 /// How long a bid of release 0.4 shows that the link has such a node.
 const OLD_NODE_MEMORY: Duration = Duration::from_secs(600);
@@ -67,6 +69,8 @@ pub(super) struct Segment {
     last_bids: [Option<(Mac, Duration)>; 2],
     /// Until when a node that has bid, or hears nobody, may be waiting for a sign of the holder.
     contested_until: Duration,
+    /// Until when the rounds of the standby that bid last may go on.
+    challenged_until: Duration,
     old_nodes_until: Duration,
     /// The packets that the node's running bids will need if they win.
     pub(super) reserved: usize,
@@ -123,6 +127,9 @@ impl Segment {
             let is_sender_alone = bid.cost.handicaps.alone && !matches!(bid.role, Role::Relay(_));
             if bid.role == Role::Standby || is_sender_alone {
                 self.contested_until = now + HURRY_AFTER_BID;
+            }
+            if bid.role == Role::Standby {
+                self.challenged_until = now + HURRY_WITH_ROUTER;
             }
 
             if self.last_bids[0].is_some_and(|(mac, _)| mac != from) {
@@ -188,17 +195,21 @@ impl Segment {
         bids.find(|(mac, _)| Some(*mac) != holder).map(|(_, at)| at)
     }
 
-    /// When the holder of an outgoing address bids again. Without a router, only its bids keep a
-    /// standby from a claim, so it hurries while a standby may be losing most of them.
-    pub(super) fn next_outgoing_beat(&self, now: Duration) -> Duration {
-        let has_router = self.router.is_known() && !self.router.is_lost();
-        if has_router || self.has_old_nodes(now) {
-            return next_beat(now);
+    /// Whether a standby may be losing most of a holder's bids. Without a router, only those keep
+    /// it from a claim. With one, a few answers can slip through a lossy link and seem to prove it.
+    fn must_hurry(&self, now: Duration) -> bool {
+        if self.router.is_known() && !self.router.is_lost() {
+            return now < self.challenged_until;
         }
 
         let is_recent_silence = |at| (at + SILENCE..at + DOUBLE_FAULT_WAIT).contains(&now);
         let has_lost_others = self.last_bid_except(None).is_some_and(is_recent_silence);
-        if !has_lost_others && now >= self.contested_until {
+        has_lost_others || now < self.contested_until
+    }
+
+    /// When the holder of an outgoing address bids again.
+    pub(super) fn next_outgoing_beat(&self, now: Duration) -> Duration {
+        if !self.must_hurry(now) || self.has_old_nodes(now) {
             return next_beat(now);
         }
 
@@ -250,7 +261,7 @@ impl Segment {
         is_due
     }
 
-    /// Whether a standby that waits may show itself now.
+    /// Whether a standby may send additional frames now, to show itself to the holder.
     pub(super) fn take_showing(&mut self, now: Duration) -> bool {
         let is_due = now >= self.show_at;
         if is_due {

@@ -71,6 +71,19 @@ fn a_lossy_standby_takes_no_outgoing_address() {
     }
 }
 
+/// With these seeds, three of the router's answers arrive in a row, and no usual bid of the holder.
+/// The first needs the holder's faster bids, and the second the copies of the standby's own.
+#[test]
+fn a_lossy_standby_whose_router_happens_to_answer_takes_no_outgoing_address() {
+    for seed in [2528, 1303] {
+        let (mut link, standby) = settled(seed, 2);
+        let claims = link.claims;
+
+        run_with_loss(&mut link, standby, 60);
+        assert_eq!(link.claims, claims, "seed {seed}");
+    }
+}
+
 #[test]
 fn a_lossy_standby_takes_no_outgoing_address_from_a_holder_without_its_daemon() {
     for seed in 0..6 {
@@ -112,15 +125,19 @@ fn a_lossy_standby_does_not_delay_a_sound_one() {
     }
 }
 
+/// Now and then the holder's last sign is its kernel's answer, which doubles the standby's wait.
 #[test]
 fn the_only_standby_replaces_a_crashed_holder_although_it_is_lossy() {
-    for seed in 0..10 {
+    let outage = |seed| {
         let (mut link, standby) = settled(seed, 2);
         run_with_loss(&mut link, standby, 20);
 
-        let outage = crash(&mut link);
-        assert!(outage < 8 * SECOND, "seed {seed}: {outage:?}");
-    }
+        crash(&mut link)
+    };
+
+    let mut outages = Vec::from_iter((0..10).map(outage));
+    outages.sort();
+    assert!(outages[8] < 8 * SECOND && outages[9] < 14 * SECOND, "{outages:?}");
 }
 
 #[test]

@@ -22,6 +22,9 @@ const SLOW_TAKE_OVER_ROUNDS: u8 = 16;
 const WAITING_ROUNDS: u8 = 2;
 /// A standby that only lacked room for its announcement still bids in so many rounds.
 const LAST_ROUNDS: u8 = 2;
+/// The additional copies of a bid for an outgoing address. On a lossy link, one that reaches a live
+/// holder is enough, since that holder then bids faster.
+const COPIES: usize = 4;
 
 /// A standby's progress towards the address.
 #[derive(Debug, Default, Clone, Copy)]
@@ -179,7 +182,12 @@ impl Entry {
         if let Some(owner) = silent {
             segment.inquiries.open(now, owner.mac, self.address);
         }
+
         messages.push(Message::Bid(bid));
+        if silent.is_some() && self.is_wary() && segment.has_router() && segment.take_showing(now) {
+            messages.extend([Message::Bid(bid); COPIES]);
+        }
+
         if asks_left > 0 && campaign.rounds >= rounds - ASKS {
             messages.push(segment.spend(now, Message::Ask));
             campaign.asks += 1;
