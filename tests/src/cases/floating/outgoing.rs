@@ -523,8 +523,8 @@ fn the_only_node_on_a_dead_link_reports_it(c: &Cluster) -> Result<()> {
 
 /// No task connects, so only the missed holder shows that the standby's link is dead.
 fn a_claim_on_a_dead_idle_link_is_reported_across_restarts(c: &Cluster) -> Result<()> {
-    // The managers show the former daemon's warnings until the new one has reported.
-    const WATCH: Duration = Duration::from_secs(12);
+    // A daemon shows its predecessor's warnings for 10 s, and only then must have found them again.
+    const WATCH: Duration = Duration::from_secs(14);
 
     let _site = add_site(c, &["w1", "w2"])?;
     meshctl(c, "node update --availability drain w1")?;
@@ -550,17 +550,23 @@ fn a_claim_on_a_dead_idle_link_is_reported_across_restarts(c: &Cluster) -> Resul
 
     let reported = (|| {
         wait_status(c, &format!("{DEAD_LINK}: it did not hear the former holder"))?;
-        restart()?;
-
-        let mut warned_since = Instant::now();
-        eventually("the warning to outlast the restart", SOON + WATCH, || {
-            if !warns_of_dead_link(c)? {
-                warned_since = Instant::now();
-            }
-
-            ensure!(warned_since.elapsed() > WATCH, "it has not lasted");
+        let file = c.lab.places().state_dir("w1").join("warnings.json");
+        eventually("w1 to persist its warning", SOON, || {
+            ensure!(std::fs::read_to_string(&file)?.contains(DEAD_LINK), "it has only others");
             Ok(())
         })?;
+        restart()?;
+
+        let restarted = Instant::now();
+        let gap = promptly("the watch to end", SOON + WATCH, || {
+            if !warns_of_dead_link(c)? {
+                return Ok(Some(restarted.elapsed()));
+            }
+
+            ensure!(restarted.elapsed() > WATCH, "it has only begun");
+            Ok(None)
+        })?;
+        ensure!(gap.is_none(), "there is no warning {gap:?} after the restart");
 
         sh(c, "client", "ip link set w1 master site")?;
         wait_repaired(c, &billing)

@@ -5,6 +5,7 @@ pub(super) mod clock;
 pub(super) mod contact;
 pub(super) mod damaged;
 pub(super) mod error;
+pub(super) mod list_file;
 pub(super) mod persist;
 pub(super) mod program;
 pub(super) mod shares;

@@ -159,6 +159,8 @@ pub(crate) const FLOW_NAMES: &str = "flow-names.json";
 pub(crate) const FLOATING: &str = "floating.json";
 /// The links of outgoing addresses that may be dead.
 pub(crate) const UNCONFIRMED_LINKS: &str = "unconfirmed-links.json";
+/// The node's current warnings.
+pub(crate) const WARNINGS: &str = "warnings.json";
 
 /// Reads the settings.
 pub(crate) fn settings(dir: &Path) -> Result<Settings> {
@@ -296,7 +298,10 @@ pub(super) fn snapshot(records: &RecordSet) -> io::Result<Vec<u8>> {
 
 /// Deletes the settings and the records.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
-    for file in [SETTINGS, STAGED, RECORDS, NEIGHBOURS, FLOW_NAMES, FLOATING, UNCONFIRMED_LINKS] {
+    let files =
+        [SETTINGS, STAGED, RECORDS, NEIGHBOURS, FLOW_NAMES, FLOATING, UNCONFIRMED_LINKS, WARNINGS];
+
+    for file in files {
         match fs::remove_file(dir.join(file)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}

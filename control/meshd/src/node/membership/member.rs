@@ -271,6 +271,7 @@ impl Member {
             description: description.clone(),
             events: Arc::clone(&machine.events),
         };
+        let checks = warnings::Checks::resume(&options.state_dir, &sinks);
         let take_over = Arc::new(TakeOver {
             own: identity.borrow().number,
             records: watched.clone(),
@@ -437,7 +438,7 @@ impl Member {
         tokio::spawn(role::run(Arc::downgrade(&member), member.settings.clone()));
         tokio::spawn(role::supervise_store(Arc::downgrade(&member)));
         tokio::spawn(autolock::run(Arc::downgrade(&member)));
-        tokio::spawn(poll_warnings(Arc::downgrade(&member), sinks));
+        tokio::spawn(poll_warnings(Arc::downgrade(&member), checks, sinks));
         Ok(member)
     }
 
@@ -498,8 +499,7 @@ impl Member {
 }
 
 /// Polls for problems until the `Member` is dropped.
-async fn poll_warnings(member: Weak<Member>, sinks: WarningSinks) {
-    let mut checks = warnings::Checks::default();
+async fn poll_warnings(member: Weak<Member>, mut checks: warnings::Checks, sinks: WarningSinks) {
     for poll in 1_u64.. {
         sleep_aligned(warnings::POLL_INTERVAL).await;
         let Some(member) = member.upgrade() else { return };
@@ -524,6 +524,13 @@ async fn poll_warnings(member: Weak<Member>, sinks: WarningSinks) {
             alive: &|| member.alive(),
         };
         checks.poll(&sources, &sinks, poll).await;
+
+        // A node that leaves deletes its files, and a later write would bring this one back.
+        if let Ok(leaving) = member.leaving.try_lock()
+            && !*leaving
+        {
+            checks.persist();
+        }
     }
 }
 

@@ -11,7 +11,6 @@ mod pings;
 mod routed;
 mod silent_links;
 mod take_over;
-mod unconfirmed_links;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,13 +44,16 @@ use self::{
     pings::Pings,
     routed::Routed,
     silent_links::{SilentLinks, Suspect},
-    unconfirmed_links::UnconfirmedLinks,
 };
 pub(crate) use self::{outgoing::Outgoing, take_over::TakeOver};
 use super::data_paths::DataPaths;
 use crate::{
     gossip::update,
-    node::base::{clock, persist::Settings},
+    node::base::{
+        clock,
+        list_file::ListFile,
+        persist::{Settings, UNCONFIRMED_LINKS},
+    },
 };
 
 /// How often the kernel's addresses are compared with the election's, if there are any.
@@ -70,8 +72,6 @@ pub(crate) struct Status {
     held_back: BTreeMap<IpAddr, Option<NodeNumber>>,
     /// The links of its outgoing addresses that may be dead.
     suspect_links: Vec<Suspect>,
-    /// The file of those links, if it cannot be written.
-    unwritable: Option<PathBuf>,
     /// Whether the kernel has any address, also one that another node has just taken over.
     has_assigned: bool,
     /// Whether routers may send it the clients of a routed address.
@@ -154,9 +154,9 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
     });
 
     let node = inputs.take_over.own;
-    let unconfirmed_links = UnconfirmedLinks::read(&inputs.state_dir);
+    let unconfirmed_links = ListFile::read(inputs.state_dir.join(UNCONFIRMED_LINKS));
     let mut election = Election::new(node);
-    election.set_unconfirmed_links(clock::monotonic(), unconfirmed_links.names());
+    election.set_unconfirmed_links(clock::monotonic(), unconfirmed_links.items());
 
     let status = watch::Sender::default();
     let leaving = watch::Sender::new(false);
@@ -200,7 +200,8 @@ struct Driver {
     links: Links,
     pings: Pings,
     silent_links: SilentLinks,
-    unconfirmed_links: UnconfirmedLinks,
+    /// [`Election::unconfirmed_links`], so that the warning of a dead link outlasts a restart.
+    unconfirmed_links: ListFile<String>,
     routed: Routed,
     netlink: kernel::Connection,
     /// Each task takes over the connections to some addresses, and then returns those addresses.
@@ -355,7 +356,8 @@ impl Driver {
         let records = Arc::clone(&self.inputs.records.borrow());
         self.silent_links.follow(&self.election);
         let polled = self.silent_links.poll(&records, &mut self.election).await;
-        self.unconfirmed_links.persist(self.election.unconfirmed_links());
+        let unconfirmed = self.election.unconfirmed_links().map(str::to_owned);
+        self.unconfirmed_links.persist(unconfirmed.collect());
 
         opened.and(observed).and(polled)
     }
@@ -491,7 +493,6 @@ impl Driver {
             held_nearby: self.election.other_holders(now).collect(),
             held_back: self.election.held_back(now).collect(),
             suspect_links: self.silent_links.suspects(),
-            unwritable: self.unconfirmed_links.unwritable().map(Path::to_owned),
             has_assigned,
             is_attracting,
             failure,

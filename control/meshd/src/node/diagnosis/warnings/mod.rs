@@ -5,6 +5,7 @@
 //! last for several polls before it becomes a warning, and the numbers in a warning's text are
 //! refreshed only now and then.
 
+mod active;
 mod bandwidth;
 mod conflict;
 mod contact;
@@ -25,7 +26,7 @@ mod symptoms;
 mod table_shares;
 mod tasks;
 
-use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use std::{path::Path, pin::pin, sync::Arc, time::Duration};
 
 use mesh_control::{
     events::Action,
@@ -33,59 +34,23 @@ use mesh_control::{
     warnings::{Kind, NodeWarning, Own, listed},
 };
 use mesh_server::events::LocalEvents;
-use mesh_types::{NodeId, ServiceId};
 use tokio::{sync::watch, time::timeout};
 
-use self::finding::Finding;
 pub(crate) use self::sources::Sources;
-use crate::{gossip::update, node::base::clock};
+use self::{
+    active::{ActiveFindings, Published},
+    finding::Finding,
+};
+use crate::{
+    gossip::update,
+    node::base::{clock, list_file::ListFile, persist::WARNINGS},
+};
 
 /// The poll interval. Durations are counted in polls instead of by the clock, so that time in which
 /// the daemon was suspended does not count.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of polls between updates of a warning's text. Updates are kept rare because each one
-/// is written to the raft log.
-const STABLE_POLLS: u64 = 30;
 /// The interval, in polls, at which unchanged warnings about peers are sent to the managers again.
 const REPEAT_EVERY: u64 = 4;
-
-type Key = (String, Option<ServiceId>, Option<NodeId>, String);
-
-/// The problems that the latest poll found. Each entry counts the consecutive polls that found the
-/// problem. Once the problem has lasted long enough, the entry also holds the published warning.
-#[derive(Debug, Default)]
-struct ActiveFindings(BTreeMap<Key, (u64, Option<NodeWarning>)>);
-
-impl ActiveFindings {
-    /// Records the problems that one poll has found. Returns the warnings that this poll raised or
-    /// cleared.
-    fn record(&mut self, found: Vec<Finding>) -> Vec<(Action, NodeWarning)> {
-        let (mut before, mut changes) = (std::mem::take(&mut self.0), Vec::new());
-        for Finding { warning, detail, polls } in found {
-            let service = warning.service.as_ref().map(|(id, _)| *id);
-            let key = (warning.kind.clone(), service, warning.peer, detail);
-            self.0.entry(key).or_insert_with_key(|key| {
-                let (seen, mut published) = before.remove(key).unwrap_or_default();
-                let seen = seen + 1;
-                if seen == polls {
-                    changes.push((Action::Create, warning.clone()));
-                }
-                if seen >= polls && (seen - polls).is_multiple_of(STABLE_POLLS) {
-                    published = Some(warning);
-                }
-                (seen, published)
-            });
-        }
-        changes.extend(
-            before.into_values().filter_map(|(_, published)| Some((Action::Remove, published?))),
-        );
-        changes
-    }
-
-    fn warnings(&self) -> Vec<NodeWarning> {
-        self.0.values().filter_map(|(_, published)| published.clone()).collect()
-    }
-}
 
 /// The destinations of warnings.
 pub(crate) struct WarningSinks {
@@ -99,14 +64,34 @@ pub(crate) struct WarningSinks {
 }
 
 /// The checks, with what they remember between polls.
-#[derive(Default)]
 pub(crate) struct Checks {
     stalls: stalls::Stalls,
     stalled: ActiveFindings,
     others: OtherChecks,
+    /// The warnings of `others`. A stall ends with the daemon whose operation hangs.
+    file: ListFile<Published>,
 }
 
 impl Checks {
+    /// Begins with the former daemon's warnings, and publishes those.
+    pub(crate) fn resume(state_dir: &Path, sinks: &WarningSinks) -> Self {
+        let file = ListFile::read(state_dir.join(WARNINGS));
+        let active = ActiveFindings::inherit(file.items());
+        sinks.show(active.warnings(), 0);
+
+        Self {
+            stalls: stalls::Stalls::default(),
+            stalled: ActiveFindings::default(),
+            others: OtherChecks { active, ..OtherChecks::default() },
+            file,
+        }
+    }
+
+    /// Persists the warnings for the next daemon, if they have changed.
+    pub(crate) fn persist(&mut self) {
+        self.file.persist(self.others.active.published());
+    }
+
     /// Polls for problems once. `poll` counts the polls, from 1.
     pub(crate) async fn poll(&mut self, sources: &Sources<'_>, sinks: &WarningSinks, poll: u64) {
         self.stalls.test_directories(sources.options, poll);
@@ -123,8 +108,7 @@ impl Checks {
             // A stall goes first, so that the limit on reported warnings never drops it.
             let mut warnings = self.stalled.warnings();
             warnings.extend_from_slice(polled.as_ref().unwrap_or(&before));
-            sinks.description.send_if_modified(|it| report(&mut it.warnings, &warnings, poll));
-            update(&sinks.own, warnings);
+            sinks.show(warnings, poll);
 
             if polled.is_ok() {
                 return;
@@ -270,6 +254,11 @@ fn is_reported(warning: &NodeWarning) -> bool {
 }
 
 impl WarningSinks {
+    fn show(&self, warnings: Vec<NodeWarning>, poll: u64) {
+        self.description.send_if_modified(|it| report(&mut it.warnings, &warnings, poll));
+        update(&self.own, warnings);
+    }
+
     fn publish(&self, sources: &Sources<'_>, action: Action, warning: NodeWarning) {
         let (kind, reason) = (&warning.kind, &warning.text);
         match action {
@@ -292,6 +281,8 @@ impl WarningSinks {
 
 #[cfg(test)]
 mod tests {
+    use mesh_types::NodeId;
+
     use super::*;
 
     #[test]
@@ -303,29 +294,5 @@ mod tests {
         let clock = Finding::new(Kind::Clock, 1, "", "ahead");
         assert_eq!(sent(clock.clone()), [1]);
         assert_eq!(sent(clock.with_peer(NodeId::from_bits(2))), [1, 4, 8]);
-    }
-
-    #[test]
-    fn a_finding_must_persist_and_then_keeps_its_text() {
-        let mut active = ActiveFindings::default();
-        let mut poll = |text: Option<&str>| {
-            let found = text.map(|text| Finding::new(Kind::Disk, 2, "/", text));
-            // Pass each finding twice, as when two tasks produce the same one. It must count only
-            // once.
-            let changes = active.record(found.iter().chain(&found).cloned().collect());
-            let published: Vec<_> = active.warnings().into_iter().map(|it| it.text).collect();
-            (changes.first().map(|(action, _)| *action), published.join("|"))
-        };
-        let nothing = (None, String::new());
-        assert_eq!(
-            [poll(Some("a")), poll(None), poll(Some("b"))],
-            [(); 3].map(|()| nothing.clone())
-        );
-        assert_eq!(poll(Some("c")), (Some(Action::Create), "c".to_owned()));
-        for _ in 1..STABLE_POLLS {
-            assert_eq!(poll(Some("d")), (None, "c".to_owned()));
-        }
-        assert_eq!(poll(Some("e")), (None, "e".to_owned()));
-        assert_eq!(poll(None), (Some(Action::Remove), String::new()));
     }
 }

@@ -309,15 +309,6 @@ impl Outgoing {
         for suspect in &self.elections.borrow().suspect_links {
             problems.push((suspect.key(), format!("{}. {MANUAL}", suspect.describe())));
         }
-
-        if let Some(file) = &self.elections.borrow().unwritable {
-            let text = format!(
-                "cannot write {}, so a restart of meshd could end the warning of a dead link; \
-                 check the disk and its free space. {MANUAL}",
-                file.display()
-            );
-            problems.push(("unwritable".to_owned(), text));
-        }
         problems
     }
 }
