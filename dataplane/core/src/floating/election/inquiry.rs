@@ -25,12 +25,15 @@ pub(super) struct Inquiries {
     own: BTreeMap<Mac, (Inquiry, Duration)>,
     /// Until when another standby's bid against the holder counts.
     seconded_until: BTreeMap<Mac, Duration>,
+    /// When each holder last bid for any of its addresses.
+    bid_at: BTreeMap<Mac, Duration>,
 }
 
 impl Inquiries {
     pub(super) fn expire(&mut self, now: Duration) {
         self.own.retain(|_, (_, until)| now < *until);
         self.seconded_until.retain(|_, until| now < *until);
+        self.bid_at.retain(|_, at| now < *at + LONG_SILENCE);
     }
 
     pub(super) fn about(&self, holder: Mac) -> Option<Inquiry> {
@@ -64,6 +67,14 @@ impl Inquiries {
 
     pub(super) fn is_seconded(&self, holder: Mac) -> bool {
         self.seconded_until.contains_key(&holder)
+    }
+
+    pub(super) fn note_bid(&mut self, now: Duration, holder: Mac) {
+        self.bid_at.insert(holder, now);
+    }
+
+    pub(super) fn has_bid_since(&self, holder: Mac, since: Duration) -> bool {
+        self.bid_at.get(&holder).is_some_and(|at| *at > since)
     }
 
     /// Notes a sign of life.

@@ -30,12 +30,12 @@ const GREETERS: usize = 3;
 const HURRIED_BEAT: Duration = Duration::from_millis(10);
 /// The shortest interval between such bids of all holders on a link together.
 const HURRIED_LINK_BEAT: Duration = Duration::from_millis(5);
+/// How long a holder without a router hurries after a sign of loss. It outlasts a standby's wait.
+const HURRY_AFTER_BID: Duration = Duration::from_secs(4);
+/// How long one with a router hurries after a standby's bid. That is about the time of the rounds.
+const HURRY_WITH_ROUTER: Duration = Duration::from_millis(400);
 /// The interval at which a standby shows itself, for all addresses together.
 const SHOW_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a holder keeps that interval after a sign of loss. It outlasts a standby's wait.
-const HURRY_AFTER_BID: Duration = Duration::from_secs(4);
-/// The same with a router, where only a standby's bid is such a sign. It outlasts the rounds.
-const HURRY_WITH_ROUTER: Duration = Duration::from_millis(400);
 
 /// How long a bid of release 0.4 shows that the link has such a node.
 const OLD_NODE_MEMORY: Duration = Duration::from_secs(600);
@@ -120,6 +120,7 @@ impl Segment {
 
             if bid.role == Role::Holder {
                 self.has_only_answers = false;
+                self.inquiries.note_bid(now, from);
                 self.reception.follow_holder(bid.cost.handicaps.no_route);
             }
 

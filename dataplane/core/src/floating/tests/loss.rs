@@ -84,6 +84,48 @@ fn a_lossy_standby_whose_router_happens_to_answer_takes_no_outgoing_address() {
     }
 }
 
+/// A link on which node 1 holds so many outgoing addresses that it cannot bid faster for them.
+fn crowded(seed: u64) -> Link {
+    let mut link = Link::new([], 20);
+    link.random.0 = seed;
+
+    link.host(1).is_sticky = true;
+    link.start(1);
+    link.run(6000);
+
+    link.host(2).is_sticky = true;
+    link.start(2);
+    let phase = link.random.below(3000);
+    link.run(3000 + phase);
+
+    link
+}
+
+/// With these seeds, the router's answers arrive, and all bids for one of the addresses are lost.
+#[test]
+fn a_lossy_standby_takes_no_address_from_a_holder_that_bids_for_others() {
+    for seed in [93, 160] {
+        let mut link = crowded(seed);
+        let claims = link.claims;
+
+        run_with_loss(&mut link, 2, 50);
+        assert_eq!(link.claims, claims, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_standby_claims_the_one_address_that_a_live_holder_has_dropped() {
+    let mut link = crowded(0);
+
+    let dropped = link.addresses.pop().unwrap();
+    link.change(1, |_| {});
+    link.addresses.push(dropped);
+
+    let outage = link.run(10_000);
+    assert!(outage < 3 * SECOND, "{outage:?}");
+    assert_eq!(link.hosts[&2].kernel, [dropped].into());
+}
+
 #[test]
 fn a_lossy_standby_takes_no_outgoing_address_from_a_holder_without_its_daemon() {
     for seed in 0..6 {

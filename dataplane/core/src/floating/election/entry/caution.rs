@@ -21,6 +21,9 @@ use crate::floating::election::{
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 /// How long a standby without a witness waits for a sign of the holder.
 const NO_WITNESS_WAIT: Duration = Duration::from_secs(3);
+/// How long a standby bids against a holder that is silent only about this address. That holder has
+/// let go without a word, or more likely its bids are lost.
+const LIVE_HOLDER_WAIT: Duration = Duration::from_secs(2);
 /// For so long at the start of that wait it bids, so that another standby can second it.
 const SECONDING: Duration = Duration::from_millis(500);
 /// A winner that some standby has seconded has claimed the address by then.
@@ -158,6 +161,14 @@ impl Entry {
         needs_witness && !is_seconded && now < self.unwitnessed_claim_at(now, began, segment)
     }
 
+    /// Whether the silent holder bids for another address, and so may still answer for this one.
+    fn awaits_holder(&self, now: Duration, began: Duration, segment: &Segment) -> bool {
+        let silent = self.owner.filter(|owner| now >= owner.until);
+        let is_alive = silent.is_some_and(|it| segment.inquiries.has_bid_since(it.mac, began));
+
+        is_alive && now < began + self.wait(segment) + LIVE_HOLDER_WAIT
+    }
+
     /// When this node may claim the address although it has no witness.
     fn unwitnessed_claim_at(&self, now: Duration, began: Duration, segment: &Segment) -> Duration {
         let holder = self.owner.map(|owner| owner.mac);
@@ -201,7 +212,7 @@ impl Entry {
         if !self.is_wary() {
             return Proof::Unavailable;
         }
-        if self.awaits_witness(now, began, segment) {
+        if self.awaits_witness(now, began, segment) || self.awaits_holder(now, began, segment) {
             return Proof::Pending;
         }
         if segment.reception.is_router_down() {
