@@ -67,9 +67,9 @@ echo processes; for p in $(find $G -name cgroup.procs | xargs cat); do
     tr '\0' ' ' 2> /dev/null < /proc/$p/cmdline | cut -d' ' -f1-2; echo
 done 2> /dev/null | grep -E 'meshd|whoami|sleep|sh -c .sleep' | sort
 # flow-names.json appears with a node's first flow, and keeps the names of removed services for as
-# long as the history has their flows.
+# long as the history has their flows. warnings.json exists only while the node has a warning.
 echo files; (cd $D && find . -not -path './raft*' -not -path './*.new' -not -path ./tasks \
-    -not -path './audit*' -not -path ./containers \
+    -not -path './audit*' -not -path ./containers -not -name warnings.json \
     -not -name leases.json -not -name agent.json -not -name flow-names.json | sort)
 grep -oE '"ino":[0-9]+' $D/leases.json 2> /dev/null; true
 "#;

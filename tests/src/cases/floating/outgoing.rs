@@ -524,7 +524,7 @@ fn the_only_node_on_a_dead_link_reports_it(c: &Cluster) -> Result<()> {
 /// No task connects, so only the missed holder shows that the standby's link is dead.
 fn a_claim_on_a_dead_idle_link_is_reported_across_restarts(c: &Cluster) -> Result<()> {
     // A daemon shows its predecessor's warnings for 10 s, and only then must have found them again.
-    const WATCH: Duration = Duration::from_secs(14);
+    const WATCH: Duration = Duration::from_secs(16);
 
     let _site = add_site(c, &["w1", "w2"])?;
     meshctl(c, "node update --availability drain w1")?;

@@ -16,8 +16,6 @@ use super::finding::Finding;
 const STABLE_POLLS: u64 = 30;
 /// For so many polls, a warning of the former daemon stays although no check finds its problem.
 const INHERITED_POLLS: u64 = 10;
-/// Begins such a warning. The restart may have been its remedy.
-const INHERITED: &str = "before meshd restarted, and not checked again yet:";
 
 type Key = (String, Option<ServiceId>, Option<NodeId>, String);
 
@@ -42,18 +40,8 @@ struct Problem {
     warning: Option<NodeWarning>,
     /// For so many more polls, the warning stays without a finding.
     kept_polls: u64,
-}
-
-impl Problem {
-    fn shown(&self) -> Option<NodeWarning> {
-        let mut warning = self.warning.clone()?;
-
-        if self.seen == 0 {
-            let text = format!("{INHERITED} {}", warning.text);
-            warning.text = text.chars().take(NodeWarning::LENGTH_MAX).collect();
-        }
-        Some(warning)
-    }
+    /// See [`Finding::outlasts_restart`].
+    outlasts_restart: bool,
 }
 
 /// The problems that the latest poll found, and those that are left from the former daemon.
@@ -64,7 +52,8 @@ impl ActiveFindings {
     pub(super) fn inherit(published: Vec<Published>) -> Self {
         let problem = |Published { warning, detail }| {
             let key = key(&warning, detail);
-            (key, Problem { seen: 0, warning: Some(warning), kept_polls: INHERITED_POLLS })
+            let warning = Some(warning);
+            (key, Problem { seen: 0, warning, kept_polls: INHERITED_POLLS, outlasts_restart: true })
         };
 
         // The managers would refuse the node's whole description for one warning that is too long.
@@ -81,12 +70,13 @@ impl ActiveFindings {
             problem.kept_polls = problem.kept_polls.saturating_sub(1);
         }
 
-        for Finding { warning, detail, polls } in found {
+        for Finding { warning, detail, polls, outlasts_restart } in found {
             self.0.entry(key(&warning, detail)).or_insert_with_key(|key| {
                 let mut problem = before.remove(key).unwrap_or_default();
                 problem.seen += 1;
+                problem.outlasts_restart = outlasts_restart;
 
-                if problem.seen == polls {
+                if problem.seen == polls && problem.warning.is_none() {
                     changes.push((Action::Create, warning.clone()));
                 }
                 if problem.seen >= polls && (problem.seen - polls).is_multiple_of(STABLE_POLLS) {
@@ -107,15 +97,20 @@ impl ActiveFindings {
     }
 
     pub(super) fn warnings(&self) -> Vec<NodeWarning> {
-        self.0.values().filter_map(Problem::shown).collect()
+        self.0.values().filter_map(|problem| problem.warning.clone()).collect()
     }
 
+    /// The warnings that the next daemon inherits.
     pub(super) fn published(&self) -> Vec<Published> {
         let published = |((.., detail), problem): (&Key, &Problem)| {
             Some(Published { warning: problem.warning.clone()?, detail: detail.clone() })
         };
 
-        self.0.iter().filter_map(published).collect()
+        self.0
+            .iter()
+            .filter(|(_, problem)| problem.outlasts_restart)
+            .filter_map(published)
+            .collect()
     }
 }
 
@@ -166,11 +161,11 @@ mod tests {
     fn an_inherited_warning_has_no_gap_although_its_problem_is_found_late() {
         let active = &mut restarted("a");
         for _ in 1..INHERITED_POLLS {
-            assert_eq!(poll(active, None), (None, format!("{INHERITED} a")));
+            assert_eq!(poll(active, None), (None, "a".to_owned()));
         }
 
         assert_eq!(poll(active, Some("b")), (None, "a".to_owned()));
-        assert_eq!(poll(active, Some("b")), (Some(Action::Create), "b".to_owned()));
+        assert_eq!(poll(active, Some("b")), (None, "b".to_owned()));
         assert_eq!(poll(active, None), (Some(Action::Remove), String::new()));
     }
 
@@ -181,7 +176,7 @@ mod tests {
 
         let second = &mut ActiveFindings::inherit(first.published());
         for _ in 1..INHERITED_POLLS {
-            assert_eq!(poll(second, None), (None, format!("{INHERITED} a")));
+            assert_eq!(poll(second, None), (None, "a".to_owned()));
         }
 
         assert_eq!(poll(second, None), (Some(Action::Remove), String::new()));
@@ -189,9 +184,10 @@ mod tests {
     }
 
     #[test]
-    fn an_inherited_warning_stays_within_the_managers_limit() {
-        let active = restarted(&"ü".repeat(NodeWarning::LENGTH_MAX));
+    fn a_warning_about_the_daemon_itself_is_not_inherited() {
+        let mut active = ActiveFindings::default();
+        active.record(vec![Finding::new(Kind::NoSession, 1, "", "a").until_restart()]);
 
-        assert!(matches!(&active.warnings()[..], [warning] if warning.fits()));
+        assert_eq!((active.warnings().len(), active.published()), (1, Vec::new()));
     }
 }

@@ -61,7 +61,9 @@ impl Managers {
         let is_metered = record.is_some_and(|record| record.is_metered());
         let least = if is_metered { TRY_EVERY_METERED } else { TRY_EVERY };
         let every = least.max(records.nodes.len() as u64 / ATTEMPTS_PER_POLL);
-        self.try_ports(sources.client, &spare, poll.is_multiple_of(every));
+        // The first test comes early, while the node still shows the former daemon's warnings.
+        let is_due = poll == TRY_EVERY || poll.is_multiple_of(every);
+        self.try_ports(sources.client, &spare, is_due);
 
         let mut found = Vec::new();
         for (address, error) in &self.failing {
@@ -87,7 +89,7 @@ impl Managers {
                 "no session with a manager, so its tasks keep running but get no updates: {why}; \
                  see `meshctl status` on a manager"
             );
-            found.push(Finding::new(Kind::NoSession, 5, "", &text));
+            found.push(Finding::new(Kind::NoSession, 5, "", &text).until_restart());
         }
         if let Some(why) = &state.renewal {
             let text = format!(

@@ -32,7 +32,7 @@ fn lost(family: Family) -> Finding {
          hosts behind a router; restore it with `ip route add default via GATEWAY`, or restart \
          meshd if it was removed on purpose"
     );
-    Finding::new(Kind::Host, POLLS, name, &text)
+    Finding::new(Kind::Host, POLLS, name, &text).until_restart()
 }
 
 #[cfg(test)]

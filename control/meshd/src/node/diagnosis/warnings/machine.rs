@@ -79,7 +79,7 @@ impl Machine {
                  restart meshd until this warning has ended",
                 path.display()
             );
-            Finding::new(Kind::Disk, 2, "write", &text)
+            Finding::new(Kind::Disk, 2, "write", &text).until_restart()
         }));
         found.extend(
             damaged::all()

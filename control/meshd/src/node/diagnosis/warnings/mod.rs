@@ -149,12 +149,18 @@ impl OtherChecks {
             symptoms,
             lans,
         } = self;
+
+        // The state of a node that autolock has locked already tells the operator what is wrong.
+        // Its inherited warnings wait, since their checks begin only after the unlock.
+        if sources.identity().is_locked() {
+            return Vec::new();
+        }
+
         let records = Arc::clone(&sources.records.borrow());
         let is_removed = sources.settings.borrow().removed;
         let (mut found, mut shared) = (Vec::new(), None);
-        // Skip the checks on a node that was removed or is locked by autolock. Its state already
-        // tells the operator what is wrong.
-        if !(is_removed || sources.identity().is_locked()) {
+        // The state of a removed node says enough too.
+        if !is_removed {
             found.extend(managers.poll(sources, &records, poll));
             found.extend(replication::poll(sources));
             found.extend(paths::silent(sources, &records));
@@ -231,7 +237,7 @@ fn stuck_addresses(sources: &Sources<'_>) -> Vec<Finding> {
              may not reach it, and floating addresses prefer other nodes; check the filters of \
              the router and the switch, or restart meshd if pings are now dropped on purpose"
         );
-        found.push(Finding::new(Kind::FloatingAddress, 1, router, &text));
+        found.push(Finding::new(Kind::FloatingAddress, 1, router, &text).until_restart());
     }
     found
 }

@@ -37,7 +37,7 @@ pub(super) fn poll(sources: &Sources<'_>) -> Vec<Finding> {
             // With the index as its detail, any progress makes this a new finding.
             Finding::new(Kind::Store, STALLED_POLLS, stored, &text)
         };
-        Some(finding.with_peer(node.id))
+        Some(finding.with_peer(node.id).until_restart())
     };
     manager.raft.read(|store| {
         progress.others.iter().filter_map(|(voter, it)| finding(store, *voter, *it)).collect()
