@@ -50,6 +50,9 @@ const FILTERS: [&str; 15] = [
     "task",
 ];
 
+/// How often a stream without the cluster's events checks whether this node has become a manager.
+const FEED_POLL: Duration = Duration::from_secs(1);
+
 /// In this format, each record begins with [`RECORD_SEPARATOR`] (RFC 7464).
 const JSON_SEQUENCE: &str = "application/json-seq";
 const RECORD_SEPARATOR: u8 = 0x1e;
@@ -124,9 +127,11 @@ pub(super) async fn stream(
     });
     let local_position = if with_history { local.oldest() } else { *local.watch().borrow() };
     tokio::spawn(async move {
+        let find_feed = || node_api.events().ok();
+        let cluster = (feed, position, find_feed);
+
         // An error only means that the client disconnected.
-        let _ =
-            follow((feed, position), (&local, local_position), &selection, &access, &sender).await;
+        let _ = follow(cluster, (&local, local_position), &selection, &access, &sender).await;
     });
 
     let media = media_type(&headers, minor);
@@ -138,8 +143,10 @@ pub(super) async fn stream(
 /// The client disconnected.
 struct Disconnected;
 
+/// Sends the selected events. Without a feed, it takes the one that `find_feed` returns once this
+/// node is unlocked or promoted, or has founded a cluster.
 async fn follow(
-    (mut feed, mut position): (Option<Feed>, u64),
+    (mut feed, mut position, find_feed): (Option<Feed>, u64, impl Fn() -> Option<Feed>),
     (local, mut local_position): (&LocalEvents, u64),
     selection: &Selection,
     access: &Access,
@@ -147,7 +154,17 @@ async fn follow(
 ) -> Result<(), Disconnected> {
     let send = async |event: api::Event| sender.send(event).await.map_err(|_| Disconnected);
     let mut local_next = local.watch();
+
+    // A new manager applies its whole log, which repeats the events from before the request.
+    let skips_past = feed.is_none() && selection.since_ns.is_none() && selection.until_ns.is_none();
+    let first_ms = if skips_past { Timestamp::now().as_millisecond().unsigned_abs() } else { 0 };
+
     loop {
+        if feed.is_none() {
+            feed = find_feed();
+            position = feed.as_ref().map_or(0, |feed| feed.with_log(|log| log.oldest()));
+        }
+
         let events =
             feed.as_ref().map_or(Ok(Vec::new()), |feed| feed.with_log(|log| log.from(position)));
         let (mut events, mut local_events) = match (events, local.since(local_position)) {
@@ -156,6 +173,7 @@ async fn follow(
         };
         position += events.len() as u64;
         local_position += local_events.len() as u64;
+        events.retain(|event| event.at_ms >= first_ms);
         if !access.is_admin() {
             // Non-admins get none of the node's own events, which describe its containers and quote
             // `exec` commands.
@@ -189,7 +207,10 @@ async fn follow(
         let cluster_changed = async {
             match &mut feed {
                 Some(feed) => feed.next.wait_for(|next| *next > position).await.is_ok(),
-                None => std::future::pending().await,
+                None => {
+                    tokio::time::sleep(FEED_POLL).await;
+                    true
+                }
             }
         };
         tokio::select! {
@@ -431,7 +452,8 @@ mod tests {
             let feed = feed.clone();
             let local = LocalEvents::default();
             async move {
-                follow((Some(feed), 0), (&local, 0), &wanted, &Access::Local, &sender).await.is_ok()
+                let cluster = (Some(feed), 0, || None);
+                follow(cluster, (&local, 0), &wanted, &Access::Local, &sender).await.is_ok()
             }
         });
         tokio::task::yield_now().await;
@@ -449,6 +471,30 @@ mod tests {
         assert!(lines.len() < 20, "{lines:?}");
         assert!(lines.pop().unwrap().contains("were discarded before they were read"));
         assert!(lines[0].contains(r#""Type":"node","Action":"create""#), "{lines:?}");
+    }
+
+    #[tokio::test]
+    async fn a_stream_gets_the_clusters_new_events_once_the_node_is_a_manager() {
+        let found = Arc::new(Mutex::new(None));
+        let (sender, mut receiver) = mpsc::channel(8);
+        let wanted = Selection { filters: Filters::default(), since_ns: None, until_ns: None };
+
+        tokio::spawn({
+            let found = Arc::clone(&found);
+            let cluster = (None, 0, move || found.lock().clone());
+            let local = LocalEvents::default();
+            async move { follow(cluster, (&local, 0), &wanted, &Access::Local, &sender).await }
+        });
+        tokio::task::yield_now().await;
+
+        let at_ms = Timestamp::now().as_millisecond().unsigned_abs();
+        let new = Event { at_ms, ..event(EventKind::Service, "new") };
+        let mut log = EventLog::with_capacity(4);
+        let next = watch::Sender::new(log.append(vec![event(EventKind::Service, "old"), new]));
+        *found.lock() = Some(Feed { log: Arc::new(Mutex::new(log)), next: next.subscribe() });
+
+        let first = tokio::time::timeout(30 * FEED_POLL, receiver.recv()).await.unwrap().unwrap();
+        assert_eq!(first.actor.attributes["name"], "new");
     }
 
     fn add_network(store: &mut mesh_control::store::Store, number: u128) {
