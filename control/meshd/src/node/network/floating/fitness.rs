@@ -49,6 +49,8 @@ struct Address {
     /// Empty if the service has just left the records.
     service_name: String,
     handicaps: Handicaps,
+    /// Whether only tasks on lost nodes use the address, so that no holder could serve it better.
+    is_unused: bool,
 }
 
 /// A time in which this node has missed a node that sends by an outgoing address.
@@ -70,7 +72,8 @@ impl Fitness {
                 None if service == OUTGOING_ONLY => OUTGOING_ONLY_NAME.to_owned(),
                 None => String::new(),
             };
-            let known = Address { service, service_name, handicaps: Handicaps::default() };
+            let handicaps = Handicaps::default();
+            let known = Address { service, service_name, handicaps, is_unused: false };
             self.addresses.insert(*address, known);
         }
 
@@ -104,13 +107,16 @@ impl Fitness {
         let cut_off = !paths.missed.is_empty() && paths.reached.is_subset(&paths.missed);
         let drained = records.nodes.get(&own).is_some_and(|node| node.drained);
 
-        for (address, Address { service, handicaps, .. }) in &mut self.addresses {
+        for (address, Address { service, handicaps, is_unused, .. }) in &mut self.addresses {
             let backends = self.backends.get(service).filter(|nodes| !nodes.is_empty());
             let no_backend = match backends.or(self.senders.get(address)) {
                 Some(nodes) => nodes.iter().all(|node| is_missed(paths, ingress.encrypted, node)),
                 // Whichever backends the others know by now, this node would not reach them.
                 None => cut_off,
             };
+
+            let are_lost = |nodes: &BTreeSet<_>| nodes.iter().all(|node| is_lost(records, node));
+            *is_unused = backends.is_none() && self.senders.get(address).is_some_and(are_lost);
 
             let record = records.services.get(&(ingress.id, *service));
             let ports = record.into_iter().flat_map(|record| &record.ports);
@@ -134,11 +140,10 @@ impl Fitness {
     /// its tasks have been replaced, yet they stay in the records for a day.
     pub(super) fn note_gaps(&mut self, now: Duration, records: &RecordSet, paths: &DataPaths) {
         let is_encrypted = records.ingress().is_some_and(|ingress| ingress.encrypted);
-        let is_lost = |node| records.nodes.get(node).is_some_and(|node| node.lost);
         let mut before = std::mem::take(&mut self.gaps);
 
         for (address, nodes) in &self.senders {
-            let mut alive = nodes.iter().filter(|node| !is_lost(node));
+            let mut alive = nodes.iter().filter(|node| !is_lost(records, node));
             let is_open = alive.any(|node| is_missed(paths, is_encrypted, node));
             let gap = match before.remove(address) {
                 Some(gap) if is_open && gap.ended.is_none() => gap,
@@ -190,7 +195,7 @@ impl Fitness {
             let Some(known) = self.addresses.get(&address) else { continue };
             let reason = match known.handicaps {
                 _ if election.lacks_router(address) => NO_ROUTER,
-                Handicaps { no_backend: true, .. } => NO_BACKEND,
+                Handicaps { no_backend: true, .. } if !known.is_unused => NO_BACKEND,
                 Handicaps { drained: true, .. } => DRAINED,
                 _ => continue,
             };
@@ -213,6 +218,10 @@ pub(super) fn senders(records: &RecordSet) -> Senders {
         }
     }
     senders
+}
+
+fn is_lost(records: &RecordSet, node: &NodeNumber) -> bool {
+    records.nodes.get(node).is_some_and(|node| node.lost)
 }
 
 /// Whether the probes miss a peer on the encrypted or on the clear path.
