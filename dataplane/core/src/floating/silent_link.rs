@@ -81,6 +81,12 @@ pub struct LinkHistory {
 }
 
 impl LinkHistory {
+    /// Begins with a former daemon's [`Symptom::Unanswered`], which the kernel may have forgotten.
+    #[must_use]
+    pub fn resumed(now: Duration, unanswered: IpAddr) -> Self {
+        Self { unanswered: Some((unanswered, now)), ..Self::default() }
+    }
+
     /// Adds what the election and the kernel know now.
     pub fn record(&mut self, now: Duration, link: SilentLink, neighbours: &[Neighbour]) {
         let answers = neighbours.iter().map(|neighbour| neighbour.answered_at(now));

@@ -492,6 +492,36 @@ fn warns_of_dead_link(c: &Cluster) -> Result<bool> {
     Ok(Vec::from_iter(status.split_whitespace()).join(" ").contains(DEAD_LINK))
 }
 
+fn restart_w1(c: &Cluster) -> Result<()> {
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    c.lab.start("w1")
+}
+
+/// Restarts w1's daemon, and checks that `status` warns of its dead link without a gap.
+fn check_warning_outlasts_a_restart(c: &Cluster) -> Result<()> {
+    // A daemon shows its predecessor's warnings for 10 s, and only then must have found them again.
+    const WATCH: Duration = Duration::from_secs(16);
+
+    let file = c.lab.places().state_dir("w1").join("warnings.json");
+    eventually("w1 to persist its warning", SOON, || {
+        ensure!(std::fs::read_to_string(&file)?.contains(DEAD_LINK), "it has only others");
+        Ok(())
+    })?;
+    restart_w1(c)?;
+
+    let restarted = Instant::now();
+    let gap = promptly("the watch to end", SOON + WATCH, || {
+        if !warns_of_dead_link(c)? {
+            return Ok(Some(restarted.elapsed()));
+        }
+
+        ensure!(restarted.elapsed() > WATCH, "it has only begun");
+        Ok(None)
+    })?;
+    ensure!(gap.is_none(), "there is no warning {gap:?} after the restart");
+    Ok(())
+}
+
 fn wait_repaired(c: &Cluster, billing: &[Dialer; 2]) -> Result<()> {
     wait_sources(billing, on_site(100))?;
 
@@ -517,15 +547,16 @@ fn the_only_node_on_a_dead_link_reports_it(c: &Cluster) -> Result<()> {
         wait_status(c, &format!("{DEAD_LINK}: {partner} has not answered"))?;
     }
 
+    // The kernel forgets a failed neighbour after a while.
+    sh(c, "w1", "ip neighbour flush dev site")?;
+    check_warning_outlasts_a_restart(c)?;
+
     sh(c, "client", "ip link set w1 master site")?;
     wait_repaired(c, &billing)
 }
 
 /// No task connects, so only the missed holder shows that the standby's link is dead.
 fn a_claim_on_a_dead_idle_link_is_reported_across_restarts(c: &Cluster) -> Result<()> {
-    // A daemon shows its predecessor's warnings for 10 s, and only then must have found them again.
-    const WATCH: Duration = Duration::from_secs(16);
-
     let _site = add_site(c, &["w1", "w2"])?;
     meshctl(c, "node update --availability drain w1")?;
     let billing = start_on_site(c)?;
@@ -537,12 +568,8 @@ fn a_claim_on_a_dead_idle_link_is_reported_across_restarts(c: &Cluster) -> Resul
     })?;
     meshctl(c, "node update --availability active w1")?;
 
-    let restart = || {
-        c.lab.end_daemon("w1", DaemonSignal::Kill)?;
-        c.lab.start("w1")
-    };
     sh(c, "client", "ip link set w1 nomaster")?;
-    restart()?;
+    restart_w1(c)?;
 
     let file = c.lab.places().state_dir("w1").join("unconfirmed-links.json");
     eventually("w1 to miss the holder", SOON, || Ok(std::fs::metadata(&file)?))?;
@@ -550,23 +577,7 @@ fn a_claim_on_a_dead_idle_link_is_reported_across_restarts(c: &Cluster) -> Resul
 
     let reported = (|| {
         wait_status(c, &format!("{DEAD_LINK}: it did not hear the former holder"))?;
-        let file = c.lab.places().state_dir("w1").join("warnings.json");
-        eventually("w1 to persist its warning", SOON, || {
-            ensure!(std::fs::read_to_string(&file)?.contains(DEAD_LINK), "it has only others");
-            Ok(())
-        })?;
-        restart()?;
-
-        let restarted = Instant::now();
-        let gap = promptly("the watch to end", SOON + WATCH, || {
-            if !warns_of_dead_link(c)? {
-                return Ok(Some(restarted.elapsed()));
-            }
-
-            ensure!(restarted.elapsed() > WATCH, "it has only begun");
-            Ok(None)
-        })?;
-        ensure!(gap.is_none(), "there is no warning {gap:?} after the restart");
+        check_warning_outlasts_a_restart(c)?;
 
         sh(c, "client", "ip link set w1 master site")?;
         wait_repaired(c, &billing)

@@ -43,7 +43,7 @@ use self::{
     links::Links,
     pings::Pings,
     routed::Routed,
-    silent_links::{SilentLinks, Suspect},
+    silent_links::{Evidence, SilentLinks, Suspect},
 };
 pub(crate) use self::{outgoing::Outgoing, take_over::TakeOver};
 use super::data_paths::DataPaths;
@@ -154,9 +154,9 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
     });
 
     let node = inputs.take_over.own;
-    let unconfirmed_links = ListFile::read(inputs.state_dir.join(UNCONFIRMED_LINKS));
+    let evidence = ListFile::read(inputs.state_dir.join(UNCONFIRMED_LINKS));
     let mut election = Election::new(node);
-    election.set_unconfirmed_links(clock::monotonic(), unconfirmed_links.items());
+    let silent_links = SilentLinks::resume(evidence.items(), &mut election);
 
     let status = watch::Sender::default();
     let leaving = watch::Sender::new(false);
@@ -168,8 +168,8 @@ pub(crate) fn start(inputs: Inputs) -> (Handle, impl Future<Output = ()>) {
         fitness: Fitness::default(),
         links: Links::new(),
         pings: Pings::default(),
-        silent_links: SilentLinks::default(),
-        unconfirmed_links,
+        silent_links,
+        evidence,
         routed,
         netlink: kernel::Connection::default(),
         announcements: JoinSet::new(),
@@ -200,8 +200,8 @@ struct Driver {
     links: Links,
     pings: Pings,
     silent_links: SilentLinks,
-    /// [`Election::unconfirmed_links`], so that the warning of a dead link outlasts a restart.
-    unconfirmed_links: ListFile<String>,
+    /// Lets the warning of a dead link outlast a restart.
+    evidence: ListFile<Evidence>,
     routed: Routed,
     netlink: kernel::Connection,
     /// Each task takes over the connections to some addresses, and then returns those addresses.
@@ -229,7 +229,8 @@ impl Driver {
             // A node without floating addresses sleeps until its data plane reports one.
             let is_idle = self.election.wake().is_none()
                 && self.routed.is_idle()
-                && self.unconfirmed_links.is_written()
+                && self.silent_links.is_idle()
+                && self.evidence.is_written()
                 && self.status.borrow().failure.is_none();
             let wake = self.election.wake().map_or(self.observe_at, |it| it.min(self.observe_at));
             loop {
@@ -356,8 +357,7 @@ impl Driver {
         let records = Arc::clone(&self.inputs.records.borrow());
         self.silent_links.follow(&self.election);
         let polled = self.silent_links.poll(&records, &mut self.election).await;
-        let unconfirmed = self.election.unconfirmed_links().map(str::to_owned);
-        self.unconfirmed_links.persist(unconfirmed.collect());
+        self.evidence.persist(self.silent_links.evidence(&self.election));
 
         opened.and(observed).and(polled)
     }

@@ -151,9 +151,9 @@ impl OtherChecks {
         } = self;
 
         // The state of a node that autolock has locked already tells the operator what is wrong.
-        // Its inherited warnings wait, since their checks begin only after the unlock.
+        // Its inherited warnings stay, since their checks begin only after the unlock.
         if sources.identity().is_locked() {
-            return Vec::new();
+            return active.warnings();
         }
 
         let records = Arc::clone(&sources.records.borrow());

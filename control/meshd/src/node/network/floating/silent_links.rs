@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    time::Duration,
 };
 
 use anyhow::{Context, Result};
@@ -16,15 +17,36 @@ use mesh_dataplane::{
 };
 use mesh_linux::floating as kernel;
 use mesh_types::record::RecordSet;
+use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use crate::node::base::clock;
 
+/// A restarted daemon watches a link within this time, if it still holds an address alone there.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// A link's index, and the family of some of its addresses.
 type Key = (u32, Family);
 
-#[derive(Default)]
-pub(super) struct SilentLinks(BTreeMap<Key, Watched>);
+/// Why a link may be dead, as it is persisted for the next daemon. Links go by name, since their
+/// indexes change with a reboot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(super) enum Evidence {
+    /// See [`Election::unconfirmed_links`].
+    MissedHolder(String),
+    Unanswered {
+        link: String,
+        neighbour: IpAddr,
+    },
+}
+
+pub(super) struct SilentLinks {
+    watched: BTreeMap<Key, Watched>,
+    /// The former daemon's unanswered neighbours, by link and family, until that link is watched.
+    inherited: BTreeMap<(String, Family), IpAddr>,
+    inherited_until: Duration,
+}
 
 #[derive(Default)]
 struct Watched {
@@ -67,18 +89,66 @@ impl Suspect {
 }
 
 impl SilentLinks {
+    /// Takes over the former daemon's evidence, and passes the election its share.
+    pub(super) fn resume(evidence: Vec<Evidence>, election: &mut Election) -> Self {
+        let mut unconfirmed = Vec::new();
+        let mut inherited = BTreeMap::new();
+        for item in evidence {
+            match item {
+                Evidence::MissedHolder(link) => unconfirmed.push(link),
+                Evidence::Unanswered { link, neighbour } => {
+                    inherited.insert((link, Family::of(neighbour)), neighbour);
+                }
+            }
+        }
+
+        let now = clock::monotonic();
+        election.set_unconfirmed_links(now, unconfirmed);
+        Self { watched: BTreeMap::new(), inherited, inherited_until: now + RESUME_TIMEOUT }
+    }
+
+    /// What the next daemon must know.
+    pub(super) fn evidence(&self, election: &Election) -> Vec<Evidence> {
+        let unconfirmed = election.unconfirmed_links().map(str::to_owned);
+        let mut evidence = Vec::from_iter(unconfirmed.map(Evidence::MissedHolder));
+
+        for ((link, _), &neighbour) in &self.inherited {
+            evidence.push(Evidence::Unanswered { link: link.clone(), neighbour });
+        }
+        for Suspect { link, symptom, .. } in self.suspects() {
+            if let Symptom::Unanswered(neighbour) = symptom {
+                evidence.push(Evidence::Unanswered { link, neighbour });
+            }
+        }
+        evidence
+    }
+
+    /// Whether no inherited evidence waits for its link or its end.
+    pub(super) fn is_idle(&self) -> bool {
+        self.inherited.is_empty()
+    }
+
     /// Watches exactly the links that the election names.
     pub(super) fn follow(&mut self, election: &Election) {
-        self.0.values_mut().for_each(|watched| watched.addresses.clear());
+        let now = clock::monotonic();
+        if now >= self.inherited_until {
+            self.inherited.clear();
+        }
+        self.watched.values_mut().for_each(|watched| watched.addresses.clear());
 
-        for (address, site, known) in election.silent_links(clock::monotonic()) {
-            let watched = self.0.entry((site.link, Family::of(address))).or_default();
+        for (address, site, known) in election.silent_links(now) {
+            let family = Family::of(address);
+            let watched = self.watched.entry((site.link, family)).or_default();
             watched.name.clone_from(&site.name);
             watched.addresses.push(address);
             watched.known = known;
+
+            if let Some(neighbour) = self.inherited.remove(&(site.name.clone(), family)) {
+                watched.history = LinkHistory::resumed(now, neighbour);
+            }
         }
 
-        self.0.retain(|_, watched| !watched.addresses.is_empty());
+        self.watched.retain(|_, watched| !watched.addresses.is_empty());
     }
 
     /// Reads the neighbours, and tells the election which links have worked.
@@ -87,7 +157,7 @@ impl SilentLinks {
         records: &RecordSet,
         election: &mut Election,
     ) -> Result<()> {
-        for (&(link, family), watched) in &mut self.0 {
+        for (&(link, family), watched) in &mut self.watched {
             let read = spawn_blocking(move || kernel::neighbours(link, family)).await?;
             let mut neighbours =
                 read.with_context(|| format!("reading the neighbours on {}", watched.name))?;
@@ -112,6 +182,6 @@ impl SilentLinks {
             Some(Suspect { link: watched.name.clone(), family, addresses, symptom })
         };
 
-        self.0.iter().filter_map(suspect).collect()
+        self.watched.iter().filter_map(suspect).collect()
     }
 }
