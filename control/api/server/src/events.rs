@@ -5,7 +5,11 @@
 //! out of the history, it gets a last event that says so, and its stream ends. The history never
 //! waits or grows for a slow client.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use axum::{
     body::Body,
@@ -52,6 +56,9 @@ const FILTERS: [&str; 15] = [
 
 /// How often a stream without the cluster's events checks whether this node has become a manager.
 const FEED_POLL: Duration = Duration::from_secs(1);
+/// For so long, a new manager's events may be old ones from its log. Their times come from the
+/// leader's clock, so a stream must not keep comparing them with this node's.
+const CATCH_UP: Duration = Duration::from_secs(5);
 
 /// In this format, each record begins with [`RECORD_SEPARATOR`] (RFC 7464).
 const JSON_SEQUENCE: &str = "application/json-seq";
@@ -158,10 +165,12 @@ async fn follow(
     // A new manager applies its whole log, which repeats the events from before the request.
     let skips_past = feed.is_none() && selection.since_ns.is_none() && selection.until_ns.is_none();
     let first_ms = if skips_past { Timestamp::now().as_millisecond().unsigned_abs() } else { 0 };
+    let mut found_at = Instant::now();
 
     loop {
         if feed.is_none() {
             feed = find_feed();
+            found_at = Instant::now();
             position = feed.as_ref().map_or(0, |feed| feed.with_log(|log| log.oldest()));
         }
 
@@ -173,7 +182,9 @@ async fn follow(
         };
         position += events.len() as u64;
         local_position += local_events.len() as u64;
-        events.retain(|event| event.at_ms >= first_ms);
+        if found_at.elapsed() < CATCH_UP {
+            events.retain(|event| event.at_ms >= first_ms);
+        }
         if !access.is_admin() {
             // Non-admins get none of the node's own events, which describe its containers and quote
             // `exec` commands.

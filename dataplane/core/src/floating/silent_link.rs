@@ -95,10 +95,12 @@ impl LinkHistory {
         let worked_at = self.worked_at;
         let is_unconfirmed = link.missed_at > worked_at;
         let counts = |at: Duration| Some(at) > worked_at && now < at + MEMORY;
+        let has_answered =
+            |address| neighbours.iter().any(|it| it.address == address && it.has_answered());
 
         // A symptom ends at any time, but begins only while no neighbour is in use.
         self.has_missed_holder &= is_unconfirmed;
-        self.unanswered.take_if(|(_, at)| !counts(*at));
+        self.unanswered.take_if(|(address, at)| !counts(*at) || has_answered(*address));
 
         // While one partner is served, another that does not answer is no sign of a dead link.
         if neighbours.iter().any(|it| matches!(it.reachability, Reachability::InUse(_))) {
@@ -238,5 +240,19 @@ mod tests {
 
         let much_later = evaluate(&mut LinkHistory::default(), NOW + 2 * MEMORY, link, &[]);
         assert_eq!(much_later, Some(Symptom::MissedHolder));
+    }
+
+    #[test]
+    fn a_resumed_failure_ends_if_its_neighbour_has_answered_before_the_restart() {
+        let now = Duration::from_secs(100);
+        let address = IpAddr::from([192, 0, 2, 2]);
+        let mut history = LinkHistory::resumed(now, address);
+
+        history.record(now, SilentLink::default(), &[]);
+        assert_eq!(history.symptom(), Some(Symptom::Unanswered(address)));
+
+        let neighbour = Neighbour { address, reachability: Idle(now / 2) };
+        history.record(now, SilentLink::default(), &[neighbour]);
+        assert_eq!(history.symptom(), None);
     }
 }

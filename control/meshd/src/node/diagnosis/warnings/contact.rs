@@ -30,15 +30,14 @@ pub(super) struct Managers {
     attempts: JoinSet<(SocketAddr, Option<ErrorKind>)>,
     /// The managers whose last connection attempt failed.
     failing: BTreeMap<SocketAddr, ErrorKind>,
+    /// The polls so far. A locked manager has none.
+    polls: u64,
 }
 
 impl Managers {
-    pub(super) fn poll(
-        &mut self,
-        sources: &Sources<'_>,
-        records: &RecordSet,
-        poll: u64,
-    ) -> Vec<Finding> {
+    pub(super) fn poll(&mut self, sources: &Sources<'_>, records: &RecordSet) -> Vec<Finding> {
+        self.polls += 1;
+
         let last_update = *sources.manager_tracker.last_update.lock();
         let session = last_update
             .filter(|(_, at)| at.elapsed() < MANAGER_SILENCE_MAX)
@@ -62,7 +61,7 @@ impl Managers {
         let least = if is_metered { TRY_EVERY_METERED } else { TRY_EVERY };
         let every = least.max(records.nodes.len() as u64 / ATTEMPTS_PER_POLL);
         // The first test comes early, while the node still shows the former daemon's warnings.
-        let is_due = poll == TRY_EVERY || poll.is_multiple_of(every);
+        let is_due = self.polls == TRY_EVERY || self.polls.is_multiple_of(every);
         self.try_ports(sources.client, &spare, is_due);
 
         let mut found = Vec::new();

@@ -161,7 +161,7 @@ impl OtherChecks {
         let (mut found, mut shared) = (Vec::new(), None);
         // The state of a removed node says enough too.
         if !is_removed {
-            found.extend(managers.poll(sources, &records, poll));
+            found.extend(managers.poll(sources, &records));
             found.extend(replication::poll(sources));
             found.extend(paths::silent(sources, &records));
             found.extend(paths::lossy(sources, &records));

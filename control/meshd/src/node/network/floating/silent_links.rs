@@ -143,7 +143,9 @@ impl SilentLinks {
             watched.addresses.push(address);
             watched.known = known;
 
-            if let Some(neighbour) = self.inherited.remove(&(site.name.clone(), family)) {
+            // Any bid that this daemon has received is newer than the former one's evidence.
+            let inherited = self.inherited.remove(&(site.name.clone(), family));
+            if let Some(neighbour) = inherited.filter(|_| known.bid_at.is_none()) {
                 watched.history = LinkHistory::resumed(now, neighbour);
             }
         }

@@ -163,8 +163,8 @@ impl Entry {
 
     /// Whether the silent holder bids for another address, and so may still answer for this one.
     fn awaits_holder(&self, now: Duration, began: Duration, segment: &Segment) -> bool {
-        let silent = self.owner.filter(|owner| now >= owner.until);
-        let is_alive = silent.is_some_and(|it| segment.inquiries.has_bid_since(it.mac, began));
+        let Some(holder) = self.owner.filter(|owner| now >= owner.until) else { return false };
+        let is_alive = segment.inquiries.has_bid_since(holder.mac, began.max(holder.until));
 
         is_alive && now < began + self.wait(segment) + LIVE_HOLDER_WAIT
     }
