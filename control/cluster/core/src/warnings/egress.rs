@@ -48,6 +48,11 @@ fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<String> {
     match store.address_owner(address) {
         None => floating::problem(store, address, is_due),
         Some(owner) if owner.is_reporting() => None,
+        Some(owner) if owner.status.has_left() => Some(format!(
+            "its outgoing address {address} belongs to node {}, which has left the cluster; join \
+             that machine again, or choose another address. {MANUAL}",
+            owner.name()
+        )),
         Some(owner) => Some(format!(
             "its outgoing address {address} cannot move from node {}, whose daemon is silent; \
              start or reconnect meshd there, or choose another address. {MANUAL}",

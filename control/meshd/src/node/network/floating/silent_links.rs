@@ -134,7 +134,10 @@ impl SilentLinks {
         if now >= self.inherited_until {
             self.inherited.clear();
         }
-        self.watched.values_mut().for_each(|watched| watched.addresses.clear());
+
+        for watched in self.watched.values_mut() {
+            watched.addresses.clear();
+        }
 
         for (address, site, known) in election.silent_links(now) {
             let family = Family::of(address);
