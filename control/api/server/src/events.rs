@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use jiff::Timestamp;
 use mesh_api as api;
-use mesh_control::events::{Event, EventKind, Forgotten};
+use mesh_control::events::{Event, EventKind, EventLog, Forgotten};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -56,8 +56,8 @@ const FILTERS: [&str; 15] = [
 
 /// How often a stream without the cluster's events checks whether this node has become a manager.
 const FEED_POLL: Duration = Duration::from_secs(1);
-/// For so long, a new manager's events may be old ones from its log. Their times come from the
-/// leader's clock, so a stream must not keep comparing them with this node's.
+/// For so long after its first object, a new manager's events may be old ones from its log. Their
+/// times come from the leader's clock, so a stream must not keep comparing them with this node's.
 const CATCH_UP: Duration = Duration::from_secs(5);
 
 /// In this format, each record begins with [`RECORD_SEPARATOR`] (RFC 7464).
@@ -150,6 +150,25 @@ pub(super) async fn stream(
 /// The client disconnected.
 struct Disconnected;
 
+/// A new manager applies its whole log, which repeats the events from before a request.
+struct CatchUp {
+    /// The time of the request, or 0 if the client wants past events too.
+    first_ms: u64,
+    /// Unknown while the manager's store is still empty.
+    end: Option<Instant>,
+}
+
+impl CatchUp {
+    fn drop_past(&mut self, events: &mut Vec<Arc<Event>>, has_objects: bool, now: Instant) {
+        if has_objects {
+            self.end.get_or_insert(now + CATCH_UP);
+        }
+        if self.end.is_none_or(|end| now < end) {
+            events.retain(|event| event.at_ms >= self.first_ms);
+        }
+    }
+}
+
 /// Sends the selected events. Without a feed, it takes the one that `find_feed` returns once this
 /// node is unlocked or promoted, or has founded a cluster.
 async fn follow(
@@ -162,15 +181,13 @@ async fn follow(
     let send = async |event: api::Event| sender.send(event).await.map_err(|_| Disconnected);
     let mut local_next = local.watch();
 
-    // A new manager applies its whole log, which repeats the events from before the request.
     let skips_past = feed.is_none() && selection.since_ns.is_none() && selection.until_ns.is_none();
     let first_ms = if skips_past { Timestamp::now().as_millisecond().unsigned_abs() } else { 0 };
-    let mut found_at = Instant::now();
+    let mut catch_up = CatchUp { first_ms, end: None };
 
     loop {
         if feed.is_none() {
             feed = find_feed();
-            found_at = Instant::now();
             position = feed.as_ref().map_or(0, |feed| feed.with_log(|log| log.oldest()));
         }
 
@@ -182,9 +199,10 @@ async fn follow(
         };
         position += events.len() as u64;
         local_position += local_events.len() as u64;
-        if found_at.elapsed() < CATCH_UP {
-            events.retain(|event| event.at_ms >= first_ms);
-        }
+
+        let has_objects = feed.as_ref().is_some_and(|feed| feed.with_log(EventLog::has_objects));
+        catch_up.drop_past(&mut events, has_objects, Instant::now());
+
         if !access.is_admin() {
             // Non-admins get none of the node's own events, which describe its containers and quote
             // `exec` commands.
@@ -368,7 +386,7 @@ pub use crate::node_api::events::{Feed, LocalEvents};
 mod tests {
     use parking_lot::Mutex;
 
-    use mesh_control::events::{Action, EventLog};
+    use mesh_control::events::Action;
     use tokio::sync::watch;
 
     use super::*;
@@ -506,6 +524,20 @@ mod tests {
 
         let first = tokio::time::timeout(30 * FEED_POLL, receiver.recv()).await.unwrap().unwrap();
         assert_eq!(first.actor.attributes["name"], "new");
+    }
+
+    #[test]
+    fn past_events_are_dropped_however_late_the_log_arrives_but_not_for_ever() {
+        let past = Arc::new(event(EventKind::Service, "past"));
+        let mut catch_up = CatchUp { first_ms: past.at_ms + 1, end: None };
+        let start = Instant::now();
+        catch_up.drop_past(&mut Vec::new(), false, start);
+
+        for (elapsed, kept) in [(10 * CATCH_UP, 0), (11 * CATCH_UP, 1)] {
+            let mut events = vec![Arc::clone(&past)];
+            catch_up.drop_past(&mut events, true, start + elapsed);
+            assert_eq!(events.len(), kept, "after {elapsed:?}");
+        }
     }
 
     fn add_network(store: &mut mesh_control::store::Store, number: u128) {

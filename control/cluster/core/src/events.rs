@@ -148,6 +148,12 @@ impl EventLog {
         self.next
     }
 
+    /// Whether the last poll found any object. A new manager's store is empty at first.
+    #[must_use]
+    pub fn has_objects(&self) -> bool {
+        !self.seen.is_empty()
+    }
+
     /// Appends events. Returns the number of the next event.
     pub fn append(&mut self, events: Vec<Event>) -> Number {
         self.next += events.len() as u64;
