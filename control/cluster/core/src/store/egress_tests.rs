@@ -10,7 +10,8 @@ use mesh_types::{
 use super::*;
 use crate::{
     command::Command,
-    fixtures::{Bench, Follower, service, service_id},
+    fixtures::{Bench, Follower, node_id, service, service_id},
+    model::NodeStatus,
     store::floating::tests::{deploy, propose, set_pool},
 };
 
@@ -112,6 +113,24 @@ fn running_tasks_switch_only_to_an_address_that_can_work_and_are_replaced() {
     assert_eq!(leave_by(&mut bench, "192.0.2.2"), "");
     bench.run();
     assert_ne!(bench.live(service_id(1))[0].id, first);
+}
+
+#[test]
+fn the_advice_about_a_node_that_has_left_names_the_label_that_it_loses() {
+    for (address, needs_label) in [("192.0.2.2", false), ("203.0.113.9", true)] {
+        let mut bench = Bench::with_current_nodes(2);
+        let id = node_id(2);
+        let Node { meta, mut spec, .. } = bench.store.nodes[&id].clone();
+        spec.labels.insert(EGRESS_LABEL.to_owned(), "203.0.113.9".to_owned());
+        bench.apply(Command::UpdateNode { id, version: meta.version, spec }).unwrap();
+        assert_eq!(leave_by(&mut bench, address), "");
+
+        bench.set_node_status(2, NodeStatus::left());
+
+        let warnings = bench.warnings();
+        assert!(warnings.contains("belongs to node n2, which has left"), "{warnings}");
+        assert_eq!(warnings.contains("label mesh.egress=203.0.113.9"), needs_label, "{warnings}");
+    }
 }
 
 #[test]

@@ -48,17 +48,29 @@ fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<String> {
     match store.address_owner(address) {
         None => floating::problem(store, address, is_due),
         Some(owner) if owner.is_reporting() => None,
-        Some(owner) if owner.status.has_left() => Some(format!(
-            "its outgoing address {address} belongs to node {}, which has left the cluster; join \
-             that machine again, or choose another address. {MANUAL}",
-            owner.name()
-        )),
+        Some(owner) if owner.status.has_left() => Some(departed_owner(owner, address)),
         Some(owner) => Some(format!(
             "its outgoing address {address} cannot move from node {}, whose daemon is silent; \
              start or reconnect meshd there, or choose another address. {MANUAL}",
             owner.name()
         )),
     }
+}
+
+fn departed_owner(owner: &Node, address: IpAddr) -> String {
+    // A machine that joins again is a new node, without the labels of the old one.
+    let is_from_label = ![owner.address.ip(), owner.vtep].contains(&address);
+    let label = if is_from_label {
+        format!(" and give it the label {EGRESS_LABEL}={address}")
+    } else {
+        String::new()
+    };
+
+    format!(
+        "its outgoing address {address} belongs to node {}, which has left the cluster; join that \
+         machine again{label}, or choose another address. {MANUAL}",
+        owner.name()
+    )
 }
 
 /// Its kernel keeps a floating address, so no other node can take over.
