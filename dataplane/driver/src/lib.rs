@@ -24,6 +24,7 @@ mod event;
 mod helper;
 pub mod keys;
 pub mod limits;
+mod lock;
 mod node;
 pub mod path_mtu;
 pub mod probe;

@@ -1,6 +1,6 @@
 //! Starts a node's parts in the right order, and connects them.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use mesh_types::{Mtu, NodeNumber};
@@ -11,10 +11,14 @@ use crate::{
     dataplane::{self, Loaded, ResolverStatus},
     encryption::{Encryptor, bpf},
     keys::{Answer, Request},
+    lock::StateLock,
     path_mtu::{self, MtuDiscovery},
     probe,
     records::AllRecords,
 };
+
+/// A node that has just been dropped ends its driver within this time.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The data plane of one host.
 ///
@@ -42,8 +46,11 @@ impl Node {
     /// A node that cannot encrypt starts too, and keeps trying: see [`Encryptor::missing`].
     ///
     /// # Errors
-    /// The host lacks its address, or something that the BPF programs need.
+    /// The host lacks its address, or something that the BPF programs need. Or another node still
+    /// runs with this `state_dir`.
     pub async fn start(config: Config, cluster: Cluster) -> Result<Self> {
+        let lock = StateLock::acquire(&config.state_dir, TAKEOVER_TIMEOUT).await?;
+
         let feed = (cluster.records.clone(), cluster.history.clone());
         let no_local_records = watch::Sender::default().subscribe();
         let records = AllRecords::new(config.engine.node, feed, no_local_records);
@@ -51,7 +58,9 @@ impl Node {
 
         mesh_linux::leave_free_ports(&config.engine.pin_dir);
         let probes = probe::start(&config, &cluster)?;
-        let starting = Starting::load(config, cluster, probes).await?;
+        let mut starting = Starting::load(config, cluster, probes).await?;
+        starting.loaded.lock = Some(lock);
+
         starting.wait_for_verdicts().await;
         starting.finish(records, no_resolver).await
     }

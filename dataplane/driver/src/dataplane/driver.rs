@@ -29,7 +29,9 @@ use super::{
     outputs::Outputs,
     port_owners::PortOwners,
 };
-use crate::{Config, Event, channel::update, throttle::Throttle, timer::aligned_after};
+use crate::{
+    Config, Event, channel::update, lock::StateLock, throttle::Throttle, timer::aligned_after,
+};
 
 /// How often the driver checks whether a periodic reconciliation round is due.
 ///
@@ -61,6 +63,8 @@ const RECORDS_LOST: &str = "this node's records are lost, and no manager has sen
 #[derive(Debug)]
 pub struct Loaded {
     pub(crate) engine: Engine,
+    /// The driver holds this until it stops. A program that loads its own has its own lock.
+    pub(crate) lock: Option<StateLock>,
     ports: PortOwners,
     config: Config,
 }
@@ -84,7 +88,7 @@ pub async fn load(config: &Config) -> Result<Loaded> {
     wanted.publish_on = ports.publish_on.clone();
 
     let engine = spawn_blocking(|| open_engine(wanted)).await.context("loading the programs")??;
-    Ok(Loaded { engine, ports, config: config.clone() })
+    Ok(Loaded { engine, lock: None, ports, config: config.clone() })
 }
 
 /// Starts the thread that runs the data plane's reconciliation rounds.
@@ -139,12 +143,13 @@ struct Driver {
     throttle: Throttle,
     /// See [`Engine::watches_outcomes`]. It is asked once a tick.
     watches_outcomes: bool,
+    _lock: Option<StateLock>,
 }
 
 impl Driver {
     /// Continues from the state files of the previous driver.
     fn restore(loaded: Loaded, inputs: Inputs, outputs: Outputs) -> Self {
-        let Loaded { mut engine, ports, config } = loaded;
+        let Loaded { mut engine, lock, ports, config } = loaded;
         let leases = Leases::read(&config);
 
         engine.set_balancer(config.balancer);
@@ -169,6 +174,7 @@ impl Driver {
             adviser,
             throttle: Throttle::new(PAUSE_PER_RECORD),
             watches_outcomes: false,
+            _lock: lock,
         }
     }
 
