@@ -22,7 +22,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::{AbortHandle, JoinSet},
-    time::{Instant, MissedTickBehavior, interval_at, sleep_until},
+    time::{Instant, MissedTickBehavior, interval_at, sleep_until, timeout},
 };
 
 use crate::{Call, KeySettings, Peers, channel::update, clock, throttle::Throttle};
@@ -41,6 +41,9 @@ pub(crate) trait Install: Send + Sync {
 /// The timeout of a key request to a peer. It must cover a handshake and up to two key
 /// installations on that peer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Ends a call whose transport ignores [`CALL_TIMEOUT`]. Keys with that peer would otherwise never
+/// be replaced again.
+const STUCK_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before retrying when keys could not be installed in the encryption backend.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often the SAs' packet counts are polled. A poll also detects that an SA used by the BPF
@@ -419,7 +422,10 @@ impl Driver {
                             timeout: CALL_TIMEOUT,
                         };
                         self.work.spawn(async move {
-                            JobResult::Called { id, answer: peers.keys(call, request).await }
+                            let answer = timeout(STUCK_CALL_TIMEOUT, peers.keys(call, request));
+                            let stuck = || Failure::Unknown("the call ignores its timeout".into());
+                            let answer = answer.await.unwrap_or_else(|_| Err(stuck()));
+                            JobResult::Called { id, answer }
                         });
                     }
                     None => {
