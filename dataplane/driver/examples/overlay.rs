@@ -120,7 +120,8 @@ pub(crate) fn main() -> Result<()> {
         sh(&format!(
             "mkdir /run/{name}; ip netns add {name}
              ip link add {name} up master lan type veth peer name eth0 netns {name}
-             ip -n {name} address add 192.0.2.{host}/24 dev eth0; ip -n {name} link set eth0 up"
+             ip -n {name} address add 192.0.2.{host}/24 dev eth0
+             ip -n {name} link set eth0 up; ip -n {name} link set lo up"
         ))?;
 
         // A runtime's threads stay in the namespace in which it was made.

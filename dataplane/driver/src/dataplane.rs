@@ -163,7 +163,8 @@ impl Handle {
         self.activity.borrow().port_shortages.iter().filter_map(of_service).collect()
     }
 
-    /// Returns the first failure of the last reconciliation round.
+    /// Returns the first failure of the last reconciliation round. A stopped driver has no more
+    /// rounds: the channel of [`Self::applied`] then closes, and requests fail.
     pub fn failure(&self) -> Option<String> {
         self.failure.borrow().clone()
     }
@@ -324,7 +325,8 @@ impl Handle {
 }
 
 /// Removes all of mesh's state from the kernel when no driver is running. This works even if the
-/// node's own address is gone.
+/// node's own address is gone. [`encryption::sweep`](crate::encryption::sweep) ends the packet
+/// process.
 pub async fn sweep(config: &Config) -> Result<()> {
     let files = [LEASES, PORTS, HOLDERS].map(|name| config.state_dir.join(name));
     let config = config.engine_to_load();
