@@ -132,7 +132,9 @@ pub(crate) async fn fetch_view(client: &Client, service: &Service, with_old: boo
     }
 
     let nodes: Vec<Node> = client.get("/nodes").await?;
-    let unreachable = unreachable_nodes(client, service, &nodes).await?;
+    let seen = tasks.iter().chain(&old).filter(|task| is_wanted_and_running(task));
+    let seen = BTreeSet::from_iter(seen.map(|task| &task.id)).len();
+    let unreachable = unreachable_nodes(client, service, &nodes, seen).await?;
     for task in tasks.iter_mut().chain(&mut old) {
         mark_unless_serving(task, &unreachable);
     }
@@ -185,12 +187,20 @@ fn is_running(task: &Task) -> bool {
     task.status.state == "running"
 }
 
+fn is_wanted_and_running(task: &Task) -> bool {
+    task.desired_state == "running" && is_running(task)
+}
+
 /// Finds the nodes whose tasks may not serve. A crashed node's tasks keep their state, and the node
 /// looks like one whose daemon merely restarts. Only the service's own count tells the two apart.
+///
+/// `seen` is the number of running tasks that the caller has read. The managers may have given a
+/// crashed node's task up since, and the caller must not count that one either.
 async fn unreachable_nodes<'a>(
     client: &Client,
     service: &Service,
     nodes: &'a [Node],
+    seen: usize,
 ) -> Result<Vec<&'a Node>> {
     let away = Vec::from_iter(nodes.iter().filter(|node| node.status.state != "ready"));
     if away.is_empty() {
@@ -202,7 +212,7 @@ async fn unreachable_nodes<'a>(
     let counts = listed.iter().find_map(|service| service.service_status).unwrap_or_default();
 
     let wanted = tasks_of(client, service, &["desired-state=running"]).await?;
-    let reported = wanted.iter().filter(|task| is_running(task)).count() as u64;
+    let reported = wanted.iter().filter(|task| is_running(task)).count().max(seen) as u64;
     Ok(if counts.running_tasks < reported { away } else { Vec::new() })
 }
 

@@ -22,6 +22,8 @@ pub(crate) enum Fate {
     CrashLoop,
     Unhealthy,
     NodeCrashes,
+    /// The managers give that node's task up between two requests of one poll.
+    NodeIsLost,
     Paused,
     RolledBack,
     /// The rollback is over before the first poll.
@@ -92,6 +94,10 @@ impl Daemon {
         matches!(self.now(), Fate::Fails | Fate::FailsUnread)
     }
 
+    fn has_crashed(&self) -> bool {
+        matches!(self.now(), Fate::NodeCrashes | Fate::NodeIsLost)
+    }
+
     pub(crate) fn answer(&mut self, method: &str, target: &str) -> (u16, Value) {
         // Only the requests to an import's Docker have no version.
         let versioned = target.strip_prefix("/v1.");
@@ -154,6 +160,7 @@ impl Daemon {
             }
             "/services/s_front" => json!({"ID": "id3"}),
             "/tasks" if query.contains("false") && self.fate == Fate::StableDown => json!([]),
+            "/tasks" if query.contains("desired") && self.now() == Fate::NodeIsLost => json!([]),
             "/tasks" if self.change == Change::Removal && is_done => json!([]),
             "/tasks" => self.tasks(),
             "/tasks/t1" if !is_done => self.tasks()[0].take(),
@@ -204,7 +211,7 @@ impl Daemon {
                 "Mode": {"Replicated": {"Replicas": u8::from(fate != Fate::ScaledToZero)}},
                 "UpdateConfig": {"Monitor": 100_000_000},
             },
-            "ServiceStatus": {"RunningTasks": u8::from(fate != Fate::NodeCrashes)},
+            "ServiceStatus": {"RunningTasks": u8::from(!self.has_crashed())},
         });
         match fate {
             Fate::LabelOverwritten => service["Spec"]["Labels"] = json!({}),
@@ -262,7 +269,7 @@ impl Daemon {
     }
 
     fn node(&self) -> Value {
-        let is_away = matches!(self.now(), Fate::NodeCrashes | Fate::DaemonRestarts);
+        let is_away = self.has_crashed() || self.now() == Fate::DaemonRestarts;
         json!({
             "ID": "n1",
             "Version": {"Index": 1},
