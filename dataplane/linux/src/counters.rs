@@ -156,11 +156,15 @@ fn protocols(sample: &mut Sample, mib: &Mib) {
             "TcpExtListenOverflows TcpPassiveOpens",
         ),
         (Counter::Unsent, "IpOutDiscards Ip6OutDiscards", "IpOutRequests Ip6OutRequests"),
-        (Counter::Retransmissions, "TcpRetransSegs", "TcpRetransSegs TcpOutSegs"),
         (Counter::UdpDrops, UDP_DROPS, &format!("{UDP_DROPS} UdpInDatagrams Udp6InDatagrams")),
     ] {
         sample.set(counter, mib.sum(part), mib.sum(whole));
     }
+
+    // TCP also repeats its last segment if a busy peer takes a few milliseconds to close. The peer
+    // then reports a duplicate (RFC 2883), which proves that the segment was not lost.
+    let lost = mib.sum("TcpRetransSegs").saturating_sub(mib.sum("TcpExtTCPDSACKRecvSegs"));
+    sample.set(Counter::Retransmissions, lost, mib.sum("TcpRetransSegs TcpOutSegs"));
 
     // Failed attempts include handshakes that a client resets, as a balancer's TCP check does.
     let failed = mib.sum("TcpAttemptFails").saturating_sub(mib.sum("TcpExtEmbryonicRsts"));
@@ -271,7 +275,8 @@ fn ports(sample: &mut Sample) -> Option<()> {
 mod tests {
     use std::{
         io::Write as _,
-        net::{TcpListener, TcpStream, UdpSocket},
+        net::{Shutdown, TcpListener, TcpStream, UdpSocket},
+        os::linux::net::TcpStreamExt as _,
         time::Instant,
     };
 
@@ -290,6 +295,60 @@ mod tests {
         };
         let is_blamed = |now: Sample| now.since(&sample(900, 0)).iter().any(|it| it.is_symptom());
         assert!(is_blamed(sample(900, 50)) && !is_blamed(sample(950, 50)));
+    }
+
+    #[test]
+    fn only_lost_segments_count_as_retransmissions() {
+        let sample = |retransmitted: u64, duplicates: u64| {
+            let tables = format!(
+                "Tcp: OutSegs RetransSegs\nTcp: {} {retransmitted}\n\
+                 TcpExt: TCPDSACKRecvSegs\nTcpExt: {duplicates}",
+                9 * retransmitted
+            );
+            let mut sample = Sample::default();
+            protocols(&mut sample, &Mib::parse(&tables, ""));
+            sample
+        };
+        let is_blamed = |now: Sample| now.since(&sample(0, 0)).iter().any(|it| it.is_symptom());
+
+        assert!(is_blamed(sample(40, 5)));
+        assert!(!is_blamed(sample(40, 40)));
+    }
+
+    #[test]
+    fn a_server_that_closes_late_is_no_loss() {
+        let run = || {
+            Netns::current()?.set_loopback_up()?;
+            let server = TcpListener::bind("127.0.0.1:0")?;
+            let began = Instant::now();
+            let mut still_open = Vec::new();
+
+            // Each client says goodbye and closes, as `psql` does.
+            for _ in 0..100 {
+                let mut client = TcpStream::connect(server.local_addr()?)?;
+                let accepted = server.accept()?.0;
+                accepted.set_quickack(false)?;
+
+                client.write_all(b"X")?;
+                client.shutdown(Shutdown::Write)?;
+                still_open.push((client, accepted));
+            }
+
+            loop {
+                let mib = Mib::read();
+                let mut sample = Sample::default();
+                protocols(&mut sample, &mib);
+
+                let sent = mib.sum("TcpRetransSegs");
+                let lost = sample.part(Counter::Retransmissions);
+                if sent >= 10 && lost == Some(0) {
+                    return Ok(());
+                }
+                assert!(began.elapsed().as_secs() < 30, "{sent} retransmitted, {lost:?} lost");
+            }
+        };
+
+        crate::netns::scratch(run).unwrap();
     }
 
     #[test]
