@@ -121,7 +121,7 @@ fn the_advice_about_a_node_that_has_left_names_the_label_that_it_loses() {
         let mut bench = Bench::with_current_nodes(2);
         let id = node_id(2);
         let Node { meta, mut spec, .. } = bench.store.nodes[&id].clone();
-        spec.labels.insert(EGRESS_LABEL.to_owned(), "203.0.113.9".to_owned());
+        spec.labels.insert(EGRESS_LABEL.to_owned(), "203.0.113.9,2001:db8::9".to_owned());
         bench.apply(Command::UpdateNode { id, version: meta.version, spec }).unwrap();
         assert_eq!(leave_by(&mut bench, address), "");
 
@@ -129,7 +129,9 @@ fn the_advice_about_a_node_that_has_left_names_the_label_that_it_loses() {
 
         let warnings = bench.warnings();
         assert!(warnings.contains("belongs to node n2, which has left"), "{warnings}");
-        assert_eq!(warnings.contains("label mesh.egress=203.0.113.9"), needs_label, "{warnings}");
+
+        let names_label = warnings.contains("label mesh.egress=203.0.113.9,2001:db8::9,");
+        assert_eq!(names_label, needs_label, "{warnings}");
     }
 }
 

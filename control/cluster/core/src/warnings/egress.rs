@@ -60,10 +60,9 @@ fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<String> {
 fn departed_owner(owner: &Node, address: IpAddr) -> String {
     // A machine that joins again is a new node, without the labels of the old one.
     let is_from_label = ![owner.address.ip(), owner.vtep].contains(&address);
-    let label = if is_from_label {
-        format!(" and give it the label {EGRESS_LABEL}={address}")
-    } else {
-        String::new()
+    let label = match owner.spec.labels.get(EGRESS_LABEL) {
+        Some(all) if is_from_label => format!(" and give it the label {EGRESS_LABEL}={all}"),
+        _ => String::new(),
     };
 
     format!(
