@@ -21,7 +21,7 @@ mod withdrawals;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -52,7 +52,7 @@ use self::{
     outputs::Outputs,
     state_file::{HOLDERS, LEASES, PORTS, read_persisted},
 };
-use crate::{Config, records::Generation};
+use crate::{Config, lock::StateLock, records::Generation};
 
 /// How long `swarm init` and `swarm join` wait for the first check of this machine for problems,
 /// such as blocking firewall rules.
@@ -97,6 +97,8 @@ impl Request {
 #[derive(Debug, Clone)]
 pub struct Handle {
     requests: mpsc::Sender<Request>,
+    /// The lock that the driver holds until it stops.
+    pub(crate) lock: Weak<StateLock>,
     expected: watch::Sender<()>,
     applied: watch::Receiver<Revision>,
     applied_local: watch::Receiver<Generation>,
@@ -129,9 +131,15 @@ pub struct Handle {
 }
 
 impl Handle {
-    fn new(requests: mpsc::Sender<Request>, inputs: &Inputs, outputs: &Outputs) -> Self {
+    fn new(
+        requests: mpsc::Sender<Request>,
+        lock: Weak<StateLock>,
+        inputs: &Inputs,
+        outputs: &Outputs,
+    ) -> Self {
         Self {
             requests,
+            lock,
             expected: inputs.expected.clone(),
             clear_path_mtu: inputs.clear_path_mtu.0.clone(),
             groups: inputs.groups.0.clone(),

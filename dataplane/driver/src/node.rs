@@ -59,7 +59,7 @@ impl Node {
         mesh_linux::leave_free_ports(&config.engine.pin_dir);
         let probes = probe::start(&config, &cluster)?;
         let mut starting = Starting::load(config, cluster, probes).await?;
-        starting.loaded.lock = Some(lock);
+        starting.loaded.lock = Some(Arc::new(lock));
 
         starting.wait_for_verdicts().await;
         starting.finish(records, no_resolver).await
@@ -81,6 +81,9 @@ impl Node {
     /// # Errors
     /// Something is left.
     pub async fn teardown(&self) -> Result<()> {
+        // A waiting successor must not start while the packet process is still being ended.
+        let _lock = self.dataplane.lock.upgrade();
+
         let removed = self.dataplane.teardown().await;
         let ended = self.encryptor.shutdown().await;
         removed.and(ended)

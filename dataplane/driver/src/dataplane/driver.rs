@@ -2,7 +2,7 @@
 //! publishes their results to the rest of the daemon.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
@@ -64,7 +64,7 @@ const RECORDS_LOST: &str = "this node's records are lost, and no manager has sen
 pub struct Loaded {
     pub(crate) engine: Engine,
     /// The driver holds this until it stops. A program that loads its own has its own lock.
-    pub(crate) lock: Option<StateLock>,
+    pub(crate) lock: Option<Arc<StateLock>>,
     ports: PortOwners,
     config: Config,
 }
@@ -100,7 +100,8 @@ pub async fn start(loaded: Loaded, mut inputs: Inputs) -> Result<Handle> {
 
     let (requests, received) = mpsc::channel(64);
     let outputs = Outputs::new();
-    let handle = Handle::new(requests, &inputs, &outputs);
+    let lock = loaded.lock.as_ref().map_or_else(Weak::new, Arc::downgrade);
+    let handle = Handle::new(requests, lock, &inputs, &outputs);
 
     let (opened, open) = oneshot::channel();
     let run = move || match tokio::runtime::Builder::new_current_thread().enable_time().build() {
@@ -143,7 +144,7 @@ struct Driver {
     throttle: Throttle,
     /// See [`Engine::watches_outcomes`]. It is asked once a tick.
     watches_outcomes: bool,
-    _lock: Option<StateLock>,
+    _lock: Option<Arc<StateLock>>,
 }
 
 impl Driver {
