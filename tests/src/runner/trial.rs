@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use mesh_lab::{Lab, LabName, Shapes, UpOptions, down, host::cgroup_root};
 use xtask::{
     cost::{self, Cost},
@@ -18,11 +18,14 @@ use xtask::{
 };
 
 use super::{
-    Case, Plan, Skipped,
+    Case, Plan, Skipped, in_vm,
     verdict::{Failure, Results},
     watchdog::{TimedOut, Watchdog},
 };
-use crate::{cluster::Cluster, wire::Wire};
+use crate::{
+    cluster::{Cluster, SOON, eventually},
+    wire::Wire,
+};
 
 /// The environment variable that leaves labs up for inspection.
 pub(super) const KEEP_LABS: &str = "MESH_TESTS_KEEP";
@@ -124,6 +127,10 @@ impl<'a> Job<'a> {
         raise_cpu_weight(&lab)?;
         let cluster = Cluster::new(lab, begin.elapsed(), plan.clear).with_ipv6(plan.ipv6);
         let cluster = cluster.with_wire(wire.into_inner().transpose()?);
+        if in_vm() {
+            watchdog.step(&name, &comes_up, || start_first_tasks(&cluster))?;
+        }
+
         let (mut results, mut removed) = (Results::default(), false);
         while let Some(((case_name, case), others)) = rest.split_first() {
             let _span = timeline.begin(Kind::Case, case_name);
@@ -170,6 +177,20 @@ impl<'a> Job<'a> {
         }
         Ok(results)
     }
+}
+
+/// A node loads the tasks' programs for its first task. On the one emulated processor that all
+/// nodes share, that takes longer than a case waits for its tasks.
+fn start_first_tasks(cluster: &Cluster) -> Result<()> {
+    cluster.create(&["--name", "first", "--mode", "global", "-p", "7:7"], &["sleep", "3600"])?;
+
+    eventually("a first task on each node", 3 * SOON, || {
+        let running = cluster.running("first")?.len();
+        ensure!(running == cluster.lab.nodes().len(), "{running} run");
+        Ok(())
+    })?;
+
+    cluster.empty()
 }
 
 /// The CPU time of all processes that have run in a lab's machines.
