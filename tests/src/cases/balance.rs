@@ -15,6 +15,7 @@ use serde_json::Value;
 use super::{
     availability::{ids, pause, roll},
     group,
+    ipvs::wait_until_balanced,
     restart::netns,
 };
 use crate::{
@@ -285,6 +286,7 @@ fn a_connection_survives_moving_to_another_node(c: &Cluster) -> Result<()> {
         ip(node, format!("address replace {SHARED}/32 dev eth0"))?;
         route(node)?;
         eventually(&format!("{node} to serve {SHARED}"), SOON, || dialer.answers(1))?;
+        wait_until_balanced(c, node, dialer.to)?;
     }
     let connections = dialer.connect_many(18)?;
     for node in ["w2", "w1"] {

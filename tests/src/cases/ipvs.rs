@@ -1,11 +1,11 @@
 //! What `ipvsadm` shows an operator on nodes that use the IPVS balancer.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use anyhow::{Context, Result, ensure};
 
 use super::{
-    balance::{ALL, ECHO, balance_by, check_all_alive, dialer, open_at, web},
+    balance::{ALL, balance_by, check_all_alive, dialer, open_at, web},
     floating::{
         bgp::ROUTED, outgoing::a_limited_service_uses_its_address_both_ways,
         routed::connections_move_between_nodes,
@@ -14,8 +14,8 @@ use super::{
 };
 use crate::cluster::{Cluster, SOON, Task, eventually, text};
 
-group!("ipvs": a_first_task_starts_on_each_node, ipvsadm_shows_services_and_backends,
-    a_routed_address_is_balanced, a_limited_service_uses_its_address_both_ways);
+group!("ipvs": ipvsadm_shows_services_and_backends, a_routed_address_is_balanced,
+    a_limited_service_uses_its_address_both_ways);
 
 /// Returns the command that a node reports for listing its IPVS table, or `None` if it uses eBPF.
 pub(super) fn ipvsadm(c: &Cluster, node: &str) -> Result<Option<String>> {
@@ -28,8 +28,7 @@ fn run(c: &Cluster, node: &str, verb: &str) -> Result<String> {
     c.on(node, &command.split_whitespace().collect::<Vec<_>>())?.ok()
 }
 
-/// The IPVS virtual service for the test service's published port `ECHO`, as `ipvsadm -Ln` lists it
-/// on one node.
+/// An IPVS virtual service, as `ipvsadm -Ln` lists it on one node.
 #[derive(Debug)]
 struct VirtualService {
     /// The scheduler's name, followed by its flags.
@@ -39,11 +38,14 @@ struct VirtualService {
 }
 
 fn virtual_service(c: &Cluster, node: &str) -> Result<VirtualService> {
-    let (table, service) = (run(c, node, "-Ln")?, dialer(c, node)?.to.to_string());
+    virtual_service_at(c, node, dialer(c, node)?.to)
+}
+
+fn virtual_service_at(c: &Cluster, node: &str, at: SocketAddr) -> Result<VirtualService> {
+    let (table, service) = (run(c, node, "-Ln")?, at.to_string());
     let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let mut rows = rows.skip_while(|row| !row.starts_with(&["TCP", &service]));
-    let scheduler =
-        rows.next().with_context(|| format!("no port {ECHO} in {table}"))?[2..].join(" ");
+    let scheduler = rows.next().with_context(|| format!("no {at} in {table}"))?[2..].join(" ");
     let mut backends = BTreeMap::new();
     for row in rows {
         let ["->", backend, "Route", weight, active, _] = row[..] else { break };
@@ -52,14 +54,16 @@ fn virtual_service(c: &Cluster, node: &str) -> Result<VirtualService> {
     Ok(VirtualService { scheduler, backends })
 }
 
-/// A node loads the tasks' programs for its first task. On the one emulated processor that all
-/// nodes share, that takes about as long as the other cases wait for their tasks.
-fn a_first_task_starts_on_each_node(c: &Cluster) -> Result<()> {
-    c.create(&["--name", "first", "--mode", "global", "-p", "7:7"], &["sleep", "3600"])?;
+/// Waits until IPVS balances `at` over all three tasks, if `node` uses IPVS. Until the daemon has
+/// seen a new address, eBPF serves it, and chooses other backends.
+pub(super) fn wait_until_balanced(c: &Cluster, node: &str, at: SocketAddr) -> Result<()> {
+    if ipvsadm(c, node)?.is_none() {
+        return Ok(());
+    }
 
-    eventually("a task on each node", 3 * SOON, || {
-        let running = c.running("first")?.len();
-        ensure!(running == ALL.len(), "{running} run");
+    eventually(&format!("the IPVS of {node} to balance {at}"), SOON, || {
+        let service = virtual_service_at(c, node, at)?;
+        ensure!(service.backends.len() == 3, "{service:?}");
         Ok(())
     })
 }
