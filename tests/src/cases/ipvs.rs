@@ -42,7 +42,9 @@ fn virtual_service(c: &Cluster, node: &str) -> Result<VirtualService> {
 }
 
 fn virtual_service_at(c: &Cluster, node: &str, at: SocketAddr) -> Result<VirtualService> {
-    let (table, service) = (run(c, node, "-Ln")?, at.to_string());
+    let table = run(c, node, "-Ln")?;
+    let service = at.to_string();
+
     let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let mut rows = rows.skip_while(|row| !row.starts_with(&["TCP", &service]));
     let scheduler = rows.next().with_context(|| format!("no {at} in {table}"))?[2..].join(" ");
