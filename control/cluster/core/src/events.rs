@@ -82,7 +82,8 @@ impl Action {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// When the change was proposed, in ms since the epoch, by the proposing manager's clock. For a
-    /// removal, it is the time at which this manager noticed it.
+    /// removal that [`Store::changes`] does not have, as after a snapshot, it is the time at which
+    /// this manager noticed it.
     pub at_ms: u64,
     pub kind: EventKind,
     pub action: Action,
@@ -135,11 +136,15 @@ impl EventLog {
     /// event.
     pub fn poll(&mut self, store: &Store, now_ms: u64) -> Number {
         let polled = self.polled.replace(store.revision);
-        let changes = polled
-            .and_then(|revision| store.changes(revision))
-            .unwrap_or_else(|| store.objects().chain(self.seen.keys().copied()).collect());
-        let mut events: Vec<Event> =
-            changes.into_iter().filter_map(|id| self.compare(store, id, now_ms)).collect();
+        let changes =
+            polled.and_then(|revision| store.change_times(revision)).unwrap_or_else(|| {
+                let all = store.objects().chain(self.seen.keys().copied());
+                all.map(|id| (id, now_ms)).collect()
+            });
+
+        let compare = |(id, changed_ms)| self.compare(store, id, changed_ms);
+        let mut events: Vec<Event> = changes.into_iter().filter_map(compare).collect();
+
         // The first poll only establishes the baseline.
         if polled.is_some() {
             events.sort_by_key(|event| event.at_ms);
@@ -163,8 +168,9 @@ impl EventLog {
         self.next
     }
 
-    /// The event for an object's change since it was last seen, if any.
-    fn compare(&mut self, store: &Store, id: ObjectId, now_ms: u64) -> Option<Event> {
+    /// The event for an object's change since it was last seen, if any. `changed_ms` dates a
+    /// removal, which leaves no object that could tell its time.
+    fn compare(&mut self, store: &Store, id: ObjectId, changed_ms: u64) -> Option<Event> {
         let object: Option<&dyn EventSource> = match id {
             ObjectId::Node(id) => store.nodes.get(&id).map(|n| n as _),
             ObjectId::Network(id) => store.networks.get(&id).map(|n| n as _),
@@ -176,7 +182,7 @@ impl EventLog {
         let Some(object) = object else {
             let ObjectState { kind, identity: attributes, .. } = self.seen.remove(&id)?;
             let (action, id) = (Action::Remove, id.to_string());
-            return Some(Event { at_ms: now_ms, kind, action, id, attributes });
+            return Some(Event { at_ms: changed_ms, kind, action, id, attributes });
         };
         let kind = object.kind();
         let event = |at_ms, action, attributes| {
@@ -423,7 +429,24 @@ mod tests {
         bench.apply(Command::RemoveService { id: web }).unwrap();
         log.poll(&bench.store, 7);
         assert_eq!(lines(&log, next), ["service remove name=web"], "the update was never observed");
-        assert_eq!(log.from(next).unwrap()[0].at_ms, 7);
+    }
+
+    /// A new manager applies old entries, and must not report their removals as new.
+    #[test]
+    fn a_removal_has_the_time_of_its_proposal() {
+        let mut bench = Bench::with_nodes(1);
+        let id = bench.create_network(1, network("app", None));
+        let mut log = EventLog::with_capacity(100);
+        log.poll(&bench.store, 0);
+
+        let removed_ms = bench.now_ms;
+        bench.apply(Command::RemoveNetwork { id }).unwrap();
+        bench.now_ms += 60_000;
+        bench.create_network(2, network("later", None));
+        log.poll(&bench.store, bench.now_ms + 1);
+
+        assert_eq!(lines(&log, 0), ["network remove name=app", "network create name=later"]);
+        assert_eq!(log.from(0).unwrap()[0].at_ms, removed_ms);
     }
 
     #[test]

@@ -200,7 +200,7 @@ impl Store {
         if may_allow_growth && outcome.is_ok() {
             self.grow_all(at);
         }
-        self.record_changes(before);
+        self.record_changes(before, at.now_ms);
         outcome
     }
 

@@ -1,7 +1,7 @@
 //! Tracks recently changed objects, so that consumers of the store need to examine only those.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
 };
 
@@ -48,8 +48,17 @@ pub(super) struct Changes {
     /// All changes after this revision are known. `None` if no entry has been applied since the
     /// store was loaded.
     after: Option<Revision>,
-    /// Each change of a task comes with the task's node, unless it has none or was removed.
-    all: VecDeque<(Revision, ObjectId, Option<NodeId>)>,
+    all: VecDeque<Change>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Change {
+    revision: Revision,
+    /// When the change was proposed, by the proposing manager's clock.
+    at_ms: u64,
+    object: ObjectId,
+    /// The node of a task, unless the task has none or was removed.
+    node: Option<NodeId>,
 }
 
 /// The change history is not part of the replicated state, so comparisons ignore it.
@@ -63,13 +72,14 @@ impl Eq for Changes {}
 
 impl Store {
     /// Records which objects the log entry that was just applied has written. `before` is the
-    /// store's revision before that entry.
-    pub(super) fn record_changes(&mut self, before: Revision) {
+    /// store's revision before that entry, and `at_ms` is when the entry was proposed.
+    pub(super) fn record_changes(&mut self, before: Revision, at_ms: u64) {
         let removed_services = self.removed_services.take_touched();
         let Self {
             nodes, networks, services, tasks, payloads, attachments, changes, revision, ..
         } = self;
         changes.after.get_or_insert(before);
+
         let touched = (nodes.take_touched().into_iter().map(ObjectId::Node))
             .chain(networks.take_touched().into_iter().map(ObjectId::Network))
             .chain(services.take_touched().into_iter().map(ObjectId::Service))
@@ -78,10 +88,12 @@ impl Store {
             .chain(payloads.take_touched().into_iter().map(ObjectId::Payload))
             .chain(attachments.take_touched().into_iter().map(ObjectId::Attachment));
         let node = |id| if let ObjectId::Task(id) = id { tasks.get(&id)?.node } else { None };
-        changes.all.extend(touched.map(|id| (*revision, id, node(id))));
+        let change = |object| Change { revision: *revision, at_ms, object, node: node(object) };
+        changes.all.extend(touched.map(change));
+
         let excess = changes.all.len().saturating_sub(HISTORY_MAX);
         let forgotten = changes.all.drain(..excess).next_back();
-        changes.after = forgotten.map(|(at, ..)| at).or(changes.after);
+        changes.after = forgotten.map(|change| change.revision).or(changes.after);
     }
 
     /// The objects that were created, changed or removed after a revision, possibly with some
@@ -99,11 +111,25 @@ impl Store {
         &self,
         after: Revision,
     ) -> Option<impl Iterator<Item = (ObjectId, Option<NodeId>)>> {
+        Some(self.changes_after(after)?.map(|change| (change.object, change.node)))
+    }
+
+    /// Like [`Self::changes`], but with the time at which each object's last change was proposed.
+    pub(crate) fn change_times(&self, after: Revision) -> Option<BTreeMap<ObjectId, u64>> {
+        let mut times = BTreeMap::new();
+        for change in self.changes_after(after)? {
+            times.insert(change.object, change.at_ms);
+        }
+        Some(times)
+    }
+
+    fn changes_after(&self, after: Revision) -> Option<impl Iterator<Item = &Change>> {
         if after < self.revision {
             self.changes.after.filter(|known| *known <= after)?;
         }
-        let first = self.changes.all.partition_point(|(at, ..)| *at <= after);
-        Some(self.changes.all.range(first..).map(|(_, id, node)| (*id, *node)))
+
+        let first = self.changes.all.partition_point(|change| change.revision <= after);
+        Some(self.changes.all.range(first..))
     }
 
     /// The ids of all objects.

@@ -172,7 +172,7 @@ impl Store {
         }
         self.grow_all(at);
         let before = std::mem::replace(&mut self.revision, revision);
-        self.record_changes(before);
+        self.record_changes(before, now_ms);
         Ok(())
     }
 }
