@@ -147,6 +147,9 @@ impl Mib {
     }
 }
 
+/// Keeps the difference of two totals positive. Only its growth is read, so this changes no result.
+const OFFSET: u64 = 1 << 62;
+
 fn protocols(sample: &mut Sample, mib: &Mib) {
     const UDP_DROPS: &str = "UdpRcvbufErrors UdpSndbufErrors Udp6RcvbufErrors Udp6SndbufErrors";
     for (counter, part, whole) in [
@@ -163,7 +166,8 @@ fn protocols(sample: &mut Sample, mib: &Mib) {
 
     // TCP also repeats its last segment if a busy peer takes a few milliseconds to close. The peer
     // then reports a duplicate (RFC 2883), which proves that the segment was not lost.
-    let lost = mib.sum("TcpRetransSegs").saturating_sub(mib.sum("TcpExtTCPDSACKRecvSegs"));
+    let duplicates = mib.sum("TcpExtTCPDSACKRecvSegs");
+    let lost = (OFFSET + mib.sum("TcpRetransSegs")).saturating_sub(duplicates);
     sample.set(Counter::Retransmissions, lost, mib.sum("TcpRetransSegs TcpOutSegs"));
 
     // Failed attempts include handshakes that a client resets, as a balancer's TCP check does.
@@ -174,8 +178,7 @@ fn protocols(sample: &mut Sample, mib: &Mib) {
     let aborts =
         mib.sum("TcpExtTCPAbortOnData TcpExtTCPAbortOnClose").min(mib.sum("TcpEstabResets"));
     // They also include those of outgoing connections, each of which a proxy may end with a reset.
-    // Only differences are read, so an offset keeps the remainder positive.
-    let resets = ((1 << 62) + aborts).saturating_sub(mib.sum("TcpActiveOpens"));
+    let resets = (OFFSET + aborts).saturating_sub(mib.sum("TcpActiveOpens"));
     sample.set(Counter::Resets, resets, mib.sum("TcpPassiveOpens"));
     // The fragments of a datagram are received one by one, and delivered as one packet.
     let received = mib.sum("IpInReceives Ip6InReceives IpReasmOKs Ip6ReasmOKs");
@@ -313,6 +316,9 @@ mod tests {
 
         assert!(is_blamed(sample(40, 5)));
         assert!(!is_blamed(sample(40, 40)));
+
+        // A path that once duplicated packets must not hide later loss.
+        assert!(sample(40, 500).since(&sample(0, 500)).iter().any(|it| it.is_symptom()));
     }
 
     #[test]
@@ -341,7 +347,7 @@ mod tests {
 
                 let sent = mib.sum("TcpRetransSegs");
                 let lost = sample.part(Counter::Retransmissions);
-                if sent >= 10 && lost == Some(0) {
+                if sent >= 10 && lost == Some(OFFSET) {
                     return Ok(());
                 }
                 assert!(began.elapsed().as_secs() < 30, "{sent} retransmitted, {lost:?} lost");
