@@ -26,8 +26,8 @@ pub enum AttachError {
     Netns {
         /// The namespace's path.
         path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
+        /// The underlying error. The message quotes it, so it is not the error's `source()` too.
+        r#source: io::Error,
     },
     /// The request is inconsistent, or conflicts with a namespace that is already attached.
     #[error("{0}")]
