@@ -17,6 +17,7 @@
 //! - the pins in our directory, and the ports that we reserved, which a pinned map lists;
 //! - with the IPVS balancer, its namespace and the interface `mesh-lb`.
 
+mod address_watch;
 mod alarm;
 mod apply;
 mod bpf;
@@ -64,6 +65,7 @@ mod unlink;
 mod withdrawals;
 mod xfrm;
 
+pub use address_watch::AddressWatch;
 pub use alarm::Alarm;
 pub use bpf::{BpfPath, MapSizes, ResolvedNames};
 pub use bpf_sys::RawMap;

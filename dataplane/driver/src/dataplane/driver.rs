@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use mesh_dataplane::eject;
-use mesh_linux::{Engine, monotonic_ns};
+use mesh_linux::{Balancer, Engine, monotonic_ns};
 use mesh_types::TaskId;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -104,7 +104,7 @@ pub async fn start(loaded: Loaded, mut inputs: Inputs) -> Result<Handle> {
     let handle = Handle::new(requests, lock, &inputs, &outputs);
 
     let (opened, open) = oneshot::channel();
-    let run = move || match tokio::runtime::Builder::new_current_thread().enable_time().build() {
+    let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(async move {
             let mut driver = Driver::restore(loaded, inputs, outputs);
             driver.observe_host();
@@ -149,9 +149,15 @@ struct Driver {
 
 impl Driver {
     /// Continues from the state files of the previous driver.
-    fn restore(loaded: Loaded, inputs: Inputs, outputs: Outputs) -> Self {
+    fn restore(loaded: Loaded, mut inputs: Inputs, outputs: Outputs) -> Self {
         let Loaded { mut engine, lock, ports, config } = loaded;
         let leases = Leases::read(&config);
+
+        if config.balancer == Balancer::Ipvs
+            && let Err(error) = inputs.watch_addresses()
+        {
+            tracing::warn!(%error, "cannot watch the host's addresses: IPVS gets new ones late");
+        }
 
         engine.set_balancer(config.balancer);
         engine.restore(leases.held.values().cloned().collect());

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use mesh_linux::Engine;
+use mesh_linux::{AddressWatch, Engine};
 use mesh_types::{Mtu, NodeNumber, egress::Holders, multicast::Groups};
 use tokio::{sync::watch, time::Instant};
 
@@ -31,6 +31,7 @@ type Channel<T> = (watch::Sender<T>, watch::Receiver<T>);
 pub(super) enum Change {
     Records,
     Peers,
+    Addresses,
 }
 
 /// The inputs of a driver.
@@ -45,6 +46,8 @@ pub struct Inputs {
     pub(super) encryptor: ForEngine,
     /// See [`withdrawals::start`].
     patched: watch::Receiver<()>,
+    /// See [`Self::watch_addresses`].
+    addresses: Option<AddressWatch>,
     pub(super) clear_path_mtu: Channel<BTreeMap<NodeNumber, Mtu>>,
     pub(super) groups: Channel<GroupReports>,
     pub(super) holders: Channel<Option<Holders>>,
@@ -80,6 +83,7 @@ impl Inputs {
             withdrawn,
             encryptor,
             patched: watch::channel(()).1,
+            addresses: None,
             clear_path_mtu: watch::channel(BTreeMap::new()),
             groups: watch::channel(BTreeMap::new()),
             holders: watch::channel(None),
@@ -97,7 +101,19 @@ impl Inputs {
         Ok(())
     }
 
+    /// Makes a change of the host's addresses start a round at once, as IPVS needs.
+    ///
+    /// Until IPVS has a new address, the BPF programs balance it, and choose other backends. So the
+    /// connections that have moved here with the address break if they send before that round.
+    pub(super) fn watch_addresses(&mut self) -> io::Result<()> {
+        self.addresses = Some(AddressWatch::open()?);
+        Ok(())
+    }
+
     pub(super) async fn changed(&mut self, throttle: &Throttle) -> Change {
+        // If the watch fails, the periodic round still finds the address.
+        let address_changed = async { self.addresses.as_ref()?.changed().await.ok() };
+
         let routine = async {
             tokio::select! {
                 () = self.records.changed() => Change::Records,
@@ -105,6 +121,7 @@ impl Inputs {
                 () = self.encryptor.changed() => Change::Peers,
                 Ok(()) = self.clear_path_mtu.1.changed() => Change::Peers,
                 Ok(()) = self.groups.1.changed() => Change::Peers,
+                Some(()) = address_changed => Change::Addresses,
             }
         };
 
