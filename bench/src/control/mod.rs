@@ -3,7 +3,7 @@
 //!
 //! Each store has three members in namespaces on one bridge, with their files on one disk. Both
 //! sync every write before they acknowledge it. mesh's members are managers without the rest of the
-//! daemon: only the store, raft, redb, and RPC over mutual TLS.
+//! daemon: only the store, raft, redb, and RPC over mutual TLS, on the daemon's threads.
 
 mod etcd;
 mod load;
@@ -61,8 +61,7 @@ pub(crate) enum Part {
 }
 
 pub(crate) fn part(part: Part) -> Result<()> {
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    let runtime = runtime.worker_threads(2).enable_all().build().context("starting the runtime")?;
+    let runtime = meshd::threads::start().context("starting the daemon's threads")?;
     match part {
         Part::Node(node) => runtime.block_on(node.run()),
         Part::Etcd(writer) => runtime.block_on(writer.run()),

@@ -33,6 +33,7 @@ use meshd::{
             SecretResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
         },
     },
+    threads,
     tls::{ClientTls, ServerTls},
 };
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -109,10 +110,15 @@ impl Node {
         let mut config =
             RaftConfig::new(self.dir.join("raft"), identity.voter, own, identity.data_key);
         config.resume = self.resume;
-        let raft = Raft::start(config, Arc::new(RaftTransport::new(client))).await?;
+
+        let transport = RaftTransport::new(client).on(threads::raft());
+        let raft = Raft::start_on(&threads::raft(), config, Arc::new(transport)).await?;
+
         let handler = Handler { raft: raft.clone(), refusals: Refusals::default() };
         let handler = Arc::new(handler);
-        let _server = RpcServer::bind(own, ServerTls::new(&identity)?, handler).await?;
+        let tls = ServerTls::new(&identity)?;
+        let _server = RpcServer::bind_with_raft(threads::raft(), own, tls, handler).await?;
+
         println!("ready");
         let mut lines = BufReader::new(tokio::io::stdin()).lines();
         while let Some(line) = lines.next_line().await? {

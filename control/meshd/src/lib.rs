@@ -18,7 +18,7 @@ pub mod node;
 pub mod options;
 pub mod service;
 pub mod shutdown;
-mod threads;
+pub mod threads;
 
 #[cfg(test)]
 use mesh_pki::fixtures;

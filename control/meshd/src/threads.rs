@@ -25,8 +25,11 @@ struct Runtimes {
     probes: Handle,
 }
 
-/// Starts all threads, and returns the runtime of the workers.
-pub(crate) fn start() -> io::Result<Runtime> {
+/// Starts all threads, and returns the runtime of the workers. Call it once in a process.
+///
+/// # Errors
+/// A thread or a runtime cannot be created.
+pub fn start() -> io::Result<Runtime> {
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let workers = Builder::new_multi_thread()
         // Even one core gets two, since a worker may wait for the store's lock.
@@ -53,7 +56,9 @@ pub(crate) fn workers() -> Handle {
     pick(|all| &all.workers)
 }
 
-pub(crate) fn raft() -> Handle {
+/// The runtime for raft's elections and replication.
+#[must_use]
+pub fn raft() -> Handle {
     pick(|all| &all.raft)
 }
 
