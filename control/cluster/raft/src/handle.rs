@@ -3,6 +3,7 @@
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use mesh_control::{command::Proposal, store::Store};
 use mesh_types::{NodeId, NodeNumber, Revision};
 use openraft::{
@@ -187,6 +188,26 @@ impl Raft {
     /// # Errors
     /// As [`Raft::start`].
     pub async fn start_on(
+        runtime: &Handle,
+        config: RaftConfig,
+        transport: Arc<dyn Transport>,
+    ) -> Result<Self, StartError> {
+        Self::boxed_open(runtime, config, transport).await
+    }
+
+    /// Keeps openraft's code in this crate, which is built for speed.
+    ///
+    /// An `async fn` is compiled in the crate that awaits it, with all generic code that it
+    /// reaches. Without the box, that would be `meshd`, which is built for size.
+    fn boxed_open(
+        runtime: &Handle,
+        config: RaftConfig,
+        transport: Arc<dyn Transport>,
+    ) -> BoxFuture<'_, Result<Self, StartError>> {
+        Box::pin(Self::open(runtime, config, transport))
+    }
+
+    async fn open(
         runtime: &Handle,
         config: RaftConfig,
         transport: Arc<dyn Transport>,
