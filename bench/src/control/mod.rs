@@ -61,10 +61,17 @@ pub(crate) enum Part {
 }
 
 pub(crate) fn part(part: Part) -> Result<()> {
-    let runtime = meshd::threads::start().context("starting the daemon's threads")?;
     match part {
-        Part::Node(node) => runtime.block_on(node.run()),
-        Part::Etcd(writer) => runtime.block_on(writer.run()),
+        Part::Node(node) => {
+            meshd::memory::configure_allocator();
+            let runtime = meshd::threads::start().context("starting the daemon's threads")?;
+            runtime.block_on(node.run())
+        }
+        Part::Etcd(writer) => {
+            let mut builder = tokio::runtime::Builder::new_multi_thread();
+            let runtime = builder.worker_threads(2).enable_all().build();
+            runtime.context("starting the runtime")?.block_on(writer.run())
+        }
     }
 }
 
