@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use mesh_control::{command::Proposal, store::Store};
 use mesh_types::{NodeId, NodeNumber, Revision};
 use openraft::{
-    ConfigError, RaftMetrics, ServerState,
+    ConfigError, ServerState,
     async_runtime::watch::WatchReceiver as _,
     errors::{InitializeError, RaftError},
     raft::{AppendEntriesRequest, VoteRequest, VoteResponse},
@@ -29,17 +29,17 @@ use crate::{
     forward::{
         Applied, ForwardError, ProposeError, ReadError, Refusal, Verdict, VoterChange, VoterError,
     },
-    leadership::{LastContact, Leadership, Progress, current_leadership, describe, stop_reason},
+    leadership::{LastContact, Leadership, Progress, current_leadership, describe},
     log::LogStore,
     network::{Envelope, Network, RpcKind, SnapshotRequest, Transport, call, run_on},
     recovery,
     reverted::Followers,
-    roles::Roles,
     size,
     stall::is_stalled,
     state_machine::{Core, Machine, Shared},
     ticks,
     types::{CodecError, Member, Snapshot, Types, Vote, Write, WriteId, decode, encode},
+    watcher::Watcher,
     wire::{AppendResponse, Ballot},
 };
 
@@ -534,8 +534,8 @@ impl Raft {
     }
 
     #[cfg(test)]
-    pub(crate) fn roles(&self) -> Roles {
-        Roles::watch(&self.0.core)
+    pub(crate) fn roles(&self) -> crate::roles::Roles {
+        crate::roles::Roles::watch(&self.0.core)
     }
 
     #[cfg(test)]
@@ -746,64 +746,4 @@ fn fresh_id() -> Result<WriteId, ProposeError> {
         .fill(&mut id)
         .map_err(|_| ProposeError::Stopped("the system's random source failed".into()))?;
     Ok(id)
-}
-
-/// Watches openraft's metrics, and sends changes of the leader or quorum to the `Leadership`
-/// channel. It also triggers a snapshot when the log has grown by `snapshot_bytes`.
-struct Watcher {
-    core: Core,
-    shared: Arc<Shared>,
-    followers: Arc<Followers>,
-    last_contact: Arc<LastContact>,
-    clock: Clock,
-    disk: Arc<Disk>,
-    stepped: Arc<tokio::sync::Notify>,
-    sender: watch::Sender<Leadership>,
-    time_limit: Duration,
-    snapshot_bytes: u64,
-}
-
-impl Watcher {
-    async fn run(self) {
-        let mut metrics = self.core.metrics();
-        let mut roles = Roles::watch(&self.core);
-        let mut revision = self.shared.watch();
-        loop {
-            self.publish(&metrics.borrow_and_update());
-            // `metrics` changes with every heartbeat response, so wake on it only while there is no
-            // quorum. With a quorum, two cheaper signals are enough: `roles` reports a new leader
-            // or new voters, and `tick` detects peers that stop answering.
-            let settled = self.sender.borrow().has_quorum;
-            if self.disk.bytes_since_snapshot() > self.snapshot_bytes
-                && self.disk.is_snapshot_worthwhile()
-                && let Err(error) = self.core.trigger().snapshot().await
-            {
-                tracing::warn!(%error, "cannot trigger a snapshot");
-            }
-            self.followers.resend_unless_removable(&self.core).await;
-            // The quorum is also lost when peers stop answering. That changes no metric, so check
-            // with each heartbeat, and on a timer if there is none.
-            let tick = tokio::time::sleep(self.time_limit / 4);
-            tokio::select! {
-                changed = metrics.changed(), if !settled => if changed.is_err() { break },
-                changed = roles.changed() => if changed.is_err() { break },
-                _ = revision.changed() => {}
-                () = self.stepped.notified() => {}
-                () = tick => {}
-            }
-        }
-        // Raft has stopped, so publish that this node knows no leader.
-        let stopped = Some(stop_reason(&metrics.borrow_watched()));
-        self.sender.send_replace(Leadership { stopped, ..Leadership::default() });
-    }
-
-    fn publish(&self, metrics: &RaftMetrics<Types>) {
-        let current =
-            current_leadership(metrics, &self.last_contact, self.clock.now(), self.time_limit);
-        self.sender.send_if_modified(|known| {
-            let changed = *known != current;
-            *known = current;
-            changed
-        });
-    }
 }

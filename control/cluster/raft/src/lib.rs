@@ -34,6 +34,7 @@ mod stall;
 mod state_machine;
 mod ticks;
 mod types;
+mod watcher;
 mod wire;
 
 pub use config::{Observe, RaftConfig, Timed};
