@@ -19,8 +19,8 @@ use self::{
         a_home_that_joins_again_is_found, a_prune_keeps_a_volume_with_options,
         a_prune_keeps_what_was_written_after_a_move, a_silent_node_is_searched_when_it_returns,
         a_socket_and_a_tmpfs_volume_hold_no_task, a_task_returns_after_scale_0_and_removal,
-        a_task_that_must_stay_waits_for_its_node, a_volume_that_a_container_has_filled_is_found,
-        two_copies_are_kept_until_one_is_chosen,
+        a_task_that_must_stay_waits_for_its_node, a_task_waits_for_its_rebooting_node,
+        a_volume_that_a_container_has_filled_is_found, two_copies_are_kept_until_one_is_chosen,
     },
     keeper::Keeper,
     moves::{
@@ -33,7 +33,7 @@ use super::{containers::push, group};
 use crate::cluster::{Cluster, SOON, eventually};
 
 group!("data": rows_survive_updates_and_a_crash, a_volume_is_moved_backed_up_and_restored,
-    rows_survive_a_reboot_of_all_nodes;
+    rows_survive_a_reboot_of_all_nodes, a_task_waits_for_its_rebooting_node;
     long: a_drain_moves_volumes_on_request, a_task_returns_after_scale_0_and_removal,
     two_copies_are_kept_until_one_is_chosen, a_task_that_must_stay_waits_for_its_node,
     a_socket_and_a_tmpfs_volume_hold_no_task, a_prune_keeps_a_volume_with_options,

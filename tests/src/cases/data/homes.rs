@@ -12,7 +12,7 @@ use super::{
     other_worker, start_on_a_worker,
 };
 use crate::{
-    cases::{containers::push, join::join},
+    cases::{containers::push, join::join, shutdown::shut_down},
     cluster::{Cluster, SOON, eventually, field, list},
 };
 
@@ -80,6 +80,26 @@ pub(super) fn two_copies_are_kept_until_one_is_chosen(c: &Cluster) -> Result<()>
     let pruned = prune_once_unused(c, new, "forked")?;
     ensure!(list(&pruned["VolumesDeleted"]).iter().any(|name| name == "forked"), "{pruned}");
     prune_keeps(c, old, "forked")
+}
+
+/// The node stays off until the managers have given it up, as in most real reboots.
+pub(super) fn a_task_waits_for_its_rebooting_node(c: &Cluster) -> Result<()> {
+    let keeper = start_on_a_worker(c, "rebooting", "")?;
+    let home = keeper.home.as_str();
+
+    shut_down(c, home)?;
+    c.lab.crash(home)?;
+    let given_up = eventually("the node to be lost", 2 * SOON, || {
+        let node = c.api("GET", &format!("/nodes/{home}"))?;
+        ensure!(node["Status"]["State"] == "down", "{}", node["Status"]);
+        ensure!(node["Status"]["Message"].to_string().contains("(lost"), "{}", node["Status"]);
+        Ok(())
+    });
+    c.lab.start(home)?;
+    given_up?;
+
+    keeper.runs_on(home, 2)?;
+    needs_no_choice(c, "rebooting")
 }
 
 pub(super) fn a_task_that_must_stay_waits_for_its_node(c: &Cluster) -> Result<()> {

@@ -139,7 +139,9 @@ fn static_reasons(store: &Store, node: &Node, needs: Needs<'_>) -> Vec<String> {
         lacks.push("its meshd is too old for this task".to_owned());
     }
     lacks.extend(node.denies(spec).map(|denied| format!("in its meshd.toml: {denied}")));
-    if description.is_shutting_down() {
+    if description.is_shutting_down() && node.is_down() {
+        lacks.push("it has not returned from its shutdown".to_owned());
+    } else if description.is_shutting_down() {
         lacks.push("its machine is shutting down".to_owned());
     } else if !node.runs(spec) {
         lacks.push(format!("it has no runtime {}", spec.runtime.name()));

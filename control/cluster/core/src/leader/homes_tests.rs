@@ -241,6 +241,31 @@ fn a_machine_that_shuts_down_has_five_minutes_to_return() {
     }
 }
 
+/// A daemon that has booted describes itself about a second before its node is Ready.
+#[test]
+fn the_wait_for_a_reboot_lasts_until_the_node_is_ready() {
+    let mut db = Database::new(1, |_| ());
+    let booted = db.bench.store.nodes[&node_id(1)].description.clone();
+    let describe = |db: &mut Database| {
+        let mut description = booted.clone();
+        description.preserve_shutdown(&db.bench.store.nodes[&node_id(1)]);
+        db.bench.describe(1, |stored| *stored = description);
+        db.run();
+    };
+
+    db.bench.describe(1, NodeDescription::shut_down);
+    db.run();
+    db.lose_first_node();
+    db.run();
+
+    describe(&mut db);
+    assert_eq!(db.running(), []);
+
+    db.bench.node_state(1, NodeState::Ready);
+    describe(&mut db);
+    assert_eq!(db.running(), [(1, 1)]);
+}
+
 #[test]
 fn the_only_task_waits_five_minutes_after_the_cluster_has_restarted() {
     let restarted = |uptime_ms: u64| {

@@ -351,8 +351,19 @@ impl NodeDescription {
         self.host_routes.iter().chain(&self.extra_routes)
     }
 
-    /// Announces that the machine is shutting down. The daemon's next start withdraws the
-    /// announcement.
+    /// Keeps the announcement of a shutdown until the `stored` node is Ready again.
+    ///
+    /// A daemon that has booted describes itself before other nodes' probes reach it. Without its
+    /// announcement the node would then look as if it had crashed, and tasks would stop waiting for
+    /// it just before it can run them.
+    pub fn preserve_shutdown(&mut self, stored: &Node) {
+        if stored.description.is_shutting_down() && stored.is_down() {
+            self.shut_down();
+        }
+    }
+
+    /// Announces that the machine is shutting down. The announcement lasts until the node is Ready
+    /// after its boot.
     pub fn shut_down(&mut self) {
         self.runtimes = BTreeSet::from([Self::SHUTTING_DOWN.to_owned()]);
     }

@@ -209,16 +209,18 @@ impl Manager {
     }
 
     /// Records which daemon process sent a report for `node`, to detect two daemons that use one
-    /// identity, as on a cloned machine. Returns the node's description if its `copied` flag is out
-    /// of date and must be stored again.
-    pub(crate) fn reported_by(&self, node: NodeId, daemon: u64) -> Option<NodeDescription> {
+    /// identity, as on a cloned machine. Returns whether the node must describe itself again,
+    /// because its `copied` flag or its announcement of a shutdown may be out of date.
+    pub(crate) fn reported_by(&self, node: NodeId, daemon: u64) -> bool {
         let now = clock::monotonic();
         self.raft.read(|store| {
             let mut copies = self.copies.lock();
             copies.reported(node, daemon, now);
             copies.prune(store.nodes.len(), |id| store.nodes.contains_key(id));
-            let stored = &store.nodes.get(&node)?.description;
-            (stored.copied != copies.is_copied(node, now)).then(|| stored.clone())
+
+            let Some(stored) = store.nodes.get(&node) else { return false };
+            let may_have_booted = stored.description.is_shutting_down() && !stored.is_down();
+            may_have_booted || stored.description.copied != copies.is_copied(node, now)
         })
     }
 
@@ -239,6 +241,7 @@ impl Manager {
             description.warnings.retain(|warning| !warning.peer.is_some_and(is_down));
             if let Some(stored) = store.nodes.get(&node) {
                 description.preserve_reachability(&stored.description);
+                description.preserve_shutdown(stored);
             }
         });
         let known = self

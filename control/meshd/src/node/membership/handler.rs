@@ -471,10 +471,9 @@ impl RpcHandler for Handler {
         // The node reports again when the level rises. So the answer must not name a higher level
         // than the one to which this report was reduced.
         let level = manager.raft.read(|store| store.level);
-        let mut outdated = request.daemon.and_then(|daemon| manager.reported_by(from.node, daemon));
-        // A heartbeat must not wait for a write, so a node that can do so describes itself anew.
-        let describe = request.level.has_quiet_sessions() && outdated.take().is_some();
-        if let Some(description) = request.description.or(outdated) {
+        // A heartbeat must not wait for a write, so the node sends its description separately.
+        let describe = request.daemon.is_some_and(|daemon| manager.reported_by(from.node, daemon));
+        if let Some(description) = request.description {
             let write = manager.update_description(from.node, description);
             manager
                 .keeping_alive(from.node, write)
