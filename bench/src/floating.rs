@@ -62,7 +62,7 @@ fn measure(rounds: usize) -> Result<Vec<Row>> {
         meshd_args: Vec::new(),
     };
     let lab = Lab::up(&LAB.parse()?, up, &|step| eprintln!("{step}"))?;
-    let c = &Cluster::new(lab, Duration::ZERO, false);
+    let c = &Cluster::new(lab, false);
     c.meshctl("m1", &format!("swarm update --address-pool {MESH}"))?.ok()?;
     c.service(&format!("--name web --mode global -p {ECHO_PORT}:7 --address {MESH}"), WHOAMI)?;
     let (mut mesh, mut keepalived, mut broken) = (Vec::new(), Vec::new(), 0);

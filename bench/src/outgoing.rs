@@ -88,7 +88,7 @@ fn start_lab(meshd_args: &[&str]) -> Result<Cluster> {
         meshd_args: meshd_args.iter().map(ToString::to_string).collect(),
     };
     let lab = Lab::up(&LAB.parse()?, up, &|step| eprintln!("{step}"))?;
-    let c = Cluster::new(lab, Duration::ZERO, false);
+    let c = Cluster::new(lab, false);
 
     let on_w1 = "--constraint node.hostname==w1";
     let label = format!("--label mesh.egress={}", c.lab.node("m1")?.address);

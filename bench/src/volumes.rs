@@ -6,7 +6,7 @@ use std::{
     os::fd::OwnedFd,
     path::PathBuf,
     process::Command,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -74,7 +74,7 @@ fn start_lab() -> Result<Cluster> {
     };
 
     let lab = Lab::up(&LAB.parse()?, up, &|step| eprintln!("{step}"))?;
-    Ok(Cluster::new(lab, Duration::ZERO, false))
+    Ok(Cluster::new(lab, false))
 }
 
 fn measure(c: &Cluster, rounds: u16) -> Result<Vec<Figure>> {

@@ -1,6 +1,6 @@
 //! A lab of two nodes with a published service, and what its ingress node uses.
 
-use std::{collections::BTreeMap, env, fs, net::Ipv4Addr, time::Duration};
+use std::{collections::BTreeMap, env, fs, net::Ipv4Addr};
 
 use anyhow::{Context, Result, ensure};
 use mesh_harness::cluster::{Cluster, SOON};
@@ -42,7 +42,7 @@ impl Testbed {
             meshd_args: vec![format!("--conntrack-entries={entries}")],
         };
         let lab = Lab::up(&name.parse()?, up, &|step| eprintln!("{step}"))?;
-        let cluster = Cluster::new(lab, Duration::ZERO, false);
+        let cluster = Cluster::new(lab, false);
 
         let client = Netns::named(&format!("{name}-client"));
         let router = Netns::named(&format!("{name}-router"));

@@ -153,6 +153,25 @@ pub(super) fn link_cut(testbed: &Testbed) -> Result<Vec<Figure>> {
     ])
 }
 
+pub(super) fn path_cut_one_way(testbed: &Testbed) -> Result<Vec<Figure>> {
+    const FROM: &str = "w1";
+    const TO: &str = "w2";
+    testbed.settle_spread()?;
+    testbed.step(&format!("dropping the packets from {FROM} to {TO}"));
+    let load = testbed.load()?;
+
+    let cut = load.elapsed();
+    testbed.lab().partition(&[vec![FROM.to_owned()], vec![TO.to_owned()]], true)?;
+    thread::sleep(CUT);
+    testbed.lab().heal()?;
+    let report = load.stop()?;
+
+    Ok(vec![
+        Figure::time("no request takes it", last_misrouted(&report, cut, CUT)).at_most(1.0),
+        failed(&report),
+    ])
+}
+
 pub(super) fn daemon_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
     const NODE: &str = "w1";
     testbed.settle_spread()?;

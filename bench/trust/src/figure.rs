@@ -76,6 +76,14 @@ impl Figure {
         self
     }
 
+    /// Keeps the target only if the figure is a count.
+    pub(crate) fn without_speed_target(mut self) -> Self {
+        if !matches!(self.unit, Unit::Of(_)) {
+            self.target = None;
+        }
+        self
+    }
+
     /// The figure's name.
     pub(crate) fn what(&self) -> &'static str {
         self.what
@@ -261,5 +269,16 @@ mod tests {
         let failed = Figure::count("requests failed", 2, 1512).at_most(0.0);
         assert_eq!(failed.to_string(), "2 of 1512 requests failed (at most 0)");
         assert!(write.met() && !failed.met());
+    }
+
+    #[test]
+    fn without_speed_targets_only_a_count_can_fail() {
+        let slow = Figure::time("next write", Duration::from_secs(9)).median_at_most(2.0);
+        let slow = slow.without_speed_target();
+        assert!(slow.met());
+        assert_eq!(slow.to_string(), "next write after 9.00 s");
+
+        let failed = Figure::count("requests failed", 2, 1512).at_most(0.0);
+        assert!(!failed.without_speed_target().met());
     }
 }

@@ -62,6 +62,7 @@ const EVENTS: &[Event] = &[
     event("resolver killed", failures::resolver_killed),
     event("kernel state harmed", background::kernel_state_damaged),
     event("worker's link cut for 3 s", failures::link_cut),
+    event("path cut in one direction for 3 s", failures::path_cut_one_way),
     event("worker crashed", failures::worker_crashed),
     event("roll-out", changes::roll_out),
     event("scaled 5 → 8 → 2 → 5", changes::scale),
@@ -73,7 +74,8 @@ const EVENTS: &[Event] = &[
 ];
 
 /// Runs the event `name` once in a running lab. It prints the result as JSON, and progress on
-/// standard error.
+/// standard error. Only counts decide whether the result is correct, since times depend on the
+/// machine.
 ///
 /// # Errors
 /// When there is no such event or lab.
@@ -81,14 +83,15 @@ pub fn one(name: &str, lab: &LabName) -> Result<()> {
     let names: Vec<_> = EVENTS.iter().map(|event| event.name).collect();
     let event = EVENTS.iter().find(|event| event.name == name);
     let Some(event) = event else { bail!("the events are: {}", names.join(", ")) };
-    let (summary, met) = match (event.run)(&Testbed::of(Lab::open(lab)?)) {
+    let (summary, is_correct) = match (event.run)(&Testbed::of(Lab::open(lab)?)) {
         Ok(figures) => {
+            let figures: Vec<_> = figures.into_iter().map(Figure::without_speed_target).collect();
             let summary: Vec<_> = figures.iter().map(Figure::to_string).collect();
             (summary.join(", "), figures.iter().all(Figure::met))
         }
         Err(e) => (format!("{e:#}"), false),
     };
-    println!("{}", json!({ "said": summary, "met": met }));
+    println!("{}", json!({ "said": summary, "correct": is_correct }));
     Ok(())
 }
 
@@ -132,10 +135,14 @@ pub fn run(options: &Options, machine: &str) -> Result<()> {
         meshctl,
         meshd_args: Vec::new(),
     };
+    let lab_began = Instant::now();
     let testbed = Testbed::of(Lab::up(&name, up, &|step| eprintln!("{step}"))?);
+    let mut table = Table::default();
+    table.add("lab up", &[Figure::time("five nodes Ready", lab_began.elapsed()).at_most(10.0)]);
+
     testbed.populate()?;
     let (begin, before) = (Instant::now(), load_average());
-    let (mut table, mut broken) = (Table::default(), Vec::new());
+    let mut broken = Vec::new();
     for round in 1..=options.rounds {
         let last = round == options.rounds;
         for event in events.iter().filter(|event| last || !event.once) {

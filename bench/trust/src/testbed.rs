@@ -49,7 +49,7 @@ pub(crate) struct Spot {
 impl Testbed {
     /// Wraps a running lab.
     pub(crate) fn of(lab: Lab) -> Self {
-        Self { cluster: Cluster::new(lab, Duration::ZERO, false), is_idle: AtomicBool::new(false) }
+        Self { cluster: Cluster::new(lab, false), is_idle: AtomicBool::new(false) }
     }
 
     pub(crate) fn lab(&self) -> &Lab {

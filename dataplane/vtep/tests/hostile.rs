@@ -5,6 +5,8 @@
 //! the packet process, so it has no harness.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
+mod speed;
+
 use std::{
     env, fs,
     net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
@@ -301,8 +303,10 @@ fn flood(test: &mut Test, sa: &mut Sa) {
     assert_eq!(received(), test.good);
     assert_eq!(test.dropped(FORGED) - before, EACH * ROUNDS);
     let each = used / (EACH * ROUNDS) as u32;
-    println!("forged: {} in {took:?}, {each:?} of the processor each", EACH * ROUNDS);
     // 100,000 forged packets per second must cost less than one CPU, even in a test build.
-    assert!(each < Duration::from_micros(10), "{each:?}");
+    speed::target(
+        each < Duration::from_micros(10),
+        format_args!("forged: {} in {took:?}, {each:?} of the processor each", EACH * ROUNDS),
+    );
     assert_eq!(log(test), logged);
 }

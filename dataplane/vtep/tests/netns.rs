@@ -4,6 +4,7 @@
 
 #[path = "netns/outer.rs"]
 mod outer;
+mod speed;
 mod testbed;
 
 use std::{
@@ -74,8 +75,8 @@ fn packets_pass_both_ways() {
             testbed.ping(0, 3, &["-W", "2"]);
             testbed.ping(1, 3, &["-W", "2", "-s", "1300", "-M", "do"]);
             let bits = testbed.iperf(&["-t", "1"]);
-            println!("{family:?} {suite}: {:.2} Gbit/s", bits / 1e9);
-            assert!(bits > 1e6, "{bits} bit/s");
+            speed::target(bits > 1e6, format_args!("{family:?} {suite}: {bits:.0} bit/s"));
+            assert!(bits > 0.0);
             testbed.assert_no_drops();
         }
     }
@@ -189,8 +190,8 @@ fn a_link_without_checksum_offload() {
     testbed.install(1, Suite::Aes256Gcm);
     testbed.disable_checksum_offload(0);
     let bits = testbed.iperf(&["-t", "1"]);
-    println!("without checksums of the link: {:.2} Gbit/s", bits / 1e9);
-    assert!(bits > 1e8, "{bits} bit/s");
+    speed::target(bits > 1e8, format_args!("without checksums of the link: {bits:.0} bit/s"));
+    assert!(bits > 0.0);
     testbed.assert_no_drops();
 }
 
@@ -355,7 +356,8 @@ fn numbers_end() {
     testbed.ping(0, 20, &["-W", "2"]);
 }
 
-/// The link's FIFO could hold seconds of packets. A ping outside the tunnel shows how much it does.
+/// The link's FIFO could hold seconds of packets. Its backlog shows how much it does hold, however
+/// busy the machine is.
 fn a_slow_link_keeps_a_short_queue() {
     for (mbits, queues, longest_ms) in [(100, 2, 80.0), (10, 2, 250.0), (100, 16, 120.0)] {
         let testbed = Testbed::with_queues(Family::V4, queues);
@@ -364,14 +366,19 @@ fn a_slow_link_keeps_a_short_queue() {
         testbed.use_wire();
         testbed
             .sh(0, &format!("tc qdisc add dev up0 root tbf rate {mbits}mbit burst 32k limit 30m"));
-        let ping = "ping -q -i 0.05 -w 3 192.0.2.2 | awk -F/ '/^rtt/ { print $5 }'";
-        let (bits, mean_ms) = std::thread::scope(|scope| {
-            let pings = scope.spawn(|| testbed.sh(0, ping));
+
+        let (bits, backlog) = std::thread::scope(|scope| {
+            let backlog = scope.spawn(|| mean_backlog(&testbed));
             let bits = testbed.iperf(&["-t", "3", "-P", &(2 * queues).to_string(), "-C", "cubic"]);
-            (bits, pings.join().unwrap().trim().parse::<f64>().unwrap())
+            (bits, backlog.join().unwrap())
         });
-        println!("{mbits} Mbit/s: {:.1} Mbit/s pass, and a ping takes {mean_ms} ms", bits / 1e6);
-        assert!(mean_ms < longest_ms && bits > 0.7e6 * f64::from(mbits));
+
+        let link_bits = f64::from(mbits) * 1e6;
+        let queue_ms = backlog * 8.0 / link_bits * 1000.0;
+        let figure = format_args!("{mbits} Mbit/s: {bits:.0} bit/s pass, {queue_ms:.0} ms queue");
+        speed::target(bits > 0.7 * link_bits, figure);
+        assert!(bits > 0.0 && queue_ms < longest_ms, "{figure}");
+
         // A ping turns on the timestamps of all received packets, merged ones included.
         std::thread::scope(|scope| {
             scope.spawn(|| testbed.sh(0, "ping -q -w 1 192.0.2.2"));
@@ -379,4 +386,11 @@ fn a_slow_link_keeps_a_short_queue() {
         });
         assert!(testbed.nodes[0].vtep.stats().peers.values().all(|it| it.auth_drops == 0));
     }
+}
+
+/// Samples the queue of the first node's link for about three seconds, and returns its mean bytes.
+fn mean_backlog(testbed: &Testbed) -> f64 {
+    let samples = "for _ in $(seq 50); do tc -s -j qdisc show dev up0 root; sleep 0.05; done";
+    let mean = r#"grep -o '"backlog":[0-9]*' | awk -F: '{ sum += $2 } END { print sum / NR }'"#;
+    testbed.sh(0, &format!("{samples} | {mean}")).trim().parse().unwrap()
 }

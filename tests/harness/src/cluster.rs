@@ -40,8 +40,6 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 pub struct Cluster {
     /// The lab.
     pub lab: Lab,
-    /// How long the lab took to come up.
-    pub startup_time: Duration,
     /// Whether its networks are unencrypted.
     clear: bool,
     /// Whether its networks have IPv6 beside IPv4.
@@ -225,10 +223,10 @@ fn poll<T>(
 }
 
 impl Cluster {
-    /// Wraps a lab that took `startup_time` to come up. `clear` makes its networks unencrypted.
+    /// Wraps a running lab. `clear` makes its networks unencrypted.
     #[must_use]
-    pub fn new(lab: Lab, startup_time: Duration, clear: bool) -> Self {
-        Self { lab, startup_time, clear, ipv6: false, wire: None }
+    pub fn new(lab: Lab, clear: bool) -> Self {
+        Self { lab, clear, ipv6: false, wire: None }
     }
 
     /// Sets whether [`Self::network`] creates dual-stack networks.

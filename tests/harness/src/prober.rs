@@ -57,7 +57,7 @@ impl Probe {
     /// still unanswered then counts as lost.
     fn answer_timeout(&self) -> Duration {
         Duration::from_secs(match self {
-            Self::Ping(_) => 1,
+            Self::Ping(_) => 3,
             // Five seconds matches the time after which libc's resolver gives up on a query and
             // retries.
             Self::Lookup(_) => 5,

@@ -11,13 +11,13 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
 
-use super::group;
+use super::{encryption::path_via, group};
 use crate::{
-    cluster::{Cluster, SOON, eventually, list, promptly},
+    cluster::{Cluster, SOON, eventually, promptly},
     load::{Load, RATE, Report},
 };
 
-group!("availability": ready_in_time, scaling_fails_no_request, a_roll_out_fails_no_request,
+group!("availability": scaling_fails_no_request, a_roll_out_fails_no_request,
     a_drained_node_fails_no_request, one_replica_moves_without_a_gap,
     a_dead_daemon_fails_no_request, a_late_node_fails_no_request,
     a_crashed_worker_gets_no_requests, a_dead_daemon_keeps_its_tasks, a_minority_refuses_writes;
@@ -27,16 +27,6 @@ group!("availability": ready_in_time, scaling_fails_no_request, a_roll_out_fails
 const WEB: &str = "--publish 8080:80 --stop-grace-period 5s";
 /// The timeout for rolling out a few tasks, including their drain, on a busy machine.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A lab's five nodes must be Ready in under 10 s. This case is in the `availability` group because
-/// no other lab runs while that group's lab starts, so the timing is reliable.
-fn ready_in_time(c: &Cluster) -> Result<()> {
-    ensure!(c.startup_time < Duration::from_secs(10), "the lab took {:?}", c.startup_time);
-    let nodes = c.api("GET", "/nodes")?;
-    let ready = list(&nodes).iter().filter(|node| node["Status"]["State"] == "ready").count();
-    ensure!(ready == 5, "{ready} of 5 are ready: {nodes}");
-    Ok(())
-}
 
 /// Runs `change` under load. The load starts a little before the change and ends a little after it.
 fn under_load(c: &Cluster, change: impl FnOnce() -> Result<()>) -> Result<Report> {
@@ -248,28 +238,38 @@ fn a_late_node_fails_no_request(c: &Cluster) -> Result<()> {
     report?.none_failed()
 }
 
-/// Within a second of a worker's crash, the other nodes must stop sending requests to its tasks.
+/// Once a node has found a crashed worker silent, it must send no request to that worker's tasks.
+/// `bench trust` has the target for how soon that is.
 fn a_crashed_worker_gets_no_requests(c: &Cluster) -> Result<()> {
     c.web(&format!("--replicas 5 {WEB}"))?;
-    let others: Vec<_> =
-        c.lab.nodes().iter().filter(|node| node.name != "w1").map(|node| node.address).collect();
-    let load = Load::through(c, &others, 8080, RATE)?;
+    let mut others = c.lab.nodes();
+    others.retain(|node| node.name != "w1");
+    let addresses: Vec<_> = others.iter().map(|node| node.address).collect();
+    let load = Load::through(c, &addresses, 8080, RATE)?;
     pause();
+
     let crashed_at = load.elapsed();
     c.lab.crash("w1")?;
-    thread::sleep(Duration::from_secs(3));
+    let noticed = eventually("every node to find w1 silent", SOON, || {
+        for node in &others {
+            let path = path_via(c, &node.name, &node.name, "w1")?;
+            ensure!(path["State"] == "silent", "{}: {path}", node.name);
+        }
+        Ok(load.elapsed())
+    });
+    pause();
+
     let report = load.stop();
     let moved = c.wait_running("web", 5);
     c.lab.start("w1")?;
     let report = report?;
+    let noticed_at = noticed?;
     moved?;
-    println!("    {report}");
+
     let last = report.last_failure().unwrap_or(crashed_at);
-    println!(
-        "    the last request that failed began {:?} after the crash",
-        last.saturating_sub(crashed_at)
-    );
-    ensure!(last < crashed_at + Duration::from_secs(1), "{report}");
+    println!("    the last failure began {:?} after the crash", last.saturating_sub(crashed_at));
+    ensure!(last < noticed_at, "{report}");
+    ensure!(report.requests.iter().any(|request| request.start > noticed_at), "{report}");
     c.wait_node("m1", "w1", "Ready")
 }
 

@@ -31,7 +31,7 @@ group!("faults": a_healthy_cluster_gives_no_false_alarm, answers_name_their_obje
     faults_of_services_are_named, faults_of_machines_are_named, unreachable_nodes_are_named;
     long: a_low_mtu_link_is_named);
 
-const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT: Duration = SOON;
 
 /// The faults that were injected and that `status` has not reported yet.
 struct Faults<'a> {

@@ -45,6 +45,7 @@ fn names(lab: &Lab) -> Vec<String> {
     lab.nodes().into_iter().map(|node| node.name).collect()
 }
 
+/// The waits end before gossip's next periodic exchange, which would hide a missing first one.
 fn a_new_node_learns_all_members_at_once(c: &Cluster) -> Result<()> {
     wait_members(&c.lab, SOON, &names(&c.lab), 4)?;
     // Use a fresh `Lab` handle, as each `meshctl lab` command does.
@@ -52,9 +53,9 @@ fn a_new_node_learns_all_members_at_once(c: &Cluster) -> Result<()> {
     let joined = lab.add_node(Role::Worker, Vec::new())?.name;
     let result = (|| {
         let lab = Lab::open(c.lab.name())?;
-        let took = wait_members(&lab, Duration::from_secs(3), &names(&lab), 5)?;
+        let took = wait_members(&lab, SOON, &names(&lab), 5)?;
         println!("    membership converged {took:?} after {joined} joined");
-        eventually("an anti-entropy exchange with the new node", Duration::from_secs(3), || {
+        eventually("an anti-entropy exchange with the new node", SOON, || {
             ensure!(exchanges(&lab, &joined)? > 0, "no exchange was counted");
             Ok(())
         })

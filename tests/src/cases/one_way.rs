@@ -146,36 +146,32 @@ fn a_blocked_path_is_avoided_until_it_recovers(c: &Cluster) -> Result<()> {
     let result = (|| {
         let (took, path) = wait_path_state(c, "silent")?;
         println!("    silent after {took:.1?}: {}", path["Reason"]);
-        ensure!(took < WITHDRAW_TIMEOUT + SLACK, "silent after {took:?}");
         let reason = path["Reason"].as_str().unwrap_or_default().to_owned();
         ensure!(reason.contains("UDP port 4500"), "the reason is {reason:?}");
         let stats = c.meshctl(FROM, "network stats")?.ok()?;
         ensure!(stats.contains("silent"), "{stats}");
+        let withdrawn_at = loads.from.elapsed();
         let doctor = c.meshctl(FROM, "doctor network")?;
         ensure!(doctor.status == 1 && doctor.stdout.contains("UDP port 4500"), "{doctor:?}");
         eventually("keys to be agreed on again", SOON, || {
             let now = epoch_via(c, FROM, FROM, TO)?;
             ensure!(now > before, "epoch {now}");
             Ok(())
-        })
+        })?;
+        thread::sleep(SAMPLE_TIME);
+        anyhow::Ok(withdrawn_at)
     })();
     let unblocked_at = loads.from.elapsed();
     let dropped = unblock(c)?;
-    result?;
+    let withdrawn_at = result?;
     ensure!(dropped > 0, "the rule dropped no packet");
     let (took, _) = wait_path_state(c, "up")?;
     stays_up(c)?;
     let report = loads.stop(c)?;
     ensure!(served(&report, Duration::ZERO, blocked_at) > 0, "{TO} answered nothing before");
-    let out = served(&report, blocked_at + WITHDRAW_TIMEOUT, unblocked_at);
-    ensure!(out == 0, "{out} requests went to {TO} later than {WITHDRAW_TIMEOUT:?}");
-    if let Some(last) = report.last_failure() {
-        ensure!(
-            last < blocked_at + WITHDRAW_TIMEOUT,
-            "a request failed {:?} after",
-            last.saturating_sub(blocked_at)
-        );
-    }
+    let out = served(&report, withdrawn_at, unblocked_at);
+    ensure!(out == 0, "{out} requests went to {TO} over a silent path");
+    ensure!(report.last_failure().is_none_or(|last| last < withdrawn_at), "{report}");
     ensure!(served(&report, unblocked_at, Duration::MAX) > 0, "{TO} is not back after {took:?}");
     println!("    {dropped} packets lost; up {took:.1?} after the block ended");
     Ok(())

@@ -125,7 +125,7 @@ impl<'a> Job<'a> {
         let lab = lab?;
         start.cpu += cpu_time(&lab);
         raise_cpu_weight(&lab)?;
-        let cluster = Cluster::new(lab, begin.elapsed(), plan.clear).with_ipv6(plan.ipv6);
+        let cluster = Cluster::new(lab, plan.clear).with_ipv6(plan.ipv6);
         let cluster = cluster.with_wire(wire.into_inner().transpose()?);
         if in_vm() {
             watchdog.step(&name, &comes_up, || start_first_tasks(&cluster))?;

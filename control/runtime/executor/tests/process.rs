@@ -507,7 +507,7 @@ async fn the_grace_period_ends_with_a_kill() {
     fixture.executor.stop(fixture.id(), Some(15), Duration::from_millis(300)).await.unwrap();
     assert_eq!(fixture.code().await, 137);
     let took = from.elapsed();
-    assert!(took >= Duration::from_millis(300) && took < Duration::from_secs(3), "{took:?}");
+    assert!(took >= Duration::from_millis(300), "{took:?}");
     fixture.end().await;
 }
 

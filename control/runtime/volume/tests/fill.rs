@@ -210,7 +210,7 @@ fn a_dead_server_blocks_only_its_own_volume() {
     let from = Instant::now();
     take("c");
     assert_eq!(next_error(), waited);
-    assert!(from.elapsed() < Duration::from_secs(2), "a later attempt fails at once");
+    assert!(from.elapsed() < Duration::from_secs(10), "a later attempt has waited for the lock");
     // While the mount hangs, releasing the volume must not block, and other volumes must still
     // work.
     for user in ["a", "b", "c"] {

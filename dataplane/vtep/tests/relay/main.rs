@@ -5,6 +5,8 @@
 #![expect(clippy::unwrap_used, reason = "a test")]
 
 mod homes;
+#[path = "../speed/mod.rs"]
+mod speed;
 
 use std::{
     env,
@@ -35,6 +37,13 @@ const CASES: &[(&str, fn())] = &[
     ("a_home_returns_to_an_older_peer", a_home_returns_to_an_older_peer),
     ("only_valid_envelopes_are_forwarded", only_valid_envelopes_are_forwarded),
 ];
+
+/// A recovery that takes longer than this has waited for the next keepalive of a metered link.
+const BEFORE_KEEPALIVE: Duration = Duration::from_secs(15);
+
+fn expect_within(seconds: u64, what: &str, took: Duration) {
+    speed::target(took < Duration::from_secs(seconds), format_args!("{what} after {took:.1?}"));
+}
 
 fn main() {
     let arguments: Vec<String> = env::args().skip(1).collect();
@@ -169,7 +178,8 @@ fn a_packet_reopens_a_forgotten_mapping() {
     });
 
     let took = until("the mapping is open again", || homes.ping(worker, A, 100));
-    assert!(took < Duration::from_secs(3), "{took:?}");
+    assert!(took < BEFORE_KEEPALIVE, "{took:?}");
+    expect_within(3, "a forgotten mapping is open again", took);
 }
 
 fn a_home_returns_without_its_daemon() {
@@ -202,7 +212,8 @@ fn assert_returns_soon(homes: &Homes) {
     homes.set_public_address(2);
 
     let took = until("the home answers again", || homes.ping(RELAYS[0], B, 100));
-    assert!(took < Duration::from_secs(10), "{took:?}");
+    assert!(took < BEFORE_KEEPALIVE, "{took:?}");
+    expect_within(10, "a metered home answers again", took);
 }
 
 fn another_relay_takes_over() {
@@ -224,14 +235,14 @@ fn another_relay_takes_over() {
     homes.sh(ROUTER, &cut);
     let took = until("the second relay carries packets", || arrives(1));
     let second = 3 - first;
-    assert!(took < Duration::from_secs(2), "{took:?}");
+    expect_within(2, "a relay without a path is replaced", took);
     assert_eq!(homes.relay(A, B), Some(second));
     assert!(homes.ping(A, first, 100));
 
     homes.sh(ROUTER, "nft flush chain t far");
     homes.vtep(second).shutdown().unwrap();
     let took = until("the first relay carries packets again", || arrives(2));
-    assert!(took < Duration::from_secs(2), "{took:?}");
+    expect_within(2, "a stopped relay is replaced", took);
 
     homes.vtep(first).shutdown().unwrap();
     until("no relay is reported", || !arrives(3) && homes.relay(A, B).is_none());
@@ -279,7 +290,7 @@ fn a_home_returns_at_a_new_address() {
         homes.set_public_address(host);
         assert!(!homes.ping(RELAYS[0], A, 100));
         let took = until("the home is reached again", || homes.ping(RELAYS[0], A, 100));
-        assert!(took < Duration::from_secs(seconds), "{took:?}");
+        expect_within(seconds, "a home is reached at its new address", took);
         until("the homes reach each other", || homes.ping(A, B, 100));
     }
 }

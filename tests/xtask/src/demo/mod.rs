@@ -42,8 +42,8 @@ const NODES: [(&str, &str); 5] = [
 ];
 const CLIENT: &str = "198.51.100.7";
 const REPLICAS: usize = 5;
-/// How long a fresh service may take until its name, VIP and ports work everywhere.
-const TIMEOUT: Duration = Duration::from_secs(20);
+/// A wait that takes this long counts as a hang. The demo prints times, and judges none.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// `cargo xtask demo`.
 pub(crate) fn command(keep: bool) -> Result<()> {

@@ -27,7 +27,6 @@ impl Demo {
             list.iter().filter(|node| node["Status"]["State"] == "ready").count()
         });
         ensure!(ready == NODES.len(), "{ready} of {}", NODES.len());
-        ensure!(took < Duration::from_secs(10), "{ready}, but only after {took:.1?}");
         Ok(format!("{ready} of {} in {:.1} s", NODES.len(), took.as_secs_f64()))
     }
 

@@ -22,8 +22,8 @@ pub(super) const EVENTS: [(&str, &str); 4] = [
 ];
 
 impl Demo {
-    /// Runs a scenario of `mesh-bench trust` and returns its figures. Fails if they miss the
-    /// promised limits.
+    /// Runs a scenario of `mesh-bench trust` and returns its figures. Fails if something was
+    /// lost that must not be, however long the recovery took.
     pub(super) fn survives(&self, event: &str) -> Result<String> {
         let mut child = Command::new(&self.trust)
             .args([event, "--lab", LAB])
@@ -46,7 +46,7 @@ impl Demo {
         ensure!(status.success(), "{last}");
         let stdout: Value = serde_json::from_str(&stdout).with_context(|| format!("{stdout:?}"))?;
         let figures = stdout["said"].as_str().context("no figures")?.to_owned();
-        if stdout["met"] != true {
+        if stdout["correct"] != true {
             bail!("{figures}");
         }
         Ok(figures)

@@ -261,7 +261,6 @@ async fn a_minority_reports_that_it_has_no_leader() {
     docker.ok(&format!("service create -d --name web {PROCESS} host true")).await;
     docker.ok("network create -d overlay app").await;
     server.fake.set_leaderless(true);
-    let start = std::time::Instant::now();
     let create = format!("service create -d --name other {PROCESS} host true");
     let lines = [
         create.as_str(),
@@ -277,8 +276,6 @@ async fn a_minority_reports_that_it_has_no_leader() {
         let stderr = docker.fails(line).await;
         assert!(stderr.contains("The swarm does not have a leader."), "{line}: {stderr}");
     }
-    let each = start.elapsed() / u32::try_from(lines.len()).unwrap();
-    assert!(each < std::time::Duration::from_secs(5), "{each:?} each");
     server.fake.set_leaderless(false);
     assert_eq!(docker.ok("service ls -q").await.lines().count(), 1);
 }

@@ -1,6 +1,6 @@
 //! Tests misbehaving registries, and the errors that users see.
 
-use std::{net::TcpListener, time::Instant};
+use std::net::TcpListener;
 
 use mesh_image::{Digest, Limits};
 use serde_json::json;
@@ -43,13 +43,13 @@ async fn resolving_fails_at_once_after_a_timeout() {
     assert_eq!(resolve().await, Ok(()));
     server.set_hook(|_, _| Some(Response::silence()));
     assert!(resolve().await.unwrap_err().contains("no data for"));
-    let start = Instant::now();
+    let asked = server.requests().len();
     let message = resolve().await.unwrap_err();
     assert!(
         message.contains("no data for") && message.contains("not tried again for"),
         "{message}"
     );
-    assert!(start.elapsed() < IDLE_TIMEOUT);
+    assert_eq!(server.requests().len(), asked);
 }
 
 #[tokio::test]
@@ -64,9 +64,9 @@ async fn a_hanging_registry_times_out() {
     });
     node.assert_pull_fails(&server, "a:v1", "stopped responding: no data for 0.3 s").await;
     server.set_hook(|_, _| Some(Response::silence()));
-    let start = Instant::now();
+    let asked = server.requests().len();
     node.assert_pull_fails(&server, "a:v1", "no data for 0.3 s").await;
-    assert!(start.elapsed() < 3 * IDLE_TIMEOUT, "the client retried: {:?}", start.elapsed());
+    assert!(server.requests().len() <= asked + 2, "the client retried");
 }
 
 #[tokio::test]
