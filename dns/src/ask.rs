@@ -62,16 +62,6 @@ pub fn parse_reply(id: u16, datagram: &[u8]) -> Option<Reply> {
     })
 }
 
-#[doc(hidden)]
-pub use Reply as Said;
-
-#[doc(hidden)]
-#[deprecated(note = "use `parse_reply`")]
-#[must_use]
-pub fn said(id: u16, datagram: &[u8]) -> Option<Reply> {
-    parse_reply(id, datagram)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

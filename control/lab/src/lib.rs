@@ -20,7 +20,6 @@ mod capture;
 mod cluster;
 mod daemon;
 mod delay;
-mod deprecated;
 mod down;
 mod faults;
 pub mod host;
@@ -44,7 +43,6 @@ mod vpn;
 
 pub use daemon::DaemonSignal;
 pub use delay::run_delay;
-pub use deprecated::*;
 pub use down::{down, known_labs};
 pub use faults::{Impairment, Share, parse_delay, parse_rate};
 pub use init::run_init;

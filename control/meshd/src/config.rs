@@ -369,10 +369,6 @@ fn wrap(text: &str) -> Vec<String> {
     lines
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `ConfigErrors`")]
-pub type Mistakes = ConfigErrors;
-
 #[cfg(test)]
 mod tests {
     use super::*;

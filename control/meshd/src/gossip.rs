@@ -531,14 +531,6 @@ pub(crate) fn update<T: PartialEq>(channel: &watch::Sender<T>, new: T) -> bool {
     })
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `GossipHandle`")]
-pub type Shell = GossipHandle;
-
-#[doc(hidden)]
-#[deprecated(note = "use `GossipConfig`")]
-pub type ShellConfig = GossipConfig;
-
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;

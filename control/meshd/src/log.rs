@@ -180,12 +180,6 @@ impl CallSite {
     }
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `report_suppressed`")]
-pub async fn tell_left_out() {
-    report_suppressed().await;
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -550,6 +550,3 @@ pub struct Options {
     )]
     pub audit_to_log: bool,
 }
-
-#[doc(hidden)]
-pub use BackendChoice as SealerChoice;

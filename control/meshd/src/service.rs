@@ -127,12 +127,6 @@ fn send_state(socket: &OsStr, state: &str) -> io::Result<()> {
     UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address).map(drop)
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `raise_descriptor_limit`")]
-pub fn take_descriptors() {
-    raise_descriptor_limit();
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,8 +3,6 @@
 //! Code branches on the cause and never on the message. So a message can be reworded freely, and a
 //! file name or program output that it quotes cannot be mistaken for a diagnosis.
 
-use core::error::Error;
-
 pub use mesh_net_types::{error_chain, with_sources};
 use serde::{Deserialize, Serialize};
 
@@ -101,12 +99,6 @@ impl From<&str> for Failure {
     fn from(text: &str) -> Self {
         Self::new(Cause::Other, text)
     }
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `error_chain`")]
-pub fn whole(error: &impl AsRef<dyn Error>) -> String {
-    error_chain(error)
 }
 
 #[cfg(test)]

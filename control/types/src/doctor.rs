@@ -251,17 +251,3 @@ pub struct Gateway<A = Ipv4Addr> {
     /// connectivity.
     pub from_task: Option<Outcome>,
 }
-
-#[doc(hidden)]
-#[deprecated(note = "use `NodeCheck`")]
-pub type Try = NodeCheck;
-
-#[doc(hidden)]
-pub use CheckKind as What;
-
-#[doc(hidden)]
-#[deprecated(note = "use `TunnelFacts`")]
-pub type Way = TunnelFacts;
-
-#[doc(hidden)]
-pub use TunnelState as WayState;

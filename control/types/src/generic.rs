@@ -165,9 +165,6 @@ fn parse_term(term: &str) -> Option<(&str, Units)> {
     (is_name(kind) && (is_name(value) || is_cdi_name(value))).then_some((kind, units))
 }
 
-#[doc(hidden)]
-pub use Units as Things;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,7 +14,6 @@ pub mod audit;
 pub mod autoscale;
 pub mod cause;
 pub mod container;
-mod deprecated;
 pub mod doctor;
 pub mod fixtures;
 pub mod generic;
@@ -40,6 +39,5 @@ pub mod usage;
 pub mod volume;
 
 pub use cause::{Cause, Failure};
-pub use deprecated::*;
 pub use mesh_net_types::*;
 pub use placement::{ConstraintParseError, SpreadParseError};

@@ -393,10 +393,6 @@ fn facility(text: &str) -> Result<u8, String> {
     })
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `RETAINED_BYTES`")]
-pub const KEPT_BYTES: u64 = RETAINED_BYTES;
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -174,10 +174,6 @@ impl fmt::Display for Bytes {
     }
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `ResourceSet`")]
-pub type Stock = ResourceSet;
-
 #[cfg(test)]
 mod tests {
     use super::*;

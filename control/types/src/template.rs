@@ -543,33 +543,6 @@ fn validate_field(pos: Pos, path: &[SmolStr]) -> Result<(), ValidationError> {
     Err((pos, format!("there is no field `.{path}`; use one of: {}", known.join(" "))))
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `LookupFn`")]
-pub type Asked = LookupFn;
-
-#[doc(hidden)]
-#[deprecated(note = "use `expand_secret`")]
-pub fn expand_payload(
-    text: &str,
-    task: &TaskAssignment,
-    node: NodeFacts<'_>,
-    look_up: &LookupFn,
-) -> Result<String, String> {
-    expand_secret(text, task, node, look_up)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `secret_template_error`")]
-pub fn payload_fault(text: &str) -> Option<String> {
-    secret_template_error(text)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `validation_errors`")]
-pub fn faults(spec: &TaskSpec, service: &str, labels: &Labels) -> Vec<String> {
-    validation_errors(spec, service, labels)
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

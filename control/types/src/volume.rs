@@ -60,12 +60,6 @@ fn options_error(options: &Labels) -> Option<String> {
     Some(format!("missing required option: {missing:?}"))
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `volume_error`")]
-pub fn volume_fault(name: Option<&str>, driver: &str, options: &Labels) -> Option<String> {
-    volume_error(name, driver, options)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -494,10 +494,3 @@ fn canonical(range: IpNetwork) -> IpNetwork {
 
 /// The index of `lo` in every namespace.
 pub const LOOPBACK_IFINDEX: u32 = 1;
-
-#[doc(hidden)]
-#[deprecated(note = "use `EncryptedLink`")]
-pub type SealedLink = EncryptedLink;
-
-#[doc(hidden)]
-pub use EncryptedLinkKind as SealedKind;

@@ -23,7 +23,6 @@
 pub mod bucket;
 mod canary;
 mod change;
-mod deprecated;
 pub mod desired;
 pub mod egress;
 pub mod eject;
@@ -53,7 +52,6 @@ pub mod traffic;
 mod underlay;
 
 pub use change::Change;
-pub use deprecated::*;
 pub use desired::{
     Attachment, Desired, EncryptedLink, EncryptedLinkKind, HostIpv6, Input, Options, Underlay,
     desired,

@@ -765,11 +765,3 @@ impl fmt::Display for Stray {
         }
     }
 }
-
-#[doc(hidden)]
-#[deprecated(note = "use `ENCRYPTED_LINK_NAME`")]
-pub const SEALED_NAME: &str = ENCRYPTED_LINK_NAME;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ENCRYPTED_VXLAN_PORT`")]
-pub const SEALED_PORT: u16 = ENCRYPTED_VXLAN_PORT;

@@ -158,18 +158,6 @@ fn decode_frame(frame: &[u8; LEN - VXLAN], kind: u8) -> Option<(NodeNumber, u64)
     ours.then_some((src, u64::from_be_bytes(*nonce)))
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `encrypted_request`")]
-pub fn sealed_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usize) -> Vec<u8> {
-    encrypted_request(own, peer, nonce, packet)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `decode_encrypted_reply`")]
-pub fn decode_sealed_reply(frame: &[u8]) -> Option<(NodeNumber, u64)> {
-    decode_encrypted_reply(frame)
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

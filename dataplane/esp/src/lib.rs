@@ -25,7 +25,6 @@
 
 pub mod aead;
 pub mod checksum;
-mod deprecated;
 pub mod derive;
 pub mod echo;
 pub mod envelope;
@@ -47,7 +46,6 @@ pub mod view;
 pub mod vnet;
 pub mod wire;
 
-pub use deprecated::*;
 pub use gro::{Coalescer, Limits, Output, Place};
 pub use gso::Segmenter;
 pub use routes::{Route, Routes};

@@ -207,7 +207,3 @@ pub struct Tables {
     #[serde(default)]
     pub routes: Routes,
 }
-
-#[doc(hidden)]
-#[deprecated(note = "use `KeyMetadata`")]
-pub type Made = KeyMetadata;

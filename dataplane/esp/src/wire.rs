@@ -258,16 +258,6 @@ fn word(datagram: &[u8], at: usize) -> Option<u32> {
     datagram.get(at..)?.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `PACKET_MIN`")]
-pub const SEALED_MIN: usize = PACKET_MIN;
-
-#[doc(hidden)]
-#[deprecated(note = "use `packet_len`")]
-pub const fn sealed_len(inner_len: usize) -> usize {
-    packet_len(inner_len)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

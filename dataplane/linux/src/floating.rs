@@ -150,18 +150,6 @@ fn connect() -> io::Result<(rtnetlink::Handle, JoinHandle<()>)> {
     Ok((handle, thread))
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `Connection::assign`")]
-pub async fn assign(address: IpAddr, site: Site) -> Result<bool, OpError> {
-    Connection::default().assign(address, site).await
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `Connection::remove`")]
-pub async fn remove(assigned: (u32, IpAddr)) -> Result<(), OpError> {
-    Connection::default().remove(assigned).await
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

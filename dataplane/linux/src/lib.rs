@@ -28,7 +28,6 @@ mod clock;
 mod codec;
 mod conntrack;
 pub mod counters;
-mod deprecated;
 mod echo;
 mod engine;
 mod error;
@@ -70,7 +69,6 @@ pub use alarm::Alarm;
 pub use bpf::{BpfPath, MapSizes, ResolvedNames};
 pub use bpf_sys::RawMap;
 pub use capture::Captured;
-pub use deprecated::*;
 pub use echo::Echo;
 pub use engine::{
     AttachError, BackendLoad, Balancer, Engine, EngineConfig, Lease, Report, SharedTable, TAP_NAME,

@@ -13,7 +13,6 @@
 #![forbid(unsafe_code)]
 
 pub mod blame;
-mod deprecated;
 pub mod distance;
 pub mod loss;
 pub mod path_mtu;

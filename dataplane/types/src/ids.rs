@@ -373,10 +373,6 @@ impl EndpointId {
     }
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `SecretId`")]
-pub type PayloadId = SecretId;
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -17,7 +17,6 @@ pub mod bandwidth;
 pub mod binding;
 pub mod canary;
 pub mod counters;
-mod deprecated;
 pub mod doctor;
 pub mod duration;
 pub mod egress;

@@ -656,9 +656,3 @@ pub fn wide(address: IpAddr) -> [u8; 16] {
 pub fn from_wide(bytes: [u8; 16]) -> IpAddr {
     Ipv6Addr::from(bytes).to_canonical()
 }
-
-#[doc(hidden)]
-#[deprecated(note = "use `from_wide`")]
-pub fn narrow(bytes: [u8; 16]) -> IpAddr {
-    from_wide(bytes)
-}

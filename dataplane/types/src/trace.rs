@@ -371,14 +371,3 @@ impl fmt::Display for Kind {
         })
     }
 }
-
-#[doc(hidden)]
-#[deprecated(note = "use `BEGIN_TIMEOUT`")]
-pub const BEGIN_PATIENCE: Duration = BEGIN_TIMEOUT;
-
-#[doc(hidden)]
-#[deprecated(note = "use `STEP_TIMEOUT`")]
-pub const STEP_PATIENCE: Duration = STEP_TIMEOUT;
-
-#[doc(hidden)]
-pub use ProbeResult as Heard;

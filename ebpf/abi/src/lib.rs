@@ -17,7 +17,6 @@
 
 mod config;
 mod counter;
-mod deprecated;
 pub mod egress;
 mod endpoint;
 pub mod esp;
@@ -32,9 +31,7 @@ pub mod share;
 pub mod trace;
 pub mod traffic;
 
-pub use self::{
-    config::*, counter::*, deprecated::*, endpoint::*, flow::*, published::*, service::*,
-};
+pub use self::{config::*, counter::*, endpoint::*, flow::*, published::*, service::*};
 
 /// The lowest [version](map::version) that a map can have. It also names the directory of the
 /// pinned BPF links (`v2/links`). It must never change, because every release must find the links

@@ -213,25 +213,6 @@ pub fn is_over_v6(config: &Config) -> bool {
     vtep.prefix_be != 0 || vtep.interface_be as u32 != addr::MAPPED
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `check_encrypted_source`")]
-#[inline(always)]
-pub const fn sealed_owner(source: &Endpoint, vni: u32, src: u32, node: u64) -> Result<(), Counter> {
-    check_encrypted_source(source, vni, src, node)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `check_encrypted_source_any`")]
-#[inline(always)]
-pub fn sealed_owner_any<A: Address>(
-    source: &Endpoint,
-    vni: u32,
-    src: A,
-    node: u64,
-) -> Result<(), Counter> {
-    check_encrypted_source_any(source, vni, src, node)
-}
-
 #[cfg(test)]
 mod tests {
     use mesh_ebpf_abi::Subnet;

@@ -93,19 +93,6 @@ pub const fn fresh(ip: &Ipv4Header) -> (u8, u16) {
     (TTL, checksum::update16(ip.checksum, from, to))
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `check_encrypted`")]
-#[inline(always)]
-pub const fn check_sealed(
-    inner: &EthHeader,
-    head: &ProbeHeader,
-    own: u64,
-    vni: u32,
-    sender: u64,
-) -> Result<(), Counter> {
-    check_encrypted(inner, head, own, vni, sender)
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

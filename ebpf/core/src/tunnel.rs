@@ -100,10 +100,6 @@ pub const fn vni(header: &VxlanHeader) -> Option<u32> {
     Some(u32::from_be(header.vni_be) >> 8)
 }
 
-mod deprecated;
-#[allow(deprecated, reason = "only users of these functions should be warned")]
-pub use deprecated::{congestion, passes_congestion};
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

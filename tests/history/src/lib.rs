@@ -7,12 +7,10 @@
 
 #![forbid(unsafe_code)]
 
-mod deprecated;
 mod record;
 mod rng;
 mod search;
 
-pub use deprecated::*;
 pub use record::Recorder;
 pub use rng::SeededRng;
 pub use search::{Unexplained, check};

@@ -5,7 +5,6 @@
 //! `meshd::node::scrape`. No label holds a name that users choose, so the number of series does not
 //! grow with the workload. The exception is `mesh_flow_*`, which a setting turns on and bounds.
 
-mod deprecated;
 pub mod list;
 mod process;
 
@@ -23,7 +22,6 @@ use prometheus_client::{
     registry::Registry,
 };
 
-pub use deprecated::*;
 pub use list::ALL;
 pub use process::update as update_process_metrics;
 

@@ -2,15 +2,6 @@
 //! names and labels. Docker's metrics that have no counterpart in mesh are omitted rather than
 //! faked (swarmkit's `store_read_tx`, `store_lookup`, `store_batch` and `store_memory_store_lock`).
 
-// The `SEALED_*` names are deprecated aliases. They lack `#[deprecated]`, because only a re-export
-// can alias a static and the attribute has no effect on re-exports.
-#[doc(hidden)]
-pub use self::{
-    ENCRYPTION_BYTES as SEALED_BYTES, ENCRYPTION_DROPS as SEALED_DROPS,
-    ENCRYPTION_EPOCH as SEALED_EPOCH, ENCRYPTION_KEYS_AGE as SEALED_KEYS_AGE,
-    ENCRYPTION_MTU as SEALED_MTU, ENCRYPTION_PACKETS as SEALED_PACKETS,
-    ENCRYPTION_ROUND_TRIP as SEALED_ROUND_TRIP, ENCRYPTION_UP as SEALED_UP,
-};
 use super::{Kind, Metric};
 
 macro_rules! metrics {

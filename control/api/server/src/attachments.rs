@@ -9,7 +9,7 @@ use mesh_types::bandwidth::Bandwidth;
 
 use super::{
     error::ApiError,
-    node_api::SwarmState,
+    node_api::{SwarmState, attachments::Attachments},
     request::{Body, Params},
     shared::Shared,
 };
@@ -88,7 +88,3 @@ pub(super) async fn list(State(node_api): State<Shared>) -> Result<Json<Vec<Atta
         attachments_if_member(&node_api)?.map(|attachments| attachments.list()).unwrap_or_default(),
     ))
 }
-
-// Aliases for code written against earlier releases.
-#[doc(hidden)]
-pub use crate::node_api::attachments::Attachments;

@@ -29,6 +29,7 @@ use super::{
     access::{Access, redact},
     error::ApiError,
     image_fields::forms,
+    node_api::events::{Feed, LocalEvents},
     request::{Filters, Params},
     shared::Shared,
     time::unix_ns,
@@ -377,10 +378,6 @@ fn lost_event(count: u64) -> api::Event {
         ..api::Event::default()
     }
 }
-
-// Aliases for code written against earlier releases.
-#[doc(hidden)]
-pub use crate::node_api::events::{Feed, LocalEvents};
 
 #[cfg(test)]
 mod tests {

@@ -15,7 +15,6 @@ mod bench;
 pub mod containers;
 mod convert;
 mod counters;
-mod deprecated;
 mod disk;
 mod distribution;
 mod doctor;

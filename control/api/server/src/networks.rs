@@ -31,7 +31,10 @@ use super::{
     convert::{self, local_network, network::PREDEFINED},
     error::ApiError,
     find,
-    node_api::SwarmState,
+    node_api::{
+        SwarmState,
+        networks::{LocalNetwork, Networks},
+    },
     paths,
     request::{Body, Filters, Params, is_true},
     shared::{Shared, manager, read, wait_while},
@@ -387,22 +390,6 @@ pub(super) async fn prune(
     }
 
     outcome.map(|()| Json(pruned))
-}
-
-// Aliases for code written against earlier releases.
-#[doc(hidden)]
-pub use crate::node_api::networks::{LocalNetwork, Networks, Overlay};
-
-#[doc(hidden)]
-#[deprecated(note = "use `Networks::driver` of `mesh-local`, which knows macvlan and ipvlan")]
-#[must_use]
-pub fn driver(id: NetworkId) -> &'static str {
-    match id {
-        mesh_local::networks::HOST => "host",
-        mesh_local::networks::NONE => "null",
-        _ if is_local(id) => "bridge",
-        _ => "overlay",
-    }
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ use super::{
     access::Access,
     convert,
     error::ApiError,
+    node_api::users::Issuer,
     request::{Body, Params},
     shared::{Shared, read},
 };
@@ -249,7 +250,3 @@ pub(super) fn to_api(user: &User) -> api::User {
         certificates: user.certificates.iter().map(certificate).collect(),
     }
 }
-
-// Aliases for code written against earlier releases.
-#[doc(hidden)]
-pub use crate::node_api::users::Issuer;

@@ -21,7 +21,6 @@ mod container;
 mod container_create;
 mod container_spec;
 mod counters;
-mod deprecated;
 mod doctor;
 mod error;
 mod events;
@@ -72,7 +71,6 @@ pub use container_spec::{
     TmpfsOptions, Ulimit, VolumeOptions,
 };
 pub use counters::{CounterReading, Counters, MissedName, NodeCounters, TaskCounters};
-pub use deprecated::*;
 pub use doctor::{Finding, Verdict};
 pub use error::{ErrorBody, ErrorCause};
 pub use events::{Actor, Event};

@@ -3,7 +3,6 @@
 //! The verdict needs no memory. Tasks are in the store, and the nodes' kernels keep the outcomes of
 //! connections, so a new leader reaches the same one.
 
-mod deprecated;
 mod evidence;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -15,8 +14,6 @@ use mesh_types::{
     task::TaskState,
 };
 
-#[allow(deprecated, reason = "only its users should be warned")]
-pub use self::deprecated::compare;
 use self::evidence::Evidence;
 use crate::{
     autoscale::Readings,

@@ -255,13 +255,6 @@ fn limits_error(limits: &Limits) -> Option<String> {
         .then(|| format!("invalid limit of {cpus} CPUs: must be less than {CPUS_MAX}"))
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `task_error`")]
-#[must_use]
-pub fn task_fault(task: &TaskSpec) -> Option<String> {
-    task_error(task)
-}
-
 #[cfg(test)]
 mod tests {
     use mesh_types::balance::{

@@ -61,10 +61,6 @@ impl CloneDetector {
     }
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `CloneDetector`")]
-pub type Copies = CloneDetector;
-
 #[cfg(test)]
 mod tests {
     use super::*;

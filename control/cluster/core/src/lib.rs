@@ -30,7 +30,6 @@ pub mod canary;
 pub mod check;
 pub mod clones;
 pub mod command;
-mod deprecated;
 pub mod events;
 pub mod labels;
 pub mod leader;
@@ -47,10 +46,6 @@ pub mod timing;
 pub mod token;
 pub mod volumes;
 pub mod warnings;
-
-// The former names of these modules.
-#[doc(hidden)]
-pub use self::{clones as copies, rate_limit as limit, timing as pace};
 
 /// Networks, including a new cluster's ingress network, are encrypted unless they are created with
 /// `encrypted=false`.

@@ -553,11 +553,3 @@ impl Task {
         }
     }
 }
-
-#[doc(hidden)]
-#[deprecated(note = "use `Secret`")]
-pub type Payload = Secret;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SecretSpec`")]
-pub type PayloadSpec = SecretSpec;

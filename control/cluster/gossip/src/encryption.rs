@@ -280,10 +280,6 @@ impl Sender {
     }
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `DatagramCipher`")]
-pub type Sealer = DatagramCipher;
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -26,11 +26,6 @@ mod suspicion;
 mod sync;
 pub mod wire;
 
-// These modules belong to `mesh-paths`. The re-export is for code written against earlier releases,
-// which imports them from this crate.
-#[doc(hidden)]
-pub use mesh_paths::{path_mtu, probe};
-
 pub use self::{
     config::{Config, Timings},
     core::{Event, Gossip, Reject},
@@ -40,7 +35,3 @@ pub use self::{
     nat::Topology,
     sync::{MAX_SYNC, SyncCall},
 };
-
-// An alias for code written against earlier releases, which calls this module `seal`.
-#[doc(hidden)]
-pub use self::encryption as seal;

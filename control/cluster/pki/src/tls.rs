@@ -30,12 +30,6 @@ use thiserror::Error as ThisError;
 
 use crate::{self as pki, PkiError, PublicKey, Subject, identity::Identity};
 
-#[deprecated(note = "renamed to `join_check`")]
-#[doc(hidden)]
-pub mod call_back {
-    pub use super::join_check::*;
-}
-
 /// Why a TLS configuration could not be built.
 #[derive(Debug, ThisError)]
 pub enum TlsError {

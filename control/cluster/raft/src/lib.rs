@@ -14,7 +14,6 @@
 
 mod clock;
 mod config;
-mod deprecated;
 mod disk;
 mod encryption;
 mod forward;
@@ -38,7 +37,6 @@ mod watcher;
 mod wire;
 
 pub use config::{Observe, RaftConfig, Timed};
-pub use deprecated::*;
 pub use disk::DiskError;
 pub use encryption::{CipherError, RecordCipher};
 pub use forward::{Applied, NO_LEADER, ProposeError, ReadError, VoterError};

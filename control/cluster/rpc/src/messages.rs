@@ -708,14 +708,3 @@ pub struct SecretChunk {
     /// Whether the secret or config is a template.
     pub template: bool,
 }
-
-#[doc(hidden)]
-#[deprecated(note = "use `SecretChunk`")]
-pub type PayloadPart = SecretChunk;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SecretRequest`")]
-pub type PayloadsRequest = SecretRequest;
-
-#[doc(hidden)]
-pub use SecretResponse as PayloadsResponse;

@@ -189,14 +189,6 @@ impl Neighbours {
     }
 }
 
-impl Neighbours {
-    #[doc(hidden)]
-    #[deprecated(note = "use `recheck`")]
-    pub fn doubt(&mut self, now: Duration, number: NodeNumber) {
-        self.recheck(now, number);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use mesh_types::nat::Nat;

@@ -26,13 +26,13 @@ use mesh_image::{Registry, Store as Images};
 use mesh_raft::{ProposeError, ReadError};
 use mesh_server::{
     AUDIT, ApiError,
-    attachments::Attachments,
-    containers::Containers,
-    events::{Feed, LocalEvents},
     node_api::{
         BuildKit, ExecRequest, ExecSession, InitRequest, JoinRequest, JoinTokens, KnownManager,
         Leadership, LocalState, Membership, NextRoot, NodeApi, Question, RestoreRequest,
         SwarmState,
+        attachments::Attachments,
+        containers::Containers,
+        events::{Feed, LocalEvents},
         volumes::{Pipe, PipeTo},
     },
 };
@@ -279,7 +279,7 @@ impl NodeApi for Node {
         Arc::clone(&self.machine.events)
     }
 
-    fn issuer(&self) -> Option<&dyn mesh_server::users::Issuer> {
+    fn issuer(&self) -> Option<&dyn mesh_server::node_api::users::Issuer> {
         Some(self)
     }
 
@@ -329,7 +329,7 @@ impl NodeApi for Node {
         LocalState { engine, swarm }
     }
 
-    fn networks(&self) -> Option<Arc<dyn mesh_server::networks::Networks>> {
+    fn networks(&self) -> Option<Arc<dyn mesh_server::node_api::networks::Networks>> {
         Some(Arc::clone(self.machine.standalone.get()?) as _)
     }
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use mesh_server::{NodeApi, audit::Trail, events::LocalEvents};
+use mesh_server::{NodeApi, audit::Trail, node_api::events::LocalEvents};
 use mesh_types::error_chain;
 use mesh_volume::Volumes;
 use parking_lot::{Mutex, RwLock};

@@ -7,7 +7,6 @@
 
 mod config;
 mod core;
-mod deprecated;
 mod driver;
 mod handle;
 mod health_check;
@@ -31,7 +30,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub use self::{
     config::AgentConfig,
     core::{Health, HealthResult, HealthStatus},
-    deprecated::*,
     driver::Agent,
     handle::AgentHandle,
     plumber::Plumber,

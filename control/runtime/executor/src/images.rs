@@ -23,27 +23,17 @@ pub struct Image {
 #[async_trait]
 pub trait Images: Send + Sync {
     /// Pulls a task's image if the node lacks it, and reports progress. The image cannot be removed
-    /// from then until [`Self::release`].
+    /// from then until [`Self::release`]. An image store that cannot pull keeps the default.
     ///
     /// # Errors
     /// The cause, and the reason for the user.
     async fn ensure(
         &self,
         task: &TaskAssignment,
-        progress: &watch::Sender<String>,
+        _progress: &watch::Sender<String>,
     ) -> Result<(), Failure> {
-        #[expect(deprecated, reason = "older implementations define only `fetch`")]
-        Ok(self.fetch(task, progress).await?)
-    }
-
-    /// The former name of [`Self::ensure`]. An image store that cannot pull may keep the default
-    /// implementations of both methods.
-    ///
-    /// # Errors
-    /// The reason for the user.
-    #[deprecated(note = "use `ensure`, whose error has a cause")]
-    async fn fetch(&self, task: &TaskAssignment, _: &watch::Sender<String>) -> Result<(), String> {
-        self.find(task).await.map(drop)
+        self.find(task).await?;
+        Ok(())
     }
 
     /// Finds a task's image, which must have been fetched.

@@ -30,7 +30,6 @@ pub mod fuzz {
 
     pub use crate::logs::fuzz_line as log_line;
 }
-mod deprecated;
 mod docker_paths;
 mod early_attach;
 mod grants;
@@ -68,7 +67,6 @@ pub use mesh_volume::remove_tree;
 pub use self::{
     context::TaskContext,
     contract::Exit,
-    deprecated::*,
     docker_paths::DockerPaths,
     error::ExecutorError,
     health::{HealthCheck, ImageHealth},

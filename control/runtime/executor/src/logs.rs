@@ -414,10 +414,6 @@ impl<Id: Copy + PartialEq> Default for MergedLogs<Id> {
     }
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `LogFilter`")]
-pub type LogWanted = LogFilter;
-
 #[cfg(test)]
 mod tests {
     use std::{fs, io::Write as _};

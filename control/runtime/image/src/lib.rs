@@ -7,7 +7,6 @@
 //! file system of a container.
 
 mod credentials;
-mod deprecated;
 mod digest;
 pub mod files;
 #[cfg(any(test, feature = "fuzz"))]
@@ -22,7 +21,6 @@ mod unpack;
 
 pub use self::{
     credentials::{Credentials, CredentialsError},
-    deprecated::*,
     digest::{Digest, DigestError},
     image::{Config, ConfigError, Healthcheck, Image},
     platform::{Platform, PlatformError},

@@ -8,7 +8,6 @@
 //! [`Names`] keeps names unique, and [`networks`] leases addresses and ports.
 
 mod container;
-mod deprecated;
 mod lifecycle;
 mod names;
 pub mod networks;

@@ -13,7 +13,6 @@
 mod archive;
 mod attributes;
 mod copy;
-mod deprecated;
 mod device;
 mod fill;
 mod outsiders;

@@ -294,9 +294,6 @@ impl Answer {
     }
 }
 
-#[doc(hidden)]
-pub use BackendKind as SealerKind;
-
 #[cfg(test)]
 mod tests {
     use proptest::{collection::vec, option, prelude::*};

@@ -42,8 +42,6 @@ use mesh_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroize;
 
-#[doc(hidden)]
-pub use self::message::SealerKind;
 pub use self::message::{Abilities, Answer, BackendKind, Body, BpfAbility, EPOCH_MAX, Request};
 pub use self::pace::Urgency;
 use self::{pace::Pace, pair::Pair, slots::Slots};

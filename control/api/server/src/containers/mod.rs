@@ -1,8 +1,8 @@
 //! `/containers` and `/exec`: the tasks and the standalone containers of this node. These routes
 //! need no manager, since they show only what the node itself knows.
 //!
-//! [`Containers`] is the interface to the node, [`mod@inspect`] converts to Docker's format, and
-//! [`list`] filters.
+//! [`Containers`](crate::node_api::containers::Containers) is the interface to the node,
+//! [`mod@inspect`] converts to Docker's format, and [`list`] filters.
 
 mod attach;
 mod commit;
@@ -95,10 +95,3 @@ async fn bridge_links(node_api: &Shared, owner: &mesh_local::Container) -> Vec<S
     }
     links
 }
-
-// Aliases for code written against earlier releases.
-#[doc(hidden)]
-pub use crate::node_api::{
-    containers::{Container, Containers, End, Files, Interface, Program},
-    standalone,
-};

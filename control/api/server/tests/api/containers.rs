@@ -10,8 +10,11 @@ use mesh_control::{store::Store, stream::assignments};
 use mesh_image::{Config, Digest, Image};
 use mesh_server::{
     ApiError,
-    containers::{Container, Containers, End, Program, standalone::Lifecycle},
-    node_api::{ExecInput, ExecOutput, ExecRequest, ExecSession, TerminalSize},
+    node_api::{
+        ExecInput, ExecOutput, ExecRequest, ExecSession, TerminalSize,
+        containers::{Container, Containers, End, Program},
+        standalone::Lifecycle,
+    },
 };
 use mesh_types::{
     TaskId,

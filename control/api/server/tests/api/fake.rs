@@ -25,12 +25,12 @@ use mesh_image::{Registry, RegistryConfig, Store as Images};
 use mesh_server::{
     ApiError, NodeApi,
     audit::Trail,
-    containers::Containers,
-    events::{Feed, LocalEvents},
     node_api::{
         ConnectionStream, Counter, EngineFacts, ExecInput, ExecOutput, ExecRequest, ExecSession,
         InitRequest, JoinRequest, JoinTokens, KnownManager, Leadership, LocalState, Membership,
         NextRoot, NodeStats, RestoreRequest, SwarmState,
+        containers::Containers,
+        events::{Feed, LocalEvents},
         volumes::{Pipe, PipeTo, pipe},
     },
     volume_copies,
@@ -366,7 +366,9 @@ impl NodeApi for Fake {
         Err(ApiError::unavailable("it has no data plane"))
     }
 
-    fn attachments(&self) -> Result<Arc<dyn mesh_server::attachments::Attachments>, ApiError> {
+    fn attachments(
+        &self,
+    ) -> Result<Arc<dyn mesh_server::node_api::attachments::Attachments>, ApiError> {
         Err(ApiError::not_in_swarm())
     }
 

@@ -11,11 +11,11 @@ use async_trait::async_trait;
 use mesh_local::{Phase, Spec, Stop};
 use mesh_server::{
     ApiError,
-    containers::{
-        Container, Program,
+    node_api::{
+        ExecOutput, ExecSession,
+        containers::{Container, Program},
         standalone::{Change, Lifecycle, Until, Waiting},
     },
-    node_api::{ExecOutput, ExecSession},
 };
 use mesh_types::{TaskId, task::TaskStatus};
 use serde_json::json;

@@ -43,13 +43,6 @@ pub fn of_change(
     ))
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `of_change`")]
-#[must_use]
-pub fn of_update(store: &Store, service: &Service, before: &[Direction]) -> Option<String> {
-    of_change(store, service, service, before)
-}
-
 /// The verb and flags that restore the policy of `old`. A rollback is the last resort: it also
 /// changes the version, and around a canary it does not undo the last change.
 fn way_back(old: &Service, service: &Service) -> String {

@@ -49,7 +49,7 @@ use mesh_driver::timer::{aligned_after, sleep_aligned};
 use mesh_metrics::list;
 use mesh_paths::distance::Distance;
 use mesh_raft::{ProposeError, Raft};
-use mesh_server::events::Feed;
+use mesh_server::node_api::events::Feed;
 use mesh_types::{NodeId, NodeNumber, Revision};
 use parking_lot::Mutex;
 use tokio::{

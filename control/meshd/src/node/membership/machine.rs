@@ -3,7 +3,11 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use anyhow::{Context, Result};
-use mesh_server::{NodeApi, audit::Trail, events::LocalEvents, node_api::EngineFacts};
+use mesh_server::{
+    NodeApi,
+    audit::Trail,
+    node_api::{EngineFacts, events::LocalEvents},
+};
 use mesh_types::error_chain;
 use mesh_volume::Volumes;
 use parking_lot::{Mutex, MutexGuard};

@@ -7,7 +7,7 @@ use std::{
 
 use mesh_api::REMOTE_API_PORT;
 use mesh_control::model::{Cluster, User, UserCertificate};
-use mesh_server::{ApiError, users::Issuer};
+use mesh_server::{ApiError, node_api::users::Issuer};
 
 use super::certificates::{NO_EXTERNAL_CA, own_root};
 use crate::{

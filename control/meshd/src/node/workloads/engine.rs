@@ -16,7 +16,7 @@ use mesh_agent::{Agent, AgentConfig, AgentHandle, Plumber, SecretError, SecretSo
 use mesh_driver::records::Generation;
 use mesh_executor::{DockerPaths, ExecutorConfig, Runtimes};
 use mesh_linux::HostRoutes;
-use mesh_server::events::LocalEvents;
+use mesh_server::node_api::events::LocalEvents;
 use mesh_types::{SecretId, TaskId, record::RecordSet, secret::SecretContent};
 use mesh_volume::Volumes;
 use tokio::{sync::watch, time::timeout};

@@ -13,7 +13,6 @@ use nix::sys::{
     signal::{Signal, kill},
     stat::{Mode, SFlag, makedev, mknod},
 };
-use tokio::sync::watch;
 
 use super::*;
 
@@ -25,10 +24,6 @@ pub(super) struct Busybox;
 
 #[async_trait]
 impl Images for Busybox {
-    async fn fetch(&self, _: &TaskAssignment, _: &watch::Sender<String>) -> Result<(), String> {
-        Ok(())
-    }
-
     async fn find(&self, task: &TaskAssignment) -> Result<Image, String> {
         let dir = Path::new(&task.spec.image);
         let config = fs::read(dir.join("config.json")).map_err(|error| error.to_string())?;

@@ -254,14 +254,3 @@ impl Networks {
         records
     }
 }
-
-#[doc(hidden)]
-#[deprecated(note = "use `NetworkRequest`")]
-pub type Wanted = NetworkRequest;
-
-#[doc(hidden)]
-#[deprecated(note = "use `display_id`")]
-#[must_use]
-pub fn shown_id(id: NetworkId) -> String {
-    display_id(id)
-}

@@ -25,7 +25,7 @@ use mesh_linux::{
     measure::{self, Client, Server},
     netns::{Netns, scratch},
 };
-use mesh_server::attachments::Attachments;
+use mesh_server::node_api::attachments::Attachments;
 use mesh_types::{
     NodeId, error_chain,
     measure::{LEASE, MeasureRequest, MeasureResponse, Place, Site, Step},

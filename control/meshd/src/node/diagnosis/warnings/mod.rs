@@ -33,7 +33,7 @@ use mesh_control::{
     model::{NodeDescription, Role},
     warnings::{Kind, NodeWarning, Own, listed},
 };
-use mesh_server::events::LocalEvents;
+use mesh_server::node_api::events::LocalEvents;
 use tokio::{sync::watch, time::timeout};
 
 pub(crate) use self::sources::Sources;

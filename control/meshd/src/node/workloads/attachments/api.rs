@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use http::StatusCode;
 use mesh_api::{self as api, Attach, AttachmentKey};
 use mesh_control::command::Rejection;
-use mesh_server::{ApiError, attachments::Attachments};
+use mesh_server::{ApiError, node_api::attachments::Attachments};
 use mesh_types::bandwidth::Bandwidth;
 
 use super::{Attached, AttachmentsRequest, Record, error::AttachError, managers::ManagerError};

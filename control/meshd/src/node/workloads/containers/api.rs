@@ -8,8 +8,11 @@ use mesh_executor::{Executor, ExecutorError, contract::TaskDir, usage};
 use mesh_local::Phase;
 use mesh_server::{
     ApiError,
-    containers::{Container, Containers, Files, standalone::Lifecycle},
-    node_api::{ExecRequest, ExecSession, TerminalSize},
+    node_api::{
+        ExecRequest, ExecSession, TerminalSize,
+        containers::{Container, Containers, Files},
+        standalone::Lifecycle,
+    },
 };
 use mesh_types::{
     Cause, TaskId,

@@ -13,7 +13,10 @@ use mesh_executor::{
     Executor, TaskMetadata,
     contract::{ContainerMount, ContainerMountSource, ShimSpec},
 };
-use mesh_server::containers::{Container, End, Interface, Program, time};
+use mesh_server::{
+    containers::time,
+    node_api::containers::{Container, End, Interface, Program},
+};
 use mesh_types::{
     TaskId,
     binding::Place,

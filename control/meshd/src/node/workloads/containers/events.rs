@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use mesh_agent::{AgentView, HealthStatus, TaskView};
-use mesh_server::{containers::attributes, events::LocalEvents};
+use mesh_server::{containers::attributes, node_api::events::LocalEvents};
 use mesh_types::TaskId;
 use tokio::sync::watch;
 

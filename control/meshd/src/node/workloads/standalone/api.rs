@@ -7,8 +7,10 @@ use mesh_executor::ExecutorError;
 use mesh_local::{NameError, Phase, Spec, State, Stop};
 use mesh_server::{
     ApiError,
-    containers::standalone::{Change, Lifecycle, Until, Waiting},
-    node_api::ExecSession,
+    node_api::{
+        ExecSession,
+        standalone::{Change, Lifecycle, Until, Waiting},
+    },
 };
 use mesh_types::{Cause, TaskId};
 use tokio::time::timeout;

@@ -35,7 +35,7 @@ use mesh_local::{
     Container, Found, Names, Phase,
     networks::{Holder, Leased, NetworkError},
 };
-use mesh_server::events::LocalEvents;
+use mesh_server::node_api::events::LocalEvents;
 use mesh_types::{TaskId, task::TaskSet};
 use parking_lot::Mutex;
 

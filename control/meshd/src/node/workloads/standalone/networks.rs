@@ -16,7 +16,7 @@ use ipnetwork::IpNetwork;
 use mesh_local::networks::{
     self as local, Holder, Join, Leased, NetworkError, NetworkRequest, Spec, Surroundings,
 };
-use mesh_server::events::LocalEvents;
+use mesh_server::node_api::events::LocalEvents;
 use mesh_types::{NetworkId, NodeId, Protocol, TaskId, record::RecordSet};
 use parking_lot::{Mutex, MutexGuard};
 

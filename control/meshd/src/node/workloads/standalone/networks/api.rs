@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use mesh_local::networks::{Join, NetworkError, NetworkRequest, Spec};
 use mesh_server::{
     ApiError,
-    networks::{self as server, LocalNetwork, Overlay},
+    node_api::networks::{self as server, LocalNetwork, Overlay},
 };
 use mesh_types::{NetworkId, TaskId};
 
