@@ -50,6 +50,19 @@ const REFUSED: &str = "\
     sysfs tuxcall ulimit uselib ustat vm86 vm86old vserver \
     pciconfig_iobase pciconfig_read pciconfig_write";
 
+/// The families of sockets that a container may open. A family that Linux adds later is refused.
+/// So are `AF_ALG` (38), which exposes much of the kernel, `AF_VSOCK` (40), which reaches the
+/// hypervisor, and those that Linux has dropped but older kernels still load on demand: AX.25 (3),
+/// IPX (4), AppleTalk (5), NET/ROM (6), ROSE (11), DECnet (12), Econet (19), ATM SVC (20),
+/// IrDA (23), WANPIPE (25), ISDN (34) and CAIF (37).
+///
+/// The `socketcall` of 32-bit x86 passes the family in memory, which a filter cannot read. Common
+/// C libraries need that call, so it is allowed, and only AppArmor checks its family.
+const SOCKET_FAMILIES: &[u32] = &[
+    0, 1, 2, 7, 8, 9, 10, 13, 14, 15, 16, 17, 18, 21, 22, 24, 26, 27, 28, 29, 30, 31, 32, 33, 35,
+    36, 39, 41, 42, 43, 44, 45,
+];
+
 /// The number of the newest system call that the filter knows, `removexattrat`. Newer calls return
 /// ENOSYS, so that programs fall back as on an older kernel. The x32 calls have much higher
 /// numbers, so they return ENOSYS too. Distributions disable them anyway.
@@ -103,11 +116,9 @@ const ABIS: &[Abi] = &[abi!(0xc000_00b7, aarch64), abi!(ARM, arm)];
 enum Verdict {
     Allow,
     Refuse(i32),
-    /// Decides by the call's first argument, ANDed with `mask`. If `one_of` is true, only `values`
-    /// are allowed. Otherwise only `values` are refused.
+    /// Allows the call if its first argument, ANDed with `mask`, is one of `values`.
     ByFirstArgument {
         mask: u32,
-        one_of: bool,
         values: &'static [u32],
     },
 }
@@ -117,7 +128,7 @@ fn by_argument(name: &str) -> Option<Verdict> {
     let all = u32::MAX;
     Some(match name {
         // Allow `clone` only without the flags that create namespaces.
-        "clone" => Verdict::ByFirstArgument { mask: 0x7e02_0000, one_of: true, values: &[0] },
+        "clone" => Verdict::ByFirstArgument { mask: 0x7e02_0000, values: &[0] },
         // `clone3` passes its flags in memory, which a filter cannot read. ENOSYS makes the C
         // library fall back to `clone`.
         "clone3" => Verdict::Refuse(libc::ENOSYS),
@@ -125,11 +136,12 @@ fn by_argument(name: &str) -> Option<Verdict> {
         // reads the current value.
         "personality" => {
             let values = &[0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
-            Verdict::ByFirstArgument { mask: all, one_of: true, values }
+            Verdict::ByFirstArgument { mask: all, values }
         }
-        // Refuse `AF_ALG` (38), which exposes much of the kernel, and `AF_VSOCK` (40), which
-        // reaches the hypervisor.
-        "socket" => Verdict::ByFirstArgument { mask: all, one_of: false, values: &[38, 40] },
+        "socket" => Verdict::ByFirstArgument { mask: all, values: SOCKET_FAMILIES },
+        // Only `AF_UNIX` and `AF_TIPC` have pairs. For another family, the kernel would still load
+        // its module.
+        "socketpair" => Verdict::ByFirstArgument { mask: all, values: &[1, 30] },
         _ => return None,
     })
 }
@@ -213,7 +225,7 @@ fn decide(verdict: Verdict) -> Vec<sock_filter> {
     match verdict {
         Verdict::Allow => vec![end(true, 0)],
         Verdict::Refuse(errno) => vec![end(false, errno)],
-        Verdict::ByFirstArgument { mask, one_of, values } => {
+        Verdict::ByFirstArgument { mask, values } => {
             // Load the low 32 bits of the first argument. The system calls that are filtered by
             // argument ignore the high bits. Both supported architectures are little-endian, so the
             // low bits come first.
@@ -223,9 +235,9 @@ fn decide(verdict: Verdict) -> Vec<sock_filter> {
                 statement(BPF_ALU | BPF_AND | BPF_K, mask),
             ];
             for value in values {
-                code.extend([branch(BPF_JEQ, *value, 0), end(one_of, libc::EPERM)]);
+                code.extend([branch(BPF_JEQ, *value, 0), end(true, 0)]);
             }
-            code.push(end(!one_of, libc::EPERM));
+            code.push(end(false, libc::EPERM));
             code
         }
     }
@@ -311,12 +323,28 @@ mod tests {
         assert_eq!(answers("clone3", 0), [ENOSYS; 2]);
         assert_eq!(answers("personality", 0xffff_ffff), [ALLOW; 2]);
         assert_eq!(answers("personality", 0x0040_0000), [EPERM; 2]);
-        let socket = |family| answers("socket", family)[0];
-        assert_eq!([2, 38, 39, 40, 41].map(socket), [ALLOW, EPERM, ALLOW, EPERM, ALLOW]);
         let admin = compile(&CapsHashSet::from([Capability::CAP_SYS_ADMIN]));
         assert_eq!(named(&admin, "clone", 0x1000_0000), [ALLOW; 2]);
         assert_eq!(named(&admin, "clone3", 0), [ALLOW; 2]);
         assert_eq!(named(&admin, "chroot", 0), [EPERM; 2]);
+    }
+
+    #[test]
+    fn sockets_are_filtered_by_family() {
+        let refused = [3, 4, 5, 6, 11, 12, 19, 20, 23, 25, 34, 37, 38, 40];
+        let answer = |is_allowed| if is_allowed { ALLOW } else { EPERM };
+        let program = compile(&caps::all());
+
+        for family in 0..64 {
+            let socket = answer(family <= 45 && !refused.contains(&family));
+            assert_eq!(named(&program, "socket", family), [socket; 2], "{family}");
+
+            let pair = answer([libc::AF_UNIX, libc::AF_TIPC].contains(&family.cast_signed()));
+            assert_eq!(named(&program, "socketpair", family), [pair; 2], "{family}");
+        }
+
+        // The kernel ignores the upper half of the argument, so that half must hide nothing.
+        assert_eq!(run_filter(&program, NATIVE, libc::SYS_socket as u32, (1 << 32) | 38), EPERM);
     }
 
     #[test]
@@ -341,6 +369,6 @@ mod tests {
         // `NEWEST`, they would otherwise be allowed without review.
         let allowed =
             |arch| (0..=NEWEST).filter(|n| run_filter(&program, arch, *n, 0) == ALLOW).count();
-        assert_eq!([allowed(NATIVE), allowed(COMPAT)], [308, 359]);
+        assert_eq!([allowed(NATIVE), allowed(COMPAT)], [307, 358]);
     }
 }
