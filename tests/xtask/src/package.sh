@@ -133,7 +133,8 @@ fi
 . /etc/os-release
 [ "$ID" = debian ] || VERSION_CODENAME=trixie
 for release in $(printf '%s\n' "$VERSION_CODENAME" trixie | uniq); do
-    mmdebstrap --quiet --variant=essential --include=systemd,nftables,passwd "$release" "$root"
+    mmdebstrap --quiet --variant=essential --include=apparmor,systemd,nftables,passwd \
+        "$release" "$root"
     stage
     try 'dpkg --install /opt/VERSION/mesh.deb' 'dpkg --purge mesh'
     try '/opt/VERSION/install.sh' '/opt/new/install.sh --uninstall'

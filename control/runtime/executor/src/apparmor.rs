@@ -2,15 +2,18 @@
 //! settings, whatever its user and capabilities. The kernel knows profiles by name, and
 //! `apparmor_parser` compiles them.
 
+mod host;
+
 use std::{
     fs::{self, File},
     io::{self, Write as _},
-    process::{Command, Stdio},
-    sync::atomic::{AtomicBool, Ordering},
 };
 
 use mesh_types::container::Privileges;
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
+
+pub use self::host::LoadError;
+use self::host::{Host, is_listed};
 
 /// The default profile of containers. It is equivalent to `docker-default`, but must not have that
 /// name: Docker would then use our profile as its own, and runc could not signal Docker's
@@ -20,44 +23,7 @@ pub const DEFAULT: &str = "mesh-default";
 /// not be loaded, or may block signals from mesh.
 const DOCKER_DEFAULT: &str = "docker-default";
 
-const PROFILE: &str = "\
-profile mesh-default flags=(attach_disconnected, mediate_deleted) {
-  capability,
-  file,
-  network,
-  umount,
-  unix,
-
-  # The host may signal and trace containers, and their processes may do so to each other.
-  signal (receive) peer=unconfined,
-  signal (send, receive) peer=mesh-default,
-  ptrace (trace, read, tracedby, readby) peer=mesh-default,
-
-  deny mount,
-
-  # In /proc, only the directories of processes and the shared memory limits are writable.
-  deny /proc/* w,
-  deny /proc/[^0-9s]*/** w,
-  deny /proc/s[^y]*/** w,
-  deny /proc/sys?*/** w,
-  deny /proc/sys/[^k]** w,
-  deny /proc/sys/kernel/[^s]** w,
-  deny /proc/sys/kernel/s[^h]** w,
-  deny /proc/sys/kernel/sh[^m]** w,
-  deny /proc/{kcore,sysrq-trigger} rwklx,
-
-  # In /sys, only cgroups are writable.
-  deny /sys/[^f]** wklx,
-  deny /sys/f[^s]** wklx,
-  deny /sys/fs/[^c]** wklx,
-  deny /sys/fs/c[^g]** wklx,
-  deny /sys/{firmware,devices/virtual/powercap,kernel/security}/** rwklx,
-}
-";
-
-/// Whether [`load`] has succeeded in this process. If so, the node reports its containers as
-/// confined.
-static WAS_LOADED: AtomicBool = AtomicBool::new(false);
+static HOST: Host<'static> = Host::new("/sys/kernel/security/apparmor", "apparmor_parser");
 
 /// Whether AppArmor is enabled in this machine's kernel.
 #[must_use]
@@ -65,48 +31,23 @@ pub fn is_enabled() -> bool {
     fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with(b"Y"))
 }
 
-/// Loads [`DEFAULT`] into the kernel if it is missing. Call this for every container start and
-/// every `exec`, since a reload of the machine's profiles may drop it.
+/// Whether this node confines containers with AppArmor. That needs the kernel's interface too.
+#[must_use]
+pub fn is_available() -> bool {
+    HOST.is_available()
+}
+
+/// Loads [`DEFAULT`] into the kernel, in place of the one that an earlier daemon has left.
 ///
 /// # Errors
-/// Why the profile cannot be loaded, and the remedy.
-pub fn load() -> Result<(), String> {
-    load_if_missing().inspect(|()| WAS_LOADED.store(true, Ordering::Relaxed))
+/// [`LoadError`].
+pub fn load() -> Result<(), LoadError> {
+    HOST.load()
 }
 
-fn load_if_missing() -> Result<(), String> {
-    if profiles().is_ok_and(|profiles| is_listed(&profiles, DEFAULT)) {
-        return Ok(());
-    }
-    let mut parser = Command::new("apparmor_parser");
-    parser.args(["--skip-cache", "--replace"]);
-    parser.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let output = parser.spawn().and_then(|mut parser| {
-        // Ignore a write error: if the parser stops reading, it reports the reason itself.
-        let _ = parser.stdin.take().map(|mut stdin| stdin.write_all(PROFILE.as_bytes()));
-        parser.wait_with_output()
-    });
-    match output {
-        Ok(output) if output.status.success() => Ok(()),
-        Ok(output) => {
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            Err(format!("apparmor_parser cannot load {DEFAULT}: {}", stderr.trim()))
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err("apparmor_parser is missing: install the package apparmor".to_owned())
-        }
-        Err(error) => Err(format!("cannot run apparmor_parser: {error}")),
-    }
-}
-
-/// The loaded profiles, one per line: `NAME (enforce)`.
-fn profiles() -> io::Result<String> {
-    fs::read_to_string("/sys/kernel/security/apparmor/profiles")
-}
-
-fn is_listed(profiles: &str, name: &str) -> bool {
-    let mut names = profiles.lines().filter_map(|line| Some(line.rsplit_once(" (")?.0));
-    names.any(|listed| listed == name)
+/// Loads [`DEFAULT`] again if a reload of the machine's profiles has dropped it.
+pub(crate) fn load_if_missing() -> Result<(), LoadError> {
+    HOST.load_if_missing()
 }
 
 /// Whether a profile is certainly not loaded. Returns false for profiles of other namespaces,
@@ -125,36 +66,30 @@ fn missing_message(name: &str) -> String {
 /// # Errors
 /// A message for the user, when the required profile is unavailable on this node.
 pub(crate) fn profile(privileges: &Privileges) -> Result<Option<String>, String> {
-    match &privileges.apparmor_profile {
-        _ if privileges.apparmor_unconfined => Ok(None),
-        Some(name) if !is_enabled() => {
-            Err(format!("no AppArmor profile {name}: this node's kernel has AppArmor off"))
-        }
-        Some(name) if [DEFAULT, DOCKER_DEFAULT].contains(&name.as_str()) => {
-            load().map(|()| Some(DEFAULT.to_owned()))
-        }
-        // Check for a missing profile in advance, since the container may exit before it can report
-        // that error.
-        Some(name) if profiles().is_ok_and(|profiles| is_missing(&profiles, name)) => {
-            Err(missing_message(name))
-        }
-        Some(name) => Ok(Some(name.clone())),
-        None if is_enabled() => default_profile(load(), WAS_LOADED.load(Ordering::Relaxed)),
-        None => Ok(None),
-    }
+    profile_on(&HOST, privileges)
 }
 
-/// Chooses the profile for a container that names none. `loaded` is the result of loading the
-/// default profile just now, and `was_loaded` says whether that has ever succeeded.
-fn default_profile(loaded: Result<(), String>, was_loaded: bool) -> Result<Option<String>, String> {
-    match loaded {
-        Ok(()) => Ok(Some(DEFAULT.to_owned())),
-        Err(reason) if was_loaded => {
-            Err(format!("the AppArmor profile {DEFAULT} is gone from this node: {reason}"))
+fn profile_on(host: &Host<'_>, privileges: &Privileges) -> Result<Option<String>, String> {
+    match privileges.apparmor_profile.as_deref() {
+        _ if privileges.apparmor_unconfined => Ok(None),
+        None if !host.is_available() => Ok(None),
+        Some(name) if !host.is_available() && !is_enabled() => {
+            Err(format!("no AppArmor profile {name}: this node's kernel has AppArmor off"))
         }
-        // The profile has never been loaded, so run without it. The daemon already logged the
-        // reason at its start.
-        Err(_) => Ok(None),
+        None | Some(DEFAULT | DOCKER_DEFAULT) => match host.load() {
+            Ok(()) => Ok(Some(DEFAULT.to_owned())),
+            Err(error) => Err(format!(
+                "this node enforces AppArmor, and cannot confine the container: {error}. To run it \
+                 without a profile, give --security-opt apparmor=unconfined. \
+                 See /usr/share/doc/mesh/docs/containers.md#apparmor"
+            )),
+        },
+        // Check for a missing profile in advance, since the container may exit before it can report
+        // that error.
+        Some(name) if host.profiles().is_ok_and(|profiles| is_missing(&profiles, name)) => {
+            Err(missing_message(name))
+        }
+        Some(name) => Ok(Some(name.to_owned())),
     }
 }
 
@@ -202,12 +137,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_profile_has_its_name() {
-        assert!(PROFILE.starts_with(&format!("profile {DEFAULT} ")));
-        assert!(!PROFILE.contains(DOCKER_DEFAULT));
-    }
-
-    #[test]
     fn a_missing_profile_is_detected_from_the_kernels_list() {
         let profiles = "mine (enforce)\nmine//hat (complain)\nwith spaces (enforce)\n";
         for name in ["mine", "mine//hat", "unconfined", ":other:mine", "mine//&other"] {
@@ -219,10 +148,19 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_had_the_profile_runs_nothing_without_it() {
-        let failed = || Err("no parser".to_owned());
-        assert_eq!(default_profile(Ok(()), true), Ok(Some(DEFAULT.to_owned())));
-        assert!(default_profile(failed(), true).unwrap_err().ends_with("this node: no parser"));
-        assert_eq!(default_profile(failed(), false), Ok(None));
+    fn only_a_host_without_apparmor_or_the_user_waives_the_profile() {
+        let dir = tempfile::tempdir().unwrap();
+        let interface = dir.path().to_str().unwrap();
+        let default = Privileges::default();
+        let unconfined = Privileges { apparmor_unconfined: true, ..Privileges::default() };
+
+        let without_parser = Host::new(interface, "/no/parser");
+        let refusal = profile_on(&without_parser, &default).unwrap_err();
+        assert!(refusal.contains("install the package apparmor"), "{refusal}");
+        assert_eq!(profile_on(&without_parser, &unconfined), Ok(None));
+
+        assert!(profile_on(&Host::new(interface, "false"), &default).is_err());
+        assert_eq!(profile_on(&Host::new(interface, "true"), &default), Ok(Some(DEFAULT.into())));
+        assert_eq!(profile_on(&Host::new("/no/apparmor", "/no/parser"), &default), Ok(None));
     }
 }

@@ -548,12 +548,12 @@ impl Executor for Runtimes {
             Ok(Some(ShimSpec { container: Some(container), .. }))
                 if container.apparmor.as_deref() == Some(apparmor::DEFAULT) =>
             {
-                apparmor::load()
+                apparmor::load_if_missing()
             }
             _ => Ok(()),
         };
-        if let Ok(Err(reason)) = tokio::task::spawn_blocking(load).await {
-            return Err(ExecutorError::Exec(reason));
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(load).await {
+            return Err(ExecutorError::Exec(error.to_string()));
         }
 
         // A shim that is blocked accepts the request, and the caller would wait without a word.

@@ -56,15 +56,37 @@ const MASKED: &[&str] = &[
     "systemd-udevd-kernel.socket",
     "systemd-udevd.service",
 ];
-/// A 32-bit x86 ELF program that exits with status 7.
-const PROGRAM_32: &[u8] = &[
+/// The headers of a 32-bit x86 ELF program of [`PROGRAM_32_BYTES`]. Its code follows them.
+const HEADERS_32: &[u8] = &[
     0x7f, b'E', b'L', b'F', 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, // of 32 bits
     2, 0, 3, 0, 1, 0, 0, 0, 0x54, 0x80, 4, 8, 52, 0, 0, 0, 0, 0, 0, 0, // begins at 0x8048054
     0, 0, 0, 0, 52, 0, 32, 0, 1, 0, 0, 0, 0, 0, 0, 0, // one segment:
     1, 0, 0, 0, 0, 0, 0, 0, 0, 0x80, 4, 8, 0, 0x80, 4, 8, // all of the file, at 0x8048000
-    91, 0, 0, 0, 91, 0, 0, 0, 5, 0, 0, 0, 0, 0x10, 0, 0, //
-    0x31, 0xc0, 0x40, 0xb3, 7, 0xcd, 0x80, // xor eax, eax; inc eax; mov bl, 7; int 0x80
+    128, 0, 0, 0, 128, 0, 0, 0, 5, 0, 0, 0, 0, 0x10, 0, 0,
 ];
+const PROGRAM_32_BYTES: usize = 128;
+/// Exits with status 7: `xor eax, eax; inc eax; mov bl, 7; int 0x80`.
+const EXIT_32: &[u8] = &[0x31, 0xc0, 0x40, 0xb3, 7, 0xcd, 0x80];
+/// The families of sockets that the guest tries to open, each with its number and a type.
+const SOCKETS: [(&str, u8, u8); 4] =
+    [("unix", 1, 1), ("inet", 2, 1), ("alg", 38, 5), ("vsock", 40, 1)];
+
+fn program_32(code: &[u8]) -> Vec<u8> {
+    let mut program = [HEADERS_32, code].concat();
+    program.resize(PROGRAM_32_BYTES, 0);
+    program
+}
+
+/// Code that opens a socket through `socketcall`, whose family only AppArmor sees. It exits with
+/// the error's number, or with 0.
+fn socketcall_32(family: u8, kind: u8) -> [u8; 29] {
+    [
+        0x6a, 0, 0x6a, kind, 0x6a, family, 0x89, 0xe1, // push the arguments; mov ecx, esp
+        0x6a, 1, 0x5b, 0x6a, 102, 0x58, 0xcd, 0x80, // ebx = SYS_SOCKET; eax = 102; int 0x80
+        0x99, 0xf7, 0xd8, 0x21, 0xd0, 0x89, 0xc3, // cdq; neg eax; and eax, edx; mov ebx, eax
+        0x6a, 1, 0x58, 0xcd, 0x80, 0xf4, // eax = 1; int 0x80; hlt
+    ]
+}
 
 /// Boots a VM with systemd, runs the test script in it, and checks the results. Returns the tests
 /// that passed only at the second try.
@@ -127,7 +149,11 @@ fn install(root: &Path) -> Result<()> {
     fs::write(root.join("test.sh"), SCRIPT)?;
     fs::write(root.join("disk"), "words\n".repeat(1000))?;
     fs::create_dir_all(root.join("home/user"))?;
-    fs::write(root.join("home/user/program-32"), PROGRAM_32)?;
+    fs::write(root.join("home/user/program-32"), program_32(EXIT_32))?;
+    for (name, family, kind) in SOCKETS {
+        let program = program_32(&socketcall_32(family, kind));
+        fs::write(root.join(format!("home/user/socket-{name}")), program)?;
+    }
     quiet(Command::new("chmod").args(["-R", "a+rx"]).arg(root.join("home")))?;
     let from = format!("oci:{}/busybox:latest", images::DIR);
     let to = format!("docker-archive:{}:busybox:latest", root.join("busybox.tar").display());

@@ -23,6 +23,14 @@ has_ipc_lock() { in_box sh -c 'test $(( 0x$(grep CapPrm /proc/self/status | cut 
 runs_32_bits() { in_box /home/program-32; test $? = 7; }
 is_held() { in_box sh -c 'grep mesh-default /proc/1/attr/current && ! grep unconfined /proc/[0-9]*/attr/current'; }
 drop_profile() { printf mesh-default > /sys/kernel/security/apparmor/.remove; }
+# opens FAMILY ERRNO: whether a socket of a 32-bit program gets this result. AppArmor's is 13.
+opens() { in_box "/home/socket-$1"; test $? = "$2"; }
+has_only_usual_sockets() { opens unix 0 && opens inet 0 && opens alg 13 && opens vsock 13; }
+load_older_profile() {
+  echo 'profile mesh-default flags=(attach_disconnected) { capability, file, network, signal, ptrace, }' |
+    apparmor_parser --skip-cache --replace && { in_box /home/socket-alg; test $? != 13; }
+}
+names_the_parser() { meshctl service ps --no-trunc unheld | grep 'install the package apparmor'; }
 cannot_mount() { in_box test -d /dev/shm && ! in_box mount -t tmpfs none /dev/shm; }
 # refused SERVICE COMMAND…: whether the kernel denies the command in the service's container.
 refused() { ! meshctl task exec "$@" > /run/refused 2>&1 && grep 'Operation not permitted' /run/refused; }
@@ -100,6 +108,7 @@ check systemd::gives_a_capability has_ipc_lock
 check systemd::runs_programs_of_32_bits runs_32_bits
 check systemd::holds_it_by_apparmor is_held
 check systemd::lets_it_mount_nothing cannot_mount
+check systemd::denies_it_families_of_sockets has_only_usual_sockets
 check systemd::drops_the_profile drop_profile
 check systemd::loads_it_again_for_exec in_box grep mesh-default /proc/self/attr/current
 check systemd::has_a_disk losetup /dev/loop0 /disk
@@ -129,10 +138,22 @@ check systemd::removes_it meshctl service rm logger
 before=$(meshctl service ps --quiet box)
 pid=/var/lib/mesh/tasks/$(box_task)/pid
 process=$(cat $pid)
+check systemd::has_an_older_profile load_older_profile
+parser=$(command -v apparmor_parser)
+mv "$parser" /run/parser
 check systemd::restarts_the_daemon restarts
+check systemd::runs_exec_without_the_parser in_box true
+check systemd::asks_for_a_profile_without_the_parser meshctl service create --detach --name unheld \
+  --no-resolve-image busybox sleep 1d
+check systemd::refuses_that_container names_the_parser
+check systemd::waives_the_profile meshctl service update --detach --security-opt apparmor=unconfined unheld
+check systemd::runs_it_unconfined meshctl task exec unheld.1 grep unconfined /proc/1/attr/current
+check systemd::removes_the_unconfined_one meshctl service rm unheld
+mv /run/parser "$parser"
 check systemd::stops_both_units systemctl stop mesh-shutdown meshd
 check systemd::starts_them_again systemctl start meshd
 check systemd::runs_exec_after_a_restart in_box ls /home/program-32
+check systemd::replaces_the_older_profile has_only_usual_sockets
 check systemd::keeps_the_container test "$before" = "$(meshctl service ps --quiet box)"
 check systemd::keeps_its_process test "$process" = "$(cat $pid)"
 check systemd::removes_the_container meshctl service rm box

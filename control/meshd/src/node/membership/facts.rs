@@ -73,14 +73,23 @@ pub(crate) fn describe(facts: &EngineFacts, options: &Options) -> NodeDescriptio
 /// Loads the containers' AppArmor profile. Returns the default security options, in the format of
 /// `docker info`.
 fn security() -> Vec<String> {
-    let apparmor = apparmor::is_enabled().then(|| match apparmor::load() {
-        Ok(()) => "name=apparmor",
-        Err(reason) => {
-            tracing::warn!(reason, "containers run without an AppArmor profile");
-            "name=apparmor,profile=unconfined"
+    let mut options = Vec::new();
+
+    if apparmor::is_available() {
+        if let Err(error) = apparmor::load() {
+            tracing::error!(%error, "containers cannot start without their AppArmor profile");
         }
-    });
-    apparmor.into_iter().chain(["name=seccomp,profile=builtin"]).map(str::to_owned).collect()
+        options.push("name=apparmor".to_owned());
+    } else if apparmor::is_enabled() {
+        tracing::warn!(
+            "containers get no AppArmor profile, because meshd sees no securityfs, as in a \
+             container: mount it at /sys/kernel/security"
+        );
+        options.push("name=apparmor,profile=unconfined".to_owned());
+    }
+
+    options.push("name=seccomp,profile=builtin".to_owned());
+    options
 }
 
 /// Reads a value from os-release(5).
