@@ -56,6 +56,7 @@ mod router;
 pub mod routes;
 mod rule;
 mod secrets;
+mod service_login;
 mod services;
 mod shared;
 mod shared_images;

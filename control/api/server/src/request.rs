@@ -320,9 +320,11 @@ pub(crate) struct ConnectionPermit {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CapturedBody(pub(crate) Arc<OnceLock<Body>>);
 
+pub(crate) const REGISTRY_AUTH: &str = "x-registry-auth";
+
 /// Reads the client's registry credentials from `X-Registry-Auth`.
 pub(crate) fn credentials(headers: &HeaderMap) -> Result<Credentials, ApiError> {
-    let header = headers.get("x-registry-auth").map_or(&[][..], HeaderValue::as_bytes);
+    let header = headers.get(REGISTRY_AUTH).map_or(&[][..], HeaderValue::as_bytes);
     Credentials::from_header(header).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 

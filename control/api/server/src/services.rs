@@ -16,13 +16,8 @@ use mesh_control::{
     store::Store,
     warnings::{discovery, hostnames, overlaps, policy},
 };
-use mesh_image::{Credentials, Reference};
-use mesh_types::{
-    NetworkId, Revision, ServiceId,
-    container::RegistryAuth,
-    host_access::HostAccess,
-    spec::{Runtime, ServiceSpec},
-};
+use mesh_image::Reference;
+use mesh_types::{NetworkId, Revision, ServiceId, host_access::HostAccess, spec::ServiceSpec};
 use serde_json::{Value, json};
 
 use super::{
@@ -31,7 +26,8 @@ use super::{
     convert::{self, bindings, spec::service_spec},
     error::ApiError,
     find, held_ports, json_case, long_list, pinned, random_names,
-    request::{Body, Filters, Params, credentials, is_from_meshctl, typed},
+    request::{Body, Filters, Params, is_from_meshctl, typed},
+    service_login::authorize,
     shared::{Shared, read},
     shared_images,
 };
@@ -150,32 +146,6 @@ fn receipt(
     })
 }
 
-/// Puts the registry credentials that the client sent (`--with-registry-auth`) into the spec, so
-/// that nodes can pull the image. If the client sent none, the previous credentials are kept unless
-/// the registry has changed.
-fn authorize(
-    spec: &mut ServiceSpec,
-    headers: &HeaderMap,
-    before: Option<&ServiceSpec>,
-) -> Result<(), ApiError> {
-    if spec.task.runtime == Runtime::Process {
-        return Ok(());
-    }
-    spec.task.container.registry_auth = match headers.get("x-registry-auth") {
-        // Anonymous credentials clear the stored ones: the user has logged out.
-        Some(input) if !input.is_empty() => {
-            let known = credentials(headers)? != Credentials::Anonymous;
-            input.to_str().ok().filter(|_| known).map(|input| RegistryAuth(input.to_owned()))
-        }
-        // The client sent no credentials. Keep the stored ones only if the image still comes from
-        // the same registry.
-        _ => before
-            .filter(|before| registry(before) == registry(spec))
-            .and_then(|before| before.task.container.registry_auth.clone()),
-    };
-    Ok(())
-}
-
 /// Refuses a change of the name or the mode, with Docker's status and message.
 fn refuse_name_or_mode_change(spec: &ServiceSpec, before: &ServiceSpec) -> Result<(), ApiError> {
     let kind = |spec: &ServiceSpec| std::mem::discriminant(&spec.mode);
@@ -220,12 +190,6 @@ fn preserve_task_spec(spec: &mut ServiceSpec, before: &ServiceSpec) {
             spec.task.container.host_access = input.container.host_access;
         }
     }
-}
-
-/// The registry of a service's image.
-fn registry(spec: &ServiceSpec) -> Option<String> {
-    let image = spec.task.image.parse::<Reference>().ok();
-    image.map(|image| image.registry().to_owned())
 }
 
 /// `POST /services/create`.
@@ -282,9 +246,10 @@ pub(super) async fn update(
             return Err(ApiError::bad_request(format!("unrecognized rollback option {other}")));
         }
     };
-    let from_previous = match params.text("registryAuthFrom") {
-        "" | "spec" => false,
-        "previous-spec" => true,
+    let login_of: fn(&Service) -> Option<&ServiceSpec> = match params.text("registryAuthFrom") {
+        "" | "spec" => |service| Some(&service.spec),
+        "previous-spec" => |service| service.previous_spec.as_deref(),
+        "none" => |_| None,
         _ => return Err(ApiError::bad_request("unsupported registryAuthFrom value")),
     };
     // With `rollback` the body is ignored.
@@ -294,6 +259,7 @@ pub(super) async fn update(
     }
     let mut still_pinned = None;
     let mut dropped_canary = None;
+    let mut kept_login = None;
     let (id, before, enforced, joined, command) = read(&node_api, |store| {
         let service = find::service(store, &id)?;
         access.check_service(service)?;
@@ -304,17 +270,14 @@ pub(super) async fn update(
                 still_pinned = pinned::carry_over(&mut input, &service.spec);
                 let mut spec = service_spec(store, input)?;
                 refuse_name_or_mode_change(&spec, &service.spec)?;
-                let before = match &service.previous_spec {
-                    previous if from_previous => previous.as_deref(),
-                    _ => Some(&service.spec),
-                };
+                let before = login_of(service);
                 // When a non-admin changes the image's repository, drop the stored registry
                 // credentials. They may belong to an admin, and give access to repositories that
                 // the caller must not pull from.
                 let before = before.filter(|it| access.is_admin() || share_repository(it, &spec));
                 preserve_task_spec(&mut spec, &service.spec);
                 volumes::inherit(&mut spec, &service.spec);
-                authorize(&mut spec, &headers, before)?;
+                kept_login = authorize(&mut spec, &headers, before)?;
                 dropped_canary = service.dropped_canary_warning(&spec);
                 Command::UpdateService { id, version, spec: Box::new(spec) }
             }
@@ -344,6 +307,7 @@ pub(super) async fn update(
     let (has_other_ports, widened, opened) = updated.ok().flatten().unwrap_or_default();
     let mut extra = Vec::from_iter(widened.into_iter().chain(opened).chain(still_pinned));
     extra.extend(dropped_canary);
+    extra.extend(kept_login);
     extra.extend(data_warning(&node_api, id));
     if has_other_ports {
         extra.extend(held_ports::query_warnings(&node_api, id).await);

@@ -24,6 +24,7 @@ use crate::{
     find, json_case,
     node_api::Question,
     request::{Params, credentials},
+    service_login,
     shared::{Shared, manager, read},
 };
 
@@ -56,10 +57,8 @@ pub(super) async fn keep_unless_released(
     let Some(current) = current else { return Ok(()) };
 
     let mut login = credentials(headers)?;
-    if login == Credentials::Anonymous
-        && let Some(stored) = &current.container.registry_auth
-    {
-        login = Credentials::from_header(stored.0.as_bytes()).unwrap_or(Credentials::Anonymous);
+    if login == Credentials::Anonymous {
+        login = service_login::stored(current.container.registry_auth.as_ref())?;
     }
 
     if !is_released(node_api, &wanted, &login).await {

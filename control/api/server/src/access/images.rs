@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use mesh_control::{command::Command, model::GrantKind};
-use mesh_image::{Credentials, Reference};
+use mesh_image::Reference;
 use mesh_types::{
     image_id::ImageId,
     spec::{Runtime, ServiceSpec},
@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::Access;
 use crate::{
     error::ApiError,
+    service_login,
     shared::{Shared, read},
 };
 
@@ -60,9 +61,7 @@ pub(super) async fn check(
             access.refusal(format!("{image} is shared: ask an admin for the grant {grant}"))
         );
     }
-    let login = spec.task.container.registry_auth.as_ref();
-    let login = login.and_then(|login| Credentials::from_header(login.0.as_bytes()).ok());
-    let login = login.unwrap_or(Credentials::Anonymous);
+    let login = service_login::stored(spec.task.container.registry_auth.as_ref())?;
     let reason = match timeout(REGISTRY_TIMEOUT, node_api.registry().resolve(&image, &login)).await
     {
         Ok(Ok(_)) => return Ok(()),

@@ -12,10 +12,9 @@ use std::{
 use axum::{
     Json,
     extract::{Request, State},
-    http::{HeaderMap, StatusCode},
+    http::{HeaderMap, HeaderValue, StatusCode},
     response::Response,
 };
-use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::Bytes;
 use mesh_api as api;
 use mesh_image::{
@@ -120,18 +119,6 @@ fn predefined_arguments(params: &Params) -> Result<BTreeMap<String, String>, Api
         all.insert(format!("{kind}VARIANT"), platform.variant.unwrap_or_default());
     }
     Ok(all)
-}
-
-/// The client's login for a registry. The header has those of all registries.
-fn login(headers: &HeaderMap, registry: &str) -> Option<Credentials> {
-    let header = headers.get("x-registry-config")?.to_str().ok()?.trim_end_matches('=');
-    let json = BASE64_URL_SAFE_NO_PAD.decode(header).ok()?;
-    let all: BTreeMap<String, Value> = serde_json::from_slice(&json).ok()?;
-    let is_for = |url: &str| match url.rsplit("://").next().and_then(|it| it.split('/').next()) {
-        Some("index.docker.io") => registry == mesh_image::DOCKER_IO,
-        host => host == Some(registry),
-    };
-    Credentials::from_json(all.into_iter().find(|(url, _)| is_for(url))?.1).ok()
 }
 
 struct Build {
@@ -338,10 +325,18 @@ impl Build {
         Ok(image["Docker"]["config"]["OnBuild"].get(0).is_some())
     }
 
-    async fn login(&self, registry: &str) -> Option<Credentials> {
-        match login(&self.headers, registry) {
-            Some(found) => Some(found),
-            None => self.session.as_ref()?.login(registry).await,
+    /// The client's login for a registry, from the request or else from its session.
+    async fn login(&self, registry: &str) -> Result<Credentials, ApiError> {
+        let header = self.headers.get("x-registry-config").map_or(&[][..], HeaderValue::as_bytes);
+        let login = Credentials::from_build_header(header, registry).map_err(|_| {
+            ApiError::bad_request(format!(
+                "cannot read the login for {registry} in X-Registry-Config: log in again"
+            ))
+        })?;
+
+        match &self.session {
+            Some(session) if login == Credentials::Anonymous => session.login(registry).await,
+            _ => Ok(login),
         }
     }
 
@@ -356,7 +351,7 @@ impl Build {
             _ => {
                 let name = names::reference(&base.name)?;
                 self.say(format!("Pulling {name}\n")).await;
-                let login = self.login(name.registry()).await.unwrap_or_default();
+                let login = self.login(name.registry()).await?;
                 images.pull(registry, &name, &login, &platform, &watch::Sender::default()).await?
             }
         };

@@ -13,15 +13,17 @@ use futures::{Stream, StreamExt as _, TryFutureExt as _, future::BoxFuture, stre
 use http_body_util::{BodyExt as _, Limited};
 use hyper::{body::Incoming, client, rt, server, service::service_fn};
 use hyper_util::rt::TokioExecutor;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 
 use super::protobuf::Message;
 use crate::error::ApiError;
 
 const CONTENT_TYPE: &str = "application/grpc";
 const STATUS_HEADER: &str = "grpc-status";
+const MESSAGE_HEADER: &str = "grpc-message";
 const OK: &str = "0";
 const UNKNOWN: &str = "2";
+const UNIMPLEMENTED: &str = "12";
 
 /// A message begins with a flag for compression, and its length.
 const PREFIX_BYTES: usize = 5;
@@ -70,7 +72,7 @@ async fn settle(
     Ok(answer.await.unwrap_or_else(|error| {
         let text = utf8_percent_encode(&error.message, NON_ALPHANUMERIC).to_string();
         let headers = [("content-type", CONTENT_TYPE), (STATUS_HEADER, UNKNOWN)];
-        (headers, [("grpc-message", text)], Body::empty()).into_response()
+        (headers, [(MESSAGE_HEADER, text)], Body::empty()).into_response()
     }))
 }
 
@@ -138,6 +140,22 @@ pub(super) async fn read(body: Body) -> Result<(Option<Bytes>, HeaderMap), ApiEr
     let trailers = whole.trailers().cloned().unwrap_or_default();
     let message = take_message(&mut BytesMut::from(whole.to_bytes()))?;
     Ok((message, trailers))
+}
+
+/// Reads the answer to a call that the peer need not serve. Any other failure is an error.
+pub(super) async fn optional_answer(response: Response) -> Result<Option<Bytes>, ApiError> {
+    let (parts, body) = response.into_parts();
+    let (message, mut fields) = read(body).await?;
+    fields.extend(parts.headers);
+
+    match fields.get(STATUS_HEADER) {
+        Some(status) if status == OK => message.map(Some).ok_or_else(malformed),
+        Some(status) if status == UNIMPLEMENTED => Ok(None),
+        _ => {
+            let text = fields.get(MESSAGE_HEADER).map_or(&b"it failed"[..], HeaderValue::as_bytes);
+            Err(ApiError::bad_request(percent_decode(text).decode_utf8_lossy()))
+        }
+    }
 }
 
 /// The bytes that a stream of messages carries, each in its first field.

@@ -135,28 +135,62 @@ impl Session {
         self.description.get_all(METHOD_HEADER).iter().any(is_part)
     }
 
-    /// The client's login for a registry. A client need not serve this call.
-    pub(super) async fn login(&self, registry: &str) -> Option<Credentials> {
+    /// The client's login for a registry.
+    pub(super) async fn login(&self, registry: &str) -> Result<Credentials, ApiError> {
         let host = if registry == DOCKER_IO { "registry-1.docker.io" } else { registry };
-        let call = self.call(CREDENTIALS_URL, protobuf::field(1, host.as_bytes()));
-        let answer = timeout(CALL_TIMEOUT, call).await.ok()??;
-        let fields = Message::parse(&answer)?;
-        let user = fields.text(1);
-        let secret = fields.text(2);
+        let request = grpc::frame(&protobuf::field(1, host.as_bytes()));
+        let call = grpc::call(CREDENTIALS_URL, request.into());
+        let answer = async { login_in(grpc::send(self.client.clone(), call).await?).await };
 
-        if secret.is_empty() {
-            None
-        } else if user.is_empty() {
-            Some(Credentials::IdentityToken(secret))
-        } else {
-            Some(Credentials::Password { user, password: secret })
-        }
+        let reason = match timeout(CALL_TIMEOUT, answer).await {
+            Ok(Ok(login)) => return Ok(login),
+            Ok(Err(error)) => error.message,
+            Err(_) => format!("no answer within {CALL_TIMEOUT:?}"),
+        };
+        Err(ApiError::bad_request(format!(
+            "the client cannot give its login for {registry} ({reason}): repair its config.json \
+             or its credential helper"
+        )))
     }
+}
 
-    /// A call that fails has no answer.
-    async fn call(&self, url: &'static str, message: Vec<u8>) -> Option<bytes::Bytes> {
-        let call = grpc::call(url, grpc::frame(&message).into());
-        let response = grpc::send(self.client.clone(), call).await.ok()?;
-        grpc::read(response.into_body()).await.ok()?.0
+/// Reads the client's answer. A client that does not serve the call has no login.
+async fn login_in(response: Response) -> Result<Credentials, ApiError> {
+    let Some(answer) = grpc::optional_answer(response).await? else {
+        return Ok(Credentials::Anonymous);
+    };
+
+    let fields = Message::parse(&answer).ok_or_else(grpc::malformed)?;
+    let user = fields.text(1);
+    let secret = fields.text(2);
+
+    Ok(if secret.is_empty() {
+        Credentials::Anonymous
+    } else if user.is_empty() {
+        Credentials::IdentityToken(secret)
+    } else {
+        Credentials::Password { user, password: secret }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::response::IntoResponse as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_client_whose_helper_fails_is_not_anonymous() {
+        let ended = |status| [("grpc-status", status), ("grpc-message", "is%20locked")];
+
+        let error = login_in(ended("2").into_response()).await.unwrap_err();
+        assert_eq!(error.message, "is locked");
+
+        for response in [ended("12").into_response(), grpc::success(Some(&[]))] {
+            assert_eq!(login_in(response).await.unwrap(), Credentials::Anonymous);
+        }
+
+        let token = grpc::success(Some(&protobuf::field(2, b"t")));
+        assert_eq!(login_in(token).await.unwrap(), Credentials::IdentityToken("t".into()));
     }
 }

@@ -10,7 +10,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use mesh_image::{ContentError, Credentials, LayerState, LoadError, Progress, PullError, Source};
+use mesh_image::{ContentError, LayerState, LoadError, Progress, PullError, Source};
 use serde_json::{Value, json};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -196,9 +196,7 @@ pub(in super::super) async fn create(
         return Err(ApiError::not_implemented("pull --all-tags (no tag)"));
     }
     let platform = platform(&params)?;
-    // As in Docker, ignore a malformed credentials header, so that a public image can still be
-    // pulled.
-    let credentials = credentials(&headers).unwrap_or_default();
+    let credentials = credentials(&headers)?;
     let id = image_ref.digest().map(|digest| digest.to_string());
     let id = id.or(image_ref.tag().map(str::to_owned));
     let first = json!({"status": format!("Pulling from {}", image_ref.repository()), "id": id});
@@ -248,7 +246,7 @@ pub(super) async fn push(
         return Err(ApiError::not_implemented("push --all-tags (no tag)"));
     }
     let image_ref = reference(&format!("{name}:{tag}"))?;
-    let credentials = credentials(headers).unwrap_or_default();
+    let credentials = credentials(headers)?;
     let repository = format!("{}/{}", image_ref.registry(), image_ref.repository());
     let first = json!({"status": format!("The push refers to repository [{repository}]")});
     let (sender, progress) = watch::channel(Progress::default());
@@ -285,7 +283,7 @@ pub(super) async fn save(
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
     refuse_platform(params)?;
-    let credentials: Credentials = credentials(headers).unwrap_or_default();
+    let credentials = credentials(headers)?;
     let source =
         Source { registry: node_api.registry(), credentials: &credentials, known_to: None };
     let saved = node_api.images().save(names, source).await?;

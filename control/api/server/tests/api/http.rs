@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use http_body_util::{BodyExt as _, Full};
-use hyper::{Request, body::Bytes, client::conn::http1, header};
+use hyper::{Request, body::Bytes, client::conn::http1, header, http::request::Builder};
 use hyper_util::rt::TokioIo;
 use mesh_api::Frame;
 use serde_json::Value;
@@ -43,12 +43,16 @@ pub(crate) async fn send(
     content_type: &str,
     body: Vec<u8>,
 ) -> Answer {
-    let mut sender = connect(dir).await;
-    let mut request = Request::builder().method(method).uri(path).header(header::HOST, "mesh");
+    let mut request = Request::builder().method(method).uri(path);
     if !content_type.is_empty() {
         request = request.header(header::CONTENT_TYPE, content_type);
     }
-    let answer = sender.send_request(request.body(Full::from(body)).unwrap()).await.unwrap();
+    send_built(dir, request, body).await
+}
+
+pub(crate) async fn send_built(dir: &Path, request: Builder, body: Vec<u8>) -> Answer {
+    let request = request.header(header::HOST, "mesh").body(Full::from(body)).unwrap();
+    let answer = connect(dir).await.send_request(request).await.unwrap();
     let (parts, body) = answer.into_parts();
     let body = body.collect().await.unwrap().to_bytes().to_vec();
     Answer { status: parts.status.as_u16(), headers: parts.headers, body }

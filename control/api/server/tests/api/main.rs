@@ -17,6 +17,7 @@ mod logs;
 mod networks;
 mod policy;
 mod protocol;
+mod registry_logins;
 mod roles;
 mod round_trip;
 mod secrets;
