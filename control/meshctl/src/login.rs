@@ -1,19 +1,24 @@
 //! `meshctl login` and `logout`. Credentials are stored as the Docker CLI stores them: in its
 //! `config.json`, or with a credential helper.
 
+mod config;
+mod helper;
+
 use std::{
-    env, fs,
-    io::{self, IsTerminal as _, Write as _},
+    collections::{BTreeMap, btree_map::Entry},
+    env,
+    io::{self, IsTerminal as _},
     path::PathBuf,
-    process::{Command, Stdio},
 };
 
-use anyhow::{Context, Result, bail, ensure};
-use base64::{Engine as _, prelude::BASE64_STANDARD, prelude::BASE64_URL_SAFE};
+use anyhow::{Context, Result, bail};
+use base64::{Engine as _, prelude::BASE64_URL_SAFE};
 use clap::Args;
+use mesh_types::error_chain;
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
+use self::config::Config;
 use crate::{
     client::Client,
     output::{note, print_line, prompt, warning},
@@ -22,8 +27,8 @@ use crate::{
 
 /// The key for docker.io in `config.json`.
 const DOCKER_IO: &str = "https://index.docker.io/v1/";
-/// This user name marks the password as an identity token.
-const TOKEN: &str = "<token>";
+/// CI systems put logins into this variable, in the format of `config.json`. They come first.
+const LOGINS_VARIABLE: &str = "DOCKER_AUTH_CONFIG";
 
 #[derive(Debug, Args)]
 pub(crate) struct LoginArgs {
@@ -46,19 +51,60 @@ pub(crate) struct LogoutArgs {
     server: Option<String>,
 }
 
-/// A user name and a password, or a token.
-#[derive(Clone, PartialEq, Eq)]
-struct Login {
-    user: String,
-    secret: String,
+/// How a user authenticates to a registry.
+enum Login {
+    Password { user: String, password: String },
+    IdentityToken(String),
+    RegistryToken(String),
 }
 
 impl Login {
+    /// Returns `None` if both are empty, which is how some helpers and files say "no login".
+    fn password(user: &str, password: &str) -> Option<Self> {
+        if user.is_empty() && password.is_empty() {
+            return None;
+        }
+
+        Some(Self::Password { user: user.to_owned(), password: password.to_owned() })
+    }
+
     /// Returns the credentials in the API's format.
     fn json(&self, server: &str) -> Value {
-        match &self.user[..] {
-            TOKEN => json!({"identitytoken": self.secret, "serveraddress": server}),
-            user => json!({"username": user, "password": self.secret, "serveraddress": server}),
+        let mut json = match self {
+            Self::Password { user, password } => json!({"username": user, "password": password}),
+            Self::IdentityToken(token) => json!({"identitytoken": token}),
+            Self::RegistryToken(token) => json!({"registrytoken": token}),
+        };
+
+        json["serveraddress"] = json!(server);
+        json
+    }
+}
+
+/// The logins for several images, for a command that must read all before it changes anything.
+#[derive(Default)]
+pub(crate) struct Logins {
+    /// The header for each registry.
+    headers: BTreeMap<String, String>,
+}
+
+impl Logins {
+    pub(crate) fn read<'a>(images: impl IntoIterator<Item = &'a str>) -> Result<Self> {
+        let mut headers = BTreeMap::new();
+        for image in images {
+            if let Entry::Vacant(entry) = headers.entry(key(registry(image))) {
+                entry.insert(header(image)?);
+            }
+        }
+
+        Ok(Self { headers })
+    }
+
+    /// Returns a client that sends the login for one of the images.
+    pub(crate) fn client(&self, client: &Client, image: &str) -> Client {
+        match self.headers.get(&key(registry(image))) {
+            Some(header) => client.with_credentials(header.clone()),
+            None => client.clone(),
         }
     }
 }
@@ -72,98 +118,16 @@ pub(crate) fn config_dir() -> Result<PathBuf> {
 
 /// The context that `docker context use` has chosen.
 pub(crate) fn current_context() -> Option<String> {
-    Config::read().ok()?.content.get("currentContext")?.as_str().map(str::to_owned)
-}
-
-/// The Docker CLI's `config.json`.
-struct Config {
-    path: PathBuf,
-    content: Map<String, Value>,
-}
-
-impl Config {
-    fn read() -> Result<Self> {
-        let path = config_dir()?.join("config.json");
-        let content = match crate::input::file(&path) {
-            Ok(text) => serde_json::from_slice(&text)
-                .with_context(|| format!("{} is damaged", path.display()))?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Map::new(),
-            Err(error) => {
-                return Err(error).with_context(|| format!("cannot read {}", path.display()));
-            }
-        };
-        Ok(Self { path, content })
-    }
-
-    /// Replaces the file atomically. Only the owner can read the new file.
-    fn write(&self) -> Result<()> {
-        let write = || -> io::Result<()> {
-            self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
-            // The file may be a symlink, so replace its target.
-            let target = fs::canonicalize(&self.path).unwrap_or_else(|_| self.path.clone());
-            let temporary = target.with_added_extension(std::process::id().to_string());
-            let bytes = serde_json::to_vec_pretty(&self.content)?;
-            mesh_files::Replacement::of(&target).via(temporary).mode(0o600).write(&bytes)
-        };
-        write().with_context(|| format!("cannot write {}", self.path.display()))
-    }
-
-    /// Returns the credential helper that is configured for a registry, if any.
-    fn helper(&self, server: &str) -> Option<String> {
-        let for_server = self.content.get("credHelpers").and_then(|helpers| helpers.get(server));
-        let helper = for_server.or_else(|| self.content.get("credsStore"))?.as_str()?;
-        (!helper.is_empty()).then(|| format!("docker-credential-{helper}"))
-    }
-
-    fn login(&self, server: &str) -> Result<Option<Login>> {
-        if let Some(helper) = self.helper(server) {
-            let Ok(response) = run_helper(&helper, "get", server) else { return Ok(None) };
-            let response: Value = serde_json::from_str(&response)
-                .with_context(|| format!("cannot parse the output of {helper}"))?;
-            let text = |key: &str| response[key].as_str().unwrap_or_default().to_owned();
-            return Ok(Some(Login { user: text("Username"), secret: text("Secret") }));
-        }
-        let Some(entry) = self.content.get("auths").and_then(|auths| auths.get(server)) else {
-            return Ok(None);
-        };
-        if let Some(token) = entry["identitytoken"].as_str().filter(|token| !token.is_empty()) {
-            return Ok(Some(Login { user: TOKEN.to_owned(), secret: token.to_owned() }));
-        }
-        let pair = BASE64_STANDARD.decode(entry["auth"].as_str().unwrap_or_default()).ok();
-        let pair = pair.and_then(|pair| String::from_utf8(pair).ok());
-        let pair = pair.as_deref().and_then(|pair| pair.split_once(':'));
-        Ok(pair.map(|(user, secret)| Login { user: user.to_owned(), secret: secret.to_owned() }))
-    }
-
-    fn auths(&mut self) -> &mut Map<String, Value> {
-        let auths = self.content.entry("auths").or_insert_with(|| json!({}));
-        if !auths.is_object() {
-            *auths = json!({});
-        }
-        match auths {
-            Value::Object(auths) => auths,
-            _ => unreachable!("`auths` was set to an object above"),
+    match Config::read() {
+        Ok(config) => config.current_context().map(str::to_owned),
+        Err(error) => {
+            let reason = error_chain(&error);
+            warning(format!(
+                "the current context is unknown, so meshctl uses the default: {reason}"
+            ));
+            None
         }
     }
-}
-
-/// Runs a credential helper and returns its output.
-fn run_helper(helper: &str, verb: &str, input: &str) -> Result<String> {
-    let mut child = Command::new(helper)
-        .arg(verb)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .with_context(|| format!("cannot run the credential helper {helper}"))?;
-    if let Some(mut stdin) = child.stdin.take() {
-        // Ignore a write error. It means that the helper exited without reading its input, and the
-        // helper's own output explains why.
-        let _ = stdin.write_all(input.as_bytes());
-    }
-    let output = child.wait_with_output().with_context(|| format!("cannot wait for {helper}"))?;
-    let stdout = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    ensure!(output.status.success(), "{helper} {verb}: {stdout}");
-    Ok(stdout)
 }
 
 /// Returns a registry's key in `config.json`.
@@ -182,13 +146,26 @@ fn registry(image: &str) -> Option<&str> {
     (first == "localhost" || first.contains(['.', ':'])).then_some(first)
 }
 
-/// Returns the `X-Registry-Auth` header for an image. The header holds an empty object if no
-/// credentials are stored for the image's registry.
+/// Returns the `X-Registry-Auth` header for an image. It is empty if the user has no login for the
+/// image's registry, because an empty object makes older daemons erase a service's stored login.
 pub(crate) fn header(image: &str) -> Result<String> {
     let server = key(registry(image));
-    let login = Config::read()?.login(&server)?;
-    let json = login.map_or_else(|| json!({}), |login| login.json(&server));
-    Ok(BASE64_URL_SAFE.encode(json.to_string()))
+    let login = find(&server).with_context(|| format!("cannot read the login for {server}"))?;
+
+    let json = login.map(|login| login.json(&server).to_string());
+    Ok(BASE64_URL_SAFE.encode(json.unwrap_or_default()))
+}
+
+fn find(server: &str) -> Result<Option<Login>> {
+    let variable = env::var_os(LOGINS_VARIABLE).unwrap_or_default();
+    let given = config::parse(variable.as_encoded_bytes())
+        .and_then(|content| config::stored_login(&content, server))
+        .with_context(|| format!("the variable {LOGINS_VARIABLE} is damaged"))?;
+
+    match given {
+        Some(login) => Ok(Some(login)),
+        None => Config::read()?.login(server),
+    }
 }
 
 /// `meshctl login`.
@@ -212,22 +189,20 @@ pub(crate) async fn login(client: &Client, args: LoginArgs) -> Result<()> {
     if user.is_empty() || secret.is_empty() {
         bail!(Usage("a user name and a password are required".to_owned()));
     }
-    let login = Login { user, secret };
+
+    let login = Login::Password { user: user.clone(), password: secret.clone() };
     let response: Value = client.post("/auth", Some(&login.json(&server))).await?;
+
     let mut config = Config::read()?;
-    match config.helper(&server) {
-        Some(helper) => {
-            let Login { user, secret } = &login;
-            let json = json!({"ServerURL": server, "Username": user, "Secret": secret});
-            run_helper(&helper, "store", &json.to_string())?;
-        }
+    match config.helper(&server)? {
+        Some(helper) => helper.store(&server, &user, &secret)?,
         None => {
-            let auth = BASE64_STANDARD.encode(format!("{}:{}", login.user, login.secret));
-            config.auths().insert(server, json!({"auth": auth}));
+            config.insert(&server, &user, &secret);
             config.write()?;
             note(format!("The password is stored unencrypted in {}.", config.path.display()));
         }
     }
+
     print_line(response["Status"].as_str().unwrap_or("Login Succeeded"))
 }
 
@@ -236,13 +211,21 @@ pub(crate) fn logout(args: &LogoutArgs) -> Result<()> {
     let server = key(args.server.as_deref());
     let mut config = Config::read()?;
     let mut removed = false;
-    if let Some(helper) = config.helper(&server) {
-        removed = run_helper(&helper, "erase", &server).is_ok();
-    }
-    if config.auths().remove(&server).is_some() {
+
+    if config.remove(&server) {
         config.write()?;
         removed = true;
     }
+
+    // Helpers differ in how they fail to erase a login that they lack, so ask for it first.
+    let failed = || format!("cannot log out of {server}");
+    if let Some(helper) = config.helper(&server)?
+        && helper.get(&server).with_context(failed)?.is_some()
+    {
+        helper.erase(&server).with_context(failed)?;
+        removed = true;
+    }
+
     let text = if removed { "Removing login credentials for" } else { "Not logged in to" };
     print_line(format!("{text} {server}"))
 }
@@ -276,11 +259,6 @@ pub(crate) fn prompt_line(question: &str, echo: bool) -> Result<String> {
 mod tests {
     use super::*;
 
-    fn config(content: Value) -> Config {
-        let Value::Object(content) = content else { panic!("{content}") };
-        Config { path: PathBuf::new(), content }
-    }
-
     #[test]
     fn registries_have_dockers_keys() {
         assert_eq!(key(registry("nginx")), DOCKER_IO);
@@ -289,21 +267,5 @@ mod tests {
         assert_eq!(key(registry("a.test:5000/b/c:1")), "a.test:5000");
         assert_eq!(key(Some("https://a.test/v2/")), "a.test");
         assert_eq!(registry("localhost/a"), Some("localhost"));
-    }
-
-    #[test]
-    fn logins_are_read_as_the_stock_cli_writes_them() {
-        let known = config(json!({"auths": {
-            "a.test": {"auth": "bWU6dzpyZA=="},
-            "b.test": {"auth": "bWU6", "identitytoken": "t"},
-        }}));
-        let login = known.login("a.test").unwrap().unwrap();
-        assert_eq!((&login.user[..], &login.secret[..]), ("me", "w:rd"));
-        let sent = known.login("b.test").unwrap().unwrap().json("b.test");
-        assert_eq!(sent, json!({"identitytoken": "t", "serveraddress": "b.test"}));
-        assert!(known.login("c.test").unwrap().is_none());
-        let with_helpers = config(json!({"credsStore": "x", "credHelpers": {"a.test": "y"}}));
-        assert_eq!(with_helpers.helper("a.test").unwrap(), "docker-credential-y");
-        assert_eq!(with_helpers.helper("b.test").unwrap(), "docker-credential-x");
     }
 }

@@ -79,7 +79,7 @@ async fn prepare(plan: &Plan<'_>, nodes: &Nodes<'_>, volumes: &[String]) -> Resu
             check_slots(plan, service)?;
             check_ports(swarm, service)?;
             if check_nodes(plan, service, &reports, false).is_err() {
-                let can_pull = can_pull(plan, service.image()).await;
+                let can_pull = can_pull(plan, service.image()).await?;
                 check_nodes(plan, service, &reports, can_pull)?;
             }
         }
@@ -207,10 +207,10 @@ fn collide(one: &Value, other: &Value) -> bool {
 }
 
 /// Whether a registry gives an image to Docker.
-async fn can_pull(plan: &Plan<'_>, image: &str) -> bool {
-    let login = plan.login(image).ok().flatten().unwrap_or_default();
+async fn can_pull(plan: &Plan<'_>, image: &str) -> Result<bool> {
+    let login = plan.login(image)?.unwrap_or_default();
     let docker = plan.swarm.client.with_credentials(login);
-    docker.get::<Value>(&format!("/distribution/{image}/json")).await.is_ok()
+    Ok(docker.get::<Value>(&format!("/distribution/{image}/json")).await.is_ok())
 }
 
 /// Checks that the Swarm has the nodes that a service needs, and that they get its image.

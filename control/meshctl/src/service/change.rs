@@ -26,7 +26,7 @@ use super::{
 use crate::{
     client::{Client, escape},
     flags::{key_values, words},
-    old_daemon,
+    login, old_daemon,
 };
 
 #[derive(Debug, Default, Args)]
@@ -149,7 +149,8 @@ impl ChangeArgs {
         let current: Value = client.get(&format!("/services/{}", escape(service))).await?;
         let labels = &current["Spec"]["TaskTemplate"]["ContainerSpec"]["Labels"];
         if labels[RUNTIME_LABEL] != "process" {
-            let (image, platforms) = resolved(client, image).await;
+            let client = client.with_credentials(login::header(image)?);
+            let (image, platforms) = resolved(&client, image).await;
             (self.image, self.platforms) = (Some(image), platforms);
         }
         Ok(())

@@ -199,7 +199,8 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, argv: &[String]) 
         && !wait.no_resolve_image
         && container.labels.get(RUNTIME_LABEL).is_none_or(|runtime| runtime == "oci")
     {
-        let (image, platforms) = resolved(client, &container.image).await;
+        let client = client.with_credentials(login::header(&container.image)?);
+        let (image, platforms) = resolved(&client, &container.image).await;
         container.image = image;
         if !platforms.is_empty() {
             spec.task_template.placement.get_or_insert_default().platforms = platforms;

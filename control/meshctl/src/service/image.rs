@@ -6,20 +6,16 @@ use serde_json::Value;
 
 use crate::{
     client::Client,
-    login,
     output::{note, warning},
 };
 
 /// Returns the image's name pinned to its digest, and the image's platforms. Pinning makes all
-/// nodes run the same image.
+/// nodes run the same image. `client` must carry the user's login for the image.
 ///
 /// If the registry does not answer, returns the name unchanged, and warns unless the name is an id
 /// or already has a digest.
 pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platform>) {
     let path = format!("/distribution/{image}/json");
-    // A damaged credentials file is not an error here, because the image may be public.
-    let client =
-        login::header(image).map_or(client.clone(), |login| client.with_credentials(login));
     match client.get::<Value>(&path).await {
         Ok(distribution) => {
             if distribution["Shared"] == true && !image.contains('@') {

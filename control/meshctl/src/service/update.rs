@@ -84,6 +84,9 @@ pub(crate) struct UpdateArgs {
     /// image
     #[arg(long)]
     with_registry_auth: bool,
+    /// Remove the registry credentials that the service has stored
+    #[arg(long, conflicts_with_all = ["with_registry_auth", "rollback"])]
+    registry_auth_rm: bool,
     #[command(flatten)]
     wait: WaitArgs,
     /// Name or id
@@ -125,7 +128,8 @@ pub(super) async fn run(client: &Client, mut args: UpdateArgs) -> Result<()> {
             .with_credentials(login::header(&args.change.image(client, &args.service).await?)?),
         false => client.clone(),
     };
-    send(&client, &args.service, goal, args.wait, change).await
+    let query = if args.registry_auth_rm { "registryAuthFrom=none" } else { "" };
+    send(&client, &args.service, goal, query, args.wait, change).await
 }
 
 #[derive(Debug, Args)]
@@ -138,18 +142,19 @@ pub(crate) struct RollbackArgs {
 
 /// `meshctl service rollback`.
 pub(super) async fn roll_back(client: &Client, args: RollbackArgs) -> Result<()> {
-    send(client, &args.service, Goal::Rollback, args.wait, |_| Ok(())).await
+    send(client, &args.service, Goal::Rollback, "", args.wait, |_| Ok(())).await
 }
 
 async fn send(
     client: &Client,
     service: &str,
     goal: Goal,
+    update_query: &str,
     wait: WaitArgs,
     change: impl Fn(&mut Value) -> Result<()>,
 ) -> Result<()> {
     let query = match goal {
-        Goal::Update => "",
+        Goal::Update => update_query,
         Goal::Rollback => "rollback=previous",
     };
     let path = format!("/services/{}", escape(service));

@@ -18,14 +18,14 @@ use super::{
     deployed::{services_of, with_stack_filter},
     empty_name, fixed_vips, name,
     prune::prune,
-    resolve_image::{ImageArgs, pin},
+    resolve_image::{ImageArgs, Images, pin},
     spec::{Stack, stack},
     versions::{Usage, Versions},
 };
 use crate::{
     client::{Client, escape, is_final, is_missing},
     flags::duration,
-    login, network, old_daemon,
+    network, old_daemon,
     output::{print_line, warning},
     secret::Kind,
     service::{
@@ -151,6 +151,7 @@ async fn apply_all(
     steps: &[Step],
     applied: &mut Vec<String>,
 ) -> Result<Vec<Release>> {
+    let images = Images::new(args.images, &desired.services, args.with_registry_auth)?;
     let mut ids = external_secrets_and_configs(client, &desired).await?;
     let before_rotation = if args.rotate {
         Some(Usage::of_stack(client, &args.stack, &existing).await?)
@@ -210,15 +211,15 @@ async fn apply_all(
                 release.with_context(|| format!("{} is not deployed", dependency.service))?;
             // Only a canary makes the comparison matter, and it may ask a registry.
             let is_changing = fetch_canary(client, release.service()).await?.is_none()
-                || would_change(client, args, &spec, previous, &networks).await?;
+                || would_change(client, &images, &spec, previous, &networks).await?;
             wait_for(client, &name, is_changing, dependency, release, timeout, args.quiet).await?;
         }
 
         let mut send = async |spec| match previous {
             Some(previous) => {
-                update(client, args, spec, previous, &networks, applied, &mut warnings).await
+                update(client, &images, spec, previous, &networks, applied, &mut warnings).await
             }
-            None => create(client, args, spec, applied, &mut warnings).await.map(Some),
+            None => create(client, &images, spec, applied, &mut warnings).await.map(Some),
         };
         let plain = desired.fixed_vips.fallback(&spec);
         let response = match (send(spec).await, plain) {
@@ -270,7 +271,7 @@ async fn is_at_rest(client: &Client, release: &mut Release) -> Result<bool> {
 /// Whether a spec is that of a new service, or differs from the deployed one.
 async fn would_change(
     client: &Client,
-    args: &DeployArgs,
+    images: &Images,
     spec: &ServiceSpec,
     deployed: Option<&Service>,
     networks: &[Network],
@@ -279,7 +280,7 @@ async fn would_change(
     let previous = spec_of(deployed)?;
 
     let mut spec = spec.clone();
-    pin(client, args.images, &mut spec, Some(&previous)).await;
+    pin(client, images, &mut spec, Some(&previous)).await;
     spec.task_template.force_update = previous.task_template.force_update;
     Ok(!differences(&previous, &spec, networks)?.is_empty())
 }
@@ -333,26 +334,16 @@ async fn id_of(client: &Client, kind: Kind, name: &str, ids: &mut Ids) -> Result
     Ok(found.id)
 }
 
-/// Returns a client that sends the credentials for the service's image, if `--with-registry-auth`
-/// was given.
-fn sender(client: &Client, args: &DeployArgs, spec: &ServiceSpec) -> Result<Client> {
-    let image = spec.task_template.container_spec.as_ref().map(|container| &container.image[..]);
-    Ok(match image.filter(|_| args.with_registry_auth) {
-        Some(image) => client.with_credentials(login::header(image)?),
-        None => client.clone(),
-    })
-}
-
 async fn create(
     client: &Client,
-    args: &DeployArgs,
+    images: &Images,
     mut spec: ServiceSpec,
     applied: &mut Vec<String>,
     warnings: &mut Printer,
 ) -> Result<Value> {
     print_line(format!("Creating service {}", spec.name))?;
-    pin(client, args.images, &mut spec, None).await;
-    let sender = sender(client, args, &spec)?;
+    pin(client, images, &mut spec, None).await;
+    let sender = images.sender(client, &spec);
     let created = sender.post::<Value>("/services/create", Some(&spec)).await;
     let created = with_object_name("service", &spec.name, created)?;
     warnings.print(warnings_in(&created));
@@ -363,7 +354,7 @@ async fn create(
 /// Updates a service if needed. Returns the daemon's response if an update was sent.
 async fn update(
     client: &Client,
-    args: &DeployArgs,
+    images: &Images,
     mut spec: ServiceSpec,
     service: &Service,
     networks: &[Network],
@@ -371,7 +362,7 @@ async fn update(
     warnings: &mut Printer,
 ) -> Result<Option<Value>> {
     let previous = spec_of(service)?;
-    pin(client, args.images, &mut spec, Some(&previous)).await;
+    pin(client, images, &mut spec, Some(&previous)).await;
     spec.task_template.force_update = previous.task_template.force_update;
     let state = service.update_status.as_ref().map_or("", |status| &status.state);
     // If an update or rollback is paused, send even an unchanged spec, to retry it. After a failed
@@ -382,7 +373,7 @@ async fn update(
     // `--with-registry-auth`, to deliver the credentials. But any update reruns a job that has no
     // schedule, so such a job's spec is resent only if its last run failed.
     let unscheduled = service.job_status.as_ref().filter(|run| run.next_execution.is_empty());
-    let must_resend = unscheduled.map_or(args.with_registry_auth, |run| {
+    let must_resend = unscheduled.map_or(images.sends_logins, |run| {
         run.failed_tasks > 0 && run.failed_tasks + run.completed_tasks == run.total_tasks
     });
     if is_sound && !must_resend && differences(&previous, &spec, networks)?.is_empty() {
@@ -390,7 +381,7 @@ async fn update(
         return Ok(None);
     }
     print_line(format!("Updating service {} (id: {})", spec.name, service.id))?;
-    let sender = sender(client, args, &spec)?;
+    let sender = images.sender(client, &spec);
     let path = format!("/services/{}", service.id);
 
     // A change of scale alone would not accept the version that runs, but its file does.

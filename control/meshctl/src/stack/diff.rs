@@ -12,7 +12,7 @@ use super::{
     deploy::fill_in_ids,
     deployed::{services_of, with_stack_filter},
     empty_name, name,
-    resolve_image::{ImageArgs, pin},
+    resolve_image::{ImageArgs, Images, pin},
     spec::stack,
     versions::Versions,
 };
@@ -40,6 +40,7 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     let mut file = args.files.load()?;
     access::retain_allowed(client, &mut file).await?;
     let mut desired = stack(&args.stack, &file)?;
+    let images = Images::new(args.images, &desired.services, false)?;
     let services = services_of(client, &args.stack).await?;
     desired.fixed_vips.retain_usable(client, &mut desired.services, &services).await?;
     if !services.is_empty() && matches!(client.host().transport, Transport::Tls { .. }) {
@@ -90,7 +91,7 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
         // Ignore errors. The look-up fails for a secret or config that the deployment has yet to
         // create, and that must not stop the comparison.
         let _ = fill_in_ids(client, &mut spec, &mut Default::default()).await;
-        pin(client, args.images, &mut spec, Some(&before)).await;
+        pin(client, &images, &mut spec, Some(&before)).await;
         spec.task_template.force_update = before.task_template.force_update;
         lines.extend(changes(&before, &spec, &networks)?);
         lines.extend(dropped_canary(client, service, &spec, &networks).await?);
