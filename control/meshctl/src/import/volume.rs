@@ -192,6 +192,25 @@ mod tests {
     }
 
     #[test]
+    fn a_path_that_is_too_long_at_the_target_is_copied() {
+        let dir = tempfile::tempdir().unwrap();
+        let docker = dir.path().join("docker/_data");
+        let mesh = dir.path().join("m".repeat(250)).join("_data");
+        fs::create_dir_all(&mesh).unwrap();
+
+        let mut deep = docker.clone();
+        while deep.as_os_str().len() < 3900 {
+            deep.push("d".repeat(100));
+        }
+        fs::create_dir_all(&deep).unwrap();
+        fs::write(deep.join("rows"), "1").unwrap();
+        std::os::unix::fs::symlink("rows", deep.join("link")).unwrap();
+
+        Pair::lock(&docker, &mesh).unwrap().forward(Ok(())).unwrap();
+        assert_eq!(digest(&mesh).unwrap(), digest(&docker).unwrap());
+    }
+
+    #[test]
     fn only_a_side_that_has_not_changed_is_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let [docker, mesh] = ["docker/_data", "mesh/_data"].map(|name| dir.path().join(name));

@@ -14,12 +14,12 @@ use std::{
 
 use tar::{EntryType, Header};
 
-pub use self::sparse::Layout;
+pub use self::sparse::{Layout, SPARSE_RANGES_MAX};
 
 /// The size of a header. Content is padded to a multiple of it.
 pub const BLOCK: u64 = 512;
 /// The limit on the combined size of one entry's long names and extended attributes.
-const EXTENSION_BYTES_MAX: u64 = 1 << 20;
+pub const EXTENSION_BYTES_MAX: u64 = 1 << 20;
 const XATTR: &[u8] = b"SCHILY.xattr.";
 
 // The positions of the numeric fields in a header.
@@ -51,6 +51,8 @@ pub struct Entry {
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     /// The PAX records that no other field covers.
     pub records: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The name in the header of its PAX records, which differs from program to program.
+    pub pax_name: Vec<u8>,
 }
 
 impl Entry {
@@ -83,11 +85,17 @@ struct Extensions {
     mtime: Option<(i64, u32)>,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     records: Vec<(Vec<u8>, Vec<u8>)>,
+    pax_name: Vec<u8>,
 }
 
 impl<R: Read> Entries<R> {
     pub fn new(archive: R) -> Self {
         Self { archive, content: 0, padding: 0, sparse_header: None }
+    }
+
+    /// The underlying reader.
+    pub fn archive(&self) -> &R {
+        &self.archive
     }
 
     /// Returns the next entry, skipping any unread content of the previous one.
@@ -124,7 +132,10 @@ impl<R: Read> Entries<R> {
             match kind {
                 EntryType::GNULongName => extensions.path = Some(trim_nul(text)),
                 EntryType::GNULongLink => extensions.link = Some(trim_nul(text)),
-                EntryType::XHeader => extensions.read(&text)?,
+                EntryType::XHeader => {
+                    extensions.pax_name = header.path_bytes().into_owned();
+                    extensions.read(&text)?;
+                }
                 // Global headers are ignored. They hold comments, such as git's commit id.
                 _ => {}
             }
@@ -238,6 +249,7 @@ fn entry(header: &Header, kind: EntryType, size: u64, extensions: Extensions) ->
         device: (device(DEVICE_MAJOR)?, device(DEVICE_MINOR)?),
         xattrs: extensions.xattrs,
         records: extensions.records,
+        pax_name: extensions.pax_name,
     };
 
     if entry.records.iter().any(|(key, _)| key.starts_with(b"GNU.sparse.")) {

@@ -4,6 +4,6 @@ mod entries;
 mod pax;
 
 pub use self::{
-    entries::{BLOCK, Entries, Entry, Layout, invalid},
+    entries::{BLOCK, EXTENSION_BYTES_MAX, Entries, Entry, Layout, SPARSE_RANGES_MAX, invalid},
     pax::{record, set_text},
 };

@@ -1,19 +1,28 @@
 //! A volume's content as a tar stream. [`pack`] writes the PAX format, with holes and extended
-//! attributes as GNU tar has them. [`unpack`] also reads what other programs write.
+//! attributes as GNU tar has them, and with the checksums of [`checkpoint`]. [`unpack`] also reads
+//! what other programs write.
 
 mod acl;
+mod checkpoint;
+mod ending;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub(crate) mod pack;
+pub(crate) mod refusal;
 mod stream;
 #[cfg(test)]
 mod tests;
 pub(crate) mod unpack;
+mod verify;
 
 use std::ops::Range;
 
-pub use self::stream::Summary;
+pub use self::{
+    stream::Summary,
+    verify::{Damage, Verifier},
+};
 
+const END_MARKER: [u8; 1024] = [0; 1024];
 /// Content moves in pieces of this size, which need few system calls and still fit a core's cache.
 const CHUNK_BYTES: usize = 256 << 10;
 

@@ -17,6 +17,8 @@ use rustix::{
     io::Errno,
 };
 
+use crate::short_path::ShortPath;
+
 /// The kernel's size limit for a list of attribute names, and for one value (xattr(7)).
 const XATTR_MAX: usize = 64 * 1024;
 /// The attribute that each machine's own policy decides, so that a copy may differ in it.
@@ -89,8 +91,9 @@ impl Attributes {
 
 /// Reads a file's extended attributes. A symbolic link is not followed.
 pub fn xattrs(path: &Path) -> io::Result<Xattrs> {
+    let path = ShortPath::new(path)?;
     let mut names = Vec::<u8>::with_capacity(XATTR_MAX);
-    match llistxattr(path, spare_capacity(&mut names)) {
+    match llistxattr(&*path, spare_capacity(&mut names)) {
         Ok(_) | Err(Errno::NOTSUP) => {}
         Err(error) => return Err(error.into()),
     }
@@ -98,7 +101,7 @@ pub fn xattrs(path: &Path) -> io::Result<Xattrs> {
     let mut all = Xattrs::new();
     for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         let mut value = Vec::<u8>::with_capacity(XATTR_MAX);
-        lgetxattr(path, name, spare_capacity(&mut value))?;
+        lgetxattr(&*path, name, spare_capacity(&mut value))?;
         value.shrink_to_fit();
         all.insert(name.to_vec(), value);
     }

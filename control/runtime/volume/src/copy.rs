@@ -14,6 +14,7 @@ use rustix::fs::{ioctl_ficlone, syncfs};
 
 use crate::{
     attributes::{Attributes, Origin, create_root},
+    short_path::ShortPath,
     tree::{Node, data_ranges, walk, with_name},
 };
 
@@ -40,7 +41,8 @@ pub(crate) fn copy_tree(from: &Path, to: &Path, origin: Origin) -> io::Result<()
         }
 
         if target != to {
-            fs::create_dir(&target).map_err(|error| with_name(&node.name, &error))?;
+            let created = ShortPath::new(target).and_then(fs::create_dir);
+            created.map_err(|error| with_name(&node.name, &error))?;
         }
         directories.push(node.name);
     }
@@ -56,14 +58,15 @@ pub(crate) fn copy_tree(from: &Path, to: &Path, origin: Origin) -> io::Result<()
 /// Copies anything but a directory. `links` has the copies of files with several names.
 fn copy_node(
     node: &Node,
-    target: PathBuf,
+    whole_target: PathBuf,
     origin: Origin,
     links: &mut HashMap<(u64, u64), PathBuf>,
 ) -> io::Result<()> {
+    let target = ShortPath::new(&whole_target)?;
     let metadata = &node.metadata;
     let inode = (metadata.dev(), metadata.ino());
     if let Some(first) = links.get(&inode) {
-        return fs::hard_link(first, target);
+        return fs::hard_link(ShortPath::new(first)?, target);
     }
 
     let kind = metadata.file_type();
@@ -75,15 +78,15 @@ fn copy_node(
     if kind.is_file() {
         copy_file(node, &target)?;
     } else if kind.is_symlink() {
-        symlink(fs::read_link(&node.path)?, &target)?;
+        symlink(node.read_link()?, &target)?;
     } else {
         let kind = SFlag::from_bits_truncate(metadata.mode()) & SFlag::S_IFMT;
-        mknod(&target, kind, Mode::empty(), metadata.rdev())?;
+        mknod(&*target, kind, Mode::empty(), metadata.rdev())?;
     }
     Attributes::read(&node.path, metadata)?.apply(&target, origin)?;
 
     if metadata.nlink() > 1 {
-        links.insert(inode, target);
+        links.insert(inode, whole_target);
     }
     Ok(())
 }
@@ -106,7 +109,9 @@ fn copy_file(node: &Node, target: &Path) -> io::Result<()> {
 
 /// Gives `target` the owner, mode, extended attributes and timestamps of `source`.
 pub(crate) fn copy_attributes(source: &Path, target: &Path, origin: Origin) -> io::Result<()> {
-    Attributes::read(source, &fs::symlink_metadata(source)?)?.apply(target, origin)
+    let metadata = ShortPath::new(source)?.symlink_metadata()?;
+    let target = ShortPath::new(target)?;
+    Attributes::read(source, &metadata)?.apply(&target, origin)
 }
 
 #[cfg(test)]

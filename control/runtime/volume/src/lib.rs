@@ -17,6 +17,7 @@ mod device;
 mod fill;
 mod outsiders;
 mod remove;
+mod short_path;
 mod store;
 pub mod tree;
 
@@ -27,7 +28,7 @@ use thiserror::Error;
 #[cfg(feature = "fuzz")]
 pub use self::archive::fuzz;
 pub use self::{
-    archive::Summary,
+    archive::{Damage, Summary, Verifier},
     device::is_mounted,
     outsiders::Outsider,
     remove::remove_tree,

@@ -14,17 +14,22 @@ use rustix::{
     io::Errno,
 };
 
+use crate::short_path::ShortPath;
 pub use crate::{
     attributes::{SELINUX, Xattrs, xattrs},
     copy::copy,
 };
+
+/// The longest path below a tree's root. The work on a tree grows with the square of its depth,
+/// which a container chooses.
+const NAME_BYTES_MAX: usize = 8192;
 
 /// A file of any kind in a tree.
 #[derive(Debug)]
 pub struct Node {
     /// Its path below the root. That of the root is empty.
     pub name: PathBuf,
-    /// Its whole path.
+    /// Its whole path, which may be too long for a system call.
     pub path: PathBuf,
     /// Its metadata. A symbolic link is not followed.
     pub metadata: Metadata,
@@ -33,7 +38,13 @@ pub struct Node {
 impl Node {
     /// Opens a regular file. If a link or a pipe has replaced it, this neither follows nor waits.
     pub fn open(&self) -> io::Result<File> {
-        File::options().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(&self.path)
+        let path = ShortPath::new(&self.path)?;
+        File::options().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(path)
+    }
+
+    /// Reads the target of a symbolic link.
+    pub fn read_link(&self) -> io::Result<PathBuf> {
+        ShortPath::new(&self.path)?.read_link()
     }
 }
 
@@ -50,14 +61,27 @@ pub fn walk(root: &Path) -> impl Iterator<Item = io::Result<Node>> {
 }
 
 fn enter(path: &Path, name: &Path, pending: &mut Vec<PathBuf>) -> io::Result<Metadata> {
-    let metadata = fs::symlink_metadata(path)?;
+    check_length(name)?;
+
+    let path = ShortPath::new(path)?;
+    let metadata = fs::symlink_metadata(&path)?;
     if metadata.is_dir() {
-        let children = fs::read_dir(path)?.map(|entry| entry.map(|entry| entry.file_name()));
+        let children = fs::read_dir(&path)?.map(|entry| entry.map(|entry| entry.file_name()));
         let mut children = children.collect::<io::Result<Vec<_>>>()?;
         children.sort();
         pending.extend(children.iter().map(|child| name.join(child)));
     }
     Ok(metadata)
+}
+
+/// Fails if a path below a tree's root is too long. What is read and what is written have the same
+/// limit, so that every backup can be restored.
+pub(crate) fn check_length(name: &Path) -> io::Result<()> {
+    if name.as_os_str().len() <= NAME_BYTES_MAX {
+        return Ok(());
+    }
+    let reason = format!("its path in the volume exceeds {NAME_BYTES_MAX} bytes: shorten it");
+    Err(io::Error::new(io::ErrorKind::InvalidInput, reason))
 }
 
 /// The ranges of a file's first `size` bytes that are not holes. This moves the file's position.

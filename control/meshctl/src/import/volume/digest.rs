@@ -65,7 +65,7 @@ impl Hasher {
     fn add_node(&mut self, node: &Node) -> io::Result<()> {
         let Node { name, path, metadata } = node;
         let size = metadata.is_file().then_some(metadata.len());
-        let link = metadata.is_symlink().then(|| path.read_link()).transpose()?;
+        let link = metadata.is_symlink().then(|| node.read_link()).transpose()?;
         let facts = (name, link, metadata.mode(), metadata.uid(), metadata.gid(), size);
         self.all.update(format!("{facts:?}").as_bytes());
 

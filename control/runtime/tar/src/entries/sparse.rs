@@ -12,7 +12,8 @@ use tar::{EntryType, Header};
 use super::{BLOCK, Entries, Entry, invalid, parse, unsigned};
 
 /// Limits the memory that a map takes.
-const NUMBERS_MAX: usize = 1 << 24;
+pub const SPARSE_RANGES_MAX: usize = 1 << 23;
+const NUMBERS_MAX: usize = 2 * SPARSE_RANGES_MAX;
 
 // The positions of the fields in the old GNU format. The byte after a part of the map says whether
 // another block follows.

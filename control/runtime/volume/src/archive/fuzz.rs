@@ -6,9 +6,9 @@ use flate2::{Compression, write::GzEncoder};
 use mesh_tar::Entries;
 use tar::{Builder, Header};
 
-use super::{stream::decompress, unpack::attributes};
+use super::{stream::decompress, unpack::attributes, verify::Verified};
 
-/// Decompresses an archive, and parses each entry's attributes and holes. Nothing is unpacked.
+/// Decompresses and verifies an archive, and parses its attributes and holes. Nothing is unpacked.
 ///
 /// # Panics
 /// If a file has content beyond its size.
@@ -17,7 +17,7 @@ pub fn archive(data: &[u8]) {
 }
 
 fn parse(data: &[u8]) -> io::Result<()> {
-    let mut entries = Entries::new(decompress(data)?);
+    let mut entries = Entries::new(Verified::new(decompress(data)?));
     while let Some(entry) = entries.next_entry()? {
         attributes(&entry)?;
 

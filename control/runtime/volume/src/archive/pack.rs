@@ -1,8 +1,8 @@
-//! Writes a volume's files as an archive. Only a whole archive gets the end marker.
+//! Writes a volume's files as an archive. Only a whole one gets its last entry and end marker.
 
 use std::{
     collections::HashMap,
-    fs::{self, Metadata},
+    fs::Metadata,
     io::{self, BufWriter, Write},
     ops::Range,
     os::unix::{
@@ -12,36 +12,41 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use mesh_tar::{BLOCK, record, set_text};
+use mesh_tar::{BLOCK, EXTENSION_BYTES_MAX, SPARSE_RANGES_MAX, record, set_text};
 use rustix::fs::{FileType, major, minor};
 use tar::{EntryType, Header};
 
-use super::{CHUNK_BYTES, Summary, chunks, stream::Summed};
+use super::{CHUNK_BYTES, END_MARKER, Summary, checkpoint::Checkpoint, chunks, stream::Summed};
 use crate::tree::{Node, data_ranges, walk, with_name, xattrs};
 
-const END_MARKER: [u8; 1024] = [0; 1024];
-
 pub(crate) fn pack(root: &Path, archive: &mut dyn Write) -> io::Result<Summary> {
-    let mut packer = Packer {
-        archive: BufWriter::with_capacity(CHUNK_BYTES, Summed::new(archive)),
-        first_names: HashMap::new(),
-        buffer: vec![0; CHUNK_BYTES],
-    };
+    let mut packer = Packer::new(BufWriter::with_capacity(CHUNK_BYTES, archive));
     let packed = packer.add_tree(root);
+    let summary = packer.archive.summary();
 
     // Dropping the writer instead would send what a failure has left in its buffer.
-    let (summed, _) = packer.archive.into_parts();
-    packed.map(|()| summed.finish())
+    let _ = packer.archive.into_inner().into_parts();
+    packed.map(|()| summary)
 }
 
 struct Packer<W> {
-    archive: W,
+    archive: Summed<W>,
+    entries: u64,
     /// The names under which files with hard links were packed, by device and inode.
     first_names: HashMap<(u64, u64), PathBuf>,
     buffer: Vec<u8>,
 }
 
 impl<W: Write> Packer<W> {
+    fn new(archive: W) -> Self {
+        Self {
+            archive: Summed::new(archive),
+            entries: 0,
+            first_names: HashMap::new(),
+            buffer: vec![0; CHUNK_BYTES],
+        }
+    }
+
     fn add_tree(&mut self, root: &Path) -> io::Result<()> {
         let mut stamps = Vec::new();
         for node in walk(root) {
@@ -61,6 +66,15 @@ impl<W: Write> Packer<W> {
         if stamps.next().is_some() {
             return Err(changed());
         }
+
+        self.close(root)
+    }
+
+    /// The last checkpoint needs an entry, and one that repeats the root adds no file.
+    fn close(&mut self, root: &Path) -> io::Result<()> {
+        let node = walk(root).next().ok_or_else(changed)??;
+        let head = Head { is_last: true, ..Head::of(&node, EntryType::Directory)? };
+        self.write_head(head, &entry_name(&node), 0)?;
 
         self.archive.write_all(&END_MARKER)?;
         self.archive.flush()
@@ -95,7 +109,7 @@ impl<W: Write> Packer<W> {
             return self.add_file(node, head, &name);
         }
         if metadata.is_symlink() {
-            head.set_link(&fs::read_link(&node.path)?);
+            head.set_link(&node.read_link()?);
         }
         self.write_head(head, &name, 0)
     }
@@ -107,7 +121,9 @@ impl<W: Write> Packer<W> {
         }
 
         let size = node.metadata.len();
-        let data = data_ranges(&file, size)?;
+        let mut data = data_ranges(&file, size)?;
+        // The map has one more range, which gives the size.
+        limit_ranges(&mut data, SPARSE_RANGES_MAX - 1);
         let data_bytes: u64 = data.iter().map(|range| range.end - range.start).sum();
         if data_bytes == size {
             self.write_head(head, name, size)?;
@@ -133,24 +149,33 @@ impl<W: Write> Packer<W> {
 
     fn write_head(&mut self, head: Head, name: &Path, size: u64) -> io::Result<()> {
         let mut header = head.header;
-        let mut extension = header.clone();
         let name = name.as_os_str().as_bytes();
         let mut records = set_text(&mut header.as_old_mut().name, "path", name);
         records.extend(head.records);
 
-        extension.set_entry_type(EntryType::XHeader);
-        extension.set_path("PaxHeader")?;
-        self.write_header(extension, records.len() as u64)?;
-        self.archive.write_all(&records)?;
-        self.pad(records.len() as u64)?;
+        let record_bytes = records.len() as u64;
+        if record_bytes > EXTENSION_BYTES_MAX {
+            return Err(io::Error::other(
+                "its extended attributes exceed the 1 MiB that a restore accepts: remove some",
+            ));
+        }
 
-        self.write_header(header, size)
-    }
-
-    fn write_header(&mut self, mut header: Header, size: u64) -> io::Result<()> {
         header.set_size(size);
         header.set_cksum();
-        self.archive.write_all(header.as_bytes())
+        let mut blocks = records;
+        blocks.resize(record_bytes.next_multiple_of(BLOCK) as usize, 0);
+        blocks.extend_from_slice(header.as_bytes());
+
+        let checkpoint = Checkpoint {
+            entries: self.entries,
+            archive_crc32: self.archive.summary().crc32,
+            head_crc32: crc32fast::hash(&blocks),
+            record_bytes,
+            content_bytes: if head.is_last { None } else { Some(size.next_multiple_of(BLOCK)) },
+        };
+        self.entries += 1;
+        self.archive.write_all(checkpoint.header().as_bytes())?;
+        self.archive.write_all(&blocks)
     }
 
     fn pad(&mut self, written: u64) -> io::Result<()> {
@@ -162,6 +187,8 @@ impl<W: Write> Packer<W> {
 struct Head {
     header: Header,
     records: Vec<u8>,
+    /// Whether the entry closes the archive.
+    is_last: bool,
 }
 
 impl Head {
@@ -180,7 +207,7 @@ impl Head {
         for (name, value) in xattrs(&node.path)? {
             records.extend(record(xattr_key(&name), &value));
         }
-        Ok(Self { header, records })
+        Ok(Self { header, records, is_last: false })
     }
 
     fn set_link(&mut self, target: &Path) {
@@ -200,6 +227,15 @@ impl Head {
 fn entry_name(node: &Node) -> PathBuf {
     let name = Path::new(".").join(&node.name);
     if node.metadata.is_dir() { name.join("") } else { name }
+}
+
+/// Joins the last ranges so that at most `limit` remain. The holes between them are sent as zeros.
+fn limit_ranges(data: &mut Vec<Range<u64>>, limit: usize) {
+    let end = data.last().map_or(0, |range| range.end);
+    data.truncate(limit);
+    if let Some(last) = data.last_mut() {
+        last.end = end;
+    }
 }
 
 /// The map ends with an empty range, from which GNU tar takes the file's size.
@@ -241,4 +277,36 @@ fn stamp(metadata: &Metadata) -> (u64, u64, i64, i64) {
 
 fn changed() -> io::Error {
     io::Error::other("it changed during the copy: stop the program that writes to it")
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_tar::Entries;
+
+    use super::*;
+
+    #[test]
+    fn attributes_are_packed_only_if_they_can_be_read_again() {
+        let write = |value_bytes: usize| {
+            let records = record("SCHILY.xattr.user.a", &vec![7; value_bytes]);
+            let head = Head { header: Header::new_ustar(), records, is_last: false };
+            let mut packer = Packer::new(Vec::new());
+            packer.write_head(head, Path::new("./a"), 0).map(|()| packer.archive.into_inner())
+        };
+        let largest = EXTENSION_BYTES_MAX as usize - "1048576 SCHILY.xattr.user.a=\n".len();
+
+        let archive = write(largest).unwrap();
+        assert!(Entries::new(archive.as_slice()).next_entry().unwrap().is_some());
+        assert!(write(largest + 1).is_err());
+    }
+
+    #[test]
+    fn holes_beyond_the_limit_become_data() {
+        let mut data = vec![0..1, 2..3, 4..5, 6..7];
+        limit_ranges(&mut data, 4);
+        assert_eq!(data, [0..1, 2..3, 4..5, 6..7]);
+
+        limit_ranges(&mut data, 2);
+        assert_eq!(data, [0..1, 2..7]);
+    }
 }

@@ -31,8 +31,13 @@ impl<T> Summed<T> {
         Self { stream, bytes: 0, crc32: crc32fast::Hasher::new() }
     }
 
-    pub(super) fn finish(self) -> Summary {
-        Summary { bytes: self.bytes, crc32: self.crc32.finalize() }
+    /// Describes the bytes so far.
+    pub(super) fn summary(&self) -> Summary {
+        Summary { bytes: self.bytes, crc32: self.crc32.clone().finalize() }
+    }
+
+    pub(super) fn into_inner(self) -> T {
+        self.stream
     }
 
     fn count(&mut self, bytes: &[u8]) {
@@ -111,9 +116,11 @@ impl<R: BufRead> Read for Gunzip<R> {
                 return Ok(read);
             }
 
-            skip_zeros(member.get_mut())?;
+            let zeros = skip_zeros(member.get_mut())?;
             if member.get_mut().fill_buf()?.is_empty() {
                 self.0 = None;
+            } else if zeros > 0 {
+                return Err(invalid("zeros have replaced a part of its gzip stream"));
             } else {
                 self.0 = self.0.take().map(|ended| GzDecoder::new(ended.into_inner()));
             }

@@ -1,5 +1,7 @@
 //! Tests archives through the store, and against GNU tar.
 
+mod damage;
+
 use std::{
     fs::{self, File},
     os::unix::fs::MetadataExt as _,
@@ -10,7 +12,10 @@ use std::{
 use mesh_types::spec::Labels;
 
 use super::{acl, pack::pack, unpack::unpack};
-use crate::{Access, Exclude, NewVolume, VolumeError, Volumes, attributes::ACCESS_ACL, tree};
+use crate::{
+    Access, Exclude, NewVolume, VolumeError, Volumes, attributes::ACCESS_ACL,
+    short_path::ShortPath, tree,
+};
 
 const ODD_FILES: &str = r#"
     long=$(printf %0150d 7)
@@ -46,6 +51,7 @@ fn describe(root: &Path, is_pax: bool) -> Vec<String> {
     let mut lines = Vec::new();
     for node in tree::walk(root) {
         let tree::Node { name, path, metadata: file } = node.unwrap();
+        let path = ShortPath::new(path).unwrap();
         let content = file.is_file().then(|| crc32fast::hash(&fs::read(&path).unwrap()));
         let inode = (file.mode(), file.uid(), file.gid(), file.nlink(), file.rdev());
         lines.push(format!("{name:?} {inode:?} {content:?} {:?}", path.read_link().ok()));
@@ -68,11 +74,14 @@ fn an_archive_and_a_copy_keep_everything() {
     let summary = pack(&source, &mut archive).unwrap();
     assert_eq!((summary.bytes, summary.crc32), (archive.len() as u64, crc32fast::hash(&archive)));
     assert!(summary.bytes < 1 << 20, "holes were sent");
+    assert!(!archive.windows(9).any(|bytes| bytes == b"path=./a\xff"), "a record is not UTF-8");
 
     let unpacked = unpack(&mut archive.as_slice(), &dir.path().join("ours")).unwrap();
     assert_eq!(unpacked.summary, summary);
     fs::write(dir.path().join("a.tar"), archive).unwrap();
-    sh(dir.path(), "mkdir gnu; tar --xattrs --xattrs-include='*' -C gnu -xpf a.tar");
+    let script = "mkdir gnu; tar --xattrs --xattrs-include='*' -C gnu -xpf a.tar 2>&1";
+    let output = sh(dir.path(), &format!("{script} --warning=no-timestamp"));
+    assert_eq!(String::from_utf8_lossy(&output), "", "GNU tar has warned");
     tree::copy(&source, &dir.path().join("copy")).unwrap();
 
     for name in ["ours", "gnu", "copy"] {
@@ -80,6 +89,53 @@ fn an_archive_and_a_copy_keep_everything() {
         assert_eq!(describe(&root, true), describe(&source, true), "{name}");
         assert!(tree::disk_bytes(&root) < 1 << 20, "{name} has lost its holes");
     }
+}
+
+#[test]
+fn paths_beyond_the_kernels_limit_are_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = dir.path().join("source");
+    fs::create_dir(&source).unwrap();
+
+    // Each level is added from above, since no call could name the deepest one.
+    odd_files(&source);
+    let nest = |levels: usize, name_bytes: usize| {
+        let name = "d".repeat(name_bytes);
+        sh(
+            dir.path(),
+            &format!(
+                "for n in $(seq {levels}); do mkdir new; mv source new/{name}; mv new source; done"
+            ),
+        );
+    };
+    let assert_kept = |name: &str| {
+        let mut archive = Vec::new();
+        pack(&source, &mut archive).unwrap();
+        let restored = dir.path().join(format!("{name}-{}", "restored".repeat(20)));
+        unpack(&mut archive.as_slice(), &restored).unwrap();
+        let copy = restored.with_extension("copy");
+        tree::copy(&source, &copy).unwrap();
+
+        assert_eq!(describe(&restored, true), describe(&source, true));
+        assert_eq!(describe(&copy, true), describe(&source, true));
+    };
+    let longest = |measure: fn(tree::Node) -> PathBuf| {
+        tree::walk(&source).map(|node| measure(node.unwrap()).as_os_str().len()).max().unwrap()
+    };
+
+    nest(14, 250);
+    nest(2, 60);
+    nest(1, 4090 - longest(|node| node.path));
+    assert_eq!(longest(|node| node.path), 4091);
+    assert_kept("valid-on-the-node");
+
+    nest(16, 250);
+    nest(1, 8191 - longest(|node| node.name));
+    assert_kept("longest");
+
+    nest(1, 1);
+    let error = pack(&source, &mut Vec::new()).unwrap_err();
+    assert!(error.to_string().ends_with("exceeds 8192 bytes: shorten it"));
 }
 
 #[test]
@@ -94,6 +150,10 @@ fn the_formats_of_gnu_tar_are_restored() {
         "tar --xattrs --xattrs-exclude='system.*' --acls -S -C _data -c .",
         "tar --format=gnu -S -C _data -c . ./rows",
         "tar -S -C _data -cz .; head -c 99 /dev/zero",
+        "tar -S -b 1 -C _data -c .",
+        "tar -S -b 126 -C _data -c .",
+        "tar -S -b 2048 -C _data -c .",
+        "tar --xattrs -S -b 1 --pax-option=exthdr.name=PaxHeader -C _data -c .",
     ];
     for (index, script) in scripts.into_iter().enumerate() {
         let root = dir.path().join(index.to_string());
@@ -126,6 +186,12 @@ fn what_cannot_be_restored_whole_is_refused() {
         ("tar -cz a | head -c -4", "truncated"),
         (r"tar -c a | sed '1s/$/\r/'", "whole blocks"),
         ("tar -c a; tar -c b", "several archives"),
+        ("tar -c a; head -c 100K /dev/zero", "more than tar writes"),
+        (
+            "tar -c a | head -c 512 | gzip; head -c 99 /dev/zero; tar -c a | tail -c +513 | gzip",
+            "part of its gzip stream",
+        ),
+        ("tar -c --transform=s,a,$(printf %09000d 7), a", "exceeds 8192 bytes"),
         ("tar -c _data a", "a: it is not in `_data/`"),
         ("tar -g snapshot -c out", "incremental"),
         ("tar -g root-snapshot -C out -c .", "incremental"),

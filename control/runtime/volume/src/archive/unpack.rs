@@ -7,7 +7,7 @@ use std::{
     collections::BTreeMap,
     ffi::OsStr,
     fs::{self, File, Permissions},
-    io::{self, BufRead, Read},
+    io::{self, BufReader, Read},
     num::NonZeroU64,
     os::unix::{
         ffi::OsStrExt as _,
@@ -16,18 +16,20 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use mesh_tar::{BLOCK, Entries, Entry, invalid};
+use mesh_tar::{Entries, Entry, invalid};
 use percent_encoding::percent_decode;
 use rustix::fs::{Advice, CWD, FileType, Mode, Timespec, Timestamps, fadvise, makedev, mknodat};
 use tar::EntryType;
 
 use super::{
-    CHUNK_BYTES, Summary, acl, chunks,
-    stream::{Summed, decompress, skip_zeros},
+    CHUNK_BYTES, Summary, acl, checkpoint, chunks, ending,
+    stream::{Summed, decompress},
+    verify::Verified,
 };
 use crate::{
     attributes::{ACCESS_ACL, Attributes, DEFAULT_ACL, Origin, Xattrs, create_root},
-    tree::with_name,
+    short_path::ShortPath,
+    tree::{check_length, with_name},
 };
 
 /// The disk starts to write each time that a file has grown by this much.
@@ -45,13 +47,26 @@ pub(crate) fn unpack(archive: &mut dyn Read, root: &Path) -> io::Result<Unpacked
     create_root(root)?;
 
     let mut summed = Summed::new(archive);
-    let has_root = read_all(decompress(&mut summed)?, root)?;
-    Ok(Unpacked { summary: summed.finish(), has_root })
+    let has_root = read_verified(decompress(&mut summed)?, root)?;
+    Ok(Unpacked { summary: summed.summary(), has_root })
 }
 
-fn read_all(mut archive: impl BufRead, root: &Path) -> io::Result<bool> {
-    let mut entries = Entries::new(&mut archive);
-    let first = entries.next_entry()?.ok_or_else(|| invalid("it has no entries"))?;
+/// If a checksum has failed, the error holds the [`super::Damage`].
+fn read_verified(archive: impl Read, root: &Path) -> io::Result<bool> {
+    let mut archive = Verified::new(archive);
+    let outcome = read_all(&mut archive, root);
+
+    match archive.into_damage() {
+        Some(damage) => Err(io::Error::new(io::ErrorKind::InvalidData, damage)),
+        None => outcome,
+    }
+}
+
+fn read_all(archive: &mut Verified<impl Read>, root: &Path) -> io::Result<bool> {
+    let mut entries = Entries::new(&mut *archive);
+    let first = next_entry(&mut entries)?;
+    let first = first.ok_or_else(|| invalid("it begins with zeros, and so has no entries"))?;
+    let factors = ending::blocking_factors(&first);
     let mut unpacker = Unpacker {
         root,
         prefix: if first.path.starts_with(b"_data/") { "_data" } else { "" },
@@ -63,21 +78,34 @@ fn read_all(mut archive: impl BufRead, root: &Path) -> io::Result<bool> {
     while let Some(entry) = next {
         let added = unpacker.add_entry(&entry, &mut entries);
         added.map_err(|error| with_name(as_path(&entry.path), &error))?;
-        next = entries.next_entry()?;
+        next = next_entry(&mut entries)?;
     }
 
-    // The entries end with the input, or with the first of the end marker's two blocks.
-    let zeros = skip_zeros(&mut archive)?;
-    if !archive.fill_buf()?.is_empty() {
-        return Err(invalid("data follows its end, so it is damaged or joins several archives"));
-    }
-    if zeros < BLOCK {
-        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it has no end marker"));
-    }
-    if !zeros.is_multiple_of(BLOCK) {
-        return Err(invalid("it does not have whole blocks, so it was cut or converted as text"));
+    if archive.has_checksums() {
+        // The verifier checks the end as it is read.
+        io::copy(archive, &mut io::sink())?;
+    } else {
+        let position = archive.position();
+        ending::check(BufReader::new(archive), position, factors)?;
     }
     unpacker.finish()
+}
+
+fn next_entry(entries: &mut Entries<&mut Verified<impl Read>>) -> io::Result<Option<Entry>> {
+    let next = entries.next_entry();
+    let archive = entries.archive();
+    let position = archive.position();
+    let next = next.map_err(|error| {
+        io::Error::new(error.kind(), format!("before byte {position}: {error}"))
+    })?;
+
+    let has_checkpoint = next.as_ref().is_some_and(|entry| entry.pax_name == checkpoint::NAME);
+    if has_checkpoint && !archive.has_checksums() {
+        return Err(invalid(&format!(
+            "it has part of a backup before byte {position}, but lacks that backup's beginning"
+        )));
+    }
+    Ok(next)
 }
 
 fn unsupported(kind: EntryType) -> io::Error {
@@ -122,10 +150,10 @@ impl Unpacker<'_> {
             return self.add_hard_link(&name, &entry.link);
         }
 
-        let path = self.root.join(&name);
+        let path = self.path(&name)?;
         let device = makedev(entry.device.0, entry.device.1);
         let special = |kind: FileType| {
-            replace(&path, || Ok(mknodat(CWD, path.as_path(), kind, Mode::empty(), device)?))
+            replace(&path, || Ok(mknodat(CWD, &*path, kind, Mode::empty(), device)?))
         };
         match entry.kind {
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
@@ -153,14 +181,19 @@ impl Unpacker<'_> {
                 _ => return Err(invalid("a name that is absolute or has `..` leaves the volume")),
             }
         }
+        check_length(&below)?;
         Ok(below)
+    }
+
+    fn path(&self, name: &Path) -> io::Result<ShortPath> {
+        ShortPath::new(self.root.join(name))
     }
 
     fn create_directories(&mut self, name: &Path) -> io::Result<()> {
         let missing = name.ancestors().take_while(|above| !self.directories.contains_key(*above));
         let mut missing: Vec<&Path> = missing.collect();
         while let Some(directory) = missing.pop() {
-            match fs::create_dir(self.root.join(directory)) {
+            match fs::create_dir(self.path(directory)?) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     return Err(invalid(&format!("{} is not a directory", directory.display())));
                 }
@@ -174,8 +207,7 @@ impl Unpacker<'_> {
     fn add_hard_link(&self, name: &Path, first: &[u8]) -> io::Result<()> {
         let first = self.below_root(first)?;
         let is_inside = first.parent().is_some_and(|parent| self.directories.contains_key(parent));
-        let source = self.root.join(&first);
-        if !is_inside || source.symlink_metadata().is_err() {
+        if !is_inside || self.path(&first)?.symlink_metadata().is_err() {
             return Err(invalid(&format!("it links to {}, which is missing", first.display())));
         }
 
@@ -183,7 +215,8 @@ impl Unpacker<'_> {
         if first == name {
             return Ok(());
         }
-        let path = self.root.join(name);
+        let source = self.path(&first)?;
+        let path = self.path(name)?;
         replace(&path, || fs::hard_link(&source, &path))
     }
 
@@ -219,7 +252,7 @@ impl Unpacker<'_> {
     /// Returns whether the root had an entry.
     fn finish(self) -> io::Result<bool> {
         for (name, attributes) in self.directories.iter().rev() {
-            let path = self.root.join(name);
+            let path = self.path(name)?;
             let applied = match attributes {
                 Some(attributes) => attributes.apply(&path, Origin::Volume),
                 None => fs::set_permissions(&path, Permissions::from_mode(0o755)),

@@ -25,6 +25,7 @@ use crate::{
     archive::{
         Summary,
         pack::pack,
+        refusal,
         unpack::{Unpacked, unpack},
     },
     attributes::Origin,
@@ -122,7 +123,7 @@ impl Volumes {
         let disk = File::open(path).map_err(io_context("open", path))?;
 
         let unpacked = unpack(&mut archive, &path.join("_data"));
-        let unpacked = unpacked.map_err(|error| unpack_error(error, &self.0.directory))?;
+        let unpacked = unpacked.map_err(|error| refusal::explain(error, &self.0.directory))?;
         syncfs(disk).map_err(io_context("sync", path))?;
 
         Ok(Staged { store: Arc::clone(&self.0), directory, unpacked, installed_as: None })
@@ -312,17 +313,4 @@ fn thawed(name: &str) -> VolumeError {
         "volume {name} was not read to its end, since a task has started with it or the manager \
          has given up: try again"
     ))
-}
-
-fn unpack_error(error: io::Error, directory: &Path) -> VolumeError {
-    match error.kind() {
-        io::ErrorKind::UnexpectedEof => VolumeError::Invalid(format!(
-            "the archive is truncated, or is not a tar archive ({error}): make or copy it again"
-        )),
-        io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput => VolumeError::Invalid(format!(
-            "the archive cannot be restored ({error}): use one that `meshctl volume backup` or \
-             `tar --xattrs -C DIRECTORY -cf FILE .` wrote"
-        )),
-        _ => io_context("unpack the archive in", directory)(error),
-    }
 }
