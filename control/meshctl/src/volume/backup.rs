@@ -8,10 +8,11 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, builder::NonEmptyStringValueParser};
 use http_body_util::BodyExt as _;
 use mesh_api::VolumeResult;
+use mesh_volume::{Damage, Verifier};
 use tokio::{
     runtime::Handle,
     signal::unix::{SignalKind, signal},
@@ -111,6 +112,14 @@ impl Download {
 
         let step = format!("copying volume {volume} from node {node}");
         let mut progress = Progress::new();
+        let mut verifier = Verifier::default();
+        let damaged = |damage: Damage| {
+            anyhow!(
+                "the backup of volume {volume} arrived damaged: {damage}. Check the memory of node \
+                 {node} and of this machine, and try again"
+            )
+        };
+
         let mut bytes = 0;
         while let Some(frame) = body.frame().await {
             let Ok(frame) = frame else {
@@ -122,12 +131,19 @@ impl Download {
             };
 
             let chunk = frame.into_data().unwrap_or_default();
+            verifier.update(&chunk).map_err(damaged)?;
             file.write_all(&chunk).with_context(|| format!("cannot write {}", path.display()))?;
             bytes += chunk.len() as u64;
             progress.show(&step, bytes, total);
         }
+        verifier.finish().map_err(damaged)?;
 
-        let mut result = VolumeResult::new(vec![volume.clone()], node);
+        let mut result = VolumeResult::new(vec![volume.clone()], node.clone());
+        if !verifier.has_checksums() {
+            result.warnings.push(format!(
+                "the archive has no checksums, so a restore may miss damage: upgrade node {node}"
+            ));
+        }
         result.bytes = bytes;
         result.services = services;
         Ok(result)

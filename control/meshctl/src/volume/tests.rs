@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::Result;
 use mesh_api::Status;
+use mesh_volume::{NewVolume, Volumes};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -126,6 +127,31 @@ async fn only_a_whole_backup_replaces_the_file() {
     daemon.run(&line).await.unwrap();
     assert_eq!(fs::read_to_string(&file).unwrap(), "new");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+}
+
+#[tokio::test]
+async fn a_damaged_backup_does_not_replace_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let volumes = Volumes::open(&dir.path().join("volumes")).unwrap();
+    let volume = volumes.create(NewVolume::default()).unwrap();
+    fs::write(volume.path.join("rows"), "first row").unwrap();
+    let mut archive = Vec::new();
+    volumes.freeze(&volume.name).unwrap().pack(&mut archive).unwrap();
+    let archive = String::from_utf8(archive).unwrap();
+
+    let bodies = [&archive.replace("first", "worst"), &archive[..3584], &archive];
+    let responses = bodies.map(|body| format!("HTTP/1.1 200 OK\r\n\r\n{body}"));
+    let daemon = Daemon::start(5, 5, responses.into());
+    let file = dir.path().join("rows.tar");
+    fs::write(&file, "old").unwrap();
+    let line = format!("volume backup rows {}", file.display());
+
+    for expected in ["the content of ./rows", "truncated"] {
+        daemon.fails(&line, expected).await;
+        assert_eq!(fs::read_to_string(&file).unwrap(), "old");
+    }
+    daemon.run(&line).await.unwrap();
+    assert_eq!(fs::read_to_string(&file).unwrap(), archive);
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ use mesh_control::{
     volumes::{home_nodes, plan_backup, plan_restore},
 };
 use mesh_types::{NodeId, spec::Labels};
-use mesh_volume::{Exclude, Summary};
+use mesh_volume::{Exclude, Summary, Verifier, VolumeError};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -183,14 +183,19 @@ async fn replace(
     Ok(Json(result))
 }
 
+/// Verifies the archive on its way, since the volume's node may run a release that does not.
 async fn upload(chunks: &mut BodyDataStream, writer: &mut Writer) -> Result<(), ApiError> {
+    let mut verifier = Verifier::default();
     loop {
         let chunk = timeout(STALL_TIMEOUT, chunks.next()).await;
         let Some(chunk) = chunk.map_err(|_| link::stalled(CLIENT))? else { break };
 
         let chunk = chunk.map_err(|error| link::broken(CLIENT, error))?;
+        verifier.update(&chunk).map_err(VolumeError::from)?;
         writer.data(chunk).await?;
     }
+
+    verifier.finish().map_err(VolumeError::from)?;
     writer.value(None::<Summary>).await
 }
 
@@ -371,4 +376,31 @@ fn check_own_node(node_api: &Shared, needle: &str) -> Result<(), ApiError> {
         "this node cannot reach the volumes of node {needle}: run the command there, or on a \
          manager of a cluster at level 5"
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_volume::{NewVolume, Volumes};
+
+    use super::*;
+
+    async fn upload_to_a_node_that_checks_nothing(archive: &[u8]) -> Result<(), ApiError> {
+        let (sender, _received) = mpsc::channel(QUEUED_MAX);
+        let (mut writer, _) = link::split((sender, stream::empty().boxed()), "node a", 0);
+        upload(&mut Body::from(archive.to_vec()).into_data_stream(), &mut writer).await
+    }
+
+    #[tokio::test]
+    async fn an_upload_is_verified_on_its_way() {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(dir.path()).unwrap();
+        let name = volumes.create(NewVolume::default()).unwrap().name;
+        let mut archive = Vec::new();
+        volumes.freeze(&name).unwrap().pack(&mut archive).unwrap();
+
+        upload_to_a_node_that_checks_nothing(&archive).await.unwrap();
+        upload_to_a_node_that_checks_nothing(&archive[..1536]).await.unwrap_err();
+        archive[1536..].fill(0);
+        upload_to_a_node_that_checks_nothing(&archive).await.unwrap_err();
+    }
 }
