@@ -14,7 +14,7 @@ use hickory_proto::{
         rdata::{A, AAAA, PTR, SOA, SRV, opt::EdnsOption},
     },
 };
-use mesh_types::TaskId;
+use mesh_net_types::TaskId;
 
 use crate::{
     forward::Unanswered,

@@ -1,7 +1,7 @@
 //! Tests the answer for each kind of name, and that no query causes a panic.
 
 use hickory_proto::{op::Message, rr::RData};
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, NetworkId, NodeNumber, Protocol, Revision, ServiceId, TaskId, Vni,
     record::{EndpointRecord, EndpointState, NetworkRecord, ServiceRecord},
     spec::{EndpointMode, PortSpec},

@@ -15,7 +15,7 @@ use std::{
     ptr::NonNull,
 };
 
-use mesh_types::TaskId;
+use mesh_net_types::TaskId;
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
 
 /// The maximum number of datagrams in a batch. A larger batch would delay the first reply without

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_types::{TaskId, traffic::Identity};
+use mesh_net_types::{TaskId, traffic::Identity};
 
 use crate::wire::{HEADER_LEN, PlainQuery, TYPE_OPT, TYPE_SOA};
 

@@ -10,7 +10,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use mesh_types::{Revision, TaskId, doctor::KnownName, traffic::Identity, usage::MissedName};
+use mesh_net_types::{Revision, TaskId, doctor::KnownName, traffic::Identity, usage::MissedName};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use hickory_proto::op::Message;
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, NetworkId, NodeNumber, Protocol, ServiceId, TaskId, Vni,
     record::{EndpointRecord, EndpointState, NetworkRecord, ServiceRecord},
     spec::{EndpointMode, PortSpec},

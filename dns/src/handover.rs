@@ -21,7 +21,7 @@ use std::{
     path::PathBuf,
 };
 
-use mesh_types::TaskId;
+use mesh_net_types::TaskId;
 use nix::{
     sys::{
         memfd::{MFdFlags, memfd_create},

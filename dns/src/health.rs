@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_types::TaskId;
+use mesh_net_types::TaskId;
 use tokio::time::sleep;
 
 use crate::{

@@ -59,7 +59,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use mesh_types::{
+use mesh_net_types::{
     NetworkId, Protocol, Revision, ServiceId, TaskId, record::wide, traffic::Identity,
 };
 

@@ -17,7 +17,7 @@ use std::{
 
 use mesh_ebpf_abi::policy::Name;
 pub use mesh_ebpf_abi::policy::Resolved;
-use mesh_types::{TaskId, doctor::KnownName, policy::NamePattern, traffic::Identity};
+use mesh_net_types::{TaskId, doctor::KnownName, policy::NamePattern, traffic::Identity};
 
 use self::{history::History, reply::Reply};
 use crate::snapshot::Snapshot;

@@ -6,7 +6,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use mesh_types::{TaskId, usage::MissedName};
+use mesh_net_types::{TaskId, usage::MissedName};
 
 use crate::wire::{self, HEADER_LEN, Key};
 

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_types::{TaskId, usage::MissedName};
+use mesh_net_types::{TaskId, usage::MissedName};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{

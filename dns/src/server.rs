@@ -17,7 +17,7 @@ use std::{
 };
 
 use mesh_files::Replacement;
-use mesh_types::TaskId;
+use mesh_net_types::TaskId;
 use nix::{
     fcntl::{Flock, FlockArg},
     sys::resource::{Resource, getrlimit, setrlimit},

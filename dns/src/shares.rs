@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_types::traffic::Identity;
+use mesh_net_types::traffic::Identity;
 use nix::sys::{
     resource::{UsageWho, getrusage},
     time::TimeValLike as _,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use mesh_types::{
+use mesh_net_types::{
     NetworkId, Protocol, Revision, ServiceId, TaskId,
     policy::{NamePattern, RulePeer},
     record::{EndpointRecord, NetworkRecord, Record, RecordKey, RecordSet, ServiceRecord},

@@ -14,7 +14,7 @@ mod tests;
 use std::net::IpAddr;
 
 use hickory_proto::{ProtoError, rr::Name};
-use mesh_types::zone::SERVERS;
+use mesh_net_types::zone::SERVERS;
 
 /// A node's settings for the zone.
 #[derive(Debug, Clone)]

@@ -1,6 +1,6 @@
-//! Sizes the token bucket that holds a task to its [bandwidth](mesh_types::bandwidth).
+//! Sizes the token bucket that holds a task to its [bandwidth](mesh_net_types::bandwidth).
 
-use mesh_types::{bandwidth::Rate, net::Mtu};
+use mesh_net_types::{bandwidth::Rate, net::Mtu};
 
 /// A jumbo frame passes, so a raised MTU need not wait for a new bucket.
 const BURST_MIN: u32 = 10 << 10;

@@ -1,6 +1,6 @@
 //! Weighs a service's backends so that its canary gets its share, however many tasks it has.
 
-use mesh_types::balance::{Algorithm, Weight};
+use mesh_net_types::balance::{Algorithm, Weight};
 
 use crate::service::{Backend, BackendState};
 
@@ -41,7 +41,7 @@ pub(crate) fn weigh(stable: &mut [Backend], canary: &mut [Backend], percent: u8)
 
 #[cfg(test)]
 mod tests {
-    use mesh_types::EndpointId;
+    use mesh_net_types::EndpointId;
     use proptest::{prelude::*, test_runner::RngSeed};
 
     use super::*;

@@ -13,7 +13,7 @@ use std::{
     ops::Range,
 };
 
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, NetworkId, NodeNumber, ServiceId,
     record::{EndpointRecord, NodeRecord, RecordKey, RecordSet},
     traffic::Identity,

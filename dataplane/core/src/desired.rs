@@ -14,7 +14,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use mesh_types::{
+use mesh_net_types::{
     egress::Egress,
     ids::{EndpointId, NodeNumber},
     ipv6,

@@ -19,7 +19,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_ebpf_abi::egress::STAMP;
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, NodeNumber,
     egress::{Egress, Holders, NODE_SCOPED},
     record::RecordSet,

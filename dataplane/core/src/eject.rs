@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, NetworkId,
     load::{Fault, Outcomes},
 };
@@ -217,7 +217,7 @@ fn eject(service: &Service, siblings: &mut [(BackendKey, Watched)], now: Duratio
 
 #[cfg(test)]
 mod tests {
-    use mesh_types::{
+    use mesh_net_types::{
         ServiceId,
         balance::{Algorithm, Weight},
         traffic::Identity,

@@ -10,7 +10,7 @@ pub mod silent_link;
 
 use std::net::IpAddr;
 
-use mesh_types::Mac;
+use mesh_net_types::Mac;
 
 #[doc(hidden)]
 pub use self::release_0_4::*;

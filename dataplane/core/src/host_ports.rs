@@ -13,7 +13,7 @@ use std::{
     net::IpAddr,
 };
 
-use mesh_types::{
+use mesh_net_types::{
     binding::Place,
     ids::{NodeNumber, TaskId},
     record::{EndpointRecord, RecordSet},

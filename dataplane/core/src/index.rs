@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use mesh_types::ids::{EndpointId, NetworkId, ServiceId};
+use mesh_net_types::ids::{EndpointId, NetworkId, ServiceId};
 
 use crate::{input::Input, object::Key, service::SlotKey};
 

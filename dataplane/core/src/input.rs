@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
-use mesh_types::{
+use mesh_net_types::{
     ids::NodeNumber,
     net::Mtu,
     record::{NetworkRecord, RecordSet},

@@ -15,7 +15,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use mesh_types::{
+use mesh_net_types::{
     balance::Algorithm,
     mac::{Mac, MacKind},
     net::Protocol,

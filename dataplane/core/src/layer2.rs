@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesh_ebpf_abi::list;
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, Mac, NodeNumber, Vni,
     multicast::Groups,
     record::{EndpointRecord, EndpointState, NetworkRecord, RecordSet},

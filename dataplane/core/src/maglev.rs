@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_types::{balance::Weight, ids::EndpointId};
+use mesh_net_types::{balance::Weight, ids::EndpointId};
 
 /// Pairs of a maximum number of backends and the table size to use up to that number.
 ///

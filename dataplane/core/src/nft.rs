@@ -28,7 +28,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_ebpf_abi::egress::STAMP;
-use mesh_types::{ipv6::GATEWAY_RANGE, record::RecordSet, task::LinkUse};
+use mesh_net_types::{ipv6::GATEWAY_RANGE, record::RecordSet, task::LinkUse};
 
 pub use crate::object::names::{TABLE, table_of};
 use crate::{
@@ -357,7 +357,7 @@ mod tests {
         );
         assert!(!table(&ranges, &BTreeSet::new()).contains("eth"));
         assert!(!table(&[], &links).contains("saddr"));
-        for id in [0, u64::MAX].map(mesh_types::EndpointId::local) {
+        for id in [0, u64::MAX].map(mesh_net_types::EndpointId::local) {
             assert!(host_name(id).starts_with("mv8"));
         }
         assert_eq!(TABLE, ("ip", "mesh"));

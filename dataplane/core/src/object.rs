@@ -15,7 +15,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use mesh_types::{
+use mesh_net_types::{
     ids::{EndpointId, NodeNumber},
     lan::Parent,
     mac::Mac,

@@ -6,7 +6,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use mesh_types::{NodeNumber, net::Mtu, record::NodeRecord};
+use mesh_net_types::{NodeNumber, net::Mtu, record::NodeRecord};
 
 use crate::{
     input::Input,

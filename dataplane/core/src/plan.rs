@@ -8,7 +8,7 @@ use std::{
 };
 
 use mesh_ebpf_abi::list;
-use mesh_types::ids::EndpointId;
+use mesh_net_types::ids::EndpointId;
 
 use crate::{
     desired::Desired,

@@ -28,7 +28,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::{
+use mesh_net_types::{
     binding::Place,
     ids::{NodeNumber, ServiceId},
     net::Protocol,

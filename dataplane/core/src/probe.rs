@@ -22,7 +22,7 @@
 //! In the encrypted tunnel a probe is the same without the VXLAN header: an Ethernet frame on the
 //! encrypted link, which may also be padded with zeros. A reply is as long as its request.
 
-use mesh_types::{
+use mesh_net_types::{
     ids::NodeNumber,
     mac::{Mac, MacKind},
 };

@@ -6,7 +6,7 @@ use std::{
     net::IpAddr,
 };
 
-use mesh_types::binding::Place;
+use mesh_net_types::binding::Place;
 use serde::{Deserialize, Serialize};
 
 use crate::{family::Family, underlay::Underlay};

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::{
+use mesh_net_types::{
     balance::{Affinity, Algorithm, Weight},
     ids::{EndpointId, NetworkId, ServiceId},
     net::Protocol,

@@ -9,7 +9,7 @@ use std::{
     net::IpAddr,
 };
 
-use mesh_types::record::RecordSet;
+use mesh_net_types::record::RecordSet;
 
 use crate::ports::key::PortKey;
 

@@ -1,6 +1,6 @@
 //! One slot of a service's table.
 
-use mesh_types::{balance::Weight, ids::EndpointId};
+use mesh_net_types::{balance::Weight, ids::EndpointId};
 
 /// One entry of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

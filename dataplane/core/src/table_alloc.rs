@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-use mesh_types::balance::Algorithm;
+use mesh_net_types::balance::Algorithm;
 
 use crate::{
     desired::Desired,

@@ -6,7 +6,7 @@
 //! tables go first. So a new or growing table takes space only from the tables that were upgraded
 //! last, and only about as much as it needs.
 
-use mesh_types::balance::Algorithm;
+use mesh_net_types::balance::Algorithm;
 
 use crate::{
     service::Service,
@@ -141,7 +141,7 @@ fn is_sticky(service: &Service) -> bool {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use mesh_types::{
+    use mesh_net_types::{
         balance::Weight,
         ids::{EndpointId, NetworkId, ServiceId},
         net::Protocol,

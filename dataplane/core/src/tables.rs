@@ -16,7 +16,7 @@ use std::{
     sync::Arc,
 };
 
-use mesh_types::{
+use mesh_net_types::{
     balance::{Algorithm, Weight},
     ids::EndpointId,
 };

@@ -6,7 +6,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use mesh_types::{mac::Mac, net::Mtu};
+use mesh_net_types::{mac::Mac, net::Mtu};
 
 use crate::floating::Site;
 

@@ -10,7 +10,7 @@ use std::{
 
 use async_trait::async_trait;
 use mesh_esp::keys::{Answer, Failure, Request};
-use mesh_types::{
+use mesh_net_types::{
     Encryption, NodeId, NodeNumber,
     path::{LinkRequest, LinkResponse},
     record::RecordSet,

@@ -6,8 +6,8 @@ use std::{
 };
 
 use mesh_linux::{Balancer, EngineConfig, MapSizes, PublishOn};
+use mesh_net_types::{NodeNumber, record::NodeRecord, subnets::NODE_LOCAL_RANGE};
 use mesh_paths::probe::Limits;
-use mesh_types::{NodeNumber, record::NodeRecord, subnets::NODE_LOCAL_RANGE};
 
 use crate::event::{self, Event};
 

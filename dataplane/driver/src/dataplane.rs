@@ -31,7 +31,7 @@ use mesh_dataplane::{
     ports::{Publisher, Shortage},
 };
 use mesh_linux::{Engine, EngineConfig, HostRoutes, Lease, Report};
-use mesh_types::{
+use mesh_net_types::{
     NodeNumber, Revision, ServiceId, TaskId, egress::Holders, load::LoadsResponse, net::Mtu,
     record::RecordSet, task::InterfaceSpec,
 };

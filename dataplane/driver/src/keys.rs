@@ -17,7 +17,7 @@ use mesh_esp::{
     keys::{BpfAbility, Facts, Keyring, Output, Settings, Status, Wanted},
     view::View,
 };
-use mesh_types::{Encryption, NodeNumber, Revision, error_chain, record::RecordSet};
+use mesh_net_types::{Encryption, NodeNumber, Revision, error_chain, record::RecordSet};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::{
     sync::{mpsc, oneshot, watch},

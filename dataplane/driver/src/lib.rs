@@ -38,5 +38,5 @@ pub use config::{BackendChoice, Config};
 pub use event::Event;
 pub use helper::run_helper;
 pub use mesh_linux as linux;
-pub use mesh_types as types;
+pub use mesh_net_types as types;
 pub use node::{Node, Starting};

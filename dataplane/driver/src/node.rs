@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
-use mesh_types::{Mtu, NodeNumber};
+use mesh_net_types::{Mtu, NodeNumber};
 use tokio::{sync::watch, task::JoinSet};
 
 use crate::{

@@ -12,13 +12,13 @@ use std::{
 
 use anyhow::{Context, Result};
 use mesh_dataplane::probe::{decode_reply, encode_request};
+use mesh_net_types::{
+    NodeNumber, error_chain,
+    record::{NodeRecord, RecordSet},
+};
 use mesh_paths::{
     distance::Distances,
     probe::{PERIOD, Probes},
-};
-use mesh_types::{
-    NodeNumber, error_chain,
-    record::{NodeRecord, RecordSet},
 };
 use tokio::{net::UdpSocket, sync::watch, task::AbortHandle, time::timeout};
 

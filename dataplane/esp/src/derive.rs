@@ -3,7 +3,7 @@
 
 use core::{fmt, hint::black_box};
 
-use mesh_types::{Epoch, NodeNumber, Spi};
+use mesh_net_types::{Epoch, NodeNumber, Spi};
 use ring::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
 use zeroize::Zeroizing;
 

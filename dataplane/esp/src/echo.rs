@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 /// The VNI of echoes, which no network has.
 pub const VNI: u32 = 0;

@@ -14,7 +14,7 @@
 //! The tag covers the packet's length, header and ICV, but not its encrypted bytes. The ICV already
 //! protects those, and the destination checks it. So an envelope costs the same for every size.
 
-use mesh_types::{NodeNumber, Spi};
+use mesh_net_types::{NodeNumber, Spi};
 
 use crate::{
     Queue,

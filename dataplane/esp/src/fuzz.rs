@@ -1,6 +1,6 @@
 //! Entry points and seed inputs for `cargo xtask fuzz`.
 
-use mesh_types::{NodeNumber, Spi};
+use mesh_net_types::{NodeNumber, Spi};
 
 use crate::{
     aead::{OpeningKey, SealingKey},

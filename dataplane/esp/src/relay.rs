@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 /// How often [`Choice::tick`] must be called.
 pub const TICK: Duration = Duration::from_millis(100);

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 use crate::echo::{Echo, Kind};
 

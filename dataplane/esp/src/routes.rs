@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mesh_types::{Mtu, NodeNumber};
+use mesh_net_types::{Mtu, NodeNumber};
 use serde::{Deserialize, Serialize};
 
 use crate::{envelope, packet::ETHERNET, wire};

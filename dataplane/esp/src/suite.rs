@@ -2,7 +2,7 @@
 
 use core::fmt;
 
-pub use mesh_types::Suite;
+pub use mesh_net_types::Suite;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 

@@ -3,7 +3,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use mesh_types::{EndpointId, Epoch, NodeNumber, Revision, Spi, Vni};
+use mesh_net_types::{EndpointId, Epoch, NodeNumber, Revision, Spi, Vni};
 use serde::{Deserialize, Serialize};
 
 use crate::{

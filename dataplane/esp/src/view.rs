@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use mesh_types::{
+use mesh_net_types::{
     NetworkId, NodeId, NodeNumber, Revision, Vni,
     record::{NodeRecord, RecordKey, RecordSet},
 };
@@ -231,7 +231,7 @@ fn routes(own: NodeNumber, records: &RecordSet, wanted: &BTreeMap<NodeNumber, Wa
 mod tests {
     use std::net::IpAddr;
 
-    use mesh_types::{
+    use mesh_net_types::{
         EndpointId, ServiceId, TaskId,
         nat::Nat,
         record::{EndpointRecord, EndpointState, NetworkRecord},

@@ -12,7 +12,7 @@
 
 use core::ops::Range;
 
-use mesh_types::Spi;
+use mesh_net_types::Spi;
 use thiserror::Error;
 
 use crate::aead::{IV_LEN, OpeningKey, SealingKey, TAG_LEN};

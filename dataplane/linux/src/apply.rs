@@ -10,7 +10,7 @@ use mesh_dataplane::{
     host_name,
     object::{GSO_SEGMENTS_MAX, LINK_ALIAS, Vxlan, egress_peer_name},
 };
-use mesh_types::{ids::EndpointId, mac::Mac};
+use mesh_net_types::{ids::EndpointId, mac::Mac};
 
 use crate::{
     bpf::Bpf,

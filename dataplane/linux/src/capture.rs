@@ -11,7 +11,7 @@ use std::{
     os::fd::AsRawFd as _,
 };
 
-use mesh_types::bandwidth::is_queue;
+use mesh_net_types::bandwidth::is_queue;
 use nix::{
     errno::Errno,
     net::if_::if_nameindex,

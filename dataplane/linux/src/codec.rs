@@ -16,7 +16,7 @@ use mesh_dataplane::{
     object::{ENCRYPTED_VXLAN_PORT, Exit, GatewayEntry},
 };
 use mesh_ebpf_abi as abi;
-use mesh_types::{
+use mesh_net_types::{
     ids::{EndpointId, NodeNumber},
     mac::Mac,
     net::Protocol,

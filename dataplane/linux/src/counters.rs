@@ -1,9 +1,9 @@
-//! Samples the kernel's [counters](mesh_types::counters) of a task or a node. A counter that cannot
-//! be read is left out.
+//! Samples the kernel's [counters](mesh_net_types::counters) of a task or a node. A counter that
+//! cannot be read is left out.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use mesh_types::{
+use mesh_net_types::{
     Protocol,
     bandwidth::{INBOUND_QUEUE, OUTBOUND_QUEUE},
     counters::{Counter, Sample},

@@ -49,7 +49,7 @@ use mesh_dataplane::{
     policy::Installer,
 };
 use mesh_ebpf_abi::Counter;
-use mesh_types::{
+use mesh_net_types::{
     ids::NodeNumber,
     ipv6::GATEWAY_RANGE,
     multicast::Groups,

@@ -9,7 +9,7 @@ use mesh_dataplane::{
     Desired, Key, NetnsId, Ns, Stray, Value, host_name,
     object::{LINK_ALIAS, LanLink, endpoint_of},
 };
-use mesh_types::{EndpointId, lan};
+use mesh_net_types::{EndpointId, lan};
 
 use crate::{
     apply::Apply,

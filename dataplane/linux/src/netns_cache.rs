@@ -13,7 +13,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{NetnsId, desired::LOOPBACK_IFINDEX};
-use mesh_types::ids::EndpointId;
+use mesh_net_types::ids::EndpointId;
 
 use crate::{
     error::OpError,

@@ -13,7 +13,7 @@ use mesh_dataplane::{
     desired::{LOOPBACK_IFINDEX, LOOPBACK_ON},
     object::{LINK_ALIAS, Vxlan, endpoint_of, is_egress_peer},
 };
-use mesh_types::{ids::EndpointId, mac::Mac, net::Mtu, task::GATEWAY_IFNAME};
+use mesh_net_types::{ids::EndpointId, mac::Mac, net::Mtu, task::GATEWAY_IFNAME};
 
 use crate::{
     bpf::{Bpf, hook_at},

@@ -7,7 +7,7 @@ use std::{
 
 use ipnetwork::{IpNetwork, Ipv4Network};
 use mesh_dataplane::floating::{Site, election::DefaultRoute};
-use mesh_types::subnets::is_host;
+use mesh_net_types::subnets::is_host;
 use serde::{Deserialize, Serialize};
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 use crate::bpf_sys::SharedArray;
 

@@ -6,7 +6,7 @@
 use std::io;
 
 use mesh_dataplane::bucket::Bucket;
-use mesh_types::{
+use mesh_net_types::{
     bandwidth::{self, Bandwidth, INBOUND_QUEUE, OUTBOUND_QUEUE},
     net::Mtu,
 };

@@ -14,7 +14,7 @@ use std::{
 };
 
 use mesh_dataplane::{Answers, Family, PortKey, Programs, Reach, ports::left_by};
-use mesh_types::{counters::Counter, doctor::AcceptQueue, net::Protocol};
+use mesh_net_types::{counters::Counter, doctor::AcceptQueue, net::Protocol};
 use procfs::{
     ProcError, current_system_info,
     net::{TcpNetEntries, TcpState, UdpNetEntries, UdpState},

@@ -21,7 +21,7 @@ use mesh_ebpf_abi::{
     policy::{AUDIT, INBOUND, OUTBOUND},
     traffic::{self as abi, Counts, Event, Key, state},
 };
-use mesh_types::{
+use mesh_net_types::{
     policy::{Direction, Mode, Violation},
     record::from_wide,
     traffic::{ConnectionEvent, Identity, Outcome, Peer, TrafficCounts, TrafficEntry, TrafficKey},

@@ -11,7 +11,7 @@ use mesh_dataplane::{
     Underlay,
     desired::{FORWARDING, LOOPBACK_ON, LOOPBACK_SETTINGS},
 };
-use mesh_types::{mac::Mac, net::Mtu};
+use mesh_net_types::{mac::Mac, net::Mtu};
 
 use crate::{
     forwarding6,

@@ -14,7 +14,7 @@ use std::{
 use mesh_dataplane::{Key, Op, Value};
 use mesh_ebpf_abi::{self as abi, EP_CLOSED, EP_DRAINING, EP_WITHDRAWN};
 use mesh_ebpf_core::balance;
-use mesh_types::{
+use mesh_net_types::{
     NodeNumber,
     record::{EndpointState, RecordSet},
     traffic::Identity,

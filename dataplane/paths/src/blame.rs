@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_types::{Mtu, NodeNumber, path::LinkResponse};
+use mesh_net_types::{Mtu, NodeNumber, path::LinkResponse};
 
 /// If the path MTU to a peer is low, this node asks that peer about its uplink. It asks at most
 /// this many peers at once, and leaves the rest out of its warnings.

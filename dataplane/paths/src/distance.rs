@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 /// The distance of each measured peer: its round-trip time beyond what is normal on a LAN.
 pub type Distances = BTreeMap<NodeNumber, Duration>;

@@ -12,7 +12,7 @@ mod survey;
 
 use std::{collections::VecDeque, time::Duration};
 
-use mesh_types::path::Loss;
+use mesh_net_types::path::Loss;
 
 use self::survey::Survey;
 

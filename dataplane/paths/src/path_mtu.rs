@@ -31,7 +31,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::{NodeNumber, net::Mtu};
+use mesh_net_types::{NodeNumber, net::Mtu};
 
 use crate::distance::Distances;
 

@@ -14,7 +14,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 /// A peer, and how far a port is above the ESP port.
 pub type Port = (NodeNumber, usize);

@@ -36,7 +36,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::{NodeNumber, path::Loss};
+use mesh_net_types::{NodeNumber, path::Loss};
 
 use self::{
     peer::{Interest, Peer},

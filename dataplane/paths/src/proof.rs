@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::{Epoch, NodeNumber};
+use mesh_net_types::{Epoch, NodeNumber};
 
 /// The shortest time after which a verified BPF path is tested again.
 const TRIAL_INTERVAL: Duration = Duration::from_secs(1);

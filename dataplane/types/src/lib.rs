@@ -4,8 +4,7 @@
 //! types once, at the edge, and their constructors enforce the limits. A change here rebuilds the
 //! whole workspace, so a type that the data plane does not use belongs in `control/types`.
 //!
-//! That crate, `mesh-types`, exports all of this one under the same paths. The crates of the data
-//! plane import this one as `mesh_types`, so a type has the same path everywhere.
+//! That crate, `mesh-types`, exports all of this one under the same paths.
 //!
 //! Read [`ids`] first, then [`record`] (the data that is sent to every node) and [`task`] (the
 //! interfaces that a node attaches).

@@ -23,7 +23,7 @@ use std::{
 };
 
 use mesh_esp::{Peer, Queue, SaId, Tables};
-use mesh_types::{NodeNumber, net::Mtu, path::SourcePort};
+use mesh_net_types::{NodeNumber, net::Mtu, path::SourcePort};
 use parking_lot::{Condvar, Mutex};
 
 use crate::{

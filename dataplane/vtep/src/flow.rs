@@ -2,7 +2,7 @@
 //! A wrong class changes only when frames are handled, never whether they are.
 
 use mesh_ebpf_core::wire::{PROTOCOL_TCP, TCP_ACK};
-use mesh_types::mac::KIND_MESH_RETURN;
+use mesh_net_types::mac::KIND_MESH_RETURN;
 
 /// The TTL or hop limit of a packet from Linux that nobody has routed.
 const INITIAL_TTL: u8 = 64;

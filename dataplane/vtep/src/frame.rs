@@ -1,7 +1,7 @@
 //! Decides from a frame's MAC addresses where the frame goes, and whether its sender may send it.
 
 use mesh_esp::gso::Malformed;
-use mesh_types::mac::{KIND_ENDPOINT, KIND_MESH_FORWARD, KIND_MESH_RETURN};
+use mesh_net_types::mac::{KIND_ENDPOINT, KIND_MESH_FORWARD, KIND_MESH_RETURN};
 
 use crate::{
     lookup::{Lookup, Place},
@@ -137,7 +137,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use mesh_esp::{Endpoint, Peer, Tables, tables::KeyMetadata};
-    use mesh_types::{EndpointId, NodeNumber, Vni};
+    use mesh_net_types::{EndpointId, NodeNumber, Vni};
 
     use super::*;
     use crate::state::State;

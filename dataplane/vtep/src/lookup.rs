@@ -17,7 +17,7 @@ use mesh_esp::{
     keys::BackendKind,
     replay::Window,
 };
-use mesh_types::{Epoch, NodeNumber, Spi};
+use mesh_net_types::{Epoch, NodeNumber, Spi};
 use parking_lot::Mutex;
 
 use crate::{
@@ -418,7 +418,7 @@ impl Lookup {
 #[cfg(test)]
 mod tests {
     use mesh_esp::{Endpoint, KeyMaterial, Peer, Queue, RxSa, Suite, TxSa, tables::KeyMetadata};
-    use mesh_types::{EndpointId, Epoch, Vni};
+    use mesh_net_types::{EndpointId, Epoch, Vni};
 
     use super::*;
 

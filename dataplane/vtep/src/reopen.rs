@@ -7,7 +7,7 @@ use mesh_esp::{
     echo::{Echo, Kind},
     reopen::{Reopen, Silence, TICK},
 };
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 use crate::{lookup::Lookup, outbox::Outbox, state::State};
 

@@ -13,7 +13,7 @@ use std::{
 
 use mesh_ebpf_abi::esp::Variation;
 use mesh_esp::{Queue, Route, echo::Echo};
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 use parking_lot::Mutex;
 
 use crate::{

@@ -13,11 +13,11 @@ use mesh_esp::{
     Queue,
     echo::{Echo, Kind},
 };
+use mesh_net_types::{Epoch, NodeNumber};
 use mesh_paths::{
     port_loss::{Port, PortLoss},
     proof::{Proofs, Verdict},
 };
-use mesh_types::{Epoch, NodeNumber};
 
 use crate::{
     control::Setup,

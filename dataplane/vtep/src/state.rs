@@ -20,7 +20,7 @@ use std::{
 };
 
 use mesh_esp::{Queue, SaId, Slot, replay::Window};
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 use nix::{
     sys::{
         memfd::{MFdFlags, memfd_create},

@@ -10,7 +10,7 @@ use std::{
 };
 
 use mesh_esp::vnet::VnetHdr;
-use mesh_types::net::Mtu;
+use mesh_net_types::net::Mtu;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
 use crate::rtnl;

@@ -22,7 +22,7 @@ use mesh_esp::{
     keepalive::{Keepalives, Traffic},
     relay::{Choice, TICK},
 };
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 use crate::{
     lookup::{Lookup, PeerEntry},

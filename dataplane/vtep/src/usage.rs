@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mesh_esp::{Peer, SaId, Slot};
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 use crate::{
     bpf::Maps,

@@ -25,7 +25,7 @@ use mesh_esp::{
     tables::KeyMetadata,
     wire::{self, HEADROOM, TAILROOM},
 };
-use mesh_types::{EndpointId, Epoch, NodeNumber, Vni, mac::KIND_MESH_RETURN, net::Mtu};
+use mesh_net_types::{EndpointId, Epoch, NodeNumber, Vni, mac::KIND_MESH_RETURN, net::Mtu};
 use mesh_vtep::{BpfStats, Config, PeerStats, Vtep};
 use nix::{
     sched::{CloneFlags, unshare},

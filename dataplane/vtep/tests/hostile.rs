@@ -23,7 +23,7 @@ use mesh_esp::{
     tables::KeyMetadata,
     wire::{self, HEADROOM, TAILROOM},
 };
-use mesh_types::{EndpointId, Epoch, NodeNumber, Spi, Vni, net::Mtu};
+use mesh_net_types::{EndpointId, Epoch, NodeNumber, Spi, Vni, net::Mtu};
 use mesh_vtep::{Config, Stats, Vtep};
 use nix::sched::{CloneFlags, unshare};
 

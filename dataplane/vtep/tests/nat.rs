@@ -20,7 +20,7 @@ use mesh_esp::{
     tables::KeyMetadata,
     wire::{self, HEADROOM, TAILROOM},
 };
-use mesh_types::{EndpointId, Epoch, NodeNumber, Spi, Vni, net::Mtu};
+use mesh_net_types::{EndpointId, Epoch, NodeNumber, Spi, Vni, net::Mtu};
 use mesh_vtep::{Config, Vtep};
 use nix::{
     net::if_::if_nametoindex,

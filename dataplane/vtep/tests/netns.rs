@@ -16,7 +16,7 @@ use mesh_esp::{
     Suite,
     wire::{INNER_MAX, SEQUENCE_MAX},
 };
-use mesh_types::net::Mtu;
+use mesh_net_types::net::Mtu;
 use testbed::{Family, Testbed, inside, number, run};
 
 type Case = (&'static str, fn());

@@ -1,7 +1,7 @@
 //! Tests the answers on dual-stack networks, IPv6-only networks, and networks to which a subnet was
 //! added.
 
-use mesh_types::{
+use mesh_net_types::{
     NetworkId, Protocol,
     record::{EndpointRecord, NetworkRecord, Record as Stored, RecordSet, ServiceRecord, Subnet},
     spec::PortSpec,

@@ -11,7 +11,7 @@ use hickory_proto::{
     op::{Message, Query, ResponseCode},
     rr::{Name, RData, Record, RecordType, rdata::CNAME},
 };
-use mesh_types::TaskId;
+use mesh_net_types::TaskId;
 
 use super::{Decision, Reply, Transport};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, NetworkId, NodeNumber, ServiceId, TaskId,
     binding::Bindings,
     record::{DottedHostname, EndpointRecord, EndpointState},

@@ -1,7 +1,7 @@
 //! Draws the line between the names that the cluster owns and those that upstream servers answer.
 
 use ipnetwork::IpNetwork;
-use mesh_types::{TaskId, ipv6::GATEWAY_RANGE};
+use mesh_net_types::{TaskId, ipv6::GATEWAY_RANGE};
 
 use super::{Client, Index, Lookup, has_internal_form, has_task_id, host_of_attribute, zone::Zone};
 use crate::wire::{Key, labels};

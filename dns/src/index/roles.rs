@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mesh_types::record::{EndpointState, ServiceRecord};
+use mesh_net_types::record::{EndpointState, ServiceRecord};
 
 use super::endpoint::Endpoint;
 use crate::wire::{Key, labels};

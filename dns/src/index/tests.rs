@@ -1,7 +1,7 @@
 //! Tests which meaning of a name wins when a task queries it: a service of the task's own stack, a
 //! container's host name, or an external name.
 
-use mesh_types::{
+use mesh_net_types::{
     record::{
         DottedHostname, EndpointRecord, EndpointState, PrivateAliases, Record, RecordKey,
         RecordSet, ServiceRecord,

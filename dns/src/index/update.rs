@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::OnceLock};
 
-use mesh_types::{
+use mesh_net_types::{
     NetworkId, Protocol,
     record::{Record, RecordKey, wide},
     spec::PortSpec,

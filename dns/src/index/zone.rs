@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, ServiceId, TaskId,
     record::{EndpointRecord, EndpointState, NetworkRecord, ServiceRecord, wide},
     spec::EndpointMode,

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use mesh_types::TaskId;
+use mesh_net_types::TaskId;
 
 use super::{
     Grant, Source,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use hickory_proto::{op::ResponseCode, rr::Name};
-use mesh_types::{
+use mesh_net_types::{
     NodeNumber, ServiceId,
     binding::{Bindings, Place},
     record::{EndpointState, NetworkRecord, NodeRecord, RecordSet},

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use mesh_types::{
+use mesh_net_types::{
     NodeNumber, Revision,
     record::{NodeRecord, RecordSet},
 };

@@ -10,7 +10,7 @@ use hickory_proto::{
     rr::RecordType::{self, A, AAAA, AXFR, NS, SOA},
 };
 use hickory_server::{net::xfer::Protocol, server::Request};
-use mesh_types::{
+use mesh_net_types::{
     NetworkId, NodeId, NodeNumber, Revision, ServiceId,
     record::{NodeRecord, Record, RecordSet},
     zone::ZoneNode,
@@ -44,8 +44,8 @@ fn records(names: &[&str]) -> RecordSet {
     records.insert(Record::Network(from_value(network).unwrap()));
     let service = json!({
         "network": ingress, "id": SHOP, "name": "shop", "aliases": [], "vip": null,
-        "mode": mesh_types::spec::EndpointMode::Vip,
-        "ports": [{"protocol": mesh_types::Protocol::Tcp, "target": 80, "published": 443}],
+        "mode": mesh_net_types::spec::EndpointMode::Vip,
+        "ports": [{"protocol": mesh_net_types::Protocol::Tcp, "target": 80, "published": 443}],
     });
     records.insert(Record::Service(from_value(service).unwrap()));
     for n in 1..=3 {

@@ -24,7 +24,7 @@ use mesh_dns::{
     server::{RunConfig, serve_with},
     snapshot::{Snapshot, TaskView},
 };
-use mesh_types::{TaskId, policy::NamePattern, traffic::Identity};
+use mesh_net_types::{TaskId, policy::NamePattern, traffic::Identity};
 
 use crate::netns::{Control, dig, enter, ip, snapshot, start_upstream, task};
 

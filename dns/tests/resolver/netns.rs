@@ -26,7 +26,7 @@ use mesh_dns::{
     server::{RunConfig, serve},
     snapshot::{Policy, Snapshot, TaskView},
 };
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, NetworkId, NodeNumber, Revision, ServiceId, TaskId, Vni,
     record::{EndpointRecord, EndpointState, NetworkRecord, ServiceRecord},
     spec::EndpointMode,

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use mesh_ebpf_abi::egress as abi;
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, NodeNumber, egress::Egress, ipv6::gateway_address, mac::Mac, net::Mtu,
     traffic::Identity,
 };

@@ -2,7 +2,7 @@
 //! container in network policy. If that service or container has rules, this also adds the BPF
 //! hooks and map entries that enforce them.
 
-use mesh_types::{
+use mesh_net_types::{
     record::{EndpointRecord, NO_SERVICE},
     task::InterfaceSpec,
     traffic::Identity,

@@ -1,7 +1,7 @@
 //! A container's interface on a `macvlan` or `ipvlan` network. It has no BPF program and no map
 //! entry.
 
-use mesh_types::lan::{self, Parent};
+use mesh_net_types::lan::{self, Parent};
 
 use super::{Builder, task::Interface};
 use crate::object::{Key, LanLink, Ns, Value};

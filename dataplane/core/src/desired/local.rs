@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use mesh_types::{
+use mesh_net_types::{
     ipv6,
     net::Mtu,
     record::EndpointRecord,

@@ -8,7 +8,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_ebpf_abi::list;
-use mesh_types::{EndpointId, Mac, Vni, record::NetworkRecord};
+use mesh_net_types::{EndpointId, Mac, Vni, record::NetworkRecord};
 
 use super::{Builder, task::Interface};
 use crate::object::{AddressUse, Key, Value};

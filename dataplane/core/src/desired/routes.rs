@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use ipnetwork::{IpNetwork, Ipv4Network};
-use mesh_types::{
+use mesh_net_types::{
     record::{EndpointRecord, EndpointState},
     subnets::within,
     traffic::Identity,

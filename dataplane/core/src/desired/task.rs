@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnetwork::IpNetwork;
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, ipv6,
     mac::Mac,
     net::Mtu,

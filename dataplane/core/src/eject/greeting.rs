@@ -3,7 +3,7 @@
 //! They send nothing, like bare TCP checks. But checks close at once, and the balancer spreads them
 //! over all backends alike.
 
-use mesh_types::{balance::Algorithm, load::Outcomes};
+use mesh_net_types::{balance::Algorithm, load::Outcomes};
 
 use crate::service::Service;
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mesh_types::load::Answers;
+use mesh_net_types::load::Answers;
 
 /// The polls that span two seconds. See [`Answers::silent`].
 const POLLS: usize = 9;

@@ -39,7 +39,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::{Mac, NodeNumber, Revision, record::NO_SERVICE};
+use mesh_net_types::{Mac, NodeNumber, Revision, record::NO_SERVICE};
 
 pub(super) use self::entry::rank;
 use self::{

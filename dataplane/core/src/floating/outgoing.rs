@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 /// How often a holder repeats its claim.
 pub const REPEAT: Duration = Duration::from_secs(2);

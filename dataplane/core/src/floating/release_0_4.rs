@@ -7,7 +7,7 @@ pub mod frames;
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use mesh_types::{Mac, NodeNumber};
+use mesh_net_types::{Mac, NodeNumber};
 
 use super::{Site, election::rank};
 

@@ -11,7 +11,9 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::{EndpointId, NodeNumber, ServiceId, balance::Balancing, record::EndpointState};
+use mesh_net_types::{
+    EndpointId, NodeNumber, ServiceId, balance::Balancing, record::EndpointState,
+};
 
 /// How long a change that is not urgent waits for the nodes to copy the open connections.
 const SETTLE_MAX: Duration = Duration::from_millis(1500);

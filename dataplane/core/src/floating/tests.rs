@@ -8,7 +8,7 @@ mod stalls;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use mesh_types::{ClusterId, NodeNumber};
+use mesh_net_types::{ClusterId, NodeNumber};
 use proptest::{prelude::*, test_runner::RngSeed};
 
 use self::link::{Daemon, Link, NEWCOMER, ROUTER, STRANGER, address, lease, site};

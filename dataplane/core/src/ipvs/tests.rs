@@ -1,7 +1,7 @@
 //! Tests the steps that update IPVS against a model of it. The model rejects any step that the
 //! kernel would reject.
 
-use mesh_types::{
+use mesh_net_types::{
     balance::{Affinity, Weight},
     ids::{EndpointId, NetworkId, ServiceId},
 };

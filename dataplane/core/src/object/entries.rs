@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
-use mesh_types::{
+use mesh_net_types::{
     ids::{EndpointId, NodeNumber},
     mac::Mac,
     traffic::Identity,

@@ -1,6 +1,6 @@
 //! The names of our links and nft tables in the kernel.
 
-use mesh_types::ids::EndpointId;
+use mesh_net_types::ids::EndpointId;
 
 use crate::family::Family;
 

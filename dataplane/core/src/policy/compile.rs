@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use mesh_ebpf_abi::policy::{self as abi, RuleKey, peer, port_words};
-use mesh_types::{
+use mesh_net_types::{
     policy::{Direction, PolicyRecord, PortRange, ResolvedRule, RulePeer},
     record::wide,
 };

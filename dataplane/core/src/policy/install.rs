@@ -14,7 +14,7 @@ use std::{
 };
 
 use mesh_ebpf_abi::policy::{AUDIT, POLICIES, Policy, RULES, RuleKey};
-use mesh_types::{
+use mesh_net_types::{
     policy::{Direction, Mode, PolicyRecord},
     traffic::Identity,
 };

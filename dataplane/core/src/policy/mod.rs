@@ -10,7 +10,7 @@ mod install;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mesh_types::{
+use mesh_net_types::{
     ids::EndpointId,
     policy::PolicyRecord,
     record::{EndpointRecord, NO_SERVICE, RecordSet},

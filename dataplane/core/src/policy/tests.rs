@@ -1,10 +1,10 @@
 //! Checks that compiled policy rules give the same verdicts as the reference implementation in
-//! `mesh_types::policy`. Also installs rules into mock BPF maps that validate every write.
+//! `mesh_net_types::policy`. Also installs rules into mock BPF maps that validate every write.
 
 use std::{cell::Cell, io, net::IpAddr, time::Duration};
 
 use mesh_ebpf_abi::policy::{AUDIT, OUTBOUND, Policy, RuleKey, peer, port_words};
-use mesh_types::{
+use mesh_net_types::{
     net::Protocol,
     policy::{Decision, Direction, Mode, NamePattern, PortRange, Remote, ResolvedRule, Rule},
     record::wide,

@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use mesh_types::{
+use mesh_net_types::{
     binding::{Bindings, Place},
     ids::{NodeNumber, ServiceId},
     record::{EndpointRecord, NO_SERVICE, NetworkRecord, RecordKey, RecordSet, ServiceRecord},

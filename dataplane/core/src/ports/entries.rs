@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, iter::Sum, net::IpAddr, ops::Add};
 
-use mesh_types::port_ranges::{NODE_PAIRS_MAX, NODE_PORTS_MAX, NODE_SHARED_PAIRS_MAX};
+use mesh_net_types::port_ranges::{NODE_PAIRS_MAX, NODE_PORTS_MAX, NODE_SHARED_PAIRS_MAX};
 use serde::{Deserialize, Serialize};
 
 /// A number of entries for each map that holds ports.

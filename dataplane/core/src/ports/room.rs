@@ -11,7 +11,7 @@ use std::{
     net::IpAddr,
 };
 
-use mesh_types::{ServiceId, binding::Place};
+use mesh_net_types::{ServiceId, binding::Place};
 
 use super::{
     Claim, PortKey, PublishedPort,

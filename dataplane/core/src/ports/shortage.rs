@@ -5,7 +5,7 @@ use std::{
     fmt,
 };
 
-use mesh_types::{ServiceId, TaskId, record::RecordSet};
+use mesh_net_types::{ServiceId, TaskId, record::RecordSet};
 
 use super::{
     PortKey,

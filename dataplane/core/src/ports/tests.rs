@@ -1,7 +1,7 @@
 //! Tests whether the mesh or a host program owns a published port, and at which addresses the port
 //! answers.
 
-use mesh_types::{
+use mesh_net_types::{
     ids::{NetworkId, Vni},
     mac::Mac,
     net::Mtu,

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::ServiceId;
+use mesh_net_types::ServiceId;
 
 use super::{PortKey, entries::Entries};
 

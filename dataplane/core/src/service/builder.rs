@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use mesh_types::{
+use mesh_net_types::{
     balance::{Algorithm, Preference, Weight, Weights},
     ids::{NodeNumber, ServiceId},
     record::{EndpointRecord, EndpointState, NetworkRecord, ServiceRecord},

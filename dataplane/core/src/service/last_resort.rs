@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::record::{RecordKey, RecordSet};
+use mesh_net_types::record::{RecordKey, RecordSet};
 
 use crate::eject::BackendKey;
 

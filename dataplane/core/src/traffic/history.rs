@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use mesh_types::{
+use mesh_net_types::{
     traffic::{Peer, TrafficCounts, TrafficEntry, TrafficKey},
     traffic_report::{Counts, TrafficReport, TrafficRequest, TrafficRow, workloads},
 };

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, Revision, ServiceId, TaskId,
     record::{NO_SERVICE, RecordSet},
     traffic::{Identity, TrafficKey},

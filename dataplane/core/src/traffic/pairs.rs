@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_types::{
+use mesh_net_types::{
     policy::{Mode, Violation},
     traffic::{Peer, TrafficKey},
     traffic_report::Counts,

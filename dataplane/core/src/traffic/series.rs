@@ -1,7 +1,7 @@
 //! Connection counts over time, stored in time spans. Spans are merged as they age, so older counts
 //! have a coarser resolution. A period without connections takes no memory.
 
-use mesh_types::traffic_report::Counts;
+use mesh_net_types::traffic_report::Counts;
 
 /// Two time spans are merged once their age is at least this many times their combined length. A
 /// query that begins inside a span includes the whole span, so this limits the error to `1 /

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 
-use mesh_types::{
+use mesh_net_types::{
     Protocol, ServiceId,
     policy::{Direction, Mode, Violation},
     traffic::{Identity, Peer, TrafficCounts, TrafficEntry, TrafficKey},

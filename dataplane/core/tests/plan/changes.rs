@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use mesh_dataplane::Change;
-use mesh_types::record::RecordKey;
+use mesh_net_types::record::RecordKey;
 
 use super::*;
 

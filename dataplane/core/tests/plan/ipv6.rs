@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use mesh_dataplane::{Egress6, Forwarding6, PortEntry, RouteTable, TaskRoute, Veth};
-use mesh_types::ipv6::gateway_address;
+use mesh_net_types::ipv6::gateway_address;
 
 use super::*;
 

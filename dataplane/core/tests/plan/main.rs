@@ -29,7 +29,7 @@ use mesh_dataplane::{
     Input, Key, LinkRef, MapId, NetnsId, Ns, Observed, Op, Options, Plan, Ports, Program, Programs,
     Service, Slot, SlotKey, Stray, Tables, Underlay, Value, desired,
 };
-use mesh_types::{
+use mesh_net_types::{
     balance::{Algorithm, Balancing},
     binding::Bindings,
     ids::{EndpointId, NetworkId, NodeId, NodeNumber, ServiceId, TaskId, Vni},

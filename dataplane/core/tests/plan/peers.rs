@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_dataplane::{Desired, EndpointEntry, Key, NodeEntry, Value, object::NO_ADDRESS};
-use mesh_types::{nat::Nat, net::Mtu, record::RecordSet};
+use mesh_net_types::{nat::Nat, net::Mtu, record::RecordSet};
 
 use super::{World, endpoint, number};
 

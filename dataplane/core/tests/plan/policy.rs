@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use mesh_dataplane::policy::wanted;
-use mesh_types::{policy::PolicyRecord, record::NO_SERVICE, traffic::Identity};
+use mesh_net_types::{policy::PolicyRecord, record::NO_SERVICE, traffic::Identity};
 
 use super::*;
 

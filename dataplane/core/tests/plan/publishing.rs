@@ -2,7 +2,7 @@
 //! new flows.
 
 use mesh_dataplane::{Choice, ServiceEntry};
-use mesh_types::balance::{Affinity, Preference};
+use mesh_net_types::balance::{Affinity, Preference};
 
 use super::*;
 

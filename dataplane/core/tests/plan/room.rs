@@ -3,7 +3,7 @@
 use std::{net::IpAddr, ops::Range, time::Duration};
 
 use mesh_dataplane::ports::Entries;
-use mesh_types::record::{LocalOptions, NO_SERVICE, RecordKey};
+use mesh_net_types::record::{LocalOptions, NO_SERVICE, RecordKey};
 
 use super::*;
 

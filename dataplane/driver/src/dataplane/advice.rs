@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn loopback_advice_is_only_for_ports_bound_to_ipv4_loopback() {
         let advice = |address: &str| {
-            let service = mesh_types::ids::ServiceId::from_bits(1);
+            let service = mesh_net_types::ids::ServiceId::from_bits(1);
             let port = serde_json::json!({
                 "protocol": "tcp", "port": 80, "service": service, "answers": "everywhere",
             });

@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use mesh_dataplane::eject;
 use mesh_linux::{Balancer, Engine, monotonic_ns};
-use mesh_types::TaskId;
+use mesh_net_types::TaskId;
 use tokio::{
     sync::{mpsc, oneshot},
     task::spawn_blocking,

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use mesh_dataplane::{Family, Underlay};
 use mesh_linux::Engine;
-use mesh_types::{
+use mesh_net_types::{
     record::RecordSet,
     zone::{NodeAddresses, is_private},
 };

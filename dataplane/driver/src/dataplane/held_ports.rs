@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mesh_dataplane::{Answers, PortKey};
 use mesh_linux::Engine;
-use mesh_types::binding::{CONTAINER_HOLDER, NO_ROOM};
+use mesh_net_types::binding::{CONTAINER_HOLDER, NO_ROOM};
 
 /// Each such port, with the name of the host program or standalone container that had it first.
 pub(super) fn of(engine: &Engine) -> BTreeMap<String, String> {

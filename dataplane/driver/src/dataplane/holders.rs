@@ -1,6 +1,6 @@
 //! Remembers the holders of outgoing addresses, so that a restart interrupts no connection.
 
-use mesh_types::egress::Holders;
+use mesh_net_types::egress::Holders;
 
 use super::state_file::{HOLDERS, StateFile, read_persisted};
 use crate::Config;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesh_linux::{AddressWatch, Engine};
-use mesh_types::{Mtu, NodeNumber, egress::Holders, multicast::Groups};
+use mesh_net_types::{Mtu, NodeNumber, egress::Holders, multicast::Groups};
 use tokio::{sync::watch, time::Instant};
 
 use super::{

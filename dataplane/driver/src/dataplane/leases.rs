@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt as _, path::Path};
 
 use mesh_linux::Lease;
-use mesh_types::{TaskId, task::InterfaceSpec};
+use mesh_net_types::{TaskId, task::InterfaceSpec};
 
 use super::state_file::{LEASES, StateFile, read_persisted};
 use crate::Config;

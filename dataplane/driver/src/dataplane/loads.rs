@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mesh_linux::{Engine, monotonic_ns};
-use mesh_types::{
+use mesh_net_types::{
     NodeNumber, ServiceId,
     load::{Flows, LoadsResponse},
     record::{NetworkRecord, RecordSet},

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use mesh_dns::{control::Status, snapshot::patterns_of};
-use mesh_types::{record::RecordSet, traffic::Identity};
+use mesh_net_types::{record::RecordSet, traffic::Identity};
 use tokio::{sync::watch, time::timeout};
 
 /// How long new network policy rules wait for the resolver. It is short, because rules must take
@@ -60,7 +60,7 @@ mod tests {
     use std::sync::Arc;
 
     use futures::FutureExt as _;
-    use mesh_types::{
+    use mesh_net_types::{
         Revision,
         policy::{PolicyRecord, ResolvedRule, Rule, RulePeer},
     };

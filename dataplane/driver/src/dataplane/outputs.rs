@@ -12,7 +12,7 @@ use mesh_dataplane::{
     ports::Shortage,
 };
 use mesh_linux::{Balancer, Engine, HostRoutes, Report, SharedTable};
-use mesh_types::{Mtu, Revision, TaskId, binding::NO_ROOM, load::Fault, traffic::Identity};
+use mesh_net_types::{Mtu, Revision, TaskId, binding::NO_ROOM, load::Fault, traffic::Identity};
 use tokio::sync::watch;
 
 use super::{entrances::Entrances, held_ports, leases::Leases};

@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_port_of_release_2_answers_on_ipv4_alone() {
-        let service = serde_json::to_string(&mesh_types::ids::ServiceId::from_bits(1)).unwrap();
+        let service = serde_json::to_string(&mesh_net_types::ids::ServiceId::from_bits(1)).unwrap();
         let port =
             format!(r#"{{"protocol":"tcp","port":80,"service":{service},"answers":"outside"}}"#);
         let port: PublishedPort = serde_json::from_str(&port).unwrap();

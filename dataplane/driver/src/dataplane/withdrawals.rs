@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, io, sync::Arc, thread};
 
 use mesh_linux::{Withdrawals, Withdrawn};
-use mesh_types::{NodeNumber, record::RecordSet};
+use mesh_net_types::{NodeNumber, record::RecordSet};
 use tokio::sync::watch;
 
 type Nodes = watch::Receiver<BTreeSet<NodeNumber>>;

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use mesh_dataplane::{EncryptedLink, EncryptedLinkKind, object::ENCRYPTED_LINK_NAME};
 use mesh_esp::{Queue, SaId, Tables, keys, wire};
 use mesh_linux::{Installed, KernelConfig, KernelEncryptor, PeerUsage};
-use mesh_types::{NodeNumber, Protocol, error_chain, net::Mtu, path::SourcePort};
+use mesh_net_types::{NodeNumber, Protocol, error_chain, net::Mtu, path::SourcePort};
 use mesh_vtep::Vtep;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;

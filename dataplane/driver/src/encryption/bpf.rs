@@ -13,7 +13,7 @@ use mesh_esp::{
     keys::{BackendKind, BpfAbility},
 };
 use mesh_linux::{BpfPath, Engine};
-use mesh_types::path::BpfState;
+use mesh_net_types::path::BpfState;
 use tokio::sync::watch;
 
 use crate::{Config, channel::update};

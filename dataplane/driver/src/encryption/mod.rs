@@ -24,13 +24,13 @@ use async_trait::async_trait;
 use mesh_dataplane::EncryptedLink;
 use mesh_esp::{Peer, SaId, keys as esp, view::View};
 use mesh_linux::BpfPath;
-use mesh_paths::distance::Distances;
-use mesh_types::{
+use mesh_net_types::{
     NodeNumber, Revision, error_chain,
     net::Mtu,
     path::{BpfState, PathsResponse},
     record::RecordSet,
 };
+use mesh_paths::distance::Distances;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::AbortHandle,

@@ -1,7 +1,7 @@
 //! Explains why NAT blocks encrypted packets to a peer, and what the operator can do.
 
 use mesh_esp::{Route, keys::BackendKind};
-use mesh_types::record::NodeRecord;
+use mesh_net_types::record::NodeRecord;
 
 const USE_PROCESS: &str = "set `encryption_backend = \"user\"`";
 

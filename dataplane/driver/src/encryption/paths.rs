@@ -10,7 +10,7 @@ use mesh_esp::{
     keys::{BackendKind, Status},
     view::View,
 };
-use mesh_types::{
+use mesh_net_types::{
     Epoch, NodeNumber,
     net::Mtu,
     path::{BpfReport, BpfState, PathReport, PathRoute, PathState, SourcePort},
@@ -211,7 +211,7 @@ impl PathFacts<'_> {
 mod tests {
     use std::net::IpAddr;
 
-    use mesh_types::NodeId;
+    use mesh_net_types::NodeId;
 
     use super::*;
     use mesh_esp::view::Wanted;

@@ -12,12 +12,12 @@ use std::{
 use mesh_dataplane::probe::{ETHERTYPE, decode_encrypted_reply, encrypted_request};
 use mesh_esp::{Route, view::View};
 use mesh_linux::{BpfPath, PacketSocket};
+use mesh_net_types::{NodeNumber, net::Mtu, path::Loss};
 use mesh_paths::{
     distance::Distances,
     path_mtu::PathMtus,
     probe::{Limits, PERIOD, Probes},
 };
-use mesh_types::{NodeNumber, net::Mtu, path::Loss};
 use nix::net::if_::if_nametoindex;
 use tokio::{
     io::unix::AsyncFd,

@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, io};
 
 use mesh_dataplane::probe::encrypted_request;
 use mesh_linux::PacketSocket;
+use mesh_net_types::NodeNumber;
 use mesh_paths::proof::{Proofs, Verdict};
-use mesh_types::NodeNumber;
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 
 use super::backend::Opened;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_esp::{keys::Urgency, routes::RELAYS_MAX, view::View};
+use mesh_net_types::{NodeNumber, record::RecordSet};
 use mesh_paths::probe::{Duty, Member, Ring};
-use mesh_types::{NodeNumber, record::RecordSet};
 
 /// The peers that go before the rest. Balancers leave out a peer without keys, so those with
 /// endpoints must not wait to be used.

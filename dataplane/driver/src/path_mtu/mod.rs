@@ -15,12 +15,12 @@ use std::{
 };
 
 use futures::future::join_all;
-use mesh_paths::blame;
-use mesh_types::{
+use mesh_net_types::{
     NodeNumber,
     path::{LinkRequest, LinkResponse},
     record::RecordSet,
 };
+use mesh_paths::blame;
 use nix::{net::if_::InterfaceFlags, sys::socket::SockaddrStorage};
 use tokio::{
     sync::{mpsc, oneshot, watch},

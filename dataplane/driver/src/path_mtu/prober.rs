@@ -10,14 +10,14 @@ use std::{
 };
 
 use mesh_dataplane::probe::{LEN, decode_reply, padded_request};
+use mesh_net_types::{
+    EndpointId, Mtu, NodeNumber,
+    record::{NodeRecord, RecordSet},
+};
 use mesh_paths::{
     distance::Distances,
     path_mtu::{PathMtus, TURN},
     probe::PERIOD,
-};
-use mesh_types::{
-    EndpointId, Mtu, NodeNumber,
-    record::{NodeRecord, RecordSet},
 };
 use tokio::{
     net::UdpSocket,

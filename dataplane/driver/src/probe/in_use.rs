@@ -8,7 +8,7 @@ use std::{
 };
 
 use mesh_linux::SentTo;
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

@@ -5,11 +5,11 @@ use std::{
     sync::Arc,
 };
 
-use mesh_paths::probe::{Duty, Member, Probes, Ring};
-use mesh_types::{
+use mesh_net_types::{
     NodeNumber,
     record::{NodeRecord, RecordSet},
 };
+use mesh_paths::probe::{Duty, Member, Probes, Ring};
 
 /// What both data paths make their rings of.
 #[derive(Debug, PartialEq, Eq, Default)]

@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use mesh_types::{
+use mesh_net_types::{
     NodeNumber, Revision,
     record::{Delta, EndpointRecord, Record, RecordKey, RecordSet},
 };
@@ -237,7 +237,7 @@ impl AllRecords {
 
 #[cfg(test)]
 mod tests {
-    use mesh_types::{
+    use mesh_net_types::{
         EndpointId, NetworkId, TaskId, Vni,
         record::{EndpointState, NO_SERVICE, NetworkRecord, Scope},
     };

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, Revision, ServiceId,
     record::{Delta, Record, RecordKey, RecordSet, Scope},
 };
@@ -187,7 +187,7 @@ impl Versions {
 
 #[cfg(test)]
 mod tests {
-    use mesh_types::{NetworkId, record::ServiceRecord, spec::EndpointMode};
+    use mesh_net_types::{NetworkId, record::ServiceRecord, spec::EndpointMode};
 
     use super::*;
 

@@ -4,7 +4,7 @@
 //! They are encoded with field names. Earlier releases ignore unknown fields and never send them,
 //! so a new field needs a default that matches how those releases behave.
 
-use mesh_types::{Epoch, NodeNumber, Revision, Spi, Suite};
+use mesh_net_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 

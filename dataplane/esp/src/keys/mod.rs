@@ -38,7 +38,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::{Epoch, NodeNumber, Revision, Spi, Suite};
+use mesh_net_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroize;
 

@@ -25,7 +25,7 @@ mod schedule;
 
 use std::{net::SocketAddr, time::Duration};
 
-use mesh_types::{Epoch, NodeNumber, Revision, Spi, Suite};
+use mesh_net_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use self::{

@@ -10,7 +10,7 @@ use mesh_esp::{
     envelope::{self, Header, LEN},
     wire::{self, Reason},
 };
-use mesh_types::{NodeNumber, Spi};
+use mesh_net_types::{NodeNumber, Spi};
 use proptest::prelude::*;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 

@@ -17,7 +17,7 @@ use mesh_esp::{
         packet_len,
     },
 };
-use mesh_types::Spi;
+use mesh_net_types::Spi;
 use proptest::{collection::vec, prelude::*, sample::Index};
 
 /// Encrypts a payload under a nonce.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh_esp::relay::Choice;
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 /// Simulates how one node chooses its relay. Times are in milliseconds, and relay `n` has the index

@@ -15,7 +15,7 @@ use mesh_esp::{
     checksum::Sum,
     wire::{self, HEADROOM, TAILROOM},
 };
-use mesh_types::Spi;
+use mesh_net_types::Spi;
 
 const KEYS: KeyMaterial = KeyMaterial { key: [0x5a; 32], salt: [1, 2, 3, 4] };
 const MARKER: &[u8] = b"nobody else reads this";

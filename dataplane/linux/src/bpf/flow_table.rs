@@ -18,7 +18,7 @@ use mesh_ebpf_abi::{
     FLOW_MESH, FLOW_STATE_ALONE, FLOW_STATE_REPLIED, Flow, FlowKey, FlowValue, map,
 };
 use mesh_ebpf_core::{balance, flow, wire::PROTOCOL_UDP};
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, NodeNumber,
     floating::{Connection, Ends},
     net::Protocol,

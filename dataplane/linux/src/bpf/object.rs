@@ -17,7 +17,7 @@ use mesh_ebpf_abi::{
     NETNS, esp, prog,
     trace::{EVENTS, TRACING},
 };
-use mesh_types::with_sources;
+use mesh_net_types::with_sources;
 use parking_lot::Mutex;
 
 use super::{

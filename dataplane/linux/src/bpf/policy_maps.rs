@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, io, path::Path};
 
 use mesh_dataplane::policy::PolicyMaps;
 use mesh_ebpf_abi::policy::{POLICIES, Policy, RULES, RuleKey};
-use mesh_types::traffic::Identity;
+use mesh_net_types::traffic::Identity;
 
 use super::pins::{self, open_map};
 use crate::{

@@ -7,7 +7,7 @@ use std::{
 
 use aya::{Ebpf, maps::Array};
 use mesh_ebpf_abi::{map, prog};
-use mesh_types::with_sources;
+use mesh_net_types::with_sources;
 
 use super::{
     GUARDS,

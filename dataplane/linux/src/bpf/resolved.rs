@@ -13,7 +13,7 @@ use std::{
 };
 
 use mesh_ebpf_abi::policy::{Name, RESOLVED, Resolved, ResolvedKey};
-use mesh_types::{record::wide, traffic::Identity};
+use mesh_net_types::{record::wide, traffic::Identity};
 
 use super::pins;
 use crate::{

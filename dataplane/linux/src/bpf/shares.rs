@@ -11,7 +11,7 @@ use mesh_ebpf_abi::{
     share::{self as abi, ACCOUNTS, Account, Surplus, Table, lru},
 };
 use mesh_ebpf_core::share::{account_of, period_ns};
-use mesh_types::traffic::Identity;
+use mesh_net_types::traffic::Identity;
 
 use super::pins::{self, open_map};
 use crate::{

@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn the_maps_hold_the_ports_that_the_stores_admit() {
-        use mesh_types::port_ranges::{NODE_PAIRS_MAX, NODE_PORTS_MAX, NODE_SHARED_PAIRS_MAX};
+        use mesh_net_types::port_ranges::{NODE_PAIRS_MAX, NODE_PORTS_MAX, NODE_SHARED_PAIRS_MAX};
 
         let full = Vec::from_iter(MapSizes::default().capacities(1));
         assert!(full.contains(&(map::PUBLISHED, NODE_PORTS_MAX as u32)));

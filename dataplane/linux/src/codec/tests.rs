@@ -89,7 +89,7 @@ fn a_bound_port_round_trips() {
 
 #[test]
 fn the_programs_know_the_prefix_of_derived_addresses() {
-    let prefix = mesh_types::ipv6::GATEWAY_RANGE.network().to_bits() >> 64;
+    let prefix = mesh_net_types::ipv6::GATEWAY_RANGE.network().to_bits() >> 64;
     assert_eq!(prefix, u128::from(abi::GATEWAY_PREFIX));
 }
 

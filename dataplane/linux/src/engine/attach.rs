@@ -8,7 +8,7 @@ use std::{
 };
 
 use mesh_dataplane::{Attachment, Hook, Key, NetnsId, Ns, Op, Stray};
-use mesh_types::{bandwidth::Bandwidth, ids::EndpointId, task::InterfaceSpec};
+use mesh_net_types::{bandwidth::Bandwidth, ids::EndpointId, task::InterfaceSpec};
 
 pub use super::lease::Lease;
 use super::{Engine, Report, blocking, lease::limits};

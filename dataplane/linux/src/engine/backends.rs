@@ -7,7 +7,7 @@ use mesh_dataplane::{
     eject::{BackendKey, Ejector},
     service::LastResorts,
 };
-use mesh_types::{
+use mesh_net_types::{
     ids::NodeNumber,
     record::{RecordKey, RecordSet},
 };

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use mesh_dataplane::{Desired, Key, NetnsId};
-use mesh_types::{
+use mesh_net_types::{
     bandwidth::{Bandwidth, LimitStatus},
     lan::Mode,
 };

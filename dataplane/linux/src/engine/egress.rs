@@ -10,7 +10,7 @@ use mesh_dataplane::{
     Desired, Family,
     egress::{can_hold, inside, usable_port_count},
 };
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, NodeNumber, ServiceId, egress::Holders, record::RecordSet, traffic::Identity,
 };
 

@@ -12,7 +12,7 @@ use std::{
 use mesh_dataplane::{Desired, Key, LinkRef, Op, PortEntry, Value};
 use mesh_ebpf_abi::{Addr, FLOW_MESH, FLOW_SELF, FLOW_VIP, FlowKey, FlowValue, share::ACCOUNTS};
 use mesh_ebpf_core::{balance, flow, share::weight};
-use mesh_types::{EndpointId, record::wide};
+use mesh_net_types::{EndpointId, record::wide};
 
 use crate::{bpf::Bpf, bpf_sys::Cursor, clock::monotonic_ns, codec};
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, io, path::Path, sync::Arc, time::Duration};
 use mesh_dataplane::{
     Answers, Change, Desired, Key, MapId, PortKey, Ports, SlotKey, Underlay, Value,
 };
-use mesh_types::{
+use mesh_net_types::{
     ids::NodeNumber,
     record::{RecordKey, RecordSet},
 };

@@ -9,7 +9,7 @@ use mesh_dataplane::{
     Attachment, EncryptedLink, Input, Options, Ports, Underlay, egress::Holding, eject::BackendKey,
     layer2::Layer2,
 };
-use mesh_types::{ids::NodeNumber, net::Mtu, record::RecordSet};
+use mesh_net_types::{ids::NodeNumber, net::Mtu, record::RecordSet};
 
 /// What the caller has learned about the paths to other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use std::{
 };
 
 use mesh_dataplane::layer2::{self, Layer2};
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, Mac, NetworkId, NodeNumber,
     lan::Parent,
     multicast::{GROUPS_MAX, Groups},

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use mesh_dataplane::NetnsId;
-use mesh_types::{bandwidth::Bandwidth, task::InterfaceSpec, traffic::Identity};
+use mesh_net_types::{bandwidth::Bandwidth, task::InterfaceSpec, traffic::Identity};
 use serde::{Deserialize, Serialize};
 
 /// A record of the interfaces attached to one namespace.

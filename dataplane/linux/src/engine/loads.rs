@@ -7,7 +7,7 @@
 use std::{cell::LazyCell, collections::BTreeMap};
 
 use mesh_dataplane::{BackendState, Key, Op};
-use mesh_types::{
+use mesh_net_types::{
     balance::Weight,
     ids::{EndpointId, NetworkId, ServiceId},
 };

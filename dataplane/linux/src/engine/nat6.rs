@@ -7,7 +7,7 @@ use mesh_dataplane::{
     Egress6, Family, HostIpv6, Key, LinkRef, Value,
     nft::{table_of, table6},
 };
-use mesh_types::EndpointId;
+use mesh_net_types::EndpointId;
 
 use super::{Engine, Report};
 use crate::{error::OpError, netns, nft::Nft};

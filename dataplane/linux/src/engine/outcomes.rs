@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, io, time::Duration};
 
 use mesh_dataplane::eject::Ejector;
 use mesh_ebpf_abi as abi;
-use mesh_types::{
+use mesh_net_types::{
     EndpointId,
     load::{Answers, Outcomes},
 };

@@ -12,7 +12,7 @@ use std::{
 };
 
 use mesh_dataplane::{Desired, Key, Value};
-use mesh_types::{
+use mesh_net_types::{
     ids::{EndpointId, NodeNumber},
     record::{EndpointRecord, RecordKey, RecordSet, ServiceRecord},
     traffic::Identity,

@@ -15,7 +15,7 @@ use mesh_dataplane::{
     },
     ports::Shortage,
 };
-use mesh_types::{net::Protocol, record::NO_SERVICE};
+use mesh_net_types::{net::Protocol, record::NO_SERVICE};
 
 use super::Engine;
 use crate::{

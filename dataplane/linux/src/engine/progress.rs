@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use mesh_dataplane::{Change, Desired, desired::desired};
-use mesh_types::record::RecordKey;
+use mesh_net_types::record::RecordKey;
 
 use super::inputs::Inputs;
 

@@ -6,7 +6,7 @@ use mesh_dataplane::{
     Underlay,
     floating::routed::{Offer, Offers, Unfit},
 };
-use mesh_types::TaskId;
+use mesh_net_types::TaskId;
 
 use super::Engine;
 use crate::{

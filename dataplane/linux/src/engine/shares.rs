@@ -3,7 +3,7 @@
 
 use mesh_dataplane::{Desired, LinkRef};
 use mesh_ebpf_abi::share::lru;
-use mesh_types::traffic::Identity;
+use mesh_net_types::traffic::Identity;
 
 use super::{Engine, Report, flow_scan::ports_in};
 use crate::{

@@ -4,7 +4,7 @@ use std::{cell::LazyCell, collections::BTreeSet, mem};
 
 use ipnetwork::IpNetwork;
 use mesh_ebpf_abi::Counter;
-use mesh_types::{EndpointId, net::Protocol, task::InterfaceSpec};
+use mesh_net_types::{EndpointId, net::Protocol, task::InterfaceSpec};
 
 use super::{Engine, flow_scan::REFUSAL_NS};
 use crate::{

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use mesh_types::ids::EndpointId;
+use mesh_net_types::ids::EndpointId;
 
 use super::{Engine, Lease, attach::open_netns};
 use crate::{

@@ -12,7 +12,7 @@ use std::{
 };
 
 use mesh_ebpf_core::{icmp, icmp6};
-use mesh_types::trace::{Filter, FirewallDrop, Transport};
+use mesh_net_types::trace::{Filter, FirewallDrop, Transport};
 
 use crate::netlink::{NetlinkError, Socket, attrs, text_of, u16_at, u32_at};
 
@@ -144,7 +144,7 @@ mod tests {
         time::{Duration, Instant},
     };
 
-    use mesh_types::trace::Probe;
+    use mesh_net_types::trace::Probe;
 
     use super::*;
     use crate::{

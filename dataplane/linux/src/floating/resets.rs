@@ -17,7 +17,7 @@ use mesh_ebpf_core::{
     wire::{EthHeader, Ipv4Header, Ipv6Header, PROTOCOL_TCP, TCP_ACK, TCP_RST, TcpHeader},
     withheld,
 };
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, NodeNumber,
     floating::{Connection, WithheldReset},
     net::Protocol,

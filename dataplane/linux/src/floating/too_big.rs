@@ -6,7 +6,7 @@ use std::{
 };
 
 use mesh_dataplane::Family;
-use mesh_types::floating::Ends;
+use mesh_net_types::floating::Ends;
 
 use crate::{Echo, codec, probing::set};
 

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use mesh_dataplane::ipvs::{HeldServer, Scheduler, Virtual};
-use mesh_types::net::Protocol;
+use mesh_net_types::net::Protocol;
 
 use crate::netlink::{self, Request, attrs, text_of, u16_at, u32_at};
 

@@ -13,7 +13,7 @@ use std::{
 
 use mesh_dataplane::{desired::LOOPBACK_IFINDEX, object::LINK_ALIAS};
 use mesh_ebpf_abi::IPVS_MAC;
-use mesh_types::mac::Mac;
+use mesh_net_types::mac::Mac;
 use nix::{
     errno::Errno,
     mount::{MsFlags, mount},

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_types::measure::{DURATION_MAX, FLOWS, Fault, Load, Measurement};
+use mesh_net_types::measure::{DURATION_MAX, FLOWS, Fault, Load, Measurement};
 use nix::{
     errno::Errno,
     sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage, setsockopt, sockopt},

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ffi::CStr, fs, io};
 
-use mesh_types::measure::{CpuTime, Nic};
+use mesh_net_types::measure::{CpuTime, Nic};
 
 use super::sys::{Ethtool, NAME_LEN, ethtool};
 

@@ -1,5 +1,6 @@
-//! Sends and receives [test traffic](mesh_types::measure) with ordinary sockets, so that it takes
-//! the same path as any program's. It runs on threads of its own, and so starves no async runtime.
+//! Sends and receives [test traffic](mesh_net_types::measure) with ordinary sockets, so that it
+//! takes the same path as any program's. It runs on threads of its own, and so starves no async
+//! runtime.
 //!
 //! A TCP client first sends the run's id and the size of its messages, and the server confirms with
 //! one byte. The server then answers each message with one byte, or none if the size is 0. A
@@ -23,7 +24,7 @@ const DATAGRAM: usize = 64;
 mod tests {
     use std::{io, net::TcpListener, sync::atomic::AtomicBool, time::Duration};
 
-    use mesh_types::measure::{Fault, Load};
+    use mesh_net_types::measure::{Fault, Load};
 
     use super::*;
 

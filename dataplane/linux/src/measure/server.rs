@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::measure::FLOWS;
+use mesh_net_types::measure::FLOWS;
 use nix::{
     errno::Errno,
     sys::socket::{MsgFlags, Shutdown, SockaddrStorage, recvfrom, sendto, shutdown},

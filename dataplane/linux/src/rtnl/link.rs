@@ -1,6 +1,6 @@
 //! Reads links.
 
-use mesh_types::mac::Mac;
+use mesh_net_types::mac::Mac;
 use netlink_packet_core::{Nla, NlaBuffer, Parseable, ParseableParametrized};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,

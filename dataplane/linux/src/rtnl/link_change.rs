@@ -6,7 +6,7 @@ use std::{
 };
 
 use mesh_dataplane::object::LanLink;
-use mesh_types::{lan::Mode, mac::Mac};
+use mesh_net_types::{lan::Mode, mac::Mac};
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,

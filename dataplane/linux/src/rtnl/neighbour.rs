@@ -6,7 +6,7 @@ use mesh_dataplane::{
     Family,
     floating::silent_link::{Neighbour, Reachability},
 };
-use mesh_types::mac::Mac;
+use mesh_net_types::mac::Mac;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE, ParseableParametrized};
 use netlink_packet_route::{
     RouteNetlinkMessage,

@@ -10,7 +10,7 @@ use std::{cell::Cell, collections::BTreeMap, net::IpAddr, sync::OnceLock};
 
 use mesh_dataplane::{Desired, Family, PortEntry};
 use mesh_ebpf_core::wire::PROTOCOL_TCP;
-use mesh_types::traffic::Identity;
+use mesh_net_types::traffic::Identity;
 
 use super::{
     throttle::{HOST_MUCH, is_throttled},

@@ -11,7 +11,7 @@ use std::{
 };
 
 use mesh_ebpf_abi::SCHEMA;
-use mesh_types::record::{from_wide, wide};
+use mesh_net_types::record::{from_wide, wide};
 
 use crate::bpf::list_pins;
 

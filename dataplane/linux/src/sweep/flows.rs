@@ -16,7 +16,7 @@ use std::{
 use mesh_dataplane::{Desired, Family, Key, LinkRef, Service, SlotKey, Value};
 use mesh_ebpf_abi::{FLOW_HOST, FLOW_MESH, FLOW_STATE_ALONE, Flow, FlowKey, map};
 use mesh_ebpf_core::{balance, flow, wire::PROTOCOL_UDP};
-use mesh_types::{
+use mesh_net_types::{
     net::Protocol,
     record::{from_wide, wide},
 };

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_types::traffic::Identity;
+use mesh_net_types::traffic::Identity;
 
 use super::{FlowTables, Progress, Sweep};
 use crate::{error::OpError, netns::Netns};

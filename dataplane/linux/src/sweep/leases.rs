@@ -7,7 +7,7 @@ use std::{
     net::IpAddr,
 };
 
-use mesh_types::ServiceId;
+use mesh_net_types::ServiceId;
 
 /// Floating addresses, each with a service.
 type Leases = BTreeMap<IpAddr, ServiceId>;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::Family;
-use mesh_types::egress::Egress;
+use mesh_net_types::egress::Egress;
 
 use crate::{
     conntrack::{Connection, Conntrack, Entry, Scope},

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, io, net::IpAddr, path::Path};
 
 use mesh_dataplane::{Desired, Key, LinkRef, Op, Value};
-use mesh_types::{EndpointId, mac::MacKind, net::Protocol, traffic::Identity};
+use mesh_net_types::{EndpointId, mac::MacKind, net::Protocol, traffic::Identity};
 
 use super::{
     Crowd, FlowTables, Progress, ended::Ended, exhaustion::Exhaustion, lane::Lane,

@@ -18,7 +18,7 @@ use std::{
 };
 
 use mesh_dataplane::{Desired, Family, Key, PortEntry};
-use mesh_types::traffic::Identity;
+use mesh_net_types::traffic::Identity;
 
 pub(super) use self::samples::{HOST_MUCH, is_throttled};
 use self::{

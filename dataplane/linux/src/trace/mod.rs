@@ -32,7 +32,7 @@ use mesh_ebpf_core::{
         PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP, TCP_ACK, TCP_RST,
     },
 };
-use mesh_types::{
+use mesh_net_types::{
     Mac,
     trace::{Action, Filter, Kind, Packet, Place, Sighting, Transport},
 };

@@ -1,7 +1,7 @@
 //! Describes each reason for which the BPF programs drop a packet, as docs/drops.md does.
 
 use mesh_ebpf_abi::Counter;
-use mesh_types::trace::Reason;
+use mesh_net_types::trace::Reason;
 
 /// Returns `None` if the counter does not count drops.
 pub(super) fn describe(counter: Counter) -> Option<Reason> {

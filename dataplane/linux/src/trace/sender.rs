@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesh_ebpf_core::{icmp, icmp6};
-use mesh_types::trace::{Probe, ProbeResult, Transport};
+use mesh_net_types::trace::{Probe, ProbeResult, Transport};
 use nix::{
     errno::Errno,
     sys::socket::{self, AddressFamily, SockFlag, SockProtocol, SockType, SockaddrStorage},

@@ -32,7 +32,7 @@ use mesh_files::{
     Replacement,
     stall::{SHORT_WAIT, Writer},
 };
-use mesh_types::{NodeNumber, Spi};
+use mesh_net_types::{NodeNumber, Spi};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 

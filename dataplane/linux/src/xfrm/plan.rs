@@ -17,7 +17,7 @@ use std::{
 
 use mesh_dataplane::object::ENCRYPTED_VXLAN_PORT;
 use mesh_esp::{KeyMaterial, SaId, Suite, Tables};
-use mesh_types::{NodeNumber, Spi};
+use mesh_net_types::{NodeNumber, Spi};
 
 use super::message::{Action, Direction, Policy, Sa, Selector, Usage, WINDOW};
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -80,7 +80,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use mesh_esp::{KeyMaterial, Suite};
-    use mesh_types::Spi;
+    use mesh_net_types::Spi;
 
     use super::*;
     use crate::xfrm::plan::sa;

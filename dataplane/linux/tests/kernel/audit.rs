@@ -6,7 +6,7 @@ use std::{net::Ipv4Addr, sync::Arc};
 
 use mesh_ebpf_abi::map;
 use mesh_linux::Engine;
-use mesh_types::{
+use mesh_net_types::{
     ids::ServiceId,
     record::{EndpointRecord, Record, RecordKey},
 };

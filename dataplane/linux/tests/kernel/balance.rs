@@ -21,7 +21,7 @@ use mesh_ebpf_core::{
     wire::{TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN},
 };
 use mesh_linux::{Engine, monotonic_ns};
-use mesh_types::{
+use mesh_net_types::{
     balance::{Algorithm, Balancing, Weight, Weights},
     ids::TaskId,
     net::Protocol,

@@ -25,7 +25,7 @@ use mesh_esp::{
     wire,
 };
 use mesh_linux::RawMap;
-use mesh_types::Spi;
+use mesh_net_types::Spi;
 
 use crate::{
     cluster::{Cluster, vtep},

@@ -22,7 +22,7 @@ use mesh_ebpf_abi::Counter;
 use mesh_linux::{
     Engine, EngineConfig, KernelConfig, KernelEncryptor, Lease, MapSizes, PublishOn, Report, netns,
 };
-use mesh_types::{
+use mesh_net_types::{
     ids::{ServiceId, TaskId},
     nat::Nat,
     net::{Mtu, Protocol},
@@ -433,7 +433,7 @@ impl Cluster {
     /// Sets the load balancing labels of `web`. They take effect in the next reconciliation round.
     pub(crate) fn label(&mut self, labels: &[(&str, &str)]) {
         let labels = labels.iter().map(|(key, value)| (key.to_string(), value.to_string()));
-        let balancing = mesh_types::balance::Balancing::from_labels(&labels.collect()).unwrap();
+        let balancing = mesh_net_types::balance::Balancing::from_labels(&labels.collect()).unwrap();
         for service in self.records.services.values_mut() {
             service.balancing = balancing.clone();
         }

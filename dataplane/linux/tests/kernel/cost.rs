@@ -12,7 +12,7 @@ mod plain;
 use std::{fmt::Write as _, net::SocketAddrV4, sync::Arc};
 
 use mesh_ebpf_abi::Counter;
-use mesh_types::policy;
+use mesh_net_types::policy;
 
 use self::{
     load::{Costs, Ends, PORT},
@@ -117,7 +117,7 @@ fn measure() -> Vec<(String, Costs)> {
     let records = cluster.records_mut();
     records.networks.values_mut().for_each(|network| network.encrypted = false);
     records.policies.clear();
-    cluster.label(&[(mesh_types::balance::EJECT_LABEL, "true")]);
+    cluster.label(&[(mesh_net_types::balance::EJECT_LABEL, "true")]);
     cluster.settle();
     for (path, ends, plain) in &paths[1..] {
         let costs = ends.costs();

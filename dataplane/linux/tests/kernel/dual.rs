@@ -19,7 +19,7 @@ mod traffic;
 
 use std::{io::ErrorKind, net::IpAddr};
 
-use mesh_types::{net::Protocol, spec::PortSpec};
+use mesh_net_types::{net::Protocol, spec::PortSpec};
 
 use crate::{
     cluster::{Cluster, Encryption, Mode, Overlay},

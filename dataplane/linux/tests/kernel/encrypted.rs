@@ -23,7 +23,7 @@ use std::{
 
 use mesh_dataplane::{EncryptedLink, EncryptedLinkKind, host_name, probe};
 use mesh_ebpf_abi::Counter;
-use mesh_types::net::Mtu;
+use mesh_net_types::net::Mtu;
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, socket},
@@ -631,7 +631,7 @@ fn low_path_mtu(name: &str, encryption: Encryption) {
     let mut cluster = cluster(name, [Mode { encryption, ..TAPS }; 3]);
     let (a, d) = (cluster.task("a"), cluster.task("d"));
     let server = Server::start("a", &a.netns, 80);
-    cluster.set_state("b", mesh_types::record::EndpointState::Draining);
+    cluster.set_state("b", mesh_net_types::record::EndpointState::Draining);
     for (own, other) in [(1, 3), (3, 1)] {
         let low_path_mtu = BTreeMap::from([(node(other), Mtu::new(1300).unwrap())]);
         cluster.engine(own).set_path_mtu(low_path_mtu);

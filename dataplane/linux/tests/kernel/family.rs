@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use mesh_types::ipv6;
+use mesh_net_types::ipv6;
 use nix::sys::socket::AddressFamily;
 
 use crate::{

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, fs, path::Path};
 
 use mesh_linux::{Balancer, netns};
-use mesh_types::record::EndpointState;
+use mesh_net_types::record::EndpointState;
 
 use crate::{
     cluster::{CLIENT, Cluster, Mode, vtep},

@@ -10,7 +10,7 @@ use std::{
 
 use ipnetwork::Ipv6Network;
 use mesh_linux::{Engine, EngineConfig, Lease};
-use mesh_types::{
+use mesh_net_types::{
     EndpointId, NetworkId, Protocol, TaskId, Vni,
     lan::{Mode, Parent},
     record::{
@@ -130,7 +130,7 @@ impl<'a> Machine<'a> {
                 gateway: network.gateway,
                 default_route: index == 0 && !network.internal,
                 owns_route: true,
-                link_use: mesh_types::task::LinkUse::Open,
+                link_use: mesh_net_types::task::LinkUse::Open,
                 parent: self.parent.clone(),
                 ..self.net.eth0(1)
             });

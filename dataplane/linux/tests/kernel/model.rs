@@ -11,7 +11,7 @@ use std::{collections::HashMap, net::SocketAddr};
 
 use mesh_ebpf_abi::Counter;
 use mesh_ebpf_core::wire::{TCP_ACK, TCP_SYN};
-use mesh_types::record::EndpointState;
+use mesh_net_types::record::EndpointState;
 
 use self::check::Programs;
 use crate::{

@@ -7,7 +7,7 @@ use std::{
 
 use mesh_ebpf_abi::Counter;
 use mesh_linux::{Engine, EngineConfig, MapSizes};
-use mesh_types::balance::Algorithm;
+use mesh_net_types::balance::Algorithm;
 
 use crate::{
     bare::{self, pair},

@@ -9,7 +9,7 @@ use std::{
 };
 
 use mesh_linux::{Engine, EngineConfig, MapSizes, PublishOn, RawMap, netns};
-use mesh_types::{
+use mesh_net_types::{
     ids::{EndpointId, NetworkId, NodeId, NodeNumber, ServiceId, TaskId, Vni},
     net::Mtu,
     record::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesh_dataplane::{Answers, PublishedPort};
-use mesh_types::net::Protocol;
+use mesh_net_types::net::Protocol;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn, bind, setsockopt, socket, sockopt,
 };

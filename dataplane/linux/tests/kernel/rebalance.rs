@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh_ebpf_abi::Counter;
-use mesh_types::ids::ServiceId;
+use mesh_net_types::ids::ServiceId;
 
 use crate::{
     cluster::{Cluster, Mode, vtep},

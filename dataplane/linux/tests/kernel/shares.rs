@@ -18,7 +18,7 @@ use mesh_ebpf_core::{
     wire::{TCP_ACK, TCP_RST, TCP_SYN},
 };
 use mesh_linux::{Engine, SharedTable, monotonic_ns};
-use mesh_types::{ServiceId, task::InterfaceSpec, traffic::Identity};
+use mesh_net_types::{ServiceId, task::InterfaceSpec, traffic::Identity};
 use nix::net::if_::if_nametoindex;
 
 use crate::{

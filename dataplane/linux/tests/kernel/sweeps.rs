@@ -9,7 +9,7 @@ use std::{
 
 use mesh_ebpf_abi::{FLOW_MESH, FLOW_MESH_REPLY, FLOW_VIP, Flow, FlowKey, map};
 use mesh_linux::Engine;
-use mesh_types::task::InterfaceSpec;
+use mesh_net_types::task::InterfaceSpec;
 
 use crate::{
     host::{eventually, inside, ip, sh, timeout},

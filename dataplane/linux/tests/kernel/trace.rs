@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mesh_linux::{Engine, Sender};
-use mesh_types::trace::{Action, Filter, Kind, Probe, ProbeResult, Transport};
+use mesh_net_types::trace::{Action, Filter, Kind, Probe, ProbeResult, Transport};
 
 use crate::{
     host::{eventually, ping},

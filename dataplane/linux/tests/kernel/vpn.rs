@@ -10,7 +10,7 @@ use std::{
 use mesh_dataplane::probe;
 use mesh_ebpf_abi::Counter;
 use mesh_linux::PublishOn;
-use mesh_types::trace::{Action, Filter, Kind, Transport};
+use mesh_net_types::trace::{Action, Filter, Kind, Transport};
 
 use crate::{
     cluster::{CLIENT, Cluster, Encryption, Mode, vtep},

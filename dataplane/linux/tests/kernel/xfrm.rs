@@ -19,7 +19,7 @@ use mesh_esp::{
     keys::LOST, tables::KeyMetadata, wire,
 };
 use mesh_linux::{KernelConfig, KernelEncryptor, Usage, netns};
-use mesh_types::{
+use mesh_net_types::{
     Epoch, Spi,
     mac::{Mac, MacKind},
     net::Mtu,

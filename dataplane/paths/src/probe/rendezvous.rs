@@ -6,7 +6,7 @@ use std::{
     net::IpAddr,
 };
 
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 use super::ring::mix;
 

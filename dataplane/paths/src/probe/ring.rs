@@ -8,7 +8,7 @@ use std::{
     ops::Bound::{Excluded, Unbounded},
 };
 
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 /// The most peers that a node watches on one path, however few others can.
 const WATCHED_MAX: usize = 32;

@@ -13,7 +13,7 @@ use std::{
 
 use mesh_ebpf_abi::esp::{self, INBOUND_CAPACITY, PEERS_CAPACITY, PLACES};
 use mesh_esp::{RxSa, TxSa};
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, munmap};
 
 use super::{Inbound, Peer};

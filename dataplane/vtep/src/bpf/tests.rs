@@ -13,7 +13,7 @@ use mesh_ebpf_abi::esp::{INBOUND_CAPACITY, PEERS_CAPACITY, PLACES};
 use mesh_esp::{
     KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa, tables::KeyMetadata,
 };
-use mesh_types::{Epoch, NodeNumber, Spi};
+use mesh_net_types::{Epoch, NodeNumber, Spi};
 
 use super::{
     Maps,

@@ -23,7 +23,7 @@ use std::{
 
 use mesh_ebpf_abi::esp::{INBOUND_CAPACITY, PEERS_CAPACITY};
 use mesh_esp::{KeyMaterial, RxSa, Slot, Suite, TxSa, tables::GRACE_FALLBACK};
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 use super::{
     Maps,

@@ -17,7 +17,7 @@ use std::{
 use mesh_esp::{
     Endpoint, KeyMaterial, KeyMetadata, Peer, Queue, Routes, RxSa, SaId, Slot, Suite, Tables, TxSa,
 };
-use mesh_types::{EndpointId, Epoch, NodeNumber, Vni, net::Mtu};
+use mesh_net_types::{EndpointId, Epoch, NodeNumber, Vni, net::Mtu};
 use mesh_vtep::{Config, PeerStats, Vtep};
 
 pub(crate) const RELAYS: [u8; 2] = [1, 2];

@@ -23,7 +23,7 @@ use mesh_esp::{
     envelope,
     wire::{self, HEADROOM},
 };
-use mesh_types::net::Mtu;
+use mesh_net_types::net::Mtu;
 
 const CASES: &[(&str, fn())] = &[
     ("two_homes_talk_through_a_relay", two_homes_talk_through_a_relay),

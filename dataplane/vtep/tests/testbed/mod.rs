@@ -13,7 +13,7 @@ use std::{
 use mesh_esp::{
     Endpoint, KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa, tables::KeyMetadata,
 };
-use mesh_types::{EndpointId, Epoch, NodeNumber, Spi, Vni, net::Mtu};
+use mesh_net_types::{EndpointId, Epoch, NodeNumber, Spi, Vni, net::Mtu};
 use mesh_vtep::{Config, Vtep};
 
 const QUEUES: usize = 2;

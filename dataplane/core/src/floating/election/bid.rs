@@ -2,7 +2,9 @@
 
 use std::{cmp::Ordering, net::IpAddr};
 
-use mesh_types::{Mac, NodeNumber, Revision, ServiceId, egress::OUTGOING_ONLY, record::NO_SERVICE};
+use mesh_net_types::{
+    Mac, NodeNumber, Revision, ServiceId, egress::OUTGOING_ONLY, record::NO_SERVICE,
+};
 
 /// An obstructed node adds this to its load, so that release 0.4 too prefers the other nodes.
 pub(super) const OBSTRUCTED_LOAD: u8 = 192;
@@ -79,7 +81,7 @@ impl PartialOrd for Cost {
 /// The service that has an address, by one node's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
-    /// The service, or [`mesh_types::record::NO_SERVICE`] once the lease has ended.
+    /// The service, or [`mesh_net_types::record::NO_SERVICE`] once the lease has ended.
     pub service: ServiceId,
     /// The revision of those records.
     pub revision: Revision,

@@ -6,7 +6,7 @@ mod caution;
 
 use std::{net::IpAddr, ops::Range, time::Duration};
 
-use mesh_types::{Mac, NodeNumber, record::wide};
+use mesh_net_types::{Mac, NodeNumber, record::wide};
 
 use self::campaign::Campaign;
 use super::{

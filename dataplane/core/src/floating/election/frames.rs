@@ -23,7 +23,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use mesh_types::{
+use mesh_net_types::{
     ClusterId, Mac, NodeNumber, Revision, ServiceId,
     record::{from_wide, wide},
 };

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use mesh_types::Mac;
+use mesh_net_types::Mac;
 
 use super::timing::{BEAT, LONG_SILENCE};
 

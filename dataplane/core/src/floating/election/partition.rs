@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use mesh_types::NodeNumber;
+use mesh_net_types::NodeNumber;
 
 use super::Standing;
 

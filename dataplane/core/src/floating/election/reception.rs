@@ -6,7 +6,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use mesh_types::Mac;
+use mesh_net_types::Mac;
 
 use super::timing::BEAT;
 

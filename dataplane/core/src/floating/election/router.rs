@@ -5,7 +5,7 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use mesh_types::Mac;
+use mesh_net_types::Mac;
 
 use super::timing::{BEAT, next_beat};
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use mesh_types::{Mac, NodeNumber};
+use mesh_net_types::{Mac, NodeNumber};
 
 use super::{
     Bid, Handicaps, Heard, Message, Role,

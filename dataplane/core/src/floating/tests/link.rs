@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_types::{Mac, NodeNumber, Revision, ServiceId};
+use mesh_net_types::{Mac, NodeNumber, Revision, ServiceId};
 
 use super::CLUSTER;
 use crate::floating::{

@@ -18,7 +18,7 @@ mod net;
 use std::{collections::BTreeSet, time::Duration};
 
 use mesh_esp::keys::BpfAbility;
-use mesh_types::Suite;
+use mesh_net_types::Suite;
 use rand::RngExt;
 
 use self::net::{MS, SEC, Sim, number, revision_at};

@@ -15,7 +15,7 @@ use mesh_esp::{
         Wanted,
     },
 };
-use mesh_types::{Epoch, NodeNumber, Revision, Suite};
+use mesh_net_types::{Epoch, NodeNumber, Revision, Suite};
 use rand::{Rng, RngExt, SeedableRng, rngs::StdRng};
 
 pub(crate) const SEC: Duration = Duration::from_secs(1);

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use mesh_types::trace::{Filter, Transport};
+use mesh_net_types::trace::{Filter, Transport};
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 
 use crate::{

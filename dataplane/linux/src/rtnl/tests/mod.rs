@@ -7,7 +7,7 @@ mod requests;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use mesh_types::mac::Mac;
+use mesh_net_types::mac::Mac;
 
 use crate::netlink::fake::attr;
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use mesh_dataplane::PortEntry;
-use mesh_types::traffic::Identity;
+use mesh_net_types::traffic::Identity;
 
 use crate::{
     error::OpError,

@@ -1,6 +1,6 @@
 //! Tests the messages against the C layouts of `linux/xfrm.h`, and against malformed replies.
 
-use mesh_types::Suite;
+use mesh_net_types::Suite;
 use proptest::prelude::*;
 
 use super::*;

@@ -2,7 +2,7 @@
 //! kernel.
 
 use mesh_esp::{Peer, RxSa, Slot, TxSa, tables::KeyMetadata};
-use mesh_types::Epoch;
+use mesh_net_types::Epoch;
 use proptest::prelude::*;
 
 use super::*;

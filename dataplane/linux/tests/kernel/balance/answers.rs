@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mesh_ebpf_core::wire::{TCP_ACK, TCP_FIN, TCP_SYN};
 use mesh_linux::Engine;
-use mesh_types::load::Outcomes;
+use mesh_net_types::load::Outcomes;
 
 use super::{Entrance, Run};
 

@@ -8,7 +8,7 @@ use std::{
 
 use mesh_dataplane::probe;
 use mesh_ebpf_abi::{Counter, esp};
-use mesh_types::trace::{Action, Filter, Kind, Transport};
+use mesh_net_types::trace::{Action, Filter, Kind, Transport};
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, setsockopt, socket,
     sockopt::{RcvBufForce, UdpGsoSegment},

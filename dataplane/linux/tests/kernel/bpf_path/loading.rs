@@ -9,7 +9,7 @@ use std::{
 use mesh_dataplane::{EncryptedLink, EncryptedLinkKind};
 use mesh_ebpf_abi::esp;
 use mesh_linux::{BpfPath, Engine, EngineConfig, RawMap};
-use mesh_types::net::Mtu;
+use mesh_net_types::net::Mtu;
 
 use super::{Entry, Keys, PORT, pin};
 use crate::{

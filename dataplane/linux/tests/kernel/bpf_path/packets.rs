@@ -16,7 +16,7 @@ use mesh_ebpf_abi::{
 };
 use mesh_esp::wire;
 use mesh_linux::{Engine, EngineConfig, monotonic_ns};
-use mesh_types::{
+use mesh_net_types::{
     net::Mtu,
     record::{EndpointRecord, NodeRecord, Record},
 };
@@ -94,7 +94,7 @@ impl Rig {
         let mut records = Arc::unwrap_or_clone(net.records());
         records.networks.values_mut().for_each(|network| network.encrypted = true);
         let vtep = Ipv4Addr::new(192, 0, 2, 3).into();
-        let id = mesh_types::NodeId::from_bits(3);
+        let id = mesh_net_types::NodeId::from_bits(3);
         let third = NodeRecord { id, number: node(3), vtep, ..records.nodes[&node(2)].clone() };
         records.insert(Record::Node(third));
         let model = records.endpoints.values().next().unwrap().clone();

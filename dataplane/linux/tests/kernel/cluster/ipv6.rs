@@ -4,7 +4,7 @@
 //! client 2001:db8:c::7 ── router 2001:db8:c::1, fd00:1::ff ── n1 fd00:1::1, n2 ::2, n3 ::3
 //! ```
 
-use mesh_types::{record::Subnet, task::InterfaceSpec};
+use mesh_net_types::{record::Subnet, task::InterfaceSpec};
 
 use super::{Cluster, NO_RATE_LIMITS, ROUTER6};
 use crate::{

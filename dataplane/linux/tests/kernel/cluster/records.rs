@@ -1,6 +1,6 @@
 //! The records with which a cluster starts.
 
-use mesh_types::{
+use mesh_net_types::{
     ids::NodeId,
     net::Protocol,
     record::{NetworkRecord, NodeRecord, Record, RecordSet, ServiceRecord},

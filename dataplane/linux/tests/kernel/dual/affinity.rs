@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_types::{
+use mesh_net_types::{
     balance::{AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, PREFER_LABEL},
     record::{EndpointState, Record},
 };

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use mesh_ebpf_abi::Counter;
-use mesh_types::net::Mtu;
+use mesh_net_types::net::Mtu;
 
 use super::{A, BACKEND, D, Fixture, PUBLISHED, assert_carries_bulk};
 use crate::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesh_linux::floating::{FlowTable, resets};
-use mesh_types::{
+use mesh_net_types::{
     EndpointId,
     floating::{self, Ends},
     net::Protocol,

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 
 use mesh_ebpf_abi::Counter;
-use mesh_types::{Mac, policy::Mode, task::InterfaceSpec};
+use mesh_net_types::{Mac, policy::Mode, task::InterfaceSpec};
 use nix::net::if_::if_nametoindex;
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use mesh_types::record::{EndpointState, Subnet};
+use mesh_net_types::record::{EndpointState, Subnet};
 
 use super::{A, C, D, Fixture, OUTSIDE, assert_carries_bulk, assert_pings, assert_served};
 use crate::{

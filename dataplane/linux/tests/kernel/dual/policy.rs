@@ -23,7 +23,7 @@ use std::{
 };
 
 use mesh_linux::RawMap;
-use mesh_types::{
+use mesh_net_types::{
     ids::ServiceId,
     net::Protocol::{Tcp, Udp},
     policy::{Direction, Mode, PolicyRecord, ResolvedRule, Rule, RulePeer, parse_rules},

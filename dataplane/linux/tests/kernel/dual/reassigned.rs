@@ -9,7 +9,7 @@ use std::{
 use mesh_ebpf_abi::Counter;
 use mesh_ebpf_core::wire::TCP_SYN;
 use mesh_linux::{Engine, floating::FlowTable, monotonic_ns};
-use mesh_types::{ServiceId, floating, net::Protocol, record::Record};
+use mesh_net_types::{ServiceId, floating, net::Protocol, record::Record};
 use nix::sys::socket::{SockType, setsockopt, sockopt::TcpRepair};
 
 use super::{A, Fixture};

@@ -6,7 +6,7 @@ use std::{
     os::fd::{AsRawFd, OwnedFd},
 };
 
-use mesh_types::{net::Protocol, spec::PortSpec};
+use mesh_net_types::{net::Protocol, spec::PortSpec};
 use nix::{
     libc::linger,
     sys::socket::{

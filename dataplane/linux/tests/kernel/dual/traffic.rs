@@ -11,7 +11,7 @@ use std::{
 use mesh_ebpf_abi::traffic::{self as abi, EVENTS_CAPACITY, QUOTA};
 use mesh_ebpf_core::wire::TCP_SYN;
 use mesh_linux::{Balancer, Engine, RawMap, Traffic};
-use mesh_types::{
+use mesh_net_types::{
     net::Protocol::{self, Tcp, Udp},
     record::EndpointState,
     spec::PortSpec,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mesh_linux::{Engine, EngineConfig, MapSizes, obstacles};
-use mesh_types::{
+use mesh_net_types::{
     net::Protocol,
     record::{Record, RecordSet},
     spec::PortSpec,

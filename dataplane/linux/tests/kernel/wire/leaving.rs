@@ -8,7 +8,7 @@ use std::{
 
 use mesh_ebpf_abi::Counter;
 use mesh_linux::Withdrawn;
-use mesh_types::record::EndpointState;
+use mesh_net_types::record::EndpointState;
 
 use super::bulk;
 use crate::{

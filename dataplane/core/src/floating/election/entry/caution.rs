@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mesh_types::Mac;
+use mesh_net_types::Mac;
 
 use super::{Campaign, Entry, Owner, ROUND, Sign, State};
 use crate::floating::election::{

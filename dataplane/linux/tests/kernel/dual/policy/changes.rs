@@ -7,7 +7,7 @@ use std::{
 
 use mesh_ebpf_abi::policy::{self as abi, Name, Resolved};
 use mesh_linux::{ResolvedNames, monotonic_ns};
-use mesh_types::policy::{Mode, NamePattern};
+use mesh_net_types::policy::{Mode, NamePattern};
 use nix::{sched::sched_getcpu, unistd::gettid};
 
 use super::{

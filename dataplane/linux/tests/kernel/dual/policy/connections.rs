@@ -6,7 +6,7 @@ use std::{
     net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
 };
 
-use mesh_types::net::Protocol::Tcp;
+use mesh_net_types::net::Protocol::Tcp;
 use nix::sys::{
     socket::{SockType, setsockopt, sockopt::ReceiveTimeout},
     time::TimeVal,

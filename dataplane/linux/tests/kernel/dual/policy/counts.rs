@@ -5,7 +5,7 @@ use std::{net::IpAddr, time::Duration};
 
 use mesh_ebpf_abi::{Counter, traffic as abi};
 use mesh_ebpf_core::wire::TCP_SYN;
-use mesh_types::{
+use mesh_net_types::{
     net::Protocol::{Tcp, Udp},
     policy::{
         Direction::{self, Inbound, Outbound},

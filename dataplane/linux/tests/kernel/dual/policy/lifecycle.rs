@@ -2,7 +2,7 @@
 //! or are damaged.
 
 use mesh_ebpf_abi::policy as abi;
-use mesh_types::{policy::Mode, traffic::Identity};
+use mesh_net_types::{policy::Mode, traffic::Identity};
 
 use super::{
     DB, HIGH, OPEN, SPARE, Site, all,

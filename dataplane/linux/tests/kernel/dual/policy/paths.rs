@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use mesh_types::{
+use mesh_net_types::{
     net::Protocol,
     policy::{Decision, Direction, Mode, Remote},
     record::RecordSet,

@@ -15,7 +15,7 @@ use std::{
 
 use aya::maps::{Map, MapData, PerCpuArray};
 use mesh_ebpf_abi::{Counter, map};
-use mesh_types::net::Protocol::{self, Tcp, Udp};
+use mesh_net_types::net::Protocol::{self, Tcp, Udp};
 use nix::{
     errno::Errno,
     sys::socket::{

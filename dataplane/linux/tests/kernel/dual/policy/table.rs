@@ -3,7 +3,7 @@
 
 use mesh_ebpf_abi::map;
 use mesh_linux::{Balancer, Engine};
-use mesh_types::policy::Mode;
+use mesh_net_types::policy::Mode;
 
 use super::{
     ISOLATED, Labels, OPEN, SERVICES, Site, all, changes,
