@@ -3,7 +3,7 @@
 
 use std::{fs, io, os::unix::fs::DirBuilderExt, path::PathBuf, time::Duration};
 
-use mesh_api::{Attach, Attached, AttachmentKey, ErrorBody, ErrorCause, Status, pending_detaches};
+use mesh_api::{Attach, Attached, AttachmentKey, ErrorBody, pending_detaches};
 use mesh_files::Replacement;
 use mesh_http::Client;
 use mesh_types::bandwidth::Bandwidth;
@@ -27,8 +27,6 @@ pub(crate) struct Daemon(pub(crate) PathBuf);
 
 impl Daemon {
     pub(crate) fn attach(&self, request: &Attach, limit: Bandwidth) -> Result<Attached, Failure> {
-        self.check_release(request, limit)?;
-
         let mut path = "/attachments".to_owned();
         if !limit.is_unlimited() {
             path += &format!("?bandwidth={limit}");
@@ -38,27 +36,6 @@ impl Daemon {
         // Return the namespace path that the container runtime passed to the plugin. The daemon's
         // response may name the same namespace by another path.
         Ok(Attached { netns: request.netns.clone(), ..attached })
-    }
-
-    /// Fails if the request needs a feature that the daemon's release lacks. Such a daemon would
-    /// silently ignore the unknown fields.
-    fn check_release(&self, request: &Attach, limit: Bandwidth) -> Result<(), Failure> {
-        let (feature, level) = if !limit.is_unlimited() {
-            ("\"bandwidth\"", 5)
-        } else if request.bindings.needs_support() {
-            ("\"hostIP\" in portMappings", 3)
-        } else if request.address6.is_some() {
-            ("an IPv6 address in \"ips\"", 3)
-        } else {
-            return Ok(());
-        };
-        let status: Status = self.call("GET", "/status", None::<&()>, Code::Config)?;
-        if status.daemon_level < level { Err(self.too_old(feature)) } else { Ok(()) }
-    }
-
-    fn too_old(&self, feature: &str) -> Failure {
-        let socket = self.0.display();
-        Code::TryAgain.error(format!("the meshd at {socket} is too old for {feature}: upgrade it"))
     }
 
     pub(crate) fn check(&self, key: &AttachmentKey) -> Result<Attached, Failure> {
@@ -86,9 +63,6 @@ impl Daemon {
                     Code::TryAgain.error(format!("{message}; {detail}"))
                 })
             }
-            // HTTP 404 means that the daemon's release has no attachments API, so there is nothing
-            // to detach.
-            Err(Failure { code: Code::UnknownContainer, .. }) => Ok(()),
             result => result,
         }
     }
@@ -134,15 +108,9 @@ impl Daemon {
                 Code::Decode.error(format!("cannot parse meshd's response: {error}"))
             });
         }
-        let (cause, message) = serde_json::from_str(&body)
-            .map_or((None, body), |parsed_error: ErrorBody| {
-                (parsed_error.cause(), parsed_error.message)
-            });
+        let message = serde_json::from_str(&body).map_or(body, |parsed: ErrorBody| parsed.message);
         Err(match status {
             400 | 403 | 413 => Code::Config.error(message),
-            404 if cause == Some(ErrorCause::UnknownRoute) && path != DETACH => {
-                self.too_old("attachments")
-            }
             404 => missing.error(message),
             409 => Code::Conflict.error(message),
             410 => Code::Environment.error(format!("CNI_NETNS: {message}")),

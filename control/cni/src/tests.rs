@@ -1,7 +1,5 @@
 //! Tests valid and invalid calls, without a daemon.
 
-use std::{io::BufRead, os::unix::net::UnixListener, thread};
-
 use mesh_types::{Protocol, spec::PortSpec};
 use tempfile::TempDir;
 
@@ -132,23 +130,6 @@ fn a_port_is_bound_to_the_addresses_of_its_mappings() {
         let Verb::Add { request, .. } = call.verb else { panic!("{call:?}") };
         assert_eq!(request.bindings.to_string(), expected);
     }
-}
-
-#[test]
-fn an_old_daemon_is_not_asked_for_a_port_on_one_address() {
-    let dir = TempDir::new().unwrap();
-    let listener = UnixListener::bind(dir.path().join("mesh.sock")).unwrap();
-    let daemon = thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        let lines = io::BufReader::new(&stream).lines().map(Result::unwrap);
-        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}").unwrap();
-        head
-    });
-    let input = config(&dir, mapped_on(&["127.0.0.1"])).to_string();
-    let error = handle_call(&env(&[]), input.as_bytes()).unwrap_err();
-    assert!(error["msg"].as_str().unwrap().contains("too old for \"hostIP\""), "{error}");
-    assert!(daemon.join().unwrap()[0].starts_with("GET /mesh/status "));
 }
 
 #[test]

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 
 use crate::{
     client::{Client, escape},
-    old_daemon,
     output::{Format, Table, note, warning},
     since::since,
 };
@@ -57,7 +56,6 @@ const EXTRA_FIELDS: &[(&str, &str)] =
     &[("STATUS", "Status"), ("REASON", "Reason"), ("DETAILS", "Details")];
 
 pub(crate) async fn run(client: &Client, args: AuditArgs) -> Result<()> {
-    old_daemon::check(client, Some(old_daemon::level_3("to keep an audit trail"))).await?;
     let audit: Audit = client.get(&format!("/mesh/audit?{}", query(&args))).await?;
     let format = args.format.unwrap_or(Format::Table);
     let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);

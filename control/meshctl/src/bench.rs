@@ -1,13 +1,13 @@
 //! `meshctl network bench`: measures the paths between two nodes, and prints what limits them.
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use clap::Args;
 use http::Method;
 use mesh_api::{BenchEvent, BenchPath};
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Body, Client, Refused, escape},
+    client::{Body, Client, escape},
     flags, json_lines,
     output::{Format, Table, note, print_line},
     paths::micros,
@@ -62,12 +62,7 @@ pub(crate) async fn run(client: &Client, args: BenchArgs) -> Result<()> {
     let port = args.port.map(|port| port.to_string()).unwrap_or_default();
     let duration = escape(&args.duration);
     let path = format!("/mesh/networks/bench?from={from}&to={to}&duration={duration}&port={port}");
-    let body = match client.transfer(Method::POST, &path, Body::default()).await {
-        Err(err) if err.downcast_ref().is_some_and(Refused::is_unknown_route) => {
-            bail!("this daemon is too old for `network bench`: upgrade it")
-        }
-        other => other?,
-    };
+    let body = client.transfer(Method::POST, &path, Body::default()).await?;
     let (mut rows, mut is_done) = (Vec::new(), false);
     json_lines::for_each(body, |event| {
         match event {

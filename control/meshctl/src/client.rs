@@ -53,14 +53,6 @@ pub(crate) struct Refused {
     pub(crate) cause: Option<ErrorCause>,
 }
 
-impl Refused {
-    /// Whether the daemon has no such API route, typically because its release is older than
-    /// meshctl's.
-    pub(crate) fn is_unknown_route(&self) -> bool {
-        self.cause == Some(ErrorCause::UnknownRoute)
-    }
-}
-
 impl std::fmt::Display for Refused {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Error response from daemon: {}", self.message)
@@ -143,17 +135,6 @@ impl Client {
         match self.get(path).await {
             Err(error) if is_missing(&error) => Ok(None),
             found => found.map(Some),
-        }
-    }
-
-    /// Like [`Self::get`], but returns the default value if the daemon is too old for the route.
-    pub(crate) async fn get_if_known<T: DeserializeOwned + Default>(
-        &self,
-        path: &str,
-    ) -> Result<T> {
-        match self.get(path).await {
-            Err(err) if cause_of(&err) == Some(ErrorCause::UnknownRoute) => Ok(T::default()),
-            result => result,
         }
     }
 

@@ -100,7 +100,8 @@ fn install(client: &Client, args: &InstallArgs) -> Result<()> {
         let mut list = json!({"cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"],
             "name": network, "plugins": [plugin]});
 
-        // The file that release 0.4 wrote is replaced without `--force`.
+        // An installed file that lacks only the capability `bandwidth` is replaced without
+        // `--force`.
         let former = format!("{list:#}\n");
         list["plugins"][0]["capabilities"]["bandwidth"] = true.into();
 

@@ -7,8 +7,7 @@ pub(crate) use mesh_types::duration::parse_nanos as duration;
 use crate::usage::Usage;
 
 /// Parses a [`duration`] that may begin with whole days, such as `30d` or `1d12h`. Do not use this
-/// for labels or stack files: the Docker CLI and nodes of older releases read those too, and cannot
-/// parse days.
+/// for labels or stack files: the Docker CLI and the daemon read those too, and cannot parse days.
 pub(crate) fn long_duration(text: &str) -> Result<u64, String> {
     const DAY_NANOS: u64 = 86_400 * 1_000_000_000;
     let parse = || {

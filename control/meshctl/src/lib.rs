@@ -37,7 +37,6 @@ mod lab;
 mod login;
 mod network;
 mod node;
-mod old_daemon;
 mod output;
 mod paths;
 mod policy;

@@ -17,7 +17,6 @@ use crate::{
     client::{Client, NO_BODY, escape, filter_query, is_missing},
     flags::key_values,
     inspect::inspect_all,
-    old_daemon,
     output::{
         InspectFormat, ListArgs, Table, fields, for_each, natural_key, objects, print_deleted,
         print_line, prompt, short, warning,
@@ -284,7 +283,6 @@ async fn create(client: &Client, args: CreateArgs) -> Result<()> {
         labels: key_values(&args.label).collect(),
         ..NetworkCreate::default()
     };
-    old_daemon::check(client, old_daemon::networks([&request])).await?;
     let created: NetworkCreated = client.post("/networks/create", Some(&request)).await?;
     if !created.warning.is_empty() {
         warning(&created.warning);

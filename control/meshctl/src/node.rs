@@ -180,7 +180,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
     }
     let info: Info = client.get("/info").await?;
     let trust = info.swarm.cluster.map(|cluster| cluster.tls_info).unwrap_or_default();
-    let mut node_warnings = warnings::read(client, None).await?.unwrap_or_default();
+    let mut node_warnings = warnings::read(client, None).await?;
     node_warnings.retain(|warning| nodes.iter().any(|node| warning.node_ids.contains(&node.id)));
     let has_nat = nodes.iter().any(|node| node.nat.is_some());
     // If no node is behind NAT, omit the column about NAT even from JSON, so that the fields match

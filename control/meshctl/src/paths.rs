@@ -8,7 +8,6 @@ use std::{
 use anyhow::{Result, bail};
 use clap::Args;
 use mesh_api::{Network, NetworkPath, NetworkPaths, NetworkPathsAndPorts};
-use mesh_types::path::BpfState;
 use serde_json::json;
 
 use crate::{
@@ -95,7 +94,6 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
         if measured { client.get("/mesh/network-paths").await? } else { before.clone() };
     let seconds = started.elapsed().as_secs_f64();
     let previous: BTreeMap<Pair, &NetworkPath> = pairs(&before.paths).collect();
-    let unknown = BpfState::OldRelease.name();
     let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
     for node in &now.nodes {
         if !node.error.is_empty() {
@@ -132,12 +130,9 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
                 json!(path.auth_drops),
                 json!(path.mtu),
                 json!(path.round_trip.map(micros).unwrap_or_default()),
-                // A daemon of an older release leaves `route` empty. It cannot relay packets
-                // through other nodes, so all its paths are direct.
-                json!(if path.route.is_empty() { "direct" } else { path.route.as_str() }),
+                json!(path.route),
                 json!(path.relay),
-                // This field is empty if the daemon's release cannot encrypt in its BPF programs.
-                json!(Some(&*path.bpf_path).filter(|it| !it.is_empty()).unwrap_or(unknown)),
+                json!(path.bpf_path),
                 json!(path.bpf_sent_packets),
                 json!(path.bpf_received_packets),
                 json!(path.loss.map_or("unknown".into(), |loss| format!("{:.1}%", loss.percent()))),

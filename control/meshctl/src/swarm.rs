@@ -16,7 +16,6 @@ use self::token::{TokenRole, join_line, manager_address, secret, unjoinable_reas
 use crate::{
     client::{Client, NO_BODY},
     flags::duration,
-    old_daemon,
     output::{InspectFormat, objects, print_line, print_lines, warning},
     swarm_settings, warnings,
 };
@@ -195,7 +194,6 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 }
 
 async fn init(client: &Client, args: InitArgs) -> Result<()> {
-    old_daemon::check(client, old_daemon::publish_ipv6(args.publish_ipv6)).await?;
     let request = SwarmInit {
         listen_addr: args.address.listen_addr,
         advertise_addr: args.address.advertise_addr,

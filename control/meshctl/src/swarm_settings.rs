@@ -16,7 +16,6 @@ use serde_json::{Value, json};
 use crate::{
     client::{Client, NO_BODY},
     flags::duration,
-    old_daemon,
     output::{print_line, verbatim},
     swarm::{autolock, hold},
 };
@@ -46,8 +45,9 @@ pub(crate) struct UpdateArgs {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     publish_ipv6: Option<bool>,
-    /// Keep the cluster at its feature level, so that nodes can go back to the earlier release
-    /// after an upgrade. Newer features are refused until --hold-level=false
+    /// Keep the cluster at its feature level, so that nodes can go back to 0.5 after an upgrade.
+    /// Otherwise the level rises once every node runs 0.6. Newer features are refused until
+    /// --hold-level=false
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     hold_level: Option<bool>,
@@ -104,11 +104,7 @@ pub(crate) async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
     let mut swarm: Value = client.get("/swarm").await?;
     let mut spec = swarm["Spec"].take();
     let locked = spec["EncryptionConfig"]["AutoLockManagers"] == true;
-    old_daemon::check(client, old_daemon::publish_ipv6(args.publish_ipv6)).await?;
-    let pool = args.address_pool.first().map(|_| old_daemon::level_4("for --address-pool"));
-    old_daemon::check(client, pool).await?;
     if args.hold_level == Some(true) {
-        old_daemon::check(client, Some(old_daemon::level_4("for --hold-level"))).await?;
         hold::check(client).await?;
     }
     if !edit(&mut spec, &args) {

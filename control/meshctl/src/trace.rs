@@ -9,7 +9,7 @@ use mesh_api::{Trace, TraceProgress, TraceResult};
 use serde_json::json;
 
 use crate::{
-    client::{Client, Refused, escape},
+    client::{Client, escape},
     flags::duration,
     output::{ObjectFormat, Tint, aligned, escaped, note, object, on_stdout, verbatim},
     paths::micros,
@@ -55,10 +55,6 @@ pub(crate) struct TraceArgs {
 
 pub(crate) async fn run(client: &Client, args: TraceArgs) -> Result<ExitCode> {
     let trace = fetch(client, &args).await?;
-    // An older daemon ignores the family, and traces IPv4.
-    if args.ipv6 && trace.family.is_empty() {
-        bail!("this daemon is too old to trace IPv6: upgrade it, or ask another manager");
-    }
     match &args.format {
         Some(format) => object(&trace, format)?,
         None => verbatim(lines(&trace, on_stdout()).join("\n"))?,
@@ -73,12 +69,7 @@ async fn fetch(client: &Client, args: &TraceArgs) -> Result<Trace> {
     path.extend(args.size.map(|size| format!("&size={size}")));
     path.extend(args.ipv4.then_some("&family=4"));
     path.extend(args.ipv6.then_some("&family=6"));
-    let mut body = match client.stream(&path).await {
-        Err(err) if err.downcast_ref().is_some_and(Refused::is_unknown_route) => {
-            bail!("this daemon is too old to trace: upgrade it, or ask another manager")
-        }
-        other => other?,
-    };
+    let mut body = client.stream(&path).await?;
     let mut rest = Vec::new();
     while let Some(part) = body.frame().await {
         let part = part.context("the connection to the daemon was lost during the trace")?;

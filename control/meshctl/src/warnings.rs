@@ -6,18 +6,14 @@ use anyhow::Result;
 use mesh_api::Warning;
 
 use crate::{
-    client::{Client, escape, is_missing},
+    client::{Client, escape},
     output::warning,
 };
 
-/// Fetches all warnings, or only those that affect `service`. Returns `None` if the daemon is too
-/// old to report warnings.
-pub(crate) async fn read(client: &Client, service: Option<&str>) -> Result<Option<Vec<Warning>>> {
+/// Fetches all warnings, or only those that affect `service`.
+pub(crate) async fn read(client: &Client, service: Option<&str>) -> Result<Vec<Warning>> {
     let query = service.map(|id| format!("?service={}", escape(id))).unwrap_or_default();
-    match client.get(&format!("/mesh/warnings{query}")).await {
-        Err(err) if is_missing(&err) => Ok(None),
-        warnings => warnings.map(Some),
-    }
+    client.get(&format!("/mesh/warnings{query}")).await
 }
 
 /// Warns if the subnet of a new cluster's ingress network overlaps another subnet. The cluster
@@ -25,7 +21,6 @@ pub(crate) async fn read(client: &Client, service: Option<&str>) -> Result<Optio
 pub(crate) async fn print_ingress_overlap(client: &Client) {
     let warnings: Vec<Warning> =
         client.get("/mesh/warnings?network=ingress").await.unwrap_or_default();
-    // Filter here too, because an older daemon ignores `?network=` and sends all warnings.
     print(warnings.into_iter().filter(|it| it.kind == "subnet_overlap").map(|it| it.text));
 }
 
@@ -34,7 +29,7 @@ pub(crate) async fn print_ingress_overlap(client: &Client) {
 pub(crate) async fn print_side_effects(client: &Client, service: &str) {
     const KINDS: [&str; 2] = ["volume_copies", "cut_connections"];
 
-    let Ok(Some(warnings)) = read(client, Some(service)).await else { return };
+    let Ok(warnings) = read(client, Some(service)).await else { return };
 
     let effects = warnings.into_iter().filter(|warning| KINDS.contains(&warning.kind.as_str()));
     print(effects.map(|warning| warning.text));

@@ -20,7 +20,6 @@ pub mod generic;
 pub mod host_access;
 pub mod image_id;
 pub mod label_keys;
-pub mod label_levels;
 pub mod logging;
 pub mod output;
 pub mod placement;

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::summary::summarize;
 use crate::{
-    client::{Client, Refused, escape},
+    client::{Client, escape},
     output::{Format, Table, print_line},
 };
 
@@ -53,7 +53,7 @@ pub(crate) struct ServiceArgs {
 }
 
 pub(super) async fn cluster(client: &Client, args: &ShowArgs) -> Result<()> {
-    show(fetch(client, "/mesh/doctor").await?, args)
+    show(client.get("/mesh/doctor").await?, args)
 }
 
 pub(super) async fn service(client: &Client, args: &ServiceArgs) -> Result<()> {
@@ -63,16 +63,7 @@ pub(super) async fn service(client: &Client, args: &ServiceArgs) -> Result<()> {
     let (service, from) = (escape(&args.service), escape(args.from.as_deref().unwrap_or("")));
     let port = args.port.map(|port| port.to_string()).unwrap_or_default();
     let path = format!("/mesh/doctor?service={service}&from={from}&port={port}");
-    show(fetch(client, &path).await?, &args.show)
-}
-
-async fn fetch(client: &Client, path: &str) -> Result<Vec<Finding>> {
-    match client.get::<Vec<Finding>>(path).await {
-        Err(err) if err.downcast_ref().is_some_and(Refused::is_unknown_route) => {
-            bail!("this daemon is too old for the doctor: upgrade it, or ask another manager")
-        }
-        other => other,
-    }
+    show(client.get(&path).await?, &args.show)
 }
 
 fn show(findings: Vec<Finding>, args: &ShowArgs) -> Result<()> {

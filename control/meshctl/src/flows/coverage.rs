@@ -87,18 +87,12 @@ pub(crate) fn warnings(report: &Flows) -> Vec<String> {
     messages
 }
 
-/// Returns a warning for each node that did not report its flows. Nodes whose release is too old to
-/// count flows share one warning.
+/// Returns a warning for each node that did not report its flows.
 pub(crate) fn uncounted(nodes: &[UncountedNode]) -> Vec<String> {
-    let (old, silent): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.too_old);
-    let mut messages: Vec<_> = (silent.iter())
-        .map(|node| format!("the flows of {} are not counted: {}", node.node, node.reason))
-        .collect();
-    if !old.is_empty() {
-        let old = old.iter().map(|node| &*node.node).collect::<Vec<_>>().join(", ");
-        messages.push(format!("the flows of {old} are not counted: meshd is too old there"));
-    }
-    messages
+    let describe = |node: &UncountedNode| {
+        format!("the flows of {} are not counted: {}", node.node, node.reason)
+    };
+    nodes.iter().map(describe).collect()
 }
 
 #[cfg(test)]

@@ -3,15 +3,15 @@
 pub(crate) mod coverage;
 mod follow;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use clap::Args;
 use jiff::Timestamp;
-use mesh_api::{ErrorCause, Flow, FlowPeer, FlowPeerKind, FlowViolation, Flows};
+use mesh_api::{Flow, FlowPeer, FlowPeerKind, FlowViolation, Flows};
 use serde_json::json;
 
 pub(crate) use self::coverage::uncounted;
 use crate::{
-    client::{Client, cause_of, escape},
+    client::{Client, escape},
     output::{Format, ObjectFormat, Table, ago, fields, note, object, warning},
     since::since,
 };
@@ -66,20 +66,10 @@ fn template_help() -> String {
 pub(crate) async fn run(client: &Client, args: FlowsArgs) -> Result<()> {
     let service = escape(args.service.as_deref().unwrap_or_default());
     let query = format!("service={service}&denied={}", args.denied);
-    let result = match args.follow {
-        true => follow::run(client, &query, &args.format).await,
-        false => list(client, &query, &args).await,
-    };
-    result.map_err(explain_old_daemon)
-}
-
-/// Turns an "unknown route" error into a message that the daemon is too old to show flows.
-pub(crate) fn explain_old_daemon(err: anyhow::Error) -> anyhow::Error {
-    match cause_of(&err) {
-        Some(ErrorCause::UnknownRoute) => {
-            anyhow!("this daemon is too old to show flows: upgrade it, or ask another manager")
-        }
-        _ => err,
+    if args.follow {
+        follow::run(client, &query, &args.format).await
+    } else {
+        list(client, &query, &args).await
     }
 }
 

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use http::StatusCode;
 use jiff::Timestamp;
 use mesh_api::SharedImage;
 use mesh_types::Cause;
@@ -20,7 +19,7 @@ use super::{
     step::{Action, Image, Report},
 };
 use crate::{
-    client::{Client, NO_BODY, Refused, escape},
+    client::{Client, NO_BODY, escape},
     output::{note, warning},
     service::release::{MONITOR, monitor},
 };
@@ -117,24 +116,8 @@ async fn record_homes(plan: &Plan<'_>, mesh: &Inventory, service: &Service) -> R
     let name = &service.name;
     let route = format!("/mesh/service/{}/homes", mesh.services.get(name).map_or("", id));
 
-    let probe = mesh.client.post_unit(&route, Some(&json!({"Slots": {}}))).await;
-    if probe.as_ref().is_err_and(is_too_old) {
-        ensure!(
-            !service.may_mix_slots(),
-            "the replicas of {name} could get the wrong data, since this cluster cannot give \
-             each slot its node yet: upgrade mesh on all nodes"
-        );
-        return Ok(());
-    }
-
     let recorded = mesh.client.post_unit(&route, Some(&json!({"Slots": slots}))).await;
     recorded.with_context(|| format!("cannot record where {name} has its data"))
-}
-
-/// An old daemon lacks the route, and a cluster below store level 5 refuses even an empty request.
-fn is_too_old(error: &anyhow::Error) -> bool {
-    let statuses = [StatusCode::NOT_FOUND, StatusCode::NOT_IMPLEMENTED, StatusCode::BAD_REQUEST];
-    error.downcast_ref::<Refused>().is_some_and(|refused| statuses.contains(&refused.status))
 }
 
 fn keep_with_data(spec: &mut Value, service: &Service, mesh: &Inventory) {

@@ -121,7 +121,7 @@ fn of_slots(service: &Service, swarm: &Inventory) -> Option<Finding> {
     } else if !service.may_mix_slots() {
         return None;
     } else if service.slots.is_empty() {
-        (Missing, "release 0.4 stopped it without noting its slots' nodes: use --undo first")
+        (Missing, "it was stopped without a note of its slots' nodes: use --undo first")
     } else if !service.has_data() {
         (Missing, "its slots have gaps, and would get other volumes here: scale it up to fill them")
     } else if service.can_steer_back() {

@@ -66,13 +66,6 @@ impl<'a> Nodes<'a> {
         Ok(Self { plan, tasks: tasks.await? })
     }
 
-    /// The same helper, on the nodes whose names pass `is_wanted`.
-    pub(super) fn only(&self, is_wanted: impl Fn(&str) -> bool) -> Self {
-        let mut tasks = self.tasks.clone();
-        tasks.retain(|node, _| is_wanted(node));
-        Self { plan: self.plan, tasks }
-    }
-
     /// Waits for all nodes, and names each one that failed.
     pub(super) async fn run(
         &self,

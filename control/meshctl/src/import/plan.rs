@@ -162,12 +162,7 @@ impl<'a> Plan<'a> {
     /// Why mesh would refuse an object.
     async fn refusal(&self, kind: &str, request: &Value) -> Result<Option<String>> {
         match self.mesh.client.post_unit(&format!("/mesh/{kind}s/check"), Some(request)).await {
-            Err(error) if is_final(&error) => match error.downcast::<Refused>()? {
-                old if old.is_unknown_route() => {
-                    Err(anyhow!("an import needs meshd 0.4: upgrade it"))
-                }
-                refused => Ok(Some(refused.message)),
-            },
+            Err(error) if is_final(&error) => Ok(Some(error.downcast::<Refused>()?.message)),
             checked => checked.map(|()| None),
         }
     }

@@ -43,7 +43,7 @@ pub(super) struct Service {
     pub(super) spec: Value,
     /// The nodes on which it ran.
     pub(super) nodes: BTreeSet<String>,
-    /// The label of release 0.4 has none.
+    /// A stored label may have none.
     pub(super) slots: Slots,
     /// Whether a cut-over has stopped it, and has yet to copy its volumes.
     pub(super) awaits_copy: bool,

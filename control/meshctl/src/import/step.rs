@@ -58,8 +58,7 @@ pub(super) enum Action {
     Compare,
     /// Fails if [`Self::CopyBack`] would.
     CheckCopyBack,
-    /// Keeps mesh's anonymous volumes, and finds the containers that would hinder a copy. Release
-    /// 0.4 does not know this action.
+    /// Keeps mesh's anonymous volumes, and finds the containers that would hinder a copy.
     PrepareUndo {
         /// The services' ids on both sides.
         services: BTreeSet<String>,
@@ -91,7 +90,7 @@ pub(super) struct Report {
     /// The services that have an anonymous volume, each with its path.
     pub(super) anonymous: Vec<(String, String)>,
     pub(super) free_bytes: u64,
-    /// Only a survey has it, and not on a node of release 0.4.
+    /// Only a survey has it.
     pub(super) stock: Option<Stock>,
 }
 
@@ -153,7 +152,7 @@ impl Node {
             "{} is another node's Docker: use {flag}",
             step.docker
         );
-        let socket = env::var("MESH_NODE_SOCKET").context("meshd is older than 0.4: upgrade it")?;
+        let socket = env::var("MESH_NODE_SOCKET").context("MESH_NODE_SOCKET is not set")?;
         let node = Self { step, docker, mesh: Client::new(Some(&format!("unix://{socket}")))? };
         let (mut report, mut needed, mut errors) = (Report::default(), 0, Vec::new());
         let is_forward = node.is_forward();

@@ -74,13 +74,7 @@ pub(super) async fn findings(plan: &Plan<'_>) -> Vec<Finding> {
 }
 
 fn left_behind(plan: &Plan<'_>, node: &str, report: &Report) -> Vec<Finding> {
-    let Some(stock) = &report.stock else {
-        return vec![Differs.on(
-            "node",
-            node,
-            "mesh 0.4 cannot list what stays behind: upgrade it",
-        )];
-    };
+    let Some(stock) = &report.stock else { return Vec::new() };
 
     // The services of other groups count too. The plan has read each of them without an error.
     let objects = plan.swarm.services.values();

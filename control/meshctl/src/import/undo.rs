@@ -69,7 +69,6 @@ async fn prepare(plan: &Plan<'_>, nodes: &Nodes<'_>, volumes: &[String]) -> Resu
     let Plan { options, swarm, mesh, .. } = plan;
     let images = plan.services().map(|service| service.image().to_owned()).collect();
     let reports = nodes.run(&[], &Action::Survey { images }).await?;
-    let is_current = |node: &str| reports.get(node).is_some_and(|report| report.stock.is_some());
     let leaves_anonymous = options.discard || options.leave_anonymous_volumes;
 
     let mut services = BTreeSet::new();
@@ -90,12 +89,13 @@ async fn prepare(plan: &Plan<'_>, nodes: &Nodes<'_>, volumes: &[String]) -> Resu
         if leaves_anonymous || !plan.runs_here(service) {
             continue;
         }
-        if let Some(node) = mesh.nodes_of(here).iter().find(|node| !is_current(node.as_str()))
+        if let Some(node) =
+            mesh.nodes_of(here).iter().find(|node| !reports.contains_key(node.as_str()))
             && may_have_anonymous(plan, here).await
         {
             bail!(
-                "any anonymous volumes of {} on {node} would be deleted: that node must be active, \
-                 in the Swarm, and newer than 0.4; or add --leave-anonymous-volumes",
+                "any anonymous volumes of {} on {node} would be deleted: that node must be active \
+                 and in the Swarm; or add --leave-anonymous-volumes",
                 service.name
             );
         }
@@ -106,7 +106,7 @@ async fn prepare(plan: &Plan<'_>, nodes: &Nodes<'_>, volumes: &[String]) -> Resu
     nodes.run(volumes, &check).await?;
 
     let action = Action::PrepareUndo { services, copies, leaves_anonymous };
-    nodes.only(is_current).run(volumes, &action).await?;
+    nodes.run(volumes, &action).await?;
     Ok(())
 }
 

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_of_release_0_4_still_tells_which_side_has_changed() {
+    fn a_record_with_dense_digests_still_tells_which_side_has_changed() {
         let dir = tempfile::tempdir().unwrap();
         let [docker, mesh] = ["docker/_data", "mesh/_data"].map(|name| dir.path().join(name));
         for (side, rows) in [(&docker, "1"), (&mesh, "2")] {

@@ -91,7 +91,7 @@ impl Held {
     async fn read(client: &Client, node: &str) -> Result<Self> {
         let held = timeout(LIST_TIMEOUT, Self::request(client, node)).await;
         match held.context("the manager does not answer")? {
-            // A daemon without this route has no such addresses either.
+            // A node that does not exist holds no addresses.
             Err(error) if is_missing(&error) => Ok(Self::default()),
             held => held,
         }

@@ -4,16 +4,15 @@ pub(crate) mod suggest;
 
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use clap::{Args, Subcommand};
 use mesh_api::{
-    ErrorCause, FlowPeerKind, PolicyCheck, PolicyResult, PolicyRule, PolicySuggestion,
-    WorkloadPolicy,
+    FlowPeerKind, PolicyCheck, PolicyResult, PolicyRule, PolicySuggestion, WorkloadPolicy,
 };
 use serde::de::DeserializeOwned;
 
 use crate::{
-    client::{Client, cause_of, escape},
+    client::{Client, escape},
     output::{Format, ObjectFormat, Table, fields, object, print_lines},
     since::since,
 };
@@ -113,12 +112,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
 }
 
 async fn get<T: DeserializeOwned>(client: &Client, rest: &str) -> Result<T> {
-    client.get(&format!("/mesh/policy{rest}")).await.map_err(|err| match cause_of(&err) {
-        Some(ErrorCause::UnknownRoute) => {
-            anyhow!("this daemon is too old for network policy: upgrade meshd on all nodes")
-        }
-        _ => err,
-    })
+    client.get(&format!("/mesh/policy{rest}")).await
 }
 
 fn list(workloads: &[WorkloadPolicy], args: &LsArgs) -> Result<()> {

@@ -63,7 +63,7 @@ impl AccessChangeArgs {
     }
 
     /// Applies the flags to a service's labels.
-    pub(super) fn label(&self, labels: &mut Labels) -> Result<()> {
+    fn label(&self, labels: &mut Labels) -> Result<()> {
         if *self == Self::default() {
             return Ok(());
         }

@@ -149,13 +149,6 @@ impl BalanceArgs {
 }
 
 impl BalanceChangeArgs {
-    /// The labels that the flags set.
-    pub(super) fn labels(&self) -> Result<Map> {
-        let mut labels = Map::new();
-        self.set.label(&mut labels, &[])?;
-        Ok(labels)
-    }
-
     /// Applies the flags to a spec.
     pub(super) fn apply(&self, spec: &mut Value) -> Result<()> {
         let before = labels_of(spec);

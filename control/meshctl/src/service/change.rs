@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result};
 use clap::Args;
 use mesh_api::{NetworkTarget, Platform};
-use mesh_types::binding::BINDINGS_LABEL;
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -26,7 +25,7 @@ use super::{
 use crate::{
     client::{Client, escape},
     flags::{key_values, words},
-    login, old_daemon,
+    login,
 };
 
 #[derive(Debug, Default, Args)]
@@ -91,20 +90,6 @@ pub(super) struct ChangeArgs {
 pub(super) type Networks = BTreeMap<String, String>;
 
 impl ChangeArgs {
-    /// Returns the first setting among the flags that a daemon of an earlier release would ignore.
-    pub(super) fn new_setting(&self) -> Result<Option<old_daemon::Setting>> {
-        let mut keys: Vec<String> = self.balance.labels()?.into_keys().collect();
-        keys.extend(self.rules.labels()?.into_keys());
-        keys.extend(self.autoscale.label().map(|(key, _)| key));
-        keys.extend(self.addresses.label().map(|(key, _)| key));
-        keys.extend(self.restart.drain_label().map(|(key, _)| key));
-        keys.extend(key_values(&self.label_add).map(|(key, _)| key));
-        keys.extend(self.ports.adds_places().then(|| BINDINGS_LABEL.to_owned()));
-        let mut access_labels = mesh_api::Map::new();
-        self.access.label(&mut access_labels)?;
-        Ok(old_daemon::label(keys.iter().chain(access_labels.keys())))
-    }
-
     /// Looks up the networks that the flags name. They must exist, because specs refer to networks
     /// by id.
     pub(super) async fn networks(&self, client: &Client) -> Result<Networks> {
@@ -351,40 +336,5 @@ mod tests {
         for other in ["5002:80", "81", "80/udp"] {
             assert_eq!(changed(&format!("--publish-rm {other}"), both.clone()), both, "{other}");
         }
-    }
-}
-
-#[cfg(test)]
-mod old_daemon_tests {
-    use clap::Parser;
-
-    use super::ChangeArgs;
-
-    #[derive(Parser)]
-    struct Flags {
-        #[command(flatten)]
-        change: ChangeArgs,
-    }
-
-    #[test]
-    fn settings_that_an_old_daemon_ignores_are_named() {
-        let named = |flags: &str| {
-            let text = ["update"].into_iter().chain(flags.split(' '));
-            Flags::try_parse_from(text).unwrap().change.new_setting().unwrap()
-        };
-        for (flags, text) in [
-            ("--lb-affinity client-ip", "--lb-affinity "),
-            ("--lb-affinity-timeout 1h", "--lb-affinity-timeout"),
-            ("--autoscale max=3,cpu=70%", "--autoscale"),
-            ("--lb-prefer node", "--lb-prefer"),
-            ("--lb-prefer node --address 192.0.2.100", "floating addresses"),
-            ("--label-add mesh.lb-prefer=node", "--lb-prefer"),
-            ("--label-add a=b --label-add mesh.publish-on=lo", "one address or link"),
-            ("--publish-add 127.0.0.1:8080:80", "one address or link"),
-        ] {
-            assert!(named(flags).is_some_and(|setting| setting.purpose.contains(text)), "{flags}");
-        }
-        let known = "--lb rr --lb-affinity none --lb-prefer none --label-add a=mesh.publish-on";
-        assert_eq!(named(known), None);
     }
 }

@@ -37,7 +37,7 @@ use crate::{
     client::Client,
     env_file,
     flags::{env, labels, words},
-    login, old_daemon,
+    login,
     output::{print_line, warning},
     usage::Usage,
 };
@@ -194,7 +194,6 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, argv: &[String]) 
     let references = args.payloads.references(client).await?;
     let (wait, with_registry_auth) = (args.wait, args.with_registry_auth);
     let mut spec = spec(args, argv, |name| std::env::var(name).ok())?;
-    old_daemon::check(client, old_daemon::label(spec.labels.keys())).await?;
     if let Some(container) = &mut spec.task_template.container_spec
         && !wait.no_resolve_image
         && container.labels.get(RUNTIME_LABEL).is_none_or(|runtime| runtime == "oci")

@@ -82,7 +82,7 @@ pub(super) async fn run(client: &Client, args: LbArgs) -> Result<()> {
     let path = format!("/mesh/service/{}/lb", escape(&args.service));
     let balancing: ServiceBalancing = client.get(&path).await?;
     let path = format!("/mesh/service/{}/outcomes", balancing.service_id);
-    let report: OutcomesReport = client.get_if_known(&path).await?;
+    let report: OutcomesReport = client.get(&path).await?;
     let outcomes = &report.outcomes.backends;
     let answers = &report.answers.backends;
     match args.format {
@@ -174,9 +174,7 @@ mod tests {
         let balancing = json!({
             "Backends": [backend(&["m1", "w2"]), backend(&["m1"]), {"Node": "w2"}],
             "Uncounted": [
-                {"Node": "w3", "TooOld": true},
                 {"Node": "w4", "Reason": "node w4 is down"},
-                {"Node": "w5", "TooOld": true},
             ],
         });
         assert_eq!(
@@ -184,7 +182,6 @@ mod tests {
             [
                 "the backends on w1 cannot be reached from m1, w2",
                 "the flows of w4 are not counted: node w4 is down",
-                "the flows of w3, w5 are not counted: meshd is too old there",
             ]
         );
     }

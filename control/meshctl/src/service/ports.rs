@@ -63,11 +63,6 @@ impl Ports {
 }
 
 impl PortChangeArgs {
-    /// Whether `--publish-add` restricts any port to a specific address or interface.
-    pub(super) fn adds_places(&self) -> bool {
-        self.publish_add.iter().flatten().any(|added| added.place.is_some())
-    }
-
     /// Applies the flags to a spec's ports, and to the label `mesh.publish-on`, which restricts
     /// ports to addresses or interfaces.
     pub(super) fn apply(&self, spec: &mut Value) -> Result<()> {

@@ -65,12 +65,8 @@ pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
                 if let Some(status) = &service.autoscale_status {
                     decisions.push(autoscale::describe(&name, status, Timestamp::now()));
                 }
-                if let Some(found) = crate::warnings::read(client, Some(&service.id)).await? {
-                    warnings.extend(found.into_iter().map(|warning| warning.text));
-                } else {
-                    let paused = service.update_status.filter(|it| it.state.ends_with("paused"));
-                    warnings.extend(paused.map(|it| format!("service {name}: {}", it.message)));
-                }
+                let found = crate::warnings::read(client, Some(&service.id)).await?;
+                warnings.extend(found.into_iter().map(|warning| warning.text));
                 names.insert(service.id, name);
             }
             Err(err) => {

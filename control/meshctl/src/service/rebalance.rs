@@ -10,7 +10,6 @@ use serde_json::json;
 
 use crate::{
     client::{Client, Refused, escape},
-    old_daemon,
     output::{Format, Table, natural_key, note},
 };
 
@@ -35,7 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const UNAVAILABLE_MAX: u32 = 20;
 
 pub(super) async fn run(client: &Client, args: RebalanceArgs) -> Result<()> {
-    old_daemon::check(client, Some(old_daemon::level_3("for `service rebalance`"))).await?;
     let service = args.service.map(|name| format!("/service/{}", escape(&name)));
     let path = format!("/mesh{}/rebalance?dry-run={}", service.unwrap_or_default(), args.dry_run);
     let mut plans: Vec<Rebalance> = client.post(&path, None::<&()>).await?;

@@ -90,7 +90,7 @@ impl Release {
         goal: Goal,
     ) -> Result<Self> {
         let mut release = Self::read(client, reference, goal).await?;
-        // A daemon of 0.4 does not say what it wrote.
+        // Without a written spec, the version that was just read is the release.
         let Some((id, spec)) = response["ID"].as_str().zip(response.get("Spec")) else {
             return Ok(release);
         };
@@ -227,7 +227,8 @@ pub(crate) async fn inspect(client: &Client, service: &str) -> Result<InspectedS
     let path = format!("/services/{}?insertDefaults=false", escape(service));
     let mut found: InspectedService = client.get(&path).await?;
 
-    // A daemon of 0.4 names no failure, but only an automatic rollback leaves no previous spec.
+    // A stored rollback may name no failure, but only an automatic rollback leaves no previous
+    // spec.
     let service = &found.service;
     if found.failed_update.is_none() && is_rollback(service) && service.previous_spec.is_none() {
         found.failed_update = service.update_status.as_ref().map(|status| status.message.clone());

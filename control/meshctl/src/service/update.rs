@@ -25,7 +25,7 @@ use super::{
 use crate::{
     client::{Client, escape},
     flags::{env, words},
-    login, old_daemon,
+    login,
     output::{print_line, warning},
     usage::Usage,
 };
@@ -104,7 +104,6 @@ pub(super) async fn run(client: &Client, mut args: UpdateArgs) -> Result<()> {
     if !args.wait.no_resolve_image {
         args.change.pin(client, &args.service).await?;
     }
-    old_daemon::check(client, args.change.new_setting()?).await?;
     let environment = |name: &str| std::env::var(name).ok();
     let command = args.args.as_deref().map(words).transpose()?;
     let networks = args.change.networks(client).await?;

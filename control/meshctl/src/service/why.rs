@@ -1,12 +1,12 @@
 //! `meshctl service why`: why each node can or cannot run a service's tasks.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
 use mesh_api::{NodeFit, Service};
 use serde_json::json;
 
 use crate::{
-    client::{Client, escape, is_missing},
+    client::{Client, escape},
     output::{Format, Table, natural_key},
     warnings,
 };
@@ -27,12 +27,7 @@ pub(super) async fn run(client: &Client, args: WhyArgs) -> Result<()> {
     let path = format!("/services/{}?insertDefaults=false", escape(&args.service));
     let service: Service = client.get(&path).await?;
     let path = format!("/mesh/service/{}/why", service.id);
-    let mut fits: Vec<NodeFit> = match client.get(&path).await {
-        Err(err) if is_missing(&err) => {
-            bail!("this daemon is too old for `service why`: upgrade meshd, or ask another manager")
-        }
-        fits => fits?,
-    };
+    let mut fits: Vec<NodeFit> = client.get(&path).await?;
     fits.sort_by_key(|fit| natural_key(&fit.name));
     let mut table = Table::with_extra(COLUMNS, &[("NODE ID", "NodeID")]);
     for NodeFit { node_id, name, tasks, lacks } in fits {
@@ -50,6 +45,6 @@ pub(super) async fn run(client: &Client, args: WhyArgs) -> Result<()> {
     // have no address yet.
     let service_warnings = warnings::read(client, Some(&service.id)).await?;
     // Prefer a warning's brief text, because the full text tells the user to run this very command.
-    warnings::print(service_warnings.into_iter().flatten().map(|it| it.brief.unwrap_or(it.text)));
+    warnings::print(service_warnings.into_iter().map(|it| it.brief.unwrap_or(it.text)));
     Ok(())
 }

@@ -5,14 +5,14 @@ use std::{io, time::Duration};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use mesh_api::{ErrorCause, Frame, FrameKind};
+use mesh_api::{Frame, FrameKind};
 use serde::Serialize;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf},
     time::timeout,
 };
 
-use crate::client::{Client, cause_of};
+use crate::client::Client;
 
 /// This is longer than the daemon's search for a task that accepts a connection.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(45);
@@ -33,12 +33,9 @@ pub(super) async fn open(
     Ok((Reader(reader), Writer(writer)))
 }
 
-/// Awaits a request, and explains the failures of a daemon that hangs or is old.
+/// Awaits a request, and explains the failure of a daemon that hangs.
 pub(super) async fn answer<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
     match timeout(ANSWER_TIMEOUT, request).await {
-        Ok(Err(error)) if cause_of(&error) == Some(ErrorCause::UnknownRoute) => {
-            Err(anyhow!("this daemon is too old to forward or capture: upgrade meshd"))
-        }
         Ok(result) => result,
         Err(_) => Err(anyhow!("the daemon gave no answer within {ANSWER_TIMEOUT:?}")),
     }

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     client::{Client, escape, is_final, is_missing},
     flags::duration,
-    network, old_daemon,
+    network,
     output::{print_line, warning},
     secret::Kind,
     service::{
@@ -73,7 +73,7 @@ pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
     access::retain_allowed(client, &mut file).await?;
     let (mut desired, steps) = (stack(&args.stack, &file)?, order(&file)?);
     let existing = services_of(client, &args.stack).await?;
-    desired.fixed_vips.retain_usable(client, &mut desired.services, &existing).await?;
+    desired.fixed_vips.retain_usable(&mut desired.services, &existing);
     for network in &mut desired.networks {
         desired.fixed_vips.reserve(network, &desired.services);
     }
@@ -81,9 +81,6 @@ pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
     if !switches.is_empty() {
         bail!("stack {} was not deployed: {}", args.stack, switches.join("; "));
     }
-    let keys = desired.services.iter().flat_map(|spec| spec.labels.keys());
-    let setting = old_daemon::label(keys).or(old_daemon::networks(&desired.networks));
-    old_daemon::check(client, setting).await?;
     for network in &desired.external {
         external(client, network).await?;
     }

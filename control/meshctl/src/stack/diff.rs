@@ -42,7 +42,7 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     let mut desired = stack(&args.stack, &file)?;
     let images = Images::new(args.images, &desired.services, false)?;
     let services = services_of(client, &args.stack).await?;
-    desired.fixed_vips.retain_usable(client, &mut desired.services, &services).await?;
+    desired.fixed_vips.retain_usable(&mut desired.services, &services);
     if !services.is_empty() && matches!(client.host().transport, Transport::Tls { .. }) {
         check_not_redacted(&client.get("/mesh/self").await?, &args.stack)?;
     }

@@ -10,7 +10,7 @@ use mesh_api::{Network, ServiceSpec, VolumeNodes};
 
 use super::{deployed::services_of, spec::is_external, yaml::Node};
 use crate::{
-    client::{Client, Refused, escape, is_missing},
+    client::{Client, escape},
     network,
     output::warning,
     service::spec_of,
@@ -73,20 +73,9 @@ pub(super) async fn switches(
     Ok(refusals)
 }
 
-/// Finds the nodes that have a volume. A daemon of an earlier release can answer only for its own
-/// node.
+/// Finds the nodes that have a volume.
 async fn volume_nodes(client: &Client, name: &str) -> Result<VolumeNodes> {
-    let name = escape(name);
-    match client.get::<VolumeNodes>(&format!("/mesh/volume/{name}/nodes")).await {
-        Err(err) if err.downcast_ref().is_some_and(Refused::is_unknown_route) => {}
-        response => return response,
-    }
-    let found = match client.get::<serde_json::Value>(&format!("/volumes/{name}")).await {
-        Ok(_) => vec!["this node".to_owned()],
-        Err(err) if is_missing(&err) => Vec::new(),
-        Err(err) => return Err(err),
-    };
-    Ok(VolumeNodes { found, unknown: vec!["other nodes".to_owned()] })
+    client.get(&format!("/mesh/volume/{}/nodes", escape(name))).await
 }
 
 impl Unnamed {

@@ -5,7 +5,6 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use anyhow::Result;
 use mesh_api::{NetworkCreate, ServiceSpec};
 use mesh_types::{
     spec::VIP_LABEL,
@@ -13,7 +12,7 @@ use mesh_types::{
 };
 
 use super::yaml::Node;
-use crate::{client::Client, old_daemon, output::warning};
+use crate::output::warning;
 
 /// The names of the services whose label `mesh.vip` was made from those keys.
 #[derive(Debug, Default)]
@@ -40,19 +39,10 @@ impl FixedVips {
 
     /// Removes the labels that would have no effect, or would move the VIP of a service that was
     /// deployed without one. Its clients may have resolved its name only once.
-    pub(super) async fn retain_usable(
-        &mut self,
-        client: &Client,
-        specs: &mut [ServiceSpec],
-        existing: &[mesh_api::Service],
-    ) -> Result<()> {
-        let setting = self.0.first().map(|_| old_daemon::level_4("for fixed VIPs"));
-        let too_old = old_daemon::refusal(client, setting).await?;
+    pub(super) fn retain_usable(&self, specs: &mut [ServiceSpec], existing: &[mesh_api::Service]) {
         for spec in specs.iter_mut().filter(|spec| self.0.contains(&spec.name)) {
             let deployed = existing.iter().find(|it| it.spec["Name"] == *spec.name);
-            let why = if let Some(refusal) = &too_old {
-                refusal.clone()
-            } else if spec.endpoint_spec.as_ref().is_some_and(|it| it.mode == "dnsrr") {
+            let why = if spec.endpoint_spec.as_ref().is_some_and(|it| it.mode == "dnsrr") {
                 "with endpoint mode dnsrr it has no VIP".to_owned()
             } else if deployed.is_some_and(|it| it.spec["Labels"][VIP_LABEL].is_null()) {
                 format!("it keeps its VIP; to move that, set the label {VIP_LABEL}")
@@ -62,7 +52,6 @@ impl FixedVips {
             warn(&spec.name, &why);
             spec.labels.remove(VIP_LABEL);
         }
-        Ok(())
     }
 
     fn addresses<'a>(&self, spec: &'a ServiceSpec) -> Option<&'a String> {

@@ -14,7 +14,7 @@ use mesh_api::{
 use mesh_types::{egress::EGRESS_LABEL, floating::ADDRESS_LABEL};
 
 use crate::{
-    client::{Client, Refused, is_missing},
+    client::{Client, Refused},
     network,
     output::{ObjectFormat, object, on_stdout, verbatim},
     service::view::fetch_canary,
@@ -40,10 +40,7 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
         [ADDRESS_LABEL, EGRESS_LABEL].iter().any(|key| service.spec["Labels"][*key].is_string())
     };
     if overview.services.iter().any(has_address) {
-        overview.addresses = match client.get("/mesh/addresses?outgoing=1").await {
-            Err(error) if is_missing(&error) => Vec::new(),
-            addresses => addresses?,
-        };
+        overview.addresses = client.get("/mesh/addresses?outgoing=1").await?;
     }
     for service in &overview.services {
         if let Some(canary) = fetch_canary(client, service).await? {
@@ -83,8 +80,7 @@ pub(crate) struct Overview {
     tasks: Vec<Task>,
     /// The canaries that run, by the id of their service.
     canaries: BTreeMap<String, CanaryStatus>,
-    /// `None` if the daemon is too old to report warnings.
-    pub(crate) warnings: Option<Vec<Warning>>,
+    pub(crate) warnings: Vec<Warning>,
 }
 
 async fn read(client: &Client) -> Result<Overview> {

@@ -14,8 +14,6 @@ use crate::{
 
 /// A list longer than this shows only the rows that need attention.
 const ROWS_MAX: usize = 12;
-const TOO_OLD: &str =
-    "this daemon is too old to report all problems of nodes and services: upgrade meshd";
 /// The remedy that is printed with the list of outbound-only nodes, which accept no connections.
 ///
 /// Such nodes are normal on a home network, so they cause no warning. But a node also becomes
@@ -170,15 +168,9 @@ pub(super) fn report(overview: &Overview) -> Report {
     if !swarm.error.is_empty() && !is_consequence {
         report.warnings.push(format!("this node: {}", swarm.error));
     }
-    match &overview.warnings {
-        Some(reported) => {
-            let reported = reported.iter().filter(|it| !(no_quorum && it.kind == "no_session"));
-            for warning in reported {
-                report.warnings.push(warning.text.clone());
-                report.warning_kinds.insert(warning.text.clone(), warning.kind.clone());
-            }
-        }
-        None => report.warnings.extend(derive_warnings(overview)),
+    for warning in overview.warnings.iter().filter(|it| !(no_quorum && it.kind == "no_session")) {
+        report.warnings.push(warning.text.clone());
+        report.warning_kinds.insert(warning.text.clone(), warning.kind.clone());
     }
     if !swarm.control_available {
         let advice = match report.node.role {
@@ -212,8 +204,7 @@ pub(super) fn report(overview: &Overview) -> Report {
         report.quorum = Some(own_view);
         report.warnings.extend(report.quorum.iter().flat_map(quorum_warnings));
         // Skip a manager that the daemon already warns about, because that warning has more detail.
-        let warnings =
-            overview.warnings.iter().flatten().filter(|it| it.kind == "manager_unreachable");
+        let warnings = overview.warnings.iter().filter(|it| it.kind == "manager_unreachable");
         let explained: Vec<&String> = warnings.map(|warning| &warning.peer_id).collect();
         let silent =
             overview.managers.iter().filter(|it| !it.answers && !explained.contains(&&it.id));
@@ -251,53 +242,6 @@ fn outbound_only(overview: &Overview) -> Vec<String> {
     );
     names.sort_by_key(|name| natural_key(name));
     names
-}
-
-/// Derives warnings from the object lists, for a daemon that is too old to report its own.
-fn derive_warnings(overview: &Overview) -> Vec<String> {
-    let because = |why: &str| if why.is_empty() { String::new() } else { format!(": {why}") };
-    let mut messages = Vec::new();
-    for node in overview.nodes.iter().filter(|node| node.status.state != "ready") {
-        let (name, status) = (&node.description.hostname, &node.status);
-        messages.push(format!("node {name} is {}{}", status.state, because(&status.message)));
-    }
-    if overview.info.swarm.cluster.as_ref().is_some_and(|cluster| cluster.root_rotation_in_progress)
-    {
-        messages.push("the root certificate is being rotated".to_owned());
-    }
-    for service in &overview.services {
-        let name = name(service);
-        let (update, message) =
-            service.update_status.as_ref().map_or(("", ""), |it| (&it.state[..], &it.message[..]));
-        let problem = match update {
-            "paused" => Some("its update is paused"),
-            "rollback_paused" => Some("its rollback is paused"),
-            "rollback_started" => Some("its update is being rolled back"),
-            "rollback_completed" => Some("its last update was rolled back"),
-            _ => None,
-        };
-        messages.extend(problem.map(|problem| format!("service {name}: {problem}: {message}")));
-        let status = service.service_status.unwrap_or_default();
-        let (running, desired) = (status.running_tasks, status.desired_tasks);
-        let has_error = |task: &&Task| task.service_id == service.id && !task.status.err.is_empty();
-        let newest =
-            overview.tasks.iter().filter(has_error).max_by_key(|task| &task.status.timestamp);
-        let why = because(newest.map_or("", |task| &task.status.err[..]));
-        if running < desired && update != "updating" {
-            messages.push(format!("service {name}: {running} of {desired} tasks run{why}"));
-        }
-        let rejected =
-            overview.tasks.iter().filter(has_error).filter(|it| it.status.state == "rejected");
-        if let Some(newest) = rejected.clone().max_by_key(|task| &task.status.timestamp) {
-            let count = rejected.count();
-            let tasks = if count == 1 { "task was" } else { "tasks were" };
-            messages
-                .push(format!("service {name}: {count} {tasks} rejected: {}", newest.status.err));
-        }
-    }
-    messages.sort();
-    messages.push(TOO_OLD.to_owned());
-    messages
 }
 
 /// Computes the quorum from the voting managers. Managers that left by force have no vote.

@@ -62,7 +62,6 @@ fn overview() -> Overview {
             ..Network::default()
         }],
         tasks: vec![task("id-web", "id-w1", "running", "", "1")],
-        warnings: Some(Vec::new()),
         ..Overview::default()
     };
     overview.info.name = "m1".into();
@@ -105,7 +104,7 @@ fn ipv6_is_suggested_for_ports_that_lack_it() {
     };
     assert!(is_suggested(Some(false), 1));
     assert!(!is_suggested(Some(false), 0) && !is_suggested(Some(true), 1));
-    assert!(!is_suggested(None, 1), "an older daemon has no such setting");
+    assert!(!is_suggested(None, 1));
 }
 
 #[test]
@@ -165,10 +164,10 @@ fn without_a_majority_the_missing_managers_are_named() {
         text: text.into(),
         ..Warning::default()
     };
-    overview.warnings = Some(vec![
+    overview.warnings = vec![
         warning("manager_unreachable", "m2", "node m1: manager m2 cannot be reached: refused"),
         warning("no_session", "", "node m1: no session with a manager"),
-    ]);
+    ];
     let expected = "\
 Node      m1: manager, active
 Quorum    1 of 3 managers reachable, 2 needed; no leader
@@ -184,32 +183,11 @@ fn the_daemons_warnings_are_shown_as_they_are() {
     let mut overview = overview();
     overview.services = vec![service("api", 1, 3, "paused")];
     let text = "service api: 1 of 3 tasks run";
-    overview.warnings = Some(vec![Warning { text: text.into(), ..Warning::default() }]);
+    overview.warnings = vec![Warning { text: text.into(), ..Warning::default() }];
     let json = serde_json::to_value(report(&overview)).unwrap();
     assert_eq!(json["Quorum"]["Leader"], "m1");
     assert_eq!(json["Services"][0]["Running"], 1);
     assert_eq!(json["Warnings"], json!([text]));
-}
-
-#[test]
-fn warnings_are_derived_for_an_old_daemon() {
-    let mut overview = Overview { warnings: None, ..overview() };
-    assert_eq!(report(&overview).warnings, [TOO_OLD]);
-    overview.nodes[3].status.state = "down".into();
-    overview.services.extend([service("api", 1, 3, "paused"), service("db", 0, 1, "updating")]);
-    overview.tasks.extend([
-        task("id-api", "id-w1", "failed", "new", "2"),
-        task("id-api", "id-w1", "failed", "old", "1"),
-        task("id-web", "id-w1", "rejected", "no image", "1"),
-    ]);
-    let expected = [
-        "node w1 is down",
-        "service api: 1 of 3 tasks run: new",
-        "service api: its update is paused: because",
-        "service web: 1 task was rejected: no image",
-        TOO_OLD,
-    ];
-    assert_eq!(report(&overview).warnings, expected);
 }
 
 #[test]
@@ -253,7 +231,7 @@ fn outbound_only_nodes_are_named_with_a_remedy_but_no_warning() {
 
 #[test]
 fn a_machine_with_containers_needs_no_cluster() {
-    let mut overview = Overview { warnings: Some(Vec::new()), ..Overview::default() };
+    let mut overview = Overview::default();
     overview.info.containers = 1;
     overview.info.advice = vec!["the disk is full".into()];
     let report = report(&overview);
@@ -263,7 +241,7 @@ fn a_machine_with_containers_needs_no_cluster() {
 
 #[test]
 fn a_worker_reports_only_itself() {
-    let mut overview = Overview { warnings: Some(Vec::new()), ..Overview::default() };
+    let mut overview = Overview::default();
     overview.info.name = "w1".into();
     overview.info.swarm.node_id = "x".into();
     overview.info.swarm.local_node_state = "active".into();

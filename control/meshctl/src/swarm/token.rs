@@ -11,7 +11,6 @@ use serde_json::json;
 use crate::{
     client::{Client, escape},
     flags::long_duration,
-    old_daemon,
     output::{Format, Table, print_line, print_lines, short},
     usage::Usage,
 };
@@ -65,7 +64,6 @@ pub(super) async fn run(client: &Client, args: TokenArgs) -> Result<()> {
     if let Some(role) = role.filter(|_| args.ttl.is_none() && args.uses.is_none()) {
         return show_permanent(client, role, &args).await;
     }
-    old_daemon::check(client, Some(old_daemon::level_3("for join tokens that expire"))).await?;
     match (role, &args.revoke) {
         (Some(role), _) => create(client, role, &args).await,
         (None, Some(id)) if id.starts_with("SWMTKN-") => {

@@ -69,7 +69,7 @@ pub(super) async fn run(client: &Client, args: StatsArgs) -> Result<()> {
         return list_counters(&client.get(&counters).await?, &args.format);
     }
     let (stats, counters): (Vec<TaskStats>, Counters) =
-        tokio::try_join!(client.get(&path), client.get_if_known(&counters))?;
+        tokio::try_join!(client.get(&path), client.get(&counters))?;
     let (known, unknown): (Vec<_>, Vec<_>) = stats.into_iter().partition(|s| s.error.is_empty());
     let mut table = Table::new(COLUMNS);
     for task in known {
@@ -101,8 +101,7 @@ pub(super) async fn run(client: &Client, args: StatsArgs) -> Result<()> {
     bail!(last)
 }
 
-/// Formats the CPU limit and the throttling. Daemons of releases 1 and 2 do not report them, so the
-/// cells then say `unknown`.
+/// Formats the CPU limit and the throttling. A cell without a value says `unknown`.
 fn cpu_limit_cells(task: &TaskStats) -> [String; 3] {
     if task.cpu_limit.is_some_and(|cpus| cpus <= 0.0) {
         return ["none", "-", "-"].map(str::to_owned);

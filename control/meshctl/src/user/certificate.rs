@@ -9,13 +9,13 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use jiff::Timestamp;
-use mesh_api::{CertificateRenewal, ErrorCause, IssuedCertificate, LOGIN_NAME_PREFIX};
+use mesh_api::{CertificateRenewal, IssuedCertificate, LOGIN_NAME_PREFIX};
 use mesh_types::error_chain;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 
 use super::{bundle::Bundle, login::LoginArgs, to_the_second};
 use crate::{
-    client::{Client, cause_of},
+    client::Client,
     encoding,
     host::{
         Transport,
@@ -148,7 +148,6 @@ pub(crate) async fn renew_if_due(client: &Client) {
     let Transport::Tls { dir, .. } = &client.host().transport else { return };
     if Credentials::read(dir).is_ok_and(|credentials| is_due(&credentials.cert, Timestamp::now()))
         && let Err(error) = renew(client).await
-        && cause_of(&error) != Some(ErrorCause::UnknownRoute)
     {
         warning(format!(
             "your certificate is due for renewal, which failed: {}",

@@ -12,13 +12,13 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
-use mesh_api::{ErrorCause, GroupUser, User, UserCreate, UserSpec};
+use mesh_api::{GroupUser, User, UserCreate, UserSpec};
 use serde_json::Value;
 
 pub(crate) use self::certificate::renew_if_due;
 use self::{confine::ConfineArgs, issue::BundleArgs};
 use crate::{
-    client::{Client, cause_of, escape},
+    client::{Client, escape},
     inspect::inspect_all,
     output::{
         Format, InspectFormat, ListArgs, Table, fields, for_each, natural_key, note, objects,
@@ -134,16 +134,6 @@ const FIELDS: &[(&str, &str)] = &[
 const FILTERS: &[&str] = &["name", "role"];
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
-    let result = dispatch(client, command).await;
-    ensure!(!is_too_old(&result), "this daemon is too old for this user command: upgrade meshd");
-    result
-}
-
-fn is_too_old<T>(result: &Result<T>) -> bool {
-    result.as_ref().is_err_and(|error| cause_of(error) == Some(ErrorCause::UnknownRoute))
-}
-
-async fn dispatch(client: &Client, command: Command) -> Result<()> {
     let path = |user: &str| format!("{USERS}/{}", escape(user));
     match command {
         Command::Create { role, stack, allow, group, bundle, name } => {
@@ -260,17 +250,17 @@ async fn list(client: &Client, query: &str) -> Result<Vec<User>> {
 /// Prints the users after a restore, because users who were removed since the backup have access
 /// again.
 pub(crate) async fn print_restored(client: &Client) -> Result<()> {
-    let users = list(client, "").await;
-    if is_too_old(&users) || users.as_ref().is_ok_and(Vec::is_empty) {
+    let users = list(client, "").await?;
+    if users.is_empty() {
         return Ok(());
     }
-    let table = table(client, users?).await?;
+    let table = table(client, users).await?;
     print_line("These users have access again, even if they were removed after the backup:")?;
     table.print(&Format::Table)
 }
 
 async fn table(client: &Client, users: Vec<User>) -> Result<Table> {
-    let groups: Vec<GroupUser> = client.get_if_known(GROUPS).await?;
+    let groups: Vec<GroupUser> = client.get(GROUPS).await?;
 
     // The group's column appears only in a cluster that maps groups.
     let hidden = if groups.is_empty() { 2 } else { 1 };

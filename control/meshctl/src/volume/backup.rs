@@ -22,7 +22,7 @@ use tokio::{
 
 use super::{
     archive_file::{names_stream, open_special},
-    operation::{OperationArgs, check_daemon},
+    operation::OperationArgs,
     progress::Progress,
 };
 use crate::{
@@ -57,7 +57,6 @@ pub(super) async fn run(client: &Client, args: BackupArgs) -> Result<()> {
         operation.reserve_stdout();
         destination = String::from("standard output");
     }
-    check_daemon(client, "for `volume backup`").await?;
 
     let route = operation.path(&volume, "archive", node.as_deref());
     let download = Download { client: client.clone(), route, volume: volume.clone() };

@@ -4,7 +4,6 @@ use anyhow::{Result, bail};
 use jiff::Timestamp;
 use mesh_api::{VolumeCopies, VolumeCopy};
 
-use super::operation::check_daemon;
 use crate::{
     client::{Client, escape},
     flags::key_values,
@@ -38,7 +37,6 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<()> {
             bail!(Usage(format!("there is no state `{value}`; available: {}", STATES.join(", "))));
         }
     }
-    check_daemon(client, "for `volume ls --cluster`").await?;
 
     let VolumeCopies { mut copies, uncounted, .. } = fetch(client, None).await?;
     copies.retain(|copy| is_selected(copy, &filters));

@@ -8,7 +8,7 @@ use mesh_types::error_chain;
 use tokio::time::timeout;
 
 use super::{
-    operation::{OperationArgs, check_daemon, describe, is_host_path},
+    operation::{OperationArgs, describe, is_host_path},
     relocate::send_move,
 };
 use crate::client::{Client, escape};
@@ -52,11 +52,11 @@ fn warning_for(copy: &VolumeCopy, kind: Kind) -> String {
     format!("{} stays behind on node {}: {detail}.{hint} {MANUAL}", describe(&copy.name), copy.node)
 }
 
-/// The copies that tasks start with, or that may still be chosen. An older daemon records none.
+/// The copies that tasks start with, or that may still be chosen.
 async fn needed_copies(client: &Client, node: &str) -> Result<Vec<VolumeCopy>> {
     // The node may be dead, so only the managers are asked.
     let path = format!("/mesh/volumes?node={}&recorded=true", escape(node));
-    let VolumeCopies { mut copies, .. } = client.get_if_known(&path).await?;
+    let VolumeCopies { mut copies, .. } = client.get(&path).await?;
 
     copies.retain(|copy| copy.home || copy.undecided);
     Ok(copies)
@@ -64,16 +64,6 @@ async fn needed_copies(client: &Client, node: &str) -> Result<Vec<VolumeCopy>> {
 
 /// Moves every volume whose home is this node. No task stops before all moves have been checked.
 pub(crate) async fn move_all(client: &Client, node: &str, overwrite: bool) -> Result<()> {
-    check_daemon(client, "for --move-volumes").await?;
-
-    // Without records, the node would seem to have nothing to move.
-    let level: u8 = client.get("/mesh/swarm/level").await?;
-    ensure!(
-        level >= 5,
-        "--move-volumes needs level 5: upgrade all managers, and end a hold on the level. See \
-         /usr/share/doc/mesh/docs/upgrading.md#mixed-versions"
-    );
-
     let volumes = home_volumes(client, node).await?;
 
     let mut request = VolumeMove::default();

@@ -12,7 +12,6 @@ use super::progress::Progress;
 use crate::{
     client::{Client, escape},
     flags::duration,
-    old_daemon,
     output::{ObjectFormat, note, object, print_line, warning},
     service::{
         release::Restarts,
@@ -94,11 +93,6 @@ impl OperationArgs {
         }
         Ok(())
     }
-}
-
-/// Refuses a daemon that cannot manage volumes across the cluster.
-pub(super) async fn check_daemon(client: &Client, purpose: &'static str) -> Result<()> {
-    old_daemon::check(client, Some(old_daemon::level_5(purpose))).await
 }
 
 /// Returns `volume rows`, or `host path /srv/rows`.

@@ -7,7 +7,7 @@ use mesh_types::error_chain;
 use serde::Serialize;
 
 use super::{
-    operation::{OperationArgs, check_daemon, describe},
+    operation::{OperationArgs, describe},
     progress::Progress,
 };
 use crate::{client::Client, json_lines, paths::size};
@@ -49,8 +49,6 @@ pub(crate) struct MoveArgs {
 }
 
 pub(super) async fn use_copy(client: &Client, args: UseArgs) -> Result<()> {
-    check_daemon(client, "for `volume use`").await?;
-
     let mut request = VolumeUse::default();
     request.node = args.node;
     request.from = args.from.unwrap_or_default();
@@ -61,8 +59,6 @@ pub(super) async fn use_copy(client: &Client, args: UseArgs) -> Result<()> {
 }
 
 pub(super) async fn move_volume(client: &Client, args: MoveArgs) -> Result<()> {
-    check_daemon(client, "for `volume move`").await?;
-
     let mut request = VolumeMove::default();
     request.node = args.node;
     request.from = args.from.unwrap_or_default();

@@ -12,7 +12,7 @@ use mesh_types::error_chain;
 use super::{
     archive_file::{names_stream, open_source},
     copies,
-    operation::{OperationArgs, check_daemon},
+    operation::OperationArgs,
     progress::Progress,
 };
 use crate::{
@@ -42,7 +42,6 @@ pub(crate) struct RestoreArgs {
 pub(super) async fn run(client: &Client, args: RestoreArgs) -> Result<()> {
     let RestoreArgs { node, force, operation, volume, file } = args;
     let (archive, total) = open_source(&file)?;
-    check_daemon(client, "for `volume restore`").await?;
 
     if !force && may_exist(client, &volume, node.as_deref()).await? {
         let refusal = format!("volume {volume} was not restored: use --force to replace its files");
@@ -83,7 +82,7 @@ async fn may_exist(client: &Client, volume: &str, node: Option<&str>) -> Result<
 
     let found = copies::fetch(client, node).await?;
     let is_listed = found.copies.iter().any(|copy| copy.name == volume);
-    Ok(is_listed || found.uncounted.iter().any(|node| !node.too_old))
+    Ok(is_listed || !found.uncounted.is_empty())
 }
 
 async fn upload(client: &Client, route: &str, archive: File, total: u64) -> Result<VolumeResult> {

@@ -8,7 +8,6 @@ use std::{
 };
 
 use anyhow::Result;
-use mesh_api::Status;
 use mesh_volume::{NewVolume, Volumes};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -26,12 +25,11 @@ struct Daemon {
 }
 
 impl Daemon {
-    /// Reports these levels, and answers other requests with `responses` in turn.
-    fn start(daemon_level: u8, level: u8, responses: Vec<String>) -> Self {
+    /// Answers requests with `responses` in turn.
+    fn start(responses: Vec<String>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("socket");
         let listener = UnixListener::bind(&socket).unwrap();
-        let status = ok(json!(Status { daemon_level, ..Status::default() }));
         let (sender, requests) = mpsc::channel();
 
         std::thread::spawn(move || {
@@ -45,14 +43,8 @@ impl Daemon {
                 let length: u64 = header.unwrap_or("0").parse().unwrap();
                 stream.by_ref().take(length).read_to_string(&mut request).unwrap();
 
-                let response = if request.contains("/mesh/status") {
-                    status.clone()
-                } else if request.contains("/mesh/swarm/level") {
-                    ok(json!(level))
-                } else {
-                    sender.send(request).unwrap();
-                    responses.next().unwrap_or_default()
-                };
+                sender.send(request).unwrap();
+                let response = responses.next().unwrap_or_default();
                 stream.get_mut().write_all(response.as_bytes()).unwrap();
             }
         });
@@ -103,7 +95,7 @@ async fn only_a_result_makes_a_move_succeed() {
         ok(json!({"Error": "the disk is full"})),
         moved(&["rows"]),
     ];
-    let daemon = Daemon::start(5, 5, responses);
+    let daemon = Daemon::start(responses);
 
     for expected in ["without a result", "interrupted", "the disk is full"] {
         daemon.fails("volume move rows w2", expected).await;
@@ -114,7 +106,7 @@ async fn only_a_result_makes_a_move_succeed() {
 
 #[tokio::test]
 async fn only_a_whole_backup_replaces_the_file() {
-    let daemon = Daemon::start(5, 5, vec![CHUNKED.to_owned(), format!("{CHUNKED}0\r\n\r\n")]);
+    let daemon = Daemon::start(vec![CHUNKED.to_owned(), format!("{CHUNKED}0\r\n\r\n")]);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("rows.tar");
     fs::write(&file, "old").unwrap();
@@ -141,7 +133,7 @@ async fn a_damaged_backup_does_not_replace_the_file() {
 
     let bodies = [&archive.replace("first", "worst"), &archive[..3584], &archive];
     let responses = bodies.map(|body| format!("HTTP/1.1 200 OK\r\n\r\n{body}"));
-    let daemon = Daemon::start(5, 5, responses.into());
+    let daemon = Daemon::start(responses.into());
     let file = dir.path().join("rows.tar");
     fs::write(&file, "old").unwrap();
     let line = format!("volume backup rows {}", file.display());
@@ -156,7 +148,7 @@ async fn a_damaged_backup_does_not_replace_the_file() {
 
 #[tokio::test]
 async fn a_wrong_file_stops_no_service() {
-    let daemon = Daemon::start(5, 5, Vec::new());
+    let daemon = Daemon::start(Vec::new());
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().display();
 
@@ -169,20 +161,9 @@ async fn a_wrong_file_stops_no_service() {
 }
 
 #[tokio::test]
-async fn an_older_daemon_or_level_is_named() {
-    let old = Daemon::start(4, 4, Vec::new());
-    for line in ["volume ls --cluster", "volume use a w1", "volume move a w1", DRAIN] {
-        old.fails(line, "too old").await;
-    }
-
-    let held = Daemon::start(5, 4, Vec::new());
-    held.fails(DRAIN, "needs level 5").await;
-}
-
-#[tokio::test]
 async fn a_drain_moves_nothing_unless_every_volume_can_move() {
     let responses = vec![homes(&["a", "b"]), moved(&["a"]), ok(json!({"Error": "no node fits"}))];
-    let daemon = Daemon::start(5, 5, responses);
+    let daemon = Daemon::start(responses);
 
     daemon.fails("node update --availability pause --move-volumes w1", "needs").await;
     daemon.fails(DRAIN, "no node fits").await;
@@ -194,7 +175,7 @@ async fn companions_move_once_and_host_paths_are_named() {
     let both = moved(&["a", "b"]);
     let rest = homes(&["/srv"]);
     let responses = vec![homes(&["/srv", "a", "b"]), both.clone(), both, rest.clone(), rest];
-    let daemon = Daemon::start(5, 5, responses);
+    let daemon = Daemon::start(responses);
 
     departure::move_all(&daemon.client, "w1", false).await.unwrap();
     assert!(daemon.requests()[2].contains(r#""DryRun":false"#));
@@ -206,7 +187,7 @@ async fn companions_move_once_and_host_paths_are_named() {
 
 #[tokio::test]
 async fn a_node_is_removed_even_if_its_volumes_and_addresses_are_unknown() {
-    let daemon = Daemon::start(5, 5, vec![String::new(), String::new(), ok(json!({}))]);
+    let daemon = Daemon::start(vec![String::new(), String::new(), ok(json!({}))]);
 
     daemon.run("node rm w1").await.unwrap();
     assert!(daemon.requests()[2].starts_with("DELETE"));

@@ -169,8 +169,7 @@ impl Daemon {
             "/nodes/w1" => json!({"Status": {"State": "down"}}),
             "/networks" | "/secrets" | "/configs" | "/mesh/warnings" => json!([]),
             "/swarm" => json!({"Spec": {}, "RootRotationInProgress": !is_done}),
-            "/mesh/status" => json!({"DaemonLevel": 5, "GossipKey": {"Epoch": epoch}}),
-            "/mesh/swarm/level" => json!(5),
+            "/mesh/status" => json!({"GossipKey": {"Epoch": epoch}}),
             "/mesh/volumes" if self.polls > Some(0) => json!({}),
             "/mesh/volumes" => json!({"Copies": [
                 {"Name": "rows", "Node": "w1", "Home": true, "Services": ["s_web"]},

@@ -33,7 +33,7 @@ export function readings({ subjects, omitted, notes }) {
   return [
     rows.length
       ? html("div", { class: "readings" }, table(headings, rows, 1))
-      : hint("There are no counters: nothing runs, or meshd is too old to report them."),
+      : hint("There are no counters, since nothing runs."),
     omitted > 0 && hint(`${omitted} more are omitted. Those with a symptom come first.`),
     ...notes.map(hint),
   ];

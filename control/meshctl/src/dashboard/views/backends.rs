@@ -83,7 +83,7 @@ pub(super) fn answers_most(answers: &api::Answers) -> bool {
 pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Backends> {
     let balancing: api::ServiceBalancing = client.get(&format!("/mesh/service/{id}/lb")).await?;
     let api::OutcomesReport { outcomes: counted, answers, .. } =
-        client.get_if_known(&format!("/mesh/service/{id}/outcomes")).await?;
+        client.get(&format!("/mesh/service/{id}/outcomes")).await?;
     let expects_answers = answers.backends.values().any(answers_most);
     let backend = |backend: api::Backend| {
         let own = counted.backends.iter().find(|it| it.id == backend.id);

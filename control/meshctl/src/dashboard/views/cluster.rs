@@ -78,7 +78,7 @@ struct Warning {
 pub(super) async fn read(client: &Client) -> Result<Cluster> {
     let (overview, texts) = status::overview(client).await?;
     let warning = |text: String| {
-        let source = overview.warnings.iter().flatten().find(|warning| warning.text == text);
+        let source = overview.warnings.iter().find(|warning| warning.text == text);
         Warning { service: source.map(|it| it.service_id.clone()).unwrap_or_default(), text }
     };
     let mut services = Vec::new();

@@ -85,7 +85,7 @@ impl Stream {
         let is_wanted = async { while timeout(IDLE, self.asked.notified()).await.is_ok() {} };
         let follow = async {
             while let Err(error) = self.follow(&client, id).await {
-                self.seen.lock().error = format!("{:#}", flows::explain_old_daemon(error));
+                self.seen.lock().error = format!("{error:#}");
                 sleep(RETRY).await;
             }
         };

@@ -52,7 +52,7 @@ struct MissedName {
 /// Reads the counters of a service's tasks, or without a service those of the nodes.
 pub(super) async fn read(client: &Client, service: Option<ServiceId>) -> Result<Counters> {
     let query = service.map(|id| format!("?service={id}")).unwrap_or_default();
-    let all: api::Counters = client.get_if_known(&format!("/mesh/counters{query}")).await?;
+    let all: api::Counters = client.get(&format!("/mesh/counters{query}")).await?;
     let (mut subjects, missed): (Vec<_>, _) = match service {
         Some(_) => (all.tasks.into_iter().map(task).collect(), all.missed_names),
         None => (all.nodes.into_iter().map(node).collect(), Vec::new()),

@@ -103,7 +103,7 @@ pub(super) async fn read(client: &Client) -> Result<Flows> {
 
 async fn of_last(client: &Client, seconds: i64) -> Result<api::Flows> {
     let since = Timestamp::now().as_second() - seconds;
-    client.get(&format!("/mesh/flows?since={since}")).await.map_err(flows::explain_old_daemon)
+    client.get(&format!("/mesh/flows?since={since}")).await
 }
 
 fn key(flow: &api::Flow) -> (api::FlowPeer, api::FlowPeer, String) {

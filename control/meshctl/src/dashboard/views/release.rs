@@ -32,7 +32,7 @@ struct Version {
 /// Returns `None` if no canary runs.
 pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Option<Release>> {
     let api::OutcomesReport { outcomes: found, answers, .. } =
-        client.get_if_known(&format!("/mesh/service/{id}/outcomes")).await?;
+        client.get(&format!("/mesh/service/{id}/outcomes")).await?;
     let expects_answers = answers_most(&answers.stable) || answers_most(&answers.canary);
     let version = |it: api::VersionStatus, answers| Version {
         image: image_name(&it.image),

@@ -1,11 +1,11 @@
 //! One service's network policy, as in `meshctl policy ls`.
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use mesh_api as api;
 use mesh_types::ServiceId;
 use serde::Serialize;
 
-use crate::client::{Client, cause_of};
+use crate::client::Client;
 
 /// The maximum number of rules shown for each direction.
 const RULES_MAX: usize = 200;
@@ -32,8 +32,7 @@ struct Rule {
 
 pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Rules> {
     let service: api::Service = client.get(&format!("/services/{id}")).await?;
-    let policies: Vec<api::WorkloadPolicy> =
-        client.get("/mesh/policy").await.map_err(explain_old_daemon)?;
+    let policies: Vec<api::WorkloadPolicy> = client.get("/mesh/policy").await?;
     let mut services = policies.into_iter().filter(|it| it.kind == api::FlowPeerKind::Service);
     let policy = services.find(|it| service.spec["Name"] == it.name).unwrap_or_default();
     let mut omitted = 0;
@@ -50,13 +49,4 @@ pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Rules> {
         closed_by: policy.closed_by,
         omitted,
     })
-}
-
-fn explain_old_daemon(err: anyhow::Error) -> anyhow::Error {
-    match cause_of(&err) {
-        Some(api::ErrorCause::UnknownRoute) => {
-            anyhow!("this daemon is too old for network policy: upgrade it")
-        }
-        _ => err,
-    }
 }

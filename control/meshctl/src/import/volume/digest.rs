@@ -19,7 +19,7 @@ static ZEROS: [u8; BLOCK] = [0; BLOCK];
 /// How the content of files is hashed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {
-    /// Every byte, as in release 0.4.
+    /// Every byte. Stored records may have such digests.
     Dense,
     /// Each block that is not all zeros, with its offset. Holes are not read, and it makes no
     /// difference which zeros a file system stores. Such a digest begins with a version byte.
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dense_format_is_that_of_release_0_4() {
+    fn the_dense_format_never_changes() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("b")).unwrap();
         fs::write(dir.path().join("b/c"), "\0").unwrap();
