@@ -7,17 +7,24 @@ use serde_json::{Value, json};
 
 use crate::{client::Client, output::print_line};
 
-/// The level of 0.4, the release before this `meshctl`. No hold keeps a cluster below it.
-const EARLIER_LEVEL: u8 = 4;
+/// The level of 0.5, the release before this `meshctl`. It is the only level that can be held.
+const EARLIER_LEVEL: u8 = 5;
+const MANUAL: &str = "See /usr/share/doc/mesh/docs/upgrading.md#the-way-back";
 
-/// Refuses a hold that would keep no way back.
+/// Refuses a hold that would not keep the way back to the earlier release.
 pub(crate) async fn check(client: &Client) -> Result<()> {
     let level = held_level(client).await?;
     ensure!(
-        level == EARLIER_LEVEL,
+        level <= EARLIER_LEVEL,
         "{}. Nothing was changed. Before a later upgrade, hold the level with the meshctl of that \
-         release. See /usr/share/doc/mesh/docs/upgrading.md#the-way-back",
+         release. {MANUAL}",
         too_late(level)
+    );
+    ensure!(
+        level == EARLIER_LEVEL,
+        "the cluster is still at level {level}, and must reach level {EARLIER_LEVEL} first. \
+         Nothing was changed. Upgrade every node to 0.{EARLIER_LEVEL}, release any hold with \
+         `meshctl swarm update --hold-level=false`, and try again. {MANUAL}"
     );
     Ok(())
 }
@@ -38,8 +45,8 @@ pub(crate) fn edit(spec: &mut Value, is_held: bool) {
 pub(crate) async fn show(client: &Client, is_held: bool) -> Result<()> {
     if !is_held {
         return print_line(
-            "The level is not held. With all managers upgraded, there is no way back to the \
-             earlier release.",
+            "The level is not held. It rises to 6 when every node runs 0.6. Once it has risen, \
+             there is no way back to the earlier release.",
         );
     }
 
@@ -58,21 +65,28 @@ pub(crate) async fn show(client: &Client, is_held: bool) -> Result<()> {
     ))
 }
 
+/// The level at which the daemon would hold the cluster.
 async fn held_level(client: &Client) -> Result<u8> {
-    // A manager of 0.4 lacks the route. But it follows the store, so the level is not above its
-    // own.
     let status: Status = client.get("/mesh/status").await?;
-    if status.daemon_level <= EARLIER_LEVEL {
-        return Ok(EARLIER_LEVEL);
-    }
+    let level = client.get("/mesh/swarm/level").await?;
+    Ok(level_under_hold(status.daemon_level, level))
+}
 
-    let level: u8 = client.get("/mesh/swarm/level").await?;
-    Ok(level.max(EARLIER_LEVEL))
+/// A daemon of this release raises even a held store to [`EARLIER_LEVEL`]. One of 0.5 does not.
+fn level_under_hold(daemon_level: u8, store_level: u8) -> u8 {
+    if daemon_level > EARLIER_LEVEL { store_level.max(EARLIER_LEVEL) } else { store_level }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_daemon_of_this_release_lifts_a_hold_to_the_earlier_level() {
+        for (daemon, store, held) in [(5, 4, 4), (5, 5, 5), (6, 4, 5), (6, 5, 5), (6, 6, 6)] {
+            assert_eq!(level_under_hold(daemon, store), held, "{daemon}, {store}");
+        }
+    }
 
     #[test]
     fn other_labels_stay() {
