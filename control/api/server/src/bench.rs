@@ -18,7 +18,7 @@ use futures::{
 use mesh_api::{BenchEvent, BenchPath};
 use mesh_control::{
     command::Command,
-    model::{Node, Role},
+    model::Node,
     store::{Store, bench_network},
 };
 use mesh_diagnosis::{
@@ -76,15 +76,7 @@ pub(super) async fn run(
         node: node.id,
         name: node.name().to_owned(),
     };
-    let ends = read(&node_api, |store| {
-        // An older manager may become the leader. It would leave an abandoned network in place, and
-        // would count the clear one as a reason to declare nodes down whose VXLAN port is closed.
-        let mut managers = store.nodes.values().filter(|it| it.spec.role == Role::Manager);
-        if let Some(old) = managers.find(|it| !it.description.level.sends_test_traffic()) {
-            return Err(party(old).too_old());
-        }
-        choose(store, own, &params).map(|ends| ends.map(party))
-    })??;
+    let ends = read(&node_api, |store| choose(store, own, &params).map(|ends| ends.map(party)))??;
     let (events, received) = mpsc::channel(16);
     let (started, start) = oneshot::channel();
     // The run is spawned, so that it cleans up even if the client leaves.

@@ -69,10 +69,14 @@ async fn sample(
     (node, tasks): &(QueriedNode, Vec<TaskId>),
 ) -> Result<UsageResponse, api::UncountedNode> {
     let request = UsageRequest { tasks: tasks.clone(), counters: true };
-    node.ask(async {
-        Ok(Some(node_api.task_usage(node.id, request).await?).filter(|it| it.counters.is_some()))
-    })
-    .await
+    let call = async {
+        let usage = node_api.task_usage(node.id, request).await?;
+        if usage.counters.is_none() {
+            return Err(ApiError::internal(format!("node {} sent no counters", node.name)));
+        }
+        Ok(usage)
+    };
+    node.ask(call).await
 }
 
 /// A first sample. Test traffic that is sent before the second one shows in the rates.

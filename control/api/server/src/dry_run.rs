@@ -39,8 +39,7 @@ pub(super) async fn service(State(node_api): State<Shared>, body: Body) -> Resul
 
 fn apply(mut copy: Store, command: Command) -> Result<(), ApiError> {
     let now_ms = jiff::Timestamp::now().as_millisecond().unsigned_abs();
-    let command = command.check(&copy).and_then(|()| command.fit_store(&copy));
-    let applied =
-        command.and_then(|command| copy.apply(copy.revision, &Proposal { now_ms, command }));
+    let checked = command.check(&copy);
+    let applied = checked.and_then(|()| copy.apply(copy.revision, &Proposal { now_ms, command }));
     applied.map(drop).map_err(|rejection| ApiError::bad_request(rejection.to_string()))
 }

@@ -17,8 +17,6 @@ pub(super) struct QueriedNode {
     pub(super) id: NodeId,
     pub(super) number: NodeNumber,
     pub(super) name: String,
-    /// Whether it reports the flows of a list of services.
-    pub(super) filters_flows: bool,
     /// Why the node is not called, if it is down.
     down_reason: Option<String>,
 }
@@ -42,26 +40,27 @@ impl QueriedNode {
         let name = node.name().to_owned();
         let down_reason =
             is_unavailable(node).then(|| format!("node {name} is {}", node.status.state.name()));
-        let filters_flows = node.description.level.filters_flows();
-        Self { id: node.id, number: node.number, name, filters_flows, down_reason }
+        Self { id: node.id, number: node.number, name, down_reason }
     }
 
-    /// Awaits an RPC to the queried node, with a timeout. Fails at once if the node is down. `call`
-    /// must return `None` if the node's release does not support the RPC.
+    pub(super) fn uncounted(&self, reason: String) -> UncountedNode {
+        UncountedNode { node: self.name.clone(), reason, ..UncountedNode::default() }
+    }
+
+    /// Awaits an RPC to the queried node, with a timeout. Fails at once if the node is down.
     pub(super) async fn ask<T>(
         &self,
-        call: impl Future<Output = Result<Option<T>, ApiError>>,
+        call: impl Future<Output = Result<T, ApiError>>,
     ) -> Result<T, UncountedNode> {
         let name = &self.name;
-        let fail = |too_old, reason| Err(UncountedNode { node: name.clone(), too_old, reason });
+        let fail = |reason| Err(self.uncounted(reason));
         if let Some(why) = &self.down_reason {
-            return fail(false, why.clone());
+            return fail(why.clone());
         }
         match timeout(NODE_TIMEOUT, call).await {
-            Ok(Ok(Some(answer))) => Ok(answer),
-            Ok(Ok(None)) => fail(true, format!("node {name} runs an older version of meshd")),
-            Ok(Err(error)) => fail(false, error.message),
-            Err(_) => fail(false, format!("node {name} did not answer within {NODE_TIMEOUT:?}")),
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(error)) => fail(error.message),
+            Err(_) => fail(format!("node {name} did not answer within {NODE_TIMEOUT:?}")),
         }
     }
 }

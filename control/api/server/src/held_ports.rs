@@ -37,8 +37,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of one RPC. It is shorter than [`NODE_TIMEOUT`], so that an unresponsive node delays
 /// the response less.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause before a node is asked again. A node of release 3 or older does not wait for the
-/// revision itself.
+/// The pause before a node is asked again. A node waits only briefly for the revision.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Answers = BTreeMap<NodeId, NodeStats>;
@@ -118,9 +117,7 @@ async fn ask_node(node_api: &Shared, node: NodeId, since: Revision) -> Option<No
     loop {
         let stats = timeout(CALL_TIMEOUT, node_api.held_ports(node, since)).await.ok()?.ok()?;
         match stats.applied {
-            // Wait until the node has applied the service's revision. A node of an earlier release
-            // reports no revision and needs no wait: it always takes the port, even from a host
-            // program.
+            // Wait until the node has applied the service's revision.
             Some(applied) if applied < since => sleep(POLL_INTERVAL).await,
             _ => return Some(stats),
         }

@@ -24,16 +24,12 @@ pub(crate) struct Party {
 }
 
 impl Party {
-    /// Sends a step to the node. Returns `None` if its release does not know test traffic.
-    async fn call(&self, step: Step) -> Result<Option<MeasureResponse>, ApiError> {
+    /// Sends a step to the node.
+    async fn call(&self, step: Step) -> Result<MeasureResponse, ApiError> {
         let measure = Some(MeasureRequest { run: self.run, step });
         let request = DoctorRequest { measure, ..DoctorRequest::default() };
-        Ok(self.node_api.doctor(self.node, request).await?.and_then(|it| it.measured))
-    }
-
-    pub(crate) fn too_old(&self) -> ApiError {
-        let name = &self.name;
-        ApiError::conflict(format!("meshd on node {name} is too old for test traffic: upgrade it"))
+        let answer = self.node_api.doctor(self.node, request).await?;
+        answer.measured.ok_or_else(|| self.unexpected())
     }
 
     /// Has the node take a step. An error names the node.
@@ -47,16 +43,15 @@ impl Party {
             _ => error,
         };
         match self.call(step).await.map_err(explain)? {
-            None => Err(self.too_old()),
-            Some(MeasureResponse::Busy) => Err(ApiError::conflict(format!(
+            MeasureResponse::Busy => Err(ApiError::conflict(format!(
                 "node {name} is in another benchmark, and takes one at a time: try again when \
                  that has ended, or {} s after its manager has failed",
                 LEASE.as_secs()
             ))),
-            Some(MeasureResponse::Failed(why)) => {
+            MeasureResponse::Failed(why) => {
                 Err(ApiError::unavailable(format!("node {name}: {why}")))
             }
-            Some(response) => Ok(response),
+            response => Ok(response),
         }
     }
 

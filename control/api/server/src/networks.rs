@@ -156,8 +156,8 @@ pub(super) async fn inspect(
 ) -> Result<Json<api::Network>, ApiError> {
     let missing = || ApiError::not_found(format!("network {id} not found"));
     let scope = match params.text("scope") {
-        // On a manager, report the network `host` with the scope `swarm` by default. Earlier
-        // releases of `meshctl` would otherwise refuse to deploy a stack on it.
+        // On a manager, report the network `host` with the scope `swarm` by default, since services
+        // can use it.
         "" if id == api::HOST_NETWORK && manager(&node_api).is_some() => "swarm",
         "global" => "swarm",
         scope => scope,

@@ -22,13 +22,16 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use mesh_control::{
     command::{Command, Outcome},
-    model::{Availability, CaRotation, Cluster, ClusterSpec, ExternalCa, Role, UnlockKey},
+    model::{
+        Availability, CaRotation, Cluster, ClusterSpec, ExternalCa, ImageFacts, Role, UnlockKey,
+    },
     store::Store,
     warnings::NodeWarning,
 };
 use mesh_image::{Registry, Store as Images};
 use mesh_types::{
     ClusterId, NodeId, NodeNumber, Revision, ServiceId, TaskId,
+    audit::{AuditPage, AuditRequest},
     doctor::{DoctorRequest, DoctorResponse},
     load::LoadsResponse,
     nat::Nat,
@@ -98,8 +101,8 @@ pub trait NodeApi: Send + Sync + 'static {
     }
 
     /// Whether this node runs BuildKit for buildx.
-    fn buildkit(&self) -> BuildKit {
-        BuildKit::On
+    fn runs_buildkit(&self) -> bool {
+        true
     }
 
     /// The audit trail of this node; `None` if it keeps none.
@@ -235,7 +238,7 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Opens a socket in a task of `node`. A failure on that node is reported through the session.
     ///
     /// # Errors
-    /// 409 if the node's release is too old, 429 if too many are open, 503 if it does not answer.
+    /// 429 if too many are open, 503 if it does not answer.
     async fn task_socket(
         &self,
         _node: NodeId,
@@ -298,47 +301,40 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Whether a node has a volume of this name.
     ///
     /// # Errors
-    /// The node does not answer, or its release does not support the request.
+    /// The node does not answer.
     async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, ApiError> {
         let mut answer = None;
         self.ask(Some(node), Question::Volume(name, &mut answer)).await?;
         answer.ok_or_else(question::unsupported)
     }
 
-    /// Connects to another node's volumes. Returns `None` if its release is too old for that.
+    /// Connects to another node's volumes.
     ///
     /// # Errors
     /// 404 if there is no such node, 503 if it does not answer.
-    async fn volume_pipe(&self, _to: PipeTo) -> Result<Option<Pipe>, ApiError> {
-        Ok(None)
+    async fn volume_pipe(&self, _to: PipeTo) -> Result<Pipe, ApiError> {
+        Err(question::unsupported())
     }
 
-    /// Has a manager run [`crate::volume_copies::answer_node`] for this node. Returns `None` if the
-    /// manager's release is too old for that.
+    /// Has a manager run [`crate::volume_copies::answer_node`] for this node.
     ///
     /// # Errors
     /// 503 if no manager answers.
-    async fn ask_about_volumes(&self, _query: Bytes) -> Result<Option<Bytes>, ApiError> {
-        Ok(None)
+    async fn ask_about_volumes(&self, _query: Bytes) -> Result<Bytes, ApiError> {
+        Err(question::unsupported())
     }
 
-    /// The flows that a node has balanced to the backends of a service; `None` if its release does
-    /// not count them.
+    /// The flows that a node has balanced to the backends of a service.
     ///
     /// # Errors
     /// 404 if there is no such node, 503 if it does not answer.
-    async fn loads(
-        &self,
-        node: NodeId,
-        service: ServiceId,
-    ) -> Result<Option<LoadsResponse>, ApiError> {
+    async fn loads(&self, node: NodeId, service: ServiceId) -> Result<LoadsResponse, ApiError> {
         let mut answer = None;
         self.ask(Some(node), Question::Loads(service, &mut answer)).await?;
-        Ok(answer)
+        answer.ok_or_else(question::unsupported)
     }
 
-    /// Returns a node's connection counts by source and destination, or `None` if the node's
-    /// release does not keep them.
+    /// Returns a node's connection counts by source and destination.
     ///
     /// # Errors
     /// 404 if there is no such node, 503 if it does not answer.
@@ -346,14 +342,13 @@ pub trait NodeApi: Send + Sync + 'static {
         &self,
         node: NodeId,
         request: &TrafficRequest,
-    ) -> Result<Option<TrafficReport>, ApiError> {
+    ) -> Result<TrafficReport, ApiError> {
         let mut answer = None;
         self.ask(Some(node), Question::Traffic(request, &mut answer)).await?;
-        Ok(answer)
+        answer.ok_or_else(question::unsupported)
     }
 
-    /// Streams the connections that a node sees from now on. Returns `None` if the node's release
-    /// is too old for that.
+    /// Streams the connections that a node sees from now on.
     ///
     /// # Errors
     /// 404 if there is no such node, 503 if it does not answer.
@@ -361,16 +356,40 @@ pub trait NodeApi: Send + Sync + 'static {
         &self,
         node: NodeId,
         request: &ConnectionsRequest,
-    ) -> Result<Option<ConnectionStream>, ApiError> {
+    ) -> Result<ConnectionStream, ApiError> {
         let mut answer = None;
         self.ask(Some(node), Question::Connections(request, &mut answer)).await?;
-        Ok(answer)
+        answer.ok_or_else(question::unsupported)
+    }
+
+    /// Reads records of another node's audit trail.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn audit_page(
+        &self,
+        node: NodeId,
+        request: &AuditRequest,
+    ) -> Result<AuditPage, ApiError> {
+        let mut answer = None;
+        self.ask(Some(node), Question::Audit(request, &mut answer)).await?;
+        answer.ok_or_else(question::unsupported)
+    }
+
+    /// Describes a node's image with this name or id, if it has one.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn image_facts(&self, node: NodeId, image: &str) -> Result<Option<ImageFacts>, ApiError> {
+        let mut answer = None;
+        self.ask(Some(node), Question::Image(image, &mut answer)).await?;
+        answer.ok_or_else(question::unsupported)
     }
 
     /// Runs one step of a packet trace (`meshctl trace`) on a node.
     ///
     /// # Errors
-    /// The node is too old, does not answer, or failed. The message does not name the node.
+    /// The node does not answer, or failed. The message does not name the node.
     async fn trace(&self, node: NodeId, request: TraceRequest) -> Result<TraceResponse, ApiError> {
         let mut answer = None;
         self.ask(Some(node), Question::Trace(request, &mut answer)).await?;
@@ -412,29 +431,16 @@ pub trait NodeApi: Send + Sync + 'static {
         answer.ok_or_else(question::unsupported)
     }
 
-    /// Runs diagnostic checks on a node. Only a manager may run them on another node. Returns
-    /// `None` if the node's release is too old for them.
+    /// Runs diagnostic checks on a node. Only a manager may run them on another node.
     async fn doctor(
         &self,
         node: NodeId,
         request: DoctorRequest,
-    ) -> Result<Option<DoctorResponse>, ApiError> {
+    ) -> Result<DoctorResponse, ApiError> {
         let mut answer = None;
         self.ask(Some(node), Question::Doctor(request, &mut answer)).await?;
-        Ok(answer)
+        answer.ok_or_else(question::unsupported)
     }
-}
-
-/// Whether a node runs BuildKit for buildx.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum BuildKit {
-    /// It does.
-    On,
-    /// The operator has turned it off.
-    Off,
-    /// The node was installed before 0.5, and the operator has not chosen.
-    OffSinceUpgrade,
 }
 
 /// The state of this node.
@@ -678,7 +684,7 @@ pub struct NodeStats {
     pub hostname: String,
     /// The counters, sorted by name.
     pub counters: Vec<Counter>,
-    /// The revision that the node's kernel has applied; `None` if the node runs an earlier release.
+    /// The revision that the node's kernel has applied.
     pub applied: Option<Revision>,
     /// The published ports that host programs already use. Maps a port, such as `22/tcp`, to the
     /// program.

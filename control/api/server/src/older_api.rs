@@ -1,5 +1,5 @@
 //! Gives clients of older API versions what Docker has since removed from its responses. Newer
-//! fields stay, since earlier releases sent them at every version.
+//! fields stay, since scripts may read them at any version.
 //!
 //! Nothing is taken out for versions after 1.51: a client that negotiates gets such a version by an
 //! upgrade of mesh alone, and its scripts must keep working.

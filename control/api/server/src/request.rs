@@ -276,7 +276,7 @@ impl Filters {
     }
 
     /// Fails unless each value of the filter `key` is one that `is_true` accepts, or means false.
-    /// Docker knows fewer spellings of false, but release 0.4 answered these correctly.
+    /// More spellings of false are accepted than in Docker.
     pub(super) fn check_boolean(
         &self,
         key: &str,

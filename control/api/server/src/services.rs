@@ -54,7 +54,7 @@ pub(super) async fn list(
     })
 }
 
-/// `meshctl` of 0.3 would take an added condition for a change of its stack, and run jobs again.
+/// Fills in the restart condition, except for `meshctl`, which compares specs with its stack files.
 fn for_client(mut service: api::Service, headers: &HeaderMap) -> api::Service {
     if !is_from_meshctl(headers) {
         convert::service::fill_in_condition(&mut service.spec);
@@ -107,7 +107,7 @@ fn standing_warnings(node_api: &Shared, id: ServiceId, joined: &[NetworkId]) -> 
         let overlaps = overlaps::of_service(store, service, joined);
         let policy = policy::of_service(store, service);
         let discovery = discovery::of(&service.spec).collect();
-        let hostname = Vec::from_iter(hostnames::of_service(store, service));
+        let hostname = Vec::from_iter(hostnames::of_service(service));
         let balancing = advice::warnings(store, service);
 
         Some([balancing, overlaps, ineffective, policy, discovery, hostname].concat())
@@ -162,7 +162,7 @@ fn refuse_name_or_mode_change(spec: &ServiceSpec, before: &ServiceSpec) -> Resul
 
 /// Keeps the stored task spec if the client sent an unchanged `TaskTemplate`.
 ///
-/// An older release may have converted the same template to a different task spec. Without this
+/// The stored task spec may differ from what the same template converts to now. Without this
 /// function, merely scaling such a service would replace its running tasks.
 fn preserve_task_spec(spec: &mut ServiceSpec, before: &ServiceSpec) {
     // Keep the stored image name if the new one differs only in spelling. The Docker CLI adds
@@ -373,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_of_an_older_release_is_scaled_without_new_tasks() {
+    fn a_stored_service_is_scaled_without_new_tasks() {
         let spec_with = |replicas: u64, variable: &str| {
             let container = json!({
                 "Image": "host", "Args": ["true"], "Env": [variable], "Mounts": null,

@@ -22,7 +22,6 @@ use crate::{
     access::Access,
     error::ApiError,
     find, json_case,
-    node_api::Question,
     request::{Params, credentials},
     service_login,
     shared::{Shared, manager, read},
@@ -178,10 +177,8 @@ pub(super) async fn share(
         node => read(&node_api, |store| find::node(store, node).map(|node| node.id))??,
     };
     let wanted = Some(params.text("image")).filter(|it| !it.is_empty()).unwrap_or(&name);
-    let (mut answer, holder) = (None, read(&node_api, |store| store.node_name(node))?);
-    node_api.ask(Some(node), Question::Image(wanted, &mut answer)).await?;
-    let too_old = || ApiError::bad_request(format!("a shared image: upgrade meshd on {holder}"));
-    let image = answer.ok_or_else(too_old)?.ok_or_else(|| {
+    let holder = read(&node_api, |store| store.node_name(node))?;
+    let image = node_api.image_facts(node, wanted).await?.ok_or_else(|| {
         ApiError::not_found(format!(
             "No such image: {wanted} on node {holder}: name the node that has it with --node"
         ))

@@ -122,7 +122,7 @@ pub(super) async fn update(
 ) -> Result<(), ApiError> {
     let version = params.version("swarm")?;
     let input: api::ClusterSpec = body.parse()?;
-    let (cluster, level) = read(&node_api, |store| (store.cluster.clone(), store.level))?;
+    let cluster = read(&node_api, |store| store.cluster.clone())?;
     let cluster = cluster.ok_or_else(ApiError::no_leader)?;
     if cluster.meta.version.get() != version {
         return Err(mesh_control::command::Rejection::OutOfSequence.into());
@@ -141,9 +141,6 @@ pub(super) async fn update(
     };
     let rotate_key = params.flag("rotateManagerUnlockKey");
     let key = autolock::next(&node_api, cluster.unlock_key, locks, rotate_key)?;
-    if key != cluster.unlock_key {
-        Command::SetUnlockKey(key).fit(level)?;
-    }
     let root = match own_root {
         Some(own) => NextRoot::Own(own),
         None if forced > cluster.ca_forced => NextRoot::New,

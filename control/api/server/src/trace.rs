@@ -143,7 +143,7 @@ async fn build_plan(
     if is_final {
         return Ok(plan?);
     }
-    let up = directory.hosts.iter().filter(|host| host.down_reason.is_none() && !host.is_old);
+    let up = directory.hosts.iter().filter(|host| host.down_reason.is_none());
     let up: Vec<NodeId> = up.map(|host| host.id).collect();
     let reported = calls::addresses(node_api, up).await;
     directory.learn(&reported);
@@ -312,13 +312,7 @@ impl Tracer {
             let over_limit = (self.nodes.participants.len() >= NODES_MAX)
                 .then(|| format!("a trace watches at most {NODES_MAX} nodes"));
             let host = self.directory.host(node);
-            // Leave out a node whose release cannot trace this protocol: it could not even decode
-            // the request.
-            let newer_protocol =
-                self.plan.newer_protocol().filter(|_| host.is_some_and(|host| host.is_old));
-            let old = newer_protocol
-                .map(|protocol| format!("its meshd is too old to trace {protocol}: upgrade it"));
-            match host.and_then(|host| host.down_reason.clone()).or(old).or(over_limit) {
+            match host.and_then(|host| host.down_reason.clone()).or(over_limit) {
                 Some(reason) => drop(self.nodes.unwatched.insert(node, reason)),
                 None => self.nodes.participants.push((node, true)),
             }

@@ -63,7 +63,7 @@ pub(super) async fn disk(
     let cache = Vec::from_iter((built > 0).then_some(cache));
     let containers = containers::usage(&node_api).await?;
 
-    // Release 0.4 sent these fields to every client, so all versions have them.
+    // All API versions get these fields, since scripts may read them.
     let mut answer = json!({
         "LayersSize": layers, "BuilderSize": built, "Images": images, "BuildCache": cache,
         "Containers": containers, "Volumes": volumes,

@@ -13,8 +13,8 @@ use super::error::ApiError;
 
 const MAX_API_VERSION: (u32, u32) = (1, 54);
 
-/// The newest version that a client is offered. A task keeps the version that it has negotiated,
-/// but its next request may reach a manager of an older release.
+/// The newest version that a client is offered. A task gets [`API_VERSION`], as the manual promises
+/// for the read-only socket.
 pub(crate) fn advertised(is_task: bool) -> (u32, u32) {
     if is_task { API_VERSION } else { MAX_API_VERSION }
 }

@@ -71,7 +71,7 @@ pub struct Backend {
 pub struct UncountedNode {
     /// The node's name.
     pub node: String,
-    /// Whether the node's release is too old to provide the requested data.
+    /// Always false: every node of a cluster can report.
     pub too_old: bool,
     /// Why the flows are not counted, as a sentence.
     pub reason: String,

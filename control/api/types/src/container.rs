@@ -402,11 +402,10 @@ pub struct TaskStats {
     pub error: String,
     /// CPU time, in percent of one CPU.
     pub cpu_percent: f64,
-    /// The CPU limit in CPUs, or 0 without a limit. It is `None` if the manager runs release 1 or
-    /// 2, which do not report it.
+    /// The CPU limit in CPUs, or 0 without a limit.
     pub cpu_limit: Option<f64>,
     /// The percentage of CPU scheduler periods in which the task was throttled. It is `None` if the
-    /// task has no CPU limit, or if its node runs release 1 or 2.
+    /// task has no CPU limit.
     pub throttled_percent: Option<f64>,
     /// How long the task has been paused at its CPU limit since its start, summed over CPUs, in
     /// nanoseconds. It is `None` if `ThrottledPercent` is `None`.

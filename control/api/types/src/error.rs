@@ -46,17 +46,16 @@ impl ErrorBody {
     /// Returns the cause. If the daemon sent none, the cause is derived from the message.
     #[must_use]
     pub fn cause(&self) -> Option<ErrorCause> {
-        self.cause.or_else(|| legacy_cause(&self.message))
+        self.cause.or_else(|| docker_cause(&self.message))
     }
 }
 
 /// Derives the cause of an error that has only a message. It recognises only the causes that
 /// clients act on.
 ///
-/// Decides by text: Docker and mesh's releases 1 and 2 send no cause. Their exact messages are
-/// matched from the start of the text, so that an object's name inside a message cannot cause a
-/// false match.
-pub(crate) fn legacy_cause(message: &str) -> Option<ErrorCause> {
+/// Decides by text: Docker, from which `meshctl import` reads, sends no cause. Whole messages are
+/// matched, so that an object's name inside a message cannot cause a false match.
+fn docker_cause(message: &str) -> Option<ErrorCause> {
     match message {
         "page not found" => Some(ErrorCause::UnknownRoute),
         "rpc error: code = Unknown desc = update out of sequence" => {
@@ -65,7 +64,7 @@ pub(crate) fn legacy_cause(message: &str) -> Option<ErrorCause> {
         "rpc error: code = InvalidArgument desc = only updates to Labels are allowed" => {
             Some(ErrorCause::Immutable)
         }
-        _ => message.starts_with("this node was removed").then_some(ErrorCause::NodeRemoved),
+        _ => None,
     }
 }
 
@@ -76,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_of_every_release_are_understood() {
+    fn errors_of_mesh_and_of_docker_are_understood() {
         let cause = |body| serde_json::from_value::<ErrorBody>(body).unwrap().cause();
         let reworded = json!({ "message": "any words", "cause": "out_of_sequence" });
         assert_eq!(cause(reworded), Some(ErrorCause::OutOfSequence));

@@ -19,7 +19,7 @@ pub struct OutcomesReport {
     pub answers: ServiceAnswers,
 }
 
-/// The answers of a service. Nodes of release 0.4 count none.
+/// The answers of a service.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[non_exhaustive]

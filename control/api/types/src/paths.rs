@@ -94,8 +94,7 @@ pub struct NetworkPath {
     pub probed_mtu: u32,
     /// A probe's round-trip time in microseconds.
     pub round_trip: Option<u64>,
-    /// `direct`, or `relayed` if the packets go through a third node. Empty if the daemon's release
-    /// has no relays.
+    /// `direct`, or `relayed` if the packets go through a third node.
     pub route: String,
     /// The name of the node that relays the packets; empty if there is none.
     pub relay: String,
@@ -105,7 +104,6 @@ pub struct NetworkPath {
     pub forwarded_bytes: u64,
     /// `on` if the BPF programs encrypt sparse traffic to this peer themselves, bypassing the
     /// packet process. Otherwise this is the reason why they do not, such as `off` or `relayed`.
-    /// Empty if the daemon's release lacks the feature.
     #[serde(rename = "BPFPath")]
     pub bpf_path: String,
     /// How many of the sent packets were encrypted in BPF rather than by the packet process.
@@ -114,8 +112,7 @@ pub struct NetworkPath {
     /// How many of the received packets were decrypted in BPF rather than by the packet process.
     #[serde(rename = "BPFReceivedPackets")]
     pub bpf_received_packets: u64,
-    /// The packet loss. It is `None` if the path is new or down, or if the reporting node runs
-    /// release 1 or 2.
+    /// The packet loss. It is `None` if the path is new or down.
     pub loss: Option<mesh_types::path::Loss>,
 }
 

@@ -33,7 +33,7 @@ pub struct Counter {
 pub struct Status {
     /// The daemon's version.
     pub version: String,
-    /// The feature level of the daemon's release; 0 for releases 1 and 2, which do not report it.
+    /// The feature level of the daemon's release.
     pub daemon_level: u8,
     /// `inactive`, `pending`, `locked`, `active` or `error`.
     pub state: String,
@@ -61,8 +61,7 @@ pub struct Status {
 }
 
 impl Status {
-    /// Whether the daemon runs release 1 or 2. Such a daemon silently ignores IPv6 settings, port
-    /// bindings, client affinity and backend preference.
+    /// Whether the daemon's level is below 3, which is false for every supported daemon.
     #[must_use]
     pub fn is_before_level_3(&self) -> bool {
         self.daemon_level < 3

@@ -107,10 +107,10 @@ pub struct SwarmInfo {
 }
 
 impl SwarmInfo {
-    /// Returns the error's cause. If the daemon sent none, the cause is derived from the message.
+    /// Returns the error's cause.
     #[must_use]
     pub fn error_cause(&self) -> Option<crate::ErrorCause> {
-        self.error_cause.or_else(|| crate::error::legacy_cause(&self.error))
+        self.error_cause
     }
 }
 

@@ -26,7 +26,7 @@ pub struct Trace {
     pub from: String,
     /// A description of the destination.
     pub to: String,
-    /// `IPv4` or `IPv6`. Empty if the daemon runs release 2, which traces only IPv4.
+    /// `IPv4` or `IPv6`.
     pub family: String,
     /// What the BPF programs observed, in order.
     pub steps: Vec<TraceHop>,

@@ -38,8 +38,7 @@ pub struct VolumeUsage {
 pub struct VolumeNodes {
     /// The names of the nodes that have the volume.
     pub found: Vec<String>,
-    /// The names of the nodes that could not report, because they are down or run an earlier
-    /// release.
+    /// The names of the nodes that could not report, because they are down or do not answer.
     pub unknown: Vec<String>,
 }
 

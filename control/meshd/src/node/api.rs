@@ -16,7 +16,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use mesh_control::{
     command::{Command, Outcome},
-    level::Level,
     model::{CaRotation, Cluster, ExternalCa, Role, UnlockKey},
     store::Store,
     token::JoinToken,
@@ -27,9 +26,8 @@ use mesh_raft::{ProposeError, ReadError};
 use mesh_server::{
     AUDIT, ApiError,
     node_api::{
-        BuildKit, ExecRequest, ExecSession, InitRequest, JoinRequest, JoinTokens, KnownManager,
-        Leadership, LocalState, Membership, NextRoot, NodeApi, Question, RestoreRequest,
-        SwarmState,
+        ExecRequest, ExecSession, InitRequest, JoinRequest, JoinTokens, KnownManager, Leadership,
+        LocalState, Membership, NextRoot, NodeApi, Question, RestoreRequest, SwarmState,
         attachments::Attachments,
         containers::Containers,
         events::{Feed, LocalEvents},
@@ -45,7 +43,7 @@ use super::{
     base::error::{MembershipError, failed},
     manager::{
         Manager,
-        peer::{CALL_TIMEOUT, Peer, unless_old},
+        peer::{CALL_TIMEOUT, Peer},
         roots,
     },
     membership::{
@@ -59,7 +57,7 @@ use super::{
 use crate::{
     backup::Backup,
     identity::Identity,
-    installation::Switch,
+    options::BuildKit,
     pki,
     rpc::messages::{self, ManagerAddress},
 };
@@ -473,16 +471,6 @@ impl NodeApi for Node {
             return Ok(None);
         }
         let (member, manager) = self.manager()?;
-        let older = manager.raft.read(|store| {
-            let older = store.nodes.values().find(|node| node.description.level <= Level::FIRST);
-            older.map(|node| node.name().to_owned())
-        });
-        if let Some(node) = older.filter(|_| !external.is_empty()) {
-            return Err(ApiError::bad_request(format!(
-                "--external-ca needs this version of meshd on all managers and on node {node}: \
-                 upgrade them first. See /usr/share/doc/mesh/docs/install.md#upgrade"
-            )));
-        }
         // An external CA cannot be added while the cluster has remote API users. Clients resend the
         // existing CAs with each update, so only a CA that is not in the spec yet counts as added.
         let adds_external = external.iter().any(|ca| !cluster.spec.external_cas.contains(ca));
@@ -541,12 +529,8 @@ impl NodeApi for Node {
         self.machine.options.proxies()
     }
 
-    fn buildkit(&self) -> BuildKit {
-        match self.machine.options.buildkit {
-            Switch::On => BuildKit::On,
-            Switch::Off => BuildKit::Off,
-            Switch::Auto => BuildKit::OffSinceUpgrade,
-        }
+    fn runs_buildkit(&self) -> bool {
+        self.machine.options.buildkit == BuildKit::On
     }
 
     fn fresh_id(&self) -> u128 {
@@ -631,15 +615,6 @@ impl NodeApi for Node {
             stdin: true,
             causes: true,
         };
-        // If the task's node runs an older release, it would silently ignore `user` and `tty`, so
-        // refuse the request.
-        if (call.user.is_some() || call.tty.is_some()) && peer.may_be_old {
-            return Err(ApiError::bad_request(format!(
-                "node {} runs an older version of meshd, which cannot run commands with a terminal \
-                 or as another user: upgrade it, or omit -t and -u",
-                peer.name
-            )));
-        }
         let opened = peer.client.exec(peer.address, peer.expect, &call, CALL_TIMEOUT).await;
         let (writer, reader) = opened.map_err(|error| ask::stream_failed(&peer, &error))?;
         Ok(exec::bridge(writer, reader))
@@ -653,26 +628,19 @@ impl NodeApi for Node {
         let peer = self.peer(node)?;
         let opened = peer.client.task_socket(peer.address, peer.expect, &request, CALL_TIMEOUT);
 
-        match unless_old(opened.await) {
-            Ok(Some((writer, reader))) => Ok(exec::bridge(writer, reader)),
-            Ok(None) => Err(ApiError::conflict(format!(
-                "node {} runs an older version of meshd, which cannot forward or capture: \
-                 upgrade it",
-                peer.name
-            ))),
-            Err(error) => Err(ask::stream_failed(&peer, &error)),
-        }
+        let (writer, reader) = opened.await.map_err(|error| ask::stream_failed(&peer, &error))?;
+        Ok(exec::bridge(writer, reader))
     }
 
     async fn ask(&self, node: Option<NodeId>, question: Question<'_>) -> Result<(), ApiError> {
         ask::ask(self, node, question).await
     }
 
-    async fn volume_pipe(&self, to: PipeTo) -> Result<Option<Pipe>, ApiError> {
+    async fn volume_pipe(&self, to: PipeTo) -> Result<Pipe, ApiError> {
         volumes::pipe(self, to).await
     }
 
-    async fn ask_about_volumes(&self, query: Bytes) -> Result<Option<Bytes>, ApiError> {
+    async fn ask_about_volumes(&self, query: Bytes) -> Result<Bytes, ApiError> {
         volumes::ask_managers(self, query).await
     }
 

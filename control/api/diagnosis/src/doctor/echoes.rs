@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use mesh_api::{Finding, Verdict};
 use mesh_control::store::Store;
-use mesh_types::doctor::{CheckKind, NodeCheck, Outcome, RESEND_AFTER};
+use mesh_types::doctor::{CheckKind, NodeCheck, Outcome};
 
 use super::{
     causes::Callee,
@@ -40,9 +40,7 @@ pub fn plan(store: &Store, near: &Neighbourhood, count: usize) -> Plan {
                 continue;
             }
 
-            let node = from.node.and_then(|node| store.nodes.get(&node));
-            let what = if count > 1 && node.is_some_and(|node| node.description.level.pings_once())
-            {
+            let what = if count > 1 {
                 CheckKind::PingOnce(address.ip())
             } else {
                 CheckKind::ping(address.ip())
@@ -67,24 +65,21 @@ pub fn plan(store: &Store, near: &Neighbourhood, count: usize) -> Plan {
 pub fn findings(results: &PlanResults) -> Vec<Finding> {
     let pairs = results.tried.chunk_by(|a, b| a.0.tried == b.0.tried);
     let report = |echoes: &[(Step, Outcome)]| {
-        let Step { from, to, tried, .. } = &echoes.first()?.0;
+        let Step { from, to, .. } = &echoes.first()?.0;
         let times = echoes.iter().filter_map(|(_, outcome)| match outcome {
             Outcome::Answered(us) => Some(*us),
             Outcome::Silent => Some(u64::MAX),
             _ => None,
         });
-        let resends = !matches!(tried.what, CheckKind::PingOnce(_));
-        evaluate((from, to), &Vec::from_iter(times), resends)
+        evaluate((from, to), &Vec::from_iter(times))
     };
     pairs.filter_map(report).collect()
 }
 
 /// If no echo is answered there is no finding, because a task may ignore echoes.
-fn evaluate(ends: (&str, &str), times_us: &[u64], resends: bool) -> Option<Finding> {
+fn evaluate(ends: (&str, &str), times_us: &[u64]) -> Option<Finding> {
     let fastest = times_us.iter().copied().min().filter(|us| *us < u64::MAX)?;
-    // A node of 0.4 sends a lost echo again, so there only a late answer shows the loss.
-    let is_late = |us: u64| u128::from(us - fastest) >= RESEND_AFTER.as_micros() * 9 / 10;
-    let lost = times_us.iter().filter(|us| **us == u64::MAX || (resends && is_late(**us))).count();
+    let lost = times_us.iter().filter(|us| **us == u64::MAX).count();
     let all = times_us.len();
 
     if lost > 1 {
@@ -107,16 +102,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_answer_to_a_single_echo_is_no_loss() {
-        let check = |times: &[u64]| evaluate(("", ""), times, false).map(|it| it.check);
+    fn a_late_answer_is_no_loss() {
+        let check = |times: &[u64]| evaluate(("", ""), times).map(|it| it.check);
         assert_eq!(check(&[300, 801_000, 2_000_000, u64::MAX]), None);
         assert_eq!(check(&[300, u64::MAX, u64::MAX]).unwrap(), "loss");
     }
 
     #[test]
     fn loss_differs_from_distance_and_from_a_task_that_ignores_echoes() {
-        let check = |times: &[u64]| evaluate(("", ""), times, true).map(|it| it.check);
-        assert_eq!(check(&[300, 801_000, u64::MAX]).unwrap(), "loss");
+        let check = |times: &[u64]| evaluate(("", ""), times).map(|it| it.check);
         assert_eq!(check(&[900_000, 901_000, 950_000]).unwrap(), "delay");
         assert_eq!(check(&[300, 90_000, 801_000]), None);
         assert_eq!(check(&[u64::MAX; 3]), None);

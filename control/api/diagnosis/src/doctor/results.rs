@@ -16,9 +16,6 @@ use super::{
     responses::{NodeResponse, Responses},
 };
 
-const TOO_OLD: &str = "its meshd is too old to run checks: upgrade it. `meshctl doctor network` \
-                       checks its encrypted paths";
-
 /// What the nodes reported after running a [`Plan`]'s checks.
 #[derive(Debug, Default)]
 #[non_exhaustive]
@@ -63,40 +60,38 @@ impl PlanResults {
         (Self { findings, ..Self::default() }, requests.collect())
     }
 
-    /// Adds a node's answer: `None` if its release is too old, or the message of a failed call.
-    /// `call_ms` holds the caller's clock before and after the call, in ms since the epoch.
+    /// Adds a node's answer, or the message of a failed call. `call_ms` holds the caller's clock
+    /// before and after the call, in ms since the epoch.
     pub fn record(
         &mut self,
         share: Share,
-        answer: Result<Option<DoctorResponse>, String>,
+        answer: Result<DoctorResponse, String>,
         call_ms: (u64, u64),
     ) {
         let Share { node: id, name, steps } = share;
-        let (result, detail, reason) = match answer {
-            Ok(Some(mut answer)) => {
-                let skipped = steps.len().saturating_sub(answer.outcomes.len());
-                if skipped > 0 {
-                    let reason = format!(
-                        "a node runs at most {TRIES_MAX} checks: {skipped} more were skipped"
-                    );
-                    self.findings.push(finding("node", ("", &name), Verdict::Skipped, reason));
-                }
-                self.unpublished_at_vtep.extend(answer.publishes_elsewhere.then_some(id));
-                self.tried.extend(steps.into_iter().zip(answer.outcomes.drain(..)));
-                self.answers.insert(id, NodeResponse { name, answer, call_ms });
-                return;
-            }
-            Ok(None) => (Verdict::Skipped, TOO_OLD.to_owned(), "the caller's meshd is too old"),
+        let mut answer = match answer {
+            Ok(answer) => answer,
             Err(message) => {
                 self.silent.insert(id);
-                (Verdict::Failed, message, "the caller's meshd does not answer")
+                self.findings.push(finding("node", ("", &name), Verdict::Failed, message));
+
+                // The node's steps count as skipped, so that they do not seem to have passed.
+                let untried = || Outcome::Untried("the caller's meshd does not answer".to_owned());
+                self.tried.extend(steps.into_iter().map(|step| (step, untried())));
+                return;
             }
         };
-        self.findings.push(finding("node", ("", &name), result, detail));
-        // Report the steps that the node could not run as skipped, so that they do not appear to
-        // have passed.
-        self.tried
-            .extend(steps.into_iter().map(|step| (step, Outcome::Untried(reason.to_owned()))));
+
+        let skipped = steps.len().saturating_sub(answer.outcomes.len());
+        if skipped > 0 {
+            let reason =
+                format!("a node runs at most {TRIES_MAX} checks: {skipped} more were skipped");
+            self.findings.push(finding("node", ("", &name), Verdict::Skipped, reason));
+        }
+
+        self.unpublished_at_vtep.extend(answer.publishes_elsewhere.then_some(id));
+        self.tried.extend(steps.into_iter().zip(answer.outcomes.drain(..)));
+        self.answers.insert(id, NodeResponse { name, answer, call_ms });
     }
 
     /// Turns the results into findings. `causes` explains failed test connections.

@@ -26,8 +26,6 @@ use super::{
 
 /// The maximum number of the service's tasks that are checked.
 pub(super) const BACKENDS_MAX: usize = 64;
-/// The lowest feature level (`description.level`) at which a node reports accept queues.
-const READS_QUEUES: u8 = 3;
 
 /// What the nodes have reported about one service's tasks.
 #[derive(Debug)]
@@ -254,11 +252,6 @@ fn plan(store: &Store, service: &Service) -> Plan {
                        from the host's";
             plan.findings.push(finding("listen", ("", &to), Verdict::Skipped, reason));
         } else if has_process && has_callable_node(store, task) {
-            let node = task.node.and_then(|node| store.nodes.get(&node));
-            if node.is_some_and(|node| node.description.level.get() < READS_QUEUES) {
-                let reason = "meshd on its node is too old to read accept queues";
-                plan.findings.push(finding("listen", ("", &to), Verdict::Skipped, reason));
-            }
             let tried = NodeCheck { from: Some(task.id), what: CheckKind::Listeners };
             let (purpose, tolerance) = (Purpose::Nothing, Tolerance::None);
             let callee = Callee { task: Some(task.id), ..Callee::any_task(service.id) };

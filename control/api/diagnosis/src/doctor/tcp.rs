@@ -59,10 +59,7 @@ pub fn plan(store: &Store, results: &PlanResults) -> Vec<Pair> {
     };
     let mut networks: BTreeMap<(Path, NetworkId), BTreeMap<NodeId, TaskEnd>> = BTreeMap::new();
     for task in store.tasks.values().filter(|task| runs(task)).filter(is_open) {
-        let is_able = |node: &NodeId| {
-            store.nodes.get(node).is_some_and(|it| it.description.level.sends_test_traffic())
-        };
-        let Some(node) = task.node.filter(is_able) else { continue };
+        let Some(node) = task.node.filter(|node| store.nodes.contains_key(node)) else { continue };
         for lease in &task.leases {
             let InterfaceKind::Overlay { network, .. } = lease.kind else { continue };
             let Some(found) = store.networks.get(&network) else { continue };

@@ -20,8 +20,6 @@ use crate::{
     policy::workloads::Workloads,
 };
 
-/// The feature level of the first release that can trace IPv6 and SCTP.
-const IPV6_AND_SCTP_LEVEL: u8 = 3;
 /// The length of an abbreviated id in the CLI's tables.
 const SHORT_ID: usize = 12;
 
@@ -57,8 +55,6 @@ pub struct Host {
     /// The node's addresses: first those in the store, then any that the node reported when the
     /// trace queried it.
     pub(super) addresses: Vec<IpAddr>,
-    /// Whether the node's release is too old to trace IPv6 and SCTP.
-    pub is_old: bool,
     /// Whether the node accepts no inbound connections. Only such a node may need a third node to
     /// relay its encrypted packets.
     pub outbound_only: bool,
@@ -163,7 +159,6 @@ impl Directory {
             number: node.number,
             name: node.name().to_owned(),
             addresses: vec![node.address.ip(), node.vtep],
-            is_old: node.description.level.get() < IPV6_AND_SCTP_LEVEL,
             outbound_only: node.is_outbound_only(),
             down_reason: (node.is_down() && !node.is_cut_off())
                 .then(|| format!("it is {}: {}", node.status.state.name(), node.status.message)),

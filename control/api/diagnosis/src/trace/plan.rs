@@ -323,15 +323,6 @@ impl Plan {
         Some((description, Exposure::new(bindings, spec, directory.publish_ipv6)))
     }
 
-    /// Names the traced protocol if it is one that older releases cannot trace: IPv6 or SCTP.
-    pub fn newer_protocol(&self) -> Option<&'static str> {
-        match (self.family, self.transport) {
-            (Family::V6, _) => Some("IPv6"),
-            (_, Transport::Sctp) => Some("SCTP"),
-            _ => None,
-        }
-    }
-
     /// Builds the filter that selects which packets the BPF programs report.
     ///
     /// If the trace sends its own packet, `probe` is that packet's source port, and the filter

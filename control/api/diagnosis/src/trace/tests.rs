@@ -49,7 +49,6 @@ fn cluster() -> Directory {
         number: NodeNumber::new(n.into()).unwrap(),
         name: format!("n{n}"),
         addresses: vec![IpAddr::from([192, 0, 2, n])],
-        is_old: false,
         outbound_only: false,
         down_reason: None,
     };
@@ -159,7 +158,6 @@ fn the_family_is_chosen_by_a_flag_an_address_or_the_network() {
         assert_eq!(plan.addresses, [ip(address)], "{from} {to}");
         assert_eq!(plan.nodes, nodes.iter().map(|n| node(*n)).collect::<Vec<_>>(), "{from} {to}");
         assert_eq!(plan.filter(None).is_ipv6(), ip(address).is_ipv6(), "{from} {to}");
-        assert_eq!(plan.newer_protocol().is_some(), ip(address).is_ipv6(), "{from} {to}");
     }
     let refusal = plan_in(&cluster(), "front.1", "web:80", six).unwrap_err();
     assert!(refusal.contains("shares no IPv6 network"), "{refusal}");

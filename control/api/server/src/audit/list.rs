@@ -13,7 +13,7 @@ use crate::{
     error::ApiError,
     fan_out::{self, QueriedNode},
     find,
-    node_api::{Question, trail::TEXT_MAX},
+    node_api::trail::TEXT_MAX,
     request::Params,
     shared::{Shared, manager},
     time::unix_ns,
@@ -72,11 +72,9 @@ async fn ask(
 ) -> Result<(String, AuditPage), UncountedNode> {
     let call = async {
         if manager(node_api) == Some(node.id) {
-            return read_local(node_api, request).await.map(Some);
+            return read_local(node_api, request).await;
         }
-        let mut answer = None;
-        node_api.ask(Some(node.id), Question::Audit(request, &mut answer)).await?;
-        Ok(answer)
+        node_api.audit_page(node.id, request).await
     };
     let page = node.ask(call).await?;
     Ok((node.name, page))

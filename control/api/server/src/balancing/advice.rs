@@ -1,12 +1,10 @@
 //! Finds load-balancing labels of a service that do not currently work as the user would expect.
-//! They cause warnings, not errors, because a new network, a new node or an upgrade may make them
-//! work.
+//! They cause warnings, not errors, because a new network or a new node may make them work.
 
 use std::collections::BTreeSet;
 
 use mesh_control::warnings::listed;
 use mesh_control::{
-    level::Level,
     model::{Node, Service},
     store::Store,
 };
@@ -79,20 +77,6 @@ pub(crate) fn warnings(store: &Store, service: &Service) -> Vec<String> {
              update --label-add {key}=VALUE NODE`"
         ));
     }
-    if has_algorithm {
-        warnings.extend(older_nodes(
-            store,
-            Level::FIRST,
-            &format!("{name} by maglev without weights"),
-        ));
-    }
-    if balancing.affinity.is_some() || !balancing.prefer.is_none() {
-        let how = format!("{name} without affinity or preference");
-        warnings.extend(older_nodes(store, Level::from(2), &how));
-    }
-    if balancing.eject.is_some() {
-        warnings.extend(older_nodes(store, Level::from(3), &format!("{name} without ejection")));
-    }
     warnings
 }
 
@@ -120,28 +104,4 @@ fn unknown_names<'a>(store: &Store, service: &Service, weights: &'a Weights) -> 
     };
     let named = weights.named.keys().map(String::as_str);
     named.filter(|name| !names.contains(name) && !is_task(name)).collect()
-}
-
-/// Warns about nodes whose release is too old to support a load-balancing label: those at feature
-/// level `level` or lower. `how` describes what they do instead. It completes the phrase "continues
-/// to balance ...".
-fn older_nodes(store: &Store, level: Level, how: &str) -> Option<String> {
-    // While the cluster is at the first feature level, the store shows every node at that level,
-    // even an upgraded one. So the warning cannot name the old nodes.
-    if store.level <= Level::FIRST {
-        return Some(format!(
-            "a manager runs an older version of meshd: until all managers are upgraded, nodes may \
-             continue to balance {how}"
-        ));
-    }
-    let older_nodes = store.nodes.values().filter(|node| node.description.level <= level);
-    let mut older_nodes: Vec<&str> =
-        older_nodes.filter(|node| !node.is_down()).map(Node::name).collect();
-    older_nodes.sort_unstable();
-    (!older_nodes.is_empty()).then(|| {
-        format!(
-            "an older version of meshd runs on {}, and continues to balance {how}: upgrade it",
-            listed(&older_nodes)
-        )
-    })
 }

@@ -26,8 +26,8 @@ use crate::{
     version::Minor,
 };
 
-/// From API version 1.53, Docker does not publish a port with an empty list of bindings. Release
-/// 0.4 published it for the same clients, so it stays published.
+/// From API version 1.53, Docker does not publish a port with an empty list of bindings. Here it
+/// stays published, since clients negotiate that version unasked and scripts rely on the port.
 fn empty_bindings_warning(input: &api::ContainerCreate, minor: u32) -> Option<String> {
     let empty = input.host_config.port_bindings.iter().filter(|(_, list)| list.is_empty());
     let ports = Vec::from_iter(empty.map(|(port, _)| port.as_str())).join(", ");
@@ -79,7 +79,7 @@ pub(crate) async fn create(
     }
     let (spec, mut warnings) = run::container(input, &image, context)?;
     warnings.extend(unbound);
-    // Docker refuses such a link on this network, but release 0.3 accepted it.
+    // Docker refuses such a link on this network, but here it is accepted.
     let on_bridge = spec.networking.joins.iter().find(|join| join.network == "bridge");
     for link in on_bridge.map_or(&[][..], |join| &join.links) {
         if find(&node_api, &link.container).await.is_err() {

@@ -125,8 +125,8 @@ pub(crate) fn init(
     if request.spec.ca_config.force_rotate != 0 {
         return Err(ApiError::not_implemented("ForceRotate in a new cluster"));
     }
-    // Turn `publish_ipv6` on for a new cluster. The field defaults to off, so that an upgrade does
-    // not change clusters that an earlier release created.
+    // Turn `publish_ipv6` on for a new cluster. The field defaults to off, so that a stored cluster
+    // without it opens no port.
     let defaults = ClusterSpec { publish_ipv6: true, ..defaults };
     let mut spec = ClusterSpec { labels: request.spec.labels.clone(), ..defaults.clone() };
     // Clients send this default subnet length even if the user chose none. So only a different

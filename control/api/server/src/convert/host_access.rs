@@ -32,9 +32,9 @@ pub(super) fn from_labels(store: &Store, spec: &api::ServiceSpec) -> Result<Host
 
 /// Whether the service's tasks get the read-only API socket, which the label `API_LABEL` requests.
 ///
-/// If an update leaves that label unchanged, the service keeps its current setting. An earlier
-/// release may have stored the label without interpreting it, and such a label must neither enable
-/// the socket nor fail validation.
+/// If an update leaves that label unchanged, the service keeps its current setting. A stored
+/// service may have the label without its effect, and such a label must neither enable the socket
+/// nor fail validation.
 pub(super) fn reads_api(store: &Store, spec: &api::ServiceSpec) -> Result<bool, ApiError> {
     let Some(value) = spec.labels.get(API_LABEL) else { return Ok(false) };
     match store.services.named(&spec.name).map(|old| &old.spec) {

@@ -103,8 +103,8 @@ fn show_carried_pin(raw: &mut Value, spec: &ServiceSpec) {
 /// Removes nulls from a service's stored JSON, and fills in the fields that clients assume are
 /// present.
 ///
-/// Missing fields of update policies come from `spec`, not from the defaults: the service may have
-/// been created by an older release, which had a different default parallelism.
+/// Missing fields of update policies come from `spec`, not from the defaults: a stored service may
+/// have been created with another default parallelism.
 fn normalize(raw: &mut Value, spec: &ServiceSpec) {
     api::strip_nulls(raw);
     raw["Labels"] = json!(spec.labels);

@@ -86,7 +86,7 @@ pub(crate) async fn addresses(node_api: &Shared, nodes: Vec<NodeId>) -> Addresse
     let calls = nodes.into_iter().map(|node| async move {
         let request = DoctorRequest { addresses: true, ..DoctorRequest::default() };
         match timeout(ADDRESSES_TIMEOUT, node_api.doctor(node, request)).await {
-            Ok(Ok(Some(answer))) => Some((node, answer.addresses)),
+            Ok(Ok(answer)) => Some((node, answer.addresses)),
             _ => None,
         }
     });

@@ -2,12 +2,7 @@
 //!
 //! One tokio task owns the streams from all nodes, so they close as soon as the client disconnects.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
@@ -48,9 +43,6 @@ use crate::{
 
 /// How often to try to open a stream from nodes that have just joined or have not answered.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// How often to retry a node whose release is too old to stream connections. The interval is long
-/// because the node logs each call that it refuses.
-const OLD_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A node, and the result of opening its stream of connections.
 type CallResult = (QueriedNode, Result<ConnectionStream, UncountedNode>);
@@ -77,7 +69,7 @@ pub(crate) async fn stream(
         calls: FuturesUnordered::new(),
         streams: SelectAll::new(),
         active: BTreeSet::new(),
-        missing: BTreeMap::new(),
+        missing: BTreeSet::new(),
     };
     let (sender, receiver) = mpsc::channel(8);
     tokio::spawn(async move {
@@ -100,9 +92,9 @@ struct Follower {
     streams: SelectAll<BoxStream<'static, (Arc<QueriedNode>, Option<ConnectionBatch>)>>,
     /// The nodes whose stream is open or being opened.
     active: BTreeSet<NodeId>,
-    /// The nodes whose stream could not be opened or was lost, each with the earliest time for a
-    /// retry. The client has already been told about them.
-    missing: BTreeMap<NodeId, Instant>,
+    /// The nodes whose stream could not be opened or was lost. The client has already been told
+    /// about them.
+    missing: BTreeSet<NodeId>,
 }
 
 impl Follower {
@@ -116,9 +108,7 @@ impl Follower {
                     Some(batch) => self.describe(&node, &batch),
                     None => {
                         let reason = format!("the connection to node {} was lost", node.name);
-                        let uncounted =
-                            UncountedNode { node: node.name.clone(), too_old: false, reason };
-                        Vec::from_iter(self.fail(node.id, uncounted))
+                        Vec::from_iter(self.fail(node.id, node.uncounted(reason)))
                     }
                 },
                 () = sleep_until(retry) => {
@@ -156,8 +146,7 @@ impl Follower {
         let mut nodes = Vec::new();
         self.node_api.recall(&mut |store| nodes = fan_out::nodes(store))?;
         for node in nodes {
-            let is_due = self.missing.get(&node.id).is_none_or(|due| *due <= Instant::now());
-            if is_due && self.active.insert(node.id) {
+            if self.active.insert(node.id) {
                 self.calls.push(call(self.node_api.clone(), node, self.request.clone()).boxed());
             }
         }
@@ -179,8 +168,7 @@ impl Follower {
     /// failures yields an event for the client.
     fn fail(&mut self, node: NodeId, uncounted: UncountedNode) -> Option<FlowEvent> {
         self.active.remove(&node);
-        let pause = if uncounted.too_old { OLD_RETRY_INTERVAL } else { Duration::ZERO };
-        let is_first = self.missing.insert(node, Instant::now() + pause).is_none();
+        let is_first = self.missing.insert(node);
         is_first.then_some(FlowEvent::Uncounted(uncounted))
     }
 

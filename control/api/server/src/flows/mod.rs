@@ -35,7 +35,7 @@ const NAME_MAX: usize = 255;
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Query<'a> {
     pub(crate) service: &'a str,
-    /// The services whose flows suffice, if any are named. An older node reports the others too.
+    /// The services whose flows suffice, if any are named.
     pub(crate) around: &'a [ServiceId],
     /// The start of the reported period, in Unix seconds.
     pub(crate) since: &'a str,
@@ -71,8 +71,8 @@ pub(crate) async fn collect(node_api: Shared, query: Query<'_>) -> Result<Flows,
     })?;
     let Filter { selector, missing } = filter?;
     let around = read(&node_api, |store| selector_of(store, query.around))?;
+    let selector = around.or(selector);
     let calls = stream::iter(nodes).map(move |node| {
-        let selector = if node.filters_flows && around.is_some() { &around } else { &selector };
         let request =
             TrafficRequest { window: window(Timestamp::now()), selector: selector.clone() };
         ask(node_api.clone(), node, request)

@@ -31,8 +31,8 @@ const PLAIN_TEXT: &str = "save the file as UTF-8, with plain spaces and with LF 
 const QUOTED_CHARACTERS: usize = 200;
 /// Stands for an image that the node could not provide. Only a stage that needs it fails.
 const MISSING_IMAGE: &str = "localhost/missing-image";
-/// Docker expands no variable in the source of a copy or a mount. Release 0.4 did, so arguments
-/// keep working there.
+/// Docker expands no variable in the source of a copy or a mount. Here arguments work there, since
+/// Dockerfiles in use rely on that.
 const UNKNOWN_SOURCE: &str = "a variable after from= must be an ARG of this stage that has a \
     value and that no ENV changes. Docker allows none there, so add a stage with \
     `FROM $VARIABLE AS NAME`, and write from=NAME";

@@ -60,10 +60,6 @@ pub(crate) async fn set_provider(
     }
 
     let settings = checked_settings(given)?;
-    let untried = LoginChange::SetProvider(Some(Box::new(settings.clone())));
-    let fitted = read(&node_api, |store| Command::ChangeLogins(untried.clone()).fit_store(store))?;
-    fitted.map_err(|rejection| ApiError::from(rejection).without_grpc())?;
-
     let provider = Provider::discover(settings, node_api.proxies()).await?;
     provider.keys().await?;
     let tried =

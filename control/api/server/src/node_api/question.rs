@@ -17,8 +17,7 @@ use tokio::sync::mpsc;
 use super::{ConnectionStream, NodeStats};
 use crate::error::ApiError;
 
-/// The output parameter for an answer. It stays `None` if the node's release is too old to know the
-/// question.
+/// The output parameter for an answer.
 pub type Answer<'a, T> = &'a mut Option<T>;
 
 /// A request to a node, together with the output parameter for its answer.
@@ -55,7 +54,7 @@ pub enum Question<'a> {
     Doctor(DoctorRequest, Answer<'a, DoctorResponse>),
 }
 
-/// The error for a question that the node's release does not support.
+/// The error for a question that an implementation of `NodeApi` leaves unanswered.
 pub(super) fn unsupported() -> ApiError {
     ApiError::not_implemented("this request to a node")
 }

@@ -1,6 +1,6 @@
 //! Opens one TCP connection to a task that is ready at that moment.
 
-use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use axum::{
     extract::{Path, Request, State},
@@ -130,7 +130,7 @@ impl Choice {
             let is_lost = node.status.state != NodeState::Ready;
             let turn = turns.entry(node.id).or_insert(0_usize);
             *turn += 1;
-            ranked.push(((is_lost, *turn, Reverse(node.description.level)), *task));
+            ranked.push(((is_lost, *turn), *task));
         }
         ranked.sort_by_key(|(rank, _)| *rank);
         ranked.truncate(ATTEMPTS_MAX);

@@ -242,9 +242,7 @@ impl Job {
         let progress = Progress::new(params)?;
         let needle = params.text("node");
 
-        let can_lock =
-            manager(&node_api).is_some() && read_stale(&node_api, |store| store.level.has_homes())?;
-        let node = if can_lock {
+        let node = if manager(&node_api).is_some() {
             Some(find_copy(&node_api, &name, needle).await?)
         } else {
             check_own_node(&node_api, needle)?;
@@ -276,9 +274,7 @@ impl Job {
         let wait = self.progress.wait(Duration::ZERO);
 
         let Some(node) = self.node else {
-            let is_manager = manager(&self.node_api).is_some();
-            let tasks = if is_manager { Tasks::NeedUpgrade } else { Tasks::NeedManager };
-            site.wait_for_users(&volumes, exclude, tasks, &wait).await?;
+            site.wait_for_users(&volumes, exclude, Tasks::NeedManager, &wait).await?;
             return Ok(None);
         };
         site.wait_for_users(&volumes, exclude, Tasks::StillRunning, &wait).await?;
@@ -374,7 +370,7 @@ fn check_own_node(node_api: &Shared, needle: &str) -> Result<(), ApiError> {
 
     Err(ApiError::bad_request(format!(
         "this node cannot reach the volumes of node {needle}: run the command there, or on a \
-         manager of a cluster at level 5"
+         manager"
     )))
 }
 

@@ -36,7 +36,6 @@ pub(crate) async fn choose(
 ) -> Result<Response, ApiError> {
     let input: api::VolumeUse = body.parse()?;
     let progress = Progress::new(&params)?;
-    lock::check_level(&node_api)?;
 
     progress.stream(move |progress| run(node_api, name, input, progress)).await
 }

@@ -53,9 +53,9 @@ pub(crate) async fn list(
     Ok(Json(list))
 }
 
-async fn volumes_on(node_api: &Shared, node: NodeId) -> Result<Option<Vec<Facts>>, ApiError> {
-    let Some(mut site) = Site::try_open(node_api, node).await? else { return Ok(None) };
-    site.ask(Request::List).await.map(Some)
+async fn volumes_on(node_api: &Shared, node: NodeId) -> Result<Vec<Facts>, ApiError> {
+    let mut site = Site::open(node_api, node).await?;
+    site.ask(Request::List).await
 }
 
 fn merge(

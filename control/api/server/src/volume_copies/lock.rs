@@ -33,26 +33,6 @@ pub(super) fn plan<T>(
     read(node_api, planner)?.map_err(|rejection| ApiError::from(rejection).without_grpc())
 }
 
-/// Refuses an operation in a cluster that records no homes yet.
-pub(super) fn check_level(node_api: &Shared) -> Result<(), ApiError> {
-    if read(node_api, |store| store.level.has_homes())? {
-        return Ok(());
-    }
-
-    if read(node_api, |store| store.held_level().is_some())? {
-        return Err(ApiError::bad_request(
-            "managing the volumes of services needs a newer cluster: once all managers are \
-             upgraded, release the hold on its level with `meshctl swarm update \
-             --hold-level=false`, which closes the way back to the earlier release. \
-             See /usr/share/doc/mesh/docs/upgrading.md#the-way-back",
-        ));
-    }
-    Err(ApiError::bad_request(
-        "managing the volumes of services needs a newer cluster: upgrade meshd on all managers \
-         first. See /usr/share/doc/mesh/docs/install.md#upgrade",
-    ))
-}
-
 pub(super) fn volumes_of(lock: &VolumeLock) -> Vec<String> {
     lock.sources.iter().map(|source| source.as_str().to_owned()).collect()
 }

@@ -40,7 +40,6 @@ pub(crate) async fn relocate(
     let input: api::VolumeMove = body.parse()?;
     let progress = Progress::new(&params)?;
     site::check_name(&name)?;
-    lock::check_level(&node_api)?;
 
     progress.stream(move |progress| Move { node_api, name, input, progress }.run()).await
 }

@@ -127,10 +127,6 @@ fn permits(lock: &VolumeLock, node: NodeId, name: &str, step: Step) -> bool {
 
 /// Those of a node's volumes that the store has a record of.
 fn recorded(store: &Store, node: NodeId, mut names: BTreeSet<String>) -> BTreeSet<String> {
-    if !store.level.has_homes() {
-        return BTreeSet::new();
-    }
-
     let copies = copies(store);
     names.retain(|name| {
         let source = Source::new(name);
@@ -165,12 +161,11 @@ async fn ask<T: DeserializeOwned + Default>(
 
     let query = serde_json::to_vec(query).map_err(malformed)?;
     let answer = if member.role == Role::Manager {
-        Some(answer_node(node_api, member.node, &query).await?)
+        answer_node(node_api, member.node, &query).await?
     } else {
         node_api.ask_about_volumes(query.into()).await?
     };
 
-    let Some(answer) = answer else { return Ok(T::default()) };
     serde_json::from_slice(&answer).map_err(malformed)
 }
 

@@ -370,7 +370,6 @@ async fn fetch(
 ) -> Result<Staged, ApiError> {
     let peer = format!("node {source_name}");
     let pipe = node_api.volume_pipe(source).await.map_err(|error| link::broken(&peer, error))?;
-    let pipe = pipe.ok_or_else(|| link::broken(&peer, "it runs an older version of meshd"))?;
     let (mut writer, mut reader) = link::split(pipe, &peer, PEER_MESSAGE_BYTES_MAX);
 
     writer.value(wanted).await?;

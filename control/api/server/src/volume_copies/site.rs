@@ -36,8 +36,6 @@ pub(super) enum Tasks {
     Stopped,
     /// A worker cannot stop them.
     NeedManager,
-    /// The cluster's level has no locks to stop them with.
-    NeedUpgrade,
 }
 
 impl Site {
@@ -52,30 +50,15 @@ impl Site {
         Self::new(name, near)
     }
 
-    /// Returns `None` if the node's release is too old.
-    pub(super) async fn try_open(
-        node_api: &Shared,
-        node: NodeId,
-    ) -> Result<Option<Self>, ApiError> {
+    pub(super) async fn open(node_api: &Shared, node: NodeId) -> Result<Self, ApiError> {
         let name = read(node_api, |store| store.node_name(node))?;
         if manager(node_api) == Some(node) {
-            return Ok(Some(Self::local(node_api, name)));
+            return Ok(Self::local(node_api, name));
         }
 
         let pipe = node_api.volume_pipe(PipeTo::Node(node)).await;
         let pipe = pipe.map_err(|error| link::broken(&format!("node {name}"), error))?;
-        Ok(pipe.map(|pipe| Self::new(name, pipe)))
-    }
-
-    pub(super) async fn open(node_api: &Shared, node: NodeId) -> Result<Self, ApiError> {
-        if let Some(site) = Self::try_open(node_api, node).await? {
-            return Ok(site);
-        }
-
-        let name = read(node_api, |store| store.node_name(node))?;
-        Err(ApiError::bad_request(format!(
-            "node {name} cannot send or receive volumes: upgrade meshd there"
-        )))
+        Ok(Self::new(name, pipe))
     }
 
     pub(super) async fn ask<T: DeserializeOwned>(
@@ -135,9 +118,6 @@ impl Site {
             let remedy = match tasks {
                 Tasks::NeedManager if has_task => {
                     "scale the service to 0, or use a manager, which stops it for you"
-                }
-                Tasks::NeedUpgrade if has_task => {
-                    "scale the service to 0, or upgrade all managers, which then stop it for you"
                 }
                 _ => "stop that first, or give a longer --timeout",
             };

@@ -26,24 +26,25 @@ pub(super) async fn manager(name: &str) -> (Server, NodeId) {
     server.tasks[1].abort();
     server.fake.propose(Command::RaiseLevel(Level::OWN)).await.unwrap();
     let id = server.get("/nodes").await.1[0]["ID"].as_str().unwrap().parse().unwrap();
-    report(&server, id, "m1", NodeState::Ready, Level::OWN).await;
+    report(&server, id, "m1", NodeState::Ready).await;
     let app = json!({"Name": "app", "Driver": "overlay"});
     assert_eq!(server.post("/networks/create", app).await.0, 201);
     (server, id)
 }
 
-async fn report(server: &Server, id: NodeId, name: &str, state: NodeState, level: Level) {
-    let description = NodeDescription { hostname: name.into(), level, ..Default::default() };
+async fn report(server: &Server, id: NodeId, name: &str, state: NodeState) {
+    let description =
+        NodeDescription { hostname: name.into(), level: Level::OWN, ..Default::default() };
     let status = Some(NodeStatus { state, ..NodeStatus::default() });
     let report = NodeReport { id, status, description: Some(description) };
     server.fake.propose(Command::ReportNodes(vec![report])).await.unwrap();
 }
 
-pub(super) async fn worker(server: &Server, number: u8, state: NodeState, level: Level) -> NodeId {
+pub(super) async fn worker(server: &Server, number: u8, state: NodeState) -> NodeId {
     let id = NodeId::from_bits(number.into());
     let new = NewNode::example(id, Role::Worker, ([192, 0, 2, 20 + number], 2377).into());
     server.fake.propose(Command::AddNode(Box::new(new))).await.unwrap();
-    report(server, id, &format!("w{number}"), state, level).await;
+    report(server, id, &format!("w{number}"), state).await;
     id
 }
 
@@ -115,8 +116,6 @@ async fn labels_without_effect_are_warned_of_once() {
     assert_eq!(again["Warnings"], Value::Null);
     let (_, new) = update(&server, "", balanced("web", "wrr", "w1=4")).await;
     assert!(new["Warnings"][0].as_str().unwrap().contains("names w1"), "{new}");
-    worker(&server, 1, NodeState::Ready, Level::FIRST).await;
-    warned(balanced("d", "wrr", "1"), "older version of meshd runs on w1").await;
 }
 
 #[tokio::test]
@@ -135,18 +134,18 @@ async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
     let samples = |secs: u64, unreached: &[NodeNumber]| {
         [(0, 100), (secs, 110)].map(|(secs, total)| {
             let unreached = BTreeSet::from_iter(unreached.iter().copied());
-            Some(LoadsResponse {
+            LoadsResponse {
                 outcomes: [].into(),
                 ejected: [].into(),
                 counts_answers: true,
                 at_ns: secs * 1_000_000_000,
                 unreached: first.iter().map(|it| (it.network, unreached.clone())).collect(),
                 flows: first.iter().map(|it| (it.id, Flows { open: 3, total })).collect(),
-            })
+            }
         })
     };
-    let w1 = worker(&server, 1, NodeState::Ready, Level::OWN).await;
-    let w2 = worker(&server, 2, NodeState::Ready, Level::OWN).await;
+    let w1 = worker(&server, 1, NodeState::Ready).await;
+    let w2 = worker(&server, 2, NodeState::Ready).await;
     let fetch = async || {
         let (status, report) = server.get("/mesh/service/web/lb").await;
         assert_eq!((status, &report["Algorithm"]), (200, &json!("weighted")), "{report}");
@@ -171,13 +170,11 @@ async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
 
     // So far web.1, which runs on m1, was reachable from w2 but not from w1. Now w2 stops
     // responding, so web.1 must be shown as unreachable.
-    let old = worker(&server, 3, NodeState::Ready, Level::FIRST).await;
-    worker(&server, 4, NodeState::Down, Level::OWN).await;
+    worker(&server, 4, NodeState::Down).await;
     let stop = TaskChange::Desire { id: second[0].task, state: TaskState::Shutdown };
     server.fake.propose(Command::ChangeTasks(vec![stop])).await.unwrap();
     server.fake.set_load_answers(m1, &samples(1, &[]));
     server.fake.set_load_answers(w1, &samples(2, &on_m1));
-    server.fake.set_load_answers(old, &[None]);
     let (rows, report) = fetch().await;
     let expected = json!([
         ["web.1", "unreachable", 2, 12, 30.0, 440, ["w1"]],
@@ -185,7 +182,6 @@ async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
     ]);
     let uncounted = json!([
         {"Node": "w2", "TooOld": false, "Reason": "node w2 did not answer within 4s"},
-        {"Node": "w3", "TooOld": true, "Reason": "node w3 runs an older version of meshd"},
         {"Node": "w4", "TooOld": false, "Reason": "node w4 is down"},
     ]);
     assert_eq!((rows, &report["Uncounted"]), (expected, &uncounted));
@@ -220,7 +216,7 @@ async fn places_are_shown_and_their_loss_is_warned_of() {
 #[tokio::test]
 async fn affinity_and_preference_are_shown_and_checked() {
     let (server, m1) = manager("lb-affinity").await;
-    server.fake.set_load_answers(m1, &[None]);
+    server.fake.set_load_answers(m1, &[LoadsResponse::default(), LoadsResponse::default()]);
     let labelled = |labels: Value| {
         let mut spec = balanced("web", "", "");
         spec["Labels"] = labels;
@@ -235,9 +231,6 @@ async fn affinity_and_preference_are_shown_and_checked() {
     assert_eq!(inspected, json!(["client-ip", 10_800_000_000_000_u64, "label:zone"]));
     let (_, body) = update(&server, "", labelled(json!({"mesh.lb-affinity-timeout": "1m"}))).await;
     assert!(body["Warnings"].to_string().contains("--lb-affinity client-ip"), "{body}");
-    worker(&server, 1, NodeState::Ready, Level::from(2)).await;
-    let (_, body) = update(&server, "", labelled(json!({"mesh.lb-prefer": "node"}))).await;
-    assert!(body["Warnings"].to_string().contains("meshd runs on w1"), "{body}");
 }
 
 #[tokio::test]

@@ -67,10 +67,9 @@ struct State {
     silent: bool,
     /// The node still knows a leader, but that leader no longer answers.
     behind: bool,
-    /// Each node's prepared answers to requests for its flow counts, with the next answer last.
-    /// `None` simulates a release that is too old for the request. A node with no answers left does
-    /// not respond.
-    loads: BTreeMap<NodeId, Vec<Option<LoadsResponse>>>,
+    /// Each node's prepared answers to requests for its flow counts, with the next answer last. A
+    /// node with no answers left does not respond.
+    loads: BTreeMap<NodeId, Vec<LoadsResponse>>,
     traffic: BTreeMap<NodeId, NodeTraffic>,
     /// The other node of a cluster of two.
     peer: Weak<Fake>,
@@ -78,8 +77,12 @@ struct State {
     loses_commit: bool,
 }
 
+fn no_answer() -> ApiError {
+    ApiError::unavailable("the node does not answer")
+}
+
 /// What a fake node needs to answer requests for traffic reports. A node that has no `NodeTraffic`
-/// answers as if its release were too old for such requests.
+/// fails such requests.
 #[derive(Debug, Default)]
 pub(crate) struct NodeTraffic {
     pub(crate) report: TrafficReport,
@@ -291,12 +294,12 @@ impl Fake {
     }
 
     /// Queues the answers that `node` gives to the next requests for its flow counts.
-    pub(crate) fn set_load_answers(&self, node: NodeId, answers: &[Option<LoadsResponse>]) {
+    pub(crate) fn set_load_answers(&self, node: NodeId, answers: &[LoadsResponse]) {
         self.lock().loads.insert(node, answers.iter().rev().cloned().collect());
     }
 
-    /// Reads or changes a fake node's traffic state. Until this is called for a node, it answers as
-    /// if it were too old for traffic requests.
+    /// Reads or changes a fake node's traffic state. Until this is called for a node, it fails
+    /// traffic requests.
     pub(crate) fn traffic_of<T>(&self, node: NodeId, f: impl FnOnce(&mut NodeTraffic) -> T) -> T {
         f(self.lock().traffic.entry(node).or_default())
     }
@@ -511,22 +514,20 @@ impl NodeApi for Fake {
         outcome
     }
 
-    async fn volume_pipe(&self, to: PipeTo) -> Result<Option<Pipe>, ApiError> {
-        let Some(peer) = self.lock().peer.upgrade() else { return Ok(None) };
+    async fn volume_pipe(&self, to: PipeTo) -> Result<Pipe, ApiError> {
+        let peer = self.lock().peer.upgrade().ok_or_else(no_answer)?;
         let (near, far) = pipe();
         if matches!(to, PipeTo::Node(_)) {
             tokio::spawn(volume_copies::serve_manager(peer, far));
         } else {
             tokio::spawn(volume_copies::serve_target(peer, self.id(), far));
         }
-        Ok(Some(near))
+        Ok(near)
     }
 
-    async fn ask_about_volumes(&self, query: Bytes) -> Result<Option<Bytes>, ApiError> {
-        let peer = self.lock().peer.upgrade();
-        let Some(peer) = peer else { return Ok(None) };
-        let manager: Arc<dyn NodeApi> = peer;
-        volume_copies::answer_node(&manager, self.id(), &query).await.map(Some)
+    async fn ask_about_volumes(&self, query: Bytes) -> Result<Bytes, ApiError> {
+        let manager: Arc<dyn NodeApi> = self.lock().peer.upgrade().ok_or_else(no_answer)?;
+        volume_copies::answer_node(&manager, self.id(), &query).await
     }
 
     /// Pretends that a volume exists on every node if its name ends in `_left`.
@@ -684,7 +685,7 @@ impl NodeApi for Fake {
         })
     }
 
-    async fn loads(&self, node: NodeId, _: ServiceId) -> Result<Option<LoadsResponse>, ApiError> {
+    async fn loads(&self, node: NodeId, _: ServiceId) -> Result<LoadsResponse, ApiError> {
         let next = self.lock().loads.get_mut(&node).and_then(Vec::pop);
         match next {
             Some(answer) => Ok(answer),
@@ -696,23 +697,23 @@ impl NodeApi for Fake {
         &self,
         node: NodeId,
         request: &TrafficRequest,
-    ) -> Result<Option<TrafficReport>, ApiError> {
-        Ok(self.lock().traffic.get_mut(&node).map(|traffic| {
-            traffic.request = request.clone();
-            traffic.report.clone()
-        }))
+    ) -> Result<TrafficReport, ApiError> {
+        let mut state = self.lock();
+        let traffic = state.traffic.get_mut(&node).ok_or_else(no_answer)?;
+        traffic.request = request.clone();
+        Ok(traffic.report.clone())
     }
 
     async fn connections(
         &self,
         node: NodeId,
         _: &ConnectionsRequest,
-    ) -> Result<Option<ConnectionStream>, ApiError> {
-        Ok(self.lock().traffic.get_mut(&node).map(|traffic| {
-            let (sender, receiver) = mpsc::channel(4);
-            traffic.follower = Some(sender);
-            Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver)) as ConnectionStream
-        }))
+    ) -> Result<ConnectionStream, ApiError> {
+        let mut state = self.lock();
+        let traffic = state.traffic.get_mut(&node).ok_or_else(no_answer)?;
+        let (sender, receiver) = mpsc::channel(4);
+        traffic.follower = Some(sender);
+        Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver)))
     }
 
     fn audit(&self) -> Option<&Trail> {
@@ -723,13 +724,8 @@ impl NodeApi for Fake {
         Arc::clone(&self.events.local)
     }
 
-    /// Answers like a node whose release is too old to run `doctor` checks.
-    async fn doctor(
-        &self,
-        _: NodeId,
-        _: DoctorRequest,
-    ) -> Result<Option<DoctorResponse>, ApiError> {
-        Ok(None)
+    async fn doctor(&self, _: NodeId, _: DoctorRequest) -> Result<DoctorResponse, ApiError> {
+        Err(no_answer())
     }
 
     async fn paths(&self, _: Option<NodeId>, probe: bool) -> Result<PathsResponse, ApiError> {

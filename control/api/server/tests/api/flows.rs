@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use mesh_control::{level::Level, model::NodeState};
+use mesh_control::model::NodeState;
 use mesh_types::{
     Protocol,
     policy::{
@@ -54,7 +54,7 @@ fn row(source: Peer, to: Identity) -> TrafficRow {
 #[tokio::test]
 async fn the_reports_of_all_nodes_are_summed_and_named() {
     let (server, m1) = manager("flows-sum").await;
-    let w1 = worker(&server, 1, NodeState::Ready, Level::OWN).await;
+    let w1 = worker(&server, 1, NodeState::Ready).await;
     let (web, job) = (create_web(&server).await, Identity::from_bits(7));
     for node in [m1, w1] {
         let addresses =
@@ -99,7 +99,7 @@ async fn fields(server: &Server, query: &str, pointers: &[&str]) -> Value {
 #[tokio::test]
 async fn another_node_has_an_address_and_the_own_node_has_none() {
     let (server, m1) = manager("flows-nodes").await;
-    let w1 = worker(&server, 1, NodeState::Ready, Level::OWN).await;
+    let w1 = worker(&server, 1, NodeState::Ready).await;
     let web = create_web(&server).await;
     let [second, shared] = ["2001:db8::21", "172.17.0.1"].map(|it| it.parse().unwrap());
     server.fake.traffic_of(m1, |it| {
@@ -124,7 +124,7 @@ fn forbidden(mut row: TrafficRow, direction: Direction, mode: Mode) -> TrafficRo
 #[tokio::test]
 async fn each_violation_counts_once_and_names_its_label() {
     let (server, m1) = manager("flows-denied").await;
-    let w1 = worker(&server, 1, NodeState::Ready, Level::OWN).await;
+    let w1 = worker(&server, 1, NodeState::Ready).await;
     let (web, job) = (create_web(&server).await, Identity::from_bits(7));
     let passed = row(Peer::Workload(job), web);
     let client = |mode| forbidden(passed, Outbound, mode);
@@ -152,7 +152,7 @@ async fn each_violation_counts_once_and_names_its_label() {
 #[tokio::test]
 async fn a_response_without_violations_has_a_reason() {
     let (server, m1) = manager("flows-allowed").await;
-    let w1 = worker(&server, 1, NodeState::Ready, Level::OWN).await;
+    let w1 = worker(&server, 1, NodeState::Ready).await;
     let why = async || server.get("/mesh/flows?denied=true").await.1["Empty"].clone();
     server.fake.traffic_of(m1, |it| it.report.rows.clear());
     assert_eq!(why().await, "no_rules");
@@ -174,11 +174,11 @@ async fn an_empty_response_has_a_reason() {
         server.fake.traffic_of(m1, |it| it.report.filtered = filtered);
         assert_eq!(server.get("/mesh/flows").await.1["Empty"], why);
     }
-    worker(&server, 1, NodeState::Ready, Level::FIRST).await;
-    worker(&server, 2, NodeState::Down, Level::OWN).await;
+    worker(&server, 1, NodeState::Ready).await;
+    worker(&server, 2, NodeState::Down).await;
     let (_, answer) = server.get("/mesh/flows").await;
     assert_eq!(answer["Empty"], "uncounted");
-    assert_eq!(answer["Uncounted"][0]["TooOld"], true);
+    assert_eq!(answer["Uncounted"][0]["Reason"], "the node does not answer");
     assert_eq!(answer["Uncounted"][1]["Reason"], "node w2 is down");
     for (rest, status, expected) in [
         ("?service=nosuch", 404, "nosuch not found"),
@@ -206,7 +206,7 @@ async fn next(lines: &mut Lines<BufReader<UnixStream>>) -> Value {
 #[tokio::test]
 async fn a_stream_reports_its_gaps_and_ends_with_its_client() {
     let (server, m1) = manager("flows-follow").await;
-    worker(&server, 1, NodeState::Down, Level::OWN).await;
+    worker(&server, 1, NodeState::Down).await;
     let follower = || server.fake.traffic_of(m1, |it| it.follower.take());
     assert!(follower().is_none());
     let mut socket = UnixStream::connect(server.dir.join("sock")).await.unwrap();
@@ -249,21 +249,16 @@ async fn a_stream_reports_its_gaps_and_ends_with_its_client() {
 }
 
 #[tokio::test]
-async fn only_a_node_that_understands_a_list_is_asked_for_one() {
+async fn a_node_is_asked_only_for_the_services_that_matter() {
     let (server, _) = manager("flows-list").await;
-    let old_level = serde_json::from_value(json!(4)).unwrap();
-    let new = worker(&server, 1, NodeState::Ready, Level::OWN).await;
-    let old = worker(&server, 2, NodeState::Ready, old_level).await;
+    let w1 = worker(&server, 1, NodeState::Ready).await;
     let web = create_web(&server).await;
 
     for path in ["/mesh/policy/suggest?stack=shop", "/mesh/doctor?service=web"] {
-        for node in [new, old] {
-            server.fake.traffic_of(node, |traffic| traffic.request.selector = None);
-        }
+        server.fake.traffic_of(w1, |traffic| traffic.request.selector = None);
         let (_, answer) = server.get(path).await;
 
-        server.fake.traffic_of(old, |traffic| assert_eq!(traffic.request.selector, None));
-        server.fake.traffic_of(new, |traffic| {
+        server.fake.traffic_of(w1, |traffic| {
             let first = traffic.request.selector.as_ref().and_then(|list| list.entries().next());
             assert_eq!(first, Some(("web", Some(web))), "{path}: {answer}");
         });

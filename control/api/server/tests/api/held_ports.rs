@@ -73,7 +73,7 @@ async fn a_large_cluster_warns_of_a_conflict_on_a_node_that_is_not_asked() {
     let server = Server::manager("large").await;
     server.fake.propose(Command::RaiseLevel(Level::OWN)).await.unwrap();
     for number in 1..=140 {
-        balancing::worker(&server, number, NodeState::Ready, Level::OWN).await;
+        balancing::worker(&server, number, NodeState::Ready).await;
     }
 
     let report = async {

@@ -113,7 +113,7 @@ async fn encrypted_paths_are_reported_with_their_faults() {
     assert_eq!(path["ForwardedPackets"], 4);
     assert_eq!(node["Advice"], json!(["a firewall drops it: let it pass"]));
     let (_, found) = server.get("/mesh/doctor").await;
-    assert_eq!(found[0]["Result"], "skipped", "a node that is too old is not broken: {found}");
+    assert_eq!(found[0]["Result"], "failed", "the node runs no checks: {found}");
     assert_eq!(server.get("/mesh/doctor?service=web&port=0").await.0, 400);
     let (_, unprobed) = server.get("/mesh/network-paths").await;
     assert_eq!(unprobed["Nodes"][0]["Paths"][0]["ProbedMTU"], 0);

@@ -12,7 +12,7 @@ use mesh_types::{NodeId, Revision, error_chain};
 use crate::{
     node::{
         diagnosis::trace,
-        manager::peer::{CALL_TIMEOUT, Peer, unless_old},
+        manager::peer::{CALL_TIMEOUT, Peer},
         state::Node,
         workloads::logs,
     },
@@ -92,21 +92,20 @@ async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(
         }
         Question::Image(image, answer) => {
             let request = FactsRequest { image: image.to_owned() };
-            *answer = unless_old(peer.ask(&request).await).map_err(peer_error)?;
+            *answer = Some(peer.ask(&request).await.map_err(peer_error)?);
         }
-        Question::Loads(..) if peer.is_old => {}
         Question::Loads(service, answer) => {
-            *answer = unless_old(peer.ask(&LoadsRequest { service }).await).map_err(peer_error)?;
+            *answer = Some(peer.ask(&LoadsRequest { service }).await.map_err(peer_error)?);
         }
         Question::Audit(request, answer) => {
-            *answer = unless_old(peer.ask(request).await).map_err(peer_error)?;
+            *answer = Some(peer.ask(request).await.map_err(peer_error)?);
         }
         Question::Traffic(request, answer) => {
-            *answer = unless_old(peer.ask(request).await).map_err(peer_error)?;
+            *answer = Some(peer.ask(request).await.map_err(peer_error)?);
         }
         Question::Connections(request, answer) => {
             let opened = peer.client.connections(peer.address, peer.expect, request, CALL_TIMEOUT);
-            let Some(reader) = unless_old(opened.await).map_err(peer_error)? else { return Ok(()) };
+            let reader = opened.await.map_err(peer_error)?;
             let batches = stream::unfold(reader, |mut reader| async move {
                 let batch = reader.next().await.ok()??;
                 Some((batch, reader))
@@ -125,7 +124,7 @@ async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(
         }
         Question::Doctor(request, answer) => {
             let asked = peer.client.ask(peer.address, peer.expect, &request, DOCTOR_TIMEOUT);
-            *answer = unless_old(asked.await).map_err(failed)?;
+            *answer = Some(asked.await.map_err(failed)?);
         }
     }
     Ok(())

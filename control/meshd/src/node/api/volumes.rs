@@ -11,11 +11,7 @@ use mesh_server::{
 use tokio::time::sleep;
 
 use crate::{
-    node::{
-        base::calls::candidates,
-        manager::peer::{CALL_TIMEOUT, unless_old},
-        state::Node,
-    },
+    node::{base::calls::candidates, manager::peer::CALL_TIMEOUT, state::Node},
     rpc::Route,
     tls::Expect,
 };
@@ -23,7 +19,7 @@ use crate::{
 /// Each further manager is asked this much later, so that a dead one delays a removal only briefly.
 const HEAD_START: Duration = Duration::from_millis(300);
 
-pub(super) async fn pipe(this: &Node, to: PipeTo) -> Result<Option<Pipe>, ApiError> {
+pub(super) async fn pipe(this: &Node, to: PipeTo) -> Result<Pipe, ApiError> {
     let client = this.member()?.client.clone();
     let (node, address, route) = match to {
         PipeTo::Node(node) => (node, this.peer(node)?.address, Route::VolumeWork),
@@ -31,10 +27,10 @@ pub(super) async fn pipe(this: &Node, to: PipeTo) -> Result<Option<Pipe>, ApiErr
     };
 
     let opened = client.pipe(address, node, route, CALL_TIMEOUT).await;
-    unless_old(opened).map_err(|error| ApiError::unavailable(error.to_string()))
+    opened.map_err(|error| ApiError::unavailable(error.to_string()))
 }
 
-pub(super) async fn ask_managers(this: &Node, query: Bytes) -> Result<Option<Bytes>, ApiError> {
+pub(super) async fn ask_managers(this: &Node, query: Bytes) -> Result<Bytes, ApiError> {
     let member = this.member()?;
     let own = member.identity().node;
     let managers = candidates(&member.settings.borrow().managers, own);
@@ -52,7 +48,7 @@ pub(super) async fn ask_managers(this: &Node, query: Bytes) -> Result<Option<Byt
 
     let mut why = "none is known".to_owned();
     while let Some(answer) = calls.next().await {
-        match unless_old(answer) {
+        match answer {
             Ok(answer) => return Ok(answer),
             Err(error) => why = error.to_string(),
         }

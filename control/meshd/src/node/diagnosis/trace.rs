@@ -26,7 +26,6 @@ const LEASE: Duration = Duration::from_secs(2 * STEP_TIMEOUT.as_secs() + 2);
 const FIRST_LEASE: Duration = Duration::from_secs(BEGIN_TIMEOUT.as_secs() + 5);
 /// The maximum length of a trace's title, in bytes.
 const TITLE_MAX: usize = 512;
-const TOO_OLD: &str = "its meshd is too old to trace";
 const TOO_SLOW: &str = "it does not answer in time, most likely because it is busy and slow to \
                         load the traced programs; try again";
 
@@ -201,13 +200,8 @@ pub(crate) async fn ask_self(
 /// Asks another node to run one step of a packet trace. Error messages do not include the node's
 /// name.
 pub(crate) async fn ask(peer: &Peer, request: &TraceRequest) -> Result<TraceResponse> {
-    if peer.is_old {
-        bail!(TOO_OLD);
-    }
-
     let asked = peer.client.ask(peer.address, peer.expect, request, request.step.timeout());
     asked.await.map_err(|error| match error {
-        CallError::Refused(refusal) if refusal.is_unknown_route() => anyhow!(TOO_OLD),
         CallError::Refused(refusal) => anyhow!(refusal.message),
         // Leave out the TLS library's error text, which adds nothing useful.
         CallError::Broken { .. } => anyhow!("the connection to its meshd broke"),

@@ -276,10 +276,6 @@ impl Attached {
             stored => stored?,
         };
         let stored: BTreeMap<TaskId, Attachment> = stored.into_iter().map(|a| (a.id, a)).collect();
-        // A manager of an older release drops bindings, which restrict a published port to one
-        // address. Send them again once `MayBind` shows that the cluster is upgraded.
-        let lost = self.all.lock().values().any(Record::has_lost_bindings);
-        let rebinds = lost && self.managers.ask(&AttachmentsRequest::MayBind).await.is_ok();
         let differing: BTreeSet<(String, TaskId)> = {
             let all = self.all.lock();
             let own = all.values().map(|record| &record.attachment);
@@ -288,7 +284,7 @@ impl Attached {
                     == all.get(&attachment.spec.container).map(|record| &record.attachment)
                     && stored.get(&attachment.id) == Some(attachment)
             };
-            let unbound = all.values().filter(|record| rebinds && record.has_lost_bindings());
+            let unbound = all.values().filter(|record| record.has_lost_bindings());
             let differing = own.chain(stored.values()).filter(|attachment| !same(attachment));
             let differing = differing.chain(unbound.map(|record| &record.attachment));
             differing.map(|attachment| (attachment.spec.container.clone(), attachment.id)).collect()
@@ -429,19 +425,13 @@ impl Attached {
             self.end(&old, "its namespace has ended").await?;
             self.update_store(&key.container, old.attachment.id).await?;
         }
-        // A manager of an older release would silently drop the ports' address bindings. `MayBind`
-        // succeeds only if the cluster has no such manager.
-        if request.bindings.needs_support() && self.find(&key).is_none() {
-            self.managers.ask(&AttachmentsRequest::MayBind).await?;
-        }
         let before = self.claim(&request, &observed)?;
         if let Some(existing) = before.requests.iter().find(|it| it.key.interface == key.interface)
         {
-            // Repeating a request is allowed if its settings are the same. The original may have
-            // come from an earlier release's CNI plugin, which sent no address bindings for ports
-            // on `0.0.0.0`. The current plugin sends them, so ignore that difference.
-            let is_earlier = existing.bindings.is_empty() && !request.bindings.needs_support();
-            let bindings = if is_earlier { Default::default() } else { request.bindings };
+            // Repeating a request is allowed if its settings are the same. A stored request may
+            // lack the bindings of its ports on `0.0.0.0`, so that difference is ignored.
+            let lacks_bindings = existing.bindings.is_empty() && !request.bindings.needs_support();
+            let bindings = if lacks_bindings { Default::default() } else { request.bindings };
             let old_limit = before.limits.get(&key.interface).copied().unwrap_or_default();
             if old_limit != limit
                 || *existing != (Attach { netns: existing.netns.clone(), bindings, ..request })

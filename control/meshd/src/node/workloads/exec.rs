@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use mesh_agent::AgentHandle;
-use mesh_executor::{ExecSession, ExecSpec, ExecutorError, legacy};
+use mesh_executor::{ExecSession, ExecSpec, ExecutorError};
 use mesh_server::node_api::{self, ExecInput, ExecOutput};
 use mesh_types::{Cause, Failure, TaskId};
 use nix::fcntl::{FcntlArg, fcntl};
@@ -176,12 +176,12 @@ pub(crate) async fn serve(
     mut input: FrameReader<messages::ExecInput>,
     output: FrameWriter<messages::ExecOutput>,
 ) {
-    let messages::ExecRequest { task, argv, env, dir, user, tty, stdin: _, causes } = request;
+    let messages::ExecRequest { task, argv, env, dir, user, tty, .. } = request;
     let spec = ExecSpec { argv, env, dir: dir.map(Into::into), user, tty };
     let mut session = match start(agent, task, spec).await {
         Ok(session) => session,
         Err(error) => {
-            let _ = output.send(&to_wire(failure(&error).into(), causes)).await;
+            let _ = output.send(&to_wire(failure(&error).into())).await;
             return;
         }
     };
@@ -190,7 +190,7 @@ pub(crate) async fn serve(
         while let Some(item) = session.output.recv().await
             && sent.is_ok()
         {
-            sent = output.send(&to_wire(item, causes)).await;
+            sent = output.send(&to_wire(item)).await;
         }
     };
     let inward = async {
@@ -223,13 +223,9 @@ fn failure(error: &ExecutorError) -> Failure {
     Failure::new(error.cause(), error.to_string())
 }
 
-/// Converts a command's output to its RPC message. `causes` says whether the calling node
-/// understands errors with a machine-readable `Cause`. Older releases understand only the text.
-fn to_wire(item: ExecOutput, causes: bool) -> messages::ExecOutput {
-    let failed = |cause, text| match causes {
-        true => messages::ExecOutput::Error(Failure { cause, text }),
-        false => messages::ExecOutput::Failed(text),
-    };
+/// Converts a command's output to its RPC message.
+fn to_wire(item: ExecOutput) -> messages::ExecOutput {
+    let failed = |cause, text| messages::ExecOutput::Error(Failure { cause, text });
     match item {
         ExecOutput::Stdout(bytes) => messages::ExecOutput::Stdout(bytes),
         ExecOutput::Stderr(bytes) => messages::ExecOutput::Stderr(bytes),
@@ -246,7 +242,7 @@ fn from_wire(message: messages::ExecOutput) -> Option<ExecOutput> {
         messages::ExecOutput::Stdout(bytes) => ExecOutput::Stdout(bytes),
         messages::ExecOutput::Stderr(bytes) => ExecOutput::Stderr(bytes),
         messages::ExecOutput::Exit(code) => ExecOutput::Exit(code),
-        messages::ExecOutput::Failed(text) => legacy::exec_failure(text).into(),
+        messages::ExecOutput::Failed(text) => ExecOutput::Failed(text),
         messages::ExecOutput::Error(failure) => failure.into(),
     })
 }
@@ -300,19 +296,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_status_of_a_failed_command_crosses_the_wire_of_every_release() {
+    fn the_status_of_a_failed_command_crosses_the_wire() {
         let missing = r#"exec: "x": executable file not found in $PATH"#.to_owned();
         let denied = r#"exec: "/no such/x": permission denied"#.to_owned();
         for (item, status) in
             [(ExecOutput::NotFound(missing), 127), (ExecOutput::Failed(denied), 126)]
         {
-            for causes in [false, true] {
-                let sent = to_wire(item.clone(), causes);
-                assert_eq!(matches!(sent, messages::ExecOutput::Failed(_)), !causes);
-                assert_eq!(from_wire(sent).unwrap().status(), status);
-            }
+            assert_eq!(from_wire(to_wire(item)).unwrap().status(), status);
         }
-        let reworded = to_wire(ExecOutput::NotFound("any words".to_owned()), true);
+        let reworded = to_wire(ExecOutput::NotFound("any words".to_owned()));
         assert_eq!(from_wire(reworded).unwrap().status(), 127);
     }
 }

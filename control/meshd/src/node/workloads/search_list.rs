@@ -1,8 +1,7 @@
 //! The DNS search list that the resolver applies for a task.
 //!
 //! The list is read from the task's own `resolv.conf`, which survives restarts of the daemon. So a
-//! task keeps the list that it was created with. If an earlier release created the task, its file
-//! has none of the node's search domains.
+//! task keeps the list that it was created with.
 
 use std::{fs::File, io::Read as _, path::Path};
 

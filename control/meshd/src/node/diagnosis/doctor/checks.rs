@@ -46,8 +46,7 @@ pub(super) async fn run(netns: Option<PathBuf>, what: CheckKind) -> Outcome {
         CheckKind::Resolve6(name) => ask(netns, resolver, |id| ask::question6(id, &name)).await,
         CheckKind::Listeners => match in_namespace(netns, mesh_linux::listeners).await {
             Ok(mut all) => {
-                // Leave out the resolver's sockets. Also leave out SCTP, which a manager of release
-                // 2 could not decode.
+                // Leave out the resolver's sockets, and SCTP, which the doctor does not check.
                 all.retain(|(protocol, at)| at.ip() != RESOLVER && *protocol != Protocol::Sctp);
                 all.truncate(LISTENERS_MAX);
                 Outcome::Listeners(all)

@@ -246,7 +246,7 @@ async fn call_managers(
         let (peer, request) = (Expect::Node(manager), LinkRequest::default());
         let answer = client.ask(address, peer, &request, CALL_TIMEOUT).await;
         let why = match answer {
-            // Release 1 refuses this call, but a refusal proves that the port and certificate work.
+            // Even a refusal proves that the port and certificate work.
             Ok(_) | Err(CallError::Refused(_)) => None,
             Err(CallError::Unreachable { why, .. }) => Some(why),
             Err(error) => Some(error.to_string()),

@@ -96,14 +96,12 @@ impl Tasks {
             task.assignment.standalone.is_none().then(|| service(task))
         };
         let mut found = Vec::new();
-        let cause = match &status.learning_failure {
-            Some(error) => Some(format!("cannot write their addresses to the kernel ({error})")),
-            None => (!status.learns_names).then(|| "is still from release 0.1 or 0.2".to_owned()),
-        };
-        if let Some(cause) = cause.filter(|_| sources.resolver.has_name_rules()) {
+        if let Some(error) = &status.learning_failure
+            && sources.resolver.has_name_rules()
+        {
             let text = format!(
-                "DNS names in mesh.allow-to do not match, because its resolver process {cause}; \
-                 restart meshd"
+                "DNS names in mesh.allow-to do not match, because its resolver process cannot \
+                 write their addresses to the kernel ({error}); restart meshd"
             );
             found.push(Finding::new(Kind::DnsResolver, 2, "name rules", &text));
         }

@@ -5,11 +5,9 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use mesh_control::{
     command::{Command, Rejection},
     model::Attachment,
-    store::Store,
-    warnings::listed,
 };
 use mesh_raft::ProposeError;
-use mesh_types::{NodeId, TaskId};
+use mesh_types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -50,16 +48,11 @@ pub(in crate::node) async fn answer(
         AttachmentsRequest::Ready { network, service } => {
             catch_up(manager).await?;
             return Ok(manager.raft.read(|store| {
-                let any = Command::Detach { node, id: TaskId::from_bits(0) };
-                any.fit(store.level)?;
                 store.takes_attachments(&network, service.as_deref()).map(|()| Vec::new())
             }));
         }
-        AttachmentsRequest::MayBind => {
-            catch_up(manager).await?;
-            let checked = manager.raft.read(Store::takes_bound_attachments);
-            return Ok(checked.map(|()| Vec::new()));
-        }
+        // A node of 0.5 asks this before it sends a binding.
+        AttachmentsRequest::MayBind => return Ok(Ok(Vec::new())),
     };
     match manager.propose(command).await {
         Ok(_) => Ok(Ok(manager.raft.read(|store| {
@@ -77,8 +70,8 @@ pub(super) enum ManagerError {
     /// The store rejected the request, and nothing changed.
     #[error(transparent)]
     Rejected(Rejection),
-    /// The managers no longer know this node, or are too old to know this call.
-    #[error("{0}: this node was removed from the cluster, or its managers need an upgrade")]
+    /// The managers no longer know this node.
+    #[error("{0}: this node was removed from the cluster")]
     Unknown(String),
     /// No manager gave a result. The request may still have been applied.
     #[error("no manager is available ({0}): try again, or see `meshctl status`")]
@@ -114,7 +107,6 @@ impl Managers {
             (candidates(&self.settings.borrow().managers, self.node), *last());
         managers.sort_by_key(|manager| Some(*manager) != first);
         let mut why = "this node knows no manager".to_owned();
-        let mut old = Vec::new();
         for manager in managers {
             let response = self.client.ask(manager, Expect::Manager, request, CALL_TIMEOUT).await;
             match response {
@@ -125,22 +117,9 @@ impl Managers {
                 Err(CallError::Refused(refusal)) if refusal.kind == RpcErrorKind::NotFound => {
                     return Err(ManagerError::Unknown(refusal.message));
                 }
-                Err(CallError::Refused(refusal))
-                    if refusal.kind == RpcErrorKind::Invalid
-                        && *request == AttachmentsRequest::MayBind =>
-                {
-                    old.push(manager.ip().to_string());
-                }
                 Err(error) => why = error.to_string(),
             }
         }
-        if old.is_empty() {
-            return Err(ManagerError::Unavailable(why));
-        }
-        Err(ManagerError::Rejected(Rejection::Precondition(format!(
-            "publishing on one address (hostIP) needs this version on all nodes: upgrade meshd, \
-             first on the managers at {}",
-            listed(&old)
-        ))))
+        Err(ManagerError::Unavailable(why))
     }
 }

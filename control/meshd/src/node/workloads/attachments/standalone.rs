@@ -15,7 +15,7 @@ use mesh_local::networks::NetworkError;
 use mesh_types::{NetworkId, NodeId, TaskId, task::EndpointLease};
 use tokio::{sync::watch, time::timeout};
 
-use super::{Attached, AttachmentsRequest, DETACH_TIMEOUT, Record, managers::ManagerError};
+use super::{Attached, DETACH_TIMEOUT, Record, managers::ManagerError};
 
 /// How long `swarm leave` waits for containers to be disconnected from their overlays.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,9 +68,6 @@ impl Attached {
             if held.spec == spec {
                 return Ok(held.leases);
             }
-        }
-        if spec.bindings().needs_support() {
-            self.managers.ask(&AttachmentsRequest::MayBind).await?;
         }
         let (node, leases, services) = (self.node(), Vec::new(), BTreeMap::new());
         let wanted = Record {
@@ -146,7 +143,7 @@ fn reuse_addresses(spec: &mut AttachmentSpec, held: &AttachmentSpec) {
         if let Some(held) = held.interfaces.iter().find(|it| it.network == interface.network) {
             interface.address = interface.address.or(held.address);
             interface.address6 = interface.address6.or(held.address6);
-            // A host name never changes, but managers drop it below level 5.
+            // A host name never changes, but a stored attachment may lack it.
             interface.dotted_hostname.clone_from(&held.dotted_hostname);
         }
     }

@@ -65,7 +65,7 @@ impl Record {
     }
 
     /// The spec that the store should have. It includes the port bindings that the container
-    /// runtime requested, even if an older manager dropped them.
+    /// runtime requested, even if the stored attachment lacks them.
     pub(super) fn spec(&self) -> AttachmentSpec {
         let mut spec = self.attachment.spec.clone();
         for interface in &mut spec.interfaces {
@@ -80,9 +80,8 @@ impl Record {
 
     /// Whether the store lacks port bindings that the container runtime asked for.
     ///
-    /// A manager of an older release discards a binding to `0.0.0.0`, which restricts a port to
-    /// IPv4. The node must send the binding again, or the port would also answer on IPv6 once the
-    /// cluster is upgraded.
+    /// A stored attachment may lack a binding to `0.0.0.0`, which restricts a port to IPv4. The
+    /// node must send the binding again, or the port would also answer on IPv6.
     pub(super) fn has_lost_bindings(&self) -> bool {
         self.spec() != self.attachment.spec
     }

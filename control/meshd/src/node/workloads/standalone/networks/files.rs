@@ -1,8 +1,8 @@
 //! The local networks on disk: one file for each network that a user created.
 //!
 //! Each file has a copy beside it, since its containers would be cut off without the network. The
-//! file alone says whether the network exists, because release 0.3 does not know the copy. All
-//! functions block.
+//! file alone says whether the network exists, because a stored network may lack its copy, and a
+//! removed one may have left it. All functions block.
 
 use std::{
     fs::{self, File},
