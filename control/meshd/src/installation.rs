@@ -10,13 +10,8 @@ use crate::options::Options;
 
 /// This file is in the state directory if 0.4 or later was the first release to use it.
 const SINCE_0_4: &str = "installed-since-0.4";
-/// The same for 0.5.
-const SINCE_0_5: &str = "installed-since-0.5";
-/// What a new installation may begin with: the volumes that a purge has left, and a restored copy
-/// of a manager. A daemon that has run leaves more. These say nothing about builds, but may belong
-/// to programs that expect closed ports, so they count as new only for [`SINCE_0_5`].
-const BEFORE_FIRST_START: &[&str] =
-    &["lost+found", SINCE_0_4, "volumes", "identity", "raft", "member.json"];
+/// Release 0.5 runs BuildKit by default only if this file is in the state directory.
+const BUILDKIT_IN_0_5: &str = "installed-since-0.5";
 
 /// A setting that is on by default only in a new installation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -35,12 +30,14 @@ pub(crate) fn resolve(options: &mut Options) -> Result<()> {
     let state_dir = &options.state_dir;
     mark_if_new(state_dir)?;
 
-    let switches =
-        [(&mut options.container_ports_ipv6, SINCE_0_4), (&mut options.buildkit, SINCE_0_5)];
-    for (switch, marker) in switches {
-        if *switch == Switch::Auto && state_dir.join(marker).exists() {
-            *switch = Switch::On;
-        }
+    if options.container_ports_ipv6 == Switch::Auto && state_dir.join(SINCE_0_4).exists() {
+        options.container_ports_ipv6 = Switch::On;
+    }
+
+    // Builds still leave their images if the node goes back to 0.5. That is no reason to keep the
+    // daemon from starting on a full disk.
+    if !state_dir.join(BUILDKIT_IN_0_5).exists() {
+        let _ = mark(state_dir, BUILDKIT_IN_0_5);
     }
     Ok(())
 }
@@ -48,9 +45,6 @@ pub(crate) fn resolve(options: &mut Options) -> Result<()> {
 fn mark_if_new(state_dir: &Path) -> Result<()> {
     if has_only(state_dir, &["lost+found"]) {
         mark(state_dir, SINCE_0_4)?;
-    }
-    if has_only(state_dir, BEFORE_FIRST_START) {
-        mark(state_dir, SINCE_0_5)?;
     }
     Ok(())
 }
@@ -75,12 +69,11 @@ mod tests {
 
     #[test]
     fn only_what_a_daemon_has_left_makes_an_upgrade() {
-        for (entries, markers) in [
-            ("lost+found", [true, true]),
-            ("volumes", [false, true]),
-            ("identity raft member.json", [false, true]),
-            ("installed-since-0.4 volumes images", [true, false]),
-            ("identity raft member.json images", [false, false]),
+        for (entries, is_new) in [
+            ("lost+found", true),
+            ("volumes", false),
+            ("installed-since-0.4 volumes images", true),
+            ("identity raft member.json images", false),
         ] {
             let state_dir = tempfile::tempdir().unwrap();
             for entry in entries.split(' ') {
@@ -89,8 +82,7 @@ mod tests {
 
             mark_if_new(state_dir.path()).unwrap();
 
-            let found = [SINCE_0_4, SINCE_0_5].map(|name| state_dir.path().join(name).exists());
-            assert_eq!(found, markers, "{entries}");
+            assert_eq!(state_dir.path().join(SINCE_0_4).exists(), is_new, "{entries}");
         }
     }
 }

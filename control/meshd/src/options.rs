@@ -17,7 +17,7 @@ use mesh_image::ProxyUrl;
 use mesh_linux::PublishOn;
 use mesh_types::{container::Ulimit, generic::Generic, record::NodeRecord, spec::Labels, zone};
 
-pub use self::values::{BackendChoice, Balancer, List, Pools, Sockets};
+pub use self::values::{BackendChoice, Balancer, BuildKit, List, Pools, Sockets};
 use self::values::{
     absolute, conntrack_entries, devices, directories, dns_sockets, fixed_port, host_names, hosts,
     labels, link, list, log_filter, log_options, netns_name, node_name, own_address, pools,
@@ -389,10 +389,9 @@ pub struct Options {
     #[arg(long, env = "MESH_NO_PROXY", value_name = "HOST,...")]
     pub no_proxy: Option<String>,
     /// Whether the node runs BuildKit for buildx, so that `docker build` leaves its image. If not,
-    /// buildx starts a builder that needs `--load`. `auto` is `on`, unless the node was installed
-    /// with a release before 0.5.
-    #[arg(long, env = "MESH_BUILDKIT", default_value = "auto", value_name = "WHEN")]
-    pub buildkit: crate::installation::Switch,
+    /// buildx starts a builder that needs `--load`.
+    #[arg(long, env = "MESH_BUILDKIT", default_value = "on", value_name = "WHEN")]
+    pub buildkit: BuildKit,
     /// On managers: the directory of the programs that `secret create --driver` names.
     #[arg(
         long,
@@ -498,7 +497,7 @@ pub struct Options {
     /// For tests of slow nodes: every change reaches the kernel this many milliseconds late.
     #[arg(long, hide = true, default_value_t = 0, value_name = "MS")]
     pub fault_apply_late: u64,
-    /// For tests: watch data paths as a large cluster with nodes of 0.4 does, with this many
+    /// For tests: watch data paths as a large cluster without a ring does, with this many
     /// watchers for each.
     #[arg(long, hide = true, default_value_t = 0, value_name = "N")]
     pub fault_watchers: usize,

@@ -20,7 +20,6 @@ use super::{
     access::{Access, redact},
     containers::{DRIVER, lookup},
     convert,
-    images::buildkit,
     node_api::{EngineFacts, LocalState, Membership, SwarmState},
     paths,
     shared::{Shared, read},
@@ -115,7 +114,6 @@ pub(super) async fn info(State(node_api): State<Shared>, access: Access) -> Json
     let local = node_api.local();
     let mut swarm = swarm_info(&node_api, &local);
     swarm.cluster = swarm.cluster.map(|cluster| redact::swarm(&access, cluster));
-    let build_hint = buildkit::hint(&node_api).await;
     let engine = local.engine;
     let [cpu, memory, pids] = engine.can_limit;
     let lacking = [(cpu, "cpu cfs quota"), (memory, "memory limit"), (pids, "pids limit")];
@@ -125,7 +123,7 @@ pub(super) async fn info(State(node_api): State<Shared>, access: Access) -> Json
         Some((_, name)) => format!("service {name}: {}", warning.text),
         None => warning.text.clone(),
     });
-    let warnings = lacking.chain(engine.advice.iter().cloned()).chain(found).chain(build_hint);
+    let warnings = lacking.chain(engine.advice.iter().cloned()).chain(found);
     let warnings: Vec<String> = warnings.map(|text| format!("WARNING: {text}")).collect();
     let version = engine.cgroup_version.to_string();
     let labels: Vec<String> = engine.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();

@@ -126,6 +126,17 @@ pub enum Balancer {
     Ipvs,
 }
 
+/// Whether a node runs BuildKit for buildx.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum BuildKit {
+    /// The node runs it.
+    // Configuration files may say `auto`.
+    #[value(alias = "auto")]
+    On,
+    /// buildx runs its own.
+    Off,
+}
+
 /// The longest name of a network interface: `IFNAMSIZ` in netdevice(7), minus the final NUL.
 const LINK_NAME_MAX: usize = 15;
 /// The limits that managers enforce on a node's labels: see `NodeDescription::check`.

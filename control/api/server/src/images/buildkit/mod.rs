@@ -19,10 +19,7 @@ use axum::{
 use tokio::sync::OnceCell;
 
 use super::grpc;
-use crate::{
-    containers::lookup, error::ApiError, node_api::BuildKit, request::ConnectionPermit,
-    shared::Shared,
-};
+use crate::{error::ApiError, request::ConnectionPermit, shared::Shared};
 
 const CONTROL_SERVICE: &str = "/moby.buildkit.v1.Control/";
 const MANUAL: &str = "/usr/share/doc/mesh/docs/images.md#buildkit";
@@ -39,7 +36,7 @@ pub(crate) async fn open(
     State(node_api): State<Shared>,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    if node_api.buildkit() != BuildKit::On {
+    if !node_api.runs_buildkit() {
         let text = format!(
             "BuildKit in the daemon is off: set `buildkit = \"on\"` in meshd.toml, or set \
              DOCKER_BUILDKIT=0. See {MANUAL}"
@@ -61,25 +58,6 @@ pub(crate) async fn open(
     });
 
     Ok(grpc::switch())
-}
-
-/// What `docker info` says on an upgraded node where buildx is in use. It is no warning of
-/// `meshctl status`, since an upgrade must not fail a healthy cluster's checks.
-pub(crate) async fn hint(node_api: &Shared) -> Option<String> {
-    if node_api.buildkit() != BuildKit::OffSinceUpgrade {
-        return None;
-    }
-
-    let containers = lookup::all(node_api).await.ok()?;
-    let mut names = containers.iter().map(|container| &container.assignment.name);
-    if !names.any(|name| name.starts_with("buildx_buildkit_")) {
-        return None;
-    }
-
-    Some(format!(
-        "buildx leaves an image only with --load, as before the upgrade: set `buildkit` in \
-         meshd.toml to \"on\" to change that, or to \"off\" to keep it. See {MANUAL}"
-    ))
 }
 
 impl Proxy {
