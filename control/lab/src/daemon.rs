@@ -105,8 +105,7 @@ pub(crate) fn command(
         .args((!has_size).then_some(size))
         .args(record.meshd_args.iter().filter(|arg| !own.iter().any(|own| overrides(own, arg))))
         .args(own)
-        // Keep the lab from running hooks that are installed on this host. Use an environment
-        // variable, because a daemon of an older release would refuse an unknown flag.
+        // Keep the lab from running hooks that are installed on this host.
         .env("MESH_HOOKS_DIR", places.hooks_dir(&node.name))
         .env_remove("MESH_HOST")
         .env_remove("DOCKER_HOST");

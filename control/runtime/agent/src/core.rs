@@ -242,8 +242,7 @@ impl Task {
             message: message.to_owned(),
             pid: self.status.pid,
             // A task that is stopping because the machine shuts down is reported as unhealthy too.
-            // Even managers of older releases understand that flag, and take the task out of load
-            // balancing.
+            // The managers then take the task out of load balancing.
             unhealthy: self.has_health(HealthStatus::Unhealthy)
                 || self.interrupted
                 || self.is_flushing,

@@ -80,7 +80,7 @@ impl Agent {
         for task in persisted.iter_mut().filter(|task| !alive.contains(&task.assignment.id)) {
             task.interrupted |= shutdown::is_interrupted(&*executor, task.assignment.id);
         }
-        // Earlier releases did not persist `writes_volume`, so ask the executor if it is missing.
+        // A stored task may lack `writes_volume`. The executor knows it then.
         for task in persisted.iter_mut().filter(|task| alive.contains(&task.assignment.id)) {
             let known = task.status.writes_volume;
             task.status.writes_volume =

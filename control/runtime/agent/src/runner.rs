@@ -175,8 +175,8 @@ impl StepRunner {
         Ok(Outcome::Done)
     }
 
-    /// Finds the portable sources of the adopted tasks that have none on record, since release 0.4
-    /// may have prepared them. Nothing waits for the result, because a file server may be down.
+    /// Finds the portable sources of the adopted tasks that have none on record. Nothing waits for
+    /// the result, because a file server may be down.
     pub(super) fn inspect_adopted(self: &Arc<Self>, alive: &BTreeSet<TaskId>) {
         let view = Arc::clone(&self.view.borrow());
 

@@ -523,7 +523,7 @@ pub enum Request {
         /// The working directory. Defaults to the task's.
         dir: Option<PathBuf>,
     },
-    /// As [`Self::Exec`], with a user and a terminal. Shims of release 1 refuse this request.
+    /// As [`Self::Exec`], with a user and a terminal. Shims of 0.1 refuse this request.
     ExecAs {
         /// The argument vector.
         argv: Vec<String>,

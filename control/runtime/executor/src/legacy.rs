@@ -1,5 +1,4 @@
-//! Derives an error's cause from its text, since shims and nodes of older releases send only the
-//! text.
+//! Derives an error's cause from its text, since shims of older releases send only the text.
 //!
 //! The patterns match what those releases send, so they must never change.
 

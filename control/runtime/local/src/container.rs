@@ -57,10 +57,11 @@ pub struct Spec {
     pub domain: Option<String>,
     /// See [`Standalone::open_links`].
     pub open_links: bool,
-    /// Whether a host name with a dot resolves on overlays. It does not for a container of 0.4 or
-    /// earlier, whose neighbours may rely on the outside host of that name.
+    /// Whether a host name with a dot resolves on overlays. It does not for a container that is
+    /// stored without this field, whose neighbours may rely on the outside host of that name.
     pub resolves_dotted_hostname: bool,
-    /// The limit of the label `mesh.bandwidth`. A container of 0.4 or earlier has none.
+    /// The limit of the label `mesh.bandwidth`. A container that is stored without this field has
+    /// none.
     #[serde(skip_serializing_if = "Bandwidth::is_unlimited")]
     pub bandwidth: Bandwidth,
     /// See [`Standalone::runtime`].

@@ -256,8 +256,7 @@ fn find_target(files: &Rootfs, target: &Path) -> Result<OwnedFd, String> {
 }
 
 /// Makes all mounts at `/sys/fs/cgroup` read-only. A bind of the host's `/sys` exposes the host's
-/// cgroups there, through which a container could lift its own limits or kill other tasks. Earlier
-/// releases hid these cgroups, so no existing service depends on writing to them.
+/// cgroups there, through which a container could lift its own limits or kill other tasks.
 fn protect_cgroups(files: &Rootfs) -> Result<(), String> {
     let path = Path::new(CGROUPS);
     if !is_mounted(path) {
