@@ -349,8 +349,6 @@ fn main() -> ExitCode {
             name: "upgrade",
             topology: Topology { workers: 1, ..FIVE },
             cluster: false,
-            // The cases start the registry themselves, since the first release's `meshd` refuses
-            // the registry flags that the lab would pass.
             groups: &[cases::upgrade::GROUP],
             ..DEFAULT
         },
@@ -362,10 +360,10 @@ fn main() -> ExitCode {
             ..DEFAULT
         },
         Plan {
-            name: "long-mixed-upgrade",
-            topology: Topology { workers: 1, ..FIVE },
+            name: "long-old-upgrade",
+            topology: Topology { managers: 1, workers: 1, ..FIVE },
             cluster: false,
-            groups: &[cases::upgrade::mixed::GROUP],
+            groups: &[cases::upgrade::old_releases::GROUP],
             ..DEFAULT
         },
         Plan {

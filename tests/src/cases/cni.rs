@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::{group, hooks::install_hook};
 use crate::{
-    cluster::{Cluster, CommandResult, SOON, WHOAMI, eventually, field, run},
+    cluster::{Cluster, CommandResult, SOON, eventually, field, run},
     dialer::Dialer,
 };
 
@@ -489,32 +489,4 @@ fn attach_a_hundred(c: &Cluster, node: &str) -> Result<()> {
     ensure!(!all[0].has("eth0")? && !all[99].has("gw0")?);
     drop(peer);
     wait_attached(c, &[])
-}
-
-/// Tests CNI attachments in a partly upgraded cluster. The managers are upgraded, but `w1` still
-/// runs a release that does not support attachments.
-pub(super) fn beside_an_old_node(c: &Cluster) -> Result<()> {
-    c.network("--attachable both")?;
-    c.service("--name old --network both --constraint node.hostname==w1", WHOAMI)?;
-    c.create(&["--name", "new", "--network", "both", "--replicas", "0"], &["true"])?;
-    let task = c.wait_running("old", 1)?.remove(0);
-    let config = json!({"name": "both", "service": "new",
-        "runtimeConfig": {"mac": "92:d0:c6:0a:29:33", "aliases": {"both": ["alias"]}}});
-    let guest = Container::new(c, "m1", "guest")?;
-    eventually("the cluster to know attachments", SOON, || guest.add(&config, &[]))?;
-    guest.reaches("tasks.old", task.addresses.get("both").context("no address")?)?;
-    guest.reaches("old", &guest.resolve("old")?)?;
-    for url in ["http://guest/", "http://new/"] {
-        eventually(&format!("the old node to reach {url}"), SOON, || {
-            c.fetch_in_task(&task.id, url)
-        })?;
-    }
-    let on_old_node = Container::new(c, "w1", "there")?;
-    let both = json!({"name": "both"});
-    refused(on_old_node.call("ADD", &both, &[])?, 11, "upgrade")?;
-    check_success(on_old_node.call("DEL", &both, &[])?)?;
-    check_success(guest.call("DEL", &config, &[])?)?;
-    let bound = json!({"name": "both", "runtimeConfig": {"portMappings":
-        [{"hostPort": 8081, "containerPort": 80, "hostIP": "127.0.0.1"}]}});
-    refused(guest.call("ADD", &bound, &[])?, 7, "w1")
 }

@@ -15,17 +15,12 @@ use super::{
     idle::{WINDOW, latest_rates, make_w2_metered},
     restart::netns,
 };
-use crate::{
-    cluster::{Cluster, eventually, promptly},
-    released::{self, Release},
-};
+use crate::cluster::{Cluster, eventually, promptly};
 
-group!("idle_home": peers_reach_it_soon_after_its_routers_reset, a_lost_node_of_0_4_reaches_it_too);
+group!("idle_home": peers_reach_it_soon_after_its_routers_reset);
 
 /// In bytes a second.
 const BUDGET: u64 = 500;
-/// The bytes of one keepalive.
-const ECHO: u64 = 138;
 /// A keepalive after 2 s, a request after 0.3 s, and slack for a busy machine.
 const REACHED_WITHIN: Duration = Duration::from_millis(3500);
 const RESETS: u8 = 8;
@@ -33,7 +28,7 @@ const RESETS: u8 = 8;
 fn peers_reach_it_soon_after_its_routers_reset(c: &Cluster) -> Result<()> {
     make_w2_metered(c)?;
     let pair = Pair::open(c)?;
-    wait_quiet(c, BUDGET)?;
+    wait_quiet(c)?;
 
     // A daemon would report the silent node, which then probes all its peers.
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
@@ -42,33 +37,6 @@ fn peers_reach_it_soon_after_its_routers_reset(c: &Cluster) -> Result<()> {
     c.lab.start("w1")?;
     c.wait_node("m1", "w1", "Ready")?;
     outcome
-}
-
-/// Such a node cannot ask for a keepalive.
-fn a_lost_node_of_0_4_reaches_it_too(c: &Cluster) -> Result<()> {
-    make_w2_metered(c)?;
-    c.lab.replace_daemon("w1", &released::program(Release::LAST, "meshd")?, &[])?;
-    c.wait_node("m1", "w1", "Ready")?;
-
-    let outcome = reset_beside_lost_w1(c);
-
-    c.lab.set_link("w1", true)?;
-    c.lab.replace_daemon("w1", &c.lab.meshctl().with_file_name("meshd"), &[])?;
-    c.wait_node("m1", "w1", "Ready")?;
-    outcome
-}
-
-fn reset_beside_lost_w1(c: &Cluster) -> Result<()> {
-    let pair = Pair::open(c)?;
-
-    // It stays lost until its daemon returns.
-    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
-    c.lab.set_link("w1", false)?;
-    eventually("w1 to be lost", 2 * WINDOW, || c.wait_node("m1", "w1", "Down"))?;
-    c.lab.set_link("w1", true)?;
-
-    wait_quiet(c, BUDGET + ECHO)?;
-    pair.survives_resets(c)
 }
 
 /// Sockets in tasks on `w1` and `w2`. The second never answers, so its node stays idle.
@@ -115,13 +83,13 @@ impl Pair {
     }
 }
 
-fn wait_quiet(c: &Cluster, budget: u64) -> Result<()> {
+fn wait_quiet(c: &Cluster) -> Result<()> {
     let mut samples = Vec::new();
     eventually("the node to be quiet", 4 * WINDOW, || {
         samples.push((Instant::now(), vec![sent(c)?]));
 
         let rate = latest_rates(&samples).context("the first window is not over")?[0];
-        ensure!(rate <= budget, "it sends {rate} B/s");
+        ensure!(rate <= BUDGET, "it sends {rate} B/s");
         Ok(())
     })
 }

@@ -382,9 +382,9 @@ fn a_deployment_resumes_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
     an_empty_name_switches_no_volume(c)
 }
 
-/// A stack declares the external volume `data` with an empty `name`. Older releases take that to
-/// mean `<stack>_data`, but this release takes it to mean `data`. If the stack already uses
-/// `<stack>_data`, the deployment must be refused rather than silently switch volumes.
+/// A stack declares the external volume `data` with an empty `name`. That means `data`. If the
+/// stack already uses `<stack>_data`, the deployment must be refused rather than silently switch
+/// volumes.
 fn an_empty_name_switches_no_volume(c: &Cluster) -> Result<()> {
     let with_name = |verb: &str, name: &str| {
         let text = format!(

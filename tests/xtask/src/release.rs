@@ -36,9 +36,11 @@ impl Release {
     pub const V0_3: Self = Self { number: "0.3", commit: "6994efa", level: 3, programs: WITH_CNI };
     /// The first release with floating addresses, canaries and shared images.
     pub const V0_4: Self = Self { number: "0.4", commit: "6efb50b", level: 4, programs: WITH_CNI };
+    /// The first release that can hold the cluster's level.
+    pub const V0_5: Self = Self { number: "0.5", commit: "0877ab3", level: 5, programs: WITH_CNI };
     /// All releases, oldest first.
-    pub const ALL: [Self; 4] = [Self::V0_1, Self::V0_2, Self::V0_3, Self::V0_4];
-    /// The newest release.
+    pub const ALL: [Self; 5] = [Self::V0_1, Self::V0_2, Self::V0_3, Self::V0_4, Self::V0_5];
+    /// The newest release, and the only one that runs beside this build.
     pub const LAST: Self = Self::ALL[Self::ALL.len() - 1];
 
     /// The directory in the cache that holds the release's programs.

@@ -32,14 +32,13 @@ use crate::{
     cluster::{Cluster, SOON, WHOAMI, eventually, list},
     dialer::{Connection, Dialer},
     load::{Load, RATE},
-    released::{self, Release},
 };
 
 group!("bgp": the_address_is_served_and_stays_out_of_arp, a_drain_fails_no_request,
     too_big_reaches_the_backend_by_any_node, half_dead_nodes_withdraw_or_are_named,
     connections_outlive_a_crash, connections_move_between_nodes, policy_and_flows_know_the_address,
     the_last_node_with_a_session_outlasts_its_drain, a_node_with_a_closed_link_yields,
-    a_node_with_a_stalled_disk_follows_an_update, a_downgraded_node_withdraws,
+    a_node_with_a_stalled_disk_follows_an_update,
     a_labelled_node_needs_no_session, a_flow_that_has_left_a_silent_backend_does_not_return,
     connections_move_between_nodes_that_choose_differently,
     a_moved_connection_is_not_taken_for_an_earlier_one_from_its_port,
@@ -597,23 +596,6 @@ fn a_node_with_a_stalled_disk_follows_an_update(c: &Cluster) -> Result<()> {
 
     disk.move_back(c, "w1")?;
     checked
-}
-
-fn a_downgraded_node_withdraws(c: &Cluster) -> Result<()> {
-    let old = released::program(Release::V0_4, "meshd")?;
-    start_web(c, "--constraint node.hostname==m1")?;
-
-    let check = || -> Result<()> {
-        c.lab.replace_daemon("w1", &old, &[])?;
-        wait_hops(c, &["m1", "w2"])?;
-        connect(c, 10)?;
-        wait_status(c, "too old for routed address")
-    };
-    let checked = check();
-
-    c.lab.replace_daemon("w1", &c.lab.meshctl().with_file_name("meshd"), &[])?;
-    checked?;
-    wait_hops(c, ALL)
 }
 
 fn a_labelled_node_needs_no_session(c: &Cluster) -> Result<()> {

@@ -14,8 +14,8 @@ use crate::{
 
 pub(super) struct Developer<'a> {
     c: &'a Cluster,
-    /// Release 0.4 has neither command.
-    commands: Option<(Forward, Capture)>,
+    forward: Forward,
+    capture: Capture,
     may_lose_quorum: bool,
 }
 
@@ -27,31 +27,26 @@ impl<'a> Developer<'a> {
         let manager = sound_manager(faults);
         let meshctl = || c.host_command(c.lab.meshctl().to_owned(), manager);
 
-        let mut commands = None;
-        if c.meshctl("m1", "forward --help")?.status == 0 {
-            let flags = format!("--port 7 --snap-length 96 --duration 1h {EACH}");
-            let capture = Capture::start(c, meshctl(), &flags, NODES.len())?;
-            commands = Some((Forward::start(c, meshctl(), EACH, 7)?, capture));
-        }
-        Ok(Self { c, commands, may_lose_quorum })
+        let flags = format!("--port 7 --snap-length 96 --duration 1h {EACH}");
+        let capture = Capture::start(c, meshctl(), &flags, NODES.len())?;
+        let forward = Forward::start(c, meshctl(), EACH, 7)?;
+        Ok(Self { c, forward, capture, may_lose_quorum })
     }
 
     /// No worker's fault may fail a new connection.
     pub(super) fn connect(&self) -> Result<()> {
-        let Some((forward, _)) = &self.commands else { return Ok(()) };
         if self.may_lose_quorum {
             return Ok(());
         }
-        forward.greeted(self.c).map(drop).context("a forwarded connection")
+        self.forward.greeted(self.c).map(drop).context("a forwarded connection")
     }
 
     /// Both commands must have outlived the faults, and the file must match its report.
-    pub(super) fn finish(self) -> Result<()> {
-        let Some((forward, mut capture)) = self.commands else { return Ok(()) };
-        eventually("a forwarded connection", SOON, || forward.greeted(self.c))?;
+    pub(super) fn finish(mut self) -> Result<()> {
+        eventually("a forwarded connection", SOON, || self.forward.greeted(self.c))?;
 
         let running = self.c.running(EACH)?;
-        let report = capture.interrupt().context("the capture")?;
+        let report = self.capture.interrupt().context("the capture")?;
         for task in running {
             let mut names = list(&report["Tasks"]).iter().filter_map(|part| part["Task"].as_str());
             let is_listed = names.any(|name| name.ends_with(&task.id));

@@ -20,7 +20,6 @@ use crate::{
         restart::resolver_of, roles, shares,
     },
     cluster::{Cluster, SOON, eventually},
-    released::{self, Release},
 };
 
 pub(super) const NODES: &[&str] = &[STEADY, "m2", "m3", "w1", "w2"];
@@ -52,8 +51,6 @@ enum Kind {
     /// The daemon's clock is off by this much.
     Clock(&'static str),
     RevertLog,
-    /// The node runs the last release, and the heal upgrades it.
-    OldRelease,
     LinkDown,
     Loss,
     /// The switch drops the node's frames that match this nftables expression, and among them are
@@ -112,7 +109,6 @@ const ALL: &[(&str, Kind, &[&str])] = &[
     ("clock-ahead", Kind::Clock("+80d"), RESTARTABLE),
     ("clock-behind", Kind::Clock("-50y"), RESTARTABLE),
     ("revert-log", Kind::RevertLog, &["m2", "m3"]),
-    ("old-release", Kind::OldRelease, &["w1", "w2"]),
     ("link-down", Kind::LinkDown, NODES),
     ("loss", Kind::Loss, NODES),
     ("loss-in", Kind::DropData(Direction::In, SOME), NODES),
@@ -233,11 +229,6 @@ impl Fault {
         others.all(|node| MANAGERS.contains(node))
     }
 
-    /// Whether `node` runs the last release.
-    pub(super) fn downgrades(self, node: &str) -> bool {
-        self.0 == Kind::OldRelease && self.1 == node
-    }
-
     /// The nodes that a partition cuts off, and the rest.
     fn sides(self, with_next: bool) -> [Vec<String>; 2] {
         let from_node = NODES.iter().cycle().skip_while(|node| **node != self.1);
@@ -274,9 +265,6 @@ impl Fault {
             Kind::StalledDisk => stalls::freeze_disk(c, node),
             Kind::PausedReaders => stalls::pause_readers(c, node),
             Kind::RevertLog => roles::copy_log(c, node),
-            Kind::OldRelease => {
-                lab.replace_daemon(node, &released::program(Release::LAST, "meshd")?, &[])
-            }
             Kind::LinkDown => lab.set_link(node, false),
             Kind::Loss => {
                 let loss = "30%".parse().map_err(anyhow::Error::msg)?;
@@ -311,9 +299,7 @@ impl Fault {
             Kind::StopDaemon | Kind::KillDaemon | Kind::Crash => lab.start(node),
             Kind::FreezeDaemon => signal(c, "-CONT", &daemon(c, node)?.to_string()),
             Kind::UnwritableRecords => Ok(fs::remove_dir(self.obstacle(c))?),
-            Kind::Clock(_) | Kind::OldRelease => {
-                lab.replace_daemon(node, &lab.meshctl().with_file_name("meshd"), &[])
-            }
+            Kind::Clock(_) => lab.replace_daemon(node, &lab.meshctl().with_file_name("meshd"), &[]),
             Kind::FullDisk => Ok(fs::remove_file(lab.places().state_dir(node).join("filler"))?),
             Kind::GreedyService | Kind::FlowFlood | Kind::ConntrackFlood => {
                 shares::remove_greedy(c, &MANAGERS)

@@ -150,7 +150,7 @@ fn round(
         let report = traffic::watch(c, *number, faults, |traffic| {
             let injected = faults.iter().try_for_each(|it| it.inject(c));
             let used = injected.and_then(|()| workload.use_for(hold, rng));
-            prune_during(c, faults);
+            prune_all_nodes(c);
             if hold == LONG_HOLD {
                 traffic.move_addresses();
             }
@@ -168,13 +168,10 @@ fn round(
     check_unique_owners(c).map(drop)
 }
 
-/// Prunes the volumes of all nodes, which may fail or refuse. The last release is left out, because
-/// it does not ask the managers what to keep.
-fn prune_during(c: &Cluster, faults: &[Fault]) {
-    let nodes = NODES.iter().filter(|node| !faults.iter().any(|fault| fault.downgrades(node)));
-
+/// Prunes the volumes of all nodes, which may fail or refuse.
+fn prune_all_nodes(c: &Cluster) {
     thread::scope(|scope| {
-        for node in nodes {
+        for node in NODES {
             let socket = c.lab.places().socket(node);
             scope.spawn(move || http::send(&socket, "POST", PRUNE_ALL, b"", WRITE_TIMEOUT));
         }

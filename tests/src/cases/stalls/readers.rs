@@ -14,7 +14,7 @@ use nix::{
 
 use crate::cluster::{Cluster, SOON, eventually};
 
-/// Release 0.4 hangs after five to eight.
+/// Five to eight are enough to hang a daemon whose other streams wait for them.
 const COUNT: usize = 12;
 
 /// Kills the commands when dropped.

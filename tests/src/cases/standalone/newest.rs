@@ -16,7 +16,7 @@ use crate::{
 
 cases!("newest": the_cli_speaks_its_own_version, dockerode_builds_with_a_session,
     buildx_leaves_the_image_on_the_node, buildah_builds_the_syntax_of_buildkit,
-    an_upgrade_leaves_buildx_as_it_was);
+    an_upgraded_node_takes_over_the_builder);
 
 fn the_cli_speaks_its_own_version(n: &Node<'_>) -> Result<()> {
     session(n, "api")
@@ -52,15 +52,14 @@ fn buildah_builds_the_syntax_of_buildkit(n: &Node<'_>) -> Result<()> {
     n.ok(&restart).map(drop)
 }
 
-fn an_upgrade_leaves_buildx_as_it_was(n: &Node<'_>) -> Result<()> {
+fn an_upgraded_node_takes_over_the_builder(n: &Node<'_>) -> Result<()> {
     let lab = &n.c.lab;
     let old = released::program(Release::V0_4, "meshd")?;
     let current = lab.meshctl().with_file_name("meshd");
     let prelude = install_clients(n)?;
     let play = |name: &str| replay(n, &format!("newest/{name}.txt"), &prelude, "180");
-    let hints = "docker info -f '{{json .Warnings}}' | grep -c -e --load || true";
 
-    // A new node can refuse the route too.
+    // A new node can refuse the route.
     lab.replace_daemon(NODE, &current, &["--buildkit=off"])?;
     n.prints(
         &format!("export HOME=$PWD; {prelude}; docker buildx inspect | grep Driver:"),
@@ -75,22 +74,11 @@ fn an_upgrade_leaves_buildx_as_it_was(n: &Node<'_>) -> Result<()> {
         play("own-builder-setup")?;
         play("own-builder")?;
 
-        lab.replace_daemon(NODE, &current, &[])?;
-        play("own-builder")?;
-        n.prints(hints, "1")?;
-
-        // The node needs no trace of the builder to remember.
-        n.empty()?;
-        lab.replace_daemon(NODE, &current, &[])?;
-        n.prints(hints, "0")?;
+        lab.replace_daemon(NODE, &current, &["--buildkit=off"])?;
         play("own-builder")?;
 
-        lab.replace_daemon(NODE, &current, &["--buildkit=on"])?;
-        n.prints(hints, "0")?;
-        play("switched")?;
-
-        lab.replace_daemon(NODE, &old, &[])?;
-        play("own-builder")
+        lab.replace_daemon(NODE, &current, &[])?;
+        play("switched")
     };
     let result = upgrade();
 

@@ -1,4 +1,4 @@
-//! A backup that an earlier release made is restored by this build.
+//! A backup that the last release made is restored by this build.
 
 use anyhow::Result;
 use serde_json::Value;
@@ -14,16 +14,16 @@ use crate::{
     released::Release,
 };
 
-/// All managers are destroyed, and one is restored from a backup. The worker stays on the release
-/// `from`, and must serve requests throughout.
-pub(super) fn is_restored(c: &Cluster, from: Release) -> Result<()> {
-    daemons::form_cluster(c, from)?;
-    let old = Cli::released(c, from)?;
+/// All managers are destroyed, and one is restored from a backup. The worker stays on the last
+/// release, and must serve requests throughout.
+pub(super) fn a_backup_of_the_last_release_is_restored(c: &Cluster) -> Result<()> {
+    daemons::form_cluster(c, Release::LAST)?;
+    let old = Cli::released(c, Release::LAST)?;
     // Drain the managers, so that no task is lost when they are destroyed.
     for node in MANAGERS {
         old.ok("m1", &format!("node update --availability drain {node}"))?;
     }
-    let mut workload = Workload::create(c, from, 1)?;
+    let mut workload = Workload::create(c, 1)?;
     let key = daemons::enable_autolock(c, &old)?;
     let worker = field(&c.api("GET", &format!("/nodes/{WORKER}"))?, "ID")?;
     let survives = |path: &str, object: &Value| path != "/nodes" || object["ID"] == *worker;
@@ -36,7 +36,7 @@ pub(super) fn is_restored(c: &Cluster, from: Release) -> Result<()> {
         daemons::wipe(c, node)?;
         c.lab.start(node)?;
     }
-    daemons::install_current(c, "m1", from)?;
+    daemons::install_current(c, "m1")?;
     let new = Cli::current(c);
     let restore = |key| new.run("m1", "swarm restore --advertise-addr eth0", &[&file], key);
     let wrong = format!("SWMKEY-1-{}", "A".repeat(43));
@@ -44,7 +44,7 @@ pub(super) fn is_restored(c: &Cluster, from: Release) -> Result<()> {
     // A restore is refused while a node reports that it still has a manager. The worker reports
     // that until its session with the destroyed manager times out, so retry.
     eventually("the restore", SOON, || restore(&key)?.ok())?;
-    daemons::wait_own_level(c)?;
+    daemons::wait_active(c, "m1")?;
     before.is_preserved(c)?;
     // The restored manager starts a task from the restored config.
     new.ok("m1", "node update --availability active m1")?;
@@ -52,7 +52,7 @@ pub(super) fn is_restored(c: &Cluster, from: Release) -> Result<()> {
     workload.check_usable()?;
 
     // Autolock was restored too, with the same key.
-    daemons::install_current(c, "m1", from)?;
+    daemons::install_current(c, "m1")?;
     daemons::unlock(c, &new, "m1", &key)?;
     daemons::wait_active(c, "m1")?;
     let report = load.stop()?;

@@ -1,5 +1,4 @@
-//! Connections that stay open during an upgrade, which may migrate their flow entries to BPF maps
-//! with a new layout.
+//! Connections that stay open during an upgrade.
 
 use std::{
     io::{Read, Write},
@@ -23,13 +22,6 @@ use crate::{
 
 /// The pause between the requests on a busy connection.
 const PAUSE: Duration = Duration::from_millis(20);
-/// The time allowed for migrating the BPF maps. The daemon needs several reconciliation passes, and
-/// has to load the BPF programs again.
-const MIGRATION_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The BPF maps whose layout has changed: they have version 2 in release 0.2, and version 3 in 0.3
-/// and in this build.
-const MOVED: &str = "FLOWS FLOWS_NEW ADDRESSES ENDPOINTS PORTS SERVICES LOADS EXPIRED";
 
 /// Open connections, each with a description of its path.
 type Streams = Vec<(String, TcpStream)>;
@@ -63,19 +55,8 @@ impl Connections {
         Ok(Self { idle, busy, running, counted })
     }
 
-    /// Waits until every node has migrated its BPF maps and removed the old versions. Then checks
-    /// that the connections still work, and closes them.
-    pub(super) fn survive_the_migration(mut self, c: &Cluster) -> Result<()> {
-        for node in c.lab.nodes() {
-            let pins = c.lab.places().pins_of(&node.name);
-            let moved = format!(
-                "cd {} && for m in {MOVED}; do ls v3/maps/$m && ! ls v2/maps/$m || exit 1; done",
-                pins.display()
-            );
-            eventually(&format!("{} to migrate its flows", node.name), MIGRATION_TIMEOUT, || {
-                c.on(&node.name, &["sh", "-c", &moved])?.ok()
-            })?;
-        }
+    /// Checks that the connections still work and that no counter was reset, and closes them.
+    pub(super) fn have_survived(mut self, c: &Cluster) -> Result<()> {
         are_served(&mut self.idle).context("idle")?;
         drop(self.running);
         self.busy.join().map_err(|_| anyhow!("the client panicked"))?.context("busy")?;

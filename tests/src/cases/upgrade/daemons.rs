@@ -5,8 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, bail, ensure};
-use mesh_lab::registry;
+use anyhow::{Context, Result, ensure};
+use mesh_lab::{DaemonSignal, registry};
 
 use super::cli::Cli;
 use crate::{
@@ -19,7 +19,7 @@ pub(super) const MANAGERS: [&str; 3] = ["m1", "m2", "m3"];
 pub(super) const WORKER: &str = "w1";
 
 /// The `Store::level` of this build.
-const OWN_LEVEL: u8 = 5;
+pub(super) const OWN_LEVEL: u8 = 6;
 
 /// Wipes all nodes, installs `release` on them, and forms a new cluster.
 pub(super) fn form_cluster(c: &Cluster, release: Release) -> Result<()> {
@@ -28,29 +28,32 @@ pub(super) fn form_cluster(c: &Cluster, release: Release) -> Result<()> {
     for program in release.programs {
         released::program(release, program)?;
     }
+
     let nodes = c.lab.nodes();
     nodes.iter().try_for_each(|node| wipe(c, &node.name))?;
     for node in &nodes {
-        c.lab.start(&node.name)?;
+        boot_empty(c, &node.name)?;
         install(c, &node.name, release)?;
     }
     c.lab.form_cluster(&|_| {})
 }
 
-/// Wipes all nodes, and makes m1 the only node of a cluster of `release`.
-pub(super) fn start_alone(c: &Cluster, release: Release) -> Result<()> {
-    released::program(release, "meshd")?;
-    let nodes = c.lab.nodes();
-    nodes.iter().try_for_each(|node| wipe(c, &node.name))?;
-    nodes.iter().try_for_each(|node| c.lab.start(&node.name))?;
-    install(c, "m1", release)?;
-    let own = c.lab.member("m1")?.address;
-    c.meshctl("m1", &format!("swarm init --advertise-addr {own}"))?.ok().map(drop)
+/// Boots a wiped machine, and leaves it without a daemon and without state. The next daemon that is
+/// installed is thus the first to use the state directory.
+pub(super) fn boot_empty(c: &Cluster, node: &str) -> Result<()> {
+    // A lab boots no machine without starting its daemon.
+    c.lab.start(node)?;
+    c.lab.end_daemon(node, DaemonSignal::Stop)?;
+    remove_state(c, node)
 }
 
 /// Destroys a machine and its disk.
 pub(super) fn wipe(c: &Cluster, node: &str) -> Result<()> {
     c.lab.crash(node)?;
+    remove_state(c, node)
+}
+
+fn remove_state(c: &Cluster, node: &str) -> Result<()> {
     let state = c.lab.places().state_dir(node);
     fs::remove_dir_all(&state).with_context(|| format!("remove {}", state.display()))
 }
@@ -60,14 +63,13 @@ pub(super) fn install(c: &Cluster, node: &str, release: Release) -> Result<()> {
     let meshd = released::program(release, "meshd")?;
     match release {
         Release::V0_1 => c.lab.replace_daemon(node, &meshd, &[]),
-        _ => replace(c, node, &meshd, release),
+        _ => replace(c, node, &meshd),
     }
 }
 
-/// Restarts a node's daemon with this build's `meshd`, and does not wait for the cluster. The node
-/// keeps the settings that it had under the release `from`.
-pub(super) fn install_current(c: &Cluster, node: &str, from: Release) -> Result<()> {
-    replace(c, node, &current(c), from)
+/// Restarts a node's daemon with this build's `meshd`, and does not wait for the cluster.
+pub(super) fn install_current(c: &Cluster, node: &str) -> Result<()> {
+    replace(c, node, &current(c))
 }
 
 fn current(c: &Cluster) -> PathBuf {
@@ -75,21 +77,29 @@ fn current(c: &Cluster) -> PathBuf {
 }
 
 /// Restarts a node's daemon with the binary `meshd`, and with flags for the registry, the address
-/// pool and a label. Do not use it for the first release, which rejects these flags. If the release
-/// `from` has a remote API, that is turned on too.
-fn replace(c: &Cluster, node: &str, meshd: &Path, from: Release) -> Result<()> {
+/// pool, a label and the remote API. Release 0.1 rejects these flags.
+fn replace(c: &Cluster, node: &str, meshd: &Path) -> Result<()> {
     let registry = registry::meshd_args();
-    // Use small subnets, so that a case can quickly use up the ingress network's addresses.
-    let pool = ["--default-addr-pool=10.99.0.0/16", "--default-addr-pool-mask-length=27"];
-    let args = registry.iter().map(String::as_str).chain(pool).chain(["--engine-labels=disk=ssd"]);
-    let api = (from.level >= Release::V0_3.level).then_some("--api-addr=0.0.0.0:2376");
-    c.lab.replace_daemon(node, meshd, &args.chain(api).collect::<Vec<_>>())
+    let mut args = Vec::from_iter(registry.iter().map(String::as_str));
+    args.extend(["--default-addr-pool=10.99.0.0/16", "--default-addr-pool-mask-length=27"]);
+    args.extend(["--engine-labels=disk=ssd", "--api-addr=0.0.0.0:2376"]);
+
+    c.lab.replace_daemon(node, meshd, &args)
 }
 
 /// Upgrades a node of a cluster without autolock, and waits until it takes part again.
-pub(super) fn upgrade(c: &Cluster, node: &str, from: Release) -> Result<()> {
-    install_current(c, node, from)?;
+pub(super) fn upgrade(c: &Cluster, node: &str) -> Result<()> {
+    install_current(c, node)?;
     wait_active(c, node)
+}
+
+/// Stops all daemons, starts each with this build, and waits until all take part again.
+pub(super) fn upgrade_while_stopped(c: &Cluster) -> Result<()> {
+    let nodes = c.lab.nodes();
+
+    nodes.iter().try_for_each(|node| c.lab.end_daemon(&node.name, DaemonSignal::Stop))?;
+    nodes.iter().try_for_each(|node| install_current(c, &node.name))?;
+    nodes.iter().try_for_each(|node| wait_active(c, &node.name))
 }
 
 /// Waits until a node is in its cluster again. A manager must also reach a quorum.
@@ -111,7 +121,7 @@ fn local_state(c: &Cluster, node: &str) -> Result<String> {
 /// Upgrades the worker, and checks that its resolver process is replaced. A second restart, with
 /// the same build, must keep the new resolver. The caller must keep sending DNS queries to the
 /// worker meanwhile.
-pub(super) fn upgrade_worker(c: &Cluster, from: Release) -> Result<()> {
+pub(super) fn upgrade_worker(c: &Cluster) -> Result<()> {
     let runs = |program: &Path| -> Result<String> {
         let pid = resolver(c)?;
         let found = fs::read_link(format!("/proc/{pid}/exe"))?;
@@ -127,11 +137,11 @@ pub(super) fn upgrade_worker(c: &Cluster, from: Release) -> Result<()> {
             Ok(())
         })
     };
-    runs(&released::program(from, "meshd")?)?;
-    upgrade(c, WORKER, from)?;
+    runs(&released::program(Release::LAST, "meshd")?)?;
+    upgrade(c, WORKER)?;
     let successor = eventually("a resolver of this build", SOON, || runs(&current(c)))?;
     answers()?;
-    upgrade(c, WORKER, from)?;
+    upgrade(c, WORKER)?;
     answers()?;
     ensure!(resolver(c)? == successor, "a restart of the same build replaced the resolver");
     Ok(())
@@ -157,7 +167,7 @@ pub(super) fn unlock(c: &Cluster, cli: &Cli<'_>, node: &str, key: &str) -> Resul
 }
 
 /// Waits until `info` on a node shows this state.
-pub(super) fn wait_state(c: &Cluster, node: &str, expected: &str) -> Result<()> {
+fn wait_state(c: &Cluster, node: &str, expected: &str) -> Result<()> {
     eventually(&format!("{node} to be in state {expected}"), SOON, || {
         let state = local_state(c, node)?;
         ensure!(state == expected, "the state is {state}");
@@ -165,43 +175,36 @@ pub(super) fn wait_state(c: &Cluster, node: &str, expected: &str) -> Result<()> 
     })
 }
 
-/// Returns `Store::level`, the feature level that all managers understand. Only the header of a
-/// backup shows it.
+/// Returns `Store::level`. m1 must run 0.5 or later.
 pub(super) fn store_level(c: &Cluster) -> Result<u8> {
-    let backup = c.raw("GET", "/mesh/swarm/backup", b"")?.body;
-    match backup.strip_prefix(b"mesh-backup\n") {
-        Some([_layout, level, ..]) => Ok(*level),
-        _ => bail!("no backup: {}", String::from_utf8_lossy(&backup)),
-    }
+    let level = c.api("GET", "/mesh/swarm/level")?;
+    serde_json::from_value(level).context("read the store's level")
 }
 
-/// Waits until `Store::level` is that of this build.
-pub(super) fn wait_own_level(c: &Cluster) -> Result<()> {
-    eventually(&format!("the store's level to be {OWN_LEVEL}"), SOON, || {
+/// Waits until `Store::level` is `expected`.
+pub(super) fn wait_level(c: &Cluster, expected: u8) -> Result<()> {
+    eventually(&format!("the store's level to be {expected}"), SOON, || {
         let level = store_level(c)?;
-        ensure!(level == OWN_LEVEL, "the level is {level}");
+        ensure!(level == expected, "the level is {level}");
         Ok(())
     })
 }
 
-/// A manager of an earlier release would drop unknown fields, so it must stay out of a cluster
-/// whose `Store::level` is too high for it. Installing this build again brings it back. If the
-/// release has this build's level, its manager must take part as before.
-pub(super) fn downgrade_a_manager(c: &Cluster, from: Release) -> Result<()> {
+/// A manager of the last release would drop unknown fields, so it must stay out of a cluster that
+/// has this build's level. Installing this build again brings it back.
+pub(super) fn downgrade_a_manager(c: &Cluster) -> Result<()> {
     const NODE: &str = "m3";
-    // Wait until this manager's own store has the raised `Store::level`. Otherwise the earlier
-    // release would find a level that it understands and start normally. It would stop only when
-    // the new level reached it.
-    wait_own_level(c)?;
+
+    // Wait until this manager's own store has the raised `Store::level`. Otherwise the last release
+    // would find a level that it understands and start normally. It would stop only when the new
+    // level reached it.
+    wait_level(c, OWN_LEVEL)?;
     c.lab.call(NODE, "GET", "/nodes", None)?;
-    install(c, NODE, from)?;
-    if from.level < OWN_LEVEL {
-        wait_state(c, NODE, "error")?;
-    } else {
-        wait_active(c, NODE)?;
-    }
-    install_current(c, NODE, from)?;
-    wait_active(c, NODE)?;
+
+    install(c, NODE, Release::LAST)?;
+    wait_state(c, NODE, "error")?;
+
+    upgrade(c, NODE)?;
     eventually("the manager to vote again", SOON, || {
         let status = &c.api("GET", &format!("/nodes/{NODE}"))?["ManagerStatus"];
         ensure!(status["Reachability"] == "reachable", "{status}");
@@ -216,7 +219,7 @@ mod tests {
     #[test]
     fn the_level_is_that_of_the_store() {
         // Read the source, so that the lab tests need not link the store.
-        let source = include_str!("../../../../control/cluster/core/src/level/features.rs");
+        let source = include_str!("../../../../control/cluster/core/src/level.rs");
         let own = format!("const OWN: Self = Self({OWN_LEVEL});");
         assert!(source.contains(&own), "set OWN_LEVEL to Level::OWN");
     }

@@ -1,5 +1,4 @@
-//! Which ports of the lab's nodes are open, to check that an upgrade or a new feature exposes
-//! nothing by accident.
+//! Which ports of the lab's nodes are open, to check that an upgrade exposes nothing by accident.
 
 use std::{
     collections::BTreeSet,
@@ -12,7 +11,6 @@ use anyhow::{Result, ensure};
 use crate::{
     cases::ipv6::link_addresses,
     cluster::{Cluster, SOON, eventually},
-    released::Release,
 };
 
 /// A short timeout is enough, because a closed port refuses at once. Only a port whose service has
@@ -31,7 +29,7 @@ pub(super) enum Port {
 }
 
 impl Port {
-    pub(super) fn number(self) -> u16 {
+    fn number(self) -> u16 {
         match self {
             Self::Everywhere(number) | Self::Only(_, number) | Self::Nowhere(number) => number,
         }
@@ -47,23 +45,8 @@ impl Port {
 }
 
 /// Waits until each port answers the lab's client on exactly the nodes that its [`Port`] names.
-/// Both interfaces of each node are tried. No port may answer on IPv6, since an upgrade from 0.2
-/// must not expose a port on a global address.
+/// Both interfaces of each node are tried, in both address families.
 pub(super) fn answer(c: &Cluster, ports: &[Port]) -> Result<()> {
-    answer_on(c, ports, false)
-}
-
-/// Like [`answer`], but the ports must answer on IPv6 wherever they do on IPv4.
-pub(super) fn answer_on_ipv6_too(c: &Cluster, ports: &[Port]) -> Result<()> {
-    answer_on(c, ports, true)
-}
-
-/// Checks the ports of a cluster that `release` created. Since 0.3 they answer on IPv6 too.
-pub(super) fn answer_as_under(c: &Cluster, release: Release, ports: &[Port]) -> Result<()> {
-    answer_on(c, ports, release.level >= Release::V0_3.level)
-}
-
-fn answer_on(c: &Cluster, ports: &[Port], ipv6: bool) -> Result<()> {
     let nodes = c.lab.nodes();
     let probe = || {
         let mut wrong = Vec::new();
@@ -71,7 +54,7 @@ fn answer_on(c: &Cluster, ports: &[Port], ipv6: bool) -> Result<()> {
             for address in link_addresses(c, node)? {
                 let address = SocketAddr::new(address, port.number());
                 let answers = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok();
-                if answers != (port.answers_on(&node.name) && (ipv6 || address.is_ipv4())) {
+                if answers != port.answers_on(&node.name) {
                     let does = if answers { "answers" } else { "does not answer" };
                     wrong.push(format!("{} {does} at {address}", node.name));
                 }

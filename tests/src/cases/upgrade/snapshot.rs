@@ -21,14 +21,13 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Records the objects that `include` accepts. `include` receives the API path that listed the
-    /// object, such as `/services`, and the object itself.
+    /// Records the cluster's objects that `include` accepts. `include` receives the API path that
+    /// listed the object, such as `/services`, and the object itself.
     pub(super) fn take(
         c: &Cluster,
         fields: &'static Fields,
         include: impl Fn(&str, &Value) -> bool,
     ) -> Result<Self> {
-        // Skip m1's local networks, which 0.1 and 0.2 do not have.
         Self::take_on(c, "m1", fields, |path, it| it["Scope"] != "local" && include(path, it))
     }
 

@@ -1,15 +1,12 @@
-//! A cluster of 0.2 or later is upgraded under load: node by node, and all nodes at once.
+//! A cluster of the last release is upgraded under load: node by node, and all nodes at once.
 
 use anyhow::{Context as _, Result, ensure};
-use mesh_lab::DaemonSignal;
 
 use super::{
     cli::Cli,
     connections::Connections,
-    daemons::{self, MANAGERS, WORKER},
-    features,
+    daemons::{self, WORKER},
     ports::{self, Listeners},
-    volumes,
     workload::{PORTS, RATE, WEB_PORT, Workload, task_ids},
     workload_0_3::Additions,
     workload_0_4::Canary,
@@ -58,93 +55,94 @@ const STILL_WORK: &[&str] = &[
     "system df",
 ];
 
-/// Upgrades the nodes one by one under load, following docs/install.md. Autolock is on, so each
+/// Upgrades the nodes one by one under load, following docs/upgrading.md. Autolock is on, so each
 /// manager must be unlocked after its restart.
-pub(super) fn node_by_node(c: &Cluster, from: Release) -> Result<()> {
-    daemons::form_cluster(c, from)?;
-    let mut workload = Workload::create(c, from, 4)?;
-    let additions = Additions::create(c, from)?;
-    let canary = Canary::create(c, from)?;
+pub(super) fn node_by_node_under_load(c: &Cluster) -> Result<()> {
+    daemons::form_cluster(c, Release::LAST)?;
+    let mut workload = Workload::create(c, 4)?;
+    let additions = Additions::create(c)?;
+    let canary = Canary::create(c)?;
     let key = daemons::enable_autolock(c, &workload.old)?;
+
+    let before = workload.snapshot(|_, _| true)?;
+    let listeners = Listeners::list(c)?;
+    let printed = outputs(&workload.old)?;
+    let (connections, closed) = watch(c, &workload, &additions, &canary)?;
+    let load = Load::start(c, WEB_PORT, RATE)?;
+    let lookups = workload.lookups()?;
+
     let upgrade_manager = |node| {
-        daemons::install_current(c, node, from)?;
+        daemons::install_current(c, node)?;
         daemons::unlock(c, &workload.old, node, &key)?;
         daemons::wait_active(c, node)
     };
-    let (before, listeners) = (workload.snapshot(|_, _| true)?, Listeners::list(c)?);
-    let printed = outputs(&workload.old)?;
-    let (connections, closed) = watch(c, &workload, additions.as_ref(), canary.as_ref())?;
-    let (load, lookups) = (Load::start(c, WEB_PORT, RATE)?, workload.lookups()?);
-
     let additions_work = || {
-        additions.iter().try_for_each(Additions::work)?;
-        canary.iter().try_for_each(Canary::works)
+        additions.work()?;
+        canary.works()
     };
+
     upgrade_manager("m2")?;
     additions_work().context("with one new manager")?;
-    daemons::upgrade_worker(c, from)?;
+
+    daemons::upgrade_worker(c)?;
     upgrade_manager("m3")?;
     additions_work().context("with one old manager")?;
     both_versions_write(c, &workload.old)?;
-    for (line, word) in features::refused_commands(from) {
-        c.meshctl("m2", &line)?.refused(&[word, "upgrade meshd on all managers"])?;
-    }
+
     let level = daemons::store_level(c)?;
-    ensure!(level == from.level, "the level is {level}, though m1 is not upgraded");
+    ensure!(level == Release::LAST.level, "the level is {level}, though m1 is not upgraded");
     upgrade_manager("m1")?;
-    daemons::wait_own_level(c)?;
+    daemons::wait_level(c, daemons::OWN_LEVEL)?;
 
     before.is_preserved(c)?;
-    connections.survive_the_migration(c)?;
-    additions.iter().try_for_each(Additions::work).context("after the upgrade")?;
+    connections.have_survived(c)?;
+    additions.work().context("after the upgrade")?;
     closed.stayed_closed()?;
-    canary.map(Canary::promote_and_remove).transpose()?;
+    canary.promote_and_remove()?;
     println!("    {} lookups", lookups.stop()?);
+
     let report = load.stop()?;
     println!("    {report}");
     report.none_failed()?;
-    ports::answer_as_under(c, from, PORTS)?;
+
+    ports::answer(c, PORTS)?;
     listeners.none_added(c)?;
     the_released_cli_works(&workload.old, &printed)?;
-    match additions {
-        Some(additions) => additions.change_and_remove()?,
-        None => running_tasks_get_ipv6(c)?,
-    }
+    additions.change_and_remove()?;
     workload.redeploying_changes_nothing()?;
     workload.check_usable()?;
     workload.old.ok("m1", "stack rm shop").map(drop)
 }
 
-/// Upgrades all nodes at once under load. Then replaces the tasks that the old release started,
+/// Upgrades all nodes at once under load. Then replaces the tasks that the last release started,
 /// while the load continues.
-pub(super) fn all_at_once(c: &Cluster, from: Release) -> Result<()> {
-    daemons::form_cluster(c, from)?;
-    let workload = Workload::create(c, from, 4)?;
-    let additions = Additions::create(c, from)?;
-    let canary = Canary::create(c, from)?;
-    let unpinned = volumes::start_unpinned(c, from)?;
+pub(super) fn all_at_once(c: &Cluster) -> Result<()> {
+    daemons::form_cluster(c, Release::LAST)?;
+    let workload = Workload::create(c, 4)?;
+    let additions = Additions::create(c)?;
+    let canary = Canary::create(c)?;
+
     let before = workload.snapshot(|_, _| true)?;
-    let (connections, closed) = watch(c, &workload, additions.as_ref(), canary.as_ref())?;
+    let (connections, closed) = watch(c, &workload, &additions, &canary)?;
     let load = Load::start(c, WEB_PORT, RATE)?;
-    let nodes = || MANAGERS.into_iter().chain([WORKER]);
-    nodes().try_for_each(|node| c.lab.end_daemon(node, DaemonSignal::Stop))?;
-    nodes().try_for_each(|node| daemons::install_current(c, node, from))?;
-    nodes().try_for_each(|node| daemons::wait_active(c, node))?;
-    daemons::wait_own_level(c)?;
+
+    daemons::upgrade_while_stopped(c)?;
+    daemons::wait_level(c, daemons::OWN_LEVEL)?;
+
     before.is_preserved(c)?;
-    connections.survive_the_migration(c)?;
-    additions.iter().try_for_each(Additions::work).context("after the upgrade")?;
+    connections.have_survived(c)?;
+    additions.work().context("after the upgrade")?;
     closed.stayed_closed()?;
-    canary.map(Canary::promote_and_remove).transpose()?;
-    additions.map(Additions::change_and_remove).transpose()?;
-    if let Some(keeper) = &unpinned {
-        volumes::home_is_learnt(c, keeper)?;
-    }
+    canary.promote_and_remove()?;
+    additions.change_and_remove()?;
+
     let old_tasks = task_ids(c, "shop_web")?;
     workload.old.ok("m1", "service update --detach --force shop_web")?;
     c.wait_replaced("shop_web", 4, &old_tasks, SOON * 2)?;
     workload.serves()?;
-    daemons::downgrade_a_manager(c, from)?;
+
+    daemons::downgrade_a_manager(c)?;
+
     let report = load.stop()?;
     println!("    {report}");
     report.none_failed()
@@ -154,28 +152,14 @@ pub(super) fn all_at_once(c: &Cluster, from: Release) -> Result<()> {
 fn watch(
     c: &Cluster,
     workload: &Workload<'_>,
-    additions: Option<&Additions<'_>>,
-    canary: Option<&Canary<'_>>,
+    additions: &Additions<'_>,
+    canary: &Canary<'_>,
 ) -> Result<(Connections, ClosedPaths)> {
-    let (open, closed) = additions.map(|it| (&it.open[..], &it.closed[..])).unwrap_or_default();
-    let mut open = open.to_vec();
-    if let Some(canary) = canary {
-        open.push(canary.path());
-    }
-    Ok((Connections::open(c, workload, &open)?, ClosedPaths::watch(closed)))
-}
+    let mut open = additions.open.clone();
+    open.push(canary.path());
 
-/// Running tasks must get IPv6 after the upgrade, although release 0.2 turned IPv6 off on their
-/// interfaces when it attached them.
-fn running_tasks_get_ipv6(c: &Cluster) -> Result<()> {
-    let status = c.meshctl("m1", "status")?.stdout;
-    ensure!(status.contains("--publish-ipv6"), "it does not suggest IPv6: {status}");
-    let ids = || Ok::<_, anyhow::Error>([task_ids(c, "shop_web")?, task_ids(c, "shop_store")?]);
-    let before = ids()?;
-    c.meshctl("m1", "swarm update --publish-ipv6")?.ok()?;
-    ports::answer_on_ipv6_too(c, PORTS)?;
-    ensure!(ids()? == before, "tasks were replaced");
-    Ok(())
+    let connections = Connections::open(c, workload, &open)?;
+    Ok((connections, ClosedPaths::watch(&additions.closed)))
 }
 
 /// While m1 runs the old release and m2 runs this build, either version of `meshctl` must be able

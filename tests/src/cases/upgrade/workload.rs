@@ -1,5 +1,5 @@
-//! The workload that a cluster runs while it is upgraded from 0.2 or later. It has one object of
-//! each kind, all created by that release's `meshctl` and CNI plugin.
+//! The workload that a cluster runs while it is upgraded. It has one object of each kind, all
+//! created by the last release's `meshctl` and CNI plugin.
 
 use std::{
     collections::BTreeSet,
@@ -71,8 +71,8 @@ pub(super) struct Workload<'a> {
 impl<'a> Workload<'a> {
     /// Creates the stack, the jobs and the other objects, and waits until the tasks run. `active`
     /// is the number of nodes that accept tasks, each of which runs one task of `shop_web`.
-    pub(super) fn create(c: &'a Cluster, from: Release, active: usize) -> Result<Self> {
-        let old = Cli::released(c, from)?;
+    pub(super) fn create(c: &'a Cluster, active: usize) -> Result<Self> {
+        let old = Cli::released(c, Release::LAST)?;
         registry::start(&c.lab)?;
         ["busybox", "nginx"].into_iter().try_for_each(|image| push(c, image))?;
         old.ok("m1", &format!("node update --label-add zone=a {WORKER}"))?;
@@ -88,7 +88,7 @@ impl<'a> Workload<'a> {
         let often = ["--label", "mesh.schedule=*/3 * * * * *", "busybox", "true"];
         old.run("m1", &format!("{job} --name often --secret password"), &often, "")?.ok()?;
         let mut guest = Container::new(c, WORKER, "guest")?;
-        guest.plugin = released::program(from, "mesh-cni")?;
+        guest.plugin = released::program(Release::LAST, "mesh-cni")?;
         let attachment = guest.add(&Value::Null, &[])?;
         old.ok("m1", "wait service --timeout 60s shop_web shop_store once")?;
         c.wait_running("shop_web", active)?;

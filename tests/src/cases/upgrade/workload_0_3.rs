@@ -1,6 +1,6 @@
-//! What a cluster of 0.3 or later runs in addition to the [workload](super::workload): standalone
-//! containers, local networks, users, network policy and IPv6. The earlier release's `meshctl`
-//! creates them, except for the containers, which `docker` asks of that release's daemon.
+//! What a cluster runs in addition to the [workload](super::workload): standalone containers, local
+//! networks, users, network policy and IPv6. The last release's `meshctl` creates them, except for
+//! the containers, which `docker` asks of that release's daemon.
 //!
 //! Each closed path leads to a server that an open path reaches too, so a server that is gone does
 //! not pass for a closed path.
@@ -59,8 +59,8 @@ const LOCAL_FIELDS: &Fields = &[
     ("/networks/bridge", &["/IPAM", "/Containers"]),
 ];
 
-/// The objects that need 0.3. The containers and the service `vault` are on the worker, and the
-/// clients of `vault` on m1 and m2, so that each version calls the other during an upgrade.
+/// The containers and the service `vault` are on the worker, and the clients of `vault` on m1 and
+/// m2, so that each version calls the other during an upgrade.
 pub(super) struct Additions<'a> {
     c: &'a Cluster,
     old: Cli<'a>,
@@ -73,12 +73,9 @@ pub(super) struct Additions<'a> {
 }
 
 impl<'a> Additions<'a> {
-    /// Creates the objects, unless `from` is too old for them. The workload must exist.
-    pub(super) fn create(c: &'a Cluster, from: Release) -> Result<Option<Self>> {
-        if from.level < Release::V0_3.level {
-            return Ok(None);
-        }
-        let old = Cli::released(c, from)?;
+    /// Creates the objects. The workload must exist.
+    pub(super) fn create(c: &'a Cluster) -> Result<Self> {
+        let old = Cli::released(c, Release::LAST)?;
         create_services(&old)?;
         create_containers(c, &old)?;
         let users = Users::create(c, &old)?;
@@ -89,7 +86,7 @@ impl<'a> Additions<'a> {
         ];
         let additions = Self { c, old, users, before, open, closed };
         additions.work().context("before the upgrade")?;
-        Ok(Some(additions))
+        Ok(additions)
     }
 
     /// Checks that the objects are unchanged, that new connections and names work, and that the

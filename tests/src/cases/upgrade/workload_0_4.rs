@@ -1,5 +1,5 @@
-//! What a cluster of 0.4 or later runs in addition to the [workload](super::workload): one service
-//! that has a floating address, a shared image and a running canary.
+//! What a cluster runs in addition to the [workload](super::workload): one service that has a
+//! floating address, a shared image and a running canary.
 
 use std::net::Ipv4Addr;
 
@@ -22,12 +22,9 @@ pub(super) struct Canary<'a> {
 }
 
 impl<'a> Canary<'a> {
-    /// Creates the service, unless `from` is too old for it. The workload must exist.
-    pub(super) fn create(c: &'a Cluster, from: Release) -> Result<Option<Self>> {
-        if from.level < Release::V0_4.level {
-            return Ok(None);
-        }
-        let old = Cli::released(c, from)?;
+    /// Creates the service. The workload must exist.
+    pub(super) fn create(c: &'a Cluster) -> Result<Self> {
+        let old = Cli::released(c, Release::LAST)?;
 
         c.docker(WORKER, "create --name mould --network none --stop-signal KILL nginx")?.ok()?;
         c.docker(WORKER, "commit mould own")?.ok()?;
@@ -46,7 +43,7 @@ impl<'a> Canary<'a> {
 
         let canary = Self { c, old };
         canary.works().context("before the upgrade")?;
-        Ok(Some(canary))
+        Ok(canary)
     }
 
     /// The path from the lab's client to the floating address.

@@ -21,6 +21,14 @@ use crate::{
 /// long plans out.
 const ALL_CASES: &str = "/";
 
+/// The releases whose programs the cases with these prefixes run.
+const RELEASES: [(&str, &[Release]); 4] = [
+    ("upgrade/", &[Release::LAST]),
+    ("long-upgrade/", &[Release::V0_4, Release::LAST]),
+    ("long-old-upgrade/", &[Release::V0_1, Release::V0_4]),
+    ("long-clients/newest", &[Release::V0_4]),
+];
+
 /// The lab test, and the programs that its nodes run.
 pub(super) struct Labs {
     test: PathBuf,
@@ -61,17 +69,10 @@ impl Labs {
             clients::set_up()?;
         }
 
-        if has("long-upgrade/") || has("long-mixed-upgrade/") {
-            Release::ALL
-                .into_iter()
-                .try_for_each(|release| released::provide(release).map(drop))?;
-        } else if has("upgrade/")
-            || has("long-clients/newest")
-            || has("long-faults/")
-            || has("long-traffic/")
-            || has("long-metered/")
-        {
-            released::provide(Release::LAST)?;
+        for (prefix, releases) in RELEASES {
+            if has(prefix) {
+                releases.iter().try_for_each(|release| released::provide(*release).map(drop))?;
+            }
         }
 
         let notes = path::absolute(format!("target/lab-notes.{}", process::id()))?;
@@ -105,7 +106,7 @@ impl Labs {
             let built = self.binaries.join(program);
             let own = directory.join(program);
 
-            // Early releases lack `mesh-cni`, and the cache may be on another file system.
+            // Release 0.1 lacks `mesh-cni`, and the cache may be on another file system.
             if built.exists() && fs::hard_link(&built, &own).is_err() {
                 fs::copy(&built, &own)?;
             }

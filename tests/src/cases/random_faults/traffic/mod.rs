@@ -53,9 +53,6 @@ pub(super) fn prepare(c: &Cluster) -> Result<()> {
 
 fn wait_for_services(c: &Cluster) -> Result<()> {
     eventually("the clients' services", RECOVERY_TIMEOUT, || services::have_converged(c))?;
-    if services::routed(c)?.is_empty() {
-        return bgp::wait_hops(c, &[]);
-    }
 
     bgp::start_router(c)?;
     start_routing(c)?;
@@ -158,9 +155,6 @@ impl Drop for StopOnDrop<'_> {
 
 impl<'a> Traffic<'a> {
     fn new(c: &'a Cluster, faults: &[Fault]) -> Result<Self> {
-        // Routed and outgoing addresses need this release on all nodes, so their use ends first.
-        let downgrades = faults.iter().any(|fault| NODES.iter().any(|node| fault.downgrades(node)));
-        eventually("the edge's services", SOON, || services::use_edge(c, !downgrades))?;
         wait_for_services(c)?;
 
         let next_move = Move::plan(c)?;
@@ -271,7 +265,7 @@ impl<'a> Traffic<'a> {
 
     fn find_ended_tasks(&self) -> Result<()> {
         let mut running = self.c.running(services::EACH)?;
-        running.extend(services::senders(self.c)?);
+        running.extend(self.c.running(services::BILLING)?);
 
         let tasks = self.paths.iter().flat_map(|path| &path.from.tasks);
         let ended = tasks.filter(|id| running.iter().all(|task| task.id != **id));

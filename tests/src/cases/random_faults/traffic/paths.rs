@@ -21,7 +21,7 @@ use super::{
     zone,
 };
 use crate::{
-    cases::restart::netns,
+    cases::{floating::bgp::ROUTED, restart::netns},
     cluster::{Cluster, Task},
 };
 
@@ -143,7 +143,7 @@ fn from_outside(c: &Cluster, next_move: Move) -> Result<Vec<Path>> {
         }
     }
 
-    for &address in services::routed(c)? {
+    for address in ROUTED {
         let mut origin = client.calling(EDGE, backends(c, EDGE)?);
         origin.subject.routed = Some(address);
         paths.extend(origin.paths("routed address", &[address], FLOATING_PORT));
@@ -155,7 +155,7 @@ fn by_outgoing_address(c: &Cluster) -> Result<Vec<Path>> {
     let partner: [IpAddr; 2] = [CLIENT.into(), CLIENT6.into()];
     let mut paths = Vec::new();
 
-    for task in services::senders(c)? {
+    for task in c.running(services::BILLING)? {
         let caller = Origin::new(&task.node, netns(c, &task)?).needing(&task);
         let mut origin = caller.calling("", Nodes::new());
 

@@ -6,16 +6,16 @@ use anyhow::{Result, ensure};
 
 use crate::{
     cases::floating::bgp,
-    cluster::{Cluster, Task, field, list, run},
+    cluster::{Cluster, field, run},
 };
 
 /// It has a task on each node, which also hosts that node's clients.
 pub(in crate::cases::random_faults) const EACH: &str = "each";
 pub(super) const GATEWAY: &str = "gateway";
-/// It has the [`routed`] addresses, and a bandwidth limit.
+/// It has the routed addresses, and a bandwidth limit.
 pub(super) const EDGE: &str = "edge";
 /// It has a task on each node, whose connections leave with the addresses [`OUTGOING`].
-const BILLING: &str = "billing";
+pub(super) const BILLING: &str = "billing";
 pub(super) const OUTGOING: [IpAddr; 2] = floating(3);
 /// These two share a port, each at its own floating addresses.
 pub(super) const FLOATING: [(&str, [IpAddr; 2]); 2] =
@@ -44,45 +44,15 @@ const fn floating(index: u8) -> [IpAddr; 2] {
     ]
 }
 
-/// A run against release 0.4 has neither routed nor outgoing addresses.
-fn supports_routed(c: &Cluster) -> Result<bool> {
-    Ok(c.meshctl("m1", "swarm update --help")?.ok()?.contains("routed:"))
-}
-
-fn exists(c: &Cluster, name: &str) -> Result<bool> {
-    let services = c.api("GET", "/services")?;
-    Ok(list(&services).iter().any(|service| service["Spec"]["Name"] == name))
-}
-
-/// The routed addresses that are in use.
-pub(super) fn routed(c: &Cluster) -> Result<&'static [IpAddr]> {
-    Ok(if exists(c, EDGE)? { &bgp::ROUTED } else { &[] })
-}
-
-/// The running tasks with an outgoing address.
-pub(super) fn senders(c: &Cluster) -> Result<Vec<Task>> {
-    if exists(c, BILLING)? { c.running(BILLING) } else { Ok(Vec::new()) }
-}
-
-/// Creates or removes the services with routed and outgoing addresses, if need be.
-pub(super) fn use_edge(c: &Cluster, is_wanted: bool) -> Result<()> {
-    if !supports_routed(c)? {
-        return Ok(());
-    }
-
+/// Creates the services with routed and outgoing addresses.
+fn create_edge(c: &Cluster) -> Result<()> {
     let ports = publish("ingress", FLOATING_PORT);
     let limit = "--label mesh.bandwidth=out=5mbit,in=5mbit";
     let routed = format!("--replicas 2 {limit} --address {} {ports}", joined(&bgp::ROUTED));
-    let outgoing = format!("--mode global --label mesh.egress={}", joined(&OUTGOING));
+    service(c, EDGE, &routed, SERVER)?;
 
-    for (name, options) in [(EDGE, routed), (BILLING, outgoing)] {
-        match (exists(c, name)?, is_wanted) {
-            (false, true) => service(c, name, &options, SERVER)?,
-            (true, false) => c.meshctl("m1", &format!("service rm {name}"))?.ok().map(drop)?,
-            _ => {}
-        }
-    }
-    Ok(())
+    let outgoing = format!("--mode global --label mesh.egress={}", joined(&OUTGOING));
+    service(c, BILLING, &outgoing, SERVER)
 }
 
 fn service(c: &Cluster, name: &str, options: &str, script: &str) -> Result<()> {
@@ -93,14 +63,10 @@ fn service(c: &Cluster, name: &str, options: &str, script: &str) -> Result<()> {
 
 pub(super) fn create(c: &Cluster) -> Result<()> {
     c.network("--opt multicast lan")?;
-    // Release 0.4 would warn of the multicast that the gateway gets on `lan`.
     c.network("wan")?;
     c.network_via("meshctl", "--opt encrypted=false plain")?;
 
-    let mut pool = "192.0.2.100-192.0.2.103,2001:db8:1::100/126".to_owned();
-    if supports_routed(c)? {
-        pool = format!("{pool},{}", bgp::POOL);
-    }
+    let pool = format!("192.0.2.100-192.0.2.103,2001:db8:1::100/126,{}", bgp::POOL);
     c.meshctl("m1", &format!("swarm update --address-pool {pool}"))?.ok()?;
 
     let ports = publish("ingress", PUBLISHED_PORT) + &publish("host", HOST_PORT);
@@ -111,7 +77,7 @@ pub(super) fn create(c: &Cluster) -> Result<()> {
     let options = "--replicas 2 --network wan --label mesh.routes=192.168.50.0/24,fd00:50::/64";
     service(c, GATEWAY, options, include_str!("gateway.sh"))?;
 
-    use_edge(c, true)?;
+    create_edge(c)?;
 
     let ports = publish("ingress", FLOATING_PORT);
     let [(first, own), (second, other)] = FLOATING;
@@ -131,10 +97,8 @@ fn joined(addresses: &[IpAddr]) -> String {
 
 /// Checks that all tasks run, and that no update is in progress.
 pub(super) fn have_converged(c: &Cluster) -> Result<()> {
-    let mut counts = vec![(EACH, 5), (GATEWAY, 2), (FLOATING[0].0, 2), (FLOATING[1].0, 1)];
-    if !routed(c)?.is_empty() {
-        counts.extend([(EDGE, 2), (BILLING, 5)]);
-    }
+    let counts =
+        [(EACH, 5), (GATEWAY, 2), (FLOATING[0].0, 2), (FLOATING[1].0, 1), (EDGE, 2), (BILLING, 5)];
 
     for (name, count) in counts {
         let update = &c.api("GET", &format!("/services/{name}"))?["UpdateStatus"];
