@@ -40,7 +40,6 @@ use crate::{
         janitor::{self, Janitor},
         oldest,
         scope::{self, Scope},
-        slices,
     },
 };
 
@@ -72,7 +71,7 @@ enum Command {
         #[arg(long, value_name = "RELEASE", requires = "filter")]
         against: Option<Release>,
         /// Write the cost of each group that passes, and the commit, to tests/groups.txt
-        #[arg(long, conflicts_with_all = ["filter", "slice"])]
+        #[arg(long, conflicts_with = "filter")]
         record: bool,
         /// Print the chosen groups, and run nothing
         #[arg(long, conflicts_with_all = ["filter", "record"])]
@@ -190,9 +189,6 @@ struct Selection {
     /// Run the groups that passed longest ago for about this long, such as 30m, and record them
     #[arg(long, value_name = "TIME", value_parser = oldest::parse_time)]
     oldest: Option<Duration>,
-    /// Run only this slice of --all, instead of the standard run; 0 lists the slices
-    #[arg(long, value_name = "NUMBER")]
-    slice: Option<usize>,
     /// Run only the tests that the changes since a commit can affect
     #[arg(long, value_name = "COMMIT", num_args = 0..=1, default_missing_value = "HEAD")]
     changed: Option<String>,
@@ -206,7 +202,6 @@ impl Selection {
                 None => Scope::named(filter),
             },
             _ if against.is_some() => anyhow::bail!("--against needs the name of lab cases"),
-            Self { slice: Some(number), .. } => slices::scope(table, number)?,
             Self { oldest: Some(time), .. } => oldest::scope(table, time, no_vm)?,
             Self { changed: Some(commit), .. } => test::changed::scope(table, &commit)?,
             Self { all: true, .. } => Scope::all(),
@@ -342,9 +337,9 @@ mod tests {
         };
         assert_eq!(selection.filter.as_deref(), Some("encryption"));
         assert!(test("xtask test encryption --all").is_err(), "one selection would be dropped");
-        for (release, is_known) in [("0.3", true), ("6994efa2", true), ("0.9", false)] {
+        for (release, is_known) in [("0.5", true), ("0877ab3a", true), ("0.9", false)] {
             assert_eq!(test(&format!("xtask test dns --against {release}")).is_ok(), is_known);
         }
-        assert!(test("xtask test --against 0.3").is_err(), "only lab cases can run a release");
+        assert!(test("xtask test --against 0.5").is_err(), "only lab cases can run a release");
     }
 }

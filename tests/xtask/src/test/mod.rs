@@ -15,7 +15,6 @@ mod report;
 mod run;
 pub(crate) mod scope;
 mod scripts;
-pub(crate) mod slices;
 mod speed;
 mod steps;
 mod units;

@@ -89,7 +89,7 @@ impl<'a> Run<'a> {
         self.alone(steps::PACKET_PROCESS, vm::peers::check_budgets);
         self.in_empty_systems();
         self.alone(steps::PACKAGES, || package::run(Architecture::HOST, true).map(drop));
-        self.alone(steps::ARM64, || vm::arm64::run(self.scope.patterns));
+        self.alone(steps::ARM64, vm::arm64::run);
 
         if let Err(error) = self.scope.check_names(&self.inventory().tests) {
             self.report.part("choice of groups", || Err::<(), _>(error));
@@ -442,7 +442,7 @@ impl<'a> Run<'a> {
                 self.vms(|notes| vm::other_kernels(share, notes))
             });
         }
-        self.alone(steps::IPVS, || ipvs(self.scope.patterns));
+        self.alone(steps::IPVS, || ipvs(&[]));
         self.alone(steps::NICS, || self.vms(|notes| vm::stock::run(&labs.binaries, notes)));
         self.alone(steps::FUZZ, || fuzz::build()?.run(None, FUZZING));
     }

@@ -96,8 +96,6 @@ pub(crate) struct Scope {
     pub(super) packages: Packages,
     /// Only the tests whose name contains this text run.
     pub(super) filter: Option<String>,
-    /// The tests to which a slice limits `ipvs` or `arm64`. Without any, all of them run.
-    pub(super) patterns: &'static [&'static str],
     /// The release whose programs the lab cases run, instead of this tree's.
     pub(super) against: Option<Release>,
     /// Further environment variables of the lab test.
@@ -114,7 +112,6 @@ impl Scope {
             groups: Groups::All,
             packages: Packages::All,
             filter: None,
-            patterns: &[],
             against: None,
             lab_variables: Vec::new(),
             records: false,

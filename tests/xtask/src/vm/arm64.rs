@@ -117,18 +117,16 @@ pub(super) fn lay_out(kernel: &Kernel, root: &Path) -> Result<()> {
     quiet(Command::new("sh").args(["-c", copy]).arg(repository))
 }
 
-/// Runs the unit tests and the kernel tests, and then a lab with the package's programs. With
-/// `patterns`, it runs only the kernel tests that match them, which are quick to build.
-pub(crate) fn run(patterns: &[&str]) -> Result<()> {
+/// Runs the unit tests and the kernel tests, and then a lab with the package's programs.
+pub(crate) fn run() -> Result<()> {
     let dir = directory()?;
     let kernel = &fetch(&dir)?;
-    let (mut programs, is_whole) = (Vec::new(), patterns.is_empty());
+
+    let mut tests = build(&["--test", super::KERNEL_TEST], &KERNEL_TESTS.join(" "))?;
+    tests.extend(build(&["--lib"], &format!("--skip {}", SKIPPED.join(" --skip ")))?);
+
+    let mut programs = Vec::new();
     let mut text = String::from("export PROPTEST_CASES=8\nfailed=\n");
-    let kernel_tests = if is_whole { KERNEL_TESTS } else { patterns }.join(" ");
-    let mut tests = build(&["--test", super::KERNEL_TEST], &kernel_tests)?;
-    if is_whole {
-        tests.extend(build(&["--lib"], &format!("--skip {}", SKIPPED.join(" --skip ")))?);
-    }
     for (test, arguments) in tests {
         let name = test.executable().file_name().unwrap_or_default().display();
         let directory = test.directory().display();
@@ -136,13 +134,13 @@ pub(crate) fn run(patterns: &[&str]) -> Result<()> {
         writeln!(text, "CARGO_MANIFEST_DIR=$PWD {name} --quiet {arguments} || failed+=' {test};'")?;
         programs.push(test.executable().to_owned());
     }
-    if is_whole {
-        let unpacked = dir.join("arm64-package");
-        quiet(Command::new("dpkg-deb").arg("-x").arg(package::run(Arm64, false)?).arg(&unpacked))?;
-        programs.extend(products(&unpacked.join("usr/bin")));
-        writeln!(text, "cd /tmp; (\n{LAB})\n[ $? = 0 ] || failed+=' the lab'")?;
-    }
+
+    let unpacked = dir.join("arm64-package");
+    quiet(Command::new("dpkg-deb").arg("-x").arg(package::run(Arm64, false)?).arg(&unpacked))?;
+    programs.extend(products(&unpacked.join("usr/bin")));
+    writeln!(text, "cd /tmp; (\n{LAB})\n[ $? = 0 ] || failed+=' the lab'")?;
     text += "echo \"failed:${failed:- nothing}\"; [ -z \"$failed\" ]\n";
+
     println!("vm {NAME}: booting {}", kernel.release);
     let start = Instant::now();
     let (hardware, programs, text) = (Hardware::PLAIN, &programs, &text);
