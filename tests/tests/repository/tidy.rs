@@ -51,8 +51,6 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("mesh-types", &["mesh-net-types"]),
     ("mesh-cipher", &[]),
-    // `mesh-gossip` needs `mesh-paths` only to re-export its modules, so that import paths of
-    // earlier releases keep working.
     ("mesh-gossip", &["mesh-cipher", "mesh-types", "mesh-paths"]),
     ("mesh-control", &["mesh-types"]),
     ("mesh-raft-codec", &["mesh-control"]),

@@ -20,8 +20,7 @@ const AVOIDED: &[(&[&str], &str)] = &[
 const KEYWORDS: &[&str] = &["let", "const", "static", "fn", "struct", "enum", "type", "mod"];
 const QUALIFIERS: &[&str] = &["pub(crate)", "pub(super)", "async", "mut"];
 
-/// Returns the private name that a line declares. Exported names are skipped, because they cannot
-/// be changed once released.
+/// Returns the private name that a line declares. Exported names are not checked.
 fn declared_name(line: &str) -> Option<&str> {
     let mut tokens = line.split_whitespace().filter(|token| !QUALIFIERS.contains(token));
     tokens.next().filter(|token| KEYWORDS.contains(token))?;

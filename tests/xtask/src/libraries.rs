@@ -1,7 +1,5 @@
 //! Checks of the crates as libraries: what they depend on, and what they promise to their users.
 
-mod exports;
-
 use anyhow::Result;
 use xtask::{release::Release, user};
 
@@ -18,13 +16,8 @@ pub(crate) fn deny() -> Result<()> {
     visible(user::command(deny).args(["check", "bans", "licenses", "sources"]))
 }
 
-/// Checks that code written against the last release's libraries still compiles. For crates that
-/// make no such promise, it only reports what was removed.
+/// Checks that code written against the last release's libraries still compiles.
 pub(crate) fn semver() -> Result<()> {
-    for export in exports::removed_since(Release::LAST.commit)? {
-        println!("removed since the last release, from {export}");
-    }
-
     let mut check = user::command(setup::cargo_tool("cargo-semver-checks", "0.52.0", |_| ())?);
     // Below 1.0, the numbers alone would allow any change between two minor versions.
     check.args(["semver-checks", "--release-type", "minor", "--default-features"]);

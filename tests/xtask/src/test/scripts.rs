@@ -10,7 +10,7 @@ use anyhow::Result;
 
 use crate::shell::{output, visible};
 
-/// The scripts that are older than this lint. Add none.
+/// The scripts that do not pass this lint yet. Add none.
 const EXEMPT: &[&str] = &[
     ".ci/run",
     "dist/package/install.sh",
