@@ -18,6 +18,7 @@ case "${1-}" in
     command -v systemctl >/dev/null || fail "systemd is missing"
     usr/bin/meshd --version >/dev/null || fail "meshd does not run on this machine"
     previous=$(/usr/bin/meshd --version 2>/dev/null || true)
+    [ -z "$previous" ] || scripts/preinst upgrade "${previous#meshd }"
     mkdir -p /usr/share/mesh
     find etc usr -type d | while read -r directory; do
         [ -d "/$directory" ] || { install -d "/$directory"; echo "/$directory"; }

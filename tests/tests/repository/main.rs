@@ -6,6 +6,7 @@ mod imports;
 mod labels;
 mod manual;
 mod openapi;
+mod preinst;
 mod surface;
 mod tidy;
 mod vocabulary;

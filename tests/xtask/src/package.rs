@@ -166,7 +166,7 @@ fn lay_out(root: &Path, scripts: &str, architecture: Architecture) -> Result<()>
     for path in fs::read_to_string(MANUAL).with_context(|| format!("read {MANUAL}"))?.lines() {
         copy(path, root, &format!("{DOCUMENTS}/{path}"))?;
     }
-    for script in ["postinst", "prerm", "postrm"] {
+    for script in ["preinst", "postinst", "prerm", "postrm"] {
         copy(&format!("dist/package/{script}"), root, &format!("{scripts}/{script}"))?;
     }
     let meshctl = || architecture.command(root.join("usr/bin/meshctl"));
