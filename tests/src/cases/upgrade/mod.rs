@@ -2,7 +2,9 @@
 //! connection may be lost. The lab has three managers and a worker. Each case forms its own
 //! cluster, and starts the registry if it needs one.
 
+mod additions;
 mod backup;
+mod canary;
 mod cli;
 mod connections;
 mod daemons;
@@ -13,8 +15,6 @@ mod under_load;
 mod users;
 mod way_back;
 mod workload;
-mod workload_0_3;
-mod workload_0_4;
 
 use self::{
     backup::a_backup_of_the_last_release_is_restored,

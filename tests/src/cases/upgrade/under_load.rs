@@ -3,13 +3,13 @@
 use anyhow::{Context as _, Result, ensure};
 
 use super::{
+    additions::Additions,
+    canary::Canary,
     cli::Cli,
     connections::Connections,
     daemons::{self, WORKER},
     ports::{self, Listeners},
     workload::{PORTS, RATE, WEB_PORT, Workload, task_ids},
-    workload_0_3::Additions,
-    workload_0_4::Canary,
 };
 use crate::{
     cluster::{Cluster, SOON, eventually},
