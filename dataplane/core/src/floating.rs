@@ -4,16 +4,12 @@
 pub mod election;
 pub mod outgoing;
 pub mod pings;
-mod release_0_4;
 pub mod routed;
 pub mod silent_link;
 
 use std::net::IpAddr;
 
 use mesh_net_types::Mac;
-
-#[doc(hidden)]
-pub use self::release_0_4::*;
 
 /// Where a node can hold an address.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -41,7 +41,6 @@ use std::{
 
 use mesh_net_types::{Mac, NodeNumber, Revision, record::NO_SERVICE};
 
-pub(super) use self::entry::rank;
 use self::{
     bid::UNPROVEN_LOAD,
     entry::Entry,
@@ -175,7 +174,7 @@ impl Election {
         revision: Revision,
         is_leased: impl Fn(IpAddr) -> bool,
     ) -> impl Iterator<Item = (IpAddr, Message)> {
-        let lease = Some(Lease { service: NO_SERVICE, revision });
+        let lease = Lease { service: NO_SERVICE, revision };
         let ended = self.entries.values().filter(move |entry| !is_leased(entry.address));
         ended.map(move |entry| {
             let bid = Bid { role: Role::Bystander, lease, ..entry.bid(self.node, 0) };
@@ -391,21 +390,10 @@ impl Election {
             segment.outgoing_assigned =
                 entries.iter().filter(|entry| entry.is_sticky && entry.is_assigned()).count();
 
-            // Release 0.4 ignores the standing, so both of two holders might stay, or both go.
-            let standing = match segment.has_old_nodes(now) {
-                true => Standing::Sound,
-                false => side.standing(),
-            };
-
             for entry in &mut entries {
-                let (lacks_route, has_had_route) = match entry.route {
-                    DefaultRoute::Missing => (true, entry.has_had_route),
-                    _ => (segment.router.is_lost(), segment.router.has_answered()),
-                };
-                // Release 0.4 does not bid this, so on a LAN without a router it would always win.
-                let no_route = lacks_route && (has_had_route || !segment.has_old_nodes(now));
+                let no_route = entry.route == DefaultRoute::Missing || segment.router.is_lost();
 
-                entry.set_standing(now, standing);
+                entry.set_standing(now, side.standing());
                 entry.is_deaf = alone && segment.router.is_lost();
                 entry.is_out_of_touch = now >= self.in_touch_until;
                 entry.set_handicaps(now, Handicaps { alone, no_route, behind, ..entry.given });
@@ -441,8 +429,6 @@ impl Election {
             }
 
             segment.expects_failover = entries.iter().any(|entry| entry.is_holder_late(now));
-            // Beside release 0.4 a router's silence counts only after an answer.
-            let needs_answer = segment.has_old_nodes(now) && !segment.router.has_answered();
             let is_holding = entries.iter().any(|entry| entry.hold().is_some());
             if entries.iter().any(|entry| entry.hold().is_some() && entry.is_contested(now)) {
                 segment.router.hurry();
@@ -451,8 +437,7 @@ impl Election {
             // A standby must not forget its losses while they go on.
             let measures_loss =
                 segment.reception.is_lossy() && entries.iter().any(|entry| entry.is_sticky);
-            let keeps_checking =
-                (is_holding || needs_answer || measures_loss) && !segment.expects_failover;
+            let keeps_checking = (is_holding || measures_loss) && !segment.expects_failover;
             if let Some(first) = entries.first()
                 && let Some(ask) = segment.ask_router(now, keeps_checking)
             {
@@ -497,8 +482,8 @@ impl Election {
         if received != Heard::Ask {
             self.in_touch_until = now + IN_TOUCH;
         }
-        if let Heard::Bid(Bid { lease: Some(lease), .. }) = received
-            && lease.revision > self.revision
+        if let Heard::Bid(bid) = received
+            && bid.lease.revision > self.revision
         {
             let since = self.behind.map_or(now, |(since, _)| since);
             self.behind = Some((since, now));

@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 use mesh_net_types::{ClusterId, NodeNumber};
 use proptest::{prelude::*, test_runner::RngSeed};
 
-use self::link::{Daemon, Link, NEWCOMER, ROUTER, STRANGER, address, lease, site};
+use self::link::{Link, NEWCOMER, ROUTER, STRANGER, address, lease, site};
 use super::{Site, election::*};
 
 const CLUSTER: ClusterId = ClusterId::from_bits(7);
@@ -49,7 +49,7 @@ proptest! {
         link.run(20_000);
         link.loss = 3;
         let (holder, claims) = (link.holder(), link.claims);
-        link.host(holder).daemon = Daemon::None;
+        link.host(holder).daemon = None;
         let mut outage = link.run(10_000);
         link.start(holder);
         outage += link.run(15_000);
@@ -164,13 +164,38 @@ fn the_bid_of_another_cluster_is_ignored() {
             standing: Standing::Sound,
             load: 200,
         },
-        lease: Some(lease(3, 4)),
+        lease: lease(3, 4),
         role: Role::Leaver,
     };
     let target = "2001:db8::1".parse().unwrap();
     let frame = frames::encode(CLUSTER, &site(1), target, Message::Bid(bid));
     assert_eq!(frames::decode(CLUSTER, &frame), Some((target, site(1).mac, Heard::Bid(bid))));
     assert_eq!(frames::decode(ClusterId::from_bits(8), &frame), None);
+}
+
+/// Nodes of the last release share the link, so these bytes must not change.
+#[test]
+fn a_bid_has_its_released_form_and_counts_only_whole() {
+    let handicaps = Handicaps { drained: true, ..Handicaps::default() };
+    let cost = Cost { handicaps, standing: Standing::Outnumbered, load: 200 };
+    let role = Role::Relay(site(9).mac);
+    let bid = Bid { node: NodeNumber::new(5).unwrap(), cost, role, lease: lease(3, 4) };
+    let frame = frames::encode(CLUSTER, &site(1), address(200), Message::Bid(bid));
+
+    let fields: [&[u8]; 8] = [
+        &7_u128.to_be_bytes(),
+        &0xffff_c000_02c8_u128.to_be_bytes(),
+        &5_u64.to_be_bytes(),
+        &[0, 200, 1, 4],
+        &site(9).mac.0,
+        &3_u128.to_be_bytes(),
+        &4_u64.to_be_bytes(),
+        &[2],
+    ];
+    assert_eq!(frame[14..], fields.concat());
+
+    assert_eq!(frames::decode(CLUSTER, &frame), Some((address(200), site(1).mac, Heard::Bid(bid))));
+    assert_eq!(frames::decode(CLUSTER, &frame[..frame.len() - 1]), None);
 }
 
 #[test]
@@ -185,7 +210,7 @@ fn a_bid_for_another_service_counts_and_is_named_while_no_manager_answers() {
     link.run(10_000);
 
     assert!(link.host(1).kernel.is_empty());
-    let Daemon::Current(election) = &link.hosts[&1].daemon else { panic!("it runs") };
+    let election = link.hosts[&1].daemon.as_ref().unwrap();
     assert_eq!(Vec::from_iter(election.disputed(link.now)), [(address(200), site(9).mac)]);
 
     link.change(1, |host| host.is_unmanaged = false);
@@ -301,20 +326,6 @@ fn sixteen_addresses_fail_over_within_a_second() {
 fn one_survivor_takes_sixteen_addresses_in_two_turns() {
     let outage = slowest_failover(2, true, false);
     assert!(outage.as_millis() < 2300, "{outage:?}");
-}
-
-#[test]
-fn a_node_of_0_4_is_drained_on_a_lan_without_a_router() {
-    let mut link = Link::new([], 2);
-    link.old.insert(1);
-    link.start(1);
-    link.run(3000);
-
-    link.host(2).handicaps.no_route = true;
-    link.start(2);
-    link.change(1, |host| host.handicaps.drained = true);
-    link.run(5000);
-    assert!(link.host(1).kernel.is_empty());
 }
 
 #[test]

@@ -6,7 +6,7 @@ use mesh_net_types::{
     Mac, NodeNumber, Revision, ServiceId, egress::OUTGOING_ONLY, record::NO_SERVICE,
 };
 
-/// An obstructed node adds this to its load, so that release 0.4 too prefers the other nodes.
+/// An obstructed node adds this to its load. A bid has no other field for an obstruction.
 pub(super) const OBSTRUCTED_LOAD: u8 = 192;
 /// A holder whose link may have been dead at its claim bids this load. The former holder then keeps
 /// an outgoing address, and its connections.
@@ -106,11 +106,11 @@ pub struct Bid {
     pub cost: Cost,
     /// The sender's part in the election.
     pub role: Role,
-    /// What the sender would serve. Release 0.4 does not say.
-    pub lease: Option<Lease>,
+    /// What the sender would serve.
+    pub lease: Lease,
 }
 
-/// A node's part in the election for one address. Release 0.4 ignores all but the first three.
+/// A node's part in the election for one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// The node wants the address.
@@ -148,7 +148,7 @@ pub enum Message {
 /// What a node hears about an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Heard {
-    /// The sender asks this node alone, as the standbys of release 0.4 keep doing.
+    /// The sender asks this node alone, as a host does to confirm its neighbour entry.
     Ask,
     /// The sender answers for the address.
     Answer,

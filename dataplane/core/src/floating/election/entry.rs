@@ -89,7 +89,6 @@ pub(super) struct Entry {
     pub(super) seems_obstructed: bool,
     pub(super) has_heard: bool,
     pub(super) route: DefaultRoute,
-    pub(super) has_had_route: bool,
     /// Whether a move would end connections, which no better spread is worth.
     pub(super) is_sticky: bool,
     /// Whether the node hears neither another node nor its router.
@@ -127,7 +126,7 @@ pub(super) struct Entry {
 }
 
 /// Orders bids of equal cost, differently for each address. All releases must agree on it.
-pub(crate) fn rank(address: IpAddr, mac: Mac) -> (u64, Mac) {
+fn rank(address: IpAddr, mac: Mac) -> (u64, Mac) {
     let mix = |hash: u64, byte: u8| {
         let hash = (hash ^ u64::from(byte)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         hash ^ hash >> 29
@@ -169,7 +168,6 @@ impl Entry {
             reaches_recorded: false,
             is_out_of_touch: false,
             route: DefaultRoute::Missing,
-            has_had_route: false,
             is_sticky: false,
             due: now + stagger(address, site.mac),
             lease,
@@ -194,7 +192,6 @@ impl Entry {
     pub(super) fn follow(&mut self, site: &Site, lease: Lease, route: DefaultRoute) {
         self.site.clone_from(site);
         self.route = route;
-        self.has_had_route |= route != DefaultRoute::Missing;
 
         if self.lease != lease {
             self.lease = lease;
@@ -326,7 +323,7 @@ impl Entry {
         };
 
         let cost = Cost { handicaps, standing: self.standing, load };
-        Bid { node, cost, role: Role::Standby, lease: Some(self.lease) }
+        Bid { node, cost, role: Role::Standby, lease: self.lease }
     }
 
     pub(super) fn receive(&mut self, now: Duration, from: Mac, received: Heard, members: &Members) {
@@ -369,28 +366,26 @@ impl Entry {
     }
 
     fn receive_bid(&mut self, now: Duration, from: Mac, bid: Bid, members: &Members) {
-        if let Some(lease) = bid.lease {
-            if lease.revision > self.lease.revision && lease.revision >= self.newest().revision {
-                let known = self.newer.filter(|known| known.lease.service == lease.service);
-                let since = known.map_or(now, |known| known.since);
-                let was_sent =
-                    self.is_outdated() && self.newer.is_some_and(|known| known.is_from_member);
-                let is_from_member = was_sent || may_be_member(members, bid.node);
-                self.newer =
-                    Some(NewerLease { lease, from, is_from_member, since, received_at: now });
-            }
+        let lease = bid.lease;
+        if lease.revision > self.lease.revision && lease.revision >= self.newest().revision {
+            let known = self.newer.filter(|known| known.lease.service == lease.service);
+            let since = known.map_or(now, |known| known.since);
+            let was_sent =
+                self.is_outdated() && self.newer.is_some_and(|known| known.is_from_member);
+            let is_from_member = was_sent || may_be_member(members, bid.node);
+            self.newer = Some(NewerLease { lease, from, is_from_member, since, received_at: now });
+        }
 
-            if self.is_outdated() && self.is_assigned() {
-                self.due = now;
+        if self.is_outdated() && self.is_assigned() {
+            self.due = now;
+        }
+        if lease.contradicts(self.newest()) {
+            if matches!(bid.role, Role::Standby | Role::Holder | Role::Leaver) {
+                self.reply = Some(Role::Bystander);
+                self.forget_owner(now, from);
+                self.join(now);
             }
-            if lease.contradicts(self.newest()) {
-                if matches!(bid.role, Role::Standby | Role::Holder | Role::Leaver) {
-                    self.reply = Some(Role::Bystander);
-                    self.forget_owner(now, from);
-                    self.join(now);
-                }
-                return;
-            }
+            return;
         }
 
         match bid.role {
@@ -398,7 +393,7 @@ impl Entry {
                 self.receive_holder(now, from, bid);
                 if self.owner.is_some_and(|owner| owner.mac != from) {
                     self.relay(now);
-                } else if bid.lease.is_some() {
+                } else {
                     self.relay_until = now + BEAT;
                 }
             }
@@ -451,7 +446,7 @@ impl Entry {
             self.hearing_holder = Some((mac, now));
         }
 
-        let until = now + if bid.lease.is_some() { SILENCE } else { LONG_SILENCE };
+        let until = now + SILENCE;
         let sign = Sign::Bid(bid.cost);
         self.owner = Some(Owner { mac, node: Some(bid.node), sign, until, is_suspect: false });
         self.relay_until = Duration::ZERO;

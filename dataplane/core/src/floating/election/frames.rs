@@ -17,9 +17,6 @@
 //! | 16 | the lease's service |
 //! | 8 | the lease's revision |
 //! | 1 | its standing: 0 sound, 1 without a quorum, 2 outnumbered |
-//!
-//! The bids of release 0.4 end after the role. It reads the handicaps as the load's high byte, and
-//! while it is on the link all nodes send the standing 0. So both releases order all bids alike.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -37,19 +34,19 @@ pub const ARP: u16 = 0x0806;
 /// The EtherType of IPv6.
 pub const IPV6: u16 = 0x86dd;
 
-/// The bit of [`Handicaps::drained`], for which the one handicap of release 0.4 stands too.
+/// The bit of [`Handicaps::drained`]. On its own it is sent as 0.
 const DRAINED: u8 = 1;
-pub(crate) const BROADCAST: Mac = Mac([0xff; 6]);
+const BROADCAST: Mac = Mac([0xff; 6]);
 /// The shortest Ethernet frame, without its checksum.
 const FRAME_MIN: usize = 60;
 /// The start of an ARP packet for IPv4 over Ethernet, up to the low byte of the operation.
-pub(crate) const ARP_HEADER: [u8; 7] = [0, 1, 8, 0, 6, 4, 0];
+const ARP_HEADER: [u8; 7] = [0, 1, 8, 0, 6, 4, 0];
 const ARP_REQUEST: u8 = 1;
-pub(crate) const ARP_REPLY: u8 = 2;
+const ARP_REPLY: u8 = 2;
 /// The next header and hop limit of every packet of neighbour discovery.
-pub(crate) const NDP: [u8; 2] = [58, 255];
+const NDP: [u8; 2] = [58, 255];
 const SOLICITATION: u8 = 135;
-pub(crate) const ADVERTISEMENT: u8 = 136;
+const ADVERTISEMENT: u8 = 136;
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
 
@@ -65,31 +62,31 @@ pub fn signature(ethertype: u16) -> Option<(usize, [u8; 2])> {
 pub fn encode(cluster: ClusterId, site: &Site, address: IpAddr, message: Message) -> Vec<u8> {
     match message {
         Message::Bid(bid) => ethernet(site, BROADCAST, BID, &encode_bid(cluster, address, bid)),
-        Message::AskRouter(router) => ask(site, router, None),
-        Message::Ask => ask(site, address, None),
+        Message::AskRouter(router) => ask(site, router),
+        Message::Ask => ask(site, address),
         Message::Announce { .. } | Message::Remind => announcement(site, address),
     }
 }
 
-/// Asks the host `to`, or the whole link, who has `target`.
-pub(crate) fn ask(site: &Site, target: IpAddr, to: Option<Mac>) -> Vec<u8> {
+/// Asks the link who has `target`.
+fn ask(site: &Site, target: IpAddr) -> Vec<u8> {
     match target {
         IpAddr::V4(target) => {
             let source =
                 if let IpAddr::V4(source) = site.source { source } else { Ipv4Addr::UNSPECIFIED };
-            ethernet(site, to.unwrap_or(BROADCAST), ARP, &arp_request(site.mac, source, target))
+            ethernet(site, BROADCAST, ARP, &arp_request(site.mac, source, target))
         }
         IpAddr::V6(target) => {
             let solicited = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
             let group = solicited | target & Ipv6Addr::from_bits(0xff_ffff);
-            let ends = [wide(site.source).into(), if to.is_some() { target } else { group }];
+            let ends = [wide(site.source).into(), group];
             let packet = discovery(ends, [SOLICITATION, 0], target, (1, site.mac));
-            ethernet(site, to.unwrap_or(group_mac(group)), IPV6, &packet)
+            ethernet(site, group_mac(group), IPV6, &packet)
         }
     }
 }
 
-pub(crate) fn announcement(site: &Site, address: IpAddr) -> Vec<u8> {
+fn announcement(site: &Site, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(own) => ethernet(site, BROADCAST, ARP, &arp_request(site.mac, own, own)),
         IpAddr::V6(own) => {
@@ -100,7 +97,7 @@ pub(crate) fn announcement(site: &Site, address: IpAddr) -> Vec<u8> {
     }
 }
 
-pub(crate) fn ethernet(site: &Site, to: Mac, ethertype: u16, payload: &[u8]) -> Vec<u8> {
+fn ethernet(site: &Site, to: Mac, ethertype: u16, payload: &[u8]) -> Vec<u8> {
     let mut frame = [&to.0[..], &site.mac.0, &ethertype.to_be_bytes(), payload].concat();
     frame.resize(frame.len().max(FRAME_MIN), 0);
     frame
@@ -132,11 +129,9 @@ fn encode_bid(cluster: ClusterId, address: IpAddr, bid: Bid) -> Vec<u8> {
     payload.push(if bits == DRAINED { 0 } else { bits });
     payload.extend([bid.cost.load, u8::from(bits != 0), role]);
     payload.extend(named);
-    if let Some(lease) = bid.lease {
-        payload.extend(lease.service.bits().to_be_bytes());
-        payload.extend(lease.revision.get().to_be_bytes());
-        payload.push(standing);
-    }
+    payload.extend(bid.lease.service.bits().to_be_bytes());
+    payload.extend(bid.lease.revision.get().to_be_bytes());
+    payload.push(standing);
     payload
 }
 
@@ -224,12 +219,13 @@ fn decode_bid(frame: &[u8]) -> Option<Bid> {
         5 => Role::Witness(Mac(at(frame, 58)?)),
         _ => return None,
     };
-    let standing = match at(frame, 88) {
-        None | Some([0]) => Standing::Sound,
-        Some([1]) => Standing::WithoutQuorum,
-        Some(_) => Standing::Outnumbered,
+    let lease = decode_lease(frame)?;
+    let standing = match at(frame, 88)? {
+        [0] => Standing::Sound,
+        [1] => Standing::WithoutQuorum,
+        _ => Standing::Outnumbered,
     };
-    Some(Bid { node, cost: Cost { handicaps, standing, load }, role, lease: decode_lease(frame) })
+    Some(Bid { node, cost: Cost { handicaps, standing, load }, role, lease })
 }
 
 fn decode_lease(frame: &[u8]) -> Option<Lease> {
@@ -238,6 +234,6 @@ fn decode_lease(frame: &[u8]) -> Option<Lease> {
     Some(Lease { service, revision })
 }
 
-pub(crate) fn at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
+fn at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
     frame.get(offset..)?.first_chunk().copied()
 }

@@ -84,7 +84,7 @@ impl Router {
         self.asks > MISSES
     }
 
-    pub(super) fn has_answered(&self) -> bool {
+    fn has_answered(&self) -> bool {
         self.last_answer().is_some()
     }
 

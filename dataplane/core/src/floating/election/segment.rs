@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use mesh_net_types::{Mac, NodeNumber};
 
 use super::{
-    Bid, Handicaps, Heard, Message, Role,
+    Handicaps, Heard, Message, Role,
     inquiry::Inquiries,
     partition::Side,
     reception::{Reception, Sender},
@@ -36,9 +36,6 @@ const HURRY_AFTER_BID: Duration = Duration::from_secs(4);
 const HURRY_WITH_ROUTER: Duration = Duration::from_millis(400);
 /// The interval at which a standby shows itself, for all addresses together.
 const SHOW_INTERVAL: Duration = Duration::from_millis(50);
-
-/// How long a bid of release 0.4 shows that the link has such a node.
-const OLD_NODE_MEMORY: Duration = Duration::from_secs(600);
 
 /// A link's index, and whether the family is IPv6.
 pub(super) type Key = (u32, bool);
@@ -71,7 +68,6 @@ pub(super) struct Segment {
     contested_until: Duration,
     /// Until when the rounds of the standby that bid last may go on.
     challenged_until: Duration,
-    old_nodes_until: Duration,
     /// The packets that the node's running bids will need if they win.
     pub(super) reserved: usize,
     /// Whether a holder has missed a beat, so that the allowance may soon be needed.
@@ -139,13 +135,10 @@ impl Segment {
             self.last_bids[0] = Some((from, now));
 
             self.last_bidder = Some((bid.node, false));
-            if bid.lease.is_none() {
-                self.old_nodes_until = now + OLD_NODE_MEMORY;
-            }
         }
 
         match received {
-            Heard::Bid(Bid { lease: Some(_), .. }) => {
+            Heard::Bid(_) => {
                 self.silent_at = self.silent_at.max(now + SILENCE);
                 if from < own {
                     self.greeters.insert(from, now);
@@ -156,7 +149,7 @@ impl Segment {
             }
             // The router asks too, to confirm its entry.
             Heard::Ask if self.router.mac == Some(from) => {}
-            Heard::Bid(_) | Heard::Ask => self.silent_at = now + LONG_SILENCE,
+            Heard::Ask => self.silent_at = now + LONG_SILENCE,
             Heard::Answer | Heard::Announcement => {}
         }
     }
@@ -175,10 +168,6 @@ impl Segment {
             Some(_) => handicaps.cut_off || handicaps.alone,
             None => handicaps.cut_off && !self.is_managed,
         }
-    }
-
-    pub(super) fn has_old_nodes(&self, now: Duration) -> bool {
-        now < self.old_nodes_until
     }
 
     pub(super) fn is_silent(&self, now: Duration) -> bool {
@@ -210,7 +199,7 @@ impl Segment {
 
     /// When the holder of an outgoing address bids again.
     pub(super) fn next_outgoing_beat(&self, now: Duration) -> Duration {
-        if !self.must_hurry(now) || self.has_old_nodes(now) {
+        if !self.must_hurry(now) {
             return next_beat(now);
         }
 

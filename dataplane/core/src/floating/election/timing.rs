@@ -8,7 +8,7 @@ pub(super) const BEAT: Duration = Duration::from_millis(200);
 pub(super) const SILENCE: Duration = Duration::from_millis(430);
 /// A daemon that is later than this has stalled. A shorter delay cannot make a node seem silent.
 pub(super) const JITTER: Duration = Duration::from_millis(30);
-/// The same as [`SILENCE`] for a host without a beat. A holder of 0.4 bids only every two seconds.
+/// The same as [`SILENCE`] for a host without a beat.
 pub(super) const LONG_SILENCE: Duration = Duration::from_millis(2500);
 /// How long a standby leaves an outgoing address to a silent holder if its router or another node
 /// has fallen silent too. Its own link has more likely failed than both of those.

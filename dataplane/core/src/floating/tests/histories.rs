@@ -2,7 +2,7 @@
 
 use std::{panic::catch_unwind, time::Duration};
 
-use super::link::{Daemon, Link, ROUTER, Random, SECOND, STRANGER, lease, mac};
+use super::link::{Link, ROUTER, Random, SECOND, STRANGER, lease, mac};
 use crate::floating::election::Handicaps;
 
 /// The rate at which a switch with ARP inspection shuts a port.
@@ -11,8 +11,6 @@ const INSPECTION_RATE: usize = 15;
 /// Injects a fault at a node, and checks what holds meanwhile.
 type Fault = fn(&mut Link, u8);
 
-/// The faults that nodes of release 0.4 survive too.
-const FAULTS_WITH_0_4: &[Fault] = &[crash, drain, restart, partition, lossy_link];
 const FAULTS: &[Fault] = &[
     crash,
     drain,
@@ -50,12 +48,6 @@ fn every_history_keeps_one_holder_that_serves() {
     assert!(failed.is_empty(), "seeds {failed:?} fail; again: MESH_SIM_SEED=… MESH_SIM_SEEDS=1");
 }
 
-/// A node of release 0.4 takes three addresses at once, so the loads change while both nodes hold.
-#[test]
-fn a_holder_that_defends_and_then_yields_waits_for_the_next_announcement() {
-    history(9474);
-}
-
 fn history(seed: u64) {
     let mut link = cluster(seed);
     link.run(3000);
@@ -65,7 +57,7 @@ fn history(seed: u64) {
         let nodes = Vec::from_iter(link.hosts.keys().copied());
         let candidates = [link.holder(), link.random.pick(&nodes)];
         let node = link.random.pick(&candidates);
-        let fault = link.random.pick(if link.old.is_empty() { FAULTS } else { FAULTS_WITH_0_4 });
+        let fault = link.random.pick(FAULTS);
         let pause = link.random.below(1000);
         link.run(pause);
 
@@ -78,7 +70,7 @@ fn history(seed: u64) {
     }
 
     assert_eq!(link.wrong, Duration::ZERO, "the wrong service has answered");
-    assert!(link.peak < INSPECTION_RATE || !link.old.is_empty(), "{} packets", link.peak);
+    assert!(link.peak < INSPECTION_RATE, "{} packets", link.peak);
 }
 
 fn repair(link: &mut Link) {
@@ -94,7 +86,7 @@ fn repair(link: &mut Link) {
     }
 }
 
-/// One in 16 has 16 addresses on 10 nodes, and one in five has nodes of release 0.4.
+/// One in 16 has 16 addresses on 10 nodes.
 fn cluster(seed: u64) -> Link {
     let mut random = Random(seed);
     let is_large = seed.is_multiple_of(16);
@@ -110,9 +102,6 @@ fn cluster(seed: u64) -> Link {
 
     for index in 0..nodes {
         let node = (1 + 19 * index + link.random.below(19)) as u8;
-        if seed % 5 == 4 && index > 0 && link.random.below(3) > 0 {
-            link.old.insert(node);
-        }
         link.start(node);
     }
     link
@@ -121,8 +110,7 @@ fn cluster(seed: u64) -> Link {
 /// Waits for the addresses to spread, which must cost no client anything.
 #[track_caller]
 fn settle(link: &mut Link) {
-    let wait = if link.old.is_empty() { 11_000 } else { 20_000 };
-    assert_eq!(link.run(wait), Duration::ZERO, "spreading");
+    assert_eq!(link.run(11_000), Duration::ZERO, "spreading");
     assert_steady(link, None);
     link.assert_spread();
 }
@@ -146,7 +134,7 @@ fn assert_steady(link: &mut Link, isolated: Option<u8>) {
 
 #[track_caller]
 fn assert_outage(link: &mut Link, most_ms: u64) {
-    let outage = link.run(if link.old.is_empty() { 6000 } else { 10_000 });
+    let outage = link.run(6000);
     assert!(outage <= Duration::from_millis(most_ms), "an outage of {outage:?}");
 }
 
@@ -166,11 +154,10 @@ fn probe(link: &mut Link, node: u8) -> u64 {
     delay
 }
 
-/// Checks the failover from a node that is gone. The probes may use another link and miss nothing,
-/// but a holder of release 0.4 is watched by them.
+/// Checks the failover from a node that is gone. The probes may use another link and miss nothing.
 #[track_caller]
 fn assert_failover(link: &mut Link, node: u8) {
-    let is_probed = !link.old.is_empty() || link.random.below(2) == 0;
+    let is_probed = link.random.below(2) == 0;
     let elapsed = if is_probed { probe(link, node) } else { 0 };
     assert_outage(link, 999 - elapsed);
 }
@@ -189,19 +176,14 @@ fn drain(link: &mut Link, node: u8) {
     assert_steady(link, None);
 }
 
-/// This also upgrades the node.
 fn restart(link: &mut Link, node: u8) {
     let claims = link.claims;
-    link.host(node).daemon = Daemon::None;
+    link.host(node).daemon = None;
     assert_outage(link, 0);
 
-    let was_old = link.old.remove(&node);
     link.start(node);
     assert_outage(link, 0);
     assert_eq!(link.claims, claims, "the restart has moved an address");
-    if was_old {
-        link.peak = 0;
-    }
 }
 
 fn partition(link: &mut Link, node: u8) {
@@ -387,7 +369,7 @@ fn stale_backends(link: &mut Link, node: u8) {
 }
 
 fn crash_without_daemon(link: &mut Link, node: u8) {
-    link.host(node).daemon = Daemon::None;
+    link.host(node).daemon = None;
     let stopped = 1000 + link.random.below(5000);
     assert_eq!(link.run(stopped), Duration::ZERO);
 

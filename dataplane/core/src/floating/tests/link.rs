@@ -10,7 +10,7 @@ use mesh_net_types::{Mac, NodeNumber, Revision, ServiceId};
 
 use super::CLUSTER;
 use crate::floating::{
-    self as release_0_4, Site,
+    Site,
     election::*,
     silent_link::{LinkHistory, Symptom},
 };
@@ -66,15 +66,6 @@ impl Random {
     }
 }
 
-#[derive(Default)]
-pub(super) enum Daemon {
-    /// The daemon is down, or the host is foreign.
-    #[default]
-    None,
-    Current(Box<Election>),
-    Old(release_0_4::Election),
-}
-
 /// Where a daemon stands still in each turn of its loop, while its frames queue.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Stall {
@@ -85,7 +76,8 @@ pub(super) enum Stall {
 
 #[derive(Default)]
 pub(super) struct Host {
-    pub(super) daemon: Daemon,
+    /// `None` if the daemon is down, or the host is foreign.
+    pub(super) daemon: Option<Election>,
     pub(super) kernel: BTreeSet<IpAddr>,
     pub(super) handicaps: Handicaps,
     pub(super) lease: Option<Lease>,
@@ -111,7 +103,7 @@ impl Host {
     /// Advances a slow daemon's loop, and returns whether it stands still.
     fn is_stalled(&mut self, now: Duration) -> bool {
         let Some(stall) = self.stall else { return false };
-        let Daemon::Current(election) = &mut self.daemon else { return false };
+        let Some(election) = &mut self.daemon else { return false };
         if self.stalled_until.is_some_and(|until| now < until) {
             return true;
         }
@@ -144,8 +136,6 @@ pub(super) struct Link {
     pub(super) random: Random,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) hosts: BTreeMap<u8, Host>,
-    /// The nodes that start with release 0.4.
-    pub(super) old: BTreeSet<u8>,
     /// What the store says about all addresses.
     pub(super) lease: Lease,
     /// The router's entries. They never expire, so only announcements change them.
@@ -181,7 +171,6 @@ impl Link {
             random: Random(0),
             addresses: (0..addresses).map(|index| address(200 + index)).collect(),
             hosts: BTreeMap::new(),
-            old: BTreeSet::new(),
             lease: lease(1, 1),
             router: BTreeMap::new(),
             routes_elsewhere: false,
@@ -205,20 +194,16 @@ impl Link {
         self.hosts.entry(number).or_default()
     }
 
-    #[expect(deprecated, reason = "nodes of that release share the link")]
     pub(super) fn start(&mut self, number: u8) {
         let clock = Duration::from_millis(self.random.below(1000));
         let now = self.now + clock;
 
         let mut election = Election::new(node(number));
-        if let Daemon::Current(earlier) = &self.host(number).daemon {
+        if let Some(earlier) = &self.host(number).daemon {
             election.set_unconfirmed_links(now, earlier.unconfirmed_links().map(str::to_owned));
         }
 
-        self.host(number).daemon = match self.old.contains(&number) {
-            true => Daemon::Old(release_0_4::Election::new(node(number))),
-            false => Daemon::Current(Box::new(election)),
-        };
+        self.host(number).daemon = Some(election);
         self.host(number).clock = clock;
         self.change(number, |_| {});
     }
@@ -240,27 +225,18 @@ impl Link {
         let sites = self.addresses.iter().map(|address| (*address, site(number)));
         let is_obstructed = host.is_obstructed;
         let is_assigned = |address, _| host.kernel.contains(&address);
-        match &mut host.daemon {
-            Daemon::None => {}
-            Daemon::Current(election) => {
-                let sites = sites.map(|(address, site)| {
-                    (address, Candidacy { site, lease, route, is_obstructed })
-                });
-                election.set_sites(now, &sites.collect(), is_assigned);
-                election.set_members(
-                    (1..NEWCOMER).filter(|number| *number != STRANGER).map(node).collect(),
-                );
-                election.set_revision(lease.revision, !host.is_unmanaged);
-                set_missed(election, now, &host.missed, nodes);
-                election.set_fitness(2, |_| host.handicaps);
-                election.set_sticky(|_| host.is_sticky);
-                set_recorded(election, host.recorded, &host.missed);
-            }
-            Daemon::Old(election) => {
-                election.set_sites(now, &sites.collect(), is_assigned);
-                election.set_fitness(now, 2, |_| host.handicaps.drained || host.handicaps.cut_off);
-            }
-        }
+        let Some(election) = &mut host.daemon else { return };
+
+        let sites =
+            sites.map(|(address, site)| (address, Candidacy { site, lease, route, is_obstructed }));
+        election.set_sites(now, &sites.collect(), is_assigned);
+        election
+            .set_members((1..NEWCOMER).filter(|number| *number != STRANGER).map(node).collect());
+        election.set_revision(lease.revision, !host.is_unmanaged);
+        set_missed(election, now, &host.missed, nodes);
+        election.set_fitness(2, |_| host.handicaps);
+        election.set_sticky(|_| host.is_sticky);
+        set_recorded(election, host.recorded, &host.missed);
     }
 
     /// Makes all probes miss a node.
@@ -278,15 +254,10 @@ impl Link {
         host.wake = None;
         host.missed.insert(missed);
 
-        match &mut host.daemon {
-            Daemon::None => {}
-            Daemon::Current(election) => {
-                election.suspect(now, node(missed));
-                set_recorded(election, host.recorded, &host.missed);
-                set_missed(election, now, &host.missed, nodes);
-            }
-            Daemon::Old(election) => election.suspect(now),
-        }
+        let Some(election) = &mut host.daemon else { return };
+        election.suspect(now, node(missed));
+        set_recorded(election, host.recorded, &host.missed);
+        set_missed(election, now, &host.missed, nodes);
     }
 
     /// Sends an announcement that is no part of the election.
@@ -297,7 +268,7 @@ impl Link {
 
     /// Ends all leases on a node, which then has no more part in the election.
     pub(super) fn end_leases(&mut self, from: u8, revision: Revision) {
-        let Daemon::Current(election) = self.hosts.remove(&from).unwrap().daemon else { return };
+        let Some(election) = self.hosts.remove(&from).unwrap().daemon else { return };
         for (address, message) in election.farewells(revision, |_| false) {
             let bytes = frames::encode(CLUSTER, &site(from), address, message);
             self.in_flight.push(Frame { from, address, bytes });
@@ -317,35 +288,22 @@ impl Link {
             }
 
             let wake = host.wake.get_or_insert_with(|| match &host.daemon {
-                Daemon::None => Duration::MAX,
-                Daemon::Current(election) => election.wake().unwrap(),
-                Daemon::Old(election) => election.wake().unwrap(),
+                None => Duration::MAX,
+                Some(election) => election.wake().unwrap(),
             });
             if now < *wake {
                 continue;
             }
             host.wake = None;
 
-            let mut send = |address, bytes| self.in_flight.push(Frame { from, address, bytes });
-            let assigned: BTreeSet<IpAddr> = match &mut host.daemon {
-                Daemon::None => continue,
-                Daemon::Current(election) => {
-                    for (address, message) in election.tick(now) {
-                        let about = if let Message::AskRouter(at) = message { at } else { address };
-                        send(about, frames::encode(CLUSTER, &site(from), address, message));
-                    }
-                    election.assigned().map(|(address, _)| address).collect()
-                }
-                Daemon::Old(election) => {
-                    for (address, message) in election.tick(now) {
-                        send(
-                            address,
-                            release_0_4::frames::encode(CLUSTER, &site(from), address, message),
-                        );
-                    }
-                    election.assigned().map(|(address, _)| address).collect()
-                }
-            };
+            let Some(election) = &mut host.daemon else { continue };
+            for (address, message) in election.tick(now) {
+                let about = if let Message::AskRouter(at) = message { at } else { address };
+                let bytes = frames::encode(CLUSTER, &site(from), address, message);
+                self.in_flight.push(Frame { from, address: about, bytes });
+            }
+
+            let assigned = BTreeSet::from_iter(election.assigned().map(|(address, _)| address));
             self.claims += assigned.difference(&host.kernel).count();
             host.kernel = assigned;
         }
@@ -393,15 +351,10 @@ impl Link {
             let now = self.now + host.clock;
             host.wake = None;
             match (&mut host.daemon, decoded) {
-                (Daemon::Current(_), Some(decoded)) if host.stall.is_some() => {
+                (Some(_), Some(decoded)) if host.stall.is_some() => {
                     host.unread.push(decoded);
                 }
-                (Daemon::Current(election), Some(decoded)) => election.hear(now, INDEX, decoded),
-                (Daemon::Old(election), _) => {
-                    if let Some(received) = release_0_4::frames::decode(CLUSTER, bytes) {
-                        election.hear(now, INDEX, received);
-                    }
-                }
+                (Some(election), Some(decoded)) => election.hear(now, INDEX, decoded),
                 _ => {}
             }
         }
@@ -450,7 +403,7 @@ impl Link {
 
     /// When a node last claimed the first address, by its own clock, if it holds that address.
     pub(super) fn claimed_at(&self, number: u8) -> Option<Duration> {
-        let Daemon::Current(election) = &self.hosts[&number].daemon else { return None };
+        let Some(election) = &self.hosts[&number].daemon else { return None };
         election.held().next().and_then(|(.., claimed_at)| claimed_at)
     }
 
@@ -458,7 +411,7 @@ impl Link {
     pub(super) fn foreign(&self) -> Vec<Mac> {
         let mut macs = Vec::new();
         for host in self.hosts.values() {
-            if let Daemon::Current(election) = &host.daemon {
+            if let Some(election) = &host.daemon {
                 macs.extend(election.foreign(self.now + host.clock).map(|(_, mac)| mac));
             }
         }
@@ -469,7 +422,7 @@ impl Link {
     pub(super) fn held_back(&self) -> Vec<(u8, Option<u8>)> {
         let mut pairs = Vec::new();
         for (standby, host) in &self.hosts {
-            let Daemon::Current(election) = &host.daemon else { continue };
+            let Some(election) = &host.daemon else { continue };
 
             for (_, holder) in election.held_back(self.now + host.clock) {
                 pairs.push((*standby, holder.map(|holder| holder.get() as u8)));
@@ -481,7 +434,7 @@ impl Link {
     /// For each silent link of a node, why it may be dead. The kernel knows no neighbour there.
     pub(super) fn link_symptoms(&self, number: u8) -> Vec<Option<Symptom>> {
         let host = &self.hosts[&number];
-        let Daemon::Current(election) = &host.daemon else { return Vec::new() };
+        let Some(election) = &host.daemon else { return Vec::new() };
         let now = self.now + host.clock;
 
         let evaluate = |(_, _, link)| {

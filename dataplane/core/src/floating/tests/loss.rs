@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::link::{Daemon, Link, ROUTER, SECOND, STRANGER, Stall, address};
+use super::link::{Link, ROUTER, SECOND, STRANGER, Stall, address};
 use crate::floating::silent_link::Symptom;
 
 /// A link on which one of `nodes` holds an outgoing address, and one of its standbys.
@@ -131,7 +131,7 @@ fn a_lossy_standby_takes_no_outgoing_address_from_a_holder_without_its_daemon() 
     for seed in 0..6 {
         let (mut link, standby) = settled(seed, 2);
         let claims = link.claims;
-        link.host(link.holder()).daemon = Daemon::None;
+        link.host(link.holder()).daemon = None;
         link.run(5000);
 
         run_with_loss(&mut link, standby, 40);
@@ -601,7 +601,7 @@ fn without_a_router_an_address_is_claimed_that_a_holder_without_its_daemon_has_l
     let holder = link.holder();
     record(&mut link, Some(holder));
 
-    link.host(holder).daemon = Daemon::None;
+    link.host(holder).daemon = None;
     link.run(10_000);
     assert_eq!(link.held_back(), []);
 

@@ -59,9 +59,7 @@ impl Entry {
         from: Mac,
         received: Heard,
     ) -> bool {
-        // A holder of release 0.4 has no beat.
-        let is_beat =
-            matches!(received, Heard::Bid(Bid { role: Role::Holder, lease: Some(_), .. }));
+        let is_beat = matches!(received, Heard::Bid(Bid { role: Role::Holder, .. }));
         is_beat && self.has_gap(now, from, SILENCE)
     }
 
