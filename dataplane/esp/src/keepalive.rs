@@ -29,8 +29,6 @@ const PER_IDLE_PEER: Duration = Duration::from_secs(1);
 /// The longest interval for the relay over a metered link. It spans two short intervals, which may
 /// each end a tick late.
 const METERED_RELAY: Duration = Duration::from_millis(2500);
-/// After so many unanswered keepalives, a lost peer is taken to be down.
-const LOST_TRIES: u8 = 10;
 /// A peer is in use after traffic in this many short intervals in a row. An idle peer's probes are
 /// rarer.
 const STREAK: u8 = 3;
@@ -143,7 +141,6 @@ pub struct Keepalives {
     unanswered_since: Option<Duration>,
     metered: BTreeSet<NodeNumber>,
     relay: Option<NodeNumber>,
-    lost_legacy: BTreeSet<NodeNumber>,
     are_all_urgent: bool,
 }
 
@@ -154,14 +151,7 @@ impl Keepalives {
         self.metered = metered;
     }
 
-    /// Sets the [lost peers of 0.4](crate::Routes::lost_legacy), which count as in use for as long
-    /// as they answer.
-    pub fn set_lost_legacy(&mut self, peers: BTreeSet<NodeNumber>) {
-        self.lost_legacy = peers;
-    }
-
-    /// Sets whether all peers count as in use, because neither a daemon's probes nor a peer's
-    /// [request](crate::reopen) can be relied on to replace a broken mapping.
+    /// Sets whether all peers count as in use, because no daemon's probes replace a broken mapping.
     pub fn set_all_urgent(&mut self, are_all_urgent: bool) {
         self.are_all_urgent = are_all_urgent;
     }
@@ -213,9 +203,8 @@ impl Keepalives {
                 continue;
             }
 
-            let cannot_ask = self.lost_legacy.contains(peer) && mapping.unanswered < LOST_TRIES;
             // One silent peer may be down, so all are asked before the port changes.
-            let is_urgent = self.are_all_urgent || cannot_ask || silence >= interval;
+            let is_urgent = self.are_all_urgent || silence >= interval;
             let is_relay = self.relay == Some(*peer);
 
             let long = if is_urgent {
@@ -330,13 +319,11 @@ mod tests {
         assert_eq!(sent, [0, 5, 6, 7, 17, 18, 19]);
     }
 
-    /// The seconds at which an idle metered node sends to `peer`. Node 1 is its relay, and node 3
-    /// is a lost one of 0.4 that dies after 5 s.
+    /// The seconds at which an idle metered node sends to `peer`. Node 1 is its relay.
     fn metered_keepalives_to(peer: u64) -> Vec<u64> {
         let peers = [1, 2, 3].map(|n| NodeNumber::new(n).unwrap());
         let mut keepalives = Keepalives::default();
         keepalives.set_pace(peers.into(), Some(peers[0]));
-        keepalives.set_lost_legacy([peers[2]].into());
 
         let mut sent = Vec::new();
         for second in 0..41 {
@@ -346,9 +333,7 @@ mod tests {
             keepalives.answered(now);
 
             for to in due.peers {
-                if to != peers[2] || second < 5 {
-                    keepalives.answered_by(now, to);
-                }
+                keepalives.answered_by(now, to);
                 if to.get() == peer {
                     sent.push(second);
                 }
@@ -361,10 +346,5 @@ mod tests {
     fn metered_mappings_stay_open_and_that_of_the_relay_stays_fresh() {
         assert_eq!(metered_keepalives_to(1), Vec::from_iter((0..41).step_by(2)));
         assert_eq!(metered_keepalives_to(2), [0, 20, 40]);
-    }
-
-    #[test]
-    fn a_lost_older_peer_gets_one_each_second_while_it_answers() {
-        assert_eq!(metered_keepalives_to(3), Vec::from_iter((0..15).chain([34])));
     }
 }

@@ -3,8 +3,7 @@
 //! Such a node sends [keepalives](crate::keepalive) to idle peers only rarely, but to one manager
 //! every second or two. So a peer whose packets go unanswered asks through the managers for one.
 //!
-//! A request travels as an [echo](crate::echo) reply with an impossible time, which release 0.4
-//! ignores without counting a drop.
+//! A request travels as an [echo](crate::echo) reply with an impossible time.
 
 use std::time::Duration;
 

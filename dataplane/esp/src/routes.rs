@@ -68,14 +68,6 @@ pub struct Routes {
     /// The peers whose link is metered, or all peers if this node's is.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub metered: BTreeSet<NodeNumber>,
-    /// Whether a peer or a manager may run release 0.4, which cannot ask to
-    /// [reopen](crate::reopen) a mapping, and holds flows off the BPF path for a shorter time.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub beside_legacy: bool,
-    /// The lost peers of 0.4. They may be gone for good, so they do not set `beside_legacy`. But if
-    /// only their daemon is down, their tasks still send.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub lost_legacy: BTreeSet<NodeNumber>,
 }
 
 impl Routes {

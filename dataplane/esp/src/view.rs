@@ -147,7 +147,6 @@ impl View {
             let Some(node) = records.nodes.get(&number) else { continue };
             has_routes |=
                 node.nat.is_some() || node.is_metered() || records.neighbours.contains_key(&number);
-            has_routes |= !node.shares_watching;
 
             let rotated = match known {
                 Some(known) => known.rotated,
@@ -213,12 +212,7 @@ fn routes(own: NodeNumber, records: &RecordSet, wanted: &BTreeMap<NodeNumber, Wa
     let outbound = peers().filter(|node| node.is_outbound_only());
     let is_metered = records.nodes.get(&own).is_some_and(NodeRecord::is_metered);
     let metered = peers().filter(|node| is_metered || node.is_metered());
-    // A record has this flag only once its node and all managers are newer than 0.4.
-    let beside_legacy = peers().any(|node| !node.shares_watching && !node.lost);
-    let lost_legacy = peers().filter(|node| !node.shares_watching && node.lost);
     Routes {
-        beside_legacy,
-        lost_legacy: lost_legacy.map(|node| node.number).collect(),
         metered: metered.map(|node| node.number).collect(),
         outbound_only,
         outbound_peers: outbound.map(|node| node.number).collect(),
@@ -374,7 +368,6 @@ mod tests {
             let private = IpAddr::from([192, 168, 1, n.get() as u8]);
             let nat = Nat { address: private, vtep: private, outbound_only: n.get() > 2 };
             (node.manager, node.nat) = (n.get() == 1, Some(nat));
-            node.shares_watching = n.get() != 2;
         }
         set.localize(number(own), &neighbours.iter().copied().map(number).collect());
         View::new(number(own), &set)
@@ -392,23 +385,6 @@ mod tests {
         assert_eq!(to(&cloud, [2, 3, 4, 5]), [Neighbour, Learned, Learned, Learned]);
         assert!(cloud.routes.relays.is_empty());
         assert_eq!(behind_nat(2, &[], &ingress).routes.relays, [number(1)], "to reopen mappings");
-    }
-
-    #[test]
-    fn a_node_knows_of_an_older_peer() {
-        let ingress = [network(5, true, true)];
-        assert!(behind_nat(3, &[], &ingress).routes.beside_legacy);
-        assert!(!behind_nat(2, &[], &ingress).routes.beside_legacy);
-    }
-
-    #[test]
-    fn a_lost_older_peer_sets_only_its_own_pace() {
-        let mut set = records(&[network(5, true, true)], &[]);
-        set.nodes.insert(number(2), NodeRecord { lost: true, shares_watching: false, ..node(2) });
-
-        let routes = View::new(number(1), &set).routes;
-        assert!(!routes.beside_legacy);
-        assert_eq!(routes.lost_legacy, BTreeSet::from([number(2)]));
     }
 
     #[test]
@@ -437,7 +413,6 @@ mod tests {
                 let old = View::new(number(1), &set);
                 let mut record = NodeRecord { esp_port: change.into(), ..node(n) };
                 let NodeRecord { number: changed, address, vtep, .. } = record;
-                record.shares_watching = change != 3;
                 if change == 1 {
                     record.nat = Some(Nat { address, vtep, outbound_only: true });
                 } else if change == 2 {

@@ -127,9 +127,6 @@ struct Link {
     /// has reached this number.
     requested: u64,
     acknowledged: u64,
-    /// Whether a process has failed on a partial update. It may be of an earlier release, if
-    /// the binary was replaced for a downgrade.
-    needs_whole: bool,
     is_shut_down: bool,
     /// When the process was last started.
     started: Option<Instant>,
@@ -285,7 +282,7 @@ impl Vtep {
     /// and no replacement started in time.
     pub fn install(&self, tables: &Tables) -> io::Result<()> {
         let mut link = self.0.link.lock();
-        let takes_changes = link.acknowledged == link.requested && !link.needs_whole;
+        let takes_changes = link.acknowledged == link.requested;
         let installed = if takes_changes { link.tables.as_deref() } else { None };
         let (request, memory) = update::request(installed, tables)?;
 
@@ -300,7 +297,6 @@ impl Vtep {
             Some(running) => running.execute(&request, memory.as_ref().map(AsFd::as_fd).as_slice()),
             None => Err(io::ErrorKind::NotConnected.into()),
         };
-        link.needs_whole |= result.is_err() && !matches!(request, Request::Install);
         match result {
             Ok(()) => {
                 link.acknowledged = requested;
@@ -596,7 +592,7 @@ impl Resources {
 
 impl Inner {
     /// Writes each peer's path MTU to the shared memory. Unlike a control request, this works while
-    /// no packet process runs, and a process of release 1 or 2 simply ignores the values.
+    /// no packet process runs.
     fn share_mtus(&self, link: &Link) {
         let Some(tables) = &link.tables else { return };
         let Ok(direct) = Mtu::new(self.mtu.load(Ordering::Relaxed)) else { return };

@@ -6,9 +6,9 @@
 //! the descriptors, the encoding of [`Tables`] and the layout of the counters. These may only gain
 //! fields that have a default.
 //!
-//! The reply to `Hello` does not carry the BPF maps, because releases 1 and 2 reject extra
-//! descriptors. A newer meshd sees [`Setup::maps`] and fetches the maps with [`Request::Maps`]. All
-//! other messages pass between processes of the same version.
+//! The reply to `Hello` does not carry the BPF maps, because meshd rejects extra descriptors. It
+//! sees [`Setup::maps`] and fetches the maps with [`Request::Maps`]. All other messages pass
+//! between processes of the same version.
 
 #![allow(unsafe_code, reason = "takes ownership of received descriptors")]
 

@@ -215,10 +215,6 @@ pub(crate) struct Lookup {
     pub(crate) relays: Vec<NodeNumber>,
     /// The peers for which the link at either end is metered.
     pub(crate) metered: BTreeSet<NodeNumber>,
-    /// Whether a peer or a manager may run release 0.4.
-    pub(crate) beside_legacy: bool,
-    /// The lost peers of that release.
-    pub(crate) lost_legacy: BTreeSet<NodeNumber>,
     pub(crate) peers: Vec<PeerEntry>,
     nodes: Ids<usize>,
     endpoints: Ids<(u32, Place)>,
@@ -239,8 +235,6 @@ impl Lookup {
             outbound_only: false,
             relays: Vec::new(),
             metered: BTreeSet::new(),
-            beside_legacy: false,
-            lost_legacy: BTreeSet::new(),
             peers: Vec::new(),
             nodes: Ids::default(),
             endpoints: Ids::default(),
@@ -269,8 +263,6 @@ impl Lookup {
         new.outbound_only = tables.routes.outbound_only;
         new.relays.clone_from(&tables.routes.relays);
         new.metered.clone_from(&tables.routes.metered);
-        new.beside_legacy = tables.routes.beside_legacy;
-        new.lost_legacy.clone_from(&tables.routes.lost_legacy);
         for (index, peer) in tables.peers.iter().enumerate() {
             let route = tables.routes.to(peer.node);
             let announced = match route {
@@ -302,7 +294,7 @@ impl Lookup {
             let in_map = maps.and_then(|maps| maps.find_peer(peer.node));
             let (node, allowance) = (peer.node, Allowance::default());
             let ports = ports_for(tables, peer);
-            // The kernel's VXLAN device copies marks in every release. A relay would lose them.
+            // The kernel's VXLAN device always copies marks. A relay would lose them.
             let takes_ecn = route != Route::Relayed && (accepts_variation(peer) || !echoes);
             new.peers.push(PeerEntry {
                 node,

@@ -415,13 +415,13 @@ fn part(buffers: &[Box<[u8]>], place: Place) -> &[u8] {
 
 /// Whether a stream on this SA may cause pauses.
 ///
-/// Lone packets must be able to pass on the BPF path, and the holds of release 0.4 leave no time
-/// for a pause. The programs soon decrypt their own SA again, and would overtake waiting packets.
+/// Lone packets must be able to pass on the BPF path. The programs soon decrypt their own SA again,
+/// and would overtake waiting packets.
 fn may_pause(lookup: &Lookup, sa: &RxEntry) -> bool {
     let peer = lookup.peers.get(sa.peer).and_then(|peer| lookup.bpf_peer(peer));
     let has_bpf_path = peer.is_some_and(bpf::Peer::is_sending);
 
-    has_bpf_path && !lookup.beside_legacy && sa.in_map.is_none()
+    has_bpf_path && sa.in_map.is_none()
 }
 
 /// Whether a packet is a probe that the peer's BPF programs sent from a different address than the

@@ -196,7 +196,7 @@ struct SavedCounts([AtomicU64; 7]);
 #[repr(C)]
 pub(crate) struct PeerPorts {
     pub(crate) proven: AtomicU16,
-    /// The ports whose loss the operator should know of. Release 0.4 keeps these bits at zero.
+    /// The ports whose loss the operator should know of.
     pub(crate) lossy: AtomicU16,
     /// The ports that packets have belonged to since the timer thread last looked.
     pub(crate) wanted: AtomicU32,
@@ -262,8 +262,7 @@ pub(crate) struct PeerCounters {
 }
 
 // The size must not change, because an upgraded meshd reuses the shared memory of its predecessor.
-// In release 2 the fields after `learned` were padding, so they start as zeros after such an
-// upgrade.
+// The fields after `learned` may have been padding there, and then start as zeros.
 const _: () = assert!(size_of::<PeerCounters>() == 128);
 
 /// The bit of `PeerCounters::relay` that is set while the peer answers through that relay.
@@ -350,15 +349,15 @@ struct Memory {
     layout: AtomicU64,
     drops: [AtomicU64; 62],
     /// The most that this node relays for one peer, in Mbit/s, or 0 for no limit. Only meshd writes
-    /// it. Earlier releases left this word unused.
+    /// it.
     relay_limit: AtomicU64,
     peers: [PeerCounters; PEERS],
     tx: [TxSlot; Slot::COUNT],
     /// The inbound SAs' replay windows. They need an `UnsafeCell` because they are changed through
     /// shared references, each under its SA's lock.
     rx: UnsafeCell<[RxSlot; Slot::COUNT]>,
-    /// Each peer's saved BPF counters, at the same index as in `peers`. Shared memory that release
-    /// 2 created ends before this field, so `State::open` extends it.
+    /// Each peer's saved BPF counters, at the same index as in `peers`. Shared memory from before
+    /// an upgrade may end before this field, so `State::open` extends it.
     bpf: [SavedCounts; PEERS],
     /// Each peer's source ports, at the same index as in `peers`.
     ports: [PeerPorts; PEERS],

@@ -186,7 +186,7 @@ pub(crate) fn set_mtu(name: &str, mtu: Mtu) -> io::Result<()> {
     unsafe { libc_ok(libc::ioctl(control()?.as_raw_fd(), libc::SIOCSIFMTU, &raw const request)) }
 }
 
-/// Lets the link take GSO frames of any ordinary size, which a TAP of release 0.4 does not.
+/// Lets the link take GSO frames of any ordinary size, also if it was taken over.
 ///
 /// Tasks keep their frames smaller, but frames from outside and from GRO have up to 64 KiB. The
 /// kernel would cut those into packets, and the process would read each packet alone.

@@ -131,7 +131,6 @@ impl<'a> Timers<'a> {
         self.ports.tables_changed(self.shared, lookup);
         self.reopener.tables_changed(lookup);
         self.keepalives.set_pace(lookup.metered.clone(), lookup.relays.first().copied());
-        self.keepalives.set_lost_legacy(lookup.lost_legacy.clone());
 
         let count = lookup.peers.iter().filter(|peer| peer.route == Route::Relayed).count();
         let mut before = std::mem::take(&mut self.relayed);
@@ -154,7 +153,7 @@ impl<'a> Timers<'a> {
     /// from it.
     fn keep_alive(&mut self, lookup: &Lookup, now: Duration, local: IpAddr) -> Option<&'a OwnedFd> {
         let shared = self.shared;
-        self.keepalives.set_all_urgent(lookup.beside_legacy || shared.is_daemon_down());
+        self.keepalives.set_all_urgent(shared.is_daemon_down());
 
         let traffic = |peer: &PeerEntry| {
             let (sent, received) = lookup.packets(peer, &shared.state);

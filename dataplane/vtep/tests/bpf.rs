@@ -512,8 +512,8 @@ fn entries_without_tables_are_erased(mut test: Test) {
     wait(|| left.keys().is_empty());
 }
 
-/// A meshd of release 1 or 2 takes over a packet process only if the reply to `Hello` has exactly
-/// the descriptors that it expects. So the reply must not include the BPF maps.
+/// The meshd of another release takes over a packet process only if the reply to `Hello` has
+/// exactly the descriptors that it expects. So the reply must not include the BPF maps.
 fn hello_is_that_of_the_releases(test: Test) {
     #[derive(serde::Deserialize)]
     struct Setup {

@@ -1,8 +1,8 @@
 //! The messages of the key agreement. They travel over mutual TLS, so the sender is authenticated
 //! and nobody else can read them. Even so, they contain no secrets.
 //!
-//! They are encoded with field names. Earlier releases ignore unknown fields and never send them,
-//! so a new field needs a default that matches how those releases behave.
+//! They are encoded with field names. The last release ignores unknown fields and never sends them,
+//! so a new field needs a default that matches how that release behaves.
 
 use mesh_net_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use serde::{Deserialize, Serialize};
@@ -156,8 +156,8 @@ pub struct Confirm {
     /// ids match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bpf: Option<SaId>,
-    /// See [`Abilities::accepts_variation`]. It is repeated here, because an upgrade or a downgrade
-    /// keeps the keys.
+    /// See [`Abilities::accepts_variation`]. It is repeated here, because an upgrade keeps the
+    /// keys, and restored tables may lack it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub accepts_variation: bool,
 }
@@ -408,43 +408,6 @@ mod tests {
             assert_eq!(request.check(), Err(Invalid::Epoch(epoch)));
             assert_eq!(Answer::Confirmed(epoch).check(), Err(Invalid::Epoch(epoch)));
         }
-    }
-
-    /// [`Half`] as releases 1 and 2 know it.
-    #[derive(Serialize, Deserialize)]
-    struct OldHalf {
-        public: [u8; 32],
-        boot: [u8; 16],
-        spis: Vec<Spi>,
-        queues: u8,
-        backend: BackendKind,
-        aes: bool,
-        revision: Revision,
-    }
-
-    /// [`Confirm`] as releases 1 and 2 know it.
-    #[derive(Serialize, Deserialize)]
-    struct OldConfirm {
-        epoch: Epoch,
-        id: SaId,
-    }
-
-    fn recode<T: serde::de::DeserializeOwned>(message: &impl Serialize) -> T {
-        rmp_serde::from_slice(&rmp_serde::to_vec_named(message).unwrap()).unwrap()
-    }
-
-    #[test]
-    fn earlier_releases_skip_the_bpf_fields_and_announce_nothing() {
-        let half = Half { bpf_sends: true, bpf_spi: Slot(8).spi(Queue(0), 9), ..good(2) };
-        assert_eq!(recode::<Half>(&recode::<OldHalf>(&half)), good(2));
-        let confirm = Confirm {
-            epoch: Epoch::new(1).unwrap(),
-            id: SaId(1),
-            bpf: Some(SaId(2)),
-            accepts_variation: true,
-        };
-        let back: Confirm = recode(&recode::<OldConfirm>(&confirm));
-        assert_eq!(back, Confirm { bpf: None, accepts_variation: false, ..confirm });
     }
 
     proptest! {

@@ -191,9 +191,9 @@ fn a_node_that_lost_its_keys_learns_the_highest_epoch() {
     assert_eq!(tables(&b).tx[0].epoch, epoch(2));
 }
 
-/// The node that is upgraded last has skipped what its peer announced.
+/// An upgraded node may restore tables that lack what its peer announced.
 #[test]
-fn nodes_learn_of_an_upgrade_and_a_downgrade_without_new_keys() {
+fn nodes_learn_what_their_peers_accept_without_new_keys() {
     let (mut a, mut b) = (node(1, 2, 2), node(2, 2, 1));
     agree(&mut a, &mut b, NOW);
     let accepts = |keyring: &Keyring| tables(keyring).made.peer.unwrap().accepts_variation;

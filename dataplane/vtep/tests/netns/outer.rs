@@ -15,7 +15,7 @@ use crate::testbed::{Family, Testbed, inside, number};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Makes node 0 believe that its peer is of this release.
+/// Makes node 0 believe that its peer accepts outer headers that vary.
 pub(crate) fn accept_variation(testbed: &Testbed) {
     let vtep = &testbed.nodes[0].vtep;
     let mut tables = vtep.tables().unwrap();
@@ -93,7 +93,11 @@ pub(crate) fn flows_spread_over_proven_ports() {
         let flows = Flows::open(&testbed);
         filter(&testbed, &each_port);
         assert!(flows.pass(TIMEOUT));
-        assert_eq!(counted(&testbed)[1..], [0; 3], "an older peer sees one port");
+        assert_eq!(
+            counted(&testbed)[1..],
+            [0; 3],
+            "a peer that accepts no variation sees one port"
+        );
 
         accept_variation(&testbed);
         flows.wait_for_ports(&testbed, &ALL);
@@ -131,7 +135,7 @@ pub(crate) fn ecn_and_dscp_cross_the_tunnel() {
             testbed.ping(0, 1, &["-W", "5", "-Q", "0xba"]);
             counted(&testbed)
         };
-        assert_eq!(send(), [0, 0], "an older peer would lose the mark");
+        assert_eq!(send(), [0, 0], "the peer may lose the mark");
         accept_variation(&testbed);
         assert_eq!(send(), [0, 1]);
         testbed.nodes[0].vtep.copy_dscp(true);

@@ -34,7 +34,6 @@ const CASES: &[(&str, fn())] = &[
     ("a_home_returns_at_a_new_address", a_home_returns_at_a_new_address),
     ("a_packet_reopens_a_forgotten_mapping", a_packet_reopens_a_forgotten_mapping),
     ("a_home_returns_without_its_daemon", a_home_returns_without_its_daemon),
-    ("a_home_returns_to_an_older_peer", a_home_returns_to_an_older_peer),
     ("only_valid_envelopes_are_forwarded", only_valid_envelopes_are_forwarded),
 ];
 
@@ -183,24 +182,19 @@ fn a_packet_reopens_a_forgotten_mapping() {
 }
 
 fn a_home_returns_without_its_daemon() {
-    let mut homes = idle_metered_home(false);
+    let mut homes = idle_metered_home();
     homes.end_daemon_of_b();
     assert_returns_soon(&homes);
 }
 
-fn a_home_returns_to_an_older_peer() {
-    assert_returns_soon(&idle_metered_home(true));
-}
-
 /// Leaves `B` on a metered link with nothing to send but keepalives.
-fn idle_metered_home(beside_legacy: bool) -> Homes {
+fn idle_metered_home() -> Homes {
     let homes = Homes::new();
     homes.vtep(A).shutdown().unwrap();
 
     let mut home = tables(B);
     home.routes.relays.clear();
     home.routes.metered = RELAYS.map(number).into();
-    home.routes.beside_legacy = beside_legacy;
     homes.vtep(B).install(&home).unwrap();
 
     until("the mapping is open", || homes.ping(RELAYS[0], B, 100));

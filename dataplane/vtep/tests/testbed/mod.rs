@@ -251,7 +251,7 @@ impl Testbed {
     }
 
     /// Removes the BPF program that steers packets to the TAP's queues. The kernel then picks the
-    /// queues itself, as it did with earlier releases of mesh.
+    /// queues itself.
     #[allow(unsafe_code, reason = "ioctls")]
     pub(crate) fn remove_steering(&self, node: usize) {
         const TUNSETSTEERINGEBPF: libc::c_ulong = 0x8004_54e0;

@@ -29,8 +29,7 @@ impl Tx {
     }
 
     /// Drops the BPF programs' outbound SA if the peer's key confirmation (`confirm`) does not list
-    /// it. The peer may have lost that SA, or restarted with an older release that does not support
-    /// it.
+    /// it. The peer may have lost that SA.
     pub(super) fn check_bpf(&mut self, own: &mut LocalNode, now: Duration, confirm: Confirm) {
         let missing = |sa: &mut TxSa| sa.epoch == confirm.epoch && Some(sa.id) != confirm.bpf;
         if let Some(sa) = self.bpf.take_if(missing) {

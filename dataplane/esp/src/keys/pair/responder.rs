@@ -96,14 +96,14 @@ impl Pair {
         self.responder = Responder::Installing { generation: own.change(), token, accept, tx };
     }
 
-    /// Notes what a peer accepts after it has changed its release.
-    fn follow_release(&mut self, own: &mut LocalNode, now: Duration, accepts: bool) {
+    /// Notes what a peer accepts. Tables that were restored after an upgrade may not say.
+    fn follow_abilities(&mut self, own: &mut LocalNode, now: Duration, accepts: bool) {
         let Some(peer) = self.peer.as_mut().filter(|it| it.accepts_variation != accepts) else {
             return;
         };
         peer.accepts_variation = accepts;
         own.change();
-        // The peer's earlier release skipped what this node announced, so announce it again.
+        // The peer's tables may lack what this node has announced too, so announce it again.
         if accepts && self.is_idle() && self.tx.is_some() {
             self.initiator = Initiator::Confirming { call: None, next: now };
         }
@@ -122,7 +122,7 @@ impl Pair {
             return own.answer(token, Answer::Unknown(self.highest));
         }
         self.retire_before(now, confirm.epoch);
-        self.follow_release(own, now, confirm.accepts_variation);
+        self.follow_abilities(own, now, confirm.accepts_variation);
         if let Some(tx) = &mut self.tx {
             tx.check_bpf(own, now, confirm);
         }

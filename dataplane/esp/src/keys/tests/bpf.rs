@@ -157,8 +157,7 @@ fn a_restart_with_the_path_off_replaces_the_keys() {
 #[test]
 fn sending_stops_when_the_peer_confirms_without_the_sa() {
     let (a, mut b) = keyed();
-    // Simulate a downgrade of `a`: an older release ignores the BPF SAs when it restores the
-    // tables.
+    // `a` restarts with tables that lack the BPF SAs.
     let mut a = restored(&a, |peer| (peer.bpf_tx, peer.bpf_rx) = (None, Vec::new()));
     confirm(&mut a, &mut b);
     assert_eq!(directions(&a, &b), (false, false));

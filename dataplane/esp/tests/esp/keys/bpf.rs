@@ -1,34 +1,25 @@
-//! Simulates faults and upgrades that affect the SAs with which the BPF programs encrypt (BPF SAs),
-//! and checks that the right SAs exist afterwards.
+//! Simulates faults that affect the SAs with which the BPF programs encrypt (BPF SAs), and checks
+//! that the right SAs exist afterwards.
 
 use mesh_esp::keys::{BackendKind, BpfAbility};
 
 use super::*;
 
 pub(super) const ABLE: BpfAbility = BpfAbility { sends: true, receives: true };
+pub(super) const UNABLE: BpfAbility = BpfAbility { sends: false, receives: false };
 
 impl Sim {
-    /// Restarts the daemon of node `n`. With `bpf` set, it runs the current release. With `None`,
-    /// it runs an older release, which cannot use BPF SAs and ignores them when it restores its
-    /// tables.
-    pub(super) fn restart_as(&mut self, n: u64, bpf: Option<BpfAbility>) {
-        let node = self.nodes.get_mut(&n).unwrap();
-        node.bpf = bpf;
-        for peer in node.process.peers.iter_mut().filter(|_| bpf.is_none()) {
-            self.forgotten.extend(peer.bpf_rx.drain(..).map(|sa| sa.id));
-            (peer.bpf_tx, peer.made.bpf) = (None, BpfAbility::default());
-        }
+    /// Restarts the daemon of node `n` with this ability to use BPF SAs.
+    pub(super) fn restart_as(&mut self, n: u64, bpf: BpfAbility) {
+        self.nodes.get_mut(&n).unwrap().bpf = bpf;
         self.restart(n, true);
     }
 
-    /// Changes whether a running node can send and receive on BPF SAs. A node of an older release
-    /// is left unchanged.
+    /// Changes whether a running node can send and receive on BPF SAs.
     pub(super) fn change_ability(&mut self, n: u64, ability: BpfAbility) {
         self.update(n, |node, _| {
-            if let Some(bpf) = &mut node.bpf {
-                *bpf = ability;
-                node.keyring.set_bpf(ability);
-            }
+            node.bpf = ability;
+            node.keyring.set_bpf(ability);
         });
     }
 
@@ -52,9 +43,8 @@ impl Sim {
         self.nodes.iter().all(|(n, node)| {
             node.process.peers.iter().all(|peer| {
                 let other = &self.nodes[&peer.node.get()];
-                let expected = node.bpf.is_some_and(|bpf| bpf.sends)
-                    && node.facts.backend == BackendKind::User
-                    && other.bpf.is_some_and(|bpf| bpf.receives);
+                let expected =
+                    node.bpf.sends && node.facts.backend == BackendKind::User && other.bpf.receives;
                 let intact = peer.bpf_tx.iter().all(|sa| {
                     self.can_decrypt(*n, peer.node.get(), sa)
                         && [node, other].iter().all(|end| !end.process.lost.contains(&sa.id))
@@ -66,21 +56,21 @@ impl Sim {
 }
 
 #[test]
-fn an_upgrade_gives_each_pair_new_keys_once() {
+fn enabling_the_bpf_path_gives_each_pair_new_keys_once() {
     const COUNT: u64 = 5;
     for seed in seeds(10) {
         let mut sim = Sim::new(seed, COUNT, HOUR);
-        (1..=COUNT).for_each(|n| sim.restart_as(n, None));
+        (1..=COUNT).for_each(|n| sim.restart_as(n, UNABLE));
         sim.await_within(30 * SEC, "keys", Sim::converged);
         for n in 1..=COUNT {
             let epochs =
                 |sim: &Sim| -> Vec<_> { (1..=COUNT).filter_map(|m| sim.epoch(n, m)).collect() };
             sim.traffic(15 * SEC);
             let before = epochs(&sim);
-            sim.restart_as(n, Some(ABLE));
+            sim.restart_as(n, ABLE);
             sim.traffic(15 * SEC);
             assert!(sim.converged() && sim.has_expected_bpf_sas(), "seed {seed}: node {n}");
-            // The upgraded node must change keys once with each peer. The epoch (the keys'
+            // The restarted node must change keys once with each peer. The epoch (the keys'
             // generation number) may still rise by two, because a key offer that times out also
             // uses up an epoch.
             let once = |(old, new): (&u64, u64)| (1..=2).contains(&(new - old));

@@ -77,7 +77,7 @@ fn packets_stay_decryptable_under_random_faults() {
         sim.loss = [0.0, 0.02, 0.1, 0.3][(seed / 3 % 4) as usize];
         sim.duplicates = [0.0, 0.1][(seed % 2) as usize];
         if seed % 5 == 0 {
-            sim.restart_as(1, None);
+            sim.restart_as(1, bpf::UNABLE);
         }
         for _ in 0..11 {
             inject_fault(&mut sim, count);
@@ -156,8 +156,8 @@ fn inject_fault(sim: &mut Sim, count: u64) {
             let ability = BpfAbility { sends: sim.rng.random(), receives: sim.rng.random() };
             sim.change_ability(n, ability);
         }
-        12 => sim.restart_as(n, None),
-        13 => sim.restart_as(n, Some(bpf::ABLE)),
+        12 => sim.restart_as(n, bpf::UNABLE),
+        13 => sim.restart_as(n, bpf::ABLE),
         14 => sim.lose_bpf_sas(n, n < m),
         _ => {
             sim.change_settings(n, |settings| settings.packets = 20);

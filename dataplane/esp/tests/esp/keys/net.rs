@@ -50,9 +50,8 @@ pub(crate) struct Node {
     pub(crate) process: Process,
     pub(crate) settings: Settings,
     pub(crate) facts: Facts,
-    /// Whether the node can send and receive on BPF SAs. `None` simulates an older release that
-    /// does not support them.
-    pub(crate) bpf: Option<BpfAbility>,
+    /// Whether the node can send and receive on BPF SAs.
+    pub(crate) bpf: BpfAbility,
     pub(crate) wanted: BTreeMap<NodeNumber, Wanted>,
     /// How far the node's clock is ahead of the simulation's.
     pub(crate) ahead: Duration,
@@ -67,9 +66,7 @@ pub(crate) struct Node {
 impl Node {
     /// Tells a new keyring whether it can use BPF SAs, and which peers need keys.
     fn start(&mut self, now: Duration) {
-        if let Some(ability) = self.bpf {
-            self.keyring.set_bpf(ability);
-        }
+        self.keyring.set_bpf(self.bpf);
         self.keyring.set_wanted(now, revision_at(now), &self.wanted);
     }
 }
@@ -125,9 +122,6 @@ pub(crate) struct Sim {
     /// When each node last lost its keys or had a clock jump. Packets that were in flight at that
     /// moment may be lost.
     disrupted: BTreeMap<u64, Duration>,
-    /// The inbound BPF SAs that nodes dropped when they were downgraded to a release without BPF
-    /// encryption. A peer may still send on such an SA until it learns of the loss.
-    pub(crate) forgotten: BTreeSet<SaId>,
     /// Every key ever installed, with its SA and its last sequence number.
     keys: HashMap<([u8; 32], [u8; 4]), (Identity, u64)>,
     ids: HashMap<(u64, SaId), [u8; 32]>,
@@ -164,7 +158,6 @@ impl Sim {
             returns: HashMap::new(),
             broken: BTreeMap::new(),
             disrupted: BTreeMap::new(),
-            forgotten: BTreeSet::new(),
             keys: HashMap::new(),
             ids: HashMap::new(),
             spis: HashMap::new(),
@@ -189,7 +182,7 @@ impl Sim {
                 process: Process::default(),
                 settings,
                 facts,
-                bpf: Some(super::bpf::ABLE),
+                bpf: super::bpf::ABLE,
                 wanted,
                 ahead: SEC * sim.rng.random_range(0..100_000),
                 incarnation: 0,
@@ -424,7 +417,7 @@ impl Sim {
         let bpf = peer.bpf_tx.clone().filter(|sa| !node.process.lost.contains(&sa.id));
         self.send_on(from, to, bulk, delay);
         if let Some(sa) = bpf {
-            let excused = self.broken.contains_key(&(from, to)) || self.forgotten.contains(&sa.id);
+            let excused = self.broken.contains_key(&(from, to));
             assert!(
                 excused || self.can_decrypt(from, to, &sa),
                 "at {:?} {from} sends on a BPF SA that {to} has not installed",
@@ -462,7 +455,6 @@ impl Sim {
             return;
         }
         let excused = broken
-            || self.forgotten.contains(&sa.id)
             || [from, to].iter().any(|n| self.disrupted.get(n).is_some_and(|at| *at >= sent));
         assert!(
             excused,
