@@ -10,7 +10,7 @@ use mesh_ebpf_abi::list;
 use mesh_net_types::{
     EndpointId, Mac, NodeNumber, Vni,
     multicast::Groups,
-    record::{EndpointRecord, EndpointState, NetworkRecord, RecordSet},
+    record::{EndpointState, NetworkRecord, RecordSet},
 };
 
 /// The most entries in the lists of one network's groups. Beyond that, every node gets every group.
@@ -37,7 +37,7 @@ pub fn multicast_peers(
     networks.filter_map(move |network| {
         let mut best = BTreeMap::new();
         for endpoint in records.endpoints_on(network.id) {
-            // A node of 0.4 drops a copy that is addressed to an endpoint without an interface.
+            // The packet process may forget a draining endpoint before the lists do.
             let rank = (endpoint.state != EndpointState::Ready, endpoint.id);
             let known = best.entry(endpoint.node).or_insert(rank);
             *known = rank.min(*known);
@@ -47,8 +47,8 @@ pub fn multicast_peers(
     })
 }
 
-/// Computes [`Layer2::receivers`] from the groups that other nodes have reported. Among them is the
-/// unicast MAC of an endpoint that has an interface.
+/// Computes [`Layer2::receivers`] from the groups that other nodes have reported. A report of
+/// release 0.5 also has a unicast MAC, which is no group.
 #[must_use]
 pub fn receivers(
     records: &RecordSet,
@@ -64,19 +64,8 @@ pub fn receivers(
                 unknown.insert(*id);
                 continue;
             };
-            // Without a quorum the records keep a crashed task, whose copies 0.4 would drop.
-            // A draining one is avoided, as the packet process may forget it before the lists do.
-            let is_attached = |it: &&EndpointRecord| {
-                it.node == *peer
-                    && it.state != EndpointState::Draining
-                    && groups.contains(&it.id.into())
-            };
-            let id = match groups.contains(&Mac::from(*id)) {
-                true => *id,
-                false => records.endpoints_on(network.id).find(is_attached).map_or(*id, |it| it.id),
-            };
             for group in groups.iter().filter(|it| it.0[0] & 1 != 0).chain([&BROADCAST]) {
-                lists.entry(*group).or_default().insert(id);
+                lists.entry(*group).or_default().insert(*id);
             }
         }
         if lists.values().map(|it| it.len() + unknown.len()).sum::<usize>() > ENTRIES_MAX {

@@ -43,14 +43,10 @@ impl Engine {
         let networks: BTreeMap<_, _> = networks.map(|it| (it.vni, it.id)).collect();
         let read = || {
             let mut all: BTreeMap<NetworkId, Option<BTreeSet<Mac>>> = BTreeMap::new();
-            // The oldest endpoint on each network, to which the other nodes address their copies.
-            let mut oldest = BTreeMap::new();
             for lease in &self.tasks.leases {
                 for spec in &lease.interfaces {
                     let Some(id) = spec.vni.and_then(|vni| networks.get(&vni)) else { continue };
                     let Some(netns) = open_netns(lease) else { continue };
-                    let known = oldest.entry(*id).or_insert(spec.endpoint);
-                    *known = spec.endpoint.min(*known);
                     let table = || fs::read_to_string("/proc/thread-self/net/dev_mcast");
                     let groups = all.entry(*id).or_insert(Some(BTreeSet::new()));
                     match (netns.visit(&self.node_netns, table), groups.as_mut()) {
@@ -58,9 +54,6 @@ impl Engine {
                         _ => *groups = None,
                     }
                 }
-            }
-            for (id, groups) in &mut all {
-                groups.iter_mut().for_each(|it| it.extend(oldest.get(id).copied().map(Mac::from)));
             }
             all
         };
