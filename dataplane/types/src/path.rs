@@ -82,8 +82,7 @@ pub struct PathReport {
     /// The state and counters of the BPF path.
     #[serde(default)]
     pub bpf: BpfReport,
-    /// The packet loss. It is `None` until it has been measured. Nodes of releases 1 and 2 never
-    /// report it.
+    /// The packet loss. It is `None` until it has been measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<Loss>,
     /// The source port of each queue. It is empty if all packets to the peer leave from one port.
@@ -139,9 +138,6 @@ pub struct BpfReport {
 pub enum BpfState {
     /// The BPF programs encrypt individual packets, and the packet process encrypts bulk traffic.
     On,
-    /// The node's release has no BPF path.
-    #[default]
-    OldRelease,
     /// The node has `encrypt_in_bpf = false`.
     Off,
     /// The node's kernel refused the encrypting BPF programs, or its packet process did not get
@@ -157,14 +153,14 @@ pub enum BpfState {
     Relayed,
     /// The two nodes have not agreed on keys.
     NoKeys,
-    /// The peer accepts no security association for the BPF path: its release is older, or its own
-    /// BPF path is off.
+    /// The peer accepts no security association for the BPF path, because its own BPF path is off.
     Peer,
     /// The node's BPF map of peers has no room for this peer.
     NoRoom,
     /// The probes of the BPF path get no answer.
     Unanswered,
     /// A reason that only a later release knows.
+    #[default]
     #[serde(other)]
     Other,
 }
@@ -175,7 +171,6 @@ impl BpfState {
     pub fn name(self) -> &'static str {
         match self {
             Self::On => "on",
-            Self::OldRelease => "old_release",
             Self::Off => "off",
             Self::Refused => "refused",
             Self::KernelBackend => "kernel_backend",
