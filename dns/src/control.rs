@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The maximum size of a frame, in bytes. It fits a snapshot of 100,000 tasks with several
-/// dual-stack endpoints each. Releases 1 and 2 accept only 64 MiB.
+/// dual-stack endpoints each.
 pub(crate) const MAX_FRAME: usize = 256 << 20;
 
 /// A message from meshd to the resolver.
@@ -81,7 +81,7 @@ pub struct Status {
     /// Whether the resolver supports [`Request::Changes`].
     pub takes_changes: bool,
     /// Whether the resolver [records](crate::learn) the addresses of the DNS names in network
-    /// policy rules. Resolvers of releases 1 and 2 do not.
+    /// policy rules.
     pub learns_names: bool,
     /// The error, if the resolver cannot write the BPF map `POLICY_RESOLVED`. That map holds the
     /// addresses of the DNS names in network policy rules.

@@ -37,8 +37,8 @@ pub struct Snapshot {
     pub endpoints: Vec<EndpointRecord>,
     /// The names of all services of the cluster, including those on none of this node's networks.
     pub all_services: Vec<String>,
-    /// The target ports of the services' published SCTP ports. They are kept out of `services`,
-    /// because a resolver of release 1 or 2 does not know SCTP and would reject the whole snapshot.
+    /// The target ports of the services' published SCTP ports. The stored and sent form has them
+    /// apart from `services`.
     pub sctp_ports: Vec<(ServiceId, u16)>,
     /// The tasks on this node, which are the resolver's clients.
     pub tasks: Vec<TaskView>,

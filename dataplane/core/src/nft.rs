@@ -48,7 +48,6 @@ const LOCAL_LINKS: &str = "\"mv8*\"";
 const NAT_PRIORITY: i32 = 120;
 
 /// The packet priority by which the table `mesh-share` asks these tables to drop a new flow.
-/// Release 0.4 replaces only these tables, so a downgrade ends the limit that it cannot maintain.
 pub const THROTTLED_CLASS: &str = "6d65:0";
 
 /// Builds the body of our nftables table for IPv4.

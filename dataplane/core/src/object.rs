@@ -640,8 +640,8 @@ impl Key {
             // must already point at the right service.
             Self::Binding(..) | Self::Unknown(..) => 19,
             // Attach these egress programs after all other BPF programs. They take any packet
-            // without our mark for the host's own traffic. During an upgrade, the earlier release's
-            // programs do not set that mark, so they must be replaced first.
+            // without our mark for the host's own traffic. Programs that are still attached from
+            // before an upgrade may not set that mark, so they must be replaced first.
             Self::Hook(Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_)) => 21,
             Self::Hook(_) => 20,
             // This entry makes the BPF programs send packets to IPVS. So the program that handles

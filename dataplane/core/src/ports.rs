@@ -474,7 +474,7 @@ impl PublishedPort {
         }
     }
 
-    /// The number of addresses that the port has room for. Release 0.4 saved no grant.
+    /// The number of addresses that the port has room for. A stored port may have no grant.
     fn pairs(&self) -> usize {
         self.room.pairs.max(self.reach.addresses.len())
     }

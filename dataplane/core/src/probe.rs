@@ -16,8 +16,7 @@
 //! | 16 | for the sender's own use, returned unchanged |
 //!
 //! A reply has the two MACs swapped. `ebpf/README.md` says which probes are answered. A probe may
-//! be padded with zeros to test whether a packet of that size gets through. Release 1 does not
-//! answer padded probes.
+//! be padded with zeros to test whether a packet of that size gets through.
 //!
 //! In the encrypted tunnel a probe is the same without the VXLAN header: an Ethernet frame on the
 //! encrypted link, which may also be padded with zeros. A reply is as long as its request.

@@ -15,8 +15,8 @@ use crate::{family::Family, underlay::Underlay};
 pub const ANY_LINK: u32 = 0;
 
 /// Says for each address family whether a published port answers at all addresses, or only at those
-/// in the `BINDINGS` map. IPv6 can also be off. The default is all IPv4 addresses and no IPv6, as
-/// in releases 1 and 2.
+/// in the `BINDINGS` map. IPv6 can also be off. The default is all IPv4 addresses and no IPv6,
+/// which is what a stored port without this value means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Exposure {
     /// Whether the port answers on IPv6.

@@ -101,7 +101,6 @@ struct Request {
     /// keep their order stable: `len` rarely changes when a backend is added or removed.
     len: usize,
     /// The service's index in the `demands` slice. It breaks ties between otherwise equal requests.
-    /// Releases 1 and 2 fill an empty `MAGLEV` map in this order too.
     position: usize,
     /// The number of additional slots.
     extra: usize,
@@ -199,10 +198,9 @@ mod tests {
     }
 
     #[test]
-    fn tables_that_fit_release_2_are_full() {
-        // Services whose full backend tables fitted in release 2 must still get `Form::Full`. The
-        // test fills that release's `MAGLEV` exactly, with 1,027 tables of 1,021 slots and 9 tables
-        // of one slot.
+    fn tables_that_fit_their_share_of_the_map_are_full() {
+        // The test fills the 2²⁰ entries for full tables exactly, with 1,027 tables of 1,021 slots
+        // and 9 tables of one slot.
         let backends = |n: u16| if n < 9 { 1 } else { 10 };
         for published in [0, 500, 1036] {
             let services: Vec<_> = (0..1036)

@@ -32,8 +32,7 @@ use crate::{
 /// The number of entries in the `MAGLEV` map, which holds all services' backend tables.
 ///
 /// Full-size tables may use only seven eighths of the map. The capacity makes that share 2²⁰
-/// entries, the size of the whole map in releases 1 and 2. So services that fitted in those
-/// releases keep the same tables after an upgrade.
+/// entries. All nodes must agree on it, or they would build different tables.
 pub const CAPACITY: u32 = (1 << 20) + (1 << 20) / 7;
 
 /// The maximum number of slots in a weighted round-robin table; larger weights are scaled down.

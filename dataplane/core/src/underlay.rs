@@ -39,9 +39,8 @@ pub struct Underlay {
     /// The floating addresses that this node can hold now. `addresses` lists them whether the node
     /// holds them or not, so that no map needs to change when one moves.
     pub floating: BTreeMap<IpAddr, Site>,
-    /// Whether published ports stay closed on the uplink. Earlier releases did not serve them on an
-    /// L3 uplink, such as a VPN's. So an upgraded node keeps them closed there until the
-    /// `publish_on` setting opens them.
+    /// Whether published ports stay closed on the uplink. An inherited `publish_on` keeps them
+    /// closed on an L3 uplink, such as a VPN's, so that an upgrade opens no port.
     pub uplink_closed: bool,
     /// The kernel indexes of the interfaces, besides the uplink, that serve published ports and
     /// answer other nodes' probes.

@@ -601,8 +601,7 @@ impl Bpf {
     /// period under the RTNL lock (`tcx_entry_sync`, measured at 15 ms), which would delay every
     /// task start on the machine.
     ///
-    /// The exception is `to_task`, which uses tcx so that a downgrade detaches it. An older release
-    /// removes the unknown pin, but would leave a filter in place.
+    /// The exception is `to_task`, whose tcx link every release expects in [`pins::newer_links`].
     pub(crate) fn is_pinned(&self, hook: Hook) -> bool {
         self.tcx && !matches!(hook, Hook::FromTask(_) | Hook::TaskLo(_) | Hook::ToFixedMac(_))
     }

@@ -108,7 +108,7 @@ impl Restorer {
         let tables = Family::ALL.map(table_of).into_iter().chain(throttle::tables());
         let mut backups = Vec::new();
         for table in tables.chain([arp::TABLE]) {
-            // Release 0.4 may have made the present table since the backup.
+            // The kernel may have a table that is newer than its backup.
             let mut backup = Backup::new(pin_dir, table);
             let _ = backup.accept();
             backups.push(backup);

@@ -33,10 +33,10 @@ pub enum PublishOn {
     /// Wherever a host process that listens on the wildcard address would answer: at every local
     /// address, on all interfaces except those that mesh created.
     All,
-    /// The behaviour of release 2. Published ports answer only at addresses that are assigned to an
+    /// Inherited from release 0.2. Published ports answer only at addresses that are assigned to an
     /// interface. Packets may arrive on any interface that has an address.
     Assigned,
-    /// The behaviour of release 1. Published ports answer only at addresses that are assigned to an
+    /// Inherited from release 0.1. Published ports answer only at addresses that are assigned to an
     /// interface. Packets must arrive on the uplink.
     Uplink,
     /// Only at the listed addresses, prefixes and link names. A link name stands for that link's

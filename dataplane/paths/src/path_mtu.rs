@@ -73,7 +73,7 @@ const RAISE_INTERVAL: Duration = Duration::from_secs(5);
 /// it, the number of probes in a cluster would grow with the square of its size.
 const PACE: Duration = Duration::from_millis(50);
 /// The pause between MTU searches if the peer has never answered a large probe. It is long because
-/// the peer may run an older release that never answers them.
+/// the next search is unlikely to fare better.
 const ERROR_BACKOFF: Duration = Duration::from_secs(60);
 /// After this many searches in a row without any answer, even a path that worked before pauses for
 /// [`ERROR_BACKOFF`] between searches.

@@ -343,8 +343,8 @@ impl Balancing {
         })
     }
 
-    /// Returns the settings that apply to a stored service. Release 1 stored labels without
-    /// validating them, so an invalid value counts as unset.
+    /// Returns the settings that apply to a stored service. A stored label may never have been
+    /// validated, so an invalid value counts as unset.
     #[must_use]
     pub fn in_effect(labels: &Labels) -> Self {
         Self {

@@ -216,11 +216,10 @@ impl Bindings {
         self.0.is_empty()
     }
 
-    /// Whether a node of an older release, which ignores bindings, would publish the ports at the
-    /// wrong addresses.
+    /// Whether ignoring the bindings would publish the ports at the wrong addresses.
     ///
-    /// Such a node answers at all its IPv4 addresses. That is correct only if every binding names
-    /// `0.0.0.0`.
+    /// The ports would then answer at all IPv4 addresses. That is correct only if every binding
+    /// names `0.0.0.0`.
     #[must_use]
     pub fn needs_support(&self) -> bool {
         self.0.iter().any(|binding| binding.place != Place::Address(Ipv4Addr::UNSPECIFIED.into()))

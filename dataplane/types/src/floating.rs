@@ -16,7 +16,7 @@ pub const POOL_LABEL: &str = "mesh.address-pool";
 pub const BGP_LABEL: &str = "mesh.bgp";
 /// The most floating addresses of a cluster, and the most entries of each label.
 pub const ADDRESSES_MAX: usize = 256;
-/// What precedes the routed entries of an [`AddressPool`]. Release 0.4 refuses such a pool.
+/// What precedes the routed entries of an [`AddressPool`].
 const ROUTED_MARK: &str = "routed:";
 
 /// Whether a node with this value of [`BGP_LABEL`] needs a session for its routed addresses.

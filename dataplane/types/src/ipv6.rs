@@ -2,8 +2,7 @@
 //! the IPv6 settings of a network.
 //!
 //! An interface has one *primary* address, which is IPv4 unless its network has no IPv4. On a
-//! dual-stack network it also has an `address6`. Records of earlier releases have only the primary
-//! address, so they need no migration.
+//! dual-stack network it also has an `address6`.
 //!
 //! The IPv6 address of a `gw0` is not leased but derived from its endpoint id. So these addresses
 //! never run out, and a running task gets one as soon as published ports answer on IPv6.

@@ -31,7 +31,8 @@ pub struct LoadsResponse {
     pub outcomes: BTreeMap<EndpointId, Outcomes>,
     /// The backends that this node has ejected.
     pub ejected: BTreeMap<EndpointId, Fault>,
-    /// Whether the node counts [`Outcomes::answers`]. Release 0.4 does not.
+    /// Whether the node counts [`Outcomes::answers`]. Every node does, but a manager of release 0.5
+    /// needs to be told.
     pub counts_answers: bool,
 }
 

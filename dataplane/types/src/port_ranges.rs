@@ -14,8 +14,7 @@ pub const NODE_PORTS_MAX: usize = 32_768;
 pub const NODE_PAIRS_MAX: usize = 65_536;
 /// The most of those pairs whose port has several owners.
 pub const NODE_SHARED_PAIRS_MAX: usize = 8192;
-/// The longest list that release 0.3 can have. That release would read only the first port of a
-/// range, so such lists keep an entry for each port.
+/// The longest list that is stored and sent with an entry for each port.
 const PLAIN_MAX: usize = 4096;
 /// Every port of every protocol.
 const DECODED_MAX: usize = 3 << 16;

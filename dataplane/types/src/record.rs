@@ -82,9 +82,7 @@ pub enum Record {
     Service(ServiceRecord),
     /// An endpoint.
     Endpoint(EndpointRecord),
-    /// A workload's network policy. It is in an `Arc` because it can have thousands of rules. Nodes
-    /// of releases 1 and 2 cannot deserialize a message that contains this variant or
-    /// `RecordKey::Policy`.
+    /// A workload's network policy. It is in an `Arc` because it can have thousands of rules.
     Policy(Arc<PolicyRecord>),
 }
 
@@ -132,7 +130,8 @@ pub struct NodeRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drained: bool,
     /// Whether the node tells all others of a silent peer, and probes those that they name. While
-    /// all nodes do, only a few watch each idle peer. Release 0.4 does not.
+    /// all nodes do, only a few watch each idle peer. The daemon does, and a program that uses only
+    /// the library need not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shares_watching: bool,
     /// How outside clients reach the node. It is set only while a service has a name in the zone.
@@ -141,7 +140,7 @@ pub struct NodeRecord {
     /// The node's private addresses, if it is behind NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nat: Option<Nat>,
-    /// Whether the node's release and kernel give IPv6 addresses to tasks.
+    /// Whether the node gives IPv6 addresses to tasks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ipv6: bool,
     /// The node's labels. A service can use them to prefer backends that are near the client.
@@ -183,7 +182,7 @@ impl Default for GossipPort {
 }
 
 impl GossipPort {
-    /// Whether this is the only port that releases before 0.4 know.
+    /// Whether this is the default port, which records and files leave out.
     #[must_use]
     pub fn is_default(&self) -> bool {
         *self == Self::default()
@@ -333,15 +332,14 @@ pub struct ServiceRecord {
     /// are refused.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub idle: bool,
-    /// How new flows are balanced. Nodes of release 1 ignore this and use Maglev.
+    /// How new flows are balanced.
     #[serde(default, skip_serializing_if = "Balancing::is_default")]
     pub balancing: Balancing,
     /// The stack that the service belongs to. If a DNS name matches several services, the service
     /// in the asking task's stack wins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stack: Option<String>,
-    /// The `aliases` that not every task on the network may resolve. Nodes of 0.3 and earlier
-    /// ignore this.
+    /// The `aliases` that not every task on the network may resolve.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub private_aliases: Option<Box<PrivateAliases>>,
 }
@@ -417,17 +415,15 @@ pub struct EndpointRecord {
     /// for a task.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
-    /// The task's `--hostname`, with templates expanded. It is kept out of `aliases`, because the
-    /// resolvers of older releases take an endpoint with aliases for an attached container, not a
-    /// task.
+    /// The task's `--hostname`, with templates expanded. It is kept out of `aliases`, because it
+    /// resolves by other rules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
     /// The `--hostname`, if it has a dot and is to resolve. A `hostname` with a dot never does.
-    /// Nodes of 0.4 and earlier ignore this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dotted_hostname: Option<Box<DottedHostname>>,
     /// Whether the endpoint drains, but may get new flows while no other can serve them: its task
-    /// is being replaced, and is still healthy. Nodes of 0.4 and earlier ignore this.
+    /// is being replaced, and is still healthy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub last_resort: bool,
 }
@@ -456,8 +452,8 @@ impl EndpointRecord {
 }
 
 /// The placeholder in [`EndpointRecord::service`] for an attached container that is not a backend
-/// of any service. The field cannot be optional, because nodes of release 1 cannot read a record
-/// without a service id.
+/// of any service. The field cannot be optional, because the stored and sent form of a record
+/// requires a service id.
 pub const NO_SERVICE: ServiceId = ServiceId::from_bits(0);
 
 /// Whether new flows go to an endpoint.

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::{IpNetwork, Ipv4Network};
 
-/// The legacy address range of tasks' gateway interfaces (`gw0`). It applies in clusters that
-/// release 1 or 2 created, and on nodes that ran one of those releases when they joined.
+/// The address range of tasks' gateway interfaces (`gw0`) in clusters and on nodes that have stored
+/// no other.
 pub const NODE_LOCAL_RANGE: IpNetwork =
     IpNetwork::V4(match Ipv4Network::new_checked(Ipv4Addr::new(100, 127, 0, 0), 16) {
         Some(range) => range,

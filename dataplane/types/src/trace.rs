@@ -1,8 +1,4 @@
 //! The messages that a manager and the nodes exchange while a packet is traced.
-//!
-//! Release 2 cannot trace IPv6 or SCTP, so nodes of that release are never asked to. A manager of
-//! release 2 can still read the reports of newer nodes, because they report only the address family
-//! and transport that it asked for.
 
 mod untagged;
 
@@ -79,7 +75,7 @@ pub struct TraceResponse {
     /// The probe's result, as its socket reports it.
     pub heard: Option<ProbeResult>,
     /// The packets that nftables dropped since the last [`TraceStep::Take`]. It is `None` if the
-    /// node may have missed some, or runs release 2.
+    /// node may have missed some.
     pub firewall: Option<Vec<FirewallDrop>>,
 }
 
@@ -221,9 +217,7 @@ pub enum Place {
     SealedOut,
     /// Packets that the host sends to itself.
     Loopback,
-    /// Packets that the host sends or routes to a task with network policy rules. A manager of
-    /// release 2 cannot deserialize this variant, but never receives it: a cluster with such a
-    /// manager has no rules.
+    /// Packets that the host sends or routes to a task with network policy rules.
     ToTask,
 }
 

@@ -28,9 +28,8 @@ use crate::{
 pub struct Identity(u64);
 
 impl Identity {
-    /// The identity of an unknown workload, and the default. Releases 1 and 2 recorded no
-    /// identities. So after an upgrade, a task's existing interfaces have this value until they are
-    /// attached again.
+    /// The identity of an unknown workload, and the default. An interface whose stored lease has no
+    /// identity has this value until it is attached again.
     pub const UNKNOWN: Self = Self(0);
 
     /// The identity of all tasks of a service.

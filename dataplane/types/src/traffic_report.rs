@@ -42,8 +42,7 @@ impl Selector {
     /// With a list of this length, a request still fits into its 4 KiB.
     const LIST_MAX: usize = 3500;
 
-    /// Selects several services. Returns `None` if they are too many. A node of 0.4 would take the
-    /// list for one name, so it must not be sent there.
+    /// Selects several services. Returns `None` if they are too many.
     #[must_use]
     pub fn any_of<'a>(services: impl IntoIterator<Item = (&'a str, Identity)>) -> Option<Self> {
         let mut list = String::new();

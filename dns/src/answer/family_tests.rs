@@ -167,8 +167,8 @@ fn addresses_of_all_subnets_have_names_and_are_never_forwarded() {
     }
 }
 
-/// A resolver of an earlier release cannot parse a service or endpoint record with an SCTP port. So
-/// the snapshot must carry those ports separately, and SRV queries must still find them.
+/// The stored form of a snapshot has the SCTP ports apart from the records, and SRV queries must
+/// still find them.
 #[test]
 fn sctp_ports_have_srv_records_but_stay_out_of_the_records() {
     let all = cluster(&[DUAL]);

@@ -233,15 +233,6 @@ fn a_containers_host_name_hides_no_task_on_a_later_network() {
     check(&all, &[("mq1.test", "10.0.1.42")]);
 }
 
-/// The fields `stack` and `hostname` must be left out of the JSON while they are unset, because the
-/// resolver may be of an older release than meshd.
-#[test]
-fn snapshots_without_stacks_and_host_names_keep_their_released_form() {
-    let json = serde_json::to_string(&snapshot()).unwrap();
-    assert!(!json.contains("stack") && !json.contains("hostname"), "{json}");
-    assert_eq!(serde_json::from_str::<Snapshot>(&json).unwrap(), snapshot());
-}
-
 /// Everything that a task can learn from an index about these names and addresses.
 fn answers(index: &Index, task: TaskId) -> Vec<String> {
     let client = index.client(task);

@@ -29,7 +29,7 @@ pub enum Contact {
 pub struct Version {
     /// The last revision that it has received.
     pub revision: Revision,
-    /// A digest of each name with its meaning. Release 0.4 gives none.
+    /// A digest of each name with its meaning. A node without the ingress network has none.
     pub digests: Option<BTreeSet<u64>>,
 }
 

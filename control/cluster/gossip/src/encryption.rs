@@ -360,7 +360,7 @@ mod tests {
     }
 
     proptest! {
-        /// Earlier releases encrypt with ring.
+        /// The wire format must not depend on the implementation of the cipher.
         #[test]
         fn a_datagram_has_the_bytes_that_ring_gives(
             payload in prop::collection::vec(any::<u8>(), 0..MAX_DATAGRAM - OVERHEAD)

@@ -53,7 +53,7 @@ impl Builder<'_> {
     ///
     /// - Other nodes use the record's identity, and this node must agree with them.
     /// - An attached container can move to another service after the lease was made.
-    /// - Leases made by releases 1 and 2 have no identity.
+    /// - A stored lease may have no identity.
     fn identity(&self, attachment: &Attachment, spec: &InterfaceSpec) -> Identity {
         let record =
             |interface: &InterfaceSpec| self.local_records.get(&interface.endpoint).copied();

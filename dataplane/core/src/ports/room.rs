@@ -207,7 +207,7 @@ impl Room<'_> {
         let mut groups = Vec::from_iter(groups.into_values());
         groups.sort_by_cached_key(|group| group.iter().map(|one| one.wanted).sum::<Entries>());
 
-        // More is held than fits if the maps have shrunk, or release 0.4 saved the ports.
+        // More is held than fits if the maps have shrunk, or the ports were stored without grants.
         let mut free = self.capacity;
         let mut holders = Vec::from_iter(groups.iter_mut().flatten());
         holders.sort_by_cached_key(|request| !self.answered.contains(&request.port));

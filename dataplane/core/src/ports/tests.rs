@@ -142,9 +142,8 @@ fn the_first_owner_keeps_a_port_until_it_is_published_again() {
 }
 
 /// A service must keep its published port even if a host program binds the port later. Such a
-/// `bind` can succeed under a daemon of an older release, or before the daemon starts after a
-/// reboot. If a different service then publishes the port, the host program came first and must get
-/// it.
+/// `bind` can succeed before the daemon starts after a reboot. If a different service then
+/// publishes the port, the host program came first and must get it.
 #[test]
 fn the_mesh_keeps_a_port_that_it_owns() {
     let published = records(&[(1, &[SSH])]);

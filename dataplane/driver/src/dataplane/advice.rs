@@ -20,14 +20,12 @@ const FIREWALLS_CHANGED: Duration = Duration::from_secs(5);
 /// How often the rest of the advice is renewed, at the most. Some causes, such as a foreign tcx
 /// program, stop all traffic and send no notification.
 const ADVICE_EVERY: Duration = Duration::from_secs(4);
-/// The advice for a node that joined under an earlier release, and so still publishes ports only on
-/// its uplink.
+/// The advice for a node whose inherited `publish_on` publishes ports only on its uplink.
 const ONE_LINK: &str = "published ports answer on the underlay's link alone, as before this \
     node's upgrade: set `publish_on` in meshd.toml to `all`, or to links and addresses";
-/// The advice for an upgraded node whose published ports still do not answer at addresses that its
-/// earlier release did not serve.
-const LEGACY_ADDRESSES: &str = "as before this node's upgrade: set `publish_on` in meshd.toml to \
-    `all`, or to links and addresses. If it is `all` already, set it to `0.0.0.0/0,::/0`";
+/// The advice for a node whose inherited `publish_on` leaves some of its addresses out.
+const INHERITED_ADDRESSES: &str = "as before this node's upgrade: set `publish_on` in meshd.toml \
+    to `all`, or to links and addresses. If it is `all` already, set it to `0.0.0.0/0,::/0`";
 const UNLISTED_ADDRESSES: &str = "since a link's name does not cover `local` routes: add the \
     addresses to `publish_on` in meshd.toml";
 /// The maximum number of addresses or ports that the advice lists.
@@ -230,7 +228,7 @@ fn withheld(publish_on: &PublishOn, addresses: &BTreeSet<IpNetwork>) -> Option<S
     let why = if matches!(publish_on, PublishOn::Only(_)) {
         UNLISTED_ADDRESSES
     } else {
-        LEGACY_ADDRESSES
+        INHERITED_ADDRESSES
     };
     (!addresses.is_empty()).then(|| format!("published ports do not answer at {list}, {why}"))
 }

@@ -31,15 +31,14 @@ pub(super) const HOLDERS: &str = "holders.json";
 /// The contents of [`PORTS`].
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PersistedPorts {
-    /// The `publish_on` setting that was in effect. [`PublishOn::Assigned`] is stored as `All`,
-    /// because release 2 cannot parse `Assigned` and uses `All` for the same behaviour.
+    /// The `publish_on` setting that was in effect. [`PublishOn::Assigned`] is stored as `All`.
     publish_on: PublishOn,
     /// Distinguishes [`PublishOn::All`] (true) from `Assigned` (false), because `publish_on` stores
-    /// both as `All`. It is `None` in a file that release 2 wrote.
+    /// both as `All`. It is `None` in a file of release 0.2.
     #[serde(default)]
     at_routes: Option<bool>,
-    /// Whether `publish_on = "all"` covers only addresses that are assigned to an interface, as it
-    /// did in release 2. See [`Self::inherits_all`].
+    /// Whether `publish_on = "all"` covers only addresses that are assigned to an interface. See
+    /// [`Self::inherits_all`].
     #[serde(default)]
     inherited_all: bool,
     pub(super) ports: Vec<PublishedPort>,
@@ -57,13 +56,13 @@ impl PersistedPorts {
         Self { publish_on, at_routes, inherited_all, ports }
     }
 
-    /// Whether `publish_on` has been set to `all` ever since the node ran release 2.
+    /// Whether `publish_on` has been set to `all` ever since the node ran release 0.2.
     ///
     /// In that release, `all` covered only addresses that are assigned to an interface. The setting
     /// keeps that meaning, so that an upgrade does not expose ports on new addresses.
     pub(super) fn inherits_all(&self, chosen: Option<&PublishOn>) -> bool {
-        let from_release_2 = self.publish_on == PublishOn::All && self.at_routes.is_none();
-        chosen == Some(&PublishOn::All) && (self.inherited_all || from_release_2)
+        let is_from_0_2 = self.publish_on == PublishOn::All && self.at_routes.is_none();
+        chosen == Some(&PublishOn::All) && (self.inherited_all || is_from_0_2)
     }
 
     /// Whether the file already holds these settings in this release's format.
@@ -178,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_of_release_2_answers_on_ipv4_alone() {
+    fn a_port_stored_without_its_exposure_answers_on_ipv4_alone() {
         let service = serde_json::to_string(&mesh_net_types::ids::ServiceId::from_bits(1)).unwrap();
         let port =
             format!(r#"{{"protocol":"tcp","port":80,"service":{service},"answers":"outside"}}"#);

@@ -19,7 +19,7 @@ use aya::Ebpf;
 use super::pins;
 use crate::bpf_sys;
 
-/// Releases up to 0.4 remove `v5`, and with it the programs that hold on to maps and keys.
+/// Where the programs are pinned. It must not change, since they hold on to maps and keys.
 const DIRECTORY: &str = "v5/programs";
 
 /// The programs of one copy of the object, and their own maps.

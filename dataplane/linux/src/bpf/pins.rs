@@ -1,8 +1,8 @@
 //! Where maps are pinned, and how the pins of other versions are migrated and removed.
 //!
-//! A map is pinned at `<pin_dir>/v<version>/maps/<NAME>`. Releases 1 and 2 know only `v2` and
-//! remove every other directory. So a downgrade deletes the newer maps, and a later upgrade cannot
-//! pick up stale entries from them.
+//! A map is pinned at `<pin_dir>/v<version>/maps/<NAME>`. A daemon removes the pins of versions
+//! that it does not use. So a downgrade deletes the newer maps, and a later upgrade cannot pick up
+//! stale entries from them.
 
 use std::{
     fs, io,
@@ -40,11 +40,8 @@ pub(crate) fn nft(pin_dir: &Path) -> PathBuf {
 /// The version number in the path of the [`newer_links`] directory.
 const NEWER_LINKS: u32 = 3;
 
-/// The pin directory for the tcx links of `to_task` and `to_tap`, two programs that releases 1 and
-/// 2 do not have.
-///
-/// It is separate so that a downgrade detaches both programs: those releases delete every pin
-/// directory but their own. That also frees the ESP keys that `to_tap` uses.
+/// The pin directory for the tcx links of `to_task` and `to_tap`. It must not change, since an
+/// upgrade takes the links over.
 pub(super) fn newer_links(pin_dir: &Path) -> PathBuf {
     pin_dir.join(format!("v{NEWER_LINKS}/links"))
 }

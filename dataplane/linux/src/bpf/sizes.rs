@@ -78,7 +78,7 @@ impl MapSizes {
         (ENDPOINTS_CAPACITY / self.endpoints.max(1)).clamp(1, DIVISOR_MAX)
     }
 
-    /// The entries of a shared table that one workload can count on, as in release 0.4.
+    /// The entries of a shared table that one workload can count on.
     fn assured(&self, table: &str) -> u32 {
         match table {
             map::FLOWS => self.flows,

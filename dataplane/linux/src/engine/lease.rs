@@ -33,7 +33,7 @@ impl Lease {
     }
 
     /// Whether exactly these interfaces are attached. Their `identity` fields are ignored, because
-    /// leases saved by releases 1 and 2 lack them.
+    /// a stored lease may lack them.
     #[must_use]
     pub fn has(&self, interfaces: &[InterfaceSpec]) -> bool {
         let without_identity =

@@ -187,9 +187,9 @@ impl Engine {
                 vxlan_port: self.config.vxlan_port,
                 awaited_vxlan_port: self.awaited_vxlan_port,
                 esp_port: self.config.esp_port,
-                // During an upgrade, the BPF programs of releases 1 and 2 read the same `CONFIG`
-                // map until they are replaced. They would write IPv4 outer headers even on an IPv6
-                // underlay, so let the VXLAN device encapsulate meanwhile.
+                // BPF programs from before an upgrade read the same `CONFIG` map until they are
+                // replaced. Those with the old flow tables may write IPv4 outer headers even on an
+                // IPv6 underlay, so let the VXLAN device encapsulate meanwhile.
                 via_device: self.config.via_device
                     || (self.config.vtep.is_ipv6() && self.is_migrating()),
                 copy_dscp: self.config.copy_dscp,

@@ -188,9 +188,8 @@ pub enum Purpose {
     /// A `local` route, by which the programs accept clients. Unlike an address on a link, it never
     /// becomes the source of a connection to another host, or a router id.
     Serve,
-    /// A route to `lo`, which the routing daemon exports, and the local one hides from packets.
-    /// It is in the main table, because FRR 8 reads IPv6 routes from no other. Release 0.4
-    /// takes it for a stray of its own, which it would not do with a `blackhole` route.
+    /// A route to `lo`, which the routing daemon exports, and the local one hides from packets. It
+    /// is in the main table, because FRR 8 reads IPv6 routes from no other.
     Announce,
 }
 

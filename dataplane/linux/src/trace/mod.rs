@@ -184,13 +184,12 @@ fn sighting(event: &Event, link: &str) -> Option<Sighting> {
     let grew = |counter: &Counter| event.counted.get(*counter as usize).is_some_and(|by| *by != 0);
     let counted = || Counter::ALL.iter().copied().filter(grew);
     // If the BPF program `to_tap` encrypted the packet, report it as if the packet process had done
-    // so: with the action `Pass`, and with the inner headers. Managers of release 2 follow a packet
-    // by matching these headers with the ones that the next node reports. Only the counter
-    // `BpfEncrypted` shows the difference.
+    // so: with the action `Pass`, and with the inner headers. Managers follow a packet by matching
+    // these headers with the ones that the next node reports. Only the counter `BpfEncrypted` shows
+    // the difference.
     let is_encrypted = grew(&Counter::BpfEncrypted);
     // If the BPF program translated the packet between IPv4 and IPv6, report its original headers
-    // instead of the translated ones. The trace filter matches only the original packet, and a
-    // manager of release 2 cannot parse IPv6 headers.
+    // instead of the translated ones. The trace filter matches only the original packet.
     let is_readable = !is_encrypted && event.after.version == event.before.version;
     Some(Sighting {
         at_ns: event.at_ns,

@@ -103,7 +103,7 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
              route out",
             "to reach the outside, a task needs a network with `--ipv6` that is not internal, and \
              a node with an IPv6 address and route; for a published port, check whether the task's \
-             node runs an older release or has IPv6 turned off",
+             node has IPv6 turned off",
         ),
         Counter::DropEtherType => {
             ("it has a VLAN tag, or is not IP", "send plain IPv4 or IPv6 on the task's interface")

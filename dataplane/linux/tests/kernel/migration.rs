@@ -1,6 +1,5 @@
 //! Tests upgrades that change the version of a BPF map, pausing at each step. These tests simulate
-//! the old maps. The end-to-end upgrade tests start from real earlier releases instead, but cannot
-//! pause.
+//! the old maps.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -42,8 +41,7 @@ const IDLE_FLOWS: u16 = 1500;
 /// it, so these entries stay idle.
 const IDLE: u8 = 253;
 const PROTOCOL_AT: usize = std::mem::offset_of!(FlowKey, protocol);
-/// The BPF maps whose values have grown since releases 1 and 2, each with its old value size in
-/// bytes.
+/// The BPF maps whose values have grown since version 2, each with its old value size in bytes.
 const RELEASED: [(&str, usize); 4] =
     [(map::ENDPOINTS, 72), (map::PORTS, 40), (map::SERVICES, 32), (map::ADDRESSES, 16)];
 
@@ -98,8 +96,8 @@ fn downgrade(net: &Node, name: &str, len: usize) {
     fs::remove_file(pin(&net.pins, map::version(name), name)).unwrap();
 }
 
-/// Creates and pins flow tables in the layout that releases 1 and 2 used, and fills the old `FLOWS`
-/// with [`IDLE_FLOWS`] entries.
+/// Creates and pins flow tables in the layout of version 2, and fills the old `FLOWS` with
+/// [`IDLE_FLOWS`] entries.
 fn pin_old_tables(pins: &Path) {
     let mut loader = small_loader();
     for (old, name) in [(OLD_FLOWS, map::FLOWS), (OLD_FLOWS_NEW, map::FLOWS_NEW)] {

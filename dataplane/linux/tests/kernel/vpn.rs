@@ -136,9 +136,8 @@ fn the_port_inside_esp_does_not_cross_a_vpn() {
     }
 }
 
-/// In release 2, published ports at the address of a VPN uplink refused remote clients, but
-/// answered the host itself. `PublishOn::Assigned` must keep that behaviour, so that an upgrade
-/// exposes no port.
+/// With `PublishOn::Assigned`, published ports at the address of a VPN uplink refuse remote
+/// clients, but answer the host itself. So an upgrade exposes no port.
 #[test]
 fn an_upgrade_leaves_a_vpn_uplink_closed() {
     let mut cluster = Cluster::over("tun-old", &[Mode::default(); 2], &[Uplink::Tun(1280); 2]);

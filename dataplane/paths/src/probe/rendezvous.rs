@@ -1,5 +1,5 @@
-//! Who watches whom without a [ring](super::Ring), as release 0.4 expects it: all nodes watch all
-//! others, or in a large cluster those that rendezvous hashing chooses.
+//! Who watches whom without a [ring](super::Ring), which needs every node's `shares_watching`: all
+//! nodes watch all others, or in a large cluster those that rendezvous hashing chooses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

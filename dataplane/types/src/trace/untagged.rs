@@ -1,5 +1,4 @@
-//! Serializes IPv4 and IPv6 addresses in a way that is compatible with release 2, whose messages
-//! have `Ipv4Addr` and `SocketAddrV4` fields.
+//! The wire form of the addresses in a trace's messages. The last release reads no other.
 //!
 //! In binary formats, serde tags an `IpAddr` with its family. This module omits the tag, and tells
 //! the families apart by the number of octets. Text formats have no tag, so they use serde's normal
@@ -101,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn ipv4_has_the_form_of_release_2() {
+    fn ipv4_has_its_released_form() {
         #[derive(Serialize)]
         struct Released {
             transport: Transport,

@@ -30,7 +30,6 @@ impl Peers for RpcPeers {
     }
 
     async fn link(&self, call: Call, request: LinkRequest) -> Option<LinkResponse> {
-        // A peer of release 1 refuses this call.
         let peer = Expect::Node(call.id);
         self.0.ask(call.address, peer, &request, call.timeout).await.ok()
     }

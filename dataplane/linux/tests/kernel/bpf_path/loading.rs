@@ -93,8 +93,8 @@ fn follow_the_setting(name: &str, clsact: bool) {
         assert_eq!((engine.bpf_path(), engine.esp_maps().is_some()), (BpfPath::On, true));
         assert_eq!(changes(&mut engine, "to_tap").await, ["create"]);
         assert!(Entry::open(&net.pins, esp::PEERS, 0).is_erased());
-        // The maps that hold keys must be pinned under `v3`. Releases 1 and 2 remove every pin
-        // directory except `v2`, so a downgrade to them then leaves no keys in the kernel.
+        // The maps that hold keys must be pinned under `v3`. Other releases look for them there, to
+        // take them over or remove them.
         let pins = pins_of_the_path(net);
         assert!(pins.iter().all(|pin| pin.starts_with("v3/")), "{pins:?}");
 

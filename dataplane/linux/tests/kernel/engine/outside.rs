@@ -63,8 +63,8 @@ fn replies_of_published_ports_have_their_own_route() {
         ip(&format!("-n {name} address add 172.17.0.1/16 dev nested0"));
         ip(&format!("-n {name} link set nested0 up"));
         assert_eq!(count(&route_get("172.17.0.2"), "dev nested0"), 1);
-        // Each of these changes must be repaired. The first two also simulate a task from an
-        // earlier release, which had no routing rules for replies.
+        // Each of these changes must be repaired. The first two also simulate a task that was
+        // attached without routing rules for replies.
         for damage in ["rule del priority 32765", "route flush table 28005", "link set gw0 down"] {
             ip(&format!("-n {name} {damage}"));
             assert_converged(&engine.round().await);

@@ -135,8 +135,8 @@ fn copies_of_programs_are_removed() {
     });
 }
 
-/// Earlier releases pinned a `bpf_link` for each task's veth. This test creates a pin with such a
-/// name, but points it at the uplink's `bpf_link`. The engine must remove the pin.
+/// An upgraded node may still have a pinned `bpf_link` for each task's veth. This test creates a
+/// pin with such a name, but points it at the uplink's `bpf_link`. The engine must remove the pin.
 #[test]
 fn a_wrong_task_pin_is_removed() {
     run("pinned", async |net| {
