@@ -22,7 +22,7 @@ use crate::options::Options;
 
 /// The signal that tells the daemon that the machine is shutting down.
 ///
-/// A daemon that is still starting, or is of an older release, has no handler for it and simply
+/// A daemon that is still starting has no handler for it and simply
 /// dies. [`run`] then stops the tasks through their shims.
 pub const SIGNAL: Signal = Signal::SIGPWR;
 

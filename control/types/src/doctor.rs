@@ -36,7 +36,7 @@ pub struct DoctorRequest {
     /// out of its flow history.
     #[serde(default)]
     pub expect_probes: bool,
-    // Release 0.4 sends these two here. A new call gets a route of its own instead.
+    // These two are part of this request's wire format. A new call gets a route of its own.
     /// A step of test traffic. A request with one runs no other checks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub measure: Option<MeasureRequest>,
@@ -65,10 +65,9 @@ pub enum CheckKind {
     Resolve(String),
     /// Lists the listening sockets.
     Listeners,
-    /// Sends an ICMPv6 echo request. Nodes of release 2 cannot deserialize this variant. They never
-    /// need it, because their tasks have no IPv6.
+    /// Sends an ICMPv6 echo request.
     Ping6(Ipv6Addr),
-    /// Asks for the IPv6 addresses of a name. Nodes of release 2 cannot deserialize this variant.
+    /// Asks for the IPv6 addresses of a name.
     Resolve6(String),
     /// Sends one echo request and never repeats it, so that a late answer differs from a loss.
     /// Nodes before release 0.5 cannot deserialize this variant.
@@ -123,21 +122,20 @@ pub struct DoctorResponse {
     #[serde(default)]
     pub publishes_elsewhere: bool,
     /// The first [`ADDRESSES_MAX`] addresses of the node, if [`DoctorRequest::addresses`] was set.
-    /// The uplink's addresses come first. Nodes of release 2 report none.
+    /// The uplink's addresses come first.
     #[serde(default)]
     pub addresses: Vec<NodeAddress>,
     /// For each task with a [`CheckKind::Listeners`] check, the accept queues that stayed non-empty
-    /// over several readings. Nodes of release 2 report none.
+    /// over several readings.
     #[serde(default)]
     pub queues: Vec<(TaskId, AcceptQueue)>,
-    /// For the same tasks, whether their kernel forwards IPv4, and IPv6. Nodes of 0.3 and earlier
-    /// report none.
+    /// For the same tasks, whether their kernel forwards IPv4, and IPv6.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forwarding: Vec<(TaskId, [bool; 2])>,
-    /// The answer to [`DoctorRequest::measure`]. Nodes of 0.3 and earlier give none.
+    /// The answer to [`DoctorRequest::measure`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub measured: Option<MeasureResponse>,
-    /// The answer to [`DoctorRequest::names_of`]. Nodes of 0.3 and earlier give none.
+    /// The answer to [`DoctorRequest::names_of`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<KnownName>,
 }
@@ -171,17 +169,12 @@ pub struct NodeFacts {
     pub managers: Vec<(NodeId, Option<String>)>,
     /// The upstream name servers of the node's resolver, each with the result of a query.
     pub servers: Vec<(SocketAddr, Outcome)>,
-    /// Whether the node's `/etc/resolv.conf` now lists other name servers than the resolver uses.
-    /// Only nodes of release 3 and older report this, because later ones follow the file.
-    #[serde(default)]
-    pub servers_changed: bool,
     /// The node's IPv4 default route.
     pub gateway: Option<Gateway>,
-    /// The node's IPv6 default route. Release 2 reports none.
+    /// The node's IPv6 default route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway6: Option<Gateway<Ipv6Addr>>,
-    /// The IPv4 name servers and managers to which the node has no route. Nodes of 0.3 and earlier
-    /// report none.
+    /// The IPv4 name servers and managers to which the node has no route.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unrouted: Vec<SocketAddr>,
     /// Problems that the node's operator should look into.
@@ -201,7 +194,7 @@ pub struct PathFacts {
     pub clear: TunnelFacts,
     /// The tunnel for encrypted networks, if the two nodes share any.
     pub sealed: Option<TunnelFacts>,
-    /// The smoothed round trip of the probes, in microseconds. Nodes of 0.3 and earlier give none.
+    /// The smoothed round trip of the probes, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_us: Option<u64>,
 }

@@ -18,8 +18,7 @@ pub const VIP_LABEL: &str = "mesh.vip";
 /// The label of a service whose `node.hostname` constraints were added by an import.
 pub const PINNED_LABEL: &str = "mesh.import-pinned";
 
-/// The cluster's label that holds the level, unless it is `false`. It is a label because managers
-/// of 0.4 must store it, and they would drop a new field.
+/// The cluster's label that holds the level, unless it is `false`.
 pub const HOLD_LABEL: &str = "mesh.hold-level";
 
 /// Whether a cluster with these labels holds its level.

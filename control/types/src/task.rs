@@ -37,8 +37,8 @@ pub struct TaskStatus {
     pub message: String,
     /// Why the task is waiting or has failed. Empty if there is no problem.
     pub err: String,
-    /// The machine-readable cause of `err`, or [`Cause::Pulling`] while the image is pulled. Nodes
-    /// of releases 1 and 2 send no cause, so the store derives it from their text.
+    /// The machine-readable cause of `err`, or [`Cause::Pulling`] while the image is pulled. Stored
+    /// statuses of levels 1 and 2 have none, so the store derives it from their text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<Cause>,
     /// The process id on the node, while the task runs.
@@ -52,7 +52,7 @@ pub struct TaskStatus {
     /// Whether the container has a writable volume, declared by either the spec or the image.
     ///
     /// It is `None` until the container is prepared, and always for a task that runs a host
-    /// program. Nodes of releases 1 and 2 never report it.
+    /// program.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writes_volume: Option<bool>,
     /// The names of the writable volumes and the bind sources that keep no data on the node, since

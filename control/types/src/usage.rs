@@ -22,7 +22,7 @@ pub struct Usage {
     /// How often the task was throttled at its CPU limit, and for how long in total.
     pub throttled: (u64, u64),
     /// The number of CPU quota periods in which the task was runnable. `None` if its cgroup has no
-    /// CPU controller, or if the node runs release 1 or 2.
+    /// CPU controller.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_periods: Option<u64>,
     /// The CPU time of the whole node, summed over all CPUs and including idle time.
@@ -87,7 +87,7 @@ pub struct NodeCounters {
 pub struct UsageResponse {
     /// The usage of each task.
     pub tasks: BTreeMap<TaskId, Usage>,
-    /// Present on request. Nodes of 0.3 and earlier report none.
+    /// Present on request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub counters: Option<NodeCounters>,
 }

@@ -165,10 +165,8 @@ pub fn may_use(user: &User, secret: &Secret) -> bool {
 /// template is limited by [`crate::model::HostnameScope`] alone.
 fn dotted_hostname<'a>(store: &Store, spec: &'a ServiceSpec) -> Option<&'a String> {
     let name = spec.task.hostname.as_ref()?;
-    let resolves = match store.services.named(&spec.name) {
-        Some(service) => service.hostname_scope.is_some(),
-        None => store.level.has_dotted_hostnames(),
-    };
+    let existing = store.services.named(&spec.name);
+    let resolves = existing.is_none_or(|service| service.hostname_scope.is_some());
 
     let mut literals = name.split("}}").filter_map(|part| part.split("{{").next());
     (resolves && literals.any(hides_outside_names)).then_some(name)

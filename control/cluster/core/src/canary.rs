@@ -142,14 +142,11 @@ pub fn compare_versions(
         now_ms.saturating_sub(since_ms.max(canary.since_ms.unwrap_or(now_ms))),
     );
     let left = settings.trial.unwrap_or_default().saturating_sub(ran);
-    let old_nodes = loads.values().filter(|node| !node.counts_answers);
-    let at_old_nodes: Outcomes = old_nodes.map(|node| outcomes_at(node, &endpoints)).sum();
     let flows =
         loads.values().flat_map(|node| endpoints.iter().filter_map(|id| node.flows.get(id)));
     let evidence = Evidence {
         canary: canary.outcomes,
         stable: stable.outcomes,
-        handshakes_only: at_old_nodes.decided(),
         stable_serves: stable.running > stable.unhealthy,
         takes_all: settings.percent == 100,
         open: flows.map(|flows| flows.open).fold(0, u64::saturating_add),

@@ -26,9 +26,9 @@ use mesh_types::{
 pub(crate) use self::ports::sctp_error;
 use crate::{
     command::{Command, Rejection},
-    labels::{self, Needs},
+    labels,
     model::Service,
-    store::{Store, asks_for_bindings, has_multicast, sets_label},
+    store::{Store, asks_for_bindings},
 };
 
 /// The kernel's maximum length of a host name (sethostname(2)).
@@ -60,27 +60,15 @@ impl Command {
             Self::CreatePayload { kind, spec, .. } => refuse(spec.validation_error(*kind)),
             Self::CreateNetwork { spec, .. } => {
                 refuse(networks::spec_error(spec))?;
-                if has_multicast(spec) {
-                    store.check_nodes_multicast()?;
-                }
-                policy::check_network(store, spec)
-            }
-            // Refuse to publish ports on IPv6 while some manager's release lacks IPv6. The general
-            // compatibility check (`Command::fit`) would refuse too, but its error does not name
-            // the nodes to upgrade. Once all managers support IPv6, `Store::apply` calls
-            // `check_publish_ipv6` instead.
-            Self::UpdateCluster { spec, .. } if !store.level.has_ipv6() => {
-                store.check_publish_ipv6(spec)
+                policy::check_network(spec)
             }
             Self::UpdateCluster { spec, .. } => store.check_address_pool(spec),
             Self::UpdateNode { id, spec, .. } => {
                 let before = store.nodes.get(id).map(|node| &node.spec.labels);
                 refuse(labels::node_error(&spec.labels, before))
             }
-            Self::Attach { spec, .. }
-                if !store.level.has_bindings() && spec.bindings().needs_support() =>
-            {
-                store.takes_bound_attachments()
+            Self::AddNode(node) | Self::RedeemJoinToken { node, .. } => {
+                store.check_node_level(&node.description)
             }
             Self::Attach { node, id, spec } => store.check_room_for_container(*node, *id, spec),
             _ => Ok(()),
@@ -126,26 +114,6 @@ fn check_service(
     if asks_for_bindings(spec, old) {
         refuse(ports::bindings_error(spec, &old.map(Service::bindings).unwrap_or_default()))?;
         refuse(disabled_ipv6::bindings_error(spec))?;
-    }
-
-    check_label_levels(store, spec, old)
-}
-
-/// Refuses a new or changed label that the cluster does not understand yet.
-fn check_label_levels(
-    store: &Store,
-    spec: &ServiceSpec,
-    old: Option<&Service>,
-) -> Result<(), Rejection> {
-    for label in labels::TABLE.iter().filter(|label| sets_label(label.key, spec, old)) {
-        match label.level {
-            Needs::EveryNode(is_supported) => {
-                store.check_every_node(is_supported, &format!("the label {}", label.key))?;
-            }
-            Needs::Store(is_supported, refusal) if !is_supported(store.level) => refusal(store)?,
-            // `Command::fit` checks the managers.
-            Needs::Managers { .. } | Needs::Store(..) | Needs::Nobody => {}
-        }
     }
     Ok(())
 }

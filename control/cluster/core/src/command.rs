@@ -359,7 +359,7 @@ impl NewNode {
         Self {
             id,
             spec: NodeSpec { role, ..NodeSpec::default() },
-            description: NodeDescription::default(),
+            description: NodeDescription::example(),
             address,
             vtep: address.ip(),
         }

@@ -48,6 +48,13 @@ pub(crate) fn service_id(number: u128) -> ServiceId {
     ServiceId::from_bits(2000 + number)
 }
 
+/// A worker of the first release, as the log of an early cluster may have one.
+pub(crate) fn old_worker(number: u8) -> NewNode {
+    let mut node = new_node(number, Role::Worker);
+    node.description.level = Level::FIRST;
+    node
+}
+
 pub(crate) fn new_node(number: u8, role: Role) -> NewNode {
     let id = node_id(u128::from(number));
     let description = NodeDescription {
@@ -55,7 +62,7 @@ pub(crate) fn new_node(number: u8, role: Role) -> NewNode {
         host_routes: ["192.0.2.0/24".parse().unwrap()].into(),
         nano_cpus: NODE_CAPACITY.nano_cpus,
         memory_bytes: NODE_CAPACITY.memory_bytes,
-        ..NodeDescription::default()
+        ..NodeDescription::example()
     };
     NewNode { description, ..NewNode::example(id, role, ([192, 0, 2, number], 2377).into()) }
 }
@@ -169,33 +176,38 @@ impl Bench {
     }
 
     fn with_spec(count: u8, spec: ClusterSpec) -> Self {
+        Self::build(count, spec, Level::OWN)
+    }
+
+    /// Like [`Self::with_nodes`], but the store and all nodes have this level.
+    pub(crate) fn at_level(count: u8, level: Level) -> Self {
+        Self::build(count, ClusterSpec::default(), level)
+    }
+
+    fn build(count: u8, spec: ClusterSpec, level: Level) -> Self {
         let mut bench = Self { now_ms: 1_000_000, ..Self::default() };
-        bench.apply(Command::Init(Box::new(InitCluster { spec, ..init() }))).unwrap();
+        let mut init = InitCluster { spec, ..init() };
+        init.first.description.level = level;
+        bench.apply(Command::Init(Box::new(init))).unwrap();
+
         for number in 2..=count {
-            bench.apply(Command::AddNode(Box::new(new_node(number, Role::Worker)))).unwrap();
+            let mut node = new_node(number, Role::Worker);
+            node.description.level = level;
+            bench.apply(Command::AddNode(Box::new(node))).unwrap();
         }
         for number in 1..=count {
             bench.node_state(number, NodeState::Ready);
         }
+
+        bench.apply(Command::RaiseLevel(level)).unwrap();
         bench
     }
 
-    /// Like [`Self::with_nodes`], but the store and all nodes have this build's feature level.
-    pub(crate) fn with_current_nodes(count: u8) -> Self {
-        let mut bench = Self::with_nodes(count);
-        bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
-        (1..=count).for_each(|number| bench.node_level(number, Level::OWN));
-        bench
-    }
-
-    /// Like [`Self::with_current_nodes`], with these settings and with IPv6 on every node.
+    /// Like [`Self::with_nodes`], with these settings and with IPv6 on every node.
     pub(crate) fn with_ipv6_nodes(count: u8, spec: ClusterSpec) -> Self {
         let mut bench = Self::with_spec(count, spec);
-        bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
         for number in 1..=count {
-            bench.describe(number, |description| {
-                (description.level, description.ipv6) = (Level::OWN, true)
-            });
+            bench.describe(number, |description| description.ipv6 = true);
         }
         bench
     }

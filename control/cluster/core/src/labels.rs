@@ -11,7 +11,7 @@ mod tests;
 
 use mesh_types::spec::{Labels, ServiceSpec};
 
-pub(crate) use self::{row::Needs, table::TABLE};
+pub(crate) use self::table::TABLE;
 use self::{
     row::{Grants, Label, Parser},
     table::SET_BY_MESH,

@@ -85,6 +85,11 @@ pub fn decide(
     now_ms: u64,
     new_id: &mut dyn FnMut() -> u128,
 ) -> Decision {
+    if store.is_below_oldest() {
+        let rise = level::next(store, &memory.members).map(Command::RaiseLevel);
+        return Decision { commands: Vec::from_iter(rise), wake_at_ms: None };
+    }
+
     let acked = round::acked(store, memory);
     let due = memory.work_queue.due(store, now_ms, acked).into_iter();
     let all: BTreeMap<ServiceId, Places<'_>> = due.map(|id| (id, places(store, id))).collect();

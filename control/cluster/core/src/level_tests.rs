@@ -1,316 +1,192 @@
-//! Tests which commands and fields may enter the raft log while the managers run different
-//! releases.
+//! Tests when the level rises, and which releases may take part in a cluster.
 
-use mesh_types::{generic::Generic, spec::Labels, stop, task::TaskState};
+use mesh_types::spec::ServiceSpec;
 
 use super::*;
 use crate::{
-    command::NodeReport,
     fixtures::{Bench, network, new_node, node_id, port, service, service_id},
-    model::Silent,
-    stream::assignments,
+    model::{NodeState, NodeStatus},
+    warnings::{self, Kind},
 };
 
-fn members(levels: &[(u64, u8)]) -> BTreeMap<NodeNumber, Level> {
-    let member = |(number, level): &(u64, u8)| (NodeNumber::new(*number).unwrap(), Level(*level));
+const TOO_OLD: Level = Level(Level::OLDEST.0 - 1);
+
+fn members(levels: &[(u64, Level)]) -> BTreeMap<NodeNumber, Level> {
+    let member = |(number, level): &(u64, Level)| (NodeNumber::new(*number).unwrap(), *level);
     levels.iter().map(member).collect()
-}
-
-fn on_ssd() -> ServiceSpec {
-    let mut spec = service("web", 1, &[]);
-    spec.task.constraints.push("engine.labels.disk==ssd".parse().unwrap());
-    spec
-}
-
-/// A node description with the fields that feature level 2 introduced.
-fn level_2_description() -> NodeDescription {
-    NodeDescription {
-        level: Level::OWN,
-        runtimes: ["process".to_owned()].into(),
-        engine_labels: Labels::from([("disk".to_owned(), "ssd".to_owned())]),
-        held_ports: [("22/tcp".to_owned(), "sshd".to_owned())].into(),
-        generic: Generic::parse("gpu=a").unwrap(),
-        unsealed: Some("a program has its port".to_owned()),
-        advice: vec!["a firewall drops it: let it pass".to_owned()],
-        ipvs_netns: Some("mesh-lb".to_owned()),
-        warnings: vec![crate::warnings::NodeWarning::new(crate::warnings::Kind::Disk, "full")],
-        ..new_node(2, Role::Worker).description
-    }
-}
-
-fn report_description(bench: &mut Bench, number: u8, description: NodeDescription) {
-    let id = node_id(number.into());
-    let report = NodeReport { id, status: None, description: Some(description) };
-    let command = Command::ReportNodes(vec![report]).fit(bench.store.level).unwrap();
-    bench.apply(command).unwrap();
-}
-
-#[test]
-fn the_level_rises_once_every_manager_understands_it() {
-    let mut bench = Bench::with_nodes(2);
-    bench.apply(Command::AddNode(Box::new(new_node(3, Role::Manager)))).unwrap();
-    let next = |levels| next(&bench.store, &members(levels));
-    assert_eq!(next(&[]), None);
-    assert_eq!(next(&[(1, 2), (3, 1)]), None);
-    assert_eq!(next(&[(1, 2), (3, 3)]), Some(Level(2)), "workers do not count");
-    assert_eq!(next(&[(1, 2)]), None, "a manager that has yet to join raft may be old");
-    assert_eq!(next(&[(1, 2), (2, 2), (3, 2)]), None, "a leaving manager still gets the log");
-    bench.memory.members = members(&[(1, 2), (3, 2)]);
-    bench.settle();
-    assert_eq!(bench.store.level, Level(2));
-    bench.apply(Command::RaiseLevel(Level(1))).unwrap();
-    assert_eq!(bench.store.level, Level(2), "the level never decreases");
 }
 
 fn set_hold(bench: &mut Bench, is_held: bool) {
     let cluster = bench.store.cluster.clone().unwrap();
     let mut spec = Box::new(cluster.spec);
-    if is_held {
-        spec.labels.insert(HOLD_LABEL.into(), "true".into());
-    } else {
-        spec.labels.insert(HOLD_LABEL.into(), "false".into());
-    }
+    spec.labels.insert(HOLD_LABEL.into(), is_held.to_string());
     bench.apply(Command::UpdateCluster { version: cluster.meta.version, spec }).unwrap();
+}
+
+/// A cluster of the last release, whose only manager has been upgraded.
+fn upgrading(nodes: u8) -> Bench {
+    let mut bench = Bench::at_level(nodes, Level::OLDEST);
+    bench.node_level(1, Level::OWN);
+    bench.memory.members = members(&[(1, Level::OWN)]);
+    bench
+}
+
+#[test]
+fn the_level_rises_once_every_node_has_it() {
+    let mut bench = upgrading(3);
+    bench.node_level(2, Level::OWN);
+    bench.node_state(3, NodeState::Down);
+    bench.settle();
+    assert_eq!(bench.store.level, Level::OLDEST, "a worker that is down may return");
+
+    bench.set_node_status(3, NodeStatus::left());
+    bench.settle();
+    assert_eq!(bench.store.level, Level::OWN);
+
+    bench.apply(Command::RaiseLevel(Level::OLDEST)).unwrap();
+    assert_eq!(bench.store.level, Level::OWN, "the level never falls");
+}
+
+#[test]
+fn the_level_waits_for_each_member_of_raft() {
+    let mut bench = upgrading(2);
+    bench.node_level(2, Level::OWN);
+    bench.apply(Command::AddNode(Box::new(new_node(3, Role::Manager)))).unwrap();
+    let next = |levels| next(&bench.store, &members(levels));
+    let (old, new) = (Level::OLDEST, Level::OWN);
+
+    let all = [(1, new), (3, new)];
+    assert_eq!(next(&all), Some(new));
+
+    let downgraded = [(1, new), (3, old)];
+    assert_eq!(next(&downgraded), None, "the store does not show the downgrade yet");
+
+    let joining = [(1, new)];
+    assert_eq!(next(&joining), None, "a manager has yet to join raft");
+
+    let leaving = [(1, new), (2, new), (3, new)];
+    assert_eq!(next(&leaving), None, "a leaving manager still gets the log");
 }
 
 #[test]
 fn a_held_level_rises_only_after_its_release() {
-    let mut bench = Bench::with_nodes(1);
+    let mut bench = upgrading(1);
     set_hold(&mut bench, true);
-    bench.memory.members = members(&[(1, 5)]);
     bench.settle();
-    assert_eq!(bench.store.level, Level(4), "a leader of 0.4 would go this far too");
-    assert_eq!(next(&bench.store, &bench.memory.members), None);
+    assert_eq!(bench.store.level, Level::OLDEST);
 
     set_hold(&mut bench, false);
     bench.settle();
-    assert_eq!(bench.store.level, Level(5));
+    assert_eq!(bench.store.level, Level::OWN);
 
     set_hold(&mut bench, true);
-    assert_eq!(bench.store.held_level(), Some(Level(5)), "a late hold lowers nothing");
-    assert_eq!(next(&bench.store, &members(&[(1, 6)])), None);
+    assert_eq!(bench.store.held_level(), Some(Level::OWN), "a late hold lowers nothing");
 }
 
 #[test]
-fn a_refusal_names_the_hold_only_if_that_is_its_cause() {
-    let refusal = |held| Command::ExpireJoinTokens.fit_held(Level(3), Some(held)).unwrap_err();
-    assert!(refusal(Level(3)).to_string().contains("--hold-level=false"));
-    assert!(!refusal(Level(4)).to_string().contains("--hold-level"));
-
-    let mut bench = Bench::with_nodes(1);
+fn an_old_store_takes_no_write_until_most_managers_are_upgraded() {
+    let mut bench = Bench::at_level(2, Level::FIRST);
     set_hold(&mut bench, true);
-    let refusal = bench.store.check_every_node(|level| level >= Level(5), "a feature");
-    assert!(refusal.unwrap_err().to_string().contains("--hold-level=false"));
+    let web = bench.create_service(1, service("web", 1, &[]));
+    let write = Command::CreateService { id: service_id(2), spec: Box::new(service("a", 1, &[])) };
+
+    bench.memory.members = members(&[(1, Level::OWN), (2, TOO_OLD), (3, TOO_OLD)]);
+    bench.settle();
+    assert_eq!(bench.store.level, Level::FIRST);
+    assert!(bench.live(web).is_empty(), "the leader has written a task");
+    let refusal = bench.store.check_writable(&write).unwrap_err().to_string();
+    assert!(refusal.contains("most managers run 0.5 or later"), "{refusal}");
+
+    bench.memory.members = members(&[(1, Level::OWN), (2, Level::OLDEST), (3, TOO_OLD)]);
+    bench.settle();
+    assert_eq!(bench.store.level, Level::OLDEST, "no hold keeps a store below the last release");
+    assert_eq!(bench.store.check_writable(&write), Ok(()));
 }
 
 #[test]
-fn new_features_wait_for_the_level() {
-    let mut bench = Bench::with_nodes(2);
-    let create = Command::CreateService { id: service_id(1), spec: Box::new(on_ssd()) };
-    let refusal = create.clone().fit(bench.store.level).unwrap_err().to_string();
-    assert!(refusal.contains("`engine.labels`") && refusal.contains("Upgrade"), "{refusal}");
-    report_description(&mut bench, 2, level_2_description());
-    let stored = |bench: &Bench| bench.store.nodes[&node_id(2)].description.clone();
-    assert_eq!(stored(&bench), new_node(2, Role::Worker).description);
-    bench.apply(Command::RaiseLevel(Level(2))).unwrap();
-    report_description(&mut bench, 2, level_2_description());
-    assert_eq!(stored(&bench), level_2_description());
-    assert_eq!(create.clone().fit(bench.store.level), Ok(create));
+fn a_node_joins_only_with_the_level_of_the_cluster() {
+    for (cluster, node, is_admitted) in [
+        (Level::OLDEST, TOO_OLD, false),
+        (Level::OLDEST, Level::OLDEST, true),
+        (Level::OLDEST, Level::OWN, true),
+        (Level::OWN, Level::OLDEST, false),
+        (Level::OWN, Level::OWN, true),
+    ] {
+        let mut worker = new_node(2, Role::Worker);
+        worker.description.level = node;
+        let checked = Command::AddNode(Box::new(worker)).check(&Bench::at_level(1, cluster).store);
+
+        assert_eq!(checked.is_ok(), is_admitted, "a node of {node} at level {cluster}");
+        if let Err(refusal) = checked {
+            let expected = format!("node n2 is too old: this cluster needs release 0.{cluster}");
+            assert!(refusal.to_string().contains(&expected), "{refusal}");
+        }
+    }
 }
 
-/// At feature level 1, a manager of release 1 may become the leader, and it would never declare a
-/// `Disconnected` node lost. So that state must be written as `Down`.
 #[test]
-fn node_statuses_use_only_values_that_all_managers_know() {
-    let new = NodeStatus {
-        state: NodeState::Disconnected,
-        message: "silent".into(),
-        lost: false,
-        silent: Silent::Both,
-        since_ms: Some(5),
+fn a_member_that_is_too_old_is_named_and_keeps_its_tasks_but_gets_no_more() {
+    let mut bench = Bench::at_level(2, Level::OLDEST);
+    let web = bench.create_service(1, service("web", 2, &[]));
+    bench.run();
+    let on_second = |bench: &Bench, id| {
+        bench.live(id).iter().filter(|task| task.node == Some(node_id(2))).count()
     };
-    let old =
-        NodeStatus { state: NodeState::Down, message: "silent".into(), ..NodeStatus::default() };
-    let report = |status: &NodeStatus| {
-        let status = Some(status.clone());
-        Command::ReportNodes(vec![NodeReport { id: node_id(1), status, description: None }])
+
+    bench.node_level(2, TOO_OLD);
+    let later = bench.create_service(2, service("later", 2, &[]));
+    bench.run();
+    assert_eq!([on_second(&bench, web), on_second(&bench, later)], [1, 0]);
+
+    let warnings = warnings::of_nodes(&bench.store, None);
+    let warning = warnings.iter().find(|warning| warning.kind == Kind::OldNode.name()).unwrap();
+    assert!(warning.text.contains("node n2 is too old"), "{}", warning.text);
+}
+
+#[test]
+fn a_service_keeps_the_gateway_interface_of_the_level_that_created_it() {
+    let published =
+        |name, number| ServiceSpec { ports: vec![port(number)], ..service(name, 1, &[]) };
+    let vpn = |name, network, env: &str| {
+        let mut spec = service(name, 1, &[network]);
+        spec.task.container.cap_add.insert("CAP_NET_ADMIN".into());
+        spec.task.env.push(env.into());
+        spec
     };
-    assert_eq!(report(&new).fit(Level(1)), Ok(report(&old)));
-    assert_eq!(report(&new).fit(Level(2)), Ok(report(&new)));
-    let address = std::net::SocketAddr::from(([192, 0, 2, 9], 2377));
-    let moved = Command::MoveNode { id: node_id(2), address, vtep: address.ip() };
-    let refusal = moved.clone().fit(Level(1)).unwrap_err().to_string();
-    assert!(refusal.contains("another address of a node"), "{refusal}");
-    assert_eq!(moved.clone().fit(Level(2)), Ok(moved));
-}
-
-#[test]
-fn a_task_goes_only_where_it_is_understood() {
-    let mut bench = Bench::with_nodes(2);
-    bench.apply(Command::RaiseLevel(Level(2))).unwrap();
-    let labelled = NodeDescription { level: Level::FIRST, ..level_2_description() };
-    report_description(&mut bench, 2, labelled.clone());
-    let web = bench.create_service(1, on_ssd());
-    bench.run();
-    let err = bench.live(web)[0].status.err.clone();
-    assert!(err.contains("meshd too old for this task on 1 node"), "{err}");
-    report_description(&mut bench, 2, level_2_description());
-    bench.run();
-    assert_eq!(bench.running(web), 1);
-    let assigned = assignments(&bench.store, node_id(2));
-    assert_eq!((assigned[0].spec.constraints.len(), assigned[0].desired), (1, TaskState::Running));
-    // The node is downgraded to a release that cannot read the task's spec. It must receive an
-    // empty spec, and be told to stop the task.
-    report_description(&mut bench, 2, labelled);
-    let assigned = assignments(&bench.store, node_id(2));
-    assert_eq!(
-        (&assigned[0].spec, assigned[0].desired),
-        (&TaskSpec::default(), TaskState::Shutdown)
-    );
-    bench.run();
-    assert_eq!(bench.running(web), 0);
-}
-
-#[test]
-fn only_new_services_without_networks_get_eth0_and_only_on_new_nodes() {
-    let mut bench = Bench::with_nodes(1);
     let names = |bench: &mut Bench, id| {
         bench.run();
         let leases = &bench.live(id)[0].leases;
         leases.iter().map(|lease| lease.ifname()).collect::<Vec<_>>().join(" ")
     };
-    let published =
-        |name, number| ServiceSpec { ports: vec![port(number)], ..service(name, 1, &[]) };
-    bench.apply(Command::RaiseLevel(Level(2))).unwrap();
-    report_description(&mut bench, 1, level_2_description());
-    let old = bench.create_service(1, published("old", 8080));
-    assert_eq!(names(&mut bench, old), "gw0");
 
+    let mut bench = Bench::at_level(1, Level(2));
+    let app = bench.create_network(1, network("app", None));
+    let old = bench.create_service(1, published("old", 8080));
     bench.apply(Command::RaiseLevel(Level(3))).unwrap();
-    let first = bench.live(old)[0].id;
+    let old_vpn = bench.create_service(2, vpn("old-vpn", app, "A=b"));
+    bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+    bench.node_level(1, Level::OWN);
+
+    assert_eq!(names(&mut bench, old_vpn), "eth0 gw0");
+    assert_eq!(names(&mut bench, old), "gw0");
     bench.update_service(old, |spec| spec.task.force_update += 1).unwrap();
     assert_eq!(names(&mut bench, old), "gw0");
-    assert_ne!(bench.live(old)[0].id, first);
     let version = bench.store.services[&old].meta.version;
     bench.apply(Command::RollBackService { id: old, version }).unwrap();
     assert_eq!(names(&mut bench, old), "gw0");
 
-    let app = bench.create_network(1, network("app", None));
     let mut tuned = service("tuned", 1, &[]);
     tuned.task.container.sysctls.insert("net.ipv4.conf.gw0.arp_ignore".into(), "1".into());
     let cases = [
         (published("ports", 8081), "eth0"),
-        (service("bare", 1, &[]), "eth0"),
+        (service("alone", 1, &[]), "eth0"),
         (service("joined", 1, &[app]), "eth0 gw0"),
         (tuned, "gw0"),
+        (vpn("vpn", app, "A=b"), "eth0 eth1"),
+        (vpn("adapted", app, "DEVICE=gw0"), "eth0 gw0"),
     ];
-    for (number, (spec, expected)) in (2..).zip(cases) {
+    for (number, (spec, expected)) in (3..).zip(cases) {
         let id = bench.create_service(number, spec);
         assert_eq!(names(&mut bench, id), expected, "service {number}");
     }
-
-    report_description(&mut bench, 1, NodeDescription { level: Level(2), ..level_2_description() });
-    let on_old_node = bench.create_service(9, published("late", 8082));
-    assert_eq!(names(&mut bench, on_old_node), "gw0");
-}
-
-#[test]
-fn a_new_service_with_net_admin_has_only_eth_interfaces_unless_it_names_gw0() {
-    let mut bench = Bench::with_nodes(1);
-    bench.apply(Command::RaiseLevel(Level(3))).unwrap();
-    report_description(&mut bench, 1, level_2_description());
-    let app = bench.create_network(1, network("app", None));
-    let vpn = |name, env: &str| {
-        let mut spec = service(name, 1, &[app]);
-        spec.task.container.cap_add.insert("CAP_NET_ADMIN".into());
-        spec.task.env.push(env.into());
-        spec
-    };
-    let old = bench.create_service(1, vpn("old", "A=b"));
-    bench.apply(Command::RaiseLevel(Level(4))).unwrap();
-    let ids = [
-        old,
-        bench.create_service(2, vpn("new", "A=b")),
-        bench.create_service(3, vpn("adapted", "DEVICE=gw0")),
-        bench.create_service(4, service("plain", 1, &[app])),
-    ];
-    bench.run();
-    assert_eq!(ids.map(|id| bench.live(id)[0].leases[1].ifname()), ["gw0", "eth1", "gw0", "gw0"]);
-}
-
-#[test]
-fn a_manager_that_is_too_old_is_refused_with_a_remedy() {
-    let mut bench = Bench::with_nodes(2);
-    bench.apply(Command::RaiseLevel(Level(2))).unwrap();
-    let join = |role| Command::AddNode(Box::new(new_node(3, role)));
-    let refusal = bench.apply(join(Role::Manager)).unwrap_err().to_string();
-    assert!(refusal.contains("too old for a manager") && refusal.contains("Install"), "{refusal}");
-    let promoted = |bench: &Bench| {
-        let Node { id, meta, mut spec, .. } = bench.store.nodes[&node_id(2)].clone();
-        spec.role = Role::Manager;
-        Command::UpdateNode { id, version: meta.version, spec }
-    };
-    assert!(bench.apply(promoted(&bench)).unwrap_err().to_string().contains("too old"));
-    bench.apply(join(Role::Worker)).unwrap();
-    report_description(&mut bench, 2, level_2_description());
-    bench.apply(promoted(&bench)).unwrap();
-}
-
-#[test]
-fn a_drain_timeout_needs_new_managers_and_reaches_old_workers() {
-    let mut bench = Bench::with_nodes(1);
-    let web = bench.create_service(1, service("web", 1, &[]));
-    bench.run();
-    let assigned = |bench: &Bench| {
-        let tasks = assignments(&bench.store, node_id(1));
-        tasks.iter().map(|task| (task.id, task.desired, task.drain.as_secs())).collect::<Vec<_>>()
-    };
-    let [(task, _, 10)] = assigned(&bench)[..] else { panic!("{:?}", assigned(&bench)) };
-    let update = |bench: &Bench, value: &str| {
-        let mut spec = Box::new(bench.store.services[&web].spec.clone());
-        spec.labels.insert(stop::DRAIN_LABEL.into(), value.into());
-        Command::UpdateService { id: web, version: bench.version(web), spec }
-    };
-    let refusal = update(&bench, "90").check(&bench.store).unwrap_err().to_string();
-    assert!(refusal.contains("invalid label mesh.drain-timeout: `90`"), "{refusal}");
-    let refusal = update(&bench, "90s").fit(Level(2)).unwrap_err().to_string();
-    assert!(refusal.contains("--drain-timeout") && refusal.contains("Upgrade"), "{refusal}");
-    bench.apply(update(&bench, "90s").fit(Level(3)).unwrap()).unwrap();
-    bench.run();
-    assert_eq!(assigned(&bench), [(task, TaskState::Running, 90)], "the same task runs on");
-    // Store an invalid `mesh.drain-timeout`, as an earlier release without validation could have.
-    // The service must use the default timeout, and must still accept updates.
-    bench.apply(update(&bench, "long")).unwrap();
-    assert_eq!(assigned(&bench), [(task, TaskState::Running, 10)]);
-    assert_eq!(update(&bench, "long").check(&bench.store), Ok(()));
-    assert!(update(&bench, "long").fit(Level(2)).is_ok());
-}
-
-#[test]
-fn inert_settings_are_stored_once_all_managers_would_keep_them() {
-    let update = |election_tick| {
-        let inert = InertSettings { election_tick, ..InertSettings::default() };
-        let spec = Box::new(ClusterSpec { inert, ..ClusterSpec::default() });
-        Command::UpdateCluster { version: mesh_types::Revision::MIN, spec }
-    };
-    assert_eq!(update(Some(20)).fit(Level(2)), Ok(update(None)));
-    assert_eq!(update(Some(20)).fit(Level(3)), Ok(update(Some(20))));
-}
-
-#[test]
-fn a_nodes_ipv6_flag_is_stored_only_from_level_3() {
-    let description = NodeDescription { ipv6: true, ..level_2_description() };
-    assert_eq!([2, 3].map(|level| description.clone().at(Level(level)).ipv6), [false, true]);
-}
-
-#[test]
-fn an_image_named_like_a_commit_stays_on_old_workers() {
-    let mut bench = Bench::with_nodes(2);
-    bench.apply(Command::RaiseLevel(Level(2))).unwrap();
-    report_description(&mut bench, 2, NodeDescription { level: Level(2), ..level_2_description() });
-    let old = &bench.store.nodes[&node_id(2)];
-    let with_image =
-        |image: &str| TaskSpec { image: image.into(), runtime: Runtime::Oci, ..on_ssd().task };
-    assert!(old.understands(&with_image("3d94782c0ffee3d94782c0ffee3d94782c0ffee0:latest")));
-    assert!(!old.understands(&with_image("sha256:85251b5519ad")));
 }

@@ -293,6 +293,12 @@ impl Liveness {
     /// for each node whose status in the store must change.
     pub fn verdicts(&mut self, store: &Store, now: Duration, now_ms: u64) -> Vec<NodeReport> {
         self.pulse(now);
+        if store.is_below_oldest() {
+            // Such a store serves no sessions, so the nodes' silence says nothing about them.
+            self.lead(store, now);
+            return Vec::new();
+        }
+
         self.last_heartbeat.retain(|node, _| store.nodes.contains_key(node));
         self.distances.retain(|node, _| store.nodes.contains_key(node));
         self.reached.retain(|node, _| store.nodes.contains_key(node));
@@ -320,7 +326,7 @@ impl Liveness {
             };
             let Some(verdict) = observed.evaluate(&node.status, lost_after) else { continue };
             let ports = || self.silent_ports(store, id, &paths);
-            let mut status = verdict.status(store, node, ports, now_ms).at(store.level);
+            let mut status = verdict.status(store, node, ports, now_ms);
             // The status message of an unreachable node names the UDP ports that do not answer. A
             // new leader does not know those ports until the other nodes have reported their
             // probes, so it keeps the previous message.

@@ -8,7 +8,6 @@ mod failures;
 mod jobs;
 mod policy;
 mod sessions;
-mod versions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -232,7 +232,7 @@ impl RecordLog {
             let current = node.is_outbound_only() || owners.get(&node.vtep) == Some(&claim(node));
             let id = ObjectId::Node(node.id);
             if changes.contains(&id) || current != self.sources.contains_key(&id) {
-                let record = current.then(|| node_record(node, store.level));
+                let record = current.then(|| node_record(node));
                 self.derive(id, record.into_iter().collect());
             }
         }
@@ -391,7 +391,7 @@ fn split(store: &Store, service: &Service) -> Option<Box<Split>> {
     Some(Box::new(Split { percent, tasks }))
 }
 
-fn node_record(node: &Node, level: Level) -> Record {
+fn node_record(node: &Node) -> Record {
     // Labels in the node's spec override the labels that its daemon reports (`engine_labels`).
     let mut labels = node.description.engine_labels.clone();
     labels.extend(node.spec.labels.clone());
@@ -406,8 +406,7 @@ fn node_record(node: &Node, level: Level) -> Record {
         esp_port: node.description.esp_port.unwrap_or(NodeRecord::ESP_PORT),
         lost: node.status.lost,
         drained: node.spec.availability == Availability::Drain,
-        // All nodes must agree, and only a rise of the level replaces an older manager's records.
-        shares_watching: node.description.level.min(level).shares_watching(),
+        shares_watching: node.description.level >= Level::OLDEST,
         in_zone: in_zone(node, &labels),
         nat: node.description.nat,
         ipv6: node.description.ipv6,
@@ -552,10 +551,7 @@ fn endpoint_records(store: &Store, task: &Task) -> Vec<Record> {
 fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
     let Attachment { id, node, spec, leases, services } = attachment;
     let Some(node) = store.nodes.get(node) else { return Vec::new() };
-    // All managers must derive the same records, and older ones take a silent daemon for a lost
-    // node.
-    let is_unreachable =
-        if store.level.serves_without_daemon() { !node.serves() } else { node.is_down() };
+    let is_unreachable = !node.serves();
     let record = |(index, lease): (usize, &EndpointLease)| {
         // The last lease is for the gateway interface `gw0`, which has no entry in `interfaces`.
         let interface = spec.interfaces.get(index);

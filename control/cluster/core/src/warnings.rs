@@ -19,7 +19,6 @@ pub mod held_ports;
 pub mod hostnames;
 mod lossy_paths;
 mod old_nodes;
-mod old_resolvers;
 pub mod overlaps;
 pub mod policy;
 pub mod private_only;
@@ -122,15 +121,13 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
     let mut all = conflicts::all(store);
     let conflicting: BTreeSet<NodeId> =
         all.iter().flat_map(|it| &it.nodes).map(|(id, _)| *id).collect();
+    all.extend(old_nodes::warning(store));
     let others = nodes.iter().filter(|node| !conflicting.contains(&node.id));
     let private_only = PrivateOnly::of(store);
     all.extend(others.filter_map(|node| node_away(store, &private_only, node)));
     all.extend(nodes.iter().flat_map(|node| floating::of_silent_node(store, node)));
     all.extend(rotation(store, &nodes));
     all.extend(nodes.iter().filter_map(|node| dns_names::of_silent_node(store, node)));
-    all.extend(old_resolvers::warning(store));
-    all.extend(old_nodes::all(store));
-    all.extend(nodes.iter().filter_map(|node| floating::of_old_node(store, node)));
     all.extend(full_subnets::all(store));
     all.extend(policy::of_networks(store));
     let has_encryption = store.networks.values().any(|network| network.spec.encrypted);

@@ -156,6 +156,7 @@ pub(crate) struct Disk {
     /// The size of the saved snapshot.
     snapshot_bytes: AtomicU64,
     has_retired_credential: AtomicBool,
+    has_risen: AtomicBool,
     /// This field is dropped last, so that the database's file lock is held until the log's writer
     /// thread has exited.
     meta: Arc<Meta>,
@@ -221,6 +222,7 @@ impl Disk {
             newest_snapshot: Mutex::default(),
             snapshot_bytes,
             has_retired_credential: AtomicBool::new(false),
+            has_risen: AtomicBool::new(false),
         })
     }
 
@@ -291,6 +293,16 @@ impl Disk {
     /// Only a snapshot takes a credential out of the log, so any is worthwhile while this is set.
     pub(crate) fn set_has_retired_credential(&self, has_one: bool) {
         self.has_retired_credential.store(has_one, Ordering::Relaxed);
+    }
+
+    /// Whether the level has risen since the last snapshot. A snapshot must follow, so that no
+    /// later release has to replay the entries of the former level.
+    pub(crate) fn has_risen(&self) -> bool {
+        self.has_risen.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_has_risen(&self, has_risen: bool) {
+        self.has_risen.store(has_risen, Ordering::Relaxed);
     }
 
     /// Bytes appended since the last snapshot.

@@ -242,9 +242,9 @@ impl Inner {
     /// Appends a write, so that no raise of the level follows a hold in the log.
     async fn write_in_order(&self, write: Write) -> Verdict<Answer> {
         match write.proposal.command {
-            Command::RaiseLevel(level) if level.is_subject_to_hold() => {
+            Command::RaiseLevel(level) if level > Level::OLDEST => {
                 let _in_order = self.level_writes.lock().await;
-                self.raise_unless_held(write, level).await
+                self.raise_if_allowed(write, level).await
             }
             Command::UpdateCluster { .. } => {
                 let _in_order = self.level_writes.lock().await;
@@ -254,9 +254,9 @@ impl Inner {
         }
     }
 
-    /// Appends `raise` unless the level is held. Rejecting the entry when it is applied would be
-    /// too late, because an older release halts at it.
-    async fn raise_unless_held(&self, raise: Write, level: Level) -> Verdict<Answer> {
+    /// Appends `raise` unless a hold or a node's release forbids it. Rejecting the entry when it is
+    /// applied would be too late, because an older release halts at it.
+    async fn raise_if_allowed(&self, raise: Write, level: Level) -> Verdict<Answer> {
         // A hold may be in the log but not yet in the store: its write timed out, or an earlier
         // leader took it. A write without effect waits for all such entries.
         let command = Command::RaiseLevel(Level::FIRST);
@@ -269,8 +269,9 @@ impl Inner {
 
         let allowed = self.shared.read(|store| store.allowed_level(level));
         if allowed < level {
-            let held = Rejection::Precondition(format!("the cluster is held at level {allowed}"));
-            return Verdict::Done(Answer { index, result: Err(held) });
+            let refusal =
+                Rejection::Precondition(format!("the cluster must stay at level {allowed}"));
+            return Verdict::Done(Answer { index, result: Err(refusal) });
         }
         self.append(raise).await
     }

@@ -469,18 +469,11 @@ impl Raft {
         }
     }
 
-    /// Turns a proposal into a log entry. Fails if the entry is too large, if its command can never
-    /// succeed, or if it uses a feature that another manager does not understand yet.
-    ///
-    /// The feature check reads this node's store, which may be stale. That is safe, because the
-    /// cluster's feature level only rises.
+    /// Turns a proposal into a log entry. Fails if the entry is too large, or if its command can
+    /// never succeed.
     fn prepare_write(&self, proposal: Proposal) -> Result<Write, ProposeError> {
-        let Proposal { now_ms, command } = proposal;
-        let command = self.read(|store| {
-            command.check(store)?;
-            command.fit_store(store)
-        })?;
-        let write = Write { id: fresh_id()?, proposal: Proposal { now_ms, command } };
+        self.read(|store| proposal.command.check(store))?;
+        let write = Write { id: fresh_id()?, proposal };
         let bytes = size::check(&write)?;
         self.read(|store| size::check_copies(&write.proposal.command, bytes, store))?;
         Ok(write)

@@ -231,13 +231,16 @@ fn retires_credential(command: &Command) -> bool {
     }
 }
 
-fn check_level(entry: &Entry) -> io::Result<()> {
-    if let EntryPayload::Normal(write) = &entry.payload
-        && let Command::RaiseLevel(level) = write.proposal.command
-    {
-        require_supported(level)?;
+fn raised_level(entry: &Entry) -> Option<Level> {
+    let EntryPayload::Normal(write) = &entry.payload else { return None };
+    match write.proposal.command {
+        Command::RaiseLevel(level) => Some(level),
+        _ => None,
     }
-    Ok(())
+}
+
+fn check_level(entry: &Entry) -> io::Result<()> {
+    raised_level(entry).map_or(Ok(()), require_supported)
 }
 
 /// Encodes a store as snapshot data.
@@ -245,9 +248,8 @@ pub(crate) fn snapshot_of(store: Store) -> Result<Vec<u8>, CodecError> {
     encode(&Image { store, ..Image::default() })
 }
 
-/// Encodes a snapshot. If the store's feature level is 2 or higher, the level is written as the
-/// first byte. Release 1 cannot decode that, so it rejects the snapshot instead of silently
-/// dropping the fields that it does not know.
+/// Encodes a snapshot. From level 2, its first byte is the store's level, so that an older release
+/// refuses the snapshot instead of dropping the fields that it does not know.
 fn encode(image: &Image) -> Result<Vec<u8>, CodecError> {
     let level = image.store.level;
     let mut data = image.encode()?;
@@ -341,6 +343,10 @@ impl RaftStateMachine<Types> for Machine {
                 self.disk.set_has_retired_credential(true);
             }
 
+            if raised_level(&entry) > Some(Level::FIRST) {
+                self.disk.set_has_risen(true);
+            }
+
             let observe = self.observe;
             self.enqueue(move |shared| {
                 let began = Instant::now();
@@ -360,7 +366,8 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
-        let is_due = force || self.disk.is_snapshot_worthwhile();
+        let is_due = force || self.disk.has_risen() || self.disk.is_snapshot_worthwhile();
+        self.disk.set_has_risen(false);
         self.disk.set_has_retired_credential(false);
         is_due.then(|| self.clone())
     }

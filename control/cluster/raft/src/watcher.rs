@@ -1,5 +1,6 @@
 //! Watches openraft's metrics, and sends changes of the leader or quorum to the [`Leadership`]
-//! channel. It also triggers a snapshot when the log has grown by `snapshot_bytes`.
+//! channel. It also triggers a snapshot when the log has grown by `snapshot_bytes`, and when the
+//! level has risen.
 
 use std::{sync::Arc, time::Duration};
 
@@ -40,8 +41,9 @@ impl Watcher {
             // quorum. With a quorum, two cheaper signals are enough: `roles` reports a new leader
             // or new voters, and `tick` detects peers that stop answering.
             let settled = self.sender.borrow().has_quorum;
-            if self.disk.bytes_since_snapshot() > self.snapshot_bytes
-                && self.disk.is_snapshot_worthwhile()
+            let is_log_long = self.disk.bytes_since_snapshot() > self.snapshot_bytes
+                && self.disk.is_snapshot_worthwhile();
+            if (is_log_long || self.disk.has_risen())
                 && let Err(error) = self.core.trigger().snapshot().await
             {
                 tracing::warn!(%error, "cannot trigger a snapshot");

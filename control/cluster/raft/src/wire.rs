@@ -51,7 +51,7 @@ pub(crate) struct Ballot {
     /// Whether a leader hands over to the candidate, so that voters need not wait for its lease.
     #[serde(default)]
     leadership_transfer: bool,
-    /// That leader's vote. Releases up to 0.4 neither send nor read it.
+    /// That leader's vote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     leadership_transfer_from: Option<Vote>,
 }

@@ -53,9 +53,7 @@ pub struct RpcError {
     pub kind: RpcErrorKind,
     /// The human-readable description.
     pub message: String,
-    /// Whether the call failed because the called node does not know the route. `None` from
-    /// releases 1 and 2. This is a field rather than a new [`RpcErrorKind`], because those releases
-    /// could not decode a new kind.
+    /// Whether the call failed because the called node does not know the route.
     #[serde(default)]
     pub unknown_route: Option<bool>,
 }
@@ -82,14 +80,10 @@ impl RpcError {
         Self { kind, message: message.to_string(), unknown_route: Some(false) }
     }
 
-    /// Whether the peer is too old to know the call.
-    ///
-    /// Decides by text: releases 1 and 2 do not send `unknown_route`, so the message is the only
-    /// sign. They use the same message for an unknown route as for a forbidden one.
+    /// Whether the peer's release does not know the call.
     #[must_use]
     pub fn is_unknown_route(&self) -> bool {
-        let by_text = || self.kind == RpcErrorKind::Denied && self.message.contains("may not call");
-        self.unknown_route.unwrap_or_else(by_text)
+        self.unknown_route == Some(true)
     }
 
     fn status(&self) -> http::StatusCode {

@@ -71,7 +71,6 @@ pub struct JoinRequest {
     #[serde(default)]
     pub csr: Option<String>,
     /// Set if the node expects the manager to connect back to it, to check its advertised address.
-    /// Nodes of releases 1 and 2 never set this.
     #[serde(default)]
     pub call_back: Option<Applicant>,
 }
@@ -198,8 +197,7 @@ pub struct NodeUpdate {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ended: BTreeSet<TaskId>,
     /// The tasks that were removed from the node. If this is `Some`, `assignments` holds only the
-    /// changed tasks. It is always `None` for a node of release 1, which would mistake the
-    /// changes for its complete set of tasks.
+    /// changed tasks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gone: Option<BTreeSet<TaskId>>,
     /// The managers.
@@ -227,8 +225,7 @@ pub struct NodeUpdate {
 }
 
 impl NodeUpdate {
-    /// Whether the node keeps its records and scopes, and need not acknowledge the revision. Nodes
-    /// of 0.4 and earlier get no such update.
+    /// Whether the node keeps its records and scopes, and need not acknowledge the revision.
     #[must_use]
     pub fn is_bare(&self) -> bool {
         self.delta.scopes.is_empty()
@@ -403,8 +400,7 @@ pub struct LeaveRequest(());
 #[serde(transparent)]
 pub struct ManagersRequest(());
 
-/// Asks for a node's counters, or with a revision for its held ports at that revision. Nodes of
-/// release 3 and older ignore the revision.
+/// Asks for a node's counters, or with a revision for its held ports at that revision.
 #[derive(Debug, Serialize)]
 #[serde(transparent)]
 pub struct StatsRequest(pub Option<Revision>);
@@ -443,7 +439,7 @@ pub struct ExecRequest {
     pub tty: Option<(u16, u16)>,
     /// Whether stdin is connected.
     pub stdin: bool,
-    /// Whether the caller can read [`ExecOutput::Error`]. Releases 1 and 2 cannot.
+    /// Whether the caller can read [`ExecOutput::Error`].
     #[serde(default)]
     pub causes: bool,
 }
@@ -617,7 +613,7 @@ pub struct RecoveryRequest {
     /// switches to them.
     pub managers: Vec<ManagerAddress>,
     /// In the answer to [`Route::Managers`](super::Route::Managers): a digest of each name in
-    /// the zone with its meaning. Nodes of 0.4 and earlier give none.
+    /// the zone with its meaning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name_digests: Option<BTreeSet<u64>>,
     /// In that answer too: raft's voters, if the node is one of them and is part of no quorum.
@@ -661,11 +657,8 @@ pub enum AttachmentsRequest {
         #[serde(default)]
         service: Option<String>,
     },
-    /// Asks whether the cluster supports publishing a port on a single host address.
-    ///
-    /// The caller must ask first, because a manager of an older release would accept such a port in
-    /// `Set` and silently ignore the address. That manager cannot decode `MayBind`, so the caller
-    /// gets an error instead.
+    /// Asks whether a port may be published on a single host address, which is always so. A node
+    /// of the last release asks before it sends such a port.
     MayBind,
 }
 

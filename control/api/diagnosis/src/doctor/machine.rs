@@ -52,11 +52,7 @@ pub(super) fn evaluate(
                 }
             });
         }
-        if facts.servers_changed {
-            let reason =
-                "/etc/resolv.conf lists different servers than when meshd started: restart meshd";
-            findings.push(finding("dns", (name, ""), Verdict::Warning, reason));
-        } else if facts.servers.is_empty() {
+        if facts.servers.is_empty() {
             let reason =
                 "/etc/resolv.conf names no server: tasks resolve only names inside the cluster";
             findings.push(finding("dns", (name, ""), Verdict::Warning, reason));

@@ -275,8 +275,7 @@ impl<'a> Review<'a> {
                 labels.get(key).is_some_and(|value| wanted.as_ref().is_none_or(|it| it == value))
             };
             let is_new = key != STACK_LABEL && selects(labels) && !before.is_some_and(selects);
-            (is_new && !(store.level.limits_deployers() && id.is_some_and(is_deployers)))
-                .then(|| key.clone())
+            (is_new && !id.is_some_and(is_deployers)).then(|| key.clone())
         };
         for key in Vec::from_iter(self.trusted.iter().filter_map(newly_selecting)) {
             self.need(GrantKind::Label, &key);

@@ -31,7 +31,7 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new(target: &str) -> Self {
-        let mut bench = Bench::with_current_nodes(2);
+        let mut bench = Bench::with_nodes(2);
         bench.create_service(1, web(&format!("min=2,max=12,calm=1m,{target}")));
         let (autoscaler, counters) = Default::default();
         let mut world = Self { bench, autoscaler, unresponsive: None, counters };

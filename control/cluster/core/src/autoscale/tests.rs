@@ -150,9 +150,10 @@ fn new_settings_apply_at_once_and_void_an_earlier_decision() {
 
 #[test]
 fn an_earlier_releases_label_waits_for_an_update() {
-    let mut bench = Bench::with_nodes(1);
+    let mut bench = Bench::at_level(1, Level::FIRST);
     let id = bench.create_service(1, web("min=3,max=5,rate=1"));
     bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+    bench.node_level(1, Level::OWN);
     assert!(probes(&bench.store).is_empty() && bench.warnings().contains(AUTOSCALE_LABEL));
     bench.update_service(id, |_| ()).unwrap();
     assert_eq!(bench.store.services[&id].spec.mode, ServiceMode::Replicated { replicas: 3 });
@@ -164,7 +165,7 @@ fn settings_that_cannot_work_are_refused() {
     let with_mode = |mode| ServiceSpec { mode, ..web("max=3,cpu=50") };
     let mut limited = web("max=3,cpu=95");
     limited.task.resources.limits.amount.nano_cpus = 500_000_000;
-    let store = Bench::with_current_nodes(1).store;
+    let store = Bench::with_nodes(1).store;
     for (spec, expected) in [
         (web("min=4,max=3,cpu=50"), "min=4 is above max=3"),
         (web("max=10001,cpu=50"), "at most 10000"),
@@ -177,6 +178,5 @@ fn settings_that_cannot_work_are_refused() {
         assert!(refusal.contains(expected), "{refusal}");
     }
     limited.task.resources.reserved.nano_cpus = 250_000_000;
-    assert_eq!(create(limited.clone()).check(&store), Ok(()));
-    assert!(create(limited).fit(Level::from(2)).is_err());
+    assert_eq!(create(limited).check(&store), Ok(()));
 }

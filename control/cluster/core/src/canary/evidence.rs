@@ -31,8 +31,6 @@ const SLOW_START: Duration = Duration::from_secs(60);
 pub(super) struct Evidence {
     pub(super) canary: Outcomes,
     pub(super) stable: Outcomes,
-    /// The canary's connections through nodes of release 0.4, which see only their handshakes.
-    pub(super) handshakes_only: u64,
     /// Whether the stable version has a healthy task.
     pub(super) stable_serves: bool,
     /// Whether the canary's share is 100 %.
@@ -199,7 +197,7 @@ impl Evidence {
             };
         }
 
-        let has_same_clients = !self.takes_all && !self.is_by_source && self.handshakes_only == 0;
+        let has_same_clients = !self.takes_all && !self.is_by_source;
         let clients_wait = self.canary.answers.requests == 0 && self.open >= FAILURES_MIN;
         if has_same_clients && clients_wait && self.is_past(SILENT_START) {
             Verdict::Bad(empty.describe("does not greet its clients", "connections had no data"))
@@ -210,11 +208,7 @@ impl Evidence {
 
     /// Whether the canary has more `empty` connections than a sound stable version, which has had
     /// too few to show whether they are bare checks.
-    fn is_unexplained(&self, mut empty: Shares) -> bool {
-        // Nodes of 0.4 see no data on any connection.
-        empty.canary.part = empty.canary.part.saturating_sub(self.handshakes_only);
-        empty.canary.whole = empty.canary.whole.saturating_sub(self.handshakes_only);
-
+    fn is_unexplained(&self, empty: Shares) -> bool {
         self.stable_serves
             && self.stable.failed() == 0
             && self.stable.accepted < BASELINE_MIN
@@ -227,7 +221,7 @@ impl Evidence {
 
     fn amount(&self) -> Verdict {
         let (count, kind) = if self.expects_answers() {
-            (self.canary.answers.answered().saturating_add(self.handshakes_only), "answered TCP")
+            (self.canary.answers.answered(), "answered TCP")
         } else {
             (self.canary.decided(), "TCP")
         };
@@ -381,7 +375,6 @@ mod tests {
         assert_verdict(Evidence { stable: stable(3), ..half }, "Open: the canary may not greet");
         assert_verdict(Evidence { stable: stable(6), ..half }, "Good");
         assert_verdict(Evidence { canary: counts(950, 1, 0, 0), ..half }, "Good");
-        assert_verdict(Evidence { handshakes_only: 500, ..half }, "Good");
     }
 
     #[test]
@@ -425,13 +418,5 @@ mod tests {
 
         let broken = Outcomes { refused: 10, ..Outcomes::default() };
         assert_verdict(Evidence { stable: broken, ..slow }, "Good");
-    }
-
-    #[test]
-    fn handshakes_at_old_nodes_count_but_hide_no_fault() {
-        for (canary, expected) in [(counts(0, 0, 0, 0), "Good"), (counts(0, 0, 20, 0), "Bad")] {
-            let mixed = Evidence { handshakes_only: 900, ..trial(canary, counts(20, 1, 0, 0)) };
-            assert_verdict(mixed, expected);
-        }
     }
 }

@@ -23,7 +23,7 @@ fn web() -> ServiceId {
 }
 
 fn stable() -> Bench {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     bench.create_service(1, ServiceSpec { ports: vec![port(8080)], ..service("web", 3, &[]) });
     bench.run();
     bench
@@ -129,7 +129,7 @@ fn a_promotion_keeps_the_canarys_tasks() {
 
 #[test]
 fn a_canarys_tasks_do_not_gather_on_the_free_node() {
-    let mut bench = Bench::with_current_nodes(3);
+    let mut bench = Bench::with_nodes(3);
     bench.create_service(1, ServiceSpec { ports: vec![port(8080)], ..service("web", 2, &[]) });
     bench.run();
 
@@ -196,7 +196,10 @@ fn trial(bench: &mut Bench, ms: u64, old: (u64, u64), new: (u64, u64)) -> (usize
     wait(bench, ms);
     let outcomes = bench.live(web()).into_iter().map(|task| {
         let (accepted, reset) = if task.spec.args.is_empty() { old } else { new };
-        (task.leases[0].endpoint, Outcomes { accepted, reset, ..Outcomes::default() })
+        let mut outcomes = Outcomes { accepted, reset, ..Outcomes::default() };
+        outcomes.answers.requests = accepted;
+        outcomes.answers.by_delay[0] = accepted;
+        (task.leases[0].endpoint, outcomes)
     });
     let loads = LoadsResponse { outcomes: outcomes.collect(), ..LoadsResponse::default() };
     let reading = Reading { services: [(web(), loads)].into(), ..Reading::default() };

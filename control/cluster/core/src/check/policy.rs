@@ -7,12 +7,7 @@ use mesh_types::{
 };
 
 use super::refuse;
-use crate::{
-    command::Rejection,
-    model::Service,
-    policy::labels::LABELS,
-    store::{Store, asks_for_policy},
-};
+use crate::{command::Rejection, model::Service, policy::labels::LABELS, store::asks_for_policy};
 
 /// The maximum number of rules in one label.
 const RULES_MAX: usize = 16_384;
@@ -38,25 +33,16 @@ pub(super) fn check_service(spec: &ServiceSpec, old: Option<&Service>) -> Result
     }))
 }
 
-pub(super) fn check_network(store: &Store, spec: &NetworkSpec) -> Result<(), Rejection> {
+pub(super) fn check_network(spec: &NetworkSpec) -> Result<(), Rejection> {
     let Some(value) = spec.labels.get(POLICY) else { return Ok(()) };
     let reason = if spec.ingress {
         "an ingress network has no policy: give rules to the services that publish ports".to_owned()
     } else if value != DENY {
         format!("a network takes only `{DENY}`, not {}; `audit` is set on services", quoted(value))
     } else {
-        return check_level(store);
+        return Ok(());
     };
     Err(Rejection::Invalid(format!("invalid label {POLICY} of network {}: {reason}", spec.name)))
-}
-
-/// Refuses network policy labels until all managers support them.
-///
-/// This check must run before the command is proposed. Older managers accept and ignore the labels,
-/// so `Store::apply` must do the same, or the managers' stores would diverge. Once all managers
-/// support policy, `Store::apply` itself checks that every node can enforce it.
-fn check_level(store: &Store) -> Result<(), Rejection> {
-    if store.level.has_policy() { Ok(()) } else { store.check_nodes_enforce() }
 }
 
 fn rules_error(spec: &ServiceSpec, direction: Direction) -> Option<String> {

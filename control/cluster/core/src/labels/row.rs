@@ -3,8 +3,6 @@
 use mesh_types::spec::ServiceSpec;
 
 use crate::{
-    command::Rejection,
-    level::Level,
     model::{GrantKind, Service},
     store::Store,
 };
@@ -19,7 +17,6 @@ pub(crate) struct Label {
     /// For the manual: what it sets, with a link to its page.
     pub(crate) meaning: &'static str,
     pub(crate) parser: Parser,
-    pub(crate) level: Needs,
     pub(crate) grant: Grants,
     /// Whether the API warns if a service's containers have the label, where it does nothing.
     pub(crate) warns_if_misplaced: bool,
@@ -38,23 +35,6 @@ pub(crate) enum Parser {
     Spec(fn(&ServiceSpec) -> Option<String>),
     /// Checks the value of a node's label, and returns the whole message of an error.
     Node(fn(&str) -> Option<String>),
-}
-
-/// Who must understand a label before a service may have it.
-pub(crate) enum Needs {
-    Nobody,
-    /// The managers, for each spec in which the label `is_used`. The refusal names the `feature`.
-    Managers {
-        level: u8,
-        feature: &'static str,
-        is_used: fn(&ServiceSpec) -> bool,
-    },
-    /// Every node, whenever the label is added or changed.
-    EveryNode(fn(Level) -> bool),
-    /// The store, which then checks the nodes itself. Below its level the store must accept and
-    /// ignore the label, as older managers do. So the second function refuses a new value before it
-    /// reaches the raft log.
-    Store(fn(Level) -> bool, fn(&Store) -> Result<(), Rejection>),
 }
 
 /// The grants that a deployer needs to set a label.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mesh_types::{
-    autoscale::{AUTOSCALE_LABEL, Autoscale},
+    autoscale::AUTOSCALE_LABEL,
     balance::{
         AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, ALGORITHM_LABEL, Balancing, EJECT_LABEL,
         PREFER_LABEL, WEIGHT_LABEL,
@@ -24,17 +24,15 @@ use mesh_types::{
     record::NodeRecord,
     routes::{ROUTES_LABEL, parse_routes},
     spec::{HOLD_LABEL, Labels, PINNED_LABEL, ServiceMode, ServiceSpec, VIP_LABEL},
-    stop::{DRAIN_LABEL, drain_timeout, parse_drain_timeout},
+    stop::{DRAIN_LABEL, parse_drain_timeout},
     zone::{NAME_LABEL, PUBLIC_ADDRESS_LABEL, parse_names},
 };
 
-use super::row::{Grants, Label, Needs, Parser};
+use super::row::{Grants, Label, Parser};
 use crate::{
     check::{autoscale, canary},
-    command::Rejection,
-    level::Level,
-    model::{GrantKind, local_data::stays},
-    store::{Store, auto_rebalances},
+    model::GrantKind,
+    store::Store,
 };
 
 /// What the manual says of a value that users do not write.
@@ -47,7 +45,6 @@ const DEFAULT: Label = Label {
     value: "",
     meaning: "",
     parser: Parser::Reader,
-    level: Needs::Nobody,
     grant: Grants::Key,
     warns_if_misplaced: false,
     in_effect: None,
@@ -60,7 +57,6 @@ pub(crate) static TABLE: &[Label] = &[
         key: ALLOW_FROM,
         value: "rules like `api:5432`, or `none`",
         meaning: "its [allowed clients](policy.md)",
-        level: Needs::Store(Level::has_policy, Store::check_nodes_enforce),
         grant: Grants::None,
         in_effect: Some(|_, service| service.has_policy),
         ..DEFAULT
@@ -69,7 +65,6 @@ pub(crate) static TABLE: &[Label] = &[
         key: ALLOW_TO,
         value: "rules, or `none`",
         meaning: "the [servers that it may call](policy.md)",
-        level: Needs::Store(Level::has_policy, Store::check_nodes_enforce),
         grant: Grants::None,
         in_effect: Some(|_, service| service.has_policy),
         ..DEFAULT
@@ -78,7 +73,6 @@ pub(crate) static TABLE: &[Label] = &[
         key: POLICY,
         value: "**`enforce`**, `audit`",
         meaning: "the mode of its [rules](policy.md)",
-        level: Needs::Store(Level::has_policy, Store::check_nodes_enforce),
         grant: Grants::None,
         in_effect: Some(|_, service| service.has_policy),
         ..DEFAULT
@@ -96,7 +90,6 @@ pub(crate) static TABLE: &[Label] = &[
         key: VIP_LABEL,
         value: "addresses",
         meaning: "[fixed VIPs](networks.md)",
-        level: Needs::Store(Level::fixes_vips, refuse_fixed_vips),
         warns_if_misplaced: true,
         ..DEFAULT
     },
@@ -104,7 +97,6 @@ pub(crate) static TABLE: &[Label] = &[
         key: ADDRESS_LABEL,
         value: "addresses",
         meaning: "its [floating addresses](addresses.md)",
-        level: Needs::Store(Level::has_floating_addresses, Store::check_nodes_float),
         grant: Grants::Each(GrantKind::Address, |_, value| texts(parse_addresses(value))),
         warns_if_misplaced: true,
         ..DEFAULT
@@ -113,7 +105,6 @@ pub(crate) static TABLE: &[Label] = &[
         key: EGRESS_LABEL,
         value: "one address of each IP version",
         meaning: "its [outgoing address](outgoing.md)",
-        level: Needs::Store(Level::has_outgoing_addresses, Store::check_nodes_translate),
         grant: Grants::EachAndKey(GrantKind::Address, |_, value| texts(parse_addresses(value))),
         warns_if_misplaced: true,
         in_effect: Some(|_, service| service.egress_since.is_some()),
@@ -123,7 +114,6 @@ pub(crate) static TABLE: &[Label] = &[
         key: EGRESS_TO_LABEL,
         value: "prefixes",
         meaning: "the destinations that see its [outgoing address](outgoing.md)",
-        level: Needs::Store(Level::has_outgoing_addresses, Store::check_nodes_translate),
         grant: Grants::None,
         warns_if_misplaced: true,
         ..DEFAULT
@@ -132,7 +122,6 @@ pub(crate) static TABLE: &[Label] = &[
         key: NAME_LABEL,
         value: "names like `www,*.shop,@`",
         meaning: "its names in the [DNS zone](zone.md)",
-        level: Needs::Store(Level::has_zone, Store::check_nodes_have_zone),
         grant: Grants::Each(GrantKind::DnsName, |_, value| texts(parse_names(value))),
         warns_if_misplaced: true,
         in_effect: Some(|store, service| !store.dns_names_of(service.id).is_empty()),
@@ -142,7 +131,6 @@ pub(crate) static TABLE: &[Label] = &[
         key: ROUTES_LABEL,
         value: "prefixes",
         meaning: "the ranges whose [gateway](routes.md) it is",
-        level: Needs::Store(Level::has_layer2, Store::check_nodes_route),
         grant: Grants::Each(GrantKind::Route, |_, value| texts(parse_routes(value))),
         warns_if_misplaced: true,
         in_effect: Some(|store, service| !store.routes_of(service).is_empty()),
@@ -194,7 +182,6 @@ pub(crate) static TABLE: &[Label] = &[
         value: "`true`, **`false`**, a duration",
         meaning: "the [ejection](balancing.md) of failing backends",
         parser: Parser::Value(|value| parse_balancing(EJECT_LABEL, value)),
-        level: Needs::EveryNode(Level::counts_outcomes),
         grant: Grants::None,
         ..DEFAULT
     },
@@ -204,11 +191,6 @@ pub(crate) static TABLE: &[Label] = &[
         value: "a duration up to 24h; **`10s`**",
         meaning: "how long a [stopping task's](services.md) connections may last",
         parser: Parser::Value(|value| parse_drain_timeout(value).map(drop)),
-        level: Needs::Managers {
-            level: 3,
-            feature: "--drain-timeout",
-            is_used: |spec| drain_timeout(&spec.labels).is_some(),
-        },
         grant: Grants::None,
         ..DEFAULT
     },
@@ -217,11 +199,6 @@ pub(crate) static TABLE: &[Label] = &[
         value: "like `min=2,max=10,cpu=60%`, or **`off`**",
         meaning: "[autoscaling](scaling.md)",
         parser: Parser::Spec(|spec| autoscale::settings(spec).err()),
-        level: Needs::Managers {
-            level: 3,
-            feature: "--autoscale",
-            is_used: |spec| Autoscale::from_labels(&spec.labels).is_some(),
-        },
         grant: Grants::None,
         ..DEFAULT
     },
@@ -230,7 +207,6 @@ pub(crate) static TABLE: &[Label] = &[
         value: "a percentage",
         meaning: "the [canary's](canaries.md) share of connections",
         parser: Parser::Spec(|spec| canary::settings(spec).err()),
-        level: Needs::EveryNode(Level::counts_outcomes),
         grant: Grants::None,
         ..DEFAULT
     },
@@ -247,11 +223,6 @@ pub(crate) static TABLE: &[Label] = &[
         value: "`auto`",
         meaning: "[rebalancing](rebalancing.md) when a node joins or returns",
         parser: Parser::Spec(rebalance_error),
-        level: Needs::Managers {
-            level: 3,
-            feature: "the label mesh.rebalance",
-            is_used: auto_rebalances,
-        },
         grant: Grants::None,
         ..DEFAULT
     },
@@ -261,7 +232,6 @@ pub(crate) static TABLE: &[Label] = &[
         meaning: "that its tasks [wait for their data](volumes.md#a-task-stays-with-its-data) \
                   and never start without it",
         parser: Parser::Value(parse_volumes),
-        level: Needs::Managers { level: 5, feature: "the label mesh.volumes", is_used: stays },
         grant: Grants::None,
         ..DEFAULT
     },
@@ -271,7 +241,6 @@ pub(crate) static TABLE: &[Label] = &[
         value: "like `out=20mbit,in=50mbit`",
         meaning: "the [bandwidth limit](bandwidth.md) of each task",
         parser: Parser::Value(parse_bandwidth),
-        level: Needs::EveryNode(Level::limits_bandwidth),
         grant: Grants::None,
         in_effect: Some(|_, service| !service.bandwidth.is_unlimited()),
         ..DEFAULT
@@ -281,7 +250,6 @@ pub(crate) static TABLE: &[Label] = &[
         key: BINDINGS_LABEL,
         value: "like `eth1,127.0.0.1:8080`",
         meaning: "where its [ports](ports.md) answer",
-        level: Needs::Store(Level::has_bindings, Store::check_nodes_bind),
         grant: Grants::Each(GrantKind::Address, bound_in_pool),
         in_effect: Some(|_, service| service.binds),
         ..DEFAULT
@@ -456,12 +424,6 @@ fn rebalance_error(spec: &ServiceSpec) -> Option<String> {
         (other, _) => format!("use auto or off, not {}", quoted(other)),
     };
     Some(format!("invalid label {REBALANCE_LABEL}: {reason}"))
-}
-
-fn refuse_fixed_vips(_: &Store) -> Result<(), Rejection> {
-    let message = "the label mesh.vip needs release 0.4 on all managers: upgrade those for which \
-                   `meshctl node ls` shows an earlier version";
-    Err(Rejection::Precondition(message.to_owned()))
 }
 
 /// A label that does not parse needs no grant, because the store leases nothing for it.

@@ -88,12 +88,6 @@ fn fits<'a>(
             format!("it is outbound-only, and network {} is not encrypted", network.spec.name)
         }));
         lacks.extend(Needs::from(service).lacks_ipv6(store, node));
-        if Needs::from(service).lacks_policy(store, node) {
-            lacks.push("its meshd is too old for network policy".to_owned());
-        }
-        if Needs::from(service).lacks_egress(store, node) {
-            lacks.push("its meshd is too old for an outgoing address".to_owned());
-        }
         // A node that already runs its task of a global service needs no room for another.
         if !(global && tasks > 0) {
             let reserved = node_tasks.iter().map(|task| &task.spec.resources.reserved);
@@ -135,8 +129,8 @@ fn static_reasons(store: &Store, node: &Node, needs: Needs<'_>) -> Vec<String> {
             description.os, description.architecture
         ));
     }
-    if !node.understands(spec) {
-        lacks.push("its meshd is too old for this task".to_owned());
+    if store.is_too_old(description) {
+        lacks.push("its meshd is too old".to_owned());
     }
     lacks.extend(node.denies(spec).map(|denied| format!("in its meshd.toml: {denied}")));
     if description.is_shutting_down() && node.is_down() {
@@ -248,10 +242,6 @@ mod tests {
         web.spec.task.max_per_node = 0;
         assert_eq!(lines(&web)[1], "n2 1: ");
         web.spec.task.resources.reserved.generic.insert("gpu".to_owned(), 2);
-        // The test's nodes run release 1, which has no generic resources. So a task that needs GPUs
-        // must also get the reason "too old".
-        let old = "its meshd is too old for this task";
-        let all = format!("n3 0: its state is down; {old}; gpu: needs 2, has 0 unreserved");
-        assert_eq!(lines(&web)[2], all);
+        assert_eq!(lines(&web)[2], "n3 0: its state is down; gpu: needs 2, has 0 unreserved");
     }
 }

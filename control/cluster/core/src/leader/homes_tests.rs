@@ -31,7 +31,7 @@ impl Database {
         spec.task.container.mounts = vec![volume(false)];
         change(&mut spec);
 
-        let mut bench = Bench::with_current_nodes(3);
+        let mut bench = Bench::with_nodes(3);
         bench.store.cluster.as_mut().unwrap().spec.task_history = 0;
         let id = bench.create_service(1, spec);
         bench.run();

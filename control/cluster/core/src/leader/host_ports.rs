@@ -108,7 +108,7 @@ mod tests {
 
     /// A cluster of one node, in which a deployer has the stack `shop`.
     fn cluster() -> Bench {
-        let mut bench = Bench::with_current_nodes(1);
+        let mut bench = Bench::with_nodes(1);
         let rights =
             Rights { stacks: BTreeSet::from(["shop".to_owned()]), ..UserRole::Deployer.into() };
         let rights = Box::new(rights);

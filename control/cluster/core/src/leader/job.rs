@@ -99,7 +99,7 @@ pub(super) fn follow_schedule(round: &mut Round<'_>, service: &Service) {
     let stuck =
         |task: &Task| task.status.state < TaskState::Assigned && !task.status.err.is_empty();
     if run.completed + run.failed == run.total || (live().any(stuck) && live().all(stuck)) {
-        let is_late = is_far_after(round.now_ms, due_ms) && round.store.level.distrusts_clocks();
+        let is_late = is_far_after(round.now_ms, due_ms);
         let (version, overdue_since_ms) = (service.meta.version, is_late.then_some(due_ms));
         round.push(TaskChange::RunJob { service: service.id, version, overdue_since_ms });
     }

@@ -6,7 +6,6 @@ use super::*;
 use crate::{
     command::Command,
     fixtures::{Bench, new_node, node_id, service, service_id},
-    level::Level,
     model::{Availability, ClusterSpec, NodeState, Role},
     stream::assignments,
 };
@@ -100,7 +99,7 @@ fn a_schedule_starts_runs_one_at_a_time() {
 fn a_wrong_clock_neither_stops_nor_repeats_a_schedule() {
     const HOUR: u64 = 3_600_000;
     const NOON: u64 = 480_012 * HOUR;
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     let mut spec = job(1, 1);
     spec.labels.insert(schedule::LABEL.into(), "@hourly".into());
     bench.now_ms = NOON - 1;
@@ -241,10 +240,8 @@ fn a_node_restarts_only_failed_job_tasks() {
 }
 
 #[test]
-fn a_job_needs_the_level_and_has_a_limit() {
+fn a_job_has_a_limit() {
     let create = |spec| Command::CreateService { id: service_id(1), spec: Box::new(spec) };
-    let refusal = create(job(1, 1)).fit(Level::FIRST).unwrap_err().to_string();
-    assert!(refusal.contains("a job: not every manager"), "{refusal}");
     let refusal = Bench::with_nodes(1).apply(create(job(1, 10_001))).unwrap_err().to_string();
     assert!(refusal.contains("too many"), "{refusal}");
 }

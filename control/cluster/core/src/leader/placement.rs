@@ -11,8 +11,8 @@ use mesh_types::{
 
 use crate::{
     access::confinement::excluding,
+    level::Level,
     model::{Availability, Network, Node, NodeState, Service, Task},
-    policy::enforced_on,
     store::Store,
     timing,
 };
@@ -28,7 +28,10 @@ impl Node {
     }
 
     fn is_active(&self) -> bool {
-        self.status.state == NodeState::Ready && self.spec.availability == Availability::Active
+        // A manager of the last release may serve a node that would ignore part of a task's spec.
+        self.status.state == NodeState::Ready
+            && self.spec.availability == Availability::Active
+            && self.description.level >= Level::OLDEST
     }
 
     /// Whether the node's daemon has stopped sending heartbeats, and so cannot receive commands
@@ -107,20 +110,6 @@ impl<'a> Needs<'a> {
             && excluding(store, self.service, node).next().is_none()
             && self.unreachable_network(store, node).is_none()
             && self.lacks_ipv6(store, node).is_none()
-            && !self.lacks_policy(store, node)
-            && !self.lacks_egress(store, node)
-    }
-
-    /// Whether the task has an outgoing address, which a downgraded node would ignore.
-    pub(super) fn lacks_egress(self, store: &Store, node: &Node) -> bool {
-        !node.description.level.has_outgoing_addresses() && store.egress_of(self.service).is_some()
-    }
-
-    /// Whether the task has network policy rules that the node's release is too old to enforce.
-    /// Such a node cannot join, but a member can be downgraded, so the scheduler must still check.
-    pub(super) fn lacks_policy(self, store: &Store, node: &Node) -> bool {
-        !node.description.level.has_policy()
-            && !enforced_on(store, self.service, self.networks).is_empty()
     }
 
     /// Returns the reason if the task needs IPv6 and the node cannot provide it.

@@ -9,7 +9,6 @@ use super::{
 };
 use crate::{
     command::TaskChange,
-    level::Level,
     model::{Place, Service, Task},
     timing::is_far_after,
 };
@@ -283,12 +282,6 @@ pub(super) fn is_held(task: &Task) -> bool {
 /// Writes into a task's status that it is waiting out a restart backoff, and clears that message
 /// when the task is `due` to start.
 fn explain(round: &mut Round<'_>, task: &Task, before: Option<&Task>, due: bool) {
-    // Leave the status of a start-first replacement task empty while a manager of release 1 could
-    // become the leader. That release takes any error in the status to mean that no node has room,
-    // and would stop the old task to make room.
-    if task.replaces.is_some() && round.store.level == Level::FIRST {
-        return;
-    }
     let explained = !task.status.err.is_empty();
     if !is_held(task) || task.status.state != TaskState::Pending || explained != due {
         return;

@@ -441,14 +441,8 @@ fn refusal(
             _ if !node.is_one_of(&spec.platforms) => {
                 Ok((1, "unsupported platform".to_owned(), Cause::NoNode))
             }
-            _ if !node.understands(spec) => {
-                Ok((2, "meshd too old for this task".to_owned(), Cause::NoNode))
-            }
-            _ if Needs::from(task).lacks_policy(round.store, node) => {
-                Ok((2, "meshd too old for network policy".to_owned(), Cause::NoNode))
-            }
-            _ if Needs::from(task).lacks_egress(round.store, node) => {
-                Ok((2, "meshd too old for an outgoing address".to_owned(), Cause::NoNode))
+            _ if round.store.is_too_old(&node.description) => {
+                Ok((2, "meshd too old".to_owned(), Cause::NoNode))
             }
             _ if !node.runs(spec) => {
                 Ok((3, format!("no runtime {}", spec.runtime.name()), Cause::NoNode))

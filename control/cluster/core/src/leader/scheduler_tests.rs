@@ -389,10 +389,6 @@ fn named_generic_resources_are_not_shared() {
     let mut bench = Bench::with_nodes(3);
     let gpus = bench.create_service(1, needing("gpus", 2, &[("gpu", 2)]));
     bench.run();
-    let text = "no suitable node (meshd too old for this task on 3 nodes)";
-    assert_eq!(wait_reasons(&bench, gpus), BTreeSet::from([text.to_owned()]));
-    (1..=3).for_each(|number| declare(&mut bench, number, ""));
-    bench.run();
     let text = "no suitable node (insufficient gpu on 3 nodes)";
     assert_eq!(wait_reasons(&bench, gpus), BTreeSet::from([text.to_owned()]));
     declare(&mut bench, 1, "gpu=c,gpu=a,gpu=b,ssd=3");

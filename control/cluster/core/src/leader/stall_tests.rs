@@ -45,7 +45,7 @@ fn is_open_later(bench: &mut Bench, id: ServiceId) -> bool {
 
 #[test]
 fn unstarted_tasks_move_unless_they_may_write_to_a_volume() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     let old = bench.create_service(1, service("old", 2, &[]));
     bench.run();
     let web = bench.create_service(2, service("web", 2, &[]));
@@ -62,7 +62,7 @@ fn unstarted_tasks_move_unless_they_may_write_to_a_volume() {
 
 #[test]
 fn a_new_task_waits_for_the_only_node_and_says_why() {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     stall(&mut bench, 1);
     let web = bench.create_service(1, service("web", 1, &[]));
     bench.run();
@@ -74,7 +74,7 @@ fn a_new_task_waits_for_the_only_node_and_says_why() {
 
 #[test]
 fn an_update_leaves_a_task_in_service_that_cannot_be_stopped() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     let web = bench.create_service(1, service("web", 2, &[]));
     bench.run();
     stall(&mut bench, 2);
@@ -87,7 +87,7 @@ fn an_update_leaves_a_task_in_service_that_cannot_be_stopped() {
 
 #[test]
 fn a_replica_waits_for_the_node_with_its_data() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     let db = bench.create_service(1, database(2));
     bench.run();
     let task = bench.live(db).iter().find(|task| task.node == Some(node_id(2))).unwrap().id;
@@ -105,7 +105,7 @@ fn a_replica_waits_for_the_node_with_its_data() {
 #[test]
 fn a_global_service_or_job_is_not_complete_without_the_node() {
     for mode in [ServiceMode::Global, ServiceMode::GlobalJob] {
-        let mut bench = Bench::with_current_nodes(2);
+        let mut bench = Bench::with_nodes(2);
         stall(&mut bench, 2);
         let each = bench.create_service(1, ServiceSpec { mode, ..service("each", 0, &[]) });
         bench.run();
@@ -120,7 +120,7 @@ fn a_global_service_or_job_is_not_complete_without_the_node() {
 
 #[test]
 fn a_global_update_waits_for_the_node_and_leaves_its_task_in_service() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     let spec = ServiceSpec { mode: ServiceMode::Global, ..service("each", 0, &[]) };
     let each = bench.create_service(1, spec);
     bench.run();
@@ -140,7 +140,7 @@ fn a_global_update_waits_for_the_node_and_leaves_its_task_in_service() {
 
 #[test]
 fn a_stall_of_the_spare_node_allows_no_second_writer() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     stall(&mut bench, 2);
     let db = bench.create_service(1, database(1));
     bench.run();
@@ -155,7 +155,7 @@ fn a_global_update_waits_for_a_silent_daemon_until_it_answers_or_its_node_is_dow
         (UpdateOrder::StartFirst, false, NodeState::Down, 2),
         (UpdateOrder::StopFirst, true, NodeState::Down, 2),
     ] {
-        let mut bench = Bench::with_current_nodes(3);
+        let mut bench = Bench::with_nodes(3);
         let mut spec = ServiceSpec { mode: ServiceMode::Global, ..service("each", 0, &[]) };
         spec.update.order = order;
         let each = bench.create_service(1, spec);
@@ -186,7 +186,7 @@ fn a_global_update_waits_for_a_silent_daemon_until_it_answers_or_its_node_is_dow
 
 #[test]
 fn a_new_global_task_on_a_silent_node_misses_its_deadline() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     let mut spec = ServiceSpec { mode: ServiceMode::Global, ..service("each", 0, &[]) };
     spec.update.deadline = Some(Duration::from_secs(30));
     let each = bench.create_service(1, spec);

@@ -19,7 +19,7 @@ const HOUR_MS: u64 = 3_600_000;
 /// Starts a service in a cluster of three nodes. They run the current release, so they support
 /// mounts.
 fn running(spec: ServiceSpec) -> (Bench, ServiceId) {
-    let mut bench = Bench::with_current_nodes(3);
+    let mut bench = Bench::with_nodes(3);
     let id = bench.create_service(1, spec);
     bench.run();
     (bench, id)
@@ -125,8 +125,6 @@ fn a_successor_waits_however_long_the_old_task_takes_to_stop() {
 #[test]
 fn scaling_up_waits_for_a_writer_that_stops_in_another_slot() {
     let (mut bench, db) = running(database(2));
-    // With recorded homes, the new task would take the writer's own slot.
-    (bench.store.level, bench.store.homes) = (4.into(), Default::default());
     let first = bench.live(db).iter().find(|task| task.slot == Some(1)).unwrap().id;
     bench.report(first, TaskState::Failed);
     scale(&mut bench, db, 1);
@@ -134,6 +132,8 @@ fn scaling_up_waits_for_a_writer_that_stops_in_another_slot() {
     let old = running_ids(&bench, db);
     assert_eq!(bench.store.tasks[&old[0]].slot, Some(2));
     scale(&mut bench, db, 0);
+    // With recorded homes, the new task would take the writer's own slot.
+    bench.store.homes = Default::default();
     scale(&mut bench, db, 1);
     stop_slowly(&mut bench, HOUR_MS);
     assert_eq!(running_ids(&bench, db), old);

@@ -234,7 +234,7 @@ fn a_drained_node_is_left_without_delay() {
 #[test]
 fn a_task_that_writes_files_is_replaced_stop_first() {
     for (read_only, is_exclusive) in [(false, true), (true, false)] {
-        let mut bench = Bench::with_current_nodes(2);
+        let mut bench = Bench::with_nodes(2);
         let mut spec = service("db", 1, &[]);
         spec.task.container.mounts = vec![volume(read_only)];
         let db = bench.create_service(1, spec);

@@ -49,8 +49,6 @@ fn a_missed_deadline_pauses_and_starts_anew_on_resuming() {
         assert!(message.contains("progress deadline: no suitable node"), "{message}");
         bench.update_service(web, |_| {}).unwrap();
     }
-    let spec = Box::new(bench.store.services[&web].spec.clone());
-    assert!(Command::CreateService { id: web, spec }.fit(Level::FIRST).is_err());
 }
 
 #[test]
@@ -123,10 +121,6 @@ fn the_warning_of_cut_connections_outlasts_its_task_for_a_while() {
     task.status.state = TaskState::Shutdown;
     task.status.cause = Some(Cause::CutConnections);
     let report = Command::ReportTasks { node: node_id(1), statuses: vec![(task.id, task.status)] };
-    let for_older = report.clone().fit(Level::from(4)).unwrap();
-    assert!(
-        matches!(for_older, Command::ReportTasks { statuses, .. } if statuses[0].1.cause.is_none())
-    );
     bench.apply(report).unwrap();
     bench.run();
 
@@ -179,7 +173,7 @@ fn nodes_of(bench: &Bench, service: ServiceId) -> Vec<NodeId> {
 /// Runs a whole update on three nodes, the first of which has the fewest other tasks. Returns the
 /// nodes of the service's tasks before and after it.
 fn update_beside_others(replicas: u64, change: impl Fn(&mut ServiceSpec)) -> [Vec<NodeId>; 2] {
-    let mut bench = Bench::with_current_nodes(3);
+    let mut bench = Bench::with_nodes(3);
     for number in 1..=3 {
         let (id, labels) = (node_id(number), [("zone".into(), number.to_string())].into());
         let node = &bench.store.nodes[&id];

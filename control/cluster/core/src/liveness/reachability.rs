@@ -11,8 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::NodeId;
 
-use crate::level::Level;
-
 /// For each reporting node, the peers whose data paths do not answer it. A node that reaches all
 /// peers has no entry.
 pub(super) type Missed = BTreeMap<NodeId, BTreeSet<NodeId>>;
@@ -20,11 +18,10 @@ pub(super) type Missed = BTreeMap<NodeId, BTreeSet<NodeId>>;
 /// The most peers in each list of a report.
 const MISSED_MAX: usize = 128;
 
-/// Cuts a list of the peers that do not answer `reporter` to the size of a report. Below level 5,
-/// the leader would take a peer that is left out for one that answers.
+/// Cuts a list of the peers that do not answer `reporter` to the size of a report.
 #[must_use]
-pub fn for_report(reporter: NodeId, mut peers: Vec<NodeId>, level: Level) -> Vec<NodeId> {
-    if level.shares_watching() && peers.len() > MISSED_MAX {
+pub fn for_report(reporter: NodeId, mut peers: Vec<NodeId>) -> Vec<NodeId> {
+    if peers.len() > MISSED_MAX {
         peers.sort_unstable_by_key(|peer| place(reporter, *peer));
         peers.truncate(MISSED_MAX);
     }
@@ -135,7 +132,7 @@ mod tests {
             (NodeId::from_bits(reporter), set((1..=count).filter(|peer| !reachable.contains(peer))))
         });
         let cut = |(reporter, peers): (NodeId, BTreeSet<NodeId>)| {
-            let peers = for_report(reporter, Vec::from_iter(peers), Level::OWN);
+            let peers = for_report(reporter, Vec::from_iter(peers));
             assert!(peers.len() <= MISSED_MAX);
             (reporter, BTreeSet::from_iter(peers))
         };
@@ -170,12 +167,6 @@ mod tests {
 
         let (one, other) = parts(50);
         assert!(split(500, &[&one, &other]).is_outage);
-    }
-
-    #[test]
-    fn an_older_leader_gets_whole_reports() {
-        let peers = Vec::from_iter(set(2..500));
-        assert_eq!(for_report(NodeId::from_bits(1), peers.clone(), Level::FIRST), peers);
     }
 
     #[test]

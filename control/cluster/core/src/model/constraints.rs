@@ -13,8 +13,7 @@ impl Node {
     /// Whether the node can run a task, considering only properties that rarely change.
     #[must_use]
     pub fn suits(&self, task: &TaskSpec) -> bool {
-        self.understands(task)
-            && self.runs(task)
+        self.runs(task)
             && self.denies(task).is_none()
             && self.satisfies(&task.constraints)
             && self.is_one_of(&task.platforms)
@@ -24,12 +23,8 @@ impl Node {
     /// the network has none.
     pub(crate) fn lacks_ipv6_for(&self, network: &Network) -> Option<String> {
         let (description, name) = (&self.description, &network.spec.name);
-        (network.spec.ipv6.is_some() && !description.ipv6).then(|| {
-            match description.level.has_ipv6() {
-                true => format!("no IPv6 in the kernel for network {name}"),
-                false => format!("meshd too old for IPv6 network {name}"),
-            }
-        })
+        (network.spec.ipv6.is_some() && !description.ipv6)
+            .then(|| format!("no IPv6 in the kernel for network {name}"))
     }
 
     /// Whether an image for these platforms runs on the node. An empty list matches every node.
@@ -44,8 +39,7 @@ impl Node {
         platforms.is_empty() || platforms.iter().any(is_match)
     }
 
-    /// Whether the node has the task's runtime. A node that lists no runtimes is of an older
-    /// release that had only one, and always passes this check.
+    /// Whether the node has the task's runtime. A node that lists no runtimes passes this check.
     #[must_use]
     pub fn runs(&self, task: &TaskSpec) -> bool {
         let runtimes = &self.description.runtimes;

@@ -106,12 +106,6 @@ impl Node {
         self.is_reporting() && warnings.any(|warning| warning.kind == Kind::Stalled.name())
     }
 
-    /// Whether the node's release reports which service it has at a floating address, and learns
-    /// from other nodes' bids that a lease has ended. Release 0.4 does neither.
-    pub(crate) fn follows_leases(&self) -> bool {
-        self.description.level.awaits_address_release()
-    }
-
     /// Whether the node's tasks serve traffic, as far as other nodes can tell.
     #[must_use]
     pub fn serves(&self) -> bool {
@@ -325,9 +319,14 @@ impl NodeDescription {
     pub const ADVICE_LENGTH_MAX: usize = 1024;
 
     /// A fake runtime that a node reports, instead of its real runtimes, while its machine shuts
-    /// down. No task can run on it, so the managers move all tasks away as in a drain. A new field
-    /// would not do, because managers of feature level 2 would drop it.
+    /// down. No task can run on it, so the managers move all tasks away as in a drain.
     const SHUTTING_DOWN: &str = "none: shutting down";
+
+    /// For tests and benchmarks: a node of this build that reports nothing else.
+    #[must_use]
+    pub fn example() -> Self {
+        Self { level: Level::OWN, ..Self::default() }
+    }
 
     /// See [`Node::is_outbound_only`].
     #[must_use]

@@ -1,9 +1,8 @@
 //! Tests network policy labels, from their validation to the records that a node receives.
 
 use mesh_types::{
-    Revision, TaskId,
+    TaskId,
     policy::{ALLOW_FROM, ALLOW_TO, DENY},
-    record::{Delta, RecordSet, Scope},
     spec::{FailureAction, NetworkSpec, ServiceMode, ServiceSpec, UpdateOrder},
     task::TaskState,
 };
@@ -11,10 +10,9 @@ use mesh_types::{
 use super::*;
 use crate::{
     command::{Command, Outcome, Rejection},
-    fixtures::{Bench, Follower, network, network_id, new_node, node_id, service, service_id},
+    fixtures::{Bench, Follower, network, network_id, node_id, old_worker, service, service_id},
     level::Level,
-    model::{AttachmentSpec, Interface, Role},
-    stream::RecordLog,
+    model::{AttachmentSpec, Interface},
     warnings,
 };
 
@@ -87,7 +85,7 @@ fn selected(node: &mut Follower, bench: &Bench) -> Vec<Vec<u128>> {
 
 #[test]
 fn rules_follow_the_services_that_they_select_and_prefer_the_own_stack() {
-    let (mut bench, node) = (Bench::with_current_nodes(1), &mut Follower::default());
+    let (mut bench, node) = (Bench::with_nodes(1), &mut Follower::default());
     let rules = "API:5432, stack=shop, label=tier, label=tier=web";
     bench.create_service(1, labelled("shop_db", &[(STACK, "shop"), (ALLOW_FROM, rules)]));
     assert_eq!(selected(node, &bench), [vec![], vec![1], vec![], vec![]]);
@@ -105,7 +103,7 @@ fn rules_follow_the_services_that_they_select_and_prefer_the_own_stack() {
 
 #[test]
 fn only_the_records_that_a_change_affects_are_derived_and_no_task_restarts() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     let (mut index, mut seen) = (PolicyIndex::default(), bench.store.revision);
     let mut derived = |bench: &Bench| {
         let changes = bench.store.changes(std::mem::replace(&mut seen, bench.store.revision));
@@ -133,7 +131,7 @@ fn only_the_records_that_a_change_affects_are_derived_and_no_task_restarts() {
 
 #[test]
 fn the_tasks_of_a_removed_service_keep_their_rules_and_their_access_until_they_end() {
-    let (mut bench, node) = (Bench::with_current_nodes(1), &mut Follower::default());
+    let (mut bench, node) = (Bench::with_nodes(1), &mut Follower::default());
     bench.create_service(1, labelled("db", &[(ALLOW_FROM, "api")]));
     let id = bench.create_service(2, labelled("api", &[(ALLOW_TO, "db")]));
     bench.run();
@@ -152,7 +150,7 @@ fn the_tasks_of_a_removed_service_keep_their_rules_and_their_access_until_they_e
 
 #[test]
 fn a_denying_network_closes_a_service_until_its_last_task_has_left() {
-    let (mut bench, node) = (Bench::with_current_nodes(1), &mut Follower::default());
+    let (mut bench, node) = (Bench::with_nodes(1), &mut Follower::default());
     let vault = bench.create_network(1, denying("vault"));
     let id = bench.create_service(1, service("db", 1, &[vault]));
     relabel(&mut bench, id, &[(POLICY, "audit")]).unwrap();
@@ -170,7 +168,7 @@ fn a_denying_network_closes_a_service_until_its_last_task_has_left() {
 
 #[test]
 fn attachments_are_closed_and_selected_and_keep_the_rules_of_a_removed_service() {
-    let (mut bench, node) = (Bench::with_current_nodes(1), &mut Follower::default());
+    let (mut bench, node) = (Bench::with_nodes(1), &mut Follower::default());
     bench.create_network(1, denying("vault"));
     let app = bench.create_network(2, NetworkSpec { attachable: true, ..network("app", None) });
     let db = bench.create_service(1, service("db", 0, &[app]));
@@ -193,7 +191,7 @@ fn attachments_are_closed_and_selected_and_keep_the_rules_of_a_removed_service()
 
 #[test]
 fn invalid_labels_are_refused_and_ten_thousand_rules_are_not() {
-    let bench = &mut Bench::with_current_nodes(1);
+    let bench = &mut Bench::with_nodes(1);
     let many = |peer, count| Vec::from_iter((1..=count).map(|n| format!("{peer}:{n}"))).join(",");
     for (label, value, expected) in [
         (ALLOW_FROM, "api:0", "invalid label mesh.allow-from: rule `api:0`"),
@@ -226,40 +224,23 @@ fn invalid_labels_are_refused_and_ten_thousand_rules_are_not() {
 fn policy_and_old_nodes_exclude_each_other() {
     let rules = create(labelled("db", &[(ALLOW_TO, "none")]));
     for command in [rules, Command::CreateNetwork { id: network_id(1), spec: denying("db") }] {
-        assert_refused(propose(&mut Bench::with_nodes(1), command.clone()), "the managers first");
-        let bench = &mut Bench::with_current_nodes(2);
+        let bench = &mut Bench::with_nodes(2);
         bench.node_level(2, Level::from(2));
         assert_refused(propose(bench, command.clone()), "on all nodes: upgrade meshd on n2");
         bench.node_level(2, Level::OWN);
         propose(bench, command).unwrap();
-        let join = Command::AddNode(Box::new(new_node(3, Role::Worker)));
+        let join = Command::AddNode(Box::new(old_worker(3)));
         assert_refused(bench.apply(join), "too old for a cluster with network policy (db)");
     }
 }
 
 #[test]
-fn a_downgraded_node_is_sent_no_policy_and_prevents_a_rollback_to_rules() {
-    let bench = &mut Bench::with_current_nodes(2);
-    let (mut log, scopes) = (RecordLog::default(), BTreeSet::from([Scope::Cluster]));
+fn a_downgraded_node_prevents_a_rollback_to_rules() {
+    let bench = &mut Bench::with_nodes(2);
     let id = bench.create_service(1, labelled("db", &[(ALLOW_TO, "none")]));
     bench.node_level(2, Level::from(2));
-    assert!(bench.warnings().contains("too old for a cluster with network policy (db)"));
-    let mentions = |encoded: Vec<u8>| encoded.windows(4).any(|bytes| bytes == b"olic");
-    let mut from = Revision::MIN;
-    // The first pass checks the delta that adds the policy record, and then removes the service's
-    // rules. The second pass checks the delta that deletes the record. Neither may mention policy
-    // once it is adapted for a node of feature level 2.
-    for _ in 0..2 {
-        log.update(&bench.store);
-        let delta: Delta = log.delta(from, &scopes, &scopes);
-        let sent = |level: Level| rmp_serde::to_vec_named(&level.fit_delta(delta.clone())).unwrap();
-        assert!(mentions(sent(Level::OWN)) && !mentions(sent(Level::from(2))));
-        from = delta.to;
-        if bench.store.services[&id].has_policy {
-            relabel(bench, id, &[]).unwrap();
-        }
-    }
-    assert!(!mentions(rmp_serde::to_vec_named(&RecordSet::default()).unwrap()));
+    relabel(bench, id, &[]).unwrap();
+
     assert_refused(roll_back(bench, id), "upgrade meshd on n2");
     bench.node_level(2, Level::OWN);
     roll_back(bench, id).unwrap();
@@ -267,29 +248,8 @@ fn a_downgraded_node_is_sent_no_policy_and_prevents_a_rollback_to_rules() {
 }
 
 #[test]
-fn a_downgraded_node_runs_no_task_whose_rules_are_enforced() {
-    let bench = &mut Bench::with_current_nodes(1);
-    let vault = bench.create_network(1, denying("vault"));
-    let rules = [(ALLOW_FROM, "none"), (POLICY, "audit")];
-    let ids = [
-        bench.create_service(1, labelled("db", &rules[..1])),
-        bench.create_service(2, service("member", 1, &[vault])),
-        bench.create_service(3, labelled("audited", &rules)),
-        bench.create_service(4, labelled("open", &[])),
-    ];
-    let (old, own) = ((Level::from(2), [0, 0, 1, 1]), (Level::OWN, [1; 4]));
-    for (level, running) in [old, own, old] {
-        bench.node_level(1, level);
-        bench.run();
-        assert_eq!(ids.map(|id| bench.running(id)), running);
-        let mut errors = bench.store.tasks.of(ids[0]).map(|task| &task.status.err);
-        assert!(level == Level::OWN || errors.any(|it| it.contains("too old for network policy")));
-    }
-}
-
-#[test]
 fn an_update_that_opens_a_direction_gets_a_warning() {
-    let bench = &mut Bench::with_current_nodes(1);
+    let bench = &mut Bench::with_nodes(1);
     let (from, to) = ((ALLOW_FROM, "none"), (ALLOW_TO, "none"));
     let id = bench.create_service(1, labelled("db", &[]));
     for (pairs, expected) in [
@@ -312,7 +272,7 @@ fn an_update_that_opens_a_direction_gets_a_warning() {
 
 #[test]
 fn status_warns_of_an_automatic_rollback_that_opened_a_service_until_the_next_update() {
-    let bench = &mut Bench::with_current_nodes(1);
+    let bench = &mut Bench::with_nodes(1);
     let id = bench.create_service(1, labelled("db", &[]));
     bench.run();
     let update = |spec: &mut ServiceSpec| {
@@ -333,7 +293,7 @@ fn status_warns_of_an_automatic_rollback_that_opened_a_service_until_the_next_up
 
 #[test]
 fn labels_of_an_earlier_release_are_ignored_with_a_warning_until_one_is_set() {
-    let bench = &mut Bench::with_nodes(1);
+    let bench = &mut Bench::at_level(1, Level::FIRST);
     let vault = bench.create_network(1, denying("vault"));
     let old = [(ALLOW_FROM, "db"), (ALLOW_TO, "ask the admin")];
     let spec = ServiceSpec { labels: labels(&old), ..service("db", 1, &[vault]) };
@@ -372,7 +332,7 @@ fn misspelt_and_misplaced_labels_get_a_warning_at_once_and_in_status() {
     for key in [ALLOW_TO, "mesh.lb", "mesh.publish-on", "policy", "test.policy", STACK, ""] {
         assert_eq!(warning_for(key), "");
     }
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     let mut spec = labelled("db", &[(ALLOW_TO, "not-yet")]);
     spec.task.labels = labels(&[(ALLOW_FROM, "api")]);
     let app = NetworkSpec { labels: spec.task.labels.clone(), ..network("app", None) };
@@ -387,7 +347,7 @@ fn misspelt_and_misplaced_labels_get_a_warning_at_once_and_in_status() {
 
 #[test]
 fn a_range_or_name_inside_the_own_network_gets_a_warning() {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     let app = bench.create_network(2, network("app", Some("10.9.0.0/24")));
     let web = bench.create_service(1, service("web", 1, &[app]));
     let inside = ["tasks.db", "db.app", "tasks.db.app", "10.9.0.0/25"];

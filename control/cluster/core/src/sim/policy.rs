@@ -78,7 +78,7 @@ fn policy_records_follow_every_change() {
     for seed in seeds(SEEDS / 10) {
         let _replay = Replay(seed);
         let mut sim = Sim::new(seed);
-        sim.bench = Bench::with_current_nodes(3);
+        sim.bench = Bench::with_nodes(3);
         sim.bench.manual_acks = true;
         // Keep the simulation from adding nodes. They would run release 1, which cannot join a
         // cluster that uses network policy.

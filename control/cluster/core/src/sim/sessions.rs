@@ -6,7 +6,6 @@ use mesh_types::{NodeId, TaskId, record::RecordSet, task::TaskSet};
 
 use super::{SeededRng, snapshot};
 use crate::{
-    level::Level,
     store::Store,
     stream::{NodeTasks, RecordLog, SessionId, Sessions},
 };
@@ -43,7 +42,7 @@ impl Subscribers {
         }
         if node.session.is_none() {
             let held = node.records.scopes.clone();
-            node.session = Some(sessions.open(id, Level::OWN, node.records.revision, held));
+            node.session = Some(sessions.open(id, node.records.revision, held));
             node.is_woken = true;
         }
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use mesh_types::{NetworkId, NodeId, nat::Nat};
 
-use super::{ApplyContext, Store, every_node::UPGRADE, nodes::not_found};
+use super::{ApplyContext, Store, nodes::not_found, replay::UPGRADE};
 use crate::{
     command::{NewNode, Outcome, Rejection},
     level::Level,
@@ -44,7 +44,7 @@ impl Store {
     ///
     /// # Errors
     /// The message names the nodes to upgrade.
-    pub fn check_nat(&self, id: NodeId, nat: Nat) -> Result<(), Rejection> {
+    fn check_nat(&self, id: NodeId, nat: Nat) -> Result<(), Rejection> {
         self.check_nat_with(id, nat, self.level)
     }
 

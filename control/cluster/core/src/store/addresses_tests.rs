@@ -12,7 +12,7 @@ use mesh_types::{
 use super::*;
 use crate::{
     command::Command,
-    fixtures::{Bench, network, new_node, node_id, port, service},
+    fixtures::{Bench, network, new_node, node_id, old_worker, port, service},
     leader::why,
     model::{NodeSpec, NodeStatus, Silent},
     stream::RecordLog,
@@ -31,13 +31,12 @@ fn behind_nat(number: u8, public: u8, outbound_only: bool) -> NewNode {
 }
 
 fn add(bench: &mut Bench, new: NewNode) -> Result<Outcome, Rejection> {
-    let command = Command::AddNode(Box::new(new)).fit(bench.store.level)?;
-    bench.apply(command)
+    bench.apply(Command::AddNode(Box::new(new)))
 }
 
 /// Node 1 is a manager, and node 2 is outbound-only.
 fn with_outbound_only_node() -> Bench {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     add(&mut bench, behind_nat(2, 2, true)).unwrap();
     bench.node_state(2, NodeState::Ready);
     bench
@@ -53,17 +52,16 @@ fn assert_refused(outcome: Result<Outcome, Rejection>, fragments: &[&str]) {
 fn nat_and_old_nodes_exclude_each_other() {
     for (outbound_only, expected) in [(true, "outbound-only"), (false, "1:1 NAT")] {
         let nat = behind_nat(4, 4, outbound_only);
-        assert_refused(add(&mut Bench::with_nodes(1), nat.clone()), &["behind NAT", "managers"]);
-        let mut bench = Bench::with_current_nodes(3);
+        let mut bench = Bench::with_nodes(3);
         bench.node_level(2, Level::from(2));
         bench.node_level(3, Level::FIRST);
         assert_refused(add(&mut bench, nat.clone()), &[expected, "upgrade meshd on n2, n3"]);
         bench.node_level(2, Level::OWN);
         bench.set_node_status(3, NodeStatus::left());
         add(&mut bench, nat).unwrap();
-        assert_refused(add(&mut bench, new_node(5, Role::Worker)), &["n5 is too old", "(n4)"]);
+        assert_refused(add(&mut bench, old_worker(5)), &["n5 is too old", "(n4)"]);
         bench.set_node_status(4, NodeStatus::left());
-        add(&mut bench, new_node(5, Role::Worker)).unwrap();
+        add(&mut bench, old_worker(5)).unwrap();
     }
 }
 
@@ -143,7 +141,7 @@ fn tasks_of_clear_networks_avoid_an_outbound_only_node() {
 
 #[test]
 fn a_node_whose_join_never_finished_is_removed() {
-    let mut bench = Bench::with_current_nodes(3);
+    let mut bench = Bench::with_nodes(3);
     bench.describe(3, |it| it.joining = true);
     for number in [2, 3] {
         bench.node_state(number, NodeState::Down);
@@ -176,7 +174,7 @@ fn two_nodes_with_one_address_get_a_conflict_warning() {
     };
     // Node 3 reports that its machine has the address of node 2, and the managers refuse its
     // session. The warning must name the conflict.
-    let mut bench = Bench::with_current_nodes(3);
+    let mut bench = Bench::with_nodes(3);
     bench.describe(3, |it| it.conflict = Some(vtep));
     bench.set_node_status(3, silent.clone());
     conflict(&bench);
@@ -184,7 +182,7 @@ fn two_nodes_with_one_address_get_a_conflict_warning() {
     // Node 3 takes the address of node 2 while node 2 is unreachable. Node 2's machine may simply
     // have rejoined as node 3, so the warning must suggest removing node 2 rather than report a
     // conflict.
-    let mut bench = Bench::with_current_nodes(3);
+    let mut bench = Bench::with_nodes(3);
     bench.set_node_status(2, silent);
     bench.apply(Command::MoveNode { id: node_id(3), address: (vtep, 2377).into(), vtep }).unwrap();
     let [text] = &texts(&bench)[..] else { panic!("{:?}", texts(&bench)) };
@@ -198,7 +196,7 @@ fn two_nodes_with_one_address_get_a_conflict_warning() {
 
 #[test]
 fn a_remedy_never_names_the_node_that_joined_in_its_place() {
-    let mut bench = Bench::with_current_nodes(3);
+    let mut bench = Bench::with_nodes(3);
     bench.describe(3, |it| it.hostname = "n2".into());
     let (state, message) = (NodeState::Down, "no heartbeat".to_owned());
     let silent = NodeStatus { state, message, silent: Silent::Both, ..NodeStatus::default() };

@@ -15,13 +15,12 @@ use mesh_types::{
 };
 
 use super::{
-    ApplyContext, Family, Store, leases::NO_ENDPOINT, names, ports::reserved, subnets,
-    table::PortKey,
+    ApplyContext, Family, Store, leases::NO_ENDPOINT, names, ports::reserved, replay::uses_sctp,
+    subnets, table::PortKey,
 };
 use crate::{
     check::sctp_error,
     command::{Outcome, Rejection},
-    level::uses_sctp,
     model::{Attachment, AttachmentSpec, Holder, Interface, Network},
 };
 

@@ -135,7 +135,6 @@ fn invalid_attachments_are_rejected_with_the_remedy() {
     (2..6).for_each(|number| drop(attach(&mut bench, number, vec![on("app")])));
     assert_refused(&mut bench, command(2, 6, vec![on("app")]), "no free address on network app");
     assert!(matches!(bench.store.takes_attachments("app", None), Err(Rejection::Exhausted(_))));
-    assert!(command(2, 6, vec![on("db")]).fit(Level::FIRST).is_err());
 }
 
 #[test]
@@ -187,6 +186,8 @@ fn ports_are_inactive_while_all_networks_are_internal() {
 #[test]
 fn half_of_the_ingress_network_stays_for_services() {
     let (mut bench, _) = bench();
+    // At this level the ingress network cannot grow.
+    bench.store.level = Level::from(2);
     let wide = NetworkSpec { attachable: true, ..network("wide", Some("10.8.0.0/16")) };
     bench.create_network(3, wide);
     let mapped = |number: u16| vec![Interface { ports: vec![port(1000 + number)], ..on("wide") }];

@@ -47,7 +47,6 @@ mod tests {
     use crate::{
         command::Command,
         fixtures::{Bench, network, network_id, service},
-        level::Level,
     };
 
     const SUBNET: Option<&str> = Some("10.9.0.0/29");
@@ -84,6 +83,5 @@ mod tests {
             let message = Bench::with_nodes(1).apply(command).unwrap_err().to_string();
             assert!(message.contains(expected), "{message}");
         }
-        assert!(create(SUBNET, &[2]).fit(Level::FIRST).is_err());
     }
 }

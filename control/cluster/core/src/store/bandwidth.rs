@@ -59,7 +59,7 @@ mod tests {
             spec.labels.insert(BANDWIDTH_LABEL.into(), value.into());
             spec
         };
-        let mut bench = Bench::with_nodes(1);
+        let mut bench = Bench::at_level(1, Level::FIRST);
         let id = bench.create_service(1, labelled("in=1mbit"));
 
         bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();

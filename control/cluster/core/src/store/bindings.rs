@@ -120,7 +120,7 @@ impl Store {
     ///
     /// # Errors
     /// A node is of an earlier release. The message names it.
-    pub fn takes_bound_attachments(&self) -> Result<(), Rejection> {
+    fn takes_bound_attachments(&self) -> Result<(), Rejection> {
         self.check_every_node(Level::has_bindings, "publishing on one address (hostIP)")
     }
 
@@ -152,7 +152,7 @@ impl Store {
 
     /// If `spec` turns [`ClusterSpec::publish_ipv6`] on, checks that every node supports it. If
     /// `spec` turns it off, checks that no port is bound to an IPv6 address.
-    pub(crate) fn check_publish_ipv6(&self, spec: &ClusterSpec) -> Result<(), Rejection> {
+    pub(super) fn check_publish_ipv6(&self, spec: &ClusterSpec) -> Result<(), Rejection> {
         if spec.publish_ipv6 == self.publishes_ipv6() {
             return Ok(());
         }

@@ -9,14 +9,13 @@ use mesh_types::{
 use super::*;
 use crate::{
     command::Command,
-    fixtures::{Bench, Follower, network, new_node, node_id, port, service},
-    model::{Interface, NodeSpec, Role},
+    fixtures::{Bench, Follower, network, node_id, old_worker, port, service},
+    model::{Interface, NodeSpec},
 };
 
 /// Checks and applies a command as a manager does. Returns the refusal, or an empty string.
 fn propose(bench: &mut Bench, command: Command) -> String {
-    let fitted = command.check(&bench.store).and_then(|()| command.fit(bench.store.level));
-    let outcome = fitted.and_then(|command| bench.apply(command));
+    let outcome = command.check(&bench.store).and_then(|()| bench.apply(command));
     outcome.err().map(|refusal| refusal.to_string()).unwrap_or_default()
 }
 
@@ -49,22 +48,27 @@ fn sent(records: &RecordSet) -> Vec<String> {
 
 #[test]
 fn bindings_and_old_nodes_exclude_each_other() {
-    for level in [2, 3] {
-        let mut bench = Bench::with_nodes(2);
-        bench.apply(Command::RaiseLevel(Level::from(level))).unwrap();
-        bench.node_level(1, Level::OWN);
-        let web = web(&mut bench);
-        for message in [bind(&mut bench, web, "127.0.0.1"), publish_ipv6(&mut bench, true)] {
-            assert!(message.contains("on all nodes: upgrade meshd on n2"), "{message}");
-        }
+    let mut bench = Bench::at_level(2, Level::FIRST);
+    bench.apply(Command::RaiseLevel(Level::from(3))).unwrap();
+    bench.node_level(1, Level::OWN);
+    let refused = web(&mut bench);
+    for message in [bind(&mut bench, refused, "127.0.0.1"), publish_ipv6(&mut bench, true)] {
+        assert!(message.contains("on all nodes: upgrade meshd on n2"), "{message}");
     }
-    let mut bench = Bench::with_current_nodes(1);
+
+    let mut bench = Bench::with_nodes(1);
     let web = web(&mut bench);
     assert_eq!(bind(&mut bench, web, "127.0.0.1"), "");
-    let join = Command::AddNode(Box::new(new_node(2, Role::Worker)));
-    assert!(propose(&mut bench, join.clone()).contains("ports on chosen addresses (web)"));
+    let join = Command::AddNode(Box::new(old_worker(2)));
+    assert!(
+        bench
+            .apply(join.clone())
+            .unwrap_err()
+            .to_string()
+            .contains("ports on chosen addresses (web)")
+    );
     assert_eq!(update(&mut bench, web, |spec| spec.labels.clear()), "");
-    assert_eq!(propose(&mut bench, join), "");
+    bench.apply(join).unwrap();
     let rollback = Command::RollBackService { id: web, version: bench.version(web) };
     assert!(propose(&mut bench, rollback).contains("upgrade meshd on n2"));
 }
@@ -90,39 +94,42 @@ fn attachable(bench: &mut Bench) {
 
 #[test]
 fn an_attachment_keeps_its_address_or_is_refused() {
-    for level in [2, 3] {
-        let mut bench = Bench::with_nodes(2);
-        bench.apply(Command::RaiseLevel(Level::from(level))).unwrap();
-        bench.node_level(1, Level::OWN);
-        attachable(&mut bench);
-        for places in ["127.0.0.1:8080", "[::]:8080"] {
-            let message = propose(&mut bench, attachment(places));
-            assert!(message.contains("on all nodes: upgrade meshd on n2"), "{message}");
-            assert!(attachment(places).fit(Level::from(2)).is_err());
-        }
-        assert_eq!(propose(&mut bench, attachment("0.0.0.0:8080")), "");
+    let mut bench = Bench::at_level(2, Level::FIRST);
+    bench.apply(Command::RaiseLevel(Level::from(3))).unwrap();
+    bench.node_level(1, Level::OWN);
+    attachable(&mut bench);
+    for places in ["127.0.0.1:8080", "[::]:8080"] {
+        let message = propose(&mut bench, attachment(places));
+        assert!(message.contains("on all nodes: upgrade meshd on n2"), "{message}");
     }
+    assert_eq!(propose(&mut bench, attachment("0.0.0.0:8080")), "");
 }
 
 #[test]
 fn a_bound_attachment_keeps_old_nodes_out_and_ipv6_on() {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     attachable(&mut bench);
     assert!(propose(&mut bench, attachment("[::1]")).contains("container box cannot publish on"));
     assert_eq!(publish_ipv6(&mut bench, true), "");
     assert_eq!(propose(&mut bench, attachment("[::1]")), "");
     assert_eq!(sent(Follower::default().follow(&bench.store)), ["[::1]"]);
     assert!(publish_ipv6(&mut bench, false).ends_with("first stop the containers box"));
-    let join = Command::AddNode(Box::new(new_node(2, Role::Worker)));
-    assert!(propose(&mut bench, join.clone()).contains("ports on chosen addresses (box)"));
+    let join = Command::AddNode(Box::new(old_worker(2)));
+    assert!(
+        bench
+            .apply(join.clone())
+            .unwrap_err()
+            .to_string()
+            .contains("ports on chosen addresses (box)")
+    );
     assert_eq!(propose(&mut bench, attachment("0.0.0.0")), "");
-    assert_eq!(propose(&mut bench, join), "");
+    bench.apply(join).unwrap();
 }
 
 #[test]
 fn a_label_of_an_earlier_release_has_no_effect_until_it_is_set_again() {
     for label in ["true", "no such thing", "[::1]:1"] {
-        let mut bench = Bench::with_nodes(2);
+        let mut bench = Bench::at_level(2, Level::FIRST);
         let mut spec = ServiceSpec { ports: vec![port(8080)], ..service("web", 1, &[]) };
         spec.labels.insert(BINDINGS_LABEL.into(), label.into());
         let web = bench.create_service(1, spec);
@@ -146,7 +153,7 @@ fn a_label_of_an_earlier_release_has_no_effect_until_it_is_set_again() {
 #[test]
 fn host_ports_follow_the_label_and_stay_bound_until_their_task_ends() {
     for is_removed in [false, true] {
-        let (mut bench, mut follower) = (Bench::with_current_nodes(1), Follower::default());
+        let (mut bench, mut follower) = (Bench::with_nodes(1), Follower::default());
         let mut spec = service("web", 1, &[]);
         spec.task.host_ports = vec![port(8080)];
         let id = bench.create_service(1, spec);
@@ -171,7 +178,7 @@ fn host_ports_follow_the_label_and_stay_bound_until_their_task_ends() {
 
 #[test]
 fn publish_ipv6_reaches_the_ingress_record_and_guards_ipv6_bindings() {
-    let (mut bench, mut follower) = (Bench::with_current_nodes(1), Follower::default());
+    let (mut bench, mut follower) = (Bench::with_nodes(1), Follower::default());
     let web = web(&mut bench);
     let mut is_sent = |bench: &Bench| follower.follow(&bench.store).ingress().unwrap().publish_ipv6;
     assert!(!is_sent(&bench));
@@ -182,12 +189,8 @@ fn publish_ipv6_reaches_the_ingress_record_and_guards_ipv6_bindings() {
     assert!(publish_ipv6(&mut bench, false).ends_with("label mesh.publish-on of web"));
     assert_eq!(update(&mut bench, web, |spec| spec.labels.clear()), "");
 
-    assert_eq!(propose(&mut bench, Command::AddNode(Box::new(new_node(2, Role::Worker)))), "");
-    let message =
-        "node n2: meshd is from an earlier release, so published ports do not answer on IPv6";
-    assert!(bench.warnings().contains(message), "{}", bench.warnings());
     assert_eq!(publish_ipv6(&mut bench, false), "");
-    assert!(!is_sent(&bench) && !bench.warnings().contains(message));
+    assert!(!is_sent(&bench));
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn in_shop(name: &str, replicas: u64) -> ServiceSpec {
 
 /// Three nodes, of which the first is the manager, and a deployer with three running tasks.
 fn bench() -> (Bench, ServiceId) {
-    let mut bench = Bench::with_current_nodes(3);
+    let mut bench = Bench::with_nodes(3);
     let rights =
         Box::new(Rights { stacks: ["shop".to_owned()].into(), ..UserRole::Deployer.into() });
     let (name, certificate) = ("dora".to_owned(), Default::default());

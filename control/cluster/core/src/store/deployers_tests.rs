@@ -74,7 +74,7 @@ fn bind(path: &str, read_only: bool) -> Mount {
 
 #[test]
 fn an_alias_with_a_dot_is_private_until_it_is_granted() {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     add_user(&mut bench, &[]);
     let app = bench.create_network(1, network("app", None));
     let shop = bench.create_service(1, in_stack("shop", &[app]));
@@ -93,7 +93,7 @@ fn an_alias_with_a_dot_is_private_until_it_is_granted() {
 
 #[test]
 fn an_upgrade_limits_only_aliases_that_no_other_stack_can_rely_on() {
-    let mut bench = Bench::with_nodes(1);
+    let mut bench = Bench::at_level(1, Level::FIRST);
     bench.apply(Command::RaiseLevel(Level::from(3))).unwrap();
     add_user(&mut bench, &[]);
     let [own, shared] = [1, 2].map(|id| bench.create_network(id, network(&format!("n{id}"), None)));
@@ -108,7 +108,7 @@ fn an_upgrade_limits_only_aliases_that_no_other_stack_can_rely_on() {
 #[test]
 fn a_stop_is_limited_once_the_service_or_the_deployer_is_gone() {
     for removes_user in [false, true] {
-        let mut bench = Bench::with_current_nodes(1);
+        let mut bench = Bench::with_nodes(1);
         add_user(&mut bench, &[]);
         let services = [(1, "shop"), (2, "proxy")].map(|(id, stack)| {
             let mut spec = in_stack(stack, &[]);
@@ -134,7 +134,7 @@ fn a_stop_is_limited_once_the_service_or_the_deployer_is_gone() {
 
 #[test]
 fn a_task_learns_which_directories_above_its_binds_deployers_write() {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     add_user(&mut bench, &["bind=/srv/shop", "bind=/srv/shop/conf", "bind=/opt", "bind-ro=/srv"]);
     let mut spec = in_stack("proxy", &[]);
     spec.task.container.mounts.push(bind("/srv/shop/conf", true));
@@ -151,7 +151,7 @@ fn a_task_learns_which_directories_above_its_binds_deployers_write() {
 
 #[test]
 fn a_service_cannot_take_the_name_of_an_admins_alias() {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     add_user(&mut bench, &[]);
     let mut database = service("postgres", 1, &[bench.create_network(1, network("back", None))]);
     database.networks[0].aliases = vec!["Shop_Web".to_owned()];
@@ -167,7 +167,7 @@ fn a_service_cannot_take_the_name_of_an_admins_alias() {
 #[test]
 fn a_deployers_rule_neither_blocks_nor_admits_anothers_later_label() {
     const IMAGE: &str = "com.docker.stack.image";
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     add_user(&mut bench, &[]);
     let rights = Box::new(Rights { stacks: ["blog".to_owned()].into(), ..*rights(&[]) });
     let change = UserChange::Create { name: "ed".into(), rights, certificate: Default::default() };
@@ -226,25 +226,26 @@ fn audience(bench: &Bench, id: ServiceId) -> String {
 
 #[test]
 fn a_host_name_with_a_dot_resolves_only_for_a_new_service() {
-    let mut bench = Bench::with_nodes(1);
+    let mut bench = Bench::at_level(1, Level::FIRST);
     bench.apply(Command::RaiseLevel(Level::from(4))).unwrap();
     let app = bench.create_network(1, network("app", None));
     let old = bench.create_service(1, with_hostname("old", app, ALIAS));
 
     bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+    bench.node_level(1, Level::OWN);
     bench.update_service(old, |spec| spec.task.force_update += 1).unwrap();
     let new = bench.create_service(2, with_hostname("new", app, ALIAS));
     bench.settle();
     assert_eq!([old, new].map(|id| audience(&bench, id)), ["nobody", "all"]);
 
     let store = &bench.store;
-    let warning = |id| crate::warnings::hostnames::of_service(store, &store.services[&id]);
+    let warning = |id| crate::warnings::hostnames::of_service(&store.services[&id]);
     assert_eq!([old, new].map(|id| warning(id).is_some()), [true, false]);
 }
 
 #[test]
 fn a_host_name_with_a_dot_is_private_until_it_is_granted() {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     add_user(&mut bench, &[]);
     let app = bench.create_network(1, network("app", None));
     let shop = bench.create_service(1, with_hostname("shop", app, ALIAS));
@@ -262,7 +263,7 @@ fn a_host_name_with_a_dot_is_private_until_it_is_granted() {
 
 #[test]
 fn a_host_name_with_a_dot_needs_a_grant_on_a_shared_network() {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     add_user(&mut bench, &["network=app", "host-programs"]);
     let app = bench.create_network(1, network("app", None));
 

@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn a_silent_server_is_named() {
-        let mut bench = Bench::with_current_nodes(3);
+        let mut bench = Bench::with_nodes(3);
         assert_eq!(deploy(&mut bench, 1, &[(NAME_LABEL, "shop")]), "");
         bench.describe(2, |node| node.zone.serving = vec![[192, 0, 2, 53].into()]);
 
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_name_has_one_owner_and_follows_a_rollback() {
-        let (mut bench, mut follower) = (Bench::with_current_nodes(2), Follower::default());
+        let (mut bench, mut follower) = (Bench::with_nodes(2), Follower::default());
         let name = |bench: &mut Bench, number, names| deploy(bench, number, &[(NAME_LABEL, names)]);
         let mut sent = |bench: &Bench| {
             Vec::from_iter(

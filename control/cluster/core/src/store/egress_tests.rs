@@ -27,7 +27,7 @@ fn roll_back(bench: &mut Bench) {
 
 #[test]
 fn unusable_values_are_refused() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     assert_eq!(set_pool(&mut bench, "192.0.2.2-192.0.2.101,routed:198.18.0.1"), "");
 
     for (address, to, words) in [
@@ -52,7 +52,7 @@ fn unusable_values_are_refused() {
 
 #[test]
 fn a_rollback_restores_an_address_that_has_left_the_pool() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     let mut follower = Follower::default();
     assert_eq!(set_pool(&mut bench, "192.0.2.100"), "");
     assert_eq!(leave_by(&mut bench, "192.0.2.100"), "");
@@ -70,7 +70,7 @@ fn a_rollback_restores_an_address_that_has_left_the_pool() {
 
 #[test]
 fn a_label_from_before_the_upgrade_stays_ignored() {
-    let mut bench = Bench::with_nodes(1);
+    let mut bench = Bench::at_level(1, Level::FIRST);
     bench.apply(Command::RaiseLevel(Level::from(4))).unwrap();
     let mut spec = service("s1", 1, &[]);
     spec.labels.insert(EGRESS_LABEL.into(), "yes".into());
@@ -89,7 +89,7 @@ fn a_label_from_before_the_upgrade_stays_ignored() {
 
 #[test]
 fn nobody_takes_the_room_that_a_rollback_needs() {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     let ranges =
         Vec::from_iter((0..=RANGES_MAX / 2).map(|n| format!("11.{}.{}.0", n / 99, n % 99)));
     let ranges = ranges.join(",");
@@ -103,7 +103,7 @@ fn nobody_takes_the_room_that_a_rollback_needs() {
 
 #[test]
 fn running_tasks_switch_only_to_an_address_that_can_work_and_are_replaced() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     assert_eq!(set_pool(&mut bench, "203.0.113.1"), "");
     assert_eq!(leave_by(&mut bench, "192.0.2.1"), "");
     bench.run();
@@ -118,7 +118,7 @@ fn running_tasks_switch_only_to_an_address_that_can_work_and_are_replaced() {
 #[test]
 fn the_advice_about_a_node_that_has_left_names_the_label_that_it_loses() {
     for (address, needs_label) in [("192.0.2.2", false), ("203.0.113.9", true)] {
-        let mut bench = Bench::with_current_nodes(2);
+        let mut bench = Bench::with_nodes(2);
         let id = node_id(2);
         let Node { meta, mut spec, .. } = bench.store.nodes[&id].clone();
         spec.labels.insert(EGRESS_LABEL.to_owned(), "203.0.113.9,2001:db8::9".to_owned());
@@ -137,7 +137,7 @@ fn the_advice_about_a_node_that_has_left_names_the_label_that_it_loses() {
 
 #[test]
 fn an_update_stops_no_task_without_a_holder_and_then_pauses() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     let id = service_id(1);
     assert_eq!(set_pool(&mut bench, "192.0.2.100"), "");
     assert_eq!(leave_by(&mut bench, "192.0.2.100"), "");
@@ -156,7 +156,7 @@ fn an_update_stops_no_task_without_a_holder_and_then_pauses() {
 
 /// A service with a published port, whose task leaves by the address of node 1.
 fn running_sender() -> (Bench, ServiceId) {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     assert_eq!(leave_by(&mut bench, "192.0.2.1"), "");
     bench.run();
     (bench, service_id(1))
@@ -174,7 +174,7 @@ fn removing_the_label_replaces_tasks_with_a_published_port() {
 
 #[test]
 fn a_scheduled_job_keeps_its_run_when_the_ranges_change() {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     let mut spec = service("s1", 1, &[]);
     spec.mode = ServiceMode::GlobalJob;
     spec.labels.insert(crate::schedule::LABEL.into(), "@hourly".into());

@@ -8,7 +8,6 @@ use crate::{
     command::{Command, Rejection},
     fixtures::{Bench, Follower, network, network_id, node_id, service},
     leader::why,
-    level::Level,
     model::{AttachmentSpec, ClusterSpec, Interface},
 };
 
@@ -124,7 +123,6 @@ fn unusable_ipv6_subnets_are_refused() {
         (Ipv6Spec { gateway, ..Ipv6Spec::default() }, "needs a subnet"),
     ] {
         let create = Command::CreateNetwork { id: network_id(2), spec: with_ipv6("db", ipv6) };
-        assert!(create.clone().fit(Level::from(2)).is_err());
         let message = bench.apply(create).unwrap_err().to_string();
         assert!(message.contains(expected), "{message}");
     }
@@ -134,19 +132,17 @@ fn unusable_ipv6_subnets_are_refused() {
 fn only_nodes_with_ipv6_get_its_tasks_and_attachments() {
     let mut bench = bench();
     bench.describe(1, |description| description.ipv6 = false);
-    bench
-        .describe(2, |description| (description.ipv6, description.level) = (false, Level::from(2)));
+    bench.describe(2, |description| description.ipv6 = false);
     let app = bench.create_network(1, with_ipv6("app", Ipv6Spec::default()));
     let web = bench.create_service(1, service("web", 2, &[app]));
     bench.run();
-    let (off, old) =
-        ("no IPv6 in the kernel for network app", "meshd too old for IPv6 network app");
-    let expected = format!("no suitable node ({old} on 1 node; {off} on 1 node)");
+    let off = "no IPv6 in the kernel for network app";
+    let expected = format!("no suitable node ({off} on 2 nodes)");
     assert_eq!(bench.live(web)[0].status.err, expected);
     let fits = why(&bench.store, &bench.store.services[&web]);
-    assert_eq!(Vec::from_iter(fits.iter().map(|fit| fit.lacks.join("|"))), [off, old]);
+    assert_eq!(Vec::from_iter(fits.iter().map(|fit| fit.lacks.join("|"))), [off, off]);
     let message = attach(&mut bench, vec![on("app", "", "")]).unwrap_err().to_string();
-    assert!(message.contains(old), "{message}");
+    assert!(message.contains(off), "{message}");
     bench.describe(1, |description| description.ipv6 = true);
     bench.run();
     assert_eq!(Vec::from_iter(bench.live(web).iter().map(|it| it.node)), [Some(node_id(1)); 2]);

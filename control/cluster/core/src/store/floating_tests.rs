@@ -39,7 +39,7 @@ fn float(bench: &mut Bench, number: u128, address: &str) -> String {
 }
 
 fn with_pool() -> Bench {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     assert_eq!(set_pool(&mut bench, "192.0.2.0/24,10.0.0.0/24,2001:db8::/64"), "");
     bench
 }
@@ -77,7 +77,7 @@ fn an_address_is_leased_once_and_only_from_the_pool() {
 
 #[test]
 fn a_routed_address_needs_a_hash_and_stays_routed() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     assert!(set_pool(&mut bench, "routed:198.18.0.0/24,198.18.0.9").contains("both with"));
     assert_eq!(set_pool(&mut bench, "routed:198.18.0.0/24,192.0.2.100"), "");
     assert_eq!(float(&mut bench, 1, "198.18.0.1,192.0.2.100"), "");
@@ -93,20 +93,6 @@ fn a_routed_address_needs_a_hash_and_stays_routed() {
 
     bench.node_level(2, Level::from(4));
     assert!(float(&mut bench, 2, "198.18.0.2").contains("upgrade meshd on n2"));
-}
-
-#[test]
-fn a_downgraded_node_is_named_while_a_routed_address_is_leased() {
-    let mut bench = Bench::with_current_nodes(2);
-    assert_eq!(set_pool(&mut bench, "routed:198.18.0.0/24"), "");
-    assert_eq!(float(&mut bench, 1, "198.18.0.1"), "");
-    assert!(!bench.warnings().contains("too old"));
-
-    bench.node_level(2, Level::from(4));
-    assert!(bench.warnings().contains("n2 has a meshd that is too old for routed address"));
-
-    bench.apply(Command::RemoveService { id: service_id(1) }).unwrap();
-    assert!(!bench.warnings().contains("too old"));
 }
 
 #[test]
@@ -142,13 +128,12 @@ fn a_port_is_shared_only_at_disjoint_addresses() {
 
 #[test]
 fn an_old_label_has_no_effect_and_an_old_node_is_named() {
-    let mut bench = Bench::with_nodes(2);
+    let mut bench = Bench::at_level(2, Level::FIRST);
     bench.apply(Command::RaiseLevel(Level::from(3))).unwrap();
     (1..=2).for_each(|node| bench.node_level(node, Level::from(3)));
     let mut spec = ServiceSpec { ports: vec![port(443)], ..service("s1", 1, &[]) };
     spec.labels.insert(ADDRESS_LABEL.into(), "192.0.2.100".into());
     bench.create_service(1, spec);
-    assert!(float(&mut bench, 1, "192.0.2.101").contains("upgrade meshd"));
     bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
     bench.node_level(1, Level::OWN);
     assert_eq!(set_pool(&mut bench, "192.0.2.0/24"), "");
@@ -248,23 +233,21 @@ fn beside_a_node_beyond_a_partition_an_address_returns_only_to_its_service() {
 
 #[test]
 fn beside_a_crashed_holder_a_service_is_removed_and_created_again() {
-    for level in [Level::from(4), Level::OWN] {
-        let mut bench = if level == Level::OWN { with_standby() } else { with_old_standby() };
-        bench.describe(1, |node| node.held_addresses.clear());
-        bench.describe(2, |node| node.held_addresses = [[192, 0, 2, 100].into()].into());
+    let mut bench = with_standby();
+    bench.describe(1, |node| node.held_addresses.clear());
+    bench.describe(2, |node| node.held_addresses = [[192, 0, 2, 100].into()].into());
 
-        let id = service_id(1);
-        bench.update_service(id, |spec| spec.mode = service("s1", 2, &[]).mode).unwrap();
-        bench.run();
-        assert!(bench.store.tasks.of(id).any(|task| task.node == Some(node_id(2))));
+    let id = service_id(1);
+    bench.update_service(id, |spec| spec.mode = service("s1", 2, &[]).mode).unwrap();
+    bench.run();
+    assert!(bench.store.tasks.of(id).any(|task| task.node == Some(node_id(2))));
 
-        let spec = Box::new(bench.store.services[&id].spec.clone());
-        silence(&mut bench, 2, Silent::Both);
-        bench.apply(Command::RemoveService { id }).unwrap();
+    let spec = Box::new(bench.store.services[&id].spec.clone());
+    silence(&mut bench, 2, Silent::Both);
+    bench.apply(Command::RemoveService { id }).unwrap();
 
-        assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 still has"));
-        assert_eq!(propose(&mut bench, Command::CreateService { id: service_id(3), spec }), "");
-    }
+    assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 still has"));
+    assert_eq!(propose(&mut bench, Command::CreateService { id: service_id(3), spec }), "");
 }
 
 #[test]
@@ -291,32 +274,10 @@ fn a_lost_node_whose_tasks_may_be_forgotten_keeps_blocking() {
     assert!(float(&mut bench, 2, "192.0.2.100").contains("node n2 can still claim"));
 }
 
-/// Like [`with_standby`], but n2 runs release 0.4.
-fn with_old_standby() -> Bench {
-    let mut bench = with_standby();
-    bench.node_level(2, Level::from(4));
-    bench.describe(2, |node| node.eligible_addresses.clear());
-    bench
-}
-
-#[test]
-fn a_standby_of_0_4_that_has_missed_a_move_is_named() {
-    for silent in [Silent::Daemon, Silent::Both] {
-        let mut bench = with_old_standby();
-        silence(&mut bench, 2, silent);
-        assert!(!bench.warnings().contains("192.0.2.100"));
-
-        assert_eq!(float(&mut bench, 1, "192.0.2.101"), "");
-        bench.describe(1, |node| node.held_addresses.clear());
-        assert_eq!(float(&mut bench, 2, "192.0.2.100"), "");
-        assert!(bench.warnings().contains("(n2) may answer at its address 192.0.2.100"));
-    }
-}
-
 /// Service 1 has 192.0.2.100. All nodes are upgraded, but the store is still at level 4, where it
 /// drops a node's report of the addresses that it can claim.
 fn with_held_level() -> Bench {
-    let mut bench = Bench::with_nodes(2);
+    let mut bench = Bench::at_level(2, Level::FIRST);
     bench.apply(Command::RaiseLevel(Level::from(4))).unwrap();
     (1..=2).for_each(|node| bench.node_level(node, Level::OWN));
     assert_eq!(set_pool(&mut bench, "192.0.2.0/24"), "");

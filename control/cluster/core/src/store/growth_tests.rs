@@ -9,8 +9,8 @@ use mesh_types::{
 use super::*;
 use crate::{
     command::{Command, Proposal},
-    fixtures::{Bench, Follower, network, new_node, node_id, port, service, service_id},
-    model::{AttachmentSpec, ClusterSpec, Interface, Role},
+    fixtures::{Bench, Follower, network, node_id, old_worker, port, service, service_id},
+    model::{AttachmentSpec, ClusterSpec, Interface},
 };
 
 /// A cluster whose subnets have five addresses for tasks and VIPs.
@@ -80,7 +80,7 @@ fn a_full_network_grows_once_the_last_node_is_upgraded() {
     bench.node_level(2, Level::OWN);
     bench.run();
     assert_eq!((bench.running(web), bench.warnings()), (8, String::new()));
-    let old = Command::AddNode(Box::new(new_node(3, Role::Worker)));
+    let old = Command::AddNode(Box::new(old_worker(3)));
     let message = bench.apply(old).unwrap_err().to_string();
     assert!(
         message.contains("too old for a cluster with networks that have grown (ingress)"),

@@ -11,7 +11,7 @@ use crate::{
 };
 
 fn cluster(nodes: u8) -> Bench {
-    let mut bench = Bench::with_nodes(nodes);
+    let mut bench = Bench::at_level(nodes, Level::FIRST);
     bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
     let report = |node: &Node| {
         let description = NodeDescription { level: Level::OWN, ..node.description.clone() };
@@ -138,12 +138,4 @@ fn the_mesh_cannot_take_a_dynamic_host_port_until_its_task_ends() {
     bench.update_service(host, |spec| spec.task.host_ports.clear()).unwrap();
     bench.run();
     bench.apply(create).unwrap();
-}
-
-#[test]
-fn older_managers_and_nodes_get_no_host_ports() {
-    let spec = publishing("web", 1, 80);
-    assert!(Bench::with_nodes(1).store.nodes.values().all(|node| !node.understands(&spec.task)));
-    let create = Command::CreateService { id: service_id(1), spec: Box::new(spec) };
-    assert!(create.fit(Level::FIRST).unwrap_err().to_string().contains("mode=host"));
 }

@@ -60,7 +60,9 @@ mod tests {
     /// network cannot grow, because the only node's release is too old for that.
     fn small_ingress(level: u8) -> Bench {
         let mut bench = Bench::default();
-        let spec = ClusterSpec { subnet_len: 29, ..ClusterSpec::default() };
+        // The pool leaves the network no room to grow.
+        let address_pools = vec!["10.0.0.0/29".parse().unwrap()];
+        let spec = ClusterSpec { address_pools, subnet_len: 29, ..ClusterSpec::default() };
         bench.apply(Command::RaiseLevel(level.into())).unwrap();
         bench.apply(Command::Init(Box::new(InitCluster { spec, ..init() }))).unwrap();
         bench.node_state(1, NodeState::Ready);
@@ -75,7 +77,7 @@ mod tests {
 
     #[test]
     fn ingress_vips_block_neither_services_nor_tasks() {
-        let mut bench = small_ingress(3);
+        let mut bench = small_ingress(5);
         for number in 1..=8 {
             bench.apply(publish(number)).unwrap();
         }

@@ -40,7 +40,7 @@ impl Store {
     /// When the leader must next propose [`crate::command::Command::ExpireJoinTokens`].
     pub(crate) fn next_token_expiry_ms(&self) -> Option<u64> {
         let unmarked = self.join_tokens.values().filter(|token| !token.has_expired);
-        unmarked.map(|token| token.expires_ms).min().filter(|_| self.level.distrusts_clocks())
+        unmarked.map(|token| token.expires_ms).min()
     }
 
     pub(super) fn expire_join_tokens(&mut self, at: ApplyContext) -> Outcome {
@@ -74,14 +74,12 @@ mod tests {
     use crate::{
         command::Command,
         fixtures::{Bench, new_node},
-        level::Level,
         model::Role,
     };
 
     fn create(bench: &mut Bench, number: u128, uses_left: Option<u32>) -> TokenId {
         let (id, expires_ms) = (TokenId::from_bits(number), bench.now_ms + 1000);
         let token = TemporaryToken::new(Role::Worker, expires_ms, uses_left);
-        assert!(Command::CreateJoinToken { id, token }.fit(Level::from(2)).is_err());
         bench.apply(Command::CreateJoinToken { id, token }).unwrap();
         id
     }
@@ -96,7 +94,7 @@ mod tests {
 
     #[test]
     fn only_an_admitted_node_spends_a_use() {
-        let mut bench = Bench::with_current_nodes(1);
+        let mut bench = Bench::with_nodes(1);
         let id = create(&mut bench, 1, Some(2));
         assert_eq!(join(&mut bench, id, 2), "");
         assert!(join(&mut bench, id, 2).contains("already exists"));
@@ -106,7 +104,7 @@ mod tests {
 
     #[test]
     fn a_token_expires_and_is_forgotten_later() {
-        let mut bench = Bench::with_current_nodes(1);
+        let mut bench = Bench::with_nodes(1);
         let id = create(&mut bench, 1, None);
         bench.now_ms += 999;
         assert_eq!(join(&mut bench, id, 2), "");
@@ -119,7 +117,7 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_neither_revives_nor_prolongs_a_token() {
-        let mut bench = Bench::with_current_nodes(1);
+        let mut bench = Bench::with_nodes(1);
         let (id, right_ms) = (create(&mut bench, 1, None), bench.now_ms);
         assert_eq!(bench.settle(), Some(right_ms + 1000));
         bench.now_ms += 80 * RETENTION_MS;
@@ -134,7 +132,7 @@ mod tests {
 
     #[test]
     fn revoking_or_rotating_ends_a_token() {
-        let mut bench = Bench::with_current_nodes(1);
+        let mut bench = Bench::with_nodes(1);
         let [id, other] = [1, 2].map(|number| create(&mut bench, number, None));
         bench.apply(Command::RevokeJoinToken { id }).unwrap();
         assert_eq!(join(&mut bench, id, 2), "invalid join token");

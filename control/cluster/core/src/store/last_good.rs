@@ -99,7 +99,7 @@ mod tests {
     use crate::fixtures::{Bench, service};
 
     fn start(mode: ServiceMode) -> (Bench, ServiceId) {
-        let mut bench = Bench::with_current_nodes(1);
+        let mut bench = Bench::with_nodes(1);
         let mut spec = service("web", 1, &[]);
         spec.mode = mode;
         spec.task.command = vec!["good".into()];

@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn only_one_join_gets_the_last_place() {
-        let mut bench = Bench::with_current_nodes(2);
+        let mut bench = Bench::with_nodes(2);
         let worker = bench.store.nodes.get(&node_id(2)).unwrap().clone();
         for id in (1000..10_000).map(node_id).take(NODES_MAX - 3) {
             bench.store.nodes.insert(id, Node { id, ..worker.clone() });

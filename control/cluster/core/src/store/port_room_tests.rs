@@ -16,7 +16,7 @@ use crate::{
 
 /// Two nodes. Node N is on the LAN 198.18.N.0/24, where its `eth1` has the hosts 1 to 5.
 fn two_sites() -> Bench {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     let cluster = bench.store.cluster.as_mut().unwrap();
     cluster.spec.labels.insert(POOL_LABEL.into(), "198.18.0.0/16".into());
     for site in [1, 2] {

@@ -145,8 +145,7 @@ impl Store {
         // Drop the temporary join tokens, because they may have been used up or revoked since this
         // copy of the store was made.
         self.join_tokens.clear();
-        // The only remaining manager runs this build, so the cluster can use all of its features,
-        // unless its level is held.
+        // The only remaining manager runs this build, so no other has to agree to the rise.
         self.raise_level(at, self.allowed_level(Level::OWN));
         for other in self.nodes.keys().copied().collect::<Vec<_>>() {
             let Some(node) = self.nodes.get_mut(&other) else { continue };
@@ -235,18 +234,22 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_raises_the_level_unless_it_is_held() {
-        let bench = Bench::with_nodes(2);
-        let mut free = bench.store.clone();
-        free.recover(at(1), Marks::default(), bench.now_ms).unwrap();
-        assert_eq!(free.level, Level::OWN);
+    fn a_recovery_raises_the_level_as_far_as_the_nodes_and_the_hold_allow() {
+        let recovered = |bench: &Bench| {
+            let mut store = bench.store.clone();
+            store.recover(at(1), Marks::default(), bench.now_ms).unwrap();
+            store.level
+        };
 
-        let mut held = bench.store.clone();
-        let labels = &mut held.cluster.as_mut().unwrap().spec.labels;
+        let mut bench = Bench::at_level(2, Level::FIRST);
+        assert_eq!(recovered(&bench), Level::OLDEST);
+
+        (1..=2).for_each(|number| bench.node_level(number, Level::OWN));
+        assert_eq!(recovered(&bench), Level::OWN);
+
+        let labels = &mut bench.store.cluster.as_mut().unwrap().spec.labels;
         labels.insert(crate::level::HOLD_LABEL.into(), "true".into());
-        held.recover(at(1), Marks::default(), bench.now_ms).unwrap();
-        assert_eq!(held.level, Level::from(4));
-        assert_eq!(held.held_level(), Some(held.level));
+        assert_eq!(recovered(&bench), Level::OLDEST);
     }
 
     #[test]

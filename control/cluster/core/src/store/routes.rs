@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn a_route_overlaps_nothing_and_follows_its_service() {
-        let mut bench = Bench::with_current_nodes(2);
+        let mut bench = Bench::with_nodes(2);
         assert_eq!(create_network(&mut bench, 71, "10.71.0.0/24"), "");
         assert_eq!(create_network(&mut bench, 72, "10.72.0.0/24"), "");
         assert_eq!(route(&mut bench, 1, 71, "192.168.0.0/16"), "");

@@ -77,8 +77,7 @@ fn start_services(count: u16) -> Vec<Duration> {
     let app = bench.create_network(1, network("app", None));
     let memory = LeaderMemory::default();
     let mut sessions = Sessions::default();
-    let session =
-        sessions.open(node_id(1), bench.store.level, bench.store.revision, Default::default());
+    let session = sessions.open(node_id(1), bench.store.revision, Default::default());
     let mut manager = Manager { store: bench.store, memory, sessions, session, ids: 0 };
     let start = |number: u16| {
         let mut spec = service(&format!("s{number}"), REPLICAS, &[app]);

@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn a_rollback_frees_the_secret_that_it_leaves_at_once() {
-        let mut bench = Bench::with_current_nodes(1);
+        let mut bench = Bench::with_nodes(1);
         create(&mut bench, 1, "key").unwrap();
         let web = create_service(&mut bench, 1, Vec::new()).unwrap();
         let bad = vec![reference_to(&bench, 1)];
@@ -350,7 +350,7 @@ mod tests {
         let remove = |number| Command::RemovePayload { id: id(number) };
 
         for name in ["key", "conf"] {
-            let mut bench = Bench::with_current_nodes(1);
+            let mut bench = Bench::with_nodes(1);
             create(&mut bench, 1, name).unwrap();
             let good = reference_to(&bench, 1);
             let web = create_service(&mut bench, 1, vec![good]).unwrap();

@@ -15,8 +15,8 @@ use super::{
     ApplyContext, MAX_REPLICAS, Store,
     bandwidth::{check_bandwidth, requested_bandwidth},
     bindings::bindings,
-    every_node::publishes_sctp,
     names,
+    replay::publishes_sctp,
     routes::Routes,
     vips::FixedVips,
 };

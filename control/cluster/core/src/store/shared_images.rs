@@ -7,7 +7,7 @@ use mesh_types::{NodeId, TaskId, task::TaskState};
 use super::Store;
 use crate::{
     command::{Outcome, Rejection},
-    model::{Service, SharedImage},
+    model::{Node, Service, SharedImage},
     warnings::listed,
 };
 
@@ -74,29 +74,10 @@ impl Store {
         Some((image, holders.filter(is_usable).collect()))
     }
 
-    /// The nodes that have the image, whether or not they are up. A node whose copies are not
-    /// reported counts if it shared the image, or if one of its remaining tasks ran it.
+    /// The nodes that have the image, whether or not they are up.
     pub(crate) fn image_holders(&self, image: &SharedImage) -> BTreeSet<NodeId> {
-        let mut holders = BTreeSet::new();
-        let mut unreported = BTreeSet::new();
-        for node in self.nodes.values() {
-            let level = self.level.min(node.description.level);
-            if node.description.shared_images.contains(&image.image.id) {
-                holders.insert(node.id);
-            } else if !level.keeps_shared_images() {
-                unreported.insert(node.id);
-            }
-        }
-        if unreported.is_empty() {
-            return holders;
-        }
-
-        let tasks = self.services_with_image(image).flat_map(|service| self.tasks.of(service.id));
-        let ran =
-            tasks.filter(|it| (TaskState::Ready..=TaskState::Failed).contains(&it.status.state));
-        let likely = ran.filter(|it| image.is_used_by(&it.spec)).filter_map(|it| it.node);
-        holders.extend(likely.chain([image.node]).filter(|node| unreported.contains(node)));
-        holders
+        let has_image = |node: &&Node| node.description.shared_images.contains(&image.image.id);
+        self.nodes.values().filter(has_image).map(|node| node.id).collect()
     }
 }
 
@@ -113,7 +94,7 @@ mod tests {
 
     #[test]
     fn only_the_node_of_a_live_task_may_receive_its_image() {
-        let mut bench = Bench::with_current_nodes(2);
+        let mut bench = Bench::with_nodes(2);
         let share = |bench: &mut Bench, id: &str| {
             let platform = Platform { architecture: "amd64".into(), os: "linux".into() };
             let image = ImageFacts { id: id.to_owned(), platform };

@@ -117,19 +117,8 @@ fn leased_subnets_overlap_as_little_of_the_hosts_as_possible() {
 }
 
 #[test]
-fn older_managers_get_only_main_routes_and_no_overlap() {
-    let mut bench = Bench::with_nodes(1);
-    bench.apply(Command::RaiseLevel(Level::from(2))).unwrap();
-    let mut node = new_node(2, Role::Worker);
-    node.description.dns_servers.insert("10.0.1.53".parse().unwrap());
-    // Give the node a route that covers the whole address pool but is outside the main routing
-    // table, as a VPN's may be. The cluster still has managers of an older release, which cannot
-    // see such routes. All managers must allocate the same subnet, so this release must ignore the
-    // route too.
-    node.description.extra_routes.insert("10.0.0.0/8".parse().unwrap());
-    bench.apply(Command::AddNode(Box::new(node)).fit(bench.store.level).unwrap()).unwrap();
-    let app = bench.create_network(1, network("app", None));
-    assert_eq!(bench.store.networks[&app].subnet.to_string(), "10.0.1.0/24");
+fn an_entry_of_level_2_may_not_overlap_a_hosts_route() {
+    let mut bench = Bench::at_level(1, Level::from(2));
     try_create_network(&mut bench, 3, network("chosen", Some("10.9.0.0/24"))).unwrap();
     assert!(try_create_network(&mut bench, 2, network("lan", Some("192.0.2.0/25"))).is_err());
     bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
@@ -138,7 +127,7 @@ fn older_managers_get_only_main_routes_and_no_overlap() {
 
 #[test]
 fn overlaps_name_both_sides() {
-    let mut bench = Bench::with_nodes(2);
+    let mut bench = Bench::at_level(2, Level::from(2));
     bench.create_network(1, network("app", Some("10.9.0.0/16")));
     let refusal = error_text(try_create_network(&mut bench, 2, network("db", Some("10.9.4.0/24"))));
     assert!(
@@ -285,7 +274,7 @@ fn addresses_are_reused_late() {
 
 #[test]
 fn published_ports_have_a_virtual_address_too() {
-    let mut bench = Bench::with_nodes(1);
+    let mut bench = Bench::at_level(1, Level::FIRST);
     let app = bench.create_network(1, network("app", None));
     let ingress = bench.store.ingress().unwrap().id;
     let mut spec = service("web", 1, &[app]);
@@ -294,8 +283,9 @@ fn published_ports_have_a_virtual_address_too() {
     let on = |bench: &Bench| -> Vec<_> {
         bench.store.services[&web].vips.iter().map(|(network, _)| *network).collect()
     };
-    assert_eq!(on(&bench), [app], "older managers would have another store");
+    assert_eq!(on(&bench), [app], "an entry of level 1 leases none");
     bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+    bench.node_level(1, Level::OWN);
     bench.update_service(web, |spec| spec.mode = ServiceMode::Replicated { replicas: 2 }).unwrap();
     assert_eq!(on(&bench), [app, ingress]);
     bench.run();
@@ -643,7 +633,7 @@ fn a_worker_moves_to_an_address_that_nobody_has() {
 #[test]
 fn leased_ports_skip_the_ports_that_mesh_uses() {
     let leased = |level: u8| {
-        let mut bench = Bench::with_nodes(1);
+        let mut bench = Bench::at_level(1, Level::FIRST);
         bench.apply(Command::RaiseLevel(level.into())).unwrap();
         let mut new = new_node(2, Role::Manager);
         new.description.level = level.into();
@@ -661,7 +651,7 @@ fn leased_ports_skip_the_ports_that_mesh_uses() {
 #[test]
 fn leased_ports_go_on_below_their_range_once_it_is_used_up() {
     for (level, expected) in [(2, None), (3, Some(20_000))] {
-        let mut bench = Bench::with_nodes(1);
+        let mut bench = Bench::at_level(1, Level::FIRST);
         bench.apply(Command::RaiseLevel(Level::from(level))).unwrap();
         let mut spec = service("all", 0, &[]);
         spec.ports = (30_000..=32_767).map(port).collect();
@@ -681,7 +671,7 @@ fn leased_ports_go_on_below_their_range_once_it_is_used_up() {
 /// take hours.
 #[test]
 fn one_service_can_lease_all_ports_and_keep_them() {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     let mut spec = service("web", 0, &[]);
     spec.ports = vec![port(0); 12_768];
     let web = bench.create_service(1, spec);

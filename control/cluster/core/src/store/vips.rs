@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn an_auxiliary_address_is_kept_for_a_fixed_vip() {
-        let (mut bench, address) = (Bench::with_current_nodes(1), IpAddr::from([10, 9, 0, 2]));
+        let (mut bench, address) = (Bench::with_nodes(1), IpAddr::from([10, 9, 0, 2]));
         let mut spec = network("app", Some("10.9.0.0/24"));
         spec.aux_addresses.insert("db".to_owned(), address);
         bench.create_network(1, spec);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     fn cluster() -> Bench {
-        let mut bench = Bench::with_current_nodes(1);
+        let mut bench = Bench::with_nodes(1);
         bench.create_network(1, network("app", Some("10.9.0.0/24")));
         bench
     }
@@ -251,10 +251,6 @@ mod tests {
             let message = bench.apply(create(spec)).unwrap_err().to_string();
             assert!(message.contains(expected), "{message}");
         }
-        let mut old = Bench::with_nodes(1).store;
-        old.level = Level::from(3);
-        let message = create(with_vip("db", "10.9.0.7")).check(&old).unwrap_err().to_string();
-        assert!(message.contains("all managers"), "{message}");
     }
 
     #[test]

@@ -41,7 +41,7 @@ struct Manager {
 impl Manager {
     /// A cluster without services, whose nodes have all its records.
     fn new() -> Self {
-        let mut manager = Self { store: Bench::with_current_nodes(1).store, ..Self::default() };
+        let mut manager = Self { store: Bench::with_nodes(1).store, ..Self::default() };
         for number in 2..=NODES as u32 {
             let address = Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, 0).to_bits() + number);
             let mut node =
@@ -64,7 +64,7 @@ impl Manager {
         manager.sessions.advance(&manager.store);
         for node in nodes {
             let held = NodeTasks::new(node).scopes(&manager.store);
-            let id = manager.sessions.open(node, Level::OWN, manager.store.revision, held);
+            let id = manager.sessions.open(node, manager.store.revision, held);
             manager.serve(id);
         }
         manager

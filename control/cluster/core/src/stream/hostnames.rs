@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn records_have_the_stack_and_follow_the_inputs_of_host_names() {
-        let mut bench = Bench::with_nodes(1);
+        let mut bench = Bench::at_level(1, Level::FIRST);
         bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
         let mut description = bench.store.nodes[&node_id(1)].description.clone();
         description.level = Level::OWN;

@@ -9,7 +9,7 @@ fn with_one_task() -> Bench {
     let mut spec = service("web", 1, &[]);
     spec.ports = vec![port(8080)];
 
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     bench.create_service(1, spec);
     bench.run();
     bench

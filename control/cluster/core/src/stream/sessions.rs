@@ -11,12 +11,12 @@ use std::{
 
 use mesh_types::{
     NodeId, Revision, TaskId,
-    record::{Delta, Record, Scope},
+    record::{Delta, Scope},
     task::TaskSet,
 };
 
 use super::{LoggedRecord, NodeTasks, RecordLog, owners::Owners};
-use crate::{level::Level, store::Store};
+use crate::store::Store;
 
 /// A session that falls further behind forgets which tasks have changed, and looks at all.
 const CHANGED_TASKS_MAX: usize = 4096;
@@ -52,8 +52,6 @@ pub struct Update {
 
 #[derive(Debug)]
 struct Session {
-    /// The level of the node's release. The store's may date from before an upgrade or downgrade.
-    level: Level,
     held: BTreeSet<Scope>,
     tasks: NodeTasks,
     /// The tasks that the next update must look at. `None` means all of the node's.
@@ -89,21 +87,14 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// Adds a session for a node of this `level`, which has the scopes `held` at `revision`. Its
+    /// Adds a session for a node that has the scopes `held` at `revision`. Its
     /// first update is due at once.
-    pub fn open(
-        &mut self,
-        node: NodeId,
-        level: Level,
-        revision: Revision,
-        held: BTreeSet<Scope>,
-    ) -> SessionId {
+    pub fn open(&mut self, node: NodeId, revision: Revision, held: BTreeSet<Scope>) -> SessionId {
         self.serial += 1;
         let id = SessionId { node, serial: self.serial };
         self.subscribe(id, &BTreeSet::new(), &held);
 
         let session = Session {
-            level,
             held,
             tasks: NodeTasks::new(node),
             changed_tasks: None,
@@ -189,21 +180,13 @@ impl Sessions {
                 self.owners.tasks_of(id.node).chain(session.tasks.known()).collect()
             });
             update.tasks = session.tasks.update_among(store, changed);
-            // Release 1 does not understand incremental updates of its tasks.
-            if update.tasks.is_some() && session.level <= Level::FIRST {
-                update.tasks = Some(session.tasks.full_set());
-            }
 
             let wanted = session.tasks.scopes(store);
-            let (delta, mut upserts) = self.log.shared_delta(from, &session.held, &wanted);
-            if !session.level.has_policy() {
-                upserts.retain(|logged| !matches!(logged.record, Record::Policy(_)));
-            }
+            let (delta, upserts) = self.log.shared_delta(from, &session.held, &wanted);
 
             let is_bare = upserts.is_empty() && delta.removals.is_empty() && delta.reset.is_empty();
             if !is_bare || wanted != session.held || session.awaited.is_none() {
                 session.awaited = Some(revision);
-                let delta = session.level.fit_delta(delta);
                 let held = std::mem::replace(&mut session.held, wanted);
                 self.subscribe(id, &held, &delta.scopes);
                 return Some(Update { delta, upserts, is_awaited: true, ..update });
@@ -211,9 +194,6 @@ impl Sessions {
             update.is_excused = true;
         }
 
-        if !session.level.has_quiet_sessions() {
-            update.delta.scopes.clone_from(&session.held);
-        }
         Some(update)
     }
 

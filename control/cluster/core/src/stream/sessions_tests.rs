@@ -7,13 +7,13 @@ use crate::{
 };
 
 /// Five nodes that have applied everything.
-fn start(bench: &Bench, level: Level) -> (Sessions, Vec<SessionId>) {
+fn start(bench: &Bench) -> (Sessions, Vec<SessionId>) {
     let mut sessions = Sessions::default();
     sessions.advance(&bench.store);
 
     let mut ids = Vec::new();
     for node in (1..=5).map(node_id) {
-        let id = sessions.open(node, level, Revision::MIN, BTreeSet::new());
+        let id = sessions.open(node, Revision::MIN, BTreeSet::new());
         assert!(sessions.next_update(id, &bench.store).unwrap().is_awaited);
         sessions.acknowledge(node, bench.store.revision);
         ids.push(id);
@@ -23,12 +23,12 @@ fn start(bench: &Bench, level: Level) -> (Sessions, Vec<SessionId>) {
 
 #[test]
 fn a_drain_wakes_and_awaits_only_the_nodes_on_its_network() {
-    let mut bench = Bench::with_current_nodes(5);
+    let mut bench = Bench::with_nodes(5);
     let app = bench.create_network(1, network("app", None));
     let web = bench.create_service(1, service("web", 2, &[app]));
     bench.run();
     let hosts: BTreeSet<_> = bench.live(web).iter().filter_map(|task| task.node).collect();
-    let (mut sessions, _) = start(&bench, Level::OWN);
+    let (mut sessions, _) = start(&bench);
 
     bench.update_service(web, |spec| spec.mode = ServiceMode::Replicated { replicas: 1 }).unwrap();
     bench.round();
@@ -47,8 +47,8 @@ fn a_drain_wakes_and_awaits_only_the_nodes_on_its_network() {
 
 #[test]
 fn sessions_share_one_copy_of_a_record() {
-    let mut bench = Bench::with_current_nodes(5);
-    let (mut sessions, ids) = start(&bench, Level::OWN);
+    let mut bench = Bench::with_nodes(5);
+    let (mut sessions, ids) = start(&bench);
     bench.create_network(1, network("app", None));
     assert_eq!(sessions.advance(&bench.store), ids);
 
@@ -58,20 +58,9 @@ fn sessions_share_one_copy_of_a_record() {
 }
 
 #[test]
-fn an_older_node_always_receives_its_scopes() {
-    let bench = Bench::with_current_nodes(5);
-    for (level, is_omitted) in [(Level::from(4), false), (Level::OWN, true)] {
-        let (mut sessions, ids) = start(&bench, level);
-        let update = sessions.next_update(ids[0], &bench.store).unwrap();
-        assert_eq!(update.delta.scopes.is_empty(), is_omitted);
-    }
-}
-
-#[test]
 fn a_higher_level_sends_all_records_again() {
-    let mut bench = Bench::with_nodes(5);
-    bench.store.level = Level::from(4);
-    let (mut sessions, ids) = start(&bench, Level::OWN);
+    let mut bench = Bench::at_level(5, Level::OLDEST);
+    let (mut sessions, ids) = start(&bench);
 
     bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
     assert_eq!(sessions.advance(&bench.store).len(), 5);

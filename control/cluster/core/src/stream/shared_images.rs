@@ -24,10 +24,6 @@ pub struct NeededImagesFeed {
 impl NeededImagesFeed {
     /// Returns all needed images at first, and again whenever the needs of a service change.
     pub fn update(&mut self, store: &Store) -> Option<NeededImages> {
-        if !store.level.keeps_shared_images() {
-            return None;
-        }
-
         let seen = self.seen.replace(store.revision);
         let service_id = |(id, _)| if let ObjectId::Service(id) = id { Some(id) } else { None };
         let touched: BTreeSet<ServiceId> = match seen.and_then(|seen| store.history(seen)) {
@@ -64,7 +60,7 @@ mod tests {
 
     #[test]
     fn the_last_good_image_is_needed_until_an_update_completes() {
-        let mut bench = Bench::with_current_nodes(1);
+        let mut bench = Bench::with_nodes(1);
         let mut spec = service("web", 1, &[]);
         spec.task.image = "own:1@sha256:a".into();
         spec.task.container.shared_image = true;
@@ -85,7 +81,7 @@ mod tests {
 
     #[test]
     fn a_service_without_tasks_needs_its_image_and_that_of_its_rollback() {
-        let mut bench = Bench::with_current_nodes(1);
+        let mut bench = Bench::with_nodes(1);
         let mut feed = NeededImagesFeed::default();
         assert_eq!(feed.update(&bench.store), Some(NeededImages::new()));
 

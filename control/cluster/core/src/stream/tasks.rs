@@ -100,13 +100,6 @@ impl NodeTasks {
         (has_changes || is_first).then_some(set)
     }
 
-    /// All of the node's tasks, for a node whose release does not support incremental updates.
-    #[must_use]
-    pub fn full_set(&self) -> TaskSet {
-        let assigned = self.assigned.values().cloned().collect();
-        TaskSet { assigned, ended: self.ended.clone(), gone: None }
-    }
-
     /// Updates the interface counts per network for a task's new assignment.
     fn count(&mut self, id: TaskId, new: Option<&TaskAssignment>) {
         let networks = |task: &TaskAssignment| {
@@ -135,12 +128,10 @@ impl NodeTasks {
     }
 }
 
-/// A task's assignment. If the node's release is too old for the task, the assignment tells the
-/// node to end it.
+/// A task's assignment.
 fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
     let node = assigned_node(task)?;
-    let understood = store.nodes.get(&node).is_some_and(|node| node.understands(&task.spec));
-    let spec = || TaskSpec { host_ports: task.host_ports.clone(), ..task.spec.clone() };
+    let spec = TaskSpec { host_ports: task.host_ports.clone(), ..task.spec.clone() };
     let service = store.services.get(&task.service);
     let assignment = TaskAssignment {
         id: task.id,
@@ -150,11 +141,10 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
         service_labels: labels(store, task),
         slot: task.slot,
         node,
-        spec: if understood { spec() } else { TaskSpec::default() },
+        spec,
         leases: task.leases.clone(),
         // A draining task keeps running until all nodes have stopped sending it new connections.
         desired: match task.stop {
-            _ if !understood => task.desired.max(TaskState::Shutdown),
             Stop::Draining { .. } => task.desired.min(TaskState::Running),
             Stop::No | Stop::Released => task.desired,
         },

@@ -439,10 +439,5 @@ fn working_node(store: &Store, id: NodeId) -> Result<&Node, Rejection> {
             node.status.state.name()
         )));
     }
-    if !node.description.level.has_homes() {
-        return Err(Rejection::Precondition(format!(
-            "node {name} cannot send or receive volumes: upgrade meshd there"
-        )));
-    }
     Ok(node)
 }

@@ -32,7 +32,7 @@ struct Cluster {
 
 impl Cluster {
     fn new(replicas: u64, change: impl FnOnce(&mut ServiceSpec)) -> Self {
-        Self::on(Bench::with_current_nodes(3), replicas, change)
+        Self::on(Bench::with_nodes(3), replicas, change)
     }
 
     fn on(bench: Bench, replicas: u64, change: impl FnOnce(&mut ServiceSpec)) -> Self {
@@ -215,10 +215,10 @@ fn other_services_find_the_volume_unless_they_are_pinned_to_their_own() {
 
 #[test]
 fn an_upgraded_cluster_learns_from_its_tasks() {
-    let mut bench = Bench::with_current_nodes(3);
-    bench.store.level = Level::from(4);
-    let mut cluster = Cluster::on(bench, 1, |_| ());
-    assert!(cluster.store().homes.is_empty(), "a manager of 0.4 would have another store");
+    // A store of level 4 has the same tasks, and no homes.
+    let mut cluster = Cluster::new(1, |_| ());
+    cluster.bench.store.level = Level::from(4);
+    cluster.bench.store.homes = Default::default();
 
     let tasks = cluster.store().tasks.clone();
     cluster.apply(Command::RaiseLevel(Level::OWN)).unwrap();

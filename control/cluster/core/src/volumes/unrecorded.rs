@@ -33,9 +33,7 @@ impl Unrecorded {
     /// Examines the spec that service `id` is about to get. Returns `None` if nothing is to find.
     #[must_use]
     pub fn of(store: &Store, id: ServiceId, spec: &ServiceSpec) -> Option<Self> {
-        if !store.level.has_homes() || local_data::local_data(&spec.task).is_none() {
-            return None;
-        }
+        local_data::local_data(&spec.task)?;
 
         let is_unchanged = store.services.get(&id).is_some_and(|old| {
             old.spec.mode == spec.mode

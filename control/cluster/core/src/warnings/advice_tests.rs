@@ -91,7 +91,7 @@ fn running(change: impl FnOnce(&mut ServiceSpec)) -> Bench {
     let mut spec = service("web", 1, &[]);
     change(&mut spec);
 
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     bench.create_service(1, spec);
     bench.run();
     bench
@@ -112,7 +112,7 @@ fn fail_task(bench: &mut Bench, cause: Cause) {
 fn a_node_that_is_gone_is_removed_in_either_role() {
     for role in [Role::Worker, Role::Manager] {
         let joined = || {
-            let mut bench = Bench::with_nodes(2);
+            let mut bench = Bench::at_level(2, Level::FIRST);
             bench.apply(Command::AddNode(Box::new(new_node(3, role)))).unwrap();
             bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
             (1..=3).for_each(|number| bench.node_level(number, Level::OWN));
@@ -152,7 +152,7 @@ fn labels_of_an_earlier_release_are_removed() {
         let mut spec = service("web", 1, &[]);
         spec.labels.extend(labels.iter().map(|label| ((*label).to_owned(), "none".to_owned())));
 
-        let mut bench = Bench::with_nodes(1);
+        let mut bench = Bench::at_level(1, Level::FIRST);
         bench.create_service(1, spec);
         bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
         bench.node_level(1, Level::OWN);
@@ -199,7 +199,7 @@ fn a_schedule_returns_from_the_future() {
     spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, completions: 1 };
     spec.labels.insert(schedule::LABEL.into(), "@hourly".into());
 
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     let right_ms = bench.now_ms;
     bench.now_ms += 80 * 24 * 3_600_000;
     bench.create_service(1, spec);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{Revision, ServiceId, spec::Labels};
 
-use super::{of_nodes, of_service, old_resolvers, services::is_starting, warning::Warning};
+use super::{of_nodes, of_service, services::is_starting, warning::Warning};
 use crate::{
     events::{Action, Event, EventKind},
     store::{ObjectId, Store},
@@ -53,11 +53,6 @@ impl Board {
         if sources.iter().flatten().any(|id| !store.services.contains_key(id)) {
             sources
                 .extend(store.services.values().filter(|it| it.has_policy).map(|it| Some(it.id)));
-        }
-        // The warning about a node's outdated DNS resolver depends on which tasks run on that node.
-        // So when a service changes, also recompute the nodes' warnings, which have the key `None`.
-        if !sources.is_empty() && old_resolvers::exist(store) {
-            sources.insert(None);
         }
         let mut events = Vec::new();
         for source in sources {

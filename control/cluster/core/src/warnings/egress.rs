@@ -12,7 +12,6 @@ use super::{
     text::{ignored_label, listed},
 };
 use crate::{
-    level::Level,
     model::{Node, Service, Task},
     store::Store,
 };
@@ -29,7 +28,7 @@ pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
     };
     let is_due = now_ms.abs_diff(service.meta.updated_ms) >= CLAIM_MS;
 
-    let mut found = Vec::from_iter(old_nodes(store));
+    let mut found = Vec::new();
     for &address in egress.addresses.difference(&service.floating) {
         found.extend(problem(store, address, is_due));
     }
@@ -80,19 +79,6 @@ fn silent_holder(store: &Store, address: IpAddr) -> Option<String> {
         "its outgoing address {address} stays on node {}, whose daemon is silent, so no new task \
          can use it; start or reconnect meshd there, or switch that machine off. {MANUAL}",
         holder.name()
-    ))
-}
-
-fn old_nodes(store: &Store) -> Option<String> {
-    let old = Vec::from_iter(store.older_nodes(Level::has_outgoing_addresses).map(Node::name));
-    if old.is_empty() {
-        return None;
-    }
-
-    Some(format!(
-        "the meshd of {} is too old for its outgoing address, so its tasks there leave with \
-         another, and none gets out while such a node holds it; upgrade meshd there. {MANUAL}",
-        listed(&old)
     ))
 }
 

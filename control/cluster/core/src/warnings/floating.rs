@@ -38,30 +38,8 @@ pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
         } else if is_due {
             found.extend(routed_problem(store, service, address));
         }
-        found.extend(missed_move(store, service, address));
     }
     found
-}
-
-/// Names the silent nodes of release 0.4 that know the address as another service's.
-fn missed_move(store: &Store, service: &Service, address: IpAddr) -> Option<String> {
-    let unaware = store.nodes.values().filter(|node| {
-        !node.is_reporting()
-            && !node.follows_leases()
-            && node.description.eligible_addresses.contains_key(&address)
-            && store.may_serve_another(node, address, &service.spec.name)
-    });
-    let unaware = Vec::from_iter(unaware.map(Node::name));
-    if unaware.is_empty() {
-        return None;
-    }
-
-    Some(format!(
-        "a node of release 0.4 that is down ({}) may answer at its address {address} with the \
-         former service; start or reconnect meshd there, or switch that machine off and remove \
-         the node. {MANUAL}",
-        listed(&unaware)
-    ))
 }
 
 /// Names the addresses that a node keeps while its daemon is silent, even after their lease.
@@ -99,29 +77,6 @@ fn still_has(node: &Node, kind: &str, kept: &BTreeSet<IpAddr>, manual: &str) -> 
     Some(Warning { nodes, ..Warning::new(Kind::FloatingAddress, &text) })
 }
 
-/// Names a node that was downgraded while routed addresses are in use. Its release reports no
-/// routes, so nobody knows whether it has kept those of its last daemon.
-pub(super) fn of_old_node(store: &Store, node: &Node) -> Option<Warning> {
-    if node.description.level.has_routed_addresses() || node.status.has_left() {
-        return None;
-    }
-
-    let routed = store.routed_among(store.ingress()?.floating.keys());
-    let routed = Vec::from_iter(routed.iter().map(IpAddr::to_string));
-    if routed.is_empty() {
-        return None;
-    }
-
-    let name = node.name();
-    let text = format!(
-        "node {name} has a meshd that is too old for routed address {}, but may still attract its \
-         clients; upgrade meshd there, and stop its routing daemon until then. {ROUTED_MANUAL}",
-        listed(&routed)
-    );
-    let nodes = vec![(node.id, name.to_owned())];
-    Some(Warning { nodes, ..Warning::new(Kind::OldNode, &text) })
-}
-
 fn routed_problem(store: &Store, service: &Service, address: IpAddr) -> Option<String> {
     let holders = Vec::from_iter(store.address_holders(address));
     let with_ipvs = holders.iter().filter(|node| node.description.ipvs_netns.is_some());
@@ -151,10 +106,7 @@ pub(super) fn problem(store: &Store, address: IpAddr, is_due: bool) -> Option<St
     let foreign = reporting.find_map(|node| node.description.foreign_addresses.get(&address));
 
     let silent = store.nodes.values().filter(|node| !node.is_reporting());
-    let silent = silent.filter(|node| {
-        let may_be_eligible = !node.follows_leases() && !node.status.has_left();
-        may_be_eligible || node.description.eligible_addresses.contains_key(&address)
-    });
+    let silent = silent.filter(|node| node.description.eligible_addresses.contains_key(&address));
     let silent = Vec::from_iter(silent.map(Node::name));
 
     let problem = match (&holders[..], foreign) {

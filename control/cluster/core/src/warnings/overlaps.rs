@@ -8,17 +8,14 @@ use ipnetwork::IpNetwork;
 use mesh_types::NetworkId;
 
 use super::{
-    text::{listed, named_nodes},
+    text::listed,
     warning::{Kind, NodeWarning},
 };
 pub use crate::model::overlap::Overlap;
 use crate::{
-    model::{Network, Node, NodeDescription, Service},
+    model::{Network, NodeDescription, Service},
     store::Store,
 };
-/// The first feature level with a fix for overlapping subnets: a task can answer a client of a
-/// published port even if the client's address lies in one of the task's subnets.
-const REPLY_RULES_LEVEL: u8 = 3;
 
 /// Returns the advice for a network whose subnet overlaps a host's route or DNS server.
 ///
@@ -53,11 +50,10 @@ fn of_subnet(store: &Store, network: &Network, subnet: IpNetwork) -> Option<Stri
     let more = if found.is_empty() { "" } else { ", and more on other nodes" };
     Some(format!(
         "subnet {subnet} of network {} overlaps {first} of {}{more}, so its tasks do not reach \
-         those addresses; {}{}",
+         those addresses; {}",
         network.spec.name,
         listed(&nodes),
         remedy(network.spec.ingress),
-        of_old_nodes(store).filter(|_| network.spec.ipv6.is_none()).unwrap_or_default()
     ))
 }
 
@@ -71,23 +67,6 @@ pub(super) fn of_gateway_range(node: &NodeDescription) -> Option<NodeWarning> {
         range.covers(node)?
     );
     Some(NodeWarning::new(Kind::SubnetOverlap, &text))
-}
-
-/// Returns extra text for a warning about an overlapping subnet, if some nodes run an earlier
-/// release. Tasks on those nodes cannot answer a published port's client whose address lies in that
-/// subnet.
-fn of_old_nodes(store: &Store) -> Option<String> {
-    let is_old =
-        |node: &&Node| node.description.level.get() < REPLY_RULES_LEVEL && !node.status.has_left();
-    let mut old: Vec<&str> = store.nodes.values().filter(is_old).map(Node::name).collect();
-    old.sort_unstable();
-    (!old.is_empty()).then(|| {
-        format!(
-            "; on {} meshd is from an earlier release, so tasks there also do not answer clients \
-             of published ports in this subnet until it is upgraded",
-            named_nodes(&old)
-        )
-    })
 }
 
 /// The overlap warnings for a service's networks that have a user-chosen subnet. They are reported
@@ -109,25 +88,11 @@ pub fn of_service(store: &Store, service: &Service, before: &[NetworkId]) -> Vec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        fixtures::{Bench, network, service},
-        level::Level,
-    };
-
-    #[test]
-    fn nodes_without_reply_rules_are_named() {
-        let mut bench = Bench::with_current_nodes(3);
-        let lan = bench.create_network(1, network("lan", Some("192.0.2.0/25")));
-        let warning = |store: &Store| of_network(store, &store.networks[&lan]).unwrap();
-        assert!(!warning(&bench.store).contains("earlier release"));
-        bench.node_level(2, Level::from(2));
-        let message = warning(&bench.store);
-        assert!(message.contains("on node n2 meshd is from an earlier release"), "{message}");
-    }
+    use crate::fixtures::{Bench, network, service};
 
     #[test]
     fn only_newly_joined_networks_are_checked() {
-        let mut bench = Bench::with_current_nodes(1);
+        let mut bench = Bench::with_nodes(1);
         let old = bench.create_network(1, network("old", Some("192.0.2.0/25")));
         let new = bench.create_network(2, network("new", Some("192.0.2.128/25")));
         let web = bench.create_service(1, service("web", 0, &[old, new]));

@@ -172,10 +172,10 @@ fn return_home(store: &Store, task: &Task, home: &Node) -> String {
 
     let mut others = store.nodes.values().filter(|node| node.id != home.id);
     if others.any(|node| node.accepts_tasks() && node.suits(&task.spec)) {
-        advice += match store.level.has_homes() {
-            true if home.is_daemon_silent() => ". `meshctl volume use` chooses another node's copy",
-            true => ". `meshctl volume move` takes a volume to another node",
-            false => ". Draining that node would start the task elsewhere, without its data",
+        advice += if home.is_daemon_silent() {
+            ". `meshctl volume use` chooses another node's copy"
+        } else {
+            ". `meshctl volume move` takes a volume to another node"
         };
     }
     advice

@@ -51,13 +51,12 @@ mod tests {
     use crate::{
         command::Command,
         fixtures::{Bench, node_id, service},
-        level::Level,
         model::{ImageFacts, NodeState, SharedImage},
     };
 
     /// A cluster with a service at 0 replicas, whose image node 1 has shared.
     fn cluster(nodes: u8) -> Bench {
-        let mut bench = Bench::with_current_nodes(nodes);
+        let mut bench = Bench::with_nodes(nodes);
         let platform = Platform { architecture: "amd64".into(), os: "linux".into() };
         let image = ImageFacts { id: "sha256:a".into(), platform };
         let shared = SharedImage { name: "own:1".into(), image, node: node_id(1) };
@@ -97,12 +96,5 @@ mod tests {
         let mut bench = cluster(1);
         report_copy(&mut bench, 1);
         assert!(!bench.warnings().contains("shared image"));
-    }
-
-    #[test]
-    fn an_old_node_is_taken_to_have_what_it_shared() {
-        let mut bench = cluster(2);
-        bench.node_level(1, Level::from(4));
-        assert!(bench.warnings().contains("web: only node"));
     }
 }

@@ -48,7 +48,7 @@ fn silent(bench: &mut Bench, number: u8, state: NodeState) {
 
 #[test]
 fn a_drain_without_a_daemon_is_reported() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     let state = NodeState::Disconnected;
     bench.set_node_status(2, NodeStatus { state, silent: Silent::Daemon, ..NodeStatus::default() });
     assert!(!texts(&bench).concat().contains("a drain stops no task"));
@@ -77,7 +77,7 @@ fn a_slow_replacement_is_reported_if_no_other_task_serves() {
     for (replicas, is_host_port, is_reported) in
         [(1, false, true), (2, false, false), (2, true, true)]
     {
-        let mut bench = Bench::with_current_nodes(2);
+        let mut bench = Bench::with_nodes(2);
         let mut spec = service("web", replicas, &[]);
         let ports = if is_host_port { &mut spec.task.host_ports } else { &mut spec.ports };
         ports.push(port(443));
@@ -103,7 +103,7 @@ fn a_slow_replacement_is_reported_if_no_other_task_serves() {
 
 #[test]
 fn a_long_drain_timeout_hides_no_task_that_has_stopped_serving() {
-    let mut bench = Bench::with_current_nodes(1);
+    let mut bench = Bench::with_nodes(1);
     let mut spec = service("web", 1, &[]);
     spec.ports.push(port(443));
     spec.labels.insert("mesh.drain-timeout".into(), "1h".into());
@@ -207,36 +207,30 @@ fn a_path_in_an_error_does_not_choose_the_remedy() {
 }
 
 #[test]
-fn the_cause_chooses_the_remedy_once_all_managers_know_causes() {
-    for (level, remedy) in [(2, "fix that, or change"), (3, "check the image's name and tag")] {
-        let mut bench = Bench::with_nodes(1);
-        bench.store.level = level.into();
-        let web = bench.create_service(1, service("web", 1, &[]));
-        bench.settle();
-        let status = TaskStatus { state: TaskState::Rejected, ..TaskStatus::default() };
-        let status = status.with_error(mesh_types::Failure::new(Cause::ImageNotFound, "reworded"));
-        let statuses = vec![(bench.live(web)[0].id, status)];
-        let report = Command::ReportTasks { node: node_id(1), statuses };
-        bench.apply(report.fit(level.into()).unwrap()).unwrap();
-        bench.settle();
-        let message = texts(&bench).join("|");
-        assert!(message.contains(&format!("reworded (on n1); {remedy}")), "{message}");
-    }
+fn the_cause_chooses_the_remedy() {
+    let mut bench = Bench::with_nodes(1);
+    let web = bench.create_service(1, service("web", 1, &[]));
+    bench.settle();
+    let status = TaskStatus { state: TaskState::Rejected, ..TaskStatus::default() };
+    let status = status.with_error(mesh_types::Failure::new(Cause::ImageNotFound, "reworded"));
+    let statuses = vec![(bench.live(web)[0].id, status)];
+    let report = Command::ReportTasks { node: node_id(1), statuses };
+    bench.apply(report).unwrap();
+    bench.settle();
+    let message = texts(&bench).join("|");
+    assert!(message.contains("reworded (on n1); check the image's name and tag"), "{message}");
 }
 
 #[test]
-fn a_task_without_a_node_has_the_same_cause_at_every_level() {
-    for level in [2, 3] {
-        let mut bench = Bench::with_nodes(1);
-        bench.store.level = level.into();
-        let mut spec = service("web", 1, &[]);
-        spec.task.constraints = vec!["node.labels.insufficient==memory".parse().unwrap()];
-        bench.create_service(1, spec);
-        bench.run();
-        let warning = all(&bench.store, None, bench.now_ms).remove(0);
-        assert_eq!(warning.cause, Some(Cause::Constraints));
-        assert!(warning.brief.unwrap().ends_with("or label or add a node that meets it"));
-    }
+fn the_text_of_a_constraint_does_not_choose_the_cause() {
+    let mut bench = Bench::with_nodes(1);
+    let mut spec = service("web", 1, &[]);
+    spec.task.constraints = vec!["node.labels.insufficient==memory".parse().unwrap()];
+    bench.create_service(1, spec);
+    bench.run();
+    let warning = all(&bench.store, None, bench.now_ms).remove(0);
+    assert_eq!(warning.cause, Some(Cause::Constraints));
+    assert!(warning.brief.unwrap().ends_with("or label or add a node that meets it"));
 }
 
 #[test]

@@ -45,7 +45,7 @@ kinds! {
     BpfPath "bpf_path" "A node cannot use the programs that encrypt single packets.";
     SubnetOverlap "subnet_overlap" "A network hides addresses that a host has or routes.";
     SubnetFull "subnet_full" "A network has few free addresses, and cannot grow.";
-    OldNode "old_node" "A node of an earlier release lacks something that the cluster uses.";
+    OldNode "old_node" "A node's release is too old to take part in the cluster.";
     Clock "clock" "A node's clock differs from a manager's.";
     Disk "disk" "A node's disk is nearly full.";
     TableFull "table_full" "A table of connections is nearly full.";
@@ -54,7 +54,6 @@ kinds! {
     DnsServer "dns_server" "A DNS server refuses, or does not answer.";
     DnsResolver "dns_resolver" "A node's resolver is not running, or cannot serve name rules.";
     DnsRate "dns_rate" "Tasks exceed the rate limit for DNS queries.";
-    OldResolver "old_resolver" "An old worker's resolver supports neither host names nor stacks.";
     PortClosed "port_closed" "Nothing in a task listens on a published port.";
     PortHeld "port_held" "A host program already uses a published port.";
     PortRoom "port_room" "Ports do not fit into a node's maps.";

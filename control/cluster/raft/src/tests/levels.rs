@@ -21,7 +21,7 @@ async fn raise(raft: &Raft, level: Level) -> Result<(), ProposeError> {
     raft.propose(Proposal { now_ms: 0, command }).await.map(drop)
 }
 
-/// A snapshot as the first release decodes it.
+/// A snapshot without the byte that names its level.
 #[derive(Debug, Deserialize)]
 struct Image {
     store: Store,
@@ -62,6 +62,28 @@ async fn only_versions_of_its_level_can_read_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rise_of_the_level_forces_a_snapshot_on_each_manager() {
+    let net = Net::group("rise", 3, 1000).await;
+    let (_, leader) = net.leader(0, Duration::from_secs(10)).await;
+    raise(&leader, Level::OLDEST).await.unwrap();
+    drop(leader);
+
+    for (id, raft) in net.nodes() {
+        let has_snapshot = async {
+            while raft.progress().snapshot == 0 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), has_snapshot).await.unwrap();
+        drop(raft);
+
+        net.stop(id).await;
+        assert_eq!(snapshot(&net, id)[0], Level::OLDEST.get());
+        net.start(id).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_manager_stops_at_a_level_that_it_does_not_understand() {
     let net = Net::group("future", 1, 1000).await;
     let raft = net.node(1);
@@ -78,14 +100,17 @@ async fn a_raise_that_races_with_a_hold_stays_out_of_the_log() {
     let net = Net::group("held", 1, 1000).await;
     let (_, raft) = net.leader(0, Duration::from_secs(10)).await;
     raise(&raft, Level::OWN).await.unwrap();
-    raft.propose(Proposal { now_ms: 0, command: init() }).await.unwrap();
+    let future = Level::from(Level::OWN.get() + 1);
+    let Command::Init(mut first) = init() else { unreachable!() };
+    first.first.description.level = future;
+    raft.propose(Proposal { now_ms: 0, command: Command::Init(first) }).await.unwrap();
 
     let cluster = raft.read(|store| store.cluster.clone()).unwrap();
     let mut spec = Box::new(cluster.spec);
     spec.labels.insert(HOLD_LABEL.into(), "true".into());
     let command = Command::UpdateCluster { version: cluster.meta.version, spec };
     let hold = raft.propose(Proposal { now_ms: 0, command });
-    let (held, raised) = tokio::join!(hold, raise(&raft, Level::from(Level::OWN.get() + 1)));
+    let (held, raised) = tokio::join!(hold, raise(&raft, future));
 
     held.unwrap();
     assert!(matches!(raised, Err(ProposeError::Rejected(_))), "{raised:?}");

@@ -1,7 +1,7 @@
 //! Keeps streams that a user may pause from holding up anything else.
 //!
 //! Each kind of stream has a connection of its own to a peer. So it takes no HTTP/2 stream from
-//! calls, and none of the small window that release 0.4 grants for a whole connection.
+//! calls, and none of their connection's window.
 
 use crate::{Route, RpcError, RpcErrorKind, frames::CONNECTION_WINDOW};
 

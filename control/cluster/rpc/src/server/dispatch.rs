@@ -74,7 +74,6 @@ async fn authorize(
 ) -> Result<Route, RpcError> {
     let unknown_route = Some(route.is_none());
     let Some(route) = route.filter(|route| route.policy().caller.is(peer)) else {
-        // Do not change this text: managers of earlier releases recognise the error by it.
         let denied = RpcError::new(RpcErrorKind::Denied, format!("{peer} may not call {path}"));
         return Err(RpcError { unknown_route, ..denied });
     };

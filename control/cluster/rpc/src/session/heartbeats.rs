@@ -83,7 +83,7 @@ impl KeptHeartbeats {
     /// Keeps a whole heartbeat, or restores a shortened one. Returns whether it has a copy.
     pub fn restore(&mut self, node: NodeId, role: Role, request: &mut ReportRequest) -> bool {
         let is_heartbeat = request.statuses.is_empty() && request.description.is_none();
-        if !is_heartbeat || !request.level.has_quiet_sessions() {
+        if !is_heartbeat {
             return false;
         }
 

@@ -71,7 +71,7 @@ fn a_heartbeat_is_short_only_while_the_manager_can_restore_it() {
 
     assert!(!sender.send(whole(6), now).same, "the answer was lost");
     sender.answered(&ReportResponse::default());
-    assert!(!sender.send(whole(6), now).same, "the manager is of 0.4");
+    assert!(!sender.send(whole(6), now).same, "the manager has kept no copy");
     sender.answered(&kept);
     assert!(!sender.send(ReportRequest { missed: Some(vec![NODE]), ..whole(6) }, now).same);
 }

@@ -38,7 +38,7 @@ impl Contact {
     }
 
     /// Compares clocks with a manager that was called at `sent_ms`. `manager_ms` is the time in its
-    /// response, which older releases do not send.
+    /// response.
     pub(crate) fn compare(&self, manager: SocketAddr, sent_ms: u64, manager_ms: Option<u64>) {
         let mut state = self.lock();
         match manager_ms.and_then(|manager_ms| skew(sent_ms, manager_ms, clock::wall_ms())) {

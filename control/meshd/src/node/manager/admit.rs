@@ -200,13 +200,9 @@ impl Admission {
         let Placement { address, vtep, nat } = place(manager, from, &request, role).await?;
         let description = NodeDescription { nat, joining: true, ..request.description };
         description.check().map_err(invalid)?;
-        // A node behind NAT may join only if all nodes run a release that supports NAT. Check that
-        // here to get an error that names the nodes to upgrade. The store would reject the join
-        // too, but its error omits those names while any manager runs an older release.
-        let nat_check =
-            manager.raft.read(|store| nat.map_or(Ok(()), |nat| store.check_nat(node, nat)));
-        nat_check.map_err(|rejection| invalid(rejection.to_string()))?;
-        let provisional = description.clone().at(manager.raft.read(|store| store.level)).joining;
+        // The store would refuse the node too, but only after a certificate was signed for it.
+        let level_check = manager.raft.read(|store| store.check_node_level(&description));
+        level_check.map_err(|rejection| invalid(rejection.to_string()))?;
         let applicant = (&from.public_key, request.csr.as_deref());
         let cert_pem = sign(&cluster, (node, role), applicant, caller).await?;
         let new = NewNode {
@@ -224,15 +220,6 @@ impl Admission {
         let Outcome::Node(number) = outcome.map_err(|error| proposal_error(&error))? else {
             return Err(RpcError::new(RpcErrorKind::Internal, "the store gave the node no number"));
         };
-        // Concurrent joins may have taken the last places, which a store below level 5 allows.
-        let earlier = manager
-            .raft
-            .read(|store| store.nodes.values().filter(|node| node.number < number).count());
-        if let Err(why) = Store::check_room(earlier) {
-            // If this fails, the leader removes the node later, because it never connects.
-            let _ = manager.propose(Command::RemoveNode { id: node, force: true }).await;
-            return Err(invalid(why));
-        }
 
         // Log the token's id, so that the operator can find the nodes that joined with a leaked
         // token.
@@ -248,7 +235,7 @@ impl Admission {
             managers: addresses(manager),
             address,
             nat,
-            provisional,
+            provisional: true,
             data_path_port: cluster.spec.data_path_port,
             gossip_port: request.description.gossip_port,
             gateway_range: cluster.spec.gateway_range.unwrap_or_default(),
@@ -280,7 +267,7 @@ async fn place(
     if request.description.gossip_port.0 != gossip {
         return Err(invalid(format!(
             "this cluster's gossip port is {gossip}, and this node's is {}: set `gossip_port = \
-             {gossip}` in meshd.toml, which needs meshd 0.4 or later, and restart meshd",
+             {gossip}` in meshd.toml, and restart meshd",
             request.description.gossip_port.0
         )));
     }

@@ -14,7 +14,6 @@ use futures::{
     stream::{self, BoxStream},
 };
 use mesh_control::{
-    level::Level,
     model::Role,
     store::{ObjectId, Store},
     stream::{NeededImages, NeededImagesFeed, SessionId, Sessions, Update},
@@ -182,17 +181,16 @@ impl Manager {
     }
 }
 
-/// Starts the updates for a node of this `level`, which has the scopes `held` at `revision`.
+/// Starts the updates for a node that has the scopes `held` at `revision`.
 pub(crate) fn start(
     manager: Arc<Manager>,
     node: NodeId,
-    level: Level,
     revision: Revision,
     held: BTreeSet<Scope>,
 ) -> BoxStream<'static, EncodedUpdate> {
     let waker = Arc::new(Notify::new());
     let mut feeds = manager.feeds.lock();
-    let id = feeds.sessions.open(node, level, revision, held);
+    let id = feeds.sessions.open(node, revision, held);
     feeds.wakers.insert(id, Arc::clone(&waker));
     drop(feeds);
 

@@ -172,6 +172,8 @@ impl Manager {
     /// # Errors
     /// As [`Raft::propose`].
     pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        self.raft.read(|store| store.check_writable(&command))?;
+
         let proposal = Proposal { now_ms: clock::wall_ms(), command };
         self.raft.propose(proposal).await.map(|applied| applied.outcome)
     }
@@ -224,15 +226,13 @@ impl Manager {
         })
     }
 
-    /// Stores a node's description if it has changed. Fields that not all managers understand yet
-    /// (see `Store::level`) are dropped.
+    /// Stores a node's description if it has changed.
     pub(crate) async fn update_description(
         &self,
         node: NodeId,
         mut description: NodeDescription,
     ) -> Result<(), ProposeError> {
         description.copied = self.copies.lock().is_copied(node, clock::monotonic());
-        let mut description = description.at(self.raft.read(|store| store.level));
         // Drop warnings about a peer that is known to be down. Every node reports such a warning,
         // and each would cost two raft writes: one to store it and one to clear it. Nodes resend
         // their warnings, so a warning that still applies is stored once the peer is back.
@@ -264,7 +264,7 @@ impl Manager {
             tracing::info!(
                 number = %manager,
                 "this manager runs an older version of meshd: newer features are used once all \
-                 managers are upgraded"
+                 nodes are upgraded"
             );
         }
         self.wakeup.notify_one();

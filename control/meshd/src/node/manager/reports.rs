@@ -1,6 +1,6 @@
 //! Stores what nodes report. The task reports that arrive during one write share the next.
 
-use std::{collections::VecDeque, pin::pin, sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use mesh_control::{
@@ -14,10 +14,7 @@ use mesh_types::{
     NodeId, TaskId,
     task::{TaskState, TaskStatus},
 };
-use tokio::{
-    sync::oneshot,
-    time::{sleep, timeout},
-};
+use tokio::{sync::oneshot, time::sleep};
 
 use super::Manager;
 use crate::{
@@ -87,17 +84,6 @@ impl Manager {
         is_slow
     }
 
-    /// Counts `node` as alive while it waits for `write`. A node of 0.4 sends nothing meanwhile.
-    pub(crate) async fn keeping_alive<T>(&self, node: NodeId, write: impl Future<Output = T>) -> T {
-        let mut write = pin!(write);
-        loop {
-            match timeout(HEARTBEAT, write.as_mut()).await {
-                Ok(result) => return result,
-                Err(_) => self.record_heartbeats(&[node]),
-            }
-        }
-    }
-
     /// Stores the task statuses that a node reports.
     pub(crate) async fn tasks_reported(
         self: &Arc<Self>,
@@ -158,9 +144,9 @@ impl Manager {
         }
     }
 
-    /// Writes one entry. Each report gets its own if the level or their size requires that.
+    /// Writes one entry. Each report gets its own if their size requires that.
     async fn write_batch(&self, batch: Vec<Report>) {
-        if batch.len() > 1 && self.raft.read(|store| store.level.batches_reports()) {
+        if batch.len() > 1 {
             let reports =
                 batch.iter().map(|report| (report.node, report.statuses.clone())).collect();
             let written = self.propose(Command::ReportManyTasks(reports)).await;

@@ -31,8 +31,7 @@ pub(super) struct Signer<'a> {
     pub(crate) caller: Option<&'a Identity>,
 }
 
-/// A node's public key and its signing request in PEM. Nodes of older releases send no signing
-/// request.
+/// A node's public key and its signing request in PEM.
 pub(crate) type Applicant<'a> = (&'a PublicKey, Option<&'a str>);
 
 /// Returns the time for a new certificate, unless this machine's clock is known to be behind.

@@ -43,7 +43,7 @@ impl Manager {
     async fn align_voters(&self, leading: &Leadership) {
         let recent: BTreeSet<NodeId> =
             self.liveness.lock().recent(clock::monotonic(), HEARTBEAT * 2).into_iter().collect();
-        let (add, wanted, may_renumber) = self.raft.read(|store| {
+        let (add, wanted) = self.raft.read(|store| {
             let managers = || store.nodes.values().filter(|n| n.spec.role == Role::Manager);
             // A recent heartbeat is not enough: a node that has just left still has one, but the
             // store already marks it as down.
@@ -56,16 +56,15 @@ impl Manager {
                 .find(alive)
                 .map(|n| (n.voter(), n.address));
             let wanted: BTreeSet<NodeNumber> = managers().map(Node::voter).collect();
-            (add, wanted, store.level.renumbers_voters())
+            (add, wanted)
         });
         // A manager whose log went back gets a new number. It deletes its store and starts again
         // once the old number has lost its vote, so that removal comes before any addition.
-        for voter in self.raft.reverted() {
+        if let Some(voter) = self.raft.reverted().into_iter().next() {
             if !wanted.contains(&voter) {
                 return self.remove_voter(voter).await;
-            } else if may_renumber {
-                return self.propose_logged(leading.term, Command::RenumberVoter { voter }).await;
             }
+            return self.propose_logged(leading.term, Command::RenumberVoter { voter }).await;
         }
         if let Some((number, address)) = add {
             tracing::info!(%number, %address, "adding a voter");

@@ -41,8 +41,7 @@ use crate::{
         network::{
             advertise::{
                 MANAGER_PORT, NodeAddresses, ONE_MACHINE, assumed_nat, default_address,
-                ensure_compatible, ensure_reachable, host_addresses, is_own, source_towards,
-                unspecified_like,
+                ensure_compatible, ensure_reachable, source_towards, unspecified_like,
             },
             host_networks,
             ports::{self, Port},
@@ -285,13 +284,10 @@ pub(crate) async fn join(
     };
     let leave = messages::LeaveRequest::default();
     let withdrawn = client.ask(manager, Expect::Manager, &leave, WITHDRAW_TIMEOUT).await;
-    let hint = match (answer.provisional, withdrawn) {
-        (true, Ok(())) => return Err(error),
-        (true, Err(_)) => "The managers forget this node within two minutes".to_owned(),
-        (false, _) => {
-            format!("Managers of an earlier release still list this node: run `node rm -f {node}`")
-        }
-    };
+    if withdrawn.is_ok() {
+        return Err(error);
+    }
+    let hint = "The managers forget this node within two minutes";
     Err(MembershipError::Failed(format!("{error} ({hint}.)")))
 }
 
@@ -304,18 +300,6 @@ async fn start_joined(
     manager: SocketAddr,
 ) -> Result<Arc<Member>, MembershipError> {
     let options = &machine.options;
-    let local = settings.local_address();
-    if !is_own(&host_addresses()?, local) {
-        return Err(MembershipError::Invalid(format!(
-            "{local} is not an address of this host, and the manager is too old for a node behind \
-             NAT: upgrade meshd on all nodes, or give another --advertise-addr. {SEE}"
-        )));
-    }
-    // A manager of an earlier release admits a node without reading its gossip port.
-    if settings.gossip_port.0 != options.gossip_port {
-        let text = "this cluster's gossip port is 7946: remove `gossip_port`, and restart meshd";
-        return Err(MembershipError::Invalid(text.to_owned()));
-    }
     if let Some(taken) = ports::taken(None, &[Port::DataPath(settings.data_path_port)]) {
         return Err(MembershipError::Failed(format!(
             "free the cluster's data path port, which only `swarm init` can choose. {taken}"

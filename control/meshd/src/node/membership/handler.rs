@@ -353,8 +353,7 @@ fn sanitize_statuses(
         store.tasks.get(task).is_some_and(|task| task.node == Some(node)) && seen.insert(*task)
     });
     for (_, status) in &mut statuses {
-        // Current nodes clean their status texts themselves. The manager must do it too, because
-        // nodes of older releases copy raw container output into them.
+        // Every manager stores these texts and users' terminals show them, so trust no node's own.
         status.clean();
         for text in [&mut status.message, &mut status.err] {
             text.truncate(text.floor_char_boundary(TEXT_MAX));
@@ -411,15 +410,21 @@ impl RpcHandler for Handler {
             tracing::warn!(node = %from.node, reason = OLD_COPY, "refused a node's session");
             return Err(RpcError::new(RpcErrorKind::Invalid, OLD_COPY));
         }
-        let level = request.description.level;
+        let level_check = manager.raft.read(|store| store.check_node_level(&request.description));
         let moved = address_change::follow(&manager, self.caller(), from.node, &request).await;
         moved.map_err(|error| proposal_error(&error))?;
         let described = manager.update_description(from.node, request.description).await;
         described.map_err(|error| proposal_error(&error))?;
+        // The stored description lets `status` name a node that is too old. Such a node runs its
+        // tasks as long as it keeps calling, so it must not count as dead.
+        if let Err(rejection) = level_check {
+            manager.record_reached(&[from.node]);
+            return Err(RpcError::new(RpcErrorKind::Invalid, rejection));
+        }
         // Count the node as alive only after every step that could refuse its session. A node
         // without a session cannot receive tasks.
         manager.record_heartbeats(&[from.node]);
-        Ok(feed::start(manager, from.node, level, request.revision, request.scopes))
+        Ok(feed::start(manager, from.node, request.revision, request.scopes))
     }
 
     async fn report(
@@ -469,21 +474,18 @@ impl RpcHandler for Handler {
             manager.record_ack(from.node, request.acked);
         }
         // The node reports again when the level rises. So the answer must not name a higher level
-        // than the one to which this report was reduced.
+        // than the one at which this report is stored.
         let level = manager.raft.read(|store| store.level);
         // A heartbeat must not wait for a write, so the node sends its description separately.
         let describe = request.daemon.is_some_and(|daemon| manager.reported_by(from.node, daemon));
         if let Some(description) = request.description {
-            let write = manager.update_description(from.node, description);
-            manager
-                .keeping_alive(from.node, write)
-                .await
-                .map_err(|error| proposal_error(&error))?;
+            let described = manager.update_description(from.node, description).await;
+            described.map_err(|error| proposal_error(&error))?;
         }
         if !request.statuses.is_empty() {
             let statuses =
                 manager.raft.read(|store| sanitize_statuses(store, from.node, request.statuses));
-            manager.keeping_alive(from.node, manager.tasks_reported(from.node, statuses)).await?;
+            manager.tasks_reported(from.node, statuses).await?;
         }
         let answer = |store: &Store| ReportResponse {
             revision: store.revision,

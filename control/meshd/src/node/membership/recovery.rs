@@ -229,10 +229,6 @@ impl<'a> Plan<'a> {
         let nodes = nodes.map(redirect::target).collect();
         let mut survey = Survey::default();
         let (mut accepted, mut denied) = (false, None);
-        // A denial normally means that the node no longer knows us as a manager. But nodes of
-        // release 1 deny this call because they do not implement it, so ignore their denials.
-        let knows_call =
-            |id| store.nodes.get(&id).is_some_and(|node| node.description.level > Level::FIRST);
         for (node, answer) in redirect::call_all(&client, nodes, &RecoveryRequest::default()).await
         {
             match answer {
@@ -244,9 +240,8 @@ impl<'a> Plan<'a> {
                     survey.seen = survey.seen.merge(answer.seen);
                     survey.managed = survey.managed.or(answer.managed_by.map(|by| (node, by)));
                 }
-                Err(CallError::Refused(error))
-                    if error.kind == RpcErrorKind::Denied && knows_call(node) =>
-                {
+                // A denial means that the node no longer knows us as a manager.
+                Err(CallError::Refused(error)) if error.kind == RpcErrorKind::Denied => {
                     denied = Some(node)
                 }
                 Err(CallError::Refused(error)) => tracing::warn!(

@@ -595,7 +595,7 @@ impl Reporter {
                 reached = reached_to_report(self.identity.borrow().number, &reached);
             }
             let acked = self.acked();
-            let bounded = |peers| for_report(self.node, self.ids(peers), level);
+            let bounded = |peers| for_report(self.node, self.ids(peers));
             let request = ReportRequest {
                 acked,
                 reached: self.ids(&reached),

@@ -10,14 +10,13 @@ use super::*;
 use crate::{
     fixtures::{Bench, network, node_id, service, service_id, volume},
     leader::LeaderMemory,
-    level::Level,
     model::{NodeState, REBALANCE_LABEL},
 };
 
 /// Starts the services while only the first `up` nodes are available, and then brings back the
 /// other nodes, which are empty.
 fn skewed(up: u8, nodes: u8, specs: impl IntoIterator<Item = ServiceSpec>) -> Bench {
-    let mut bench = Bench::with_current_nodes(nodes);
+    let mut bench = Bench::with_nodes(nodes);
     (up + 1..=nodes).for_each(|node| bench.node_state(node, NodeState::Down));
     for (number, spec) in (1..).zip(specs) {
         bench.create_service(number, spec);
@@ -172,7 +171,7 @@ fn rebalancing_for_a_new_node_waits_for_a_paused_update() {
 
 #[test]
 fn a_full_subnet_stops_no_task() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     bench.node_state(2, NodeState::Down);
     let small = bench.create_network(2, network("small", Some("10.9.0.0/29")));
     let web = bench.create_service(1, service("web", 4, &[small]));
@@ -222,16 +221,15 @@ fn a_label_without_effect_is_refused() {
         spec.labels.insert(REBALANCE_LABEL.into(), value.into());
         Command::CreateService { id: service_id(1), spec: Box::new(spec) }
     };
-    let (store, one) = (Bench::with_current_nodes(1).store, service("web", 1, &[]).mode);
+    let (store, one) = (Bench::with_nodes(1).store, service("web", 1, &[]).mode);
     assert!(create("auto", one).check(&store).is_ok());
     assert!(create("yes", one).check(&store).is_err());
     assert!(create("auto", ServiceMode::Global).check(&store).is_err());
-    assert!(create("auto", one).fit(Level::from(2)).is_err());
 }
 
 #[test]
 fn the_label_is_refused_beside_a_writable_mount() {
-    let store = Bench::with_current_nodes(1).store;
+    let store = Bench::with_nodes(1).store;
     for read_only in [false, true] {
         let mut spec = Box::new(service("db", 1, &[]));
         spec.task.runtime = Runtime::Oci;
@@ -247,16 +245,13 @@ fn a_container_moves_only_if_its_node_reports_no_volume() {
     let mut db = service("db", 2, &[]);
     db.task.runtime = Runtime::Oci;
     let (mut bench, db) = (skewed(1, 2, [db]), service_id(1));
-    for (level, writes_volume, moves) in [
-        (3, None, Ok(0)),
-        (2, Some(false), Ok(0)),
-        (3, Some(false), Ok(1)),
-        (3, Some(true), Err(Immovable::ImageVolume)),
-    ] {
+    for (writes_volume, moves) in
+        [(None, Ok(0)), (Some(false), Ok(1)), (Some(true), Err(Immovable::ImageVolume))]
+    {
         let status = |task: &Task| (task.id, TaskStatus { writes_volume, ..task.status.clone() });
         let statuses = bench.store.tasks.of(db).map(status).collect();
         let report = Command::ReportTasks { node: node_id(1), statuses };
-        bench.apply(report.fit(Level::from(level)).unwrap()).unwrap();
+        bench.apply(report).unwrap();
         let plan = plan_moves(&bench.store, bench.store.services.values()).remove(&db).unwrap();
         assert_eq!(plan.map(|moves| moves.len()), moves);
     }

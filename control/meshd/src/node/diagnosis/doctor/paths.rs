@@ -98,7 +98,6 @@ pub(super) async fn diagnose(sources: &Sources, own: NodeNumber) -> Result<NodeF
         paths: records.nodes.values().filter(|node| node.number != own).map(path).collect(),
         managers: Vec::new(),
         servers: Vec::new(),
-        servers_changed: false,
         gateway: None,
         gateway6: None,
         unrouted: Vec::new(),

@@ -47,6 +47,10 @@ struct Fixture {
 
 const SECRETS: ([u8; 16], [u8; 16]) = ([1; 16], [2; 16]);
 
+fn session_request() -> SessionRequest {
+    SessionRequest { description: NodeDescription::example(), ..SessionRequest::default() }
+}
+
 impl Fixture {
     /// Starts a manager that was admitted but has not received its store yet.
     async fn joining(name: &str) -> Self {
@@ -71,6 +75,7 @@ impl Fixture {
     async fn start(name: &str) -> Self {
         let fixture = Self::joining(name).await;
         fixture.manager.raft.bootstrap().await.unwrap();
+        fixture.propose(Command::RaiseLevel(Level::OWN)).await;
         fixture
             .propose(Command::Init(Box::new(InitCluster {
                 id: fixture.cluster.id,
@@ -154,14 +159,14 @@ impl Fixture {
         self.join_with(token, &pki::generate_key().unwrap()).await
     }
 
-    /// Joins like a node of an earlier release, which does not ask the manager to connect back and
+    /// Joins as a node that does not ask the manager to connect back and
     /// check its address.
     async fn join_with(&self, token: &str, key: &str) -> Result<JoinResponse, CallError> {
         let request = JoinRequest {
             token: token.to_owned(),
             csr: None,
             call_back: None,
-            description: NodeDescription::default(),
+            description: NodeDescription::example(),
             address: SocketAddr::from(([192, 0, 2, 21], 2377)),
             vtep: None,
             availability: Availability::Active,
@@ -406,7 +411,6 @@ async fn wrong_tokens_get_one_error_and_are_rate_limited() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_leaves_before_its_first_session_is_removed() {
     let fixture = Fixture::start("withdrawn").await;
-    fixture.propose(Command::RaiseLevel(Level::OWN)).await;
     let root = pki::parse_pem(&fixture.cluster.root.cert_pem).unwrap();
     let (token, at) = (JoinToken::new(&root, SECRETS.0).to_string(), fixture.server.address());
     for has_session in [false, true] {
@@ -417,7 +421,7 @@ async fn a_node_that_leaves_before_its_first_session_is_removed() {
         let own =
             client(&Identity { node, cert_pem, key_pem, ..fixture.cluster.node(2, Role::Worker) });
         if has_session {
-            own.session(at, &SessionRequest::default(), TIMEOUT).await.unwrap();
+            own.session(at, &session_request(), TIMEOUT).await.unwrap();
         }
         let left: Result<(), _> = own.call(at, Expect::Manager, Route::Leave, &(), TIMEOUT).await;
         left.unwrap();
@@ -429,14 +433,13 @@ async fn a_node_that_leaves_before_its_first_session_is_removed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_address_conflict_is_stored_in_the_nodes_description() {
     let fixture = Fixture::start("conflict").await;
-    fixture.propose(Command::RaiseLevel(Level::OWN)).await;
     let worker = fixture.add(2, Role::Worker).await;
     let status = Some(NodeStatus { state: NodeState::Ready, ..NodeStatus::default() });
     let ready = NodeReport { id: NodeId::from_bits(1), status, description: None };
     fixture.propose(Command::ReportNodes(vec![ready])).await;
     let open = async |like: u64, nat| {
         let NewNode { address, vtep, .. } = new_node(like, Role::Worker);
-        let description = NodeDescription { nat, ..NodeDescription::default() };
+        let description = NodeDescription { nat, ..NodeDescription::example() };
         let place = Some(Place { address, vtep });
         let request = SessionRequest { place, description, ..SessionRequest::default() };
         let opened = worker.session(fixture.server.address(), &request, TIMEOUT).await.is_ok();
@@ -454,25 +457,33 @@ async fn an_address_conflict_is_stored_in_the_nodes_description() {
     fixture.stop().await;
 }
 
-/// A node of an older release would mistake an incremental update for its full task list, and stop
-/// every task that the update omits.
 #[tokio::test(flavor = "multi_thread")]
-async fn only_nodes_that_understand_incremental_updates_get_them() {
+async fn a_node_that_is_too_old_gets_no_session_but_is_recorded() {
+    let fixture = Fixture::start("too-old").await;
+    let worker = fixture.add(2, Role::Worker).await;
+
+    let description = NodeDescription { level: Level::OLDEST, ..NodeDescription::default() };
+    let request = SessionRequest { description, ..SessionRequest::default() };
+    let refused = worker.session(fixture.server.address(), &request, TIMEOUT).await;
+    assert!(refused.err().unwrap().to_string().contains("is too old"));
+
+    let stored = |store: &Store| store.nodes[&NodeId::from_bits(2)].description.level;
+    assert_eq!(fixture.manager.raft.read(stored), Level::OLDEST);
+    fixture.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_sends_only_the_tasks_that_have_changed() {
     let fixture = Fixture::start("changes").await;
     let worker = fixture.add(2, Role::Worker).await;
     let node = NodeId::from_bits(2);
     let service = ServiceId::from_bits(7);
     fixture.propose(Command::CreateService { id: service, spec: Box::new(program()) }).await;
-    let mut sessions = Vec::new();
-    for level in [Level::FIRST, Level::OWN] {
-        let description = NodeDescription { level, ..NodeDescription::default() };
-        let request = SessionRequest { description, ..SessionRequest::default() };
-        let at = fixture.server.address();
-        let mut session = worker.session(at, &request, TIMEOUT).await.unwrap();
-        let first = session.next().await.unwrap().unwrap();
-        assert_eq!((first.assignments, first.gone), (Some(Vec::new()), None));
-        sessions.push(session);
-    }
+    let request = session_request();
+    let mut session = worker.session(fixture.server.address(), &request, TIMEOUT).await.unwrap();
+    let first = session.next().await.unwrap().unwrap();
+    assert_eq!((first.assignments, first.gone), (Some(Vec::new()), None));
+
     for slot in 1..=3_u64 {
         let id = TaskId::from_bits(slot.into());
         let desired = TaskState::Running;
@@ -487,18 +498,14 @@ async fn only_nodes_that_understand_incremental_updates_get_them() {
             spec_version: None,
         };
         fixture.propose(Command::ChangeTasks(vec![create, TaskChange::Assign { id, node }])).await;
-        let mut updates = Vec::new();
-        for session in &mut sessions {
-            let summary = loop {
-                let update = session.next().await.unwrap().unwrap();
-                let tasks = update.assignments.unwrap_or_default();
-                if tasks.iter().any(|task| task.id == id) {
-                    break (tasks.len() as u64, update.gone.is_some());
-                }
-            };
-            updates.push(summary);
-        }
-        assert_eq!(updates, [(slot, false), (1, true)]);
+        let summary = loop {
+            let update = session.next().await.unwrap().unwrap();
+            let tasks = update.assignments.unwrap_or_default();
+            if tasks.iter().any(|task| task.id == id) {
+                break (tasks.len(), update.gone.is_some());
+            }
+        };
+        assert_eq!(summary, (1, true));
     }
     fixture.stop().await;
 }
@@ -507,7 +514,6 @@ async fn only_nodes_that_understand_incremental_updates_get_them() {
 async fn secrets_go_to_the_node_of_their_task_alone() {
     let fixture = Fixture::start("secrets").await;
     let (worker, other) = (fixture.add(2, Role::Worker).await, fixture.add(3, Role::Worker).await);
-    fixture.propose(Command::RaiseLevel(Level::OWN)).await;
     let (id, kind, name) = (SecretId::from_bits(1), SecretKind::Secret, "key".to_owned());
     let (labels, data) = (Default::default(), vec![7; 300_000].into());
     let spec = SecretSpec {
@@ -582,7 +588,6 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
 async fn a_node_reads_the_api_only_while_it_has_a_task_with_the_socket() {
     let fixture = Fixture::start("task-api").await;
     let (worker, other) = (fixture.add(2, Role::Worker).await, fixture.add(3, Role::Worker).await);
-    fixture.propose(Command::RaiseLevel(Level::OWN)).await;
     for (bits, reads_api) in [(1, true), (2, false)] {
         let (id, service) = (TaskId::from_bits(bits), ServiceId::from_bits(bits));
         let mut spec = Box::new(ServiceSpec { name: format!("proxy{bits}"), ..program() });

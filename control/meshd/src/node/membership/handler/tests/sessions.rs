@@ -22,8 +22,7 @@ async fn a_node_gets_its_records_and_is_not_asked_about_other_writes() {
     let fixture = Fixture::start("concerns").await;
     let worker = fixture.add(2, Role::Worker).await;
     let at = fixture.server.address();
-    let description = NodeDescription { level: Level::OWN, ..NodeDescription::default() };
-    let request = SessionRequest { description, ..SessionRequest::default() };
+    let request = session_request();
     let mut session = worker.session(at, &request, TIMEOUT).await.unwrap();
 
     let delta = session.next().await.unwrap().unwrap().delta;
@@ -79,8 +78,6 @@ async fn reports_share_an_entry_and_a_repeated_one_takes_none() {
         fixture.revision().get() - before.get()
     };
 
-    assert_eq!(entries_for(TaskState::Starting).await, 8, "older managers know no batch");
-    fixture.propose(Command::RaiseLevel(Level::OWN)).await;
     assert_eq!(entries_for(TaskState::Running).await, 1);
     assert_eq!(entries_for(TaskState::Running).await, 0);
     fixture.stop().await;
@@ -92,7 +89,7 @@ async fn a_session_that_gets_no_turn_is_still_served() {
     let worker = fixture.add(2, Role::Worker).await;
     fixture.manager.feed_turns.forget_permits(usize::MAX);
 
-    let request = SessionRequest::default();
+    let request = session_request();
     let mut session = worker.session(fixture.server.address(), &request, TIMEOUT).await.unwrap();
     let update = timeout(TIMEOUT, session.next()).await.expect("the node gives up");
 

@@ -9,8 +9,8 @@ use mesh_types::{
 use super::*;
 use crate::{
     command::{Command, Outcome},
-    fixtures::{Bench, network, new_node, node_id, service, service_id},
-    model::{AttachmentSpec, Interface, Role},
+    fixtures::{Bench, network, node_id, old_worker, service, service_id},
+    model::{AttachmentSpec, Interface},
 };
 
 const SCTP: PortSpec = PortSpec { protocol: Protocol::Sctp, target: 3868, published: 3868 };
@@ -22,7 +22,7 @@ fn assert_refused(outcome: Result<Outcome, Rejection>, expected: &str) {
 }
 
 fn join_old(bench: &mut Bench) -> Result<Outcome, Rejection> {
-    bench.apply(Command::AddNode(Box::new(new_node(3, Role::Worker))))
+    bench.apply(Command::AddNode(Box::new(old_worker(3))))
 }
 
 fn attach(port: PortSpec) -> Command {
@@ -40,8 +40,7 @@ fn sctp_and_old_nodes_exclude_each_other() {
     (on_mesh.ports, on_host.task.host_ports) = (vec![SCTP], vec![SCTP]);
     let create = |spec| Command::CreateService { id: service_id(1), spec: Box::new(spec) };
     for command in [create(on_mesh), create(on_host), attach(SCTP)] {
-        assert!(command.clone().fit(Level::from(2)).is_err());
-        let mut bench = Bench::with_current_nodes(2);
+        let mut bench = Bench::with_nodes(2);
         bench.create_network(1, NetworkSpec { attachable: true, ..network("app", None) });
         assert_refused(bench.apply(attach(PortSpec { published: 1, ..SCTP })), "checksum");
         bench.node_level(2, Level::from(2));
@@ -50,18 +49,12 @@ fn sctp_and_old_nodes_exclude_each_other() {
         bench.node_level(2, Level::OWN);
         bench.apply(command).unwrap();
         assert_refused(join_old(&mut bench), "n3 is too old for a cluster with SCTP ports");
-        bench.node_level(2, Level::from(2));
-        let message = bench.warnings();
-        assert!(
-            message.starts_with("node n2: meshd is from an earlier release, which is"),
-            "{message}"
-        );
     }
 }
 
 #[test]
 fn old_nodes_wait_for_the_last_sctp_task_and_then_prevent_a_rollback() {
-    let mut bench = Bench::with_current_nodes(2);
+    let mut bench = Bench::with_nodes(2);
     let mut spec = service("web", 1, &[]);
     spec.task.host_ports = vec![SCTP];
     let id = bench.create_service(1, spec);
@@ -72,21 +65,4 @@ fn old_nodes_wait_for_the_last_sctp_task_and_then_prevent_a_rollback() {
     join_old(&mut bench).unwrap();
     let version = bench.version(id);
     assert_refused(bench.apply(Command::RollBackService { id, version }), "upgrade meshd on n3");
-}
-
-#[test]
-fn a_downgraded_node_is_named_only_if_its_own_release_lacks_a_feature() {
-    let mut bench = Bench::with_current_nodes(3);
-    let mut spec = network("home", None);
-    spec.options.insert("multicast".to_owned(), "true".to_owned());
-    bench.create_network(1, spec);
-
-    bench.node_level(3, Level::from(4));
-    assert!(!bench.warnings().contains("too old"));
-
-    bench.node_level(2, Level::from(3));
-    let message = bench.warnings();
-    let expected = "node n2: meshd is from an earlier release, which is too old for a cluster \
-                    with routes or multicast (home)";
-    assert!(message.contains(expected), "{message}");
 }

@@ -1,22 +1,30 @@
-//! Features that every node must support, not only the managers and the nodes that run the affected
-//! tasks.
+//! The entries that levels 1 to 5 reject because some node's release lacks a feature.
 //!
-//! Such a feature is refused while the cluster has a node of an older release, and such a node is
-//! refused while the cluster uses the feature. A node that has left does not count.
+//! Up to level 5 a worker could have any release. A feature was refused while the cluster had such
+//! a node, and such a node while the cluster used the feature. A replay must reject the same
+//! entries with the same texts, since a rollback stores its rejection.
 
 use std::collections::BTreeSet;
 
-use mesh_types::{NodeId, spec::ServiceSpec};
+use mesh_types::{
+    NodeId, Protocol,
+    spec::{PortSpec, ServiceSpec},
+};
 
-use super::{Store, has_multicast};
 use crate::{
     command::Rejection,
-    level::{Level, RELEASE_HOLD, uses_sctp},
+    level::Level,
     model::{Node, NodeDescription},
+    store::{Store, has_multicast},
     warnings::listed,
 };
 
-pub(super) const UPGRADE: &str = "See /usr/share/doc/mesh/docs/install.md#upgrade";
+const RELEASE_HOLD: &str = "release the hold on the cluster's level with `meshctl swarm update \
+    --hold-level=false`, which closes the way back to the earlier release";
+/// The lowest level at which these entries count the cluster as held.
+const LOWEST_HELD: u8 = 4;
+
+pub(in crate::store) const UPGRADE: &str = "See /usr/share/doc/mesh/docs/install.md#upgrade";
 
 struct Feature {
     /// Whether a release of this feature level supports the feature.
@@ -125,29 +133,31 @@ fn with_layer2(store: &Store) -> BTreeSet<&str> {
     users.map(|network| network.spec.name.as_str()).collect()
 }
 
-pub(super) fn publishes_sctp(spec: &ServiceSpec) -> bool {
+pub(in crate::store) fn uses_sctp(ports: &[PortSpec]) -> bool {
+    ports.iter().any(|port| port.protocol == Protocol::Sctp)
+}
+
+pub(in crate::store) fn publishes_sctp(spec: &ServiceSpec) -> bool {
     uses_sctp(&spec.ports) || uses_sctp(&spec.task.host_ports)
 }
 
 impl Store {
     /// The nodes whose release lacks a feature.
-    pub(crate) fn older_nodes(
-        &self,
-        is_supported: fn(Level) -> bool,
-    ) -> impl Iterator<Item = &Node> {
+    fn older_nodes(&self, is_supported: fn(Level) -> bool) -> impl Iterator<Item = &Node> {
         let present = self.nodes.values().filter(|node| !node.status.has_left());
         present.filter(move |node| !is_supported(node.description.level))
     }
 
     /// Tells the user which nodes to upgrade before a feature can be used. Returns `None` if it can
     /// be used already. `level` is the managers' feature level, and the node `except` is ignored.
-    pub(super) fn required_upgrade(
+    pub(in crate::store) fn required_upgrade(
         &self,
         is_supported: fn(Level) -> bool,
         level: Level,
         except: Option<NodeId>,
     ) -> Option<String> {
-        if self.held_level().is_some_and(|held| !is_supported(held)) {
+        let held = self.level.max(Level::from(LOWEST_HELD));
+        if self.held_level().is_some() && !is_supported(held) {
             return Some(format!("once all nodes are upgraded, {RELEASE_HOLD}"));
         }
 
@@ -166,7 +176,7 @@ impl Store {
     }
 
     /// Refuses a feature while a node lacks it. The message names the nodes to upgrade.
-    pub(crate) fn check_every_node(
+    pub(in crate::store) fn check_every_node(
         &self,
         is_supported: fn(Level) -> bool,
         feature: &str,
@@ -181,13 +191,13 @@ impl Store {
 
     /// Refuses SCTP ports while any node's release could not read records that contain them. Called
     /// when a service or attachment gets its first SCTP port.
-    pub(super) fn check_sctp(&self) -> Result<(), Rejection> {
+    pub(in crate::store) fn check_sctp(&self) -> Result<(), Rejection> {
         self.check_every_node(Level::has_sctp, "an SCTP port")
     }
 
     /// Finds a feature that the cluster uses but a node of feature level `level` lacks. Returns its
     /// name, followed by the objects that use it.
-    pub(crate) fn unsupported_feature_in_use(&self, level: Level) -> Option<String> {
+    pub(in crate::store) fn unsupported_feature_in_use(&self, level: Level) -> Option<String> {
         FEATURES.iter().filter(|feature| !(feature.is_supported)(level)).find_map(|feature| {
             let users = Vec::from_iter((feature.users)(self));
             (!users.is_empty()).then(|| format!("{} ({})", feature.name, listed(&users)))
@@ -195,7 +205,10 @@ impl Store {
     }
 
     /// Refuses a joining node whose release lacks a feature that the cluster uses.
-    pub(super) fn check_release(&self, joining: &NodeDescription) -> Result<(), Rejection> {
+    pub(in crate::store) fn check_release(
+        &self,
+        joining: &NodeDescription,
+    ) -> Result<(), Rejection> {
         let Some(feature) = self.unsupported_feature_in_use(joining.level) else { return Ok(()) };
         Err(Rejection::Precondition(format!(
             "the meshd of {} is too old for a cluster with {feature}: upgrade it, and join again. \
