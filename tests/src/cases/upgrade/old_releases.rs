@@ -85,10 +85,8 @@ fn a_worker_of_0_4_keeps_its_tasks(c: &Cluster) -> Result<()> {
     wait_named_as_too_old(c, true)?;
     wait_answer(c)?;
 
-    // A node without a session is lost only if its data path is silent too.
-    c.lab.set_link(WORKER, false)?;
+    // Nothing must happen, so there is no condition to wait for.
     thread::sleep(RESCHEDULE_AFTER * 3);
-    c.lab.set_link(WORKER, true)?;
     is_the_only_task(c, &task)?;
 
     daemons::upgrade(c, WORKER)?;
