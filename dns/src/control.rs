@@ -81,7 +81,7 @@ pub struct Status {
     /// Whether the resolver supports [`Request::Changes`].
     pub takes_changes: bool,
     /// Whether the resolver [records](crate::learn) the addresses of the DNS names in network
-    /// policy rules.
+    /// policy rules. It always does, and a daemon of release 0.5 reads this.
     pub learns_names: bool,
     /// The error, if the resolver cannot write the BPF map `POLICY_RESOLVED`. That map holds the
     /// addresses of the DNS names in network policy rules.

@@ -133,7 +133,8 @@ impl Store {
     }
 
     /// Whether the store still has the level of a release that this build does not run beside.
-    pub(crate) fn is_below_oldest(&self) -> bool {
+    #[must_use]
+    pub fn is_below_oldest(&self) -> bool {
         self.level < Level::OLDEST
     }
 
@@ -147,9 +148,16 @@ impl Store {
             return Ok(());
         }
 
+        // A leader of the last release obeys a hold at any level.
+        let hold = match self.held_level() {
+            Some(_) => {
+                ", and release the hold with `meshctl swarm update --hold-level=false` there"
+            }
+            None => "",
+        };
         Err(Rejection::Precondition(format!(
             "the cluster has the level of release 0.{}, and this meshd changes nothing until most \
-             managers run 0.{} or later: upgrade and start them. {MANUAL}#from-04-or-earlier",
+             managers run 0.{} or later: upgrade and start them{hold}. {MANUAL}#from-04-or-earlier",
             self.level,
             Level::OLDEST,
         )))
@@ -159,7 +167,8 @@ impl Store {
 /// The level that the cluster can be raised to, if any.
 ///
 /// `members` maps raft's voters and learners to the levels that they reported to this leader.
-/// Levels reported to an earlier leader are not used, because they may be stale.
+/// Levels reported to an earlier leader are not used, because they may be stale. Below
+/// [`Level::OLDEST`] it has only the voters.
 #[must_use]
 pub fn next(store: &Store, members: &BTreeMap<NodeNumber, Level>) -> Option<Level> {
     // Such a store takes no writes, so it could not even remove a manager that is gone. A majority

@@ -296,7 +296,7 @@ impl Disk {
     }
 
     /// Whether the level has risen since the last snapshot. A snapshot must follow, so that no
-    /// later release has to replay the entries of the former level.
+    /// restart replays the entries of the former level.
     pub(crate) fn has_risen(&self) -> bool {
         self.has_risen.load(Ordering::Relaxed)
     }

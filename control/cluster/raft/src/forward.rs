@@ -68,6 +68,9 @@ pub enum ProposeError {
         /// The limit, in bytes.
         limit: usize,
     },
+    /// The store takes no write until its level has risen. The same write may succeed then.
+    #[error(transparent)]
+    NotWritable(Rejection),
     /// Raft has stopped on this node: see [`Leadership::stopped`](crate::Leadership::stopped).
     #[error("the store of this manager stopped: {0}")]
     Stopped(String),

@@ -53,7 +53,7 @@ pub struct RpcError {
     pub kind: RpcErrorKind,
     /// The human-readable description.
     pub message: String,
-    /// Whether the call failed because the called node does not know the route.
+    /// Whether the call failed because the called node does not know the route. Release 0.5 reads it.
     #[serde(default)]
     pub unknown_route: Option<bool>,
 }
@@ -78,12 +78,6 @@ impl RpcError {
     #[must_use]
     pub fn new(kind: RpcErrorKind, message: impl fmt::Display) -> Self {
         Self { kind, message: message.to_string(), unknown_route: Some(false) }
-    }
-
-    /// Whether the peer's release does not know the call.
-    #[must_use]
-    pub fn is_unknown_route(&self) -> bool {
-        self.unknown_route == Some(true)
     }
 
     fn status(&self) -> http::StatusCode {

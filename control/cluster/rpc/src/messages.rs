@@ -124,7 +124,8 @@ pub struct JoinResponse {
     #[serde(default)]
     pub nat: Option<Nat>,
     /// Whether the membership is provisional until the node opens its first session. The managers
-    /// forget a provisional node that leaves, or that never opens a session.
+    /// forget a provisional node that leaves, or that never opens a session. It always is, and
+    /// release 0.5 reads this.
     #[serde(default)]
     pub provisional: bool,
     /// VXLAN's UDP port.
@@ -439,7 +440,7 @@ pub struct ExecRequest {
     pub tty: Option<(u16, u16)>,
     /// Whether stdin is connected.
     pub stdin: bool,
-    /// Whether the caller can read [`ExecOutput::Error`].
+    /// Whether the caller can read [`ExecOutput::Error`]. It always can, and release 0.5 reads this.
     #[serde(default)]
     pub causes: bool,
 }

@@ -64,6 +64,14 @@ async fn needed_copies(client: &Client, node: &str) -> Result<Vec<VolumeCopy>> {
 
 /// Moves every volume whose home is this node. No task stops before all moves have been checked.
 pub(crate) async fn move_all(client: &Client, node: &str, overwrite: bool) -> Result<()> {
+    // A daemon of 0.5 can be held at level 4, where the node would seem to have nothing to move.
+    let level: u8 = client.get("/mesh/swarm/level").await?;
+    ensure!(
+        level >= 5,
+        "--move-volumes needs level 5: release the hold with `meshctl swarm update \
+         --hold-level=false`. See /usr/share/doc/mesh/docs/upgrading.md#from-04-or-earlier"
+    );
+
     let volumes = home_volumes(client, node).await?;
 
     let mut request = VolumeMove::default();

@@ -27,6 +27,10 @@ struct Daemon {
 impl Daemon {
     /// Answers requests with `responses` in turn.
     fn start(responses: Vec<String>) -> Self {
+        Self::at_level(5, responses)
+    }
+
+    fn at_level(level: u8, responses: Vec<String>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("socket");
         let listener = UnixListener::bind(&socket).unwrap();
@@ -43,8 +47,12 @@ impl Daemon {
                 let length: u64 = header.unwrap_or("0").parse().unwrap();
                 stream.by_ref().take(length).read_to_string(&mut request).unwrap();
 
-                sender.send(request).unwrap();
-                let response = responses.next().unwrap_or_default();
+                let response = if request.contains("/mesh/swarm/level") {
+                    ok(json!(level))
+                } else {
+                    sender.send(request).unwrap();
+                    responses.next().unwrap_or_default()
+                };
                 stream.get_mut().write_all(response.as_bytes()).unwrap();
             }
         });
@@ -158,6 +166,11 @@ async fn a_wrong_file_stops_no_service() {
     daemon.fails(&format!("volume restore --force rows {path}"), "is a directory").await;
     daemon.fails("volume backup --format json rows -", "standard output").await;
     assert!(daemon.requests().is_empty());
+}
+
+#[tokio::test]
+async fn a_store_without_homes_drains_no_node_with_its_volumes() {
+    Daemon::at_level(4, Vec::new()).fails(DRAIN, "needs level 5").await;
 }
 
 #[tokio::test]

@@ -520,6 +520,7 @@ impl NodeApi for Node {
             ProposeError::Rejected(rejection) => rejection.into(),
             ProposeError::NoLeader => no_quorum_error(&member, None),
             ProposeError::TooLarge { .. } => ApiError::bad_request(error.to_string()),
+            ProposeError::NotWritable(why) => ApiError::unavailable(why.to_string()),
             ProposeError::Behind { .. } => ApiError::deadline_exceeded(),
             ProposeError::Stopped(why) => no_quorum_error(&member, Some(&why)),
         })

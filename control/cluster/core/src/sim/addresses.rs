@@ -1,5 +1,5 @@
 //! Runs random sequences of commands, and checks that address leases stay consistent. The sequences
-//! make small networks grow, create IPv6 networks, and let nodes of an earlier release try to join.
+//! make small networks grow, create IPv6 networks, and let nodes join.
 
 use mesh_types::{binding::BINDINGS_LABEL, ipv6::Ipv6Spec, spec::NetworkSpec};
 

@@ -80,9 +80,6 @@ fn policy_records_follow_every_change() {
         let mut sim = Sim::new(seed);
         sim.bench = Bench::with_nodes(3);
         sim.bench.manual_acks = true;
-        // Keep the simulation from adding nodes. They would run release 1, which cannot join a
-        // cluster that uses network policy.
-        sim.next_node = u8::MAX;
         sim.bench.create_network(1, denying("vault"));
         let mut spec = sim.random_spec("a_svc0".to_owned());
         spec.ports.clear();

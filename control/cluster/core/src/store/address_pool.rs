@@ -67,6 +67,9 @@ impl Store {
 
         let invalid = |why| Rejection::Invalid(format!("invalid address pool: {why}"));
         let pool = parse(spec).map_err(invalid)?;
+        if pool.has_routed() {
+            self.check_nodes_announce()?;
+        }
 
         let before = self.address_pool();
         for (address, services) in self.outgoing_addresses() {

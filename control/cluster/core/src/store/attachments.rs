@@ -221,10 +221,12 @@ impl Store {
 
     /// Rejects a network with IPv6 on a node that does not support IPv6.
     fn check_ipv6(&self, node: NodeId, network: &Network) -> Result<(), Rejection> {
-        let Some(reason) = self.nodes.get(&node).and_then(|node| node.lacks_ipv6_for(network))
-        else {
-            return Ok(());
-        };
+        let Some(stored) = self.nodes.get(&node) else { return Ok(()) };
+        let Some(mut reason) = stored.lacks_ipv6_for(network) else { return Ok(()) };
+        if !stored.description.level.has_ipv6() {
+            reason = format!("meshd too old for IPv6 network {}", network.spec.name);
+        }
+
         Err(Rejection::Precondition(format!(
             "node {} cannot attach this container: {reason}. Fix that there, or use a network \
              without IPv6",

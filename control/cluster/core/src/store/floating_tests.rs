@@ -93,6 +93,11 @@ fn a_routed_address_needs_a_hash_and_stays_routed() {
 
     bench.node_level(2, Level::from(4));
     assert!(float(&mut bench, 2, "198.18.0.2").contains("upgrade meshd on n2"));
+
+    let mut cluster = bench.store.cluster.clone().unwrap();
+    cluster.spec.labels.insert(POOL_LABEL.into(), "routed:198.18.0.0/23,192.0.2.100".into());
+    let grown = Command::UpdateCluster { version: cluster.meta.version, spec: cluster.spec.into() };
+    assert!(bench.apply(grown).unwrap_err().to_string().contains("upgrade meshd on n2"));
 }
 
 #[test]

@@ -56,8 +56,7 @@ mod tests {
         model::{ClusterSpec, NodeState},
     };
 
-    /// Builds a cluster at feature level `level` whose ingress network has five addresses. The
-    /// network cannot grow, because the only node's release is too old for that.
+    /// Builds a cluster at feature level `level` whose ingress network has five addresses.
     fn small_ingress(level: u8) -> Bench {
         let mut bench = Bench::default();
         // The pool leaves the network no room to grow.

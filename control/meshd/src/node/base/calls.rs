@@ -16,9 +16,10 @@ pub(crate) fn denied(message: impl std::fmt::Display) -> RpcError {
 pub(crate) fn proposal_error(error: &ProposeError) -> RpcError {
     let kind = match error {
         ProposeError::Rejected(_) | ProposeError::TooLarge { .. } => RpcErrorKind::Invalid,
-        ProposeError::NoLeader | ProposeError::Behind { .. } | ProposeError::Stopped(_) => {
-            RpcErrorKind::Unavailable
-        }
+        ProposeError::NoLeader
+        | ProposeError::NotWritable(_)
+        | ProposeError::Behind { .. }
+        | ProposeError::Stopped(_) => RpcErrorKind::Unavailable,
     };
     RpcError::new(kind, error)
 }

@@ -172,7 +172,7 @@ impl Manager {
     /// # Errors
     /// As [`Raft::propose`].
     pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.raft.read(|store| store.check_writable(&command))?;
+        self.check_writable(&command)?;
 
         let proposal = Proposal { now_ms: clock::wall_ms(), command };
         self.raft.propose(proposal).await.map(|applied| applied.outcome)
@@ -484,10 +484,15 @@ impl Manager {
                 *self.levels.lock() = BTreeMap::from([(self.raft.number(), Level::OWN)]);
                 tracing::info!(term = leading.term, "leading");
             }
-            let members = leading.voters.keys().chain(&leading.learners);
+            // A store that takes no writes cannot remove a dead learner, so it must not wait for one.
+            let counts_learners = !self.raft.read(Store::is_below_oldest);
+            let mut members = Vec::from_iter(leading.voters.keys());
+            if counts_learners {
+                members.extend(&leading.learners);
+            }
             let levels = self.levels.lock().clone();
             let level = |member| levels.get(member).copied().unwrap_or_default();
-            memory.members = members.map(|member| (*member, level(member))).collect();
+            memory.members = members.into_iter().map(|member| (*member, level(member))).collect();
             // Mark the current revision as seen, so that any later change runs the leader's loops
             // again.
             revisions.borrow_and_update();
@@ -557,9 +562,17 @@ impl Manager {
             .map(|at| Instant::now() + Duration::from_millis(at.saturating_sub(now_ms)))
     }
 
+    fn check_writable(&self, command: &Command) -> Result<(), ProposeError> {
+        self.raft.read(|store| store.check_writable(command)).map_err(ProposeError::NotWritable)
+    }
+
     /// Proposes as the leader of `term`, so that a decision of this term cannot apply in a later
     /// one.
     pub(super) async fn propose_logged(&self, term: u64, command: Command) {
+        if let Err(error) = self.check_writable(&command) {
+            return tracing::debug!(%error, "a leader's proposal must wait");
+        }
+
         let proposal = Proposal { now_ms: clock::wall_ms(), command };
         let proposed = self.raft.propose_leading(term, proposal).await;
         list::LEADER_COMMANDS.count(&[if proposed.is_ok() { "done" } else { "failed" }]);

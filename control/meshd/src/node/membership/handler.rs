@@ -341,6 +341,16 @@ impl Handler {
     }
 }
 
+/// Refuses a node whose stored release cannot take part in the cluster.
+fn check_level(manager: &Manager, node: NodeId) -> Result<(), RpcError> {
+    let check = |store: &Store| store.check_node_level(&store.nodes.get(&node)?.description).err();
+    let Some(rejection) = manager.raft.read(check) else { return Ok(()) };
+
+    // The node runs its tasks as long as it keeps calling, so it must not count as dead.
+    manager.record_reached(&[node]);
+    Err(RpcError::new(RpcErrorKind::Invalid, rejection))
+}
+
 /// Keeps one status for each of the node's own tasks, and truncates its texts. This bounds the size
 /// of the report, which every manager must store.
 fn sanitize_statuses(
@@ -410,17 +420,12 @@ impl RpcHandler for Handler {
             tracing::warn!(node = %from.node, reason = OLD_COPY, "refused a node's session");
             return Err(RpcError::new(RpcErrorKind::Invalid, OLD_COPY));
         }
-        let level_check = manager.raft.read(|store| store.check_node_level(&request.description));
         let moved = address_change::follow(&manager, self.caller(), from.node, &request).await;
         moved.map_err(|error| proposal_error(&error))?;
         let described = manager.update_description(from.node, request.description).await;
         described.map_err(|error| proposal_error(&error))?;
-        // The stored description lets `status` name a node that is too old. Such a node runs its
-        // tasks as long as it keeps calling, so it must not count as dead.
-        if let Err(rejection) = level_check {
-            manager.record_reached(&[from.node]);
-            return Err(RpcError::new(RpcErrorKind::Invalid, rejection));
-        }
+        // The stored description lets `status` name a node that is too old.
+        check_level(&manager, from.node)?;
         // Count the node as alive only after every step that could refuse its session. A node
         // without a session cannot receive tasks.
         manager.record_heartbeats(&[from.node]);
@@ -433,6 +438,12 @@ impl RpcHandler for Handler {
         mut request: ReportRequest,
     ) -> Result<ReportResponse, RpcError> {
         let manager = self.manager_knowing(from.node).await?;
+        // A session may have opened just before the level rose. What a follower forwards names no
+        // daemon, and must pass, since the leader learns the managers' levels from it.
+        if request.daemon.is_some() {
+            check_level(&manager, from.node)?;
+        }
+
         manager.record_heartbeats(&[from.node]);
         let kept = manager.restore_heartbeat(from.node, from.role, &mut request);
         let slow = kept && manager.allow_slow_heartbeat(from.node, &request.reached);
