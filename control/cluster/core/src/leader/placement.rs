@@ -11,7 +11,6 @@ use mesh_types::{
 
 use crate::{
     access::confinement::excluding,
-    level::Level,
     model::{Availability, Network, Node, NodeState, Service, Task},
     store::Store,
     timing,
@@ -22,16 +21,13 @@ use crate::{
 const RECONNECT_TIMEOUT_MS: u64 = 7_000;
 
 impl Node {
-    /// Whether the node accepts new tasks at all.
+    /// Whether the node accepts new tasks at all. [`Store::apply`] decides by this too.
     pub(crate) fn accepts_tasks(&self) -> bool {
         self.is_active() && !self.is_stalled()
     }
 
     fn is_active(&self) -> bool {
-        // A manager of the last release may serve a node that would ignore part of a task's spec.
-        self.status.state == NodeState::Ready
-            && self.spec.availability == Availability::Active
-            && self.description.level >= Level::OLDEST
+        self.status.state == NodeState::Ready && self.spec.availability == Availability::Active
     }
 
     /// Whether the node's daemon has stopped sending heartbeats, and so cannot receive commands
@@ -140,13 +136,14 @@ impl<'a> Needs<'a> {
 
 /// Whether a node accepts a new task with these needs.
 pub(super) fn accepts(store: &Store, node: &Node, needs: Needs<'_>) -> bool {
-    node.accepts_tasks() && needs.are_met_by(store, node)
+    !node.is_stalled() && is_eligible(store, node, needs)
 }
 
 /// Like [`accepts`], but a stall does not count. It must neither let a global service seem complete
 /// without the node, nor let a start-first update put two writers on another.
 pub(super) fn is_eligible(store: &Store, node: &Node, needs: Needs<'_>) -> bool {
-    node.is_active() && needs.are_met_by(store, node)
+    // A manager of the last release may serve a node that would ignore part of a task's spec.
+    node.is_active() && !store.is_too_old(&node.description) && needs.are_met_by(store, node)
 }
 
 /// Whether a task counts as a replica of this service on this node.

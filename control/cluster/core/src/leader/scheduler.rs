@@ -212,7 +212,7 @@ fn spread(
     }
     let count = |map: &BTreeMap<NodeId, usize>, node| map.get(&node).copied().unwrap_or(0);
     let nodes = (store.nodes.values())
-        .filter(|node| node.accepts_tasks())
+        .filter(|node| node.accepts_tasks() && !store.is_too_old(&node.description))
         .map(|node| {
             let id = node.id;
             let is_avoided = round.is_silent(id) || count(&failures, id) >= FAILURES_MAX;
