@@ -26,6 +26,7 @@ const ABOVE_GROUPS: &[&str] = &[
     "simulated",
     "state",
     "task_api",
+    "tests",
     "unlock",
     "zone",
 ];

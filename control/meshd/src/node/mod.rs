@@ -31,6 +31,8 @@ mod shutdown;
 pub mod simulated;
 mod state;
 mod task_api;
+#[cfg(test)]
+mod tests;
 mod unlock;
 mod workloads;
 mod zone;

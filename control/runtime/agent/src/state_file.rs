@@ -142,11 +142,31 @@ fn read(path: &Path, bytes: &[u8]) -> anyhow::Result<BTreeMap<TaskId, PersistedT
 }
 
 #[cfg(test)]
+#[path = "../../../../tests/frozen/files.rs"]
+mod frozen;
+
+#[cfg(test)]
 mod tests {
     use mesh_types::task::TaskStatus;
 
     use super::*;
     use crate::core::tests::task;
+
+    #[test]
+    fn the_file_of_each_release_is_read_to_its_end() {
+        let files = frozen::of_manager("agent.json");
+        assert!(files.len() >= 6);
+
+        for (release, bytes) in files {
+            let tasks = read(Path::new(release), &bytes).unwrap();
+            assert!(!tasks.is_empty(), "{release}");
+
+            // `read` takes a change that it does not understand for a truncated one.
+            for line in str::from_utf8(&bytes).unwrap().lines().skip(1) {
+                serde_json::from_str::<Change>(line).expect(release);
+            }
+        }
+    }
 
     struct Dir(PathBuf);
 

@@ -173,8 +173,30 @@ impl StateFile {
 }
 
 #[cfg(test)]
+#[path = "../../../../tests/frozen/files.rs"]
+mod frozen;
+
+#[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_ports_of_each_release_answer_where_they_did() {
+        let files = frozen::of_manager(PORTS);
+        assert!(files.len() >= 5);
+
+        for (release, bytes) in files {
+            let persisted: PersistedPorts = serde_json::from_slice(&bytes).expect(release);
+            let expected = match release {
+                "0.1-to-0.5" => PublishOn::Uplink,
+                "0.2" => PublishOn::Assigned,
+                _ => PublishOn::All,
+            };
+
+            assert_eq!(persisted.publish_on(), expected, "{release}");
+            assert!(persisted.ports.iter().any(|port| port.port == 8080), "{release}");
+        }
+    }
 
     #[test]
     fn a_port_stored_without_its_exposure_answers_on_ipv4_alone() {

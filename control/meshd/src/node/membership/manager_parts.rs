@@ -78,7 +78,7 @@ pub(super) fn spawn_loops(
 
 /// Builds a manager's raft configuration from the log's directory and encryption key, and the
 /// manager's voter number and address.
-pub(super) fn raft_config(
+pub(crate) fn raft_config(
     options: &Options,
     identity: &Identity,
     address: SocketAddr,

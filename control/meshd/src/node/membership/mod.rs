@@ -14,7 +14,7 @@ pub(super) mod bootstrap;
 pub(super) mod facts;
 mod handler;
 pub(super) mod machine;
-mod manager_parts;
+pub(super) mod manager_parts;
 pub(super) mod member;
 mod persister;
 pub(super) mod recovery;

@@ -23,7 +23,7 @@ pub(in crate::node) const DIR: &str = "attachments";
 
 /// The record of one attached namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(crate) struct Record {
     /// This node's copy of the attachment. The cluster's store should hold the same value.
     pub(super) attachment: Attachment,
     pub(super) path: PathBuf,

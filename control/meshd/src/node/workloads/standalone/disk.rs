@@ -25,10 +25,10 @@ const VERSIONS_RESERVED: u64 = 4;
 
 /// The directory of the records. It is created with the first container.
 #[derive(Debug, Clone)]
-pub(super) struct Disk(pub(super) PathBuf);
+pub(crate) struct Disk(pub(crate) PathBuf);
 
 impl Disk {
-    pub(super) fn path(&self, id: TaskId) -> PathBuf {
+    pub(crate) fn path(&self, id: TaskId) -> PathBuf {
         self.0.join(format!("{id}.{EXTENSION}"))
     }
 
@@ -53,7 +53,7 @@ impl Disk {
     }
 
     /// Like [`Self::load`], with a placeholder for each `expected` container that has no record.
-    pub(super) fn load_expecting(
+    pub(crate) fn load_expecting(
         &self,
         mut expected: BTreeSet<TaskId>,
     ) -> io::Result<Vec<Container>> {

@@ -8,11 +8,11 @@
 //! agent's reports. [`networks`] and [`overlays`] lease addresses and ports.
 
 mod api;
-mod disk;
+pub(crate) mod disk;
 mod error;
 mod firewall;
 mod lifecycle;
-mod networks;
+pub(crate) mod networks;
 mod overlays;
 mod settings;
 mod slot;
@@ -50,7 +50,7 @@ use super::engine::Engine;
 use crate::options::Options;
 
 /// The directory of the containers' records, in the state directory.
-const RECORDS_DIR: &str = "standalone";
+pub(crate) const RECORDS_DIR: &str = "standalone";
 
 /// This node's standalone containers and local networks.
 pub(crate) struct Standalone {

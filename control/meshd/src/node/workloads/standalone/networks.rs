@@ -2,7 +2,7 @@
 //! engine, asks the managers for overlay leases, and records the events.
 
 mod api;
-mod files;
+pub(crate) mod files;
 
 use std::{
     collections::BTreeSet,
@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// The subdirectory of the state directory, with one file for each network that a user created.
-const DIR: &str = "networks";
+pub(crate) const DIR: &str = "networks";
 
 /// The local networks, and the leases of standalone containers on all networks.
 pub(crate) struct Networks {

@@ -17,7 +17,7 @@ use mesh_types::NetworkId;
 use crate::node::base::damaged::{self, read_json};
 
 /// The directory of the networks' files. It is created with the first network.
-pub(super) struct Files(pub(super) PathBuf);
+pub(crate) struct Files(pub(crate) PathBuf);
 
 fn copy_of(path: &Path) -> PathBuf {
     path.with_extension("copy")
@@ -29,7 +29,7 @@ impl Files {
     }
 
     /// Reads all networks, and restores each file or copy that is damaged from the other.
-    pub(super) fn load(&self) -> Vec<Network> {
+    pub(crate) fn load(&self) -> Vec<Network> {
         let load = |path: PathBuf| {
             let (network, to_restore) = match (read_json(&path), read_json(&copy_of(&path))) {
                 (Ok(network), Ok(copy)) if network == copy => return Some(network),

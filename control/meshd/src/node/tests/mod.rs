@@ -1,0 +1,3 @@
+//! Tests that need several groups of the node.
+
+mod frozen;
