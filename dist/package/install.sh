@@ -12,7 +12,7 @@ directories=/usr/share/mesh/directories
 case "${1-}" in
 "")
     command -v nft >/dev/null || fail "nft is missing: install the package nftables"
-    if [ -d /sys/kernel/security/apparmor ] && ! command -v apparmor_parser >/dev/null; then
+    if grep -qs Y /sys/module/apparmor/parameters/enabled && ! command -v apparmor_parser >/dev/null; then
         fail "AppArmor is on, and apparmor_parser is missing: install the package apparmor"
     fi
     command -v systemctl >/dev/null || fail "systemd is missing"

@@ -5,7 +5,7 @@
 mod host;
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, Write as _},
 };
 
@@ -23,18 +23,13 @@ pub const DEFAULT: &str = "mesh-default";
 /// not be loaded, or may block signals from mesh.
 const DOCKER_DEFAULT: &str = "docker-default";
 
-static HOST: Host<'static> = Host::new("/sys/kernel/security/apparmor", "apparmor_parser");
+static HOST: Host<'static> =
+    Host::new("/sys/module/apparmor/parameters/enabled", "/sys/kernel/security", "apparmor_parser");
 
-/// Whether AppArmor is enabled in this machine's kernel.
+/// Whether this node must confine containers with AppArmor.
 #[must_use]
 pub fn is_enabled() -> bool {
-    fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with(b"Y"))
-}
-
-/// Whether this node confines containers with AppArmor. That needs the kernel's interface too.
-#[must_use]
-pub fn is_available() -> bool {
-    HOST.is_available()
+    HOST.is_enabled()
 }
 
 /// Loads [`DEFAULT`] into the kernel, in place of the one that an earlier daemon has left.
@@ -72,8 +67,8 @@ pub(crate) fn profile(privileges: &Privileges) -> Result<Option<String>, String>
 fn profile_on(host: &Host<'_>, privileges: &Privileges) -> Result<Option<String>, String> {
     match privileges.apparmor_profile.as_deref() {
         _ if privileges.apparmor_unconfined => Ok(None),
-        None if !host.is_available() => Ok(None),
-        Some(name) if !host.is_available() && !is_enabled() => {
+        None if !host.is_enabled() => Ok(None),
+        Some(name) if !host.is_enabled() => {
             Err(format!("no AppArmor profile {name}: this node's kernel has AppArmor off"))
         }
         None | Some(DEFAULT | DOCKER_DEFAULT) => match host.load() {
@@ -134,6 +129,8 @@ fn set_profile(mut file: File, verb: &str, profile: &str) -> Result<(), String> 
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -150,17 +147,43 @@ mod tests {
     #[test]
     fn only_a_host_without_apparmor_or_the_user_waives_the_profile() {
         let dir = tempfile::tempdir().unwrap();
-        let interface = dir.path().to_str().unwrap();
+        fs::create_dir(dir.path().join("apparmor")).unwrap();
+        let host = |parser| Host::new("/no/switch", dir.path().to_str().unwrap(), parser);
         let default = Privileges::default();
         let unconfined = Privileges { apparmor_unconfined: true, ..Privileges::default() };
 
-        let without_parser = Host::new(interface, "/no/parser");
-        let refusal = profile_on(&without_parser, &default).unwrap_err();
+        let refusal = profile_on(&host("/no/parser"), &default).unwrap_err();
         assert!(refusal.contains("install the package apparmor"), "{refusal}");
-        assert_eq!(profile_on(&without_parser, &unconfined), Ok(None));
+        assert_eq!(profile_on(&host("/no/parser"), &unconfined), Ok(None));
 
-        assert!(profile_on(&Host::new(interface, "false"), &default).is_err());
-        assert_eq!(profile_on(&Host::new(interface, "true"), &default), Ok(Some(DEFAULT.into())));
-        assert_eq!(profile_on(&Host::new("/no/apparmor", "/no/parser"), &default), Ok(None));
+        assert!(profile_on(&host("false"), &default).is_err());
+        assert_eq!(profile_on(&host("true"), &default), Ok(Some(DEFAULT.into())));
+
+        let without_apparmor = Host::new("/no/switch", "/no/securityfs", "/no/parser");
+        assert_eq!(profile_on(&without_apparmor, &default), Ok(None));
+    }
+
+    #[test]
+    fn a_missing_securityfs_waives_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let switch = dir.path().join("enabled");
+        let securityfs = dir.path().join("security");
+        let host = Host::new(switch.to_str().unwrap(), securityfs.to_str().unwrap(), "true");
+        let default = Privileges::default();
+
+        fs::write(&switch, "N\n").unwrap();
+        assert_eq!(profile_on(&host, &default), Ok(None));
+
+        // The mount point does not exist, so even root cannot mount there.
+        fs::write(&switch, "Y\n").unwrap();
+        let refusal = profile_on(&host, &default).unwrap_err();
+        assert!(refusal.contains("cannot mount securityfs"), "{refusal}");
+
+        fs::create_dir_all(securityfs.join("apparmor")).unwrap();
+        assert_eq!(profile_on(&host, &default), Ok(Some(DEFAULT.into())));
+
+        fs::remove_dir_all(&securityfs).unwrap();
+        fs::remove_file(&switch).unwrap();
+        assert!(profile_on(&host, &default).is_err(), "all of /sys is gone");
     }
 }

@@ -52,8 +52,13 @@ impl Guest<'_> {
     /// Boots the guest, and shows what it prints. `name` names the log file.
     fn boot(&self, name: &str, initrd: &Path) -> Result<Console> {
         let mut console = Console::default();
-        let machine =
-            Machine { kernel: self.kernel, initrd, clock: Clock::Host, hardware: Hardware::PLAIN };
+        let machine = Machine {
+            kernel: self.kernel,
+            initrd,
+            clock: Clock::Host,
+            hardware: Hardware::PLAIN,
+            allows_apparmor: true,
+        };
         console.timed_out = machine.run(&self.log(name), DEADLINE, |line| {
             if console.line(line) {
                 println!("  {name}: {line}");

@@ -72,7 +72,13 @@ impl Script<'_> {
         let log = dir.join(format!("{name}.log"));
         let initrd = self.image(dir, &name).with_context(|| format!("lay out machine {name}"))?;
         let mut script_output = ScriptOutput::default();
-        let machine = Machine { kernel, initrd: &initrd, clock: Clock::Instructions, hardware };
+        let machine = Machine {
+            kernel,
+            initrd: &initrd,
+            clock: Clock::Instructions,
+            hardware,
+            allows_apparmor: false,
+        };
         let late = machine
             .run(&log, timeout, |line| script_output.line(line).into_iter().for_each(&mut on_line));
         let _ = fs::remove_file(initrd);

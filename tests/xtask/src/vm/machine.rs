@@ -52,6 +52,8 @@ pub(super) struct Machine<'a> {
     pub(super) initrd: &'a Path,
     pub(super) clock: Clock,
     pub(super) hardware: Hardware,
+    /// Whether the kernel may enforce AppArmor. If it does, containers need the parser.
+    pub(super) allows_apparmor: bool,
 }
 
 impl Machine<'_> {
@@ -74,6 +76,7 @@ impl Machine<'_> {
             // The processor of a Raspberry Pi 4.
             Architecture::Arm64 => ("virt", "cortex-a72", "ttyAMA0"),
         };
+        let apparmor = if self.allows_apparmor { "" } else { "apparmor=0" };
         let options = [self.hardware.kernel_options(), self.hardware.model.kernel_options()];
         let mut child = self
             .hardware
@@ -87,7 +90,7 @@ impl Machine<'_> {
             .arg("-initrd")
             .arg(self.initrd)
             .arg("-append")
-            .arg(format!("console={console} {COMMAND_LINE} {}", options.join(" ")))
+            .arg(format!("console={console} {COMMAND_LINE} {apparmor} {}", options.join(" ")))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::inherit())

@@ -75,17 +75,11 @@ pub(crate) fn describe(facts: &EngineFacts, options: &Options) -> NodeDescriptio
 fn security() -> Vec<String> {
     let mut options = Vec::new();
 
-    if apparmor::is_available() {
+    if apparmor::is_enabled() {
         if let Err(error) = apparmor::load() {
             tracing::error!(%error, "containers cannot start without their AppArmor profile");
         }
         options.push("name=apparmor".to_owned());
-    } else if apparmor::is_enabled() {
-        tracing::warn!(
-            "containers get no AppArmor profile, because meshd sees no securityfs, as in a \
-             container: mount it at /sys/kernel/security"
-        );
-        options.push("name=apparmor,profile=unconfined".to_owned());
     }
 
     options.push("name=seccomp,profile=builtin".to_owned());

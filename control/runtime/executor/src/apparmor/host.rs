@@ -3,11 +3,12 @@
 use std::{
     fs,
     io::{self, Write as _},
-    path::Path,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::atomic::{AtomicBool, Ordering},
 };
 
+use nix::mount::{MsFlags, mount};
 use thiserror::Error;
 
 use super::DEFAULT;
@@ -18,6 +19,12 @@ const PROFILE: &str = include_str!("mesh-default");
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum LoadError {
+    /// The kernel's interface is not there, and the daemon may not mount it.
+    #[error(
+        "meshd sees no /sys/kernel/security/apparmor, and cannot mount securityfs ({0}): mount it \
+         at /sys/kernel/security"
+    )]
+    NoInterface(io::Error),
     /// The parser is not on the `PATH`.
     #[error("apparmor_parser is missing: install the package apparmor")]
     NoParser,
@@ -30,8 +37,10 @@ pub enum LoadError {
 }
 
 pub(super) struct Host<'a> {
-    /// The kernel's directory in securityfs.
-    interface: &'a str,
+    /// The file that says whether the kernel has AppArmor on.
+    switch: &'a str,
+    /// The mount point of securityfs.
+    securityfs: &'a str,
     parser: &'a str,
     /// Whether this process has loaded the profile. Until then, one of that name may have the
     /// rules of another release.
@@ -39,19 +48,41 @@ pub(super) struct Host<'a> {
 }
 
 impl<'a> Host<'a> {
-    pub(super) const fn new(interface: &'a str, parser: &'a str) -> Self {
-        Self { interface, parser, has_loaded: AtomicBool::new(false) }
+    pub(super) const fn new(switch: &'a str, securityfs: &'a str, parser: &'a str) -> Self {
+        Self { switch, securityfs, parser, has_loaded: AtomicBool::new(false) }
     }
 
-    /// Whether profiles can be loaded here. A daemon that itself runs in a container usually has
-    /// no securityfs, whatever the kernel does.
-    pub(super) fn is_available(&self) -> bool {
-        Path::new(self.interface).exists()
+    /// Whether the kernel has AppArmor on. Any sign of it counts, because mounts can hide each of
+    /// the files, and a running kernel never turns AppArmor off.
+    pub(super) fn is_enabled(&self) -> bool {
+        self.has_loaded.load(Ordering::Relaxed)
+            || self.interface().exists()
+            || fs::read(self.switch).is_ok_and(|text| text.starts_with(b"Y"))
+    }
+
+    /// The kernel's directory in securityfs.
+    fn interface(&self) -> PathBuf {
+        Path::new(self.securityfs).join("apparmor")
+    }
+
+    /// Mounts securityfs if it is missing, as it is in a container and under `ip netns exec`.
+    fn mount_interface(&self) -> Result<(), LoadError> {
+        if self.interface().exists() {
+            return Ok(());
+        }
+
+        let kind = Some("securityfs");
+        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+        match mount(kind, self.securityfs, kind, flags, None::<&str>) {
+            // The mount also fails if another thread has just made it.
+            Err(error) if !self.interface().exists() => Err(LoadError::NoInterface(error.into())),
+            _ => Ok(()),
+        }
     }
 
     /// The loaded profiles, one per line: `NAME (enforce)`.
     pub(super) fn profiles(&self) -> io::Result<String> {
-        fs::read_to_string(Path::new(self.interface).join("profiles"))
+        fs::read_to_string(self.interface().join("profiles"))
     }
 
     /// Makes sure that the default profile has the rules of this release.
@@ -74,6 +105,8 @@ impl<'a> Host<'a> {
 
     /// The kernel applies the new rules to running containers too.
     fn replace(&self) -> Result<(), LoadError> {
+        self.mount_interface()?;
+
         let mut command = Command::new(self.parser);
         command.args(["--skip-cache", "--replace"]);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -122,11 +155,12 @@ mod tests {
     #[test]
     fn a_new_daemon_replaces_the_profile_that_it_finds() {
         let dir = tempfile::tempdir().unwrap();
-        let list = dir.path().join("profiles");
+        fs::create_dir(dir.path().join("apparmor")).unwrap();
+        let list = dir.path().join("apparmor/profiles");
         fs::write(&list, "mesh-default (enforce)\n").unwrap();
 
         // This parser fails, which shows whether it is run.
-        let mut host = Host::new(dir.path().to_str().unwrap(), "false");
+        let mut host = Host::new("/no/switch", dir.path().to_str().unwrap(), "false");
         assert!(matches!(host.load(), Err(LoadError::Refused(_))));
         assert!(host.load_if_missing().is_ok(), "running containers keep their health checks");
 

@@ -15,7 +15,7 @@ use crate::error::ApiError;
 const TUN_RULE: &str = "c 10:200 rwm";
 
 /// Converts `--security-opt` to the form that services use.
-pub(super) fn privileges(options: &[String]) -> Result<api::Privileges, ApiError> {
+pub(super) fn privileges(host: &api::HostSettings) -> Result<api::Privileges, ApiError> {
     let seccomp = |mode: &str, profile: &str| {
         Some(api::SeccompOptions { mode: mode.into(), profile: BASE64_STANDARD.encode(profile) })
     };
@@ -23,14 +23,15 @@ pub(super) fn privileges(options: &[String]) -> Result<api::Privileges, ApiError
         Some(api::AppArmorOptions { mode: mode.into(), profile: profile.into() })
     };
     let mut all = api::Privileges::default();
-    for option in options {
+    for option in &host.security_opt {
         match option.split_once(['=', ':']).unwrap_or((option, "")) {
             ("no-new-privileges", "" | "true" | "1") => all.no_new_privileges = true,
             ("no-new-privileges", "false" | "0") => all.no_new_privileges = false,
             ("seccomp", "builtin") => all.seccomp = None,
             ("seccomp", "unconfined") => all.seccomp = seccomp("unconfined", ""),
             ("seccomp", profile) => all.seccomp = seccomp("custom", profile),
-            ("apparmor", "docker-default") => all.app_armor = None,
+            // A privileged container gets no profile unless it names one, so it keeps the name.
+            ("apparmor", "docker-default") if !host.privileged => all.app_armor = None,
             ("apparmor", "unconfined") => all.app_armor = apparmor("disabled", ""),
             ("apparmor", profile) => all.app_armor = apparmor("custom", profile),
             // These options turn off SELinux labelling. mesh never labels containers, so there is

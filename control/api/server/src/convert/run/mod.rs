@@ -291,7 +291,7 @@ fn settings(input: &api::ContainerCreate, mounts: Vec<api::Mount>) -> Result<Con
         ulimits: host.ulimits.clone(),
         oom_score_adj: host.oom_score_adj,
         mounts,
-        privileges: Some(access::privileges(&host.security_opt)?),
+        privileges: Some(access::privileges(host)?),
         ..api::ContainerSpec::default()
     };
     let api::LogConfig { kind: name, config: options } = host.log_config.clone();

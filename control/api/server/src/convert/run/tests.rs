@@ -22,6 +22,16 @@ fn the_image_supplies_defaults_but_no_privileges() {
 }
 
 #[test]
+fn a_privileged_container_keeps_the_default_profile_that_it_names() {
+    for (is_privileged, expected) in [(false, None), (true, Some("docker-default"))] {
+        let host = json!({"Privileged": is_privileged, "SecurityOpt": ["apparmor=docker-default"]});
+        let privileges = with_host(host).unwrap().task.container.privileges;
+
+        assert_eq!(privileges.apparmor_profile.as_deref(), expected);
+    }
+}
+
+#[test]
 fn an_entry_point_replaces_the_arguments_of_the_image() {
     for (body, argv) in [
         (json!({"Cmd": [], "Entrypoint": null}), "/entry serve"),
