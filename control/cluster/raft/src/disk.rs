@@ -287,7 +287,11 @@ impl Disk {
     pub(crate) fn is_snapshot_worthwhile(&self) -> bool {
         let cost = self.snapshot_bytes.load(Ordering::Relaxed);
         cost <= self.bytes_since_snapshot().max(CHEAP_SNAPSHOT_BYTES)
-            || self.has_retired_credential.load(Ordering::Relaxed)
+            || self.has_retired_credential()
+    }
+
+    pub(crate) fn has_retired_credential(&self) -> bool {
+        self.has_retired_credential.load(Ordering::Relaxed)
     }
 
     /// Only a snapshot takes a credential out of the log, so any is worthwhile while this is set.

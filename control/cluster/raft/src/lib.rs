@@ -22,6 +22,7 @@ pub mod fuzz;
 mod handle;
 mod leadership;
 mod log;
+mod logins;
 mod network;
 mod recovery;
 mod reverted;

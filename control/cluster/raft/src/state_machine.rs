@@ -3,7 +3,13 @@
 //! One thread applies the entries, so that raft's own tasks never wait for the store's lock.
 //! openraft counts an entry as applied once it is queued. Proposers and readers wait for the store.
 
-use std::{collections::HashSet, io, sync::Arc, thread, time::Instant};
+use std::{
+    collections::HashSet,
+    io,
+    sync::{Arc, Weak},
+    thread,
+    time::Instant,
+};
 
 use futures::{Stream, TryStreamExt};
 use mesh_control::{command::Command, level::Level, store::Store};
@@ -18,6 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::{
     config::{Observe, Timed},
     disk::{Disk, StoredSnapshot, blocking, log_id},
+    logins::AtStake,
     roster::Roster,
     types::{
         Answer, CodecError, Entry, Image, LogId, Membership, Reply, Snapshot, SnapshotMeta, Types,
@@ -61,12 +68,21 @@ impl Shared {
         f(&self.state.read().image.store)
     }
 
-    fn apply(&self, entry: Entry) -> Reply {
+    fn apply(&self, entry: Entry, disk: &Weak<Disk>) -> Reply {
         let is_readers_turn = entry.log_id.index.is_multiple_of(READERS_TURN);
 
         let mut state = self.state.write();
+        let logins = match &entry.payload {
+            EntryPayload::Normal(write) => AtStake::of(&state.image.store, &write.proposal.command),
+            _ => AtStake::default(),
+        };
         let reply = state.apply(entry);
 
+        if logins.has_lost_one(&state.image.store)
+            && let Some(disk) = disk.upgrade()
+        {
+            disk.set_has_retired_credential(true);
+        }
         if is_readers_turn {
             RwLockWriteGuard::unlock_fair(state);
         }
@@ -217,7 +233,8 @@ fn applier_stopped() -> io::Error {
     io::Error::other("applying an entry failed, which is a bug in meshd: see its log")
 }
 
-/// Whether a command may remove or replace a secret, a key, a token or a registry login.
+/// Whether a command may remove or replace a secret, a key, a token or a registry login. The other
+/// ways to lose a login show only in the store: see [`AtStake`].
 fn retires_credential(command: &Command) -> bool {
     match command {
         Command::UpdateService { spec, .. } => spec.task.container.registry_auth.is_some(),
@@ -348,9 +365,11 @@ impl RaftStateMachine<Types> for Machine {
             }
 
             let observe = self.observe;
+            // A queued entry must not keep the files locked after raft has stopped.
+            let disk = Arc::downgrade(&self.disk);
             self.enqueue(move |shared| {
                 let began = Instant::now();
-                let reply = shared.apply(entry);
+                let reply = shared.apply(entry, &disk);
                 observe(Timed::Apply, began.elapsed());
 
                 // Publish the new revision before answering the proposer, because the proposer may
@@ -367,9 +386,15 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
         let is_due = force || self.disk.has_risen() || self.disk.is_snapshot_worthwhile();
+        // The thread that applies entries may retire a credential at any time, so only a snapshot,
+        // which waits for that thread, may clear the mark.
+        if !is_due {
+            return None;
+        }
+
         self.disk.set_has_risen(false);
         self.disk.set_has_retired_credential(false);
-        is_due.then(|| self.clone())
+        Some(self.clone())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {

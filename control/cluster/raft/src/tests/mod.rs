@@ -5,6 +5,7 @@ mod distance;
 mod elections;
 mod histories;
 mod levels;
+mod logins;
 pub(crate) mod net;
 mod recovery;
 mod reverted;
