@@ -11,9 +11,10 @@ use std::{
     path::PathBuf,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine as _, prelude::BASE64_URL_SAFE};
 use clap::Args;
+use mesh_credentials::{Credentials, address};
 use mesh_types::error_chain;
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::{Value, json};
@@ -51,34 +52,21 @@ pub(crate) struct LogoutArgs {
     server: Option<String>,
 }
 
-/// How a user authenticates to a registry.
-enum Login {
-    Password { user: String, password: String },
-    IdentityToken(String),
-    RegistryToken(String),
+/// Returns a login in the API's format.
+fn request(login: &Credentials, server: &str) -> Value {
+    let mut json = login.to_json();
+    json["serveraddress"] = json!(server);
+    json
 }
 
-impl Login {
-    /// Returns `None` if both are empty, which is how some helpers and files say "no login".
-    fn password(user: &str, password: &str) -> Option<Self> {
-        if user.is_empty() && password.is_empty() {
-            return None;
-        }
-
-        Some(Self::Password { user: user.to_owned(), password: password.to_owned() })
+/// Refuses a login without its password or token, which would replace a service's working one.
+fn complete(login: Credentials, source: &str) -> Result<Option<Credentials>> {
+    if login == Credentials::Anonymous {
+        return Ok(None);
     }
 
-    /// Returns the credentials in the API's format.
-    fn json(&self, server: &str) -> Value {
-        let mut json = match self {
-            Self::Password { user, password } => json!({"username": user, "password": password}),
-            Self::IdentityToken(token) => json!({"identitytoken": token}),
-            Self::RegistryToken(token) => json!({"registrytoken": token}),
-        };
-
-        json["serveraddress"] = json!(server);
-        json
-    }
+    ensure!(login.has_secret(), "{source} has a user name, but no password or token");
+    Ok(Some(login))
 }
 
 /// The logins for several images, for a command that must read all before it changes anything.
@@ -132,18 +120,15 @@ pub(crate) fn current_context() -> Option<String> {
 
 /// Returns a registry's key in `config.json`.
 fn key(server: Option<&str>) -> String {
-    let server = server.unwrap_or_default();
-    let host = server.split_once("://").map_or(server, |(_, rest)| rest);
-    match host.split('/').next().unwrap_or_default() {
-        "" | "docker.io" | "index.docker.io" | "registry-1.docker.io" => DOCKER_IO.to_owned(),
+    match address::host(server.unwrap_or_default()) {
+        address::DOCKER_IO => DOCKER_IO.to_owned(),
         host => host.to_owned(),
     }
 }
 
 /// The registry that an image's name begins with, if any.
 fn registry(image: &str) -> Option<&str> {
-    let (first, _) = image.split_once('/')?;
-    (first == "localhost" || first.contains(['.', ':'])).then_some(first)
+    address::split_host(image).map(|(host, _)| host)
 }
 
 /// Returns the `X-Registry-Auth` header for an image. It is empty if the user has no login for the
@@ -152,11 +137,11 @@ pub(crate) fn header(image: &str) -> Result<String> {
     let server = key(registry(image));
     let login = find(&server).with_context(|| format!("cannot read the login for {server}"))?;
 
-    let json = login.map(|login| login.json(&server).to_string());
+    let json = login.map(|login| request(&login, &server).to_string());
     Ok(BASE64_URL_SAFE.encode(json.unwrap_or_default()))
 }
 
-fn find(server: &str) -> Result<Option<Login>> {
+fn find(server: &str) -> Result<Option<Credentials>> {
     let variable = env::var_os(LOGINS_VARIABLE).unwrap_or_default();
     let given = config::parse(variable.as_encoded_bytes())
         .and_then(|content| config::stored_login(&content, server))
@@ -190,8 +175,8 @@ pub(crate) async fn login(client: &Client, args: LoginArgs) -> Result<()> {
         bail!(Usage("a user name and a password are required".to_owned()));
     }
 
-    let login = Login::Password { user: user.clone(), password: secret.clone() };
-    let response: Value = client.post("/auth", Some(&login.json(&server))).await?;
+    let login = Credentials::password(&user, &secret);
+    let response: Value = client.post("/auth", Some(&request(&login, &server))).await?;
 
     let mut config = Config::read()?;
     match config.helper(&server)? {
@@ -220,7 +205,7 @@ pub(crate) fn logout(args: &LogoutArgs) -> Result<()> {
     // Helpers differ in how they fail to erase a login that they lack, so ask for it first.
     let failed = || format!("cannot log out of {server}");
     if let Some(helper) = config.helper(&server)?
-        && helper.get(&server).with_context(failed)?.is_some()
+        && helper.get(&server).with_context(failed)? != Credentials::Anonymous
     {
         helper.erase(&server).with_context(failed)?;
         removed = true;
@@ -267,5 +252,6 @@ mod tests {
         assert_eq!(key(registry("a.test:5000/b/c:1")), "a.test:5000");
         assert_eq!(key(Some("https://a.test/v2/")), "a.test");
         assert_eq!(registry("localhost/a"), Some("localhost"));
+        assert_eq!(key(registry("MyUser/app")), "MyUser", "the daemon would send the login there");
     }
 }

@@ -25,14 +25,14 @@ pub(crate) fn authorize(
     }
 
     let sent = credentials(headers)?;
-    if sent != Credentials::Anonymous {
+    if sent.has_secret() {
         // Nodes of older releases read only this spelling.
         spec.task.container.registry_auth = Some(RegistryAuth(sent.to_header()));
         return Ok(None);
     }
 
     // An empty login is no wish to remove the stored one. Clients also send it from a machine that
-    // never logged in, and when a credential helper fails.
+    // never logged in, and when a credential helper fails. A user name alone is as good as none.
     let before = before.filter(|before| registry(before) == registry(spec));
     let kept = before.and_then(|before| before.task.container.registry_auth.clone());
     let is_surprising = kept.is_some() && headers.contains_key(REGISTRY_AUTH);

@@ -2,12 +2,17 @@
 
 use std::{env, fs, io, path::PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use mesh_credentials::{
+    Credentials,
+    address::{entries, is_for},
+    json::{field, member, text},
+};
 use mesh_types::error_chain;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::{Login, config_dir, helper::Helper, key};
+use super::{complete, config_dir, helper::Helper};
 
 const AUTHS: &str = "auths";
 
@@ -63,9 +68,9 @@ impl Config {
         Ok((!name.is_empty()).then(|| Helper::named(name)))
     }
 
-    pub(super) fn login(&self, server: &str) -> Result<Option<Login>> {
+    pub(super) fn login(&self, server: &str) -> Result<Option<Credentials>> {
         let read = || match self.helper(server)? {
-            Some(helper) => helper.get(server),
+            Some(helper) => complete(helper.get(server)?, &helper.program),
             None => stored_login(&self.content, server),
         };
 
@@ -112,9 +117,12 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Value> {
 }
 
 /// A registry's login among the `auths` of a parsed file.
-pub(super) fn stored_login(content: &Value, server: &str) -> Result<Option<Login>> {
-    for entry in entries(content, server) {
-        if let Some(login) = login_of(entry)? {
+pub(super) fn stored_login(content: &Value, server: &str) -> Result<Option<Credentials>> {
+    let Some(Value::Object(all)) = field(content, AUTHS) else { return Ok(None) };
+
+    for entry in entries(all, server) {
+        let login = Credentials::from_config_entry(entry)?;
+        if let Some(login) = complete(login, "its entry in `auths`")? {
             return Ok(Some(login));
         }
     }
@@ -122,67 +130,10 @@ pub(super) fn stored_login(content: &Value, server: &str) -> Result<Option<Login
     Ok(None)
 }
 
-fn login_of(entry: &Value) -> Result<Option<Login>> {
-    ensure!(entry.is_object(), "its entry in `auths` is not an object");
-
-    let token = text(entry, "registrytoken")?;
-    if !token.is_empty() {
-        return Ok(Some(Login::RegistryToken(token.to_owned())));
-    }
-
-    let token = text(entry, "identitytoken")?;
-    if !token.is_empty() {
-        return Ok(Some(Login::IdentityToken(token.to_owned())));
-    }
-
-    // The program `base64` wraps its lines, and Go's decoder skips the breaks.
-    let auth = text(entry, "auth")?.replace(['\r', '\n'], "");
-    if auth.is_empty() {
-        return Ok(Login::password(text(entry, "username")?, text(entry, "password")?));
-    }
-
-    let pair = BASE64_STANDARD.decode(auth).ok().and_then(|pair| String::from_utf8(pair).ok());
-    let Some((user, password)) = pair.as_deref().and_then(|pair| pair.split_once(':')) else {
-        bail!("its `auth` is not USER:PASSWORD in base64");
-    };
-    Ok(Login::password(user, password.trim_matches('\0')))
-}
-
-/// A registry's entries in `auths`: first under its own key, and then under keys such as
-/// `https://host/v2/`.
-fn entries<'a>(content: &'a Value, server: &str) -> impl Iterator<Item = &'a Value> {
-    let all = field(content, AUTHS).and_then(Value::as_object).into_iter().flat_map(Map::iter);
-
-    let mut found = Vec::from_iter(all.filter(|(address, _)| is_for(address, server)));
-    found.sort_by_key(|(address, _)| *address != server);
-    found.into_iter().map(|(_, entry)| entry).filter(|entry| !entry.is_null())
-}
-
-fn is_for(address: &str, server: &str) -> bool {
-    // Docker keeps the tokens of its own OAuth login below the key of docker.io.
-    let is_oauth = address.ends_with("/access-token") || address.ends_with("/refresh-token");
-    !is_oauth && !address.is_empty() && key(Some(address)) == server
-}
-
-/// A field of an object. As in Go, its name may be in any case, and null counts as absent.
-pub(super) fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
-    member(object, name).map(|(_, value)| value)
-}
-
-fn member<'a>(object: &'a Value, name: &str) -> Option<(&'a str, &'a Value)> {
-    let mut members = object.as_object()?.iter().map(|(key, value)| (key.as_str(), value));
-    members.find(|(key, value)| key.eq_ignore_ascii_case(name) && !value.is_null())
-}
-
-/// A string, which is empty if the field is absent.
-fn text<'a>(object: &'a Value, name: &str) -> Result<&'a str> {
-    let text = field(object, name).map_or(Some(""), Value::as_str);
-    text.with_context(|| format!("`{name}` is not a string"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::login::request;
 
     fn config(text: &str) -> Result<Config> {
         Ok(Config { path: PathBuf::new(), content: parse(text.as_bytes())? })
@@ -190,7 +141,7 @@ mod tests {
 
     /// The fields that are sent for a.test.
     fn sent(text: &str) -> Result<Option<Value>> {
-        Ok(config(text)?.login("a.test")?.map(|login| login.json("a.test")))
+        Ok(config(text)?.login("a.test")?.map(|login| request(&login, "a.test")))
     }
 
     #[test]
@@ -234,6 +185,8 @@ mod tests {
             r#"{"auths": {"a.test": {"auth": "me:hunter2"}}}"#,
             r#"{"auths": {"a.test": {"auth": "aHVudGVyMg=="}}}"#,
             r#"{"auths": {"a.test": {"username": "me", "password": 1234}}}"#,
+            r#"{"auths": {"a.test": {"username": "me"}}}"#,
+            r#"{"auths": {"a.test": {"auth": "bWU6"}}}"#,
             r#"{"credsStore": true}"#,
             r#"{"credHelpers": {"a.test": 1}}"#,
         ] {
@@ -253,7 +206,5 @@ mod tests {
         config.insert("a.test", "me", "word");
         assert!(config.remove("a.test"));
         assert_eq!(config.content["Auths"], json!({"b.test": {}}));
-
-        assert!(!is_for("https://index.docker.io/v1/access-token", &key(None)));
     }
 }

@@ -9,13 +9,15 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use mesh_credentials::{
+    Credentials,
+    json::{field, text},
+};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use serde_json::{Value, json};
-
-use super::{Login, config::field};
 
 /// This leaves a person the time to unlock a keyring.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,11 +37,11 @@ impl Helper {
         Self { program: format!("docker-credential-{name}"), timeout: TIMEOUT }
     }
 
-    /// Returns `None` only if the helper says that it has no login.
-    pub(super) fn get(&self, server: &str) -> Result<Option<Login>> {
+    /// The login is anonymous only if the helper says that it has no login.
+    pub(super) fn get(&self, server: &str) -> Result<Credentials> {
         let (status, output) = self.run("get", server)?;
         if output == NOT_FOUND {
-            return Ok(None);
+            return Ok(Credentials::Anonymous);
         }
         self.check(status, &output)?;
 
@@ -47,11 +49,11 @@ impl Helper {
         let unreadable = || anyhow!("{} did not print a login in JSON", self.program);
         let answer: Value = serde_json::from_str(&output).map_err(|_| unreadable())?;
         let secret = field(&answer, "Secret").and_then(Value::as_str).ok_or_else(unreadable)?;
-        let user = field(&answer, "Username").map_or(Some(""), Value::as_str);
+        let user = text(&answer, "Username").map_err(|_| unreadable())?;
 
-        Ok(match user.ok_or_else(unreadable)? {
-            TOKEN_USER => Some(Login::IdentityToken(secret.to_owned())),
-            user => Login::password(user, secret),
+        Ok(match user {
+            TOKEN_USER => Credentials::IdentityToken(secret.to_owned()),
+            user => Credentials::password(user, secret),
         })
     }
 

@@ -1,6 +1,7 @@
 //! Resolves image names through their registries, and compares image names.
 
 use mesh_api::{Platform, SharedImage};
+use mesh_credentials::address::split_host;
 use mesh_types::image_id::ImageId;
 use serde_json::Value;
 
@@ -74,11 +75,9 @@ pub(crate) fn same_image(a: &str, b: &str) -> bool {
 
 /// Removes Docker Hub's default prefixes from a name, and adds the default tag.
 pub(super) fn normalized(image: &str) -> String {
-    let is_host = |first: &str| first == "localhost" || first.contains(['.', ':']);
     let on_hub = ["docker.io/", "index.docker.io/"].iter().find_map(|hub| image.strip_prefix(hub));
     // Keep the prefix of `docker.io/a.b/c`: without it, `a.b` would be read as a registry's host.
-    let on_hub =
-        on_hub.filter(|rest| !rest.split_once('/').is_some_and(|(first, _)| is_host(first)));
+    let on_hub = on_hub.filter(|rest| split_host(rest).is_none());
     let name = on_hub.unwrap_or(image);
     let name = name.strip_prefix("library/").filter(|rest| !rest.contains('/')).unwrap_or(name);
     format!("{name}{}", default_tag(name))
@@ -121,6 +120,7 @@ mod tests {
             ("a.test:5000/b", "a.test:5000/b:latest", true),
             ("a:1", "a:1@sha256:1", false),
             ("docker.io/a.b/c", "a.b/c", false),
+            ("docker.io/MyUser/app", "MyUser/app", false),
             ("library/a/b", "a/b", false),
             ("a.test/library/b", "a.test/b", false),
         ] {

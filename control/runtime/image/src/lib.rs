@@ -6,7 +6,6 @@
 //! configuration and its unpacked layers, ready for overlayfs. [`files`] copies to and from the
 //! file system of a container.
 
-mod credentials;
 mod digest;
 pub mod files;
 #[cfg(any(test, feature = "fuzz"))]
@@ -19,13 +18,14 @@ mod registry;
 mod store;
 mod unpack;
 
+pub use mesh_credentials::{Credentials, CredentialsError, address::DOCKER_IO};
+
 pub use self::{
-    credentials::{Credentials, CredentialsError},
     digest::{Digest, DigestError},
     image::{Config, ConfigError, Healthcheck, Image},
     platform::{Platform, PlatformError},
     progress::{LayerProgress, LayerState, Progress, Retry},
-    reference::{DOCKER_IO, Reference, ReferenceError},
+    reference::{Reference, ReferenceError},
     registry::{
         HttpsClient, ManifestError, Proxies, ProxyUrl, Registry, RegistryConfig, RegistryError,
         Resolved,

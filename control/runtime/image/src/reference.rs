@@ -7,13 +7,12 @@
 
 use std::{fmt, str::FromStr};
 
+use mesh_credentials::address::{DOCKER_IO, split_host};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use thiserror::Error;
 
 use crate::{Digest, digest::DigestError};
 
-/// The default registry, for names that do not include one.
-pub const DOCKER_IO: &str = "docker.io";
 /// The old name of docker.io, which still appears in credentials and scripts.
 const DOCKER_IO_OLD: &str = "index.docker.io";
 /// The namespace on docker.io for names without an owner.
@@ -172,15 +171,7 @@ impl FromStr for Reference {
 /// Splits a name into registry and repository. The part before the first slash is the registry if
 /// it looks like a host. Otherwise the whole name is a repository on docker.io.
 fn split_registry(name: &str) -> Result<(String, String), ReferenceError> {
-    let looks_like_a_host = |first: &str| {
-        first == "localhost"
-            || first.contains(['.', ':'])
-            || first.bytes().any(|byte| byte.is_ascii_uppercase())
-    };
-    let (registry, rest) = match name.split_once('/') {
-        Some((first, rest)) if looks_like_a_host(first) => (first, rest),
-        _ => (DOCKER_IO, name),
-    };
+    let (registry, rest) = split_host(name).unwrap_or((DOCKER_IO, name));
     if !is_host(registry) {
         return Err(ReferenceError::Registry(registry.to_owned()));
     }

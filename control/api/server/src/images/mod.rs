@@ -23,6 +23,7 @@ use axum::{
 };
 use jiff::Timestamp;
 use mesh_api as api;
+use mesh_credentials::{address::host, json::field};
 use mesh_image::{Credentials, Image, Reference, RemoveError, Removed, StoreError};
 use serde_json::{Value, json};
 
@@ -359,22 +360,15 @@ pub(super) async fn login(
     body: Body,
 ) -> Result<Json<Value>, ApiError> {
     let input = body.value()?;
-    let mut fields = input.as_object().into_iter().flatten();
-    let address = fields.find(|(key, _)| key.eq_ignore_ascii_case("serveraddress"));
-    let address = address.and_then(|(_, value)| value.as_str()).unwrap_or_default();
+    let address = field(&input, "serveraddress").and_then(Value::as_str).unwrap_or_default();
 
     let credentials = Credentials::from_json(&input)
         .map_err(|_| ApiError::bad_request("the user name and password must be strings"))?;
     if credentials == Credentials::Anonymous {
         return Err(ApiError::bad_request("a user name and a password are required"));
     }
-    // The address may be a URL: for Docker Hub, clients send https://index.docker.io/v1/.
-    let host = address.split_once("://").map_or(address, |(_, rest)| rest);
-    let host = match host.split('/').next().unwrap_or_default() {
-        "" => mesh_image::DOCKER_IO,
-        host => host,
-    };
-    node_api.registry().login(host, &credentials).await?;
+
+    node_api.registry().login(host(address), &credentials).await?;
     Ok(Json(json!({"Status": "Login Succeeded", "IdentityToken": ""})))
 }
 

@@ -43,7 +43,7 @@ async fn a_service_loses_its_login_only_on_request() {
     assert_eq!(post(&server, "/services/create", &sent).await.status, 201);
     assert_eq!(stored(&server), login, "older nodes read only this spelling");
 
-    for empty in ["", "{}", r#"{"serveraddress": "127.0.0.1:1"}"#] {
+    for empty in ["", "{}", r#"{"username": "me"}"#, r#"{"serveraddress": "127.0.0.1:1"}"#] {
         let answer = update(&server, "", &BASE64_URL_SAFE.encode(empty)).await.text();
         assert_eq!(stored(&server), login, "{empty}");
         assert!(answer.contains("keeps its stored one"), "{answer}");

@@ -6,8 +6,10 @@ use base64::{
     Engine as _,
     engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
 };
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use thiserror::Error;
+
+use crate::{address, json::text};
 
 /// The base64 variant of `X-Registry-Auth`. Padding is optional, because some Docker clients send
 /// it and others do not.
@@ -47,6 +49,21 @@ pub enum Credentials {
 )]
 pub struct CredentialsError;
 
+/// Why some JSON is not a login. The error never quotes the input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum LoginError {
+    /// The login is a string or a list, for example.
+    #[error("the login is not a JSON object")]
+    NotObject,
+    /// The field of this name has another type.
+    #[error("`{0}` is not a string")]
+    NotText(&'static str),
+    /// The field `auth` cannot be decoded.
+    #[error("`auth` is not USER:PASSWORD in base64")]
+    Auth,
+}
+
 impl Credentials {
     /// Parses the header `X-Registry-Auth`. Clients that are not logged in send an empty object or
     /// an empty header.
@@ -58,7 +75,7 @@ impl Credentials {
             return Err(CredentialsError);
         }
 
-        Self::from_json(&decode_json(header)?)
+        Self::from_json(&decode_json(header)?).map_err(|_| CredentialsError)
     }
 
     /// Finds a registry's login in the header `X-Registry-Config`, which a build has. That is an
@@ -67,14 +84,14 @@ impl Credentials {
     /// # Errors
     /// [`CredentialsError`]. The logins of other registries cause none.
     pub fn from_build_header(header: &[u8], registry: &str) -> Result<Self, CredentialsError> {
-        let all = decode_json(header)?;
-        let Some(all) = object(&all)? else { return Ok(Self::Anonymous) };
+        let all = match decode_json(header)? {
+            Value::Null => return Ok(Self::Anonymous),
+            Value::Object(all) => all,
+            _ => return Err(CredentialsError),
+        };
 
-        let mut found = Vec::from_iter(all.iter().filter(|(url, _)| is_for(url, registry)));
-        found.sort_by_key(|(url, _)| *url != registry);
-
-        for (_, login) in found {
-            let login = Self::from_json(login)?;
+        for login in address::entries(&all, registry) {
+            let login = Self::from_json(login).map_err(|_| CredentialsError)?;
             if login != Self::Anonymous {
                 return Ok(login);
             }
@@ -86,96 +103,107 @@ impl Credentials {
     /// of fields may be in any case, and null counts as absent.
     ///
     /// # Errors
-    /// [`CredentialsError`].
-    pub fn from_json(json: &Value) -> Result<Self, CredentialsError> {
-        let Some(fields) = object(json)? else { return Ok(Self::Anonymous) };
+    /// [`LoginError`].
+    pub fn from_json(json: &Value) -> Result<Self, LoginError> {
+        let prefers_auth = text(json, "username")?.is_empty();
+        Self::from_fields(json, prefers_auth)
+    }
 
-        let token = text(fields, "registrytoken")?;
+    /// Parses an entry of `auths` in `config.json`. Unlike a daemon, the Docker CLI prefers `auth`
+    /// to `username` and `password`.
+    ///
+    /// # Errors
+    /// [`LoginError`].
+    pub fn from_config_entry(entry: &Value) -> Result<Self, LoginError> {
+        Self::from_fields(entry, true)
+    }
+
+    fn from_fields(json: &Value, prefers_auth: bool) -> Result<Self, LoginError> {
+        if !json.is_object() && !json.is_null() {
+            return Err(LoginError::NotObject);
+        }
+
+        let token = text(json, "registrytoken")?;
         if !token.is_empty() {
             return Ok(Self::RegistryToken(token.to_owned()));
         }
 
-        let token = text(fields, "identitytoken")?;
+        let token = text(json, "identitytoken")?;
         if !token.is_empty() {
             return Ok(Self::IdentityToken(token.to_owned()));
         }
 
-        let user = text(fields, "username")?;
-        let auth = text(fields, "auth")?;
-        if !user.is_empty() || auth.is_empty() {
-            return Ok(Self::password(user, text(fields, "password")?));
+        // The program `base64` wraps its lines, and Go's decoder skips the breaks.
+        let auth = text(json, "auth")?.replace(['\r', '\n'], "");
+        if auth.is_empty() || !prefers_auth {
+            return Ok(Self::password(text(json, "username")?, text(json, "password")?));
         }
 
-        // `auth` is `user:password` in base64, as in Docker's configuration file.
-        let pair = String::from_utf8(decode(auth.as_bytes())?).map_err(|_| CredentialsError)?;
-        let (user, password) = pair.split_once(':').ok_or(CredentialsError)?;
-        Ok(Self::password(user, password))
+        let pair = decode(auth.as_bytes()).ok_or(LoginError::Auth)?;
+        let pair = String::from_utf8(pair).map_err(|_| LoginError::Auth)?;
+        let (user, password) = pair.split_once(':').ok_or(LoginError::Auth)?;
+        Ok(Self::password(user, password.trim_matches('\0')))
     }
 
-    /// The header `X-Registry-Auth`, as the Docker CLI spells it.
+    /// A login with a password. If both are empty, which is how some helpers and files say "no
+    /// login", it is [`Self::Anonymous`].
     #[must_use]
-    pub fn to_header(&self) -> String {
-        let json = match self {
-            Self::Anonymous => json!({}),
-            Self::Password { user, password } => json!({"username": user, "password": password}),
-            Self::IdentityToken(token) => json!({"identitytoken": token}),
-            Self::RegistryToken(token) => json!({"registrytoken": token}),
-        };
-
-        BASE64.encode(json.to_string())
-    }
-
-    fn password(user: &str, password: &str) -> Self {
+    pub fn password(user: &str, password: &str) -> Self {
         if user.is_empty() && password.is_empty() {
             return Self::Anonymous;
         }
 
         Self::Password { user: user.to_owned(), password: password.to_owned() }
     }
+
+    /// Whether there is a password or a token. A user name alone proves nothing to a registry.
+    #[must_use]
+    pub fn has_secret(&self) -> bool {
+        match self {
+            Self::Anonymous => false,
+            Self::Password { password: secret, .. }
+            | Self::IdentityToken(secret)
+            | Self::RegistryToken(secret) => !secret.is_empty(),
+        }
+    }
+
+    /// The login's fields, as the Docker CLI spells them.
+    #[must_use]
+    pub fn to_json(&self) -> Value {
+        match self {
+            Self::Anonymous => json!({}),
+            Self::Password { user, password } => json!({"username": user, "password": password}),
+            Self::IdentityToken(token) => json!({"identitytoken": token}),
+            Self::RegistryToken(token) => json!({"registrytoken": token}),
+        }
+    }
+
+    /// The header `X-Registry-Auth`.
+    #[must_use]
+    pub fn to_header(&self) -> String {
+        BASE64.encode(self.to_json().to_string())
+    }
 }
 
 /// Decodes base64 of either alphabet, since some libraries use the standard one for headers too.
-fn decode(encoded: &[u8]) -> Result<Vec<u8>, CredentialsError> {
+fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     let url_safe = encoded.iter().map(|byte| match byte {
         b'+' => b'-',
         b'/' => b'_',
         other => *other,
     });
 
-    BASE64.decode(Vec::from_iter(url_safe)).map_err(|_| CredentialsError)
+    BASE64.decode(Vec::from_iter(url_safe)).ok()
 }
 
 fn decode_json(header: &[u8]) -> Result<Value, CredentialsError> {
-    if header.is_empty() {
+    // For no login, spotify/docker-client sends `null` without encoding it.
+    if header.is_empty() || header == b"null" {
         return Ok(Value::Null);
     }
 
-    serde_json::from_slice(&decode(header)?).map_err(|_| CredentialsError)
-}
-
-fn object(json: &Value) -> Result<Option<&Map<String, Value>>, CredentialsError> {
-    match json {
-        Value::Null => Ok(None),
-        Value::Object(fields) => Ok(Some(fields)),
-        _ => Err(CredentialsError),
-    }
-}
-
-/// A string, which is empty if the field is absent.
-fn text<'a>(fields: &'a Map<String, Value>, name: &str) -> Result<&'a str, CredentialsError> {
-    let found =
-        fields.iter().find(|(key, value)| key.eq_ignore_ascii_case(name) && !value.is_null());
-    found.map_or(Some(""), |(_, value)| value.as_str()).ok_or(CredentialsError)
-}
-
-/// Whether an address, which may be a URL, is that of a registry.
-fn is_for(address: &str, registry: &str) -> bool {
-    let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
-
-    match rest.split('/').next().unwrap_or_default() {
-        "index.docker.io" => registry == crate::DOCKER_IO,
-        host => host == registry,
-    }
+    let json = decode(header).ok_or(CredentialsError)?;
+    serde_json::from_slice(&json).map_err(|_| CredentialsError)
 }
 
 impl fmt::Debug for Credentials {
@@ -243,6 +271,12 @@ mod tests {
         for damaged in ["[]", r#"{"Username": 1}"#, r#"{"auth": "?"}"#, r#"{"auth": "bWU="}"#] {
             assert_eq!(parse_encoded(damaged, true), Err(CredentialsError), "{damaged}");
         }
+    }
+
+    #[test]
+    fn a_literal_null_is_no_login() {
+        assert_eq!(Credentials::from_header(b"null"), Ok(Credentials::Anonymous));
+        assert_eq!(Credentials::from_build_header(b"null", "a.test"), Ok(Credentials::Anonymous));
     }
 
     #[test]
