@@ -36,6 +36,8 @@ const COMMANDS: &[&str] = &[
 
 /// The first service needs no helper, so a deployment could begin with it.
 const STACK: &str = "services: {a: {image: public.test/a}, b: {image: a.test/web}}";
+/// Docker leaves an empty entry for a login that a helper keeps.
+const CONFIG: &str = r#"{"credHelpers": {"a.test": "test"}, "auths": {"public.test": {}}}"#;
 const LOGIN: &str = r#"echo '{"Username": "me", "Secret": "hunter2"}'"#;
 
 #[test]
@@ -56,15 +58,32 @@ fn a_failing_helper_stops_a_command_before_any_change() {
 }
 
 #[test]
+fn a_login_without_a_secret_is_not_sent_but_can_be_erased() {
+    for user in ["me", "<token>"] {
+        let helper = format!(r#"echo '{{"Username": "{user}", "Secret": ""}}'"#);
+        let (output, writes) = run(UPDATE, Some(&helper), "");
+        let error = String::from_utf8_lossy(&output.stderr);
+
+        assert_eq!(writes, [""; 0], "{user}");
+        assert!(error.contains("docker-credential-test has a user name, but no"), "{error}");
+
+        let (output, _) = run("logout a.test", Some(&helper), "");
+        assert!(output.stdout.starts_with(b"Removing"), "{output:?}");
+    }
+}
+
+#[test]
 fn a_login_or_its_absence_is_sent() {
     let absent = "echo credentials not found in native keychain; exit 1";
     let variable = r#"{"auths": {"a.test": {"auth": "Y2k6aHVudGVyMg=="}}}"#;
     let login = |user| json!({"username": user, "password": "hunter2", "serveraddress": "a.test"});
+    let token = json!({"identitytoken": "t", "serveraddress": "a.test"});
 
     for (line, helper, variable, expected) in [
         (UPDATE, LOGIN, "", login("me").to_string()),
         (DEPLOY, LOGIN, "", login("me").to_string()),
         (UPDATE, LOGIN, variable, login("ci").to_string()),
+        (UPDATE, r#"echo '{"Username": "<token>", "Secret": "t"}'"#, "", token.to_string()),
         (UPDATE, absent, "", String::new()),
         (UPDATE, r#"echo '{"Username": "", "Secret": ""}'"#, "", String::new()),
     ] {
@@ -77,6 +96,15 @@ fn a_login_or_its_absence_is_sent() {
 
     let (_, writes) = run("service update --detach --registry-auth-rm web", None, "");
     assert!(writes[0].contains("registryAuthFrom=none"), "{writes:?}");
+}
+
+#[test]
+fn an_old_manager_that_cannot_remove_a_login_is_named() {
+    let (output, _) = run("service update --detach --registry-auth-rm web", None, "");
+    let error = String::from_utf8_lossy(&output.stderr);
+
+    assert!(!output.status.success());
+    assert!(error.contains("upgrade this manager"), "{error}");
 }
 
 fn meshctl() -> PathBuf {
@@ -92,12 +120,13 @@ fn run(line: &str, helper: Option<&str>, variable: &str) -> (Output, Vec<String>
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
     fs::write(dir.join("stack.yml"), STACK).unwrap();
-    fs::write(dir.join("config.json"), r#"{"credHelpers": {"a.test": "test"}}"#).unwrap();
+    fs::write(dir.join("config.json"), CONFIG).unwrap();
 
     // The shell takes the verb for its script. A new executable could still be open in a fork.
     if let Some(script) = helper {
         symlink("/bin/sh", dir.join("docker-credential-test")).unwrap();
         fs::write(dir.join("get"), script).unwrap();
+        fs::write(dir.join("erase"), "").unwrap();
     }
 
     let socket = dir.join("socket");
@@ -130,7 +159,14 @@ fn serve(listener: &UnixListener) -> Vec<String> {
 
         let is_list = ["/services", "/networks", "/nodes"].iter().any(|it| target.ends_with(it));
         let body = if is_list { &json!([]) } else { &service };
-        let _ = write!(stream.get_mut(), "HTTP/1.1 200 \r\n\r\n{body}\n");
+
+        // A manager of 0.5 answers like this.
+        let (status, body) = if head.contains("registryAuthFrom=none") {
+            (400, &json!({"message": "unsupported registryAuthFrom value"}))
+        } else {
+            (200, body)
+        };
+        let _ = write!(stream.get_mut(), "HTTP/1.1 {status} \r\n\r\n{body}\n");
 
         if !head.starts_with("GET") {
             writes.push(head);

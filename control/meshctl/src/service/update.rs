@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use mesh_api::UpdateConfig;
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ use super::{
     update_config::PolicyArgs,
 };
 use crate::{
-    client::{Client, escape},
+    client::{Client, Refused, escape},
     flags::{env, words},
     login,
     output::{print_line, warning},
@@ -128,7 +128,18 @@ pub(super) async fn run(client: &Client, mut args: UpdateArgs) -> Result<()> {
         false => client.clone(),
     };
     let query = if args.registry_auth_rm { "registryAuthFrom=none" } else { "" };
-    send(&client, &args.service, goal, query, args.wait, change).await
+    send(&client, &args.service, goal, query, args.wait, change).await.map_err(name_upgrade)
+}
+
+/// Explains how a manager of 0.5 refuses `--registry-auth-rm`. Other errors pass unchanged.
+fn name_upgrade(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref::<Refused>() {
+        Some(refused) if refused.message == "unsupported registryAuthFrom value" => anyhow!(
+            "--registry-auth-rm needs a manager of 0.6 or newer, so nothing was changed: upgrade \
+             this manager, or connect to one that is upgraded"
+        ),
+        _ => error,
+    }
 }
 
 #[derive(Debug, Args)]
