@@ -24,15 +24,14 @@
 //! message unreadable, so it must wait for the level. Nodes receive the cluster's level in the
 //! response to each report.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+mod number;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use mesh_types::spec::HOLD_LABEL;
 use mesh_types::{NodeNumber, spec::holds_level};
-use serde::{Deserialize, Serialize};
 
+pub use self::number::Level;
 use crate::{
     command::{Command, Rejection},
     model::{Node, NodeDescription, Role},
@@ -40,44 +39,6 @@ use crate::{
 };
 
 const MANUAL: &str = "See /usr/share/doc/mesh/docs/upgrading.md";
-
-/// A numbered set of features, which a release supports or a cluster may use. Release 0.N has
-/// level N.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Level(u8);
-
-impl Level {
-    /// The level of an empty store, and of stored data that names none.
-    pub const FIRST: Self = Self(1);
-    /// The level of the last release, which is the oldest that this build runs beside.
-    pub const OLDEST: Self = Self(Self::OWN.0 - 1);
-    /// The level of this build.
-    pub const OWN: Self = Self(6);
-
-    #[must_use]
-    pub const fn get(self) -> u8 {
-        self.0
-    }
-}
-
-impl From<u8> for Level {
-    fn from(level: u8) -> Self {
-        Self(level)
-    }
-}
-
-impl Default for Level {
-    fn default() -> Self {
-        Self::FIRST
-    }
-}
-
-impl fmt::Display for Level {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
 
 impl Store {
     /// The level that the cluster must not exceed, if an operator holds it.

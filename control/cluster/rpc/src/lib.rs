@@ -53,7 +53,7 @@ pub struct RpcError {
     pub kind: RpcErrorKind,
     /// The human-readable description.
     pub message: String,
-    /// Whether the call failed because the called node does not know the route. Release 0.5 reads it.
+    /// Whether the called node does not know the route. Release 0.5 reads this.
     #[serde(default)]
     pub unknown_route: Option<bool>,
 }

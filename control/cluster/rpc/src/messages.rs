@@ -440,7 +440,7 @@ pub struct ExecRequest {
     pub tty: Option<(u16, u16)>,
     /// Whether stdin is connected.
     pub stdin: bool,
-    /// Whether the caller can read [`ExecOutput::Error`]. It always can, and release 0.5 reads this.
+    /// Whether the caller can read [`ExecOutput::Error`]. Release 0.5 reads this.
     #[serde(default)]
     pub causes: bool,
 }

@@ -132,6 +132,8 @@ pub(super) async fn run(client: &Client, mut args: UpdateArgs) -> Result<()> {
 }
 
 /// Explains how a manager of 0.5 refuses `--registry-auth-rm`. Other errors pass unchanged.
+///
+/// Decides by text: that release gives this refusal no cause of its own.
 fn name_upgrade(error: anyhow::Error) -> anyhow::Error {
     match error.downcast_ref::<Refused>() {
         Some(refused) if refused.message == "unsupported registryAuthFrom value" => anyhow!(

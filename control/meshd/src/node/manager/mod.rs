@@ -484,7 +484,7 @@ impl Manager {
                 *self.levels.lock() = BTreeMap::from([(self.raft.number(), Level::OWN)]);
                 tracing::info!(term = leading.term, "leading");
             }
-            // A store that takes no writes cannot remove a dead learner, so it must not wait for one.
+            // A store without writes cannot remove a dead learner, so it must not wait for one.
             let counts_learners = !self.raft.read(Store::is_below_oldest);
             let mut members = Vec::from_iter(leading.voters.keys());
             if counts_learners {
