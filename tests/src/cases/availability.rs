@@ -11,7 +11,10 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
 
-use super::{encryption::path_via, group};
+use super::{
+    encryption::{path_in, paths_via},
+    group,
+};
 use crate::{
     cluster::{Cluster, SOON, eventually, promptly},
     load::{Load, RATE, Report},
@@ -251,8 +254,9 @@ fn a_crashed_worker_gets_no_requests(c: &Cluster) -> Result<()> {
     let crashed_at = load.elapsed();
     c.lab.crash("w1")?;
     let noticed = eventually("every node to find w1 silent", SOON, || {
+        let paths = paths_via(c, "m1")?;
         for node in &others {
-            let path = path_via(c, &node.name, &node.name, "w1")?;
+            let path = path_in(&paths, &node.name, "w1")?;
             ensure!(path["State"] == "silent", "{}: {path}", node.name);
         }
         Ok(load.elapsed())

@@ -314,7 +314,7 @@ pub(super) fn paths_via(c: &Cluster, via: &str) -> Result<Value> {
     c.lab.call(via, "GET", "/mesh/network-paths", None)
 }
 
-fn path_in(report: &Value, from: &str, to: &str) -> Result<Value> {
+pub(super) fn path_in(report: &Value, from: &str, to: &str) -> Result<Value> {
     let named =
         |list_of: &Value, name: &str| list(list_of).iter().find(|one| one["Name"] == name).cloned();
     named(&report["Nodes"], from)

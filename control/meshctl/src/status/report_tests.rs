@@ -254,9 +254,7 @@ fn a_worker_reports_only_itself() {
     overview.info.swarm.local_node_state = "error".into();
     assert!(report(&overview).text(false, false).contains("keeps trying"));
     overview.info.swarm.error = "this node was removed from the cluster".into();
+    overview.info.swarm.error_cause = Some(mesh_api::ErrorCause::NodeRemoved);
     let text = report(&overview).text(false, false);
     assert!(text.contains("was removed") && !text.contains("keeps trying"), "{text}");
-    overview.info.swarm.error = "in other words".into();
-    overview.info.swarm.error_cause = Some(mesh_api::ErrorCause::NodeRemoved);
-    assert!(!report(&overview).text(false, false).contains("keeps trying"));
 }

@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn the_level_is_that_of_the_store() {
         // Read the source, so that the lab tests need not link the store.
-        let source = include_str!("../../../../control/cluster/core/src/level.rs");
+        let source = include_str!("../../../../control/cluster/core/src/level/number.rs");
         let own = format!("const OWN: Self = Self({OWN_LEVEL});");
         assert!(source.contains(&own), "set OWN_LEVEL to Level::OWN");
     }

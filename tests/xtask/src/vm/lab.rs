@@ -77,7 +77,9 @@ impl Script<'_> {
             initrd: &initrd,
             clock: Clock::Instructions,
             hardware,
-            allows_apparmor: false,
+            // Only the arm64 machine runs a container, and it has no parser. The others keep the
+            // stock kernel's security modules, which change the counts of instructions.
+            allows_apparmor: kernel.architecture == Architecture::Amd64,
         };
         let late = machine
             .run(&log, timeout, |line| script_output.line(line).into_iter().for_each(&mut on_line));
