@@ -1,6 +1,7 @@
 //! The registry login that a service keeps, so that its nodes can pull its image.
 
 use axum::http::HeaderMap;
+use mesh_control::model::Service;
 use mesh_image::{Credentials, Reference};
 use mesh_types::{
     container::RegistryAuth,
@@ -26,7 +27,7 @@ pub(crate) fn authorize(
 
     let sent = credentials(headers)?;
     if sent.has_secret() {
-        // Nodes of older releases read only this spelling.
+        // Nodes of 0.5 read only this spelling.
         spec.task.container.registry_auth = Some(RegistryAuth(sent.to_header()));
         return Ok(None);
     }
@@ -46,6 +47,19 @@ pub(crate) fn authorize(
              {name}`"
         )
     }))
+}
+
+/// The version whose login `spec` may keep. That is `before`, unless `spec` leaves its registry.
+/// The previous version then counts, so that a typo in the registry's name costs no login.
+pub(crate) fn login_source<'a>(
+    service: &'a Service,
+    before: &'a ServiceSpec,
+    spec: &ServiceSpec,
+) -> &'a ServiceSpec {
+    if registry(before) == registry(spec) {
+        return before;
+    }
+    service.previous_spec.as_deref().unwrap_or(before)
 }
 
 /// The login that a service has stored.

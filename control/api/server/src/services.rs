@@ -27,7 +27,7 @@ use super::{
     error::ApiError,
     find, held_ports, json_case, long_list, pinned, random_names,
     request::{Body, Filters, Params, is_from_meshctl, typed},
-    service_login::authorize,
+    service_login::{authorize, login_source},
     shared::{Shared, read},
     shared_images,
 };
@@ -270,7 +270,7 @@ pub(super) async fn update(
                 still_pinned = pinned::carry_over(&mut input, &service.spec);
                 let mut spec = service_spec(store, input)?;
                 refuse_name_or_mode_change(&spec, &service.spec)?;
-                let before = login_of(service);
+                let before = login_of(service).map(|before| login_source(service, before, &spec));
                 // When a non-admin changes the image's repository, drop the stored registry
                 // credentials. They may belong to an admin, and give access to repositories that
                 // the caller must not pull from.

@@ -45,8 +45,8 @@ pub(crate) fn edit(spec: &mut Value, is_held: bool) {
 pub(crate) async fn show(client: &Client, is_held: bool) -> Result<()> {
     if !is_held {
         return print_line(
-            "The level is not held. It rises to 6 when every node runs 0.6. Once it has risen, \
-             there is no way back to the earlier release.",
+            "The level is not held. It is 6 once every node runs 0.6, and then there is no way \
+             back to the earlier release.",
         );
     }
 

@@ -57,6 +57,24 @@ async fn a_service_loses_its_login_only_on_request() {
 }
 
 #[tokio::test]
+async fn a_corrected_typo_in_the_registry_gets_the_login_back() {
+    let server = Server::manager("mistyped-registry").await;
+    let login = json!({"username": "me", "password": "word"});
+    let sent = BASE64_URL_SAFE.encode(login.to_string());
+    assert_eq!(post(&server, "/services/create", &sent).await.status, 201);
+
+    for (image, expected) in [("127.0.0.1:2/web", None), (IMAGE, Some(login))] {
+        let (_, service) = server.get("/services/web").await;
+        let path = format!("/services/web/update?version={}", service["Version"]["Index"]);
+        let request = Request::post(path).header("content-type", "application/json");
+        let spec = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": image}}});
+
+        let answer = http::send_built(&server.dir, request, spec.to_string().into_bytes()).await;
+        assert_eq!((answer.status, stored(&server)), (200, expected), "{image}");
+    }
+}
+
+#[tokio::test]
 async fn a_damaged_login_is_refused() {
     let server = Server::manager("damaged-login").await;
 

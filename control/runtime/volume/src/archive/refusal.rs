@@ -5,7 +5,8 @@ use std::{io, path::Path};
 use super::Damage;
 use crate::{VolumeError, io_context};
 
-const REPACK: &str = "unpack it and pack it again with `tar --xattrs -C DIRECTORY -cf FILE .`";
+const REPACK: &str =
+    "unpack it and pack it again with `tar --xattrs --sparse -C DIRECTORY -cf FILE .`";
 
 impl From<Damage> for VolumeError {
     fn from(damage: Damage) -> Self {
