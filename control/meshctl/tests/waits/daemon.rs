@@ -170,6 +170,7 @@ impl Daemon {
             "/networks" | "/secrets" | "/configs" | "/mesh/warnings" => json!([]),
             "/swarm" => json!({"Spec": {}, "RootRotationInProgress": !is_done}),
             "/mesh/status" => json!({"GossipKey": {"Epoch": epoch}}),
+            "/mesh/swarm/level" => json!(5),
             "/mesh/volumes" if self.polls > Some(0) => json!({}),
             "/mesh/volumes" => json!({"Copies": [
                 {"Name": "rows", "Node": "w1", "Home": true, "Services": ["s_web"]},
