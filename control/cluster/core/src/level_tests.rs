@@ -53,7 +53,8 @@ fn the_level_waits_for_each_member_of_raft() {
     bench.node_level(2, Level::OWN);
     bench.apply(Command::AddNode(Box::new(new_node(3, Role::Manager)))).unwrap();
     let next = |levels| next(&bench.store, &members(levels));
-    let (old, new) = (Level::OLDEST, Level::OWN);
+    let old = Level::OLDEST;
+    let new = Level::OWN;
 
     let all = [(1, new), (3, new)];
     assert_eq!(next(&all), Some(new));
