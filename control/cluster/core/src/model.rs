@@ -445,7 +445,7 @@ pub struct Task {
     pub desired: TaskState,
     /// The observed state. It comes from the node's reports, or from managers until the task has a
     /// node.
-    #[serde(deserialize_with = "crate::store::legacy_causes::deserialize")]
+    #[serde(deserialize_with = "crate::store::migrate::legacy_causes::deserialize")]
     pub status: TaskStatus,
     /// When the task's restart delay ends, in ms since the epoch. Its desired state may then
     /// advance from `Ready` or `Pending` to `Running`. The delay begins at the task's creation. If

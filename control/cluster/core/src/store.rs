@@ -28,8 +28,8 @@ mod join_tokens;
 mod keys;
 mod last_good;
 pub mod leases;
-pub(crate) mod legacy_causes;
 mod logins;
+pub(crate) mod migrate;
 mod names;
 mod networks;
 mod nodes;
@@ -293,22 +293,6 @@ impl Store {
                 self.detach(*node, *id);
                 Ok(Outcome::Done)
             }
-        }
-    }
-
-    /// Raises the level, and derives what the new level records from the objects that exist.
-    fn raise_level(&mut self, at: ApplyContext, level: Level) {
-        let before = self.level;
-        self.level = before.max(level);
-
-        if !before.limits_deployers() {
-            self.limit_deployers();
-        }
-        if !before.has_homes() && level.has_homes() {
-            self.learn_homes(at);
-        }
-        if !before.awaits_address_release() && level.awaits_address_release() {
-            self.note_silent_standbys(at);
         }
     }
 

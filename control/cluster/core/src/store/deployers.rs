@@ -62,7 +62,7 @@ impl Store {
 
     /// Collects the aliases that `is_private` selects, if they could hide an outside name and no
     /// grant allows that.
-    fn keep_private(
+    pub(super) fn keep_private(
         &self,
         spec: &ServiceSpec,
         before: Option<&PrivateAliases>,
@@ -184,27 +184,6 @@ impl Store {
         let current = self.services.values().filter(|it| it.has_policy && self.is_deployers(it));
         let removed = self.removed_services.values().filter(|it| it.abandoned.is_some());
         current.map(|it| &it.spec.labels).chain(removed.map(|it| &it.labels))
-    }
-
-    /// Makes the aliases that deployers set under an earlier release private, on networks that
-    /// nobody else uses yet. On other networks, somebody may rely on them.
-    pub(super) fn limit_deployers(&mut self) {
-        let limited = self.services.values().filter_map(|service| {
-            let is_unshared = |joined: &NetworkAttachment, _: &String| {
-                let mut others = self.services.values().map(|other| &other.spec);
-                self.attached_to(joined.network).next().is_none()
-                    && !others.any(|other| {
-                        self.deployers(&service.spec).any(|user| !is_own(user, &other.labels))
-                            && other.networks.iter().any(|it| it.network == joined.network)
-                    })
-            };
-            Some((service.id, self.keep_private(&service.spec, None, is_unshared)?))
-        });
-        for (id, private) in Vec::from_iter(limited) {
-            if let Some(service) = self.services.get_mut(&id) {
-                service.private_aliases = Some(private);
-            }
-        }
     }
 
     /// Updates the services' limits after a user has changed. `before` is the user's earlier state.

@@ -3,10 +3,7 @@
 //! The store does not decide which node holds an address. The nodes on its link do that among
 //! themselves, so that it moves without a quorum: see `mesh_dataplane::floating`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use mesh_types::{
     ServiceId,
@@ -345,31 +342,6 @@ impl Store {
         }
         for (address, _) in before.into_iter().filter(|(address, _)| !addresses.contains(address)) {
             self.note_former_service(at, address, name);
-        }
-    }
-
-    /// Takes every upgraded node that is silent for a standby of all leased addresses, since the
-    /// former level has dropped that part of its report. A node's next report replaces the note.
-    pub(super) fn note_silent_standbys(&mut self, at: ApplyContext) {
-        let leases = self.floating_addresses();
-        let leases =
-            BTreeMap::from_iter(leases.map(|(address, it)| (address, it.spec.name.clone())));
-        if leases.is_empty() {
-            return;
-        }
-
-        let silent = self.nodes.values().filter(|it| it.follows_leases() && !it.is_reporting());
-        for id in Vec::from_iter(silent.map(|node| node.id)) {
-            let Some(node) = self.nodes.get_mut(&id) else { continue };
-
-            // A node that went in good order claims nothing, but may have kept an address.
-            let mut eligible = leases.clone();
-            if node.status.has_left() || node.description.is_shutting_down() {
-                eligible.retain(|address, _| node.description.held_addresses.contains(address));
-            }
-
-            node.description.eligible_addresses = eligible;
-            at.touch(&mut node.meta);
         }
     }
 

@@ -223,29 +223,6 @@ impl Store {
         }
     }
 
-    /// Fills the homes of an upgraded cluster, from the running or else the last task of each slot.
-    pub(super) fn learn_homes(&mut self, at: ApplyContext) {
-        let mut writers: Vec<&Task> =
-            self.tasks.values().filter(|task| task.has_started()).collect();
-        writers.sort_by_key(|task| {
-            let serves =
-                task.status.state == TaskState::Running && task.desired <= TaskState::Running;
-            let has_served = task.running.is_some() || task.status.state == TaskState::Complete;
-            (serves, has_served, task.age())
-        });
-
-        for task in writers {
-            let Some(node) = task.node.filter(|node| self.nodes.contains_key(node)) else {
-                continue;
-            };
-            let home =
-                Home { since_ms: task.meta.created_ms, used: task.made, ..Home::new(at, node) };
-            for key in self.home_keys(task) {
-                self.homes.insert(key, home.clone());
-            }
-        }
-    }
-
     /// See [`crate::command::VolumeChange::SetHomes`].
     pub(super) fn set_homes(
         &mut self,

@@ -10,7 +10,7 @@ use mesh_types::{
     task::{TaskState, TaskStatus},
 };
 
-use super::{ApplyContext, Claim, Claims, Store, legacy_causes};
+use super::{ApplyContext, Claim, Claims, Store, migrate::legacy_causes};
 use crate::{
     command::TaskChange,
     model::{Place, Service, Stop, Task, UpdateFailure},

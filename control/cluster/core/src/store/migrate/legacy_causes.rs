@@ -13,7 +13,7 @@ use mesh_types::{
 use serde::{Deserialize, Deserializer};
 
 /// Sets the cause of a status that has none.
-pub(super) fn fill_in(status: &mut TaskStatus) {
+pub(in crate::store) fn fill_in(status: &mut TaskStatus) {
     status.cause = status.cause.or_else(|| classify(status));
 }
 
