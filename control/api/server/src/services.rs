@@ -14,7 +14,7 @@ use mesh_control::{
     model::{CanaryDecision, Promotion, Service},
     policy::enforced_directions,
     store::Store,
-    warnings::{discovery, hostnames, overlaps, policy},
+    warnings::{discovery, hostnames, ignored_labels, overlaps, policy},
 };
 use mesh_image::Reference;
 use mesh_types::{NetworkId, Revision, ServiceId, host_access::HostAccess, spec::ServiceSpec};
@@ -105,12 +105,15 @@ fn standing_warnings(node_api: &Shared, id: ServiceId, joined: &[NetworkId]) -> 
         let service = store.services.get(&id)?;
         let ineffective = convert::spec::without_effect(&service.spec);
         let overlaps = overlaps::of_service(store, service, joined);
+        let ignored = ignored_labels::of_service(store, service);
+        let ignored = ignored.map(|text| format!("service {}: {text}", service.spec.name));
+        let ignored = Vec::from_iter(ignored);
         let policy = policy::of_service(store, service);
         let discovery = discovery::of(&service.spec).collect();
         let hostname = Vec::from_iter(hostnames::of_service(service));
         let balancing = advice::warnings(store, service);
 
-        Some([balancing, overlaps, ineffective, policy, discovery, hostname].concat())
+        Some([balancing, overlaps, ineffective, ignored, policy, discovery, hostname].concat())
     });
     found.ok().flatten().unwrap_or_default()
 }

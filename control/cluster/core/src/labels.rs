@@ -3,6 +3,7 @@
 //! Each label has one row in `table.rs`. Validation, the check of levels, a deployer's grants,
 //! rollbacks and the manual all follow that row.
 
+pub(crate) mod ignored;
 mod previous;
 mod row;
 mod table;
@@ -28,14 +29,7 @@ fn rows_of(labels: &Labels) -> impl Iterator<Item = (&'static Label, &str)> {
 
 /// The errors in a service's labels, one sentence each.
 pub(crate) fn errors(spec: &ServiceSpec) -> impl Iterator<Item = String> {
-    rows_of(&spec.labels).filter_map(|(label, value)| match label.parser {
-        Parser::Reader | Parser::Node(_) => None,
-        Parser::Value(parse) => {
-            let reason = parse(value).err()?;
-            Some(format!("invalid label {}: {reason}", label.key))
-        }
-        Parser::Spec(find_error) => find_error(spec),
-    })
+    rows_of(&spec.labels).filter_map(|(label, value)| label.error(spec, value))
 }
 
 /// The first error in a node's labels. It may keep the values that it had `before`.

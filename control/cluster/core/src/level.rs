@@ -18,6 +18,7 @@
 //!    a new field from the reports of nodes before they are proposed.
 //! 3. If [`Store::apply`] is to handle an existing command differently, even only in the text of a
 //!    rejection, test [`Store::level`] there: all managers must switch at the same log entry.
+//! 4. If stored objects must change, do that once, in the level's file of `store::migrate`.
 //!
 //! A new field in a record or in a call between nodes needs no level: an older node drops the
 //! field, and requests all records again once it is upgraded. A new *value* would make the whole

@@ -17,6 +17,7 @@ mod floating;
 mod full_subnets;
 pub mod held_ports;
 pub mod hostnames;
+pub mod ignored_labels;
 mod lossy_paths;
 mod old_nodes;
 pub mod overlaps;
@@ -130,6 +131,7 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
     all.extend(nodes.iter().filter_map(|node| dns_names::of_silent_node(store, node)));
     all.extend(full_subnets::all(store));
     all.extend(policy::of_networks(store));
+    all.extend(ignored_labels::of_networks(store));
     let has_encryption = store.networks.values().any(|network| network.spec.encrypted);
     let mut reports = Vec::new();
     for node in nodes {

@@ -152,7 +152,7 @@ fn new_settings_apply_at_once_and_void_an_earlier_decision() {
 fn an_earlier_releases_label_waits_for_an_update() {
     let mut bench = Bench::at_level(1, Level::FIRST);
     let id = bench.create_service(1, web("min=3,max=5,rate=1"));
-    bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+    bench.apply(Command::RaiseLevel(Level::OLDEST)).unwrap();
     bench.node_level(1, Level::OWN);
     assert!(probes(&bench.store).is_empty() && bench.warnings().contains(AUTOSCALE_LABEL));
     bench.update_service(id, |_| ()).unwrap();

@@ -6,14 +6,17 @@
 use std::collections::BTreeSet;
 
 use mesh_types::{
+    autoscale::AUTOSCALE_LABEL,
     binding::BINDINGS_LABEL,
+    egress::{EGRESS_LABEL, EGRESS_TO_LABEL},
+    floating::ADDRESS_LABEL,
     policy::{ALLOW_FROM, ALLOW_TO, POLICY},
     routes::ROUTES_LABEL,
-    spec::ServiceSpec,
+    spec::{ServiceSpec, VIP_LABEL},
     zone::NAME_LABEL,
 };
 
-use super::table::TABLE;
+use super::{ignored::ignored_in, table::TABLE};
 use crate::{model::Service, store::Store};
 
 impl Store {
@@ -46,6 +49,22 @@ impl Service {
             ROUTES_LABEL => self.previous_has_routes,
             _ => self.previous_labels.contains(key),
         }
+    }
+
+    /// The keys of the labels that a rollback would leave without effect. `current` has those of
+    /// [`Store::ignored_labels`].
+    pub(crate) fn ignored_in_previous(&self, current: &BTreeSet<&str>) -> BTreeSet<&'static str> {
+        let Some(previous) = &self.previous_spec else { return BTreeSet::new() };
+
+        ignored_in(previous, |label, value| match label.key {
+            // Nothing records these two, so they act unless the present spec shows otherwise.
+            VIP_LABEL | AUTOSCALE_LABEL => {
+                !current.contains(label.key) || self.spec.labels[label.key] != value
+            }
+            ADDRESS_LABEL => !self.previous_floating.is_empty(),
+            EGRESS_TO_LABEL => self.was_in_effect(EGRESS_LABEL),
+            key => label.in_effect.is_none() || self.was_in_effect(key),
+        })
     }
 
     /// The service's `previous` spec without the labels that were ignored.

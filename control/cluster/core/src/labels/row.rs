@@ -25,6 +25,20 @@ pub(crate) struct Label {
     pub(crate) in_effect: Option<fn(&Store, &Service) -> bool>,
 }
 
+impl Label {
+    /// The whole message of the error in a service's label, if its parser finds one.
+    pub(super) fn error(&self, spec: &ServiceSpec, value: &str) -> Option<String> {
+        match self.parser {
+            Parser::Reader | Parser::Node(_) => None,
+            Parser::Value(parse) => {
+                let reason = parse(value).err()?;
+                Some(format!("invalid label {}: {reason}", self.key))
+            }
+            Parser::Spec(find_error) => find_error(spec),
+        }
+    }
+}
+
 /// How a label is validated before its spec is proposed.
 pub(crate) enum Parser {
     /// The code that reads the label refuses bad values itself.

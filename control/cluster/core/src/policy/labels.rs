@@ -7,6 +7,8 @@ use mesh_types::{
     template::quoted,
 };
 
+use crate::labels::ignored::original;
+
 /// The policy labels of a service.
 pub(crate) const LABELS: [&str; 3] = [ALLOW_FROM, ALLOW_TO, POLICY];
 /// The maximum number of label warnings for one service or network.
@@ -61,6 +63,11 @@ enum Intent {
 }
 
 fn guess_intent(key: &str) -> Option<Intent> {
+    // A label that the migration has renamed is no typo, and has a warning of its own.
+    if original(key).is_some() {
+        return None;
+    }
+
     let normalize = |text: &str| -> String {
         text.chars().filter(char::is_ascii_alphanumeric).map(|it| it.to_ascii_lowercase()).collect()
     };

@@ -298,7 +298,7 @@ fn labels_of_an_earlier_release_are_ignored_with_a_warning_until_one_is_set() {
     let old = [(ALLOW_FROM, "db"), (ALLOW_TO, "ask the admin")];
     let spec = ServiceSpec { labels: labels(&old), ..service("db", 1, &[vault]) };
     let id = bench.create_service(1, spec);
-    bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+    bench.apply(Command::RaiseLevel(Level::OLDEST)).unwrap();
     bench.node_level(1, Level::OWN);
     relabel(bench, id, &[old[0], old[1], ("team", "a")]).unwrap();
     let message = bench.warnings();
@@ -306,7 +306,7 @@ fn labels_of_an_earlier_release_are_ignored_with_a_warning_until_one_is_set() {
         message.contains("--label-rm mesh.allow-from --label-rm mesh.allow-to db`"),
         "{message}"
     );
-    assert!(message.contains("network vault: its label mesh.policy was set under an"), "{message}");
+    assert!(message.contains("network vault: its label mesh.policy is ignored"), "{message}");
     assert_refused(relabel(bench, id, &[old[0], old[1], (POLICY, "audit")]), "`ask the admin`");
     relabel(bench, id, &old[..1]).unwrap();
     assert_eq!(records(&bench.store), []);

@@ -62,7 +62,7 @@ mod tests {
         let mut bench = Bench::at_level(1, Level::FIRST);
         let id = bench.create_service(1, labelled("in=1mbit"));
 
-        bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+        bench.apply(Command::RaiseLevel(Level::OLDEST)).unwrap();
         bench.node_level(1, Level::OWN);
 
         for (update, expected) in [

@@ -133,12 +133,12 @@ fn a_label_of_an_earlier_release_has_no_effect_until_it_is_set_again() {
         let mut spec = ServiceSpec { ports: vec![port(8080)], ..service("web", 1, &[]) };
         spec.labels.insert(BINDINGS_LABEL.into(), label.into());
         let web = bench.create_service(1, spec);
-        for (level, replicas) in [(Level::from(2), 2), (Level::OWN, 3)] {
+        for (level, replicas) in [(Level::from(2), 2), (Level::OLDEST, 3)] {
             bench.apply(Command::RaiseLevel(level)).unwrap();
             let mode = ServiceMode::Replicated { replicas };
             assert_eq!(update(&mut bench, web, |spec| spec.mode = mode), "");
         }
-        assert!(bench.warnings().contains("mesh.publish-on was set under an earlier release"));
+        assert!(bench.warnings().contains("--label-rm mesh.publish-on web"));
         (1..=2).for_each(|number| bench.node_level(number, Level::OWN));
         let mut follower = Follower::default();
         assert_eq!(sent(follower.follow(&bench.store)), [""]);

@@ -76,10 +76,10 @@ fn a_label_from_before_the_upgrade_stays_ignored() {
     spec.labels.insert(EGRESS_LABEL.into(), "yes".into());
     let id = bench.create_service(1, spec);
 
-    bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+    bench.apply(Command::RaiseLevel(Level::OLDEST)).unwrap();
     bench.node_level(1, Level::OWN);
     assert_eq!(leave_by(&mut bench, "yes"), "");
-    assert!(bench.warnings().contains("mesh.egress is ignored"));
+    assert!(bench.warnings().contains("--label-rm mesh.egress s1"));
 
     assert_eq!(leave_by(&mut bench, "192.0.2.1"), "");
     assert!(bench.store.egress_of(id).is_some());

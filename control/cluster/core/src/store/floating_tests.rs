@@ -139,12 +139,12 @@ fn an_old_label_has_no_effect_and_an_old_node_is_named() {
     let mut spec = ServiceSpec { ports: vec![port(443)], ..service("s1", 1, &[]) };
     spec.labels.insert(ADDRESS_LABEL.into(), "192.0.2.100".into());
     bench.create_service(1, spec);
-    bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+    bench.apply(Command::RaiseLevel(Level::OLDEST)).unwrap();
     bench.node_level(1, Level::OWN);
     assert_eq!(set_pool(&mut bench, "192.0.2.0/24"), "");
     assert_eq!(float(&mut bench, 1, "192.0.2.100"), "");
     assert_eq!(bench.store.floating_addresses().count(), 0);
-    assert!(bench.warnings().contains("is ignored"));
+    assert!(bench.warnings().contains("--label-rm mesh.address s1"));
     assert!(float(&mut bench, 1, "192.0.2.101").contains("upgrade meshd on n2"));
     assert_eq!(deploy(&mut bench, 1, &[]), "");
     let id = service_id(1);

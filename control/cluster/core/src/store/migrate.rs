@@ -1,11 +1,12 @@
 //! Brings the data of older releases into the form of this one.
 //!
 //! A rise runs the migration of each level that it passes, whether it comes from the log or from a
-//! restore. Rises are replayed like any entry, so a released migration never changes.
+//! restore. Rises are replayed like any entry, so what a released migration does must not change.
 
 pub(crate) mod legacy_causes;
 mod level_4;
 mod level_5;
+mod level_6;
 
 use super::{ApplyContext, Store};
 use crate::level::Level;
@@ -25,5 +26,14 @@ impl Store {
         if !before.awaits_address_release() && level.awaits_address_release() {
             self.note_silent_standbys(at);
         }
+        if !before.renames_ignored_labels() && level.renames_ignored_labels() {
+            self.rename_ignored_labels(at);
+        }
+    }
+}
+
+impl Level {
+    fn renames_ignored_labels(self) -> bool {
+        self.get() >= 6
     }
 }

@@ -157,7 +157,7 @@ fn labels_of_an_earlier_release_are_removed() {
         bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
         bench.node_level(1, Level::OWN);
 
-        follow(&mut bench, "under an earlier release");
+        follow(&mut bench, "an earlier release stored");
     }
 }
 

@@ -1,23 +1,10 @@
 //! Warnings about the labels with which proxies discover services.
 
-use mesh_types::{
-    container::API_LABEL,
-    spec::{EndpointMode, Labels, ServiceSpec},
-};
+use mesh_types::spec::{EndpointMode, Labels, ServiceSpec};
 
 /// The warnings about one service.
 pub fn of(spec: &ServiceSpec) -> impl Iterator<Item = String> {
-    ignored_label(spec).into_iter().chain(traefik(&spec.labels, spec.endpoint_mode))
-}
-
-fn ignored_label(spec: &ServiceSpec) -> Option<String> {
-    (spec.labels.contains_key(API_LABEL) && !spec.task.container.reads_api).then(|| {
-        format!(
-            "the label {API_LABEL} was set under an earlier release and is ignored; run `meshctl \
-             service update --label-rm {API_LABEL} {}`, and set the label again if it should apply",
-            spec.name
-        )
-    })
+    traefik(&spec.labels, spec.endpoint_mode).into_iter()
 }
 
 /// Warns if Traefik would send requests straight to the service's tasks instead of to its VIP. An

@@ -4,7 +4,6 @@ use mesh_types::zone::NAME_LABEL;
 
 use super::{
     floating::CLAIM_MS,
-    text::ignored_label,
     warning::{Kind, Warning},
 };
 use crate::{
@@ -16,7 +15,7 @@ pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Option<String
     service.spec.labels.get(NAME_LABEL)?;
     let names = store.dns_names_of(service.id);
     if names.is_empty() {
-        return Some(ignored_label(NAME_LABEL));
+        return None;
     }
     // Both spellings of a name can be leased until a node reports the zone. The short one wins.
     let long: Vec<&String> = names.iter().filter(|name| name.contains('.')).collect();

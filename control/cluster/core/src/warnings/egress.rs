@@ -9,7 +9,7 @@ use mesh_types::{
 
 use super::{
     floating::{self, CLAIM_MS},
-    text::{ignored_label, listed},
+    text::listed,
 };
 use crate::{
     model::{Node, Service, Task},
@@ -20,12 +20,7 @@ const MANUAL: &str = "See /usr/share/doc/mesh/docs/outgoing.md#when-connections-
 
 /// One sentence for each problem with the service's outgoing addresses.
 pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
-    if !service.spec.labels.contains_key(EGRESS_LABEL) {
-        return Vec::new();
-    }
-    let Some(egress) = store.wanted_egress(service) else {
-        return vec![ignored_label(EGRESS_LABEL)];
-    };
+    let Some(egress) = store.wanted_egress(service) else { return Vec::new() };
     let is_due = now_ms.abs_diff(service.meta.updated_ms) >= CLAIM_MS;
 
     let mut found = Vec::new();

@@ -8,10 +8,7 @@ use mesh_types::{
     spec::ServiceMode,
 };
 
-use super::{
-    Kind, Warning,
-    text::{ignored_label, listed},
-};
+use super::{Kind, Warning, text::listed};
 use crate::{
     model::{Node, Service},
     store::Store,
@@ -24,9 +21,16 @@ const ROUTED_MANUAL: &str = "See /usr/share/doc/mesh/docs/bgp.md#which-nodes-ann
 
 /// One sentence for each problem with the service's floating addresses.
 pub(super) fn of(store: &Store, service: &Service, now_ms: u64) -> Vec<String> {
+    if service.floating.is_empty() {
+        return Vec::new();
+    }
+
     let label = service.spec.labels.get(ADDRESS_LABEL);
     if label.is_some_and(|it| parse_addresses(it).as_ref() != Ok(&service.floating)) {
-        return vec![ignored_label(ADDRESS_LABEL)];
+        return vec![format!(
+            "its label {ADDRESS_LABEL} is ignored, since a rollback could not restore it; remove \
+             the label, and set it again if it should apply"
+        )];
     }
     let is_due = now_ms.abs_diff(service.meta.updated_ms) >= CLAIM_MS;
 

@@ -1,7 +1,7 @@
 //! Warnings about network policy labels that are ignored or name unknown services, and about
 //! changes that lift a policy.
 
-use mesh_types::policy::{ALLOW_FROM, ALLOW_TO, DENY, Direction, POLICY};
+use mesh_types::policy::{ALLOW_FROM, ALLOW_TO, Direction, POLICY};
 
 use super::{
     text::listed,
@@ -86,13 +86,7 @@ fn connections(directions: &[Direction]) -> Option<&'static str> {
 /// The warnings about a network's labels.
 #[must_use]
 pub fn of_network(network: &Network) -> Vec<String> {
-    let mut all = network_label_warnings(&network.spec.labels);
-    if !network.denies && network.spec.labels.contains_key(POLICY) {
-        all.push(format!(
-            "its label {POLICY} was set under an earlier release and is ignored, so its members \
-             are open; create the network again, with {POLICY}={DENY} or without the label"
-        ));
-    }
+    let all = network_label_warnings(&network.spec.labels);
     all.into_iter().map(|text| format!("network {}: {text}", network.spec.name)).collect()
 }
 
@@ -104,15 +98,10 @@ pub(super) fn of_networks(store: &Store) -> impl Iterator<Item = Warning> {
 pub(super) fn ignored_labels(store: &Store, service: &Service) -> Vec<String> {
     let mut all = label_warnings(&service.spec);
     let set = Vec::from_iter(LABELS.into_iter().filter(|it| service.spec.labels.contains_key(*it)));
-    if !service.has_policy && !set.is_empty() {
-        all.push(format!(
-            "its policy ({}) was set under an earlier release and is ignored; run `meshctl \
-             service update --label-rm {} {}`, and set it again if it should apply",
-            set.join(", "),
-            set.join(" --label-rm "),
-            service.spec.name
-        ));
-    } else if set == [POLICY] && denying_networks(store, ObjectId::Service(service.id)).is_empty() {
+    if service.has_policy
+        && set == [POLICY]
+        && denying_networks(store, ObjectId::Service(service.id)).is_empty()
+    {
         all.push(format!(
             "the label {POLICY} has no effect without rules: set {ALLOW_FROM} or {ALLOW_TO}, or \
              remove it"

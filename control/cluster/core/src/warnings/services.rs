@@ -5,8 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::{
-    Cause, ServiceId, autoscale::AUTOSCALE_LABEL, binding::BINDINGS_LABEL, container::Health,
-    spec::ServiceMode, task::TaskState, template,
+    Cause, ServiceId, container::Health, spec::ServiceMode, task::TaskState, template,
 };
 
 use super::{
@@ -16,7 +15,6 @@ use super::{
     warning::{Kind, Warning, one_line},
 };
 use crate::{
-    check,
     leader::{JobProgress, awaited_node, node_of_unstopped_writer, replacement_deferred},
     model::{Node, NodeState, Place, Service, Task, UpdateState},
     schedule,
@@ -99,14 +97,8 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         let text = format!("{}; fix that and run `meshctl service rebalance {name}`", failed.error);
         found.push((Kind::Rebalance, text.into()));
     }
-    if !service.binds && service.spec.labels.contains_key(BINDINGS_LABEL) {
-        let text = format!(
-            "its label {BINDINGS_LABEL} was set under an earlier release and is ignored, so its \
-             ports answer on all addresses; run `meshctl service update --label-rm \
-             {BINDINGS_LABEL} {name}`, and set the label again if it should apply"
-        );
-        found.push((Kind::BindingsIgnored, text.into()));
-    }
+    let old_labels = super::ignored_labels::of_service(store, service);
+    found.extend(old_labels.map(|text| (Kind::LabelIgnored, text.into())));
     found.extend(super::bandwidth::of(service).map(|text| (Kind::Bandwidth, text.into())));
     found.extend(super::binds::of(store, service).map(|text| (Kind::Update, text.into())));
     found.extend(discovery::of(&service.spec).map(|text| (Kind::Discovery, text.into())));
@@ -158,13 +150,7 @@ fn cut_connections(service: &Service, now_ms: u64) -> Option<Diagnosis> {
 }
 
 fn autoscaling(store: &Store, service: &Service) -> Option<String> {
-    let Some(state) = &service.autoscaling else {
-        let remedy = check::autoscale::settings(&service.spec).transpose()?.err();
-        return Some(format!(
-            "its label {AUTOSCALE_LABEL} was set under an earlier release and is ignored; {}",
-            remedy.as_deref().unwrap_or("any update of the service turns autoscaling on")
-        ));
-    };
+    let state = service.autoscaling.as_ref()?;
     Some(format!(
         "it is not scaled down, because node {} does not report its load; check that meshd runs \
          there, is upgraded, and can be reached by the managers",

@@ -30,14 +30,6 @@ pub(super) fn named_nodes(names: &[&str]) -> String {
     format!("{} {}", if names.len() == 1 { "node" } else { "nodes" }, listed(names))
 }
 
-/// The warning for a service's label that has leased nothing.
-pub(super) fn ignored_label(key: &str) -> String {
-    format!(
-        "its label {key} is ignored, since it was set under an earlier release or could not be \
-         restored; remove the label, and set it again if it should apply"
-    )
-}
-
 /// Lists the first few names, and how many more there are.
 #[must_use]
 pub fn listed<T: AsRef<str>>(names: &[T]) -> String {

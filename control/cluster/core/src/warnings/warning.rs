@@ -59,8 +59,8 @@ kinds! {
     PortRoom "port_room" "Ports do not fit into a node's maps.";
     FloatingAddress "floating_address" "No node holds a floating address, or its hook fails.";
     DnsName "dns_name" "A name in the zone gets no answer, or perhaps an outdated one.";
-    Routes "routes" "A `mesh.routes` label has no effect, or hides an address of the cluster.";
-    BindingsIgnored "bindings_ignored" "A `mesh.publish-on` label from an old release is ignored.";
+    Routes "routes" "A `mesh.routes` label hides an address of the cluster.";
+    LabelIgnored "label_ignored" "A label is from an old release, or was not restored.";
     PolicyIgnored "policy_ignored" "A label that looks like network policy has no effect.";
     PolicyPeer "policy_peer" "A rule names a service that does not exist.";
     Bandwidth "bandwidth" "A bandwidth limit is not in force.";
@@ -75,9 +75,9 @@ kinds! {
     CutConnections "cut_connections" "A task's stop has cut connections that were in use.";
     VolumeCopies "volume_copies" "Another node has, or may have, data that a task lacks.";
     Update "update" "An update is paused, or was rolled back.";
-    Autoscale "autoscale" "Autoscaling lacks measurements, or its label is ignored.";
+    Autoscale "autoscale" "Autoscaling lacks measurements.";
     Rebalance "rebalance" "A task could not be moved to another node.";
-    Discovery "discovery" "Traefik bypasses a VIP, or the label mesh.api is ignored.";
+    Discovery "discovery" "Traefik bypasses a VIP.";
     Job "job" "Tasks of a job failed, or cannot run.";
     Templates "templates" "A service of an earlier release does not fill in its templates.";
     SharedImage "shared_image" "At most one node has a service's shared image.";

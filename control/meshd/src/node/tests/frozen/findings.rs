@@ -30,6 +30,20 @@ const EXPECTED: &[(RangeInclusive<u8>, &str)] = &[
     // A rise changes the level, and that to level 4 makes a deployer's dotted alias private.
     (ALL, "*, raised: /mesh/swarm/level was *"),
     (3..=3, "*, raised, *: records/service shop_cart */private_aliases was null, *"),
+    // The rise to level 6 renames labels without effect, and `rise.rs` checks which. It gives their
+    // objects a new version.
+    (ALL, "*, raised: /services/early*Spec/Labels/mesh.* was *, and is null"),
+    (ALL, "*, raised: /services/early*/UpdatedAt was *"),
+    (ALL, "*, raised: /services/early*/Version/Index was *"),
+    (ALL, "*, raised: /services/unscaled*/Spec/Labels/mesh.autoscale was *, and is null"),
+    (ALL, "*, raised: /services/unscaled*/UpdatedAt was *"),
+    (ALL, "*, raised: /services/unscaled*/Version/Index was *"),
+    // This service has no VIP and no port, so it can have no canary.
+    (ALL, "*, raised: /services/no-canary/*Spec/Labels/mesh.canary was *, and is null"),
+    (ALL, "*, raised: /services/no-canary/UpdatedAt was *"),
+    (ALL, "*, raised: /services/no-canary/Version/Index was *"),
+    // Some paths name a network by its id. The records show if one that denied has lost the label.
+    (ALL, r#"*, raised: /networks/*/Labels/mesh.policy was "deny", and is null"#),
     // Since 0.4, the label `mesh.lb-eject` acts even if it was set before mesh knew it.
     (1..=3, r#"*: records/service early*/balancing was null, and is {*"eject":{*"#),
     // Records have gained these fields, which come from the stored specs.

@@ -7,6 +7,7 @@
 mod api;
 mod findings;
 mod node_files;
+mod rise;
 
 use std::{
     fs,
@@ -142,10 +143,9 @@ impl Moment {
         }
 
         // The leader raises the level right after an upgrade, which runs the migrations.
-        let mut raised = started.clone();
-        let command = Command::RaiseLevel(Level::OWN);
-        let proposal = Proposal { now_ms: frozen_at_ms(&started), command };
-        raised.apply(raised.revision.next().unwrap(), &proposal).unwrap();
+        let held = raise(started, Level::OLDEST);
+        let raised = raise(held.clone(), Level::OWN);
+        rise::check(findings, self, &held, &raised).await;
         self.check_store(findings, "raised", &raised).await;
     }
 
@@ -234,6 +234,12 @@ impl FrozenNode {
 
         RaftConfig { resume: true, ..config }
     }
+}
+
+fn raise(mut store: Store, level: Level) -> Store {
+    let proposal = Proposal { now_ms: frozen_at_ms(&store), command: Command::RaiseLevel(level) };
+    store.apply(store.revision.next().unwrap(), &proposal).unwrap();
+    store
 }
 
 /// Starts raft as the daemon does, and returns the store that its snapshot and log yield.

@@ -11,7 +11,11 @@ use mesh_control::{
     stream::{self, RecordLog},
 };
 use mesh_executor::{TaskMetadata, contract::TaskDir};
-use mesh_types::{Revision, record::RecordSet, task::TaskAssignment};
+use mesh_types::{
+    Revision,
+    record::{RecordSet, Scope},
+    task::TaskAssignment,
+};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -160,12 +164,18 @@ pub(super) fn check_records(
     let persisted = persist::records(node.state_dir());
     assert!(!persisted.nodes.is_empty(), "{title}: the records cannot be read");
 
+    let derived = records_of(store, &persisted.scopes);
+    findings.same(title, "records", &describe(&persisted), &derived);
+}
+
+/// The records that a store yields for these scopes, by name.
+pub(super) fn records_of(store: &Store, scopes: &BTreeSet<Scope>) -> Value {
     let mut log = RecordLog::default();
     log.update(store);
-    let mut derived = RecordSet::default();
-    derived.apply(log.delta(Revision::MIN, &BTreeSet::new(), &persisted.scopes));
 
-    findings.same(title, "records", &describe(&persisted), &describe(&derived));
+    let mut derived = RecordSet::default();
+    derived.apply(log.delta(Revision::MIN, &BTreeSet::new(), scopes));
+    describe(&derived)
 }
 
 fn describe(records: &RecordSet) -> Value {
