@@ -37,6 +37,8 @@ const TABLE: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("meta"
 const VOTE: &str = "vote";
 const PURGED: &str = "purged";
 const SNAPSHOT: &str = "snapshot";
+/// The index of the entry that last raised the level. Release 0.5 does not read this key.
+const RISE: &str = "rise";
 /// A database key that is written once the log's directory has been created. From then on, a
 /// missing directory means that the log was lost, which is an error.
 const HAS_LOG: &str = "log";
@@ -157,6 +159,8 @@ pub(crate) struct Disk {
     snapshot_bytes: AtomicU64,
     has_retired_credential: AtomicBool,
     has_risen: AtomicBool,
+    /// See [`Self::unpurged_rise`].
+    rise: Mutex<Option<u64>>,
     /// This field is dropped last, so that the database's file lock is held until the log's writer
     /// thread has exited.
     meta: Arc<Meta>,
@@ -206,6 +210,7 @@ impl Disk {
         let snapshot: Option<StoredSnapshot> = meta.get(SNAPSHOT)?;
         let snapshot_bytes = AtomicU64::new(snapshot.map_or(0, |saved| saved.data.len() as u64));
         let purged: Option<LogId> = meta.get(PURGED)?;
+        let rise = Mutex::new(meta.get(RISE)?);
         let has_log = meta.get::<()>(HAS_LOG)?.is_some();
         let log = Log::open(&dir.join(LOG_DIR), cipher, purged, !has_log)?;
         let committed = open_private(&dir.join(COMMITTED))?;
@@ -223,6 +228,7 @@ impl Disk {
             snapshot_bytes,
             has_retired_credential: AtomicBool::new(false),
             has_risen: AtomicBool::new(false),
+            rise,
         })
     }
 
@@ -266,6 +272,11 @@ impl Disk {
         if snapshot.meta.last_log_id < *newest {
             return Ok(());
         }
+
+        // A restart does not apply the rise again once a snapshot includes it.
+        if let Some(index) = self.unpurged_rise() {
+            self.meta.put(RISE, &index)?;
+        }
         self.meta.put(SNAPSHOT, snapshot)?;
         *newest = snapshot.meta.last_log_id;
         self.snapshot_bytes.store(snapshot.data.len() as u64, Ordering::Relaxed);
@@ -307,6 +318,20 @@ impl Disk {
 
     pub(crate) fn set_has_risen(&self, has_risen: bool) {
         self.has_risen.store(has_risen, Ordering::Relaxed);
+    }
+
+    /// The index of the entry that last raised the level of an existing cluster, while the log
+    /// still has it. The log must be purged up to there, so that no new manager replays the
+    /// entries of the former level.
+    pub(crate) fn unpurged_rise(&self) -> Option<u64> {
+        let index = (*self.rise.lock())?;
+        let purged = self.log.log_state().last_purged_log_id;
+
+        purged.is_none_or(|purged| purged.index < index).then_some(index)
+    }
+
+    pub(crate) fn set_rise(&self, index: u64) {
+        *self.rise.lock() = Some(index);
     }
 
     /// Bytes appended since the last snapshot.

@@ -570,6 +570,12 @@ impl Raft {
         Progress::from_metrics(&self.0.core.metrics().borrow_watched())
     }
 
+    /// The index of the last entry that was purged from the log.
+    #[cfg(test)]
+    pub(crate) fn purged(&self) -> Option<u64> {
+        self.0.core.metrics().borrow_watched().purged.map(|id| id.index)
+    }
+
     /// On the leader, the voters that have lost entries which they had acknowledged. They count
     /// towards no quorum. Each must be removed, and may return only under a new number.
     #[must_use]

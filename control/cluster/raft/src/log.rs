@@ -248,7 +248,7 @@ impl Log {
         self.shared.state.lock().bytes_since_snapshot = 0;
     }
 
-    fn log_state(&self) -> LogState<Types> {
+    pub(crate) fn log_state(&self) -> LogState<Types> {
         let state = self.shared.state.lock();
         LogState { last_purged_log_id: state.purged, last_log_id: state.last }
     }

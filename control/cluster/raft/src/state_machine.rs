@@ -69,15 +69,24 @@ impl Shared {
     }
 
     fn apply(&self, entry: Entry, disk: &Weak<Disk>) -> Reply {
-        let is_readers_turn = entry.log_id.index.is_multiple_of(READERS_TURN);
+        let index = entry.log_id.index;
+        let is_readers_turn = index.is_multiple_of(READERS_TURN);
 
         let mut state = self.state.write();
         let logins = match &entry.payload {
             EntryPayload::Normal(write) => AtStake::of(&state.image.store, &write.proposal.command),
             _ => AtStake::default(),
         };
+        let former_level = state.image.store.level;
         let reply = state.apply(entry);
 
+        // A new cluster rises before it is initialised, so it has no entries of a former level.
+        if state.image.store.level > former_level
+            && state.image.store.cluster.is_some()
+            && let Some(disk) = disk.upgrade()
+        {
+            disk.set_rise(index);
+        }
         if logins.has_lost_one(&state.image.store)
             && let Some(disk) = disk.upgrade()
         {

@@ -1,6 +1,6 @@
 //! Watches openraft's metrics, and sends changes of the leader or quorum to the [`Leadership`]
 //! channel. It also triggers a snapshot when the log has grown by `snapshot_bytes`, and when the
-//! level has risen.
+//! level has risen. After a rise, it has the log purged too.
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,6 +48,7 @@ impl Watcher {
             {
                 tracing::warn!(%error, "cannot trigger a snapshot");
             }
+            self.purge_former_level().await;
             self.followers.resend_unless_removable(&self.core).await;
             // The quorum is also lost when peers stop answering. That changes no metric, so check
             // with each heartbeat, and on a timer if there is none.
@@ -63,6 +64,18 @@ impl Watcher {
         // Raft has stopped, so publish that this node knows no leader.
         let stopped = Some(stop_reason(&metrics.borrow_watched()));
         self.sender.send_replace(Leadership { stopped, ..Leadership::default() });
+    }
+
+    /// Purges the log up to a rise of the level, once a snapshot includes that.
+    async fn purge_former_level(&self) {
+        let Some(rise) = self.disk.unpurged_rise() else { return };
+
+        let snapshot = self.core.metrics().borrow_watched().snapshot;
+        if snapshot.is_some_and(|last| last.index >= rise)
+            && let Err(error) = self.core.trigger().purge_log(rise).await
+        {
+            tracing::warn!(%error, "cannot purge the log");
+        }
     }
 
     fn publish(&self, metrics: &RaftMetrics<Types>) {

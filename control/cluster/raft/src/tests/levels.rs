@@ -84,6 +84,26 @@ async fn a_rise_of_the_level_forces_a_snapshot_on_each_manager() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rise_purges_the_log_of_an_existing_cluster() {
+    let net = Net::group("purge", 1, 1000).await;
+    let (_, raft) = net.leader(0, Duration::from_secs(10)).await;
+    raft.propose(Proposal { now_ms: 0, command: init() }).await.unwrap();
+    raise(&raft, Level::OLDEST).await.unwrap();
+    let rise = raft.read(|store| store.revision.get());
+
+    let is_purged = async {
+        while raft.purged() < Some(rise) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(10), is_purged).await.unwrap();
+    drop(raft);
+
+    net.stop(1).await;
+    assert_eq!(net.start(1).await.read(|store| store.level), Level::OLDEST);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_manager_stops_at_a_level_that_it_does_not_understand() {
     let net = Net::group("future", 1, 1000).await;
     let raft = net.node(1);

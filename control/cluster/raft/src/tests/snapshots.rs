@@ -19,3 +19,14 @@ fn an_older_snapshot_never_replaces_a_newer_one() {
     };
     assert_eq!([50, 20, 60].map(kept_after), [[50], [50], [60]]);
 }
+
+#[test]
+fn a_rise_is_still_to_be_purged_after_a_snapshot_and_a_restart() {
+    let dir = TempDir::new("rise-restart");
+    let disk = Disk::open(dir.path(), &[1; 32]).unwrap();
+    disk.set_rise(7);
+    disk.save_snapshot(&StoredSnapshot { meta: SnapshotMeta::default(), data: vec![0] }).unwrap();
+    drop(disk);
+
+    assert_eq!(Disk::open(dir.path(), &[1; 32]).unwrap().unpurged_rise(), Some(7));
+}
