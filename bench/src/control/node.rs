@@ -258,7 +258,7 @@ impl RpcHandler for Handler {
         nothing()
     }
 
-    async fn payloads(&self, _: Subject, _: SecretRequest) -> Result<SecretResponse, RpcError> {
+    async fn secrets(&self, _: Subject, _: SecretRequest) -> Result<SecretResponse, RpcError> {
         nothing()
     }
 

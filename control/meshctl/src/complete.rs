@@ -113,8 +113,9 @@ impl Kind {
         // `--network`.
         let change = ["_add", "_rm"].into_iter().find_map(|end| argument.strip_suffix(end));
         match change.unwrap_or(argument) {
-            "payloads" if group == "secret" => &[Self::Secret],
-            "payloads" | "config" => &[Self::Config],
+            "names" if group == "secret" => &[Self::Secret],
+            "names" if group == "config" => &[Self::Config],
+            "config" => &[Self::Config],
             "from" | "to" if group == "trace" => &[Self::Service, Self::Task, Self::Node],
             "from" | "to" if group == "policy" => &[Self::Service],
             "from" if group == "volume" => &[Self::Node],

@@ -35,7 +35,7 @@ pub(crate) enum Command {
     Inspect {
         /// Names or ids
         #[arg(required = true, value_name = "NAME")]
-        payloads: Vec<String>,
+        names: Vec<String>,
         /// Print readable text instead of JSON
         #[arg(long, conflicts_with = "format")]
         pretty: bool,
@@ -47,7 +47,7 @@ pub(crate) enum Command {
     Rm {
         /// Names or ids
         #[arg(required = true, value_name = "NAME")]
-        payloads: Vec<String>,
+        names: Vec<String>,
     },
 }
 
@@ -110,7 +110,7 @@ pub(crate) async fn run(client: &Client, kind: Kind, command: Command) -> Result
     match command {
         Command::Create(args) => create(client, kind, args).await,
         Command::Ls(args) => list(client, kind, args).await,
-        Command::Inspect { payloads: names, pretty: is_pretty, format } => {
+        Command::Inspect { names, pretty: is_pretty, format } => {
             let (found, failed) =
                 inspect_all(client, &names, |name| format!("{collection}/{name}")).await;
             match is_pretty {
@@ -119,7 +119,7 @@ pub(crate) async fn run(client: &Client, kind: Kind, command: Command) -> Result
             }
             failed
         }
-        Command::Rm { payloads: names } => {
+        Command::Rm { names } => {
             for_each(&names, async |name| {
                 client.delete(&format!("{collection}/{}", escape(&name))).await?;
                 print_line(name)

@@ -61,7 +61,8 @@ pub struct Container {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub deployer_dirs: BTreeSet<String>,
     /// The secrets and configs that the container receives.
-    pub payloads: Vec<SecretRef>,
+    #[serde(rename = "payloads")]
+    pub secrets: Vec<SecretRef>,
     /// The health check.
     pub health: Option<Health>,
     /// Further confinement: seccomp, AppArmor and `no_new_privileges`.

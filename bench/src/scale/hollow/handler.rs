@@ -120,7 +120,7 @@ impl RpcHandler for Handler {
         Err(hollow())
     }
 
-    async fn payloads(&self, _: Subject, _: SecretRequest) -> Answer<SecretResponse> {
+    async fn secrets(&self, _: Subject, _: SecretRequest) -> Answer<SecretResponse> {
         Err(hollow())
     }
 }

@@ -56,7 +56,7 @@ pub(super) fn secret<'a>(
     kind: SecretKind,
     needle: &str,
 ) -> Result<&'a Secret, ApiError> {
-    let all = store.payloads.of_kind(kind).map(|p| (p.id.to_string(), p.spec.name.clone(), p));
+    let all = store.secrets.of_kind(kind).map(|p| (p.id.to_string(), p.spec.name.clone(), p));
     pick(kind.name(), needle, all, |_| true)
 }
 

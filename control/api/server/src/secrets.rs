@@ -81,7 +81,7 @@ pub(super) async fn list(
     };
     let filters = params.filters(stored)?;
     let secrets = read(&node_api, |store| {
-        let all = store.payloads.of_kind(kind).filter(|secret| access.sees(secret));
+        let all = store.secrets.of_kind(kind).filter(|secret| access.sees(secret));
         let wanted = all.filter(|secret| {
             let spec = &secret.spec;
             filters.any("id", |id| secret.id.to_string().starts_with(id))
@@ -120,7 +120,7 @@ pub(super) async fn create(
 ) -> Result<(StatusCode, Json<api::SecretCreated>), ApiError> {
     let spec = convert::secrets::spec(body.parse()?)?;
     let (id, name) = (SecretId::from_bits(node_api.fresh_id()), spec.name.clone());
-    access.propose(&node_api, Command::CreatePayload { id, kind, spec }).await?;
+    access.propose(&node_api, Command::CreateSecret { id, kind, spec }).await?;
     requester.audit(&node_api, "created", kind, &name);
     Ok((StatusCode::CREATED, Json(api::SecretCreated { id: id.to_string() })))
 }
@@ -161,7 +161,7 @@ pub(super) async fn update(
         }
         Ok(stored.id)
     })??;
-    access.propose(&node_api, Command::UpdatePayload { id, version, labels: input.labels }).await?;
+    access.propose(&node_api, Command::UpdateSecret { id, version, labels: input.labels }).await?;
     requester.audit(&node_api, "changed the labels", kind, &input.name);
     Ok(())
 }
@@ -179,7 +179,7 @@ pub(super) async fn remove(
         access.check_secret(stored).map(|()| (stored.id, stored.spec.name.clone()))
     })??;
     wait_while(&node_api, UPDATE_TIMEOUT, |store| will_be_released(store, id)).await?;
-    access.propose(&node_api, Command::RemovePayload { id }).await?;
+    access.propose(&node_api, Command::RemoveSecret { id }).await?;
     requester.audit(&node_api, "removed", kind, &name);
     Ok(StatusCode::NO_CONTENT)
 }

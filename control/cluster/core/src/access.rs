@@ -107,14 +107,14 @@ pub fn check(store: &Store, user: &User, command: &Command) -> Result<Option<Cla
             let spec = &store.networks.get(id).ok_or(Denial::Stale)?.spec;
             check_own(user, "network", &spec.name, &spec.labels).map(|()| None)
         }
-        Command::CreatePayload { kind, spec, .. } => Review::secret(store, user, *kind, spec, None),
-        Command::UpdatePayload { id, labels, .. } => {
-            let Secret { kind, spec, .. } = store.payloads.get(id).ok_or(Denial::Stale)?;
+        Command::CreateSecret { kind, spec, .. } => Review::secret(store, user, *kind, spec, None),
+        Command::UpdateSecret { id, labels, .. } => {
+            let Secret { kind, spec, .. } = store.secrets.get(id).ok_or(Denial::Stale)?;
             check_own(user, kind.name(), &spec.name, &spec.labels)?;
             Review::secret(store, user, *kind, spec, Some(labels))
         }
-        Command::RemovePayload { id } => {
-            let Secret { kind, spec, .. } = store.payloads.get(id).ok_or(Denial::Stale)?;
+        Command::RemoveSecret { id } => {
+            let Secret { kind, spec, .. } = store.secrets.get(id).ok_or(Denial::Stale)?;
             check_own(user, kind.name(), &spec.name, &spec.labels).map(|()| None)
         }
         _ => Err(Denial::AdminOnly("make this change")),

@@ -57,7 +57,7 @@ impl Command {
                 check_service(store, spec, old)?;
                 store.check_room_for_service(spec, old)
             }
-            Self::CreatePayload { kind, spec, .. } => refuse(spec.validation_error(*kind)),
+            Self::CreateSecret { kind, spec, .. } => refuse(spec.validation_error(*kind)),
             Self::CreateNetwork { spec, .. } => {
                 refuse(networks::spec_error(spec))?;
                 policy::check_network(spec)

@@ -175,14 +175,16 @@ pub enum Command {
     /// new level.
     RaiseLevel(Level),
     /// Creates a secret or a config.
-    CreatePayload {
+    #[serde(rename = "CreatePayload")]
+    CreateSecret {
         /// A fresh id.
         id: SecretId,
         kind: SecretKind,
         spec: SecretSpec,
     },
     /// Replaces the labels of a secret or config.
-    UpdatePayload {
+    #[serde(rename = "UpdatePayload")]
+    UpdateSecret {
         id: SecretId,
         /// The object's version when the user read it.
         version: Revision,
@@ -190,7 +192,8 @@ pub enum Command {
         labels: Labels,
     },
     /// Removes a secret or config that no service refers to.
-    RemovePayload { id: SecretId },
+    #[serde(rename = "RemovePayload")]
+    RemoveSecret { id: SecretId },
     /// Creates or changes an attachment: a container that joins overlay networks but is not a task.
     /// Its existing interfaces keep their leases.
     Attach {

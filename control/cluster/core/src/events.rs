@@ -176,7 +176,7 @@ impl EventLog {
             ObjectId::Network(id) => store.networks.get(&id).map(|n| n as _),
             ObjectId::Service(id) => store.services.get(&id).map(|s| s as _),
             ObjectId::Task(id) => store.tasks.get(&id).map(|t| t as _),
-            ObjectId::Payload(id) => store.payloads.get(&id).map(|p| p as _),
+            ObjectId::Secret(id) => store.secrets.get(&id).map(|p| p as _),
             ObjectId::Attachment(_) => None,
         };
         let Some(object) = object else {
@@ -478,9 +478,9 @@ mod tests {
             driver: None,
             template_options: Labels::new(),
         };
-        bench.apply(Command::CreatePayload { id, kind, spec }).unwrap();
+        bench.apply(Command::CreateSecret { id, kind, spec }).unwrap();
         log.poll(&bench.store, 0);
-        bench.apply(Command::RemovePayload { id }).unwrap();
+        bench.apply(Command::RemoveSecret { id }).unwrap();
         log.poll(&bench.store, 0);
         assert_eq!(lines(&log, 0), ["secret create name=key", "secret remove name=key"]);
         assert!(!format!("{:?}", log.from(0)).contains("hunter2"));

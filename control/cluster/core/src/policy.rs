@@ -277,7 +277,7 @@ fn closed_by(store: &Store, object: ObjectId) -> Vec<(ObjectId, NetworkId)> {
             live.map(|task| of_service(task.service, &task.networks))
         }
         ObjectId::Attachment(id) => store.attachments.get(&id).map(of_attachment),
-        ObjectId::Node(_) | ObjectId::Network(_) | ObjectId::Payload(_) => None,
+        ObjectId::Node(_) | ObjectId::Network(_) | ObjectId::Secret(_) => None,
     };
     joined.into_iter().flatten().filter(|(_, network)| store.denies(*network)).collect()
 }

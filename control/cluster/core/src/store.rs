@@ -114,8 +114,8 @@ pub struct Store {
     pub removed_services: Table<RemovedService>,
     pub tasks: Table<Task>,
     /// Secrets and configs.
-    #[serde(default)]
-    pub payloads: Table<Secret>,
+    #[serde(rename = "payloads", default)]
+    pub secrets: Table<Secret>,
     /// Namespaces attached through CNI.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub attachments: Table<Attachment>,
@@ -272,11 +272,11 @@ impl Store {
             Command::AdvanceGossipKey { epoch, in_use } => {
                 Ok(self.advance_gossip_key(at, *epoch, *in_use))
             }
-            Command::CreatePayload { id, kind, spec } => self.create_secret(at, (*id, *kind), spec),
-            Command::UpdatePayload { id, version, labels } => {
+            Command::CreateSecret { id, kind, spec } => self.create_secret(at, (*id, *kind), spec),
+            Command::UpdateSecret { id, version, labels } => {
                 self.update_secret(at, *id, *version, labels)
             }
-            Command::RemovePayload { id } => self.remove_secret(*id),
+            Command::RemoveSecret { id } => self.remove_secret(*id),
             Command::ChangeUser { id, change } => {
                 let before = self.users.get(id).cloned();
                 let outcome = self.change_user(at, *id, change)?;

@@ -184,7 +184,7 @@ impl RecordLog {
                     }
                     continue;
                 }
-                ObjectId::Payload(_) => continue,
+                ObjectId::Secret(_) => continue,
                 ObjectId::Network(id) => {
                     store.networks.get(&id).map(|n| vec![network_record(store, n)])
                 }

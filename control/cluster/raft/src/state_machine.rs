@@ -247,7 +247,7 @@ fn applier_stopped() -> io::Error {
 fn retires_credential(command: &Command) -> bool {
     match command {
         Command::UpdateService { spec, .. } => spec.task.container.registry_auth.is_some(),
-        Command::RemovePayload { .. }
+        Command::RemoveSecret { .. }
         | Command::RotateToken { .. }
         | Command::RevokeJoinToken { .. }
         | Command::FinishCaRotation { .. }

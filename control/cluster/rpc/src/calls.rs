@@ -160,7 +160,7 @@ calls! {
     /// Two nodes negotiate the encryption keys between them.
     Keys: "/keys", 4 * KIB, NODES, KeysRequest => KeysAnswer;
     /// A node asks for the secrets and configs of one of its tasks.
-    Payloads: "/payloads", 4 * KIB, STORED_NODES, SecretRequest => SecretResponse;
+    Secrets: "/payloads", 4 * KIB, STORED_NODES, SecretRequest => SecretResponse;
     /// A node forwards a request that one of its tasks sent to the read-only API socket.
     TaskApi: "/task-api", 128 * KIB, STORED_NODES;
     /// A node creates, removes or lists its attachments. An attachment connects a container that is

@@ -666,14 +666,15 @@ pub enum AttachmentsRequest {
 /// The answer to an [`AttachmentsRequest`], or the store's reason for rejecting it.
 pub type AttachmentsResponse = Result<Vec<Attachment>, Rejection>;
 
-/// The request of [`Route::Payloads`](super::Route::Payloads). The caller's certificate identifies
+/// The request of [`Route::Secrets`](super::Route::Payloads). The caller's certificate identifies
 /// the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretRequest {
     /// The caller's task that needs the secret or config.
     pub task: TaskId,
     /// The secret or config, which the task must refer to.
-    pub payload: SecretId,
+    #[serde(rename = "payload")]
+    pub secret: SecretId,
     /// The byte offset to read from.
     pub from: usize,
 }

@@ -113,7 +113,7 @@ async fn a_worker_cannot_call_manager_routes() {
                 | Route::AntiEntropy
                 | Route::Keys
                 | Route::Link
-                | Route::Payloads
+                | Route::Secrets
                 | Route::TaskApi
                 | Route::Attachments
                 | Route::Managers

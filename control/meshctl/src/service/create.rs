@@ -155,7 +155,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_parser = mount::parse, value_name = "MOUNT")]
     mount: Vec<Mount>,
     #[command(flatten)]
-    payloads: SecretArgs,
+    secrets: SecretArgs,
     #[command(flatten)]
     resources: ResourceArgs,
     /// Reserve resources that nodes declare, like gpu=2, for each task (may be repeated)
@@ -191,7 +191,7 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, argv: &[String]) 
     notes.iter().for_each(warning);
     env.append(&mut args.env);
     args.env = env;
-    let references = args.payloads.references(client).await?;
+    let references = args.secrets.references(client).await?;
     let (wait, with_registry_auth) = (args.wait, args.with_registry_auth);
     let mut spec = spec(args, argv, |name| std::env::var(name).ok())?;
     if let Some(container) = &mut spec.task_template.container_spec

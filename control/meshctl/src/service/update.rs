@@ -66,7 +66,7 @@ pub(crate) struct UpdateArgs {
     #[command(flatten)]
     mounts: MountChangeArgs,
     #[command(flatten)]
-    payloads: SecretChangeArgs,
+    secrets: SecretChangeArgs,
     #[command(flatten)]
     names: DnsArgs,
     #[command(flatten)]
@@ -107,12 +107,12 @@ pub(super) async fn run(client: &Client, mut args: UpdateArgs) -> Result<()> {
     let environment = |name: &str| std::env::var(name).ok();
     let command = args.args.as_deref().map(words).transpose()?;
     let networks = args.change.networks(client).await?;
-    let references = args.payloads.references(client).await?;
+    let references = args.secrets.references(client).await?;
     let change = |spec: &mut Value| {
         let before = args.rollback.then(|| spec.clone());
         edit(spec, &args, command.as_deref(), environment)?;
         args.change.apply(spec, &networks)?;
-        args.payloads.apply(spec, &references)?;
+        args.secrets.apply(spec, &references)?;
         if args.replicas.is_some() {
             check_manual_scaling(spec, &args.service)?;
         }

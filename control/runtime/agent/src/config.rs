@@ -19,7 +19,7 @@ pub struct AgentConfig {
     /// The `nameserver` lines of the tasks' `/etc/resolv.conf` are taken from this text.
     pub resolv_conf: String,
     /// The source of the tasks' secrets and configs.
-    pub payloads: Arc<dyn SecretSource>,
+    pub secrets: Arc<dyn SecretSource>,
     /// The timeout of one operation on a task, such as starting or removing it. A hung operation
     /// then gives the task an error instead of stalling it silently.
     pub step_timeout: Duration,

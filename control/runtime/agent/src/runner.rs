@@ -163,7 +163,7 @@ impl StepRunner {
             self.executor.fetch(assignment, &sender).await?;
             let report = |reason| self.send(task, Outcome::Waiting(reason));
             let (source, expanded) =
-                (&*self.config.payloads, self.expand_templates(assignment.clone())?);
+                (&*self.config.secrets, self.expand_templates(assignment.clone())?);
             let fetched = self.secrets.fetch(source, &expanded, self.node(), report).await;
             fetched.map_err(anyhow::Error::msg)
         };

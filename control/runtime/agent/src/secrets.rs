@@ -34,7 +34,7 @@ pub trait SecretSource: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// When the secret or config is unavailable, temporarily or permanently.
-    async fn payload(
+    async fn secret(
         &self,
         task: TaskId,
         id: SecretId,
@@ -63,14 +63,14 @@ impl SecretCache {
         node: NodeFacts<'_>,
         report: impl Fn(String),
     ) -> Result<(), String> {
-        let references = &task.spec.container.payloads;
+        let references = &task.spec.container.secrets;
         if references.is_empty() || self.0.lock().contains_key(&task.id) {
             return Ok(());
         }
         let (mut contents, mut reported) = (Contents::new(), String::new());
         for SecretRef { id, kind, name, .. } in references {
             while !contents.contains_key(id) {
-                match source.payload(task.id, *id).await {
+                match source.secret(task.id, *id).await {
                     Ok(Some(content)) => drop(contents.insert(*id, content)),
                     Ok(None) => return Err(format!("{} {name} was removed", kind.name())),
                     Err(SecretError::Failed(reason)) => {
@@ -97,7 +97,7 @@ impl SecretCache {
         tasks: impl Iterator<Item = &'a TaskAssignment>,
     ) {
         for TaskAssignment { id: task, spec, .. } in tasks {
-            let count = spec.container.payloads.len();
+            let count = spec.container.secrets.len();
             if count == 0 {
                 continue;
             }
@@ -123,7 +123,7 @@ impl SecretCache {
 
     /// The files of a task.
     pub(super) fn files(&self, task: &TaskAssignment) -> Result<Vec<TaskFile>, String> {
-        let wanted = &task.spec.container.payloads;
+        let wanted = &task.spec.container.secrets;
         let cached = self.0.lock().get(&task.id).cloned().unwrap_or_default();
         if cached.len() != wanted.len() {
             return Err("this node did not receive the task's secrets and configs".to_owned());
@@ -167,7 +167,7 @@ fn expand_templates(
         let expanded = template::expand_secret(text, task, node, &lookup);
         Ok(expanded.map_err(|reason| describe(&reason))?.into_bytes().into())
     };
-    task.spec.container.payloads.iter().map(file).collect()
+    task.spec.container.secrets.iter().map(file).collect()
 }
 
 /// Builds the function with which a template looks up environment variables, secrets and configs.
@@ -191,7 +191,7 @@ fn template_lookup(
             let found = variables.find(|(name, _)| *name == key);
             return Ok(found.map(|(_, value)| value.to_owned()).unwrap_or_default());
         }
-        let mut references = spec.container.payloads.iter();
+        let mut references = spec.container.secrets.iter();
         let found = references
             .find(|reference| reference.kind.name() == function && reference.target == key);
         let content = found.and_then(|found| contents.get(&found.id));
@@ -229,7 +229,7 @@ mod tests {
 
     #[async_trait]
     impl SecretSource for FakeSource {
-        async fn payload(
+        async fn secret(
             &self,
             _: TaskId,
             id: SecretId,
@@ -256,7 +256,7 @@ mod tests {
             gid: 6,
             mode: 0o400,
         });
-        spec.container.payloads = secrets.collect();
+        spec.container.secrets = secrets.collect();
         assignment(number, spec)
     }
 

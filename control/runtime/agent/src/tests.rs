@@ -216,7 +216,7 @@ struct EmptySource;
 
 #[async_trait]
 impl SecretSource for EmptySource {
-    async fn payload(&self, _: TaskId, _: SecretId) -> Result<Option<SecretContent>, SecretError> {
+    async fn secret(&self, _: TaskId, _: SecretId) -> Result<Option<SecretContent>, SecretError> {
         Err(SecretError::NotYet("no manager is reachable".to_owned()))
     }
 }
@@ -254,7 +254,7 @@ impl Fixture {
             path_dir: None,
             resolv_conf: AgentConfig::RESOLV_CONF.into(),
             step_timeout: AgentConfig::STEP_TIMEOUT,
-            payloads: Arc::new(EmptySource),
+            secrets: Arc::new(EmptySource),
         };
         Self { fake: Arc::default(), config, task }
     }

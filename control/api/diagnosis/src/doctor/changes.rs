@@ -43,7 +43,7 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
         ("the resources", a.resources != b.resources),
         ("the constraints", a.constraints != b.constraints),
         ("DNS or hosts", (&a.dns, &a.container.hosts) != (&b.dns, &b.container.hosts)),
-        ("secrets or configs", a.container.payloads != b.container.payloads),
+        ("secrets or configs", a.container.secrets != b.container.secrets),
         ("the mounts", a.container.mounts != b.container.mounts),
         ("the health check", a.container.health != b.container.health),
     ];

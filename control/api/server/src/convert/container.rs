@@ -40,7 +40,7 @@ pub(super) fn container(
         ulimits,
         oom_score_adj,
         mounts: mounts::mounts(&input.mounts)?,
-        payloads: secrets::references(input)?,
+        secrets: secrets::references(input)?,
         swap_bytes: resources.and_then(|input| input.swap_bytes),
         swappiness: swappiness(resources.and_then(|input| input.memory_swappiness))?,
         privileges: input.privileges.as_ref().map(privileges).transpose()?.unwrap_or_default(),
@@ -51,7 +51,7 @@ pub(super) fn container(
 /// The inverse of [`container`]. Fills in only the fields that this module handles.
 pub(crate) fn spec(container: &Container) -> api::ContainerSpec {
     let limit = |value: Option<u64>| value.map_or(-1, |v| i64::try_from(v).unwrap_or(i64::MAX));
-    let (secrets, configs) = secrets::lists(&container.payloads);
+    let (secrets, configs) = secrets::lists(&container.secrets);
     let gateway_hosts = container.node_names.iter().map(|name| format!("{HOST_GATEWAY} {name}"));
     api::ContainerSpec {
         user: container.user.clone().unwrap_or_default(),

@@ -383,7 +383,7 @@ impl<'a> Review<'a> {
             // No client can set these fields. `access::volumes` and `access::tasks` compute them.
             plain_volumes: _,
             deployer_dirs: _,
-            payloads: secret_refs,
+            secrets: secret_refs,
             health: _,
             privileges,
             host_access,
@@ -416,7 +416,7 @@ impl<'a> Review<'a> {
         for reference in secret_refs {
             // Checking by id is enough: the store refuses a reference whose name or kind does not
             // match the object with that id.
-            if !self.store.payloads.get(&reference.id).is_some_and(|it| may_use(self.user, it)) {
+            if !self.store.secrets.get(&reference.id).is_some_and(|it| may_use(self.user, it)) {
                 self.need(secret_grant(reference.kind), &reference.name);
             }
         }

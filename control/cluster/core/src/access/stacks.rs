@@ -29,7 +29,7 @@ fn objects(store: &Store) -> impl Iterator<Item = (&String, &Labels)> {
     let services = store.services.values().map(|it| (&it.spec.name, &it.spec.labels));
     let removed = store.removed_services.values().map(|it| (&it.name, &it.labels));
     let networks = store.networks.values().map(|it| (&it.spec.name, &it.spec.labels));
-    let secrets = store.payloads.values().map(|it| (&it.spec.name, &it.spec.labels));
+    let secrets = store.secrets.values().map(|it| (&it.spec.name, &it.spec.labels));
     services.chain(removed).chain(networks).chain(secrets)
 }
 

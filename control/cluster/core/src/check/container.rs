@@ -71,7 +71,7 @@ pub(super) fn errors(container: &Container, runtime: Runtime, limits: &Limits) -
         mounts,
         plain_volumes: _,
         deployer_dirs: _,
-        payloads: secret_refs,
+        secrets: secret_refs,
         health: _,
         privileges,
         host_access,

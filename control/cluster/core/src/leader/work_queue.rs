@@ -116,7 +116,7 @@ impl WorkQueue {
                     has_node_changed |= self.nodes.remove(&id) != node;
                     self.nodes.extend(node.map(|node| (id, node)));
                 }
-                ObjectId::Network(_) | ObjectId::Payload(_) | ObjectId::Attachment(_) => {}
+                ObjectId::Network(_) | ObjectId::Secret(_) | ObjectId::Attachment(_) => {}
             }
         }
 

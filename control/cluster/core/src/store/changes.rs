@@ -24,7 +24,7 @@ pub enum ObjectId {
     /// A task.
     Task(TaskId),
     /// A secret or a config.
-    Payload(SecretId),
+    Secret(SecretId),
     /// An attachment.
     Attachment(TaskId),
 }
@@ -36,7 +36,7 @@ impl fmt::Display for ObjectId {
             Self::Network(id) => id.fmt(f),
             Self::Service(id) => id.fmt(f),
             Self::Task(id) | Self::Attachment(id) => id.fmt(f),
-            Self::Payload(id) => id.fmt(f),
+            Self::Secret(id) => id.fmt(f),
         }
     }
 }
@@ -76,7 +76,7 @@ impl Store {
     pub(super) fn record_changes(&mut self, before: Revision, at_ms: u64) {
         let removed_services = self.removed_services.take_touched();
         let Self {
-            nodes, networks, services, tasks, payloads, attachments, changes, revision, ..
+            nodes, networks, services, tasks, secrets, attachments, changes, revision, ..
         } = self;
         changes.after.get_or_insert(before);
 
@@ -85,7 +85,7 @@ impl Store {
             .chain(services.take_touched().into_iter().map(ObjectId::Service))
             .chain(removed_services.into_iter().map(ObjectId::Service))
             .chain(tasks.take_touched().into_iter().map(ObjectId::Task))
-            .chain(payloads.take_touched().into_iter().map(ObjectId::Payload))
+            .chain(secrets.take_touched().into_iter().map(ObjectId::Secret))
             .chain(attachments.take_touched().into_iter().map(ObjectId::Attachment));
         let node = |id| if let ObjectId::Task(id) = id { tasks.get(&id)?.node } else { None };
         let change = |object| Change { revision: *revision, at_ms, object, node: node(object) };
@@ -138,7 +138,7 @@ impl Store {
             .chain(self.networks.keys().copied().map(ObjectId::Network))
             .chain(self.services.keys().copied().map(ObjectId::Service))
             .chain(self.tasks.keys().copied().map(ObjectId::Task))
-            .chain(self.payloads.keys().copied().map(ObjectId::Payload))
+            .chain(self.secrets.keys().copied().map(ObjectId::Secret))
             .chain(self.attachments.keys().copied().map(ObjectId::Attachment))
     }
 }

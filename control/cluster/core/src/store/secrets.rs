@@ -25,11 +25,11 @@ impl Store {
         (id, kind): (SecretId, SecretKind),
         spec: &SecretSpec,
     ) -> Result<Outcome, Rejection> {
-        if self.payloads.contains_key(&id) || self.payloads.called(kind, &spec.name).is_some() {
+        if self.secrets.contains_key(&id) || self.secrets.called(kind, &spec.name).is_some() {
             let (kind, name) = (kind.name(), &spec.name);
             return Err(Rejection::Exists(format!("{kind} {name} already exists")));
         }
-        let sizes = self.payloads.values().map(|secret| secret.spec.data.bytes().len());
+        let sizes = self.secrets.values().map(|secret| secret.spec.data.bytes().len());
         let bytes = sizes.sum::<usize>() + spec.data.bytes().len();
         if bytes > TOTAL_BYTES_MAX {
             let (kind, name) = (kind.name(), &spec.name);
@@ -39,7 +39,7 @@ impl Store {
                  service needs any more"
             )));
         }
-        self.payloads.insert(id, Secret { id, kind, meta: at.new_meta(), spec: spec.clone() });
+        self.secrets.insert(id, Secret { id, kind, meta: at.new_meta(), spec: spec.clone() });
         Ok(Outcome::Done)
     }
 
@@ -50,10 +50,10 @@ impl Store {
         version: Revision,
         labels: &Labels,
     ) -> Result<Outcome, Rejection> {
-        if self.payloads.get(&id).ok_or_else(|| not_found(id))?.meta.version != version {
+        if self.secrets.get(&id).ok_or_else(|| not_found(id))?.meta.version != version {
             return Err(Rejection::OutOfSequence);
         }
-        if let Some(secret) = self.payloads.get_mut(&id) {
+        if let Some(secret) = self.secrets.get_mut(&id) {
             secret.spec.labels.clone_from(labels);
             at.touch(&mut secret.meta);
         }
@@ -63,7 +63,7 @@ impl Store {
     /// Removes a secret or config, unless a service uses it, may roll back to it, or still runs
     /// with it.
     pub(super) fn remove_secret(&mut self, id: SecretId) -> Result<Outcome, Rejection> {
-        let secret = self.payloads.get(&id).ok_or_else(|| not_found(id))?;
+        let secret = self.secrets.get(&id).ok_or_else(|| not_found(id))?;
         let kind = secret.kind.name();
         let name = &secret.spec.name;
 
@@ -104,7 +104,7 @@ impl Store {
             return Err(held_by(holder, state));
         }
 
-        self.payloads.remove(&id);
+        self.secrets.remove(&id);
         Ok(Outcome::Done)
     }
 
@@ -148,7 +148,7 @@ impl Store {
     /// referenced data is not too large in total.
     pub(super) fn check_secret_refs(&self, wanted: &[SecretRef]) -> Result<(), Rejection> {
         let find = |wanted: &SecretRef| {
-            let found = self.payloads.get(&wanted.id);
+            let found = self.secrets.get(&wanted.id);
             found.filter(|found| found.kind == wanted.kind && found.spec.name == wanted.name)
         };
         for kind in [SecretKind::Secret, SecretKind::Config] {
@@ -175,7 +175,7 @@ impl Store {
 }
 
 fn refers(spec: &TaskSpec, id: SecretId) -> bool {
-    spec.container.payloads.iter().any(|wanted| wanted.id == id)
+    spec.container.secrets.iter().any(|wanted| wanted.id == id)
 }
 
 fn not_found(id: SecretId) -> Rejection {
@@ -207,11 +207,11 @@ mod tests {
             template_options: Default::default(),
         };
         let kind = if name.starts_with("conf") { SecretKind::Config } else { SecretKind::Secret };
-        bench.apply(Command::CreatePayload { id: id(number), kind, spec })
+        bench.apply(Command::CreateSecret { id: id(number), kind, spec })
     }
 
     fn reference_to(bench: &Bench, number: u128) -> SecretRef {
-        let Secret { id, kind, spec, .. } = bench.store.payloads[&id(number)].clone();
+        let Secret { id, kind, spec, .. } = bench.store.secrets[&id(number)].clone();
         let (name, target) = (spec.name.clone(), spec.name);
         SecretRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 }
     }
@@ -222,7 +222,7 @@ mod tests {
         references: Vec<SecretRef>,
     ) -> Result<ServiceId, Rejection> {
         let mut spec = service(&format!("s{number}"), 1, &[]);
-        spec.task.container.payloads = references;
+        spec.task.container.secrets = references;
         let id = service_id(number);
         bench.apply(Command::CreateService { id, spec: Box::new(spec) }).map(|_| id)
     }
@@ -237,10 +237,10 @@ mod tests {
         create(&mut bench, 1, "key").unwrap();
         assert_eq!(error_text(create(&mut bench, 2, "KEY")), "secret KEY already exists");
         create(&mut bench, 2, "conf").unwrap();
-        let named = |kind, name| bench.store.payloads.called(kind, name).map(|found| found.id);
+        let named = |kind, name| bench.store.secrets.called(kind, name).map(|found| found.id);
         assert_eq!(named(SecretKind::Secret, "Key"), Some(id(1)));
         assert_eq!(named(SecretKind::Config, "key"), None);
-        let of_kind = |kind| bench.store.payloads.of_kind(kind).map(|p| p.id).collect::<Vec<_>>();
+        let of_kind = |kind| bench.store.secrets.of_kind(kind).map(|p| p.id).collect::<Vec<_>>();
         assert_eq!(of_kind(SecretKind::Config), [id(2)]);
     }
 
@@ -253,7 +253,7 @@ mod tests {
         for expected in ["config conf: ", "67174400 bytes together", "at most 67108864", "remove"] {
             assert!(refused.contains(expected), "{expected}: {refused}");
         }
-        bench.apply(Command::RemovePayload { id: id(0) }).unwrap();
+        bench.apply(Command::RemoveSecret { id: id(0) }).unwrap();
         create(&mut bench, 1000, "conf").unwrap();
     }
 
@@ -261,12 +261,11 @@ mod tests {
     fn only_labels_can_change() {
         let mut bench = Bench::with_nodes(1);
         create(&mut bench, 1, "key").unwrap();
-        let before = bench.store.payloads[&id(1)].clone();
+        let before = bench.store.secrets[&id(1)].clone();
         let labels = Labels::from([("a".to_owned(), "b".to_owned())]);
-        let update =
-            |version| Command::UpdatePayload { id: id(1), version, labels: labels.clone() };
+        let update = |version| Command::UpdateSecret { id: id(1), version, labels: labels.clone() };
         bench.apply(update(before.meta.version)).unwrap();
-        let after = &bench.store.payloads[&id(1)];
+        let after = &bench.store.secrets[&id(1)];
         assert_eq!((&after.spec.labels, &after.spec.data), (&labels, &before.spec.data));
         assert_eq!(bench.apply(update(before.meta.version)), Err(Rejection::OutOfSequence));
     }
@@ -297,7 +296,7 @@ mod tests {
 
         let web = create_service(&mut bench, 1, vec![key.clone(), conf]).unwrap();
         create_service(&mut bench, 2, vec![key.clone()]).unwrap();
-        let remove = |number| Command::RemovePayload { id: id(number) };
+        let remove = |number| Command::RemoveSecret { id: id(number) };
         let used = error_text(bench.apply(remove(1)));
         assert_eq!(used, "secret 'key' is in use by the following services: s1, s2");
         let used = error_text(bench.apply(remove(2)));
@@ -308,7 +307,7 @@ mod tests {
         // rejected.
         bench.run();
         let before = bench.live(web)[0].id;
-        bench.update_service(web, |spec| spec.task.container.payloads = vec![key]).unwrap();
+        bench.update_service(web, |spec| spec.task.container.secrets = vec![key]).unwrap();
         let used = error_text(bench.apply(remove(2)));
         let expected = "config 'conf' is in use by the previous version of service s1, which an \
                      update may still roll back to";
@@ -330,24 +329,24 @@ mod tests {
         create(&mut bench, 1, "key").unwrap();
         let web = create_service(&mut bench, 1, Vec::new()).unwrap();
         let bad = vec![reference_to(&bench, 1)];
-        bench.update_service(web, |spec| spec.task.container.payloads = bad).unwrap();
+        bench.update_service(web, |spec| spec.task.container.secrets = bad).unwrap();
         bench.run();
 
         let version = bench.store.services[&web].meta.version;
         bench.apply(Command::RollBackService { id: web, version }).unwrap();
-        bench.apply(Command::RemovePayload { id: id(1) }).unwrap();
+        bench.apply(Command::RemoveSecret { id: id(1) }).unwrap();
     }
 
     /// Starts an update of `service` to a new secret or config.
     fn rotate(bench: &mut Bench, service: ServiceId, name: &str, number: u128) {
         create(bench, number, &format!("{name}{number}")).unwrap();
         let next = vec![reference_to(bench, number)];
-        bench.update_service(service, |spec| spec.task.container.payloads = next).unwrap();
+        bench.update_service(service, |spec| spec.task.container.secrets = next).unwrap();
     }
 
     #[test]
     fn unfinished_updates_hold_the_last_good_version_and_that_of_running_tasks() {
-        let remove = |number| Command::RemovePayload { id: id(number) };
+        let remove = |number| Command::RemoveSecret { id: id(number) };
 
         for name in ["key", "conf"] {
             let mut bench = Bench::with_nodes(1);

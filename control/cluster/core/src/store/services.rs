@@ -485,7 +485,7 @@ impl Store {
                 )));
             }
         }
-        self.check_secret_refs(&spec.task.container.payloads)?;
+        self.check_secret_refs(&spec.task.container.secrets)?;
         // Interfaces are named `eth0`, `eth1` and so on, and the index must fit in one byte.
         if spec.networks.len() > 128 {
             return Err(Rejection::Invalid("a service joins at most 128 networks".into()));

@@ -57,7 +57,7 @@ impl Owners {
                         concerned.entry(node).or_default();
                     }
                 }
-                ObjectId::Network(_) | ObjectId::Payload(_) => {}
+                ObjectId::Network(_) | ObjectId::Secret(_) => {}
             }
         }
         concerned

@@ -42,7 +42,7 @@ impl Board {
                 ObjectId::Service(id) => sources.extend([Some(id)]),
                 ObjectId::Task(id) => sources.extend(store.tasks.get(&id).map(|t| Some(t.service))),
                 ObjectId::Network(_) => sources.extend([None]),
-                ObjectId::Payload(_) | ObjectId::Attachment(_) => {}
+                ObjectId::Secret(_) | ObjectId::Attachment(_) => {}
             }
         }
         if nodes_changed {

@@ -105,7 +105,7 @@ async fn member_call(
         Route::Link => body.answer(|request| handler.link(from, request)).await,
         Route::Loads => body.answer(|request| handler.loads(from, request)).await,
         Route::Paths => body.answer(|request| handler.paths(from, request)).await,
-        Route::Payloads => body.answer(|request| handler.payloads(from, request)).await,
+        Route::Secrets => body.answer(|request| handler.secrets(from, request)).await,
         Route::Renew => body.answer(|request| handler.renew(from, request)).await,
         Route::Report => body.answer(|request| handler.report(from, request)).await,
         Route::RoutedCopy => body.answer(|request| handler.routed_copy(from, request)).await,

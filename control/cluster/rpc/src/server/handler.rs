@@ -273,7 +273,7 @@ pub trait RpcHandler: Send + Sync + 'static {
     async fn keys(&self, from: Subject, request: KeysRequest) -> Result<KeysAnswer, RpcError>;
 
     /// Returns a chunk of a secret or config for one of the caller's tasks.
-    async fn payloads(
+    async fn secrets(
         &self,
         from: Subject,
         request: SecretRequest,

@@ -30,7 +30,6 @@ Neighbour /neighbour 1024 Node RecordedNode
 Outgoing /outgoing 16384 Node RecordedNode
 OutgoingTask /outgoing/task 1024 Node RecordedNode
 Paths /paths 1048576 Manager RecordedManager
-Payloads /payloads 4096 Node Stored
 Raft(Append) /raft/append 16777216 Manager Voice
 Raft(ChangeVoters) /raft/change-voters 16777216 Manager Voice
 Raft(PreVote) /raft/pre-vote 16777216 Manager Voice
@@ -45,6 +44,7 @@ Report /report 4194304 Node Stored
 RoutedCopy /routed/copy 131072 Node RecordedNode
 RoutedCover /routed/cover 16384 Node RecordedNode
 RoutedResets /routed/resets 262144 Node RecordedNode
+Secrets /payloads 4096 Node Stored
 Session /session 1048576 Node Stored
 Stats /stats 1048576 Manager RecordedManager
 TakeOver /take-over 16384 Node RecordedNode

@@ -81,7 +81,7 @@ impl RpcHandler for Echo {
         Ok(ReportResponse { revision: request.acked, ..ReportResponse::default() })
     }
 
-    async fn payloads(&self, _: Subject, _: SecretRequest) -> Result<SecretResponse, RpcError> {
+    async fn secrets(&self, _: Subject, _: SecretRequest) -> Result<SecretResponse, RpcError> {
         self.count();
         Ok(SecretResponse::Removed)
     }

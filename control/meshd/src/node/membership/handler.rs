@@ -762,7 +762,7 @@ impl RpcHandler for Handler {
         Ok(usage)
     }
 
-    async fn payloads(
+    async fn secrets(
         &self,
         from: Subject,
         request: SecretRequest,

@@ -71,7 +71,7 @@ impl Engine {
             path_dir: options.path_prefix(),
             resolv_conf: AgentConfig::RESOLV_CONF.to_owned(),
             step_timeout: AgentConfig::STEP_TIMEOUT,
-            payloads: Arc::clone(&secrets) as _,
+            secrets: Arc::clone(&secrets) as _,
         };
         let executor = Arc::new(executor(options, hostname, images, volumes)?);
         let agent = Agent::start_held(config, executor, Arc::clone(&plumbing) as _).await?;
@@ -230,13 +230,13 @@ struct ClusterSecrets(watch::Sender<Option<Arc<ManagerSecrets>>>);
 
 #[async_trait]
 impl SecretSource for ClusterSecrets {
-    async fn payload(
+    async fn secret(
         &self,
         task: TaskId,
         id: SecretId,
     ) -> Result<Option<SecretContent>, SecretError> {
         let managers = self.0.borrow().clone();
         let no_cluster = || SecretError::NotYet("this node is not in a cluster".to_owned());
-        managers.ok_or_else(no_cluster)?.payload(task, id).await
+        managers.ok_or_else(no_cluster)?.secret(task, id).await
     }
 }

@@ -51,7 +51,7 @@ pub(crate) fn part(
     node: NodeId,
     request: SecretRequest,
 ) -> Result<SecretLookup, RpcError> {
-    let SecretRequest { task, payload: secret, from } = request;
+    let SecretRequest { task, secret, from } = request;
     let assigned = store.tasks.get(&task).filter(|task| task.node == Some(node));
     // This manager's store may not have the assignment yet. So a missing task is reported as
     // `unavailable`, which makes the node retry.
@@ -60,12 +60,12 @@ pub(crate) fn part(
         unavailable(format!("task {task} is not assigned to this node in the manager's store"))
     })?;
     let invalid = |why: String| RpcError::new(RpcErrorKind::Invalid, why);
-    let wanted = assigned.spec.container.payloads.iter().find(|wanted| wanted.id == secret);
+    let wanted = assigned.spec.container.secrets.iter().find(|wanted| wanted.id == secret);
     let wanted =
         wanted.ok_or_else(|| invalid(format!("task {task} does not refer to {secret}")))?;
     // A missing secret cannot be due to replication lag: a secret or config is created before any
     // task that uses it, and this manager's store already has the task. So the secret was removed.
-    let Some(found) = store.payloads.get(&secret) else {
+    let Some(found) = store.secrets.get(&secret) else {
         return Ok(SecretLookup::Stored(SecretResponse::Removed));
     };
     if let Some(driver) = &found.spec.driver {
@@ -122,7 +122,7 @@ impl ManagerSecrets {
     ) -> Result<Result<Option<bool>, SecretError>, CallError> {
         loop {
             let from = parts.iter().map(|part| part.bytes().len()).sum();
-            let request = SecretRequest { task, payload: secret, from };
+            let request = SecretRequest { task, secret, from };
             let response = self.client.ask(manager, Expect::Manager, &request, PART_TIMEOUT);
             let SecretChunk { data, left, template } = match response.await? {
                 SecretResponse::Part(part) => part,
@@ -140,7 +140,7 @@ impl ManagerSecrets {
 
 #[async_trait]
 impl SecretSource for ManagerSecrets {
-    async fn payload(
+    async fn secret(
         &self,
         task: TaskId,
         id: SecretId,

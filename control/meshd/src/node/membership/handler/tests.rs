@@ -252,7 +252,7 @@ async fn access_follows_the_certificate_and_the_store() {
             Route::AntiEntropy,
             Route::Keys,
             Route::Link,
-            Route::Payloads,
+            Route::Secrets,
             Route::TaskApi,
             Route::Attachments,
             Route::Managers,
@@ -282,7 +282,7 @@ async fn access_follows_the_certificate_and_the_store() {
         | Route::Report
         | Route::Renew
         | Route::Leave
-        | Route::Payloads
+        | Route::Secrets
         | Route::TaskApi
         | Route::ImagePermit
         | Route::VolumeRecords
@@ -524,11 +524,11 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
         driver: None,
         template_options: Default::default(),
     };
-    fixture.propose(Command::CreatePayload { id, kind, spec }).await;
+    fixture.propose(Command::CreateSecret { id, kind, spec }).await;
     let target = name.clone();
     let wanted = SecretRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 };
     let mut spec = Box::new(program());
-    (spec.task.runtime, spec.task.container.payloads) = (Runtime::Oci, vec![wanted]);
+    (spec.task.runtime, spec.task.container.secrets) = (Runtime::Oci, vec![wanted]);
     let service = ServiceId::from_bits(7);
     fixture.propose(Command::CreateService { id: service, spec }).await;
     let (task, node) = (TaskId::from_bits(1), NodeId::from_bits(2));
@@ -546,9 +546,8 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
         .propose(Command::ChangeTasks(vec![create, TaskChange::Assign { id: task, node }]))
         .await;
     let ask = async |caller: &RpcClient, secret, from| -> Result<SecretResponse, _> {
-        let (at, request) =
-            (fixture.server.address(), SecretRequest { task, payload: secret, from });
-        caller.call(at, Expect::Manager, Route::Payloads, &request, TIMEOUT).await
+        let (at, request) = (fixture.server.address(), SecretRequest { task, secret, from });
+        caller.call(at, Expect::Manager, Route::Secrets, &request, TIMEOUT).await
     };
     let refused = async |caller, secret, from| match ask(caller, secret, from).await {
         Err(CallError::Refused(error)) => error.kind,
@@ -573,13 +572,13 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
     let known = |store: &Store| store.services[&service].clone();
     let before = fixture.manager.raft.read(known);
     let (version, mut spec) = (before.meta.version, Box::new(before.spec));
-    spec.task.container.payloads.clear();
+    spec.task.container.secrets.clear();
     fixture.propose(Command::UpdateService { id: service, version, spec }).await;
     let spec_version = fixture.manager.raft.read(known).spec_version;
     let (state, message) = (UpdateState::Completed, String::new());
     let done = TaskChange::Update { service, spec_version, state, message };
     fixture.propose(Command::ChangeTasks(vec![done])).await;
-    fixture.propose(Command::RemovePayload { id }).await;
+    fixture.propose(Command::RemoveSecret { id }).await;
     assert_eq!(ask(&worker, id, 0).await.unwrap(), SecretResponse::Removed);
     fixture.stop().await;
 }

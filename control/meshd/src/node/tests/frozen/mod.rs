@@ -170,7 +170,7 @@ impl Moment {
         }
 
         // The API never shows a secret's data.
-        if let Some(secret) = store.payloads.values().find(|secret| secret.spec.name == "word") {
+        if let Some(secret) = store.secrets.values().find(|secret| secret.spec.name == "word") {
             assert_eq!(secret.spec.data.bytes(), b"sesame");
         }
     }
