@@ -193,7 +193,8 @@ pub struct PathFacts {
     /// The tunnel for unencrypted networks.
     pub clear: TunnelFacts,
     /// The tunnel for encrypted networks, if the two nodes share any.
-    pub sealed: Option<TunnelFacts>,
+    #[serde(rename = "sealed")]
+    pub encrypted: Option<TunnelFacts>,
     /// The smoothed round trip of the probes, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_us: Option<u64>,

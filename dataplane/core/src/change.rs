@@ -299,7 +299,7 @@ fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
         node,
         records,
         underlay,
-        sealed: encrypted_link,
+        encrypted_link,
         options,
         ipvs,
         path_mtu: _,
@@ -311,7 +311,7 @@ fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
         withdrawn: _,
         ejected: _,
         last_resorts: _,
-        withdrawn_sealed: _,
+        withdrawn_encrypted: _,
     } = *old;
     let RecordSet {
         neighbours,
@@ -328,7 +328,7 @@ fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
         detours: BTreeMap::new(),
         ..it.clone()
     };
-    (node, options, ipvs, encrypted_link) == (new.node, new.options, new.ipvs, new.sealed)
+    (node, options, ipvs, encrypted_link) == (new.node, new.options, new.ipvs, new.encrypted_link)
         && (underlay == new.underlay || without_peers(underlay) == without_peers(new.underlay))
         && *neighbours == new.records.neighbours
         && ports.cuts() == new.ports.cuts()
@@ -393,7 +393,8 @@ fn differing_records(
 /// This scans all endpoints. An index by peer would gain little, because recomputing the services
 /// costs far more than the scan.
 fn groups_with_changed_reachability(old: &Input, new: &Input) -> Vec<Group> {
-    let peers = &(old.withdrawn ^ new.withdrawn) | &(old.withdrawn_sealed ^ new.withdrawn_sealed);
+    let peers =
+        &(old.withdrawn ^ new.withdrawn) | &(old.withdrawn_encrypted ^ new.withdrawn_encrypted);
     if peers.is_empty() {
         return Vec::new();
     }

@@ -215,10 +215,10 @@ impl<'a> Builder<'a> {
                 vtep: underlay.vtep,
                 node: self.input.node,
                 ingress_vni: self.ingress_vni,
-                ingress_sealed: records.ingress().is_some_and(|network| network.encrypted),
+                ingress_encrypted: records.ingress().is_some_and(|network| network.encrypted),
                 uplink: underlay.ifindex,
                 vxlan,
-                sealed: encrypted_link,
+                encrypted_link,
                 uplink_mtu: underlay.mtu.get(),
                 vxlan_port: options.awaited_vxlan_port.unwrap_or(options.vxlan_port),
                 esp_port: options.esp_port,
@@ -303,7 +303,7 @@ impl<'a> Builder<'a> {
     /// Adds the objects for the device that carries encrypted networks, and returns that device
     /// with its MTU.
     fn encrypted_link(&mut self) -> Option<(LinkRef, u32)> {
-        let EncryptedLink { kind, mtu } = self.input.sealed?;
+        let EncryptedLink { kind, mtu } = self.input.encrypted_link?;
         let link = match kind {
             EncryptedLinkKind::Tap { ifindex, name } => {
                 // Disable IPv6 on the TAP, or the kernel would send packets of its own there, such
@@ -319,13 +319,13 @@ impl<'a> Builder<'a> {
                 link
             }
             EncryptedLinkKind::Vxlan => {
-                let link = LinkRef::Vxlan(Tunnel::Sealed);
-                self.vxlan(Tunnel::Sealed, ENCRYPTED_VXLAN_PORT, *mtu);
-                self.hook(Hook::ToSealed, link);
+                let link = LinkRef::Vxlan(Tunnel::Encrypted);
+                self.vxlan(Tunnel::Encrypted, ENCRYPTED_VXLAN_PORT, *mtu);
+                self.hook(Hook::ToEncrypted, link);
                 link
             }
         };
-        self.hook(Hook::FromSealed, link);
+        self.hook(Hook::FromEncrypted, link);
         Some((link, mtu.get()))
     }
 

@@ -99,14 +99,14 @@ pub struct Input<'a> {
     pub withdrawn: &'a BTreeSet<NodeNumber>,
     /// Nodes that are unreachable through the encrypted tunnel. For endpoints on encrypted networks
     /// this set applies instead of `withdrawn`.
-    pub withdrawn_sealed: &'a BTreeSet<NodeNumber>,
+    pub withdrawn_encrypted: &'a BTreeSet<NodeNumber>,
     /// The backends that this node has [ejected](crate::eject).
     pub ejected: &'a BTreeSet<BackendKey>,
     /// The draining backends that [get new flows](crate::service::LastResorts) if no other can.
     pub last_resorts: &'a BTreeSet<BackendKey>,
     /// The network device that carries encrypted networks. Without it, their packets cannot leave
     /// this node.
-    pub sealed: Option<&'a EncryptedLink>,
+    pub encrypted_link: Option<&'a EncryptedLink>,
     /// The largest inner IP packet that reaches each node through the encrypted tunnel. A node is
     /// listed only if that size is below [`EncryptedLink::mtu`].
     pub path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
@@ -129,6 +129,6 @@ pub struct Input<'a> {
 impl Input<'_> {
     /// The nodes that are unreachable on this network.
     pub(crate) fn withdrawn_on(&self, network: &NetworkRecord) -> &BTreeSet<NodeNumber> {
-        if network.encrypted { self.withdrawn_sealed } else { self.withdrawn }
+        if network.encrypted { self.withdrawn_encrypted } else { self.withdrawn }
     }
 }

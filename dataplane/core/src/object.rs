@@ -93,19 +93,19 @@ pub enum Tunnel {
     Clear,
     /// Carries encrypted networks when the kernel does the encryption. All its traffic is inside
     /// ESP.
-    Sealed,
+    Encrypted,
 }
 
 impl Tunnel {
     /// Both tunnels.
-    pub const ALL: [Self; 2] = [Self::Clear, Self::Sealed];
+    pub const ALL: [Self; 2] = [Self::Clear, Self::Encrypted];
 
     /// The device's name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Clear => VXLAN_NAME,
-            Self::Sealed => ENCRYPTED_LINK_NAME,
+            Self::Encrypted => ENCRYPTED_LINK_NAME,
         }
     }
 }
@@ -143,10 +143,10 @@ pub enum Hook {
     /// Ingress of the VXLAN device of unencrypted networks.
     FromVxlan,
     /// Ingress of the device that carries encrypted networks, where decrypted packets arrive.
-    FromSealed,
+    FromEncrypted,
     /// Egress of the VXLAN device of encrypted networks. It is used only if the kernel does the
     /// encryption.
-    ToSealed,
+    ToEncrypted,
     /// Egress of the packet process's TAP device, by its kernel index. It is used only if
     /// encryption in BPF is enabled.
     ToTap(u32),
@@ -739,8 +739,8 @@ impl fmt::Display for Key {
             Self::Hook(Hook::FromBare(index)) => write!(f, "program from_bare on link {index}"),
             Self::Hook(Hook::ToBare(index)) => write!(f, "program to_bare on link {index}"),
             Self::Hook(Hook::FromVxlan) => write!(f, "program from_vxlan"),
-            Self::Hook(Hook::FromSealed) => write!(f, "program from_sealed"),
-            Self::Hook(Hook::ToSealed) => write!(f, "program to_sealed"),
+            Self::Hook(Hook::FromEncrypted) => write!(f, "program from_sealed"),
+            Self::Hook(Hook::ToEncrypted) => write!(f, "program to_sealed"),
             Self::Hook(Hook::ToTap(index)) => write!(f, "program to_tap on link {index}"),
             Self::Hook(Hook::TaskLo(ns)) => write!(f, "program task_lo in {ns}"),
             Self::Hook(Hook::ToFixedMac(endpoint)) => {

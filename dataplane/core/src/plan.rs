@@ -374,7 +374,7 @@ fn is_doomed(key: &Key, value: &Value, doomed: &Doomed) -> bool {
         || match (key, value) {
             (Key::Vxlan(tunnel), _) => device(*tunnel),
             (Key::Hook(Hook::FromVxlan), _) => device(Tunnel::Clear),
-            (Key::Hook(Hook::ToSealed), _) => device(Tunnel::Sealed),
+            (Key::Hook(Hook::ToEncrypted), _) => device(Tunnel::Encrypted),
             (_, Value::Route(route)) => is_doomed_veth(&route.endpoint),
             (_, Value::HostRoute(LinkRef::Veth(endpoint))) => is_doomed_veth(endpoint),
             // An `ENDPOINTS` entry holds its veth's interface index. A recreated veth gets a new

@@ -461,7 +461,7 @@ impl Apply<'_> {
         let link = match (hook, old) {
             (Hook::FromTask(endpoint) | Hook::ToTask(endpoint), _) => LinkRef::Veth(endpoint),
             (Hook::FromVxlan, _) => LinkRef::Vxlan(Tunnel::Clear),
-            (Hook::ToSealed, _) => LinkRef::Vxlan(Tunnel::Sealed),
+            (Hook::ToEncrypted, _) => LinkRef::Vxlan(Tunnel::Encrypted),
             (Hook::FromLink(index) | Hook::ToLink(index), _) => LinkRef::Index(index),
             (Hook::FromBare(index) | Hook::ToBare(index) | Hook::ToTap(index), _) => {
                 LinkRef::Index(index)

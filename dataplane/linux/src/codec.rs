@@ -341,13 +341,14 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
 fn encode_config(config: &Config, links: &LinkTable) -> Option<abi::Config> {
     // The ingress network's VNI goes into `sealed_ingress_vni` if the network is encrypted, and
     // otherwise into `ingress_vni`. The other field is 0.
-    let vni =
-        |encrypted: bool| if config.ingress_sealed == encrypted { config.ingress_vni } else { 0 };
-    let encrypted = match config.sealed {
+    let vni = |encrypted: bool| {
+        if config.ingress_encrypted == encrypted { config.ingress_vni } else { 0 }
+    };
+    let encrypted = match config.encrypted_link {
         Some((link, mtu)) => Some((link, links.index(link)?, mtu)),
         None => None,
     };
-    let device = encrypted.is_some_and(|(link, ..)| link == LinkRef::Vxlan(Tunnel::Sealed));
+    let device = encrypted.is_some_and(|(link, ..)| link == LinkRef::Vxlan(Tunnel::Encrypted));
     Some(abi::Config {
         vtep: wide(config.vtep),
         node: config.node.get(),
@@ -597,10 +598,10 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 vtep: from_wide(value.vtep),
                 node: NodeNumber::new(value.node).ok()?,
                 ingress_vni: value.ingress_vni | value.sealed_ingress_vni,
-                ingress_sealed: value.sealed_ingress_vni != 0,
+                ingress_encrypted: value.sealed_ingress_vni != 0,
                 uplink: value.uplink_ifindex,
                 vxlan: links.link(value.vxlan_ifindex),
-                sealed: (value.sealed_ifindex != 0)
+                encrypted_link: (value.sealed_ifindex != 0)
                     .then(|| (links.link(value.sealed_ifindex), value.sealed_mtu)),
                 uplink_mtu: value.uplink_mtu,
                 vxlan_port: u16::from_be(value.vxlan_port_be),

@@ -211,10 +211,12 @@ pub enum Place {
     Device,
     /// Decrypted packets that arrive from the encrypted link, the device that carries the traffic
     /// of encrypted networks.
-    SealedIn,
+    #[serde(rename = "SealedIn")]
+    EncryptedIn,
     /// Packets that are sent to the encrypted link, the device that carries the traffic of
     /// encrypted networks. They are not encrypted yet.
-    SealedOut,
+    #[serde(rename = "SealedOut")]
+    EncryptedOut,
     /// Packets that the host sends to itself.
     Loopback,
     /// Packets that the host sends or routes to a task with network policy rules.

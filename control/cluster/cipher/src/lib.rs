@@ -30,8 +30,8 @@ impl Key {
 
     /// Decrypts what [`Key::seal`] returned. Returns `None` if authentication fails.
     #[must_use]
-    pub fn open(&self, nonce: [u8; NONCE_LEN], aad: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-        let mut text = sealed.to_vec();
+    pub fn open(&self, nonce: [u8; NONCE_LEN], aad: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
+        let mut text = ciphertext.to_vec();
         self.0.decrypt_in_place(&nonce.into(), aad, &mut text).ok()?;
         Some(text)
     }

@@ -630,7 +630,7 @@ impl Verdict {
                     .to_owned()
             }
             Silent::DataPath if outbound_only => {
-                let reason: &str = match &node.description.unsealed {
+                let reason: &str = match &node.description.encryption_error {
                     Some(reason) => &format!("it cannot encrypt packets: {reason}"),
                     None => "check that it can send UDP to the other nodes",
                 };
@@ -646,7 +646,7 @@ impl Verdict {
             Silent::Nothing => String::new(),
             Silent::Daemon => "its daemon sends no heartbeats; its data path answers".to_owned(),
             Silent::DataPath => {
-                let reason = match &node.description.unsealed {
+                let reason = match &node.description.encryption_error {
                     _ if node.description.copied => "two machines run as this node",
                     _ if store.running_conflict(node).is_some() => {
                         "another node has the same address"

@@ -200,8 +200,9 @@ fn a_node_that_most_cannot_reach_is_cut_off_despite_heartbeats() {
     assert_eq!(watch(&mut liveness, &mut store, &all, 8..9), disconnected);
     let message = &store.nodes[&NODE].status.message;
     assert!(message.contains("UDP port 4500 of 192.0.2.7, which encrypted"), "{message}");
-    let unsealed = Some("UDP port 4500 is in use".to_owned());
-    let description = NodeDescription { unsealed, ..store.nodes[&NODE].description.clone() };
+    let encryption_error = Some("UDP port 4500 is in use".to_owned());
+    let description =
+        NodeDescription { encryption_error, ..store.nodes[&NODE].description.clone() };
     let report = NodeReport { id: NODE, status: None, description: Some(description) };
     apply(&mut store, Command::ReportNodes(vec![report]));
     assert_eq!(watch(&mut liveness, &mut store, &all, 9..10), disconnected);

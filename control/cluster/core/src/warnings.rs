@@ -158,10 +158,11 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
                 || is_symptom
                 || warning.service.as_ref().is_some_and(is_removed))
         };
-        let encryption_error =
-            description.unsealed.iter().filter(|_| has_encryption && !has_status_problem(node));
+        let needs_encryption = has_encryption && !has_status_problem(node);
+        let encryption_error = description.encryption_error.iter().filter(|_| needs_encryption);
         let encryption_error = encryption_error.map(|why| {
-            NodeWarning::new(Kind::Seal, &format!("tasks of encrypted networks cannot run: {why}"))
+            let text = format!("tasks of encrypted networks cannot run: {why}");
+            NodeWarning::new(Kind::Encryption, &text)
         });
         let derived = encryption_error.chain(overlaps::of_gateway_range(description));
         let own = own.unwrap_or(stored);

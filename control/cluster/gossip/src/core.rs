@@ -54,7 +54,7 @@ pub enum Event {
 pub enum Reject {
     /// The datagram could not be authenticated and decrypted.
     #[error("cannot decrypt: {0}")]
-    Sealed(#[from] OpenError),
+    Undecryptable(#[from] OpenError),
     /// The message is authentic, but malformed.
     #[error("cannot decode: {0}")]
     Malformed(#[from] DecodeError),

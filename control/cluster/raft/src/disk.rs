@@ -91,7 +91,7 @@ pub enum DiskError {
         "{path}: {record} cannot be read: {source}. The store is not loaded. Remove this manager \
          from the cluster on another manager and join again, or restore a backup"
     )]
-    Sealed {
+    Undecryptable {
         /// The file.
         path: PathBuf,
         /// The record's name.
@@ -379,7 +379,11 @@ impl Meta {
 
     fn cipher_error(&self, record: &str) -> impl Fn(CipherError) -> DiskError {
         let (path, record) = (self.path.clone(), record.to_owned());
-        move |source| DiskError::Sealed { path: path.clone(), record: record.clone(), source }
+        move |source| DiskError::Undecryptable {
+            path: path.clone(),
+            record: record.clone(),
+            source,
+        }
     }
 
     fn encrypt(

@@ -369,7 +369,7 @@ impl Shared {
     fn encrypt(&self, index: u64, entry: &Entry) -> Result<Vec<u8>, DiskError> {
         let plain = encode(entry).map_err(|e| self.malformed(index, &e.to_string()))?;
         let ciphertext = self.cipher.seal(&entry_label(index), plain);
-        ciphertext.map_err(|source| DiskError::Sealed {
+        ciphertext.map_err(|source| DiskError::Undecryptable {
             path: self.dir.clone(),
             record: entry_label(index),
             source,
@@ -378,7 +378,7 @@ impl Shared {
 
     fn decrypt(&self, index: u64, ciphertext: &[u8]) -> Result<Entry, DiskError> {
         let opened = self.cipher.open(&entry_label(index), ciphertext);
-        let plain = opened.map_err(|source| DiskError::Sealed {
+        let plain = opened.map_err(|source| DiskError::Undecryptable {
             path: self.dir.clone(),
             record: entry_label(index),
             source,

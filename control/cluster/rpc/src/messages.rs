@@ -319,12 +319,12 @@ pub struct ReportRequest {
     pub missed_by: Vec<(NodeId, Vec<NodeId>)>,
     /// The nodes whose data path answers the sending node's encrypted probes, but not its
     /// unencrypted ones.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub sealed_only: Vec<NodeId>,
+    #[serde(rename = "sealed_only", default, skip_serializing_if = "Vec::is_empty")]
+    pub encrypted_only: Vec<NodeId>,
     /// From a manager to the leader: for each node that reports to that manager, the peers that
-    /// answer only the node's encrypted probes (its `sealed_only`). Empty lists are omitted.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub sealed_only_by: Vec<(NodeId, Vec<NodeId>)>,
+    /// answer only the node's encrypted probes (its `encrypted_only`). Empty lists are omitted.
+    #[serde(rename = "sealed_only_by", default, skip_serializing_if = "Vec::is_empty")]
+    pub encrypted_only_by: Vec<(NodeId, Vec<NodeId>)>,
     /// The nodes whose data path answers the sending node's unencrypted probes, but not its
     /// encrypted ones. They are also listed in `missed`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -182,7 +182,7 @@ impl<'a> Builder<'a> {
 
     /// The largest IP packet that fits an overlay's tunnel.
     pub(super) fn network_mtu(&self, network: Option<&NetworkRecord>) -> Mtu {
-        let Input { underlay, sealed: encrypted_link, .. } = self.input;
+        let Input { underlay, encrypted_link, .. } = self.input;
         match encrypted_link {
             _ if network.is_none_or(|network| !network.encrypted) => self.clear_mtu(),
             Some(link) => link.mtu,

@@ -202,14 +202,14 @@ pub struct Config {
     /// The ingress network's VNI, or 0 if there is no ingress network.
     pub ingress_vni: u32,
     /// Whether the ingress network is encrypted.
-    pub ingress_sealed: bool,
+    pub ingress_encrypted: bool,
     /// The uplink's kernel index.
     pub uplink: u32,
     /// The VXLAN device. A node outside a cluster has none, and uses the interface index 0.
     pub vxlan: LinkRef,
     /// The device that carries the frames of encrypted networks, and its MTU. `None` if the node
     /// has no such device.
-    pub sealed: Option<(LinkRef, u32)>,
+    pub encrypted_link: Option<(LinkRef, u32)>,
     /// The uplink's MTU, in bytes.
     pub uplink_mtu: u32,
     /// VXLAN's UDP port.

@@ -117,8 +117,8 @@ proptest! {
         let want = world.desired();
         let (overlay, ingress) = world.encrypted;
         let Value::Config(config) = &want.objects[&Key::Config] else { panic!() };
-        prop_assert_eq!(config.ingress_sealed, ingress);
-        prop_assert_eq!(config.sealed.is_some(), world.encrypted_link.is_some());
+        prop_assert_eq!(config.ingress_encrypted, ingress);
+        prop_assert_eq!(config.encrypted_link.is_some(), world.encrypted_link.is_some());
         for (key, value) in &want.objects {
             if let Value::Endpoint(entry) = value {
                 let encrypted = match entry.vni {
@@ -133,7 +133,7 @@ proptest! {
             // encrypts (XFRM), there must be no TAP hook, because packets sent to a TAP would
             // bypass the XFRM policies.
             let device = world.encrypted_link == Some(EncryptedLinkKind::Vxlan);
-            if matches!(key, Key::Hook(Hook::ToSealed)) {
+            if matches!(key, Key::Hook(Hook::ToEncrypted)) {
                 prop_assert!(device);
             }
             if matches!(key, Key::Hook(Hook::ToTap(_))) {

@@ -244,8 +244,8 @@ impl World {
             underlay,
             attachments,
             withdrawn: &self.withdrawn.iter().map(|id| number(*id)).collect(),
-            withdrawn_sealed: &self.withdrawn_encrypted.iter().map(|id| number(*id)).collect(),
-            sealed: self
+            withdrawn_encrypted: &self.withdrawn_encrypted.iter().map(|id| number(*id)).collect(),
+            encrypted_link: self
                 .encrypted_link
                 .clone()
                 .map(|kind| EncryptedLink { kind, mtu: tunnel })

@@ -28,9 +28,9 @@ pub(super) fn program_of(hook: Hook) -> &'static str {
         Hook::FromBare(_) => prog::FROM_BARE,
         Hook::ToBare(_) => prog::TO_BARE,
         Hook::FromVxlan => prog::FROM_VXLAN,
-        Hook::FromSealed => prog::FROM_SEALED,
+        Hook::FromEncrypted => prog::FROM_SEALED,
         Hook::FromIpvs => prog::FROM_IPVS,
-        Hook::ToSealed => prog::TO_SEALED,
+        Hook::ToEncrypted => prog::TO_SEALED,
         Hook::ToTap(_) => prog::TO_TAP,
         Hook::TaskLo(_) => prog::TASK_LO,
         Hook::HostLo => prog::HOST_LO,
@@ -53,7 +53,7 @@ pub(super) fn twin_of(hook: Hook, ifindex: u32) -> Option<Hook> {
 pub(crate) fn parent_of(hook: Hook) -> u32 {
     match hook {
         Hook::TaskLo(_) | Hook::HostLo | Hook::ToTap(_) | Hook::ToTask(_) => rtnl::EGRESS,
-        Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_) | Hook::ToSealed => rtnl::EGRESS,
+        Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_) | Hook::ToEncrypted => rtnl::EGRESS,
         Hook::FromTask(_)
         | Hook::ToFixedMac(_)
         | Hook::FromUplink
@@ -61,7 +61,7 @@ pub(crate) fn parent_of(hook: Hook) -> u32 {
         | Hook::FromBare(_)
         | Hook::FromVxlan
         | Hook::FromIpvs
-        | Hook::FromSealed => rtnl::INGRESS,
+        | Hook::FromEncrypted => rtnl::INGRESS,
     }
 }
 
@@ -98,10 +98,10 @@ pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Op
         (LinkRef::Veth(endpoint), false) => Hook::FromTask(endpoint),
         (LinkRef::Veth(endpoint), true) => Hook::ToTask(endpoint),
         (LinkRef::Vxlan(Tunnel::Clear), false) => Hook::FromVxlan,
-        (LinkRef::Vxlan(Tunnel::Sealed), false) => Hook::FromSealed,
-        (LinkRef::Vxlan(Tunnel::Sealed), true) => Hook::ToSealed,
+        (LinkRef::Vxlan(Tunnel::Encrypted), false) => Hook::FromEncrypted,
+        (LinkRef::Vxlan(Tunnel::Encrypted), true) => Hook::ToEncrypted,
         (LinkRef::Index(LOOPBACK_IFINDEX), true) => Hook::HostLo,
-        (LinkRef::Index(_), false) if name == prog::FROM_SEALED => Hook::FromSealed,
+        (LinkRef::Index(_), false) if name == prog::FROM_SEALED => Hook::FromEncrypted,
         (LinkRef::Index(_), false) if name == prog::FROM_IPVS => Hook::FromIpvs,
         (LinkRef::Index(index), false) if name == prog::FROM_BARE => Hook::FromBare(index),
         (LinkRef::Index(index), true) if name == prog::TO_BARE => Hook::ToBare(index),
@@ -127,9 +127,9 @@ pub(super) fn pin_name(hook: Hook) -> String {
         Hook::ToBare(index) => format!("{TO_BARE}{index}"),
         Hook::ToTap(index) => format!("{TO_TAP}{index}"),
         Hook::FromVxlan => "vxlan".to_owned(),
-        Hook::FromSealed => "sealed".to_owned(),
+        Hook::FromEncrypted => "sealed".to_owned(),
         Hook::FromIpvs => "ipvs".to_owned(),
-        Hook::ToSealed => "to-sealed".to_owned(),
+        Hook::ToEncrypted => "to-sealed".to_owned(),
         Hook::TaskLo(netns) => format!("lo-{}", netns.ino),
         Hook::ToFixedMac(endpoint) => format!("mac-{endpoint}"),
         Hook::HostLo => "lo".to_owned(),
@@ -168,8 +168,8 @@ pub(super) fn hook_named(name: &str) -> Option<Hook> {
         "uplink" => Some(Hook::FromUplink),
         "to-uplink" => Some(Hook::ToUplink),
         "vxlan" => Some(Hook::FromVxlan),
-        "sealed" => Some(Hook::FromSealed),
-        "to-sealed" => Some(Hook::ToSealed),
+        "sealed" => Some(Hook::FromEncrypted),
+        "to-sealed" => Some(Hook::ToEncrypted),
         "ipvs" => Some(Hook::FromIpvs),
         "lo" => Some(Hook::HostLo),
         name => endpoint_of(name).map(Hook::FromTask),

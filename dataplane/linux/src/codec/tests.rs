@@ -7,7 +7,7 @@ use super::*;
 fn links() -> LinkTable {
     let mut links = LinkTable::default();
     links.insert(LinkRef::Vxlan(Tunnel::Clear), 7);
-    links.insert(LinkRef::Vxlan(Tunnel::Sealed), 8);
+    links.insert(LinkRef::Vxlan(Tunnel::Encrypted), 8);
     links.insert(LinkRef::Veth(EndpointId::new(5).unwrap()), 9);
     links
 }
@@ -105,10 +105,10 @@ fn config_round_trips() {
         vtep: "192.0.2.1".parse().unwrap(),
         node: NodeNumber::new(1).unwrap(),
         ingress_vni: 4096,
-        ingress_sealed: false,
+        ingress_encrypted: false,
         uplink: 2,
         vxlan: LinkRef::Vxlan(Tunnel::Clear),
-        sealed: None,
+        encrypted_link: None,
         uplink_mtu: 1500,
         vxlan_port: 4789,
         esp_port: 4500,
@@ -126,12 +126,12 @@ fn config_round_trips() {
         gateway_ranges: [Some("172.30.0.0/20".parse().unwrap()), None],
     };
 
-    let device = LinkRef::Vxlan(Tunnel::Sealed);
+    let device = LinkRef::Vxlan(Tunnel::Encrypted);
     for encrypted in [None, Some((LinkRef::Index(10), 1408)), Some((device, 1388))] {
         for ingress_encrypted in [false, true] {
             let value = Value::Config(Box::new(Config {
-                sealed: encrypted,
-                ingress_sealed: ingress_encrypted,
+                encrypted_link: encrypted,
+                ingress_encrypted,
                 ..config.clone()
             }));
             let bytes = encode_value(&value, &links()).unwrap();

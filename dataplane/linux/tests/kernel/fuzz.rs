@@ -78,7 +78,7 @@ fn fuzz(name: &str, mode: Mode) {
             hooks.push((Hook::FromVxlan, link("mesh-vxlan")));
         }
         if mode.encryption == Encryption::Tap {
-            hooks.push((Hook::FromSealed, link(crate::encrypted::TAP)));
+            hooks.push((Hook::FromEncrypted, link(crate::encrypted::TAP)));
         }
         let mut fuzzer = Fuzzer { engine, random, counters: engine.counters() };
         let deadline = Instant::now() + duration;
@@ -203,8 +203,8 @@ impl Random {
             Hook::FromUplink if self.below(4) > 0 => self.tunnelled(),
             Hook::FromUplink => self.client_frame(),
             Hook::FromVxlan => self.inner(),
-            Hook::FromSealed if self.below(6) == 0 => self.probe_request(),
-            Hook::FromSealed => self.decrypted(),
+            Hook::FromEncrypted if self.below(6) == 0 => self.probe_request(),
+            Hook::FromEncrypted => self.decrypted(),
             Hook::FromTask(id) => self.task_frame(id.get() as u8),
             _ => unreachable!("not among the hooks"),
         };

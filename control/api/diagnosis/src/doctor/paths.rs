@@ -50,7 +50,7 @@ impl NatFacts {
 pub(super) fn is_unreachable(answers: &Responses, node: NodeId) -> bool {
     let paths = answers.values().flat_map(|it| &it.answer.node).flat_map(|facts| &facts.paths);
     let paths = paths.filter(|path| path.peer == node);
-    let mut tunnels = paths.flat_map(|path| path.sealed.iter().chain([&path.clear])).peekable();
+    let mut tunnels = paths.flat_map(|path| path.encrypted.iter().chain([&path.clear])).peekable();
     tunnels.peek().is_some() && tunnels.all(|tunnel| tunnel.state != TunnelState::Answered)
 }
 
@@ -63,7 +63,7 @@ pub(super) fn cut_off(
 ) -> BTreeSet<(NodeId, ServiceId)> {
     let is_encrypted = store.ingress().is_some_and(|network| network.spec.encrypted);
     let is_broken = |path: &&PathFacts| {
-        let tunnel = if is_encrypted { path.sealed.as_ref() } else { Some(&path.clear) };
+        let tunnel = if is_encrypted { path.encrypted.as_ref() } else { Some(&path.clear) };
         tunnel.is_some_and(|tunnel| {
             !matches!(tunnel.state, TunnelState::Answered | TunnelState::Unused)
         })
@@ -111,7 +111,7 @@ pub(super) fn evaluate(
             let clear = Some(&path.clear).filter(|tunnel| tunnel.state != TunnelState::Unused);
             let clear = ("clear", clear, reverse.map(|reverse| &reverse.clear));
             let encrypted =
-                ("encrypted", path.sealed.as_ref(), reverse.and_then(|b| b.sealed.as_ref()));
+                ("encrypted", path.encrypted.as_ref(), reverse.and_then(|b| b.encrypted.as_ref()));
             let mut passes = clear.1.or(encrypted.1).is_some();
             for (kind, tunnel, reverse) in [clear, encrypted] {
                 let Some(tunnel) = tunnel.filter(|tunnel| tunnel.state != TunnelState::Answered)
@@ -264,7 +264,7 @@ mod tests {
                 name: String::new(),
                 carries: Some(low),
                 clear,
-                sealed: None,
+                encrypted: None,
                 round_trip_us: None,
             };
             let facts = serde_json::json!({

@@ -105,7 +105,7 @@ fn is_sound(answers: &Responses, path: Path, from: NodeId, to: NodeId) -> bool {
     let facts = |node| answers.get(&node).and_then(|it| it.answer.node.as_ref());
     let (Some(own), Some(peer)) = (facts(from), facts(to)) else { return false };
     own.paths.iter().find(|it| it.peer == to).is_some_and(|it| {
-        let tunnel = if path == Path::Clear { Some(&it.clear) } else { it.sealed.as_ref() };
+        let tunnel = if path == Path::Clear { Some(&it.clear) } else { it.encrypted.as_ref() };
         tunnel.is_some_and(|tunnel| tunnel.state == TunnelState::Answered)
             && it.carries.is_none_or(|size| size.get() + PADDING >= own.mtu.min(peer.mtu).get())
     })

@@ -209,7 +209,7 @@ impl Evidence<'_> {
         let is_routed = enters && (is_refusal || has_task(receiver(before)));
         let notes = [
             (before.fragment, "first fragment"),
-            (*place == Place::SealedIn, decrypted_by(event)),
+            (*place == Place::EncryptedIn, decrypted_by(event)),
             (unwrapped, "from the tunnel"),
             (enters && !is_routed, "published port"),
             (is_routed, "routed address"),
@@ -233,7 +233,7 @@ impl Evidence<'_> {
         parts.extend(match fate {
             Fate::Dropped => event.is_copied().then(|| "copied to the listeners".to_owned()),
             Fate::Reflected => Some(format!("answered in place: {}", describe_icmp(after))),
-            Fate::Tunnel if *place == Place::SealedOut => Some(encrypted_by(event).to_owned()),
+            Fate::Tunnel if *place == Place::EncryptedOut => Some(encrypted_by(event).to_owned()),
             Fate::Tunnel => {
                 let recipient = match after.to_mac.kind() {
                     Some(MacKind::Endpoint(id) | MacKind::MeshForward(id)) => {
@@ -265,8 +265,8 @@ impl Evidence<'_> {
         // If the trace's next step decrypts the packet but this step shows no encryption, infer
         // that the packet process encrypted it. A BPF program on the TAP's egress normally reports
         // that step, but it does not run while encryption in BPF is off.
-        let was_decrypted = next.is_some_and(|next| next.sighting.place == Place::SealedIn);
-        if was_decrypted && *place != Place::SealedOut && self.watched.contains(&event.node) {
+        let was_decrypted = next.is_some_and(|next| next.sighting.place == Place::EncryptedIn);
+        if was_decrypted && *place != Place::EncryptedOut && self.watched.contains(&event.node) {
             parts.push(BY_PROCESS.to_owned());
         }
         parts.join(", ")

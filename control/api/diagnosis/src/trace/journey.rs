@@ -65,7 +65,7 @@ impl NodeEvent {
         match (action, place, after.to_mac.kind()) {
             (Action::Drop, ..) => Fate::Dropped,
             (Action::Pass, Place::LinkOut, _) => Fate::Out,
-            (Action::Pass, Place::SealedOut, _) => Fate::Tunnel,
+            (Action::Pass, Place::EncryptedOut, _) => Fate::Tunnel,
             (Action::Pass, Place::ToTask, Some(MacKind::Endpoint(id))) => Fate::Task(id),
             (Action::Pass, ..) => Fate::Host,
             _ if after.kind != before.kind => Fate::Reflected,
@@ -87,7 +87,7 @@ impl NodeEvent {
 
     /// Whether the packet went to the device that carries encrypted networks.
     pub fn is_encrypted(&self) -> bool {
-        self.counted("to_sealed") || self.sighting.place == Place::SealedOut
+        self.counted("to_sealed") || self.sighting.place == Place::EncryptedOut
     }
 
     /// Whether this node got only a flooded copy of a packet that is meant for another node. Such a
@@ -231,7 +231,8 @@ impl<'a> Journey<'a> {
         // ignored, because the packet process changes it to mark a routing mesh frame that another
         // node relayed.
         let in_tunnel = |Sighting { before, place, .. }: &Sighting| {
-            let unwrapped = matches!(place, Place::Device | Place::SealedIn | Place::SealedOut);
+            let unwrapped =
+                matches!(place, Place::Device | Place::EncryptedIn | Place::EncryptedOut);
             (before.tunnelled || unwrapped)
                 && is_same(sent, before)
                 && (sent.src, sent.dst, sent.from_mac) == (before.src, before.dst, before.from_mac)
@@ -245,11 +246,12 @@ impl<'a> Journey<'a> {
                     && is_match(&event.sighting)
             })
         };
-        let arrives = || find(false, &[Place::LinkIn, Place::Device, Place::SealedIn], &in_tunnel);
+        let arrives =
+            || find(false, &[Place::LinkIn, Place::Device, Place::EncryptedIn], &in_tunnel);
         match last.fate() {
-            Fate::Tunnel if last.sighting.place == Place::SealedOut => arrives(),
+            Fate::Tunnel if last.sighting.place == Place::EncryptedOut => arrives(),
             Fate::Tunnel => {
-                find(true, &[Place::LinkOut, Place::SealedOut], &in_tunnel).or_else(arrives)
+                find(true, &[Place::LinkOut, Place::EncryptedOut], &in_tunnel).or_else(arrives)
             }
             Fate::Out if sent.tunnelled => arrives(),
             Fate::Out => find(false, &[Place::LinkIn], &plain),

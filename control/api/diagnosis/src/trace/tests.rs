@@ -448,8 +448,9 @@ fn encrypted_steps_name_the_encryption_path() {
     let decisions = |link: &str, out: Option<&[&str]>, counted: &[&str]| {
         let first =
             event((1, 1, Place::Task), (request, sent), Redirect, &["to_tunnel", "to_sealed"]);
-        let out = out.map(|counted| event((1, 2, Place::SealedOut), (sent, sent), Pass, counted));
-        let last = event((2, 1, Place::SealedIn), (sent, sent), Redirect, counted);
+        let out =
+            out.map(|counted| event((1, 2, Place::EncryptedOut), (sent, sent), Pass, counted));
+        let last = event((2, 1, Place::EncryptedIn), (sent, sent), Redirect, counted);
         let mut events: Vec<_> = [Some(first), out, Some(last)].into_iter().flatten().collect();
         events.iter_mut().for_each(|event| link.clone_into(&mut event.sighting.link));
         let steps = traced(&events, None, &[1, 2]).steps;

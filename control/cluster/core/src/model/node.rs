@@ -240,8 +240,8 @@ pub struct NodeDescription {
     pub generic: Generic,
     /// Why the node cannot encrypt packets, if it cannot. The node must report this itself, because
     /// its peers see only unanswered probes.
-    #[serde(default)]
-    pub unsealed: Option<String>,
+    #[serde(rename = "unsealed", default)]
+    pub encryption_error: Option<String>,
     /// Problems on the machine that the operator should check, each as one sentence with its
     /// remedy. At most [`NodeDescription::ADVICE_MAX`] entries of
     /// [`NodeDescription::ADVICE_LENGTH_MAX`] characters.
@@ -310,7 +310,7 @@ impl NodeDescription {
     pub const DNS_SERVERS_MAX: usize = 16;
     /// The maximum size of [`Self::held_ports`].
     pub const HELD_MAX: usize = 256;
-    /// The maximum length of [`Self::unsealed`], in characters.
+    /// The maximum length of [`Self::encryption_error`], in characters.
     pub const REASON_MAX: usize = 512;
     /// The maximum number of entries in [`Self::advice`].
     pub const ADVICE_MAX: usize = 16;
@@ -434,7 +434,7 @@ impl NodeDescription {
         {
             return Err("the node's list of addresses for the zone is too long".to_owned());
         }
-        if self.unsealed.iter().any(|reason| reason.chars().count() > Self::REASON_MAX) {
+        if self.encryption_error.iter().any(|reason| reason.chars().count() > Self::REASON_MAX) {
             let max = Self::REASON_MAX;
             return Err(format!("the node's encryption error is longer than {max} characters"));
         }
@@ -608,5 +608,6 @@ pub struct NodeKeys {
     /// The generations of the gossip key that the node can decrypt with.
     pub opens: BTreeSet<Epoch>,
     /// The generation of the gossip key that the node encrypts with.
-    pub seals: Option<Epoch>,
+    #[serde(rename = "seals")]
+    pub encrypts_with: Option<Epoch>,
 }

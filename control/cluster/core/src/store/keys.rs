@@ -147,8 +147,9 @@ impl Store {
         let keys = self.cluster.as_ref()?.gossip_keys();
         let NextGossipKey { in_use, .. } = keys.next?;
         let next = keys.next_epoch();
-        let done =
-            |node: &NodeKeys| node.opens.contains(&next) && (!in_use || node.seals == Some(next));
+        let done = |node: &NodeKeys| {
+            node.opens.contains(&next) && (!in_use || node.encrypts_with == Some(next))
+        };
         self.all_have(true, done).then_some((keys.epoch, in_use))
     }
 }

@@ -39,7 +39,7 @@ impl HeldKeys {
             issuer: Some(self.issuer),
             trusts: self.trusts.clone(),
             opens: std::iter::once(gossip.epoch).chain(next).collect(),
-            seals: Some(gossip.encryption_epoch()),
+            encrypts_with: Some(gossip.encryption_epoch()),
         }
     }
 
@@ -49,7 +49,7 @@ impl HeldKeys {
     }
 
     fn opens(&self, other: &Self) -> bool {
-        self.keys().opens.contains(&other.keys().seals.unwrap())
+        self.keys().opens.contains(&other.keys().encrypts_with.unwrap())
     }
 }
 
@@ -344,9 +344,9 @@ fn a_gossip_key_is_installed_then_used_then_replaces_the_old_key() {
     sim.bench.apply(Command::RotateGossipKey { key: [7; 32] }).unwrap();
     assert!(sim.bench.apply(Command::RotateGossipKey { key: [8; 32] }).is_err());
     let second = Epoch::MIN.next().unwrap();
-    let report = |sim: &mut Sim, n: u128, opens: &[Epoch], seals| {
+    let report = |sim: &mut Sim, n: u128, opens: &[Epoch], encrypts_with| {
         let opens = opens.iter().copied().collect();
-        let keys = NodeKeys { opens, seals: Some(seals), ..NodeKeys::default() };
+        let keys = NodeKeys { opens, encrypts_with: Some(encrypts_with), ..NodeKeys::default() };
         let description = NodeDescription { keys, ..Default::default() };
         let report = NodeReport { id: node_id(n), status: None, description: Some(description) };
         sim.bench.apply(Command::ReportNodes(vec![report])).unwrap();

@@ -41,7 +41,7 @@ kinds! {
     Store "store" "A manager's store has stopped, or does not follow the leader's.";
     Host "host" "The machine's firewall, links or programs interfere with mesh.";
     Kernel "kernel" "The kernel rejects the node's network configuration.";
-    Seal "seal" "A node cannot encrypt.";
+    Encryption "seal" "A node cannot encrypt.";
     BpfPath "bpf_path" "A node cannot use the programs that encrypt single packets.";
     SubnetOverlap "subnet_overlap" "A network hides addresses that a host has or routes.";
     SubnetFull "subnet_full" "A network has few free addresses, and cannot grow.";

@@ -112,10 +112,10 @@ fn unauthentic_datagrams_are_dropped() {
     ];
     for (datagram, case) in cases {
         let refused = net.deliver(&datagram);
-        assert!(matches!(refused, Err(Reject::Sealed(_))), "{case}: {refused:?}");
+        assert!(matches!(refused, Err(Reject::Undecryptable(_))), "{case}: {refused:?}");
     }
     assert_eq!(net.deliver(&good), Ok(()));
-    assert_eq!(net.deliver(&good), Err(Reject::Sealed(OpenError::Replay)), "once more");
+    assert_eq!(net.deliver(&good), Err(Reject::Undecryptable(OpenError::Replay)), "once more");
     net.run(Duration::from_secs(3));
     net.assert_converged();
 }
@@ -141,7 +141,7 @@ fn an_old_key_ends_with_the_rotation() {
         let result = net.deliver(&former.seal(&hello).unwrap());
         match step {
             0 | 1 => assert_eq!(result, Ok(()), "step {step}"),
-            _ => assert_eq!(result, Err(Reject::Sealed(OpenError::UnknownKey(1)))),
+            _ => assert_eq!(result, Err(Reject::Undecryptable(OpenError::UnknownKey(1)))),
         }
         net.run(Duration::from_secs(3));
         net.assert_converged();

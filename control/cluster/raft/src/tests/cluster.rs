@@ -305,7 +305,10 @@ async fn a_damaged_entry_and_a_wrong_key_are_refused() {
     let mut config = net.config(1);
     config.data_key = [8; 32];
     let refused = Raft::start(config.clone(), Arc::new(Nowhere)).await;
-    assert!(matches!(refused, Err(StartError::Disk(DiskError::Sealed { .. }))), "{refused:?}");
+    assert!(
+        matches!(refused, Err(StartError::Disk(DiskError::Undecryptable { .. }))),
+        "{refused:?}"
+    );
     let disk = Disk::open(&config.dir, &[9; 32]).unwrap();
     disk.damage(3);
     drop(disk);

@@ -460,7 +460,8 @@ impl RpcHandler for Handler {
             manager.record_heartbeats(&reporters);
             manager.set_distances(&reporters, &request.distances_ms);
             let mut missed: BTreeMap<_, _> = request.missed_by.into_iter().collect();
-            let mut encrypted_only: BTreeMap<_, _> = request.sealed_only_by.into_iter().collect();
+            let mut encrypted_only: BTreeMap<_, _> =
+                request.encrypted_only_by.into_iter().collect();
             let mut clear_only: BTreeMap<_, _> = request.clear_only_by.into_iter().collect();
             for node in reporters {
                 let take = |by_node: &mut BTreeMap<_, _>| by_node.remove(&node).unwrap_or_default();
@@ -476,7 +477,7 @@ impl RpcHandler for Handler {
             manager.set_distances(&[from.node], &request.distances_ms);
             let known = |nodes| manager.retain_known_nodes(nodes, |node| *node);
             manager.record_clear_only(from.node, known(request.clear_only));
-            manager.record_missed(from.node, known(missed), known(request.sealed_only));
+            manager.record_missed(from.node, known(missed), known(request.encrypted_only));
         }
         // A raft follower also uses this call to forward other nodes' reports, and then sets
         // `acked` to the placeholder `Revision::MIN`. The placeholder must not overwrite the

@@ -142,7 +142,7 @@ impl ReportForwarder for Forward {
             heard: reporters,
             reached,
             missed_by: missed,
-            sealed_only_by: encrypted_only,
+            encrypted_only_by: encrypted_only,
             clear_only_by: clear_only,
             acks,
             level: Level::OWN,

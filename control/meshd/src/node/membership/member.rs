@@ -688,7 +688,7 @@ impl Keys {
             issuer,
             trusts,
             opens: std::iter::once(gossip.epoch).chain(next).collect(),
-            seals: Some(gossip.encryption_epoch()),
+            encrypts_with: Some(gossip.encryption_epoch()),
         }
     }
 }
@@ -725,7 +725,7 @@ async fn describe(
                 ipvs_netns,
                 keys: held,
                 held_ports,
-                unsealed: encryption_error,
+                encryption_error,
                 advice: advised,
                 ..current.clone()
             };

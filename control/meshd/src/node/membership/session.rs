@@ -600,7 +600,7 @@ impl Reporter {
                 acked,
                 reached: self.ids(&reached),
                 missed: Some(bounded(&missed)),
-                sealed_only: bounded(&encrypted_only),
+                encrypted_only: bounded(&encrypted_only),
                 clear_only: bounded(&clear_only),
                 distances_ms: distance
                     .get()

@@ -87,7 +87,7 @@ pub(super) async fn diagnose(sources: &Sources, own: NodeNumber) -> Result<NodeF
             name: node.name.clone(),
             carries: path_mtu,
             clear,
-            sealed: encrypted,
+            encrypted,
             round_trip_us,
         }
     };

@@ -33,7 +33,7 @@ pub(super) fn silent(sources: &Sources<'_>, records: &RecordSet) -> Vec<Finding>
             obstacles.get(&peer.number).filter(|_| encrypted.contains(&peer.number))
         {
             let kind = match obstacle {
-                Obstacle::OwnKernel => Kind::Seal,
+                Obstacle::OwnKernel => Kind::Encryption,
                 // The problem is in the peer's kernel, so the peer warns about it itself.
                 Obstacle::PeerKernel => return None,
                 Obstacle::NoRelay => Kind::NoRelay,
