@@ -255,8 +255,8 @@ impl<'a> Builder<'a> {
         // hook already serves published ports there.
         let on_loopback = underlay.vtep.is_loopback() && underlay.ifindex == LOOPBACK_IFINDEX;
         for index in entrances.into_iter().chain((!on_loopback).then_some(underlay.ifindex)) {
-            let (from, to) = if underlay.bare.contains(&index) {
-                (Hook::FromBare(index), Hook::ToBare(index))
+            let (from, to) = if underlay.l3_devices.contains(&index) {
+                (Hook::FromL3(index), Hook::ToL3(index))
             } else if index == underlay.ifindex {
                 (Hook::FromUplink, Hook::ToUplink)
             } else {

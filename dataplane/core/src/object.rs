@@ -121,7 +121,7 @@ pub enum Hook {
     /// and exchanges packets with the host's stack, as a `gw0` does, and for an egress link.
     ToTask(EndpointId),
     /// Ingress of the uplink, the interface that carries the underlay. An uplink without Ethernet
-    /// headers uses [`Hook::FromBare`] instead.
+    /// headers uses [`Hook::FromL3`] instead.
     FromUplink,
     /// Egress of the uplink.
     ///
@@ -137,9 +137,9 @@ pub enum Hook {
     ToLink(u32),
     /// Like [`Hook::FromLink`], for an L3 device, which has no Ethernet headers. An uplink that is
     /// an L3 device uses this hook too.
-    FromBare(u32),
+    FromL3(u32),
     /// Like [`Hook::ToLink`], for an L3 device.
-    ToBare(u32),
+    ToL3(u32),
     /// Ingress of the VXLAN device of unencrypted networks.
     FromVxlan,
     /// Ingress of the device that carries encrypted networks, where decrypted packets arrive.
@@ -642,7 +642,7 @@ impl Key {
             // Attach these egress programs after all other BPF programs. They take any packet
             // without our mark for the host's own traffic. Programs that are still attached from
             // before an upgrade may not set that mark, so they must be replaced first.
-            Self::Hook(Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_)) => 21,
+            Self::Hook(Hook::ToUplink | Hook::ToLink(_) | Hook::ToL3(_)) => 21,
             Self::Hook(_) => 20,
             // This entry makes the BPF programs send packets to IPVS. So the program that handles
             // their return must be attached first.
@@ -736,8 +736,8 @@ impl fmt::Display for Key {
             Self::Hook(Hook::ToUplink) => write!(f, "program to_uplink"),
             Self::Hook(Hook::FromLink(index)) => write!(f, "program from_uplink on link {index}"),
             Self::Hook(Hook::ToLink(index)) => write!(f, "program to_uplink on link {index}"),
-            Self::Hook(Hook::FromBare(index)) => write!(f, "program from_bare on link {index}"),
-            Self::Hook(Hook::ToBare(index)) => write!(f, "program to_bare on link {index}"),
+            Self::Hook(Hook::FromL3(index)) => write!(f, "program from_bare on link {index}"),
+            Self::Hook(Hook::ToL3(index)) => write!(f, "program to_bare on link {index}"),
             Self::Hook(Hook::FromVxlan) => write!(f, "program from_vxlan"),
             Self::Hook(Hook::FromEncrypted) => write!(f, "program from_sealed"),
             Self::Hook(Hook::ToEncrypted) => write!(f, "program to_sealed"),

@@ -46,7 +46,7 @@ pub struct Underlay {
     /// answer other nodes' probes.
     pub entrances: BTreeSet<u32>,
     /// The kernel indexes of L3 devices, whose packets have no Ethernet header.
-    pub bare: BTreeSet<u32>,
+    pub l3_devices: BTreeSet<u32>,
     /// The kernel indexes of interfaces that have the older `ingress` queueing discipline, so that
     /// no egress BPF program can be attached to them. Empty if programs are attached with tcx.
     pub one_way: BTreeSet<u32>,
@@ -85,7 +85,7 @@ impl Underlay {
     /// Whether the uplink is an L3 device, such as a VPN's.
     #[must_use]
     pub fn is_l3_device(&self) -> bool {
-        self.bare.contains(&self.ifindex)
+        self.l3_devices.contains(&self.ifindex)
     }
 }
 

@@ -463,7 +463,7 @@ impl Apply<'_> {
             (Hook::FromVxlan, _) => LinkRef::Vxlan(Tunnel::Clear),
             (Hook::ToEncrypted, _) => LinkRef::Vxlan(Tunnel::Encrypted),
             (Hook::FromLink(index) | Hook::ToLink(index), _) => LinkRef::Index(index),
-            (Hook::FromBare(index) | Hook::ToBare(index) | Hook::ToTap(index), _) => {
+            (Hook::FromL3(index) | Hook::ToL3(index) | Hook::ToTap(index), _) => {
                 LinkRef::Index(index)
             }
             (_, Value::Hook(Program::Current(link))) => *link,

@@ -93,7 +93,7 @@ pub(crate) fn read(
         floating: places.floating,
         uplink_closed: places.uplink_closed,
         entrances: places.entrances,
-        bare: links.iter().filter(|link| link.mac.is_none()).map(|link| link.index).collect(),
+        l3_devices: links.iter().filter(|link| link.mac.is_none()).map(|link| link.index).collect(),
         next_hops,
         detours,
         one_way: BTreeSet::new(),

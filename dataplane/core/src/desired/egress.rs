@@ -153,8 +153,8 @@ impl Builder<'_> {
     fn guard_links(&mut self) {
         let input = self.input;
         for &index in input.holders.links.difference(&input.underlay.one_way) {
-            if input.underlay.bare.contains(&index) {
-                self.hook(Hook::ToBare(index), LinkRef::Index(index));
+            if input.underlay.l3_devices.contains(&index) {
+                self.hook(Hook::ToL3(index), LinkRef::Index(index));
             } else if index != input.underlay.ifindex {
                 self.hook(Hook::ToLink(index), LinkRef::Index(index));
             }

@@ -36,7 +36,7 @@ fn underlay() -> Underlay {
         floating: BTreeMap::new(),
         uplink_closed: false,
         entrances: BTreeSet::new(),
-        bare: BTreeSet::new(),
+        l3_devices: BTreeSet::new(),
         one_way: BTreeSet::new(),
         next_hops: BTreeMap::new(),
         detours: BTreeMap::new(),

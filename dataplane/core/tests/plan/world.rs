@@ -160,7 +160,7 @@ impl World {
             floating: BTreeMap::new(),
             uplink_closed: false,
             entrances: BTreeSet::from([3, 4]),
-            bare: BTreeSet::from([4]),
+            l3_devices: BTreeSet::from([4]),
             next_hops: BTreeMap::new(),
             detours: self.detours.clone(),
             one_way: BTreeSet::new(),

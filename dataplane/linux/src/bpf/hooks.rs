@@ -25,8 +25,8 @@ pub(super) fn program_of(hook: Hook) -> &'static str {
         Hook::ToTask(_) => prog::TO_TASK,
         Hook::FromUplink | Hook::FromLink(_) => prog::FROM_UPLINK,
         Hook::ToUplink | Hook::ToLink(_) => prog::TO_UPLINK,
-        Hook::FromBare(_) => prog::FROM_BARE,
-        Hook::ToBare(_) => prog::TO_BARE,
+        Hook::FromL3(_) => prog::FROM_BARE,
+        Hook::ToL3(_) => prog::TO_BARE,
         Hook::FromVxlan => prog::FROM_VXLAN,
         Hook::FromEncrypted => prog::FROM_SEALED,
         Hook::FromIpvs => prog::FROM_IPVS,
@@ -53,12 +53,12 @@ pub(super) fn twin_of(hook: Hook, ifindex: u32) -> Option<Hook> {
 pub(crate) fn parent_of(hook: Hook) -> u32 {
     match hook {
         Hook::TaskLo(_) | Hook::HostLo | Hook::ToTap(_) | Hook::ToTask(_) => rtnl::EGRESS,
-        Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_) | Hook::ToEncrypted => rtnl::EGRESS,
+        Hook::ToUplink | Hook::ToLink(_) | Hook::ToL3(_) | Hook::ToEncrypted => rtnl::EGRESS,
         Hook::FromTask(_)
         | Hook::ToFixedMac(_)
         | Hook::FromUplink
         | Hook::FromLink(_)
-        | Hook::FromBare(_)
+        | Hook::FromL3(_)
         | Hook::FromVxlan
         | Hook::FromIpvs
         | Hook::FromEncrypted => rtnl::INGRESS,
@@ -103,8 +103,8 @@ pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Op
         (LinkRef::Index(LOOPBACK_IFINDEX), true) => Hook::HostLo,
         (LinkRef::Index(_), false) if name == prog::FROM_SEALED => Hook::FromEncrypted,
         (LinkRef::Index(_), false) if name == prog::FROM_IPVS => Hook::FromIpvs,
-        (LinkRef::Index(index), false) if name == prog::FROM_BARE => Hook::FromBare(index),
-        (LinkRef::Index(index), true) if name == prog::TO_BARE => Hook::ToBare(index),
+        (LinkRef::Index(index), false) if name == prog::FROM_BARE => Hook::FromL3(index),
+        (LinkRef::Index(index), true) if name == prog::TO_BARE => Hook::ToL3(index),
         (LinkRef::Index(index), true) if name == prog::TO_TAP => Hook::ToTap(index),
         (LinkRef::Index(index), false) if index == uplink => Hook::FromUplink,
         (LinkRef::Index(index), true) if index == uplink => Hook::ToUplink,
@@ -123,8 +123,8 @@ pub(super) fn pin_name(hook: Hook) -> String {
         Hook::ToUplink => "to-uplink".to_owned(),
         Hook::FromLink(index) => format!("{FROM_LINK}{index}"),
         Hook::ToLink(index) => format!("{TO_LINK}{index}"),
-        Hook::FromBare(index) => format!("{FROM_BARE}{index}"),
-        Hook::ToBare(index) => format!("{TO_BARE}{index}"),
+        Hook::FromL3(index) => format!("{FROM_L3}{index}"),
+        Hook::ToL3(index) => format!("{TO_L3}{index}"),
         Hook::ToTap(index) => format!("{TO_TAP}{index}"),
         Hook::FromVxlan => "vxlan".to_owned(),
         Hook::FromEncrypted => "sealed".to_owned(),
@@ -140,8 +140,8 @@ pub(super) fn pin_name(hook: Hook) -> String {
 /// or name follows the prefix.
 const FROM_LINK: &str = "from-";
 const TO_LINK: &str = "to-";
-pub(super) const FROM_BARE: &str = "from-bare-";
-const TO_BARE: &str = "to-bare-";
+pub(super) const FROM_L3: &str = "from-bare-";
+const TO_L3: &str = "to-bare-";
 pub(super) const TO_TAP: &str = "to-tap-";
 
 pub(super) fn hook_named(name: &str) -> Option<Hook> {
@@ -152,11 +152,11 @@ pub(super) fn hook_named(name: &str) -> Option<Hook> {
     if let Some(index) = index(TO_LINK) {
         return Some(Hook::ToLink(index));
     }
-    if let Some(index) = index(FROM_BARE) {
-        return Some(Hook::FromBare(index));
+    if let Some(index) = index(FROM_L3) {
+        return Some(Hook::FromL3(index));
     }
-    if let Some(index) = index(TO_BARE) {
-        return Some(Hook::ToBare(index));
+    if let Some(index) = index(TO_L3) {
+        return Some(Hook::ToL3(index));
     }
     if let Some(index) = index(TO_TAP) {
         return Some(Hook::ToTap(index));
