@@ -206,7 +206,8 @@ pub struct TunnelFacts {
     /// The peer's UDP port.
     pub port: u16,
     /// Whether packets that the peer originates arrive at this node.
-    pub heard: bool,
+    #[serde(rename = "heard")]
+    pub received: bool,
     /// The result of this node's probes.
     pub state: TunnelState,
 }

@@ -73,7 +73,8 @@ pub struct TraceResponse {
     /// Whether the BPF programs saw more packets than they had room to record.
     pub crowded: bool,
     /// The probe's result, as its socket reports it.
-    pub heard: Option<ProbeResult>,
+    #[serde(rename = "heard")]
+    pub probe_result: Option<ProbeResult>,
     /// The packets that nftables dropped since the last [`TraceStep::Take`]. It is `None` if the
     /// node may have missed some.
     pub firewall: Option<Vec<FirewallDrop>>,

@@ -7,7 +7,7 @@ use std::{
 
 use mesh_dataplane::floating::{
     Site,
-    election::{Candidacy, DefaultRoute, Election, Heard, Lease, Message, Sites, frames},
+    election::{Candidacy, DefaultRoute, Election, Lease, Message, Received, Sites, frames},
 };
 use mesh_types::{ClusterId, Mac, NodeNumber, Revision, ServiceId};
 
@@ -40,12 +40,14 @@ fn take_part(node: u8, is_holder: bool, received: &[&[u8]]) -> Vec<Vec<u8>> {
 
     let mut sent = Vec::new();
     for frame in received {
-        if let Some((address, from, heard)) = frames::decode(CLUSTER, frame) {
-            if let (Heard::Bid(bid), Some(Candidacy { site, .. })) = (heard, sites.get(&address)) {
+        if let Some((address, from, received)) = frames::decode(CLUSTER, frame) {
+            if let (Received::Bid(bid), Some(Candidacy { site, .. })) =
+                (received, sites.get(&address))
+            {
                 let again = frames::encode(CLUSTER, site, address, Message::Bid(bid));
-                assert_eq!(frames::decode(CLUSTER, &again), Some((address, site.mac, heard)));
+                assert_eq!(frames::decode(CLUSTER, &again), Some((address, site.mac, received)));
             }
-            election.hear(now, LINK, (address, from, heard));
+            election.receive(now, LINK, (address, from, received));
         }
 
         now += STEP;

@@ -1,4 +1,4 @@
-//! Checks that private identifiers use standard technical terms, such as `timeout` and not
+//! Checks that identifiers use standard technical terms, such as `timeout` and not
 //! `patience`, so that a search for a term finds the code.
 
 use std::fs;
@@ -18,9 +18,9 @@ const AVOIDED: &[(&[&str], &str)] = &[
     (&["mend"], "fix"),
 ];
 const KEYWORDS: &[&str] = &["let", "const", "static", "fn", "struct", "enum", "type", "mod"];
-const QUALIFIERS: &[&str] = &["pub(crate)", "pub(super)", "async", "mut"];
+const QUALIFIERS: &[&str] = &["pub", "pub(crate)", "pub(super)", "async", "mut"];
 
-/// Returns the private name that a line declares. Exported names are not checked.
+/// Returns the name that a line declares.
 fn declared_name(line: &str) -> Option<&str> {
     let mut tokens = line.split_whitespace().filter(|token| !QUALIFIERS.contains(token));
     tokens.next().filter(|token| KEYWORDS.contains(token))?;
@@ -41,18 +41,17 @@ fn advice(line: &str) -> Option<&'static str> {
 
 #[test]
 fn avoided_words_are_found_in_each_case_style() {
-    for line in ["let mut patience = 1;", "const DNS_PATIENCE: u8", "pub(crate) struct MyPatience;"]
-    {
+    for line in ["let mut patience = 1;", "const DNS_PATIENCE: u8", "pub struct MyPatience;"] {
         assert_eq!(advice(line), Some("timeout"), "{line}");
     }
-    for line in ["struct SaId(u64);", "fn heartbeat() {", "pub fn patience() {", "// let news"] {
+    for line in ["struct SaId(u64);", "fn heartbeat() {", "// let news"] {
         assert_eq!(advice(line), None, "{line}");
     }
     assert_eq!(advice("let Heard::Bid(bid) = frame else { return };"), None);
 }
 
 #[test]
-fn private_names_use_the_standard_terms() {
+fn names_use_the_standard_terms() {
     let mut offences = Vec::new();
     for path in files(&[".rs"]) {
         for (line, number) in fs::read_to_string(&path).unwrap().lines().zip(1..) {

@@ -303,8 +303,8 @@ pub struct ReportRequest {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<NodeDescription>,
     /// From a manager to the leader: the nodes that recently reported to that manager.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub heard: Vec<NodeId>,
+    #[serde(rename = "heard", default, skip_serializing_if = "Vec::is_empty")]
+    pub reporters: Vec<NodeId>,
     /// The nodes whose data path recently answered a probe from the sending node. When a manager
     /// reports to the leader, this covers the probes of all nodes that report to that manager.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -52,7 +52,7 @@ use self::{
     unconfirmed::UnconfirmedLinks,
 };
 pub use self::{
-    bid::{Bid, Cost, Handicaps, Heard, Lease, Message, Role, Standing},
+    bid::{Bid, Cost, Handicaps, Lease, Message, Received, Role, Standing},
     router::DefaultRoute,
     segment::ANNOUNCE_DELAY_MAX,
 };
@@ -263,8 +263,8 @@ impl Election {
     /// Whether any frame about an address has arrived since its link came up. If none has, the link
     /// may not forward yet, and the address may have a holder that this node cannot hear.
     #[must_use]
-    pub fn has_heard(&self, address: IpAddr) -> bool {
-        self.entries.get(&address).is_some_and(|entry| entry.has_heard)
+    pub fn has_received(&self, address: IpAddr) -> bool {
+        self.entries.get(&address).is_some_and(|entry| entry.has_received)
     }
 
     /// The addresses that this node holds, each with the time at which it last claimed it or won
@@ -456,15 +456,15 @@ impl Election {
     }
 
     /// Handles a frame about `address` that the host with the MAC `from` sent on a link.
-    pub fn hear(
+    pub fn receive(
         &mut self,
         now: Duration,
         link: u32,
-        (address, from, received): (IpAddr, Mac, Heard),
+        (address, from, received): (IpAddr, Mac, Received),
     ) {
         self.skip_stall(now);
 
-        if received == Heard::Answer
+        if received == Received::Answer
             && let Some(segment) = self.segments.get_mut(&(link, address.is_ipv6()))
         {
             segment.router.receive_answer(now, address, from);
@@ -479,10 +479,10 @@ impl Election {
         self.unconfirmed_links.confirm(&entry.site.name, now);
 
         // Clients ask too, so that shows no other node.
-        if received != Heard::Ask {
+        if received != Received::Ask {
             self.in_touch_until = now + IN_TOUCH;
         }
-        if let Heard::Bid(bid) = received
+        if let Received::Bid(bid) = received
             && bid.lease.revision > self.revision
         {
             let since = self.behind.map_or(now, |(since, _)| since);

@@ -169,7 +169,7 @@ fn the_bid_of_another_cluster_is_ignored() {
     };
     let target = "2001:db8::1".parse().unwrap();
     let frame = frames::encode(CLUSTER, &site(1), target, Message::Bid(bid));
-    assert_eq!(frames::decode(CLUSTER, &frame), Some((target, site(1).mac, Heard::Bid(bid))));
+    assert_eq!(frames::decode(CLUSTER, &frame), Some((target, site(1).mac, Received::Bid(bid))));
     assert_eq!(frames::decode(ClusterId::from_bits(8), &frame), None);
 }
 
@@ -194,7 +194,10 @@ fn a_bid_has_its_released_form_and_counts_only_whole() {
     ];
     assert_eq!(frame[14..], fields.concat());
 
-    assert_eq!(frames::decode(CLUSTER, &frame), Some((address(200), site(1).mac, Heard::Bid(bid))));
+    assert_eq!(
+        frames::decode(CLUSTER, &frame),
+        Some((address(200), site(1).mac, Received::Bid(bid)))
+    );
     assert_eq!(frames::decode(CLUSTER, &frame[..frame.len() - 1]), None);
 }
 

@@ -163,13 +163,13 @@ fn cause(from: &str, tunnel: &TunnelFacts, reverse: Option<&TunnelFacts>) -> Opt
         (TunnelState::Silent, None) => {
             "leave, and get no answer. The peer was not asked, so either direction may fail".into()
         }
-        (TunnelState::Silent, Some(TunnelFacts { heard: false, .. })) => {
+        (TunnelState::Silent, Some(TunnelFacts { received: false, .. })) => {
             "are lost on the way: they are sent and do not arrive. Open the port in the firewalls \
              on the way and at the receiver"
                 .into()
         }
         (TunnelState::Silent, Some(reverse))
-            if reverse.state != TunnelState::Answered && !tunnel.heard =>
+            if reverse.state != TunnelState::Answered && !tunnel.received =>
         {
             return None;
         }
@@ -257,7 +257,7 @@ mod tests {
     fn a_low_mtu_is_attributed_only_to_its_own_node() {
         let [m1, w1] = [1, 2].map(NodeId::from_bits);
         let facts = |mtu: u32, peer| -> NodeFacts {
-            let clear = TunnelFacts { port: 4789, heard: true, state: TunnelState::Answered };
+            let clear = TunnelFacts { port: 4789, received: true, state: TunnelState::Answered };
             let (mtu, low) = (Mtu::new(mtu).unwrap(), Mtu::new(1200).unwrap());
             let path = PathFacts {
                 peer,
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn the_direction_that_fails_is_named() {
-        let tunnel = |state, received| TunnelFacts { port: 4500, heard: received, state };
+        let tunnel = |state, received| TunnelFacts { port: 4500, received, state };
         let assert_cause =
             |forward: &TunnelFacts, reverse: Option<&TunnelFacts>, expected: &str| {
                 let cause = cause("m1", forward, reverse).unwrap();

@@ -43,7 +43,7 @@ impl Reports {
             self.events.extend(events.filter(|event| !event.is_stray(directory)));
         }
         self.firewalls.add(node, answer.firewall);
-        self.probe_result = self.probe_result.take().or(answer.heard);
+        self.probe_result = self.probe_result.take().or(answer.probe_result);
         !answer.crowded && !full
     }
 

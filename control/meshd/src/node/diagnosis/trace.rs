@@ -131,7 +131,7 @@ impl Running {
                 // Check the socket for a reply to the traced packet first, and read the BPF trace
                 // events afterwards. In the other order, a reply could be reported without the
                 // events that show its path.
-                response.heard = self.sender.as_mut().and_then(Sender::outcome);
+                response.probe_result = self.sender.as_mut().and_then(Sender::outcome);
                 let events = self.tap.take().context("reading the trace events")?;
                 (response.sightings, response.crowded) = events;
                 response.firewall = self.firewall.as_mut().and_then(FirewallWatch::take);

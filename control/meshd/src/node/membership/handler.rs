@@ -456,7 +456,7 @@ impl RpcHandler for Handler {
         });
         if let Some(voter) = voter.filter(|_| from.role == Role::Manager) {
             manager.record_level(voter, request.level);
-            let reporters = manager.retain_known_nodes(request.heard, |node| *node);
+            let reporters = manager.retain_known_nodes(request.reporters, |node| *node);
             manager.record_heartbeats(&reporters);
             manager.set_distances(&reporters, &request.distances_ms);
             let mut missed: BTreeMap<_, _> = request.missed_by.into_iter().collect();

@@ -139,7 +139,7 @@ impl ReportForwarder for Forward {
         } = report;
         let request = ReportRequest {
             distances_ms: distances.into_iter().filter_map(in_ms).collect(),
-            heard: reporters,
+            reporters,
             reached,
             missed_by: missed,
             encrypted_only_by: encrypted_only,

@@ -243,10 +243,10 @@ impl Driver {
                     // Read the answers that have arrived before counting them as missing.
                     biased;
                     (link, frame) = self.links.receive() => {
-                        let Some(heard) = frames::decode(self.inputs.cluster, &frame) else {
+                        let Some(received) = frames::decode(self.inputs.cluster, &frame) else {
                             continue;
                         };
-                        self.election.hear(clock::monotonic(), link, heard);
+                        self.election.receive(clock::monotonic(), link, received);
                     }
                     Some(Ok(addresses)) = self.announcements.join_next() => {
                         let held = self.election.held().map(|(address, ..)| address);
@@ -296,7 +296,7 @@ impl Driver {
                 Message::Bid(bid) if bid.role == Role::Holder && !held.contains(&address) => {}
                 Message::Announce { .. } | Message::Remind if !held.contains(&address) => {}
                 // A node whose link may be deaf must not take connections from a live holder.
-                Message::Announce { failed } if self.election.has_heard(address) => {
+                Message::Announce { failed } if self.election.has_received(address) => {
                     announced.insert(address);
                     suspects.extend(failed);
                 }

@@ -145,9 +145,9 @@ pub enum Message {
     Remind,
 }
 
-/// What a node hears about an address.
+/// What a node receives about an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard {
+pub enum Received {
     /// The sender asks this node alone, as a host does to confirm its neighbour entry.
     Ask,
     /// The sender answers for the address.

@@ -10,7 +10,7 @@ use mesh_net_types::{Mac, NodeNumber, record::wide};
 
 use self::campaign::Campaign;
 use super::{
-    Bid, Cost, DefaultRoute, Handicaps, Heard, Lease, Members, Message, Role, Site, Standing,
+    Bid, Cost, DefaultRoute, Handicaps, Lease, Members, Message, Received, Role, Site, Standing,
     bid::OBSTRUCTED_LOAD,
     hold::Hold,
     partition::AFTERMATH,
@@ -87,7 +87,7 @@ pub(super) struct Entry {
     pub(super) given: Handicaps,
     /// Whether the caller finds the node obstructed.
     pub(super) seems_obstructed: bool,
-    pub(super) has_heard: bool,
+    pub(super) has_received: bool,
     pub(super) route: DefaultRoute,
     /// Whether a move would end connections, which no better spread is worth.
     pub(super) is_sticky: bool,
@@ -162,7 +162,7 @@ impl Entry {
             site: site.clone(),
             given: Handicaps::default(),
             seems_obstructed: false,
-            has_heard: false,
+            has_received: false,
             is_deaf: false,
             recorded: None,
             reaches_recorded: false,
@@ -326,17 +326,23 @@ impl Entry {
         Bid { node, cost, role: Role::Standby, lease: self.lease }
     }
 
-    pub(super) fn receive(&mut self, now: Duration, from: Mac, received: Heard, members: &Members) {
-        self.has_heard = true;
-        if received == Heard::Announcement {
+    pub(super) fn receive(
+        &mut self,
+        now: Duration,
+        from: Mac,
+        received: Received,
+        members: &Members,
+    ) {
+        self.has_received = true;
+        if received == Received::Announcement {
             // Two announcements that cross may reach the clients in either order.
             self.drew_clients_at.take_if(|at| now >= *at + ROUND);
         }
 
         match (&mut self.state, received) {
-            (_, Heard::Bid(bid)) => self.receive_bid(now, from, bid, members),
-            (State::Holding(hold), Heard::Answer) => hold.receive_answer(now),
-            (State::Holding(hold), Heard::Announcement) => {
+            (_, Received::Bid(bid)) => self.receive_bid(now, from, bid, members),
+            (State::Holding(hold), Received::Answer) => hold.receive_answer(now),
+            (State::Holding(hold), Received::Announcement) => {
                 // After a partition, the other side's holder may need some beats to bid well, and
                 // a defence would end its outgoing connections. A failover must not wait for that.
                 let may_soon_yield = self.is_sticky
@@ -348,12 +354,12 @@ impl Entry {
                 hold.defend(now + delay);
                 self.due = self.due.min(now + delay);
             }
-            (State::Standby(campaign), Heard::Answer) if campaign.asks > 0 => {
+            (State::Standby(campaign), Received::Answer) if campaign.asks > 0 => {
                 self.receive_answer(now, from);
                 self.reply = Some(Role::Witness(from));
                 self.due = now;
             }
-            (State::Lingering(_), Heard::Answer) => {
+            (State::Lingering(_), Received::Answer) => {
                 if let Some(owner) = &mut self.owner
                     && owner.mac == from
                     && now < owner.until
@@ -518,8 +524,8 @@ impl Entry {
 
     /// A deaf holder is alone in each of its bids, and not only between those of this node.
     fn is_alone_by_stall(&self, now: Duration, holder: Mac) -> bool {
-        let Some((mac, heard_at)) = self.hearing_holder else { return false };
-        mac == holder && self.unheard.contains(&heard_at) && self.unheard.contains(&now)
+        let Some((mac, received_at)) = self.hearing_holder else { return false };
+        mac == holder && self.unheard.contains(&received_at) && self.unheard.contains(&now)
     }
 
     fn beats(&self, one: (Cost, Mac), other: (Cost, Mac)) -> bool {

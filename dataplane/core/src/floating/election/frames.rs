@@ -25,7 +25,7 @@ use mesh_net_types::{
     record::{from_wide, wide},
 };
 
-use super::{Bid, Cost, Handicaps, Heard, Lease, Message, Role, Site, Standing};
+use super::{Bid, Cost, Handicaps, Lease, Message, Received, Role, Site, Standing};
 
 /// The EtherType of bids: "local experimental 2" of IEEE 802.
 pub const BID: u16 = 0x88b6;
@@ -169,31 +169,31 @@ fn discovery(
 /// Returns the address that a frame is about, its sender and its meaning. Returns `None` for all
 /// other frames, including the bids of another cluster.
 #[must_use]
-pub fn decode(cluster: ClusterId, frame: &[u8]) -> Option<(IpAddr, Mac, Heard)> {
+pub fn decode(cluster: ClusterId, frame: &[u8]) -> Option<(IpAddr, Mac, Received)> {
     let is_unicast = frame.first()? & 1 == 0;
     let (address, received) = match u16::from_be_bytes(at(frame, 12)?) {
         ARP if at(frame, 14)? == ARP_HEADER => {
             let sender = IpAddr::from(at::<4>(frame, 28)?);
             let target = IpAddr::from(at::<4>(frame, 38)?);
             match at(frame, 21)? {
-                [ARP_REPLY] if sender != target => (sender, Heard::Answer),
-                [ARP_REQUEST] if sender != target && is_unicast => (target, Heard::Ask),
+                [ARP_REPLY] if sender != target => (sender, Received::Answer),
+                [ARP_REQUEST] if sender != target && is_unicast => (target, Received::Ask),
                 // Hosts learn from the sender's fields of any packet (RFC 5227 section 2.4).
-                [ARP_REQUEST | ARP_REPLY] => (sender, Heard::Announcement),
+                [ARP_REQUEST | ARP_REPLY] => (sender, Received::Announcement),
                 _ => return None,
             }
         }
         IPV6 if at(frame, 20)? == NDP => {
             let received = match at(frame, 54)? {
-                [ADVERTISEMENT, 0, _, _, flags] if flags & SOLICITED != 0 => Heard::Answer,
-                [ADVERTISEMENT, 0, ..] => Heard::Announcement,
-                [SOLICITATION, 0, ..] if is_unicast => Heard::Ask,
+                [ADVERTISEMENT, 0, _, _, flags] if flags & SOLICITED != 0 => Received::Answer,
+                [ADVERTISEMENT, 0, ..] => Received::Announcement,
+                [SOLICITATION, 0, ..] if is_unicast => Received::Ask,
                 _ => return None,
             };
             (IpAddr::from(at::<16>(frame, 62)?), received)
         }
         BID if u128::from_be_bytes(at(frame, 14)?) == cluster.bits() => {
-            (from_wide(at(frame, 30)?), Heard::Bid(decode_bid(frame)?))
+            (from_wide(at(frame, 30)?), Received::Bid(decode_bid(frame)?))
         }
         _ => return None,
     };

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use mesh_net_types::{Mac, NodeNumber};
 
 use super::{
-    Handicaps, Heard, Message, Role,
+    Handicaps, Message, Received, Role,
     inquiry::Inquiries,
     partition::Side,
     reception::{Reception, Sender},
@@ -96,7 +96,7 @@ impl Segment {
         self.inquiries.expire(now);
         self.reception.expire(now);
         self.spent.retain(|until| now <= *until);
-        self.greeters.retain(|_, heard_at| now < *heard_at + SILENCE);
+        self.greeters.retain(|_, received_at| now < *received_at + SILENCE);
     }
 
     pub(super) fn skip_stall(&mut self, since: Duration, stall: Duration) {
@@ -105,11 +105,11 @@ impl Segment {
         }
     }
 
-    pub(super) fn receive(&mut self, now: Duration, own: Mac, from: Mac, received: Heard) {
+    pub(super) fn receive(&mut self, now: Duration, own: Mac, from: Mac, received: Received) {
         self.inquiries.refute(from);
-        self.has_only_answers |= received == Heard::Answer;
+        self.has_only_answers |= received == Received::Answer;
 
-        if let Heard::Bid(bid) = received {
+        if let Received::Bid(bid) = received {
             if let Role::Relay(holder) | Role::Witness(holder) = bid.role {
                 self.inquiries.refute(holder);
             }
@@ -138,7 +138,7 @@ impl Segment {
         }
 
         match received {
-            Heard::Bid(_) => {
+            Received::Bid(_) => {
                 self.silent_at = self.silent_at.max(now + SILENCE);
                 if from < own {
                     self.greeters.insert(from, now);
@@ -148,9 +148,9 @@ impl Segment {
                 }
             }
             // The router asks too, to confirm its entry.
-            Heard::Ask if self.router.mac == Some(from) => {}
-            Heard::Ask => self.silent_at = now + LONG_SILENCE,
-            Heard::Answer | Heard::Announcement => {}
+            Received::Ask if self.router.mac == Some(from) => {}
+            Received::Ask => self.silent_at = now + LONG_SILENCE,
+            Received::Answer | Received::Announcement => {}
         }
     }
 

@@ -90,7 +90,7 @@ pub(super) struct Host {
     pub(super) recorded: Option<u8>,
     pub(super) stall: Option<Stall>,
     stalled_until: Option<Duration>,
-    unread: Vec<(IpAddr, Mac, Heard)>,
+    unread: Vec<(IpAddr, Mac, Received)>,
     /// How far its clock is ahead.
     clock: Duration,
     /// When its daemon is due by that clock. `None` if that may have changed.
@@ -114,7 +114,7 @@ impl Host {
         }
 
         for frame in self.unread.drain(..) {
-            election.hear(now, INDEX, frame);
+            election.receive(now, INDEX, frame);
         }
         let (Stall::BeforeTick(time) | Stall::AfterTick(time)) = stall;
         // The daemon lists the addresses every second, so a slower listing leaves it no pause.
@@ -317,8 +317,8 @@ impl Link {
 
         self.broadcasts += usize::from(is_broadcast);
         if address.is_ipv4()
-            && !matches!(received, Some(Heard::Bid(_)))
-            && (self.counts_answers || received != Some(Heard::Answer))
+            && !matches!(received, Some(Received::Bid(_)))
+            && (self.counts_answers || received != Some(Received::Answer))
             && let Some(host) = self.hosts.get_mut(&from)
         {
             host.packets.retain(|sent| self.now < *sent + SECOND);
@@ -339,12 +339,12 @@ impl Link {
             let bytes = answer(ROUTER, from, address);
             self.in_flight.push(Frame { from: ROUTER, address, bytes });
         }
-        if received == Some(Heard::Announcement) && reaches(ROUTER) {
+        if received == Some(Received::Announcement) && reaches(ROUTER) {
             self.moves += usize::from(self.router.insert(address, from) != Some(from));
         }
 
         for (&to, host) in self.hosts.iter_mut().filter(|(to, _)| reaches(**to)) {
-            if matches!(received, None | Some(Heard::Ask)) && host.kernel.contains(&address) {
+            if matches!(received, None | Some(Received::Ask)) && host.kernel.contains(&address) {
                 self.in_flight.push(Frame { from: to, address, bytes: answer(to, from, address) });
             }
 
@@ -354,7 +354,7 @@ impl Link {
                 (Some(_), Some(decoded)) if host.stall.is_some() => {
                     host.unread.push(decoded);
                 }
-                (Some(election), Some(decoded)) => election.hear(now, INDEX, decoded),
+                (Some(election), Some(decoded)) => election.receive(now, INDEX, decoded),
                 _ => {}
             }
         }

@@ -64,13 +64,16 @@ pub(super) async fn diagnose(sources: &Sources, own: NodeNumber) -> Result<NodeF
         } else {
             diagnose_silence(tunnel.ip(), to(tunnel.port()), &probe::encode_request(own, peer, 0))
         };
-        let clear =
-            TunnelFacts { port: tunnel.port(), heard: seen.contains(&Seen::Request(peer)), state };
+        let clear = TunnelFacts {
+            port: tunnel.port(),
+            received: seen.contains(&Seen::Request(peer)),
+            state,
+        };
         let clear_us = sources.round_trips.borrow().get(&peer).map(|it| it.as_micros() as u64);
         let round_trip_us = clear_us.max(encrypted.get(&peer).and_then(|path| path.rtt_us));
         let encrypted = encrypted.get(&peer).map(|path| TunnelFacts {
             port: node.esp_port,
-            heard: arrived(path) != before.get(&peer).copied().unwrap_or(0),
+            received: arrived(path) != before.get(&peer).copied().unwrap_or(0),
             state: match &path.state {
                 PathState::Up => TunnelState::Answered,
                 PathState::NoKeys(why) => TunnelState::NoKeys(why.clone()),

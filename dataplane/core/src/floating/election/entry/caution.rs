@@ -10,7 +10,7 @@ use mesh_net_types::Mac;
 
 use super::{Campaign, Entry, Owner, ROUND, Sign, State};
 use crate::floating::election::{
-    Bid, Heard, Message, Role,
+    Bid, Message, Received, Role,
     router::Proof,
     segment::Segment,
     timing::{BEAT, DOUBLE_FAULT_WAIT, SILENCE},
@@ -35,19 +35,19 @@ impl Entry {
         &self,
         now: Duration,
         from: Mac,
-        received: Heard,
+        received: Received,
         segment: &Segment,
     ) -> bool {
         match (received, &self.state) {
-            (Heard::Bid(Bid { role: Role::Relay(holder), .. }), _) => {
+            (Received::Bid(Bid { role: Role::Relay(holder), .. }), _) => {
                 self.has_gap(now, holder, SILENCE)
             }
             // A slow holder leaves gaps too, so they count only for lack of a router to ask.
-            (Heard::Bid(Bid { role: Role::Holder, .. }), _) => {
+            (Received::Bid(Bid { role: Role::Holder, .. }), _) => {
                 !segment.has_router() && self.has_gap(now, from, BEAT + BEAT / 2)
             }
             // A kernel answers the first ask that reaches it.
-            (Heard::Answer, State::Standby(campaign)) => campaign.asks > 1,
+            (Received::Answer, State::Standby(campaign)) => campaign.asks > 1,
             _ => false,
         }
     }
@@ -57,9 +57,9 @@ impl Entry {
         &self,
         now: Duration,
         from: Mac,
-        received: Heard,
+        received: Received,
     ) -> bool {
-        let is_beat = matches!(received, Heard::Bid(Bid { role: Role::Holder, .. }));
+        let is_beat = matches!(received, Received::Bid(Bid { role: Role::Holder, .. }));
         is_beat && self.has_gap(now, from, SILENCE)
     }
 
@@ -138,14 +138,14 @@ impl Entry {
     /// Whether another node seems to hold this outgoing address, but nothing of it arrives.
     pub(in crate::floating::election) fn misses_holder(&self, now: Duration) -> bool {
         // A daemon that has just started is not held back until it has reached the managers.
-        let has_only_records = self.reaches_recorded && !self.has_heard && !self.is_assigned();
+        let has_only_records = self.reaches_recorded && !self.has_received && !self.is_assigned();
 
         self.is_long_held_back(now) || (self.is_sticky && has_only_records)
     }
 
     /// The holder that a frame's sender wants to replace.
-    pub(in crate::floating::election) fn bid_against(&self, received: Heard) -> Option<Mac> {
-        let Heard::Bid(Bid { role: Role::Standby, .. }) = received else { return None };
+    pub(in crate::floating::election) fn bid_against(&self, received: Received) -> Option<Mac> {
+        let Received::Bid(Bid { role: Role::Standby, .. }) = received else { return None };
         Some(self.owner?.mac)
     }
 
