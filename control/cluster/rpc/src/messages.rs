@@ -666,7 +666,7 @@ pub enum AttachmentsRequest {
 /// The answer to an [`AttachmentsRequest`], or the store's reason for rejecting it.
 pub type AttachmentsResponse = Result<Vec<Attachment>, Rejection>;
 
-/// The request of [`Route::Secrets`](super::Route::Payloads). The caller's certificate identifies
+/// The request of [`Route::Secrets`](super::Route::Secrets). The caller's certificate identifies
 /// the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretRequest {

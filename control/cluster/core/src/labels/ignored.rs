@@ -9,7 +9,7 @@ use mesh_types::{
     autoscale::{AUTOSCALE_LABEL, OFF},
     balance::{AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL},
     container::API_LABEL,
-    egress::EGRESS_TO_LABEL,
+    egress::{EGRESS_LABEL, EGRESS_TO_LABEL},
     floating::ADDRESS_LABEL,
     host_access::{DEVICES_LABEL, HostAccess, PRIVILEGED_LABEL},
     label_keys::{PROGRESS_DEADLINE_LABEL, SCHEDULE_LABEL},
@@ -42,12 +42,27 @@ impl Store {
     /// The keys of the labels of a service's current spec that have no effect.
     pub(crate) fn ignored_labels(&self, service: &Service) -> BTreeSet<&'static str> {
         ignored_in(&service.spec, |label, value| match label.key {
-            VIP_LABEL => names_a_vip(service, value),
+            VIP_LABEL => self.honours_vip_label(service, value),
             ADDRESS_LABEL => !service.floating.is_empty(),
-            EGRESS_TO_LABEL => service.egress_since.is_some(),
+            EGRESS_TO_LABEL => service.egress_since.is_some() || is_dormant(&service.spec),
             AUTOSCALE_LABEL => value == OFF || service.autoscaling.is_some(),
             _ => label.in_effect.is_none_or(|acts| acts(self, service)),
         })
+    }
+
+    /// Whether a service has a VIP that its label names, or would get one. The label also counts
+    /// while the service has no VIP on such a network, as with `dnsrr`: a rollback leases it again.
+    fn honours_vip_label(&self, service: &Service, value: &str) -> bool {
+        let entries = value.split(',');
+        let named = Vec::from_iter(entries.filter_map(|it| it.trim().parse::<IpAddr>().ok()));
+        if service.vips.iter().any(|(_, vip)| named.contains(vip)) {
+            return true;
+        }
+
+        let networks = service.vips.iter().filter_map(|(id, _)| self.networks.get(id));
+        let mut subnets = networks.flat_map(Network::subnets);
+        let has_another = subnets.any(|subnet| named.iter().any(|it| subnet.range.contains(*it)));
+        !named.is_empty() && !has_another
     }
 }
 
@@ -95,7 +110,7 @@ fn lacks_its_field(spec: &ServiceSpec, key: &str) -> bool {
     }
 }
 
-fn names_a_vip(service: &Service, value: &str) -> bool {
-    let mut named = value.split(',').filter_map(|entry| entry.trim().parse::<IpAddr>().ok());
-    named.any(|address| service.vips.iter().any(|(_, vip)| *vip == address))
+/// Whether a spec's `mesh.egress-to` only waits for an outgoing address, which it will narrow.
+pub(super) fn is_dormant(spec: &ServiceSpec) -> bool {
+    !spec.labels.contains_key(EGRESS_LABEL)
 }

@@ -16,7 +16,10 @@ use mesh_types::{
     zone::NAME_LABEL,
 };
 
-use super::{ignored::ignored_in, table::TABLE};
+use super::{
+    ignored::{ignored_in, is_dormant},
+    table::TABLE,
+};
 use crate::{model::Service, store::Store};
 
 impl Store {
@@ -62,7 +65,7 @@ impl Service {
                 !current.contains(label.key) || self.spec.labels[label.key] != value
             }
             ADDRESS_LABEL => !self.previous_floating.is_empty(),
-            EGRESS_TO_LABEL => self.was_in_effect(EGRESS_LABEL),
+            EGRESS_TO_LABEL => self.was_in_effect(EGRESS_LABEL) || is_dormant(previous),
             key => label.in_effect.is_none() || self.was_in_effect(key),
         })
     }

@@ -71,7 +71,7 @@ fn rename(labels: &mut Labels, keys: impl IntoIterator<Item = &'static str>) {
 
 #[cfg(test)]
 mod tests {
-    use mesh_types::spec::ServiceSpec;
+    use mesh_types::spec::{EndpointMode, ServiceSpec};
 
     use crate::{
         command::{Command, Rejection},
@@ -116,6 +116,27 @@ mod tests {
             }
             assert_eq!(bench.warnings().lines().count(), usize::from(is_renamed), "{labels}");
         }
+    }
+
+    #[test]
+    fn labels_that_only_wait_for_another_setting_keep_their_keys() {
+        let mut bench = Bench::at_level(1, Level::OLDEST);
+        let app = bench.create_network(1, network("app", Some("10.9.0.0/24")));
+        let mut spec = service("web", 1, &[app]);
+        spec.labels.insert("mesh.vip".into(), "10.9.0.200".into());
+        let web = bench.create_service(1, spec);
+        bench.update_service(web, |spec| spec.endpoint_mode = EndpointMode::Dnsrr).unwrap();
+
+        // This label remains when an update removes only `mesh.egress`.
+        let stored = bench.store.services.get_mut(&web).unwrap();
+        stored.spec.labels.insert("mesh.egress-to".into(), "198.51.100.0/24".into());
+        let labels = stored.spec.labels.clone();
+
+        bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+        assert_eq!(bench.store.services[&web].spec.labels, labels);
+
+        bench.apply(Command::RollBackService { id: web, version: bench.version(web) }).unwrap();
+        assert_eq!(bench.store.services[&web].vips, [(app, [10, 9, 0, 200].into())]);
     }
 
     #[test]
