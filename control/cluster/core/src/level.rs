@@ -14,10 +14,10 @@
 //! # Adding a field, a command or a value
 //!
 //! 1. Give a new field `#[serde(default)]`, with a default that means "as before".
-//! 2. While the store is below [`Level::OWN`], refuse the feature in [`Command::check`], and remove
-//!    a new field from the reports of nodes before they are proposed.
+//! 2. Refuse the feature with [`Store::check_current`] in [`Command::check`], and remove a new
+//!    field from the reports of nodes before they are proposed.
 //! 3. If [`Store::apply`] is to handle an existing command differently, even only in the text of a
-//!    rejection, test [`Store::level`] there: all managers must switch at the same log entry.
+//!    rejection, test [`Store::is_current`] there: all managers must switch at the same log entry.
 //! 4. If stored objects must change, do that once, in the level's file of `store::migrate`.
 //!
 //! A new field in a record or in a call between nodes needs no level: an older node drops the
@@ -37,11 +37,52 @@ use crate::{
     command::{Command, Rejection},
     model::{Node, NodeDescription, Role},
     store::Store,
+    warnings::listed,
 };
 
 const MANUAL: &str = "See /usr/share/doc/mesh/docs/upgrading.md";
 
 impl Store {
+    /// Whether the cluster has this build's level, so that what this release adds may be used.
+    #[must_use]
+    pub fn is_current(&self) -> bool {
+        self.level >= Level::OWN
+    }
+
+    /// Refuses what this release adds until the store [is current](Self::is_current). `feature`
+    /// names it, as in "the label mesh.volumes=any". This is not for [`Store::apply`].
+    ///
+    /// # Errors
+    /// [`Rejection::Precondition`] names the nodes to upgrade, and the hold.
+    pub fn check_current(&self, feature: &str) -> Result<(), Rejection> {
+        if self.is_current() {
+            return Ok(());
+        }
+
+        let present = self.nodes.values().filter(|node| !node.status.has_left());
+        let old = present.filter(|node| node.description.level < Level::OWN);
+        let mut names: Vec<&str> = old.map(Node::name).collect();
+        names.sort_unstable();
+
+        let mut steps = Vec::new();
+        if !names.is_empty() {
+            steps.push(format!("upgrade meshd on {}", listed(&names)));
+        }
+        if self.held_level().is_some() {
+            steps.push("release the hold with `meshctl swarm update --hold-level=false`".into());
+        }
+        if steps.is_empty() {
+            steps.push("try again in a few seconds, when all managers have answered".into());
+        }
+
+        Err(Rejection::Precondition(format!(
+            "{feature} needs level {}, and the cluster has level {}: {}. {MANUAL}#mixed-versions",
+            Level::OWN,
+            self.level,
+            steps.join(", and "),
+        )))
+    }
+
     /// The level that the cluster must not exceed, if an operator holds it.
     ///
     /// [`Store::apply`] does not enforce the hold: an older manager halts at a

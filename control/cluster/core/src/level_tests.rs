@@ -48,6 +48,23 @@ fn the_level_rises_once_every_node_has_it() {
 }
 
 #[test]
+fn what_is_new_is_refused_with_what_keeps_the_level_down() {
+    let mut bench = upgrading(3);
+    let refusal = |bench: &Bench| bench.store.check_current("this").unwrap_err().to_string();
+    assert!(refusal(&bench).contains(": upgrade meshd on n2, n3. See"), "{}", refusal(&bench));
+
+    set_hold(&mut bench, true);
+    bench.node_level(2, Level::OWN);
+    bench.node_level(3, Level::OWN);
+    bench.settle();
+    assert!(refusal(&bench).contains(": release the hold"), "{}", refusal(&bench));
+
+    set_hold(&mut bench, false);
+    bench.settle();
+    assert_eq!(bench.store.check_current("this"), Ok(()));
+}
+
+#[test]
 fn the_level_waits_for_each_member_of_raft() {
     let mut bench = upgrading(2);
     bench.node_level(2, Level::OWN);
