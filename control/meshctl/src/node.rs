@@ -163,7 +163,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
                 let kept = addresses::before_removal(client, &node).await;
                 client.delete(&format!("/nodes/{}{query}", escape(&node))).await?;
 
-                warnings::print(left_behind.into_iter().chain(kept));
+                warnings::print(left_behind.warnings.into_iter().chain(kept));
                 print_line(node)
             })
             .await
@@ -275,16 +275,18 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
     let left_behind = if drains {
         departure::left_behind(client, &args.node, departure::Kind::Drain).await
     } else {
-        Vec::new()
+        departure::LeftBehind::default()
     };
     let path = format!("/nodes/{}", escape(&args.node));
     client.modify("/nodes", &path, "", |spec| edit(spec, &args)).await?;
 
-    warnings::print(left_behind);
+    warnings::print(left_behind.warnings.clone());
     if drains {
         warnings::print(disconnected_warning(client, &args.node).await);
         warnings::print(addresses::after_drain(client, &args.node).await);
     }
+
+    left_behind.check_drained(&args.node)?;
     print_line(args.node)
 }
 

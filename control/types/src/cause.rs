@@ -56,6 +56,7 @@ causes! {
     MaxReplicas "max_replicas" "Nodes have reached the limit of replicas per node.";
     Constraints "constraints" "Nodes do not meet its constraints.";
     NoNode "no_node" "No available node has its platform, runtime and features.";
+    AwaitsData "awaits_data" "The node with its data cannot run it.";
     Pulling "pulling" "Its image is being pulled, or copied into its volumes. Not an error.";
     ImageNotFound "image_not_found" "The registry has no such image.";
     ImageDenied "image_denied" "The registry refuses access to the image.";

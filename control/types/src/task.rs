@@ -1,7 +1,7 @@
 //! Task states, leases, and the assignments that managers send to nodes.
 
 use core::time::Duration;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use mesh_net_types::task::{
     EndpointLease, GATEWAY_IFNAME, InterfaceKind, InterfaceSpec, LinkUse,
@@ -21,7 +21,7 @@ use crate::{
     standalone::Standalone,
 };
 
-/// The limits of [`TaskStatus::portable_sources`]. A source beyond them counts as local data.
+/// The limits of the lists of sources in a [`TaskStatus`]. One beyond them counts as local data.
 const SOURCES_MAX: usize = 128;
 const SOURCE_LENGTH_MAX: usize = 1024;
 
@@ -59,12 +59,31 @@ pub struct TaskStatus {
     /// they are sockets, in memory or on a file server. Nodes before release 0.5 report none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub portable_sources: Vec<String>,
+    /// What the node has found in the task's named volumes, once its program has started. Volumes
+    /// with mount options are not listed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<String, Content>,
     /// The bandwidth limit on the node. It is `None` if the task has no limit there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth: Option<Box<LimitStatus>>,
 }
 
+/// What a volume holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Content {
+    /// Nothing, or only the unchanged files of an image. Any node could make the same volume.
+    Blank,
+    /// Anything else.
+    Data,
+}
+
 impl TaskStatus {
+    /// Removes what the managers of release 0.5 would not store.
+    pub fn drop_new_fields(&mut self) {
+        self.volumes.clear();
+    }
+
     /// Returns the status with `err` and `cause` set from `failure`.
     #[must_use]
     pub fn with_error(self, failure: Failure) -> Self {
@@ -91,6 +110,11 @@ impl TaskStatus {
 
         self.portable_sources.retain(|source| source.len() <= SOURCE_LENGTH_MAX);
         self.portable_sources.truncate(SOURCES_MAX);
+
+        self.volumes.retain(|name, _| name.len() <= SOURCE_LENGTH_MAX);
+        while self.volumes.len() > SOURCES_MAX {
+            self.volumes.pop_last();
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! A database that no constraint pins stays with its volume, which can be moved and backed up.
 
 mod archives;
+mod holds;
 mod homes;
 pub(super) mod keeper;
 mod moves;
@@ -15,12 +16,16 @@ use self::{
         a_container_that_writes_is_waited_for, a_refused_restore_changes_nothing,
         a_volume_is_moved_backed_up_and_restored, a_writer_behind_a_bind_mount_is_waited_for,
     },
+    holds::{
+        a_blank_volume_holds_no_task, a_task_waits_for_a_removed_node_until_its_data_is_given_up,
+        constraints_that_exclude_the_data_are_refused, rows_survive_a_crash_a_drain_and_a_reboot,
+    },
     homes::{
         a_home_that_joins_again_is_found, a_prune_keeps_a_volume_with_options,
         a_prune_keeps_what_was_written_after_a_move, a_silent_node_is_searched_when_it_returns,
         a_socket_and_a_tmpfs_volume_hold_no_task, a_task_returns_after_scale_0_and_removal,
-        a_task_that_must_stay_waits_for_its_node, a_task_waits_for_its_rebooting_node,
-        a_volume_that_a_container_has_filled_is_found, two_copies_are_kept_until_one_is_chosen,
+        a_task_waits_for_its_rebooting_node, a_volume_that_a_container_has_filled_is_found,
+        two_copies_are_kept_until_one_is_chosen,
     },
     keeper::Keeper,
     moves::{
@@ -35,7 +40,8 @@ use crate::cluster::{Cluster, SOON, eventually};
 group!("data": rows_survive_updates_and_a_crash, a_volume_is_moved_backed_up_and_restored,
     rows_survive_a_reboot_of_all_nodes, a_task_waits_for_its_rebooting_node;
     long: a_drain_moves_volumes_on_request, a_task_returns_after_scale_0_and_removal,
-    two_copies_are_kept_until_one_is_chosen, a_task_that_must_stay_waits_for_its_node,
+    two_copies_are_kept_until_one_is_chosen, rows_survive_a_crash_a_drain_and_a_reboot,
+    a_blank_volume_holds_no_task, constraints_that_exclude_the_data_are_refused,
     a_socket_and_a_tmpfs_volume_hold_no_task, a_prune_keeps_a_volume_with_options,
     a_move_refuses_first_and_takes_all_volumes, a_move_carries_the_pin_of_an_import,
     a_container_that_writes_is_waited_for, a_refused_restore_changes_nothing,
@@ -43,7 +49,7 @@ group!("data": rows_survive_updates_and_a_crash, a_volume_is_moved_backed_up_and
     a_drain_spares_the_volume_of_a_global_service, a_drain_spares_the_volume_of_a_stopped_container,
     a_writer_behind_a_bind_mount_is_waited_for, a_prune_keeps_what_was_written_after_a_move,
     a_silent_node_is_searched_when_it_returns,
-    a_home_that_joins_again_is_found);
+    a_task_waits_for_a_removed_node_until_its_data_is_given_up, a_home_that_joins_again_is_found);
 
 const ON_A_WORKER: &str = "--constraint node.role==worker";
 /// Options of `volume create`.

@@ -35,6 +35,12 @@ pub struct VolumeCopy {
     pub has_options: bool,
     /// The existing services whose tasks start with this copy.
     pub services: Vec<String>,
+    /// The services whose tasks wait for this copy, and never start without it.
+    pub held_services: Vec<String>,
+    /// Those of them that have a task now. A drain does not move it.
+    pub active_services: Vec<String>,
+    /// Whether it is known to be empty, or to have only the files of an image.
+    pub blank: bool,
     /// Whether tasks start with this copy, if only those of a service that is created again.
     pub home: bool,
     /// Whether it is one of several copies, of which an admin must choose one.
@@ -50,10 +56,13 @@ pub struct VolumeCopy {
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct VolumeUse {
-    /// The node with the chosen copy.
+    /// The node with the chosen copy. With `empty`, the manager picks one if this names none.
     pub node: String,
     /// If set, only the replicas that have a copy on this node are affected.
     pub from: String,
+    /// Whether to give up the data, and start on a node that has no files in the volume.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub empty: bool,
 }
 
 /// `POST /mesh/volume/{name}/move`, which answers with lines of [`VolumeProgress`].

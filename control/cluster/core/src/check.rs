@@ -27,8 +27,9 @@ pub(crate) use self::ports::sctp_error;
 use crate::{
     command::{Command, Rejection},
     labels,
-    model::Service,
-    store::{Store, asks_for_bindings},
+    model::{Service, VOLUMES_LABEL, local_data::VolumePolicy},
+    store::{Store, asks_for_bindings, sets_label},
+    volumes,
 };
 
 /// The kernel's maximum length of a host name (sethostname(2)).
@@ -48,14 +49,20 @@ impl Command {
     /// [`Rejection::Invalid`] names the value and what to use instead.
     pub fn check(&self, store: &Store) -> Result<(), Rejection> {
         match self {
-            Self::CreateService { spec, .. } => {
+            Self::CreateService { id, spec } => {
                 check_service(store, spec, None)?;
+                volumes::constraints::check(store, *id, spec)?;
                 store.check_room_for_service(spec, None)
             }
             Self::UpdateService { id, spec, .. } => {
                 let old = store.services.get(id);
                 check_service(store, spec, old)?;
+                volumes::constraints::check(store, *id, spec)?;
                 store.check_room_for_service(spec, old)
+            }
+            Self::RollBackService { id, .. } => {
+                let previous = store.services.get(id).and_then(|it| it.previous_spec.as_deref());
+                previous.map_or(Ok(()), |spec| volumes::constraints::check(store, *id, spec))
             }
             Self::CreateSecret { kind, spec, .. } => refuse(spec.validation_error(*kind)),
             Self::CreateNetwork { spec, .. } => {
@@ -109,6 +116,10 @@ fn check_service(
 
     let before = old.and_then(|old| disabled_ipv6::networks_error(store, &old.spec));
     refuse(disabled_ipv6::networks_error(store, spec).filter(|it| before.as_ref() != Some(it)))?;
+
+    if VolumePolicy::of(spec) == Some(VolumePolicy::Any) && sets_label(VOLUMES_LABEL, spec, old) {
+        store.check_current("the label mesh.volumes=any")?;
+    }
 
     policy::check_service(spec, old)?;
     if asks_for_bindings(spec, old) {

@@ -25,7 +25,7 @@ use crate::{
     level::Level,
     model::{
         ClusterSpec, NodeDescription, NodeState, NodeStatus, Role, Service, Silent, Stop, Task,
-        UpdateState,
+        UpdateState, VOLUMES_LABEL,
     },
     store::Store,
     stream::RecordLog,
@@ -124,6 +124,11 @@ pub(crate) fn volume(read_only: bool) -> Mount {
         labels: BTreeMap::new(),
     };
     Mount { target: "/data".into(), read_only, source }
+}
+
+/// Lets a service's tasks start without their data.
+pub(crate) fn fail_over(spec: &mut ServiceSpec) {
+    spec.labels.insert(VOLUMES_LABEL.into(), "any".into());
 }
 
 pub(crate) fn port(published: u16) -> PortSpec {

@@ -44,7 +44,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
 
-pub(crate) use self::{explain::lacks, homes::HomeNode, succession::node_of_unstopped_writer};
+pub(crate) use self::{
+    explain::lacks,
+    homes::{HomeNode, Patience},
+    succession::node_of_unstopped_writer,
+};
 pub use self::{
     explain::{Fit, why},
     homes::{departure_warning, stop_first_warning},

@@ -12,6 +12,7 @@ mod aux_addresses;
 mod bandwidth;
 mod bench_networks;
 mod bindings;
+mod blank_homes;
 mod canaries;
 mod changes;
 mod cluster;
@@ -21,6 +22,7 @@ mod egress;
 mod families;
 mod floating;
 mod growth;
+mod holds;
 mod homes;
 mod host_ports;
 mod ingress;
@@ -73,6 +75,7 @@ use crate::{
 pub(crate) use self::{
     bindings::asks_for_bindings,
     families::Family,
+    holds::Hold,
     host_ports::{Claim, Claims},
     networks::has_multicast,
     policy::asks_for_policy,
@@ -143,6 +146,10 @@ pub struct Store {
     /// Where the local data of each slot is.
     #[serde(default, skip_serializing_if = "Homes::is_empty")]
     pub homes: Homes,
+    /// When an upgrade made `mesh.volumes=stay` the default for existing services, in ms since the
+    /// epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub holds_since_ms: Option<u64>,
     /// The volumes that are being moved, backed up or restored.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volume_locks: BTreeMap<LockId, VolumeLock>,

@@ -5,6 +5,7 @@
 //! [its tasks](crate::store::Store::tasks_stopped_by) have ended, lets the nodes do the work, and
 //! commits the lock.
 
+pub(crate) mod constraints;
 mod copies;
 mod passed_over;
 mod plan;
@@ -16,8 +17,8 @@ pub(crate) use self::passed_over::PassedOver;
 pub use self::{
     copies::{Keep, VolumeCopy, copies, kept_volumes, unrecorded_user},
     plan::{
-        MovePlan, home_nodes, move_targets, plan_backup, plan_choice, plan_move, plan_restore,
-        stranded_readers,
+        MovePlan, empty_targets, home_nodes, move_targets, plan_backup, plan_choice, plan_move,
+        plan_restore, removed_holder, stranded_readers,
     },
     unrecorded::Unrecorded,
 };

@@ -16,6 +16,7 @@ mod egress;
 mod floating;
 mod full_subnets;
 pub mod held_ports;
+pub mod holds;
 pub mod hostnames;
 pub mod ignored_labels;
 mod lossy_paths;
@@ -35,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{NodeId, NodeNumber, ServiceId};
 
-pub(crate) use self::text::removal_command;
+pub(crate) use self::text::{removal_command, shell_word};
 pub use self::{
     board::Board,
     services::of_service,
@@ -102,6 +103,7 @@ pub fn all(store: &Store, own: Option<Own<'_>>, now_ms: u64) -> Vec<Warning> {
     let mut all = of_nodes(store, own);
     all.extend(abandoned::all(store));
     all.extend(copies::without_service(store));
+    all.extend(holds::since_upgrade(store, now_ms));
     all.extend(services.iter().filter_map(|service| shared_images::of(store, service, now_ms)));
     all.extend(services.into_iter().flat_map(|service| of_service(store, service, now_ms)));
     all

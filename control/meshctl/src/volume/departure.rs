@@ -18,29 +18,79 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 const MANUAL: &str = "See /usr/share/doc/mesh/docs/volumes.md#draining-a-node";
 
 /// How a node loses its tasks.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Drain,
     Removal,
 }
 
-/// The warnings for a drain or a removal. Fetch them first, because either changes the records.
-pub(crate) async fn left_behind(client: &Client, node: &str, kind: Kind) -> Vec<String> {
+/// What stays on a node that is drained or removed.
+#[derive(Default)]
+pub(crate) struct LeftBehind {
+    pub(crate) warnings: Vec<String>,
+    /// The copies with which a drain leaves tasks running.
+    holding: Vec<VolumeCopy>,
+}
+
+impl LeftBehind {
+    /// Fails if the drain of `node` leaves tasks there.
+    pub(crate) fn check_drained(&self, node: &str) -> Result<()> {
+        if self.holding.is_empty() {
+            return Ok(());
+        }
+
+        let mut held = Vec::new();
+        for copy in &self.holding {
+            held.push(format!("{} ({})", copy.active_services.join(", "), describe(&copy.name)));
+        }
+
+        let mut remedy =
+            format!("Run `meshctl node update --availability drain --move-volumes {node}`");
+        if self.holding.iter().any(|copy| is_host_path(&copy.name)) {
+            remedy += ". That moves no host path: copy it, and run `meshctl volume use PATH NODE`";
+        }
+        bail!(
+            "node {node} is drained, but the tasks of these services stay there with their data: \
+             {}. {remedy}. {MANUAL}",
+            held.join("; ")
+        )
+    }
+}
+
+/// Fetch this before a drain or a removal, because either changes the records.
+pub(crate) async fn left_behind(client: &Client, node: &str, kind: Kind) -> LeftBehind {
     let reason = match timeout(LIST_TIMEOUT, needed_copies(client, node)).await {
-        Ok(Ok(copies)) => return copies.iter().map(|copy| warning_for(copy, kind)).collect(),
+        Ok(Ok(copies)) => return sort_out(copies, kind),
         Ok(Err(error)) => error_chain(&error),
         Err(_) => "the list did not arrive in time".to_owned(),
     };
-    vec![format!("any volumes of node {node} stay there, and cannot be named: {reason}")]
+
+    let warning = format!("any volumes of node {node} stay there, and cannot be named: {reason}");
+    LeftBehind { warnings: vec![warning], holding: Vec::new() }
+}
+
+fn sort_out(copies: Vec<VolumeCopy>, kind: Kind) -> LeftBehind {
+    let mut left = LeftBehind::default();
+    for copy in copies.into_iter().filter(|copy| !copy.blank) {
+        if kind == Kind::Drain && !copy.active_services.is_empty() {
+            left.holding.push(copy);
+        } else {
+            left.warnings.push(warning_for(&copy, kind));
+        }
+    }
+    left
 }
 
 fn warning_for(copy: &VolumeCopy, kind: Kind) -> String {
-    // No task waits for a node that has been removed.
-    let outcome = match kind {
-        Kind::Drain => "will start without that data (or wait, with mesh.volumes=stay)",
-        Kind::Removal => "will start without that data",
+    let (services, outcome) = match kind {
+        _ if copy.held_services.is_empty() => (&copy.services, "will start without that data"),
+        Kind::Drain => (&copy.held_services, "will start there again"),
+        Kind::Removal => (
+            &copy.held_services,
+            "will wait for that data, until `meshctl volume use --empty` gives it up",
+        ),
     };
-    let detail = match copy.services.as_slice() {
+    let detail = match services.as_slice() {
         [] if copy.undecided => "it may have data that the other copies lack".to_owned(),
         [] => "no service uses it now".to_owned(),
         [service] => format!("service {service} {outcome}"),

@@ -17,14 +17,17 @@ pub(crate) struct UseArgs {
     /// Change only the replicas that have a copy on this node
     #[arg(long, value_name = "NODE")]
     from: Option<String>,
+    /// Give up the data, and start on a node that has no files in the volume
+    #[arg(long)]
+    empty: bool,
     #[command(flatten)]
     operation: OperationArgs,
     /// Name of the volume, or the source of a bind mount
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     volume: String,
-    /// Name or id of the node with the copy to use
-    #[arg(value_parser = NonEmptyStringValueParser::new())]
-    node: String,
+    /// Name or id of the node with the copy to use; with --empty, mesh can pick the node
+    #[arg(value_parser = NonEmptyStringValueParser::new(), required_unless_present = "empty")]
+    node: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -50,7 +53,8 @@ pub(crate) struct MoveArgs {
 
 pub(super) async fn use_copy(client: &Client, args: UseArgs) -> Result<()> {
     let mut request = VolumeUse::default();
-    request.node = args.node;
+    request.node = args.node.unwrap_or_default();
+    request.empty = args.empty;
     request.from = args.from.unwrap_or_default();
     let result = follow(client, &args.operation.path(&args.volume, "use", None), &request).await?;
 

@@ -193,9 +193,30 @@ async fn companions_move_once_and_host_paths_are_named() {
     departure::move_all(&daemon.client, "w1", false).await.unwrap();
     assert!(daemon.requests()[2].contains(r#""DryRun":false"#));
 
-    let warnings = departure::left_behind(&daemon.client, "w1", departure::Kind::Drain).await;
+    let left = departure::left_behind(&daemon.client, "w1", departure::Kind::Drain).await;
+    let warnings = left.warnings;
     assert_eq!(warnings.len(), 1);
     assert!(warnings[0].starts_with("host path /srv stays behind on node w1"));
+}
+
+#[tokio::test]
+async fn a_drain_fails_only_for_data_that_keeps_a_task_on_the_node() {
+    let copies = json!({"Copies": [
+        {"Name": "rows", "Home": true, "HeldServices": ["db"], "ActiveServices": ["db"]},
+        {"Name": "idle", "Home": true, "HeldServices": ["stopped"]},
+        {"Name": "unused", "Home": true, "Services": ["web"], "Blank": true},
+    ]});
+    let daemon = Daemon::start(vec![ok(copies)]);
+
+    let left = departure::left_behind(&daemon.client, "w1", departure::Kind::Drain).await;
+
+    let error = left.check_drained("w1").unwrap_err().to_string();
+    assert!(
+        error.contains(": db (volume rows). ") && error.contains("--move-volumes w1"),
+        "{error}"
+    );
+    assert_eq!(left.warnings.len(), 1);
+    assert!(left.warnings[0].contains("service stopped will start there again"));
 }
 
 #[tokio::test]

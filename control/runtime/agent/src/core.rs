@@ -39,7 +39,7 @@ use mesh_types::{
     bandwidth::LimitStatus,
     resources::Bytes,
     spec::Runtime,
-    task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
+    task::{Content, EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
 };
 
 pub use self::health::{Health, HealthResult, HealthStatus};
@@ -256,6 +256,7 @@ impl Task {
     fn report(&mut self, mut status: TaskStatus) {
         // The final status needs the sources too, or the managers would take them for local data.
         status.portable_sources.clone_from(&self.status.portable_sources);
+        status.volumes.clone_from(&self.status.volumes);
         status.bandwidth.clone_from(&self.status.bandwidth);
         status.clean();
 
@@ -447,6 +448,12 @@ impl Core {
             }
             Outcome::Portable(sources) => {
                 task.status.portable_sources = sources;
+                task.status.clean();
+                self.changed.insert(id);
+                return;
+            }
+            Outcome::Volumes(contents) => {
+                task.status.volumes = contents;
                 task.status.clean();
                 self.changed.insert(id);
                 return;

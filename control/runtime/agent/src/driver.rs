@@ -86,6 +86,13 @@ impl Agent {
             task.status.writes_volume =
                 known.or_else(|| executor.writes_volume(task.assignment.id));
         }
+        // A task may have written to a blank volume while no daemon was looking.
+        for task in persisted.iter_mut().filter(|task| !task.status.volumes.is_empty()) {
+            if !task.status.state.is_final() {
+                let names = task.status.volumes.keys().cloned().collect();
+                task.status.volumes = executor.volume_contents(names).await;
+            }
+        }
         let is_standalone = |task| executor.files(task).is_some_and(|dir| dir.is_standalone());
         let core = Core::restore_held(now_ms(), persisted, found, is_standalone);
         let (inputs, receiver) = input::channel();

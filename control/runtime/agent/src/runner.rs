@@ -1,6 +1,8 @@
 //! Carries out the steps that the agent's `Core` decides on. The `Executor` runs the tasks'
 //! processes, and the `Plumber` connects them to their networks.
 
+mod volumes;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -66,7 +68,7 @@ pub(super) struct StepRunner {
 impl StepRunner {
     pub(super) async fn run_step(&self, task: TaskId, step: Step) -> Outcome {
         if step == Step::Watch {
-            let outcome = self.watch(task).await;
+            let outcome = self.with_volumes_inspected(task, self.watch(task)).await;
             self.finish_observing(task).await;
             return outcome;
         }

@@ -17,11 +17,11 @@ use mesh_executor::{
 };
 use mesh_types::{
     Protocol, SecretId, TaskId,
-    container::HostEntry,
+    container::{HostEntry, Mount, MountSource},
     fixtures::assignment,
     secret::SecretContent,
     spec::{Runtime, TaskSpec},
-    task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
+    task::{Content, EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
 };
 use tokio::{
     net::unix::pipe,
@@ -180,6 +180,12 @@ impl Executor for Fake {
         let control = Box::new(HungExec(Arc::clone(&self.execs)));
         Ok(ExecSession { stdin, stdout, stderr, terminal: None, control })
     }
+    async fn volume_contents(&self, names: Vec<String>) -> BTreeMap<String, Content> {
+        // Like Redis, the program writes its files only when it ends.
+        let has_ended = self.running.lock().unwrap().values().any(Option::is_some);
+        let content = if has_ended { Content::Data } else { Content::Blank };
+        names.into_iter().map(|name| (name, content)).collect()
+    }
     fn logs(&self, _: TaskId) -> [PathBuf; 2] {
         [PathBuf::new(), PathBuf::new()]
     }
@@ -296,6 +302,39 @@ async fn names_of_the_node_are_ordinary_host_entries() {
     // `api` too.
     let context = fixture.fake.context.lock().unwrap().clone().unwrap();
     assert_eq!(context.hosts, [("10.0.0.5".parse().unwrap(), fixture.task.id.hostname())]);
+    handle.stop_all(DEADLINE).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_blank_volume_is_inspected_again_before_the_end_is_reported() {
+    let source = MountSource::Volume {
+        name: Some("dump".into()),
+        no_copy: false,
+        subpath: None,
+        driver: None,
+        options: BTreeMap::new(),
+        labels: BTreeMap::new(),
+    };
+    let mut fixture = Fixture::new("blank");
+    fixture.task.slot = Some(1);
+    fixture.task.spec.container.mounts.push(Mount {
+        target: "/d".into(),
+        read_only: false,
+        source,
+    });
+    let id = fixture.task.id;
+
+    let handle = fixture.start().await;
+    handle.set_managed(true);
+    handle.assign(full_set(fixture.task.clone()));
+    let mut view = handle.watch();
+    let is_blank = |status: &TaskStatus| status.volumes.get("dump") == Some(&Content::Blank);
+    let reported = view.wait_for(|view| view.tasks.get(&id).is_some_and(|it| is_blank(&it.status)));
+    timeout(DEADLINE, reported).await.unwrap().unwrap();
+
+    fixture.fake.end(id, 0);
+    let status = fixture.wait_for_state(&handle, TaskState::Complete).await;
+    assert_eq!(status.volumes["dump"], Content::Data);
     handle.stop_all(DEADLINE).await.unwrap();
 }
 

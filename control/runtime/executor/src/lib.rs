@@ -56,10 +56,14 @@ mod terminal;
 pub mod usage;
 mod view;
 
-use std::{fmt, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
 
 use async_trait::async_trait;
-use mesh_types::{TaskId, secret::Sensitive, task::TaskAssignment};
+use mesh_types::{
+    TaskId,
+    secret::Sensitive,
+    task::{Content, TaskAssignment},
+};
 use tokio::{net::unix::pipe, sync::watch};
 
 pub use mesh_volume::remove_tree;
@@ -198,6 +202,11 @@ pub trait Executor: Send + Sync {
     /// This may stay pending while a file server is down, but blocks no thread of the runtime.
     async fn portable_sources(&self, _task: &TaskAssignment, _pid: Option<u32>) -> Vec<String> {
         Vec::new()
+    }
+
+    /// What these named volumes hold. Those that are missing or have mount options are left out.
+    async fn volume_contents(&self, _names: Vec<String>) -> BTreeMap<String, Content> {
+        BTreeMap::new()
     }
 
     /// Mounts a container's file system for the daemon to access, whether or not the container

@@ -13,7 +13,7 @@ use std::{
 
 use mesh_types::{
     container::{Container, DOCKER_SOCKETS, Mount, MountSource},
-    task::TaskAssignment,
+    task::{Content, TaskAssignment},
 };
 use mesh_volume::{Access, NewVolume, Visit, Volumes};
 use parking_lot::Mutex;
@@ -187,6 +187,18 @@ pub(crate) async fn fill(
         copied.map_err(|error| error.to_string())?;
     }
     Ok(())
+}
+
+/// See [`crate::Executor::volume_contents`].
+pub(crate) fn contents(volumes: &Volumes, names: Vec<String>) -> BTreeMap<String, Content> {
+    let mut contents = BTreeMap::new();
+    for name in names {
+        let Ok(volume) = volumes.get(&name) else { continue };
+        if volume.options.is_empty() {
+            contents.insert(name, if volume.is_blank() { Content::Blank } else { Content::Data });
+        }
+    }
+    contents
 }
 
 fn has_template(mount: &Mount) -> bool {

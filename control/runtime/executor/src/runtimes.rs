@@ -26,7 +26,7 @@ use mesh_types::{
     host_access::AllowedAccess,
     secret::Sensitive,
     spec::Runtime,
-    task::TaskAssignment,
+    task::{Content, TaskAssignment},
 };
 use mesh_volume::Volumes;
 use tokio::{sync::watch, task::JoinError, time::timeout};
@@ -600,6 +600,13 @@ impl Executor for Runtimes {
     async fn portable_sources(&self, task: &TaskAssignment, pid: Option<u32>) -> Vec<String> {
         let mounts = task.spec.container.mounts.clone();
         portable::sources(mounts, self.config.volumes.clone(), pid).await
+    }
+
+    async fn volume_contents(&self, names: Vec<String>) -> BTreeMap<String, Content> {
+        let Some(volumes) = self.config.volumes.clone() else { return BTreeMap::new() };
+        let inspect = move || mounts::contents(&volumes, names);
+
+        tokio::task::spawn_blocking(inspect).await.unwrap_or_default()
     }
 
     fn given(&self, task: TaskId, count: usize) -> io::Result<Vec<Sensitive>> {

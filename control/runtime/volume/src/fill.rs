@@ -45,8 +45,8 @@ const TEMP_PREFIX: &str = ".mesh-";
 const COMPLETE: &str = "copy";
 
 /// Copies the image's files at `path` into the volume whose directory is `volume`, unless the
-/// volume already has content.
-pub(crate) fn fill(volume: &Path, layers: &[PathBuf], path: &Path) -> Result<(), VolumeError> {
+/// volume already has content. Returns `false` if it has, or if the image lacks that directory.
+pub(crate) fn fill(volume: &Path, layers: &[PathBuf], path: &Path) -> Result<bool, VolumeError> {
     let data = volume.join("_data");
     let mounted = is_mounted(&data);
     let (partial, complete) = if mounted {
@@ -62,7 +62,7 @@ pub(crate) fn fill(volume: &Path, layers: &[PathBuf], path: &Path) -> Result<(),
         && !exists(&partial)
         && !is_empty(&data).map_err(io_context("read", &data))?
     {
-        return Ok(());
+        return Ok(false);
     }
     let jailed = thread::scope(|scope| {
         let work = || {
@@ -75,7 +75,8 @@ pub(crate) fn fill(volume: &Path, layers: &[PathBuf], path: &Path) -> Result<(),
             let image =
                 enter_jail((source, target), volume.with_file_name(STAGING_DIR), layers, path)?;
             let root = Path::new("/volume");
-            copy_in(&root.join(partial), &root.join(complete), image)
+            copy_in(&root.join(partial), &root.join(complete), image)?;
+            Ok(image)
         };
         scope.spawn(work).join().unwrap_or_else(|_| Err(io::Error::other("the copy failed")))
     });

@@ -5,6 +5,7 @@
 //! | `NAME/_data` | what containers see |
 //! | `NAME/volume.json` | the volume's record: creation time, labels, options, users |
 //! | `NAME/copy.part`, `NAME/copy` | image files that are being copied into the volume ([`fill`]) |
+//! | `NAME/filled` | the fingerprint of those files, which shows whether they have changed |
 //! | `.half/` | volumes that are being created or removed, and unpacked archives ([`Staged`]) |
 //!
 //! [`Volumes`] is the store. [`device`] mounts the file system that a volume's options describe.

@@ -5,6 +5,7 @@
 //! none of it.
 
 mod activity;
+mod blank;
 mod departure;
 mod lock;
 mod transfer;
@@ -320,7 +321,17 @@ impl Volumes {
             // A volume with files needs no copy, so its readers can still start.
             return if self.get(name)?.is_empty() { Err(frozen) } else { Ok(()) };
         }
-        fill::fill(&self.0.directory.join(name), layers, path)
+
+        let volume = self.get(name)?;
+        let was_empty = volume.is_empty();
+        let has_copied = fill::fill(&self.0.directory.join(name), layers, path)?;
+        if was_empty
+            && has_copied
+            && let Err(error) = blank::mark_filled(&volume.path)
+        {
+            tracing::warn!(%error, "cannot record a volume's first files, so they count as data");
+        }
+        Ok(())
     }
 
     /// Releases all volumes that `user` holds. Its anonymous volumes are removed, and devices that

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, os::unix::net::UnixListener, path::PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use mesh_lab::DaemonSignal;
 use serde_json::Value;
 
@@ -51,7 +51,7 @@ pub(super) fn a_volume_that_a_container_has_filled_is_found(c: &Cluster) -> Resu
 }
 
 pub(super) fn two_copies_are_kept_until_one_is_chosen(c: &Cluster) -> Result<()> {
-    let keeper = start_on_a_worker(c, "forked", "")?;
+    let keeper = start_on_a_worker(c, "forked", "--label mesh.volumes=any")?;
     let old = keeper.home.as_str();
     let new = other_worker(old);
     keeper.sh("touch /data/original")?;
@@ -100,28 +100,6 @@ pub(super) fn a_task_waits_for_its_rebooting_node(c: &Cluster) -> Result<()> {
 
     keeper.runs_on(home, 2)?;
     needs_no_choice(c, "rebooting")
-}
-
-pub(super) fn a_task_that_must_stay_waits_for_its_node(c: &Cluster) -> Result<()> {
-    let keeper = start_on_a_worker(c, "staying", "--label mesh.volumes=stay")?;
-    let home = keeper.home.as_str();
-
-    admin(c, &format!("node update --availability drain {home}"))?;
-    eventually("the next task to wait", SOON, || {
-        let tasks = c.tasks("staying")?;
-        ensure!(tasks.iter().all(|task| task.state != "running"), "{tasks:?}");
-        ensure!(tasks.iter().any(|task| task.state == "pending"), "{tasks:?}");
-
-        let why = c.api("GET", "/mesh/service/staying/why")?;
-        let other = list(&why).iter().find(|node| node["Name"] == other_worker(home));
-        let lacks = &other.context("the other worker is not listed")?["Lacks"];
-        ensure!(lacks.to_string().contains(home), "{why}");
-        Ok(())
-    })?;
-
-    admin(c, &format!("node update --availability active {home}"))?;
-    keeper.runs_on(home, 2)?;
-    needs_no_choice(c, "staying")
 }
 
 /// Only the node can see what these mounts are. A task with data would wait for a paused node.

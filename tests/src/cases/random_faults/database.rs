@@ -1,20 +1,19 @@
-//! A PostgreSQL that no constraint pins, and its rule: every acknowledged row is served, or
-//! `status` names the node that has it.
+//! A PostgreSQL with default settings, and its rule: whenever it answers, it has every acknowledged
+//! row, and it answers within a minute after its node returns.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Result, bail, ensure};
 
 use super::{
     fault::NODES,
     health::STEADY,
-    ledger::{Change, Ledger},
-    postgres::{self, Session},
+    postgres::{self, Receipt, Session},
 };
 use crate::{
     cases::{
         containers::push,
-        data::operator::{STEP_TIMEOUT, offers_choice, undecided},
+        data::operator::{STEP_TIMEOUT, undecided},
     },
     cluster::{Cluster, Task, eventually, run},
     dialer::Dialer,
@@ -24,12 +23,12 @@ pub(super) const STACK: &str = "books";
 pub(super) const SERVICE: &str = "books_db";
 pub(super) const VOLUME: &str = "books_rows";
 
+const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+
 pub(super) struct Database<'a> {
     c: &'a Cluster,
-    path: Dialer,
-    ledger: Ledger,
-    /// The nodes between whose copies the operator had to choose at the last check.
-    pub(super) undecided: BTreeSet<String>,
+    /// The rows that a server has acknowledged.
+    rows: BTreeSet<u64>,
 }
 
 impl<'a> Database<'a> {
@@ -42,70 +41,49 @@ impl<'a> Database<'a> {
         }
         deploy(c)?;
 
-        let path = Dialer::outside(c, c.lab.node(STEADY)?.address, 5432);
-        let ledger = Ledger::new(wait_for_task(c, None)?.node);
-        let mut database = Self { c, path, ledger, undecided: BTreeSet::new() };
-        database.survives(|_| Ok(Change::Stayed))?;
+        let mut database = Self { c, rows: BTreeSet::new() };
+        database.survives(|task| Ok(task.node.clone()))?;
         Ok(database)
     }
 
-    /// Writes rows while `disturb` runs, and checks the rule afterwards. `disturb` gets the task.
-    pub(super) fn survives(&mut self, disturb: impl FnOnce(&Task) -> Result<Change>) -> Result<()> {
+    /// Writes rows while `disturb` runs, and checks the rule. `disturb` gets the task, and returns
+    /// the node that must serve afterwards.
+    pub(super) fn survives(&mut self, disturb: impl FnOnce(&Task) -> Result<String>) -> Result<()> {
         let task = wait_for_task(self.c, None)?;
-        let client = postgres::keep_writing(self.path.clone());
-        let change = disturb(&task)?;
-        let writes = client.stop()?;
+        let client = postgres::keep_writing(path(self.c)?, self.rows.clone());
+        let disturbed = disturb(&task);
+        self.rows = client.stop()?;
+        let expected = disturbed?;
 
-        let (node, served) = eventually("the database to serve", STEP_TIMEOUT, || self.read())?;
-        println!(
-            "      {change:?}: {} writes, and {node} serves {} rows",
-            writes.len(),
-            served.len()
-        );
-        self.ledger.record(&change, writes, &node)?;
-        self.ledger.check_served(served)?;
+        let (receipt, served) = eventually("the database to serve", STEP_TIMEOUT, || self.read())?;
+        println!("      {} serves {} rows", receipt.node, served.len());
+        ensure!(receipt.node == expected, "it runs on {} instead of {expected}", receipt.node);
+        self.rows.insert(receipt.row);
+        postgres::check_rows(&served, &self.rows)?;
 
-        self.check_copies(&change)
-    }
-
-    /// Returns the node that serves, and its rows. One is new, so that no two copies are equal.
-    fn read(&self) -> Result<(String, BTreeSet<u64>)> {
-        let mut session = Session::open(&self.path)?;
-        let task = only_task(self.c)?;
-
-        let node = session.write_row()?.node;
-        ensure!(node == task.node, "{node} answers, but the task is on {}", task.node);
-        Ok((node, session.rows()?))
-    }
-
-    fn check_copies(&mut self, change: &Change) -> Result<()> {
-        let elsewhere = self.ledger.elsewhere();
-        if !elsewhere.is_empty() {
-            eventually("status to name the nodes with the other rows", STEP_TIMEOUT, || {
-                offers_choice(self.c, "status", VOLUME, &elsewhere)
-            })?;
-            println!("      status names {elsewhere:?}");
-        }
-
-        let now = eventually("the copies", STEP_TIMEOUT, || undecided(self.c, VOLUME))?;
-        let is_expected = match change {
-            Change::MayHaveLeft => true,
-            Change::Stayed | Change::NotMoved(_) => now.is_subset(&self.undecided),
-            Change::Moved(_) => {
-                now.len() <= self.undecided.len()
-                    && now.difference(&self.undecided).all(|node| *node == self.ledger.home)
-            }
-            Change::Chosen(_) => now.is_empty(),
-        };
-        ensure!(
-            is_expected,
-            "the undecided copies were on {:?}, and are on {now:?}",
-            self.undecided
-        );
-
-        self.undecided = now;
+        let copies = eventually("the copies", STEP_TIMEOUT, || undecided(self.c, VOLUME))?;
+        ensure!(copies.is_empty(), "the database has copies on {copies:?}");
         Ok(())
     }
+
+    /// Writes a row, so that no two copies are equal, and reads all.
+    fn read(&self) -> Result<(Receipt, BTreeSet<u64>)> {
+        let mut session = Session::open(&path(self.c)?)?;
+        let task = only_task(self.c)?;
+
+        let receipt = session.write_row()?;
+        ensure!(receipt.node == task.node, "{} answers, but the task is {task:?}", receipt.node);
+        Ok((receipt, session.rows()?))
+    }
+}
+
+/// Waits for the database's first answer after its node has returned.
+pub(super) fn answers_again(c: &Cluster) -> Result<()> {
+    eventually("the database to answer", RETURN_TIMEOUT, || Session::open(&path(c)?).map(drop))
+}
+
+fn path(c: &Cluster) -> Result<Dialer> {
+    Ok(Dialer::outside(c, c.lab.node(STEADY)?.address, 5432))
 }
 
 pub(super) fn deploy(c: &Cluster) -> Result<()> {

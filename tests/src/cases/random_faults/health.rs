@@ -10,12 +10,10 @@ pub(super) const STEADY: &str = "m1";
 /// How long the cluster may take to recover. The slowest warnings cover the last minute.
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// An open choice between copies does not count. [`Database`] checks whether there may be one.
 pub(in crate::cases) fn has_no_warnings(c: &Cluster) -> Result<()> {
     for node in c.lab.nodes() {
         let warnings = c.lab.call(&node.name, "GET", "/mesh/warnings", None)?;
-        let is_quiet = list(&warnings).iter().all(|warning| warning["Kind"] == "volume_copies");
-        ensure!(is_quiet, "{}: {warnings}", node.name);
+        ensure!(list(&warnings).is_empty(), "{}: {warnings}", node.name);
         let members = c.counter(&node.name, "gossip_members")?;
         ensure!(members == 4, "{} gossips with {members} nodes", node.name);
     }

@@ -10,7 +10,6 @@ mod developer;
 mod disks;
 mod fault;
 pub(super) mod health;
-mod ledger;
 mod operation;
 mod postgres;
 mod schedule;
@@ -33,7 +32,6 @@ use self::{
     disks::SmallDisks,
     fault::{Fault, NODES},
     health::{RECOVERY_TIMEOUT, has_no_warnings},
-    ledger::Change,
     operation::{Deck, Operation},
     schedule::{Round, Schedule},
     tenants::Tenants,
@@ -156,12 +154,12 @@ fn round(
             }
 
             used.and(traffic.heal(faults))?;
+            database::answers_again(c)?;
             wait_for_recovery(c, workload)
         })?;
         broken.record(c, name, &report)?;
 
-        let may_have_left = faults.iter().any(|fault| fault.may_lose(&task.node));
-        Ok(if may_have_left { Change::MayHaveLeft } else { Change::Stayed })
+        Ok(task.node.clone())
     })?;
 
     workload.check(watch, faults.iter().any(Fault::isolates))?;
@@ -178,8 +176,6 @@ fn prune_all_nodes(c: &Cluster) {
     });
 }
 
-/// Runs operations on the database. A choice between its copies often stays open, so that later
-/// operations and faults meet it.
 fn operate(
     c: &Cluster,
     workload: &Workload<'_>,
@@ -191,12 +187,6 @@ fn operate(
         println!("      {next:?}");
         database.survives(|task| next.run(c, task, rng)).with_context(|| format!("{next:?}"))?;
         wait_for_recovery(c, workload).with_context(|| format!("after {next:?}"))?;
-
-        let copies = database.undecided.clone();
-        // A drain moves no volume onto an undecided copy, so one node must stay without.
-        if copies.len() + 1 >= NODES.len() || (rng.chance(30) && !copies.is_empty()) {
-            database.survives(|_| operation::choose(c, &copies, rng)).context("volume use")?;
-        }
     }
     Ok(())
 }

@@ -1,18 +1,20 @@
 //! What an operator does to the [database](super::database) between two rounds of faults.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use mesh_history::SeededRng;
 
 use super::{
-    database::{SERVICE, STACK, VOLUME, deploy, wait_for_task},
+    database::{SERVICE, STACK, VOLUME, answers_again, deploy, wait_for_task},
     fault::NODES,
     health::STEADY,
-    ledger::Change,
 };
 use crate::{
-    cases::data::operator::{KilledMove, PRUNE_ALL, STEP_TIMEOUT, admin, scale_to_zero},
+    cases::{
+        data::operator::{KilledMove, PRUNE_ALL, STEP_TIMEOUT, admin, scale_to_zero},
+        shutdown::shut_down,
+    },
     cluster::{Cluster, Task, eventually},
 };
 
@@ -24,7 +26,8 @@ pub(super) enum Operation {
     Redeploy,
     /// All nodes are pruned while the service is scaled to 0, so that no task protects a copy.
     PruneAtZero,
-    Drain,
+    /// A drain that leaves the task running, and a reboot of the drained node.
+    DrainAndReboot,
     DrainWithVolumes,
     Move,
     MoveAndKill(Victim),
@@ -38,15 +41,14 @@ pub(super) enum Victim {
     Manager,
 }
 
-/// Drains and prunes come twice, so that a prune often meets several copies.
+/// Prunes come twice, so that they often meet the old copy of a move.
 const ALL: &[Operation] = &[
     Operation::Update("stop-first"),
     Operation::Update("start-first"),
     Operation::Redeploy,
     Operation::PruneAtZero,
     Operation::PruneAtZero,
-    Operation::Drain,
-    Operation::Drain,
+    Operation::DrainAndReboot,
     Operation::DrainWithVolumes,
     Operation::Move,
     Operation::MoveAndKill(Victim::Meshctl),
@@ -71,57 +73,33 @@ impl Deck {
 }
 
 impl Operation {
-    /// Runs the operation, and waits for the successor of `task`.
-    pub(super) fn run(self, c: &Cluster, task: &Task, rng: &mut SeededRng) -> Result<Change> {
-        let change = match self {
+    /// Runs the operation, and returns the node that has the data afterwards.
+    pub(super) fn run(self, c: &Cluster, task: &Task, rng: &mut SeededRng) -> Result<String> {
+        let mut home = task.node.clone();
+        match self {
             Self::Update(order) => {
                 admin(
                     c,
                     &format!("service update --detach --force --update-order {order} {SERVICE}"),
                 )?;
-                Change::Stayed
             }
             Self::Redeploy => {
                 admin(c, &format!("stack rm {STACK}"))?;
                 eventually("the new deployment", STEP_TIMEOUT, || deploy(c))?;
-                Change::Stayed
             }
-            Self::PruneAtZero => {
-                prune_at_zero(c)?;
-                Change::Stayed
-            }
-            Self::Drain => {
-                drain(c, task, "")?;
-                Change::MayHaveLeft
-            }
-            Self::DrainWithVolumes => Change::Moved(drain(c, task, "--move-volumes --overwrite")?),
+            Self::PruneAtZero => prune_at_zero(c)?,
+            Self::DrainAndReboot => return drain_and_reboot(c, &home).map(|()| home),
+            Self::DrainWithVolumes => home = drain_with_volumes(c, task)?,
             Self::Move => {
-                let target = node_except(&[task.node.as_str()], rng)?;
-                admin(
-                    c,
-                    &format!("volume move --overwrite --from {} {VOLUME} {target}", task.node),
-                )?;
-                Change::Moved(target.to_owned())
+                node_except(&[task.node.as_str()], rng)?.clone_into(&mut home);
+                admin(c, &format!("volume move --overwrite --from {} {VOLUME} {home}", task.node))?;
             }
-            Self::MoveAndKill(victim) => move_and_kill(c, task, victim, rng)?,
-        };
+            Self::MoveAndKill(victim) => home = move_and_kill(c, task, victim, rng)?,
+        }
 
         wait_for_task(c, Some(task))?;
-        Ok(change)
+        Ok(home)
     }
-}
-
-/// Chooses any of the undecided copies.
-pub(super) fn choose(
-    c: &Cluster,
-    copies: &BTreeSet<String>,
-    rng: &mut SeededRng,
-) -> Result<Change> {
-    let nodes: Vec<&String> = copies.iter().collect();
-    let node = rng.pick(&nodes).context("no copy is undecided")?;
-
-    admin(c, &format!("volume use {VOLUME} {node}"))?;
-    Ok(Change::Chosen(node.clone()))
 }
 
 fn prune_at_zero(c: &Cluster) -> Result<()> {
@@ -139,10 +117,25 @@ fn prune_at_zero(c: &Cluster) -> Result<()> {
     admin(c, &format!("service scale --detach {SERVICE}=1"))
 }
 
+fn drain_and_reboot(c: &Cluster, node: &str) -> Result<()> {
+    let drain = c.meshctl(STEADY, &format!("node update --availability drain {node}"))?;
+    drain.refused(&[SERVICE, "--move-volumes"])?;
+
+    if node != STEADY {
+        shut_down(c, node)?;
+        c.lab.crash(node)?;
+        c.lab.start(node)?;
+    }
+    answers_again(c)?;
+
+    let activate = format!("node update --availability active {node}");
+    eventually("a leader", STEP_TIMEOUT, || admin(c, &activate))
+}
+
 /// Drains the task's node until the successor runs, and returns the successor's node.
-fn drain(c: &Cluster, task: &Task, options: &str) -> Result<String> {
+fn drain_with_volumes(c: &Cluster, task: &Task) -> Result<String> {
     let node = &task.node;
-    admin(c, &format!("node update --availability drain {options} {node}"))?;
+    admin(c, &format!("node update --availability drain --move-volumes --overwrite {node}"))?;
 
     let successor = wait_for_task(c, Some(task))?;
     ensure!(successor.node != *node, "the database stays on the drained node {node}");
@@ -151,7 +144,7 @@ fn drain(c: &Cluster, task: &Task, options: &str) -> Result<String> {
     Ok(successor.node)
 }
 
-fn move_and_kill(c: &Cluster, task: &Task, victim: Victim, rng: &mut SeededRng) -> Result<Change> {
+fn move_and_kill(c: &Cluster, task: &Task, victim: Victim, rng: &mut SeededRng) -> Result<String> {
     let source = task.node.as_str();
     let target = node_except(&[source, STEADY], rng)?;
     let manager = if rng.chance(50) { "m2" } else { "m3" };
@@ -168,9 +161,9 @@ fn move_and_kill(c: &Cluster, task: &Task, victim: Victim, rng: &mut SeededRng) 
     let has_succeeded = killed.run(c, task)?;
 
     if has_succeeded || wait_for_task(c, Some(task))?.node == target {
-        return Ok(Change::Moved(target.to_owned()));
+        return Ok(target.to_owned());
     }
-    Ok(Change::NotMoved(target.to_owned()))
+    Ok(source.to_owned())
 }
 
 fn node_except(excluded: &[&str], rng: &mut SeededRng) -> Result<&'static str> {

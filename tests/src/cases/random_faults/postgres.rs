@@ -30,23 +30,47 @@ pub(super) struct Receipt {
     pub(super) node: String,
 }
 
-/// Writes rows until it is stopped, and connects again after each failure.
-pub(super) fn keep_writing(path: Dialer) -> Background<Vec<Receipt>> {
+/// Writes rows until it is stopped, and connects again after each failure. It fails if a server
+/// lacks one of the `acknowledged` rows, and otherwise returns them with the new ones.
+pub(super) fn keep_writing(
+    path: Dialer,
+    mut acknowledged: BTreeSet<u64>,
+) -> Background<BTreeSet<u64>> {
     Background::start(move |stop| {
-        let mut receipts = Vec::new();
         let mut kept: Option<Session> = None;
 
         while !stop.load(Ordering::Relaxed) {
-            if let Some(mut session) = kept.take().or_else(|| Session::open(&path).ok())
+            // Only a new connection can lead to another server.
+            if kept.is_none()
+                && let Ok(mut session) = Session::open(&path)
+                && let Ok(served) = session.rows()
+            {
+                check_rows(&served, &acknowledged)?;
+                kept = Some(session);
+            }
+
+            if let Some(mut session) = kept.take()
                 && let Ok(receipt) = session.write_row()
             {
-                receipts.push(receipt);
+                acknowledged.insert(receipt.row);
                 kept = Some(session);
             }
             thread::sleep(ROW_PAUSE);
         }
-        Ok(receipts)
+        Ok(acknowledged)
     })
+}
+
+pub(super) fn check_rows(served: &BTreeSet<u64>, acknowledged: &BTreeSet<u64>) -> Result<()> {
+    let lost = Vec::from_iter(acknowledged.difference(served));
+    ensure!(
+        lost.is_empty(),
+        "the database answers without {} of {} acknowledged rows, first {:?}",
+        lost.len(),
+        acknowledged.len(),
+        &lost[..lost.len().min(10)]
+    );
+    Ok(())
 }
 
 /// A connection to a server that asks for no password, and has its node's name as `cluster_name`.

@@ -223,6 +223,7 @@ fn has_public_text(cause: Cause) -> bool {
             | Cause::MaxReplicas
             | Cause::Constraints
             | Cause::NoNode
+            | Cause::AwaitsData
             | Cause::OutOfMemory
             | Cause::Lost
             | Cause::CutConnections

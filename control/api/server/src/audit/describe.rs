@@ -175,7 +175,10 @@ fn fields(action: &str, body: &Body) -> Option<Details> {
         "network create" | "volume create" | "secret create" | "config create" => {
             pick::<Named>(body, &[NAME])
         }
-        "volume use" => pick::<api::VolumeUse>(body, &[("node", "/Node"), ("from", "/From")]),
+        "volume use" => pick::<api::VolumeUse>(
+            body,
+            &[("node", "/Node"), ("from", "/From"), ("empty", "/Empty")],
+        ),
         "volume move" => pick::<api::VolumeMove>(
             body,
             &[

@@ -107,6 +107,7 @@ fn error(store: &Store, task: &Task) -> String {
         format!("waits for the last task to end: the daemon of {} does not answer", node.name())
     });
     let missing = missing_limit(store, task);
+    let held = mesh_control::warnings::holds::of_task(store, task);
     let err = if let Some(awaited) = &awaited {
         awaited.as_str()
     } else if waits {
@@ -116,6 +117,8 @@ fn error(store: &Store, task: &Task) -> String {
             Some(node) if node.is_stalled() => "not replaced while its node is stalled",
             _ => "not replaced until the daemon of its node answers",
         }
+    } else if let Some(held) = &held {
+        held.as_str()
     } else if let Some(missing) = &missing
         && status.err.is_empty()
     {

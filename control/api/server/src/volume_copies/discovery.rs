@@ -7,6 +7,7 @@ use futures::future::join_all;
 use mesh_control::{
     command::{Command, VolumeChange},
     model::{HomeKey, NodeState},
+    store::Store,
     volumes::Unrecorded,
     warnings::listed,
 };
@@ -163,7 +164,11 @@ async fn holders(node_api: &Shared, nodes: &[NodeId], volume: &str) -> (Vec<Node
     (found, silent)
 }
 
-async fn has_files(node_api: &Shared, node: NodeId, volume: &str) -> Result<bool, ApiError> {
+pub(super) async fn has_files(
+    node_api: &Shared,
+    node: NodeId,
+    volume: &str,
+) -> Result<bool, ApiError> {
     // Unlike a link, this question needs no connection of its own.
     if !node_api.has_volume(node, volume).await? {
         return Ok(false);
@@ -171,5 +176,8 @@ async fn has_files(node_api: &Shared, node: NodeId, volume: &str) -> Result<bool
 
     let mut site = Site::open(node_api, node).await?;
     let facts: Option<Facts> = site.ask(Request::Inspect(volume.to_owned())).await?;
-    Ok(facts.is_some_and(|facts| !facts.is_empty && !facts.has_options))
+    let Some(facts) = facts else { return Ok(false) };
+
+    let is_blank = facts.is_blank && read(node_api, Store::is_current)?;
+    Ok(!facts.is_empty && !is_blank && !facts.has_options)
 }

@@ -79,6 +79,9 @@ fn merge(
         }
         let row = rows.entry(key(source.as_str(), node)).or_default();
         row.services = copy.services.into_iter().collect();
+        row.held_services = copy.held_services.into_iter().collect();
+        row.active_services = copy.active_services.into_iter().collect();
+        row.blank = !copy.has_data;
         row.home = copy.is_home;
         row.undecided = copy.is_undecided;
         row.in_use |= copy.is_in_use;

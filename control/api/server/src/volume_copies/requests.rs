@@ -45,6 +45,9 @@ pub(super) struct Facts {
     pub(super) labels: Labels,
     pub(super) has_options: bool,
     pub(super) is_empty: bool,
+    /// Whether it is empty, or has only the files of an image. Release 0.5 does not say.
+    #[serde(default)]
+    pub(super) is_blank: bool,
     pub(super) is_in_use: bool,
 }
 

@@ -229,6 +229,7 @@ fn facts(volumes: &Volumes, volume: Volume) -> Facts {
     Facts {
         has_options: !volume.options.is_empty(),
         is_empty: volume.is_empty(),
+        is_blank: volume.is_blank(),
         is_in_use: !volumes.active_users(&volume.name, Exclude::All).is_empty(),
         name: volume.name,
         labels: volume.labels,

@@ -31,7 +31,7 @@ use mesh_types::{
 use super::row::{Grants, Label, Parser};
 use crate::{
     check::{autoscale, canary},
-    model::GrantKind,
+    model::{GrantKind, local_data::VolumePolicy},
     store::Store,
 };
 
@@ -228,9 +228,9 @@ pub(crate) static TABLE: &[Label] = &[
     },
     Label {
         key: VOLUMES_LABEL,
-        value: "`stay`",
-        meaning: "that its tasks [wait for their data](volumes.md#a-task-stays-with-its-data) \
-                  and never start without it",
+        value: "**`stay`**, `any`",
+        meaning: "whether its tasks [wait for their data](volumes.md#a-task-stays-with-its-data), \
+                  or start on any node without it",
         parser: Parser::Value(parse_volumes),
         grant: Grants::None,
         ..DEFAULT
@@ -398,7 +398,10 @@ fn parse_bandwidth(value: &str) -> Result<(), String> {
 }
 
 fn parse_volumes(value: &str) -> Result<(), String> {
-    if value == "stay" { Ok(()) } else { Err(format!("use stay, not {}", quoted(value))) }
+    match VolumePolicy::parse(value) {
+        Some(_) => Ok(()),
+        None => Err(format!("use stay or any, not {}", quoted(value))),
+    }
 }
 
 fn flag_error(key: &str, value: &str) -> Option<String> {

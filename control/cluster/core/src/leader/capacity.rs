@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use mesh_types::{NodeId, ServiceId, TaskId, resources::ResourceSet, task::TaskState};
 
 use super::{
+    homes::is_exempt_from_drain,
     placement::{Needs, accepts, assigned_node, is_replica_on, reaches_max_per_node},
     places::Places,
 };
@@ -112,7 +113,8 @@ impl FreeCapacity {
         let wanted = &new.resources.reserved;
         let freed =
             assigned_node(old).map_or(ResourceSet::NOTHING, |_| &old.spec.resources.reserved);
-        let fits = accepts(store, node, needs)
+        let returns = is_exempt_from_drain(store, old, node) && needs.are_met_by(store, node);
+        let fits = (returns || accepts(store, node, needs))
             && self.would_fit(node, wanted, freed)
             && store.choose_host_ports(&Claim::after(old, new), node.id, &Claims::new()).is_some()
             && !reaches_max_per_node(new, || self.other_replicas(store, old, service, node.id));

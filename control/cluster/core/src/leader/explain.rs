@@ -11,7 +11,7 @@ use mesh_types::{
 };
 
 use super::{
-    homes::{HomeNode, awaited_lock},
+    homes::{HomeNode, Patience, awaited_lock},
     host_ports,
     placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node},
 };
@@ -43,19 +43,30 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
     let mut fits = fits(store, service, waiting, over_quota.as_ref());
 
     let Some(task) = waiting else { return fits };
-    let (home, lock) = (HomeNode::of(store, task), awaited_lock(store, task));
-    let sources = store.home_keys(task).into_iter().map(|key| key.source.to_string());
-    let sources = Vec::from_iter(sources).join(", ");
+    let lock = awaited_lock(store, task);
+    let data = awaited_data(store, task);
 
     for fit in fits.iter_mut().filter(|fit| fit.lacks.is_empty()) {
         if let Some(lock) = &lock {
             fit.lacks.push(format!("the task {lock}"));
-        } else if let Some(home) = home.filter(|home| home.node.id != fit.node.id) {
-            let node = home.node.name();
-            fit.lacks.push(format!("the waiting task's data is on node {node}: {sources}"));
+        } else if let Some((node, location)) = &data
+            && *node != fit.node.id
+        {
+            fit.lacks.push(format!("the waiting task's data is on node {location}"));
         }
     }
     fits
+}
+
+/// The node with the data that a task waits for, and a text that names both.
+fn awaited_data(store: &Store, task: &Task) -> Option<(NodeId, String)> {
+    if let Some(hold) = store.hold_of(task) {
+        return Some((hold.node, format!("{}: {}", hold.node_name(store), hold.source)));
+    }
+
+    let home = HomeNode::of(store, task).filter(|home| home.patience != Patience::Leaves)?;
+    let sources = store.home_keys(task).into_iter().map(|key| key.source.to_string());
+    Some((home.node.id, format!("{}: {}", home.node.name(), Vec::from_iter(sources).join(", "))))
 }
 
 /// Why a node could not take over a task of `service` from another node.

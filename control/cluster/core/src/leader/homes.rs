@@ -1,14 +1,14 @@
 //! Keeps a slot on its *home*: the node on which it last ran with local data. On any other node,
 //! the same mounts would be empty or out of date.
 //!
-//! The store [records](crate::model::Homes) the homes. Where it has no record, as below level 5,
-//! the slot's earlier tasks show the home. Global services need none, because their tasks never
-//! change nodes.
+//! The store [records](crate::model::Homes) the homes, and says which of them [hold](Hold) a task.
+//! Where it has no record, the slot's earlier tasks show the home. Global services need none,
+//! because their tasks never change nodes.
 
 use std::collections::BTreeSet;
 
 use mesh_types::{
-    NodeId,
+    Cause, Failure, NodeId,
     spec::{ServiceMode, UpdateOrder},
     task::TaskState,
     template::quoted,
@@ -17,10 +17,10 @@ use mesh_types::{
 use super::placement::{Needs, assigned_node, is_eligible};
 use crate::{
     model::{
-        Availability, Node, Service, Task,
-        local_data::{self, is_per_slot, local_data},
+        Availability, Node, NodeState, Service, Task,
+        local_data::{self, VolumePolicy, is_per_slot, local_data},
     },
-    store::Store,
+    store::{Hold, Store},
     timing,
 };
 
@@ -34,20 +34,49 @@ const RESTART_MARGIN_MS: u64 = 15_000;
 /// A start-first successor has taken over once it has run for this long.
 const HANDOVER_MS: u64 = 10_000;
 
+/// What a task does while its home cannot run it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Patience {
+    /// It waits, whatever has happened to the node.
+    Waits,
+    /// It waits for a short absence, and starts without its data after a long one.
+    FailsOver,
+    /// It starts elsewhere at once, because no data is known to be there.
+    Leaves,
+}
+
+impl Patience {
+    /// That of a service's tasks which have no [`Hold`].
+    fn without_hold(store: &Store, service: &Service) -> Self {
+        if store.keeps_with_data(&service.spec) {
+            return Self::Leaves;
+        }
+
+        match VolumePolicy::of(&service.spec) {
+            Some(VolumePolicy::Stay) => Self::Waits,
+            Some(VolumePolicy::Any) | None => Self::FailsOver,
+        }
+    }
+}
+
 /// The node that has a slot's data.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HomeNode<'a> {
     pub(crate) node: &'a Node,
-    /// Whether the task waits for this node, whatever happens to it.
-    pub(crate) stays: bool,
+    pub(crate) patience: Patience,
     /// A time at which the data was there already, in ms since the epoch.
     since_ms: u64,
 }
 
 impl<'a> HomeNode<'a> {
-    /// The home of a task that has no node yet. The home may be down or full. There is none if the
-    /// operator has sent the task away from it, as with a drain or a constraint.
+    /// The home of a task that has no node yet. The home may be down or full. A task that does not
+    /// wait has none if the operator has sent it away, as with a drain or a constraint.
     pub(crate) fn of(store: &'a Store, task: &Task) -> Option<Self> {
+        if let Some(hold) = store.hold_of(task) {
+            let node = store.nodes.get(&hold.node)?;
+            return Some(Self { node, patience: Patience::Waits, since_ms: 0 });
+        }
+
         local_data(&task.spec)?;
         let service = store.services.get(&task.service)?;
         let at = |node, since_ms| Self::at(store, service, task.into(), (node, since_ms));
@@ -77,12 +106,12 @@ impl<'a> HomeNode<'a> {
         (node, since_ms): (NodeId, u64),
     ) -> Option<Self> {
         let node = store.nodes.get(&node)?;
-        let stays = local_data::stays(&service.spec);
+        let patience = Patience::without_hold(store, service);
 
         let is_sent_away = node.spec.availability == Availability::Drain
             || node.status.has_left()
             || needs.failing_constraints(store, node).next().is_some();
-        (stays || !is_sent_away).then_some(Self { node, stays, since_ms })
+        (patience == Patience::Waits || !is_sent_away).then_some(Self { node, patience, since_ms })
     }
 
     /// Until when to wait for a lost home that is probably booting: it has announced its shutdown,
@@ -138,12 +167,44 @@ fn has_local_data(store: &Store, task: &Task) -> bool {
 /// Whether the successor of `old` will start on the same node, because of their data.
 pub(super) fn stays_home(store: &Store, service: &Service, old: &Task) -> bool {
     let Some(node) = old.node else { return false };
-    let home = || HomeNode::at(store, service, service.into(), (node, old.meta.created_ms));
+    let returns = || {
+        store.is_with_its_data(old)
+            || HomeNode::at(store, service, service.into(), (node, old.meta.created_ms)).is_some()
+    };
 
     is_writer(old)
         && has_local_data(store, old)
         && local_data(&service.spec.task).is_some()
-        && home().is_some_and(|home| !home.node.status.lost)
+        && store.nodes.get(&node).is_some_and(|node| !node.status.lost)
+        && returns()
+}
+
+/// Whether a node takes a task although it is drained, because the task's data is there.
+pub(super) fn is_exempt_from_drain(store: &Store, task: &Task, node: &Node) -> bool {
+    node.spec.availability == Availability::Drain
+        && node.status.state == NodeState::Ready
+        && !node.is_stalled()
+        && store.hold_of(task).is_some_and(|hold| hold.node == node.id)
+}
+
+/// Says for what a held task waits. `misfit` explains why an available node does not take it.
+pub(super) fn wait_reason(store: &Store, hold: &Hold, misfit: impl FnOnce() -> String) -> Failure {
+    let obstacle = match store.nodes.get(&hold.node) {
+        None => ", which was removed".to_owned(),
+        Some(node) if node.status.has_left() => ", which has left the cluster".to_owned(),
+        Some(node) if node.status.state != NodeState::Ready => {
+            format!(", which is {}", node.status.state.name())
+        }
+        Some(node) if node.description.is_shutting_down() => ", which shuts down".to_owned(),
+        Some(node) if node.is_stalled() => ", which is stalled".to_owned(),
+        Some(node) if node.spec.availability == Availability::Pause => {
+            ", which is paused".to_owned()
+        }
+        Some(_) => format!(": {}", misfit()),
+    };
+
+    let text = format!("waits for its data on node {}{obstacle}", hold.node_name(store));
+    Failure::new(Cause::AwaitsData, text)
 }
 
 /// The nodes that a task prefers, but does not wait for: those with the volumes that it only reads,
@@ -181,6 +242,10 @@ pub(super) fn awaited_lock(store: &Store, task: &Task) -> Option<String> {
 #[must_use]
 pub fn departure_warning(store: &Store, service: &Service) -> Option<String> {
     let ServiceMode::Replicated { replicas } = service.spec.mode else { return None };
+    if store.keeps_with_data(&service.spec) {
+        return None;
+    }
+
     let mut slots = BTreeSet::new();
     for slot in store.slots_with_data(service) {
         if (slots.len() as u64) < replicas {
@@ -192,7 +257,7 @@ pub fn departure_warning(store: &Store, service: &Service) -> Option<String> {
     let mut rows = rows.filter(|(key, _)| slots.contains(&key.slot) && service.writes(key));
     let (key, home) = rows.find(|(_, home)| {
         let home = HomeNode::at(store, service, service.into(), (home.node, home.since_ms));
-        home.is_none_or(|home| home.node.status.lost && !home.stays)
+        home.is_none_or(|home| home.node.status.lost && home.patience != Patience::Waits)
     })?;
 
     Some(format!(

@@ -1,5 +1,8 @@
 //! Checks that each slot stays on the node with its data, and never has two writers there.
 
+#[path = "homes_tests/holds.rs"]
+mod holds;
+
 use mesh_history::SeededRng;
 use mesh_types::{
     ServiceId,
@@ -11,7 +14,7 @@ use mesh_types::{
 use super::*;
 use crate::{
     command::Command,
-    fixtures::{Bench, node_id, port, service, target_state, volume},
+    fixtures::{Bench, fail_over, node_id, port, service, target_state, volume},
     leader::{tests::availability, why},
     model::{NodeDescription, NodeState, NodeStatus},
 };
@@ -27,11 +30,14 @@ struct Database {
 
 impl Database {
     fn new(replicas: u64, change: impl FnOnce(&mut ServiceSpec)) -> Self {
+        Self::on(Bench::with_nodes(3), replicas, change)
+    }
+
+    fn on(mut bench: Bench, replicas: u64, change: impl FnOnce(&mut ServiceSpec)) -> Self {
         let mut spec = service("db", replicas, &[]);
         spec.task.container.mounts = vec![volume(false)];
         change(&mut spec);
 
-        let mut bench = Bench::with_nodes(3);
         bench.store.cluster.as_mut().unwrap().spec.task_history = 0;
         let id = bench.create_service(1, spec);
         bench.run();
@@ -42,6 +48,14 @@ impl Database {
         bench.create_service(2, neighbour);
         bench.run();
         Self { bench, id }
+    }
+
+    /// A database that starts without its data if it must.
+    fn failing_over(replicas: u64, change: impl FnOnce(&mut ServiceSpec)) -> Self {
+        Self::new(replicas, |spec| {
+            fail_over(spec);
+            change(spec);
+        })
     }
 
     /// The slot and the node's number of each running task.
@@ -195,7 +209,7 @@ fn the_only_task_waits_for_a_paused_home_and_says_so() {
 #[test]
 fn only_the_only_task_waits_for_a_full_home() {
     for (replicas, expected) in [(1, &[][..]), (2, &[(1, 3), (2, 2)])] {
-        let mut db = Database::new(replicas, |_| ());
+        let mut db = Database::failing_over(replicas, |_| ());
         db.bench.describe(1, |node| node.memory_bytes = 1 << 20);
         db.update(|spec| spec.task.resources.reserved.memory_bytes = 1 << 30);
         db.run();
@@ -211,7 +225,7 @@ fn a_task_that_had_to_leave_stays_on_its_new_node() {
         Database::lose_first_node,
     ];
     for send_away in reasons {
-        let mut db = Database::new(1, |_| ());
+        let mut db = Database::failing_over(1, |_| ());
         send_away(&mut db);
         db.run();
 
@@ -226,7 +240,7 @@ fn a_task_that_had_to_leave_stays_on_its_new_node() {
 #[test]
 fn a_machine_that_shuts_down_has_five_minutes_to_return() {
     for order in ORDERS {
-        let mut db = Database::new(1, |spec| spec.update.order = order);
+        let mut db = Database::failing_over(1, |spec| spec.update.order = order);
         db.bench.describe(1, NodeDescription::shut_down);
         db.run();
         assert_eq!(db.running(), [], "{order:?}");
@@ -244,7 +258,7 @@ fn a_machine_that_shuts_down_has_five_minutes_to_return() {
 /// A daemon that has booted describes itself about a second before its node is Ready.
 #[test]
 fn the_wait_for_a_reboot_lasts_until_the_node_is_ready() {
-    let mut db = Database::new(1, |_| ());
+    let mut db = Database::failing_over(1, |_| ());
     let booted = db.bench.store.nodes[&node_id(1)].description.clone();
     let describe = |db: &mut Database| {
         let mut description = booted.clone();
@@ -269,7 +283,7 @@ fn the_wait_for_a_reboot_lasts_until_the_node_is_ready() {
 #[test]
 fn the_only_task_waits_five_minutes_after_the_cluster_has_restarted() {
     let restarted = |uptime_ms: u64| {
-        let mut db = Database::new(1, |_| ());
+        let mut db = Database::failing_over(1, |_| ());
         db.bench.now_ms += MINUTE_MS;
         db.bench.memory.first_quorum_ms = Some(db.bench.now_ms);
         db.bench.now_ms += uptime_ms;
@@ -326,7 +340,7 @@ fn files_of_one_slot_get_no_second_writer_in_a_full_cluster() {
 
 #[test]
 fn a_failed_attempt_on_another_node_is_no_home() {
-    let mut db = Database::new(1, |spec| spec.update.order = UpdateOrder::StartFirst);
+    let mut db = Database::failing_over(1, |spec| spec.update.order = UpdateOrder::StartFirst);
     availability(&mut db.bench, 1, Availability::Drain);
     db.bench.settle();
 
@@ -398,7 +412,7 @@ fn a_start_first_task_serves_until_its_home_can_take_the_successor() {
 
 #[test]
 fn a_task_that_never_became_healthy_elsewhere_returns_to_the_data() {
-    let mut db = Database::new(1, |_| ());
+    let mut db = Database::failing_over(1, |_| ());
     let old = db.bench.live(db.id)[0].id;
     db.update(|spec| spec.task.constraints = vec!["node.hostname==n2".parse().unwrap()]);
     db.bench.settle();

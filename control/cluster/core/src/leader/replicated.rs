@@ -54,6 +54,10 @@ pub(super) fn plan(
             states.mark_moving(place);
             continue;
         }
+        if round.outstays_drain(task) {
+            // The hold can end without any change of this service.
+            round.requeue();
+        }
         let must_leave = !task.status.state.is_final() && round.leaves(task);
         let serves = task.status.state == TaskState::Running;
         let is_unreachable = serves && round.is_unreachable(task);

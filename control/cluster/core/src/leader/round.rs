@@ -258,7 +258,20 @@ impl<'a> Round<'a> {
 
     /// Whether a task must leave its node, even if no other node can take over.
     pub(super) fn leaves(&self, task: &Task) -> bool {
-        task.node.is_some_and(|node| self.evicts(node, task.into())) || self.is_locked_out(task)
+        let is_evicted = task.node.is_some_and(|node| self.evicts(node, task.into()));
+        (is_evicted && !self.outstays_drain(task)) || self.is_locked_out(task)
+    }
+
+    /// Whether nothing but a drain sends a task away, and its data keeps it on the node.
+    pub(super) fn outstays_drain(&self, task: &Task) -> bool {
+        let Some(node) = task.node.and_then(|node| self.store.nodes.get(&node)) else {
+            return false;
+        };
+
+        node.spec.availability == Availability::Drain
+            && !node.is_presumed_dead()
+            && Needs::from(task).are_met_by(self.store, node)
+            && self.store.is_with_its_data(task)
     }
 
     /// Whether a task must stop because one of its volumes is locked.
@@ -267,10 +280,12 @@ impl<'a> Round<'a> {
     }
 
     /// Whether a task should move because most other nodes cannot reach it. Some clients may still
-    /// reach it, so it keeps running until its successor serves traffic.
+    /// reach it, so it keeps running until its successor serves traffic. One that its data holds
+    /// could have no successor elsewhere.
     pub(super) fn is_unreachable(&self, task: &Task) -> bool {
         let node = task.node.and_then(|node| self.store.nodes.get(&node));
         node.is_some_and(|node| node.status.lost && node.is_cut_off())
+            && !self.store.is_with_its_data(task)
     }
 
     /// Whether a task is stuck on a failed node, and so is presumed to serve no traffic.

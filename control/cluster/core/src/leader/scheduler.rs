@@ -16,13 +16,14 @@ use mesh_types::{
 
 use super::{
     capacity::{FreeCapacity, MEMORY},
-    homes::{self, HomeNode},
+    homes::{self, HomeNode, Patience},
     host_ports,
     placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node},
     places::{Places, occupant},
     quota::Quotas,
     restart::is_held,
     round::Round,
+    succession,
 };
 use crate::{
     command::TaskChange,
@@ -211,8 +212,19 @@ fn spread(
         }
     }
     let count = |map: &BTreeMap<NodeId, usize>, node| map.get(&node).copied().unwrap_or(0);
+
+    // Tasks with a home choose first, so that the others spread around them.
+    let mut tasks: Vec<_> = tasks.iter().map(|task| (*task, HomeNode::of(store, task))).collect();
+    tasks.sort_by_key(|(_, home)| home.is_none_or(|home| home.node.status.lost));
+
+    let drained_homes: BTreeSet<NodeId> = (tasks.iter())
+        .filter_map(|(task, home)| Some((*task, home.as_ref()?.node)))
+        .filter(|(task, node)| homes::is_exempt_from_drain(store, task, node))
+        .map(|(_, node)| node.id)
+        .collect();
     let nodes = (store.nodes.values())
-        .filter(|node| node.accepts_tasks() && !store.is_too_old(&node.description))
+        .filter(|node| node.accepts_tasks() || drained_homes.contains(&node.id))
+        .filter(|node| !store.is_too_old(&node.description))
         .map(|node| {
             let id = node.id;
             let is_avoided = round.is_silent(id) || count(&failures, id) >= FAILURES_MAX;
@@ -227,10 +239,6 @@ fn spread(
     // task fits on no node, every equivalent task fails for the same reason.
     type TaskClass = (Revision, Option<NodeId>, Option<NodeId>, Option<TaskId>);
     let mut refused: BTreeMap<TaskClass, Failure> = BTreeMap::new();
-
-    // Tasks with a home choose first, so that the others spread around them.
-    let mut tasks: Vec<_> = tasks.iter().map(|task| (*task, HomeNode::of(store, task))).collect();
-    tasks.sort_by_key(|(_, home)| home.is_none_or(|home| home.node.status.lost));
     let mut expected = expected_slots(round, places);
 
     for (task, home) in tasks {
@@ -244,12 +252,21 @@ fn spread(
             continue;
         }
 
+        let hold = store.hold_of(task);
+        if let Some(hold) = &hold
+            && home.is_none()
+        {
+            explain(round, task, &homes::wait_reason(store, hold, String::new));
+            continue;
+        }
+
         let ports = |node| host_ports::choose(store, task, node, &usage.ports);
         let needs = Needs::from(task);
         let fits = |Rank { replicas, node: id, .. }: &Rank| {
             usage.capacity.lacks(*id, task).is_empty()
                 && !reaches_max_per_node(&task.spec, || *replicas)
                 && store.nodes.get(id).is_some_and(|node| needs.are_met_by(store, node))
+                && (!drained_homes.contains(id) || hold.as_ref().is_some_and(|it| it.node == *id))
                 && ports(*id).is_some()
                 && store.lock_against(task, *id).is_none()
         };
@@ -261,19 +278,21 @@ fn spread(
                 Homecoming::Now => required = Some(home.node.id),
                 Homecoming::AfterPredecessor => continue,
                 Homecoming::Later => {
-                    let mut reason =
-                        refusal(round, task, Some(home.node.id), usage, &replica_counts);
-                    reason.text += &format!(": it waits for its data on node {}", home.node.name());
-                    if home.stays {
-                        reason.text += ", because of the label mesh.volumes=stay";
-                    } else if home.node.status.lost {
-                        reason.text += ", for up to 5 minutes";
-                    }
+                    let misfit =
+                        || refusal(round, task, Some(home.node.id), usage, &replica_counts);
+                    let reason = match &hold {
+                        Some(hold) => homes::wait_reason(store, hold, || misfit().text),
+                        None => with_awaited_home(misfit(), home),
+                    };
                     explain(round, task, &reason);
                     continue;
                 }
                 Homecoming::Never => {}
             }
+        }
+
+        if required.is_none() && awaits_last_write(round, task) {
+            continue;
         }
 
         let port_inheritor = store.inherits_host_ports(task).then_some(task.id);
@@ -319,6 +338,33 @@ fn spread(
     }
 }
 
+/// Adds to a refusal that the task, which has no hold, waits for its home.
+fn with_awaited_home(mut reason: Failure, home: HomeNode<'_>) -> Failure {
+    reason.text += &format!(": it waits for its data on node {}", home.node.name());
+    if home.patience == Patience::Waits {
+        reason.text += ", because of the label mesh.volumes=stay";
+    } else if home.node.status.lost {
+        reason.text += ", for up to 5 minutes";
+    }
+    reason
+}
+
+/// Whether a task's predecessor is still stopping on a blank volume. Some programs write only when
+/// they stop, and that data would hold the task.
+fn awaits_last_write(round: &Round<'_>, task: &Task) -> bool {
+    let store = round.store;
+    let Some(home) = store.home_of(task) else { return false };
+    let Some(service) = store.services.get(&task.service) else { return false };
+
+    let may_write = |old: &Task| {
+        old.node == Some(home.node)
+            && old.desired > TaskState::Running
+            && succession::blocks(store, old, None, round.now_ms)
+    };
+    store.keeps_with_data(&service.spec)
+        && store.tasks.at(task.service, task.place()).any(may_write)
+}
+
 /// For each node, the slots that are between two tasks and will return to it. Another slot must not
 /// take their host ports or their share of `--replicas-max-per-node` meanwhile.
 fn expected_slots(round: &Round<'_>, places: &Places<'_>) -> BTreeMap<NodeId, usize> {
@@ -347,7 +393,7 @@ fn homecoming(round: &mut Round<'_>, task: &Task, home: HomeNode<'_>, fits: bool
     let store = round.store;
     let is_only_task = store.services.get(&task.service).is_some_and(Service::has_one_slot);
 
-    if home.node.status.lost && !home.stays {
+    if home.node.status.lost && home.patience == Patience::FailsOver {
         return match home.restart_deadline_ms(round.memory.first_quorum_ms, round.now_ms) {
             Some(deadline_ms) if is_only_task => {
                 round.wake(deadline_ms);
@@ -360,7 +406,11 @@ fn homecoming(round: &mut Round<'_>, task: &Task, home: HomeNode<'_>, fits: bool
         || home.node.description.is_shutting_down()
         || home.node.is_stalled()
     {
-        return Homecoming::Later;
+        return if home.patience == Patience::Leaves {
+            Homecoming::Never
+        } else {
+            Homecoming::Later
+        };
     }
 
     let slot = store.tasks.at(task.service, task.place());
@@ -378,10 +428,11 @@ fn homecoming(round: &mut Round<'_>, task: &Task, home: HomeNode<'_>, fits: bool
         }
     }
 
-    match (fits, is_only_task || home.stays) {
-        (true, _) => Homecoming::Now,
-        (false, true) => Homecoming::Later,
-        (false, false) => Homecoming::Never,
+    match home.patience {
+        _ if fits => Homecoming::Now,
+        Patience::Waits => Homecoming::Later,
+        Patience::FailsOver if is_only_task => Homecoming::Later,
+        Patience::FailsOver | Patience::Leaves => Homecoming::Never,
     }
 }
 
@@ -430,7 +481,11 @@ fn refusal(
             (NodeState::Down, _) => Err(0),
             (NodeState::Disconnected, _) => Err(1),
             (NodeState::Unknown, _) => Err(2),
-            (NodeState::Ready, Availability::Drain) => Err(3),
+            (NodeState::Ready, Availability::Drain)
+                if !homes::is_exempt_from_drain(round.store, task, node) =>
+            {
+                Err(3)
+            }
             (NodeState::Ready, Availability::Pause) => Err(4),
             _ if node.description.is_shutting_down() => Err(6),
             _ if node.is_stalled() => Err(7),
@@ -466,7 +521,7 @@ fn refusal(
             _ if host_ports::choose(round.store, task, node.id, ports).is_none() => {
                 Ok((6, "host-mode port already in use".to_owned(), Cause::HostPortInUse))
             }
-            (NodeState::Ready, Availability::Active) => Err(5),
+            (NodeState::Ready, Availability::Active | Availability::Drain) => Err(5),
         };
         match reason {
             Ok(reason) => *unfit.entry(reason).or_default() += 1,

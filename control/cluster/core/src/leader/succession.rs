@@ -118,7 +118,7 @@ pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
     if task.slot.is_none() {
         return service.active_rollout().is_some() && service.outdates(task);
     }
-    if node.spec.availability == Availability::Drain
+    if (node.spec.availability == Availability::Drain && !store.is_with_its_data(task))
         || !node.suits(&task.spec)
         || excluding(store, task.service, node).next().is_some()
     {

@@ -8,7 +8,7 @@ use mesh_types::{
 use super::*;
 use crate::{
     command::Command,
-    fixtures::{Bench, node_id, service, target_state, volume},
+    fixtures::{Bench, fail_over, node_id, service, target_state, volume},
     leader::tests::availability,
     model::{NodeState, NodeStatus, UpdateState},
     warnings::{Kind, of_service},
@@ -25,9 +25,10 @@ fn running(spec: ServiceSpec) -> (Bench, ServiceId) {
     (bench, id)
 }
 
-/// A service with a writable volume and a grace period of two minutes.
+/// A service that may leave its writable volume, and has a grace period of two minutes.
 fn database(replicas: u64) -> ServiceSpec {
     let mut spec = service("db", replicas, &[]);
+    fail_over(&mut spec);
     spec.task.container.mounts = vec![volume(false)];
     spec.task.stop_grace_period = Some(Duration::from_secs(120));
     spec

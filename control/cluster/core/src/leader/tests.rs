@@ -13,7 +13,7 @@ use mesh_types::{
 
 use crate::{
     command::{Command, Rejection},
-    fixtures::{Bench, node_id, service, target_state, volume},
+    fixtures::{Bench, fail_over, node_id, service, target_state, volume},
     leader::{LeaderMemory, decide, round::CHANGES_MAX},
     model::{Availability, NodeState, NodeStatus, Silent, Stop, Task, UpdateState},
     stream::assignments,
@@ -237,6 +237,7 @@ fn a_task_that_writes_files_is_replaced_stop_first() {
         let mut bench = Bench::with_nodes(2);
         let mut spec = service("db", 1, &[]);
         spec.task.container.mounts = vec![volume(read_only)];
+        fail_over(&mut spec);
         let db = bench.create_service(1, spec);
         bench.run();
         let node = bench.live(db)[0].node.unwrap();

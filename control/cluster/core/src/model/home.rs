@@ -1,7 +1,7 @@
 //! The record of where each slot's [local data](super::local_data) is.
 //!
 //! Services are recorded by name, so a home outlives its tasks and its service. It ends with its
-//! volume. It ends with its node too, unless a service would then start empty without a warning.
+//! volume. It ends with its node too, unless a service still needs the data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,6 +44,9 @@ pub struct Home {
     pub removed_nodes: BTreeMap<NodeId, String>,
     /// The revision at which the slot got its first task with this source.
     pub made: Revision,
+    /// Whether `node` has last reported that the volume is empty, or has only an image's files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_blank: bool,
 }
 
 impl Home {
@@ -51,6 +54,12 @@ impl Home {
     #[must_use]
     pub fn is_undecided(&self) -> bool {
         !self.others.is_empty()
+    }
+
+    /// Whether the slot may have data that another node could not make.
+    #[must_use]
+    pub fn has_data(&self) -> bool {
+        !self.is_blank || self.is_undecided()
     }
 
     /// Whether one of the slot's copies is on this node.
@@ -65,6 +74,7 @@ impl Home {
             let (newest, used_ms) = self.others.iter().max_by_key(|(_, used_ms)| **used_ms)?;
             self.node = *newest;
             self.used_ms = *used_ms;
+            self.is_blank = false;
         }
 
         self.given_up.remove(&node);
@@ -104,6 +114,10 @@ impl Homes {
 
     pub(crate) fn get(&self, key: &HomeKey) -> Option<&Home> {
         self.rows.get(key)
+    }
+
+    pub(crate) fn get_mut(&mut self, key: &HomeKey) -> Option<&mut Home> {
+        self.rows.get_mut(key)
     }
 
     pub(crate) fn services_of(&self, source: &Source) -> impl Iterator<Item = &String> {

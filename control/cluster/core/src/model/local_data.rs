@@ -57,7 +57,8 @@ impl Source {
     }
 
     /// Whether this is a volume that has the same name on every node.
-    pub(crate) fn is_movable(&self) -> bool {
+    #[must_use]
+    pub fn is_movable(&self) -> bool {
         self.is_volume() && !self.0.contains("{{")
     }
 
@@ -82,9 +83,28 @@ impl fmt::Display for Source {
     }
 }
 
-/// Whether a service has the label `mesh.volumes=stay`.
-pub(crate) fn stays(spec: &ServiceSpec) -> bool {
-    spec.labels.get(VOLUMES_LABEL).is_some_and(|value| value == "stay")
+/// The values of the label `mesh.volumes`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum VolumePolicy {
+    /// A task waits for its data.
+    Stay,
+    /// A task that cannot run with its data starts without it.
+    Any,
+}
+
+impl VolumePolicy {
+    pub(crate) fn parse(value: &str) -> Option<Self> {
+        match value {
+            "stay" => Some(Self::Stay),
+            "any" => Some(Self::Any),
+            _ => None,
+        }
+    }
+
+    /// The policy that a service names, if it names one.
+    pub(crate) fn of(spec: &ServiceSpec) -> Option<Self> {
+        Self::parse(spec.labels.get(VOLUMES_LABEL)?)
+    }
 }
 
 /// The sources of all [`local_data`] of a slot.

@@ -8,7 +8,7 @@ use std::{
 use mesh_types::{
     NodeId, Revision, ServiceId, TaskId,
     spec::{Labels, ServiceMode},
-    task::TaskState,
+    task::{Content, TaskState},
     template::SlotFacts,
 };
 
@@ -64,6 +64,7 @@ impl Home {
             given_up: BTreeSet::new(),
             removed_nodes: BTreeMap::new(),
             made: at.revision,
+            is_blank: false,
         }
     }
 
@@ -75,6 +76,7 @@ impl Home {
             self.others.remove(&node);
             self.node = node;
             self.since_ms = at.now_ms;
+            self.is_blank = false;
         }
 
         if node == self.node {
@@ -177,6 +179,16 @@ impl Store {
 
             let home = known.or_else(|| self.inherited_home(task, &key));
             let mut home = home.unwrap_or_else(|| Home { made: task.made, ..Home::new(at, node) });
+
+            // A blank volume is no second copy, whether the slot leaves it or comes to it.
+            if node != home.node {
+                if !home.has_data() && task.desired <= TaskState::Running {
+                    home = Home { made: home.made, given_up: home.given_up, ..Home::new(at, node) };
+                } else if self.content(task, &key.source) == Some(Content::Blank) {
+                    continue;
+                }
+            }
+
             home.note_use(at, node, settles);
             self.homes.insert(key, home);
         }
@@ -281,7 +293,7 @@ impl Store {
     }
 
     /// Drops the copies of a node that is being removed. The homes of existing services stay, so
-    /// that their next start is reported as a second copy.
+    /// that their tasks wait, or their next start is reported as a second copy.
     pub(super) fn forget_node(&mut self, node: NodeId) {
         let rows = self.homes.iter().filter(|(_, home)| home.has_copy_on(node));
         let rows = Vec::from_iter(rows.map(|(key, home)| (key.clone(), home.clone())));

@@ -26,14 +26,15 @@ impl Store {
         if !before.awaits_address_release() && level.awaits_address_release() {
             self.note_silent_standbys(at);
         }
-        if !before.renames_ignored_labels() && level.renames_ignored_labels() {
+        if !before.has_holds() && level.has_holds() {
             self.rename_ignored_labels(at);
+            self.note_first_holds(at);
         }
     }
 }
 
 impl Level {
-    fn renames_ignored_labels(self) -> bool {
+    fn has_holds(self) -> bool {
         self.get() >= 6
     }
 }

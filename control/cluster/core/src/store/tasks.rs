@@ -10,7 +10,9 @@ use mesh_types::{
     task::{TaskState, TaskStatus},
 };
 
-use super::{ApplyContext, Claim, Claims, Store, migrate::legacy_causes};
+use super::{
+    ApplyContext, Claim, Claims, Store, blank_homes::has_first_data, migrate::legacy_causes,
+};
 use crate::{
     command::TaskChange,
     model::{Place, Service, Stop, Task, UpdateFailure},
@@ -277,8 +279,9 @@ impl Store {
     /// Deletes a task, but only if it has ended.
     pub(super) fn delete_task(&mut self, id: TaskId) {
         if self.tasks.get(&id).is_some_and(|task| task.status.state.is_final()) {
-            let service = self.tasks.remove(&id).map(|task| task.service);
-            self.prune_removed_services(service);
+            let Some(task) = self.tasks.remove(&id) else { return };
+            self.forget_blank_homes(&task);
+            self.prune_removed_services(Some(task.service));
         }
     }
 
@@ -296,8 +299,11 @@ impl Store {
             }
             let ended = status.state.is_final();
             // The end of a task that was told to stop may be reported long after the operator has
-            // chosen another copy, and must not reopen that choice.
-            let shows_use = task.desired <= TaskState::Running || !task.has_started();
+            // chosen another copy, and must not reopen that choice. But nobody has given up data
+            // that the managers did not know of.
+            let shows_use = task.desired <= TaskState::Running
+                || !task.has_started()
+                || has_first_data(&task.status, &status);
             if status.state == TaskState::Running && task.running.is_none() {
                 task.running = Some((at.revision, at.now_ms));
             }
@@ -311,6 +317,7 @@ impl Store {
             if shows_use {
                 self.note_use(at, *id);
             }
+            self.note_contents(*id);
             if ended {
                 self.count_failure(at, *id);
                 self.release_leases(*id);

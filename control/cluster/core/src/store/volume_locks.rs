@@ -100,6 +100,12 @@ impl Store {
             }
         }
 
+        if lock.purpose == LockPurpose::Restore {
+            for source in &lock.sources {
+                self.note_data(source, lock.node);
+            }
+        }
+
         let mut moved = lock.readers.clone();
         for key in keys {
             let mut home = Home::new(at, lock.node);

@@ -8,7 +8,7 @@ use std::{
 use mesh_types::{NodeId, spec::ServiceMode, task::TaskState};
 
 use crate::{
-    model::{Home, HomeKey, LockPurpose, Place, Service, Source, VolumeLock, local_data},
+    model::{Home, HomeKey, LockPurpose, Place, Service, Source, Task, VolumeLock, local_data},
     store::Store,
 };
 
@@ -20,6 +20,12 @@ const UNRECORDED_SLOTS: u64 = 100;
 pub struct VolumeCopy {
     /// The existing services whose tasks start with this copy.
     pub services: BTreeSet<String>,
+    /// The existing services whose tasks wait for this copy, and never start without it.
+    pub held_services: BTreeSet<String>,
+    /// Those of them that have a task now, which runs with it or waits.
+    pub active_services: BTreeSet<String>,
+    /// Whether it may have more than the files of an image.
+    pub has_data: bool,
     /// Whether it is a home, if only of a removed service.
     pub is_home: bool,
     /// Whether it is one of several copies, of which the operator must choose one.
@@ -39,14 +45,33 @@ pub fn copies(store: &Store) -> BTreeMap<(Source, NodeId), VolumeCopy> {
             let Some(node) = store.nodes.get(node) else { continue };
             let copy = copies.entry((key.source.on(node), node.id)).or_default();
             copy.is_undecided |= home.is_undecided();
+            copy.has_data |= home.has_data();
             copy.used_ms = copy.used_ms.max(*used_ms);
 
             if node.id == home.node {
                 let service = store.services.named(&key.service).filter(|it| it.writes(key));
                 copy.services.extend(service.map(|service| service.spec.name.clone()));
+                if let Some(service) = service
+                    && home.has_data()
+                    && store.keeps_with_data(&service.spec)
+                {
+                    copy.held_services.insert(service.spec.name.clone());
+                }
                 copy.is_home = true;
                 copy.is_in_use |= store.runs_at_home(key, home);
             }
+        }
+    }
+
+    let is_live =
+        |task: &&Task| task.desired <= TaskState::Running && !task.status.state.is_final();
+    for task in store.tasks.values().filter(is_live) {
+        let Some(hold) = store.hold_of(task) else { continue };
+        let Some(node) = store.nodes.get(&hold.node) else { continue };
+
+        if let Some(copy) = copies.get_mut(&(hold.source.on(node), node.id)) {
+            copy.held_services.insert(task.service_name.clone());
+            copy.active_services.insert(task.service_name.clone());
         }
     }
     copies

@@ -206,13 +206,41 @@ fn has_sibling_on(store: &Store, key: &HomeKey, node: NodeId) -> bool {
 /// whether a volume can move to one.
 #[must_use]
 pub fn move_targets(store: &Store, from: NodeId) -> Vec<NodeId> {
+    let mut nodes = active_nodes(store);
+    nodes.retain(|node| *node != from);
+    nodes
+}
+
+/// The active nodes on which no slot has a copy of a source, those with the fewest tasks first.
+#[must_use]
+pub fn empty_targets(store: &Store, name: &str) -> Vec<NodeId> {
+    let source = Source::new(name);
+
+    let mut nodes = active_nodes(store);
+    nodes.retain(|node| !store.homes.of_source(&source).any(|(_, home)| home.has_copy_on(*node)));
+    nodes
+}
+
+/// The removed node of this name or id on which a slot still has a copy of a source.
+#[must_use]
+pub fn removed_holder(store: &Store, name: &str, needle: &str) -> Option<NodeId> {
+    let source = Source::new(name);
+
+    store.homes.of_source(&source).find_map(|(_, home)| {
+        let mut removed = home.removed_nodes.iter().filter(|(id, _)| home.has_copy_on(**id));
+        let (id, _) = removed.find(|(id, name)| *name == needle || id.to_string() == needle)?;
+        Some(*id)
+    })
+}
+
+fn active_nodes(store: &Store) -> Vec<NodeId> {
     let mut loads: BTreeMap<NodeId, usize> = BTreeMap::new();
     let live = store.tasks.values().filter(|task| !task.status.state.is_final());
     for node in live.filter_map(|task| task.node) {
         *loads.entry(node).or_default() += 1;
     }
 
-    let nodes = store.nodes.values().filter(|node| node.id != from && node.accepts_tasks());
+    let nodes = store.nodes.values().filter(|node| node.accepts_tasks());
     let mut nodes: Vec<NodeId> = nodes.map(|node| node.id).collect();
     nodes.sort_by_key(|node| loads.get(node));
     nodes

@@ -15,7 +15,7 @@ use mesh_types::{
 use super::*;
 use crate::{
     command::{Command, Outcome, Rejection, VolumeChange},
-    fixtures::{Bench, node_id, service, volume},
+    fixtures::{Bench, fail_over, node_id, service, volume},
     leader::{departure_warning, why},
     level::Level,
     model::{Availability, NodeState, Source, VOLUMES_LABEL, VolumeLock},
@@ -242,7 +242,7 @@ fn a_volume_on_a_file_server_holds_no_task() {
 #[test]
 fn two_copies_are_named_and_kept_until_one_is_chosen() {
     for chosen in [1, 2] {
-        let mut cluster = Cluster::new(1, |_| ());
+        let mut cluster = Cluster::new(1, fail_over);
         cluster.drain_briefly(1);
         let warnings = cluster.bench.warnings();
         assert!(warnings.contains("on n2 (in use since 1970"), "{warnings}");
@@ -253,7 +253,7 @@ fn two_copies_are_named_and_kept_until_one_is_chosen() {
         assert_eq!(cluster.kept(1), Some(Keep::Undecided));
         assert_eq!(cluster.kept(2), Some(Keep::Undecided));
 
-        cluster.create("db", 1, |_| ());
+        cluster.create("db", 1, fail_over);
         assert_eq!(cluster.places("db"), [(1, 2)], "the older copy must not win");
 
         cluster.choose(chosen);
@@ -269,7 +269,7 @@ fn two_copies_are_named_and_kept_until_one_is_chosen() {
 
 #[test]
 fn a_node_that_returns_does_not_reopen_a_choice() {
-    let mut cluster = Cluster::new(1, |_| ());
+    let mut cluster = Cluster::new(1, fail_over);
     cluster.bench.node_state(1, NodeState::Down);
     cluster.bench.run();
     cluster.choose(2);
@@ -281,15 +281,15 @@ fn a_node_that_returns_does_not_reopen_a_choice() {
 
 #[test]
 fn a_choice_takes_idle_services_along_but_no_other_replica() {
-    let mut cluster = Cluster::new(1, |_| ());
-    cluster.create("app", 1, |_| ());
+    let mut cluster = Cluster::new(1, fail_over);
+    cluster.create("app", 1, fail_over);
     cluster.scale(0);
     cluster.drain_briefly(1);
     cluster.choose(2);
     cluster.scale(1);
     assert_eq!(cluster.places("db"), [(1, 2)]);
 
-    let mut cluster = Cluster::new(2, |_| ());
+    let mut cluster = Cluster::new(2, fail_over);
     cluster.drain_briefly(1);
     cluster.choose(1);
     assert_eq!(cluster.places("db"), [(1, 1), (2, 2)]);
@@ -298,7 +298,7 @@ fn a_choice_takes_idle_services_along_but_no_other_replica() {
 
 #[test]
 fn no_replica_gets_the_copy_of_another() {
-    let mut cluster = Cluster::new(2, |_| ());
+    let mut cluster = Cluster::new(2, fail_over);
     assert!(cluster.plan_move(1, 2).is_err());
 
     cluster.drain_briefly(2);
@@ -310,7 +310,7 @@ fn no_replica_gets_the_copy_of_another() {
 
 #[test]
 fn a_reader_follows_a_choice() {
-    let mut cluster = Cluster::new(1, |_| ());
+    let mut cluster = Cluster::new(1, fail_over);
     cluster.drain_briefly(1);
     cluster.create("reader", 1, |spec| spec.task.container.mounts = vec![volume(true)]);
 
@@ -319,12 +319,12 @@ fn a_reader_follows_a_choice() {
 }
 
 #[test]
-fn a_new_service_that_misses_the_volume_is_warned() {
+fn a_new_cache_that_misses_the_volume_is_warned() {
     let mut cluster = Cluster::new(1, |_| ());
     cluster.scale(0);
     cluster.set(1, Availability::Drain);
 
-    cluster.create("successor", 1, |_| ());
+    cluster.create("successor", 1, fail_over);
     assert!(cluster.warns());
 }
 
@@ -375,7 +375,7 @@ fn copies_without_a_record_are_found_once() {
 
 #[test]
 fn a_start_after_the_home_was_removed_is_warned() {
-    let mut cluster = Cluster::new(1, |_| ());
+    let mut cluster = Cluster::new(1, fail_over);
     cluster.carry_out(cluster.plan_move(1, 2).unwrap().lock);
 
     cluster.apply(Command::RemoveNode { id: node_id(2), force: true }).unwrap();
@@ -387,7 +387,7 @@ fn a_start_after_the_home_was_removed_is_warned() {
 
 #[test]
 fn a_reader_with_its_own_data_neither_overwrites_nor_goes_stale_in_silence() {
-    let mut cluster = Cluster::new(1, |_| ());
+    let mut cluster = Cluster::new(1, fail_over);
     cluster.create("app", 1, |spec| spec.task.container.mounts = vec![volume(true), mount("own")]);
     cluster.update(|spec| pin(spec, "node.hostname==n2"));
 
@@ -400,7 +400,7 @@ fn a_reader_with_its_own_data_neither_overwrites_nor_goes_stale_in_silence() {
 
 #[test]
 fn a_home_ends_with_its_volume_or_its_node() {
-    let mut cluster = Cluster::new(1, |_| ());
+    let mut cluster = Cluster::new(1, fail_over);
     cluster.drain_briefly(1);
     cluster.remove();
 
@@ -413,14 +413,14 @@ fn a_home_ends_with_its_volume_or_its_node() {
 }
 
 #[test]
-fn a_service_that_stays_waits_and_says_for_what() {
+fn below_the_current_level_only_the_label_makes_a_service_wait() {
     let events: [fn(&mut Cluster); 3] = [
         |cluster| cluster.set(1, Availability::Drain),
         |cluster| cluster.bench.node_state(1, NodeState::Down),
         |cluster| cluster.update(|spec| pin(spec, "node.hostname!=n1")),
     ];
     for event in events {
-        let mut cluster = Cluster::new(2, |spec| {
+        let mut cluster = Cluster::on(Bench::at_level(3, Level::OLDEST), 2, |spec| {
             spec.labels.insert(VOLUMES_LABEL.into(), "stay".into());
         });
         event(&mut cluster);
@@ -554,7 +554,10 @@ fn every_copy_with_rows_is_served_or_named() {
     for seed in 0..8 {
         let mut rng = SeededRng::new(seed);
         let order = [UpdateOrder::StopFirst, UpdateOrder::StartFirst][seed as usize % 2];
-        let mut cluster = Cluster::new(1, |spec| spec.update.order = order);
+        let mut cluster = Cluster::new(1, |spec| {
+            fail_over(spec);
+            spec.update.order = order;
+        });
         let mut home = 1;
         let mut with_rows = BTreeSet::from([home]);
 

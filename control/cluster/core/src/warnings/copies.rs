@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_types::{NodeId, task::TaskState};
 
 use super::{
-    text::{command_argument, listed},
+    text::{command_argument, listed, shell_word},
     warning::{Kind, Warning},
 };
 use crate::{
@@ -183,9 +183,4 @@ fn last_use(used_ms: u64) -> String {
         0 => "last use unknown".to_owned(),
         _ => format!("last used {}", utc(used_ms)),
     }
-}
-
-fn shell_word(text: &str) -> String {
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

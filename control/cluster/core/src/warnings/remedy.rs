@@ -3,9 +3,12 @@
 
 use mesh_types::{Cause, task::TaskState};
 
-use super::services::{is_starting, node_of};
+use super::{
+    holds,
+    services::{is_starting, node_of},
+};
 use crate::{
-    leader::HomeNode,
+    leader::{HomeNode, Patience},
     model::{Availability, Node, NodeState, Task},
     store::Store,
 };
@@ -77,8 +80,10 @@ pub(super) fn diagnose(store: &Store, task: &Task) -> Diagnosis {
 
 fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
     if is_about_placement(cause)
+        && cause != Cause::AwaitsData
         && let Some(home) = HomeNode::of(store, task)
-        && (home.stays || cause != Cause::Constraints)
+        && home.patience != Patience::Leaves
+        && (home.patience == Patience::Waits || cause != Cause::Constraints)
         && (cause == Cause::NoNode || !home.node.status.lost)
     {
         return return_home(store, task, home.node);
@@ -120,6 +125,10 @@ fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
             "change the constraint, or label or add a node that meets it".to_owned()
         }),
         Cause::NoNode => "bring back or add a node that can run it".to_owned(),
+        Cause::AwaitsData => {
+            let advice = holds::wait_advice(store, task);
+            advice.unwrap_or_else(|| "it is about to start".to_owned())
+        }
         Cause::ImageNotFound => {
             format!(
                 "check the image's name and tag: `meshctl service update --image IMAGE {name}`. \
@@ -209,6 +218,7 @@ fn is_about_placement(cause: Cause) -> bool {
             | Cause::MaxReplicas
             | Cause::Constraints
             | Cause::NoNode
+            | Cause::AwaitsData
     )
 }
 

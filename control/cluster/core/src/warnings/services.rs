@@ -78,6 +78,8 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text.into())),
     );
     found.extend(cut_connections(service, now_ms).map(|text| (Kind::CutConnections, text)));
+    let staying = super::holds::of_service(store, service).into_iter();
+    found.extend(staying.map(|text| (Kind::TasksStaying, text.into())));
     let copies = super::copies::of(store, service).into_iter();
     found.extend(copies.map(|text| (Kind::VolumeCopies, text.into())));
     let floating = super::floating::of(store, service, now_ms).into_iter();

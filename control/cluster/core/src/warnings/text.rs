@@ -40,3 +40,9 @@ pub fn listed<T: AsRef<str>>(names: &[T]) -> String {
         more => format!("{} and {more} more", first.join(", ")),
     }
 }
+
+/// Quotes an argument of a suggested command, if a shell needs that.
+pub(crate) fn shell_word(text: &str) -> String {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}

@@ -71,9 +71,11 @@ kinds! {
     TasksMissing "tasks_missing" "A problem keeps some of a service's tasks from running.";
     TasksFailing "tasks_failing" "Tasks run, but have failed lately or report an error.";
     TasksWaiting "tasks_waiting" "Tasks wait for a node whose daemon is silent.";
+    TasksStaying "tasks_staying" "Tasks stay on a drained node, because their data is there.";
     TasksStopping "tasks_stopping" "Tasks of a removed deployer or service are slow to stop.";
     CutConnections "cut_connections" "A task's stop has cut connections that were in use.";
     VolumeCopies "volume_copies" "Another node has, or may have, data that a task lacks.";
+    VolumesDefault "volumes_default" "An upgrade has made services wait for their data.";
     Update "update" "An update is paused, or was rolled back.";
     Autoscale "autoscale" "Autoscaling lacks measurements.";
     Rebalance "rebalance" "A task could not be moved to another node.";

@@ -365,6 +365,9 @@ fn sanitize_statuses(
     for (_, status) in &mut statuses {
         // Every manager stores these texts and users' terminals show them, so trust no node's own.
         status.clean();
+        if !store.is_current() {
+            status.drop_new_fields();
+        }
         for text in [&mut status.message, &mut status.err] {
             text.truncate(text.floor_char_boundary(TEXT_MAX));
         }

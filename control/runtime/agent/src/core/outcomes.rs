@@ -32,6 +32,7 @@ impl Task {
             | Outcome::Obstructed(_)
             | Outcome::Mounted { .. }
             | Outcome::Portable(_)
+            | Outcome::Volumes(_)
             | Outcome::CutRequest
             | Outcome::Flushing
             | Outcome::Limit(_)

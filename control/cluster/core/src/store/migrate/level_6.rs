@@ -1,5 +1,5 @@
-//! The migration to level 6, which renames the labels that have no effect. Each of mesh's labels
-//! that remains then acts.
+//! The migration to level 6, from which data holds tasks. It renames the labels that have no
+//! effect, so each of mesh's labels that remains then acts.
 //!
 //! Only keys change. What a label leases or turns on is stored beside it, and stays as it is. So
 //! does the client's JSON in `ServiceSpec::raw`, because the API never shows the labels in it.
@@ -13,6 +13,14 @@ use crate::{
 };
 
 impl Store {
+    /// Notes when data begins to hold the services of an upgraded cluster, so that a warning can
+    /// list them.
+    pub(super) fn note_first_holds(&mut self, at: ApplyContext) {
+        if !self.services.is_empty() {
+            self.holds_since_ms = Some(at.now_ms);
+        }
+    }
+
     pub(super) fn rename_ignored_labels(&mut self, at: ApplyContext) {
         self.rename_on_services(at);
         self.rename_on_removed_services();

@@ -5,10 +5,7 @@ use crate::{fixtures::new_node, model::Role};
 
 /// Replica 1 is on node 1, and the younger replica 2 on node 2. Both wait for their homes.
 fn grown(source: &str) -> Cluster {
-    let mut cluster = Cluster::new(1, |spec| {
-        spec.task.container.mounts = vec![mount(source)];
-        spec.labels.insert(VOLUMES_LABEL.into(), "stay".into());
-    });
+    let mut cluster = Cluster::new(1, |spec| spec.task.container.mounts = vec![mount(source)]);
     cluster.scale(2);
     cluster
 }
@@ -59,7 +56,11 @@ fn scaling_back_keeps_the_replica_that_runs_and_names_the_older_data() {
     let obstacles: [fn(&mut Cluster); 4] = [
         |cluster| cluster.node_is(1, NodeState::Down),
         |cluster| cluster.bench.node_state(1, NodeState::Down),
-        |cluster| cluster.set(1, Availability::Drain),
+        |cluster| {
+            cluster.set(1, Availability::Pause);
+            cluster.crash_first_replica();
+            cluster.bench.run();
+        },
         |cluster| (0..3).for_each(|_| cluster.crash_first_replica()),
     ];
     for (source, kept) in [("data", "data"), ("data-{{.Task.Slot}}", "data-2"), ("/srv", "/srv")] {
@@ -169,7 +170,7 @@ fn a_home_that_joins_again_gets_its_waiting_task() {
 #[test]
 fn the_copy_of_a_removed_node_is_offered_when_it_joins_again() {
     for (hostname, was_lost_first) in [("n2", true), ("n2", false), ("renamed", false)] {
-        let mut cluster = Cluster::new(1, |_| ());
+        let mut cluster = Cluster::new(1, fail_over);
         cluster.carry_out(cluster.plan_move(1, 2).unwrap().lock);
         if was_lost_first {
             cluster.node_is(2, NodeState::Down);
