@@ -17,7 +17,8 @@ use self::{
         a_volume_is_moved_backed_up_and_restored, a_writer_behind_a_bind_mount_is_waited_for,
     },
     holds::{
-        a_blank_volume_holds_no_task, a_task_waits_for_a_removed_node_until_its_data_is_given_up,
+        a_blank_volume_holds_no_task, a_reader_waits_for_the_files_of_its_site,
+        a_task_waits_for_a_removed_node_until_its_data_is_given_up,
         constraints_that_exclude_the_data_are_refused, rows_survive_a_crash_a_drain_and_a_reboot,
     },
     homes::{
@@ -42,6 +43,7 @@ group!("data": rows_survive_updates_and_a_crash, a_volume_is_moved_backed_up_and
     long: a_drain_moves_volumes_on_request, a_task_returns_after_scale_0_and_removal,
     two_copies_are_kept_until_one_is_chosen, rows_survive_a_crash_a_drain_and_a_reboot,
     a_blank_volume_holds_no_task, constraints_that_exclude_the_data_are_refused,
+    a_reader_waits_for_the_files_of_its_site,
     a_socket_and_a_tmpfs_volume_hold_no_task, a_prune_keeps_a_volume_with_options,
     a_move_refuses_first_and_takes_all_volumes, a_move_carries_the_pin_of_an_import,
     a_container_that_writes_is_waited_for, a_refused_restore_changes_nothing,

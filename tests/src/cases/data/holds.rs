@@ -1,5 +1,7 @@
 //! A task never runs on other data than it had, unless somebody has said so.
 
+use std::{thread, time::Duration};
+
 use anyhow::{Result, ensure};
 
 use super::{
@@ -68,6 +70,28 @@ pub(super) fn a_blank_volume_holds_no_task(c: &Cluster) -> Result<()> {
 
     needs_no_choice(c, "stock")?;
     needs_no_choice(c, "vacant")
+}
+
+/// The files arrive after the start, so only the reader's own node can tell of them.
+pub(super) fn a_reader_waits_for_the_files_of_its_site(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let create = format!("service create --detach --init --name reader {ON_A_WORKER}");
+    admin(c, &format!("{create} --mount source=pages,target=/site,readonly busybox sleep 1d"))?;
+    let home = c.wait_running("reader", 1)?.remove(0).node;
+
+    let upload = "run --rm --network none --volume pages:/site busybox touch /site/index";
+    c.docker(&home, upload)?.ok()?;
+    // The node looks at the volume twice a second.
+    thread::sleep(Duration::from_secs(2));
+
+    admin(c, &format!("node update --availability pause {home}"))?;
+    let waited = admin(c, "service update --detach --force reader")
+        .and_then(|()| waits(c, "reader", &format!("{home}, which is paused")));
+    admin(c, &format!("node update --availability active {home}"))?;
+    waited?;
+
+    c.wait_running("reader", 1)?;
+    c.in_task("reader.1", &["ls", "/site/index"])?.ok().map(drop)
 }
 
 pub(super) fn constraints_that_exclude_the_data_are_refused(c: &Cluster) -> Result<()> {

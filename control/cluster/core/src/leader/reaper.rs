@@ -41,7 +41,15 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
             let has_data = service.is_some_and(|service| local_data(&service.spec.task).is_some());
             let needs_home = has_data && (current.is_some() || job.is_some());
             let writer = if needs_home { homes::last_writer(tasks) } else { None };
-            let needed = [current, attempt, result, writer].map(|task| task.map(|task| task.id));
+            // The same for a reader, whose volume may have copies on several nodes.
+            let last_started = tasks.iter().copied().rfind(|task| task.has_started());
+            let reader = last_started.filter(|task| {
+                !has_data
+                    && (current.is_some() || job.is_some())
+                    && round.store.is_with_its_data(task)
+            });
+            let needed =
+                [current, attempt, result, writer, reader].map(|task| task.map(|task| task.id));
             let ended: Vec<&Task> = tasks
                 .iter()
                 .filter(|task| task.status.state.is_final() && !needed.contains(&Some(task.id)))

@@ -16,7 +16,7 @@ use super::local_data::Source;
 /// Names one slot's use of one volume or host directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HomeKey {
-    /// The service's name. It is empty for a volume that was placed before any service used it.
+    /// The service's name. It is empty for a volume that was placed before any service wrote to it.
     pub service: String,
     pub source: Source,
     pub slot: u64,

@@ -4,11 +4,11 @@
 
 use mesh_types::{
     NodeId, TaskId,
-    task::{Content, TaskStatus},
+    task::{Content, TaskState, TaskStatus},
 };
 
-use super::Store;
-use crate::model::{Source, Task};
+use super::{ApplyContext, Store};
+use crate::model::{Home, HomeKey, Source, Task, local_data::read_volumes};
 
 /// Whether a volume that was blank in one status has data in the next.
 pub(super) fn has_first_data(before: &TaskStatus, after: &TaskStatus) -> bool {
@@ -24,7 +24,7 @@ impl Store {
     }
 
     /// Follows a task's report of its volumes.
-    pub(super) fn note_contents(&mut self, id: TaskId) {
+    pub(super) fn note_contents(&mut self, at: ApplyContext, id: TaskId) {
         let Some(task) = self.tasks.get(&id) else { return };
         let Some(node) = task.node else { return };
         if task.status.volumes.is_empty() {
@@ -40,6 +40,17 @@ impl Store {
             found.push((self.content(task, &key.source), key));
         }
 
+        // A reader that has been told to stop may have a copy that was given up since.
+        let mut read = Vec::new();
+        if task.desired <= TaskState::Running {
+            for source in read_volumes(&task.spec, self.slot_facts(task)) {
+                read.extend(self.content(task, &source).map(|content| (source, content)));
+            }
+        }
+
+        for (source, content) in read {
+            self.note_read(at, source, node, content);
+        }
         for (content, key) in found {
             match content {
                 Some(Content::Data) => self.note_data(&key.source, node),
@@ -50,6 +61,35 @@ impl Store {
                 }
                 Some(Content::Blank) | None => {}
             }
+        }
+    }
+
+    /// Follows a reader's report. A volume that no service has written, such as the files of a site,
+    /// gets a home without a service on each node where a reader finds data.
+    fn note_read(&mut self, at: ApplyContext, source: Source, node: NodeId, content: Content) {
+        if content == Content::Data {
+            self.note_data(&source, node);
+        }
+        if self.homes.services_of(&source).any(|service| !service.is_empty()) {
+            return;
+        }
+
+        let mut last_slot = 0;
+        let mut is_known = false;
+        let mut own = None;
+        for (key, home) in self.homes.of_source(&source) {
+            last_slot = key.slot;
+            is_known |= home.has_copy_on(node) || home.given_up.contains(&node);
+            if home.node == node {
+                own = Some(key.clone());
+            }
+        }
+
+        if let Some(home) = own.and_then(|key| self.homes.get_mut(&key)) {
+            home.is_blank = content == Content::Blank;
+        } else if content == Content::Data && !is_known {
+            let key = HomeKey { service: String::new(), source, slot: last_slot.saturating_add(1) };
+            self.homes.insert(key, Home::new(at, node));
         }
     }
 

@@ -1,12 +1,20 @@
 //! Finds the data that holds a task to a node. A task never runs on other data than it had, unless
 //! somebody has said so: by an operation that changes its home, or by `mesh.volumes=any`.
 
-use mesh_types::{NodeId, spec::ServiceSpec};
+use std::collections::BTreeSet;
+
+use mesh_types::{
+    NodeId,
+    spec::{ServiceMode, ServiceSpec},
+};
 
 use super::Store;
 use crate::{
     access::confinement::excluding,
-    model::{HomeRow, Node, Source, Task, local_data::VolumePolicy},
+    model::{
+        HomeRow, Node, Source, Task,
+        local_data::{VolumePolicy, local_data, read_volumes},
+    },
 };
 
 /// The copy without which a task must not run.
@@ -46,7 +54,7 @@ impl Store {
             return None;
         }
 
-        self.written_data(task).map(Hold::of)
+        self.written_data(task).map(Hold::of).or_else(|| self.read_data(task))
     }
 
     /// Whether a task is on the node to which its data holds it.
@@ -73,6 +81,60 @@ impl Store {
         [own, adopted].into_iter().find_map(|rows| {
             let with_data = rows.into_iter().filter(|(_, home)| home.has_data());
             with_data.max_by_key(|(_, home)| home.used)
+        })
+    }
+
+    /// The copy of a volume that a task only reads: the one that its slot has read last, if that is
+    /// still in use. Further slots take the copies in turn.
+    fn read_data(&self, task: &Task) -> Option<Hold> {
+        let last_node = self.last_node(task);
+
+        // Replicas that also write must not be gathered on one node, where they would share files.
+        let has_siblings = self.services.get(&task.service).is_some_and(|it| !it.has_one_slot());
+        let may_gather = !has_siblings || local_data(&task.spec).is_none();
+
+        read_volumes(&task.spec, self.slot_facts(task)).find_map(|source| {
+            let mut nodes = Vec::from_iter(self.nodes_with_data(&source));
+            nodes.retain(|node| !self.is_pinned_apart(task, *node));
+
+            let node = match last_node {
+                Some(node) if nodes.contains(&node) => node,
+                _ if may_gather => {
+                    let turn = usize::try_from(task.slot?.saturating_sub(1)).ok()?;
+                    nodes[turn.checked_rem(nodes.len())?]
+                }
+                _ => return None,
+            };
+            Some(Hold { source, node })
+        })
+    }
+
+    /// The node of a task, or else that on which its slot has last run.
+    fn last_node(&self, task: &Task) -> Option<NodeId> {
+        let slot = self.tasks.at(task.service, task.place());
+        task.node.or_else(|| slot.filter(|old| old.has_started()).last()?.node)
+    }
+
+    /// The homes of a volume that have data. Those of its present writers displace all others.
+    fn nodes_with_data(&self, source: &Source) -> BTreeSet<NodeId> {
+        let has_writer = |(key, _): &HomeRow<'_>| {
+            self.services.named(&key.service).is_some_and(|service| service.writes(key))
+        };
+        let rows = self.homes.of_source(source).filter(|(_, home)| home.has_data());
+        let (current, former): (Vec<_>, Vec<_>) = rows.partition(has_writer);
+
+        let rows = if current.is_empty() { former } else { current };
+        rows.into_iter().map(|(_, home)| home.node).collect()
+    }
+
+    /// Whether a volume's data would hold the tasks of a service that only reads it.
+    pub(super) fn has_held_reader(&self, source: &Source) -> bool {
+        self.services.values().any(|service| {
+            let is_global =
+                matches!(service.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
+            let mut volumes = read_volumes(&service.spec.task, service.slot_facts(Some(1)));
+
+            !is_global && self.keeps_with_data(&service.spec) && volumes.any(|it| it == *source)
         })
     }
 

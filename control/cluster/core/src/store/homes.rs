@@ -303,8 +303,9 @@ impl Store {
 
         for (key, before) in rows {
             let service = self.services.named(&key.service);
+            let is_written = service.is_some_and(|service| service.writes(&key));
             let is_needed =
-                before.node == node && service.is_some_and(|service| service.writes(&key));
+                before.node == node && (is_written || self.has_held_reader(&key.source));
             let home = if is_needed { Some(before) } else { self.homes.remove(&key) };
 
             // The name also identifies the machine if it joins again.

@@ -317,7 +317,7 @@ impl Store {
             if shows_use {
                 self.note_use(at, *id);
             }
-            self.note_contents(*id);
+            self.note_contents(at, *id);
             if ended {
                 self.count_failure(at, *id);
                 self.release_leases(*id);

@@ -24,7 +24,7 @@ pub(crate) fn check(store: &Store, id: ServiceId, spec: &ServiceSpec) -> Result<
     }
     let old = store.services.get(&id).map(|service| &service.spec);
 
-    for hold in written_data(store, id, spec) {
+    for hold in written_data(store, id, spec).into_iter().chain(read_data(store, id, spec)) {
         let Some(node) = store.nodes.get(&hold.node) else { continue };
 
         // A service that waits already must still take other changes.
@@ -65,6 +65,20 @@ fn written_data(store: &Store, id: ServiceId, spec: &ServiceSpec) -> Vec<Hold> {
         }
         if slots.contains(&key.slot) && home.has_data() {
             holds.push(Hold { source: key.source.clone(), node: home.node });
+        }
+    }
+    holds
+}
+
+/// The data that the service's tasks read now, and would still mount with this spec.
+fn read_data(store: &Store, id: ServiceId, spec: &ServiceSpec) -> Vec<Hold> {
+    let mut holds = Vec::new();
+    for task in store.tasks.of(id).filter(|task| task.desired <= TaskState::Running) {
+        let Some(hold) = store.hold_of(task) else { continue };
+
+        let mut volumes = local_data::read_volumes(&spec.task, facts(id, spec, task.slot));
+        if volumes.any(|volume| volume == hold.source) {
+            holds.push(hold);
         }
     }
     holds

@@ -1,5 +1,6 @@
 //! Follows a database through the events that once lost its data, and through each operation.
 
+mod readers;
 mod unserved;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -203,7 +204,7 @@ fn the_slot_that_was_left_last_returns_first() {
 fn other_services_find_the_volume_unless_they_are_pinned_to_their_own() {
     let mut cluster = Cluster::new(1, |_| ());
     cluster.create("reader", 2, |spec| spec.task.container.mounts = vec![volume(true)]);
-    assert_eq!(cluster.places("reader"), [(1, 1), (2, 2)]);
+    assert_eq!(cluster.places("reader"), [(1, 1), (2, 1)]);
 
     cluster.remove();
     cluster.create("renamed", 1, |_| ());

@@ -33,7 +33,9 @@ impl Unrecorded {
     /// Examines the spec that service `id` is about to get. Returns `None` if nothing is to find.
     #[must_use]
     pub fn of(store: &Store, id: ServiceId, spec: &ServiceSpec) -> Option<Self> {
-        local_data::local_data(&spec.task)?;
+        if spec.task.container.mounts.is_empty() {
+            return None;
+        }
 
         let is_unchanged = store.services.get(&id).is_some_and(|old| {
             old.spec.mode == spec.mode
@@ -62,6 +64,14 @@ impl Unrecorded {
                 let key = HomeKey { service: spec.name.clone(), source: source.clone(), slot };
                 slots.entry(source).or_default().push(key);
             }
+
+            if store.keeps_with_data(spec) {
+                let read = local_data::read_volumes(&spec.task, facts).filter(Source::is_movable);
+                for source in read {
+                    let key = HomeKey { service: String::new(), source: source.clone(), slot: 1 };
+                    slots.entry(source).or_insert_with(|| vec![key]);
+                }
+            }
         }
         slots.retain(|source, _| store.homes.of_source(source).next().is_none());
         slots.values_mut().for_each(Vec::dedup);
@@ -81,17 +91,21 @@ impl Unrecorded {
         self.slots.keys().map(Source::as_str)
     }
 
-    /// The slots that write to a volume.
+    /// The slots that write to a volume. One that is only read has a slot without a service.
     #[must_use]
     pub fn slots_of(&self, volume: &str) -> &[HomeKey] {
         self.slots.get(&Source::new(volume)).map_or(&[], Vec::as_slice)
     }
 
     /// Gives each slot of a volume one of the nodes that have files in it. An only slot gets them
-    /// all, so that the operator is asked to choose.
+    /// all, so that the operator is asked to choose. Readers may use each of them.
     #[must_use]
     pub fn assign(&self, volume: &str, holders: Vec<NodeId>) -> Vec<(HomeKey, Vec<NodeId>)> {
         match self.slots_of(volume) {
+            [read] if read.service.is_empty() => {
+                let copy = |(slot, node)| (HomeKey { slot, ..read.clone() }, vec![node]);
+                (1..).zip(holders).map(copy).collect()
+            }
             [only] if !holders.is_empty() => vec![(only.clone(), holders)],
             keys => keys.iter().zip(holders).map(|(key, node)| (key.clone(), vec![node])).collect(),
         }

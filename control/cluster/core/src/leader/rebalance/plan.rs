@@ -41,6 +41,8 @@ pub enum Immovable {
     WritableMount(String),
     #[error("its image declares a volume, whose files would stay behind")]
     ImageVolume,
+    #[error("its tasks read a volume whose files would stay behind")]
+    ReadVolume,
     #[error("an update is in progress or paused: finish it or roll it back first")]
     Updating,
     #[error("its tasks are already moving")]
@@ -105,6 +107,8 @@ fn immovable(store: &Store, service: &Service) -> Option<Immovable> {
         Some(Immovable::Updating)
     } else if store.tasks.of(service.id).any(writes) {
         Some(Immovable::ImageVolume)
+    } else if store.tasks.of(service.id).any(|task| store.hold_of(task).is_some()) {
+        Some(Immovable::ReadVolume)
     } else {
         let moves = store.rebalances.get(&service.id).is_some_and(|it| !it.moves.is_empty());
         moves.then_some(Immovable::Moving)

@@ -8,7 +8,7 @@ use mesh_types::{
 
 use super::*;
 use crate::{
-    fixtures::{Bench, network, node_id, service, service_id, volume},
+    fixtures::{Bench, fail_over, network, node_id, service, service_id, volume},
     leader::LeaderMemory,
     model::{NodeState, REBALANCE_LABEL},
 };
@@ -187,6 +187,7 @@ fn writers_and_updating_services_stay() {
     let mounting = |name, read_only| {
         let mut spec = service(name, 2, &[]);
         spec.task.container.mounts.push(volume(read_only));
+        fail_over(&mut spec);
         spec
     };
     let global = ServiceSpec { mode: ServiceMode::Global, ..service("agent", 0, &[]) };

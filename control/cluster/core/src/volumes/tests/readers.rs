@@ -1,0 +1,141 @@
+//! Checks that a service which only reads a volume runs where that volume has files.
+
+use mesh_types::task::Content;
+
+use super::*;
+use crate::leader::{Immovable, plan_moves};
+
+fn read(spec: &mut ServiceSpec) {
+    spec.task.container.mounts = vec![volume(true)];
+}
+
+impl Cluster {
+    /// Lets the nodes of a service's running tasks report what its volume holds.
+    fn finds(&mut self, name: &str, content: Content) {
+        for task in Vec::from_iter(self.bench.live(self.id(name)).into_iter().cloned()) {
+            let status = TaskStatus { volumes: [("data".into(), content)].into(), ..task.status };
+            let statuses = vec![(task.id, status)];
+            self.apply(Command::ReportTasks { node: task.node.unwrap(), statuses }).unwrap();
+        }
+    }
+
+    fn restart(&mut self, name: &str) {
+        self.bench.update_service(self.id(name), |spec| spec.task.force_update += 1).unwrap();
+        self.bench.run();
+    }
+
+    fn lose(&mut self, node: u8) {
+        self.bench.node_state(node, NodeState::Down);
+        self.bench.run();
+    }
+}
+
+#[test]
+fn a_backup_job_waits_for_the_node_of_the_database() {
+    let events: [fn(&mut Cluster); 2] =
+        [|cluster| cluster.set(1, Availability::Pause), |cluster| cluster.lose(1)];
+    for event in events {
+        let mut cluster = Cluster::new(1, |_| ());
+        event(&mut cluster);
+        cluster.create("backup", 0, |spec| {
+            read(spec);
+            spec.task.container.mounts.push(mount("/srv/backups"));
+            spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, completions: 1 };
+        });
+        assert_eq!(cluster.places("backup"), []);
+        let warnings = cluster.bench.warnings();
+        assert!(warnings.contains("job backup: 0/1 completed: waits for its data"), "{warnings}");
+
+        cluster.bench.node_state(1, NodeState::Ready);
+        cluster.set(1, Availability::Active);
+        assert_eq!(cluster.places("backup")[0].1, 1);
+    }
+}
+
+#[test]
+fn a_site_that_no_service_writes_holds_its_server_only_if_it_has_files() {
+    for (content, is_held) in [(Content::Data, true), (Content::Blank, false)] {
+        let mut cluster = Cluster::new(0, |_| ());
+        cluster.create("web", 1, read);
+        cluster.finds("web", content);
+        assert_eq!(cluster.places("web"), [(1, 2)]);
+
+        let web = &cluster.store().services[&cluster.id("web")];
+        let moves = plan_moves(cluster.store(), [web].into_iter()).remove(&web.id).unwrap();
+        assert_eq!(moves == Err(Immovable::ReadVolume), is_held);
+
+        let mut spec = web.spec.clone();
+        pin(&mut spec, "node.hostname==n3");
+        assert_eq!(constraints::check(cluster.store(), web.id, &spec).is_err(), is_held);
+
+        cluster.apply(Command::RemoveNode { id: node_id(2), force: true }).unwrap();
+        assert_eq!(cluster.places("web").is_empty(), is_held);
+        if is_held {
+            cluster.choose(3);
+        }
+        assert_eq!(cluster.places("web"), [(1, 3)]);
+    }
+}
+
+#[test]
+fn each_reader_keeps_the_copy_that_it_had_without_a_history_of_tasks() {
+    let mut cluster = Cluster::new(0, |_| ());
+    cluster.bench.store.cluster.as_mut().unwrap().spec.task_history = 0;
+    cluster.set(2, Availability::Pause);
+    cluster.create("web", 1, read);
+    cluster.set(2, Availability::Active);
+    let id = cluster.id("web");
+    cluster
+        .bench
+        .update_service(id, |it| it.mode = ServiceMode::Replicated { replicas: 2 })
+        .unwrap();
+    cluster.bench.run();
+    cluster.finds("web", Content::Data);
+
+    cluster.set(3, Availability::Pause);
+    cluster.restart("web");
+    cluster.set(3, Availability::Active);
+    assert_eq!(cluster.places("web"), [(1, 3), (2, 2)]);
+}
+
+#[test]
+fn a_reader_stays_on_a_drained_node_and_follows_the_move() {
+    let mut cluster = Cluster::new(1, |_| ());
+    cluster.create("web", 2, read);
+    cluster.finds("web", Content::Data);
+    cluster.set(1, Availability::Drain);
+    assert_eq!(cluster.places("web"), [(1, 1), (2, 1)]);
+
+    cluster.carry_out(cluster.plan_move(1, 3).unwrap().lock);
+    assert_eq!(cluster.places("web"), [(1, 3), (2, 3)]);
+}
+
+#[test]
+fn readers_that_also_write_or_may_fail_over_are_still_spread() {
+    let mut cluster = Cluster::new(1, |_| ());
+    cluster.create("app", 2, |spec| spec.task.container.mounts = vec![volume(true), mount("own")]);
+    cluster.create("cache", 2, |spec| {
+        read(spec);
+        fail_over(spec);
+    });
+
+    for name in ["app", "cache"] {
+        let places = cluster.places(name);
+        assert_ne!(places[0].1, places[1].1, "{name}");
+    }
+}
+
+#[test]
+fn the_files_for_a_new_reader_are_looked_for_on_the_nodes() {
+    let mut cluster = Cluster::new(0, |_| ());
+    let mut spec = service("web", 2, &[]);
+    read(&mut spec);
+
+    let unrecorded = Unrecorded::of(cluster.store(), ServiceId::from_bits(9), &spec).unwrap();
+    let copies = unrecorded.assign("data", vec![node_id(1), node_id(3)]);
+    cluster.change(VolumeChange::Found { copies }).unwrap();
+
+    cluster.create("web", 2, read);
+    assert_eq!(cluster.places("web"), [(1, 1), (2, 3)]);
+    assert!(!cluster.warns());
+}
