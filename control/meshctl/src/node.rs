@@ -72,6 +72,13 @@ pub(crate) enum Command {
         /// Names or ids [default: `self`, the current node]
         nodes: Vec<String>,
     },
+    /// Say that a lost node is off, so that its writers on file servers are replaced
+    ///
+    /// Make sure of it first: if the node still runs, two tasks write to the same files.
+    ConfirmOff {
+        /// Name or id
+        node: String,
+    },
     /// Remove nodes that are down from the cluster
     #[command(alias = "remove")]
     Rm {
@@ -154,6 +161,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
                 nodes.push("self".to_owned());
             }
             ps::for_nodes(client, &list, &resolve_self(client, nodes).await?).await
+        }
+        Command::ConfirmOff { node } => {
+            let path = format!("/mesh/node/{}/confirm-off", escape(&node));
+            client.post_unit(&path, None::<&()>).await?;
+            print_line(node)
         }
         Command::Rm { nodes, force } => {
             let query = if force { "?force=1" } else { "" };

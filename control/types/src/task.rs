@@ -59,6 +59,9 @@ pub struct TaskStatus {
     /// they are sockets, in memory or on a file server. Nodes before release 0.5 report none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub portable_sources: Vec<String>,
+    /// Whether one of the task's writable mounts is on a file server, where other nodes reach it.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub writes_file_server: bool,
     /// What the node has found in the task's named volumes, once its program has started. Volumes
     /// with mount options are not listed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -81,6 +84,7 @@ pub enum Content {
 impl TaskStatus {
     /// Removes what the managers of release 0.5 would not store.
     pub fn drop_new_fields(&mut self) {
+        self.writes_file_server = false;
         self.volumes.clear();
     }
 

@@ -3,10 +3,12 @@
 use axum::{
     Json,
     extract::{Path, State},
+    http::StatusCode,
 };
 use mesh_api as api;
 use mesh_control::{
     command::Command,
+    leader,
     model::{Node, Role},
 };
 use mesh_types::Revision;
@@ -79,6 +81,20 @@ pub(super) async fn update(
     }
     node_api.propose(Command::UpdateNode { id, version, spec }).await?;
     Ok(())
+}
+
+/// `POST /mesh/node/{id}/confirm-off`.
+pub(super) async fn confirm_off(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let command = read(&node_api, |store| {
+        let node = find::node(store, &id)?;
+        leader::confirm_off(store, node).map_err(ApiError::from)
+    })?;
+
+    node_api.propose(command.map_err(ApiError::without_grpc)?).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// `DELETE /nodes/{id}`.

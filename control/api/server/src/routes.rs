@@ -193,6 +193,7 @@ fn table() -> Vec<Row> {
         row(POST, "/mesh/networks/check", Admin, (Manager, JSON), dry_run::network),
         row(POST, "/mesh/services/check", Admin, (Manager, JSON), dry_run::service),
         row(GET, "/mesh/node/stats", Viewer, (Nothing, 0), status::stats),
+        row(POST, "/mesh/node/{id}/confirm-off", Admin, (Manager, 0), nodes::confirm_off),
         row(GET, "/mesh/service/{id}/lb", Viewer, (Manager, 0), super::balancing::show),
         row(GET, "/mesh/service/{id}/outcomes", Viewer, (Manager, 0), outcomes::show),
         row(POST, "/mesh/service/{id}/promote", Deployer, (Manager, 0), services::promote),

@@ -57,7 +57,7 @@ pub use self::{
     quota::usage,
     rebalance::{Immovable, plan_moves},
     restart::attempts_spent,
-    succession::{awaited_node, replacement_deferred},
+    succession::{awaited_node, confirm_off, replacement_deferred},
 };
 use self::{
     places::{Places, places},

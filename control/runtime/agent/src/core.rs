@@ -33,7 +33,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_executor::{Exit, FoundState, HealthCheck, contract::StopPolicy};
+use mesh_executor::{Exit, FoundState, HealthCheck, Portable, contract::StopPolicy};
 use mesh_types::{
     Cause, Failure, Protocol, TaskId,
     bandwidth::LimitStatus,
@@ -256,6 +256,7 @@ impl Task {
     fn report(&mut self, mut status: TaskStatus) {
         // The final status needs the sources too, or the managers would take them for local data.
         status.portable_sources.clone_from(&self.status.portable_sources);
+        status.writes_file_server = self.status.writes_file_server;
         status.volumes.clone_from(&self.status.volumes);
         status.bandwidth.clone_from(&self.status.bandwidth);
         status.clean();
@@ -446,8 +447,9 @@ impl Core {
                 task.writes_volume = Some(writes_volume);
                 return;
             }
-            Outcome::Portable(sources) => {
+            Outcome::Portable(Portable { sources, has_file_server }) => {
                 task.status.portable_sources = sources;
+                task.status.writes_file_server = has_file_server;
                 task.status.clean();
                 self.changed.insert(id);
                 return;

@@ -179,7 +179,8 @@ fn a_volume_stays_in_the_status_across_a_restart_of_the_daemon() {
 #[test]
 fn portable_sources_stay_in_the_status_from_the_start_to_the_end() {
     let mut single = OneTask::new(TaskState::Running);
-    single.core.handle_outcome(2, single.id, Outcome::Portable(vec!["nas".into()]));
+    let portable = Portable { sources: vec!["nas".into()], has_file_server: true };
+    single.core.handle_outcome(2, single.id, Outcome::Portable(portable));
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.step("attach", Outcome::Done);
     single.step("start", Outcome::Started(42));
@@ -193,6 +194,7 @@ fn portable_sources_stay_in_the_status_from_the_start_to_the_end() {
     single.step("detach", Outcome::Done);
     single.assert_status(TaskState::Complete, "finished", "");
     assert_eq!(single.status().portable_sources, ["nas"]);
+    assert!(single.status().writes_file_server);
 }
 
 #[test]
@@ -202,7 +204,8 @@ fn portable_sources_of_a_running_task_are_reported_and_change_nothing_else() {
     let expected = TaskStatus { portable_sources: portable_sources.clone(), ..single.status() };
     single.core.take_changed();
 
-    single.core.handle_outcome(9, single.id, Outcome::Portable(portable_sources));
+    let portable = Portable { sources: portable_sources, has_file_server: false };
+    single.core.handle_outcome(9, single.id, Outcome::Portable(portable));
 
     assert_eq!(single.status(), expected);
     assert_eq!(single.core.take_changed(), BTreeSet::from([single.id]));

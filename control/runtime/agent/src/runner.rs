@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use mesh_executor::{Executor, ExecutorError, TaskContext, parse_signal};
+use mesh_executor::{Executor, ExecutorError, Portable, TaskContext, parse_signal};
 use mesh_metrics::list;
 use mesh_types::{
     Cause, Failure, Protocol, TaskId,
@@ -177,13 +177,13 @@ impl StepRunner {
         Ok(Outcome::Done)
     }
 
-    /// Finds the portable sources of the adopted tasks that have none on record. Nothing waits for
-    /// the result, because a file server may be down.
+    /// Finds the portable sources of the adopted tasks, unless a file server is on record. Nothing
+    /// waits for the result, because a file server may be down.
     pub(super) fn inspect_adopted(self: &Arc<Self>, alive: &BTreeSet<TaskId>) {
         let view = Arc::clone(&self.view.borrow());
 
         for task in alive.iter().filter_map(|id| view.tasks.get(id)) {
-            if !may_have_home(&task.assignment) || !task.status.portable_sources.is_empty() {
+            if !has_lasting_mount(&task.assignment) || task.status.writes_file_server {
                 continue;
             }
             let Ok(assignment) = self.expand_templates(task.assignment.clone()) else { continue };
@@ -191,9 +191,9 @@ impl StepRunner {
             let runner = Arc::clone(self);
             let pid = task.status.pid;
             tokio::spawn(async move {
-                let sources = runner.executor.portable_sources(&assignment, pid).await;
-                if !sources.is_empty() {
-                    runner.send(assignment.id, Outcome::Portable(sources));
+                let portable = runner.executor.portable_sources(&assignment, pid).await;
+                if portable != Portable::default() {
+                    runner.send(assignment.id, Outcome::Portable(portable));
                 }
             });
         }
@@ -250,9 +250,9 @@ impl StepRunner {
                 if let Some(writes_volume) = self.executor.writes_volume(task) {
                     self.send(task, Outcome::Mounted { writes_volume });
                 }
-                if may_have_home(&assignment) {
-                    let sources = self.executor.portable_sources(&assignment, None).await;
-                    self.send(task, Outcome::Portable(sources));
+                if has_lasting_mount(&assignment) {
+                    let portable = self.executor.portable_sources(&assignment, None).await;
+                    self.send(task, Outcome::Portable(portable));
                 }
                 return Ok(Outcome::Prepared(prepared.netns, prepared.health));
             }
@@ -377,9 +377,9 @@ impl Step {
     }
 }
 
-/// Whether the managers may keep the task's successors on this node for the sake of its mounts.
-fn may_have_home(task: &TaskAssignment) -> bool {
-    task.standalone.is_none() && task.spec.container.has_persistent_mount()
+/// Whether the task's mounts may decide where and when the managers start its successor.
+fn has_lasting_mount(task: &TaskAssignment) -> bool {
+    task.standalone.is_none() && task.spec.container.writable_mount().is_some()
 }
 
 /// Rejects settings that the API should have refused already.

@@ -76,6 +76,7 @@ pub use self::{
     health::{HealthCheck, ImageHealth},
     images::{Image, Images, NoImages},
     metadata::TaskMetadata,
+    portable::Portable,
     runtimes::{ExecutorConfig, Runtimes},
     secret_files::TaskFile,
     signal::{SIGTERM, parse_signal},
@@ -200,8 +201,8 @@ pub trait Executor: Send + Sync {
     /// node. The task's templates must be expanded, and `pid` is its process if it already runs.
     ///
     /// This may stay pending while a file server is down, but blocks no thread of the runtime.
-    async fn portable_sources(&self, _task: &TaskAssignment, _pid: Option<u32>) -> Vec<String> {
-        Vec::new()
+    async fn portable_sources(&self, _task: &TaskAssignment, _pid: Option<u32>) -> Portable {
+        Portable::default()
     }
 
     /// What these named volumes hold. Those that are missing or have mount options are left out.

@@ -33,12 +33,30 @@ const SHARED_FUSE_TYPES: &[&str] = &[
     "sshfs",
 ];
 
+/// The writable mounts of a task that keep no data on this node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Portable {
+    /// The names of the volumes, and the bind sources.
+    pub sources: Vec<String>,
+    /// Whether any of them, or an anonymous volume, is on a file server.
+    pub has_file_server: bool,
+}
+
+/// Where the files of a mount are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Storage {
+    Node,
+    /// They are in memory, or it is a socket or the like.
+    Nowhere,
+    FileServer,
+}
+
 /// See [`crate::Executor::portable_sources`].
 pub(crate) async fn sources(
     mounts: Vec<Mount>,
     volumes: Option<Volumes>,
     pid: Option<u32>,
-) -> Vec<String> {
+) -> Portable {
     let (sender, receiver) = oneshot::channel();
     let work = move || {
         let _ = sender.send(find(&mounts, volumes.as_ref(), pid));
@@ -52,33 +70,46 @@ pub(crate) async fn sources(
     receiver.await.unwrap_or_default()
 }
 
-fn find(mounts: &[Mount], volumes: Option<&Volumes>, pid: Option<u32>) -> Vec<String> {
-    let is_portable_bind = |path: &str| {
-        DOCKER_SOCKETS.contains(&path) || is_portable_path(Path::new(path), pid).unwrap_or(false)
-    };
-    let is_portable_volume = |name: &str| {
-        let Some(volume) = volumes.and_then(|store| store.get(name).ok()) else { return false };
+fn find(mounts: &[Mount], volumes: Option<&Volumes>, pid: Option<u32>) -> Portable {
+    let of_path = |path: &Path| storage_of(path, pid).unwrap_or(Storage::Node);
+    let of_volume = |name: &str| {
+        let Some(volume) = volumes.and_then(|store| store.get(name).ok()) else {
+            return Storage::Node;
+        };
         match Backing::of(&volume.options) {
-            Backing::Local => false,
-            Backing::Portable => true,
-            Backing::Bind => is_portable_path(&volume.path, pid).unwrap_or(false),
+            Backing::Own(storage) => storage,
+            Backing::Bind => of_path(&volume.path),
         }
     };
 
-    let writable = mounts.iter().filter(|mount| !mount.read_only);
-    let portable = writable.filter_map(|mount| match &mount.source {
-        MountSource::Bind { path, .. } if is_portable_bind(path) => Some(path),
-        MountSource::Volume { name: Some(name), .. } if is_portable_volume(name) => Some(name),
-        _ => None,
-    });
-    BTreeSet::from_iter(portable).into_iter().cloned().collect()
+    let mut sources = BTreeSet::new();
+    let mut has_file_server = false;
+    for mount in mounts.iter().filter(|mount| !mount.read_only) {
+        let (source, storage) = match &mount.source {
+            MountSource::Bind { path, .. } if DOCKER_SOCKETS.contains(&path.as_str()) => {
+                (path, Storage::Nowhere)
+            }
+            MountSource::Bind { path, .. } => (path, of_path(Path::new(path))),
+            MountSource::Volume { name: Some(name), .. } => (name, of_volume(name)),
+            MountSource::Volume { name: None, options, .. } => {
+                has_file_server |= Backing::of(options) == Backing::Own(Storage::FileServer);
+                continue;
+            }
+            MountSource::Tmpfs { .. } => continue,
+        };
+
+        has_file_server |= storage == Storage::FileServer;
+        if storage != Storage::Node {
+            sources.insert(source.clone());
+        }
+    }
+    Portable { sources: sources.into_iter().collect(), has_file_server }
 }
 
 /// Where a volume's stored options put its files.
 #[derive(Debug, PartialEq, Eq)]
 enum Backing {
-    Local,
-    Portable,
+    Own(Storage),
     /// In a directory of the host, whose file system decides.
     Bind,
 }
@@ -88,14 +119,18 @@ impl Backing {
         let option = |key: &str| options.get(key).map_or("", String::as_str);
         let kind = option("type");
         if kind.is_empty() || option("device").is_empty() {
-            return Self::Local;
+            return Self::Own(Storage::Node);
         }
 
         // The kernel ignores the type of a bind.
         if option("o").split(',').any(|flag| matches!(flag.trim(), "bind" | "rbind")) {
             return Self::Bind;
         }
-        if kind == "tmpfs" || is_shared_type(kind) { Self::Portable } else { Self::Local }
+        Self::Own(match kind {
+            "tmpfs" => Storage::Nowhere,
+            _ if is_shared_type(kind) => Storage::FileServer,
+            _ => Storage::Node,
+        })
     }
 }
 
@@ -106,24 +141,25 @@ fn is_shared_type(kind: &str) -> bool {
     }
 }
 
-fn is_portable_path(path: &Path, pid: Option<u32>) -> io::Result<bool> {
+fn storage_of(path: &Path, pid: Option<u32>) -> io::Result<Storage> {
     // The kernel must resolve the path, since a link on a file server may lead back to a local
     // disk. This call also triggers autofs, so the table of mounts is read after it.
     let wanted = StatxFlags::TYPE | StatxFlags::MNT_ID;
     let file = statx(CWD, path, AtFlags::STATX_DONT_SYNC, wanted)?;
     let kind = FileType::from_raw_mode(file.stx_mode.into());
     if matches!(kind, FileType::Socket | FileType::Fifo | FileType::CharacterDevice) {
-        return Ok(true);
+        return Ok(Storage::Nowhere);
     }
     if kind == FileType::BlockDevice || file.stx_mask & StatxFlags::MNT_ID.bits() == 0 {
-        return Ok(false);
+        return Ok(Storage::Node);
     }
 
     let resolved = fs::canonicalize(path)?;
     let of_node = read_mountinfo("thread-self")?;
     let of_task = pid.map(|pid| read_mountinfo(&pid.to_string())).transpose()?;
 
-    Ok(is_on_file_server(&resolved, file.stx_mnt_id, &of_node, of_task.as_deref()))
+    let is_shared = is_on_file_server(&resolved, file.stx_mnt_id, &of_node, of_task.as_deref());
+    Ok(if is_shared { Storage::FileServer } else { Storage::Node })
 }
 
 fn read_mountinfo(process: &str) -> io::Result<String> {
@@ -237,12 +273,12 @@ a damaged line";
     #[test]
     fn a_volumes_options_say_where_its_files_are() {
         for (kind, device, flags, expected) in [
-            ("", "", "", Backing::Local),
-            ("nfs", "", "", Backing::Local),
-            ("ext4", "/dev/sdb", "", Backing::Local),
-            ("gfs2", "/dev/sdb", "", Backing::Portable),
-            ("nfs", ":/db", "addr=nas", Backing::Portable),
-            ("tmpfs", "tmpfs", "size=1m", Backing::Portable),
+            ("", "", "", Backing::Own(Storage::Node)),
+            ("nfs", "", "", Backing::Own(Storage::Node)),
+            ("ext4", "/dev/sdb", "", Backing::Own(Storage::Node)),
+            ("gfs2", "/dev/sdb", "", Backing::Own(Storage::FileServer)),
+            ("nfs", ":/db", "addr=nas", Backing::Own(Storage::FileServer)),
+            ("tmpfs", "tmpfs", "size=1m", Backing::Own(Storage::Nowhere)),
             ("none", "/srv", "rbind", Backing::Bind),
             ("nfs", "/srv", "rw, bind", Backing::Bind),
         ] {
@@ -274,6 +310,7 @@ a damaged line";
         };
         let mounts = ["socket", "link", "link", "fifo", "file", "missing", "."].map(bind);
 
-        assert_eq!(find(&mounts, None, None), [path("fifo"), path("link")]);
+        let sources = vec![path("fifo"), path("link")];
+        assert_eq!(find(&mounts, None, None), Portable { sources, has_file_server: false });
     }
 }

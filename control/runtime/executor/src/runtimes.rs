@@ -42,7 +42,7 @@ use crate::{
     error::ExecutorError,
     log_links, mounts,
     persist::may_block,
-    portable,
+    portable::{self, Portable},
     reclaim::Reclaimer,
     remove_tree, rerun, secret_files, sys,
 };
@@ -597,7 +597,7 @@ impl Executor for Runtimes {
         Some(self.dir(task))
     }
 
-    async fn portable_sources(&self, task: &TaskAssignment, pid: Option<u32>) -> Vec<String> {
+    async fn portable_sources(&self, task: &TaskAssignment, pid: Option<u32>) -> Portable {
         let mounts = task.spec.container.mounts.clone();
         portable::sources(mounts, self.config.volumes.clone(), pid).await
     }

@@ -4,6 +4,7 @@ use mesh_api as api;
 use mesh_control::{
     model::{Network, Task, UpdateState},
     store::Store,
+    warnings::holds,
 };
 use mesh_types::{
     spec::{DnsSpec, NetworkAttachment, Platform, RestartCondition, TaskSpec},
@@ -101,13 +102,16 @@ fn error(store: &Store, task: &Task) -> String {
         status.state == TaskState::Ready && status.err.is_empty() && store.tasks.waits(task);
     let awaited = mesh_control::leader::awaited_node(store, task).filter(|_| status.err.is_empty());
     let awaited = awaited.map(|node| {
+        if node.is_presumed_dead() {
+            return format!("waits {}", holds::writer_advice(store, node));
+        }
         if node.is_stalled() {
             return format!("waits for the last task to end: {} is stalled", node.name());
         }
         format!("waits for the last task to end: the daemon of {} does not answer", node.name())
     });
     let missing = missing_limit(store, task);
-    let held = mesh_control::warnings::holds::of_task(store, task);
+    let held = holds::of_task(store, task);
     let err = if let Some(awaited) = &awaited {
         awaited.as_str()
     } else if waits {

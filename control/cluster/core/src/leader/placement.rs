@@ -42,7 +42,8 @@ impl Node {
     }
 
     /// Whether the node is presumed to run no tasks any more.
-    pub(crate) fn is_presumed_dead(&self) -> bool {
+    #[must_use]
+    pub fn is_presumed_dead(&self) -> bool {
         self.status.lost && !self.is_cut_off()
     }
 }

@@ -45,6 +45,10 @@ fn orphan(round: &mut Round<'_>, task: &Task) {
     // A node also counts as lost if only its data path is unreachable. Do not orphan such a node's
     // tasks, because its daemon is still connected and reports their state.
     let Some(since_ms) = node.lost_since_ms.filter(|_| !node.is_cut_off()) else { return };
+    if succession::may_still_write(round.store, task) {
+        return;
+    }
+
     let deadline = since_ms.saturating_add(ORPHAN_AFTER_MS);
     if round.now_ms >= deadline {
         let err = format!("node {} is lost for 24 hours", node.name());

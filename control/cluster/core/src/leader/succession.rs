@@ -4,6 +4,9 @@
 //! A stop-first successor starts only when the old task has ended, or its node is presumed dead.
 //! The leader has no timeout for this wait, because the old task's node enforces the drain timeout
 //! and the grace period, and then reports that the task has ended.
+//!
+//! A node that is presumed dead may only be cut off from the cluster, and still reach a file server.
+//! So for [the only writer](is_only_writer) there, a presumption is not enough.
 
 use std::time::Duration;
 
@@ -12,7 +15,8 @@ use mesh_types::{NodeId, TaskId, spec::UpdateOrder, task::TaskState};
 use super::{homes, placement::assigned_node};
 use crate::{
     access::confinement::excluding,
-    model::{Availability, Node, Task},
+    command::{Command, Rejection, TaskChange},
+    model::{Availability, Node, Task, local_data::writes_per_slot},
     store::Store,
     stream,
 };
@@ -61,7 +65,8 @@ pub(super) fn blocks(
 ) -> bool {
     let Some(node) = node_of(store, old) else { return false };
     if node.is_presumed_dead() {
-        return leave_deadline_ms(store, old).is_some_and(|deadline_ms| now_ms < deadline_ms);
+        return may_still_write(store, old)
+            || leave_deadline_ms(store, old).is_some_and(|deadline_ms| now_ms < deadline_ms);
     }
     let stop_first = update_order(store, old) == UpdateOrder::StopFirst;
     if !node.is_unresponsive() {
@@ -82,8 +87,60 @@ pub(super) fn blocks(
 /// Whether a task needs exclusive access to its files: it has a persistent mount, and its service
 /// updates stop-first. Its successor must then not start while it may still be running.
 pub(super) fn is_exclusive(store: &Store, task: &Task) -> bool {
-    task.spec.container.has_persistent_mount()
+    (task.spec.container.has_persistent_mount() || is_only_writer(store, task))
         && update_order(store, task) == UpdateOrder::StopFirst
+}
+
+/// Whether a task writes to files on a file server that no other task of its service is meant to
+/// write. Several replicas with one source share it on purpose.
+fn is_only_writer(store: &Store, task: &Task) -> bool {
+    let Some(service) = store.services.get(&task.service) else { return false };
+    if task.slot.is_none() || task.spec.container.writable_mount().is_none() {
+        return false;
+    }
+
+    // A task may have started without its report having arrived.
+    let is_on_server = |other: &Task| {
+        other.status.writes_file_server && other.spec.container.mounts == task.spec.container.mounts
+    };
+    store.keeps_with_data(&service.spec)
+        && (service.has_one_slot() || writes_per_slot(&task.spec))
+        && store.tasks.at(task.service, task.place()).any(is_on_server)
+}
+
+/// Whether a task on a node that is presumed dead must be known to have ended, because it is the
+/// only writer on a file server. Its node can report that, or an operator can
+/// [say that the node is off](confirm_off). A node that leaves stops its tasks by itself.
+pub(super) fn may_still_write(store: &Store, task: &Task) -> bool {
+    node_of(store, task).is_some_and(|node| node.is_presumed_dead() && !node.status.has_left())
+        && is_only_writer(store, task)
+        && is_exclusive(store, task)
+}
+
+/// Ends the tasks that may still write to a file server on a node, which the operator knows to be
+/// off. That holds only for this outage, so nothing else is stored.
+///
+/// # Errors
+/// The managers can still hear the node.
+pub fn confirm_off(store: &Store, node: &Node) -> Result<Command, Rejection> {
+    store.check_current("`node confirm-off`")?;
+
+    let name = node.name();
+    if !node.is_presumed_dead() {
+        return Err(Rejection::Precondition(format!(
+            "node {name} is {}, and does not count as lost: switch it off, and try again once \
+             `meshctl node ls` shows it as Down and its daemon is silent",
+            node.status.state.name()
+        )));
+    }
+
+    let tasks = store.tasks.values().filter(|task| task.node == Some(node.id));
+    let ends = tasks.filter(|task| may_still_write(store, task)).map(|task| TaskChange::Conclude {
+        id: task.id,
+        state: TaskState::Orphaned,
+        err: format!("an operator has confirmed that node {name} is off"),
+    });
+    Ok(Command::ChangeTasks(ends.collect()))
 }
 
 /// The time by which a task must have stopped if its node is leaving the cluster. Returns `None`
@@ -137,7 +194,7 @@ pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
 
 /// The unreachable node that keeps a task from starting. The task's predecessor runs there, and
 /// cannot be stopped without the node's daemon. The wait ends when the daemon answers, or when the
-/// node is presumed dead or removed.
+/// node is presumed dead or removed. The only writer on a file server needs [`confirm_off`].
 #[must_use]
 pub fn awaited_node<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     if task.desired >= TaskState::Running || task.status.state.is_final() {
@@ -160,8 +217,8 @@ pub fn awaited_node<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
 /// If the service scales up again, the task gets no replacement until the node reports that the
 /// task has ended.
 pub(crate) fn node_of_unstopped_writer<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
-    let node =
-        node_of(store, task).filter(|node| node.is_unresponsive() && !node.is_presumed_dead());
+    let may_run = |node: &&Node| !node.is_presumed_dead() || may_still_write(store, task);
+    let node = node_of(store, task).filter(|node| node.is_unresponsive()).filter(may_run);
     node.filter(|_| task.desired == TaskState::Remove && is_exclusive(store, task))
 }
 

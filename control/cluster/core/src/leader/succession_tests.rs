@@ -3,11 +3,11 @@
 use mesh_types::{
     ServiceId,
     spec::{ServiceMode, ServiceSpec},
+    task::TaskStatus,
 };
 
 use super::*;
 use crate::{
-    command::Command,
     fixtures::{Bench, fail_over, node_id, service, target_state, volume},
     leader::tests::availability,
     model::{NodeState, NodeStatus, UpdateState},
@@ -254,4 +254,69 @@ fn a_long_stop_delays_nothing_in_a_start_first_service() {
     scale(&mut bench, web, 1);
     stop_slowly(&mut bench, 0);
     assert_eq!(bench.running(web), 3, "scaling up does not wait either");
+}
+
+/// Starts a service on the workers, which report that its mount is on a file server.
+fn on_file_server(replicas: u64, change: impl FnOnce(&mut ServiceSpec)) -> (Bench, ServiceId) {
+    let mut spec = service("db", replicas, &[]);
+    spec.task.container.mounts = vec![volume(false)];
+    spec.task.constraints = vec!["node.role==worker".parse().unwrap()];
+    change(&mut spec);
+    let (mut bench, db) = running(spec);
+
+    for task in Vec::from_iter(bench.live(db).into_iter().cloned()) {
+        let portable_sources = vec!["data".to_owned()];
+        let status = TaskStatus { portable_sources, writes_file_server: true, ..task.status };
+        let statuses = vec![(task.id, status)];
+        bench.apply(Command::ReportTasks { node: task.node.unwrap(), statuses }).unwrap();
+    }
+    (bench, db)
+}
+
+#[test]
+fn the_only_writer_on_a_file_server_is_not_replaced_on_a_presumption() {
+    let outcomes: [fn(&mut Bench); 3] = [
+        |bench| bench.node_state(2, NodeState::Ready),
+        |bench| drop(bench.apply(Command::RemoveNode { id: node_id(2), force: true }).unwrap()),
+        |bench| {
+            let command = confirm_off(&bench.store, &bench.store.nodes[&node_id(2)]).unwrap();
+            bench.apply(command).unwrap();
+        },
+    ];
+    for (outcome, is_rescaled) in outcomes.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let (mut bench, db) = on_file_server(1, |_| ());
+        let old = running_ids(&bench, db);
+        assert!(confirm_off(&bench.store, &bench.store.nodes[&node_id(2)]).is_err());
+
+        bench.node_state(2, NodeState::Down);
+        if is_rescaled {
+            scale(&mut bench, db, 0);
+            scale(&mut bench, db, 1);
+        }
+        stop_slowly(&mut bench, 48 * HOUR_MS);
+        assert_eq!(running_ids(&bench, db), old);
+        assert!(waiting_warnings(&bench, db).contains("`meshctl node confirm-off n2`"));
+
+        outcome(&mut bench);
+        bench.run();
+        let new = running_ids(&bench, db);
+        assert!(new.len() == 1 && new != old, "{:#?}", bench.live(db));
+    }
+}
+
+#[test]
+fn writers_that_may_overlap_on_a_file_server_fail_over_at_once() {
+    type Change = fn(&mut ServiceSpec);
+    let cases: [(u64, Change); 3] =
+        [(1, fail_over), (1, |spec| spec.update.order = UpdateOrder::StartFirst), (2, |_| ())];
+    for (replicas, change) in cases {
+        let (mut bench, db) = on_file_server(replicas, change);
+        bench.node_state(2, NodeState::Down);
+        bench.run();
+
+        let mut wanted = bench.live(db);
+        wanted.retain(|task| task.desired == TaskState::Running);
+        assert_eq!(wanted.len() as u64, replicas);
+        assert!(wanted.iter().all(|task| task.status.state == TaskState::Running));
+    }
 }

@@ -140,14 +140,23 @@ pub(crate) fn local_data(spec: &TaskSpec) -> Option<&Mount> {
 
 /// Whether a template gives each slot local data of its own, even on one node.
 pub(crate) fn is_per_slot(spec: &TaskSpec) -> bool {
-    let names_slot = |source: &String| source.contains(".Task.Slot");
-    local_mounts(spec).any(|mount| match &mount.source {
-        MountSource::Bind { path, .. } => names_slot(path),
+    local_mounts(spec).any(names_slot)
+}
+
+/// Like [`is_per_slot`], but for any writable mount, also one on a file server.
+pub(crate) fn writes_per_slot(spec: &TaskSpec) -> bool {
+    spec.container.mounts.iter().filter(|mount| !mount.read_only).any(names_slot)
+}
+
+fn names_slot(mount: &Mount) -> bool {
+    let has_slot = |source: &String| source.contains(".Task.Slot");
+    match &mount.source {
+        MountSource::Bind { path, .. } => has_slot(path),
         MountSource::Volume { name, options, .. } => {
-            name.iter().chain(options.values()).any(names_slot)
+            name.iter().chain(options.values()).any(has_slot)
         }
         MountSource::Tmpfs { .. } => false,
-    })
+    }
 }
 
 fn local_mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {

@@ -56,6 +56,17 @@ pub(super) fn wait_advice(store: &Store, task: &Task) -> Option<String> {
     Some(format!("{repair}, or {}", relocate(store, &hold)))
 }
 
+/// Continues "a task waits", if its predecessor on a lost node may still write to a file server.
+#[must_use]
+pub fn writer_advice(store: &Store, node: &Node) -> String {
+    format!(
+        "for node {}, where the old task may still write to the file server; bring that node back, \
+         or switch it off and run `meshctl node confirm-off {}`",
+        node.name(),
+        command_argument(store, node),
+    )
+}
+
 /// The drained nodes on which tasks of a service stay.
 pub(super) fn of_service(store: &Store, service: &Service) -> BTreeSet<String> {
     let staying = store.tasks.of(service.id).filter_map(|task| drained_home(store, task));

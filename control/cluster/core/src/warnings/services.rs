@@ -422,10 +422,14 @@ fn waiting<'a>(
     }
     counts.into_values().map(move |(node, count)| {
         let is_stalled = node.is_stalled();
-        let argument = super::command_argument(store, node);
-        let node = node.name();
         let (tasks, old) =
             if count == 1 { ("task waits", "task") } else { ("tasks wait", "tasks") };
+        if node.is_presumed_dead() {
+            return format!("{count} new {tasks} {}", super::holds::writer_advice(store, node));
+        }
+
+        let argument = super::command_argument(store, node);
+        let node = node.name();
         if is_stalled {
             return format!(
                 "{count} new {tasks} for node {node} to stop the old {old}, but it is stalled; see \

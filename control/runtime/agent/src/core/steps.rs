@@ -86,7 +86,7 @@ pub(crate) enum Outcome {
     },
     /// See [`TaskStatus::portable_sources`]. This is an interim outcome of the prepare step too,
     /// but for an adopted task it may arrive at any time.
-    Portable(Vec<String>),
+    Portable(Portable),
     /// See [`TaskStatus::volumes`]. This is an interim outcome of [`Step::Watch`].
     Volumes(BTreeMap<String, Content>),
     /// The task is attached, but other nodes are not ready for its packets.
