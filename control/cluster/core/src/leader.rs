@@ -46,7 +46,7 @@ use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
 
 pub(crate) use self::{
     explain::lacks,
-    homes::{HomeNode, Patience},
+    homes::{Fallback, HomeNode},
     succession::node_of_unstopped_writer,
 };
 pub use self::{

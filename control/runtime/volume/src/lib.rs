@@ -13,6 +13,7 @@
 
 mod archive;
 mod attributes;
+mod blank;
 mod copy;
 mod device;
 mod fill;

@@ -5,7 +5,6 @@
 //! none of it.
 
 mod activity;
-mod blank;
 mod departure;
 mod lock;
 mod transfer;
@@ -32,7 +31,7 @@ pub use self::{
     transfer::{Frozen, Staged},
 };
 use crate::{
-    VolumeError,
+    VolumeError, blank,
     device::{Device, is_mounted},
     fill, io_context, remove_tree,
     tree::{self, sync},
@@ -439,6 +438,12 @@ impl Volume {
         let is_intact = store.is_some_and(|store| read_record(store, &self.name).is_ok());
         let is_plain = is_intact && self.options.is_empty() && !is_mounted(&self.path);
         is_plain && tree::is_empty(&self.path).unwrap_or(false)
+    }
+
+    /// Whether the volume is known to have no files, or only the unchanged ones of an image.
+    pub fn is_blank(&self) -> bool {
+        let is_as_filled = || blank::is_as_filled(&self.path).unwrap_or(false);
+        self.is_empty() || (self.options.is_empty() && is_as_filled())
     }
 }
 

@@ -11,7 +11,7 @@ use mesh_types::{
 };
 
 use super::{
-    homes::{HomeNode, Patience, awaited_lock},
+    homes::{Fallback, HomeNode, awaited_lock},
     host_ports,
     placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node},
 };
@@ -64,7 +64,7 @@ fn awaited_data(store: &Store, task: &Task) -> Option<(NodeId, String)> {
         return Some((hold.node, format!("{}: {}", hold.node_name(store), hold.source)));
     }
 
-    let home = HomeNode::of(store, task).filter(|home| home.patience != Patience::Leaves)?;
+    let home = HomeNode::of(store, task).filter(|home| home.fallback != Fallback::Leaves)?;
     let sources = store.home_keys(task).into_iter().map(|key| key.source.to_string());
     Some((home.node.id, format!("{}: {}", home.node.name(), Vec::from_iter(sources).join(", "))))
 }

@@ -36,7 +36,7 @@ const HANDOVER_MS: u64 = 10_000;
 
 /// What a task does while its home cannot run it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Patience {
+pub(crate) enum Fallback {
     /// It waits, whatever has happened to the node.
     Waits,
     /// It waits for a short absence, and starts without its data after a long one.
@@ -45,7 +45,7 @@ pub(crate) enum Patience {
     Leaves,
 }
 
-impl Patience {
+impl Fallback {
     /// That of a service's tasks which have no [`Hold`].
     fn without_hold(store: &Store, service: &Service) -> Self {
         if store.keeps_with_data(&service.spec) {
@@ -63,7 +63,7 @@ impl Patience {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HomeNode<'a> {
     pub(crate) node: &'a Node,
-    pub(crate) patience: Patience,
+    pub(crate) fallback: Fallback,
     /// A time at which the data was there already, in ms since the epoch.
     since_ms: u64,
 }
@@ -74,7 +74,7 @@ impl<'a> HomeNode<'a> {
     pub(crate) fn of(store: &'a Store, task: &Task) -> Option<Self> {
         if let Some(hold) = store.hold_of(task) {
             let node = store.nodes.get(&hold.node)?;
-            return Some(Self { node, patience: Patience::Waits, since_ms: 0 });
+            return Some(Self { node, fallback: Fallback::Waits, since_ms: 0 });
         }
 
         local_data(&task.spec)?;
@@ -106,12 +106,12 @@ impl<'a> HomeNode<'a> {
         (node, since_ms): (NodeId, u64),
     ) -> Option<Self> {
         let node = store.nodes.get(&node)?;
-        let patience = Patience::without_hold(store, service);
+        let fallback = Fallback::without_hold(store, service);
 
         let is_sent_away = node.spec.availability == Availability::Drain
             || node.status.has_left()
             || needs.failing_constraints(store, node).next().is_some();
-        (patience == Patience::Waits || !is_sent_away).then_some(Self { node, patience, since_ms })
+        (fallback == Fallback::Waits || !is_sent_away).then_some(Self { node, fallback, since_ms })
     }
 
     /// Until when to wait for a lost home that is probably booting: it has announced its shutdown,
@@ -257,7 +257,7 @@ pub fn departure_warning(store: &Store, service: &Service) -> Option<String> {
     let mut rows = rows.filter(|(key, _)| slots.contains(&key.slot) && service.writes(key));
     let (key, home) = rows.find(|(_, home)| {
         let home = HomeNode::at(store, service, service.into(), (home.node, home.since_ms));
-        home.is_none_or(|home| home.node.status.lost && home.patience != Patience::Waits)
+        home.is_none_or(|home| home.node.status.lost && home.fallback != Fallback::Waits)
     })?;
 
     Some(format!(

@@ -16,7 +16,7 @@ use mesh_types::{
 
 use super::{
     capacity::{FreeCapacity, MEMORY},
-    homes::{self, HomeNode, Patience},
+    homes::{self, Fallback, HomeNode},
     host_ports,
     placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node},
     places::{Places, occupant},
@@ -341,7 +341,7 @@ fn spread(
 /// Adds to a refusal that the task, which has no hold, waits for its home.
 fn with_awaited_home(mut reason: Failure, home: HomeNode<'_>) -> Failure {
     reason.text += &format!(": it waits for its data on node {}", home.node.name());
-    if home.patience == Patience::Waits {
+    if home.fallback == Fallback::Waits {
         reason.text += ", because of the label mesh.volumes=stay";
     } else if home.node.status.lost {
         reason.text += ", for up to 5 minutes";
@@ -393,7 +393,7 @@ fn homecoming(round: &mut Round<'_>, task: &Task, home: HomeNode<'_>, fits: bool
     let store = round.store;
     let is_only_task = store.services.get(&task.service).is_some_and(Service::has_one_slot);
 
-    if home.node.status.lost && home.patience == Patience::FailsOver {
+    if home.node.status.lost && home.fallback == Fallback::FailsOver {
         return match home.restart_deadline_ms(round.memory.first_quorum_ms, round.now_ms) {
             Some(deadline_ms) if is_only_task => {
                 round.wake(deadline_ms);
@@ -406,7 +406,7 @@ fn homecoming(round: &mut Round<'_>, task: &Task, home: HomeNode<'_>, fits: bool
         || home.node.description.is_shutting_down()
         || home.node.is_stalled()
     {
-        return if home.patience == Patience::Leaves {
+        return if home.fallback == Fallback::Leaves {
             Homecoming::Never
         } else {
             Homecoming::Later
@@ -428,11 +428,11 @@ fn homecoming(round: &mut Round<'_>, task: &Task, home: HomeNode<'_>, fits: bool
         }
     }
 
-    match home.patience {
+    match home.fallback {
         _ if fits => Homecoming::Now,
-        Patience::Waits => Homecoming::Later,
-        Patience::FailsOver if is_only_task => Homecoming::Later,
-        Patience::FailsOver | Patience::Leaves => Homecoming::Never,
+        Fallback::Waits => Homecoming::Later,
+        Fallback::FailsOver if is_only_task => Homecoming::Later,
+        Fallback::FailsOver | Fallback::Leaves => Homecoming::Never,
     }
 }
 

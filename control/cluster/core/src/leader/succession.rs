@@ -5,7 +5,7 @@
 //! The leader has no timeout for this wait, because the old task's node enforces the drain timeout
 //! and the grace period, and then reports that the task has ended.
 //!
-//! A node that is presumed dead may only be cut off from the cluster, and still reach a file server.
+//! A node that is presumed dead may only be cut off, and still reach a file server.
 //! So for [the only writer](is_only_writer) there, a presumption is not enough.
 
 use std::time::Duration;

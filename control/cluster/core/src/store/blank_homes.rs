@@ -64,7 +64,7 @@ impl Store {
         }
     }
 
-    /// Follows a reader's report. A volume that no service has written, such as the files of a site,
+    /// Follows a reader's report. A volume that no service has written, such as that of a site,
     /// gets a home without a service on each node where a reader finds data.
     fn note_read(&mut self, at: ApplyContext, source: Source, node: NodeId, content: Content) {
         if content == Content::Data {

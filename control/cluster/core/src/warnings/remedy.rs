@@ -8,7 +8,7 @@ use super::{
     services::{is_starting, node_of},
 };
 use crate::{
-    leader::{HomeNode, Patience},
+    leader::{Fallback, HomeNode},
     model::{Availability, Node, NodeState, Task},
     store::Store,
 };
@@ -82,8 +82,8 @@ fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
     if is_about_placement(cause)
         && cause != Cause::AwaitsData
         && let Some(home) = HomeNode::of(store, task)
-        && home.patience != Patience::Leaves
-        && (home.patience == Patience::Waits || cause != Cause::Constraints)
+        && home.fallback != Fallback::Leaves
+        && (home.fallback == Fallback::Waits || cause != Cause::Constraints)
         && (cause == Cause::NoNode || !home.node.status.lost)
     {
         return return_home(store, task, home.node);

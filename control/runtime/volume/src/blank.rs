@@ -7,7 +7,6 @@ use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
 use serde::{Deserialize, Serialize};
 
-use super::Volume;
 use crate::tree;
 
 const MARKER: &str = "filled";
@@ -34,20 +33,14 @@ impl Fingerprint {
     }
 }
 
-impl Volume {
-    /// Whether the volume is known to have no files, or only the unchanged ones of an image.
-    pub fn is_blank(&self) -> bool {
-        self.is_empty() || self.options.is_empty() && is_as_filled(&self.path).unwrap_or(false)
-    }
-}
-
 /// Records that an image has just filled the empty directory `data`.
-pub(super) fn mark_filled(data: &Path) -> io::Result<()> {
+pub(crate) fn mark_filled(data: &Path) -> io::Result<()> {
     let fingerprint = Fingerprint::of(data, usize::MAX)?;
     fs::write(data.with_file_name(MARKER), serde_json::to_vec(&fingerprint)?)
 }
 
-fn is_as_filled(data: &Path) -> io::Result<bool> {
+/// Whether `data` is still as an image has filled it.
+pub(crate) fn is_as_filled(data: &Path) -> io::Result<bool> {
     let filled: Fingerprint = serde_json::from_slice(&fs::read(data.with_file_name(MARKER))?)?;
 
     // One more file settles it, so a volume that has grown large is not read to its end.
