@@ -92,6 +92,7 @@ async fn every_route_enforces_its_rule() {
         "/mesh/rebalance",
         "/mesh/images/share",
         "/mesh/images/unshare",
+        "/mesh/node/{id}/confirm-off",
         "/mesh/service/{id}/promote",
         "/mesh/gossip-key/rotate",
         "/mesh/networks/bench",
