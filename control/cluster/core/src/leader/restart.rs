@@ -5,7 +5,7 @@ use mesh_types::task::TaskState;
 use super::{
     placement::assigned_node,
     round::{Pause, Round},
-    succession::Successor,
+    succession::{Successor, removed_writer},
 };
 use crate::{
     command::TaskChange,
@@ -259,6 +259,14 @@ pub(super) fn release(round: &mut Round<'_>, tasks: &[&Task]) {
         {
             continue;
         }
+        if let Some(service) = round.store.services.get(&task.service)
+            && removed_writer(round.store, service, task.slot, round.now_ms).is_some()
+        {
+            // The end of that task is no change of this service.
+            round.requeue();
+            continue;
+        }
+
         let is_timed = !is_far_after(task.meta.created_ms, round.now_ms);
         let start_ms = task.start_at_ms.filter(|_| is_timed).unwrap_or(0);
         let earlier = &tasks[..index];

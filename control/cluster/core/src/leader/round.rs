@@ -11,7 +11,7 @@ use super::{
     memory::LeaderMemory,
     placement::{Needs, accepts, assigned_node, reconnect_deadline_ms},
     places::Places,
-    succession::Successor,
+    succession::{Successor, removed_writer},
     work_queue::FollowUps,
 };
 use crate::{
@@ -178,7 +178,8 @@ impl<'a> Round<'a> {
             Place::Node(node) => (None, Some(node)),
         };
         let waits = pause.ms > 0
-            || Successor { node, replaces }.must_wait(self.store, earlier, self.now_ms);
+            || Successor { node, replaces }.must_wait(self.store, earlier, self.now_ms)
+            || removed_writer(self.store, service, slot, self.now_ms).is_some();
         let (desired, start_at_ms) = if waits {
             (pause.until, Some(self.now_ms.saturating_add(pause.ms)))
         } else {

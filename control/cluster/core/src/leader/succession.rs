@@ -16,7 +16,10 @@ use super::{homes, placement::assigned_node};
 use crate::{
     access::confinement::excluding,
     command::{Command, Rejection, TaskChange},
-    model::{Availability, Node, Task, local_data::writes_per_slot},
+    model::{
+        Availability, Node, Service, Task,
+        local_data::{VolumePolicy, writes_per_slot},
+    },
     store::Store,
     stream,
 };
@@ -94,10 +97,16 @@ pub(super) fn is_exclusive(store: &Store, task: &Task) -> bool {
 /// Whether a task writes to files on a file server that no other task of its service is meant to
 /// write. Several replicas with one source share it on purpose.
 fn is_only_writer(store: &Store, task: &Task) -> bool {
-    let Some(service) = store.services.get(&task.service) else { return false };
     if task.slot.is_none() || task.spec.container.writable_mount().is_none() {
         return false;
     }
+    let Some(service) = store.services.get(&task.service) else {
+        // The number of its replicas is no longer known.
+        let Some(removed) = store.removed_services.get(&task.service) else { return false };
+        return store.is_current()
+            && task.status.writes_file_server
+            && VolumePolicy::of_labels(&removed.labels) != Some(VolumePolicy::Any);
+    };
 
     // A task may have started without its report having arrived.
     let is_on_server = |other: &Task| {
@@ -106,6 +115,30 @@ fn is_only_writer(store: &Store, task: &Task) -> bool {
     store.keeps_with_data(&service.spec)
         && (service.has_one_slot() || writes_per_slot(&task.spec))
         && store.tasks.at(task.service, task.place()).any(is_on_server)
+}
+
+/// The task of a removed service of the same name that may still write to a file server, if the
+/// task in `slot` of `service` is meant to be the only writer.
+pub(super) fn removed_writer<'a>(
+    store: &'a Store,
+    service: &Service,
+    slot: Option<u64>,
+    now_ms: u64,
+) -> Option<&'a Task> {
+    let spec = &service.spec;
+    let writes_alone = spec.task.container.writable_mount().is_some()
+        && (service.has_one_slot() || writes_per_slot(&spec.task))
+        && spec.update.order == UpdateOrder::StopFirst;
+    if slot.is_none() || !writes_alone || !store.keeps_with_data(spec) {
+        return None;
+    }
+
+    let namesakes = store.removed_services.values().filter(|removed| removed.name == spec.name);
+    namesakes.flat_map(|removed| store.tasks.of(removed.id)).find(|old| {
+        (service.has_one_slot() || old.slot == slot)
+            && is_only_writer(store, old)
+            && blocks(store, old, None, now_ms)
+    })
 }
 
 /// Whether a task on a node that is presumed dead must be known to have ended, because it is the
@@ -121,7 +154,7 @@ pub(super) fn may_still_write(store: &Store, task: &Task) -> bool {
 /// off. That holds only for this outage, so nothing else is stored.
 ///
 /// # Errors
-/// The managers can still hear the node.
+/// The managers still receive heartbeats of the node.
 pub fn confirm_off(store: &Store, node: &Node) -> Result<Command, Rejection> {
     store.check_current("`node confirm-off`")?;
 
@@ -206,7 +239,10 @@ pub fn awaited_node<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     // Ignore an old task on a node that is leaving the cluster, because `task` waits for it only
     // until a deadline. Passing `u64::MAX` as the current time makes that deadline count as
     // expired.
-    let old = successor.blocker(store, &earlier, u64::MAX)?;
+    let old = successor.blocker(store, &earlier, u64::MAX).or_else(|| {
+        let service = store.services.get(&task.service)?;
+        removed_writer(store, service, task.slot, u64::MAX)
+    })?;
     node_of(store, old).filter(|node| node.is_unresponsive())
 }
 

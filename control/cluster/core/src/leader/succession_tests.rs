@@ -320,3 +320,27 @@ fn writers_that_may_overlap_on_a_file_server_fail_over_at_once() {
         assert!(wanted.iter().all(|task| task.status.state == TaskState::Running));
     }
 }
+
+#[test]
+fn a_new_deployment_waits_for_the_removed_writer_on_a_file_server() {
+    for is_confirmed in [true, false] {
+        let (mut bench, old) = on_file_server(1, |_| ());
+        let spec = bench.store.services[&old].spec.clone();
+        bench.node_state(2, NodeState::Down);
+        bench.apply(Command::RemoveService { id: old }).unwrap();
+
+        let new = bench.create_service(2, spec);
+        stop_slowly(&mut bench, 48 * HOUR_MS);
+        assert_eq!(bench.running(new), 0);
+        assert!(waiting_warnings(&bench, new).contains("`meshctl node confirm-off n2`"));
+
+        if is_confirmed {
+            let command = confirm_off(&bench.store, &bench.store.nodes[&node_id(2)]).unwrap();
+            bench.apply(command).unwrap();
+        } else {
+            bench.node_state(2, NodeState::Ready);
+        }
+        bench.run();
+        assert_eq!((bench.running(old), bench.running(new)), (0, 1));
+    }
+}

@@ -103,7 +103,11 @@ impl VolumePolicy {
 
     /// The policy that a service names, if it names one.
     pub(crate) fn of(spec: &ServiceSpec) -> Option<Self> {
-        Self::parse(spec.labels.get(VOLUMES_LABEL)?)
+        Self::of_labels(&spec.labels)
+    }
+
+    pub(crate) fn of_labels(labels: &Labels) -> Option<Self> {
+        Self::parse(labels.get(VOLUMES_LABEL)?)
     }
 }
 
