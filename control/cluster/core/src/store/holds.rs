@@ -94,19 +94,26 @@ impl Store {
         let may_gather = !has_siblings || local_data(&task.spec).is_none();
 
         read_volumes(&task.spec, self.slot_facts(task)).find_map(|source| {
-            let mut nodes = Vec::from_iter(self.nodes_with_data(&source));
-            nodes.retain(|node| !self.is_pinned_apart(task, *node));
-
             let node = match last_node {
-                Some(node) if nodes.contains(&node) => node,
-                _ if may_gather => {
-                    let turn = usize::try_from(task.slot?.saturating_sub(1)).ok()?;
-                    nodes[turn.checked_rem(nodes.len())?]
-                }
+                Some(node) if self.has_data_on(&source, node) => node,
+                _ if may_gather => self.first_copy(task, &source)?,
                 _ => return None,
             };
             Some(Hold { source, node })
         })
+    }
+
+    fn has_data_on(&self, source: &Source, node: NodeId) -> bool {
+        self.homes.of_source(source).any(|(_, home)| home.node == node && home.has_data())
+    }
+
+    /// The node for a reader's slot that has no copy of a volume yet.
+    fn first_copy(&self, task: &Task, source: &Source) -> Option<NodeId> {
+        let mut nodes = Vec::from_iter(self.nodes_with_data(source));
+        nodes.retain(|node| !self.is_pinned_apart(task, *node));
+
+        let turn = usize::try_from(task.slot?.saturating_sub(1)).ok()?;
+        Some(nodes[turn.checked_rem(nodes.len())?])
     }
 
     /// The node of a task, or else that on which its slot has last run.

@@ -139,3 +139,31 @@ fn the_files_for_a_new_reader_are_looked_for_on_the_nodes() {
     assert_eq!(cluster.places("web"), [(1, 1), (2, 3)]);
     assert!(!cluster.warns());
 }
+
+#[test]
+fn a_reader_waits_for_its_copy_when_that_node_loses_a_label() {
+    let label = |cluster: &mut Cluster, number, tier: &str| {
+        let node = &cluster.store().nodes[&node_id(number)];
+        let mut spec = node.spec.clone();
+        spec.labels.insert("tier".into(), tier.into());
+        let update = Command::UpdateNode { id: node.id, version: node.meta.version, spec };
+        cluster.apply(update).unwrap();
+    };
+    let mut cluster = Cluster::new(0, |_| ());
+    label(&mut cluster, 2, "web");
+    cluster.create("web", 1, |spec| {
+        read(spec);
+        pin(spec, "node.labels.tier==web");
+    });
+    cluster.finds("web", Content::Data);
+
+    label(&mut cluster, 3, "web");
+    label(&mut cluster, 2, "other");
+    assert_eq!(cluster.places("web"), []);
+    assert!(cluster.bench.warnings().contains("waits for its data on node n2"));
+
+    label(&mut cluster, 2, "web");
+    cluster.bench.now_ms += 60_000;
+    cluster.bench.run();
+    assert_eq!(cluster.places("web"), [(1, 2)]);
+}
