@@ -107,6 +107,11 @@ pub fn decide(
             continue;
         }
 
+        // A volume that a task reads can get files elsewhere without any change of this service.
+        if places.values().flatten().any(|task| store.blank_reads(task).next().is_some()) {
+            round.requeue();
+        }
+
         job::follow_schedule(&mut round, service);
         match service.spec.mode {
             _ if service.job.is_some_and(|run| run.waits) => {

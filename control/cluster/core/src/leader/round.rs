@@ -260,7 +260,9 @@ impl<'a> Round<'a> {
     /// Whether a task must leave its node, even if no other node can take over.
     pub(super) fn leaves(&self, task: &Task) -> bool {
         let is_evicted = task.node.is_some_and(|node| self.evicts(node, task.into()));
-        (is_evicted && !self.outstays_drain(task)) || self.is_locked_out(task)
+        (is_evicted && !self.outstays_drain(task))
+            || self.is_locked_out(task)
+            || self.store.misses_its_data(task)
     }
 
     /// Whether nothing but a drain sends a task away, and its data keeps it on the node.

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use mesh_types::{
     NodeId,
     spec::{ServiceMode, ServiceSpec},
+    task::{Content, TaskState},
 };
 
 use super::Store;
@@ -60,6 +61,42 @@ impl Store {
     /// Whether a task is on the node to which its data holds it.
     pub(crate) fn is_with_its_data(&self, task: &Task) -> bool {
         self.hold_of(task).is_some_and(|hold| task.node == Some(hold.node))
+    }
+
+    /// The volumes that a running task only reads, and that its node has found blank.
+    pub(crate) fn blank_reads<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = Source> + 'a {
+        let runs = task.status.state == TaskState::Running && task.desired <= TaskState::Running;
+
+        read_volumes(&task.spec, self.slot_facts(task))
+            .filter(move |source| runs && self.content(task, source) == Some(Content::Blank))
+    }
+
+    /// Whether a task reads a blank volume, and loses nothing by going to the node with the files.
+    /// That happens to a reader that has started before the volume's writer.
+    pub(crate) fn misses_its_data(&self, task: &Task) -> bool {
+        let volumes = &task.status.volumes;
+        if volumes.is_empty() || volumes.values().any(|content| *content == Content::Data) {
+            return false;
+        }
+
+        let Some(hold) = self.hold_of(task) else { return false };
+        task.node != Some(hold.node) && self.blank_reads(task).any(|source| source == hold.source)
+    }
+
+    /// The files that a task goes on missing, because its other data keeps it from their node.
+    pub(crate) fn forgone_data(&self, task: &Task) -> Option<Hold> {
+        let service = self.services.get(&task.service)?;
+        if !self.keeps_with_data(&service.spec) || self.misses_its_data(task) {
+            return None;
+        }
+
+        self.blank_reads(task).find_map(|source| {
+            if self.has_data_on(&source, task.node?) {
+                return None;
+            }
+            let node = self.first_copy(task, &source)?;
+            Some(Hold { source, node })
+        })
     }
 
     /// The slot's own data, or else that of another service which it is about to take over. If the

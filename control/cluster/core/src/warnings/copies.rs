@@ -23,7 +23,7 @@ pub(super) fn of(store: &Store, service: &Service) -> Vec<String> {
     let mut lines = lines(store, store.homes.of_service(&service.spec.name));
     lines.extend(passed_over(store, service));
     lines.extend(unsearched(store, service).into_iter().take(LINES_MAX));
-    lines.extend(stale_reader(store, service));
+    lines.extend(stale_reader(store, service).or_else(|| blank_reader(store, service)));
     lines
 }
 
@@ -75,6 +75,20 @@ fn stale_reader(store: &Store, service: &Service) -> Option<String> {
                 store.node_name(home),
             ))
         })
+    })
+}
+
+/// Warns of a replica that reads a blank volume, although another node has files in it.
+fn blank_reader(store: &Store, service: &Service) -> Option<String> {
+    store.tasks.of(service.id).find_map(|task| {
+        let files = store.forgone_data(task)?;
+        Some(format!(
+            "it reads {} on {}, where it is empty, because its other mounts keep it from the files \
+             on {}; bring its data to one node with `meshctl volume move`, or fill that volume",
+            files.source,
+            store.node_name(task.node?),
+            files.node_name(store),
+        ))
     })
 }
 

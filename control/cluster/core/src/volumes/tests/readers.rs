@@ -167,3 +167,26 @@ fn a_reader_waits_for_its_copy_when_that_node_loses_a_label() {
     cluster.bench.run();
     assert_eq!(cluster.places("web"), [(1, 2)]);
 }
+
+#[test]
+fn a_reader_that_started_before_its_writer_follows_it_or_is_named() {
+    for has_own_data in [false, true] {
+        let mut cluster = Cluster::new(0, |spec| pin(spec, "node.hostname==n1"));
+        cluster.create("web", 1, |spec| {
+            read(spec);
+            if has_own_data {
+                spec.task.container.mounts.push(mount("/srv/own"));
+            }
+        });
+        cluster.finds("web", Content::Blank);
+        assert_eq!(cluster.places("web"), [(1, 2)]);
+
+        cluster.scale(1);
+        cluster.finds("db", Content::Data);
+        assert_eq!(cluster.places("web"), [(1, if has_own_data { 2 } else { 1 })]);
+
+        let warnings = cluster.bench.warnings();
+        let is_named = warnings.contains("it reads volume data on n2, where it is empty");
+        assert_eq!(is_named, has_own_data, "{warnings}");
+    }
+}
