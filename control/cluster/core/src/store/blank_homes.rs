@@ -3,7 +3,7 @@
 //! No report says that below level 6, so nothing here changes a store of an earlier level.
 
 use mesh_types::{
-    NodeId, TaskId,
+    NodeId, Revision, TaskId,
     task::{Content, TaskState, TaskStatus},
 };
 
@@ -64,13 +64,14 @@ impl Store {
         }
     }
 
-    /// Follows a reader's report. A volume that no service has written, such as that of a site,
+    /// Follows a reader's report. A volume without a present writer, such as that of a site,
     /// gets a home without a service on each node where a reader finds data.
     fn note_read(&mut self, at: ApplyContext, source: Source, node: NodeId, content: Content) {
         if content == Content::Data {
             self.note_data(&source, node);
         }
-        if self.homes.services_of(&source).any(|service| !service.is_empty()) {
+        if self.homes.of_source(&source).any(|(key, home)| home.has_data() && self.has_writer(key))
+        {
             return;
         }
 
@@ -78,8 +79,12 @@ impl Store {
         let mut is_known = false;
         let mut own = None;
         for (key, home) in self.homes.of_source(&source) {
-            last_slot = key.slot;
             is_known |= home.has_copy_on(node) || home.given_up.contains(&node);
+            if !key.service.is_empty() {
+                continue;
+            }
+
+            last_slot = key.slot;
             if home.node == node {
                 own = Some(key.clone());
             }
@@ -89,7 +94,8 @@ impl Store {
             home.is_blank = content == Content::Blank;
         } else if content == Content::Data && !is_known {
             let key = HomeKey { service: String::new(), source, slot: last_slot.saturating_add(1) };
-            self.homes.insert(key, Home::new(at, node));
+            // It counts as the oldest use, so that a new writer prefers a former writer's copy.
+            self.homes.insert(key, Home { used: Revision::MIN, ..Home::new(at, node) });
         }
     }
 

@@ -13,7 +13,7 @@ use super::Store;
 use crate::{
     access::confinement::excluding,
     model::{
-        HomeRow, Node, Source, Task,
+        HomeKey, HomeRow, Node, Source, Task,
         local_data::{VolumePolicy, local_data, read_volumes},
     },
 };
@@ -161,14 +161,16 @@ impl Store {
 
     /// The homes of a volume that have data. Those of its present writers displace all others.
     fn nodes_with_data(&self, source: &Source) -> BTreeSet<NodeId> {
-        let has_writer = |(key, _): &HomeRow<'_>| {
-            self.services.named(&key.service).is_some_and(|service| service.writes(key))
-        };
         let rows = self.homes.of_source(source).filter(|(_, home)| home.has_data());
-        let (current, former): (Vec<_>, Vec<_>) = rows.partition(has_writer);
+        let (current, former): (Vec<_>, Vec<_>) = rows.partition(|(key, _)| self.has_writer(key));
 
         let rows = if current.is_empty() { former } else { current };
         rows.into_iter().map(|(_, home)| home.node).collect()
+    }
+
+    /// Whether a home is that of an existing service which still writes to its source.
+    pub(crate) fn has_writer(&self, key: &HomeKey) -> bool {
+        self.services.named(&key.service).is_some_and(|service| service.writes(key))
     }
 
     /// Whether a volume's data would hold the tasks of a service that only reads it.

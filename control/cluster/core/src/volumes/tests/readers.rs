@@ -190,3 +190,24 @@ fn a_reader_that_started_before_its_writer_follows_it_or_is_named() {
         assert_eq!(is_named, has_own_data, "{warnings}");
     }
 }
+
+#[test]
+fn readers_keep_their_own_copies_beside_that_of_a_removed_writer() {
+    let mut cluster = Cluster::new(1, |_| ());
+    cluster.remove();
+    cluster.create("web", 2, |spec| {
+        read(spec);
+        pin(spec, "node.hostname!=n1");
+    });
+    cluster.finds("web", Content::Data);
+    let places = cluster.places("web");
+
+    cluster.bench.update_service(cluster.id("web"), |spec| spec.task.constraints.clear()).unwrap();
+    cluster.restart("web");
+    assert_eq!(cluster.places("web"), places);
+
+    cluster.create("successor", 1, |_| ());
+    assert_eq!(cluster.places("successor"), [(1, 1)]);
+    cluster.restart("web");
+    assert_eq!(cluster.places("web"), places);
+}
