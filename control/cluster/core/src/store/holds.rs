@@ -149,6 +149,11 @@ impl Store {
         let mut nodes = Vec::from_iter(self.nodes_with_data(source));
         nodes.retain(|node| !self.is_pinned_apart(task, *node));
 
+        let accepts_tasks = |node: &NodeId| self.nodes.get(node).is_some_and(Node::accepts_tasks);
+        if nodes.iter().any(accepts_tasks) {
+            nodes.retain(accepts_tasks);
+        }
+
         let turn = usize::try_from(task.slot?.saturating_sub(1)).ok()?;
         Some(nodes[turn.checked_rem(nodes.len())?])
     }

@@ -211,3 +211,25 @@ fn readers_keep_their_own_copies_beside_that_of_a_removed_writer() {
     cluster.restart("web");
     assert_eq!(cluster.places("web"), places);
 }
+
+/// A site with files on the second and third node, each of which has a replica.
+fn site() -> Cluster {
+    let mut cluster = Cluster::new(0, |_| ());
+    cluster.create("web", 2, read);
+    cluster.finds("web", Content::Data);
+    assert_eq!(cluster.places("web"), [(1, 2), (2, 3)]);
+    cluster
+}
+
+#[test]
+fn a_new_reader_takes_a_copy_on_a_node_that_accepts_tasks() {
+    let events: [fn(&mut Cluster); 2] =
+        [|cluster| cluster.set(2, Availability::Drain), |cluster| cluster.lose(2)];
+    for event in events {
+        let mut cluster = site();
+        event(&mut cluster);
+
+        cluster.create("mirror", 2, read);
+        assert_eq!(cluster.places("mirror"), [(1, 3), (2, 3)]);
+    }
+}
