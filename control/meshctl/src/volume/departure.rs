@@ -49,6 +49,12 @@ impl LeftBehind {
         if self.holding.iter().any(|copy| is_host_path(&copy.name)) {
             remedy += ". That moves no host path: copy it, and run `meshctl volume use PATH NODE`";
         }
+        if self.holding.iter().any(|copy| copy.services.is_empty()) {
+            remedy += &format!(
+                ". If a volume is only read, and another node has its files, first run `meshctl \
+                 volume use --from {node} VOLUME NODE`"
+            );
+        }
         bail!(
             "node {node} is drained, but the tasks of these services stay there with their data: \
              {}. {remedy}. {MANUAL}",

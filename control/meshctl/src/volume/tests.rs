@@ -215,6 +215,7 @@ async fn a_drain_fails_only_for_data_that_keeps_a_task_on_the_node() {
         error.contains(": db (volume rows). ") && error.contains("--move-volumes w1"),
         "{error}"
     );
+    assert!(error.contains("`meshctl volume use --from w1 VOLUME NODE`"), "{error}");
     assert_eq!(left.warnings.len(), 1);
     assert!(left.warnings[0].contains("service stopped will start there again"));
 }

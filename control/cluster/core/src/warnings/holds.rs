@@ -122,13 +122,24 @@ fn drained_home<'a>(store: &'a Store, task: &Task) -> Option<(&'a Node, Hold)> {
 }
 
 fn drain_advice(store: &Store, node: &Node, hold: &Hold) -> String {
-    let remedy = if hold.source.is_movable() {
+    let remedy = if has_spare_copy(store, hold) {
+        let arguments = arguments(store, hold);
+        format!("choose another node's copy with `meshctl volume use {arguments} NODE`")
+    } else if hold.source.is_movable() {
         let argument = command_argument(store, node);
         format!("run `meshctl node update --availability drain --move-volumes {argument}`")
     } else {
         relocate(store, hold)
     };
     format!("on the drained node {}; {remedy}", node.name())
+}
+
+/// Whether a volume is only read, and another node has files in it. A move would refuse that node.
+fn has_spare_copy(store: &Store, hold: &Hold) -> bool {
+    let rows = || store.homes.of_source(&hold.source);
+
+    !rows().any(|(key, _)| store.has_writer(key))
+        && rows().any(|(_, home)| home.node != hold.node && home.has_data())
 }
 
 fn relocate(store: &Store, hold: &Hold) -> String {

@@ -233,3 +233,14 @@ fn a_new_reader_takes_a_copy_on_a_node_that_accepts_tasks() {
         assert_eq!(cluster.places("mirror"), [(1, 3), (2, 3)]);
     }
 }
+
+#[test]
+fn a_drain_names_a_choice_for_a_reader_whose_files_are_on_other_nodes() {
+    let mut cluster = site();
+    cluster.set(2, Availability::Drain);
+    let warnings = cluster.bench.warnings();
+    assert!(warnings.contains("`meshctl volume use --from n2 data NODE`"), "{warnings}");
+
+    cluster.carry_out(plan_choice(cluster.store(), "data", Some(node_id(2)), node_id(3)).unwrap());
+    assert!(cluster.places("web").iter().map(|(_, node)| *node).eq([3, 3]));
+}
