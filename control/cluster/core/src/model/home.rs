@@ -45,6 +45,7 @@ pub struct Home {
     /// The revision at which the slot got its first task with this source.
     pub made: Revision,
     /// Whether `node` has last reported that the volume is empty, or has only an image's files.
+    /// A host path is blank if the slot uses it as scratch space.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_blank: bool,
 }

@@ -31,6 +31,9 @@ const HOST_INTERFACES: &[&str] = &[
 /// Removable disks are mounted here, below one of the [`HOST_INTERFACES`].
 const REMOVABLE_DISKS: &str = "/run/media";
 
+/// Where programs keep files that they can do without. These are paths inside a container.
+const SCRATCH_PATHS: &[&str] = &["/run", "/tmp", "/var/cache", "/var/log", "/var/tmp"];
+
 /// The name of a volume, or the absolute path of a host directory. Templates are expanded, except
 /// for the fields of the node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -120,6 +123,23 @@ pub(crate) fn sources(spec: &TaskSpec, facts: SlotFacts<'_>) -> impl Iterator<It
 pub(crate) fn read_volumes(spec: &TaskSpec, facts: SlotFacts<'_>) -> impl Iterator<Item = Source> {
     let mounts = spec.container.mounts.iter().filter(|it| it.read_only && is_local(&it.source));
     mounts.filter_map(move |mount| source(spec, mount, facts)).filter(Source::is_volume)
+}
+
+/// Whether a slot writes to a source only through binds at or below the [`SCRATCH_PATHS`]. A volume
+/// is never scratch space, and nor is anything with `mesh.volumes=stay`.
+pub(crate) fn is_scratch(spec: &TaskSpec, facts: SlotFacts<'_>, written: &Source) -> bool {
+    if VolumePolicy::of_labels(facts.service_labels) == Some(VolumePolicy::Stay) {
+        return false;
+    }
+
+    let is_scratch_bind = |mount: &Mount| {
+        matches!(mount.source, MountSource::Bind { .. })
+            && SCRATCH_PATHS.iter().any(|path| Path::new(&mount.target).starts_with(path))
+    };
+    let mut mounts = local_mounts(spec)
+        .filter(|mount| source(spec, mount, facts).as_ref() == Some(written))
+        .peekable();
+    mounts.peek().is_some() && mounts.all(is_scratch_bind)
 }
 
 /// The source that a mount has in a slot, unless each task gets a new one.

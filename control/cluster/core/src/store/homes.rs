@@ -180,16 +180,22 @@ impl Store {
             let home = known.or_else(|| self.inherited_home(task, &key));
             let mut home = home.unwrap_or_else(|| Home { made: task.made, ..Home::new(at, node) });
 
+            let is_scratch = self.is_current()
+                && local_data::is_scratch(&task.spec, self.slot_facts(task), &key.source);
+
             // A blank volume is no second copy, whether the slot leaves it or comes to it.
             if node != home.node {
                 if !home.has_data() && task.desired <= TaskState::Running {
                     home = Home { made: home.made, given_up: home.given_up, ..Home::new(at, node) };
-                } else if self.content(task, &key.source) == Some(Content::Blank) {
+                } else if is_scratch || self.content(task, &key.source) == Some(Content::Blank) {
                     continue;
                 }
             }
 
             home.note_use(at, node, settles);
+            if !key.source.is_volume() && home.node == node {
+                home.is_blank = is_scratch;
+            }
             self.homes.insert(key, home);
         }
     }

@@ -29,6 +29,7 @@ impl Store {
         if !before.has_holds() && level.has_holds() {
             self.rename_ignored_labels(at);
             self.note_first_holds(at);
+            self.mark_scratch_homes();
         }
     }
 }

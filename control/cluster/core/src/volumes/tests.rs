@@ -343,6 +343,33 @@ fn a_host_path_draws_only_the_first_successor_of_its_service() {
 }
 
 #[test]
+fn a_bind_at_a_scratch_path_holds_no_task_but_a_volume_does() {
+    let cases = [
+        ("/srv/logs", "/var/log/nginx", false),
+        ("/tmp", "/tmp", false),
+        ("/tmp/rows", "/data", true),
+        ("/srv/rows", "/var/logs", true),
+        ("data", "/var/cache", true),
+    ];
+    for (source, target, is_held) in cases {
+        for level in [Level::OLDEST, Level::OWN] {
+            let mut cluster = Cluster::on(Bench::at_level(3, level), 1, |spec| {
+                spec.task.container.mounts = vec![Mount { target: target.into(), ..mount(source) }];
+            });
+            if level < Level::OWN {
+                assert!(cluster.store().homes.iter().all(|(_, home)| home.has_data()));
+                (1..=3).for_each(|node| cluster.bench.node_level(node, Level::OWN));
+                cluster.apply(Command::RaiseLevel(Level::OWN)).unwrap();
+            }
+
+            cluster.set(1, Availability::Drain);
+            assert_eq!(cluster.places("db"), [(1, if is_held { 1 } else { 2 })], "{target}");
+            assert!(!cluster.warns(), "{target}");
+        }
+    }
+}
+
+#[test]
 fn scaling_back_keeps_the_first_replica_even_while_it_restarts() {
     let mut cluster = Cluster::new(1, |_| ());
     let first = cluster.bench.live(cluster.id("db"))[0].id;

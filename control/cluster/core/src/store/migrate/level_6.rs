@@ -8,6 +8,7 @@ use mesh_types::spec::Labels;
 
 use crate::{
     labels::ignored::renamed,
+    model::local_data::is_scratch,
     policy::labels::LABELS,
     store::{ApplyContext, Store},
 };
@@ -18,6 +19,24 @@ impl Store {
     pub(super) fn note_first_holds(&mut self, at: ApplyContext) {
         if !self.services.is_empty() {
             self.holds_since_ms = Some(at.now_ms);
+        }
+    }
+
+    /// Marks the host paths that are scratch space, so that they hold no task.
+    pub(super) fn mark_scratch_homes(&mut self) {
+        let mut scratch = Vec::new();
+        for (key, _) in self.homes.iter() {
+            if let Some(service) = self.services.named(&key.service)
+                && is_scratch(&service.spec.task, service.slot_facts(Some(key.slot)), &key.source)
+            {
+                scratch.push(key.clone());
+            }
+        }
+
+        for key in scratch {
+            if let Some(home) = self.homes.get_mut(&key) {
+                home.is_blank = true;
+            }
         }
     }
 
