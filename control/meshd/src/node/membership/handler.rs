@@ -363,16 +363,20 @@ fn sanitize_statuses(
         store.tasks.get(task).is_some_and(|task| task.node == Some(node)) && seen.insert(*task)
     });
     for (_, status) in &mut statuses {
-        // Every manager stores these texts and users' terminals show them, so trust no node's own.
-        status.clean();
-        if !store.is_current() {
-            status.drop_new_fields();
-        }
-        for text in [&mut status.message, &mut status.err] {
-            text.truncate(text.floor_char_boundary(TEXT_MAX));
-        }
+        sanitize_status(store, status);
     }
     statuses
+}
+
+fn sanitize_status(store: &Store, status: &mut TaskStatus) {
+    // Every manager stores these texts and users' terminals show them, so trust no node's own.
+    status.clean();
+    if !store.is_current() {
+        status.drop_new_fields();
+    }
+    for text in [&mut status.message, &mut status.err] {
+        text.truncate(text.floor_char_boundary(TEXT_MAX));
+    }
 }
 
 #[async_trait]

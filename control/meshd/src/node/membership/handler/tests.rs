@@ -21,7 +21,7 @@ use mesh_types::{
     nat::Nat,
     secret::{SecretKind, SecretRef},
     spec::{EndpointMode, Runtime, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy},
-    task::TaskState,
+    task::{Content, TaskState},
 };
 
 use super::*;
@@ -356,6 +356,21 @@ async fn a_nodes_report_is_limited_in_size() {
         fixture.manager.raft.read(|store| sanitize_statuses(store, NodeId::from_bits(2), statuses));
     assert_eq!(sanitized, Vec::new());
     fixture.stop().await;
+}
+
+#[test]
+fn new_fields_of_a_report_are_dropped_until_the_level_has_risen() {
+    let volumes = [("rows".to_owned(), Content::Blank)].into();
+    let reported = TaskStatus { volumes, writes_file_server: true, ..TaskStatus::default() };
+
+    let mut store = Store::default();
+    for (level, stored) in [(Level::OLDEST, TaskStatus::default()), (Level::OWN, reported.clone())]
+    {
+        store.level = level;
+        let mut status = reported.clone();
+        sanitize_status(&store, &mut status);
+        assert_eq!(status, stored);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
